@@ -4,6 +4,7 @@
 //! redeem it once; it names the cluster, so that a newcomer knows whom it talks to. Layout: FORMAT.md, "Invite token".
 
 use std::fmt;
+use std::iter::repeat;
 use std::net::SocketAddr;
 use std::str::FromStr;
 use std::time::Duration;
@@ -15,6 +16,7 @@ use crate::clocks::{TOLERANCE, rough};
 use crate::encoding::{DecodeError, Decoder, Encoder};
 use crate::id::{ClusterId, NodeId};
 use crate::member::{decode_address, encode_address};
+use crate::text::{plain, tokens};
 
 /// Newest format version of a token.
 const TOKEN_VERSION: u8 = 1;
@@ -60,8 +62,11 @@ pub enum TokenError {
     )]
     Prefix,
     /// Characters are missing or wrong.
-    #[error("the invite token is damaged: copy it again, as a whole ({0})")]
-    Checksum(String),
+    #[error("the invite token is damaged: copy it again, as a whole")]
+    Checksum,
+    /// The text has more than one.
+    #[error("here are several invite tokens: give only one")]
+    Several,
     /// It was made by a newer program, or is malformed.
     #[error("the invite token cannot be read: {0}")]
     Format(#[from] DecodeError),
@@ -123,15 +128,16 @@ impl FromStr for InviteToken {
     type Err = TokenError;
 
     fn from_str(text: &str) -> Result<Self, TokenError> {
-        let text = text.trim();
-        let lower = text.to_lowercase();
-        let kind = match lower.split_once('1') {
-            Some(("potnode", _)) => InviteKind::Node,
-            Some(("potvault", _)) => InviteKind::Vault,
+        let is_whole = |token: &str| CheckedHrpstring::new::<Bech32m>(token).is_ok();
+        let kinds = [InviteKind::Node, InviteKind::Vault].map(|kind| (kind, format!("{}1", kind.prefix())));
+        let mut found = kinds.iter().flat_map(|(kind, prefix)| repeat(*kind).zip(tokens(text, prefix, is_whole)));
+        let (kind, token) = match (found.next(), found.next()) {
+            (Some(only), None) => only,
+            (Some(_), Some(_)) => return Err(TokenError::Several),
+            _ if kinds.iter().any(|(_, prefix)| plain(text).contains(prefix)) => return Err(TokenError::Checksum),
             _ => return Err(TokenError::Prefix),
         };
-        let checked =
-            CheckedHrpstring::new::<Bech32m>(&lower).map_err(|error| TokenError::Checksum(error.to_string()))?;
+        let checked = CheckedHrpstring::new::<Bech32m>(&token).map_err(|_| TokenError::Checksum)?;
         let bytes: Vec<u8> = checked.byte_iter().collect();
         let mut decoder = Decoder::new(&bytes);
         let version = decoder.u8("version")?;
@@ -178,13 +184,23 @@ mod tests {
     }
 
     #[test]
+    fn a_token_is_found_in_a_mail() {
+        let text = token().to_string();
+        let mail = format!("\u{feff}Take this: “{}\r\n> {}\u{200b}”.\r\nSee you", &text[..70], &text[70..]);
+        assert_eq!(mail.parse(), Ok(token()));
+        assert_eq!(format!("{mail} {text}").parse(), Ok(token()));
+        let other = InviteToken { kind: InviteKind::Node, ..token() };
+        assert_eq!(format!("{mail} {other}").parse::<InviteToken>(), Err(TokenError::Several));
+    }
+
+    #[test]
     fn every_single_typing_error_is_noticed() {
         let text = token().to_string();
         for position in 9..text.len() {
             let mut typed = text.clone().into_bytes();
             typed[position] = if typed[position] == b'q' { b'p' } else { b'q' };
             let typed = String::from_utf8(typed).unwrap();
-            assert!(matches!(typed.parse::<InviteToken>(), Err(TokenError::Checksum(_))), "{typed}");
+            assert!(matches!(typed.parse::<InviteToken>(), Err(TokenError::Checksum)), "{typed}");
         }
         assert_eq!("hello".parse::<InviteToken>(), Err(TokenError::Prefix));
         assert!(text[..text.len() - 1].parse::<InviteToken>().is_err());

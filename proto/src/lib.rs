@@ -25,6 +25,7 @@ pub mod scheme;
 pub mod short;
 pub mod stripe;
 pub mod sweep;
+pub mod text;
 pub mod transport;
 pub mod vote;
 pub mod wire;

@@ -10,6 +10,7 @@ use crate::cert::{DeviceCert, Rights};
 use crate::encoding::{DecodeError, Decoder, Encoder};
 use crate::id::{Digest, StripeId, VaultId};
 use crate::key::{Context, SIGNATURE_LEN, SecretKey};
+use crate::text::{bare, excerpt};
 
 /// Most data bytes of a stripe: 16 MiB.
 pub const DATA_LIMIT: usize = 16 << 20;
@@ -37,7 +38,7 @@ pub enum SchemeError {
     #[error("a scheme needs k >= 1 and k + m <= {SHARDS_LIMIT}, not {0}+{1}")]
     Range(usize, usize),
     /// The text is not `k+m`.
-    #[error("a scheme is written k+m, for example 5+3, not {0:?}")]
+    #[error("a scheme is written k+m, for example 5+3, not \"{0}\"")]
     Syntax(String),
 }
 
@@ -91,10 +92,10 @@ impl FromStr for Scheme {
     type Err = SchemeError;
 
     fn from_str(text: &str) -> Result<Self, SchemeError> {
-        let (k, m) = text.split_once('+').ok_or_else(|| SchemeError::Syntax(text.into()))?;
+        let (k, m) = bare(text).split_once('+').ok_or_else(|| SchemeError::Syntax(excerpt(text)))?;
         match (k.trim().parse(), m.trim().parse()) {
             (Ok(k), Ok(m)) => Self::new(k, m),
-            _ => Err(SchemeError::Syntax(text.into())),
+            _ => Err(SchemeError::Syntax(excerpt(text))),
         }
     }
 }

@@ -1,0 +1,309 @@
+//! Text that people write: the one reader of their files, and how their names are compared and repeated.
+//!
+//! Editors, spreadsheets and mail add what nobody sees: byte order marks, other line ends, blanks at the edges, other
+//! forms of the same letter. All of that ends here. Nothing here opens a file or knows what a line means.
+
+pub mod phrase;
+
+use std::borrow::Cow;
+use std::fmt;
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+
+use unicode_normalization::UnicodeNormalization;
+use zeroize::Zeroizing;
+
+use crate::human::rough;
+
+/// The byte order mark in UTF-8.
+const MARK: &[u8] = "\u{feff}".as_bytes();
+
+/// What old programs of Windows end a file with.
+const CONTROL_Z: u8 = 0x1a;
+
+/// Bytes that are read without moving the buffer. Every secret is shorter, and so leaves no copy behind.
+const FIRST_ROOM: usize = 16 << 10;
+
+/// Most characters of an input that a message repeats.
+const EXCERPT_LIMIT: usize = 80;
+
+/// Characters that stay of a long message: its beginning says what is wrong, its end what would be right.
+const MESSAGE_ENDS: (usize, usize) = (160, 320);
+
+/// Longest token, in characters, and how many beginnings of tokens are looked at in one text.
+const TOKEN_LIMIT: usize = 4096;
+const TOKENS_LIMIT: usize = 16;
+
+/// Quotation marks of keyboards and word processors. Languages differ in which of a kind opens and which closes.
+const QUOTES: [&[char]; 3] = [&['"', '“', '”', '„'], &['\'', '‘', '’', '‚'], &['«', '»']];
+
+/// A file's text, without byte order marks and with `\n` as its only line end. It is wiped when it is dropped.
+pub struct Text(Zeroizing<Vec<u8>>);
+
+/// A line that is not blank.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Line<'a> {
+    /// Counted from 1, as editors do.
+    pub number: usize,
+    /// The whole line without its line end.
+    pub raw: &'a [u8],
+    /// The line without its blank edges.
+    pub bytes: &'a [u8],
+}
+
+/// Why a file is no text. The caller names the file.
+#[derive(Debug, thiserror::Error)]
+pub enum TextError {
+    /// The source failed.
+    #[error(transparent)]
+    Read(#[from] io::Error),
+    /// It has more bytes than this limit.
+    #[error("it is longer than {}: is it the right file?", rough(*.0))]
+    TooLong(u64),
+    /// This line has a NUL.
+    #[error("line {0} has a NUL byte, so this is no plain text: save it as text in UTF-8")]
+    Nul(usize),
+    /// This line is neither UTF-8 nor whole UTF-16.
+    #[error("line {0} is not UTF-8: save the file as UTF-8")]
+    Encoding(usize),
+}
+
+impl Text {
+    /// Reads a source of at most `limit` bytes. UTF-16 is known by its byte order mark. Other bytes that are no UTF-8
+    /// are kept, as a path may have them.
+    pub fn read(source: impl Read, limit: u64) -> Result<Self, TextError> {
+        let mut bytes = Zeroizing::new(Vec::with_capacity(FIRST_ROOM));
+        if source.take(limit.saturating_add(1)).read_to_end(&mut bytes)? as u64 > limit {
+            return Err(TextError::TooLong(limit));
+        }
+        Self::decode(bytes)
+    }
+
+    fn decode(bytes: Zeroizing<Vec<u8>>) -> Result<Self, TextError> {
+        let mut bytes = match bytes.as_slice() {
+            [0xff, 0xfe, rest @ ..] => from_utf16(rest, u16::from_le_bytes)?,
+            [0xfe, 0xff, rest @ ..] => from_utf16(rest, u16::from_be_bytes)?,
+            _ => bytes,
+        };
+        unify(&mut bytes);
+        match bytes.iter().position(|byte| *byte == 0) {
+            Some(offset) => Err(TextError::Nul(line_after(&bytes[..offset]))),
+            None => Ok(Self(bytes)),
+        }
+    }
+
+    /// The whole text, if it is UTF-8.
+    pub fn as_str(&self) -> Result<&str, TextError> {
+        str::from_utf8(&self.0).map_err(|error| TextError::Encoding(line_after(&self.0[..error.valid_up_to()])))
+    }
+
+    /// The whole text, with U+FFFD for what is no UTF-8. This suits a text whose checksum guards all that counts.
+    #[must_use]
+    pub fn lossy(&self) -> Zeroizing<String> {
+        Zeroizing::new(String::from_utf8_lossy(&self.0).into_owned())
+    }
+
+    /// The lines that are neither blank nor comments. A comment begins with `#`.
+    pub fn lines(&self) -> impl Iterator<Item = Line<'_>> {
+        self.all_lines().filter(|line| !line.bytes.starts_with(b"#"))
+    }
+
+    /// The lines that are not blank, comments too.
+    pub fn all_lines(&self) -> impl Iterator<Item = Line<'_>> {
+        let lines = (1..).zip(self.0.split(|byte| *byte == b'\n'));
+        lines.map(|(number, raw)| Line { number, raw, bytes: trimmed_bytes(raw) }).filter(|line| !line.bytes.is_empty())
+    }
+}
+
+impl fmt::Debug for Text {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Text({} bytes)", self.0.len())
+    }
+}
+
+impl<'a> Line<'a> {
+    /// The line without its blank edges, if it is UTF-8.
+    pub fn as_str(&self) -> Result<&'a str, TextError> {
+        str::from_utf8(self.bytes).map_err(|_| TextError::Encoding(self.number))
+    }
+}
+
+fn from_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<Zeroizing<Vec<u8>>, TextError> {
+    let (pairs, odd) = bytes.as_chunks();
+    let mut text = Zeroizing::new(Vec::with_capacity(3 * pairs.len()));
+    for letter in char::decode_utf16(pairs.iter().copied().map(unit)) {
+        let letter = letter.map_err(|_| TextError::Encoding(line_after(&text)))?;
+        text.extend_from_slice(letter.encode_utf8(&mut [0; 4]).as_bytes());
+    }
+    if odd.is_empty() { Ok(text) } else { Err(TextError::Encoding(line_after(&text))) }
+}
+
+/// Makes each line end `\n`, and drops marks at the beginning of any line: files are joined with theirs.
+fn unify(bytes: &mut Vec<u8>) {
+    bytes.pop_if(|last| *last == CONTROL_Z);
+    let (mut from, mut to) = (0, 0);
+    while let Some(&byte) = bytes.get(from) {
+        if (to == 0 || bytes[to - 1] == b'\n') && bytes[from..].starts_with(MARK) {
+            from += MARK.len();
+            continue;
+        }
+        from += if byte == b'\r' && bytes.get(from + 1) == Some(&b'\n') { 2 } else { 1 };
+        bytes[to] = if byte == b'\r' { b'\n' } else { byte };
+        to += 1;
+    }
+    bytes.truncate(to);
+}
+
+/// The number of the line that goes on behind these bytes.
+fn line_after(bytes: &[u8]) -> usize {
+    1 + bytes.iter().filter(|byte| **byte == b'\n').count()
+}
+
+/// Soft hyphens, spaces without width, marks of direction and of byte order.
+fn is_invisible(letter: char) -> bool {
+    matches!(letter, '\u{ad}' | '\u{feff}')
+        || matches!(letter, '\u{200b}'..='\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2060}'..='\u{2069}')
+}
+
+/// Whether a character shows nothing: any white space, or one without width.
+#[must_use]
+pub fn is_blank(letter: char) -> bool {
+    letter.is_whitespace() || is_invisible(letter)
+}
+
+/// A text without its blank edges.
+#[must_use]
+pub fn trimmed(text: &str) -> &str {
+    text.trim_matches(is_blank)
+}
+
+fn trimmed_bytes(bytes: &[u8]) -> &[u8] {
+    let head = bytes.utf8_chunks().next().map_or("", |chunk| chunk.valid());
+    let bytes = &bytes[head.len() - head.trim_start_matches(is_blank).len()..];
+    let tail = bytes.utf8_chunks().last().filter(|chunk| chunk.invalid().is_empty()).map_or("", |chunk| chunk.valid());
+    &bytes[..bytes.len() - tail.len() + tail.trim_end_matches(is_blank).len()]
+}
+
+/// A text without one pair of straight or curly quotes around it.
+#[must_use]
+pub fn unquoted(text: &str) -> &str {
+    QUOTES.iter().find_map(|kind| text.strip_prefix(*kind)?.strip_suffix(*kind)).unwrap_or(text)
+}
+
+/// A single value without blank edges and quotes: a file of environment variables hands both on.
+#[must_use]
+pub fn bare(text: &str) -> &str {
+    trimmed(unquoted(trimmed(text)))
+}
+
+/// A text in the normal form C, as keyboards make it: `ü` is one character.
+#[must_use]
+pub fn composed(text: &str) -> Cow<'_, str> {
+    if unicode_normalization::is_nfc(text) { text.into() } else { text.nfc().collect() }
+}
+
+/// A text in the normal form D, as macOS has its file names: `ü` is `u` and two dots.
+#[must_use]
+pub fn decomposed(text: &str) -> String {
+    text.nfd().collect()
+}
+
+/// What all spellings of a name have in common: see [`same_name`].
+#[must_use]
+pub fn folded(name: &str) -> String {
+    // The way through capitals joins `ß` with `ss`, and the two small sigmas.
+    let small = trimmed(name).nfd().flat_map(char::to_lowercase);
+    small.flat_map(char::to_uppercase).flat_map(char::to_lowercase).nfc().collect()
+}
+
+/// Whether two names differ only in blank edges, case and Unicode's normal form.
+#[must_use]
+pub fn same_name(one: &str, other: &str) -> bool {
+    one == other || folded(one) == folded(other)
+}
+
+/// A secret in small letters, without what typesetting adds: ligatures, wide letters and invisible characters.
+#[must_use]
+pub fn plain(text: &str) -> Zeroizing<String> {
+    let mut plain = Zeroizing::new(String::with_capacity(text.len()));
+    plain.extend(text.nfkc().filter(|letter| !is_invisible(*letter)).flat_map(char::to_lowercase));
+    plain
+}
+
+/// A path with `home` in place of a first part `~`, `$HOME` or `${HOME}`: no shell does that for a file.
+#[must_use]
+pub fn in_home(path: &Path, home: Option<&Path>) -> PathBuf {
+    let below = ["~", "$HOME", "${HOME}"].iter().find_map(|word| path.strip_prefix(word).ok());
+    match home.zip(below) {
+        Some((home, below)) => home.components().chain(below.components()).collect(),
+        None => path.into(),
+    }
+}
+
+/// The different tokens in a pasted text that begin with `prefix` and that `is_whole` accepts, in small letters.
+///
+/// Mail breaks a token into lines, quotes them, and has words around it. Only the checksum tells where it ends.
+pub fn tokens(text: &str, prefix: &str, is_whole: impl Fn(&str) -> bool) -> Vec<Zeroizing<String>> {
+    let (text, mut found) = (plain(text), Vec::new());
+    for (begin, _) in text.match_indices(prefix).take(TOKENS_LIMIT) {
+        let mut token = Zeroizing::new(String::with_capacity(TOKEN_LIMIT));
+        for piece in text[begin..].split(|letter: char| !letter.is_alphanumeric()).filter(|piece| !piece.is_empty()) {
+            if token.len() + piece.len() > TOKEN_LIMIT {
+                break;
+            }
+            token.push_str(piece);
+            if is_whole(&token) {
+                if !found.contains(&token) {
+                    found.push(token);
+                }
+                break;
+            }
+        }
+    }
+    found
+}
+
+/// The beginning of an input, for a message that repeats it. Control and invisible characters are escaped.
+#[must_use]
+pub fn excerpt(text: &str) -> String {
+    let mut shown = escaped(text);
+    let beginning: String = shown.by_ref().take(EXCERPT_LIMIT).collect();
+    if shown.next().is_some() { beginning + "..." } else { beginning }
+}
+
+/// A library's message on one line, without its middle if it repeats a long input.
+#[must_use]
+pub fn shortened(message: &str) -> String {
+    let ((head, tail), count) = (MESSAGE_ENDS, escaped(message).count());
+    if count <= head + tail {
+        return escaped(message).collect();
+    }
+    escaped(message).take(head).chain(" ... ".chars()).chain(escaped(message).skip(count - tail)).collect()
+}
+
+/// A parser's complaint about the byte at `offset`, with the number and the beginning of that line.
+#[must_use]
+pub fn complaint(text: &str, offset: Option<usize>, message: &str) -> String {
+    let message = shortened(message.trim());
+    let Some(before) = offset.and_then(|offset| text.as_bytes().get(..offset)) else { return message };
+    let number = line_after(before);
+    let line = text.lines().nth(number - 1).unwrap_or_default();
+    let advice = if line.contains(['“', '”', '„', '‘', '’']) {
+        ". This line has curly quotes: write straight ones (\")"
+    } else if line.contains(|letter: char| is_blank(letter) && !letter.is_ascii()) {
+        ". This line has a blank that is no plain space: type the line anew"
+    } else {
+        ""
+    };
+    format!("line {number}, `{}`: {message}{advice}", excerpt(line.trim_ascii()))
+}
+
+fn escaped(text: &str) -> impl Iterator<Item = char> {
+    text.chars().flat_map(|letter| {
+        let hidden = letter.is_control() || is_invisible(letter);
+        hidden.then(|| letter.escape_default()).into_iter().flatten().chain((!hidden).then_some(letter))
+    })
+}
+
+#[cfg(test)]
+mod tests;

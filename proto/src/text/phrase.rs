@@ -1,0 +1,261 @@
+//! The 24 words of a key (BIP-39, English), found among the titles, numbers, bullets and notes that people write.
+//!
+//! Numbered words are taken by their numbers. Other words are taken as they stand, in whole lines. No word is ever
+//! corrected: the checksum has only eight bits, so one guess of 256 would give another key.
+
+use bip39::{Language, Mnemonic};
+use zeroize::Zeroizing;
+
+use super::{excerpt, plain};
+
+/// Words of a key.
+const WORDS: usize = 24;
+
+/// So many letters tell the words of the list apart. Metal plates have room for no more.
+const TELLING_LETTERS: usize = 4;
+
+/// The bytes that the words stand for.
+pub type Key = Zeroizing<[u8; 32]>;
+
+/// Why a text has no key.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum PhraseError {
+    /// There are too many words of the list, or too few.
+    #[error("there must be {WORDS} words, these are {count}{}", between(*.lines))]
+    Count {
+        /// Words that were found.
+        count: usize,
+        /// The lines of the first and the last one.
+        lines: Option<(usize, usize)>,
+    },
+    /// The words have numbers, and none has this one.
+    #[error("word {0} of the {WORDS} words is missing")]
+    Missing(usize),
+    /// A word is not in the list.
+    #[error("line {line}: word {position}, \"{word}\", is not in the word list: look for a slip of the pen")]
+    Unknown {
+        /// Counted from 1.
+        line: usize,
+        /// Counted from 1.
+        position: usize,
+        /// Its beginning.
+        word: String,
+    },
+    /// Each word is in the list, but together they are no key.
+    #[error(
+        "all words are in the word list, but their checksum is wrong: a word is another one, or two changed places"
+    )]
+    Checksum,
+    /// The words of a second key begin in this line.
+    #[error("line {0}: the words of another key begin here: give one key at a time")]
+    Several(usize),
+}
+
+fn between(lines: Option<(usize, usize)>) -> String {
+    match lines {
+        None => String::new(),
+        Some((first, last)) if first == last => format!(" (line {first})"),
+        Some((first, last)) => format!(" (lines {first} to {last})"),
+    }
+}
+
+#[derive(Clone, Copy)]
+struct Word<'a> {
+    typed: &'a str,
+    /// The word of the list that it stands for.
+    known: Option<&'static str>,
+    /// The number in front of it.
+    number: Option<usize>,
+    line: usize,
+    /// Colons and brackets part a line, as they set labels and remarks off.
+    part: usize,
+    /// Numbers in its line that have no word, and words that have no number. A date or a sentence has many.
+    strays: usize,
+}
+
+/// The key whose words are in this text. `#` begins a comment, unless it stands right before a number.
+pub fn read(text: &str) -> Result<Key, PhraseError> {
+    let text = plain(text);
+    let words = words(&text);
+    let slots: Vec<Vec<Word<'_>>> = (1..=WORDS).map(|number| numbered(&words, number)).collect();
+    let first: Vec<Word<'_>> = slots.iter().filter_map(|slot| slot.first().copied()).collect();
+    match slots.iter().position(Vec::is_empty) {
+        None => {
+            let last: Vec<Word<'_>> = slots.iter().filter_map(|slot| slot.last().copied()).collect();
+            let differing = first.iter().zip(&last).filter(|(first, last)| first.known != last.known).count();
+            if differing > WORDS / 2 { Err(PhraseError::Several(last[0].line)) } else { key(&first) }
+        }
+        // The slip may be in a number.
+        Some(gap) if first.len() > WORDS / 2 => in_order(&words).map_err(|_| PhraseError::Missing(gap + 1)),
+        Some(_) => in_order(&words),
+    }
+}
+
+/// A line without its comment.
+#[must_use]
+pub fn uncommented(line: &str) -> &str {
+    let mut signs = line.match_indices('#').map(|(at, _)| at);
+    signs.find(|at| !line[at + 1..].starts_with(|next: char| next.is_ascii_digit())).map_or(line, |at| &line[..at])
+}
+
+fn words(text: &str) -> Vec<Word<'_>> {
+    let (mut words, mut number) = (Vec::new(), None);
+    for (line, text) in (1..).zip(text.lines()) {
+        let (before, mut strays) = (words.len(), 0);
+        for (part, text) in uncommented(text).split([':', '=', '(', ')']).enumerate() {
+            for token in text.split(|letter: char| !letter.is_alphanumeric()) {
+                let typed = token.trim_start_matches(|letter: char| letter.is_ascii_digit());
+                let digits = token.strip_prefix("word").unwrap_or(&token[..token.len() - typed.len()]);
+                if let Ok(new) = digits.parse() {
+                    strays += usize::from(number.replace(new).is_some());
+                    if token.ends_with(digits) || ["st", "nd", "rd", "th"].contains(&typed) {
+                        continue;
+                    }
+                }
+                if typed == "words" {
+                    number = None;
+                } else if !typed.is_empty() {
+                    strays += usize::from(number.is_none() && typed != "word");
+                    words.push(Word { typed, known: listed(typed), number: number.take(), line, part, strays: 0 });
+                }
+            }
+        }
+        // A number counts for the next line only where it stands alone, as in a table that was pasted.
+        if words.len() > before || strays > 0 {
+            strays += usize::from(number.take().is_some());
+        }
+        words[before..].iter_mut().for_each(|word| word.strays = strays);
+    }
+    words
+}
+
+fn listed(typed: &str) -> Option<&'static str> {
+    let list = Language::English.word_list();
+    let next = *list.get(list.partition_point(|word| *word < typed))?;
+    (next == typed || typed.len() == TELLING_LETTERS && next.starts_with(typed)).then_some(next)
+}
+
+/// The words that are likeliest to be meant by a number.
+fn numbered<'a>(words: &[Word<'a>], number: usize) -> Vec<Word<'a>> {
+    let doubt = |word: &Word<'_>| (word.known.is_none(), word.strays);
+    let with_it = words.iter().copied().filter(|word| word.number == Some(number));
+    let least = with_it.clone().map(|word| doubt(&word)).min();
+    with_it.filter(|word| Some(doubt(word)) == least).collect()
+}
+
+fn together(one: &Word<'_>, next: &Word<'_>) -> bool {
+    (one.line, one.part) == (next.line, next.part)
+}
+
+fn known(words: &[Word<'_>]) -> usize {
+    words.iter().filter(|word| word.known.is_some()).count()
+}
+
+/// Each 24 words in a row that cut no part of a line in two. Those that blank lines set off come first.
+fn runs<'a, 'b>(words: &'a [Word<'b>]) -> Vec<&'a [Word<'b>]> {
+    let around = |at: usize| words[..at].last().zip(words.get(at));
+    let cuts = |at| around(at).is_some_and(|(one, next)| together(one, next));
+    let touches = |at| usize::from(around(at).is_some_and(|(one, next)| next.line <= one.line + 1));
+    let mut ends: Vec<usize> = (WORDS..=words.len()).filter(|end| !cuts(end - WORDS) && !cuts(*end)).collect();
+    ends.sort_by_key(|end| touches(end - WORDS) + touches(*end));
+    ends.into_iter().map(|end| &words[end - WORDS..end]).collect()
+}
+
+/// The key of words without numbers.
+fn in_order(words: &[Word<'_>]) -> Result<Key, PhraseError> {
+    let parts = || words.chunk_by(together);
+    let sure: Vec<Word<'_>> = parts().filter(|part| known(part) == part.len()).flatten().copied().collect();
+    let whole = runs(&sure);
+    let mut keys = whole.iter().filter_map(|run| Some((run[0].line, run[WORDS - 1].line, key(run).ok()?)));
+    if let Some((begin, end, found)) = keys.next() {
+        return match keys.find(|(first, last, other)| (*first > end || *last < begin) && *other != found) {
+            Some((first, ..)) => Err(PhraseError::Several(first.max(begin))),
+            None => Ok(found),
+        };
+    }
+    if let Some(found) = whole.iter().find_map(|run| key(&down_the_columns(run)?).ok()) {
+        return Ok(found);
+    }
+    let is_likely = |part: &&[Word<'_>]| part.len() == 1 || 2 * known(part) >= part.len();
+    let likely: Vec<Word<'_>> = parts().filter(is_likely).flatten().copied().collect();
+    let nearest = runs(&likely).into_iter().min_by_key(|run| WORDS - known(run));
+    if let Some(run) = nearest.filter(|run| known(run) > WORDS / 2) {
+        return key(run);
+    }
+    let lines = || likely.iter().filter(|word| word.known.is_some()).map(|word| word.line);
+    Err(PhraseError::Count { count: known(&likely), lines: lines().min().zip(lines().max()) })
+}
+
+/// The words of a table, column by column: a recovery sheet is printed so.
+fn down_the_columns<'a>(run: &[Word<'a>]) -> Option<Vec<Word<'a>>> {
+    let width = run.chunk_by(together).next()?.len();
+    let is_table = run.chunk_by(together).all(|row| row.len() == width);
+    is_table.then(|| (0..width).flat_map(|column| run[column..].iter().step_by(width)).copied().collect())
+}
+
+fn key(words: &[Word<'_>]) -> Result<Key, PhraseError> {
+    let known = (1..).zip(words).map(|(position, word)| {
+        word.known.ok_or_else(|| PhraseError::Unknown { line: word.line, position, word: excerpt(word.typed) })
+    });
+    let phrase = Zeroizing::new(known.collect::<Result<Vec<_>, _>>()?.join(" "));
+    let mnemonic = Mnemonic::parse_in_normalized(Language::English, &phrase).map_err(|_| PhraseError::Checksum)?;
+    let entropy = Zeroizing::new(mnemonic.to_entropy_array().0);
+    Ok(Zeroizing::new(std::array::from_fn(|at| entropy[at])))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn words_of(key: [u8; 32]) -> Vec<&'static str> {
+        Mnemonic::from_entropy(&key).unwrap().words().collect()
+    }
+
+    fn sample(seed: u16) -> [u8; 32] {
+        *blake3::hash(&seed.to_le_bytes()).as_bytes()
+    }
+
+    fn written(words: &[&str], form: &str) -> String {
+        (1..).zip(words).map(|(number, word)| form.replace('N', &number.to_string()).replace('X', word)).collect()
+    }
+
+    #[test]
+    fn the_words_are_found_however_they_are_written() {
+        let forms = ["X ", "X,", "• X\n", "“X” ", "(N) X\n", "Word N: X\n", "wordN=X ", "#N X\n", "N\nX\n", "NX;"];
+        // So many keys that some have "word", "cluster" or "march", and some notes fit the checksum.
+        for key in (0..600).map(sample) {
+            for form in forms {
+                let words = written(&words_of(key), form);
+                let text = format!("My 24 words for Potluck\nSecret\n\n{words}\n\nCluster\nPrinted 12 March 2026\n");
+                assert_eq!(read(&text).as_deref(), Ok(&key), "{text}");
+            }
+        }
+    }
+
+    #[test]
+    fn columns_and_first_letters_are_read() {
+        let words = words_of(sample(1));
+        let row = |row: usize| words[row..].iter().step_by(6).copied().collect::<Vec<_>>().join("\t") + "\n";
+        assert_eq!(read(&(0..6).map(row).collect::<String>()).as_deref(), Ok(&sample(1)));
+        let short: Vec<&str> = words.iter().map(|word| word.get(..4).unwrap_or(word)).collect();
+        assert_eq!(read(&format!("Key: {} (keep safe)", short.join(" "))).as_deref(), Ok(&sample(1)));
+    }
+
+    #[test]
+    fn a_slip_is_named() {
+        let mut words = words_of(sample(1));
+        assert_eq!(read(&written(&words[..23], "N. X\n")), Err(PhraseError::Missing(24)));
+        assert_eq!(read(&written(&words[..23], "X\n")), Err(PhraseError::Count { count: 23, lines: Some((1, 23)) }));
+        for form in ["N. X ", "X "] {
+            let both = [1, 2].map(|seed| written(&words_of(sample(seed)), form)).join("\n");
+            assert_eq!(read(&both), Err(PhraseError::Several(2)));
+        }
+        words.swap(3, 4);
+        assert_eq!(read(&words.join(" ")), Err(PhraseError::Checksum));
+        words[6] = "potluck";
+        for (form, line) in [("N. X\n", 7), ("X\n", 7), ("X ", 1)] {
+            let unknown = PhraseError::Unknown { line, position: 7, word: "potluck".into() };
+            assert_eq!(read(&written(&words, form)), Err(unknown));
+        }
+    }
+}
