@@ -4,6 +4,8 @@
 //! is `node.toml` in the data folder, or the one that `--config` names. Nothing here reads the clock or touches the
 //! data folder beyond that file, and nothing is changed at run time: a new configuration needs a new start.
 
+mod values;
+
 use std::{
     fmt, io,
     io::Read,
@@ -100,16 +102,19 @@ pub struct Settings {
     #[arg(long, env = "POTLUCK_HTTP", value_name = "ADDR")]
     pub http: Option<HttpAddress>,
     /// Disk space to offer, e.g. 500GB or 1.5TiB. Default: nine tenths of what is free
-    #[arg(long, env = "POTLUCK_CAPACITY", value_name = "SIZE")]
+    #[arg(long, env = "POTLUCK_CAPACITY", value_name = "SIZE", value_parser = ByteSize::space)]
+    #[serde(default, deserialize_with = "values::space")]
     pub capacity: Option<ByteSize>,
     /// Failure domain: nodes that may fail together share one. Default: as in the member certificate
     #[arg(long, env = "POTLUCK_ZONE", value_name = "NAME")]
     pub zone: Option<String>,
     /// Bytes a second for all background work together, a shard as 64 KiB at least; while clients are served a tenth of it, or a quarter for what is urgent. Default: 20MB
-    #[arg(long, env = "POTLUCK_BACKGROUND_BUDGET", value_name = "SIZE")]
+    #[arg(long, env = "POTLUCK_BACKGROUND_BUDGET", value_name = "SIZE", value_parser = ByteSize::speed)]
+    #[serde(default, deserialize_with = "values::speed")]
     pub background_budget: Option<ByteSize>,
     /// Most bytes that the node sends a second, whatever for. Default: no limit
-    #[arg(long, env = "POTLUCK_LIMIT_UPLOAD", value_name = "SIZE")]
+    #[arg(long, env = "POTLUCK_LIMIT_UPLOAD", value_name = "SIZE", value_parser = ByteSize::speed)]
+    #[serde(default, deserialize_with = "values::speed")]
     pub limit_upload: Option<ByteSize>,
     /// How long a node is away until what it holds is rebuilt elsewhere, if enough is reachable. Default: 3d
     #[arg(long, env = "POTLUCK_REPAIR_LAZY_AFTER", value_name = "TIME")]

@@ -1,0 +1,70 @@
+//! Addresses of machines, with or without their ports. No name is looked up here.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+
+use super::{Fault, HumanError, parsed};
+use crate::text::{bare, is_blank, trimmed};
+
+/// Where nodes listen unless they are told otherwise.
+pub const NODE_PORT: u16 = 4701;
+
+/// Longest name of a machine, in bytes (RFC 1035).
+const NAME_LIMIT: usize = 255;
+
+/// A machine and a port: `192.0.2.7`, `[2001:db8::7]:4701`, `nas.example.org:4701`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Address {
+    /// It was given in numbers.
+    Numeric(SocketAddr),
+    /// It has to be looked up.
+    Named(String, u16),
+}
+
+impl Address {
+    /// Reads an address, which has `port` unless it names another.
+    pub fn read(text: &str, port: u16) -> Result<Self, HumanError> {
+        parsed(text, |text| address(text, port))
+    }
+
+    /// Reads an address that needs no looking up: one in numbers, or `localhost`.
+    pub fn numeric(text: &str, port: u16) -> Result<SocketAddr, HumanError> {
+        parsed(text, |text| match address(text, port)? {
+            Self::Numeric(address) => Ok(address),
+            Self::Named(name, port) if name.eq_ignore_ascii_case("localhost") => Ok((Ipv4Addr::LOCALHOST, port).into()),
+            Self::Named(_, port) => Err(Fault::Name(port)),
+        })
+    }
+
+    /// The entries of a list that has commas, semicolons or blanks between them.
+    pub fn list(text: &str) -> impl Iterator<Item = &str> {
+        bare(text).split(|letter| is_blank(letter) || ",;\"'".contains(letter)).filter(|entry| !entry.is_empty())
+    }
+}
+
+fn address(text: &str, usual: u16) -> Result<Address, Fault> {
+    if let Ok(address) = text.parse() {
+        return Ok(Address::Numeric(address));
+    }
+    let (host, port) = text.rsplit_once(':').map_or((text, None), |(host, port)| (trimmed(host), Some(trimmed(port))));
+    // `2001:db8::7:4701` is an address in itself, but hardly the one that is meant.
+    if host.parse::<Ipv6Addr>().is_ok() && port.is_some_and(|port| port.len() >= 4 && port.parse::<u16>().is_ok()) {
+        return Err(Fault::Brackets(usual));
+    }
+    let ip = |text: &str| text.strip_prefix('[').and_then(|ip| ip.strip_suffix(']')).unwrap_or(text).parse::<IpAddr>();
+    if let Ok(ip) = ip(text) {
+        return Ok(Address::Numeric((ip, usual).into()));
+    }
+    if let Ok(port) = text.strip_prefix(':').unwrap_or(text).parse() {
+        return Err(Fault::OnlyPort(port));
+    }
+    let port = port.map_or(Ok(usual), str::parse).map_err(|_| Fault::Port(usual));
+    // A resolver would take `192.168.7` for 192.168.0.7, and `010` for 8: a name has a letter.
+    let is_name = host.len() <= NAME_LIMIT
+        && host.contains(char::is_alphabetic)
+        && host.chars().all(|letter| letter.is_alphanumeric() || "-_.".contains(letter));
+    match ip(host) {
+        Ok(ip) => Ok(Address::Numeric((ip, port?).into())),
+        Err(_) if is_name && !text.contains('/') => Ok(Address::Named(host.into(), port?)),
+        Err(_) => Err(Fault::Address(usual)),
+    }
+}

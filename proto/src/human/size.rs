@@ -1,0 +1,140 @@
+//! Numbers of bytes, and of bytes a second. A unit is never guessed.
+
+use std::{fmt, str::FromStr};
+
+use serde::Serialize;
+
+use super::number::Number;
+use super::{Fault, HumanError, parsed};
+use crate::text::trimmed;
+
+/// A number of bytes.
+///
+/// Written as a number and a unit: `B`, `kB`, `MB`, `GB`, `TB`, `PB` (powers of 1000) or `KiB`, `MiB`, `GiB`, `TiB`,
+/// `PiB` (powers of 1024), in any case, also as `GByte` or `gigabytes`. A fraction is rounded down to whole bytes. A
+/// large number alone is bytes. `500`, `500G` and `1.500GB` are refused: each may mean two things.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(into = "String")]
+pub struct ByteSize(pub u64);
+
+/// Prefixes of units: spelled out, as printed, and their bytes. A size is printed with the first that divides it.
+const SIZES: [(&str, &str, u64); 11] = [
+    ("pebi", "Pi", 1 << 50),
+    ("peta", "P", 1000 * TERA),
+    ("tebi", "Ti", 1 << 40),
+    ("tera", "T", TERA),
+    ("gibi", "Gi", 1 << 30),
+    ("giga", "G", 1_000_000_000),
+    ("mebi", "Mi", 1 << 20),
+    ("mega", "M", 1_000_000),
+    ("kibi", "Ki", 1 << 10),
+    ("kilo", "k", 1_000),
+    ("", "", 1),
+];
+
+/// Nobody means thousands of this unit or a larger one: `1.819TiB` is a fraction.
+const TERA: u64 = 1_000_000_000_000;
+
+/// The least number that is bytes without a unit. With a smaller one people think of megabytes or gigabytes.
+const BARE_LEAST: u64 = 10_000;
+
+/// The same for space on disks.
+const BARE_SPACE_LEAST: u64 = 1_000_000;
+
+impl ByteSize {
+    /// Reads a capacity or a quota. A number below a million needs a unit here.
+    pub fn space(text: &str) -> Result<Self, HumanError> {
+        parsed(text, |text| size(text, BARE_SPACE_LEAST))
+    }
+
+    /// Reads bytes a second: `2MB`, `2MB/s`, or as lines are sold, `16Mbit/s` and `16Mbps`.
+    pub fn speed(text: &str) -> Result<Self, HumanError> {
+        parsed(text, |text| {
+            let each_second = without(text, &["/s", "/ s", "/sec", "/second", "per second"]).map(trimmed);
+            let amount = each_second.unwrap_or(text);
+            match without(amount, &["bit", "bits", "bps"]) {
+                Some(number) => {
+                    let in_a_byte = if amount.ends_with("Bps") { 1 } else { 8 };
+                    Ok(Self(size(&format!("{number}B"), 0)?.0 / in_a_byte))
+                }
+                None if each_second.is_some() && amount.ends_with('b') && amount.contains(char::is_uppercase) => {
+                    Err(Fault::Bits)
+                }
+                None => size(amount, BARE_LEAST),
+            }
+        })
+    }
+}
+
+impl FromStr for ByteSize {
+    type Err = HumanError;
+
+    fn from_str(text: &str) -> Result<Self, HumanError> {
+        parsed(text, |text| size(text, BARE_LEAST))
+    }
+}
+
+fn size(text: &str, bare_least: u64) -> Result<ByteSize, Fault> {
+    let (number, unit) = Number::split(text)?;
+    if unit.is_empty() && !number.has_fraction() {
+        let bytes = number.times(1)?;
+        return if (1..bare_least).contains(&bytes) { Err(Fault::FewBytes(bytes)) } else { Ok(ByteSize(bytes)) };
+    }
+    let factor = factor(unit).ok_or(if unit.ends_with("/s") { Fault::Speed } else { Fault::SizeUnit })?;
+    if number.may_be_thousands() && factor < TERA {
+        return Err(Fault::Thousands);
+    }
+    match number.times(factor)? {
+        // Zero often means "no limit".
+        0 if number.value() > 0.0 => Err(Fault::BelowByte),
+        bytes => Ok(ByteSize(bytes)),
+    }
+}
+
+fn factor(unit: &str) -> Option<u64> {
+    // Kubernetes writes `500Gi`.
+    let prefix = without(unit, &["b", "byte", "bytes"]).or(unit.ends_with('i').then_some(unit))?;
+    let found =
+        SIZES.iter().find(|(long, short, _)| [long, short].iter().any(|name| name.eq_ignore_ascii_case(prefix)));
+    found.map(|(.., factor)| *factor)
+}
+
+/// A text without one of these endings, in any case.
+fn without<'a>(text: &'a str, endings: &[&str]) -> Option<&'a str> {
+    endings.iter().find_map(|ending| {
+        let (rest, end) = text.split_at_checked(text.len().checked_sub(ending.len())?)?;
+        end.eq_ignore_ascii_case(ending).then_some(rest)
+    })
+}
+
+impl fmt::Display for ByteSize {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let fits = |factor: u64| self.0 != 0 && self.0.is_multiple_of(factor);
+        let (name, factor) = SIZES.iter().find(|unit| fits(unit.2)).map_or(("", 1), |unit| (unit.1, unit.2));
+        write!(f, "{}{name}B", self.0 / factor)
+    }
+}
+
+impl From<ByteSize> for String {
+    fn from(size: ByteSize) -> Self {
+        size.to_string()
+    }
+}
+
+/// A number of bytes to look at, rounded: `17 B`, `1.5 KiB`, `256 MiB`.
+#[must_use]
+pub fn rough(bytes: u64) -> String {
+    const UNITS: [&str; 6] = ["KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
+    if bytes < 1024 {
+        return format!("{bytes} B");
+    }
+    let mut value = bytes as f64 / 1024.0;
+    let mut unit = 0;
+    // 999.95 would be printed with four digits.
+    while value >= 999.95 && unit + 1 < UNITS.len() {
+        value /= 1024.0;
+        unit += 1;
+    }
+    let text = if value < 99.95 { format!("{value:.1}") } else { format!("{value:.0}") };
+    format!("{} {}", text.strip_suffix(".0").unwrap_or(&text), UNITS[unit])
+}

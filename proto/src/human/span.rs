@@ -1,0 +1,150 @@
+//! Spans of time, by the clock and by the calendar. A number without a unit is never one.
+
+use std::{fmt, str::FromStr, time::Duration};
+
+use serde::{Deserialize, Serialize};
+
+use super::number::Number;
+use super::{Fault, HumanError, parsed};
+use crate::text::trimmed;
+
+/// A span of time.
+///
+/// Written as numbers with units `ms`, `s`, `m`, `h`, `d` (24 hours), `w` or their names, the largest first: `15m`,
+/// `1h 30m`, `1.5h`, `7 days`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct Span(pub Duration);
+
+/// A span by the calendar, written like a [`Span`] with the units `y`, `m` (months, as restic has it), `w`, `d`, `h`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct CalendarSpan {
+    /// Months, twelve for each year.
+    pub months: u32,
+    /// Days, seven for each week.
+    pub days: u32,
+    /// Hours.
+    pub hours: u32,
+}
+
+/// A unit's length. The order is that of the lengths.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Unit {
+    Millis(u64),
+    Months(u64),
+}
+
+const MINUTE: u64 = 60_000;
+const HOUR: u64 = 60 * MINUTE;
+const DAY: u64 = 24 * HOUR;
+
+/// Units that are printed, in milliseconds, largest first.
+const SPANS: [(&str, u64); 5] = [("d", DAY), ("h", HOUR), ("m", MINUTE), ("s", 1_000), ("ms", 1)];
+
+/// The unit of a name, where a lone `m` stands for `m`.
+fn unit(name: &str, m: Unit) -> Result<Unit, Fault> {
+    Ok(match name.to_ascii_lowercase().as_str() {
+        "y" | "yr" | "yrs" | "year" | "years" => Unit::Months(12),
+        "mo" | "month" | "months" => Unit::Months(1),
+        "w" | "wk" | "wks" | "week" | "weeks" => Unit::Millis(7 * DAY),
+        "d" | "day" | "days" => Unit::Millis(DAY),
+        "h" | "hr" | "hrs" | "hour" | "hours" => Unit::Millis(HOUR),
+        "m" => m,
+        "min" | "mins" | "minute" | "minutes" => Unit::Millis(MINUTE),
+        "s" | "sec" | "secs" | "second" | "seconds" => Unit::Millis(1_000),
+        "ms" | "msec" | "millisecond" | "milliseconds" => Unit::Millis(1),
+        _ => return Err(Fault::SpanUnit),
+    })
+}
+
+fn terms(mut text: &str, m: Unit) -> Result<Vec<(Number, Unit)>, Fault> {
+    let mut terms: Vec<(Number, Unit)> = Vec::new();
+    loop {
+        let (number, rest) = Number::split(text)?;
+        let (name, rest) = rest.split_at(rest.find(|letter: char| !letter.is_alphabetic()).unwrap_or(rest.len()));
+        let unit = unit(name, m)?;
+        // To systemd `6M` is half a year.
+        if name == "M" && unit == Unit::Millis(MINUTE) && terms.is_empty() {
+            return Err(Fault::CapitalM);
+        }
+        if number.may_be_thousands() {
+            return Err(Fault::Thousands);
+        }
+        if terms.last().is_some_and(|(_, before)| *before <= unit) {
+            return Err(Fault::Order);
+        }
+        terms.push((number, unit));
+        let rest = trimmed(rest.trim_start_matches([',', '.']));
+        if rest.is_empty() {
+            return Ok(terms);
+        }
+        text = trimmed(rest.strip_prefix("and").unwrap_or(rest));
+    }
+}
+
+impl FromStr for Span {
+    type Err = HumanError;
+
+    fn from_str(text: &str) -> Result<Self, HumanError> {
+        parsed(text, |text| {
+            let mut millis = 0_u64;
+            for (number, unit) in terms(text, Unit::Millis(MINUTE))? {
+                let Unit::Millis(factor) = unit else { return Err(Fault::Months) };
+                millis = millis.checked_add(number.times(factor)?).ok_or(Fault::TooLarge)?;
+            }
+            Ok(Self(Duration::from_millis(millis)))
+        })
+    }
+}
+
+impl FromStr for CalendarSpan {
+    type Err = HumanError;
+
+    fn from_str(text: &str) -> Result<Self, HumanError> {
+        parsed(text, |text| {
+            let in_these_units = |fault| if fault == Fault::SpanUnit { Fault::Calendar } else { fault };
+            let mut span = Self::default();
+            for (number, unit) in terms(text, Unit::Months(1)).map_err(in_these_units)? {
+                let (sum, factor) = match unit {
+                    Unit::Months(months) if number.is_whole_times(months) => (&mut span.months, months),
+                    Unit::Millis(ms @ DAY..) if number.is_whole_times(ms / DAY) => (&mut span.days, ms / DAY),
+                    Unit::Millis(ms @ HOUR..) if number.is_whole_times(ms / HOUR) => (&mut span.hours, ms / HOUR),
+                    _ => return Err(Fault::Calendar),
+                };
+                *sum =
+                    u32::try_from(number.times(factor)?.saturating_add((*sum).into())).map_err(|_| Fault::TooLarge)?;
+            }
+            Ok(span)
+        })
+    }
+}
+
+impl fmt::Display for Span {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut millis = u64::try_from(self.0.as_millis()).unwrap_or(u64::MAX);
+        if millis == 0 {
+            return f.write_str("0s");
+        }
+        for (name, factor) in SPANS {
+            if millis >= factor {
+                write!(f, "{}{name}", millis / factor)?;
+                millis %= factor;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl TryFrom<String> for Span {
+    type Error = HumanError;
+
+    fn try_from(text: String) -> Result<Self, HumanError> {
+        text.parse()
+    }
+}
+
+impl From<Span> for String {
+    fn from(span: Span) -> Self {
+        span.to_string()
+    }
+}
