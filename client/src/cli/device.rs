@@ -33,8 +33,8 @@ pub(super) struct Add {
     /// What it may do
     #[arg(long, value_enum, default_value_t = Role::Backup)]
     may: Role,
-    /// Until when; without it there is no end. 2026-12-19, '2026-12-19 10:30' or 2026-12-19T10:30:00Z
-    #[arg(long, value_name = "TIME", value_parser = dates::parse)]
+    /// Until when; without it there is no end. 2026-12-19 (all that day), '2026-12-19 10:30' or 2026-12-19T10:30:00Z
+    #[arg(long, value_name = "TIME", value_parser = dates::parse_end)]
     until: Option<u64>,
     #[command(flatten)]
     options: Options,
