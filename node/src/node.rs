@@ -533,8 +533,9 @@ impl Node {
         let heads = Arc::new(heads);
         let gate = MemberGate::new(&identity, &membership, &parts.clock);
         let endpoint = (parts.bind)(&identity.key, Arc::new(gate), parts.limits.clone())?;
-        // Should that be lost, what is in the trash would stay there until the node has run as long again.
-        let ran_before_ms = running_ms(&folder)?.max(store.with_table(Table::last_trashed));
+        // The trash stands in for a running time that is lost, and for no other: older records may name a time to come.
+        let written = Some(running_ms(&folder)?).filter(|ms| *ms > 0);
+        let ran_before_ms = written.unwrap_or_else(|| store.with_table(Table::last_trashed));
         let announced = Announced::read(&folder)?;
         let was_leaving = membership.view().table.record(&identity.node()).is_some_and(|record| record.leaving);
         let (handle, queue) = swim::queue();

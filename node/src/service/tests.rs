@@ -26,6 +26,11 @@ fn key(seed: u8) -> SecretKey {
 
 /// The only node of its cluster, with its shards in memory.
 async fn node(folder: &Path) -> Node {
+    node_with(folder, |_| {}).await
+}
+
+/// The same, with a store that `fill` has written to before the start.
+async fn node_with(folder: &Path, fill: impl FnOnce(&SegmentStore)) -> Node {
     identity::found(folder, None, 0, &mut StdRng::seed_from_u64(1)).unwrap();
     let settings = Settings {
         listen: Some(([127, 0, 0, 1], 0).into()),
@@ -36,6 +41,7 @@ async fn node(folder: &Path) -> Node {
     let config = settings.finish(folder.into()).unwrap();
     let disk = FaultyDisk::new(1, 1 << 30, Faults::default());
     let store = Arc::new(SegmentStore::simulated(disk, 1 << 30).unwrap());
+    fill(&store);
     let parts = Parts {
         store: Arc::new(move |_, _, _| Ok(store.clone())),
         executor: Executor::inline(),
@@ -285,4 +291,25 @@ async fn a_device_names_no_sweep_that_its_vault_has_not_come_to() {
     assert_eq!(hold(&peer, 99).await, Ok(()));
     put(&peer, 5, 77).await.unwrap();
     node.stop().await;
+}
+
+/// An older record says when its time in the trash ends. With a shorter `trash_time` that time begins days from now.
+#[tokio::test]
+async fn the_trash_sets_the_running_time_only_where_that_is_lost() {
+    const DAY_MS: u64 = 86_400_000;
+    for (written, days) in [(Some(DAY_MS), 1), (None, 6)] {
+        let folder = tempfile::tempdir().unwrap();
+        let fill = |store: &SegmentStore| {
+            let data = Bytes::from(vec![5; 128 << 10]);
+            let header = stripe(&key(3), &data);
+            store.put(&header, 0, &data, &blocks::hash_shard(&data).1, 0).unwrap();
+            store.trash(ShardKey { stripe: header.id(), index: 0 }, 6 * DAY_MS).unwrap();
+            if let Some(running_ms) = written {
+                std::fs::write(folder.path().join(crate::node::RUNNING), running_ms.to_le_bytes()).unwrap();
+            }
+        };
+        let node = node_with(folder.path(), fill).await;
+        assert_eq!(node.core().running_ms() / DAY_MS, days);
+        node.stop().await;
+    }
 }
