@@ -8,6 +8,7 @@ use bytes::Bytes;
 use potluck_proto::scheme::{self, ASSUMED_UPTIME};
 use potluck_proto::stripe::Scheme;
 
+use super::losses::unless_lost;
 use super::writer::Writer;
 use super::{Session, SessionError, State, home};
 use crate::vault::entry::{Entry, Kind};
@@ -68,7 +69,7 @@ impl Session {
         Ok(state.root.is_none()
             && match &state.snapshots {
                 None => true,
-                Some(root) => root.count == 1 && self.noted_scheme(state).await?.is_some(),
+                Some(root) => root.count == 1 && unless_lost(self.noted_scheme(state).await)?.flatten().is_some(),
             })
     }
 }
@@ -83,8 +84,13 @@ impl Writer {
         let keys = session.inner.keys.clone();
         let (mut there, snapshots): (Vec<Bytes>, Root) = (Vec::new(), self.joined.snapshots.clone());
         let mut scan = Scan::new(&keys, &snapshots, FOLDER.into());
-        while let Some((key, _)) = scan.next(&self.upload).await? {
-            there.push(key);
+        loop {
+            match unless_lost(scan.next(&self.upload).await.map_err(SessionError::from))? {
+                Some(Some((key, _))) => there.push(key),
+                Some(None) => break,
+                // No commit fails for this note: a later one makes it.
+                None => return Ok(()),
+            }
         }
         let said = there.iter().find_map(|key| chosen(key));
         let nodes = session.inner.cluster.members().ring().len();

@@ -54,7 +54,8 @@ impl Writer {
         let (base, session) = (&self.base, &self.session);
         let reader = session.reader(base);
         let mut all = Everything::of(&keys, base.root.clone(), None);
-        for kept in session.snapshots(base).await?.iter().filter(|kept| kept.by.is_none() || session.trusts(kept)) {
+        let (listed, _) = session.snapshots_that_are_listed(base).await?;
+        for kept in listed.iter().filter(|kept| kept.by.is_none() || session.trusts(kept)) {
             all.add(&kept.snapshot);
         }
         let (mut chunks, mut ended) = (Vec::new(), false);

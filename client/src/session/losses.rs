@@ -2,7 +2,8 @@
 //!
 //! A lost tree node takes all below it along, though its data may be there. Whoever reads goes on with the rest. A
 //! prune must not: the sweep would not list what is below, and nodes would delete it. So it lets go of what is lost
-//! first, and that only if nobody is away who may have it, or the vault's owner says so.
+//! first, and only if the vault's owner says so. That all nodes answer proves no loss: a node's disk may be unplugged,
+//! or a newer program may have written what this one cannot read.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::fmt;
@@ -97,6 +98,14 @@ pub fn is_loss(why: &SessionError) -> bool {
         SessionError::Read(ReadError::NotFound { .. } | ReadError::Unreadable { .. })
             | SessionError::Vault(VaultError::Decode { .. } | VaultError::Open(_) | VaultError::WrongId(_))
     )
+}
+
+/// `None` in the place of an error that is a loss, for work that can do without the result.
+pub(super) fn unless_lost<T>(read: Result<T, SessionError>) -> Result<Option<T>, SessionError> {
+    match read {
+        Err(why) if is_loss(&why) => Ok(None),
+        read => read.map(Some),
+    }
 }
 
 /// Why something cannot be read, without advice.

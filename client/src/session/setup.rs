@@ -22,6 +22,7 @@ use tokio::time::Instant;
 use zeroize::Zeroizing;
 
 use super::home::Profile;
+use super::losses::unless_lost;
 use super::outage::Outage;
 use super::state::Heads;
 use super::{CLOSE_DEADLINE, Environment, Fetcher, HomeError, Inner, Session, SessionError, State, VaultFolder};
@@ -241,9 +242,11 @@ impl Session {
     /// of these heads' commits.
     pub(super) async fn adopt_scheme(&self, heads: &[SignedHead], state: &State) -> Result<(), SessionError> {
         let nodes = self.inner.cluster.members().ring().len();
-        match self.noted_scheme(state).await? {
-            Some(chosen) => self.adopt_choice(chosen.filter(|chosen| scheme::fits(*chosen, nodes).is_ok()))?,
-            None => self.adopt_scheme_of_commit(heads, nodes).await?,
+        match unless_lost(self.noted_scheme(state).await)? {
+            Some(Some(chosen)) => self.adopt_choice(chosen.filter(|chosen| scheme::fits(*chosen, nodes).is_ok()))?,
+            Some(None) => self.adopt_scheme_of_commit(heads, nodes).await?,
+            // The files matter more than this note: the cluster's size decides.
+            None => {}
         }
         // That says nothing of what was stored while the cluster was smaller. It stays unknown where there is too much
         // to look at, or nodes are away: a recovery does not wait for that.

@@ -25,7 +25,7 @@ use crate::vault::keys::VaultSecret;
 use crate::vault::snapshot::Snapshot;
 use crate::vault::tree;
 
-mod losses;
+pub(crate) mod losses;
 mod together;
 
 /// Three nodes, of which two are a quorum, and a device.

@@ -103,10 +103,10 @@ async fn a_device_that_is_new_to_a_vault_codes_data_as_was_chosen_last() {
 }
 
 /// Two snapshots and the present files share all but one leaf of their trees, and what they share is lost.
-async fn broken(setup: &Setup) -> (Session, TempDir) {
+async fn broken(setup: &Setup, folder: &str) -> (Session, TempDir) {
     let progress = Progress::default();
     let (mut draft, mut writer) = (Draft::default(), setup.device.writer_within(PATIENCE).await.unwrap());
-    let name = |number: u32| Bytes::from(format!("{number:03}"));
+    let name = |number: u32| Bytes::from(format!("{folder}{number:03}"));
     for number in 0..300 {
         let source = writer.prepare(Cursor::new(vec![7; 100]));
         let (entry, _) = writer.take(source, None, &progress).await.unwrap();
@@ -134,10 +134,36 @@ async fn broken(setup: &Setup) -> (Session, TempDir) {
     Setup::device(&setup.world, 9).await
 }
 
+/// A vault that has lost all files of a folder but those near `150`, and what keeps its nodes running.
+pub(crate) async fn with_lost_leaves(folder: &'static str) -> (Session, impl Sized) {
+    let setup = Setup::new().await;
+    let (device, home) = broken(&setup, folder).await;
+    (device, (setup, home))
+}
+
+#[tokio::test]
+async fn a_lost_list_of_snapshots_keeps_no_new_device_from_the_vault() {
+    let setup = Setup::new().await;
+    setup.put("a").await;
+    let lost = stripes(&setup.world);
+    setup.put("b").await;
+    for (_, fake) in setup.world.nodes.values() {
+        fake.state().shards.retain(|(stripe, _), _| !lost.contains(stripe));
+    }
+    let (device, _home) = Setup::device(&setup.world, 9).await;
+    let (heads, state) = (device.read_heads().await.unwrap(), device.state().await.unwrap());
+    device.snapshots(&state).await.unwrap_err();
+    device.adopt_scheme(&heads.heads, &state).await.unwrap();
+    let mut writer = device.writer_within(PATIENCE).await.unwrap();
+    writer.know_chunks(true).await.unwrap();
+    writer.put_file("c".into(), Meta::default(), Cursor::new("c"), &Progress::default()).await.unwrap();
+    assert_eq!(writer.commit().await.unwrap().files, 3);
+}
+
 #[tokio::test]
 async fn a_lost_part_of_a_tree_stops_neither_reading_nor_a_check_nor_for_ever_a_prune() {
     let setup = Setup::new().await;
-    let (device, _home) = broken(&setup).await;
+    let (device, _home) = broken(&setup, "").await;
     let state = device.state().await.unwrap();
     let reader = device.reader(&state);
     let (mut scan, mut found, mut lacking) = (reader.scan(Bytes::new()), 0, 0);
@@ -186,7 +212,7 @@ async fn a_lost_part_of_a_tree_stops_neither_reading_nor_a_check_nor_for_ever_a_
 #[tokio::test]
 async fn who_is_away_may_have_what_is_lost() {
     let setup = Setup::new().await;
-    let (device, _home) = broken(&setup).await;
+    let (device, _home) = broken(&setup, "").await;
     setup.world.kill(setup.nodes[2]);
     device.inner.cluster.refresh().await.unwrap();
     let state = device.state().await.unwrap();
