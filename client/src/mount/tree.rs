@@ -5,6 +5,7 @@
 use std::collections::{HashMap, VecDeque};
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -14,7 +15,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 use super::inodes::{Attributes, Inode, Inodes, Owner};
 use crate::cluster::ReadError;
-use crate::session::{FileReader, Reader, SessionError};
+use crate::session::{FileReader, Reader, SessionError, is_loss};
 use crate::vault::entry::{Entry, TARGET_LIMIT};
 use crate::vault::path::{self, PathError};
 
@@ -84,6 +85,8 @@ impl Window {
 pub(super) struct OpenDir {
     key: Bytes,
     told: Mutex<VecDeque<(u64, Bytes)>>,
+    /// A part that cannot be read was stepped over: the listing ends with an error.
+    lacks: AtomicBool,
 }
 
 /// A line of a directory.
@@ -231,10 +234,26 @@ impl Tree {
             Err(error) if self.renews(&error).await => self.reader().lookup(&path).await,
             found => found,
         };
+        let found = match found {
+            Err(error) if is_loss(&error) => self.folder_with_remains(&path).await.map(Some).ok_or(error),
+            found => found,
+        };
         let (key, entry) = found.map_err(|error| self.errno(error))?.ok_or(Errno::ENOENT)?;
         let attributes = Attributes::of(&entry).ok_or(Errno::ENOENT)?;
         let ino = lock(&self.inodes).remember(&key, attributes);
         Ok(attributes.to_stat(ino, self.owner))
+    }
+
+    /// The folder at a path whose own entry cannot be read, if something in it can.
+    async fn folder_with_remains(&self, path: &[u8]) -> Option<(Bytes, Entry)> {
+        let (reader, key) = (self.reader(), path::dir_of(path));
+        let mut scan = reader.scan(key.clone());
+        loop {
+            match scan.next().await {
+                Ok(found) => return found.map(|_| (key, Entry::dir())),
+                Err(_) => _ = scan.skip()?,
+            }
+        }
     }
 
     pub(super) async fn link_target(&self, ino: INodeNo) -> Result<Bytes, Errno> {
@@ -298,7 +317,7 @@ impl Tree {
         if inode.attributes.kind != FileType::Directory {
             return Err(Errno::ENOTDIR);
         }
-        Ok(lock(&self.dirs).add(OpenDir { key: inode.key, told: Mutex::default() }))
+        Ok(lock(&self.dirs).add(OpenDir { key: inode.key, told: Mutex::default(), lacks: false.into() }))
     }
 
     pub(super) fn dir(&self, handle: FileHandle) -> Result<Arc<OpenDir>, Errno> {
@@ -309,16 +328,22 @@ impl Tree {
         lock(&self.dirs).open.remove(&handle.0);
     }
 
-    /// The lines of a directory after the position `offset`, some of them; none after the last.
+    /// The lines of a directory after the position `offset`, some of them; none after the last. Where a part is lost
+    /// all other lines come first, and then an error: no program is to take them for all.
     pub(super) async fn lines(&self, dir: &OpenDir, offset: u64) -> Result<Vec<Line>, Errno> {
-        let lines = match self.page(dir, offset).await {
-            Err(error) if self.renews(&error).await => self.page(dir, offset).await,
+        if offset == 0 {
+            dir.lacks.store(false, Ordering::Relaxed);
+        }
+        let lines = match self.page(dir, offset, false).await {
+            Err(error) if self.renews(&error).await || is_loss(&error) => self.page(dir, offset, true).await,
             lines => lines,
         };
-        lines.map_err(|error| self.errno(error))
+        let lines = lines.map_err(|error| self.errno(error))?;
+        if lines.is_empty() && dir.lacks.load(Ordering::Relaxed) { Err(Errno::EIO) } else { Ok(lines) }
     }
 
-    async fn page(&self, dir: &OpenDir, offset: u64) -> Result<Vec<Line>, SessionError> {
+    /// With `skip`, parts that are lost are stepped over.
+    async fn page(&self, dir: &OpenDir, offset: u64, skip: bool) -> Result<Vec<Line>, SessionError> {
         let mut lines = Vec::new();
         if offset < FIRST_LISTED {
             lines.extend(self.dots(dir).into_iter().skip(offset as usize));
@@ -329,9 +354,17 @@ impl Tree {
         let (mut at, from) = told.unwrap_or_else(|| (FIRST_LISTED, dir.key.clone()));
         let reader = self.reader();
         let mut listing = reader.list_from(&dir.key, from)?;
-        while lines.len() < PAGE
-            && let Some(listed) = listing.next().await?
-        {
+        while lines.len() < PAGE {
+            let listed = match listing.next().await {
+                Ok(Some(listed)) => listed,
+                Ok(None) => break,
+                Err(error) if skip && is_loss(&error) && listing.skip().is_some() => {
+                    dir.lacks.store(true, Ordering::Relaxed);
+                    self.fail(error.to_string());
+                    continue;
+                }
+                Err(error) => return Err(error),
+            };
             let entry = listed.entry.unwrap_or_else(Entry::dir);
             let name = path::name(&listed.key);
             let Some(attributes) = Attributes::of(&entry).filter(|_| showable(name)) else { continue };
@@ -417,5 +450,24 @@ mod tests {
         }
         assert_eq!(after(b"a/b"), &b"a/b\0"[..]);
         assert_eq!(after(b"a/b/"), &b"a/b0"[..]);
+    }
+
+    #[tokio::test]
+    async fn only_what_is_lost_of_a_folder_gives_an_error() {
+        let (session, _nodes) = crate::session::tests::losses::with_lost_leaves("photos/").await;
+        let reader = session.reader(&session.state().await.unwrap());
+        let tree = Tree::new(reader, Owner { uid: 0, gid: 0 }, mpsc::channel(1).0);
+        let folder = tree.find(INodeNo::ROOT, "photos".as_ref()).await.unwrap().ino;
+        let file = tree.find(folder, "150".as_ref()).await.unwrap().ino;
+        assert_eq!(tree.read(&tree.opened(file).await.unwrap(), 0, 9).await.unwrap(), "new");
+        assert_eq!(tree.find(folder, "000".as_ref()).await.unwrap_err(), Errno::EIO);
+
+        let (dir, mut names) = (tree.dir(tree.open_dir(folder).unwrap()).unwrap(), Vec::new());
+        while let Ok(lines) = tree.lines(&dir, names.len() as u64).await {
+            assert!(!lines.is_empty(), "the listing ends as if it were whole");
+            lines.iter().for_each(|line| tree.passed(&dir, line));
+            names.extend(lines.into_iter().map(|line| line.name));
+        }
+        assert!(names.contains(&"150".into()), "{names:?}");
     }
 }

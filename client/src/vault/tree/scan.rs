@@ -155,9 +155,15 @@ impl<'k> Scan<'k> {
     }
 
     /// Leaves out the part that could not be read just now, and says how much that is: after an error. It may reach
-    /// beyond the prefix.
+    /// beyond the prefix, and then the scan ends.
     pub fn skip(&mut self) -> Option<Skipped> {
-        self.walker.skip()
+        let is_beyond = |last: &Bytes| *last > self.prefix && !last.starts_with(&self.prefix);
+        let ends = matches!(self.walker.peek(), Some(Part::Subtree(Some(last), _)) if is_beyond(last));
+        let skipped = self.walker.skip();
+        if ends {
+            self.walker.parts.clear();
+        }
+        skipped
     }
 }
 
