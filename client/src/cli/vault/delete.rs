@@ -1,7 +1,6 @@
 //! `potluck vault delete`: lets go of all that a vault holds, so that its space comes back.
 
 use clap::Args;
-use potluck_proto::cert::Rights;
 use serde_json::json;
 
 use super::agree;
@@ -25,10 +24,9 @@ pub(in crate::cli) struct Delete {
     pub(super) options: Options,
 }
 
-/// The devices that would go on storing things.
+/// The devices that are still let in. Readers are among them: once their list is gone, nobody can send them away.
 fn let_in(devices: Vec<Device>) -> Vec<String> {
-    let writes = |device: &Device| !device.revoked && device.cert.rights().contains(Rights::WRITE);
-    devices.into_iter().filter(writes).map(|device| device.name).collect()
+    devices.into_iter().filter(|device| !device.revoked).map(|device| device.name).collect()
 }
 
 pub(super) async fn delete(context: &Context<'_>, delete: Delete) -> anyhow::Result<u8> {
