@@ -20,7 +20,7 @@ use crate::session::{Loss, Losses, Progress, Session};
 /// Most of a stripe that may be dead, in percent, if the user does not say.
 const DEAD: u8 = 30;
 
-/// What a prune ends with that let go of something which nobody had said is lost.
+/// What a prune ends with where something is lost, and nobody is away who may have it.
 const DAMAGED: u8 = 6;
 
 /// What `--accept-loss` means without a name: commits that may come back.
@@ -35,7 +35,7 @@ const PAUSE: Duration = Duration::from_millis(500);
 #[command(
     after_help = "What no file and no snapshot needs any more goes to the nodes' trash, and is deleted after seven days there, or whatever their \
 operators chose; after one day where space is short.\nUntil then 'potluck undelete' brings snapshots back. Other devices may write meanwhile, and this can be broken off and run \
-again at any time.\nWhere a part of a snapshot's list of files cannot be read, nothing is pruned while a node is away that may have it. If that node is gone \
+again at any time.\nWhere a part of a snapshot's list of files cannot be read, nothing is pruned. If that part is gone \
 for good,\n'--accept-loss ID' goes on: the snapshot keeps all other files."
 )]
 pub(super) struct Prune {
@@ -77,7 +77,7 @@ pub(super) struct Stats {
 pub(super) async fn stats(context: &Context<'_>) -> anyhow::Result<u8> {
     let (session, screen) = (context.open().await?, context.screen);
     let state = context.state(&session, false).await?;
-    let kept = session.snapshots(&state).await?;
+    let kept = context.snapshots(&session, &state).await?;
     let plan = session.plan_prune(&state, f64::from(DEAD) / 100.0);
     let plan = waiting(screen, "nodes to tell of the vault's stripes", plan).await?;
     tell_losses(screen, &plan.losses);
@@ -151,12 +151,23 @@ pub(super) async fn run(context: &Context<'_>, session: &Session, prune: &Prune)
     let plan = session.plan_prune(&state, f64::from(prune.max_unused) / 100.0);
     let plan = waiting(screen, "nodes to tell of the vault's stripes", plan).await?;
     tell_losses(screen, &plan.losses);
-    let mut known = true;
     if let Some(writer) = &mut writer
         && !plan.losses.all.is_empty()
     {
-        known = may_go_on(&plan.losses, &prune.accept_loss)?;
+        match may_go_on(&plan.losses, &prune.accept_loss) {
+            Err(why) if plan.losses.are_final() => {
+                screen.warn(why.to_string());
+                return Ok(DAMAGED);
+            }
+            verdict => verdict?,
+        }
         writer.let_go(&plan.losses).await?;
+    }
+    if plan.put_off > 0 {
+        screen.warn(format!(
+            "{} are left for the next prune: space is too short to move all that is still needed beside them",
+            human::size(plan.put_off)
+        ));
     }
     let moves = match plan.moves {
         0 => String::new(),
@@ -232,8 +243,7 @@ pub(super) async fn run(context: &Context<'_>, session: &Session, prune: &Prune)
             screen.warn(format!("{left} cannot be read now and did not move: nothing is lost by that ({why})"));
             Ok(why.exit_code())
         }
-        // The next check finds nothing amiss: whoever reads no warnings is to hear of it now.
-        None => Ok(if known { 0 } else { DAMAGED }),
+        None => Ok(0),
     }
 }
 
@@ -244,7 +254,7 @@ pub(super) fn tell_losses(screen: &Screen, losses: &Losses) {
         screen.warn(format!("{whose}: {what} ({}) cannot be read: {why}", human::size(*bytes)));
     }
     if losses.are_final() {
-        screen.warn("nobody is away who may have that: it is lost. All else in these snapshots can be restored");
+        screen.warn("all nodes answer: that is lost, unless a disk comes back. All else can be restored");
     }
 }
 
@@ -253,24 +263,26 @@ pub(super) fn loss(loss: &Loss) -> serde_json::Value {
     json!({ "of": loss.whose.name(), "entries": loss.entries, "bytes": loss.bytes, "why": loss.why })
 }
 
-/// An error unless all that cannot be read may be let go of: nobody is away who may have it, or it was `accepted`.
-/// Gives whether all of it was.
-fn may_go_on(losses: &Losses, accepted: &[String]) -> Result<bool, NotCertain> {
+/// An error unless the loss of all that cannot be read was `accepted`.
+fn may_go_on(losses: &Losses, accepted: &[String]) -> Result<(), NotCertain> {
     if losses.passing {
         return Err(NotCertain(
             "some of that can be read by now: nothing was pruned, run the same command again".into(),
         ));
     }
-    let is_open = |loss: &&Loss| !accepted.iter().any(|name| loss.whose.is_named(name));
-    let open: Vec<&str> = losses.all.iter().filter(is_open).map(|loss| loss.whose.name()).collect();
-    if losses.away == 0 || open.is_empty() {
-        return Ok(open.is_empty());
+    if losses.all.iter().all(|loss| accepted.iter().any(|name| loss.whose.is_named(name))) {
+        return Ok(());
     }
-    let away = if losses.away == 1 { "a node is".into() } else { format!("{} nodes are", losses.away) };
+    let advice = match losses.away {
+        0 => "See that the disks of all nodes work, and that this program is not older than on other devices".into(),
+        1 => "A node is away and may have that: bring it back".into(),
+        away => format!("{away} nodes are away and may have that: bring them back"),
+    };
+    let names: Vec<&str> = losses.all.iter().map(|loss| loss.whose.name()).collect();
     Err(NotCertain(format!(
-        "{away} away and may have that: nothing was pruned. Bring it back, or, if it is gone for good, go on without these files with 'potluck prune \
+        "nothing was pruned. {advice}. If it is gone for good, go on without these files with 'potluck prune \
          --accept-loss {}'",
-        open.join(",")
+        names.join(",")
     )))
 }
 
@@ -330,5 +342,17 @@ mod tests {
             let read = Words::try_parse_from([&["prune"], words].concat()).map(|words| words.prune.accept_loss);
             assert_eq!(read.unwrap(), accepted);
         }
+    }
+
+    /// A node whose disk has dropped off its cable answers, and says that it holds nothing.
+    #[tokio::test]
+    async fn nothing_is_let_go_of_unasked_though_all_nodes_answer() {
+        let (session, _nodes) = crate::session::tests::losses::with_lost_leaves("").await;
+        let losses = session.plan_prune(&session.state().await.unwrap(), 1.0).await.unwrap().losses;
+        assert!(losses.are_final());
+        let names: Vec<String> = losses.all.iter().map(|loss| loss.whose.name().into()).collect();
+        let refused = may_go_on(&losses, &names[1..]).unwrap_err().to_string();
+        assert!(refused.contains(&format!("--accept-loss {}'", names.join(","))), "{refused}");
+        may_go_on(&losses, &names).unwrap();
     }
 }

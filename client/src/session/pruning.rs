@@ -50,6 +50,8 @@ pub struct Plan {
     pub moves: u64,
     /// Bytes that this gives back.
     pub freed: u64,
+    /// Bytes that a later prune gives back: there is no room now for what has to move first.
+    pub put_off: u64,
     /// What of the files and snapshots cannot be read. Nobody knows which stripes it needs, so it is lost with the
     /// prune: see [`Writer::let_go`].
     pub losses: Losses,
@@ -94,10 +96,13 @@ impl Session {
                 sparse.push(Sparse { stripe, live, dead: len.saturating_sub(live) });
             }
         }
-        for Sparse { stripe, live, dead } in worth_moving(sparse, self.room_to_move().await) {
+        let room = if sparse.is_empty() { 0 } else { self.room_to_move().await };
+        plan.put_off = sparse.iter().map(|sparse| sparse.dead).sum();
+        for Sparse { stripe, live, dead } in worth_moving(sparse, room) {
             plan.sparse.insert(stripe);
             plan.moves += live;
             plan.freed += dead;
+            plan.put_off -= dead;
         }
         Ok(plan)
     }
@@ -161,7 +166,7 @@ impl Session {
             let files = kept.snapshot.files.as_ref().map(|root| root.id);
             (kept.snapshot.time_ms, kept.snapshot.host.clone(), files)
         };
-        let mut known: BTreeSet<_> = self.snapshots(state).await?.iter().map(same).collect();
+        let mut known: BTreeSet<_> = self.snapshots_that_are_listed(state).await?.0.iter().map(same).collect();
         let mut commits: VecDeque<Commit> = VecDeque::new();
         for head in self.read_heads().await?.heads {
             let root = RootPointer::open(keys, &head.root)?;

@@ -5,10 +5,14 @@ use potluck_proto::id::StripeId;
 use potluck_proto::stripe::Scheme;
 
 use super::{Inner, Session};
+use crate::cluster::status::NodeStatus;
 
-/// Bytes for each data shard that a prune moves at once in a vault above its quota. Nodes let such a vault store a
-/// little all the same, so that it can be pruned; the next prune moves more.
+/// Bytes for each data shard that a prune moves beyond the vault's quota. Nodes let a vault store a little more than
+/// that, so that it can be pruned; the next prune moves more.
 const MOVED_ABOVE: u64 = 8 << 20;
+
+/// Most bytes of its offer that a node keeps for its own log. It keeps no more than a tenth.
+const SET_ASIDE: u64 = 512 << 20;
 
 /// How much a vault may store, and does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -76,13 +80,28 @@ pub(super) fn worth_moving(mut stripes: Vec<Sparse>, mut room: u64) -> impl Iter
 }
 
 impl Session {
-    /// Bytes that a prune may move before it has given anything back.
+    /// Bytes that a prune may move before it has given anything back. One that runs out of room gives nothing back.
     pub(super) async fn room_to_move(&self) -> u64 {
-        match self.quota().await {
-            Some(quota) if quota.used > quota.limit => MOVED_ABOVE * self.scheme().k() as u64,
-            _ => u64::MAX,
-        }
+        let scheme = self.scheme();
+        let (quota, nodes) = tokio::join!(self.quota(), self.inner.cluster.status());
+        let by_quota = quota.map(|quota| quota.room(scheme).saturating_add(MOVED_ABOVE * scheme.k() as u64));
+        room_on_disks(nodes.iter().filter_map(free).collect(), scheme).min(by_quota.unwrap_or(u64::MAX))
     }
+}
+
+/// Bytes that a node has room for, if it answers and takes shards.
+fn free(node: &NodeStatus) -> Option<u64> {
+    let status = node.answer.as_ref()?.as_ref().ok().filter(|status| !status.full && !status.leaving)?;
+    let taken = status.used.saturating_add(status.trash.saturating_sub(status.trash_ready));
+    let offered = node.record.capacity;
+    Some((offered - SET_ASIDE.min(offered / 10)).saturating_sub(taken))
+}
+
+/// Bytes of files that take half of what nodes have `free`. The shards of a stripe need different nodes.
+fn room_on_disks(mut free: Vec<u64>, scheme: Scheme) -> u64 {
+    free.sort_unstable();
+    let least = free.rchunks_exact(scheme.degraded_minimum()).map(|nodes| nodes[0] / 2);
+    least.fold(0, u64::saturating_add).saturating_mul(scheme.k() as u64)
 }
 
 /// What an upload may still store.
@@ -135,5 +154,11 @@ mod tests {
         assert_eq!(moved(u64::MAX), [4, 2, 3, 1]);
         assert_eq!(moved(60), [4, 2, 3]);
         assert_eq!(moved(9), [4]);
+    }
+
+    #[test]
+    fn one_large_disk_among_full_ones_is_no_room() {
+        let room = |free: &[u64]| room_on_disks(free.to_vec(), Scheme::new(2, 2).unwrap());
+        assert_eq!([room(&[100; 6]), room(&[9000, 100, 10, 0]), room(&[9000, 9000])], [200, 10, 0]);
     }
 }

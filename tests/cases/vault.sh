@@ -1,0 +1,38 @@
+# A vault as a whole: getting it back, its devices, its space, and the words that its user meets.
+
+# half_needed MIB: so much is stored, and every other mebibyte of it is needed no more.
+half_needed() {
+    head -c "$1M" /dev/urandom | split -d -a 3 -b 1M - f/
+    potluck backup f -q
+    rm f/*[02468]
+    potluck backup f -q
+    potluck forget --keep-last 1 -q
+}
+
+case_a_vault_just_below_its_quota_is_pruned() {
+    vault
+    half_needed 160
+    potluck node quota --data node1 "$(potluck vault status | awk '$1 == "id" { print $2 }')" 170MiB
+    ends 0 potluck prune
+    says 'next prune'
+    potluck check --read-data
+}
+
+case_a_vault_on_full_disks_is_pruned() {
+    vault
+    half_needed 160
+    stop 1
+    start 1 --capacity 220MiB
+    eventually sees 1 1
+    ends 0 potluck prune
+    says 'next prune'
+    potluck check --read-data
+}
+
+case_a_deleted_vault_sends_its_readers_away_too() {
+    vault
+    potluck vault join "$(potluck device add friend --may read -q)" --home friend --no-passphrase
+    potluck vault delete --yes
+    potluck put f/a secret
+    ends 4 potluck cat secret --home friend
+}
