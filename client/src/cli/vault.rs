@@ -15,6 +15,7 @@ use potluck_proto::cert::Rights;
 use potluck_proto::invite::InviteToken;
 use potluck_proto::scheme::{ASSUMED_UPTIME, file_readability, readability, stripes_of_file};
 use potluck_proto::stripe::Scheme;
+use potluck_proto::text::Text;
 use serde_json::json;
 use zeroize::Zeroizing;
 
@@ -668,9 +669,7 @@ fn scheme_text(scheme: Scheme, nodes: usize) -> String {
 }
 
 fn read_bounded(source: impl Read) -> anyhow::Result<Zeroizing<String>> {
-    let mut text = Zeroizing::new(String::new());
-    source.take(SHEET_LIMIT).read_to_string(&mut text).context("standard input or the file cannot be read as text")?;
-    Ok(text)
+    Ok(Text::read(source, SHEET_LIMIT).context("standard input or the file cannot be read as text")?.lossy())
 }
 
 /// A new file for a recovery sheet, which its owner alone reads; gone if it is dropped before the sheet is in it.

@@ -7,6 +7,7 @@ use std::fmt;
 
 use potluck_proto::id::VaultId;
 use potluck_proto::key::SecretKey;
+use potluck_proto::text::phrase::{self, PhraseError};
 use zeroize::{Zeroize, ZeroizeOnDrop, Zeroizing};
 
 /// Length of the secret and of each key, in bytes.
@@ -21,27 +22,6 @@ pub const WORD_COUNT: usize = 24;
 /// A vault's 256-bit secret. Whoever has it owns the vault.
 #[derive(Clone, PartialEq, Eq, Zeroize, ZeroizeOnDrop)]
 pub struct VaultSecret([u8; KEY_LEN]);
-
-/// Why words do not stand for a vault's secret.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum WordsError {
-    /// Too many or too few.
-    #[error("a vault has {WORD_COUNT} words, these are {0}")]
-    Count(usize),
-    /// A word that is not in the list.
-    #[error("word {position}, {word:?}, is not in the word list: look for a slip of the pen")]
-    Unknown {
-        /// Counted from 1.
-        position: usize,
-        /// As it was given.
-        word: String,
-    },
-    /// Each word is in the list, but together they are not a secret.
-    #[error(
-        "all words are in the word list, but their checksum is wrong: a word is another one, or two changed places"
-    )]
-    Checksum,
-}
 
 impl VaultSecret {
     /// The secret that is these bytes.
@@ -64,25 +44,9 @@ impl VaultSecret {
         &self.0
     }
 
-    /// Reads 24 BIP-39 words (English), separated by any white space, in upper or lower case.
-    pub fn from_words(text: &str) -> Result<Self, WordsError> {
-        let text = Zeroizing::new(text.to_lowercase());
-        let count = text.split_whitespace().count();
-        if count != WORD_COUNT {
-            return Err(WordsError::Count(count));
-        }
-        let mnemonic = bip39::Mnemonic::parse_in_normalized(bip39::Language::English, &text).map_err(|e| match e {
-            bip39::Error::UnknownWord(index) => WordsError::Unknown {
-                position: index + 1,
-                word: text.split_whitespace().nth(index).unwrap_or_default().to_string(),
-            },
-            _ => WordsError::Checksum,
-        })?;
-        let (mut entropy, _) = mnemonic.to_entropy_array();
-        let mut secret = Self([0; KEY_LEN]);
-        secret.0.copy_from_slice(&entropy[..KEY_LEN]);
-        entropy.zeroize();
-        Ok(secret)
+    /// Finds 24 BIP-39 words (English) in a text, however they are written down.
+    pub fn from_words(text: &str) -> Result<Self, PhraseError> {
+        phrase::read(text).map(|key| Self(*key))
     }
 
     /// The 24 words, in order.
@@ -212,7 +176,7 @@ impl fmt::Debug for VaultKeys {
 
 #[cfg(test)]
 mod tests {
-    use super::{VaultKeys, VaultSecret, WordsError};
+    use super::{VaultKeys, VaultSecret};
 
     fn hex(bytes: &[u8]) -> String {
         bytes.iter().map(|byte| format!("{byte:02x}")).collect()
@@ -225,17 +189,6 @@ mod tests {
         assert_eq!(words.len(), 24);
         assert_eq!(VaultSecret::from_words(&words.join(" ")), Ok(secret.clone()));
         assert_eq!(VaultSecret::from_words(&words.join("\n  ").to_uppercase()), Ok(secret));
-    }
-
-    #[test]
-    fn wrong_words_are_told_apart() {
-        let mut words = VaultSecret::from_bytes([0x5a; 32]).words();
-        assert_eq!(VaultSecret::from_words("one two"), Err(WordsError::Count(2)));
-        words.swap(0, 23);
-        assert_eq!(VaultSecret::from_words(&words.join(" ")), Err(WordsError::Checksum));
-        words[6] = "potluck";
-        let unknown = WordsError::Unknown { position: 7, word: "potluck".into() };
-        assert_eq!(VaultSecret::from_words(&words.join(" ")), Err(unknown));
     }
 
     #[test]

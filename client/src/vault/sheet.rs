@@ -1,16 +1,19 @@
 //! The recovery sheet: what a person keeps on paper to get everything back on a new machine.
 //!
 //! Twenty-four words, the cluster's id, and a few nodes to ask. It is printed for people and read back from whatever
-//! they type: numbers before words, spacing and upper case do not matter, lines that begin with `#` are explanation.
+//! they type: see `typed`.
+
+mod typed;
 
 use std::fmt;
 use std::net::SocketAddr;
 use std::str::FromStr;
 
+use potluck_proto::human::{Address, HumanError, NODE_PORT};
 use potluck_proto::id::{ClusterId, NodeId};
-use zeroize::Zeroizing;
+use potluck_proto::text::phrase::PhraseError;
 
-use super::keys::{VaultSecret, WORD_COUNT, WordsError};
+use super::keys::VaultSecret;
 
 /// Most nodes on a sheet.
 pub const NODES_LIMIT: usize = 3;
@@ -46,13 +49,29 @@ pub struct RecoverySheet {
 pub enum SheetError {
     /// The words are not a vault's.
     #[error(transparent)]
-    Words(#[from] WordsError),
-    /// The cluster's id is missing or has the wrong length.
-    #[error("the cluster's id has {KEY_DIGITS} hexadecimal digits, here are {0}")]
+    Words(#[from] PhraseError),
+    /// Nothing looks like the cluster's id.
+    #[error("the cluster's id is missing: it has {KEY_DIGITS} digits, and stands under \"Cluster:\"")]
+    NoCluster,
+    /// The cluster's id, which begins in this line, has a slip.
+    #[error(
+        "line {0}: the cluster's id must have {KEY_DIGITS} digits, each 0 to 9 or a to f: look for a slip of the pen"
+    )]
     Cluster(usize),
-    /// A node is not `KEY@ADDRESS:PORT`, with another address behind a comma perhaps.
-    #[error("{0:?} is no node: it should be a key of {KEY_DIGITS} hexadecimal digits, @, and an address with a port")]
-    Node(String),
+    /// The node in this line has a slip.
+    #[error("line {0}: {1}. Mend it, or leave this node out: --node ADDRESS names any other")]
+    Node(usize, NodeError),
+}
+
+/// Why a text is not `KEY@ADDRESS:PORT`, with another address behind a comma perhaps.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum NodeError {
+    /// The part before the `@` is wrong.
+    #[error("a node's key must have {KEY_DIGITS} digits, each 0 to 9 or a to f, before its @")]
+    Key,
+    /// The part behind it is wrong.
+    #[error(transparent)]
+    Address(#[from] HumanError),
 }
 
 impl fmt::Display for SheetNode {
@@ -63,14 +82,18 @@ impl fmt::Display for SheetNode {
 }
 
 impl FromStr for SheetNode {
-    type Err = SheetError;
+    type Err = NodeError;
 
-    fn from_str(text: &str) -> Result<Self, SheetError> {
-        let wrong = || SheetError::Node(text.to_string());
-        let (key, addresses) = text.split_once('@').ok_or_else(wrong)?;
-        let addresses = addresses.trim_end_matches(',').split(',').map(str::parse).collect::<Result<_, _>>();
-        Ok(Self { node: key.parse().map_err(|_| wrong())?, addresses: addresses.map_err(|_| wrong())? })
+    fn from_str(text: &str) -> Result<Self, NodeError> {
+        let (key, addresses) = text.split_once('@').ok_or(NodeError::Key)?;
+        let addresses = Address::list(addresses).map(|address| Address::numeric(address, NODE_PORT));
+        Ok(Self { node: node_key(key)?, addresses: addresses.collect::<Result<_, _>>()? })
     }
+}
+
+/// A node's key as it is copied from paper: in groups perhaps, and with letters for the digits that look like them.
+pub(crate) fn node_key(text: &str) -> Result<NodeId, NodeError> {
+    typed::digits(text).parse().map_err(|_| NodeError::Key)
 }
 
 impl fmt::Display for RecoverySheet {
@@ -104,102 +127,11 @@ impl fmt::Display for RecoverySheet {
     }
 }
 
-#[derive(PartialEq)]
-enum Section {
-    Unknown,
-    Words,
-    Cluster,
-    Nodes,
-}
-
-/// What was typed, sorted into the three parts. Words carry their number, if one was given.
-#[derive(Default)]
-struct Typed {
-    words: Zeroizing<Vec<String>>,
-    numbers: Vec<Option<usize>>,
-    cluster: String,
-    nodes: Vec<String>,
-}
-
-impl Typed {
-    fn read(text: &str) -> Self {
-        let (mut typed, mut section, mut key) = (Self::default(), Section::Unknown, String::new());
-        let mut number = None;
-        for token in text.lines().filter(|line| !line.trim_start().starts_with('#')).flat_map(str::split_whitespace) {
-            let token = Zeroizing::new(token.to_lowercase());
-            match token.as_str() {
-                "words:" => section = Section::Words,
-                "cluster:" => section = Section::Cluster,
-                "nodes:" => section = Section::Nodes,
-                _ if token.contains('@') => typed.nodes.push(std::mem::take(&mut key) + &token),
-                // The second one, on a line of its own or behind a space.
-                _ if let (Some(node), Ok(_)) =
-                    (typed.nodes.last_mut(), token.trim_matches(',').parse::<SocketAddr>()) =>
-                {
-                    *node = format!("{},{}", node.trim_end_matches(','), token.trim_matches(','));
-                }
-                _ if is_hex(&token) && section == Section::Nodes => key += &token,
-                _ if is_hex(&token) && typed.cluster.len() < KEY_DIGITS && takes_hex(&section, &token) => {
-                    typed.cluster += &token;
-                }
-                _ => {
-                    let (before, word) = split_number(&token);
-                    number = before.or(number);
-                    if !word.is_empty() {
-                        typed.words.push(word.to_string());
-                        typed.numbers.push(number.take());
-                    }
-                }
-            }
-        }
-        if !key.is_empty() {
-            typed.nodes.push(key);
-        }
-        typed
-    }
-
-    /// The words in the order of their numbers, where each has its own; else as they came.
-    fn phrase(&self) -> Zeroizing<String> {
-        let mut slots: Vec<Option<&str>> = vec![None; self.words.len()];
-        for (word, number) in self.words.iter().zip(&self.numbers) {
-            if let Some(slot) = number.and_then(|number| slots.get_mut(number.wrapping_sub(1))) {
-                *slot = Some(word);
-            }
-        }
-        let numbered: Option<Vec<&str>> = slots.into_iter().collect();
-        let words = numbered.unwrap_or_else(|| self.words.iter().map(String::as_str).collect());
-        Zeroizing::new(words.join(" "))
-    }
-}
-
-fn is_hex(token: &str) -> bool {
-    token.bytes().all(|byte| byte.is_ascii_hexdigit())
-}
-
-/// No word of the list is hexadecimal and as long as the printed groups; shorter groups, as "add", need the heading.
-fn takes_hex(section: &Section, token: &str) -> bool {
-    *section == Section::Cluster || token.len() >= 8
-}
-
-/// Splits "12.", "12)", "12:" or "12" off a token.
-fn split_number(token: &str) -> (Option<usize>, &str) {
-    let rest = token.trim_start_matches(|letter: char| letter.is_ascii_digit());
-    let number = token[..token.len() - rest.len()].parse().ok();
-    (number, rest.trim_start_matches(['.', ')', ':']).trim_end_matches([',', ';', '.']))
-}
-
 impl FromStr for RecoverySheet {
     type Err = SheetError;
 
     fn from_str(text: &str) -> Result<Self, SheetError> {
-        let typed = Typed::read(text);
-        if typed.words.len() != WORD_COUNT {
-            return Err(WordsError::Count(typed.words.len()).into());
-        }
-        let secret = VaultSecret::from_words(&typed.phrase())?;
-        let cluster = typed.cluster.parse().map_err(|_| SheetError::Cluster(typed.cluster.len()))?;
-        let nodes = typed.nodes.iter().map(|node| node.parse()).collect::<Result<_, _>>()?;
-        Ok(Self { secret, cluster, nodes })
+        typed::read(text)
     }
 }
 
@@ -207,8 +139,8 @@ impl FromStr for RecoverySheet {
 mod tests {
     use potluck_proto::id::{ClusterId, NodeId};
 
-    use super::{RecoverySheet, SheetError, SheetNode};
-    use crate::vault::keys::{VaultSecret, WordsError};
+    use super::{NodeError, PhraseError, RecoverySheet, SheetError, SheetNode};
+    use crate::vault::keys::VaultSecret;
 
     fn sheet(secret: [u8; 32], nodes: usize) -> RecoverySheet {
         let node = |index: usize| SheetNode {
@@ -258,12 +190,47 @@ mod tests {
         let text = sheet([0x5a; 32], 1).to_string();
         let words = sheet([0x5a; 32], 1).secret.words();
         let wrong = text.replacen(&format!(" 1. {}", words[0]), " 1. potluck", 1);
-        let unknown = WordsError::Unknown { position: 1, word: "potluck".into() };
+        let unknown = PhraseError::Unknown { line: 7, position: 1, word: "potluck".into() };
         assert_eq!(wrong.parse::<RecoverySheet>(), Err(SheetError::Words(unknown)));
-        let short = text.replacen("070e15", "", 1);
-        assert!(matches!(short.parse::<RecoverySheet>(), Err(SheetError::Cluster(58))), "{short}");
-        let node = text.replace(":7700", "");
-        assert!(matches!(node.parse::<RecoverySheet>(), Err(SheetError::Node(_))));
-        assert_eq!("".parse::<RecoverySheet>(), Err(SheetError::Words(WordsError::Count(0))));
+        let said = |right, slip| text.replacen(right, slip, 1).parse::<RecoverySheet>().unwrap_err();
+        for slip in ["", "070e1", "070x15", "070e155"] {
+            assert_eq!(said("070e15", slip), SheetError::Cluster(15), "{slip}");
+        }
+        assert_eq!(said("01@", "1@"), SheetError::Node(19, NodeError::Key));
+        assert!(said(":7700", ":77000").to_string().starts_with("line 19: \"192.0.2.9:77000\" has no port"));
+        assert_eq!(words.join(" ").parse::<RecoverySheet>(), Err(SheetError::NoCluster));
+        assert_eq!("".parse::<RecoverySheet>(), Err(PhraseError::Count { count: 0, lines: None }.into()));
+    }
+
+    #[test]
+    fn a_copy_by_hand_is_read() {
+        let changes = [
+            ("# ", ""),
+            ("Cluster:", &format!("Cluster:\n#{}", "12ab".repeat(16))),
+            (":\n", "\n"),
+            ("00070e15", "OOO7 Oel5"),
+            ("@", " @ "),
+            ("@", " "),
+            ("@", "@\n"),
+            (":7700", ": 7700"),
+            (":7700", " port 7700"),
+            ("7700\n", "7700.\n"),
+            ("7700\n", "7700 (at Ann's)\n"),
+            ("\n", "\n> "),
+            ("\n", "\n\n"),
+            (" ", "\u{a0}"),
+            ("Nodes:", "Printed 23.12.2026, ask ann@example.org"),
+            ("Words:", &format!("Vault {}", "ab12".repeat(16))),
+        ];
+        for seed in 0..100 {
+            let sheet = sheet(*blake3::hash(&[seed]).as_bytes(), 3);
+            for (printed, typed) in changes {
+                let text = sheet.to_string().replace(printed, typed);
+                assert_eq!(text.parse(), Ok(sheet.clone()), "{text}");
+            }
+            let (words, [one, two, three]) = (sheet.secret.words().join(","), [0, 1, 2].map(|at| &sheet.nodes[at]));
+            let one_line = format!("Words: {words} Cluster: {} Nodes: {one} {two} {three}", sheet.cluster);
+            assert_eq!(one_line.parse(), Ok(sheet));
+        }
     }
 }

@@ -13,6 +13,7 @@ use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
 use potluck_proto::id::{ClusterId, DeviceId};
 use potluck_proto::key::SecretKey;
 use potluck_proto::member::{decode_address, encode_address};
+use potluck_proto::text::{plain, tokens};
 use zeroize::Zeroizing;
 
 use super::keys::VaultKeys;
@@ -48,6 +49,9 @@ pub enum DeviceTokenError {
     /// It does not start like one.
     #[error("a device token starts with {PREFIX}1; one that starts with potvault1 is for 'potluck vault create'")]
     Prefix,
+    /// The text has more than one.
+    #[error("here are several device tokens: give only this machine's")]
+    Several,
     /// Characters are missing or wrong.
     #[error("the device token is damaged: copy it again, as a whole")]
     Checksum,
@@ -68,6 +72,14 @@ fn sum(bytes: &[u8]) -> [u8; SUM_LEN] {
     let mut sum = [0; SUM_LEN];
     sum.copy_from_slice(&blake3::hash(bytes).as_bytes()[..SUM_LEN]);
     sum
+}
+
+/// A token's bytes before their checksum, if that is right.
+fn body(token: &str) -> Option<Zeroizing<Vec<u8>>> {
+    let mut bytes = Zeroizing::new(CheckedHrpstring::new::<NoChecksum>(token).ok()?.byte_iter().collect::<Vec<u8>>());
+    let length = bytes.len().checked_sub(SUM_LEN)?;
+    let end = bytes.split_off(length);
+    (sum(&bytes) == *end).then_some(bytes)
 }
 
 impl fmt::Display for DeviceToken {
@@ -92,19 +104,13 @@ impl FromStr for DeviceToken {
     type Err = DeviceTokenError;
 
     fn from_str(text: &str) -> Result<Self, DeviceTokenError> {
-        // Long texts are broken into lines on their way.
-        let text: Zeroizing<String> = Zeroizing::new(text.split_whitespace().collect::<String>().to_lowercase());
-        if !text.strip_prefix(PREFIX).is_some_and(|rest| rest.starts_with('1')) {
-            return Err(DeviceTokenError::Prefix);
-        }
-        let checked = CheckedHrpstring::new::<NoChecksum>(&text).map_err(|_| DeviceTokenError::Checksum)?;
-        let bytes: Zeroizing<Vec<u8>> = Zeroizing::new(checked.byte_iter().collect());
-        let split = bytes.len().checked_sub(SUM_LEN).ok_or(DeviceTokenError::Checksum)?;
-        let (body, end) = bytes.split_at(split);
-        if sum(body) != *end {
-            return Err(DeviceTokenError::Checksum);
-        }
-        let mut decoder = Decoder::new(body);
+        let prefix = format!("{PREFIX}1");
+        let body = match &tokens(text, &prefix, |token| body(token).is_some())[..] {
+            [] if !plain(text).contains(&prefix) => return Err(DeviceTokenError::Prefix),
+            [_, _, ..] => return Err(DeviceTokenError::Several),
+            found => found.first().and_then(|token| body(token)).ok_or(DeviceTokenError::Checksum)?,
+        };
+        let mut decoder = Decoder::new(&body);
         let version = decoder.u8("version")?;
         if version != TOKEN_VERSION {
             let (found, known) = (version.into(), TOKEN_VERSION.into());

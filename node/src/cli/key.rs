@@ -1,16 +1,17 @@
 //! The cluster's key as 24 words (BIP-39): shown when the cluster is founded, and taken by `potluck node restore-key`.
 
-use std::io::{self, IsTerminal, Read, Write};
+use std::io::{self, IsTerminal, Write};
 use std::path::Path;
 
 use anyhow::Context;
 use potluck_proto::key::SecretKey;
+use potluck_proto::text::{Text, phrase};
 
 use super::DONE;
 use crate::identity;
 
-/// Longest input that can be 24 words, in bytes.
-const INPUT_LIMIT: u64 = 4096;
+/// Longest input that can be a page with 24 words, in bytes.
+const INPUT_LIMIT: u64 = 64 << 10;
 
 /// Prints the words, numbered.
 pub(super) fn show(key: &SecretKey) -> anyhow::Result<()> {
@@ -34,24 +35,15 @@ pub(super) fn restore(folder: &Path) -> anyhow::Result<u8> {
     if input.is_terminal() {
         eprintln!("Type or paste the 24 words of the cluster's key, then press Ctrl-D on a line of its own:");
     }
-    let mut text = String::new();
-    input.lock().take(INPUT_LIMIT).read_to_string(&mut text).context("the words cannot be read")?;
+    let text = Text::read(input.lock(), INPUT_LIMIT).context("the words cannot be read")?.lossy();
     let cert = identity::restore_cluster_key(folder, &seed(&text)?)?;
     say!("Node {} has the key of cluster {}: it can invite.", cert.node().short(), cert.cluster().short());
     Ok(DONE)
 }
 
-/// The key's seed from words as they were shown: numbers between them, line breaks and capitals do not matter.
+/// The key's seed from its words, with whatever stands around them.
 fn seed(text: &str) -> anyhow::Result<[u8; 32]> {
-    let words: Vec<String> = text
-        .split_whitespace()
-        .map(|word| word.trim_matches(|letter: char| !letter.is_alphabetic()).to_lowercase())
-        .filter(|word| !word.is_empty())
-        .collect();
-    anyhow::ensure!(words.len() == 24, "a cluster's key has 24 words, these are {}", words.len());
-    let mnemonic = bip39::Mnemonic::parse_in_normalized(bip39::Language::English, &words.join(" "));
-    let entropy = mnemonic.context("these words are no key: look for a slip of the pen, or two that changed places")?;
-    <[u8; 32]>::try_from(&entropy.to_entropy()[..]).ok().context("these words are no key of 256 bits")
+    Ok(*phrase::read(text).context("this is no cluster's key")?)
 }
 
 #[cfg(test)]
@@ -77,7 +69,7 @@ mod tests {
         let refused = identity::restore_cluster_key(foreign.path(), &seed_read).unwrap_err();
         assert!(refused.to_string().contains("another cluster"), "{refused}");
 
-        assert!(seed("one two").unwrap_err().to_string().contains("these are 2"));
+        assert!(seed("one two").unwrap_err().root_cause().to_string().contains("these are 2"));
         let swapped: Vec<&str> = words.split(' ').rev().collect();
         assert!(seed(&swapped.join(" ")).is_err());
     }

@@ -1,0 +1,148 @@
+//! A recovery sheet as a person has copied it, with or without its headings, and with notes of their own.
+//!
+//! Keys are known by their 64 digits. One with an address behind it is a node's, another is the cluster's. The 24 words
+//! are looked for in the rest. No message repeats a line, as that may have the words in it.
+
+use std::net::SocketAddr;
+use std::ops::Range;
+
+use potluck_proto::human::{Address, HumanError, NODE_PORT};
+use potluck_proto::id::{ClusterId, NodeId};
+use potluck_proto::text::{phrase, plain};
+use zeroize::Zeroizing;
+
+use super::{KEY_DIGITS, NodeError, RecoverySheet, SheetError, SheetNode};
+use crate::vault::keys::VaultSecret;
+
+/// So many digits in one line were meant to be a key.
+const TELLING_DIGITS: usize = 20;
+
+/// What stands around an address and is no part of it.
+const AROUND_ADDRESS: &str = ",;\"'“”‘’`()<>|";
+
+pub(super) fn read(text: &str) -> Result<RecoverySheet, SheetError> {
+    let text = Zeroizing::new(plain(text).lines().map(uncommented).collect::<Vec<_>>().join("\n"));
+    let groups = groups(&text);
+    let (mut cluster, mut nodes, mut is_headed) = (None, Vec::new(), false);
+    // The text without keys and addresses, and how much of the text that covers.
+    let (mut rest, mut done) = (Zeroizing::new(String::with_capacity(text.len())), 0);
+    for (first, group) in groups.iter().enumerate() {
+        let Some((key, end)) = key_at(&text, &groups, first).filter(|_| group.start >= done) else { continue };
+        let (before, mut behind) = (&text[done..group.start], &text[end..]);
+        let marked = behind.trim_start().strip_prefix('@');
+        match addresses(marked.unwrap_or(behind)) {
+            Ok((addresses, left)) if marked.is_some() || cluster.is_some() => {
+                nodes.push(SheetNode { node: key, addresses });
+                behind = left;
+            }
+            Err(error) if marked.is_some() => return Err(SheetError::Node(text[..end].lines().count(), error.into())),
+            _ => {
+                let has_heading = before.split_whitespace().rev().take(3).any(|word| word.contains("cluster"));
+                if cluster.is_none() || has_heading && !is_headed {
+                    (cluster, is_headed) = (Some(ClusterId(key.0)), has_heading);
+                }
+            }
+        }
+        done = text.len() - behind.len();
+        // "Cluster" is in the word list too.
+        before.split("cluster:").for_each(|piece| rest.extend([piece, ":"]));
+        rest.extend(text[group.start..done].matches('\n'));
+    }
+    rest.push_str(&text[done..]);
+    find_slips(&rest, cluster.is_some())?;
+    let secret = VaultSecret::from_words(&rest)?;
+    Ok(RecoverySheet { secret, cluster: cluster.ok_or(SheetError::NoCluster)?, nodes })
+}
+
+/// A line without its comment. `#12` numbers a word, but `#12ab34cd` is a key that was struck out.
+fn uncommented(line: &str) -> &str {
+    let first = line.trim_start().strip_prefix('#').and_then(|rest| groups(rest).into_iter().next());
+    if first.is_some_and(|group| group.len() > 2) { "" } else { phrase::uncommented(line) }
+}
+
+/// Looks for what was meant to be a key among all that was not taken for one.
+fn find_slips(rest: &str, has_cluster: bool) -> Result<(), SheetError> {
+    for (number, line) in (1..).zip(rest.lines()) {
+        let (key, address) = line.split_once('@').map_or((line, None), |(key, address)| (key, Some(address)));
+        let is_group = |group: &&str| group.len() > 2 && group.contains(|letter: char| letter.is_ascii_digit());
+        let is_key = groups(key).into_iter().map(|group| &key[group]).filter(is_group).map(str::len).sum::<usize>()
+            >= TELLING_DIGITS;
+        match address {
+            Some(_) if is_key => return Err(SheetError::Node(number, NodeError::Key)),
+            None if is_key && !has_cluster => return Err(SheetError::Cluster(number)),
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
+/// Where the runs of letters and digits are.
+fn groups(text: &str) -> Vec<Range<usize>> {
+    let mut groups: Vec<Range<usize>> = Vec::new();
+    for (at, letter) in text.match_indices(char::is_alphanumeric) {
+        match groups.last_mut() {
+            Some(last) if last.end == at => last.end += letter.len(),
+            _ => groups.push(at..at + letter.len()),
+        }
+    }
+    groups
+}
+
+/// The letters and digits of a text. No key has an `o`, `i` or `l`, so these stand for the digits that they resemble.
+pub(super) fn digits(text: &str) -> Zeroizing<String> {
+    let digit = |letter| match letter {
+        'o' | 'O' => '0',
+        'i' | 'I' | 'l' => '1',
+        other => other,
+    };
+    Zeroizing::new(text.chars().filter(|letter| letter.is_alphanumeric()).map(digit).collect())
+}
+
+/// The key that begins with the group `first`, and where it ends.
+fn key_at(text: &str, groups: &[Range<usize>], first: usize) -> Option<(NodeId, usize)> {
+    let is_hex = |at: &usize| digits(&text[groups[*at].clone()]).bytes().all(|digit| digit.is_ascii_hexdigit());
+    let mut length = 0;
+    let last = (first..groups.len()).take_while(is_hex).find(|at| {
+        length += groups[*at].len();
+        length >= KEY_DIGITS
+    })?;
+    // A key does not begin or end amid a row of equal groups: a word such as "face" would shift it.
+    let cuts_row = |at: usize| {
+        groups[..at].last().zip(groups.get(at)).is_some_and(|(one, next)| {
+            let is_alike = one.len() == next.len() && one.len() < KEY_DIGITS && is_hex(&(at - 1)) && is_hex(&at);
+            is_alike && matches!(&text[one.end..next.start], " " | "-")
+        })
+    };
+    let written = &text[groups[first].start..groups[last].end];
+    if written.contains(['.', ')', '@']) || cuts_row(first) || cuts_row(last + 1) {
+        return None;
+    }
+    Some((digits(written).parse().ok()?, groups[last].end))
+}
+
+/// The addresses that a text begins with, and the text behind them.
+fn addresses(text: &str) -> Result<(Vec<SocketAddr>, &str), HumanError> {
+    let (first, mut rest) = address(text)?;
+    let mut all = vec![first];
+    while let Ok((next, behind)) = address(rest) {
+        all.push(next);
+        rest = behind;
+    }
+    Ok((all, rest))
+}
+
+fn address(text: &str) -> Result<(SocketAddr, &str), HumanError> {
+    let is_around = |letter: char| letter.is_whitespace() || AROUND_ADDRESS.contains(letter);
+    let text = text.trim_start_matches(is_around);
+    let (written, rest) = text.split_at(text.find(is_around).unwrap_or(text.len()));
+    let with = |port| Address::numeric(written.trim_end_matches(['.', ':']), port);
+    let usual = with(NODE_PORT)?;
+    // The port may stand apart: "192.0.2.7: 4811", "192.0.2.7, port 4811".
+    let apart =
+        rest.trim_start_matches([' ', '\t', ',', ';', ':']).trim_start_matches("port").trim_start_matches([' ', ':']);
+    let (port, behind) = apart.split_at(apart.find(is_around).unwrap_or(apart.len()));
+    match port.trim_end_matches('.').parse() {
+        Ok(port) if with(port)?.port() == port => Ok((with(port)?, behind)),
+        _ => Ok((usual, rest)),
+    }
+}
