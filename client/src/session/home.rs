@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::fs::{self, File, TryLockError};
 use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
@@ -15,6 +16,7 @@ use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
 use potluck_proto::head::VersionVector;
 use potluck_proto::id::{ClusterId, VaultId};
 use potluck_proto::stripe::Scheme;
+use potluck_proto::text::{Text, TextError, bare, complaint, excerpt, in_home, same_name};
 use serde::{Deserialize, Serialize};
 
 use super::durable;
@@ -39,6 +41,9 @@ const SEEN: &str = "seen";
 const SEEN_LOCK: &str = "seen.lock";
 const CHUNKS: &str = "chunks";
 const LOCK: &str = "lock";
+
+/// Longest profile, in bytes.
+const PROFILE_LIMIT: u64 = 1 << 20;
 
 /// Newest format version of the small binary files.
 const STATE_VERSION: u16 = 1;
@@ -84,13 +89,29 @@ pub enum HomeError {
         why: String,
     },
     /// The operating system failed.
-    #[error("{}: {source}", path.display())]
+    #[error("{}: {source}{}", path.display(), left_by_root(path, source))]
     Io {
         /// The file or folder.
         path: PathBuf,
         /// What the system said.
         source: io::Error,
     },
+}
+
+/// What to do where an earlier version, run as root, has left a file in a user's folder.
+fn left_by_root(path: &Path, error: &io::Error) -> String {
+    let (folder, user) = (path.parent().unwrap_or(path), rustix::process::geteuid().as_raw());
+    let owners = [path, folder].map(|path| fs::metadata(path).ok().map(|found| found.uid()));
+    if error.kind() != io::ErrorKind::PermissionDenied || user == 0 || owners != [Some(0), Some(user)] {
+        return String::new();
+    }
+    format!(". It belongs to root: take it back with: sudo chown -R {user} {folder:?}")
+}
+
+/// A path with the user's home folder for its `~` or `$HOME`, unless something has that very name.
+pub(crate) fn expanded(path: PathBuf) -> PathBuf {
+    // A folder named `~` is a mishap, but earlier versions made one, and it may have the keys.
+    if path.exists() && path.components().count() > 1 { path } else { in_home(&path, std::env::home_dir().as_deref()) }
 }
 
 fn io_at(path: &Path) -> impl FnOnce(io::Error) -> HomeError + '_ {
@@ -113,7 +134,7 @@ impl Home {
         let named =
             explicit.or_else(|| std::env::var_os(HOME_VARIABLE).filter(|path| !path.is_empty()).map(Into::into));
         if let Some(path) = named {
-            return Ok(Self(path));
+            return Ok(Self(expanded(path)));
         }
         use etcetera::BaseStrategy;
         let base = etcetera::choose_base_strategy().map_err(|_| HomeError::NoFolder)?;
@@ -148,7 +169,7 @@ impl Home {
     /// The folder of the vault of this name, which need not exist yet.
     pub fn vault(&self, name: &str) -> Result<VaultFolder, HomeError> {
         if !valid_name(name) {
-            return Err(HomeError::Name(name.into()));
+            return Err(HomeError::Name(excerpt(name)));
         }
         Ok(VaultFolder { name: name.into(), path: self.0.join(name) })
     }
@@ -160,7 +181,10 @@ impl Home {
         match (name, &there[..]) {
             (_, []) => Err(HomeError::NoVault(self.0.clone())),
             (Some(name), _) if there.iter().any(|have| have == name) => self.vault(name),
-            (Some(name), _) => Err(HomeError::Unknown { name: name.into(), there }),
+            (Some(name), _) => match there.iter().filter(|have| same_name(have, bare(name))).collect::<Vec<_>>()[..] {
+                [only] => self.vault(only),
+                _ => Err(HomeError::Unknown { name: excerpt(name), there }),
+            },
             (None, [only]) => self.vault(only),
             (None, _) if there.iter().any(|have| have == DEFAULT_VAULT) => self.vault(DEFAULT_VAULT),
             (None, _) => Err(HomeError::Several(there)),
@@ -372,9 +396,17 @@ impl VaultFolder {
 
     /// The profile. [`HomeError::NoVault`] if the vault is not set up.
     pub fn profile(&self) -> Result<Profile, HomeError> {
-        let bytes = self.read(PROFILE)?.ok_or_else(|| HomeError::NoVault(self.path.clone()))?;
-        let text = String::from_utf8(bytes).map_err(|error| self.damaged(PROFILE, error))?;
-        toml::from_str(&text).map_err(|error| self.damaged(PROFILE, error.message()))
+        let path = self.path.join(PROFILE);
+        let text = match File::open(&path).map_err(TextError::Read).and_then(|file| Text::read(file, PROFILE_LIMIT)) {
+            Err(TextError::Read(error)) if error.kind() == io::ErrorKind::NotFound => {
+                Err(HomeError::NoVault(self.path.clone()))
+            }
+            Err(TextError::Read(source)) => Err(HomeError::Io { path, source }),
+            read => read.map_err(|error| self.damaged(PROFILE, error)),
+        }?;
+        let text = text.as_str().map_err(|error| self.damaged(PROFILE, error))?;
+        let why = |error: toml::de::Error| complaint(text, error.span().map(|span| span.start), error.message());
+        toml::from_str(text).map_err(|error| self.damaged(PROFILE, why(error)))
     }
 
     pub(super) fn set_profile(&self, profile: &Profile) -> Result<(), HomeError> {
@@ -433,7 +465,7 @@ impl VaultFolder {
     /// Waits for the turn to change what was seen: others of this machine change it too, and each only adds to it. Gone with what is given.
     pub(super) fn seen_turn(&self) -> Result<File, HomeError> {
         let path = self.path.join(SEEN_LOCK);
-        let file = File::options().create(true).truncate(false).write(true).open(&path).map_err(io_at(&path))?;
+        let file = durable::open(&path).map_err(io_at(&path))?;
         file.lock().map_err(io_at(&path))?;
         Ok(file)
     }
@@ -455,7 +487,7 @@ impl VaultFolder {
     pub(super) fn seat(&self, seats: usize) -> Result<Seat, HomeError> {
         for number in 0..seats {
             let path = self.path.join(of_seat(LOCK, number));
-            let file = File::options().create(true).truncate(false).write(true).open(&path).map_err(io_at(&path))?;
+            let file = durable::open(&path).map_err(io_at(&path))?;
             match file.try_lock() {
                 Ok(()) => return Ok(Seat { folder: self.clone(), number, _lock: file }),
                 Err(TryLockError::WouldBlock) => {}

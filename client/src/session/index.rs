@@ -125,7 +125,7 @@ impl Index {
     /// Begins an empty one in the place of whatever is there.
     pub(super) fn begin(path: &Path, keys: &VaultKeys, about: About) -> io::Result<Self> {
         let key = key_of(keys);
-        let mut file = File::options().create(true).truncate(true).read(true).write(true).open(path)?;
+        let mut file = super::durable::open_empty(path)?;
         file.write_all(&about.encode(&key))?;
         Ok(Self { file, key, places: Mutex::default() })
     }
@@ -138,7 +138,7 @@ impl Index {
             let mut new_path = path.as_os_str().to_owned();
             new_path.push(".new");
             let mut old = BufReader::new(File::open(path)?);
-            let mut new = BufWriter::new(File::create(&new_path)?);
+            let mut new = BufWriter::new(super::durable::open_empty(new_path.as_ref())?);
             let mut record = [0; RECORD];
             old.read_exact(&mut record)?;
             new.write_all(&about.encode(&key))?;
