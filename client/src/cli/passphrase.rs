@@ -6,16 +6,22 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, bail};
+use potluck_proto::text::{Text, TextError, excerpt};
 use zeroize::Zeroizing;
 
 use super::failure::NoPassphrase;
 use super::options::Options;
+use crate::session::home::expanded;
+use crate::vault::keyfile::spelling;
 
 /// Environment variable that holds the passphrase.
 const VARIABLE: &str = "POTLUCK_PASSPHRASE";
 
 /// Longest passphrase, in bytes.
 const LIMIT: usize = 1024;
+
+/// Longest file in UTF-16, in bytes: it is decoded as a whole.
+const UTF16_LIMIT: u64 = 64 << 10;
 
 /// Shortest new passphrase, in characters: below it a thief of the key file just tries them all.
 const SHORTEST: usize = 8;
@@ -66,19 +72,19 @@ pub(super) fn choose_another(file: Option<&Path>) -> anyhow::Result<Zeroizing<St
 fn twice_at_terminal() -> anyhow::Result<Zeroizing<String>> {
     let text = at_terminal(&format!("New passphrase for this device, at least {SHORTEST} characters: "))?;
     long_enough(&text)?;
-    if *at_terminal("The same once more: ")? != *text {
+    if spelling(&at_terminal("The same once more: ")?) != spelling(&text) {
         return Err(NoPassphrase("the two passphrases differ: nothing was changed".into()).into());
     }
     Ok(text)
 }
 
 fn from_file(path: &Path) -> anyhow::Result<Zeroizing<String>> {
-    let read = || first_line(std::fs::File::open(path)?);
+    let read = || first_line(std::fs::File::open(expanded(path.into()))?);
     read().with_context(|| format!("cannot read the passphrase in {}", path.display()))
 }
 
 fn long_enough(text: &str) -> Result<(), NoPassphrase> {
-    if text.chars().count() >= SHORTEST {
+    if spelling(text).chars().count() >= SHORTEST {
         return Ok(());
     }
     Err(NoPassphrase(format!(
@@ -102,23 +108,30 @@ fn missing() -> anyhow::Error {
 }
 
 fn from_command(command: &str) -> anyhow::Result<Zeroizing<String>> {
-    let failed = || format!("the passphrase command {command:?} failed");
+    let failed = || format!("the passphrase command \"{}\" failed", excerpt(command));
     let mut child = Command::new("sh").arg("-c").arg(command).stdout(Stdio::piped()).spawn().with_context(failed)?;
     let output = child.stdout.take().context("the passphrase command has no output")?;
     let line = first_line(output);
     let status = child.wait().with_context(failed)?;
     if !status.success() {
-        bail!("the passphrase command {command:?} failed ({status})");
+        bail!("{} ({status})", failed());
     }
     line.with_context(failed)
 }
 
+/// The first line with its mark and its blank edges: the key file decides what counts. Other lines may be anything.
 fn first_line(source: impl Read) -> anyhow::Result<Zeroizing<String>> {
+    let mut source = BufReader::new(source);
     let mut line = Zeroizing::new(String::with_capacity(LIMIT + 2));
-    BufReader::new(source.take(LIMIT as u64 + 1)).read_line(&mut line)?;
-    let end = line.trim_end_matches(['\r', '\n']).len();
-    line.truncate(end);
-    match end {
+    // No UTF-8 begins like the mark of UTF-16.
+    if let [0xfe | 0xff, ..] = source.fill_buf()? {
+        line.extend(Text::read(source, UTF16_LIMIT)?.as_str()?.lines().next());
+    } else {
+        let mut bytes = Zeroizing::new(Vec::with_capacity(LIMIT + 2));
+        source.take(LIMIT as u64 + 1).read_until(b'\n', &mut bytes)?;
+        line.push_str(str::from_utf8(&bytes).map_err(|_| TextError::Encoding(1))?.trim_end_matches(['\r', '\n']));
+    }
+    match line.len() {
         0 => bail!("its first line is empty"),
         1..=LIMIT => Ok(line),
         _ => bail!("its first line is longer than {LIMIT} bytes"),
@@ -133,6 +146,9 @@ mod tests {
     fn the_first_line_counts_and_has_bounds() {
         assert_eq!(*first_line(&b"open sesame\r\nrest"[..]).unwrap(), "open sesame");
         assert_eq!(*first_line(&b" spaces stay "[..]).unwrap(), " spaces stay ");
+        assert_eq!(*first_line(&b"\xff\xfe#\0\xfc\0\r\0\n\0x\0"[..]).unwrap(), "#ü");
+        assert_eq!(*first_line(&b"key\n\0\xff"[..]).unwrap(), "key");
+        assert!(long_enough("\u{feff}short   ").is_err());
         assert!(first_line(&b"\n"[..]).is_err());
         assert!(first_line(&vec![b'x'; LIMIT + 1][..]).is_err());
         assert!(first_line(&[0xff, b'\n'][..]).is_err());

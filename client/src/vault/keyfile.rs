@@ -9,6 +9,7 @@ use std::fmt;
 use argon2::{Algorithm, Argon2, Params, Version};
 use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
 use potluck_proto::key::SecretKey;
+use potluck_proto::text::{composed, decomposed, trimmed};
 use zeroize::Zeroizing;
 
 use super::cipher::{self, NONCE_LEN, TAG_LEN};
@@ -186,6 +187,30 @@ fn checksum(bytes: &[u8]) -> [u8; CHECKSUM_LEN] {
     sum
 }
 
+/// What counts of a passphrase: no blank edges, and each letter and space in one form. A file, a
+/// variable and any keyboard then give the same.
+#[must_use]
+pub fn spelling(passphrase: &str) -> Zeroizing<String> {
+    let is_odd_space = |letter: char| letter.is_whitespace() && !letter.is_ascii();
+    let spaced = Zeroizing::new(trimmed(passphrase).replace(is_odd_space, " "));
+    Zeroizing::new(composed(&spaced).into_owned())
+}
+
+/// What a key file may have been made with, the likeliest first. Earlier versions took a passphrase byte for byte, with
+/// what an editor or a shell had added unseen.
+fn spellings(passphrase: &str) -> Vec<Zeroizing<String>> {
+    let plain = spelling(passphrase);
+    let added = [("\u{feff}", ""), ("", "\n"), ("", "\r"), ("", "\r\n"), ("", " ")];
+    let added = added.map(|(before, behind)| [before, &plain, behind].concat());
+    let mut all = vec![plain.clone()];
+    for other in [passphrase.into(), decomposed(&plain)].into_iter().chain(added).map(Zeroizing::new) {
+        if !all.contains(&other) {
+            all.push(other);
+        }
+    }
+    all
+}
+
 /// The bytes of a key file with these secrets; salt and nonce come from `rng`.
 pub fn write(
     secrets: &DeviceSecrets,
@@ -212,7 +237,7 @@ pub fn write(
     let mut header = Header { version, cost, salt: [0; SALT_LEN], nonce: [0; NONCE_LEN] };
     rng.fill_bytes(&mut header.salt);
     rng.fill_bytes(&mut header.nonce);
-    let key = header.key(passphrase)?;
+    let key = header.key(&spelling(passphrase))?;
     let mut file = header.encode();
     let tag = cipher::encrypt(&key, header.nonce, file.as_slice(), &mut secret)
         .map_err(|_| KeyfileError::Derivation("the cipher failed".into()))?;
@@ -254,9 +279,10 @@ pub fn read(file: &[u8], passphrase: Option<&str>) -> Result<DeviceSecrets, Keyf
     if header.cost.is_some() && passphrase.is_none() {
         return Err(KeyfileError::PassphraseNeeded);
     }
-    let key = header.key(passphrase.unwrap_or_default())?;
-    let secret = cipher::decrypt(&key, header.nonce, head, sealed).map_err(|_| KeyfileError::WrongPassphrase)?;
-    let secret = Zeroizing::new(secret);
+    let opened = spellings(passphrase.unwrap_or_default()).iter().find_map(|spelling| {
+        header.key(spelling).map(|key| cipher::decrypt(&key, header.nonce, head, sealed).ok()).transpose()
+    });
+    let secret = Zeroizing::new(opened.ok_or(KeyfileError::WrongPassphrase)??);
     let mut device = Zeroizing::new([0; KEY_LEN]);
     device.copy_from_slice(&secret[..KEY_LEN]);
     let vault = if header.version == OWNER_VERSION {
@@ -314,6 +340,24 @@ mod tests {
         body[at..at + bytes.len()].copy_from_slice(bytes);
         let sum = checksum(&body);
         [body, sum.to_vec()].concat()
+    }
+
+    #[test]
+    fn a_passphrase_opens_in_each_spelling_also_a_file_that_was_made_with_its_bytes() {
+        assert_eq!(*super::spelling("a\u{a0} b"), "a  b");
+        for typed in ["\u{feff}süßer Brei", "süßer Brei\n", "süßer Brei\r", "süßer Brei ", "su\u{308}ßer Brei"]
+        {
+            let new = file(&Protection::Passphrase(typed, CHEAP));
+            assert_eq!(new, file(&Protection::Passphrase("süßer Brei", CHEAP)));
+            let (header, head, _) = super::parts(&new).unwrap();
+            let mut sealed = vec![1; 64];
+            let tag = super::cipher::encrypt(&header.key(typed).unwrap(), header.nonce, head, &mut sealed).unwrap();
+            let earlier = forged(&new, head.len(), &[&sealed[..], &tag].concat());
+            for file in [&new, &earlier] {
+                assert!(read(file, Some(typed)).is_ok() && read(file, Some("süßer Brei")).is_ok(), "{typed:?}");
+                assert_eq!(read(file, Some("süßer brei")).unwrap_err(), KeyfileError::WrongPassphrase);
+            }
+        }
     }
 
     #[test]
