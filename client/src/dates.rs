@@ -28,7 +28,8 @@ pub(crate) fn milliseconds(time: DateTime) -> u64 {
 }
 
 /// Milliseconds since 1970 in this machine's time: `2026-12-20 06:43 +01:00`, or `2026-12-20 05:43 UTC`.
-pub(crate) fn shown(ms: i64) -> String {
+#[must_use]
+pub fn shown(ms: i64) -> String {
     shown_in(ms, &TimeZone::system())
 }
 
@@ -40,7 +41,7 @@ fn shown_in(ms: i64, zone: &TimeZone) -> String {
 
 /// Milliseconds since 1970 of `2026-12-19`, `2026-12-19 9:30`, `2026-12-19 10:30 UTC`, `2026-12-19T10:30:05+01:00` or
 /// `2026-12-19T10:30[Europe/Berlin]`. Without a zone it is this machine's time. A day alone means its beginning.
-pub(crate) fn parse(text: &str) -> Result<u64, String> {
+pub fn parse(text: &str) -> Result<u64, String> {
     parse_in(text, &TimeZone::system(), Time::MIN)
 }
 
@@ -101,6 +102,21 @@ fn standard(text: &str, usual: Time) -> Option<(String, &str)> {
     (year.len() == 4).then(|| (format!("{year}-{month:0>2}-{day:0>2}T{clock}{zone}"), abbreviation))
 }
 
+/// Hour and minute of `03:00`, `3.30`, `3:30 pm` or `3am`. A number alone is refused: it may mean either half of a day.
+pub fn time_of_day(text: &str) -> Result<(u8, u8), String> {
+    let read = || {
+        let (clock, half) = leading(bare(text), ":.");
+        let (clock, "") = of_24_hours(clock, trimmed(half))? else { return None };
+        let (hour, minute) = match clock.split([':', '.']).collect::<Vec<_>>()[..] {
+            [hour] if !half.is_empty() => (hour, "0"),
+            [hour, minute] | [hour, minute, "00"] if minute.len() == 2 || clock.contains(':') => (hour, minute),
+            _ => return None,
+        };
+        Some((hour.parse().ok()?, minute.parse().ok()?)).filter(|(hour, minute)| *hour < 24 && *minute < 60)
+    };
+    read().ok_or_else(|| "a time of day is written like 03:00".into())
+}
+
 /// A time of day with two digits for its hour, and what follows its `am` or `pm`.
 fn of_24_hours<'a>(clock: &str, rest: &'a str) -> Option<(String, &'a str)> {
     let (hour, minutes) = leading(clock, "");
@@ -120,7 +136,7 @@ fn leading<'a>(text: &'a str, others: &str) -> (&'a str, &'a str) {
 
 /// A time by the calendar, as restic reads it too: `m` are months here.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Within(Span);
+pub struct Within(Span);
 
 impl FromStr for Within {
     type Err = String;
@@ -135,7 +151,8 @@ impl FromStr for Within {
 
 impl Within {
     /// The time that was so much before another by this machine's calendar, in milliseconds since 1970.
-    pub(crate) fn before(self, time_ms: u64) -> u64 {
+    #[must_use]
+    pub fn before(self, time_ms: u64) -> u64 {
         self.before_in(time_ms, TimeZone::system())
     }
 

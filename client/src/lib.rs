@@ -2,7 +2,7 @@
 
 pub mod cli;
 pub mod cluster;
-mod dates;
+pub mod dates;
 #[cfg(feature = "embedded")]
 pub mod demo;
 mod lru;

@@ -2,26 +2,29 @@
 //!
 //! A profile's sections are commands, and their keys the commands' own options. So whatever a command can do a profile can say.
 
-use std::ffi::OsString;
+mod reading;
+
 use std::fmt::Write as _;
+use std::fs::{File, Permissions};
+use std::io::Write as _;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command as Process;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::Context as _;
-use clap::{Args, Parser};
+use clap::Args;
 use potluck_proto::human::Span;
-use toml::{Table, Value};
 
 use super::context::Context;
-use super::failure::{self, Failure, Usage};
+use super::failure::{self, Failure};
 use super::options::Options;
 use super::screen::Screen;
-use super::{Arguments, INTERRUPTED, human, run, signalled};
+use super::{INTERRUPTED, human, run, signalled};
+use crate::dates::time_of_day;
 use crate::session::Home;
-
-/// What a profile can have done, in this order.
-const STEPS: [&str; 4] = ["backup", "forget", "prune", "check"];
+use crate::session::home::expanded;
+use reading::{Profile, Step};
 
 /// The file that is meant where none is named.
 const FILE: &str = "potluck.toml";
@@ -115,118 +118,12 @@ pub(super) struct Schedule {
     pub(super) options: Options,
 }
 
-fn time_of_day(text: &str) -> Result<(u8, u8), String> {
-    let parsed = text.split_once(':').and_then(|(hour, minute)| Some((hour.parse().ok()?, minute.parse().ok()?)));
-    parsed
-        .filter(|(hour, minute)| *hour < 24 && *minute < 60)
-        .ok_or_else(|| "a time of day is written like 03:00".into())
-}
-
 fn file(named: Option<PathBuf>, options: &Options) -> anyhow::Result<PathBuf> {
     let path = match named {
-        Some(path) => path,
+        Some(path) => expanded(path),
         None => Home::find(options.home.clone())?.path().join(FILE),
     };
     std::path::absolute(&path).with_context(|| path.display().to_string())
-}
-
-/// What a command line says that a table says.
-fn words(table: &Table) -> Result<Vec<OsString>, Usage> {
-    let (mut words, mut paths) = (Vec::new(), Vec::new());
-    for (key, value) in table {
-        let values = match value {
-            Value::Array(values) => values.clone(),
-            one => vec![one.clone()],
-        };
-        for value in values {
-            let value = match value {
-                Value::Boolean(true) => {
-                    words.push(format!("--{key}").into());
-                    continue;
-                }
-                Value::Boolean(false) => continue,
-                Value::String(text) => text,
-                Value::Integer(number) => number.to_string(),
-                Value::Float(number) => number.to_string(),
-                other => return Err(Usage(format!("{key} cannot be a {}", other.type_str()))),
-            };
-            if key == "paths" { paths.push(value.into()) } else { words.push(format!("--{key}={value}").into()) }
-        }
-    }
-    if !paths.is_empty() {
-        words.push("--".into());
-    }
-    Ok(words.into_iter().chain(paths).collect())
-}
-
-/// A profile, as command lines and what is around them.
-#[derive(Debug, Default)]
-struct Profile {
-    steps: Vec<Step>,
-    before: Option<String>,
-    after: Option<String>,
-    metrics: Option<PathBuf>,
-}
-
-/// A command, and all that was written after it.
-#[derive(Debug)]
-struct Step {
-    command: &'static str,
-    words: Vec<OsString>,
-}
-
-impl Step {
-    fn arguments(&self) -> Result<Arguments, clap::Error> {
-        let line = [OsString::from("potluck"), self.command.into()].into_iter().chain(self.words.iter().cloned());
-        Arguments::try_parse_from(line)
-    }
-}
-
-impl Profile {
-    fn read(text: &str) -> Result<Self, Usage> {
-        let mut table: Table = text.parse().map_err(|error: toml::de::Error| Usage(error.to_string()))?;
-        let mut profile = Self::default();
-        let mut word = |key: &str| match table.remove(key) {
-            None => Ok(None),
-            Some(Value::String(text)) => Ok(Some(text)),
-            Some(other) => Err(Usage(format!("{key} cannot be a {}", other.type_str()))),
-        };
-        (profile.before, profile.after) = (word("before")?, word("after")?);
-        profile.metrics = word("metrics")?.map(PathBuf::from);
-        let sections: Vec<(&str, Value)> =
-            STEPS.iter().filter_map(|step| Some((*step, table.remove(*step)?))).collect();
-        if let Some((section, _)) = table.iter().find(|(_, value)| value.is_table()) {
-            return Err(Usage(format!("[{section}] is none of {}", STEPS.join(", "))));
-        }
-        // What is left stands for all commands.
-        let common = words(&table)?;
-        for (command, section) in sections {
-            let sections = match section {
-                Value::Table(section) => vec![section],
-                // Several of them: [[backup]].
-                Value::Array(sections) => {
-                    let tables = sections.into_iter().map(|one| match one {
-                        Value::Table(section) => Ok(section),
-                        other => Err(Usage(format!("{command} is a section, not a {}", other.type_str()))),
-                    });
-                    tables.collect::<Result<_, _>>()?
-                }
-                other => return Err(Usage(format!("{command} is a section, not a {}", other.type_str()))),
-            };
-            for section in sections {
-                let step = Step { command, words: [common.clone(), words(&section)?].concat() };
-                if let Err(error) = step.arguments() {
-                    return Err(Usage(format!("in [{command}]: {}", error.render().to_string().trim())));
-                }
-                profile.steps.push(step);
-            }
-        }
-        if profile.steps.is_empty() {
-            Err(Usage(format!("it has none of [{}]", STEPS.join("], ["))))
-        } else {
-            Ok(profile)
-        }
-    }
 }
 
 /// How a step went.
@@ -269,9 +166,7 @@ pub(super) async fn run_profile(wish: Run, options: &Options, screen: &Screen) -
         return Ok(0);
     }
     let path = file(wish.file, options)?;
-    let missing = || format!("cannot read {}: 'potluck run --example' prints one to begin with", path.display());
-    let text = std::fs::read_to_string(&path).with_context(missing)?;
-    let profile = Profile::read(&text).map_err(|Usage(why)| Usage(format!("{}: {why}", path.display())))?;
+    let profile = Profile::load(&path)?;
     let keep_metrics = |done: &[Done]| {
         if let Some(metrics) = &profile.metrics
             && let Err(error) = write_metrics(metrics, done)
@@ -378,7 +273,9 @@ fn write_metrics(path: &Path, done: &[Done]) -> std::io::Result<()> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     let before = std::fs::read_to_string(path).unwrap_or_default();
     let before = before.lines().find_map(|line| line.strip_prefix(SUCCESS)?.trim().parse().ok());
-    let success = if done.iter().all(|done| done.code == 0) { Some(now) } else { before };
+    // Some file is always locked or unreadable. The step's exit code tells of that: the backup is not overdue.
+    let went_well = |done: &Done| done.code == 0 || done.kept && done.command == "backup";
+    let success = if done.iter().all(went_well) { Some(now) } else { before };
     let mut text = String::new();
     let mut gauge = |name: &str, help: &str, values: Vec<(String, String)>| {
         // Writing to a string cannot fail.
@@ -407,18 +304,21 @@ fn write_metrics(path: &Path, done: &[Done]) -> std::io::Result<()> {
     );
     // Whoever reads it sees the old one or the new one.
     let beside = path.with_extension("potluck-new");
-    std::fs::write(&beside, text)?;
+    let _ = std::fs::remove_file(&beside);
+    let mut file = File::create_new(&beside)?;
+    file.write_all(text.as_bytes())?;
+    // The collector is another user, whatever this one's umask says. Some file systems have no modes.
+    let _ = file.set_permissions(Permissions::from_mode(0o644));
     std::fs::rename(&beside, path)
 }
 
 pub(super) fn schedule(wish: Schedule, options: &Options, screen: &Screen) -> anyhow::Result<u8> {
     let (path, (hour, minute)) = (file(wish.file, options)?, wish.at);
-    let program = std::env::current_exe().context("where this program is cannot be told")?;
+    let program = program().context("where this program is cannot be told")?;
     // Neither this command's options nor its environment will be there.
     let lasting = options.lasting()?;
-    match std::fs::read_to_string(&path).map_err(|error| Usage(error.to_string())).and_then(|text| Profile::read(&text))
-    {
-        Err(Usage(why)) => screen.warn(format!("{} will not do: {why}", path.display())),
+    match Profile::load(&path) {
+        Err(error) => screen.warn(format!("the profile will not do: {}", failure::text(&error))),
         Ok(profile) if asks_for_passphrase(&profile, options, screen) => {
             let what = "nobody will be there to type the vault's passphrase: name a file or a command for it";
             screen.warn(format!("{what} in {}, as in 'potluck run --example'", path.display()));
@@ -453,7 +353,7 @@ pub(super) fn schedule(wish: Schedule, options: &Options, screen: &Screen) -> an
         "[Unit]\nDescription=Potluck: daily backup\n\n[Timer]\nOnCalendar=*-*-* {hour:02}:{minute:02}:00\nRandomizedDelaySec=15min\nPersistent=true\n\n\
          [Install]\nWantedBy=timers.target\n"
     );
-    let folder = match std::env::var_os("XDG_CONFIG_HOME") {
+    let folder = match std::env::var_os("XDG_CONFIG_HOME").filter(|config| !config.is_empty()) {
         Some(config) => PathBuf::from(config),
         None => PathBuf::from(std::env::var_os("HOME").context("HOME is not set")?).join(".config"),
     };
@@ -473,6 +373,23 @@ pub(super) fn schedule(wish: Schedule, options: &Options, screen: &Screen) -> an
         .remark(format!("# To begin: systemctl --user daemon-reload && systemctl --user enable --now {name}.timer"))?;
     screen.remark("# To have it run also while you are not logged in: loginctl enable-linger")?;
     Ok(0)
+}
+
+/// This program by the path that it was called by. Links in that path stay: an upgrade points them at the new version,
+/// and removes the file that runs now.
+fn program() -> std::io::Result<PathBuf> {
+    let variable = |name| std::env::var_os(name).unwrap_or_default();
+    let running = std::env::current_exe()?.canonicalize()?;
+    let called = PathBuf::from(std::env::args_os().next().unwrap_or_default());
+    let places = match called.components().count() {
+        1 => std::env::split_paths(&variable("PATH")).map(|folder| folder.join(&called)).collect(),
+        _ => vec![called],
+    };
+    // Only the shell knows by which links it came to the present folder.
+    let here = PathBuf::from(variable("PWD"));
+    let mut places = places.into_iter().flat_map(|place| [here.join(&place), place]);
+    let found = places.find(|place| place.canonicalize().is_ok_and(|real| real == running));
+    found.map_or(Ok(running), std::path::absolute)
 }
 
 /// What the job of a profile is called: each has its own, and so has each vault.
@@ -529,30 +446,6 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
-
-    #[test]
-    fn the_example_is_a_profile() {
-        let profile = Profile::read(EXAMPLE).unwrap();
-        assert_eq!(profile.steps.iter().map(|step| step.command).collect::<Vec<_>>(), STEPS);
-        assert!(profile.before.is_some() && profile.after.is_some() && profile.metrics.is_some());
-        assert!(profile.steps.iter().all(|step| step.arguments().unwrap().all_options().limit_upload.is_some()));
-    }
-
-    #[test]
-    fn what_a_command_does_not_know_is_named() {
-        for (text, word) in [
-            ("", "none of"),
-            ("[backup]\npaths = [\"/a\"]\ncolour = 1", "--colour"),
-            ("[restore]\n", "[restore]"),
-            ("before = 3\n[prune]", "before"),
-            ("[prune", "TOML"),
-            ("[forget]\nkeep-last = \"many\"", "[forget]"),
-        ] {
-            let Usage(why) = Profile::read(text).unwrap_err();
-            assert!(why.contains(word), "{text}: {why}");
-        }
-        assert_eq!(Profile::read("[[backup]]\npaths = \"/a\"\n[[backup]]\npaths = \"/b\"").unwrap().steps.len(), 2);
-    }
 
     #[test]
     fn metrics_remember_the_last_run_that_went_well() {
@@ -612,6 +505,10 @@ mod tests {
     #[test]
     fn times_of_day_are_read_as_people_write_them() {
         assert_eq!((time_of_day("03:00"), time_of_day("23:59")), (Ok((3, 0)), Ok((23, 59))));
-        assert!(["", "3", "24:00", "12:60", "a:b"].iter().all(|wrong| time_of_day(wrong).is_err()));
+        assert_eq!(
+            ["3:30 PM", " 15.30", "15:30:00", "12am"].map(time_of_day),
+            [(15, 30), (15, 30), (15, 30), (0, 0)].map(Ok)
+        );
+        assert!(["", "3", "3.5", "3:00 UTC", "24:00", "12:60", "a:b"].iter().all(|wrong| time_of_day(wrong).is_err()));
     }
 }
