@@ -51,12 +51,12 @@ enum Part {
 
 fn portion(text: &str) -> Result<Part, String> {
     let wrong = || "a part is written like 5% or 2/7".to_string();
-    if let Some(percent) = text.strip_suffix('%') {
-        let percent: f64 = percent.trim().parse().map_err(|_| wrong())?;
+    if text.contains('%') {
+        let potluck_proto::human::Percent(percent) = text.parse().map_err(|_| wrong())?;
         return if percent > 0.0 && percent <= 100.0 { Ok(Part::Random(percent / 100.0)) } else { Err(wrong()) };
     }
     let (number, of) = text.split_once('/').ok_or_else(wrong)?;
-    let (number, of) = (number.parse().map_err(|_| wrong())?, of.parse().map_err(|_| wrong())?);
+    let (number, of) = (number.trim().parse().map_err(|_| wrong())?, of.trim().parse().map_err(|_| wrong())?);
     if (1..=of).contains(&number) { Ok(Part::Nth(number, of)) } else { Err(wrong()) }
 }
 

@@ -7,7 +7,7 @@ use potluck_proto::human::ByteSize;
 use potluck_proto::transport::SPEED_MIN;
 
 use crate::cluster::address::NodeAddress;
-use crate::session::home::HOME_VARIABLE;
+use crate::session::home::{HOME_VARIABLE, expanded};
 
 /// Environment variable that names the vault.
 pub(super) const VAULT_VARIABLE: &str = "POTLUCK_VAULT";
@@ -31,7 +31,7 @@ pub(crate) struct Options {
     /// Command whose first line of output is the passphrase
     #[arg(long, value_name = "COMMAND")]
     pub(crate) passphrase_command: Option<String>,
-    /// Send no more than so many bytes a second, e.g. 2MB
+    /// Send no more than so many bytes a second, e.g. 2MB or 16Mbit/s
     #[arg(long, value_name = "SIZE", value_parser = speed)]
     pub(crate) limit_upload: Option<ByteSize>,
     /// Fetch no more than so many bytes a second
@@ -58,7 +58,7 @@ pub(super) struct Which {
 
 /// Bytes a second.
 fn speed(text: &str) -> Result<ByteSize, String> {
-    let size: ByteSize = text.parse().map_err(|error: potluck_proto::human::HumanError| error.to_string())?;
+    let size = ByteSize::speed(text).map_err(|error| error.to_string())?;
     if size.0 < SPEED_MIN {
         return Err(format!("with less than {} a second no node can be reached in time", ByteSize(SPEED_MIN)));
     }
@@ -72,7 +72,7 @@ impl Options {
         let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
         let home = self.home.clone().or_else(|| variable(HOME_VARIABLE).map(PathBuf::from));
         let path = |path: Option<PathBuf>| -> std::io::Result<Option<String>> {
-            Ok(path.map(std::path::absolute).transpose()?.map(|path| path.display().to_string()))
+            Ok(path.map(expanded).map(std::path::absolute).transpose()?.map(|path| path.display().to_string()))
         };
         let all = [
             ("home", path(home)?),

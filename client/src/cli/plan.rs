@@ -4,9 +4,10 @@
 
 use clap::Args;
 use owo_colors::Style;
-use potluck_proto::human::ByteSize;
+use potluck_proto::human::{ByteSize, Percent};
 use potluck_proto::scheme::{ASSUMED_UPTIME, default_scheme, file_readability, fits, schemes_for, stripes_of_file};
 use potluck_proto::stripe::Scheme;
+use potluck_proto::text::bare;
 use serde_json::json;
 
 use super::context::Context;
@@ -42,12 +43,15 @@ pub(super) struct Plan {
     pub(super) options: Options,
 }
 
-/// A percentage as a part of 1.
+/// A percentage of the time, above 0 and below 100, as a part of 1.
 pub(super) fn share(text: &str) -> Result<f64, String> {
-    let number = text.trim().strip_suffix('%').unwrap_or(text.trim()).trim().parse::<f64>();
-    let wrong = || format!("{text:?} is no percentage between 0 and 100: write for example 99.9%");
-    let number = number.map_err(|_| wrong())?;
-    if number > 0.0 && number < 100.0 { Ok(number / 100.0) } else { Err(wrong()) }
+    match text.parse::<Percent>().map_err(|error| error.to_string())? {
+        _ if bare(text) == "1" => {
+            Err("1 may mean either always or 1%: write it with its sign, for example 99.9%".into())
+        }
+        percent if percent.0 > 0.0 && percent.0 < 100.0 => Ok(percent.part()),
+        _ => Err("it must be above 0% and below 100%: write for example 99.9%".into()),
+    }
 }
 
 pub(super) async fn plan(context: &Context<'_>, plan: Plan) -> anyhow::Result<u8> {
@@ -136,7 +140,7 @@ mod tests {
         assert_eq!(share("99.5%"), Ok(0.995));
         assert_eq!(share(" 80 % "), Ok(0.8));
         assert_eq!(share("80"), Ok(0.8));
-        for wrong in ["", "%", "0", "100%", "-3", "NaN", "many"] {
+        for wrong in ["", "%", "0", "0.8", "1", "100%", "-3", "NaN", "many"] {
             assert!(share(wrong).is_err(), "{wrong}");
         }
     }

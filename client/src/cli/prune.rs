@@ -40,7 +40,7 @@ for good,\n'--accept-loss ID' goes on: the snapshot keeps all other files."
 )]
 pub(super) struct Prune {
     /// Move what is left of a stripe when more than this part of it is dead, in percent
-    #[arg(long, value_name = "PERCENT", default_value_t = DEAD, value_parser = clap::value_parser!(u8).range(0..=100))]
+    #[arg(long, value_name = "PERCENT", default_value_t = DEAD, value_parser = potluck_proto::human::Percent::whole)]
     max_unused: u8,
     /// Prune also where too many nodes were lost at once, and commits that this device does not know of may come back.
     /// That loss is not spoken of any more then. With the ID of a snapshot, 'files' or 'snapshots': go on without what cannot be read of that

@@ -5,7 +5,6 @@
 mod plot;
 
 use std::fs::File;
-use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -13,9 +12,10 @@ use anyhow::Context as _;
 use clap::Args;
 use potluck_node::config::Settings;
 use potluck_node::simulate::{Churn, Model, ModelError, Rare, Report, Trace};
-use potluck_proto::human::{ByteSize, Span};
+use potluck_proto::human::{ByteSize, Percent, Span, decimal};
 use potluck_proto::scheme::{ASSUMED_UPTIME, default_scheme, stripes_of_file};
 use potluck_proto::stripe::Scheme;
+use potluck_proto::text::{Text, TextError};
 use serde_json::json;
 
 use super::context::Context;
@@ -80,10 +80,10 @@ pub(super) struct Simulate {
     #[arg(long, value_name = "SIZE", default_value = "1GiB")]
     file: ByteSize,
     /// Bytes that each node holds
-    #[arg(long, value_name = "SIZE", default_value = "100GB")]
+    #[arg(long, value_name = "SIZE", value_parser = ByteSize::space, default_value = "100GB")]
     stored: ByteSize,
     /// Bytes a second that each node may move for repair. Default: a node's background_budget
-    #[arg(long, value_name = "SIZE")]
+    #[arg(long, value_name = "SIZE", value_parser = ByteSize::speed)]
     budget: Option<ByteSize>,
     /// How long a node is away until what it holds is rebuilt elsewhere. Default: a node's repair_lazy_after
     #[arg(long, value_name = "TIME")]
@@ -103,7 +103,8 @@ pub(super) struct Simulate {
 
 /// A percentage below 100 as a part of 1.
 fn loss(text: &str) -> Result<f64, String> {
-    if matches!(text.trim(), "0" | "0%") { Ok(0.0) } else { share(text) }
+    let percent = text.parse::<Percent>().map_err(|error| error.to_string())?;
+    if percent.0 < 100.0 { Ok(percent.part()) } else { Err("it must be below 100%: write for example 2%".into()) }
 }
 
 /// How long something lasts on average of which this part is gone after a month; none: for ever.
@@ -112,19 +113,17 @@ fn lasts(monthly_loss: f64) -> Option<Duration> {
 }
 
 fn years(text: &str) -> Result<f64, String> {
-    let years = text.trim().parse::<f64>().ok().filter(|years| *years > 0.0 && *years <= YEARS_LIMIT);
+    let years =
+        text.trim().parse().or_else(|_| decimal(text)).ok().filter(|years| *years > 0.0 && *years <= YEARS_LIMIT);
     years.ok_or_else(|| format!("{text:?} is no number of years up to {YEARS_LIMIT}"))
 }
 
 fn read_trace(path: &Path) -> anyhow::Result<Trace> {
-    let mut text = String::new();
-    let file = File::open(path).with_context(|| format!("cannot read {}", path.display()))?;
-    let limit = potluck_node::simulate::TRACE_LIMIT;
-    let read =
-        file.take(limit + 1).read_to_string(&mut text).with_context(|| format!("cannot read {}", path.display()))?;
-    if read as u64 > limit {
-        return Err(Usage(format!("{} is longer than {}", path.display(), human::size(limit))).into());
-    }
+    let failed = || format!("cannot read {}", path.display());
+    let text = match Text::read(File::open(path).with_context(failed)?, potluck_node::simulate::TRACE_LIMIT) {
+        Err(TextError::Read(error)) => return Err(error).with_context(failed),
+        read => read.map_err(|error| Usage(format!("{}: {error}", path.display())))?,
+    };
     Trace::parse(&text).map_err(|error| Usage(format!("{}, {error}", path.display())).into())
 }
 
@@ -317,7 +316,7 @@ mod tests {
 
     #[test]
     fn losses_and_years() {
-        assert_eq!((loss("0%"), loss("2%")), (Ok(0.0), Ok(0.02)));
+        assert_eq!((loss("0.0%"), loss("2%")), (Ok(0.0), Ok(0.02)));
         assert!(loss("100%").is_err() && years("0").is_err() && years("1001").is_err());
         assert_eq!(years("0.5"), Ok(0.5));
     }

@@ -113,7 +113,8 @@ fn nodes_come_and_go_as_in_a_trace() {
     lines.extend((0..90).map(|day| format!("half {} {}", day * 86_400, day * 86_400 + 43_200)));
     lines.push(format!("late {} {}", 40 * 86_400, 90 * 86_400));
     lines.push(format!("gone 0 {}", 20 * 86_400));
-    let trace = Trace::parse(&lines.join("\n")).unwrap();
+    let trace =
+        Trace::parse(&potluck_proto::text::Text::read(lines.join("\n").as_bytes(), TRACE_LIMIT).unwrap()).unwrap();
     let time = Duration::from_secs(trace.len());
     let report = Model { time, files: 10, ..model("4+4", 0, Churn::Trace(trace)) }.run().unwrap();
     assert_eq!((report.deaths, report.lost_stripes), (1, 0));

@@ -1,12 +1,31 @@
 //! When the nodes of a real cluster were up: one session a line.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
+
+use potluck_proto::human::decimal;
+use potluck_proto::text::{Text, bare, excerpt, folded, plain};
 
 /// Bytes of a trace that are read.
 pub const TRACE_LIMIT: u64 = 1 << 30;
 
 /// A node that does not come back for so long until the trace ends is gone for good, in seconds.
-const GONE_AFTER: u64 = 30 * 86_400;
+const GONE_AFTER: u64 = 30 * DAY;
+
+const DAY: u64 = 86_400;
+
+/// No time in seconds is so late. Milliseconds since 1970 are.
+const TIME_LIMIT: f64 = 1e11;
+
+/// What may stand between the three fields of a line.
+const SEPARATORS: [&[char]; 5] = [&[';'], &['\t'], &['|'], &[','], &[' ', '\u{a0}', '\t', ',']];
+
+/// What spreadsheets call the row with the sums of their columns.
+const SUMS: [&str; 4] = ["total", "totals", "grand total", "sum"];
+
+/// A heading with one of these words says that the times are no seconds.
+const OTHER_UNITS: [&str; 10] =
+    ["ms", "millis", "milliseconds", "min", "minutes", "h", "hour", "hours", "days", "duration"];
 
 /// Sessions of nodes, in seconds from the first one's begin.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -18,25 +37,35 @@ pub struct Trace {
 
 /// A line that is no session.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("line {line}: {text:?} is no session: write the node's name, and from when to when it was up, in seconds")]
+#[error("line {line}: \"{text}\" is no session: write the node's name, and from when to when it was up, in seconds")]
 pub struct TraceError {
     line: usize,
     text: String,
 }
 
 impl Trace {
-    /// Reads `NODE BEGIN END` lines, with spaces or commas between; times in seconds from any moment on. Empty lines and such
-    /// that begin with `#` say nothing.
-    pub fn parse(text: &str) -> Result<Self, TraceError> {
-        let mut nodes: BTreeMap<&str, Vec<(u64, u64)>> = BTreeMap::new();
-        for (line, text) in (1..).zip(text.lines()) {
-            let mut words = text.split([' ', '\t', ',']).filter(|word| !word.is_empty());
-            let Some(node) = words.next().filter(|word| !word.starts_with('#')) else { continue };
-            let mut time = || words.next().and_then(|word| word.parse::<u64>().ok());
-            match (time(), time(), words.next()) {
-                (Some(begin), Some(end), None) if begin < end => nodes.entry(node).or_default().push((begin, end)),
-                _ => return Err(TraceError { line, text: text.chars().take(80).collect() }),
+    /// Reads `NODE BEGIN END` lines, also as a spreadsheet saves them; times in seconds from any moment on. Headings
+    /// above the first session say nothing, and so do empty rows and comments. A name is the same in another case.
+    pub fn parse(text: &Text) -> Result<Self, TraceError> {
+        let (mut nodes, mut heading) = (BTreeMap::<String, Vec<(u64, u64)>>::new(), None);
+        let mut spellings = BTreeMap::new();
+        for line in text.lines() {
+            // Names only have to differ, so Latin-1 does for any old encoding.
+            let text = line.as_str().map_or_else(|_| line.bytes.iter().copied().map(char::from).collect(), Cow::from);
+            let wrong = || TraceError { line: line.number, text: excerpt(&text) };
+            match SEPARATORS.iter().find_map(|separators| session(&text, separators)) {
+                Some((name, _)) if !nodes.is_empty() && SUMS.contains(&key(name).as_str()) => return Err(wrong()),
+                Some((name, times)) => {
+                    let name: &String = spellings.entry(key(name)).or_insert_with(|| name.into());
+                    nodes.entry(name.clone()).or_default().push(times);
+                }
+                None if !text.contains(char::is_alphanumeric) => {}
+                None if nodes.is_empty() && is_heading(&text) => heading = heading.or_else(|| Some(wrong())),
+                None => return Err(wrong()),
             }
+        }
+        if let Some(error) = heading.filter(|_| nodes.is_empty()) {
+            return Err(error);
         }
         let first = nodes.values().flatten().map(|(begin, _)| *begin).min().unwrap_or(0);
         let mut trace = Self::default();
@@ -84,27 +113,86 @@ impl Trace {
         let last = self.sessions(node).last()?.1;
         (last + GONE_AFTER < self.end).then_some(last)
     }
+
+    /// The part of the time that nodes were away, each from when it `joined` until it is gone for good. Only whole days
+    /// count where there are any: machines follow the day, and a trace begins and ends while they are up.
+    pub(super) fn away(&self, joined: impl Fn(usize) -> u64) -> f64 {
+        let end = if self.end < DAY { self.end } else { self.end / DAY * DAY };
+        let length = |from: u64, to: u64| to.min(end).saturating_sub(from) as f64;
+        let up: f64 = self.sessions.iter().flatten().map(|(from, to)| length(*from, *to)).sum();
+        let there: f64 = (0..self.nodes()).map(|node| length(joined(node), self.gone(node).unwrap_or(end))).sum();
+        1.0 - up / there.max(1.0)
+    }
+}
+
+/// What all spellings of a node's name have in common. A machine's name may be written with a dot at its end.
+fn key(name: &str) -> String {
+    folded(plain(name).trim_end_matches('.'))
+}
+
+/// A node's name, and from when to when it was up.
+fn session<'a>(line: &'a str, separators: &[char]) -> Option<(&'a str, (u64, u64))> {
+    let mut fields = line.split(separators).map(bare).filter(|field| !field.is_empty());
+    let name = fields.next()?;
+    let mut time = || decimal(fields.next()?).ok().filter(|time| *time < TIME_LIMIT).map(|time| time as u64);
+    let (begin, end) = (time()?, time()?);
+    (begin < end && fields.next().is_none_or(|more| more.starts_with('#'))).then_some((name, (begin, end)))
+}
+
+/// Whether a line is a title or names the columns. A session with a slip in it has a number.
+fn is_heading(line: &str) -> bool {
+    let is_plain = |word: &str| !word.starts_with(char::is_numeric) && !OTHER_UNITS.contains(&word);
+    // An open quote begins a cell that goes on in the next line.
+    line.matches('"').count().is_multiple_of(2)
+        && folded(line).split(|letter: char| !letter.is_alphanumeric()).all(is_plain)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    fn parse(text: &str) -> Result<Trace, TraceError> {
+        Trace::parse(&Text::read(text.as_bytes(), TRACE_LIMIT).unwrap())
+    }
+
+    #[test]
+    fn a_spreadsheet_says_the_same() {
+        let plain = parse("pc 0 1500\npc 2000 3000").unwrap();
+        for saved in [
+            "\u{feff}pc,0,1500\r\nPC. ,2000,3000,\r\n,,\r\n",
+            "sep=;\nNode;Begin;End\n\"my pc\";0,00;\"1500\"\nmy pc;2000;3000",
+            "pc\t0\t1500.0\rpc 2000 3000 # rebooted",
+        ] {
+            assert_eq!(parse(saved).unwrap(), plain, "{saved}");
+        }
+        for unclear in
+            ["pc;0;1.500", "node,begin_ms,end_ms\npc,0,9", "pc 1798000000000 1798000900000", "pc x 6\npc 7 8", "title"]
+        {
+            assert_eq!(parse(unclear).unwrap_err().line, 1, "{unclear}");
+        }
+    }
+
+    #[test]
+    fn machines_that_are_off_each_night_are_up_by_day() {
+        let days: Vec<String> = (0..5).map(|day| format!("pc {} {}", day * DAY, day * DAY + 15 * 3600)).collect();
+        assert_eq!(parse(&days.join("\n")).unwrap().away(|_| 0), 9.0 / 24.0);
+    }
+
     #[test]
     fn sessions_are_put_in_order_and_joined() {
         let day = 86_400;
         let text = format!("# a club\nattic 100 200\ncellar,50,60\n\nattic\t180 300\nattic 400 {}\n", 90 * day);
-        let trace = Trace::parse(&text).unwrap();
+        let trace = parse(&text).unwrap();
         assert_eq!((trace.nodes(), trace.len()), (2, 90 * day - 50));
         assert_eq!(trace.sessions(0), [(50, 250), (350, 90 * day - 50)]);
         assert_eq!((trace.gone(0), trace.gone(1)), (None, Some(10)));
-        assert!(Trace::parse("# nobody").unwrap().is_empty());
+        assert!(parse("# nobody").unwrap().is_empty());
     }
 
     #[test]
     fn what_is_no_session_is_named() {
-        for wrong in ["attic", "attic 5", "attic 5 5", "attic 5 6 7", "attic x 6", "attic -1 6"] {
-            let error = Trace::parse(&format!("a 1 2\n{wrong}")).unwrap_err();
+        for wrong in ["attic", "attic 5", "attic 5 5", "attic 5 6 7", "attic x 6", "attic -1 6", "Total,1,2"] {
+            let error = parse(&format!("a 1 2\n{wrong}")).unwrap_err();
             assert!(error.to_string().starts_with(&format!("line 2: {wrong:?}")), "{error}");
         }
     }

@@ -726,7 +726,12 @@ impl<'a> World<'a> {
             files: self.files.len() as u64,
             stripe_unreadable: self.report.stripe_unreadable / self.report.stripe_seconds.max(1.0),
             file_unreadable: self.report.file_unreadable / (self.files.len() as f64 * self.end as f64),
-            away: if members == 0 { 0.0 } else { 1.0 - up as f64 / members as f64 },
+            away: match &self.model.churn {
+                // One look a day would always meet the same hour of it.
+                Churn::Trace(trace) => trace.away(|node| self.nodes[node].joined),
+                Churn::Random { away, .. } if members == 0 => *away,
+                Churn::Random { .. } => 1.0 - up as f64 / members as f64,
+            },
             copies: kept.iter().sum::<usize>() as f64 / (kept.len() * self.model.scheme.n()).max(1) as f64,
             repaired: self.report.repaired * per_node_day,
             rebalanced: self.report.rebalanced * per_node_day,
