@@ -27,21 +27,26 @@ use potluck_proto::id::{ClusterId, NodeId};
 use potluck_proto::invite::InviteToken;
 use potluck_proto::member::MemberTable;
 use potluck_proto::short::excess_told;
+use potluck_proto::text::bare;
 use potluck_proto::transport::{CallError, Endpoint, Limits, Peer};
 use potluck_proto::wire::{self, admin, reply, request};
 use rand::SeedableRng;
 
-use crate::config::{Config, ConfigArgs, FILE_NAME, LogFormat, Settings};
+use crate::config::{Config, ConfigArgs, FILE_NAME, LogFormat, Settings, path, variable};
 use crate::gate::OperatorGate;
 use crate::join::{Wish, find_again, join, why};
 use crate::node::{Ended, LISTENING, Node, Parts, bind_udp, system_clock};
 use crate::page::status_json;
-use crate::{durable, identity, log};
+use crate::store::segments::disk::STORE_FOLDER;
+use crate::{durable, identity, log, owner, zone};
 use potluck_proto::human::{ByteSize, Span, many, rough};
 use which::Which;
 
 /// How long the running node may take to answer its operator.
 const DEADLINE: Duration = Duration::from_secs(10);
+
+/// Fewer bytes hold hardly one shard. Earlier versions wrote `--capacity 500` into the file as `500B`.
+const USELESS_CAPACITY: u64 = 1_000_000;
 
 /// What a command ends with when all was done.
 const DONE: u8 = 0;
@@ -119,7 +124,7 @@ pub struct JoinArgs {
 #[derive(Debug, Args)]
 pub struct Own {
     /// Folder of the node
-    #[arg(long, env = "POTLUCK_DATA", value_name = "DIR")]
+    #[arg(long, env = variable("POTLUCK_DATA"), value_name = "DIR", value_parser = path())]
     data: PathBuf,
 }
 
@@ -136,11 +141,11 @@ pub struct InviteArgs {
     zone: Option<String>,
     /// Most that the new node may offer; what it offers beyond that does not count. Default: four times what is usual in the cluster, at
     /// least 4 TiB in one of fewer than 15 nodes. To allow more later, make another invite, which the stopped node joins with once more
-    #[arg(long, value_name = "SIZE", conflicts_with = "vault")]
+    #[arg(long, value_name = "SIZE", value_parser = ByteSize::space, conflicts_with = "vault")]
     capacity: Option<ByteSize>,
     /// Most that the vault may store, in bytes of shards on all nodes together: with 4+4 shards a file takes twice its
     /// size. 'potluck node quota' changes it later
-    #[arg(long, value_name = "SIZE", requires = "vault")]
+    #[arg(long, value_name = "SIZE", value_parser = ByteSize::space, requires = "vault")]
     quota: Option<ByteSize>,
     /// How long the token can be redeemed
     #[arg(long, value_name = "TIME", default_value = "7d")]
@@ -212,7 +217,10 @@ async fn carry_out(command: NodeCommand) -> anyhow::Result<u8> {
         NodeCommand::Init(start) => init(start).await,
         NodeCommand::Invite(args) => invite(args).await,
         NodeCommand::Join(args) => join_cluster(args).await,
-        NodeCommand::Run(args) => run_node(args.load()?).await,
+        NodeCommand::Run(args) => {
+            let ran = async { run_node(args.load()?).await };
+            ran.await.map_err(|error| with_advice(error, args.data.as_deref()))
+        }
         NodeCommand::Status(args) => status(args).await,
         NodeCommand::Leave(args) => leave::leave(args).await,
         NodeCommand::Vaults(args) => vaults::run(args).await,
@@ -242,6 +250,14 @@ async fn carry_out(command: NodeCommand) -> anyhow::Result<u8> {
     }
 }
 
+/// Adds the way out to an error that comes of a file which root has left in the data folder.
+fn with_advice(error: anyhow::Error, data: Option<&Path>) -> anyhow::Error {
+    let said = said_once(&error);
+    // The index hands the system's error on as text alone.
+    let is_denied = said.contains(&rustix::io::Errno::ACCESS.to_string());
+    data.filter(|_| is_denied).and_then(owner::advice).map_or(error, |advice| anyhow::anyhow!("{said}. {advice}"))
+}
+
 fn rng() -> anyhow::Result<rand::rngs::StdRng> {
     rand::rngs::StdRng::try_from_rng(&mut rand::rngs::SysRng).context("the system gives no randomness")
 }
@@ -249,8 +265,9 @@ fn rng() -> anyhow::Result<rand::rngs::StdRng> {
 /// Writes the settings of the command line to the configuration file, so that `run` needs only the folder.
 fn keep_settings(config: &Config, settings: &Settings) -> anyhow::Result<()> {
     let path = config.data.join(FILE_NAME);
+    let advertise = settings.advertise.as_ref().map(|_| config.advertise.clone());
     // The zone is in the certificate from now on.
-    let settings = Settings { zone: None, ..settings.clone() };
+    let settings = Settings { zone: None, advertise, ..settings.clone() };
     if settings != Settings::default() && !path.exists() {
         let text = toml::to_string(&settings).context("the settings cannot be written as TOML")?;
         durable::replace(&path, text.as_bytes()).with_context(|| format!("cannot write {}", path.display()))?;
@@ -314,7 +331,19 @@ async fn run_node(config: Config) -> anyhow::Result<u8> {
     log::start(config.log_format, &config.log)?;
     let text = config.log_format == LogFormat::Text;
     let parts = Parts::real(&config);
-    let node = Node::start(config, parts).await?;
+    if let Some(capacity) = config.capacity.filter(|capacity| *capacity < USELESS_CAPACITY) {
+        tracing::warn!("this node offers only {}: is the unit of its capacity right?", rough(capacity));
+    }
+    let store = config.data.join(STORE_FOLDER);
+    let node = Node::start(config, parts).await;
+    owner::hand_over(&store);
+    let ended = run_until_stopped(node?, text).await;
+    owner::hand_over(&store);
+    ended
+}
+
+/// Waits until the node is told to stop, or fails, and stops it. `text`: people read its log.
+async fn run_until_stopped(node: Node, text: bool) -> anyhow::Result<u8> {
     let mut terminate = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate())?;
     let ended = tokio::select! {
         _ = terminate.recv() => Ok(DONE),
@@ -420,9 +449,10 @@ impl Operator {
 
 async fn invite(args: InviteArgs) -> anyhow::Result<u8> {
     let operator = Operator::connect(&args.own.data)?;
+    let zone = args.zone.as_deref().filter(|zone| !bare(zone).is_empty()).map(zone::name).transpose();
     let invite = admin::Invite {
         vault: args.vault,
-        zone: args.zone.unwrap_or_default(),
+        zone: zone.map_err(|why| anyhow::anyhow!("the zone's name {why}"))?.unwrap_or_default(),
         capacity: args.capacity.map_or(0, |size| size.0),
         quota: args.quota.map_or(0, |size| size.0),
         valid_for_s: args.valid_for.0.as_secs(),
@@ -448,7 +478,8 @@ async fn invite(args: InviteArgs) -> anyhow::Result<u8> {
 }
 
 async fn status(args: StatusArgs) -> anyhow::Result<u8> {
-    let status = Operator::connect(&args.own.data)?.status().await?;
+    let operator = Operator::connect(&args.own.data)?;
+    let status = operator.status().await?;
     if args.json {
         say!("{:#}", status_json(&status));
         return Ok(DONE);
@@ -459,6 +490,13 @@ async fn status(args: StatusArgs) -> anyhow::Result<u8> {
     row("node", node);
     row("software", status.software);
     row("zone", status.zone);
+    // The status is wanted most where the node answers little else.
+    let members = operator.members().await.ok();
+    for spellings in zone::split(members.iter().flat_map(MemberTable::members).map(|record| record.cert.zone())) {
+        let names = spellings.iter().map(|name| format!("{name:?}")).collect::<Vec<_>>().join(" and ");
+        let advice = "If they are one place, let the nodes of one leave, and join anew under the other name";
+        row("ZONES", format!("{names} count as different zones. {advice}"));
+    }
     row("up for", Span(Duration::from_secs(status.uptime_ms / 1000)).to_string());
     row("members", format!("{} up of {}", status.members_up, status.members));
     let full = if status.full { ", full: it takes no new shards" } else { "" };

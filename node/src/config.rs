@@ -8,23 +8,28 @@ mod values;
 
 use std::{
     fmt, io,
-    io::Read,
-    net::{AddrParseError, SocketAddr},
+    net::SocketAddr,
     path::{Path, PathBuf},
     str::FromStr,
     time::Duration,
 };
 
-use potluck_proto::cert::ZONE_LIMIT;
-use potluck_proto::human::{ByteSize, Span};
+use potluck_proto::human::{Address, ByteSize, NODE_PORT, Span};
+use potluck_proto::text::{Text, TextError, bare, complaint};
 use potluck_proto::transport::SPEED_MIN;
 use serde::{Deserialize, Serialize};
+
+use crate::{log, zone};
+pub(crate) use values::{path, variable};
 
 /// The configuration file's name in the data folder.
 pub const FILE_NAME: &str = "node.toml";
 
 /// Longest configuration file, in bytes: anything longer is another file.
 const FILE_LIMIT: u64 = 1 << 20;
+
+/// The page's port, unless another is named.
+const HTTP_PORT: u16 = 4702;
 
 /// Most addresses that a node advertises: an IPv4 and an IPv6 address on each of a few networks.
 pub const ADVERTISE_LIMIT: usize = 8;
@@ -69,7 +74,7 @@ pub struct Config {
 }
 
 /// Form of the log on standard error.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, clap::ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub enum LogFormat {
     /// Lines for people, coloured on a terminal.
@@ -79,8 +84,8 @@ pub enum LogFormat {
 }
 
 /// The HTTP page's address, or `off`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(try_from = "String", into = "String")]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(into = "String")]
 pub enum HttpAddress {
     /// No page.
     Off,
@@ -90,53 +95,67 @@ pub enum HttpAddress {
 
 /// One layer of settings; what is absent is left to the layer below. Also the file's schema.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, clap::Args)]
-#[serde(deny_unknown_fields)]
+#[serde(default, deny_unknown_fields)]
 pub struct Settings {
     /// UDP address to listen on; `[::]:4701` serves IPv6 and IPv4. Default: 0.0.0.0:4701
-    #[arg(long, env = "POTLUCK_LISTEN", value_name = "ADDR")]
+    #[arg(long, env = variable("POTLUCK_LISTEN"), value_name = "ADDR", value_parser = values::own_address)]
+    #[serde(deserialize_with = "values::listen")]
     pub listen: Option<SocketAddr>,
     /// Addresses at which others reach this node, with commas between them. Default: found by the node
-    #[arg(long, env = "POTLUCK_ADVERTISE", value_name = "ADDR", value_delimiter = ',')]
+    #[arg(long, env = variable("POTLUCK_ADVERTISE"), value_name = "ADDR", value_delimiter = ',')]
+    #[arg(value_parser = values::advertised)]
+    #[serde(deserialize_with = "values::advertise")]
     pub advertise: Option<Vec<SocketAddr>>,
     /// TCP address of the page with metrics and status, or "off". Default: 127.0.0.1:4702
-    #[arg(long, env = "POTLUCK_HTTP", value_name = "ADDR")]
+    #[arg(long, env = variable("POTLUCK_HTTP"), value_name = "ADDR")]
+    #[serde(deserialize_with = "values::parsed")]
     pub http: Option<HttpAddress>,
     /// Disk space to offer, e.g. 500GB or 1.5TiB. Default: nine tenths of what is free
-    #[arg(long, env = "POTLUCK_CAPACITY", value_name = "SIZE", value_parser = ByteSize::space)]
-    #[serde(default, deserialize_with = "values::space")]
+    #[arg(long, env = variable("POTLUCK_CAPACITY"), value_name = "SIZE")]
+    #[arg(value_parser = ByteSize::space)]
+    #[serde(deserialize_with = "values::space")]
     pub capacity: Option<ByteSize>,
     /// Failure domain: nodes that may fail together share one. Default: as in the member certificate
-    #[arg(long, env = "POTLUCK_ZONE", value_name = "NAME")]
+    #[arg(long, env = variable("POTLUCK_ZONE"), value_name = "NAME")]
+    #[serde(deserialize_with = "values::parsed")]
     pub zone: Option<String>,
     /// Bytes a second for all background work together, a shard as 64 KiB at least; while clients are served a tenth of it, or a quarter for what is urgent. Default: 20MB
-    #[arg(long, env = "POTLUCK_BACKGROUND_BUDGET", value_name = "SIZE", value_parser = ByteSize::speed)]
-    #[serde(default, deserialize_with = "values::speed")]
+    #[arg(long, env = variable("POTLUCK_BACKGROUND_BUDGET"), value_name = "SIZE")]
+    #[arg(value_parser = ByteSize::speed)]
+    #[serde(deserialize_with = "values::speed", alias = "background-budget")]
     pub background_budget: Option<ByteSize>,
     /// Most bytes that the node sends a second, whatever for. Default: no limit
-    #[arg(long, env = "POTLUCK_LIMIT_UPLOAD", value_name = "SIZE", value_parser = ByteSize::speed)]
-    #[serde(default, deserialize_with = "values::speed")]
+    #[arg(long, env = variable("POTLUCK_LIMIT_UPLOAD"), value_name = "SIZE")]
+    #[arg(value_parser = ByteSize::speed)]
+    #[serde(deserialize_with = "values::speed", alias = "limit-upload")]
     pub limit_upload: Option<ByteSize>,
     /// How long a node is away until what it holds is rebuilt elsewhere, if enough is reachable. Default: 3d
-    #[arg(long, env = "POTLUCK_REPAIR_LAZY_AFTER", value_name = "TIME")]
+    #[arg(long, env = variable("POTLUCK_REPAIR_LAZY_AFTER"), value_name = "TIME")]
+    #[serde(deserialize_with = "values::parsed", alias = "repair-lazy-after")]
     pub repair_lazy_after: Option<Span>,
     /// How long a node stays away before the others call it lost: the ring goes on without it until it is back. Default: 3d
-    #[arg(long, env = "POTLUCK_LOST_AFTER", value_name = "TIME")]
+    #[arg(long, env = variable("POTLUCK_LOST_AFTER"), value_name = "TIME")]
+    #[serde(deserialize_with = "values::parsed", alias = "lost-after")]
     pub lost_after: Option<Span>,
     /// Running time that unwanted shards are kept before they are deleted; where their space is needed, a day is enough.
     /// Default: 7d
-    #[arg(long, env = "POTLUCK_TRASH_TIME", value_name = "TIME")]
+    #[arg(long, env = variable("POTLUCK_TRASH_TIME"), value_name = "TIME")]
+    #[serde(deserialize_with = "values::parsed", alias = "trash-time")]
     pub trash_time: Option<Span>,
     /// Time between two surveys of the stripes that this node looks after. Default: 1m
-    #[arg(long, env = "POTLUCK_SURVEY_INTERVAL", value_name = "TIME")]
+    #[arg(long, env = variable("POTLUCK_SURVEY_INTERVAL"), value_name = "TIME")]
+    #[serde(deserialize_with = "values::parsed", alias = "survey-interval")]
     pub survey_interval: Option<Span>,
     /// Time in which all that is stored here is read and checked once. Default: 14d
-    #[arg(long, env = "POTLUCK_SCRUB_TIME", value_name = "TIME")]
+    #[arg(long, env = variable("POTLUCK_SCRUB_TIME"), value_name = "TIME")]
+    #[serde(deserialize_with = "values::parsed", alias = "scrub-time")]
     pub scrub_time: Option<Span>,
     /// Form of the log. Default: text
-    #[arg(long, env = "POTLUCK_LOG_FORMAT", value_name = "FORM", value_enum)]
+    #[arg(long, env = variable("POTLUCK_LOG_FORMAT"), value_name = "FORM", value_enum, ignore_case = true)]
+    #[serde(deserialize_with = "values::log_format", alias = "log-format")]
     pub log_format: Option<LogFormat>,
     /// What to log, e.g. debug or "info,quinn=warn". Default: info
-    #[arg(long, env = "POTLUCK_LOG", value_name = "FILTER")]
+    #[arg(long, env = variable("POTLUCK_LOG"), value_name = "FILTER")]
     pub log: Option<String>,
 }
 
@@ -144,10 +163,10 @@ pub struct Settings {
 #[derive(Clone, Debug, Default, PartialEq, Eq, clap::Args)]
 pub struct ConfigArgs {
     /// Folder in which the node keeps everything
-    #[arg(long, env = "POTLUCK_DATA", value_name = "DIR")]
+    #[arg(long, env = variable("POTLUCK_DATA"), value_name = "DIR", value_parser = path())]
     pub data: Option<PathBuf>,
     /// Configuration file. Default: node.toml in the data folder, if there is one
-    #[arg(long, env = "POTLUCK_CONFIG", value_name = "FILE")]
+    #[arg(long, env = variable("POTLUCK_CONFIG"), value_name = "FILE", value_parser = path())]
     pub config: Option<PathBuf>,
     /// The settings proper.
     #[command(flatten)]
@@ -165,16 +184,16 @@ pub enum ConfigError {
     Read {
         /// The file.
         path: PathBuf,
-        /// What the system said.
-        source: io::Error,
+        /// What the system said, or why it is no text.
+        source: TextError,
     },
     /// The file is no TOML, or names an unknown key, or a value does not fit its key.
-    #[error("{}: {source}", path.display())]
+    #[error("{}: {why}", path.display())]
     Parse {
         /// The file.
         path: PathBuf,
         /// Line, key and what is wrong there.
-        source: Box<toml::de::Error>,
+        why: String,
     },
     /// A value is outside its range.
     #[error("setting {key}: {reason}")]
@@ -195,7 +214,9 @@ impl ConfigArgs {
         let file = match &self.config {
             Some(path) => read(path)?,
             None => match read(&data.join(FILE_NAME)) {
-                Err(ConfigError::Read { source, .. }) if source.kind() == io::ErrorKind::NotFound => {
+                Err(ConfigError::Read { source: TextError::Read(source), .. })
+                    if source.kind() == io::ErrorKind::NotFound =>
+                {
                     Settings::default()
                 }
                 other => other?,
@@ -211,9 +232,9 @@ impl Settings {
         const MINUTE: Duration = Duration::from_secs(60);
         const DAY: Duration = Duration::from_secs(86_400);
         Self {
-            listen: Some(SocketAddr::from(([0, 0, 0, 0], 4701))),
+            listen: Some(SocketAddr::from(([0, 0, 0, 0], NODE_PORT))),
             advertise: None,
-            http: Some(HttpAddress::On(SocketAddr::from(([127, 0, 0, 1], 4702)))),
+            http: Some(HttpAddress::On(SocketAddr::from(([127, 0, 0, 1], HTTP_PORT)))),
             capacity: None,
             zone: None,
             // A sixth of a gigabit link: background work never fills it.
@@ -261,16 +282,19 @@ impl Settings {
             Some(Span(time)) => Ok(time),
         };
         let tick = Duration::from_millis(100);
+        let listen = merged.listen.ok_or_else(|| need("listen"))?;
+        let mut advertise = merged.advertise.unwrap_or_default();
+        advertise.iter_mut().filter(|address| address.port() == 0).for_each(|address| address.set_port(listen.port()));
         let config = Config {
             data,
-            listen: merged.listen.ok_or_else(|| need("listen"))?,
-            advertise: merged.advertise.unwrap_or_default(),
+            listen,
+            advertise,
             http: match merged.http {
                 Some(HttpAddress::On(address)) => Some(address),
                 Some(HttpAddress::Off) | None => None,
             },
             capacity: merged.capacity.map(|size| size.0),
-            zone: merged.zone,
+            zone: merged.zone.as_deref().map(zone::name).transpose().map_err(|why| invalid("zone", why))?,
             background_budget: merged.background_budget.ok_or_else(|| need("background_budget"))?.0,
             limit_upload: merged.limit_upload.map(|size| size.0),
             repair_lazy_after: time("repair_lazy_after", merged.repair_lazy_after, Duration::ZERO)?,
@@ -279,7 +303,7 @@ impl Settings {
             survey_interval: time("survey_interval", merged.survey_interval, tick)?,
             scrub_time: time("scrub_time", merged.scrub_time, tick)?,
             log_format: merged.log_format.ok_or_else(|| need("log_format"))?,
-            log: merged.log.ok_or_else(|| need("log"))?,
+            log: log::filter(&merged.log.ok_or_else(|| need("log"))?).map_err(|why| invalid("log", why))?,
         };
         config.check()?;
         Ok(config)
@@ -308,11 +332,6 @@ impl Config {
         if self.capacity == Some(0) {
             return Err(invalid("capacity", "a node that offers nothing cannot be in the ring".into()));
         }
-        if let Some(zone) = &self.zone
-            && (zone.is_empty() || zone.len() > ZONE_LIMIT || zone.chars().any(char::is_control))
-        {
-            return Err(invalid("zone", format!("must be 1 to {ZONE_LIMIT} bytes of plain text")));
-        }
         if self.background_budget < BUDGET_MIN {
             return Err(invalid("background_budget", format!("must be at least {} a second", ByteSize(BUDGET_MIN))));
         }
@@ -322,9 +341,6 @@ impl Config {
         if self.repair_lazy_after > self.lost_after {
             let (lazy, lost) = (Span(self.repair_lazy_after), Span(self.lost_after));
             return Err(invalid("repair_lazy_after", format!("{lazy} is longer than lost_after, {lost}")));
-        }
-        if let Err(error) = tracing_subscriber::EnvFilter::try_new(&self.log) {
-            return Err(invalid("log", format!("{:?} is no filter: {error}", self.log)));
         }
         Ok(())
     }
@@ -336,28 +352,32 @@ fn invalid(key: &'static str, reason: String) -> ConfigError {
 
 fn read(path: &Path) -> Result<Settings, ConfigError> {
     let failed = |source| ConfigError::Read { path: path.into(), source };
-    let mut text = String::new();
-    let file = std::fs::File::open(path).map_err(failed)?;
-    let length = file.take(FILE_LIMIT + 1).read_to_string(&mut text).map_err(failed)?;
-    if length as u64 > FILE_LIMIT {
-        return Err(failed(io::Error::other("it is longer than 1 MiB")));
+    let file = std::fs::File::open(path).map_err(TextError::Read);
+    let text = file.and_then(|file| Text::read(file, FILE_LIMIT)).map_err(failed)?;
+    text.as_str().map_err(failed)?.parse().map_err(|why| ConfigError::Parse { path: path.into(), why })
+}
+
+impl FromStr for Settings {
+    type Err = String;
+
+    /// Reads a configuration file's text. The error names the line.
+    fn from_str(text: &str) -> Result<Self, String> {
+        toml::from_str(text).map_err(|error| complaint(text, error.span().map(|span| span.start), error.message()))
     }
-    toml::from_str(&text).map_err(|source| ConfigError::Parse { path: path.into(), source: Box::new(source) })
 }
 
 impl FromStr for HttpAddress {
-    type Err = AddrParseError;
+    type Err = String;
 
-    fn from_str(text: &str) -> Result<Self, AddrParseError> {
-        if text.eq_ignore_ascii_case("off") { Ok(Self::Off) } else { text.parse().map(Self::On) }
-    }
-}
-
-impl TryFrom<String> for HttpAddress {
-    type Error = String;
-
-    fn try_from(text: String) -> Result<Self, String> {
-        text.parse().map_err(|_| format!("{text:?} is neither \"off\" nor an address such as 127.0.0.1:4702"))
+    fn from_str(text: &str) -> Result<Self, String> {
+        let text = bare(text);
+        // YAML turns a plain `off` into `false`.
+        if ["off", "false", "no", "none"].iter().any(|word| text.eq_ignore_ascii_case(word)) {
+            return Ok(Self::Off);
+        }
+        // The status shows it as a link.
+        let text = text.trim_start_matches("http://").trim_end_matches("/metrics").trim_end_matches('/');
+        Address::numeric(text, HTTP_PORT).map(Self::On).map_err(|error| format!("{error}, or \"off\""))
     }
 }
 

@@ -59,6 +59,7 @@ pub fn replace(path: &Path, contents: &[u8]) -> io::Result<()> {
 
 fn write(path: &Path, contents: &[u8]) -> io::Result<()> {
     let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path)?;
+    crate::owner::hand_over(path);
     file.write_all(contents)?;
     file.sync_all()
 }

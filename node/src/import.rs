@@ -45,7 +45,9 @@ pub fn refuse(folder: &Path) -> io::Result<()> {
 
 /// Takes the member table and heads that lie beside the log into it.
 pub fn take_in(folder: &Path, cluster: ClusterId, store: &SegmentStore) -> Result<(), StoreError> {
-    if let Some(bytes) = durable::read(&folder.join(TABLE))? {
+    let path = folder.join(TABLE);
+    let named = |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", path.display()));
+    if let Some(bytes) = durable::read(&path).map_err(named)? {
         let mut table = MemberTable::new(cluster);
         match store.kept(Kind::Member, cluster.0) {
             Ok(known) => merge(&mut table, &known),

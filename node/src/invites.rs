@@ -10,6 +10,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use potluck_proto::cert::MemberCert;
 use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
 use potluck_proto::id::Digest;
 use potluck_proto::invite::{InviteKind, SECRET_LEN};
@@ -62,6 +63,13 @@ pub struct Invite {
     redeemed: Option<(PublicKey, Vec<u8>)>,
 }
 
+impl Invite {
+    /// The zone of the node that has redeemed it. The member table knows a node only once it has run.
+    pub(crate) fn zone_given(&self) -> Option<String> {
+        Some(MemberCert::decode(&self.redeemed.as_ref()?.1).ok()?.zone().into())
+    }
+}
+
 /// All invites of this node.
 pub struct Invites {
     path: PathBuf,
@@ -107,14 +115,15 @@ impl Invites {
         durable::replace(&self.path, &encode(&invites))
     }
 
-    /// Redeems a secret for `key`: `issue` makes the certificate, which is durable when it is returned.
+    /// Redeems a secret for `key`: `issue` is shown its invite and all invites, and makes the certificate, which is
+    /// durable when it is returned.
     pub fn redeem(
         &self,
         secret: &[u8],
         kind: InviteKind,
         key: PublicKey,
         now_s: u64,
-        issue: impl FnOnce(&Invite) -> Vec<u8>,
+        issue: impl FnOnce(&Invite, &[Invite]) -> Vec<u8>,
     ) -> Result<Vec<u8>, wire::Error> {
         let hash = Digest::of(secret);
         let mut invites = self.lock();
@@ -133,7 +142,7 @@ impl Invites {
             }
             None => {}
         }
-        let cert = issue(invite);
+        let cert = issue(invite, &invites);
         let mut changed = invites.clone();
         changed[position].redeemed = Some((key, cert.clone()));
         durable::replace(&self.path, &encode(&changed)).map_err(|error| {
@@ -193,7 +202,7 @@ mod tests {
         let invites = Invites::open(folder.path()).unwrap();
         invites.add(&secret, InviteKind::Node, "attic", 5, 100, 0).unwrap();
         let redeem = |invites: &Invites, key: u8, now, cert: u8| {
-            invites.redeem(&secret, InviteKind::Node, PublicKey([key; 32]), now, |_| vec![cert])
+            invites.redeem(&secret, InviteKind::Node, PublicKey([key; 32]), now, |_, _| vec![cert])
         };
         let code = |result: Result<Vec<u8>, wire::Error>| result.unwrap_err().code();
         assert_eq!(code(redeem(&invites, 1, 100, 1)), Code::InviteExpired);
@@ -202,9 +211,9 @@ mod tests {
         // The same key gets the same again, also when it has run out meanwhile; others get nothing.
         assert_eq!(redeem(&invites, 1, 1_000, 2), Ok(vec![1]));
         assert_eq!(code(redeem(&invites, 2, 99, 2)), Code::InviteUsed);
-        let wrong_kind = invites.redeem(&secret, InviteKind::Vault, PublicKey([1; 32]), 99, |_| vec![]);
+        let wrong_kind = invites.redeem(&secret, InviteKind::Vault, PublicKey([1; 32]), 99, |_, _| vec![]);
         assert_eq!(code(wrong_kind), Code::InviteUnknown);
-        let unknown = invites.redeem(&[8; SECRET_LEN], InviteKind::Node, PublicKey([1; 32]), 99, |_| vec![]);
+        let unknown = invites.redeem(&[8; SECRET_LEN], InviteKind::Node, PublicKey([1; 32]), 99, |_, _| vec![]);
         assert_eq!(code(unknown), Code::InviteUnknown);
     }
 
@@ -228,7 +237,7 @@ mod tests {
         invites.add(&[1; SECRET_LEN], InviteKind::Node, "attic", 7, 99, 0).unwrap();
         invites.add(&[2; SECRET_LEN], InviteKind::Vault, "", 0, 100, 0).unwrap();
         let key = PublicKey([3; 32]);
-        invites.redeem(&[2; SECRET_LEN], InviteKind::Vault, key, 5, |_| b"cert".to_vec()).unwrap();
+        invites.redeem(&[2; SECRET_LEN], InviteKind::Vault, key, 5, |_, _| b"cert".to_vec()).unwrap();
         let hash = |byte: u8| *blake3::hash(&[byte; SECRET_LEN]).as_bytes();
         let first = [&hash(1)[..], &[0, 5], b"attic", &7u64.to_le_bytes(), &99u64.to_le_bytes(), &[0]].concat();
         let second =

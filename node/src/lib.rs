@@ -18,6 +18,7 @@ pub mod log;
 pub mod membership;
 pub mod metrics;
 pub mod node;
+mod owner;
 pub mod page;
 pub mod repair;
 pub mod service;
@@ -26,6 +27,7 @@ pub mod store;
 pub mod sweeps;
 pub mod trash;
 pub mod upkeep;
+mod zone;
 
 /// Milliseconds since 1970: for people, expiries and certificates, never for decisions about data.
 pub type WallClock = std::sync::Arc<dyn Fn() -> u64 + Send + Sync>;

@@ -3,9 +3,12 @@
 //! Standard output is left to what a command answers. It adds nothing to an event and hides nothing of it: who logs keeps
 //! secrets out.
 
+use std::fmt;
 use std::io::{self, IsTerminal};
 
+use potluck_proto::text::{bare, excerpt, shortened, trimmed};
 use tracing::{Subscriber, subscriber::SetGlobalDefaultError};
+use tracing_subscriber::fmt::{format::Writer, time::FormatTime};
 use tracing_subscriber::{EnvFilter, filter::ParseError, fmt::MakeWriter};
 
 use crate::config::LogFormat;
@@ -28,7 +31,61 @@ pub fn start(format: LogFormat, filter: &str) -> Result<(), LogError> {
     let no_color = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
     let colour = io::stderr().is_terminal() && !no_color;
     tracing::subscriber::set_global_default(subscriber(format, filter, colour, io::stderr)?)?;
+    for word in filter.split(',').filter(|word| is_doubtful(word)).map(excerpt) {
+        tracing::warn!(
+            "setting log: \"{word}\" is no level, and is taken for the name of a module: write error, warn, info, \
+             debug, trace or off, or MODULE=LEVEL"
+        );
+    }
     Ok(())
+}
+
+/// A filter as people write it, in the words of `EnvFilter`. That takes any word that it does not know for the name of
+/// a module, and logs nothing else. The word may be a slip, so the usual level stays beside it.
+pub(crate) fn filter(text: &str) -> Result<String, String> {
+    let spelled = |directive: &str| match directive.rsplit_once('=') {
+        Some((module, word)) => format!("{}={}", trimmed(module), level(word).unwrap_or(word)),
+        None => level(directive).unwrap_or(directive).into(),
+    };
+    let mut directives: Vec<String> = bare(text).split(',').map(trimmed).map(spelled).collect();
+    if directives.iter().any(|word| is_doubtful(word)) && directives.iter().all(|word| level(word).is_none()) {
+        directives.push("info".into());
+    }
+    let filter = directives.join(",");
+    match EnvFilter::try_new(&filter) {
+        Ok(_) => Ok(filter),
+        Err(error) => Err(format!("\"{}\" is no filter: {}", excerpt(text), shortened(&error.to_string()))),
+    }
+}
+
+/// Whether a directive is a lone word that is neither a level nor plainly a module.
+fn is_doubtful(directive: &str) -> bool {
+    let is_module = directive.contains(['=', '[', ':']) || directive.starts_with("potluck");
+    !is_module && !directive.is_empty() && level(directive).is_none()
+}
+
+/// The level that syslog and other programs mean by a word.
+fn level(word: &str) -> Option<&'static str> {
+    Some(match trimmed(word).to_lowercase().as_str() {
+        "0" | "off" | "none" => "off",
+        "1" | "error" | "errors" | "err" | "crit" | "critical" | "fatal" => "error",
+        "2" | "warn" | "warning" | "warnings" => "warn",
+        "3" | "info" | "information" | "notice" => "info",
+        "4" | "debug" | "verbose" => "debug",
+        "5" | "trace" => "trace",
+        _ => return None,
+    })
+}
+
+/// This machine's time as RFC 3339 writes it, for the lines that people read. JSON stays in UTC.
+struct LocalTime;
+
+impl FormatTime for LocalTime {
+    fn format_time(&self, writer: &mut Writer<'_>) -> fmt::Result {
+        let now = jiff::ZonedDateTime::now();
+        let form = if now.offset().seconds() == 0 { "%Y-%m-%dT%H:%M:%S%.6fZ" } else { "%Y-%m-%dT%H:%M:%S%.6f%:z" };
+        write!(writer, "{}", now.strftime(form))
+    }
 }
 
 fn subscriber<W>(
@@ -42,7 +99,7 @@ where
 {
     let builder = tracing_subscriber::fmt().with_env_filter(EnvFilter::try_new(filter)?).with_writer(writer);
     Ok(match format {
-        LogFormat::Text => Box::new(builder.with_ansi(colour).finish()),
+        LogFormat::Text => Box::new(builder.with_timer(LocalTime).with_ansi(colour).finish()),
         LogFormat::Json => Box::new(builder.json().flatten_event(true).finish()),
     })
 }
@@ -93,6 +150,17 @@ mod tests {
         assert!(text.contains("repaired stripes=3") && !text.contains("left out"), "{text}");
         assert!(!text.contains('\x1b'), "{text}");
         assert!(logged(LogFormat::Text, true).contains('\x1b'));
+    }
+
+    #[test]
+    fn a_slip_does_not_switch_the_log_off() {
+        for same in ["info,quinn=warn", "potluck_node::repair", "warn,sled", "warn,other=debug", "[call{peer=1}]=trace"]
+        {
+            assert_eq!(filter(same).as_deref(), Ok(same));
+        }
+        assert_eq!(filter("WARNING").as_deref(), Ok("warn"));
+        assert_eq!(filter("inof, sled=warn").as_deref(), Ok("inof,sled=warn,info"));
+        assert!(filter("quinn=loud").is_err());
     }
 
     #[test]

@@ -502,7 +502,7 @@ impl Node {
     async fn begin(config: Config, parts: Parts) -> Result<Self, StartError> {
         let (identity, lock) = Identity::open(&config.data)?;
         if let Some(zone) = &config.zone
-            && zone != identity.cert.zone()
+            && !crate::zone::same(zone, identity.cert.zone())
         {
             // A container's disk may come to another machine, and its data with it.
             let joined = identity.cert.zone();

@@ -9,6 +9,7 @@ use potluck_proto::ending::READ_ONLY;
 use potluck_proto::human::{ByteSize, rough};
 use potluck_proto::id::VaultId;
 use potluck_proto::member::MemberTable;
+use potluck_proto::text::bare;
 use potluck_proto::wire::{self, admin, reply, request};
 
 use super::{DONE, Operator, Own};
@@ -58,6 +59,7 @@ pub struct QuotaArgs {
     /// The vault's id, or its first digits as 'potluck node vaults' shows them
     vault: String,
     /// Most that it may store, in bytes of shards on all nodes together; 0: as much as it wants
+    #[arg(value_parser = ByteSize::space)]
     size: ByteSize,
 }
 
@@ -133,7 +135,7 @@ async fn list(data: &Path, json: bool) -> anyhow::Result<u8> {
 
 pub(super) async fn set_quota(args: QuotaArgs) -> anyhow::Result<u8> {
     let operator = Operator::connect(&args.own.data)?;
-    let vault = find(&operator.members().await?, &args.vault.to_ascii_lowercase())?;
+    let vault = find(&operator.members().await?, &bare(&args.vault).to_ascii_lowercase())?;
     let bytes = args.size.0;
     let call = admin::Quota { vault: Bytes::copy_from_slice(vault.as_bytes()), bytes };
     let reply = operator.admin(admin::Kind::Quota(call)).await?;
@@ -153,7 +155,7 @@ pub(super) async fn set_quota(args: QuotaArgs) -> anyhow::Result<u8> {
 
 async fn state_end(args: EndArgs, ends: bool) -> anyhow::Result<u8> {
     let operator = Operator::connect(&args.own.data)?;
-    let vault = find(&operator.members().await?, &args.vault.to_ascii_lowercase())?;
+    let vault = find(&operator.members().await?, &bare(&args.vault).to_ascii_lowercase())?;
     let call = admin::Vault { vault: Bytes::copy_from_slice(vault.as_bytes()) };
     operator.admin(if ends { admin::Kind::End(call) } else { admin::Kind::Keep(call) }).await?;
     let (id, days) = (vault.short(), READ_ONLY.as_secs() / 86_400);

@@ -5,6 +5,7 @@ use std::str::FromStr;
 
 use potluck_proto::id::{ID_LEN, NodeId};
 use potluck_proto::member::MemberTable;
+use potluck_proto::text::bare;
 
 /// Least digits that stand for an id: fewer are too easily another's.
 const LEAST: usize = 4;
@@ -39,6 +40,7 @@ impl FromStr for Which {
     type Err = WhichError;
 
     fn from_str(text: &str) -> Result<Self, WhichError> {
+        let text = bare(text);
         let fits = (LEAST..=2 * ID_LEN).contains(&text.len()) && text.bytes().all(|digit| digit.is_ascii_hexdigit());
         if fits { Ok(Self(text.to_ascii_lowercase())) } else { Err(WhichError::Digits) }
     }
@@ -119,7 +121,7 @@ mod tests {
             nobody.into_iter().find(|digits| ids.iter().all(|id| !id.to_string().starts_with(digits))).unwrap();
         let unknown: Which = nobody.parse().unwrap();
         assert_eq!(unknown.find(&table), Err(WhichError::Unknown(unknown.clone())));
-        for wrong in ["", "abc", "xyzw", "12345678 ", &"a".repeat(65)] {
+        for wrong in ["", "abc", "xyzw", "1234 5678", &"a".repeat(65)] {
             assert_eq!(wrong.parse::<Which>(), Err(WhichError::Digits), "{wrong:?}");
         }
     }

@@ -57,6 +57,16 @@ fn the_environment_weighs_less_than_flags() {
 }
 
 #[test]
+fn other_spellings_say_the_same() {
+    let read = |text: &str| text.parse::<Settings>().unwrap().finish("data".into()).unwrap();
+    let plain = "listen = '127.0.0.1:5000'\nadvertise = ['192.0.2.1:5000', '[::1]:7']\nhttp = 'off'\nzone = 'Küche'\n\
+        limit_upload = 2000000\ntrash_time = '14d'\nlog_format = 'json'\nlog = 'warn,sled=error'";
+    let typed = "listen = 'localhost:5000'\nadvertise = '192.0.2.1, [::1]:7'\nhttp = false\nzone = 'Ku\u{308}che '\n\
+        limit-upload = '2 MB/s'\ntrash-time = '2 weeks'\nlog_format = 'JSON'\nlog = 'Warning, sled = err'";
+    assert_eq!(read(typed), read(plain));
+}
+
+#[test]
 fn errors_name_what_is_wrong() {
     let folder = tempfile::tempdir().unwrap();
     let data = folder.path().to_str().unwrap();
@@ -67,7 +77,12 @@ fn errors_name_what_is_wrong() {
     assert!(error("capcity = \"1GB\"").contains("capcity"));
     assert!(error("capacity = \"500G\"").contains("500GB"));
     assert!(error("trash_time = \"7\"").contains("unit of time"));
-    assert!(error("http = \"localhost\"").contains("neither"));
+    assert!(error("http = \"nas\"").contains("in numbers"));
+    assert!(error("\ncapacity = 500").contains("line 2, `capacity = 500`: \"500\" has no unit"));
+    assert!(error("trash_time = 7").contains("unit of time"));
+    for text in ["X", "X = 1", "log = \"a=X\"", "listen = \"X\""] {
+        assert!(error(&text.replace('X', &"x".repeat(50_000))).len() < 800, "{text}");
+    }
     assert!(error("log_format = \"xml\"").contains("xml"));
     assert!(error("capacity = 0").contains("setting capacity"));
     assert!(error("zone = \"\"").contains("setting zone"));

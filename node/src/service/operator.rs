@@ -21,6 +21,7 @@ use crate::identity;
 use crate::invites::usual_limit;
 use crate::join::why;
 use crate::node::Core;
+use crate::zone;
 
 /// How long a member waits for the inviter to which it forwards.
 const FORWARD_DEADLINE: std::time::Duration = std::time::Duration::from_secs(10);
@@ -75,13 +76,17 @@ pub(super) async fn redeem(
     let kind = if call.vault { InviteKind::Vault } else { InviteKind::Node };
     let shared = core.clone();
     let redeemed = core.executor.run(move || {
-        let cert = shared.invites.redeem(&call.secret, kind, key, now_ms / 1000, |invite| match kind {
+        let cert = shared.invites.redeem(&call.secret, kind, key, now_ms / 1000, |invite, all| match kind {
             InviteKind::Node => {
                 let node = NodeId::from(key);
                 let zone = match (invite.zone.as_str(), call.zone.as_str()) {
                     ("", "") => identity::default_zone(node),
-                    ("", wished) => wished.to_string(),
-                    (fixed, _) => fixed.to_string(),
+                    ("", named) | (named, _) => {
+                        let view = shared.membership.view();
+                        let known = view.table.members().map(|record| record.cert.zone().into());
+                        let given = all.iter().filter_map(|other| other.zone_given());
+                        zone::spelling(named, &known.chain(given).collect::<Vec<_>>())
+                    }
                 };
                 let offered =
                     || shared.membership.view().table.members().map(|record| record.weight()).collect::<Vec<_>>();

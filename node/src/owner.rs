@@ -1,0 +1,65 @@
+//! Whose the files in a data folder are. What root makes there goes to the folder's owner, so that one command with
+//! `sudo` does not keep the service from starting.
+//!
+//! That owner can put links into the folder. So no link is followed, and no file with a second name is given away.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::fd::AsFd;
+use std::os::unix::fs::{MetadataExt, fchown};
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{Access, CWD, Dir, Mode, OFlags, access, openat};
+use rustix::process::geteuid;
+
+/// Levels of folders that are looked into: the store, its index, and the folders of that.
+const DEPTH: usize = 4;
+
+/// The file system's own folder, where a disk is mounted.
+const LOST: &str = "lost+found";
+
+/// Gives a file or folder of the data folder, and what is in it, to the data folder's owner, if root has made it.
+pub(crate) fn hand_over(path: &Path) {
+    // Some file systems have no owners. Where it fails otherwise, the next start names the file.
+    if geteuid().is_root()
+        && let Some(name) = path.file_name()
+        && let Ok(folder) = openat(CWD, path.with_file_name("."), OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())
+        && let Ok(owner) = rustix::fs::fstat(&folder)
+        && owner.st_uid != 0
+    {
+        let _ = give(&folder, Path::new(name), (owner.st_uid, owner.st_gid), DEPTH);
+    }
+}
+
+fn give(folder: &dyn AsFd, name: &Path, (user, group): (u32, u32), depth: usize) -> io::Result<()> {
+    let file = File::from(openat(folder, name, OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty())?);
+    let found = file.metadata()?;
+    if found.uid() == 0 && (found.is_dir() || found.is_file() && found.nlink() == 1) {
+        fchown(&file, Some(user), Some(group))?;
+    }
+    if found.is_dir() && depth > 0 {
+        for entry in Dir::read_from(&file)? {
+            if let Some(name) = entry?.file_name().to_str().ok().filter(|name| ![".", "..", LOST].contains(name)) {
+                let _ = give(&file, Path::new(name), (user, group), depth - 1);
+            }
+        }
+    }
+    Ok(())
+}
+
+/// What to do, if this user's data folder has something of root's that the user cannot write.
+pub(crate) fn advice(folder: &Path) -> Option<String> {
+    let user = fs::metadata(folder).ok().map(|found| found.uid()).filter(|user| *user == geteuid().as_raw())?;
+    let path = left_by_root(folder, DEPTH)?;
+    Some(format!("{} belongs to root: take it back with: sudo chown -R {user} {folder:?}", path.display()))
+}
+
+fn left_by_root(folder: &Path, depth: usize) -> Option<PathBuf> {
+    fs::read_dir(folder).ok()?.flatten().filter(|entry| entry.file_name() != LOST).find_map(|entry| {
+        let needed = if entry.file_name() == crate::config::FILE_NAME { Access::READ_OK } else { Access::WRITE_OK };
+        if entry.metadata().ok()?.uid() == 0 && access(entry.path(), needed).is_err() {
+            return Some(entry.path());
+        }
+        left_by_root(&entry.path(), depth.checked_sub(1)?)
+    })
+}

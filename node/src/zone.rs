@@ -1,0 +1,56 @@
+//! Names of zones, which people spell in several ways: `Attic`, `attic`, `attic `.
+//!
+//! The ring compares zones byte for byte, and must go on so: every version has to compute the same ring. So a spelling
+//! is settled once, when a certificate is made. No certificate is changed for it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use potluck_proto::cert::ZONE_LIMIT;
+use potluck_proto::text::{bare, composed, folded};
+
+/// A zone's name without blank edges and quotes, with its letters composed.
+pub(crate) fn name(typed: &str) -> Result<String, String> {
+    let name = composed(bare(typed));
+    if name.is_empty() || name.len() > ZONE_LIMIT || name.chars().any(char::is_control) {
+        return Err(format!("must be 1 to {ZONE_LIMIT} bytes of plain text"));
+    }
+    Ok(name.into())
+}
+
+fn key(zone: &str) -> String {
+    folded(bare(zone))
+}
+
+/// Whether two names mean one zone.
+pub(crate) fn same(one: &str, other: &str) -> bool {
+    key(one) == key(other)
+}
+
+/// The zone for a newcomer's certificate: as the cluster spells it, if it is `known`.
+pub(crate) fn spelling(wished: &str, known: &[String]) -> String {
+    // A member that joins once more keeps its own spelling.
+    let found = known.iter().find(|zone| *zone == wished).or_else(|| known.iter().find(|zone| same(zone, wished)));
+    found.cloned().or_else(|| name(wished).ok()).unwrap_or_else(|| wished.into())
+}
+
+/// The spellings of each zone that has several. Earlier versions made such certificates.
+pub(crate) fn split<'a>(zones: impl Iterator<Item = &'a str>) -> Vec<BTreeSet<&'a str>> {
+    let mut spellings: BTreeMap<String, BTreeSet<&str>> = BTreeMap::new();
+    for zone in zones {
+        spellings.entry(key(zone)).or_default().insert(zone);
+    }
+    spellings.into_values().filter(|spellings| spellings.len() > 1).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_newcomer_takes_the_spelling_of_the_cluster() {
+        let known = ["Küche ", "Attic", "attic"].map(String::from);
+        let given = ["ku\u{308}che", "ATTIC", "attic", " \"Shed\"\r"].map(|wished| spelling(wished, &known));
+        assert_eq!(given, ["Küche ", "Attic", "attic", "Shed"]);
+        assert_eq!(split(known.iter().map(String::as_str)), [["Attic", "attic"].into()]);
+    }
+}
