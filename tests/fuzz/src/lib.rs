@@ -6,6 +6,7 @@
 pub mod codec;
 pub mod signed;
 pub mod store;
+pub mod typed;
 pub mod vault;
 pub mod wire;
 
@@ -13,8 +14,14 @@ pub mod wire;
 pub type Target = fn(&[u8]);
 
 /// Each target by its name, which its program and its folder of seeds have too.
-pub const TARGETS: [(&str, Target); 5] =
-    [("signed", signed::run), ("wire", wire::run), ("vault", vault::run), ("store", store::run), ("codec", codec::run)];
+pub const TARGETS: [(&str, Target); 6] = [
+    ("signed", signed::run),
+    ("wire", wire::run),
+    ("vault", vault::run),
+    ("store", store::run),
+    ("codec", codec::run),
+    ("typed", typed::run),
+];
 
 #[cfg(test)]
 mod tests;

@@ -44,6 +44,17 @@ fn each_target_takes_its_seeds() {
     assert!(total <= SEEDS_LIMIT, "{total} bytes of seeds");
 }
 
+#[test]
+fn typed_text_is_taken_with_a_slip_at_any_place() {
+    let slips = ["", "ü", "\u{a0}", "\n", "@", ":", ".", "-", "\"", "99999999999999999999"];
+    for seed in fs::read_dir(folder("typed")).unwrap() {
+        let text = fs::read_to_string(seed.unwrap().path()).unwrap();
+        for ((at, letter), slip) in text.char_indices().zip(slips.iter().cycle()) {
+            super::typed::run([&text[..at], slip, &text[at + letter.len_utf8()..]].concat().as_bytes());
+        }
+    }
+}
+
 /// The vectors of proto/FORMAT.md by their names.
 fn vectors() -> Vec<(String, Vec<u8>)> {
     let text = include_str!("../../../proto/FORMAT.md");

@@ -1,0 +1,100 @@
+# Potluck among the users, schedules and upgrades of a machine. See `run`.
+
+to_user() { chown -R 65534:65534 "$@"; }
+nothing_is_roots() { same "$(find "$@" -uid 0)" ''; }
+
+case_root_in_a_users_vault() {
+    needs root setpriv flock
+    vault
+    to_user keys f
+    potluck backup f -q
+    # Root is the second writer too, whose files are others.
+    flock keys/default/lock potluck put f/a a -q
+    potluck prune -q
+    potluck backup f -q
+    nothing_is_roots keys
+    ends 0 as_user flock keys/default/lock potluck backup f
+}
+
+case_root_sets_a_vault_up_in_a_users_home() {
+    needs root setpriv
+    vault
+    mkdir ann
+    to_user ann sheet.txt
+    export POTLUCK_HOME=$here/ann/share/potluck
+    potluck vault recover --sheet sheet.txt --no-passphrase --name system
+    ends 0 as_user potluck vault recover --sheet sheet.txt --no-passphrase
+    ends 1 as_user test -r "$POTLUCK_HOME/system/device.key"
+}
+
+case_root_in_a_services_node() {
+    needs root
+    vault
+    mkdir node2
+    to_user node2
+    for _ in first again; do
+        potluck node join "$(potluck node invite --data node1)" --data node2 --listen "$loopback:4812" --http off
+        nothing_is_roots node2
+    done
+    start 2
+    eventually sees 2 2
+    # Links give nothing away.
+    ln -s "$here/f" node2/store/link
+    ln sheet.txt node2/store/name
+    stop 2
+    same "$(stat -c %u f f/a sheet.txt | uniq)" 0
+    rm node2/store/{link,name}
+    potluck node restore-key --data node2 <words.txt
+    potluck node fsck node2
+    potluck node store stats node2
+    nothing_is_roots node2
+}
+
+case_what_root_has_left_before_is_named_with_the_way_out() {
+    needs root setpriv
+    vault
+    potluck backup f -q
+    to_user keys
+    chown 0 keys/default/seen
+    ends 1 as_user potluck snapshots
+    says 'seen.*sudo chown -R 65534'
+    stop 1
+    to_user node1
+    install -m 600 /dev/null node1/table
+    ends 1 as_user potluck node run --data node1
+    says 'table belongs to root.*sudo chown -R 65534'
+}
+
+case_an_unreadable_file_makes_no_backup_overdue() {
+    needs root setpriv
+    vault
+    mkdir metrics
+    to_user keys metrics
+    install -m 600 f/a f/private
+    printf '%s\n' 'metrics = "metrics/run.prom"' '[backup]' 'paths = "f"' >p.toml
+    ends 3 as_user potluck run p.toml
+    grep '^potluck_run_success_time_seconds' metrics/run.prom
+    grep -F 'exit_code{step="backup"} 3' metrics/run.prom
+}
+
+case_the_collector_can_read_the_metrics() {
+    printf '%s\n' 'metrics = "run.prom"' 'before = "false"' '[prune]' >p.toml
+    umask 077
+    ends 1 potluck run p.toml
+    same "$(stat -c %a run.prom)" 644
+    ends 1 grep '^potluck_run_success' run.prom
+}
+
+case_a_schedule_outlasts_an_upgrade() {
+    ln -s "$(dirname "$(command -v potluck)")" current
+    echo '[prune]' >p.toml
+    for form in --cron --launchd ''; do
+        ends 0 current/potluck schedule p.toml $form
+        says "$here/current/potluck"
+    done
+    PATH=$here/current:$PATH ends 0 potluck schedule p.toml
+    says "$here/current/potluck"
+    cd current
+    ends 0 ./potluck schedule "$here/p.toml"
+    says "$here/current/potluck"
+}

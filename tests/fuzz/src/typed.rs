@@ -1,0 +1,65 @@
+//! What people type: text files, numbers with units, dates, addresses, tokens, sheets, traces and a node's settings.
+
+use std::fmt::{Debug, Display};
+use std::str::FromStr;
+
+use potluck::cluster::address::NodeAddress;
+use potluck::dates::{self, Within};
+use potluck::vault::sheet::RecoverySheet;
+use potluck::vault::token::DeviceToken;
+use potluck_node::config::Settings;
+use potluck_node::simulate::Trace;
+use potluck_proto::human::{Address, ByteSize, NODE_PORT, Percent, Span};
+use potluck_proto::invite::InviteToken;
+use potluck_proto::text::{self, Text};
+
+/// Most characters of a message, however long the input is.
+const MESSAGE_LIMIT: usize = 800;
+
+/// Lines of one input that are each taken for a value.
+const VALUES_LIMIT: usize = 32;
+
+/// Takes any bytes.
+pub fn run(data: &[u8]) {
+    let Some(file) = taken(Text::read(data, 1 << 16)) else { return };
+    let whole = file.lossy();
+    assert!(!whole.contains(['\r', '\0']) && !whole.starts_with('\u{feff}'));
+    taken(Trace::parse(&file));
+    taken(whole.parse::<RecoverySheet>());
+    taken(whole.parse::<DeviceToken>());
+    reads_back::<InviteToken>(&whole);
+    if let Some(settings) = taken(whole.parse::<Settings>()) {
+        taken(settings.finish("data".into()));
+    }
+    file.all_lines().take(VALUES_LIMIT).filter_map(|line| taken(line.as_str())).for_each(value);
+}
+
+fn value(line: &str) {
+    assert_eq!(line, text::trimmed(line));
+    assert!(text::same_name(&text::composed(line), &text::decomposed(line)));
+    reads_back::<ByteSize>(line);
+    reads_back::<Span>(line);
+    taken(ByteSize::speed(line));
+    assert!(taken(line.parse::<Percent>()).is_none_or(|percent| (0.0..=1.0).contains(&percent.part())));
+    taken(line.parse::<NodeAddress>());
+    if let Some(address) = taken(Address::numeric(line, NODE_PORT)) {
+        assert_eq!(Address::numeric(&address.to_string(), 1), Ok(address));
+    }
+    taken(dates::time_of_day(line));
+    assert!(taken(line.parse::<Within>()).is_none_or(|within| within.before(1 << 41) <= 1 << 41));
+    if let Some(ms) = taken(dates::parse(line)) {
+        assert!(dates::parse(&dates::shown(ms as i64)).is_ok_and(|minute| minute.abs_diff(ms) < 60_000));
+    }
+}
+
+/// The value, if there is one. An error is one short line.
+fn taken<T>(read: Result<T, impl Display>) -> Option<T> {
+    let is_short_line = |message: &str| message.chars().count() <= MESSAGE_LIMIT && !message.contains(char::is_control);
+    read.inspect_err(|error| assert!(is_short_line(&error.to_string()), "{error}")).ok()
+}
+
+fn reads_back<T: FromStr<Err: Display> + Display + Debug + PartialEq>(text: &str) {
+    if let Some(value) = taken(text.parse::<T>()) {
+        assert_eq!(value.to_string().parse().ok(), Some(value));
+    }
+}
