@@ -33,6 +33,7 @@ mod simulate;
 mod snapshots;
 pub(crate) mod table;
 mod target;
+mod unlisted;
 mod vault;
 mod xattrs;
 

@@ -62,7 +62,7 @@ pub use self::outage::OUTAGE;
 pub use self::progress::Progress;
 pub use self::pruning::{Plan, Pruned};
 pub use self::quota::Quota;
-pub use self::reader::{Listing, Reader, Scan};
+pub use self::reader::{Differences, Listing, Reader, Scan};
 pub use self::recoding::Weak;
 pub use self::setup::Recovered;
 pub use self::snapshots::{Draft, Kept};

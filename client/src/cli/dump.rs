@@ -23,6 +23,7 @@ use super::meter::Meter;
 use super::options::Options;
 use super::receive::{find, size_of};
 use super::snapshots::{Chosen, pick};
+use super::unlisted::Unlisted;
 use crate::session::{FileStream, Reader, SessionError};
 use crate::vault::attributes::Attributes;
 use crate::vault::entry::{Entry, Kind};
@@ -96,7 +97,7 @@ pub(super) async fn dump(context: &Context<'_>, dump: Dump) -> anyhow::Result<u8
         (None, Some(place)) => Box::new(fs::OpenOptions::new().write(true).open(place).with_context(|| cannot(place))?),
         (None, None) => Box::new(io::stdout()),
     };
-    let mut pack = Pack { reader: &reader, context, meter: &meter, left_out: 0 };
+    let mut pack = Pack { reader: &reader, context, meter: &meter, left_out: 0, unlisted: Unlisted::default() };
     let out = BufWriter::with_capacity(1 << 20, to);
     let mut out = match (is_dir, dump.archive) {
         (false, _) => pack.file(entry, out).await?,
@@ -104,13 +105,13 @@ pub(super) async fn dump(context: &Context<'_>, dump: Dump) -> anyhow::Result<u8
         (true, Format::Zip) => pack.folder(key, Zip(ZipWriter::new_stream(out))).await?,
     };
     tokio::task::block_in_place(|| out.flush())?;
-    let left_out = pack.left_out;
+    let Pack { left_out, unlisted, .. } = pack;
     drop(meter);
     if let Some((beside, place)) = beside {
         beside.finish(place).with_context(|| cannot(place))?;
     }
     session.close().await;
-    Ok(if left_out > 0 { 3 } else { 0 })
+    Ok(unlisted.tell(context.screen).max(if left_out > 0 { 3 } else { 0 }))
 }
 
 type Out = BufWriter<Box<dyn Write + Send>>;
@@ -121,6 +122,7 @@ struct Pack<'a> {
     context: &'a Context<'a>,
     meter: &'a Meter,
     left_out: u64,
+    unlisted: Unlisted,
 }
 
 impl Pack<'_> {
@@ -138,7 +140,7 @@ impl Pack<'_> {
     async fn folder(&mut self, key: Bytes, mut archive: impl Archive) -> anyhow::Result<Out> {
         let (mut scan, mut batch, mut bytes) = (self.reader.scan(key), Vec::new(), 0);
         loop {
-            let next = scan.next().await?;
+            let next = self.unlisted.entry(&mut scan).await?;
             let ended = next.is_none();
             if let Some((key, entry)) = next.filter(|(key, _)| !key.is_empty()) {
                 let attributes = Attributes::of(&entry).with_context(|| human::name(&key))?;

@@ -16,6 +16,7 @@ use super::options::Options;
 use super::patterns::Patterns;
 use super::snapshots::{Chosen, short};
 use super::table::{Cell, Table};
+use super::unlisted::Unlisted;
 use crate::session::{Kept, Session, State};
 use crate::vault::entry::{Entry, Kind};
 use crate::vault::snapshot::Snapshot;
@@ -74,40 +75,62 @@ pub(super) async fn find(context: &Context<'_>, find: Find) -> anyhow::Result<u8
     if find.chosen.is_any() {
         rows.push(Row { states: vec![state.clone()], snapshots: Vec::new() });
     }
-    let (mut found, nothing) = (Vec::new(), state.at(&Snapshot::default()));
-    for row in &rows {
-        search(&session, &nothing, row, &patterns, &mut found).await?;
-    }
+    let nothing = state.at(&Snapshot::default());
+    let (mut found, unlisted) = search_all(&session, &nothing, &rows, &patterns).await?;
     found.sort_by(|left, right| (&left.key, left.entry.mtime_ns).cmp(&(&right.key, right.entry.mtime_ns)));
     tell(context, &found)?;
     if found.len() == MOST {
         context.screen.warn(format!("only the first {MOST} are shown: a narrower pattern shows all"));
     }
-    let code = if found.is_empty() { 3 } else { 0 };
+    let code = unlisted.tell(context.screen).max(if found.is_empty() { 3 } else { 0 });
     session.close().await;
     Ok(code)
+}
+
+/// What fits in all rows, and what could not be looked at.
+async fn search_all<'k>(
+    session: &Session,
+    nothing: &State,
+    rows: &'k [Row<'k>],
+    patterns: &Patterns,
+) -> anyhow::Result<(Vec<Found<'k>>, Unlisted)> {
+    let (mut found, mut unlisted) = (Vec::new(), Unlisted::default());
+    for row in rows {
+        let (before, mut gaps) = (found.len(), Unlisted::default());
+        search(session, nothing, (&row.states, &row.snapshots), patterns, &mut found, &mut gaps).await?;
+        if gaps.why.is_some() {
+            // A gap in one state hides what its neighbours have there: each is read by itself.
+            found.truncate(before);
+            for number in 0..row.states.len() {
+                let alone = (&row.states[number..=number], row.snapshots.get(number..=number).unwrap_or_default());
+                search(session, nothing, alone, patterns, &mut found, &mut unlisted).await?;
+            }
+        }
+    }
+    Ok((found, unlisted))
 }
 
 /// Adds what fits in a row of states.
 async fn search<'k>(
     session: &Session,
     nothing: &State,
-    row: &'k Row<'k>,
+    (states, snapshots): (&[State], &'k [&'k Kept]),
     patterns: &Patterns,
     found: &mut Vec<Found<'k>>,
+    unlisted: &mut Unlisted,
 ) -> anyhow::Result<()> {
     // What the last state has, and since which.
     let mut there: BTreeMap<Bytes, (Entry, usize)> = BTreeMap::new();
     let mut add = |key: Bytes, entry: Entry, states: std::ops::Range<usize>| {
         if found.len() < MOST {
-            found.push(Found { key, entry, snapshots: row.snapshots.get(states).unwrap_or_default() });
+            found.push(Found { key, entry, snapshots: snapshots.get(states).unwrap_or_default() });
         }
     };
     let mut before = session.reader(nothing);
-    for (number, state) in row.states.iter().enumerate() {
+    for (number, state) in states.iter().enumerate() {
         let reader = session.reader(state);
         let mut differences = before.differences(&reader);
-        while let Some(difference) = differences.next().await? {
+        while let Some(difference) = unlisted.difference(&mut differences).await? {
             if !patterns.fit(&difference.key) {
                 continue;
             }
@@ -135,7 +158,7 @@ async fn search<'k>(
         before = reader;
     }
     for (key, (entry, since)) in there {
-        add(key, entry, since..row.states.len());
+        add(key, entry, since..states.len());
     }
     Ok(())
 }

@@ -12,11 +12,10 @@ use super::context::Context;
 use super::human;
 use super::options::{Options, Which};
 use super::receive::find;
-use super::screen::Screen;
 use super::table::{Cell, Table};
-use crate::session::{Reader, SessionError};
+use super::unlisted::Unlisted;
+use crate::session::Reader;
 use crate::vault::entry::{Content, Entry, Kind, TARGET_LIMIT};
-use crate::vault::tree::Skipped;
 
 /// Most rows that are aligned with one another: memory stays bounded in a folder of any size.
 const BATCH: usize = 1000;
@@ -58,14 +57,14 @@ pub(super) async fn ls(context: &Context<'_>, ls: Ls) -> anyhow::Result<u8> {
     let session = context.open().await?;
     let state = context.view(&session, &ls.which).await?;
     let mut rows =
-        Rows { context, long: ls.long, batch: Vec::new(), text: String::new(), lacking: Unlisted::default(), code: 0 };
+        Rows { context, long: ls.long, batch: Vec::new(), text: String::new(), lacking: Unlisted::default() };
     let listed = rows.add_all(&ls, &session.reader(&state)).await;
     // Also what was found before something could not be read.
     rows.flush()?;
-    rows.lacking.tell(context.screen);
+    let code = rows.lacking.tell(context.screen);
     listed?;
     session.close().await;
-    Ok(rows.code)
+    Ok(code)
 }
 
 fn kind_name(kind: Kind) -> &'static str {
@@ -135,30 +134,6 @@ struct Rows<'a> {
     batch: Vec<Vec<Cell>>,
     text: String,
     lacking: Unlisted,
-    /// What the command ends with.
-    code: u8,
-}
-
-/// Parts of the list of files that cannot be read.
-#[derive(Debug, Default)]
-pub(super) struct Unlisted {
-    files: u64,
-    bytes: u64,
-    why: String,
-}
-
-impl Unlisted {
-    pub(super) fn add(&mut self, part: &Skipped, why: &SessionError) {
-        (self.files, self.bytes, self.why) = (self.files + part.entries, self.bytes + part.bytes, why.to_string());
-    }
-
-    /// Says it once, however many there were.
-    pub(super) fn tell(&self, screen: &Screen) {
-        if self.files > 0 {
-            let (files, bytes) = (human::count(self.files, "file"), human::size(self.bytes));
-            screen.warn(format!("{files} ({bytes}) cannot be told by name and are left out: {}", self.why));
-        }
-    }
 }
 
 impl Rows<'_> {
@@ -171,12 +146,9 @@ impl Rows<'_> {
                 self.add(&key, &entry, &key, reader).await?;
             } else if ls.recursive {
                 let mut scan = reader.scan(key.clone());
-                loop {
-                    match scan.next().await {
-                        Ok(Some((found, entry))) if found != key => self.add(&found, &entry, &found, reader).await?,
-                        Ok(Some(_)) => {}
-                        Ok(None) => break,
-                        Err(why) => self.lacks(scan.skip(), why)?,
+                while let Some((found, entry)) = self.lacking.entry(&mut scan).await? {
+                    if found != key {
+                        self.add(&found, &entry, &found, reader).await?;
                     }
                 }
             } else {
@@ -186,7 +158,7 @@ impl Rows<'_> {
                         Ok(Some(listed)) => listed,
                         Ok(None) => break,
                         Err(why) => {
-                            self.lacks(listing.skip(), why)?;
+                            self.lacking.add(listing.skip(), why)?;
                             continue;
                         }
                     };
@@ -196,14 +168,6 @@ impl Rows<'_> {
                 }
             }
         }
-        Ok(())
-    }
-
-    /// A part of the list of files cannot be read: the others follow.
-    fn lacks(&mut self, part: Option<Skipped>, why: SessionError) -> anyhow::Result<()> {
-        let Some(part) = part else { return Err(why.into()) };
-        self.lacking.add(&part, &why);
-        self.code = why.exit_code();
         Ok(())
     }
 
@@ -255,13 +219,14 @@ pub(super) async fn stat(context: &Context<'_>, stat: Stat) -> anyhow::Result<u8
     let state = context.view(&session, &stat.which).await?;
     let reader = session.reader(&state);
     let screen = context.screen;
+    let mut unlisted = Unlisted::default();
     for (turn, path) in stat.paths.iter().enumerate() {
         let (key, entry) = find(&reader, path).await?;
         let target = link_target(&reader, &entry).await?;
         let (mut entries, mut bytes) = (0, 0);
         if entry.kind == Kind::Dir {
             let mut scan = reader.scan(key.clone());
-            while let Some((found, inner)) = scan.next().await? {
+            while let Some((found, inner)) = unlisted.entry(&mut scan).await? {
                 if found != key {
                     entries += 1;
                     bytes += inner.size;
@@ -299,7 +264,7 @@ pub(super) async fn stat(context: &Context<'_>, stat: Stat) -> anyhow::Result<u8
         screen.line(table.render(screen))?;
     }
     session.close().await;
-    Ok(0)
+    Ok(unlisted.tell(screen))
 }
 
 /// Where a file's bytes are, in words.

@@ -16,6 +16,7 @@ use super::meter::Meter;
 use super::options::{Options, Which};
 use super::restore::{How, Restore};
 use super::target::{self, Source};
+use super::unlisted::Unlisted;
 use crate::session::{Reader, SessionError};
 use crate::vault::entry::{Entry, Kind};
 use crate::vault::path;
@@ -151,13 +152,9 @@ pub(super) async fn size_of(reader: &Reader, key: &Bytes, entry: &Entry) -> Resu
         return Ok(entry.size);
     }
     let (mut scan, mut bytes) = (reader.scan(key.clone()), 0);
-    loop {
-        match scan.next().await {
-            Ok(Some((_, entry))) => bytes += entry.size,
-            Ok(None) => return Ok(bytes),
-            // Whoever makes the files says what is missing.
-            Err(error) if scan.skip().is_none() => return Err(error),
-            Err(_) => {}
-        }
+    // Whoever makes the files says what is missing.
+    while let Some((_, entry)) = Unlisted::default().entry(&mut scan).await? {
+        bytes += entry.size;
     }
+    Ok(bytes)
 }

@@ -24,13 +24,13 @@ use self::done::Done;
 use super::beside::{self, Beside};
 use super::context::Context;
 use super::human;
-use super::list::Unlisted;
 use super::meter::Meter;
 use super::options::Options;
 use super::patterns::Patterns;
 use super::receive::{find, size_of};
 use super::snapshots::{Chosen, pick};
-use crate::session::{FileReader, FileStream, Reader, Scan, SessionError};
+use super::unlisted::Unlisted;
+use crate::session::{FileReader, FileStream, Reader, SessionError};
 use crate::vault::attributes::Attributes;
 use crate::vault::entry::{Entry, Kind, TARGET_LIMIT};
 use crate::vault::path;
@@ -316,15 +316,7 @@ impl<'a> Restore<'a> {
         let mut scan = self.reader.scan(key.clone());
         // Links are made last, and folders get their times when nothing more is made in them.
         let (mut links, mut folders) = (Vec::new(), vec![(PathBuf::new(), entry.clone(), wanted(key, true))]);
-        loop {
-            let (found, entry) = match scan.next().await {
-                Ok(Some(next)) => next,
-                Ok(None) => break,
-                Err(why) => {
-                    self.lacks(&mut scan, why)?;
-                    continue;
-                }
-            };
+        while let Some((found, entry)) = self.lacking.entry(&mut scan).await? {
             let relative = found.get(key.len()..).unwrap_or_default();
             let is_dir = entry.kind == Kind::Dir;
             if relative.is_empty() {
@@ -365,6 +357,7 @@ impl<'a> Restore<'a> {
         }
         self.write_small((0, 0)).await?;
         let lacking = std::mem::take(&mut self.lacking);
+        self.done.left_out += lacking.files;
         self.meter.aside(|| lacking.tell(self.context.screen));
         for (found, relative, entry) in links {
             let made = self.below(place, &relative, entry).await;
@@ -386,15 +379,6 @@ impl<'a> Restore<'a> {
                 tracing::debug!(folder = %folder.display(), %error, "the folder's time or permissions were not restored");
             }
         }
-        Ok(())
-    }
-
-    /// A part of the list of files cannot be read: what is in it is left out, the others go on.
-    fn lacks(&mut self, scan: &mut Scan<'_>, why: SessionError) -> anyhow::Result<()> {
-        let lost = matches!(why, SessionError::Read(_) | SessionError::Vault(_));
-        let Some(part) = lost.then(|| scan.skip()).flatten() else { return Err(why.into()) };
-        self.done.left_out += part.entries;
-        self.lacking.add(&part, &why);
         Ok(())
     }
 

@@ -18,6 +18,7 @@ use super::options::Options;
 use super::prune;
 use super::retention::{Dated, Policy};
 use super::table::{Cell, Table};
+use super::unlisted::Unlisted;
 use crate::session::{Kept, Session};
 use crate::vault::snapshot::Snapshot;
 
@@ -414,7 +415,8 @@ pub(super) async fn diff(context: &Context<'_>, diff: Diff) -> anyhow::Result<u8
     };
     let (old, new) = (reader(&diff.old)?, reader(&diff.new)?);
     let (mut differences, screen) = (old.differences(&new), context.screen);
-    while let Some(difference) = differences.next().await? {
+    let mut unlisted = Unlisted::default();
+    while let Some(difference) = unlisted.difference(&mut differences).await? {
         let mark = match (&difference.left, &difference.right) {
             (None, _) => "+",
             (_, None) => "-",
@@ -428,7 +430,7 @@ pub(super) async fn diff(context: &Context<'_>, diff: Diff) -> anyhow::Result<u8
         }
     }
     session.close().await;
-    Ok(0)
+    Ok(unlisted.tell(screen))
 }
 
 #[cfg(test)]

@@ -170,6 +170,11 @@ pub struct Differences<'r> {
 }
 
 impl Differences<'_> {
+    /// As [`Scan::skip`]. Nothing is told of the keys that are left out, whichever state has them.
+    pub fn skip(&mut self) -> Option<tree::Skipped> {
+        self.diff.skip()
+    }
+
     /// The next difference; `None` after the last. After an error the same can be asked for again.
     pub async fn next(&mut self) -> Result<Option<tree::Difference>, SessionError> {
         Ok(self.diff.next(&self.both).await?)

@@ -210,6 +210,36 @@ async fn a_lost_part_of_a_tree_stops_neither_reading_nor_a_check_nor_for_ever_a_
 }
 
 #[tokio::test]
+async fn differences_go_on_behind_a_lost_part_and_call_nothing_in_it_new_or_gone() {
+    let setup = Setup::new().await;
+    let (device, _home) = broken(&setup, "").await;
+    // The same 300 names with other contents, all of which can be read.
+    let (mut draft, mut writer) = (Draft::default(), device.writer_within(PATIENCE).await.unwrap());
+    for number in 0..300 {
+        let entry = crate::vault::entry::Entry::symlink("other");
+        writer.draw(&mut draft, format!("{number:03}").into(), Some(entry)).await.unwrap();
+    }
+    writer.keep(&mut draft, Snapshot { time_ms: 3, ..Snapshot::default() }, None).await.unwrap();
+    writer.commit().await.unwrap();
+    let state = device.state().await.unwrap();
+    let kept = device.snapshots(&state).await.unwrap();
+    let [lost, partly, whole] = [0, 1, 2].map(|number| device.reader(&state.at(&kept[number].snapshot)));
+    for (left, right, any) in [(&partly, &whole, true), (&whole, &partly, true), (&whole, &lost, false)] {
+        let (mut differences, mut told, mut skipped) = (left.differences(right), 0, 0);
+        while let Some(next) = differences.next().await.transpose() {
+            match next {
+                Ok(difference) => {
+                    assert!(difference.left.is_some() && difference.right.is_some(), "{difference:?}");
+                    told += 1;
+                }
+                Err(_) => skipped += differences.skip().unwrap().entries,
+            }
+        }
+        assert_eq!((told > 0, skipped > 0, told + skipped), (any, true, 300));
+    }
+}
+
+#[tokio::test]
 async fn who_is_away_may_have_what_is_lost() {
     let setup = Setup::new().await;
     let (device, _home) = broken(&setup, "").await;

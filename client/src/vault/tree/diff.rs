@@ -4,8 +4,8 @@ use std::cmp::Ordering;
 
 use bytes::Bytes;
 
-use super::Root;
 use super::scan::{Part, Walker};
+use super::{Root, Skipped};
 use crate::vault::entry::Entry;
 use crate::vault::keys::VaultKeys;
 use crate::vault::{NodeStore, VaultError};
@@ -26,13 +26,22 @@ pub struct Difference {
 pub struct Diff<'k> {
     left: Walker<'k>,
     right: Walker<'k>,
+    /// Where a node was to be opened last.
+    opening: Side,
+}
+
+#[derive(Debug, Clone, Copy)]
+enum Side {
+    Left,
+    Right,
 }
 
 impl<'k> Diff<'k> {
     /// Compares two trees of one vault.
     #[must_use]
     pub fn new(keys: &'k VaultKeys, left: &Root, right: &Root) -> Self {
-        Self { left: Walker::new(keys, left, Bytes::new()), right: Walker::new(keys, right, Bytes::new()) }
+        let [left, right] = [left, right].map(|root| Walker::new(keys, root, Bytes::new()));
+        Self { left, right, opening: Side::Left }
     }
 
     /// The next difference; `None` after the last. After an error it can be asked for again.
@@ -49,14 +58,14 @@ impl<'k> Diff<'k> {
                     // The higher one first, so that equal subtrees meet at the same height.
                     let order = left.height.cmp(&right.height);
                     if order != Ordering::Less {
-                        self.left.open(store).await?;
+                        self.open(Side::Left, store).await?;
                     }
                     if order != Ordering::Greater {
-                        self.right.open(store).await?;
+                        self.open(Side::Right, store).await?;
                     }
                 }
-                (Some(Part::Subtree(..)), _) => self.left.open(store).await?,
-                (_, Some(Part::Subtree(..))) => self.right.open(store).await?,
+                (Some(Part::Subtree(..)), _) => self.open(Side::Left, store).await?,
+                (_, Some(Part::Subtree(..))) => self.open(Side::Right, store).await?,
                 (Some(Part::Entry(left, _)), Some(Part::Entry(right, _))) => {
                     let order = left.cmp(right);
                     let difference = self.step(order != Ordering::Greater, order != Ordering::Less);
@@ -67,6 +76,31 @@ impl<'k> Diff<'k> {
                 (Some(Part::Entry(..)), None) => return Ok(self.step(true, false)),
                 (None, Some(Part::Entry(..))) => return Ok(self.step(false, true)),
             }
+        }
+    }
+
+    /// Leaves out the part that could not be read just now, and says how much that is: after an error. Its keys are
+    /// left out of the other tree too, as nobody can tell whether they differ.
+    pub fn skip(&mut self) -> Option<Skipped> {
+        let (broken, other) = self.sides();
+        match broken.peek()? {
+            Part::Subtree(Some(last), _) => other.seek([last, &[0][..]].concat().into()),
+            Part::Subtree(None, _) => while other.pop().is_some() {},
+            Part::Entry(..) => {}
+        }
+        broken.skip()
+    }
+
+    async fn open<S: NodeStore>(&mut self, side: Side, store: &S) -> Result<(), VaultError> {
+        self.opening = side;
+        self.sides().0.open(store).await
+    }
+
+    /// The tree in which a node was to be opened last, and the other one.
+    fn sides(&mut self) -> (&mut Walker<'k>, &mut Walker<'k>) {
+        match self.opening {
+            Side::Left => (&mut self.left, &mut self.right),
+            Side::Right => (&mut self.right, &mut self.left),
         }
     }
 

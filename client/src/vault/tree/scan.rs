@@ -41,7 +41,7 @@ impl<'k> Walker<'k> {
     }
 
     /// Goes on at the first key not smaller than `key`; never backwards.
-    fn seek(&mut self, key: Bytes) {
+    pub(super) fn seek(&mut self, key: Bytes) {
         while let Some(Part::Entry(last, _) | Part::Subtree(Some(last), _)) = self.parts.last()
             && *last < key
         {
