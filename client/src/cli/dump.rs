@@ -42,7 +42,7 @@ const NS: i64 = 1_000_000_000;
 enum Format {
     /// With owners, extended attributes, links and devices
     Tar,
-    /// Compressed, for any system: names, contents, permissions and times
+    /// Compressed, for any system: names, contents, permissions and times. A byte of a name that is no UTF-8 becomes %XX
     Zip,
 }
 
@@ -282,9 +282,10 @@ impl Archive for Tar {
             header.set_device_minor(rustix::fs::minor(attributes.device))?;
         }
         // What the old header has no room for.
-        let time = format!("{seconds}.{nanoseconds:09}");
+        let sign = if seconds < 0 { "-" } else { "" };
+        let time = format!("{sign}{}.{:09}", (entry.mtime_ns / NS).abs(), (entry.mtime_ns % NS).abs());
         let mut more: Vec<(String, &[u8])> = Vec::new();
-        if seconds >= 0 && nanoseconds > 0 {
+        if seconds < 0 || nanoseconds > 0 {
             more.push(("mtime".into(), time.as_bytes()));
         }
         let named = |(name, value)| Some((format!("SCHILY.xattr.{}", std::str::from_utf8(name).ok()?), value));
@@ -303,6 +304,16 @@ impl Archive for Tar {
     }
 }
 
+/// Names in a zip file are UTF-8. Other bytes are written as in an address, so that two names stay two.
+fn zip_name(name: &[u8]) -> String {
+    let mut text = String::new();
+    for chunk in name.utf8_chunks() {
+        text.push_str(chunk.valid());
+        text.extend(chunk.invalid().iter().map(|byte| format!("%{byte:02X}")));
+    }
+    text
+}
+
 struct Zip(ZipWriter<StreamWriter<Out>>);
 
 impl Archive for Zip {
@@ -317,7 +328,7 @@ impl Archive for Zip {
         if let Ok(time) = TimeZone::system().to_datetime(time).try_into() {
             options = options.last_modified_time(time);
         }
-        let name = String::from_utf8_lossy(key);
+        let name = zip_name(key);
         match entry.kind {
             Kind::File => {
                 self.0.start_file(name, options)?;
@@ -325,7 +336,7 @@ impl Archive for Zip {
             }
             Kind::Dir => self.0.add_directory(name, options)?,
             Kind::Symlink => {
-                let target = String::from_utf8_lossy(link.as_deref().unwrap_or_default());
+                let target = zip_name(link.as_deref().unwrap_or_default());
                 self.0.add_symlink(name, target, options)?;
             }
             _ => return Ok(false),

@@ -186,7 +186,7 @@ fn tell(context: &Context<'_>, found: &[Found<'_>]) -> anyhow::Result<()> {
             if others > 0 { format!("+{others}").into() } else { "".into() },
             list::date_of(entry).into(),
             if entry.kind == Kind::Dir { "".into() } else { human::size(entry.size).into() },
-            human::name(key).into(),
+            Cell::yielding(human::name(key)),
         ]);
     }
     Ok(screen.line(table.render(screen))?)

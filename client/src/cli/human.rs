@@ -1,10 +1,17 @@
 //! Numbers, times and names as people read them.
 
+use std::borrow::Cow;
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
 use std::time::Duration;
 
 pub(crate) use potluck_proto::human::rough as size;
+use unicode_width::{UnicodeWidthChar, UnicodeWidthStr};
 
-use crate::dates::utc;
+use crate::dates;
+
+/// Most columns of a path in a message.
+const PATH_COLUMNS: usize = 240;
 
 /// Bytes a second, in powers of 1000 as networks and disks are sold: `120 MB/s`.
 pub(crate) fn speed(bytes: u64, time: Duration) -> String {
@@ -57,9 +64,9 @@ pub(crate) fn losses(number: usize) -> String {
     }
 }
 
-/// Milliseconds since 1970 as `2026-11-21 10:12 UTC`.
+/// Milliseconds since 1970 in this machine's time.
 pub(crate) fn date(ms: u64) -> String {
-    utc(ms).strftime("%Y-%m-%d %H:%M UTC").to_string()
+    dates::shown(i64::try_from(ms).unwrap_or(i64::MAX))
 }
 
 /// Permission bits with the kind in front, as `ls -l` has them.
@@ -89,15 +96,45 @@ pub(crate) fn name(path: &[u8]) -> String {
     text
 }
 
+/// A path of this machine in a message: as [`name`], and without its middle if it is very long.
+pub(crate) fn path(path: &Path) -> String {
+    key(path.as_os_str().as_bytes())
+}
+
+/// The same for a path in the vault.
+pub(crate) fn key(key: &[u8]) -> String {
+    within(&name(key), PATH_COLUMNS).into_owned()
+}
+
+/// Bytes as hexadecimal digits, for names that JSON cannot hold.
+pub(crate) fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// A text in at most so many columns of a terminal: `…` stands for its middle.
+pub(crate) fn within(text: &str, columns: usize) -> Cow<'_, str> {
+    fn bytes_in(letters: impl Iterator<Item = char>, columns: usize) -> usize {
+        let fit = letters.scan(columns, |left, letter| {
+            *left = left.checked_sub(letter.width().unwrap_or(1))?;
+            Some(letter.len_utf8())
+        });
+        fit.sum()
+    }
+    if text.width() <= columns {
+        return text.into();
+    }
+    let (head, tail) =
+        (bytes_in(text.chars(), columns.saturating_sub(1) / 2), bytes_in(text.chars().rev(), columns / 2));
+    format!("{}…{}", &text[..head], &text[text.len() - tail..]).into()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn times() {
-        assert_eq!(date(0), "1970-01-01 00:00 UTC");
-        assert_eq!(date(951_827_696_000), "2000-02-29 12:34 UTC");
-        assert_eq!(date(1_795_256_040_000), "2026-11-21 10:14 UTC");
+        assert_eq!(dates::parse(&date(1_795_256_040_000)), Ok(1_795_256_040_000));
         assert_eq!(span(Duration::from_millis(340)), "0.3 s");
         assert_eq!(span(Duration::from_secs(245)), "4 min 05 s");
         assert_eq!(pace(5, Duration::from_millis(100)), "0.1 s");

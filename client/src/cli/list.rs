@@ -12,8 +12,10 @@ use super::context::Context;
 use super::human;
 use super::options::{Options, Which};
 use super::receive::find;
+use super::snapshots::point_to_snapshots;
 use super::table::{Cell, Table};
 use super::unlisted::Unlisted;
+use crate::dates;
 use crate::session::Reader;
 use crate::vault::entry::{Content, Entry, Kind, TARGET_LIMIT};
 
@@ -56,6 +58,7 @@ pub(super) struct Stat {
 pub(super) async fn ls(context: &Context<'_>, ls: Ls) -> anyhow::Result<u8> {
     let session = context.open().await?;
     let state = context.view(&session, &ls.which).await?;
+    point_to_snapshots(context, &session, &state, &ls.which).await?;
     let mut rows =
         Rows { context, long: ls.long, batch: Vec::new(), text: String::new(), lacking: Unlisted::default() };
     let listed = rows.add_all(&ls, &session.reader(&state)).await;
@@ -94,30 +97,32 @@ fn kind_letter(kind: Kind) -> char {
     }
 }
 
-/// An entry as an object; a path that is no UTF-8 comes in hexadecimal digits too.
+/// An entry as an object.
 pub(super) fn object(key: &[u8], entry: &Entry, target: Option<&[u8]>) -> Value {
     let mut value = json!({
-        "path": String::from_utf8_lossy(key),
         "kind": kind_name(entry.kind),
         "size": entry.size,
         "mode": format!("{:04o}", entry.mode),
         "mtime_ns": entry.mtime_ns,
     });
-    if std::str::from_utf8(key).is_err() {
-        value["path_hex"] = key.iter().map(|byte| format!("{byte:02x}")).collect::<String>().into();
-    }
+    set_path(&mut value, "path", key);
     if let Some(target) = target {
-        value["target"] = String::from_utf8_lossy(target).into();
+        set_path(&mut value, "target", target);
     }
     value
 }
 
+/// Puts a path into a field of an object. One that is no UTF-8 comes in hexadecimal digits too, in `FIELD_hex`.
+pub(super) fn set_path(value: &mut Value, field: &str, path: &[u8]) {
+    value[field] = String::from_utf8_lossy(path).into();
+    if str::from_utf8(path).is_err() {
+        value[format!("{field}_hex")] = human::hex(path).into();
+    }
+}
+
 /// When it was changed; empty where nobody knows.
 pub(super) fn date_of(entry: &Entry) -> String {
-    match u64::try_from(entry.mtime_ns) {
-        Ok(ns) if ns > 0 => human::date(ns / 1_000_000),
-        _ => String::new(),
-    }
+    entry.modified_ns().map(|ns| dates::shown(ns.div_euclid(1_000_000))).unwrap_or_default()
 }
 
 /// What a symbolic link points to.

@@ -5,7 +5,11 @@ use std::io::{self, IsTerminal, Write};
 
 use owo_colors::{OwoColorize, Style};
 
+use super::human;
 use super::options::Options;
+
+/// Most columns of a warning or an error, whatever input it repeats.
+const MESSAGE_COLUMNS: usize = 2000;
 
 /// How to print.
 #[derive(Debug, Clone, Copy)]
@@ -14,6 +18,8 @@ pub(crate) struct Screen {
     pub(crate) json: bool,
     /// Only what was asked for, and errors.
     pub(crate) quiet: bool,
+    /// How wide standard output is, if it is a terminal.
+    pub(crate) columns: Option<usize>,
     out_colour: bool,
     err_colour: bool,
     err_terminal: bool,
@@ -28,6 +34,10 @@ impl Screen {
         Self {
             json: options.json,
             quiet: options.quiet,
+            columns: rustix::termios::tcgetwinsize(io::stdout())
+                .ok()
+                .map(|size| size.ws_col.into())
+                .filter(|columns| *columns > 0),
             out_colour: out && !plain,
             err_colour: err && !plain,
             err_terminal: err,
@@ -89,16 +99,26 @@ impl Screen {
 
     /// Something that the user should know, beside the answer. It is told even with `--quiet`.
     pub(crate) fn warn(&self, text: impl Display) {
+        let text = message(&text.to_string());
         if self.json {
-            return self.report(&serde_json::json!({ "warning": text.to_string() }));
+            return self.report(&serde_json::json!({ "warning": text }));
         }
         let label = if self.err_colour { "warning:".yellow().bold().to_string() } else { "warning:".into() };
         // There is nobody left to tell if standard error is closed.
         let _ = writeln!(io::stderr().lock(), "{label} {text}");
     }
 
+    /// Something that helps a person, beside the answer. `--quiet` and `--json` leave it out.
+    pub(crate) fn note(&self, text: impl Display) {
+        if !self.json && !self.quiet {
+            // There is nobody left to tell if standard error is closed.
+            let _ = writeln!(io::stderr().lock(), "note: {}", message(&text.to_string()));
+        }
+    }
+
     /// Why the command ends.
     pub(super) fn error(&self, text: &str, code: u8) {
+        let text = message(text);
         if self.json {
             return self.report(&serde_json::json!({ "error": text, "code": code }));
         }
@@ -109,4 +129,10 @@ impl Screen {
             writeln!(err, "potluck: {text}")
         };
     }
+}
+
+/// A message of bounded length that moves no cursor but to the next line.
+fn message(text: &str) -> String {
+    let lines: Vec<String> = text.split('\n').map(|line| human::name(line.as_bytes())).collect();
+    human::within(&lines.join("\n"), MESSAGE_COLUMNS).into_owned()
 }

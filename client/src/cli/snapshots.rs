@@ -14,12 +14,13 @@ use super::backup::check_tags;
 use super::context::Context;
 use super::failure::{Missing, Usage};
 use super::human;
-use super::options::Options;
+use super::list::set_path;
+use super::options::{Options, Which};
 use super::prune;
 use super::retention::{Dated, Policy};
 use super::table::{Cell, Table};
 use super::unlisted::Unlisted;
-use crate::session::{Kept, Session};
+use crate::session::{Kept, Session, State};
 use crate::vault::snapshot::Snapshot;
 
 /// Digits of an id that are shown.
@@ -171,10 +172,33 @@ pub(super) fn pick<'k>(
             short(&picked.id)
         ));
     }
-    if name == "latest" && !session.trusts(picked) {
+    if name == "latest" && picked.by.is_some() && !session.trusts(picked) {
         context.screen.warn(format!("snapshot {id} was made by a device that was let in, not by one of the owner's"));
     }
     Ok(picked)
+}
+
+/// Says where the files are, if a command reads the present files and the vault has only snapshots.
+pub(super) async fn point_to_snapshots(
+    context: &Context<'_>,
+    session: &Session,
+    state: &State,
+    which: &Which,
+) -> anyhow::Result<()> {
+    if which.snapshot.is_some() || state.files > 0 {
+        return Ok(());
+    }
+    let kept = context.snapshots(session, state).await?;
+    if let Some(newest) = latest(&kept, |kept| session.trusts(kept), session.now_ms()) {
+        context.screen.note(format!(
+            "the vault's files are in {}; the newest is {} of {}. 'potluck ls --snapshot latest' looks into it, \
+             'potluck restore latest --target FOLDER' brings it back",
+            human::count(kept.len() as u64, "snapshot"),
+            short(&newest.id),
+            human::date(newest.snapshot.time_ms)
+        ));
+    }
+    Ok(())
 }
 
 /// Whether only its time keeps a snapshot from being the latest.
@@ -213,10 +237,14 @@ fn paths(snapshot: &Snapshot) -> String {
     snapshot.paths.iter().map(|path| human::name(path)).collect::<Vec<_>>().join(" ")
 }
 
+fn tags(snapshot: &Snapshot) -> String {
+    human::name(snapshot.tags.join(",").as_bytes())
+}
+
 pub(super) fn object(kept: &Kept) -> Value {
     let Kept { id, snapshot, .. } = kept;
     let (entries, bytes) = snapshot.files.as_ref().map_or((0, 0), |root| (root.count, root.size));
-    json!({
+    let mut value = json!({
         "id": id,
         "time_ms": snapshot.time_ms,
         "host": snapshot.host,
@@ -229,7 +257,11 @@ pub(super) fn object(kept: &Kept) -> Value {
         "not_read": snapshot.left_out,
         "seconds": snapshot.took_ms as f64 / 1e3,
         "device": kept.by.map(|device| device.to_string()),
-    })
+    });
+    if snapshot.paths.iter().any(|path| str::from_utf8(path).is_err()) {
+        value["paths_hex"] = snapshot.paths.iter().map(|path| human::hex(path)).collect();
+    }
+    value
 }
 
 pub(super) fn row(kept: &Kept, last: impl Into<Cell>) -> [Cell; 7] {
@@ -238,10 +270,10 @@ pub(super) fn row(kept: &Kept, last: impl Into<Cell>) -> [Cell; 7] {
     [
         Cell::styled(short(&kept.id), Style::new().bold()),
         human::date(snapshot.time_ms).into(),
-        human::name(snapshot.host.as_bytes()).into(),
+        Cell::yielding(human::name(snapshot.host.as_bytes())),
         human::size(bytes).into(),
-        snapshot.tags.join(",").into(),
-        paths(snapshot).into(),
+        Cell::yielding(tags(snapshot)),
+        Cell::yielding(paths(snapshot)),
         last.into(),
     ]
 }
@@ -397,7 +429,7 @@ pub(super) async fn tag(context: &Context<'_>, tag: Tag) -> anyhow::Result<u8> {
         if context.screen.json {
             context.screen.object(&object(new))?;
         } else {
-            let tags = if new.snapshot.tags.is_empty() { "no tags".into() } else { new.snapshot.tags.join(",") };
+            let tags = if new.snapshot.tags.is_empty() { "no tags".into() } else { tags(&new.snapshot) };
             context.screen.remark(format!("snapshot {} is {} now: {tags}", short(&old.id), short(&new.id)))?;
         }
     }
@@ -424,7 +456,9 @@ pub(super) async fn diff(context: &Context<'_>, diff: Diff) -> anyhow::Result<u8
             _ => "M",
         };
         if screen.json {
-            screen.object(&json!({ "change": mark, "path": String::from_utf8_lossy(&difference.key) }))?;
+            let mut value = json!({ "change": mark });
+            set_path(&mut value, "path", &difference.key);
+            screen.object(&value)?;
         } else {
             screen.line(format!("{mark} {}", human::name(&difference.key)))?;
         }

@@ -3,17 +3,24 @@
 use std::fmt::Write;
 
 use owo_colors::Style;
+use unicode_width::UnicodeWidthStr;
 
+use super::human;
 use super::screen::Screen;
 
 /// Spaces between two columns.
 const GAP: usize = 2;
+
+/// No cell is shortened to fewer columns.
+const NARROWEST: usize = 12;
 
 /// A piece of text in a row, with its style.
 #[derive(Debug, Clone)]
 pub(crate) struct Cell {
     text: String,
     style: Style,
+    /// It loses its middle where the terminal is too narrow.
+    yields: bool,
 }
 
 /// Rows of cells; columns are as wide as their widest cell.
@@ -27,14 +34,19 @@ pub(crate) struct Table {
 
 impl<T: Into<String>> From<T> for Cell {
     fn from(text: T) -> Self {
-        Self { text: text.into(), style: Style::new() }
+        Self::styled(text, Style::new())
     }
 }
 
 impl Cell {
     /// The cell in another style.
     pub(crate) fn styled(text: impl Into<String>, style: Style) -> Self {
-        Self { text: text.into(), style }
+        Self { text: text.into(), style, yields: false }
+    }
+
+    /// A path or a name, which is shortened in the middle where the terminal is too narrow.
+    pub(crate) fn yielding(text: impl Into<String>) -> Self {
+        Self { yields: true, ..Self::from(text) }
     }
 }
 
@@ -59,22 +71,36 @@ impl Table {
         self.row([Cell::styled(name, Style::new().dimmed()), value.into()]);
     }
 
+    /// How wide each column is. The widest that may yields first, until all fit into `room`.
+    fn widths(&self, room: Option<usize>) -> Vec<usize> {
+        let columns = self.rows.iter().map(Vec::len).max().unwrap_or(0);
+        let (mut widths, mut least) = (vec![0; columns], vec![NARROWEST; columns]);
+        for (column, cell) in self.rows.iter().flat_map(|row| row.iter().enumerate()) {
+            widths[column] = widths[column].max(cell.text.width());
+            if !cell.yields {
+                least[column] = least[column].max(cell.text.width());
+            }
+        }
+        let all = self.indent + widths.iter().sum::<usize>() + GAP * columns.saturating_sub(1);
+        for _ in room.unwrap_or(all)..all {
+            let yielding = (0..columns).filter(|column| widths[*column] > least[*column]);
+            let Some(widest) = yielding.max_by_key(|column| widths[*column]) else { break };
+            widths[widest] -= 1;
+        }
+        widths
+    }
+
     /// The lines, without one at the end.
     pub(crate) fn render(&self, screen: &Screen) -> String {
-        let columns = self.rows.iter().map(Vec::len).max().unwrap_or(0);
-        let width = |text: &str| text.chars().count();
-        let widths: Vec<usize> = (0..columns)
-            .map(|column| {
-                self.rows.iter().filter_map(|row| row.get(column)).map(|cell| width(&cell.text)).max().unwrap_or(0)
-            })
-            .collect();
+        let widths = self.widths(screen.columns);
         let mut lines = Vec::new();
         for row in &self.rows {
             let mut line = " ".repeat(self.indent);
             for (column, cell) in row.iter().enumerate() {
-                let space = " ".repeat(widths[column] - width(&cell.text));
+                let text = human::within(&cell.text, widths[column]);
+                let space = " ".repeat(widths[column].saturating_sub(text.width()));
                 let gap = if column == 0 { 0 } else { GAP };
-                let painted = screen.paint(&cell.text, cell.style);
+                let painted = screen.paint(&text, cell.style);
                 let (before, behind) =
                     if self.right.contains(&column) { (space, String::new()) } else { (String::new(), space) };
                 // Writing to a string cannot fail.
@@ -100,5 +126,17 @@ mod tests {
         // Tests have no terminal: no colour.
         let text = table.render(&Screen::real(Options::default()));
         assert_eq!(text, "  node   bytes\n  aé         5  x\n  bcdef   1000");
+    }
+
+    #[test]
+    fn paths_lose_their_middle_on_a_narrow_terminal_and_nowhere_else() {
+        let mut table = Table::new(0, &[]);
+        table.row([Cell::yielding("/srv/photos/2026/summer/cat.jpg"), "forgotten".into()]);
+        table.row([Cell::yielding("/写真/写真/写真/写真/猫.jpg"), "daily".into()]);
+        let mut screen = Screen::real(Options::default());
+        screen.columns = Some(26);
+        assert_eq!(table.render(&screen), "/srv/ph…cat.jpg  forgotten\n/写真/…/猫.jpg   daily");
+        screen.columns = None;
+        assert!(!table.render(&screen).contains('…'));
     }
 }

@@ -193,6 +193,12 @@ impl Entry {
         Self::inline(Kind::Symlink, target)
     }
 
+    /// The last modification, if anybody kept it. What came from a pipe has neither a time nor a mode.
+    #[must_use]
+    pub fn modified_ns(&self) -> Option<i64> {
+        (self.mtime_ns != 0 || self.mode != 0 || !self.other.is_empty()).then_some(self.mtime_ns)
+    }
+
     /// The entry's bytes in a tree node that is to lie at `place`.
     pub fn encode(&self, place: &dyn Place) -> Result<Vec<u8>, Unsealed> {
         self.write(Form::Located(place))

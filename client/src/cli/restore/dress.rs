@@ -43,7 +43,7 @@ pub(super) fn dress(path: &Path, entry: &Entry, whole: bool) -> io::Result<()> {
     if (is_whole || entry.mode != 0) && !is_link {
         fs::set_permissions(path, Permissions::from_mode(entry.mode & mask))?;
     }
-    if is_whole || entry.mtime_ns != 0 {
+    if entry.modified_ns().is_some() {
         let omitted = Timespec { tv_sec: 0, tv_nsec: rustix::fs::UTIME_OMIT };
         let changed = Timespec {
             tv_sec: entry.mtime_ns.div_euclid(1_000_000_000),
