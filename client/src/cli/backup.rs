@@ -35,7 +35,7 @@ use super::meter::Meter;
 use super::options::Options;
 use super::snapshots::short;
 use super::xattrs::xattrs;
-use super::{INTERRUPTED, signalled};
+use super::{INTERRUPTED, signalled, typed};
 use crate::dates;
 use crate::session::{
     CHECKPOINT_INTERVAL, Draft, Kept, OUTAGE, Preparing, Progress, Reader, Session, SessionError, Writer, is_loss,
@@ -44,7 +44,7 @@ use crate::vault::attributes::Attributes;
 use crate::vault::entry::{Entry, Kind};
 use crate::vault::path::{self, check_key};
 use crate::vault::seal::ZSTD_LEVEL;
-use crate::vault::snapshot::{Snapshot, TAG_LIMIT, TAGS_LIMIT};
+use crate::vault::snapshot::Snapshot;
 
 /// Files that are read at once, and at most.
 const AHEAD: u64 = 32;
@@ -76,7 +76,7 @@ pub(super) struct Backup {
     stdin_name: OsString,
     #[command(flatten)]
     excludes: Excludes,
-    /// Call the snapshot so, to find it or keep it; may be repeated
+    /// Call the snapshot so, to find it or keep it; may be repeated, or have commas between several
     #[arg(long, value_name = "TAG")]
     tag: Vec<String>,
     /// Name of this machine in the snapshot: machines that are given the same name count as one
@@ -124,23 +124,6 @@ impl Backup {
             all => roots(all).map(|(roots, missing)| (Some(roots), missing)),
         }
     }
-
-    fn tags(&self) -> anyhow::Result<Vec<String>> {
-        let mut tags = self.tag.clone();
-        tags.sort();
-        tags.dedup();
-        check_tags(&tags)?;
-        Ok(tags)
-    }
-}
-
-/// Whether a snapshot may have these tags.
-pub(super) fn check_tags(tags: &[String]) -> anyhow::Result<()> {
-    if tags.len() > TAGS_LIMIT || tags.iter().any(|tag| tag.is_empty() || tag.len() > TAG_LIMIT) {
-        let limits = format!("a snapshot has at most {TAGS_LIMIT} tags of 1 to {TAG_LIMIT} bytes");
-        return Err(Usage(limits).into());
-    }
-    Ok(())
 }
 
 /// A file that seems to end once it is told to: what was read of it until then is kept.
@@ -189,7 +172,8 @@ struct Run<'a> {
 }
 
 pub(super) async fn backup(context: &Context<'_>, backup: Backup) -> anyhow::Result<u8> {
-    let (filter, tags, (roots, missing)) = (Filter::new(&backup.excludes)?, backup.tags()?, backup.roots()?);
+    let (filter, tags, (roots, missing)) =
+        (Filter::new(&backup.excludes)?, typed::tags(typed::each_tag(&backup.tag))?, backup.roots()?);
     let session = context.open().await?;
     missing.iter().for_each(|why| context.screen.warn(format!("not read: {why}")));
     let begun = Instant::now();

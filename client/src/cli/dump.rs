@@ -15,6 +15,7 @@ use tokio::runtime::Handle;
 use zip::write::{SimpleFileOptions, StreamWriter, ZipWriter};
 
 use super::beside::Beside;
+use super::chosen::Chosen;
 use super::context::Context;
 use super::failure::Usage;
 use super::human;
@@ -22,7 +23,7 @@ use super::list::link_target;
 use super::meter::Meter;
 use super::options::Options;
 use super::receive::{find, size_of};
-use super::snapshots::{Chosen, pick};
+use super::snapshots::pick;
 use super::unlisted::Unlisted;
 use crate::session::{FileStream, Reader, SessionError};
 use crate::vault::attributes::Attributes;
@@ -74,8 +75,7 @@ pub(super) struct Dump {
 pub(super) async fn dump(context: &Context<'_>, dump: Dump) -> anyhow::Result<u8> {
     let session = context.open().await?;
     let state = context.state(&session, false).await?;
-    let mut kept = context.snapshots(&session, &state).await?;
-    kept.retain(|kept| dump.chosen.has(kept));
+    let kept = dump.chosen.among(&context.snapshots(&session, &state).await?)?;
     let reader = session.reader(&state.at(&pick(context, &session, &kept, &dump.snapshot)?.snapshot));
     let (key, entry) = find(&reader, &dump.source).await?;
     let is_dir = entry.kind == Kind::Dir;

@@ -9,12 +9,13 @@ use clap::Args;
 use owo_colors::Style;
 use serde_json::json;
 
+use super::chosen::Chosen;
 use super::context::Context;
 use super::human;
 use super::list;
 use super::options::Options;
 use super::patterns::Patterns;
-use super::snapshots::{Chosen, short};
+use super::snapshots::short;
 use super::table::{Cell, Table};
 use super::unlisted::Unlisted;
 use crate::session::{Kept, Session, State};
@@ -63,9 +64,9 @@ pub(super) async fn find(context: &Context<'_>, find: Find) -> anyhow::Result<u8
     let patterns = Patterns::new(find.patterns.iter().map(String::as_str), find.ignore_case)?;
     let session = context.open().await?;
     let state = context.state(&session, false).await?;
-    let kept = context.snapshots(&session, &state).await?;
+    let kept = find.chosen.among(&context.snapshots(&session, &state).await?)?;
     let mut rows: BTreeMap<_, Row<'_>> = BTreeMap::new();
-    for kept in kept.iter().filter(|kept| find.chosen.has(kept)) {
+    for kept in &kept {
         let row = rows.entry((&kept.snapshot.host, &kept.snapshot.paths));
         let row = row.or_insert_with(|| Row { states: Vec::new(), snapshots: Vec::new() });
         row.states.push(state.at(&kept.snapshot));

@@ -22,13 +22,14 @@ use rustix::fs::{CWD, FileType, Mode};
 
 use self::done::Done;
 use super::beside::{self, Beside};
+use super::chosen::Chosen;
 use super::context::Context;
 use super::human;
 use super::meter::Meter;
 use super::options::Options;
 use super::patterns::Patterns;
 use super::receive::{find, size_of};
-use super::snapshots::{Chosen, pick};
+use super::snapshots::pick;
 use super::unlisted::Unlisted;
 use crate::session::{FileReader, FileStream, Reader, SessionError};
 use crate::vault::attributes::Attributes;
@@ -96,8 +97,7 @@ pub(super) async fn restore(context: &Context<'_>, wish: RestoreSnapshot) -> any
     };
     let session = context.open().await?;
     let state = context.state(&session, false).await?;
-    let mut kept = context.snapshots(&session, &state).await?;
-    kept.retain(|kept| wish.chosen.has(kept));
+    let kept = wish.chosen.among(&context.snapshots(&session, &state).await?)?;
     let state = state.at(&pick(context, &session, &kept, &wish.snapshot)?.snapshot);
     let reader = session.reader(&state);
     let root = [OsString::new()];

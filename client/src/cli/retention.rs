@@ -1,12 +1,14 @@
 //! Which snapshots are kept: a rule as people give it, and what it says of each. Pure.
 
 use std::collections::BTreeSet;
-use std::str::FromStr;
 
 use clap::Args;
-use jiff::Span;
+use jiff::Timestamp;
+use jiff::tz::TimeZone;
+use potluck_proto::text;
 
-use crate::dates::{milliseconds, utc};
+use super::typed::each_tag;
+use crate::dates::{Within, utc};
 
 const HOUR_MS: u64 = 3_600_000;
 const DAY_MS: u64 = 24 * HOUR_MS;
@@ -14,7 +16,7 @@ const DAY_MS: u64 = 24 * HOUR_MS;
 /// A snapshot so much newer than the one before it was perhaps made by a clock that was wrong.
 const LEAP_MS: u64 = 5 * 365 * DAY_MS;
 
-/// What is to be kept. Hours, days and so on are those of UTC, as in all dates that are shown.
+/// What is to be kept. Hours, days and so on are those of this machine's time, as in all dates that are shown.
 #[derive(Debug, Clone, Default, Args)]
 pub(super) struct Policy {
     /// Keep the last N
@@ -23,7 +25,7 @@ pub(super) struct Policy {
     /// Keep the last one of each of the last N hours that have any
     #[arg(long, value_name = "N")]
     keep_hourly: Option<u32>,
-    /// The same with days
+    /// The same with days, by this machine's time zone
     #[arg(long, value_name = "N")]
     keep_daily: Option<u32>,
     /// The same with weeks, which begin on Mondays
@@ -38,47 +40,9 @@ pub(super) struct Policy {
     /// Keep all that are no more than so much older than the newest: 30d, or 1y6m, one year and six months
     #[arg(long, value_name = "TIME")]
     keep_within: Option<Within>,
-    /// Keep all with this tag; may be repeated
+    /// Keep all with this tag; may be repeated, or have commas between several
     #[arg(long, value_name = "TAG")]
     keep_tag: Vec<String>,
-}
-
-/// A time by the calendar, as restic reads it too: `m` are months here.
-#[derive(Debug, Clone, Copy)]
-struct Within(Span);
-
-impl FromStr for Within {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        let wrong = || format!("{text:?}: write years, months, weeks, days and hours in this order, as in 1y6m2w3d12h");
-        let (mut rest, mut units) = (text.trim(), ['y', 'm', 'w', 'd', 'h'].into_iter());
-        let mut span = Span::new();
-        loop {
-            let (number, tail) = rest.split_at(rest.find(|c: char| !c.is_ascii_digit()).ok_or_else(wrong)?);
-            let unit = tail.chars().next().filter(|unit| units.any(|next| next == *unit)).ok_or_else(wrong)?;
-            let number: i64 = number.parse().map_err(|_| wrong())?;
-            span = match unit {
-                'y' => span.try_years(number),
-                'm' => span.try_months(number),
-                'w' => span.try_weeks(number),
-                'd' => span.try_days(number),
-                _ => span.try_hours(number),
-            }
-            .map_err(|error| error.to_string())?;
-            rest = &tail[1..];
-            if rest.is_empty() {
-                return Ok(Self(span));
-            }
-        }
-    }
-}
-
-impl Within {
-    /// The time that was so much before another, in milliseconds since 1970.
-    fn before(self, time_ms: u64) -> u64 {
-        utc(time_ms).checked_sub(self.0).map_or(0, milliseconds)
-    }
 }
 
 /// What a rule looks at.
@@ -89,7 +53,7 @@ pub(super) struct Dated<'a> {
     pub(super) tags: &'a [String],
 }
 
-/// How many lots a rule keeps one of, its name, and what snapshots of one lot have in common, by their time.
+/// How many lots a rule keeps one of, its name, and what snapshots of one lot have in common, by their time on the wall.
 type Count = (Option<u32>, &'static str, fn(u64) -> u64);
 
 impl Policy {
@@ -97,6 +61,11 @@ impl Policy {
     pub(super) fn is_empty(&self) -> bool {
         let counts = self.counts().into_iter().all(|(count, ..)| count.unwrap_or(0) == 0);
         counts && self.keep_within.is_none() && self.keep_tag.is_empty()
+    }
+
+    /// The tags that keep a snapshot.
+    pub(super) fn tags(&self) -> impl Iterator<Item = &str> {
+        each_tag(&self.keep_tag)
     }
 
     /// Each rule that counts.
@@ -118,12 +87,12 @@ impl Policy {
     }
 
     /// Why each of these is kept, in their order; it is not where there is no reason. They must be in the order in which they were made.
-    pub(super) fn reasons(&self, snapshots: &[Dated<'_>]) -> Vec<Vec<&'static str>> {
+    pub(super) fn reasons(&self, snapshots: &[Dated<'_>], zone: &TimeZone) -> Vec<Vec<&'static str>> {
         let mut reasons = vec![Vec::new(); snapshots.len()];
         for (count, name, lot) in self.counts() {
             let (mut left, mut before) = (count.unwrap_or(0), BTreeSet::new());
             for (number, snapshot) in snapshots.iter().enumerate().rev() {
-                let new = name == "last" || before.insert(lot(snapshot.time_ms));
+                let new = name == "last" || before.insert(lot(on_the_wall(snapshot.time_ms, zone)));
                 if left > 0 && new {
                     left -= 1;
                     reasons[number].push(name);
@@ -142,12 +111,23 @@ impl Policy {
                     reasons[number].push("within");
                 }
             }
-            if snapshot.tags.iter().any(|tag| self.keep_tag.contains(tag)) {
+            if self.tags().any(|tag| has_tag(snapshot.tags, tag)) {
                 reasons[number].push("tag");
             }
         }
         reasons
     }
+}
+
+/// Whether a tag is among these, in any spelling: in doubt a snapshot stays.
+pub(super) fn has_tag(tags: &[String], tag: &str) -> bool {
+    each_tag(tags).any(|other| text::same_name(other, tag))
+}
+
+/// What a clock in this zone shows at a time, as milliseconds since it showed 1970.
+fn on_the_wall(time_ms: u64, zone: &TimeZone) -> u64 {
+    let time = i64::try_from(time_ms).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok());
+    time_ms.saturating_add_signed(time.map_or(0, |time| i64::from(zone.to_offset(time).seconds()) * 1000))
 }
 
 #[cfg(test)]
@@ -159,7 +139,7 @@ mod tests {
         // 2026 began 20,454 days after 1970, on a Thursday.
         let time = |(day, hour): &(u64, u64)| (20_453 + day) * DAY_MS + hour * HOUR_MS;
         let dated: Vec<_> = times.iter().map(|at| Dated { time_ms: time(at), tags: &[] }).collect();
-        let reasons = policy.reasons(&dated);
+        let reasons = policy.reasons(&dated, &TimeZone::UTC);
         times.iter().zip(reasons).filter(|(_, reasons)| !reasons.is_empty()).map(|(at, _)| *at).collect()
     }
 
@@ -191,23 +171,22 @@ mod tests {
     }
 
     #[test]
-    fn a_time_by_the_calendar_is_read_as_restic_does() {
-        for (text, then) in
-            [("2m", "2026-01-30"), ("1y5m7d2h", "2024-10-23"), ("2w", "2026-03-16"), ("0d", "2026-03-30")]
-        {
-            let before = text.parse::<Within>().unwrap().before(crate::dates::parse("2026-03-30T02:00Z").unwrap());
-            assert_eq!(utc(before).date().to_string(), then, "{text}");
-        }
-        for wrong in ["", "3", "d", "2d1m", "1d1d", "1.5d", "5min", "2 d", "-1d", "99999999999y"] {
-            assert!(wrong.parse::<Within>().is_err(), "{wrong}");
-        }
+    fn days_and_months_are_those_on_the_wall() {
+        let stay = |policy: Policy, zone: &str, times: [&str; 3]| {
+            let dated = times.map(|time| Dated { time_ms: crate::dates::parse(time).unwrap(), tags: &[] });
+            policy.reasons(&dated, &TimeZone::posix(zone).unwrap()).iter().map(Vec::len).collect::<Vec<_>>()
+        };
+        let evenings = ["2026-12-01T20:00-05:00", "2026-12-02T12:00-05:00", "2026-12-02T20:00-05:00"];
+        assert_eq!(stay(Policy { keep_daily: Some(2), ..Policy::default() }, "EST5", evenings), [1, 0, 1]);
+        let months = ["2026-11-20T12:00+01:00", "2026-12-01T00:30+01:00", "2026-12-05T12:00+01:00"];
+        assert_eq!(stay(Policy { keep_monthly: Some(2), ..Policy::default() }, "CET-1", months), [1, 0, 1]);
     }
 
     #[test]
     fn a_tag_protects_and_zero_is_nothing() {
         let (tags, policy) = (["final".to_string()], Policy { keep_tag: vec!["final".into()], ..Policy::default() });
         let dated = [Dated { time_ms: 0, tags: &tags }, Dated { time_ms: 1, tags: &[] }];
-        assert_eq!(policy.reasons(&dated), [vec!["tag"], vec![]]);
+        assert_eq!(policy.reasons(&dated, &TimeZone::UTC), [vec!["tag"], vec![]]);
         assert!(!policy.is_empty());
         assert!(Policy { keep_last: Some(0), ..Policy::default() }.is_empty());
     }
