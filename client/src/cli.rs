@@ -13,10 +13,12 @@ mod dump;
 mod failure;
 mod find;
 pub(crate) mod human;
+mod input;
 mod list;
 pub(crate) mod local;
 pub(crate) mod meter;
 mod mount;
+mod mounts;
 mod options;
 mod passphrase;
 mod patterns;
@@ -36,6 +38,7 @@ pub(crate) mod table;
 mod target;
 mod typed;
 mod unlisted;
+mod vanished;
 mod vault;
 mod xattrs;
 
@@ -448,7 +451,6 @@ mod tests {
     #[test]
     fn the_last_argument_of_put_is_the_place_in_the_vault() {
         let Command::Put(put) = parsed("potluck put a b c/ -r").command else { panic!("not a put") };
-        assert_eq!((put.sources.len(), put.target.to_str()), (2, Some("c/")));
-        assert!(Arguments::try_parse_from(["potluck", "put", "a"]).is_err());
+        assert_eq!((put.sources().len(), put.target().to_str()), (2, Some("c/")));
     }
 }

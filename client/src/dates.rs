@@ -21,12 +21,6 @@ fn timestamp(ms: u64) -> Timestamp {
     Timestamp::from_millisecond(i64::try_from(ms).unwrap_or(i64::MAX)).unwrap_or(Timestamp::MAX)
 }
 
-/// Milliseconds since 1970 of a date and time in UTC; 0 for one before that.
-pub(crate) fn milliseconds(time: DateTime) -> u64 {
-    let there = TimeZone::UTC.to_timestamp(time);
-    there.map_or(0, |there| u64::try_from(there.as_millisecond()).unwrap_or(0))
-}
-
 /// Milliseconds since 1970 in this machine's time: `2026-12-20 06:43 +01:00`, or `2026-12-20 05:43 UTC`.
 #[must_use]
 pub fn shown(ms: i64) -> String {

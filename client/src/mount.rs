@@ -165,14 +165,15 @@ fn settings() -> Config {
 /// Looks at what is needed before anything is done; whose the mountpoint is.
 fn check(mountpoint: &Path) -> Result<Owner, MountError> {
     let wrong = |why: String| MountError::Mountpoint { path: mountpoint.to_path_buf(), why };
-    let found = fs::metadata(mountpoint).map_err(|error| match error.kind() {
+    let unreadable = |error: io::Error| match error.kind() {
         io::ErrorKind::NotConnected => wrong(format!("an earlier mount has died there: run {HELPER} -u on it")),
         _ => wrong(error.to_string()),
-    })?;
+    };
+    let found = fs::metadata(mountpoint).map_err(unreadable)?;
     if !found.is_dir() {
         return Err(wrong("it is no folder".into()));
     }
-    if fs::read_dir(mountpoint).map_err(|error| wrong(error.to_string()))?.next().is_some() {
+    if fs::read_dir(mountpoint).map_err(unreadable)?.next().is_some() {
         return Err(wrong("the folder is not empty".into()));
     }
     if !Path::new(DEVICE).exists() {

@@ -14,7 +14,7 @@ use super::context::Context;
 use super::human;
 use super::list;
 use super::options::Options;
-use super::patterns::Patterns;
+use super::patterns::{Patterns, Written};
 use super::snapshots::short;
 use super::table::{Cell, Table};
 use super::unlisted::Unlisted;
@@ -61,7 +61,7 @@ struct Row<'k> {
 }
 
 pub(super) async fn find(context: &Context<'_>, find: Find) -> anyhow::Result<u8> {
-    let patterns = Patterns::new(find.patterns.iter().map(String::as_str), find.ignore_case)?;
+    let mut patterns = Patterns::new(Written::arguments(&find.patterns), &[], find.ignore_case)?;
     let session = context.open().await?;
     let state = context.state(&session, false).await?;
     let kept = find.chosen.among(&context.snapshots(&session, &state).await?)?;
@@ -77,9 +77,16 @@ pub(super) async fn find(context: &Context<'_>, find: Find) -> anyhow::Result<u8
         rows.push(Row { states: vec![state.clone()], snapshots: Vec::new() });
     }
     let nothing = state.at(&Snapshot::default());
+    if patterns.need_trial() {
+        search_all(&session, &nothing, &rows, &patterns).await?;
+        patterns.settle();
+    }
     let (mut found, unlisted) = search_all(&session, &nothing, &rows, &patterns).await?;
     found.sort_by(|left, right| (&left.key, left.entry.mtime_ns).cmp(&(&right.key, right.entry.mtime_ns)));
     tell(context, &found)?;
+    if !found.is_empty() {
+        patterns.tell(context.screen);
+    }
     if found.len() == MOST {
         context.screen.warn(format!("only the first {MOST} are shown: a narrower pattern shows all"));
     }

@@ -4,9 +4,13 @@ use std::ffi::{OsStr, OsString};
 use std::fs::{self, Metadata};
 use std::io;
 use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use super::target::join;
+use super::typed::composed;
+use super::vanished::{Met, Vanished};
+use super::{human, mounts};
 
 /// Something found.
 #[derive(Debug)]
@@ -17,11 +21,12 @@ pub(crate) struct Found {
     pub(crate) relative: Vec<u8>,
     /// What the system says; of a link inside the walk, of the link itself.
     pub(crate) metadata: Metadata,
+    pub(super) met: Option<Met>,
 }
 
 /// Something that cannot be looked at.
 #[derive(Debug, thiserror::Error)]
-#[error("{}: {error}", path.display())]
+#[error("{}: {error}", human::path(path))]
 pub(crate) struct Unreadable {
     /// Where it is.
     pub(crate) path: PathBuf,
@@ -29,28 +34,53 @@ pub(crate) struct Unreadable {
     pub(crate) error: io::Error,
 }
 
+/// What is to be visited: its path, the same from the start, and where it was met.
+type Next = (PathBuf, Vec<u8>, Option<Met>);
+
 /// A walk: each folder before what is in it.
 #[derive(Debug)]
 pub(crate) struct Walk<'a> {
     exclude: &'a [OsString],
+    /// Those of them that nothing had so far.
+    pub(super) unmet: Vec<&'a OsString>,
     /// What is still to be visited, next on top.
-    stack: Vec<(PathBuf, Vec<u8>)>,
-    started: bool,
+    stack: Vec<Next>,
+    vanished: Vanished,
 }
 
 impl<'a> Walk<'a> {
     /// Begins at `start`; what has one of the names in `exclude` is left out, with all that is in it.
     pub(crate) fn new(start: &Path, exclude: &'a [OsString]) -> Self {
-        Self { exclude, stack: vec![(start.into(), Vec::new())], started: false }
+        Self {
+            exclude,
+            unmet: exclude.iter().collect(),
+            stack: vec![(start.into(), Vec::new(), None)],
+            vanished: Vanished::default(),
+        }
     }
 
-    fn children(&self, folder: &Path, relative: &[u8]) -> io::Result<Vec<(PathBuf, Vec<u8>)>> {
+    fn children(&mut self, folder: &Path, relative: &[u8], met: Met) -> io::Result<Vec<Next>> {
         let mut names: Vec<OsString> =
             fs::read_dir(folder)?.map(|entry| Ok(entry?.file_name())).collect::<io::Result<_>>()?;
-        names.retain(|name| !self.exclude.contains(name));
+        // A shell completes a folder's name with a slash.
+        let is = |name: &OsString, typed: &OsString| {
+            composed(name.as_bytes()) == composed(Path::new(typed).components().as_path().as_os_str().as_bytes())
+        };
+        self.unmet.retain(|typed| !names.iter().any(|name| is(name, typed)));
+        names.retain(|name| !self.exclude.iter().any(|typed| is(name, typed)));
         // The last is visited last: the stack is turned round.
         names.sort_by(|left, right| right.cmp(left));
-        Ok(names.into_iter().map(|name| (folder.join(&name), join(relative, name.as_bytes()))).collect())
+        Ok(names.into_iter().map(|name| (folder.join(&name), join(relative, name.as_bytes()), Some(met))).collect())
+    }
+
+    fn visit(&mut self, path: &Path, relative: &[u8], met: Option<Met>) -> io::Result<Metadata> {
+        // A link that is named by the user is followed, one that is met on the way is not.
+        let metadata = if met.is_some() { fs::symlink_metadata(path) } else { fs::metadata(path) }?;
+        if metadata.is_dir() {
+            let children = self.children(path, relative, Met::inside(met, metadata.dev()))?;
+            self.stack.extend(children);
+        }
+        Ok(metadata)
     }
 }
 
@@ -58,21 +88,15 @@ impl Iterator for Walk<'_> {
     type Item = Result<Found, Unreadable>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        let (path, relative) = self.stack.pop()?;
-        // A link that is named by the user is followed, one that is met on the way is not.
-        let looked = if self.started { fs::symlink_metadata(&path) } else { fs::metadata(&path) };
-        self.started = true;
-        let metadata = match looked {
-            Ok(metadata) => metadata,
-            Err(error) => return Some(Err(Unreadable { path, error })),
-        };
-        if metadata.is_dir() {
-            match self.children(&path, &relative) {
-                Ok(children) => self.stack.extend(children),
+        loop {
+            let (path, relative, met) = self.stack.pop()?;
+            match self.visit(&path, &relative, met) {
+                Ok(metadata) => return Some(Ok(Found { path, relative, metadata, met })),
+                Err(error) if self.vanished.has(&path, met, &error) => {}
+                Err(_) if met.is_some() && mounts::at(&path).is_some_and(|mount| mount.is_vault) => {}
                 Err(error) => return Some(Err(Unreadable { path, error })),
             }
         }
-        Some(Ok(Found { path, relative, metadata }))
     }
 }
 

@@ -25,9 +25,10 @@ use super::beside::{self, Beside};
 use super::chosen::Chosen;
 use super::context::Context;
 use super::human;
+use super::input::Bounded;
 use super::meter::Meter;
 use super::options::Options;
-use super::patterns::Patterns;
+use super::patterns::{Patterns, Written};
 use super::receive::{find, size_of};
 use super::snapshots::pick;
 use super::unlisted::Unlisted;
@@ -89,7 +90,7 @@ pub(super) struct RestoreSnapshot {
 }
 
 pub(super) async fn restore(context: &Context<'_>, wish: RestoreSnapshot) -> anyhow::Result<u8> {
-    let patterns = |patterns: &[String]| Patterns::new(patterns.iter().map(String::as_str), false);
+    let patterns = |patterns: &[String]| Patterns::new(Written::arguments(patterns), &[], false);
     let (include, exclude) = (patterns(&wish.include)?, patterns(&wish.exclude)?);
     let wanted = |key: &[u8], is_dir: bool| {
         // A folder is made once something in it is wanted.
@@ -616,7 +617,8 @@ impl<'a> Restore<'a> {
             return Ok(false);
         }
         let file = fs::File::open(place).map_err(at(place))?;
-        match self.reader.matches(entry, io::BufReader::with_capacity(1 << 20, file)).await {
+        let metadata = file.metadata().map_err(at(place))?;
+        match self.reader.matches(entry, Bounded::new(file, &metadata)).await {
             // What the disk does not give is not what it should be.
             Err(SessionError::Source(_)) => Ok(false),
             matches => Ok(matches?),

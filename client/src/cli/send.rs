@@ -5,10 +5,9 @@
 //! minutes commits the files that it has stored every ten minutes.
 
 use std::collections::VecDeque;
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::fs::{File, Metadata};
 use std::io::Read;
-use std::os::fd::AsFd;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -22,10 +21,12 @@ use clap::Args;
 
 use super::context::Context;
 use super::failure::Usage;
-use super::local::{Found, Walk, measure, name};
+use super::input::{Bounded, Piped, solid_len};
+use super::local::{Found, Walk, name};
 use super::meter::Meter;
 use super::options::Options;
 use super::target::{self, Source};
+use super::vanished::Vanished;
 use super::{human, screen::Screen};
 use crate::session::{
     CHECKPOINT_INTERVAL, Committed, Meta, OUTAGE, Preparing, Progress, Reader, Session, SessionError, Stored, Writer,
@@ -39,17 +40,15 @@ const NAMED: u64 = 20;
 /// Options of `put`.
 #[derive(Debug, Args)]
 #[command(
+    override_usage = "potluck put [OPTIONS] <SRC>... <DST>",
     after_help = "A folder put to a name becomes that name: 'put -r photos backup' makes backup/cat.jpg, however \
 often it is run.\nEnd the target with a slash to put into it: 'put -r photos backup/' makes backup/photos/cat.jpg.\n\
 Where the network is gone, it is waited for: up to 15 minutes."
 )]
 pub(super) struct Put {
-    /// Files or, with -r, folders of this machine; - is standard input
-    #[arg(required = true, num_args = 1.., value_name = "SRC")]
-    pub(super) sources: Vec<PathBuf>,
-    /// Where in the vault
-    #[arg(value_name = "DST")]
-    pub(super) target: OsString,
+    /// Files or, with -r, folders of this machine (- is standard input), and last where in the vault they go
+    #[arg(required = true, value_name = "PATH")]
+    paths: Vec<PathBuf>,
     /// Put folders with all that is in them
     #[arg(long, short)]
     recursive: bool,
@@ -60,7 +59,19 @@ pub(super) struct Put {
     #[arg(long)]
     reread: bool,
     #[command(flatten)]
+    piped: Piped,
+    #[command(flatten)]
     pub(super) options: Options,
+}
+
+impl Put {
+    pub(super) fn sources(&self) -> &[PathBuf] {
+        self.paths.split_last().map_or(&[], |(_, sources)| sources)
+    }
+
+    pub(super) fn target(&self) -> &OsStr {
+        self.paths.last().map(|last| last.as_os_str()).unwrap_or_default()
+    }
 }
 
 /// What a put did, apart from the commit.
@@ -80,11 +91,19 @@ struct Errand {
 
 pub(super) async fn put(context: &Context<'_>, put: Put) -> anyhow::Result<u8> {
     let stdin = Path::new("-");
-    for source in put.sources.iter().filter(|source| **source != stdin) {
-        let metadata = std::fs::metadata(source).with_context(|| format!("cannot read {}", source.display()))?;
+    if put.sources().is_empty() {
+        let what =
+            "<DST> is missing: say where in the vault it goes, as in 'potluck put FILE /' or 'potluck put FILE NAME'";
+        return Err(Usage(what.into()).into());
+    }
+    if put.piped.stdin_command.is_some() && !put.sources().iter().any(|source| source == stdin) {
+        return Err(Usage("--stdin-command takes the place of standard input: name - as the source".into()).into());
+    }
+    for source in put.sources().iter().filter(|source| **source != stdin) {
+        let metadata = std::fs::metadata(source).with_context(|| format!("cannot read {}", human::path(source)))?;
         if metadata.is_dir() && !put.recursive {
             return Err(
-                Usage(format!("{} is a folder: add -r to put it with all that is in it", source.display())).into()
+                Usage(format!("{} is a folder: add -r to put it with all that is in it", human::path(source))).into()
             );
         }
     }
@@ -94,16 +113,17 @@ pub(super) async fn put(context: &Context<'_>, put: Put) -> anyhow::Result<u8> {
     let mut writer = context.writer(&session).await?;
     let reader = session.reader(writer.base());
     let errands = errands(&put, &reader).await?;
-    let total = if context.screen.measures() || session.has_quota() {
-        errands
+    let (mut total, mut solid) = (0, 0);
+    if context.screen.measures() || session.has_quota() {
+        let all = errands
             .iter()
             .filter(|errand| errand.source != stdin)
-            .map(|errand| measure(&errand.source, &put.exclude).1)
-            .sum()
-    } else {
-        0
-    };
-    context.foresee_quota(&session, total).await;
+            .flat_map(|errand| Walk::new(&errand.source, &put.exclude));
+        for file in all.flatten().filter(|found| found.metadata.is_file()) {
+            (total, solid) = (total + file.metadata.len(), solid + solid_len(&file.metadata));
+        }
+    }
+    context.foresee_quota(&session, solid).await;
     let progress = Arc::new(Progress::default());
     progress.total.store(total, Ordering::Relaxed);
     let mut meter = Meter::bytes(context.screen, "storing", total);
@@ -121,14 +141,20 @@ pub(super) async fn put(context: &Context<'_>, put: Put) -> anyhow::Result<u8> {
         progress: &progress,
         done: Done::default(),
         begun: VecDeque::new(),
+        vanished: Vanished::default(),
+        unmet: put.exclude.iter().collect(),
     };
     for errand in &errands {
         if errand.source == stdin {
-            upload.file(&mut writer, errand.key.clone(), Meta::default(), standard_input()?).await?;
+            upload.file(&mut writer, errand.key.clone(), Meta::default(), put.piped.open()?).await?;
             upload.checkpoint(&mut writer).await?;
         } else {
             upload.tree(&mut writer, errand).await?;
         }
+    }
+    for name in upload.unmet {
+        let name = human::key(name.as_bytes());
+        meter.aside(|| context.screen.warn(format!("--exclude '{name}' fits nothing: put takes names, not patterns")));
     }
     let done = upload.done;
     meter.say("committing");
@@ -140,21 +166,16 @@ pub(super) async fn put(context: &Context<'_>, put: Put) -> anyhow::Result<u8> {
     Ok(if done.left_out > 0 { 3 } else { 0 })
 }
 
-/// Standard input as a file of its own: what was not read of it stays where it is.
-fn standard_input() -> std::io::Result<File> {
-    Ok(std::io::stdin().as_fd().try_clone_to_owned()?.into())
-}
-
 /// Where each source goes.
 async fn errands(put: &Put, reader: &Reader) -> anyhow::Result<Vec<Errand>> {
-    let target = put.target.as_bytes();
+    let target = put.target().as_bytes();
     let is_folder = match reader.lookup(target).await? {
         Some((key, _)) => key.is_empty() || key.ends_with(b"/"),
         None => false,
     };
-    let several = put.sources.len() > 1;
+    let several = put.sources().len() > 1;
     let mut errands = Vec::new();
-    for source in &put.sources {
+    for source in put.sources() {
         let own = if source == Path::new("-") { OsString::new() } else { name(source) };
         let what = if source.is_dir() { Source::Folder(own.as_bytes()) } else { Source::File(own.as_bytes()) };
         let place = target::of(what, target, several, is_folder).map_err(|why| Usage(why.into()))?;
@@ -176,7 +197,7 @@ struct Begun {
     path: PathBuf,
     /// It is in a folder that was named, not named itself.
     inside: bool,
-    source: Preparing<File>,
+    source: Preparing<Bounded>,
 }
 
 struct Upload<'a> {
@@ -187,11 +208,15 @@ struct Upload<'a> {
     done: Done,
     /// Files that are being read, in order.
     begun: VecDeque<Begun>,
+    vanished: Vanished,
+    /// Names to be left out that nothing had so far.
+    unmet: Vec<&'a OsString>,
 }
 
 impl Upload<'_> {
     async fn tree(&mut self, writer: &mut Writer, errand: &Errand) -> anyhow::Result<()> {
-        for found in Walk::new(&errand.source, &self.put.exclude) {
+        let mut walk = Walk::new(&errand.source, &self.put.exclude);
+        for found in &mut walk {
             match found {
                 Ok(found) => {
                     let key = target::join(&errand.key, &found.relative);
@@ -206,6 +231,7 @@ impl Upload<'_> {
             }
             self.checkpoint(writer).await?;
         }
+        self.unmet.retain(|name| walk.unmet.contains(name));
         while !self.begun.is_empty() {
             self.store_next(writer).await?;
             self.checkpoint(writer).await?;
@@ -217,11 +243,11 @@ impl Upload<'_> {
     fn settle(&mut self, done: Result<(), SessionError>, inside: bool, path: &Path) -> Result<(), SessionError> {
         match done {
             Err(error @ SessionError::WrongKind { .. }) if inside => {
-                self.leave_out(&format!("{}: in the vault {error}", path.display()));
+                self.leave_out(&format!("{}: in the vault {error}", human::path(path)));
                 Ok(())
             }
             Err(SessionError::Source(error)) => {
-                self.leave_out(&format!("{}: {error}", path.display()));
+                self.leave_out(&format!("{}: {error}", human::path(path)));
                 Ok(())
             }
             other => other,
@@ -261,7 +287,7 @@ impl Upload<'_> {
         let key = match path::file(&key) {
             Ok(key) => key,
             Err(error) => {
-                self.leave_out(&format!("{}: {error}", found.path.display()));
+                self.leave_out(&format!("{}: {error}", human::path(&found.path)));
                 return Ok(());
             }
         };
@@ -271,12 +297,13 @@ impl Upload<'_> {
                     let entry = Entry::symlink(link.into_os_string().into_vec());
                     writer.put_entry(key, Entry { mode: meta.mode, mtime_ns: meta.mtime_ns, ..entry }).await?;
                 }
-                Err(error) => self.leave_out(&format!("{}: {error}", found.path.display())),
+                Err(error) if self.vanished.has(&found.path, found.met, &error) => {}
+                Err(error) => self.leave_out(&format!("{}: {error}", human::path(&found.path))),
             }
             return Ok(());
         }
         if !kind.is_file() {
-            self.leave_out(&format!("{}: neither a file nor a folder nor a link", found.path.display()));
+            self.leave_out(&format!("{}: neither a file nor a folder nor a link", human::path(&found.path)));
             return Ok(());
         }
         if !self.put.reread && same(writer.get(&key).await?.as_ref(), &found.metadata) {
@@ -284,12 +311,13 @@ impl Upload<'_> {
             self.progress.bytes_read.fetch_add(found.metadata.len(), Ordering::Relaxed);
             return Ok(());
         }
-        match File::open(&found.path) {
+        match File::open(&found.path).and_then(|file| file.metadata().map(|metadata| Bounded::new(file, &metadata))) {
             Ok(file) => {
-                let (inside, source) = (!found.relative.is_empty(), writer.prepare(file));
+                let (inside, source) = (!found.relative.is_empty(), writer.prepare_sparse(file));
                 self.begun.push_back(Begun { key, meta, path: found.path, inside, source });
             }
-            Err(error) => self.leave_out(&format!("{}: {error}", found.path.display())),
+            Err(error) if self.vanished.has(&found.path, found.met, &error) => {}
+            Err(error) => self.leave_out(&format!("{}: {error}", human::path(&found.path))),
         }
         Ok(())
     }

@@ -4,48 +4,84 @@ use std::io;
 use std::path::Path;
 
 use bytes::Bytes;
+use rustix::io::Errno;
 
-/// Most bytes of a file's extended attributes that are kept, and of all their names.
+/// Most bytes of a file's extended attributes that are kept, and what each takes in an entry beside its name and value.
 const XATTRS: usize = 8 << 10;
+const LENGTHS: usize = 4;
+
+/// Most bytes of all their names that Linux lists.
 const XATTR_NAMES: usize = 64 << 10;
 
-/// Names and values.
-pub(super) type Xattrs = Vec<(Bytes, Bytes)>;
+/// The extended attributes of a file.
+#[derive(Debug, Default)]
+pub(super) struct Xattrs {
+    /// Names and values, sorted.
+    pub(super) kept: Vec<(Bytes, Bytes)>,
+    /// The names of the others, each with why it is not kept.
+    pub(super) lacking: Vec<(Bytes, io::Error)>,
+}
 
-/// The extended attributes of something itself, sorted by name, and the names of those that are too long: as few as can be.
-pub(super) fn xattrs(path: &Path) -> io::Result<(Xattrs, Vec<Bytes>)> {
-    let mut names = [0; 1024];
-    let listed = match rustix::fs::llistxattr(path, &mut names[..]) {
-        Ok(len) => names[..len].to_vec(),
-        Err(rustix::io::Errno::RANGE) => {
-            let mut names = vec![0; XATTR_NAMES];
-            let len = rustix::fs::llistxattr(path, &mut names[..])?;
-            names.truncate(len);
-            names
-        }
-        Err(error) => return Err(error.into()),
-    };
-    let (mut xattrs, mut too_long) = (Xattrs::new(), Vec::new());
-    for name in listed.split(|byte| *byte == 0).filter(|name| !name.is_empty()) {
-        let (mut value, name) = (vec![0; XATTRS], Bytes::copy_from_slice(name));
-        match rustix::fs::lgetxattr(path, &name[..], &mut value[..]) {
-            Ok(len) => {
-                value.truncate(len);
-                xattrs.push((name, value.into()));
-            }
-            Err(rustix::io::Errno::RANGE) => too_long.push(name),
-            Err(error) => return Err(error.into()),
+/// Those of something itself, but for the `unwanted` ones. An error if not even their names can be read.
+pub(super) fn xattrs(path: &Path, unwanted: &[String]) -> io::Result<Xattrs> {
+    let mut names = vec![0; 1024];
+    let mut listed = rustix::fs::llistxattr(path, &mut names[..]);
+    if listed == Err(Errno::RANGE) {
+        names.resize(XATTR_NAMES, 0);
+        listed = rustix::fs::llistxattr(path, &mut names[..]);
+    }
+    // Many file systems have none.
+    names.truncate(if matches!(listed, Err(Errno::NOTSUP | Errno::NOSYS)) { 0 } else { listed? });
+    let is_wanted = |name: &&[u8]| !name.is_empty() && !unwanted.iter().any(|other| other.as_bytes() == *name);
+    Ok(gather(names.split(|byte| *byte == 0).filter(is_wanted), |name, value| rustix::fs::lgetxattr(path, name, value)))
+}
+
+/// Reads each, and keeps as many as fit: first those that say who may use the file.
+fn gather<'a>(
+    names: impl Iterator<Item = &'a [u8]>,
+    read: impl Fn(&[u8], &mut [u8]) -> Result<usize, Errno>,
+) -> Xattrs {
+    let too_long = || io::Error::other(format!("a snapshot holds {} KiB of them for each file", XATTRS >> 10));
+    let (mut all, mut xattrs, mut value) = (Vec::new(), Xattrs::default(), Vec::new());
+    for name in names.map(Bytes::copy_from_slice) {
+        value.resize(XATTRS, 0);
+        match read(&name, &mut value) {
+            Ok(len) => all.push((name, Bytes::copy_from_slice(&value[..len]))),
+            // It was removed meanwhile, or the file system lists what it does not have.
+            Err(Errno::NODATA | Errno::NOTSUP) => {}
+            Err(Errno::RANGE) => xattrs.lacking.push((name, too_long())),
+            Err(error) => xattrs.lacking.push((name, error.into())),
         }
     }
-    let len = |(name, value): &(Bytes, Bytes)| name.len() + value.len();
-    xattrs.sort_by_key(len);
-    let mut sum = 0;
-    let fit = xattrs.iter().take_while(|xattr| {
-        sum += len(xattr);
-        sum <= XATTRS
-    });
-    let fit = fit.count();
-    too_long.extend(xattrs.drain(fit..).map(|(name, _)| name));
-    xattrs.sort();
-    Ok((xattrs, too_long))
+    all.sort_by_key(|(name, value)| (name.starts_with(b"user."), name.len() + value.len()));
+    let mut room = XATTRS;
+    for (name, value) in all {
+        match room.checked_sub(name.len() + value.len() + LENGTHS) {
+            Some(left) => {
+                room = left;
+                xattrs.kept.push((name, value));
+            }
+            None => xattrs.lacking.push((name, too_long())),
+        }
+    }
+    xattrs.kept.sort();
+    xattrs
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_that_fails_or_does_not_fit_takes_no_other_along() {
+        let names = ["user.closed", "user.large", "user.small", "user.gone", "system.posix_acl_access"];
+        let Xattrs { kept, lacking } = gather(names.iter().map(|name| name.as_bytes()), |name, _| match name {
+            b"user.closed" => Err(Errno::ACCESS),
+            b"user.gone" => Err(Errno::NODATA),
+            b"user.small" => Ok(5),
+            _ => Ok(XATTRS * 2 / 3),
+        });
+        assert_eq!(kept.into_iter().map(|(name, _)| name).collect::<Vec<_>>(), [names[4], names[2]]);
+        assert_eq!(lacking.into_iter().map(|(name, _)| name).collect::<Vec<_>>(), names[..2]);
+    }
 }

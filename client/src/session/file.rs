@@ -14,6 +14,7 @@ use potluck_proto::stripe::DATA_LIMIT;
 use tokio::task::JoinHandle;
 
 use super::SessionError;
+use super::holes::{ZEROS, ZerosId};
 use super::reader::Reader;
 use crate::vault::content::{Piece, Pieces};
 use crate::vault::entry::{ChunkRef, Entry};
@@ -140,6 +141,7 @@ pub struct FileStream {
     files: VecDeque<Entry>,
     /// Another state of the only file, and where in it the next piece would be.
     older: Option<(Arc<File>, u64)>,
+    zeros: ZerosId,
     peeked: Option<Piece>,
     ended: bool,
     /// Most stored bytes that the next read takes from a stripe: the first chunk comes alone, and so sooner.
@@ -157,6 +159,7 @@ impl FileStream {
             pieces,
             files,
             older: None,
+            zeros: ZerosId::default(),
             peeked: None,
             ended: false,
             reach: 0,
@@ -263,8 +266,9 @@ impl FileStream {
         }
     }
 
-    /// The piece with its bytes, if the older state of the file has them.
+    /// The piece with its bytes, if they are zeros or the older state of the file has them.
     async fn at_hand(&mut self, piece: Piece) -> Result<Piece, SessionError> {
+        let piece = if self.zeros.is(&self.reader.inner.keys, &piece) { Piece::Inline(ZEROS.clone()) } else { piece };
         let Some((file, place)) = &mut self.older else { return Ok(piece) };
         let (at, len) = (*place, piece.size());
         *place += len as u64;

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use potluck_proto::buffers::{Buffer, Pool};
 use potluck_proto::id::ChunkId;
 
+use super::holes::{Holes, ZEROS, ZerosId, is_zeros};
 use crate::vault::chunker::{CHUNK_FIRST, CHUNK_MAX, CHUNK_MIN, Chunker};
 use crate::vault::keys::VaultKeys;
 use crate::vault::seal;
@@ -23,6 +24,9 @@ const STEP: usize = 1 << 20;
 
 /// Bytes of buffers that are kept while they are not in use.
 const POOL_LIMIT: usize = 4 * BUFFER;
+
+/// Most chunks of a hole in one part: each is compressed as long as none of them is packed.
+const HOLE_CHUNKS: usize = 32;
 
 static POOL: LazyLock<Pool> = LazyLock::new(|| Pool::new(POOL_LIMIT));
 
@@ -48,6 +52,8 @@ pub(super) struct Intake<R> {
     held: Held,
     /// Bytes that are held, from behind a cut on.
     filled: usize,
+    skip_zeros: fn(&mut R, usize, usize) -> io::Result<usize>,
+    zeros: ZerosId,
 }
 
 /// What was read and is in no part yet.
@@ -78,7 +84,22 @@ pub(super) fn begin<R: Read>(mut source: R, keys: &VaultKeys) -> io::Result<Begu
     }
     let chunker = Chunker::new(keys.chunking_seed());
     let filled = head.len();
-    Ok(Begun::More(Box::new(Intake { source, chunker, keys: keys.clone(), held: Held::Head(head), filled })))
+    Ok(Begun::More(Box::new(Intake {
+        source,
+        chunker,
+        keys: keys.clone(),
+        held: Held::Head(head),
+        filled,
+        skip_zeros: |_, _, _| Ok(0),
+        zeros: ZerosId::default(),
+    })))
+}
+
+impl<R: Holes> Intake<R> {
+    /// From now on holes are not read.
+    pub(super) fn skip_holes(&mut self) {
+        self.skip_zeros = R::skip_zeros;
+    }
 }
 
 impl<R: Read> Intake<R> {
@@ -89,6 +110,13 @@ impl<R: Read> Intake<R> {
 
     /// Reads until the buffer is full or the source ends. After the last part there are only empty ones.
     pub(super) fn next(&mut self) -> io::Result<Part> {
+        // Where only zeros are held, those that follow may as well come before them.
+        if matches!(&self.held, Held::Buffer(buffer) if is_zeros(&buffer[..self.filled]))
+            && let count @ 1.. = (self.skip_zeros)(&mut self.source, CHUNK_MAX, HOLE_CHUNKS)?
+        {
+            let chunks = (0..count).map(|_| Named { id: self.zeros.get(&self.keys), plain: ZEROS.clone() }).collect();
+            return Ok(Part { chunks, read: count * CHUNK_MAX, last: false });
+        }
         let is_first = matches!(self.held, Held::Head(_));
         let mut buffer = match std::mem::replace(&mut self.held, Held::Nothing) {
             Held::Head(head) => {
@@ -213,5 +241,34 @@ mod tests {
         let head = vec![7; CHUNK_MIN + 1];
         let Begun::More(mut intake) = begin(head.chain(Broken), &keys).unwrap() else { panic!("it is longer") };
         assert!(intake.next().is_err());
+    }
+
+    impl Holes for Trickle<'_> {
+        fn skip_zeros(&mut self, block: usize, most: usize) -> io::Result<usize> {
+            let count = self.0.chunks_exact(block).take(most).take_while(|block| is_zeros(block)).count();
+            self.0 = &self.0[count * block..];
+            Ok(count)
+        }
+    }
+
+    #[test]
+    fn holes_give_the_chunks_that_their_zeros_would() {
+        let keys = VaultSecret::from_bytes([3; 32]).keys();
+        let mut bytes = vec![0; 9 * BUFFER + 77];
+        for island in [5..900, BUFFER - 3..BUFFER, 4 * BUFFER + 1..4 * BUFFER + 700_000] {
+            blake3::Hasher::new().finalize_xof().fill(&mut bytes[island]);
+        }
+        let [(read, _), (jumped, skipped)] = [false, true].map(|skips| {
+            let Begun::More(mut intake) = begin(Trickle(&bytes), &keys).unwrap() else { panic!("it is longer") };
+            if skips {
+                intake.skip_holes();
+            }
+            let parts = std::iter::repeat_with(|| intake.next().unwrap().chunks);
+            let chunks: Vec<Named> = parts.take_while(|chunks| !chunks.is_empty()).flatten().collect();
+            let skipped = chunks.iter().filter(|chunk| chunk.plain.as_ptr() == ZEROS.as_ptr()).count();
+            (chunks.iter().map(|chunk| chunk.id).collect::<Vec<_>>(), skipped)
+        });
+        assert_eq!(read, jumped);
+        assert!(skipped * CHUNK_MAX > bytes.len() / 2, "{skipped}");
     }
 }

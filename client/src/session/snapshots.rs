@@ -8,6 +8,7 @@ use std::io::Read;
 use bytes::Bytes;
 use potluck_proto::id::DeviceId;
 
+use super::holes::{Holes, ZerosId};
 use super::merging::{guest_folder, guest_of};
 use super::writer::{HELD_BACK, Preparing, Stored, Writer};
 use super::{Progress, Reader, Session, SessionError, State};
@@ -106,10 +107,13 @@ impl Session {
 impl Reader {
     /// Whether a file of this machine has the very bytes of an entry: of chunks only their hashes are compared, and nothing is
     /// fetched.
-    pub async fn matches(&self, entry: &Entry, mut file: impl Read) -> Result<bool, SessionError> {
+    pub async fn matches(&self, entry: &Entry, mut file: impl Holes) -> Result<bool, SessionError> {
         let keys = &self.inner.keys;
-        let (mut pieces, mut buffer) = (Pieces::whole(entry), Vec::new());
+        let (mut pieces, mut buffer, zeros) = (Pieces::whole(entry), Vec::new(), ZerosId::default());
         while let Some(piece) = pieces.next(self, keys).await? {
+            if zeros.is(keys, &piece) && file.skip_zeros(piece.size(), 1).map_err(SessionError::Source)? == 1 {
+                continue;
+            }
             buffer.resize(piece.size(), 0);
             match file.read_exact(&mut buffer) {
                 Ok(()) => {}

@@ -20,7 +20,7 @@ use super::home::{Counter, SEATS, Seat};
 use super::merging::Joined;
 use super::state::Heads;
 use super::upload::{Prepared, Preparer, Upload};
-use super::{HomeError, Progress, Session, SessionError, State};
+use super::{Holes, HomeError, Progress, Session, SessionError, State};
 use crate::cluster::Stale;
 use crate::vault::entry::Entry;
 use crate::vault::merge::Conflict;
@@ -316,6 +316,18 @@ impl Writer {
     /// once, each of which holds up to 256 KiB.
     pub fn prepare<R: Read + Send + 'static>(&self, source: R) -> Preparing<R> {
         self.preparer().begin(source)
+    }
+
+    /// As [`Writer::prepare`], for a file whose holes need not be read.
+    pub fn prepare_sparse<R: Holes + Send + 'static>(&self, source: R) -> Preparing<R> {
+        let prepared = self.preparer().prepare(source);
+        Preparing(tokio::spawn(async {
+            let mut prepared = prepared.await?;
+            if let Prepared::Longer(intake) = &mut prepared {
+                intake.skip_holes();
+            }
+            Ok(prepared)
+        }))
     }
 
     pub(super) fn preparer(&self) -> Preparer {

@@ -14,6 +14,8 @@ const TAG_LINKED: u64 = 11;
 const TAG_DEVICE: u64 = 12;
 const TAG_XATTRS: u64 = 13;
 const TAG_SPARSE: u64 = 14;
+const TAG_LACKING: u64 = 15;
+const TAG_ABOVE: u64 = 19;
 
 /// Longest name of an extended attribute, in bytes: what Linux takes.
 const XATTR_NAME_LIMIT: usize = 255;
@@ -37,6 +39,10 @@ pub struct Attributes {
     pub xattrs: Vec<(Bytes, Bytes)>,
     /// It has holes: zeros that take no space.
     pub sparse: bool,
+    /// The file had further extended attributes, which were too long or could not be read.
+    pub lacks_xattrs: bool,
+    /// A folder that is only on the way to what was backed up.
+    pub above: bool,
 }
 
 impl Attributes {
@@ -62,6 +68,8 @@ impl Attributes {
                     }
                 }
                 TAG_SPARSE => attributes.sparse = true,
+                TAG_LACKING => attributes.lacks_xattrs = true,
+                TAG_ABOVE => attributes.above = true,
                 _ => continue,
             }
             decoder.finish()?;
@@ -71,7 +79,7 @@ impl Attributes {
 
     /// Gives them to an entry, in the place of those that it has.
     pub fn give(&self, entry: &mut Entry) {
-        entry.other.retain(|(tag, _)| !(TAG_OWNER..=TAG_SPARSE).contains(tag));
+        entry.other.retain(|(tag, _)| !matches!(*tag, TAG_OWNER..=TAG_LACKING | TAG_ABOVE));
         let mut put = |tag: u64, write: &dyn Fn(&mut Encoder)| {
             let mut encoder = Encoder::new();
             write(&mut encoder);
@@ -98,8 +106,10 @@ impl Attributes {
                 self.xattrs.iter().for_each(|(name, bytes)| _ = value.bytes(name).bytes(bytes));
             });
         }
-        if self.sparse {
-            put(TAG_SPARSE, &|_| {});
+        for (tag, is_set) in [(TAG_SPARSE, self.sparse), (TAG_LACKING, self.lacks_xattrs), (TAG_ABOVE, self.above)] {
+            if is_set {
+                put(tag, &|_| {});
+            }
         }
         entry.other.sort_by_key(|(tag, _)| *tag);
     }
@@ -120,6 +130,8 @@ mod tests {
             device: 9,
             xattrs: vec![("user.a".into(), "x".into())],
             sparse: true,
+            lacks_xattrs: true,
+            above: true,
         }
     }
 

@@ -1,5 +1,7 @@
 //! What the last snapshot has, and which of it stays because it cannot be read now.
 
+use std::collections::BTreeSet;
+use std::ops::Bound;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
@@ -10,25 +12,24 @@ use crate::vault::entry::Entry;
 
 /// The keys of what could not be read now: what the snapshot before has there stays.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Unread(Vec<Bytes>);
+pub(super) struct Unread(BTreeSet<Bytes>);
 
 impl Unread {
     pub(super) fn add(&mut self, path: &Path) {
         let key = path.as_os_str().as_bytes();
-        self.0.push(Bytes::copy_from_slice(key.strip_prefix(b"/").unwrap_or(key)));
+        self.0.insert(Bytes::copy_from_slice(key.strip_prefix(b"/").unwrap_or(key)));
     }
 
     /// Whether something has one of the keys, or is in a folder that has.
     pub(super) fn has(&self, former: &[u8]) -> bool {
-        self.0.iter().any(|key| {
-            let rest = former.strip_prefix(&key[..]);
-            rest.is_some_and(|rest| key.is_empty() || rest.is_empty() || rest.starts_with(b"/"))
-        })
+        let slashes = (0..former.len()).filter(|at| former[*at] == b'/');
+        slashes.chain([0, former.len()]).any(|end| self.0.contains(&former[..end]))
     }
 
     /// Whether something is a folder above one of the keys.
     pub(super) fn is_below(&self, former: &[u8]) -> bool {
-        former.ends_with(b"/") && self.0.iter().any(|key| key.starts_with(former))
+        let mut behind = self.0.range::<[u8], _>((Bound::Included(former), Bound::Unbounded));
+        former.ends_with(b"/") && behind.next().is_some_and(|key| key.starts_with(former))
     }
 }
 

@@ -1,6 +1,7 @@
 //! What is to be backed up: the named files and folders of this machine, in the order of their keys in a tree, holding only one
 //! branch in memory.
 
+use std::collections::HashSet;
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, File, Metadata};
 use std::io::{self, Read};
@@ -8,19 +9,26 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use anyhow::Context as _;
+use bytes::Bytes;
 use clap::Args;
 use potluck_proto::human::ByteSize;
 use rustix::fs::OFlags;
 
-use crate::cli::failure::Usage;
-use crate::cli::patterns::Patterns;
+use crate::cli::input::Bounded;
+use crate::cli::local::Unreadable;
+use crate::cli::patterns::{Patterns, Written};
+use crate::cli::vanished::{Met, Vanished};
+use crate::cli::{human, mounts};
 
 /// How a file begins that marks a folder as a cache (bford.info/cachedir).
 const CACHE_MARK: &[u8] = b"Signature: 8a477f597d28d172789f06886806bc55";
 
 /// Its name.
 const CACHE_FILE: &str = "CACHEDIR.TAG";
+
+/// The file that a node's store has, and how it begins: node/FORMAT.md, "Segments".
+const STORE_FILE: &str = "store";
+const STORE_MARK: &[u8] = b"potsegmt";
 
 /// What is left out. What is named itself never is.
 #[derive(Debug, Clone, Default, Args)]
@@ -40,33 +48,34 @@ pub(super) struct Excludes {
     /// Leave out files that are larger
     #[arg(long, value_name = "SIZE")]
     exclude_larger_than: Option<ByteSize>,
+    /// Leave out the extended attribute of this name; may be repeated
+    #[arg(long, value_name = "NAME")]
+    pub(super) exclude_xattr: Vec<String>,
     /// Leave out what is in folders of other file systems
     #[arg(long, short = 'x')]
     one_file_system: bool,
 }
 
 /// The same, ready for use.
-#[derive(Debug, Clone)]
+#[derive(Debug)]
 pub(super) struct Filter {
-    patterns: Patterns,
+    pub(super) patterns: Patterns,
     excludes: Excludes,
 }
 
 impl Filter {
-    /// Reads the patterns.
-    pub(super) fn new(excludes: &Excludes) -> anyhow::Result<Self> {
-        let mut files = Vec::new();
-        for path in &excludes.exclude_file {
-            let text = fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
-            Patterns::new(text.lines(), false).map_err(|Usage(why)| Usage(format!("{}: {why}", path.display())))?;
-            files.push(text);
+    /// Reads the patterns, and finds out what they mean below the `roots`. A snapshot tells those as `paths`.
+    pub(super) fn new(excludes: &Excludes, roots: &[PathBuf], paths: &[Bytes]) -> anyhow::Result<Self> {
+        let mut written = Written::arguments(&excludes.exclude);
+        for file in &excludes.exclude_file {
+            written.extend(Written::in_file(file)?);
         }
-        let all = excludes.exclude.iter().map(String::as_str).chain(files.iter().flat_map(|text| text.lines()));
-        Ok(Self { patterns: Patterns::new(all, false)?, excludes: excludes.clone() })
-    }
-
-    fn takes(&self, path: &Path, is_dir: bool) -> bool {
-        !self.patterns.fit_path(path, is_dir)
+        let mut filter = Self { patterns: Patterns::new(written, paths, false)?, excludes: excludes.clone() };
+        if filter.patterns.need_trial() {
+            Walk { only_folders: true, ..Walk::new(roots, &filter) }.for_each(drop);
+            filter.patterns.settle();
+        }
+        Ok(filter)
     }
 
     /// The file for whose sake a folder's other contents are left out.
@@ -81,18 +90,20 @@ impl Filter {
 
 fn begins(path: &Path, with: &[u8]) -> bool {
     let mut begin = vec![0; with.len()];
-    open(path).and_then(|mut file| file.read_exact(&mut begin)).is_ok() && begin == with
+    // To open a device may already do something.
+    path.is_file() && open(path).and_then(|mut file| file.read_exact(&mut begin)).is_ok() && begin == with
 }
 
 /// Opens a file to read it, and nothing else that may be at its place by now: a pipe would be waited for.
-pub(super) fn open(path: &Path) -> io::Result<File> {
+pub(super) fn open(path: &Path) -> io::Result<Bounded> {
     let with = |flags: OFlags| File::options().read(true).custom_flags(flags.bits() as i32).open(path);
     let file = match with(OFlags::NONBLOCK | OFlags::NOFOLLOW) {
         // Another machine has it on lease, which only files have: it is asked to give it back.
         Err(error) if error.kind() == io::ErrorKind::WouldBlock => with(OFlags::NOFOLLOW)?,
         file => file?,
     };
-    if file.metadata()?.is_file() { Ok(file) } else { Err(io::Error::other("it is no file any more")) }
+    let metadata = file.metadata()?;
+    if metadata.is_file() { Ok(Bounded::new(file, &metadata)) } else { Err(io::Error::other("it is no file any more")) }
 }
 
 /// Something found.
@@ -105,14 +116,9 @@ pub(super) struct Found {
     pub(super) metadata: Metadata,
     /// Another file system begins here.
     pub(super) mounted: bool,
-}
-
-/// Something that cannot be looked at.
-#[derive(Debug, thiserror::Error)]
-#[error("{}: {error}", path.display())]
-pub(super) struct Unreadable {
-    pub(super) path: PathBuf,
-    pub(super) error: io::Error,
+    /// It is only on the way to what was named.
+    pub(super) above: bool,
+    pub(super) met: Option<Met>,
 }
 
 /// What is still to be visited.
@@ -120,8 +126,7 @@ pub(super) struct Unreadable {
 struct Next {
     path: PathBuf,
     key: Vec<u8>,
-    /// The file system of the folder that it is in; none for what was named.
-    device: Option<u64>,
+    met: Option<Met>,
     /// Whether its contents are wanted: not of the folders above what was named.
     inside: bool,
 }
@@ -137,6 +142,11 @@ pub(super) struct Walk<'a> {
     filter: &'a Filter,
     /// The next on top.
     stack: Vec<Next>,
+    /// Patterns see all names, and nothing but folders is visited.
+    only_folders: bool,
+    vanished: Vanished,
+    /// Stores of nodes that were left out. A vault that held its own pieces would grow each night.
+    pub(super) stores: Vec<PathBuf>,
 }
 
 /// The key of something at an absolute path.
@@ -158,7 +168,7 @@ pub(super) fn roots(paths: &[PathBuf]) -> anyhow::Result<(Vec<PathBuf>, Vec<Unre
     if keyed.is_empty()
         && let Some(first) = missing.drain(..).next()
     {
-        return Err(anyhow::Error::new(first.error).context(format!("cannot read {}", first.path.display())));
+        return Err(anyhow::Error::new(first.error).context(format!("cannot read {}", human::path(&first.path))));
     }
     keyed.sort();
     let mut roots: Vec<(Vec<u8>, PathBuf)> = Vec::new();
@@ -166,12 +176,14 @@ pub(super) fn roots(paths: &[PathBuf]) -> anyhow::Result<(Vec<PathBuf>, Vec<Unre
         let within = |(other, _): &(Vec<u8>, PathBuf)| {
             *other == key || other.is_empty() || (other.ends_with(b"/") && key.starts_with(other))
         };
-        if !roots.iter().any(within) {
+        // What lies in a folder follows it.
+        if !roots.last().is_some_and(within) {
             roots.push((key, path));
         }
     }
     // What is gone from a folder that is backed up anyway is gone.
-    missing.retain(|missing| !roots.iter().any(|(_, root)| missing.path.starts_with(root)));
+    let named: HashSet<&Path> = roots.iter().map(|(_, root)| root.as_path()).collect();
+    missing.retain(|missing| !missing.path.ancestors().any(|above| named.contains(above)));
     missing.sort_by(|left, right| left.path.cmp(&right.path));
     missing.dedup_by(|left, right| left.path == right.path);
     Ok((roots.into_iter().map(|(_, path)| path).collect(), missing))
@@ -204,33 +216,6 @@ fn add_root(path: &Path, keyed: &mut Vec<(Vec<u8>, PathBuf)>) -> Result<(), Unre
     Ok(())
 }
 
-/// Where `potluck mount` shows vaults, as Linux writes it: the file system's number and the path. None where it does not say so.
-fn mounted_vaults() -> Vec<(String, String)> {
-    let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
-    let vault = |mount: &str| {
-        // The type is "fuse" if root has mounted it, else "fuse.potluck".
-        let (place, about) = mount.split_once(" - fuse")?;
-        let mut place = place.split(' ').skip(2);
-        let found = (place.next()?.into(), place.nth(1)?.into());
-        (about.split(' ').nth(1) == Some("potluck")).then_some(found)
-    };
-    mounts.lines().filter_map(vault).collect()
-}
-
-/// Whether a vault is mounted under this number of a file system.
-fn is_mounted_vault(device: u64) -> bool {
-    let number = format!("{}:{}", rustix::fs::major(device), rustix::fs::minor(device));
-    mounted_vaults().iter().any(|(vault, _)| *vault == number)
-}
-
-/// Whether somebody else has mounted a vault here, which nobody but he may look at: not even root.
-fn is_others_vault(path: &Path, error: &io::Error) -> bool {
-    let escapes = [('\\', "\\134"), (' ', "\\040"), ('\t', "\\011"), ('\n', "\\012")];
-    let path = path.to_string_lossy().into_owned();
-    let path = escapes.into_iter().fold(path, |path, (letter, escape)| path.replace(letter, escape));
-    error.kind() == io::ErrorKind::PermissionDenied && mounted_vaults().iter().any(|(_, vault)| *vault == path)
-}
-
 impl<'a> Walk<'a> {
     /// Begins a walk over `roots`, as [`roots()`] gives them, and the folders above them.
     pub(super) fn new(roots: &[PathBuf], filter: &'a Filter) -> Self {
@@ -241,35 +226,60 @@ impl<'a> Walk<'a> {
             let above = root.ancestors().skip(1).map(|path| (path, key_of(path, true)));
             let mut above: Vec<_> = above.filter(|(_, key)| !key.is_empty() && !last.starts_with(key)).collect();
             above.reverse();
-            let outside = |(path, key): (&Path, Vec<u8>)| Next { path: path.into(), key, device: None, inside: false };
+            let outside = |(path, key): (&Path, Vec<u8>)| Next { path: path.into(), key, met: None, inside: false };
             stack.extend(above.into_iter().map(outside));
             let key = key_of(root, metadata.is_some_and(|metadata| metadata.is_dir()));
             last.clone_from(&key);
-            stack.push(Next { path: root.clone(), key, device: None, inside: true });
+            stack.push(Next { path: root.clone(), key, met: None, inside: true });
         }
         stack.reverse();
-        Self { filter, stack }
+        Self { filter, stack, only_folders: false, vanished: Vanished::default(), stores: Vec::new() }
     }
 
     /// Whether the contents of a folder are wanted: a vault that is mounted there is not backed up into itself.
     fn enters(&self, folder: &Next, device: u64) -> bool {
-        let crosses = folder.device.is_some_and(|above| above != device);
-        folder.inside && !(crosses && (self.filter.excludes.one_file_system || is_mounted_vault(device)))
+        let crosses = folder.met.is_some_and(|met| met.device != device);
+        folder.inside && !(crosses && (self.filter.excludes.one_file_system || self.is_unwanted_mount(folder)))
     }
 
-    fn children(&self, folder: &Next, device: u64) -> io::Result<Vec<Next>> {
+    /// Whether a file system begins here that is left out. It may be dead, or another user's that not even root may see.
+    fn is_unwanted_mount(&self, next: &Next) -> bool {
+        next.met.is_some()
+            && mounts::at(&next.path).is_some_and(|mount| mount.is_vault || self.filter.excludes.one_file_system)
+    }
+
+    fn visit(&mut self, next: &Next) -> io::Result<Metadata> {
+        let metadata = fs::symlink_metadata(&next.path)?;
+        if metadata.is_dir() != (next.key.ends_with(b"/") || next.key.is_empty()) {
+            return Err(io::Error::other("it became something else while it was looked at"));
+        }
+        if metadata.is_dir() && self.enters(next, metadata.dev()) {
+            let children = self.children(next, metadata.dev())?;
+            self.stack.extend(children);
+        }
+        Ok(metadata)
+    }
+
+    fn children(&mut self, folder: &Next, device: u64) -> io::Result<Vec<Next>> {
         let entries = fs::read_dir(&folder.path)?.map(|entry| {
             let entry = entry?;
-            Ok((entry.file_name(), entry.file_type()?.is_dir()))
+            // What is wrong with one name shows when it is visited.
+            Ok((entry.file_name(), entry.file_type().is_ok_and(|kind| kind.is_dir())))
         });
         let mut names: Vec<(OsString, bool)> = entries.collect::<io::Result<_>>()?;
+        if names.iter().any(|(name, _)| name == STORE_FILE) && begins(&folder.path.join(STORE_FILE), STORE_MARK) {
+            self.stores.push(folder.path.clone());
+            return Ok(Vec::new());
+        }
+        let met = Some(Met::inside(folder.met, device));
         if let Some(mark) = self.filter.mark(&folder.path, &names) {
             names.retain(|(name, _)| *name == mark);
         }
         let next = names.into_iter().filter_map(|(name, is_dir)| {
             let path = folder.path.join(&name);
             let key = [&folder.key[..], name.as_bytes(), if is_dir { b"/" } else { b"" }].concat();
-            self.filter.takes(&path, is_dir).then_some(Next { path, key, device: Some(device), inside: true })
+            let is_taken = !self.filter.patterns.fit(&key) && (is_dir || !self.only_folders);
+            is_taken.then_some(Next { path, key, met, inside: true })
         });
         let mut next: Vec<Next> = next.collect();
         // The first is on top.
@@ -284,29 +294,22 @@ impl Iterator for Walk<'_> {
     fn next(&mut self) -> Option<Self::Item> {
         loop {
             let next = self.stack.pop()?;
-            let unreadable = |error| Some(Err(Unreadable { path: next.path.clone(), error }));
-            let metadata = match fs::symlink_metadata(&next.path) {
+            let metadata = match self.visit(&next) {
                 Ok(metadata) => metadata,
-                Err(error) if is_others_vault(&next.path, &error) => continue,
-                Err(error) => return unreadable(error),
+                Err(error) if self.vanished.has(&next.path, next.met, &error) || self.is_unwanted_mount(&next) => {
+                    continue;
+                }
+                Err(error) => return Some(Err(Unreadable { path: next.path, error })),
             };
-            if metadata.is_dir() != (next.key.ends_with(b"/") || next.key.is_empty()) {
-                return unreadable(io::Error::other("it became something else while it was looked at"));
-            }
             let too_large = self.filter.excludes.exclude_larger_than.is_some_and(|most| metadata.len() > most.0);
             if metadata.is_file() && too_large {
                 continue;
             }
-            if metadata.is_dir() && self.enters(&next, metadata.dev()) {
-                match self.children(&next, metadata.dev()) {
-                    Ok(children) => self.stack.extend(children),
-                    Err(error) => return unreadable(error),
-                }
-            }
             // The root has no entry of its own.
             if !next.key.is_empty() {
-                let mounted = next.device.is_some_and(|above| above != metadata.dev()) && metadata.is_dir();
-                return Some(Ok(Found { path: next.path, key: next.key, metadata, mounted }));
+                let mounted = next.met.is_some_and(|met| met.device != metadata.dev()) && metadata.is_dir();
+                let Next { path, key, met, inside } = next;
+                return Some(Ok(Found { path, key, metadata, mounted, above: !inside, met }));
             }
         }
     }
@@ -319,7 +322,7 @@ mod tests {
     use super::*;
 
     fn names(root: &Path, excludes: &Excludes) -> Vec<String> {
-        let filter = Filter::new(excludes).unwrap();
+        let filter = Filter::new(excludes, &[], &[]).unwrap();
         let begin = key_of(root, true);
         let walk = Walk::new(&roots(&[root.into()]).unwrap().0, &filter);
         let keys: Vec<Vec<u8>> = walk.map(|found| found.unwrap().key).collect();
@@ -386,7 +389,7 @@ mod tests {
         let (found, missing) = roots(&named).unwrap();
         assert!(missing.is_empty());
         assert_eq!(found, [root.join("a.c"), root.join("a"), root.join("link")]);
-        let filter = Filter::new(&Excludes::default()).unwrap();
+        let filter = Filter::new(&Excludes::default(), &[], &[]).unwrap();
         let paths: Vec<PathBuf> = Walk::new(&found, &filter).map(|found| found.unwrap().path).collect();
         let expected = ["a.c", "a", "a/b", "link"].map(|name| root.join(name));
         assert_eq!(paths[paths.len() - 4..], expected);

@@ -15,13 +15,15 @@ pub(super) struct Tally {
     pub(super) unchanged: u64,
     pub(super) gone: u64,
     pub(super) bytes: u64,
+    /// Those of them that are in no hole; counted for a plan only.
+    pub(super) solid: u64,
     pub(super) left_out: u64,
 }
 
 /// Says what would be stored.
 pub(super) fn tell_plan(context: &Context<'_>, tally: &Tally) -> anyhow::Result<()> {
     if context.screen.json {
-        let Tally { new, changed, unchanged, gone, bytes, left_out } = tally;
+        let Tally { new, changed, unchanged, gone, bytes, left_out, .. } = tally;
         return Ok(context.screen.object(&serde_json::json!({
             "new": new, "changed": changed, "unchanged": unchanged, "gone": gone, "bytes_to_read": bytes, "not_read": left_out,
         }))?);
@@ -50,7 +52,7 @@ pub(super) fn tell(
     let (screen, snapshot) = (context.screen, &kept.snapshot);
     let (files, bytes) = snapshot.files.as_ref().map_or((0, 0), |root| (root.count, root.size));
     if screen.json {
-        let Tally { new, changed, unchanged, gone, bytes: read, left_out } = tally;
+        let Tally { new, changed, unchanged, gone, bytes: read, left_out, .. } = tally;
         return Ok(screen.object(&serde_json::json!({
             "snapshot": kept.id,
             "complete": snapshot.complete,
@@ -82,7 +84,7 @@ pub(super) fn tell(
         screen.warn(why);
     }
     if tally.left_out > 0 {
-        screen.warn(format!("{} could not be read", human::count(tally.left_out, "path")));
+        screen.warn(format!("{} could not be read, or not whole", human::count(tally.left_out, "path")));
     }
     let id = short(&kept.id);
     if !snapshot.complete {

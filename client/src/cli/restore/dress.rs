@@ -58,7 +58,7 @@ pub(super) fn dress(path: &Path, entry: &Entry, whole: bool) -> io::Result<()> {
 /// Takes away the attributes that a snapshot does not have, so that nobody may do more than then: those that came since, and access lists that
 /// the folder gives to all that is made in it. What the system itself writes stays, and what is too long to be in a snapshot.
 fn undress(path: &Path, attributes: &Attributes) {
-    let Ok((found, _)) = xattrs(path) else { return };
+    let Ok(found) = xattrs(path, &[]).map(|found| found.kept) else { return };
     let had = |name: &[u8]| attributes.xattrs.iter().any(|(known, _)| known == name);
     let given = |name: &[u8]| {
         name.starts_with(b"user.") || name.starts_with(b"system.posix_acl_") || name == b"security.capability"

@@ -1,0 +1,78 @@
+//! Lists of paths in files, as people write them and as programs do.
+
+use std::ffi::OsStr;
+use std::fs::File;
+use std::io::{self, Read};
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+
+use potluck_proto::text::{self, Line, Text, TextError};
+
+use crate::cli::failure::Usage;
+use crate::cli::{human, typed};
+
+/// Longest list, in bytes: some millions of paths.
+const LIMIT: u64 = 512 << 20;
+
+/// The paths in a text, one a line.
+pub(super) fn lines(file: &Path) -> anyhow::Result<Vec<PathBuf>> {
+    match open(file).and_then(|source| Text::read(source, LIMIT)) {
+        Ok(list) => Ok(list.all_lines().filter_map(meant).collect()),
+        Err(why @ TextError::Nul(_)) => {
+            Err(Usage(format!("{}: {why}. --files-from-raw reads what 'find -print0' writes", human::path(file)))
+                .into())
+        }
+        Err(why) => Err(typed::unreadable(file, why)),
+    }
+}
+
+/// The paths between NUL bytes, each as it stands.
+pub(super) fn raw(file: &Path) -> anyhow::Result<Vec<PathBuf>> {
+    let mut bytes = Vec::new();
+    match open(file).and_then(|source| Ok(source.take(LIMIT + 1).read_to_end(&mut bytes)? as u64)) {
+        Ok(..=LIMIT) => Ok(bytes.split(|byte| *byte == 0).filter(|name| !name.is_empty()).map(path).collect()),
+        Ok(_) => Err(typed::unreadable(file, TextError::TooLong(LIMIT))),
+        Err(why) => Err(typed::unreadable(file, why)),
+    }
+}
+
+fn open(file: &Path) -> Result<Box<dyn Read>, TextError> {
+    Ok(if file == Path::new("-") { Box::new(io::stdin()) } else { Box::new(File::open(typed::in_home(file))?) })
+}
+
+fn path(bytes: &[u8]) -> PathBuf {
+    OsStr::from_bytes(bytes).into()
+}
+
+/// The path that a line means. A name may begin with `#` or end in a blank: what is there is meant as it stands.
+fn meant(line: Line<'_>) -> Option<PathBuf> {
+    // The names of macOS's folder icons end in a carriage return, which was taken for a part of the line's end.
+    let mut exact = [path(line.raw), path(&[line.raw, b"\r"].concat())].into_iter();
+    exact.find(|path| is_there(path)).or_else(|| {
+        let bare = line.as_str().map_or(line.bytes, |line| text::unquoted(line).as_bytes());
+        (!line.bytes.starts_with(b"#")).then(|| spelled(&path(bare)))
+    })
+}
+
+/// A typed path as the disk has it: in the home folder for `~`, and with `ü` in either form.
+pub(super) fn spelled(typed: &Path) -> PathBuf {
+    if is_there(typed) {
+        return typed.into();
+    }
+    typed::in_home(typed).iter().fold(PathBuf::new(), |folder, name| {
+        let others = name
+            .to_str()
+            .filter(|name| !name.is_ascii())
+            .map(|name| [name.into(), text::composed(name).into_owned(), text::decomposed(name)]);
+        others
+            .into_iter()
+            .flatten()
+            .map(|name| folder.join(name))
+            .find(|path| is_there(path))
+            .unwrap_or_else(|| folder.join(name))
+    })
+}
+
+fn is_there(path: &Path) -> bool {
+    path.symlink_metadata().is_ok()
+}

@@ -1,0 +1,73 @@
+//! One backup of the same paths at a time: two would each send all that is new, and at twice the limit.
+
+use std::fs::{self, File, Permissions, TryLockError};
+use std::io;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use anyhow::Context as _;
+use bytes::Bytes;
+
+use crate::cli::human;
+use crate::cli::screen::Screen;
+use crate::session::{HomeError, SessionError, VaultFolder};
+
+/// How long the second waits for the first, and the time between two looks.
+const PATIENCE: Duration = Duration::from_secs(600);
+const PAUSE: Duration = Duration::from_millis(200);
+
+/// The turn to back up some paths into a vault. It ends with this value, or with the process.
+pub(super) struct Turn {
+    path: PathBuf,
+    _lock: File,
+}
+
+impl Turn {
+    pub(super) async fn wait(folder: &VaultFolder, paths: &[Bytes], screen: &Screen) -> anyhow::Result<Self> {
+        let path = folder.path().join(format!("backup-{}.lock", &blake3::hash(&paths.join(&0)).to_hex()[..16]));
+        let mut since = None;
+        loop {
+            if let Some(lock) = lock(&path).with_context(|| format!("cannot lock {}", human::path(&path)))? {
+                return Ok(Self { path, _lock: lock });
+            }
+            let since = since.get_or_insert_with(|| {
+                screen.note("the same backup is running already: this one waits for it, up to ten minutes");
+                Instant::now()
+            });
+            if since.elapsed() > PATIENCE {
+                let busy = SessionError::from(HomeError::Busy(folder.name().into()));
+                return Err(busy).context("the same backup is still running, so this one was not begun");
+            }
+            tokio::time::sleep(PAUSE).await;
+        }
+    }
+}
+
+impl Drop for Turn {
+    fn drop(&mut self) {
+        // A file that stays is in nobody's way: only its lock counts.
+        let _ = fs::remove_file(&self.path);
+    }
+}
+
+/// The locked file, unless another process has it.
+fn lock(path: &Path) -> io::Result<Option<File>> {
+    // To read it is enough, so root's file keeps no user out. Where there are no modes, anybody may.
+    let made = File::create_new(path).inspect(|file| _ = file.set_permissions(Permissions::from_mode(0o644)));
+    let file = match made {
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
+            match File::options().write(true).open(path).or_else(|_| File::open(path)) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+                there => there?,
+            }
+        }
+        made => made?,
+    };
+    match file.try_lock() {
+        // The last holder may have removed it since it was opened.
+        Ok(()) => Ok((file.metadata()?.nlink() > 0).then_some(file)),
+        Err(TryLockError::WouldBlock) => Ok(None),
+        Err(TryLockError::Error(error)) => Err(error),
+    }
+}

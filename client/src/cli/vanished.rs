@@ -1,0 +1,71 @@
+//! Telling a file that was deleted during a walk from one that only cannot be found.
+//!
+//! "No such file" is also what the system says once a disk is taken away, a named folder is moved, or a share lists a
+//! name that it cannot open. Those files are not gone, and a backup must not pass over them in silence.
+
+use std::collections::HashSet;
+use std::ffi::OsString;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use rustix::io::Errno;
+
+/// Where a walk met a name. What a person has named itself has none of this.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Met {
+    /// The file system of the folder that listed it.
+    pub(super) device: u64,
+    /// Levels up to the folder that was named.
+    depth: usize,
+}
+
+impl Met {
+    /// In a folder that was met so, and lies on this file system.
+    pub(super) fn inside(folder: Option<Self>, device: u64) -> Self {
+        Self { device, depth: folder.map_or(0, |folder| folder.depth) + 1 }
+    }
+}
+
+/// The folder that was listed last, as files vanish by the thousand.
+#[derive(Debug, Default)]
+pub(super) struct Vanished {
+    folder: PathBuf,
+    names: HashSet<OsString>,
+}
+
+impl Vanished {
+    /// Whether this error means that something was deleted.
+    pub(super) fn has(&mut self, path: &Path, met: Option<Met>, error: &io::Error) -> bool {
+        let is_missing = matches!(Errno::from_io_error(error), Some(Errno::NOENT | Errno::STALE));
+        let Some(met) = met.filter(|_| is_missing) else { return false };
+        let mut upwards = path.ancestors().take(met.depth).filter_map(|path| path.parent().zip(path.file_name()));
+        let nearest = upwards.find_map(|(folder, name)| Some((folder, name, fs::metadata(folder).ok()?.dev())));
+        let Some((folder, name, _)) = nearest.filter(|(.., device)| *device == met.device) else { return false };
+        if self.folder != folder || self.names.contains(name) {
+            let names = fs::read_dir(folder).and_then(|all| all.map(|entry| Ok(entry?.file_name())).collect());
+            let Ok(names) = names else { return false };
+            *self = Self { folder: folder.into(), names };
+        }
+        !self.names.contains(name)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_what_its_folder_has_no_more_is_gone() {
+        let named = tempfile::tempdir().unwrap();
+        fs::write(named.path().join("listed"), "").unwrap();
+        let device = named.path().metadata().unwrap().dev();
+        let has = |path: &str, device, depth| {
+            Vanished::default().has(&named.path().join(path), Some(Met { device, depth }), &Errno::NOENT.into())
+        };
+        assert!(has("file", device, 1) && has("folder/file", device, 2));
+        assert!(!has("listed", device, 1), "a name that cannot be opened");
+        assert!(!has("file", device + 1, 1), "its disk was taken away");
+        assert!(!has("folder/file", device, 1), "the folder that was named is gone");
+    }
+}

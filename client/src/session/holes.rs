@@ -1,0 +1,45 @@
+//! Holes in files: long runs of zeros are neither read, hashed nor fetched.
+//!
+//! The vault knows no holes. Zeros are cut into chunks of the greatest length, which are all the same chunk. So a file
+//! has the same entry whether its zeros were read or jumped over.
+
+use std::io::{self, Read};
+use std::sync::{LazyLock, OnceLock};
+
+use bytes::Bytes;
+use potluck_proto::id::ChunkId;
+
+use crate::vault::chunker::CHUNK_MAX;
+use crate::vault::content::Piece;
+use crate::vault::keys::VaultKeys;
+use crate::vault::seal;
+
+/// The chunk that holes are made of.
+pub(super) static ZEROS: LazyLock<Bytes> = LazyLock::new(|| vec![0; CHUNK_MAX].into());
+
+/// A source that knows where it has only zeros.
+pub trait Holes: Read {
+    /// Jumps over up to `most` blocks of `block` bytes that come next and are all zeros. Says how many.
+    fn skip_zeros(&mut self, block: usize, most: usize) -> io::Result<usize>;
+}
+
+/// Whether all bytes are zero. What a stream gives for a hole is not even looked at.
+#[must_use]
+pub fn is_zeros(bytes: &[u8]) -> bool {
+    bytes.chunks(CHUNK_MAX).all(|part| part.as_ptr() == ZEROS.as_ptr() || *part == ZEROS[..part.len()])
+}
+
+/// The id of [`ZEROS`] in one vault, worked out when it is first needed.
+#[derive(Default)]
+pub(super) struct ZerosId(OnceLock<ChunkId>);
+
+impl ZerosId {
+    pub(super) fn get(&self, keys: &VaultKeys) -> ChunkId {
+        *self.0.get_or_init(|| seal::chunk_id(keys, &ZEROS))
+    }
+
+    /// Whether a piece of a file is that whole chunk.
+    pub(super) fn is(&self, keys: &VaultKeys, piece: &Piece) -> bool {
+        matches!(piece, Piece::Chunk { chunk, from: 0, to: CHUNK_MAX } if chunk.id == self.get(keys))
+    }
+}
