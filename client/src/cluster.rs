@@ -128,8 +128,13 @@ impl Cluster {
 
     /// How many nodes of the ring would be reached if all that were silent when they were last asked still are.
     pub(crate) fn count_not_silent(&self) -> usize {
+        self.members().ring().len().saturating_sub(self.silent().len())
+    }
+
+    /// The nodes of the ring that are down, or were silent when they were last asked.
+    pub(crate) fn silent(&self) -> Vec<NodeId> {
         let members = self.members();
-        members.ring().nodes().iter().filter(|node| !members.is_down(node) && !members.is_silent(node)).count()
+        members.ring().nodes().iter().copied().filter(|node| members.is_down(node) || members.is_silent(node)).collect()
     }
 
     /// The bounds that it was made with.

@@ -3,11 +3,15 @@
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, OpenOptions};
 use std::io;
+use std::os::fd::AsRawFd;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::os::unix::fs::DirBuilderExt;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use rustix::process::{Pid, test_kill_process};
+
+use crate::vault::path::PATH_LIMIT;
 
 /// What names of such files end with, before their process's number.
 const SIGN: &str = ".potluck-";
@@ -20,15 +24,19 @@ pub(super) struct Beside {
     pub(super) path: PathBuf,
     pub(super) file: fs::File,
     finished: bool,
+    /// The folder, where the path leads through this handle to be short enough.
+    _folder: Option<fs::File>,
 }
 
 impl Beside {
     pub(super) fn new(place: &Path) -> io::Result<Self> {
-        let own = place.file_name().unwrap_or_default();
-        let kept = &own.as_bytes()[..own.len().min(NAME)];
-        let name = [b".", kept, format!("{SIGN}{}", std::process::id()).as_bytes()].concat();
-        let path = place.with_file_name(OsString::from_vec(name));
-        let open = || OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path);
+        let name = OsString::from_vec([beginning(place), std::process::id().to_string().into()].concat());
+        let mut path = place.with_file_name(&name);
+        let folder = place.parent().filter(|_| path.as_os_str().len() >= PATH_LIMIT).map(fs::File::open).transpose()?;
+        if let Some(folder) = &folder {
+            path = Path::new("/proc/self/fd").join(folder.as_raw_fd().to_string()).join(name);
+        }
+        let open = || OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(&path);
         let file = open().or_else(|error| {
             // What an earlier process of the same number has left.
             if error.kind() == io::ErrorKind::AlreadyExists {
@@ -36,7 +44,7 @@ impl Beside {
             }
             open()
         })?;
-        Ok(Self { path, file, finished: false })
+        Ok(Self { path, file, finished: false, _folder: folder })
     }
 
     /// Gives it its name, in the place of what is there.
@@ -47,10 +55,28 @@ impl Beside {
     }
 }
 
+/// The name of a file beside this place, but for its process's number.
+fn beginning(place: &Path) -> Vec<u8> {
+    let own = place.file_name().unwrap_or_default();
+    // Some file systems refuse half a letter.
+    let is_between_letters = |at: &usize| own.to_str().is_none_or(|own| own.is_char_boundary(*at));
+    let kept = (0..=own.len().min(NAME)).rfind(is_between_letters).unwrap_or(0);
+    [b".", &own.as_bytes()[..kept], SIGN.as_bytes()].concat()
+}
+
+/// Whether a folder takes `name` for one of the `others`, as those do that ignore case. It is tried out.
+pub(super) fn confuses(folder: &Path, name: &OsStr, others: &[OsString]) -> io::Result<bool> {
+    let trial = folder.join(format!(".names{SIGN}{}", std::process::id()));
+    fs::DirBuilder::new().mode(0o700).create(&trial)?;
+    let made = fs::File::create_new(trial.join(name));
+    let confuses = made.map(|_| others.iter().any(|other| trial.join(other).exists()));
+    fs::remove_dir_all(&trial)?;
+    confuses
+}
+
 /// What there is of a file that is to be written to this place: what a killed process has left of it, or else an older state.
 pub(super) fn older(place: &Path) -> Option<fs::File> {
-    let own = place.file_name()?.as_bytes();
-    let begins = [b".", &own[..own.len().min(NAME)], SIGN.as_bytes()].concat();
+    let begins = beginning(place);
     let is_of_it = |name: &OsStr| name.as_bytes().starts_with(&begins) && is_left(name);
     let entries = fs::read_dir(place.parent()?).into_iter().flatten().flatten();
     let left = entries.filter(|entry| is_of_it(&entry.file_name()));

@@ -18,13 +18,13 @@ use super::beside::Beside;
 use super::chosen::Chosen;
 use super::context::Context;
 use super::failure::Usage;
-use super::human;
 use super::list::link_target;
 use super::meter::Meter;
 use super::options::Options;
-use super::receive::{find, size_of};
+use super::receive::{find_of_machine, size_of};
 use super::snapshots::pick;
 use super::unlisted::Unlisted;
+use super::{human, typed};
 use crate::session::{FileStream, Reader, SessionError};
 use crate::vault::attributes::Attributes;
 use crate::vault::entry::{Entry, Kind};
@@ -72,12 +72,13 @@ pub(super) struct Dump {
     pub(super) options: Options,
 }
 
-pub(super) async fn dump(context: &Context<'_>, dump: Dump) -> anyhow::Result<u8> {
+pub(super) async fn dump(context: &Context<'_>, mut dump: Dump) -> anyhow::Result<u8> {
+    dump.target = dump.target.as_deref().map(typed::in_home);
     let session = context.open().await?;
     let state = context.state(&session, false).await?;
     let kept = dump.chosen.among(&context.snapshots(&session, &state).await?)?;
     let reader = session.reader(&state.at(&pick(context, &session, &kept, &dump.snapshot)?.snapshot));
-    let (key, entry) = find(&reader, &dump.source).await?;
+    let (key, entry) = find_of_machine(&reader, &dump.source).await?;
     let is_dir = entry.kind == Kind::Dir;
     if is_dir && dump.target.is_none() && io::stdout().is_terminal() {
         let what = "an archive is nothing for a terminal: name a file with --target, or a command behind a |";

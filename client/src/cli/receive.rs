@@ -11,13 +11,13 @@ use clap::Args;
 
 use super::context::Context;
 use super::failure::Usage;
-use super::human;
 use super::meter::Meter;
 use super::options::{Options, Which};
-use super::restore::{How, Restore};
+use super::restore::{How, Restore, Wanted};
 use super::snapshots::point_to_snapshots;
 use super::target::{self, Source};
 use super::unlisted::Unlisted;
+use super::{human, typed};
 use crate::session::{Reader, SessionError};
 use crate::vault::entry::{Entry, Kind};
 use crate::vault::path;
@@ -60,8 +60,41 @@ pub(super) struct Cat {
 
 /// What there is at a path, or that there is nothing.
 pub(super) async fn find(reader: &Reader, path: &OsStr) -> Result<(Bytes, Entry), SessionError> {
-    let missing = || SessionError::NotFound(human::name(path.as_bytes()));
-    reader.lookup(path.as_bytes()).await?.ok_or_else(missing)
+    let found = match reader.lookup(path.as_bytes()).await? {
+        None if !path.is_ascii() => reader.lookup(spelled(reader, path.as_bytes()).await?).await?,
+        found => found,
+    };
+    found.ok_or_else(|| SessionError::NotFound(human::key(path.as_bytes())))
+}
+
+/// As [`find`], in a snapshot: the path may also be one of this machine, as it was typed for the backup.
+pub(super) async fn find_of_machine(reader: &Reader, path: &OsStr) -> Result<(Bytes, Entry), SessionError> {
+    match find(reader, path).await {
+        Err(SessionError::NotFound(_) | SessionError::Path(_)) => {
+            let [_, followed] = typed::absolute(Path::new(path));
+            find(reader, followed.as_os_str()).await
+        }
+        found => found,
+    }
+}
+
+/// A path with each name as the vault has it: `ü` is one character on Linux, and two on macOS.
+async fn spelled(reader: &Reader, typed: &[u8]) -> Result<Vec<u8>, SessionError> {
+    let mut path = Vec::new();
+    for name in typed.split(|byte| *byte == b'/').filter(|name| !name.is_empty()) {
+        let mut listing = reader.list(&path)?;
+        path = target::join(&path, name);
+        if name.is_ascii() || reader.lookup(&path).await?.is_some() {
+            continue;
+        }
+        while let Some(listed) = listing.next().await? {
+            if typed::composed(path::name(&listed.key)) == typed::composed(name) {
+                path = listed.key.to_vec();
+                break;
+            }
+        }
+    }
+    Ok(path)
 }
 
 pub(super) async fn cat(context: &Context<'_>, cat: Cat) -> anyhow::Result<u8> {
@@ -113,15 +146,13 @@ pub(super) async fn get(context: &Context<'_>, get: Get) -> anyhow::Result<u8> {
     let total = if context.screen.measures() { size_of(&reader, &key, &entry).await? } else { 0 };
     let meter = Meter::bytes(context.screen, "fetching", total);
     let begun = Instant::now();
-    let mut restore = Restore::new(&reader, context, &meter, How { keep: get.keep, ..How::default() });
-    let fetched = if is_dir {
-        restore.folder(&key, &entry, &place, |_, _| true).await
-    } else {
-        restore.one(&key, entry, &place).await
+    let how = How { keep: get.keep, ..How::default() };
+    let restore = Restore::new(context, &session, &reader, &meter, how, (key.clone(), &place));
+    let done = match is_dir {
+        true => restore.all(&[(key, entry)], |_, _| Wanted::Yes).await?,
+        false => restore.one(&key, entry, &place).await?,
     };
-    let done = restore.done;
     drop(meter);
-    done.unless_cut(fetched, context.screen)?;
     let time = begun.elapsed();
     if context.screen.json {
         context.screen.object(&serde_json::json!({
@@ -142,11 +173,8 @@ pub(super) async fn get(context: &Context<'_>, get: Get) -> anyhow::Result<u8> {
             human::pace(done.bytes, time)
         ))?;
     }
-    if done.left_out > 0 {
-        context.screen.warn(format!("{} left out", human::count(done.left_out, "file")));
-    }
     session.close().await;
-    Ok(if done.left_out > 0 { 3 } else { 0 })
+    Ok(done.end(context.screen))
 }
 
 pub(super) async fn size_of(reader: &Reader, key: &Bytes, entry: &Entry) -> Result<u64, SessionError> {

@@ -3,6 +3,7 @@
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use potluck_proto::id::NodeId;
 use potluck_proto::quorum::{head_quorum, head_replicas};
 use tokio::time::Instant;
 
@@ -28,8 +29,8 @@ pub(super) struct Outage {
 struct Patience {
     /// For how long something is tried after it has failed for the first time.
     longest: Duration,
-    /// Nodes without which nothing can be stored.
-    needed: usize,
+    /// Nodes without which nothing can be stored. `None` for a reader, which makes do with any one.
+    needed: Option<usize>,
     /// When too few were there last.
     last: Option<Instant>,
 }
@@ -64,7 +65,7 @@ impl Outage {
     }
 
     fn are_too_few(&self, reached: usize) -> bool {
-        let needed = self.patience().needed;
+        let Some(needed) = self.patience().needed else { return reached == 0 };
         let all = self.cluster.members().ring().len();
         let replicas = head_replicas(all);
         reached < needed || reached * replicas < head_quorum(replicas) * all
@@ -105,7 +106,21 @@ impl Session {
     /// While so few nodes can be reached that nothing could be stored, goes on trying for so long instead of failing at once: to read, to store
     /// and to commit.
     pub fn outlast(&self, outage: Duration) {
-        let needed = self.scheme().degraded_minimum();
+        let needed = Some(self.scheme().degraded_minimum());
         *self.inner.outage.patience() = Patience { longest: outage, needed, last: None };
+    }
+
+    /// As [`Session::outlast`], but only while no node at all can be reached: the few that are there may have other
+    /// things that are wanted.
+    pub fn outlast_silence(&self, outage: Duration) {
+        *self.inner.outage.patience() = Patience { longest: outage, needed: None, last: None };
+    }
+
+    /// The nodes that are away, by what the others say now.
+    pub async fn nodes_away(&self) -> Vec<NodeId> {
+        if let Err(error) = self.cluster().refresh().await {
+            tracing::debug!(%error, "members cannot be refreshed");
+        }
+        self.cluster().silent()
     }
 }

@@ -2,6 +2,8 @@
 
 use super::super::human;
 use super::super::screen::Screen;
+use super::dress::Unset;
+use super::failed::is_full;
 
 /// What became of the files so far.
 #[derive(Debug, Default)]
@@ -16,6 +18,15 @@ pub(in crate::cli) struct Done {
     /// Others were there and stay.
     pub(in crate::cli) kept: u64,
     pub(in crate::cli) left_out: u64,
+    /// Those of them that nodes may have which are away.
+    pub(super) waiting: u64,
+    /// Made under another name, as the target takes theirs for that of another file.
+    pub(super) renamed: u64,
+    /// Made without extended attributes that the snapshot lacks.
+    pub(super) incomplete: u64,
+    /// Anything at all was asked for.
+    pub(super) any_wanted: bool,
+    pub(super) unset: Unset,
 }
 
 impl Done {
@@ -31,12 +42,23 @@ impl Done {
         if asides.is_empty() { String::new() } else { format!(" ({})", asides.join(", ")) }
     }
 
-    /// Where something broke it off, says what stays.
-    pub(in crate::cli) fn unless_cut(&self, result: anyhow::Result<()>, screen: &Screen) -> anyhow::Result<()> {
-        if result.is_err() && self.files > 0 {
-            let files = human::count(self.files, "file");
-            screen.warn(format!("not all is here. What is stays ({files}): the same command goes on from there"));
+    /// An error that broke it off, with what stays.
+    pub(super) fn cut(&self, error: anyhow::Error) -> anyhow::Error {
+        let here = self.files + self.same;
+        let files = potluck_proto::human::many(here, "file is", "files are");
+        match error.chain().filter_map(|cause| cause.downcast_ref()).any(is_full) {
+            true => anyhow::anyhow!("the disk is full. {files} restored; make room and run this again ({error:#})"),
+            false if here > 0 => error.context(format!("{files} restored, and the same command goes on from there")),
+            false => error,
         }
-        result
+    }
+
+    /// Says what is not as it was, and gives the exit code.
+    pub(in crate::cli) fn end(&self, screen: &Screen) -> u8 {
+        self.unset.tell(screen);
+        if self.left_out > 0 {
+            screen.warn(format!("{} left out", human::count(self.left_out, "file")));
+        }
+        if self.left_out + self.incomplete > 0 { 3 } else { 0 }
     }
 }

@@ -1,13 +1,17 @@
 //! Gives something that was restored what a snapshot has of it beside its content.
+//!
+//! Many targets take only some of that: a USB stick, a share, any disk for a user who is not root. The file stays.
 
+use std::collections::BTreeMap;
 use std::fs::{self, Permissions};
 use std::io;
 use std::os::unix::fs::PermissionsExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, XattrFlags};
 
 use super::super::human;
+use super::super::screen::Screen;
 use super::super::xattrs::xattrs;
 use crate::vault::attributes::Attributes;
 use crate::vault::entry::{Entry, Kind};
@@ -16,56 +20,78 @@ use crate::vault::entry::{Entry, Kind};
 /// never set-user-id.
 const MODE_MASK: u32 = 0o777;
 
-/// Its owner, permissions, attributes and time; of one that is not `whole` only permissions and time. Only the administrator can
-/// give files away: for others they stay their own.
-pub(super) fn dress(path: &Path, entry: &Entry, whole: bool) -> io::Result<()> {
-    let (is_link, mut mask) = (entry.kind == Kind::Symlink, MODE_MASK);
-    // A mode or a time that nobody kept is 0.
-    let mut is_whole = false;
-    if whole {
-        let attributes = Attributes::of(entry).map_err(io::Error::other)?;
-        // Of what has an owner all is kept, also where it is 0.
-        is_whole = attributes.owner.is_some();
-        if let Some((user, group)) = attributes.owner
-            && std::os::unix::fs::lchown(path, Some(user), Some(group)).is_ok()
-        {
-            mask = 0o7777;
-        }
-        if is_whole {
-            undress(path, &attributes);
-        }
-        for (name, value) in &attributes.xattrs {
-            if let Err(error) = rustix::fs::lsetxattr(path, &name[..], value, XattrFlags::empty()) {
-                tracing::debug!(path = %path.display(), name = %human::name(name), %error, "not set");
+/// What the target did not take, by kind: for how many files, and the first of them with the reason.
+#[derive(Debug, Default)]
+pub(super) struct Unset(BTreeMap<&'static str, (u64, PathBuf, io::Error)>);
+
+impl Unset {
+    /// Gives what is at `path`, and will be at `place`, its owner, permissions, attributes and time. One that is not
+    /// `whole` gets only permissions and time.
+    pub(super) fn dress(&mut self, path: &Path, place: &Path, entry: &Entry, whole: bool) {
+        let attributes = whole.then(|| self.note("owners", place, Attributes::of(entry).map_err(io::Error::other)));
+        let (attributes, mut mask) = (attributes.flatten().unwrap_or_default(), MODE_MASK);
+        if let Some((user, group)) = attributes.owner {
+            if self.note("owners", place, std::os::unix::fs::lchown(path, Some(user), Some(group))).is_some() {
+                mask = 0o7777;
             }
+            self.note("extended attributes", place, set_xattrs(path, &attributes));
+        }
+        // A mode that nobody kept is 0.
+        if (attributes.owner.is_some() || entry.mode != 0) && entry.kind != Kind::Symlink {
+            self.note("permissions", place, fs::set_permissions(path, Permissions::from_mode(entry.mode & mask)));
+        }
+        if let Some(ns) = entry.modified_ns() {
+            let times = Timestamps {
+                last_access: Timespec { tv_sec: 0, tv_nsec: rustix::fs::UTIME_OMIT },
+                last_modification: Timespec {
+                    tv_sec: ns.div_euclid(1_000_000_000),
+                    tv_nsec: ns.rem_euclid(1_000_000_000),
+                },
+            };
+            self.note("times", place, rustix::fs::utimensat(CWD, path, &times, AtFlags::SYMLINK_NOFOLLOW));
         }
     }
-    if (is_whole || entry.mode != 0) && !is_link {
-        fs::set_permissions(path, Permissions::from_mode(entry.mode & mask))?;
+
+    fn note<T>(&mut self, kind: &'static str, place: &Path, result: Result<T, impl Into<io::Error>>) -> Option<T> {
+        result.map_err(|error| self.0.entry(kind).or_insert_with(|| (0, place.into(), error.into())).0 += 1).ok()
     }
-    if entry.modified_ns().is_some() {
-        let omitted = Timespec { tv_sec: 0, tv_nsec: rustix::fs::UTIME_OMIT };
-        let changed = Timespec {
-            tv_sec: entry.mtime_ns.div_euclid(1_000_000_000),
-            tv_nsec: entry.mtime_ns.rem_euclid(1_000_000_000),
-        };
-        let times = Timestamps { last_access: omitted, last_modification: changed };
-        rustix::fs::utimensat(CWD, path, &times, AtFlags::SYMLINK_NOFOLLOW)?;
+
+    /// How many files lack each kind.
+    pub(super) fn counts(&self) -> BTreeMap<String, u64> {
+        self.0.iter().map(|(kind, (count, ..))| (kind.replace(' ', "_"), *count)).collect()
     }
-    Ok(())
+
+    /// One warning for each kind.
+    pub(super) fn tell(&self, screen: &Screen) {
+        for (kind, (count, first, error)) in &self.0 {
+            let (count, first) = (human::count(*count, "path"), human::path(first));
+            screen.warn(format!(
+                "{kind} could not be set for {count}; the contents are restored. The first is {first}: {error}"
+            ));
+        }
+    }
 }
 
-/// Takes away the attributes that a snapshot does not have, so that nobody may do more than then: those that came since, and access lists that
-/// the folder gives to all that is made in it. What the system itself writes stays, and what is too long to be in a snapshot.
-fn undress(path: &Path, attributes: &Attributes) {
-    let Ok(found) = xattrs(path, &[]).map(|found| found.kept) else { return };
+/// Sets all that can be set, and gives the first error.
+///
+/// Attributes that the snapshot does not have are taken away, so that nobody may do more than then: those that came
+/// since, and access lists that the folder gives to all that is made in it. What the system itself writes stays, and
+/// what the snapshot could not hold.
+fn set_xattrs(path: &Path, attributes: &Attributes) -> Result<(), rustix::io::Errno> {
+    let there = xattrs(path, &[]).unwrap_or_default().kept;
     let had = |name: &[u8]| attributes.xattrs.iter().any(|(known, _)| known == name);
     let given = |name: &[u8]| {
-        name.starts_with(b"user.") || name.starts_with(b"system.posix_acl_") || name == b"security.capability"
+        (name.starts_with(b"user.") && !attributes.lacks_xattrs)
+            || name.starts_with(b"system.posix_acl_")
+            || name == b"security.capability"
     };
-    for (name, _) in found.iter().filter(|(name, _)| given(name) && !had(name)) {
-        if let Err(error) = rustix::fs::lremovexattr(path, &name[..]) {
-            tracing::warn!(path = %path.display(), name = %human::name(name), %error, "this attribute cannot be taken away");
-        }
+    let mut result = Ok(());
+    for (name, _) in there.iter().filter(|(name, _)| given(name) && !had(name)) {
+        result = result.and(rustix::fs::lremovexattr(path, &name[..]));
     }
+    // Access lists come last, as they may forbid to set the others.
+    for (name, value) in attributes.xattrs.iter().rev().filter(|xattr| !there.contains(xattr)) {
+        result = result.and(rustix::fs::lsetxattr(path, &name[..], value, XattrFlags::empty()));
+    }
+    result
 }

@@ -1,0 +1,345 @@
+//! Where each key goes below the target, and the folders on the way there.
+//!
+//! Keys come in order, so only the branch to the last one is remembered, and each folder is looked at once. No way
+//! leads through a link, and no two keys get one place.
+
+use std::collections::{BTreeMap, HashMap};
+use std::ffi::{OsStr, OsString};
+use std::fs::{self, Metadata, Permissions};
+use std::io;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+use potluck_proto::text;
+
+use super::How;
+use super::dress::Unset;
+use super::failed::{Failed, at, in_the_way};
+use crate::cli::{beside, human};
+use crate::vault::entry::Entry;
+use crate::vault::path;
+
+/// What a folder's owner needs to make things in it.
+const OPEN: u32 = 0o700;
+
+/// Files by which the folder of a vault's device, or of a node, is known. A restore makes the second one last.
+const KEY_FOLDERS: [[&str; 2]; 2] = [["device.key", "vault.cert"], ["node.key", "table"]];
+
+/// The places below one target.
+pub(super) struct Places {
+    how: How,
+    root: Level,
+    /// The folders from there to the last key.
+    branch: Vec<Level>,
+    /// By their keys.
+    folders: BTreeMap<Bytes, Folder>,
+    /// Below this folder, keys and counters are in use: old ones in their place would shut this machine out.
+    guarded: Option<PathBuf>,
+    /// A folder to which no link led a moment ago.
+    safe: PathBuf,
+    /// What has happened on the way, for the caller to take and tell.
+    pub(super) events: Vec<Event>,
+}
+
+/// Something that a person should hear of.
+pub(super) enum Event {
+    /// A folder takes the place of this file.
+    Replaces(PathBuf),
+    /// This key has that place, under a name that is not its own.
+    Renamed(Bytes, PathBuf),
+}
+
+/// A folder in which things are being made.
+struct Level {
+    key: Bytes,
+    place: PathBuf,
+    /// The names that were given out in it, by what their spellings have in common.
+    names: HashMap<String, Vec<OsString>>,
+    /// The last key that was given one. A folder that cannot be made is asked for again.
+    last: Option<(Bytes, PathBuf)>,
+}
+
+#[derive(Default)]
+struct Folder {
+    entry: Option<Entry>,
+    /// It is restored for its own sake. One that was there and is only on the way stays as it is.
+    is_wanted: bool,
+    is_made: bool,
+    /// Where it is, once it was entered.
+    place: Option<PathBuf>,
+    /// The mode that it had before it was opened to its owner.
+    closed: Option<u32>,
+}
+
+impl Level {
+    fn new(key: Bytes, place: PathBuf) -> Self {
+        Self { key, place, names: HashMap::new(), last: None }
+    }
+}
+
+impl Places {
+    /// The folder with the key `top` becomes `target`. This machine's vaults are in `home`.
+    pub(super) fn new(top: Bytes, target: &Path, home: &Path, how: How) -> Self {
+        let guarded =
+            target.canonicalize().ok().filter(|target| target.parent().is_none()).or_else(|| home.canonicalize().ok());
+        let root = Level::new(top, target.into());
+        Self {
+            how,
+            root,
+            branch: Vec::new(),
+            folders: BTreeMap::new(),
+            guarded,
+            safe: target.into(),
+            events: Vec::new(),
+        }
+    }
+
+    /// Makes the target, which may be a link, and begins with the first key.
+    pub(super) fn begin(&mut self) -> Result<(), Failed> {
+        let (key, place) = (self.root.key.clone(), self.root.place.clone());
+        (self.root, self.branch) = (Level::new(key.clone(), place.clone()), Vec::new());
+        if self.is_in_use(&place) {
+            return Err(Failed::InUse(place));
+        }
+        if !self.how.dry_run {
+            let there = fs::create_dir_all(&place).and_then(|()| place.metadata()).map_err(at(&place))?;
+            self.folders.entry(key).or_default().enter(&place, &there);
+        }
+        Ok(())
+    }
+
+    /// Takes note of what a folder is to get, should it be entered.
+    pub(super) fn expect(&mut self, key: &Bytes, entry: Entry, is_wanted: bool) {
+        let folder = self.folders.entry(key.clone()).or_default();
+        (folder.entry, folder.is_wanted) = (Some(entry), is_wanted);
+    }
+
+    /// The place of a key. The folders that lead to it are made, and so is a folder itself.
+    pub(super) fn of(&mut self, key: &Bytes) -> Result<PathBuf, Failed> {
+        if !key.strip_prefix(&self.root.key[..]).is_some_and(stays_below) {
+            return Err(Failed::LeftOut(anyhow::anyhow!("this path would lead out of the target")));
+        }
+        while self.branch.pop_if(|level| !key.starts_with(&level.key)).is_some() {}
+        loop {
+            let level = self.branch.last().unwrap_or(&self.root);
+            let known = level.key.len();
+            let folder = match key[known..].iter().position(|byte| *byte == b'/') {
+                Some(slash) => key.slice(..=known + slash),
+                None if known == key.len() => return Ok(level.place.clone()),
+                None => return self.claim(key),
+            };
+            let place = self.claim(&folder)?;
+            self.make(&folder, &place)?;
+            self.branch.push(Level::new(folder, place));
+        }
+    }
+
+    /// A place in the last folder that no other key has.
+    fn claim(&mut self, key: &Bytes) -> Result<PathBuf, Failed> {
+        let level = self.branch.last_mut().unwrap_or(&mut self.root);
+        if let Some((_, place)) = level.last.as_ref().filter(|(last, _)| last == key) {
+            return Ok(place.clone());
+        }
+        let own = OsStr::from_bytes(path::name(key));
+        let mut name = own.to_os_string();
+        loop {
+            let twins = level.names.entry(spelling(&name)).or_default();
+            let is_taken = !twins.is_empty()
+                && !self.how.dry_run
+                && beside::confuses(&level.place, &name, twins).map_err(at(&level.place))?;
+            twins.push(name.clone());
+            if !is_taken {
+                break;
+            }
+            name = numbered(&name, twins.len());
+        }
+        let place = level.place.join(&name);
+        self.events.extend((name != own).then(|| Event::Renamed(key.clone(), place.clone())));
+        level.last = Some((key.clone(), place.clone()));
+        Ok(place)
+    }
+
+    /// Makes a folder, also in the place of a file.
+    fn make(&mut self, key: &Bytes, place: &Path) -> Result<(), Failed> {
+        let there = match fs::symlink_metadata(place) {
+            Ok(there) if there.is_dir() && self.is_in_use(place) => return Err(Failed::InUse(place.into())),
+            Ok(there) if there.is_dir() => Some(there),
+            Ok(there) if there.is_symlink() => {
+                let what = "is a link, and nothing is written through links: remove it, or restore to another place";
+                return Err(in_the_way(place, what));
+            }
+            Ok(_) if self.how.keep => return Err(in_the_way(place, "is a file, and kept")),
+            Ok(_) => {
+                if !self.how.dry_run {
+                    fs::remove_file(place).map_err(at(place))?;
+                }
+                self.events.push(Event::Replaces(place.into()));
+                None
+            }
+            Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => None,
+            Err(error) => return Err(at(place)(error)),
+        };
+        if !self.how.dry_run {
+            let folder = self.folders.entry(key.clone()).or_default();
+            let there = there.map_or_else(|| folder.make(place, self.how.whole), Ok).map_err(at(place))?;
+            folder.enter(place, &there);
+        }
+        Ok(())
+    }
+
+    fn is_in_use(&self, folder: &Path) -> bool {
+        KEY_FOLDERS.iter().any(|names| names.iter().all(|name| folder.join(name).exists()))
+            && folder
+                .canonicalize()
+                .ok()
+                .zip(self.guarded.as_ref())
+                .is_some_and(|(folder, guarded)| folder.starts_with(guarded))
+    }
+
+    /// Looks again whether only folders lead to a place that was given out a while ago.
+    pub(super) fn check(&mut self, place: &Path) -> Result<(), Failed> {
+        place.parent().filter(|_| !self.how.dry_run).map_or(Ok(()), |folder| self.check_folder(folder))
+    }
+
+    fn check_folder(&mut self, folder: &Path) -> Result<(), Failed> {
+        let mut unknown = folder.ancestors().take_while(|above| !self.safe.starts_with(above));
+        if let Some(other) = unknown.find(|above| !above.symlink_metadata().is_ok_and(|there| there.is_dir())) {
+            return Err(in_the_way(other, "is no folder any more"));
+        }
+        self.safe = folder.into();
+        Ok(())
+    }
+
+    /// Gives the folders what was kept of them, now that nothing more is made in them.
+    pub(super) fn finish(&mut self, unset: &mut Unset) {
+        while let Some((place, folder)) = self.innermost() {
+            beside::clear(&place);
+            folder.close(&place);
+            match &folder.entry {
+                Some(entry) if folder.is_wanted => unset.dress(&place, &place, entry, self.how.whole),
+                _ => folder.dress_if_made(&place, self.how.whole),
+            }
+        }
+    }
+
+    /// Takes the folders that were entered, each before the one that it is in.
+    fn innermost(&mut self) -> Option<(PathBuf, Folder)> {
+        loop {
+            let (_, mut folder) = self.folders.pop_last()?;
+            if let Some(place) = folder.place.take().filter(|place| self.check_folder(place).is_ok()) {
+                return Some((place, folder));
+            }
+        }
+    }
+}
+
+impl Drop for Places {
+    /// A restore that is cut off leaves no folder more open than it was.
+    fn drop(&mut self) {
+        self.folders.retain(|_, folder| folder.closed.is_some());
+        while let Some((place, folder)) = self.innermost() {
+            folder.close(&place);
+        }
+    }
+}
+
+impl Folder {
+    fn make(&mut self, place: &Path, whole: bool) -> io::Result<Metadata> {
+        // Nobody else looks in before it has the mode that it is to have.
+        let gets_mode = whole && self.entry.as_ref().is_some_and(|entry| entry.modified_ns().is_some());
+        fs::DirBuilder::new().mode(if gets_mode { OPEN } else { 0o777 }).create(place)?;
+        self.is_made = true;
+        if !self.is_wanted {
+            // A restore that goes on after this one would take it for somebody's own.
+            self.dress_if_made(place, whole);
+        }
+        fs::symlink_metadata(place)
+    }
+
+    /// Nobody has asked for a folder on the way, so what it does not take is not told.
+    fn dress_if_made(&self, place: &Path, whole: bool) {
+        if let Some(entry) = self.entry.as_ref().filter(|_| self.is_made) {
+            Unset::default().dress(place, place, entry, whole);
+        }
+    }
+
+    /// Opens a folder that is read-only for the time being. Where that fails, each file says that it cannot be made.
+    fn enter(&mut self, place: &Path, there: &Metadata) {
+        let (mode, user) = (there.mode() & 0o7777, rustix::process::geteuid());
+        let is_closed = self.entry.is_some() && mode & OPEN != OPEN && !user.is_root() && there.uid() == user.as_raw();
+        if is_closed && fs::set_permissions(place, Permissions::from_mode(mode | OPEN)).is_ok() {
+            self.closed = Some(mode);
+        }
+        self.place = Some(place.into());
+    }
+
+    fn close(&self, place: &Path) {
+        if let Some(Err(error)) = self.closed.map(|mode| fs::set_permissions(place, Permissions::from_mode(mode))) {
+            tracing::warn!(folder = %place.display(), %error, "the folder cannot be made read-only again");
+        }
+    }
+}
+
+/// Whether the rest of a key is a path that stays below where it begins.
+fn stays_below(rest: &[u8]) -> bool {
+    // Only one slash, at the end, may have been dropped.
+    rest.is_empty() || path::file(rest).is_ok_and(|key| rest.strip_suffix(b"/").unwrap_or(rest) == &key[..])
+}
+
+/// What all names have in common that some file system takes for one. FAT drops dots at the end.
+fn spelling(name: &OsStr) -> String {
+    let name = human::name(name.as_bytes());
+    let name = name.trim_end_matches(['.', ' ']);
+    if name.is_ascii() { name.to_ascii_lowercase() } else { text::folded(name) }
+}
+
+/// `cat (name 2).jpg`.
+fn numbered(name: &OsStr, number: usize) -> OsString {
+    let (stem, ending) = name.as_bytes().split_at(Path::new(name).file_stem().unwrap_or(name).len());
+    OsStr::from_bytes(&[stem, format!(" (name {number})").as_bytes(), ending].concat()).into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn places(target: &Path) -> Places {
+        let mut places = Places::new(Bytes::new(), target, Path::new(""), How::default());
+        places.begin().unwrap();
+        places
+    }
+
+    #[test]
+    fn paths_stay_below_the_target() {
+        let target = tempfile::tempdir().unwrap();
+        let mut places = places(target.path());
+        assert_eq!(places.of(&"a/b".into()).unwrap(), target.path().join("a/b"));
+        for bad in ["../a", "/etc/passwd", "a//b", "a/../../b", "a\0b"] {
+            assert!(places.of(&bad.into()).is_err(), "{bad:?}");
+        }
+    }
+
+    #[test]
+    fn no_way_leads_through_a_link_however_late_it_came() {
+        let (target, outside) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let link = |name| std::os::unix::fs::symlink(outside.path(), target.path().join(name)).unwrap();
+        let mut places = places(target.path());
+        link("early");
+        assert!(places.of(&"early/sub/a".into()).is_err() && places.of(&"early/sub/b".into()).is_err());
+        let late = places.of(&"late/a".into()).unwrap();
+        fs::remove_dir(target.path().join("late")).unwrap();
+        link("late");
+        assert!(places.check(&late).is_err());
+        assert_eq!(fs::read_dir(outside.path()).unwrap().count(), 0);
+    }
+
+    #[test]
+    fn a_file_and_a_folder_of_one_name_get_two_places() {
+        let target = tempfile::tempdir().unwrap();
+        let mut places = places(target.path());
+        let all = ["a.b", "a.b/x", "a.b/y"].map(|key| places.of(&key.into()).unwrap());
+        assert_eq!(all, ["a.b", "a (name 2).b/x", "a (name 2).b/y"].map(|place| target.path().join(place)));
+    }
+}

@@ -1,0 +1,201 @@
+# Restores as people need them.
+
+case_a_vault_with_only_snapshots_does_not_look_empty() {
+    vault
+    potluck backup f
+    ends 0 potluck ls
+    says '1 snapshot.*potluck restore latest --target FOLDER'
+    same "$(potluck ls)" ''
+}
+
+# `f/a` and `f/safe` need one of four nodes, `f/large` needs three, and two are left.
+two_nodes_away() {
+    vault 4 --scheme 1+3
+    head -c 300K /dev/urandom >f/safe
+    potluck backup f
+    potluck vault scheme 3+1
+    head -c 3M /dev/urandom >f/large
+    potluck backup f
+    stop 3
+    stop 4
+}
+
+case_what_can_be_read_comes_at_once_and_the_rest_when_nodes_are_back() {
+    two_nodes_away
+    potluck restore --target out 2>warnings &
+    restore=$!
+    eventually grep 'f/large.*have to come back' warnings
+    cmp f/safe "out$here/f/safe"
+    start 3
+    wait $restore
+    diff -r f "out$here/f"
+}
+
+case_what_waits_in_vain_is_named() {
+    two_nodes_away
+    ends 3 potluck restore --target out --wait 0s --json
+    says 'left out: .*f/large'
+    says '"files":2,.*"waiting":1'
+    ends 5 potluck restore latest f/large --target out --wait 0s
+}
+
+case_files_stay_where_the_target_takes_no_modes_or_owners() {
+    needs root mounts bindfs
+    vault
+    echo 2 >f/b
+    potluck backup f
+    mkdir disk out
+    bindfs --chmod-deny --chown-deny disk out
+    ends 0 potluck restore --target out
+    same "$(grep -c 'permissions could not be set' "$here.said")" 1
+    diff -r f "out$here/f"
+    potluck get --snapshot latest "$here/f/a" out/a
+}
+
+case_names_that_differ_in_case_stay_two_on_a_stick() {
+    needs root mounts mkfs.exfat mount.exfat-fuse
+    vault
+    mkdir f/{Dir,dir}
+    for name in A a Dir/x dir/x; do echo $name >f/$name; done
+    potluck backup f
+    stick stick
+    for again in no yes; do
+        ends 0 potluck restore --target stick
+        says 'f/a is restored as'
+        same "$(cat "stick$here"/f/{A,'a (name 2)',Dir/x,'dir (name 2)/x'} | xargs)" 'A a Dir/x dir/x'
+    done
+    potluck restore --target out
+    diff -r f "out$here/f"
+}
+
+case_folders_above_keep_their_present_mode() {
+    vault
+    mkdir -p team/docs
+    touch team/docs/a_name_that_makes_the_list_of_paths_long_{100..300}
+    potluck backup team/docs
+    potluck restore --target out
+    chmod 700 "out$here"/team{,/docs}
+    potluck restore --target out
+    same "$(stat -c %a "out$here"/team{,/docs} | xargs)" '700 755'
+    potluck backup team/docs/*
+    chmod 700 "out$here/team/docs"
+    potluck restore --target out
+    same "$(stat -c %a "out$here/team/docs")" 700
+}
+
+case_old_keys_do_not_take_the_place_of_new_ones() {
+    vault
+    echo '# a profile' >keys/potluck.toml
+    potluck backup keys f
+    rm -r keys f
+    potluck vault recover --sheet sheet.txt --no-passphrase
+    cp keys/default/device.key new.key
+    ends 0 potluck restore latest "$here" --target /
+    cmp new.key keys/default/device.key
+    says 'stays as it is'
+    cat f/a keys/potluck.toml
+    potluck backup f
+    potluck restore --path keys --target out
+    [ -s "out$here/keys/default/device.key" ]
+}
+
+case_include_brings_empty_folders_and_says_when_nothing_fits() {
+    vault
+    mkdir -p 'f/[live] 2019/empty' 'f/l 2019'
+    potluck backup f
+    potluck restore --include '[live] 2019' --target out
+    same "$(cd "out$here/f" && echo * */*)" '[live] 2019 [live] 2019/empty'
+    ends 0 potluck find '[live] 2019'
+    never_says '/l 2019'
+    ends 3 potluck restore --include nosuch --target out
+    says "'nosuch' fits nothing"
+}
+
+case_paths_are_found_as_they_are_typed() {
+    vault
+    mkdir f/$'Bu\xcc\x88ro'
+    echo 2 >f/$'Bu\xcc\x88ro'/ä
+    potluck backup f
+    potluck restore latest ./f/a --target='~/back'
+    cmp f/a "back$here/f/a"
+    same "$(potluck dump latest f/Büro/$'a\xcc\x88')" 2
+}
+
+case_a_second_restore_goes_on_in_read_only_folders() {
+    needs root
+    vault
+    mkdir out
+    chmod 555 f
+    chown -R 65534:65534 f out keys
+    as_user potluck backup f
+    as_user potluck restore --target out
+    rm "out$here/f/a"
+    ends 0 as_user potluck restore --target out --include a
+    never_says warning
+    cmp f/a "out$here/f/a"
+    same "$(stat -c %a "out$here/f")" 555
+}
+
+case_a_full_disk_says_what_to_do() {
+    needs root mounts
+    vault
+    head -c 3M /dev/urandom >f/b
+    potluck backup f
+    mkdir out
+    mount -t tmpfs -o size=1m none out
+    ends 1 potluck restore --target out
+    says 'the disk is full. 1 file is restored; make room and run this again'
+    mount -o remount,size=8m out
+    potluck restore --target out
+    diff -r f "out$here/f"
+}
+
+case_the_longest_path_comes_back_to_its_place() {
+    vault
+    file=$here/f
+    while [ ${#file} -lt 3950 ]; do file+=/$(printf '%0100d' 0); done
+    mkdir -p "$file"
+    file+=/$(printf "%0$((4094 - ${#file}))d" 1)
+    echo deep >"$file"
+    potluck backup f
+    rm "$file"
+    potluck restore latest "$here/f" --target /
+    same "$(<"$file")" deep
+    ends 3 potluck restore --target out
+    says 'shorter target'
+    [ "$(wc -c <"$here.said")" -lt 1000 ]
+}
+
+case_dates_up_to_1970() {
+    vault
+    touch -d '1960-05-01 12:00:00.25' f/a
+    potluck backup f
+    potluck dump latest "$here/f" | tar x
+    same "$(stat -c %y ".$here/f/a")" "$(stat -c %y f/a)"
+    ends 0 potluck ls -l --snapshot latest "$here/f"
+    says 1960-05-01
+    touch -d @0 g
+    potluck put g g
+    potluck get g back
+    same "$(stat -c %Y back)" 0
+}
+
+case_names_that_are_no_utf8_stay_apart() {
+    vault
+    first=$(potluck backup f | cut -c 10-17)
+    touch f/$'\351' f/$'\350'
+    potluck backup f
+    ends 0 potluck dump latest "$here/f" --archive zip
+    says f/%E8
+    ends 0 potluck diff "$first" latest --json
+    says '"path_hex":"[0-9a-f]*2fe9"'
+}
+
+case_a_reader_is_not_warned_of_the_owners_snapshot() {
+    vault
+    potluck backup f
+    potluck device add friend --may read | grep -o 'potdevice1[^ ]*' >token
+    potluck vault join - --home friend --no-passphrase <token
+    ends 0 potluck restore --home friend --target out
+    never_says 'let in'
+}
