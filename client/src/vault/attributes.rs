@@ -146,7 +146,7 @@ mod tests {
             &[8, 3, 0xe8, 7, 5, 9, 8, 2, 1, 0, 0, 0, 0, 0, 0, 10, 1, 7, 11, 1, 1, 12, 1, 9],
             &[13, 10, 1, 6],
             b"user.a",
-            &[1, b'x', 14, 0],
+            &[1, b'x', 14, 0, 15, 0, 19, 0],
         ];
         assert_eq!(bytes, expected.concat());
         let read = Entry::decode(&bytes, StripeRef::Open(0)).unwrap();
