@@ -18,13 +18,14 @@ use super::beside::Beside;
 use super::chosen::Chosen;
 use super::context::Context;
 use super::failure::Usage;
+use super::human;
 use super::list::link_target;
 use super::meter::Meter;
 use super::options::Options;
 use super::receive::{find_of_machine, size_of};
 use super::snapshots::pick;
 use super::unlisted::Unlisted;
-use super::{human, typed};
+use crate::session::home::expanded;
 use crate::session::{FileStream, Reader, SessionError};
 use crate::vault::attributes::Attributes;
 use crate::vault::entry::{Entry, Kind};
@@ -73,7 +74,7 @@ pub(super) struct Dump {
 }
 
 pub(super) async fn dump(context: &Context<'_>, mut dump: Dump) -> anyhow::Result<u8> {
-    dump.target = dump.target.as_deref().map(typed::in_home);
+    dump.target = dump.target.map(expanded);
     let session = context.open().await?;
     let state = context.state(&session, false).await?;
     let kept = dump.chosen.among(&context.snapshots(&session, &state).await?)?;

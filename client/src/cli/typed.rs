@@ -8,17 +8,13 @@ use potluck_proto::text::{self, Text, TextError};
 
 use super::failure::Usage;
 use super::human;
+use crate::session::home::expanded;
 use crate::vault::snapshot::{TAG_LIMIT, TAGS_LIMIT};
-
-/// A path with `~` or `$HOME` in front means the home folder: no shell sees to that in a file, or behind `--flag=`.
-pub(super) fn in_home(path: &Path) -> PathBuf {
-    text::in_home(path, std::env::home_dir().as_deref())
-}
 
 /// The absolute paths that a typed one may stand for: as it is written, and with the links on its way followed, as a
 /// backup does. It need not exist.
 pub(super) fn absolute(path: &Path) -> [PathBuf; 2] {
-    let path = in_home(path);
+    let path = expanded(path.into());
     let path = std::path::absolute(&path).unwrap_or(path);
     let followed = |above: &Path| Some(above.canonicalize().ok()?.join(path.strip_prefix(above).ok()?));
     let followed = path.ancestors().skip(1).find_map(followed);
@@ -66,7 +62,7 @@ pub(super) fn tags<'a>(typed: impl Iterator<Item = &'a str>) -> Result<Vec<Strin
 
 /// Reads a list that a person wrote, of at most `limit` bytes.
 pub(super) fn list(file: &Path, limit: u64) -> Result<Text, TextError> {
-    Text::read(File::open(in_home(file))?, limit)
+    Text::read(File::open(expanded(file.into()))?, limit)
 }
 
 /// What is said of a list that cannot be read.

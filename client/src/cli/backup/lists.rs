@@ -10,6 +10,7 @@ use potluck_proto::text::{self, Line, Text, TextError};
 
 use crate::cli::failure::Usage;
 use crate::cli::{human, typed};
+use crate::session::home::expanded;
 
 /// Longest list, in bytes: some millions of paths.
 const LIMIT: u64 = 512 << 20;
@@ -37,7 +38,7 @@ pub(super) fn raw(file: &Path) -> anyhow::Result<Vec<PathBuf>> {
 }
 
 fn open(file: &Path) -> Result<Box<dyn Read>, TextError> {
-    Ok(if file == Path::new("-") { Box::new(io::stdin()) } else { Box::new(File::open(typed::in_home(file))?) })
+    Ok(if file == Path::new("-") { Box::new(io::stdin()) } else { Box::new(File::open(expanded(file.into()))?) })
 }
 
 fn path(bytes: &[u8]) -> PathBuf {
@@ -59,7 +60,7 @@ pub(super) fn spelled(typed: &Path) -> PathBuf {
     if is_there(typed) {
         return typed.into();
     }
-    typed::in_home(typed).iter().fold(PathBuf::new(), |folder, name| {
+    expanded(typed.into()).iter().fold(PathBuf::new(), |folder, name| {
         let others = name
             .to_str()
             .filter(|name| !name.is_ascii())
