@@ -59,8 +59,21 @@ case_brackets_and_braces_leave_out_the_folder_that_has_them() {
     potluck backup m --exclude "$here/m/[old] x" --exclude '{id}' --exclude '*.[oa]'
     same "$(stored m)" 'id/|o x/|x.c'
     rmdir 'm/[old] x'
-    ends 0 potluck backup m --exclude "$here/m/[old] x"
-    says 'its brackets stand for any one'
+    touch m/1.jpg
+    ends 0 potluck backup m -e "$here/m/[old] x" -e '*[draft]*' -e '*[2021-22]*' -e '*[1].jpg' -e '*[abc]'
+    says 'fits nothing: its brackets'
+    same "$(stored m)" '1.jpg|id/|o x/|x.o|{id}/'
+}
+
+case_a_path_leaves_out_no_other_place() {
+    vault
+    mkdir -p f/{photos,tmp} disk/{tmp,cache}
+    touch f/photos/cat
+    ln -s photos f/link
+    ln -s disk named
+    cd f
+    potluck backup . ../named --exclude '~/f/link/*' --exclude ./tmp --exclude '~/named/c*'
+    same "$(stored f) $(stored disk)" 'a|link|photos/|photos/cat tmp/'
 }
 
 case_excludes_are_read_as_people_write_them() {

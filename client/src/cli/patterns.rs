@@ -85,8 +85,8 @@ struct Rule {
 }
 
 impl Patterns {
-    /// Reads them. One that begins with `./` lies in the working folder or in one of the `folders`. With `any_case`,
-    /// capital and small letters are the same.
+    /// Reads them. One that begins with `./` lies in the working folder or, if that leads into none of the `folders`,
+    /// in each of those. With `any_case`, capital and small letters are the same.
     pub(super) fn new(written: Vec<Written>, folders: &[Bytes], any_case: bool) -> Result<Self, Usage> {
         let (mut rules, mut globs, mut owners) = (Vec::new(), GlobSetBuilder::new(), Vec::new());
         for (pattern, one) in written.iter().enumerate() {
@@ -121,6 +121,14 @@ impl Patterns {
         for rules in self.rules.chunk_by_mut(|left, right| left.pattern == right.pattern) {
             let meant = rules.iter().position(|rule| rule.has_fit.get()).unwrap_or(rules.len() - 1);
             rules.iter_mut().enumerate().for_each(|(number, rule)| rule.counts = number == meant);
+        }
+    }
+
+    /// Takes back the far-fetched readings that were settled on. Once the last draft is deleted, `*[draft]*` must not
+    /// keep every name with an `a` out of a backup.
+    pub(super) fn spare_in_doubt(&mut self) {
+        for rule in self.rules.iter_mut().filter(|rule| rule.reading.is_far_fetched && !rule.reading.is_exception) {
+            rule.counts = false;
         }
     }
 
@@ -161,6 +169,15 @@ impl Patterns {
                     "nothing has the name {}, so its brackets stand for any one of the letters in them, and that fits \
                      other names. Write \\[ for a bracket itself",
                     self.written[rule.pattern].shown()
+                ));
+            }
+        }
+        for rule in self.rules.iter().filter(|rule| rule.reading.is_far_fetched && rule.has_fit.get()) {
+            if let Some(written) = idle[rule.pattern].take() {
+                screen.warn(format!(
+                    "the pattern {} fits nothing: its brackets are taken as part of a name. Write {{a,b,c}} for any \
+                     one of some letters",
+                    written.shown()
                 ));
             }
         }

@@ -74,6 +74,7 @@ impl Filter {
         if filter.patterns.need_trial() {
             Walk { only_folders: true, ..Walk::new(roots, &filter) }.for_each(drop);
             filter.patterns.settle();
+            filter.patterns.spare_in_doubt();
         }
         Ok(filter)
     }

@@ -78,12 +78,20 @@ fn escaped(pattern: &str, signs: &str) -> String {
     text
 }
 
-/// True for `[old] x` and `*[draft]*`, false for `*.py[cod]`, `[Cc]ache` and `[0-9]`.
+/// Whether letters between brackets are hardly a choice: `old`, `2021-22` and `1` are not, `Cc`, `0-9` and `abc` are.
+fn is_word(inside: &str) -> bool {
+    let letters: Vec<char> = inside.chars().collect();
+    let is_run = letters.windows(2).all(|pair| u32::from(pair[0]) + 1 == u32::from(pair[1]));
+    let in_ranges = 2 * inside.matches('-').count();
+    let loose = letters.iter().filter(|letter| letter.is_alphanumeric()).count().saturating_sub(in_ranges);
+    (loose == 1 && letters.len() == 1) || (loose >= WORD && !is_run && !inside.starts_with(['!', '^']))
+}
+
+/// True for `[old] x` and `*[draft]*`, false for `*.py[cod]`.
 fn has_word_in_brackets(pattern: &str) -> bool {
     pattern.match_indices('[').any(|(at, _)| {
-        let is_word = |(inside, _): (&str, &str)| inside.len() >= WORD && !inside.contains(['-', '!', '^']);
         let goes_on = pattern[..at].ends_with(|before: char| before.is_alphanumeric() || ".\\".contains(before));
-        !goes_on && pattern[at + 1..].split_once(']').is_some_and(is_word)
+        !goes_on && pattern[at + 1..].split_once(']').is_some_and(|(inside, _)| is_word(inside))
     })
 }
 
@@ -109,12 +117,19 @@ fn anchored(pattern: &str, folders: &[Bytes]) -> Vec<String> {
     let plain = 1 + parts[1..].iter().take_while(|part| !part.contains(['*', '?', '[', '{', '\\'])).count();
     let (first, rest) = (if is_at_home { "~" } else { parts[0] }, below(&parts[plain..]));
     let start = PathBuf::from(format!("{first}/{}", parts[1..plain].join("/")));
-    let mut starts = typed::absolute(&start).to_vec();
-    starts.extend(starts[1].canonicalize().ok().filter(|_| !rest.is_empty()));
-    if parts[0] == "." {
-        starts.extend(
-            folders.iter().map(|folder| typed::without_dots(&Path::new(OsStr::from_bytes(folder)).join(&start))),
-        );
+    let folders = folders.iter().map(|folder| Path::new(OsStr::from_bytes(folder)));
+    let is_inside = |path: &Path| folders.clone().any(|folder| path.starts_with(folder));
+    // A backup follows no link that it meets in a folder. What lies behind such a link has a path of its own.
+    let real = |path: PathBuf| path.canonicalize().unwrap_or(path);
+    let ([written, _], [base, _]) = (typed::absolute(&start), typed::absolute(Path::new(&format!("{first}/"))));
+    let followed = (1..plain).fold(real(base), |above, at| {
+        let path = typed::without_dots(&above.join(parts[at]));
+        if is_inside(&above) || below(&parts[at + 1..]).is_empty() { path } else { real(path) }
+    });
+    let is_elsewhere = parts[0] == "." && !is_inside(&followed);
+    let mut starts = vec![written, followed];
+    if is_elsewhere {
+        starts.extend(folders.map(|folder| typed::without_dots(&folder.join(&start))));
     }
     starts.sort();
     starts.dedup();
