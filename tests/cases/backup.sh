@@ -175,11 +175,14 @@ case_holes_are_neither_read_nor_filled() {
 
 case_a_nodes_store_is_left_out() {
     vault
+    touch node1/store/cat.jpg
     ends 0 potluck backup node1
     says "is a node's store"
     ends 0 stored node1
     says node.key
-    never_says segment
+    same "$(stored node1/store)" cat.jpg
+    ends 0 potluck backup node1/store --dry-run
+    never_says 'left out'
 }
 
 case_the_same_backup_twice_at_once_sends_it_once() {

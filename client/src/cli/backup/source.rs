@@ -89,6 +89,12 @@ impl Filter {
     }
 }
 
+/// Whether a node's store has this name in its folder.
+fn is_of_store(name: &OsStr) -> bool {
+    name.as_bytes().ends_with(b".segment")
+        || matches!(name.to_str(), Some(STORE_FILE | "lock" | "trial" | "index" | "index.damaged"))
+}
+
 fn begins(path: &Path, with: &[u8]) -> bool {
     let mut begin = vec![0; with.len()];
     // To open a device may already do something.
@@ -268,9 +274,11 @@ impl<'a> Walk<'a> {
             Ok((entry.file_name(), entry.file_type().is_ok_and(|kind| kind.is_dir())))
         });
         let mut names: Vec<(OsString, bool)> = entries.collect::<io::Result<_>>()?;
-        if names.iter().any(|(name, _)| name == STORE_FILE) && begins(&folder.path.join(STORE_FILE), STORE_MARK) {
+        let may_be_store = folder.met.is_some() && names.iter().any(|(name, _)| name == STORE_FILE);
+        if may_be_store && begins(&folder.path.join(STORE_FILE), STORE_MARK) {
             self.stores.push(folder.path.clone());
-            return Ok(Vec::new());
+            // Its folder may be a whole disk, with a person's files too.
+            names.retain(|(name, _)| !is_of_store(name));
         }
         let met = Some(Met::inside(folder.met, device));
         if let Some(mark) = self.filter.mark(&folder.path, &names) {
