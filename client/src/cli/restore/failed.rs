@@ -54,8 +54,8 @@ impl From<Failed> for anyhow::Error {
             ),
             Failed::Here(path, error) => Self::new(error).context(format!("cannot write {}", human::path(&path))),
             Failed::InUse(folder) => anyhow::anyhow!(
-                "{} has the keys that Potluck uses on this machine, and stays as it is. For the old ones, restore to \
-                 another target",
+                "{} has the keys that Potluck uses on this machine: what it keeps there stays as it is. For the old \
+                 ones, restore to another target",
                 human::path(&folder)
             ),
             Failed::Away(error) => error.into(),

@@ -24,8 +24,15 @@ use crate::vault::path;
 /// What a folder's owner needs to make things in it.
 const OPEN: u32 = 0o700;
 
-/// Files by which the folder of a vault's device, or of a node, is known. A restore makes the second one last.
-const KEY_FOLDERS: [[&str; 2]; 2] = [["device.key", "vault.cert"], ["node.key", "table"]];
+/// Files by which the folder of a vault's device is known. A restore makes the second one last.
+const VAULT_MARKS: [&str; 2] = ["device.key", "vault.cert"];
+
+/// The same for a node that has joined, and for one that has run.
+const NODE_MARKS: [[&str; 2]; 2] = [["node.key", "table"], ["node.key", "store/store"]];
+
+/// What a node keeps in its folder: node/FORMAT.md. That folder may be a whole disk, with a person's files too.
+const NODE_NAMES: &str = "capacity cluster.key endings invites listening lock member.cert node.key node.toml peers \
+     reserves running scrub store table";
 
 /// The places below one target.
 pub(super) struct Places {
@@ -59,6 +66,8 @@ struct Level {
     names: HashMap<String, Vec<OsString>>,
     /// The last key that was given one. A folder that cannot be made is asked for again.
     last: Option<(Bytes, PathBuf)>,
+    /// A node of this machine lives in it.
+    has_node: bool,
 }
 
 #[derive(Default)]
@@ -75,7 +84,7 @@ struct Folder {
 
 impl Level {
     fn new(key: Bytes, place: PathBuf) -> Self {
-        Self { key, place, names: HashMap::new(), last: None }
+        Self { key, place, names: HashMap::new(), last: None, has_node: false }
     }
 }
 
@@ -99,8 +108,8 @@ impl Places {
     /// Makes the target, which may be a link, and begins with the first key.
     pub(super) fn begin(&mut self) -> Result<(), Failed> {
         let (key, place) = (self.root.key.clone(), self.root.place.clone());
-        (self.root, self.branch) = (Level::new(key.clone(), place.clone()), Vec::new());
-        if self.is_in_use(&place) {
+        (self.root, self.branch) = (self.level(key.clone(), place.clone()), Vec::new());
+        if self.is_in_use(&place, VAULT_MARKS) {
             return Err(Failed::InUse(place));
         }
         if !self.how.dry_run {
@@ -132,7 +141,7 @@ impl Places {
             };
             let place = self.claim(&folder)?;
             self.make(&folder, &place)?;
-            self.branch.push(Level::new(folder, place));
+            self.branch.push(self.level(folder, place));
         }
     }
 
@@ -143,6 +152,9 @@ impl Places {
             return Ok(place.clone());
         }
         let own = OsStr::from_bytes(path::name(key));
+        if level.has_node && NODE_NAMES.split(' ').any(|name| name == own) {
+            return Err(Failed::InUse(level.place.clone()));
+        }
         let mut name = own.to_os_string();
         loop {
             let twins = level.names.entry(spelling(&name)).or_default();
@@ -164,7 +176,9 @@ impl Places {
     /// Makes a folder, also in the place of a file.
     fn make(&mut self, key: &Bytes, place: &Path) -> Result<(), Failed> {
         let there = match fs::symlink_metadata(place) {
-            Ok(there) if there.is_dir() && self.is_in_use(place) => return Err(Failed::InUse(place.into())),
+            Ok(there) if there.is_dir() && self.is_in_use(place, VAULT_MARKS) => {
+                return Err(Failed::InUse(place.into()));
+            }
             Ok(there) if there.is_dir() => Some(there),
             Ok(there) if there.is_symlink() => {
                 let what = "is a link, and nothing is written through links: remove it, or restore to another place";
@@ -189,8 +203,13 @@ impl Places {
         Ok(())
     }
 
-    fn is_in_use(&self, folder: &Path) -> bool {
-        KEY_FOLDERS.iter().any(|names| names.iter().all(|name| folder.join(name).exists()))
+    fn level(&self, key: Bytes, place: PathBuf) -> Level {
+        let has_node = NODE_MARKS.into_iter().any(|marks| self.is_in_use(&place, marks));
+        Level { has_node, ..Level::new(key, place) }
+    }
+
+    fn is_in_use(&self, folder: &Path, marks: [&str; 2]) -> bool {
+        marks.iter().all(|name| folder.join(name).exists())
             && folder
                 .canonicalize()
                 .ok()
