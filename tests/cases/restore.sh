@@ -122,6 +122,8 @@ case_include_brings_empty_folders_and_says_when_nothing_fits() {
     never_says '/l 2019'
     ends 3 potluck restore --include nosuch --target out
     says "'nosuch' fits nothing"
+    potluck restore --include / --target out
+    diff -r f "out$here/f"
 }
 
 case_paths_are_found_as_they_are_typed() {

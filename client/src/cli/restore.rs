@@ -93,7 +93,9 @@ pub(super) async fn restore(context: &Context<'_>, wish: RestoreSnapshot) -> any
     found.sort_by(|left, right| left.0.cmp(&right.0));
     found.dedup_by(|(key, _), (other, entry)| key == other || (entry.kind == Kind::Dir && key.starts_with(other)));
     let includes = !wish.include.is_empty();
-    let written = Written::arguments(if includes { &wish.include } else { &wish.exclude });
+    // The root has no entry that a pattern could fit.
+    let rooted = |pattern: String| if pattern == "/" { "/*".into() } else { pattern };
+    let written = Written::arguments(&wish.include.into_iter().chain(wish.exclude).map(rooted).collect::<Vec<_>>());
     let mut patterns = Patterns::new(written, &kept.snapshot.paths, false)?;
     settle(&mut patterns, &reader, &found).await?;
     let wanted = |key: &[u8], entry: &Entry| match patterns.fit_with_parents(key) == includes {
