@@ -50,6 +50,8 @@ case_a_snapshots_path_is_found_as_it_is_typed() {
     ln -s . link
     potluck backup f
     for path in "$here/f/" f/ ./f '~/f' link/f; do same "$(potluck snapshots --json --path "$path" | wc -l)" 1; done
+    echo dump | potluck backup - --stdin-name f
+    same "$(potluck snapshots --json --path f | wc -l)" 1
 }
 
 case_brackets_and_braces_leave_out_the_folder_that_has_them() {

@@ -46,7 +46,10 @@ impl Chosen {
             let [written, followed] = typed::absolute(path);
             // What came from standard input has a name and no path.
             let forms = [path, &written, &followed].map(|form| typed::composed(form.as_os_str().as_bytes()));
-            kept.retain(|kept| kept.snapshot.paths.iter().any(|path| forms.contains(&typed::composed(path))));
+            let has = |kept: &Kept, form: &[u8]| kept.snapshot.paths.iter().any(|path| typed::composed(path) == form);
+            // Only the most literal form that is known counts: `forget` must not thin out a second group.
+            let meant = forms.iter().find(|form| kept.iter().any(|kept| has(kept, form)));
+            kept.retain(|kept| meant.is_some_and(|form| has(kept, form)));
             asked.push(format!("the path {}", human::path(&followed)));
         }
         if kept.is_empty() && !all.is_empty() {
