@@ -11,6 +11,9 @@ use std::{fs, io};
 
 use rustix::io::Errno;
 
+/// How often a folder is listed in vain. A share may have thousands of names in one folder that it cannot open.
+const LOOKS: u32 = 16;
+
 /// Where a walk met a name. What a person has named itself has none of this.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Met {
@@ -32,6 +35,8 @@ impl Met {
 pub(super) struct Vanished {
     folder: PathBuf,
     names: HashSet<OsString>,
+    /// Listings of it that still had the name that was asked for.
+    in_vain: u32,
 }
 
 impl Vanished {
@@ -42,10 +47,12 @@ impl Vanished {
         let mut upwards = path.ancestors().take(met.depth).filter_map(|path| path.parent().zip(path.file_name()));
         let nearest = upwards.find_map(|(folder, name)| Some((folder, name, fs::metadata(folder).ok()?.dev())));
         let Some((folder, name, _)) = nearest.filter(|(.., device)| *device == met.device) else { return false };
-        if self.folder != folder || self.names.contains(name) {
+        if self.folder != folder || (self.names.contains(name) && self.in_vain < LOOKS) {
             let names = fs::read_dir(folder).and_then(|all| all.map(|entry| Ok(entry?.file_name())).collect());
             let Ok(names) = names else { return false };
-            *self = Self { folder: folder.into(), names };
+            let in_vain = if self.folder == folder { self.in_vain } else { 0 };
+            *self = Self { folder: folder.into(), names, in_vain };
+            self.in_vain += u32::from(self.names.contains(name));
         }
         !self.names.contains(name)
     }
@@ -67,5 +74,15 @@ mod tests {
         assert!(!has("listed", device, 1), "a name that cannot be opened");
         assert!(!has("file", device + 1, 1), "its disk was taken away");
         assert!(!has("folder/file", device, 1), "the folder that was named is gone");
+    }
+
+    #[test]
+    fn a_folder_is_not_listed_for_each_name_that_cannot_be_opened() {
+        let named = tempfile::tempdir().unwrap();
+        let (path, mut vanished) = (named.path().join("listed"), Vanished::default());
+        fs::write(&path, "").unwrap();
+        let met = Met::inside(None, named.path().metadata().unwrap().dev());
+        assert!(!(0..2 * LOOKS).any(|_| vanished.has(&path, Some(met), &Errno::NOENT.into())));
+        assert_eq!(vanished.in_vain, LOOKS);
     }
 }
