@@ -77,6 +77,18 @@ case_an_unreadable_file_makes_no_backup_overdue() {
     grep -F 'exit_code{step="backup"} 3' metrics/run.prom
 }
 
+case_a_disk_that_is_not_mounted_makes_a_backup_overdue() {
+    vault
+    cp -r f disk
+    potluck backup f disk
+    printf '%s\n' 'metrics = "run.prom"' '[backup]' 'paths = ["f", "disk"]' >p.toml
+    for gone in disk/a disk; do
+        rm -r $gone
+        ends 3 potluck run p.toml
+        ends 1 grep '^potluck_run_success' run.prom
+    done
+}
+
 case_the_collector_can_read_the_metrics() {
     printf '%s\n' 'metrics = "run.prom"' 'before = "false"' '[prune]' >p.toml
     umask 077

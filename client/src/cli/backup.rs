@@ -100,6 +100,9 @@ pub(super) struct Backup {
     /// Only say what would be stored
     #[arg(long, short = 'n')]
     dry_run: bool,
+    /// Set once a named path or a whole disk could not be read. The exit code is the same as for one locked file.
+    #[arg(skip)]
+    pub(super) lacks_much: Arc<AtomicBool>,
     #[command(flatten)]
     pub(super) options: Options,
 }

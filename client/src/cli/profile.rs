@@ -10,6 +10,8 @@ use std::io::Write as _;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command as Process;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::Context as _;
@@ -20,7 +22,7 @@ use super::context::Context;
 use super::failure::{self, Failure};
 use super::options::Options;
 use super::screen::Screen;
-use super::{INTERRUPTED, human, run, signalled};
+use super::{Command, INTERRUPTED, human, run, signalled};
 use crate::dates::time_of_day;
 use crate::session::Home;
 use crate::session::home::expanded;
@@ -134,6 +136,8 @@ struct Done {
     code: u8,
     /// It did what it could do.
     kept: bool,
+    /// It gives no reason to call the backup overdue.
+    went_well: bool,
     took: Duration,
 }
 
@@ -178,7 +182,14 @@ pub(super) async fn run_profile(wish: Run, options: &Options, screen: &Screen) -
         let begun = Instant::now();
         let ended = hook(before, 0)?;
         if !ended.success() {
-            keep_metrics(&[Done { command: "before", number: 1, code: 1, kept: false, took: begun.elapsed() }]);
+            keep_metrics(&[Done {
+                command: "before",
+                number: 1,
+                code: 1,
+                kept: false,
+                went_well: false,
+                took: begun.elapsed(),
+            }]);
             anyhow::bail!("the command before the run failed ({ended}): nothing was done");
         }
     }
@@ -196,8 +207,13 @@ pub(super) async fn run_profile(wish: Run, options: &Options, screen: &Screen) -
         let _ = screen.remark(format!("== {}", name(command, number)));
         let begun = Instant::now();
         let mut pause = FIRST_PAUSE;
+        let lacks_much = Arc::new(AtomicBool::new(false));
         let (code, kept) = loop {
-            let ended = Box::pin(run(step.arguments()?.command, options.clone(), screen)).await;
+            let mut line = step.arguments()?;
+            if let Command::Backup(backup) = &mut line.command {
+                backup.lacks_much = lacks_much.clone();
+            }
+            let ended = Box::pin(run(line.command, options.clone(), screen)).await;
             let kept = ended.as_ref().is_ok_and(|code| matches!(*code, 0 | LEFT_OUT));
             let code = ended.unwrap_or_else(|error| {
                 let failure = Failure::of(&error);
@@ -218,7 +234,9 @@ pub(super) async fn run_profile(wish: Run, options: &Options, screen: &Screen) -
             let longer = pause.mul_f64(rand::random_range(1.5..2.0)).min(LONGEST_PAUSE);
             (budget, pause) = (budget.saturating_sub(pause), longer);
         };
-        done.push(Done { command, number, code, kept, took: begun.elapsed() });
+        // Some file is always locked or unreadable. A disk that is not mounted night after night needs a person.
+        let went_well = code == 0 || (kept && command == "backup" && !lacks_much.load(Ordering::Relaxed));
+        done.push(Done { command, number, code, kept, went_well, took: begun.elapsed() });
         // Who was told to stop begins nothing new.
         if code == INTERRUPTED {
             break;
@@ -273,9 +291,7 @@ fn write_metrics(path: &Path, done: &[Done]) -> std::io::Result<()> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     let before = std::fs::read_to_string(path).unwrap_or_default();
     let before = before.lines().find_map(|line| line.strip_prefix(SUCCESS)?.trim().parse().ok());
-    // Some file is always locked or unreadable. The step's exit code tells of that: the backup is not overdue.
-    let went_well = |done: &Done| done.code == 0 || done.kept && done.command == "backup";
-    let success = if done.iter().all(went_well) { Some(now) } else { before };
+    let success = if done.iter().all(|done| done.went_well) { Some(now) } else { before };
     let mut text = String::new();
     let mut gauge = |name: &str, help: &str, values: Vec<(String, String)>| {
         // Writing to a string cannot fail.
@@ -451,8 +467,16 @@ mod tests {
     fn metrics_remember_the_last_run_that_went_well() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("potluck.prom");
-        let done =
-            |code| [Done { command: "backup", number: 1, code, kept: code == 0, took: Duration::from_millis(1500) }];
+        let done = |code| {
+            [Done {
+                command: "backup",
+                number: 1,
+                code,
+                kept: code == 0,
+                went_well: code == 0,
+                took: Duration::from_millis(1500),
+            }]
+        };
         write_metrics(&path, &done(0)).unwrap();
         let line = |text: &str| text.lines().find(|line| line.starts_with("potluck_run_success")).map(String::from);
         let first = std::fs::read_to_string(&path).unwrap();

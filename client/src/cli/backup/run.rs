@@ -1,6 +1,6 @@
 //! One pass of a backup over the files: which are read, and what goes into the snapshot for each.
 
-use std::collections::VecDeque;
+use std::collections::{HashSet, VecDeque};
 use std::fs::Metadata;
 use std::io::{self, Read};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
@@ -127,6 +127,7 @@ impl<'a> Run<'a> {
             reading: 0,
             tally: Tally::default(),
         };
+        wish.lacks_much.store(!missing.is_empty(), Ordering::Relaxed);
         for missing in missing {
             run.missing.add(&missing.path);
             run.leave_out(&missing.to_string());
@@ -193,6 +194,7 @@ impl<'a> Run<'a> {
     }
 
     fn lacks_disk(&mut self, place: &Path) {
+        self.wish.lacks_much.store(true, Ordering::Relaxed);
         self.leave_out(&format!(
             "{}: it is empty, and was not in the last snapshot, whose files there stay: is its disk not mounted? If it is meant to be \
              empty, put any file into it",
@@ -283,6 +285,7 @@ impl<'a> Run<'a> {
     ) -> anyhow::Result<()> {
         let mut former = Former::new(reader, self.missing.clone()).await?;
         let mut walk = Walk::new(roots, filter);
+        let named: HashSet<&PathBuf> = roots.iter().collect();
         for found in &mut walk {
             if self.stopped() {
                 break;
@@ -290,6 +293,7 @@ impl<'a> Run<'a> {
             match found {
                 Ok(found) => self.found(writer, &mut former, found).await?,
                 Err(unreadable) => {
+                    self.wish.lacks_much.fetch_or(named.contains(&unreadable.path), Ordering::Relaxed);
                     former.unread.add(&unreadable.path);
                     self.leave_out(&unreadable.to_string());
                 }
