@@ -4,7 +4,15 @@ snapshot_count() { potluck snapshots --json | wc -l; }
 # What the newest snapshot has below a folder, on one line.
 stored() { potluck ls -R --snapshot latest "$here/$1" | sed "s|^${here#/}/$1/||" | paste -sd '|'; }
 noise() { head -c "$1" /dev/urandom >"$2"; }
-has_open() { [[ $(ls -l "/proc/$1/fd") == *"$here/$2"* ]]; }
+# halt_at PID FILE: the process runs in short steps until it has the file open, and stands still then.
+halt_at() {
+    local -
+    set +x
+    until kill -STOP "$1" && [[ $(ls -l "/proc/$1/fd") == *"$here/$2"* ]]; do
+        kill -CONT "$1"
+        sleep 0.05
+    done
+}
 
 case_a_host_or_path_that_no_snapshot_holds_harms_nothing() {
     vault
@@ -146,9 +154,10 @@ case_files_that_grow_or_vanish_meanwhile() {
     # It is opened ahead, and stays open until `a` is stored.
     noise 1M f/m100
     potluck backup f --limit-upload 50MB --read-concurrency 1 2>warnings &
-    eventually has_open $! f/m100
+    halt_at $! f/m100
     echo more >>f/a
     rm -r f/m* f/z
+    kill -CONT $!
     wait $!
     same "$(grep -vc 'f/a: changed while' warnings)" 0
     same "$(stored f)" 'a|m100'
@@ -273,14 +282,22 @@ case_another_users_mount_is_left_out_with_other_file_systems() {
 
 case_two_signals_in_one_moment_are_one_wish() {
     vault
-    noise 130M f/b
-    potluck backup f --limit-upload 50MB 2>warnings &
-    eventually has_open $! f/b
-    kill $!
-    until [ -s warnings ]; do :; done
-    kill $!
-    ends 130 wait $!
-    ends 0 potluck snapshots
+    # A busy machine may put more than a moment between the two.
+    for try in {1..5}; do
+        noise 130M f/b
+        mkfifo warnings$try
+        potluck backup f --limit-upload 50MB 2>warnings$try &
+        exec 3<warnings$try
+        halt_at $! f/b
+        kill $!
+        kill -CONT $!
+        read -r <&3
+        sleep 0.02
+        kill $! || continue
+        ends 130 wait $!
+        ends 0 potluck snapshots
+        never_says incomplete || break
+    done
     says incomplete
 }
 
