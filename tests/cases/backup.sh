@@ -115,6 +115,10 @@ case_exclude_files_have_a_limit() {
     says 'line 1'
     [ "$(wc -c <"$here.said")" -lt 1000 ]
     ends 2 potluck backup f --exclude-file /dev/zero
+    mkdir f/{1..50}
+    seq -f ./x/%g 20000 >list
+    ends 2 potluck backup f/* --exclude-file list
+    says 'too many from'
 }
 
 case_lists_of_paths_are_read_as_people_write_them() {

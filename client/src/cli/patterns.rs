@@ -12,7 +12,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
 use bytes::Bytes;
-use globset::{GlobSet, GlobSetBuilder};
+use globset::{Glob, GlobSet, GlobSetBuilder};
 use potluck_proto::text;
 
 use self::readings::{Reading, readings};
@@ -21,8 +21,17 @@ use super::screen::Screen;
 use super::{human, typed};
 use crate::vault::path::{self, PATH_LIMIT};
 
-/// Longest file of patterns, in bytes. Compiled, they take up to a hundred times as much.
+/// Longest file of patterns, in bytes.
 const FILE_LIMIT: u64 = 4 << 20;
+
+/// About the most bytes of memory for all globs: some 100,000 paths, or 15,000 patterns with wildcards.
+const MEMORY_LIMIT: usize = 512 << 20;
+
+/// About the bytes of memory that a glob takes once it is compiled, as measured.
+fn memory(glob: &Glob) -> usize {
+    let text = glob.glob().trim_start_matches("**/");
+    (text.len() + 16) * if text.contains(['*', '?', '[', '{']) { 1024 } else { 64 }
+}
 
 /// Most patterns that one warning names.
 const NAMED: usize = 5;
@@ -89,12 +98,16 @@ impl Patterns {
     /// in each of those. With `any_case`, capital and small letters are the same.
     pub(super) fn new(written: Vec<Written>, folders: &[Bytes], any_case: bool) -> Result<Self, Usage> {
         let (mut rules, mut globs, mut owners) = (Vec::new(), GlobSetBuilder::new(), Vec::new());
+        let mut room = MEMORY_LIMIT;
         for (pattern, one) in written.iter().enumerate() {
             if one.text.len() > PATH_LIMIT {
                 return Err(Usage(format!("the pattern {} is longer than any path", one.shown())));
             }
             let all = readings(&one.text, one.line.is_some(), folders, any_case);
             for (reading, its) in all.map_err(|why| Usage(format!("{} is no pattern: {}", one.shown(), why.kind())))? {
+                let too_many =
+                    || Usage(format!("the patterns are too many from {} on: name whole folders", one.shown()));
+                room = room.checked_sub(its.iter().map(memory).sum()).ok_or_else(too_many)?;
                 owners.extend(its.iter().map(|_| rules.len()));
                 its.into_iter().for_each(|glob| _ = globs.add(glob));
                 // A far-fetched reading would hide from the trial what the others fit.
