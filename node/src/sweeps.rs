@@ -562,7 +562,7 @@ async fn one_shard(
         read.await.ok()??
     } else {
         let stripe = Bytes::copy_from_slice(stripe.as_bytes());
-        let call = request::Kind::GetShard(wire::GetShard { stripe, index: None, offset: 0, length: 0 });
+        let call = request::Kind::GetShard(wire::GetShard { stripe, ..Default::default() });
         let (reply, shard) = core.endpoint.call(&view.peer(&node)?, call, Vec::new(), 3 * DEADLINE).await.ok()?;
         let reply::Kind::GetShard(reply) = reply else { return None };
         (reply.header, reply.index as usize, shard)

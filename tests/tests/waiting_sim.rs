@@ -1,5 +1,5 @@
 //! How long commands take while a node is down, on the simulated network: nobody waits for it. A slow line is no node
-//! that is down.
+//! that is down, and carries no data where headers are enough.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -13,7 +13,7 @@ use potluck::vault::path;
 use potluck::vault::snapshot::Snapshot;
 use potluck_tests::cluster::{Device, SimCluster, quick};
 use potluck_tests::sim::{self, NetConfig, Network};
-use potluck_tests::vaults::{compare, noise};
+use potluck_tests::vaults::{compare, noise, store};
 use tokio::time::Instant;
 
 fn seed() -> u64 {
@@ -144,5 +144,42 @@ fn over_a_slow_line_all_shards_get_to_their_homes_and_none_is_sent_twice() {
         let begun = Instant::now();
         compare(&session, &BTreeMap::from([("file", bytes)])).await;
         println!("{:?} to read it", begun.elapsed());
+    });
+}
+
+#[test]
+fn where_headers_are_enough_no_data_is_fetched() {
+    let config = NetConfig { latency: Duration::from_millis(20), ..NetConfig::perfect() };
+    sim::run(seed(), config, LIMIT, |network| async move {
+        let (cluster, device) = founded(network.clone(), 4, "2+2").await;
+        let session = open(&device).await;
+        for number in 0..24 {
+            let name = format!("{number}");
+            store(&session, &BTreeMap::from([(&name[..], noise(number, 200_000))])).await;
+        }
+        session.close().await;
+        (0..cluster.len()).for_each(|number| network.limit_uplink(cluster.ip(number), 100 << 20, 10 << 20));
+        let sent = || (0..cluster.len()).map(|number| network.passed(cluster.ip(number)).bytes).sum::<u64>();
+        let mut fetched = Vec::new();
+        for command in ["prune", "recode", "check"] {
+            let session = open(&device).await;
+            let state = session.state().await.unwrap();
+            // Connections and trees cost the same for any number of stripes.
+            status(&session).await;
+            session.reader(&state).read_tree().await.unwrap();
+            session.snapshots(&state).await.unwrap();
+            let before = sent();
+            match command {
+                "prune" => _ = session.plan_prune(&state, 1.0).await.unwrap(),
+                "recode" => _ = session.weak(&state).await.unwrap(),
+                _ => _ = session.check(&state, None, &Progress::default()).await.unwrap(),
+            }
+            fetched.push((sent() - before) / 24);
+            session.close().await;
+        }
+        println!("bytes for each stripe, by prune, recode and check: {fetched:?}");
+        assert!(fetched[0] > 0);
+        // A check has each of the four shards proved besides.
+        assert!(fetched[0] <= 2048 && fetched[1] <= 2048 && fetched[2] <= 5 * 2048, "{fetched:?}");
     });
 }

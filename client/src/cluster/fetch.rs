@@ -22,7 +22,7 @@ use potluck_proto::wire::{self, Code, reply, request};
 use tokio::time::Instant;
 
 use super::gather::{Action, Circle, Failure, Gather, Outcome};
-use super::headers::SEARCHES;
+use super::headers::{SEARCHES, Wanted};
 use super::members::View;
 use super::{Cluster, sound};
 
@@ -153,7 +153,7 @@ impl Cluster {
         if range.is_empty() {
             return Ok(StripeBytes::default());
         }
-        let header = self.header(stripe).await?;
+        let header = self.find_header(stripe, Wanted::FirstBlock).await?;
         let data_len = u64::from(header.data_len);
         if range.end > data_len {
             return Err(ReadError::Range { stripe, start: range.start, end: range.end, data_len });
@@ -396,7 +396,8 @@ impl Cluster {
         let stripe = header.id();
         let length = range.end - range.start;
         let id = Bytes::copy_from_slice(stripe.as_bytes());
-        let call = wire::GetShard { stripe: id, index: Some(index as u32), offset: range.start, length };
+        let call =
+            wire::GetShard { stripe: id, index: Some(index as u32), offset: range.start, length, header_only: false };
         let deadline = DEADLINE + Duration::from_secs(length / SLOW_RATE);
         let answer = self.calls.call(node, request::Kind::GetShard(call), Bytes::new(), deadline).await;
         let unsound = match answer {

@@ -32,9 +32,22 @@ pub(super) const SEARCHES: usize = 32;
 /// Time between two tries when nobody had the header.
 const PAUSE: Duration = Duration::from_millis(400);
 
+/// What a node is asked for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Wanted {
+    Header,
+    /// The first block of its shard too: that saves the reader of a small stripe a round trip.
+    FirstBlock,
+}
+
 impl Cluster {
     /// The header of a stripe.
     pub async fn header(&self, stripe: StripeId) -> Result<SignedHeader, ReadError> {
+        self.find_header(stripe, Wanted::Header).await
+    }
+
+    /// The header of a stripe, from memory or from any holder.
+    pub(super) async fn find_header(&self, stripe: StripeId, wanted: Wanted) -> Result<SignedHeader, ReadError> {
         if let Some(header) = self.cache.header(&stripe) {
             return Ok(header);
         }
@@ -43,7 +56,7 @@ impl Cluster {
         if let Some(header) = self.cache.header(&stripe) {
             return Ok(header);
         }
-        if let Some(header) = self.probe_all(stripe, false).await {
+        if let Some(header) = self.probe_all(stripe, wanted, false).await {
             return Ok(header);
         }
         // Once more, with fresh members: nodes come and go.
@@ -51,7 +64,7 @@ impl Cluster {
         if let Err(error) = self.refresh().await {
             tracing::debug!(%error, "members cannot be refreshed");
         }
-        self.probe_all(stripe, true)
+        self.probe_all(stripe, wanted, true)
             .await
             .ok_or_else(|| ReadError::NotFound { stripe, asked: self.members().view().holders().len() })
     }
@@ -59,7 +72,7 @@ impl Cluster {
     /// Asks nodes for any shard of the stripe, in the likeliest order; each that fails or is slow brings in one more.
     ///
     /// Those that seem to be away are asked only with `everyone`: reaching for them costs time.
-    async fn probe_all(&self, stripe: StripeId, everyone: bool) -> Option<SignedHeader> {
+    async fn probe_all(&self, stripe: StripeId, wanted: Wanted, everyone: bool) -> Option<SignedHeader> {
         let view = self.members().view();
         let walk: Vec<NodeId> = match self.cache.scheme() {
             Some(scheme) => view.ring.walk_stripe(&stripe, scheme).iter().collect(),
@@ -79,7 +92,7 @@ impl Cluster {
             for node in nodes.by_ref().take(more) {
                 let hedge = Instant::now() + self.calls.hedge_after(node, BLOCK_LEN);
                 hedges.push(tokio::time::sleep_until(hedge));
-                probes.push(async move { (node, self.probe(node, stripe).await) });
+                probes.push(async move { (node, self.probe(node, stripe, wanted).await) });
             }
             let room = PROBES.saturating_sub(probes.len());
             more = tokio::select! {
@@ -98,10 +111,10 @@ impl Cluster {
         }
     }
 
-    /// Asks one node for the first block of any shard, for the sake of the header; the block is kept too.
-    async fn probe(&self, node: NodeId, stripe: StripeId) -> Result<SignedHeader, CallError> {
-        let call =
-            wire::GetShard { stripe: Bytes::copy_from_slice(stripe.as_bytes()), index: None, offset: 0, length: 1 };
+    /// Asks one node for the header. A block that comes with it is kept too: older nodes always send one.
+    async fn probe(&self, node: NodeId, stripe: StripeId, wanted: Wanted) -> Result<SignedHeader, CallError> {
+        let (id, header_only) = (Bytes::copy_from_slice(stripe.as_bytes()), wanted == Wanted::Header);
+        let call = wire::GetShard { stripe: id, index: None, offset: 0, length: 1, header_only };
         let deadline = self.calls.patience(&node, PROBE_DEADLINE);
         let answer = self.calls.call(node, request::Kind::GetShard(call), Bytes::new(), deadline).await?;
         let (reply::Kind::GetShard(reply), payload) = answer else {
@@ -109,18 +122,18 @@ impl Cluster {
         };
         let header = SignedHeader::decode_known(reply.header.clone(), &stripe)
             .map_err(|error| CallError::BadReply(error.to_string()))?;
+        self.cache.note(&stripe, |known| known.header = Some(header.clone()));
+        self.cache.note_scheme(header.scheme);
+        if header_only && payload.is_empty() {
+            return Ok(header);
+        }
         let index = reply.index as usize;
         let range = widen(0, 1, u64::from(header.shard_len));
-        let checked = sound::check(&header, index, &range, &reply, &payload);
-        self.cache.note(&stripe, |known| {
-            known.header = Some(header.clone());
-            if checked.is_ok() {
-                known.holders.entry(index).or_default().insert(node);
+        match sound::check(&header, index, &range, &reply, &payload) {
+            Ok(()) => {
+                self.cache.note(&stripe, |known| _ = known.holders.entry(index).or_default().insert(node));
+                self.cache.keep_block(stripe, index, 0, &payload);
             }
-        });
-        self.cache.note_scheme(header.scheme);
-        match checked {
-            Ok(()) => self.cache.keep_block(stripe, index, 0, &payload),
             Err(error) => {
                 tracing::warn!(node = %node.short(), %error, "a node sent a damaged block");
                 self.report_damage(node, stripe, index);

@@ -190,7 +190,7 @@ pub(super) async fn read_all(nodes: &Nodes, census: &Census) -> anyhow::Result<u
 
 async fn read(nodes: &Nodes, stripe: StripeId, index: usize, node: NodeId) -> anyhow::Result<u64> {
     let node = nodes.running().find(|running| running.id() == node).context("the node has gone")?;
-    let request = wire::GetShard { stripe: raw(&stripe), index: Some(index as u32), offset: 0, length: 0 };
+    let request = wire::GetShard { stripe: raw(&stripe), index: Some(index as u32), ..Default::default() };
     let (reply, shard) = call(nodes, node, request::Kind::GetShard(request)).await?;
     let reply::Kind::GetShard(reply) = reply else { bail!("a node gave another kind of answer") };
     let header = SignedHeader::decode_known(reply.header, &stripe)?;

@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
 
 use bytes::Bytes;
+use futures_util::StreamExt;
 use potluck_proto::id::{Digest, NodeId, StripeId};
 use potluck_proto::sweep::Sweep;
 use potluck_proto::wire;
@@ -84,7 +85,8 @@ impl Session {
         let losses = self.losses(state, &broken).await?;
         let mut sparse = Vec::new();
         let mut plan = Plan { stripes: needed.len() as u64, needed: needed.values().sum(), losses, ..Plan::default() };
-        for (stripe, header) in self.headers(needed.keys().copied()).await {
+        let mut headers = self.headers(needed.keys().copied().collect());
+        while let Some((stripe, header)) = headers.next().await {
             // What cannot be had now stays where it is.
             let Ok(header) = header else {
                 plan.lost.insert(stripe);
@@ -134,7 +136,8 @@ impl Session {
         sweep: u64,
     ) -> Result<Lost, SessionError> {
         let (mut old, mut lost) = (BTreeMap::new(), Lost::default());
-        for (stripe, header) in self.headers(stripes).await {
+        let mut headers = self.headers(stripes.collect());
+        while let Some((stripe, header)) = headers.next().await {
             match header {
                 Ok(header) if header.born >= sweep => {}
                 Ok(header) => _ = old.insert(stripe, header.scheme.degraded_minimum()),

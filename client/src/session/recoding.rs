@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, HashSet};
 
-use futures_util::stream::{self, StreamExt};
+use futures_util::stream::{self, BoxStream, StreamExt};
 use potluck_proto::id::StripeId;
 use potluck_proto::stripe::{Scheme, SignedHeader};
 
@@ -56,23 +56,23 @@ impl Session {
         Ok((needed, broken))
     }
 
-    /// The headers of stripes.
-    pub(super) async fn headers(
-        &self,
-        stripes: impl Iterator<Item = StripeId>,
-    ) -> Vec<(StripeId, Result<SignedHeader, ReadError>)> {
+    /// The headers of stripes, as they come: all of a large vault's together would fill the memory.
+    pub(super) fn headers(&self, stripes: Vec<StripeId>) -> BoxStream<'_, (StripeId, Result<SignedHeader, ReadError>)> {
         let cluster = &self.inner.cluster;
-        let headers = stream::iter(stripes).map(|stripe| async move { (stripe, cluster.header(stripe).await) });
-        headers.buffer_unordered(HEADERS).collect().await
+        let headers = stream::iter(stripes).map(move |stripe| async move { (stripe, cluster.header(stripe).await) });
+        headers.buffer_unordered(HEADERS).boxed()
     }
 
     /// What of a state, and of its snapshots, bears fewer losses than the scheme of new data. Looks at all of their trees.
     pub async fn weak(&self, state: &State) -> Result<Weak, SessionError> {
         let ((needed, broken), goal) = (self.needed(state).await?, self.scheme());
-        let headers = self.headers(needed.keys().copied()).await.into_iter();
-        // A stripe that nobody knows is weak: it is moved, or named as what it is.
-        let weak = headers.filter(|(_, header)| header.as_ref().map_or(true, |header| header.scheme.m() < goal.m()));
-        let stripes: HashSet<StripeId> = weak.map(|(stripe, _)| stripe).collect();
+        let (mut headers, mut stripes) = (self.headers(needed.keys().copied().collect()), HashSet::new());
+        while let Some((stripe, header)) = headers.next().await {
+            // A stripe that nobody knows is weak: it is moved, or named as what it is.
+            if !header.is_ok_and(|header| header.scheme.m() >= goal.m()) {
+                stripes.insert(stripe);
+            }
+        }
         let bytes = stripes.iter().filter_map(|stripe| needed.get(stripe)).sum();
         Ok(Weak { bytes, stripes, unread: broken.len() as u64 })
     }
@@ -100,8 +100,11 @@ impl Session {
         if let Some(part) = broken.pop() {
             return Err(part.why);
         }
-        let headers = self.headers(needed.into_keys()).await.into_iter();
-        Ok(headers.filter_map(|(_, header)| Some(header.ok()?.scheme)).min_by_key(|scheme| scheme.m()))
+        let (mut headers, mut weakest) = (self.headers(needed.into_keys().collect()), None);
+        while let Some((_, header)) = headers.next().await {
+            weakest = weakest.into_iter().chain(header.map(|header| header.scheme)).min_by_key(|scheme| scheme.m());
+        }
+        Ok(weakest)
     }
 
     /// Fewest shards that a stripe of the vault has, as far as this device knows.

@@ -309,6 +309,7 @@ impl Round<'_> {
             let length = stretch(whole - had, core.since_client());
             pace_for(core, shard_cost(length), urgent).await;
             let call = request::Kind::GetShard(wire::GetShard {
+                header_only: false,
                 stripe: Bytes::copy_from_slice(stripe.as_bytes()),
                 index: Some(index as u32),
                 offset: had as u64,

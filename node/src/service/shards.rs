@@ -17,7 +17,7 @@ use crate::metrics::label::FoundBy;
 use crate::node::Core;
 use crate::repair::rebuild::live_indices;
 use crate::store::segments::SegmentStore;
-use crate::store::{Check, Held, ShardKey, ShardState, StoreError};
+use crate::store::{Check, Held, ShardKey, ShardRead, ShardState, StoreError};
 use crate::{sweeps, trash};
 
 pub(super) fn refuse(error: StoreError) -> wire::Error {
@@ -167,7 +167,7 @@ pub(super) async fn get(core: &Arc<Core>, caller: &Caller, call: wire::GetShard)
         core.serves_client();
     }
     let stripe: StripeId = wire::id("stripe", &call.stripe)?;
-    let (read, index) = work(core, move |core| {
+    let (reply, payload) = work(core, move |core| {
         let held = core.store.held(&stripe);
         let live_first = |held: &&Held| held.state != ShardState::Live;
         let wanted = match call.index {
@@ -181,6 +181,11 @@ pub(super) async fn get(core: &Arc<Core>, caller: &Caller, call: wire::GetShard)
         if reader.is_none() && core.sweeps.has_condemned(&stripe) {
             return Err(condemned());
         }
+        let index = wanted.index as u32;
+        if call.header_only {
+            let header = core.store.header(&stripe).map_err(refuse)?.bytes().clone();
+            return Ok((wire::GetShardReply { header, index, ..Default::default() }, Vec::new()));
+        }
         let end = match call.length {
             0 => u64::from(wanted.len),
             length => call.offset.saturating_add(length),
@@ -191,7 +196,10 @@ pub(super) async fn get(core: &Arc<Core>, caller: &Caller, call: wire::GetShard)
             && core.store.header(&stripe).is_ok_and(|header| core.sweeps.condemns_held(&header));
         let read = if is_condemned { SegmentStore::peek } else { SegmentStore::read };
         match read(&core.store, key, call.offset..end, Check::Reader) {
-            Ok(read) => Ok((read, wanted.index)),
+            Ok(ShardRead { header, tree, offset, data }) => {
+                let chaining_values = Bytes::copy_from_slice(tree.as_bytes());
+                Ok((wire::GetShardReply { header, index, offset, chaining_values }, vec![data]))
+            }
             Err(error) => {
                 if error.lost() {
                     core.found_corrupt(stripe, FoundBy::Read);
@@ -201,13 +209,7 @@ pub(super) async fn get(core: &Arc<Core>, caller: &Caller, call: wire::GetShard)
         }
     })
     .await?;
-    let reply = wire::GetShardReply {
-        header: read.header,
-        index: index as u32,
-        offset: read.offset,
-        chaining_values: Bytes::copy_from_slice(read.tree.as_bytes()),
-    };
-    Ok(Answer { reply: reply::Kind::GetShard(reply), payload: vec![read.data] })
+    Ok(Answer { reply: reply::Kind::GetShard(reply), payload })
 }
 
 pub(super) async fn have(

@@ -215,7 +215,7 @@ async fn a_whole_shard_is_reserved_for_at_its_full_length() {
     assert!(node.core().store.put(&header, 0, &data, &tree, 0).unwrap());
     let service = NodeService(Arc::downgrade(node.core()));
     let reserved = |stripe: &[u8], index, length| {
-        let call = wire::GetShard { stripe: Bytes::copy_from_slice(stripe), index, offset: 0, length };
+        let call = wire::GetShard { stripe: Bytes::copy_from_slice(stripe), index, length, ..Default::default() };
         service.answer_bytes(&request::Kind::GetShard(call))
     };
     let held = header.id();
