@@ -67,7 +67,7 @@ pub use self::quota::Quota;
 pub use self::reader::{Differences, Listing, Reader, Scan};
 pub use self::recoding::Weak;
 pub use self::setup::Recovered;
-pub use self::snapshots::{Draft, Kept};
+pub use self::snapshots::{Draft, Kept, Unlisted};
 pub use self::state::{Freshness, Rollback, State};
 pub use self::writer::{CHECKPOINT_INTERVAL, Committed, Meta, Preparing, Stored, Writer};
 

@@ -32,7 +32,7 @@ use potluck_proto::id::ChunkId;
 
 use self::entry::ChunkRef;
 use self::keys::VaultKeys;
-use self::pointer::{PendingPointer, Place, Unsealed};
+use self::pointer::{PendingPointer, Place, StripeRef, Unsealed};
 
 /// Why something in a vault could not be read or written.
 #[derive(Debug, thiserror::Error)]
@@ -65,6 +65,14 @@ pub enum VaultError {
         /// What is wrong with it.
         source: DecodeError,
     },
+    /// What was about to be written could not be read again. It was not written.
+    #[error("{what} cannot be stored, as it could not be read again: {source}. Nothing of it was committed")]
+    Unwritable {
+        /// The kind of thing.
+        what: &'static str,
+        /// What is wrong with it.
+        source: DecodeError,
+    },
     /// Changes to a tree must come sorted by path, each path once. The old tree stands.
     #[error("changes are not sorted by path: {0:?} comes after a path that is not smaller")]
     Unsorted(String),
@@ -86,6 +94,9 @@ pub trait StoredObject: Sync {
     /// Its plaintext, if it is to lie at `place`. [`Unsealed`] when it points into a stripe that has no id yet and is
     /// not the one at `place`: wait for that stripe and try again.
     fn encode(&self, place: &dyn Place) -> Result<Vec<u8>, Unsealed>;
+
+    /// Runs its decoder on what [`StoredObject::encode`] gave for the stripe `container`.
+    fn read_back(&self, plain: &[u8], container: StripeRef) -> Result<(), VaultError>;
 
     /// Whether so much hangs on it that it is to bear more losses than data does ([`pack::spine_scheme`]).
     fn is_spine(&self) -> bool {
@@ -138,6 +149,11 @@ pub trait Relocate: NodeStore {
 /// Wraps an error of reading `what`.
 pub(crate) fn unreadable(what: &'static str) -> impl Fn(DecodeError) -> VaultError {
     move |source| VaultError::Decode { what, source }
+}
+
+/// Wraps an error of reading `what` back before it is written.
+pub(crate) fn unwritable(what: &'static str) -> impl Fn(DecodeError) -> VaultError {
+    move |source| VaultError::Unwritable { what, source }
 }
 
 #[cfg(test)]

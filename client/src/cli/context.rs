@@ -136,9 +136,16 @@ impl<'a> Context<'a> {
 
     /// All snapshots, for a command that only reads: where a part of their list cannot be read, it goes on with the others.
     pub(super) async fn snapshots(&self, session: &Session, state: &State) -> Result<Vec<Kept>, SessionError> {
-        let (kept, missing) = session.snapshots_that_are_listed(state).await?;
-        if missing > 0 {
-            let missing = human::count(missing, "snapshot");
+        let (kept, unlisted) = session.snapshots_that_are_listed(state).await?;
+        for key in &unlisted.unreadable {
+            self.screen.warn(format!(
+                "the snapshot {} cannot be read and is left out here. A newer version may read it; 'potluck prune \
+                 --accept-loss snapshots' lets go of it",
+                human::name(key)
+            ));
+        }
+        if unlisted.lost > 0 {
+            let missing = human::count(unlisted.lost, "snapshot");
             self.screen
                 .warn(format!("a part of the list of snapshots cannot be read: up to {missing} may be missing here"));
         }

@@ -131,7 +131,14 @@ async fn add(context: &Context<'_>, add: Add) -> anyhow::Result<u8> {
 async fn list(context: &Context<'_>) -> anyhow::Result<u8> {
     let session = context.open().await?;
     let state = context.state(&session, false).await?;
-    let (devices, screen, now_ms) = (session.devices(&state).await?, context.screen, session.now_ms());
+    let (devices, unlisted) = session.devices_that_are_listed(&state).await?;
+    let (screen, now_ms) = (context.screen, session.now_ms());
+    if unlisted.lost > 0 {
+        screen.warn("a part of the list of devices cannot be read: some may be missing here");
+    }
+    for name in unlisted.devices() {
+        screen.warn(format!("the entry of {name:?} cannot be read: 'potluck device add' and 'revoke' take its name"));
+    }
     if screen.json {
         devices.iter().try_for_each(|device| screen.object(&object(device, now_ms)))?;
     } else if devices.is_empty() {
@@ -167,7 +174,11 @@ async fn revoke(context: &Context<'_>, revoke: Revoke) -> anyhow::Result<u8> {
     let session = context.open().await?;
     let state = context.state(&session, false).await?;
     let (name, screen) = (&revoke.name, context.screen);
-    if !session.devices(&state).await?.iter().any(|device| device.name == *name) {
+    let (devices, unlisted) = session.devices_that_are_listed(&state).await?;
+    let is_known = devices.into_iter().map(|device| device.name).chain(unlisted.devices()).any(|known| known == *name);
+    if !is_known && unlisted.lost > 0 {
+        screen.warn(format!("the list of devices cannot be read: see that {name:?} is spelt as it was let in"));
+    } else if !is_known {
         let what = "'potluck device list' shows those that were. One that was set up with the vault's words knows its secret, which cannot be \
                     taken back: if a thief may know its passphrase, make a new vault";
         return Err(Usage(format!("no device was let in as {name:?}: {what}")).into());

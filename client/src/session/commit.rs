@@ -18,9 +18,9 @@ use super::state::{Freshness, Heads};
 use super::writer::{Committed, Writer};
 use super::{Progress, SessionError};
 use crate::cluster::{Stale, WriteHeadError};
-use crate::vault::NodeStore;
 use crate::vault::commit::{Commit, PARENTS_LIMIT, RootPointer};
 use crate::vault::tree::{Root, Subtree};
+use crate::vault::{NodeStore, unwritable};
 
 /// How often a commit is tried while others are faster.
 const ATTEMPTS: u32 = 8;
@@ -255,6 +255,8 @@ impl Writer {
             root: sealed,
         };
         let head = head.sign(&inner.secrets.device);
+        SignedHead::decode(head.bytes().clone()).map_err(unwritable("the new state"))?;
+        RootPointer::open(&inner.keys, &head.root)?;
         // From here on the counter is used, whatever happens. After a checkpoint of this writer that is written down already; but a guest's
         // number is one for ever, so that it must know how far it has counted.
         if self.acknowledged.take().is_none() || self.session.is_guest() {

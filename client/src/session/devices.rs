@@ -11,10 +11,10 @@ use potluck_proto::id::DeviceId;
 use potluck_proto::wire;
 
 use super::home::valid_name;
-use super::{Session, SessionError, State};
+use super::{Session, SessionError, State, Unlisted};
 use crate::vault::entry::{Content, Entry, Kind};
 use crate::vault::token::DeviceToken;
-use crate::vault::unreadable;
+use crate::vault::unwritable;
 
 /// What the keys of devices begin with in the tree of snapshots.
 const FOLDER: &str = "device/";
@@ -34,24 +34,35 @@ fn key(name: &str) -> Bytes {
     [FOLDER, name].concat().into()
 }
 
+fn name_of(key: &[u8]) -> String {
+    String::from_utf8_lossy(key.strip_prefix(FOLDER.as_bytes()).unwrap_or(key)).into_owned()
+}
+
+impl Unlisted {
+    /// The names of the devices whose entries cannot be read.
+    pub fn devices(&self) -> impl Iterator<Item = String> {
+        self.unreadable.iter().map(|key| name_of(key))
+    }
+}
+
 /// How long it may take to take in what a device has written, before it is revoked.
 const BEFORE: Duration = Duration::from_secs(15);
 
 impl Session {
     /// The devices that the vault's owner has let in with tokens, by name. Those that were set up with the vault's words are not among them.
     pub async fn devices(&self, state: &State) -> Result<Vec<Device>, SessionError> {
-        let reader = self.reader(&State { root: state.snapshots.clone(), ..state.clone() });
+        Ok(self.devices_that_are_listed(state).await?.0)
+    }
+
+    /// As [`Session::devices`], and what cannot be read of their list.
+    pub async fn devices_that_are_listed(&self, state: &State) -> Result<(Vec<Device>, Unlisted), SessionError> {
         let table = self.inner.cluster.members().view().table;
-        let (mut scan, mut devices) = (reader.scan(FOLDER.into()), Vec::new());
-        while let Some((key, entry)) = scan.next().await? {
-            let (Some(name), Content::Inline(cert)) = (key.strip_prefix(FOLDER.as_bytes()), &entry.content) else {
-                continue;
-            };
-            let cert = DeviceCert::decode(cert).map_err(unreadable("a device's certificate"))?;
-            let revoked = table.revoked(&cert);
-            devices.push(Device { name: String::from_utf8_lossy(name).into_owned(), cert, revoked });
-        }
-        Ok(devices)
+        let read = |key: &Bytes, entry: &Entry| {
+            let Content::Inline(cert) = &entry.content else { return Ok(None) };
+            let cert = DeviceCert::decode(cert)?;
+            Ok(Some(Device { name: name_of(key), revoked: table.revoked(&cert), cert }))
+        };
+        self.list_records(state, FOLDER, true, read).await
     }
 
     /// Lets a device in, until `expires_ms` (0: no end), and gives the token that sets it up. The same again gives the same token again.
@@ -78,6 +89,7 @@ impl Session {
             Some(known) if known.cert.rights() == rights && known.cert.expires_ms() == expires_ms => known.cert,
             Some(_) => return Err(refused("there is one of this name, with other rights or another end")),
             None => {
+                DeviceCert::decode(cert.as_bytes()).map_err(unwritable("the device's certificate"))?;
                 let entry = Entry::inline(Kind::File, cert.as_bytes().clone());
                 writer.change_snapshots(vec![(key(name), Some(entry))]).await?;
                 writer.commit().await?;

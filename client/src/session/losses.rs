@@ -154,10 +154,12 @@ impl Losses {
 impl Session {
     /// What these broken parts make a state lack. What is wrong in another way is passed over.
     pub(super) async fn losses(&self, state: &State, broken: &[Broken]) -> Result<Losses, SessionError> {
-        let lost = broken.iter().filter(|part| is_loss(&part.why));
+        // In the list of snapshots a single entry leads to more, too.
+        let leads_on = |part: &&Broken| part.object.is_some() || part.whose == Whose::Snapshots;
+        let lost: Vec<&Broken> = broken.iter().filter(leads_on).filter(|part| is_loss(&part.why)).collect();
+        let Some(why) = lost.first().map(|part| reason(&part.why)) else { return Ok(Losses::default()) };
         let lost: HashMap<PendingPointer, &SessionError> =
-            lost.filter_map(|part| Some((part.object?, &part.why))).collect();
-        let Some(why) = lost.values().next().map(|why| reason(why)) else { return Ok(Losses::default()) };
+            lost.iter().filter_map(|part| Some((part.object?, &part.why))).collect();
         let (reader, keys) = (self.reader(state), &self.inner.keys);
         let (objects, mut sound) = (lost.keys().copied().collect::<HashSet<_>>(), HashSet::new());
         let (away, passing) = self.who_may_have(&lost).await;

@@ -358,7 +358,7 @@ async fn added<S: NodeStore>(
         {
             // Its time would else come, and that of many more that were all made today.
             let after_ms = if snapshot.is_ahead(now_ms) { NEVER } else { after_ms.max(snapshot.after_ms.min(now_ms)) };
-            let entry = Snapshot { after_ms, ..snapshot }.entry();
+            let entry = Snapshot { after_ms, ..snapshot.clipped() }.entry();
             // No commit could hold one that is too long: it would keep everybody from the vault.
             if entry.check().is_ok() {
                 added.insert(key, entry);

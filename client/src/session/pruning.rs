@@ -20,7 +20,7 @@ use super::{Kept, Losses, Moved, Progress, Session, SessionError, State};
 use crate::cluster::ReadError;
 use crate::vault::commit::{Commit, RootPointer};
 use crate::vault::pointer::PendingPointer;
-use crate::vault::{VaultError, unreadable};
+use crate::vault::{VaultError, unreadable, unwritable};
 
 /// Commits of so many milliseconds are looked at for snapshots that were let go of, a day more than what nodes keep in their trash unless
 /// configured, and at most so many; the last [`ANCESTORS`] in any case.
@@ -167,7 +167,7 @@ impl Session {
         let (reader, keys) = (self.reader(state), &self.inner.keys);
         let same = |kept: &Kept| {
             let files = kept.snapshot.files.as_ref().map(|root| root.id);
-            (kept.snapshot.time_ms, kept.snapshot.host.clone(), files)
+            (kept.snapshot.time_ms, kept.snapshot.clone().clipped().host, files)
         };
         let mut known: BTreeSet<_> = self.snapshots_that_are_listed(state).await?.0.iter().map(same).collect();
         let mut commits: VecDeque<Commit> = VecDeque::new();
@@ -220,7 +220,9 @@ impl Writer {
         let number = self.joined.sweep.0 + 1;
         self.upload.name_sweep(number);
         let needed = self.needed(progress).await?;
-        let list = self.upload.put_plain(Sweep::new(number, &needed).encode()).await?;
+        let list = Sweep::new(number, &needed).encode();
+        Sweep::decode(&list).map_err(unwritable("the list of what is needed"))?;
+        let list = self.upload.put_plain(list).await?;
         self.joined.sweep = (number, Digest(list.0));
         self.dirty = true;
         self.moved = true;
@@ -235,7 +237,7 @@ impl Writer {
     /// [`Writer::check_left`] says before what is gone.
     pub async fn bring_back(&mut self, forgotten: &Kept) -> Result<Kept, SessionError> {
         self.joined.mixed = true;
-        self.enter(forgotten.by, None, forgotten.snapshot.clone()).await
+        self.enter(forgotten.by, None, forgotten.snapshot.clone().clipped()).await
     }
 
     /// An error if some of a snapshot that was let go of is gone. The rest is held on to.

@@ -6,17 +6,19 @@
 use std::io::Read;
 
 use bytes::Bytes;
+use potluck_proto::encoding::DecodeError;
 use potluck_proto::id::DeviceId;
 
 use super::holes::{Holes, ZerosId};
 use super::merging::{guest_folder, guest_of};
 use super::writer::{HELD_BACK, Preparing, Stored, Writer};
 use super::{Progress, Reader, Session, SessionError, State};
+use crate::vault::attributes::Attributes;
 use crate::vault::content::{Piece, Pieces};
 use crate::vault::entry::{Entry, Kind};
 use crate::vault::snapshot::Snapshot;
 use crate::vault::tree::{self, Change, Root};
-use crate::vault::{VaultError, seal, unreadable};
+use crate::vault::{VaultError, seal, unwritable};
 
 /// A snapshot of a vault.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -31,6 +33,15 @@ pub struct Kept {
     pub by: Option<DeviceId>,
 }
 
+/// What a list of snapshots or of devices lacks.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Unlisted {
+    /// Entries in parts of the list that cannot be read.
+    pub lost: u64,
+    /// The keys of entries that are there, and that this program cannot read.
+    pub unreadable: Vec<Bytes>,
+}
+
 impl State {
     /// The vault as if a snapshot's files were all that it holds.
     #[must_use]
@@ -43,40 +54,54 @@ impl State {
 }
 
 impl Session {
-    /// All snapshots of a state, the oldest first. An error if a part of their list cannot be read.
+    /// All snapshots of a state that this program can read, the oldest first. An error if a part of their list is lost.
     pub async fn snapshots(&self, state: &State) -> Result<Vec<Kept>, SessionError> {
         Ok(self.list_snapshots(state, false).await?.0)
     }
 
-    /// As [`Session::snapshots`], without those in parts of the list that cannot be read, and how many these may be.
-    pub async fn snapshots_that_are_listed(&self, state: &State) -> Result<(Vec<Kept>, u64), SessionError> {
+    /// As [`Session::snapshots`], without those in parts of the list that cannot be read, and what it lacks.
+    pub async fn snapshots_that_are_listed(&self, state: &State) -> Result<(Vec<Kept>, Unlisted), SessionError> {
         self.list_snapshots(state, true).await
     }
 
-    async fn list_snapshots(&self, state: &State, skip: bool) -> Result<(Vec<Kept>, u64), SessionError> {
-        let reader = self.reader(&State { root: state.snapshots.clone(), ..state.clone() });
-        let (mut scan, mut kept, mut missing) = (reader.scan(Bytes::new()), Vec::new(), 0);
-        loop {
-            let (key, entry) = match scan.next().await {
-                Ok(Some(found)) => found,
-                Ok(None) => break,
-                Err(error) => match scan.skip().filter(|_| skip) {
-                    Some(part) => {
-                        missing += part.entries;
-                        continue;
-                    }
-                    None => return Err(error),
-                },
-            };
-            if entry.kind == Kind::Snapshot {
-                let snapshot = Snapshot::of(&entry).map_err(unreadable("a snapshot"))?;
-                kept.push(Kept { id: snapshot.id(&self.inner.keys), by: guest_of(&key), key, snapshot });
-            }
-        }
+    async fn list_snapshots(&self, state: &State, skip: bool) -> Result<(Vec<Kept>, Unlisted), SessionError> {
+        let read = |key: &Bytes, entry: &Entry| {
+            let snapshot = (entry.kind == Kind::Snapshot).then(|| Snapshot::of(entry)).transpose()?;
+            Ok(snapshot.map(|snapshot| Kept {
+                id: snapshot.id(&self.inner.keys),
+                by: guest_of(key),
+                key: key.clone(),
+                snapshot,
+            }))
+        };
+        let (mut kept, unlisted) = self.list_records(state, "", skip, read).await?;
         // Those of guests are in folders of their own, and a clock may have been set back.
         let now_ms = self.now_ms();
         kept.sort_by_key(|kept| kept.snapshot.made_ms(now_ms));
-        Ok((kept, missing))
+        Ok((kept, unlisted))
+    }
+
+    /// What `read` makes of the entries under `prefix` in the tree of snapshots. An entry that it refuses is stepped
+    /// over, and with `skip` a part of the tree that cannot be read is, too.
+    pub(super) async fn list_records<T>(
+        &self,
+        state: &State,
+        prefix: &'static str,
+        skip: bool,
+        read: impl Fn(&Bytes, &Entry) -> Result<Option<T>, DecodeError>,
+    ) -> Result<(Vec<T>, Unlisted), SessionError> {
+        let reader = self.reader(&State { root: state.snapshots.clone(), ..state.clone() });
+        let (mut scan, mut records, mut unlisted) = (reader.scan(prefix.into()), Vec::new(), Unlisted::default());
+        loop {
+            match scan.next().await {
+                Ok(Some((key, entry))) => match read(&key, &entry) {
+                    Ok(record) => records.extend(record),
+                    Err(_) => unlisted.unreadable.push(key),
+                },
+                Ok(None) => return Ok((records, unlisted)),
+                Err(error) => unlisted.lost += scan.skip().filter(|_| skip).ok_or(error)?.entries,
+            }
+        }
     }
 
     /// Whether this device may build upon a snapshot: the owner's devices do on those of each other, a guest on its own alone. What another
@@ -163,6 +188,9 @@ impl Writer {
 
     /// Puts an entry into a draft, or takes one out of it. Keys must come in order.
     pub async fn draw(&mut self, draft: &mut Draft, key: Bytes, entry: Option<Entry>) -> Result<(), SessionError> {
+        if let Some(Err(source)) = entry.as_ref().map(Attributes::of) {
+            return Err(VaultError::Entry { path: String::from_utf8_lossy(&key).into(), source }.into());
+        }
         draft.changes.push((key, entry));
         if draft.changes.len() >= HELD_BACK { self.fold_draft(draft).await } else { Ok(()) }
     }
@@ -189,7 +217,7 @@ impl Writer {
     /// Puts a snapshot in the place of `former`. It stays that of whoever made it.
     pub async fn replace(&mut self, former: &Kept, snapshot: Snapshot) -> Result<Kept, SessionError> {
         self.session.may_remove()?;
-        self.enter(former.by, Some(former.key.clone()), snapshot).await
+        self.enter(former.by, Some(former.key.clone()), snapshot.clipped()).await
     }
 
     /// Puts a snapshot among the others, in the place of `former` if there is one. `by`: the guest that made it.
@@ -199,6 +227,7 @@ impl Writer {
         former: Option<Bytes>,
         snapshot: Snapshot,
     ) -> Result<Kept, SessionError> {
+        snapshot.check().map_err(unwritable("the snapshot"))?;
         let keys = self.session.inner.keys.clone();
         let (id, key) = (snapshot.id(&keys), self.session.snapshot_key(&snapshot, by));
         let former = former.filter(|former| *former != key).map(|former| (former, None));

@@ -26,6 +26,7 @@ use crate::vault::snapshot::Snapshot;
 use crate::vault::tree;
 
 pub(crate) mod losses;
+mod records;
 mod together;
 
 /// Three nodes, of which two are a quorum, and a device.

@@ -12,7 +12,7 @@ use super::cipher::{self, NONCE_LEN};
 use super::keys::{KEY_LEN, VaultKeys};
 use super::pointer::{PendingPointer, Place, Pointer, StripeRef, Unsealed};
 use super::tree::{Root, Subtree};
-use super::{NodeStore, StoredObject, VaultError, unreadable};
+use super::{NodeStore, StoredObject, VaultError, unreadable, unwritable};
 
 /// Newest format version of a commit.
 pub const COMMIT_VERSION: u16 = 1;
@@ -67,7 +67,8 @@ pub struct RootPointer {
     pub pointer: Pointer,
 }
 
-fn clipped(text: &str) -> &str {
+/// A host name, cut to [`HOST_LIMIT`].
+pub(super) fn clipped(text: &str) -> &str {
     let mut end = text.len().min(HOST_LIMIT);
     while !text.is_char_boundary(end) {
         end -= 1;
@@ -160,6 +161,10 @@ impl StoredObject for Commit {
         self.vector.encode(&mut encoder);
         encoder.u64(self.time_ms).bytes(clipped(&self.host).as_bytes());
         Ok(encoder.into_bytes())
+    }
+
+    fn read_back(&self, plain: &[u8], container: StripeRef) -> Result<(), VaultError> {
+        Self::decode(plain, container).map(drop).map_err(unwritable("a commit"))
     }
 }
 

@@ -16,7 +16,7 @@ use super::entry::{ChunkRef, Content, DIRECT_LIMIT, Entry, INLINE_LIMIT, Kind, L
 use super::keys::VaultKeys;
 use super::pointer::{PendingPointer, Place, StripeRef, Unsealed};
 use super::seal::ReadyChunk;
-use super::{NodeStore, Relocate, StoredObject, VaultError, unreadable};
+use super::{NodeStore, Relocate, StoredObject, VaultError, unreadable, unwritable};
 
 /// References in a full list: about 500 MiB of file.
 pub const LIST_LEN: usize = 1000;
@@ -74,6 +74,10 @@ impl StoredObject for List {
         encoder.u16(LIST_VERSION).u8(self.depth).varint(self.refs.len() as u64);
         self.refs.iter().try_for_each(|item| item.encode(&mut encoder, place))?;
         Ok(encoder.into_bytes())
+    }
+
+    fn read_back(&self, plain: &[u8], container: StripeRef) -> Result<(), VaultError> {
+        Self::decode(plain, container).map(drop).map_err(unwritable("a chunk list"))
     }
 
     fn is_spine(&self) -> bool {

@@ -16,9 +16,9 @@ use potluck_proto::id::{ChunkId, StripeId};
 use potluck_proto::key::SecretKey;
 use potluck_proto::stripe::{DATA_LIMIT, Scheme, SignedHeader, StripeHeader, padded_len, shard_len};
 
-use super::StoredObject;
 use super::pointer::{Location, PendingPointer, Place, StripeRef, Unsealed};
 use super::seal::{ReadyChunk, SealError, Sealer};
+use super::{StoredObject, VaultError};
 
 /// Bytes of buffers of stripes that are on the ring, kept for the next ones: fresh memory of this size costs as much as
 /// coding.
@@ -102,12 +102,13 @@ impl Packer {
         Some(PendingPointer { stripe: StripeRef::Open(self.sequence), offset, len, hash: chunk.hash })
     }
 
-    /// Encodes an object, whose id is `id`, for the open stripe, seals it, and puts it there.
-    pub fn place(&mut self, sealer: &mut Sealer, id: ChunkId, object: &dyn StoredObject) -> Result<Placed, SealError> {
+    /// Encodes an object, whose id is `id`, for the open stripe, reads it back, seals it, and puts it there.
+    pub fn place(&mut self, sealer: &mut Sealer, id: ChunkId, object: &dyn StoredObject) -> Result<Placed, VaultError> {
         let plain = match object.encode(self) {
             Ok(plain) => plain,
             Err(unsealed) => return Ok(Placed::Waits(unsealed)),
         };
+        object.read_back(&plain, StripeRef::Open(self.sequence))?;
         let chunk = sealer.seal_object(id, &plain)?;
         Ok(self.append(&chunk).map_or(Placed::Full, Placed::At))
     }
@@ -313,7 +314,7 @@ mod tests {
     use crate::vault::keys::VaultSecret;
     use crate::vault::pointer::{PendingPointer, Place, StripeRef, Unsealed};
     use crate::vault::seal::{Opener, Sealer};
-    use crate::vault::{StoredObject, VaultKeys};
+    use crate::vault::{StoredObject, VaultError, VaultKeys};
 
     const PARENT: ChunkId = ChunkId([1; 32]);
 
@@ -328,6 +329,10 @@ mod tests {
             let mut encoder = potluck_proto::encoding::Encoder::new();
             self.0.encode(&mut encoder, place)?;
             Ok(encoder.into_bytes())
+        }
+
+        fn read_back(&self, _: &[u8], _: StripeRef) -> Result<(), VaultError> {
+            Ok(())
         }
     }
 

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
 use potluck_proto::id::DeviceId;
 
-use super::commit::HOST_LIMIT;
+use super::commit::{HOST_LIMIT, clipped};
 use super::entry::{ChunkRef, Content, ENTRY_LIMIT, Entry, Kind};
 use super::keys::VaultKeys;
 use super::path::PATH_LIMIT;
@@ -85,7 +85,27 @@ impl Snapshot {
         Entry { size, content, other, ..Entry::inline(Kind::Snapshot, Bytes::new()) }
     }
 
-    /// Reads an entry.
+    /// An error unless every version can read its entry.
+    pub fn check(&self) -> Result<(), DecodeError> {
+        let too_long = |field| Err(DecodeError::Invalid { field, why: "longer than its limit" });
+        if self.host.len() > HOST_LIMIT {
+            return too_long("host");
+        }
+        if self.paths.iter().any(|path| path.len() > PATH_LIMIT) {
+            return too_long("path");
+        }
+        Self::of(&self.entry()).map(drop)
+    }
+
+    /// The same with host and paths cut to their limits. Its files keep their names.
+    #[must_use]
+    pub fn clipped(mut self) -> Self {
+        self.host.truncate(clipped(&self.host).len());
+        self.paths.iter_mut().for_each(|path| path.truncate(PATH_LIMIT));
+        self
+    }
+
+    /// Reads an entry. Host and paths may be longer than their limits: version 0.1.0 wrote such.
     pub fn of(entry: &Entry) -> Result<Self, DecodeError> {
         let value = |wanted| entry.other.iter().find(|(tag, _)| *tag == wanted).map(|(_, value)| Decoder::new(value));
         let missing = || DecodeError::Invalid { field: "snapshot", why: "missing" };
@@ -102,9 +122,9 @@ impl Snapshot {
         let complete = about.u8("complete")? == 1;
         let (left_out, new_bytes) = (about.varint("left out")?, about.varint("new bytes")?);
         let (took_ms, time_ms) = (about.varint("duration")?, about.u64("time")?);
-        let host = about.text("host", HOST_LIMIT)?.to_string();
+        let host = about.text("host", ENTRY_LIMIT)?.to_string();
         let paths = (0..about.count("paths", ENTRY_LIMIT)?)
-            .map(|_| Ok(Bytes::copy_from_slice(about.bytes("path", PATH_LIMIT)?)))
+            .map(|_| Ok(Bytes::copy_from_slice(about.bytes("path", ENTRY_LIMIT)?)))
             .collect::<Result<_, DecodeError>>()?;
         let tags = (0..about.count("tags", TAGS_LIMIT)?)
             .map(|_| Ok(about.text("tag", TAG_LIMIT)?.to_string()))

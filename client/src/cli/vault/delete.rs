@@ -25,8 +25,8 @@ pub(in crate::cli) struct Delete {
 }
 
 /// The devices that are still let in. Readers are among them: once their list is gone, nobody can send them away.
-fn let_in(devices: Vec<Device>) -> Vec<String> {
-    devices.into_iter().filter(|device| !device.revoked).map(|device| device.name).collect()
+fn let_in(devices: Vec<Device>) -> impl Iterator<Item = String> {
+    devices.into_iter().filter(|device| !device.revoked).map(|device| device.name)
 }
 
 pub(super) async fn delete(context: &Context<'_>, delete: Delete) -> anyhow::Result<u8> {
@@ -36,7 +36,8 @@ pub(super) async fn delete(context: &Context<'_>, delete: Delete) -> anyhow::Res
     }
     let state = context.state(&session, false).await?;
     let snapshots = session.snapshots(&state).await?.len() as u64;
-    let devices = let_in(session.devices(&state).await?);
+    let (devices, unlisted) = session.devices_that_are_listed(&state).await?;
+    let devices: Vec<String> = let_in(devices).chain(unlisted.devices()).collect();
     let name = session.folder().name().to_string();
     let what = format!(
         "{} with {} and {}",

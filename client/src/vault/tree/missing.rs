@@ -9,9 +9,10 @@ use futures_util::future::BoxFuture;
 use super::apply::{Change, rebuild};
 use super::node::{Items, Node, Subtree};
 use super::{Root, Walk};
-use crate::vault::entry::Content;
+use crate::vault::entry::{Content, Kind};
 use crate::vault::keys::VaultKeys;
 use crate::vault::pointer::PendingPointer;
+use crate::vault::snapshot::Snapshot;
 use crate::vault::{NodeStore, VaultError};
 
 /// What cannot be read of one tree, in order of keys.
@@ -19,7 +20,7 @@ use crate::vault::{NodeStore, VaultError};
 pub struct Missing {
     /// Nodes, each with the last key below it; the root's is not known.
     pub(super) nodes: Vec<(Bytes, Subtree)>,
-    /// Files whose bytes cannot be found, as a list of their chunks is lost.
+    /// Files whose bytes cannot be found, as a list of their chunks is lost, and snapshots that cannot be read.
     files: Vec<Bytes>,
     /// Entries that are missing.
     pub entries: u64,
@@ -76,7 +77,9 @@ impl Missing {
                 }
                 Items::Entries(entries) => {
                     for (key, entry) in entries {
-                        if matches!(&entry.content, Content::List { list, .. } if lost.contains(&list.pointer)) {
+                        if matches!(&entry.content, Content::List { list, .. } if lost.contains(&list.pointer))
+                            || (entry.kind == Kind::Snapshot && Snapshot::of(entry).is_err())
+                        {
                             self.files.push(key.clone());
                             (self.entries, self.bytes) = (self.entries + 1, self.bytes + entry.size);
                         }

@@ -8,7 +8,7 @@ use crate::vault::entry::{ENTRY_LIMIT, Entry};
 use crate::vault::keys::VaultKeys;
 use crate::vault::path::PATH_LIMIT;
 use crate::vault::pointer::{PendingPointer, Place, StripeRef, Unsealed};
-use crate::vault::{NodeStore, StoredObject, VaultError, unreadable};
+use crate::vault::{NodeStore, StoredObject, VaultError, unreadable, unwritable};
 
 /// Newest format version of a tree node.
 pub const NODE_VERSION: u16 = 1;
@@ -212,5 +212,9 @@ impl StoredObject for Node {
             }
         }
         Ok(encoder.into_bytes())
+    }
+
+    fn read_back(&self, plain: &[u8], container: StripeRef) -> Result<(), VaultError> {
+        Self::decode(plain, container).map(drop).map_err(unwritable("a tree node"))
     }
 }

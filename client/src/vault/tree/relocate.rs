@@ -82,7 +82,13 @@ async fn entries<S: Relocate + Send>(
     let mut chunks: Vec<&mut ChunkRef> = Vec::new();
     for (_, entry) in items {
         if entry.kind == Kind::Snapshot {
-            let snapshot = Snapshot::of(entry).map_err(unreadable("a snapshot"))?;
+            let snapshot = match Snapshot::of(entry) {
+                Ok(snapshot) => snapshot,
+                Err(why) => {
+                    store.leave(unreadable("a snapshot")(why))?;
+                    continue;
+                }
+            };
             let Some(root) = &snapshot.files else { continue };
             let pointer = node(store, keys, root, known).await?;
             if pointer != root.pointer {
