@@ -36,3 +36,10 @@ case_a_deleted_vault_sends_its_readers_away_too() {
     potluck put f/a secret
     ends 4 potluck cat secret --home friend
 }
+
+case_time_left_counts_what_is_still_to_be_sent() {
+    vault
+    head -c 30M /dev/urandom >f/b
+    ends 0 potluck backup f --limit-upload 4MB --json
+    says '"seconds_left":[3-7]'
+}

@@ -1,5 +1,7 @@
 //! A progress bar on standard error, where a person watches, and objects with `--json`; elsewhere nothing. Whoever waits for long is told for what.
 
+mod backlog;
+
 use std::future::Future;
 use std::pin::pin;
 use std::sync::atomic::Ordering;
@@ -11,6 +13,7 @@ use serde_json::{Value, json};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
+use self::backlog::{Backlog, Look};
 use super::human;
 use super::screen::Screen;
 use crate::session::{Progress, Session};
@@ -87,6 +90,13 @@ struct Transfer {
     age: Duration,
     /// For how long nothing has moved.
     still: Duration,
+    backlog: Backlog,
+}
+
+/// How much the last `time` counts in a speed that is measured for `age`. At first that gives the mean.
+fn weight(time: Duration, age: Duration) -> f64 {
+    let (time, age) = (time.as_secs_f64().max(1e-3), age.as_secs_f64().max(1e-3));
+    (1.0 - (-time / MEMORY.as_secs_f64()).exp()).max(time / age)
 }
 
 impl Transfer {
@@ -97,9 +107,7 @@ impl Transfer {
         (self.age, self.pause) = (self.age + time, self.pause + time);
         // Over a slow line a stripe is done at once after many seconds.
         if done != self.done {
-            let (pause, age) = (self.pause.as_secs_f64().max(1e-3), self.age.as_secs_f64().max(1e-3));
-            // At first: the mean.
-            let news = (1.0 - (-pause / MEMORY.as_secs_f64()).exp()).max(pause / age);
+            let (pause, news) = (self.pause.as_secs_f64().max(1e-3), weight(self.pause, self.age));
             self.rate += (done.saturating_sub(self.done) as f64 / pause - self.rate) * news;
             self.pause = Duration::ZERO;
         }
@@ -120,9 +128,11 @@ impl Transfer {
         if self.pause < PATIENCE { self.rate } else { self.rate.min(mean) }
     }
 
-    /// How long it still takes, once that can be said.
+    /// How long it still takes, once that can be said: reading or sending, whichever ends later.
     fn left(&self, total: u64) -> Option<Duration> {
-        let left = total.saturating_sub(self.done) as f64 / self.speed();
+        let unread = total.saturating_sub(self.done) as f64;
+        let reading = (unread > 0.0).then(|| unread / self.speed());
+        let left = reading.into_iter().chain(self.backlog.left(unread / self.done.max(1) as f64)).reduce(f64::max)?;
         let known = self.age >= FORETOLD && total > 0 && left.is_finite();
         known.then(|| Duration::from_secs_f64(left.clamp(0.0, 1e9)))
     }
@@ -133,13 +143,15 @@ impl Transfer {
             0 => human::size(self.done),
             total => format!("{} of {}", human::size(self.done), human::size(total)),
         }];
+        let left = self.left(total).map(|left| format!("{} left", rough(left)));
         if !self.note.is_empty() {
             parts.push(self.note.clone());
+            parts.extend(left.filter(|_| self.done >= total && self.still < PATIENCE));
         } else if self.still >= PATIENCE {
             parts.push("waiting for nodes".into());
         } else {
             parts.push(human::speed(self.speed() as u64, Duration::from_secs(1)));
-            parts.extend(self.left(total).map(|left| format!("{} left", rough(left))));
+            parts.extend(left);
         }
         if let Some(progress) = &self.progress {
             parts.push(format!("{} sent", human::size(self.sent)));
@@ -226,10 +238,11 @@ impl Meter {
             loop {
                 ticks.tick().await;
                 let mut transfer = locked(&transfer);
-                let (mut done, mut sent) = (bar.position(), 0);
+                let (mut done, mut sent, mut waiting) = (bar.position(), 0, 0);
                 if let Some(progress) = &transfer.progress {
                     done = progress.bytes_read.load(Ordering::Relaxed);
                     sent = progress.bytes_sent.load(Ordering::Relaxed);
+                    waiting = progress.bytes_waiting.load(Ordering::Relaxed);
                     // A file may have grown since it was measured.
                     if bar.length().is_some_and(|total| done > total) {
                         bar.set_length(done);
@@ -239,7 +252,10 @@ impl Meter {
                 let now = Instant::now();
                 let time = now - std::mem::replace(&mut last, now);
                 transfer.step(done, sent, time);
-                if let Some(traffic) = transfer.session.as_ref().map(|session| session.traffic()) {
+                if let Some(session) = &transfer.session {
+                    let (traffic, putting) = (session.traffic(), session.cluster().is_putting());
+                    let more = traffic.saturating_sub(transfer.traffic);
+                    transfer.backlog.step(Look { sent, waiting, putting }, more, time);
                     transfer.hear(traffic, time);
                 }
                 let total = bar.length().unwrap_or(0);
@@ -384,5 +400,18 @@ mod tests {
         // Goes on only once it is told.
         let (tell, told) = oneshot::channel();
         assert_eq!(with_patience(Duration::ZERO, told, || tell.send(2).unwrap()).await, Ok(2));
+    }
+
+    #[test]
+    fn what_is_read_and_not_sent_is_time_left() {
+        let (mut transfer, total) = (Transfer::default(), 40_000_000);
+        // All is read at once, and twice as much leaves in 20 seconds.
+        for tick in 1..200 {
+            transfer.step(total, 0, TICK);
+            transfer.backlog.step(Look { sent: 0, waiting: 2 * total, putting: true }, 420_000, TICK);
+            assert!(tick < 10 || transfer.left(total).unwrap().abs_diff(TICK * (200 - tick)) < FORETOLD, "{tick}");
+        }
+        transfer.backlog.step(Look { sent: 2 * total, ..Look::default() }, 420_000, TICK);
+        assert_eq!(transfer.left(total), None, "nobody knows how long the commit takes");
     }
 }

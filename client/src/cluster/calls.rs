@@ -103,6 +103,11 @@ impl Budget {
         Self { units, left: Arc::new(Semaphore::new(units)) }
     }
 
+    /// Whether any of it is taken.
+    pub(super) fn is_used(&self) -> bool {
+        self.left.available_permits() < self.units
+    }
+
     /// Waits for `bytes`; more than there are in all means all of them.
     pub(super) async fn take(&self, bytes: usize) -> Share {
         let units = bytes.div_ceil(UNIT).min(self.units) as u32;

@@ -97,6 +97,11 @@ enum Event {
 }
 
 impl Cluster {
+    /// Whether a stripe is being put.
+    pub(crate) fn is_putting(&self) -> bool {
+        self.calls.puts.is_used()
+    }
+
     /// Puts a stripe's n shards on n different nodes. `sweep` is the newest sweep that the writer knows.
     pub async fn put_stripe(&self, header: &SignedHeader, shards: Vec<Bytes>, sweep: u64) -> Result<Placed, PutError> {
         let scheme = header.scheme;

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// How far an upload has come. Counters only grow; read them at any time, from any thread.
+/// How far an upload has come. Counters only grow, but for one; read them at any time, from any thread.
 #[derive(Debug, Default)]
 pub struct Progress {
     /// Files done.
@@ -15,6 +15,8 @@ pub struct Progress {
     pub bytes_stored: AtomicU64,
     /// Bytes of shards that nodes have on disk.
     pub bytes_sent: AtomicU64,
+    /// Bytes of shards of what is packed and not on disks yet. This one falls, too.
+    pub bytes_waiting: AtomicU64,
     /// Bytes that there are to read, if the caller knows; 0 if not.
     pub total: AtomicU64,
 }

@@ -531,6 +531,8 @@ impl Upload {
         let sent = self.board.sent.load(Ordering::Relaxed);
         Progress::add(&progress.bytes_sent, sent - self.reported);
         self.reported = sent;
+        let (waiting, scheme) = (self.board.fates().under_way + self.data.packer.open_len(), self.data.scheme);
+        progress.bytes_waiting.store((waiting / scheme.k() * scheme.n()) as u64, Ordering::Relaxed);
     }
 
     fn lane(&mut self, kept: Kept) -> &mut Lane {
@@ -560,10 +562,10 @@ impl Upload {
         let (inner, writer, board) = (self.inner.clone(), self.writer.clone(), self.board.clone());
         let sealers = self.sealers.clone();
         self.tasks.spawn(async move {
-            let result = place(&inner, writer, open, &board, (turn, room)).await;
+            let result = place(&inner, writer, (open, len), &board, (turn, room)).await;
             let result = result.map(|stripe| sealers.placed(stripe, packed));
             board.change(|fates| {
-                (fates.pending, fates.under_way) = (fates.pending - 1, fates.under_way - len);
+                fates.pending -= 1;
                 if let Err(error) = result {
                     fates.failed.get_or_insert(error);
                 }
@@ -667,7 +669,7 @@ fn full_at(scheme: Scheme) -> usize {
 async fn place(
     inner: &Inner,
     writer: pack::Writer,
-    open: OpenStripe,
+    (open, len): (OpenStripe, usize),
     board: &Board,
     _held: (OwnedSemaphorePermit, OwnedSemaphorePermit),
 ) -> Result<StripeId, SessionError> {
@@ -694,6 +696,7 @@ async fn place(
     let bytes = shard * nodes.len() as u64;
     board.sent.fetch_add(bytes, Ordering::Relaxed);
     board.change(|fates| {
+        fates.under_way -= len;
         fates.stripes += 1;
         fates.bytes += bytes;
         let (least, any) = fates.least.unwrap_or((losses_survived, false));
