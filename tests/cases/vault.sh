@@ -43,3 +43,20 @@ case_time_left_counts_what_is_still_to_be_sent() {
     ends 0 potluck backup f --limit-upload 4MB --json
     says '"seconds_left":[3-7]'
 }
+
+case_after_a_fire_the_snapshots_are_named() {
+    vault
+    potluck backup f -q
+    potluck backup f -q --host kitchen
+    token=$(potluck device add friend --may read -q)
+    rm -r keys
+    for command in "recover --sheet sheet.txt --no-passphrase" status "join $token --home friend --no-passphrase"; do
+        ends 0 potluck vault $command
+        says '2 snapshots'
+        says 'by kitchen'
+        says 'potluck restore latest --target FOLDER'
+        never_says '0 entries'
+    done
+    potluck restore latest --target back
+    cmp f/a "back$here/f/a"
+}

@@ -1,6 +1,7 @@
 //! `potluck vault`: make a vault, open it, get it back from its recovery sheet, join another's, look at it.
 
 mod delete;
+mod holds;
 
 use std::fmt::Display;
 use std::io::{BufRead, IsTerminal, Read, Write};
@@ -19,6 +20,7 @@ use potluck_proto::text::Text;
 use serde_json::json;
 use zeroize::Zeroizing;
 
+use self::holds::Holds;
 use super::context::{Context, doubts};
 use super::failure::{NoKey, NotCertain, Usage};
 use super::meter::waiting;
@@ -351,7 +353,7 @@ async fn recover(context: &Context<'_>, recover: Recover) -> anyhow::Result<u8> 
     let passphrase = choose(context, &recover.keeping)?;
     let found = Session::recover(&context.environment, folder, &sheet, protection(&passphrase));
     let (session, recovered) = waiting(context.screen, "all nodes to tell what they know of the vault", found).await?;
-    show_found(context, &session, &recovered.state)?;
+    show_found(context, &session, &recovered.state).await?;
     session.close().await;
     Ok(0)
 }
@@ -362,17 +364,17 @@ async fn join(context: &Context<'_>, join: Join) -> anyhow::Result<u8> {
     let passphrase = choose(context, &join.keeping)?;
     let found = Session::join_vault(&context.environment, folder, &token, protection(&passphrase));
     let (session, joined) = waiting(context.screen, "a node to show the vault", found).await?;
-    show_found(context, &session, &joined.state)?;
+    show_found(context, &session, &joined.state).await?;
     session.close().await;
     Ok(0)
 }
 
 /// Tells what a device that is new to a vault has found.
-fn show_found(context: &Context<'_>, session: &Session, state: &State) -> anyhow::Result<()> {
+async fn show_found(context: &Context<'_>, session: &Session, state: &State) -> anyhow::Result<()> {
     let (screen, name) = (context.screen, session.folder().name());
-    let may = device::may(session.rights());
+    let (may, holds) = (device::may(session.rights()), Holds::of(context, session, state).await?);
     if screen.json {
-        let mut value = state_object(state);
+        let mut value = holds.object();
         value["name"] = name.into();
         value["may"] = may.into();
         value["vault"] = session.vault_id().to_string().into();
@@ -381,18 +383,20 @@ fn show_found(context: &Context<'_>, session: &Session, state: &State) -> anyhow
         screen.object(&value)?;
     } else {
         screen.remark(format!(
-            "Vault {} is here: {}, {}, as of {}.",
+            "Vault {} is here: {}, as of {}.",
             screen.paint(name, Style::new().bold()),
-            entries(state.files),
-            human::size(state.bytes),
+            holds.text(),
             committed_text(state)
         ))?;
+        if let Some(newest) = holds.newest() {
+            screen.remark(format!("The newest snapshot is {newest}: 'potluck snapshots' lists all."))?;
+        }
         if let Some(scheme) = session.chosen_scheme().filter(|_| session.rights().contains(Rights::WRITE)) {
             screen.remark(format!(
                 "New data is coded {scheme}, as its newest data is: 'potluck vault scheme' shows and changes that."
             ))?;
         }
-        screen.remark("Next: potluck ls, potluck snapshots, or potluck get -r / FOLDER")?;
+        screen.remark(format!("Next: {}", holds.advice().unwrap_or("potluck ls, or potluck snapshots")))?;
     }
     context.tell_of_end(session);
     for doubt in doubts(state) {
@@ -442,8 +446,9 @@ async fn status(context: &Context<'_>) -> anyhow::Result<u8> {
     let (screen, scheme) = (context.screen, session.scheme());
     let view = session.cluster().members().view();
     let (up, admitted, quota) = (view.up.len(), view.ring.len(), session.quota().await);
+    let holds = Holds::of(context, &session, &state).await?;
     if screen.json {
-        let mut value = state_object(&state);
+        let mut value = holds.object();
         value["name"] = session.folder().name().into();
         value["vault"] = session.vault_id().to_string().into();
         value["cluster"] = session.cluster_id().to_string().into();
@@ -463,7 +468,13 @@ async fn status(context: &Context<'_>) -> anyhow::Result<u8> {
     table.fact("nodes", format!("{up} up of {admitted}"));
     table.fact("this device may", device::may(session.rights()));
     table.fact("folder", session.folder().path().display().to_string());
-    table.fact("holds", format!("{}, {}", entries(state.files), human::size(state.bytes)));
+    table.fact("holds", holds.text());
+    if let Some(newest) = holds.newest() {
+        table.fact("last snapshot", newest);
+    }
+    if let Some(advice) = holds.advice() {
+        table.fact("to fetch it", advice);
+    }
     if let Some(quota) = quota {
         let (used, limit) = (human::size(quota.used), human::size(quota.limit));
         table.fact(
@@ -628,11 +639,6 @@ fn scheme_object(scheme: Scheme, nodes: usize) -> serde_json::Value {
         "stripe_readability": readability(scheme, ASSUMED_UPTIME),
         "file_1gib_readability": file_readability(scheme, nodes, ASSUMED_UPTIME, stripes_of_file(SAMPLE_FILE)),
     })
-}
-
-/// `1 entry`, `3 entries`.
-fn entries(number: u64) -> String {
-    if number == 1 { "1 entry".into() } else { format!("{number} entries") }
 }
 
 /// Says so where a scheme bears no loss at all.

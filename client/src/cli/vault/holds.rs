@@ -1,0 +1,62 @@
+//! What a vault holds, in words: its snapshots first, as most vaults have nothing else.
+
+use serde_json::Value;
+
+use crate::cli::context::Context;
+use crate::cli::{human, snapshots};
+use crate::session::{Kept, Session, SessionError, State};
+
+/// The snapshots and the present files of a state.
+pub(super) struct Holds<'s> {
+    state: &'s State,
+    kept: Vec<Kept>,
+}
+
+impl<'s> Holds<'s> {
+    pub(super) async fn of(context: &Context<'_>, session: &Session, state: &'s State) -> Result<Self, SessionError> {
+        Ok(Self { state, kept: context.snapshots(session, state).await? })
+    }
+
+    /// How much it is.
+    pub(super) fn text(&self) -> String {
+        let entries = potluck_proto::human::many(self.state.files, "entry", "entries");
+        let present = format!("{entries}, {}", human::size(self.state.bytes));
+        let snapshots = human::count(self.kept.len() as u64, "snapshot");
+        match (self.kept.len(), self.state.files) {
+            (0, _) => present,
+            (_, 0) => snapshots,
+            _ => format!("{snapshots}, and beside them {present}"),
+        }
+    }
+
+    /// The newest snapshot.
+    pub(super) fn newest(&self) -> Option<String> {
+        let Kept { id, snapshot, .. } = self.kept.last()?;
+        Some(format!(
+            "{} of {} by {}, {}{}",
+            snapshots::short(id),
+            human::date(snapshot.time_ms),
+            human::name(snapshot.host.as_bytes()),
+            human::size(snapshot.files.as_ref().map_or(0, |root| root.size)),
+            if snapshot.complete { "" } else { ", incomplete" }
+        ))
+    }
+
+    /// The commands that fetch it; `None` if there is nothing.
+    pub(super) fn advice(&self) -> Option<&'static str> {
+        match (self.kept.len(), self.state.files) {
+            (0, 0) => None,
+            (0, _) => Some("potluck get -r / FOLDER"),
+            (_, 0) => Some("potluck restore latest --target FOLDER"),
+            _ => Some("potluck restore latest --target FOLDER, and potluck get -r / FOLDER for what was put"),
+        }
+    }
+
+    /// The same for programs, with the state's own fields.
+    pub(super) fn object(&self) -> Value {
+        let mut value = super::state_object(self.state);
+        value["snapshots"] = self.kept.len().into();
+        value["newest_snapshot"] = self.kept.last().map(snapshots::object).into();
+        value
+    }
+}
