@@ -80,7 +80,7 @@ pub enum VaultError {
     #[error(transparent)]
     Unsealed(#[from] Unsealed),
     /// The store below failed.
-    #[error("reading or writing the vault's stripes failed: {0}")]
+    #[error("reading or writing the vault's data failed: {0}")]
     Store(#[source] Box<dyn std::error::Error + Send + Sync>),
 }
 

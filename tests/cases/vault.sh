@@ -60,3 +60,54 @@ case_after_a_fire_the_snapshots_are_named() {
     potluck restore latest --target back
     cmp f/a "back$here/f/a"
 }
+
+plain_words() { ! grep -qaiE 'stripe|shard|replica' "$here.said"; }
+
+case_a_user_meets_no_words_of_nodes() {
+    vault 4 --scheme 1+3
+    potluck backup f -q
+    stop 4
+    for command in "backup f" check stats "prune -n" prune "vault status" "vault scheme" "vault recode"; do
+        ends 0 potluck $command
+        plain_words
+        ends 0 potluck $command --help
+        plain_words
+    done
+    ends 0 potluck vault create --help
+    plain_words
+    stop 3
+    ends 5 potluck ls --certain
+    plain_words
+}
+
+case_full_disks_are_called_so_and_a_prune_helps() {
+    vault
+    potluck backup f -q
+    stop 1
+    start 1 --capacity 60MiB
+    eventually sees 1 1
+    head -c 100M /dev/urandom >f/b
+    ends 5 potluck backup f
+    says 'disks are full.*earlier ones are safe.*potluck prune'
+    plain_words
+    ends 0 potluck prune
+    says 'MiB of this vault in their trash'
+}
+
+case_undelete_takes_latest() {
+    vault
+    ends 3 potluck undelete latest
+    for tag in first second third; do potluck backup f -q --tag $tag; done
+    potluck forget --keep-last 1 -q
+    potluck undelete latest
+    ends 0 potluck snapshots
+    says second
+    never_says first
+}
+
+case_revoke_says_what_it_cannot_do() {
+    vault
+    potluck device add friend -q
+    ends 0 potluck device revoke friend
+    says 'runs a node can still read what is stored later'
+}

@@ -10,6 +10,7 @@ use serde_json::json;
 
 use super::context::Context;
 use super::human;
+use super::list::set_path;
 use super::meter::Meter;
 use super::options::Options;
 use super::prune::{loss, tell_losses};
@@ -26,7 +27,7 @@ const DAMAGED: u8 = 6;
 /// Options of `check`.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Every shard of every stripe is asked for a proof: a random piece of it, with the hashes that lead to the stripe's name.\n\
+    after_help = "Data is kept in blocks, each in pieces on several nodes. The nodes have to prove every piece.\n\
 What a node cannot prove is rebuilt by the others. Files' bytes are read only with --read-data.\n\
 The exit code is 5 if some files cannot be read now or would not survive the loss of one more node, and 6 if something is damaged,\n\
 or lacks more than it bears while nobody is away."
@@ -78,10 +79,6 @@ pub(super) async fn check(context: &Context<'_>, check: Check) -> anyhow::Result
     let screen = context.screen;
     let lacking = |spare| checked.lacking.iter().filter(|stripe| stripe.spare().min(Some(1)) == spare).count() as u64;
     if screen.json {
-        let wrong = checked
-            .wrong
-            .iter()
-            .map(|part| json!({ "path": String::from_utf8_lossy(&part.near), "why": part.why.to_string(), "of": part.whose.name() }));
         screen.object(&json!({
             "entries": checked.entries,
             "stripes": checked.stripes,
@@ -90,7 +87,7 @@ pub(super) async fn check(context: &Context<'_>, check: Check) -> anyhow::Result
             "unproved": checked.unproved,
             "nodes_away": checked.away,
             "read_bytes": checked.read,
-            "wrong": wrong.collect::<Vec<_>>(),
+            "wrong": checked.wrong.iter().map(fault).collect::<Vec<_>>(),
             "lost": checked.losses.all.iter().map(loss).collect::<Vec<_>>(),
             "seconds": begun.elapsed().as_secs_f64(),
         }))?;
@@ -98,7 +95,7 @@ pub(super) async fn check(context: &Context<'_>, check: Check) -> anyhow::Result
         screen.remark(format!(
             "{} entries in {}, {} of them whole{} ({})",
             checked.entries,
-            human::count(checked.stripes, "stripe"),
+            human::count(checked.stripes, "block"),
             checked.whole,
             if checked.read > 0 {
                 format!("; {} read and found right", human::size(checked.read))
@@ -110,7 +107,7 @@ pub(super) async fn check(context: &Context<'_>, check: Check) -> anyhow::Result
         if checked.unproved > 0 {
             screen.warn(format!(
                 "{} could not be proved by the nodes that should hold them: they are being rebuilt",
-                human::count(checked.unproved, "shard")
+                human::count(checked.unproved, "piece")
             ));
         }
         if !checked.lacking.is_empty() {
@@ -118,13 +115,13 @@ pub(super) async fn check(context: &Context<'_>, check: Check) -> anyhow::Result
         }
         if lacking(Some(1)) > 0 {
             screen.warn(
-                "not all shards are on nodes that can be reached: what is gone is rebuilt, who is away is waited for",
+                "not all pieces are on nodes that can be reached: what is gone is rebuilt, who is away is waited for",
             );
         }
         if lacking(Some(0)) > 0 {
             screen.warn(format!(
                 "{} can be read, but not after the loss of one more node: bring nodes back, or add some",
-                human::count(lacking(Some(0)), "stripe")
+                human::count(lacking(Some(0)), "block")
             ));
         }
         if lacking(None) > 0 {
@@ -133,7 +130,7 @@ pub(super) async fn check(context: &Context<'_>, check: Check) -> anyhow::Result
             } else {
                 "cannot be read, and nobody is away who could have the rest: what is damaged or was on nodes that are gone for good is lost"
             };
-            screen.warn(format!("{} {why}", human::count(lacking(None), "stripe")));
+            screen.warn(format!("{} {why}", human::count(lacking(None), "block")));
         }
         tell_losses(screen, &checked.losses);
         // A file may lack many pieces.
@@ -181,13 +178,19 @@ fn in_place(lacking: &[Lacking]) -> Table {
         alike.entry((stripe.spare(), scheme, stripe.proved)).or_default().push(stripe);
     }
     let mut table = Table::new(0, &[0, 1]);
-    table.head(&["STRIPES", "SHARDS IN PLACE", "SCHEME", "FOR EXAMPLE"]);
+    table.head(&["BLOCKS", "PIECES IN PLACE", "SCHEME", "FOR EXAMPLE"]);
     for ((_, _, proved), stripes) in alike {
         let scheme = stripes[0].scheme.map_or_else(|| "not known".into(), |scheme| scheme.to_string());
         let row = [stripes.len().to_string(), proved.to_string(), scheme, stripes[0].stripe.to_string()];
         table.row(row.map(Cell::from));
     }
     table
+}
+
+fn fault(part: &Broken) -> serde_json::Value {
+    let mut value = json!({ "why": part.why.to_string(), "of": part.whose.name() });
+    set_path(&mut value, "path", &part.near);
+    value
 }
 
 fn stripe(lacking: &Lacking) -> serde_json::Value {
@@ -221,5 +224,15 @@ mod tests {
         for wrong in ["", "5", "0%", "101%", "0/3", "4/3", "a/b", "-1%"] {
             assert!(portion(wrong).is_err(), "{wrong}");
         }
+    }
+
+    #[tokio::test]
+    async fn a_name_that_is_no_text_is_given_in_digits_too() {
+        let (session, _nodes) = crate::session::tests::losses::with_lost_leaves("").await;
+        let state = session.state().await.unwrap();
+        let mut part = session.check(&state, None, &Progress::default()).await.unwrap().wrong.remove(0);
+        assert!(fault(&part).get("path_hex").is_none());
+        part.near = Bytes::from_static(b"a\xff");
+        assert_eq!(fault(&part)["path_hex"], "61ff");
     }
 }

@@ -13,6 +13,10 @@ use super::table::{Cell, Table};
 use crate::dates;
 use crate::session::Device;
 
+/// What revoking does not do.
+const KEYS_STAY: &str = "It keeps the vault's keys: whoever was let in and runs a node can still read what is stored \
+                         later. For secrets, make a new vault.";
+
 /// What one does with devices.
 #[derive(Debug, Subcommand)]
 pub(super) enum DeviceCommand {
@@ -49,6 +53,7 @@ pub(super) struct List {
 
 /// Options of `revoke`.
 #[derive(Debug, Args)]
+#[command(after_help = KEYS_STAY)]
 pub(super) struct Revoke {
     /// The device, as it was called when it was let in
     #[arg(value_name = "NAME")]
@@ -120,7 +125,8 @@ async fn add(context: &Context<'_>, add: Add) -> anyhow::Result<u8> {
         screen.remark("")?;
         screen.remark("On the other machine: potluck vault join -, and paste the token there.")?;
         screen.remark(format!(
-            "Whoever has it can read all files of the vault, until 'potluck device revoke {}'.",
+            "Whoever has it can read all files of the vault, until 'potluck device revoke {}'; and after that too, \
+             if they run a node.",
             add.name
         ))?;
     }
@@ -188,6 +194,7 @@ async fn revoke(context: &Context<'_>, revoke: Revoke) -> anyhow::Result<u8> {
         screen.object(&json!({ "name": name, "revoked": true }))?;
     } else {
         screen.remark(format!("{name} may not use the vault any more. What it has read before, it may have kept."))?;
+        screen.remark(KEYS_STAY)?;
     }
     session.close().await;
     Ok(0)

@@ -19,7 +19,7 @@ use super::table::{Cell, Table};
 /// Options of `plan`.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "A file is readable when each of its stripes is: a longer file asks for more than a shorter one. Nodes \
+    after_help = "A file is readable when each of its blocks is: a longer file asks for more than a shorter one. Nodes \
 are taken to be\naway independently of each other; those that share a house or a provider are not, so spread them over zones.\n\
 What repair adds is left out: 'potluck cluster simulate' shows it. Disks also die: only schemes that bear it are offered."
 )]
@@ -119,7 +119,8 @@ pub(super) async fn plan(context: &Context<'_>, plan: Plan) -> anyhow::Result<u8
         ]);
     }
     context.screen.remark(format!(
-        "For {nodes} nodes, each up {online} of the time: a file of {file}, all {stripes} stripes of it, readable {goal} of the time \
+        "For {nodes} nodes, each up {online} of the time: a file of {file}, all {stripes} blocks of it, \
+         readable {goal} of the time \
          or more."
     ))?;
     context.screen.line(table.render(context.screen))?;

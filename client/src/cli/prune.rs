@@ -8,14 +8,14 @@ use owo_colors::Style;
 use serde_json::json;
 
 use super::context::Context;
-use super::failure::{NotCertain, Usage};
+use super::failure::{Missing, NotCertain, Usage};
 use super::human;
 use super::meter::{Meter, waiting};
 use super::options::Options;
 use super::screen::Screen;
 use super::snapshots::{named, object, row, short};
 use super::table::{Cell, Table};
-use crate::session::{Loss, Losses, Progress, Session};
+use crate::session::{Kept, Loss, Losses, Progress, Session, SessionError};
 
 /// Most of a stripe that may be dead, in percent, if the user does not say.
 const DEAD: u8 = 30;
@@ -39,7 +39,7 @@ again at any time.\nWhere a part of a snapshot's list of files cannot be read, n
 for good,\n'--accept-loss ID' goes on: the snapshot keeps all other files."
 )]
 pub(super) struct Prune {
-    /// Move what is left of a stripe when more than this part of it is dead, in percent
+    /// Move what is left of a block of data when more than this part of it is dead, in percent
     #[arg(long, value_name = "PERCENT", default_value_t = DEAD, value_parser = potluck_proto::human::Percent::whole)]
     max_unused: u8,
     /// Prune also where too many nodes were lost at once, and commits that this device does not know of may come back.
@@ -60,7 +60,7 @@ pub(super) struct Prune {
 What is gone by then is said, and nothing is changed."
 )]
 pub(super) struct Undelete {
-    /// Snapshots by the first digits of their ids; none: list those that were forgotten
+    /// Snapshots by the first digits of their ids, or 'latest' for the newest; none: list those that were forgotten
     #[arg(value_name = "ID")]
     ids: Vec<String>,
     #[command(flatten)]
@@ -79,7 +79,7 @@ pub(super) async fn stats(context: &Context<'_>) -> anyhow::Result<u8> {
     let state = context.state(&session, false).await?;
     let kept = context.snapshots(&session, &state).await?;
     let plan = session.plan_prune(&state, f64::from(DEAD) / 100.0);
-    let plan = waiting(screen, "nodes to tell of the vault's stripes", plan).await?;
+    let plan = waiting(screen, "nodes to tell what the vault takes", plan).await?;
     tell_losses(screen, &plan.losses);
     let in_snapshots: u64 = kept.iter().filter_map(|kept| Some(kept.snapshot.files.as_ref()?.size)).sum();
     if screen.json {
@@ -97,8 +97,8 @@ pub(super) async fn stats(context: &Context<'_>) -> anyhow::Result<u8> {
         let mut table = Table::new(0, &[]);
         table.fact("present files", format!("{}, {}", human::count(state.files, "file"), human::size(state.bytes)));
         table.fact("snapshots", format!("{}, {} if each were restored", kept.len(), human::size(in_snapshots)));
-        table.fact("stored", format!("{}, as equal parts are stored once and compressed", human::size(plan.needed)));
-        table.fact("on nodes", format!("{} in {}", human::size(plan.on_nodes), human::count(plan.stripes, "stripe")));
+        table.fact("stored", format!("{}, compressed; what snapshots share counts once", human::size(plan.needed)));
+        table.fact("on nodes", format!("{}, parity included", human::size(plan.on_nodes)));
         screen.line(table.render(screen))?;
     }
     session.close().await;
@@ -149,7 +149,7 @@ pub(super) async fn run(context: &Context<'_>, session: &Session, prune: &Prune)
         writer.accept_loss();
     }
     let plan = session.plan_prune(&state, f64::from(prune.max_unused) / 100.0);
-    let plan = waiting(screen, "nodes to tell of the vault's stripes", plan).await?;
+    let plan = waiting(screen, "nodes to tell what the vault takes", plan).await?;
     tell_losses(screen, &plan.losses);
     if let Some(writer) = &mut writer
         && !plan.losses.all.is_empty()
@@ -173,11 +173,7 @@ pub(super) async fn run(context: &Context<'_>, session: &Session, prune: &Prune)
         0 => String::new(),
         moves => format!("; {} of them move, which gives back {}", human::size(moves), human::size(plan.freed)),
     };
-    let needed = format!(
-        "files and snapshots need {} in {}{moves}",
-        human::size(plan.needed),
-        human::count(plan.stripes, "stripe")
-    );
+    let needed = format!("files and snapshots need {}{moves}", human::size(plan.needed));
     let Some(writer) = writer else {
         let unneeded = session.on_nodes().await.map(|bytes| bytes.saturating_sub(plan.on_nodes));
         if screen.json {
@@ -203,7 +199,14 @@ pub(super) async fn run(context: &Context<'_>, session: &Session, prune: &Prune)
     let progress = Arc::new(Progress::default());
     let mut meter = Meter::bytes(screen, "pruning", 0);
     meter.follow(&progress, session);
-    let pruned = writer.prune(&plan, &progress).await?;
+    let pruned = match writer.prune(&plan, &progress).await {
+        Err(SessionError::Put(error)) if error.is_for_space() => {
+            let what = "your friends' disks are too full to prune. Nothing is lost. 'potluck prune --max-unused 100' \
+                        needs the least space; if that fails too, ask for a little more";
+            return Err(NotCertain(what.into()).into());
+        }
+        pruned => pruned?,
+    };
     meter.say("waiting for nodes");
     let begun = Instant::now();
     let (shards, bytes, done) = loop {
@@ -286,6 +289,16 @@ fn may_go_on(losses: &Losses, accepted: &[String]) -> Result<(), NotCertain> {
     )))
 }
 
+/// The forgotten snapshot that a name means. Those that a backup left behind on its way are the last to be 'latest'.
+fn meant<'k>(forgotten: &'k [Kept], name: &str, now_ms: u64) -> anyhow::Result<&'k Kept> {
+    if name != "latest" {
+        return named(forgotten, name);
+    }
+    let rank =
+        |Kept { snapshot, .. }: &&Kept| (snapshot.complete, !snapshot.is_ahead(now_ms), snapshot.made_ms(now_ms));
+    Ok(forgotten.iter().max_by_key(rank).ok_or_else(|| Missing("no snapshot was forgotten of late".into()))?)
+}
+
 pub(super) async fn undelete(context: &Context<'_>, undelete: Undelete) -> anyhow::Result<u8> {
     let (session, screen) = (context.open().await?, context.screen);
     let state = context.state(&session, false).await?;
@@ -306,14 +319,15 @@ pub(super) async fn undelete(context: &Context<'_>, undelete: Undelete) -> anyho
         return Ok(0);
     }
     let mut writer = context.writer(&session).await?;
+    let mut back = Vec::new();
     for id in &undelete.ids {
-        let one = named(&forgotten, id)?;
+        let one = meant(&forgotten, id, session.now_ms())?;
         waiting(screen, "nodes to tell what is left of it", writer.check_left(one)).await?;
-        writer.bring_back(one).await?;
+        back.push(writer.bring_back(one).await?);
     }
     context.commit(writer).await?;
-    for id in &undelete.ids {
-        screen.remark(format!("snapshot {} is back", short(&named(&forgotten, id)?.id)))?;
+    for kept in &back {
+        screen.remark(format!("snapshot {} is back", short(&kept.id)))?;
     }
     session.close().await;
     Ok(0)

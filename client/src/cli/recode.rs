@@ -43,11 +43,8 @@ pub(super) async fn recode(context: &Context<'_>, recode: Recode) -> anyhow::Res
         } else if weak.is_empty() {
             screen.remark(format!("All that the vault holds {bears}: there is nothing to code anew"))?;
         } else {
-            screen.remark(format!(
-                "{} in {} would be coded anew: new data {bears}, that does not",
-                human::size(weak.bytes),
-                human::count(weak.stripes(), "stripe"),
-            ))?;
+            screen
+                .remark(format!("{} would be coded anew: new data {bears}, that does not", human::size(weak.bytes),))?;
         }
         session.close().await;
         return Ok(0);

@@ -105,7 +105,7 @@ struct Token {
 pub(super) struct Create {
     #[command(flatten)]
     token: Token,
-    /// k data and m parity shards. Default: by the cluster's size
+    /// Spread data over K+M nodes, of which any M may be lost. Default: by the cluster's size
     #[arg(long, value_name = "K+M")]
     scheme: Option<Scheme>,
     /// Write the recovery sheet to a new file instead of standard output
@@ -661,7 +661,8 @@ fn readability_facts(scheme: Scheme, nodes: usize) -> [(&'static str, String); 3
         (
             "readable",
             format!(
-                "a stripe {stripe}, a file of {} {file} of the time at the least, each node being up {:.0} % of it; repair helps",
+                "a small file {stripe}, a file of {} {file} of the time at the least, each node being up \
+                 {:.0} % of it; repair helps",
                 human::size(SAMPLE_FILE),
                 ASSUMED_UPTIME * 100.0
             ),
@@ -732,7 +733,7 @@ mod tests {
     fn a_scheme_is_told_with_its_promises() {
         let text = scheme_text("5+3".parse().unwrap(), 8);
         assert!(text.contains("bears the loss of any 3 nodes and stores 1.60 bytes"), "{text}");
-        assert!(text.contains("a stripe 94.3 %") && text.contains("a file of 1 GiB 94.3 %"), "{text}");
+        assert!(text.contains("a small file 94.3 %") && text.contains("a file of 1 GiB 94.3 %"), "{text}");
         let object = scheme_object("4+4".parse().unwrap(), 8);
         assert_eq!((object["losses_survived"].as_u64(), object["overhead"].as_f64()), (Some(4), Some(2.0)));
     }

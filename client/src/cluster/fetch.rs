@@ -56,7 +56,7 @@ const CACHED_RANGE: u64 = 4 * BLOCK_LEN as u64;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ReadError {
     /// Fewer than k different shards can be had now.
-    #[error("stripe {} cannot be read: {needed} shards are needed, {reachable} can be reached", stripe.short())]
+    #[error("block {} cannot be read: {needed} of its pieces are needed, {reachable} can be reached", stripe.short())]
     Unreadable {
         /// The stripe.
         stripe: StripeId,
@@ -66,7 +66,7 @@ pub enum ReadError {
         reachable: usize,
     },
     /// No node that can be reached has any shard of the stripe.
-    #[error("stripe {} cannot be read: none of {asked} nodes has a shard of it that can be reached", stripe.short())]
+    #[error("block {} cannot be read: none of {asked} nodes has a piece of it that can be reached", stripe.short())]
     NotFound {
         /// The stripe.
         stripe: StripeId,
@@ -74,13 +74,13 @@ pub enum ReadError {
         asked: usize,
     },
     /// Its writer's parity does not fit its data, and a data shard is gone: no reader can help that.
-    #[error("stripe {} was not coded as its header says", stripe.short())]
+    #[error("block {} was not coded as its header says", stripe.short())]
     Malformed {
         /// The stripe.
         stripe: StripeId,
     },
     /// The range reaches past the stripe's data: the pointer is wrong.
-    #[error("bytes {start}..{end} are not in stripe {} of {data_len} bytes", stripe.short())]
+    #[error("bytes {start}..{end} are not in block {} of {data_len} bytes", stripe.short())]
     Range {
         /// The stripe.
         stripe: StripeId,

@@ -59,7 +59,10 @@ pub struct HeadsRead {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Stale {
     /// Too few replicas answered.
-    #[error("{answered} of {replicas} head replicas answered, {needed} are needed{}", down_text(*down))]
+    #[error(
+        "{answered} of {replicas} nodes that keep track of the vault answered, {needed} are needed{}",
+        down_text(*down)
+    )]
     TooFew {
         /// Replicas that answered.
         answered: usize,
@@ -71,7 +74,7 @@ pub enum Stale {
         down: usize,
     },
     /// Enough answered, but too few of them have heard all that they must after a change of the ring.
-    #[error("only {settled} of {needed} needed head replicas have settled since the ring changed")]
+    #[error("only {settled} of {needed} needed nodes have caught up since nodes came or went")]
     Unsettled {
         /// Replicas whose word counts.
         settled: usize,
@@ -79,7 +82,7 @@ pub enum Stale {
         needed: usize,
     },
     /// A head was found that fewer than a quorum hold, and could not be brought to one.
-    #[error("a newer head is held by too few replicas and could not be written back")]
+    #[error("too few nodes know of a newer state, and the others could not be told")]
     NotWrittenBack,
 }
 
@@ -114,18 +117,16 @@ pub struct Written {
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum WriteHeadError {
     /// A newer head includes all that it does: read, merge and commit anew. Nothing was lost.
-    #[error("a newer head is known: read it and commit again")]
+    #[error("a newer state is known: read it and commit again")]
     Dominated(Vec<SignedHead>),
     /// A newer sweep is known: follow it first. Nothing was written.
-    #[error("a newer sweep is known: {0}")]
+    #[error("another device has pruned the vault: {0}")]
     StaleSweep(String),
     /// So many replicas refuse that no quorum can come about.
-    #[error("the head replicas refuse: {}", .0.message)]
+    #[error("the nodes refuse: {}", .0.message)]
     Refused(wire::Error),
     /// Too few replicas took it before the deadline. Some may have: the same head may be written again.
-    #[error(
-        "{reachable} of {replicas} head replicas took the head, {needed} are needed: try again when more nodes are up"
-    )]
+    #[error("{reachable} of {replicas} nodes took it, {needed} are needed: try again when more nodes are up")]
     TooFew {
         /// Replicas that took it.
         reachable: usize,

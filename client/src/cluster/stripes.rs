@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream::{FuturesUnordered, StreamExt};
+use potluck_proto::human;
 use potluck_proto::id::NodeId;
 use potluck_proto::scheme::{self, TooSmall};
 use potluck_proto::stripe::{Scheme, SignedHeader};
@@ -80,13 +81,27 @@ pub enum PutError {
         refusal: Option<wire::Error>,
     },
     /// Not n shards of the header's length. Nothing was sent.
-    #[error("the shards are not those of the header: {0}")]
+    #[error("an internal fault in coding data: {0}")]
     Malformed(String),
 }
 
+impl PutError {
+    /// Whether disks are so full that it would fail with all nodes up.
+    #[must_use]
+    pub fn is_for_space(&self) -> bool {
+        let Self::TooFew { needed, reachable, away, refusal: Some(refusal), .. } = self else { return false };
+        refusal.code() == Code::Full && reachable + away < *needed
+    }
+}
+
 fn too_few(needed: usize, reachable: usize, scheme: Scheme, refusal: Option<&wire::Error>) -> String {
-    let why = refusal.map_or_else(String::new, |error| format!("; others refuse: {}", error.message));
-    format!("only {reachable} nodes took a shard, {scheme} needs at least {needed}{why}")
+    let why = refusal.map_or_else(String::new, |error| match error.code() {
+        Code::Full => "; others have no space".into(),
+        Code::Overloaded => "; others are busy".into(),
+        // Nodes of any version answer in their operators' words.
+        _ => format!("; others refuse: {}", error.message.replace("stripe", "block").replace("shard", "piece")),
+    });
+    format!("{} took the data, {scheme} needs at least {needed}{why}", human::many(reachable as u64, "node", "nodes"))
 }
 
 /// What happened during a put.
@@ -243,7 +258,7 @@ fn note(moved: &Mutex<Instant>) {
 
 fn check(header: &SignedHeader, shards: &[Bytes]) -> Result<(), PutError> {
     if shards.len() != header.scheme.n() {
-        return Err(PutError::Malformed(format!("{} shards for scheme {}", shards.len(), header.scheme)));
+        return Err(PutError::Malformed(format!("{} pieces for scheme {}", shards.len(), header.scheme)));
     }
     match shards.iter().find(|shard| shard.len() != header.shard_len as usize) {
         Some(shard) => Err(PutError::Malformed(format!("{} bytes instead of {}", shard.len(), header.shard_len))),

@@ -381,7 +381,7 @@ impl Writer {
         let degraded = (totals.degraded && losses_survived < scheme.m()).then(|| {
             let nodes = if losses_survived == 1 { "node" } else { "nodes" };
             format!(
-                "too few nodes were up for all shards of {scheme}: until repair has made it whole, no more than \
+                "too few nodes were up for all pieces of {scheme}: until repair has made it whole, no more than \
                  {losses_survived} {nodes} may be lost, then {}",
                 scheme.m()
             )

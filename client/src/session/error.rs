@@ -56,7 +56,7 @@ pub enum SessionError {
         scheme: Scheme,
     },
     /// Data could not be stored.
-    #[error("storing data failed: {0}. Nothing was committed: the vault is as it was")]
+    #[error("{}", not_stored(.0))]
     Put(PutError),
     /// Data cannot be had now.
     #[error("{0}: try again when more nodes are up")]
@@ -112,7 +112,7 @@ pub enum SessionError {
     #[error("whoever runs the cluster has ended this vault: it can only be read. Nothing was changed")]
     Ended(Ended),
     /// More stripes than a sweep can list.
-    #[error("the vault has more stripes than this version can list: nothing was pruned")]
+    #[error("the vault has more blocks of data than this version can list: nothing was pruned")]
     TooManyStripes,
     /// Others were always faster.
     #[error(
@@ -224,6 +224,15 @@ impl SessionError {
             | Self::Internal(_) => 1,
         }
     }
+}
+
+fn not_stored(error: &PutError) -> String {
+    if error.is_for_space() {
+        return "your friends' disks are full. Nothing of this backup was kept; earlier ones are safe. Ask for more \
+                space, or run 'potluck prune'"
+            .into();
+    }
+    format!("storing data failed: {error}. Nothing was committed: the vault is as it was")
 }
 
 fn too_late(snapshot: &str, bytes: u64, example: Option<&str>, away: usize) -> String {

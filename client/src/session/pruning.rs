@@ -119,7 +119,7 @@ impl Session {
         let list = StripeId(list.0);
         let header = self.inner.cluster.header(list).await?;
         let data = self.inner.cluster.read(list, 0..u64::from(header.data_len)).await?;
-        Ok(Sweep::decode(&data).map_err(unreadable("the vault's newest sweep"))?)
+        Ok(Sweep::decode(&data).map_err(unreadable("the list of the last prune"))?)
     }
 
     /// Takes hold of stripes, so that they outlive a sweep that does not list them.

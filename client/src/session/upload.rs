@@ -514,7 +514,7 @@ impl Upload {
             Some(pointer) => pointer,
             None => {
                 self.close_stripe(Kept::Data).await?;
-                let full = || SessionError::Internal("a chunk is longer than a stripe".into());
+                let full = || SessionError::Internal("a chunk is longer than a block".into());
                 self.data.packer.append(chunk).ok_or_else(full)?
             }
         };

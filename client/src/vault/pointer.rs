@@ -44,7 +44,7 @@ pub struct PendingPointer {
 
 /// The stripe of this number has no id yet: it is open, or being coded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("stripe number {0} of this upload is not finished yet")]
+#[error("block number {0} of this upload is not finished yet")]
 pub struct Unsealed(pub u64);
 
 /// How an object names a stripe.

@@ -47,7 +47,7 @@ impl Backlog {
         self.last = look;
     }
 
-    /// Seconds that the line still takes, if it is in use. `unread` is what is still to be read, for each byte that was.
+    /// Seconds that the line still takes, if it is in use. `unread` is what is left to read, for each byte that was.
     pub(super) fn left(&self, unread: f64) -> Option<f64> {
         let Look { sent, waiting, putting } = self.last;
         let bytes = waiting as f64 - self.taken + unread * (sent + waiting) as f64;
