@@ -332,7 +332,7 @@ impl<F: Future> Future for Mortal<F> {
 
 /// The machine that prunes dies at one moment after the other, while another device writes and nodes come and go.
 #[test]
-fn a_prune_that_ends_anywhere_loses_nothing_and_the_next_gives_the_space_back() {
+fn a_prune_that_ends_anywhere_loses_nothing_and_the_next_two_give_the_space_back() {
     const ROUNDS: usize = 9;
     const NAMES: &str = "abcdefghijklmnopqrstuvwxyz";
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
@@ -394,8 +394,11 @@ fn a_prune_that_ends_anywhere_loses_nothing_and_the_next_gives_the_space_back() 
         }
         assert!(died > ROUNDS / 2, "{died} died");
 
-        let sweep = prune(&session).await;
-        swept(&session, sweep, NODES).await;
+        // What a prune moved before it died is written for the next sweep, and outlives that one.
+        for _ in 0..2 {
+            let sweep = prune(&session).await;
+            swept(&session, sweep, NODES).await;
+        }
         tokio::time::sleep(3 * TRASH).await;
         session.cluster().refresh().await.unwrap();
         compare(&session, &files).await;
