@@ -323,3 +323,14 @@ case_tables_fit_the_terminal() {
     says '….*folder2 +last'
     [ "$(wc -L <"$here.said")" -le 80 ]
 }
+
+case_nothing_left_of_a_folder_is_worth_a_warning() {
+    vault
+    potluck backup f
+    ends 0 potluck backup f --exclude '*'
+    says 'this snapshot has no data'
+    ends 0 potluck forget latest
+    never_says warning
+    ends 0 potluck forget latest
+    says 'the last snapshot of .*potluck undelete'
+}

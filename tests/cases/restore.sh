@@ -214,3 +214,19 @@ case_a_reader_is_not_warned_of_the_owners_snapshot() {
     ends 0 potluck restore --home friend --target out
     never_says 'let in'
 }
+
+case_the_latest_snapshot_is_not_taken_for_all() {
+    vault
+    echo 2 >g
+    potluck backup f
+    potluck backup g
+    ends 0 potluck restore --target out
+    says "The vault also has [0-9a-f]{8} \($here/f on"
+    potluck restore latest "$here/f" --target out
+    same "$(potluck dump latest f/a)" 1
+    potluck backup f g
+    echo newer >"out$here/g"
+    ends 0 potluck restore --target out
+    never_says warning
+    says "replaced out$here/g"
+}

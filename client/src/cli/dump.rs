@@ -23,7 +23,7 @@ use super::list::link_target;
 use super::meter::Meter;
 use super::options::Options;
 use super::receive::{find_of_machine, size_of};
-use super::snapshots::pick;
+use super::snapshots::{keep_those_of, pick};
 use super::unlisted::Unlisted;
 use crate::session::home::expanded;
 use crate::session::{FileStream, Reader, SessionError};
@@ -77,7 +77,8 @@ pub(super) async fn dump(context: &Context<'_>, mut dump: Dump) -> anyhow::Resul
     dump.target = dump.target.map(expanded);
     let session = context.open().await?;
     let state = context.state(&session, false).await?;
-    let kept = dump.chosen.among(&context.snapshots(&session, &state).await?)?;
+    let mut kept = dump.chosen.among(&context.snapshots(&session, &state).await?)?;
+    keep_those_of(&mut kept, &dump.snapshot, std::slice::from_ref(&dump.source));
     let reader = session.reader(&state.at(&pick(context, &session, &kept, &dump.snapshot)?.snapshot));
     let (key, entry) = find_of_machine(&reader, &dump.source).await?;
     let is_dir = entry.kind == Kind::Dir;

@@ -28,12 +28,15 @@ use super::meter::Meter;
 use super::options::Options;
 use super::patterns::{Patterns, Written};
 use super::receive::{find_of_machine, size_of};
-use super::snapshots::{pick, short};
+use super::snapshots::{keep_those_of, pick, short, tell_of_others};
 use super::unlisted::Unlisted;
 use crate::session::home::expanded;
 use crate::session::{Reader, SessionError};
 use crate::vault::attributes::Attributes;
 use crate::vault::entry::{Entry, Kind};
+
+/// Most files that are named one by one for the same reason, and most nodes.
+const NAMED: u64 = 20;
 
 /// Options of `restore`.
 #[derive(Debug, Args)]
@@ -42,7 +45,7 @@ use crate::vault::entry::{Entry, Kind};
 the same bytes is left as it is, so that an interrupted restore goes on where it was. What differs is replaced, unless you say --keep; files that \
 the snapshot does not have are not touched.\nNor are the folders above what was backed up, and the keys that Potluck uses on this machine.\n\
 Where nodes are away, all that can be read comes first; the rest is named, and fetched if they come back in time.\n\
---host, --tag and --path choose the snapshot that 'latest' means."
+--host, --tag, --path and PATH choose the snapshot that 'latest' means."
 )]
 pub(super) struct RestoreSnapshot {
     /// Snapshot, by the first digits of its id or as 'latest'
@@ -81,8 +84,9 @@ pub(super) struct RestoreSnapshot {
 pub(super) async fn restore(context: &Context<'_>, wish: RestoreSnapshot) -> anyhow::Result<u8> {
     let session = context.open().await?;
     let state = context.state(&session, false).await?;
-    let kept = wish.chosen.among(&context.snapshots(&session, &state).await?)?;
-    let kept = pick(context, &session, &kept, &wish.snapshot)?;
+    let mut all = wish.chosen.among(&context.snapshots(&session, &state).await?)?;
+    keep_those_of(&mut all, &wish.snapshot, &wish.paths);
+    let kept = pick(context, &session, &all, &wish.snapshot)?;
     let reader = session.reader(&state.at(&kept.snapshot));
     let root = [OsString::new()];
     let paths = if wish.paths.is_empty() { &root[..] } else { &wish.paths };
@@ -118,6 +122,9 @@ pub(super) async fn restore(context: &Context<'_>, wish: RestoreSnapshot) -> any
     let done = restore.all(&found, wanted).await?;
     drop(meter);
     patterns.tell(context.screen);
+    if wish.snapshot == "latest" && wish.paths.is_empty() {
+        tell_of_others(context, &all, kept);
+    }
     if !done.any_wanted && done.left_out == 0 && !patterns.is_empty() {
         let id = short(&kept.id);
         return Err(
@@ -126,6 +133,7 @@ pub(super) async fn restore(context: &Context<'_>, wish: RestoreSnapshot) -> any
     }
     if context.screen.json {
         context.screen.object(&serde_json::json!({
+            "snapshot": kept.id,
             "files": done.files,
             "bytes": done.bytes,
             "as_they_were": done.same,

@@ -2,6 +2,10 @@
 
 mod forget;
 
+use std::ffi::{OsStr, OsString};
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+
 use clap::Args;
 use owo_colors::Style;
 use potluck_proto::text;
@@ -102,6 +106,57 @@ pub(super) fn pick<'k>(
         context.screen.warn(format!("snapshot {id} was made by a device that was let in, not by one of the owner's"));
     }
     Ok(picked)
+}
+
+/// Whether a path lies in what a snapshot was made of.
+fn covers(snapshot: &Snapshot, path: &Path) -> bool {
+    snapshot.paths.iter().any(|own| Path::new("/").join(path).starts_with(Path::new("/").join(OsStr::from_bytes(own))))
+}
+
+/// Narrows what 'latest' chooses from to the snapshots that were made of these paths, or of something in them.
+pub(super) fn keep_those_of(kept: &mut Vec<Kept>, name: &str, paths: &[OsString]) {
+    let forms: Vec<_> =
+        paths.iter().map(|path| [Path::new("/").join(path), typed::absolute(Path::new(path))[1].clone()]).collect();
+    let has = |snapshot: &Snapshot, path: &Path| {
+        covers(snapshot, path)
+            || snapshot.paths.iter().any(|own| Path::new("/").join(OsStr::from_bytes(own)).starts_with(path))
+    };
+    let has_all = |kept: &Kept| forms.iter().all(|forms| forms.iter().any(|path| has(&kept.snapshot, path)));
+    if name == "latest" && kept.iter().any(has_all) {
+        kept.retain(has_all);
+    }
+}
+
+/// Names the newest snapshots of other folders and machines: whoever restores the latest may believe that to be all.
+pub(super) fn tell_of_others(context: &Context<'_>, kept: &[Kept], picked: &Kept) {
+    const NAMED: usize = 5;
+    let mut told = vec![picked];
+    for other in kept.iter().rev().filter(|other| other.snapshot.complete) {
+        let is_told = |path: &[u8]| {
+            told.iter().any(|told| {
+                told.snapshot.host == other.snapshot.host && covers(&told.snapshot, Path::new(OsStr::from_bytes(path)))
+            })
+        };
+        if told.len() <= NAMED && !other.snapshot.paths.iter().all(|path| is_told(path)) {
+            told.push(other);
+        }
+    }
+    let shown = |kept: &&Kept| {
+        format!(
+            "{} ({} on {})",
+            short(&kept.id),
+            human::key(paths(&kept.snapshot).as_bytes()),
+            text::excerpt(&kept.snapshot.host)
+        )
+    };
+    if let [picked, others @ ..] = &told.iter().map(shown).collect::<Vec<_>>()[..]
+        && !others.is_empty()
+    {
+        context.screen.warn(format!(
+            "this is only snapshot {picked}. The vault also has {}: restore each by its id; 'potluck snapshots' lists all",
+            others.join(", ")
+        ));
+    }
 }
 
 /// Says where the files are, if a command reads the present files and the vault has only snapshots.

@@ -51,6 +51,12 @@ pub(super) fn tell(
 ) -> anyhow::Result<()> {
     let (screen, snapshot) = (context.screen, &kept.snapshot);
     let (files, bytes) = snapshot.files.as_ref().map_or((0, 0), |root| (root.count, root.size));
+    if bytes == 0 && tally.gone > 0 && snapshot.complete {
+        screen.warn(format!(
+            "this snapshot has no data, and {} of the last one are not in it: is all excluded?",
+            human::count(tally.gone, "path")
+        ));
+    }
     if screen.json {
         let Tally { new, changed, unchanged, gone, bytes: read, left_out, .. } = tally;
         return Ok(screen.object(&serde_json::json!({
@@ -93,8 +99,10 @@ pub(super) fn tell(
         ));
         return Ok(());
     }
+    // Only `check` knows how the files fare that were stored before.
+    let which = if snapshot.new_bytes < bytes { "for what is new, " } else { "" };
     screen.remark(format!(
-        "snapshot {id}: {}; {} read ({} new) in {}; {} may be lost",
+        "snapshot {id}: {}; {} read ({} new) in {}; {which}{} may be lost",
         counted(tally),
         human::size(tally.bytes),
         human::size(snapshot.new_bytes),

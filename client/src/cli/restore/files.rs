@@ -11,10 +11,10 @@ use anyhow::anyhow;
 use bytes::Bytes;
 use rustix::fs::{CWD, FileType, Mode};
 
-use super::How;
 use super::done::Done;
 use super::failed::{Failed, at, in_the_way};
 use super::half::Half;
+use super::{How, NAMED};
 use crate::cli::input::Bounded;
 use crate::cli::meter::Meter;
 use crate::cli::screen::Screen;
@@ -63,12 +63,14 @@ impl<'a> Files<'a> {
         self.in_vain = self.in_vain.saturating_sub(bytes);
     }
 
-    /// Counts something that another takes the place of; of a dry run it is said.
+    /// Counts something that another takes the place of, and names it.
     pub(super) fn replaces(&mut self, place: &Path) -> Result<(), Failed> {
         self.done.replaced += 1;
         if self.how.dry_run {
             let what = format!("would replace {}", human::name(place.as_os_str().as_bytes()));
             self.meter.aside(|| self.screen.remark(what)).map_err(at(place))?;
+        } else if self.done.replaced <= NAMED {
+            self.meter.aside(|| self.screen.note(format!("replaced {}", human::path(place))));
         }
         Ok(())
     }

@@ -8,11 +8,11 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use potluck_proto::id::NodeId;
 
-use super::How;
 use super::done::Done;
 use super::failed::{Failed, wants_nodes};
 use super::files::Files;
 use super::places::{Event, Places};
+use super::{How, NAMED};
 use crate::cli::context::Context;
 use crate::cli::meter::Meter;
 use crate::cli::screen::Screen;
@@ -20,9 +20,6 @@ use crate::cli::unlisted::Unlisted;
 use crate::cli::{failure, human};
 use crate::session::{FileStream, Reader, Session, SessionError};
 use crate::vault::entry::{Entry, Kind};
-
-/// Most files that are named one by one for the same reason, and most nodes.
-const NAMED: u64 = 20;
 
 /// How many bytes and small files may be fetched ahead.
 const AHEAD: (u64, usize) = (64 << 20, 4096);

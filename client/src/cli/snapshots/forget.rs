@@ -10,7 +10,7 @@ use potluck_proto::id::DeviceId;
 use potluck_proto::text;
 use serde_json::json;
 
-use super::{object, paths, pick, row};
+use super::{object, paths, pick, row, short};
 use crate::cli::chosen::Chosen;
 use crate::cli::context::Context;
 use crate::cli::failure::{Missing, Usage};
@@ -182,9 +182,20 @@ pub(in crate::cli) async fn forget(context: &Context<'_>, forget: Forget) -> any
         true => screen.remark(format!("{count} would be forgotten"))?,
         false => screen.remark(format!("forgot {count}, kept {}", all.len() - gone.len()))?,
     }
+    let is_last = |one: &&&Kept| {
+        !all.iter()
+            .any(|other| other.snapshot.paths == one.snapshot.paths && !gone.iter().any(|gone| gone.key == other.key))
+    };
+    if let Some(last) = gone.iter().rev().filter(|_| !forget.ids.is_empty() && !forget.dry_run).find(is_last) {
+        let (paths, id) = (human::key(paths(&last.snapshot).as_bytes()), short(&last.id));
+        screen.warn(format!(
+            "that was the last snapshot of {paths}: for some days 'potluck undelete {id}' brings it back"
+        ));
+    }
     if groups > 1 {
         screen.note(format!(
-            "the rule was applied to each of {groups} groups by itself. '--group-by paths' joins those of all machines, \
+            "the rule was applied to each of {groups} groups by itself. '--group-by paths' joins those of all machines \
+             (one that was set up anew counts as another), \
              '--group-by host' those of all paths, '--group-by nothing' both"
         ));
     }
