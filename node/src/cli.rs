@@ -296,11 +296,7 @@ async fn init(start: Start) -> anyhow::Result<u8> {
 async fn join_cluster(args: JoinArgs) -> anyhow::Result<u8> {
     let config = args.start.config.load()?;
     let token: InviteToken = args.token.parse()?;
-    let local: IpAddr = match token.addresses.first() {
-        Some(SocketAddr::V6(_)) => Ipv6Addr::UNSPECIFIED.into(),
-        _ => Ipv4Addr::UNSPECIFIED.into(),
-    };
-    let bind = bind_udp(SocketAddr::new(local, 0));
+    let bind = bind_udp((Ipv6Addr::UNSPECIFIED, 0).into());
     let wish = Wish { zone: config.zone.clone().unwrap_or_default(), capacity: config.capacity.unwrap_or(0) };
     let is_member = identity::exists(&config.data)?.is_some_and(|cert| cert.cluster() == token.cluster);
     let (cert, has) = if is_member {
@@ -385,11 +381,8 @@ impl Operator {
         let address: SocketAddr = String::from_utf8_lossy(&listening).trim().parse().with_context(|| {
             format!("{} holds no address: start the node again, which writes it anew", path.display())
         })?;
-        let ip = match address.ip() {
-            IpAddr::V4(ip) if ip.is_unspecified() => Ipv4Addr::LOCALHOST.into(),
-            IpAddr::V6(ip) if ip.is_unspecified() => Ipv6Addr::LOCALHOST.into(),
-            ip => ip,
-        };
+        // `[::]` serves IPv4 too, and `::1` goes when IPv6 is switched off under a running node.
+        let ip = if address.ip().is_unspecified() { Ipv4Addr::LOCALHOST.into() } else { address.ip() };
         let local: IpAddr = if ip.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
         let (node, cluster) = (cert.node(), cert.cluster());
         let gate = Arc::new(OperatorGate { cert });

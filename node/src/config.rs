@@ -8,7 +8,7 @@ mod values;
 
 use std::{
     fmt, io,
-    net::SocketAddr,
+    net::{Ipv6Addr, SocketAddr},
     path::{Path, PathBuf},
     str::FromStr,
     time::Duration,
@@ -42,8 +42,7 @@ const BUDGET_MIN: u64 = 64 << 10;
 pub struct Config {
     /// The folder with all that the node keeps.
     pub data: PathBuf,
-    /// UDP address to listen on. `[::]` serves IPv6 and, where the system allows it (Linux does), IPv4 too;
-    /// `0.0.0.0` serves IPv4 alone and works where IPv6 is switched off.
+    /// UDP address to listen on. `[::]` serves IPv6 and IPv4, or IPv4 alone where IPv6 is switched off.
     pub listen: SocketAddr,
     /// Addresses at which others reach this node; empty: the node finds its own.
     pub advertise: Vec<SocketAddr>,
@@ -97,9 +96,10 @@ pub enum HttpAddress {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, clap::Args)]
 #[serde(default, deny_unknown_fields)]
 pub struct Settings {
-    /// UDP address to listen on; `[::]:4701` serves IPv6 and IPv4. Default: 0.0.0.0:4701
+    /// UDP address to listen on; `0.0.0.0:4701` serves IPv4 alone. Default: [::]:4701
     #[arg(long, env = variable("POTLUCK_LISTEN"), value_name = "ADDR", value_parser = values::own_address)]
     #[serde(deserialize_with = "values::listen")]
+    #[allow(rustdoc::broken_intra_doc_links, reason = "the brackets are those of an address in the help")]
     pub listen: Option<SocketAddr>,
     /// Addresses at which others reach this node, with commas between them. Default: found by the node
     #[arg(long, env = variable("POTLUCK_ADVERTISE"), value_name = "ADDR", value_delimiter = ',')]
@@ -232,7 +232,7 @@ impl Settings {
         const MINUTE: Duration = Duration::from_secs(60);
         const DAY: Duration = Duration::from_secs(86_400);
         Self {
-            listen: Some(SocketAddr::from(([0, 0, 0, 0], NODE_PORT))),
+            listen: Some(SocketAddr::from((Ipv6Addr::UNSPECIFIED, NODE_PORT))),
             advertise: None,
             http: Some(HttpAddress::On(SocketAddr::from(([127, 0, 0, 1], HTTP_PORT)))),
             capacity: None,

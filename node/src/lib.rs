@@ -21,6 +21,7 @@ pub mod node;
 mod owner;
 pub mod page;
 pub mod repair;
+pub mod route;
 pub mod service;
 pub mod simulate;
 pub mod store;

@@ -2,10 +2,12 @@
 //! must dial, and at home it changes without a word. Whoever is called sees it.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::{Mutex, PoisonError};
 
 use potluck_proto::id::NodeId;
+
+use crate::route::{Family, own_address, same_network};
 
 /// The last so many nodes that said something count.
 const HEARD: usize = 256;
@@ -48,27 +50,40 @@ impl Outside {
         if !listening.ip().is_unspecified() {
             return vec![listening];
         }
-        let own = own_address();
-        let seen = self.agreed(others).into_iter().filter(|seen| Some(*seen) != own);
-        let mut ips: Vec<IpAddr> = own.into_iter().chain(seen).collect();
-        if ips.is_empty() {
-            ips.push(Ipv4Addr::LOCALHOST.into());
-        }
+        let own_ipv6 = listening.is_ipv6().then(|| own_address(Family::V6)).flatten();
+        let ips = worth_telling(own_address(Family::V4), own_ipv6, self.agreed(others));
         ips.into_iter().map(|ip| SocketAddr::new(ip, listening.port())).collect()
     }
 }
 
-/// The address that the system would use towards the outside; nothing is sent.
-fn own_address() -> Option<IpAddr> {
-    let socket = UdpSocket::bind(("0.0.0.0", 0)).ok()?;
-    // A documentation address (RFC 5737): connecting a UDP socket only picks the route.
-    socket.connect(("192.0.2.1", 9)).ok()?;
-    socket.local_addr().ok().map(|address| address.ip()).filter(|ip| !ip.is_unspecified())
+/// The addresses for the record, in the order in which others try them. The inner one leads, for those in the house.
+fn worth_telling(own_ipv4: Option<IpAddr>, own_ipv6: Option<IpAddr>, mut seen: Vec<IpAddr>) -> Vec<IpAddr> {
+    seen.retain(|seen| match (*seen, own_ipv6) {
+        // Others see a temporary address, another one each day. Only a local address is translated on its way.
+        (IpAddr::V6(seen), Some(IpAddr::V6(own))) => own.is_unique_local() && !same_network(seen, own),
+        (IpAddr::V6(seen), _) => !seen.is_unicast_link_local(),
+        (seen, _) => Some(seen) != own_ipv4,
+    });
+    let ips: Vec<IpAddr> = own_ipv4.into_iter().chain(own_ipv6).chain(seen).collect();
+    if ips.is_empty() { vec![Ipv4Addr::LOCALHOST.into()] } else { ips }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn temporary_addresses_that_others_see_stay_out_of_the_record() {
+        let ips = |text: &str| text.split_whitespace().map(|ip| ip.parse().unwrap()).collect::<Vec<IpAddr>>();
+        for (ipv4, ipv6, seen, told) in [
+            ("10.0.0.2", "2001:db8::2", "203.0.113.7 2001:db8::77 2001:db8:9::7", "10.0.0.2 2001:db8::2 203.0.113.7"),
+            ("", "fd00::2", "2001:db8::7 fd00::77", "fd00::2 2001:db8::7"),
+            ("203.0.113.7", "", "203.0.113.7 fe80::7", "203.0.113.7"),
+            ("", "", "", "127.0.0.1"),
+        ] {
+            assert_eq!(worth_telling(ipv4.parse().ok(), ipv6.parse().ok(), ips(seen)), ips(told));
+        }
+    }
 
     #[test]
     fn what_two_say_is_believed_until_others_say_otherwise() {

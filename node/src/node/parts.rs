@@ -10,6 +10,7 @@ use rand::TryRng;
 
 use crate::WallClock;
 use crate::config::Config;
+use crate::route::bindable;
 use crate::store::StoreError;
 use crate::store::segments::disk::{Disk, FolderDisk, INDEX_FOLDER, STORE_FOLDER};
 use crate::store::segments::format::StoreId;
@@ -23,10 +24,10 @@ const WORKERS: usize = 8;
 /// Makes the node's endpoint: a UDP socket, or a simulated one.
 pub type Bind = Arc<dyn Fn(&SecretKey, Arc<dyn Gate>, Limits) -> Result<Endpoint, BindError> + Send + Sync>;
 
-/// A UDP socket at this address.
+/// A UDP socket at this address. `[::]` serves IPv4 too, and IPv4 alone where IPv6 is switched off.
 #[must_use]
 pub fn bind_udp(address: SocketAddr) -> Bind {
-    Arc::new(move |key, gate, limits| Endpoint::bind(address, key, gate, limits))
+    Arc::new(move |key, gate, limits| Endpoint::bind(bindable(address), key, gate, limits))
 }
 
 /// Opens the shard store of a data folder, and says meanwhile how far it has come.
