@@ -96,6 +96,7 @@ impl Cluster {
     #[must_use]
     pub fn new(parts: Parts) -> Self {
         let members = Members::new(parts.cluster, &parts.table);
+        members.guide(&parts.endpoint);
         let calls = Calls::new(parts.endpoint, members, parts.rng, parts.limits);
         let cache = Cache::new(parts.limits.cache_stripes, parts.limits.cache_bytes);
         Self { calls: Arc::new(calls), executor: parts.executor, cache: Arc::new(cache), limits: parts.limits }

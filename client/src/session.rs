@@ -35,7 +35,7 @@ mod upload;
 pub mod writer;
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::num::NonZero;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -46,6 +46,7 @@ use potluck_proto::key::SecretKey;
 use potluck_proto::scheme::{self, ASSUMED_UPTIME};
 use potluck_proto::stripe::Scheme;
 use potluck_proto::transport::{BindError, Endpoint, Executor, Gate, Limits, SMALLEST_PACKET};
+use potluck_proto::whereabouts::is_global;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
@@ -308,7 +309,14 @@ impl Session {
         let mut records: Vec<_> = view.table.members().filter(|record| !record.addresses.is_empty()).collect();
         self.inner.with_rng(|rng| records.shuffle(rng));
         let mut zones = BTreeSet::new();
-        records.sort_by_cached_key(|record| (!view.up.contains(&record.node()), !zones.insert(record.cert.zone())));
+        // A new machine has no go-between yet.
+        records.sort_by_cached_key(|record| {
+            (
+                view.table.way(&record.node()).is_hidden(),
+                !view.up.contains(&record.node()),
+                !zones.insert(record.cert.zone()),
+            )
+        });
         let nodes = records.iter().take(NODES_LIMIT).map(|record| {
             // Where all are in a network of their own, it is the second that others see.
             let outside = record.addresses.iter().skip(1).find(|address| is_global(address.ip()));
@@ -370,18 +378,6 @@ impl Session {
         self.inner.cluster.settle().await;
         // Nobody waits for what is still under way.
         self.inner.endpoint.close(Duration::ZERO).await;
-    }
-}
-
-/// Whether an address may be reached from anywhere: it is not one of a home's or a machine's own.
-fn is_global(ip: IpAddr) -> bool {
-    match ip.to_canonical() {
-        IpAddr::V4(ip) => {
-            let [first, second, ..] = ip.octets();
-            // The third: what providers give to many homes at once (RFC 6598).
-            !(ip.is_private() || ip.is_loopback() || ip.is_link_local() || (first == 100 && second & 0xc0 == 64))
-        }
-        IpAddr::V6(ip) => !(ip.is_loopback() || ip.is_unique_local() || ip.is_unicast_link_local()),
     }
 }
 

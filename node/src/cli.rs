@@ -5,6 +5,7 @@ macro_rules! say {
     ($($text:tt)*) => { $crate::cli::print(&format!("{}\n", format_args!($($text)*)))? };
 }
 
+mod doctor;
 mod fsck;
 mod key;
 mod leave;
@@ -38,8 +39,8 @@ use crate::join::{Wish, find_again, join, why};
 use crate::node::{Ended, LISTENING, Node, Parts, bind_udp, system_clock};
 use crate::page::status_json;
 use crate::store::segments::disk::STORE_FOLDER;
-use crate::{durable, identity, log, owner, zone};
-use potluck_proto::human::{ByteSize, Span, many, rough};
+use crate::{durable, identity, log, owner, reach, zone};
+use potluck_proto::human::{Address, ByteSize, Span, many, rough};
 use which::Which;
 
 /// How long the running node may take to answer its operator.
@@ -74,6 +75,8 @@ pub enum NodeCommand {
     Run(ConfigArgs),
     /// Show how the running node fares
     Status(StatusArgs),
+    /// Try each way by which others may reach the running node, and say what would help. Exit code 5: there is none
+    Doctor(StatusArgs),
     /// Empty this node, and leave the cluster when all its shards are elsewhere
     Leave(LeaveArgs),
     /// Throw a node out of the cluster for ever (on the founding node)
@@ -222,6 +225,7 @@ async fn carry_out(command: NodeCommand) -> anyhow::Result<u8> {
             ran.await.map_err(|error| with_advice(error, args.data.as_deref()))
         }
         NodeCommand::Status(args) => status(args).await,
+        NodeCommand::Doctor(args) => doctor::doctor(args).await,
         NodeCommand::Leave(args) => leave::leave(args).await,
         NodeCommand::Vaults(args) => vaults::run(args).await,
         NodeCommand::Quota(args) => vaults::set_quota(args).await,
@@ -265,7 +269,11 @@ fn rng() -> anyhow::Result<rand::rngs::StdRng> {
 /// Writes the settings of the command line to the configuration file, so that `run` needs only the folder.
 fn keep_settings(config: &Config, settings: &Settings) -> anyhow::Result<()> {
     let path = config.data.join(FILE_NAME);
-    let advertise = settings.advertise.as_ref().map(|_| config.advertise.clone());
+    let names = config.names.iter().map(|(name, port)| Address::Named(name.clone(), *port));
+    let advertise = settings
+        .advertise
+        .as_ref()
+        .map(|_| config.advertise.iter().copied().map(Address::Numeric).chain(names).collect());
     // The zone is in the certificate from now on.
     let settings = Settings { zone: None, advertise, ..settings.clone() };
     if settings != Settings::default() && !path.exists() {
@@ -461,8 +469,13 @@ async fn invite(args: InviteArgs) -> anyhow::Result<u8> {
         }
     }
     // The invite is made: nothing that fails now may hide it.
-    let off = operator.status().await.ok().and_then(|status| clocks::wrong(status.clock_ahead_ms));
-    if let Some(off) = off {
+    let status = operator.status().await.unwrap_or_default();
+    if status.reach.is_some_and(|reach| reach.way().is_hidden()) {
+        eprintln!(
+            "warning: a newcomer has to dial this node, which works only from its own network: see 'potluck node doctor'"
+        );
+    }
+    if let Some(off) = clocks::wrong(status.clock_ahead_ms) {
         eprintln!(
             "warning: this machine's clock is {off} of the other nodes' clocks, and the invite runs out by it: set it right, then make a new invite"
         );
@@ -492,6 +505,9 @@ async fn status(args: StatusArgs) -> anyhow::Result<u8> {
     }
     row("up for", Span(Duration::from_secs(status.uptime_ms / 1000)).to_string());
     row("members", format!("{} up of {}", status.members_up, status.members));
+    if let Some(found) = &status.reach {
+        row("reached", reach::told(found));
+    }
     let full = if status.full { ", full: it takes no new shards" } else { "" };
     row("space", format!("{} used of {}{full}", rough(status.used), rough(status.capacity)));
     if status.excess > 0 {

@@ -16,7 +16,8 @@ use std::{
 
 use potluck_proto::human::{Address, ByteSize, NODE_PORT, Span};
 use potluck_proto::text::{Text, TextError, bare, complaint};
-use potluck_proto::transport::SPEED_MIN;
+use potluck_proto::transport::{Limits, SPEED_MIN};
+use potluck_proto::whereabouts::NAMES_LIMIT;
 use serde::{Deserialize, Serialize};
 
 use crate::{log, zone};
@@ -46,6 +47,8 @@ pub struct Config {
     pub listen: SocketAddr,
     /// Addresses at which others reach this node; empty: the node finds its own.
     pub advertise: Vec<SocketAddr>,
+    /// Names that lead to it too, each with its port.
+    pub names: Vec<(String, u16)>,
     /// TCP address of the HTTP page; none: no page.
     pub http: Option<SocketAddr>,
     /// Bytes offered; none: see [`Config::capacity_on`].
@@ -54,8 +57,10 @@ pub struct Config {
     pub zone: Option<String>,
     /// Bytes a second that all background work together may move.
     pub background_budget: u64,
-    /// Most bytes that the node sends a second, whatever for; none: as fast as the network takes them.
+    /// Most bytes that the node sends a second for itself; none: as fast as the network takes them.
     pub limit_upload: Option<u64>,
+    /// Most bytes that it relays for others a second, beside that; 0: it relays nothing.
+    pub relay_budget: u64,
     /// How long repair waits for a missing node while the margin is large.
     pub repair_lazy_after: Duration,
     /// How long a node stays away before it may be called lost.
@@ -101,11 +106,11 @@ pub struct Settings {
     #[serde(deserialize_with = "values::listen")]
     #[allow(rustdoc::broken_intra_doc_links, reason = "the brackets are those of an address in the help")]
     pub listen: Option<SocketAddr>,
-    /// Addresses at which others reach this node, with commas between them. Default: found by the node
+    /// Addresses or names at which others reach this node, with commas between them. Default: found by the node
     #[arg(long, env = variable("POTLUCK_ADVERTISE"), value_name = "ADDR", value_delimiter = ',')]
     #[arg(value_parser = values::advertised)]
     #[serde(deserialize_with = "values::advertise")]
-    pub advertise: Option<Vec<SocketAddr>>,
+    pub advertise: Option<Vec<Address>>,
     /// TCP address of the page with metrics and status, or "off". Default: 127.0.0.1:4702
     #[arg(long, env = variable("POTLUCK_HTTP"), value_name = "ADDR")]
     #[serde(deserialize_with = "values::parsed")]
@@ -124,11 +129,15 @@ pub struct Settings {
     #[arg(value_parser = ByteSize::speed)]
     #[serde(deserialize_with = "values::speed", alias = "background-budget")]
     pub background_budget: Option<ByteSize>,
-    /// Most bytes that the node sends a second, whatever for. Default: no limit
+    /// Most bytes that the node sends a second, relayed ones apart. Default: no limit
     #[arg(long, env = variable("POTLUCK_LIMIT_UPLOAD"), value_name = "SIZE")]
     #[arg(value_parser = ByteSize::speed)]
     #[serde(deserialize_with = "values::speed", alias = "limit-upload")]
     pub limit_upload: Option<ByteSize>,
+    /// Bytes a second that it passes on between members that have no other way, beside its own limit; 0: none. Default: 1MB
+    #[arg(long, env = variable("POTLUCK_RELAY_BUDGET"), value_name = "SIZE", value_parser = ByteSize::speed)]
+    #[serde(deserialize_with = "values::speed", alias = "relay-budget")]
+    pub relay_budget: Option<ByteSize>,
     /// How long a node is away until what it holds is rebuilt elsewhere, if enough is reachable. Default: 3d
     #[arg(long, env = variable("POTLUCK_REPAIR_LAZY_AFTER"), value_name = "TIME")]
     #[serde(deserialize_with = "values::parsed", alias = "repair-lazy-after")]
@@ -240,6 +249,7 @@ impl Settings {
             // A sixth of a gigabit link: background work never fills it.
             background_budget: Some(ByteSize(20_000_000)),
             limit_upload: None,
+            relay_budget: Some(ByteSize(Limits::node().relay)),
             // A long weekend: in a cluster of home machines shorter ones have most of the data rebuilt each day for nothing.
             repair_lazy_after: Some(Span(3 * DAY)),
             lost_after: Some(Span(3 * DAY)),
@@ -262,6 +272,7 @@ impl Settings {
             zone: self.zone.or(below.zone),
             background_budget: self.background_budget.or(below.background_budget),
             limit_upload: self.limit_upload.or(below.limit_upload),
+            relay_budget: self.relay_budget.or(below.relay_budget),
             repair_lazy_after: self.repair_lazy_after.or(below.repair_lazy_after),
             lost_after: self.lost_after.or(below.lost_after),
             trash_time: self.trash_time.or(below.trash_time),
@@ -283,12 +294,19 @@ impl Settings {
         };
         let tick = Duration::from_millis(100);
         let listen = merged.listen.ok_or_else(|| need("listen"))?;
-        let mut advertise = merged.advertise.unwrap_or_default();
-        advertise.iter_mut().filter(|address| address.port() == 0).for_each(|address| address.set_port(listen.port()));
+        let (mut advertise, mut names) = (Vec::new(), Vec::new());
+        let port = |named: u16| if named == 0 { listen.port() } else { named };
+        for address in merged.advertise.unwrap_or_default() {
+            match address {
+                Address::Numeric(address) => advertise.push(SocketAddr::new(address.ip(), port(address.port()))),
+                Address::Named(name, named) => names.push((name, port(named))),
+            }
+        }
         let config = Config {
             data,
             listen,
             advertise,
+            names,
             http: match merged.http {
                 Some(HttpAddress::On(address)) => Some(address),
                 Some(HttpAddress::Off) | None => None,
@@ -297,6 +315,7 @@ impl Settings {
             zone: merged.zone.as_deref().map(zone::name).transpose().map_err(|why| invalid("zone", why))?,
             background_budget: merged.background_budget.ok_or_else(|| need("background_budget"))?.0,
             limit_upload: merged.limit_upload.map(|size| size.0),
+            relay_budget: merged.relay_budget.ok_or_else(|| need("relay_budget"))?.0,
             repair_lazy_after: time("repair_lazy_after", merged.repair_lazy_after, Duration::ZERO)?,
             lost_after: time("lost_after", merged.lost_after, tick)?,
             trash_time: time("trash_time", merged.trash_time, tick)?,
@@ -318,8 +337,8 @@ impl Config {
     }
 
     fn check(&self) -> Result<(), ConfigError> {
-        if self.advertise.len() > ADVERTISE_LIMIT {
-            return Err(invalid("advertise", format!("at most {ADVERTISE_LIMIT} addresses")));
+        if self.advertise.len() > ADVERTISE_LIMIT || self.names.len() > NAMES_LIMIT {
+            return Err(invalid("advertise", format!("at most {ADVERTISE_LIMIT} addresses and {NAMES_LIMIT} names")));
         }
         for address in &self.advertise {
             if address.ip().is_unspecified() || address.ip().is_multicast() || address.port() == 0 {
@@ -337,6 +356,9 @@ impl Config {
         }
         if self.limit_upload.is_some_and(|limit| limit < SPEED_MIN) {
             return Err(invalid("limit_upload", format!("must be at least {} a second", ByteSize(SPEED_MIN))));
+        }
+        if (1..SPEED_MIN).contains(&self.relay_budget) {
+            return Err(invalid("relay_budget", format!("must be 0, or at least {} a second", ByteSize(SPEED_MIN))));
         }
         if self.repair_lazy_after > self.lost_after {
             let (lazy, lost) = (Span(self.repair_lazy_after), Span(self.lost_after));

@@ -20,6 +20,7 @@ pub mod metrics;
 pub mod node;
 mod owner;
 pub mod page;
+pub mod reach;
 pub mod repair;
 pub mod route;
 pub mod service;

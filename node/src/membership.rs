@@ -28,6 +28,7 @@ use potluck_proto::replica::ReplicaList;
 use potluck_proto::ring::{Present, Ring};
 use potluck_proto::transport::Peer;
 use potluck_proto::vote::Vote;
+use potluck_proto::whereabouts::Whereabouts;
 use potluck_proto::wire;
 use prost::Message;
 use tokio::sync::{Notify, watch};
@@ -65,8 +66,7 @@ impl View {
     /// Where a node is reached; `None` if it is not known.
     #[must_use]
     pub fn peer(&self, node: &NodeId) -> Option<Peer> {
-        let record = self.table.record(node)?;
-        Some(Peer { key: (*node).into(), addresses: record.addresses.clone() })
+        self.table.peer(node)
     }
 
     /// The table's [marks](MemberTable::marks).
@@ -267,6 +267,17 @@ impl Membership {
         self.change(|own| {
             let news = own.add_statement(statement);
             (news, news)
+        })
+    }
+
+    /// Says how this node is reached; true if the table had something else.
+    pub fn tell(&self, said: Whereabouts) -> bool {
+        self.change(|own| {
+            let old = own.whereabouts(&self.me);
+            let number = old.map_or(1, |old| old.number.saturating_add(1));
+            let is_news = old.is_none_or(|old| old.said != said)
+                && own.add_whereabouts(said.sign(own.cluster(), number, &self.key));
+            (is_news, is_news)
         })
     }
 

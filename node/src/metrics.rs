@@ -168,6 +168,10 @@ pub struct Metrics {
     loop_seconds: HistogramVec,
     survey_age_seconds: Gauge,
     uptime_seconds: Gauge,
+    /// Bytes of packets that were relayed for others.
+    pub relayed_bytes: IntCounter,
+    /// Packets of others that found the relay's budget used up.
+    pub relay_drops: IntCounter,
     /// How far the clock is ahead of other members' clocks; 0 while too few have told theirs.
     pub clock_offset_seconds: Gauge,
     clock_seconds: Gauge,
@@ -268,6 +272,8 @@ impl Metrics {
             loop_seconds: r.loop_histogram("loop_duration_seconds", "Time that a round of a background loop took")?,
             survey_age_seconds: r.float("survey_age_seconds", "Time since all stripes were last looked at")?,
             uptime_seconds: r.float("uptime_seconds", "Time since the node started")?,
+relayed_bytes: r.counter("relayed_bytes_total", "Bytes of packets that this node relayed for others")?,
+relay_drops: r.counter("relay_dropped_packets_total", "Packets of others beyond the relay budget")?,
             clock_offset_seconds: r.float(
                 "clock_offset_seconds",
                 "How far the node's clock is ahead of other members' clocks; 0 while fewer than two have told theirs",

@@ -37,6 +37,7 @@ use crate::membership::{Membership, View, absence, exchange, rival};
 use crate::metrics::Metrics;
 use crate::metrics::label::FoundBy;
 use crate::page::NodePage;
+use crate::reach::{self, Reach};
 use crate::repair::audit;
 use crate::repair::disproved::Disproved;
 use crate::repair::refusals::Refusals;
@@ -180,6 +181,8 @@ pub struct Core {
     pub swim: SwimHandle,
     /// The network.
     pub endpoint: Endpoint,
+    /// How others get through to it.
+    pub reach: Reach,
     /// Disk and CPU work.
     pub executor: Executor,
     /// The shards.
@@ -442,6 +445,7 @@ impl Core {
             excluded: self.doubted(Trust::Excluded),
             clock_ahead_ms: self.membership.clocks.ahead_ms(self.membership.now()),
             key_also_at: self.membership.key_also_at().iter().map(ToString::to_string).collect(),
+            reach: Some(reach::status(self)),
             store: Some(wire::StoreStatus {
                 segments: stats.segments,
                 bytes: stats.bytes,
@@ -549,6 +553,7 @@ impl Node {
             membership,
             swim: handle,
             endpoint,
+            reach: Reach::default(),
             executor: parts.executor,
             sweeps: Sweeps::open(store.clone()),
             store,
@@ -584,12 +589,14 @@ impl Node {
         }
         let refutations = core.metrics.refutations.clone();
         let swim = Swim::new(queue, core.membership.clone(), core.endpoint.clone(), refutations, gossip_seed);
+        reach::guide(&core);
         core.endpoint.serve(Arc::new(NodeService(Arc::downgrade(&core))));
         tasks.spawn(swim.run(stopping.clone()));
         let parts = || (core.membership.clone(), core.swim.clone(), core.endpoint.clone(), core.rng());
         tasks.spawn(exchange::run(parts(), stopping.clone()));
         tasks.spawn(exchange::search(parts(), stopping.clone()));
         tasks.spawn(absence::run(core.clone(), stopping.clone()));
+        tasks.spawn(reach::run(core.clone(), stopping.clone()));
         tasks.spawn(rival::run(core.clone(), stopping.clone()));
         tasks.spawn(core.heads.clone().run(core.endpoint.clone(), stopping.clone()));
         tasks.spawn(survey::run(core.clone(), stopping.clone()));

@@ -10,7 +10,7 @@ use potluck_proto::wire;
 use crate::http::Page;
 use crate::node::Core;
 use crate::store::segments::recovery::Progress;
-use crate::upkeep;
+use crate::{reach, upkeep};
 
 /// A node's page.
 #[derive(Default)]
@@ -130,6 +130,7 @@ pub fn status_json(status: &wire::StatusReply) -> serde_json::Value {
         "survey_age_ms": (status.survey_age_ms != u64::MAX).then_some(status.survey_age_ms),
         "survey_outdated": status.survey_outdated,
         "http": status.http,
+        "reach": status.reach.as_ref().map(reach::json),
         "key_also_at": status.key_also_at,
         "clock_ahead_ms": status.clock_ahead_ms,
         "up": status.up.iter().filter_map(id).collect::<Vec<_>>(),

@@ -95,7 +95,8 @@ async fn answer(
                 Role::Device(_) => None,
                 Role::Stranger => return Err(not_admitted()),
             };
-            reply::Kind::Members(exchange::answer(&core.membership, &core.swim, (node, caller.address.ip()), &call)?)
+            let from = (!caller.is_relayed()).then(|| caller.address.ip());
+            reply::Kind::Members(exchange::answer(&core.membership, &core.swim, (node, from), &call)?)
         }
         Kind::PutShard(call) => reply::Kind::PutShard(shards::put(core, caller, call, payload).await?),
         Kind::GetShard(call) => return shards::get(core, caller, call).await,
@@ -133,7 +134,9 @@ async fn answer(
             reply::Kind::Status(core.status())
         }
         Kind::Admin(call) => reply::Kind::Admin(operator::admin(core, caller, call).await?),
-        Kind::Hello(_) => return Err(wire::Error::new(Code::BadRequest, "hello comes once, first")),
+        Kind::Hello(_) | Kind::Introduce(_) | Kind::Summon(_) | Kind::Knock(_) => {
+            return Err(wire::Error::new(Code::BadRequest, "this call is the transport's own"));
+        }
     };
     Ok(Answer::of(reply))
 }

@@ -47,6 +47,8 @@ pub enum Context {
     Head,
     /// An `Ending` of a vault.
     Ending,
+    /// A node's `Whereabouts`.
+    Whereabouts,
 }
 
 impl Context {
@@ -62,6 +64,7 @@ impl Context {
             Context::StripeHeader => b"potluck 1 stripe header\0",
             Context::Head => b"potluck 1 head\0",
             Context::Ending => b"potluck 1 ending\0",
+            Context::Whereabouts => b"potluck 1 whereabouts\0",
         }
     }
 

@@ -28,6 +28,7 @@ pub mod sweep;
 pub mod text;
 pub mod transport;
 pub mod vote;
+pub mod whereabouts;
 pub mod wire;
 
 #[cfg(test)]

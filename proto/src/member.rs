@@ -17,6 +17,7 @@ use crate::id::{ClusterId, DeviceId, Digest, NodeId, VaultId};
 use crate::key::{Context, SecretKey};
 use crate::ring::{Ring, RingEntry};
 use crate::vote::{Vote, witnesses};
+use crate::whereabouts::SignedWhereabouts;
 use crate::wire;
 
 /// Newest format version of a member record and of a statement.
@@ -277,6 +278,7 @@ pub struct MemberTable {
     revocations: BTreeMap<(VaultId, DeviceId), Revocation>,
     /// What was last said of whether a vault ends.
     endings: BTreeMap<VaultId, Ending>,
+    whereabouts: BTreeMap<NodeId, Arc<SignedWhereabouts>>,
 }
 
 /// As how many entries that bring nothing one with a wrong signature counts: an honest table has none.
@@ -304,6 +306,7 @@ impl MemberTable {
             vaults: BTreeMap::new(),
             revocations: BTreeMap::new(),
             endings: BTreeMap::new(),
+            whereabouts: BTreeMap::new(),
         }
     }
 
@@ -451,6 +454,20 @@ impl MemberTable {
         is_news
     }
 
+    /// Takes in how a node is reached; true if it was news. Nothing is kept of nodes that are not known.
+    pub fn add_whereabouts(&mut self, signed: SignedWhereabouts) -> bool {
+        let is_known = signed.cluster == self.cluster && self.records.contains_key(&signed.node);
+        let is_news = is_known && self.whereabouts(&signed.node).is_none_or(|old| old.rank() < signed.rank());
+        self.whereabouts.extend(is_news.then(|| (signed.node, Arc::new(signed))));
+        is_news
+    }
+
+    /// What a node has last said of the way to it.
+    #[must_use]
+    pub fn whereabouts(&self, node: &NodeId) -> Option<&SignedWhereabouts> {
+        self.whereabouts.get(node).map(Arc::as_ref)
+    }
+
     /// Takes everything genuine of `table` in.
     pub fn merge(&mut self, table: &wire::Table) -> Merged {
         self.merge_within(table, usize::MAX)
@@ -474,7 +491,7 @@ impl MemberTable {
         // Most entries are known already: equal bytes need no signature check.
         let own = self.to_wire();
         let known: BTreeSet<&[u8]> = parts(&own).into_iter().flatten().map(|entry| &entry[..]).collect();
-        let [mut records, mut statements, mut vaults, mut revocations, mut votes, mut endings] =
+        let [mut records, mut statements, mut vaults, mut revocations, mut votes, mut endings, mut whereabouts] =
             parts(table).map(|part| part.iter().filter(|entry| !known.contains(&entry[..])));
         let _ = vaults.all(|bytes| goes_on(VaultCert::decode(bytes).map(|cert| self.add_vault(cert))));
         let _ = records.all(|bytes| goes_on(SignedRecord::decode(bytes).map(|record| self.take_record(record))));
@@ -483,6 +500,8 @@ impl MemberTable {
         let _ = votes.all(|bytes| goes_on(Vote::decode(bytes).map(|vote| self.take_vote(vote))));
         let _ = revocations.all(|bytes| goes_on(Revocation::decode(bytes).map(|taken| self.add_revocation(taken))));
         let _ = endings.all(|bytes| goes_on(Ending::decode(bytes).map(|said| self.add_ending(said))));
+        let _ =
+            whereabouts.all(|bytes| goes_on(SignedWhereabouts::decode(bytes).map(|said| self.add_whereabouts(said))));
         if merged.news > 0 {
             self.count_votes();
         }
@@ -511,6 +530,7 @@ impl MemberTable {
             revocations: self.revocations.values().filter_map(|revocation| take(revocation.as_bytes())).collect(),
             votes: self.votes.values().filter_map(|vote| take(vote.as_bytes())).collect(),
             endings: self.endings.values().filter_map(|ending| take(ending.as_bytes())).collect(),
+            whereabouts: self.whereabouts.values().filter_map(|signed| take(&signed.bytes)).collect(),
         }
     }
 
@@ -526,9 +546,9 @@ impl MemberTable {
     pub fn digest(&self) -> Digest {
         let mut hasher = blake3::Hasher::new();
         let table = self.to_wire();
-        let [known @ .., endings] = parts(&table);
-        // Nodes that know of no endings have the same digest as long as there are none.
-        for part in known.into_iter().chain(Some(endings).filter(|endings| !endings.is_empty())) {
+        let [known @ .., endings, whereabouts] = parts(&table);
+        // Nodes that know neither kind have the same digest as long as there are none.
+        for part in known.into_iter().chain([endings, whereabouts].into_iter().filter(|part| !part.is_empty())) {
             hasher.update(&(part.len() as u64).to_le_bytes());
             for bytes in part {
                 hasher.update(blake3::hash(bytes).as_bytes());
@@ -638,8 +658,16 @@ impl MemberTable {
 }
 
 /// The entries of a table by kind, in the order in which its digest takes them.
-fn parts(table: &wire::Table) -> [&Vec<Bytes>; 6] {
-    [&table.records, &table.statements, &table.vaults, &table.revocations, &table.votes, &table.endings]
+fn parts(table: &wire::Table) -> [&Vec<Bytes>; 7] {
+    [
+        &table.records,
+        &table.statements,
+        &table.vaults,
+        &table.revocations,
+        &table.votes,
+        &table.endings,
+        &table.whereabouts,
+    ]
 }
 
 /// An entry's name in an exchange with one whose table has `digest`.

@@ -4,6 +4,9 @@
 //! connection per peer and dials (`dial`) when there is none; a connection that passed the Hello (`hello`) is a link
 //! (`link`), over which either side calls the other, one stream per request (`frame`).
 //!
+//! A peer behind a router is reached by a `detour`: a go-between (`between`) has it open its router, and as the last
+//! resort passes the packets on (`relay`). Such packets and knocks are told from QUIC's own below it (`switch`).
+//!
 //! It moves messages and judges nobody: who may speak is decided by the [`Gate`], what is answered by the [`Service`].
 //! It never holds what outside input can make unbounded: every queue, buffer and wait has a limit, in [`Limits`] or as a
 //! constant in `limits`.
@@ -12,12 +15,15 @@
 //! twice. What was answered, even with an error, is never sent again here.
 
 mod accept;
+mod allowance;
 mod backoff;
+mod between;
 mod budget;
 mod call;
 mod close_code;
 mod congestion;
 mod counters;
+mod detour;
 mod dial;
 mod endpoint;
 mod error;
@@ -29,10 +35,13 @@ mod link;
 mod pool;
 mod quic;
 mod rate;
+mod relay;
+mod routes;
 mod serve;
 mod shared;
 mod silent;
 mod socket;
+mod switch;
 mod throttle;
 mod tls;
 
@@ -49,6 +58,7 @@ use crate::cert::{DeviceCert, MemberCert};
 use crate::key::PublicKey;
 use crate::wire;
 
+pub use between::Witness;
 pub use counters::Stats;
 pub use endpoint::Endpoint;
 pub use error::{BindError, CallError};
@@ -68,6 +78,21 @@ pub struct Peer {
     /// Where to try; all are tried, each a little after the one before. May be empty: then only a connection that the
     /// peer itself has made is used.
     pub addresses: Vec<SocketAddr>,
+}
+
+/// The ways to a peer beside its addresses.
+#[derive(Clone, Debug, Default)]
+pub struct Directions {
+    /// Its newest addresses, for a try at a better way than a relay.
+    pub addresses: Vec<SocketAddr>,
+    /// Names with their ports, looked up at each try.
+    pub names: Vec<(String, u16)>,
+    /// It cannot simply be dialled: its go-betweens are asked at once.
+    pub is_hidden: bool,
+    /// It is believed to run.
+    pub is_up: bool,
+    /// Members that are likely to have a connection to it, the best first.
+    pub go_betweens: Vec<Peer>,
 }
 
 /// What the gate found the other side to be.
@@ -90,6 +115,14 @@ pub struct Caller {
     pub role: Role,
     /// Where its packets come from.
     pub address: SocketAddr,
+}
+
+impl Caller {
+    /// Whether its packets come through a relay. Its address then means nothing outside this process.
+    #[must_use]
+    pub fn is_relayed(&self) -> bool {
+        routes::is_virtual(self.address)
+    }
 }
 
 /// Who may speak: what this process says of itself, and its judgement of the other side, on both ends of each connection.

@@ -28,7 +28,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::cluster::{SimCluster, quick};
 use crate::shards::{Writer, whole};
-use crate::sim::{NetConfig, Network, seed_of};
+use crate::sim::{NetConfig, Network, Ports, seed_of};
 use crate::vaults;
 
 /// What a run is like. Times are virtual.
@@ -48,6 +48,8 @@ pub struct Churn {
     pub weather: Weather,
     /// Whether nodes have the settings and the absences of every day, not those of a week that passes in an hour.
     pub real: bool,
+    /// Whether 60 % of the nodes stand behind routers, a quarter of which have another port for each destination.
+    pub routers: bool,
 }
 
 /// How often something happens. Times are those of a week that passes in an hour.
@@ -219,6 +221,10 @@ struct Run {
 /// A stripe gave other bytes, could not be read though k of its shards were there, or did not become whole in the end.
 pub async fn run(network: Network, seed: u64, churn: Churn) -> anyhow::Result<Report> {
     let mut cluster = SimCluster::found_within(network, seed, settings(churn.real), quiet()).await?;
+    if churn.routers {
+        cluster.routers =
+            |number| (number % 5 >= 2).then_some(if number % 4 == 3 { Ports::Changed } else { Ports::Kept });
+    }
     cluster.grow(churn.nodes, churn.zones).await?;
     let mut rng = StdRng::from_seed(seed_of(seed, 77));
     let ips: Vec<IpAddr> = (0..churn.nodes).map(|number| cluster.ip(number)).collect();

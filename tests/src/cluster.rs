@@ -18,7 +18,7 @@ use potluck_node::store::ShardKey;
 use potluck_node::store::segments::SegmentStore;
 use potluck_node::store::segments::disk::faults::{Faults, FaultyDisk};
 use potluck_node::store::segments::log::segment_name;
-use potluck_proto::human::{ByteSize, Span};
+use potluck_proto::human::{Address, ByteSize, Span};
 use potluck_proto::id::{NodeId, VaultId};
 use potluck_proto::invite::InviteToken;
 use potluck_proto::transport::{Executor, Limits, Peer};
@@ -27,7 +27,7 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 use tokio::time::{Instant, sleep};
 
-use crate::sim::{NetConfig, Network, seed_of};
+use crate::sim::{NetConfig, Network, Ports, seed_of};
 
 /// The port of every simulated node.
 const PORT: u16 = 4701;
@@ -98,6 +98,8 @@ pub struct Device {
 pub struct SimCluster {
     /// The network, for partitions and loss.
     pub network: Network,
+    /// The router behind which the node of each number stands when it joins.
+    pub routers: fn(usize) -> Option<Ports>,
     seed: u64,
     folder: tempfile::TempDir,
     slots: Vec<Slot>,
@@ -135,6 +137,7 @@ impl SimCluster {
         let folder = tempfile::tempdir()?;
         let mut cluster = Self {
             network,
+            routers: |_| None,
             seed,
             folder,
             slots: Vec::new(),
@@ -162,6 +165,9 @@ impl SimCluster {
             let token = self.invite(false).await?;
             let data = self.new_folder()?;
             let ip = self.new_ip();
+            if let Some(ports) = (self.routers)(number) {
+                self.put_behind_router(ip, ports);
+            }
             let bind = self.bind(ip);
             let wish = Wish { zone: format!("zone-{}", number % zones), capacity: CAPACITY };
             let mut rng = self.rng(number as u64 + 1);
@@ -171,6 +177,11 @@ impl SimCluster {
             self.start(number).await?;
         }
         Ok(())
+    }
+
+    /// A host gets a new router, which forgets a way after two heartbeats: 30 s with the limits of every day.
+    pub fn put_behind_router(&self, ip: IpAddr, ports: Ports) {
+        self.network.put_behind_router(ip, ports, 2 * self.limits.keep_alive);
     }
 
     /// A node that is stopped has another address from now on.
@@ -237,7 +248,7 @@ impl SimCluster {
         settings: Settings,
     ) -> anyhow::Result<Node> {
         let address = SocketAddr::new(ip, PORT);
-        let settings = Settings { listen: Some(address), advertise: Some(vec![address]), ..settings };
+        let settings = Settings { listen: Some(address), advertise: Some(vec![Address::Numeric(address)]), ..settings };
         let config: Config = settings.finish(folder)?;
         let open: OpenStore = Arc::new(move |_, _, _| Ok(store.clone()));
         let parts =
@@ -474,6 +485,7 @@ impl SimCluster {
                 gate,
                 limits,
             )
+            .inspect(|endpoint| endpoint.knock_with(network.side_door(ip)))
         })
     }
 

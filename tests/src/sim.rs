@@ -8,12 +8,14 @@
 //! executor), randomness comes from seeds, no behaviour depends on the order of a hash map, and `select!` is `biased`.
 
 mod network;
+mod router;
 mod socket;
 
 use std::future::Future;
 use std::time::Duration;
 
 pub use network::{NetStats, Network};
+pub use router::Ports;
 use tokio::time::Instant;
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::fmt::format::Writer;

@@ -37,15 +37,23 @@ fn some_are_always_away_and_nothing_is_lost() {
 fn model(soak: bool, weeks: Option<u64>) -> Churn {
     let (scheme, hour) = (Scheme::new(5, 7).unwrap(), Duration::from_secs(3600));
     let (pause, weather) = (Duration::from_secs(20), Weather::USUAL);
+    let routers = std::env::var_os("POTLUCK_CHURN_ROUTERS").is_some();
     match weeks {
-        Some(weeks) => {
-            Churn { nodes: 16, zones: 8, scheme, time: hour * 168 * weeks as u32, pause: hour, weather, real: true }
-        }
+        Some(weeks) => Churn {
+            nodes: 16,
+            zones: 8,
+            scheme,
+            time: hour * 168 * weeks as u32,
+            pause: hour,
+            weather,
+            real: true,
+            routers,
+        },
         // An hour of virtual time is a week for nodes that hurry so.
-        None if soak => Churn { nodes: 60, zones: 10, scheme, time: hour, pause, weather, real: false },
+        None if soak => Churn { nodes: 60, zones: 10, scheme, time: hour, pause, weather, real: false, routers },
         None => {
             let (scheme, weather) = (Scheme::new(4, 4).unwrap(), Weather::STORMY);
-            Churn { nodes: 20, zones: 10, scheme, time: hour / 4, pause, weather, real: false }
+            Churn { nodes: 20, zones: 10, scheme, time: hour / 4, pause, weather, real: false, routers }
         }
     }
 }
@@ -79,7 +87,7 @@ fn the_same_seed_gives_the_same_run() {
     let run = || {
         let (time, pause) = (Duration::from_secs(300), Duration::from_secs(10));
         let (scheme, weather) = (Scheme::new(2, 2).unwrap(), Weather::USUAL);
-        let churn = Churn { nodes: 8, zones: 4, scheme, time, pause, weather, real: false };
+        let churn = Churn { nodes: 8, zones: 4, scheme, time, pause, weather, real: false, routers: true };
         sim::run(SEED, NetConfig::homes(), 48 * time, |network| async move {
             let report = churn::run(network.clone(), SEED, churn).await.unwrap();
             (report, network.trace())

@@ -381,7 +381,7 @@ async fn status(context: &Context<'_>) -> anyhow::Result<u8> {
         return Ok(0);
     }
     let mut table = Table::new(0, &[3, 4, 5]);
-    table.head(&["node", "zone", "state", "used", "of", "shards", "version"]);
+    table.head(&["node", "zone", "state", "used", "of", "shards", "version", "reached"]);
     for node in &nodes {
         table.row(row(node));
     }
@@ -542,6 +542,7 @@ fn row(node: &NodeStatus) -> Vec<Cell> {
             human::size(status.capacity).into(),
             status.shards.to_string().into(),
             human::name(status.software.as_bytes()).into(),
+            reached(status).unwrap_or_default().into(),
         ]);
     } else if node.standing == Standing::Member {
         // What it said last; the number of its shards is not among that.
@@ -559,6 +560,11 @@ fn row(node: &NodeStatus) -> Vec<Cell> {
     cells
 }
 
+/// How a node says that others reach it. Older ones do not say.
+fn reached(status: &StatusReply) -> Option<String> {
+    status.reach.as_ref().map(|reach| reach.way().name())
+}
+
 fn node_object(node: &NodeStatus, doubts: Doubts) -> serde_json::Value {
     let mut value = json!({
         "node": node.node.to_string(),
@@ -571,6 +577,7 @@ fn node_object(node: &NodeStatus, doubts: Doubts) -> serde_json::Value {
     match &node.answer {
         Some(Ok(status)) => {
             value["used_bytes"] = status.used.into();
+            value["reached"] = reached(status).into();
             value["trash_bytes"] = status.trash.into();
             value["trash_ready_bytes"] = status.trash_ready.into();
             value["capacity_bytes"] = status.capacity.into();

@@ -205,6 +205,11 @@ impl Calls {
         self.endpoint.is_connected((*node).into())
     }
 
+    /// Whether calls to a node go through a relay.
+    pub(super) fn is_relayed(&self, node: &NodeId) -> bool {
+        self.endpoint.is_relayed((*node).into())
+    }
+
     /// After what time another node is worth asking as well, if this one is to send `bytes` bytes.
     pub(super) fn hedge_after(&self, node: NodeId, bytes: usize) -> Duration {
         let after = self.lane(node).hedge_after(bytes);

@@ -18,6 +18,7 @@ use potluck_proto::codec::Codec;
 use potluck_proto::id::{Digest, NodeId, StripeId};
 use potluck_proto::stripe::SignedHeader;
 use potluck_proto::transport::CallError;
+use potluck_proto::whereabouts::Way;
 use potluck_proto::wire::{self, Code, reply, request};
 use tokio::time::Instant;
 
@@ -349,7 +350,7 @@ impl Cluster {
         let view = self.members().view();
         let homes = view.ring.walk_stripe(&header.id(), header.scheme).take(header.scheme.n());
         let there = |node: &NodeId| view.up.contains(node) && !self.calls.is_unreached(node);
-        (0..header.scheme.n())
+        let mut likely: Vec<Vec<NodeId>> = (0..header.scheme.n())
             .map(|index| {
                 let before = known.holders.get(&index).into_iter().flatten().copied();
                 let mut nodes: Vec<NodeId> = before
@@ -359,7 +360,15 @@ impl Cluster {
                 nodes.dedup();
                 nodes
             })
-            .collect()
+            .collect();
+        // A relay is slow and another member's line. Should the others fail, a search finds these again.
+        let is_dear = |node: &NodeId| {
+            self.calls.is_relayed(node) || (view.table.way(node) == Way::Relayed && !self.calls.is_connected(node))
+        };
+        if likely.iter().filter(|nodes| !nodes.iter().all(is_dear)).count() >= header.scheme.k() {
+            likely.iter_mut().for_each(|nodes| nodes.retain(|node| !is_dear(node)));
+        }
+        likely
     }
 
     /// Asks the nodes of a circle, those of the walk first, what they hold.

@@ -14,7 +14,7 @@ use potluck_proto::id::{ClusterId, Digest, NodeId, VaultId};
 use potluck_proto::member::MemberTable;
 use potluck_proto::replica::ReplicaList;
 use potluck_proto::ring::Ring;
-use potluck_proto::transport::{CallError, Peer};
+use potluck_proto::transport::{CallError, Endpoint, Peer};
 use potluck_proto::wire::{self, Code, reply, request};
 use prost::Message;
 use rand::seq::SliceRandom;
@@ -96,8 +96,7 @@ impl View {
     /// Where a node is reached; `None` if it is not known.
     #[must_use]
     pub fn peer(&self, node: &NodeId) -> Option<Peer> {
-        let record = self.table.record(node)?;
-        Some(Peer { key: (*node).into(), addresses: record.addresses.clone() })
+        self.table.peer(node)
     }
 
     /// The nodes that replicate a vault's heads.
@@ -131,7 +130,7 @@ struct State {
 /// Keeps what is known of the members.
 #[derive(Debug)]
 pub struct Members {
-    state: Mutex<State>,
+    state: Arc<Mutex<State>>,
     pub(super) clocks: Clocks,
 }
 
@@ -145,7 +144,7 @@ impl Members {
             tracing::warn!(refused = merged.refused, "the known members have records that are not genuine");
         }
         Self {
-            state: Mutex::new(State {
+            state: Arc::new(Mutex::new(State {
                 digest: own.digest(),
                 ring: Arc::new(own.ring()),
                 table: Arc::new(own),
@@ -153,13 +152,22 @@ impl Members {
                 away: BTreeMap::new(),
                 heard: None,
                 alone: false,
-            }),
+            })),
             clocks: Clocks::default(),
         }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Lets an endpoint find the members that stand behind routers.
+    pub(super) fn guide(&self, endpoint: &Endpoint) {
+        let state = self.state.clone();
+        endpoint.guide(move |key| {
+            let (state, now) = (state.lock().unwrap_or_else(PoisonError::into_inner), Instant::now());
+            state.table.directions(&key.into(), |node| state.up(node, now))
+        });
     }
 
     /// What is known now.
@@ -180,9 +188,7 @@ impl Members {
     /// Where a node is reached; `None` if it is not known.
     #[must_use]
     pub fn peer(&self, node: &NodeId) -> Option<Peer> {
-        let state = self.state();
-        let record = state.table.record(node)?;
-        Some(Peer { key: (*node).into(), addresses: record.addresses.clone() })
+        self.state().table.peer(node)
     }
 
     /// Whether a node is up, as far as is known.
@@ -291,8 +297,8 @@ impl Cluster {
         let mut nodes: Vec<NodeId> = view.table.members().map(|record| record.node()).collect();
         let known = nodes.len();
         self.calls.with_rng(|rng| nodes.shuffle(rng));
-        // Those that seem up first, the others after them.
-        nodes.sort_by_key(|node| !view.up.contains(node));
+        // Those that seem up first, and among them those that need no go-between.
+        nodes.sort_by_key(|node| (!view.up.contains(node), view.table.way(node).is_hidden()));
         let mut nodes = nodes.into_iter();
         let mut pending = BTreeSet::new();
         let mut ask = |count: usize, exchanges: &mut FuturesUnordered<_>, pending: &mut BTreeSet<NodeId>| {

@@ -30,11 +30,12 @@ pub(super) fn own_address(text: &str) -> Result<SocketAddr, HumanError> {
 }
 
 /// One address of a list. Without a port it gets 0, which stands for the port that the node listens on.
-pub(super) fn advertised(text: &str) -> Result<SocketAddr, HumanError> {
+pub(super) fn advertised(text: &str) -> Result<Address, HumanError> {
     // Quotes around the whole list stick to its first and last entry.
     let text = bare(text).trim_matches(['"', '\'']);
     // The example in an error has the usual port.
-    own_address(text).and_then(|_| Address::numeric(text, 0))
+    Address::read(text, NODE_PORT)?;
+    Address::numeric(text, 0).map(Address::Numeric).or_else(|_| Address::read(text, 0))
 }
 
 /// Gives a value to a flag's parser as the text that it would be on a command line.
@@ -72,7 +73,7 @@ pub(super) fn listen<'de, D: Deserializer<'de>>(source: D) -> Result<Option<Sock
     like_flag(source, own_address)
 }
 
-pub(super) fn advertise<'de, D: Deserializer<'de>>(source: D) -> Result<Option<Vec<SocketAddr>>, D::Error> {
+pub(super) fn advertise<'de, D: Deserializer<'de>>(source: D) -> Result<Option<Vec<Address>>, D::Error> {
     like_flag(source, |text| Address::list(text).map(advertised).collect::<Result<_, _>>())
 }
 

@@ -66,7 +66,7 @@ pub type Parts = (Arc<Membership>, SwimHandle, Endpoint, StdRng);
 pub fn answer(
     membership: &Membership,
     swim: &SwimHandle,
-    (caller, from): (Option<NodeId>, IpAddr),
+    (caller, from): (Option<NodeId>, Option<IpAddr>),
     call: &wire::Members,
 ) -> Result<wire::MembersReply, wire::Error> {
     if swim.has_ended() {
@@ -89,7 +89,7 @@ pub fn answer(
         marks: if differs { view.marks().to_vec() } else { Vec::new() },
         digest,
         up: view.up_on_wire(),
-        seen_from: from.to_string(),
+        seen_from: from.map(|from| from.to_string()).unwrap_or_default(),
         time_ms: membership.now().wall_ms,
     })
 }

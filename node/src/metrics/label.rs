@@ -208,7 +208,8 @@ impl Call {
             Some(Kind::Status(_)) => Self::Status,
             Some(Kind::Admin(_)) => Self::Admin,
             Some(Kind::FetchVault(_)) => Self::FetchVault,
-            None => Self::Unknown,
+            // The transport answers those itself.
+            Some(Kind::Introduce(_) | Kind::Summon(_) | Kind::Knock(_)) | None => Self::Unknown,
         }
     }
 }

@@ -134,7 +134,7 @@ impl Parts {
             executor: Executor::threads(WORKERS),
             clock: system_clock(),
             seed: None,
-            limits: Limits { upload: config.limit_upload, ..Limits::node() },
+            limits: Limits { upload: config.limit_upload, relay: config.relay_budget, ..Limits::node() },
         }
     }
 }

@@ -251,7 +251,7 @@ impl Round<'_> {
         sources.extend(mine);
         let others = holding.live.iter().filter(|(node, _)| **node != view.me && view.is_up(node));
         sources.extend(others.flat_map(|(node, held)| held.iter().map(|index| (*node, *index))));
-        sources.sort_by_key(|(node, _)| self.slow.is(node));
+        sources.sort_by_key(|(node, _)| (self.slow.is(node), self.core.endpoint.is_relayed((*node).into())));
         sources.extend(holding.evicted.iter().flat_map(|(node, held)| held.iter().map(|index| (*node, *index))));
         sources.retain(|source| !wrong.contains(source));
         let mut sources = sources.into_iter();

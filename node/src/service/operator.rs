@@ -21,7 +21,7 @@ use crate::identity;
 use crate::invites::usual_limit;
 use crate::join::why;
 use crate::node::Core;
-use crate::zone;
+use crate::{reach, zone};
 
 /// How long a member waits for the inviter to which it forwards.
 const FORWARD_DEADLINE: std::time::Duration = std::time::Duration::from_secs(10);
@@ -159,6 +159,10 @@ pub(super) async fn admin(
         Some(admin::Kind::Quota(quota)) => set_quota(core, &quota).await,
         Some(admin::Kind::End(call)) => state_end(core, &call, true).await,
         Some(admin::Kind::Keep(call)) => state_end(core, &call, false).await,
+        Some(admin::Kind::Examine(_)) => {
+            reach::examine(core).await;
+            Ok(wire::AdminReply::default())
+        }
         None => Err(wire::Error::new(Code::BadRequest, "an operator's call that this version does not know")),
     }
 }

@@ -1,5 +1,6 @@
 //! Addresses of machines, with or without their ports. No name is looked up here.
 
+use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use super::{Fault, HumanError, parsed};
@@ -38,6 +39,21 @@ impl Address {
     /// The entries of a list that has commas, semicolons or blanks between them.
     pub fn list(text: &str) -> impl Iterator<Item = &str> {
         bare(text).split(|letter| is_blank(letter) || ",;\"'".contains(letter)).filter(|entry| !entry.is_empty())
+    }
+}
+
+impl fmt::Display for Address {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Numeric(address) => address.fmt(f),
+            Self::Named(name, port) => write!(f, "{name}:{port}"),
+        }
+    }
+}
+
+impl serde::Serialize for Address {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(self)
     }
 }
 

@@ -9,7 +9,7 @@ use tokio::time::timeout;
 
 use super::limits::HANDSHAKES;
 use super::shared::{Shared, State};
-use super::{Caller, Gate, close_code, hello, link, tls};
+use super::{Caller, Gate, Limits, close_code, hello, link, routes, tls};
 
 /// Accepts connections until the endpoint ends; if it ended by itself, says so.
 pub(super) async fn run(shared: Arc<Shared>) {
@@ -55,10 +55,17 @@ impl Door {
             }
             return;
         }
+        // Relayed callers have no address, and a relay may make them up: together they get a part of the places.
+        let Limits { connections, connections_per_ip, .. } = shared.limits;
+        let is_relayed = routes::is_virtual(incoming.remote_address());
+        let limit = if is_relayed { connections / 4 } else { connections_per_ip };
         let places = (
             self.handshakes.clone().try_acquire_owned(),
             self.connections.clone().try_acquire_owned(),
-            self.ip_place(incoming.remote_address().ip(), shared.limits.connections_per_ip),
+            self.ip_place(
+                if is_relayed { Ipv6Addr::UNSPECIFIED.into() } else { incoming.remote_address().ip() },
+                limit,
+            ),
         );
         let (Ok(handshake), Ok(connection), Some(ip)) = places else {
             shared.counters.turned_away.one();

@@ -48,6 +48,19 @@ pub(super) async fn call(
     exchange(connect(shared, peer, end).await?.0).await
 }
 
+/// Sends a request without a payload over this very connection.
+pub(super) async fn over(
+    shared: &Shared,
+    link: Arc<Link>,
+    request: request::Kind,
+    deadline: Duration,
+) -> Result<reply::Kind, CallError> {
+    let limit = reply_limit(&request);
+    let (head, frame) =
+        frame::encode(&wire::Request { kind: Some(request) }, Vec::new()).map_err(CallError::BadRequest)?;
+    Ok(exchange(shared, link, head, frame, limit, Instant::now() + deadline).await?.0)
+}
+
 /// What the reply may hold: only a shard has a payload, and of that no more than the blocks that were asked for.
 fn reply_limit(request: &request::Kind) -> FrameLimit {
     let payload = match request {

@@ -33,6 +33,10 @@ pub struct Stats {
     pub datagrams_out: u64,
     /// Datagrams that could not be sent, or came from someone no longer admitted.
     pub datagrams_dropped: u64,
+    /// Bytes of packets that were relayed for others.
+    pub relayed_bytes: u64,
+    /// Packets of others that were dropped, as the relay's budget was used up.
+    pub relay_drops: u64,
 }
 
 /// One growing counter.
@@ -88,6 +92,7 @@ impl Counters {
             datagrams_in: self.datagrams_in.get(),
             datagrams_out: self.datagrams_out.get(),
             datagrams_dropped: self.datagrams_dropped.get(),
+            ..Stats::default()
         }
     }
 }

@@ -1,24 +1,28 @@
-//! Makes a connection to a peer: tries its addresses, each a little after the one before, and takes the first that
-//! passes the Hello.
+//! Makes a connection to a peer: tries its addresses, each a little after the one before, and its detours, and takes the
+//! first that passes the Hello.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 
-use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
 use quinn::{ConnectError, Connection, ConnectionError};
 use tokio::time::{sleep, timeout};
 
 use super::limits::{ADDRESSES, STAGGER};
 use super::shared::Shared;
-use super::{CallError, Caller, Gate, Peer, close_code, hello, link, tls};
+use super::{CallError, Caller, Directions, Gate, Peer, close_code, detour, hello, link, tls};
 use crate::id::ID_LEN;
 use crate::key::PublicKey;
 
 /// Stands in errors for a peer whose key is not known.
 pub(super) const NOBODY: PublicKey = PublicKey([0; ID_LEN]);
 
+/// How a try has ended.
+pub(super) type Made = Result<(Connection, Caller), CallError>;
+
 /// Makes a connection to `peer`, within the dial timeout.
-pub(super) async fn dial(shared: &Shared, peer: &Peer) -> Result<(Connection, Caller), CallError> {
+pub(super) async fn dial(shared: &Arc<Shared>, peer: &Peer, directions: &Directions, may_relay: bool) -> Made {
     let unreachable = |reason: String| CallError::Unreachable { peer: peer.key, reason };
     let mut addresses: Vec<SocketAddr> = Vec::new();
     for address in &peer.addresses {
@@ -31,16 +35,18 @@ pub(super) async fn dial(shared: &Shared, peer: &Peer) -> Result<(Connection, Ca
         .zip(0u32..)
         .map(|(&address, number)| async move {
             sleep(STAGGER * number).await;
-            attempt(shared, Some(peer.key), address).await.map_err(|error| (address, error))
+            attempt(shared, Some(peer.key), address).await
         })
+        .map(FutureExt::boxed)
+        .chain(detour::tries(shared, peer.key, directions, may_relay))
         .collect();
     let mut worst: Option<CallError> = None;
     let all = async {
         while let Some(result) = attempts.next().await {
             match result {
                 Ok(made) => return Some(made),
-                Err((address, error)) => {
-                    tracing::debug!(peer = ?peer.key, %address, %error, "cannot connect");
+                Err(error) => {
+                    tracing::debug!(peer = ?peer.key, %error, "cannot connect");
                     if worst.as_ref().is_none_or(|worst| weight(worst) < weight(&error)) {
                         worst = Some(error);
                     }
@@ -52,15 +58,15 @@ pub(super) async fn dial(shared: &Shared, peer: &Peer) -> Result<(Connection, Ca
     match timeout(shared.limits.dial_timeout, all).await {
         Ok(Some(made)) => Ok(made),
         Ok(None) => Err(worst.unwrap_or_else(|| unreachable("it has no address".into()))),
-        // An answer that was heard says more than the silence of the other addresses.
-        Err(_) => Err(worst.filter(|error| weight(error) > 0).unwrap_or_else(|| {
+        // An answer that was heard says more than the silence of the other addresses. A hidden peer is always silent there.
+        Err(_) => Err(worst.filter(|error| weight(error) > 0 || directions.is_hidden).unwrap_or_else(|| {
             unreachable(format!("no answer from {addresses:?} within {:?}", shared.limits.dial_timeout))
         })),
     }
 }
 
 /// Connects to whoever answers at `address`, whatever its key, if the gate admits it.
-pub(super) async fn meet(shared: &Shared, address: SocketAddr) -> Result<(Connection, Caller), CallError> {
+pub(super) async fn meet(shared: &Shared, address: SocketAddr) -> Made {
     let met = timeout(shared.limits.dial_timeout, attempt(shared, None, address)).await;
     met.unwrap_or_else(|_| {
         let reason = format!("no answer from {address} within {:?}", shared.limits.dial_timeout);
@@ -79,11 +85,7 @@ fn weight(error: &CallError) -> u8 {
 }
 
 /// Connects to the peer with the `expected` key at `address`; if there is none, to whoever is there.
-async fn attempt(
-    shared: &Shared,
-    expected: Option<PublicKey>,
-    address: SocketAddr,
-) -> Result<(Connection, Caller), CallError> {
+pub(super) async fn attempt(shared: &Shared, expected: Option<PublicKey>, address: SocketAddr) -> Made {
     let peer = expected.unwrap_or(NOBODY);
     let unreachable = |reason: String| CallError::Unreachable { peer, reason };
     let name = expected.map_or_else(|| tls::ANYONE.into(), tls::server_name);

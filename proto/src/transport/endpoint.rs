@@ -11,8 +11,12 @@ use tokio::time::Instant;
 use super::pool::Next;
 use super::quic::Quic;
 use super::shared::{Shared, State};
+use super::switch::{Switch, locked};
 use super::throttle::Throttle;
-use super::{BindError, CallError, Gate, Limits, Peer, Service, Stats, accept, call, close_code, socket};
+use super::{
+    BindError, CallError, Directions, Gate, Limits, Peer, Service, Stats, Witness, accept, between, call, close_code,
+    socket,
+};
 use crate::key::{PublicKey, SecretKey};
 use crate::wire;
 
@@ -39,7 +43,9 @@ impl Endpoint {
         in_runtime()?;
         let runtime: Arc<dyn quinn::Runtime> = Arc::new(quinn::TokioRuntime);
         let socket = runtime.wrap_udp_socket(socket::bind(address).map_err(failed)?).map_err(failed)?;
-        Self::with_socket(socket, runtime, None, identity, gate, limits)
+        let endpoint = Self::with_socket(socket, runtime, None, identity, gate, limits)?;
+        endpoint.knock_with(move |to, packet| socket::send_aside(address, to, packet));
+        Ok(endpoint)
     }
 
     /// An endpoint on any socket and runtime, for simulations. Its tasks are tokio's, also then. With a seed, all that
@@ -56,6 +62,7 @@ impl Endpoint {
         let unspecified = SocketAddr::from(([0, 0, 0, 0], 0));
         let failed = |source| BindError::Socket { address: unspecified, source };
         let address = socket.local_addr().map_err(failed)?;
+        let (switch, socket) = Switch::new(socket, address, limits.relay);
         let socket = match limits.upload {
             Some(rate) => Arc::new(Throttle::new(socket, rate)),
             None => socket,
@@ -66,10 +73,45 @@ impl Endpoint {
         quinn.set_default_client_config(client);
 
         let seed = rng_seed.unwrap_or_else(rand::random);
-        let shared = Arc::new(Shared::new(quinn, identity.public(), gate, limits, seed));
+        let shared = Arc::new(Shared::new(quinn, switch, identity.public(), gate, limits, seed));
         tokio::spawn(accept::run(shared.clone()));
-        tokio::spawn(shared.clone().sweep());
+        tokio::spawn(shared.clone().tend());
         Ok(Self { _last: Arc::new(Last(shared.clone())), shared, address, server })
+    }
+
+    /// Gives an endpoint on another socket a way to send from a second port. Only the first call has an effect.
+    pub fn knock_with(&self, send: impl Fn(SocketAddr, &[u8]) + Send + Sync + 'static) {
+        let _ = self.shared.side_door.set(Arc::new(send));
+    }
+
+    /// Says from now on how peers are reached beside their addresses. The guide is asked before each dial: it must be
+    /// quick, and must not hold this endpoint. Only the first call has an effect.
+    pub fn guide(&self, guide: impl Fn(PublicKey) -> Directions + Send + Sync + 'static) {
+        let _ = self.shared.guide.set(Box::new(guide));
+    }
+
+    /// Has a member try whether anybody can dial this process at one of these outside ports.
+    pub fn witness<'a>(&'a self, peer: &'a Peer, ports: &'a [u16]) -> BoxFuture<'a, Result<Witness, CallError>> {
+        Box::pin(between::witness(&self.shared, peer, ports))
+    }
+
+    /// Keeps the connection to a peer for a while though nobody uses it, or begins to make one.
+    pub fn hold(&self, peer: &Peer) {
+        let link = self.shared.pool().used(peer.key);
+        link.map_or_else(|| self.approach(peer), |link| link.touch());
+    }
+
+    /// Where the packets to `key` go, if there is a connection without a relay.
+    #[must_use]
+    pub fn direct_address(&self, key: PublicKey) -> Option<SocketAddr> {
+        let link = self.shared.pool().direct(key);
+        link.map(|link| link.hop().address)
+    }
+
+    /// Whether calls to `key` go through a relay, at another member's cost.
+    #[must_use]
+    pub fn is_relayed(&self, key: PublicKey) -> bool {
+        self.shared.pool().used(key).is_some_and(|link| link.caller.is_relayed())
     }
 
     /// The socket's address.
@@ -168,7 +210,9 @@ impl Endpoint {
     /// What was done so far.
     #[must_use]
     pub fn stats(&self) -> Stats {
-        self.shared.counters.stats(self.shared.pool().open().count())
+        let own = self.shared.counters.stats(self.shared.pool().open().count());
+        let relay = locked(&self.shared.switch.relay);
+        Stats { relayed_bytes: relay.bytes, relay_drops: relay.drops, ..own }
     }
 
     /// Bytes of all packets that went over the connections that are open now, in both directions: tells whether anything moves.

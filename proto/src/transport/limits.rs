@@ -44,6 +44,8 @@ pub struct Limits {
     pub unused_timeout: Duration,
     /// Most bytes that are sent a second, all that goes over IP counted; none: as fast as the network takes them.
     pub upload: Option<u64>,
+    /// Most bytes that are relayed for others a second, beside `upload`; 0: nothing is relayed.
+    pub relay: u64,
     /// Largest packet that is sent and taken, in bytes of UDP's payload: [`SMALLEST_PACKET`] to [`LARGEST_PACKET`]. Up to it, both sides
     /// search for what the way between them carries.
     pub largest_packet: u16,
@@ -80,6 +82,7 @@ impl Limits {
             idle_timeout: Duration::from_secs(45),
             unused_timeout: Duration::from_secs(120),
             upload: None,
+            relay: 1_000_000,
             largest_packet: LARGEST_PACKET,
         }
     }
@@ -194,6 +197,12 @@ pub(super) const LIFE_ROUND_TRIPS: u32 = 8;
 
 /// Connecting takes two round trips; to a peer that is farther than all others it may take so many of theirs.
 pub(super) const DIAL_ROUND_TRIPS: u32 = 4;
+
+/// A hidden peer may take so much longer to answer, and three times the round trips: a relay is tried last.
+pub(super) const DETOUR_TIME: Duration = Duration::from_secs(1);
+
+/// The shortest and the longest pause between two tries at a direct way to a peer that is relayed.
+pub(super) const RETRY_DIRECT: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(600));
 
 /// The longest deadline of a call; a longer one is taken for this.
 pub(super) const LONGEST_DEADLINE: Duration = Duration::from_secs(24 * 60 * 60);

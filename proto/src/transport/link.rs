@@ -8,7 +8,9 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
 use super::budget::{self, Shares};
-use super::limits::{CONNECTION_WINDOW, LIFE_ROUND_TRIPS, PING_AFTER};
+use super::limits::{CONNECTION_WINDOW, LIFE_ROUND_TRIPS, PING_AFTER, RETRY_DIRECT};
+use super::routes::Hop;
+use super::switch::{canonical, locked};
 use super::{Caller, Role};
 use crate::key::PublicKey;
 
@@ -29,6 +31,8 @@ pub(super) struct Link {
     pub(super) answer_shares: Shares,
     life: Mutex<Life>,
     used: Mutex<Instant>,
+    /// When a direct way was last tried in its place.
+    tried: Mutex<Instant>,
     busy: AtomicUsize,
     /// Its place among all connections; given back when the last user is done with it.
     _place: Place,
@@ -57,6 +61,7 @@ impl Link {
             answer_shares,
             life: Mutex::new(Life { received: 0, heard: now, pinged: None }),
             used: Mutex::new(now),
+            tried: Mutex::new(now),
             busy: AtomicUsize::new(0),
             _place: place,
         }
@@ -97,6 +102,26 @@ impl Link {
     /// The caller, with the address that it has now.
     pub(super) fn caller(&self) -> Caller {
         Caller { address: address_of(&self.connection), ..self.caller.clone() }
+    }
+
+    /// The way to the other side, for packets beside QUIC's.
+    pub(super) fn hop(&self) -> Hop {
+        Hop { address: address_of(&self.connection), local: self.connection.local_ip() }
+    }
+
+    /// Whether it is this side's turn to look for a direct way in the place of this one. The pauses double.
+    pub(super) fn take_turn_to_improve(&self, now: Instant) -> bool {
+        let mut tried = locked(&self.tried);
+        // The other side may get through where the dialler does not, so both try.
+        let is_due = self.caller.is_relayed()
+            && matches!(self.caller.role, Role::Node(_))
+            && now >= *tried + (*tried - self.made).clamp(RETRY_DIRECT.0, RETRY_DIRECT.1);
+        // One that has carried nothing since is left to end.
+        let is_due = is_due && self.unused(now) <= now - *tried;
+        if is_due {
+            *tried = now;
+        }
+        is_due
     }
 
     /// The key of the side that dialled.
@@ -197,6 +222,5 @@ impl Drop for Busy {
 
 /// Where the other side's packets come from; an IPv4 address as such, also on a socket for both versions.
 pub(super) fn address_of(connection: &quinn::Connection) -> std::net::SocketAddr {
-    let address = connection.remote_address();
-    std::net::SocketAddr::new(address.ip().to_canonical(), address.port())
+    canonical(connection.remote_address())
 }

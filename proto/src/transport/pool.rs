@@ -9,7 +9,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::backoff::Backoff;
-use super::limits::{DIAL_ROUND_TRIPS, LINKS_PER_PEER, SIMULTANEOUS, SPARE_TIME};
+use super::limits::{DETOUR_TIME, DIAL_ROUND_TRIPS, LINKS_PER_PEER, SIMULTANEOUS, SPARE_TIME};
 use super::link::Link;
 use super::{CallError, Limits, Peer, close_code};
 use crate::key::PublicKey;
@@ -39,6 +39,8 @@ struct Entry {
 /// An attempt to connect that is under way.
 struct Dial {
     begun: Instant,
+    /// The peer is up, and needs a go-between.
+    is_detour: bool,
     told: watch::Sender<DialResult>,
 }
 
@@ -75,13 +77,31 @@ impl Pool {
             return Next::Fail(unreachable("it has no known address and has made no connection"));
         }
         let (told, receiver) = watch::channel(None);
-        self.peers.entry(peer.key).or_default().dial = Some(Dial { begun: now, told });
+        self.peers.entry(peer.key).or_default().dial = Some(Dial { begun: now, is_detour: false, told });
         Next::Dial(receiver)
     }
 
     /// The connection in use for `key`.
     pub(super) fn used(&self, key: PublicKey) -> Option<Arc<Link>> {
         best(self.own, &self.peers.get(&key)?.links).cloned()
+    }
+
+    /// The same, unless it is relayed.
+    pub(super) fn direct(&self, key: PublicKey) -> Option<Arc<Link>> {
+        self.used(key).filter(|link| !link.caller.is_relayed())
+    }
+
+    /// The dial to `key` takes longer than others.
+    pub(super) fn expect_detour(&mut self, key: PublicKey) {
+        if let Some(dial) = self.peers.get_mut(&key).and_then(|entry| entry.dial.as_mut()) {
+            dial.is_detour = true;
+        }
+    }
+
+    /// The peers that are relayed, and to which a direct way is to be tried now.
+    pub(super) fn to_improve(&self, now: Instant) -> Vec<PublicKey> {
+        let used = self.peers.values().filter_map(|entry| best(self.own, &entry.links));
+        used.filter(|link| link.take_turn_to_improve(now)).map(|link| link.caller.key).collect()
     }
 
     /// For how long `key` has not answered, though it was dialled or called, beyond what round trips take. While nobody
@@ -93,7 +113,12 @@ impl Pool {
         let Some(dial) = self.peers.get(&key).and_then(|entry| entry.dial.as_ref()) else { return Duration::ZERO };
         let farthest = self.open().map(|link| link.connection.rtt()).max();
         farthest.map_or(Duration::ZERO, |farthest| {
-            now.saturating_duration_since(dial.begun).saturating_sub(farthest * DIAL_ROUND_TRIPS)
+            let usual = farthest * DIAL_ROUND_TRIPS;
+            now.saturating_duration_since(dial.begun).saturating_sub(if dial.is_detour {
+                3 * usual + DETOUR_TIME
+            } else {
+                usual
+            })
         })
     }
 
@@ -195,11 +220,12 @@ impl Pool {
     }
 }
 
-/// The connection to use, of those that are open: the newest; but of two made at about the same time by the two sides,
-/// the one that the lower key dialled. Both sides so choose the same one after a simultaneous dial.
+/// The connection to use, of those that are open: the newest. Of two made at about the same time it is the direct one,
+/// or else the one that the lower key dialled. Both sides so choose the same one after a simultaneous dial.
 fn best(own: PublicKey, links: &[Arc<Link>]) -> Option<&Arc<Link>> {
     links.iter().filter(|link| link.is_open()).reduce(|old, new| {
         let simultaneous = new.made.saturating_duration_since(old.made) < SIMULTANEOUS;
-        if simultaneous && old.dialler(own) < new.dialler(own) { old } else { new }
+        let rank = |link: &Link| (link.caller.is_relayed(), link.dialler(own));
+        if simultaneous && rank(old) < rank(new) { old } else { new }
     })
 }

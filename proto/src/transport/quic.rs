@@ -63,6 +63,8 @@ impl Quic {
         let mut endpoint = EndpointConfig::new(Arc::new(reset_key));
         endpoint.cid_generator(move || Box::new(HashedConnectionIdGenerator::from_key(connection_ids)));
         endpoint.max_udp_payload_size(limits.largest_packet).map_err(|error| unusable(&error))?;
+        // Packets without that bit are the switch's.
+        endpoint.grease_quic_bit(false);
         endpoint.rng_seed(rng_seed);
 
         let idle = IdleTimeout::try_from(limits.idle_timeout).map_err(|error| unusable(&error))?;

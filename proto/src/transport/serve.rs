@@ -14,7 +14,7 @@ use super::frame::{self, FrameError, FrameLimit, HEAD_LEN};
 use super::limits::{DECODED_FACTOR, FRAME_TIME, SMALL_REQUEST, STRANGER_MESSAGE_LIMIT, frame_time};
 use super::link::Link;
 use super::shared::{Running, Shared, State};
-use super::{Answer, close_code};
+use super::{Answer, between, close_code};
 use crate::wire::{self, Code, reply, request};
 
 /// Begins to serve `link`, until it ends.
@@ -169,10 +169,14 @@ async fn serve(
     let Some(service) = shared.service.get() else {
         return Err(wire::Error::new(Code::NotAdmitted, "this process serves nobody").into());
     };
+    let own = |reply| Ok((Answer::of(reply), None));
     let request = match message.kind {
         Some(request::Kind::Hello(_)) => {
             return Err(wire::Error::new(Code::BadRequest, "a connection has one Hello").into());
         }
+        Some(request::Kind::Introduce(wish)) => return own(Box::pin(between::introduce(shared, link, wish)).await?),
+        Some(request::Kind::Summon(summon)) => return own(between::summon(shared, link, &summon)?),
+        Some(request::Kind::Knock(wish)) => return own(between::knock(shared, link, &wish)?),
         Some(request) => request,
         None => return Err(wire::Error::new(Code::BadRequest, "a request of a kind that is not known here").into()),
     };

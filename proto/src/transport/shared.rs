@@ -1,5 +1,6 @@
 //! What all tasks of one endpoint share: its configuration, its pool, its budgets, and whether it still runs.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
@@ -9,12 +10,14 @@ use rand::{RngExt, SeedableRng};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{Instant, sleep, timeout};
 
+use super::allowance::Allowance;
 use super::budget::{Budget, Shares};
 use super::counters::Counters;
 use super::limits::{GOODBYE_POLL, GOODBYE_TIME, STRANGERS_ONE_IN, SWEEP_INTERVAL, WAITING_DATAGRAMS};
 use super::link::{Link, Place};
 use super::pool::Pool;
-use super::{CallError, Caller, Gate, Limits, Peer, Service, backoff, dial, quic, serve};
+use super::switch::{Switch, locked};
+use super::{CallError, Caller, Directions, Gate, Limits, Peer, Service, backoff, dial, quic, serve};
 use crate::key::PublicKey;
 
 /// Whether an endpoint runs.
@@ -30,6 +33,9 @@ pub(super) enum State {
     Failed,
 }
 
+/// Sends a packet from another port than the endpoint's own.
+pub(super) type SideDoor = Arc<dyn Fn(SocketAddr, &[u8]) + Send + Sync>;
+
 /// What all tasks of one endpoint share.
 pub(super) struct Shared {
     pub(super) quinn: quinn::Endpoint,
@@ -38,6 +44,11 @@ pub(super) struct Shared {
     pub(super) limits: Limits,
     pub(super) service: OnceLock<Arc<dyn Service>>,
     pub(super) counters: Counters,
+    pub(super) switch: Arc<Switch>,
+    pub(super) guide: OnceLock<Box<dyn Fn(PublicKey) -> Directions + Send + Sync>>,
+    pub(super) side_door: OnceLock<SideDoor>,
+    /// What each node and vault may still ask of this process as a go-between.
+    pub(super) favours: Mutex<BTreeMap<[u8; 32], Allowance>>,
     pub(super) state: watch::Sender<State>,
     /// Calls and requests under way.
     running: watch::Sender<usize>,
@@ -54,6 +65,8 @@ pub(super) struct Shared {
     /// Connections that may be made by this side.
     outgoing: Arc<Semaphore>,
     dials: Semaphore,
+    /// Dials to hidden peers. They wait for dials to go-betweens, whose places they must not take.
+    detours: Semaphore,
     /// Datagrams that may wait for a connection.
     pub(super) waiting: Arc<Semaphore>,
 }
@@ -61,6 +74,7 @@ pub(super) struct Shared {
 impl Shared {
     pub(super) fn new(
         quinn: quinn::Endpoint,
+        switch: Arc<Switch>,
         key: PublicKey,
         gate: Arc<dyn Gate>,
         limits: Limits,
@@ -73,6 +87,10 @@ impl Shared {
             gate,
             service: OnceLock::new(),
             counters: Counters::default(),
+            switch,
+            guide: OnceLock::new(),
+            side_door: OnceLock::new(),
+            favours: Mutex::default(),
             state: watch::Sender::new(State::Open),
             running: watch::Sender::new(0),
             pool: Mutex::new(Pool::new(key)),
@@ -83,6 +101,7 @@ impl Shared {
             answer_budget: Budget::in_quarters(limits.answer_budget),
             outgoing: Arc::new(semaphore(limits.connections)),
             dials: semaphore(limits.dials),
+            detours: semaphore(limits.dials),
             waiting: Arc::new(semaphore(WAITING_DATAGRAMS)),
             limits,
         }
@@ -147,33 +166,59 @@ impl Shared {
 
     /// Dials in the background and tells the pool.
     pub(super) fn start_dial(self: &Arc<Self>, peer: Peer) {
-        let shared = self.clone();
+        let (shared, directions) = (self.clone(), self.directions(peer.key));
+        if directions.is_hidden && directions.is_up {
+            self.pool().expect_detour(peer.key);
+        }
         tokio::spawn(async move {
             // Were this task to panic, nobody would tell those who wait.
             let mut told = Told { shared: &shared, peer: &peer, result: None };
-            let result = shared.dial(&peer).await;
+            let result = shared.dial(&peer, &directions, true).await;
             told.result = Some(result);
         });
     }
 
-    async fn dial(self: &Arc<Self>, peer: &Peer) -> Result<Arc<Link>, CallError> {
-        self.connect(peer.key, dial::dial(self, peer)).await
+    fn directions(&self, key: PublicKey) -> Directions {
+        self.guide.get().map(|guide| guide(key)).unwrap_or_default()
+    }
+
+    async fn dial(
+        self: &Arc<Self>,
+        peer: &Peer,
+        directions: &Directions,
+        may_relay: bool,
+    ) -> Result<Arc<Link>, CallError> {
+        let turns = if directions.is_hidden { &self.detours } else { &self.dials };
+        self.connect(peer.key, turns, dial::dial(self, peer, directions, may_relay)).await
+    }
+
+    /// Tries a direct way to a peer that is relayed. New calls take it, running ones end where they are.
+    async fn improve(self: Arc<Self>, key: PublicKey) {
+        let directions = self.directions(key);
+        let dialled = self.dial(&Peer { key, addresses: directions.addresses.clone() }, &directions, false).await;
+        tracing::debug!(peer = ?key, direct = dialled.is_ok(), "a way without a relay was tried");
+    }
+
+    /// A number that nobody can guess, and not 0.
+    pub(super) fn token(&self) -> u64 {
+        locked(&self.rng).random_range(1..=u64::MAX)
     }
 
     /// Connects to whoever answers at `address`, whatever its key, if the gate admits it.
     pub(super) async fn meet(self: &Arc<Self>, address: SocketAddr) -> Result<Arc<Link>, CallError> {
-        self.connect(dial::NOBODY, dial::meet(self, address)).await
+        self.connect(dial::NOBODY, &self.dials, dial::meet(self, address)).await
     }
 
     /// Makes a connection once there is room for one more.
     async fn connect(
         self: &Arc<Self>,
         peer: PublicKey,
+        turns: &Semaphore,
         dial: impl Future<Output = Result<(quinn::Connection, Caller), CallError>>,
     ) -> Result<Arc<Link>, CallError> {
         let busy = |what: &str| CallError::Unreachable { peer, reason: format!("too many {what}") };
         let time = self.limits.dial_timeout;
-        let _dial = match timeout(time, self.dials.acquire()).await {
+        let _dial = match timeout(time, turns.acquire()).await {
             Ok(Ok(permit)) => permit,
             _ => return Err(busy("dials at once")),
         };
@@ -194,12 +239,27 @@ impl Shared {
         backoff::wait(failures, self.limits.backoff, jitter)
     }
 
-    /// Closes what nobody uses, now and then, until the endpoint ends.
-    pub(super) async fn sweep(self: Arc<Self>) {
+    /// Sends what waits in the relay, and tidies up now and then, until the endpoint ends.
+    pub(super) async fn tend(self: Arc<Self>) {
         let mut state = self.state.subscribe();
-        let ended = |state: &State| matches!(state, State::Closed | State::Failed);
-        while timeout(SWEEP_INTERVAL, state.wait_for(ended)).await.is_err() {
-            self.pool().sweep(&self.limits, Instant::now());
+        loop {
+            tokio::select! {
+                biased;
+                _ = state.wait_for(|state| matches!(state, State::Closed | State::Failed)) => return,
+                () = sleep(SWEEP_INTERVAL) => self.sweep(Instant::now()),
+                () = self.switch.pump() => {}
+            }
+        }
+    }
+
+    fn sweep(self: &Arc<Self>, now: Instant) {
+        self.pool().sweep(&self.limits, now);
+        let unused = self.limits.idle_timeout + self.limits.dial_timeout;
+        locked(&self.switch.routes).sweep(unused, now);
+        locked(&self.switch.relay).sweep(unused, |end| self.gate.still_admitted(end).is_ok(), now);
+        locked(&self.favours).retain(|_, allowance| !allowance.is_full(now));
+        for key in self.pool().to_improve(now) {
+            tokio::spawn(self.clone().improve(key));
         }
     }
 

@@ -1,7 +1,7 @@
 //! The UDP socket, and what the system's kernel holds for it while this process is not scheduled.
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Once;
 
 use crate::human::ByteSize;
@@ -38,6 +38,19 @@ pub(super) fn bind(address: SocketAddr) -> io::Result<std::net::UdpSocket> {
     }
     socket.bind(&address.into())?;
     Ok(socket.into())
+}
+
+/// Sends one packet from a port of its own, beside the socket on `own`.
+pub(super) fn send_aside(own: SocketAddr, to: SocketAddr, packet: &[u8]) {
+    let any = if to.is_ipv4() { IpAddr::from([0u8; 4]) } else { IpAddr::from([0u8; 16]) };
+    let send = || {
+        let socket = std::net::UdpSocket::bind((if own.ip().is_unspecified() { any } else { own.ip() }, 0))?;
+        socket.set_nonblocking(true)?;
+        socket.send_to(packet, to)
+    };
+    if let Err(error) = send() {
+        tracing::debug!(%to, %error, "cannot knock");
+    }
 }
 
 /// What the kernel holds for the socket, in bytes received and sent. It may be less than it was asked for, without an error.

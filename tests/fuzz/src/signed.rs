@@ -11,6 +11,7 @@ use potluck_proto::member::{SignedRecord, Statement};
 use potluck_proto::replica::Replica;
 use potluck_proto::stripe::SignedHeader;
 use potluck_proto::vote::Vote;
+use potluck_proto::whereabouts::SignedWhereabouts;
 
 /// Takes any bytes.
 pub fn run(data: &[u8]) {
@@ -29,6 +30,7 @@ pub fn run(data: &[u8]) {
     let _ = Statement::decode(data);
     let _ = Vote::decode(data);
     let _ = Ending::decode(data);
+    let _ = SignedWhereabouts::decode(data);
     let _ = SignedHead::decode(owned.clone());
     let _ = SignedHeader::decode(owned.clone());
     // Past the hash, so that the fields are reached: the id is made to fit.

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fs::File;
 use std::io::{BufWriter, Write};
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
@@ -16,6 +16,7 @@ use rand::{RngExt, SeedableRng};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
 
+use super::router::{Ports, Router};
 use super::socket::{SimRuntime, SimSocket};
 use super::{NetConfig, PORT, seed_of};
 
@@ -123,6 +124,9 @@ struct State {
     mtu: usize,
     /// Hosts that others see at another address than their own.
     outside: BTreeMap<IpAddr, IpAddr>,
+    routers: BTreeMap<IpAddr, Router>,
+    /// Outside addresses that routers have been given.
+    leased: u16,
     /// By the time they are due, then by the order in which they were sent.
     under_way: BTreeMap<(Instant, u64), (SocketAddr, Packet)>,
     number: u64,
@@ -192,6 +196,8 @@ impl Network {
             uplinks: BTreeMap::new(),
             mtu: usize::MAX,
             outside: BTreeMap::new(),
+            routers: BTreeMap::new(),
+            leased: 0,
             under_way: BTreeMap::new(),
             number: 0,
             stats: NetStats::default(),
@@ -274,6 +280,23 @@ impl Network {
     /// from the new one. The host itself does not notice.
     pub fn readdress(&self, host: IpAddr, outside: IpAddr) {
         self.state().outside.insert(host, outside);
+    }
+
+    /// A host stands behind a new router from now on, with an address that nobody had. The router forgets a way on which
+    /// the host has sent nothing for as long as its `memory`.
+    pub fn put_behind_router(&self, host: IpAddr, ports: Ports, memory: Duration) {
+        let mut state = self.state();
+        state.leased += 1;
+        let [high, low] = state.leased.to_be_bytes();
+        state.outside.insert(host, Ipv4Addr::new(198, 18, high, low).into());
+        state.routers.insert(host, Router::new(ports, memory));
+    }
+
+    /// What lets a host send from a second port: for `Endpoint::knock_with`.
+    pub fn side_door(&self, host: IpAddr) -> impl Fn(SocketAddr, &[u8]) + Send + Sync + 'static {
+        let (network, from) = (self.clone(), SocketAddr::new(host, 1));
+        self.state().hosts.insert(from, Host { alive: true, ..Host::default() });
+        move |to, packet| network.send(from, 0, to, packet)
     }
 
     /// What became of the packets so far.
@@ -382,6 +405,7 @@ impl State {
         if self.hosts.get(&from).is_none_or(|host| !host.alive || host.generation != generation) {
             return self.note(Fate::Dropped, from, to, data.len());
         }
+        let port = self.routers.get_mut(&from.ip()).map_or(from.port(), |router| router.out(from.port(), to));
         let inside = self.inside(to);
         let way = (from.ip(), inside.unwrap_or(to).ip());
         let config = self.ways.get(&way).copied().unwrap_or(self.config);
@@ -401,7 +425,7 @@ impl State {
             return self.note(Fate::Lost, from, to, data.len());
         }
         let data = Bytes::copy_from_slice(data);
-        let from = SocketAddr::new(self.outside.get(&from.ip()).copied().unwrap_or(from.ip()), from.port());
+        let from = SocketAddr::new(self.outside.get(&from.ip()).copied().unwrap_or(from.ip()), port);
         let mut time = waits + config.latency + config.jitter.mul_f64(jitter);
         if late < config.late {
             time += (config.latency * LATE_BY).mul_f64(again);
@@ -430,7 +454,8 @@ impl State {
     fn deliver_first(&mut self) {
         let Some((_, (to, packet))) = self.under_way.pop_first() else { return };
         let (from, length) = (packet.from, packet.data.len());
-        let fate = match self.hosts.get_mut(&to) {
+        let port = self.routers.get(&to.ip()).map_or(Some(to.port()), |router| router.let_in(from, to.port()));
+        let fate = match port.and_then(|port| self.hosts.get_mut(&SocketAddr::new(to.ip(), port))) {
             Some(host) if host.alive && host.inbox_bytes + length <= INBOX_LIMIT => {
                 host.inbox_bytes += length;
                 host.inbox.push_back(packet);

@@ -1,0 +1,26 @@
+//! `potluck node doctor`: has the running node try how others reach it, and prints what it found.
+
+use anyhow::Context;
+use potluck_proto::whereabouts::Way;
+use potluck_proto::wire::admin;
+
+use super::{DONE, Operator, StatusArgs};
+use crate::reach;
+
+/// What the command ends with when no way leads to the node.
+const NO_WAY: u8 = 5;
+
+pub(super) async fn doctor(args: StatusArgs) -> anyhow::Result<u8> {
+    let operator = Operator::connect(&args.own.data)?;
+    operator.admin(admin::Kind::Examine(admin::Examine {})).await?;
+    let found = operator.status().await?.reach.context("the node does not say how it is reached")?;
+    if args.json {
+        say!("{:#}", reach::json(&found));
+    } else {
+        for finding in &found.findings {
+            say!("- {finding}");
+        }
+        say!("\nReached: {}.", reach::told(&found));
+    }
+    Ok(if found.way() == Way::Nobody { NO_WAY } else { DONE })
+}

@@ -1,0 +1,194 @@
+//! How others reach this node: it has members knock at its door, tells all what came of it, and keeps the connections
+//! by which it is asked for. What the findings mean is decided in `verdict`.
+
+mod verdict;
+
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use potluck_proto::id::NodeId;
+use potluck_proto::transport::{Peer, Witness};
+use potluck_proto::whereabouts::{GO_BETWEENS, Way, Whereabouts, is_global};
+use potluck_proto::wire;
+use rand::seq::SliceRandom;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+
+use self::verdict::Facts;
+pub(crate) use self::verdict::{json, told};
+use crate::membership::View;
+use crate::node::Core;
+
+/// Time between two looks at the connections that are kept.
+const TICK: Duration = Duration::from_secs(1);
+
+/// The first and the longest pause between two examinations. It doubles while nothing changes.
+const PAUSE: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(1800));
+
+/// Members that are asked to knock.
+const WITNESSES: usize = 4;
+
+/// What the members found that were asked last.
+#[derive(Debug, Default)]
+pub struct Reach(Mutex<Vec<Witness>>);
+
+impl Reach {
+    fn witnesses(&self) -> MutexGuard<'_, Vec<Witness>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Lets this node's endpoint find the members that stand behind routers.
+pub(crate) fn guide(core: &Core) {
+    let views = core.membership.watch();
+    core.endpoint.guide(move |key| {
+        let view = views.borrow().clone();
+        view.table.directions(&key.into(), |node| view.is_up(node))
+    });
+}
+
+/// Keeps the node reachable until `stop` is set.
+pub(crate) async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
+    tokio::select! {
+        biased;
+        _ = stop.wait_for(|stop| *stop) => {}
+        () = keep(&core) => {}
+        () = examine_now_and_then(&core) => {}
+    }
+}
+
+async fn keep(core: &Core) {
+    let (mut views, mut kept) = (core.membership.watch(), Vec::new());
+    views.mark_changed();
+    loop {
+        if views.has_changed().unwrap_or(false) {
+            let view = views.borrow_and_update().clone();
+            kept = to_keep(&view);
+            tell(core);
+        }
+        kept.iter().for_each(|peer| core.endpoint.hold(peer));
+        let (stats, metrics) = (core.endpoint.stats(), &core.metrics);
+        metrics.relayed_bytes.inc_by(stats.relayed_bytes - metrics.relayed_bytes.get());
+        metrics.relay_drops.inc_by(stats.relay_drops - metrics.relay_drops.get());
+        sleep(TICK).await;
+    }
+}
+
+/// Its go-betweens, and the released nodes if it is hidden: those know no other way to it.
+fn to_keep(view: &View) -> Vec<Peer> {
+    let is_hidden = view.table.way(&view.me).is_hidden();
+    let released = view.others_up().filter(|node| is_hidden && view.table.whereabouts(node).is_none());
+    go_betweens(view).chain(released).filter_map(|node| view.peer(&node)).collect()
+}
+
+fn go_betweens(view: &View) -> impl Iterator<Item = NodeId> {
+    let all = view.table.go_betweens(&view.me, |node| view.is_up(node));
+    // A hidden node goes on trying those that are down, if it has no other: they cannot dial it when they are back.
+    let is_stranded = view.table.way(&view.me).is_hidden() && !all.iter().any(|node| view.is_up(node));
+    all.into_iter().filter(move |node| is_stranded || view.is_up(node)).take(GO_BETWEENS)
+}
+
+async fn examine_now_and_then(core: &Core) {
+    let (mut before, mut pause, mut next) = (None, PAUSE.0, Instant::now());
+    loop {
+        // Other addresses or more witnesses may change the verdict, and one that has changed is soon looked at again.
+        let view = core.membership.view();
+        let outside = view
+            .others_up()
+            .filter(|node| core.endpoint.direct_address((*node).into()).is_some_and(|at| is_global(at.ip())));
+        let now = Some((
+            addresses(&view),
+            view.table.way(&view.me),
+            view.up.len().min(WITNESSES + 1),
+            outside.take(2).count(),
+        ));
+        if before != now {
+            (before, pause, next) = (now, PAUSE.0, Instant::now());
+        }
+        if Instant::now() >= next {
+            examine(core).await;
+            (next, pause) = (Instant::now() + pause, (2 * pause).min(PAUSE.1));
+        }
+        sleep(TICK).await;
+    }
+}
+
+/// Has some members knock, and tells all if the way is another one now. Where none answers, the last verdict stays.
+pub(crate) async fn examine(core: &Core) {
+    if is_local(core) {
+        return;
+    }
+    let view = core.membership.view();
+    let mut linked: Vec<_> =
+        view.others_up().filter_map(|node| Some((node, core.endpoint.direct_address(node.into())?))).collect();
+    linked.shuffle(&mut core.rng());
+    // Released nodes do not knock, those in the same house always come in, and not everybody has IPv6.
+    linked.sort_by_key(|(node, at)| (view.table.whereabouts(node).is_none(), !is_global(at.ip()), at.is_ipv6()));
+    let asked: Vec<(NodeId, Peer)> =
+        linked.iter().take(WITNESSES).filter_map(|(node, _)| Some((*node, view.peer(node)?))).collect();
+    let named = core.config.names.iter().map(|(_, port)| *port);
+    let mut ports: Vec<u16> = addresses(&view).iter().map(SocketAddr::port).chain(named).collect();
+    ports.sort_unstable();
+    ports.dedup();
+    let answers = join_all(asked.iter().map(|(_, peer)| core.endpoint.witness(peer, &ports))).await;
+    let mut witnesses = Vec::new();
+    for ((node, _), answer) in asked.iter().zip(answers) {
+        match answer {
+            Ok(witness) => {
+                core.membership.outside.heard(*node, witness.sees.ip());
+                witnesses.push(witness);
+            }
+            Err(error) => tracing::debug!(node = %node.short(), %error, "it does not knock"),
+        }
+    }
+    if !witnesses.is_empty() {
+        *core.reach.witnesses() = witnesses;
+        tell(core);
+    }
+}
+
+fn tell(core: &Core) {
+    let view = core.membership.view();
+    let has_nothing_to_say =
+        is_local(core) && core.config.names.is_empty() && view.table.whereabouts(&view.me).is_none();
+    // Two processes with one key would outdo each other without end.
+    if has_nothing_to_say || core.membership.rival().is_some() {
+        return;
+    }
+    let facts = facts(core, &view);
+    let said = Whereabouts { way: facts.way(), relays: core.config.relay_budget > 0, names: core.config.names.clone() };
+    if core.membership.tell(said) && facts.way() != Way::Unknown {
+        tracing::info!(way = facts.way().name(), "others are told how this node is reached");
+    }
+}
+
+/// How this node is reached now, with the reason.
+pub(crate) fn status(core: &Core) -> wire::Reach {
+    facts(core, &core.membership.view()).status()
+}
+
+fn facts(core: &Core, view: &View) -> Facts {
+    let linked: Vec<NodeId> = go_betweens(view)
+        .filter(|node| view.is_up(node) && core.endpoint.direct_address((*node).into()).is_some())
+        .collect();
+    Facts {
+        listening: core.endpoint.local_address(),
+        addresses: addresses(view),
+        is_advertised: !core.config.advertise.is_empty(),
+        has_names: !core.config.names.is_empty(),
+        witnesses: core.reach.witnesses().clone(),
+        before: view.table.way(&view.me),
+        go_betweens: linked.len() as u64,
+        relays: linked.iter().filter(|node| view.table.relays(node)).count() as u64,
+    }
+}
+
+fn addresses(view: &View) -> Vec<SocketAddr> {
+    view.peer(&view.me).map(|own| own.addresses).unwrap_or_default()
+}
+
+fn is_local(core: &Core) -> bool {
+    core.endpoint.local_address().ip().is_loopback()
+}

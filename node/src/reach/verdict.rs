@@ -1,0 +1,206 @@
+//! What the knocks of other members say about the way to this node, and how that is told. Pure.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
+
+use potluck_proto::human::many;
+use potluck_proto::transport::Witness;
+use potluck_proto::whereabouts::{Way, is_global};
+use potluck_proto::wire;
+
+const KEPT_OUT: &str = "a router or firewall keeps others out";
+const CHANGING: &str = "its router has another port for each destination";
+
+/// All that is known of the way to this node.
+#[derive(Debug)]
+pub(super) struct Facts {
+    pub(super) listening: SocketAddr,
+    /// Those of its record, and whether its operator has named them.
+    pub(super) addresses: Vec<SocketAddr>,
+    pub(super) is_advertised: bool,
+    pub(super) has_names: bool,
+    pub(super) witnesses: Vec<Witness>,
+    /// What it has said last.
+    pub(super) before: Way,
+    /// Those to which it has a connection, and how many of them relay.
+    pub(super) go_betweens: u64,
+    pub(super) relays: u64,
+}
+
+impl Facts {
+    /// The witnesses that count: those from other houses if there are any, and of those the ones with IPv4.
+    fn farthest(&self) -> Vec<&Witness> {
+        let nearness = |witness: &Witness| {
+            let is_same_house = match (witness.at.ip(), witness.sees.ip()) {
+                (IpAddr::V6(there), IpAddr::V6(here)) => there.segments()[..4] == here.segments()[..4],
+                (there, here) => there == here,
+            };
+            (is_same_house || !is_global(witness.sees.ip()), witness.sees.is_ipv6())
+        };
+        let least = self.witnesses.iter().map(nearness).min();
+        self.witnesses.iter().filter(|witness| Some(nearness(witness)) == least).collect()
+    }
+
+    /// Whether others would dial the address at which a witness has knocked.
+    fn is_known(&self, witness: &Witness) -> bool {
+        self.has_names || self.addresses.iter().any(|address| address.ip() == witness.sees.ip())
+    }
+
+    /// Packets leave by another address than the operator says that they come in by. Nobody may knock there.
+    fn is_untried(&self) -> bool {
+        let is_outside = self.addresses.iter().any(|address| is_global(address.ip()));
+        self.is_advertised && is_outside && !self.farthest().iter().any(|witness| self.is_known(witness))
+    }
+
+    fn seen_at(&self) -> BTreeSet<SocketAddr> {
+        self.farthest().iter().map(|witness| witness.sees).collect()
+    }
+
+    /// What this node tells others.
+    pub(super) fn way(&self) -> Way {
+        let farthest = self.farthest();
+        let came_in = farthest.iter().filter(|witness| witness.came_in && self.is_known(witness)).count();
+        match () {
+            () if self.listening.ip().is_loopback() => Way::Unknown,
+            () if farthest.is_empty() => self.before,
+            // One witness of two must not take a small cluster's only go-between away.
+            () if 2 * came_in >= farthest.len() || self.is_untried() => Way::Direct,
+            () if self.seen_at().len() > 1 => Way::Relayed,
+            // A lone witness cannot tell. A router that does not keep even this port is likely to change them all.
+            () if farthest.len() == 1 && farthest[0].sees.port() != self.listening.port() => Way::Relayed,
+            () => Way::Punched,
+        }
+    }
+
+    pub(super) fn status(&self) -> wire::Reach {
+        let seen_at: Vec<String> = self.seen_at().iter().map(ToString::to_string).collect();
+        let open = self.how_to_open();
+        let (way, why) = match self.way() {
+            _ if self.listening.ip().is_loopback() => {
+                (Way::Direct, "it listens on loopback, so from this machine only".into())
+            }
+            Way::Unknown => (Way::Unknown, "that takes another node that is up, and newer than 0.1.0".into()),
+            way if way.is_open() && self.witnesses.is_empty() => (way, "so it was when it last ran".into()),
+            way if way.is_open() && self.is_untried() => {
+                (way, format!("as advertised, which cannot be tried: it is seen at {}", seen_at.join(", ")))
+            }
+            way if way.is_open() => (way, "other members have dialled it unasked".into()),
+            _ if self.go_betweens == 0 => {
+                (Way::Nobody, format!("{KEPT_OUT}, and no member is up that could introduce them. {open}"))
+            }
+            Way::Punched => (Way::Punched, format!("{KEPT_OUT} until a member introduces them. Nothing needs doing")),
+            _ if self.relays == 0 => {
+                (Way::Nobody, format!("{CHANGING}, and no member relays for those behind routers. {open}"))
+            }
+            way => (way, format!("{CHANGING}, so machines behind routers take a slow detour. {open}")),
+        };
+        wire::Reach {
+            way: way.into(),
+            go_betweens: self.go_betweens,
+            relays: self.relays,
+            findings: self.findings(&seen_at),
+            seen_at,
+            why,
+        }
+    }
+
+    fn how_to_open(&self) -> String {
+        format!("Forward UDP port {} to this machine, or switch IPv6 on", self.listening.port())
+    }
+
+    fn findings(&self, seen_at: &[String]) -> Vec<String> {
+        let ipv6 = match self.addresses.iter().find(|address| address.is_ipv6() && is_global(address.ip())) {
+            Some(address) => format!("it has {address}"),
+            None if self.listening.is_ipv4() => format!("it listens on {} alone", self.listening),
+            None => "this machine has no global address".into(),
+        };
+        let farthest = self.farthest();
+        let came_in = farthest.iter().filter(|witness| witness.came_in).count();
+        let seen = match seen_at {
+            [] => "nobody has said where it is seen".into(),
+            [one] => format!("it is seen at {one}"),
+            several => format!("it is seen at other ports by each: {}", several.join(", ")),
+        };
+        vec![
+            format!("IPv6: {ipv6}"),
+            format!("dialling: {} knocked unasked, {came_in} came in", members(farthest.len() as u64)),
+            format!("punching: {seen}; {} would introduce others", members(self.go_betweens)),
+            format!("relaying: {} would", members(self.relays)),
+        ]
+    }
+}
+
+fn members(count: u64) -> String {
+    many(count, "member", "members")
+}
+
+/// The way and its reason, for people.
+pub(crate) fn told(reach: &wire::Reach) -> String {
+    let way = match reach.way() {
+        Way::Unknown => "not known yet".into(),
+        Way::Direct => "directly".into(),
+        Way::Mapped => "through a port that the router opened".into(),
+        Way::Punched => "punched".into(),
+        Way::Relayed => format!("relayed by {}", members(reach.relays)),
+        Way::Nobody => "by nobody".into(),
+    };
+    format!("{way}: {}", reach.why)
+}
+
+/// The same for programs.
+pub(crate) fn json(reach: &wire::Reach) -> serde_json::Value {
+    let wire::Reach { go_betweens, relays, seen_at, why, findings, .. } = reach;
+    serde_json::json!({
+        "way": reach.way().name(),
+        "why": why,
+        "go_betweens": go_betweens,
+        "relays": relays,
+        "seen_at": seen_at,
+        "findings": findings,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A node at home, with what witnesses see and whether they came in.
+    fn home(witnesses: &[(&str, bool)]) -> Facts {
+        let at = |text: &str| text.parse().unwrap();
+        Facts {
+            listening: at("[::]:4701"),
+            addresses: vec![at("192.168.1.2:4701"), at("192.0.2.7:4701")],
+            is_advertised: false,
+            has_names: false,
+            witnesses: witnesses
+                .iter()
+                .map(|&(sees, came_in)| Witness { at: at("198.51.100.1:4701"), sees: at(sees), came_in })
+                .collect(),
+            before: Way::Unknown,
+            go_betweens: 2,
+            relays: 2,
+        }
+    }
+
+    #[test]
+    fn the_own_house_counts_only_where_there_is_no_other() {
+        let inside = ("192.168.1.2:4701", true);
+        assert_eq!(home(&[inside]).way(), Way::Direct);
+        assert_eq!(home(&[inside, inside, ("192.0.2.7:4701", false)]).way(), Way::Punched);
+        assert_eq!(home(&[inside, ("192.0.2.7:9", true)]).way(), Way::Direct);
+        assert_eq!(home(&[("192.0.2.8:4701", true)]).way(), Way::Punched, "nobody knows that address yet");
+    }
+
+    #[test]
+    fn a_node_that_nobody_reaches_says_why_and_what_helps() {
+        let changing = || home(&[("192.0.2.7:1", false), ("192.0.2.7:2", false)]);
+        assert!(told(&changing().status()).starts_with("relayed by 2 members: its router has another port"));
+        for (facts, why) in [
+            (Facts { relays: 0, ..changing() }, "no member relays"),
+            (Facts { go_betweens: 0, ..changing() }, "no member is up"),
+        ] {
+            let told = told(&facts.status());
+            assert!(told.starts_with("by nobody") && told.contains(why) && told.contains("UDP port 4701"), "{told}");
+        }
+    }
+}

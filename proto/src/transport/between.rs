@@ -1,0 +1,139 @@
+//! What members do for those behind routers: introduce two that cannot dial each other, and knock at a door to see
+//! whether it is open.
+//!
+//! A member names and knocks at only addresses that it sees on its own direct connections. A summoned node answers
+//! with fewer bytes than the summons had, and all of it at a limited rate: nobody can aim a flood through others.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep, timeout};
+
+use super::allowance::Allowance;
+use super::link::Link;
+use super::relay::party;
+use super::routes::{Hop, is_virtual};
+use super::shared::Shared;
+use super::switch::{self, canonical, locked};
+use super::{CallError, Peer, Role, call};
+use crate::wire::{self, Code, reply, request};
+
+/// What one node or vault may ask for: each second, and at once.
+const FAVOURS: (u32, u32) = (64, 2048);
+
+/// What each counts. A summons is cheap, so that one caller cannot use up those of its go-between.
+const SUMMONS: usize = 1;
+const INTRODUCTION: usize = 4;
+const KNOCKING: usize = 64;
+
+/// How long a summoned node may take to answer, and one that is asked to knock.
+const DEADLINE: Duration = Duration::from_secs(3);
+
+/// The pauses between three knocks, of which some may get lost or come too early.
+const PAUSES: [Duration; 2] = [Duration::from_millis(150), Duration::from_millis(300)];
+
+/// Most ports that are knocked at.
+const PORTS: usize = 2;
+
+/// What another member has found of the way to this process.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Witness {
+    /// Where that member is.
+    pub at: SocketAddr,
+    /// Where it sees this process.
+    pub sees: SocketAddr,
+    /// Its knock from a port that was never spoken to has arrived.
+    pub came_in: bool,
+}
+
+/// Refuses strangers, relayed callers and those who ask too often.
+fn grant(shared: &Shared, link: &Link, cost: usize, to_devices: bool) -> Result<(), wire::Error> {
+    if link.is_stranger() || link.caller().is_relayed() || !(to_devices || matches!(link.caller.role, Role::Node(_))) {
+        return Err(wire::Error::new(Code::Forbidden, "this call is for members on a direct connection"));
+    }
+    let (mut favours, now) = (locked(&shared.favours), Instant::now());
+    let allowance = favours.entry(party(&link.caller)).or_insert_with(|| Allowance::new(FAVOURS, now));
+    if allowance.take(cost, now) {
+        Ok(())
+    } else {
+        Err(wire::Error::new(Code::Overloaded, "too many of these calls; come back later"))
+    }
+}
+
+/// An address that another has told, if packets can go there.
+pub(super) fn address(told: &str) -> Option<SocketAddr> {
+    let is_host = |address: &SocketAddr| {
+        !(is_virtual(*address) || address.ip().is_unspecified() || address.ip().is_multicast() || address.port() == 0)
+    };
+    told.parse().ok().map(canonical).filter(is_host)
+}
+
+pub(super) async fn introduce(
+    shared: &Arc<Shared>,
+    link: &Link,
+    wish: wire::Introduce,
+) -> Result<reply::Kind, wire::Error> {
+    grant(shared, link, INTRODUCTION, true)?;
+    let other =
+        shared.pool().direct(wire::id("node", &wish.to)?).filter(|other| matches!(other.caller.role, Role::Node(_)));
+    let other = other.ok_or_else(|| wire::Error::new(Code::NotFound, "it has no connection to that node"))?;
+    let (ends, fresh) = ([link, &other].map(|end| (end.caller(), end.hop())), shared.token());
+    let [here, there] = ends.each_ref().map(|(_, hop)| hop.address.to_string());
+    let opened = locked(&shared.switch.relay).open(ends, fresh, Instant::now());
+    let circuit = opened.clone().unwrap_or(0);
+    let summon = request::Kind::Summon(wire::Summon { address: here, token: wish.token, circuit });
+    match call::over(shared, other, summon, DEADLINE).await {
+        Ok(_) => Ok(reply::Kind::Introduced(wire::Introduced { address: there, circuit, refusal: opened.err() })),
+        Err(error) => Err(wire::Error::new(Code::NotFound, format!("that node does not answer it: {error}"))),
+    }
+}
+
+/// Opens this side's router to a dialler. Where the dialler's own is open, the knock shows it the port to dial.
+pub(super) fn summon(shared: &Arc<Shared>, link: &Link, summon: &wire::Summon) -> Result<reply::Kind, wire::Error> {
+    grant(shared, link, SUMMONS, false)?;
+    let address = address(&summon.address).ok_or_else(|| wire::Error::new(Code::BadRequest, "that is no address"))?;
+    let relay = link.hop();
+    if summon.circuit != 0 && locked(&shared.switch.routes).add(relay, summon.circuit, Instant::now()).is_none() {
+        return Err(wire::Error::new(Code::Overloaded, "too many relayed connections"));
+    }
+    let (switch, knock) = (shared.switch.clone(), switch::knock(summon.token));
+    thrice(move || switch.send(Hop { address, local: None }, &knock, knock.len()));
+    Ok(reply::Kind::Summoned(wire::Summoned {}))
+}
+
+pub(super) fn knock(shared: &Arc<Shared>, link: &Link, wish: &wire::Knock) -> Result<reply::Kind, wire::Error> {
+    grant(shared, link, KNOCKING, false)?;
+    let side =
+        shared.side_door.get().ok_or_else(|| wire::Error::new(Code::Forbidden, "this process has no second port"))?;
+    let (seen_at, knock) = (link.hop().address, switch::knock(wish.token));
+    for port in wish.ports.iter().take(PORTS).filter_map(|port| u16::try_from(*port).ok()) {
+        let side = side.clone();
+        thrice(move || side(SocketAddr::new(seen_at.ip(), port), &knock));
+    }
+    Ok(reply::Kind::Knocked(wire::Knocked { seen_at: seen_at.to_string() }))
+}
+
+fn thrice(send: impl Fn() + Send + 'static) {
+    send();
+    tokio::spawn(async move {
+        for pause in PAUSES {
+            sleep(pause).await;
+            send();
+        }
+    });
+}
+
+/// Has a member knock at these ports of this process's outside address.
+pub(super) async fn witness(shared: &Arc<Shared>, peer: &Peer, ports: &[u16]) -> Result<Witness, CallError> {
+    let (link, _) = call::connect(shared, peer, Instant::now() + DEADLINE).await?;
+    let (token, at) = (shared.token(), link.hop().address);
+    let knock = shared.switch.listen(token);
+    let wish = request::Kind::Knock(wire::Knock { token, ports: ports.iter().copied().map(u32::from).collect() });
+    let sees = match call::over(shared, link, wish, DEADLINE).await? {
+        reply::Kind::Knocked(knocked) => address(&knocked.seen_at),
+        _ => None,
+    };
+    let sees = sees.ok_or_else(|| CallError::BadReply("it names no address".into()))?;
+    Ok(Witness { at, sees, came_in: timeout(2 * PAUSES.iter().sum::<Duration>(), knock).await.is_ok() })
+}

@@ -1,0 +1,115 @@
+//! The tries at a peer beside its known addresses: its names, a hole in its router, and at last a relay.
+
+use std::net::{SocketAddr, ToSocketAddrs};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::FutureExt;
+use futures_util::future::{BoxFuture, select_ok};
+use tokio::sync::{Semaphore, oneshot};
+use tokio::time::{Instant, sleep};
+
+use super::dial::{Made, attempt};
+use super::limits::{ADDRESSES, STAGGER};
+use super::shared::Shared;
+use super::switch::locked;
+use super::{CallError, Directions, Peer, between, call};
+use crate::id::NodeId;
+use crate::key::PublicKey;
+use crate::text::excerpt;
+use crate::wire::{self, reply, request};
+
+/// A peer that anybody can dial has so long to answer before others are asked: its address may be new.
+const DOUBT: Duration = Duration::from_secs(1);
+
+/// How long after one go-between the next is asked as well.
+const NEXT: Duration = Duration::from_millis(500);
+
+/// A hole has so many round trips to the go-between before the relay is tried too, within these bounds.
+const PUNCH_ROUND_TRIPS: u32 = 4;
+const PUNCH_TIME: (Duration, Duration) = (Duration::from_millis(150), Duration::from_secs(1));
+
+/// Names that are being looked up. The system cannot be made to give one up.
+static LOOKUPS: Semaphore = Semaphore::const_new(8);
+
+/// All such tries. Each begins when its time has come.
+pub(super) fn tries<'a>(
+    shared: &'a Arc<Shared>,
+    key: PublicKey,
+    directions: &'a Directions,
+    may_relay: bool,
+) -> impl Iterator<Item = BoxFuture<'a, Made>> {
+    // A go-between is dialled only for a hidden peer, and is none itself: so no dial sets off another without end.
+    let is_worth_it = move |between: &&Peer| {
+        between.key != shared.key
+            && key != shared.key
+            && (directions.is_hidden || (directions.is_up && shared.pool().direct(between.key).is_some()))
+    };
+    let first = if directions.is_hidden { Duration::ZERO } else { DOUBT };
+    let introduced = directions.go_betweens.iter().filter(is_worth_it).zip(0..).map(move |(between, number)| {
+        sleep(first + NEXT * number).then(move |()| through(shared, key, between, may_relay)).boxed()
+    });
+    introduced
+        .chain(directions.names.iter().map(move |name| sleep(STAGGER).then(move |()| named(shared, key, name)).boxed()))
+}
+
+async fn through(shared: &Arc<Shared>, key: PublicKey, between: &Peer, may_relay: bool) -> Made {
+    // Whatever the go-between says is not the peer's word.
+    let failed = |why: String| {
+        let reason = format!("its go-between {}: {}", NodeId::from(between.key).short(), excerpt(&why));
+        CallError::Unreachable { peer: key, reason }
+    };
+    let (time, token) = (shared.limits.dial_timeout, shared.token());
+    let (link, _) =
+        call::connect(shared, between, Instant::now() + time).await.map_err(|error| failed(error.to_string()))?;
+    let knock = shared.switch.listen(token);
+    let wish = request::Kind::Introduce(wire::Introduce { to: Bytes::copy_from_slice(&key.0), token });
+    let told = match call::over(shared, link.clone(), wish, time).await {
+        Ok(reply::Kind::Introduced(told)) => told,
+        Ok(_) => return Err(failed("it gives another kind of answer".into())),
+        Err(error) => return Err(failed(error.to_string())),
+    };
+    let address = between::address(&told.address).ok_or_else(|| failed("it names no address".into()))?;
+    let mut ways = vec![attempt(shared, Some(key), address).boxed()];
+    // A router with another port for each destination shows the right one by the knock.
+    ways.push(Box::pin(async {
+        let from = knock.await.ok().filter(|from| *from != address);
+        attempt(shared, Some(key), from.ok_or_else(|| failed("no other port".into()))?).await
+    }));
+    let relayed = async {
+        if !may_relay || told.circuit == 0 {
+            // The holes have their time, and the reason is told before the dial's is over.
+            sleep(time / 2).await;
+            return Err(failed(told.refusal.map_or_else(|| "no hole".into(), |refusal| refusal.message)));
+        }
+        sleep((link.connection.rtt() * PUNCH_ROUND_TRIPS).clamp(PUNCH_TIME.0, PUNCH_TIME.1)).await;
+        let relay = link.hop();
+        let address = locked(&shared.switch.routes).add(relay, told.circuit, Instant::now());
+        attempt(shared, Some(key), address.ok_or_else(|| failed("too many relayed connections".into()))?).await
+    };
+    tokio::select! {
+        biased;
+        Ok((made, _)) = select_ok(ways) => Ok(made),
+        made = relayed => made,
+    }
+}
+
+async fn named(shared: &Shared, key: PublicKey, name: &(String, u16)) -> Made {
+    let failed = |why: String| CallError::Unreachable { peer: key, reason: format!("{}: {why}", excerpt(&name.0)) };
+    let addresses = look_up(name.clone()).await.map_err(|error| failed(error.to_string()))?;
+    if addresses.is_empty() {
+        return Err(failed("it has no address".into()));
+    }
+    Ok(select_ok(addresses.into_iter().map(|address| attempt(shared, Some(key), address).boxed())).await?.0)
+}
+
+/// On a thread of its own: a resolver that hangs must not take those of the disk.
+async fn look_up(name: (String, u16)) -> std::io::Result<Vec<SocketAddr>> {
+    let (turn, (tell, told)) = (LOOKUPS.acquire().await, oneshot::channel());
+    std::thread::Builder::new().name("look-up".into()).spawn(move || {
+        let _ = tell.send(name.to_socket_addrs().map(|found| found.take(ADDRESSES).collect()));
+        drop(turn);
+    })?;
+    told.await.map_err(std::io::Error::other)?
+}

@@ -1,0 +1,287 @@
+//! The socket below QUIC: it takes out what is not QUIC's own, which is knocks and relayed packets.
+//!
+//! Those begin with a mark in which QUIC's two highest bits are zero, and a number (FORMAT.md, "Ways through routers").
+//! What cannot be passed on is dropped as a network would drop it: quinn spins on `WouldBlock` from a writable socket,
+//! and ends the connection on any other error. No lock here is held while quinn is called.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::io::{self, IoSliceMut};
+use std::net::{IpAddr, SocketAddr};
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::task::{Context, Poll, ready};
+
+use quinn::udp::{RecvMeta, Transmit};
+use quinn::{AsyncUdpSocket, UdpPoller};
+use tokio::sync::{Notify, oneshot};
+use tokio::time::{Instant, sleep_until};
+
+use super::relay::Relay;
+use super::routes::{Hop, Routes, is_virtual};
+
+/// The marks: to a relay, from a relay, and a knock.
+const FORWARD: u8 = 1;
+const DELIVER: u8 = 2;
+const KNOCK: u8 = 3;
+
+/// Bytes of a mark and its number.
+const HEAD: usize = 9;
+
+/// Most packets that are handed to the system at once, as in quinn.
+const SEGMENTS: usize = 10;
+
+/// A knock with this token.
+pub(super) fn knock(token: u64) -> [u8; HEAD] {
+    head(KNOCK, token)
+}
+
+fn head(mark: u8, number: u64) -> [u8; HEAD] {
+    let mut head = [mark; HEAD];
+    head[1..].copy_from_slice(&number.to_le_bytes());
+    head
+}
+
+fn read_head(packet: &[u8]) -> Option<(u8, u64)> {
+    let [mark @ FORWARD..=KNOCK, number @ ..] = *packet.first_chunk::<HEAD>()? else { return None };
+    Some((mark, u64::from_le_bytes(number)))
+}
+
+/// An IPv4 address as such, also from a socket for both versions.
+pub(super) fn canonical(address: SocketAddr) -> SocketAddr {
+    SocketAddr::new(address.ip().to_canonical(), address.port())
+}
+
+pub(super) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// What the endpoint's tasks share with its socket. It does not keep the socket open.
+#[derive(Debug)]
+pub(super) struct Switch {
+    socket: Weak<dyn AsyncUdpSocket>,
+    is_ipv6: bool,
+    pub(super) routes: Mutex<Routes>,
+    pub(super) relay: Mutex<Relay>,
+    /// Packets wait in the relay.
+    queued: Notify,
+    /// Who waits for a knock, by its token.
+    listeners: Mutex<BTreeMap<u64, oneshot::Sender<SocketAddr>>>,
+}
+
+impl Switch {
+    /// A switch that relays so many bytes a second, and the socket that QUIC is to use.
+    pub(super) fn new(
+        socket: Arc<dyn AsyncUdpSocket>,
+        local: SocketAddr,
+        relay: u64,
+    ) -> (Arc<Self>, Arc<dyn AsyncUdpSocket>) {
+        let switch = Arc::new(Self {
+            socket: Arc::downgrade(&socket),
+            is_ipv6: local.is_ipv6(),
+            routes: Mutex::default(),
+            relay: Mutex::new(Relay::new(relay)),
+            queued: Notify::new(),
+            listeners: Mutex::default(),
+        });
+        (switch.clone(), Arc::new(Switched { socket, switch, delivered: Mutex::default() }))
+    }
+
+    /// Tells from where the first knock with this token comes.
+    pub(super) fn listen(&self, token: u64) -> oneshot::Receiver<SocketAddr> {
+        let (mut listeners, (tell, told)) = (locked(&self.listeners), oneshot::channel());
+        listeners.retain(|_, listener| !listener.is_closed());
+        listeners.insert(token, tell);
+        told
+    }
+
+    /// Sends packets of `stride` bytes each, or drops them.
+    pub(super) fn send(&self, to: Hop, packets: &[u8], stride: usize) {
+        let Some(socket) = self.socket.upgrade().filter(|_| self.is_ipv6 || to.address.is_ipv4()) else { return };
+        // A probe that is too long for the way fails alone. In one piece with a shorter packet it would make quinn give
+        // up segmentation offload for the whole socket.
+        let (full, short) = packets.split_at(packets.len() / stride * stride);
+        let at_once = socket.max_transmit_segments().clamp(1, SEGMENTS) * stride;
+        for contents in full.chunks(at_once).chain(short.chunks(stride)) {
+            let _ = socket.try_send(&self.transmit(to, contents, stride));
+        }
+    }
+
+    fn transmit<'a>(&self, to: Hop, contents: &'a [u8], stride: usize) -> Transmit<'a> {
+        let segment_size = (contents.len() > stride).then_some(stride);
+        Transmit { destination: self.native(to.address), ecn: None, contents, segment_size, src_ip: to.local }
+    }
+
+    /// An address as this socket has it.
+    fn native(&self, address: SocketAddr) -> SocketAddr {
+        match address.ip() {
+            IpAddr::V4(ip) if self.is_ipv6 => (ip.to_ipv6_mapped(), address.port()).into(),
+            _ => address,
+        }
+    }
+
+    /// Sends what waits in the relay when it is due. It never ends by itself.
+    pub(super) async fn pump(&self) {
+        loop {
+            let next = || locked(&self.relay).next(Instant::now());
+            while let Some((to, packet)) = next() {
+                self.send(to, &packet, packet.len());
+                tokio::task::coop::consume_budget().await;
+            }
+            let due = locked(&self.relay).due(Instant::now());
+            match due {
+                Some(due) => sleep_until(due).await,
+                None => self.queued.notified().await,
+            }
+        }
+    }
+
+    fn forward(&self, circuit: u64, from: SocketAddr, packets: &mut [u8], stride: usize) {
+        packets.chunks_mut(stride).for_each(|packet| packet[0] = DELIVER);
+        let to = locked(&self.relay).take(circuit, from, packets, stride, Instant::now());
+        match to {
+            Some(to) => self.send(to, packets, stride),
+            None => self.queued.notify_one(),
+        }
+    }
+}
+
+/// The socket as QUIC sees it.
+#[derive(Debug)]
+struct Switched {
+    socket: Arc<dyn AsyncUdpSocket>,
+    switch: Arc<Switch>,
+    /// Relayed packets without their heads. Nothing more is read from the socket while any are here.
+    delivered: Mutex<VecDeque<(RecvMeta, Vec<u8>)>>,
+}
+
+impl Switched {
+    /// Takes the marked packets out of a buffer of several, and says how many bytes are left in it.
+    fn sort(&self, buffer: &mut [u8], from: SocketAddr, stride: usize) -> usize {
+        let (mut at, mut left) = (0, 0);
+        while at < buffer.len() {
+            // Those that follow each other with the same head are handled together.
+            let packets = || buffer[at..].chunks(stride);
+            let head = packets().next().and_then(read_head);
+            let len: usize = packets().take_while(|packet| read_head(packet) == head).map(<[u8]>::len).sum();
+            match head {
+                None if left == at => left += len,
+                None => {
+                    buffer.copy_within(at..at + len, left);
+                    left += len;
+                }
+                Some((FORWARD, circuit)) => self.switch.forward(circuit, from, &mut buffer[at..at + len], stride),
+                Some((DELIVER, circuit)) => self.deliver(circuit, from, &buffer[at..at + len], stride),
+                Some((_, token)) => {
+                    _ = locked(&self.switch.listeners).remove(&token).map(|listener| listener.send(from))
+                }
+            }
+            at += len;
+        }
+        left
+    }
+
+    fn deliver(&self, circuit: u64, relay: SocketAddr, packets: &[u8], stride: usize) {
+        let known = locked(&self.switch.routes).heard(relay, circuit, Instant::now());
+        let Some(address) = known.filter(|_| stride > HEAD) else { return };
+        let mut bare = Vec::with_capacity(packets.len());
+        packets.chunks(stride).for_each(|packet| bare.extend_from_slice(&packet[HEAD..]));
+        let meta = RecvMeta {
+            addr: self.switch.native(address),
+            len: bare.len(),
+            stride: stride - HEAD,
+            ecn: None,
+            dst_ip: None,
+        };
+        locked(&self.delivered).push_back((meta, bare));
+    }
+}
+
+impl AsyncUdpSocket for Switched {
+    fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
+        if !is_virtual(transmit.destination) {
+            return self.socket.try_send(transmit);
+        }
+        let Some((relay, circuit)) = locked(&self.switch.routes).behind(canonical(transmit.destination)) else {
+            return Ok(());
+        };
+        let stride = transmit.segment_size.unwrap_or(transmit.contents.len()).max(1);
+        let mut marked = Vec::with_capacity(transmit.contents.len() + SEGMENTS * HEAD);
+        for packet in transmit.contents.chunks(stride) {
+            marked.extend_from_slice(&head(FORWARD, circuit));
+            marked.extend_from_slice(packet);
+        }
+        self.socket.try_send(&self.switch.transmit(relay, &marked, stride + HEAD))
+    }
+
+    fn poll_recv(
+        &self,
+        cx: &mut Context<'_>,
+        buffers: &mut [IoSliceMut<'_>],
+        metas: &mut [RecvMeta],
+    ) -> Poll<io::Result<usize>> {
+        if let Some((meta, bare)) = locked(&self.delivered).pop_front() {
+            // They came in such a buffer.
+            buffers[0][..meta.len].copy_from_slice(&bare);
+            metas[0] = meta;
+            return Poll::Ready(Ok(1));
+        }
+        let count = ready!(self.socket.poll_recv(cx, buffers, metas))?;
+        for (buffer, meta) in buffers.iter_mut().zip(metas).take(count) {
+            let from = canonical(meta.addr);
+            meta.len = if is_virtual(from) { 0 } else { self.sort(&mut buffer[..meta.len], from, meta.stride.max(1)) };
+        }
+        Poll::Ready(Ok(count))
+    }
+
+    /// quinn's buffers are so many of its own longest packets long, and a relayed one is longer by its head.
+    fn max_receive_segments(&self) -> usize {
+        self.socket.max_receive_segments().max(2)
+    }
+
+    fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
+        self.socket.clone().create_io_poller()
+    }
+
+    fn may_fragment(&self) -> bool {
+        self.socket.may_fragment()
+    }
+
+    fn local_addr(&self) -> io::Result<SocketAddr> {
+        self.socket.local_addr()
+    }
+
+    fn max_transmit_segments(&self) -> usize {
+        self.socket.max_transmit_segments()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::collection::vec;
+    use proptest::proptest;
+
+    use super::super::silent::Silent;
+    use super::*;
+
+    proptest! {
+        /// Marks and numbers are few, so that all kinds meet in one buffer.
+        #[test]
+        fn any_buffer_is_parted_into_quics_own_and_the_relayed(heads in vec((0..5u8, 0..2u64), 1..12), stride in 1..30usize, cut in 0..30usize) {
+            let relay = Hop { address: ([192, 0, 2, 1], 1).into(), local: None };
+            let (switch, socket) = Switch::new(Arc::new(Silent(relay.address)), relay.address, 1000);
+            locked(&switch.routes).add(relay, 1, Instant::now()).unwrap();
+            let switched = Switched { socket, switch, delivered: Mutex::default() };
+            let packets = heads.iter().zip(0u8..).map(|(&(mark, number), fill)| head(mark, number).into_iter().chain(std::iter::repeat(fill)));
+            let mut buffer: Vec<u8> = packets.flat_map(|bytes| bytes.take(stride)).collect();
+            buffer.truncate(buffer.len() - cut % stride);
+            let of = |head, skip: usize| {
+                let packets = buffer.chunks(stride).filter(|packet| read_head(packet) == head);
+                packets.flat_map(|packet| &packet[skip..]).copied().collect::<Vec<u8>>()
+            };
+            let (own, relayed) = (of(None, 0), of(Some((DELIVER, 1)), HEAD));
+            let left = switched.sort(&mut buffer, relay.address, stride);
+            assert_eq!(buffer[..left], own);
+            assert_eq!(locked(&switched.delivered).drain(..).flat_map(|(_, bare)| bare).collect::<Vec<u8>>(), relayed);
+        }
+    }
+}

@@ -1,0 +1,199 @@
+//! How a node is reached, in its own signed words, and which members are its go-betweens.
+//!
+//! This is an entry of the member table beside the node's record, as released nodes refuse records with anything new in
+//! them. Nothing here changes the ring. Layout: FORMAT.md, "Whereabouts".
+
+use std::net::IpAddr;
+
+use bytes::Bytes;
+
+use crate::cert::{check, seal, signed_part};
+use crate::encoding::{DecodeError, Encoder};
+use crate::id::{ClusterId, NodeId};
+use crate::key::{Context, SecretKey};
+use crate::member::{MemberTable, SignedRecord};
+use crate::transport::{Directions, Peer};
+use crate::vote::witnesses;
+pub use crate::wire::reach::Way;
+
+/// Newest format version.
+pub const WHEREABOUTS_VERSION: u16 = 1;
+
+/// Most names of a node.
+pub const NAMES_LIMIT: usize = 2;
+
+/// Longest name, in bytes (RFC 1035).
+const NAME_LIMIT: usize = 255;
+
+/// Go-betweens to which a node keeps a connection. A caller tries one more, as it may see others up than the node does.
+pub const GO_BETWEENS: usize = 3;
+
+/// What a node says of the way to it.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Whereabouts {
+    /// What it has found out.
+    pub way: Way,
+    /// It relays packets for others.
+    pub relays: bool,
+    /// Names that lead to it, each with its port.
+    pub names: Vec<(String, u16)>,
+}
+
+/// The same with its exact bytes and a checked signature.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SignedWhereabouts {
+    /// What is said.
+    pub said: Whereabouts,
+    /// Grows with each that the node makes; the highest one holds.
+    pub number: u64,
+    pub(crate) cluster: ClusterId,
+    pub(crate) node: NodeId,
+    pub(crate) bytes: Bytes,
+}
+
+impl Whereabouts {
+    /// Signs it with the node's key.
+    #[must_use]
+    pub fn sign(self, cluster: ClusterId, number: u64, key: &SecretKey) -> SignedWhereabouts {
+        let (mut encoder, node) = (Encoder::new(), NodeId::from(key.public()));
+        encoder.u16(WHEREABOUTS_VERSION).raw(cluster.as_bytes()).raw(node.as_bytes()).u64(number);
+        encoder.u8(self.way as u8).u8(self.relays.into()).varint(self.names.len() as u64);
+        self.names.iter().for_each(|(name, port)| _ = encoder.bytes(name.as_bytes()).u16(*port));
+        SignedWhereabouts { said: self, number, cluster, node, bytes: seal(encoder, Context::Whereabouts, key) }
+    }
+}
+
+impl SignedWhereabouts {
+    /// Reads them and checks the node's signature. What a later version adds at the end is passed on unread.
+    pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
+        const LIMIT: usize = 1024;
+        if bytes.len() > LIMIT {
+            return Err(DecodeError::Invalid { field: "whereabouts", why: "longer than their limit" });
+        }
+        let mut decoder = signed_part(bytes, "whereabouts")?;
+        decoder.version("whereabouts", WHEREABOUTS_VERSION)?;
+        let (cluster, node): (_, NodeId) = (decoder.id("cluster")?, decoder.id("node")?);
+        let number = decoder.u64("number")?;
+        let way = Way::try_from(i32::from(decoder.u8("way")?)).unwrap_or_default();
+        let relays = decoder.u8("flags")? & 1 != 0;
+        let names = (0..decoder.count("names", NAMES_LIMIT)?)
+            .map(|_| Ok((decoder.text("name", NAME_LIMIT)?.into(), decoder.u16("port")?)))
+            .collect::<Result<_, DecodeError>>()?;
+        check(bytes, Context::Whereabouts, node.into(), "whereabouts")?;
+        Ok(Self {
+            said: Whereabouts { way, relays, names },
+            number,
+            cluster,
+            node,
+            bytes: Bytes::copy_from_slice(bytes),
+        })
+    }
+
+    /// The order in which of two entries of a node the greater holds.
+    pub(crate) fn rank(&self) -> (u64, &[u8]) {
+        (self.number, &self.bytes)
+    }
+}
+
+impl Way {
+    /// Whether anybody can dial the node.
+    #[must_use]
+    pub fn is_open(self) -> bool {
+        matches!(self, Self::Direct | Self::Mapped)
+    }
+
+    /// Whether it is known that others cannot simply dial the node.
+    #[must_use]
+    pub fn is_hidden(self) -> bool {
+        matches!(self, Self::Punched | Self::Relayed | Self::Nobody)
+    }
+
+    /// One word, for tables and JSON.
+    #[must_use]
+    pub fn name(self) -> String {
+        self.as_str_name().to_lowercase()
+    }
+}
+
+impl MemberTable {
+    /// How a node says that it is reached.
+    #[must_use]
+    pub fn way(&self, node: &NodeId) -> Way {
+        self.whereabouts(node).map_or(Way::Unknown, |signed| signed.said.way)
+    }
+
+    /// Whether a node says that it relays.
+    #[must_use]
+    pub fn relays(&self, node: &NodeId) -> bool {
+        self.whereabouts(node).is_some_and(|signed| signed.said.relays)
+    }
+
+    /// A node with the addresses of its record.
+    #[must_use]
+    pub fn peer(&self, node: &NodeId) -> Option<Peer> {
+        Some(Peer { key: (*node).into(), addresses: self.record(node)?.addresses.clone() })
+    }
+
+    /// The members through which a node is asked for, the best first: anybody can dial them. Those that are up come
+    /// first, then those that relay. Each node has an order of its own, so that the work is shared.
+    #[must_use]
+    pub fn go_betweens(&self, node: &NodeId, is_up: impl Fn(&NodeId) -> bool) -> Vec<NodeId> {
+        let mut open =
+            witnesses(node, self.members().map(SignedRecord::node).filter(|other| self.way(other).is_open()));
+        open.sort_by_key(|other| (!is_up(other), !self.relays(other)));
+        open
+    }
+
+    /// What the transport has to know to reach a node. A released node has no whereabouts, and is only dialled.
+    #[must_use]
+    pub fn directions(&self, node: &NodeId, is_up: impl Fn(&NodeId) -> bool) -> Directions {
+        let Some(SignedWhereabouts { said, .. }) = self.whereabouts(node) else { return Directions::default() };
+        Directions {
+            addresses: self.peer(node).map(|peer| peer.addresses).unwrap_or_default(),
+            names: said.names.clone(),
+            is_hidden: said.way.is_hidden(),
+            is_up: is_up(node),
+            go_betweens: self
+                .go_betweens(node, is_up)
+                .iter()
+                .take(GO_BETWEENS + 1)
+                .filter_map(|node| self.peer(node))
+                .collect(),
+        }
+    }
+}
+
+/// Whether an address may be reached from anywhere: it is not one of a home's or a machine's own.
+#[must_use]
+pub fn is_global(ip: IpAddr) -> bool {
+    match ip.to_canonical() {
+        IpAddr::V4(ip) => {
+            let [first, second, ..] = ip.octets();
+            // The third: what providers give to many homes at once (RFC 6598).
+            !(ip.is_private() || ip.is_loopback() || ip.is_link_local() || (first == 100 && second & 0xc0 == 64))
+        }
+        IpAddr::V6(ip) => !(ip.is_loopback() || ip.is_unique_local() || ip.is_unicast_link_local()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Golden: FORMAT.md, "Whereabouts".
+    #[test]
+    fn whereabouts_are_as_documented_and_no_byte_can_be_changed() {
+        let key = SecretKey::from_seed(&[2; 32]);
+        let said = Whereabouts { way: Way::Punched, relays: true, names: vec![("nas".into(), 0x1234)] };
+        let signed = said.sign(ClusterId([1; 32]), 7, &key);
+        let tail = [3, 1, 1, 3, b'n', b'a', b's', 0x34, 0x12];
+        let expected = [&[1, 0][..], &[1; 32], &key.public().0, &7u64.to_le_bytes(), &tail].concat();
+        assert_eq!(signed.bytes[..signed.bytes.len() - 64], expected);
+        assert_eq!(SignedWhereabouts::decode(&signed.bytes).as_ref(), Ok(&signed));
+        for at in 0..signed.bytes.len() {
+            let mut changed = signed.bytes.to_vec();
+            changed[at] ^= 1;
+            assert!(SignedWhereabouts::decode(&changed).is_err(), "{at}");
+        }
+    }
+}

@@ -1,0 +1,53 @@
+//! A home router: it lets in only answers, and forgets a way that is not used.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+/// What a router does with the ports of its host.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Ports {
+    /// They are the same outside.
+    Kept,
+    /// Each destination sees another one.
+    Changed,
+}
+
+/// The router of one host.
+#[derive(Debug)]
+pub(super) struct Router {
+    ports: Ports,
+    memory: Duration,
+    /// By the far end and the inner port: the outer port, and when the way was last used.
+    ways: BTreeMap<(SocketAddr, u16), (u16, Instant)>,
+    last_port: u16,
+}
+
+impl Router {
+    pub(super) fn new(ports: Ports, memory: Duration) -> Self {
+        Self { ports, memory, ways: BTreeMap::new(), last_port: 0 }
+    }
+
+    /// The outer port of a packet that leaves.
+    pub(super) fn out(&mut self, inner: u16, to: SocketAddr) -> u16 {
+        let known = self.ways.get(&(to, inner)).filter(|(_, used)| used.elapsed() < self.memory);
+        let outer = match (known, self.ports) {
+            (Some((outer, _)), _) => *outer,
+            (None, Ports::Kept) => inner,
+            (None, Ports::Changed) => {
+                self.last_port = self.last_port.wrapping_add(1) | 0x8000;
+                self.last_port
+            }
+        };
+        self.ways.insert((to, inner), (outer, Instant::now()));
+        outer
+    }
+
+    /// The inner port of a packet that comes, if it is let in.
+    pub(super) fn let_in(&self, from: SocketAddr, outer: u16) -> Option<u16> {
+        let mut ways = self.ways.range((from, 0)..=(from, u16::MAX));
+        ways.find(|(_, (port, used))| *port == outer && used.elapsed() < self.memory).map(|((_, inner), _)| *inner)
+    }
+}
