@@ -337,3 +337,18 @@ fn one_address_gets_so_many_connections_and_no_more() {
         assert_eq!(target.stats().turned_away, 1);
     });
 }
+
+#[test]
+fn a_caller_that_is_gone_without_a_goodbye_holds_no_stop_up() {
+    sim::run(SEED, NetConfig::perfect(), seconds(60), async |network| {
+        let (caller, node) = (start(&network, 1), start(&network, 2));
+        let vanish = async {
+            sleep(seconds(1)).await;
+            network.kill(address(1));
+        };
+        assert!(tokio::join!(call(&caller, 2, put(2)), vanish).0.is_err());
+        let begun = Instant::now();
+        node.close(seconds(10)).await;
+        assert!(begun.elapsed() < seconds(2), "{:?}", begun.elapsed());
+    });
+}

@@ -7,11 +7,13 @@ use bytes::Bytes;
 use futures_util::FutureExt;
 use quinn::{RecvStream, SendStream};
 use tokio::sync::OwnedSemaphorePermit;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::executor::message;
 use super::frame::{self, FrameError, FrameLimit, HEAD_LEN};
-use super::limits::{DECODED_FACTOR, FRAME_TIME, SMALL_REQUEST, STRANGER_MESSAGE_LIMIT, frame_time};
+use super::limits::{
+    DECODED_FACTOR, FRAME_TIME, LISTEN_INTERVAL, SMALL_REQUEST, STRANGER_MESSAGE_LIMIT, UNREACHABLE_AFTER, frame_time,
+};
 use super::link::Link;
 use super::shared::{Running, Shared, State};
 use super::{Answer, between, close_code};
@@ -122,11 +124,24 @@ async fn answer(
         if frame::write(&mut send, frame).await.is_ok() {
             shared.counters.bytes_out.add(head.frame_len());
             // Until it has arrived it is in memory here, and closing would lose it.
-            let _ = send.stopped().await;
+            tokio::select! {
+                biased;
+                _ = send.stopped() => {}
+                () = is_gone_at_the_end(&shared, &link) => {}
+            }
         }
     };
     if timeout(frame_time(head.frame_len()), sent).await.is_err() {
         let _ = send.reset(close_code::GIVEN_UP);
+    }
+}
+
+/// Returns when this endpoint is stopping and the other side keeps silent: a caller that has ended without a goodbye
+/// must not hold the stop up.
+async fn is_gone_at_the_end(shared: &Shared, link: &Link) {
+    let _ = shared.state.subscribe().wait_for(|state| *state != State::Open).await;
+    while link.silence() < UNREACHABLE_AFTER {
+        sleep(LISTEN_INTERVAL).await;
     }
 }
 
