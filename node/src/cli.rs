@@ -5,6 +5,7 @@ macro_rules! say {
     ($($text:tt)*) => { $crate::cli::print(&format!("{}\n", format_args!($($text)*)))? };
 }
 
+mod consent;
 mod doctor;
 mod fsck;
 mod key;
@@ -283,8 +284,8 @@ fn keep_settings(config: &Config, settings: &Settings) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn init(start: Start) -> anyhow::Result<u8> {
-    let config = start.config.load()?;
+async fn init(mut start: Start) -> anyhow::Result<u8> {
+    let config = consent::load(&mut start.config).await?;
     let (cluster_key, cert) = identity::found(&config.data, config.zone.as_deref(), system_clock()(), &mut rng()?)?;
     keep_settings(&config, &start.config.settings)?;
     say!("Cluster {} is founded.\n", cert.cluster());
@@ -301,9 +302,9 @@ async fn init(start: Start) -> anyhow::Result<u8> {
     Ok(DONE)
 }
 
-async fn join_cluster(args: JoinArgs) -> anyhow::Result<u8> {
-    let config = args.start.config.load()?;
+async fn join_cluster(mut args: JoinArgs) -> anyhow::Result<u8> {
     let token: InviteToken = args.token.parse()?;
+    let config = consent::load(&mut args.start.config).await?;
     let bind = bind_udp((Ipv6Addr::UNSPECIFIED, 0).into());
     let wish = Wish { zone: config.zone.clone().unwrap_or_default(), capacity: config.capacity.unwrap_or(0) };
     let is_member = identity::exists(&config.data)?.is_some_and(|cert| cert.cluster() == token.cluster);

@@ -49,6 +49,8 @@ pub struct Config {
     pub advertise: Vec<SocketAddr>,
     /// Names that lead to it too, each with its port.
     pub names: Vec<(String, u16)>,
+    /// Whether the router is asked to open a port.
+    pub port_mapping: bool,
     /// TCP address of the HTTP page; none: no page.
     pub http: Option<SocketAddr>,
     /// Bytes offered; none: see [`Config::capacity_on`].
@@ -87,6 +89,16 @@ pub enum LogFormat {
     Json,
 }
 
+/// A setting that is on or off.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Switch {
+    /// Also written `true`, `yes` or `1`.
+    On,
+    /// Also written `false`, `no` or `0`.
+    Off,
+}
+
 /// The HTTP page's address, or `off`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(into = "String")]
@@ -111,6 +123,11 @@ pub struct Settings {
     #[arg(value_parser = values::advertised)]
     #[serde(deserialize_with = "values::advertise")]
     pub advertise: Option<Vec<Address>>,
+    /// Ask the router to open a port for this node, by UPnP, NAT-PMP or PCP: "on" or "off". Default: off
+    #[arg(long, env = variable("POTLUCK_PORT_MAPPING"), value_name = "SWITCH")]
+    #[arg(num_args = 0..=1, default_missing_value = "on")]
+    #[serde(deserialize_with = "values::parsed", alias = "port-mapping")]
+    pub port_mapping: Option<Switch>,
     /// TCP address of the page with metrics and status, or "off". Default: 127.0.0.1:4702
     #[arg(long, env = variable("POTLUCK_HTTP"), value_name = "ADDR")]
     #[serde(deserialize_with = "values::parsed")]
@@ -243,6 +260,7 @@ impl Settings {
         Self {
             listen: Some(SocketAddr::from((Ipv6Addr::UNSPECIFIED, NODE_PORT))),
             advertise: None,
+            port_mapping: Some(Switch::Off),
             http: Some(HttpAddress::On(SocketAddr::from(([127, 0, 0, 1], HTTP_PORT)))),
             capacity: None,
             zone: None,
@@ -267,6 +285,7 @@ impl Settings {
         Self {
             listen: self.listen.or(below.listen),
             advertise: self.advertise.or(below.advertise),
+            port_mapping: self.port_mapping.or(below.port_mapping),
             http: self.http.or(below.http),
             capacity: self.capacity.or(below.capacity),
             zone: self.zone.or(below.zone),
@@ -307,6 +326,7 @@ impl Settings {
             listen,
             advertise,
             names,
+            port_mapping: merged.port_mapping == Some(Switch::On),
             http: match merged.http {
                 Some(HttpAddress::On(address)) => Some(address),
                 Some(HttpAddress::Off) | None => None,
@@ -385,6 +405,18 @@ impl FromStr for Settings {
     /// Reads a configuration file's text. The error names the line.
     fn from_str(text: &str) -> Result<Self, String> {
         toml::from_str(text).map_err(|error| complaint(text, error.span().map(|span| span.start), error.message()))
+    }
+}
+
+impl FromStr for Switch {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        match bare(text).to_ascii_lowercase().as_str() {
+            "on" | "true" | "yes" | "y" | "1" => Ok(Self::On),
+            "off" | "false" | "no" | "n" | "0" => Ok(Self::Off),
+            _ => Err("write \"on\" or \"off\""),
+        }
     }
 }
 

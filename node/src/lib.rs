@@ -15,6 +15,7 @@ pub mod import;
 pub mod invites;
 pub mod join;
 pub mod log;
+pub mod mapping;
 pub mod membership;
 pub mod metrics;
 pub mod node;

@@ -32,6 +32,7 @@ use crate::http;
 use crate::identity::{self, FolderLock, Identity, IdentityError};
 use crate::invites::Invites;
 use crate::join::TABLE;
+use crate::mapping::{self, Mapping};
 use crate::membership::swim::{self, Swim, SwimHandle};
 use crate::membership::{Membership, View, absence, exchange, rival};
 use crate::metrics::Metrics;
@@ -183,6 +184,8 @@ pub struct Core {
     pub endpoint: Endpoint,
     /// How others get through to it.
     pub reach: Reach,
+    /// The port that the router opens.
+    pub mapping: Mapping,
     /// Disk and CPU work.
     pub executor: Executor,
     /// The shards.
@@ -324,7 +327,7 @@ impl Core {
             cert: self.identity.cert.clone(),
             generation: 0,
             life: old.map_or(0, |old| old.life) + u64::from(new_life),
-            addresses,
+            addresses: self.mapping.added_to(addresses),
             capacity,
             left: why == Renewal::Left || old.is_some_and(|old| old.left),
             leaving: self.leaving(),
@@ -362,12 +365,18 @@ impl Core {
         capacity::fill(before, self.store.usage().live, capacity)
     }
 
-    /// Whether the record says something that has become wrong.
+    /// Renews the record if it says something that has become wrong. Blocks on the disk.
+    pub(crate) fn refresh_record(&self) -> std::io::Result<()> {
+        // A record that is not from here is outdone elsewhere, at a rate of its own.
+        let is_due = self.record_is_stale()? && self.membership.rival().is_none();
+        if is_due { self.renew_record(Renewal::Change) } else { Ok(()) }
+    }
+
     fn record_is_stale(&self) -> std::io::Result<bool> {
         let view = self.membership.view();
         let Some(record) = view.table.record(&view.me) else { return Ok(true) };
         Ok(record.full != self.store.full()
-            || record.addresses != self.addresses()
+            || record.addresses != self.mapping.added_to(self.addresses())
             || record.capacity != self.capacity()?
             || record.fill != self.fill(Some(record.fill), record.capacity)
             || is_lost(&view))
@@ -549,6 +558,7 @@ impl Node {
             invites: Invites::open(&folder)?,
             identity,
             budget: Rate::new(config.background_budget),
+            mapping: Mapping::new(&config, endpoint.local_address()),
             config,
             membership,
             swim: handle,
@@ -606,6 +616,7 @@ impl Node {
         tasks.spawn(upkeep::scrub(core.clone(), stopping.clone()));
         tasks.spawn(trash::run(core.clone(), stopping.clone()));
         tasks.spawn(upkeep::compact(core.clone(), stopping.clone()));
+        tasks.spawn(mapping::run(core.clone(), stopping.clone()));
         tasks.spawn(keep_time(core.clone(), stopping.clone()));
         tasks.spawn(tell_of_leaving(core.clone(), stopping));
         page.runs(core.clone());
@@ -715,10 +726,7 @@ async fn keep_time(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
                 shared.end(Ended::Folder);
                 return Ok(());
             }
-            // A record that is not from here is outdone elsewhere, at a rate of its own.
-            if shared.record_is_stale()? && shared.membership.rival().is_none() {
-                shared.renew_record(Renewal::Change)?;
-            }
+            shared.refresh_record()?;
             shared.write_running_time()
         });
         match written.await {

@@ -1,7 +1,8 @@
 //! How this machine's packets leave it: from which address, and through which router. The system is asked; nothing is
 //! sent.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::fmt;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6, UdpSocket};
 
 /// Flags of an IPv6 address that others should not keep: temporary, duplicate, deprecated, tentative (`IFA_F_*`).
 const FLEETING: u32 = 0x01 | 0x08 | 0x20 | 0x40;
@@ -13,6 +14,41 @@ pub enum Family {
     V4,
     /// IPv6.
     V6,
+}
+
+impl fmt::Display for Family {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(if *self == Self::V4 { "IPv4" } else { "IPv6" })
+    }
+}
+
+/// The default route of one family.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Route {
+    pub(crate) own: IpAddr,
+    pub(crate) router: IpAddr,
+    /// The interface's index; 0 for IPv4, which needs none.
+    pub(crate) interface: u32,
+}
+
+impl Route {
+    pub(crate) fn find(family: Family) -> Option<Self> {
+        let own = own_address(family)?;
+        let (router, interface) = match own {
+            IpAddr::V4(_) => (ipv4_router(&table("route"))?, 0),
+            IpAddr::V6(own) => ipv6_router(own, &table("if_inet6"), &table("ipv6_route"))?,
+        };
+        // Where a tunnel takes all packets, the own address is the tunnel's, and the router has no way to it.
+        (family == Family::V6 || source(router) == Some(own)).then_some(Self { own, router, interface })
+    }
+
+    /// An address in the router's network, as a socket needs it.
+    pub(crate) fn on_link(&self, ip: IpAddr, port: u16) -> SocketAddr {
+        match ip {
+            IpAddr::V4(ip) => (ip, port).into(),
+            IpAddr::V6(ip) => SocketAddrV6::new(ip, port, 0, self.interface).into(),
+        }
+    }
 }
 
 /// What to bind for `wanted`: `[::]` becomes `0.0.0.0` where IPv6 is switched off.
@@ -28,19 +64,24 @@ pub fn bindable(wanted: SocketAddr) -> SocketAddr {
 /// This machine's address towards the outside. A temporary IPv6 address gives way to the lasting one beside it.
 #[must_use]
 pub fn own_address(family: Family) -> Option<IpAddr> {
-    // Documentation addresses (RFC 5737, RFC 3849): connecting a UDP socket only picks the route.
-    let (any, far) = match family {
-        Family::V4 => ("0.0.0.0:0", "192.0.2.1:9"),
-        Family::V6 => ("[::]:0", "[2001:db8:ffff::1]:9"),
+    // Documentation addresses (RFC 5737, RFC 3849).
+    let far = match family {
+        Family::V4 => IpAddr::from([192, 0, 2, 1]),
+        Family::V6 => IpAddr::from([0x2001, 0xdb8, 0xffff, 0, 0, 0, 0, 1]),
     };
-    let socket = UdpSocket::bind(any).ok()?;
-    socket.connect(far).ok()?;
-    match socket.local_addr().ok()?.ip() {
+    match source(far)? {
         ip if ip.is_unspecified() => None,
         IpAddr::V6(ip) if ip.is_unicast_link_local() || ip.is_loopback() => None,
         IpAddr::V6(ip) => Some(lasting(ip, &table("if_inet6")).into()),
         ip => Some(ip),
     }
+}
+
+/// The address from which a packet would go there: connecting a UDP socket only picks the route.
+fn source(towards: IpAddr) -> Option<IpAddr> {
+    let socket = UdpSocket::bind(if towards.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" }).ok()?;
+    socket.connect((towards, 9)).ok()?;
+    Some(socket.local_addr().ok()?.ip())
 }
 
 /// Whether two IPv6 addresses have their first 64 bits in common.
@@ -73,6 +114,23 @@ fn lasting(chosen: Ipv6Addr, addresses: &str) -> Ipv6Addr {
     lasting.map(|(ip, _)| ip).min_by_key(|ip| (*ip != chosen, *ip)).unwrap_or(chosen)
 }
 
+/// The router of the default route with the lowest metric.
+fn ipv4_router(routes: &str) -> Option<IpAddr> {
+    let defaults = rows(routes).filter_map(|[_, _, router, _, _, _, metric, mask]| {
+        (number(mask)? == 0).then_some((metric.parse::<u32>().ok()?, IpAddr::from(number(router)?.to_ne_bytes())))
+    });
+    defaults.min().map(|(_, router)| router).filter(|router| !router.is_unspecified())
+}
+
+/// The same on the interface that has the address `own`, and that interface's index.
+fn ipv6_router(own: Ipv6Addr, addresses: &str, routes: &str) -> Option<(IpAddr, u32)> {
+    let [_, index, _, _, _, interface] = rows(addresses).find(|row: &[&str; 6]| ipv6(row[0]) == Some(own))?;
+    let defaults = rows(routes).filter_map(|[_, bits, _, _, router, metric, _, _, _, name]| {
+        (number(bits)? == 0 && name == interface).then_some((number(metric)?, IpAddr::from(ipv6(router)?)))
+    });
+    defaults.min().map(|(_, router)| router).filter(|router| !router.is_unspecified()).zip(number(index))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -83,6 +141,22 @@ mod tests {
         20010db8000100000000000000000004 0c 40 00 80 eth0
         20010db8000100000000000000000003 0c 40 00 00 eth0
         20010db8000200000000000000000002 03 40 00 01 wlan0";
+
+    #[test]
+    fn the_router_is_that_of_the_best_default_route() {
+        let routes = "\
+            Iface Destination Gateway Flags RefCnt Use Metric Mask
+            wlan0 00000000 0A02020A 0003 0 0 600 00000000
+            eth0 00000000 0A03030A 0003 0 0 100 00000000
+            eth0 0000000A 0A01010A 0003 0 0 0 000000FF";
+        assert_eq!(ipv4_router(routes), Some([10, 3, 3, 10].into()));
+        assert_eq!(ipv4_router("ppp0 00000000 00000000 0001 0 0 0 00000000"), None);
+        let routes = "\
+            0 00 0 00 fe800000000000000000000000000002 00000001 1 0 3 wlan0
+            0 00 0 00 fe800000000000000000000000000001 00000400 1 0 3 eth0";
+        let found = ipv6_router("2001:db8:1::3".parse().unwrap(), ADDRESSES, routes);
+        assert_eq!(found, Some(("fe80::1".parse().unwrap(), 12)));
+    }
 
     #[test]
     fn a_temporary_address_gives_way_to_a_lasting_one_of_its_network() {

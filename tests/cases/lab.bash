@@ -108,6 +108,15 @@ renumber() {
     lab_address "$1" $((++lab_count))
 }
 
+# obliging ROUTER WORD...: the router opens ports on request (router.py), and tells of it in ROUTER.log.
+obliging() {
+    needs python3
+    : >"$here/$1.log"
+    nsenter --net="$here/.lab/$1" python3 "$cases/router.py" "${@:2}" >>"$here/$1.log" 2>&1 &
+    echo $! >"$here/$1.pid"
+    eventually grep -x ready "$here/$1.log"
+}
+
 # ---- nodes: one on a host, in the folder `nodeNAME`, so that `stop NAME` ends it ------------------------------------
 
 # By host: the program of its node, where that is not `potluck`.

@@ -62,3 +62,123 @@ case_two_in_one_house_reach_each_other_at_their_inner_addresses() {
     eventually sees_on attic 2
     eventually sees_on cellar 2
 }
+
+# ---- a port that the router opens ----------------------------------------------------------------------------------
+
+logs() { eventually grep -F -- "$2" "$1.log"; }
+all_closed() { ! on "$1" nft list ruleset | grep dport; }
+
+# opens PORT PROTOCOL WORD...: the only node stands behind a router, and a client outside has nothing but its token.
+opens() {
+    lab
+    host client
+    behind home random
+    obliging home-router "${@:3}"
+    found_on home --port-mapping on
+    logs nodehome "has opened ${ip4[home-router]}:$1 ($2)"
+    vault_on client
+    named client home "${ip4[home-router]}:$1"
+}
+closes() {
+    stop home
+    eventually all_closed home-router
+}
+
+case_pcp_opens_a_port_and_gets_it_again_after_a_crash() {
+    opens 4701 PCP pcp nat-pmp upnp
+    kill -9 "$(<nodehome.pid)"
+    wait "$(<nodehome.pid)" || rm nodehome.log
+    start_on home
+    logs nodehome "(PCP)"
+    closes
+}
+
+case_nat_pmp_renews_a_port_and_follows_a_new_outside_address() {
+    opens 4702 NAT-PMP nat-pmp taken
+    logs home-router "renewed ${ip4[home]} 4701"
+    renumber home-router
+    eventually named home home "${ip4[home-router]}:4702"
+    closes
+}
+
+case_upnp_copes_with_a_taken_port_and_leases_without_an_end() {
+    opens 4702 UPnP upnp taken permanent
+    closes
+}
+
+case_a_router_that_has_forgotten_the_port_is_asked_anew() {
+    opens 4701 PCP pcp
+    kill "$(<home-router.pid)"
+    wait "$(<home-router.pid)" || obliging home-router nat-pmp taken
+    eventually named home home "${ip4[home-router]}:4702"
+}
+
+# pierces PROTOCOL: the same by IPv6, for the lasting address.
+pierces() {
+    lab
+    host client internet ipv6 no-ipv4
+    behind home keeps ipv6
+    private home
+    obliging home-router "${1,,}"
+    found_on home --port-mapping
+    logs nodehome "has opened [${ip6[home]}]:4701 ($1)"
+    vault_on client
+    closes
+}
+case_pcp_opens_a_pinhole() { pierces PCP; }
+case_upnp_opens_a_pinhole() { pierces UPnP; }
+
+case_a_port_that_is_not_opened_has_its_reason() {
+    lab
+    router provider random
+    router shared-router keeps provider
+    host shared shared-router
+    obliging shared-router pcp
+    behind strict keeps
+    obliging strict-router pcp nat-pmp upnp refuses
+    behind deaf keeps
+    for name in deaf shared strict; do found_on $name --port-mapping on; done
+    logs nodeshared "outside address is private or shared (${ip4[shared-router]})"
+    eventually all_closed shared-router
+    logs nodestrict "refuses (UPnP error 606)"
+    logs nodedeaf "answers none of"
+}
+
+case_nothing_is_sent_by_default_nor_from_a_given_address() {
+    lab
+    router house keeps internet ipv6
+    obliging house pcp nat-pmp upnp
+    for name in plain given looped willing; do
+        host $name house ipv6
+        on $name nft 'add table inet sent; add chain inet sent leaving { type filter hook output priority 0; }
+            add rule inet sent leaving oifname "out" meta l4proto { udp, tcp } counter'
+    done
+    found_on plain
+    found_on given --port-mapping on --listen "${ip4[given]}"
+    found_on looped --port-mapping on --listen 127.0.0.1
+    found_on willing --port-mapping on
+    logs house "renewed ${ip4[willing]}"
+    on willing nft list ruleset | grep 'packets [1-9]'
+    for name in plain given looped; do
+        stop $name
+        on $name nft list ruleset | grep 'packets 0 '
+    done
+}
+
+case_a_person_at_a_terminal_is_asked_and_a_script_is_not() {
+    needs script
+    lab
+    host home
+    typed() { ends 0 on home script -qec "potluck node ${*:2}" /dev/null <<<"$1"; }
+    found_on home <<<y
+    ends 1 grep port_mapping nodehome/node.toml
+    typed y join "$(node_on home invite)" --data agreed
+    grep 'port_mapping = "on"' agreed/node.toml
+    typed "" init --data declined
+    says "ask the router"
+    [ ! -e declined/node.toml ]
+    typed y init --data told --port-mapping off
+    never_says "ask the router"
+    typed y init --data given --listen 127.0.0.1
+    never_says "ask the router"
+}
