@@ -51,6 +51,8 @@ pub struct Config {
     pub names: Vec<(String, u16)>,
     /// Whether the router is asked to open a port.
     pub port_mapping: bool,
+    /// Whether members in the local network are looked for.
+    pub beacon: bool,
     /// TCP address of the HTTP page; none: no page.
     pub http: Option<SocketAddr>,
     /// Bytes offered; none: see [`Config::capacity_on`].
@@ -128,6 +130,11 @@ pub struct Settings {
     #[arg(num_args = 0..=1, default_missing_value = "on")]
     #[serde(deserialize_with = "values::parsed", alias = "port-mapping")]
     pub port_mapping: Option<Switch>,
+    /// Find members in the local network, and be found by them, by mDNS: "on" or "off". Default: off
+    #[arg(long, env = variable("POTLUCK_BEACON"), value_name = "SWITCH")]
+    #[arg(num_args = 0..=1, default_missing_value = "on")]
+    #[serde(deserialize_with = "values::parsed")]
+    pub beacon: Option<Switch>,
     /// TCP address of the page with metrics and status, or "off". Default: 127.0.0.1:4702
     #[arg(long, env = variable("POTLUCK_HTTP"), value_name = "ADDR")]
     #[serde(deserialize_with = "values::parsed")]
@@ -261,6 +268,7 @@ impl Settings {
             listen: Some(SocketAddr::from((Ipv6Addr::UNSPECIFIED, NODE_PORT))),
             advertise: None,
             port_mapping: Some(Switch::Off),
+            beacon: Some(Switch::Off),
             http: Some(HttpAddress::On(SocketAddr::from(([127, 0, 0, 1], HTTP_PORT)))),
             capacity: None,
             zone: None,
@@ -286,6 +294,7 @@ impl Settings {
             listen: self.listen.or(below.listen),
             advertise: self.advertise.or(below.advertise),
             port_mapping: self.port_mapping.or(below.port_mapping),
+            beacon: self.beacon.or(below.beacon),
             http: self.http.or(below.http),
             capacity: self.capacity.or(below.capacity),
             zone: self.zone.or(below.zone),
@@ -327,6 +336,7 @@ impl Settings {
             advertise,
             names,
             port_mapping: merged.port_mapping == Some(Switch::On),
+            beacon: merged.beacon == Some(Switch::On),
             http: match merged.http {
                 Some(HttpAddress::On(address)) => Some(address),
                 Some(HttpAddress::Off) | None => None,

@@ -52,7 +52,7 @@ use crate::store::segments::SegmentStore;
 use crate::store::segments::disk::STORE_FOLDER;
 use crate::store::segments::table::Table;
 use crate::sweeps::{self, Sweeps};
-use crate::{WallClock, durable, import, trash, upkeep};
+use crate::{WallClock, beacon, durable, import, trash, upkeep};
 
 pub use self::parts::{Bind, OpenStore, Parts, TRACES, bind_udp, log_store, system_clock};
 pub(crate) use self::parts::{fresh_store, has_store};
@@ -617,6 +617,7 @@ impl Node {
         tasks.spawn(trash::run(core.clone(), stopping.clone()));
         tasks.spawn(upkeep::compact(core.clone(), stopping.clone()));
         tasks.spawn(mapping::run(core.clone(), stopping.clone()));
+        tasks.spawn(beacon::run(core.clone(), stopping.clone()));
         tasks.spawn(keep_time(core.clone(), stopping.clone()));
         tasks.spawn(tell_of_leaving(core.clone(), stopping));
         page.runs(core.clone());

@@ -154,8 +154,8 @@ case_nothing_is_sent_by_default_nor_from_a_given_address() {
             add rule inet sent leaving oifname "out" meta l4proto { udp, tcp } counter'
     done
     found_on plain
-    found_on given --port-mapping on --listen "${ip4[given]}"
-    found_on looped --port-mapping on --listen 127.0.0.1
+    found_on given --port-mapping on --beacon on --listen "${ip4[given]}"
+    found_on looped --port-mapping on --beacon on --listen 127.0.0.1
     found_on willing --port-mapping on
     logs house "renewed ${ip4[willing]}"
     on willing nft list ruleset | grep 'packets [1-9]'
@@ -181,4 +181,22 @@ case_a_person_at_a_terminal_is_asked_and_a_script_is_not() {
     never_says "ask the router"
     typed y init --data given --listen 127.0.0.1
     never_says "ask the router"
+}
+
+# ---- the beacon ----------------------------------------------------------------------------------------------------
+
+case_beacons_bring_together_two_that_both_have_new_addresses() {
+    lab
+    behind attic keeps
+    host cellar attic-router
+    found_on attic
+    join_on cellar
+    eventually sees_on attic 2
+    for name in attic cellar; do stop $name; done
+    for name in attic cellar; do
+        renumber $name
+        start_on $name --beacon
+    done
+    eventually sees_on attic 2
+    eventually sees_on cellar 2
 }
