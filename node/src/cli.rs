@@ -400,6 +400,11 @@ impl Operator {
         Ok(Self { endpoint, peer, cluster })
     }
 
+    /// Sends the goodbye before the program ends. Without it a node that stops waits for its last answer to be taken.
+    async fn close(self) {
+        self.endpoint.close(Duration::ZERO).await;
+    }
+
     async fn call(&self, request: request::Kind) -> anyhow::Result<reply::Kind> {
         match self.endpoint.call(&self.peer, request, Vec::new(), DEADLINE).await {
             Ok((reply, _)) => Ok(reply),
@@ -471,6 +476,7 @@ async fn invite(args: InviteArgs) -> anyhow::Result<u8> {
     }
     // The invite is made: nothing that fails now may hide it.
     let status = operator.status().await.unwrap_or_default();
+    operator.close().await;
     if status.reach.is_some_and(|reach| reach.way().is_hidden()) {
         eprintln!(
             "warning: a newcomer has to dial this node, which works only from its own network: see 'potluck node doctor'"
@@ -488,6 +494,7 @@ async fn status(args: StatusArgs) -> anyhow::Result<u8> {
     let operator = Operator::connect(&args.own.data)?;
     let status = operator.status().await?;
     if args.json {
+        operator.close().await;
         say!("{:#}", status_json(&status));
         return Ok(DONE);
     }
@@ -499,6 +506,7 @@ async fn status(args: StatusArgs) -> anyhow::Result<u8> {
     row("zone", status.zone);
     // The status is wanted most where the node answers little else.
     let members = operator.members().await.ok();
+    operator.close().await;
     for spellings in zone::split(members.iter().flat_map(MemberTable::members).map(|record| record.cert.zone())) {
         let names = spellings.iter().map(|name| format!("{name:?}")).collect::<Vec<_>>().join(" and ");
         let advice = "If they are one place, let the nodes of one leave, and join anew under the other name";

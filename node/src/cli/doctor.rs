@@ -14,6 +14,7 @@ pub(super) async fn doctor(args: StatusArgs) -> anyhow::Result<u8> {
     let operator = Operator::connect(&args.own.data)?;
     operator.admin(admin::Kind::Examine(admin::Examine {})).await?;
     let found = operator.status().await?.reach.context("the node does not say how it is reached")?;
+    operator.close().await;
     if args.json {
         say!("{:#}", reach::json(&found));
     } else {
