@@ -35,7 +35,6 @@ const STOP_PATIENCE: Duration = Duration::from_secs(3);
 #[derive(Debug)]
 pub struct Mapping {
     families: Mutex<[State; 2]>,
-    best: watch::Sender<State>,
 }
 
 impl Mapping {
@@ -46,19 +45,7 @@ impl Mapping {
             (true, true) => State::Asking,
         };
         let families = [first(true), first(listening.is_ipv6())];
-        Self { best: watch::Sender::new(State::best(families)), families: Mutex::new(families) }
-    }
-
-    /// The better of the states for IPv4 and IPv6; that for IPv4 where they are alike.
-    #[must_use]
-    pub fn state(&self) -> State {
-        *self.best.borrow()
-    }
-
-    /// Follows [`Mapping::state`]. It wakes at each change for either family.
-    #[must_use]
-    pub fn watch(&self) -> watch::Receiver<State> {
-        self.best.subscribe()
+        Self { families: Mutex::new(families) }
     }
 
     /// The state for one version of IP.
@@ -75,11 +62,7 @@ impl Mapping {
     /// True if the state is news.
     fn set(&self, family: Family, state: State) -> bool {
         let mut families = self.families.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_news = std::mem::replace(&mut families[family as usize], state) != state;
-        if is_news {
-            self.best.send_replace(State::best(*families));
-        }
-        is_news
+        std::mem::replace(&mut families[family as usize], state) != state
     }
 }
 

@@ -20,6 +20,7 @@ use self::verdict::Facts;
 pub(crate) use self::verdict::{json, told};
 use crate::membership::View;
 use crate::node::Core;
+use crate::route::Family;
 
 /// Time between two looks at the connections that are kept.
 const TICK: Duration = Duration::from_secs(1);
@@ -100,6 +101,7 @@ async fn examine_now_and_then(core: &Core) {
             .filter(|node| core.endpoint.direct_address((*node).into()).is_some_and(|at| is_global(at.ip())));
         let now = Some((
             addresses(&view),
+            core.mapping.state_for(Family::V4),
             view.table.way(&view.me),
             view.up.len().min(WITNESSES + 1),
             outside.take(2).count(),
@@ -178,6 +180,7 @@ fn facts(core: &Core, view: &View) -> Facts {
         addresses: addresses(view),
         is_advertised: !core.config.advertise.is_empty(),
         has_names: !core.config.names.is_empty(),
+        mapping: [Family::V4, Family::V6].map(|family| core.mapping.state_for(family)),
         witnesses: core.reach.witnesses().clone(),
         before: view.table.way(&view.me),
         go_betweens: linked.len() as u64,

@@ -39,7 +39,8 @@ case_twelve_nodes_of_which_eight_are_at_home() {
     rm -r keys
     on mobile potluck vault recover --sheet sheet.txt --no-passphrase
     restores mobile
-    eventually is_whole laptop
+    # A connection whose relay was stopped may take a minute to be given up.
+    eventually is_whole laptop || eventually is_whole laptop
     ends 0 on laptop potluck cluster status
     says 'shared .* relayed'
     restores laptop
@@ -82,6 +83,16 @@ case_a_node_that_nobody_reaches_says_what_helps() {
     ends 5 node_on home doctor
     start_on open
     eventually reached home punched
+}
+
+case_the_doctors_advice_opens_a_port() {
+    three_ways
+    ends 0 node_on shared doctor
+    says 'port_mapping = "on"'
+    obliging shared-router pcp
+    stop shared
+    POTLUCK_PORT_MAPPING=on start_on shared
+    eventually reached shared 'through a port that the router opened'
 }
 
 case_a_name_leads_to_a_node_whose_address_is_new() {

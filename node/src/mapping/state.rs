@@ -67,7 +67,7 @@ pub enum Failure {
 
 impl State {
     /// The one that tells most, or the first.
-    pub(super) fn best([first, second]: [Self; 2]) -> Self {
+    pub(crate) fn best([first, second]: [Self; 2]) -> Self {
         let rank = |state| match state {
             Self::Off | Self::NotApplicable => 0,
             Self::Failed { why: Failure::NoRouter } => 1,

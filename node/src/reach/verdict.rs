@@ -8,6 +8,8 @@ use potluck_proto::transport::Witness;
 use potluck_proto::whereabouts::{Way, is_global};
 use potluck_proto::wire;
 
+use crate::mapping::{Failure, State};
+
 const KEPT_OUT: &str = "a router or firewall keeps others out";
 const CHANGING: &str = "its router has another port for each destination";
 
@@ -19,6 +21,8 @@ pub(super) struct Facts {
     pub(super) addresses: Vec<SocketAddr>,
     pub(super) is_advertised: bool,
     pub(super) has_names: bool,
+    /// What its router says, for IPv4 and for IPv6.
+    pub(super) mapping: [State; 2],
     pub(super) witnesses: Vec<Witness>,
     /// What it has said last.
     pub(super) before: Way,
@@ -46,6 +50,10 @@ impl Facts {
         self.has_names || self.addresses.iter().any(|address| address.ip() == witness.sees.ip())
     }
 
+    fn is_mapped(&self, witness: &Witness) -> bool {
+        matches!(self.mapping[usize::from(witness.sees.is_ipv6())], State::Opened { .. })
+    }
+
     /// Packets leave by another address than the operator says that they come in by. Nobody may knock there.
     fn is_untried(&self) -> bool {
         let is_outside = self.addresses.iter().any(|address| is_global(address.ip()));
@@ -60,11 +68,13 @@ impl Facts {
     pub(super) fn way(&self) -> Way {
         let farthest = self.farthest();
         let came_in = farthest.iter().filter(|witness| witness.came_in && self.is_known(witness)).count();
+        // One witness of two must not take a small cluster's only go-between away.
+        let is_open = 2 * came_in >= farthest.len();
         match () {
             () if self.listening.ip().is_loopback() => Way::Unknown,
             () if farthest.is_empty() => self.before,
-            // One witness of two must not take a small cluster's only go-between away.
-            () if 2 * came_in >= farthest.len() || self.is_untried() => Way::Direct,
+            () if is_open && farthest.iter().any(|witness| self.is_mapped(witness)) => Way::Mapped,
+            () if is_open || self.is_untried() => Way::Direct,
             () if self.seen_at().len() > 1 => Way::Relayed,
             // A lone witness cannot tell. A router that does not keep even this port is likely to change them all.
             () if farthest.len() == 1 && farthest[0].sees.port() != self.listening.port() => Way::Relayed,
@@ -105,7 +115,15 @@ impl Facts {
     }
 
     fn how_to_open(&self) -> String {
-        format!("Forward UDP port {} to this machine, or switch IPv6 on", self.listening.port())
+        let port = self.listening.port();
+        match self.mapping[0] {
+            State::Off => format!("Set port_mapping = \"on\", or forward UDP port {port} to this machine"),
+            State::Opened { .. } => {
+                format!("The router has opened a port: allow UDP port {port} in this machine's firewall")
+            }
+            State::Failed { why } if why != Failure::NoRouter => format!("No port is open, as {why}"),
+            _ => format!("Forward UDP port {port} to this machine, or switch IPv6 on"),
+        }
     }
 
     fn findings(&self, seen_at: &[String]) -> Vec<String> {
@@ -123,6 +141,7 @@ impl Facts {
         };
         vec![
             format!("IPv6: {ipv6}"),
+            format!("port mapping: {}", State::best(self.mapping)),
             format!("dialling: {} knocked unasked, {came_in} came in", members(farthest.len() as u64)),
             format!("punching: {seen}; {} would introduce others", members(self.go_betweens)),
             format!("relaying: {} would", members(self.relays)),
@@ -172,6 +191,7 @@ mod tests {
             addresses: vec![at("192.168.1.2:4701"), at("192.0.2.7:4701")],
             is_advertised: false,
             has_names: false,
+            mapping: [State::Off; 2],
             witnesses: witnesses
                 .iter()
                 .map(|&(sees, came_in)| Witness { at: at("198.51.100.1:4701"), sees: at(sees), came_in })
@@ -189,6 +209,22 @@ mod tests {
         assert_eq!(home(&[inside, inside, ("192.0.2.7:4701", false)]).way(), Way::Punched);
         assert_eq!(home(&[inside, ("192.0.2.7:9", true)]).way(), Way::Direct);
         assert_eq!(home(&[("192.0.2.8:4701", true)]).way(), Way::Punched, "nobody knows that address yet");
+    }
+
+    #[test]
+    fn a_port_counts_as_opened_once_somebody_has_come_in() {
+        let opened =
+            State::Opened { outside: "192.0.2.7:4701".parse().unwrap(), protocol: crate::mapping::Protocol::Pcp };
+        let shared = State::Failed { why: Failure::Shared([100, 64, 0, 1].into()) };
+        for (state, came_in, words) in [
+            (opened, true, "through a port that the router opened"),
+            (opened, false, "this machine's firewall"),
+            (State::Off, false, "port_mapping"),
+            (shared, false, "Switch IPv6 on"),
+        ] {
+            let told = told(&Facts { mapping: [state, State::Off], ..home(&[("192.0.2.7:1", came_in)]) }.status());
+            assert!(told.contains(words), "{told}");
+        }
     }
 
     #[test]
