@@ -181,7 +181,7 @@ impl SimCluster {
 
     /// A host gets a new router, which forgets a way after two heartbeats: 30 s with the limits of every day.
     pub fn put_behind_router(&self, ip: IpAddr, ports: Ports) {
-        self.network.put_behind_router(ip, ports, 2 * self.limits.keep_alive);
+        self.network.put_behind_router(ip, ports, self.limits.keep_alive * 6 / 5);
     }
 
     /// A node that is stopped has another address from now on.

@@ -204,11 +204,12 @@ fn an_idle_node_stays_reachable_for_little() {
     run(async |network| {
         let _both = go_betweens(&network, 0);
         node(&network, 3, Some(Ports::Kept)).await;
+        sleep(MINUTE).await;
         network.limit_uplink(ip(3), 1 << 30, 1 << 30);
         sleep(60 * MINUTE).await;
         let month = network.passed(ip(3)).bytes * 24 * 30 / GO_BETWEENS.len() as u64;
         println!("sent to each go-between: {month} bytes a month");
-        assert!(month < 15_000_000);
+        assert!(month * potluck_proto::whereabouts::GO_BETWEENS as u64 <= 20_000_000);
         fetch(&start(&network, 4, None, Limits::client()), 3, 1).await.unwrap();
     });
 }

@@ -78,7 +78,7 @@ impl Limits {
             backoff: (Duration::from_millis(100), Duration::from_secs(15)),
             // In a cluster all talk with all: every ping counts as often as there are pairs of nodes. Routers forget a way after
             // 30 s and more.
-            keep_alive: Duration::from_secs(15),
+            keep_alive: Duration::from_secs(25),
             idle_timeout: Duration::from_secs(45),
             unused_timeout: Duration::from_secs(120),
             upload: None,

@@ -72,7 +72,10 @@ impl Quic {
         let mut client = ClientConfig::new(tls.client);
         client.transport_config(Arc::new(transport(limits, idle, 0)));
         let mut server = ServerConfig::with_crypto(tls.server);
-        server.transport_config(Arc::new(transport(limits, idle, 1)));
+        let mut accepting = transport(limits, idle, 1);
+        // The dialler's heartbeat comes first and serves both.
+        accepting.keep_alive_interval(Some(limits.keep_alive + limits.keep_alive / 10));
+        server.transport_config(Arc::new(accepting));
         let (count, each, together) = WAITING_INCOMING;
         server.max_incoming(count).incoming_buffer_size(each).incoming_buffer_size_total(together);
         Ok(Self { endpoint, client, server })
