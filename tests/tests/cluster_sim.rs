@@ -206,6 +206,8 @@ async fn evicted_unheard(network: Network, runs: bool) -> SimCluster {
     let ips: Vec<_> = (0..5).map(|number| cluster.ip(number)).collect();
     cluster.network.partition(&ips[..3], &ips[3..]);
     if !runs {
+        // What it has heard in the last moment would be gone with it.
+        cluster.node(3).unwrap().core().membership.persist().unwrap();
         cluster.kill(3).await;
     }
     cluster.evict(4).await.unwrap();
@@ -282,11 +284,15 @@ fn a_node_with_a_wrong_clock_knows_it_and_no_other_is_blamed() {
             assert!(is_ahead(&cluster, number, if number == WRONG { AHEAD } else { 0 }), "seed {}: {number}", seed());
         }
         let session = vaults::create(&mut cluster, Scheme::new(2, 1).unwrap()).await.unwrap();
-        let ahead_ms = session.cluster().clock_ahead_ms(session.now_ms() + 9000).unwrap();
-        assert!((8000..10_000).contains(&ahead_ms), "seed {}: a client is {ahead_ms} ms ahead", seed());
+        // A client asks two nodes. It is not blamed either, also if the wrong one is among them.
+        assert!(session.cluster().clock_ahead_ms(session.now_ms()).unwrap().abs() < 1000, "seed {}", seed());
         session.close().await;
         cluster.set_clock(WRONG, 0);
         cluster.until("all clocks are right again", seconds(600), are_right).await.unwrap();
+        let session = vaults::create(&mut cluster, Scheme::new(2, 1).unwrap()).await.unwrap();
+        let ahead_ms = session.cluster().clock_ahead_ms(session.now_ms() + 9000).unwrap();
+        assert!((8000..10_000).contains(&ahead_ms), "seed {}: a client is {ahead_ms} ms ahead", seed());
+        session.close().await;
     });
 }
 
