@@ -297,7 +297,7 @@ pub(super) async fn snapshots(context: &Context<'_>, snapshots: Snapshots) -> an
 pub(super) async fn tag(context: &Context<'_>, tag: Tag) -> anyhow::Result<u8> {
     let session = context.open().await?;
     let mut writer = context.writer(&session).await?;
-    let all = session.snapshots(writer.base()).await?;
+    let all = context.snapshots(&session, writer.base()).await?;
     let mut renamed = Vec::new();
     for id in &tag.ids {
         let kept = pick(context, &session, &all, id)?;

@@ -131,7 +131,7 @@ pub(in crate::cli) async fn forget(context: &Context<'_>, forget: Forget) -> any
         session.may_remove()?;
     }
     let mut writer = context.writer(&session).await?;
-    let all = session.snapshots(writer.base()).await?;
+    let all = context.snapshots(&session, writer.base()).await?;
     let (chosen, code) = match forget.chosen.among(&all) {
         Ok(chosen) => (chosen, 0),
         Err(Missing(why)) => {
