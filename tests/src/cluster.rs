@@ -179,7 +179,7 @@ impl SimCluster {
         Ok(())
     }
 
-    /// A host gets a new router, which forgets a way after two heartbeats: 30 s with the limits of every day.
+    /// A host gets a new router, which forgets a way soon after a missed heartbeat: 30 s with the limits of every day.
     pub fn put_behind_router(&self, ip: IpAddr, ports: Ports) {
         self.network.put_behind_router(ip, ports, self.limits.keep_alive * 6 / 5);
     }

@@ -4,9 +4,11 @@
 //! Raw QUIC sends one endless stream in its best configuration. A call has a request, an answer, limits and a deadline; its
 //! payload is received into one piece of memory.
 
+mod ways;
+
 use std::io::{BufRead, BufReader};
 use std::net::{Ipv4Addr, SocketAddr};
-use std::process::{Command, Stdio};
+use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -26,6 +28,13 @@ use crate::process::cpu_time;
 /// The bench's argument that makes it the other process.
 pub const PEER: &str = "transport-peer";
 
+/// The variable that tells such a process where its go-between is.
+const GO_BETWEEN: &str = "POTLUCK_BENCH_GO_BETWEEN";
+
+/// The keys of the process that anybody can dial, and of the one with a go-between.
+const OPEN: u8 = 2;
+const HIDDEN: u8 = 3;
+
 /// Bytes of a shard: a stripe of 16 MiB in 5 data shards.
 const SHARD: usize = 3_355_456;
 
@@ -41,21 +50,38 @@ const DEADLINE: Duration = Duration::from_secs(30);
 pub(super) fn run(effort: Effort) -> Result<Vec<Figure>> {
     let bytes = effort.bytes(2 << 30, 256 << 20);
     let calls = if effort == Effort::Quick { 5_000 } else { 50_000 };
-    let mut other = Command::new(std::env::current_exe()?);
-    let mut other = other.arg(PEER).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
-    let mut line = String::new();
-    BufReader::new(other.stdout.take().context("no output")?).read_line(&mut line)?;
-    let address: SocketAddr = line.trim().parse().context("the other process gave no address")?;
-    let runtime = tokio::runtime::Runtime::new()?;
-    let figures = runtime.block_on(measure(address, other.id(), bytes, calls));
-    other.kill()?;
-    other.wait()?;
-    figures
+    let (open, runtime) = (Other::start(None)?, tokio::runtime::Runtime::new()?);
+    let mut figures = runtime.block_on(measure(open.address, open.process.id(), bytes, calls))?;
+    let hidden = Other::start(Some(open.address))?;
+    figures.extend(runtime.block_on(ways::measure(open.address, hidden.address, bytes / 2))?);
+    Ok(figures)
+}
+
+/// A process that answers.
+struct Other {
+    process: Child,
+    address: SocketAddr,
+}
+
+impl Other {
+    fn start(go_between: Option<SocketAddr>) -> Result<Self> {
+        let mut command = Command::new(std::env::current_exe()?);
+        command.arg(PEER).envs(go_between.map(|address| (GO_BETWEEN, address.to_string())));
+        let (mut process, mut line) = (command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?, String::new());
+        BufReader::new(process.stdout.take().context("no output")?).read_line(&mut line)?;
+        Ok(Self { process, address: line.trim().parse().context("the other process gave no address")? })
+    }
+}
+
+impl Drop for Other {
+    fn drop(&mut self) {
+        let _ = self.process.kill().and_then(|()| self.process.wait());
+    }
 }
 
 async fn measure(address: SocketAddr, other: u32, bytes: u64, calls: usize) -> Result<Vec<Figure>> {
     let endpoint = endpoint(1)?;
-    let peer = Peer { key: key(2).public(), addresses: vec![address] };
+    let peer = Peer { key: key(OPEN).public(), addresses: vec![address] };
     let shard = Bytes::from(vec![7; SHARD]);
     let count = bytes as usize / SHARD;
     let call = |request: request::Kind, payload: &Bytes| {
@@ -100,7 +126,12 @@ async fn measure(address: SocketAddr, other: u32, bytes: u64, calls: usize) -> R
 
 fn endpoint(number: u8) -> Result<Endpoint> {
     let (identity, address) = (key(number), (Ipv4Addr::LOCALHOST, 0).into());
-    Ok(Endpoint::bind(address, &identity, Arc::new(Open(identity.public())), Limits::node())?)
+    Ok(Endpoint::bind(
+        address,
+        &identity,
+        Arc::new(Open(identity.public())),
+        Limits { relay: 1 << 36, ..Limits::node() },
+    )?)
 }
 
 /// The other process: answers until its standard input ends.
@@ -109,8 +140,13 @@ fn endpoint(number: u8) -> Result<Endpoint> {
 /// No socket.
 pub fn peer() -> Result<()> {
     tokio::runtime::Runtime::new()?.block_on(async {
-        let endpoint = endpoint(2)?;
+        let go_between = std::env::var(GO_BETWEEN).ok();
+        let endpoint = endpoint(if go_between.is_some() { HIDDEN } else { OPEN })?;
         endpoint.serve(Arc::new(Obliging));
+        if let Some(address) = go_between {
+            let open = Peer { key: key(OPEN).public(), addresses: vec![address.parse()?] };
+            endpoint.call(&open, put(0), Vec::new(), DEADLINE).await?;
+        }
         println!("{}", endpoint.local_address());
         // The parent's end closes its pipe, whatever way it ends.
         tokio::task::spawn_blocking(|| std::io::copy(&mut std::io::stdin().lock(), &mut std::io::sink())).await??;
