@@ -78,7 +78,7 @@ use crate::cluster::address::NodeAddress;
 use crate::cluster::{Cluster, WallClock};
 use crate::vault::keyfile::DeviceSecrets;
 use crate::vault::keys::{VaultKeys, VaultSecret};
-use crate::vault::sheet::{NODES_LIMIT, RecoverySheet, SheetNode};
+use crate::vault::sheet::{NODES_LIMIT, RecoverySheet, SheetNode, name_of};
 
 /// Makes an endpoint for a key: a UDP socket, or a simulated one.
 pub type Bind = Arc<dyn Fn(&SecretKey, Arc<dyn Gate>, Limits) -> Result<Endpoint, BindError> + Send + Sync>;
@@ -308,6 +308,10 @@ impl Session {
         let view = self.inner.cluster.members().view();
         let mut records: Vec<_> = view.table.members().filter(|record| !record.addresses.is_empty()).collect();
         self.inner.with_rng(|rng| records.shuffle(rng));
+        // One with a name is among them, as that outlasts addresses.
+        if let Some(named) = records.iter().position(|record| name_of(&view.table, &record.node()).is_some()) {
+            records.swap(0, named);
+        }
         let mut zones = BTreeSet::new();
         // A new machine has no go-between yet.
         records.sort_by_cached_key(|record| {
@@ -325,6 +329,7 @@ impl Session {
             SheetNode {
                 node: record.node(),
                 addresses: record.addresses.iter().take(1).chain(outside).copied().collect(),
+                name: name_of(&view.table, &record.node()),
             }
         });
         nodes.collect()
@@ -359,7 +364,8 @@ impl Session {
         let there: Vec<&SheetNode> = named.iter().filter(|named| ring.contains(&named.node)).collect();
         let is_found = |named: &&&SheetNode| {
             let record = table.record(&named.node);
-            record.is_some_and(|record| named.addresses.iter().any(|address| record.addresses.contains(address)))
+            (named.name.is_some() && named.name == name_of(&table, &named.node))
+                || record.is_some_and(|record| named.addresses.iter().any(|address| record.addresses.contains(address)))
         };
         let found = there.iter().filter(is_found).count();
         let old = !named.is_empty() && (there.len() < NODES_LIMIT.min(ring.len()) || found < 2.min(ring.len()));

@@ -111,6 +111,9 @@ case_a_name_leads_to_a_node_whose_address_is_new() {
     on home potluck ls
     start_on home
     eventually sees_on home 2
+    host newcomer
+    rm -r keys
+    on newcomer potluck vault recover --sheet sheet.txt --no-passphrase
 }
 
 case_released_and_new_nodes_behind_routers() {

@@ -41,6 +41,12 @@ impl FromStr for NodeAddress {
     }
 }
 
+impl From<Address> for NodeAddress {
+    fn from(place: Address) -> Self {
+        Self { key: None, places: vec![place] }
+    }
+}
+
 impl NodeAddress {
     /// Where it is now. Names are looked up each time: a home gets other addresses.
     pub async fn look_up(&self) -> Result<Vec<SocketAddr>, String> {

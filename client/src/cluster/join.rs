@@ -141,7 +141,7 @@ pub async fn fetch_members(
 pub async fn find(endpoint: &Endpoint, named: &NodeAddress) -> Result<SheetNode, JoinError> {
     let addresses = named.look_up().await.map_err(|last| JoinError::Unreachable { tried: 1, last })?;
     if let Some(node) = named.key {
-        return Ok(SheetNode { node, addresses });
+        return Ok(SheetNode::at(node, addresses));
     }
     let tried = addresses.len().min(CONTACTS_LIMIT);
     let meet = |address: SocketAddr| async move { (address, endpoint.meet(address).await) };
@@ -149,7 +149,7 @@ pub async fn find(endpoint: &Endpoint, named: &NodeAddress) -> Result<SheetNode,
     let mut failure = JoinError::Unreachable { tried, last: "no address given".into() };
     while let Some((address, met)) = meetings.next().await {
         failure = match met {
-            Ok(key) => return Ok(SheetNode { node: key.into(), addresses: vec![address] }),
+            Ok(key) => return Ok(SheetNode::at(key.into(), vec![address])),
             Err(CallError::Unreachable { reason, .. }) => JoinError::Unreachable { tried, last: reason },
             Err(error) => explain(&error, tried),
         };
@@ -178,9 +178,18 @@ async fn ask_all<T>(
     }
     let mut calls: FuturesUnordered<_> = nodes
         .into_iter()
-        .map(|(node, addresses)| {
-            let (peer, call) = (Peer { key: node.into(), addresses }, call.clone());
-            async move { endpoint.call(&peer, call, Vec::new(), DEADLINE).await }
+        .map(|(node, mut addresses)| {
+            let name = contacts.iter().filter(|contact| contact.node == node).find_map(|contact| contact.name.clone());
+            let call = call.clone();
+            async move {
+                if let Some(name) = name {
+                    match NodeAddress::from(name).look_up().await {
+                        Ok(found) => addresses.extend(found),
+                        Err(error) => tracing::warn!(error, "only the addresses of a node are tried"),
+                    }
+                }
+                endpoint.call(&Peer { key: node.into(), addresses }, call, Vec::new(), DEADLINE).await
+            }
         })
         .collect();
     let mut failure = JoinError::Unreachable { tried: 0, last: "no address given".into() };

@@ -11,6 +11,7 @@ use std::str::FromStr;
 
 use potluck_proto::human::{Address, HumanError, NODE_PORT};
 use potluck_proto::id::{ClusterId, NodeId};
+use potluck_proto::member::MemberTable;
 use potluck_proto::text::phrase::PhraseError;
 
 use super::keys::VaultSecret;
@@ -31,6 +32,33 @@ pub struct SheetNode {
     pub node: NodeId,
     /// Its addresses; at most [`ADDRESSES_LIMIT`] are printed.
     pub addresses: Vec<SocketAddr>,
+    /// A name that leads to it when those are old.
+    pub name: Option<Address>,
+}
+
+impl SheetNode {
+    /// One without a name.
+    #[must_use]
+    pub fn at(node: NodeId, addresses: Vec<SocketAddr>) -> Self {
+        Self { node, addresses, name: None }
+    }
+}
+
+/// The name under which a sheet has a member.
+pub(crate) fn name_of(table: &MemberTable, node: &NodeId) -> Option<Address> {
+    let mut names = table.whereabouts(node)?.said.names.iter();
+    names.find_map(|(host, port)| node_name(&format!("{}:{port}", host.trim_end_matches('.'))))
+}
+
+/// A name that may stand on a sheet. Nodes choose theirs, so it must not read as anything else: a note, or an address
+/// with a slip of the pen.
+fn node_name(text: &str) -> Option<Address> {
+    let address = Address::read(&text.to_ascii_lowercase(), NODE_PORT).ok()?;
+    let Address::Named(host, _) = &address else { return None };
+    let is_label = |label: &str| label.starts_with(char::is_alphanumeric) && label.ends_with(char::is_alphanumeric);
+    let (_, last) = host.rsplit_once('.')?;
+    let has_letters = last.len() > 1 && typed::digits(host).chars().filter(char::is_ascii_alphabetic).count() > 1;
+    (host.is_ascii() && host.split('.').all(is_label) && has_letters).then_some(address)
 }
 
 /// What a recovery sheet says.
@@ -76,8 +104,9 @@ pub enum NodeError {
 
 impl fmt::Display for SheetNode {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let addresses: Vec<String> = self.addresses.iter().take(ADDRESSES_LIMIT).map(SocketAddr::to_string).collect();
-        write!(f, "{}@{}", self.node, addresses.join(","))
+        let addresses = self.addresses.iter().take(ADDRESSES_LIMIT).map(SocketAddr::to_string);
+        let places: Vec<String> = self.name.iter().map(Address::to_string).chain(addresses).collect();
+        write!(f, "{}@{}", self.node, places.join(","))
     }
 }
 
@@ -86,8 +115,10 @@ impl FromStr for SheetNode {
 
     fn from_str(text: &str) -> Result<Self, NodeError> {
         let (key, addresses) = text.split_once('@').ok_or(NodeError::Key)?;
-        let addresses = Address::list(addresses).map(|address| Address::numeric(address, NODE_PORT));
-        Ok(Self { node: node_key(key)?, addresses: addresses.collect::<Result<_, _>>()? })
+        let name = Address::list(addresses).next().and_then(node_name);
+        let addresses =
+            Address::list(addresses).skip(name.is_some().into()).map(|address| Address::numeric(address, NODE_PORT));
+        Ok(Self { node: node_key(key)?, addresses: addresses.collect::<Result<_, _>>()?, name })
     }
 }
 
@@ -146,6 +177,7 @@ mod tests {
         let node = |index: usize| SheetNode {
             node: NodeId([index as u8 + 1; 32]),
             addresses: (0..=index % 2).map(|part| ([192, 0, 2 + part as u8, 9], 7700).into()).collect(),
+            name: super::node_name("nas.example.org:7700").filter(|_| index == 2),
         };
         RecoverySheet {
             secret: VaultSecret::from_bytes(secret),
@@ -160,6 +192,14 @@ mod tests {
             let sheet = sheet(secret, nodes);
             proptest::prop_assert_eq!(sheet.to_string().parse(), Ok(sheet.clone()));
             proptest::prop_assert_eq!(sheet.to_string().to_uppercase().parse(), Ok(sheet));
+        }
+
+        #[test]
+        fn no_name_that_a_node_chooses_spoils_the_sheet(name in "(([a-fIO0-9_-]{1,5}|cluster|zoo|f{64})[.]){1,3}[a-z0-9#@,ä\n ]{2,3}") {
+            let mut sheet = sheet([7; 32], 2);
+            sheet.nodes[0].name = super::node_name(&format!("{name}:4701"));
+            proptest::prop_assert_eq!(sheet.nodes[0].to_string().parse(), Ok(sheet.nodes[0].clone()));
+            proptest::prop_assert_eq!(sheet.to_string().parse(), Ok(sheet));
         }
 
         #[test]
@@ -196,6 +236,7 @@ mod tests {
         for slip in ["", "070e1", "070x15", "070e155"] {
             assert_eq!(said("070e15", slip), SheetError::Cluster(15), "{slip}");
         }
+        assert!(matches!(said("2.9:", "2.lO:"), SheetError::Node(19, NodeError::Address(_))));
         assert_eq!(said("01@", "1@"), SheetError::Node(19, NodeError::Key));
         assert!(said(":7700", ":77000").to_string().starts_with("line 19: \"192.0.2.9:77000\" has no port"));
         assert_eq!(words.join(" ").parse::<RecoverySheet>(), Err(SheetError::NoCluster));

@@ -129,7 +129,7 @@ impl FromStr for DeviceToken {
             let (node, address) = (decoder.id("node")?, decode_address(&mut decoder)?);
             match nodes.last_mut().filter(|last| last.node == node) {
                 Some(last) => last.addresses.push(address),
-                None => nodes.push(SheetNode { node, addresses: vec![address] }),
+                None => nodes.push(SheetNode::at(node, vec![address])),
             }
         }
         decoder.finish()?;
@@ -164,7 +164,7 @@ mod tests {
         DeviceToken {
             cert: DeviceCert::issue(&vault.signing(), device.public().into(), Rights::READ, 6, 7),
             vault_cert: VaultCert::issue(&cluster, keys.vault(), 8, 9),
-            nodes: vec![SheetNode { node: NodeId([1; 32]), addresses: vec![([127, 0, 0, 1], 4701).into()] }],
+            nodes: vec![SheetNode::at(NodeId([1; 32]), vec![([127, 0, 0, 1], 4701).into()])],
             device,
             keys,
         }

@@ -36,6 +36,15 @@ impl Address {
         })
     }
 
+    /// Its port.
+    #[must_use]
+    pub fn port(&self) -> u16 {
+        match self {
+            Self::Numeric(address) => address.port(),
+            Self::Named(_, port) => *port,
+        }
+    }
+
     /// The entries of a list that has commas, semicolons or blanks between them.
     pub fn list(text: &str) -> impl Iterator<Item = &str> {
         bare(text).split(|letter| is_blank(letter) || ",;\"'".contains(letter)).filter(|entry| !entry.is_empty())

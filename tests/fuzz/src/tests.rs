@@ -89,7 +89,7 @@ fn messages() -> Vec<(String, Vec<u8>)> {
 /// What a vault and its owner keep.
 fn kept() -> Vec<(String, Vec<u8>)> {
     let secret = VaultSecret::from_bytes([5; 32]);
-    let node = SheetNode { node: NodeId([2; 32]), addresses: vec![([127, 0, 0, 1], 4701).into()] };
+    let node = SheetNode::at(NodeId([2; 32]), vec![([127, 0, 0, 1], 4701).into()]);
     let sheet = RecoverySheet { secret: secret.clone(), cluster: ClusterId([1; 32]), nodes: vec![node] };
     let secrets = DeviceSecrets { device: SecretKey::from_seed(&[6; 32]), vault: Access::Owner(secret.clone()) };
     let keys = keyfile::write(&secrets, &Protection::Bare, &mut StdRng::seed_from_u64(7)).unwrap();

@@ -22,7 +22,7 @@ fn names_and_which_vault_is_meant() {
             scheme,
             noted: Some("auto".into()),
             coded: scheme,
-            sheet: vec![SheetNode { node: NodeId([3; 32]), addresses: vec!["192.0.2.1:4701".parse().unwrap()] }],
+            sheet: vec![SheetNode::at(NodeId([3; 32]), vec!["192.0.2.1:4701".parse().unwrap()])],
         };
         vault.set_profile(&profile).unwrap();
         assert_eq!(vault.profile().unwrap(), profile);

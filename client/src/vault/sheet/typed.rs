@@ -3,7 +3,6 @@
 //! Keys are known by their 64 digits. One with an address behind it is a node's, another is the cluster's. The 24 words
 //! are looked for in the rest. No message repeats a line, as that may have the words in it.
 
-use std::net::SocketAddr;
 use std::ops::Range;
 
 use potluck_proto::human::{Address, HumanError, NODE_PORT};
@@ -11,7 +10,7 @@ use potluck_proto::id::{ClusterId, NodeId};
 use potluck_proto::text::{phrase, plain};
 use zeroize::Zeroizing;
 
-use super::{KEY_DIGITS, NodeError, RecoverySheet, SheetError, SheetNode};
+use super::{KEY_DIGITS, NodeError, RecoverySheet, SheetError, SheetNode, node_name};
 use crate::vault::keys::VaultSecret;
 
 /// So many digits in one line were meant to be a key.
@@ -30,9 +29,9 @@ pub(super) fn read(text: &str) -> Result<RecoverySheet, SheetError> {
         let Some((key, end)) = key_at(&text, &groups, first).filter(|_| group.start >= done) else { continue };
         let (before, mut behind) = (&text[done..group.start], &text[end..]);
         let marked = behind.trim_start().strip_prefix('@');
-        match addresses(marked.unwrap_or(behind)) {
-            Ok((addresses, left)) if marked.is_some() || cluster.is_some() => {
-                nodes.push(SheetNode { node: key, addresses });
+        match node(key, marked.unwrap_or(behind)) {
+            Ok((node, left)) if marked.is_some() || cluster.is_some() => {
+                nodes.push(node);
                 behind = left;
             }
             Err(error) if marked.is_some() => return Err(SheetError::Node(text[..end].lines().count(), error.into())),
@@ -120,22 +119,30 @@ fn key_at(text: &str, groups: &[Range<usize>], first: usize) -> Option<(NodeId, 
     Some((digits(written).parse().ok()?, groups[last].end))
 }
 
-/// The addresses that a text begins with, and the text behind them.
-fn addresses(text: &str) -> Result<(Vec<SocketAddr>, &str), HumanError> {
+/// The node at the addresses that a text begins with, and the text behind them. Only the first may be a name.
+fn node(key: NodeId, text: &str) -> Result<(SheetNode, &str), HumanError> {
     let (first, mut rest) = address(text)?;
-    let mut all = vec![first];
-    while let Ok((next, behind)) = address(rest) {
-        all.push(next);
+    let mut node = SheetNode::at(key, Vec::new());
+    match first {
+        Address::Numeric(address) => node.addresses.push(address),
+        Address::Named(..) => node.name = Some(first),
+    }
+    while let Ok((Address::Numeric(next), behind)) = address(rest) {
+        node.addresses.push(next);
         rest = behind;
     }
-    Ok((all, rest))
+    Ok((node, rest))
 }
 
-fn address(text: &str) -> Result<(SocketAddr, &str), HumanError> {
+fn address(text: &str) -> Result<(Address, &str), HumanError> {
     let is_around = |letter: char| letter.is_whitespace() || AROUND_ADDRESS.contains(letter);
     let text = text.trim_start_matches(is_around);
     let (written, rest) = text.split_at(text.find(is_around).unwrap_or(text.len()));
-    let with = |port| Address::numeric(written.trim_end_matches(['.', ':']), port);
+    let written = written.trim_end_matches(['.', ':']);
+    let with = |port| match node_name(written) {
+        Some(_) => Address::read(written, port),
+        None => Address::numeric(written, port).map(Address::Numeric),
+    };
     let usual = with(NODE_PORT)?;
     // The port may stand apart: "192.0.2.7: 4811", "192.0.2.7, port 4811".
     let apart =
