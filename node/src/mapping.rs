@@ -147,10 +147,6 @@ async fn publish(core: &Arc<Core>, family: Family, state: State) {
     if !core.mapping.set(family, state) {
         return;
     }
-    let shared = core.clone();
-    let written = core.executor.run(move || shared.refresh_record()).await;
-    if let Err(error) = written.map_err(std::io::Error::other).flatten() {
-        tracing::error!(%error, "this node's record cannot be written to disk");
-    }
+    crate::reach::tell_addresses(core).await;
     tracing::info!("port mapping for {family}: {state}");
 }

@@ -387,8 +387,9 @@ impl Core {
         if !self.config.advertise.is_empty() {
             return self.config.advertise.clone();
         }
-        let others = self.membership.view().ring.len().saturating_sub(1);
-        self.membership.outside.addresses(self.endpoint.local_address(), others)
+        let view = self.membership.view();
+        let before = view.table.record(&view.me).map_or(&[][..], |record| &record.addresses);
+        self.membership.outside.addresses(self.endpoint.local_address(), view.ring.len().saturating_sub(1), before)
     }
 
     fn doubted(&self, trust: Trust) -> Vec<Bytes> {

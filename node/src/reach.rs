@@ -19,6 +19,7 @@ use tokio::time::{Instant, sleep};
 use self::verdict::Facts;
 pub(crate) use self::verdict::{json, told};
 use crate::membership::View;
+use crate::membership::outside::routers_address;
 use crate::node::Core;
 use crate::route::Family;
 
@@ -66,7 +67,7 @@ async fn keep(core: &Core) {
     loop {
         if views.has_changed().unwrap_or(false) {
             let view = views.borrow_and_update().clone();
-            kept = to_keep(&view);
+            kept = to_keep(core, &view);
             tell(core);
         }
         kept.iter().for_each(|peer| core.endpoint.hold(peer));
@@ -77,10 +78,11 @@ async fn keep(core: &Core) {
     }
 }
 
-/// Its go-betweens, and the released nodes if it is hidden: those know no other way to it.
-fn to_keep(view: &View) -> Vec<Peer> {
-    let is_hidden = view.table.way(&view.me).is_hidden();
-    let released = view.others_up().filter(|node| is_hidden && view.table.whereabouts(node).is_none());
+/// Its go-betweens, and the released nodes if a router may keep them out: those know no other way to it.
+fn to_keep(core: &Core, view: &View) -> Vec<Peer> {
+    let may_be_hidden =
+        !is_local(core) && (!view.table.way(&view.me).is_open() || routers_address(&addresses(view)).is_some());
+    let released = view.others_up().filter(|node| may_be_hidden && view.table.whereabouts(node).is_none());
     go_betweens(view).chain(released).filter_map(|node| view.peer(&node)).collect()
 }
 
@@ -91,7 +93,7 @@ fn go_betweens(view: &View) -> impl Iterator<Item = NodeId> {
     all.into_iter().filter(move |node| is_stranded || view.is_up(node)).take(GO_BETWEENS)
 }
 
-async fn examine_now_and_then(core: &Core) {
+async fn examine_now_and_then(core: &Arc<Core>) {
     let (mut before, mut pause, mut next) = (None, PAUSE.0, Instant::now());
     loop {
         // Other addresses or more witnesses may change the verdict, and one that has changed is soon looked at again.
@@ -118,7 +120,7 @@ async fn examine_now_and_then(core: &Core) {
 }
 
 /// Has some members knock, and tells all if the way is another one now. Where none answers, the last verdict stays.
-pub(crate) async fn examine(core: &Core) {
+pub(crate) async fn examine(core: &Arc<Core>) {
     if is_local(core) {
         return;
     }
@@ -132,7 +134,8 @@ pub(crate) async fn examine(core: &Core) {
         linked.iter().take(WITNESSES).filter_map(|(node, _)| Some((*node, view.peer(node)?))).collect();
     let named = core.config.names.iter().map(|(_, port)| *port);
     let mut ports: Vec<u16> = addresses(&view).iter().map(SocketAddr::port).chain(named).collect();
-    ports.sort_unstable();
+    // Only two are tried: those that somebody has chosen go first.
+    ports.sort_unstable_by_key(|port| (*port == core.endpoint.local_address().port(), *port));
     ports.dedup();
     let answers = join_all(asked.iter().map(|(_, peer)| core.endpoint.witness(peer, &ports))).await;
     let mut witnesses = Vec::new();
@@ -146,8 +149,20 @@ pub(crate) async fn examine(core: &Core) {
         }
     }
     if !witnesses.is_empty() {
+        if witnesses.iter().any(|witness| addresses(&view).iter().all(|known| known.ip() != witness.sees.ip())) {
+            tell_addresses(core).await;
+        }
         *core.reach.witnesses() = witnesses;
         tell(core);
+    }
+}
+
+/// Puts new addresses into the node's record at once.
+pub(crate) async fn tell_addresses(core: &Arc<Core>) {
+    let shared = core.clone();
+    let written = core.executor.run(move || shared.refresh_record()).await;
+    if let Err(error) = written.map_err(std::io::Error::other).flatten() {
+        tracing::error!(%error, "this node's record cannot be written to disk");
     }
 }
 

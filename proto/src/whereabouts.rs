@@ -135,12 +135,16 @@ impl MemberTable {
     }
 
     /// The members through which a node is asked for, the best first: anybody can dial them. Those that are up come
-    /// first, then those that relay. Each node has an order of its own, so that the work is shared.
+    /// first, then those with IPv4, then those that relay. Each node has an order of its own, which shares the work.
     #[must_use]
     pub fn go_betweens(&self, node: &NodeId, is_up: impl Fn(&NodeId) -> bool) -> Vec<NodeId> {
-        let mut open =
-            witnesses(node, self.members().map(SignedRecord::node).filter(|other| self.way(other).is_open()));
-        open.sort_by_key(|other| (!is_up(other), !self.relays(other)));
+        let open = self.members().map(SignedRecord::node).filter(|other| self.way(other).is_open());
+        let (up, down): (Vec<_>, Vec<_>) = open.partition(&is_up);
+        let mut open = [witnesses(node, up), witnesses(node, down)].concat();
+        let has_ipv4 = |other: &NodeId| {
+            self.record(other).is_some_and(|record| record.addresses.iter().any(|at| is_global_ipv4(at.ip())))
+        };
+        open.sort_by_cached_key(|other| (!is_up(other), !has_ipv4(other), !self.relays(other)));
         open
     }
 
@@ -174,6 +178,12 @@ pub fn is_global(ip: IpAddr) -> bool {
         }
         IpAddr::V6(ip) => !(ip.is_loopback() || ip.is_unique_local() || ip.is_unicast_link_local()),
     }
+}
+
+/// Whether it may be reached also from where there is no IPv6.
+#[must_use]
+pub fn is_global_ipv4(ip: IpAddr) -> bool {
+    ip.is_ipv4() && is_global(ip)
 }
 
 #[cfg(test)]

@@ -39,8 +39,7 @@ case_twelve_nodes_of_which_eight_are_at_home() {
     rm -r keys
     on mobile potluck vault recover --sheet sheet.txt --no-passphrase
     restores mobile
-    # A connection whose relay was stopped may take a minute to be given up.
-    eventually is_whole laptop || eventually is_whole laptop
+    eventually is_whole laptop
     ends 0 on laptop potluck cluster status
     says 'shared .* relayed'
     restores laptop
@@ -83,6 +82,20 @@ case_a_node_that_nobody_reaches_says_what_helps() {
     ends 5 node_on home doctor
     start_on open
     eventually reached home punched
+}
+
+case_a_port_that_was_forwarded_by_hand_stays_open_over_a_restart() {
+    lab
+    host open
+    behind home keeps
+    on home-router nft add rule inet router forwarded iifname out udp dport 4701 dnat ip to "${ip4[home]}"
+    found_on open
+    join_on home
+    eventually reached home directly
+    stop home
+    start_on home
+    eventually reached home 'directly: other members'
+    same "$(grep -c punched nodehome.log)" 0
 }
 
 case_the_doctors_advice_opens_a_port() {

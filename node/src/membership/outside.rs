@@ -6,6 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::{Mutex, PoisonError};
 
 use potluck_proto::id::NodeId;
+use potluck_proto::whereabouts::is_global_ipv4;
 
 use crate::route::{Family, own_address, same_network};
 
@@ -46,14 +47,28 @@ impl Outside {
 
     /// Where a node is reached that listens there, by what the system and the `others` say; at worst on its own machine.
     #[must_use]
-    pub fn addresses(&self, listening: SocketAddr, others: usize) -> Vec<SocketAddr> {
+    pub fn addresses(&self, listening: SocketAddr, others: usize, before: &[SocketAddr]) -> Vec<SocketAddr> {
         if !listening.ip().is_unspecified() {
             return vec![listening];
         }
         let own_ipv6 = listening.is_ipv6().then(|| own_address(Family::V6)).flatten();
-        let ips = worth_telling(own_address(Family::V4), own_ipv6, self.agreed(others));
+        let ips = worth_telling(own_address(Family::V4), own_ipv6, or_as_before(self.agreed(others), before));
         ips.into_iter().map(|ip| SocketAddr::new(ip, listening.port())).collect()
     }
+}
+
+/// The router's IPv4 address in a record, which begins with the machine's own.
+pub(crate) fn routers_address(record: &[SocketAddr]) -> Option<IpAddr> {
+    record.iter().skip(1).map(SocketAddr::ip).find(|ip| is_global_ipv4(*ip))
+}
+
+/// After a start, and while all are called by IPv6, nobody names the router's address. It holds until they name another.
+fn or_as_before(mut seen: Vec<IpAddr>, before: &[SocketAddr]) -> Vec<IpAddr> {
+    if !seen.iter().any(|ip| is_global_ipv4(*ip)) {
+        seen.extend(routers_address(before));
+        seen.sort_unstable();
+    }
+    seen
 }
 
 /// The addresses for the record, in the order in which others try them. The inner one leads, for those in the house.
@@ -83,6 +98,15 @@ mod tests {
         ] {
             assert_eq!(worth_telling(ipv4.parse().ok(), ipv6.parse().ok(), ips(seen)), ips(told));
         }
+    }
+
+    #[test]
+    fn the_routers_address_holds_until_another_is_seen() {
+        let [own, old, new, six] =
+            ["10.0.0.2", "203.0.113.7", "203.0.113.8", "2001:db8::2"].map(|ip| ip.parse().unwrap());
+        let before = [own, six, old].map(|ip| SocketAddr::new(ip, 4701));
+        assert_eq!(or_as_before(vec![six], &before), [old, six]);
+        assert_eq!(or_as_before(vec![new], &before), [new]);
     }
 
     #[test]

@@ -9,6 +9,7 @@ use potluck_proto::whereabouts::{Way, is_global};
 use potluck_proto::wire;
 
 use crate::mapping::{Failure, State};
+use crate::membership::outside::routers_address;
 
 const KEPT_OUT: &str = "a router or firewall keeps others out";
 const CHANGING: &str = "its router has another port for each destination";
@@ -32,7 +33,7 @@ pub(super) struct Facts {
 }
 
 impl Facts {
-    /// The witnesses that count: those from other houses if there are any, and of those the ones with IPv4.
+    /// The witnesses that count: those from other houses if it was ever seen from one, and of those the ones with IPv4.
     fn farthest(&self) -> Vec<&Witness> {
         let nearness = |witness: &Witness| {
             let is_same_house = match (witness.at.ip(), witness.sees.ip()) {
@@ -41,7 +42,12 @@ impl Facts {
             };
             (is_same_house || !is_global(witness.sees.ip()), witness.sees.is_ipv6())
         };
-        let least = self.witnesses.iter().map(nearness).min();
+        let least = self
+            .witnesses
+            .iter()
+            .map(nearness)
+            .min()
+            .filter(|(is_near, _)| !is_near || routers_address(&self.addresses).is_none());
         self.witnesses.iter().filter(|witness| Some(nearness(witness)) == least).collect()
     }
 
@@ -90,7 +96,7 @@ impl Facts {
                 (Way::Direct, "it listens on loopback, so from this machine only".into())
             }
             Way::Unknown => (Way::Unknown, "that takes another node that is up, and newer than 0.1.0".into()),
-            way if way.is_open() && self.witnesses.is_empty() => (way, "so it was when it last ran".into()),
+            way if way.is_open() && seen_at.is_empty() => (way, "so it was when it was last tried".into()),
             way if way.is_open() && self.is_untried() => {
                 (way, format!("as advertised, which cannot be tried: it is seen at {}", seen_at.join(", ")))
             }
@@ -205,7 +211,8 @@ mod tests {
     #[test]
     fn the_own_house_counts_only_where_there_is_no_other() {
         let inside = ("192.168.1.2:4701", true);
-        assert_eq!(home(&[inside]).way(), Way::Direct);
+        assert_eq!(Facts { addresses: vec![inside.0.parse().unwrap()], ..home(&[inside]) }.way(), Way::Direct);
+        assert_eq!(Facts { before: Way::Punched, ..home(&[inside]) }.way(), Way::Punched, "the others are off");
         assert_eq!(home(&[inside, inside, ("192.0.2.7:4701", false)]).way(), Way::Punched);
         assert_eq!(home(&[inside, ("192.0.2.7:9", true)]).way(), Way::Direct);
         assert_eq!(home(&[("192.0.2.8:4701", true)]).way(), Way::Punched, "nobody knows that address yet");
