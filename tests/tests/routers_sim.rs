@@ -23,6 +23,9 @@ const MEMORY: Duration = Duration::from_secs(30);
 /// Those that anybody can dial.
 const GO_BETWEENS: [u8; 2] = [1, 2];
 
+/// One that says that anybody can dial it.
+const MISTAKEN: u8 = 9;
+
 fn ip(number: u8) -> IpAddr {
     [10, 0, 0, number].into()
 }
@@ -45,7 +48,12 @@ fn start(network: &Network, number: u8, router: Option<Ports>, limits: Limits) -
             .unwrap();
     endpoint.guide(|key| match GO_BETWEENS.map(peer) {
         open if open.iter().any(|open| open.key == key) => Directions::default(),
-        open => Directions { is_hidden: true, is_up: true, go_betweens: open.into(), ..Directions::default() },
+        open => Directions {
+            is_hidden: key != peer(MISTAKEN).key,
+            is_up: true,
+            go_betweens: open.into(),
+            ..Directions::default()
+        },
     });
     endpoint
 }
@@ -174,9 +182,31 @@ fn another_relay_takes_over_and_a_new_address_is_found() {
         };
         until_fetched().await;
         first.abort();
-        until_fetched().await;
+        fetch(&client, 3, 10_000).await.unwrap();
         network.put_behind_router(ip(3), Ports::Changed, MEMORY);
         until_fetched().await;
+    });
+}
+
+#[test]
+fn a_relay_that_says_goodbye_costs_no_waiting() {
+    run(async |network| {
+        let [first, _second] = go_betweens(&network, 1_000_000);
+        node(&network, 3, Some(Ports::Changed)).await;
+        let client = start(&network, 4, Some(Ports::Kept), Limits::client());
+        fetch(&client, 3, 1).await.unwrap();
+        first.close(Duration::ZERO).await;
+        assert!(fetch(&client, 3, 1).await.unwrap() < Duration::from_secs(2));
+    });
+}
+
+/// A router that looks at addresses alone lets the knocks of all witnesses in, and no stranger.
+#[test]
+fn a_node_that_takes_itself_for_open_is_reached_all_the_same() {
+    run(async |network| {
+        let _both = go_betweens(&network, 0);
+        node(&network, MISTAKEN, Some(Ports::Kept)).await;
+        fetch(&start(&network, 4, None, Limits::client()), MISTAKEN, 1).await.unwrap();
     });
 }
 

@@ -17,6 +17,7 @@ use super::routes::{Hop, is_virtual};
 use super::shared::Shared;
 use super::switch::{self, canonical, locked};
 use super::{CallError, Peer, Role, call};
+use crate::whereabouts::is_global;
 use crate::wire::{self, Code, reply, request};
 
 /// What one node or vault may ask for: each second, and at once.
@@ -69,6 +70,12 @@ pub(super) fn address(told: &str) -> Option<SocketAddr> {
     told.parse().ok().map(canonical).filter(is_host)
 }
 
+/// Whether packets go to an address on the word of one at `teller`: nobody outside points into this house or machine.
+pub(super) fn may_name(teller: SocketAddr, named: SocketAddr) -> bool {
+    let nearness = |address: SocketAddr| (!is_global(address.ip()), address.ip().is_loopback());
+    nearness(named) <= nearness(teller)
+}
+
 pub(super) async fn introduce(
     shared: &Arc<Shared>,
     link: &Link,
@@ -98,7 +105,9 @@ pub(super) fn summon(shared: &Arc<Shared>, link: &Link, summon: &wire::Summon) -
         return Err(wire::Error::new(Code::Overloaded, "too many relayed connections"));
     }
     let (switch, knock) = (shared.switch.clone(), switch::knock(summon.token));
-    thrice(move || switch.send(Hop { address, local: None }, &knock, knock.len()));
+    if may_name(relay.address, address) {
+        thrice(move || switch.send(Hop { address, local: None }, &knock, knock.len()));
+    }
     Ok(reply::Kind::Summoned(wire::Summoned {}))
 }
 
@@ -136,4 +145,14 @@ pub(super) async fn witness(shared: &Arc<Shared>, peer: &Peer, ports: &[u16]) ->
     };
     let sees = sees.ok_or_else(|| CallError::BadReply("it names no address".into()))?;
     Ok(Witness { at, sees, came_in: timeout(2 * PAUSES.iter().sum::<Duration>(), knock).await.is_ok() })
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn nobody_names_what_is_nearer_than_himself() {
+        let all = ["192.0.2.1:1", "192.168.1.1:1", "127.0.0.1:1"].map(|text| text.parse().unwrap());
+        let named = all.map(|teller| all.map(|named| super::may_name(teller, named)));
+        assert_eq!(named, [[true, false, false], [true, true, false], [true; 3]]);
+    }
 }

@@ -126,6 +126,10 @@ async fn exchange(
         let late = Instant::now() >= end;
         if silence >= DEAD_AFTER {
             link.connection.close(close_code::UNUSED, b"silent");
+            if link.caller.is_relayed() && !late {
+                // The relay may be the one that is gone: another is worth a try.
+                return Err(CallError::Closed("its relayed connection has fallen silent".into()));
+            }
         } else if !late {
             continue;
         } else if silence < UNREACHABLE_AFTER {

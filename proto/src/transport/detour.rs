@@ -20,7 +20,8 @@ use crate::key::PublicKey;
 use crate::text::excerpt;
 use crate::wire::{self, reply, request};
 
-/// A peer that anybody can dial has so long to answer before others are asked: its address may be new.
+/// A peer that anybody can dial has so long to answer before others are asked: its address may be new, or
+/// its router may let in only those machines that it has talked to.
 const DOUBT: Duration = Duration::from_secs(1);
 
 /// How long after one go-between the next is asked as well.
@@ -40,11 +41,8 @@ pub(super) fn tries<'a>(
     directions: &'a Directions,
     may_relay: bool,
 ) -> impl Iterator<Item = BoxFuture<'a, Made>> {
-    // A go-between is dialled only for a hidden peer, and is none itself: so no dial sets off another without end.
     let is_worth_it = move |between: &&Peer| {
-        between.key != shared.key
-            && key != shared.key
-            && (directions.is_hidden || (directions.is_up && shared.pool().direct(between.key).is_some()))
+        between.key != shared.key && key != shared.key && (directions.is_hidden || directions.is_up)
     };
     let first = if directions.is_hidden { Duration::ZERO } else { DOUBT };
     let introduced = directions.go_betweens.iter().filter(is_worth_it).zip(0..).map(move |(between, number)| {
@@ -61,6 +59,7 @@ async fn through(shared: &Arc<Shared>, key: PublicKey, between: &Peer, may_relay
         CallError::Unreachable { peer: key, reason }
     };
     let (time, token) = (shared.limits.dial_timeout, shared.token());
+    shared.approach_go_between(between);
     let (link, _) =
         call::connect(shared, between, Instant::now() + time).await.map_err(|error| failed(error.to_string()))?;
     let knock = shared.switch.listen(token);
@@ -71,7 +70,8 @@ async fn through(shared: &Arc<Shared>, key: PublicKey, between: &Peer, may_relay
         Err(error) => return Err(failed(error.to_string())),
     };
     let address = between::address(&told.address).ok_or_else(|| failed("it names no address".into()))?;
-    let mut ways = vec![attempt(shared, Some(key), address).boxed()];
+    let hole = between::may_name(link.hop().address, address).then(|| attempt(shared, Some(key), address).boxed());
+    let mut ways = Vec::from_iter(hole);
     // A router with another port for each destination shows the right one by the knock.
     ways.push(Box::pin(async {
         let from = knock.await.ok().filter(|from| *from != address);

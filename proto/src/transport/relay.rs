@@ -26,6 +26,9 @@ const OFFERED: Duration = Duration::from_secs(5);
 /// Bytes of a lane that are outside the budget: each second, and at once. A handshake fits.
 const FREE: (u32, u32) = (2000, 16_000);
 
+/// The same for all lanes together.
+const ALL_FREE: (u32, u32) = (64_000, 512_000);
+
 /// The lanes that wait share a queue of this length, but each may have some packets.
 const QUEUE_TIME: Duration = Duration::from_millis(200);
 const LANE_LEAST: usize = 4 * LARGEST_PACKET as usize;
@@ -66,6 +69,7 @@ struct Circuit {
 #[derive(Debug)]
 pub(super) struct Relay {
     budget: Option<Rate>,
+    free: Allowance,
     circuits: BTreeMap<u64, Circuit>,
     /// Lanes in which packets wait, the next one first.
     turns: VecDeque<(u64, usize)>,
@@ -79,7 +83,15 @@ impl Relay {
     /// One that passes on so many bytes a second; with 0 it makes no circuits.
     pub(super) fn new(per_second: u64) -> Self {
         let budget = (per_second > 0).then(|| Rate::new(per_second));
-        Self { budget, circuits: BTreeMap::new(), turns: VecDeque::new(), waiting: 0, bytes: 0, drops: 0 }
+        Self {
+            budget,
+            free: Allowance::new(ALL_FREE, Instant::now()),
+            circuits: BTreeMap::new(),
+            turns: VecDeque::new(),
+            waiting: 0,
+            bytes: 0,
+            drops: 0,
+        }
     }
 
     /// The circuit between two ends, of which the first asks. A new one gets the number `fresh`.
@@ -130,7 +142,9 @@ impl Relay {
         if is_in_budget {
             budget.turn(packets.len(), now);
         }
-        if is_in_budget || (lane.queue.is_empty() && lane.free.take(packets.len(), now)) {
+        if is_in_budget
+            || (lane.queue.is_empty() && lane.free.take(packets.len(), now) && self.free.take(packets.len(), now))
+        {
             self.bytes += packets.len() as u64;
             return Some(lane.hop);
         }
@@ -210,6 +224,16 @@ mod tests {
         assert!(relay.drops > 0 && (1..=LANE_LEAST).contains(&relay.waiting));
         relay.sweep(Duration::from_secs(60), |end| end.key.0[0] != 2, now);
         assert_eq!((relay.take(7, end(1, 1).1.address, &[0], 1, now), relay.due(now), relay.waiting), (None, None, 0));
+    }
+
+    #[test]
+    fn many_circuits_are_no_way_around_the_budget() {
+        let (mut relay, now) = (Relay::new(1000), Instant::now());
+        for port in 1..500 {
+            let circuit = relay.open([end(1, port), end(2, 1)], port.into(), now).unwrap();
+            relay.take(circuit, end(1, port).1.address, &[0; 12_000], 1200, now);
+        }
+        assert!(relay.bytes < 600_000, "{}", relay.bytes);
     }
 
     #[test]

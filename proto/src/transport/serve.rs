@@ -37,6 +37,9 @@ async fn requests(shared: Arc<Shared>, link: Arc<Link>) {
     };
     tracing::debug!(peer = ?link.caller.key, %reason, "connection ended");
     shared.pool().remove(&link);
+    if matches!(reason, quinn::ConnectionError::ApplicationClosed(close) if close.error_code == close_code::STOPPING) {
+        shared.close_relayed_by(link.hop().address);
+    }
 }
 
 async fn datagrams(shared: Arc<Shared>, link: Arc<Link>) {

@@ -166,7 +166,23 @@ impl Shared {
 
     /// Dials in the background and tells the pool.
     pub(super) fn start_dial(self: &Arc<Self>, peer: Peer) {
-        let (shared, directions) = (self.clone(), self.directions(peer.key));
+        let directions = self.directions(peer.key);
+        self.start_dial_by(peer, directions);
+    }
+
+    /// The same for a go-between, if that is due. Only those that are connected are asked for it in turn: so no dial sets
+    /// off another without end.
+    pub(super) fn approach_go_between(self: &Arc<Self>, peer: &Peer) {
+        let next = self.pool().next(peer, Instant::now());
+        if matches!(next, super::pool::Next::Dial(_)) {
+            let mut directions = self.directions(peer.key);
+            directions.go_betweens.retain(|between| self.pool().direct(between.key).is_some());
+            self.start_dial_by(peer.clone(), directions);
+        }
+    }
+
+    fn start_dial_by(self: &Arc<Self>, peer: Peer, directions: Directions) {
+        let shared = self.clone();
         if directions.is_hidden && directions.is_up {
             self.pool().expect_detour(peer.key);
         }
@@ -197,6 +213,17 @@ impl Shared {
         let directions = self.directions(key);
         let dialled = self.dial(&Peer { key, addresses: directions.addresses.clone() }, &directions, false).await;
         tracing::debug!(peer = ?key, direct = dialled.is_ok(), "a way without a relay was tried");
+    }
+
+    /// Ends the connections that went through a process which has stopped.
+    pub(super) fn close_relayed_by(&self, gone: SocketAddr) {
+        let relayed: Vec<Arc<Link>> = self.pool().open().filter(|link| link.caller.is_relayed()).cloned().collect();
+        for link in relayed {
+            let route = locked(&self.switch.routes).behind(link.caller.address);
+            if route.is_some_and(|(relay, _)| relay.address == gone) {
+                link.connection.close(super::close_code::UNUSED, b"its relay has stopped");
+            }
+        }
     }
 
     /// A number that nobody can guess, and not 0.
