@@ -87,11 +87,13 @@ pub(super) async fn connect(shared: &Arc<Shared>, peer: &Peer, end: Instant) -> 
         }
     };
     let mut state = shared.state.subscribe();
+    // The guard goes at once: to read the state again while it is held would deadlock with a writer.
+    let closing = async { drop(state.wait_for(|state| *state != State::Open).await) };
     let dialled = tokio::select! {
         biased;
         dialled = timeout_at(end, dial.wait_for(Option::is_some)) => dialled,
         // Whoever is not there yet is not waited for at the end.
-        _ = state.wait_for(|state| *state != State::Open) => {
+        () = closing => {
             return Err(shared.stopped().unwrap_or(CallError::Stopped("it is closing")));
         }
     };

@@ -249,3 +249,28 @@ async fn packets_grow_where_the_path_and_both_sides_let_them() {
     let [to, from] = [(&a, &brief), (&brief, &a)].map(|(one, other)| one.endpoint.mtu(other.endpoint.public_key()));
     assert_eq!((to, from), (Some(SMALLEST_PACKET), Some(SMALLEST_PACKET)));
 }
+
+/// A thread that reads the endpoint's state twice over stands still if another wants to change it in between.
+#[test]
+fn calls_that_wait_for_a_dial_end_while_another_thread_ends_the_endpoint() {
+    let (done, is_done) = std::sync::mpsc::channel();
+    let round = async || {
+        let (rig, mute) = (Rig::node(1), std::net::UdpSocket::bind("127.0.0.1:0").unwrap());
+        let peer = Peer { key: crate::key::PublicKey([2; 32]), addresses: vec![mute.local_addr().unwrap()] };
+        let mut calls = join_all((0..2000).map(|_| rig.endpoint.call(&peer, get(1), Vec::new(), patience())));
+        tokio::time::timeout(Duration::from_millis(50), &mut calls).await.unwrap_err();
+        let (endpoint, (go_on, _waiting)) = (rig.endpoint.clone(), tokio::sync::oneshot::channel::<()>());
+        std::thread::spawn(move || {
+            while !go_on.is_closed() {
+                endpoint.abort();
+            }
+        });
+        assert!(calls.await.iter().all(Result::is_err));
+    };
+    std::thread::spawn(move || {
+        let runtime = tokio::runtime::Runtime::new().unwrap();
+        (0..20).for_each(|_| runtime.block_on(round()));
+        done.send(()).unwrap();
+    });
+    is_done.recv_timeout(Duration::from_secs(60)).unwrap();
+}
