@@ -782,14 +782,17 @@ fn what_is_lost_of_a_snapshots_names_keeps_nothing_else_from_coming_back() {
     cluster.node(["fsck", &data, "--repair"], None, &Settings::default()).unwrap();
     cluster.start(0).unwrap();
 
-    run(&["check"]).fails(DAMAGED, &["snapshot", "cannot be read", "it is lost"]).unwrap();
+    run(&["check"]).fails(DAMAGED, &["snapshot", "cannot be read", "that is lost"]).unwrap();
     run(&["restore", "--target", part.to_str().unwrap()]).fails(PARTLY, &["left out"]).unwrap();
     let restored = |target: &Path| described(&target.join(folder.strip_prefix("/").unwrap()));
     assert!((2..400).contains(&restored(&part).len()));
     assert!(backup().err.contains("are stored anew"));
     run(&["restore", "--target", all.to_str().unwrap()]).ok().unwrap();
     assert_eq!(restored(&all), described(&folder));
-    run(&["prune"]).fails(DAMAGED, &["it is lost"]).unwrap();
+    let refused = run(&["prune"]);
+    let lost = refused.err.split("--accept-loss ").last().unwrap().split('\'').next().unwrap().to_string();
+    refused.fails(DAMAGED, &["nothing was pruned"]).unwrap();
+    run(&["prune", "--accept-loss", &lost]).ok().unwrap();
     run(&["prune"]).ok().unwrap();
     run(&["check"]).ok().unwrap();
 }

@@ -131,10 +131,16 @@ impl Setup {
                 self.world.nodes.values().map(|(_, fake)| fake.state().shards.keys().copied().collect::<Vec<_>>());
             held.flatten().map(|(stripe, _)| stripe).collect()
         };
-        let before = stripes();
+        let heads = || self.replica(0).heads().iter().map(SignedHead::id).collect::<Vec<_>>();
+        let (before, held, over) = (stripes(), heads(), Instant::now() + PATIENCE);
         self.set([Fault::None, Fault::HeadsRefused, Fault::HeadsRefused]);
         let error = commit().await;
         assert!(matches!(error, SessionError::Head(WriteHeadError::Refused(_))), "{error}");
+        // Two refusals end the commit, while the third call may still be on its way.
+        while heads() == held {
+            assert!(Instant::now() < over, "the first replica has not taken it");
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
         stripes().difference(&before).copied().collect()
     }
 
@@ -159,7 +165,7 @@ impl Setup {
         let (device, _home) = Self::device(&self.world, 9).await;
         self.device = device;
         // While most nodes do not follow the sweep, it may have been acknowledged.
-        self.try_put("x").await.unwrap_err();
+        assert!(self.try_put("x").await.is_err(), "committed: {:?}", self.names().await);
         self.world.nodes.values().for_each(|(_, fake)| fake.state().sweep = Some(acknowledged));
         self.put("z").await;
         self.comes_to_hold(left).await;
