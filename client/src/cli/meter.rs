@@ -309,7 +309,6 @@ impl Meter {
     }
 
     /// So many are done.
-    #[cfg(feature = "embedded")]
     pub(crate) fn set(&self, position: u64) {
         self.bar.set_position(position);
     }
