@@ -7,7 +7,6 @@ mod checking;
 mod coding;
 mod commit;
 mod devices;
-mod durable;
 mod ending;
 pub mod error;
 mod everything;

@@ -25,6 +25,7 @@ use bytes::Bytes;
 use clap::{Args, Subcommand};
 use futures_util::future::LocalBoxFuture;
 use potluck_proto::clocks;
+use potluck_proto::durable;
 use potluck_proto::id::{ClusterId, NodeId};
 use potluck_proto::invite::InviteToken;
 use potluck_proto::member::MemberTable;
@@ -40,7 +41,7 @@ use crate::join::{Wish, find_again, join, why};
 use crate::node::{Ended, LISTENING, Node, Parts, bind_udp, system_clock};
 use crate::page::status_json;
 use crate::store::segments::disk::STORE_FOLDER;
-use crate::{durable, identity, log, owner, reach, zone};
+use crate::{identity, log, owner, reach, zone};
 use potluck_proto::human::{Address, ByteSize, Span, many, rough};
 use which::Which;
 

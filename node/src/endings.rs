@@ -11,13 +11,13 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use potluck_proto::durable;
 use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
 use potluck_proto::ending::READ_ONLY;
 use potluck_proto::id::{StripeId, VaultId};
 use potluck_proto::member::MemberTable;
 use tokio::sync::watch;
 
-use crate::durable;
 use crate::node::Core;
 use crate::repair::rebuild::pace;
 use crate::store::{Held, StoreError, VaultTag};

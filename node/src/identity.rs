@@ -8,10 +8,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use potluck_proto::cert::MemberCert;
+use potluck_proto::durable;
 use potluck_proto::id::{ClusterId, NodeId};
 use potluck_proto::key::SecretKey;
-
-use crate::durable;
 
 const NODE_KEY: &str = "node.key";
 const CLUSTER_KEY: &str = "cluster.key";
@@ -92,6 +91,7 @@ impl Identity {
     pub fn open(folder: &Path) -> Result<(Self, FolderLock), IdentityError> {
         let (key, cert) = operator(folder)?;
         let lock = lock(folder)?;
+        durable::remove_drafts(folder);
         let cluster_key = read_key(&folder.join(CLUSTER_KEY))?;
         Ok((Self { folder: folder.into(), key, cert, cluster_key }, lock))
     }

@@ -9,13 +9,13 @@ use std::fs;
 use std::io;
 use std::path::Path;
 
+use potluck_proto::durable;
 use potluck_proto::id::{ClusterId, VaultId};
 use potluck_proto::member::MemberTable;
 use potluck_proto::replica::Replica;
 use potluck_proto::wire;
 use prost::Message;
 
-use crate::durable;
 use crate::join::TABLE;
 use crate::store::StoreError;
 use crate::store::segments::SegmentStore;

@@ -11,14 +11,13 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use potluck_proto::cert::MemberCert;
+use potluck_proto::durable;
 use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
 use potluck_proto::id::Digest;
 use potluck_proto::invite::{InviteKind, SECRET_LEN};
 use potluck_proto::key::PublicKey;
 use potluck_proto::quorum::HEAD_REPLICAS_LIMIT;
 use potluck_proto::wire::{self, Code};
-
-use crate::durable;
 
 /// Newest format version of the invites' file.
 const VERSION: u16 = 1;

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use potluck_proto::cert::MemberCert;
+use potluck_proto::durable;
 use potluck_proto::id::NodeId;
 use potluck_proto::invite::{InviteKind, InviteToken};
 use potluck_proto::key::SecretKey;
@@ -17,7 +18,6 @@ use potluck_proto::transport::{CallError, Endpoint, Limits, Peer};
 use potluck_proto::wire::{self, Code, reply, request};
 use prost::Message;
 
-use crate::durable;
 use crate::gate::StrangerGate;
 use crate::identity::{self, Identity, IdentityError};
 use crate::node::{Bind, system_clock};

@@ -6,7 +6,6 @@ mod beacon;
 pub mod capacity;
 pub mod cli;
 pub mod config;
-pub mod durable;
 pub mod endings;
 pub mod gate;
 pub mod heads;

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use potluck_proto::durable;
 use potluck_proto::id::{NodeId, StripeId};
 use potluck_proto::member::{MemberRecord, MemberTable, Standing};
 use potluck_proto::transport::{BindError, Endpoint, Executor, Rate};
@@ -52,7 +53,7 @@ use crate::store::segments::SegmentStore;
 use crate::store::segments::disk::STORE_FOLDER;
 use crate::store::segments::table::Table;
 use crate::sweeps::{self, Sweeps};
-use crate::{WallClock, beacon, durable, import, trash, upkeep};
+use crate::{WallClock, beacon, import, trash, upkeep};
 
 pub use self::parts::{Bind, OpenStore, Parts, TRACES, bind_udp, log_store, system_clock};
 pub(crate) use self::parts::{fresh_store, has_store};

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use potluck_proto::durable;
 use potluck_proto::encoding::{Decoder, Encoder};
 use potluck_proto::id::VaultId;
 use potluck_proto::short::Reason;
@@ -11,7 +12,6 @@ use potluck_proto::{scheme, wire};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::durable;
 use crate::metrics::label::{Direction, FoundBy, HeadState, Loop, PeerTrust, StoreBytes, StripeState};
 use crate::node::Core;
 use crate::repair::rebuild;

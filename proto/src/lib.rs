@@ -1,7 +1,7 @@
 //! What Potluck's nodes and clients share.
 //!
 //! Everything here is pure, a function of its arguments without clock, disk or socket, except [`transport`], the QUIC
-//! endpoint. Nothing here depends on the node or on the client.
+//! endpoint, and [`durable`], which writes small files. Nothing here depends on the node or on the client.
 
 pub mod assignment;
 pub mod blocks;
@@ -9,6 +9,7 @@ pub mod buffers;
 pub mod cert;
 pub mod clocks;
 pub mod codec;
+pub mod durable;
 pub mod encoding;
 pub mod ending;
 pub mod head;

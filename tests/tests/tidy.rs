@@ -83,10 +83,12 @@ const RULES: [Rule; 11] = [
         let ours = text.names("potluck_node") || text.names("potluck::") || text.names("potluck_tests");
         text.is_rust() && text.under(&["proto/"]) && ours
     }),
-    ("proto is pure but for its transport", |text| {
+    ("proto is pure but for its transport and durable files", |text| {
         let impure =
             ["tokio::", "std::fs", "SystemTime::now", "Instant::now", "UdpSocket", "TcpStream", "thread::spawn"];
-        let pure = text.under(&["proto/src/"]) && !text.under(&["proto/src/transport"]) && !text.is_test();
+        let pure = text.under(&["proto/src/"])
+            && !text.under(&["proto/src/transport", "proto/src/durable.rs"])
+            && !text.is_test();
         text.is_rust() && pure && impure.iter().any(|word| text.names(word))
     }),
     ("the node never imports the client", |text| {

@@ -5,9 +5,6 @@
 mod reading;
 
 use std::fmt::Write as _;
-use std::fs::{File, Permissions};
-use std::io::Write as _;
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command as Process;
 use std::sync::Arc;
@@ -16,6 +13,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::Context as _;
 use clap::Args;
+use potluck_proto::durable;
 use potluck_proto::human::Span;
 
 use super::context::Context;
@@ -318,14 +316,8 @@ fn write_metrics(path: &Path, done: &[Done]) -> std::io::Result<()> {
         "How long each step took",
         of(|done| done.took.as_secs_f64().to_string()),
     );
-    // Whoever reads it sees the old one or the new one.
-    let beside = path.with_extension("potluck-new");
-    let _ = std::fs::remove_file(&beside);
-    let mut file = File::create_new(&beside)?;
-    file.write_all(text.as_bytes())?;
-    // The collector is another user, whatever this one's umask says. Some file systems have no modes.
-    let _ = file.set_permissions(Permissions::from_mode(0o644));
-    std::fs::rename(&beside, path)
+    // The collector runs as another user.
+    durable::publish(path, text.as_bytes())
 }
 
 pub(super) fn schedule(wish: Schedule, options: &Options, screen: &Screen) -> anyhow::Result<u8> {

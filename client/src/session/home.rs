@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use potluck_proto::cert::{DeviceCert, VaultCert};
+use potluck_proto::durable;
 use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
 use potluck_proto::head::VersionVector;
 use potluck_proto::id::{ClusterId, VaultId};
@@ -19,7 +20,6 @@ use potluck_proto::stripe::Scheme;
 use potluck_proto::text::{Text, TextError, bare, complaint, excerpt, in_home, same_name};
 use serde::{Deserialize, Serialize};
 
-use super::durable;
 use crate::vault::sheet::SheetNode;
 
 /// Environment variable that names the home folder.

@@ -10,6 +10,7 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use potluck_proto::durable;
 use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
 use potluck_proto::id::{ChunkId, Digest, ID_LEN, StripeId};
 use potluck_proto::sweep::Sweep;
@@ -125,7 +126,7 @@ impl Index {
     /// Begins an empty one in the place of whatever is there.
     pub(super) fn begin(path: &Path, keys: &VaultKeys, about: About) -> io::Result<Self> {
         let key = key_of(keys);
-        let mut file = super::durable::open_empty(path)?;
+        let mut file = durable::open_empty(path)?;
         file.write_all(&about.encode(&key))?;
         Ok(Self { file, key, places: Mutex::default() })
     }
@@ -138,7 +139,7 @@ impl Index {
             let mut new_path = path.as_os_str().to_owned();
             new_path.push(".new");
             let mut old = BufReader::new(File::open(path)?);
-            let mut new = BufWriter::new(super::durable::open_empty(new_path.as_ref())?);
+            let mut new = BufWriter::new(durable::open_empty(new_path.as_ref())?);
             let mut record = [0; RECORD];
             old.read_exact(&mut record)?;
             new.write_all(&about.encode(&key))?;

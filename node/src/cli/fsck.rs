@@ -13,9 +13,10 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail};
 use clap::Args;
 
+use potluck_proto::durable;
+
 use super::DONE;
 use super::store::{folder_of, not_opened};
-use crate::durable;
 use crate::node::system_clock;
 use crate::store::segments::check::{self, Depth, Report};
 use crate::store::segments::disk::{Disk, FolderDisk, INDEX_FOLDER};

@@ -12,11 +12,10 @@ use std::path::Path;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use potluck_proto::durable;
 use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
 use potluck_proto::id::NodeId;
 use tokio::time::Instant;
-
-use crate::durable;
 
 /// What an audit counts for after the next one: so the last twenty decide.
 const MEMORY: f64 = 0.95;

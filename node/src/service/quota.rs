@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use potluck_proto::cert::VaultCert;
+use potluck_proto::durable;
 use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
 use potluck_proto::id::{NodeId, StripeId, VaultId};
 use potluck_proto::stripe::{Scheme, SignedHeader};
@@ -20,7 +21,6 @@ use potluck_proto::wire::{self, Code};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-use crate::durable;
 use crate::node::Core;
 use crate::repair::holdings;
 use crate::repair::scores::Trust;

@@ -14,8 +14,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use potluck_proto::buffers::Pool;
+use potluck_proto::durable;
 
-use crate::durable;
 use crate::store::unbuffered;
 
 /// The folder of the store in a node's data folder.

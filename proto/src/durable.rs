@@ -1,0 +1,173 @@
+//! Small files that must survive a crash: written under another name, synced, renamed, and the folder synced.
+//!
+//! A reader finds the old contents or the new ones, never a mixture. Among several writers the last rename wins. A file
+//! that root makes in a user's folder goes to that user, so one command with `sudo` locks nobody out.
+
+use std::fs::{self, File, OpenOptions, Permissions};
+use std::hash::{BuildHasher, Hasher, RandomState};
+use std::io::{self, Write};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
+use std::path::Path;
+
+use rustix::fs::{Mode, OFlags};
+
+/// Replaces the contents of `path` durably. Only the file's owner can read it.
+///
+/// After an error the file has its old contents. If only the folder's sync failed it has the new ones, which a crash
+/// may take back.
+pub fn replace(path: &Path, contents: &[u8]) -> io::Result<()> {
+    replace_with(path, |file| file.write_all(contents))
+}
+
+/// As [`replace`], but every user can read the file, whatever the umask is.
+pub fn publish(path: &Path, contents: &[u8]) -> io::Result<()> {
+    replace_with(path, |file| {
+        // Some file systems have no modes.
+        let _ = file.set_permissions(Permissions::from_mode(0o644));
+        file.write_all(contents)
+    })
+}
+
+fn replace_with(path: &Path, write: impl FnOnce(&mut File) -> io::Result<()>) -> io::Result<()> {
+    // The name is random, as writers in different containers may have the same process number.
+    let mut draft = path.as_os_str().to_owned();
+    draft.push(format!(".{:016x}.new", RandomState::new().build_hasher().finish()));
+    let mut file = create(Path::new(&draft))?;
+    let written = write(&mut file).and_then(|()| file.sync_all()).and_then(|()| fs::rename(&draft, path));
+    if written.is_err() {
+        let _ = fs::remove_file(&draft);
+    }
+    written.and_then(|()| sync_folder(&path.with_file_name(".")))
+}
+
+/// Removes the half-written files that crashes have left in `folder`. The caller must be the folder's only writer.
+pub fn remove_drafts(folder: &Path) {
+    let is_draft = |name: &str| {
+        let random = name.strip_suffix(".new").and_then(|name| name.rsplit_once('.'));
+        random.is_some_and(|(_, random)| random.len() == 16 && random.bytes().all(|byte| byte.is_ascii_hexdigit()))
+    };
+    for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
+        if entry.file_name().to_str().is_some_and(is_draft) {
+            // One that stays only takes a little space.
+            let _ = fs::remove_file(entry.path());
+        }
+    }
+}
+
+/// Reads a file whole; `None` if there is none.
+pub fn read(path: &Path) -> io::Result<Option<Vec<u8>>> {
+    match fs::read(path) {
+        Ok(contents) => Ok(Some(contents)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+/// Opens a file to read and write it, and makes it where there is none.
+pub fn open(path: &Path) -> io::Result<File> {
+    match create(path) {
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
+            File::options().create(true).truncate(false).mode(0o600).read(true).write(true).open(path)
+        }
+        made => made,
+    }
+}
+
+/// As [`open`], and empties the file.
+pub fn open_empty(path: &Path) -> io::Result<File> {
+    open(path).and_then(|file| file.set_len(0).map(|()| file))
+}
+
+fn create(path: &Path) -> io::Result<File> {
+    let made = OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(path);
+    made.inspect(|file| hand_over(file, path))
+}
+
+/// Gives what root has just made to the owner of the folder around it, who could not use it otherwise.
+fn hand_over(made: &File, path: &Path) {
+    if rustix::process::geteuid().is_root()
+        && let Ok(around) = fs::metadata(path.with_file_name("."))
+        && around.uid() != 0
+    {
+        // Some file systems have no owners, and there nobody is locked out.
+        let _ = fchown(made, Some(around.uid()), Some(around.gid()));
+    }
+}
+
+/// Makes a vault's folder and those above it that are missing, open to their owner only. A vault that root sets up is
+/// root's, wherever it lies: its keys go to nobody else. The folders above it go to the user, who needs them too.
+pub fn make_folder(folder: &Path) -> io::Result<()> {
+    let make = |folder| fs::DirBuilder::new().recursive(true).mode(0o700).create(folder);
+    let is_missing = |above: &&Path| above.file_name().is_some() && !above.exists();
+    for above in folder.ancestors().skip(1).take_while(is_missing).collect::<Vec<_>>().into_iter().rev() {
+        make(above)?;
+        let made = rustix::fs::open(above, OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty())?;
+        hand_over(&made.into(), above);
+    }
+    make(folder)
+}
+
+/// Makes a folder's entries (creations, renames, removals) durable.
+pub fn sync_folder(folder: &Path) -> io::Result<()> {
+    File::open(folder)?.sync_all()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn replaces_and_reads() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("state");
+        assert_eq!(read(&path).unwrap(), None);
+        replace(&path, b"one").unwrap();
+        replace(&path, b"two").unwrap();
+        assert_eq!(read(&path).unwrap().unwrap(), b"two");
+        assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 1);
+    }
+
+    #[test]
+    fn many_writers_of_one_file_never_tear_it() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("state");
+        std::thread::scope(|scope| {
+            for writer in 0..8_u8 {
+                let path = &path;
+                scope.spawn(move || {
+                    for round in 0..20_usize {
+                        replace(path, &vec![writer; 10_000 * (1 + usize::from(writer)) + round]).unwrap();
+                        let found = read(path).unwrap().unwrap();
+                        let length = 10_000 * (1 + usize::from(found[0]));
+                        assert!((length..length + 20).contains(&found.len()), "{} bytes of {}", found.len(), found[0]);
+                        assert!(found.iter().all(|byte| *byte == found[0]), "two writers in one file");
+                    }
+                });
+            }
+        });
+        assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 1);
+    }
+
+    #[test]
+    fn a_failed_write_leaves_the_old_contents_alone() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("taken");
+        fs::create_dir(&path).unwrap();
+        fs::write(path.join("inside"), b"kept").unwrap();
+        assert!(replace(&path, b"new").is_err());
+        assert_eq!(fs::read(path.join("inside")).unwrap(), b"kept");
+        assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 1);
+    }
+
+    #[test]
+    fn only_drafts_are_removed() {
+        let folder = tempfile::tempdir().unwrap();
+        fs::write(folder.path().join("node.toml.new"), b"the operator's").unwrap();
+        let crashed = std::panic::catch_unwind(|| replace_with(&folder.path().join("state"), |_| panic!("a crash")));
+        assert!(crashed.is_err());
+        assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 2);
+        remove_drafts(folder.path());
+        let left: Vec<_> = fs::read_dir(folder.path()).unwrap().map(|entry| entry.unwrap().file_name()).collect();
+        assert_eq!(left, ["node.toml.new"]);
+    }
+}
