@@ -14,8 +14,8 @@ use rand::Rng as _;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
+use crate::core::Core;
 use crate::membership::exchange;
-use crate::node::Core;
 use crate::route::{Family, own_address, same_network};
 
 const SERVICE: &str = "_potluck._udp.local.";

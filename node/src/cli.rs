@@ -36,10 +36,12 @@ use potluck_proto::wire::{self, admin, reply, request};
 use rand::SeedableRng;
 
 use crate::config::{Config, ConfigArgs, FILE_NAME, LogFormat, Settings, path, variable};
+use crate::core::{Ended, LISTENING};
 use crate::gate::OperatorGate;
 use crate::join::{Wish, find_again, join, why};
-use crate::node::{Ended, LISTENING, Node, Parts, bind_udp, system_clock};
+use crate::node::Node;
 use crate::page::status_json;
+use crate::parts::{Parts, bind_udp, system_clock};
 use crate::store::segments::disk::STORE_FOLDER;
 use crate::{identity, log, owner, reach, zone};
 use potluck_proto::human::{Address, ByteSize, Span, many, rough};

@@ -18,7 +18,7 @@ use potluck_proto::id::{StripeId, VaultId};
 use potluck_proto::member::MemberTable;
 use tokio::sync::watch;
 
-use crate::node::Core;
+use crate::core::Core;
 use crate::repair::rebuild::pace;
 use crate::store::{Held, StoreError, VaultTag};
 

@@ -17,6 +17,10 @@ const CLUSTER_KEY: &str = "cluster.key";
 const MEMBER_CERT: &str = "member.cert";
 const LOCK: &str = "lock";
 
+/// The file with the member table as it was at joining or at the last good end: where others are found if the log does
+/// not say.
+pub(crate) const TABLE: &str = "table";
+
 /// Why the data folder is of no use. Nothing in it was changed.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {

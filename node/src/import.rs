@@ -16,7 +16,7 @@ use potluck_proto::replica::Replica;
 use potluck_proto::wire;
 use prost::Message;
 
-use crate::join::TABLE;
+use crate::identity::TABLE;
 use crate::store::StoreError;
 use crate::store::segments::SegmentStore;
 use crate::store::segments::format::Kind;

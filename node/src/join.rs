@@ -19,12 +19,8 @@ use potluck_proto::wire::{self, Code, reply, request};
 use prost::Message;
 
 use crate::gate::StrangerGate;
-use crate::identity::{self, Identity, IdentityError};
-use crate::node::{Bind, system_clock};
-
-/// The file with the member table as it was at joining or at the last good end: where others are found if the log does
-/// not say.
-pub(crate) const TABLE: &str = "table";
+use crate::identity::{self, Identity, IdentityError, TABLE};
+use crate::parts::{Bind, system_clock};
 
 /// How long the inviter may take.
 const DEADLINE: Duration = Duration::from_secs(20);

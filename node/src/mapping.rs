@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep};
 use self::lease::{Lease, Wish};
 pub use self::state::{Failure, Protocol, State};
 use crate::config::Config;
-use crate::node::Core;
+use crate::core::Core;
 use crate::route::{Family, Route};
 
 /// Time between two looks at whether the machine is in another network.

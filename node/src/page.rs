@@ -7,8 +7,8 @@ use bytes::Bytes;
 use potluck_proto::id::NodeId;
 use potluck_proto::wire;
 
+use crate::core::Core;
 use crate::http::Page;
-use crate::node::Core;
 use crate::store::segments::recovery::Progress;
 use crate::{reach, upkeep};
 

@@ -18,9 +18,9 @@ use tokio::time::{Instant, sleep};
 
 use self::verdict::Facts;
 pub(crate) use self::verdict::{json, told};
+use crate::core::Core;
 use crate::membership::View;
 use crate::membership::outside::routers_address;
-use crate::node::Core;
 use crate::route::Family;
 
 /// Time between two looks at the connections that are kept.

@@ -17,9 +17,9 @@ use potluck_proto::transport::{Answer, Caller, Gate as _, Role, Service};
 use potluck_proto::wire::{self, Code, reply, request};
 use tokio::time::Instant;
 
+use crate::core::Core;
 use crate::membership::exchange;
 use crate::metrics::label::{Call, Direction};
-use crate::node::Core;
 
 /// Answers calls for one node, as long as that is there: its endpoint has this, and is a part of it.
 pub struct NodeService(pub Weak<Core>);

@@ -25,9 +25,9 @@ use tokio::time::Instant;
 
 use self::claims::Claims;
 pub use self::claims::check_named;
+use crate::core::Core;
 use crate::membership::View;
 use crate::metrics::label::Loop;
-use crate::node::Core;
 use crate::repair::rebuild::pace;
 use crate::store::segments::SegmentStore;
 use crate::store::segments::format::Kind;

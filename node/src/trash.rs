@@ -13,8 +13,8 @@ use potluck_proto::id::StripeId;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use crate::core::Core;
 use crate::metrics::label::Loop;
-use crate::node::Core;
 use crate::repair::{holdings, rebuild};
 use crate::store::{ShardKey, StoreError};
 

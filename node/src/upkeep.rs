@@ -12,8 +12,8 @@ use potluck_proto::{scheme, wire};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use crate::core::Core;
 use crate::metrics::label::{Direction, FoundBy, HeadState, Loop, PeerTrust, StoreBytes, StripeState};
-use crate::node::Core;
 use crate::repair::rebuild;
 use crate::store::segments::compaction::Step;
 use crate::store::segments::format::Kind;

@@ -7,8 +7,9 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use foca::{Codec as _, PostcardCodec};
+use potluck_node::core::{Core, Ended};
 use potluck_node::membership::swim::Life;
-use potluck_node::node::{Core, Ended, Node};
+use potluck_node::node::Node;
 use potluck_proto::id::{Digest, NodeId};
 use potluck_proto::member::Standing;
 use potluck_proto::stripe::Scheme;

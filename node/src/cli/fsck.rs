@@ -17,7 +17,7 @@ use potluck_proto::durable;
 
 use super::DONE;
 use super::store::{folder_of, not_opened};
-use crate::node::system_clock;
+use crate::parts::system_clock;
 use crate::store::segments::check::{self, Depth, Report};
 use crate::store::segments::disk::{Disk, FolderDisk, INDEX_FOLDER};
 

@@ -13,8 +13,8 @@ use potluck_proto::text::bare;
 use potluck_proto::wire::{self, admin, reply, request};
 
 use super::{DONE, Operator, Own};
+use crate::core::running_ms;
 use crate::endings::Endings;
-use crate::node::running_ms;
 
 /// Options of `vaults`.
 #[derive(Debug, Args)]

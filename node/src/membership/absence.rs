@@ -15,7 +15,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::View;
-use crate::node::Core;
+use crate::core::Core;
 use crate::repair::scores::Absence;
 
 /// Time between two looks.

@@ -16,7 +16,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::pace::Pace;
-use crate::node::{Core, Ended, Renewal};
+use crate::core::{Core, Ended, Renewal};
 
 /// In the first moments after a start, the others may tell of a newer record that this folder knew nothing of, since it
 /// was restored from an older copy. Once that record is outdone, only a process that runs can make another.

@@ -17,9 +17,9 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::{holdings, rebuild};
+use crate::core::Core;
 use crate::membership::View;
 use crate::metrics::label::{AuditResult, Loop};
-use crate::node::Core;
 
 /// Time in which each shard is challenged once. No whole number of days: whoever is switched off each night would never have some of his
 /// shards challenged. So there are four turns, each at another time of day, in the two weeks after which each shard shall have been.

@@ -14,8 +14,8 @@ use super::holdings::Holdings;
 use super::inventory::Inventory;
 use super::plan::{self, StripeFacts};
 use super::rebuild::{self, Sent};
+use crate::core::{Core, Renewal};
 use crate::membership::{View, exchange};
-use crate::node::{Core, Renewal};
 
 /// Nodes that a shard is offered to in one round. What all of them refuse is refused by others too, as of a vault that has used up its quota.
 const TRIES: usize = 3;

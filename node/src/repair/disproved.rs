@@ -11,9 +11,9 @@ use potluck_proto::id::{NodeId, StripeId};
 
 use super::holdings::Holdings;
 use super::rebuild;
+use crate::core::Core;
 use crate::membership::View;
 use crate::metrics::label::AuditResult;
-use crate::node::Core;
 
 /// Stripes of which something is remembered. What is claimed of further ones counts.
 const REMEMBERED: usize = 65_536;

@@ -16,8 +16,8 @@ use tokio::time::Instant;
 
 use super::inventory::Inventory;
 use super::plan::StripeFacts;
+use crate::core::Core;
 use crate::membership::View;
-use crate::node::Core;
 use crate::store::segments::LINEAGE_LEN;
 use crate::store::{ShardState, VaultTag};
 

@@ -26,9 +26,9 @@ use super::patience::{background_cost, shard_cost, stretch};
 use super::plan::{Condition, Plan, Step};
 use super::refusals::Refused;
 use super::scores::Trust;
+use crate::core::Core;
 use crate::membership::View;
 use crate::metrics::label::AuditResult;
-use crate::node::Core;
 use crate::store::{Check, ShardKey, ShardState, StoreError, VaultTag};
 
 /// Stripes of which shards are fetched at once: each holds at most 16 MiB of them.

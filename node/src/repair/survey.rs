@@ -25,9 +25,9 @@ use super::plan::{Condition, Surplus, surplus};
 use super::rebuild::{self, Sent, live_indices};
 use super::scores::Trust;
 use super::telling;
+use crate::core::Core;
 use crate::membership::View;
 use crate::metrics::label::Loop;
-use crate::node::Core;
 
 /// Stripes asked for in one batch: bounds the memory of a round whatever the node holds.
 const BATCH: usize = 1024;

@@ -12,8 +12,8 @@ use potluck_proto::wire::{self, request};
 
 use super::holdings::{ASK_DEADLINE, ASKED_AT_ONCE, Holdings, likely};
 use super::inventory::Inventory;
+use crate::core::Core;
 use crate::membership::View;
-use crate::node::Core;
 
 /// Tells those who hold stripes, or should, which nodes hold other shards of them than before: what they remember is not true any more,
 /// nor is what this node does.

@@ -17,10 +17,10 @@ use potluck_proto::transport::{Caller, Role};
 use potluck_proto::wire::{self, Code, admin, reply, request};
 use rand::Rng;
 
+use crate::core::Core;
 use crate::identity;
 use crate::invites::usual_limit;
 use crate::join::why;
-use crate::node::Core;
 use crate::{reach, zone};
 
 /// How long a member waits for the inviter to which it forwards.

@@ -21,7 +21,7 @@ use potluck_proto::wire::{self, Code};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-use crate::node::Core;
+use crate::core::Core;
 use crate::repair::holdings;
 use crate::repair::scores::Trust;
 use crate::store::ShardState;

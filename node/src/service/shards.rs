@@ -13,8 +13,8 @@ use potluck_proto::transport::{Answer, Caller, Role};
 use potluck_proto::wire::{self, Code, reply};
 
 use super::{device_of, quota};
+use crate::core::Core;
 use crate::metrics::label::FoundBy;
-use crate::node::Core;
 use crate::repair::rebuild::live_indices;
 use crate::store::segments::SegmentStore;
 use crate::store::{Check, Held, ShardKey, ShardRead, ShardState, StoreError};

@@ -14,7 +14,8 @@ use rand::rngs::StdRng;
 
 use crate::config::{HttpAddress, Settings};
 use crate::identity;
-use crate::node::{Node, Parts};
+use crate::node::Node;
+use crate::parts::Parts;
 use crate::store::ShardKey;
 use crate::store::segments::SegmentStore;
 use crate::store::segments::disk::faults::{Faults, FaultyDisk};
@@ -305,7 +306,7 @@ async fn the_trash_sets_the_running_time_only_where_that_is_lost() {
             store.put(&header, 0, &data, &blocks::hash_shard(&data).1, 0).unwrap();
             store.trash(ShardKey { stripe: header.id(), index: 0 }, 6 * DAY_MS).unwrap();
             if let Some(running_ms) = written {
-                std::fs::write(folder.path().join(crate::node::RUNNING), running_ms.to_le_bytes()).unwrap();
+                std::fs::write(folder.path().join(crate::core::RUNNING), running_ms.to_le_bytes()).unwrap();
             }
         };
         let node = node_with(folder.path(), fill).await;

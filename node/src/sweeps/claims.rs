@@ -13,7 +13,7 @@ use potluck_proto::wire::{self, Code};
 use tokio::time::Instant;
 
 use super::agreed;
-use crate::node::Core;
+use crate::core::Core;
 
 /// How far a device may be ahead of the newest sweep that heads agree on. A device that prunes names the next one
 /// before any head does, and another prune may come in the time for which an answer is remembered.

@@ -7,7 +7,7 @@ use anyhow::{Context, bail};
 
 use super::refuse_strangers;
 use crate::identity;
-use crate::node::{fresh_store, has_store};
+use crate::parts::{fresh_store, has_store};
 use crate::store::segments::disk::{Disk, FolderDisk, STORE_FOLDER};
 use crate::store::segments::recovery::{self, Progress};
 use crate::store::segments::table::Table;

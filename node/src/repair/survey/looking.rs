@@ -9,8 +9,8 @@ use potluck_proto::short::Reason;
 use tokio::time::Instant;
 
 use super::memory::{Lacking, Memory};
+use crate::core::Core;
 use crate::membership::View;
-use crate::node::Core;
 use crate::repair::disproved;
 use crate::repair::holdings::{Holdings, ask_about, ask_evicted, likely, suppose};
 use crate::repair::inventory::Judgement;

@@ -9,8 +9,8 @@ use tokio::time::Instant;
 
 use super::looking::Purpose;
 use super::shedding::Shedding;
+use crate::core::Core;
 use crate::membership::View;
-use crate::node::Core;
 use crate::repair::holdings::{ask_each, likely};
 use crate::repair::inventory::{Inventory, Judgement};
 use crate::repair::newcomers::Newcomers;

@@ -10,6 +10,7 @@ use rand::TryRng;
 
 use crate::WallClock;
 use crate::config::Config;
+use crate::core::{LISTENING, RUNNING};
 use crate::route::bindable;
 use crate::store::StoreError;
 use crate::store::segments::disk::{Disk, FolderDisk, INDEX_FOLDER, STORE_FOLDER};
@@ -58,7 +59,7 @@ pub fn log_store() -> OpenStore {
 }
 
 /// Files of a data folder that a node writes only once it has a store.
-pub const TRACES: [&str; 6] = ["running", super::LISTENING, "scrub", "peers", "capacity", "invites"];
+pub const TRACES: [&str; 6] = [RUNNING, LISTENING, "scrub", "peers", "capacity", "invites"];
 
 /// An error if the node has run before and its store is not there: most likely its disk is not mounted, and a new store
 /// would have the other nodes rebuild all that it holds onto the disk below.
