@@ -40,14 +40,17 @@ pub(super) async fn measure(open: SocketAddr, hidden: SocketAddr, bytes: u64) ->
         calls.buffer_unordered(SHARDS).try_for_each(async |_| Ok(())).await?;
         Ok(rate((count * SHARD) as u64, began.elapsed()))
     };
+    // A hidden node's record names an address at which nothing answers.
+    let router = std::net::UdpSocket::bind((Ipv4Addr::LOCALHOST, 0))?;
+    let closed = [router.local_addr()?];
     let mut turns = Vec::new();
     for _ in 0..TURNS {
         let raw = tokio::task::spawn_blocking(move || quic::measure(Direction::Get, bytes)).await??;
         turns.push([
             rate(bytes, raw.time),
             fetch(&direct, &[hidden]).await?,
-            fetch(&punched, &[]).await?,
-            fetch(&relayed, &[]).await?,
+            fetch(&punched, &closed).await?,
+            fetch(&relayed, &closed).await?,
         ]);
     }
     ensure!(relayed.is_relayed(key) && !punched.is_relayed(key), "the connections took other ways");
