@@ -7,12 +7,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use bytes::Bytes;
 use potluck_proto::durable;
 use potluck_proto::id::{NodeId, StripeId};
 use potluck_proto::member::{MemberRecord, Standing};
-use potluck_proto::transport::{Endpoint, Executor, Rate};
-use potluck_proto::wire;
+use potluck_proto::transport::{Endpoint, Executor, Rate, Witness};
 use prost::Message;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -28,16 +26,16 @@ use crate::heads::Heads;
 use crate::identity::{Identity, TABLE};
 use crate::invites::Invites;
 use crate::mapping::Mapping;
-use crate::membership::swim::SwimHandle;
+use crate::membership::handle::SwimHandle;
 use crate::membership::{Membership, View};
 use crate::metrics::Metrics;
 use crate::metrics::label::FoundBy;
-use crate::reach::{self, Reach};
+use crate::quota::Quotas;
 use crate::repair::disproved::Disproved;
+use crate::repair::patience::background_cost;
 use crate::repair::refusals::Refusals;
-use crate::repair::scores::{Scores, Trust};
+use crate::repair::scores::Scores;
 use crate::repair::tally::Tally;
-use crate::service::quota::Quotas;
 use crate::store::segments::SegmentStore;
 use crate::store::segments::disk::STORE_FOLDER;
 use crate::store::segments::table::Table;
@@ -141,8 +139,6 @@ pub struct Core {
     pub swim: SwimHandle,
     /// The network.
     pub endpoint: Endpoint,
-    /// How others get through to it.
-    pub reach: Reach,
     /// The port that the router opens.
     pub mapping: Mapping,
     /// Disk and CPU work.
@@ -177,6 +173,7 @@ pub struct Core {
     pub clock: WallClock,
     /// Where the HTTP page is.
     pub http: Option<SocketAddr>,
+    witnesses: Mutex<Vec<Witness>>,
     surveyed: Mutex<Option<Surveyed>>,
     announced: Mutex<Option<Announced>>,
     /// Why this process is to end.
@@ -193,11 +190,11 @@ pub struct Core {
 }
 
 /// The last survey of all stripes.
-struct Surveyed {
-    tally: Tally,
+pub(crate) struct Surveyed {
+    pub(crate) tally: Tally,
     /// Who was up when it began.
-    up: BTreeSet<NodeId>,
-    ended: Instant,
+    pub(crate) up: BTreeSet<NodeId>,
+    pub(crate) ended: Instant,
 }
 
 /// The parts of a [`Core`] that a starting node opens first.
@@ -235,7 +232,7 @@ impl Core {
             membership,
             swim,
             endpoint,
-            reach: Reach::default(),
+            witnesses: Mutex::default(),
             executor,
             sweeps: Sweeps::open(store.clone()),
             store,
@@ -293,6 +290,17 @@ impl Core {
         Some(self.uptime().saturating_sub(Duration::from_millis(served)))
     }
 
+    /// Waits until `bytes` fit into the background budget. All loops share it, and it shrinks while clients are served.
+    pub(crate) async fn pace(&self, bytes: usize) {
+        self.pace_for(bytes, false).await;
+    }
+
+    /// As [`Core::pace`]. `urgent` work yields less to clients: a stripe has few shards left, or this node is leaving.
+    pub(crate) async fn pace_for(&self, bytes: usize, urgent: bool) {
+        let cost = background_cost(bytes, self.since_client(), urgent);
+        tokio::time::sleep_until(self.budget.turn(cost, Instant::now())).await;
+    }
+
     /// Milliseconds that the node has run in all: the clock by which the trash is emptied.
     #[must_use]
     pub fn running_ms(&self) -> u64 {
@@ -322,7 +330,12 @@ impl Core {
         *self.surveyed() = Some(Surveyed { tally, up, ended: Instant::now() });
     }
 
-    fn surveyed(&self) -> MutexGuard<'_, Option<Surveyed>> {
+    /// The findings of the members that last tried to reach this node.
+    pub(crate) fn witnesses(&self) -> MutexGuard<'_, Vec<Witness>> {
+        self.witnesses.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn surveyed(&self) -> MutexGuard<'_, Option<Surveyed>> {
         self.surveyed.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -418,82 +431,6 @@ impl Core {
         let view = self.membership.view();
         let before = view.table.record(&view.me).map_or(&[][..], |record| &record.addresses);
         self.membership.outside.addresses(self.endpoint.local_address(), view.ring.len().saturating_sub(1), before)
-    }
-
-    fn doubted(&self, trust: Trust) -> Vec<Bytes> {
-        let doubted = self.scores.doubted().into_iter().filter(|(_, found)| *found == trust);
-        doubted.map(|(node, _)| Bytes::copy_from_slice(node.as_bytes())).collect()
-    }
-
-    /// The node's state, as peers, operators and the HTTP page see it.
-    #[must_use]
-    pub fn status(&self) -> wire::StatusReply {
-        let view = self.membership.view();
-        let (usage, stats) = (self.store.usage(), self.store.stats());
-        let (tally, survey_age_ms, survey_outdated) = match &*self.surveyed() {
-            Some(survey) => {
-                let age = survey.ended.elapsed().as_millis() as u64;
-                (survey.tally, age, !survey.up.iter().eq(view.up.keys()))
-            }
-            None => (Tally { unknown: usage.shards, ..Tally::default() }, u64::MAX, true),
-        };
-        let record = view.table.record(&view.me);
-        wire::StatusReply {
-            node: Bytes::copy_from_slice(view.me.as_bytes()),
-            software: SOFTWARE.into(),
-            zone: self.identity.cert.zone().into(),
-            uptime_ms: self.uptime().as_millis() as u64,
-            capacity: record.map_or(0, |record| record.weight()),
-            used: usage.live,
-            trash: usage.trash,
-            trash_ready: self.store.ready(),
-            shards: usage.shards,
-            stripes_whole: tally.whole,
-            stripes_waiting: tally.waiting,
-            stripes_degraded: tally.degraded,
-            stripes_at_risk: tally.at_risk,
-            stripes_unreadable: tally.unreadable,
-            stripes_unconfirmed: tally.unconfirmed,
-            stripes_by_spare: tally.by_spare.to_vec(),
-            stripes_malformed: tally.malformed,
-            stripes_unknown: tally.unknown,
-            short: tally.short_on_wire(Instant::now()),
-            excess: self.excess(),
-            excess_left_ms: match tally.is_stuck {
-                true => u64::MAX,
-                false => self.excess().saturating_mul(1000) / self.config.background_budget,
-            },
-            repair_queue: self.metrics.repair_queue.get().max(0) as u64,
-            repaired_shards: self.metrics.repaired_shards.get(),
-            repaired_bytes: self.metrics.repaired_bytes.get(),
-            members: view.table.members().count() as u64,
-            members_up: view.table.members().filter(|record| view.is_up(&record.node())).count() as u64,
-            rebalanced_shards: self.metrics.rebalanced_shards.get(),
-            moving_shards: self.metrics.moving_shards.get().max(0) as u64,
-            corrupt_shards: self.store.lost(),
-            full: self.store.full(),
-            leaving: self.leaving(),
-            left: self.left(),
-            survey_age_ms,
-            survey_outdated,
-            http: self.http.map(|address| address.to_string()).unwrap_or_default(),
-            up: view.up_on_wire(),
-            repair_left_ms: tally.repair_bytes * 1000 / self.config.background_budget,
-            suspect: self.doubted(Trust::Suspect),
-            excluded: self.doubted(Trust::Excluded),
-            clock_ahead_ms: self.membership.clocks.ahead_ms(self.membership.now()),
-            key_also_at: self.membership.key_also_at().iter().map(ToString::to_string).collect(),
-            reach: Some(reach::status(self)),
-            store: Some(wire::StoreStatus {
-                segments: stats.segments,
-                bytes: stats.bytes,
-                live: stats.live,
-                indexed: stats.indexed,
-                gaps: stats.gaps,
-                unusable: stats.unusable,
-                failures: stats.failures,
-            }),
-        }
     }
 }
 

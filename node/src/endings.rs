@@ -5,31 +5,21 @@
 //! if the vault had pruned itself of all that it stored. A newer statement takes the end back: the count is dropped,
 //! and what is still in the trash is wanted again.
 
+pub(crate) mod follow;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use potluck_proto::durable;
 use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
 use potluck_proto::ending::READ_ONLY;
-use potluck_proto::id::{StripeId, VaultId};
+use potluck_proto::id::VaultId;
 use potluck_proto::member::MemberTable;
-use tokio::sync::watch;
 
-use crate::core::Core;
-use crate::repair::rebuild::pace;
-use crate::store::{Held, StoreError, VaultTag};
-
-/// Time between two looks at the counts.
-const INTERVAL: Duration = Duration::from_secs(60);
-
-/// Stripes that are looked at in one go.
-const BATCH: usize = 256;
-
-/// What looking at a stripe takes of the background budget, in bytes: its header is read.
-const LOOK_BYTES: usize = 4096;
+use crate::store::{Held, VaultTag};
 
 /// Most vaults whose end is counted.
 const VAULTS: usize = 65_536;
@@ -149,92 +139,6 @@ fn decode(bytes: &[u8]) -> Result<BTreeMap<VaultId, Count>, DecodeError> {
     }
     decoder.finish()?;
     Ok(counts)
-}
-
-/// Counts, and puts what is here of vaults whose time is over into the trash, until `stop` is set.
-pub async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
-    let mut given = BTreeSet::new();
-    loop {
-        tokio::select! {
-            biased;
-            _ = stop.wait_for(|stop| *stop) => return,
-            looked = look(&core, &mut given) => if let Err(error) = looked {
-                tracing::error!(%error, "the end of a vault cannot be carried out: it is tried again");
-            }
-        }
-        tokio::select! {
-            biased;
-            _ = stop.wait_for(|stop| *stop) => return,
-            () = tokio::time::sleep(INTERVAL) => {}
-        }
-    }
-}
-
-/// Does what the counts say now. What was `given` to the trash since the start is not looked at again.
-async fn look(core: &Arc<Core>, given: &mut BTreeSet<VaultId>) -> Result<(), StoreError> {
-    let (view, before, running_ms) = (core.membership.view(), core.endings.counts().clone(), core.running_ms());
-    let (counts, over) = judge(stated(&view.table), &before, running_ms);
-    let was_over = before.iter().filter(|(_, count)| count.left(running_ms).is_zero()).map(|(vault, _)| *vault);
-    let back: BTreeSet<VaultId> = was_over.filter(|vault| !over.contains(vault)).collect();
-    core.sweeps.set_ended(over.clone());
-    given.retain(|vault| over.contains(vault));
-    if !back.is_empty() {
-        let wanted = back.clone();
-        let shards = go_over(core, &back, move |core, stripes| take_back(core, &wanted, stripes)).await?;
-        tracing::info!(
-            vaults = back.len(),
-            shards,
-            "vaults stay after all: what was left of them here is wanted again"
-        );
-    }
-    // Last, so that a node which was stopped before goes on with that.
-    let shared = core.clone();
-    core.executor.run(move || shared.endings.set(counts)).await.map_err(io::Error::other)??;
-    // A node that reaches no more than half of the ring moves nothing.
-    if !over.is_subset(given) && view.majority() {
-        let ended = over.clone();
-        let shards =
-            go_over(core, &over, move |core, stripes| core.sweeps.give_up(&ended, stripes, running_ms)).await?;
-        tracing::info!(vaults = over.len(), shards, "what ended vaults had here is in the trash");
-        *given = over;
-    }
-    Ok(())
-}
-
-/// Takes what is left of these vaults out of the trash, but for what their own sweeps condemn. Blocks on the disk.
-fn take_back(core: &Core, vaults: &BTreeSet<VaultId>, stripes: &[StripeId]) -> Result<u64, StoreError> {
-    let mut taken = 0;
-    for stripe in stripes {
-        match core.store.header(stripe) {
-            Ok(header) if vaults.contains(&header.vault) => core.sweeps.hold(stripe, 0)?,
-            // Whose it is can no longer be read: repair's business.
-            Err(error) if !error.lost() => return Err(error),
-            _ => continue,
-        }
-        taken += 1;
-    }
-    Ok(taken)
-}
-
-/// Does something with all that is here of these vaults, within the background budget. Adds up what that gives.
-async fn go_over(
-    core: &Arc<Core>,
-    vaults: &BTreeSet<VaultId>,
-    act: impl Fn(&Core, &[StripeId]) -> Result<u64, StoreError> + Clone + Send + 'static,
-) -> Result<u64, StoreError> {
-    let mut tags: Vec<VaultTag> = vaults.iter().map(VaultTag::from).collect();
-    // Only the header says whose it is, if an older version has stored it.
-    tags.push(VaultTag::default());
-    let (mut after, mut done) = (None, 0);
-    loop {
-        let mut stripes = core.store.stripes(after, BATCH);
-        let Some(last) = stripes.last() else { return Ok(done) };
-        after = Some(*last);
-        stripes.retain(|stripe| core.store.held(stripe).first().is_some_and(|held| tags.contains(&held.vault)));
-        pace(core, stripes.len() * LOOK_BYTES).await;
-        let (shared, act) = (core.clone(), act.clone());
-        done += core.executor.run(move || act(&shared, &stripes)).await.map_err(io::Error::other)??;
-    }
 }
 
 #[cfg(test)]

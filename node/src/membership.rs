@@ -3,12 +3,11 @@
 //! The table is signed fact and merges by itself; what is up is this node's own observation, from gossip confirmed by a
 //! probe. Every change makes a new immutable [`View`]; nobody else holds membership state.
 
-pub mod absence;
 pub mod clocks;
 pub mod exchange;
+pub mod handle;
 pub mod outside;
-mod pace;
-pub mod rival;
+pub(crate) mod pace;
 pub mod swim;
 
 use std::collections::BTreeMap;

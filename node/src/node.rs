@@ -20,23 +20,17 @@ use tokio::time::Instant;
 
 use crate::config::Config;
 use crate::core::{Core, Ended, LISTENING, Opened, Renewal, is_lost};
-use crate::endings::{self};
 use crate::gate::MemberGate;
 use crate::heads::Heads;
-use crate::http;
 use crate::identity::{self, FolderLock, Identity, IdentityError};
-use crate::mapping::{self};
-use crate::membership::swim::{self, Swim};
-use crate::membership::{Membership, View, absence, exchange, rival};
+use crate::membership::swim::Swim;
+use crate::membership::{Membership, View, exchange, handle};
 use crate::page::NodePage;
 use crate::parts::Parts;
-use crate::reach::{self};
-use crate::repair::audit;
-use crate::repair::survey;
+use crate::repair::{absence, audit, survey};
 use crate::service::NodeService;
 use crate::store::StoreError;
-use crate::sweeps::{self};
-use crate::{beacon, import, trash, upkeep};
+use crate::{beacon, endings, http, import, mapping, reach, rival, sweeps, trash, upkeep};
 
 /// How long a graceful stop lets running calls end.
 const STOP_DEADLINE: Duration = Duration::from_secs(10);
@@ -127,7 +121,7 @@ impl Node {
         let heads = Arc::new(heads);
         let gate = MemberGate::new(&identity, &membership, &parts.clock);
         let endpoint = (parts.bind)(&identity.key, Arc::new(gate), parts.limits.clone())?;
-        let (handle, queue) = swim::queue();
+        let (handle, queue) = handle::queue();
         let Parts { executor, clock, .. } = parts;
         let opened =
             Opened { identity, membership, swim: handle, endpoint, executor, store, heads, clock, http, seeds };
@@ -157,12 +151,12 @@ impl Node {
         tasks.spawn(core.heads.clone().run(core.endpoint.clone(), stopping.clone()));
         tasks.spawn(survey::run(core.clone(), stopping.clone()));
         tasks.spawn(audit::run(core.clone(), stopping.clone()));
-        tasks.spawn(sweeps::run(core.clone(), stopping.clone()));
-        tasks.spawn(endings::run(core.clone(), stopping.clone()));
+        tasks.spawn(sweeps::follow::run(core.clone(), stopping.clone()));
+        tasks.spawn(endings::follow::run(core.clone(), stopping.clone()));
         tasks.spawn(upkeep::scrub(core.clone(), stopping.clone()));
         tasks.spawn(trash::run(core.clone(), stopping.clone()));
         tasks.spawn(upkeep::compact(core.clone(), stopping.clone()));
-        tasks.spawn(mapping::run(core.clone(), stopping.clone()));
+        tasks.spawn(mapping::renew::run(core.clone(), stopping.clone()));
         tasks.spawn(beacon::run(core.clone(), stopping.clone()));
         tasks.spawn(keep_time(core.clone(), stopping.clone()));
         tasks.spawn(tell_of_leaving(core.clone(), stopping));

@@ -4,12 +4,12 @@
 mod verdict;
 
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use potluck_proto::id::NodeId;
-use potluck_proto::transport::{Peer, Witness};
+use potluck_proto::transport::Peer;
 use potluck_proto::whereabouts::{GO_BETWEENS, Way, Whereabouts, is_global};
 use potluck_proto::wire;
 use rand::seq::SliceRandom;
@@ -31,16 +31,6 @@ const PAUSE: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs
 
 /// Members that are asked to knock.
 const WITNESSES: usize = 4;
-
-/// What the members found that were asked last.
-#[derive(Debug, Default)]
-pub struct Reach(Mutex<Vec<Witness>>);
-
-impl Reach {
-    fn witnesses(&self) -> MutexGuard<'_, Vec<Witness>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
 
 /// Lets this node's endpoint find the members that stand behind routers.
 pub(crate) fn guide(core: &Core) {
@@ -152,7 +142,7 @@ pub(crate) async fn examine(core: &Arc<Core>) {
         if witnesses.iter().any(|witness| addresses(&view).iter().all(|known| known.ip() != witness.sees.ip())) {
             tell_addresses(core).await;
         }
-        *core.reach.witnesses() = witnesses;
+        *core.witnesses() = witnesses;
         tell(core);
     }
 }
@@ -196,7 +186,7 @@ fn facts(core: &Core, view: &View) -> Facts {
         is_advertised: !core.config.advertise.is_empty(),
         has_names: !core.config.names.is_empty(),
         mapping: [Family::V4, Family::V6].map(|family| core.mapping.state_for(family)),
-        witnesses: core.reach.witnesses().clone(),
+        witnesses: core.witnesses().clone(),
         before: view.table.way(&view.me),
         go_betweens: linked.len() as u64,
         relays: linked.iter().filter(|node| view.table.relays(node)).count() as u64,

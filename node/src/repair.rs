@@ -2,7 +2,9 @@
 //! [`patience`] how long it may wait, and `rebuild` acts. [`inventory`] remembers what need not be asked again, [`audit`] makes
 //! others prove what they say, and [`scores`] what that says of them.
 
+pub mod absence;
 pub mod audit;
+pub(crate) mod challenge;
 mod departure;
 pub mod disproved;
 pub mod excess;

@@ -1,7 +1,6 @@
 //! The node's answers: which call goes where, who may make it, and what it cost.
 
 mod operator;
-pub mod quota;
 mod shards;
 
 use std::sync::{Arc, Weak};

@@ -5,55 +5,24 @@
 //! goes to the trash, from where only those who name a newer sweep take it back, and is deleted after its time there.
 
 mod claims;
+pub(crate) mod follow;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::stream::{self, StreamExt};
-use potluck_proto::cert::Rights;
-use potluck_proto::codec::Codec;
-use potluck_proto::head::SignedHead;
-use potluck_proto::id::{Digest, ID_LEN, NodeId, StripeId, VaultId};
+use futures_util::stream::StreamExt;
+use potluck_proto::id::{Digest, ID_LEN, StripeId, VaultId};
 use potluck_proto::stripe::SignedHeader;
 use potluck_proto::sweep::Sweep;
-use potluck_proto::wire::{self, reply, request};
-use rand::RngExt;
-use tokio::sync::{Notify, watch};
-use tokio::time::Instant;
+use potluck_proto::wire::{self};
+use tokio::sync::Notify;
 
 use self::claims::Claims;
-pub use self::claims::check_named;
-use crate::core::Core;
-use crate::membership::View;
-use crate::metrics::label::Loop;
-use crate::repair::rebuild::pace;
 use crate::store::segments::SegmentStore;
 use crate::store::segments::format::Kind;
 use crate::store::segments::table::Table;
-use crate::store::{Check, ShardKey, ShardState, StoreError, VaultTag};
-
-/// Time after a start until sweeps are looked for that came meanwhile.
-const START: Duration = Duration::from_secs(10);
-
-/// Time between two looks for sweeps that nobody told of.
-const INTERVAL: Duration = Duration::from_secs(3600);
-
-/// Time until the next look where something is left to do.
-const RETRY: Duration = Duration::from_secs(60);
-
-/// Stripes that are sorted out at once.
-const BATCH: usize = 256;
-
-/// Nodes asked at once.
-const AT_ONCE: usize = 16;
-
-/// How long a node may take to answer, the transfer of a list apart.
-const DEADLINE: Duration = Duration::from_secs(10);
-
-/// What reading a stripe's header takes of the background budget, in bytes.
-const LOOK_BYTES: usize = 4096;
+use crate::store::{ShardKey, ShardState, StoreError, VaultTag};
 
 /// In the place of a sweep's number, where a vault has ended: nothing that was ever named for a stripe outlives it.
 const ENDED: u64 = u64::MAX;
@@ -354,154 +323,6 @@ fn read(kept: &[u8]) -> Result<Followed, String> {
     Ok(Followed { list, sweep: Arc::new(sweep), done: true })
 }
 
-/// Looks for newer sweeps and carries them out, until `stop` is set.
-pub async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
-    core.metrics.loop_started(Loop::Sweep, core.uptime());
-    let mut rng = core.rng();
-    let mut next = Instant::now() + START.mul_f64(rng.random_range(0.5..1.5));
-    if let Err(error) = recall(&core).await {
-        tracing::error!(%error, "it cannot be told which of the trash is condemned");
-    }
-    loop {
-        tokio::select! {
-            biased;
-            _ = stop.wait_for(|stop| *stop) => return,
-            () = tokio::time::sleep_until(next) => {}
-            () = core.sweeps.wake.notified() => {}
-        }
-        let began = Instant::now();
-        let view = core.membership.view();
-        let told = std::mem::take(&mut core.sweeps.state().told);
-        let everything = began >= next;
-        let vaults: Vec<VaultId> = view.table.vaults().map(|cert| cert.vault()).collect();
-        let mut left = false;
-        for vault in vaults.into_iter().filter(|vault| everything || told.contains(vault)) {
-            let found = look(&core, &view, vault).await;
-            // Who was told of one and does not find it asks again.
-            left |= found.is_none() && told.contains(&vault);
-        }
-        let undone = |core: &Core| core.sweeps.state().followed.values().any(|followed| !followed.done);
-        if undone(&core) && view.majority() {
-            tokio::select! {
-                biased;
-                _ = stop.wait_for(|stop| *stop) => return,
-                carried_out = carry_out(&core) => if let Err(error) = carried_out {
-                    tracing::error!(%error, "a sweep cannot be carried out");
-                }
-            }
-        }
-        let pause = if left || undone(&core) { RETRY } else { INTERVAL };
-        if everything || left || undone(&core) {
-            next = Instant::now() + pause.mul_f64(rng.random_range(0.5..1.5));
-        }
-        core.metrics.loop_ran(Loop::Sweep, began.elapsed(), core.uptime());
-    }
-}
-
-/// Finds out which of the trash is there because of a sweep: a start does not know it.
-async fn recall(core: &Arc<Core>) -> Result<(), StoreError> {
-    let mut after = None;
-    let (vaults, running_ms) = (Arc::new(core.sweeps.following(false).into_keys().collect()), core.running_ms());
-    while !core.sweeps.state().followed.is_empty() {
-        let (shared, vaults) = (core.clone(), Arc::clone(&vaults));
-        let sorted = core.executor.run(move || {
-            let trashed = shared.store.trashed_by(u64::MAX, after, BATCH);
-            let stripes: BTreeSet<StripeId> = trashed.iter().map(|key| key.stripe).collect();
-            shared.sweeps.sort_out(&vaults, &stripes.into_iter().collect::<Vec<_>>(), running_ms)?;
-            Ok::<_, StoreError>(trashed.last().copied())
-        });
-        after = sorted.await.map_err(std::io::Error::other)??;
-        if after.is_none() {
-            break;
-        }
-    }
-    Ok(())
-}
-
-/// Goes over all that is held here, for the sweeps that were not carried out yet.
-async fn carry_out(core: &Arc<Core>) -> Result<(), StoreError> {
-    let following = core.sweeps.following(true);
-    let vaults: Arc<BTreeSet<VaultId>> = Arc::new(following.keys().copied().collect());
-    let running_ms = core.running_ms();
-    let (mut after, mut gone) = (None, 0);
-    loop {
-        let stripes = core.store.stripes(after, BATCH);
-        let Some(last) = stripes.last() else { break };
-        after = Some(*last);
-        let (shared, vaults) = (core.clone(), vaults.clone());
-        let sorted = core.executor.run(move || shared.sweeps.sort_out(&vaults, &stripes, running_ms)).await;
-        let sorted = sorted.map_err(std::io::Error::other)??;
-        pace(core, sorted.read as usize * LOOK_BYTES).await;
-        core.metrics.swept_shards.inc_by(sorted.gone);
-        gone += sorted.gone;
-    }
-    tracing::info!(shards = gone, "what sweeps condemn is in the trash");
-    for (vault, number) in following {
-        let done = {
-            let mut state = core.sweeps.state();
-            let followed = state.followed.get_mut(&vault).filter(|followed| followed.sweep.number() == number);
-            followed.is_some_and(|followed| !std::mem::replace(&mut followed.done, true))
-        };
-        if done {
-            let shared = core.clone();
-            core.executor.run(move || shared.sweeps.write(vault)).await.map_err(std::io::Error::other)??;
-        }
-    }
-    Ok(())
-}
-
-/// Looks whether a vault has a newer sweep, and follows it. `None` if that cannot be told now.
-async fn look(core: &Arc<Core>, view: &View, vault: VaultId) -> Option<()> {
-    let (number, list) = agreed(core, view, vault).await?;
-    if !core.sweeps.is_news(&vault, (number, list)) {
-        return Some(());
-    }
-    let (header, data) = read_stripe(core, view, list).await?;
-    let may =
-        header.vault == vault && header.device.rights().contains(Rights::SWEEP) && !view.table.revoked(&header.device);
-    match Sweep::decode(&data) {
-        Ok(sweep) if may && sweep.number() == number => core.sweeps.follow(vault, list, sweep),
-        Ok(_) => tracing::warn!(%vault, number, "a sweep by a device that may not sweep, or under a wrong number"),
-        Err(error) => tracing::warn!(%vault, number, %error, "heads name a sweep that is none"),
-    }
-    Some(())
-}
-
-/// The sweep that a quorum of a vault's head replicas name, and the stripe with its list; 0 if there was none yet. `None` if there is no
-/// quorum, or none that is settled and agrees.
-async fn agreed(core: &Arc<Core>, view: &View, vault: VaultId) -> Option<(u64, StripeId)> {
-    let list = view.head_list(&vault);
-    let call = wire::ReadHeads {
-        vault: Bytes::copy_from_slice(vault.as_bytes()),
-        list: Bytes::copy_from_slice(list.id().as_bytes()),
-        former: false,
-    };
-    let answers = stream::iter(list.members()).map(|node| {
-        let call = call.clone();
-        async move {
-            if node == view.me {
-                return core.heads.read(&call).await.ok();
-            }
-            let peer = view.peer(&node)?;
-            match core.endpoint.call(&peer, request::Kind::ReadHeads(call), Vec::new(), DEADLINE).await {
-                Ok((reply::Kind::Heads(heads), _)) => Some(heads),
-                _ => None,
-            }
-        }
-    });
-    let answers: Vec<Option<wire::HeadsReply>> = answers.buffer_unordered(AT_ONCE).collect().await;
-    let named = answers.into_iter().flatten().filter(|answer| answer.settled).map(|answer| {
-        let heads = answer.heads.into_iter().filter_map(|head| SignedHead::decode(head).ok());
-        let genuine = heads.filter(|head| head.vault() == vault && head.cluster == view.table.cluster());
-        let (guests, owners): (Vec<_>, Vec<_>) = genuine.partition(|head| head.is_guests());
-        let newest = owners.iter().map(|head| head.sweep).max().unwrap_or(0);
-        // A guest may still have to hear of the newest one; of another it has nothing to say.
-        let late = guests.iter().filter(|head| head.sweep < newest);
-        owners.iter().chain(late).map(|head| (head.sweep, head.sweep_hash)).collect()
-    });
-    agreed_on(named, list.quorum())
-}
-
 /// The sweep that a quorum of replicas name, and the stripe with its list, by what the heads of each settled one name.
 ///
 /// Beside a head that follows another sweep, one says nothing: that head may have been acknowledged before, and what it needs be missing on the
@@ -517,59 +338,6 @@ pub fn agreed_on(
     }
     let ((number, list), _) = votes.into_iter().find(|(_, votes)| *votes >= quorum)?;
     Some((number, StripeId(list.0)))
-}
-
-/// Reads a whole stripe from whoever holds it, checked against its id.
-async fn read_stripe(core: &Arc<Core>, view: &View, stripe: StripeId) -> Option<(SignedHeader, Vec<u8>)> {
-    let walk: Vec<NodeId> = view.ring.walk(stripe.as_bytes(), usize::MAX, usize::MAX).iter().collect();
-    let holders = walk.into_iter().filter(|node| view.is_up(node));
-    let answers = stream::iter(holders).map(|node| one_shard(core, view, node, stripe)).buffer_unordered(AT_ONCE);
-    let mut answers = std::pin::pin!(answers);
-    let mut shards: BTreeMap<usize, Bytes> = BTreeMap::new();
-    while let Some(answer) = answers.next().await {
-        let Some((header, index, shard)) = answer else { continue };
-        shards.insert(index, shard);
-        if shards.len() < header.scheme.k() {
-            continue;
-        }
-        let len = header.data_len as usize;
-        let data = core.executor.run(move || {
-            let present: Vec<(usize, &[u8])> = shards.iter().map(|(index, shard)| (*index, &shard[..])).collect();
-            let wanted: Vec<usize> = (0..header.scheme.k()).collect();
-            let mut data = Codec::new(header.scheme).rebuild(&present, &wanted).ok()?.concat();
-            data.truncate(len);
-            Some((header, data))
-        });
-        return data.await.ok()?;
-    }
-    None
-}
-
-/// Any shard of a stripe that a node has, checked.
-async fn one_shard(
-    core: &Arc<Core>,
-    view: &View,
-    node: NodeId,
-    stripe: StripeId,
-) -> Option<(SignedHeader, usize, Bytes)> {
-    let (header, index, shard) = if node == view.me {
-        let shared = core.clone();
-        let read = core.executor.run(move || {
-            let index = shared.store.held(&stripe).first()?.index;
-            let read = shared.store.read(ShardKey { stripe, index }, 0..0, Check::Here).ok()?;
-            Some((read.header, index, read.data))
-        });
-        read.await.ok()??
-    } else {
-        let stripe = Bytes::copy_from_slice(stripe.as_bytes());
-        let call = request::Kind::GetShard(wire::GetShard { stripe, ..Default::default() });
-        let (reply, shard) = core.endpoint.call(&view.peer(&node)?, call, Vec::new(), 3 * DEADLINE).await.ok()?;
-        let reply::Kind::GetShard(reply) = reply else { return None };
-        (reply.header, reply.index as usize, shard)
-    };
-    let header = SignedHeader::decode(header).ok().filter(|header| header.id() == stripe)?;
-    let sound = header.shards.get(index).is_some_and(|hash| Digest::of(&shard) == *hash);
-    sound.then_some((header, index, shard))
 }
 
 #[cfg(test)]

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 use crate::core::Core;
 use crate::metrics::label::Loop;
-use crate::repair::{holdings, rebuild};
+use crate::repair::{challenge, holdings};
 use crate::store::{ShardKey, StoreError};
 
 /// Time between two looks at the trash.
@@ -155,7 +155,7 @@ async fn delete_expired(core: &Arc<Core>, after: Option<ShardKey>) -> Result<Opt
         let mut others = live.filter(|(node, held)| **node != view.me && held.contains(&key.index));
         let mut may_go = core.sweeps.has_condemned(&key.stripe);
         while let (false, Some((node, _))) = (may_go, others.next()) {
-            may_go = rebuild::is_safe_with(core, &view, key.stripe, *node, key.index).await;
+            may_go = challenge::is_safe_with(core, &view, key.stripe, *node, key.index).await;
         }
         deleted += u64::from(may_go && delete(core, *key, since_ms).await?);
     }

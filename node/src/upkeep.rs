@@ -14,7 +14,6 @@ use tokio::time::Instant;
 
 use crate::core::Core;
 use crate::metrics::label::{Direction, FoundBy, HeadState, Loop, PeerTrust, StoreBytes, StripeState};
-use crate::repair::rebuild;
 use crate::store::segments::compaction::Step;
 use crate::store::segments::format::Kind;
 use crate::store::segments::scrub::{Cursor, Scrubbed};
@@ -83,7 +82,7 @@ pub async fn scrub(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
             note_cursor(&core, at).await;
             noted = Instant::now();
         }
-        rebuild::pace(&core, bytes as usize).await;
+        core.pace(bytes as usize).await;
         core.metrics.loop_ran(Loop::Scrub, began.elapsed(), core.uptime());
     }
     note_cursor(&core, at).await;
@@ -152,7 +151,7 @@ pub async fn compact(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
                     // Where puts are refused for want of space, that is worse than a busy disk.
                     if core.store.need() < Need::Urgent {
                         // Read, written, and read back.
-                        rebuild::pace(&core, 3 * bytes as usize).await;
+                        core.pace(3 * bytes as usize).await;
                     }
                 }
                 Ok(Ok(Step::Emptied(done))) => {

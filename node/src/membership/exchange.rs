@@ -21,7 +21,7 @@ use rand::seq::{IndexedRandom as _, IteratorRandom as _};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::swim::SwimHandle;
+use super::handle::SwimHandle;
 use super::{Membership, View};
 
 /// Time between two exchanges with a random member.

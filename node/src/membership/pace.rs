@@ -13,7 +13,7 @@ const LONGEST: Duration = Duration::from_secs(60);
 
 /// How often something was done of late.
 #[derive(Debug)]
-pub(super) struct Pace {
+pub(crate) struct Pace {
     /// After this time without need it is quiet, and after twice the last wait.
     quiet: Duration,
     /// How often in a row.
@@ -23,13 +23,13 @@ pub(super) struct Pace {
 }
 
 impl Pace {
-    pub(super) fn new(quiet: Duration) -> Self {
+    pub(crate) fn new(quiet: Duration) -> Self {
         Self { quiet, row: 0, last: None }
     }
 
     /// It has become necessary: how long to wait before it is done. `jitter`, from 0 to 1, places the wait in its upper
     /// half, so that two who provoke each other fall out of step.
-    pub(super) fn wait(&mut self, now: Instant, jitter: f64) -> Duration {
+    pub(crate) fn wait(&mut self, now: Instant, jitter: f64) -> Duration {
         let is_quiet = |(last, wait)| now.saturating_duration_since(last) >= self.quiet.max(2 * wait);
         if self.last.is_none_or(is_quiet) {
             self.row = 0;
@@ -45,7 +45,7 @@ impl Pace {
     }
 
     /// How often it was done in a row, with no quiet time between.
-    pub(super) fn row(&self) -> u32 {
+    pub(crate) fn row(&self) -> u32 {
         self.row
     }
 }

@@ -21,11 +21,9 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::Instant;
 
+use super::handle::{Input, SwimHandle, SwimQueue};
 use super::pace::Pace;
 use super::{Membership, View, exchange};
-
-/// Datagrams and exchanges waiting for the protocol; more are dropped, as datagrams may be.
-const QUEUE: usize = 1024;
 
 /// Largest datagram of gossip.
 const PACKET_LIMIT: NonZeroUsize = NonZeroUsize::new(DATAGRAM_LIMIT).unwrap();
@@ -125,50 +123,6 @@ impl Identity for Life {
     fn win_addr_conflict(&self, adversary: &Self) -> bool {
         self.incarnation > adversary.incarnation
     }
-}
-
-enum Input {
-    Datagram(NodeId, Bytes),
-    Heard(NodeId),
-    Up(Vec<NodeId>),
-}
-
-/// Where datagrams and news for the protocol are handed in.
-#[derive(Clone)]
-pub struct SwimHandle(mpsc::Sender<Input>);
-
-impl SwimHandle {
-    /// A datagram from a node, as TLS proved it.
-    pub fn datagram(&self, from: NodeId, data: Bytes) {
-        let _ = self.0.try_send(Input::Datagram(from, data));
-    }
-
-    /// This node was called by another, or answered by it.
-    pub fn hear(&self, node: NodeId) {
-        let _ = self.0.try_send(Input::Heard(node));
-    }
-
-    /// Another member says that it reaches these nodes.
-    pub fn hear_up(&self, nodes: Vec<NodeId>) {
-        let _ = self.0.try_send(Input::Up(nodes));
-    }
-
-    /// Whether the protocol has ended: this node has said goodbye, or is about to.
-    #[must_use]
-    pub fn has_ended(&self) -> bool {
-        self.0.is_closed()
-    }
-}
-
-/// What was handed in and waits for the protocol.
-pub struct SwimQueue(mpsc::Receiver<Input>, SwimHandle);
-
-/// Makes the queue between those who hear others and the protocol.
-#[must_use]
-pub fn queue() -> (SwimHandle, SwimQueue) {
-    let (sender, receiver) = mpsc::channel(QUEUE);
-    let handle = SwimHandle(sender);
-    (handle.clone(), SwimQueue(receiver, handle))
 }
 
 /// The protocol's state.

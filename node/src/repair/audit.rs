@@ -16,7 +16,7 @@ use rand::RngExt;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::{holdings, rebuild};
+use super::{challenge, holdings};
 use crate::core::Core;
 use crate::membership::View;
 use crate::metrics::label::{AuditResult, Loop};
@@ -99,12 +99,12 @@ pub async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
                     && left > 0
                 {
                     left -= 1;
-                    rebuild::challenge(&core, &view, stripe, *node, *index).await;
+                    challenge::challenge(&core, &view, stripe, *node, *index).await;
                 }
                 if new.contains(&stripe) {
                     let first = holding.live.keys().next() == Some(&view.me);
                     if holding.complete {
-                        rebuild::mark_complete(&core, stripe).await;
+                        challenge::mark_complete(&core, stripe).await;
                     } else if first || rng.random_ratio(1, DISTRUST) {
                         let mine = holding.live.get(&view.me).cloned().unwrap_or_default();
                         prove(&core, &view, stripe, holding.scheme.k(), mine, &others).await;
@@ -112,7 +112,7 @@ pub async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
                 } else if let (true, Some((node, index))) =
                     (due.contains(&stripe), turn(&holding.live, view.me, cycle(now_ms)))
                 {
-                    rebuild::challenge(&core, &view, stripe, node, index).await;
+                    challenge::challenge(&core, &view, stripe, node, index).await;
                 }
             }
         }
@@ -142,13 +142,14 @@ async fn prove(
         if proved.len() >= k {
             break;
         }
-        if !proved.contains(index) && rebuild::challenge(core, view, stripe, *node, *index).await == AuditResult::Passed
+        if !proved.contains(index)
+            && challenge::challenge(core, view, stripe, *node, *index).await == AuditResult::Passed
         {
             proved.insert(*index);
         }
     }
     if proved.len() >= k {
-        rebuild::mark_complete(core, stripe).await;
+        challenge::mark_complete(core, stripe).await;
     }
 }
 

@@ -4,16 +4,9 @@
 //! once more: it may have the shard again.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use bytes::Bytes;
 use potluck_proto::id::{NodeId, StripeId};
-
-use super::holdings::Holdings;
-use super::rebuild;
-use crate::core::Core;
-use crate::membership::View;
-use crate::metrics::label::AuditResult;
 
 /// Stripes of which something is remembered. What is claimed of further ones counts.
 const REMEMBERED: usize = 65_536;
@@ -53,42 +46,13 @@ impl Disproved {
     }
 }
 
-/// Takes from what nodes say of stripes what they did not prove. With `asks` they may prove it now; who does not answer is
-/// not waited for twice. `lineages` tells who answered: what he claims no more is forgotten.
-pub(super) async fn discount(
-    core: &Arc<Core>,
-    view: &View,
-    holdings: &mut BTreeMap<StripeId, Holdings>,
-    lineages: &BTreeMap<NodeId, Option<Bytes>>,
-    asks: bool,
-) {
-    let mut silent = core.scores.excluded();
-    for (stripe, holding) in holdings {
-        for (node, index) in core.disproved.of(stripe) {
-            if !holding.claims(&node, index) {
-                if lineages.get(&node).is_some_and(Option::is_some) {
-                    core.disproved.remove(stripe, node, index);
-                }
-                continue;
-            }
-            if asks && !silent.contains(&node) {
-                match rebuild::challenge(core, view, *stripe, node, index).await {
-                    AuditResult::Passed => continue,
-                    AuditResult::Failed => {}
-                    AuditResult::Unanswered => _ = silent.insert(node),
-                }
-            }
-            holding.disbelieve(node, index);
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use potluck_proto::stripe::Scheme;
 
     use super::super::plan::{Step, StripeFacts, plan};
     use super::*;
+    use crate::repair::holdings::Holdings;
     use crate::store::VaultTag;
 
     #[test]

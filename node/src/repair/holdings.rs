@@ -248,3 +248,8 @@ pub(super) fn suppose(core: &Core, view: &View, inventory: &mut Inventory, strip
         inventory.suppose(stripe, index, *home, since);
     }
 }
+
+/// The index and place of each of my live shards of a stripe.
+pub(crate) fn live_indices(held: &[crate::store::Held]) -> impl Iterator<Item = usize> + '_ {
+    held.iter().filter(|held| held.state == ShardState::Live).map(|held| held.index)
+}

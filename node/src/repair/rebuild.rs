@@ -13,23 +13,22 @@ use potluck_proto::blocks::{self, BlockTree};
 use potluck_proto::buffers::{Buffer, Pool};
 use potluck_proto::codec::{Codec, CodecError};
 use potluck_proto::id::{NodeId, StripeId};
-use potluck_proto::proof::proves;
 use potluck_proto::stripe::SignedHeader;
 use potluck_proto::transport::CallError;
 use potluck_proto::wire::{self, Code, reply, request};
-use rand::RngExt;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
+use super::challenge::{CALL_DEADLINE, ask_to_check, challenge, challenge_by, is_safe_with, mark_complete};
 use super::holdings::Holdings;
-use super::patience::{background_cost, shard_cost, stretch};
+use super::patience::{shard_cost, stretch};
 use super::plan::{Condition, Plan, Step};
 use super::refusals::Refused;
 use super::scores::Trust;
 use crate::core::Core;
 use crate::membership::View;
 use crate::metrics::label::AuditResult;
-use crate::store::{Check, ShardKey, ShardState, StoreError, VaultTag};
+use crate::store::{Check, ShardKey, StoreError, VaultTag};
 
 /// Stripes of which shards are fetched at once: each holds at most 16 MiB of them.
 const FETCHED_AT_ONCE: usize = 2;
@@ -46,17 +45,8 @@ const POOL_LIMIT: usize = 16 << 20;
 
 static POOL: LazyLock<Pool> = LazyLock::new(|| Pool::new(POOL_LIMIT));
 
-/// How long a call about one shard may take, the transfer of its bytes apart.
-const CALL_DEADLINE: Duration = Duration::from_secs(10);
-
 /// The slowest link that is reckoned with, in bytes a second.
 const SLOW_RATE: u64 = 128 << 10;
-
-/// Places in which a node has to prove a shard before a copy of it is dropped.
-const PLACES: usize = 4;
-
-/// What a proof takes of the background budget, in bytes: its own, and a share of what reading the disk for it costs.
-const PROOF_BYTES: usize = 4096;
 
 /// What became of a stripe's plan.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -297,7 +287,7 @@ impl Round<'_> {
         let (core, view) = (self.core, self.view);
         let (stripe, whole) = (header.id(), header.shard_len as usize);
         if node == view.me {
-            pace_for(core, shard_cost(whole), urgent).await;
+            core.pace_for(shard_cost(whole), urgent).await;
             let shared = core.clone();
             let read =
                 core.executor.run(move || shared.store.read(ShardKey { stripe, index }, 0..0, Check::Here)).await;
@@ -307,7 +297,7 @@ impl Round<'_> {
         let (mut pieces, mut had, mut left) = (Vec::new(), 0, deadline(whole));
         while had < whole {
             let length = stretch(whole - had, core.since_client());
-            pace_for(core, shard_cost(length), urgent).await;
+            core.pace_for(shard_cost(length), urgent).await;
             let call = request::Kind::GetShard(wire::GetShard {
                 header_only: false,
                 stripe: Bytes::copy_from_slice(stripe.as_bytes()),
@@ -352,7 +342,7 @@ impl Round<'_> {
                 // Until it has proved it.
                 let _turn = self.places.acquire().await;
                 // Also for one that refuses it: it has been sent.
-                pace_for(core, shard_cost(shard.len()), urgent).await;
+                core.pace_for(shard_cost(shard.len()), urgent).await;
                 let piece = Piece { header, index, shard: &shard, tree: &tree };
                 if !place(core, view, &self.slow, piece, target).await {
                     continue;
@@ -417,43 +407,6 @@ async fn unsound(core: &Arc<Core>, header: &Arc<SignedHeader>, siblings: &Arc<Ve
         siblings.iter().filter(wrong).map(|sibling| (sibling.node, sibling.index)).collect()
     });
     checked.await.unwrap_or_default()
-}
-
-/// Waits for the turn of so many bytes in the background budget, which all loops share, and which is smaller while clients are served.
-pub(crate) async fn pace(core: &Core, bytes: usize) {
-    pace_for(core, bytes, false).await;
-}
-
-/// As [`pace`]; what is `urgent` gives less way: a stripe has few shards left, or somebody waits for a node to be empty.
-async fn pace_for(core: &Core, bytes: usize, urgent: bool) {
-    let cost = background_cost(bytes, core.since_client(), urgent);
-    tokio::time::sleep_until(core.budget.turn(cost, Instant::now())).await;
-}
-
-/// Records that k shards of a stripe have proved their hashes, on every shard of it here.
-pub(crate) async fn mark_complete(core: &Arc<Core>, stripe: StripeId) {
-    let shared = core.clone();
-    let marked = core.executor.run(move || {
-        for index in live_indices(&shared.store.held(&stripe)) {
-            shared.store.set_complete(ShardKey { stripe, index })?;
-        }
-        Ok::<_, StoreError>(())
-    });
-    match marked.await {
-        Ok(Ok(())) => {}
-        Ok(Err(error)) => tracing::error!(%error, "a stripe cannot be marked complete"),
-        Err(error) => tracing::error!(%error, "a stripe cannot be marked complete"),
-    }
-}
-
-/// Asks a holder to re-read a shard that did not pass. It goes on with that also when nobody waits any more.
-pub(crate) async fn ask_to_check(core: &Core, view: &View, stripe: StripeId, node: NodeId, index: usize) {
-    let Some(peer) = view.peer(&node) else { return };
-    let stripe = Bytes::copy_from_slice(stripe.as_bytes());
-    let call = request::Kind::CheckShard(wire::CheckShard { stripe, index: index as u32 });
-    if let Err(error) = core.endpoint.call(&peer, call, Vec::new(), CALL_DEADLINE).await {
-        tracing::debug!(%error, "a node did not re-read a doubtful shard");
-    }
 }
 
 /// A shard that is to be placed.
@@ -552,7 +505,7 @@ pub(crate) async fn send(core: &Arc<Core>, view: &View, stripe: StripeId, index:
         Ok::<_, StoreError>((Arc::new(header), read))
     });
     let Ok(Ok((header, read))) = read.await else { return Sent::Refused };
-    pace_for(core, shard_cost(read.data.len()), core.leaving()).await;
+    core.pace_for(shard_cost(read.data.len()), core.leaving()).await;
     let slow = Slow::default();
     let piece = Piece { header: &header, index, shard: &read.data, tree: &read.tree };
     if !place(core, view, &slow, piece, to).await {
@@ -580,76 +533,4 @@ pub(crate) async fn hand_over(core: &Arc<Core>, view: &View, stripe: StripeId, i
         Err(error) => tracing::error!(%error, "a surplus copy cannot be trashed"),
     }
     false
-}
-
-/// Whether a node has just proved a shard in several places: a copy of it may be dropped.
-pub(crate) async fn is_safe_with(core: &Arc<Core>, view: &View, stripe: StripeId, node: NodeId, index: usize) -> bool {
-    for _ in 0..PLACES {
-        if challenge(core, view, stripe, node, index).await != AuditResult::Passed {
-            return false;
-        }
-    }
-    true
-}
-
-/// Challenges a peer to prove a shard: a kibibyte that it cannot foresee, with the hashes up to the header's.
-pub(crate) async fn challenge(
-    core: &Arc<Core>,
-    view: &View,
-    stripe: StripeId,
-    node: NodeId,
-    index: usize,
-) -> AuditResult {
-    let shared = core.clone();
-    match core.executor.run(move || shared.store.header(&stripe)).await {
-        Ok(Ok(header)) => challenge_by(core, view, &header, node, index).await,
-        _ => AuditResult::Unanswered,
-    }
-}
-
-/// As [`challenge`], by the stripe's header.
-async fn challenge_by(core: &Arc<Core>, view: &View, header: &SignedHeader, node: NodeId, index: usize) -> AuditResult {
-    let stripe = header.id();
-    let Some(peer) = view.peer(&node) else { return AuditResult::Unanswered };
-    let offset = core.rng().random_range(0..u64::from(header.shard_len));
-    let stripe_id = Bytes::copy_from_slice(stripe.as_bytes());
-    let call = request::Kind::ProveShard(wire::ProveShard { stripe: stripe_id, index: index as u32, offset });
-    pace(core, PROOF_BYTES).await;
-    let began = Instant::now();
-    let result = match core.endpoint.call(&peer, call, Vec::new(), CALL_DEADLINE).await {
-        Ok((reply::Kind::ProveShard(proof), _)) => {
-            let (root, len) = (header.shards.get(index), u64::from(header.shard_len));
-            let proved = root.is_some_and(|root| proves(root, len, offset, &proof.chunk, &proof.siblings));
-            if proved { AuditResult::Passed } else { AuditResult::Failed }
-        }
-        Ok(_) => AuditResult::Failed,
-        Err(error) if matches!(error.code(), Some(Code::NotFound | Code::Corrupt)) => AuditResult::Failed,
-        Err(error) => {
-            let evades = matches!(error, CallError::Deadline | CallError::Refused(_));
-            if evades && error.code() != Some(Code::Stopping) {
-                core.scores.evaded(node, Instant::now());
-            }
-            AuditResult::Unanswered
-        }
-    };
-    core.metrics.audits.with(result).inc();
-    if result != AuditResult::Unanswered {
-        core.scores.audited(node, result == AuditResult::Passed);
-    }
-    if result == AuditResult::Passed {
-        core.disproved.remove(&stripe, node, index);
-    }
-    if result == AuditResult::Failed {
-        core.disproved.add(stripe, node, index);
-        // What is remembered of its holders does not hold any more: it is looked at again.
-        core.alerts.add_moved(stripe, BTreeSet::from([node]));
-        tracing::warn!(%stripe, index, node = %node.short(), took = ?began.elapsed(), "an audit failed");
-        ask_to_check(core, view, stripe, node, index).await;
-    }
-    result
-}
-
-/// The index and place of each of my live shards of a stripe.
-pub(crate) fn live_indices(held: &[crate::store::Held]) -> impl Iterator<Item = usize> + '_ {
-    held.iter().filter(|held| held.state == ShardState::Live).map(|held| held.index)
 }

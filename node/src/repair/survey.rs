@@ -19,10 +19,12 @@ use tokio::time::Instant;
 
 use self::looking::{Found, Looked, Purpose, plan_all};
 use self::memory::{Lacking, Memory};
+use super::challenge;
 use super::departure::{self, Told};
 use super::holdings::Holdings;
+use super::holdings::live_indices;
 use super::plan::{Condition, Surplus, surplus};
-use super::rebuild::{self, Sent, live_indices};
+use super::rebuild::{self, Sent};
 use super::scores::Trust;
 use super::telling;
 use crate::core::Core;
@@ -361,7 +363,7 @@ async fn rebalance(
             Surplus::Send { home } => {
                 // Who did not prove it once may have it by now.
                 let says_so = holding.evicted.get(&home).is_some_and(|held| held.contains(&index));
-                let has_it = says_so && rebuild::is_safe_with(core, view, stripe, home, index).await;
+                let has_it = says_so && challenge::is_safe_with(core, view, stripe, home, index).await;
                 let sent = if has_it { Sent::Taken } else { rebuild::send(core, view, stripe, index, home).await };
                 match sent {
                     Sent::Taken => _ = moved.entry(stripe).or_default().insert(home),

@@ -12,10 +12,11 @@ use potluck_proto::stripe::{SHARDS_LIMIT, SignedHeader, StripeHeader};
 use potluck_proto::transport::{Answer, Caller, Role};
 use potluck_proto::wire::{self, Code, reply};
 
-use super::{device_of, quota};
+use super::device_of;
 use crate::core::Core;
 use crate::metrics::label::FoundBy;
-use crate::repair::rebuild::live_indices;
+use crate::quota::admit;
+use crate::repair::holdings::live_indices;
 use crate::store::segments::SegmentStore;
 use crate::store::{Check, Held, ShardKey, ShardRead, ShardState, StoreError};
 use crate::{sweeps, trash};
@@ -72,14 +73,14 @@ pub(super) async fn put(
     if let Some(vault) = writer {
         core.serves_client();
         let born = StripeHeader::born_of(&call.header).unwrap_or(0);
-        sweeps::check_named(core, vault, born.max(call.sweep)).await?;
+        sweeps::follow::check_named(core, vault, born.max(call.sweep)).await?;
     }
     let known = match &caller.role {
         // No quota binds repair: whether this is a part of it, others have to say.
         Role::Node(cert) => {
             let bytes = call.header.clone();
             let header = work(core, move |core| read_header(core, bytes, None)).await?;
-            quota::look_for_others(core, &header, cert.node()).await?;
+            admit::look_for_others(core, &header, cert.node()).await?;
             Some(header)
         }
         _ => None,
@@ -88,7 +89,7 @@ pub(super) async fn put(
     let stored = work(core, move |core| {
         let header = known.map_or_else(|| read_header(core, call.header, writer), Ok)?;
         let index = call.index as usize;
-        let room = quota::check(core, &header, index, writer.is_none())?;
+        let room = admit::check(core, &header, index, writer.is_none())?;
         let Some(expected) = header.shards.get(index) else {
             return Err(wire::Error::new(Code::BadRequest, "the index lies outside the stripe's scheme"));
         };
@@ -106,7 +107,7 @@ pub(super) async fn put(
         let stored = core.store.put(&header, index, &payload, &tree, call.sweep);
         let stored = stored.map_err(|error| refuse_put(core, error, header.shard_len))?;
         if stored {
-            quota::stored(core, &header, room);
+            admit::stored(core, &header, room);
         }
         if !core.sweeps.condemns_held(&header) {
             core.sweeps.forget(&header.id());
@@ -224,7 +225,7 @@ pub(super) async fn have(
     }
     let stripes = call.stripes.iter().map(|id| wire::id("stripe", id)).collect::<Result<Vec<StripeId>, _>>()?;
     if let (Some(vault), Some(sweep)) = (asks, call.hold) {
-        sweeps::check_named(core, vault, sweep).await?;
+        sweeps::follow::check_named(core, vault, sweep).await?;
     }
     work(core, move |core| {
         let view = core.membership.view();

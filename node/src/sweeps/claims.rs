@@ -9,11 +9,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use potluck_proto::id::VaultId;
-use potluck_proto::wire::{self, Code};
 use tokio::time::Instant;
-
-use super::agreed;
-use crate::core::Core;
 
 /// How far a device may be ahead of the newest sweep that heads agree on. A device that prunes names the next one
 /// before any head does, and another prune may come in the time for which an answer is remembered.
@@ -28,25 +24,25 @@ const VAULTS: usize = 1024;
 
 /// What the head replicas of a vault said last.
 #[derive(Debug, Default)]
-struct Answer {
+pub(super) struct Answer {
     /// When that was.
-    at: Option<Instant>,
+    pub(super) at: Option<Instant>,
     /// The newest sweep; `None` if no settled quorum agreed on one.
-    newest: Option<u64>,
+    pub(super) newest: Option<u64>,
 }
 
 impl Answer {
-    fn is_fresh(&self, now: Instant) -> bool {
+    pub(super) fn is_fresh(&self, now: Instant) -> bool {
         self.at.is_some_and(|at| now.saturating_duration_since(at) < REMEMBERED)
     }
 
     /// Whether a number is far from what a settled quorum knows.
-    fn refuses(&self, number: u64) -> bool {
+    pub(super) fn refuses(&self, number: u64) -> bool {
         self.newest.is_some_and(|newest| is_ahead(number, newest))
     }
 }
 
-fn is_ahead(number: u64, newest: u64) -> bool {
+pub(super) fn is_ahead(number: u64, newest: u64) -> bool {
     number > newest.saturating_add(AHEAD)
 }
 
@@ -56,7 +52,7 @@ pub(super) struct Claims(Mutex<BTreeMap<VaultId, Arc<tokio::sync::Mutex<Answer>>
 
 impl Claims {
     /// The answer about a vault, for one to ask for while others wait; `None` if there is no room for it.
-    fn about(&self, vault: VaultId, now: Instant) -> Option<Arc<tokio::sync::Mutex<Answer>>> {
+    pub(super) fn about(&self, vault: VaultId, now: Instant) -> Option<Arc<tokio::sync::Mutex<Answer>>> {
         let mut answers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if answers.len() >= VAULTS && !answers.contains_key(&vault) {
             // One that cannot be locked is being asked for.
@@ -65,26 +61,6 @@ impl Claims {
         let has_room = answers.len() < VAULTS || answers.contains_key(&vault);
         has_room.then(|| answers.entry(vault).or_default().clone())
     }
-}
-
-/// An error if a device of a vault names a sweep that the vault has not come to, on the word of a settled quorum of its
-/// head replicas. They are asked if this node knows of none near it.
-pub async fn check_named(core: &Arc<Core>, vault: VaultId, number: u64) -> Result<(), wire::Error> {
-    if !is_ahead(number, core.sweeps.number(&vault)) {
-        return Ok(());
-    }
-    let Some(answer) = core.sweeps.claims.about(vault, Instant::now()) else { return Ok(()) };
-    let mut answer = answer.lock().await;
-    if !answer.is_fresh(Instant::now()) {
-        let newest = agreed(core, &core.membership.view(), vault).await.map(|(number, _)| number);
-        *answer = Answer { at: Some(Instant::now()), newest };
-        newest.filter(|newest| *newest > 0).into_iter().for_each(|newest| core.sweeps.tell(vault, newest));
-    }
-    if !answer.refuses(number) {
-        return Ok(());
-    }
-    tracing::warn!(vault = %vault.short(), number, "a device names a sweep that its vault has not come to");
-    Err(wire::Error::new(Code::BadRequest, "the vault has not been pruned as often as this device says"))
 }
 
 #[cfg(test)]

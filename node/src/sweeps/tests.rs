@@ -1,7 +1,7 @@
 //! What a sweep condemns is found with few looks at the disk.
 
 use potluck_proto::blocks;
-use potluck_proto::cert::DeviceCert;
+use potluck_proto::cert::{DeviceCert, Rights};
 use potluck_proto::key::SecretKey;
 use potluck_proto::stripe::{Scheme, StripeHeader};
 

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use super::memory::{Lacking, Memory};
 use crate::core::Core;
 use crate::membership::View;
-use crate::repair::disproved;
+use crate::repair::challenge;
 use crate::repair::holdings::{Holdings, ask_about, ask_evicted, likely, suppose};
 use crate::repair::inventory::Judgement;
 use crate::repair::patience::{self, Seen, Urgency};
@@ -95,7 +95,7 @@ pub(super) async fn plan_all(
         }
     }
     // Before anything is rebuilt for what they did not prove, they may do so now.
-    disproved::discount(core, &view, &mut holdings, &lineages, purpose == Purpose::Repair).await;
+    challenge::discount(core, &view, &mut holdings, &lineages, purpose == Purpose::Repair).await;
     holdings.values_mut().for_each(|holding| holding.discount(&excluded));
     ask_evicted(core, &view, &mut holdings).await;
     let answered: BTreeSet<NodeId> =

@@ -17,8 +17,9 @@ use crate::core::Core;
 use crate::membership::View;
 use crate::repair::excess::{Relief, relief};
 use crate::repair::holdings::Holdings;
+use crate::repair::holdings::live_indices;
 use crate::repair::plan::StripeFacts;
-use crate::repair::rebuild::{self, Sent, live_indices};
+use crate::repair::rebuild::{self, Sent};
 use crate::repair::scores::Trust;
 use crate::repair::{refusals, telling};
 

@@ -15,8 +15,8 @@ use rand::RngExt;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::pace::Pace;
 use crate::core::{Core, Ended, Renewal};
+use crate::membership::pace::Pace;
 
 /// In the first moments after a start, the others may tell of a newer record that this folder knew nothing of, since it
 /// was restored from an older copy. Once that record is outdone, only a process that runs can make another.
@@ -35,7 +35,7 @@ const ASK_DEADLINE: Duration = Duration::from_secs(5);
 const SAY_AGAIN: Duration = Duration::from_secs(600);
 
 /// Outdoes records of this node that it did not make, and says so, until `stop` is set.
-pub async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
+pub(crate) async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
     let mut changes = core.membership.watch();
     let (mut pace, mut rng) = (Pace::new(QUIET), core.rng());
     let mut said: Option<(Vec<SocketAddr>, Instant)> = None;

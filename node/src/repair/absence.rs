@@ -14,9 +14,9 @@ use potluck_proto::vote::{Vote, witnesses};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::View;
+use super::scores::Absence;
 use crate::core::Core;
-use crate::repair::scores::Absence;
+use crate::membership::View;
 
 /// Time between two looks.
 const INTERVAL: Duration = Duration::from_secs(60);

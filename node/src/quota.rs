@@ -5,26 +5,21 @@
 //! each has a reserve here, however much it stores, since letting go of files takes some bytes, too. What the vault
 //! gives back makes the reserve whole again.
 
+pub(crate) mod admit;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures_util::StreamExt;
-use potluck_proto::cert::VaultCert;
 use potluck_proto::durable;
 use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
-use potluck_proto::id::{NodeId, StripeId, VaultId};
-use potluck_proto::stripe::{Scheme, SignedHeader};
-use potluck_proto::wire::{self, Code};
+use potluck_proto::id::{StripeId, VaultId};
+use potluck_proto::stripe::Scheme;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
-
-use crate::core::Core;
-use crate::repair::holdings;
-use crate::repair::scores::Trust;
-use crate::store::ShardState;
 
 /// Bytes that a vault's devices may store on a node beyond its part of the quota. So much lets go of some thousand
 /// snapshots, one by one.
@@ -38,12 +33,6 @@ const NOTED: u64 = 8 << 20;
 
 /// Most vaults of which it is kept how much of their reserve is left.
 const VAULTS: usize = 65_536;
-
-/// Most nodes that are asked what they hold of a stripe.
-const ASKED: usize = 64;
-
-/// How long they may take together: whoever brings the shard waits for ten seconds.
-const ASK_TIME: Duration = Duration::from_secs(5);
 
 /// Stripes that are asked about at once.
 const ASKED_AT_ONCE: usize = 16;
@@ -100,17 +89,6 @@ fn part_of(quota: u64, share: f64, scheme: Scheme) -> u64 {
 /// makes one.
 fn is_stored(k: usize, others: &BTreeSet<usize>) -> bool {
     others.len() >= k.saturating_sub(1).max(1)
-}
-
-/// What became of a put by its vault's quota.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Room {
-    /// The quota has room for it.
-    Within,
-    /// It takes of the reserve.
-    Reserve,
-    /// It is repair's, and no quota binds that.
-    Repair,
 }
 
 #[derive(Debug, Default)]
@@ -209,95 +187,6 @@ fn decode(bytes: &[u8]) -> Result<BTreeMap<VaultId, u64>, DecodeError> {
     let grounds = grounds.collect::<Result<_, DecodeError>>()?;
     decoder.finish()?;
     Ok(grounds)
-}
-
-fn account(core: &Core, header: &SignedHeader) -> Option<Account> {
-    let view = core.membership.view();
-    let quota = view.table.vault(&header.vault).map_or(0, VaultCert::quota);
-    (quota > 0).then(|| Account {
-        part: part_of(quota, view.ring.share(&view.me), header.scheme),
-        owned: core.store.owned(&header.vault),
-        ground: core.quotas.grounds().now.get(&header.vault).copied(),
-    })
-}
-
-/// Whether this node may take a shard, by its vault's quota. `by_node`: another node brings it, not a device. May block
-/// on the disk.
-pub(super) fn check(core: &Core, header: &SignedHeader, index: usize, by_node: bool) -> Result<Room, wire::Error> {
-    let Some(account) = account(core, header) else { return Ok(Room::Within) };
-    let (vault, bytes) = (header.vault, u64::from(header.shard_len));
-    if account.is_within(bytes) {
-        if account.ground.is_some() {
-            core.quotas.set_ground(vault, None);
-        }
-        return Ok(Room::Within);
-    }
-    let held = core.store.held(&header.id());
-    if held.iter().any(|held| held.index == index && held.state == ShardState::Live) {
-        return Ok(Room::Within);
-    }
-    if by_node && core.quotas.recall(&header.id()) == Some(true) {
-        return Ok(Room::Repair);
-    }
-    if account.takes(bytes, header.born > core.sweeps.number(&vault)) {
-        core.quotas.set_ground(vault, Some(account.ground()));
-        return Ok(Room::Reserve);
-    }
-    Err(wire::Error::new(Code::Quota, "the vault's quota is used up on this node"))
-}
-
-/// Takes note of a shard that was stored in a room: what repair brings takes nothing of the reserve. Blocks on the
-/// disk.
-pub(super) fn stored(core: &Core, header: &SignedHeader, room: Room) {
-    let ground = core.quotas.grounds().now.get(&header.vault).copied();
-    if let (Room::Repair, Some(ground)) = (room, ground) {
-        core.quotas.set_ground(header.vault, Some(ground + u64::from(header.shard_len)));
-    }
-}
-
-/// Finds out whether a stripe was stored before, if a shard of it that `by` brings needs that: then [`check`] knows it.
-/// Asks others what they hold, as the word of `by` counts for nothing.
-pub(super) async fn look_for_others(core: &Arc<Core>, header: &SignedHeader, by: NodeId) -> Result<(), wire::Error> {
-    let stripe = header.id();
-    let needs_it = account(core, header).is_some_and(|account| !account.is_within(u64::from(header.shard_len)));
-    if !needs_it || core.quotas.recall(&stripe).is_some() {
-        return Ok(());
-    }
-    let k = header.scheme.k();
-    let found = tokio::time::timeout(ASK_TIME, async {
-        let _turn = core.quotas.asking.acquire().await.ok()?;
-        let view = core.membership.view();
-        let mut others: BTreeSet<usize> = core.store.held(&stripe).iter().map(|held| held.index).collect();
-        let walk: Vec<NodeId> = view.ring.walk_stripe(&stripe, header.scheme).iter().collect();
-        let leaving = view.others_up().filter(|node| !walk.contains(node));
-        let asked: Vec<NodeId> = walk
-            .iter()
-            .copied()
-            .filter(|node| view.is_up(node) && *node != view.me)
-            .chain(leaving)
-            .filter(|node| *node != by && core.scores.trust(node) != Trust::Excluded)
-            .take(ASKED)
-            .collect();
-        let mut answers = holdings::ask_each(core, &view, asked.into_iter().map(|node| (node, vec![stripe])));
-        while !is_stored(k, &others) {
-            let Some((_, _, answer)) = answers.next().await else { return Some(false) };
-            let holding = answer.and_then(|answer| answer.holdings.into_iter().next()).unwrap_or_default();
-            // What its vault has let go of is not needed anywhere.
-            if !holding.condemned {
-                let indices = holding.live.iter().chain(&holding.trash).map(|index| *index as usize);
-                others.extend(indices.filter(|index| *index < header.scheme.n()));
-            }
-        }
-        Some(true)
-    });
-    match found.await {
-        Ok(Some(found)) => {
-            core.quotas.remember(stripe, found);
-            Ok(())
-        }
-        // Whoever hears that the quota is used up tries no further.
-        _ => Err(wire::Error::new(Code::Overloaded, "who else holds the stripe cannot be told now: try again later")),
-    }
 }
 
 #[cfg(test)]

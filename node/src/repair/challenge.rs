@@ -1,0 +1,159 @@
+//! Challenges: a peer proves that it holds a shard. Every result goes into the scores.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use potluck_proto::id::{NodeId, StripeId};
+use potluck_proto::proof::proves;
+use potluck_proto::stripe::SignedHeader;
+use potluck_proto::transport::CallError;
+use potluck_proto::wire::{self, Code, reply, request};
+use rand::RngExt;
+use tokio::time::Instant;
+
+use super::holdings::Holdings;
+use super::holdings::live_indices;
+use crate::core::Core;
+use crate::membership::View;
+use crate::metrics::label::AuditResult;
+use crate::store::{ShardKey, StoreError};
+
+/// Places in which a node has to prove a shard before a copy of it is dropped.
+const PLACES: usize = 4;
+
+/// What a proof takes of the background budget, in bytes: its own, and a share of what reading the disk for it costs.
+const PROOF_BYTES: usize = 4096;
+
+/// Whether a node has just proved a shard in several places: a copy of it may be dropped.
+pub(crate) async fn is_safe_with(core: &Arc<Core>, view: &View, stripe: StripeId, node: NodeId, index: usize) -> bool {
+    for _ in 0..PLACES {
+        if challenge(core, view, stripe, node, index).await != AuditResult::Passed {
+            return false;
+        }
+    }
+    true
+}
+
+/// Challenges a peer to prove a shard: a kibibyte that it cannot foresee, with the hashes up to the header's.
+pub(crate) async fn challenge(
+    core: &Arc<Core>,
+    view: &View,
+    stripe: StripeId,
+    node: NodeId,
+    index: usize,
+) -> AuditResult {
+    let shared = core.clone();
+    match core.executor.run(move || shared.store.header(&stripe)).await {
+        Ok(Ok(header)) => challenge_by(core, view, &header, node, index).await,
+        _ => AuditResult::Unanswered,
+    }
+}
+
+/// As [`challenge`], by the stripe's header.
+pub(super) async fn challenge_by(
+    core: &Arc<Core>,
+    view: &View,
+    header: &SignedHeader,
+    node: NodeId,
+    index: usize,
+) -> AuditResult {
+    let stripe = header.id();
+    let Some(peer) = view.peer(&node) else { return AuditResult::Unanswered };
+    let offset = core.rng().random_range(0..u64::from(header.shard_len));
+    let stripe_id = Bytes::copy_from_slice(stripe.as_bytes());
+    let call = request::Kind::ProveShard(wire::ProveShard { stripe: stripe_id, index: index as u32, offset });
+    core.pace(PROOF_BYTES).await;
+    let began = Instant::now();
+    let result = match core.endpoint.call(&peer, call, Vec::new(), CALL_DEADLINE).await {
+        Ok((reply::Kind::ProveShard(proof), _)) => {
+            let (root, len) = (header.shards.get(index), u64::from(header.shard_len));
+            let proved = root.is_some_and(|root| proves(root, len, offset, &proof.chunk, &proof.siblings));
+            if proved { AuditResult::Passed } else { AuditResult::Failed }
+        }
+        Ok(_) => AuditResult::Failed,
+        Err(error) if matches!(error.code(), Some(Code::NotFound | Code::Corrupt)) => AuditResult::Failed,
+        Err(error) => {
+            let evades = matches!(error, CallError::Deadline | CallError::Refused(_));
+            if evades && error.code() != Some(Code::Stopping) {
+                core.scores.evaded(node, Instant::now());
+            }
+            AuditResult::Unanswered
+        }
+    };
+    core.metrics.audits.with(result).inc();
+    if result != AuditResult::Unanswered {
+        core.scores.audited(node, result == AuditResult::Passed);
+    }
+    if result == AuditResult::Passed {
+        core.disproved.remove(&stripe, node, index);
+    }
+    if result == AuditResult::Failed {
+        core.disproved.add(stripe, node, index);
+        // What is remembered of its holders does not hold any more: it is looked at again.
+        core.alerts.add_moved(stripe, BTreeSet::from([node]));
+        tracing::warn!(%stripe, index, node = %node.short(), took = ?began.elapsed(), "an audit failed");
+        ask_to_check(core, view, stripe, node, index).await;
+    }
+    result
+}
+
+/// Asks a holder to re-read a shard that did not pass. It goes on with that also when nobody waits any more.
+pub(crate) async fn ask_to_check(core: &Core, view: &View, stripe: StripeId, node: NodeId, index: usize) {
+    let Some(peer) = view.peer(&node) else { return };
+    let stripe = Bytes::copy_from_slice(stripe.as_bytes());
+    let call = request::Kind::CheckShard(wire::CheckShard { stripe, index: index as u32 });
+    if let Err(error) = core.endpoint.call(&peer, call, Vec::new(), CALL_DEADLINE).await {
+        tracing::debug!(%error, "a node did not re-read a doubtful shard");
+    }
+}
+
+/// Records that k shards of a stripe have proved their hashes, on every shard of it here.
+pub(crate) async fn mark_complete(core: &Arc<Core>, stripe: StripeId) {
+    let shared = core.clone();
+    let marked = core.executor.run(move || {
+        for index in live_indices(&shared.store.held(&stripe)) {
+            shared.store.set_complete(ShardKey { stripe, index })?;
+        }
+        Ok::<_, StoreError>(())
+    });
+    match marked.await {
+        Ok(Ok(())) => {}
+        Ok(Err(error)) => tracing::error!(%error, "a stripe cannot be marked complete"),
+        Err(error) => tracing::error!(%error, "a stripe cannot be marked complete"),
+    }
+}
+
+/// How long a call about one shard may take, the transfer of its bytes apart.
+pub(super) const CALL_DEADLINE: Duration = Duration::from_secs(10);
+
+/// Takes from what nodes say of stripes what they did not prove. With `asks` they may prove it now; who does not answer is
+/// not waited for twice. `lineages` tells who answered: what he claims no more is forgotten.
+pub(super) async fn discount(
+    core: &Arc<Core>,
+    view: &View,
+    holdings: &mut BTreeMap<StripeId, Holdings>,
+    lineages: &BTreeMap<NodeId, Option<Bytes>>,
+    asks: bool,
+) {
+    let mut silent = core.scores.excluded();
+    for (stripe, holding) in holdings {
+        for (node, index) in core.disproved.of(stripe) {
+            if !holding.claims(&node, index) {
+                if lineages.get(&node).is_some_and(Option::is_some) {
+                    core.disproved.remove(stripe, node, index);
+                }
+                continue;
+            }
+            if asks && !silent.contains(&node) {
+                match challenge(core, view, *stripe, node, index).await {
+                    AuditResult::Passed => continue,
+                    AuditResult::Failed => {}
+                    AuditResult::Unanswered => _ = silent.insert(node),
+                }
+            }
+            holding.disbelieve(node, index);
+        }
+    }
+}
