@@ -31,11 +31,12 @@ use crate::membership::{Membership, View};
 use crate::metrics::Metrics;
 use crate::metrics::label::FoundBy;
 use crate::quota::Quotas;
-use crate::repair::disproved::Disproved;
-use crate::repair::patience::background_cost;
+use crate::repair::budget::background_cost;
+use crate::repair::counts::Counts;
+use crate::repair::failed_audits::FailedAudits;
 use crate::repair::refusals::Refusals;
 use crate::repair::scores::Scores;
-use crate::repair::tally::Tally;
+use crate::repair::situation::Situation;
 use crate::store::segments::SegmentStore;
 use crate::store::segments::disk::STORE_FOLDER;
 use crate::store::segments::table::Table;
@@ -162,7 +163,7 @@ pub struct Core {
     /// What is thought of the other nodes.
     pub scores: Scores,
     /// What they said that they hold and did not prove.
-    pub disproved: Disproved,
+    pub failed_audits: FailedAudits,
     /// What they did not take.
     pub refusals: Refusals,
     /// Told when a put finds no space, and some can be had.
@@ -191,7 +192,7 @@ pub struct Core {
 
 /// The last survey of all stripes.
 pub(crate) struct Surveyed {
-    pub(crate) tally: Tally,
+    pub(crate) counts: Counts,
     /// Who was up when it began.
     pub(crate) up: BTreeSet<NodeId>,
     pub(crate) ended: Instant,
@@ -240,7 +241,7 @@ impl Core {
             metrics: Metrics::new().map_err(std::io::Error::other)?,
             alerts: Alerts::default(),
             scores: Scores::read(&folder)?,
-            disproved: Disproved::default(),
+            failed_audits: FailedAudits::default(),
             refusals: Refusals::default(),
             space_wanted: Notify::new(),
             clock,
@@ -270,6 +271,20 @@ impl Core {
     /// A source of randomness of its own.
     pub fn rng(&self) -> StdRng {
         StdRng::seed_from_u64(self.seeds.lock().unwrap_or_else(PoisonError::into_inner).next_u64())
+    }
+
+    /// What repair's decisions depend on, as of now.
+    pub(crate) fn situation(&self) -> Situation<'_> {
+        let (Self { scores, refusals, config, .. }, view) = (self, self.membership.view());
+        Situation {
+            view,
+            scores,
+            refusals,
+            config,
+            leaving: self.leaving(),
+            uptime: self.uptime(),
+            now: Instant::now(),
+        }
     }
 
     /// Time since this start.
@@ -326,8 +341,8 @@ impl Core {
     }
 
     /// The result of a survey that has just ended, and who was up when it began.
-    pub fn set_tally(&self, tally: Tally, up: BTreeSet<NodeId>) {
-        *self.surveyed() = Some(Surveyed { tally, up, ended: Instant::now() });
+    pub fn set_counts(&self, counts: Counts, up: BTreeSet<NodeId>) {
+        *self.surveyed() = Some(Surveyed { counts, up, ended: Instant::now() });
     }
 
     /// The findings of the members that last tried to reach this node.

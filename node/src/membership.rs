@@ -58,10 +58,17 @@ pub struct View {
     pub ring: Arc<Ring>,
     /// Who is up, this node included, and since when.
     pub up: BTreeMap<NodeId, Instant>,
-    present: OnceLock<Present>,
+    /// The nodes that are up: those on the ring, and the others.
+    present: OnceLock<(Present, Vec<NodeId>)>,
 }
 
 impl View {
+    /// The view of `me` on a table and its ring.
+    pub(crate) fn new(me: NodeId, table: &MemberTable, ring: Arc<Ring>, up: BTreeMap<NodeId, Instant>) -> Self {
+        let (digest, table) = (table.digest(), Arc::new(table.clone()));
+        Self { me, table, digest, marks: Arc::default(), ring, up, present: OnceLock::new() }
+    }
+
     /// Where a node is reached; `None` if it is not known.
     #[must_use]
     pub fn peer(&self, node: &NodeId) -> Option<Peer> {
@@ -75,7 +82,17 @@ impl View {
 
     /// The nodes of the ring that are up.
     pub fn present(&self) -> &Present {
-        self.present.get_or_init(|| self.ring.present(|node| self.is_up(node)))
+        &self.by_ring().0
+    }
+
+    /// The other nodes that are up but not on the ring, such as those that are leaving.
+    pub fn off_ring(&self) -> &[NodeId] {
+        &self.by_ring().1
+    }
+
+    fn by_ring(&self) -> &(Present, Vec<NodeId>) {
+        let off_ring = || self.others_up().filter(|node| !self.ring.contains(node)).collect();
+        self.present.get_or_init(|| (self.ring.present(|node| self.is_up(node)), off_ring()))
     }
 
     /// Whether a node is up.
@@ -201,8 +218,7 @@ impl Membership {
         }
         let me = NodeId::from(key.public());
         let up = BTreeMap::from([(me, Instant::now())]);
-        let (marks, ring, present) = (Arc::default(), Arc::new(table.ring()), OnceLock::new());
-        let view = View { me, digest: table.digest(), marks, ring, table: Arc::new(table.clone()), up, present };
+        let view = View::new(me, &table, Arc::new(table.ring()), up);
         let (view, _) = watch::channel(Arc::new(view));
         let (made, outlived, key_also_at) = (Mutex::default(), Default::default(), Mutex::default());
         let (writing, table) = (Mutex::default(), Mutex::new(table));
@@ -451,15 +467,7 @@ impl Membership {
             self.view.send_modify(|view| {
                 let mut up = view.up.clone();
                 up.retain(|node, _| !matches!(table.standing(node), Some(Standing::Evicted)));
-                *view = Arc::new(View {
-                    me: self.me,
-                    digest: table.digest(),
-                    marks: Arc::default(),
-                    ring: table.ring_after(&view.ring),
-                    table: Arc::new(table.clone()),
-                    up,
-                    present: OnceLock::new(),
-                });
+                *view = Arc::new(View::new(self.me, &table, table.ring_after(&view.ring), up));
             });
         }
         result

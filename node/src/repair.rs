@@ -1,24 +1,34 @@
-//! Repair and rebalance: [`survey`] finds out who holds what, [`plan`] decides what a stripe needs,
-//! [`patience`] how long it may wait, and `rebuild` acts. [`inventory`] remembers what need not be asked again, [`audit`] makes
-//! others prove what they say, and [`scores`] what that says of them.
+//! Repair and rebalance. README.md in this module's folder tells how the parts work together.
 
+// These decide. They are given the time, and use no network.
+pub mod agenda;
+pub mod budget;
+pub mod census;
+pub mod counts;
+pub mod excess;
+pub mod failed_audits;
+pub mod grace;
+pub mod ledger;
+pub mod locations;
+pub mod moves;
+pub mod plan;
+pub mod queue;
+pub mod reason;
+mod refresh;
+pub mod refusals;
+pub mod rota;
+pub mod scores;
+pub mod situation;
+
+// These ask other nodes, and carry decisions out.
 pub mod absence;
 pub mod audit;
 pub(crate) mod challenge;
 mod departure;
-pub mod disproved;
-pub mod excess;
-pub(crate) mod holdings;
-pub mod inventory;
-mod newcomers;
-pub mod patience;
-pub mod plan;
-pub mod queue;
-pub mod reason;
-pub(crate) mod rebuild;
-mod refresh;
-pub mod refusals;
-pub mod scores;
+mod notify;
+pub(crate) mod poll;
+mod rebuild;
 pub mod survey;
-pub mod tally;
-mod telling;
+
+#[cfg(test)]
+mod tests;

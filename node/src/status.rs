@@ -1,13 +1,14 @@
 //! Gathers a node's status from all its parts.
 
 use bytes::Bytes;
+use potluck_proto::short::Reason;
 use potluck_proto::wire;
 use tokio::time::Instant;
 
 use crate::core::{Core, SOFTWARE};
 use crate::reach;
+use crate::repair::counts::Counts;
 use crate::repair::scores::Trust;
-use crate::repair::tally::Tally;
 
 impl Core {
     fn doubted(&self, trust: Trust) -> Vec<Bytes> {
@@ -20,12 +21,12 @@ impl Core {
     pub fn status(&self) -> wire::StatusReply {
         let view = self.membership.view();
         let (usage, stats) = (self.store.usage(), self.store.stats());
-        let (tally, survey_age_ms, survey_outdated) = match &*self.surveyed() {
+        let (counts, survey_age_ms, survey_outdated) = match &*self.surveyed() {
             Some(survey) => {
                 let age = survey.ended.elapsed().as_millis() as u64;
-                (survey.tally, age, !survey.up.iter().eq(view.up.keys()))
+                (survey.counts, age, !survey.up.iter().eq(view.up.keys()))
             }
-            None => (Tally { unknown: usage.shards, ..Tally::default() }, u64::MAX, true),
+            None => (Counts { unknown: usage.shards, ..Counts::default() }, u64::MAX, true),
         };
         let record = view.table.record(&view.me);
         wire::StatusReply {
@@ -38,18 +39,18 @@ impl Core {
             trash: usage.trash,
             trash_ready: self.store.ready(),
             shards: usage.shards,
-            stripes_whole: tally.whole,
-            stripes_waiting: tally.waiting,
-            stripes_degraded: tally.degraded,
-            stripes_at_risk: tally.at_risk,
-            stripes_unreadable: tally.unreadable,
-            stripes_unconfirmed: tally.unconfirmed,
-            stripes_by_spare: tally.by_spare.to_vec(),
-            stripes_malformed: tally.malformed,
-            stripes_unknown: tally.unknown,
-            short: tally.short_on_wire(Instant::now()),
+            stripes_whole: counts.whole,
+            stripes_waiting: counts.waiting,
+            stripes_degraded: counts.degraded,
+            stripes_at_risk: counts.at_risk,
+            stripes_unreadable: counts.unreadable,
+            stripes_unconfirmed: counts.unconfirmed,
+            stripes_by_spare: counts.by_spare.to_vec(),
+            stripes_malformed: counts.malformed,
+            stripes_unknown: counts.unknown,
+            short: short_on_wire(&counts, Instant::now()),
             excess: self.excess(),
-            excess_left_ms: match tally.is_stuck {
+            excess_left_ms: match counts.is_stuck {
                 true => u64::MAX,
                 false => self.excess().saturating_mul(1000) / self.config.background_budget,
             },
@@ -68,7 +69,7 @@ impl Core {
             survey_outdated,
             http: self.http.map(|address| address.to_string()).unwrap_or_default(),
             up: view.up_on_wire(),
-            repair_left_ms: tally.repair_bytes * 1000 / self.config.background_budget,
+            repair_left_ms: counts.repair_bytes * 1000 / self.config.background_budget,
             suspect: self.doubted(Trust::Suspect),
             excluded: self.doubted(Trust::Excluded),
             clock_ahead_ms: self.membership.clocks.ahead_ms(self.membership.now()),
@@ -85,4 +86,17 @@ impl Core {
             }),
         }
     }
+}
+
+/// The reasons that at least one short stripe has.
+fn short_on_wire(counts: &Counts, now: Instant) -> Vec<wire::Short> {
+    let parts = Reason::ALL.iter().zip(&counts.short).filter(|(_, short)| short.stripes > 0);
+    let wait_ms = |until: Instant| until.saturating_duration_since(now).as_millis() as u64;
+    let told = parts.map(|(reason, short)| wire::Short {
+        reason: (*reason).into(),
+        stripes: short.stripes,
+        bytes: short.bytes,
+        wait_ms: short.until.map_or(0, wait_ms),
+    });
+    told.collect()
 }

@@ -11,7 +11,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
-use futures_util::stream::StreamExt;
 use potluck_proto::id::{Digest, ID_LEN, StripeId, VaultId};
 use potluck_proto::stripe::SignedHeader;
 use potluck_proto::sweep::Sweep;

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 use crate::core::Core;
 use crate::metrics::label::Loop;
-use crate::repair::{challenge, holdings};
+use crate::repair::{challenge, poll};
 use crate::store::{ShardKey, StoreError};
 
 /// Time between two looks at the trash.
@@ -147,11 +147,13 @@ async fn delete_expired(core: &Arc<Core>, after: Option<ShardKey>) -> Result<Opt
     let expired = expired.map_err(std::io::Error::other)?;
     let needed = expired.iter().map(|key| key.stripe).filter(|stripe| !core.sweeps.has_condemned(stripe));
     let stripes: BTreeSet<StripeId> = needed.collect();
-    let view = core.membership.view();
-    let holdings = holdings::ask(core, &view, &stripes.into_iter().collect::<Vec<_>>()).await;
+    let (at, stripes) = (core.situation(), Vec::from_iter(stripes));
+    let mut answers = poll::ask(core, &at.view, &stripes, |stripe, scheme| at.nearby(stripe, scheme)).await;
+    poll::ask_everybody(core, &at.view, &mut answers).await;
+    let view = at.view;
     let mut deleted = 0;
     for key in &expired {
-        let live = holdings.get(&key.stripe).into_iter().flat_map(|holding| &holding.live);
+        let live = answers.stripes.get(&key.stripe).into_iter().flat_map(|census| &census.live);
         let mut others = live.filter(|(node, held)| **node != view.me && held.contains(&key.index));
         let mut may_go = core.sweeps.has_condemned(&key.stripe);
         while let (false, Some((node, _))) = (may_go, others.next()) {

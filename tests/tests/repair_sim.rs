@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use potluck_node::config::Settings;
 use potluck_node::metrics::label::AuditResult;
-use potluck_node::repair::audit::{CYCLE, INTERVAL};
+use potluck_node::repair::rota::{CYCLE, INTERVAL};
 use potluck_node::store::{ShardKey, ShardState};
 use potluck_proto::blocks::hash_shard;
 use potluck_proto::human::{ByteSize, Span};
@@ -171,7 +171,7 @@ fn what_is_sent_home_is_not_sent_again_and_again() {
         }
         tokio::time::sleep(seconds(60)).await;
         for node in cluster.running() {
-            sent_home.iter().for_each(|(stripe, home)| node.core().disproved.add(*stripe, *home, 4));
+            sent_home.iter().for_each(|(stripe, home)| node.core().failed_audits.add(*stripe, *home, 4));
         }
         tokio::time::sleep(seconds(7000)).await;
         let sent: u64 = cluster.running().map(|node| node.core().metrics.rebalanced_shards.get()).sum();
@@ -787,12 +787,12 @@ fn who_did_not_prove_a_shard_may_do_so_before_it_is_rebuilt() {
         let holds = |number: &usize| cluster.store(*number).held(&stripe).first().map(|held| (*number, held.index));
         let (holder, index) = (0..cluster.len()).find_map(|number| holds(&number)).unwrap();
         for node in cluster.running() {
-            node.core().disproved.add(stripe, cluster.id(holder), index);
+            node.core().failed_audits.add(stripe, cluster.id(holder), index);
             node.core().alerts.add(stripe);
         }
         let settled = |cluster: &SimCluster| {
             // Who leads the repair asks; the others go by what they know until they do.
-            cluster.running().any(|node| node.core().disproved.of(&stripe).is_empty())
+            cluster.running().any(|node| node.core().failed_audits.of(&stripe).is_empty())
         };
         cluster.until("somebody has asked again", seconds(600), settled).await.unwrap();
         assert_eq!(rebuilt(&cluster), []);

@@ -647,7 +647,7 @@ async fn reaches(endpoint: &Endpoint, view: &View, node: &NodeId) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::repair::patience::SILENCE_PATIENCE;
+    use crate::repair::grace::SILENCE_PATIENCE;
 
     #[test]
     fn a_death_is_noticed_before_what_it_took_is_repaired_in_haste() {

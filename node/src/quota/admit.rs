@@ -12,7 +12,7 @@ use potluck_proto::wire::{self, Code};
 
 use super::{Account, is_stored, part_of};
 use crate::core::Core;
-use crate::repair::holdings;
+use crate::repair::poll;
 use crate::repair::scores::Trust;
 use crate::store::ShardState;
 
@@ -100,7 +100,7 @@ pub(crate) async fn look_for_others(core: &Arc<Core>, header: &SignedHeader, by:
             .filter(|node| *node != by && core.scores.trust(node) != Trust::Excluded)
             .take(ASKED)
             .collect();
-        let mut answers = holdings::ask_each(core, &view, asked.into_iter().map(|node| (node, vec![stripe])));
+        let mut answers = poll::ask_each(core, &view, asked.into_iter().map(|node| (node, vec![stripe])));
         while !is_stored(k, &others) {
             let Some((_, _, answer)) = answers.next().await else { return Some(false) };
             let holding = answer.and_then(|answer| answer.holdings.into_iter().next()).unwrap_or_default();

@@ -1,6 +1,6 @@
 //! Challenges: a peer proves that it holds a shard. Every result goes into the scores.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,8 +13,8 @@ use potluck_proto::wire::{self, Code, reply, request};
 use rand::RngExt;
 use tokio::time::Instant;
 
-use super::holdings::Holdings;
-use super::holdings::live_indices;
+use super::census::Answers;
+use super::census::live_indices;
 use crate::core::Core;
 use crate::membership::View;
 use crate::metrics::label::AuditResult;
@@ -87,10 +87,10 @@ pub(super) async fn challenge_by(
         core.scores.audited(node, result == AuditResult::Passed);
     }
     if result == AuditResult::Passed {
-        core.disproved.remove(&stripe, node, index);
+        core.failed_audits.remove(&stripe, node, index);
     }
     if result == AuditResult::Failed {
-        core.disproved.add(stripe, node, index);
+        core.failed_audits.add(stripe, node, index);
         // What is remembered of its holders does not hold any more: it is looked at again.
         core.alerts.add_moved(stripe, BTreeSet::from([node]));
         tracing::warn!(%stripe, index, node = %node.short(), took = ?began.elapsed(), "an audit failed");
@@ -128,32 +128,26 @@ pub(crate) async fn mark_complete(core: &Arc<Core>, stripe: StripeId) {
 /// How long a call about one shard may take, the transfer of its bytes apart.
 pub(super) const CALL_DEADLINE: Duration = Duration::from_secs(10);
 
-/// Takes from what nodes say of stripes what they did not prove. With `asks` they may prove it now; who does not answer is
-/// not waited for twice. `lineages` tells who answered: what he claims no more is forgotten.
-pub(super) async fn discount(
-    core: &Arc<Core>,
-    view: &View,
-    holdings: &mut BTreeMap<StripeId, Holdings>,
-    lineages: &BTreeMap<NodeId, Option<Bytes>>,
-    asks: bool,
-) {
+/// Stops counting the claims that have failed an audit. With `retry` each node may first prove its shard again.
+pub(super) async fn discount(core: &Arc<Core>, view: &View, answers: &mut Answers, retry: bool) {
+    // A node that times out is not waited for twice.
     let mut silent = core.scores.excluded();
-    for (stripe, holding) in holdings {
-        for (node, index) in core.disproved.of(stripe) {
-            if !holding.claims(&node, index) {
-                if lineages.get(&node).is_some_and(Option::is_some) {
-                    core.disproved.remove(stripe, node, index);
+    for ((stripe, census), asked) in answers.stripes.iter_mut().zip(answers.asked.values()) {
+        for (node, index) in core.failed_audits.of(stripe) {
+            if !census.claims(&node, index) {
+                if asked.contains(&node) && answers.lineages.get(&node).is_some_and(Option::is_some) {
+                    core.failed_audits.remove(stripe, node, index);
                 }
                 continue;
             }
-            if asks && !silent.contains(&node) {
+            if retry && !silent.contains(&node) {
                 match challenge(core, view, *stripe, node, index).await {
                     AuditResult::Passed => continue,
                     AuditResult::Failed => {}
                     AuditResult::Unanswered => _ = silent.insert(node),
                 }
             }
-            holding.disbelieve(node, index);
+            census.disbelieve(node, index);
         }
     }
 }

@@ -8,21 +8,17 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use potluck_proto::id::{NodeId, StripeId};
-use tokio::time::Instant;
 
-use super::holdings::Holdings;
-use super::inventory::Inventory;
-use super::plan::{self, StripeFacts};
+use super::census::NodesByStripe;
+use super::ledger::Ledger;
+use super::moves::{Assessed, Handoff, TRIES};
 use super::rebuild::{self, Sent};
 use crate::core::{Core, Renewal};
 use crate::membership::{View, exchange};
 
-/// Nodes that a shard is offered to in one round. What all of them refuse is refused by others too, as of a vault that has used up its quota.
-const TRIES: usize = 3;
-
 /// Nodes that know of this one's leaving, and of whose own leaving this one would know.
 #[derive(Debug, Default)]
-pub(super) struct Told(BTreeSet<NodeId>);
+struct Told(BTreeSet<NodeId>);
 
 impl Told {
     async fn tell(&mut self, core: &Core, node: NodeId) -> bool {
@@ -38,46 +34,48 @@ impl Told {
     }
 }
 
-/// Gives what this node holds of a stripe to others. Gives the nodes that hold others now.
-pub(super) async fn hand_on(
-    core: &Arc<Core>,
-    inventory: &mut Inventory,
-    view: &View,
-    told: &mut Told,
-    (stripe, holding): (StripeId, &Holdings),
-    facts: &StripeFacts<'_>,
-) -> BTreeSet<NodeId> {
-    let assignment = plan::assignment(facts);
-    let (mut changed, mut taken) = (BTreeSet::new(), BTreeSet::new());
-    for index in facts.live.get(&view.me).into_iter().flatten().copied() {
-        let home = assignment.home_of(index).filter(|home| *home != view.me && facts.up.contains(home));
-        let has_it = |node: &NodeId| facts.live.get(node).is_some_and(|held| held.contains(&index));
-        let keeper = home.filter(has_it).or_else(|| plan::keepers(facts, view.me, index).next());
-        if let Some(keeper) = keeper {
-            let keeps = (home == Some(keeper) && holding.homes.contains(&keeper)) || told.tell(core, keeper).await;
-            if keeps && rebuild::hand_over(core, view, stripe, index, keeper).await {
-                changed.extend([view.me, keeper]);
-            }
-            continue;
-        }
-        let free = plan::refuges(facts, view.me).filter(|node| Some(*node) != home);
-        let refusing = core.refusals.of(holding.vault, holding.len, Instant::now());
-        let may_take = |node: &NodeId| !taken.contains(node) && view.table.takes_shards(node) && !refusing.has(node);
-        let targets: Vec<NodeId> = home.into_iter().chain(free).filter(may_take).take(TRIES).collect();
-        for target in targets {
-            match rebuild::send(core, view, stripe, index, target).await {
-                Sent::Taken => {
-                    taken.insert(target);
-                    changed.insert(target);
-                    break;
+/// Gives this node's shards of the stripes to others. Returns the nodes whose holdings changed.
+pub(super) async fn hand_on(core: &Arc<Core>, ledger: &mut Ledger, found: &Assessed) -> NodesByStripe {
+    let (view, mut told, mut moved) = (&found.view, Told::default(), NodesByStripe::new());
+    for &stripe in found.stripes.keys() {
+        let (changed, mut taken) = (moved.entry(stripe).or_default(), BTreeSet::new());
+        for (index, handoff) in found.placement(&core.situation(), &stripe).departure() {
+            match handoff {
+                Handoff::Drop { keeper, is_home } => {
+                    let keeps = is_home || told.tell(core, keeper).await;
+                    if keeps && rebuild::hand_over(core, view, stripe, index, keeper).await {
+                        changed.extend([view.me, keeper]);
+                    }
                 }
-                // The next round tries again.
-                Sent::Unheard => inventory.doubt(stripe, [target]),
-                Sent::Refused => {}
+                Handoff::Send(mut targets) => {
+                    targets.retain(|node| !taken.contains(node));
+                    taken.extend(offer(core, ledger, view, stripe, index, targets).await);
+                }
             }
+        }
+        changed.extend(taken);
+    }
+    moved
+}
+
+/// Sends a shard to the first of `targets` that takes it, and returns that node.
+pub(super) async fn offer(
+    core: &Arc<Core>,
+    ledger: &mut Ledger,
+    view: &View,
+    stripe: StripeId,
+    index: usize,
+    targets: Vec<NodeId>,
+) -> Option<NodeId> {
+    for target in targets.into_iter().take(TRIES) {
+        match rebuild::send(core, view, stripe, index, target).await {
+            Sent::Taken => return Some(target),
+            // It may have the shard although its answer was lost.
+            Sent::Unheard => ledger.locations.doubt(stripe, [target]),
+            Sent::Refused => {}
         }
     }
-    changed
+    None
 }
 
 /// A leaving node that holds nothing any more has left.

@@ -49,6 +49,31 @@ pub enum Condition {
     Unconfirmed,
 }
 
+impl Condition {
+    /// Classifies a stripe by its different shards: those `reachable`, those of them `spread` one to a node, and further
+    /// ones on nodes that are `asleep`. See [`StripeFacts::complete`].
+    #[must_use]
+    pub fn of(scheme: Scheme, reachable: usize, spread: usize, asleep: usize, complete: bool) -> Self {
+        if reachable < scheme.k() {
+            if complete { Self::Unreadable } else { Self::Unconfirmed }
+        } else if spread == scheme.n() {
+            Self::Whole
+        } else if spread <= scheme.k() + URGENT_MARGIN {
+            Self::AtRisk
+        } else if spread + asleep >= scheme.n() {
+            Self::Waiting
+        } else {
+            Self::Degraded
+        }
+    }
+
+    /// Whether the stripe needs no repair.
+    #[must_use]
+    pub fn is_kept(self) -> bool {
+        self <= Self::Waiting
+    }
+}
+
 /// One thing to do.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Step {
@@ -103,7 +128,7 @@ pub struct Plan {
 ///
 /// What `potluck cluster simulate` says of other margins, for nodes of 100 GB that are away a fifth of the time, 8 hours on average: GB moved
 /// a node and day, and how often a file of 1 GiB cannot be read. Means of two seeds, a quarter of a year each (2+2 with 0: three, half a year). With
-/// 1 there is [`nap`](super::patience::nap) beside it, which costs little of that, and saves clusters a rebuild for each restart of a node.
+/// 1 there is [`nap`](super::grace::nap) beside it, which costs little of that, and saves clusters a rebuild for each restart of a node.
 ///
 /// | | 0 | 1 | 3 |
 /// |---|---|---|---|
@@ -165,17 +190,7 @@ pub fn plan(facts: &StripeFacts<'_>) -> Plan {
     let spread = spread(n, &live_up);
     let asleep = facts.asleep.values().flatten().copied();
     let asleep: BTreeSet<usize> = asleep.filter(|index| *index < n && !spread.contains_key(index)).collect();
-    let condition = if reachable.len() < k {
-        if facts.complete { Condition::Unreadable } else { Condition::Unconfirmed }
-    } else if spread.len() < n && spread.len() <= k + URGENT_MARGIN {
-        Condition::AtRisk
-    } else if spread.len() == n {
-        Condition::Whole
-    } else if spread.len() + asleep.len() >= n {
-        Condition::Waiting
-    } else {
-        Condition::Degraded
-    };
+    let condition = Condition::of(facts.scheme, reachable.len(), spread.len(), asleep.len(), facts.complete);
 
     // Missing indices first, then those that only share a node with another.
     let mut wanting: Vec<usize> = (0..n).filter(|index| !spread.contains_key(index)).collect();
@@ -307,6 +322,12 @@ pub enum Surplus {
         /// The home.
         home: NodeId,
     },
+}
+
+impl Surplus {
+    pub(super) fn is_send(self) -> bool {
+        matches!(self, Self::Send { .. })
+    }
 }
 
 /// The shards that `me` holds and should not, with what to do; those whose home is not up wait.

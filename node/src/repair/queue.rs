@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, HashMap};
 
 use potluck_proto::id::{NodeId, StripeId};
 
-use super::patience::Urgency;
+use super::grace::Urgency;
 
 /// Most stripes that are taken at once.
 const TOGETHER: usize = 64;

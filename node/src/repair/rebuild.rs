@@ -19,12 +19,12 @@ use potluck_proto::wire::{self, Code, reply, request};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
+use super::budget::{shard_cost, stretch};
 use super::challenge::{CALL_DEADLINE, ask_to_check, challenge, challenge_by, is_safe_with, mark_complete};
-use super::holdings::Holdings;
-use super::patience::{shard_cost, stretch};
+use super::ledger::Outcome;
+use super::moves::Assessed;
 use super::plan::{Condition, Plan, Step};
 use super::refusals::Refused;
-use super::scores::Trust;
 use crate::core::Core;
 use crate::membership::View;
 use crate::metrics::label::AuditResult;
@@ -47,17 +47,6 @@ static POOL: LazyLock<Pool> = LazyLock::new(|| Pool::new(POOL_LIMIT));
 
 /// The slowest link that is reckoned with, in bytes a second.
 const SLOW_RATE: u64 = 128 << 10;
-
-/// What became of a stripe's plan.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Outcome {
-    /// Every step was done.
-    Whole,
-    /// Some steps failed; it is tried again after a pause.
-    Partly,
-    /// What was rebuilt does not match the header.
-    Malformed,
-}
 
 /// How long a shard of so many bytes may take to arrive or to be placed.
 fn deadline(bytes: usize) -> Duration {
@@ -85,21 +74,12 @@ impl Slow {
 }
 
 /// Carries plans out, a few stripes at once, within the background budget. Says what became of each, and which nodes hold more of it now.
-pub(crate) async fn carry_out(
-    core: &Arc<Core>,
-    view: &View,
-    holdings: &BTreeMap<StripeId, Holdings>,
-    plans: Vec<(StripeId, Plan)>,
-) -> Vec<(StripeId, Outcome, BTreeSet<NodeId>)> {
+pub(crate) async fn carry_out(core: &Arc<Core>, found: &Assessed) -> Vec<(StripeId, Outcome, BTreeSet<NodeId>)> {
     let (fetches, places) = (Semaphore::new(FETCHED_AT_ONCE), Semaphore::new(PLACED_AT_ONCE));
-    let round = &Round { core, view, slow: Slow::default(), fetches, places };
-    let repairs = plans.into_iter().filter_map(|(stripe, plan)| {
-        let holding = holdings.get(&stripe)?;
-        Some(async move {
-            let mut changed = BTreeSet::new();
-            let outcome = round.repair(stripe, holding, plan, &mut changed).await;
-            (stripe, outcome, changed)
-        })
+    let round = &Round { core, view: &found.view, found, slow: Slow::default(), fetches, places };
+    let repairs = found.plans.clone().into_iter().map(|(stripe, plan)| async move {
+        let mut changed = BTreeSet::new();
+        (stripe, round.repair(stripe, plan, &mut changed).await, changed)
     });
     stream::iter(repairs).buffer_unordered(STRIPES_AT_ONCE).collect().await
 }
@@ -108,6 +88,7 @@ pub(crate) async fn carry_out(
 struct Round<'a> {
     core: &'a Arc<Core>,
     view: &'a View,
+    found: &'a Assessed,
     slow: Slow,
     /// Whose turn it is to fetch a stripe's shards, and to place one.
     fetches: Semaphore,
@@ -115,13 +96,7 @@ struct Round<'a> {
 }
 
 impl Round<'_> {
-    async fn repair(
-        &self,
-        stripe: StripeId,
-        holding: &Holdings,
-        plan: Plan,
-        changed: &mut BTreeSet<NodeId>,
-    ) -> Outcome {
+    async fn repair(&self, stripe: StripeId, plan: Plan, changed: &mut BTreeSet<NodeId>) -> Outcome {
         let (core, view, began) = (self.core, self.view, Instant::now());
         let mut outcome = Outcome::Whole;
         let mut to_rebuild = Vec::new();
@@ -149,7 +124,7 @@ impl Round<'_> {
         let turn = self.fetches.acquire().await;
         // Other stripes may have found out meanwhile who takes nothing.
         let lacks = to_rebuild.len();
-        self.leave_to_takers(&header, &mut to_rebuild);
+        self.found.placement(&core.situation(), &stripe).choose_targets(&mut to_rebuild, |node| self.slow.is(node));
         if to_rebuild.len() < lacks {
             outcome = Outcome::Partly;
         }
@@ -157,7 +132,7 @@ impl Round<'_> {
             return outcome;
         }
         let wanted: Vec<usize> = to_rebuild.iter().map(|(index, _)| *index).collect();
-        let shards = match self.fetch_and_rebuild(&header, holding, &wanted, urgent).await {
+        let shards = match self.fetch_and_rebuild(&header, &wanted, urgent).await {
             Ok(shards) => shards,
             Err(outcome) => return outcome,
         };
@@ -170,35 +145,17 @@ impl Round<'_> {
         }
     }
 
-    /// Leaves out of what is to be rebuilt what no node is likely to take, and names the best nodes first.
-    fn leave_to_takers(&self, header: &SignedHeader, to_rebuild: &mut Vec<(usize, Vec<NodeId>)>) {
-        let (core, view) = (self.core, self.view);
-        let refusing = core.refusals.of(VaultTag::from(&header.vault), header.shard_len, Instant::now());
-        for (_, targets) in to_rebuild.iter_mut() {
-            targets.retain(|node| {
-                let trust = core.scores.trust(node);
-                trust != Trust::Excluded && view.table.takes_shards(node) && !refusing.has(node)
-            });
-            // The order of the plan decides between equals.
-            targets.sort_by_cached_key(|node| (core.scores.trust(node), self.slow.is(node)));
-        }
-        to_rebuild.retain(|(_, targets)| !targets.is_empty());
-        let takers: BTreeSet<NodeId> = to_rebuild.iter().flat_map(|(_, targets)| targets).copied().collect();
-        to_rebuild.truncate(takers.len());
-    }
-
     /// Fetches k shards and makes the wanted ones of them, each of which matches the header; else what became of the stripe.
     async fn fetch_and_rebuild(
         &self,
         header: &Arc<SignedHeader>,
-        holding: &Holdings,
         wanted: &[usize],
         urgent: bool,
     ) -> Result<Vec<(usize, Bytes, BlockTree)>, Outcome> {
         let (core, view, stripe) = (self.core, self.view, header.id());
         let mut wrong = BTreeSet::new();
         loop {
-            let siblings = self.fetch(header, holding, &wrong, urgent).await;
+            let siblings = self.fetch(header, &wrong, urgent).await;
             let siblings = Arc::new(siblings.ok_or(Outcome::Partly)?);
             match rebuild(core, header, &siblings, wanted).await {
                 Ok(Some(shards)) => return Ok(shards),
@@ -217,7 +174,7 @@ impl Round<'_> {
                 tracing::warn!(from = %node.short(), %stripe, index, "a node gave wrong bytes");
                 if node != view.me {
                     core.scores.audited(node, false);
-                    core.disproved.add(stripe, node, index);
+                    core.failed_audits.add(stripe, node, index);
                 }
                 ask_to_check(core, view, stripe, node, index).await;
                 wrong.insert((node, index));
@@ -230,19 +187,12 @@ impl Round<'_> {
     async fn fetch(
         &self,
         header: &Arc<SignedHeader>,
-        holding: &Holdings,
         wrong: &BTreeSet<(NodeId, usize)>,
         urgent: bool,
     ) -> Option<Vec<Sibling>> {
-        let (core, view, k) = (self.core, self.view, header.scheme.k());
-        // Own shards first: they cost no network.
-        let mut sources: Vec<(NodeId, usize)> = Vec::new();
-        let mine = holding.live.get(&view.me).into_iter().flatten().map(|index| (view.me, *index));
-        sources.extend(mine);
-        let others = holding.live.iter().filter(|(node, _)| **node != view.me && view.is_up(node));
-        sources.extend(others.flat_map(|(node, held)| held.iter().map(|index| (*node, *index))));
-        sources.sort_by_key(|(node, _)| (self.slow.is(node), self.core.endpoint.is_relayed((*node).into())));
-        sources.extend(holding.evicted.iter().flat_map(|(node, held)| held.iter().map(|index| (*node, *index))));
+        let (core, k) = (self.core, header.scheme.k());
+        let cost = |node: &NodeId| (self.slow.is(node), core.endpoint.is_relayed((*node).into()));
+        let mut sources = self.found.placement(&core.situation(), &header.id()).sources(cost);
         sources.retain(|source| !wrong.contains(source));
         let mut sources = sources.into_iter();
         let mut waiting = Vec::new();
@@ -479,7 +429,7 @@ async fn revive(core: &Arc<Core>, view: &View, stripe: StripeId, node: NodeId, i
     };
     if !reply.holdings.first().is_some_and(|holding| holding.live.contains(&(index as u32))) {
         // There may be no room to write that down: the next plan does without it.
-        core.disproved.add(stripe, node, index);
+        core.failed_audits.add(stripe, node, index);
         return false;
     }
     challenge(core, view, stripe, node, index).await == AuditResult::Passed

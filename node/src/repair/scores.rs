@@ -284,7 +284,7 @@ fn thousandths(sum: f64) -> u32 {
 
 fn decode(bytes: &[u8]) -> Result<BTreeMap<NodeId, Peer>, DecodeError> {
     let mut decoder = Decoder::new(bytes);
-    let version = decoder.version("peers", VERSION)?;
+    decoder.version("peers", VERSION)?;
     let mut peers = BTreeMap::new();
     for _ in 0..decoder.count("peers", PEERS_LIMIT)? {
         let node = decoder.id("node")?;
@@ -297,11 +297,8 @@ fn decode(bytes: &[u8]) -> Result<BTreeMap<NodeId, Peer>, DecodeError> {
             _ => Window::Unknown,
         });
         let past = past.collect();
-        let mut absence = Absence::default();
-        if version > 1 {
-            absence.generation = decoder.u64("generation")?;
-            absence.time = Duration::from_secs(decoder.u64("absence")?);
-        }
+        let absence =
+            Absence { generation: decoder.u64("generation")?, time: Duration::from_secs(decoder.u64("absence")?) };
         let (passed, failed) = (f64::from(passed) / 1000.0, f64::from(failed) / 1000.0);
         peers.insert(node, Peer { passed, failed, window, looks, there, past, absence, evaded: None });
     }

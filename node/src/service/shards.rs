@@ -16,7 +16,7 @@ use super::device_of;
 use crate::core::Core;
 use crate::metrics::label::FoundBy;
 use crate::quota::admit;
-use crate::repair::holdings::live_indices;
+use crate::repair::census::live_indices;
 use crate::store::segments::SegmentStore;
 use crate::store::{Check, Held, ShardKey, ShardRead, ShardState, StoreError};
 use crate::{sweeps, trash};

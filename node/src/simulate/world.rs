@@ -15,16 +15,13 @@ use rand::{RngExt, SeedableRng};
 
 use super::report::{Day, Report};
 use super::{Churn, Model};
-use crate::repair::patience::{self, Seen};
-use crate::repair::plan::{Condition, Plan, Step, StripeFacts, Surplus, URGENT_MARGIN, assignment, plan, surplus_by};
+use crate::repair::grace::{self, Seen};
+use crate::repair::plan::{Condition, Plan, Step, StripeFacts, Surplus, assignment, plan, surplus_by};
 
 const DAY: u64 = 86_400;
 
 /// Seconds between two surveys of a node, as they are unless configured.
 const SURVEY: u64 = 60;
-
-/// After how long a stripe for which nothing could be done is looked at again, in seconds.
-const LATER: u64 = 3600;
 
 /// Virtual points of all nodes together: enough for an even ring, few enough to be made anew often.
 const POINTS: u64 = 1 << 17;
@@ -316,7 +313,7 @@ impl<'a> World<'a> {
         left.extend(job.map(|job| job.stripe));
         for stripe in left {
             self.stripes[stripe].taken = false;
-            let wait = patience::takeover(1, Duration::from_secs(SURVEY));
+            let wait = grace::takeover(1, Duration::from_secs(SURVEY));
             self.look_at(stripe, self.now + wait.as_secs());
         }
     }
@@ -416,17 +413,17 @@ impl<'a> World<'a> {
             self.report.stripe_seconds += now as f64;
             return;
         }
-        let few = said_to_be < scheme.n() && said_to_be <= scheme.k() + URGENT_MARGIN;
-        if (said | asleep).count_ones() as usize == scheme.n() && !few {
+        let asleep = (asleep & !said).count_ones() as usize;
+        let condition = Condition::of(scheme, said_to_be, said_to_be, asleep, true);
+        if condition.is_kept() {
             stripe.lacking = None;
             // One look that comes too early costs less than a new one for each nap.
             wake.into_iter().for_each(|wake| self.look_at(number, wake));
         } else {
             let since = *stripe.lacking.get_or_insert(now);
             if !unreadable {
-                let nap = patience::nap(scheme, said_to_be, (asleep & !said).count_ones() as usize);
-                let seen = Seen { nap, ..FEW_LEFT };
-                let wait = patience::wait(seen, self.model.repair_lazy_after).as_secs();
+                let seen = Seen::new(scheme, condition, said_to_be, asleep);
+                let wait = grace::wait(seen, self.model.repair_lazy_after).as_secs();
                 self.look_at(number, (since + wait).max(now + SURVEY));
             }
         }
@@ -458,7 +455,7 @@ impl<'a> World<'a> {
         let (Some(leader), false) = (plan.leaders.first().map(number_of), plan.steps.is_empty()) else {
             // In place of the next survey: until somebody comes or goes nothing changes.
             self.stripes[number].look = None;
-            self.look_at(number, self.now + LATER);
+            self.look_at(number, self.now + grace::RECHECK_MOST.as_secs());
             return;
         };
         self.stripes[number].taken = true;
@@ -739,16 +736,6 @@ impl<'a> World<'a> {
         }
     }
 }
-
-/// What is seen of a stripe that has few shards left.
-const FEW_LEFT: Seen = Seen {
-    condition: Condition::AtRisk,
-    away: true,
-    nap: Duration::ZERO,
-    silent: false,
-    uploading: false,
-    alerted: false,
-};
 
 /// A node's number, which is a part of its id.
 fn number_of(node: &NodeId) -> usize {

@@ -10,7 +10,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use bytes::Bytes;
 use potluck_node::config::{HttpAddress, Settings};
-use potluck_node::repair::inventory::Inventory;
+use potluck_node::repair::locations::Locations;
 use potluck_proto::human::ByteSize;
 use potluck_proto::id::{NodeId, StripeId};
 use tokio::time::Instant;
@@ -68,7 +68,7 @@ pub(super) fn run(effort: Effort) -> Result<Vec<Figure>> {
 
 /// How long it takes to see of each of so many stripes that nothing has to be asked.
 fn look_over(stripes: usize) -> Result<Duration> {
-    let (mut inventory, scheme, now) = (Inventory::default(), scheme()?, Instant::now());
+    let (mut inventory, scheme, now) = (Locations::default(), scheme()?, Instant::now());
     let nodes: Vec<NodeId> = (0..NODES as u8).map(|number| NodeId([number; 32])).collect();
     for node in &nodes {
         inventory.heard(*node, now, &Bytes::from_static(b"disk"));

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::{Churn, Event, World};
-use crate::repair::audit::{CYCLE, DOUBTED, INTERVAL};
+use crate::repair::rota::{CYCLE, DOUBTED, INTERVAL};
 use crate::repair::scores::{Scores, Trust};
 
 /// Audits that a node passed before: more than its peers remember.

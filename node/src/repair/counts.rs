@@ -1,7 +1,6 @@
 //! How many stripes stand how, and why those that lack shards do still.
 
 use potluck_proto::short::Reason;
-use potluck_proto::wire;
 use tokio::time::Instant;
 
 use super::plan::Condition;
@@ -12,7 +11,7 @@ pub const SPARES: usize = 16;
 
 /// How many stripes stand how, of those that this node is first responsible for.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Tally {
+pub struct Counts {
     /// All indices on nodes that are up.
     pub whole: u64,
     /// Some indices with nodes that are away for a while.
@@ -50,7 +49,7 @@ pub struct Short {
     pub until: Option<Instant>,
 }
 
-impl Tally {
+impl Counts {
     /// Counts what a stripe lacks.
     pub(super) fn lacks(&mut self, lack: &Lack) {
         let Some(place) = Reason::ALL.iter().position(|reason| *reason == lack.reason) else { return };
@@ -58,20 +57,6 @@ impl Tally {
         short.stripes += 1;
         short.bytes += lack.bytes;
         short.until = short.until.into_iter().chain(lack.until).min();
-    }
-
-    /// As others are told: only reasons that there are.
-    #[must_use]
-    pub fn short_on_wire(&self, now: Instant) -> Vec<wire::Short> {
-        let parts = Reason::ALL.iter().zip(&self.short).filter(|(_, short)| short.stripes > 0);
-        let wait_ms = |until: Instant| until.saturating_duration_since(now).as_millis() as u64;
-        let told = parts.map(|(reason, short)| wire::Short {
-            reason: (*reason).into(),
-            stripes: short.stripes,
-            bytes: short.bytes,
-            wait_ms: short.until.map_or(0, wait_ms),
-        });
-        told.collect()
     }
 
     /// Counts a stripe in this condition that may lose `spare` more shards.
@@ -98,22 +83,17 @@ mod tests {
 
     #[test]
     fn what_stripes_lack_is_summed_by_reason_until_the_first_is_repaired() {
-        let (now, mut tally) = (Instant::now(), Tally::default());
+        let (now, mut counts) = (Instant::now(), Counts::default());
         let lack = |reason, seconds: Option<u64>| Lack {
             reason,
             bytes: 100,
             until: seconds.map(|seconds| now + Duration::from_secs(seconds)),
         };
         let lacks = [(Reason::Away, Some(50)), (Reason::Full, None), (Reason::Away, Some(20)), (Reason::Away, None)];
-        lacks.iter().for_each(|(reason, seconds)| tally.lacks(&lack(*reason, *seconds)));
-        let short = |reason: Reason, stripes, wait_ms| wire::Short {
-            reason: reason.into(),
-            stripes,
-            bytes: 100 * stripes,
-            wait_ms,
-        };
-        assert_eq!(tally.short_on_wire(now), [short(Reason::Full, 1, 0), short(Reason::Away, 3, 20_000)]);
-        let later = now + Duration::from_secs(90);
-        assert_eq!(tally.short_on_wire(later)[1].wait_ms, 0);
+        lacks.iter().for_each(|(reason, seconds)| counts.lacks(&lack(*reason, *seconds)));
+        let short = Reason::ALL.into_iter().zip(counts.short).filter(|(_, short)| short.stripes > 0);
+        let full = Short { stripes: 1, bytes: 100, until: None };
+        let away = Short { stripes: 3, bytes: 300, until: Some(now + Duration::from_secs(20)) };
+        assert_eq!(short.collect::<Vec<_>>(), [(Reason::Full, full), (Reason::Away, away)]);
     }
 }

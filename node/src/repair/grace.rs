@@ -39,48 +39,6 @@ pub fn nap(scheme: Scheme, reachable: usize, asleep: usize) -> Duration {
     if spare { NAP / scheme.k() as u32 } else { Duration::ZERO }
 }
 
-/// So long after it has served a client a node takes it that there is more to come.
-const CLIENT_NEAR: Duration = Duration::from_secs(1);
-
-/// By how much less is moved in the background while clients are served, and by how much less where it is urgent. With 4 for all, the
-/// slowest puts and gets in a hundred took twice as long during repair as else, with 10 no longer: ten nodes and a client on two cores and
-/// one disk (`tests/bench repair`).
-const GIVES_WAY: usize = 10;
-const GIVES_WAY_URGENT: usize = 4;
-
-/// While clients are served, no more than this is moved at a stretch: what they ask for would wait behind it.
-const STRETCH: usize = 256 << 10;
-
-/// Whether clients are served, when the last was so long ago.
-fn is_near(since_client: Option<Duration>) -> bool {
-    since_client.is_some_and(|since| since < CLIENT_NEAR)
-}
-
-/// What moving so many bytes takes of the background budget, when a client was last served so long ago.
-#[must_use]
-pub fn background_cost(bytes: usize, since_client: Option<Duration>, urgent: bool) -> usize {
-    match is_near(since_client) {
-        true => bytes.saturating_mul(if urgent { GIVES_WAY_URGENT } else { GIVES_WAY }),
-        false => bytes,
-    }
-}
-
-/// What moving a shard takes of the background budget at least, in bytes: however short it is, two nodes speak about it, and a disk
-/// looks it up or makes it last.
-const SHARD_LEAST: usize = 64 << 10;
-
-/// What moving so many bytes of one shard takes of the background budget, while no clients are served.
-#[must_use]
-pub fn shard_cost(bytes: usize) -> usize {
-    bytes.max(SHARD_LEAST)
-}
-
-/// How much of so many bytes is moved at a stretch.
-#[must_use]
-pub fn stretch(bytes: usize, since_client: Option<Duration>) -> usize {
-    if is_near(since_client) { bytes.min(STRETCH) } else { bytes }
-}
-
 /// How little a stripe can wait: the least is the first to be repaired.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Urgency {
@@ -115,6 +73,30 @@ pub struct Seen {
     pub uploading: bool,
     /// A shard of the stripe is known to be gone for good.
     pub alerted: bool,
+}
+
+impl Seen {
+    /// A stripe whose holders are all known, with so many shards `reachable` and so many more `asleep`.
+    #[must_use]
+    pub fn new(scheme: Scheme, condition: Condition, reachable: usize, asleep: usize) -> Self {
+        Self {
+            condition,
+            away: false,
+            nap: nap(scheme, reachable, asleep),
+            silent: false,
+            uploading: false,
+            alerted: false,
+        }
+    }
+}
+
+/// The longest time until a short stripe is asked about again.
+pub const RECHECK_MOST: Duration = Duration::from_secs(3600);
+
+/// When to ask again about a stripe that has been short for so long. Changes are told or seen, so the pause may grow.
+#[must_use]
+pub fn recheck(short_for: Duration, survey_interval: Duration) -> Duration {
+    (short_for / 2).clamp(survey_interval / 2, RECHECK_MOST.max(survey_interval))
 }
 
 /// How long a stripe must have lacked shards before the first of its leaders acts; `lazy_after` is as configured.
@@ -222,21 +204,6 @@ mod tests {
             [urgency(0, &[0.9, 0.9]), urgency(1, &[]), urgency(1, &[0.2, 0.3]), urgency(1, &[0.9]), urgency(2, &[])];
         assert!(ordered.is_sorted());
         assert!(urgency(1, &[0.9]) < Urgency::new(1, 1, std::iter::empty()), "one's own come first");
-    }
-
-    #[test]
-    fn background_work_gives_way_to_clients() {
-        let cost = |since| [false, true].map(|urgent| background_cost(100, since, urgent));
-        assert_eq!(cost(None), [100, 100]);
-        assert_eq!(cost(Some(Duration::ZERO)), [1000, 400], "what is urgent less");
-        assert_eq!(cost(Some(CLIENT_NEAR)), [100, 100]);
-        assert_eq!([None, Some(Duration::ZERO)].map(|since| stretch(1 << 20, since)), [1 << 20, 256 << 10]);
-        assert_eq!(stretch(100, Some(Duration::ZERO)), 100);
-    }
-
-    #[test]
-    fn many_short_shards_cost_more_than_their_bytes() {
-        assert_eq!([0, 100, 1 << 20].map(shard_cost), [64 << 10, 64 << 10, 1 << 20]);
     }
 
     #[test]

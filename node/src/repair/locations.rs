@@ -19,7 +19,7 @@ use potluck_proto::stripe::Scheme;
 use smallvec::SmallVec;
 use tokio::time::Instant;
 
-use super::plan::{Condition, URGENT_MARGIN};
+use super::plan::Condition;
 use super::reason::Lack;
 
 /// Whether a node can be counted on.
@@ -83,17 +83,18 @@ struct Stripe {
     scheme: Scheme,
     /// Bytes of each of its shards.
     len: u32,
+    was_whole: bool,
     /// Those of most schemes lie in the map itself: one miss of the cache less for each stripe of a round.
     places: SmallVec<[Place; 16]>,
 }
 
 /// Who holds each stripe that was looked at. Its memory is some 160 bytes a stripe held here.
 #[derive(Debug, Default)]
-pub struct Inventory {
+pub struct Locations {
     holders: Vec<Holder>,
     /// The present holder of each node.
     numbers: BTreeMap<NodeId, u16>,
-    /// Nodes that are away, and of which it is not known what they hold ([`Inventory::suppose`]).
+    /// Nodes that are away, and of which it is not known what they hold ([`Locations::suppose`]).
     supposed: BTreeMap<NodeId, u16>,
     /// In the order in which a round looks at them: what it needs next lies beside what it has just had.
     stripes: BTreeMap<StripeId, Stripe>,
@@ -101,7 +102,7 @@ pub struct Inventory {
     doubts: BTreeMap<StripeId, BTreeSet<NodeId>>,
 }
 
-impl Inventory {
+impl Locations {
     /// How many stripes are remembered.
     #[must_use]
     pub fn len(&self) -> usize {
@@ -115,7 +116,7 @@ impl Inventory {
     }
 
     /// Takes in who is up, since when, and who is gone for good. Gives the nodes that have come back: what they have is not
-    /// known until they say their lineage ([`Inventory::heard`]); until then they count as away.
+    /// known until they say their lineage ([`Locations::heard`]); until then they count as away.
     pub fn follow(
         &mut self,
         up: &BTreeMap<NodeId, Instant>,
@@ -208,7 +209,8 @@ impl Inventory {
         places.sort_by_key(|place| {
             self.holders.get(usize::from(place.holder)).map_or(usize::MAX, |holder| position(&holder.node))
         });
-        self.stripes.insert(stripe, Stripe { scheme, len, places });
+        self.stripes
+            .insert(stripe, Stripe { scheme, len, was_whole: before.is_some_and(|before| before.was_whole), places });
         self.doubts.remove(&stripe);
     }
 
@@ -261,6 +263,23 @@ impl Inventory {
             self.holders_of(stripe).filter(|(_, holder)| matches!(holder.standing, Standing::Lost | Standing::Unheard));
         let doubted = || self.doubts.get(stripe).into_iter().flatten().copied();
         self.stripes.contains_key(stripe).then(|| doubted().chain(unheard.map(|(_, holder)| holder.node)).collect())
+    }
+
+    /// Notes that all shards of a stripe were accounted for, so its upload is over.
+    pub fn set_whole(&mut self, stripe: &StripeId) {
+        self.stripes.entry(*stripe).and_modify(|known| known.was_whole = true);
+    }
+
+    /// See [`Locations::set_whole`].
+    #[must_use]
+    pub fn was_whole(&self, stripe: &StripeId) -> bool {
+        self.stripes.get(stripe).is_some_and(|known| known.was_whole)
+    }
+
+    /// The holders of a stripe that went away and have not been heard since.
+    pub fn away(&self, stripe: &StripeId) -> impl Iterator<Item = NodeId> {
+        let away = self.holders_of(stripe).filter(|(_, holder)| matches!(holder.standing, Standing::Away(_)));
+        away.map(|(_, holder)| holder.node)
     }
 
     /// Forgets all stripes but those.
@@ -336,11 +355,12 @@ impl Inventory {
                 asleep += 1;
             }
         }
-        let (first, kept) = (first?, there + asleep);
-        let enough = there > known.scheme.k() + URGENT_MARGIN || there == known.scheme.n();
-        let condition = if there == known.scheme.n() { Condition::Whole } else { Condition::Waiting };
-        let spare = there - known.scheme.k().min(there);
-        (kept == known.scheme.n() && enough).then_some(Judgement { condition, first, spare })
+        let condition = Condition::of(known.scheme, there, there, asleep, true);
+        condition.is_kept().then_some(Judgement {
+            condition,
+            first: first?,
+            spare: there.saturating_sub(known.scheme.k()),
+        })
     }
 }
 

@@ -9,7 +9,7 @@ use potluck_proto::short::Reason;
 use potluck_proto::stripe::Scheme;
 use tokio::time::Instant;
 
-use super::{Inventory, Judgement};
+use super::{Judgement, Locations};
 use crate::repair::plan::Condition;
 use crate::repair::reason::Lack;
 
@@ -21,57 +21,57 @@ fn node(number: u8) -> NodeId {
 }
 
 /// Eight nodes that hold a stripe of 4+4.
-fn whole(now: Instant) -> (Inventory, BTreeMap<NodeId, Instant>) {
+fn whole(now: Instant) -> (Locations, BTreeMap<NodeId, Instant>) {
     let up: BTreeMap<NodeId, Instant> = (1..=8).map(|number| (node(number), now)).collect();
-    let mut inventory = Inventory::default();
+    let mut locations = Locations::default();
     for (node, since) in &up {
-        assert!(!inventory.heard(*node, *since, &Bytes::from_static(b"disk")));
+        assert!(!locations.heard(*node, *since, &Bytes::from_static(b"disk")));
     }
-    learn(&mut inventory, &up);
-    (inventory, up)
+    learn(&mut locations, &up);
+    (locations, up)
 }
 
 /// All who are up say that they hold what they have held from the beginning.
-fn learn(inventory: &mut Inventory, up: &BTreeMap<NodeId, Instant>) {
+fn learn(locations: &mut Locations, up: &BTreeMap<NodeId, Instant>) {
     let holders: Vec<(NodeId, usize)> = up.keys().map(|node| (*node, usize::from(node.0[0]) - 1)).collect();
     let answered = up.keys().copied().collect();
-    inventory.learn(STRIPE, (Scheme::new(4, 4).unwrap(), 50), &holders, &answered, |node| node.0[0].into());
+    locations.learn(STRIPE, (Scheme::new(4, 4).unwrap(), 50), &holders, &answered, |node| node.0[0].into());
 }
 
 #[test]
 fn who_naps_is_waited_for_and_who_stays_away_is_asked_about() {
     let begin = Instant::now();
-    let (mut inventory, mut up) = whole(begin);
+    let (mut locations, mut up) = whole(begin);
     let at = |seconds| begin + Duration::from_secs(seconds);
     assert_eq!(
-        inventory.judge(&STRIPE, LAZY, begin),
+        locations.judge(&STRIPE, LAZY, begin),
         Some(Judgement { condition: Condition::Whole, first: node(1), spare: 4 })
     );
-    assert_eq!(inventory.judge(&StripeId([8; 32]), LAZY, begin), None, "never seen");
-    assert_eq!(inventory.scheme(&STRIPE), Some(Scheme::new(4, 4).unwrap()));
-    assert!(inventory.holds(&node(1), &STRIPE) && !inventory.holds(&node(9), &STRIPE));
+    assert_eq!(locations.judge(&StripeId([8; 32]), LAZY, begin), None, "never seen");
+    assert_eq!(locations.scheme(&STRIPE), Some(Scheme::new(4, 4).unwrap()));
+    assert!(locations.holds(&node(1), &STRIPE) && !locations.holds(&node(9), &STRIPE));
     up.remove(&node(1));
-    assert_eq!(inventory.follow(&up, |_| false, at(10)), []);
+    assert_eq!(locations.follow(&up, |_| false, at(10)), []);
     assert_eq!(
-        inventory.judge(&STRIPE, LAZY, at(10)),
+        locations.judge(&STRIPE, LAZY, at(10)),
         Some(Judgement { condition: Condition::Waiting, first: node(2), spare: 3 })
     );
-    assert!(inventory.asleep(&STRIPE, LAZY, at(10)).map(|(index, _)| index).eq([0]));
+    assert!(locations.asleep(&STRIPE, LAZY, at(10)).map(|(index, _)| index).eq([0]));
     let lack = Lack { reason: Reason::Away, bytes: 50, until: Some(at(910)) };
-    assert_eq!([10, 910].map(|seconds| inventory.waits(&STRIPE, LAZY, at(seconds))), [Some(lack), None]);
+    assert_eq!([10, 910].map(|seconds| locations.waits(&STRIPE, LAZY, at(seconds))), [Some(lack), None]);
     // Who asks the others meanwhile still knows where the missing one is.
-    learn(&mut inventory, &up);
-    assert!(inventory.asleep(&STRIPE, LAZY, at(10)).map(|(index, _)| index).eq([0]));
-    assert!(!inventory.is_unsure(&STRIPE));
-    assert_eq!((inventory.judge(&STRIPE, LAZY, at(910)), inventory.asleep(&STRIPE, LAZY, at(910)).count()), (None, 0));
+    learn(&mut locations, &up);
+    assert!(locations.asleep(&STRIPE, LAZY, at(10)).map(|(index, _)| index).eq([0]));
+    assert!(!locations.is_unsure(&STRIPE));
+    assert_eq!((locations.judge(&STRIPE, LAZY, at(910)), locations.asleep(&STRIPE, LAZY, at(910)).count()), (None, 0));
     // Back again: it counts once it has said what it has.
     up.insert(node(1), at(950));
-    assert_eq!(inventory.follow(&up, |_| false, at(960)), [node(1)]);
-    assert_eq!(inventory.judge(&STRIPE, LAZY, at(960)), None);
-    assert!(!inventory.heard(node(1), at(950), &Bytes::from_static(b"disk")));
-    assert_eq!(inventory.follow(&up, |_| false, at(961)), []);
+    assert_eq!(locations.follow(&up, |_| false, at(960)), [node(1)]);
+    assert_eq!(locations.judge(&STRIPE, LAZY, at(960)), None);
+    assert!(!locations.heard(node(1), at(950), &Bytes::from_static(b"disk")));
+    assert_eq!(locations.follow(&up, |_| false, at(961)), []);
     assert_eq!(
-        inventory.judge(&STRIPE, LAZY, at(961)),
+        locations.judge(&STRIPE, LAZY, at(961)),
         Some(Judgement { condition: Condition::Whole, first: node(1), spare: 4 })
     );
 }
@@ -82,7 +82,7 @@ fn what_a_home_should_have_that_was_never_heard_is_taken_to_be_there_until_it_is
     let at = |seconds| begin + Duration::from_secs(seconds);
     let (_, mut up) = whole(begin);
     [7, 8].into_iter().for_each(|number| _ = up.remove(&node(number)));
-    let mut young = Inventory::default();
+    let mut young = Locations::default();
     up.iter().for_each(|(node, since)| _ = young.heard(*node, *since, &Bytes::from_static(b"disk")));
     learn(&mut young, &up);
     assert!(young.unsure(&STRIPE).eq([6, 7]));
@@ -109,8 +109,8 @@ fn what_a_home_should_have_that_was_never_heard_is_taken_to_be_there_until_it_is
 #[test]
 fn what_is_lost_is_not_what_sleepers_have() {
     let begin = Instant::now();
-    let (mut inventory, mut up) = whole(begin);
-    let mut young = Inventory::default();
+    let (mut locations, mut up) = whole(begin);
+    let mut young = Locations::default();
     up.remove(&node(8));
     up.iter().for_each(|(node, since)| _ = young.heard(*node, *since, &Bytes::from_static(b"disk")));
     learn(&mut young, &up);
@@ -119,11 +119,11 @@ fn what_is_lost_is_not_what_sleepers_have() {
     let all = up.keys().copied().collect();
     let without = |lost: u8| up.keys().filter(move |id| **id != node(lost)).map(|id| (*id, usize::from(id.0[0]) - 1));
     let scheme = Scheme::new(4, 4).unwrap();
-    for inventory in [&mut young, &mut inventory] {
-        inventory.learn(STRIPE, (scheme, 50), &without(3).collect::<Vec<_>>(), &all, |node| node.0[0].into());
-        inventory.lacks(&STRIPE);
+    for locations in [&mut young, &mut locations] {
+        locations.learn(STRIPE, (scheme, 50), &without(3).collect::<Vec<_>>(), &all, |node| node.0[0].into());
+        locations.lacks(&STRIPE);
     }
-    assert!(young.unsure(&STRIPE).eq([7]) && !inventory.is_unsure(&STRIPE));
+    assert!(young.unsure(&STRIPE).eq([7]) && !locations.is_unsure(&STRIPE));
     // Nobody has lost anything: it was never there.
     learn(&mut young, &up);
     young.suppose(&STRIPE, 7, node(8), begin);
@@ -135,38 +135,38 @@ fn what_is_lost_is_not_what_sleepers_have() {
 #[test]
 fn few_who_are_left_are_asked_at_once() {
     let begin = Instant::now();
-    let (mut inventory, mut up) = whole(begin);
+    let (mut locations, mut up) = whole(begin);
     // Two may go. Without a third only one of the others may.
     [3, 4].into_iter().for_each(|number| _ = up.remove(&node(number)));
-    inventory.follow(&up, |_| false, begin);
-    assert!(inventory.judge(&STRIPE, LAZY, begin).is_some());
+    locations.follow(&up, |_| false, begin);
+    assert!(locations.judge(&STRIPE, LAZY, begin).is_some());
     up.remove(&node(5));
-    inventory.follow(&up, |_| false, begin);
-    assert_eq!(inventory.judge(&STRIPE, LAZY, begin), None);
+    locations.follow(&up, |_| false, begin);
+    assert_eq!(locations.judge(&STRIPE, LAZY, begin), None);
 }
 
 #[test]
 fn another_disk_is_another_holder() {
     let begin = Instant::now();
-    let (mut inventory, up) = whole(begin);
-    assert!(inventory.heard(node(2), begin, &Bytes::from_static(b"new disk")));
-    assert_eq!(inventory.judge(&STRIPE, LAZY, begin), None);
-    assert_eq!(inventory.doubted(&STRIPE), Some(BTreeSet::from([node(2)])), "it may have lost another one");
-    learn(&mut inventory, &up);
+    let (mut locations, up) = whole(begin);
+    assert!(locations.heard(node(2), begin, &Bytes::from_static(b"new disk")));
+    assert_eq!(locations.judge(&STRIPE, LAZY, begin), None);
+    assert_eq!(locations.doubted(&STRIPE), Some(BTreeSet::from([node(2)])), "it may have lost another one");
+    learn(&mut locations, &up);
     assert_eq!(
-        inventory.judge(&STRIPE, LAZY, begin),
+        locations.judge(&STRIPE, LAZY, begin),
         Some(Judgement { condition: Condition::Whole, first: node(1), spare: 4 })
     );
-    inventory.doubt(STRIPE, [node(3)]);
-    assert_eq!(inventory.doubted(&STRIPE), Some(BTreeSet::from([node(3)])));
-    assert_eq!(inventory.judge(&STRIPE, LAZY, begin), None, "a shard has moved");
-    learn(&mut inventory, &up);
-    inventory.follow(&up, |gone| *gone == node(8), begin);
-    assert_eq!(inventory.judge(&STRIPE, LAZY, begin), None, "nobody waits for who is gone for good");
+    locations.doubt(STRIPE, [node(3)]);
+    assert_eq!(locations.doubted(&STRIPE), Some(BTreeSet::from([node(3)])));
+    assert_eq!(locations.judge(&STRIPE, LAZY, begin), None, "a shard has moved");
+    learn(&mut locations, &up);
+    locations.follow(&up, |gone| *gone == node(8), begin);
+    assert_eq!(locations.judge(&STRIPE, LAZY, begin), None, "nobody waits for who is gone for good");
     // One who is there and has it no more has lost it; of one who was away when this node began, nothing is known.
     let others = up.iter().filter(|(id, _)| **id != node(3)).map(|(id, since)| (*id, *since)).collect();
-    let mut young = Inventory::default();
+    let mut young = Locations::default();
     up.iter().for_each(|(node, since)| _ = young.heard(*node, *since, &Bytes::from_static(b"disk")));
     learn(&mut young, &others);
-    assert!(young.is_unsure(&STRIPE) && !inventory.is_unsure(&STRIPE));
+    assert!(young.is_unsure(&STRIPE) && !locations.is_unsure(&STRIPE));
 }

@@ -13,9 +13,9 @@ const REMEMBERED: usize = 65_536;
 
 /// Claims that came to nothing.
 #[derive(Debug, Default)]
-pub struct Disproved(Mutex<BTreeMap<StripeId, BTreeSet<(NodeId, usize)>>>);
+pub struct FailedAudits(Mutex<BTreeMap<StripeId, BTreeSet<(NodeId, usize)>>>);
 
-impl Disproved {
+impl FailedAudits {
     fn stripes(&self) -> MutexGuard<'_, BTreeMap<StripeId, BTreeSet<(NodeId, usize)>>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -52,55 +52,56 @@ mod tests {
 
     use super::super::plan::{Step, StripeFacts, plan};
     use super::*;
-    use crate::repair::holdings::Holdings;
+    use crate::repair::census::Census;
     use crate::store::VaultTag;
 
     #[test]
     fn what_is_claimed_in_vain_is_rebuilt_elsewhere() {
         let nodes: Vec<NodeId> = (1..=5).map(|number| NodeId([number; 32])).collect();
         let (up, held) = (nodes.iter().copied().collect(), |index: usize| BTreeSet::from([index]));
-        let mut holding = Holdings {
+        let mut census = Census {
             scheme: Scheme::new(2, 2).unwrap(),
             len: 1,
             vault: VaultTag::default(),
             complete: true,
+            is_ending: false,
             live: (0..3).map(|index| (nodes[index], held(index))).collect(),
             trash: BTreeMap::from([(nodes[3], held(3))]),
             evicted: BTreeMap::new(),
             homes: BTreeSet::new(),
             asleep: BTreeMap::new(),
         };
-        let steps = |holding: &Holdings| {
-            let facts = StripeFacts { stand_ins: &nodes, ..holding.facts(&nodes, &up) };
+        let steps = |census: &Census| {
+            let facts = StripeFacts { stand_ins: &nodes, ..census.facts(&nodes, &up) };
             plan(&facts).steps
         };
-        assert_eq!(steps(&holding), [Step::Revive { node: nodes[3], index: 3 }]);
-        holding.disbelieve(nodes[3], 3);
-        assert!(matches!(&steps(&holding)[..], [Step::Rebuild { index: 3, .. }]), "{:?}", steps(&holding));
-        holding.disbelieve(nodes[0], 0);
-        assert!(!holding.claims(&nodes[0], 0) && holding.claims(&nodes[1], 1));
-        assert_eq!(steps(&holding).len(), 2);
-        assert_eq!(holding.evicted.len(), 2, "they may still be read from");
+        assert_eq!(steps(&census), [Step::Revive { node: nodes[3], index: 3 }]);
+        census.disbelieve(nodes[3], 3);
+        assert!(matches!(&steps(&census)[..], [Step::Rebuild { index: 3, .. }]), "{:?}", steps(&census));
+        census.disbelieve(nodes[0], 0);
+        assert!(!census.claims(&nodes[0], 0) && census.claims(&nodes[1], 1));
+        assert_eq!(steps(&census).len(), 2);
+        assert_eq!(census.evicted.len(), 2, "they may still be read from");
     }
 
     #[test]
     fn a_claim_counts_for_nothing_until_it_is_proved_and_memory_is_bounded() {
-        let (disproved, node) = (Disproved::default(), NodeId([7; 32]));
+        let (failed_audits, node) = (FailedAudits::default(), NodeId([7; 32]));
         let stripe = |number: usize| {
             let mut id = [0; 32];
             id[..8].copy_from_slice(&(number as u64).to_be_bytes());
             StripeId(id)
         };
         for number in 0..REMEMBERED + 10 {
-            disproved.add(stripe(number), node, 3);
+            failed_audits.add(stripe(number), node, 3);
         }
-        assert!(disproved.of(&stripe(REMEMBERED)).is_empty(), "no room");
-        disproved.add(stripe(5), node, 4);
-        assert_eq!(disproved.of(&stripe(5)), BTreeSet::from([(node, 3), (node, 4)]));
-        disproved.remove(&stripe(5), node, 3);
-        disproved.remove(&stripe(5), node, 4);
-        assert!(disproved.of(&stripe(5)).is_empty());
-        disproved.add(stripe(REMEMBERED), node, 3);
-        assert_eq!(disproved.of(&stripe(REMEMBERED)).len(), 1, "there is room again");
+        assert!(failed_audits.of(&stripe(REMEMBERED)).is_empty(), "no room");
+        failed_audits.add(stripe(5), node, 4);
+        assert_eq!(failed_audits.of(&stripe(5)), BTreeSet::from([(node, 3), (node, 4)]));
+        failed_audits.remove(&stripe(5), node, 3);
+        failed_audits.remove(&stripe(5), node, 4);
+        assert!(failed_audits.of(&stripe(5)).is_empty());
+        failed_audits.add(stripe(REMEMBERED), node, 3);
+        assert_eq!(failed_audits.of(&stripe(REMEMBERED)).len(), 1, "there is room again");
     }
 }

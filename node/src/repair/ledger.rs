@@ -1,0 +1,309 @@
+//! What repair remembers, and what it decides from that: which stripes to ask about, whom to ask, and what to rebuild.
+//!
+//! A [`Situation`] and peers' answers go in; an agenda, a queue and plans come out. The ledger sends nothing and reads no
+//! clock. This file picks the stripes of a *pass* over all that the node holds, and `assess` judges the answers.
+
+mod assess;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use potluck_proto::id::{NodeId, StripeId};
+use potluck_proto::ring::Ring;
+use potluck_proto::stripe::Scheme;
+
+pub use self::assess::Outcome;
+use self::assess::Shortage;
+use super::agenda::{Agenda, BATCH, Cause};
+use super::census::{Answers, NodesByStripe};
+use super::counts::Counts;
+use super::locations::{Judgement, Locations};
+use super::moves::Assessed;
+use super::plan::{Condition, Surplus};
+use super::queue::Queue;
+use super::refresh::Refresh;
+use super::situation::Situation;
+use crate::membership::View;
+
+/// Most stripes that one pass asks about. The next pass resumes behind them.
+pub const ASKED_A_PASS: usize = 16 * BATCH;
+
+/// Repair's memory.
+pub struct Ledger {
+    /// The stripes to ask about.
+    pub agenda: Agenda,
+    /// The stripes that this node is to repair now.
+    pub queue: Queue,
+    /// Where each shard was last seen.
+    pub locations: Locations,
+    shortages: BTreeMap<StripeId, Shortage>,
+    /// Stripes whose shards do not decode to what their header says. They are not tried again.
+    malformed: BTreeSet<StripeId>,
+    refresh: Refresh,
+    /// The view at the beginning of the latest pass.
+    view: Arc<View>,
+    /// The nodes that were up and not excluded then.
+    up: BTreeSet<NodeId>,
+    /// The ring of the last pass that could move shards, and the nodes that have arrived since.
+    ring: Option<Arc<Ring>>,
+    arrivals: BTreeSet<NodeId>,
+    pass: Pass,
+}
+
+#[derive(Default)]
+struct Pass {
+    counts: Counts,
+    held: usize,
+    /// Stripes that are counted when their answers are in.
+    pending: BTreeSet<StripeId>,
+    /// The last stripe that found room, if the pass is full.
+    resume: Option<StripeId>,
+}
+
+impl Ledger {
+    /// The ledger of a node that has just started.
+    #[must_use]
+    pub fn new(view: Arc<View>) -> Self {
+        Self {
+            agenda: Agenda::default(),
+            queue: Queue::new(view.me),
+            locations: Locations::default(),
+            shortages: BTreeMap::new(),
+            malformed: BTreeSet::new(),
+            refresh: Refresh::default(),
+            view,
+            up: BTreeSet::new(),
+            ring: None,
+            arrivals: BTreeSet::new(),
+            pass: Pass::default(),
+        }
+    }
+
+    /// Whether a node has gone since the latest pass began. Its shards then come before any move.
+    #[must_use]
+    pub fn misses_anybody(&self, view: &View) -> bool {
+        self.up.iter().any(|node| !view.is_up(node))
+    }
+
+    /// Whether a change from the view `before` calls for a pass at once. A departure does. An arrival waits for the
+    /// interval, unless this node is still finding the others or has a stripe in danger.
+    #[must_use]
+    pub fn is_pressing(&self, at: &Situation<'_>, before: &View) -> bool {
+        before.up.keys().any(|node| !at.view.is_up(node))
+            || before.ring.nodes().iter().any(|node| !at.view.ring.contains(node))
+            || at.uptime < at.config.survey_interval
+            || self.shortages.values().any(Shortage::is_dangerous)
+    }
+
+    /// Whether all stripes were looked at with this ring, and none waits for repair.
+    #[must_use]
+    pub fn is_settled(&self, view: &View) -> bool {
+        let knows_ring = self.ring.as_ref().is_some_and(|ring| Arc::ptr_eq(ring, &view.ring));
+        knows_ring && self.pass.resume.is_none() && self.queue.is_empty()
+    }
+
+    /// The short stripes whose first holder is this node, so that each counts once in the cluster.
+    #[must_use]
+    pub fn backlog(&self) -> usize {
+        self.shortages.values().filter(|shortage| shortage.judgement.first == self.view.me).count()
+    }
+
+    /// Takes in which nodes are up, and which are said to hold other shards than before. Returns the nodes that are
+    /// back. They count as away until they are [heard](Self::heard).
+    pub fn follow(&mut self, at: &Situation<'_>, moved: NodesByStripe) -> Vec<NodeId> {
+        for (stripe, nodes) in moved {
+            self.locations.doubt(stripe, nodes);
+            self.shortages.entry(stripe).and_modify(|shortage| shortage.recheck = at.now);
+        }
+        let excluded = at.scores.excluded();
+        self.locations.follow(&at.view.up, |node| at.view.gone(node) || excluded.contains(node), at.now)
+    }
+
+    /// Takes in a node's lineage. A new one means that the node has lost its shards.
+    pub fn heard(&mut self, at: &Situation<'_>, node: NodeId, lineage: &Bytes) {
+        if at.view.up.get(&node).is_some_and(|since| self.locations.heard(node, *since, lineage)) {
+            tracing::info!(node = %node.short(), "a node has lost what it had: its stripes are asked about");
+            at.scores.lost(node);
+        }
+    }
+
+    /// The stripe behind which the next pass begins, if the last one had no room for all.
+    #[must_use]
+    pub fn resume(&self) -> Option<StripeId> {
+        self.pass.resume
+    }
+
+    /// Begins a pass. Returns whether a node has arrived or gained room, which may help where nothing could be done.
+    pub fn begin_pass(&mut self, at: &Situation<'_>) -> bool {
+        // A node whose exclusion ends counts as an arrival, since its shards were ignored.
+        let up = &at.view.up.keys().copied().collect::<BTreeSet<_>>() - &at.scores.excluded();
+        let (arrived, gone) = (if self.up.is_empty() { BTreeSet::new() } else { &up - &self.up }, &self.up - &up);
+        let has_room = up.iter().any(|node| at.view.table.takes_shards(node) && !self.view.table.takes_shards(node));
+        let may_help = at.refusals.follow(&at.view.table, at.now) || has_room || !arrived.is_empty();
+        for (stripe, shortage) in &mut self.shortages {
+            shortage.retry.take_if(|_| may_help);
+            if may_help || gone.iter().any(|node| self.locations.holds(node, stripe)) {
+                shortage.recheck = at.now;
+            }
+        }
+        self.arrivals.extend(arrived);
+        self.refresh.next(at.now, at.config.lost_after, at.config.survey_interval);
+        (self.view, self.up, self.pass) = (at.view.clone(), up, Pass::default());
+        may_help
+    }
+
+    /// Counts a stripe from memory, or puts it on the agenda.
+    pub fn visit(&mut self, at: &Situation<'_>, stripe: StripeId) {
+        self.pass.held += 1;
+        let has_new_home = self.doubt_new_homes(&at.view, &stripe);
+        let shortage = self.shortages.get(&stripe);
+        let known = match shortage {
+            Some(shortage) => (shortage.recheck > at.now).then_some(shortage.judgement),
+            None => self.locations.judge(&stripe, at.config.repair_lazy_after, at.now),
+        };
+        // No other node sees to it that a stand-in's shard goes home.
+        let stands_in = |scheme| !homes(&at.view.ring, &stripe, scheme).contains(&at.view.me);
+        let is_relied_on = || {
+            known.is_some_and(|known| known.first == at.view.me)
+                || self.locations.scheme(&stripe).is_some_and(stands_in)
+        };
+        let is_due = at.leaving || self.refresh.has(&stripe, is_relied_on);
+        let is_unreadable = |shortage: &Shortage| shortage.judgement.condition >= Condition::Unreadable;
+        let cause = match shortage {
+            Some(shortage) if is_due || (known.is_none() && is_unreadable(shortage)) => Some(Cause::Search),
+            _ if is_due => Some(Cause::Verify),
+            _ => (known.is_none() || has_new_home).then_some(Cause::Change),
+        };
+        if let Some(cause) = cause.filter(|_| self.pass.resume.is_none()) {
+            self.agenda.add(stripe, at.now, cause);
+            self.pass.pending.insert(stripe);
+            self.pass.resume = (self.pass.pending.len() == ASKED_A_PASS).then_some(stripe);
+            return;
+        }
+        if is_due
+            && !at.leaving
+            && let Some(scheme) = self.locations.scheme(&stripe)
+        {
+            // The doubts bring it back in a later pass.
+            self.locations.doubt(stripe, self.whom(at, &stripe, scheme, Cause::Verify));
+        }
+        match known {
+            Some(known) if known.first == at.view.me => self.count(at, &stripe, known),
+            Some(_) => {}
+            None => self.pass.counts.unknown += 1,
+        }
+    }
+
+    /// Marks the homes that have arrived, or are new on the stripe's walk, and are not known to hold a shard of it.
+    fn doubt_new_homes(&mut self, view: &View, stripe: &StripeId) -> bool {
+        let before = self.ring.as_ref().filter(|ring| !Arc::ptr_eq(ring, &view.ring));
+        if self.arrivals.is_empty() && before.is_none() {
+            return false;
+        }
+        let Some(scheme) = self.locations.scheme(stripe) else { return false };
+        let (before, mut new) = (before.map(|ring| homes(ring, stripe, scheme)), homes(&view.ring, stripe, scheme));
+        new.retain(|home| {
+            let is_new = self.arrivals.contains(home) || before.as_ref().is_some_and(|homes| !homes.contains(home));
+            is_new && *home != view.me && view.is_up(home) && !self.locations.holds(home, stripe)
+        });
+        self.locations.doubt(*stripe, new.iter().copied());
+        !new.is_empty()
+    }
+
+    fn count(&mut self, at: &Situation<'_>, stripe: &StripeId, judgement: Judgement) {
+        self.pass.counts.count(judgement.condition, judgement.spare);
+        if judgement.condition == Condition::Waiting
+            && let Some(lack) = self.locations.waits(stripe, at.config.repair_lazy_after, at.now)
+        {
+            self.pass.counts.lacks(&lack);
+        }
+    }
+
+    /// Ends the pass, forgets the stripes that are no longer `held`, and returns how the others stand.
+    pub fn end_pass(&mut self, held: impl Fn(&StripeId) -> bool) -> Counts {
+        // Without a majority nothing was sent home, so the next pass must treat the same homes as new.
+        if self.view.majority() {
+            (self.ring, self.arrivals) = (Some(self.view.ring.clone()), BTreeSet::new());
+        }
+        self.shortages.retain(|stripe, _| held(stripe));
+        if self.locations.len() > self.pass.held + self.pass.held / 8 + BATCH {
+            self.locations.retain(held);
+        }
+        let mut counts = Counts { malformed: self.malformed.len() as u64, ..self.pass.counts };
+        for shortage in self.shortages.values() {
+            counts.repair_bytes += shortage.bytes;
+            shortage.lack.iter().for_each(|lack| counts.lacks(lack));
+        }
+        counts
+    }
+
+    /// The nodes to ask first about a stripe. Their number depends on the scheme, not on the size of the cluster.
+    #[must_use]
+    pub fn whom(&self, at: &Situation<'_>, stripe: &StripeId, scheme: Scheme, cause: Cause) -> BTreeSet<NodeId> {
+        let doubted = self.locations.doubted(stripe);
+        let mut nodes = match cause {
+            _ if cause.searches() => at.nearby(stripe, scheme),
+            Cause::Change if doubted.is_some() => BTreeSet::new(),
+            _ => at.likely(stripe, scheme),
+        };
+        nodes.extend(doubted.into_iter().flatten());
+        // A holder may be back before a pass has heard it.
+        nodes.extend(self.locations.away(stripe).filter(|node| at.view.is_up(node)));
+        if cause != Cause::Change {
+            nodes.extend(self.locations.there(stripe).map(|(_, node)| node));
+        }
+        if self.shortages.contains_key(stripe) {
+            nodes.extend(&self.arrivals);
+        }
+        nodes
+    }
+
+    /// Completes `answers` with what is remembered of the nodes that were not asked.
+    pub fn complete(&mut self, at: &Situation<'_>, answers: &mut Answers) {
+        let excluded = at.scores.excluded();
+        for (node, lineage) in answers.lineages.iter().filter(|(node, _)| !excluded.contains(node)) {
+            lineage.iter().for_each(|lineage| self.heard(at, *node, lineage));
+        }
+        for ((stripe, census), asked) in answers.stripes.iter_mut().zip(answers.asked.values()) {
+            for (index, node) in self.locations.there(stripe).filter(|(_, node)| !asked.contains(node)) {
+                census.live.entry(node).or_default().insert(index);
+            }
+        }
+    }
+
+    /// The shards to move after a look. A node that `is_full` drops copies sooner.
+    pub fn moves(
+        &mut self,
+        at: &Situation<'_>,
+        found: &Assessed,
+        cause: Cause,
+        is_full: bool,
+    ) -> Vec<(StripeId, usize, Surplus)> {
+        let mut all = Vec::new();
+        for stripe in found.stripes.keys() {
+            let moves = found.placement(at, stripe).rebalance(is_full);
+            // Only one shard is remembered per node. Sending from memory could give two homes the same shard in turn.
+            if cause == Cause::Change && moves.iter().any(|(_, what)| what.is_send()) {
+                self.agenda.add(*stripe, at.now, Cause::Verify);
+            } else {
+                all.extend(moves.into_iter().map(|(index, what)| (*stripe, index, what)));
+            }
+        }
+        all
+    }
+
+    /// The nodes to tell that this one has lost its shards of a stripe: everybody, if even its scheme is unknown.
+    #[must_use]
+    pub fn to_alert(&self, at: &Situation<'_>, stripe: &StripeId, scheme: Option<Scheme>) -> BTreeSet<NodeId> {
+        let Some(scheme) = scheme.or_else(|| self.locations.scheme(stripe)) else {
+            return at.view.others_up().collect();
+        };
+        let nodes = self.locations.there(stripe).map(|(_, node)| node).chain(at.likely(stripe, scheme));
+        nodes.filter(|node| *node != at.view.me && at.view.is_up(node)).collect()
+    }
+}
+
+fn homes(ring: &Ring, stripe: &StripeId, scheme: Scheme) -> Vec<NodeId> {
+    ring.walk_stripe(stripe, scheme).take(scheme.n())
+}

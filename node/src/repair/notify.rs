@@ -1,0 +1,59 @@
+//! What a node tells the others of its own accord: that shards are lost, and that others hold them than before.
+//!
+//! Nobody relies on it: who is not told learns it when he asks.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Mutex, PoisonError};
+
+use bytes::Bytes;
+use futures_util::stream::{self, StreamExt};
+use potluck_proto::id::{NodeId, StripeId};
+use potluck_proto::wire::{self, request};
+
+use super::census::NodesByStripe;
+use super::ledger::Ledger;
+use super::moves::Assessed;
+use super::poll::{ASK_DEADLINE, ASKED_AT_ONCE};
+use crate::core::Core;
+use crate::membership::View;
+
+/// Tells the ledger, and each stripe's holders and homes, which nodes hold other shards than before.
+pub(super) async fn moved(core: &Core, ledger: &mut Ledger, found: &Assessed, changes: NodesByStripe) {
+    let (at, mut news) = (core.situation(), BTreeMap::<NodeId, Vec<wire::Moved>>::new());
+    for (stripe, changed) in changes.into_iter().filter(|(_, changed)| !changed.is_empty()) {
+        let nodes = changed.iter().map(|node| Bytes::copy_from_slice(node.as_bytes())).collect();
+        let told = wire::Moved { stripe: Bytes::copy_from_slice(stripe.as_bytes()), nodes };
+        ledger.locations.doubt(stripe, changed);
+        for node in found.placement(&at, &stripe).audience() {
+            news.entry(node).or_default().push(told.clone());
+        }
+    }
+    tell(core, &at.view, news.into_iter().map(|(node, moved)| (node, wire::Alert { stripe: Bytes::new(), moved })))
+        .await;
+}
+
+/// Tells the other holders that this node has lost its live shards of these stripes.
+pub(super) async fn lost(core: &Core, ledger: &Ledger, stripes: &[StripeId]) {
+    let (at, mut alerts) = (core.situation(), Vec::new());
+    for stripe in stripes {
+        let alert = wire::Alert { stripe: Bytes::copy_from_slice(stripe.as_bytes()), moved: Vec::new() };
+        let scheme = core.store.held(stripe).first().map(|held| held.scheme);
+        alerts.extend(ledger.to_alert(&at, stripe, scheme).into_iter().map(|node| (node, alert.clone())));
+    }
+    tell(core, &at.view, alerts.into_iter()).await;
+}
+
+/// Alerts nodes, a few at a time. Who does not hear it learns of it when it asks, and is told nothing more now: each alert would take as long.
+async fn tell(core: &Core, view: &View, alerts: impl Iterator<Item = (NodeId, wire::Alert)>) {
+    let silent = &Mutex::new(BTreeSet::new());
+    let silent = || silent.lock().unwrap_or_else(PoisonError::into_inner);
+    let calls = alerts.map(|(node, alert)| async move {
+        let Some(peer) = view.peer(&node).filter(|_| !silent().contains(&node)) else { return };
+        let alert = request::Kind::Alert(alert);
+        if let Err(error) = core.endpoint.call(&peer, alert, Vec::new(), ASK_DEADLINE).await {
+            tracing::debug!(%error, "an alert was not heard");
+            silent().insert(node);
+        }
+    });
+    stream::iter(calls).buffer_unordered(ASKED_AT_ONCE).collect::<Vec<()>>().await;
+}

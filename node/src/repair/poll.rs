@@ -1,0 +1,123 @@
+//! Asks peers, in batches, what they hold of this node's stripes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::stream::{self, Stream, StreamExt};
+use potluck_proto::id::{NodeId, StripeId};
+use potluck_proto::stripe::Scheme;
+use potluck_proto::transport::{Endpoint, Peer};
+use potluck_proto::wire::{self, reply, request};
+
+use super::census::{Answers, Census};
+use crate::core::Core;
+use crate::membership::View;
+use crate::store::segments::LINEAGE_LEN;
+
+pub(super) const ASKED_AT_ONCE: usize = 16;
+
+/// How long one node may take to answer a batch.
+pub(super) const ASK_DEADLINE: Duration = Duration::from_secs(10);
+
+/// Asks about each of `stripes` that is held here. `whom` names the nodes to ask.
+pub(crate) async fn ask(
+    core: &Core,
+    view: &View,
+    stripes: &[StripeId],
+    whom: impl Fn(&StripeId, Scheme) -> BTreeSet<NodeId>,
+) -> Answers {
+    let mut answers = Answers { lineages: [(view.me, Some(core.store.lineage()))].into(), ..Answers::default() };
+    let mut questions: BTreeMap<NodeId, Vec<StripeId>> = BTreeMap::new();
+    for stripe in stripes {
+        let held = core.store.held(stripe);
+        let Some(census) = Census::new(view.me, &held, core.endings.is_ending(&held)) else { continue };
+        let nodes = whom(stripe, census.scheme);
+        nodes.iter().for_each(|node| questions.entry(*node).or_default().push(*stripe));
+        answers.asked.insert(*stripe, nodes);
+        answers.stripes.insert(*stripe, census);
+    }
+    gather(core, view, &mut answers, view.others_up().filter_map(|node| questions.remove_entry(&node))).await;
+    answers
+}
+
+/// Asks all remaining nodes about the stripes for which the first answers name fewer than k shards.
+pub(crate) async fn ask_everybody(core: &Core, view: &View, answers: &mut Answers) {
+    let short = unreadable(core, answers);
+    let asked = std::mem::take(&mut answers.asked);
+    // A node that has just timed out would hold the look up again.
+    let nodes: Vec<_> = view.others_up().filter(|node| answers.lineages.get(node) != Some(&None)).collect();
+    let open = |node| (node, short.iter().filter(|stripe| !asked[stripe].contains(&node)).copied().collect::<Vec<_>>());
+    gather(core, view, answers, nodes.into_iter().map(open).filter(|(_, stripes)| !stripes.is_empty())).await;
+    answers.asked = asked;
+}
+
+/// Asks evicted nodes about the stripes that cannot be rebuilt without them. Hashes prove whatever they later give.
+pub(super) async fn ask_evicted(core: &Core, view: &View, answers: &mut Answers) {
+    let short = unreadable(core, answers);
+    let mut replies =
+        ask_each(core, view, view.evicted().filter(|_| !short.is_empty()).map(|node| (node, short.clone())));
+    while let Some((node, stripes, reply)) = replies.next().await {
+        for (stripe, holding) in stripes.iter().zip(reply.into_iter().flat_map(|reply| reply.holdings)) {
+            let Some(census) = answers.stripes.get_mut(stripe) else { continue };
+            census.add(node, &holding.live, &holding.trash);
+            census.discount(node);
+        }
+    }
+}
+
+fn unreadable(core: &Core, answers: &Answers) -> Vec<StripeId> {
+    let excluded = core.scores.excluded();
+    answers.unreadable(|stripe, node, index| {
+        !excluded.contains(&node) && !core.failed_audits.of(stripe).contains(&(node, index))
+    })
+}
+
+async fn gather(core: &Core, view: &View, answers: &mut Answers, asked: impl Iterator<Item = (NodeId, Vec<StripeId>)>) {
+    let mut replies = ask_each(core, view, asked);
+    while let Some((node, stripes, reply)) = replies.next().await {
+        answers.lineages.insert(node, reply.as_ref().map(|reply| reply.lineage.clone()));
+        for (stripe, holding) in stripes.iter().zip(reply.into_iter().flat_map(|reply| reply.holdings)) {
+            let Some(census) = answers.stripes.get_mut(stripe) else { continue };
+            census.add(node, &holding.live, &holding.trash);
+            census.homes.extend(holding.home.then_some(node));
+            census.complete |= holding.complete;
+        }
+    }
+}
+
+/// Asks each of these nodes, a few at a time, what it holds of its stripes; `None` where no answer came.
+pub(crate) fn ask_each<'a>(
+    core: &'a Core,
+    view: &'a View,
+    asked: impl Iterator<Item = (NodeId, Vec<StripeId>)> + 'a,
+) -> impl Stream<Item = (NodeId, Vec<StripeId>, Option<wire::HaveShardsReply>)> + Unpin + 'a {
+    let answers = asked.map(move |(node, stripes)| async move {
+        let answer = match view.peer(&node) {
+            Some(peer) => ask_one(&core.endpoint, &peer, &stripes).await,
+            None => None,
+        };
+        (node, stripes, answer)
+    });
+    Box::pin(stream::iter(answers).buffer_unordered(ASKED_AT_ONCE))
+}
+
+async fn ask_one(endpoint: &Endpoint, peer: &Peer, stripes: &[StripeId]) -> Option<wire::HaveShardsReply> {
+    let call = request::Kind::HaveShards(wire::HaveShards {
+        stripes: stripes.iter().map(|stripe| Bytes::copy_from_slice(stripe.as_bytes())).collect(),
+        hold: None,
+    });
+    match endpoint.call(peer, call, Vec::new(), ASK_DEADLINE).await {
+        Ok((reply::Kind::HaveShards(reply), _))
+            if reply.holdings.len() == stripes.len() && reply.lineage.len() == LINEAGE_LEN =>
+        {
+            // The lineage is kept for long. Without a copy it would pin the whole reply in memory.
+            Some(wire::HaveShardsReply { lineage: Bytes::copy_from_slice(&reply.lineage), ..reply })
+        }
+        Ok(_) => None,
+        Err(error) => {
+            tracing::debug!(%error, "a node did not say what it holds");
+            None
+        }
+    }
+}

@@ -1,0 +1,61 @@
+//! Sends misplaced shards home, and trashes the copies whose home has proved its own.
+
+use std::collections::BTreeSet;
+
+use potluck_proto::id::StripeId;
+
+use super::Survey;
+use crate::repair::agenda::Cause;
+use crate::repair::census::{NodesByStripe, has};
+use crate::repair::moves::Assessed;
+use crate::repair::plan::Surplus;
+use crate::repair::rebuild::{self, Sent};
+use crate::repair::{challenge, departure, notify};
+
+impl Survey<'_> {
+    pub(super) async fn rebalance(&mut self, found: &Assessed, cause: Cause) {
+        let core = self.core;
+        if !found.view.majority() {
+            return;
+        }
+        let moved = if core.leaving() {
+            departure::hand_on(core, &mut self.ledger, found).await
+        } else {
+            let moves = self.ledger.moves(&core.situation(), found, cause, core.store.full());
+            self.move_all(found, moves).await
+        };
+        notify::moved(core, &mut self.ledger, found, moved).await;
+    }
+
+    async fn move_all(&mut self, found: &Assessed, moves: Vec<(StripeId, usize, Surplus)>) -> NodesByStripe {
+        let (core, view) = (self.core, &found.view);
+        core.metrics.moving_shards.set(moves.iter().filter(|(.., what)| what.is_send()).count() as i64);
+        // A home that does not answer, or fails its proof, is skipped for the rest of the batch.
+        let (mut moved, mut skipped) = (NodesByStripe::new(), BTreeSet::new());
+        for (stripe, index, what) in moves {
+            let (Surplus::Send { home } | Surplus::Hand { home }) = what;
+            if self.yield_to_repair().await || skipped.contains(&home) {
+                // The doubt brings the stripe back in the next pass.
+                self.ledger.locations.doubt(stripe, [home]);
+            } else if what.is_send() {
+                // A home that once failed an audit may have the shard by now.
+                let claims_it = has(&found.stripes[&stripe].evicted, &home, index);
+                let has_it = claims_it && challenge::is_safe_with(core, view, stripe, home, index).await;
+                match if has_it { Sent::Taken } else { rebuild::send(core, view, stripe, index, home).await } {
+                    Sent::Taken => _ = moved.entry(stripe).or_default().insert(home),
+                    Sent::Unheard => {
+                        self.ledger.locations.doubt(stripe, [home]);
+                        skipped.insert(home);
+                    }
+                    Sent::Refused => {}
+                }
+            } else if rebuild::hand_over(core, view, stripe, index, home).await {
+                moved.entry(stripe).or_default().extend([view.me, home]);
+            } else {
+                skipped.insert(home);
+            }
+            core.metrics.moving_shards.sub(what.is_send().into());
+        }
+        moved
+    }
+}
