@@ -149,7 +149,14 @@ async fn delete_expired(core: &Arc<Core>, after: Option<ShardKey>) -> Result<Opt
     let stripes: BTreeSet<StripeId> = needed.collect();
     let (at, stripes) = (core.situation(), Vec::from_iter(stripes));
     let mut answers = poll::ask(core, &at.view, &stripes, |stripe, scheme| at.nearby(stripe, scheme)).await;
-    poll::ask_everybody(core, &at.view, &mut answers).await;
+    let is_last = |key: &&ShardKey| {
+        answers
+            .stripes
+            .get(&key.stripe)
+            .is_some_and(|census| census.live.values().all(|held| !held.contains(&key.index)))
+    };
+    let unfound: Vec<StripeId> = expired.iter().filter(is_last).map(|key| key.stripe).collect();
+    poll::ask_everybody(core, &at.view, &mut answers, &unfound).await;
     let view = at.view;
     let mut deleted = 0;
     for key in &expired {

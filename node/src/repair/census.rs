@@ -31,12 +31,16 @@ impl Answers {
         self.asked.get(stripe).is_some_and(|nodes| nodes.contains(node))
     }
 
-    /// The stripes with fewer than k different shards among the claims that are `believed`.
-    pub(super) fn unreadable(&self, believed: impl Fn(&StripeId, NodeId, usize) -> bool) -> Vec<StripeId> {
+    /// The stripes with fewer than `enough` different shards among the claims that are `believed`.
+    pub(super) fn short_of(
+        &self,
+        enough: impl Fn(&StripeId, Scheme) -> usize,
+        believed: impl Fn(&StripeId, NodeId, usize) -> bool,
+    ) -> Vec<StripeId> {
         let short = self.stripes.iter().filter(|(stripe, census)| {
             let claims = shards(&census.live).chain(shards(&census.trash));
             let found = claims.filter(|(node, index)| believed(stripe, *node, *index)).map(|(_, index)| index);
-            found.collect::<BTreeSet<_>>().len() < census.scheme.k()
+            found.collect::<BTreeSet<_>>().len() < enough(stripe, census.scheme)
         });
         short.map(|(stripe, _)| *stripe).collect()
     }

@@ -48,6 +48,8 @@ pub struct Ledger {
     /// The ring of the last pass that could move shards, and the nodes that have arrived since.
     ring: Option<Arc<Ring>>,
     arrivals: BTreeSet<NodeId>,
+    /// At most so many stripes still wait for their first look with that ring.
+    behind: usize,
     pass: Pass,
 }
 
@@ -76,6 +78,7 @@ impl Ledger {
             up: BTreeSet::new(),
             ring: None,
             arrivals: BTreeSet::new(),
+            behind: 0,
             pass: Pass::default(),
         }
     }
@@ -90,7 +93,7 @@ impl Ledger {
     /// interval, unless this node is still finding the others or has a stripe in danger.
     #[must_use]
     pub fn is_pressing(&self, at: &Situation<'_>, before: &View) -> bool {
-        before.up.keys().any(|node| !at.view.is_up(node))
+        before.up.iter().any(|(node, since)| at.view.up.get(node) != Some(since))
             || before.ring.nodes().iter().any(|node| !at.view.ring.contains(node))
             || at.uptime < at.config.survey_interval
             || self.shortages.values().any(Shortage::is_dangerous)
@@ -99,8 +102,11 @@ impl Ledger {
     /// Whether all stripes were looked at with this ring, and none waits for repair.
     #[must_use]
     pub fn is_settled(&self, view: &View) -> bool {
-        let knows_ring = self.ring.as_ref().is_some_and(|ring| Arc::ptr_eq(ring, &view.ring));
-        knows_ring && self.pass.resume.is_none() && self.queue.is_empty()
+        self.knows_ring(view) && self.behind == 0 && self.queue.is_empty()
+    }
+
+    fn knows_ring(&self, view: &View) -> bool {
+        self.ring.as_ref().is_some_and(|ring| Arc::ptr_eq(ring, &view.ring))
     }
 
     /// The short stripes whose first holder is this node, so that each counts once in the cluster.
@@ -172,7 +178,8 @@ impl Ledger {
         let is_unreadable = |shortage: &Shortage| shortage.judgement.condition >= Condition::Unreadable;
         let cause = match shortage {
             Some(shortage) if is_due || (known.is_none() && is_unreadable(shortage)) => Some(Cause::Search),
-            _ if is_due => Some(Cause::Verify),
+            // A possible loss must not wait behind the moves that follow a verification.
+            _ if is_due && (known.is_some() || at.leaving) => Some(Cause::Verify),
             _ => (known.is_none() || has_new_home).then_some(Cause::Change),
         };
         if let Some(cause) = cause.filter(|_| self.pass.resume.is_none()) {
@@ -180,13 +187,6 @@ impl Ledger {
             self.pass.pending.insert(stripe);
             self.pass.resume = (self.pass.pending.len() == ASKED_A_PASS).then_some(stripe);
             return;
-        }
-        if is_due
-            && !at.leaving
-            && let Some(scheme) = self.locations.scheme(&stripe)
-        {
-            // The doubts bring it back in a later pass.
-            self.locations.doubt(stripe, self.whom(at, &stripe, scheme, Cause::Verify));
         }
         match known {
             Some(known) if known.first == at.view.me => self.count(at, &stripe, known),
@@ -224,6 +224,8 @@ impl Ledger {
     pub fn end_pass(&mut self, held: impl Fn(&StripeId) -> bool) -> Counts {
         // Without a majority nothing was sent home, so the next pass must treat the same homes as new.
         if self.view.majority() {
+            let behind = if self.knows_ring(&self.view) { self.behind } else { self.pass.held };
+            self.behind = self.pass.resume.map_or(0, |_| behind.saturating_sub(ASKED_A_PASS));
             (self.ring, self.arrivals) = (Some(self.view.ring.clone()), BTreeSet::new());
         }
         self.shortages.retain(|stripe, _| held(stripe));
@@ -253,10 +255,18 @@ impl Ledger {
         if cause != Cause::Change {
             nodes.extend(self.locations.there(stripe).map(|(_, node)| node));
         }
-        if self.shortages.contains_key(stripe) {
-            nodes.extend(&self.arrivals);
+        if let Some(shortage) = self.shortages.get(stripe) {
+            let arrived = at.view.up.iter().filter(|(_, since)| **since > shortage.asked).map(|(node, _)| node);
+            nodes.extend(arrived.chain(&self.arrivals));
         }
         nodes
+    }
+
+    /// A search asks everybody if the first nodes name fewer shards than this. That is k, but n where no holder is
+    /// remembered: a ring that has grown leaves the old holders anywhere.
+    #[must_use]
+    pub fn enough(&self, stripe: &StripeId, scheme: Scheme) -> usize {
+        if self.locations.scheme(stripe).is_some() { scheme.k() } else { scheme.n() }
     }
 
     /// Completes `answers` with what is remembered of the nodes that were not asked.
@@ -283,11 +293,14 @@ impl Ledger {
         let mut all = Vec::new();
         for stripe in found.stripes.keys() {
             let moves = found.placement(at, stripe).rebalance(is_full);
-            // Only one shard is remembered per node. Sending from memory could give two homes the same shard in turn.
-            if cause == Cause::Change && moves.iter().any(|(_, what)| what.is_send()) {
-                self.agenda.add(*stripe, at.now, Cause::Verify);
-            } else {
-                all.extend(moves.into_iter().map(|(index, what)| (*stripe, index, what)));
+            let sends = moves.iter().any(|(_, what)| what.is_send());
+            match cause {
+                // Sends take long, so they come last. They also need every holder's answer: only one shard is remembered
+                // per node, and two homes could get the same shard in turn.
+                Cause::Change | Cause::Search if sends => self.agenda.add(*stripe, at.now, Cause::Verify),
+                // A repair step moves nothing. The doubt brings the stripe back in the next pass.
+                Cause::Repair => self.locations.doubt(*stripe, moves.iter().map(|(_, what)| what.home())),
+                _ => all.extend(moves.into_iter().map(|(index, what)| (*stripe, index, what))),
             }
         }
         all

@@ -325,6 +325,11 @@ pub enum Surplus {
 }
 
 impl Surplus {
+    pub(super) fn home(self) -> NodeId {
+        let (Self::Send { home } | Self::Hand { home }) = self;
+        home
+    }
+
     pub(super) fn is_send(self) -> bool {
         matches!(self, Self::Send { .. })
     }

@@ -41,9 +41,8 @@ pub(crate) async fn ask(
     answers
 }
 
-/// Asks all remaining nodes about the stripes for which the first answers name fewer than k shards.
-pub(crate) async fn ask_everybody(core: &Core, view: &View, answers: &mut Answers) {
-    let short = unreadable(core, answers);
+/// Asks all remaining nodes about the `short` stripes among the `answers`.
+pub(crate) async fn ask_everybody(core: &Core, view: &View, answers: &mut Answers, short: &[StripeId]) {
     let asked = std::mem::take(&mut answers.asked);
     // A node that has just timed out would hold the look up again.
     let nodes: Vec<_> = view.others_up().filter(|node| answers.lineages.get(node) != Some(&None)).collect();
@@ -54,7 +53,7 @@ pub(crate) async fn ask_everybody(core: &Core, view: &View, answers: &mut Answer
 
 /// Asks evicted nodes about the stripes that cannot be rebuilt without them. Hashes prove whatever they later give.
 pub(super) async fn ask_evicted(core: &Core, view: &View, answers: &mut Answers) {
-    let short = unreadable(core, answers);
+    let short = view.evicted().next().map(|_| short_of(core, answers, |_, scheme| scheme.k())).unwrap_or_default();
     let mut replies =
         ask_each(core, view, view.evicted().filter(|_| !short.is_empty()).map(|node| (node, short.clone())));
     while let Some((node, stripes, reply)) = replies.next().await {
@@ -66,9 +65,10 @@ pub(super) async fn ask_evicted(core: &Core, view: &View, answers: &mut Answers)
     }
 }
 
-fn unreadable(core: &Core, answers: &Answers) -> Vec<StripeId> {
+/// The stripes with fewer than `enough` shards that count.
+pub(super) fn short_of(core: &Core, answers: &Answers, enough: impl Fn(&StripeId, Scheme) -> usize) -> Vec<StripeId> {
     let excluded = core.scores.excluded();
-    answers.unreadable(|stripe, node, index| {
+    answers.short_of(enough, |stripe, node, index| {
         !excluded.contains(&node) && !core.failed_audits.of(stripe).contains(&(node, index))
     })
 }
@@ -76,7 +76,7 @@ fn unreadable(core: &Core, answers: &Answers) -> Vec<StripeId> {
 async fn gather(core: &Core, view: &View, answers: &mut Answers, asked: impl Iterator<Item = (NodeId, Vec<StripeId>)>) {
     let mut replies = ask_each(core, view, asked);
     while let Some((node, stripes, reply)) = replies.next().await {
-        answers.lineages.insert(node, reply.as_ref().map(|reply| reply.lineage.clone()));
+        answers.lineages.entry(node).or_insert(reply.as_ref().map(|reply| reply.lineage.clone()));
         for (stripe, holding) in stripes.iter().zip(reply.into_iter().flat_map(|reply| reply.holdings)) {
             let Some(census) = answers.stripes.get_mut(stripe) else { continue };
             census.add(node, &holding.live, &holding.trash);

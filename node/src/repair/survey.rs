@@ -133,6 +133,11 @@ impl Survey<'_> {
     async fn work_agenda(&mut self) {
         self.take_alerts().await;
         while let Some((cause, stripes)) = self.ledger.agenda.take(Instant::now()) {
+            if cause == Cause::Verify && self.ledger.misses_anybody(&self.core.membership.view()) {
+                let later = Instant::now() + self.core.config.survey_interval;
+                stripes.into_iter().for_each(|stripe| self.ledger.agenda.add(stripe, later, cause));
+                return;
+            }
             let found = self.look(&stripes, cause).await;
             self.repair().await;
             self.rebalance(&found, cause).await;
@@ -163,7 +168,8 @@ impl Survey<'_> {
         let mut answers =
             poll::ask(core, &at.view, &wanted, |stripe, scheme| ledger.whom(&at, stripe, scheme, cause)).await;
         if cause.searches() {
-            poll::ask_everybody(core, &at.view, &mut answers).await;
+            let short = poll::short_of(core, &answers, |stripe, scheme| ledger.enough(stripe, scheme));
+            poll::ask_everybody(core, &at.view, &mut answers, &short).await;
         }
         ledger.complete(&at, &mut answers);
         challenge::discount(core, &at.view, &mut answers, cause == Cause::Repair).await;
@@ -177,6 +183,7 @@ impl Survey<'_> {
         let stripes = self.ledger.queue.take(core.config.background_budget * REPAIR_STEP.as_secs());
         if !stripes.is_empty() {
             let (found, mut moved) = (self.look(&stripes, Cause::Repair).await, NodesByStripe::new());
+            self.ledger.moves(&core.situation(), &found, Cause::Repair, false);
             for waited in found.plans.iter().filter_map(|(stripe, _)| self.ledger.short_for(stripe, Instant::now())) {
                 core.metrics.repair_wait_seconds.observe(waited.as_secs_f64());
             }

@@ -28,6 +28,7 @@ pub(super) struct Shortage {
     /// When the grace period ended. The turns of later leaders count from there.
     ready: Option<Instant>,
     pub(super) judgement: Judgement,
+    pub(super) asked: Instant,
     /// The first pass after this time asks about the stripe again.
     pub(super) recheck: Instant,
     /// Bytes that its repair will move, if this node is the first leader.
@@ -228,6 +229,7 @@ impl Ledger {
             since,
             ready: before.and_then(|before| before.ready).filter(|_| !plan.steps.is_empty()),
             judgement,
+            asked: now,
             recheck: planned.unwrap_or(now + grace::recheck(now - since, config.survey_interval)),
             bytes: if is_first && !plan.steps.is_empty() { case.cost() } else { 0 },
             lack: None,

@@ -49,8 +49,9 @@ fn everybody_is_asked_only_if_fewer_than_k_believed_shards_answer() {
     let (mut world, ledger) = World::settled(20, 0);
     world.held.retain(|place, _| *place < 3);
     let answers = world.answers(&ledger, Cause::Search);
-    assert_eq!(answers.unreadable(|_, _, _| true), []);
-    assert_eq!(answers.unreadable(|_, node, _| node != world.walk[2]), [STRIPE]);
+    let enough = |stripe: &StripeId, scheme| ledger.enough(stripe, scheme);
+    assert_eq!(answers.short_of(enough, |_, _, _| true), []);
+    assert_eq!(answers.short_of(enough, |_, node, _| node != world.walk[2]), [STRIPE]);
 }
 
 #[test]
@@ -199,6 +200,10 @@ fn a_pass_asks_about_a_bounded_number_of_stripes() {
     assert_eq!(batches, [BATCH; ASKED_A_PASS / BATCH]);
     assert_eq!((ledger.end_pass(|_| true).unknown, ledger.resume()), (7, Some(numbered(ASKED_A_PASS - 1))));
     assert!(!ledger.is_settled(&world.view));
+    ledger.begin_pass(&world.at());
+    (0..ASKED_A_PASS + 7).rev().for_each(|number| ledger.visit(&world.at(), numbered(number)));
+    ledger.end_pass(|_| true);
+    assert!(ledger.is_settled(&world.view), "passes that stay full must not hold up shedding for ever");
 }
 
 #[test]
