@@ -13,11 +13,10 @@ use tokio::time::{Instant, sleep, timeout};
 use super::allowance::Allowance;
 use super::link::Link;
 use super::relay::party;
-use super::routes::{Hop, is_virtual};
+use super::routes::{Hop, may_name, parse_address};
 use super::shared::Shared;
-use super::switch::{self, canonical, locked};
-use super::{CallError, Peer, Role, call};
-use crate::whereabouts::is_global;
+use super::switch::{self, locked};
+use super::{CallError, Peer, Role, dial, exchange};
 use crate::wire::{self, Code, reply, request};
 
 /// What one node or vault may ask for: each second, and at once.
@@ -62,20 +61,6 @@ fn grant(shared: &Shared, link: &Link, cost: usize, to_devices: bool) -> Result<
     }
 }
 
-/// An address that another has told, if packets can go there.
-pub(super) fn address(told: &str) -> Option<SocketAddr> {
-    let is_host = |address: &SocketAddr| {
-        !(is_virtual(*address) || address.ip().is_unspecified() || address.ip().is_multicast() || address.port() == 0)
-    };
-    told.parse().ok().map(canonical).filter(is_host)
-}
-
-/// Whether packets go to an address on the word of one at `teller`: nobody outside points into this house or machine.
-pub(super) fn may_name(teller: SocketAddr, named: SocketAddr) -> bool {
-    let nearness = |address: SocketAddr| (!is_global(address.ip()), address.ip().is_loopback());
-    nearness(named) <= nearness(teller)
-}
-
 pub(super) async fn introduce(
     shared: &Arc<Shared>,
     link: &Link,
@@ -90,7 +75,7 @@ pub(super) async fn introduce(
     let opened = locked(&shared.switch.relay).open(ends, fresh, Instant::now());
     let circuit = opened.clone().unwrap_or(0);
     let summon = request::Kind::Summon(wire::Summon { address: here, token: wish.token, circuit });
-    match call::over(shared, other, summon, DEADLINE).await {
+    match exchange::over(shared, other, summon, DEADLINE).await {
         Ok(_) => Ok(reply::Kind::Introduced(wire::Introduced { address: there, circuit, refusal: opened.err() })),
         Err(error) => Err(wire::Error::new(Code::NotFound, format!("that node does not answer it: {error}"))),
     }
@@ -99,7 +84,8 @@ pub(super) async fn introduce(
 /// Opens this side's router to a dialler. Where the dialler's own is open, the knock shows it the port to dial.
 pub(super) fn summon(shared: &Arc<Shared>, link: &Link, summon: &wire::Summon) -> Result<reply::Kind, wire::Error> {
     grant(shared, link, SUMMONS, false)?;
-    let address = address(&summon.address).ok_or_else(|| wire::Error::new(Code::BadRequest, "that is no address"))?;
+    let address =
+        parse_address(&summon.address).ok_or_else(|| wire::Error::new(Code::BadRequest, "that is no address"))?;
     let relay = link.hop();
     if summon.circuit != 0 && locked(&shared.switch.routes).add(relay, summon.circuit, Instant::now()).is_none() {
         return Err(wire::Error::new(Code::Overloaded, "too many relayed connections"));
@@ -135,24 +121,14 @@ fn thrice(send: impl Fn() + Send + 'static) {
 
 /// Has a member knock at these ports of this process's outside address.
 pub(super) async fn witness(shared: &Arc<Shared>, peer: &Peer, ports: &[u16]) -> Result<Witness, CallError> {
-    let (link, _) = call::connect(shared, peer, Instant::now() + DEADLINE).await?;
+    let (link, _) = dial::connect(shared, peer, Instant::now() + DEADLINE).await?;
     let (token, at) = (shared.token(), link.hop().address);
     let knock = shared.switch.listen(token);
     let wish = request::Kind::Knock(wire::Knock { token, ports: ports.iter().copied().map(u32::from).collect() });
-    let sees = match call::over(shared, link, wish, DEADLINE).await? {
-        reply::Kind::Knocked(knocked) => address(&knocked.seen_at),
+    let sees = match exchange::over(shared, link, wish, DEADLINE).await? {
+        reply::Kind::Knocked(knocked) => parse_address(&knocked.seen_at),
         _ => None,
     };
     let sees = sees.ok_or_else(|| CallError::BadReply("it names no address".into()))?;
     Ok(Witness { at, sees, came_in: timeout(2 * PAUSES.iter().sum::<Duration>(), knock).await.is_ok() })
-}
-
-#[cfg(test)]
-mod tests {
-    #[test]
-    fn nobody_names_what_is_nearer_than_himself() {
-        let all = ["192.0.2.1:1", "192.168.1.1:1", "127.0.0.1:1"].map(|text| text.parse().unwrap());
-        let named = all.map(|teller| all.map(|named| super::may_name(teller, named)));
-        assert_eq!(named, [[true, false, false], [true, true, false], [true; 3]]);
-    }
 }

@@ -1,28 +1,110 @@
 //! Makes a connection to a peer: tries its addresses, each a little after the one before, and its detours, and takes the
 //! first that passes the Hello.
 
+mod detour;
+
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use quinn::{ConnectError, Connection, ConnectionError};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::limits::{ADDRESSES, STAGGER};
-use super::shared::Shared;
-use super::{CallError, Caller, Directions, Gate, Peer, close_code, detour, hello, link, tls};
+use super::link::Link;
+use super::pool::Next;
+use super::shared::{Shared, State};
+use super::{CallError, Caller, Directions, Gate, Peer, close_code, hello, link, tls};
 use crate::id::ID_LEN;
 use crate::key::PublicKey;
 
 /// Stands in errors for a peer whose key is not known.
-pub(super) const NOBODY: PublicKey = PublicKey([0; ID_LEN]);
+const NOBODY: PublicKey = PublicKey([0; ID_LEN]);
 
 /// How a try has ended.
-pub(super) type Made = Result<(Connection, Caller), CallError>;
+type Made = Result<(Connection, Caller), CallError>;
+
+/// A connection to `peer`, and whether it was there before.
+pub(super) async fn connect(shared: &Arc<Shared>, peer: &Peer, end: Instant) -> Result<(Arc<Link>, bool), CallError> {
+    let next = shared.pool().next(peer, Instant::now());
+    let mut dial = match next {
+        Next::Use(link) => return Ok((link, true)),
+        Next::Fail(error) => return Err(error),
+        Next::Wait(dial) => dial,
+        Next::Dial(dial) => {
+            start(shared, peer.clone());
+            dial
+        }
+    };
+    let mut state = shared.state.subscribe();
+    // The guard goes at once: to read the state again while it is held would deadlock with a writer.
+    let closing = async { drop(state.wait_for(|state| *state != State::Open).await) };
+    let dialled = tokio::select! {
+        biased;
+        dialled = timeout_at(end, dial.wait_for(Option::is_some)) => dialled,
+        // Whoever is not there yet is not waited for at the end.
+        () = closing => {
+            return Err(shared.stopped().unwrap_or(CallError::Stopped("it is closing")));
+        }
+    };
+    let result = match dialled {
+        Ok(Ok(result)) => result.clone(),
+        Ok(Err(_)) => None,
+        Err(_) => {
+            let reason = "not connected before the deadline".into();
+            return Err(CallError::Unreachable { peer: peer.key, reason });
+        }
+    };
+    Ok((result.unwrap_or(Err(CallError::Stopped("its dial was broken off")))?, false))
+}
+
+/// Dials in the background and reports the result to the pool.
+pub(super) fn start(shared: &Arc<Shared>, peer: Peer) {
+    let directions = shared.directions(peer.key);
+    start_with(shared.clone(), peer, directions);
+}
+
+/// Dials a go-between if needed. That dial uses only go-betweens that are already connected, which ends the recursion.
+fn approach_go_between(shared: &Arc<Shared>, peer: &Peer) {
+    let next = shared.pool().next(peer, Instant::now());
+    if matches!(next, Next::Dial(_)) {
+        let mut directions = shared.directions(peer.key);
+        directions.go_betweens.retain(|between| shared.pool().direct(between.key).is_some());
+        start_with(shared.clone(), peer.clone(), directions);
+    }
+}
+
+fn start_with(shared: Arc<Shared>, peer: Peer, directions: Directions) {
+    if directions.is_hidden && directions.is_up {
+        shared.pool().expect_detour(peer.key);
+    }
+    tokio::spawn(async move {
+        let mut told = Told { shared: &shared, peer: &peer, result: None };
+        let result = dial(&shared, &peer, &directions, true).await;
+        told.result = Some(result);
+    });
+}
+
+/// Tries a direct connection to a relayed peer. New calls use it; running calls finish over the relay.
+pub(super) async fn improve(shared: Arc<Shared>, key: PublicKey) {
+    let directions = shared.directions(key);
+    let dialled = dial(&shared, &Peer { key, addresses: directions.addresses.clone() }, &directions, false).await;
+    tracing::debug!(peer = ?key, direct = dialled.is_ok(), "a way without a relay was tried");
+}
+
+async fn dial(
+    shared: &Arc<Shared>,
+    peer: &Peer,
+    directions: &Directions,
+    may_relay: bool,
+) -> Result<Arc<Link>, CallError> {
+    let turns = if directions.is_hidden { &shared.detours } else { &shared.dials };
+    shared.dial_in_turn(peer.key, turns, race(shared, peer, directions, may_relay)).await
+}
 
 /// Makes a connection to `peer`, within the dial timeout.
-pub(super) async fn dial(shared: &Arc<Shared>, peer: &Peer, directions: &Directions, may_relay: bool) -> Made {
+async fn race(shared: &Arc<Shared>, peer: &Peer, directions: &Directions, may_relay: bool) -> Made {
     let unreachable = |reason: String| CallError::Unreachable { peer: peer.key, reason };
     let mut addresses: Vec<SocketAddr> = Vec::new();
     for address in &peer.addresses {
@@ -66,12 +148,14 @@ pub(super) async fn dial(shared: &Arc<Shared>, peer: &Peer, directions: &Directi
 }
 
 /// Connects to whoever answers at `address`, whatever its key, if the gate admits it.
-pub(super) async fn meet(shared: &Shared, address: SocketAddr) -> Made {
-    let met = timeout(shared.limits.dial_timeout, attempt(shared, None, address)).await;
-    met.unwrap_or_else(|_| {
-        let reason = format!("no answer from {address} within {:?}", shared.limits.dial_timeout);
-        Err(CallError::Unreachable { peer: NOBODY, reason })
-    })
+pub(super) async fn meet(shared: &Arc<Shared>, address: SocketAddr) -> Result<Arc<Link>, CallError> {
+    let met = async {
+        timeout(shared.limits.dial_timeout, attempt(shared, None, address)).await.unwrap_or_else(|_| {
+            let reason = format!("no answer from {address} within {:?}", shared.limits.dial_timeout);
+            Err(CallError::Unreachable { peer: NOBODY, reason })
+        })
+    };
+    shared.dial_in_turn(NOBODY, &shared.dials, met).await
 }
 
 /// How much an error tells: a refusal more than a stranger at the address, and that more than silence.
@@ -85,7 +169,7 @@ fn weight(error: &CallError) -> u8 {
 }
 
 /// Connects to the peer with the `expected` key at `address`; if there is none, to whoever is there.
-pub(super) async fn attempt(shared: &Shared, expected: Option<PublicKey>, address: SocketAddr) -> Made {
+async fn attempt(shared: &Shared, expected: Option<PublicKey>, address: SocketAddr) -> Made {
     let peer = expected.unwrap_or(NOBODY);
     let unreachable = |reason: String| CallError::Unreachable { peer, reason };
     let name = expected.map_or_else(|| tls::ANYONE.into(), tls::server_name);
@@ -116,5 +200,24 @@ pub(super) async fn attempt(shared: &Shared, expected: Option<PublicKey>, addres
         }
         Err(CallError::Closed(reason)) => Err(unreachable(reason)),
         Err(error) => Err(error),
+    }
+}
+
+/// Tells the pool how a dial ended, whatever happens.
+struct Told<'a> {
+    shared: &'a Shared,
+    peer: &'a Peer,
+    result: Option<Result<Arc<Link>, CallError>>,
+}
+
+impl Drop for Told<'_> {
+    fn drop(&mut self) {
+        let Told { shared, peer, .. } = self;
+        let result = self.result.take().unwrap_or(Err(CallError::Stopped("its dial was broken off")));
+        if result.is_err() {
+            shared.counters.dial_failures.one();
+        }
+        let wait = |failures| shared.backoff(failures);
+        shared.pool().dialled(peer.key, peer.addresses.clone(), result, Instant::now(), wait);
     }
 }

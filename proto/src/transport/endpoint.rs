@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
+use super::limits::SWEEP_INTERVAL;
 use super::pool::Next;
 use super::quic::Quic;
 use super::shared::{Shared, State};
@@ -15,7 +16,7 @@ use super::switch::{Switch, locked};
 use super::throttle::Throttle;
 use super::{
     BindError, CallError, Directions, Gate, Limits, Peer, Service, Stats, Witness, accept, between, call, close_code,
-    socket,
+    dial, serve, socket,
 };
 use crate::key::{PublicKey, SecretKey};
 use crate::wire;
@@ -73,9 +74,9 @@ impl Endpoint {
         quinn.set_default_client_config(client);
 
         let seed = rng_seed.unwrap_or_else(rand::random);
-        let shared = Arc::new(Shared::new(quinn, switch, identity.public(), gate, limits, seed));
+        let shared = Arc::new(Shared::new(quinn, switch, identity.public(), gate, limits, seed, serve::start));
         tokio::spawn(accept::run(shared.clone()));
-        tokio::spawn(shared.clone().tend());
+        tokio::spawn(tend(shared.clone()));
         Ok(Self { _last: Arc::new(Last(shared.clone())), shared, address, server })
     }
 
@@ -160,7 +161,7 @@ impl Endpoint {
         }
         let next = self.shared.pool().next(peer, Instant::now());
         if let Next::Dial(_) = next {
-            self.shared.start_dial(peer.clone());
+            dial::start(&self.shared, peer.clone());
         }
     }
 
@@ -170,7 +171,7 @@ impl Endpoint {
         Box::pin(async move {
             match self.shared.stopped() {
                 Some(error) => Err(error),
-                None => Ok(self.shared.meet(address).await?.caller.key),
+                None => Ok(dial::meet(&self.shared, address).await?.caller.key),
             }
         })
     }
@@ -188,7 +189,7 @@ impl Endpoint {
             Next::Use(link) => return send(shared, &link, data),
             Next::Fail(_) => return dropped(),
             Next::Wait(_) => {}
-            Next::Dial(_) => shared.start_dial(peer.clone()),
+            Next::Dial(_) => dial::start(shared, peer.clone()),
         }
         let Ok(place) = shared.waiting.clone().try_acquire_owned() else { return dropped() };
         let (endpoint, peer) = (self.shared.clone(), peer.clone());
@@ -321,9 +322,28 @@ impl std::fmt::Debug for Endpoint {
     }
 }
 
+/// Sends the relay's queued packets and sweeps periodically, until the endpoint ends.
+async fn tend(shared: Arc<Shared>) {
+    let mut state = shared.state.subscribe();
+    loop {
+        tokio::select! {
+            biased;
+            _ = state.wait_for(|state| matches!(state, State::Closed | State::Failed)) => return,
+            () = sleep(SWEEP_INTERVAL) => {}
+            () = shared.switch.pump() => {}
+        }
+        let now = Instant::now();
+        shared.sweep(now);
+        let relayed = shared.pool().to_improve(now);
+        for key in relayed {
+            tokio::spawn(dial::improve(shared.clone(), key));
+        }
+    }
+}
+
 async fn send_when_connected(shared: &Arc<Shared>, peer: &Peer, data: Bytes) {
     let end = Instant::now() + shared.limits.dial_timeout;
-    match call::connect(shared, peer, end).await {
+    match dial::connect(shared, peer, end).await {
         Ok((link, _)) => send(shared, &link, data),
         Err(_) => shared.counters.datagrams_dropped.one(),
     }

@@ -117,6 +117,9 @@ pub(super) const EARLY_WINDOW: u32 = 256 << 10;
 /// the window from those that have it.
 pub(super) const CONNECTION_WINDOW: u32 = 16 << 20;
 
+/// The most that a connection keeps unacknowledged, in bytes.
+pub(super) const SEND_WINDOW: u64 = 8 << 20;
+
 /// Longest message of someone who has not shown a certificate, and of any Hello, in bytes.
 pub(super) const STRANGER_MESSAGE_LIMIT: usize = 16 << 10;
 

@@ -9,8 +9,8 @@ use tokio::time::Instant;
 
 use super::budget::{self, Shares};
 use super::limits::{CONNECTION_WINDOW, LIFE_ROUND_TRIPS, PING_AFTER, RETRY_DIRECT};
-use super::routes::Hop;
-use super::switch::{canonical, locked};
+use super::routes::{Hop, canonical};
+use super::switch::locked;
 use super::{Caller, Role};
 use crate::key::PublicKey;
 

@@ -22,7 +22,7 @@ use quinn::{ClientConfig, EndpointConfig, IdleTimeout, MtuDiscoveryConfig, Serve
 use quinn_proto::HashedConnectionIdGenerator;
 
 use super::congestion::Pair;
-use super::limits::{CONNECTION_WINDOW, EARLY_WINDOW, SMALLEST_PACKET, STRANGER_REQUESTS};
+use super::limits::{CONNECTION_WINDOW, EARLY_WINDOW, SEND_WINDOW, SMALLEST_PACKET, STRANGER_REQUESTS};
 use super::tls::{ResetKey, Tls};
 use super::{BindError, Limits};
 use crate::key::SecretKey;
@@ -33,9 +33,6 @@ const MTU_STEP: u16 = 100;
 
 /// The most that one stream may send ahead of its reader, in bytes: 8 MB lets a stream run at 80 MB/s over 100 ms.
 const STREAM_WINDOW: u32 = 8 << 20;
-
-/// The most that a connection keeps unacknowledged, in bytes.
-pub(super) const SEND_WINDOW: u64 = 8 << 20;
 
 /// Datagrams waiting to be read or sent, in bytes each: some 200 of the largest. The oldest are dropped.
 const DATAGRAM_BUFFER: usize = 256 << 10;

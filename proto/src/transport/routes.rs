@@ -9,6 +9,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use crate::whereabouts::is_global;
+
 /// Most circuits that end here, and most of them through one relay.
 const ROUTES: usize = 16_384;
 const ROUTES_PER_RELAY: usize = 2048;
@@ -16,6 +18,25 @@ const ROUTES_PER_RELAY: usize = 2048;
 /// Whether an address is made up. They lie in 0.0.0.0/8, which no network routes (RFC 1122).
 pub(super) fn is_virtual(address: SocketAddr) -> bool {
     matches!(address.ip().to_canonical(), IpAddr::V4(ip) if ip.octets()[0] == 0)
+}
+
+/// An IPv4 address as such, also from a socket for both versions.
+pub(super) fn canonical(address: SocketAddr) -> SocketAddr {
+    SocketAddr::new(address.ip().to_canonical(), address.port())
+}
+
+/// An address that another has told, if packets can go there.
+pub(super) fn parse_address(told: &str) -> Option<SocketAddr> {
+    let is_host = |address: &SocketAddr| {
+        !(is_virtual(*address) || address.ip().is_unspecified() || address.ip().is_multicast() || address.port() == 0)
+    };
+    told.parse().ok().map(canonical).filter(is_host)
+}
+
+/// Whether packets go to an address on the word of one at `teller`: nobody outside points into this house or machine.
+pub(super) fn may_name(teller: SocketAddr, named: SocketAddr) -> bool {
+    let nearness = |address: SocketAddr| (!is_global(address.ip()), address.ip().is_loopback());
+    nearness(named) <= nearness(teller)
 }
 
 /// The next machine on a packet's way, and the own address by which it knows this one.
@@ -75,5 +96,15 @@ impl Routes {
     pub(super) fn sweep(&mut self, silence: Duration, now: Instant) {
         self.by_address.retain(|_, route| now < route.heard + silence);
         self.by_circuit.retain(|_, address| self.by_address.contains_key(address));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn nobody_names_what_is_nearer_than_itself() {
+        let all = ["192.0.2.1:1", "192.168.1.1:1", "127.0.0.1:1"].map(|text| text.parse().unwrap());
+        let named = all.map(|teller| all.map(|named| super::may_name(teller, named)));
+        assert_eq!(named, [[true, false, false], [true, true, false], [true; 3]]);
     }
 }

@@ -13,11 +13,11 @@ use tokio::time::{Instant, sleep, timeout};
 use super::allowance::Allowance;
 use super::budget::{Budget, Shares};
 use super::counters::Counters;
-use super::limits::{GOODBYE_POLL, GOODBYE_TIME, STRANGERS_ONE_IN, SWEEP_INTERVAL, WAITING_DATAGRAMS};
+use super::limits::{GOODBYE_POLL, GOODBYE_TIME, STRANGERS_ONE_IN, WAITING_DATAGRAMS};
 use super::link::{Link, Place};
 use super::pool::Pool;
 use super::switch::{Switch, locked};
-use super::{CallError, Caller, Directions, Gate, Limits, Peer, Service, backoff, dial, quic, serve};
+use super::{CallError, Caller, Directions, Gate, Limits, Service, backoff, quic};
 use crate::key::PublicKey;
 
 /// Whether an endpoint runs.
@@ -52,6 +52,8 @@ pub(super) struct Shared {
     pub(super) state: watch::Sender<State>,
     /// Calls and requests under way.
     running: watch::Sender<usize>,
+    /// Called with each new link, with no lock held.
+    on_link: fn(&Arc<Shared>, &Arc<Link>),
     pool: Mutex<Pool>,
     rng: Mutex<StdRng>,
     /// Requests that may be served.
@@ -64,9 +66,9 @@ pub(super) struct Shared {
     pub(super) answer_budget: Budget,
     /// Connections that may be made by this side.
     outgoing: Arc<Semaphore>,
-    dials: Semaphore,
+    pub(super) dials: Semaphore,
     /// Dials to hidden peers. They wait for dials to go-betweens, whose places they must not take.
-    detours: Semaphore,
+    pub(super) detours: Semaphore,
     /// Datagrams that may wait for a connection.
     pub(super) waiting: Arc<Semaphore>,
 }
@@ -79,6 +81,7 @@ impl Shared {
         gate: Arc<dyn Gate>,
         limits: Limits,
         seed: [u8; 32],
+        on_link: fn(&Arc<Shared>, &Arc<Link>),
     ) -> Self {
         let semaphore = |permits: usize| Semaphore::new(permits.clamp(1, u32::MAX as usize));
         Self {
@@ -93,6 +96,7 @@ impl Shared {
             favours: Mutex::default(),
             state: watch::Sender::new(State::Open),
             running: watch::Sender::new(0),
+            on_link,
             pool: Mutex::new(Pool::new(key)),
             rng: Mutex::new(StdRng::from_seed(seed)),
             slots: Budget::in_thirds(limits.requests),
@@ -160,59 +164,12 @@ impl Shared {
             quic::widen_for_stranger(&link.connection);
         }
         self.pool().add(&link);
-        serve::start(self, &link);
+        (self.on_link)(self, &link);
         link
     }
 
-    /// Dials in the background and tells the pool.
-    pub(super) fn start_dial(self: &Arc<Self>, peer: Peer) {
-        let directions = self.directions(peer.key);
-        self.start_dial_by(peer, directions);
-    }
-
-    /// The same for a go-between, if that is due. Only those that are connected are asked for it in turn: so no dial sets
-    /// off another without end.
-    pub(super) fn approach_go_between(self: &Arc<Self>, peer: &Peer) {
-        let next = self.pool().next(peer, Instant::now());
-        if matches!(next, super::pool::Next::Dial(_)) {
-            let mut directions = self.directions(peer.key);
-            directions.go_betweens.retain(|between| self.pool().direct(between.key).is_some());
-            self.start_dial_by(peer.clone(), directions);
-        }
-    }
-
-    fn start_dial_by(self: &Arc<Self>, peer: Peer, directions: Directions) {
-        let shared = self.clone();
-        if directions.is_hidden && directions.is_up {
-            self.pool().expect_detour(peer.key);
-        }
-        tokio::spawn(async move {
-            // Were this task to panic, nobody would tell those who wait.
-            let mut told = Told { shared: &shared, peer: &peer, result: None };
-            let result = shared.dial(&peer, &directions, true).await;
-            told.result = Some(result);
-        });
-    }
-
-    fn directions(&self, key: PublicKey) -> Directions {
+    pub(super) fn directions(&self, key: PublicKey) -> Directions {
         self.guide.get().map(|guide| guide(key)).unwrap_or_default()
-    }
-
-    async fn dial(
-        self: &Arc<Self>,
-        peer: &Peer,
-        directions: &Directions,
-        may_relay: bool,
-    ) -> Result<Arc<Link>, CallError> {
-        let turns = if directions.is_hidden { &self.detours } else { &self.dials };
-        self.connect(peer.key, turns, dial::dial(self, peer, directions, may_relay)).await
-    }
-
-    /// Tries a direct way to a peer that is relayed. New calls take it, running ones end where they are.
-    async fn improve(self: Arc<Self>, key: PublicKey) {
-        let directions = self.directions(key);
-        let dialled = self.dial(&Peer { key, addresses: directions.addresses.clone() }, &directions, false).await;
-        tracing::debug!(peer = ?key, direct = dialled.is_ok(), "a way without a relay was tried");
     }
 
     /// Ends the connections that went through a process which has stopped.
@@ -231,13 +188,8 @@ impl Shared {
         locked(&self.rng).random_range(1..=u64::MAX)
     }
 
-    /// Connects to whoever answers at `address`, whatever its key, if the gate admits it.
-    pub(super) async fn meet(self: &Arc<Self>, address: SocketAddr) -> Result<Arc<Link>, CallError> {
-        self.connect(dial::NOBODY, &self.dials, dial::meet(self, address)).await
-    }
-
     /// Makes a connection once there is room for one more.
-    async fn connect(
+    pub(super) async fn dial_in_turn(
         self: &Arc<Self>,
         peer: PublicKey,
         turns: &Semaphore,
@@ -261,33 +213,17 @@ impl Shared {
         Ok(self.admit(connection, caller, true, Box::new(place)))
     }
 
-    fn backoff(&self, failures: u32) -> Duration {
+    pub(super) fn backoff(&self, failures: u32) -> Duration {
         let jitter = self.rng.lock().unwrap_or_else(PoisonError::into_inner).random_range(0.0..1.0);
         backoff::wait(failures, self.limits.backoff, jitter)
     }
 
-    /// Sends what waits in the relay, and tidies up now and then, until the endpoint ends.
-    pub(super) async fn tend(self: Arc<Self>) {
-        let mut state = self.state.subscribe();
-        loop {
-            tokio::select! {
-                biased;
-                _ = state.wait_for(|state| matches!(state, State::Closed | State::Failed)) => return,
-                () = sleep(SWEEP_INTERVAL) => self.sweep(Instant::now()),
-                () = self.switch.pump() => {}
-            }
-        }
-    }
-
-    fn sweep(self: &Arc<Self>, now: Instant) {
+    pub(super) fn sweep(&self, now: Instant) {
         self.pool().sweep(&self.limits, now);
         let unused = self.limits.idle_timeout + self.limits.dial_timeout;
         locked(&self.switch.routes).sweep(unused, now);
         locked(&self.switch.relay).sweep(unused, |end| self.gate.still_admitted(end).is_ok(), now);
         locked(&self.favours).retain(|_, allowance| !allowance.is_full(now));
-        for key in self.pool().to_improve(now) {
-            tokio::spawn(self.clone().improve(key));
-        }
     }
 
     /// Says goodbye on all connections and gives the socket back. A goodbye that gets lost is not said again: the other
@@ -334,24 +270,5 @@ pub(super) struct Running(Arc<Shared>);
 impl Drop for Running {
     fn drop(&mut self) {
         self.0.running.send_modify(|count| *count -= 1);
-    }
-}
-
-/// Tells the pool how a dial ended, whatever happens.
-struct Told<'a> {
-    shared: &'a Shared,
-    peer: &'a Peer,
-    result: Option<Result<Arc<Link>, CallError>>,
-}
-
-impl Drop for Told<'_> {
-    fn drop(&mut self) {
-        let Told { shared, peer, .. } = self;
-        let result = self.result.take().unwrap_or(Err(CallError::Stopped("its dial was broken off")));
-        if result.is_err() {
-            shared.counters.dial_failures.one();
-        }
-        let wait = |failures| shared.backoff(failures);
-        shared.pool().dialled(peer.key, peer.addresses.clone(), result, Instant::now(), wait);
     }
 }

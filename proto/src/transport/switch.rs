@@ -17,7 +17,7 @@ use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep_until};
 
 use super::relay::Relay;
-use super::routes::{Hop, Routes, is_virtual};
+use super::routes::{Hop, Routes, canonical, is_virtual};
 
 /// The marks: to a relay, from a relay, and a knock.
 const FORWARD: u8 = 1;
@@ -44,11 +44,6 @@ fn head(mark: u8, number: u64) -> [u8; HEAD] {
 fn read_head(packet: &[u8]) -> Option<(u8, u64)> {
     let [mark @ FORWARD..=KNOCK, number @ ..] = *packet.first_chunk::<HEAD>()? else { return None };
     Some((mark, u64::from_le_bytes(number)))
-}
-
-/// An IPv4 address as such, also from a socket for both versions.
-pub(super) fn canonical(address: SocketAddr) -> SocketAddr {
-    SocketAddr::new(address.ip().to_canonical(), address.port())
 }
 
 pub(super) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

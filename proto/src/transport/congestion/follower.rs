@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use super::way::{Answer, Way};
-use crate::transport::quic::SEND_WINDOW;
+use crate::transport::limits::SEND_WINDOW;
 
 /// It grows by this part of itself in a round trip, and by less the nearer the queue is to what is borne.
 const GROWTH: f64 = 1.0 / 8.0;

@@ -10,14 +10,15 @@ use futures_util::future::{BoxFuture, select_ok};
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::{Instant, sleep};
 
-use super::dial::{Made, attempt};
-use super::limits::{ADDRESSES, STAGGER};
-use super::shared::Shared;
-use super::switch::locked;
-use super::{CallError, Directions, Peer, between, call};
+use super::{Made, approach_go_between, attempt, connect};
 use crate::id::NodeId;
 use crate::key::PublicKey;
 use crate::text::excerpt;
+use crate::transport::limits::{ADDRESSES, STAGGER};
+use crate::transport::routes::{may_name, parse_address};
+use crate::transport::shared::Shared;
+use crate::transport::switch::locked;
+use crate::transport::{CallError, Directions, Peer, exchange};
 use crate::wire::{self, reply, request};
 
 /// A peer that anybody can dial has so long to answer before others are asked: its address may be new, or
@@ -59,18 +60,17 @@ async fn through(shared: &Arc<Shared>, key: PublicKey, between: &Peer, may_relay
         CallError::Unreachable { peer: key, reason }
     };
     let (time, token) = (shared.limits.dial_timeout, shared.token());
-    shared.approach_go_between(between);
-    let (link, _) =
-        call::connect(shared, between, Instant::now() + time).await.map_err(|error| failed(error.to_string()))?;
+    approach_go_between(shared, between);
+    let (link, _) = connect(shared, between, Instant::now() + time).await.map_err(|error| failed(error.to_string()))?;
     let knock = shared.switch.listen(token);
     let wish = request::Kind::Introduce(wire::Introduce { to: Bytes::copy_from_slice(&key.0), token });
-    let told = match call::over(shared, link.clone(), wish, time).await {
+    let told = match exchange::over(shared, link.clone(), wish, time).await {
         Ok(reply::Kind::Introduced(told)) => told,
         Ok(_) => return Err(failed("it gives another kind of answer".into())),
         Err(error) => return Err(failed(error.to_string())),
     };
-    let address = between::address(&told.address).ok_or_else(|| failed("it names no address".into()))?;
-    let hole = between::may_name(link.hop().address, address).then(|| attempt(shared, Some(key), address).boxed());
+    let address = parse_address(&told.address).ok_or_else(|| failed("it names no address".into()))?;
+    let hole = may_name(link.hop().address, address).then(|| attempt(shared, Some(key), address).boxed());
     let mut ways = Vec::from_iter(hole);
     // A router with another port for each destination shows the right one by the knock.
     ways.push(Box::pin(async {
