@@ -11,9 +11,10 @@ mod span;
 
 pub use address::{Address, NODE_PORT};
 pub use number::{Percent, decimal};
-pub use size::{ByteSize, rough};
+pub use size::ByteSize;
 pub use span::{CalendarSpan, Span};
 
+pub use crate::text::rough;
 use crate::text::{bare, excerpt};
 
 /// Why a text is not the value that was asked for.

@@ -3,6 +3,8 @@
 //! Every part is signed and merges by a rule that is commutative, associative and idempotent, so tables may be exchanged
 //! in any order, by anyone, any number of times. What is *up* is not in here: that is each node's own observation.
 
+mod directions;
+
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};

@@ -120,21 +120,3 @@ impl From<ByteSize> for String {
         size.to_string()
     }
 }
-
-/// A number of bytes to look at, rounded: `17 B`, `1.5 KiB`, `256 MiB`.
-#[must_use]
-pub fn rough(bytes: u64) -> String {
-    const UNITS: [&str; 6] = ["KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
-    if bytes < 1024 {
-        return format!("{bytes} B");
-    }
-    let mut value = bytes as f64 / 1024.0;
-    let mut unit = 0;
-    // 999.95 would be printed with four digits.
-    while value >= 999.95 && unit + 1 < UNITS.len() {
-        value /= 1024.0;
-        unit += 1;
-    }
-    let text = if value < 99.95 { format!("{value:.1}") } else { format!("{value:.0}") };
-    format!("{} {}", text.strip_suffix(".0").unwrap_or(&text), UNITS[unit])
-}
