@@ -440,7 +440,7 @@ impl Replica {
     /// Reads what [`Replica::encode`] wrote.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let mut decoder = Decoder::new(bytes);
-        let version = decoder.version("replica", REPLICA_VERSION)?;
+        decoder.version("replica", REPLICA_VERSION)?;
         let flags = decoder.u8("flags")?;
         let mut lists = Vec::new();
         for _ in 0..decoder.count("lists", 1 + PAST_LIMIT)? {
@@ -459,7 +459,7 @@ impl Replica {
             let bytes = decoder.bytes("head", crate::head::HEAD_LIMIT)?;
             heads.offer(SignedHead::decode(bytes::Bytes::copy_from_slice(bytes))?);
         }
-        let former = if version > 1 { Former::decode(&mut decoder)? } else { Former::default() };
+        let former = Former::decode(&mut decoder)?;
         decoder.finish()?;
         // Versions that do not count losses never said that one is over.
         let behind = flags & BEHIND != 0 && (flags & COUNTED != 0 || heads.losses() == 0);

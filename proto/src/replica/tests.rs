@@ -375,11 +375,9 @@ fn the_stored_form_is_as_documented() {
     length.varint(head.bytes().len() as u64);
     expected.extend_from_slice(length.as_slice());
     expected.extend_from_slice(head.bytes());
-    // As version 1 had it, which had no former heads.
-    let older = [&[1], &expected[1..]].concat();
     expected.push(0);
     assert_eq!(replica.encode(), expected);
-    assert_eq!(Replica::decode(&older), Ok(replica));
+    assert_eq!(Replica::decode(&expected), Ok(replica));
 }
 
 /// A thief may write as often as he likes: what the guest wrote before him stays until the owner has it.
