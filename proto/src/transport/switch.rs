@@ -167,7 +167,8 @@ impl Switched {
                 Some((FORWARD, circuit)) => self.switch.forward(circuit, from, &mut buffer[at..at + len], stride),
                 Some((DELIVER, circuit)) => self.deliver(circuit, from, &buffer[at..at + len], stride),
                 Some((_, token)) => {
-                    _ = locked(&self.switch.listeners).remove(&token).map(|listener| listener.send(from))
+                    let listener = locked(&self.switch.listeners).remove(&token);
+                    _ = listener.map(|listener| listener.send(from));
                 }
             }
             at += len;
