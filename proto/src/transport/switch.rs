@@ -254,30 +254,63 @@ impl AsyncUdpSocket for Switched {
 #[cfg(test)]
 mod tests {
     use proptest::collection::vec;
-    use proptest::proptest;
+    use proptest::prelude::{Strategy, any, proptest};
+    use proptest::test_runner::{Config, RngSeed};
 
-    use super::super::silent::Silent;
     use super::*;
+    use crate::key::PublicKey;
+    use crate::transport::silent::Silent;
+    use crate::transport::{Caller, Role};
+
+    /// Random packets and their stride. Most begin with one of a few heads, so that all kinds meet in one batch.
+    fn batches() -> impl Strategy<Value = (Vec<u8>, usize)> {
+        let heads = vec(proptest::option::weighted(0.8, (0..5u8, 0..2u64)), 0..20);
+        (vec(any::<u8>(), 0..300), 1..50usize, heads).prop_map(|(mut bytes, stride, heads)| {
+            for (packet, planted) in bytes.chunks_mut(stride).zip(heads) {
+                let planted = planted.into_iter().flat_map(|(mark, number)| head(mark, number));
+                packet.iter_mut().zip(planted).for_each(|(byte, new)| *byte = new);
+            }
+            (bytes, stride)
+        })
+    }
+
+    /// Circuit 1 and token 1 are known. Machine 0 is both a relay for this process and an end of a circuit through it.
+    fn check(bytes: &[u8], stride: usize, is_known: bool) {
+        let hop = |number| Hop { address: ([192, 0, 2, number], 1).into(), local: None };
+        let end = |number| {
+            (Caller { key: PublicKey([number; 32]), role: Role::Stranger, address: hop(number).address }, hop(number))
+        };
+        let (own, from) = (hop(9).address, hop(if is_known { 0 } else { 2 }).address);
+        let (switch, socket) = Switch::new(Arc::new(Silent(own)), own, 1000);
+        let route = locked(&switch.routes).add(hop(0), 1, Instant::now()).unwrap();
+        locked(&switch.relay).open([end(0), end(1)], 1, Instant::now()).unwrap();
+        let mut knocked = switch.listen(1);
+        let switched = Switched { socket, switch, delivered: Mutex::default() };
+
+        let mut buffer = bytes.to_vec();
+        let left = switched.sort(&mut buffer, from, stride);
+
+        let unmarked = bytes.chunks(stride).filter(|packet| packet.len() < 9 || !(1..=3).contains(&packet[0]));
+        assert!(buffer[..left].chunks(stride).eq(unmarked), "QUIC gets its own packets, whole and in order");
+
+        let marked =
+            |mark| bytes.chunks(stride).filter(move |packet| packet.starts_with(&[mark, 1, 0, 0, 0, 0, 0, 0, 0]));
+        let delivered = locked(&switched.delivered);
+        assert!(delivered.iter().all(|(meta, bare)| meta.addr == route && meta.len == bare.len()));
+        let bodies = marked(2).map(|packet| &packet[9..]).filter(|body| is_known && !body.is_empty());
+        assert!(delivered.iter().flat_map(|(meta, bare)| bare.chunks(meta.stride)).eq(bodies));
+
+        let forwarded: usize = marked(1).filter(|_| is_known).map(<[u8]>::len).sum();
+        assert_eq!(locked(&switched.switch.relay).bytes, forwarded as u64);
+        assert_eq!(knocked.try_recv().ok(), marked(3).next().map(|_| from));
+    }
 
     proptest! {
-        /// Marks and numbers are few, so that all kinds meet in one buffer.
+        #![proptest_config(Config { cases: 4000, rng_seed: RngSeed::Fixed(1), ..Config::default() })]
+
         #[test]
-        fn any_buffer_is_parted_into_quics_own_and_the_relayed(heads in vec((0..5u8, 0..2u64), 1..12), stride in 1..30usize, cut in 0..30usize) {
-            let relay = Hop { address: ([192, 0, 2, 1], 1).into(), local: None };
-            let (switch, socket) = Switch::new(Arc::new(Silent(relay.address)), relay.address, 1000);
-            locked(&switch.routes).add(relay, 1, Instant::now()).unwrap();
-            let switched = Switched { socket, switch, delivered: Mutex::default() };
-            let packets = heads.iter().zip(0u8..).map(|(&(mark, number), fill)| head(mark, number).into_iter().chain(std::iter::repeat(fill)));
-            let mut buffer: Vec<u8> = packets.flat_map(|bytes| bytes.take(stride)).collect();
-            buffer.truncate(buffer.len() - cut % stride);
-            let of = |head, skip: usize| {
-                let packets = buffer.chunks(stride).filter(|packet| read_head(packet) == head);
-                packets.flat_map(|packet| &packet[skip..]).copied().collect::<Vec<u8>>()
-            };
-            let (own, relayed) = (of(None, 0), of(Some((DELIVER, 1)), HEAD));
-            let left = switched.sort(&mut buffer, relay.address, stride);
-            assert_eq!(buffer[..left], own);
-            assert_eq!(locked(&switched.delivered).drain(..).flat_map(|(_, bare)| bare).collect::<Vec<u8>>(), relayed);
+        fn every_packet_of_any_batch_goes_where_its_head_says((bytes, stride) in batches(), is_known: bool) {
+            check(&bytes, stride, is_known);
         }
     }
 }
