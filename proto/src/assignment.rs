@@ -1,4 +1,4 @@
-//! Homes are a set: which home of a stripe keeps which shard, given who holds what already.
+//! Decides which home of a stripe keeps which shard, given the current holdings.
 //!
 //! In walk order each home claims the lowest unclaimed index that it holds; then the empty homes get the remaining
 //! indices in order; everything else is surplus. So a join moves one shard per affected stripe, and two planners with
@@ -14,10 +14,10 @@ pub struct Assignment {
     by_home: Vec<(NodeId, usize)>,
 }
 
-/// The assignment for a stripe of `n` shards, whose walk begins with `homes`, when `holdings` says who holds what.
+/// Assigns the `n` shards of a stripe whose walk begins with `homes`. `holdings` gives the indices that a node holds.
 ///
-/// Only the first `n` homes count. With fewer than `n` homes each still gets exactly one index, and the indices left
-/// over have no home. Holdings of others than the homes, and indices of `n` or more, change nothing.
+/// Only the first `n` homes count. With fewer homes each still gets exactly one index, and the remaining indices have
+/// no home. Holdings of other nodes, and indices of `n` or more, are ignored.
 #[must_use]
 pub fn assign<'a>(homes: &[NodeId], n: usize, holdings: impl Fn(&NodeId) -> Option<&'a BTreeSet<usize>>) -> Assignment {
     let homes = &homes[..homes.len().min(n)];
@@ -47,7 +47,7 @@ impl Assignment {
         self.by_home.iter().find(|(_, assigned)| *assigned == index).map(|(home, _)| *home)
     }
 
-    /// The index that `node` is to hold; `None` if it is no home.
+    /// The index that `node` should hold; `None` if it is not a home.
     #[must_use]
     pub fn index_for(&self, node: &NodeId) -> Option<usize> {
         self.by_home.iter().find(|(home, _)| home == node).map(|(_, index)| *index)
@@ -59,7 +59,7 @@ impl Assignment {
         self.index_for(node) != Some(index)
     }
 
-    /// The homes that do not hold their index yet, with that index, in walk order: what is to be sent or rebuilt.
+    /// The homes that still lack their shard, with its index, in walk order.
     pub fn wanting<'a>(
         &'a self,
         holdings: &'a BTreeMap<NodeId, BTreeSet<usize>>,
@@ -125,7 +125,7 @@ mod tests {
             let after = carry_out(&assignment, &holdings);
             prop_assert_eq!(assignment.wanting(&after).count(), 0);
             prop_assert_eq!(&assign(&homes, n, |home| after.get(home)), &assignment);
-            // And still when the surplus is gone.
+            // It also stays the same once the surplus is gone.
             let mut tidy = after;
             for (home, indices) in &mut tidy {
                 indices.retain(|&index| !assignment.is_surplus(home, index));

@@ -1,8 +1,7 @@
-//! The BLAKE3 tree of a shard, cut at blocks of 64 KiB: what lets a reader check any block of a shard on its own.
+//! The BLAKE3 tree of a shard, cut at blocks of 64 KiB. It lets a reader verify any block on its own.
 //!
-//! The values are those that BLAKE3 itself computes inside, so they add up to the plain BLAKE3 hash of the shard, which
-//! its stripe's header holds. Layout: FORMAT.md, "Block tree". Values from outside prove nothing until
-//! [`BlockTree::verify`] has tied them to that hash.
+//! The values are BLAKE3's internal ones, so they combine to the shard's plain hash in the stripe header. Untrusted
+//! values prove nothing until [`BlockTree::verify`] has tied them to that hash. Layout: FORMAT.md, "Block tree".
 
 use std::ops::Range;
 
@@ -24,7 +23,7 @@ pub enum BlockTreeError {
     Length {
         /// Bytes given.
         found: usize,
-        /// Bytes that the shard's length asks for.
+        /// Bytes required for the shard's length.
         needed: u64,
     },
     /// The values do not add up to the shard's hash.
@@ -32,7 +31,7 @@ pub enum BlockTreeError {
     Root,
 }
 
-/// A block's bytes are not those that its shard was hashed from.
+/// A block does not match its hash.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("block {block} of the shard does not match its hash")]
 pub struct BlockMismatch {
@@ -58,7 +57,7 @@ pub fn block_count(shard_len: u64) -> u64 {
 
 /// The range of whole blocks that covers `len` bytes from `offset`, cut off at the shard's end.
 ///
-/// Empty, and at a block's start, if `len` is 0; empty at the shard's end if `offset` lies behind it.
+/// If `len` is 0, the range is empty at a block's start. If `offset` is past the shard's end, it is empty at that end.
 #[must_use]
 pub fn widen(offset: u64, len: u64, shard_len: u64) -> Range<u64> {
     let block = BLOCK_LEN as u64;
@@ -95,13 +94,13 @@ impl TreeBuilder {
         Self { shard_len, values: Vec::new() }
     }
 
-    /// Takes the next block: [`BLOCK_LEN`] bytes, the shard's last one less.
+    /// Adds the next block of [`BLOCK_LEN`] bytes. The shard's last block may be shorter.
     pub fn push(&mut self, block: &[u8]) {
         let alone = block_count(self.shard_len) == 1;
         self.values.push(block_value(self.values.len() as u64, block, alone));
     }
 
-    /// The tree, once all blocks were taken. Of too few or too many it fits no shard.
+    /// The finished tree. With too few or too many blocks it matches no shard.
     #[must_use]
     pub fn finish(mut self) -> BlockTree {
         if self.shard_len == 0 && self.values.is_empty() {
@@ -126,8 +125,7 @@ fn block_value(index: u64, bytes: &[u8], alone: bool) -> ChainingValue {
 }
 
 impl BlockTree {
-    /// The tree of a shard of `shard_len` bytes from its encoding. It is not tied to any hash until
-    /// [`verify`](Self::verify) is.
+    /// Decodes the tree of a shard of `shard_len` bytes. It proves nothing until [`verify`](Self::verify) succeeds.
     pub fn from_bytes(bytes: &[u8], shard_len: u64) -> Result<BlockTree, BlockTreeError> {
         let needed = block_count(shard_len).saturating_mul(VALUE_LEN as u64);
         if bytes.len() as u64 != needed {
@@ -158,7 +156,7 @@ impl BlockTree {
         }
     }
 
-    /// The chaining value above some blocks that are a subtree of their own, but not the whole.
+    /// The chaining value of a range of blocks that forms a proper subtree.
     pub(crate) fn above(&self, blocks: Range<usize>) -> ChainingValue {
         merge_down_to(1, self.values[blocks].to_vec())[0]
     }
@@ -168,7 +166,7 @@ impl BlockTree {
         if self.root() == *root { Ok(()) } else { Err(BlockTreeError::Root) }
     }
 
-    /// Checks one block of the shard; of the wrong length or behind the shard's end it does not match.
+    /// Checks one block of the shard. A wrong length or an index past the end is a mismatch.
     pub fn check_block(&self, index: u64, bytes: &[u8]) -> Result<(), BlockMismatch> {
         let mismatch = BlockMismatch { block: index };
         let position = usize::try_from(index).map_err(|_| mismatch)?;
@@ -190,8 +188,8 @@ impl BlockTree {
     }
 }
 
-/// Merges chaining values until `most` are left. BLAKE3's left subtrees are the largest full ones. Pairing neighbours layer by
-/// layer, the odd one out moving up, builds exactly these.
+/// Merges chaining values until `most` are left. BLAKE3's left subtrees are the largest full ones. Pairing neighbours
+/// layer by layer, and moving an odd one up, builds exactly these.
 fn merge_down_to(most: usize, mut layer: Vec<ChainingValue>) -> Vec<ChainingValue> {
     while layer.len() > most {
         layer = layer

@@ -1,7 +1,7 @@
-//! Large buffers that are used again: fresh memory costs as much as a copy of what is put there.
+//! A pool of large buffers. Faulting in fresh memory costs as much as copying its contents.
 //!
-//! They begin at a page, so that a disk can write them, and read to them, as they lie. They are asked of the system, not of
-//! the allocator: one of tens of megabytes that lies between small things would keep its memory when it is freed.
+//! Buffers are page-aligned for direct disk I/O. They are mapped from the system, because the allocator would not
+//! release tens of megabytes that lie between small allocations.
 
 use std::alloc::{Layout, handle_alloc_error};
 use std::fmt;
@@ -11,13 +11,13 @@ use std::sync::{Arc, Mutex, PoisonError};
 use bytes::Bytes;
 use memmap2::MmapMut;
 
-/// What a buffer's address is a multiple of, in bytes.
+/// Alignment of a buffer, in bytes.
 pub const PAGE: usize = 4096;
 
-/// Lengths are rounded up to this, in bytes, so that buffers fit again.
+/// Lengths are rounded up to a multiple of this many bytes, so that buffers can be reused.
 const STEP: usize = 64 << 10;
 
-/// Buffers for further use. Clones share them.
+/// Reusable buffers. Clones share them.
 #[derive(Clone)]
 pub struct Pool(Arc<Kept>);
 
@@ -28,18 +28,18 @@ struct Kept {
 }
 
 impl Pool {
-    /// A pool that keeps up to `limit` bytes which are not in use.
+    /// A pool that keeps up to `limit` bytes of idle buffers.
     #[must_use]
     pub fn new(limit: usize) -> Self {
         Self(Arc::new(Kept { limit, buffers: Mutex::default() }))
     }
 
-    /// Gives back the memory of all that are not in use: what is needed from now on is of another size.
+    /// Frees all idle buffers. Call it when buffers of another size will be needed.
     pub fn clear(&self) {
         self.0.buffers.lock().unwrap_or_else(PoisonError::into_inner).clear();
     }
 
-    /// A buffer of `len` bytes, the smallest kept one that has them. They are what they happen to be.
+    /// A buffer of `len` bytes with arbitrary contents. The smallest idle buffer that fits is reused.
     #[must_use]
     pub fn take(&self, len: usize) -> Buffer {
         let mut kept = self.0.buffers.lock().unwrap_or_else(PoisonError::into_inner);
@@ -53,7 +53,7 @@ impl Pool {
 }
 
 fn fresh(len: usize) -> MmapMut {
-    // Without memory it ends as it does everywhere else.
+    // Running out of memory aborts, as with any other allocation.
     MmapMut::map_anon(len).unwrap_or_else(|_| handle_alloc_error(Layout::new::<[u8; STEP]>()))
 }
 
@@ -65,14 +65,14 @@ impl fmt::Debug for Pool {
 
 /// Memory that goes back to its pool when it is dropped.
 pub struct Buffer {
-    /// There until it is dropped.
+    /// `None` only during drop.
     memory: Option<MmapMut>,
     len: usize,
     home: Arc<Kept>,
 }
 
 impl Buffer {
-    /// The bytes, to be read by many; the memory goes back when the last of them is dropped.
+    /// Makes the buffer shared and read-only. It returns to the pool when the last reference is dropped.
     #[must_use]
     pub fn freeze(self) -> Bytes {
         Bytes::from_owner(self)
@@ -107,7 +107,7 @@ impl Drop for Buffer {
         }
         let mut kept = self.home.buffers.lock().unwrap_or_else(PoisonError::into_inner);
         kept.push(memory);
-        // What came back last is of the size that is needed now.
+        // Evict the oldest: the newest buffer has the size that is needed now.
         let mut beyond = kept.iter().map(|memory| memory.len()).sum::<usize>().saturating_sub(self.home.limit);
         let mut old = Vec::new();
         while beyond > 0 {
@@ -115,7 +115,7 @@ impl Drop for Buffer {
             beyond = beyond.saturating_sub(oldest.len());
             old.push(oldest);
         }
-        // To give memory back takes long.
+        // Unmapping is slow, so unlock first.
         drop(kept);
         drop(old);
     }

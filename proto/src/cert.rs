@@ -1,7 +1,7 @@
-//! Certificates and revocations: who may be a node, who has a vault, which devices act for it.
+//! Certificates and revocations: they admit nodes and vaults, and name the devices that act for a vault.
 //!
-//! A certificate is its exact signed bytes plus what they say; decoding checks the signature, so a value of these types
-//! is always genuine. Whether it is of *this* cluster or still in force is for the caller to ask. Layout: FORMAT.md.
+//! A certificate keeps its signed bytes and its fields. Decoding checks the signature, so these values are always
+//! genuine. The caller must check that one belongs to *this* cluster and is still in force. Layout: FORMAT.md.
 
 use std::fmt;
 use std::sync::Arc;
@@ -28,7 +28,7 @@ pub(crate) fn seal(mut encoder: Encoder, context: Context, signer: &SecretKey) -
     encoder.into_bytes().into()
 }
 
-/// Splits signed bytes into what was signed and a signature, after the reader has named the signer.
+/// Verifies that `bytes` end with `signer`'s signature over the rest.
 pub(crate) fn check(bytes: &[u8], context: Context, signer: PublicKey, what: &'static str) -> Result<(), DecodeError> {
     let split = bytes.len().checked_sub(SIGNATURE_LEN).ok_or(DecodeError::Truncated {
         field: "signature",
@@ -97,7 +97,7 @@ impl MemberCert {
         Ok(Self { cluster, node, zone, capacity_limit, issued_ms, bytes: Bytes::copy_from_slice(bytes) })
     }
 
-    /// The cluster that admits.
+    /// The issuing cluster.
     #[must_use]
     pub fn cluster(&self) -> ClusterId {
         self.cluster
@@ -121,7 +121,7 @@ impl MemberCert {
         self.capacity_limit
     }
 
-    /// When it was issued, milliseconds since 1970, for people.
+    /// When it was issued, in milliseconds since 1970. Informational only.
     #[must_use]
     pub fn issued_ms(&self) -> u64 {
         self.issued_ms
@@ -169,7 +169,7 @@ impl VaultCert {
         Ok(Self { cluster, vault, quota, issued_ms, bytes: Bytes::copy_from_slice(bytes) })
     }
 
-    /// The cluster that admits.
+    /// The issuing cluster.
     #[must_use]
     pub fn cluster(&self) -> ClusterId {
         self.cluster
@@ -187,7 +187,7 @@ impl VaultCert {
         self.quota
     }
 
-    /// When it was issued, milliseconds since 1970; of two certificates the later one holds.
+    /// When it was issued, in milliseconds since 1970. A later certificate replaces an earlier one.
     #[must_use]
     pub fn issued_ms(&self) -> u64 {
         self.issued_ms
@@ -214,7 +214,7 @@ impl Rights {
     /// All of them.
     pub const ALL: Rights = Rights(7);
 
-    /// Both together.
+    /// The union of both sets of rights.
     #[must_use]
     pub fn and(self, other: Rights) -> Rights {
         Rights(self.0 | other.0)
@@ -239,7 +239,7 @@ pub struct DeviceCert {
 }
 
 impl DeviceCert {
-    /// Lets `device` act for the vault of this key, until `expires_ms` (0: no end).
+    /// Lets `device` act for the vault of this key, until `expires_ms` (0: no expiry).
     #[must_use]
     pub fn issue(vault: &SecretKey, device: DeviceId, rights: Rights, issued_ms: u64, expires_ms: u64) -> Self {
         let vault_id = VaultId::from(vault.public());
@@ -293,10 +293,10 @@ impl DeviceCert {
         self.rights
     }
 
-    /// The device number under which a *guest* writes, and the only one that its heads may name; `None` for the owner's devices.
+    /// A *guest's* device number, the only one that its heads may name; `None` for the owner's devices.
     ///
-    /// A guest is a device that may not sweep. It has a number of its own, from its key: so whatever it signs, its heads never take the place
-    /// of anybody else's, and it is the owner's devices that decide what of it comes into the vault.
+    /// A guest is a device that may not sweep. Its number derives from its key, so its heads never replace another
+    /// device's. The owner's devices decide what enters the vault from them.
     #[must_use]
     pub fn guest_number(&self) -> Option<u64> {
         let [a, b, c, d, e, f, g, h, ..] = self.device.0;
@@ -309,13 +309,13 @@ impl DeviceCert {
         self.issued_ms
     }
 
-    /// When it runs out, milliseconds since 1970; 0 is never.
+    /// When it expires, in milliseconds since 1970; 0 is never.
     #[must_use]
     pub fn expires_ms(&self) -> u64 {
         self.expires_ms
     }
 
-    /// Whether it has run out at `now_ms`.
+    /// Whether it has expired at `now_ms`.
     #[must_use]
     pub fn expired(&self, now_ms: u64) -> bool {
         self.expires_ms != 0 && now_ms >= self.expires_ms
@@ -328,7 +328,7 @@ impl DeviceCert {
     }
 }
 
-/// The vault key takes a device's certificate back, for ever.
+/// The vault key revokes a device's certificate permanently.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Revocation {
     vault: VaultId,

@@ -1,24 +1,24 @@
-//! Whether a clock is right, by what others say of theirs.
+//! Checks a clock against the clocks of other nodes.
 //!
-//! Clocks serve people, invites, and certificates that were asked to end; nothing is decided about data by them. So it is enough to
-//! tell people of one that is wrong.
+//! Clocks matter only for display and for the expiry of invites and certificates. No decision about data depends on
+//! them, so a warning about a wrong clock is enough.
 
 use std::time::Duration;
 
 use crate::human::Span;
 
-/// A clock that is further off than this is wrong. One that the network sets is right to a second, and the way of an answer adds some.
+/// A clock further off than this is wrong. Network time is accurate to a second, and latency adds a few more.
 pub const TOLERANCE: Duration = Duration::from_secs(60);
 
-/// So many others must have been heard: of two clocks that differ, nobody knows which one is wrong.
+/// Fewest other clocks to compare with. If only two clocks differ, either may be wrong.
 pub const OTHERS: usize = 2;
 
 /// What a node's wrong clock means, for its operator.
 pub const ADVICE: &str =
     "set it right. Until then invites, and device tokens with an end, run out too early or too late";
 
-/// How far a clock is ahead of another, in milliseconds; below 0 if it is behind. It says `here_ms` when the other's time comes, which was
-/// asked for `round_trip` before: the other was read most likely halfway.
+/// Milliseconds by which this clock is ahead of another; negative if it is behind. `here_ms` is the local time when the
+/// answer arrived. The other clock is assumed to have been read halfway through `round_trip`.
 #[must_use]
 pub fn ahead_of(here_ms: u64, there_ms: u64, round_trip: Duration) -> i64 {
     let way = u64::try_from(round_trip.as_millis() / 2).unwrap_or(u64::MAX);
@@ -27,8 +27,8 @@ pub fn ahead_of(here_ms: u64, there_ms: u64, round_trip: Duration) -> i64 {
     if here_ms < there_ms { -apart } else { apart }
 }
 
-/// How far a clock is ahead, in milliseconds, by how far it is ahead of each of several others: the median, so that one wrong clock and one
-/// liar do not count. Where the two in the middle differ, what is nearer to a right clock. `None` if fewer than [`OTHERS`] were heard.
+/// A clock's offset in milliseconds: the median of its offsets from others, so that one wrong clock or liar does not
+/// count. Between two middle values it takes the point nearest to zero. `None` with fewer than [`OTHERS`] offsets.
 #[must_use]
 pub fn judge(mut ahead_ms: Vec<i64>) -> Option<i64> {
     if ahead_ms.len() < OTHERS {
@@ -39,7 +39,7 @@ pub fn judge(mut ahead_ms: Vec<i64>) -> Option<i64> {
     Some(0.clamp(lower, upper))
 }
 
-/// Where a clock is wrong, how: `3d ahead`, `9h behind`. `None` if it is right, or nobody knows.
+/// Describes a wrong clock: `3d ahead`, `9h behind`. `None` if it is right or the offset is unknown.
 #[must_use]
 pub fn wrong(ahead_ms: Option<i64>) -> Option<String> {
     let ahead_ms = ahead_ms?;
@@ -48,7 +48,7 @@ pub fn wrong(ahead_ms: Option<i64>) -> Option<String> {
     (off > TOLERANCE).then(|| format!("{} {way}", rough(off)))
 }
 
-/// A span that people read: its largest unit, and the next one if that says something.
+/// Rounds a span to its two largest units.
 pub(crate) fn rough(span: Duration) -> Span {
     const MINUTE: u64 = 60;
     let seconds = span.as_secs();

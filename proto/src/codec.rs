@@ -1,8 +1,8 @@
 //! The erasure code: systematic Reed-Solomon over GF(2^8), as the crate reed-solomon-erasure defines it.
 //!
-//! Parity from data, and any wanted shards from any k others. The code works byte by byte, so both take equal ranges of
-//! the shards as well as whole ones. Nothing here hashes or knows a stripe: whether a shard is what its header says is
-//! for the caller to check, before and after.
+//! It computes parity from data, and any shards from any k others. The code works byte by byte, so it takes equal
+//! ranges of shards as well as whole ones. Nothing here hashes: the caller must check inputs and results against the
+//! stripe's header.
 
 mod kernel;
 mod plan;
@@ -14,12 +14,12 @@ use crate::stripe::{SHARDS_LIMIT, Scheme};
 pub use kernel::Level;
 use plan::Planner;
 
-/// Codecs kept for further use. A cluster uses a few schemes; the crate's own cache makes one cost up to 4 MiB.
+/// Most codecs cached. A cluster uses few schemes, and the crate's own cache makes each cost up to 4 MiB.
 const CODECS_LIMIT: usize = 8;
 
 static CODECS: Mutex<BTreeMap<(Level, Scheme), Arc<Planner>>> = Mutex::new(BTreeMap::new());
 
-/// Why shards could not be coded. Outputs are not to be used.
+/// Why shards could not be coded. The outputs are then invalid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum CodecError {
     /// The data do not divide into k shards of equal length.
@@ -30,7 +30,7 @@ pub enum CodecError {
         /// Data shards of the scheme.
         k: usize,
     },
-    /// The room for parity is not m shards of the data shards' length.
+    /// The parity buffer is not exactly m shards long.
     #[error("room for {found} bytes of parity, {needed} needed")]
     ParityLength {
         /// Bytes given.
@@ -60,7 +60,7 @@ pub enum CodecError {
     /// An index was given twice.
     #[error("index {0} twice")]
     Duplicate(usize),
-    /// The room for what is wanted is not one buffer for each.
+    /// There is not exactly one buffer for each wanted shard.
     #[error("{found} buffers for {needed} shards")]
     Room {
         /// Buffers given.
@@ -78,13 +78,13 @@ pub struct Codec {
 }
 
 impl Codec {
-    /// The codec of `scheme`, shared with all others of this scheme in the process while it is in use.
+    /// The codec for `scheme`, from a process-wide cache.
     #[must_use]
     pub fn new(scheme: Scheme) -> Codec {
         Codec::at(scheme, Level::best())
     }
 
-    /// The same with instructions that a test or a benchmark chose. The bytes are the same with all of them.
+    /// The same with a chosen instruction set, for tests and benchmarks. All levels produce the same bytes.
     #[must_use]
     pub fn at(scheme: Scheme, level: Level) -> Codec {
         let mut codecs = CODECS.lock().unwrap_or_else(PoisonError::into_inner);
@@ -105,13 +105,13 @@ impl Codec {
         self.scheme
     }
 
-    /// Writes the m parity shards of `data` over `parity`. Both hold their shards, all of equal length, one after the other.
+    /// Writes the m parity shards of `data` into `parity`. Both hold consecutive shards of equal length.
     pub fn encode(&self, data: &[u8], parity: &mut [u8]) -> Result<(), CodecError> {
         self.encode_stepwise(data, parity, usize::MAX, |_, _| {})
     }
 
-    /// Like [`encode`](Self::encode), `step` bytes (at least one) of each shard at a time: after each step `seen` gets every
-    /// shard's index and these bytes of it, while they are in the processor's cache.
+    /// Like [`encode`](Self::encode), but `step` bytes (at least one) of each shard at a time. After each step `seen`
+    /// gets every shard's index and those bytes, while they are still in the CPU cache.
     pub fn encode_stepwise(
         &self,
         data: &[u8],
@@ -145,8 +145,8 @@ impl Codec {
 
     /// The shards with the `wanted` indices, in that order, from any k of those `present` (index and bytes).
     ///
-    /// Data and parity alike; what is wanted and present is copied. If ranges are given instead of shards, the same
-    /// ranges of the wanted come back. More than k may be present: the k lowest indices are used.
+    /// It rebuilds data and parity alike, and copies wanted shards that are present. Given ranges of shards, it returns
+    /// the same ranges. If more than k are present, it uses the k lowest indices.
     pub fn rebuild(&self, present: &[(usize, &[u8])], wanted: &[usize]) -> Result<Vec<Vec<u8>>, CodecError> {
         let len = present.first().map_or(0, |(_, bytes)| bytes.len());
         let mut rebuilt: Vec<Vec<u8>> = wanted.iter().map(|_| vec![0; len]).collect();
@@ -155,7 +155,7 @@ impl Codec {
         Ok(rebuilt)
     }
 
-    /// Like [`rebuild`](Self::rebuild), over buffers of the shards' length, one for each wanted.
+    /// Like [`rebuild`](Self::rebuild), but into one shard-sized buffer for each wanted shard.
     pub fn rebuild_into(
         &self,
         present: &[(usize, &[u8])],

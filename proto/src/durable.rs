@@ -29,7 +29,7 @@ pub fn publish(path: &Path, contents: &[u8]) -> io::Result<()> {
 }
 
 fn replace_with(path: &Path, write: impl FnOnce(&mut File) -> io::Result<()>) -> io::Result<()> {
-    // The name is random, as writers in different containers may have the same process number.
+    // The name is random, because writers in different containers may have the same process id.
     let mut draft = path.as_os_str().to_owned();
     draft.push(format!(".{:016x}.new", RandomState::new().build_hasher().finish()));
     let mut file = create(Path::new(&draft))?;
@@ -48,7 +48,7 @@ pub fn remove_drafts(folder: &Path) {
     };
     for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
         if entry.file_name().to_str().is_some_and(is_draft) {
-            // One that stays only takes a little space.
+            // A leftover file only wastes a little space.
             let _ = fs::remove_file(entry.path());
         }
     }
@@ -63,7 +63,7 @@ pub fn read(path: &Path) -> io::Result<Option<Vec<u8>>> {
     }
 }
 
-/// Opens a file to read and write it, and makes it where there is none.
+/// Opens a file for reading and writing, and creates it if it is missing.
 pub fn open(path: &Path) -> io::Result<File> {
     match create(path) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
@@ -83,7 +83,7 @@ fn create(path: &Path) -> io::Result<File> {
     made.inspect(|file| hand_over(file, path))
 }
 
-/// Gives what root has just made to the owner of the folder around it, who could not use it otherwise.
+/// Gives a file that root has just created to the owner of its folder, who could not use it otherwise.
 fn hand_over(made: &File, path: &Path) {
     if rustix::process::geteuid().is_root()
         && let Ok(around) = fs::metadata(path.with_file_name("."))
@@ -94,8 +94,8 @@ fn hand_over(made: &File, path: &Path) {
     }
 }
 
-/// Makes a vault's folder and those above it that are missing, open to their owner only. A vault that root sets up is
-/// root's, wherever it lies: its keys go to nobody else. The folders above it go to the user, who needs them too.
+/// Creates a vault's folder and its missing parents, open to their owner only. A vault that root sets up belongs to
+/// root, so that nobody else gets its keys. The new parents go to the user, who needs them too.
 pub fn make_folder(folder: &Path) -> io::Result<()> {
     let make = |folder| fs::DirBuilder::new().recursive(true).mode(0o700).create(folder);
     let is_missing = |above: &&Path| above.file_name().is_some() && !above.exists();

@@ -1,11 +1,11 @@
 //! The byte layout shared by all signed and stored formats: little-endian integers, length-prefixed byte strings.
 //!
-//! One value has exactly one encoding, so that hashes and signatures over it are stable. Decoding bytes from outside
-//! never panics, never allocates more than the input's own length, and refuses what is left over at the end.
+//! Each value has exactly one encoding, so that hashes and signatures are stable. Decoding never panics, never
+//! allocates more than the input's length, and refuses trailing bytes.
 
 use crate::id::{Digest, ID_LEN};
 
-/// Why bytes from outside are not what they should be.
+/// Why bytes could not be decoded.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
     /// The bytes end inside a field.
@@ -55,13 +55,13 @@ impl Encoder {
         Self::default()
     }
 
-    /// An empty encoder with room for so many bytes; it grows where that is not enough.
+    /// An empty encoder with `bytes` preallocated. It grows as needed.
     #[must_use]
     pub fn with_capacity(bytes: usize) -> Self {
         Self(Vec::with_capacity(bytes))
     }
 
-    /// Begins anew in the same room.
+    /// Empties the encoder and keeps its allocation.
     pub fn clear(&mut self) {
         self.0.clear();
     }
@@ -226,7 +226,7 @@ impl<'a> Decoder<'a> {
         }
     }
 
-    /// Ends the reading; bytes left over are an error.
+    /// Finishes decoding. Trailing bytes are an error.
     pub fn finish(self) -> Result<(), DecodeError> {
         match self.rest.len() {
             0 => Ok(()),
@@ -235,7 +235,7 @@ impl<'a> Decoder<'a> {
     }
 }
 
-/// Thirty-two bytes on their way into an id type.
+/// Thirty-two bytes to be converted to an id type.
 #[derive(Debug, Clone, Copy)]
 pub struct RawId([u8; ID_LEN]);
 

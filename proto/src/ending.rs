@@ -1,8 +1,8 @@
-//! The end of a vault, as the cluster's key states it, or takes it back.
+//! Statements by which the cluster's key ends a vault, or reinstates it.
 //!
-//! From then on the vault can only be read. Each node counts how long it has run since it has the statement, and gives
-//! the vault's shards to its trash after [`READ_ONLY`]. No date decides anything. The newest statement about a vault
-//! holds. Layout: FORMAT.md, "Endings".
+//! An ended vault is read-only. Each node counts its own running time since it received the statement, and moves the
+//! vault's shards to its trash after [`READ_ONLY`]. Dates play no part. The newest statement about a vault wins.
+//! Layout: FORMAT.md, "Endings".
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use crate::key::{Context, SecretKey};
 /// Newest format version of such a statement.
 pub const ENDING_VERSION: u16 = 1;
 
-/// How long a node keeps what it has of a vault that has ended, in its own running time: 90 days.
+/// How long a node keeps the shards of an ended vault, in its own running time: 90 days.
 pub const READ_ONLY: Duration = Duration::from_secs(90 * 86_400);
 
 /// A statement that a vault ends, or that it stays.
@@ -31,8 +31,7 @@ pub struct Ending {
 }
 
 impl Ending {
-    /// The cluster's key says that `vault` ends, or, with `ends` false, that it stays. `number` is one more than that
-    /// of the statement before.
+    /// States that `vault` ends or, if `ends` is false, that it stays. `number` is the previous statement's plus one.
     #[must_use]
     pub fn issue(cluster: &SecretKey, vault: VaultId, number: u64, ends: bool, issued_ms: u64) -> Self {
         let cluster_id = ClusterId::from(cluster.public());
@@ -58,7 +57,7 @@ impl Ending {
         let ends = match decoder.u8("verdict")? {
             1 => true,
             2 => false,
-            _ => return Err(DecodeError::Invalid { field: "verdict", why: "neither that it ends nor that it stays" }),
+            _ => return Err(DecodeError::Invalid { field: "verdict", why: "neither ends nor stays" }),
         };
         let issued_ms = decoder.u64("issued")?;
         decoder.finish()?;
@@ -78,19 +77,19 @@ impl Ending {
         self.vault
     }
 
-    /// Its number: of two statements about a vault the one with the higher number holds.
+    /// Its number. The statement with the highest number wins.
     #[must_use]
     pub fn number(&self) -> u64 {
         self.number
     }
 
-    /// Whether the vault ends; else it stays.
+    /// Whether the vault ends or stays.
     #[must_use]
     pub fn ends(&self) -> bool {
         self.ends
     }
 
-    /// When it was issued, milliseconds since 1970: for people.
+    /// When it was issued, in milliseconds since 1970. Informational only.
     #[must_use]
     pub fn issued_ms(&self) -> u64 {
         self.issued_ms
@@ -102,7 +101,7 @@ impl Ending {
         &self.bytes
     }
 
-    /// The order in which of two statements about a vault the greater holds. In doubt it stays.
+    /// The statement with the greater rank wins. With equal numbers the vault stays.
     pub(crate) fn rank(&self) -> (u64, bool, &[u8]) {
         (self.number, !self.ends, &self.bytes)
     }

@@ -1,4 +1,4 @@
-//! Holds FORMAT.md to the code: each block there that is marked `vector` is what the code makes.
+//! Checks that the code produces every block marked `vector` in FORMAT.md.
 
 use std::net::Ipv6Addr;
 

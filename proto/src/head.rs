@@ -1,8 +1,8 @@
 //! Heads: device-signed pointers to a vault's state, and the rule by which they win over each other.
 //!
-//! A head dominates another when its version vector does. Heads that do not dominate each other are concurrent, the
-//! maximal ones are all kept, and a client merges what they point to. A guest's head ([`DeviceCert::guest_number`]) dominates none but its own.
-//! Layout: FORMAT.md, "Head".
+//! A head dominates another when its version vector does. Heads that do not dominate each other are concurrent. All
+//! maximal heads are kept, and a client merges their commits. A guest's head ([`DeviceCert::guest_number`]) dominates
+//! only that guest's heads. Layout: FORMAT.md, "Heads".
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -18,11 +18,11 @@ pub const HEAD_VERSION: u16 = 1;
 /// Most entries of a version vector: one per device number that ever wrote.
 pub const VECTOR_LIMIT: usize = 4096;
 
-/// A device number that is no device's: its counter says how many losses of heads the vault's owner has accepted. All that read heads know what
-/// a version vector is, and each head takes the counters of those before it along; so no later one forgets it, whatever program wrote it.
+/// A reserved device number. Its counter is the number of head losses that the vault's owner has accepted. Every head
+/// inherits its predecessors' counters, so the count survives whichever program version writes the next head.
 pub const LOSSES: u64 = 0;
 
-/// Longest root, in bytes: what the client stores to find the commit; opaque to nodes.
+/// Longest root, in bytes. The root leads a client to the commit, and is opaque to nodes.
 pub const ROOT_LIMIT: usize = 512;
 
 /// Longest head, in bytes.
@@ -44,14 +44,14 @@ pub struct SetLimit {
 }
 
 impl SetLimit {
-    /// For what writers bring.
+    /// For heads from writers.
     pub const WRITTEN: SetLimit = SetLimit { heads: CONCURRENT_LIMIT, bytes: CONCURRENT_BYTES };
 
-    /// For what other replicas bring: each may have taken other heads from writers. What is held then still fits into one
-    /// message, with room for the lists beside it.
+    /// For heads from other replicas, which may each have accepted different ones. The whole set still fits into one
+    /// message, with room for the replica lists.
     pub const LEARNED: SetLimit = SetLimit { heads: 2 * CONCURRENT_LIMIT, bytes: 2 * CONCURRENT_BYTES };
 
-    /// None, for a set in memory that nobody else fills.
+    /// No limit, for sets that peers cannot fill.
     const NONE: SetLimit = SetLimit { heads: usize::MAX, bytes: usize::MAX };
 }
 
@@ -62,7 +62,7 @@ const _: () = assert!(HEAD_LIMIT <= CONCURRENT_BYTES);
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct VersionVector(BTreeMap<u64, u64>);
 
-/// How two version vectors stand to each other.
+/// How two version vectors are ordered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Causality {
     /// The same.
@@ -92,7 +92,7 @@ impl VersionVector {
         self.0.iter().map(|(&number, &counter)| (number, counter))
     }
 
-    /// Includes all that `other` includes.
+    /// Raises each counter to at least that of `other`.
     pub fn join(&mut self, other: &VersionVector) {
         for (number, counter) in other.entries() {
             let own = self.0.entry(number).or_default();
@@ -100,7 +100,7 @@ impl VersionVector {
         }
     }
 
-    /// How the two stand to each other.
+    /// Compares this vector with `other`.
     #[must_use]
     pub fn compare(&self, other: &VersionVector) -> Causality {
         let more = self.entries().any(|(number, counter)| counter > other.get(number));
@@ -121,14 +121,14 @@ impl VersionVector {
         }
     }
 
-    /// Reads what [`VersionVector::encode`] wrote; entries out of order, double or zero are refused.
+    /// Reads what [`VersionVector::encode`] wrote. Unsorted, duplicate and zero entries are refused.
     pub fn decode(decoder: &mut Decoder<'_>) -> Result<Self, DecodeError> {
         let mut vector = BTreeMap::new();
         for _ in 0..decoder.count("version vector", VECTOR_LIMIT)? {
             let number = decoder.u64("device number")?;
             let counter = decoder.varint("counter")?;
             if counter == 0 || vector.last_key_value().is_some_and(|(&last, _)| last >= number) {
-                return Err(DecodeError::Invalid { field: "version vector", why: "not in its one order" });
+                return Err(DecodeError::Invalid { field: "version vector", why: "not in canonical order" });
             }
             vector.insert(number, counter);
         }
@@ -136,20 +136,20 @@ impl VersionVector {
     }
 }
 
-/// What a device signs to move its vault on.
+/// The record that a device signs to publish a new state of its vault.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Head {
     /// The cluster that it is for: a head is void elsewhere.
     pub cluster: ClusterId,
     /// The writer.
     pub device: DeviceCert,
-    /// What this state includes.
+    /// The commits that this state includes.
     pub vector: VersionVector,
     /// The newest sweep that the writer follows.
     pub sweep: u64,
     /// That sweep's hash; zero at sweep 0.
     pub sweep_hash: Digest,
-    /// Milliseconds since 1970 by the writer's clock: for people.
+    /// Milliseconds since 1970 by the writer's clock. Informational only.
     pub created_ms: u64,
     /// Where the commit is, as the client wrote it; nodes cannot read it.
     pub root: Vec<u8>,
@@ -178,7 +178,7 @@ impl Head {
 }
 
 impl Head {
-    /// Whether a device wrote it that may neither remove nor sweep.
+    /// Whether a guest wrote it: a device that may neither remove nor sweep.
     #[must_use]
     pub fn is_guests(&self) -> bool {
         self.device.guest_number().is_some()
@@ -212,7 +212,7 @@ impl SignedHead {
         }
         crate::cert::check(&bytes, Context::Head, device.device().into(), "head")?;
         let id = HeadId(*blake3::hash(&bytes).as_bytes());
-        // It is kept for long, and what it came in may be far larger.
+        // Copy the bytes: a head lives long, and the buffer that it came in may be far larger.
         let bytes = bytes::Bytes::copy_from_slice(&bytes);
         Ok(Self { head: Head { cluster, device, vector, sweep, sweep_hash, created_ms, root }, bytes, id })
     }
@@ -235,7 +235,8 @@ impl SignedHead {
         &self.bytes
     }
 
-    /// How it stands to another. Heads of equal vectors are concurrent, but of two of one guest the greater id holds: so each guest has one.
+    /// Compares two heads by their vectors. If a guest's heads have equal vectors, the greater id wins, so each guest
+    /// has one head. Other heads with equal vectors are both kept.
     #[must_use]
     pub fn compare(&self, other: &SignedHead) -> Causality {
         let order = self.vector.compare(&other.vector);
@@ -265,9 +266,9 @@ impl fmt::Debug for SignedHead {
 pub enum Offered {
     /// It is maximal, and was not here before.
     New,
-    /// It was here.
+    /// The set already has it.
     Known,
-    /// A head that is here dominates it.
+    /// A head in the set dominates it.
     Dominated,
     /// It is maximal, but the set would grow beyond its limit: nothing was changed.
     NoRoom,
@@ -278,13 +279,13 @@ pub enum Offered {
 pub struct HeadSet(BTreeMap<HeadId, SignedHead>);
 
 impl HeadSet {
-    /// Takes a head in, and drops those that it dominates.
+    /// Adds a head, and drops those that it dominates.
     pub fn offer(&mut self, head: SignedHead) -> Offered {
         self.offer_within(head, SetLimit::NONE)
     }
 
-    /// As [`HeadSet::offer`], unless the set would grow beyond `limit`: then the newcomer is refused, and no head that is
-    /// held is dropped for it. A head that makes the set no larger always finds room.
+    /// Like [`HeadSet::offer`], but refuses a head that would grow the set beyond `limit`, and then drops none. A head
+    /// that does not grow the set always fits.
     pub fn offer_within(&mut self, head: SignedHead, limit: SetLimit) -> Offered {
         if self.0.contains_key(&head.id) {
             return Offered::Known;
@@ -332,7 +333,7 @@ impl HeadSet {
         self.0.is_empty()
     }
 
-    /// The newest sweep that a held head names. What guests name does not count.
+    /// The newest sweep that a head in the set names, ignoring guests' heads.
     #[must_use]
     pub fn sweep(&self) -> u64 {
         self.iter().filter(|head| !head.is_guests()).map(|head| head.sweep).max().unwrap_or(0)
@@ -344,9 +345,9 @@ impl HeadSet {
         self.iter().filter(|head| !head.is_guests()).map(|head| head.vector.get(LOSSES)).max().unwrap_or(0)
     }
 
-    /// Whether a head may come in, by the sweep that it names. One that names a newer sweep than all held must dominate each of them, and
-    /// from then on none that names an older sweep may come in. Of two sweeps of one number, made at the same time, a head may follow one
-    /// only if it dominates those that follow the other.
+    /// Whether the sweep that a head names allows it into the set. An older sweep than the set's never does. With a
+    /// newer sweep, the head must dominate all heads in the set. If two concurrent sweeps share a number, a head that
+    /// follows one must dominate the heads that follow the other.
     #[must_use]
     pub fn sweep_allows(&self, head: &Head) -> bool {
         let dominates = |held: &SignedHead| head.vector.compare(&held.vector) == Causality::After;
@@ -429,12 +430,12 @@ mod tests {
         let mut held = set(&[owners.clone(), guests(3, &[(0, 1)], 0, 0), guests(4, &[(0, 1)], 0, 0)]);
         assert_eq!(held.len(), 3);
         assert_eq!(held.offer(guests(3, &[(0, 2)], 0, 0)), Offered::New);
-        // Of its heads of one number one stays, in whatever order they come.
+        // Only one of its heads with equal counters stays, in whatever order they arrive.
         let mut twins = [guests(3, &[(0, 2)], 0, 1), guests(3, &[(0, 2)], 0, 2), guests(3, &[(0, 2)], 0, 0)];
         twins.iter().for_each(|twin| _ = held.offer(twin.clone()));
         twins.sort_by_key(SignedHead::id);
         assert!(held.len() == 3 && held.contains(&twins[2].id()) && held.contains(&owners.id()));
-        // The owner's next one takes all of them in.
+        // The owner's next head includes them all.
         let numbers = [3, 4].map(|key| guests(key, &[(0, 1)], 0, 0).device.guest_number().unwrap());
         let mut entries = vec![(1, 2), (numbers[0], 2), (numbers[1], 1)];
         entries.sort_unstable();
@@ -472,7 +473,7 @@ mod tests {
         let device = SecretKey::from_seed(&[2; 32]);
         let swept = set(&[sweeping(&[(1, 2), (2, 1)], 1).sign(&device)]);
         assert!(!swept.sweep_allows(&sweeping(&[(1, 9), (2, 9)], 0)));
-        // Another sweep of the same number: first everything is merged.
+        // A different sweep with the same number requires a full merge first.
         let other = |entries: &[(u64, u64)]| Head { sweep_hash: Digest([9; 32]), ..sweeping(entries, 1) };
         assert!(!swept.sweep_allows(&other(&[(1, 1), (2, 2)])));
         assert!(swept.sweep_allows(&other(&[(1, 3), (2, 1)])));

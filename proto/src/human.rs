@@ -30,7 +30,7 @@ pub struct HumanError {
 enum Fault {
     #[error("does not begin with a number")]
     Number,
-    #[error("is no plain number: write for example 1500 or 1.5, with nothing between the thousands")]
+    #[error("is not a plain number: write for example 1500 or 1.5, with nothing between the thousands")]
     Digits,
     #[error("may mean either a fraction or thousands: write for example 1.5 or 1500")]
     Thousands,
@@ -42,7 +42,7 @@ enum Fault {
     FewBytes(u64),
     #[error("is less than a byte")]
     BelowByte,
-    #[error("is a speed, and a size is asked for: leave \"/s\" out")]
+    #[error("is a speed, but a size is expected: leave \"/s\" out")]
     Speed,
     #[error("may mean either bytes or bits: write for example 2MB/s or 16Mbit/s")]
     Bits,
@@ -54,17 +54,17 @@ enum Fault {
     CapitalM,
     #[error("has months or years, which differ in length: write days, for example 30d or 365d")]
     Months,
-    #[error("is no time by the calendar: write whole years, months, weeks, days and hours, as in 30d or 1y6m2w3d12h")]
+    #[error("is not a calendar span: write whole years, months, weeks, days and hours, as in 30d or 1y6m2w3d12h")]
     Calendar,
-    #[error("is no percentage between 0 and 100: write for example 30% or 99.9%")]
+    #[error("is not a percentage between 0 and 100: write for example 30% or 99.9%")]
     Percent,
     #[error("may mean either a part of 1 or a percentage: write it with its sign, for example 80% or 0.8%")]
     PartOfOne,
     #[error("is no whole percentage: write for example 30%")]
     WholePercent,
-    #[error("is no address: write for example 192.0.2.7:{0} or [2001:db8::7]:{0}")]
+    #[error("is not an address: write for example 192.0.2.7:{0} or [2001:db8::7]:{0}")]
     Address(u16),
-    #[error("has no port from 0 to 65535 behind its colon: write for example 192.0.2.7:{0}")]
+    #[error("has no port from 0 to 65535 after its colon: write for example 192.0.2.7:{0}")]
     Port(u16),
     #[error("is only a port: write an address before it, for example 192.0.2.7:{0}")]
     OnlyPort(u16),
@@ -74,7 +74,7 @@ enum Fault {
     Name(u16),
 }
 
-/// Gives a parser the value in a text, and repeats the text if that fails.
+/// Runs `parser` on the text without blanks and quotes around it. An error quotes the text.
 fn parsed<T>(text: &str, parser: impl FnOnce(&str) -> Result<T, Fault>) -> Result<T, HumanError> {
     parser(bare(text)).map_err(|fault| HumanError { text: excerpt(text), fault })
 }

@@ -35,8 +35,8 @@ fn parse_hex(text: &str) -> Result<[u8; ID_LEN], ParseIdError> {
     Ok(bytes)
 }
 
-/// The order of the bytes. Those of two ids differ in the first eight as good as always, and comparing these needs no call: nodes search
-/// maps of ids most of their time.
+/// Lexicographic order. Ids almost always differ in their first eight bytes, which compare without a function call.
+/// This matters because nodes spend most of their time searching maps of ids.
 fn compare(one: &[u8; ID_LEN], other: &[u8; ID_LEN]) -> Ordering {
     let beginning = |[a, b, c, d, e, f, g, h, ..]: &[u8; ID_LEN]| u64::from_be_bytes([*a, *b, *c, *d, *e, *f, *g, *h]);
     beginning(one).cmp(&beginning(other)).then_with(|| one.cmp(other))
@@ -73,7 +73,7 @@ macro_rules! id {
                 bytes.try_into().ok().map(Self)
             }
 
-            /// The first eight hexadecimal digits, for people.
+            /// The first eight hexadecimal digits, for display.
             #[must_use]
             pub fn short(&self) -> String {
                 self.to_string()[..8].to_string()

@@ -1,7 +1,7 @@
 //! Invite tokens: what a newcomer pastes to become a node or to get a vault.
 //!
-//! A token is bech32m text (a typing error is noticed) under the prefix `potnode` or `potvault`. Whoever holds it can
-//! redeem it once; it names the cluster, so that a newcomer knows whom it talks to. Layout: FORMAT.md, "Invite token".
+//! A token is bech32m text, which detects typos, with the prefix `potnode` or `potvault`. Its holder can redeem it
+//! once. It names the cluster, so that a newcomer can verify its peer. Layout: FORMAT.md, "Invite tokens".
 
 use std::fmt;
 use std::iter::repeat;
@@ -41,13 +41,13 @@ pub enum InviteKind {
 pub struct InviteToken {
     /// What it admits.
     pub kind: InviteKind,
-    /// To which cluster.
+    /// The cluster to join.
     pub cluster: ClusterId,
     /// The node that made it and redeems it.
     pub inviter: NodeId,
-    /// What proves that the holder was invited.
+    /// Proves that the holder was invited.
     pub secret: [u8; SECRET_LEN],
-    /// Until when, seconds since 1970.
+    /// When it expires, in seconds since 1970.
     pub expires_s: u64,
     /// Where the inviter can be reached.
     pub addresses: Vec<SocketAddr>,
@@ -56,7 +56,7 @@ pub struct InviteToken {
 /// Why a text is not a token.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
-    /// It does not start like one.
+    /// The text has no token prefix.
     #[error(
         "an invite token starts with potnode1 or potvault1; one that starts with potdevice1 is for 'potluck vault join'"
     )]
@@ -64,8 +64,8 @@ pub enum TokenError {
     /// Characters are missing or wrong.
     #[error("the invite token is damaged: copy it again, as a whole")]
     Checksum,
-    /// The text has more than one.
-    #[error("here are several invite tokens: give only one")]
+    /// The text has more than one token.
+    #[error("the text has several invite tokens: give only one")]
     Several,
     /// It was made by a newer program, or is malformed.
     #[error("the invite token cannot be read: {0}")]
@@ -73,8 +73,8 @@ pub enum TokenError {
 }
 
 impl InviteToken {
-    /// What to say when the node that made this invite has refused it as run out, while this machine's clock says `now_s`: both clocks are
-    /// named if it would be good by that one.
+    /// The message for an invite that its node refused as expired. If it is still valid at the local time `now_s`, the
+    /// message says that the clocks disagree.
     #[must_use]
     pub fn run_out(&self, now_s: u64) -> String {
         let left = Duration::from_secs(self.expires_s.saturating_sub(now_s));
@@ -82,8 +82,8 @@ impl InviteToken {
             return "this invite has run out: ask for a new one".into();
         }
         format!(
-            "this invite has run out by the clock of the node that made it, and is good for {} more by this machine's: one of the two clocks is \
-             wrong. Set it right, then ask for a new invite",
+            "this invite has run out by the clock of the node that made it, and is good for {} more by this \
+             machine's: one of the two clocks is wrong. Set it right, then ask for a new invite",
             rough(left)
         )
     }

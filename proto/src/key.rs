@@ -15,7 +15,7 @@ use crate::id::{ClusterId, DeviceId, ID_LEN, NodeId, VaultId};
 /// Length of a signature, in bytes.
 pub const SIGNATURE_LEN: usize = 64;
 
-/// An Ed25519 public key: what nodes, clusters, vaults and devices are known by.
+/// An Ed25519 public key. It identifies a node, cluster, vault or device.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PublicKey(pub [u8; ID_LEN]);
 
@@ -24,7 +24,7 @@ pub struct PublicKey(pub [u8; ID_LEN]);
 #[error("the signature does not match")]
 pub struct BadSignature;
 
-/// What a signature is about; part of what is signed.
+/// The kind of thing that is signed. The signature covers it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Context {
     /// A `MemberCert`.
@@ -113,7 +113,7 @@ impl SecretKey {
         Self::from_seed(&seed)
     }
 
-    /// The 32 secret bytes. Whoever holds them is this identity.
+    /// The 32 secret bytes. Anyone with them can act as this identity.
     #[must_use]
     pub fn seed(&self) -> zeroize::Zeroizing<[u8; 32]> {
         zeroize::Zeroizing::new(self.0.to_bytes())
@@ -173,7 +173,7 @@ mod tests {
     fn a_signature_holds_for_its_bytes_context_and_key_only() {
         let key = SecretKey::from_seed(&[7; 32]);
         let signature = key.sign(Context::Head, b"bytes");
-        // The second time it is remembered, and so is nothing else.
+        // The second check hits the cache, and none of the later ones may.
         assert_eq!(key.public().verify(Context::Head, b"bytes", &signature), Ok(()));
         assert_eq!(key.public().verify(Context::Head, b"bytes", &signature), Ok(()));
         assert!(key.public().verify(Context::Head, b"other", &signature).is_err());

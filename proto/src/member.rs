@@ -1,7 +1,7 @@
 //! The member table: signed records of nodes, statements about them, and the cluster's vaults and revocations.
 //!
-//! Every part is signed and merges by a rule that is commutative, associative and idempotent, so tables may be exchanged
-//! in any order, by anyone, any number of times. What is *up* is not in here: that is each node's own observation.
+//! Every entry is signed, and merging is commutative, associative and idempotent. Anyone may therefore exchange tables
+//! in any order, any number of times. The table does not say which nodes are *up*: each node observes that itself.
 
 mod directions;
 
@@ -28,23 +28,23 @@ pub const MEMBER_VERSION: u16 = 1;
 /// Most addresses of a node.
 pub const ADDRESS_LIMIT: usize = 8;
 
-/// Parts of its capacity in which a node says how much of it is in use.
+/// A node reports its used space in units of its capacity divided by this.
 pub const FILL_PARTS: u64 = 16;
 
 /// Longest software version text, in bytes.
 const SOFTWARE_LIMIT: usize = 64;
 
-/// Most revocations kept of one vault: its owner cannot fill everybody's memory.
+/// Most revocations kept per vault, so that an owner cannot fill every node's memory.
 const REVOCATION_LIMIT: usize = 1024;
 
-/// What a node says of itself, signed by its own key.
+/// A node's description of itself, signed by its own key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MemberRecord {
     /// Its admission.
     pub cert: MemberCert,
-    /// Grows with every record that the node makes; the highest one holds.
+    /// Grows with every record that the node makes. The highest wins.
     pub generation: u64,
-    /// How often it has been started: what tells its lives apart in gossip.
+    /// How often it has started. Gossip uses this to tell its runs apart.
     pub life: u64,
     /// Where it can be reached, best first.
     pub addresses: Vec<SocketAddr>,
@@ -56,9 +56,9 @@ pub struct MemberRecord {
     pub leaving: bool,
     /// It takes no new shards.
     pub full: bool,
-    /// About how many sixteenths of its capacity are in use, from 0 to 15: enough to judge by while it is away.
+    /// Roughly how many sixteenths of its capacity are in use, 0 to 15. Others rely on this while it is away.
     pub fill: u8,
-    /// Its program, for people.
+    /// Its software version, for display.
     pub software: String,
 }
 
@@ -167,7 +167,7 @@ impl SignedRecord {
         &self.bytes
     }
 
-    /// The order in which of two records of a node the greater holds.
+    /// A node's record with the greater rank wins.
     fn rank(&self) -> (u64, &[u8]) {
         (self.record.generation, &self.bytes)
     }
@@ -184,12 +184,12 @@ impl std::ops::Deref for SignedRecord {
 /// What the cluster key can say of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Verdict {
-    /// It is gone with what it held; void once the node makes a record of a higher generation.
+    /// The node and its data are gone. A record with a higher generation voids this.
     Lost {
         /// The newest generation that is declared lost.
         generation: u64,
     },
-    /// It is thrown out for ever.
+    /// The node is expelled permanently.
     Evicted,
 }
 
@@ -247,13 +247,13 @@ impl Statement {
         &self.bytes
     }
 
-    /// The order in which of two statements about a node the greater holds.
+    /// The statement with the greater rank wins.
     fn rank(&self) -> (Verdict, &[u8]) {
         (self.verdict, &self.bytes)
     }
 }
 
-/// What a node is to the cluster, by the signed records alone.
+/// A node's status in the cluster, according to the signed entries alone.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Standing {
     /// Admitted, and on the ring.
@@ -272,24 +272,24 @@ pub struct MemberTable {
     cluster: ClusterId,
     records: BTreeMap<NodeId, Arc<SignedRecord>>,
     statements: BTreeMap<NodeId, Statement>,
-    /// By whom they are about, then by who casts them; none that its node's record has made void.
+    /// Keyed by subject, then by voter. Void votes are removed.
     votes: BTreeMap<(NodeId, NodeId), Vote>,
     /// Nodes that most of their witnesses call lost.
     voted_lost: BTreeSet<NodeId>,
     vaults: BTreeMap<VaultId, VaultCert>,
     revocations: BTreeMap<(VaultId, DeviceId), Revocation>,
-    /// What was last said of whether a vault ends.
+    /// Each vault's newest ending statement.
     endings: BTreeMap<VaultId, Ending>,
     whereabouts: BTreeMap<NodeId, Arc<SignedWhereabouts>>,
 }
 
-/// As how many entries that bring nothing one with a wrong signature counts: an honest table has none.
+/// An entry with a bad signature counts as this many useless entries. An honest table has none.
 pub const FORGED: usize = 64;
 
 /// What a merge did.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Merged {
-    /// Entries that were news.
+    /// Entries that were new.
     pub news: usize,
     /// Entries that were refused: damaged, forged, of another cluster, or over a limit.
     pub refused: usize,
@@ -318,7 +318,7 @@ impl MemberTable {
         self.cluster
     }
 
-    /// Takes a record in; true if it was news.
+    /// Adds a record; true if the table changed.
     pub fn add_record(&mut self, record: SignedRecord) -> bool {
         let news = self.take_record(record);
         self.count_votes();
@@ -338,14 +338,14 @@ impl MemberTable {
         }
     }
 
-    /// Takes a statement in; true if it was news.
+    /// Adds a statement; true if the table changed.
     pub fn add_statement(&mut self, statement: Statement) -> bool {
         let news = self.take_statement(statement);
         self.count_votes();
         news
     }
 
-    /// Takes a vote in; true if it was news. Only members' votes about members are kept, and none that is void.
+    /// Adds a vote; true if the table changed. Only members' votes about members are kept, unless they are void.
     pub fn add_vote(&mut self, vote: Vote) -> bool {
         let news = self.take_vote(vote);
         self.count_votes();
@@ -367,8 +367,9 @@ impl MemberTable {
         }
     }
 
-    /// Drops votes that a newer record has made void, and finds out who is lost by those that are left: first among all, then among those who
-    /// are not lost by then, and so on. Else those who died long ago would be witnesses for ever, until too few others are left to say anything.
+    /// Drops the votes that a newer record has voided, and works out which nodes are lost. The count repeats without
+    /// the lost nodes until nothing changes. Otherwise long-dead nodes would stay witnesses, and eventually the living
+    /// could not form a majority.
     fn count_votes(&mut self) {
         let records = &self.records;
         self.votes
@@ -388,13 +389,13 @@ impl MemberTable {
         }
     }
 
-    /// Members, and such as are lost by votes alone.
+    /// Members, and nodes that are lost only by votes.
     pub fn electors(&self) -> impl Iterator<Item = NodeId> + '_ {
         let standing = |record: &SignedRecord| self.standing_by(record, false);
         self.records().filter(move |record| standing(record) == Standing::Member).map(SignedRecord::node)
     }
 
-    /// Whether a vote of `by` about `about` is known that is not void.
+    /// Whether the table has a valid vote by `by` about `about`.
     #[must_use]
     pub fn has_vote(&self, about: NodeId, by: NodeId) -> bool {
         self.votes.contains_key(&(about, by))
@@ -413,7 +414,7 @@ impl MemberTable {
         }
     }
 
-    /// Takes a vault's certificate in; true if it was news.
+    /// Adds a vault's certificate; true if the table changed.
     pub fn add_vault(&mut self, cert: VaultCert) -> bool {
         if cert.cluster() != self.cluster {
             return false;
@@ -428,7 +429,7 @@ impl MemberTable {
         }
     }
 
-    /// Takes a revocation in; true if it was news. Of vaults that are not known, none is kept.
+    /// Adds a revocation, unless its vault is unknown; true if the table changed.
     pub fn add_revocation(&mut self, revocation: Revocation) -> bool {
         let key = (revocation.vault(), revocation.device());
         let vault = revocation.vault();
@@ -444,7 +445,7 @@ impl MemberTable {
         true
     }
 
-    /// Takes in whether a vault ends; true if it was news. Nothing is kept of vaults that are not known.
+    /// Adds an ending statement, unless its vault is unknown; true if the table changed.
     pub fn add_ending(&mut self, ending: Ending) -> bool {
         let old = self.endings.get(&ending.vault());
         let is_news = old.is_none_or(|old| old.rank() < ending.rank())
@@ -456,7 +457,7 @@ impl MemberTable {
         is_news
     }
 
-    /// Takes in how a node is reached; true if it was news. Nothing is kept of nodes that are not known.
+    /// Adds a node's whereabouts, unless the node is unknown; true if the table changed.
     pub fn add_whereabouts(&mut self, signed: SignedWhereabouts) -> bool {
         let is_known = signed.cluster == self.cluster && self.records.contains_key(&signed.node);
         let is_news = is_known && self.whereabouts(&signed.node).is_none_or(|old| old.rank() < signed.rank());
@@ -464,19 +465,19 @@ impl MemberTable {
         is_news
     }
 
-    /// What a node has last said of the way to it.
+    /// A node's newest whereabouts.
     #[must_use]
     pub fn whereabouts(&self, node: &NodeId) -> Option<&SignedWhereabouts> {
         self.whereabouts.get(node).map(Arc::as_ref)
     }
 
-    /// Takes everything genuine of `table` in.
+    /// Adds every genuine entry of `table`.
     pub fn merge(&mut self, table: &wire::Table) -> Merged {
         self.merge_within(table, usize::MAX)
     }
 
-    /// As [`MemberTable::merge`], of a table that somebody sends who may mean harm: once so many entries were checked in `vain`, the rest is not looked
-    /// at. One that is forged counts as [`FORGED`].
+    /// Like [`MemberTable::merge`], for a sender that may be hostile: it gives up after checking `vain` useless
+    /// entries. A forged entry counts as [`FORGED`].
     pub fn merge_within(&mut self, table: &wire::Table, mut vain: usize) -> Merged {
         let mut merged = Merged::default();
         let mut goes_on = |added: Result<bool, DecodeError>| {
@@ -498,7 +499,7 @@ impl MemberTable {
         let _ = vaults.all(|bytes| goes_on(VaultCert::decode(bytes).map(|cert| self.add_vault(cert))));
         let _ = records.all(|bytes| goes_on(SignedRecord::decode(bytes).map(|record| self.take_record(record))));
         let _ = statements.all(|bytes| goes_on(Statement::decode(bytes).map(|said| self.take_statement(said))));
-        // They need the records before them.
+        // Votes need the records, so they come after them.
         let _ = votes.all(|bytes| goes_on(Vote::decode(bytes).map(|vote| self.take_vote(vote))));
         let _ = revocations.all(|bytes| goes_on(Revocation::decode(bytes).map(|taken| self.add_revocation(taken))));
         let _ = endings.all(|bytes| goes_on(Ending::decode(bytes).map(|said| self.add_ending(said))));
@@ -510,13 +511,13 @@ impl MemberTable {
         merged
     }
 
-    /// The whole table as it travels.
+    /// The whole table in wire form.
     #[must_use]
     pub fn to_wire(&self) -> wire::Table {
         self.table_of(|_| true)
     }
 
-    /// What is news to one whose table has this digest and these [marks](MemberTable::marks); without marks, everything.
+    /// The entries missing from a table with this digest and these [marks](MemberTable::marks); without marks, all.
     #[must_use]
     pub fn news_to(&self, digest: &[u8], marks: &[u64]) -> wire::Table {
         let marks: HashSet<u64> = marks.iter().copied().collect();
@@ -536,8 +537,8 @@ impl MemberTable {
         }
     }
 
-    /// A short name of each entry, by which another can tell what this table lacks. `digest` is this table's, and part of every
-    /// name: entries that share one are told apart after the next change.
+    /// A short hash of each entry, from which a peer can tell what this table lacks. The table's own `digest` salts
+    /// them, so a collision lasts only until the next change.
     #[must_use]
     pub fn marks(&self, digest: &Digest) -> Vec<u64> {
         parts(&self.to_wire()).into_iter().flatten().map(|entry| mark(digest.as_bytes(), entry)).collect()
@@ -549,7 +550,7 @@ impl MemberTable {
         let mut hasher = blake3::Hasher::new();
         let table = self.to_wire();
         let [known @ .., endings, whereabouts] = parts(&table);
-        // Nodes that know neither kind have the same digest as long as there are none.
+        // Empty endings and whereabouts are skipped, so that versions without them get the same digest.
         for part in known.into_iter().chain([endings, whereabouts].into_iter().filter(|part| !part.is_empty())) {
             hasher.update(&(part.len() as u64).to_le_bytes());
             for bytes in part {
@@ -570,7 +571,7 @@ impl MemberTable {
         self.records.values().map(Arc::as_ref)
     }
 
-    /// What `node` is to the cluster; `None` if it is not known.
+    /// The standing of `node`; `None` if it is unknown.
     #[must_use]
     pub fn standing(&self, node: &NodeId) -> Option<Standing> {
         let verdict = self.statements.get(node).map(|statement| statement.verdict);
@@ -587,7 +588,7 @@ impl MemberTable {
             && self.record(node).is_some_and(|record| !record.full && !record.leaving)
     }
 
-    /// What a node is by its record and the statements, and by `votes`.
+    /// A node's standing by its record and the statements, and also by the votes if `votes` is set.
     fn standing_by(&self, record: &SignedRecord, votes: bool) -> Standing {
         let node = record.node();
         match self.statements.get(&node).map(|statement| statement.verdict) {
@@ -604,13 +605,13 @@ impl MemberTable {
         self.records().filter(|record| self.standing(&record.node()) == Some(Standing::Member))
     }
 
-    /// The ring: all members but those on their way out, whose shards so become surplus and move on.
+    /// The ring of all members that are not leaving. A leaving node's shards thus become surplus and move away.
     #[must_use]
     pub fn ring(&self) -> Ring {
         Ring::new(self.on_ring())
     }
 
-    /// As [`MemberTable::ring`], which is not made anew if `old` is it.
+    /// Like [`MemberTable::ring`], but returns `old` if the ring is unchanged.
     #[must_use]
     pub fn ring_after(&self, old: &Arc<Ring>) -> Arc<Ring> {
         Ring::follow(old, self.on_ring())
@@ -635,24 +636,24 @@ impl MemberTable {
         self.vaults.values()
     }
 
-    /// What was last said of whether a vault ends.
+    /// A vault's newest ending statement.
     #[must_use]
     pub fn ending(&self, vault: &VaultId) -> Option<&Ending> {
         self.endings.get(vault)
     }
 
-    /// All that was last said of whether vaults end.
+    /// The newest ending statements of all vaults.
     pub fn endings(&self) -> impl Iterator<Item = &Ending> {
         self.endings.values()
     }
 
-    /// Whether a vault ends, so that it can only be read.
+    /// Whether a vault has been ended and is read-only.
     #[must_use]
     pub fn ends(&self, vault: &VaultId) -> bool {
         self.ending(vault).is_some_and(Ending::ends)
     }
 
-    /// Whether the vault has taken the device's certificate back.
+    /// Whether the vault has revoked the device's certificate.
     #[must_use]
     pub fn revoked(&self, device: &DeviceCert) -> bool {
         self.revocations.contains_key(&(device.vault(), device.device()))
@@ -672,7 +673,7 @@ fn parts(table: &wire::Table) -> [&Vec<Bytes>; 7] {
     ]
 }
 
-/// An entry's name in an exchange with one whose table has `digest`.
+/// An entry's short hash, salted with a table's `digest`.
 fn mark(digest: &[u8], entry: &[u8]) -> u64 {
     let mut first = [0; 8];
     blake3::Hasher::new().update(digest).update(entry).finalize_xof().fill(&mut first);

@@ -1,7 +1,7 @@
-//! A proof that somebody holds a shard: 1 KiB of it that he could not foresee, with the hashes beside its way up the BLAKE3 tree.
+//! Proof that a node holds a shard: an unpredictable 1 KiB of it, with the sibling hashes up the BLAKE3 tree.
 //!
-//! It costs a few hundred bytes beside the kibibyte, whatever the shard's length, and is checked against the hash in the stripe's
-//! header alone. Layout: the siblings' chaining values, 32 bytes each, from the root down.
+//! The hashes add a few hundred bytes, whatever the shard's length. Checking needs only the hash in the stripe's
+//! header. Layout: the siblings' chaining values, 32 bytes each, from the root down.
 
 use std::ops::Range;
 
@@ -13,7 +13,7 @@ use crate::id::Digest;
 /// Bytes of a chunk, BLAKE3's smallest piece; the last one of a shard may be shorter.
 pub const CHUNK_LEN: usize = blake3::CHUNK_LEN;
 
-/// The chunk in which a byte of a shard lies.
+/// The chunk that contains byte `offset` of a shard.
 #[must_use]
 pub fn chunk_around(offset: u64, shard_len: u64) -> Range<u64> {
     let chunk = CHUNK_LEN as u64;
@@ -21,7 +21,7 @@ pub fn chunk_around(offset: u64, shard_len: u64) -> Range<u64> {
     from..(from + chunk).min(shard_len)
 }
 
-/// From the root down to a chunk: whether the way goes left, and the bytes of the subtree that it passes by.
+/// The path from the root to a chunk. For each step: whether it goes left, and the sibling subtree's byte range.
 fn way(shard_len: u64, chunk: u64) -> Vec<(bool, Range<u64>)> {
     let mut here = 0..shard_len;
     let mut way = Vec::new();
@@ -38,8 +38,8 @@ fn value(offset: u64, bytes: &[u8]) -> ChainingValue {
     blake3::Hasher::new().set_input_offset(offset).update(bytes).finalize_non_root()
 }
 
-/// What proves the chunk around `offset`, made of the shard's tree and of the block in which the chunk lies; `None` if the block is
-/// not the one, or `offset` lies behind the shard's end.
+/// Builds the proof for the chunk at `offset` from the shard's tree and the block that contains the chunk. `None` if
+/// the block has the wrong length or `offset` is past the shard's end.
 #[must_use]
 pub fn prove(tree: &BlockTree, block: &[u8], offset: u64) -> Option<Vec<u8>> {
     let shard_len = tree.shard_len();
@@ -107,7 +107,7 @@ mod tests {
             prop_assert!(siblings.len() <= 32 * 15);
             prop_assert!(proves(&root, shard_len, offset, chunk, &siblings));
 
-            // A bit in the chunk or in a hash, another place, another shard: all are seen.
+            // A flipped bit in the chunk or a hash, another offset and another shard are all detected.
             let mut all = [chunk, &siblings].concat();
             let place = flip % all.len();
             all[place] ^= 1 << (flip % 8);

@@ -1,6 +1,6 @@
 //! How many replicas a vault's head has, how many of them may lie, and how many make a quorum.
 //!
-//! Only the arithmetic: which nodes the replicas are is the ring's business, what they do with a head is the head rules'.
+//! This is only the arithmetic. The ring picks the replicas, and the head rules say what they do.
 
 /// Most replicas of a head.
 pub const HEAD_REPLICAS_LIMIT: usize = 15;
@@ -11,13 +11,13 @@ pub fn head_replicas(nodes: usize) -> usize {
     nodes.min(HEAD_REPLICAS_LIMIT)
 }
 
-/// Of `replicas` replicas, how many may lie: f = floor(r/7).
+/// How many of `replicas` may lie: f = floor(r/7).
 #[must_use]
 pub fn head_faults(replicas: usize) -> usize {
     replicas / 7
 }
 
-/// Of `replicas` replicas, how many must agree: q = ceil((r+f+1)/2). Without replicas it is 1, which none can reach.
+/// How many of `replicas` must agree: q = ceil((r+f+1)/2). With no replicas it is 1, which cannot be reached.
 #[must_use]
 pub fn head_quorum(replicas: usize) -> usize {
     (replicas + head_faults(replicas) + 1).div_ceil(2)

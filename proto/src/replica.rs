@@ -1,30 +1,31 @@
-//! Head replicas: one vault's heads on one node, and when that node's word counts.
+//! Head replicas: one vault's heads on one node, and when that node's answers count.
 //!
-//! A replica list is the first `r` nodes of the vault's walk; it changes when the ring does. A replica is *settled* under
-//! its list when it has heard enough of every earlier list that no acknowledged head can have passed it by:
+//! A replica list is the first `r` nodes of the vault's walk, and changes with the ring. Up to `f` of them may lie. A
+//! replica is *settled* when it has heard enough of every earlier list that it cannot have missed an acknowledged head:
 //!
 //! - It must exchange heads with a quorum of its own list, itself included.
-//! - It must exchange heads with a quorum of each *past* list: of each list that it was in or that ruled before it came,
-//!   and of each past list that more unsettled replicas still have to hear than may lie.
-//! - A past list that fewer name may be made up, or the memory of one honest node: it holds the replica back until a
-//!   quorum of it was heard, or all who are up but as many as may lie. It never makes a vault "behind".
-//! - So many of a past list may be gone for good that no quorum of it can ever be heard. Then a head that only they had may be *lost*, and the
-//!   replica is *behind*; unless others of its own list, more than may lie, have heard what they had to and are not behind. Those know
-//!   all that was acknowledged before their list: where nodes leave one after the other, their successors have heard each list in time, and a
-//!   replica that slept meanwhile has missed nothing for good.
-//! - A replica that settles on the answers of others, of whom more than may lie are behind, is behind too: it knows no more than they do. So a
-//!   loss is not forgotten when those that found it go.
-//! - Only answers of nodes that already hold the same list count. Such a node refuses writes under any other list, so a
-//!   head can no longer be acknowledged under a past list of which a quorum was heard; and one acknowledged before is
-//!   held by some node among that quorum.
+//! - It must exchange heads with a quorum of each *past* list. These are the lists that it was in or that were current
+//!   before it came, and those that more than `f` unsettled replicas still have to hear.
+//! - A past list that fewer replicas name may be invented, or one honest node's memory. It delays settling until a
+//!   quorum of it, or all but `f` of the live nodes, have answered. It never makes a vault "behind".
+//! - A past list may have lost so many nodes that no quorum can ever answer. A head may then be *lost*, and the replica
+//!   is *behind*, unless more than `f` others in its list have heard their past lists and are not behind. Those know
+//!   every head acknowledged before their list. So if nodes leave one by one and their successors settle in time, a
+//!   replica that was offline meanwhile has lost nothing.
+//! - If more than `f` of the replicas that answer are behind, this one is behind too, because it knows no more than
+//!   they do. A loss is therefore remembered after the nodes that found it have gone.
+//! - Only answers from nodes that already have the same list count. Such a node refuses writes under any other list.
+//!   Once a quorum of a past list has answered, that list can acknowledge no more heads, and some node in the quorum
+//!   holds each head that it acknowledged earlier.
 //!
-//! Being behind ends when the vault's owner accepts the loss: by a head that says which one it is. Losses are counted: the next one that may be
-//! found is the one after those that the heads held here accept ([`crate::head::LOSSES`]). All replicas that find the same loss so give it the same
-//! number, also one that is away while it is accepted; and what is lost later has another.
+//! A replica stops being behind when the vault's owner accepts the loss with a head that names its number. A new loss
+//! gets the number after those that the replica's heads accept ([`crate::head::LOSSES`]). So all replicas give a loss
+//! the same number, even one that is away when it is accepted, and a later loss gets a new number.
 //!
-//! A replica may have *forgotten*: its folder is an older copy, or its disk has lost a record. Then it may have acknowledged a head with others
-//! that it does not know any more. So its own word counts neither for itself nor for others, until it has heard so many that remember: of each
-//! list more than may lie in common with any quorum. A newcomer has acknowledged nothing, and is none of those.
+//! A replica has *forgotten* if its folder is an older copy or its disk has lost a record. It may have acknowledged a
+//! head that it no longer knows. Its answer then counts neither for itself nor for others, until it has heard enough
+//! nodes that remember: in each list, enough to share more than `f` with any quorum. A newcomer has acknowledged
+//! nothing, so it has not forgotten.
 //!
 //! This file decides; it sends nothing and stores nothing.
 
@@ -40,17 +41,16 @@ use crate::id::{Digest, NodeId};
 use crate::quorum::{head_faults, head_quorum};
 use crate::wire;
 
-/// Most nodes of a list that is read; folded lists are long.
+/// Most nodes in a decoded list. Merged lists are long.
 const LIST_LIMIT: usize = 4096;
 
-/// Most past lists a replica keeps; when there are more, the oldest are folded into one answer of "all nodes".
+/// Most past lists that a replica keeps. Beyond this, the two oldest are merged.
 pub const PAST_LIMIT: usize = 32;
 
 /// Newest format version of a stored replica.
 const REPLICA_VERSION: u16 = 2;
 
-/// Flags of a stored replica. Its version stays the same where only a flag is new: programs that do not know one go on without it, and no one who
-/// goes back to such a program loses heads by that.
+/// Flags of a stored replica. A new flag needs no new version: older programs ignore it, so a downgrade loses no heads.
 const SETTLED: u8 = 1;
 const BEHIND: u8 = 2;
 const COUNTED: u8 = 4;
@@ -100,23 +100,22 @@ impl ReplicaList {
         self.0.is_empty()
     }
 
-    /// How many of it make a quorum.
+    /// The size of its quorum.
     #[must_use]
     pub fn quorum(&self) -> usize {
         head_quorum(self.len())
     }
 
-    /// How many of it have more nodes than may lie in common with any quorum of it.
+    /// Fewest nodes that share more than `f` with every quorum of the list.
     fn witnesses(&self) -> usize {
         self.len() + head_faults(self.len()) + 1 - self.quorum()
     }
 
-    /// It without a node.
     fn without(&self, node: NodeId) -> Self {
         Self(self.members().filter(|member| *member != node).collect())
     }
 
-    /// Whether what these nodes hold may have been acknowledged by this list: of any quorum, more than may lie have it then.
+    /// Whether this list may have acknowledged a head that `holders` have. Any quorum then has more than `f` holders.
     #[must_use]
     pub fn may_have_acknowledged(&self, holders: &BTreeSet<NodeId>) -> bool {
         self.heard(holders) > head_faults(self.len())
@@ -127,49 +126,49 @@ impl ReplicaList {
     }
 }
 
-/// What another node said when heads were exchanged.
+/// Another node's answer in an exchange of heads.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Heard {
     /// Its own list's hash.
     pub list: Digest,
     /// Whether it is settled under that list.
     pub settled: bool,
-    /// The past lists that it still has to hear, if it is not.
+    /// The past lists that it still has to hear, if it is unsettled.
     pub past: Vec<ReplicaList>,
     /// The loss for which it is behind ([`Replica::loss`]); 0 if it is not.
     pub loss: u64,
-    /// Whether it may have held more than it does.
+    /// Whether it may have lost heads that it once held.
     pub forgotten: bool,
 }
 
 impl Heard {
-    /// What a reply says of the replica; `None` if that has no list.
+    /// Extracts the replica's state from a reply; `None` if the reply has no list.
     #[must_use]
     pub fn read(reply: &wire::HeadsReply) -> Option<Self> {
         let ids = |list: &wire::ReplicaList| {
             ReplicaList::new(list.members.iter().take(LIST_LIMIT).filter_map(|id| NodeId::from_slice(id)))
         };
         let past = reply.past.iter().take(PAST_LIMIT).map(ids).collect();
-        // Versions that do not count losses never cease to be behind: what they say ends with the first one that is accepted.
+        // Versions that do not count losses stay behind for ever. Treat their report as the first loss.
         let loss = if reply.behind { reply.loss.max(1) } else { 0 };
         let forgotten = reply.memory.is_some_and(|memory| memory.forgotten);
         Some(Self { list: Digest::from_slice(&reply.list)?, settled: reply.settled, past, loss, forgotten })
     }
 }
 
-/// Where the settling stands.
+/// The progress of settling.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Settling {
     /// Every list was heard: the replica may say that it is settled.
     Done,
-    /// As far as it can ever come, and acknowledged heads may be lost: a quorum of a past list is gone for good, and nobody who is left has
-    /// heard what they knew.
+    /// Settling can get no further, and acknowledged heads may be lost. A quorum of a past list is gone for good, and
+    /// no remaining node heard it in time.
     Behind,
-    /// Too few of this list were heard.
+    /// Too few nodes of this list have answered.
     Missing {
         /// The list.
         list: ReplicaList,
-        /// How many of it were heard.
+        /// How many have answered.
         heard: usize,
     },
 }
@@ -192,10 +191,10 @@ pub enum RefusedHead {
     /// A head held here dominates it.
     #[error("a newer head is known")]
     Dominated,
-    /// It names an older sweep than is known here, or a newer one without dominating all that is held.
+    /// It names an older sweep than is known here, or a newer one without dominating all stored heads.
     #[error("the head does not follow the newest sweep")]
     Sweep,
-    /// Too many concurrent heads, or too many bytes of them. All that were held still are.
+    /// There are too many concurrent heads, or they are too large. No stored head was dropped.
     #[error("more than {CONCURRENT_LIMIT} unmerged heads, or {} KiB of them: merge first", CONCURRENT_BYTES >> 10)]
     Concurrent,
 }
@@ -207,23 +206,23 @@ impl Replica {
         &self.heads
     }
 
-    /// Heads of guests that later ones of theirs took the place of, and that no owner's head includes yet.
+    /// Superseded heads of guests that no owner's head includes yet.
     pub fn former(&self) -> impl Iterator<Item = &SignedHead> {
         self.former.iter()
     }
 
-    /// Keeps what guests said `before`, if they say something else now.
+    /// Keeps the guests' heads that were superseded since `before`.
     pub fn remember(&mut self, before: &Replica, now_ms: u64) {
         self.former.follow(&before.heads, &self.heads, now_ms);
     }
 
-    /// The list that rules, as far as this node knows.
+    /// The current list, as far as this node knows.
     #[must_use]
     pub fn list(&self) -> &ReplicaList {
         &self.list
     }
 
-    /// Whether this replica's word counts.
+    /// Whether this replica's answers count.
     #[must_use]
     pub fn settled(&self) -> bool {
         self.settled
@@ -241,19 +240,19 @@ impl Replica {
         self.behind
     }
 
-    /// Which loss that is, counted from 1: the one after those that were accepted. 0 if it is not behind.
+    /// The number of the current loss: one more than the accepted losses. 0 if the replica is not behind.
     #[must_use]
     pub fn loss(&self) -> u64 {
         if self.behind { self.heads.losses() + 1 } else { 0 }
     }
 
-    /// Once a head is held that accepts one more loss than all before it did, that one is over.
+    /// Clears `behind` once a head accepts more losses than were accepted before.
     fn is_over(&mut self, accepted_before: u64) {
         self.behind &= self.heads.losses() <= accepted_before;
     }
 
-    /// Follows a change of the list; true if there was one. `before` is the list that ruled before this node knew the
-    /// vault or joined the ring; it matters only for the first list.
+    /// Switches to `list`; true if that is a change. `before` is the list that was current before this node knew the
+    /// vault or joined the ring. It matters only for the first list.
     pub fn follow(&mut self, list: &ReplicaList, before: Option<&ReplicaList>) -> bool {
         if self.list == *list {
             return false;
@@ -267,48 +266,48 @@ impl Replica {
         true
     }
 
-    /// A quorum of this list, too, has to be heard before this replica's word counts.
+    /// Adds a list whose quorum must answer before this replica settles.
     fn must_hear(&mut self, past: &ReplicaList) {
         if !past.is_empty() && *past != self.list && !self.past.contains(past) {
             self.past.push(past.clone());
         }
         if self.past.len() > PAST_LIMIT {
-            // Whoever follows so many changes without settling asks the union of the oldest: a quorum of it is larger
-            // than of either, so nothing is skipped.
+            // After this many changes without settling, merge the two oldest lists and require a quorum of their union.
             let second = self.past.remove(1);
             self.past[0].0.extend(second.0);
         }
     }
 
-    /// This node, `me`, may have held more than it does now. What it has acknowledged with one other alone only that one may still know.
+    /// Notes that this node, `me`, may have lost heads. A head that it acknowledged with just one other node may now
+    /// survive only there.
     ///
-    /// Versions that do not know what it is to forget are told to hear a quorum of each list without this node: that comes to the same.
+    /// Older versions do not know this flag. Past lists without this node have the same effect on them.
     pub fn has_forgotten(&mut self, me: NodeId) {
         (self.settled, self.forgotten) = (false, true);
         let lists: Vec<ReplicaList> = self.past.iter().chain([&self.list]).map(|list| list.without(me)).collect();
         lists.iter().for_each(|others| self.must_hear(others));
     }
 
-    /// Whether it may have held more than it does, and has not heard yet what that was.
+    /// Whether it may have lost heads and has not settled since.
     #[must_use]
     pub fn forgotten(&self) -> bool {
         self.forgotten
     }
 
-    /// This node came back after being away or with an empty store: its word does not count until it has settled anew.
+    /// Requires settling again, because this node was away or came back with an empty store.
     pub fn unsettle(&mut self) {
         self.settled = false;
     }
 
-    /// Takes heads in that other replicas hold; true if anything changed. Their signatures are checked already.
+    /// Adds verified heads from other replicas; true if anything changed.
     ///
-    /// On an error, those that found room were taken in and none that was held was dropped, but others are missing: this
-    /// replica has not heard what it was told, so it must neither count the answer nor settle on it.
+    /// On an error, the heads that fitted were added and none was dropped to make room, but some are missing. The
+    /// replica must then neither count the answer nor settle on it.
     pub fn learn(&mut self, heads: impl IntoIterator<Item = SignedHead>) -> Result<bool, RefusedHead> {
         let (mut news, mut refused, accepted) = (false, false, self.heads.losses());
         for head in heads {
-            // A settled replica takes none that follows an older sweep any more: what was acknowledged it has heard. One that still has
-            // to hear it may be told of the sweep first.
+            // A settled replica has heard every acknowledged head, so it refuses heads of older sweeps. An unsettled
+            // one may learn of the sweep before such a head.
             if head.sweep >= self.heads.sweep() || !self.settled {
                 let offered = self.heads.offer_within(head, SetLimit::LEARNED);
                 news |= offered == Offered::New;
@@ -319,7 +318,7 @@ impl Replica {
         if refused { Err(RefusedHead::Concurrent) } else { Ok(news) }
     }
 
-    /// Takes a writer's head in; true if it is news. The caller has checked the lists.
+    /// Adds a writer's head; true if it is new. The caller has checked the lists.
     pub fn write(&mut self, head: SignedHead) -> Result<bool, RefusedHead> {
         if self.heads.contains(&head.id()) {
             return Ok(false);
@@ -338,8 +337,8 @@ impl Replica {
         }
     }
 
-    /// Where settling stands after these answers. `gone` tells who can never answer again (left, lost, evicted; not who
-    /// is merely unknown); `unheard` is how many other live members of the ring gave no answer.
+    /// The progress of settling after these answers. `gone` is true for nodes that have left, are lost or were evicted,
+    /// but not for unknown ones. `unheard` counts the other live members of the ring that gave no answer.
     #[must_use]
     pub fn settling(
         &self,
@@ -358,7 +357,7 @@ impl Replica {
         };
         let remember: BTreeSet<NodeId> = heard.iter().filter(|node| !has_forgotten(node)).copied().collect();
         let liars = head_faults(self.list.len());
-        // Whether a list certainly ruled: known here, or named by more replicas than may lie.
+        // Whether each list certainly existed: it is known here, or more than `f` replicas name it.
         let mut required: BTreeMap<&ReplicaList, bool> = BTreeMap::new();
         for (list, named_by) in Self::named(&heard, answers) {
             required.insert(list, named_by.intersection(&self.list.0).count() > liars);
@@ -373,7 +372,7 @@ impl Replica {
             }
             let left = list.members().filter(|node| !gone(node)).count();
             if certain && count == left && unheard == 0 {
-                // What the list that rules has acknowledged, nobody knows for having heard earlier ones.
+                // Hearing earlier lists does not reveal the heads that the current list acknowledged.
                 let is_ruling = *list == self.list;
                 (is_lost, is_past_lost) = (is_lost || is_ruling, is_past_lost || !is_ruling);
             } else {
@@ -384,7 +383,7 @@ impl Replica {
         let replicas = answers.iter().filter(|(node, answer)| answer.list == list_id && self.list.contains(node));
         let (behind, others): (Vec<&Heard>, _) =
             replicas.map(|(_, answer)| answer).partition(|answer| answer.loss > accepted);
-        // A replica that has settled under this list, also before its last start, has no past list to hear.
+        // A replica that has settled under this list, even before its last start, has no past lists.
         let knows = (self.past.is_empty() && !self.behind && !self.forgotten)
             || others.iter().filter(|answer| answer.past.is_empty() && !answer.forgotten).count() > liars;
         if is_lost || behind.len() > liars || (is_past_lost && !knows) { Settling::Behind } else { Settling::Done }
@@ -461,7 +460,7 @@ impl Replica {
         }
         let former = Former::decode(&mut decoder)?;
         decoder.finish()?;
-        // Versions that do not count losses never said that one is over.
+        // Versions that do not count losses never cleared the flag.
         let behind = flags & BEHIND != 0 && (flags & COUNTED != 0 || heads.losses() == 0);
         let (settled, forgotten) = (flags & SETTLED != 0, flags & FORGOTTEN != 0);
         Ok(Self { heads, former, list, settled, past: lists, behind, forgotten })

@@ -1,8 +1,7 @@
 //! The ring: where the shards of a stripe and the replicas of a head belong.
 //!
-//! A pure function of its entries: whoever has the same member table finds the same homes, without asking anyone. It
-//! knows nothing of who is up; the caller leaves out whom the design leaves out (lost, left, evicted). Exact
-//! definition: FORMAT.md, "Ring".
+//! It is a pure function of its entries, so the same member table gives the same homes everywhere. It does not know
+//! which nodes are up. The caller leaves out lost, left and evicted nodes. Exact definition: FORMAT.md, "Ring".
 
 mod walk;
 
@@ -20,8 +19,8 @@ pub const BYTES_PER_POINT: u64 = 256 << 20;
 /// Fewest virtual points of a node: with fewer, the smallest nodes' shares would be a matter of luck.
 pub const POINTS_MIN: u64 = 64;
 
-/// Most virtual points of a node, reached at 16 TiB. It bounds what one node's claim costs the others: 512 KiB of memory,
-/// at 8 bytes a point. A ring takes 32 bytes for each GiB that its nodes offer, 32 MiB for 1 PiB.
+/// Most virtual points of a node, reached at 16 TiB. One node's claim thus costs others at most 512 KiB of memory, at 8
+/// bytes a point. A ring takes 32 bytes per GiB offered, or 32 MiB for 1 PiB.
 pub const POINTS_MAX: u64 = 65_536;
 
 /// A point is its position in the upper bits and its node's number in the lower ones. Nodes are numbered in the order
@@ -34,9 +33,9 @@ const HEADS_CONTEXT: &str = "potluck 1 ring heads";
 /// What the ring needs to know of a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RingEntry {
-    /// Who it is.
+    /// The node.
     pub node: NodeId,
-    /// Its failure domain. An empty name says nothing: such a node counts as a zone of its own.
+    /// Its failure domain. A node with an empty zone name is a zone of its own.
     pub zone: String,
     /// Bytes that it offers.
     pub capacity: u64,
@@ -45,31 +44,30 @@ pub struct RingEntry {
 /// The virtual points of all nodes, in order.
 #[derive(Clone, Default)]
 pub struct Ring {
-    /// Rising.
+    /// Ascending.
     nodes: Vec<NodeId>,
-    /// Of each node, the number of its zone.
+    /// Each node's zone number.
     zones: Vec<u32>,
-    /// Of each zone, how many nodes it has.
+    /// Nodes per zone.
     zone_sizes: Vec<u32>,
-    /// Of each node, how many points it has.
+    /// Points per node.
     weights: Vec<u32>,
-    /// Rising: position << NODE_BITS | node number.
+    /// Ascending: position << NODE_BITS | node number.
     points: Vec<u64>,
-    /// Names the entries that it was made of.
+    /// Digest of the entries that it was built from.
     made_of: [u8; 32],
 }
 
 /// Virtual points of a node that offers `capacity` bytes.
 ///
-/// The number is absolute, not relative to the other nodes: so a join or a change of one node never moves the points of
-/// another, and only shards that the newcomer is to have move.
+/// The number does not depend on other nodes. A join or a change therefore never moves another node's points, and only
+/// the shards that the newcomer should hold move.
 #[must_use]
 pub fn points_of(capacity: u64) -> u64 {
     (capacity / BYTES_PER_POINT).clamp(POINTS_MIN, POINTS_MAX)
 }
 
-/// The positions of a node's first `count` points, in the order of their making; the lowest [`NODE_BITS`] bits are not
-/// used.
+/// The positions of a node's first `count` points, unsorted. Each is a `u64` with its lowest [`NODE_BITS`] bits cut.
 pub(crate) fn positions(node: &NodeId, count: u64) -> impl Iterator<Item = u64> {
     let mut stream = blake3::Hasher::new_derive_key(POINTS_CONTEXT).update(node.as_bytes()).finalize_xof();
     (0..count).map(move |_| {
@@ -79,7 +77,7 @@ pub(crate) fn positions(node: &NodeId, count: u64) -> impl Iterator<Item = u64> 
     })
 }
 
-/// Names all that a ring hangs on.
+/// Hashes everything that a ring depends on.
 fn digest(entries: &BTreeMap<NodeId, RingEntry>) -> [u8; 32] {
     let mut hasher = blake3::Hasher::new();
     for (node, entry) in entries {
@@ -95,24 +93,24 @@ fn position(bytes: [u8; 8]) -> u64 {
 }
 
 impl Ring {
-    /// The ring of these nodes. Of several entries for one node the last holds; of more than 2^24 nodes, the lowest ids.
+    /// The ring of these nodes. A node's last entry wins. Beyond 2^24 nodes, only the lowest ids count.
     #[must_use]
     pub fn new(entries: impl IntoIterator<Item = RingEntry>) -> Ring {
         Self::of(entries.into_iter().map(|entry| (entry.node, entry)).collect(), &Ring::default())
     }
 
-    /// As [`Ring::new`]; `old` itself, if it is the ring of these nodes: most of what changes about nodes does not change it.
+    /// Like [`Ring::new`], but returns `old` if the ring is unchanged, as it is after most changes to nodes.
     #[must_use]
     pub fn follow(old: &Arc<Ring>, entries: impl IntoIterator<Item = RingEntry>) -> Arc<Ring> {
         let entries = entries.into_iter().map(|entry| (entry.node, entry)).collect();
         if old.made_of == digest(&entries) { old.clone() } else { Arc::new(Self::of(entries, old)) }
     }
 
-    /// Points that `old` has are taken from there: to make them takes most of the time.
+    /// Reuses the points of `old`, because computing points takes most of the time.
     fn of(entries: BTreeMap<NodeId, RingEntry>, old: &Ring) -> Ring {
         let mut ring = Ring { made_of: digest(&entries), ..Ring::default() };
         let mut zone_numbers: BTreeMap<String, u32> = BTreeMap::new();
-        // Of each node of the old ring, its number in the new one, if its points are the same.
+        // Maps a node's old number to its new one, if its points are unchanged.
         let mut kept = vec![None; old.nodes.len()];
         for (number, (node, entry)) in (0..1u64 << NODE_BITS).zip(entries) {
             let fresh = ring.zone_sizes.len() as u32;
@@ -135,7 +133,7 @@ impl Ring {
             let number = kept[(point & ((1 << NODE_BITS) - 1)) as usize]?;
             Some(point >> NODE_BITS << NODE_BITS | number)
         };
-        // They stay in order. Sorting joins the two rising parts in one pass.
+        // The kept points stay in order, so the sort merges two ascending runs in one pass.
         ring.points.extend(old.points.iter().filter_map(renumbered));
         ring.points.sort();
         ring
@@ -176,7 +174,7 @@ impl Ring {
         &self.nodes
     }
 
-    /// The part of the ring's whole weight that `node` has, between 0 (not on the ring) and 1.
+    /// The fraction of the ring's weight that `node` has, from 0 (not on the ring) to 1.
     #[must_use]
     pub fn share(&self, node: &NodeId) -> f64 {
         match self.nodes.binary_search(node) {
@@ -197,8 +195,8 @@ impl Ring {
         Walk::new(self, self.first_at(from), zone_cap, zone_limit)
     }
 
-    /// The number of the first point that is not before `from`. Points are spread evenly, so it is close to where it would be if they were so
-    /// exactly: what lies there is soon found, where halving the whole would wait for memory at each step.
+    /// The index of the first point at or after `from`. Points are spread evenly, so this searches around an
+    /// interpolated guess. A binary search of the whole ring would miss the cache at every step.
     fn first_at(&self, from: u64) -> usize {
         let (points, count) = (&self.points[..], self.points.len());
         let guess = ((u128::from(from) * count as u128) >> 64) as usize;
@@ -218,8 +216,7 @@ impl Ring {
         self.walk(stripe.as_bytes(), scheme.zone_cap(), scheme.m())
     }
 
-    /// The walk of a vault's head: its first `replicas` nodes are the head's replicas. For the zones, what a quorum can
-    /// do without stands for m.
+    /// The walk of a vault's head: its first `replicas` nodes are the replicas. The zone rule uses r - q in place of m.
     #[must_use]
     pub fn walk_heads(&self, vault: &VaultId, replicas: usize) -> Walk<'_> {
         let key = blake3::derive_key(HEADS_CONTEXT, vault.as_bytes());

@@ -1,28 +1,25 @@
 //! Which scheme a vault should use: the default for a cluster's size, and how often a stripe can be read with it.
 //!
-//! Advice and a check, nothing more: a stripe's header says how it really is coded, and the type is
-//! [`stripe::Scheme`](crate::stripe::Scheme).
+//! This only advises and checks. A stripe's header gives its actual [`stripe::Scheme`](crate::stripe::Scheme).
 
 use std::cmp::Ordering;
 
 use crate::stripe::{DATA_LIMIT, SHARDS_LIMIT, Scheme};
 
-/// Uptime of a node that is assumed while nobody has measured it.
+/// The assumed uptime of a node until it has been measured.
 pub const ASSUMED_UPTIME: f64 = 0.8;
 
 /// Readability of a stripe that the computed default asks for.
 pub const READABILITY_GOAL: f64 = 0.999;
 
-/// Most shards of the computed default. From 40 to 80 shards the overhead falls by less than a fifth, while requests per
-/// stripe and the work of coding double.
+/// Most shards of the computed default. Going from 40 to 80 shards saves less than a fifth of the overhead, but doubles
+/// the requests per stripe and the coding work.
 pub const DEFAULT_SHARDS_LIMIT: usize = 40;
 
-/// Fewest losses that the computed default survives: as many as that of the next smaller clusters, 4+4, so that growth
-/// never makes a default weaker.
+/// Fewest losses that the computed default survives. It matches 4+4, so that growth never weakens the default.
 const DEFAULT_LOSSES_MIN: usize = 4;
 
-/// A lower uptime is planned for as if it were this one: no scheme makes up for less at a bearable cost, and what is then
-/// printed as readability says so.
+/// Lowest uptime to plan for. No affordable scheme makes up for less, and the printed readability shows that.
 const PLANNED_UPTIME_MIN: f64 = 0.5;
 
 /// From this many nodes on the default is computed.
@@ -46,11 +43,11 @@ fn scheme(k: usize, m: usize) -> Scheme {
     Scheme::new(k, m).expect("k and m in range")
 }
 
-/// The default scheme in a cluster of `nodes` admitted nodes, each up for the part `uptime` (0 to 1) of the time.
+/// The default scheme for `nodes` admitted nodes, each up for the fraction `uptime` (0 to 1) of the time.
 ///
-/// Fewer than 5 nodes: 1+(N-1). 5 to 9: 2+2. 10 to 15: 4+4. From 16 on, of the schemes with n <= 0.7 N (and at most
-/// [`DEFAULT_SHARDS_LIMIT`]) that survive 4 losses and have a stripe readable with [`READABILITY_GOAL`], the one that
-/// stores least, of equals the one with fewest shards. An uptime below 0.5 is planned for as 0.5.
+/// Fewer than 5 nodes: 1+(N-1). 5 to 9: 2+2. 10 to 15: 4+4. From 16 on, the candidates have n <= 0.7 N (at most
+/// [`DEFAULT_SHARDS_LIMIT`]), survive 4 losses and meet [`READABILITY_GOAL`]. The lowest overhead wins, then the fewest
+/// shards. An uptime below 0.5 counts as 0.5.
 #[must_use]
 pub fn default_scheme(nodes: usize, uptime: f64) -> Scheme {
     match nodes {
@@ -70,7 +67,7 @@ fn computed_scheme(nodes: usize, uptime: f64) -> Scheme {
     candidates.min_by(by_overhead).unwrap_or_else(|| scheme(1, most - 1))
 }
 
-/// Less stored for the same data first, of equals fewer shards first.
+/// Orders by overhead, then by number of shards.
 fn by_overhead(left: &Scheme, right: &Scheme) -> Ordering {
     // n1/k1 against n2/k2, without rounding.
     (left.n() * right.k()).cmp(&(right.n() * left.k())).then(left.n().cmp(&right.n()))
@@ -83,20 +80,20 @@ pub fn readability(scheme: Scheme, uptime: f64) -> f64 {
     1.0 - unreadability(scheme, uptime)
 }
 
-/// Nodes that [`file_readability`] tells apart; in a larger cluster stripes share hardly any.
+/// Most nodes that [`file_readability`] models. In larger clusters stripes share hardly any nodes.
 const NODES_TOLD_APART: usize = 2000;
 
-/// The probability that all `stripes` stripes of a file can be read in a cluster of `nodes` nodes, each being up with
-/// probability `uptime` (0 to 1) and independently of the others, and each stripe having any n of them for its holders.
+/// The probability that all `stripes` stripes of a file are readable in a cluster of `nodes` nodes. Each node is up
+/// independently with probability `uptime` (0 to 1), and each stripe has n random holders.
 ///
-/// The stripes of a file fail together: in a small cluster few nodes decide over all of them. So this adds up, over how many
-/// nodes may be up, how likely that is and how likely no stripe has too few of them (a hypergeometric distribution).
+/// In a small cluster stripes share nodes and fail together. So this sums over the number of nodes that are up: its
+/// probability times the probability that no stripe lacks holders (a hypergeometric distribution).
 #[must_use]
 pub fn file_readability(scheme: Scheme, nodes: usize, uptime: f64, stripes: u64) -> f64 {
     let (k, n) = (scheme.k(), scheme.n());
     let nodes = nodes.clamp(n, NODES_TOLD_APART.max(n));
     let up = if uptime.is_nan() { 0.0 } else { uptime.clamp(0.0, 1.0) };
-    // Logarithms of factorials: their ratios stay exact where the numbers themselves do not fit.
+    // Logarithms of factorials, because the factorials themselves overflow.
     let mut factorials = vec![0.0; nodes + 1];
     for number in 1..=nodes {
         factorials[number] = factorials[number - 1] + (number as f64).ln();
@@ -107,7 +104,7 @@ pub fn file_readability(scheme: Scheme, nodes: usize, uptime: f64, stripes: u64)
     let mut unreadable = 0.0;
     for alive in 0..=nodes {
         let likely = (choose(nodes, alive) + power(up, alive) + power(1.0 - up, nodes - alive)).exp();
-        // So unlikely that it changes nothing, also in sum.
+        // These terms are negligible, even in sum.
         if likely < 1e-30 {
             continue;
         }
@@ -115,7 +112,7 @@ pub fn file_readability(scheme: Scheme, nodes: usize, uptime: f64, stripes: u64)
         let lacking: f64 = (fewest..k.min(alive + 1))
             .map(|there| (choose(alive, there) + choose(nodes - alive, n - there) - choose(nodes, n)).exp())
             .sum();
-        // 1 - (1 - lacking)^stripes, exact also where it is tiny.
+        // 1 - (1 - lacking)^stripes, accurate even for tiny values.
         unreadable -= likely * (stripes as f64 * (-lacking.min(1.0)).ln_1p()).exp_m1();
     }
     (1.0 - unreadable).clamp(0.0, 1.0)
@@ -127,12 +124,11 @@ pub fn stripes_of_file(bytes: u64) -> u64 {
     bytes.div_ceil(DATA_LIMIT as u64).max(1)
 }
 
-/// The schemes for a cluster of `nodes` nodes with which a file of `stripes` stripes can be read with probability `goal` at
-/// least. For each number of shards the one that stores least; of these only what stores less than all with fewer shards, so the
-/// last stores least. None if nothing will do.
+/// The schemes for `nodes` nodes that keep a file of `stripes` stripes readable with probability `goal` or more. Each
+/// has the lowest overhead for its number of shards, and a lower one than all before it. The list may be empty.
 ///
-/// Machines do not only sleep, they also die: each bears as many losses as the default scheme at the least, up to 4, and leaves as many nodes free to
-/// rebuild on.
+/// Machines also fail for good. So each scheme survives as many losses as the default, up to 2 in small clusters and 4
+/// from [`COMPUTED_FROM`] nodes on. Those larger clusters also keep 30 % of their nodes free to rebuild on.
 #[must_use]
 pub fn schemes_for(nodes: usize, uptime: f64, stripes: u64, goal: f64) -> Vec<Scheme> {
     let (most, losses) = match nodes {
@@ -142,7 +138,7 @@ pub fn schemes_for(nodes: usize, uptime: f64, stripes: u64, goal: f64) -> Vec<Sc
     let mut found: Vec<Scheme> = Vec::new();
     let mut k = 0;
     for n in losses + 1..=most.min(SHARDS_LIMIT) {
-        // The more data shards, the less often it is readable; and one shard more bears one data shard more, at the most.
+        // More data shards lower readability, and one more shard allows at most one more data shard.
         let bolder = Scheme::new(k + 1, n - k - 1);
         let does = |of: &Scheme| of.m() >= losses && file_readability(*of, nodes, uptime, stripes) >= goal;
         if bolder.as_ref().is_ok_and(does) {
@@ -156,9 +152,9 @@ pub fn schemes_for(nodes: usize, uptime: f64, stripes: u64, goal: f64) -> Vec<Sc
     found
 }
 
-/// Whether a cluster of `admitted` nodes is large enough for `scheme`; else the scheme that would fit.
+/// Checks that a cluster of `admitted` nodes is large enough for `scheme`. The error names a scheme that fits.
 ///
-/// With no node at all none fits, and 1+0 is named.
+/// With no nodes nothing fits, and the error names 1+0.
 pub fn fits(scheme: Scheme, admitted: usize) -> Result<(), TooSmall> {
     if admitted >= scheme.n() {
         return Ok(());
@@ -166,8 +162,7 @@ pub fn fits(scheme: Scheme, admitted: usize) -> Result<(), TooSmall> {
     Err(TooSmall { scheme, admitted, fitting: default_scheme(admitted, ASSUMED_UPTIME) })
 }
 
-/// The probability that fewer than k of n holders are up: the lower tail of the binomial distribution, summed up
-/// directly so that it is exact where it is tiny.
+/// The probability that fewer than k of n holders are up: the binomial lower tail, summed directly for accuracy.
 fn unreadability(scheme: Scheme, uptime: f64) -> f64 {
     let (k, n) = (scheme.k(), scheme.n());
     let up = if uptime.is_nan() { 0.0 } else { uptime.clamp(0.0, 1.0) };
@@ -234,7 +229,7 @@ mod tests {
         assert_eq!(readability(of("4+4"), 1.0), 1.0);
         assert_eq!(readability(of("4+4"), 0.0), 0.0);
         assert_eq!(readability(of("4+4"), f64::NAN), 0.0);
-        // Stripes that are lost where a tenth of the nodes is, and nothing is repaired.
+        // The fraction of stripes lost if a tenth of the nodes fail without repair.
         let lost = |scheme| format!("{:.3e}", unreadability(of(scheme), 0.9));
         assert_eq!((&lost("4+2")[..], &lost("20+20")[..]), ("1.585e-2", "1.960e-11"));
     }
@@ -245,12 +240,12 @@ mod tests {
         assert_eq!(stripes_of_file((16 << 20) + 1), 2);
         let scheme = of("4+4");
         let stripe = readability(scheme, 0.8);
-        // One stripe, wherever it is, and all where they have the same holders.
+        // A single stripe, and many stripes that all have the same holders.
         assert!(close(file_readability(scheme, 30, 0.8, 1), stripe));
         assert!(close(file_readability(scheme, 8, 0.8, 64), stripe));
-        // In a huge cluster each has its own.
+        // In a huge cluster each stripe has its own holders.
         assert!((file_readability(scheme, 2000, 0.8, 64) - stripe.powi(64)).abs() < 0.01);
-        // Five nodes with 2+2: any three will do, and of two, three stripes in five have both.
+        // Five nodes with 2+2: any three are enough. With two up, three stripes in five have both.
         let two_up = 10.0 * 0.8f64.powi(2) * 0.2f64.powi(3);
         let three_up = 0.942_08;
         assert!(close(file_readability(of("2+2"), 5, 0.8, 3), three_up + two_up * 0.6f64.powi(3)));
@@ -270,10 +265,10 @@ mod tests {
             assert!(file_readability(bolder, 40, uptime, stripes) < goal, "{scheme} could store less");
         }
         assert_eq!(schemes_for(4, uptime, stripes, goal), [], "1+3 is readable 99.84 % of the time");
-        // However seldom nodes are off: disks die.
+        // Disks die, however high the uptime is.
         let bears = |nodes, losses| schemes_for(nodes, 0.9999, stripes, goal).iter().all(|scheme| scheme.m() >= losses);
         assert!(bears(2, 1) && bears(6, 2) && bears(20, 4) && !schemes_for(20, 0.9999, stripes, goal).is_empty());
-        // A shorter file asks for less.
+        // A shorter file needs fewer shards.
         let fewest = |stripes| schemes_for(40, uptime, stripes, goal).first().map(|scheme| scheme.n());
         assert!(fewest(1) < fewest(stripes));
     }

@@ -1,4 +1,4 @@
-//! Why stripes lack shards still: the reasons that nodes tell, and what to do about each, in words for people who run nodes.
+//! The reasons that nodes report for stripes that still lack shards, with advice for operators.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use crate::wire::Short;
 pub use crate::wire::short::Reason;
 
 impl Reason {
-    /// All that nodes tell; those first that pass only when somebody does something.
+    /// All known reasons. Those that need an operator's action come first.
     pub const ALL: [Self; 8] = [
         Self::Malformed,
         Self::Quota,
@@ -37,7 +37,7 @@ impl Reason {
 }
 
 impl Short {
-    /// How many stripes, what is with them, and what to do.
+    /// A message with the number of stripes, their problem and the remedy.
     #[must_use]
     pub fn told(&self) -> String {
         let (stripes, one) = (self.stripes, self.stripes == 1);
@@ -55,7 +55,7 @@ impl Short {
             }
             Reason::CutOff => {
                 let cut = say("is with nodes", "are with nodes");
-                format!("{cut} that reach no more than half of the others: bring nodes back, or mend the network")
+                format!("{cut} that reach no more than half of the others: bring nodes back, or fix the network")
             }
             Reason::TooFewNodes => {
                 let need = say("needs more nodes than are up", "need more nodes than are up");
@@ -85,7 +85,7 @@ impl Short {
     }
 }
 
-/// What becomes of bytes that a node holds beyond what it offers; `left_ms` is what it says, the greatest number where nobody takes them.
+/// A message about the bytes that a node holds beyond its capacity. `left_ms` is `u64::MAX` if no node takes them.
 #[must_use]
 pub fn excess_told(bytes: u64, left_ms: u64) -> String {
     let much = format!("{} more than it offers", rough(bytes));
@@ -100,7 +100,7 @@ fn minutes(ms: u64) -> Span {
     Span(Duration::from_secs(ms.div_ceil(60_000).saturating_mul(60)))
 }
 
-/// What several nodes tell, in the order of [`Reason::ALL`]: one part for each reason that there is.
+/// Sums the reports of several nodes by reason, in the order of [`Reason::ALL`].
 #[must_use]
 pub fn sum<'a>(parts: impl IntoIterator<Item = &'a Short>) -> Vec<Short> {
     let mut sums: Vec<Short> = Vec::new();
@@ -111,7 +111,7 @@ pub fn sum<'a>(parts: impl IntoIterator<Item = &'a Short>) -> Vec<Short> {
                 sum.bytes = sum.bytes.saturating_add(part.bytes);
                 sum.wait_ms = sum.wait_ms.min(part.wait_ms);
             }
-            // One that only a newer version knows is none here.
+            // A reason from a newer version becomes `Unknown`.
             None => sums.push(Short { reason: part.reason().into(), ..*part }),
         }
     }

@@ -31,7 +31,7 @@ pub struct Scheme {
     m: u8,
 }
 
-/// Why two numbers are no scheme.
+/// Why a scheme is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SchemeError {
     /// k must be at least 1, and k + m at most 128.
@@ -100,9 +100,9 @@ impl FromStr for Scheme {
     }
 }
 
-/// The data length that a stripe with `len` bytes of content is padded to: a size class, so that lengths tell little.
+/// The padded data length for `len` bytes of content. Size classes keep lengths from revealing much.
 ///
-/// Classes are multiples of 1/8 of the next lower power of two (never below 512 bytes), so at most an eighth is padding.
+/// Classes are multiples of 1/8 of the next lower power of two, so padding is at most an eighth. The minimum is 512.
 #[must_use]
 pub fn padded_len(len: usize) -> usize {
     const SMALLEST: usize = 512;
@@ -128,13 +128,13 @@ pub struct StripeHeader {
     pub device: DeviceCert,
     /// Number of the newest sweep that the writer knew.
     pub born: u64,
-    /// Milliseconds since 1970 by the writer's clock: for people, never for decisions.
+    /// Milliseconds since 1970 by the writer's clock. Informational only.
     pub created_ms: u64,
     /// How it is coded.
     pub scheme: Scheme,
     /// Bytes of each shard.
     pub shard_len: u32,
-    /// Bytes of data; what fills the last data shard up is zero.
+    /// Bytes of data. The data shards are padded with zeros.
     pub data_len: u32,
     /// BLAKE3 of each of the n shards.
     pub shards: Vec<Digest>,
@@ -198,11 +198,11 @@ impl SignedHeader {
         Ok(Self { header, bytes, id })
     }
 
-    /// Reads the header of a stripe whose id is known from a trusted place (a pointer, or one's own store, which checked
-    /// the signature when the header came): the hash alone proves the bytes, and no signature is checked again.
+    /// Reads the header of a stripe whose id comes from a trusted source: a pointer, or the local store, which checked
+    /// the signature on arrival. The hash alone proves the bytes, so no signature is checked.
     pub fn decode_known(bytes: bytes::Bytes, id: &StripeId) -> Result<Self, DecodeError> {
         if blake3::hash(&bytes).as_bytes() != id.as_bytes() {
-            return Err(DecodeError::Invalid { field: "stripe header", why: "not the one of this stripe id" });
+            return Err(DecodeError::Invalid { field: "stripe header", why: "does not match the stripe id" });
         }
         let (header, _) = StripeHeader::read(&bytes, DeviceCert::decode_signed_elsewhere)?;
         Ok(Self { header, bytes, id: *id })
@@ -222,7 +222,7 @@ impl SignedHeader {
 }
 
 impl StripeHeader {
-    /// The newest sweep that the writer of a header knew, by its bytes alone: nothing else of them is looked at.
+    /// Reads only the `born` field of an encoded header, without verifying anything.
     #[must_use]
     pub fn born_of(bytes: &[u8]) -> Option<u64> {
         let mut decoder = Decoder::new(bytes);

@@ -1,7 +1,7 @@
-//! Sweeps: a vault's numbered list of the stripes that are still alive, and what becomes of those that it does not list.
+//! Sweeps: a vault's numbered lists of live stripes, and the rule that condemns unlisted ones.
 //!
-//! The list is the data of a stripe, in the clear. So it is kept, repaired and proved like any other, and the stripe's header says that
-//! a device with the right to sweep wrote it. Heads name the sweep's number and that stripe. Layout: FORMAT.md, "Sweeps".
+//! The list is the unencrypted data of a stripe, so it is stored, repaired and audited like any other. The header
+//! proves that its writer may sweep. Heads name the sweep's number and that stripe. Layout: FORMAT.md, "Sweeps".
 
 use crate::encoding::{DecodeError, Decoder, Encoder};
 use crate::id::StripeId;
@@ -9,11 +9,10 @@ use crate::id::StripeId;
 /// Newest format version of a list.
 pub const SWEEP_VERSION: u16 = 1;
 
-/// What a list begins with: nothing that is encrypted is taken for one.
+/// Begins every list, so that ciphertext is not mistaken for one.
 const MAGIC: &[u8; 8] = b"potsweep";
 
-/// A sweep: which of a vault's stripes are alive, by the first eight bytes of their ids. One that happens to begin like another stays with
-/// it.
+/// A vault's live stripes, by the first eight bytes of their ids. A dead stripe that shares a live prefix is kept.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Sweep {
     number: u64,
@@ -27,7 +26,7 @@ fn prefix(stripe: &StripeId) -> u64 {
 }
 
 impl Sweep {
-    /// The sweep of this number, which lists these stripes. The first of a vault is 1.
+    /// A sweep that lists the `alive` stripes. A vault's first sweep has number 1.
     #[must_use]
     pub fn new<'a>(number: u64, alive: impl IntoIterator<Item = &'a StripeId>) -> Self {
         let mut alive: Vec<u64> = alive.into_iter().map(prefix).collect();
@@ -48,8 +47,8 @@ impl Sweep {
         self.alive.binary_search(&prefix(stripe)).is_ok()
     }
 
-    /// Whether a stripe of the vault is to go. `born` is the newest sweep that its writer knew, `touched` the newest one that a put or a
-    /// device which holds on to it has named: whoever writes while others sweep names the new one before committing.
+    /// Whether a stripe should be deleted. `born` is the newest sweep that its writer knew, and `touched` the newest
+    /// that a put or a hold has named. A device that writes during a sweep names the new sweep before it commits.
     #[must_use]
     pub fn condemns(&self, stripe: &StripeId, born: u64, touched: u64) -> bool {
         born.max(touched) < self.number && !self.lists(stripe)
@@ -64,11 +63,11 @@ impl Sweep {
         encoder.into_bytes()
     }
 
-    /// Reads the data of its stripe, with the zeros that fill a stripe up.
+    /// Decodes the data of its stripe, including the zero padding.
     pub fn decode(data: &[u8]) -> Result<Self, DecodeError> {
         let mut decoder = Decoder::new(data);
         if decoder.raw("sweep", MAGIC.len())? != MAGIC {
-            return Err(DecodeError::Invalid { field: "sweep", why: "not the list of one" });
+            return Err(DecodeError::Invalid { field: "sweep", why: "not a sweep's list" });
         }
         decoder.version("sweep", SWEEP_VERSION)?;
         let number = decoder.u64("number")?;
@@ -79,7 +78,7 @@ impl Sweep {
             return Err(DecodeError::Invalid { field: "sweep", why: "without a number, or not in order" });
         }
         if decoder.raw("padding", decoder.left())?.iter().any(|byte| *byte != 0) {
-            return Err(DecodeError::Invalid { field: "sweep", why: "with something behind it" });
+            return Err(DecodeError::Invalid { field: "sweep", why: "followed by non-zero padding" });
         }
         Ok(Self { number, alive })
     }

@@ -1,7 +1,7 @@
-//! Text that people write: the one reader of their files, and how their names are compared and repeated.
+//! Text that people write: reads their files, compares their names, and quotes their input in messages.
 //!
-//! Editors, spreadsheets and mail add what nobody sees: byte order marks, other line ends, blanks at the edges, other
-//! forms of the same letter. All of that ends here. Nothing here opens a file or knows what a line means.
+//! Editors, spreadsheets and mail add invisible differences: byte order marks, line ends, surrounding blanks and
+//! Unicode forms. This module removes them. It opens no file and does not interpret lines.
 
 pub mod phrase;
 
@@ -16,19 +16,19 @@ use zeroize::Zeroizing;
 /// The byte order mark in UTF-8.
 const MARK: &[u8] = "\u{feff}".as_bytes();
 
-/// What old programs of Windows end a file with.
+/// Old Windows programs end a file with this byte.
 const CONTROL_Z: u8 = 0x1a;
 
-/// Bytes that are read without moving the buffer. Every secret is shorter, and so leaves no copy behind.
+/// Initial buffer size in bytes. Every secret is shorter, so no reallocation leaves a copy behind.
 const FIRST_ROOM: usize = 16 << 10;
 
-/// Most characters of an input that a message repeats.
+/// Most characters of an input that a message quotes.
 const EXCERPT_LIMIT: usize = 80;
 
-/// Characters that stay of a long message: its beginning says what is wrong, its end what would be right.
+/// Characters kept at the start and the end of a long message. The start names the fault, and the end the remedy.
 const MESSAGE_ENDS: (usize, usize) = (160, 320);
 
-/// Longest token, in characters, and how many beginnings of tokens are looked at in one text.
+/// Longest token, in characters, and most token prefixes examined in one text.
 const TOKEN_LIMIT: usize = 4096;
 const TOKENS_LIMIT: usize = 16;
 
@@ -45,11 +45,11 @@ pub struct Line<'a> {
     pub number: usize,
     /// The whole line without its line end.
     pub raw: &'a [u8],
-    /// The line without its blank edges.
+    /// The trimmed line.
     pub bytes: &'a [u8],
 }
 
-/// Why a file is no text. The caller names the file.
+/// Why a file cannot be read as text. The caller names the file.
 #[derive(Debug, thiserror::Error)]
 pub enum TextError {
     /// The source failed.
@@ -59,16 +59,15 @@ pub enum TextError {
     #[error("it is longer than {}: is it the right file?", rough(*.0))]
     TooLong(u64),
     /// This line has a NUL.
-    #[error("line {0} has a NUL byte, so this is no plain text: save it as text in UTF-8")]
+    #[error("line {0} has a NUL byte, so this is not plain text: save it as text in UTF-8")]
     Nul(usize),
-    /// This line is neither UTF-8 nor whole UTF-16.
+    /// This line is neither valid UTF-8 nor valid UTF-16.
     #[error("line {0} is not UTF-8: save the file as UTF-8")]
     Encoding(usize),
 }
 
 impl Text {
-    /// Reads a source of at most `limit` bytes. UTF-16 is known by its byte order mark. Other bytes that are no UTF-8
-    /// are kept, as a path may have them.
+    /// Reads at most `limit` bytes. A byte order mark selects UTF-16. Invalid UTF-8 is kept, as paths may contain it.
     pub fn read(source: impl Read, limit: u64) -> Result<Self, TextError> {
         let mut bytes = Zeroizing::new(Vec::with_capacity(FIRST_ROOM));
         if source.take(limit.saturating_add(1)).read_to_end(&mut bytes)? as u64 > limit {
@@ -95,7 +94,7 @@ impl Text {
         str::from_utf8(&self.0).map_err(|error| TextError::Encoding(line_after(&self.0[..error.valid_up_to()])))
     }
 
-    /// The whole text, with U+FFFD for what is no UTF-8. This suits a text whose checksum guards all that counts.
+    /// The whole text, with U+FFFD for invalid UTF-8. Use it where a checksum protects the part that matters.
     #[must_use]
     pub fn lossy(&self) -> Zeroizing<String> {
         Zeroizing::new(String::from_utf8_lossy(&self.0).into_owned())
@@ -120,7 +119,7 @@ impl fmt::Debug for Text {
 }
 
 impl<'a> Line<'a> {
-    /// The line without its blank edges, if it is UTF-8.
+    /// The trimmed line, if it is UTF-8.
     pub fn as_str(&self) -> Result<&'a str, TextError> {
         str::from_utf8(self.bytes).map_err(|_| TextError::Encoding(self.number))
     }
@@ -136,7 +135,7 @@ fn from_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<Zeroizing<Vec<u8
     if odd.is_empty() { Ok(text) } else { Err(TextError::Encoding(line_after(&text))) }
 }
 
-/// Makes each line end `\n`, and drops marks at the beginning of any line: files are joined with theirs.
+/// Converts line ends to `\n`. Drops byte order marks at the start of any line, as concatenated files have them.
 fn unify(bytes: &mut Vec<u8>) {
     bytes.pop_if(|last| *last == CONTROL_Z);
     let (mut from, mut to) = (0, 0);
@@ -152,24 +151,24 @@ fn unify(bytes: &mut Vec<u8>) {
     bytes.truncate(to);
 }
 
-/// The number of the line that goes on behind these bytes.
+/// The line number at the end of these bytes.
 fn line_after(bytes: &[u8]) -> usize {
     1 + bytes.iter().filter(|byte| **byte == b'\n').count()
 }
 
-/// Soft hyphens, spaces without width, marks of direction and of byte order.
+/// Soft hyphens, zero-width spaces, direction marks and byte order marks.
 fn is_invisible(letter: char) -> bool {
     matches!(letter, '\u{ad}' | '\u{feff}')
         || matches!(letter, '\u{200b}'..='\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2060}'..='\u{2069}')
 }
 
-/// Whether a character shows nothing: any white space, or one without width.
+/// Whether a character is white space or has zero width.
 #[must_use]
 pub fn is_blank(letter: char) -> bool {
     letter.is_whitespace() || is_invisible(letter)
 }
 
-/// A text without its blank edges.
+/// Strips leading and trailing blanks.
 #[must_use]
 pub fn trimmed(text: &str) -> &str {
     text.trim_matches(is_blank)
@@ -188,7 +187,7 @@ pub fn unquoted(text: &str) -> &str {
     QUOTES.iter().find_map(|kind| text.strip_prefix(*kind)?.strip_suffix(*kind)).unwrap_or(text)
 }
 
-/// A single value without blank edges and quotes: a file of environment variables hands both on.
+/// Strips the blanks and quotes around a value. Environment files pass both through.
 #[must_use]
 pub fn bare(text: &str) -> &str {
     trimmed(unquoted(trimmed(text)))
@@ -200,27 +199,27 @@ pub fn composed(text: &str) -> Cow<'_, str> {
     if unicode_normalization::is_nfc(text) { text.into() } else { text.nfc().collect() }
 }
 
-/// A text in the normal form D, as macOS has its file names: `ü` is `u` and two dots.
+/// A text in the normal form D, as in macOS file names: `ü` is `u` and two dots.
 #[must_use]
 pub fn decomposed(text: &str) -> String {
     text.nfd().collect()
 }
 
-/// What all spellings of a name have in common: see [`same_name`].
+/// The canonical form of a name: see [`same_name`].
 #[must_use]
 pub fn folded(name: &str) -> String {
-    // The way through capitals joins `ß` with `ss`, and the two small sigmas.
+    // Going through upper case unifies `ß` with `ss`, and the two lower-case sigmas.
     let small = trimmed(name).nfd().flat_map(char::to_lowercase);
     small.flat_map(char::to_uppercase).flat_map(char::to_lowercase).nfc().collect()
 }
 
-/// Whether two names differ only in blank edges, case and Unicode's normal form.
+/// Whether two names differ only in surrounding blanks, case and Unicode normal form.
 #[must_use]
 pub fn same_name(one: &str, other: &str) -> bool {
     one == other || folded(one) == folded(other)
 }
 
-/// A secret in small letters, without what typesetting adds: ligatures, wide letters and invisible characters.
+/// A secret in lower case, without ligatures, wide letters and invisible characters.
 #[must_use]
 pub fn plain(text: &str) -> Zeroizing<String> {
     let mut plain = Zeroizing::new(String::with_capacity(text.len()));
@@ -228,7 +227,7 @@ pub fn plain(text: &str) -> Zeroizing<String> {
     plain
 }
 
-/// A path with `home` in place of a first part `~`, `$HOME` or `${HOME}`: no shell does that for a file.
+/// Expands a leading `~`, `$HOME` or `${HOME}` to `home`. No shell does that for paths inside a file.
 #[must_use]
 pub fn in_home(path: &Path, home: Option<&Path>) -> PathBuf {
     let below = ["~", "$HOME", "${HOME}"].iter().find_map(|word| path.strip_prefix(word).ok());
@@ -238,9 +237,9 @@ pub fn in_home(path: &Path, home: Option<&Path>) -> PathBuf {
     }
 }
 
-/// The different tokens in a pasted text that begin with `prefix` and that `is_whole` accepts, in small letters.
+/// The distinct tokens in a pasted text that begin with `prefix` and that `is_whole` accepts, in lower case.
 ///
-/// Mail breaks a token into lines, quotes them, and has words around it. Only the checksum tells where it ends.
+/// Mail wraps and quotes a token, and surrounds it with words. Only the checksum tells where it ends.
 pub fn tokens(text: &str, prefix: &str, is_whole: impl Fn(&str) -> bool) -> Vec<Zeroizing<String>> {
     let (text, mut found) = (plain(text), Vec::new());
     for (begin, _) in text.match_indices(prefix).take(TOKENS_LIMIT) {
@@ -261,7 +260,7 @@ pub fn tokens(text: &str, prefix: &str, is_whole: impl Fn(&str) -> bool) -> Vec<
     found
 }
 
-/// A number of bytes to look at, rounded: `17 B`, `1.5 KiB`, `256 MiB`.
+/// Rounds a size for messages: `17 B`, `1.5 KiB`, `256 MiB`.
 #[must_use]
 pub fn rough(bytes: u64) -> String {
     const UNITS: [&str; 6] = ["KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
@@ -279,7 +278,7 @@ pub fn rough(bytes: u64) -> String {
     format!("{} {}", text.strip_suffix(".0").unwrap_or(&text), UNITS[unit])
 }
 
-/// The beginning of an input, for a message that repeats it. Control and invisible characters are escaped.
+/// The beginning of an input, for quoting in a message. Control and invisible characters are escaped.
 #[must_use]
 pub fn excerpt(text: &str) -> String {
     let mut shown = escaped(text);
@@ -307,7 +306,7 @@ pub fn complaint(text: &str, offset: Option<usize>, message: &str) -> String {
     let advice = if line.contains(['“', '”', '„', '‘', '’']) {
         ". This line has curly quotes: write straight ones (\")"
     } else if line.contains(|letter: char| is_blank(letter) && !letter.is_ascii()) {
-        ". This line has a blank that is no plain space: type the line anew"
+        ". This line has a blank that is not a plain space: retype the line"
     } else {
         ""
     };

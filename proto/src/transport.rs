@@ -1,18 +1,17 @@
 //! One QUIC endpoint per process: calls and datagrams between peers that are known by their Ed25519 keys.
 //!
-//! The layers, from the outside in: [`Endpoint`] is what a process holds; its pool (`pool`) keeps at most one used
-//! connection per peer and dials (`dial`) when there is none; a connection that passed the Hello (`hello`) is a link
-//! (`link`), over which either side calls the other, one stream per request (`frame`).
+//! A process holds an [`Endpoint`]. Its `pool` picks one connection per peer, and `dial` makes one when there is none.
+//! A connection that has passed the `hello` is a `link`. Either side may `call` over it: each `exchange` takes one
+//! stream, and the other side answers in `serve`.
 //!
-//! A peer behind a router is reached by a `detour`: a go-between (`between`) has it open its router, and as the last
-//! resort passes the packets on (`relay`). Such packets and knocks are told from QUIC's own below it (`switch`).
+//! A peer behind a router needs a detour. A go-between (`between`) has it punch a hole, and as a last resort forwards
+//! the packets (`relay`). The `switch` below QUIC separates such packets and knocks from QUIC's own.
 //!
-//! It moves messages and judges nobody: who may speak is decided by the [`Gate`], what is answered by the [`Service`].
-//! It never holds what outside input can make unbounded: every queue, buffer and wait has a limit, in [`Limits`] or as a
-//! constant in `limits`.
+//! The transport only moves messages: the [`Gate`] admits peers, and the [`Service`] answers them. Every queue, buffer
+//! and wait has a limit, in [`Limits`] or as a constant in `limits`.
 //!
-//! A request whose connection broke is sent once more over another, so every request means the same when it is served
-//! twice. What was answered, even with an error, is never sent again here.
+//! A request whose connection breaks is retried over another, so every request must be idempotent. The transport never
+//! retries a request that was answered, even with an error.
 
 mod accept;
 mod allowance;
@@ -70,48 +69,47 @@ pub use tls::provider;
 /// Largest datagram that always fits into one packet, in bytes.
 pub const DATAGRAM_LIMIT: usize = 1162;
 
-/// Whom to call, and where it may be found.
+/// A peer to call, and its addresses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Peer {
     /// The key that the other side has to prove.
     pub key: PublicKey,
-    /// Where to try; all are tried, each a little after the one before. May be empty: then only a connection that the
-    /// peer itself has made is used.
+    /// All are tried, with staggered starts. If there are none, only an existing connection is used.
     pub addresses: Vec<SocketAddr>,
 }
 
-/// The ways to a peer beside its addresses.
+/// Other ways to reach a peer than its known addresses.
 #[derive(Clone, Debug, Default)]
 pub struct Directions {
-    /// Its newest addresses, for a try at a better way than a relay.
+    /// Its newest addresses, for trying to replace a relayed connection with a direct one.
     pub addresses: Vec<SocketAddr>,
-    /// Names with their ports, looked up at each try.
+    /// Host names and ports, resolved at each attempt.
     pub names: Vec<(String, u16)>,
     /// It cannot simply be dialled: its go-betweens are asked at once.
     pub is_hidden: bool,
-    /// It is believed to run.
+    /// It is believed to be up.
     pub is_up: bool,
     /// Members that are likely to have a connection to it, the best first.
     pub go_betweens: Vec<Peer>,
 }
 
-/// What the gate found the other side to be.
+/// A peer's role, as the gate determined it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Role {
     /// A member of the cluster.
     Node(MemberCert),
     /// A device of an admitted vault.
     Device(DeviceCert),
-    /// Someone who has shown nothing. Its requests have no payload and short messages.
+    /// A peer without a certificate. It may send only short messages without a payload.
     Stranger,
 }
 
-/// Who is at the other end of a connection.
+/// The other end of a connection.
 #[derive(Clone, Debug)]
 pub struct Caller {
     /// The key that it proved in the handshake.
     pub key: PublicKey,
-    /// What the gate made of its Hello.
+    /// The role that the gate gave it.
     pub role: Role,
     /// Where its packets come from.
     pub address: SocketAddr,
@@ -125,17 +123,17 @@ impl Caller {
     }
 }
 
-/// Who may speak: what this process says of itself, and its judgement of the other side, on both ends of each connection.
+/// Admission control: supplies this process's Hello and checks the peer's, at both ends of each connection.
 ///
 /// The methods are called on the tasks that move packets: they must be quick and must not block.
 pub trait Gate: Send + Sync + 'static {
-    /// What this process says of itself. Versions and software are filled in by the transport.
+    /// This process's Hello. The transport fills in the versions and the software.
     fn hello(&self) -> wire::Hello;
 
-    /// Judges the other side, which proved `key` in the handshake. An error is told to it, and the connection closed.
+    /// Checks a peer that proved `key` in the handshake. An error is sent to the peer and closes the connection.
     fn admit(&self, key: PublicKey, hello: &wire::Hello) -> Result<Role, wire::Error>;
 
-    /// Asked before every request and datagram is served: still good? (revocation, eviction)
+    /// Checks before every request and datagram that the caller has not been revoked or evicted.
     fn still_admitted(&self, caller: &Caller) -> Result<(), wire::Error> {
         let _ = caller;
         Ok(())
@@ -147,7 +145,7 @@ pub trait Gate: Send + Sync + 'static {
 pub struct Answer {
     /// The reply.
     pub reply: wire::reply::Kind,
-    /// The payload, in pieces that are sent one after the other without being copied together.
+    /// The payload, in pieces that are sent in order without copying.
     pub payload: Vec<Bytes>,
 }
 
@@ -159,7 +157,7 @@ impl Answer {
     }
 }
 
-/// What this process does for others.
+/// Handles the requests and datagrams of peers.
 pub trait Service: Send + Sync + 'static {
     /// Serves one request. The future is run to its end even if the caller has gone, and dropped only after
     /// [`Limits::service_timeout`]. A panic is answered with INTERNAL.
@@ -173,8 +171,8 @@ pub trait Service: Send + Sync + 'static {
     /// Takes one datagram. Must be quick and must not block.
     fn datagram(&self, caller: &Caller, data: Bytes);
 
-    /// About how many bytes of payload the answer to `request` will have. So much of [`Limits::answer_budget`] is set
-    /// aside from before the call until the answer is sent; more than the budget means all of it.
+    /// Estimates the payload bytes of the answer to `request`. They are reserved in [`Limits::answer_budget`] from
+    /// before the call until the answer is sent. An estimate above the budget reserves all of it.
     fn answer_bytes(&self, request: &wire::request::Kind) -> usize {
         let _ = request;
         0

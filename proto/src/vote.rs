@@ -1,8 +1,8 @@
-//! Votes that a node is lost: what its witnesses say together where no operator says it.
+//! Votes by which a node's witnesses declare it lost without an operator.
 //!
-//! Each node has up to 15 witnesses among the others, the same for everyone who knows the same members. When more than half of them say
-//! that it has been away for long, it is off the ring, and no witness any more; its next record makes the votes void. Who may vote when
-//! is the nodes' business (`potluck_node::membership::absence`). Layout: FORMAT.md, "Votes".
+//! Each node has up to 15 witnesses, which follow from the set of members. When more than half report a long absence,
+//! the node leaves the ring and stops being a witness. Its next record voids the votes. The node crate decides when to
+//! vote. Layout: FORMAT.md, "Votes".
 
 use bytes::Bytes;
 
@@ -17,7 +17,7 @@ pub const VOTE_VERSION: u16 = 1;
 /// Most witnesses of a node.
 pub const WITNESSES: usize = 15;
 
-/// One witness' word that a node is lost.
+/// One witness's vote that a node is lost.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Vote {
     cluster: ClusterId,
@@ -28,7 +28,7 @@ pub struct Vote {
 }
 
 impl Vote {
-    /// `by` says that the node is lost as it was when it made its record of this generation.
+    /// `by` votes that the node `about` is lost, as of its record with this generation.
     #[must_use]
     pub fn cast(cluster: ClusterId, about: NodeId, generation: u64, by: &SecretKey, issued_ms: u64) -> Self {
         let witness = NodeId::from(by.public());
@@ -63,7 +63,7 @@ impl Vote {
         self.cluster
     }
 
-    /// Whom it is about.
+    /// The node that it is about.
     #[must_use]
     pub fn about(&self) -> NodeId {
         self.about
@@ -75,7 +75,7 @@ impl Vote {
         self.generation
     }
 
-    /// Who says it.
+    /// The voter.
     #[must_use]
     pub fn by(&self) -> NodeId {
         self.by
@@ -87,14 +87,14 @@ impl Vote {
         &self.bytes
     }
 
-    /// The order in which of two votes of a witness about a node the greater holds.
+    /// Among a witness's votes about a node, the greater rank wins.
     pub(crate) fn rank(&self) -> (u64, &[u8]) {
         (self.generation, &self.bytes)
     }
 }
 
-/// The witnesses of a node among these others: those that a hash of both puts first (rendezvous hashing, Thaler and Ravishankar,
-/// 1998), so that a member who comes or goes changes one at the most, whatever it offers.
+/// Picks a node's witnesses from `others` by rendezvous hashing (Thaler and Ravishankar, 1998). A member that joins or
+/// leaves changes at most one witness, whatever its capacity.
 #[must_use]
 pub fn witnesses(about: &NodeId, others: impl IntoIterator<Item = NodeId>) -> Vec<NodeId> {
     let place = |node: &NodeId| {

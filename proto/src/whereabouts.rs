@@ -1,7 +1,7 @@
-//! How a node is reached, in its own signed words, and which members are its go-betweens.
+//! A node's signed statement of how it can be reached.
 //!
-//! This is an entry of the member table beside the node's record, as released nodes refuse records with anything new in
-//! them. Nothing here changes the ring. Layout: FORMAT.md, "Whereabouts".
+//! It is a separate entry in the member table, because released nodes refuse records with new fields. It does not
+//! affect the ring. Layout: FORMAT.md, "Whereabouts".
 
 use std::net::IpAddr;
 
@@ -22,26 +22,26 @@ pub const NAMES_LIMIT: usize = 2;
 /// Longest name, in bytes (RFC 1035).
 const NAME_LIMIT: usize = 255;
 
-/// Go-betweens to which a node keeps a connection. A caller tries one more, as it may see others up than the node does.
+/// Go-betweens that a node stays connected to. A caller tries one more, as the two may disagree on which are up.
 pub const GO_BETWEENS: usize = 3;
 
-/// What a node says of the way to it.
+/// How a node says that it can be reached.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Whereabouts {
-    /// What it has found out.
+    /// The way that it has detected.
     pub way: Way,
     /// It relays packets for others.
     pub relays: bool,
-    /// Names that lead to it, each with its port.
+    /// Its host names, each with a port.
     pub names: Vec<(String, u16)>,
 }
 
 /// The same with its exact bytes and a checked signature.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SignedWhereabouts {
-    /// What is said.
+    /// The contents.
     pub said: Whereabouts,
-    /// Grows with each that the node makes; the highest one holds.
+    /// Grows with each entry that the node makes. The highest wins.
     pub number: u64,
     pub(crate) cluster: ClusterId,
     pub(crate) node: NodeId,
@@ -61,7 +61,7 @@ impl Whereabouts {
 }
 
 impl SignedWhereabouts {
-    /// Reads them and checks the node's signature. What a later version adds at the end is passed on unread.
+    /// Decodes an entry and checks the node's signature. Fields that a later version appends are passed on unread.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         const LIMIT: usize = 1024;
         if bytes.len() > LIMIT {
@@ -86,7 +86,7 @@ impl SignedWhereabouts {
         })
     }
 
-    /// The order in which of two entries of a node the greater holds.
+    /// A node's entry with the greater rank wins.
     pub(crate) fn rank(&self) -> (u64, &[u8]) {
         (self.number, &self.bytes)
     }
@@ -112,20 +112,20 @@ impl Way {
     }
 }
 
-/// Whether an address may be reached from anywhere: it is not one of a home's or a machine's own.
+/// Whether an address is globally routable, rather than local to a network or machine.
 #[must_use]
 pub fn is_global(ip: IpAddr) -> bool {
     match ip.to_canonical() {
         IpAddr::V4(ip) => {
             let [first, second, ..] = ip.octets();
-            // The third: what providers give to many homes at once (RFC 6598).
+            // The last range is carrier-grade NAT (RFC 6598).
             !(ip.is_private() || ip.is_loopback() || ip.is_link_local() || (first == 100 && second & 0xc0 == 64))
         }
         IpAddr::V6(ip) => !(ip.is_loopback() || ip.is_unique_local() || ip.is_unicast_link_local()),
     }
 }
 
-/// Whether it may be reached also from where there is no IPv6.
+/// Whether an address is globally routable without IPv6.
 #[must_use]
 pub fn is_global_ipv4(ip: IpAddr) -> bool {
     ip.is_ipv4() && is_global(ip)

@@ -1,4 +1,4 @@
-//! The wire schema: messages written from `wire/potluck.proto`, and the limits that bound them.
+//! The wire schema: messages generated from `wire/potluck.proto`, and their limits.
 //!
 //! It knows shapes, not meanings: ids and signed things are bytes here, and are decoded where they are used.
 
@@ -38,7 +38,7 @@ pub fn id<T: From<crate::encoding::RawId>>(field: &'static str, bytes: &[u8]) ->
 }
 
 impl Error {
-    /// An error of `code` with a sentence for people.
+    /// An error with a code and a human-readable message.
     pub fn new(code: Code, message: impl Into<String>) -> Self {
         Self { code: code.into(), message: message.into() }
     }
@@ -69,7 +69,7 @@ mod tests {
             Holding { live: vec![1, 7], trash: vec![3], condemned: false, home: true, complete: true, needed: 4 };
         let known = holding.encode_to_vec();
         assert_eq!(Holding::decode(&known[..]).as_ref(), Ok(&holding));
-        // From a newer program: a number, a string, and eight and four bytes under numbers that are not in use here.
+        // Unknown fields from a newer program: a varint, a string, a fixed64 and a fixed32.
         for unknown in [
             &[0xa0, 0x06, 0x05][..],
             &[0xa2, 0x06, 0x02, b'h', b'i'],
@@ -80,7 +80,7 @@ mod tests {
                 assert_eq!(Holding::decode(&newer[..]).as_ref(), Ok(&holding));
             }
         }
-        // From an older one: what is missing has its neutral value.
+        // Fields that an older program omits get their default values.
         assert_eq!(Holding::decode(&[][..]), Ok(Holding::default()));
         assert!(CheckShard::decode(&[0x0a, 0x20, 1][..]).is_err(), "cut short");
     }

@@ -1,8 +1,8 @@
 //! The inner loops: sums of products of shards in GF(2^8), by the best instructions that the processor has.
 //!
-//! A [`Level`] is a set of instructions, found at run time; there is one only where this processor has them. All levels
-//! give the same bytes. This file knows neither encoding nor rebuilding, and holds no `unsafe`: that is in one file for each
-//! set of instructions.
+//! A [`Level`] is an instruction set detected at run time, and exists only if this processor has it. All levels produce
+//! the same bytes. This file knows neither encoding nor rebuilding. All `unsafe` code is in one file per instruction
+//! set.
 
 mod factors;
 mod fused;
@@ -24,7 +24,7 @@ use std::sync::OnceLock;
 
 use portable::Terms;
 
-/// Instructions that products are made with. Whoever codes gets the best of this machine; tests and benchmarks choose.
+/// An instruction set for the products. Codecs use this machine's best; tests and benchmarks may choose.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Level(Kernel);
 
@@ -44,14 +44,14 @@ enum Kernel {
 }
 
 impl Level {
-    /// The best one of this machine.
+    /// The best level on this machine.
     #[must_use]
     pub fn best() -> Level {
         static BEST: OnceLock<Level> = OnceLock::new();
         *BEST.get_or_init(|| Level::all().first().copied().unwrap_or(Level(Kernel::Portable)))
     }
 
-    /// Every one that this machine has, the best first; the last needs no special instructions.
+    /// All levels on this machine, the best first. The last needs no special instructions.
     #[must_use]
     pub fn all() -> Vec<Level> {
         #[cfg(target_arch = "x86_64")]
@@ -116,13 +116,12 @@ impl fmt::Debug for Level {
     }
 }
 
-/// Which multiples of which inputs make each output, arranged for a level's loop.
+/// The coefficient matrix from inputs to outputs, arranged for a level's loop.
 pub(super) struct Rows {
     level: Level,
     /// The coefficients, row by row.
     rows: Vec<Vec<u8>>,
-    /// For loops with vectors: the rows in groups, and in each group the coefficients of the first input, then of the
-    /// second, and so on.
+    /// For the vector loops: the rows in groups, each with its coefficients ordered by input.
     groups: Vec<Group>,
     /// For the portable loop.
     terms: Vec<Terms>,
@@ -142,7 +141,7 @@ impl Rows {
             let terms = rows.iter().map(|row| portable::terms(row)).collect();
             return Rows { level, rows, groups: Vec::new(), terms };
         }
-        // Of nearly equal sizes: a loop for one output alone reads its inputs for little.
+        // Groups have nearly equal sizes, because a pass over all inputs for a single output is wasteful.
         let count = rows.len().div_ceil(level.outputs()).max(1);
         let (mut rest, mut groups) = (&rows[..], Vec::with_capacity(count));
         for left in (1..=count).rev() {
@@ -155,8 +154,7 @@ impl Rows {
         Rows { level, rows, groups, terms: Vec::new() }
     }
 
-    /// `outputs[r] = sum over c of rows[r][c] * inputs[c]`. All inputs and outputs have equal length, whatever it is and
-    /// wherever they are.
+    /// `outputs[r] = sum over c of rows[r][c] * inputs[c]`. All slices have the same length, and any alignment.
     pub(super) fn combine(&self, inputs: &[&[u8]], outputs: &mut [&mut [u8]]) {
         if outputs.is_empty() {
             return;

@@ -1,4 +1,4 @@
-//! Which multiples of which shards give a wanted one: the rows of the code's matrix and of its inverses.
+//! The coefficients that compute a shard from others: the rows of the code's matrix and of its inverses.
 //!
 //! They come from the crate's public interface alone: it codes and reconstructs unit shards, whose bytes then are the
 //! coefficients. So the crate stays the one definition of the code.
@@ -11,7 +11,7 @@ use reed_solomon_erasure::galois_8::ReedSolomon;
 use super::kernel::{Level, Rows};
 use crate::stripe::Scheme;
 
-/// Plans kept per scheme, at most 16 KiB each. While a few nodes are away, all stripes share few patterns.
+/// Plans cached per scheme, at most 16 KiB each. While a few nodes are away, the stripes share few loss patterns.
 const PLANS_LIMIT: usize = 32;
 
 /// The coefficients of every shard of a stripe, for one choice of k shards to make it from.
@@ -27,11 +27,11 @@ impl Plan {
     }
 }
 
-/// Makes and keeps the plans of one scheme.
+/// Computes and caches the plans of one scheme.
 pub(super) struct Planner {
     scheme: Scheme,
     level: Level,
-    /// The crate's code, which has no form for m = 0.
+    /// The crate's code; `None` for m = 0, which the crate does not support.
     code: Option<ReedSolomon>,
     parity: Rows,
     /// Keyed by the bits of the chosen indices.
@@ -51,12 +51,12 @@ impl Planner {
         Planner { scheme, level, code, parity, plans: Mutex::new(BTreeMap::new()) }
     }
 
-    /// What makes each parity shard from the data shards.
+    /// The rows that compute the parity shards from the data shards.
     pub(super) fn parity_rows(&self) -> &Rows {
         &self.parity
     }
 
-    /// What makes the shards `wanted` from those `chosen`: k different indices below n, rising.
+    /// The rows that compute the `wanted` shards from the `chosen` ones: k distinct indices below n, ascending.
     pub(super) fn rows(&self, chosen: &[usize], wanted: &[usize]) -> Rows {
         let plan = self.plan(chosen);
         Rows::new(self.level, wanted.iter().map(|&index| plan.row(index)))

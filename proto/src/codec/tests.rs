@@ -121,7 +121,7 @@ proptest! {
 fn the_widest_measured_scheme_loses_all_that_it_may() -> Result<(), Box<dyn std::error::Error>> {
     let codec = codec(29, 51)?;
     let shards = encoded(&codec, &noise(29 * 100, 1), 100)?;
-    // Parity alone, more patterns than plans are kept, and the first of them once more.
+    // Parity alone, more patterns than the cache holds, and then the first pattern again.
     for first in (29..51).chain(0..29).chain([29]) {
         let present: Vec<usize> = (first..first + 29).collect();
         let wanted: Vec<usize> = (0..80).filter(|index| !present.contains(index)).collect();

@@ -15,19 +15,19 @@ const NAME_LIMIT: usize = 255;
 /// A machine and a port: `192.0.2.7`, `[2001:db8::7]:4701`, `nas.example.org:4701`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Address {
-    /// It was given in numbers.
+    /// An IP address.
     Numeric(SocketAddr),
-    /// It has to be looked up.
+    /// A host name, which must be resolved.
     Named(String, u16),
 }
 
 impl Address {
-    /// Reads an address, which has `port` unless it names another.
+    /// Parses an address. `port` is the default port.
     pub fn read(text: &str, port: u16) -> Result<Self, HumanError> {
         parsed(text, |text| address(text, port))
     }
 
-    /// Reads an address that needs no looking up: one in numbers, or `localhost`.
+    /// Parses an address that needs no lookup: an IP address, or `localhost`.
     pub fn numeric(text: &str, port: u16) -> Result<SocketAddr, HumanError> {
         parsed(text, |text| match address(text, port)? {
             Self::Numeric(address) => Ok(address),
@@ -71,7 +71,7 @@ fn address(text: &str, usual: u16) -> Result<Address, Fault> {
         return Ok(Address::Numeric(address));
     }
     let (host, port) = text.rsplit_once(':').map_or((text, None), |(host, port)| (trimmed(host), Some(trimmed(port))));
-    // `2001:db8::7:4701` is an address in itself, but hardly the one that is meant.
+    // `2001:db8::7:4701` is a valid address, but probably not the intended one.
     if host.parse::<Ipv6Addr>().is_ok() && port.is_some_and(|port| port.len() >= 4 && port.parse::<u16>().is_ok()) {
         return Err(Fault::Brackets(usual));
     }
@@ -83,7 +83,7 @@ fn address(text: &str, usual: u16) -> Result<Address, Fault> {
         return Err(Fault::OnlyPort(port));
     }
     let port = port.map_or(Ok(usual), str::parse).map_err(|_| Fault::Port(usual));
-    // A resolver would take `192.168.7` for 192.168.0.7, and `010` for 8: a name has a letter.
+    // A name needs a letter: a resolver would read `192.168.7` as 192.168.0.7, and `010` as 8.
     let is_name = host.len() <= NAME_LIMIT
         && host.contains(char::is_alphabetic)
         && host.chars().all(|letter| letter.is_alphanumeric() || "-_.".contains(letter));

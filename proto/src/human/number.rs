@@ -5,7 +5,7 @@ use std::str::FromStr;
 use super::{Fault, HumanError, parsed};
 use crate::text::trimmed;
 
-/// Most digits behind the point that count: enough to name each byte of a PB.
+/// Most decimal places that count: enough to express each byte of a PB.
 const FRACTION_DIGITS: usize = 15;
 
 /// A number, exactly as it was written.
@@ -13,12 +13,12 @@ const FRACTION_DIGITS: usize = 15;
 pub(super) struct Number {
     whole: u64,
     fraction: u64,
-    /// Ten to the power of the digits behind the point.
+    /// Ten to the power of the number of decimal places.
     scale: u64,
 }
 
 impl Number {
-    /// The number that a text begins with, and the rest without blank edges.
+    /// Splits a text into its leading number and the trimmed rest.
     pub(super) fn split(text: &str) -> Result<(Self, &str), Fault> {
         let text = text.strip_prefix('+').unwrap_or(text);
         let rest = text.trim_start_matches(|letter: char| letter.is_ascii_digit() || ".,".contains(letter));
@@ -40,7 +40,7 @@ impl Number {
         self.scale > 1
     }
 
-    /// Whether half of the world reads it as a thousand times more: `1.500`, `1,500`.
+    /// Whether the separator could be a thousands separator: `1.500`, `1,500`.
     pub(super) fn may_be_thousands(self) -> bool {
         self.scale == 1000 && (1..1000).contains(&self.whole)
     }
@@ -72,12 +72,12 @@ pub fn decimal(text: &str) -> Result<f64, HumanError> {
 
 /// A percentage from 0 to 100.
 ///
-/// Written as `30%`, `99,9 %` or `30`. A fraction up to 1 needs its sign: `0.8` may mean 80 %.
+/// Written as `30%`, `99,9 %` or `30`. A fraction up to 1 needs the percent sign, because `0.8` may mean 80 %.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Percent(pub f64);
 
 impl Percent {
-    /// The same as a part of 1.
+    /// The value as a fraction of 1.
     #[must_use]
     pub fn part(self) -> f64 {
         self.0 / 100.0

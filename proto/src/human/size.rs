@@ -1,4 +1,4 @@
-//! Numbers of bytes, and of bytes a second. A unit is never guessed.
+//! Sizes in bytes, and speeds in bytes per second. A unit is never guessed.
 
 use std::{fmt, str::FromStr};
 
@@ -35,7 +35,7 @@ const SIZES: [(&str, &str, u64); 11] = [
 /// Nobody means thousands of this unit or a larger one: `1.819TiB` is a fraction.
 const TERA: u64 = 1_000_000_000_000;
 
-/// The least number that is bytes without a unit. With a smaller one people think of megabytes or gigabytes.
+/// Smallest number that means bytes without a unit. With smaller ones people mean megabytes or gigabytes.
 const BARE_LEAST: u64 = 10_000;
 
 /// The same for space on disks.
@@ -47,7 +47,7 @@ impl ByteSize {
         parsed(text, |text| size(text, BARE_SPACE_LEAST))
     }
 
-    /// Reads bytes a second: `2MB`, `2MB/s`, or as lines are sold, `16Mbit/s` and `16Mbps`.
+    /// Parses bytes per second: `2MB`, `2MB/s`, or in bits, `16Mbit/s` and `16Mbps`.
     pub fn speed(text: &str) -> Result<Self, HumanError> {
         parsed(text, |text| {
             let each_second = without(text, &["/s", "/ s", "/sec", "/second", "per second"]).map(trimmed);
@@ -99,7 +99,7 @@ fn factor(unit: &str) -> Option<u64> {
     found.map(|(.., factor)| *factor)
 }
 
-/// A text without one of these endings, in any case.
+/// Strips one of these suffixes, ignoring case.
 fn without<'a>(text: &'a str, endings: &[&str]) -> Option<&'a str> {
     endings.iter().find_map(|ending| {
         let (rest, end) = text.split_at_checked(text.len().checked_sub(ending.len())?)?;

@@ -1,4 +1,4 @@
-//! Spans of time, by the clock and by the calendar. A number without a unit is never one.
+//! Durations and calendar spans. Both always need a unit.
 
 use std::{fmt, str::FromStr, time::Duration};
 
@@ -16,7 +16,7 @@ use crate::text::trimmed;
 #[serde(try_from = "String", into = "String")]
 pub struct Span(pub Duration);
 
-/// A span by the calendar, written like a [`Span`] with the units `y`, `m` (months, as restic has it), `w`, `d`, `h`.
+/// A calendar span, written like a [`Span`] with the units `y`, `m` (months, as in restic), `w`, `d`, `h`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CalendarSpan {
     /// Months, twelve for each year.
@@ -27,7 +27,7 @@ pub struct CalendarSpan {
     pub hours: u32,
 }
 
-/// A unit's length. The order is that of the lengths.
+/// A unit, ordered by length.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Unit {
     Millis(u64),
@@ -41,7 +41,7 @@ const DAY: u64 = 24 * HOUR;
 /// Units that are printed, in milliseconds, largest first.
 const SPANS: [(&str, u64); 5] = [("d", DAY), ("h", HOUR), ("m", MINUTE), ("s", 1_000), ("ms", 1)];
 
-/// The unit of a name, where a lone `m` stands for `m`.
+/// Looks up a unit by name. The parameter `m` is the meaning of a lone "m".
 fn unit(name: &str, m: Unit) -> Result<Unit, Fault> {
     Ok(match name.to_ascii_lowercase().as_str() {
         "y" | "yr" | "yrs" | "year" | "years" => Unit::Months(12),

@@ -1,4 +1,4 @@
-//! What people write, with the value that they mean or the reason why nobody can tell.
+//! Typical inputs, each with its value or the reason for refusing it.
 
 use std::time::Duration;
 

@@ -25,8 +25,8 @@ impl MemberTable {
         Some(Peer { key: (*node).into(), addresses: self.record(node)?.addresses.clone() })
     }
 
-    /// The members through which a node is asked for, the best first: anybody can dial them. Those that are up come
-    /// first, then those with IPv4, then those that relay. Each node has an order of its own, which shares the work.
+    /// The publicly reachable members that can introduce callers to `node`. Those that are up come first, then those
+    /// with IPv4, then those that relay. Each node has its own order, which spreads the load.
     #[must_use]
     pub fn go_betweens(&self, node: &NodeId, is_up: impl Fn(&NodeId) -> bool) -> Vec<NodeId> {
         let open = self.members().map(SignedRecord::node).filter(|other| self.way(other).is_open());

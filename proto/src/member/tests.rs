@@ -1,4 +1,4 @@
-//! The table merges in any order to the same, and never takes what is not genuine.
+//! Merging gives the same table in any order, and accepts only genuine entries.
 
 use super::*;
 use proptest::prelude::{any, prop_assert_eq, proptest};
@@ -58,14 +58,14 @@ fn most_witnesses_together_call_a_node_lost_until_it_is_back() {
     let vote = |by: u8| Vote::cast(cluster().public().into(), id(2), 5, &node(by), 0);
     let mut table = empty();
     (2..8).for_each(|number| _ = table.add_record(record(number, 5)));
-    // Of its five witnesses two are too few, and a stranger is none.
+    // Two of its five witnesses are too few, and a stranger is not a witness.
     assert!(
         table.add_vote(vote(3)) && table.add_vote(vote(4)) && !table.add_vote(vote(4)) && !table.add_vote(vote(50))
     );
     assert_eq!(table.standing(&id(2)), Some(Standing::Member));
     assert!(table.add_vote(vote(5)));
     assert_eq!((table.standing(&id(2)), table.ring().len()), (Some(Standing::Lost), 5));
-    // A voter that is lost itself has still said what it said.
+    // A statement about another node leaves the votes in force.
     table.add_statement(Statement::issue(&cluster(), id(8), Verdict::Evicted, 0));
     assert_eq!(table.standing(&id(2)), Some(Standing::Lost));
     assert!(table.has_vote(id(2), id(3)));
@@ -75,11 +75,11 @@ fn most_witnesses_together_call_a_node_lost_until_it_is_back() {
 }
 
 #[test]
-fn who_died_long_ago_is_no_witness_any_more() {
+fn a_lost_node_stops_being_a_witness() {
     let id = |number| NodeId::from(node(number).public());
     let mut table = empty();
     (2..12).for_each(|number| _ = table.add_record(record(number, 5)));
-    // One after the other dies, and all who are there say so.
+    // The nodes die one by one, and all survivors vote.
     for dead in 2..9 {
         for by in dead + 1..12 {
             table.add_vote(Vote::cast(cluster().public().into(), id(dead), 5, &node(by), 0));
@@ -98,13 +98,13 @@ fn records_and_statements_of_another_cluster_are_refused() {
     assert!(!table.add_record(foreign));
     let id = NodeId::from(node(2).public());
     assert!(!table.add_statement(Statement::issue(&other, id, Verdict::Evicted, 0)));
-    // Signed by another node than the certificate names.
+    // The signer is not the node that the certificate names.
     let forged = (*record(2, 1)).clone().sign(&node(3));
     let table_on_wire = wire::Table { records: vec![forged.as_bytes().to_vec().into()], ..Default::default() };
     assert_eq!(table.merge(&table_on_wire), Merged { news: 0, refused: 1 });
 }
 
-/// Tables of an entry each, or a few that belong together: of which node, of which generation, of which kind.
+/// One table for each (node, generation, kind), with that entry and those that it depends on.
 fn entries(steps: &[(u8, u64, u8)]) -> Vec<wire::Table> {
     let entry = |&(number, generation, kind): &(u8, u64, u8)| {
         let mut table = wire::Table::default();
@@ -201,7 +201,7 @@ proptest! {
 }
 
 #[test]
-fn who_sends_much_that_is_not_genuine_is_not_listened_to_any_further() {
+fn a_merge_stops_after_many_forged_entries() {
     let forged = |number: u8| (*record(number, 1)).clone().sign(&node(99));
     let bytes = |record: SignedRecord| record.as_bytes().clone();
     let mut records: Vec<_> = (10..40).map(|number| bytes(forged(number))).collect();
@@ -209,7 +209,7 @@ fn who_sends_much_that_is_not_genuine_is_not_listened_to_any_further() {
     let sent = wire::Table { records, ..Default::default() };
     assert_eq!(empty().merge_within(&sent, 3 * FORGED), Merged { news: 0, refused: 3 });
     assert_eq!(empty().merge(&sent), Merged { news: 1, refused: 30 });
-    // What is only old counts for little: a member that was away for long has much of it.
+    // Outdated entries count for little, because a member that was away for long has many.
     let mut table = empty();
     (10..40).for_each(|number| _ = table.add_record(record(number, 5)));
     let mut records: Vec<_> = (10..40).map(|number| bytes(record(number, 1))).collect();

@@ -1,7 +1,7 @@
-//! Heads of guests that later ones of theirs took the place of, and that no owner's head includes yet.
+//! Superseded heads of guests that no owner's head includes yet.
 //!
-//! What a guest has added is in the vault once one of the owner's devices has taken it in. Until then a stolen guest could say that it was never
-//! there. So replicas keep what it said before, and the owner's next commit takes all of it in.
+//! A guest's snapshots are safe once an owner's device has merged them. Until then a thief with the guest's key could
+//! publish a head without them. So replicas keep the earlier heads, and the owner's next commit merges them all.
 
 use std::collections::BTreeSet;
 
@@ -21,7 +21,7 @@ impl Former {
         self.0.iter().map(|(_, head)| head)
     }
 
-    /// Follows a change of the heads that are held.
+    /// Updates the former heads after the stored heads have changed.
     pub(super) fn follow(&mut self, before: &HeadSet, held: &HeadSet, now_ms: u64) {
         let replaced = before.iter().filter(|head| head.is_guests() && !held.contains(&head.id()));
         self.0.extend(replaced.map(|head| (now_ms, head.clone())));
@@ -32,9 +32,9 @@ impl Former {
         guests.into_iter().for_each(|guest| self.thin(guest));
     }
 
-    /// Drops those that were replaced soonest after the one before: however many a thief writes, he has to wait as long
-    /// as the guest did to be rid of what it wrote. The last one stays in any case: a copy of the guest's machine may
-    /// have written it at the same instant, and whoever took its place looks for it now.
+    /// Drops the heads that were replaced soonest after their predecessors. However many heads a thief writes, pushing
+    /// out the guest's takes as long as the guest took to write them. The last head always stays: a clone of the
+    /// guest's machine may have written it concurrently, and the writer that replaced it is about to look for it.
     fn thin(&mut self, guest: DeviceId) {
         loop {
             let own = (0..self.0.len()).filter(|at| self.0[*at].1.device.device() == guest).collect::<Vec<_>>();

@@ -1,4 +1,4 @@
-//! A replica that enters a list speaks only after it has heard what it must.
+//! A replica that enters a list settles only after it has heard the required quorums.
 
 use super::*;
 use crate::cert::{DeviceCert, Rights};
@@ -73,13 +73,13 @@ fn a_replica_from_an_older_copy_hears_all_with_whom_it_may_have_agreed_alone() {
     assert!(matches!(replica.settling(node(1), &one, |_| false, 1), Settling::Missing { .. }));
     let mut both: BTreeMap<NodeId, Heard> = [2, 3].map(|number| (node(number), answer(&all, true, &[]))).into();
     assert_eq!(replica.settling(node(1), &both, |_| false, 0), Settling::Done);
-    // Where two of three have forgotten, nobody may know what they agreed on.
+    // If two of three have forgotten, a head that they acknowledged may be lost.
     both.insert(node(2), Heard { forgotten: true, ..answer(&all, false, &[list([1, 3])]) });
     assert_eq!(replica.settling(node(1), &both, |_| false, 0), Settling::Behind);
     assert!(replica.settle(&all, false) && !replica.forgotten());
 }
 
-/// One of two that took a head was set back, and the other is away.
+/// Two replicas accepted a head. One was rolled back, and the other is away.
 #[test]
 fn what_a_forgetful_replica_says_counts_for_nobody() {
     let (old, new) = (list(1..=3), list(1..=4));
@@ -116,7 +116,7 @@ fn the_past_of_unsettled_replicas_must_be_heard_too() {
 
 #[test]
 fn a_list_that_one_replica_names_holds_back_only_until_all_were_heard() {
-    // Two of fifteen may lie, so a list that two name may be made up; what a third names too cannot be.
+    // Two of fifteen may lie, so a list that two name may be invented. A list that three name is real.
     let (now, before) = (list(1..=15), list(1..=14));
     let replica = entrant(&now, &before);
     let (made_up, evicted) = (list(200..=204), list(100..=104));
@@ -132,11 +132,11 @@ fn a_list_that_one_replica_names_holds_back_only_until_all_were_heard() {
         assert!(matches!(settling(&answers, 3), Settling::Missing { heard: 0, .. }));
         assert_eq!(settling(&answers, 2), Settling::Done);
         assert_eq!(settling(&answers, 0), Settling::Done);
-        // Whoever is not in the list has no vote on what ruled before.
+        // A node outside the list has no say about past lists.
         answers.insert(node(99), answer(&now, false, std::slice::from_ref(&foreign)));
         assert_eq!(settling(&answers, 0), Settling::Done);
         answers.insert(node(3), answer(&now, false, std::slice::from_ref(&foreign)));
-        // Those that were evicted never answer. The others have settled, so they heard in time what those knew.
+        // Evicted nodes never answer. The others have settled, so they heard those nodes in time.
         assert_eq!(settling(&answers, 0), then);
     }
 }
@@ -199,7 +199,7 @@ fn heads_never_outgrow_a_message_and_none_that_is_held_is_dropped() {
     let [mut left, right] = replicas;
     assert_eq!(left.learn(right.heads().iter().cloned()), Ok(true));
     assert_eq!(left.heads().len(), 2 * right.heads().len());
-    // More than any two replicas take from writers: the newcomers are refused, the others stay.
+    // This is more than two replicas accept from writers: the new heads are refused and the old ones stay.
     let before = left.clone();
     let more: Vec<SignedHead> = (500..520).map(large).collect();
     assert_eq!(left.learn(more.clone()), Err(RefusedHead::Concurrent));
@@ -243,7 +243,7 @@ fn a_replica_that_slept_while_others_were_replaced_is_not_behind() {
     let gone = |id: &NodeId| *id == node(2) || *id == node(3);
     let answers = |settled| [1, 5, 6].map(|number| (node(number), answer(&new, settled, &[]))).into();
     assert_eq!(slept.settling(node(4), &answers(true), gone, 0), Settling::Done);
-    // Also where the power fails at that moment, and nobody's word counts yet: those that settled before have nothing past to hear.
+    // The same holds if a power failure unsettles all replicas: those that had settled have no past lists.
     assert_eq!(slept.settling(node(4), &answers(false), gone, 0), Settling::Done);
     let mut restarted = entrant(&new, &old);
     restarted.settle(&new, false);
@@ -256,7 +256,7 @@ fn a_replica_that_slept_while_others_were_replaced_is_not_behind() {
 }
 
 #[test]
-fn who_settles_on_the_answers_of_more_than_may_lie_that_are_behind_is_behind_too() {
+fn a_replica_is_behind_if_more_than_f_others_are() {
     let behind = |list: &ReplicaList| Heard { loss: 1, ..answer(list, true, &[]) };
     for (replicas, liars) in [(3, 0), (7, 1), (15, 2)] {
         let (new, old) = (list(1..=replicas), list(2..=replicas));
@@ -270,13 +270,13 @@ fn who_settles_on_the_answers_of_more_than_may_lie_that_are_behind_is_behind_too
         assert_eq!(replica.settling(node(1), &answers, |_| false, 0), Settling::Done, "{replicas}");
         answers.insert(node(2 + liars), behind(&new));
         assert_eq!(replica.settling(node(1), &answers, |_| false, 0), Settling::Behind, "{replicas}");
-        // Unless this one knows that it was accepted.
+        // Unless this replica knows that the loss was accepted.
         replica.write(accepting(1, 1)).unwrap();
         assert_eq!(replica.settling(node(1), &answers, |_| false, 0), Settling::Done, "{replicas}");
     }
 }
 
-/// A head that accepts so many losses.
+/// A head that accepts `losses` losses.
 fn accepting(counter: u64, losses: u64) -> SignedHead {
     let mut vector = head(counter).vector.clone();
     vector.set(crate::head::LOSSES, losses);
@@ -302,12 +302,12 @@ fn a_head_ends_the_loss_that_it_accepts_and_no_later_one() {
     replica.write(accepting(2, 1)).unwrap();
     assert!(!replica.behind());
     assert_eq!(lose(&mut replica), 2);
-    // The next heads take the counter along, and say nothing of the later loss.
+    // Later heads inherit the counter, and do not accept the second loss.
     replica.write(accepting(3, 1)).unwrap();
     assert_eq!(replica.loss(), 2);
     away.learn([accepting(3, 1)]).unwrap();
     assert!(!away.behind(), "it hears of it when it is back");
-    // What a version kept that does not count: whichever was accepted ends it.
+    // In a replica stored by a version that does not count losses, any accepted loss clears the flag.
     let mut older = replica.encode();
     older[2] &= !COUNTED;
     assert!(!Replica::decode(&older).unwrap().behind());
@@ -380,7 +380,7 @@ fn the_stored_form_is_as_documented() {
     assert_eq!(Replica::decode(&expected), Ok(replica));
 }
 
-/// A thief may write as often as he likes: what the guest wrote before him stays until the owner has it.
+/// However often a thief writes, the guest's earlier heads stay until the owner has merged them.
 #[test]
 fn what_a_guest_said_is_kept_until_an_owners_head_includes_it() {
     const HOUR: u64 = 3_600_000;

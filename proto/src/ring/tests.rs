@@ -98,7 +98,7 @@ proptest! {
         let some = entries.iter().enumerate().filter(|(number, _)| is_there(*number)).map(|(_, entry)| entry.clone());
         let (ring, some) = (Ring::new(entries.clone()), Ring::new(some));
         let expected: Vec<NodeId> = some.walk(&key, zone_cap, zone_cap + more).iter().collect();
-        // Noted one by one it is the same.
+        // Noting the nodes one by one gives the same result.
         let (at_once, mut noted) = (ring.present(|node| some.contains(node)), ring.present(|_| true));
         ring.nodes().iter().for_each(|node| ring.note(&mut noted, node, some.contains(node)));
         for present in [at_once, noted] {
@@ -129,7 +129,7 @@ proptest! {
         prop_assert!(came.is_empty() || came == [newcomer.node], "{:?}", came);
     }
 
-    /// So a change of weights moves no more than what that node is to have, or no longer.
+    /// So changing a node's weight moves only the shards that this node gains or loses.
     #[test]
     fn more_room_on_a_node_brings_no_home_to_another(entries in entries(), key in any::<[u8; 32]>(), n in 1usize..12, times in 2u64..20) {
         let mut more = entries.clone();
@@ -206,7 +206,7 @@ fn equal_nodes_are_equally_full_and_a_join_moves_little() -> Result<(), SchemeEr
 #[test]
 fn load_follows_weight() {
     const STRIPES: u64 = 40_000;
-    // 20 nodes of 800 GiB among 60 of 100 GiB. One shard per stripe, so that a share is exactly a weight's part.
+    // 20 nodes of 800 GiB and 60 of 100 GiB. With one shard per stripe, load is proportional to weight.
     let ring = Ring::new((0..80).map(|number| entry(number, "", if number < 20 { 800 } else { 100 } * GIB)));
     let heavy: BTreeSet<NodeId> = (0..20).map(node).collect();
     let on_heavy =

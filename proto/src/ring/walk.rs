@@ -1,11 +1,11 @@
-//! The walk round the ring: a total order of all nodes for each key, made as far as it is asked for.
+//! The walk round the ring: a total order of all nodes for each key, computed lazily.
 
 use std::collections::VecDeque;
 
 use super::{NODE_BITS, Ring};
 use crate::id::NodeId;
 
-/// All nodes in the order of one key. Cheap to make; each use walks anew.
+/// All nodes in the order of one key. It is cheap to create, and each use walks from the start.
 #[derive(Debug, Clone, Copy)]
 pub struct Walk<'a> {
     ring: &'a Ring,
@@ -13,22 +13,22 @@ pub struct Walk<'a> {
     start: usize,
     zone_cap: usize,
     zone_limit: usize,
-    /// Whom it meets, if not all.
+    /// Restricts the walk to these nodes.
     among: Option<&'a Present>,
 }
 
-/// Which nodes of a ring are there.
+/// The subset of a ring's nodes that are present.
 #[derive(Debug, Clone, Default)]
 pub struct Present {
-    /// By the nodes' numbers.
+    /// Indexed by node number.
     there: Vec<bool>,
-    /// Of each zone, how many of its nodes are.
+    /// Present nodes per zone.
     zone_sizes: Vec<u32>,
     count: usize,
 }
 
 impl Ring {
-    /// Those of its nodes that `is_there` says so of.
+    /// The nodes for which `is_there` is true.
     #[must_use]
     pub fn present(&self, is_there: impl Fn(&NodeId) -> bool) -> Present {
         let there: Vec<bool> = self.nodes.iter().map(is_there).collect();
@@ -39,7 +39,7 @@ impl Ring {
         Present { there, zone_sizes, count }
     }
 
-    /// Notes in `present`, which is of this ring, that a node has come or gone.
+    /// Records that a node has come or gone. `present` must belong to this ring.
     pub fn note(&self, present: &mut Present, node: &NodeId, is_there: bool) {
         let Ok(number) = self.nodes.binary_search(node) else { return };
         if std::mem::replace(&mut present.there[number], is_there) != is_there {
@@ -55,8 +55,8 @@ impl<'a> Walk<'a> {
         Self { ring, start, zone_cap, zone_limit, among: None }
     }
 
-    /// The walk as if no others were on the ring: for each of its first nodes that is away comes one who may stand in for it, and zones have
-    /// no more than they should. `present` must be of the same ring.
+    /// The walk as if only the `present` nodes were on the ring. Each absent home gets a stand-in, and the zone rule
+    /// still holds. `present` must belong to the same ring.
     #[must_use]
     pub fn among(self, present: &'a Present) -> Walk<'a> {
         Self { among: Some(present), ..self }
@@ -71,7 +71,7 @@ impl<'a> Walk<'a> {
         self.among.map_or(&self.ring.zone_sizes, |present| &present.zone_sizes)
     }
 
-    /// The nodes one after the other, up to the last of the ring.
+    /// Iterates over all nodes in walk order.
     #[must_use]
     pub fn iter(&self) -> Steps<'a> {
         Steps::new(*self)
@@ -83,8 +83,8 @@ impl<'a> Walk<'a> {
         self.iter().take(count).collect()
     }
 
-    /// Whether the first `count` nodes (or all, if the ring has fewer) have more than the zone cap in some zone: a
-    /// warning for the operator, since there are too few zones to spread over.
+    /// Whether the first `count` nodes (or all, if there are fewer) exceed the cap in some zone. The cluster then has
+    /// too few zones, and the operator should be warned.
     #[must_use]
     pub fn zones_crowded(&self, count: usize) -> bool {
         let mut steps = self.iter();
@@ -110,14 +110,14 @@ enum Pass {
     Spread,
     /// Up to the limit per zone.
     Crowded,
-    /// Whoever is left.
+    /// All remaining nodes.
     Rest,
 }
 
 /// The nodes of a walk, one after the other.
 ///
-/// A pass ends as soon as nobody is left whom it could take; the nodes behind the point reached are then met by the next
-/// pass. So the first nodes are found without going round the whole ring even where one zone has all of them.
+/// A pass ends as soon as no eligible node is left, and the next pass continues the scan from there. So finding the
+/// first nodes does not take a full circle, even if they are all in one zone.
 #[derive(Debug, Clone)]
 pub struct Steps<'a> {
     walk: Walk<'a>,
@@ -125,12 +125,12 @@ pub struct Steps<'a> {
     points_left: usize,
     /// A bit for each node: whether the scan of the points has met it.
     met: Vec<u64>,
-    /// Of each zone, how many of its nodes were taken.
+    /// Nodes taken per zone.
     taken: Vec<u32>,
     pass: Pass,
-    /// Nodes that this pass will still take, were no other of their zone taken before.
+    /// Untaken nodes whose zone is still below this pass's limit.
     eligible: usize,
-    /// Met in a former pass, not yet looked at in this one; in ring order.
+    /// Skipped in an earlier pass and not yet examined in this one; in ring order.
     waiting: VecDeque<u32>,
     /// Passed over in this pass; in ring order.
     passed: Vec<u32>,
@@ -150,7 +150,7 @@ impl<'a> Steps<'a> {
             waiting: VecDeque::new(),
             passed: Vec::new(),
         };
-        // Nobody was taken yet.
+        // No node has been taken yet.
         steps.eligible = if walk.zone_cap > 0 { walk.len() } else { 0 };
         steps
     }
@@ -227,7 +227,7 @@ impl Iterator for Steps<'_> {
             self.taken[zone] += 1;
             self.eligible -= 1;
             if self.taken[zone] as usize == limit {
-                // The others of this zone are not for this pass.
+                // The rest of this zone must wait for a later pass.
                 self.eligible -= (self.walk.zone_sizes()[zone] - self.taken[zone]) as usize;
             }
             return Some(ring.nodes[number as usize]);

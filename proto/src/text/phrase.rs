@@ -1,7 +1,7 @@
 //! The 24 words of a key (BIP-39, English), found among the titles, numbers, bullets and notes that people write.
 //!
-//! Numbered words are taken by their numbers. Other words are taken as they stand, in whole lines. No word is ever
-//! corrected: the checksum has only eight bits, so one guess of 256 would give another key.
+//! Numbered words are ordered by their numbers. Other words are read in order, in whole lines. No word is ever
+//! corrected: the checksum has only eight bits, so one guess in 256 would give a wrong key.
 
 use bip39::{Language, Mnemonic};
 use zeroize::Zeroizing;
@@ -11,7 +11,7 @@ use super::{excerpt, plain};
 /// Words of a key.
 const WORDS: usize = 24;
 
-/// So many letters tell the words of the list apart. Metal plates have room for no more.
+/// This many letters identify a word of the list. Metal backup plates have room for no more.
 const TELLING_LETTERS: usize = 4;
 
 /// The bytes that the words stand for.
@@ -38,13 +38,11 @@ pub enum PhraseError {
         line: usize,
         /// Counted from 1.
         position: usize,
-        /// Its beginning.
+        /// The start of the word.
         word: String,
     },
-    /// Each word is in the list, but together they are no key.
-    #[error(
-        "all words are in the word list, but their checksum is wrong: a word is another one, or two changed places"
-    )]
+    /// Each word is in the list, but the checksum is wrong.
+    #[error("all words are in the word list, but their checksum is wrong: a word is wrong, or two are swapped")]
     Checksum,
     /// The words of a second key begin in this line.
     #[error("line {0}: the words of another key begin here: give one key at a time")]
@@ -67,7 +65,7 @@ struct Word<'a> {
     /// The number in front of it.
     number: Option<usize>,
     line: usize,
-    /// Colons and brackets part a line, as they set labels and remarks off.
+    /// The part of its line. Colons and brackets split a line, because they set off labels and remarks.
     part: usize,
     /// Numbers in its line that have no word, and words that have no number. A date or a sentence has many.
     strays: usize,
@@ -85,7 +83,7 @@ pub fn read(text: &str) -> Result<Key, PhraseError> {
             let differing = first.iter().zip(&last).filter(|(first, last)| first.known != last.known).count();
             if differing > WORDS / 2 { Err(PhraseError::Several(last[0].line)) } else { key(&first) }
         }
-        // The slip may be in a number.
+        // The typo may be in a number.
         Some(gap) if first.len() > WORDS / 2 => in_order(&words).map_err(|_| PhraseError::Missing(gap + 1)),
         Some(_) => in_order(&words),
     }
@@ -135,7 +133,7 @@ fn listed(typed: &str) -> Option<&'static str> {
     (next == typed || typed.len() == TELLING_LETTERS && next.starts_with(typed)).then_some(next)
 }
 
-/// The words that are likeliest to be meant by a number.
+/// The likeliest candidates for the word with this number.
 fn numbered<'a>(words: &[Word<'a>], number: usize) -> Vec<Word<'a>> {
     let doubt = |word: &Word<'_>| (word.known.is_none(), word.strays);
     let with_it = words.iter().copied().filter(|word| word.number == Some(number));
@@ -151,7 +149,7 @@ fn known(words: &[Word<'_>]) -> usize {
     words.iter().filter(|word| word.known.is_some()).count()
 }
 
-/// Each 24 words in a row that cut no part of a line in two. Those that blank lines set off come first.
+/// All runs of 24 words that split no part of a line. Runs set off by blank lines come first.
 fn runs<'a, 'b>(words: &'a [Word<'b>]) -> Vec<&'a [Word<'b>]> {
     let around = |at: usize| words[..at].last().zip(words.get(at));
     let cuts = |at| around(at).is_some_and(|(one, next)| together(one, next));
@@ -186,7 +184,7 @@ fn in_order(words: &[Word<'_>]) -> Result<Key, PhraseError> {
     Err(PhraseError::Count { count: known(&likely), lines: lines().min().zip(lines().max()) })
 }
 
-/// The words of a table, column by column: a recovery sheet is printed so.
+/// The words of a table, column by column, as a recovery sheet prints them.
 fn down_the_columns<'a>(run: &[Word<'a>]) -> Option<Vec<Word<'a>>> {
     let width = run.chunk_by(together).next()?.len();
     let is_table = run.chunk_by(together).all(|row| row.len() == width);
@@ -222,7 +220,7 @@ mod tests {
     #[test]
     fn the_words_are_found_however_they_are_written() {
         let forms = ["X ", "X,", "• X\n", "“X” ", "(N) X\n", "Word N: X\n", "wordN=X ", "#N X\n", "N\nX\n", "NX;"];
-        // So many keys that some have "word", "cluster" or "march", and some notes fit the checksum.
+        // Enough keys that some contain "word", "cluster" or "march", and some notes fit the checksum.
         for key in (0..600).map(sample) {
             for form in forms {
                 let words = written(&words_of(key), form);

@@ -1,4 +1,4 @@
-//! The same text as many programs save it, and names in their spellings.
+//! The same text as different programs save it, and different spellings of names.
 
 use super::*;
 

@@ -1,4 +1,4 @@
-//! Takes incoming connections, as far as the limits go.
+//! Accepts incoming connections, within the limits.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
@@ -11,7 +11,7 @@ use super::limits::HANDSHAKES;
 use super::shared::{Shared, State};
 use super::{Caller, Gate, Limits, close_code, hello, link, routes, tls};
 
-/// Accepts connections until the endpoint ends; if it ended by itself, says so.
+/// Accepts connections until the endpoint ends, and marks it as failed unless it was closed.
 pub(super) async fn run(shared: Arc<Shared>) {
     let door = Door {
         handshakes: Arc::new(Semaphore::new(HANDSHAKES)),
@@ -47,7 +47,7 @@ impl Door {
             shared.counters.turned_away.one();
             return incoming.refuse();
         }
-        // Under load, whoever cannot prove its address costs one packet and no memory.
+        // Under load, a peer that cannot prove its address costs one packet and no memory.
         let crowded = self.handshakes.available_permits() < HANDSHAKES / 2;
         if crowded && !incoming.remote_address_validated() && incoming.may_retry() {
             if let Err(error) = incoming.retry() {
@@ -55,7 +55,7 @@ impl Door {
             }
             return;
         }
-        // Relayed callers have no address, and a relay may make them up: together they get a part of the places.
+        // Relayed callers have no address, and a relay could invent them, so they all share one limit.
         let Limits { connections, connections_per_ip, .. } = shared.limits;
         let is_relayed = routes::is_virtual(incoming.remote_address());
         let limit = if is_relayed { connections / 4 } else { connections_per_ip };
@@ -89,7 +89,7 @@ impl Door {
     }
 }
 
-/// Whom one address counts for: an IPv4 address for itself, an IPv6 address for its /64.
+/// The unit that the per-address limit counts: an IPv4 address, or an IPv6 /64.
 fn network(ip: IpAddr) -> IpAddr {
     match ip.to_canonical() {
         IpAddr::V6(ip) if !ip.is_loopback() => {
@@ -100,7 +100,7 @@ fn network(ip: IpAddr) -> IpAddr {
     }
 }
 
-/// One connection's place among those of its address.
+/// Counts one connection against its address's limit until dropped.
 struct IpPlace(Option<(PerIp, IpAddr)>);
 
 impl Drop for IpPlace {

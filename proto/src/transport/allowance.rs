@@ -1,4 +1,4 @@
-//! So much a second, of which some can be saved up. What is over it is refused, never waited for.
+//! A rate limit that allows bursts. It refuses the excess and never waits.
 
 use tokio::time::Instant;
 
@@ -16,7 +16,7 @@ impl Allowance {
         Self { per_second: per_second.into(), most: most.into(), left: most.into(), counted: now }
     }
 
-    /// Takes so much, if it is there.
+    /// Takes `amount` tokens, if they are available.
     pub(super) fn take(&mut self, amount: usize, now: Instant) -> bool {
         let left = self.left_at(now) - amount as f64;
         if left >= 0.0 {
@@ -25,7 +25,6 @@ impl Allowance {
         left >= 0.0
     }
 
-    /// Whether it is as good as new.
     pub(super) fn is_full(&self, now: Instant) -> bool {
         self.left_at(now) >= self.most
     }

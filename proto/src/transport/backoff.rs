@@ -12,16 +12,16 @@ use super::CallError;
 pub(super) struct Backoff {
     /// Failures in a row.
     pub(super) failures: u32,
-    /// Not before this time, ...
+    /// No new dial starts before this time, ...
     pub(super) until: Instant,
-    /// ... unless it is looked for elsewhere than here.
+    /// ... unless the peer's addresses differ from these.
     pub(super) addresses: Vec<SocketAddr>,
-    /// What callers are told meanwhile.
+    /// The error that callers get meanwhile.
     pub(super) error: CallError,
 }
 
-/// The wait after so many failures in a row: it doubles from the shortest to the longest, and `jitter`, from 0 to 1,
-/// places it in the upper half, so that those who lost the same peer do not all come back at once.
+/// The wait after `failures` consecutive failures. It doubles from `shortest` to `longest`. `jitter` (0 to 1) picks a
+/// point in its upper half, so that callers that lost the same peer do not all retry at once.
 pub(super) fn wait(failures: u32, (shortest, longest): (Duration, Duration), jitter: f64) -> Duration {
     let doublings = failures.saturating_sub(1).min(31);
     let whole = shortest.saturating_mul(1 << doublings).min(longest);

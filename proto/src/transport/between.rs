@@ -1,8 +1,7 @@
-//! What members do for those behind routers: introduce two that cannot dial each other, and knock at a door to see
-//! whether it is open.
+//! A go-between's services: it introduces two peers that cannot dial each other, and knocks to test if a port is open.
 //!
-//! A member names and knocks at only addresses that it sees on its own direct connections. A summoned node answers
-//! with fewer bytes than the summons had, and all of it at a limited rate: nobody can aim a flood through others.
+//! A member reports and knocks at only addresses that it sees on its own direct connections. A summoned node sends
+//! fewer bytes than the summons had, and all of this is rate-limited, so it cannot amplify a flood.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -19,15 +18,15 @@ use super::switch::{self, locked};
 use super::{CallError, Peer, Role, dial, exchange};
 use crate::wire::{self, Code, reply, request};
 
-/// What one node or vault may ask for: each second, and at once.
+/// The allowance of one node or vault: per second, and burst.
 const FAVOURS: (u32, u32) = (64, 2048);
 
-/// What each counts. A summons is cheap, so that one caller cannot use up those of its go-between.
+/// The cost of each call. A summons is cheap, so that one caller cannot exhaust its go-between's allowance.
 const SUMMONS: usize = 1;
 const INTRODUCTION: usize = 4;
 const KNOCKING: usize = 64;
 
-/// How long a summoned node may take to answer, and one that is asked to knock.
+/// Timeout of a summons and of a request to knock.
 const DEADLINE: Duration = Duration::from_secs(3);
 
 /// The pauses between three knocks, of which some may get lost or come too early.
@@ -36,18 +35,18 @@ const PAUSES: [Duration; 2] = [Duration::from_millis(150), Duration::from_millis
 /// Most ports that are knocked at.
 const PORTS: usize = 2;
 
-/// What another member has found of the way to this process.
+/// Another member's findings about how this process can be reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Witness {
     /// Where that member is.
     pub at: SocketAddr,
     /// Where it sees this process.
     pub sees: SocketAddr,
-    /// Its knock from a port that was never spoken to has arrived.
+    /// Its knock arrived, from a port to which this process had sent nothing.
     pub came_in: bool,
 }
 
-/// Refuses strangers, relayed callers and those who ask too often.
+/// Refuses strangers, relayed callers and callers over their allowance.
 fn grant(shared: &Shared, link: &Link, cost: usize, to_devices: bool) -> Result<(), wire::Error> {
     if link.is_stranger() || link.caller().is_relayed() || !(to_devices || matches!(link.caller.role, Role::Node(_))) {
         return Err(wire::Error::new(Code::Forbidden, "this call is for members on a direct connection"));
@@ -81,7 +80,7 @@ pub(super) async fn introduce(
     }
 }
 
-/// Opens this side's router to a dialler. Where the dialler's own is open, the knock shows it the port to dial.
+/// Punches a hole in this side's router for a dialler. If the knock arrives, it also shows the port to dial.
 pub(super) fn summon(shared: &Arc<Shared>, link: &Link, summon: &wire::Summon) -> Result<reply::Kind, wire::Error> {
     grant(shared, link, SUMMONS, false)?;
     let address =

@@ -1,4 +1,4 @@
-//! What may be under way at once, in requests or in bytes, and how much of it is each caller's.
+//! Limits the requests or bytes in flight, in total and per caller.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -9,26 +9,26 @@ use tokio::time::timeout;
 use super::limits::ADMISSION_TIME;
 use super::{Caller, Role};
 
-/// So much may be under way at once. Each key has a part of it, on all its connections, and so have all devices of a vault together, as its
-/// owner can make any number of them.
+/// A limit on work in flight. Each key has one share across all its connections. A vault's devices also have a common
+/// share, because the owner can create any number of them.
 pub(super) struct Budget {
     size: usize,
-    /// The parts of a key and of a vault.
+    /// The share sizes of a key and of a vault.
     parts: [usize; 2],
     free: Arc<Semaphore>,
     shares: Mutex<BTreeMap<[u8; 32], Weak<Semaphore>>>,
 }
 
-/// What bounds a caller's part of a budget: how much it is, and how much of it is free.
+/// The shares that limit a caller: the size and the free permits of each.
 pub(super) type Shares = Vec<(usize, Arc<Semaphore>)>;
 
 impl Budget {
-    /// A third is for each key, and two are for each vault.
+    /// Each key may use a third, each vault two thirds.
     pub(super) fn in_thirds(size: usize) -> Self {
         Self::new(size, [size / 3, 2 * (size / 3)])
     }
 
-    /// Three quarters are for each key, and for each vault: few fetch at once, and what they fetch is long.
+    /// Each key and each vault may use three quarters: few callers fetch at once, and their answers are large.
     pub(super) fn in_quarters(size: usize) -> Self {
         Self::new(size, [3 * (size / 4); 2])
     }
@@ -62,8 +62,8 @@ impl Budget {
         share
     }
 
-    /// Takes `count` for who has these shares: first of them, then of the budget, always in this order. Who wants more than there is gets
-    /// all of it. `None` if it is not free within [`ADMISSION_TIME`].
+    /// Takes `count` from the caller's shares and then from the budget, always in this order. An oversized request
+    /// takes everything. Returns `None` after waiting for [`ADMISSION_TIME`].
     pub(super) async fn take(&self, shares: &Shares, count: usize) -> Option<Vec<OwnedSemaphorePermit>> {
         let taking = async {
             let mut taken = Vec::with_capacity(shares.len() + 1);
@@ -82,7 +82,7 @@ fn whole(size: usize) -> usize {
     size.clamp(1, u32::MAX as usize)
 }
 
-/// Takes `count`, but never more than `all`, out of what is `free`. `None` only if that is closed, which none is.
+/// Takes `count` permits, capped at `all`. `None` means a closed semaphore, which never happens.
 pub(super) async fn take(free: &Arc<Semaphore>, count: usize, all: usize) -> Option<OwnedSemaphorePermit> {
     let permits = u32::try_from(count.min(all)).unwrap_or(u32::MAX);
     free.clone().acquire_many_owned(permits).await.ok()

@@ -32,7 +32,7 @@ pub(super) async fn call(
     let (head, frame) = frame::encode(&message, payload).map_err(CallError::BadRequest)?;
     let exchange = |link: Arc<Link>| exchange(shared, link, head, frame.clone(), limit, end);
 
-    // Connections that were there may have been dead for long, or closed by the other side while unused.
+    // A pooled connection may be long dead, or the peer may have closed it while it was idle.
     for _ in 0..LINKS_PER_PEER {
         let (link, found) = connect(shared, peer, end).await?;
         match exchange(link).await {

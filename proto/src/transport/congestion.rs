@@ -1,13 +1,13 @@
-//! How much may be under way: the larger of two windows.
+//! Congestion control: the larger of two windows limits the bytes in flight.
 //!
-//! One is CUBIC's, which slows down at every loss and so gets its share beside others. But a home's line or a radio link
-//! loses packets at any speed, and there CUBIC crawls. The other window ([`follower`]) follows the queue: a link that is full
-//! shows it, as packets wait before it and all round trips take longer. While none do it grows, whatever is lost; when they do
-//! it shrinks to what the link carries. Where others fill the queue it vanishes, and CUBIC's is what is left.
+//! One is CUBIC's, which backs off at every loss and so shares a link fairly. But home and radio links lose packets at
+//! any speed, and there CUBIC crawls. The other window ([`follower`]) follows queueing delay, which reveals a full
+//! link. It grows while there is no queue, despite random loss, and otherwise shrinks to what the link carries. If
+//! other traffic fills the queue, it vanishes and leaves CUBIC's.
 //!
-//! (The pair is that of Compound TCP: Tan, Song, Zhang, Sridharan, INFOCOM 2006.) The queue also ends CUBIC's first, steep
-//! growth, as in HyStart (Ha and Rhee, Computer Networks 2011), and where it is long it counts as a loss: all who use that
-//! link wait in it.
+//! The pair comes from Compound TCP (Tan, Song, Zhang, Sridharan, INFOCOM 2006). A queue also ends CUBIC's slow start,
+//! as in HyStart (Ha and Rhee, Computer Networks 2011). A long queue counts as a loss, because it delays every user of
+//! the link.
 
 mod follower;
 #[cfg(test)]
@@ -27,7 +27,7 @@ use way::Answer;
 /// A queue as long as this counts as a loss.
 const LONG_QUEUE: Duration = Duration::from_millis(100);
 
-/// Makes the controllers of connections.
+/// Creates each connection's controller.
 #[derive(Debug, Default)]
 pub(super) struct Pair(Arc<CubicConfig>);
 
@@ -42,7 +42,7 @@ impl ControllerFactory for Pair {
 struct Windows {
     cubic: Box<dyn Controller>,
     follower: Follower,
-    /// What the present acknowledgement has told so far: quinn gives it packet by packet.
+    /// Accumulates the current acknowledgement, which quinn reports packet by packet.
     answer: Answer,
 }
 

@@ -35,11 +35,10 @@ pub struct Stats {
     pub datagrams_dropped: u64,
     /// Bytes of packets that were relayed for others.
     pub relayed_bytes: u64,
-    /// Packets of others that were dropped, as the relay's budget was used up.
+    /// Packets that the relay dropped because its budget was exhausted.
     pub relay_drops: u64,
 }
 
-/// One growing counter.
 #[derive(Debug, Default)]
 pub(super) struct Counter(AtomicU64);
 

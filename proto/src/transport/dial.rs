@@ -1,5 +1,5 @@
-//! Makes a connection to a peer: tries its addresses, each a little after the one before, and its detours, and takes the
-//! first that passes the Hello.
+//! Connects to a peer: races its addresses and detours with staggered starts, and keeps the first connection that
+//! passes the Hello.
 
 mod detour;
 
@@ -19,13 +19,12 @@ use super::{CallError, Caller, Directions, Gate, Peer, close_code, hello, link, 
 use crate::id::ID_LEN;
 use crate::key::PublicKey;
 
-/// Stands in errors for a peer whose key is not known.
+/// Placeholder in errors for a peer whose key is unknown.
 const NOBODY: PublicKey = PublicKey([0; ID_LEN]);
 
-/// How a try has ended.
 type Made = Result<(Connection, Caller), CallError>;
 
-/// A connection to `peer`, and whether it was there before.
+/// Returns a link to `peer`, and whether it already existed.
 pub(super) async fn connect(shared: &Arc<Shared>, peer: &Peer, end: Instant) -> Result<(Arc<Link>, bool), CallError> {
     let next = shared.pool().next(peer, Instant::now());
     let mut dial = match next {
@@ -38,12 +37,12 @@ pub(super) async fn connect(shared: &Arc<Shared>, peer: &Peer, end: Instant) -> 
         }
     };
     let mut state = shared.state.subscribe();
-    // The guard goes at once: to read the state again while it is held would deadlock with a writer.
+    // Drop the guard at once: reading the state again while holding it would deadlock with a writer.
     let closing = async { drop(state.wait_for(|state| *state != State::Open).await) };
     let dialled = tokio::select! {
         biased;
         dialled = timeout_at(end, dial.wait_for(Option::is_some)) => dialled,
-        // Whoever is not there yet is not waited for at the end.
+        // A closing endpoint does not wait for dials.
         () = closing => {
             return Err(shared.stopped().unwrap_or(CallError::Stopped("it is closing")));
         }
@@ -56,7 +55,7 @@ pub(super) async fn connect(shared: &Arc<Shared>, peer: &Peer, end: Instant) -> 
             return Err(CallError::Unreachable { peer: peer.key, reason });
         }
     };
-    Ok((result.unwrap_or(Err(CallError::Stopped("its dial was broken off")))?, false))
+    Ok((result.unwrap_or(Err(CallError::Stopped("its dial was interrupted")))?, false))
 }
 
 /// Dials in the background and reports the result to the pool.
@@ -90,7 +89,7 @@ fn start_with(shared: Arc<Shared>, peer: Peer, directions: Directions) {
 pub(super) async fn improve(shared: Arc<Shared>, key: PublicKey) {
     let directions = shared.directions(key);
     let dialled = dial(&shared, &Peer { key, addresses: directions.addresses.clone() }, &directions, false).await;
-    tracing::debug!(peer = ?key, direct = dialled.is_ok(), "a way without a relay was tried");
+    tracing::debug!(peer = ?key, direct = dialled.is_ok(), "tried a direct connection");
 }
 
 async fn dial(
@@ -140,14 +139,14 @@ async fn race(shared: &Arc<Shared>, peer: &Peer, directions: &Directions, may_re
     match timeout(shared.limits.dial_timeout, all).await {
         Ok(Some(made)) => Ok(made),
         Ok(None) => Err(worst.unwrap_or_else(|| unreachable("it has no address".into()))),
-        // An answer that was heard says more than the silence of the other addresses. A hidden peer is always silent there.
+        // An actual answer says more than a timeout. A hidden peer's own addresses always time out.
         Err(_) => Err(worst.filter(|error| weight(error) > 0 || directions.is_hidden).unwrap_or_else(|| {
             unreachable(format!("no answer from {addresses:?} within {:?}", shared.limits.dial_timeout))
         })),
     }
 }
 
-/// Connects to whoever answers at `address`, whatever its key, if the gate admits it.
+/// Connects to any peer at `address` that the gate admits, whatever its key.
 pub(super) async fn meet(shared: &Arc<Shared>, address: SocketAddr) -> Result<Arc<Link>, CallError> {
     let met = async {
         timeout(shared.limits.dial_timeout, attempt(shared, None, address)).await.unwrap_or_else(|_| {
@@ -158,7 +157,7 @@ pub(super) async fn meet(shared: &Arc<Shared>, address: SocketAddr) -> Result<Ar
     shared.dial_in_turn(NOBODY, &shared.dials, met).await
 }
 
-/// How much an error tells: a refusal more than a stranger at the address, and that more than silence.
+/// Ranks errors by how informative they are: a refusal, a wrong key, a bad reply, then silence.
 fn weight(error: &CallError) -> u8 {
     match error {
         CallError::Refused(_) | CallError::Unaccepted(_) => 3,
@@ -168,7 +167,7 @@ fn weight(error: &CallError) -> u8 {
     }
 }
 
-/// Connects to the peer with the `expected` key at `address`; if there is none, to whoever is there.
+/// Connects to `address`. The peer must prove the `expected` key, if one is given.
 async fn attempt(shared: &Shared, expected: Option<PublicKey>, address: SocketAddr) -> Made {
     let peer = expected.unwrap_or(NOBODY);
     let unreachable = |reason: String| CallError::Unreachable { peer, reason };
@@ -186,7 +185,7 @@ async fn attempt(shared: &Shared, expected: Option<PublicKey>, address: SocketAd
             error => format!("{address}: {error}"),
         })
     })?;
-    // The handshake has compared already; whoever is trusted with data is compared again.
+    // The handshake has checked the key already. Check it again before trusting the peer with data.
     let key = tls::peer_key(&connection).filter(|key| expected.is_none_or(|expected| expected == *key));
     let Some(key) = key else {
         connection.close(close_code::REFUSED, b"wrong key");
@@ -203,7 +202,7 @@ async fn attempt(shared: &Shared, expected: Option<PublicKey>, address: SocketAd
     }
 }
 
-/// Tells the pool how a dial ended, whatever happens.
+/// Reports a dial's result to the pool on drop, so that waiters hear of it even after a panic.
 struct Told<'a> {
     shared: &'a Shared,
     peer: &'a Peer,
@@ -213,7 +212,7 @@ struct Told<'a> {
 impl Drop for Told<'_> {
     fn drop(&mut self) {
         let Told { shared, peer, .. } = self;
-        let result = self.result.take().unwrap_or(Err(CallError::Stopped("its dial was broken off")));
+        let result = self.result.take().unwrap_or(Err(CallError::Stopped("its dial was interrupted")));
         if result.is_err() {
             shared.counters.dial_failures.one();
         }

@@ -1,4 +1,4 @@
-//! The endpoint: what a process holds.
+//! The endpoint: the transport's public handle. It starts the tasks that accept, serve and clean up.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -21,8 +21,7 @@ use super::{
 use crate::key::{PublicKey, SecretKey};
 use crate::wire;
 
-/// One QUIC endpoint on one UDP socket. Clones are handles to the same endpoint; when the last one is dropped, it closes
-/// without waiting for anything.
+/// One QUIC endpoint on one UDP socket. Clones share it. Dropping the last clone closes it without waiting.
 #[derive(Clone)]
 pub struct Endpoint {
     shared: Arc<Shared>,
@@ -49,8 +48,8 @@ impl Endpoint {
         Ok(endpoint)
     }
 
-    /// An endpoint on any socket and runtime, for simulations. Its tasks are tokio's, also then. With a seed, all that
-    /// it draws by lot repeats.
+    /// An endpoint on any socket and runtime, for simulations. Its tasks still run on tokio. A seed makes its random
+    /// choices repeatable.
     pub fn with_socket(
         socket: Arc<dyn quinn::AsyncUdpSocket>,
         runtime: Arc<dyn quinn::Runtime>,
@@ -80,23 +79,23 @@ impl Endpoint {
         Ok(Self { _last: Arc::new(Last(shared.clone())), shared, address, server })
     }
 
-    /// Gives an endpoint on another socket a way to send from a second port. Only the first call has an effect.
+    /// Lets an endpoint on a custom socket send from a second port. Only the first call has an effect.
     pub fn knock_with(&self, send: impl Fn(SocketAddr, &[u8]) + Send + Sync + 'static) {
         let _ = self.shared.side_door.set(Arc::new(send));
     }
 
-    /// Says from now on how peers are reached beside their addresses. The guide is asked before each dial: it must be
-    /// quick, and must not hold this endpoint. Only the first call has an effect.
+    /// Sets the source of [`Directions`] to peers. The guide is called before each dial. It must be quick and must not
+    /// hold this endpoint. Only the first call has an effect.
     pub fn guide(&self, guide: impl Fn(PublicKey) -> Directions + Send + Sync + 'static) {
         let _ = self.shared.guide.set(Box::new(guide));
     }
 
-    /// Has a member try whether anybody can dial this process at one of these outside ports.
+    /// Asks a member to test whether this process is publicly reachable at one of these external ports.
     pub fn witness<'a>(&'a self, peer: &'a Peer, ports: &'a [u16]) -> BoxFuture<'a, Result<Witness, CallError>> {
         Box::pin(between::witness(&self.shared, peer, ports))
     }
 
-    /// Keeps the connection to a peer for a while though nobody uses it, or begins to make one.
+    /// Keeps an idle connection to a peer open for a while longer, or starts to make one.
     pub fn hold(&self, peer: &Peer) {
         let link = self.shared.pool().used(peer.key);
         link.map_or_else(|| self.approach(peer), |link| link.touch());
@@ -135,11 +134,10 @@ impl Endpoint {
         }
     }
 
-    /// Sends `request` to `peer` and waits for the reply, for `deadline` at most, connecting included. The payload is
-    /// sent piece after piece without being copied. Dropping the future gives the call up; it may be served all the same.
+    /// Sends `request` to `peer` and waits at most `deadline` for the reply, including the time to connect. The payload
+    /// is not copied. Dropping the future cancels the call, but the peer may still serve it.
     ///
-    /// If a connection that was there turns out to be dead, the request is sent once more over a new one: whatever is
-    /// asked must mean the same when it is served twice.
+    /// If a pooled connection turns out to be dead, the request is retried over another, so it must be idempotent.
     pub fn call<'a>(
         &'a self,
         peer: &'a Peer,
@@ -154,7 +152,7 @@ impl Endpoint {
         })
     }
 
-    /// Begins to connect to a peer that will be called soon, unless there is a connection or was none to be had a moment ago.
+    /// Starts dialling a peer that will be called soon, unless it is connected or in back-off.
     pub fn approach(&self, peer: &Peer) {
         if self.shared.stopped().is_some() {
             return;
@@ -165,8 +163,8 @@ impl Endpoint {
         }
     }
 
-    /// Connects to whoever answers at `address`, and gives its key, by which it is called from then on. The gate alone
-    /// judges who that is, by the certificate that it shows: this is for gates that admit nobody without one.
+    /// Connects to any peer at `address` and returns its key for later calls. Only the gate checks the peer, so use
+    /// this only with gates that require a certificate.
     pub fn meet(&self, address: SocketAddr) -> BoxFuture<'_, Result<PublicKey, CallError>> {
         Box::pin(async move {
             match self.shared.stopped() {
@@ -176,8 +174,8 @@ impl Endpoint {
         })
     }
 
-    /// Sends a datagram of at most [`super::DATAGRAM_LIMIT`] bytes, as well as can be done: at once over a connection
-    /// that is there, else after connecting. One that cannot be sent is dropped and counted.
+    /// Sends a datagram of at most [`super::DATAGRAM_LIMIT`] bytes, best effort, and connects first if necessary. A
+    /// datagram that cannot be sent is dropped and counted.
     pub fn send_datagram(&self, peer: &Peer, data: Bytes) {
         let shared = &self.shared;
         let dropped = || shared.counters.datagrams_dropped.one();
@@ -199,8 +197,8 @@ impl Endpoint {
         });
     }
 
-    /// [`Endpoint::send_datagram`] that returns when the datagram has gone or was dropped: for the last ones before the
-    /// endpoint is closed. It may take as long as a dial.
+    /// Like [`Endpoint::send_datagram`], but waits until the datagram is sent or dropped, which may take as long as a
+    /// dial. Use it just before closing the endpoint.
     pub async fn send_last_datagram(&self, peer: &Peer, data: Bytes) {
         if self.shared.stopped().is_some() {
             return self.shared.counters.datagrams_dropped.one();
@@ -208,7 +206,7 @@ impl Endpoint {
         send_when_connected(&self.shared, peer, data).await;
     }
 
-    /// What was done so far.
+    /// A snapshot of the counters.
     #[must_use]
     pub fn stats(&self) -> Stats {
         let own = self.shared.counters.stats(self.shared.pool().open().count());
@@ -216,14 +214,13 @@ impl Endpoint {
         Stats { relayed_bytes: relay.bytes, relay_drops: relay.drops, ..own }
     }
 
-    /// Bytes of all packets that went over the connections that are open now, in both directions: tells whether anything moves.
+    /// Packet bytes sent and received on the open connections. It shows whether transfers make progress.
     #[must_use]
     pub fn traffic(&self) -> u64 {
         self.shared.pool().open().map(|link| link.traffic()).sum()
     }
 
-    /// Bytes of all packets that were sent over the connections that are open now, but for those that got lost: tells
-    /// how much the line takes.
+    /// Packet bytes sent on the open connections, minus those lost. It shows how much the line carries.
     #[must_use]
     pub fn delivered(&self) -> u64 {
         self.shared.pool().open().map(|link| link.delivered()).sum()
@@ -235,22 +232,22 @@ impl Endpoint {
         self.shared.pool().used(key).is_some()
     }
 
-    /// For how long `key` has kept silent though it was dialled or called, beyond what round trips take: zero if
-    /// nothing is known against it. A lost packet makes some hundred milliseconds of silence.
+    /// How long `key` has left a dial or call unanswered, beyond normal round trips; zero if it seems healthy. A lost
+    /// packet causes a few hundred milliseconds of silence.
     #[must_use]
     pub fn silence(&self, key: PublicKey) -> Duration {
         self.shared.pool().silence(key, Instant::now())
     }
 
-    /// The packet size that the connection to `key` has come to, in bytes; `None` without a connection.
+    /// The current packet size on the connection to `key`, in bytes; `None` without a connection.
     #[must_use]
     pub fn mtu(&self, key: PublicKey) -> Option<u16> {
         let link = self.shared.pool().used(key)?;
         Some(link.connection.stats().path.current_mtu)
     }
 
-    /// Closes the connections to `key` and forgets its back-off: the next call dials anew, with a new Hello. Calls under
-    /// way over them are lost.
+    /// Closes the connections to `key`, which interrupts their calls, and clears its back-off. The next call dials
+    /// again and sends a new Hello.
     pub fn forget(&self, key: PublicKey) {
         let links = self.shared.pool().forget(key);
         for link in links {
@@ -281,9 +278,8 @@ impl Endpoint {
         self.shared.stopped().is_some()
     }
 
-    /// Stops gracefully: refuses new calls in both directions, requests with STOPPING, gives up those that have no
-    /// connection yet, lets running ones end for `deadline` at most, then says goodbye on all connections and gives the
-    /// socket back.
+    /// Stops gracefully. It refuses new calls, answers new requests with STOPPING, and cancels calls that are still
+    /// dialling. Running calls get `deadline` to finish. Then it closes all connections and releases the socket.
     pub async fn close(&self, deadline: Duration) {
         self.shared.state.send_if_modified(|state| {
             let open = *state == State::Open;
@@ -297,8 +293,7 @@ impl Endpoint {
         self.shared.shut(close_code::STOPPING, b"stopping").await;
     }
 
-    /// Gone without a goodbye: the socket is given back at once and nothing more is sent, as if the machine had been
-    /// switched off. The others notice by the silence.
+    /// Releases the socket at once and sends nothing more, as if the machine lost power. Peers notice only the silence.
     pub fn abort(&self) {
         self.end();
         self.shared.release_socket();
@@ -361,7 +356,7 @@ fn in_runtime() -> Result<(), BindError> {
     tokio::runtime::Handle::try_current().map(drop).map_err(|_| BindError::NoRuntime)
 }
 
-/// Closes the endpoint when the last handle goes: its own tasks keep the rest of it alive.
+/// Closes the endpoint when the last handle is dropped. Its tasks would otherwise keep it alive.
 struct Last(Arc<Shared>);
 
 impl Drop for Last {

@@ -6,18 +6,18 @@ use crate::id::NodeId;
 use crate::key::PublicKey;
 use crate::wire;
 
-/// Why there is no endpoint.
+/// Why an endpoint could not be created.
 #[derive(Debug, thiserror::Error)]
 pub enum BindError {
-    /// The socket could not be had; another process may hold the port.
+    /// The socket could not be opened; another process may hold the port.
     #[error("cannot open UDP socket {address}: {source}")]
     Socket {
-        /// What was asked for.
+        /// The requested address.
         address: SocketAddr,
-        /// The system's answer.
+        /// The system's error.
         source: std::io::Error,
     },
-    /// It was asked for outside a tokio runtime.
+    /// There is no current tokio runtime.
     #[error("an endpoint needs a tokio runtime to run in")]
     NoRuntime,
     /// The TLS stack refused the identity, or QUIC a limit.
@@ -28,11 +28,11 @@ pub enum BindError {
 /// Why a call has no reply.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum CallError {
-    /// No connection could be made before the deadline, or the last attempt failed a moment ago (back-off), or the
-    /// other side has gone silent. The request was not served, as far as can be known.
+    /// No connection was made before the deadline, the peer is in back-off, or it has gone silent. As far as this side
+    /// can tell, the request was not served.
     #[error("{} cannot be reached: {reason}", NodeId(peer.0).short())]
     Unreachable {
-        /// Whom.
+        /// The peer.
         peer: PublicKey,
         /// What was tried.
         reason: String,
@@ -49,7 +49,7 @@ pub enum CallError {
     /// Someone else answers at the peer's addresses.
     #[error("another key answers at the address of {}", NodeId(expected.0).short())]
     WrongPeer {
-        /// Whom it should have been.
+        /// The key that was expected.
         expected: PublicKey,
     },
     /// The answer breaks the protocol.
@@ -76,7 +76,7 @@ impl CallError {
         }
     }
 
-    /// Whether the peer was not reached at all (as opposed to: reached, but answered badly, late or not).
+    /// Whether the peer was not reached at all, as opposed to answering badly, late or never.
     #[must_use]
     pub fn is_unreachable(&self) -> bool {
         matches!(self, CallError::Unreachable { .. } | CallError::WrongPeer { .. })

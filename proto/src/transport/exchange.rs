@@ -16,7 +16,7 @@ use super::{CallError, close_code};
 use crate::blocks::BLOCK_LEN;
 use crate::wire::{self, reply, request};
 
-/// Sends a request without a payload over this very connection.
+/// Sends a request without a payload over the given link.
 pub(super) async fn over(
     shared: &Shared,
     link: Arc<Link>,
@@ -29,7 +29,7 @@ pub(super) async fn over(
     Ok(exchange(shared, link, head, frame, limit, Instant::now() + deadline).await?.0)
 }
 
-/// What the reply may hold: only a shard has a payload, and of that no more than the blocks that were asked for.
+/// The limit for the reply. Only `GetShard` returns a payload, and no more than the requested blocks.
 pub(super) fn reply_limit(request: &request::Kind) -> FrameLimit {
     let payload = match request {
         request::Kind::GetShard(get) if get.length > 0 => {
@@ -63,7 +63,7 @@ pub(super) async fn exchange(
         if silence >= DEAD_AFTER {
             link.connection.close(close_code::UNUSED, b"silent");
             if link.caller.is_relayed() && !late {
-                // The relay may be the one that is gone: another is worth a try.
+                // The relay may be gone rather than the peer, so another relay is worth a try.
                 return Err(CallError::Closed("its relayed connection has fallen silent".into()));
             }
         } else if !late {
@@ -106,15 +106,15 @@ async fn converse(
     match message.kind {
         Some(reply::Kind::Error(error)) => Err(CallError::Refused(error)),
         Some(kind) => Ok((kind, payload)),
-        None => Err(CallError::BadReply("it is of a kind that is not known here".into())),
+        None => Err(CallError::BadReply("its kind is unknown".into())),
     }
 }
 
-/// A request that is given up is reset: quinn would send what it holds of it, megabytes that nobody wants any more, and end
-/// a part of it as if it were whole.
+/// Resets an abandoned request. Otherwise quinn would send megabytes of buffered data that nobody wants, and would
+/// finish a partial request as if it were complete.
 struct Sending {
     stream: quinn::SendStream,
-    /// All of it is quinn's by now.
+    /// The whole request was handed to quinn.
     whole: bool,
     answered: bool,
 }
@@ -122,7 +122,7 @@ struct Sending {
 impl Drop for Sending {
     fn drop(&mut self) {
         if !self.whole || !self.answered {
-            // Fails if the other side has stopped it already: just as good.
+            // This fails only if the peer has already stopped the stream, which is just as good.
             let _ = self.stream.reset(close_code::GIVEN_UP);
         }
     }

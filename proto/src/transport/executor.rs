@@ -1,4 +1,4 @@
-//! Where CPU-heavy and disk work runs: on a bounded number of threads, or, in a simulation, at once and in place.
+//! Runs CPU-heavy and disk work: on a bounded number of threads, or inline in a simulation.
 //!
 //! It never runs async code.
 
@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::sync::{Semaphore, oneshot};
 use tokio::task::JoinHandle;
 
-/// Work on so many bytes, or fewer, takes less time than to hand it over to another thread.
+/// Work on at most this many bytes is quicker than the handover to another thread.
 const IN_PLACE: usize = 64 << 10;
 
 /// Runs blocking work outside the async threads.
@@ -22,9 +22,9 @@ pub struct Executor(Way);
 enum Way {
     /// On other threads, as many as there are permits.
     Threads(Arc<Semaphore>),
-    /// In the task that asks.
+    /// In the calling task.
     Here,
-    /// The same, after so many milliseconds.
+    /// In the calling task, after this many milliseconds.
     Later(Arc<AtomicU64>),
 }
 
@@ -46,13 +46,13 @@ impl Executor {
         Self(Way::Threads(Arc::new(Semaphore::new(limit.clamp(1, Semaphore::MAX_PERMITS)))))
     }
 
-    /// Work runs at once, in the task that asks: no threads, so a simulation repeats exactly.
+    /// Work runs at once in the calling task. Without threads a simulation is deterministic.
     #[must_use]
     pub fn inline() -> Self {
         Self(Way::Here)
     }
 
-    /// As [`Executor::inline`], but whoever asks waits so many milliseconds before: a machine with a disk that may become slow.
+    /// Like [`Executor::inline`], but first waits `by_ms` milliseconds, to simulate a slow disk.
     #[must_use]
     pub fn slow(by_ms: Arc<AtomicU64>) -> Self {
         Self(Way::Later(by_ms))
@@ -72,13 +72,13 @@ impl Executor {
             }
         };
         let (give, given) = oneshot::channel();
-        // Whoever waited for it may have gone.
+        // The caller may be gone by then.
         let mut turn = on_thread(slots.clone(), Box::new(move || drop(give.send(work()))));
         (&mut turn.0).await.map_err(|_| ExecutorError::ShuttingDown)??;
         given.await.map_err(|_| ExecutorError::ShuttingDown)
     }
 
-    /// As [`Executor::run`], for work that takes as long as hashing `bytes` bytes: a little is done at once and in place.
+    /// Like [`Executor::run`], for work that costs as much as hashing `bytes` bytes. Small jobs run inline.
     pub async fn run_on<T: Send + 'static>(
         &self,
         bytes: usize,
@@ -88,11 +88,10 @@ impl Executor {
     }
 }
 
-/// Runs `work` on another thread once there is a slot for it. Apart from [`Executor::run`] so that it is compiled once, not for each kind
-/// of work.
+/// Runs `work` on another thread once a slot is free. Unlike [`Executor::run`] it is not generic, so it compiles once.
 ///
-/// A task of its own waits for the slot. Whoever asks may wait for something else meanwhile and not be polled: a slot that came to him then
-/// would be nobody's, and where he waits for another one, for ever.
+/// A separate task waits for the slot, because the caller's future may go unpolled. A slot granted to that future would
+/// sit idle, and would deadlock a caller that is waiting for a second slot.
 fn on_thread(slots: Arc<Semaphore>, work: Box<dyn FnOnce() + Send>) -> Turn {
     Turn(tokio::spawn(async move {
         let slot = slots.acquire_owned().await.map_err(|_| ExecutorError::ShuttingDown)?;
@@ -108,7 +107,7 @@ fn on_thread(slots: Arc<Semaphore>, work: Box<dyn FnOnce() + Send>) -> Turn {
     }))
 }
 
-/// Work that waits for its slot: it is not begun any more when nobody wants it.
+/// Cancels work that is still waiting for a slot when it is dropped.
 struct Turn(JoinHandle<Result<(), ExecutorError>>);
 
 impl Drop for Turn {
@@ -142,7 +141,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_is_not_polled_keeps_no_slot() {
+    async fn an_unpolled_caller_keeps_no_slot() {
         let executor = Executor::threads(1);
         let (end, ended) = std::sync::mpsc::channel();
         let first = tokio::spawn({
@@ -150,7 +149,7 @@ mod tests {
             async move { executor.run(move || ended.recv()).await }
         });
         tokio::task::yield_now().await;
-        // It asks for the slot, and is not looked at again.
+        // This future queues for the slot and then goes unpolled.
         let mut idle = std::pin::pin!(executor.run(|| ()));
         assert!(futures_util::poll!(&mut idle).is_pending());
         tokio::task::yield_now().await;

@@ -1,7 +1,7 @@
 //! One message and its payload on a stream: `u32 message length | u32 payload length | message | payload`.
 //!
-//! Lengths come first, so that a reader refuses before it receives, sets aside exactly the memory that it needs, copies
-//! the payload once, and tells a cut frame from a whole one.
+//! The lengths come first. A reader can then refuse early, allocate exactly, copy the payload only once, and detect
+//! truncation.
 
 use std::mem::take;
 use std::sync::LazyLock;
@@ -19,10 +19,10 @@ pub(super) const HEAD_LEN: usize = 8;
 /// Pieces of a payload that are taken from the stream at once.
 const CHUNKS: usize = 32;
 
-/// Payloads of this length or more, in bytes, are received into buffers that are used again, which begin at a page.
+/// Payloads of at least this many bytes are received into pooled, page-aligned buffers.
 const POOLED_FROM: usize = 64 << 10;
 
-/// Bytes of such buffers that are kept while they are not in use, for all endpoints of the process.
+/// Most bytes of idle buffers in the pool, which all endpoints of the process share.
 const POOL_LIMIT: usize = 48 << 20;
 
 static POOL: LazyLock<Pool> = LazyLock::new(|| Pool::new(POOL_LIMIT));
@@ -64,9 +64,9 @@ impl Head {
 /// Why no frame could be read.
 #[derive(Debug)]
 pub(super) enum FrameError {
-    /// It breaks a limit, ends too early or too late, or is no message.
+    /// It exceeds a limit, has the wrong length, or cannot be decoded.
     Bad(String),
-    /// The sender gave it up, or the connection is gone: nobody waits for an answer.
+    /// The sender cancelled it or the connection is gone, so nobody waits for an answer.
     Gone(String),
 }
 
@@ -100,12 +100,12 @@ pub(super) fn encode(message: &impl Message, payload: Vec<Bytes>) -> Result<(Hea
 /// Sends a frame and ends the stream.
 pub(super) async fn write(send: &mut SendStream, mut frame: Vec<Bytes>) -> Result<(), WriteError> {
     send.write_all_chunks(&mut frame).await?;
-    // Fails only on a stream that was already ended or reset, which nobody but this function does before.
+    // This fails only on a finished or reset stream, and nothing has finished or reset it yet.
     let _ = send.finish();
     Ok(())
 }
 
-/// Reads a frame's lengths and holds them to `limit`.
+/// Reads a frame's lengths and checks them against `limit`.
 pub(super) async fn read_head(recv: &mut RecvStream, limit: FrameLimit) -> Result<Head, FrameError> {
     let mut bytes = [0; HEAD_LEN];
     read_exact(recv, &mut bytes).await?;
@@ -141,8 +141,7 @@ async fn read_payload(recv: &mut RecvStream, length: usize) -> Result<Bytes, Fra
     Ok(payload.freeze())
 }
 
-/// Fills the payload. Reads to the end of the stream, also when nothing is missing: a longer payload than announced is an
-/// error.
+/// Fills `payload` and always reads to the end of the stream, to detect a payload that is longer than announced.
 async fn fill(recv: &mut RecvStream, payload: &mut [u8]) -> Result<(), FrameError> {
     let (length, mut filled) = (payload.len(), 0);
     let mut chunks: [Bytes; CHUNKS] = Default::default();

@@ -1,4 +1,4 @@
-//! The first stream of each connection: both sides say who they are, and each judges the other.
+//! The first stream of each connection: both sides identify themselves and check each other.
 //!
 //! The dialler speaks first. Nothing else is served on a connection before its Hello is done.
 
@@ -11,18 +11,16 @@ use super::{CallError, Gate, Role, close_code};
 use crate::key::PublicKey;
 use crate::wire::{self, PROTOCOL_VERSIONS, reply, request};
 
-/// What this program calls itself.
 const SOFTWARE: &str = concat!("potluck ", env!("CARGO_PKG_VERSION"));
 
 const LIMIT: FrameLimit = FrameLimit { message: STRANGER_MESSAGE_LIMIT, payload: 0 };
 
-/// What this side says.
 fn own(gate: &dyn Gate) -> wire::Hello {
     let (version_min, version_max) = PROTOCOL_VERSIONS;
     wire::Hello { version_min, version_max, software: SOFTWARE.into(), ..gate.hello() }
 }
 
-/// Whether both speak a common version, then what the gate says.
+/// Checks for a common protocol version, then asks the gate.
 fn judge(gate: &dyn Gate, key: PublicKey, hello: &wire::Hello) -> Result<Role, wire::Error> {
     let (oldest, newest) = PROTOCOL_VERSIONS;
     if hello.version_min > newest || hello.version_max < oldest || hello.version_min > hello.version_max {
@@ -66,7 +64,7 @@ pub(super) async fn say(connection: &Connection, gate: &dyn Gate, key: PublicKey
     })
 }
 
-/// The accepting side. `Err` says why the connection is of no use; it is closed then.
+/// The accepting side. On an error the connection is closed.
 pub(super) async fn hear(connection: &Connection, gate: &dyn Gate, key: PublicKey) -> Result<Role, String> {
     let (mut send, mut recv) = connection.accept_bi().await.map_err(|error| error.to_string())?;
     let judged = match read(&mut recv).await {

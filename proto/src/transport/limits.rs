@@ -6,25 +6,25 @@ use crate::wire;
 
 const MIB: usize = 1 << 20;
 
-/// Least bytes a second that an endpoint can live with: below it handshakes and signs of life come too late.
+/// Lowest usable rate, in bytes per second. Below it handshakes and keep-alives arrive too late.
 pub const SPEED_MIN: u64 = 16_000;
 
-/// What bounds an endpoint. Start from [`Limits::node`] or [`Limits::client`].
+/// An endpoint's limits. Start from [`Limits::node`] or [`Limits::client`].
 #[derive(Clone, Debug)]
 pub struct Limits {
-    /// Most bytes of requests that are being received or served at once. Further ones wait, and their senders with
-    /// them. Who calls gets at most a third, on all his connections.
+    /// Most bytes of requests being received or served at once. Further requests wait, which stalls their senders. One
+    /// caller gets at most a third, across all its connections.
     pub request_budget: usize,
-    /// Most bytes of answers that are being made or sent at once, by [`super::Service::answer_bytes`]. Who calls gets at most three quarters.
+    /// Most bytes of answers being built or sent at once, as estimated by [`super::Service::answer_bytes`]. One caller
+    /// gets at most three quarters.
     pub answer_budget: usize,
-    /// Most requests served at once, over all connections. Who calls gets at most a third; for strangers there is an eighth of it besides.
+    /// Most requests served at once. One caller gets at most a third. Strangers share an additional eighth.
     pub requests: usize,
     /// Most requests served at once for one connection.
     pub requests_per_connection: u32,
-    /// Most connections made by others, and, apart from these, most made by this side.
+    /// Most incoming connections. The same limit applies separately to outgoing ones.
     pub connections: usize,
-    /// Most incoming connections from one IPv4 address or IPv6 /64 network. Loopback is not counted: there, one machine
-    /// is many nodes.
+    /// Most incoming connections from one IPv4 address or IPv6 /64. Loopback is exempt, as it may host many nodes.
     pub connections_per_ip: usize,
     /// Most dials at once.
     pub dials: usize,
@@ -36,26 +36,26 @@ pub struct Limits {
     pub service_timeout: Duration,
     /// Shortest and longest wait after a failed attempt to connect. Zero for both: no back-off.
     pub backoff: (Duration, Duration),
-    /// How often a quiet connection is kept alive.
+    /// Interval of keep-alives on a quiet connection.
     pub keep_alive: Duration,
-    /// After what silence a connection is dead.
+    /// A connection is dead after this much silence.
     pub idle_timeout: Duration,
-    /// After what time without calls or datagrams the side that dialled closes a connection.
+    /// The dialler closes a connection after this long without calls or datagrams.
     pub unused_timeout: Duration,
-    /// Most bytes that are sent a second, all that goes over IP counted; none: as fast as the network takes them.
+    /// Most bytes sent per second, including IP and UDP headers; `None` for no limit.
     pub upload: Option<u64>,
-    /// Most bytes that are relayed for others a second, beside `upload`; 0: nothing is relayed.
+    /// Most bytes relayed for others per second, in addition to `upload`; 0 disables relaying.
     pub relay: u64,
-    /// Largest packet that is sent and taken, in bytes of UDP's payload: [`SMALLEST_PACKET`] to [`LARGEST_PACKET`]. Up to it, both sides
-    /// search for what the way between them carries.
+    /// Largest UDP payload to send or accept, in bytes: [`SMALLEST_PACKET`] to [`LARGEST_PACKET`]. Path MTU discovery
+    /// searches up to this size.
     pub largest_packet: u16,
 }
 
-/// What every way carries, in bytes of UDP's payload. Connections start with it.
+/// The UDP payload that every path carries, in bytes. Connections start with this size.
 pub const SMALLEST_PACKET: u16 = 1200;
 
-/// Segmentation offload sends ten packets at once, and ten times the packet size above 65,535 bytes fails in silence; 6,500 is the
-/// fastest that stays below.
+/// Segmentation offload sends ten packets at once, and fails silently if they exceed 65,535 bytes together. 6,500 is
+/// the fastest size below that.
 pub const LARGEST_PACKET: u16 = 6500;
 
 const _: () = assert!(LARGEST_PACKET as u32 * 10 <= 65_535);
@@ -76,8 +76,7 @@ impl Limits {
             hello_timeout: Duration::from_secs(5),
             service_timeout: Duration::from_secs(300),
             backoff: (Duration::from_millis(100), Duration::from_secs(15)),
-            // In a cluster all talk with all: every ping counts as often as there are pairs of nodes. Routers forget a way after
-            // 30 s and more.
+            // Every pair of nodes pings, so pings should be rare. Routers drop a mapping after 30 s or more.
             keep_alive: Duration::from_secs(25),
             idle_timeout: Duration::from_secs(45),
             unused_timeout: Duration::from_secs(120),
@@ -95,7 +94,7 @@ impl Limits {
             answer_budget: MIB,
             requests: 16,
             requests_per_connection: 4,
-            // Somebody waits at the terminal: a node that is gone is to be noticed soon.
+            // A user is waiting, so a dead node must be noticed quickly.
             keep_alive: Duration::from_secs(5),
             idle_timeout: Duration::from_secs(15),
             ..Self::node()
@@ -109,12 +108,12 @@ impl Default for Limits {
     }
 }
 
-/// What a connection may send before its Hello is done, and a stranger ever, in bytes ahead of the reader.
+/// Receive window before the Hello is done, and always for strangers, in bytes.
 pub(super) const EARLY_WINDOW: u32 = 256 << 10;
 
-/// What a connection may send ahead of the reader, in bytes. It is part of the protocol: neither side has more than this
-/// in requests that are not yet answered, save for a single larger one. So requests that wait for the budget never take
-/// the window from those that have it.
+/// Receive window of a connection, in bytes. It is part of the protocol: neither side has more than this in unanswered
+/// requests, except for a single larger one. So requests that wait for the budget never take the window from requests
+/// that hold budget.
 pub(super) const CONNECTION_WINDOW: u32 = 16 << 20;
 
 /// The most that a connection keeps unacknowledged, in bytes.
@@ -126,10 +125,10 @@ pub(super) const STRANGER_MESSAGE_LIMIT: usize = 16 << 10;
 /// Most requests served at once for a stranger.
 pub(super) const STRANGER_REQUESTS: u32 = 4;
 
-/// For each so many requests that are served at once one of a stranger may be.
+/// Strangers get one request slot for every this many regular slots.
 pub(super) const STRANGERS_ONE_IN: usize = 8;
 
-/// A request up to this length is received without asking the budget, in bytes: `requests` of them are little.
+/// Requests up to this many bytes bypass the budget: even `requests` of them take little memory.
 pub(super) const SMALL_REQUEST: usize = 64 << 10;
 
 /// How much memory a decoded message may take, as a multiple of its length: two bytes on the wire make an empty
@@ -139,26 +138,25 @@ pub(super) const DECODED_FACTOR: usize = 16;
 /// How long a request may wait for a slot and for the budget before the answer is OVERLOADED.
 pub(super) const ADMISSION_TIME: Duration = Duration::from_secs(20);
 
-/// The slowest sender or receiver that is waited for, in bytes per second: the time that a frame may take grows by its
-/// length over this.
+/// Slowest tolerated peer, in bytes per second. A frame's timeout grows by its length divided by this.
 const SLOWEST: u64 = 64 << 10;
 
-/// How long any frame may take, before its length is counted.
+/// Base timeout of a frame, whatever its length.
 pub(super) const FRAME_TIME: Duration = Duration::from_secs(30);
 
-/// The time that a frame of `length` bytes may take until it is there: then it is given up.
+/// The timeout for transferring a frame of `length` bytes.
 #[must_use]
 pub fn frame_time(length: usize) -> Duration {
     FRAME_TIME + Duration::from_secs(length as u64 / SLOWEST)
 }
 
-/// How long a refusal may take to be delivered before the connection is closed, and goodbyes to be sent at the end.
+/// Timeout for delivering a refusal before closing, and for sending close frames at shutdown.
 pub(super) const GOODBYE_TIME: Duration = Duration::from_secs(2);
 
-/// How often it is looked whether goodbyes were sent.
+/// How often to check whether the close frames were sent.
 pub(super) const GOODBYE_POLL: Duration = Duration::from_millis(1);
 
-/// Most handshakes of incoming connections at once; from half of it on they have to prove their address first.
+/// Most incoming handshakes at once. Above half of this, peers must prove their address first.
 pub(super) const HANDSHAKES: usize = 256;
 
 /// Most datagrams that wait for a connection to be made.
@@ -167,47 +165,47 @@ pub(super) const WAITING_DATAGRAMS: usize = 256;
 /// Most addresses of a peer that are tried.
 pub(super) const ADDRESSES: usize = 8;
 
-/// How long after one address the next is tried as well.
+/// Delay before each further address is tried.
 pub(super) const STAGGER: Duration = Duration::from_millis(200);
 
-/// Two connections made within this time count as a simultaneous dial: that of the lower key is used.
+/// Two connections made within this time count as a simultaneous dial. The one that the lower key dialled wins.
 pub(super) const SIMULTANEOUS: Duration = Duration::from_secs(5);
 
-/// How long a connection beside the used one is kept: the other side may not have seen the used one yet.
+/// How long a spare connection is kept: the peer may not have seen the preferred one yet.
 pub(super) const SPARE_TIME: Duration = Duration::from_secs(10);
 
 /// Most connections to one peer; one more closes the worst.
 pub(super) const LINKS_PER_PEER: usize = 4;
 
-/// How often unused connections and forgotten peers are looked for.
+/// How often unused connections and stale peers are removed.
 pub(super) const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
 
-/// How often a waiting call looks whether anything was heard from the other side.
+/// How often a waiting call checks for packets from the peer.
 pub(super) const LISTEN_INTERVAL: Duration = Duration::from_millis(250);
 
-/// After this silence a waiting call asks for a sign of life. A service that takes its time is silent too.
+/// After this much silence a waiting call pings the peer, because a slow service is silent too.
 pub(super) const PING_AFTER: Duration = Duration::from_millis(500);
 
-/// Without a sign of life for this long, a call at its deadline takes the other side for unreachable rather than slow.
+/// After this much silence, a call at its deadline reports the peer as unreachable rather than slow.
 pub(super) const UNREACHABLE_AFTER: Duration = Duration::from_secs(1);
 
-/// Without a sign of life for this long the connection is dead for all: the idle timeout would take far longer. A process
-/// that is merely starved on a busy machine should not be taken for dead.
+/// After this much silence the connection is closed, long before the idle timeout. It must be long enough for a process
+/// that is merely starved on a busy machine.
 pub(super) const DEAD_AFTER: Duration = Duration::from_secs(3);
 
-/// A sign of life may take so many round trips.
+/// Round trips allowed for the answer to a ping.
 pub(super) const LIFE_ROUND_TRIPS: u32 = 8;
 
-/// Connecting takes two round trips; to a peer that is farther than all others it may take so many of theirs.
+/// Round trips allowed for a dial. It takes two, but the peer may be farther away than any connected one.
 pub(super) const DIAL_ROUND_TRIPS: u32 = 4;
 
-/// A hidden peer may take so much longer to answer, and three times the round trips: a relay is tried last.
+/// A hidden peer gets this much extra time and three times the round trips, because the relay is tried last.
 pub(super) const DETOUR_TIME: Duration = Duration::from_secs(1);
 
-/// The shortest and the longest pause between two tries at a direct way to a peer that is relayed.
+/// Shortest and longest pause between attempts to connect directly to a relayed peer.
 pub(super) const RETRY_DIRECT: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(600));
 
-/// The longest deadline of a call; a longer one is taken for this.
+/// Longer deadlines are capped at this.
 pub(super) const LONGEST_DEADLINE: Duration = Duration::from_secs(24 * 60 * 60);
 
 // A frame's lengths are 32 bits each.

@@ -17,28 +17,26 @@ use crate::key::PublicKey;
 /// One connection that passed its Hello. Either side may call over it.
 pub(super) struct Link {
     pub(super) connection: quinn::Connection,
-    /// Who is at the other end.
     pub(super) caller: Caller,
     /// Whether this side made it.
     pub(super) dialled: bool,
-    /// When it was made.
     pub(super) made: Instant,
-    /// Bytes of requests that may be unanswered: as many as the other side takes without reading.
+    /// Limits the bytes of unanswered requests to the peer's receive window.
     pub(super) unanswered: Arc<Semaphore>,
-    /// What the other side may have of the request slots, of the bytes of requests and of those of answers, on all its connections.
+    /// The peer's shares of the request slots, request bytes and answer bytes, common to all its connections.
     pub(super) slot_shares: Shares,
     pub(super) request_shares: Shares,
     pub(super) answer_shares: Shares,
     life: Mutex<Life>,
     used: Mutex<Instant>,
-    /// When a direct way was last tried in its place.
+    /// When a direct connection was last tried in its place.
     tried: Mutex<Instant>,
     busy: AtomicUsize,
-    /// Its place among all connections; given back when the last user is done with it.
+    /// Its slot in the connection limits, released on drop.
     _place: Place,
 }
 
-/// Whatever is held for a connection as long as it lives.
+/// Permits that a connection holds for its lifetime.
 pub(super) type Place = Box<dyn Send + Sync>;
 
 impl Link {
@@ -72,28 +70,26 @@ impl Link {
         self.caller.role == Role::Stranger
     }
 
-    /// Whether it can still be used.
     pub(super) fn is_open(&self) -> bool {
         self.connection.close_reason().is_none()
     }
 
-    /// Whether this side closed it, not the other and not the silence.
+    /// Whether this side closed it, rather than the peer or a timeout.
     pub(super) fn closed_here(&self) -> bool {
         self.connection.close_reason() == Some(quinn::ConnectionError::LocallyClosed)
     }
 
-    /// Datagrams that were sent over it.
     pub(super) fn datagrams_sent(&self) -> u64 {
         self.connection.stats().udp_tx.datagrams
     }
 
-    /// Bytes of packets that went over it, in both directions.
+    /// Packet bytes sent and received.
     pub(super) fn traffic(&self) -> u64 {
         let stats = self.connection.stats();
         stats.udp_tx.bytes + stats.udp_rx.bytes
     }
 
-    /// Bytes of packets that were sent over it, but for those that got lost.
+    /// Packet bytes sent, minus those lost.
     pub(super) fn delivered(&self) -> u64 {
         let stats = self.connection.stats();
         stats.udp_tx.bytes.saturating_sub(stats.path.lost_bytes)
@@ -104,19 +100,19 @@ impl Link {
         Caller { address: address_of(&self.connection), ..self.caller.clone() }
     }
 
-    /// The way to the other side, for packets beside QUIC's.
+    /// Where to send non-QUIC packets for the peer.
     pub(super) fn hop(&self) -> Hop {
         Hop { address: address_of(&self.connection), local: self.connection.local_ip() }
     }
 
-    /// Whether it is this side's turn to look for a direct way in the place of this one. The pauses double.
+    /// Whether it is time to try a direct connection instead of this relayed one. The pauses double.
     pub(super) fn take_turn_to_improve(&self, now: Instant) -> bool {
         let mut tried = locked(&self.tried);
         // The other side may get through where the dialler does not, so both try.
         let is_due = self.caller.is_relayed()
             && matches!(self.caller.role, Role::Node(_))
             && now >= *tried + (*tried - self.made).clamp(RETRY_DIRECT.0, RETRY_DIRECT.1);
-        // One that has carried nothing since is left to end.
+        // A link that was idle since the last attempt is left to expire.
         let is_due = is_due && self.unused(now) <= now - *tried;
         if is_due {
             *tried = now;
@@ -129,8 +125,8 @@ impl Link {
         if self.dialled { own } else { self.caller.key }
     }
 
-    /// Looks whether the other side lives, and asks it if nothing was heard for a while. Gives for how long it has not
-    /// answered, beyond what round trips take; zero if nothing is known against it.
+    /// Pings the peer if it has been quiet for a while. Returns how long the ping has gone unanswered beyond normal
+    /// round trips, or zero if the peer seems healthy.
     pub(super) fn silence(&self) -> Duration {
         let (received, now) = (self.connection.stats().udp_rx.datagrams, Instant::now());
         let mut life = self.life.lock().unwrap_or_else(PoisonError::into_inner);
@@ -141,7 +137,7 @@ impl Link {
             let patience = self.connection.rtt() * LIFE_ROUND_TRIPS;
             return now.saturating_duration_since(pinged).saturating_sub(patience);
         }
-        // An empty datagram: QUIC has to acknowledge it, and nothing else comes of it.
+        // The ping is an empty datagram: QUIC must acknowledge it, and the peer ignores it.
         if now.saturating_duration_since(life.heard) >= PING_AFTER
             && self.connection.send_datagram(bytes::Bytes::new()).is_ok()
         {
@@ -150,7 +146,7 @@ impl Link {
         Duration::ZERO
     }
 
-    /// A call begins: silence until now says nothing, unless a question is already open.
+    /// Restarts the silence timer at the start of a call, unless a ping is outstanding.
     pub(super) fn listen(&self) {
         let mut life = self.life.lock().unwrap_or_else(PoisonError::into_inner);
         if life.pinged.is_none() {
@@ -170,7 +166,7 @@ impl Link {
         Busy(self.clone())
     }
 
-    /// For how long nothing has used it; zero while something does.
+    /// How long it has been idle; zero while it is in use.
     pub(super) fn unused(&self, now: Instant) -> Duration {
         if self.busy.load(Ordering::Relaxed) > 0 {
             return Duration::ZERO;
@@ -178,7 +174,7 @@ impl Link {
         now.saturating_duration_since(*self.used.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Takes `bytes` of what may be unanswered; a larger request takes all of it.
+    /// Reserves `bytes` of the window for unanswered requests. A larger request takes the whole window.
     pub(super) async fn unanswered(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
         budget::take(&self.unanswered, bytes, CONNECTION_WINDOW as usize).await
     }
@@ -202,11 +198,11 @@ impl Drop for Link {
 
 /// What was last heard from the other side.
 struct Life {
-    /// UDP datagrams of whatever kind, when last looked at.
+    /// UDP datagrams received, as of the last check.
     received: u64,
     /// When that number was last seen to grow.
     heard: Instant,
-    /// When a sign of life was asked for, if none has come since.
+    /// When the outstanding ping was sent.
     pinged: Option<Instant>,
 }
 
@@ -220,7 +216,7 @@ impl Drop for Busy {
     }
 }
 
-/// Where the other side's packets come from; an IPv4 address as such, also on a socket for both versions.
+/// The peer's current address, with an IPv4-mapped address converted to IPv4.
 pub(super) fn address_of(connection: &quinn::Connection) -> std::net::SocketAddr {
     canonical(connection.remote_address())
 }

@@ -14,16 +14,16 @@ use super::link::Link;
 use super::{CallError, Limits, Peer, close_code};
 use crate::key::PublicKey;
 
-/// How a dial ended, for all who wait for it.
+/// A dial's result, shared by all its waiters.
 pub(super) type DialResult = Option<Result<Arc<Link>, CallError>>;
 
 /// What a caller should do.
 pub(super) enum Next {
     /// There is a connection.
     Use(Arc<Link>),
-    /// There is none, and should be none now.
+    /// There is no connection, and no dial should start now.
     Fail(CallError),
-    /// Someone is dialling already.
+    /// A dial is already running.
     Wait(watch::Receiver<DialResult>),
     /// Dial, tell [`Pool::dialled`], and wait.
     Dial(watch::Receiver<DialResult>),
@@ -44,7 +44,7 @@ struct Dial {
     told: watch::Sender<DialResult>,
 }
 
-/// All peers that this process has something to do with.
+/// The connections, dials and back-offs of all peers.
 pub(super) struct Pool {
     own: PublicKey,
     peers: BTreeMap<PublicKey, Entry>,
@@ -91,21 +91,21 @@ impl Pool {
         self.used(key).filter(|link| !link.caller.is_relayed())
     }
 
-    /// The dial to `key` takes longer than others.
+    /// Notes that the dial to `key` needs a go-between and will take longer.
     pub(super) fn expect_detour(&mut self, key: PublicKey) {
         if let Some(dial) = self.peers.get_mut(&key).and_then(|entry| entry.dial.as_mut()) {
             dial.is_detour = true;
         }
     }
 
-    /// The peers that are relayed, and to which a direct way is to be tried now.
+    /// The relayed peers that are due for an attempt at a direct connection.
     pub(super) fn to_improve(&self, now: Instant) -> Vec<PublicKey> {
         let used = self.peers.values().filter_map(|entry| best(self.own, &entry.links));
         used.filter(|link| link.take_turn_to_improve(now)).map(|link| link.caller.key).collect()
     }
 
-    /// For how long `key` has not answered, though it was dialled or called, beyond what round trips take. While nobody
-    /// at all is connected that is zero: the silence may be this side's, and nothing says how far the others are.
+    /// How long `key` has left a dial or call unanswered, beyond normal round trips. It is zero while no peer is
+    /// connected: the fault may be local, and there is no round-trip time to compare with.
     pub(super) fn silence(&self, key: PublicKey, now: Instant) -> Duration {
         if let Some(link) = self.used(key) {
             return link.silence();
@@ -122,7 +122,7 @@ impl Pool {
         })
     }
 
-    /// A dial has ended. `wait` gives the back-off after so many failures in a row.
+    /// Records a dial's result. `wait` maps the number of consecutive failures to the back-off.
     pub(super) fn dialled(
         &mut self,
         key: PublicKey,
@@ -134,7 +134,7 @@ impl Pool {
         let entry = self.peers.entry(key).or_default();
         match &result {
             Ok(_) => entry.backoff = None,
-            // The peer itself has connected meanwhile: nothing to stay away from.
+            // The peer has connected to this side meanwhile, so no back-off is needed.
             Err(_) if best(self.own, &entry.links).is_some() => {}
             Err(error) => {
                 let failures = entry.backoff.as_ref().map_or(0, |backoff| backoff.failures).saturating_add(1);
@@ -143,12 +143,12 @@ impl Pool {
             }
         }
         if let Some(dial) = entry.dial.take() {
-            // Whoever was served by an incoming connection has its result already.
+            // An incoming connection may have given the waiters their result already.
             dial.told.send_if_modified(|slot| slot.is_none() && slot.replace(result).is_none());
         }
     }
 
-    /// Takes in a connection that passed its Hello, and gives it to those who wait for one.
+    /// Adds a new link and hands it to the callers that wait for one.
     pub(super) fn add(&mut self, link: &Arc<Link>) {
         let own = self.own;
         let entry = self.peers.entry(link.caller.key).or_default();
@@ -174,7 +174,7 @@ impl Pool {
         }
     }
 
-    /// Takes all connections to `key` out, and its back-off with them.
+    /// Removes and returns all links to `key`, and clears its back-off.
     pub(super) fn forget(&mut self, key: PublicKey) -> Vec<Arc<Link>> {
         let Some(entry) = self.peers.get_mut(&key) else { return Vec::new() };
         entry.backoff = None;
@@ -186,13 +186,11 @@ impl Pool {
         self.peers.keys().copied().collect()
     }
 
-    /// Connections that are open.
     pub(super) fn open(&self) -> impl Iterator<Item = &Arc<Link>> {
         self.peers.values().flat_map(|entry| &entry.links).filter(|link| link.is_open())
     }
 
-    /// Closes what this side dialled and has not used for long, and what is not the used connection of its peer; forgets
-    /// peers of which nothing is left.
+    /// Closes idle and spare connections that this side dialled, and drops peers with no state left.
     pub(super) fn sweep(&mut self, limits: &Limits, now: Instant) {
         let own = self.own;
         self.peers.retain(|_, entry| {
@@ -210,7 +208,7 @@ impl Pool {
         });
     }
 
-    /// Closes the dialled connection that has been unused for longest, to make place for another.
+    /// Closes the outgoing connection that has been idle longest, to make room for another.
     pub(super) fn close_unused(&mut self, now: Instant) {
         let links = self.peers.values().flat_map(|entry| &entry.links);
         let unused = links.filter(|link| link.dialled && link.is_open()).max_by_key(|link| link.unused(now));
@@ -220,8 +218,8 @@ impl Pool {
     }
 }
 
-/// The connection to use, of those that are open: the newest. Of two made at about the same time it is the direct one,
-/// or else the one that the lower key dialled. Both sides so choose the same one after a simultaneous dial.
+/// The open link to use: the newest. Between two made at about the same time, a direct one wins, then the one that the
+/// lower key dialled. Both sides therefore agree after a simultaneous dial.
 fn best(own: PublicKey, links: &[Arc<Link>]) -> Option<&Arc<Link>> {
     links.iter().filter(|link| link.is_open()).reduce(|old, new| {
         let simultaneous = new.made.saturating_duration_since(old.made) < SIMULTANEOUS;

@@ -1,8 +1,8 @@
 //! How QUIC is set up: sizes, windows and times, each with its reason.
 //!
-//! What was tried, by `tests/bench transport`: shards moved between two processes on loopback, beside one endless stream of raw
-//! QUIC in the same run, and the processor time of both sides a GB. One run each, on a machine that made differences of a
-//! quarter by itself: only the second row is beyond them.
+//! `tests/bench transport` measured these alternatives. It moves shards between two processes on loopback, and compares
+//! speed and both sides' CPU time per GB with one endless raw QUIC stream. Each row is one run on a machine with 25 %
+//! noise, which only the second row exceeds.
 //!
 //! | | speed / raw QUIC's | CPU / raw QUIC's |
 //! |---|---|---|
@@ -13,7 +13,8 @@
 //! | 2 MB ahead of a stream's reader, not 8 | 1.04 to 1.3 | 0.8 to 1.0 |
 //! | socket buffers of 1 or 8 MB, not 4 | 0.77, 0.91 | 1.2 |
 //!
-//! So on one machine only the size of packets is known to count; the windows are for long ways, where 2 MB would be 20 MB/s at 100 ms.
+//! So only the packet size is known to matter on one machine. The windows are for long paths, where 2 MB would allow
+//! only 20 MB/s at 100 ms.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,20 +28,20 @@ use super::tls::{ResetKey, Tls};
 use super::{BindError, Limits};
 use crate::key::SecretKey;
 
-/// The search for the largest packet ends this near to it, in bytes: on Ethernet at 1448 of 1472. Each step costs both sides what a full
-/// packet does, on every new connection.
+/// Precision of path MTU discovery, in bytes: on Ethernet it stops at 1448 of 1472. Each probe costs both sides a full
+/// packet on every new connection.
 const MTU_STEP: u16 = 100;
 
 /// The most that one stream may send ahead of its reader, in bytes: 8 MB lets a stream run at 80 MB/s over 100 ms.
 const STREAM_WINDOW: u32 = 8 << 20;
 
-/// Datagrams waiting to be read or sent, in bytes each: some 200 of the largest. The oldest are dropped.
+/// Bytes of datagrams queued in each direction: about 200 of the largest. The oldest are dropped.
 const DATAGRAM_BUFFER: usize = 256 << 10;
 
 /// First guess of the round-trip time: a lost first packet is sent again after three times this.
 const INITIAL_RTT: Duration = Duration::from_millis(100);
 
-/// Incoming connections that wait to be looked at, and what they may send meanwhile, in bytes, each and together.
+/// Limits on connections that wait to be accepted: their number, buffered bytes of each, and buffered bytes in total.
 const WAITING_INCOMING: (usize, u64, u64) = (256, 64 << 10, 4 << 20);
 
 /// The configurations of one endpoint.
@@ -60,7 +61,7 @@ impl Quic {
         let mut endpoint = EndpointConfig::new(Arc::new(reset_key));
         endpoint.cid_generator(move || Box::new(HashedConnectionIdGenerator::from_key(connection_ids)));
         endpoint.max_udp_payload_size(limits.largest_packet).map_err(|error| unusable(&error))?;
-        // Packets without that bit are the switch's.
+        // The switch's packets are recognised by this bit being clear.
         endpoint.grease_quic_bit(false);
         endpoint.rng_seed(rng_seed);
 
@@ -100,13 +101,13 @@ fn transport(limits: &Limits, idle: IdleTimeout, streams: u32) -> TransportConfi
     config
 }
 
-/// Widens the narrow limits that hold until the Hello: the other side is admitted.
+/// Raises the narrow initial limits once the peer is admitted.
 pub(super) fn widen(connection: &quinn::Connection, streams: u32) {
     connection.set_receive_window(VarInt::from_u32(CONNECTION_WINDOW));
     connection.set_max_concurrent_bi_streams(VarInt::from_u32(streams));
 }
 
-/// Lets a stranger ask: a few short requests at a time.
+/// Allows a stranger a few short requests at a time.
 pub(super) fn widen_for_stranger(connection: &quinn::Connection) {
     connection.set_max_concurrent_bi_streams(VarInt::from_u32(STRANGER_REQUESTS));
 }

@@ -1,29 +1,29 @@
-//! Bytes a second, shared: whatever moves takes its turn.
+//! A shared limit on bytes per second. Its users take turns.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// How much of a pause may be made up for: timers are late by a millisecond or more, and nothing should be lost by that.
+/// Idle time that may be made up for. Timers fire a millisecond or more late, which must not lower the rate.
 const CREDIT: Duration = Duration::from_millis(10);
 
-/// A bound on the bytes that all who share it may move a second.
+/// A limit on the bytes per second of all its users together.
 #[derive(Debug)]
 pub struct Rate {
     per_second: u64,
-    /// When all that was let through so far has had its time.
+    /// When the time reserved so far ends.
     free: Mutex<Option<Instant>>,
 }
 
 impl Rate {
-    /// So many bytes a second, one at least.
+    /// A rate of `per_second` bytes per second, at least 1.
     #[must_use]
     pub fn new(per_second: u64) -> Self {
         Self { per_second: per_second.max(1), free: Mutex::default() }
     }
 
-    /// When `bytes` have had their time, asked at `now`. They take it before those that ask later.
+    /// Reserves time for `bytes` after all earlier reservations, and returns when that time ends.
     pub fn turn(&self, bytes: usize, now: Instant) -> Instant {
         let mut free = self.lock();
         let begin = free.map_or(now, |free| free.max(now.checked_sub(CREDIT).unwrap_or(now)));
@@ -32,7 +32,7 @@ impl Rate {
         end
     }
 
-    /// When the next bytes may pass; `None` for now.
+    /// When the next bytes may pass; `None` if they may pass now.
     pub(super) fn busy_until(&self, now: Instant) -> Option<Instant> {
         self.lock().filter(|free| *free > now)
     }

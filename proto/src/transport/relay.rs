@@ -1,8 +1,8 @@
-//! Whose packets a relay passes on, and when. It decides and sends nothing; it cannot read what it carries.
+//! Decides which packets a relay forwards, and when. It sends nothing, and cannot read the packets.
 //!
 //! Each direction of a circuit is a lane. Within the budget packets pass at once. Beyond it they wait in short queues
-//! that take turns, so that a sender feels a slow line and not a lossy one. A lane that carries little, as one with only
-//! gossip and heads does, is outside the budget.
+//! that take turns, so a sender sees a slow line rather than a lossy one. Light traffic, such as gossip and heads, is
+//! exempt from the budget.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
@@ -16,27 +16,27 @@ use super::routes::Hop;
 use super::{Caller, Rate, Role};
 use crate::wire::{self, Code};
 
-/// Most circuits, and most that one node or one vault has asked for.
+/// Most circuits in total, and most opened by one node or vault.
 const CIRCUITS: usize = 8192;
 const CIRCUITS_PER_PARTY: usize = 512;
 
 /// How long a circuit waits for its first packet.
 const OFFERED: Duration = Duration::from_secs(5);
 
-/// Bytes of a lane that are outside the budget: each second, and at once. A handshake fits.
+/// Bytes of a lane that are exempt from the budget: per second, and burst. A handshake fits.
 const FREE: (u32, u32) = (2000, 16_000);
 
 /// The same for all lanes together.
 const ALL_FREE: (u32, u32) = (64_000, 512_000);
 
-/// The lanes that wait share a queue of this length, but each may have some packets.
+/// Waiting lanes share this much queueing time, but each may queue at least a few packets.
 const QUEUE_TIME: Duration = Duration::from_millis(200);
 const LANE_LEAST: usize = 4 * LARGEST_PACKET as usize;
 
 /// Most bytes that wait in all lanes together.
 const WAITING: usize = 16 << 20;
 
-/// Whom a caller counts for: a vault can make any number of devices.
+/// The node or vault that a caller is charged to. A vault can create any number of devices.
 pub(super) fn party(caller: &Caller) -> [u8; 32] {
     match &caller.role {
         Role::Device(cert) => cert.vault().0,
@@ -44,7 +44,7 @@ pub(super) fn party(caller: &Caller) -> [u8; 32] {
     }
 }
 
-/// The way to one end of a circuit.
+/// The direction towards one end of a circuit.
 #[derive(Debug)]
 struct Lane {
     end: Caller,
@@ -58,10 +58,10 @@ struct Lane {
 
 #[derive(Debug)]
 struct Circuit {
-    /// To the one that asked for it, and to the other.
+    /// Towards the end that opened it, and towards the other end.
     lanes: [Lane; 2],
     used: Instant,
-    /// It has carried a packet. Most never do, as a hole could be punched.
+    /// It has carried a packet. Most circuits never do, because hole punching succeeds.
     is_needed: bool,
 }
 
@@ -74,13 +74,13 @@ pub(super) struct Relay {
     /// Lanes in which packets wait, the next one first.
     turns: VecDeque<(u64, usize)>,
     waiting: usize,
-    /// Bytes that were passed on, and packets that were not.
+    /// Bytes forwarded, and packets dropped.
     pub(super) bytes: u64,
     pub(super) drops: u64,
 }
 
 impl Relay {
-    /// One that passes on so many bytes a second; with 0 it makes no circuits.
+    /// A relay that forwards `per_second` bytes per second. With 0 it opens no circuits.
     pub(super) fn new(per_second: u64) -> Self {
         let budget = (per_second > 0).then(|| Rate::new(per_second));
         Self {
@@ -94,7 +94,7 @@ impl Relay {
         }
     }
 
-    /// The circuit between two ends, of which the first asks. A new one gets the number `fresh`.
+    /// Finds or opens the circuit between two ends, on behalf of the first. A new circuit gets the number `fresh`.
     pub(super) fn open(&mut self, ends: [(Caller, Hop); 2], fresh: u64, now: Instant) -> Result<u64, wire::Error> {
         if self.budget.is_none() {
             return Err(wire::Error::new(Code::Forbidden, "this node relays for nobody"));
@@ -124,8 +124,7 @@ impl Relay {
         Ok(fresh)
     }
 
-    /// Takes packets of `stride` bytes each, and says where they go if they may at once. Otherwise they wait, or are
-    /// dropped.
+    /// Takes packets of `stride` bytes. Returns their next hop if they may go now; otherwise queues or drops them.
     pub(super) fn take(
         &mut self,
         number: u64,
@@ -162,7 +161,7 @@ impl Relay {
         None
     }
 
-    /// When the next packet that waits is due; `None` if none waits.
+    /// When the next queued packet is due; `None` if the queues are empty.
     pub(super) fn due(&self, now: Instant) -> Option<Instant> {
         self.turns.front().and(self.budget.as_ref()).map(|budget| budget.busy_until(now).unwrap_or(now))
     }
@@ -191,7 +190,7 @@ impl Relay {
         }
     }
 
-    /// Ends the circuits that were unused for so long, and those of which an end is not admitted any more.
+    /// Removes idle circuits, and those with an end that is no longer admitted.
     pub(super) fn sweep(&mut self, unused: Duration, is_admitted: impl Fn(&Caller) -> bool, now: Instant) {
         let lasts = |circuit: &Circuit| circuit.used + if circuit.is_needed { unused } else { OFFERED };
         self.circuits

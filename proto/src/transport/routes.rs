@@ -1,7 +1,7 @@
-//! The ends of relayed connections: QUIC knows each circuit by a made-up address.
+//! Addresses that packets go to. QUIC knows each relayed circuit by a virtual address.
 //!
-//! The address belongs to the circuit, not to the peer. A relay cannot prove whose packets it brings, and could
-//! otherwise draw another relay's connection to itself. A connection whose relay goes is made anew.
+//! That address belongs to the circuit, not to the peer. A relay cannot prove whose packets it carries, and could
+//! otherwise hijack another relay's connection. A connection that loses its relay is dialled again.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -15,17 +15,17 @@ use crate::whereabouts::is_global;
 const ROUTES: usize = 16_384;
 const ROUTES_PER_RELAY: usize = 2048;
 
-/// Whether an address is made up. They lie in 0.0.0.0/8, which no network routes (RFC 1122).
+/// Virtual addresses lie in 0.0.0.0/8, which no network routes (RFC 1122).
 pub(super) fn is_virtual(address: SocketAddr) -> bool {
     matches!(address.ip().to_canonical(), IpAddr::V4(ip) if ip.octets()[0] == 0)
 }
 
-/// An IPv4 address as such, also from a socket for both versions.
+/// Converts an IPv4-mapped address from a dual-stack socket to plain IPv4.
 pub(super) fn canonical(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(address.ip().to_canonical(), address.port())
 }
 
-/// An address that another has told, if packets can go there.
+/// Parses an address reported by a peer; `None` unless it is a unicast address that packets can reach.
 pub(super) fn parse_address(told: &str) -> Option<SocketAddr> {
     let is_host = |address: &SocketAddr| {
         !(is_virtual(*address) || address.ip().is_unspecified() || address.ip().is_multicast() || address.port() == 0)
@@ -33,13 +33,13 @@ pub(super) fn parse_address(told: &str) -> Option<SocketAddr> {
     told.parse().ok().map(canonical).filter(is_host)
 }
 
-/// Whether packets go to an address on the word of one at `teller`: nobody outside points into this house or machine.
+/// Whether a peer at `teller` may direct packets to `named`. No outsider may point into this network or machine.
 pub(super) fn may_name(teller: SocketAddr, named: SocketAddr) -> bool {
     let nearness = |address: SocketAddr| (!is_global(address.ip()), address.ip().is_loopback());
     nearness(named) <= nearness(teller)
 }
 
-/// The next machine on a packet's way, and the own address by which it knows this one.
+/// The next machine on a packet's path, and the local address by which that machine knows this one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Hop {
     pub(super) address: SocketAddr,
@@ -62,7 +62,7 @@ pub(super) struct Routes {
 }
 
 impl Routes {
-    /// The address of a circuit from now on; `None` if there are too many.
+    /// Returns a circuit's virtual address, assigning one if needed; `None` if there are too many circuits.
     pub(super) fn add(&mut self, relay: Hop, circuit: u64, now: Instant) -> Option<SocketAddr> {
         if let Some(known) = self.heard(relay.address, circuit, now) {
             return Some(known);
@@ -80,7 +80,7 @@ impl Routes {
         Some(address)
     }
 
-    /// The address of a circuit on which something has come.
+    /// Notes traffic on a circuit and returns its virtual address.
     pub(super) fn heard(&mut self, relay: SocketAddr, circuit: u64, now: Instant) -> Option<SocketAddr> {
         let address = *self.by_circuit.get(&(relay, circuit))?;
         self.by_address.get_mut(&address)?.heard = now;
@@ -92,7 +92,7 @@ impl Routes {
         self.by_address.get(&address).map(|route| (route.relay, route.circuit))
     }
 
-    /// Forgets those that were silent for so long.
+    /// Removes circuits that have been silent for `silence`.
     pub(super) fn sweep(&mut self, silence: Duration, now: Instant) {
         self.by_address.retain(|_, route| now < route.heard + silence);
         self.by_circuit.retain(|_, address| self.by_address.contains_key(address));

@@ -1,4 +1,4 @@
-//! Answers what comes over one connection: requests, each on a task of its own, and datagrams.
+//! Serves one connection: its requests, each in its own task, and its datagrams.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -31,7 +31,7 @@ async fn requests(shared: Arc<Shared>, link: Arc<Link>) {
             Ok(stream) => stream,
             Err(error) => break error,
         };
-        // No further stream is taken while this one waits for a slot: the limits of QUIC then hold the other side back.
+        // Accept no further stream while this one waits for a slot. QUIC's limits then hold the peer back.
         let slot = shared.slot(&link).await;
         tokio::spawn(answer(shared.clone(), link.clone(), send, recv, slot, shared.running()));
     };
@@ -45,7 +45,7 @@ async fn requests(shared: Arc<Shared>, link: Arc<Link>) {
 async fn datagrams(shared: Arc<Shared>, link: Arc<Link>) {
     while let Ok(data) = link.connection.read_datagram().await {
         let Some(service) = shared.service.get() else { continue };
-        // A sign of life was asked for; the acknowledgement is one.
+        // An empty datagram is a ping, which QUIC's acknowledgement answers.
         if data.is_empty() {
             continue;
         }
@@ -61,11 +61,11 @@ async fn datagrams(shared: Arc<Shared>, link: Arc<Link>) {
     }
 }
 
-/// Why a request has no answer of the service.
+/// Why the service did not answer a request.
 enum Failure {
-    /// Say so.
+    /// The caller gets this error.
     Tell(wire::Error),
-    /// Nobody listens.
+    /// The caller is gone.
     Gone,
 }
 
@@ -106,12 +106,12 @@ async fn answer(
         }
         Err(Failure::Gone) => {
             shared.counters.request_errors.one();
-            // Without it quinn would end the stream as if an empty answer were whole.
+            // Without a reset, quinn would finish the stream as if it held a complete, empty answer.
             let _ = send.reset(close_code::GIVEN_UP);
             return;
         }
     };
-    // What is left unread would hold the connection's window. Does nothing if all was read.
+    // Unread data would occupy the connection's window. This does nothing if all was read.
     let _ = recv.stop(close_code::GIVEN_UP);
     let (head, frame) = match frame::encode(&wire::Reply { kind: Some(answer.reply) }, answer.payload) {
         Ok(encoded) => encoded,
@@ -126,7 +126,7 @@ async fn answer(
     let sent = async {
         if frame::write(&mut send, frame).await.is_ok() {
             shared.counters.bytes_out.add(head.frame_len());
-            // Until it has arrived it is in memory here, and closing would lose it.
+            // The answer stays in memory until it is acknowledged, and closing would lose it.
             tokio::select! {
                 biased;
                 _ = send.stopped() => {}
@@ -139,8 +139,7 @@ async fn answer(
     }
 }
 
-/// Returns when this endpoint is stopping and the other side keeps silent: a caller that has ended without a goodbye
-/// must not hold the stop up.
+/// Returns once this endpoint is stopping and the peer is silent. A vanished caller must not delay the shutdown.
 async fn is_gone_at_the_end(shared: &Shared, link: &Link) {
     let _ = shared.state.subscribe().wait_for(|state| *state != State::Open).await;
     while link.silence() < UNREACHABLE_AFTER {
@@ -152,7 +151,7 @@ fn overloaded(what: &str) -> wire::Error {
     wire::Error::new(Code::Overloaded, format!("too many {what} here; come back later"))
 }
 
-/// Reads the request and lets the service answer it. The permits are of the answer budget.
+/// Reads the request and calls the service. Also returns the permits taken from the answer budget.
 async fn serve(
     shared: &Arc<Shared>,
     link: &Link,
@@ -168,7 +167,7 @@ async fn serve(
 
     // Held until the service has answered.
     let _budget = if head.message + head.payload > SMALL_REQUEST {
-        // Before it takes others' room; and again once it has come, which may take minutes.
+        // Check before the request takes budget, and again once it has arrived, which may take minutes.
         shared.gate.still_admitted(&link.caller)?;
         let bytes = head.payload.saturating_add(head.message.saturating_mul(DECODED_FACTOR));
         let taken = shared.request_budget.take(&link.request_shares, bytes).await;

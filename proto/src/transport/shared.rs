@@ -20,23 +20,20 @@ use super::switch::{Switch, locked};
 use super::{CallError, Caller, Directions, Gate, Limits, Service, backoff, quic};
 use crate::key::PublicKey;
 
-/// Whether an endpoint runs.
+/// An endpoint's life cycle.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum State {
-    /// It does.
     Open,
     /// It refuses new calls and lets running ones end.
     Stopping,
-    /// It was closed.
     Closed,
     /// Its socket broke.
     Failed,
 }
 
-/// Sends a packet from another port than the endpoint's own.
+/// Sends a packet from a port other than the endpoint's own.
 pub(super) type SideDoor = Arc<dyn Fn(SocketAddr, &[u8]) + Send + Sync>;
 
-/// What all tasks of one endpoint share.
 pub(super) struct Shared {
     pub(super) quinn: quinn::Endpoint,
     pub(super) key: PublicKey,
@@ -47,7 +44,7 @@ pub(super) struct Shared {
     pub(super) switch: Arc<Switch>,
     pub(super) guide: OnceLock<Box<dyn Fn(PublicKey) -> Directions + Send + Sync>>,
     pub(super) side_door: OnceLock<SideDoor>,
-    /// What each node and vault may still ask of this process as a go-between.
+    /// Each node's and vault's allowance for go-between calls.
     pub(super) favours: Mutex<BTreeMap<[u8; 32], Allowance>>,
     pub(super) state: watch::Sender<State>,
     /// Calls and requests under way.
@@ -58,7 +55,7 @@ pub(super) struct Shared {
     rng: Mutex<StdRng>,
     /// Requests that may be served.
     slots: Budget,
-    /// The same for strangers, who can make any number of keys: they could else take all by sending slowly.
+    /// Strangers have separate slots. They can create any number of keys, and could hold all slots by sending slowly.
     stranger_slots: Budget,
     /// Bytes of requests that may be received.
     pub(super) request_budget: Budget,
@@ -67,7 +64,7 @@ pub(super) struct Shared {
     /// Connections that may be made by this side.
     outgoing: Arc<Semaphore>,
     pub(super) dials: Semaphore,
-    /// Dials to hidden peers. They wait for dials to go-betweens, whose places they must not take.
+    /// Dials to hidden peers. They wait for dials to go-betweens, so they must not take those dials' permits.
     pub(super) detours: Semaphore,
     /// Datagrams that may wait for a connection.
     pub(super) waiting: Arc<Semaphore>,
@@ -115,7 +112,7 @@ impl Shared {
         self.pool.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Why no call can be made, if so.
+    /// The error for new calls, unless the endpoint is open.
     pub(super) fn stopped(&self) -> Option<CallError> {
         match *self.state.borrow() {
             State::Open => None,
@@ -125,7 +122,7 @@ impl Shared {
         }
     }
 
-    /// A place among the requests that are served at once.
+    /// Waits for a request slot.
     pub(super) async fn slot(&self, link: &Link) -> Option<Vec<OwnedSemaphorePermit>> {
         if link.is_stranger() {
             return self.stranger_slots.take(&Shares::new(), 1).await;
@@ -133,7 +130,7 @@ impl Shared {
         self.slots.take(&link.slot_shares, 1).await
     }
 
-    /// Counts something under way until the guard is dropped.
+    /// Counts a call or request as running until the guard is dropped.
     pub(super) fn running(self: &Arc<Self>) -> Running {
         self.running.send_modify(|count| *count += 1);
         Running(self.clone())
@@ -142,11 +139,11 @@ impl Shared {
     /// Waits until nothing is under way, `time` at most.
     pub(super) async fn settled(&self, time: Duration) {
         let mut running = self.running.subscribe();
-        // Late or not, what follows is the same: closing.
+        // The endpoint closes next, whether or not this times out.
         let _ = timeout(time, running.wait_for(|count| *count == 0)).await;
     }
 
-    /// Takes in a connection that passed its Hello and begins to serve it.
+    /// Turns a connection that passed its Hello into a link, adds it to the pool and passes it to `on_link`.
     pub(super) fn admit(
         self: &Arc<Self>,
         connection: quinn::Connection,
@@ -172,7 +169,7 @@ impl Shared {
         self.guide.get().map(|guide| guide(key)).unwrap_or_default()
     }
 
-    /// Ends the connections that went through a process which has stopped.
+    /// Closes the connections relayed by a process that has stopped.
     pub(super) fn close_relayed_by(&self, gone: SocketAddr) {
         let relayed: Vec<Arc<Link>> = self.pool().open().filter(|link| link.caller.is_relayed()).cloned().collect();
         for link in relayed {
@@ -183,12 +180,12 @@ impl Shared {
         }
     }
 
-    /// A number that nobody can guess, and not 0.
+    /// An unpredictable non-zero number.
     pub(super) fn token(&self) -> u64 {
         locked(&self.rng).random_range(1..=u64::MAX)
     }
 
-    /// Makes a connection once there is room for one more.
+    /// Runs `dial` once the limits on dials and connections allow it.
     pub(super) async fn dial_in_turn(
         self: &Arc<Self>,
         peer: PublicKey,
@@ -226,12 +223,12 @@ impl Shared {
         locked(&self.favours).retain(|_, allowance| !allowance.is_full(now));
     }
 
-    /// Says goodbye on all connections and gives the socket back. A goodbye that gets lost is not said again: the other
-    /// side then learns it by the silence. To be idle, quinn would listen for late packets for three probe timeouts.
+    /// Closes all connections and releases the socket. A lost close frame is not resent; that peer times out instead.
+    /// Waiting for quinn to become idle would take three probe timeouts.
     pub(super) async fn shut(&self, code: quinn::VarInt, reason: &[u8]) {
         let open: Vec<Arc<Link>> = self.pool().open().cloned().collect();
         let saying = open.into_iter().map(|link| {
-            // Read before: the goodbye may be gone by the time that this call returns.
+            // Read the count first: the close frame may be sent before `close` returns.
             let sent = link.datagrams_sent();
             link.connection.close(code, reason);
             (link, sent)
@@ -240,7 +237,7 @@ impl Shared {
         self.quinn.close(code, reason);
         let said = async {
             loop {
-                // The first packet that a closed connection sends is its goodbye; nothing tells of it.
+                // The first packet after closing is the close frame. quinn has no event for it, so poll.
                 saying.retain(|(link, sent)| link.closed_here() && link.datagrams_sent() == *sent);
                 if saying.is_empty() {
                     return;
@@ -252,10 +249,10 @@ impl Shared {
         self.release_socket();
     }
 
-    /// Lets go of the socket: whatever is sent from now on goes nowhere.
+    /// Releases the socket. Later packets are discarded.
     pub(super) fn release_socket(&self) {
         let Ok(address) = self.quinn.local_addr() else { return };
-        // quinn keeps the socket before the current one until a packet arrives: the second change drops the real one.
+        // quinn keeps the previous socket until a packet arrives, so only the second rebind drops the real one.
         for _ in 0..2 {
             if let Err(error) = self.quinn.rebind_abstract(Arc::new(super::silent::Silent(address))) {
                 tracing::debug!(%error, "the socket stays open until its connections have ended");
@@ -264,7 +261,6 @@ impl Shared {
     }
 }
 
-/// Something is under way while this lives.
 pub(super) struct Running(Arc<Shared>);
 
 impl Drop for Running {

@@ -1,4 +1,4 @@
-//! A socket that neither sends nor receives: what an endpoint is left with when it goes without a goodbye.
+//! A socket that neither sends nor receives. It replaces the real one when an endpoint releases that.
 
 use std::io::{self, IoSliceMut};
 use std::net::SocketAddr;

@@ -1,4 +1,4 @@
-//! The UDP socket, and what the system's kernel holds for it while this process is not scheduled.
+//! The UDP socket and its kernel buffers.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -6,13 +6,13 @@ use std::sync::Once;
 
 use crate::human::ByteSize;
 
-/// What the kernel is asked to buffer in each direction, in bytes: a burst of a full window while this process is not scheduled.
+/// Kernel buffer requested in each direction, in bytes. It absorbs a window's burst while the process is descheduled.
 const BUFFER: usize = 4 << 20;
 
-/// Linux gives twice what it was asked for, its own bookkeeping included, and says so.
+/// Linux doubles the requested size for its own bookkeeping, and reports the doubled value.
 const COUNTED: usize = if cfg!(any(target_os = "linux", target_os = "android")) { 2 } else { 1 };
 
-/// A UDP socket on `address`, for both IP versions where it is an IPv6 one, with large buffers where the system lets.
+/// Binds a UDP socket, with large buffers if the system allows them. An IPv6 socket is dual-stack.
 pub(super) fn bind(address: SocketAddr) -> io::Result<std::net::UdpSocket> {
     let socket = socket2::Socket::new(
         socket2::Domain::for_address(address),
@@ -22,14 +22,14 @@ pub(super) fn bind(address: SocketAddr) -> io::Result<std::net::UdpSocket> {
     if address.is_ipv6()
         && let Err(error) = socket.set_only_v6(false)
     {
-        tracing::debug!(%error, "this system's IPv6 sockets do not take IPv4");
+        tracing::debug!(%error, "this system has no dual-stack sockets");
     }
     for result in [socket.set_recv_buffer_size(BUFFER), socket.set_send_buffer_size(BUFFER)] {
         if let Err(error) = result {
             tracing::debug!(%error, "the socket's buffers stay small");
         }
     }
-    // On loopback nothing arrives faster than it is read for long.
+    // On loopback, packets never outrun the reader for long.
     if !address.ip().is_loopback()
         && let Some(warning) = shortage(buffers(&socket)?)
     {
@@ -40,7 +40,7 @@ pub(super) fn bind(address: SocketAddr) -> io::Result<std::net::UdpSocket> {
     Ok(socket.into())
 }
 
-/// Sends one packet from a port of its own, beside the socket on `own`.
+/// Sends one packet from a temporary port on the IP address of `own`.
 pub(super) fn send_aside(own: SocketAddr, to: SocketAddr, packet: &[u8]) {
     let any = if to.is_ipv4() { IpAddr::from([0u8; 4]) } else { IpAddr::from([0u8; 16]) };
     let send = || {
@@ -53,20 +53,20 @@ pub(super) fn send_aside(own: SocketAddr, to: SocketAddr, packet: &[u8]) {
     }
 }
 
-/// What the kernel holds for the socket, in bytes received and sent. It may be less than it was asked for, without an error.
+/// The sizes of the receive and send buffers, in bytes. The kernel may silently grant less than requested.
 fn buffers(socket: &socket2::Socket) -> io::Result<(usize, usize)> {
     Ok((socket.recv_buffer_size()? / COUNTED, socket.send_buffer_size()? / COUNTED))
 }
 
-/// What to say of buffers that are smaller than they should be.
+/// A warning, if the buffers are too small.
 fn shortage((received, sent): (usize, usize)) -> Option<String> {
     let size = |bytes: usize| ByteSize(bytes as u64);
     (received.min(sent) < BUFFER).then(|| {
         format!(
-            "this system buffers only {} of received and {} of sent packets, not {}: under load some get lost, and transfers \
-             are slower. On Linux the administrator changes that with \
-             `sysctl -w net.core.rmem_max={BUFFER} net.core.wmem_max={BUFFER}`, and for good with a file in /etc/sysctl.d; \
-             then start this program again",
+            "this system buffers only {} of received and {} of sent packets, not {}: under load some get lost, \
+             and transfers are slower. On Linux the administrator changes that with \
+             `sysctl -w net.core.rmem_max={BUFFER} net.core.wmem_max={BUFFER}`, and permanently with a file in \
+             /etc/sysctl.d; then start this program again",
             size(received),
             size(sent),
             size(BUFFER),
@@ -81,7 +81,7 @@ mod tests {
     #[test]
     fn small_buffers_are_told_with_figures_and_a_remedy() {
         assert_eq!(shortage((BUFFER, BUFFER)), None);
-        // What Linux has when nobody changed it.
+        // Linux's default.
         let told = shortage((212_992, BUFFER)).unwrap();
         for part in ["208KiB", "4MiB", "net.core.rmem_max=4194304"] {
             assert!(told.contains(part), "{part} is missing: {told}");

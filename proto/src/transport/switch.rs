@@ -1,8 +1,8 @@
-//! The socket below QUIC: it takes out what is not QUIC's own, which is knocks and relayed packets.
+//! The socket below QUIC. It separates knocks and relayed packets from QUIC's own.
 //!
-//! Those begin with a mark in which QUIC's two highest bits are zero, and a number (FORMAT.md, "Ways through routers").
-//! What cannot be passed on is dropped as a network would drop it: quinn spins on `WouldBlock` from a writable socket,
-//! and ends the connection on any other error. No lock here is held while quinn is called.
+//! They begin with a mark whose two highest bits are zero, and a number (FORMAT.md, "Ways through routers").
+//! Undeliverable packets are dropped silently, because quinn spins on `WouldBlock` from a writable socket and ends the
+//! connection on any other error. No lock here is held while quinn is called.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io::{self, IoSliceMut};
@@ -30,7 +30,6 @@ const HEAD: usize = 9;
 /// Most packets that are handed to the system at once, as in quinn.
 const SEGMENTS: usize = 10;
 
-/// A knock with this token.
 pub(super) fn knock(token: u64) -> [u8; HEAD] {
     head(KNOCK, token)
 }
@@ -57,14 +56,14 @@ pub(super) struct Switch {
     is_ipv6: bool,
     pub(super) routes: Mutex<Routes>,
     pub(super) relay: Mutex<Relay>,
-    /// Packets wait in the relay.
+    /// Signals that the relay has queued packets.
     queued: Notify,
-    /// Who waits for a knock, by its token.
+    /// Tasks that wait for a knock, by its token.
     listeners: Mutex<BTreeMap<u64, oneshot::Sender<SocketAddr>>>,
 }
 
 impl Switch {
-    /// A switch that relays so many bytes a second, and the socket that QUIC is to use.
+    /// Returns a switch that relays `relay` bytes per second, and the socket for QUIC to use.
     pub(super) fn new(
         socket: Arc<dyn AsyncUdpSocket>,
         local: SocketAddr,
@@ -81,7 +80,7 @@ impl Switch {
         (switch.clone(), Arc::new(Switched { socket, switch, delivered: Mutex::default() }))
     }
 
-    /// Tells from where the first knock with this token comes.
+    /// Reports the sender of the first knock with this token.
     pub(super) fn listen(&self, token: u64) -> oneshot::Receiver<SocketAddr> {
         let (mut listeners, (tell, told)) = (locked(&self.listeners), oneshot::channel());
         listeners.retain(|_, listener| !listener.is_closed());
@@ -92,8 +91,8 @@ impl Switch {
     /// Sends packets of `stride` bytes each, or drops them.
     pub(super) fn send(&self, to: Hop, packets: &[u8], stride: usize) {
         let Some(socket) = self.socket.upgrade().filter(|_| self.is_ipv6 || to.address.is_ipv4()) else { return };
-        // A probe that is too long for the way fails alone. In one piece with a shorter packet it would make quinn give
-        // up segmentation offload for the whole socket.
+        // An oversized MTU probe must fail alone. Batched with a shorter packet, it would make quinn disable
+        // segmentation offload for the whole socket.
         let (full, short) = packets.split_at(packets.len() / stride * stride);
         let at_once = socket.max_transmit_segments().clamp(1, SEGMENTS) * stride;
         for contents in full.chunks(at_once).chain(short.chunks(stride)) {
@@ -106,7 +105,7 @@ impl Switch {
         Transmit { destination: self.native(to.address), ecn: None, contents, segment_size, src_ip: to.local }
     }
 
-    /// An address as this socket has it.
+    /// Converts an address to this socket's family.
     fn native(&self, address: SocketAddr) -> SocketAddr {
         match address.ip() {
             IpAddr::V4(ip) if self.is_ipv6 => (ip.to_ipv6_mapped(), address.port()).into(),
@@ -114,7 +113,7 @@ impl Switch {
         }
     }
 
-    /// Sends what waits in the relay when it is due. It never ends by itself.
+    /// Sends the relay's queued packets when they are due. It never returns.
     pub(super) async fn pump(&self) {
         loop {
             let next = || locked(&self.relay).next(Instant::now());
@@ -150,11 +149,11 @@ struct Switched {
 }
 
 impl Switched {
-    /// Takes the marked packets out of a buffer of several, and says how many bytes are left in it.
+    /// Removes the marked packets from a batch, and returns the number of bytes left for QUIC.
     fn sort(&self, buffer: &mut [u8], from: SocketAddr, stride: usize) -> usize {
         let (mut at, mut left) = (0, 0);
         while at < buffer.len() {
-            // Those that follow each other with the same head are handled together.
+            // Consecutive packets with the same head are handled together.
             let packets = || buffer[at..].chunks(stride);
             let head = packets().next().and_then(read_head);
             let len: usize = packets().take_while(|packet| read_head(packet) == head).map(<[u8]>::len).sum();
@@ -216,7 +215,7 @@ impl AsyncUdpSocket for Switched {
         metas: &mut [RecvMeta],
     ) -> Poll<io::Result<usize>> {
         if let Some((meta, bare)) = locked(&self.delivered).pop_front() {
-            // They came in such a buffer.
+            // They fit, because they arrived in a buffer of this size.
             buffers[0][..meta.len].copy_from_slice(&bare);
             metas[0] = meta;
             return Poll::Ready(Ok(1));
@@ -229,7 +228,7 @@ impl AsyncUdpSocket for Switched {
         Poll::Ready(Ok(count))
     }
 
-    /// quinn's buffers are so many of its own longest packets long, and a relayed one is longer by its head.
+    /// quinn sizes its buffers for this many of its largest packets, and a relayed packet is longer by its head.
     fn max_receive_segments(&self) -> usize {
         self.socket.max_receive_segments().max(2)
     }

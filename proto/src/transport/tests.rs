@@ -1,4 +1,4 @@
-//! Endpoints on loopback, against each other and against raw QUIC that says what no endpoint would.
+//! Endpoints on loopback, tested against each other and against misbehaving raw QUIC.
 
 mod faults;
 mod hostile;
@@ -70,8 +70,8 @@ async fn two_hundred_calls_at_once_stay_within_the_bounds() {
 
 #[tokio::test]
 async fn large_requests_are_served_one_after_the_other_when_the_budget_is_small() {
-    // Together they are more than a connection's window and far more than the budget, and each message alone counts for
-    // more than all of it: none may keep the window that another needs.
+    // Together the requests exceed the connection's window, and each alone exceeds the budget. A waiting request must
+    // not occupy the window that another needs.
     let limits = Limits { request_budget: 2 << 20, ..Limits::node() };
     let (a, b) = (Rig::node(1), Rig::with(2, TestGate::node(2), limits));
     let header = bytes_of(1 << 20);
@@ -250,7 +250,7 @@ async fn packets_grow_where_the_path_and_both_sides_let_them() {
     assert_eq!((to, from), (Some(SMALLEST_PACKET), Some(SMALLEST_PACKET)));
 }
 
-/// A thread that reads the endpoint's state twice over stands still if another wants to change it in between.
+/// A thread that read-locks the endpoint's state twice deadlocks if a writer arrives in between.
 #[test]
 fn calls_that_wait_for_a_dial_end_while_another_thread_ends_the_endpoint() {
     let (done, is_done) = std::sync::mpsc::channel();

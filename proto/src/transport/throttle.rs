@@ -1,6 +1,6 @@
-//! A socket that sends no more than so many bytes a second, whoever in the process has something to send.
+//! A socket that limits the whole endpoint's upload rate.
 //!
-//! It stands below QUIC: a connection waits for it as for a slow network card, and nothing is dropped.
+//! It sits below QUIC. Connections wait for it as for a slow network card, and no packet is dropped.
 
 use std::fmt;
 use std::future::Future;
@@ -18,18 +18,17 @@ use tokio::time::{Instant, sleep_until};
 
 use super::Rate;
 
-/// Packets that are sent at once take no longer than this by themselves, so that other traffic finds its way between them.
+/// Longest time that one batch of packets may take, so that other traffic can interleave.
 const LONGEST_BURST: Duration = Duration::from_millis(5);
 
 /// About the length of a packet on the Internet, in bytes.
 const PACKET: u64 = 1500;
 
-/// A socket with a rate.
 #[derive(Debug)]
 pub(super) struct Throttle {
     socket: Arc<dyn AsyncUdpSocket>,
     rate: Rate,
-    /// Who is first has it and waits for the rate; the others wait for it, in order.
+    /// The holder waits for the rate. The other connections queue behind it in order.
     queue: Mutex<()>,
 }
 
@@ -42,7 +41,7 @@ impl Throttle {
 
 /// The bytes that a transmission puts on the wire.
 fn wire_len(transmit: &Transmit<'_>) -> usize {
-    /// Bytes of UDP's header and of IP's.
+    /// Bytes of the UDP and IP headers, for IPv4 and for IPv6.
     const HEADERS: (usize, usize) = (8 + 20, 8 + 40);
     let packets = transmit.segment_size.map_or(1, |size| transmit.contents.len().div_ceil(size.max(1)));
     let headers = if transmit.destination.ip().to_canonical().is_ipv4() { HEADERS.0 } else { HEADERS.1 };
@@ -99,7 +98,7 @@ struct Turn {
     waiting: Option<Pin<Box<dyn Future<Output = ()> + Send + Sync>>>,
 }
 
-/// Connections take turns: else one could keep all others silent until they are taken for dead.
+/// Connections take turns. Otherwise one could starve the others until their peers take them for dead.
 async fn turn(throttle: Arc<Throttle>) {
     let _first = throttle.queue.lock().await;
     while let Some(free) = throttle.rate.busy_until(Instant::now()) {

@@ -1,7 +1,7 @@
 //! TLS 1.3 with raw Ed25519 public keys on both sides (RFC 7250), and what QUIC needs besides.
 //!
-//! There are no certificates, names or authorities here: a peer is its key. The key that a dialler expects travels in
-//! the `ServerName` of its own TLS stack and is never sent. One that knows an address alone says [`ANYONE`] there.
+//! There are no certificates, names or authorities here: a peer is its key. A dialler passes the expected key to its
+//! own TLS stack as the `ServerName`, which is never sent. If it knows only an address, it passes [`ANYONE`].
 
 use std::sync::Arc;
 
@@ -27,7 +27,7 @@ use crate::key::{PublicKey, SecretKey};
 /// The application protocol: other programs' QUIC connections end in the handshake.
 const ALPN: &[u8] = b"potluck";
 
-/// What stands before an Ed25519 key in a SubjectPublicKeyInfo (RFC 8410).
+/// The bytes before an Ed25519 key in a SubjectPublicKeyInfo (RFC 8410).
 const SPKI_PREFIX: [u8; 12] = [0x30, 0x2a, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x03, 0x21, 0x00];
 
 /// The TLS half of an endpoint.
@@ -73,10 +73,10 @@ impl Tls {
     }
 }
 
-/// What QUIC encrypts with: AES-128-GCM first, which is the fastest wherever there is AES in hardware.
+/// The cryptography for QUIC. It prefers AES-128-GCM, the fastest cipher on hardware with AES instructions.
 ///
-/// It is aws-lc's, but on processors that have the wide AES instructions without AVX-512, as most of today's at home do: there
-/// ring's is 1.8 times as fast with packets of 6,400 bytes, where aws-lc's is with AVX-512.
+/// The ciphers come from aws-lc, which wins with AVX-512. Most home processors have wide AES instructions but no
+/// AVX-512. They use ring's, which is 1.8 times as fast there with packets of 6,400 bytes.
 #[must_use]
 pub fn provider() -> CryptoProvider {
     let mut provider = aws_lc_rs::default_provider();
@@ -110,7 +110,7 @@ fn key_in(spki: &[u8]) -> Option<PublicKey> {
     Some(PublicKey(key))
 }
 
-/// The `ServerName` that stands for any key: who answers is for the gate to judge, by the certificate that it shows.
+/// The `ServerName` that matches any key. The gate then judges the peer by its certificate.
 pub(super) const ANYONE: &str = "anyone.potluck";
 
 /// The `ServerName` that stands for `key`: a label has at most 63 characters, so the key takes two.
@@ -126,7 +126,7 @@ pub(super) fn peer_key(connection: &quinn::Connection) -> Option<PublicKey> {
     key_in(identity.first()?)
 }
 
-/// Whether a connection failed because another key than the expected one answered.
+/// Whether a connection failed because the peer has an unexpected key.
 pub(super) fn is_wrong_key(error: &quinn::ConnectionError) -> bool {
     /// The TLS alert `bad_certificate`, which the verifier's `NotValidForName` becomes; nothing else here sends it.
     const BAD_CERTIFICATE: u8 = 42;
@@ -206,7 +206,7 @@ impl ClientCertVerifier for Verifier {
         _: &[CertificateDer<'_>],
         _: UnixTime,
     ) -> Result<ClientCertVerified, rustls::Error> {
-        // Any key may knock; what it may do is judged by the gate.
+        // Any key may connect. The gate decides what it may do.
         key_in(end_entity).ok_or(CertificateError::BadEncoding)?;
         Ok(ClientCertVerified::assertion())
     }
@@ -247,7 +247,7 @@ impl ResetKey {
         Self(blake3::derive_key("potluck 1 stateless reset", &*identity.seed()))
     }
 
-    /// The key by which connection ids are told from random bytes.
+    /// The key that distinguishes this endpoint's connection ids from random bytes.
     pub(super) fn connection_ids(&self) -> u64 {
         let hash = blake3::keyed_hash(&self.0, b"connection ids");
         hash.as_bytes()[..8].iter().fold(0, |number, byte| number << 8 | u64::from(*byte))

@@ -1,4 +1,4 @@
-//! AVX2: shuffles look up the products of 32 half bytes at once.
+//! AVX2: shuffles look up the products of 32 nibbles at once.
 #![expect(unsafe_code, reason = "vector instructions")]
 
 use std::arch::x86_64::{
@@ -10,7 +10,7 @@ use super::Rows;
 use super::factors::HALVES;
 use super::fused::{self, Vectors};
 
-/// Outputs at once, of 2 vectors each: 8 of 16 registers, 4 for an input, the rest for products on their way.
+/// Outputs at once, of 2 vectors each: 8 of 16 registers, 4 for an input, the rest for intermediate products.
 pub(super) const OUTPUTS: usize = 4;
 const LANES: usize = 2;
 
@@ -25,7 +25,7 @@ impl Avx2 {
 
     /// See [`Rows::combine`].
     pub(super) fn combine(self, rows: &Rows, inputs: &[&[u8]], outputs: &mut [&mut [u8]]) {
-        // SAFETY: `self` is the proof that this processor has them.
+        // SAFETY: `self` proves that the CPU has the instructions.
         unsafe { combine(self, rows, inputs, outputs) }
     }
 }
@@ -35,7 +35,7 @@ fn combine(vectors: Avx2, rows: &Rows, inputs: &[&[u8]], outputs: &mut [&mut [u8
     fused::combine::<Avx2, OUTPUTS, LANES, LANES>(vectors, rows, inputs, outputs);
 }
 
-/// The low halves of all bytes, and the high ones; or the tables for them.
+/// The low and the high nibbles of all bytes, or the tables for them.
 type Pair = (__m256i, __m256i);
 
 impl Vectors for Avx2 {
@@ -46,27 +46,27 @@ impl Vectors for Avx2 {
 
     #[inline(always)]
     fn zero(self) -> __m256i {
-        // SAFETY: `self` is the proof that this processor has it.
+        // SAFETY: `self` proves that the CPU has the instructions.
         unsafe { _mm256_setzero_si256() }
     }
 
     #[inline(always)]
     fn load(self, bytes: &[u8]) -> __m256i {
         let bytes = &bytes[..Self::LEN];
-        // SAFETY: `self` is the proof that this processor has it; the slice has the 32 bytes, of any alignment.
+        // SAFETY: `self` proves that the CPU has the instructions; the slice has 32 bytes, and may be unaligned.
         unsafe { _mm256_loadu_si256(bytes.as_ptr().cast()) }
     }
 
     #[inline(always)]
     fn store(self, vector: __m256i, bytes: &mut [u8]) {
         let bytes = &mut bytes[..Self::LEN];
-        // SAFETY: `self` is the proof that this processor has it; the slice has the 32 bytes, of any alignment.
+        // SAFETY: `self` proves that the CPU has the instructions; the slice has 32 bytes, and may be unaligned.
         unsafe { _mm256_storeu_si256(bytes.as_mut_ptr().cast(), vector) }
     }
 
     #[inline(always)]
     fn parts(self, vector: __m256i) -> Pair {
-        // SAFETY: `self` is the proof that this processor has them.
+        // SAFETY: `self` proves that the CPU has the instructions.
         unsafe {
             let half = _mm256_set1_epi8(15);
             (_mm256_and_si256(vector, half), _mm256_and_si256(_mm256_srli_epi64::<4>(vector), half))
@@ -76,7 +76,7 @@ impl Vectors for Avx2 {
     #[inline(always)]
     fn factor(self, coefficient: u8) -> Pair {
         let halves = &HALVES[usize::from(coefficient)];
-        // SAFETY: `self` is the proof that this processor has them; both tables have 16 bytes.
+        // SAFETY: `self` proves that the CPU has the instructions; both tables have 16 bytes.
         unsafe {
             (
                 _mm256_broadcastsi128_si256(_mm_loadu_si128(halves.low.as_ptr().cast())),
@@ -87,7 +87,7 @@ impl Vectors for Avx2 {
 
     #[inline(always)]
     fn add_product(self, sum: __m256i, factor: Pair, parts: Pair) -> __m256i {
-        // SAFETY: `self` is the proof that this processor has them.
+        // SAFETY: `self` proves that the CPU has the instructions.
         unsafe {
             let low = _mm256_shuffle_epi8(factor.0, parts.0);
             let high = _mm256_shuffle_epi8(factor.1, parts.1);

@@ -10,7 +10,7 @@ use super::Rows;
 use super::factors::MATRICES;
 use super::fused::{self, Vectors};
 
-/// Outputs at once. With 4 vectors of 4 outputs, or 3 of 6, 16 or 18 of 32 registers are sums, and 8 or 6 hold two inputs.
+/// Outputs at once. Sums take 16 (4 outputs x 4 vectors) or 18 (6 x 3) of 32 registers, and two inputs 8 or 6.
 pub(super) const OUTPUTS: usize = 6;
 const LANES: usize = 4;
 const FEW: usize = 3;
@@ -26,7 +26,7 @@ impl GfniAvx512 {
 
     /// See [`Rows::combine`].
     pub(super) fn combine(self, rows: &Rows, inputs: &[&[u8]], outputs: &mut [&mut [u8]]) {
-        // SAFETY: `self` is the proof that this processor has them.
+        // SAFETY: `self` proves that the CPU has the instructions.
         unsafe { combine(self, rows, inputs, outputs) }
     }
 }
@@ -44,21 +44,21 @@ impl Vectors for GfniAvx512 {
 
     #[inline(always)]
     fn zero(self) -> __m512i {
-        // SAFETY: `self` is the proof that this processor has it.
+        // SAFETY: `self` proves that the CPU has the instructions.
         unsafe { _mm512_setzero_si512() }
     }
 
     #[inline(always)]
     fn load(self, bytes: &[u8]) -> __m512i {
         let bytes = &bytes[..Self::LEN];
-        // SAFETY: `self` is the proof that this processor has it; the slice has the 64 bytes, of any alignment.
+        // SAFETY: `self` proves that the CPU has the instructions; the slice has 64 bytes, and may be unaligned.
         unsafe { _mm512_loadu_si512(bytes.as_ptr().cast()) }
     }
 
     #[inline(always)]
     fn store(self, vector: __m512i, bytes: &mut [u8]) {
         let bytes = &mut bytes[..Self::LEN];
-        // SAFETY: `self` is the proof that this processor has it; the slice has the 64 bytes, of any alignment.
+        // SAFETY: `self` proves that the CPU has the instructions; the slice has 64 bytes, and may be unaligned.
         unsafe { _mm512_storeu_si512(bytes.as_mut_ptr().cast(), vector) }
     }
 
@@ -69,13 +69,13 @@ impl Vectors for GfniAvx512 {
 
     #[inline(always)]
     fn factor(self, coefficient: u8) -> __m512i {
-        // SAFETY: `self` is the proof that this processor has it.
+        // SAFETY: `self` proves that the CPU has the instructions.
         unsafe { _mm512_set1_epi64(MATRICES[usize::from(coefficient)].cast_signed()) }
     }
 
     #[inline(always)]
     fn add_product(self, sum: __m512i, factor: __m512i, parts: __m512i) -> __m512i {
-        // SAFETY: `self` is the proof that this processor has them.
+        // SAFETY: `self` proves that the CPU has the instructions.
         unsafe { _mm512_xor_si512(sum, _mm512_gf2p8affine_epi64_epi8::<0>(parts, factor)) }
     }
 
@@ -85,7 +85,7 @@ impl Vectors for GfniAvx512 {
     fn add_two(self, sum: __m512i, factors: (__m512i, __m512i), parts: (__m512i, __m512i)) -> __m512i {
         /// The truth table of the sum of three bits.
         const SUM: i32 = 0x96;
-        // SAFETY: `self` is the proof that this processor has them.
+        // SAFETY: `self` proves that the CPU has the instructions.
         unsafe {
             let one = _mm512_gf2p8affine_epi64_epi8::<0>(parts.0, factors.0);
             let other = _mm512_gf2p8affine_epi64_epi8::<0>(parts.1, factors.1);

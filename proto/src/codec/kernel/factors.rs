@@ -1,7 +1,7 @@
-//! What a processor multiplies with, for each of the 256 coefficients: bit matrices and tables of halves, made by the
-//! compiler. They are small enough to stay in the first-level cache, so nothing is prepared for a code or a call.
+//! Bit matrices and nibble tables for each of the 256 coefficients, computed at compile time. They fit in the L1 cache,
+//! so nothing is prepared per code or per call.
 
-/// What doubling adds when the highest bit falls out: the field's polynomial 0x11D without its highest term.
+/// Added when doubling overflows: the field's polynomial 0x11D without its highest term.
 pub(super) const REDUCTION: u8 = 0x1d;
 
 /// For each coefficient the matrix over GF(2) that multiplies a byte with it, as `GF2P8AFFINEQB` takes one: its byte
@@ -30,8 +30,8 @@ pub(super) static MATRICES: [u64; 256] = {
     matrices
 };
 
-/// For each coefficient its tables of halves: a byte's product is the sum of the products of its two halves, and
-/// instructions that shuffle bytes look up 16 or more of them at once.
+/// The nibble tables of each coefficient. A byte's product is the sum of its two nibbles' products, and a byte shuffle
+/// looks up 16 or more of them at once.
 pub(super) static HALVES: [Halves; 256] = {
     let mut tables = [Halves { low: [0; 16], high: [0; 16] }; 256];
     let mut coefficient = 0;
@@ -47,7 +47,7 @@ pub(super) static HALVES: [Halves; 256] = {
     tables
 };
 
-/// One coefficient's tables, within one line of the cache.
+/// One coefficient's tables, within one cache line.
 #[derive(Clone, Copy)]
 #[repr(C, align(32))]
 pub(super) struct Halves {

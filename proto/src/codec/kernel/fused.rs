@@ -1,16 +1,15 @@
 //! The loop around the vector instructions: all inputs into several outputs at a time, block by block.
 //!
-//! A few vectors of some outputs stay in registers while the inputs go by, so that each input is loaded once for several
-//! outputs and each output is stored once. All outputs of a block are made before the next block, while the inputs' block
-//! is in the cache. It has no `unsafe`; each set of instructions compiles it for itself.
+//! A few vectors of several outputs stay in registers while the inputs stream by. Each input is thus loaded once for
+//! several outputs, and each output is stored once. A block's outputs are all computed while its inputs are in the
+//! cache. The loop has no `unsafe`, and is compiled once per instruction set.
 
 use super::portable::combine_few;
 use super::{Group, Rows};
 
-/// Bytes of each shard that are worked on before all go on. On a Zen 4 with GFNI and AVX-512, 4 KiB were up to a sixth slower
-/// from memory, and 32 KiB as much for 29+51, whose block leaves the second-level cache. Asking for lines of the inputs 384
-/// to 2,048 bytes ahead took up to a quarter of the speed from memory where shards are few, and changed little where they
-/// are many: the processor's own prefetching does it.
+/// Bytes of each shard per block. On a Zen 4 with GFNI and AVX-512, 4 KiB was up to a sixth slower from memory. So was
+/// 32 KiB for 29+51, whose block overflows the L2 cache. Prefetching inputs 384 to 2,048 bytes ahead cost up to a
+/// quarter of the speed with few shards and changed little with many: the hardware prefetcher is enough.
 const BLOCK: usize = 16 << 10;
 
 /// Vector instructions. A value is the proof that this processor has them.
@@ -19,27 +18,25 @@ pub(super) trait Vectors: Copy {
     const LEN: usize;
     /// Bytes of shards, or sums of products.
     type Vector: Copy;
-    /// A vector as products need it.
+    /// A vector prepared for multiplication.
     type Parts: Copy;
-    /// A coefficient as products need it.
+    /// A coefficient prepared for multiplication.
     type Factor: Copy;
 
     /// A vector of zeros.
     fn zero(self) -> Self::Vector;
-    /// The first [`Self::LEN`] of `bytes`, which has so many.
+    /// Loads the first [`Self::LEN`] bytes, which must exist.
     fn load(self, bytes: &[u8]) -> Self::Vector;
-    /// Over the first [`Self::LEN`] of `bytes`, which has so many.
+    /// Overwrites the first [`Self::LEN`] bytes, which must exist.
     fn store(self, vector: Self::Vector, bytes: &mut [u8]);
-    /// Prepares bytes for products.
     fn parts(self, vector: Self::Vector) -> Self::Parts;
-    /// Prepares a coefficient for products.
     fn factor(self, coefficient: u8) -> Self::Factor;
-    /// The sum with a product.
+    /// Adds a product to `sum`.
     fn add_product(self, sum: Self::Vector, factor: Self::Factor, parts: Self::Parts) -> Self::Vector;
 
     /// Whether adding two products at once is faster, and worth the registers for two inputs.
     const TWO: bool = false;
-    /// The sum with two products.
+    /// Adds two products to `sum`.
     #[inline(always)]
     fn add_two(
         self,
@@ -51,11 +48,10 @@ pub(super) trait Vectors: Copy {
     }
 }
 
-/// See [`Rows::combine`]; groups have up to `OUTPUTS` outputs, and of each `LANES` vectors are in registers, or `FEW` (not
-/// more) if the outputs are 5 or 6.
+/// See [`Rows::combine`]. A group has up to `OUTPUTS` outputs. Each keeps `LANES` vectors in registers, or `FEW` (at
+/// most `LANES`) in groups of 5 or 6.
 ///
-/// To be called by a function compiled for the instructions: all of it becomes a part of that function. For the same
-/// reason nothing here is a closure.
+/// The caller must be compiled for the instruction set. Everything is inlined into it, so nothing here is a closure.
 #[inline(always)]
 pub(super) fn combine<V: Vectors, const OUTPUTS: usize, const LANES: usize, const FEW: usize>(
     vectors: V,
@@ -81,7 +77,7 @@ fn blocks<V: Vectors, const OUTPUTS: usize, const LANES: usize, const FEW: usize
     outputs: &mut [&mut [u8]],
 ) {
     let len = inputs[0].len();
-    // The first block also ends where vectors begin to be aligned, if shards are a multiple of them apart.
+    // A short first block aligns the later ones, provided that shards are a whole number of vectors apart.
     let skew = inputs[0].as_ptr().align_offset(V::LEN).min(V::LEN);
     let (mut start, mut end) = (0, if skew > 0 { skew } else { BLOCK });
     while start < len {
@@ -112,8 +108,7 @@ struct Job<'a> {
 }
 
 impl Job<'_> {
-    /// Steps reach over the block's end if need be. One that would reach over the shard's begins earlier: the bytes that it
-    /// makes a second time are the same.
+    /// A step may cross the block's end. One that would cross the shard's end starts earlier and recomputes some bytes.
     #[inline(always)]
     fn group<V: Vectors, const OUTPUTS: usize, const LANES: usize>(
         &self,

@@ -10,7 +10,7 @@ use super::Rows;
 use super::factors::MATRICES;
 use super::fused::{self, Vectors};
 
-/// Outputs at once, of 2 vectors each: 8 of 16 registers, 2 for an input, the rest for products on their way.
+/// Outputs at once, of 2 vectors each: 8 of 16 registers, 2 for an input, the rest for intermediate products.
 pub(super) const OUTPUTS: usize = 4;
 const LANES: usize = 2;
 
@@ -25,7 +25,7 @@ impl GfniAvx2 {
 
     /// See [`Rows::combine`].
     pub(super) fn combine(self, rows: &Rows, inputs: &[&[u8]], outputs: &mut [&mut [u8]]) {
-        // SAFETY: `self` is the proof that this processor has them.
+        // SAFETY: `self` proves that the CPU has the instructions.
         unsafe { combine(self, rows, inputs, outputs) }
     }
 }
@@ -43,21 +43,21 @@ impl Vectors for GfniAvx2 {
 
     #[inline(always)]
     fn zero(self) -> __m256i {
-        // SAFETY: `self` is the proof that this processor has it.
+        // SAFETY: `self` proves that the CPU has the instructions.
         unsafe { _mm256_setzero_si256() }
     }
 
     #[inline(always)]
     fn load(self, bytes: &[u8]) -> __m256i {
         let bytes = &bytes[..Self::LEN];
-        // SAFETY: `self` is the proof that this processor has it; the slice has the 32 bytes, of any alignment.
+        // SAFETY: `self` proves that the CPU has the instructions; the slice has 32 bytes, and may be unaligned.
         unsafe { _mm256_loadu_si256(bytes.as_ptr().cast()) }
     }
 
     #[inline(always)]
     fn store(self, vector: __m256i, bytes: &mut [u8]) {
         let bytes = &mut bytes[..Self::LEN];
-        // SAFETY: `self` is the proof that this processor has it; the slice has the 32 bytes, of any alignment.
+        // SAFETY: `self` proves that the CPU has the instructions; the slice has 32 bytes, and may be unaligned.
         unsafe { _mm256_storeu_si256(bytes.as_mut_ptr().cast(), vector) }
     }
 
@@ -68,13 +68,13 @@ impl Vectors for GfniAvx2 {
 
     #[inline(always)]
     fn factor(self, coefficient: u8) -> __m256i {
-        // SAFETY: `self` is the proof that this processor has it.
+        // SAFETY: `self` proves that the CPU has the instructions.
         unsafe { _mm256_set1_epi64x(MATRICES[usize::from(coefficient)].cast_signed()) }
     }
 
     #[inline(always)]
     fn add_product(self, sum: __m256i, factor: __m256i, parts: __m256i) -> __m256i {
-        // SAFETY: `self` is the proof that this processor has them.
+        // SAFETY: `self` proves that the CPU has the instructions.
         unsafe { _mm256_xor_si256(sum, _mm256_gf2p8affine_epi64_epi8::<0>(parts, factor)) }
     }
 }

@@ -1,4 +1,4 @@
-//! NEON: table instructions look up the products of 16 half bytes at once.
+//! NEON: table instructions look up the products of 16 nibbles at once.
 #![expect(unsafe_code, reason = "vector instructions")]
 
 use std::arch::aarch64::{uint8x16_t, vandq_u8, vdupq_n_u8, veorq_u8, vld1q_u8, vqtbl1q_u8, vshrq_n_u8, vst1q_u8};
@@ -7,7 +7,7 @@ use super::Rows;
 use super::factors::HALVES;
 use super::fused::{self, Vectors};
 
-/// Outputs at once, of 4 vectors each: 16 of 32 registers, 8 for an input, the rest for tables and products on their way.
+/// Outputs at once, of 4 vectors each: 16 of 32 registers, 8 for an input, the rest for tables and products.
 pub(super) const OUTPUTS: usize = 4;
 const LANES: usize = 4;
 
@@ -22,7 +22,7 @@ impl Neon {
 
     /// See [`Rows::combine`].
     pub(super) fn combine(self, rows: &Rows, inputs: &[&[u8]], outputs: &mut [&mut [u8]]) {
-        // SAFETY: `self` is the proof that this processor has them.
+        // SAFETY: `self` proves that the CPU has the instructions.
         unsafe { combine(self, rows, inputs, outputs) }
     }
 }
@@ -32,7 +32,7 @@ fn combine(vectors: Neon, rows: &Rows, inputs: &[&[u8]], outputs: &mut [&mut [u8
     fused::combine::<Neon, OUTPUTS, LANES, LANES>(vectors, rows, inputs, outputs);
 }
 
-/// The low halves of all bytes, and the high ones; or the tables for them.
+/// The low and the high nibbles of all bytes, or the tables for them.
 type Pair = (uint8x16_t, uint8x16_t);
 
 impl Vectors for Neon {
@@ -43,40 +43,40 @@ impl Vectors for Neon {
 
     #[inline(always)]
     fn zero(self) -> uint8x16_t {
-        // SAFETY: `self` is the proof that this processor has it.
+        // SAFETY: `self` proves that the CPU has the instructions.
         unsafe { vdupq_n_u8(0) }
     }
 
     #[inline(always)]
     fn load(self, bytes: &[u8]) -> uint8x16_t {
         let bytes = &bytes[..Self::LEN];
-        // SAFETY: `self` is the proof that this processor has it; the slice has the 16 bytes, of any alignment.
+        // SAFETY: `self` proves that the CPU has the instructions; the slice has 16 bytes, and may be unaligned.
         unsafe { vld1q_u8(bytes.as_ptr()) }
     }
 
     #[inline(always)]
     fn store(self, vector: uint8x16_t, bytes: &mut [u8]) {
         let bytes = &mut bytes[..Self::LEN];
-        // SAFETY: `self` is the proof that this processor has it; the slice has the 16 bytes, of any alignment.
+        // SAFETY: `self` proves that the CPU has the instructions; the slice has 16 bytes, and may be unaligned.
         unsafe { vst1q_u8(bytes.as_mut_ptr(), vector) }
     }
 
     #[inline(always)]
     fn parts(self, vector: uint8x16_t) -> Pair {
-        // SAFETY: `self` is the proof that this processor has them.
+        // SAFETY: `self` proves that the CPU has the instructions.
         unsafe { (vandq_u8(vector, vdupq_n_u8(15)), vshrq_n_u8::<4>(vector)) }
     }
 
     #[inline(always)]
     fn factor(self, coefficient: u8) -> Pair {
         let halves = &HALVES[usize::from(coefficient)];
-        // SAFETY: `self` is the proof that this processor has them; both tables have 16 bytes.
+        // SAFETY: `self` proves that the CPU has the instructions; both tables have 16 bytes.
         unsafe { (vld1q_u8(halves.low.as_ptr()), vld1q_u8(halves.high.as_ptr())) }
     }
 
     #[inline(always)]
     fn add_product(self, sum: uint8x16_t, factor: Pair, parts: Pair) -> uint8x16_t {
-        // SAFETY: `self` is the proof that this processor has them.
+        // SAFETY: `self` proves that the CPU has the instructions.
         unsafe {
             let low = vqtbl1q_u8(factor.0, parts.0);
             let high = vqtbl1q_u8(factor.1, parts.1);

@@ -1,17 +1,17 @@
-//! The loop for processors without special instructions, and the few bytes that are shorter than a vector.
+//! The loop for processors without special instructions, and for inputs shorter than a vector.
 //!
-//! A product with a coefficient is the sum of doublings for its bits. Horner's rule over the bits of all coefficients of
-//! an output needs seven doublings for the whole sum, and all else is XOR: plain loops over arrays that compilers turn
-//! into vector instructions on every machine. Beside the crate's tables, on x86-64 with SSE2 alone and 16 MiB of data: about
-//! 4.5 times as fast for 5+3, 3.5 times for 10+4, 2.8 times for 16+16.
+//! A product is a sum of doublings, one for each set bit of the coefficient. Horner's rule over all coefficients of an
+//! output needs seven doublings in total, and the rest is XOR. Compilers vectorise these plain loops on every machine.
+//! On x86-64 with only SSE2 and 16 MiB of data, this is about 4.5 times as fast as the crate's tables for 5+3, 3.5
+//! times for 10+4, and 2.8 times for 16+16.
 
 use reed_solomon_erasure::galois_8;
 
 use super::Rows;
 use super::factors::REDUCTION;
 
-/// Bytes worked on at a time: eight vectors of SSE2, so that a sum stays in registers. Half of it was up to a third slower,
-/// twice of it not clearly faster.
+/// Bytes per step: eight SSE2 vectors, so that a sum stays in registers. Half as many was up to a third slower, and
+/// twice as many not clearly faster.
 const LANE: usize = 128;
 
 /// For each bit of the coefficients of one output, highest first, the inputs whose coefficient has it.

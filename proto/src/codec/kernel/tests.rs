@@ -13,7 +13,7 @@ use crate::stripe::Scheme;
 /// Longest shift of a buffer, in bytes: past the widest vector.
 const SHIFT: usize = 70;
 
-/// Bytes around the room for outputs, which must stay as they are.
+/// Fills the bytes around the outputs, which must stay untouched.
 const GUARD: u8 = 0xa5;
 
 fn noise(len: usize, seed: u64) -> Vec<u8> {
@@ -32,8 +32,7 @@ fn reference(rows: &[Vec<u8>], inputs: &[&[u8]], len: usize) -> Vec<Vec<u8>> {
     rows.iter().map(sum).collect()
 }
 
-/// What `level` makes of these inputs, each and each output as far behind its buffer's beginning as `shifts` says.
-/// Fails if it writes anywhere else.
+/// Runs `level` with each input and output offset in its buffer by `shifts`. Fails on a write outside the outputs.
 fn sums(level: Level, rows: &[Vec<u8>], inputs: &[&[u8]], len: usize, shifts: &[usize]) -> Vec<Vec<u8>> {
     let shift = |number: usize| shifts[number % shifts.len()];
     let held: Vec<Vec<u8>> =
@@ -56,7 +55,7 @@ fn this_machine_has_the_portable_level_at_least() {
     let levels = Level::all();
     assert_eq!(levels.last().map(|level| level.name()), Some("portable"));
     assert_eq!(levels.first(), Some(&Level::best()));
-    // With --nocapture: what the other tests of this file tested.
+    // With --nocapture this shows which levels the other tests cover.
     println!("levels: {levels:?}");
 }
 
@@ -101,7 +100,7 @@ fn every_number_of_outputs_is_grouped_right() {
     }
 }
 
-/// Lengths, many of them near what vectors, their groups and blocks are long.
+/// Lengths, often near that of a vector, a group of vectors or a block.
 fn len() -> impl Strategy<Value = usize> {
     let edge = (prop_oneof![Just(16usize), Just(64), Just(256), Just(4096), Just(16_384)], 0usize..80);
     prop_oneof![0usize..5000, edge.prop_map(|(edge, off)| (edge + off).saturating_sub(40))]
@@ -113,7 +112,7 @@ fn rows() -> impl Strategy<Value = Vec<Vec<u8>>> {
     (1usize..60, 0usize..60).prop_flat_map(move |(inputs, outputs)| vec(vec(coefficient.clone(), inputs), outputs))
 }
 
-/// A scheme, some of its indices in rising order, at least k, and some in any order.
+/// A scheme, at least k present indices in ascending order, and wanted indices in any order.
 fn losses() -> impl Strategy<Value = ((usize, usize), Vec<usize>, Vec<usize>)> {
     (1usize..60, 0usize..60).prop_flat_map(|(k, m)| {
         let all: Vec<usize> = (0..k + m).collect();

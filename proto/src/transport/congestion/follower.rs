@@ -1,28 +1,28 @@
-//! The window that follows the queue.
+//! The delay-based congestion window.
 
 use std::time::{Duration, Instant};
 
 use super::way::{Answer, Way};
 use crate::transport::limits::SEND_WINDOW;
 
-/// It grows by this part of itself in a round trip, and by less the nearer the queue is to what is borne.
+/// Fraction by which the window grows per round trip. Growth slows as the queue nears its limit.
 const GROWTH: f64 = 1.0 / 8.0;
 
-/// Bytes that each connection keeps in the queue: the same for all, so that those with less get more.
+/// Bytes that each connection keeps in the queue. It is the same for all, so that slower connections catch up.
 const SHARE: u64 = 16 << 10;
 
-/// What is left of it where a link is full without a queue. While it doubled, half of it may have been too much.
+/// Fraction of the window kept when a link is full without a queue. In slow start, half may have been too much.
 const LEFT: f64 = 0.8;
 const LEFT_OF_STEEP: f64 = 0.5;
 
-/// Packets that it never goes below.
+/// Smallest window, in packets.
 const LEAST: u64 = 2;
 
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Follower {
     window: u64,
     least: u64,
-    /// There was no queue yet: it doubles in a round trip.
+    /// Slow start: no queue was seen yet, and the window doubles every round trip.
     steep: bool,
     way: Way,
 }
@@ -45,7 +45,7 @@ impl Follower {
         self.window = self.window.max(self.least);
     }
 
-    /// An acknowledgement has come; `other` is the other window. Gives the queue.
+    /// Handles an acknowledgement and returns the queueing delay. `other` is CUBIC's window.
     pub(super) fn answered(
         &mut self,
         now: Instant,
@@ -57,27 +57,27 @@ impl Follower {
         let ended = self.way.answered(now, newest, answer);
         let (queue, fullness) = (self.way.queue(), self.way.fullness());
         if fullness >= 1.0 {
-            // What the link carries without a queue.
+            // Shrink to what the link carries without a queue.
             let quickest = self.way.quickest().as_secs_f64();
             self.shrink(now, quickest / (quickest + queue.as_secs_f64()));
             self.grow(SHARE);
         } else if !app_limited && self.steep {
             self.grow(answer.bytes);
         } else if !app_limited && ended {
-            // As much as the other allows was under way, too, and made no queue.
+            // The other window was in flight too, and caused no queue.
             self.window = self.window.max(other);
             self.grow((self.window as f64 * GROWTH * (1.0 - fullness)) as u64);
         }
         queue
     }
 
-    /// Packets are lost, of which the newest was sent at `newest`; or none are, and it is the network's own word that it is full.
+    /// Handles lost packets, the newest sent at `newest`. Zero `bytes` means an explicit congestion notification.
     pub(super) fn lost(&mut self, now: Instant, newest: Instant, bytes: u64, persistent: bool) {
         if !self.way.lost(newest, bytes) {
             return;
         }
         if persistent {
-            // For several round trips nothing arrived. What the link carries now has to be found anew, as at the beginning.
+            // Nothing arrived for several round trips. Probe the link's capacity from scratch.
             self.shrink(now, 0.0);
             self.steep = true;
         } else if bytes == 0 || self.way.loses_much() {
@@ -86,7 +86,7 @@ impl Follower {
     }
 
     fn grow(&mut self, bytes: u64) {
-        // More cannot be under way.
+        // No more than this can be in flight.
         self.window = (self.window + bytes).min(SEND_WINDOW);
     }
 

@@ -1,8 +1,8 @@
-//! The controller over a link that exists in numbers alone.
+//! The controller on a modelled link.
 
 use super::*;
 
-/// Bytes a millisecond of a link, and its round trip, in milliseconds.
+/// The link's bytes per millisecond, and its round trip in milliseconds.
 const RATE: u64 = 2_500;
 const WAY: u64 = 80;
 const PACKET: u64 = 1_000;
@@ -16,13 +16,13 @@ fn new(now: Instant, window: u64) -> Follower {
     Follower::new(now, window, PACKET as u16)
 }
 
-/// An acknowledgement of so many packets, all sent at `sent`.
+/// Acknowledges `packets` packets, all sent at `sent`.
 fn answer(follower: &mut Follower, now: Instant, sent: Instant, packets: u32) {
     let answer = Answer { newest: Some(sent), packets, bytes: u64::from(packets) * PACKET };
     follower.answered(now, sent, answer, false, 0);
 }
 
-/// The window after so many round trips over the link, before which others keep a queue.
+/// Runs `rounds` round trips while other traffic keeps a queue of `others_ms`.
 fn follow(mut follower: Follower, now: &mut Instant, rounds: usize, others_ms: u64) -> Follower {
     for _ in 0..rounds {
         let sent = *now;
@@ -55,7 +55,7 @@ fn a_way_that_becomes_longer_is_no_queue_for_ever() {
     let near = follow(new(now, 12_000), &mut now, 40, 0);
     let far = follow(near, &mut now, 20, 200);
     assert!(far.window() < near.window(), "it looks like a queue at first");
-    // Two spans later it is known to be the way.
+    // Two spans later the delay counts as part of the path.
     let far = follow(far, &mut now, 200, 200);
     assert!(far.window() as f64 > 0.9 * FULL, "{} after {}", far.window(), near.window());
 }

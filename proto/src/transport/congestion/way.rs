@@ -1,29 +1,28 @@
-//! What a connection's packets tell of their way: how long it is, whether a queue stands before it, and how much it loses.
+//! Estimates a path's base round-trip time, queueing delay and loss rate from a connection's packets.
 
 use std::time::{Duration, Instant};
 
-/// A queue is one that makes round trips longer than the quickest by this part of that one, within these bounds: less is chance, and more
-/// is what others in the house notice.
+/// The tolerated queueing delay: the quickest round trip divided by the first value, clamped to the other two. Less is
+/// noise, and more disturbs other users of the line.
 const QUEUE: (u32, Duration, Duration) = (8, Duration::from_millis(5), Duration::from_millis(10));
 
-/// Acknowledgements after which the quickest of a round speaks for all.
+/// Acknowledgements needed before a round's quickest round trip is trusted.
 const SAMPLES: u32 = 4;
 
-/// The quickest round trip is that of one or two such spans: a way may become longer, and that is no queue.
+/// The quickest round trip is taken over one or two such spans, so that a longer path is not mistaken for a queue.
 const SPAN: Duration = Duration::from_secs(15);
 
-/// Where one byte of so many gets lost, the link is full without a queue.
+/// A link that loses more than one byte in this many is full, even without a queue.
 const TOLERATED: u64 = 16;
 
-/// Bytes over which losses are counted: what was sent before the last of them counts less and less, and where fewer were sent, a few
-/// losses are chance.
+/// Most and fewest bytes over which loss is measured. Older bytes decay, and a few losses in fewer bytes are noise.
 const MEMORY: u64 = 1 << 20;
 const LEAST_MEMORY: u64 = 256 << 10;
 
-/// What one acknowledgement tells.
+/// One acknowledgement.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Answer {
-    /// When the newest packet was sent of those that have arrived.
+    /// When the newest acknowledged packet was sent.
     pub(super) newest: Option<Instant>,
     pub(super) packets: u32,
     pub(super) bytes: u64,
@@ -37,20 +36,20 @@ impl Answer {
     }
 }
 
-/// What the packets of a connection have told so far.
+/// The estimates for one connection's path.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Way {
-    /// The quickest round trip of the present span and of the last, and when the present one began.
+    /// The quickest round trips of the current and the previous span, and the start of the current one.
     spans: (Duration, Duration),
     span: Instant,
-    /// When less was sent the last time. What was sent before says nothing of the present.
+    /// When the window last shrank. Packets sent before then are ignored.
     slowed: Instant,
-    /// When the present round began: it ends with the first answer to what was sent in it.
+    /// Start of the current round. It ends when a packet sent in it is first acknowledged.
     round: Option<Instant>,
-    /// The quickest round trip of the present round, of how many; and that of the last round.
+    /// The current round's quickest round trip and sample count, and the previous round's quickest.
     now: (Duration, u32),
     last: Duration,
-    /// Bytes whose fate is known, and those of them that got lost.
+    /// Bytes acknowledged or lost, and bytes lost.
     told: u64,
     lost: u64,
 }
@@ -61,7 +60,7 @@ impl Way {
         Self { spans, span: now, slowed: now, round: None, now: none, last: Duration::ZERO, told: 0, lost: 0 }
     }
 
-    /// An acknowledgement has come, whose newest packet was sent at `newest`. Whether a round has ended with it.
+    /// Records an acknowledgement whose newest packet was sent at `newest`. Returns whether it ends a round.
     pub(super) fn answered(&mut self, now: Instant, newest: Instant, answer: Answer) -> bool {
         let time = now.saturating_duration_since(newest);
         if now.saturating_duration_since(self.span) >= SPAN {
@@ -80,15 +79,16 @@ impl Way {
         if ended || self.round.is_none() {
             self.round = Some(now);
         }
-        // The other side answers every second packet at once. With a single one it waits for the next, up to 25 ms: that is no queue.
+        // The peer acknowledges every second packet at once, but delays a single one by up to 25 ms, even with no
+        // queue.
         if answer.packets > 1 {
             self.now = (self.now.0.min(time), self.now.1 + 1);
         }
         ended
     }
 
-    /// Packets are lost, of which the newest was sent at `newest`. Whether that says anything new: a burst is reported
-    /// piece by piece, with each acknowledgement that shows more of it.
+    /// Records lost packets, the newest sent at `newest`. Returns whether the loss is new: one burst is reported piece
+    /// by piece, over many acknowledgements.
     pub(super) fn lost(&mut self, newest: Instant, bytes: u64) -> bool {
         let news = newest > self.slowed;
         if news {
@@ -104,28 +104,28 @@ impl Way {
         }
     }
 
-    /// Whether more gets lost than a line loses by itself.
+    /// Whether the loss rate is too high to be random.
     pub(super) fn loses_much(&self) -> bool {
         self.lost * TOLERATED > self.told.max(LEAST_MEMORY)
     }
 
-    /// Less is sent from now on: whether that is enough is seen a round trip later.
+    /// Restarts measuring after the window shrank. The effect shows one round trip later.
     pub(super) fn slows(&mut self, now: Instant) {
         *self = Self { spans: self.spans, span: self.span, ..Self::new(now) };
     }
 
-    /// What a round trip takes without a queue.
+    /// The round-trip time without a queue.
     pub(super) fn quickest(&self) -> Duration {
         self.spans.0.min(self.spans.1)
     }
 
-    /// How much longer round trips take than they could.
+    /// The queueing delay.
     pub(super) fn queue(&self) -> Duration {
         let (time, count) = self.now;
         (if count < SAMPLES { self.last } else { time }).saturating_sub(self.quickest())
     }
 
-    /// The queue as a part of what is borne: from 1 on it is too long.
+    /// The queueing delay relative to the tolerated delay. At 1 or more it is too long.
     pub(super) fn fullness(&self) -> f64 {
         let (part, least, most) = QUEUE;
         self.queue().as_secs_f64() / (self.quickest() / part).clamp(least, most).as_secs_f64()

@@ -1,4 +1,4 @@
-//! The tries at a peer beside its known addresses: its names, a hole in its router, and at last a relay.
+//! Reaches a peer by other means than its known addresses: host names, hole punching, and finally a relay.
 
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::sync::Arc;
@@ -21,21 +21,21 @@ use crate::transport::switch::locked;
 use crate::transport::{CallError, Directions, Peer, exchange};
 use crate::wire::{self, reply, request};
 
-/// A peer that anybody can dial has so long to answer before others are asked: its address may be new, or
-/// its router may let in only those machines that it has talked to.
+/// Time for a publicly reachable peer to answer before go-betweens are asked. Its address may have changed, or its
+/// router may admit only machines that it has talked to.
 const DOUBT: Duration = Duration::from_secs(1);
 
-/// How long after one go-between the next is asked as well.
+/// Delay before each further go-between is asked.
 const NEXT: Duration = Duration::from_millis(500);
 
-/// A hole has so many round trips to the go-between before the relay is tried too, within these bounds.
+/// Hole punching gets this many round trips to the go-between, within these bounds, before the relay is tried too.
 const PUNCH_ROUND_TRIPS: u32 = 4;
 const PUNCH_TIME: (Duration, Duration) = (Duration::from_millis(150), Duration::from_secs(1));
 
-/// Names that are being looked up. The system cannot be made to give one up.
+/// Limits concurrent name lookups, which cannot be cancelled.
 static LOOKUPS: Semaphore = Semaphore::const_new(8);
 
-/// All such tries. Each begins when its time has come.
+/// All detour attempts. Each starts after its own delay.
 pub(super) fn tries<'a>(
     shared: &'a Arc<Shared>,
     key: PublicKey,
@@ -54,7 +54,7 @@ pub(super) fn tries<'a>(
 }
 
 async fn through(shared: &Arc<Shared>, key: PublicKey, between: &Peer, may_relay: bool) -> Made {
-    // Whatever the go-between says is not the peer's word.
+    // A go-between's error must not pass for a refusal by the peer.
     let failed = |why: String| {
         let reason = format!("its go-between {}: {}", NodeId::from(between.key).short(), excerpt(&why));
         CallError::Unreachable { peer: key, reason }
@@ -66,20 +66,20 @@ async fn through(shared: &Arc<Shared>, key: PublicKey, between: &Peer, may_relay
     let wish = request::Kind::Introduce(wire::Introduce { to: Bytes::copy_from_slice(&key.0), token });
     let told = match exchange::over(shared, link.clone(), wish, time).await {
         Ok(reply::Kind::Introduced(told)) => told,
-        Ok(_) => return Err(failed("it gives another kind of answer".into())),
+        Ok(_) => return Err(failed("it sent an unexpected reply".into())),
         Err(error) => return Err(failed(error.to_string())),
     };
     let address = parse_address(&told.address).ok_or_else(|| failed("it names no address".into()))?;
     let hole = may_name(link.hop().address, address).then(|| attempt(shared, Some(key), address).boxed());
     let mut ways = Vec::from_iter(hole);
-    // A router with another port for each destination shows the right one by the knock.
+    // If the peer's router uses a different port for each destination, the knock reveals the right one.
     ways.push(Box::pin(async {
         let from = knock.await.ok().filter(|from| *from != address);
         attempt(shared, Some(key), from.ok_or_else(|| failed("no other port".into()))?).await
     }));
     let relayed = async {
         if !may_relay || told.circuit == 0 {
-            // The holes have their time, and the reason is told before the dial's is over.
+            // Give hole punching time, but report the reason before the dial times out.
             sleep(time / 2).await;
             return Err(failed(told.refusal.map_or_else(|| "no hole".into(), |refusal| refusal.message)));
         }
@@ -104,7 +104,7 @@ async fn named(shared: &Shared, key: PublicKey, name: &(String, u16)) -> Made {
     Ok(select_ok(addresses.into_iter().map(|address| attempt(shared, Some(key), address).boxed())).await?.0)
 }
 
-/// On a thread of its own: a resolver that hangs must not take those of the disk.
+/// Uses its own thread, so that a hanging resolver cannot occupy the threads for disk work.
 async fn look_up(name: (String, u16)) -> std::io::Result<Vec<SocketAddr>> {
     let (turn, (tell, told)) = (LOOKUPS.acquire().await, oneshot::channel());
     std::thread::Builder::new().name("look-up".into()).spawn(move || {

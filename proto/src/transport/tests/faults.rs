@@ -129,7 +129,7 @@ async fn a_call_that_is_dropped_is_given_up_and_harms_no_other() {
     a.endpoint.close(patience()).await;
 }
 
-/// A socket that fails with the first packet it is asked for.
+/// A socket that fails on the first receive.
 #[derive(Debug)]
 struct Broken;
 

@@ -1,4 +1,4 @@
-//! What no endpoint would say: frames and Hellos made by hand on raw QUIC, and bytes that are no QUIC at all.
+//! Input that no endpoint would send: handmade frames and Hellos over raw QUIC, and bytes that are not QUIC.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use crate::transport::tls::{Tls, server_name};
 use crate::transport::{CallError, Gate, Limits, Peer, quic};
 use crate::wire::{self, Code, PROTOCOL_VERSIONS, reply, request};
 
-/// A raw connection to `rig`, with a valid key and no manners; the endpoint keeps it alive.
+/// A raw connection to `rig` with a valid key. The returned endpoint keeps it alive.
 async fn connect(rig: &Rig, number: u8) -> (quinn::Endpoint, Connection) {
     connect_with(rig, number, quinn::TransportConfig::default()).await
 }
@@ -44,7 +44,7 @@ fn request(kind: request::Kind) -> Vec<u8> {
 /// Sends these bytes on a stream of their own, ends it, and gives the answer.
 async fn ask(connection: &Connection, bytes: &[u8]) -> Result<reply::Kind, String> {
     let (mut send, mut recv) = connection.open_bi().await.map_err(|error| error.to_string())?;
-    // May be stopped before the end: the answer counts.
+    // The peer may stop the stream early. Only its answer matters.
     let _ = send.write_all(bytes).await;
     let _ = send.finish();
     let limit = FrameLimit { message: wire::MESSAGE_LIMIT, payload: wire::PAYLOAD_LIMIT };
@@ -106,7 +106,7 @@ async fn nothing_is_served_before_the_hello() {
         assert_eq!(code(ask(&connection, &first).await), Code::BadRequest);
         connection.closed().await;
     }
-    // A Hello that never comes is waited for no longer than the limit.
+    // A Hello that never comes times out.
     let limits = Limits { hello_timeout: std::time::Duration::from_millis(200), ..Limits::node() };
     let hasty = Rig::with(2, TestGate::node(2), limits);
     let (_endpoint, connection) = connect(&hasty, 9).await;
@@ -164,7 +164,7 @@ async fn strangers_who_send_slowly_keep_nobody_else_waiting() {
 }
 
 #[tokio::test]
-async fn who_does_not_read_what_he_asked_for_keeps_nobody_else_waiting() {
+async fn a_caller_that_reads_no_answers_keeps_nobody_else_waiting() {
     const ANSWER: usize = 1 << 20;
     let limits = Limits { answer_budget: 3 * ANSWER, ..Limits::node() };
     let (member, rig) = (Rig::node(1), Rig::with(2, TestGate::node(2), limits));
@@ -233,7 +233,7 @@ async fn a_reply_that_breaks_the_protocol_is_a_bad_reply() {
     let peer = Peer { key: secret(8).public(), addresses: vec![raw.local_addr().unwrap()] };
     let put_reply = wire::Reply { kind: Some(reply::Kind::PutShard(wire::PutShardReply::default())) }.encode_to_vec();
     let replies = [
-        // A payload where none was asked for, a cut one, no message, none at all.
+        // An unrequested payload, a truncated frame, an invalid message, an empty message.
         framed(&put_reply, b"x"),
         vec![1, 0],
         framed(&[0xff; 9], b""),

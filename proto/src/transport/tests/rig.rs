@@ -1,4 +1,4 @@
-//! An endpoint with a gate and a service that tests can bend.
+//! An endpoint with a gate and a service that tests control.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -29,7 +29,7 @@ pub(super) fn bytes_of(length: usize) -> Bytes {
     (0..length).map(|place| (place ^ (place >> 8) ^ (place >> 16)) as u8).collect::<Vec<_>>().into()
 }
 
-/// A long deadline: what it bounds is expected to happen.
+/// A generous deadline for things that are expected to happen.
 pub(super) fn patience() -> Duration {
     Duration::from_secs(60)
 }
@@ -48,7 +48,7 @@ pub(super) fn put(index: u32) -> request::Kind {
     request::Kind::PutShard(wire::PutShard { index, ..Default::default() })
 }
 
-/// Asks for so many bytes.
+/// Asks for `length` bytes.
 pub(super) fn get(length: usize) -> request::Kind {
     request::Kind::GetShard(wire::GetShard { length: length as u64, ..Default::default() })
 }
@@ -78,7 +78,7 @@ impl TestGate {
         Self::new(number, true, true, true)
     }
 
-    /// A member of another cluster who lets in everyone.
+    /// A member of another cluster that admits everyone.
     pub(super) fn careless(number: u8) -> Arc<Self> {
         Self::new(number, true, false, true)
     }
@@ -129,7 +129,7 @@ pub(super) enum Behaviour {
     Panic,
 }
 
-/// Remembers what it was asked; gives `bytes_of` what is asked for.
+/// Records its requests, and answers a get with `bytes_of` the requested length.
 #[derive(Default)]
 pub(super) struct TestService {
     pub(super) last_caller: Mutex<Option<Caller>>,
