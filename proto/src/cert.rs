@@ -58,7 +58,6 @@ pub struct MemberCert {
     node: NodeId,
     zone: Arc<str>,
     capacity_limit: u64,
-    issued_ms: u64,
     bytes: Bytes,
 }
 
@@ -78,7 +77,7 @@ impl MemberCert {
             .u64(issued_ms)
             .varint(0);
         let bytes = seal(encoder, Context::MemberCert, cluster);
-        Self { cluster: cluster_id, node, zone, capacity_limit, issued_ms, bytes }
+        Self { cluster: cluster_id, node, zone, capacity_limit, bytes }
     }
 
     /// Reads a certificate and checks its signature by the cluster key that it names.
@@ -89,12 +88,12 @@ impl MemberCert {
         let node = decoder.id("node")?;
         let zone = decoder.text("zone", ZONE_LIMIT)?.into();
         let capacity_limit = decoder.u64("capacity limit")?;
-        let issued_ms = decoder.u64("issued")?;
+        decoder.u64("issued")?;
         // Room for a chain of delegates, which this version does not issue.
         decoder.count("delegates", 0)?;
         decoder.finish()?;
         check(bytes, Context::MemberCert, cluster.into(), "member certificate")?;
-        Ok(Self { cluster, node, zone, capacity_limit, issued_ms, bytes: Bytes::copy_from_slice(bytes) })
+        Ok(Self { cluster, node, zone, capacity_limit, bytes: Bytes::copy_from_slice(bytes) })
     }
 
     /// The issuing cluster.
@@ -119,12 +118,6 @@ impl MemberCert {
     #[must_use]
     pub fn capacity_limit(&self) -> u64 {
         self.capacity_limit
-    }
-
-    /// When it was issued, in milliseconds since 1970. Informational only.
-    #[must_use]
-    pub fn issued_ms(&self) -> u64 {
-        self.issued_ms
     }
 
     /// The signed bytes.

@@ -99,12 +99,6 @@ impl Codec {
         Codec { scheme, planner }
     }
 
-    /// The scheme that it codes.
-    #[must_use]
-    pub fn scheme(&self) -> Scheme {
-        self.scheme
-    }
-
     /// Writes the m parity shards of `data` into `parity`. Both hold consecutive shards of equal length.
     pub fn encode(&self, data: &[u8], parity: &mut [u8]) -> Result<(), CodecError> {
         self.encode_stepwise(data, parity, usize::MAX, |_, _| {})

@@ -163,7 +163,8 @@ impl SignedRecord {
 
     /// The signed bytes.
     #[must_use]
-    pub fn as_bytes(&self) -> &Bytes {
+    #[cfg(test)]
+    pub(crate) fn as_bytes(&self) -> &Bytes {
         &self.bytes
     }
 
@@ -243,7 +244,8 @@ impl Statement {
 
     /// The signed bytes.
     #[must_use]
-    pub fn as_bytes(&self) -> &Bytes {
+    #[cfg(test)]
+    pub(crate) fn as_bytes(&self) -> &Bytes {
         &self.bytes
     }
 

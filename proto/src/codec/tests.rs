@@ -20,7 +20,7 @@ fn noise(len: usize, seed: u64) -> Vec<u8> {
 
 /// All n shards of `data` with k = `data.len() / len`.
 fn encoded(codec: &Codec, data: &[u8], len: usize) -> Result<Vec<Vec<u8>>, CodecError> {
-    let mut parity = vec![0xee; codec.scheme().m() * len];
+    let mut parity = vec![0xee; codec.scheme.m() * len];
     codec.encode(data, &mut parity)?;
     Ok(data.chunks(len).chain(parity.chunks(len)).map(<[u8]>::to_vec).collect())
 }

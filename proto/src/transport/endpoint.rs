@@ -255,14 +255,6 @@ impl Endpoint {
         }
     }
 
-    /// [`Endpoint::forget`] for every peer: for when what the gate says of this process has changed.
-    pub fn forget_all(&self) {
-        let keys = self.shared.pool().keys();
-        for key in keys {
-            self.forget(key);
-        }
-    }
-
     /// Resolves when the endpoint has failed: its socket broke, and nothing will be sent or received any more. Never
     /// resolves on an endpoint that was closed.
     pub async fn failed(&self) {
@@ -274,7 +266,8 @@ impl Endpoint {
 
     /// Whether it is closing or closed, or has failed: it takes no calls any more.
     #[must_use]
-    pub fn is_stopping(&self) -> bool {
+    #[cfg(test)]
+    pub(super) fn is_stopping(&self) -> bool {
         self.shared.stopped().is_some()
     }
 

@@ -181,11 +181,6 @@ impl Pool {
         std::mem::take(&mut entry.links)
     }
 
-    /// All keys known.
-    pub(super) fn keys(&self) -> Vec<PublicKey> {
-        self.peers.keys().copied().collect()
-    }
-
     pub(super) fn open(&self) -> impl Iterator<Item = &Arc<Link>> {
         self.peers.values().flat_map(|entry| &entry.links).filter(|link| link.is_open())
     }
