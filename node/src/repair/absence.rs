@@ -1,8 +1,8 @@
-//! Nodes that stay away: after `lost_after` their witnesses say that they are lost, and the ring goes on without them.
+//! Votes on absent nodes: after `lost_after` their witnesses declare them lost, and the ring drops them.
 //!
-//! Repair never waits for that. It only tells where shards belong from now on, so nothing hurries: whoever reaches no more than half of
-//! the ring may be the one who is away, and does not count that time; and of a ring that seems to fall apart at once, no more than a
-//! tenth is called lost in a day. How long each was away outlasts a restart, as many witnesses are switched off at night.
+//! Repair never waits for this. It only changes where shards belong, so it can be cautious. A node without a majority
+//! may be the absent one itself, and does not count that time. At most a tenth of the ring is declared lost per day.
+//! Absences survive a restart, since many witnesses are switched off at night.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,25 +18,25 @@ use super::scores::Absence;
 use crate::core::Core;
 use crate::membership::View;
 
-/// Time between two looks.
+/// Time between two checks.
 const INTERVAL: Duration = Duration::from_secs(60);
 
-/// Time in which one in so many of the ring's nodes may be called lost, and one in any case.
+/// Per day, one in `ONE_IN` of the ring's nodes may be declared lost, and always at least one.
 const A_DAY: Duration = Duration::from_secs(86_400);
 const ONE_IN: usize = 10;
 
-/// This part of `lost_after` a node has to be away before the eyes of one process: who came back meanwhile is heard of by then.
+/// A process must itself see a node absent for `lost_after` divided by this. By then it would have heard of a return.
 const OWN_PART: u32 = 24;
 
-/// What a look shows.
+/// The facts of one check.
 struct Seen {
-    /// Members that are away, and such as are lost by votes alone, with the generations of their records.
+    /// Members that are away or lost by votes alone, with their records' generations.
     away: BTreeMap<NodeId, u64>,
-    /// Nodes that are called lost.
+    /// Nodes that are declared lost.
     lost: BTreeSet<NodeId>,
     /// How many nodes the ring has.
     ring: usize,
-    /// Whether this one reaches most of them.
+    /// Whether this node reaches a majority of them.
     reaches_most: bool,
 }
 
@@ -50,7 +50,7 @@ impl Seen {
     }
 }
 
-/// For how long who has been away, and since when who was called lost, as far as this node has run and could tell.
+/// How long each node has been away or declared lost, in the time that this node could observe.
 #[derive(Debug, Default)]
 struct Absences {
     away: BTreeMap<NodeId, Absence>,
@@ -59,17 +59,17 @@ struct Absences {
 }
 
 impl Absences {
-    /// Goes on from what an earlier process saw.
+    /// Resumes from an earlier process's counts.
     fn after(mut away: BTreeMap<NodeId, Absence>, lost_after: Duration) -> Self {
         let most = lost_after - lost_after / OWN_PART;
         away.values_mut().for_each(|absence| absence.time = absence.time.min(most));
         Self { away, ..Self::default() }
     }
 
-    /// Takes in what is seen, so long after the last look. Gives whom this node may call lost now.
+    /// Takes in a check, `passed` after the previous one. Returns the nodes to vote lost now.
     fn follow(&mut self, seen: &Seen, passed: Duration, lost_after: Duration) -> Vec<NodeId> {
         if seen.reaches_most {
-            // Whoever has made a new record was there meanwhile, though not before the eyes of this node.
+            // A new record shows that the node ran meanwhile, unseen by this one.
             self.away.retain(|node, absence| seen.away.get(node) == Some(&absence.generation));
             for (&node, &generation) in &seen.away {
                 let begun = Absence { generation, time: Duration::ZERO };
@@ -77,11 +77,11 @@ impl Absences {
             }
         }
         self.lost.values_mut().for_each(|time| *time += passed);
-        // Who is lost at the first look may have been for long.
+        // A node that is already lost at the first check does not count for today.
         let before = if self.looked { Duration::ZERO } else { A_DAY };
         self.looked = true;
         seen.lost.iter().for_each(|node| _ = self.lost.entry(*node).or_insert(before));
-        // Whom too few others called lost may be called so again.
+        // A node that got too few votes may be voted on again.
         self.lost.retain(|node, time| *time < A_DAY || seen.lost.contains(node));
         if !seen.reaches_most {
             return Vec::new();
@@ -89,19 +89,19 @@ impl Absences {
         let today = self.lost.values().filter(|time| **time < A_DAY).count();
         let most = (seen.ring / ONE_IN).max(1);
         let long = self.away.iter().filter(|(_, absence)| absence.time >= lost_after).map(|(node, _)| *node);
-        // In the order of their ids: all witnesses speak of the same ones.
+        // In id order, so that all witnesses pick the same nodes.
         let untold: Vec<NodeId> =
             long.filter(|node| !self.lost.contains_key(node)).take(most.saturating_sub(today)).collect();
-        // Each witness says it of who is lost too, at once: as members come, those who have said it may be too few.
+        // Also vote at once on nodes that are already lost: as members join, the earlier votes may become too few.
         let mut told: Vec<NodeId> = self.away.keys().filter(|node| seen.lost.contains(node)).copied().collect();
-        // Told once, also where it is not for this node to say so.
+        // Count each node once, even if this node is not its witness.
         self.lost.extend(untold.iter().map(|node| (*node, Duration::ZERO)));
         told.extend(untold);
         told
     }
 }
 
-/// Votes on who stays away, until `stop` is set.
+/// Votes on absent nodes until `stop` is set.
 pub async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
     let lost_after = core.config.lost_after;
     let mut absences = Absences::after(core.scores.absences(), lost_after);
@@ -136,7 +136,7 @@ mod tests {
     const LOST_AFTER: Duration = Duration::from_secs(3 * 86_400);
     const HOUR: Duration = Duration::from_secs(3600);
 
-    /// A ring of so many nodes, of which some have died: who is called lost leaves it.
+    /// A ring in which some nodes have died. A node that is declared lost leaves it.
     struct Ring {
         count: u8,
         dead: BTreeSet<NodeId>,
@@ -152,7 +152,7 @@ mod tests {
             self.dead.insert(NodeId([number; 32]));
         }
 
-        /// Lets hours pass before the eyes of one witness, whose word all others share.
+        /// Lets hours pass for one witness, with which all others agree.
         fn hours(&mut self, witness: &mut Absences, hours: u32) {
             for _ in 0..hours {
                 let away = self.dead.iter().map(|node| (*node, 1)).collect();

@@ -1,10 +1,9 @@
-//! Audits: the holders of a stripe's other shards are challenged to prove a kibibyte that they cannot foresee.
+//! Audits: challenges the holders of a stripe's other shards to prove a random kibibyte.
 //!
-//! Every shard has its turn twice a week, at a time that its stripe's id gives, and is challenged by one of the other
-//! holders, the next one in each cycle. So what audits cost grows with what there is, not with the number of nodes, and is the same
-//! at any hour.
+//! Each shard is due twice a week, at a time derived from its stripe's id. The other holders take turns to challenge
+//! it. So the cost grows with the data, not with the number of nodes, and is the same at every hour.
 //!
-//! A new stripe is proved by one of its holders, who then marks it as complete; the others take that over.
+//! One holder proves a new stripe and marks it complete. The others copy the mark.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,22 +22,22 @@ use crate::core::Core;
 use crate::membership::View;
 use crate::metrics::label::{AuditResult, Loop};
 
-/// Most stripes whose turn comes in one round: those of a node with tens of millions have it more seldom.
+/// Most stripes due in one round. A node with tens of millions audits each less often.
 const DUE: usize = 1024;
 
 /// New stripes proved in one round.
 const PROVED: usize = 16;
 
-/// Stripes looked at for each that is proved.
+/// Stripes scanned for each one proved.
 const LOOKED_AT: usize = 16;
 
-/// About so many nodes of a cluster do that in one round: a disk bears no more.
+/// About this many nodes send extra challenges to a failing peer per round. Its disk can take no more.
 const DOUBTERS: usize = 32;
 
 /// Time between two writes of the scores to disk.
 const WRITE_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// One round of so many in which the first holder is not relied on to prove a new stripe.
+/// In one of this many rounds, a node proves a new stripe itself instead of relying on the first holder.
 const DISTRUST: u32 = 16;
 
 /// Challenges co-holders until `stop` is set.
@@ -110,7 +109,7 @@ pub async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
     }
 }
 
-/// Challenges as many siblings as are needed to know that the stripe was whole once, and marks it.
+/// Challenges holders until k shards are proved, then marks the stripe complete.
 async fn prove(
     core: &Arc<Core>,
     view: &View,
@@ -134,20 +133,20 @@ async fn prove(
     }
 }
 
-/// So many of the stripes held here, from behind this one on, and behind the last from the beginning again.
+/// Up to `count` local stripes after `after`, wrapping around at the end.
 fn some_stripes(core: &Core, after: StripeId, count: usize) -> BTreeSet<StripeId> {
     let mut stripes = core.store.stripes(Some(after), count);
     stripes.extend(core.store.stripes(None, count - stripes.len()));
     stripes.into_iter().collect()
 }
 
-/// Some stripes that are not known to be complete, from a place in the order of ids on.
+/// Some stripes after `from` that are not marked complete.
 fn new_stripes(core: &Core, from: StripeId) -> BTreeSet<StripeId> {
     let stripes = some_stripes(core, from, PROVED * LOOKED_AT).into_iter();
     stripes.filter(|stripe| !core.store.held(stripe).iter().any(|held| held.complete)).take(PROVED).collect()
 }
 
-/// The stripes whose turn came between two times of day.
+/// The stripes that fell due between two wall-clock times.
 fn due(core: &Core, last_ms: u64, now_ms: u64) -> BTreeSet<StripeId> {
     let mut due = BTreeSet::new();
     for places in places(last_ms, now_ms).into_iter().filter(|places| !places.is_empty()) {

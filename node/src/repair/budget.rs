@@ -1,25 +1,25 @@
-//! What background work costs of its budget, and how it yields to clients.
+//! How background work is charged to its budget, and how it yields to clients.
 
 use std::time::Duration;
 
-/// So long after it has served a client a node takes it that there is more to come.
+/// For this long after serving a client, a node expects more requests.
 const CLIENT_NEAR: Duration = Duration::from_secs(1);
 
-/// By how much less is moved in the background while clients are served, and by how much less where it is urgent. With 4 for all, the
-/// slowest puts and gets in a hundred took twice as long during repair as else, with 10 no longer: ten nodes and a client on two cores and
-/// one disk (`tests/bench repair`).
+/// Factors by which normal and urgent background work slow down while clients are served. With 4 for both, repair
+/// doubled the 99th percentile latency of puts and gets. With 10 it did not raise it. Measured with ten nodes and a
+/// client on two cores and one disk (`tests/bench repair`).
 const GIVES_WAY: usize = 10;
 const GIVES_WAY_URGENT: usize = 4;
 
-/// While clients are served, no more than this is moved at a stretch: what they ask for would wait behind it.
+/// Most bytes moved in one piece while clients are served, since their requests queue behind it.
 const STRETCH: usize = 256 << 10;
 
-/// Whether clients are served, when the last was so long ago.
+/// Whether clients count as active.
 fn is_near(since_client: Option<Duration>) -> bool {
     since_client.is_some_and(|since| since < CLIENT_NEAR)
 }
 
-/// What moving so many bytes takes of the background budget, when a client was last served so long ago.
+/// The budget cost of moving `bytes`, given the time since a client was last served.
 #[must_use]
 pub fn background_cost(bytes: usize, since_client: Option<Duration>, urgent: bool) -> usize {
     match is_near(since_client) {
@@ -28,17 +28,16 @@ pub fn background_cost(bytes: usize, since_client: Option<Duration>, urgent: boo
     }
 }
 
-/// What moving a shard takes of the background budget at least, in bytes: however short it is, two nodes speak about it, and a disk
-/// looks it up or makes it last.
+/// Minimum cost of moving a shard, in bytes. Even a tiny one takes a call, and a seek or a sync.
 const SHARD_LEAST: usize = 64 << 10;
 
-/// What moving so many bytes of one shard takes of the background budget, while no clients are served.
+/// The budget cost of moving `bytes` of one shard while no clients are served.
 #[must_use]
 pub fn shard_cost(bytes: usize) -> usize {
     bytes.max(SHARD_LEAST)
 }
 
-/// How much of so many bytes is moved at a stretch.
+/// How many of `bytes` to move in one piece.
 #[must_use]
 pub fn stretch(bytes: usize, since_client: Option<Duration>) -> usize {
     if is_near(since_client) { bytes.min(STRETCH) } else { bytes }

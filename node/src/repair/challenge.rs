@@ -20,13 +20,13 @@ use crate::membership::View;
 use crate::metrics::label::AuditResult;
 use crate::store::{ShardKey, StoreError};
 
-/// Places in which a node has to prove a shard before a copy of it is dropped.
+/// Random places at which a node must prove a shard before another copy is dropped.
 const PLACES: usize = 4;
 
-/// What a proof takes of the background budget, in bytes: its own, and a share of what reading the disk for it costs.
+/// The budget cost of a proof, in bytes: its size, plus a share of the disk read.
 const PROOF_BYTES: usize = 4096;
 
-/// Whether a node has just proved a shard in several places: a copy of it may be dropped.
+/// Whether a node proves a shard in several places, so that another copy may be dropped.
 pub(crate) async fn is_safe_with(core: &Arc<Core>, view: &View, stripe: StripeId, node: NodeId, index: usize) -> bool {
     for _ in 0..PLACES {
         if challenge(core, view, stripe, node, index).await != AuditResult::Passed {
@@ -36,7 +36,7 @@ pub(crate) async fn is_safe_with(core: &Arc<Core>, view: &View, stripe: StripeId
     true
 }
 
-/// Challenges a peer to prove a shard: a kibibyte that it cannot foresee, with the hashes up to the header's.
+/// Challenges a peer for a random kibibyte of a shard, with the hashes that link it to the header.
 pub(crate) async fn challenge(
     core: &Arc<Core>,
     view: &View,
@@ -51,7 +51,7 @@ pub(crate) async fn challenge(
     }
 }
 
-/// As [`challenge`], by the stripe's header.
+/// As [`challenge`], with the header already read.
 pub(super) async fn challenge_by(
     core: &Arc<Core>,
     view: &View,
@@ -91,7 +91,7 @@ pub(super) async fn challenge_by(
     }
     if result == AuditResult::Failed {
         core.failed_audits.add(stripe, node, index);
-        // What is remembered of its holders does not hold any more: it is looked at again.
+        // The remembered holders are now wrong, so the stripe needs another look.
         core.alerts.add_moved(stripe, BTreeSet::from([node]));
         tracing::warn!(%stripe, index, node = %node.short(), took = ?began.elapsed(), "an audit failed");
         ask_to_check(core, view, stripe, node, index).await;
@@ -99,7 +99,7 @@ pub(super) async fn challenge_by(
     result
 }
 
-/// Asks a holder to re-read a shard that did not pass. It goes on with that also when nobody waits any more.
+/// Asks a holder to re-read a shard that failed. The holder finishes even if the call times out.
 pub(crate) async fn ask_to_check(core: &Core, view: &View, stripe: StripeId, node: NodeId, index: usize) {
     let Some(peer) = view.peer(&node) else { return };
     let stripe = Bytes::copy_from_slice(stripe.as_bytes());
@@ -109,7 +109,7 @@ pub(crate) async fn ask_to_check(core: &Core, view: &View, stripe: StripeId, nod
     }
 }
 
-/// Records that k shards of a stripe have proved their hashes, on every shard of it here.
+/// Records on a stripe's local shards that k of its shards have been proved.
 pub(crate) async fn mark_complete(core: &Arc<Core>, stripe: StripeId) {
     let shared = core.clone();
     let marked = core.executor.run(move || {
@@ -125,7 +125,7 @@ pub(crate) async fn mark_complete(core: &Arc<Core>, stripe: StripeId) {
     }
 }
 
-/// How long a call about one shard may take, the transfer of its bytes apart.
+/// Timeout for a call about one shard, not counting the transfer of its bytes.
 pub(super) const CALL_DEADLINE: Duration = Duration::from_secs(10);
 
 /// Stops counting the claims that have failed an audit. With `retry` each node may first prove its shard again.

@@ -1,4 +1,4 @@
-//! How many stripes stand how, and why those that lack shards do still.
+//! Counts stripes by their condition, and short stripes by their reason.
 
 use potluck_proto::short::Reason;
 use tokio::time::Instant;
@@ -6,15 +6,15 @@ use tokio::time::Instant;
 use super::plan::Condition;
 use super::reason::Lack;
 
-/// Stripes are counted by so many numbers of shards that they have to spare.
+/// Buckets in the histogram of spare shards.
 pub const SPARES: usize = 16;
 
-/// How many stripes stand how, of those that this node is first responsible for.
+/// Counts of the stripes whose first holder is this node.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Counts {
     /// All indices on nodes that are up.
     pub whole: u64,
-    /// Some indices with nodes that are away for a while.
+    /// Some indices on briefly absent nodes.
     pub waiting: u64,
     /// Some missing.
     pub degraded: u64,
@@ -22,35 +22,35 @@ pub struct Counts {
     pub at_risk: u64,
     /// Fewer than k reachable.
     pub unreadable: u64,
-    /// An upload that died.
+    /// Abandoned uploads.
     pub unconfirmed: u64,
     /// Rebuilt bytes do not match the header.
     pub malformed: u64,
     /// Held here and not asked about yet.
     pub unknown: u64,
-    /// What making them whole takes of the background budget, in bytes.
+    /// The cost of repairing them, in bytes of the background budget.
     pub repair_bytes: u64,
-    /// How many of them may lose how many more shards before they cannot be read: none, one, ...; the last so many or more.
+    /// Readable stripes by how many more shards they may lose. The last bucket includes all higher numbers.
     pub by_spare: [u64; SPARES],
-    /// Nobody takes what this node holds beyond what it offers.
+    /// No node takes this node's excess shards.
     pub is_stuck: bool,
-    /// Those that lack shards, by why they do still, in the order of [`Reason::ALL`].
+    /// The short stripes by reason, in the order of [`Reason::ALL`].
     pub short: [Short; Reason::ALL.len()],
 }
 
 /// Stripes that lack shards for one reason.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Short {
-    /// How many.
+    /// Their number.
     pub stripes: u64,
-    /// Bytes of the shards that they lack.
+    /// Bytes of their missing shards.
     pub bytes: u64,
-    /// When the first of them is repaired if nobody comes back.
+    /// When the first of them is repaired if no holder returns.
     pub until: Option<Instant>,
 }
 
 impl Counts {
-    /// Counts what a stripe lacks.
+    /// Counts a short stripe.
     pub(super) fn lacks(&mut self, lack: &Lack) {
         let Some(place) = Reason::ALL.iter().position(|reason| *reason == lack.reason) else { return };
         let short = &mut self.short[place];

@@ -1,8 +1,8 @@
-//! What a node that leaves does with what it holds: each shard goes to its home, or, where that is away, full or not trusted, to the next
-//! node of the ring that holds none of the stripe. Else one full disk would keep it for ever.
+//! Empties a leaving node. Each shard goes to its home. If that is away, full or excluded, it goes to the next node
+//! without a shard of the stripe, so that one full disk cannot block the departure.
 //!
-//! A home that says that it is one keeps its copy. Any other holder might leave too, and give its copy back to this node: before it
-//! is relied on, the two make their member tables equal, so that both know who leaves.
+//! A node that calls itself a home keeps its copy. Any other holder might be leaving too, and hand its copy back. So
+//! the two sync their member tables before this node relies on it.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use super::rebuild::{self, Sent};
 use crate::core::{Core, Renewal};
 use crate::membership::{View, exchange};
 
-/// Nodes that know of this one's leaving, and of whose own leaving this one would know.
+/// The nodes whose tables were synced, so that each side knows whether the other is leaving.
 #[derive(Debug, Default)]
 struct Told(BTreeSet<NodeId>);
 
@@ -78,7 +78,7 @@ pub(super) async fn offer(
     None
 }
 
-/// A leaving node that holds nothing any more has left.
+/// Marks a leaving node as having left, once it is empty.
 pub(super) async fn finish(core: &Arc<Core>) {
     if !core.leaving() || core.store.usage().shards > 0 {
         return;

@@ -1,7 +1,7 @@
-//! What a node does with shards beyond what it offers: an operator may give it less space than it holds.
+//! Decides how a node sheds shards after its operator has lowered its capacity below its usage.
 //!
-//! The ring moves shards too, by the nodes' weights, but not where all weigh the same, nor where there are hardly more nodes than shards in a
-//! stripe. So each such node hands on what is too much, least harm first. It reads no clock, no disk and no network.
+//! The ring also moves shards by weight, but not if all weights are equal or there are barely more nodes than a stripe
+//! has shards. So the node hands its excess on, least harmful first. This module uses no clock, disk or network.
 
 use std::collections::BTreeMap;
 
@@ -9,28 +9,28 @@ use potluck_proto::id::NodeId;
 
 use super::plan::{self, StripeFacts, assignment};
 
-/// How a node gets rid of a shard. The first kinds do less harm than the others.
+/// How a node gets rid of a shard, least harmful first.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Relief {
-    /// Another node has it too: once that has proved it, this copy goes.
+    /// Another node has it too. This copy goes once that node has proved its own.
     Drop {
-        /// The other.
+        /// That node.
         keeper: NodeId,
     },
-    /// It lies here for another node that does not take it: it may as well lie elsewhere.
+    /// This node only stands in for the shard's home, so another node can do the same.
     Pass {
-        /// Who may take it, best first.
+        /// The nodes that may take it, best first.
         targets: Vec<NodeId>,
     },
-    /// It is at home here.
+    /// This node is the shard's home.
     Move {
-        /// Who may take it, best first.
+        /// The nodes that may take it, best first.
         targets: Vec<NodeId>,
     },
 }
 
-/// What `me` may do with a shard of its own that is too much for it; `None` if the stripe would be less safe afterwards. The stand-ins
-/// in `facts` are nodes that take shards. `zone` names a node's zone; an empty name is a zone of its own.
+/// How `me` may shed one of its shards; `None` if the stripe would become less safe. The stand-ins in `facts` must
+/// accept shards. `zone` gives a node's zone, and an empty name counts as a zone of its own.
 #[must_use]
 pub fn relief<'a>(
     facts: &StripeFacts<'_>,
@@ -45,11 +45,11 @@ pub fn relief<'a>(
     let mut crowd: BTreeMap<&str, usize> = BTreeMap::new();
     others().map(&zone).filter(|zone| !zone.is_empty()).for_each(|zone| *crowd.entry(zone).or_default() += 1);
     let with = |node: &NodeId| crowd.get(zone(node)).copied().unwrap_or(0) + 1;
-    // As many as a zone may have, or has now in any case.
+    // The zone cap, or the size of the fullest zone if that is larger.
     let most = with(&me).max(crowd.values().copied().max().unwrap_or(0)).max(facts.scheme.zone_cap());
     let is_free = |node: &&NodeId| **node != me && facts.up.contains(*node) && !others().any(|other| other == *node);
     let free: Vec<NodeId> = facts.stand_ins.iter().filter(is_free).copied().collect();
-    // What is missing of the stripe comes first.
+    // Leave enough free nodes for the stripe's missing shards.
     let missing = plan::plan(facts).missing;
     let mut targets: Vec<NodeId> = free.iter().filter(|node| with(node) <= most).copied().collect();
     targets.sort_by_key(|node| with(node) > facts.scheme.zone_cap());
@@ -72,7 +72,7 @@ mod tests {
         NodeId([number; 32])
     }
 
-    /// Nodes 1 to 4 hold a stripe of 2+2 of `walk` nodes, and those that take shards are named.
+    /// Nodes 1 to 4 of the walk hold a 2+2 stripe. The test names the nodes that accept shards.
     struct World {
         walk: Vec<NodeId>,
         up: BTreeSet<NodeId>,
@@ -93,7 +93,7 @@ mod tests {
             }
         }
 
-        /// What the first node does with its shard, if the nodes' zones are these letters.
+        /// The first node's relief, with one letter for each node's zone.
         fn relief(&self, zones: &str) -> Option<Relief> {
             let none = BTreeMap::new();
             let facts = StripeFacts {
@@ -130,7 +130,7 @@ mod tests {
     fn no_zone_gets_more_of_a_stripe_than_it_should() {
         // A zone gets one shard of four while there are enough zones.
         assert_eq!(World::new(8, &[5, 6, 7, 8]).relief("abcdbcae"), moves(&[7, 8]));
-        // Where one has two already, another may.
+        // If one zone already has two, another may too.
         assert_eq!(World::new(6, &[5, 6]).relief("abbcbc"), moves(&[6]));
     }
 
@@ -150,10 +150,10 @@ mod tests {
         let mut world = World::new(8, &[5, 6]);
         world.live.insert(node(7), BTreeSet::from([0]));
         assert_eq!(world.relief(""), Some(Relief::Drop { keeper: node(7) }));
-        // It counts for another one.
+        // That holder counts for another index.
         world.live.insert(node(7), BTreeSet::from([0, 3]));
         assert_eq!(world.relief(""), moves(&[5, 6]));
-        // What lies here for another goes before what is at home here.
+        // A stand-in's shard goes before one that is at home.
         world.live.remove(&node(7));
         world.walk.rotate_left(1);
         let passes = Some(Relief::Pass { targets: vec![node(5), node(6)] });

@@ -1,17 +1,17 @@
-//! What nodes said that they hold and did not prove: it counts as missing until they do.
+//! Shards that a node claimed and did not prove. They count as missing until it does.
 //!
-//! So does what a node says that it has in its trash and does not take out. Before anything is rebuilt for it, it is asked for a proof
-//! once more: it may have the shard again.
+//! So does a shard that a node fails to revive from its trash. The node is challenged once more before a rebuild, since
+//! it may have the shard again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use potluck_proto::id::{NodeId, StripeId};
 
-/// Stripes of which something is remembered. What is claimed of further ones counts.
+/// Most stripes tracked. Claims about further ones are believed.
 const REMEMBERED: usize = 65_536;
 
-/// Claims that came to nothing.
+/// The failed claims, by stripe.
 #[derive(Debug, Default)]
 pub struct FailedAudits(Mutex<BTreeMap<StripeId, BTreeSet<(NodeId, usize)>>>);
 
@@ -20,7 +20,7 @@ impl FailedAudits {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A node did not prove this shard.
+    /// Records that a node did not prove this shard.
     pub fn add(&self, stripe: StripeId, node: NodeId, index: usize) {
         let mut stripes = self.stripes();
         if stripes.len() < REMEMBERED || stripes.contains_key(&stripe) {
@@ -28,7 +28,7 @@ impl FailedAudits {
         }
     }
 
-    /// It did, or claims it no more.
+    /// Clears an entry: the node has proved the shard, or no longer claims it.
     pub fn remove(&self, stripe: &StripeId, node: NodeId, index: usize) {
         let mut stripes = self.stripes();
         if let Some(claims) = stripes.get_mut(stripe) {
@@ -39,7 +39,7 @@ impl FailedAudits {
         }
     }
 
-    /// Who did not prove which shard of this stripe.
+    /// A stripe's failed claims, as node and index.
     #[must_use]
     pub fn of(&self, stripe: &StripeId) -> BTreeSet<(NodeId, usize)> {
         self.stripes().get(stripe).cloned().unwrap_or_default()

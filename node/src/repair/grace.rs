@@ -1,8 +1,7 @@
-//! How long repair waits before it acts: pure functions of what a round saw, without a clock of their own.
+//! Grace periods: how long repair waits before it acts. These are pure functions of a look's findings.
 //!
-//! What is missing often comes back by itself, and rebuilding it then moves much for nothing. Only a thin margin, and a
-//! shard that is known to be gone, are reasons not to wait for that; nothing is a reason to act before it is known who
-//! is there.
+//! Missing shards often come back, and rebuilding them would waste traffic. Only a thin margin or a known loss cuts the
+//! wait short. Even a thin margin waits until it is known which nodes are up.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -12,71 +11,70 @@ use potluck_proto::stripe::Scheme;
 
 use super::plan::Condition;
 
-/// A stripe's second leader acts when this many survey intervals have passed and the first has not; the third after
-/// twice as many, and so on.
+/// Survey intervals that each of a stripe's leaders gives the previous one before it takes over.
 const TAKEOVER_ROUNDS: u32 = 10;
 
-/// But never before this time: the first leader may have many stripes to rebuild.
+/// The minimum for that time, since the first leader may have many stripes to rebuild.
 const TAKEOVER_MIN: Duration = Duration::from_secs(15);
 
-/// How long repair waits while it is not known of every node whether it is there: longer than it takes to notice a death,
-/// and to find all others after a start.
+/// How long repair waits while some node's state is unknown. It exceeds the time to detect a death, and the time to
+/// find all peers after a start.
 pub const SILENCE_PATIENCE: Duration = Duration::from_secs(30);
 
-/// How long repair waits for an upload that may be under way: the shards of a stripe arrive within seconds of each other, and
-/// a survey in the middle of a put sees some of them.
+/// How long repair waits for a possible upload. A stripe's shards arrive within seconds of each other, and a look
+/// during a put sees only some.
 pub const UPLOAD_PATIENCE: Duration = Duration::from_secs(10);
 
-/// How long repair waits for nodes that sleep where one more may go, but no two, divided by k: the more hold a stripe, the sooner one of
-/// them goes. So it is half an hour with 2+2, and longer than a restart with 24+16.
+/// Divided by k, the wait for sleepers when a stripe can lose only one more shard. The more holders it has, the sooner
+/// one goes. This gives half an hour for 2+2, and more than a restart for 24+16.
 const NAP: Duration = Duration::from_secs(3600);
 
-/// How long repair waits for those of a stripe's holders that sleep, though few of the others may go; zero if none may, or if something is
-/// missing that nobody has who sleeps.
+/// How long repair waits for sleeping holders despite a thin margin. It is zero if there is no margin, or if the
+/// sleepers do not have all the missing shards.
 #[must_use]
 pub fn nap(scheme: Scheme, reachable: usize, asleep: usize) -> Duration {
     let spare = reachable > scheme.k() && reachable + asleep >= scheme.n();
     if spare { NAP / scheme.k() as u32 } else { Duration::ZERO }
 }
 
-/// How little a stripe can wait: the least is the first to be repaired.
+/// A stripe's rank in the repair queue. The smallest is repaired first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Urgency {
     /// Reachable shards beyond k.
     margin: usize,
-    /// Whose turn it is: what another should have done before comes after one's own.
+    /// This node's place among the leaders. Its own stripes come before those that it takes over.
     turn: usize,
-    /// Of the others so many, in thousandths, are likely there at any moment.
+    /// The expected number of the sleeping holders that are up at any moment, in thousandths.
     likely_back: u32,
 }
 
 impl Urgency {
-    /// Of a stripe with so many reachable shards beyond k, when the holders of others are there for these parts of the time, for
-    /// the leader with this `turn`.
+    /// Ranks a stripe with `margin` reachable shards beyond k, for the leader with this `turn`. `presences` gives the
+    /// fraction of time that each sleeping holder is up.
     pub fn new(margin: usize, turn: usize, presences: impl Iterator<Item = f64>) -> Self {
         Self { margin, turn, likely_back: (presences.sum::<f64>() * 1000.0) as u32 }
     }
 }
 
-/// What a round saw of a stripe that lacks shards, and of the cluster.
+/// A look's findings about a short stripe and the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Seen {
-    /// How the stripe stands.
+    /// The stripe's health.
     pub condition: Condition,
-    /// Some member is away: what is missing may be with it.
+    /// Some member is away and may have the missing shards.
     pub away: bool,
-    /// How long those who sleep are waited for though few are left: see [`nap`].
+    /// The wait for sleepers despite a thin margin: see [`nap`].
     pub nap: Duration,
-    /// Of some member it is not known whether it is there: see [`silent`].
+    /// It is unknown whether some member is up: see [`silent`].
     pub silent: bool,
-    /// It was never known to be whole here: it may be on its way.
+    /// The stripe was never seen whole, so its upload may still be running.
     pub uploading: bool,
     /// A shard of the stripe is known to be gone for good.
     pub alerted: bool,
 }
 
 impl Seen {
-    /// A stripe whose holders are all known, with so many shards `reachable` and so many more `asleep`.
+    /// A stripe whose holders are all known, with `reachable` shards and `asleep` more on sleeping nodes.
     #[must_use]
     pub fn new(scheme: Scheme, condition: Condition, reachable: usize, asleep: usize) -> Self {
         Self {
@@ -93,7 +91,7 @@ impl Seen {
 /// The longest time until a short stripe is asked about again.
 pub const RECHECK_MOST: Duration = Duration::from_secs(3600);
 
-/// When to ask again about a stripe that has been short for so long. Changes are told or seen, so the pause may grow.
+/// The pause before a short stripe is asked about again. It may grow, since changes are reported or seen.
 #[must_use]
 pub fn recheck(short_for: Duration, survey_interval: Duration) -> Duration {
     (short_for / 2).clamp(survey_interval / 2, RECHECK_MOST.max(survey_interval))
@@ -109,16 +107,15 @@ pub fn wait(seen: Seen, lazy_after: Duration) -> Duration {
     if seen.alerted { Duration::ZERO } else { coming_back.max(silence).max(upload) }
 }
 
-/// For how long those whose `turn` comes before must have been able to act, and have not.
+/// How long the leader with this `turn` leaves a due repair to the earlier ones.
 #[must_use]
 pub fn takeover(turn: usize, survey_interval: Duration) -> Duration {
     let turn = u32::try_from(turn).unwrap_or(u32::MAX);
     TAKEOVER_MIN.max(survey_interval.saturating_mul(TAKEOVER_ROUNDS)).saturating_mul(turn)
 }
 
-/// Whether it is not known of some member if it is there. One that is said to be up and does not answer is soon known
-/// to be up or down. After a start, whoever is not up may only not have been heard of yet; that ends with
-/// [`SILENCE_PATIENCE`].
+/// Whether it is unknown if some member is up. That holds for a node that is said to be up but does not answer. For
+/// [`SILENCE_PATIENCE`] after a start it also holds for absent members, which may just not have been found yet.
 pub fn silent(
     members: impl IntoIterator<Item = NodeId>,
     up: impl IntoIterator<Item = NodeId>,
@@ -215,10 +212,10 @@ mod tests {
         };
         assert!(!ask(&[1, 2, 3], &[1, 2, 3], &[1, 2, 3], LAZY));
         assert!(ask(&[1, 2, 3], &[1, 2, 3], &[1, 2], LAZY));
-        // One that is down is known to be, but for the first moments after a start.
+        // A node that is down is known to be, except just after a start.
         assert!(!ask(&[1, 2, 3], &[1, 2], &[1, 2], SILENCE_PATIENCE));
         assert!(ask(&[1, 2, 3], &[1, 2], &[1, 2], SILENCE_PATIENCE - Duration::from_millis(1)));
-        // Somebody on his way out is no member, and counts while he is up.
+        // A departing node that is no longer a member counts while it is up.
         assert!(ask(&[1], &[1, 9], &[1], LAZY));
         assert!(!ask(&[1], &[1, 9], &[1, 9], Duration::ZERO));
     }

@@ -1,13 +1,12 @@
-//! What is remembered of stripes, so that not every round has to ask all nodes about all of them, and so that it is known what is with
-//! nodes that are only away for a while.
+//! Remembers where each shard was last seen. A pass then need not ask about every stripe, and repair knows which shards
+//! are on briefly absent nodes.
 //!
-//! Who holds a stripe changes in few ways. A node goes, which every other sees by itself. A shard turns out to be damaged, and its
-//! holder tells ([`crate::service`]'s alerts). A disk is lost or replaced, and then the node names another *lineage*. So a
-//! stripe whose holders were known is asked about again only when one of them has been away for long, when too few are left
-//! to wait for anybody, or when its turn comes: all are, once in some hours, which also finds what nobody told. And where it is known
-//! who may hold something else than before, only he is asked.
+//! Holders change in few ways. A node goes, which every peer sees. A shard is found damaged, and its holder sends an
+//! alert. A disk is lost or replaced, and the node reports a new *lineage*. So a known stripe is asked about only if a
+//! holder has long been away, if too few are left to wait, or in the periodic refresh, which finds unreported changes.
+//! If it is known which nodes may have changed, only those are asked.
 //!
-//! It reads no clock and no network.
+//! This module uses no clock or network.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -25,13 +24,13 @@ use super::reason::Lack;
 /// Whether a node can be counted on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Standing {
-    /// It is up, and has what it had.
+    /// It is up and still has its shards.
     There,
-    /// Nobody answers since then.
+    /// It has been away since this time.
     Away(Instant),
-    /// What it had is lost: its disk is another one.
+    /// Its shards are lost, as after a change of disk.
     Lost,
-    /// It is there, and has not yet said what it has.
+    /// It is up but has not reported its shards yet.
     Unheard,
 }
 
@@ -39,66 +38,66 @@ enum Standing {
 #[derive(Debug)]
 struct Holder {
     node: NodeId,
-    /// Names what lies on its disk: another one where something was lost. `None` of one that is only supposed to hold what it should.
+    /// Identifies the disk's contents, and changes after a loss. `None` for a supposed holder.
     lineage: Option<Bytes>,
-    /// Since when it was up when it said so.
+    /// The start of the uptime in which it reported that lineage.
     up_since: Instant,
     standing: Standing,
 }
 
 impl Holder {
-    /// Whether it has been away for less than that.
+    /// Whether it is away, and has been for less than `nap`.
     fn naps(&self, nap: Duration, now: Instant) -> bool {
         matches!(self.standing, Standing::Away(since) if now.saturating_duration_since(since) < nap)
     }
 }
 
-/// How a stripe stands, as far as is known.
+/// A stripe's state, as far as it is known.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Judgement {
-    /// What it lacks.
+    /// Its health.
     pub condition: Condition,
-    /// The first of its holders that is there: it has to see to it.
+    /// Its first holder that is up, which is responsible for it.
     pub first: NodeId,
-    /// How many more of its shards may go before it cannot be read.
+    /// How many more shards it may lose and stay readable.
     pub spare: usize,
 }
 
-/// In place of a holder: nobody that was asked had it, and none who was away is known to.
+/// In place of a holder: no node that was asked has the shard, and no absent node is known to.
 const UNKNOWN: u16 = u16::MAX;
 
-/// In place of a holder: whoever had it has it no more.
+/// In place of a holder: the last holder no longer has the shard.
 const GONE: u16 = u16::MAX - 1;
 
-/// An index of a stripe, and who had it when it was last asked about: four bytes, as there are many.
+/// An index and its last known holder. There are many of these, so it takes only four bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Place {
     holder: u16,
     index: u8,
 }
 
-/// What is remembered of a stripe: its places along the walk.
+/// A remembered stripe, with its places in walk order.
 #[derive(Debug)]
 struct Stripe {
     scheme: Scheme,
     /// Bytes of each of its shards.
     len: u32,
     was_whole: bool,
-    /// Those of most schemes lie in the map itself: one miss of the cache less for each stripe of a round.
+    /// Inline for most schemes, which saves a cache miss per stripe and pass.
     places: SmallVec<[Place; 16]>,
 }
 
-/// Who holds each stripe that was looked at. Its memory is some 160 bytes a stripe held here.
+/// The holders of each stripe that was looked at. It takes about 160 bytes per stripe.
 #[derive(Debug, Default)]
 pub struct Locations {
     holders: Vec<Holder>,
-    /// The present holder of each node.
+    /// Each node's current entry in `holders`.
     numbers: BTreeMap<NodeId, u16>,
-    /// Nodes that are away, and of which it is not known what they hold ([`Locations::suppose`]).
+    /// Absent nodes whose shards are only assumed ([`Locations::suppose`]).
     supposed: BTreeMap<NodeId, u16>,
-    /// In the order in which a round looks at them: what it needs next lies beside what it has just had.
+    /// Sorted in the order of a pass, for locality.
     stripes: BTreeMap<StripeId, Stripe>,
-    /// Nodes that may hold something else of a stripe now than is remembered.
+    /// For each stripe, the nodes whose shards may differ from the remembered ones.
     doubts: BTreeMap<StripeId, BTreeSet<NodeId>>,
 }
 
@@ -109,14 +108,14 @@ impl Locations {
         self.stripes.len()
     }
 
-    /// Whether none is.
+    /// Whether no stripe is remembered.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.stripes.is_empty()
     }
 
-    /// Takes in who is up, since when, and who is gone for good. Gives the nodes that have come back: what they have is not
-    /// known until they say their lineage ([`Locations::heard`]); until then they count as away.
+    /// Takes in which nodes are up, since when, and which are gone for good. Returns the nodes that are back. They
+    /// count as away until they report their lineage ([`Locations::heard`]).
     pub fn follow(
         &mut self,
         up: &BTreeMap<NodeId, Instant>,
@@ -152,7 +151,7 @@ impl Locations {
         back
     }
 
-    /// A node that is up since then has named its lineage. Says whether it has lost what it had.
+    /// Records a node's lineage. Returns whether the node has lost its shards.
     pub fn heard(&mut self, node: NodeId, up_since: Instant, lineage: &Bytes) -> bool {
         let known = self.numbers.get(&node).copied();
         if let Some(holder) = known.map(|number| &mut self.holders[usize::from(number)]) {
@@ -168,7 +167,7 @@ impl Locations {
         known.is_some()
     }
 
-    /// The number of a new holder. After 65,534 there is none: all is forgotten, and asked again.
+    /// Numbers a new holder. After 65,534 the numbers run out, and everything is forgotten and asked again.
     fn add(&mut self, holder: Holder) -> Option<u16> {
         let number = u16::try_from(self.holders.len()).ok().filter(|number| *number < GONE);
         match number {
@@ -178,8 +177,8 @@ impl Locations {
         number
     }
 
-    /// Remembers who holds which index of a stripe, as those who `answered` have just said, and as is remembered of others: `holders` along the walk, `position` being a
-    /// node's place in it. What nobody has is with whoever had it, if he is away. Its shards have `len` bytes each.
+    /// Remembers the `holders` of a stripe with shards of `len` bytes. `position` gives a node's place in the walk. An
+    /// index without a holder stays with its previous one, unless that node is lost or has `answered`.
     pub fn learn(
         &mut self,
         stripe: StripeId,
@@ -214,20 +213,20 @@ impl Locations {
         self.doubts.remove(&stripe);
     }
 
-    /// The indices of a stripe of which it is not known who had them last.
+    /// A stripe's indices whose last holder is unknown.
     pub fn unsure(&self, stripe: &StripeId) -> impl Iterator<Item = usize> {
         let places = self.stripes.get(stripe).into_iter().flat_map(|known| known.places.iter());
         places.filter(|place| place.holder == UNKNOWN).map(|place| usize::from(place.index))
     }
 
-    /// Whether a node has ever said what it has, since this began to remember.
+    /// Whether a node has reported its lineage since this one started.
     #[must_use]
     pub fn has_heard(&self, node: &NodeId) -> bool {
         self.numbers.contains_key(node)
     }
 
-    /// Nobody who was asked has this index of a stripe, and the node that should, which was never heard, has been away `since` then: so it is
-    /// taken to be there, until that node is back and says what it has. Without this a restart would forget what sleepers keep.
+    /// Assumes that an unclaimed index is on its home, which has been away `since` then and was never heard. That holds
+    /// until the node returns and answers. Without it, a restart would forget the sleepers' shards.
     pub fn suppose(&mut self, stripe: &StripeId, index: usize, node: NodeId, since: Instant) {
         let known = self.supposed.get(&node).copied();
         let holder = || Holder { node, lineage: None, up_since: since, standing: Standing::Away(since) };
@@ -237,8 +236,8 @@ impl Locations {
         places.filter(|place| usize::from(place.index) == index).for_each(|place| place.holder = number);
     }
 
-    /// Something is known to be gone of a stripe. If it is nothing that one had who was asked, it is what nobody is known to have: who is away has
-    /// not got it either.
+    /// Takes in that a stripe has lost a shard. If no known holder lost it, the indices with unknown holders count as
+    /// gone, so absent nodes are not waited for.
     pub fn lacks(&mut self, stripe: &StripeId) {
         let Some(known) = self.stripes.get_mut(stripe) else { return };
         if !known.places.iter().any(|place| place.holder == GONE) {
@@ -247,7 +246,7 @@ impl Locations {
         }
     }
 
-    /// These nodes may hold something else of the stripe now than is remembered: they have to be asked.
+    /// Marks nodes to be asked, because their shards of the stripe may have changed.
     pub fn doubt(&mut self, stripe: StripeId, nodes: impl IntoIterator<Item = NodeId>) {
         let mut nodes = nodes.into_iter().peekable();
         if nodes.peek().is_some() && self.stripes.contains_key(&stripe) {
@@ -255,8 +254,8 @@ impl Locations {
         }
     }
 
-    /// Whom to ask what he holds of a stripe, before what is remembered of it counts again; `None` if nothing is remembered. Who has
-    /// lost something may still have this.
+    /// The nodes to ask before a stripe's entry can be trusted again; `None` if it has no entry. They include holders
+    /// that have lost data, since those may still have this shard.
     #[must_use]
     pub fn doubted(&self, stripe: &StripeId) -> Option<BTreeSet<NodeId>> {
         let unheard =
@@ -282,13 +281,13 @@ impl Locations {
         away.map(|(_, holder)| holder.node)
     }
 
-    /// Forgets all stripes but those.
+    /// Forgets the stripes that `keep` rejects.
     pub fn retain(&mut self, keep: impl Fn(&StripeId) -> bool) {
         self.stripes.retain(|stripe, _| keep(stripe));
         self.doubts.retain(|stripe, _| keep(stripe));
     }
 
-    /// How a stripe is coded, if it is known who holds it.
+    /// A stripe's scheme, if the stripe is remembered.
     #[must_use]
     pub fn scheme(&self, stripe: &StripeId) -> Option<Scheme> {
         self.stripes.get(stripe).map(|known| known.scheme)
@@ -299,30 +298,30 @@ impl Locations {
         places.filter_map(|place| Some((usize::from(place.index), self.holder_at(place)?)))
     }
 
-    /// `None` if nobody is known to hold it.
+    /// `None` if the place has no known holder.
     fn holder_at(&self, place: &Place) -> Option<&Holder> {
         self.holders.get(usize::from(place.holder))
     }
 
-    /// Whether a node is known to hold something of a stripe.
+    /// Whether a node is remembered as a holder of a stripe.
     #[must_use]
     pub fn holds(&self, node: &NodeId, stripe: &StripeId) -> bool {
         self.holders_of(stripe).any(|(_, holder)| holder.node == *node)
     }
 
-    /// Who has which index of a stripe, of those that are there.
+    /// A stripe's indices on nodes that are up, with those nodes.
     pub fn there(&self, stripe: &StripeId) -> impl Iterator<Item = (usize, NodeId)> {
         let there = self.holders_of(stripe).filter(|(_, holder)| holder.standing == Standing::There);
         there.map(|(index, holder)| (index, holder.node))
     }
 
-    /// The indices of a stripe with nodes that have been away for less than `nap`, and these nodes.
+    /// A stripe's indices on nodes that have been away for less than `nap`, with those nodes.
     pub fn asleep(&self, stripe: &StripeId, nap: Duration, now: Instant) -> impl Iterator<Item = (usize, NodeId)> {
         let asleep = self.holders_of(stripe).filter(move |(_, holder)| holder.naps(nap, now));
         asleep.map(|(index, holder)| (index, holder.node))
     }
 
-    /// What of a stripe is with nodes that sleep, and when the first of them is not waited for any more; `None` if nothing is.
+    /// How much of a stripe is on sleeping nodes, and when the first wait ends; `None` if no holder sleeps.
     #[must_use]
     pub fn waits(&self, stripe: &StripeId, nap: Duration, now: Instant) -> Option<Lack> {
         let sleepers = || self.holders_of(stripe).filter(|(_, holder)| holder.naps(nap, now));
@@ -335,17 +334,17 @@ impl Locations {
         Some(Lack { reason: Reason::Away, bytes: sleepers().count() as u64 * u64::from(len), until })
     }
 
-    /// Whether it is not known of some index who had it last: he may be among those who are away.
+    /// Whether the last holder of some index is unknown, so that an absent node may have it.
     #[must_use]
     pub fn is_unsure(&self, stripe: &StripeId) -> bool {
         !self.stripes.contains_key(stripe) || self.unsure(stripe).next().is_some()
     }
 
-    /// How a stripe stands; `None` where it has to be asked about.
+    /// Judges a stripe from memory; `None` if it has to be asked about.
     #[must_use]
     pub fn judge(&self, stripe: &StripeId, nap: Duration, now: Instant) -> Option<Judgement> {
         let known = self.stripes.get(stripe).filter(|_| !self.doubts.contains_key(stripe))?;
-        // All stripes are judged in each round: it is looked up once.
+        // Every pass judges every stripe, so this makes do with one lookup.
         let (mut first, mut there, mut asleep) = (None, 0, 0);
         for holder in known.places.iter().filter_map(|place| self.holder_at(place)) {
             if holder.standing == Standing::There {

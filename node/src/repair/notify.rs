@@ -1,6 +1,6 @@
-//! What a node tells the others of its own accord: that shards are lost, and that others hold them than before.
+//! Tells peers that shards were lost or have moved.
 //!
-//! Nobody relies on it: who is not told learns it when he asks.
+//! Nothing depends on delivery: a peer that misses a notice finds out when it next asks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, PoisonError};
@@ -43,7 +43,7 @@ pub(super) async fn lost(core: &Core, ledger: &Ledger, stripes: &[StripeId]) {
     tell(core, &at.view, alerts.into_iter()).await;
 }
 
-/// Alerts nodes, a few at a time. Who does not hear it learns of it when it asks, and is told nothing more now: each alert would take as long.
+/// Alerts nodes, a few at a time. After one failure a node is skipped, since each further alert would time out too.
 async fn tell(core: &Core, view: &View, alerts: impl Iterator<Item = (NodeId, wire::Alert)>) {
     let silent = &Mutex::new(BTreeSet::new());
     let silent = || silent.lock().unwrap_or_else(PoisonError::into_inner);

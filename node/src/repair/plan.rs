@@ -1,6 +1,6 @@
-//! What a stripe needs: a pure function from who holds what and who is up to a plan that can be printed and tested.
+//! Plans a stripe's repair, as a pure function of its holders and the nodes that are up.
 //!
-//! Two planners that see the same come to the same plan. It reads no clock, no disk and no network.
+//! Two planners with the same facts make the same plan. This module uses no clock, disk or network.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,41 +16,41 @@ pub struct StripeFacts<'a> {
     pub scheme: Scheme,
     /// All nodes of the ring in the stripe's walk order.
     pub walk: &'a [NodeId],
-    /// Nodes in the order in which they would be homes if nobody were on the ring who is away: so zones get no more than they should.
+    /// The walk as if absent nodes were off the ring, which keeps the zones within their cap.
     pub stand_ins: &'a [NodeId],
-    /// Who is up.
+    /// The nodes that are up.
     pub up: &'a BTreeSet<NodeId>,
-    /// Which indices each node holds, as it says or is remembered; nodes off the ring (leaving, lost) may be among them.
+    /// The indices that each node holds, as claimed or remembered. Leaving and lost nodes may be included.
     pub live: &'a BTreeMap<NodeId, BTreeSet<usize>>,
-    /// Which indices nodes hold that are away for a while, and were here lately, and nobody else does: they count as kept, not as reachable.
+    /// The indices that only briefly absent nodes hold. They count as kept, but not as reachable.
     pub asleep: &'a BTreeMap<NodeId, BTreeSet<usize>>,
-    /// Which indices lie in whose trash.
+    /// The indices in each node's trash.
     pub trash: &'a BTreeMap<NodeId, BTreeSet<usize>>,
-    /// Which indices nodes give that are evicted, or excluded by this one: nothing counts on them, but what they give can be rebuilt from.
+    /// The indices on evicted or excluded nodes. They do not count, but repair may read them.
     pub evicted: &'a BTreeMap<NodeId, BTreeSet<usize>>,
-    /// k siblings were once proved to exist: it was a whole stripe once.
+    /// k of its shards were once proved to exist.
     pub complete: bool,
 }
 
-/// How a stripe stands.
+/// A stripe's health.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Condition {
-    /// All n indices are on nodes of their own, which are up.
+    /// All n indices are on separate nodes that are up.
     Whole,
-    /// All n indices are kept, but some of them by nodes that are away for a while: they are waited for.
+    /// All n indices are kept, but some are on briefly absent nodes, which repair waits for.
     Waiting,
-    /// Some are not, and enough are reachable.
+    /// Some indices are missing, but enough are reachable.
     Degraded,
     /// So few are reachable that repair waits little, or not at all: see [`URGENT_MARGIN`].
     AtRisk,
-    /// Fewer than k are reachable, of a stripe that was whole once: unreadable until holders come back.
+    /// Fewer than k of a once complete stripe are reachable. It is unreadable until holders return.
     Unreadable,
-    /// Fewer than k are reachable, and nobody knows of more: an upload that died.
+    /// Fewer than k are reachable, and no more were ever confirmed: an abandoned upload.
     Unconfirmed,
 }
 
 impl Condition {
-    /// Classifies a stripe by its different shards: those `reachable`, those of them `spread` one to a node, and further
+    /// Classifies a stripe by its distinct shards: those `reachable`, those of them `spread` one to a node, and further
     /// ones on nodes that are `asleep`. See [`StripeFacts::complete`].
     #[must_use]
     pub fn of(scheme: Scheme, reachable: usize, spread: usize, asleep: usize, complete: bool) -> Self {
@@ -74,21 +74,21 @@ impl Condition {
     }
 }
 
-/// One thing to do.
+/// One step of a repair.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Step {
     /// The node takes the shard out of its trash.
     Revive {
-        /// Who has it.
+        /// The node that has it.
         node: NodeId,
-        /// Which one.
+        /// The shard's index.
         index: usize,
     },
     /// The shard is rebuilt from k others and put on the first of these nodes that takes it.
     Rebuild {
-        /// Which one.
+        /// The shard's index.
         index: usize,
-        /// Where, best first.
+        /// The candidates, best first.
         targets: Vec<NodeId>,
     },
 }
@@ -96,39 +96,40 @@ pub enum Step {
 /// Why nothing can or need be done for a stripe that lacks shards.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Hindrance {
-    /// What is missing is with nodes that sleep.
+    /// The missing shards are on sleeping nodes.
     Sleepers,
     /// Fewer than k are left to rebuild from.
     Shards,
     /// Every node that is up counts for the stripe already.
     Nodes,
-    /// Those that could take a shard take none.
+    /// The nodes that could hold a shard accept none.
     Room,
 }
 
 /// What a stripe needs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Plan {
-    /// How it stands.
+    /// The stripe's health.
     pub condition: Condition,
-    /// Different indices on live nodes.
+    /// Distinct indices on nodes that are up.
     pub reachable: usize,
-    /// Indices that are on no node of their own that is up.
+    /// Indices without a separate holder that is up.
     pub missing: usize,
-    /// Why there is no step though some are missing.
+    /// Why there are no steps although shards are missing.
     pub hindrance: Option<Hindrance>,
-    /// What to do, in order; empty if nothing can or need be done.
+    /// The steps in order; empty if nothing can or need be done.
     pub steps: Vec<Step>,
-    /// The nodes that may act, in turn: the live holders along the walk, then those off the ring; where there is none, those
-    /// who have some of it in the trash.
+    /// The nodes that may act, in turn: the live holders along the walk, then those off the ring. Without live holders,
+    /// the nodes that have a shard in their trash.
     pub leaders: Vec<NodeId>,
 }
 
-/// Reachable shards beyond k at which repair no longer waits for those who are away.
+/// The number of reachable shards beyond k at which repair stops waiting for absent holders.
 ///
-/// What `potluck cluster simulate` says of other margins, for nodes of 100 GB that are away a fifth of the time, 8 hours on average: GB moved
-/// a node and day, and how often a file of 1 GiB cannot be read. Means of two seeds, a quarter of a year each (2+2 with 0: three, half a year). With
-/// 1 there is [`nap`](super::grace::nap) beside it, which costs little of that, and saves clusters a rebuild for each restart of a node.
+/// The table shows `potluck cluster simulate` for three margins: GB moved per node and day, and how often a 1 GiB file
+/// is unreadable. Nodes hold 100 GB and are away a fifth of the time, for 8 hours on average. Figures are means of two
+/// seeds over three months (2+2 with 0: three seeds, six months). Margin 1 comes with [`nap`](super::grace::nap), which
+/// costs little and saves a rebuild at each restart of a node.
 ///
 /// | | 0 | 1 | 3 |
 /// |---|---|---|---|
@@ -137,15 +138,15 @@ pub struct Plan {
 /// | 24+16, 100 nodes | 4.6, 0.40 % | 7.0, 0.07 % | 17, 0.00 % |
 pub const URGENT_MARGIN: usize = 1;
 
-/// The homes' assignment, by what the nodes hold. Who sleeps keeps his place: else what he has would be meant for a home that is new, which
-/// would not get what others have for it before all are awake.
+/// Assigns indices to homes by their holdings. A sleeping home keeps its index. Otherwise that index would go to a new
+/// home, which could not receive any shard until all homes are awake.
 #[must_use]
 pub fn assignment(facts: &StripeFacts<'_>) -> Assignment {
     let homes = &facts.walk[..facts.walk.len().min(facts.scheme.n())];
     assign(homes, facts.scheme.n(), |home| facts.live.get(home).or_else(|| facts.asleep.get(home)))
 }
 
-/// Of as many indices as can be, a holder that counts for none of the others, the first along the walk where there is a choice.
+/// A separate holder for as many indices as possible, preferring nodes early in the walk.
 #[must_use]
 pub fn holders(facts: &StripeFacts<'_>) -> Vec<(NodeId, usize)> {
     let most = spread(facts.scheme.n(), &live_up(facts));
@@ -161,7 +162,7 @@ pub fn holders(facts: &StripeFacts<'_>) -> Vec<(NodeId, usize)> {
     if holders.len() < most.len() { most.into_iter().map(|(index, node)| (node, index)).collect() } else { holders }
 }
 
-/// What nodes that are up hold.
+/// The holdings of the nodes that are up.
 fn live_up<'a>(facts: &StripeFacts<'a>) -> BTreeMap<NodeId, &'a BTreeSet<usize>> {
     let live = facts.live.iter().filter(|(node, held)| facts.up.contains(node) && !held.is_empty());
     live.map(|(node, held)| (*node, held)).collect()
@@ -179,14 +180,14 @@ pub fn plan(facts: &StripeFacts<'_>) -> Plan {
         leaders.extend(live_up.keys().copied().filter(|node| !facts.walk.contains(node)));
     }
     if leaders.is_empty() {
-        // Nobody serves it any more: whoever has it in the trash brings it back.
+        // With no live holder, the nodes that have shards in their trash lead.
         let in_trash = |node: &NodeId| facts.trash.get(node).is_some_and(|held| !held.is_empty());
         leaders.extend(up_on_ring.iter().copied().filter(in_trash));
         let elsewhere = |node: &NodeId| facts.up.contains(node) && in_trash(node) && !facts.walk.contains(node);
         leaders.extend(facts.trash.keys().copied().filter(elsewhere));
     }
 
-    // Two indices on one node are lost together: only what can be counted on nodes of its own is safe.
+    // Two indices on one node are lost together, so each node counts for only one.
     let spread = spread(n, &live_up);
     let asleep = facts.asleep.values().flatten().copied();
     let asleep: BTreeSet<usize> = asleep.filter(|index| *index < n && !spread.contains_key(index)).collect();
@@ -195,7 +196,7 @@ pub fn plan(facts: &StripeFacts<'_>) -> Plan {
     // Missing indices first, then those that only share a node with another.
     let mut wanting: Vec<usize> = (0..n).filter(|index| !spread.contains_key(index)).collect();
     wanting.sort_by_key(|index| (asleep.contains(index), reachable.contains(index), *index));
-    // What comes back by itself is rebuilt only where so few are reachable that another nap would be one too many.
+    // Sleepers' shards are rebuilt only if so few are reachable that another nap would be dangerous.
     let gone = wanting.iter().filter(|index| !asleep.contains(index)).count();
     let enough = (k + facts.scheme.m().div_ceil(2)).saturating_sub(spread.len());
     wanting.truncate(if condition == Condition::AtRisk { gone.max(enough) } else { gone });
@@ -205,7 +206,7 @@ pub fn plan(facts: &StripeFacts<'_>) -> Plan {
     let mut to_rebuild = Vec::new();
     let mut used: BTreeSet<NodeId> = spread.values().copied().collect();
     for index in wanting {
-        // What lies in a trash comes back for nothing.
+        // Reviving from the trash is free.
         let in_trash = facts.trash.iter().filter(|(node, held)| facts.up.contains(node) && held.contains(&index));
         let nearest =
             in_trash.map(|(node, _)| *node).min_by_key(|node| (used.contains(node), walk_position(facts.walk, node)));
@@ -243,15 +244,15 @@ pub fn plan(facts: &StripeFacts<'_>) -> Plan {
     Plan { condition, reachable: reachable.len(), missing: n - spread.len(), hindrance, steps, leaders }
 }
 
-/// The most indices that can be counted with a node of its own each: a maximum matching of indices and holders, by
-/// augmenting paths (Kuhn, 1955), in a fixed order so that all planners find the same.
+/// A maximum matching of indices and holders, by augmenting paths (Kuhn, 1955). The order is fixed, so all planners
+/// find the same one.
 fn spread(n: usize, live: &BTreeMap<NodeId, &BTreeSet<usize>>) -> BTreeMap<usize, NodeId> {
     /// Nodes are numbered in their order.
     struct Matching {
-        /// One each, as a rule.
+        /// Usually one holder per index.
         holders_of: Vec<SmallVec<[usize; 2]>>,
         index_of: Vec<Option<usize>>,
-        /// For which index each was last looked at.
+        /// The index whose search last visited each node.
         seen_for: Vec<Option<usize>>,
     }
     impl Matching {
@@ -283,7 +284,7 @@ fn spread(n: usize, live: &BTreeMap<NodeId, &BTreeSet<usize>>) -> BTreeMap<usize
     found.filter_map(|(node, index)| Some((index?, *node))).collect()
 }
 
-/// Gives each index to be rebuilt its candidates: the home that the assignment names, then the other free nodes in their order.
+/// Lists the targets for each index to rebuild: its assigned home, then the other free nodes in order.
 fn place(facts: &StripeFacts<'_>, to_rebuild: &[usize], free: &[NodeId], steps: &mut Vec<Step>) {
     let assignment = assignment(facts);
     let mut taken: BTreeSet<NodeId> = BTreeSet::new();
@@ -317,7 +318,7 @@ pub enum Surplus {
         /// The home.
         home: NodeId,
     },
-    /// The home says that it holds it: if that home proves it, and has been up for long enough, mine goes to the trash.
+    /// The home claims it. This copy goes to the trash once the home has been up long enough and proves its own.
     Hand {
         /// The home.
         home: NodeId,
@@ -335,13 +336,13 @@ impl Surplus {
     }
 }
 
-/// The shards that `me` holds and should not, with what to do; those whose home is not up wait.
+/// The misplaced shards on `me`, each with its move. A shard whose home is not up waits.
 #[must_use]
 pub fn surplus(facts: &StripeFacts<'_>, me: NodeId) -> Vec<(usize, Surplus)> {
     surplus_by(&assignment(facts), facts, me)
 }
 
-/// As [`surplus`], for who asks for many nodes: `assignment` is that of these facts.
+/// As [`surplus`], with the facts' `assignment` computed once for many nodes.
 #[must_use]
 pub fn surplus_by(assignment: &Assignment, facts: &StripeFacts<'_>, me: NodeId) -> Vec<(usize, Surplus)> {
     let Some(mine) = facts.live.get(&me) else { return Vec::new() };
@@ -363,8 +364,8 @@ pub fn surplus_by(assignment: &Assignment, facts: &StripeFacts<'_>, me: NodeId) 
     found
 }
 
-/// Whether as many indices are on nodes of their own without this copy of `me`. A home may have another one too that nobody else has: then it
-/// counts for that, and what was given up here would be rebuilt at once.
+/// Whether `me` can drop this copy without shrinking the matching. The home may also hold the only copy of another
+/// index and count for that one. The dropped shard would then be rebuilt at once.
 pub(super) fn is_spare(facts: &StripeFacts<'_>, me: NodeId, index: usize) -> bool {
     let (n, mut live) = (facts.scheme.n(), live_up(facts));
     let most = spread(n, &live).len();
@@ -374,14 +375,14 @@ pub(super) fn is_spare(facts: &StripeFacts<'_>, me: NodeId, index: usize) -> boo
     spread(n, &live).len() == most
 }
 
-/// The nodes of the ring, along the walk, that hold this shard of the stripe and no other: `me` may rely on one of them as it leaves. Who
-/// holds several counts for one of them alone.
+/// The nodes along the walk that hold this shard and no other of the stripe, so that `me` may rely on them. A node with
+/// several shards counts for only one.
 pub fn keepers(facts: &StripeFacts<'_>, me: NodeId, index: usize) -> impl Iterator<Item = NodeId> {
     let only = BTreeSet::from([index]);
     others_up(facts, me).filter(move |node| facts.live.get(node) == Some(&only))
 }
 
-/// The nodes of the ring, along the walk, that hold nothing of the stripe and may take what its home does not.
+/// The nodes along the walk with no shard of the stripe. They may take a shard that its home does not.
 pub fn refuges(facts: &StripeFacts<'_>, me: NodeId) -> impl Iterator<Item = NodeId> {
     others_up(facts, me).filter(|node| !facts.live.contains_key(node))
 }

@@ -1,6 +1,6 @@
-//! What is to be repaired, in order: what can wait least comes first.
+//! The repair queue, most urgent stripe first.
 //!
-//! Among equals each node has an order of its own. So several holders that work on the same stripes seldom work on the same one.
+//! Each node breaks ties in its own order, so holders of the same stripes seldom work on the same one.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -11,7 +11,7 @@ use super::grace::Urgency;
 /// Most stripes that are taken at once.
 const TOGETHER: usize = 64;
 
-/// Stripes whose time for repair has come.
+/// The stripes that are due for repair.
 #[derive(Debug)]
 pub struct Queue {
     me: NodeId,
@@ -21,13 +21,13 @@ pub struct Queue {
 }
 
 impl Queue {
-    /// The queue of this node.
+    /// An empty queue for the node `me`.
     #[must_use]
     pub fn new(me: NodeId) -> Self {
         Self { me, order: BTreeMap::new(), urgencies: HashMap::new() }
     }
 
-    /// Whether nothing is to be done.
+    /// Whether no stripe is queued.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.order.is_empty()
@@ -40,21 +40,21 @@ impl Queue {
         turned
     }
 
-    /// Puts a stripe where it belongs; it may be there already.
+    /// Queues a stripe, or updates its rank.
     pub fn insert(&mut self, stripe: StripeId, urgency: Urgency, bytes: u64) {
         self.remove(&stripe);
         self.urgencies.insert(stripe, urgency);
         self.order.insert((urgency, self.turned(&stripe)), bytes);
     }
 
-    /// Nothing has to be done for a stripe any more.
+    /// Removes a stripe, if it is queued.
     pub fn remove(&mut self, stripe: &StripeId) {
         if let Some(urgency) = self.urgencies.remove(stripe) {
             self.order.remove(&(urgency, self.turned(stripe)));
         }
     }
 
-    /// Takes the stripes that can wait least: several only if no more than `most` bytes are to be moved for them.
+    /// Takes the most urgent stripe, and further ones while their total cost is within `most` bytes.
     pub fn take(&mut self, most: u64) -> Vec<StripeId> {
         let (mut taken, mut sum) = (Vec::new(), 0);
         while taken.len() < TOGETHER

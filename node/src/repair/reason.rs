@@ -1,22 +1,22 @@
-//! Why a stripe lacks shards still: a pure function of what repair knows of it.
+//! Explains why a stripe still lacks shards, as a pure function of what repair knows.
 //!
-//! Each that does carries its reason to the node's status and metrics: nothing stays short in silence.
+//! Every short stripe's reason goes to the node's status and metrics, so none stays short unnoticed.
 
 use potluck_proto::short::Reason;
 use tokio::time::Instant;
 
 use super::plan::Hindrance;
 
-/// What repair knows of a stripe that lacks shards.
+/// The facts about a short stripe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Known {
-    /// What keeps its plan from having steps; none if it has some.
+    /// Why its plan has no steps; `None` if it has some.
     pub hindrance: Option<Hindrance>,
-    /// What was rebuilt of it did not match its header.
+    /// Its rebuilt shards did not match its header.
     pub malformed: bool,
-    /// It waits for its time to come.
+    /// Its repair is not due yet.
     pub waits: bool,
-    /// Nodes refuse its shards, as its vault has used up its quota.
+    /// Nodes refuse its shards because its vault has used up its quota.
     pub over_quota: bool,
     /// Whether this node reaches more than half of the ring.
     pub majority: bool,
@@ -30,7 +30,7 @@ pub fn reason(known: Known) -> Reason {
         None if known.waits => Reason::Away,
         None => Reason::Repairing,
         Some(Hindrance::Sleepers) => Reason::Away,
-        // Those that are out of reach may have the shards, or the room.
+        // The unreachable nodes may have the shards, or the room.
         Some(_) if !known.majority => Reason::CutOff,
         Some(Hindrance::Shards) => Reason::TooFewShards,
         Some(Hindrance::Nodes) => Reason::TooFewNodes,
@@ -39,14 +39,14 @@ pub fn reason(known: Known) -> Reason {
     }
 }
 
-/// What a stripe lacks, and why it does still.
+/// How much a stripe lacks, and why.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Lack {
-    /// Why.
+    /// Why it is still short.
     pub reason: Reason,
-    /// Bytes of the shards that it lacks.
+    /// Bytes of its missing shards.
     pub bytes: u64,
-    /// When it is repaired if nobody comes back, where it waits for that.
+    /// When repair stops waiting for absent holders, if it is waiting.
     pub until: Option<Instant>,
 }
 
@@ -60,7 +60,7 @@ mod tests {
     fn what_has_steps_is_repaired_now_or_waits() {
         assert_eq!(reason(KNOWN), Reason::Repairing);
         assert_eq!(reason(Known { waits: true, ..KNOWN }), Reason::Away);
-        // Also by a minority: a shard too many does no harm.
+        // A minority repairs too, since an extra shard does no harm.
         assert_eq!(reason(Known { majority: false, ..KNOWN }), Reason::Repairing);
         assert_eq!(reason(Known { malformed: true, ..KNOWN }), Reason::Malformed);
     }

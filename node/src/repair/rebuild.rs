@@ -1,7 +1,7 @@
-//! Carrying plans out: fetch k shards, rebuild, verify every hash, place; and moving surplus shards.
+//! Carries out plans: fetches k shards, rebuilds, verifies and places. Also moves surplus shards.
 //!
-//! It trusts nobody: each rebuilt shard is checked against the header, and where one does not match, so is each that it was
-//! made from; it counts as placed only once its new holder has proved a random block of it; and a copy is given up only after its home has.
+//! It trusts no peer. Each rebuilt shard is checked against the header, and after a mismatch so are its sources. A
+//! shard counts as placed, and a copy is dropped, only after the new holder has proved a random block.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
@@ -30,30 +30,29 @@ use crate::membership::View;
 use crate::metrics::label::AuditResult;
 use crate::store::{Check, ShardKey, StoreError, VaultTag};
 
-/// Stripes of which shards are fetched at once: each holds at most 16 MiB of them.
+/// Stripes fetched at once. Each takes up to 16 MiB of memory.
 const FETCHED_AT_ONCE: usize = 2;
 
-/// Rebuilt shards that are placed at once. With more to one node its proof of the first would wait behind the others, and seem to be
-/// refused.
+/// Shards placed at once. With more going to one node, its first proof would queue behind them and seem evaded.
 const PLACED_AT_ONCE: usize = 2;
 
 /// Stripes that are repaired at once: some are placed while others are fetched.
 const STRIPES_AT_ONCE: usize = FETCHED_AT_ONCE + PLACED_AT_ONCE;
 
-/// Bytes of buffers for rebuilt shards that are kept while they are not in use.
+/// Bytes of idle buffers kept for rebuilt shards.
 const POOL_LIMIT: usize = 16 << 20;
 
 static POOL: LazyLock<Pool> = LazyLock::new(|| Pool::new(POOL_LIMIT));
 
-/// The slowest link that is reckoned with, in bytes a second.
+/// The slowest supported link, in bytes per second.
 const SLOW_RATE: u64 = 128 << 10;
 
-/// How long a shard of so many bytes may take to arrive or to be placed.
+/// Timeout for fetching or placing a shard of this size.
 fn deadline(bytes: usize) -> Duration {
     CALL_DEADLINE + Duration::from_secs(bytes as u64 / SLOW_RATE)
 }
 
-/// Nodes that did not answer in this round: they are asked last, so that one of them does not hold up every stripe.
+/// Nodes that failed to answer in this step. They are tried last, so that one cannot hold up every stripe.
 #[derive(Default)]
 struct Slow(Mutex<BTreeSet<NodeId>>);
 
@@ -73,7 +72,7 @@ impl Slow {
     }
 }
 
-/// Carries plans out, a few stripes at once, within the background budget. Says what became of each, and which nodes hold more of it now.
+/// Carries out plans, a few at once, within the budget. Returns each outcome and the nodes that gained shards.
 pub(crate) async fn carry_out(core: &Arc<Core>, found: &Assessed) -> Vec<(StripeId, Outcome, BTreeSet<NodeId>)> {
     let (fetches, places) = (Semaphore::new(FETCHED_AT_ONCE), Semaphore::new(PLACED_AT_ONCE));
     let round = &Round { core, view: &found.view, found, slow: Slow::default(), fetches, places };
@@ -84,13 +83,13 @@ pub(crate) async fn carry_out(core: &Arc<Core>, found: &Assessed) -> Vec<(Stripe
     stream::iter(repairs).buffer_unordered(STRIPES_AT_ONCE).collect().await
 }
 
-/// What the repairs of a round share.
+/// The state that the repairs of one step share.
 struct Round<'a> {
     core: &'a Arc<Core>,
     view: &'a View,
     found: &'a Assessed,
     slow: Slow,
-    /// Whose turn it is to fetch a stripe's shards, and to place one.
+    /// Permits to fetch a stripe's shards, and to place a shard.
     fetches: Semaphore,
     places: Semaphore,
 }
@@ -122,7 +121,7 @@ impl Round<'_> {
             _ => return Outcome::Partly,
         };
         let turn = self.fetches.acquire().await;
-        // Other stripes may have found out meanwhile who takes nothing.
+        // Other repairs may have met refusals meanwhile.
         let lacks = to_rebuild.len();
         self.found.placement(&core.situation(), &stripe).choose_targets(&mut to_rebuild, |node| self.slow.is(node));
         if to_rebuild.len() < lacks {
@@ -137,7 +136,7 @@ impl Round<'_> {
             Err(outcome) => return outcome,
         };
         drop(turn);
-        // What k of its shards gave is right, so they are.
+        // The rebuilt shards match the header, which proves their k sources.
         let place = self.place_all(&header, shards, to_rebuild, urgent, began, changed);
         match tokio::join!(place, mark_complete(core, stripe)).0 {
             Outcome::Whole => outcome,
@@ -145,7 +144,7 @@ impl Round<'_> {
         }
     }
 
-    /// Fetches k shards and makes the wanted ones of them, each of which matches the header; else what became of the stripe.
+    /// Fetches k shards and rebuilds the `wanted` ones, verified against the header. Fails with the stripe's outcome.
     async fn fetch_and_rebuild(
         &self,
         header: &Arc<SignedHeader>,
@@ -182,8 +181,7 @@ impl Round<'_> {
         }
     }
 
-    /// Fetches any k different shards, none that is known to be wrong; tries further holders where some fail. Their bytes are not
-    /// checked yet.
+    /// Fetches k distinct shards, skipping the `wrong` ones and trying further holders on failure. Verifies nothing.
     async fn fetch(
         &self,
         header: &Arc<SignedHeader>,
@@ -270,7 +268,7 @@ impl Round<'_> {
         Some(if pieces.len() == 1 { pieces.swap_remove(0) } else { pieces.concat().into() })
     }
 
-    /// Places rebuilt shards, each on the first of its targets that takes it. The repair of their stripe `began` before.
+    /// Places each rebuilt shard on the first target that takes it. `began` is the start of the repair, for the log.
     async fn place_all(
         &self,
         header: &Arc<SignedHeader>,
@@ -289,15 +287,15 @@ impl Round<'_> {
                 if taken.contains(&target) || refuses() {
                     continue;
                 }
-                // Until it has proved it.
+                // The permit is held until the target has proved the shard.
                 let _turn = self.places.acquire().await;
-                // Also for one that refuses it: it has been sent.
+                // A refused shard costs budget too, since it was sent.
                 core.pace_for(shard_cost(shard.len()), urgent).await;
                 let piece = Piece { header, index, shard: &shard, tree: &tree };
                 if !place(core, view, &self.slow, piece, target).await {
                     continue;
                 }
-                // Also if it does not prove it: it may have it, and gets no other.
+                // Even without a proof the target may have this shard, so it gets no other.
                 taken.insert(target);
                 changed.insert(target);
                 if target == view.me || challenge_by(core, view, header, target, index).await == AuditResult::Passed {
@@ -317,7 +315,7 @@ impl Round<'_> {
     }
 }
 
-/// A shard as a node gave it.
+/// An unverified shard and its source.
 struct Sibling {
     node: NodeId,
     index: usize,
@@ -326,8 +324,8 @@ struct Sibling {
 
 /// Rebuilds the wanted shards; `None` if one does not match the header.
 ///
-/// That proves the siblings too: each of k shards counts in every other one of the stripe, so that a wrong one gives a wrong
-/// result. Only several that were made for each other could cancel out, and then the result is right all the same.
+/// A match proves the siblings too: each of the k contributes to every other shard, so one wrong sibling gives a wrong
+/// result. Only crafted errors could cancel out, and then the result is still right.
 async fn rebuild(
     core: &Arc<Core>,
     header: &Arc<SignedHeader>,
@@ -349,7 +347,7 @@ async fn rebuild(
     Ok(rebuilt.await??)
 }
 
-/// Which shards do not match their hashes in the header, and who gave them.
+/// The node and index of each sibling that does not match its hash in the header.
 async fn unsound(core: &Arc<Core>, header: &Arc<SignedHeader>, siblings: &Arc<Vec<Sibling>>) -> Vec<(NodeId, usize)> {
     let (header, siblings) = (header.clone(), siblings.clone());
     let checked = core.executor.run(move || {
@@ -367,12 +365,12 @@ struct Piece<'a> {
     tree: &'a BlockTree,
 }
 
-/// Puts a shard on a node, or here; whether that has verified it and has it on disk.
+/// Stores a shard on `target`, which may be this node. Returns whether it is verified and on disk there.
 async fn place(core: &Arc<Core>, view: &View, slow: &Slow, piece: Piece<'_>, target: NodeId) -> bool {
     let Piece { header, index, shard, tree } = piece;
     let refused = |refused| core.refusals.add(target, refused, &view.table, Instant::now());
     let no_room = Refused::Room { len: header.shard_len };
-    // Who gets a shard has to know which sweeps it outlives.
+    // The receiver must know which sweeps the shard outlives.
     let sweep = core.sweeps.touched(&header.id());
     if target == view.me {
         let (shared, header, shard, tree) = (core.clone(), header.clone(), shard.clone(), tree.clone());
@@ -399,9 +397,9 @@ async fn place(core: &Arc<Core>, view: &View, slow: &Slow, piece: Piece<'_>, tar
             slow.note(target, &error);
             tracing::debug!(on = %target.short(), %error, "a shard could not be placed");
             match error.code() {
-                // Nor does anybody take what is of a vault that has ended.
+                // Every node refuses an ended vault too.
                 Some(Code::Quota | Code::VaultEnded) => refused(Refused::Quota { vault: header.vault }),
-                // A disk that fails takes nothing either.
+                // A failing disk counts as full.
                 Some(Code::Full | Code::Internal) => refused(no_room),
                 _ => {}
             }
@@ -414,7 +412,7 @@ async fn revive(core: &Arc<Core>, view: &View, stripe: StripeId, node: NodeId, i
     if node == view.me {
         let shared = core.clone();
         let revived = core.executor.run(move || {
-            // After a start it is found out only by and by what a prune has put there.
+            // After a start the set of condemned stripes fills only gradually, so check the header.
             let is_condemned = shared.sweeps.condemns_held(&shared.store.header(&stripe)?);
             if is_condemned { Ok(false) } else { shared.store.revive(ShardKey { stripe, index }).map(|()| true) }
         });
@@ -428,25 +426,25 @@ async fn revive(core: &Arc<Core>, view: &View, stripe: StripeId, node: NodeId, i
         return false;
     };
     if !reply.holdings.first().is_some_and(|holding| holding.live.contains(&(index as u32))) {
-        // There may be no room to write that down: the next plan does without it.
+        // The node may have no room to record the revival. The next plan does without this copy.
         core.failed_audits.add(stripe, node, index);
         return false;
     }
     challenge(core, view, stripe, node, index).await == AuditResult::Passed
 }
 
-/// What became of a shard that was sent.
+/// The result of sending a shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Sent {
     /// The node has it.
     Taken,
-    /// The node does not take it, or it cannot be read.
+    /// The node refused it, or it cannot be read here.
     Refused,
     /// The node did not answer.
     Unheard,
 }
 
-/// Sends a surplus shard of mine to a node: its home, or, where this one leaves, any that takes it.
+/// Sends a local shard to another node.
 pub(crate) async fn send(core: &Arc<Core>, view: &View, stripe: StripeId, index: usize, to: NodeId) -> Sent {
     let shared = core.clone();
     let read = core.executor.run(move || {
@@ -466,7 +464,7 @@ pub(crate) async fn send(core: &Arc<Core>, view: &View, stripe: StripeId, index:
     Sent::Taken
 }
 
-/// Trashes a surplus shard of mine once its home has proved that it holds it; whether that was done.
+/// Trashes a local shard once `home` has proved its own copy. Returns whether it did.
 pub(crate) async fn hand_over(core: &Arc<Core>, view: &View, stripe: StripeId, index: usize, home: NodeId) -> bool {
     if !is_safe_with(core, view, stripe, home, index).await {
         return false;

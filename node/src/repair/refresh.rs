@@ -1,40 +1,39 @@
-//! Which stripes are asked about though nothing speaks against them: each once in some hours.
+//! The periodic refresh: picks the stripes to ask about although they seem healthy.
 
 use std::time::Duration;
 
 use potluck_proto::id::StripeId;
 use tokio::time::Instant;
 
-/// Parts of `lost_after` in which every stripe is asked about by one of its holders, also if nothing speaks against it.
+/// How often per `lost_after` each stripe is refreshed by one of its holders.
 const REFRESHES: u32 = 6;
 
-/// It is not asked about more often than once in so many survey intervals.
+/// Fewest survey intervals between two refreshes of a stripe.
 const REFRESH_ROUNDS: u32 = 10;
 
-/// The other holders, who do not rely on that one, ask so many times as seldom.
+/// The other holders check too, once in this many laps.
 const OTHERS: u32 = 6;
 
-/// Which part of all stripes is asked about though nothing speaks against them: the next one each time.
+/// A window that slides over the stripe ids, one step per pass.
 #[derive(Default)]
 pub(super) struct Refresh {
-    /// Where it begins, as the first two bytes of an id.
+    /// The window's start, as the first two bytes of an id.
     at: u16,
-    /// How long it is.
     width: u32,
-    /// How often all have had their turn.
+    /// Completed laps over all ids.
     laps: u32,
     last: Option<Instant>,
 }
 
 impl Refresh {
-    /// Goes on to the part for this round.
+    /// Advances the window for this pass.
     pub(super) fn next(&mut self, now: Instant, lost_after: Duration, interval: Duration) {
         let all = (lost_after / REFRESHES).max(interval * REFRESH_ROUNDS);
         let passed = now.duration_since(*self.last.get_or_insert(now));
         let end = u32::from(self.at) + self.width;
         (self.at, self.laps) = (end as u16, self.laps.wrapping_add(end >> 16));
         if passed < interval / 2 {
-            // Who comes and goes makes many rounds, and each would ask everybody about a stripe or two.
+            // Churn causes many passes, and each would ask many nodes about a stripe or two.
             self.width = 0;
             return;
         }
@@ -43,11 +42,11 @@ impl Refresh {
         self.last = Some(now);
     }
 
-    /// Whether a stripe's turn has come: `relied_on` says whether it is this node that the others rely on for it.
+    /// Whether a stripe is due. `relied_on` says whether the other holders rely on this node for it.
     pub(super) fn has(&self, stripe: &StripeId, relied_on: impl FnOnce() -> bool) -> bool {
         let place = u16::from_be_bytes([stripe.0[0], stripe.0[1]]);
         let turn = u32::from(place.wrapping_sub(self.at)) < self.width;
-        // Behind the end it goes on from the beginning.
+        // The window wraps around into the next lap.
         let lap = self.laps.wrapping_add(u32::from(place < self.at));
         turn && (lap.wrapping_add(stripe.0[2].into()).is_multiple_of(OTHERS) || relied_on())
     }
@@ -70,7 +69,7 @@ mod tests {
                 *first += u32::from(refresh.has(stripe, || true));
                 *others += u32::from(refresh.has(stripe, || false));
             }
-            // As one who comes makes it, between two others.
+            // An extra pass between two regular ones, as churn causes.
             refresh.next(begin + interval * round + interval / 4, lost_after, interval);
             assert!(!stripes.iter().any(|stripe| refresh.has(stripe, || true)));
         }

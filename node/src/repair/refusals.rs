@@ -1,8 +1,8 @@
-//! Nodes that did not take a shard that was sent to them: until something changes there, or a pause is over, they are sent no such shard, and
-//! nothing is fetched that only they could take.
+//! Remembers the nodes that refused a shard. They are sent no similar shard until their state improves or a pause ends,
+//! and nothing is rebuilt that only they could take.
 //!
-//! Most nodes say in their record that they are full. This is for those whose record is not as new as their disk, that have room for short shards
-//! alone, or that refuse a vault as it has used up its quota.
+//! Most full nodes say so in their record. This covers stale records, nodes with room for small shards only, and vaults
+//! that have used up their quota.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -15,22 +15,22 @@ use tokio::time::Instant;
 
 use crate::store::VaultTag;
 
-/// How long a node is not asked again after it has refused once; twice as long after each further time.
+/// The pause after a node's first refusal. It doubles with each further one.
 const PAUSE: Duration = Duration::from_secs(60);
 
-/// The longest pause: so a node is sent in vain no more than four times a day.
+/// The longest pause, which allows four futile attempts per node and day.
 pub const PAUSE_MOST: Duration = Duration::from_secs(6 * 3600);
 
-/// What so many nodes refuse as of a vault that has used up its quota, others refuse too.
+/// After this many nodes refuse a vault for its quota, assume that all do.
 const SAME_REFUSED: usize = 3;
 
-/// Most refusals that are remembered. A node that refuses beyond that is asked again.
+/// Most refusals remembered. Further ones cause no pause.
 const REMEMBERED: usize = 16_384;
 
-/// What a node refused.
+/// Why a node refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Refused {
-    /// It has no room for a shard of so many bytes.
+    /// It has no room for a shard of this size.
     Room {
         /// Bytes of the shard.
         len: u32,
@@ -42,7 +42,7 @@ pub enum Refused {
     },
 }
 
-/// What a node said of itself, or the cluster of a vault, when it refused: what has become better since may help.
+/// The node's record or the vault's quota at the time of the refusal, for detecting an improvement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Then {
     Node { life: u64, capacity: u64, fill: u8, full: bool },
@@ -60,7 +60,7 @@ impl Then {
         Self::Quota { vault, bytes: table.vault(&vault).map_or(0, VaultCert::quota) }
     }
 
-    /// Whether something has changed since that may help.
+    /// Whether anything has changed since then that may help.
     fn is_over(self, node: &NodeId, table: &MemberTable) -> bool {
         match self {
             Self::Node { life, capacity, fill, full } => table.record(node).is_none_or(|record| {
@@ -76,14 +76,14 @@ impl Then {
 
 #[derive(Debug, Clone, Copy)]
 struct Refusal {
-    /// Shorter shards it may take.
+    /// The node may still accept shorter shards.
     len: u32,
     times: u32,
     until: Instant,
     then: Then,
 }
 
-/// What nodes refused lately. Those of quotas have the vault's tag.
+/// Recent refusals. Quota refusals carry the vault's tag.
 #[derive(Debug, Default)]
 pub struct Refusals(Mutex<BTreeMap<(Option<VaultTag>, NodeId), Refusal>>);
 
@@ -91,21 +91,21 @@ pub struct Refusals(Mutex<BTreeMap<(Option<VaultTag>, NodeId), Refusal>>);
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Refusing {
     nodes: BTreeSet<NodeId>,
-    /// Some of them as the vault has used up its quota.
+    /// Some refuse because the vault has used up its quota.
     pub over_quota: bool,
-    /// So many that all do.
+    /// So many do that all nodes are assumed to.
     all: bool,
 }
 
 impl Refusing {
-    /// Whether this node does.
+    /// Whether `node` refuses.
     #[must_use]
     pub fn has(&self, node: &NodeId) -> bool {
         self.all || self.nodes.contains(node)
     }
 }
 
-/// How long to leave it after so many attempts that came to nothing.
+/// The backoff after `times` failed attempts.
 #[must_use]
 pub fn pause(first: Duration, times: u32) -> Duration {
     first.saturating_mul(1 << times.saturating_sub(1).min(30)).min(PAUSE_MOST.max(first))
@@ -116,7 +116,7 @@ impl Refusals {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A node has refused a shard.
+    /// Records that a node refused a shard.
     pub fn add(&self, node: NodeId, refused: Refused, table: &MemberTable, now: Instant) {
         let (key, len, then) = match refused {
             Refused::Room { len } => ((None, node), len, Then::of_node(table.record(&node).map(|record| &**record))),
@@ -130,7 +130,7 @@ impl Refusals {
         known.insert(key, Refusal { len, times, until: now + pause(PAUSE, times), then });
     }
 
-    /// A node has taken a shard of this vault.
+    /// Records that a node accepted a shard of this vault.
     pub fn remove(&self, node: NodeId, vault: &VaultId) {
         let mut known = self.known();
         if !known.is_empty() {
@@ -139,7 +139,7 @@ impl Refusals {
         }
     }
 
-    /// The nodes that refuse a shard of so many bytes of a vault.
+    /// The nodes that refuse a vault's shard of `len` bytes.
     #[must_use]
     pub fn of(&self, vault: VaultTag, len: u32, now: Instant) -> Refusing {
         let known = self.known();
@@ -161,10 +161,10 @@ impl Refusals {
         refusing
     }
 
-    /// Forgets what is over, as a node has more room than then, or a vault more quota; says whether that was any.
+    /// Forgets the refusals whose node has gained room or whose vault has gained quota. Returns whether there were any.
     pub fn follow(&self, table: &MemberTable, now: Instant) -> bool {
         let mut known = self.known();
-        // How often one refused counts until it would have been asked again.
+        // Keep the count beyond the pause, so that the next refusal backs off further.
         known.retain(|_, refusal| refusal.until + PAUSE_MOST > now);
         let before = known.len();
         known.retain(|(_, node), refusal| !refusal.then.is_over(node, table));

@@ -6,17 +6,17 @@ use std::time::Duration;
 
 use potluck_proto::id::{NodeId, StripeId};
 
-/// Time in which each shard is challenged once. No whole number of days: whoever is switched off each night would never have some of his
-/// shards challenged. So there are four turns, each at another time of day, in the two weeks after which each shard shall have been.
+/// Time in which each shard is challenged once. With whole days, a node that is off every night would never have some
+/// shards challenged. This gives four turns, at different hours, in the two weeks within which each must be audited.
 pub const CYCLE: Duration = Duration::from_secs(85 * 3600);
 
-/// Time between two rounds.
+/// Time between two rounds of audits.
 pub const INTERVAL: Duration = Duration::from_secs(30);
 
-/// Further challenges of a round to peers that have failed some: so they are soon excluded, or cleared.
+/// Extra challenges per round for peers that have failed some, so that they are soon excluded or cleared.
 pub(crate) const DOUBTED: usize = 4;
 
-/// Which cycle it is.
+/// The number of the current cycle.
 pub(super) fn cycle(now_ms: u64) -> usize {
     (u128::from(now_ms) / CYCLE.as_millis()) as usize
 }
@@ -27,8 +27,7 @@ pub(super) fn place_of(stripe: &StripeId) -> u64 {
     u64::from_be_bytes([a, b, c, d, e, f, g, h])
 }
 
-/// The places whose turn comes from one time of day to another. A clock that was set, or a machine that slept, makes no more
-/// than one round's.
+/// The places due between two wall-clock times. A clock change or a sleep yields at most two intervals' worth.
 pub(super) fn places(last_ms: u64, now_ms: u64) -> [Range<u64>; 2] {
     let longest = 2 * INTERVAL.as_millis() as u64;
     let last_ms = last_ms.clamp(now_ms.saturating_sub(longest), now_ms);
@@ -41,7 +40,7 @@ pub(super) fn places(last_ms: u64, now_ms: u64) -> [Range<u64>; 2] {
     if from <= to { [from..to, 0..0] } else { [from..u64::MAX, 0..to] }
 }
 
-/// Whom to challenge of a stripe's holders: each is challenged by one other, in each cycle by another one.
+/// The holder and shard for `me` to challenge. Each holder has one challenger, which changes with every cycle.
 pub(super) fn turn(live: &BTreeMap<NodeId, BTreeSet<usize>>, me: NodeId, cycle: usize) -> Option<(NodeId, usize)> {
     let own = live.keys().position(|node| *node == me)?;
     let others = live.len().checked_sub(1).filter(|others| *others > 0)?;
@@ -72,7 +71,7 @@ mod tests {
         // A turn that comes while a machine is off at night comes by day next time.
         let hours: BTreeSet<u64> = (0..4).map(|turn| turn * cycle / 3_600_000 % 24).collect();
         assert_eq!(hours, BTreeSet::from([0, 13, 2, 15]));
-        // A clock that was set by years makes no storm.
+        // Setting the clock by years causes no storm.
         let storm: u64 = places(cycle, 500 * cycle).iter().map(|places| places.end - places.start).sum();
         assert!(storm < u64::MAX / 5_000);
         assert_eq!(places(9 * cycle, 3 * cycle + 5).iter().map(|places| places.end - places.start).sum::<u64>(), 0);

@@ -1,10 +1,10 @@
-//! What this node thinks of its peers, by what it has seen itself: who proves what he says he holds, and who is there.
+//! Scores peers by this node's own observations: whether they prove their shards, and how often they are up.
 //!
-//! A few hours away cost nothing; to say that one holds a shard and not to prove it costs much. Who is excluded gets no shards from
-//! here, and no copy is dropped because he has one; what he holds is still read. He goes on being audited, more often than others, and
-//! comes back by proving. Hearsay counts for nothing. Layout of the file: FORMAT.md.
+//! A few hours away cost nothing, but a failed proof costs a lot. An excluded peer gets no shards from this node, and
+//! no copy is dropped in favour of its own, though its shards are still read. It is audited more often, and recovers by
+//! passing. Hearsay does not count. FORMAT.md has the file's layout.
 //!
-//! Audits count by a beta reputation that forgets (Jøsang and Ismail, 2002).
+//! Audits feed a beta reputation with forgetting (Jøsang and Ismail, 2002).
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
@@ -17,31 +17,30 @@ use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
 use potluck_proto::id::NodeId;
 use tokio::time::Instant;
 
-/// What an audit counts for after the next one: so the last twenty decide.
+/// Each audit multiplies the weight of earlier ones by this, so about the last twenty decide.
 const MEMORY: f64 = 0.95;
 
-/// Part of the audits that may fail before a peer is suspect, and before it is excluded.
+/// Fraction of audits that may fail before a peer is suspect, and before it is excluded.
 const SUSPECT_FROM: f64 = 0.1;
 const EXCLUDED_FROM: f64 = 0.4;
 
-/// What it counts for not to answer a challenge, moments after saying that one holds the shard: a part of a failure, as a slow disk or line
-/// may be why.
+/// Weight of an unanswered challenge. It is less than a failure, since a slow disk or link may be the cause.
 const EVASION: f64 = 0.25;
 
-/// Time in which it counts once. A disk that hangs for an hour loses nothing.
+/// At most one evasion counts in this time, so a disk that hangs for an hour does no harm.
 const EVASION_PAUSE: Duration = Duration::from_secs(600);
 
-/// Failures, as they count, without which nobody is excluded: three in a row.
+/// Minimum weighted failures for an exclusion: three in a row.
 const FAILURES_MIN: f64 = 2.5;
 
-/// Running time of this node in which a peer was there or was not, and how many such times are remembered: 30 days.
+/// Presence is recorded in windows of this node's running time, for 30 days.
 const WINDOW: Duration = Duration::from_secs(6 * 3600);
 const WINDOWS: usize = 120;
 
-/// Windows that must be known, a week of them, before absence tells anything.
+/// Windows that must be known before absence counts: a week.
 const WINDOWS_MIN: usize = 28;
 
-/// How often in that time a peer may have lost all it held before it is suspect. One disk breaks; the next is looked at twice.
+/// A peer is suspect once it has lost all its shards this often in 30 days. One broken disk is normal.
 const LOSSES: usize = 2;
 
 /// Most peers in the file.
@@ -54,22 +53,22 @@ const VERSION: u16 = 2;
 /// How far a peer is trusted with shards.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Trust {
-    /// Like anybody.
+    /// Fully trusted.
     Full,
-    /// It gets shards where nobody else does: it did not prove some, or is hardly ever there.
+    /// It gets shards only as a last resort: it has failed audits, lost disks, or is seldom up.
     Suspect,
-    /// It gets none.
+    /// It gets no shards.
     Excluded,
 }
 
-/// What was seen of a peer in a window.
+/// A peer's presence in one window.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 enum Window {
     Unknown = 0,
     Away = 1,
     There = 2,
-    /// No window: at this moment it had lost what it held.
+    /// Not a window, but a marker: the peer lost its shards at this point.
     Lost = 3,
 }
 
@@ -77,23 +76,23 @@ enum Window {
 struct Peer {
     passed: f64,
     failed: f64,
-    /// The number of the present window, how often it was looked in it, and how often the peer was there.
+    /// The current window's number, its samples, and how many of them found the peer up.
     window: u64,
     looks: u32,
     there: u32,
     past: VecDeque<Window>,
-    /// For how long it has been away without a break, and with which record.
+    /// Its current unbroken absence.
     absence: Absence,
-    /// When it last did not answer a challenge.
+    /// When it last left a challenge unanswered.
     evaded: Option<Instant>,
 }
 
 /// How long a node has been away.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Absence {
-    /// Of the record that it had all the while: it makes another with each start.
+    /// The generation of its record throughout the absence. Each start raises it.
     pub generation: u64,
-    /// By the time for which the one who looked has run.
+    /// The length, in the observer's running time.
     pub time: Duration,
 }
 
@@ -116,7 +115,7 @@ impl Peer {
         self.there += u32::from(up);
     }
 
-    /// Windows in which it was there, and in which it was not.
+    /// The numbers of windows in which it was up and away.
     fn seen(&self) -> (usize, usize) {
         let count = |what: Window| self.past.iter().filter(|window| **window == what).count();
         (count(Window::There), count(Window::Away))
@@ -139,7 +138,7 @@ impl Peer {
     }
 }
 
-/// What is thought of all peers.
+/// The scores of all peers.
 #[derive(Debug, Default)]
 pub struct Scores(Mutex<BTreeMap<NodeId, Peer>>);
 
@@ -148,12 +147,12 @@ impl Scores {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A peer proved a shard that it said it holds, or did not.
+    /// Records whether a peer proved a shard that it claimed.
     pub fn audited(&self, node: NodeId, passed: bool) {
         self.count(node, f64::from(u8::from(passed)), f64::from(u8::from(!passed)));
     }
 
-    /// A peer says itself that it has lost what it held: its disk is another one.
+    /// Records that a peer has lost its shards, as its new lineage shows.
     pub fn lost(&self, node: NodeId) {
         let mut peers = self.peers();
         let past = &mut peers.entry(node).or_default().past;
@@ -161,7 +160,7 @@ impl Scores {
         past.drain(..past.len().saturating_sub(WINDOWS));
     }
 
-    /// A peer that is there and said that it holds a shard does not answer when it is to prove that.
+    /// Records that a peer which is up did not answer a challenge for a shard that it claimed.
     pub fn evaded(&self, node: NodeId, now: Instant) {
         let last = self.peers().entry(node).or_default().evaded;
         if last.is_none_or(|last| now.saturating_duration_since(last) >= EVASION_PAUSE) {
@@ -181,7 +180,7 @@ impl Scores {
         }
     }
 
-    /// These are the members, and who of them is up, at this running time. Others are forgotten.
+    /// Samples which members are up at this running time, and forgets all other nodes.
     pub fn saw(&self, members: impl IntoIterator<Item = (NodeId, bool)>, running_ms: u64) {
         let window = running_ms / WINDOW.as_millis() as u64;
         let mut peers = self.peers();
@@ -199,7 +198,7 @@ impl Scores {
         self.peers().get(node).map_or(Trust::Full, Peer::trust)
     }
 
-    /// Part of the time that a peer is there; of one who is hardly known, half.
+    /// Fraction of the time that a peer is up; a half if little is known.
     #[must_use]
     pub fn presence(&self, node: &NodeId) -> f64 {
         self.peers().get(node).map_or(0.5, Peer::presence)
@@ -213,7 +212,7 @@ impl Scores {
         trusts.filter(|(_, trust)| *trust != Trust::Full).collect()
     }
 
-    /// The peers that are not fully trusted since they have failed audits: others may clear them.
+    /// The peers that are distrusted for failed audits. Further audits may clear them.
     #[must_use]
     pub fn failing(&self) -> BTreeSet<NodeId> {
         let peers = self.peers();
@@ -221,13 +220,13 @@ impl Scores {
         failing.map(|(node, _)| *node).collect()
     }
 
-    /// The peers that get nothing and count for nothing.
+    /// The peers that get no shards and whose claims do not count.
     #[must_use]
     pub fn excluded(&self) -> BTreeSet<NodeId> {
         self.doubted().into_iter().filter(|(_, trust)| *trust == Trust::Excluded).map(|(node, _)| node).collect()
     }
 
-    /// Who has been away, and for how long, as [`Scores::set_absences`] was told.
+    /// The absences last given to [`Scores::set_absences`].
     #[must_use]
     pub fn absences(&self) -> BTreeMap<NodeId, Absence> {
         let peers = self.peers();
@@ -235,7 +234,7 @@ impl Scores {
         away.map(|(node, peer)| (*node, peer.absence)).collect()
     }
 
-    /// When a peer went away whose newest record has this generation, as far as this node can tell; `now` if it has not noticed.
+    /// When a peer with this record generation went away; `now` if this node has not noticed.
     #[must_use]
     pub fn away_since(&self, node: &NodeId, generation: Option<u64>, now: Instant) -> Instant {
         let absence = self.peers().get(node).map(|peer| peer.absence);
@@ -243,14 +242,14 @@ impl Scores {
         absence.and_then(|absence| now.checked_sub(absence.time)).unwrap_or(now)
     }
 
-    /// Keeps who has been away, and for how long, for the next process.
+    /// Stores the absences, so that they survive a restart.
     pub fn set_absences(&self, away: &BTreeMap<NodeId, Absence>) {
         for (node, peer) in self.peers().iter_mut() {
             peer.absence = away.get(node).copied().unwrap_or_default();
         }
     }
 
-    /// Reads what the node in `folder` thought; nothing if the file is not there or damaged.
+    /// Reads the scores saved in `folder`. They start empty if the file is missing or damaged.
     pub fn read(folder: &Path) -> io::Result<Self> {
         let Some(bytes) = durable::read(&folder.join(FILE))? else { return Ok(Self::default()) };
         let peers = decode(&bytes).unwrap_or_else(|error| {
@@ -260,7 +259,7 @@ impl Scores {
         Ok(Self(Mutex::new(peers)))
     }
 
-    /// Writes it down; durable on return.
+    /// Saves the scores. They are durable on return.
     pub fn write(&self, folder: &Path) -> io::Result<()> {
         let mut encoder = Encoder::new();
         {
@@ -319,7 +318,7 @@ mod tests {
         scores.trust(&PEER)
     }
 
-    /// Looks every hour for so many days; `there` says of each hour whether the peer is up.
+    /// Samples hourly for `count` days. `there` says whether the peer is up in an hour.
     fn days(scores: &Scores, from: u64, count: u64, there: impl Fn(u64) -> bool) -> Trust {
         for hour in 24 * from..24 * (from + count) {
             scores.saw([(PEER, there(hour))], hour * 3_600_000);
@@ -337,7 +336,7 @@ mod tests {
         assert_eq!(scores.doubted(), BTreeMap::from([(PEER, Trust::Excluded)]));
         assert_eq!(audits(&scores, true, 10), Trust::Suspect);
         assert_eq!(audits(&scores, true, 50), Trust::Full);
-        // One who never proved anything is not given long.
+        // A peer that has never proved anything is excluded quickly.
         let scores = Scores::default();
         assert_eq!(audits(&scores, false, 2), Trust::Suspect);
         assert_eq!(audits(&scores, false, 1), Trust::Excluded);
@@ -367,7 +366,7 @@ mod tests {
         assert_eq!(days(&scores, 84, 30, |_| true), Trust::Full);
         let new = Scores::default();
         assert_eq!(days(&new, 0, 6, |_| false), Trust::Full, "not known for a week");
-        // While this node did not look, nothing is known; who is no member is forgotten.
+        // Unobserved time does not count, and non-members are forgotten.
         assert_eq!(days(&new, 400, 1, |_| false), Trust::Full);
         new.saw([], 0);
         assert!(new.peers().is_empty());

@@ -31,7 +31,7 @@ fn whole(now: Instant) -> (Locations, BTreeMap<NodeId, Instant>) {
     (locations, up)
 }
 
-/// All who are up say that they hold what they have held from the beginning.
+/// Every node that is up claims its original shard.
 fn learn(locations: &mut Locations, up: &BTreeMap<NodeId, Instant>) {
     let holders: Vec<(NodeId, usize)> = up.keys().map(|node| (*node, usize::from(node.0[0]) - 1)).collect();
     let answered = up.keys().copied().collect();
@@ -59,12 +59,12 @@ fn who_naps_is_waited_for_and_who_stays_away_is_asked_about() {
     assert!(locations.asleep(&STRIPE, LAZY, at(10)).map(|(index, _)| index).eq([0]));
     let lack = Lack { reason: Reason::Away, bytes: 50, until: Some(at(910)) };
     assert_eq!([10, 910].map(|seconds| locations.waits(&STRIPE, LAZY, at(seconds))), [Some(lack), None]);
-    // Who asks the others meanwhile still knows where the missing one is.
+    // Asking the others does not erase where the missing shard is.
     learn(&mut locations, &up);
     assert!(locations.asleep(&STRIPE, LAZY, at(10)).map(|(index, _)| index).eq([0]));
     assert!(!locations.is_unsure(&STRIPE));
     assert_eq!((locations.judge(&STRIPE, LAZY, at(910)), locations.asleep(&STRIPE, LAZY, at(910)).count()), (None, 0));
-    // Back again: it counts once it has said what it has.
+    // A returning node counts once it has reported its lineage.
     up.insert(node(1), at(950));
     assert_eq!(locations.follow(&up, |_| false, at(960)), [node(1)]);
     assert_eq!(locations.judge(&STRIPE, LAZY, at(960)), None);
@@ -86,7 +86,7 @@ fn what_a_home_should_have_that_was_never_heard_is_taken_to_be_there_until_it_is
     up.iter().for_each(|(node, since)| _ = young.heard(*node, *since, &Bytes::from_static(b"disk")));
     learn(&mut young, &up);
     assert!(young.unsure(&STRIPE).eq([6, 7]));
-    // Only which of the two has which is not known.
+    // It is unknown which of the two has which index.
     young.suppose(&STRIPE, 7, node(7), begin);
     young.suppose(&STRIPE, 6, node(8), begin);
     let waits = Judgement { condition: Condition::Waiting, first: node(1), spare: 2 };
@@ -115,7 +115,7 @@ fn what_is_lost_is_not_what_sleepers_have() {
     up.iter().for_each(|(node, since)| _ = young.heard(*node, *since, &Bytes::from_static(b"disk")));
     learn(&mut young, &up);
     assert!(young.has_heard(&node(1)) && !young.has_heard(&node(8)));
-    // The third has lost his: that explains what was told.
+    // The third node has lost its shard, which explains the alert.
     let all = up.keys().copied().collect();
     let without = |lost: u8| up.keys().filter(move |id| **id != node(lost)).map(|id| (*id, usize::from(id.0[0]) - 1));
     let scheme = Scheme::new(4, 4).unwrap();
@@ -124,7 +124,7 @@ fn what_is_lost_is_not_what_sleepers_have() {
         locations.lacks(&STRIPE);
     }
     assert!(young.unsure(&STRIPE).eq([7]) && !locations.is_unsure(&STRIPE));
-    // Nobody has lost anything: it was never there.
+    // No known holder has lost anything, so the shard never existed.
     learn(&mut young, &up);
     young.suppose(&STRIPE, 7, node(8), begin);
     learn(&mut young, &up);
@@ -136,7 +136,7 @@ fn what_is_lost_is_not_what_sleepers_have() {
 fn few_who_are_left_are_asked_at_once() {
     let begin = Instant::now();
     let (mut locations, mut up) = whole(begin);
-    // Two may go. Without a third only one of the others may.
+    // Two may go. A third leaves a margin of only one.
     [3, 4].into_iter().for_each(|number| _ = up.remove(&node(number)));
     locations.follow(&up, |_| false, begin);
     assert!(locations.judge(&STRIPE, LAZY, begin).is_some());
@@ -163,7 +163,7 @@ fn another_disk_is_another_holder() {
     learn(&mut locations, &up);
     locations.follow(&up, |gone| *gone == node(8), begin);
     assert_eq!(locations.judge(&STRIPE, LAZY, begin), None, "nobody waits for who is gone for good");
-    // One who is there and has it no more has lost it; of one who was away when this node began, nothing is known.
+    // A holder that is up without its shard has lost it. Nothing is known of a node absent since the start.
     let others = up.iter().filter(|(id, _)| **id != node(3)).map(|(id, since)| (*id, *since)).collect();
     let mut young = Locations::default();
     up.iter().for_each(|(node, since)| _ = young.heard(*node, *since, &Bytes::from_static(b"disk")));

@@ -1,9 +1,8 @@
-//! Every order in which shards are sent home, displaced copies are trashed, and the trash is emptied, within small bounds, while the
-//! ring changes, power fails and a disk loses something in silence: run by a model checker, with the rule that nodes use.
+//! Model-checks the nodes' rules for sending shards home, trashing displaced copies and emptying the trash. It tries
+//! every order, within small bounds, while the ring changes, power fails and a disk silently loses a shard.
 //!
-//! What must hold: a shard is gone only if a disk lost its last copy. What [`super::surplus`] says is carried out here as
-//! `repair::rebuild` and `upkeep` do it: on what was heard some time ago, and only after a proof. So is what a node does that offers less than it
-//! holds ([`relief`]).
+//! The invariant: a shard is gone only if a disk lost its last copy. The decisions of [`super::surplus`] and [`relief`]
+//! are carried out as in `repair::rebuild` and `trash`: on stale answers, and only after a proof.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -20,10 +19,10 @@ const NODES: usize = 3;
 /// A stripe of 1+1.
 const SHARDS: usize = 2;
 
-/// The node that offers less than it holds, where one does. It says of no stripe that it is its home.
+/// The node that offers less than it holds, if any. It never calls itself a home.
 const SMALL: usize = 0;
 
-/// Whose the stripe is, as the ring changes: a node comes, and goes again.
+/// The stripe's walk as the ring changes: a node joins and leaves again.
 const WALKS: [[usize; NODES]; 3] = [[0, 1, 2], [2, 0, 1], [0, 1, 2]];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -31,23 +30,23 @@ enum Copy {
     None,
     Live,
     Trash,
-    /// Its node says that it has it, and has not.
+    /// Its node claims it but does not have it.
     Lost,
 }
 
-/// What a node has heard of the others: who says that he holds what, and that he is a home.
+/// The answers that a node got: the shards that each peer claims, and whether it calls itself a home.
 type Heard = ([[bool; SHARDS]; NODES], [bool; NODES]);
 
-/// All that a node's next moves depend on: who it is, its view, what it heard, and what it has itself.
+/// All inputs to a node's next moves: its number, the variant, its view, the answers, and its own shards.
 type Knowledge = (usize, Others, usize, Option<Heard>, [bool; SHARDS]);
 
-/// What there is besides nodes that come and go.
+/// Variants of the model.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Others {
     Nothing,
-    /// Nodes also sleep, and others remember anything at all of them. What was proved is trashed at once then.
+    /// Nodes also sleep, and peers may remember anything about them. A proved copy is trashed at once.
     Sleepers,
-    /// One offers less than it holds. The ring stays as it is then.
+    /// One node offers less than it holds. The ring does not change.
     Small,
 }
 
@@ -57,10 +56,10 @@ struct State {
     /// Which walk each node knows.
     views: [usize; NODES],
     heard: [Option<Heard>; NODES],
-    /// The shard that each has been given proof of, by another who has it too: its own copy goes to the trash.
+    /// For each node, the shard that a peer has proved to it, and that it will trash.
     proved: [Option<usize>; NODES],
     losses: u8,
-    /// Shards of which a disk lost the last copy.
+    /// Shards whose last copy a disk lost.
     excused: [bool; SHARDS],
 }
 
@@ -68,18 +67,18 @@ struct State {
 enum Action {
     /// A node learns of the next ring.
     Learn(usize),
-    /// A node asks all what they hold.
+    /// A node polls all peers.
     Ask(usize),
     /// A node sends a shard home, or has its home prove it.
     Move(usize, usize, Surplus),
-    /// It trashes what was proved, however long ago.
+    /// A node trashes a proved shard, however old the proof.
     Trash(usize),
-    /// A node whose copy has been in the trash for long deletes it, if another has just proved that he has it too. That is one step:
-    /// from the proof to the deletion it takes a moment, and any other copy that becomes unwanted then stays for days.
+    /// A node deletes an expired copy after a peer proves its own. This is one step: the deletion follows the proof
+    /// within moments, while any copy trashed meanwhile stays for days.
     Delete(usize, usize),
-    /// A disk loses a shard in silence.
+    /// A disk silently loses a shard.
     Lose(usize, usize),
-    /// A node's power fails: what it heard is gone, and with it that a shard is in the trash, if that was not yet on the disk.
+    /// A node loses power. It forgets its answers, and any move to the trash that was not yet on disk.
     Fail(usize),
 }
 
@@ -92,7 +91,7 @@ impl State {
         matches!(self.copies[node][index], Copy::Live | Copy::Lost)
     }
 
-    /// What a node does when it is challenged: to read what is in the trash takes it out, and what is not there is noticed.
+    /// Answers a challenge. The read revives a trashed shard and detects a lost one.
     fn proves(&mut self, node: usize, index: usize) -> bool {
         let copy = &mut self.copies[node][index];
         *copy = match *copy {
@@ -113,8 +112,7 @@ impl State {
         self.copies.iter().any(|copies| matches!(copies[index], Copy::Live | Copy::Trash))
     }
 
-    /// What a node may do with shards of its own, by what it heard: of all, or of all but one, who sleeps, and of whom it remembers
-    /// anything at all.
+    /// A node's possible moves, given answers from all peers, or from all but a sleeper with any remembered shard.
     fn moves(&self, me: usize, others: Others) -> Vec<(usize, Surplus)> {
         thread_local!(static FOUND: RefCell<HashMap<Knowledge, Vec<(usize, Surplus)>>> = RefCell::default());
         let known = (me, others, self.views[me], self.heard[me], [0, 1].map(|index| self.says(me, index)));
@@ -177,19 +175,19 @@ impl State {
     }
 }
 
-/// What must always hold.
+/// The invariant.
 const KEPT: &str = "a shard is gone only if a disk lost its last copy";
 
 struct Shards {
-    /// Whether a copy is given up on a node's word alone, which it must not be.
+    /// Drops copies without a proof, which must break the invariant.
     credulous: bool,
-    /// How many shards disks lose in silence, in all.
+    /// Total number of silent losses.
     losses: u8,
     others: Others,
 }
 
 impl Shards {
-    /// Whether `node` has what it says it has.
+    /// Whether `node`'s claim is accepted.
     fn trusts(&self, state: &mut State, node: usize, index: usize) -> bool {
         if self.credulous { state.says(node, index) } else { state.proves(node, index) }
     }
@@ -248,7 +246,7 @@ impl Model for Shards {
                 next.heard[node] = Some((says, homes));
             }
             Action::Move(node, index, Surplus::Send { home }) => {
-                // What is read to be sent is verified.
+                // A shard is verified before it is sent.
                 if next.proves(node, index) {
                     next.copies[usize::from(home.0[0])][index] = Copy::Live;
                 }
@@ -294,8 +292,9 @@ impl Model for Shards {
 
 #[test]
 fn no_order_of_events_deletes_the_last_copy() {
-    // Sleepers beside a loss, and beside what is trashed late, take ten to twenty times as long, and hold too.
-    // Where one node is small, this many events are enough for two nodes to give up their copies for each other's, and to delete both; 0: all.
+    // Sleepers combined with a loss or with late trashing pass too, but take ten to twenty times as long. With a small
+    // node, this depth lets two nodes each drop and delete its copy in favour of the other's. A depth of 0 is
+    // unlimited.
     const EVENTS: usize = 11;
     for (losses, others, events) in [(1, Others::Nothing, 0), (0, Others::Sleepers, 0), (0, Others::Small, EVENTS)] {
         let model = Shards { credulous: false, losses, others };

@@ -95,7 +95,7 @@ fn what_has_no_steps_says_what_it_lacks() {
 #[test]
 fn no_copy_is_given_up_that_would_be_rebuilt() {
     let mut world = World::new(5, 2, 2).down(&[4]);
-    // The third home has the fourth's too.
+    // The third home also has the fourth's shard.
     world.live.insert(node(3), BTreeSet::from([2, 3]));
     world.live.remove(&node(4));
     assert!(matches!(&world.plan().steps[..], [Step::Rebuild { targets, .. }] if *targets == [node(5)]));
@@ -138,7 +138,7 @@ fn who_sleeps_is_not_replaced_unless_too_few_are_awake() {
     let mut world = world.down(&[4]);
     assert_eq!(world.plan().condition, Condition::Degraded);
     assert!(matches!(world.plan().steps[..], [Step::Rebuild { index: 3, .. }]));
-    // Only as many left as are needed: half of the margin is rebuilt.
+    // Only k are left, so half of the margin is rebuilt.
     world = world.down(&[5, 6, 7, 8]);
     world.asleep.extend((5..=8).map(sleeps));
     let plan = world.plan();
@@ -248,7 +248,7 @@ fn as_many_holders_are_remembered_as_count() {
 
 #[test]
 fn surplus_goes_home_and_is_handed_over() {
-    // Node 3 was away; 9 holds its shard meanwhile; 3 came back empty.
+    // Node 9 stood in for node 3, which came back empty.
     let mut world = World::new(12, 5, 3);
     world.live.remove(&node(3));
     world.live.insert(node(9), BTreeSet::from([2]));
@@ -262,7 +262,7 @@ fn surplus_goes_home_and_is_handed_over() {
 
 #[test]
 fn who_is_new_gets_his_part_while_others_sleep() {
-    // 20 has come in before all others and so displaced 8; of those that stay two are asleep.
+    // Node 20 has joined at the front and displaced node 8. Two of the remaining homes are asleep.
     let mut world = World::new(12, 5, 3).down(&[1, 5]);
     world.walk.insert(0, node(20));
     world.up.insert(node(20));
@@ -282,8 +282,8 @@ fn a_node_off_the_ring_hands_all_over() {
 }
 
 proptest! {
-    /// Any indices on any nodes, any nodes up: following the plans makes the stripe whole in a few rounds, and then there is
-    /// nothing more to do.
+    /// For any placement and any nodes up, following the plans makes the stripe whole in a few passes, with no steps
+    /// left.
     #[test]
     fn carrying_out_a_plan_makes_the_stripe_whole(
         places in proptest::collection::vec((0u8..14, 0usize..8), 5..20),
@@ -303,7 +303,7 @@ proptest! {
             prop_assert!(first.steps.is_empty());
             return Ok(());
         }
-        // A revival may put two indices on one node, which the next round parts.
+        // A revival may put two indices on one node. The next pass separates them.
         for _ in 0..3 {
             for step in plan(&after.facts()).steps {
                 match step {

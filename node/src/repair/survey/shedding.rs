@@ -1,7 +1,7 @@
-//! Hands what this node holds beyond what it offers to others, a part in each round: see [`crate::repair::excess`].
+//! Hands this node's excess shards to other nodes, some after each pass. [`crate::repair::excess`] decides how.
 //!
-//! Each shard is proved by whoever has it then, before the copy here goes to the trash. This node counts as full meanwhile and says of no stripe
-//! that it is its home ([`crate::service`]), so others neither send it back nor rely on it.
+//! The new holder proves each shard before the local copy goes to the trash. Meanwhile this node counts as full and
+//! never calls itself a home ([`crate::service`]), so peers neither send shards back nor rely on it.
 
 use std::time::Duration;
 
@@ -14,36 +14,36 @@ use crate::repair::census::{NodesByStripe, live_indices};
 use crate::repair::excess::Relief;
 use crate::repair::{departure, notify, rebuild, refusals};
 
-/// How long a round hands shards on before it gives way to the next survey: counts older than ten minutes say little.
+/// How long shedding runs before it yields to the next pass. Counts older than ten minutes say little.
 const SHED_TIME: Duration = Duration::from_secs(240);
 
-/// Fewest stripes that are looked at together, so that there is some choice of what does least harm.
+/// Smallest batch, so that there is some choice of the least harmful move.
 const LOOKED_AT_LEAST: usize = 32;
 
-/// How far this has come.
+/// The progress of shedding.
 #[derive(Debug, Default)]
 pub(super) struct Shedding {
     /// The last stripe that was looked at.
     after: Option<StripeId>,
-    /// Whether anything went since all stripes were begun with.
+    /// Whether any shard has moved in this lap over all stripes.
     has_moved: bool,
-    /// How often in a row nothing could go of all that is here, and until when it is left alone then.
+    /// Laps in a row that moved nothing, and the end of the pause after the last.
     failures: u32,
     retry: Option<Instant>,
 }
 
 impl Shedding {
-    /// Somebody has come, or has room.
+    /// Ends the pause, because a node has arrived or gained room.
     pub(super) fn retry_now(&mut self) {
         self.retry = None;
     }
 
-    /// Whether nobody takes what is too much.
+    /// Whether no node takes the excess.
     pub(super) fn is_stuck(&self) -> bool {
         self.failures > 0
     }
 
-    /// All stripes were looked at.
+    /// Ends a lap.
     fn lap(&mut self, now: Instant, interval: Duration) {
         self.failures = if self.has_moved { 0 } else { self.failures + 1 };
         self.retry = (self.failures > 0).then(|| now + refusals::pause(interval, self.failures));
@@ -52,7 +52,7 @@ impl Shedding {
 }
 
 impl Survey<'_> {
-    /// Hands on what is too much here, as far as there is time.
+    /// Hands on excess shards for up to [`SHED_TIME`].
     pub(super) async fn shed(&mut self) {
         let (core, began) = (self.core, Instant::now());
         if core.excess() == 0 {
@@ -60,7 +60,7 @@ impl Survey<'_> {
             return;
         }
         let view = core.membership.view();
-        // What the ring moves goes to where it belongs, and what is lost is rebuilt first.
+        // Rebalance and repair come first.
         let waits = core.leaving() || !view.majority() || !self.ledger.is_settled(&view);
         if waits || self.shedding.retry.is_some_and(|retry| began < retry) {
             return;
@@ -82,7 +82,7 @@ impl Survey<'_> {
         }
     }
 
-    /// Hands on shards of these stripes, those first that do least harm; false if something else comes first now.
+    /// Hands on shards of these stripes, least harmful first. Returns false if it had to yield to other work.
     async fn hand_on(&mut self, stripes: &[StripeId], began: Instant) -> bool {
         let found = self.look(stripes, Cause::Verify).await;
         let (core, view, at) = (self.core, &found.view, self.core.situation());
@@ -104,7 +104,7 @@ impl Survey<'_> {
                     departure::offer(core, &mut self.ledger, view, stripe, index, targets).await
                 }
             };
-            // A node that leaves in this moment would hand it back.
+            // A node that has just begun to leave would hand the shard back.
             let stays = |node: &NodeId| core.membership.view().ring.contains(node);
             if let Some(keeper) = keeper.filter(stays) {
                 moved.entry(stripe).or_default().insert(keeper);
