@@ -1,7 +1,7 @@
-//! The beacon: members in one local network find each other by mDNS, whatever addresses they have by now.
+//! The beacon: members in one local network find each other by mDNS, even after their addresses change.
 //!
-//! Nothing is sent unless `beacon` is on and the node listens on all addresses. A beacon shows a tag that changes, and
-//! never a key or the machine's name. A tag only makes an address worth a try: the certificate there decides.
+//! Nothing is sent unless `beacon` is on and the node listens on all addresses. A beacon shows a rotating tag, never a
+//! key or the machine's name. A tag only makes an address worth trying: the certificate there decides.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -20,10 +20,10 @@ use crate::route::{Family, own_address, same_network};
 
 const SERVICE: &str = "_potluck._udp.local.";
 
-/// How long one tag is shown. All that was heard is forgotten with it, and so is tried again.
+/// How long one tag is shown. The beacons heard are then forgotten, so they get retried.
 const TAG_TIME: Duration = Duration::from_secs(900);
 
-/// Least time between two beacons that are followed: anybody in the network can repeat a tag.
+/// Minimum pause between following two beacons, since anybody in the network can replay a tag.
 const FOLLOW_PAUSE: Duration = Duration::from_secs(1);
 
 /// Shows the beacon and follows those of other members until `stop` is set.
@@ -46,7 +46,7 @@ pub(crate) async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
     }
 }
 
-/// The thread that speaks mDNS. It ends with this.
+/// The mDNS thread. Dropping this stops it.
 struct Responder(ServiceDaemon);
 
 impl Drop for Responder {
@@ -81,7 +81,7 @@ async fn show(core: &Core) -> Result<(), mdns_sd::Error> {
     Ok(())
 }
 
-/// Exchanges members with the node at these addresses, unless it is known to be up there.
+/// Exchanges member tables with the node at these addresses, unless it is known to be up there.
 async fn follow(core: &Core, addresses: Vec<SocketAddr>) {
     let view = core.membership.view();
     let mut known = view.others_up().filter_map(|node| view.peer(&node)).flat_map(|peer| peer.addresses);
@@ -111,7 +111,7 @@ fn is_tagged(cluster: ClusterId, name: &str) -> bool {
     salt.is_some_and(|salt| name.starts_with(&tag(cluster, salt)))
 }
 
-/// Whether an address may be in the house: a beacon must not aim this node's packets at the internet.
+/// Whether an address may be local. A beacon must not direct this node's packets at the internet.
 fn is_near(ip: IpAddr, own_ipv6: Option<IpAddr>) -> bool {
     match (ip, own_ipv6) {
         (IpAddr::V4(ip), _) => ip.is_private(),

@@ -42,42 +42,41 @@ use crate::store::segments::disk::STORE_FOLDER;
 use crate::store::segments::table::Table;
 use crate::sweeps::Sweeps;
 
-/// What this program calls itself to others.
+/// The name and version that this program reports to peers.
 pub const SOFTWARE: &str = concat!("potluck ", env!("CARGO_PKG_VERSION"));
 
-/// Most stripes that wait to be looked at out of turn; the survey comes to all others anyway.
+/// Most stripes with a pending alert. The survey reaches the others in time.
 const ALERTS: usize = 65_536;
 
-/// Of how many nodes it is kept that they hold other shards of one of these stripes than before.
+/// Most nodes remembered per stripe as holding different shards than before.
 const MOVED_TO: usize = 16;
 
-/// The file in the data folder that says for how long its node has run.
+/// The file in the data folder that holds the node's total running time.
 pub const RUNNING: &str = "running";
 
-/// Milliseconds that the node of a data folder has run in all, as it last wrote down; 0 if it did not, or if that is
-/// damaged.
+/// The total running time saved in a data folder, in milliseconds; 0 if the file is missing or damaged.
 pub fn running_ms(folder: &Path) -> std::io::Result<u64> {
     let written = durable::read(&folder.join(RUNNING))?;
     Ok(written.and_then(|bytes| bytes[..].try_into().ok()).map_or(0, u64::from_le_bytes))
 }
 
-/// The file in the data folder that says where the running node listens, for its operator.
+/// The file in the data folder that tells the operator's commands where the node listens.
 pub const LISTENING: &str = "listening";
 
-/// Why a node makes a new record of itself.
+/// Why a node signs a new record of itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Renewal {
-    /// It has started: a new life.
+    /// It has started, which begins a new life.
     Start,
     /// Something in the record has changed.
     Change,
-    /// Others know a record or a life of this node that is not from this process.
+    /// Peers know a record or a life of this node that this process did not make.
     Outdo,
-    /// It holds nothing any more and is gone for good.
+    /// It is empty and has left for good.
     Left,
 }
 
-/// Stripes to be looked at out of turn.
+/// Stripes that need a look out of turn.
 #[derive(Debug, Default)]
 pub struct Alerts {
     stripes: Mutex<BTreeSet<StripeId>>,
@@ -86,7 +85,7 @@ pub struct Alerts {
 }
 
 impl Alerts {
-    /// A shard of this stripe is known to be gone.
+    /// Reports that a shard of this stripe is gone.
     pub fn add(&self, stripe: StripeId) {
         let mut stripes = self.stripes.lock().unwrap_or_else(PoisonError::into_inner);
         if stripes.len() < ALERTS {
@@ -95,19 +94,19 @@ impl Alerts {
         self.wake.notify_one();
     }
 
-    /// Whether any waits.
+    /// Whether any loss is pending.
     #[must_use]
     pub fn is_any(&self) -> bool {
         !self.stripes.lock().unwrap_or_else(PoisonError::into_inner).is_empty()
     }
 
-    /// All that wait.
+    /// Takes all pending losses.
     pub fn take(&self) -> BTreeSet<StripeId> {
         std::mem::take(&mut self.stripes.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// These nodes hold other shards of this stripe than before: no reason for haste. Of very many, the last are learned of when all
-    /// are asked about again.
+    /// Reports that `nodes` hold different shards of a stripe than before. It does not wake the survey. Reports over
+    /// the limits are dropped, and the periodic refresh finds those moves.
     pub fn add_moved(&self, stripe: StripeId, nodes: BTreeSet<NodeId>) {
         let mut moved = self.moved.lock().unwrap_or_else(PoisonError::into_inner);
         if moved.len() < ALERTS || moved.contains_key(&stripe) {
@@ -117,22 +116,22 @@ impl Alerts {
         }
     }
 
-    /// All stripes of which shards have moved since this was asked last, and the nodes that hold others now.
+    /// Takes the moves reported since the last call.
     pub fn take_moved(&self) -> BTreeMap<StripeId, BTreeSet<NodeId>> {
         std::mem::take(&mut self.moved.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Returns when there is something to take.
+    /// Waits until a loss is reported.
     pub async fn wait(&self) {
         self.wake.notified().await;
     }
 }
 
-/// What the parts of a node share.
+/// The state that the parts of a node share.
 pub struct Core {
     /// Keys and certificate.
     pub identity: Identity,
-    /// The operator's choices.
+    /// The operator's settings.
     pub config: Config,
     /// The table and the view.
     pub membership: Arc<Membership>,
@@ -150,50 +149,50 @@ pub struct Core {
     pub heads: Arc<Heads>,
     /// The vaults' sweeps.
     pub sweeps: Sweeps,
-    /// What vaults at their quota may still store here.
+    /// The reserves of vaults that have reached their quota.
     pub quotas: Quotas,
-    /// Vaults that end, and for how long yet they are kept.
+    /// Ended vaults, and how much longer they are kept.
     pub endings: Endings,
     /// Invites made here.
     pub invites: Invites,
     /// All metrics.
     pub metrics: Metrics,
-    /// Stripes to be looked at out of turn.
+    /// Stripes that need a look out of turn.
     pub alerts: Alerts,
-    /// What is thought of the other nodes.
+    /// How far each peer is trusted.
     pub scores: Scores,
-    /// What they said that they hold and did not prove.
+    /// Shards that peers claimed and did not prove.
     pub failed_audits: FailedAudits,
-    /// What they did not take.
+    /// Peers that refused shards lately.
     pub refusals: Refusals,
-    /// Told when a put finds no space, and some can be had.
+    /// Notified when a put lacks space that the trash could free.
     pub space_wanted: Notify,
-    /// What the background loops may read, send and write.
+    /// The rate at which background loops may read, send and write.
     pub budget: Rate,
     /// The time of day.
     pub clock: WallClock,
-    /// Where the HTTP page is.
+    /// The address of the HTTP page.
     pub http: Option<SocketAddr>,
     witnesses: Mutex<Vec<Witness>>,
     surveyed: Mutex<Option<Surveyed>>,
     announced: Mutex<Option<Announced>>,
-    /// Why this process is to end.
+    /// Why this process must exit.
     pub(crate) ended: watch::Sender<Option<Ended>>,
     leaving: AtomicBool,
-    /// It has left, and others know.
+    /// The node has left, and its peers know.
     pub(crate) left: AtomicBool,
     started: Instant,
-    /// Uptime in milliseconds at which a client was last served; 0: none was.
+    /// Uptime in milliseconds when a client was last served; 0 if none was.
     client_ms: AtomicU64,
     /// Milliseconds that the node had run before this start.
     ran_before_ms: u64,
     seeds: Mutex<StdRng>,
 }
 
-/// The last survey of all stripes.
+/// The result of the survey's last pass.
 pub(crate) struct Surveyed {
     pub(crate) counts: Counts,
-    /// Who was up when it began.
+    /// The nodes that were up when it began.
     pub(crate) up: BTreeSet<NodeId>,
     pub(crate) ended: Instant,
 }
@@ -217,7 +216,7 @@ impl Core {
     pub(crate) fn open(config: Config, opened: Opened) -> std::io::Result<Self> {
         let Opened { identity, membership, swim, endpoint, executor, store, heads, clock, http, seeds } = opened;
         let folder = config.data.clone();
-        // The trash stands in for a running time that is lost, and for no other: older records may name a time to come.
+        // Use the trash's times only if the running time is lost: older records may hold a time in the future.
         let written = Some(running_ms(&folder)?).filter(|ms| *ms > 0);
         let ran_before_ms = written.unwrap_or_else(|| store.with_table(Table::last_trashed));
         let announced = Announced::read(&folder)?;
@@ -258,7 +257,7 @@ impl Core {
         })
     }
 
-    /// Where others are found, should the log be lost.
+    /// Saves the member table outside the log, so that the node finds its peers if the log is lost.
     pub(crate) fn write_contacts(&self) -> std::io::Result<()> {
         let table = self.membership.view().table.to_wire().encode_to_vec();
         durable::replace(&self.identity.folder.join(TABLE), &table)
@@ -268,7 +267,7 @@ impl Core {
         durable::replace(&self.identity.folder.join(RUNNING), &self.running_ms().to_le_bytes())
     }
 
-    /// A source of randomness of its own.
+    /// A new, independent random generator.
     pub fn rng(&self) -> StdRng {
         StdRng::seed_from_u64(self.seeds.lock().unwrap_or_else(PoisonError::into_inner).next_u64())
     }
@@ -293,54 +292,54 @@ impl Core {
         self.started.elapsed()
     }
 
-    /// A client gives or gets a shard.
+    /// Notes that a client is storing or reading a shard.
     pub fn serves_client(&self) {
         self.client_ms.store((self.uptime().as_millis() as u64).max(1), Ordering::Relaxed);
     }
 
-    /// How long ago a client last gave or got a shard.
+    /// Time since a client last stored or read a shard.
     #[must_use]
     pub fn since_client(&self) -> Option<Duration> {
         let served = Some(self.client_ms.load(Ordering::Relaxed)).filter(|served| *served > 0)?;
         Some(self.uptime().saturating_sub(Duration::from_millis(served)))
     }
 
-    /// Waits until `bytes` fit into the background budget. All loops share it, and it shrinks while clients are served.
+    /// Waits until `bytes` fit the background budget. All loops share it, and it shrinks while clients are served.
     pub(crate) async fn pace(&self, bytes: usize) {
         self.pace_for(bytes, false).await;
     }
 
-    /// As [`Core::pace`]. `urgent` work yields less to clients: a stripe has few shards left, or this node is leaving.
+    /// As [`Core::pace`]. `urgent` work, for a stripe at risk or a leaving node, yields less to clients.
     pub(crate) async fn pace_for(&self, bytes: usize, urgent: bool) {
         let cost = background_cost(bytes, self.since_client(), urgent);
         tokio::time::sleep_until(self.budget.turn(cost, Instant::now())).await;
     }
 
-    /// Milliseconds that the node has run in all: the clock by which the trash is emptied.
+    /// The node's total running time in milliseconds. The trash expires by this clock.
     #[must_use]
     pub fn running_ms(&self) -> u64 {
         self.ran_before_ms + self.uptime().as_millis() as u64
     }
 
-    /// Bytes of live shards beyond what this node offers: its operator has given it less space than before.
+    /// Bytes of live shards beyond the node's capacity, after its operator has lowered that.
     #[must_use]
     pub fn excess(&self) -> u64 {
         self.store.usage().live.saturating_sub(self.store.capacity())
     }
 
-    /// Whether the node is on its way out.
+    /// Whether the node is leaving the cluster.
     #[must_use]
     pub fn leaving(&self) -> bool {
         self.leaving.load(Ordering::Relaxed)
     }
 
-    /// A shard here did not match its hash: it was set aside, and its siblings' holders are told.
+    /// Reports a local shard that failed its hash and was set aside, so that its stripe gets repaired.
     pub fn found_corrupt(self: &Core, stripe: StripeId, found_by: FoundBy) {
         self.metrics.corrupt_shards.with(found_by).inc();
         self.alerts.add(stripe);
     }
 
-    /// The result of a survey that has just ended, and who was up when it began.
+    /// Publishes the counts of a finished pass, with the nodes that were up when it began.
     pub fn set_counts(&self, counts: Counts, up: BTreeSet<NodeId>) {
         *self.surveyed() = Some(Surveyed { counts, up, ended: Instant::now() });
     }
@@ -354,18 +353,18 @@ impl Core {
         self.surveyed.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The node cannot go on.
+    /// Signals that the node cannot continue.
     pub fn end(&self, why: Ended) {
         self.ended.send_replace(Some(why));
     }
 
-    /// Whether the node has left for good and others know, so that it may be switched off.
+    /// Whether the node has left and its peers know, so that it may be switched off.
     #[must_use]
     pub fn left(&self) -> bool {
         self.left.load(Ordering::Relaxed)
     }
 
-    /// Puts the node on its way out: off the ring, so that all its shards become surplus and move on.
+    /// Starts leaving: the node goes off the ring, so all its shards become surplus and move away.
     pub async fn leave(self: &Arc<Self>) -> std::io::Result<()> {
         self.leaving.store(true, Ordering::Relaxed);
         let core = self.clone();
@@ -373,11 +372,11 @@ impl Core {
         renewed.await.map_err(std::io::Error::other)?
     }
 
-    /// Makes a new record of this node. After an error the old one holds. Blocks on the disk.
+    /// Signs a new record of this node. After an error the old one stays in force. Blocks on the disk.
     pub fn renew_record(&self, why: Renewal) -> std::io::Result<()> {
         let addresses = self.addresses();
         let capacity = self.capacity()?;
-        // A record that another process made names a life of its own.
+        // Another process's record has its own life, which the new record must exceed.
         let new_life = matches!(why, Renewal::Start | Renewal::Outdo) || self.membership.rival().is_some();
         self.membership.renew(|old| MemberRecord {
             cert: self.identity.cert.clone(),
@@ -393,13 +392,13 @@ impl Core {
         })
     }
 
-    /// Bytes that this node offers to the ring: what its operator says, else what it found and announced before.
+    /// Bytes that this node offers to the ring: as configured, or from the free space and its last announcement.
     fn capacity(&self) -> std::io::Result<u64> {
         if let Some(capacity) = self.config.capacity {
             return Ok(capacity);
         }
         let mut announced = self.announced.lock().unwrap_or_else(PoisonError::into_inner);
-        // It may have a disk of its own.
+        // The store may be on a separate disk.
         let store = self.identity.folder.join(STORE_FOLDER);
         let disk = rustix::fs::statvfs(if store.is_dir() { &store } else { &self.identity.folder })?;
         let usage = self.store.usage();
@@ -412,7 +411,7 @@ impl Core {
         Ok(next.bytes)
     }
 
-    /// The judgement of those who call.
+    /// The gate that admits callers.
     pub(crate) fn gate(&self) -> MemberGate {
         MemberGate::new(&self.identity, &self.membership, &self.clock)
     }
@@ -421,9 +420,9 @@ impl Core {
         capacity::fill(before, self.store.usage().live, capacity)
     }
 
-    /// Renews the record if it says something that has become wrong. Blocks on the disk.
+    /// Renews the record if it is stale. Blocks on the disk.
     pub(crate) fn refresh_record(&self) -> std::io::Result<()> {
-        // A record that is not from here is outdone elsewhere, at a rate of its own.
+        // A rival's record is superseded elsewhere, at a limited rate.
         let is_due = self.record_is_stale()? && self.membership.rival().is_none();
         if is_due { self.renew_record(Renewal::Change) } else { Ok(()) }
     }
@@ -438,7 +437,7 @@ impl Core {
             || is_lost(&view))
     }
 
-    /// Where others reach this node: what the operator says, else what it finds out.
+    /// This node's addresses: the configured ones, or else the discovered ones.
     fn addresses(&self) -> Vec<SocketAddr> {
         if !self.config.advertise.is_empty() {
             return self.config.advertise.clone();
@@ -449,18 +448,18 @@ impl Core {
     }
 }
 
-/// Whether this node is declared lost in its own table: a record of a higher generation revokes that.
+/// Whether this node's own table declares it lost. A record of a higher generation revokes that.
 pub(crate) fn is_lost(view: &View) -> bool {
     view.table.standing(&view.me) == Some(Standing::Lost)
 }
 
-/// Why a node cannot go on.
+/// Why a node cannot continue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Ended {
     /// Its network endpoint has failed.
     Network,
-    /// Another process has run with its key for longer.
+    /// An older process is running with the same key.
     Elsewhere,
-    /// Its data folder is not there any more: it was deleted, or its disk taken away.
+    /// Its data folder was deleted, or the disk was removed.
     Folder,
 }

@@ -1,9 +1,8 @@
-//! Vaults that the cluster's key has ended: how long this node still keeps what it has of them.
+//! Tracks how much longer this node keeps the shards of vaults that the cluster's key has ended.
 //!
-//! Each node counts for itself how long it has run since it has the statement, and goes by no date: a clock that is
-//! wrong ends nothing. Until the time is over, what is here is repaired and read as ever. Then it goes to the trash, as
-//! if the vault had pruned itself of all that it stored. A newer statement takes the end back: the count is dropped,
-//! and what is still in the trash is wanted again.
+//! Each node counts its own running time since it got the statement, so a wrong clock ends nothing. Until the time is
+//! up, the shards are repaired and served as usual. Then they go to the trash, as if the vault had pruned everything. A
+//! newer statement cancels the ending: the count is dropped, and the shards still in the trash are revived.
 
 pub(crate) mod follow;
 
@@ -21,13 +20,13 @@ use potluck_proto::member::MemberTable;
 
 use crate::store::{Held, VaultTag};
 
-/// Most vaults whose end is counted.
+/// Most vaults with a countdown.
 const VAULTS: usize = 65_536;
 
 /// The file's name in the data folder.
 const FILE: &str = "endings";
 
-/// Since when a statement is here.
+/// When this node first saw a statement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Count {
     /// The statement's number.
@@ -37,17 +36,17 @@ pub struct Count {
 }
 
 impl Count {
-    /// How much longer this node keeps what it has of the vault.
+    /// How much longer this node keeps the vault's shards.
     #[must_use]
     pub fn left(&self, running_ms: u64) -> Duration {
         READ_ONLY.saturating_sub(Duration::from_millis(running_ms.saturating_sub(self.since_ms)))
     }
 }
 
-/// The counts of the vaults that end, and those of which the time is over.
+/// Returns the counts of the ending vaults, and the vaults whose time is up.
 ///
-/// A count begins when its statement is first seen here, and ends with it. One that seems to begin in the future begins
-/// now: the running time was lost.
+/// A count starts when its statement is first seen and lasts as long as the statement. A start in the future means that
+/// the running time was lost, so that count restarts now.
 #[must_use]
 pub fn judge(
     stated: impl IntoIterator<Item = (VaultId, u64)>,
@@ -65,12 +64,12 @@ pub fn judge(
     (counts, over)
 }
 
-/// The vaults that end by a member table, each with its statement's number.
+/// The ending vaults in a member table, each with its statement's number.
 fn stated(table: &MemberTable) -> Vec<(VaultId, u64)> {
     table.endings().filter(|ending| ending.ends()).map(|ending| (ending.vault(), ending.number())).collect()
 }
 
-/// The counts of this node.
+/// This node's countdowns.
 #[derive(Debug)]
 pub struct Endings {
     file: PathBuf,
@@ -78,7 +77,7 @@ pub struct Endings {
 }
 
 impl Endings {
-    /// Reads what the node in `folder` has counted. If that is damaged, all counts begin anew.
+    /// Reads the counts saved in `folder`. If the file is damaged, all counts restart.
     pub fn open(folder: &Path) -> io::Result<Self> {
         let file = folder.join(FILE);
         let counts = match durable::read(&file)?.map(|bytes| decode(&bytes)) {
@@ -96,20 +95,20 @@ impl Endings {
         self.counts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What is counted of a vault that ends.
+    /// The count of an ending vault.
     #[must_use]
     pub fn of(&self, vault: &VaultId) -> Option<Count> {
         self.counts().get(vault).copied()
     }
 
-    /// Whether what is held of a stripe is of a vault that ends.
+    /// Whether these shards belong to an ending vault.
     #[must_use]
     pub fn is_ending(&self, held: &[Held]) -> bool {
         let counts = self.counts();
         held.first().is_some_and(|held| counts.keys().any(|vault| VaultTag::from(vault) == held.vault))
     }
 
-    /// Keeps these counts. Blocks on the disk if they are others than before.
+    /// Saves the counts. Blocks on the disk if they changed.
     fn set(&self, next: BTreeMap<VaultId, Count>) -> io::Result<()> {
         let mut counts = self.counts();
         if *counts != next {

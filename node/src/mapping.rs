@@ -1,7 +1,7 @@
-//! A port that the router opens on request: by PCP, NAT-PMP or UPnP-IGD, for IPv4 and for IPv6.
+//! Port mapping: asks the router to open a port, by PCP, NAT-PMP or UPnP-IGD, for IPv4 and IPv6.
 //!
-//! Nothing is sent unless `port_mapping` is on and the node listens on all addresses. Only the router of the default
-//! route is asked for a port, and only for the node's own. That the router says yes does not prove that others get in.
+//! Nothing is sent unless `port_mapping` is on and the node listens on all addresses. Only the default route's router
+//! is asked, and only for the node's own port. A granted mapping does not prove that peers get through.
 
 mod lease;
 mod pcp;
@@ -16,7 +16,7 @@ pub use self::state::{Failure, Protocol, State};
 use crate::config::Config;
 use crate::route::Family;
 
-/// What the router has done for this node.
+/// The state of this node's port mappings.
 #[derive(Debug)]
 pub struct Mapping {
     families: Mutex<[State; 2]>,
@@ -33,18 +33,18 @@ impl Mapping {
         Self { families: Mutex::new(families) }
     }
 
-    /// The state for one version of IP.
+    /// The state for one IP version.
     #[must_use]
     pub fn state_for(&self, family: Family) -> State {
         self.families.lock().unwrap_or_else(PoisonError::into_inner)[family as usize]
     }
 
-    /// A record's addresses with those that the router has opened.
+    /// Adds the mapped addresses to those of a record.
     pub(crate) fn added_to(&self, addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
         self.state_for(Family::V4).added_to(self.state_for(Family::V6).added_to(addresses))
     }
 
-    /// True if the state is news.
+    /// Returns whether the state changed.
     fn set(&self, family: Family, state: State) -> bool {
         let mut families = self.families.lock().unwrap_or_else(PoisonError::into_inner);
         std::mem::replace(&mut families[family as usize], state) != state

@@ -1,7 +1,7 @@
-//! Who is in the cluster and who is up: the member table, this node's own record, and the view that all else reads.
+//! Membership: the member table, this node's own record, and the view that the rest of the node reads.
 //!
-//! The table is signed fact and merges by itself; what is up is this node's own observation, from gossip confirmed by a
-//! probe. Every change makes a new immutable [`View`]; nobody else holds membership state.
+//! The table holds signed facts and merges without conflict. Which nodes are up is this node's own observation, from
+//! gossip confirmed by probes. Every change makes a new immutable [`View`]. No other module holds membership state.
 
 pub mod clocks;
 pub mod exchange;
@@ -40,7 +40,7 @@ use crate::store::StoreError;
 use crate::store::segments::SegmentStore;
 use crate::store::segments::format::Kind;
 
-/// How long after its last sign a rival is shown in the status.
+/// How long the status shows a rival after it was last seen.
 const RIVAL_SHOWN: Duration = Duration::from_secs(3600);
 
 /// What a node knows of its cluster at one moment.
@@ -56,7 +56,7 @@ pub struct View {
     marks: Arc<OnceLock<Vec<u64>>>,
     /// The ring of the members.
     pub ring: Arc<Ring>,
-    /// Who is up, this node included, and since when.
+    /// The nodes that are up, including this one, and since when.
     pub up: BTreeMap<NodeId, Instant>,
     /// The nodes that are up: those on the ring, and the others.
     present: OnceLock<(Present, Vec<NodeId>)>,
@@ -69,7 +69,7 @@ impl View {
         Self { me, table, digest, marks: Arc::default(), ring, up, present: OnceLock::new() }
     }
 
-    /// Where a node is reached; `None` if it is not known.
+    /// How to reach a node; `None` if it is unknown.
     #[must_use]
     pub fn peer(&self, node: &NodeId) -> Option<Peer> {
         self.table.peer(node)
@@ -101,14 +101,14 @@ impl View {
         self.up.contains_key(node)
     }
 
-    /// The ids of all nodes that are up, as they travel: parts of one piece of memory.
+    /// The ids of the nodes that are up, for the wire. They share one allocation.
     #[must_use]
     pub fn up_on_wire(&self) -> Vec<Bytes> {
         let mut ids = Bytes::from_iter(self.up.keys().flat_map(|node| node.0));
         self.up.keys().map(|node| ids.split_to(node.0.len())).collect()
     }
 
-    /// All other nodes that are up and not evicted, on the ring or on their way out. Whoever gossip alone speaks of may not exist.
+    /// The other nodes that are up and have a record, leaving ones included. A node known only by gossip may not exist.
     pub fn others_up(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.up.keys().copied().filter(|node| *node != self.me && self.table.record(node).is_some())
     }
@@ -132,7 +132,7 @@ impl View {
         ReplicaList::new(self.ring.head_replicas(vault))
     }
 
-    /// The list as it would be without this node: the one that ruled before it came.
+    /// The list without this node, which was in force before it joined.
     #[must_use]
     pub fn head_list_before(&self, vault: &VaultId) -> ReplicaList {
         let others = self.table.members().filter(|record| !record.leaving && record.node() != self.me);
@@ -144,21 +144,21 @@ impl View {
         ReplicaList::new(ring.head_replicas(vault))
     }
 
-    /// Whether a node will never answer again, as far as the signed records say. One that they do not name is not gone:
-    /// whoever named it may have heard of it first, or have made it up.
+    /// Whether the signed records say that a node will never answer again. An unknown node is not gone: its record may
+    /// not have arrived yet, or it may be made up.
     #[must_use]
     pub fn gone(&self, node: &NodeId) -> bool {
         matches!(self.table.standing(node), Some(Standing::Left | Standing::Lost | Standing::Evicted))
     }
 }
 
-/// Entries of a table from outside that are checked in vain, each some 50 µs; a member that was away for long sends one for each node.
+/// Most useless entries checked in a peer's table, at about 50 µs each. A long-absent member sends one per node.
 const IN_VAIN: usize = 2048;
 
-/// Members exchange what they know every minute: one who has not for so long was not running.
+/// Members exchange tables every minute. A node with no exchange for this long was not running.
 const NEWS_LAST: Duration = Duration::from_secs(300);
 
-/// A time by two clocks: one stands still while the machine sleeps, the other may be set.
+/// A time on two clocks: the monotonic one stops while the machine sleeps, and the wall clock may be set.
 #[derive(Debug, Clone, Copy)]
 pub struct Moment {
     running: Instant,
@@ -166,7 +166,7 @@ pub struct Moment {
 }
 
 impl Moment {
-    /// Whether this node has run on from then to `now`.
+    /// Whether this moment is recent on both clocks.
     fn is_near(&self, now: Self) -> bool {
         let by_wall = Duration::from_millis(now.wall_ms.abs_diff(self.wall_ms));
         now.running.duration_since(self.running).max(by_wall) < NEWS_LAST
@@ -178,30 +178,29 @@ pub struct Membership {
     me: NodeId,
     key: SecretKey,
     store: Arc<SegmentStore>,
-    /// Held over each write of the table to disk, and while its contents are taken: what is written later is newer. The
-    /// digest is that of the table that was written last.
+    /// Held while the table is copied and written, so that a later write is newer. Holds the last written digest.
     writing: Mutex<Option<Digest>>,
     table: Mutex<MemberTable>,
-    /// The record that this process made last; changed with the table only.
+    /// The last record that this process signed. It changes only under the table's lock.
     made: Mutex<Option<SignedRecord>>,
-    /// Others know a newer life of this node than the one it is in.
+    /// Peers know a newer life of this node than its current one.
     outlived: (AtomicBool, Notify),
     clock: WallClock,
-    /// When others last began to tell what this node missed while it was not there, or could not be reached.
+    /// The start of the last exchange in which this node caught up, or found its peers unreachable.
     informed: watch::Sender<Option<Moment>>,
-    /// Somebody waits for that.
+    /// Notified when a call waits for such an exchange.
     uninformed: Notify,
     /// Where another process with this node's key was last seen, and when.
     key_also_at: Mutex<Option<(Vec<SocketAddr>, Instant)>>,
     /// Where others see this node.
     pub outside: Outside,
-    /// What others say of the time.
+    /// The peers' clocks.
     pub clocks: Clocks,
     view: watch::Sender<Arc<View>>,
 }
 
 impl Membership {
-    /// Reads the table from the store and begins with nobody up but this node.
+    /// Reads the table from the store. At first only this node is up.
     pub fn open(store: Arc<SegmentStore>, key: SecretKey, empty: MemberTable, clock: WallClock) -> io::Result<Self> {
         let mut table = empty;
         let stored = match store.kept(Kind::Member, table.cluster().0) {
@@ -241,19 +240,19 @@ impl Membership {
         })
     }
 
-    /// What is known now.
+    /// The current view.
     #[must_use]
     pub fn view(&self) -> Arc<View> {
         self.view.borrow().clone()
     }
 
-    /// Follows what is known.
+    /// Subscribes to changes of the view.
     #[must_use]
     pub fn watch(&self) -> watch::Receiver<Arc<View>> {
         self.view.subscribe()
     }
 
-    /// Takes what is genuine of another's table in. Whoever sends much that is not, or not news, is not listened to any further.
+    /// Merges the genuine entries of a peer's table. It stops after too many forged or stale ones.
     pub fn merge(&self, table: &wire::Table) -> Merged {
         self.change(|own| {
             let merged = own.merge_within(table, IN_VAIN);
@@ -261,7 +260,7 @@ impl Membership {
         })
     }
 
-    /// Takes a vault's certificate in, as its client showed it.
+    /// Adds a vault's certificate. Returns whether it is new.
     pub fn learn_vault(&self, cert: VaultCert) -> bool {
         self.change(|own| {
             let news = own.add_vault(cert);
@@ -269,7 +268,7 @@ impl Membership {
         })
     }
 
-    /// Takes in whether a vault ends.
+    /// Adds a vault's ending, or its cancellation. Returns whether it is new.
     pub fn state_end(&self, ending: Ending) -> bool {
         self.change(|own| {
             let news = own.add_ending(ending);
@@ -277,7 +276,7 @@ impl Membership {
         })
     }
 
-    /// Takes a statement in.
+    /// Adds a statement. Returns whether it is new.
     pub fn state(&self, statement: Statement) -> bool {
         self.change(|own| {
             let news = own.add_statement(statement);
@@ -285,7 +284,7 @@ impl Membership {
         })
     }
 
-    /// Says how this node is reached; true if the table had something else.
+    /// Publishes how this node is reached. Returns whether that changed.
     pub fn tell(&self, said: Whereabouts) -> bool {
         self.change(|own| {
             let old = own.whereabouts(&self.me);
@@ -296,7 +295,7 @@ impl Membership {
         })
     }
 
-    /// Takes a vote in.
+    /// Adds a vote. Returns whether it is new.
     pub fn vote(&self, vote: Vote) -> bool {
         self.change(|own| {
             let news = own.add_vote(vote);
@@ -304,8 +303,8 @@ impl Membership {
         })
     }
 
-    /// Makes a new record of this node, durable before it is used: `change` sees the old one, if there is one. After an
-    /// error the old record holds. Blocks on the disk.
+    /// Signs a new record of this node, and makes it durable before using it. `change` gets the old record, if any,
+    /// which stays in force after an error. Blocks on the disk.
     pub fn renew(&self, change: impl FnOnce(Option<&MemberRecord>) -> MemberRecord) -> io::Result<()> {
         let mut writing = self.writing();
         let record = {
@@ -324,13 +323,13 @@ impl Membership {
         Ok(())
     }
 
-    /// The record of this node that this process made last.
+    /// The last record that this process signed.
     #[must_use]
     pub fn made(&self) -> Option<SignedRecord> {
         self.made.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// The newest record of this node, if another process made it: one that has its key.
+    /// This node's newest record, if another process signed it.
     #[must_use]
     pub fn rival(&self) -> Option<SignedRecord> {
         let table = self.table();
@@ -338,7 +337,7 @@ impl Membership {
         table.record(&self.me).filter(|record| **record != made).cloned()
     }
 
-    /// Others do not believe this node that it is up: they know a newer life of it.
+    /// Notes that peers know a newer life of this node, and so do not believe that it is up.
     pub fn set_outlived(&self) {
         self.outlived.0.store(true, Ordering::Relaxed);
         self.outlived.1.notify_one();
@@ -354,18 +353,18 @@ impl Membership {
         self.outlived.0.swap(false, Ordering::Relaxed)
     }
 
-    /// The time by both clocks.
+    /// The current time on both clocks.
     #[must_use]
     pub fn now(&self) -> Moment {
         Moment { running: Instant::now(), wall_ms: (self.clock)() }
     }
 
-    /// Others have told what this node missed until then, or cannot be reached.
+    /// Notes that this node has caught up to `until`, or that its peers are unreachable.
     pub fn set_informed(&self, until: Moment) {
         self.informed.send_replace(Some(until));
     }
 
-    /// Whether this node has heard what it missed while it was off, or its machine slept.
+    /// Whether this node has caught up on the time when it was off or asleep.
     #[must_use]
     pub fn is_informed(&self) -> bool {
         self.is_fresh(&self.informed.borrow())
@@ -375,23 +374,23 @@ impl Membership {
         informed.is_some_and(|until| until.is_near(self.now()))
     }
 
-    /// Returns once this node has heard what it missed, as far as others can be reached. True if that had to be waited for.
+    /// Waits until this node has caught up, as far as peers are reachable. Returns whether it had to wait.
     pub async fn informed(&self) -> bool {
         if self.is_informed() {
             return false;
         }
         self.uninformed.notify_one();
-        // It cannot fail while this exists.
+        // This cannot fail, since `self` owns the sender.
         let _ = self.informed.subscribe().wait_for(|informed| self.is_fresh(informed)).await;
         true
     }
 
-    /// Returns when somebody waits for [`Membership::set_informed`].
+    /// Returns when a task waits for [`Membership::set_informed`].
     pub async fn uninformed(&self) {
         self.uninformed.notified().await;
     }
 
-    /// Another process with this node's key says that it is reached there.
+    /// Notes the addresses of another process with this node's key.
     pub fn set_key_also_at(&self, addresses: Vec<SocketAddr>) {
         let seen = Some((addresses, Instant::now()));
         *self.key_also_at.lock().unwrap_or_else(PoisonError::into_inner) = seen;
@@ -404,14 +403,14 @@ impl Membership {
         seen.iter().filter(|(_, at)| at.elapsed() < RIVAL_SHOWN).flat_map(|(there, _)| there.clone()).collect()
     }
 
-    /// Writes the table to disk: all that was known when this was called is durable when it returns. Blocks on the disk.
+    /// Saves the table. Everything known before the call is durable when it returns. Blocks on the disk.
     pub fn persist(&self) -> io::Result<()> {
         let mut writing = self.writing();
         let table = self.table().clone();
         self.write(&mut writing, &table)
     }
 
-    /// Writes the table anew: what is on disk is damaged. Blocks on the disk.
+    /// Saves the table even if unchanged, to replace a damaged copy. Blocks on the disk.
     pub fn rewrite(&self) -> io::Result<()> {
         let mut writing = self.writing();
         *writing = None;
@@ -427,7 +426,7 @@ impl Membership {
         if *written == Some(table.digest()) {
             return Ok(());
         }
-        // Until it succeeds, what is on disk is not known.
+        // The disk's contents are unknown until the write succeeds.
         *written = None;
         let kept = self.store.keep(Kind::Member, table.cluster().0, &table.to_wire().encode_to_vec());
         kept.map_err(|error| io::Error::other(format!("cannot write the member table: {error}")))?;
@@ -435,7 +434,7 @@ impl Membership {
         Ok(())
     }
 
-    /// Records that a node is up or down; true if that is news.
+    /// Records that a node is up or down. Returns whether that changed.
     pub fn set_up(&self, node: NodeId, up: bool) -> bool {
         self.view.send_if_modified(|view| {
             if node == view.me

@@ -1,4 +1,4 @@
-//! A running node: its parts put together, its loops started, its end.
+//! A running node: assembles the parts, starts the loops, and stops them.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -32,10 +32,10 @@ use crate::service::NodeService;
 use crate::store::StoreError;
 use crate::{beacon, endings, http, import, mapping, reach, rival, sweeps, trash, upkeep};
 
-/// How long a graceful stop lets running calls end.
+/// How long a graceful stop waits for running calls.
 const STOP_DEADLINE: Duration = Duration::from_secs(10);
 
-/// How many others must know that this node has left before it says so: should one of them go too, its word is kept.
+/// Peers that must know that this node has left before it reports so. The news then survives the loss of one.
 const WITNESSES: usize = 3;
 
 /// Time between two attempts to tell others that this node has left.
@@ -44,7 +44,7 @@ const TELL_INTERVAL: Duration = Duration::from_secs(2);
 /// Time between two writes of the running time to disk.
 const RUNNING_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Why a node does not start. Nothing in its folder was changed.
+/// Why a node failed to start. Nothing in its folder was changed.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// The data folder.
@@ -61,13 +61,13 @@ pub enum StartError {
     Http {
         /// The address.
         address: SocketAddr,
-        /// What the system said.
+        /// The system's error.
         source: std::io::Error,
     },
     /// The operating system.
     #[error("{0}")]
     Io(#[from] std::io::Error),
-    /// The configuration does not fit the certificate.
+    /// The configuration does not match the certificate.
     #[error("{0}")]
     Config(String),
 }
@@ -77,12 +77,12 @@ pub struct Node {
     core: Arc<Core>,
     stop: watch::Sender<bool>,
     tasks: tokio::sync::Mutex<JoinSet<()>>,
-    /// Released when the node has ended, whoever still holds a part of it.
+    /// Released when the node ends, even if its `Core` is still referenced.
     _lock: FolderLock,
 }
 
 impl Node {
-    /// Starts the node of a data folder; it serves when this returns.
+    /// Starts the node of a data folder. It is serving when this returns.
     pub fn start(config: Config, parts: Parts) -> BoxFuture<'static, Result<Self, StartError>> {
         Box::pin(Self::begin(config, parts))
     }
@@ -92,7 +92,7 @@ impl Node {
         if let Some(zone) = &config.zone
             && !crate::zone::same(zone, identity.cert.zone())
         {
-            // A container's disk may come to another machine, and its data with it.
+            // Only a warning: a container's disk may move to another machine.
             let joined = identity.cert.zone();
             tracing::warn!(joined, configured = zone, "a zone is chosen when a node joins, and stays");
         }
@@ -126,7 +126,7 @@ impl Node {
         let opened =
             Opened { identity, membership, swim: handle, endpoint, executor, store, heads, clock, http, seeds };
         let core = Arc::new(Core::open(config, opened)?);
-        // Neither is worth staying away for, on a disk that takes nothing: what is held is read all the same.
+        // The next two writes may fail: a node with an unwritable disk can still serve reads.
         let address = core.endpoint.local_address();
         if let Err(error) = durable::replace(&folder.join(LISTENING), address.to_string().as_bytes()) {
             tracing::error!(%error, %address, "the address cannot be written down: programs on this machine may not find this node");
@@ -171,7 +171,7 @@ impl Node {
         Ok(Self { core, stop, tasks: tokio::sync::Mutex::new(tasks), _lock: lock })
     }
 
-    /// What the node's parts share.
+    /// The state that the node's parts share.
     #[must_use]
     pub fn core(&self) -> &Arc<Core> {
         &self.core
@@ -183,7 +183,7 @@ impl Node {
         self.core.identity.node()
     }
 
-    /// Returns when the node is of no use any more.
+    /// Waits until the node cannot continue.
     pub async fn failed(&self) -> Ended {
         let mut ended = self.core.ended.subscribe();
         let why = async { ended.wait_for(Option::is_some).await.ok().and_then(|why| *why) };
@@ -193,7 +193,7 @@ impl Node {
         }
     }
 
-    /// Says goodbye, lets running calls end, writes what is to be kept, and ends.
+    /// Says goodbye, lets running calls finish, saves the state, and stops.
     pub async fn stop(self) {
         let _ = self.stop.send(true);
         let mut tasks = self.tasks.lock().await;
@@ -216,7 +216,7 @@ impl Node {
         tracing::info!("the node has stopped");
     }
 
-    /// Gone without a goodbye, as by a power cut: nothing more is sent or written.
+    /// Stops without a goodbye, as in a power cut: nothing more is sent or written.
     pub async fn kill(self) {
         self.core.endpoint.abort();
         let _ = self.stop.send(true);
@@ -226,12 +226,11 @@ impl Node {
     }
 }
 
-/// Writes the running time down, and renews the record when it has become wrong: at once when this node is declared
-/// lost, else within the interval.
+/// Periodically saves the running time and renews a stale record. Renews it at once if this node is declared lost.
 async fn keep_time(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
     let mut changes = core.membership.watch();
     let mut next = Instant::now() + RUNNING_INTERVAL;
-    // Tried once between two ticks, so that a disk that fails is not written to without end.
+    // One attempt per tick, so that a failing disk causes no busy loop.
     let mut revoked = false;
     loop {
         let lost = async { changes.wait_for(|view| is_lost(view)).await.is_ok() };
@@ -250,7 +249,7 @@ async fn keep_time(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
         let shared = core.clone();
         let written = core.executor.run(move || {
             if matches!(identity::exists(&shared.identity.folder), Ok(None)) {
-                // Files that are open can still be read: to all others what is here looks safe, until this process ends.
+                // Open files stay readable, so peers would count these shards as safe until the process exits.
                 tracing::error!(folder = %shared.identity.folder.display(), "the data folder is gone: this node ends");
                 shared.end(Ended::Folder);
                 return Ok(());
@@ -266,7 +265,7 @@ async fn keep_time(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
     }
 }
 
-/// When this node has left, tells enough others before it says so to its operator, who then switches it off.
+/// Once this node has left, tells enough peers before telling the operator, who then switches it off.
 async fn tell_of_leaving(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
     let mut changes = core.membership.watch();
     let left = |view: &Arc<View>| view.table.record(&view.me).is_some_and(|record| record.left);
@@ -303,7 +302,7 @@ async fn tell_of_leaving(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
     }
 }
 
-/// Shows the page, if there is to be one, until `stopping` is set. Returns where.
+/// Serves the HTTP page, if configured, until `stopping` is set. Returns its address.
 async fn serve_page(
     config: &Config,
     page: Arc<NodePage>,

@@ -1,4 +1,4 @@
-//! What a node shows on its HTTP page: while it starts, how far it has come; then its metrics, health and state.
+//! The contents of a node's HTTP page: progress while it starts, then its metrics, health and status.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -12,17 +12,16 @@ use crate::http::Page;
 use crate::store::segments::recovery::Progress;
 use crate::{reach, upkeep};
 
-/// A node's page.
 #[derive(Default)]
 pub(crate) struct NodePage {
-    /// How far the store has come.
+    /// Progress of opening the store.
     pub(crate) opening: Arc<Progress>,
     /// The node, once it runs.
     running: OnceLock<Arc<Core>>,
 }
 
 impl NodePage {
-    /// The node runs from now on.
+    /// Switches from showing progress to showing the running node.
     pub(crate) fn runs(&self, core: Arc<Core>) {
         let _ = self.running.set(core);
     }
@@ -30,7 +29,7 @@ impl NodePage {
 
 impl Page for NodePage {
     fn metrics(&self) -> String {
-        // A scrape without metrics is a valid one.
+        // An empty scrape is valid.
         let Some(core) = self.running.get() else { return "# the node is starting\n".into() };
         let status = core.status();
         let metrics = &core.metrics;
@@ -76,7 +75,7 @@ impl Page for NodePage {
     }
 }
 
-/// A node's state as JSON: the same words as in the wire schema.
+/// A node's status as JSON, in the wire schema's terms.
 #[must_use]
 pub fn status_json(status: &wire::StatusReply) -> serde_json::Value {
     let id = |bytes: &Bytes| NodeId::from_slice(bytes).map(|node| node.to_string());
@@ -137,7 +136,7 @@ pub fn status_json(status: &wire::StatusReply) -> serde_json::Value {
     })
 }
 
-/// Why stripes lack shards still, by the names of the reasons that there are.
+/// The short stripes, keyed by reason.
 fn short_json(short: &[wire::Short]) -> serde_json::Value {
     let parts = short.iter().map(|part| {
         let told = serde_json::json!({ "stripes": part.stripes, "bytes": part.bytes, "wait_ms": part.wait_ms });

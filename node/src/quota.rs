@@ -1,9 +1,9 @@
-//! What a vault's quota lets this node take, and from whom.
+//! Quotas: how much of a vault this node accepts, and from whom.
 //!
-//! A quota binds devices, never repair. A shard that a node brings beyond it is taken if other nodes hold enough of its
-//! stripe: then it was stored before, and nobody stores anything of his own past the quota. And a quota locks no vault:
-//! each has a reserve here, however much it stores, since letting go of files takes some bytes, too. What the vault
-//! gives back makes the reserve whole again.
+//! A quota binds devices, never repair. A node may bring a shard beyond the quota if other nodes hold enough of its
+//! stripe. That shows that the stripe was stored before, so nobody can add new data this way. A quota never locks a
+//! vault either: deleting files writes some bytes too, so each vault has a reserve, however much it stores. Space that
+//! the vault frees refills the reserve.
 
 pub(crate) mod admit;
 
@@ -20,72 +20,71 @@ use potluck_proto::stripe::Scheme;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-/// Bytes that a vault's devices may store on a node beyond its part of the quota. So much lets go of some thousand
+/// Bytes that a vault's devices may store on a node beyond its part of the quota. It is enough to forget a few thousand
 /// snapshots, one by one.
 const RESERVE: u64 = 32 << 20;
 
-/// Bytes more for what is written for the next sweep: a vault can be pruned also when its reserve is used up.
+/// Extra bytes for stripes written for the next sweep, so that a vault with no reserve left can still be pruned.
 const PRUNE_RESERVE: u64 = 16 << 20;
 
-/// A reserve that has changed by so many bytes is written to disk anew.
+/// A reserve is saved again once it has changed by this many bytes.
 const NOTED: u64 = 8 << 20;
 
-/// Most vaults of which it is kept how much of their reserve is left.
+/// Most vaults whose reserve is tracked.
 const VAULTS: usize = 65_536;
 
-/// Stripes that are asked about at once.
+/// Most stripes asked about at once.
 const ASKED_AT_ONCE: usize = 16;
 
-/// How long it is remembered that a stripe is held by others, and that it is not.
+/// How long to cache that peers hold a stripe, and that they do not.
 const KNOWN_FOR: Duration = Duration::from_secs(600);
 const UNKNOWN_FOR: Duration = Duration::from_secs(60);
 
-/// Stripes of which that is remembered.
+/// Most stripes in that cache.
 const REMEMBERED: usize = 16_384;
 
 /// The file's name in the data folder.
 const FILE: &str = "reserves";
 
-/// What a vault has on this node, and may have.
+/// A vault's usage and allowance on this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Account {
-    /// Bytes of shards that its quota gives it here.
+    /// Bytes of shards that its quota allows here.
     part: u64,
-    /// Bytes of shards that it has.
+    /// Bytes of shards that it has here.
     owned: u64,
-    /// What it had beyond its part when its devices began to use the reserve, or less since.
+    /// Its usage when its devices began to use the reserve, or the lowest usage since.
     ground: Option<u64>,
 }
 
 impl Account {
-    /// From where on the reserve counts. It falls with what the vault gives back, and never rises with what its devices
-    /// store: else each prune would let them store a reserve more.
+    /// The level from which the reserve counts. It falls when the vault frees space. It never rises when devices store
+    /// data, or each prune would grant them another reserve.
     fn ground(&self) -> u64 {
         self.ground.map_or(self.owned, |ground| ground.min(self.owned)).max(self.part)
     }
 
-    /// Whether so many bytes more are within the quota.
+    /// Whether `bytes` more fit the quota.
     fn is_within(&self, bytes: u64) -> bool {
         self.owned.saturating_add(bytes) <= self.part
     }
 
-    /// Whether a device may store so many bytes more.
+    /// Whether a device may store `bytes` more.
     fn takes(&self, bytes: u64, prunes: bool) -> bool {
         let reserve = RESERVE + if prunes { PRUNE_RESERVE } else { 0 };
         self.owned.saturating_add(bytes) <= self.ground().saturating_add(reserve)
     }
 }
 
-/// Bytes of a vault's shards that its quota gives it on a node: twice the node's share of the ring, so that others may
-/// stand in for those that are away, and never less than one shard in each stripe comes to.
+/// A node's part of a vault's quota, in bytes. It is twice the node's share of the ring, so that the node can stand in
+/// for absent ones, and at least enough for one shard of each stripe.
 fn part_of(quota: u64, share: f64, scheme: Scheme) -> u64 {
     let part = (2.0 * share).max(1.0 / scheme.n() as f64).min(1.0);
     (quota as f64 * part) as u64
 }
 
-/// Whether a stripe was stored before, by what others than the one who brings a shard of it say that they hold. That
-/// shard is one of the k that a repair takes. It is not enough alone: of a stripe with k = 1 anybody has as much who
-/// makes one.
+/// Whether a stripe was stored before, given the indices that nodes other than the sender claim. The sender's shard
+/// counts as one of the k that a repair needs. It never suffices alone, or anybody could make up a stripe with k = 1.
 fn is_stored(k: usize, others: &BTreeSet<usize>) -> bool {
     others.len() >= k.saturating_sub(1).max(1)
 }
@@ -93,22 +92,22 @@ fn is_stored(k: usize, others: &BTreeSet<usize>) -> bool {
 #[derive(Debug, Default)]
 struct Grounds {
     now: BTreeMap<VaultId, u64>,
-    /// As they are on disk.
+    /// The values on disk.
     noted: BTreeMap<VaultId, u64>,
 }
 
-/// What this node remembers of vaults that are at their quota.
+/// This node's state for vaults that have reached their quota.
 #[derive(Debug)]
 pub struct Quotas {
     file: PathBuf,
     grounds: Mutex<Grounds>,
-    /// Whether others hold enough of a stripe, and until when that is believed.
+    /// Whether peers hold enough of a stripe, and when that answer expires.
     stored: Mutex<BTreeMap<StripeId, (bool, Instant)>>,
     asking: Semaphore,
 }
 
 impl Quotas {
-    /// Reads what the node in `folder` has written down. If that is damaged, reserves begin anew.
+    /// Reads the reserves saved in `folder`. If the file is damaged, they start out full.
     pub fn open(folder: &Path) -> io::Result<Self> {
         let file = folder.join(FILE);
         let noted = match durable::read(&file)?.map(|bytes| decode(&bytes)) {
@@ -127,8 +126,8 @@ impl Quotas {
         self.grounds.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Keeps from where on a vault's reserve counts; `None` if it is within its quota. Blocks on the disk where that
-    /// has changed by much.
+    /// Sets the level from which a vault's reserve counts; `None` if it is within its quota. Blocks on the disk after a
+    /// large change.
     fn set_ground(&self, vault: VaultId, ground: Option<u64>) {
         let mut grounds = self.grounds();
         match ground {
@@ -145,7 +144,7 @@ impl Quotas {
         if is_noted {
             return;
         }
-        // Held meanwhile, so that what is written later is newer.
+        // The lock stays held, so that a later write is always newer.
         match durable::replace(&self.file, &encode(&grounds.now)) {
             Ok(()) => grounds.noted = grounds.now.clone(),
             Err(error) => tracing::warn!(%error, "what a vault has left of its reserve cannot be written down"),
@@ -210,8 +209,7 @@ mod tests {
         }
     }
 
-    /// A vault that does all it can to store as much as possible: each step stores what is taken, prunes give some
-    /// back.
+    /// A greedy vault: each step stores all that is accepted, and prunes free some of it.
     #[test]
     fn no_number_of_prunes_lets_a_vault_store_more_than_its_reserve() {
         const SHARD: u64 = 1 << 20;
@@ -224,7 +222,7 @@ mod tests {
                 stored += 1;
             }
             assert!(account.owned <= began + RESERVE + PRUNE_RESERVE, "round {round}");
-            // What was stored in vain goes with the next sweep.
+            // The next sweep removes the garbage.
             account.owned -= 5 * SHARD;
         }
         assert_eq!(stored, 48 + 99 * 5);

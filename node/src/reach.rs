@@ -1,5 +1,5 @@
-//! How others reach this node: it has members knock at its door, tells all what came of it, and keeps the connections
-//! by which it is asked for. What the findings mean is decided in `verdict`.
+//! Finds out how peers reach this node. It asks members to knock (dial it afresh), publishes the result, and keeps the
+//! connections to its go-betweens open. `verdict` interprets the findings.
 
 mod verdict;
 
@@ -23,7 +23,7 @@ use crate::membership::View;
 use crate::membership::outside::routers_address;
 use crate::route::Family;
 
-/// Time between two looks at the connections that are kept.
+/// Time between two checks of the kept connections.
 const TICK: Duration = Duration::from_secs(1);
 
 /// The first and the longest pause between two examinations. It doubles while nothing changes.
@@ -32,7 +32,7 @@ const PAUSE: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs
 /// Members that are asked to knock.
 const WITNESSES: usize = 4;
 
-/// Lets this node's endpoint find the members that stand behind routers.
+/// Lets this node's endpoint find the members behind routers.
 pub(crate) fn guide(core: &Core) {
     let views = core.membership.watch();
     core.endpoint.guide(move |key| {
@@ -68,7 +68,7 @@ async fn keep(core: &Core) {
     }
 }
 
-/// Its go-betweens, and the released nodes if a router may keep them out: those know no other way to it.
+/// The peers to stay connected to: go-betweens and, behind a router, 0.1.0 nodes, which know no other way in.
 fn to_keep(core: &Core, view: &View) -> Vec<Peer> {
     let may_be_hidden =
         !is_local(core) && (!view.table.way(&view.me).is_open() || routers_address(&addresses(view)).is_some());
@@ -78,7 +78,7 @@ fn to_keep(core: &Core, view: &View) -> Vec<Peer> {
 
 fn go_betweens(view: &View) -> impl Iterator<Item = NodeId> {
     let all = view.table.go_betweens(&view.me, |node| view.is_up(node));
-    // A hidden node goes on trying those that are down, if it has no other: they cannot dial it when they are back.
+    // With no go-between up, a hidden node keeps trying those that are down. They cannot dial it when they return.
     let is_stranded = view.table.way(&view.me).is_hidden() && !all.iter().any(|node| view.is_up(node));
     all.into_iter().filter(move |node| is_stranded || view.is_up(node)).take(GO_BETWEENS)
 }
@@ -86,7 +86,7 @@ fn go_betweens(view: &View) -> impl Iterator<Item = NodeId> {
 async fn examine_now_and_then(core: &Arc<Core>) {
     let (mut before, mut pause, mut next) = (None, PAUSE.0, Instant::now());
     loop {
-        // Other addresses or more witnesses may change the verdict, and one that has changed is soon looked at again.
+        // New addresses or more witnesses may change the verdict. A changed verdict is rechecked soon.
         let view = core.membership.view();
         let outside = view
             .others_up()
@@ -109,7 +109,7 @@ async fn examine_now_and_then(core: &Arc<Core>) {
     }
 }
 
-/// Has some members knock, and tells all if the way is another one now. Where none answers, the last verdict stays.
+/// Asks some members to knock, and publishes the way if it changed. If none answers, the last verdict stays.
 pub(crate) async fn examine(core: &Arc<Core>) {
     if is_local(core) {
         return;
@@ -118,13 +118,13 @@ pub(crate) async fn examine(core: &Arc<Core>) {
     let mut linked: Vec<_> =
         view.others_up().filter_map(|node| Some((node, core.endpoint.direct_address(node.into())?))).collect();
     linked.shuffle(&mut core.rng());
-    // Released nodes do not knock, those in the same house always come in, and not everybody has IPv6.
+    // 0.1.0 nodes do not knock, nodes in the same network always get in, and not every node has IPv6.
     linked.sort_by_key(|(node, at)| (view.table.whereabouts(node).is_none(), !is_global(at.ip()), at.is_ipv6()));
     let asked: Vec<(NodeId, Peer)> =
         linked.iter().take(WITNESSES).filter_map(|(node, _)| Some((*node, view.peer(node)?))).collect();
     let named = core.config.names.iter().map(|(_, port)| *port);
     let mut ports: Vec<u16> = addresses(&view).iter().map(SocketAddr::port).chain(named).collect();
-    // Only two are tried: those that somebody has chosen go first.
+    // Only two ports are tried, so explicitly chosen ones go first.
     ports.sort_unstable_by_key(|port| (*port == core.endpoint.local_address().port(), *port));
     ports.dedup();
     let answers = join_all(asked.iter().map(|(_, peer)| core.endpoint.witness(peer, &ports))).await;
@@ -160,7 +160,7 @@ fn tell(core: &Core) {
     let view = core.membership.view();
     let has_nothing_to_say =
         is_local(core) && core.config.names.is_empty() && view.table.whereabouts(&view.me).is_none();
-    // Two processes with one key would outdo each other without end.
+    // Two processes with one key would supersede each other forever.
     if has_nothing_to_say || core.membership.rival().is_some() {
         return;
     }

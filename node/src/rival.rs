@@ -1,8 +1,8 @@
-//! Another process with this node's key: noticed by a record of this node that this process did not make.
+//! Detects another process with this node's key, by a record of this node that this process did not sign.
 //!
-//! Two that share a key undo each other's gossip and records without end. Whoever has just started and finds that the other has run for
-//! longer ends. Where he cannot reach the other, both say what is wrong, and each makes a newer record of itself at a bounded rate: when
-//! the other stops, the one that is left is the one that all reach.
+//! Two such processes would undo each other's gossip and records forever. A process that has just started exits if the
+//! other is older. If it cannot reach the other, both log the conflict and renew their records at a limited rate. So
+//! when one stops, peers reach the one that is left.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -18,23 +18,23 @@ use tokio::time::Instant;
 use crate::core::{Core, Ended, Renewal};
 use crate::membership::pace::Pace;
 
-/// In the first moments after a start, the others may tell of a newer record that this folder knew nothing of, since it
-/// was restored from an older copy. Once that record is outdone, only a process that runs can make another.
+/// This soon after a start, an unknown newer record may only mean that the folder was restored from an older copy. Once
+/// that record is superseded, only a running process can make another.
 const RESTORED_TIME: Duration = Duration::from_secs(15);
 
-/// After this time without a rival's record the next is outdone at once.
+/// After this long without a rival's record, the next one is superseded at once.
 const QUIET: Duration = Duration::from_secs(120);
 
-/// So long after its start a node gives way to an older process. After that it stays: anybody may say that he is older.
+/// A node yields to an older process only this soon after its start, since a rival can claim any age.
 const YOUNG: Duration = Duration::from_secs(600);
 
-/// How long the other may take to say how long it has run.
+/// Timeout for asking the rival for its uptime.
 const ASK_DEADLINE: Duration = Duration::from_secs(5);
 
 /// Time between two errors about the same rival.
 const SAY_AGAIN: Duration = Duration::from_secs(600);
 
-/// Outdoes records of this node that it did not make, and says so, until `stop` is set.
+/// Reports and supersedes records of this node that this process did not sign, until `stop` is set.
 pub(crate) async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
     let mut changes = core.membership.watch();
     let (mut pace, mut rng) = (Pace::new(QUIET), core.rng());
@@ -91,7 +91,7 @@ async fn is_older(core: &Core, rival: &SignedRecord) -> bool {
     }
 }
 
-/// Says what is wrong; false if it is only this node's own past.
+/// Logs the conflict. Returns false if the record is only from this node's own past.
 fn report(core: &Core, rival: &SignedRecord, row: u32, said: &mut Option<(Vec<SocketAddr>, Instant)>) -> bool {
     let here = core.membership.made().map(|made| made.addresses.clone()).unwrap_or_default();
     if row == 1 && core.uptime() < RESTORED_TIME {

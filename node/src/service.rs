@@ -1,4 +1,4 @@
-//! The node's answers: which call goes where, who may make it, and what it cost.
+//! Serves calls: dispatches each one, checks the caller's rights, and records its cost.
 
 mod operator;
 mod shards;
@@ -20,7 +20,7 @@ use crate::core::Core;
 use crate::membership::exchange;
 use crate::metrics::label::{Call, Direction};
 
-/// Answers calls for one node, as long as that is there: its endpoint has this, and is a part of it.
+/// Answers calls for one node. The reference is weak because the node's own endpoint holds the service.
 pub struct NodeService(pub Weak<Core>);
 
 impl Service for NodeService {
@@ -64,7 +64,7 @@ impl Service for NodeService {
     }
 }
 
-/// Bytes of the longest shard that a call for a whole one may get.
+/// Most bytes that a request for a whole shard can return.
 fn whole_shard(core: &Core, call: &wire::GetShard) -> usize {
     let Some(stripe) = StripeId::from_slice(&call.stripe) else { return 0 };
     let held = core.store.held(&stripe);
@@ -79,7 +79,7 @@ async fn answer(
     payload: Bytes,
 ) -> Result<Answer, wire::Error> {
     use request::Kind;
-    // Who comes back after months may not know of evictions, revoked devices, or who replicates a vault's heads now.
+    // A node that was off for months must first learn of evictions, revoked devices and new head replicas.
     let needs_no_news =
         matches!(request, Kind::Members(_) | Kind::Redeem(_) | Kind::FetchVault(_) | Kind::Status(_) | Kind::Admin(_));
     if !needs_no_news && core.membership.informed().await {
@@ -108,7 +108,7 @@ async fn answer(
             reply::Kind::Heads(core.heads.read(&call).await?)
         }
         Kind::WriteHead(call) => {
-            // A reader too brings what too few replicas hold to the others. The head's own device must have the right to write.
+            // Readers also write heads back to replicas that lack them. The head's signer needs the right to write.
             may_use_vault(caller, &call.vault, Rights::READ)?;
             reply::Kind::Heads(core.heads.write(&call).await?)
         }
@@ -144,7 +144,7 @@ fn not_admitted() -> wire::Error {
     wire::Error::new(Code::NotAdmitted, "this call needs a certificate of this cluster")
 }
 
-/// The node that calls.
+/// The calling node.
 fn node_of(caller: &Caller) -> Result<NodeId, wire::Error> {
     match &caller.role {
         Role::Node(cert) => Ok(cert.node()),
@@ -153,7 +153,7 @@ fn node_of(caller: &Caller) -> Result<NodeId, wire::Error> {
     }
 }
 
-/// The device that calls, with these rights; `None` for a node.
+/// The calling device, which must have `rights`; `None` for a node.
 fn device_of(caller: &Caller, rights: Rights) -> Result<Option<&DeviceCert>, wire::Error> {
     match &caller.role {
         Role::Node(_) => Ok(None),
@@ -163,7 +163,7 @@ fn device_of(caller: &Caller, rights: Rights) -> Result<Option<&DeviceCert>, wir
     }
 }
 
-/// Heads of a vault are for its devices, and for other replicas.
+/// Only nodes and the vault's own devices may use a vault.
 fn may_use_vault(caller: &Caller, vault: &Bytes, rights: Rights) -> Result<(), wire::Error> {
     match device_of(caller, rights)? {
         Some(cert) if cert.vault().as_bytes()[..] != vault[..] => {

@@ -1,8 +1,8 @@
-//! Years of a cluster in seconds: what a scheme, the churn and a budget come to.
+//! Simulates years of a cluster in seconds, for a given scheme, churn and budget.
 //!
-//! Who is where, what a stripe needs and who takes over are decided by the code that nodes run ([`crate::repair`], the ring).
-//! Left out are the network and the disks: a repair takes the time that its bytes take within the budget, and a membership
-//! change is known to all at once. A sample of stripes stands for all that nodes store.
+//! The nodes' own code ([`crate::repair`], the ring) decides placement, plans and takeovers. Network and disks are left
+//! out: a repair takes as long as the budget needs for its bytes, and all nodes learn of a membership change at once. A
+//! sample of stripes represents all stored data.
 
 mod rare;
 mod report;
@@ -17,54 +17,54 @@ pub use self::rare::Rare;
 pub use self::report::{Day, Report, Times};
 pub use self::trace::{TRACE_LIMIT, Trace, TraceError};
 
-/// What is simulated.
+/// The parameters of a simulation.
 #[derive(Debug, Clone)]
 pub struct Model {
-    /// Nodes at any time: for each that is gone for good a new one comes. A trace has its own.
+    /// Number of nodes. Each one that dies is replaced. A trace brings its own nodes.
     pub nodes: usize,
-    /// Zones that they are spread over; 0: each is one of its own.
+    /// Number of zones; 0 gives each node its own.
     pub zones: usize,
     /// How stripes are coded.
     pub scheme: Scheme,
     /// Files in the sample.
     pub files: usize,
-    /// Stripes of each.
+    /// Stripes per file.
     pub stripes: usize,
-    /// For how long.
+    /// The simulated time.
     pub time: Duration,
     /// How nodes come and go.
     pub churn: Churn,
-    /// After how long a node has lost what it holds and goes on as if it had it, on average; none: never.
+    /// Mean time until a node silently loses its shards; `None` for never.
     pub spoils_after: Option<Duration>,
-    /// Bytes that a node holds: what the sample stands for.
+    /// Bytes stored per node, which the sample represents.
     pub stored: u64,
-    /// Bytes a second that a node may move for repair; 0: there is none.
+    /// Bytes per second that a node may move for repair; 0 turns repair off.
     pub budget: u64,
-    /// How long a node is away until what it holds is rebuilt elsewhere.
+    /// How long a node may be away before its shards are rebuilt elsewhere.
     pub repair_lazy_after: Duration,
-    /// How long a node is away until it is off the ring.
+    /// How long a node may be away before it is taken off the ring.
     pub lost_after: Duration,
     /// How long a home must be up before others drop a copy that it has too.
     pub steady_after: Duration,
-    /// How long what was dropped can be taken back.
+    /// How long a dropped copy can be revived.
     pub trash_time: Duration,
-    /// What all chance comes from: the same gives the same.
+    /// The random seed. The same seed gives the same result.
     pub seed: u64,
 }
 
 /// How nodes come and go.
 #[derive(Debug, Clone)]
 pub enum Churn {
-    /// Each for itself, at any moment as likely as at any other.
+    /// Independently, at exponentially distributed times.
     Random {
-        /// Part of the time that a node is away, from 0 to 1.
+        /// Fraction of the time that a node is away, from 0 to 1.
         away: f64,
-        /// How long it is away on average.
+        /// Mean length of an absence.
         absence: Duration,
-        /// After how long it is gone for good with what it held, on average; none: never.
+        /// Mean time until a node dies with its shards; `None` for never.
         lifetime: Option<Duration>,
     },
-    /// As it was once.
+    /// As recorded in a real cluster.
     Trace(Trace),
 }
 
@@ -76,16 +76,16 @@ pub enum ModelError {
     TooFewNodes {
         /// The scheme.
         scheme: Scheme,
-        /// The nodes that there are at the beginning.
+        /// The initial number of nodes.
         nodes: usize,
     },
     /// Nothing would be simulated.
     #[error("there must be a file, a stripe of it, and some time")]
     Nothing,
-    /// Nodes would always be away, or less than never.
+    /// The fraction of time away is negative, or 1 or more.
     #[error("nodes may be away for less than all of the time")]
     AlwaysAway,
-    /// There is nothing to draw anew.
+    /// The model has no random deaths to resample, or has silent losses.
     #[error(
         "what is rare can only be estimated where nodes are gone for good by chance: without a trace, with some loss, and none that is silent"
     )]
@@ -93,7 +93,7 @@ pub enum ModelError {
 }
 
 impl Model {
-    /// Bytes of a shard: stripes are full.
+    /// Bytes per shard of a full stripe.
     fn shard_len(&self) -> u64 {
         shard_len(potluck_proto::stripe::DATA_LIMIT, self.scheme.k()) as u64
     }
@@ -114,7 +114,7 @@ impl Model {
         Ok(())
     }
 
-    /// Lets the time pass.
+    /// Runs the simulation.
     ///
     /// # Errors
     /// The model cannot be simulated.

@@ -1,8 +1,9 @@
-//! Sweeps on this node: which one each vault is at, and what here is condemned by it.
+//! Tracks each vault's current sweep, and the local stripes that it condemns.
 //!
-//! A sweep is followed once this node has heard of it from a quorum of the vault's settled head replicas itself. These took it only with a
-//! head that includes all that they held; so whatever was acknowledged before is on its list, and whoever commits later knows it. What it condemns
-//! goes to the trash, from where only those who name a newer sweep take it back, and is deleted after its time there.
+//! A node follows a sweep only after hearing it directly from a quorum of the vault's settled head replicas. They
+//! accepted it only with a head that includes all the heads they held. So the sweep lists everything acknowledged
+//! earlier, and every later writer knows it. Condemned shards go to the trash and expire there, unless a caller revives
+//! them by naming a newer sweep.
 
 mod claims;
 pub(crate) mod follow;
@@ -23,32 +24,31 @@ use crate::store::segments::format::Kind;
 use crate::store::segments::table::Table;
 use crate::store::{ShardKey, ShardState, StoreError, VaultTag};
 
-/// In the place of a sweep's number, where a vault has ended: nothing that was ever named for a stripe outlives it.
+/// The sweep number of an ended vault. No number named for a stripe exceeds it.
 const ENDED: u64 = u64::MAX;
 
-/// A sweep that is followed.
 #[derive(Clone)]
 struct Followed {
-    /// The stripe that has its list.
+    /// The stripe that contains its list.
     list: StripeId,
     sweep: Arc<Sweep>,
-    /// All that it condemns here is in the trash.
+    /// All local shards that it condemns are in the trash.
     done: bool,
 }
 
 #[derive(Default)]
 struct State {
     followed: BTreeMap<VaultId, Followed>,
-    /// Stripes in the trash because of a sweep, and whose they are.
+    /// The stripes that a sweep has trashed, with their vaults.
     condemned: BTreeMap<StripeId, VaultId>,
-    /// Vaults that a newer sweep was told of.
+    /// Vaults that are reported to have a newer sweep.
     told: BTreeSet<VaultId>,
-    /// Vaults of which nothing is needed any more, whatever sweeps list ([`crate::endings`]).
+    /// Vaults whose stripes are all condemned, whatever their sweeps list ([`crate::endings`]).
     ended: BTreeSet<VaultId>,
 }
 
 impl State {
-    /// Whether the sweep that is followed condemns a stripe, if `touched` was named for it last.
+    /// See [`Sweeps::condemns`].
     fn condemns(&self, header: &SignedHeader, touched: u64) -> bool {
         let followed = self.followed.get(&header.vault);
         self.ended.contains(&header.vault)
@@ -65,11 +65,11 @@ pub struct Sweeps {
 }
 
 impl Sweeps {
-    /// Reads what was followed from the store. A list that is damaged is fetched again.
+    /// Reads the followed sweeps from the store. A damaged list is fetched again.
     #[must_use]
     pub fn open(store: Arc<SegmentStore>) -> Self {
         let mut state = State::default();
-        // After a crash what was in the trash may count as wanted again: then all is gone over once more.
+        // A crash may have brought trashed shards back to life. In that case all sweeps are applied again.
         let done = !store.with_table(Table::doubts);
         for vault in store.kept_keys(Kind::Sweep).into_iter().map(VaultId) {
             match store.kept(Kind::Sweep, vault.0).map_err(|error| error.to_string()).and_then(|kept| read(&kept)) {
@@ -90,25 +90,25 @@ impl Sweeps {
         self.state().condemned.contains_key(stripe)
     }
 
-    /// Whether the sweep that is followed condemns a stripe, if this one was named for it last.
+    /// Whether the followed sweep condemns a stripe. `touched` is the newest sweep named for the stripe.
     #[must_use]
     pub fn condemns(&self, header: &SignedHeader, touched: u64) -> bool {
         self.state().condemns(header, touched)
     }
 
-    /// The same for what is held here, by what was named for that.
+    /// As [`Sweeps::condemns`], with the sweep recorded for the local shards.
     #[must_use]
     pub fn condemns_held(&self, header: &SignedHeader) -> bool {
         self.condemns(header, self.touched(&header.id()))
     }
 
-    /// The number of the sweep that is followed; 0 if there is none.
+    /// The number of the followed sweep; 0 if there is none.
     #[must_use]
     pub fn number(&self, vault: &VaultId) -> u64 {
         self.state().followed.get(vault).map_or(0, |followed| followed.sweep.number())
     }
 
-    /// Somebody says that there is a sweep of this number.
+    /// Takes a hint that a sweep with this number exists.
     pub fn tell(&self, vault: VaultId, number: u64) {
         let mut state = self.state();
         if state.followed.get(&vault).is_none_or(|followed| followed.sweep.number() < number) {
@@ -117,7 +117,7 @@ impl Sweeps {
         }
     }
 
-    /// How far this node is with a vault's sweep.
+    /// This node's progress with a vault's sweep.
     #[must_use]
     pub fn progress(&self, vault: &VaultId) -> wire::FollowSweepReply {
         let (followed, condemned) = {
@@ -134,27 +134,26 @@ impl Sweeps {
         wire::FollowSweepReply { sweep: sweep.number(), done, shards, bytes, list }
     }
 
-    /// Condemns all that is here of these vaults, and of no others than these what no sweep condemns.
+    /// Replaces the set of ended vaults, whose stripes are all condemned.
     pub fn set_ended(&self, vaults: BTreeSet<VaultId>) {
         let mut state = self.state();
         let before = std::mem::replace(&mut state.ended, vaults);
         for vault in before.difference(&state.ended.clone()) {
             state.condemned.retain(|_, owner| owner != vault);
-            // What its sweep condemns is found out anew.
+            // Apply its own sweep again.
             if let Some(followed) = state.followed.get_mut(vault) {
                 followed.done = false;
             }
         }
     }
 
-    /// Whether nothing of a vault is needed here any more, as it has ended.
+    /// Whether a vault has ended, so that none of its shards are needed.
     #[must_use]
     pub fn has_ended(&self, vault: &VaultId) -> bool {
         self.state().ended.contains(vault)
     }
 
-    /// Takes a stripe out of the trash for somebody who names this sweep for it. One that is condemned all the same stays. Blocks on
-    /// the disk.
+    /// Revives a stripe for a caller that names sweep `number`, unless it is still condemned. Blocks on the disk.
     pub fn hold(&self, stripe: &StripeId, number: u64) -> Result<(), StoreError> {
         let touched = self.touched(stripe).max(number);
         if self.condemns(&self.store.header(stripe)?, touched) {
@@ -167,18 +166,18 @@ impl Sweeps {
         Ok(())
     }
 
-    /// The newest sweep that was named for what is held here of a stripe.
+    /// The newest sweep named for any local shard of a stripe.
     #[must_use]
     pub fn touched(&self, stripe: &StripeId) -> u64 {
         self.store.held(stripe).iter().map(|held| held.touched).max().unwrap_or(0)
     }
 
-    /// A condemned stripe's last shard here was deleted.
+    /// Forgets that a stripe is condemned, as when its last local shard is deleted.
     pub fn forget(&self, stripe: &StripeId) {
         self.state().condemned.remove(stripe);
     }
 
-    /// Puts what these vaults' sweeps condemn of some stripes into the trash, at this running time. Blocks on the disk.
+    /// Trashes those of `stripes` that these vaults' sweeps condemn. Blocks on the disk.
     fn sort_out(
         &self,
         vaults: &BTreeSet<VaultId>,
@@ -197,7 +196,7 @@ impl Sweeps {
                     match self.store.header(stripe) {
                         Ok(header) if !vaults.contains(&header.vault) => continue,
                         Ok(header) => Some(header),
-                        // Whose it is can no longer be read: repair's business.
+                        // A stripe with a damaged header is left to repair.
                         Err(error) if error.lost() || matches!(error, StoreError::NotFound) => None,
                         Err(error) => return Err(error),
                     }
@@ -212,7 +211,7 @@ impl Sweeps {
                 let key = ShardKey { stripe: *stripe, index: held.index };
                 sorted.gone += u64::from(self.store.condemn(key, number, running_ms)?);
             }
-            // Somebody may have taken hold of it meanwhile: whoever does takes it off this list afterwards.
+            // Check again, since a hold may have come meanwhile. A later hold removes the entry itself.
             let mut state = self.state();
             if state.condemns(&header, self.touched(stripe)) {
                 state.condemned.insert(*stripe, header.vault);
@@ -221,8 +220,7 @@ impl Sweeps {
         Ok(sorted)
     }
 
-    /// Puts all that ended vaults have here of some stripes into the trash, at this running time. Gives how many shards
-    /// that were. Blocks on the disk.
+    /// Trashes those of `stripes` that belong to these ended vaults. Returns the number of shards. Blocks on the disk.
     pub fn give_up(
         &self,
         vaults: &BTreeSet<VaultId>,
@@ -232,7 +230,7 @@ impl Sweeps {
         Ok(self.sort_out(vaults, stripes, running_ms)?.gone)
     }
 
-    /// The sweeps that are followed of some vaults; of one that has ended, one that lists nothing.
+    /// The followed sweeps of these vaults. An ended vault gets an empty list.
     fn lists(&self, vaults: &BTreeSet<VaultId>) -> Lists {
         let state = self.state();
         let sweep = |vault: &VaultId| match state.ended.contains(vault) {
@@ -242,21 +240,21 @@ impl Sweeps {
         vaults.iter().filter_map(|vault| Some((VaultTag::from(vault), sweep(vault)?))).collect()
     }
 
-    /// Vaults of which a sweep is followed, and, if `undone`, has still to be carried out.
+    /// The number of each vault's followed sweep. With `undone`, only the sweeps still to be applied.
     fn following(&self, undone: bool) -> BTreeMap<VaultId, u64> {
         let state = self.state();
         let some = state.followed.iter().filter(|(_, followed)| !undone || !followed.done);
         some.map(|(vault, followed)| (*vault, followed.sweep.number())).collect()
     }
 
-    /// Writes down which sweep a vault is at. Blocks on the disk.
+    /// Saves a vault's followed sweep. Blocks on the disk.
     pub fn write(&self, vault: VaultId) -> Result<(), StoreError> {
         let Some(followed) = self.state().followed.get(&vault).cloned() else { return Ok(()) };
         self.store.keep(Kind::Sweep, vault.0, &[&followed.list.0[..], &followed.sweep.encode()].concat())
     }
 
-    /// Whether a sweep is another than the one that is followed, and not older. Two devices may have made one of the same number at once:
-    /// then what replicas agree on is the one whose writer has merged the other.
+    /// Whether a sweep differs from the followed one and is not older. Two devices may make sweeps with the same number
+    /// at once. The replicas then agree on the one whose writer has merged the other.
     fn is_news(&self, vault: &VaultId, (number, list): (u64, StripeId)) -> bool {
         let state = self.state();
         state.followed.get(vault).map_or(number > 0, |followed| {
@@ -265,56 +263,54 @@ impl Sweeps {
         })
     }
 
-    /// Begins to follow a sweep, if it is news.
+    /// Starts to follow a sweep, if it is new.
     fn follow(&self, vault: VaultId, list: StripeId, sweep: Sweep) {
         let is_news = self.is_news(&vault, (sweep.number(), list));
         let mut state = self.state();
         if is_news {
             tracing::info!(vault = %vault.short(), sweep = sweep.number(), "a newer sweep is followed");
-            // What it lists is needed again: it is not deleted before others prove that they have it.
+            // The stripes that it lists are needed again, so deleting them takes a proof from another node.
             state.condemned.retain(|stripe, owner| *owner != vault || !sweep.lists(stripe));
             state.followed.insert(vault, Followed { list, sweep: Arc::new(sweep), done: false });
         }
     }
 }
 
-/// What came of sorting stripes out.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct SortedOut {
     /// Shards that went to the trash.
     gone: u64,
-    /// Stripes of which the header was read.
+    /// Headers read.
     read: u64,
 }
 
 /// Sweeps by vault.
 type Lists = BTreeMap<VaultTag, Arc<Sweep>>;
 
-/// What lists alone say of a stripe.
+/// A stripe's status, judged by the lists alone.
 #[derive(Debug, PartialEq, Eq)]
 enum ByLists {
-    /// It is of none of their vaults.
+    /// It belongs to none of their vaults.
     Foreign,
     Needed,
-    /// No list has it: its header must say when it was written and, where the store does not know it, whose it is.
+    /// No list has it. Its header must tell when it was written, and its vault if the store has no tag.
     Unlisted,
 }
 
-/// What these lists say of a stripe, by the vaults that are noted with its shards here: a disk takes hours to read the
-/// headers of all.
+/// Judges a stripe by the lists and its shards' vault tags. Reading all headers would take a disk hours.
 fn by_lists(lists: &Lists, stripe: &StripeId, mut noted: impl Iterator<Item = VaultTag>) -> ByLists {
     let needed = match noted.find(|vault| *vault != VaultTag::default()) {
         Some(vault) => match lists.get(&vault) {
             Some(sweep) => sweep.lists(stripe),
             None => return ByLists::Foreign,
         },
-        // Records of earlier versions note none.
+        // Records of earlier versions have no tag.
         None => lists.values().any(|sweep| sweep.lists(stripe)),
     };
     if needed { ByLists::Needed } else { ByLists::Unlisted }
 }
 
-/// Reads what [`Sweeps::write`] wrote: that is done once a sweep is through.
+/// Decodes the record that [`Sweeps::write`] saves once a sweep has been applied.
 fn read(kept: &[u8]) -> Result<Followed, String> {
     let (list, sweep) = kept.split_at_checked(ID_LEN).ok_or("cut short")?;
     let list = StripeId::from_slice(list).ok_or("cut short")?;
@@ -322,11 +318,11 @@ fn read(kept: &[u8]) -> Result<Followed, String> {
     Ok(Followed { list, sweep: Arc::new(sweep), done: true })
 }
 
-/// The sweep that a quorum of replicas name, and the stripe with its list, by what the heads of each settled one name.
+/// The sweep that a quorum agrees on, and the stripe with its list, given the sweeps in each settled replica's heads.
 ///
-/// Beside a head that follows another sweep, one says nothing: that head may have been acknowledged before, and what it needs be missing on the
-/// list. A replica whose heads all follow a sweep takes none that follows an older one, ever after. So once a quorum is like that, whatever was
-/// acknowledged is on the list, and whoever commits later knows it.
+/// A replica whose heads name different sweeps has no vote: one head may have been acknowledged earlier and need
+/// stripes that the list lacks. Once all its heads follow a sweep, a replica never accepts a head with an older one. So
+/// when a quorum has got there, the list covers everything acknowledged, and every later writer knows it.
 pub fn agreed_on(
     replicas: impl IntoIterator<Item = BTreeSet<(u64, Digest)>>,
     quorum: usize,

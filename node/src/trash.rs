@@ -1,9 +1,8 @@
-//! The trash: what is there goes after its time, and what vaults do not need any more goes before that where its space
-//! is needed.
+//! Empties the trash. Shards are deleted when their time is up, and condemned ones earlier if space is short.
 //!
-//! What a sweep has condemned stays for a day of running time in any case: long enough to notice that the wrong
-//! snapshot was forgotten. After that it is space that can be had, and a node that has such space takes new shards. A
-//! surplus copy has its whole time, and goes only if its home proves once more that it holds the shard.
+//! A condemned shard always stays for a day of running time, long enough to notice that the wrong snapshot was
+//! forgotten. After that its space is reclaimable, and a node with such space accepts new shards. A surplus copy stays
+//! for the whole trash time, and is deleted only after another node proves that it holds the shard.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,35 +17,34 @@ use crate::metrics::label::Loop;
 use crate::repair::{challenge, poll};
 use crate::store::{ShardKey, StoreError};
 
-/// Time between two looks at the trash.
+/// Time between two rounds.
 const INTERVAL: Duration = Duration::from_secs(60);
 
-/// Time after a start until the first: by then it is mostly known again what is condemned, and who is there.
+/// Delay of the first round. By then the node mostly knows which stripes are condemned and which peers are up.
 const START: Duration = Duration::from_secs(30);
 
-/// The least time between two, where puts wait for space.
+/// Minimum time between two rounds while puts wait for space.
 const PAUSE: Duration = Duration::from_secs(5);
 
-/// How long a put waits for space that can be had: deleting and compaction take some seconds, and clients wait for 30.
+/// How long a put waits for reclaimable space. Deletion and compaction take seconds, and clients wait for 30.
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// Time between two looks whether it is there.
+/// How often a waiting put checks for space.
 const LOOK: Duration = Duration::from_millis(500);
 
-/// Shards that one look deletes at most of those whose time is over.
+/// Most expired shards deleted in one round.
 const AT_ONCE: usize = 1024;
 
-/// Shards that are picked at once to go before their time.
+/// Most shards picked at once for early deletion.
 const EARLY_AT_ONCE: usize = 8192;
 
-/// Shards that are gone through at once.
+/// Shards scanned per batch.
 const BATCH: usize = 4096;
 
-/// Running time that what is condemned stays, however much its space is needed.
+/// Running time for which a condemned shard stays, however short space is.
 const LEAST: Duration = Duration::from_secs(86_400);
 
-/// The running time at which a shard must have gone to the trash, or before, if it is to have been there for `time`;
-/// `None` if none can.
+/// The latest running time at which a shard was trashed if it has been there for `time`; `None` if none can have.
 fn gone_by(running_ms: u64, time: Duration) -> Option<u64> {
     running_ms.checked_sub(time.as_millis() as u64)
 }
@@ -54,9 +52,9 @@ fn gone_by(running_ms: u64, time: Duration) -> Option<u64> {
 /// Condemned shards that may go as soon as their space is needed.
 #[derive(Debug, Default)]
 struct Ready {
-    /// Bytes of all of them.
+    /// Their total size.
     bytes: u64,
-    /// The oldest, by when they went to the trash, with their bytes.
+    /// The oldest ones by the time when they were trashed, with their bytes.
     oldest: BTreeMap<(u64, ShardKey), u64>,
 }
 
@@ -69,7 +67,7 @@ impl Ready {
         }
     }
 
-    /// Those that go where so many bytes are lacking, the oldest first.
+    /// The shards to delete to free `lacking` bytes, oldest first.
     fn first(&self, lacking: u64) -> impl Iterator<Item = (ShardKey, u64)> {
         let found = self.oldest.iter().scan(0, move |freed, ((_, key), bytes)| {
             let goes = (*freed < lacking).then_some((*key, *bytes));
@@ -80,7 +78,7 @@ impl Ready {
     }
 }
 
-/// Deletes what may go, and tries unreadable shards again, until `stop` is set.
+/// Empties the trash and retries unreadable shards, until `stop` is set.
 pub async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
     core.metrics.loop_started(Loop::Trash, core.uptime());
     let (mut after, mut earliest, mut next) = (None, Instant::now() + PAUSE, Instant::now() + START);
@@ -112,7 +110,7 @@ pub async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
     }
 }
 
-/// Returns once a put of so many bytes finds space, if it has to wait for what can be had, or after a while.
+/// Waits, for a limited time, while a put of `bytes` needs space that is still to be reclaimed.
 pub async fn wait_for_room(core: &Core, bytes: u64) {
     let end = Instant::now() + PATIENCE;
     while core.store.must_wait(bytes) && Instant::now() < end {
@@ -121,7 +119,7 @@ pub async fn wait_for_room(core: &Core, bytes: u64) {
     }
 }
 
-/// One look at the trash; returns where the next one goes on.
+/// One round. Returns where the next one resumes.
 async fn empty(
     core: &Arc<Core>,
     after: Option<ShardKey>,
@@ -137,9 +135,8 @@ async fn empty(
     Ok(after)
 }
 
-/// One round over what has been there for its time, from behind `after`; returns where the next one goes on. A shard is
-/// deleted if its vault does not need it any more, or if another node has just proved that it holds the same one: else
-/// it may be the last copy of its index, and stays.
+/// Deletes a batch of expired shards after `after`, and returns where to resume. A shard must be condemned, or another
+/// node must have just proved that it holds it. Any other may be the last copy of its index, and stays.
 async fn delete_expired(core: &Arc<Core>, after: Option<ShardKey>) -> Result<Option<ShardKey>, StoreError> {
     let Some(since_ms) = gone_by(core.running_ms(), core.config.trash_time) else { return Ok(None) };
     let shared = core.clone();
@@ -174,8 +171,8 @@ async fn delete_expired(core: &Arc<Core>, after: Option<ShardKey>) -> Result<Opt
     Ok(expired.last().copied().filter(|_| expired.len() == AT_ONCE))
 }
 
-/// Deletes the oldest of what is condemned where space is lacking, and says how much more can be had. Whether there may
-/// be more to do.
+/// Deletes the oldest condemned shards if space is short, and tells the store how much more is reclaimable. Returns
+/// whether there may be more to do.
 async fn make_room(core: &Arc<Core>) -> Result<bool, StoreError> {
     let Some(since_ms) = gone_by(core.running_ms(), LEAST.min(core.config.trash_time)) else { return Ok(false) };
     let shared = core.clone();
@@ -184,7 +181,7 @@ async fn make_room(core: &Arc<Core>) -> Result<bool, StoreError> {
     let (mut left, mut deleted) = (ready.bytes, 0);
     core.store.set_ready(left);
     for (key, bytes) in ready.first(lacking) {
-        // A newer sweep may list it meanwhile.
+        // A newer sweep may list it by now.
         if core.sweeps.has_condemned(&key.stripe) && delete(core, key, since_ms).await? {
             deleted += 1;
         }
@@ -197,7 +194,7 @@ async fn make_room(core: &Arc<Core>) -> Result<bool, StoreError> {
     Ok(deleted > 0)
 }
 
-/// What is condemned and has been in the trash since this running time or longer.
+/// The condemned shards that were trashed at running time `since_ms` or earlier.
 fn find_ready(core: &Core, since_ms: u64) -> Ready {
     let (mut ready, mut after) = (Ready::default(), None);
     loop {
@@ -212,7 +209,7 @@ fn find_ready(core: &Core, since_ms: u64) -> Ready {
     }
 }
 
-/// Deletes a shard, if it still has been in the trash since this running time or longer.
+/// Deletes a shard if it is still in the trash, and has been since `since_ms` or earlier.
 async fn delete(core: &Arc<Core>, key: ShardKey, since_ms: u64) -> Result<bool, StoreError> {
     let shared = core.clone();
     let gone = core.executor.run(move || shared.store.delete(key, since_ms)).await;

@@ -1,4 +1,4 @@
-//! The quiet loops: scrub re-reads the log, space comes back. Each has a pace.
+//! Two paced background loops: scrub re-reads the log, and compaction reclaims space. Also updates the metrics.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -19,25 +19,25 @@ use crate::store::segments::format::Kind;
 use crate::store::segments::scrub::{Cursor, Scrubbed};
 use crate::store::segments::space::Need;
 
-/// The longest that scrub rests between two steps, so that a nearly empty node still notices new shards.
+/// Longest pause between two scrub steps, so that a nearly empty node still notices new shards.
 const SCRUB_REST: Duration = Duration::from_secs(60);
 
-/// The least that scrub rests between two steps: it never takes the disk for itself.
+/// Shortest pause between two scrub steps, so that scrub never monopolises the disk.
 const SCRUB_PAUSE: Duration = Duration::from_millis(20);
 
-/// Bytes that a step of scrub reads: what is read meanwhile waits for a millisecond or so.
+/// Bytes read per scrub step. Other reads wait about a millisecond for it.
 const SCRUB_STEP: u64 = 1 << 20;
 
-/// Time between two notes of how far scrub has come.
+/// Time between two saves of scrub's cursor.
 const SCRUB_NOTE: Duration = Duration::from_secs(300);
 
-/// The file in the data folder with that note.
+/// The cursor's file in the data folder.
 const SCRUB_FILE: &str = "scrub";
 
-/// Time between two looks for a segment that is worth emptying.
+/// Time between two checks for a segment worth compacting.
 const COMPACT_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Finished segments that are taken into the index at once.
+/// Most finished segments indexed in one step.
 const INDEXED_AT_ONCE: usize = 4;
 
 async fn rest(stop: &mut watch::Receiver<bool>, time: Duration) -> bool {
@@ -73,7 +73,7 @@ pub async fn scrub(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
                 (Some(at), 0)
             }
         };
-        // What was read is its part of a whole pass; where nothing was, the pass is over or the disk fails.
+        // Pause in proportion to the share of the log read. If nothing was, the pass is over or the disk is failing.
         let part = bytes as f64 / core.store.with_table(|table| table.bytes()).max(1) as f64;
         pause = if bytes == 0 && next.is_none_or(|next| next == at) { SCRUB_REST } else { SCRUB_PAUSE };
         pause = pause.max(core.config.scrub_time.mul_f64(part.min(1.0)).min(SCRUB_REST));
@@ -116,7 +116,7 @@ async fn take_in_scrubbed(core: &Arc<Core>, found: Scrubbed) {
     }
 }
 
-/// Where the last pass had come to; at the beginning if that is not known.
+/// The saved cursor, or the beginning of the log.
 fn read_cursor(folder: &Path) -> Cursor {
     let read = || {
         let bytes = durable::read(&folder.join(SCRUB_FILE)).ok()??;
@@ -137,7 +137,7 @@ async fn note_cursor(core: &Arc<Core>, at: Cursor) {
     }
 }
 
-/// Gives space back that dead records take, and keeps the index up to date, until `stop` is set.
+/// Reclaims the space of dead records and keeps the index up to date, until `stop` is set.
 pub async fn compact(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
     core.metrics.loop_started(Loop::Compact, core.uptime());
     while rest(&mut stop, COMPACT_INTERVAL).await {
@@ -148,7 +148,7 @@ pub async fn compact(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
                 Ok(Ok(Step::Idle)) => break,
                 Ok(Ok(Step::Copied(bytes))) => {
                     core.metrics.compaction_copied_bytes.inc_by(bytes);
-                    // Where puts are refused for want of space, that is worse than a busy disk.
+                    // Refusing puts for lack of space is worse than a busy disk.
                     if core.store.need() < Need::Urgent {
                         // Read, written, and read back.
                         core.pace(3 * bytes as usize).await;

@@ -12,16 +12,16 @@ use super::{judge, stated};
 use crate::core::Core;
 use crate::store::{StoreError, VaultTag};
 
-/// Time between two looks at the counts.
+/// Time between two checks of the counts.
 const INTERVAL: Duration = Duration::from_secs(60);
 
-/// Stripes that are looked at in one go.
+/// Stripes per batch.
 const BATCH: usize = 256;
 
-/// What looking at a stripe takes of the background budget, in bytes: its header is read.
+/// Cost of reading a stripe's header, in bytes of the background budget.
 const LOOK_BYTES: usize = 4096;
 
-/// Counts, and puts what is here of vaults whose time is over into the trash, until `stop` is set.
+/// Counts down, and trashes the shards of vaults whose time is up, until `stop` is set.
 pub(crate) async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
     let mut given = BTreeSet::new();
     loop {
@@ -40,7 +40,7 @@ pub(crate) async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
     }
 }
 
-/// Does what the counts say now. What was `given` to the trash since the start is not looked at again.
+/// Acts on the current counts. Vaults already `given` to the trash since the start need no new scan.
 async fn look(core: &Arc<Core>, given: &mut BTreeSet<VaultId>) -> Result<(), StoreError> {
     let (view, before, running_ms) = (core.membership.view(), core.endings.counts().clone(), core.running_ms());
     let (counts, over) = judge(stated(&view.table), &before, running_ms);
@@ -57,7 +57,7 @@ async fn look(core: &Arc<Core>, given: &mut BTreeSet<VaultId>) -> Result<(), Sto
             "vaults stay after all: what was left of them here is wanted again"
         );
     }
-    // Last, so that a node which was stopped before goes on with that.
+    // Saved after the revival, so that a node which is stopped midway resumes it.
     let shared = core.clone();
     core.executor.run(move || shared.endings.set(counts)).await.map_err(io::Error::other)??;
     // A node that reaches no more than half of the ring moves nothing.
@@ -71,13 +71,13 @@ async fn look(core: &Arc<Core>, given: &mut BTreeSet<VaultId>) -> Result<(), Sto
     Ok(())
 }
 
-/// Takes what is left of these vaults out of the trash, but for what their own sweeps condemn. Blocks on the disk.
+/// Revives these vaults' shards, except those that their own sweeps condemn. Blocks on the disk.
 fn take_back(core: &Core, vaults: &BTreeSet<VaultId>, stripes: &[StripeId]) -> Result<u64, StoreError> {
     let mut taken = 0;
     for stripe in stripes {
         match core.store.header(stripe) {
             Ok(header) if vaults.contains(&header.vault) => core.sweeps.hold(stripe, 0)?,
-            // Whose it is can no longer be read: repair's business.
+            // A stripe with a damaged header is left to repair.
             Err(error) if !error.lost() => return Err(error),
             _ => continue,
         }
@@ -86,14 +86,14 @@ fn take_back(core: &Core, vaults: &BTreeSet<VaultId>, stripes: &[StripeId]) -> R
     Ok(taken)
 }
 
-/// Does something with all that is here of these vaults, within the background budget. Adds up what that gives.
+/// Runs `act` on all local stripes of these vaults, within the background budget, and sums the results.
 async fn go_over(
     core: &Arc<Core>,
     vaults: &BTreeSet<VaultId>,
     act: impl Fn(&Core, &[StripeId]) -> Result<u64, StoreError> + Clone + Send + 'static,
 ) -> Result<u64, StoreError> {
     let mut tags: Vec<VaultTag> = vaults.iter().map(VaultTag::from).collect();
-    // Only the header says whose it is, if an older version has stored it.
+    // Shards stored by an older version have no tag. Only their header names the vault.
     tags.push(VaultTag::default());
     let (mut after, mut done) = (None, 0);
     loop {

@@ -1,4 +1,4 @@
-//! The loop that asks the router for the port, renews the lease, and gives it back at the end.
+//! The loop that asks the router for the port, renews the lease, and releases it at the end.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,16 +12,16 @@ use super::{Failure, State};
 use crate::core::Core;
 use crate::route::{Family, Route};
 
-/// Time between two looks at whether the machine is in another network.
+/// Time between two checks for a change of network.
 const ROUTE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The first and the longest wait after a failure; it doubles.
 const RETRY: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(600));
 
-/// How long a node that stops waits for the router to take its port back.
+/// How long a stopping node waits for the router to release its port.
 const STOP_PATIENCE: Duration = Duration::from_secs(3);
 
-/// Keeps the port open until `stop` is set, and gives it back then.
+/// Keeps the port open until `stop` is set, then releases it.
 pub(crate) async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
     let kept = [Family::V4, Family::V6].map(|family| keep(&core, family, stop.clone()));
     let overdue = async {
@@ -43,7 +43,7 @@ async fn keep(core: &Arc<Core>, family: Family, mut stop: watch::Receiver<bool>)
     let (mut held, mut retry, mut rng) = (None, RETRY.0, core.rng());
     loop {
         let route = Route::find(family);
-        // A stop does not cut this short: a port that was opened meanwhile is given back.
+        // A stop does not cancel this, so that a port opened meanwhile gets released.
         let asked = match route {
             Some(route) => ask(Wish::new(route, port, &core.identity.key), held.take()).await,
             None => Err(Failure::NoRouter),
@@ -77,21 +77,21 @@ async fn keep(core: &Arc<Core>, family: Family, mut stop: watch::Receiver<bool>)
 async fn ask(wish: Wish, held: Option<Lease>) -> Result<Lease, Failure> {
     let Some(held) = held else { return Lease::get(wish).await };
     if held.wish != wish {
-        // From another network this fails at once, and the lease runs out by itself.
+        // From another network this fails at once, and the lease simply expires.
         held.give_back().await;
         return Lease::get(wish).await;
     }
     if let Ok(renewed) = held.renewed().await {
         return Ok(renewed);
     }
-    // A router that was started anew may answer elsewhere. A silent one still keeps what it has promised.
+    // A restarted router may answer elsewhere. A silent one still honours the lease.
     match Lease::get(wish).await {
         Err(Failure::Silent) if Instant::now() < held.ends => Ok(held),
         got => got,
     }
 }
 
-/// Returns when the machine has another address or router.
+/// Waits until the machine's address or router changes.
 async fn moved(family: Family, from: Option<Route>) {
     while Route::find(family) == from {
         sleep(ROUTE_INTERVAL).await;

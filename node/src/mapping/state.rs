@@ -1,4 +1,4 @@
-//! What came of asking the router, in words for people. No text of the router's gets into them.
+//! The result of asking the router, and its wording for people. The wording never includes text from the router.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -12,13 +12,13 @@ pub enum State {
     Off,
     /// The node listens on loopback or on one given address, so the setting changes nothing.
     NotApplicable,
-    /// The first answer is not there yet.
+    /// The first answer is pending.
     Asking,
     /// The router says that it lets packets in.
     Opened {
-        /// What others dial.
+        /// The address that peers dial.
         outside: SocketAddr,
-        /// How it was asked.
+        /// The protocol that worked.
         protocol: Protocol,
     },
     /// No port is open. The node asks again from time to time.
@@ -45,19 +45,19 @@ pub enum Failure {
     /// There is no default route through a router.
     #[error("this machine has no route through a router")]
     NoRouter,
-    /// Nothing came back.
+    /// The router did not answer.
     #[error("the router answers none of UPnP, NAT-PMP and PCP: switch one of them on in its settings")]
     Silent,
-    /// What came back breaks the protocol.
+    /// The answer violates the protocol.
     #[error("the router's answer by {0} cannot be understood: forward the port in its settings")]
     Garbled(Protocol),
-    /// The router said no, with this code of the protocol.
+    /// The router refused with this error code.
     #[error("the router refuses ({0} error {1}): allow this machine to open ports in its settings")]
     Refused(Protocol, u16),
-    /// The router names no outside address. Some hide a private one so.
+    /// The router reports no outside address. Some routers hide a private one this way.
     #[error("the router has no public outside address: its line is down, or it stands behind another router")]
     Offline,
-    /// A port at this address would be of no use.
+    /// The router's outside address is not public, so a port there is useless.
     #[error(
         "the router's own outside address is private or shared ({0}): another router or the provider's stands before \
          it. Switch IPv6 on, or ask the provider for a public address"
@@ -66,7 +66,7 @@ pub enum Failure {
 }
 
 impl State {
-    /// The one that tells most, or the first.
+    /// The more informative state, or the first if they are equal.
     pub(crate) fn best([first, second]: [Self; 2]) -> Self {
         let rank = |state| match state {
             Self::Off | Self::NotApplicable => 0,
@@ -78,7 +78,7 @@ impl State {
         if rank(second) > rank(first) { second } else { first }
     }
 
-    /// Puts an opened address second: the first is for those in the house, or the operator's own choice.
+    /// Puts a mapped address second. The first is for the local network, or is the operator's choice.
     pub(super) fn added_to(self, mut addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
         if let Self::Opened { outside, .. } = self
             && addresses.first() != Some(&outside)

@@ -1,5 +1,5 @@
-//! Whether this node's clock is right, by what other members say of theirs whenever tables are exchanged. People are told if it is not; no
-//! decision hangs on it.
+//! Compares this node's clock with the times that members report in table exchanges. A wrong clock is reported to the
+//! operator, but no decision depends on it.
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -10,17 +10,17 @@ use potluck_proto::id::NodeId;
 
 use super::Moment;
 
-/// The last so many members that told their time count.
+/// Only the latest reports of this many members count.
 const HEARD: usize = 16;
 
-/// What was heard so long ago does not count any more: that clock may have been set since.
+/// A report expires after this time, since that clock may have been set.
 const LAST: Duration = Duration::from_secs(3600);
 
-/// Where this node's clock and its running time have come so far apart since, it was set, or the machine has slept: what was heard before
-/// says nothing of it then.
+/// If wall clock and running time drift this far apart, the clock was set or the machine slept. Earlier reports are
+/// then void.
 const SET: Duration = Duration::from_secs(10);
 
-/// Time between two words in the log about the same wrong clock.
+/// Time between two warnings about a wrong clock.
 const SAY_AGAIN: Duration = Duration::from_secs(6 * 3600);
 
 struct Heard {
@@ -33,11 +33,11 @@ struct Heard {
 #[derive(Default)]
 struct State {
     heard: VecDeque<Heard>,
-    /// When the log last said that the clock is wrong, if it still is.
+    /// The time of the last warning, while the clock stays wrong.
     said: Option<Moment>,
 }
 
-/// What other members said of the time.
+/// The times that other members reported.
 #[derive(Default)]
 pub struct Clocks(Mutex<State>);
 
@@ -46,7 +46,7 @@ impl Clocks {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A member has said at `now` what time it is, `round_trip` after it was asked. One of an older version says 0, which is no time.
+    /// Records a member's time, received at `now` after `round_trip`. Older versions send 0, which is ignored.
     pub fn heard(&self, from: NodeId, time_ms: u64, round_trip: Duration, now: Moment) {
         if time_ms == 0 {
             return;
@@ -67,7 +67,7 @@ impl Clocks {
         }
     }
 
-    /// How far this node's clock is ahead, in milliseconds; below 0 if it is behind. `None` while too few have told their time.
+    /// Milliseconds by which this node's clock is ahead, negative if behind; `None` with too few reports.
     #[must_use]
     pub fn ahead_ms(&self, now: Moment) -> Option<i64> {
         self.state().ahead_ms(now)
@@ -98,7 +98,7 @@ mod tests {
     fn a_clock_is_wrong_until_it_is_set_right() {
         const DAY: u64 = 86_400_000;
         let (clocks, began) = (Clocks::default(), Instant::now());
-        // So many seconds after the beginning, with a clock that is so many milliseconds ahead.
+        // `seconds` after the start, on a clock that is `ahead` milliseconds fast.
         let at = |seconds: u64, ahead: u64| Moment {
             running: began + Duration::from_secs(seconds),
             wall_ms: 100 * DAY + seconds * 1000 + ahead,
@@ -112,7 +112,7 @@ mod tests {
         assert_eq!(clocks.ahead_ms(at(1, 3 * DAY)), None, "one alone may be wrong, and an old version says nothing");
         hear(2, 2, 3 * DAY);
         assert_eq!(clocks.ahead_ms(at(2, 3 * DAY)), Some(3 * DAY as i64));
-        // It is set right: what was heard before does not count.
+        // Setting the clock voids the earlier reports.
         assert_eq!(clocks.ahead_ms(at(3, 0)), None);
         hear(1, 4, 0);
         hear(2, 5, 0);

@@ -1,8 +1,8 @@
-//! Exchange of the member table: at the start, at once when something changes, at growing intervals after that, and every
-//! minute with one member; now and then with one that is not up, if it answers.
+//! Exchanges member tables: at the start and after each change, then at intervals that grow to a minute. Now and then
+//! it also tries a member that is not up.
 //!
-//! Gossip spreads who is up; this spreads what is signed. Two nodes that exchange end with equal tables, and send each other
-//! what the other lacks.
+//! Gossip spreads liveness, and this spreads signed facts. Each side sends the entries that the other lacks, so both
+//! end with equal tables.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -27,42 +27,42 @@ use super::{Membership, View};
 /// Time between two exchanges with a random member.
 const INTERVAL: Duration = Duration::from_secs(60);
 
-/// Time between attempts while nobody is up: at the start, or cut off.
+/// Time between attempts while no peer is up, as after a start or in a partition.
 const LONELY_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Time to the next exchange after one that brought news, or the start; it doubles from one without to the next.
+/// Pause after the start or an exchange with news. It doubles after each exchange without.
 const NEWS_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long changes are gathered before they are told.
+/// How long changes are gathered before they are sent.
 const GATHER: Duration = Duration::from_millis(200);
 
-/// How many members are told of a change at once; they tell others.
+/// Members that are sent a change directly. They pass it on.
 const FAN_OUT: usize = 3;
 
-/// So many members have told a node what it missed before it serves: one may know little, or lie. Fewer if no more answer.
+/// Members that a node catches up with before it serves, if that many answer. A single one may know little, or lie.
 const INFORMERS: usize = 3;
 
-/// How long they are tried for, if fewer answer: a line that is only just back fails at once.
+/// How long to retry if fewer answer. Calls over a link that has only just come back fail at once.
 const INFORM_PATIENCE: Duration = Duration::from_secs(5);
 
-/// How many members are tried at once while nobody is up.
+/// Members tried at once while no peer is up.
 const LONELY_FAN_OUT: usize = 8;
 
-/// Mean time between two attempts to reach a member that is not up. All look: after a cut through a large cluster the halves
-/// meet at once, and in the smallest one within two of these.
+/// Mean time between two attempts to reach a member that is not up. Every node searches, so the halves of a large
+/// partitioned cluster meet at once, and those of the smallest within two intervals.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(15);
 
 /// How long one exchange may take.
 const DEADLINE: Duration = Duration::from_secs(10);
 
-/// Time between two words of advice to a node that reaches nobody.
+/// Time between two warnings that no peer answers.
 const ADVICE_INTERVAL: Duration = Duration::from_secs(600);
 
-/// What it takes to exchange, and to choose with whom.
+/// The parts that an exchange loop needs.
 pub type Parts = (Arc<Membership>, SwimHandle, Endpoint, StdRng);
 
-/// Answers another node's call. A node that has said goodbye refuses it with STOPPING: whoever asks to learn whether it is
-/// still there is told that it is not. `caller` is a node, or a vault's device.
+/// Answers an exchange or a probe. After its goodbye a node refuses with STOPPING, so that probes find it gone.
+/// `caller` is `None` for a vault's device.
 pub fn answer(
     membership: &Membership,
     swim: &SwimHandle,
@@ -94,18 +94,18 @@ pub fn answer(
     })
 }
 
-/// The call that starts an exchange, with `news` for the other.
+/// The call that starts an exchange, with `news` for the peer.
 pub(super) fn call(view: &View, news: Option<wire::Table>) -> request::Kind {
     let digest = Bytes::copy_from_slice(view.digest.as_bytes());
     request::Kind::Members(wire::Members { digest, table: news, marks: view.marks().to_vec(), probe: false })
 }
 
-/// The call that only asks whether the other side is there.
+/// The call that only checks whether the peer is up.
 pub(super) fn probe() -> request::Kind {
     request::Kind::Members(wire::Members { probe: true, ..Default::default() })
 }
 
-/// Makes this node's table and another's equal, and hears whom the other reaches. `news` is what the other is likely to lack.
+/// Syncs tables with a peer and learns which nodes it reaches. `news` holds the entries that it probably lacks.
 pub async fn with(
     membership: &Membership,
     swim: &SwimHandle,
@@ -114,7 +114,7 @@ pub async fn with(
     mut news: Option<wire::Table>,
 ) -> Result<(), CallError> {
     let Some(peer) = membership.view().peer(&node) else { return Ok(()) };
-    // Twice at most: the first answer brings what we lack, the second call takes what the other lacks.
+    // At most two calls: the first fetches the entries missing here, and the second sends those missing there.
     for _ in 0..2 {
         let call = call(&membership.view(), news.take());
         let began = Instant::now();
@@ -143,7 +143,7 @@ pub async fn with(
     Ok(())
 }
 
-/// Says now and then what to do where nobody answers, as all may have other addresses by now.
+/// Logs advice now and then while no peer answers, since all their addresses may have changed.
 #[derive(Default)]
 struct Alone {
     since: Option<Instant>,
@@ -169,7 +169,7 @@ pub async fn run((membership, swim, endpoint, mut rng): Parts, mut stop: watch::
     let mut next = Instant::now();
     let mut pauses = Pauses::new();
     let mut alone = Alone::default();
-    // Since when this node tries to hear what it missed.
+    // When this node began trying to catch up.
     let mut uninformed_since: Option<Instant> = None;
     loop {
         let view = membership.view();
@@ -186,7 +186,7 @@ pub async fn run((membership, swim, endpoint, mut rng): Parts, mut stop: watch::
         let up: Vec<NodeId> = view.others_up().collect();
         alone.look(up.is_empty() && others(&view).next().is_some());
         uninformed_since = if membership.is_informed() { None } else { uninformed_since.or(Some(Instant::now())) };
-        // Who has slept knows only who was up before.
+        // After a sleep, the list of nodes that are up is stale.
         let lonely = up.is_empty() || uninformed_since.is_some();
         let partners: Vec<NodeId> = if lonely {
             let known: Vec<NodeId> = others(&view).collect();
@@ -231,14 +231,14 @@ pub async fn run((membership, swim, endpoint, mut rng): Parts, mut stop: watch::
     }
 }
 
-/// All who may be there some day. Who is called lost may only be on the other side of a cut.
+/// The nodes that may answer some day. A lost node may only be on the other side of a partition.
 fn others(view: &View) -> impl Iterator<Item = NodeId> + '_ {
     let may_be_there = |node: &NodeId| matches!(view.table.standing(node), Some(Standing::Member | Standing::Lost));
     view.table.records().map(|record| record.node()).filter(|node| *node != view.me).filter(may_be_there)
 }
 
-/// Looks for members that are not up, one at a time, until `stop` is set. Who comes back looks for the others himself; but
-/// not after a cut, when each side has enough of itself, nor once he has lost what he knew of them.
+/// Tries members that are not up, one at a time, until `stop` is set. A returning node normally finds its peers itself,
+/// but not after a partition, when each side has company, or after it has lost its table.
 pub async fn search((membership, swim, endpoint, mut rng): Parts, mut stop: watch::Receiver<bool>) {
     loop {
         let pause = SEARCH_INTERVAL.mul_f64(rng.random_range(0.5..1.5));
@@ -258,8 +258,8 @@ pub async fn search((membership, swim, endpoint, mut rng): Parts, mut stop: watc
     }
 }
 
-/// The times between exchanges. What is told to a few at a time misses some: after news, and after the start, which is
-/// news to all others, one asks around at growing intervals.
+/// The pauses between exchanges. A small fan-out misses some nodes, so a node asks around at growing intervals after
+/// news and after its own start.
 struct Pauses {
     next: Duration,
 }
@@ -269,7 +269,7 @@ impl Pauses {
         Self { next: NEWS_INTERVAL }
     }
 
-    /// The time to the exchange after this one, which brought `news` or not; `lonely`: nobody was up to exchange with.
+    /// The pause after an exchange. `lonely` means that no peer was up.
     fn after(&mut self, news: bool, lonely: bool) -> Duration {
         if news {
             self.next = NEWS_INTERVAL;

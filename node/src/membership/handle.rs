@@ -1,10 +1,10 @@
-//! The bounded queue through which the rest of the node feeds failure detection. Input that does not fit is dropped.
+//! The bounded queue through which the rest of the node feeds failure detection.
 
 use bytes::Bytes;
 use potluck_proto::id::NodeId;
 use tokio::sync::mpsc;
 
-/// Datagrams and exchanges waiting for the protocol; more are dropped, as datagrams may be.
+/// Most inputs that wait for the protocol. Further ones are dropped, as any datagram may be.
 const QUEUE: usize = 1024;
 
 pub(super) enum Input {
@@ -13,22 +13,22 @@ pub(super) enum Input {
     Up(Vec<NodeId>),
 }
 
-/// Where datagrams and news for the protocol are handed in.
+/// The sending end of the queue.
 #[derive(Clone)]
 pub struct SwimHandle(mpsc::Sender<Input>);
 
 impl SwimHandle {
-    /// A datagram from a node, as TLS proved it.
+    /// Passes on a datagram from a node that TLS has authenticated.
     pub fn datagram(&self, from: NodeId, data: Bytes) {
         let _ = self.0.try_send(Input::Datagram(from, data));
     }
 
-    /// This node was called by another, or answered by it.
+    /// Reports that `node` has called or answered this one.
     pub fn hear(&self, node: NodeId) {
         let _ = self.0.try_send(Input::Heard(node));
     }
 
-    /// Another member says that it reaches these nodes.
+    /// Reports the nodes that another member says it reaches.
     pub fn hear_up(&self, nodes: Vec<NodeId>) {
         let _ = self.0.try_send(Input::Up(nodes));
     }
@@ -40,10 +40,10 @@ impl SwimHandle {
     }
 }
 
-/// What was handed in and waits for the protocol.
+/// The receiving end of the queue.
 pub struct SwimQueue(pub(super) mpsc::Receiver<Input>, pub(super) SwimHandle);
 
-/// Makes the queue between those who hear others and the protocol.
+/// Creates the queue.
 #[must_use]
 pub fn queue() -> (SwimHandle, SwimQueue) {
     let (sender, receiver) = mpsc::channel(QUEUE);

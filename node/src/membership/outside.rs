@@ -1,5 +1,5 @@
-//! Where others see this node. Behind a router that forwards its port, or in a container, the machine does not know the address that others
-//! must dial, and at home it changes without a word. Whoever is called sees it.
+//! Learns this node's public address from the peers that it calls. Behind a port-forwarding router or in a container
+//! the machine does not know that address, and at home it changes without notice.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -10,21 +10,21 @@ use potluck_proto::whereabouts::is_global_ipv4;
 
 use crate::route::{Family, own_address, same_network};
 
-/// The last so many nodes that said something count.
+/// Only the latest reports of this many nodes count.
 const HEARD: usize = 256;
 
-/// So many must say the same, if there are as many: one may be wrong.
+/// Reports that must agree, if there are that many peers. A single one may be wrong.
 const AGREED: usize = 2;
 
-/// Most addresses that are believed: of each family the one that is true, and for a while the one before.
+/// Most addresses accepted: for each IP version the current one, and for a while the previous one.
 const MOST: usize = 4;
 
-/// What other nodes said last.
+/// The address that each peer last reported.
 #[derive(Debug, Default)]
 pub struct Outside(Mutex<VecDeque<(NodeId, IpAddr)>>);
 
 impl Outside {
-    /// A node says from where it was called.
+    /// Records the address at which a peer sees this node.
     pub fn heard(&self, from: NodeId, seen: IpAddr) {
         let mut heard = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         heard.retain(|(node, _)| *node != from);
@@ -33,7 +33,7 @@ impl Outside {
         heard.drain(..surplus);
     }
 
-    /// Addresses that enough of the `others` name, always in the same order: they go into this node's record, which all keep.
+    /// The addresses that enough of the `others` report. The order is stable, since they go into this node's record.
     #[must_use]
     pub fn agreed(&self, others: usize) -> Vec<IpAddr> {
         let mut counts: BTreeMap<IpAddr, usize> = BTreeMap::new();
@@ -45,7 +45,7 @@ impl Outside {
         counts.into_keys().take(MOST).collect()
     }
 
-    /// Where a node is reached that listens there, by what the system and the `others` say; at worst on its own machine.
+    /// The addresses of a node that is `listening` there, according to the system and the `others`; at worst loopback.
     #[must_use]
     pub fn addresses(&self, listening: SocketAddr, others: usize, before: &[SocketAddr]) -> Vec<SocketAddr> {
         if !listening.ip().is_unspecified() {
@@ -62,7 +62,7 @@ pub(crate) fn routers_address(record: &[SocketAddr]) -> Option<IpAddr> {
     record.iter().skip(1).map(SocketAddr::ip).find(|ip| is_global_ipv4(*ip))
 }
 
-/// After a start, and while all are called by IPv6, nobody names the router's address. It holds until they name another.
+/// No peer reports the router's address just after a start, or over IPv6. Keep the old one until one does.
 fn or_as_before(mut seen: Vec<IpAddr>, before: &[SocketAddr]) -> Vec<IpAddr> {
     if !seen.iter().any(|ip| is_global_ipv4(*ip)) {
         seen.extend(routers_address(before));
@@ -71,10 +71,10 @@ fn or_as_before(mut seen: Vec<IpAddr>, before: &[SocketAddr]) -> Vec<IpAddr> {
     seen
 }
 
-/// The addresses for the record, in the order in which others try them. The inner one leads, for those in the house.
+/// The addresses for the record, in the order in which peers try them. The local one is first, for neighbours.
 fn worth_telling(own_ipv4: Option<IpAddr>, own_ipv6: Option<IpAddr>, mut seen: Vec<IpAddr>) -> Vec<IpAddr> {
     seen.retain(|seen| match (*seen, own_ipv6) {
-        // Others see a temporary address, another one each day. Only a local address is translated on its way.
+        // Peers see a temporary address that changes daily. Only a unique local address gets translated.
         (IpAddr::V6(seen), Some(IpAddr::V6(own))) => own.is_unique_local() && !same_network(seen, own),
         (IpAddr::V6(seen), _) => !seen.is_unicast_link_local(),
         (seen, _) => Some(seen) != own_ipv4,
@@ -120,7 +120,7 @@ mod tests {
         outside.heard(NodeId([3; 32]), IpAddr::from([127, 0, 0, 1]));
         outside.heard(NodeId([4; 32]), IpAddr::from([127, 0, 0, 1]));
         assert_eq!(outside.agreed(5), [ip(7)]);
-        // The provider gives another one: the old one is forgotten by and by.
+        // The provider assigns a new address, and the old one fades out.
         (3..=4).for_each(|node| say(node, 8));
         assert_eq!(outside.agreed(5), [ip(7), ip(8)]);
         (1..=2).for_each(|node| say(node, 8));

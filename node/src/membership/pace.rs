@@ -1,24 +1,24 @@
-//! When something may be done again that must not be done in a hurry for ever: at once after a quiet time, then at growing
-//! intervals. It reads no clock and draws no lots.
+//! Exponential backoff: an action runs at once after a quiet time, then at growing intervals. The caller supplies the
+//! time and the randomness.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// The wait before the second time in a row; it doubles from each to the next.
+/// The wait before the first repeat. It doubles with each further one.
 const FIRST: Duration = Duration::from_secs(1);
 
 /// The longest wait.
 const LONGEST: Duration = Duration::from_secs(60);
 
-/// How often something was done of late.
+/// The backoff state of one action.
 #[derive(Debug)]
 pub(crate) struct Pace {
-    /// After this time without need it is quiet, and after twice the last wait.
+    /// The backoff resets after this long without an action, or twice the last wait if that is longer.
     quiet: Duration,
-    /// How often in a row.
+    /// Actions since the last reset.
     row: u32,
-    /// When it was done last, or will be, and how long that had to wait.
+    /// When the latest action ran or will run, and how long it had to wait.
     last: Option<(Instant, Duration)>,
 }
 
@@ -27,8 +27,8 @@ impl Pace {
         Self { quiet, row: 0, last: None }
     }
 
-    /// It has become necessary: how long to wait before it is done. `jitter`, from 0 to 1, places the wait in its upper
-    /// half, so that two who provoke each other fall out of step.
+    /// Schedules an action and returns its wait. `jitter`, from 0 to 1, scales the wait from half to full, so that two
+    /// nodes that trigger each other fall out of step.
     pub(crate) fn wait(&mut self, now: Instant, jitter: f64) -> Duration {
         let is_quiet = |(last, wait)| now.saturating_duration_since(last) >= self.quiet.max(2 * wait);
         if self.last.is_none_or(is_quiet) {
@@ -44,7 +44,7 @@ impl Pace {
         wait
     }
 
-    /// How often it was done in a row, with no quiet time between.
+    /// Actions since the last quiet time.
     pub(crate) fn row(&self) -> u32 {
         self.row
     }

@@ -1,8 +1,8 @@
-//! Failure detection: the SWIM protocol by foca, in QUIC datagrams.
+//! Failure detection: foca's SWIM protocol over QUIC datagrams.
 //!
-//! SWIM says who seems to have gone; this node says so only after a probe of its own has failed too. foca is not made for
-//! liars, so a datagram counts only if its sender is the one that TLS proved; and who is said to be up, but has not been heard
-//! here for long, is probed as well.
+//! When SWIM gives a node up, this node marks it down only after its own probe fails too. foca does not expect liars,
+//! so a datagram counts only if it names the sender that TLS authenticated. A node that is said to be up but has long
+//! been silent is probed as well.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
@@ -25,70 +25,70 @@ use super::handle::{Input, SwimHandle, SwimQueue};
 use super::pace::Pace;
 use super::{Membership, View, exchange};
 
-/// Largest datagram of gossip.
+/// Largest gossip datagram.
 const PACKET_LIMIT: NonZeroUsize = NonZeroUsize::new(DATAGRAM_LIMIT).unwrap();
 
-/// Time between two probes, each of another node. In a cluster of any size a node is probed about as often as it probes.
+/// Time between two probes, each of a different node. At any cluster size, a node is probed about this often.
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 
-/// After what time without an answer others are asked to probe a node too. A line to a home takes long while it is full.
+/// Timeout before other nodes are asked to probe indirectly. A saturated home link is slow.
 const PROBE_PATIENCE: Duration = Duration::from_secs(1);
 
-/// Time between two rounds of gossip, while there is news, and how many nodes hear it in each.
+/// Time between two rounds of gossip while there is news, and the recipients per round.
 const GOSSIP_INTERVAL: Duration = Duration::from_millis(500);
 const GOSSIP_FAN_OUT: NonZeroUsize = NonZeroUsize::new(3).unwrap();
 
-/// How long a probe of a node that SWIM gave up may take.
+/// Timeout for a confirming probe.
 const PROBE_DEADLINE: Duration = Duration::from_secs(3);
 
-/// Time between two probes of a node that SWIM gave up and that still answers, or longer: see `PROBE_SPREAD`.
+/// Minimum time between two probes of a node that SWIM gave up but that still answers. See `PROBE_SPREAD`.
 const DOUBT_INTERVAL: Duration = Duration::from_secs(5);
 
-/// All nodes hear within seconds that one was given up, and probe it: they do so over this time for each that is up, or its line would be full
-/// and the probes fail.
+/// Confirming probes are spread over this time per node that is up. All nodes hear of a failure within seconds, and
+/// probing together would saturate the target's link.
 const PROBE_SPREAD: Duration = Duration::from_millis(10);
 
-/// Most nodes that are spoken to directly when others say that they are up: their answers tell of all others.
+/// Most nodes contacted directly when a peer reports them as up. Their answers tell of the rest.
 const ANNOUNCES: usize = 8;
 
-/// Most nodes that are told directly when this one stops, those first to which there is a connection; they tell the others.
+/// Most nodes that get a goodbye directly, connected ones first. They tell the rest.
 const GOODBYES: usize = 256;
 
-/// How long goodbyes may take to those to whom a connection must be made first: one packet of the handshake may be lost.
+/// Timeout for goodbyes that need a new connection. It allows for one lost handshake packet.
 const GOODBYE_DEADLINE: Duration = Duration::from_secs(2);
 
-/// How often each is told: two of a hundred datagrams are lost on a bad way.
+/// How often each goodbye is sent. A bad path loses 2 % of its datagrams.
 const GOODBYE_ROUNDS: usize = 3;
 
-/// Time between two goodbyes, and from the last one to the end: one that was not yet sent is lost with its connection.
+/// Pause after each round of goodbyes, including the last: closing a connection drops its unsent datagrams.
 const GOODBYE_PAUSE: Duration = Duration::from_millis(200);
 
-/// A node that is taken for down this long after it said that it is up is taken for down anew, for another reason.
+/// Being declared down this long after a refutation counts as a new incident.
 const TOLD_AGAIN: Duration = Duration::from_secs(10);
 
-/// So often in a row a node says that it is up, before it takes a new life that is written down.
+/// After this many refutations in a row, a node starts a new life in its record.
 const FUTILE: u32 = 3;
 
-/// A node that is up speaks to each other about twice in as many probe periods as there are nodes. One that was not heard in so many times
-/// that, and this time more, is probed: others may only say that it is up.
+/// In a cluster of N, a node contacts each peer about twice in N probe periods. A peer that is silent for
+/// `UNHEARD_ROUNDS` times as long, plus `UNHEARD`, is probed: it may be up only by hearsay.
 const UNHEARD_ROUNDS: u32 = 3;
 const UNHEARD: Duration = Duration::from_secs(30);
 
-/// Time between two looks for such nodes.
+/// Time between two checks for silent peers.
 const UNHEARD_LOOK: Duration = Duration::from_secs(10);
 
-/// A node that has failed so many probes since it was last heard is up once it is heard again, whatever others say.
+/// After this many failed probes, a node counts as up only when it is heard directly.
 const MISBELIEVED: u32 = 3;
 
 /// Most confirming probes at once.
 const PROBES: usize = 16;
 
-/// So many lives more than by its record a node may have come to, as others say: they may know a newer one. A liar could else give it a life that
-/// it can never outlive.
+/// How many lives gossip may put a node ahead of its record, which may be stale here. Without a limit, a liar could
+/// give it a life that it can never exceed.
 const AHEAD: u64 = 1024;
 
-/// Most nodes that gossip tells of before their records are here; of further ones it is heard with their records, within a minute. A liar could else
-/// fill everybody's gossip with nodes that are none.
+/// Most nodes accepted from gossip before their records arrive. The rest follow with their records, within a minute.
+/// Without a limit, a liar could flood the gossip with made-up nodes.
 const UNRECORDED: usize = 128;
 
 /// A node in one of its lives, as gossip names it.
@@ -96,12 +96,12 @@ const UNRECORDED: usize = 128;
 pub struct Life {
     /// The node's id.
     pub node: [u8; 32],
-    /// The higher, the later.
+    /// A higher number means a later life.
     pub incarnation: u64,
 }
 
 impl Life {
-    /// A life as a node's record counts it; renewals within it count up from there.
+    /// The life with this number in the node's record. Refutations count up from there.
     #[must_use]
     pub fn new(node: NodeId, life: u64) -> Self {
         Self { node: node.0, incarnation: life << 20 }
@@ -111,7 +111,7 @@ impl Life {
 impl Identity for Life {
     type Addr = [u8; 32];
 
-    /// Never by itself: foca would answer each message that has this node for down with several that bring more of them.
+    /// Never renews automatically: foca would answer each "down" message with several that provoke more of them.
     fn renew(&self) -> Option<Self> {
         None
     }
@@ -134,40 +134,40 @@ pub struct Swim {
     endpoint: Endpoint,
     probes: Arc<Semaphore>,
     doubts: Arc<Mutex<Doubts>>,
-    /// When each node was last heard by this one.
+    /// When this node last heard from each peer.
     heard: BTreeMap<NodeId, Instant>,
-    /// When the next look is for those that were not heard for long.
+    /// The next check for silent peers.
     look_at: Instant,
     effects: Effects,
     size: u32,
-    /// When this node says that it is up, whatever others say; none: they know.
+    /// When to refute that this node is down; `None` if there is no need.
     refute_at: Option<Instant>,
     pace: Pace,
     refutations: IntCounter,
     rng: StdRng,
 }
 
-/// Nodes that SWIM has given up, or that were not heard for long, and that have not failed a probe yet.
+/// Nodes that SWIM has given up or that have long been silent, and that have not failed a probe yet.
 #[derive(Default)]
 struct Doubts {
     nodes: BTreeSet<NodeId>,
     /// How many probes each has failed since it was last heard.
     failed: BTreeMap<NodeId, u32>,
-    /// Those that a task looks after. What others say may come and go faster than a probe ends.
+    /// Nodes with a running probe task. Gossip may flip faster than a probe finishes.
     probed: BTreeSet<NodeId>,
 }
 
-/// What foca asks for while it handles one input.
+/// The actions that foca requests while it handles one input.
 #[derive(Default)]
 struct Effects {
     send: Vec<(Life, Bytes)>,
     timers: BinaryHeap<Reverse<Pending>>,
-    /// When the last life that each node has ended is forgotten. One timer of each is among the others, whatever others say of its lives.
+    /// When to forget each node's last ended life. A node has one such timer, however many lives gossip gives it.
     removals: BTreeMap<[u8; 32], (Instant, Life)>,
     sequence: u64,
     up: Vec<NodeId>,
     down: Vec<NodeId>,
-    /// Others have this node for down.
+    /// Peers consider this node down.
     defunct: bool,
 }
 
@@ -235,7 +235,7 @@ impl Effects {
             let Reverse(Pending { timer, .. }) = self.timers.pop()?;
             let Timer::RemoveDown(life) = timer else { return Some(timer) };
             match self.removals.get(&life.node).copied() {
-                // It has ended another life since.
+                // The node has ended another life since.
                 Some((due, newest)) if due > now => self.set(due, Timer::RemoveDown(newest)),
                 known => {
                     self.removals.remove(&life.node);
@@ -250,7 +250,7 @@ fn config(size: u32) -> foca::Config {
     let size = NonZeroU32::new(size).unwrap_or(NonZeroU32::MIN);
     foca::Config {
         max_packet_size: PACKET_LIMIT,
-        // It forgets those who have been down for a day: see `exchange::search`.
+        // foca forgets nodes that have been down for a day, so `exchange::search` does this.
         periodic_announce_to_down_members: None,
         probe_period: PROBE_INTERVAL,
         probe_rtt: PROBE_PATIENCE,
@@ -260,7 +260,7 @@ fn config(size: u32) -> foca::Config {
 }
 
 impl Swim {
-    /// The protocol for this node in the life that its record names now, fed by `queue`.
+    /// Sets up the protocol with the life in this node's current record, fed by `queue`.
     #[must_use]
     pub fn new(
         queue: SwimQueue,
@@ -306,7 +306,7 @@ impl Swim {
             tokio::select! {
                 biased;
                 _ = stop.wait_for(|stop| *stop) => break,
-                // Before what others send: however much that is.
+                // Timers come first, so that a flood of input cannot starve them.
                 () = tokio::time::sleep_until(due) => self.expire(),
                 _ = changes.changed() => self.follow_life(),
                 input = self.input.recv() => match input {
@@ -320,7 +320,7 @@ impl Swim {
         self.say_goodbye().await;
     }
 
-    /// Tells the others that this node is going. From now on it also refuses their probes: see [`SwimHandle::has_ended`].
+    /// Tells peers that this node is stopping. It refuses their probes from now on: see [`SwimHandle::has_ended`].
     async fn say_goodbye(&mut self) {
         self.input.close();
         let view = self.membership.view();
@@ -331,7 +331,7 @@ impl Swim {
         let end = Instant::now() + GOODBYE_DEADLINE;
         for _ in 0..GOODBYE_ROUNDS {
             let sent = told.iter().map(|peer| self.endpoint.send_last_datagram(peer, goodbye.clone()));
-            // Who cannot be reached in this time hears of it from others. Where there is a connection it goes at once.
+            // Connected peers get it at once. Those not reached in time hear it from others.
             let _ = tokio::time::timeout_at(end, futures_util::future::join_all(sent)).await;
             tokio::time::sleep(GOODBYE_PAUSE).await;
         }
@@ -378,7 +378,7 @@ impl Swim {
         }
     }
 
-    /// These nodes are up, as somebody says.
+    /// Takes in nodes that are reported to be up.
     fn take_up(&mut self, nodes: Vec<NodeId>) {
         let view = self.membership.view();
         let lives: Vec<Life> = {
@@ -391,8 +391,8 @@ impl Swim {
         if let Err(error) = self.foca.apply_many(members.into_iter(), false, &mut self.effects) {
             tracing::debug!(%error, "an exchange was refused");
         }
-        // A record does not say how often a node has renewed itself since, and what is sent to a life that is over is ignored; but for an
-        // announcement, which is answered in the present one.
+        // A record does not count a node's refutations, and messages to a past life are ignored. An announcement is the
+        // exception: the node answers it from its current life.
         for life in lives.into_iter().take(ANNOUNCES) {
             if let Err(error) = self.foca.announce(life, &mut self.effects) {
                 tracing::debug!(%error, "no announcement");
@@ -400,11 +400,11 @@ impl Swim {
         }
     }
 
-    /// A node spoke to this one, or answered it. Where SWIM has it for up too it is, whatever probes have failed before.
+    /// Notes direct contact with a node. If SWIM agrees, the node is up, whatever probes failed before.
     fn hear(&mut self, node: NodeId) {
         self.heard.insert(node, Instant::now());
         let is_sure = {
-            // As long as this is held, no probe that fails sets it down.
+            // While this lock is held, no failing probe can mark the node down.
             let mut doubts = self.doubts();
             doubts.failed.remove(&node);
             !doubts.nodes.contains(&node) && self.membership.view().is_up(&node)
@@ -414,7 +414,7 @@ impl Swim {
         }
     }
 
-    /// Probes those that are said to be up and were not heard here for long.
+    /// Probes the nodes that are said to be up but have long been silent.
     fn look_for_unheard(&mut self, now: Instant) {
         self.look_at = now + UNHEARD_LOOK;
         let view = self.membership.view();
@@ -426,14 +426,13 @@ impl Swim {
         unheard.collect::<Vec<_>>().into_iter().for_each(|node| self.confirm(node));
     }
 
-    /// A node that says itself that it is going is believed without a probe, also where foca does not listen, since the
-    /// other knew this node by a life that is over.
+    /// Believes a node's own goodbye without a probe, even if foca ignored it as not addressed to this life.
     fn take_goodbye(&mut self, life: Life) {
         let from = NodeId(life.node);
         if let Err(error) = self.foca.apply_many(std::iter::once(Member::down(life)), true, &mut self.effects) {
             tracing::debug!(%error, from = %from.short(), "a goodbye was refused");
         }
-        // Not so if it is of a life that is over. It may also be known already, from others, and a probe be under way.
+        // Ignore a goodbye from a past life. Gossip may have brought this one already, and a probe may be running.
         if !self.foca.iter_membership_state().any(|member| *member.id() == life && member.state() == State::Down) {
             return;
         }
@@ -456,7 +455,7 @@ impl Swim {
         }
     }
 
-    /// The life that this node's record names has changed: it was no longer the newest that others know.
+    /// Switches to the life in this node's record, if that is newer.
     fn follow_life(&mut self) {
         let Some(made) = self.membership.made() else { return };
         let life = Life::new(made.node(), made.life);
@@ -465,8 +464,8 @@ impl Swim {
         }
     }
 
-    /// Answers others who have this node for down: with a new life, not too often, since they may have it from another
-    /// process with the same key, which answers too.
+    /// Starts a new life when peers consider this node down. It backs off, since the cause may be another process with
+    /// the same key, which refutes too.
     fn refute(&mut self) {
         let now = Instant::now();
         if std::mem::take(&mut self.effects.defunct) && self.refute_at.is_none() {
@@ -476,23 +475,23 @@ impl Swim {
             return;
         }
         let me = *self.foca.identity();
-        // foca keeps what it hears of other lives of this node as if it were of others.
+        // foca lists this node's other lives as if they were other nodes.
         let lives = self.foca.iter_membership_state().map(|member| *member.id()).filter(|life| life.node == me.node);
         let newest = lives.map(|life| life.incarnation).fold(me.incarnation, u64::max);
         self.live(Life { incarnation: newest.saturating_add(1), ..me });
         self.refutations.inc();
         tracing::info!("others took this node for down; it said that it is up");
-        // It was of no use: they know a life far newer than was heard of here.
+        // Refuting has not helped, so peers know a far newer life than this node has heard of.
         if self.pace.row() > FUTILE {
             self.membership.set_outlived();
         }
     }
 
-    /// Goes on in another life, and tells others.
+    /// Switches to another life and announces it.
     fn live(&mut self, life: Life) {
         self.refute_at = None;
         let changed = self.foca.change_identity(life, &mut self.effects);
-        // foca begins to probe again once it is given anything.
+        // Any input makes foca resume probing.
         let woken = changed.and_then(|()| self.foca.apply_many(std::iter::empty(), false, &mut self.effects));
         if let Err(error) = woken {
             tracing::debug!(%error, "no new life");
@@ -535,8 +534,8 @@ impl Swim {
         }
     }
 
-    /// SWIM gave a node up, or it was not heard for long: it is down when a probe fails too. One that still answers stays in doubt, and is
-    /// probed until it fails or SWIM has it for up.
+    /// Probes a node that SWIM gave up or that has long been silent, and marks it down if that fails. A node that
+    /// answers stays in doubt, and is probed until it fails or SWIM considers it up.
     fn confirm(&mut self, node: NodeId) {
         {
             let mut doubts = self.doubts();
@@ -554,7 +553,7 @@ impl Swim {
                 let answers = reaches(&endpoint, &membership.view(), &node).await;
                 drop(permit);
                 let (is_over, is_news) = {
-                    // Until it counts as down: SWIM may have it back at this moment, and says so once.
+                    // Hold the lock until the node is marked down: SWIM may report it up right now, and only once.
                     let mut doubts = doubts.lock().unwrap_or_else(PoisonError::into_inner);
                     if !answers {
                         *doubts.failed.entry(node).or_default() += 1;
@@ -567,7 +566,7 @@ impl Swim {
                 };
                 if is_news {
                     tracing::info!(node = %node.short(), "down");
-                    // A connection that was cut off tries more and more seldom: the next one to look is to find a fresh way.
+                    // A broken connection keeps backing off. Drop it, so that the next call dials afresh.
                     endpoint.forget(node.into());
                 }
                 if is_over {
@@ -576,7 +575,7 @@ impl Swim {
                 if answers {
                     handle.hear(node);
                 }
-                // Also if SWIM has it back: whoever says again and again that it is gone, and is not, makes no more probes than this.
+                // Sleep even if SWIM has the node back, so that repeated false reports cause no extra probes.
                 tokio::time::sleep(DOUBT_INTERVAL + spread).await;
                 let mut doubts = doubts.lock().unwrap_or_else(PoisonError::into_inner);
                 if !doubts.nodes.contains(&node) {
@@ -592,8 +591,8 @@ impl Swim {
     }
 }
 
-/// The datagram by which a node says that its life is over. It is the same for all: foca's own goodbye speaks to the lives
-/// that others are known by, which may be over, and says what it has to say only so many times.
+/// The datagram that ends a node's life, the same for all peers. foca's own goodbye is addressed to their last known
+/// lives, which may be over, and is sent only a limited number of times.
 fn write_goodbye(life: Life) -> Option<Bytes> {
     let header = foca::Header { src: life, src_incarnation: 0, dst: life, message: foca::Message::Gossip };
     let mut data = Vec::new();
@@ -603,20 +602,19 @@ fn write_goodbye(life: Life) -> Option<Bytes> {
     Some(data.into())
 }
 
-/// What a gossip datagram says of nodes; as much of it as can be read.
+/// The member updates in a gossip datagram, as far as they decode.
 fn read_members(mut data: &[u8]) -> Vec<Member<Life>> {
     let header: Result<foca::Header<Life>, _> = PostcardCodec.decode_header(&mut data);
     let count = header.ok().and_then(|_| data.try_get_u16().ok()).unwrap_or(0);
     (0..count).map_while(|_| PostcardCodec.decode_member(&mut data).ok()).collect()
 }
 
-/// Whether the sender of a gossip datagram says that the life in which it sends it is over. Of others that it has ended it may tell too, or of one
-/// that somebody has made up.
+/// Whether a datagram declares its sender's current life over. It may also mention past or made-up lives.
 fn says_goodbye(members: &[Member<Life>], sender: &Life) -> bool {
     members.iter().any(|member| member.id() == sender && member.state() == State::Down)
 }
 
-/// A gossip datagram without what it says of other nodes than the `wanted`.
+/// A gossip datagram with only the `wanted` member updates.
 fn only(data: &[u8], wanted: impl Fn(&Member<Life>) -> bool) -> Bytes {
     let (mut rest, mut kept, mut count) = (data, Vec::with_capacity(data.len()), 0);
     let header: Result<foca::Header<Life>, _> = PostcardCodec.decode_header(&mut rest);
@@ -633,7 +631,7 @@ fn only(data: &[u8], wanted: impl Fn(&Member<Life>) -> bool) -> Bytes {
     [&data[..header_len], &u16::to_be_bytes(count), &kept, rest].concat().into()
 }
 
-/// Whether a node may have come to a life, by the last of its records that is known here. foca would take any.
+/// Whether a life is plausible, given the node's latest known record. foca would accept any.
 fn may_live(life: &Life, recorded: u64) -> bool {
     life.incarnation >> 20 <= recorded.saturating_add(AHEAD)
 }
@@ -653,7 +651,7 @@ mod tests {
     fn a_death_is_noticed_before_what_it_took_is_repaired_in_haste() {
         for size in [3, 60, 500] {
             let config = config(size);
-            // The first probe and its failure, the time to refute it, and this node's own look.
+            // The first probe and its failure, the time to refute it, and the confirming probe.
             let longest = 2 * config.probe_period + config.suspect_to_down_after + PROBE_SPREAD * size + PROBE_DEADLINE;
             assert!(longest < SILENCE_PATIENCE, "{longest:?} with {size} nodes");
         }

@@ -16,20 +16,20 @@ use crate::repair::poll;
 use crate::repair::scores::Trust;
 use crate::store::ShardState;
 
-/// Most nodes that are asked what they hold of a stripe.
+/// Most nodes asked about a stripe.
 const ASKED: usize = 64;
 
-/// How long they may take together: whoever brings the shard waits for ten seconds.
+/// Timeout for all of them together. The shard's sender waits ten seconds.
 const ASK_TIME: Duration = Duration::from_secs(5);
 
-/// What became of a put by its vault's quota.
+/// The grounds on which a put is admitted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Room {
     /// The quota has room for it.
     Within,
-    /// It takes of the reserve.
+    /// It uses the reserve.
     Reserve,
-    /// It is repair's, and no quota binds that.
+    /// It is a repair, which no quota binds.
     Repair,
 }
 
@@ -43,8 +43,7 @@ fn account(core: &Core, header: &SignedHeader) -> Option<Account> {
     })
 }
 
-/// Whether this node may take a shard, by its vault's quota. `by_node`: another node brings it, not a device. May block
-/// on the disk.
+/// Checks a shard against its vault's quota. `by_node` means that a node sent it, not a device. May block on the disk.
 pub(crate) fn check(core: &Core, header: &SignedHeader, index: usize, by_node: bool) -> Result<Room, wire::Error> {
     let Some(account) = account(core, header) else { return Ok(Room::Within) };
     let (vault, bytes) = (header.vault, u64::from(header.shard_len));
@@ -68,8 +67,7 @@ pub(crate) fn check(core: &Core, header: &SignedHeader, index: usize, by_node: b
     Err(wire::Error::new(Code::Quota, "the vault's quota is used up on this node"))
 }
 
-/// Takes note of a shard that was stored in a room: what repair brings takes nothing of the reserve. Blocks on the
-/// disk.
+/// Accounts for a stored shard, so that a repair uses none of the reserve. Blocks on the disk.
 pub(crate) fn stored(core: &Core, header: &SignedHeader, room: Room) {
     let ground = core.quotas.grounds().now.get(&header.vault).copied();
     if let (Room::Repair, Some(ground)) = (room, ground) {
@@ -77,8 +75,8 @@ pub(crate) fn stored(core: &Core, header: &SignedHeader, room: Room) {
     }
 }
 
-/// Finds out whether a stripe was stored before, if a shard of it that `by` brings needs that: then [`check`] knows it.
-/// Asks others what they hold, as the word of `by` counts for nothing.
+/// If a shard sent by `by` exceeds the quota, finds out whether its stripe was stored before, and caches that for
+/// [`check`]. It asks other nodes, since the sender's word does not count.
 pub(crate) async fn look_for_others(core: &Arc<Core>, header: &SignedHeader, by: NodeId) -> Result<(), wire::Error> {
     let stripe = header.id();
     let needs_it = account(core, header).is_some_and(|account| !account.is_within(u64::from(header.shard_len)));
@@ -104,7 +102,7 @@ pub(crate) async fn look_for_others(core: &Arc<Core>, header: &SignedHeader, by:
         while !is_stored(k, &others) {
             let Some((_, _, answer)) = answers.next().await else { return Some(false) };
             let holding = answer.and_then(|answer| answer.holdings.into_iter().next()).unwrap_or_default();
-            // What its vault has let go of is not needed anywhere.
+            // A condemned stripe needs no repair.
             if !holding.condemned {
                 let indices = holding.live.iter().chain(&holding.trash).map(|index| *index as usize);
                 others.extend(indices.filter(|index| *index < header.scheme.n()));
@@ -117,7 +115,7 @@ pub(crate) async fn look_for_others(core: &Arc<Core>, header: &SignedHeader, by:
             core.quotas.remember(stripe, found);
             Ok(())
         }
-        // Whoever hears that the quota is used up tries no further.
+        // Not a quota error, which would stop the sender from retrying.
         _ => Err(wire::Error::new(Code::Overloaded, "who else holds the stripe cannot be told now: try again later")),
     }
 }

@@ -1,4 +1,4 @@
-//! What the knocks of other members say about the way to this node, and how that is told. Pure.
+//! Concludes from other members' knocks how this node is reached, and words the result. It does no I/O.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -14,26 +14,26 @@ use crate::membership::outside::routers_address;
 const KEPT_OUT: &str = "a router or firewall keeps others out";
 const CHANGING: &str = "its router has another port for each destination";
 
-/// All that is known of the way to this node.
+/// Everything known about the way to this node.
 #[derive(Debug)]
 pub(super) struct Facts {
     pub(super) listening: SocketAddr,
-    /// Those of its record, and whether its operator has named them.
+    /// The addresses in its record, and whether the operator configured them.
     pub(super) addresses: Vec<SocketAddr>,
     pub(super) is_advertised: bool,
     pub(super) has_names: bool,
-    /// What its router says, for IPv4 and for IPv6.
+    /// The port mappings for IPv4 and IPv6.
     pub(super) mapping: [State; 2],
     pub(super) witnesses: Vec<Witness>,
-    /// What it has said last.
+    /// The way that it last published.
     pub(super) before: Way,
-    /// Those to which it has a connection, and how many of them relay.
+    /// The connected go-betweens, and how many of them relay.
     pub(super) go_betweens: u64,
     pub(super) relays: u64,
 }
 
 impl Facts {
-    /// The witnesses that count: those from other houses if it was ever seen from one, and of those the ones with IPv4.
+    /// The witnesses that count: those outside the local network, if the node was ever seen from there, IPv4 first.
     fn farthest(&self) -> Vec<&Witness> {
         let nearness = |witness: &Witness| {
             let is_same_house = match (witness.at.ip(), witness.sees.ip()) {
@@ -60,7 +60,7 @@ impl Facts {
         matches!(self.mapping[usize::from(witness.sees.is_ipv6())], State::Opened { .. })
     }
 
-    /// Packets leave by another address than the operator says that they come in by. Nobody may knock there.
+    /// Whether packets leave by an address other than the advertised one. Witnesses may not knock at the latter.
     fn is_untried(&self) -> bool {
         let is_outside = self.addresses.iter().any(|address| is_global(address.ip()));
         self.is_advertised && is_outside && !self.farthest().iter().any(|witness| self.is_known(witness))
@@ -70,11 +70,11 @@ impl Facts {
         self.farthest().iter().map(|witness| witness.sees).collect()
     }
 
-    /// What this node tells others.
+    /// The way to publish.
     pub(super) fn way(&self) -> Way {
         let farthest = self.farthest();
         let came_in = farthest.iter().filter(|witness| witness.came_in && self.is_known(witness)).count();
-        // One witness of two must not take a small cluster's only go-between away.
+        // A tie counts as open, so that one witness of two cannot cost a small cluster its only go-between.
         let is_open = 2 * came_in >= farthest.len();
         match () {
             () if self.listening.ip().is_loopback() => Way::Unknown,
@@ -82,7 +82,7 @@ impl Facts {
             () if is_open && farthest.iter().any(|witness| self.is_mapped(witness)) => Way::Mapped,
             () if is_open || self.is_untried() => Way::Direct,
             () if self.seen_at().len() > 1 => Way::Relayed,
-            // A lone witness cannot tell. A router that does not keep even this port is likely to change them all.
+            // A lone witness cannot compare ports. A router that changes this one probably changes them all.
             () if farthest.len() == 1 && farthest[0].sees.port() != self.listening.port() => Way::Relayed,
             () => Way::Punched,
         }
@@ -172,7 +172,7 @@ pub(crate) fn told(reach: &wire::Reach) -> String {
     format!("{way}: {}", reach.why)
 }
 
-/// The same for programs.
+/// The way and its reason, as JSON.
 pub(crate) fn json(reach: &wire::Reach) -> serde_json::Value {
     let wire::Reach { go_betweens, relays, seen_at, why, findings, .. } = reach;
     serde_json::json!({
@@ -189,7 +189,7 @@ pub(crate) fn json(reach: &wire::Reach) -> serde_json::Value {
 mod tests {
     use super::*;
 
-    /// A node at home, with what witnesses see and whether they came in.
+    /// A node behind a home router, with the address that each witness sees and whether it got in.
     fn home(witnesses: &[(&str, bool)]) -> Facts {
         let at = |text: &str| text.parse().unwrap();
         Facts {

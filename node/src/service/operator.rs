@@ -1,6 +1,6 @@
-//! Calls that change who belongs: invites and their redemption, recovery, and the operator's own.
+//! Calls about membership: invites and their redemption, vault recovery, and the operator's commands.
 //!
-//! The operator is whoever has the node's key: the command line connects to the running node as that very node.
+//! Holding the node's key makes a caller the operator: the command line connects to the node as that same node.
 
 use std::sync::Arc;
 
@@ -23,20 +23,20 @@ use crate::invites::usual_limit;
 use crate::join::why;
 use crate::{reach, zone};
 
-/// How long a member waits for the inviter to which it forwards.
+/// Timeout for forwarding an invite to the inviter.
 const FORWARD_DEADLINE: std::time::Duration = std::time::Duration::from_secs(10);
 
-/// How long a node may take to say how much of a vault it has, and how many are asked at once.
+/// Timeout for asking a node for a vault's usage, and how many nodes are asked at once.
 const USE_DEADLINE: std::time::Duration = std::time::Duration::from_secs(2);
 const ASKED_AT_ONCE: usize = 64;
 
-/// Longest life of an invite.
+/// Longest validity of an invite.
 const VALID_LIMIT_S: u64 = 366 * 86_400;
 
-/// Most stripes looked at when a node begins to leave, so that its operator has an answer in seconds.
+/// Most stripes checked when a node begins to leave, so that its operator gets an answer in seconds.
 const LEAVE_SCAN: usize = 100_000;
 
-/// Stripes looked at in one go.
+/// Stripes per batch of that check.
 const LEAVE_PAGE: usize = 1024;
 
 fn foreign(cluster: ClusterId) -> wire::Error {
@@ -111,7 +111,7 @@ pub(super) async fn redeem(
     Ok(wire::Redeemed { cert: cert.into(), table: Some(core.membership.view().table.to_wire()) })
 }
 
-/// Another member made the invite.
+/// Forwards an invite to the member that made it.
 async fn forward(core: &Core, inviter: NodeId, call: wire::Redeem) -> Result<wire::Redeemed, wire::Error> {
     let peer = core.membership.view().peer(&inviter).ok_or_else(|| {
         wire::Error::new(Code::InviteUnknown, "the node that made this invite is not known here: ask for a new one")
@@ -128,7 +128,7 @@ async fn forward(core: &Core, inviter: NodeId, call: wire::Redeem) -> Result<wir
     }
 }
 
-/// A stranger who connects with a vault's key gets what recovery needs.
+/// Gives a stranger that connects with a vault's key the certificate and table that recovery needs.
 pub(super) fn fetch_vault(
     core: &Core,
     caller: &Caller,
@@ -197,7 +197,7 @@ async fn make_invite(core: &Arc<Core>, invite: admin::Invite) -> Result<wire::Ad
     }
 }
 
-/// Puts this node on its way out. The answer's text says what will keep it from becoming empty, if anything will.
+/// Starts leaving. The reply's text warns of anything that will keep the node from becoming empty.
 async fn leave(core: &Arc<Core>) -> Result<wire::AdminReply, wire::Error> {
     core.leave().await.map_err(|error| {
         let message = format!("this node cannot write to its disk that it is leaving, so it stays ({error})");
@@ -211,8 +211,7 @@ async fn leave(core: &Arc<Core>) -> Result<wire::AdminReply, wire::Error> {
     Ok(wire::AdminReply { text, ..Default::default() })
 }
 
-/// What is to be said of the stripes here that have more shards than there are nodes left to hold them; `None` if there
-/// are none among the first [`LEAVE_SCAN`].
+/// A warning about stripes with more shards than there are nodes left; `None` if the first [`LEAVE_SCAN`] have none.
 fn too_wide(core: &Core) -> Option<String> {
     let left = core.membership.view().ring.len();
     let (mut after, mut seen, mut wide, mut widest) = (None, 0, 0_usize, 0);
@@ -247,7 +246,7 @@ async fn declare(core: &Arc<Core>, state: &admin::State, lost: bool) -> Result<w
         if view.is_up(&node) {
             return Err(wire::Error::new(Code::BadRequest, "that node is up: it is not lost"));
         }
-        // Who is lost by others' votes alone may be called so for good.
+        // A node that is lost by votes alone may still be declared lost for good.
         if !view.table.electors().any(|elector| elector == node) {
             return Err(wire::Error::new(
                 Code::BadRequest,
@@ -264,7 +263,7 @@ async fn declare(core: &Arc<Core>, state: &admin::State, lost: bool) -> Result<w
     Ok(wire::AdminReply { text: if lost { "lost".into() } else { "evicted".into() }, ..Default::default() })
 }
 
-/// Gives a vault another quota: a new certificate, which takes the place of the old one wherever that is known.
+/// Changes a vault's quota by issuing a new certificate, which replaces the old one on every node.
 async fn set_quota(core: &Arc<Core>, call: &admin::Quota) -> Result<wire::AdminReply, wire::Error> {
     let key = cluster_key(core)?;
     let vault: VaultId = wire::id("vault", &call.vault)?;
@@ -272,7 +271,7 @@ async fn set_quota(core: &Arc<Core>, call: &admin::Quota) -> Result<wire::AdminR
     let Some(old) = view.table.vault(&vault) else {
         return Err(wire::Error::new(Code::NotFound, "no such vault in this cluster"));
     };
-    // The newer one rules, also where a clock was wrong.
+    // The newer certificate wins, so this one must be newer even if a clock was wrong.
     let issued_ms = (core.clock)().max(old.issued_ms() + 1);
     core.membership.learn_vault(VaultCert::issue(key, vault, call.bytes, issued_ms));
     keep_table(core).await?;
@@ -288,7 +287,7 @@ async fn set_quota(core: &Arc<Core>, call: &admin::Quota) -> Result<wire::AdminR
     Ok(wire::AdminReply { text: text.unwrap_or_default(), ..Default::default() })
 }
 
-/// Says that a vault ends, or takes that back.
+/// Ends a vault, or cancels its ending.
 async fn state_end(core: &Arc<Core>, call: &admin::Vault, ends: bool) -> Result<wire::AdminReply, wire::Error> {
     let key = cluster_key(core)?;
     let vault: VaultId = wire::id("vault", &call.vault)?;
@@ -321,7 +320,7 @@ async fn used_by(core: &Arc<Core>, vault: VaultId) -> u64 {
     answers.buffer_unordered(ASKED_AT_ONCE).fold(here, async |sum, bytes| sum.saturating_add(bytes)).await
 }
 
-/// Writes down what was just stated.
+/// Saves the member table after a statement.
 async fn keep_table(core: &Arc<Core>) -> Result<(), wire::Error> {
     let shared = core.clone();
     let written = core.executor.run(move || shared.membership.persist()).await;

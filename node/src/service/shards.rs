@@ -1,5 +1,5 @@
-//! Calls about shards: they are verified before they are kept. Nodes are given what was verified again; clients, which
-//! verify every byte in any case, are given it as it is on disk, and say when it is damaged.
+//! Calls about shards. A shard is verified before it is stored. Reads return it as it is on disk: the reader verifies
+//! every byte anyway, and reports damage.
 
 use std::sync::Arc;
 
@@ -35,7 +35,7 @@ pub(super) fn refuse(error: StoreError) -> wire::Error {
     wire::Error::new(code, error.to_string())
 }
 
-/// As [`refuse`]. Where space can be had, whoever sends a shard is told to try again, not that the node is full.
+/// As [`refuse`], but tells the sender to retry if space can be reclaimed.
 fn refuse_put(core: &Core, error: StoreError, bytes: u32) -> wire::Error {
     if !matches!(error, StoreError::Full) || !core.store.will_take(bytes.into()) {
         return refuse(error);
@@ -76,7 +76,7 @@ pub(super) async fn put(
         sweeps::follow::check_named(core, vault, born.max(call.sweep)).await?;
     }
     let known = match &caller.role {
-        // No quota binds repair: whether this is a part of it, others have to say.
+        // No quota binds repair, but other nodes must confirm that this is a repair.
         Role::Node(cert) => {
             let bytes = call.header.clone();
             let header = work(core, move |core| read_header(core, bytes, None)).await?;
@@ -100,7 +100,7 @@ pub(super) async fn put(
         if root != *expected {
             return Err(wire::Error::new(Code::BadRequest, "the shard does not match its hash in the header"));
         }
-        // A device may be on its way to a commit, before which it takes hold of what it needs.
+        // A device may be about to commit, and will first place a hold on the stripes that it needs.
         if writer.is_none() && core.sweeps.condemns(&header, call.sweep) {
             return Err(condemned());
         }
@@ -117,15 +117,15 @@ pub(super) async fn put(
     Ok(wire::PutShardReply { already: !stored.await? })
 }
 
-/// The header of a stripe that `writer`, or a node, brings a shard of.
+/// Decodes and checks the header of a put. `writer` is `None` for a node.
 fn read_header(core: &Core, bytes: Bytes, writer: Option<VaultId>) -> Result<SignedHeader, wire::Error> {
     let header = SignedHeader::decode(bytes)?;
     check_owner(core, &header, writer)?;
     Ok(header)
 }
 
-/// A device stores stripes of its own vault, signed by any device of it that is not revoked; a node passes on what any
-/// vault of the cluster has stored.
+/// A device may store its own vault's stripes, signed by any of its unrevoked devices. A node may pass on the stripes
+/// of any vault in the cluster.
 fn check_owner(core: &Core, header: &SignedHeader, writer: Option<VaultId>) -> Result<(), wire::Error> {
     let view = core.membership.view();
     if view.table.vault(&header.vault).is_none() {
@@ -150,13 +150,13 @@ fn check_owner(core: &Core, header: &SignedHeader, writer: Option<VaultId>) -> R
     }
 }
 
-/// Whether a stripe that is held here is none of the caller's business: a device asks for those of its own vault, a node
-/// for any. What is foreign is answered for as if it were not here.
+/// Whether a local stripe is hidden from the caller. A device sees only its own vault's stripes, and a node sees all. A
+/// hidden stripe is reported as absent.
 fn foreign(core: &Core, stripe: &StripeId, asks: Option<VaultId>) -> Result<bool, wire::Error> {
     let Some(vault) = asks else { return Ok(false) };
     match core.store.header(stripe) {
         Ok(header) => Ok(header.vault != vault),
-        // Whose it is can no longer be read: of no use to anybody but those who repair.
+        // With its header unreadable, the stripe is only of use to repair.
         Err(StoreError::NotFound | StoreError::Corrupt(_)) => Ok(true),
         Err(error) => Err(refuse(error)),
     }
@@ -192,7 +192,7 @@ pub(super) async fn get(core: &Arc<Core>, caller: &Caller, call: wire::GetShard)
             length => call.offset.saturating_add(length),
         };
         let key = ShardKey { stripe, index: wanted.index };
-        // What its vault does not need is still to be seen until it is deleted; who needs it after all takes hold of it.
+        // A condemned shard stays readable until it is deleted, but only a hold revives it.
         let is_condemned = wanted.state != ShardState::Live
             && core.store.header(&stripe).is_ok_and(|header| core.sweeps.condemns_held(&header));
         let read = if is_condemned { SegmentStore::peek } else { SegmentStore::read };
@@ -229,7 +229,7 @@ pub(super) async fn have(
     }
     work(core, move |core| {
         let view = core.membership.view();
-        // Nobody should rely on what this node is about to hand on.
+        // Peers must not rely on shards that this node is about to hand on.
         let offers_enough = core.excess() == 0;
         let holding = |stripe: &StripeId| {
             let mut held = core.store.held(stripe);
@@ -238,7 +238,7 @@ pub(super) async fn have(
             }
             if let (false, Some(sweep)) = (held.is_empty(), call.hold) {
                 match core.sweeps.hold(stripe, sweep) {
-                    // What is damaged is missing below.
+                    // A damaged shard is reported as missing below.
                     Err(error) if !error.lost() => return Err(refuse(error)),
                     _ => held = core.store.held(stripe),
                 }
@@ -263,7 +263,7 @@ pub(super) async fn have(
     .await
 }
 
-/// Runs work on one shard, if it is the caller's business.
+/// Runs `act` on one shard, if the caller may see it.
 async fn on_shard<T: Send + 'static>(
     core: &Arc<Core>,
     caller: &Caller,
@@ -282,7 +282,7 @@ async fn on_shard<T: Send + 'static>(
     .await
 }
 
-/// Proves that a shard is here: what is read for it is verified first.
+/// Proves that a shard is here. The bytes read for the proof are verified first.
 pub(super) async fn prove(
     core: &Arc<Core>,
     caller: &Caller,
@@ -335,7 +335,7 @@ pub(super) async fn alert(
         let stripe: StripeId = wire::id("stripe", &moved.stripe)?;
         let nodes = moved.nodes.iter().take(SHARDS_LIMIT).map(|id| wire::id("node", id));
         let nodes = nodes.collect::<Result<Vec<NodeId>, _>>()?;
-        // Only nodes move shards, and only who is up can be asked.
+        // Only nodes move shards, and only nodes that are up can be asked.
         if asks.is_none() && !core.store.held(&stripe).is_empty() {
             core.alerts.add_moved(stripe, nodes.into_iter().filter(|node| view.is_up(node)).collect());
         }
@@ -345,7 +345,7 @@ pub(super) async fn alert(
     }
     let stripe: StripeId = wire::id("stripe", &call.stripe)?;
     work(core, move |core| {
-        // Whoever has it in the trash alone is not the one to repair it, and would tell all others in turn.
+        // A node with only trashed shards does not repair the stripe, and would echo the alert to the others.
         if live_indices(&core.store.held(&stripe)).next().is_some() && !foreign(core, &stripe, asks)? {
             core.alerts.add(stripe);
         }

@@ -1,4 +1,4 @@
-//! What a device is told of stripes of another vault: nothing, by any call. And what is set aside for answers.
+//! No call tells a device about another vault's stripes. Also tests quotas, sweep numbers and memory for replies.
 
 use super::*;
 use std::path::Path;
@@ -52,7 +52,7 @@ async fn node_with(folder: &Path, fill: impl FnOnce(&SegmentStore)) -> Node {
     Node::start(config, parts).await.unwrap()
 }
 
-/// A stripe of 1+3 of the vault with this key; each of its shards is the data itself.
+/// A 1+3 stripe of the vault with this key. Each shard is the data itself.
 fn stripe(vault: &SecretKey, data: &[u8]) -> SignedHeader {
     let writer = key(9);
     let shard_len = shard_len(data.len(), 1);
@@ -143,7 +143,7 @@ async fn a_device_that_may_only_read_stores_nothing_and_holds_nothing() {
         assert_eq!(answer(core, &reader, call, data.clone()).await.unwrap_err().code(), Code::Forbidden);
     }
     assert!(core.store.held(&header.id()).is_empty());
-    // One that may write is judged by what it brings: this vault is not of the cluster.
+    // A device that may write is judged by its stripe, whose vault is not in this cluster.
     let writer = device_with(&key(3), Rights::READ.and(Rights::WRITE));
     assert_eq!(answer(core, &writer, put(), data.clone()).await.unwrap_err().code(), Code::NotAdmitted);
     node.stop().await;
@@ -185,7 +185,7 @@ async fn a_vault_stores_no_more_here_than_its_quota_lets_it_whoever_sends() {
     };
     let device = device_of_vault(&key(3));
     let first = put(&device, 1).await.unwrap();
-    // The only node holds all of it: the quota, and what is allowed for unevenness.
+    // The only node gets the whole quota, and the reserve on top.
     set(8 << 20).await;
     for fill in 2..=5 {
         put(&device, fill).await.unwrap();
@@ -194,7 +194,7 @@ async fn a_vault_stores_no_more_here_than_its_quota_lets_it_whoever_sends() {
     for caller in [&device, &operator] {
         assert_eq!(put(caller, 6).await, Err(Code::Quota));
     }
-    // What is here already is no more than it was, and what is in the trash does not count.
+    // A repeated put adds nothing, and the trash does not count.
     put(&device, 1).await.unwrap();
     core.store.trash(ShardKey { stripe: first, index: 1 }, 1).unwrap();
     assert_eq!(used().await, 32 << 20);
@@ -223,7 +223,7 @@ async fn a_whole_shard_is_reserved_for_at_its_full_length() {
     assert!(reserved(held.as_bytes(), Some(0), 0) >= data.len());
     assert!(reserved(held.as_bytes(), None, 0) >= data.len());
     assert!(reserved(held.as_bytes(), Some(0), 1000) < 1 << 20);
-    // Nothing comes back for what is not here.
+    // A missing shard reserves nothing.
     assert_eq!(reserved(held.as_bytes(), Some(1), 0), 0);
     assert_eq!(reserved(b"short", None, 0), 0);
     node.stop().await;
@@ -253,7 +253,7 @@ async fn a_node_that_cannot_become_empty_says_so_when_it_is_asked_to_leave() {
     node.stop().await;
 }
 
-/// What is stored under it would outlive every prune, also once the device is revoked.
+/// A stripe stored under such a number would outlive every prune, even after the device is revoked.
 #[tokio::test]
 async fn a_device_names_no_sweep_that_its_vault_has_not_come_to() {
     let folder = tempfile::tempdir().unwrap();
@@ -276,7 +276,7 @@ async fn a_device_names_no_sweep_that_its_vault_has_not_come_to() {
             .map(|_| header.id())
             .map_err(|error| error.code())
     };
-    // Whoever prunes names the next one.
+    // A pruning device names the next sweep.
     let stripe = put(&device, 1, 1).await.unwrap();
     for (born, sweep) in [(0, 3), (3, 0), (u64::MAX, 0), (0, u64::MAX)] {
         assert_eq!(put(&device, born, sweep).await, Err(Code::BadRequest), "{born} {sweep}");
@@ -288,13 +288,13 @@ async fn a_device_names_no_sweep_that_its_vault_has_not_come_to() {
     };
     assert_eq!([hold(&device, 1).await, hold(&device, 99).await], [Ok(()), Err(Code::BadRequest)]);
     assert_eq!(core.sweeps.touched(&stripe), 1);
-    // What nodes name saves stripes that have few shards.
+    // Nodes are believed, which saves stripes that have few shards.
     assert_eq!(hold(&peer, 99).await, Ok(()));
     put(&peer, 5, 77).await.unwrap();
     node.stop().await;
 }
 
-/// An older record says when its time in the trash ends. With a shorter `trash_time` that time begins days from now.
+/// An older record holds the end of its trash time. With a shorter `trash_time`, the start is days in the future.
 #[tokio::test]
 async fn the_trash_sets_the_running_time_only_where_that_is_lost() {
     const DAY_MS: u64 = 86_400_000;

@@ -1,10 +1,9 @@
-//! How likely it is that a stripe is lost, where no sample ever shows it.
+//! Estimates the probability of losing a stripe when it is too small to show in a sample.
 //!
-//! A stripe is lost when it loses one shard after the other faster than repair makes up for it. From each step to the next it gets much more
-//! often than all the way: the simulation is taken up again from where a stripe has got to a step, many times over, each time with
-//! another future, and the parts that get one step further are multiplied (splitting: Kahn and Harris, 1951). In those futures the
-//! stripe's holders die faster than they would, and what comes of it counts for less by as much as it is less likely (failure
-//! biasing: Lewis and Böhm, 1984).
+//! A stripe is lost when it loses shards faster than repair replaces them. Each single step is far likelier than the
+//! whole chain. So the simulation restarts many times from each step reached, and the fractions that get one step
+//! further are multiplied (splitting: Kahn and Harris, 1951). In those futures the holders die faster than in the
+//! model, and each outcome is weighted by its likelihood ratio (failure biasing: Lewis and Böhm, 1984).
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
@@ -16,19 +15,18 @@ use rand::{RngExt, SeedableRng};
 use super::world::World;
 use super::{Churn, Model, ModelError};
 
-/// Estimates that are made independently of each other: how far they are apart says how much they are worth.
+/// Number of independent estimates. Their spread shows how reliable they are.
 const TRIES: u64 = 8;
 
 /// Futures for each step of an estimate.
 const FUTURES: usize = 3000;
 
-/// Of those that get a step further, so many are where the next begins as fit into these bytes; and no fewer than this.
+/// The next step starts from as many successful futures as fit into `MEMORY` bytes, and at least `KEPT_MIN`.
 const MEMORY: usize = 64 << 20;
 const BYTES_PER_NODE: usize = 200;
 const KEPT_MIN: usize = 16;
 
-/// So many first shards lost say how often that happens and what comes of it, once a cluster that repairs has come to its usual state, in so many
-/// seconds.
+/// With repair, the first step ends after `STRUCK` first losses, once the cluster has had `SETTLED` seconds to settle.
 const STRUCK: usize = 2000;
 const SETTLED: u64 = 60 * 86_400;
 
@@ -38,15 +36,15 @@ const YEAR: f64 = 31_557_600.0;
 /// How likely a stripe is to be lost within a year.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Rare {
-    /// By each estimate, the lowest first. 0: it found no way to it.
+    /// The estimates, lowest first. An estimate that found no loss is 0.
     tries: Vec<f64>,
 }
 
 impl Rare {
-    /// What is less likely than this within a year is not looked into further: it is less than that, and how much less makes no difference.
+    /// An estimate stops once the yearly probability is known to be below this.
     pub const NEGLIGIBLE: f64 = 1e-18;
 
-    /// The lowest estimate, their mean, and the highest. What is below [`Rare::NEGLIGIBLE`] is an upper bound.
+    /// The lowest estimate, the mean and the highest. A value below [`Rare::NEGLIGIBLE`] is an upper bound.
     #[must_use]
     pub fn yearly_loss(&self) -> [f64; 3] {
         let (first, last) = (self.tries.first().copied(), self.tries.last().copied());
@@ -55,22 +53,22 @@ impl Rare {
     }
 }
 
-/// A stripe that has got to some step, and how much it counts among others that have.
+/// A stripe that has reached a step, with its weight among the others that have.
 struct Struck<'a> {
     world: World<'a>,
     weight: f64,
 }
 
 impl Model {
-    /// How likely a stripe is to be lost within a year, however rare that is. Takes all cores, for some minutes.
+    /// The probability of losing a stripe within a year, however small. Uses all cores for a few minutes.
     ///
     /// # Errors
-    /// As [`Model::run`]; also if nodes come and go by a trace, which has one future only, never die, or lose what they hold in silence.
+    /// As [`Model::run`]. Also if nodes follow a trace (which has one future), never die, or lose shards silently.
     pub fn rare(&self) -> Result<Rare, ModelError> {
         self.rare_by(FUTURES)
     }
 
-    /// [`Model::rare`] by so many futures for each step.
+    /// [`Model::rare`] with this many futures per step.
     pub(super) fn rare_by(&self, futures: usize) -> Result<Rare, ModelError> {
         self.check()?;
         let (Churn::Random { lifetime: Some(lifetime), .. }, None) = (&self.churn, self.spoils_after) else {
@@ -103,11 +101,11 @@ fn estimate(model: &Model, lifetime: Duration, futures: usize) -> f64 {
     let rate = 1.0 / lifetime.as_secs_f64();
     let negligible = Rare::NEGLIGIBLE * model.time.as_secs_f64() / YEAR;
     for gone in 1..=model.scheme.m() {
-        // What is still to come makes it only less likely.
+        // Further steps can only lower the probability.
         if lost < negligible {
             break;
         }
-        // As fast as it takes for the next to be gone about when repair is done.
+        // Speed deaths up so that the next one comes about when repair finishes.
         let haste = (1.0 / ((model.scheme.n() - gone) as f64 * rate * repaired_in)).max(1.0);
         let weights: f64 = struck.iter().map(|struck| struck.weight).sum();
         let (mut further, mut sum) = (Vec::new(), 0.0);
@@ -131,8 +129,8 @@ fn estimate(model: &Model, lifetime: Duration, futures: usize) -> f64 {
     lost
 }
 
-/// Lets time pass once: some of the moments at which a stripe lost its first shard, how often that happens to each in the model's time, and
-/// within how many seconds half of them are repaired.
+/// Runs the model once. Returns a sample of the moments when a stripe lost its first shard, how often that happens per
+/// stripe in the model's time, and the median seconds until repair.
 fn first_step<'a>(model: &'a Model, room: usize, rng: &mut StdRng) -> (Vec<Struck<'a>>, f64, f64) {
     let (mut world, mut kept, mut count) = (World::new(model), Vec::new(), 0);
     let time = model.time.as_secs_f64();
@@ -145,7 +143,7 @@ fn first_step<'a>(model: &'a Model, room: usize, rng: &mut StdRng) -> (Vec<Struc
         }
         for stripe in world.struck() {
             count += 1;
-            // Each is as likely to be among those kept as any other (reservoir sampling).
+            // Reservoir sampling.
             let place = if kept.len() < room { kept.len() } else { rng.random_range(0..count) };
             if place < room {
                 let struck = Struck { world: world.alone(*stripe), weight: 1.0 };
@@ -162,8 +160,8 @@ fn first_step<'a>(model: &'a Model, room: usize, rng: &mut StdRng) -> (Vec<Struc
 }
 
 impl<'a> Struck<'a> {
-    /// Lets time pass until the stripe has lost one shard more than `gone`; `None` if it is repaired before, or the time is over.
-    /// Holders are gone `haste` times as fast as they are at `rate`, in 1/s.
+    /// Runs until the stripe has lost more than `gone` shards; `None` if it is repaired first or the time is up.
+    /// Holders die at `haste` times `rate`, which is per second.
     fn another_future(&self, gone: usize, seed: u64, haste: f64, rate: f64) -> Option<Struck<'a>> {
         let (began, doomed) = (self.world.now(), self.world.holders());
         let mut world = self.world.anew(seed, &doomed, haste);
@@ -176,7 +174,7 @@ impl<'a> Struck<'a> {
         let ends = || doomed.iter().map(|node| world.gone_since(*node));
         let lived: u64 = ends().map(|end| end.unwrap_or(world.now()) - began).sum();
         let died = ends().flatten().count();
-        // How likely these deaths are at their own rate, against how likely they were at this one.
+        // The likelihood ratio of these deaths: at the true rate against the raised one.
         let weight = ((haste - 1.0) * rate * lived as f64 - died as f64 * haste.ln()).exp();
         Some(Struck { world, weight })
     }

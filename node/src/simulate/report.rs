@@ -1,12 +1,12 @@
-//! What a simulation came to.
+//! The results of a simulation.
 
 /// Seconds in a year of 365.25 days.
 const YEAR: f64 = 31_557_600.0;
 
-/// Classes of times: four to each doubling, from a second to more than a century.
+/// Histogram buckets: four per doubling, from a second to over a century.
 const CLASSES: usize = 128;
 
-/// How often what took how long.
+/// A histogram of durations.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Times(Vec<u64>);
 
@@ -22,19 +22,19 @@ impl Times {
         self.0[class.min(CLASSES - 1)] += 1;
     }
 
-    /// How many there are.
+    /// The number of durations.
     #[must_use]
     pub fn len(&self) -> u64 {
         self.0.iter().sum()
     }
 
-    /// Whether there is none.
+    /// Whether there are none.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// The time that such a part of all did not exceed, in seconds, to a fifth; 0 without any.
+    /// The quantile `part` in seconds, accurate to a fifth; 0 if there are no durations.
     #[must_use]
     pub fn quantile(&self, part: f64) -> f64 {
         let wanted = (part * self.len() as f64).ceil().max(1.0) as u64;
@@ -46,7 +46,7 @@ impl Times {
         class.map_or(0.0, upper)
     }
 
-    /// The classes that are not empty: the longest time of each, in seconds, and how many it has.
+    /// The non-empty buckets, each with its upper bound in seconds and its count.
     pub fn classes(&self) -> impl Iterator<Item = (f64, u64)> + '_ {
         self.0.iter().enumerate().filter(|(_, count)| **count > 0).map(|(class, count)| (upper(class), *count))
     }
@@ -61,60 +61,59 @@ fn upper(class: usize) -> f64 {
 pub struct Day {
     /// Bytes that a node moved on average.
     pub moved: f64,
-    /// Part of the stripes that lacked shards at the end of the day.
+    /// Fraction of the stripes that lacked shards at the end of the day.
     pub lacking: f64,
 }
 
-/// What a simulation came to.
+/// The results of a simulation.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Report {
     /// Stripes in the sample.
     pub stripes: u64,
-    /// Of them, those that lost more than m shards for good.
+    /// Stripes that lost more than m shards for good.
     pub lost_stripes: u64,
     /// Files in the sample.
     pub files: u64,
-    /// Of them, those that lost a stripe.
+    /// Files that lost a stripe.
     pub lost_files: u64,
-    /// Seconds that stripes were watched for, together.
+    /// Seconds of observation, summed over all stripes.
     pub stripe_seconds: f64,
-    /// Part of the time that a stripe could not be read.
+    /// Fraction of the time that a stripe was unreadable.
     pub stripe_unreadable: f64,
-    /// Part of the time that a file could not be read: some stripe of it could not.
+    /// Fraction of the time that a file had an unreadable stripe.
     pub file_unreadable: f64,
-    /// Nodes that were gone for good.
+    /// Nodes that died.
     pub deaths: u64,
-    /// Part of the time that nodes were away.
+    /// Fraction of the time that nodes were away.
     pub away: f64,
-    /// Bytes that a node moved a day for repair.
+    /// Bytes moved for repair, per node and day.
     pub repaired: f64,
-    /// Bytes that a node moved a day to bring shards home.
+    /// Bytes moved to send shards home, per node and day.
     pub rebalanced: f64,
-    /// Shards that were there at the end for each that there should be: those that came back after they were rebuilt stay for a
-    /// while.
+    /// Copies per shard at the end. A shard that returns after it was rebuilt stays for a while.
     pub copies: f64,
     /// How long stripes lacked shards until repair had made them whole.
     pub times: Times,
-    /// How long nodes went on as if they had what they had lost.
+    /// How long silent losses went unnoticed.
     pub exposures: Times,
     /// Day by day.
     pub days: Vec<Day>,
 }
 
 impl Report {
-    /// The probability that a stripe is lost within a year: the least, the likeliest and the greatest that fit what was seen, at
-    /// 95 %. As if stripes were lost one by one; where many share their nodes, less is known.
+    /// The probability of losing a stripe within a year: lower bound, estimate and upper bound, at 95 % confidence. It
+    /// assumes independent losses, so the interval is too narrow if many stripes share their nodes.
     #[must_use]
     pub fn yearly_loss(&self) -> [f64; 3] {
         let (lost, years) = (self.lost_stripes as f64, self.stripe_seconds / YEAR);
-        // Exact bounds of a Poisson distribution's mean by that of chi-squared (Garwood, 1936).
+        // Exact bounds for a Poisson mean, from the chi-squared distribution (Garwood, 1936).
         let least = if lost == 0.0 { 0.0 } else { chi_squared(2.0 * lost, -1.96) / 2.0 };
         let greatest = chi_squared(2.0 * lost + 2.0, 1.96) / 2.0;
         [least, lost, greatest].map(|lost| -(-lost / years).exp_m1())
     }
 }
 
-/// A quantile of the chi-squared distribution, by that of the normal one (Wilson and Hilferty, 1931).
+/// A chi-squared quantile, approximated from the normal one (Wilson and Hilferty, 1931).
 fn chi_squared(freedom: f64, normal: f64) -> f64 {
     let part = 2.0 / (9.0 * freedom);
     freedom * (1.0 - part + normal * part.sqrt()).max(0.0).powi(3)
@@ -141,9 +140,9 @@ mod tests {
         let report = |lost_stripes| Report { lost_stripes, stripe_seconds: 1e6 * YEAR, ..Report::default() };
         let [least, likeliest, greatest] = report(0).yearly_loss();
         assert_eq!((least, likeliest), (0.0, 0.0));
-        // 3.689 is the exact one of none.
+        // The exact bound for no losses is 3.689.
         assert!((3.6e-6..3.8e-6).contains(&greatest), "{greatest}");
-        // 4.795 and 18.39 are those of ten.
+        // The exact bounds for ten are 4.795 and 18.39.
         let [least, _, greatest] = report(10).yearly_loss();
         assert!((4.7e-6..4.9e-6).contains(&least) && (18.2e-6..18.6e-6).contains(&greatest), "{least} {greatest}");
     }

@@ -1,4 +1,4 @@
-//! Held to closed forms where there are some.
+//! Checks the simulation against closed forms, where they exist.
 
 use potluck_proto::scheme::readability;
 
@@ -31,12 +31,12 @@ fn random(away: f64, absence: Duration, lifetime: Option<Duration>) -> Churn {
     Churn::Random { away, absence, lifetime }
 }
 
-/// 10 % of all nodes are lost and nothing is repaired: 98.415 % of all 4-of-6 stripes are left, by the binomial distribution.
+/// With 10 % of the nodes lost and no repair, the binomial distribution leaves 98.415 % of 4-of-6 stripes.
 #[test]
 fn without_repair_as_many_stripes_are_lost_as_the_binomial_says() {
     let lifetime = (365 * DAY).div_f64(-(0.9_f64.ln()));
     let churn = random(0.0, DAY, Some(lifetime));
-    // By chance more or fewer nodes are lost, and all stripes with them: so many runs.
+    // The number of lost nodes varies and affects all stripes alike, so average over several runs.
     let (mut lost, mut deaths) = (0.0, 0.0);
     const RUNS: u64 = 8;
     for seed in 0..RUNS {
@@ -65,7 +65,7 @@ fn stripes_can_be_read_as_often_as_the_binomial_says() {
 
 #[test]
 fn repair_keeps_what_would_be_lost() {
-    // Half of all nodes in a year, one after the other.
+    // Half of the nodes die within a year, one after another.
     let churn = random(0.2, DAY / 3, Some(520 * DAY));
     let with = |budget, files| Model { budget, files, ..model("4+6", 100, churn.clone()) }.run().unwrap();
     let (repaired, left) = (with(20_000_000, 3), with(0, 40));
@@ -74,14 +74,14 @@ fn repair_keeps_what_would_be_lost() {
     assert!(repaired.times.quantile(0.5) > 0.0 && repaired.repaired > 0.0 && repaired.rebalanced > 0.0);
     assert!(repaired.copies >= 0.9, "{}", repaired.copies);
     assert_eq!(repaired.days.len(), 365);
-    // The same again is the same.
+    // The run is deterministic.
     assert_eq!(with(20_000_000, 3), repaired);
 }
 
 #[test]
 fn who_has_lost_what_he_holds_in_silence_is_found_out_before_it_matters() {
     let churn = random(0.2, DAY / 3, None);
-    // Half of all nodes in a year: as many as die elsewhere, and nobody is told of one.
+    // Half of the nodes lose their shards within a year, as above, but silently.
     let with = |stored| {
         let spoils_after = Some(520 * DAY);
         Model { spoils_after, stored, files: 3, ..model("4+6", 100, churn.clone()) }.run().unwrap()
@@ -90,7 +90,7 @@ fn who_has_lost_what_he_holds_in_silence_is_found_out_before_it_matters() {
     assert!(many.deaths > 20 && many.exposures.len() == many.deaths, "{many:?}");
     assert_eq!(many.lost_stripes, 0);
     assert!(many.exposures.quantile(0.9) < DAY.as_secs_f64(), "{}", many.exposures.quantile(0.9));
-    // Who holds little is challenged seldom.
+    // A node that holds little is seldom challenged.
     let few = with(1 << 30);
     assert!(few.exposures.quantile(0.5) > 10.0 * many.exposures.quantile(0.5));
     let churn = random(0.2, DAY / 3, Some(520 * DAY));
@@ -108,7 +108,7 @@ fn a_small_budget_makes_repair_slow() {
 
 #[test]
 fn nodes_come_and_go_as_in_a_trace() {
-    // Nine are always there, the tenth half of each day, and the eleventh comes in the second month; one goes for good.
+    // Nine are always up, the tenth half of each day, and the eleventh joins in the second month. One dies.
     let mut lines: Vec<String> = (0..8).map(|node| format!("n{node} 0 {}", 90 * 86_400)).collect();
     lines.extend((0..90).map(|day| format!("half {} {}", day * 86_400, day * 86_400 + 43_200)));
     lines.push(format!("late {} {}", 40 * 86_400, 90 * 86_400));
@@ -131,7 +131,7 @@ fn what_cannot_be_simulated_is_refused() {
     assert_eq!(refused(model("4+4", 9, random(1.0, DAY, None))), ModelError::AlwaysAway);
 }
 
-/// 10 % of all nodes are lost and nothing is repaired: of 8-of-16 stripes 5.9e-6 are lost, by the binomial distribution.
+/// With 10 % of the nodes lost and no repair, the binomial distribution loses 5.9e-6 of 8-of-16 stripes.
 #[test]
 fn what_is_rare_is_as_the_binomial_says() {
     let lifetime = (365 * DAY).div_f64(-(0.9_f64.ln()));

@@ -1,4 +1,4 @@
-//! When the nodes of a real cluster were up: one session a line.
+//! A trace records when the nodes of a real cluster were up, one session per line.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -6,36 +6,36 @@ use std::collections::BTreeMap;
 use potluck_proto::human::decimal;
 use potluck_proto::text::{Text, bare, excerpt, folded, plain};
 
-/// Bytes of a trace that are read.
+/// Largest trace, in bytes.
 pub const TRACE_LIMIT: u64 = 1 << 30;
 
-/// A node that does not come back for so long until the trace ends is gone for good, in seconds.
+/// A node counts as dead if it is away for the trace's last this many seconds.
 const GONE_AFTER: u64 = 30 * DAY;
 
 const DAY: u64 = 86_400;
 
-/// No time in seconds is so late. Milliseconds since 1970 are.
+/// Above any time in seconds, and below the milliseconds since 1970.
 const TIME_LIMIT: f64 = 1e11;
 
-/// What may stand between the three fields of a line.
+/// Possible separators between the three fields of a line.
 const SEPARATORS: [&[char]; 5] = [&[';'], &['\t'], &['|'], &[','], &[' ', '\u{a0}', '\t', ',']];
 
-/// What spreadsheets call the row with the sums of their columns.
+/// Names that spreadsheets give to a row of totals.
 const SUMS: [&str; 4] = ["total", "totals", "grand total", "sum"];
 
-/// A heading with one of these words says that the times are no seconds.
+/// One of these words in a heading means that the times are not in seconds.
 const OTHER_UNITS: [&str; 10] =
     ["ms", "millis", "milliseconds", "min", "minutes", "h", "hour", "hours", "days", "duration"];
 
-/// Sessions of nodes, in seconds from the first one's begin.
+/// The nodes' sessions, in seconds from the start of the first.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Trace {
-    /// Of each node: from when to when it was up, in order, apart from each other.
+    /// For each node, the sorted and disjoint intervals in which it was up.
     sessions: Vec<Vec<(u64, u64)>>,
     end: u64,
 }
 
-/// A line that is no session.
+/// A line that is not a session.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("line {line}: \"{text}\" is no session: write the node's name, and from when to when it was up, in seconds")]
 pub struct TraceError {
@@ -44,13 +44,13 @@ pub struct TraceError {
 }
 
 impl Trace {
-    /// Reads `NODE BEGIN END` lines, also as a spreadsheet saves them; times in seconds from any moment on. Headings
-    /// above the first session say nothing, and so do empty rows and comments. A name is the same in another case.
+    /// Reads `NODE BEGIN END` lines, also as saved by a spreadsheet. Times are seconds from any origin. Headings above
+    /// the first session, empty rows and comments are skipped. Names are case-insensitive.
     pub fn parse(text: &Text) -> Result<Self, TraceError> {
         let (mut nodes, mut heading) = (BTreeMap::<String, Vec<(u64, u64)>>::new(), None);
         let mut spellings = BTreeMap::new();
         for line in text.lines() {
-            // Names only have to differ, so Latin-1 does for any old encoding.
+            // Names only have to be distinct, so Latin-1 will do for any legacy encoding.
             let text = line.as_str().map_or_else(|_| line.bytes.iter().copied().map(char::from).collect(), Cow::from);
             let wrong = || TraceError { line: line.number, text: excerpt(&text) };
             match SEPARATORS.iter().find_map(|separators| session(&text, separators)) {
@@ -85,37 +85,36 @@ impl Trace {
         Ok(trace)
     }
 
-    /// How long it is, in seconds.
+    /// Its length in seconds.
     #[must_use]
     pub fn len(&self) -> u64 {
         self.end
     }
 
-    /// Whether it says nothing.
+    /// Whether it has no sessions.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.sessions.is_empty()
     }
 
-    /// Nodes in it.
+    /// The number of nodes.
     #[must_use]
     pub fn nodes(&self) -> usize {
         self.sessions.len()
     }
 
-    /// A node's sessions.
     pub(super) fn sessions(&self, node: usize) -> &[(u64, u64)] {
         self.sessions.get(node).map_or(&[], Vec::as_slice)
     }
 
-    /// When a node is gone for good, if it is.
+    /// When a node died, if it did.
     pub(super) fn gone(&self, node: usize) -> Option<u64> {
         let last = self.sessions(node).last()?.1;
         (last + GONE_AFTER < self.end).then_some(last)
     }
 
-    /// The part of the time that nodes were away, each from when it `joined` until it is gone for good. Only whole days
-    /// count where there are any: machines follow the day, and a trace begins and ends while they are up.
+    /// The fraction of time that nodes were away, each from when it `joined` until it died. Only whole days count, if
+    /// there are any: machines have a daily rhythm, and a trace begins and ends while they are up.
     pub(super) fn away(&self, joined: impl Fn(usize) -> u64) -> f64 {
         let end = if self.end < DAY { self.end } else { self.end / DAY * DAY };
         let length = |from: u64, to: u64| to.min(end).saturating_sub(from) as f64;
@@ -125,12 +124,12 @@ impl Trace {
     }
 }
 
-/// What all spellings of a node's name have in common. A machine's name may be written with a dot at its end.
+/// Normalises a node's name. A host name may have a trailing dot.
 fn key(name: &str) -> String {
     folded(plain(name).trim_end_matches('.'))
 }
 
-/// A node's name, and from when to when it was up.
+/// Parses a line into a node's name and an interval.
 fn session<'a>(line: &'a str, separators: &[char]) -> Option<(&'a str, (u64, u64))> {
     let mut fields = line.split(separators).map(bare).filter(|field| !field.is_empty());
     let name = fields.next()?;
@@ -139,10 +138,10 @@ fn session<'a>(line: &'a str, separators: &[char]) -> Option<(&'a str, (u64, u64
     (begin < end && fields.next().is_none_or(|more| more.starts_with('#'))).then_some((name, (begin, end)))
 }
 
-/// Whether a line is a title or names the columns. A session with a slip in it has a number.
+/// Whether a line is a title or names the columns. A mistyped session would contain a number.
 fn is_heading(line: &str) -> bool {
     let is_plain = |word: &str| !word.starts_with(char::is_numeric) && !OTHER_UNITS.contains(&word);
-    // An open quote begins a cell that goes on in the next line.
+    // An open quote starts a cell that continues on the next line.
     line.matches('"').count().is_multiple_of(2)
         && folded(line).split(|letter: char| !letter.is_alphanumeric()).all(is_plain)
 }

@@ -1,4 +1,4 @@
-//! What happens in a simulated cluster, one event after the other.
+//! The simulated cluster, advanced one event at a time.
 
 mod alone;
 mod spoiled;
@@ -20,41 +20,41 @@ use crate::repair::plan::{Condition, Plan, Step, StripeFacts, Surplus, assignmen
 
 const DAY: u64 = 86_400;
 
-/// Seconds between two surveys of a node, as they are unless configured.
+/// The default survey interval, in seconds.
 const SURVEY: u64 = 60;
 
-/// Virtual points of all nodes together: enough for an even ring, few enough to be made anew often.
+/// Total virtual points: enough for an even ring, and few enough to rebuild it often.
 const POINTS: u64 = 1 << 17;
 
-/// The ring is made anew when one in so many of its nodes has changed, or after so many days.
+/// The ring is rebuilt when one in `CHANGED` of its nodes has changed, or after `RING_DAYS`.
 const CHANGED: usize = 200;
 const RING_DAYS: u64 = 7;
 
-/// Nodes of a walk that a plan knows, beside three for each shard: no repair goes further.
+/// A plan sees three nodes of the walk per shard, plus this many. No repair goes further.
 const WALKED: usize = 16;
 
-/// Nodes of a trace that come in its first week are there from the beginning.
+/// Nodes that appear in a trace's first week are members from the start.
 const BEGINNING: u64 = 7 * DAY;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Event {
     /// A node goes away, or comes back.
     Turn(usize),
-    /// A node is gone for good.
+    /// A node dies.
     Gone(usize),
-    /// A node loses what it holds, and does not say so.
+    /// A node silently loses its shards.
     Spoil(usize),
-    /// That is found out.
+    /// Audits expose that loss.
     Expose(usize),
-    /// A stripe's survey.
+    /// The survey looks at a stripe.
     Look(usize),
-    /// A node has rebuilt what it was at.
+    /// A node finishes its job.
     Done(usize),
     /// A day has passed.
     Day,
 }
 
-/// What a node rebuilds.
+/// A repair in progress.
 #[derive(Clone)]
 struct Job {
     stripe: usize,
@@ -66,19 +66,19 @@ struct Job {
 struct Node {
     id: NodeId,
     up: bool,
-    /// Since when it is up, or away.
+    /// When it last came up or went away.
     since: u64,
-    /// When it comes to the ring.
+    /// When it joins the ring.
     joined: u64,
     gone: Option<u64>,
-    /// Since when it has nothing of what it says it holds.
+    /// When it silently lost its shards.
     spoiled: Option<u64>,
-    /// Stripes of which it holds something.
+    /// The stripes of which it holds a shard.
     held: Vec<usize>,
     job: Option<Job>,
-    /// What it is to rebuild next, least margin first.
+    /// Its pending repairs, smallest margin first.
     queue: BTreeSet<(usize, usize)>,
-    /// Sessions of its trace that are over.
+    /// The number of its finished sessions in the trace.
     sessions: usize,
 }
 
@@ -99,14 +99,14 @@ struct Stripe {
     lacking: Option<u64>,
     unreadable: Option<u64>,
     look: Option<u64>,
-    /// Some node has it in hand.
+    /// A node has queued or begun its repair.
     taken: bool,
     lost: bool,
 }
 
 #[derive(Clone, Default)]
 struct File {
-    /// Stripes of it that cannot be read.
+    /// The number of its unreadable stripes.
     unreadable: usize,
     since: u64,
     lost: bool,
@@ -122,27 +122,27 @@ pub(super) struct World<'a> {
     sequence: u64,
     nodes: Vec<Node>,
     ring: Arc<Ring>,
-    /// Those of its nodes that are up.
+    /// The ring's nodes that are up.
     present: Present,
     on_ring: Vec<usize>,
     ring_made: u64,
     stripes: Vec<Stripe>,
     files: Vec<File>,
-    /// Stripes that each of the sample stands for.
+    /// Real stripes per stripe of the sample.
     scale: f64,
-    /// Nodes that repair something.
+    /// The number of nodes with a job.
     at_work: usize,
     report: Report,
     /// Bytes moved since the day began.
     moved: f64,
-    /// Over all days: nodes on the ring, and those of them that were up.
+    /// Summed over all days: nodes on the ring, and those that were up.
     node_days: (u64, u64),
-    /// Stripes of which the last event has taken the first shard for good.
+    /// The stripes that lost their first shard for good in the last event.
     struck: Vec<usize>,
 }
 
 impl<'a> World<'a> {
-    /// The nodes as they are at the beginning, with nothing stored.
+    /// The initial nodes, with nothing stored.
     pub(super) fn new(model: &'a Model) -> Self {
         let mut world = Self {
             model,
@@ -186,13 +186,13 @@ impl<'a> World<'a> {
         self.finish()
     }
 
-    /// Stores the sample; time may pass from now on.
+    /// Stores the sample. Call it before the first step.
     pub(super) fn begin(&mut self) {
         self.store();
         self.at(DAY, Event::Day);
     }
 
-    /// Lets the next thing happen; false: the time is over.
+    /// Processes the next event. Returns false when the time is up.
     pub(super) fn step(&mut self) -> bool {
         let Some(Reverse((time, _, event))) = self.events.pop() else { return false };
         self.now = time;
@@ -216,12 +216,11 @@ impl<'a> World<'a> {
         }
     }
 
-    /// A random time with this average, as of things that happen at any moment.
+    /// An exponentially distributed time with this mean.
     fn about(&mut self, average: f64) -> u64 {
         (average * -self.rng.random_range(f64::MIN_POSITIVE..1.0).ln()).max(1.0) as u64
     }
 
-    /// One more node.
     fn join(&mut self) {
         let number = self.nodes.len();
         let mut id = *blake3::hash(&[self.model.seed.to_le_bytes(), (number as u64).to_le_bytes()].concat()).as_bytes();
@@ -260,7 +259,7 @@ impl<'a> World<'a> {
         self.spoil_some_day(number);
     }
 
-    /// Draws when a node is gone for good, `average` seconds from now on average.
+    /// Schedules a node's death, with a mean of `average` seconds from now.
     fn live(&mut self, number: usize, average: f64) {
         let gone = self.now + self.about(average);
         self.at(gone, Event::Gone(number));
@@ -302,7 +301,7 @@ impl<'a> World<'a> {
         self.next_turn(number);
     }
 
-    /// A node does nothing more; others take over what it had in hand.
+    /// Stops a node's work. Other nodes take over its repairs.
     fn drop_out(&mut self, number: usize) {
         let node = &mut self.nodes[number];
         node.up = false;
@@ -318,7 +317,7 @@ impl<'a> World<'a> {
         }
     }
 
-    /// A node is gone for good, and what it held with it. `known`: nobody takes that for a nap.
+    /// Kills a node with its shards. If that is `known`, repair does not wait for it.
     fn lose(&mut self, number: usize, known: bool) {
         let node = &mut self.nodes[number];
         if node.gone.is_some() {
@@ -360,17 +359,17 @@ impl<'a> World<'a> {
         }
     }
 
-    /// Takes in what a change of its nodes means for a stripe.
+    /// Reassesses a stripe after one of its nodes has changed.
     fn judge(&mut self, number: usize) {
         let (scheme, now) = (self.model.scheme, self.now);
         let stripe = &mut self.stripes[number];
         if stripe.lost {
             return;
         }
-        // A scheme has no more than 128 shards. What nodes say that they hold is what repair goes by.
+        // Bit sets, since a scheme has at most 128 shards. Repair goes by the nodes' claims.
         let (mut there, mut said, mut asleep, mut anywhere) = (0_u128, 0_u128, 0_u128, 0_u128);
         let nap = self.model.repair_lazy_after.as_secs();
-        // When it is known of the first that it does not come back.
+        // When repair stops waiting for the first sleeper.
         let mut wake = None;
         for shard in &stripe.shards {
             let node = &self.nodes[shard.node];
@@ -405,7 +404,7 @@ impl<'a> World<'a> {
             }
         }
         if stripe.lost {
-            // Its file cannot be read any more, to the end.
+            // Its file stays unreadable to the end.
             let since = stripe.unreadable.take().unwrap_or(now);
             self.report.stripe_unreadable += (now - since) as f64;
             self.report.lost_stripes += 1;
@@ -417,7 +416,7 @@ impl<'a> World<'a> {
         let condition = Condition::of(scheme, said_to_be, said_to_be, asleep, true);
         if condition.is_kept() {
             stripe.lacking = None;
-            // One look that comes too early costs less than a new one for each nap.
+            // One early look is cheaper than rescheduling for each nap.
             wake.into_iter().for_each(|wake| self.look_at(number, wake));
         } else {
             let since = *stripe.lacking.get_or_insert(now);
@@ -429,7 +428,7 @@ impl<'a> World<'a> {
         }
     }
 
-    /// Has a stripe looked at, unless it is earlier.
+    /// Schedules a look at a stripe, unless an earlier one is scheduled.
     fn look_at(&mut self, number: usize, time: u64) {
         let stripe = &mut self.stripes[number];
         if self.model.budget > 0 && !stripe.taken && stripe.look.is_none_or(|look| look > time) {
@@ -446,14 +445,14 @@ impl<'a> World<'a> {
         stripe.look = None;
         self.judge(number);
         let stripe = &self.stripes[number];
-        // A later look was set where repair still waits.
+        // `judge` has scheduled a later look if the grace period is still running.
         let waits = stripe.look.is_some_and(|look| look > self.now + SURVEY);
         if stripe.lacking.is_none() || stripe.lost || stripe.taken || waits {
             return;
         }
         let plan = self.plan(number);
         let (Some(leader), false) = (plan.leaders.first().map(number_of), plan.steps.is_empty()) else {
-            // In place of the next survey: until somebody comes or goes nothing changes.
+            // Skip the next passes: nothing changes until a node comes or goes.
             self.stripes[number].look = None;
             self.look_at(number, self.now + grace::RECHECK_MOST.as_secs());
             return;
@@ -463,7 +462,7 @@ impl<'a> World<'a> {
         self.work(leader, Some((number, plan.steps)));
     }
 
-    /// A node begins with what is next, unless it is at work. `planned`: what a stripe needs, if that was just found out.
+    /// Starts an idle node's next job. `planned` holds a stripe's steps if they were just computed.
     fn work(&mut self, leader: usize, mut planned: Option<(usize, Vec<Step>)>) {
         while self.nodes[leader].job.is_none()
             && let Some((_, stripe)) = self.nodes[leader].queue.pop_first()
@@ -471,18 +470,18 @@ impl<'a> World<'a> {
             let known = planned.take().filter(|(known, _)| *known == stripe);
             let steps = known.map_or_else(|| self.plan(stripe).steps, |(_, steps)| steps);
             let rebuilt = steps.iter().filter(|step| matches!(step, Step::Rebuild { .. })).count();
-            // Of shards that are only said to be there nothing can be rebuilt.
+            // Nothing can be rebuilt from shards that are only claimed.
             if steps.is_empty() || (rebuilt > 0 && self.stripes[stripe].unreadable.is_some()) {
                 self.stripes[stripe].taken = false;
                 self.judge(stripe);
                 continue;
             }
             let own = self.stripes[stripe].shards.iter().filter(|shard| shard.node == leader).count();
-            // What comes out of a trash moves nothing.
+            // Reviving from the trash moves no bytes.
             let read = if rebuilt > 0 { self.model.scheme.k().saturating_sub(own) } else { 0 };
             let bytes = (read + rebuilt) as f64 * self.shard_bytes();
             (self.moved, self.report.repaired) = (self.moved + bytes, self.report.repaired + bytes);
-            // A stripe of the sample stands for many, which as many nodes see to: those who have none of the sample to repair.
+            // A sampled stripe represents many, whose repairs are shared among the nodes without a job.
             self.at_work += 1;
             let helpers = (self.on_ring.len() as f64 / self.at_work as f64).min(self.scale).max(1.0);
             let until = self.now + (bytes / helpers / self.model.budget as f64).ceil().max(1.0) as u64;
@@ -491,7 +490,7 @@ impl<'a> World<'a> {
         }
     }
 
-    /// Bytes of a shard and of all that it stands for.
+    /// Bytes that one sampled shard represents.
     fn shard_bytes(&self) -> f64 {
         self.model.shard_len() as f64 * self.scale
     }
@@ -518,7 +517,7 @@ impl<'a> World<'a> {
         self.work(leader, None);
     }
 
-    /// A node has a shard from now on, out of its trash if it is there.
+    /// Gives a node a shard, or revives it from the node's trash.
     fn add(&mut self, stripe: usize, node: usize, index: usize) {
         let shards = &mut self.stripes[stripe].shards;
         if let Some(known) = shards.iter_mut().find(|shard| (shard.node, shard.index) == (node, index)) {
@@ -531,7 +530,7 @@ impl<'a> World<'a> {
         shards.push(Shard { node, index, trash: None });
     }
 
-    /// Deletes what has been in the trash for long enough.
+    /// Deletes a stripe's expired trash.
     fn empty_trash(&mut self, stripe: usize) {
         let now = self.now;
         let shards = &mut self.stripes[stripe].shards;
@@ -550,14 +549,14 @@ impl<'a> World<'a> {
         self.with_facts(number, plan)
     }
 
-    /// The nodes that may come to hold something of a stripe, and those that are up in the order in which they may.
+    /// The start of a stripe's walk: over all nodes, and over those that are up.
     fn walk(&self, number: usize) -> [Vec<NodeId>; 2] {
         let scheme = self.model.scheme;
         let walk = self.ring.walk_stripe(&self.stripes[number].id, scheme);
         [walk, walk.among(&self.present)].map(|walk| walk.take(3 * scheme.n() + WALKED))
     }
 
-    /// What nodes know of a stripe once they have asked each other.
+    /// Calls `look` with the facts that polling the nodes would give.
     fn with_facts<T>(&self, number: usize, look: impl FnOnce(&StripeFacts<'_>) -> T) -> T {
         let (stripe, scheme) = (&self.stripes[number], self.model.scheme);
         let [walk, stand_ins] = self.walk(number);
@@ -574,7 +573,7 @@ impl<'a> World<'a> {
             held.entry(node).or_default().insert(shard.index);
         }
         let evicted = BTreeMap::new();
-        // Nobody knows of one who is gone that he is, until he has been away for longer than a nap.
+        // A dead node looks asleep until it has been away for longer than a nap.
         let nap = self.model.repair_lazy_after.as_secs();
         let naps = |node: &Node| !node.up && self.now < node.since + nap;
         let mut asleep: BTreeMap<NodeId, BTreeSet<usize>> = BTreeMap::new();
@@ -616,13 +615,13 @@ impl<'a> World<'a> {
         self.at(self.now + DAY, Event::Day);
     }
 
-    /// Makes the ring anew if its nodes have changed; says whether they have.
+    /// Rebuilds the ring if enough of its nodes have changed. Returns whether it did.
     fn renew_ring(&mut self) -> bool {
         let lost_after = self.model.lost_after.as_secs();
         let belongs =
             |node: &Node| node.joined <= self.now && node.gone.is_none_or(|gone| self.now < gone + lost_after);
         let on_ring: Vec<usize> = (0..self.nodes.len()).filter(|number| belongs(&self.nodes[*number])).collect();
-        // Both are in order of the nodes' numbers: those that came are behind, and each that went is missing.
+        // Both lists are sorted by node number.
         let common = self.on_ring.iter().filter(|number| on_ring.binary_search(number).is_ok()).count();
         let changed = self.on_ring.len() + on_ring.len() - 2 * common;
         let waits = self.now < self.ring_made + RING_DAYS * DAY;
@@ -630,7 +629,7 @@ impl<'a> World<'a> {
             return false;
         }
         self.ring_made = self.now;
-        // Where nothing is repaired, nobody asks for it again.
+        // Without repair the ring is never used again.
         if self.model.budget == 0 && !self.on_ring.is_empty() {
             self.on_ring = on_ring;
             return true;
@@ -647,7 +646,7 @@ impl<'a> World<'a> {
         true
     }
 
-    /// Brings shards home, and drops those that their homes have.
+    /// Sends shards home, and drops the copies that their homes have.
     fn tidy(&mut self, number: usize) {
         let scheme = self.model.scheme;
         self.empty_trash(number);
@@ -673,11 +672,11 @@ impl<'a> World<'a> {
                     (self.moved, self.report.rebalanced) = (self.moved + bytes, self.report.rebalanced + bytes);
                     self.add(number, number_of(&home), index);
                 }
-                // Of two copies each is spare only while the other is there.
+                // Each of two copies is spare only while the other exists.
                 Surplus::Hand { .. } if !handed.insert(index) => {}
                 Surplus::Hand { home } => {
                     let home = &self.nodes[number_of(&home)];
-                    // It has to prove that it has it.
+                    // The home has to prove its copy.
                     if home.spoiled.is_none() && home.since + self.model.steady_after.as_secs() <= self.now {
                         let trash = Some(self.now + self.model.trash_time.as_secs());
                         let shards = self.stripes[number].shards.iter_mut();
@@ -696,17 +695,16 @@ impl<'a> World<'a> {
         self.now
     }
 
-    /// Stripes of which the last event has taken the first shard for good.
+    /// The stripes that lost their first shard for good in the last event.
     pub(super) fn struck(&self) -> &[usize] {
         &self.struck
     }
 
-    /// When a node was gone for good.
+    /// When a node died.
     pub(super) fn gone_since(&self, node: usize) -> Option<u64> {
         self.nodes[node].gone
     }
 
-    /// What it came to.
     pub(super) fn finish(mut self) -> Report {
         for stripe in self.stripes.iter().filter(|stripe| !stripe.lost) {
             self.report.stripe_seconds += self.end as f64;
@@ -724,7 +722,7 @@ impl<'a> World<'a> {
             stripe_unreadable: self.report.stripe_unreadable / self.report.stripe_seconds.max(1.0),
             file_unreadable: self.report.file_unreadable / (self.files.len() as f64 * self.end as f64),
             away: match &self.model.churn {
-                // One look a day would always meet the same hour of it.
+                // A daily sample would always hit the same hour.
                 Churn::Trace(trace) => trace.away(|node| self.nodes[node].joined),
                 Churn::Random { away, .. } if members == 0 => *away,
                 Churn::Random { .. } => 1.0 - up as f64 / members as f64,
@@ -737,7 +735,7 @@ impl<'a> World<'a> {
     }
 }
 
-/// A node's number, which is a part of its id.
+/// A node's number, which is embedded in its id.
 fn number_of(node: &NodeId) -> usize {
     let [.., a, b, c, d, e, f, g, h] = node.0;
     u64::from_le_bytes([a, b, c, d, e, f, g, h]) as usize

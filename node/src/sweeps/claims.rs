@@ -1,8 +1,8 @@
-//! Numbers of sweeps that devices name for what they store or hold on to.
+//! Limits the sweep numbers that devices name when they store or hold a stripe.
 //!
-//! What is stored outlives all sweeps up to the one that is named for it. So a device that names one which its vault
-//! has not come to makes what no prune removes, also after the device was revoked. Nodes are believed: what they name,
-//! they were told, and it saves stripes that have few shards.
+//! A stripe outlives all sweeps up to the one named for it. With a number far ahead, a device could store data that no
+//! prune removes, even after the device is revoked. Nodes are believed: they only pass numbers on, and that saves
+//! stripes with few shards.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -11,21 +11,19 @@ use std::time::Duration;
 use potluck_proto::id::VaultId;
 use tokio::time::Instant;
 
-/// How far a device may be ahead of the newest sweep that heads agree on. A device that prunes names the next one
-/// before any head does, and another prune may come in the time for which an answer is remembered.
+/// How far a device may be ahead of the newest agreed sweep. A pruning device names the next sweep before any head
+/// does, and another prune may happen while an answer is cached.
 const AHEAD: u64 = 2;
 
-/// How long it is remembered what head replicas have said: a device that names wrong numbers has them asked so often,
-/// and no more.
+/// How long the replicas' answer is cached. It limits how often a device with wrong numbers can have them asked.
 const REMEMBERED: Duration = Duration::from_secs(10);
 
-/// Vaults whose answers are remembered. Beyond them, devices are believed.
+/// Most vaults in the cache. When it is full, devices are believed.
 const VAULTS: usize = 1024;
 
-/// What the head replicas of a vault said last.
+/// The latest answer of a vault's head replicas.
 #[derive(Debug, Default)]
 pub(super) struct Answer {
-    /// When that was.
     pub(super) at: Option<Instant>,
     /// The newest sweep; `None` if no settled quorum agreed on one.
     pub(super) newest: Option<u64>,
@@ -36,7 +34,7 @@ impl Answer {
         self.at.is_some_and(|at| now.saturating_duration_since(at) < REMEMBERED)
     }
 
-    /// Whether a number is far from what a settled quorum knows.
+    /// Whether a number is too far ahead of the quorum's.
     pub(super) fn refuses(&self, number: u64) -> bool {
         self.newest.is_some_and(|newest| is_ahead(number, newest))
     }
@@ -46,16 +44,16 @@ pub(super) fn is_ahead(number: u64, newest: u64) -> bool {
     number > newest.saturating_add(AHEAD)
 }
 
-/// What head replicas were asked about.
+/// The cached answers.
 #[derive(Default)]
 pub(super) struct Claims(Mutex<BTreeMap<VaultId, Arc<tokio::sync::Mutex<Answer>>>>);
 
 impl Claims {
-    /// The answer about a vault, for one to ask for while others wait; `None` if there is no room for it.
+    /// A vault's entry, which one task refreshes while others wait; `None` if the cache is full.
     pub(super) fn about(&self, vault: VaultId, now: Instant) -> Option<Arc<tokio::sync::Mutex<Answer>>> {
         let mut answers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if answers.len() >= VAULTS && !answers.contains_key(&vault) {
-            // One that cannot be locked is being asked for.
+            // A locked entry is being refreshed.
             answers.retain(|_, answer| !answer.try_lock().is_ok_and(|answer| !answer.is_fresh(now)));
         }
         let has_room = answers.len() < VAULTS || answers.contains_key(&vault);
@@ -72,7 +70,7 @@ mod tests {
         let answer = |newest| Answer { at: None, newest };
         let refused = |newest, number| answer(newest).refuses(number);
         assert!(!refused(None, u64::MAX), "nobody knows");
-        // Whoever prunes names the next one.
+        // A pruning device names the next sweep.
         assert!(!refused(Some(0), 1) && !refused(Some(7), 9));
         assert!(refused(Some(0), 3) && refused(Some(7), 10) && refused(Some(7), u64::MAX));
     }

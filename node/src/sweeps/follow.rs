@@ -24,25 +24,25 @@ use crate::membership::View;
 use crate::metrics::label::Loop;
 use crate::store::{Check, ShardKey, StoreError};
 
-/// Time after a start until sweeps are looked for that came meanwhile.
+/// Delay after a start before checking for missed sweeps.
 const START: Duration = Duration::from_secs(10);
 
-/// Time between two looks for sweeps that nobody told of.
+/// Time between two checks for unannounced sweeps.
 const INTERVAL: Duration = Duration::from_secs(3600);
 
-/// Time until the next look where something is left to do.
+/// Time until the next check if work is left.
 const RETRY: Duration = Duration::from_secs(60);
 
-/// Stripes that are sorted out at once.
+/// Stripes per batch.
 const BATCH: usize = 256;
 
 /// Nodes asked at once.
 const AT_ONCE: usize = 16;
 
-/// How long a node may take to answer, the transfer of a list apart.
+/// Timeout for a call, not counting the transfer of a list.
 const DEADLINE: Duration = Duration::from_secs(10);
 
-/// What reading a stripe's header takes of the background budget, in bytes.
+/// Cost of reading a stripe's header, in bytes of the background budget.
 const LOOK_BYTES: usize = 4096;
 
 /// Looks for newer sweeps and carries them out, until `stop` is set.
@@ -68,7 +68,7 @@ pub(crate) async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
         let mut left = false;
         for vault in vaults.into_iter().filter(|vault| everything || told.contains(vault)) {
             let found = look(&core, &view, vault).await;
-            // Who was told of one and does not find it asks again.
+            // Retry if an announced sweep cannot be confirmed.
             left |= found.is_none() && told.contains(&vault);
         }
         let undone = |core: &Core| core.sweeps.state().followed.values().any(|followed| !followed.done);
@@ -89,7 +89,7 @@ pub(crate) async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
     }
 }
 
-/// Finds out which of the trash is there because of a sweep: a start does not know it.
+/// Works out which trashed stripes are condemned, since a restart forgets that.
 async fn recall(core: &Arc<Core>) -> Result<(), StoreError> {
     let mut after = None;
     let (vaults, running_ms) = (Arc::new(core.sweeps.following(false).into_keys().collect()), core.running_ms());
@@ -109,7 +109,7 @@ async fn recall(core: &Arc<Core>) -> Result<(), StoreError> {
     Ok(())
 }
 
-/// Goes over all that is held here, for the sweeps that were not carried out yet.
+/// Applies the pending sweeps to all local stripes.
 async fn carry_out(core: &Arc<Core>) -> Result<(), StoreError> {
     let following = core.sweeps.following(true);
     let vaults: Arc<BTreeSet<VaultId>> = Arc::new(following.keys().copied().collect());
@@ -141,7 +141,7 @@ async fn carry_out(core: &Arc<Core>) -> Result<(), StoreError> {
     Ok(())
 }
 
-/// Looks whether a vault has a newer sweep, and follows it. `None` if that cannot be told now.
+/// Follows a vault's newer sweep, if it has one. Returns `None` if that cannot be determined now.
 async fn look(core: &Arc<Core>, view: &View, vault: VaultId) -> Option<()> {
     let (number, list) = agreed(core, view, vault).await?;
     if !core.sweeps.is_news(&vault, (number, list)) {
@@ -158,8 +158,8 @@ async fn look(core: &Arc<Core>, view: &View, vault: VaultId) -> Option<()> {
     Some(())
 }
 
-/// The sweep that a quorum of a vault's head replicas name, and the stripe with its list; 0 if there was none yet. `None` if there is no
-/// quorum, or none that is settled and agrees.
+/// The sweep that a quorum of a vault's head replicas name (0 before the first), and the stripe with its list. `None`
+/// if no settled quorum agrees.
 async fn agreed(core: &Arc<Core>, view: &View, vault: VaultId) -> Option<(u64, StripeId)> {
     let list = view.head_list(&vault);
     let call = wire::ReadHeads {
@@ -186,14 +186,14 @@ async fn agreed(core: &Arc<Core>, view: &View, vault: VaultId) -> Option<(u64, S
         let genuine = heads.filter(|head| head.vault() == vault && head.cluster == view.table.cluster());
         let (guests, owners): (Vec<_>, Vec<_>) = genuine.partition(|head| head.is_guests());
         let newest = owners.iter().map(|head| head.sweep).max().unwrap_or(0);
-        // A guest may still have to hear of the newest one; of another it has nothing to say.
+        // A guest's head counts only if it has yet to learn of the newest sweep.
         let late = guests.iter().filter(|head| head.sweep < newest);
         owners.iter().chain(late).map(|head| (head.sweep, head.sweep_hash)).collect()
     });
     agreed_on(named, list.quorum())
 }
 
-/// Reads a whole stripe from whoever holds it, checked against its id.
+/// Reads a whole stripe from its holders, verified against its id.
 async fn read_stripe(core: &Arc<Core>, view: &View, stripe: StripeId) -> Option<(SignedHeader, Vec<u8>)> {
     let walk: Vec<NodeId> = view.ring.walk(stripe.as_bytes(), usize::MAX, usize::MAX).iter().collect();
     let holders = walk.into_iter().filter(|node| view.is_up(node));
@@ -219,7 +219,7 @@ async fn read_stripe(core: &Arc<Core>, view: &View, stripe: StripeId) -> Option<
     None
 }
 
-/// Any shard of a stripe that a node has, checked.
+/// Fetches and verifies any shard of a stripe from one node.
 async fn one_shard(
     core: &Arc<Core>,
     view: &View,
@@ -246,8 +246,8 @@ async fn one_shard(
     sound.then_some((header, index, shard))
 }
 
-/// An error if a device of a vault names a sweep that the vault has not come to, on the word of a settled quorum of its
-/// head replicas. They are asked if this node knows of none near it.
+/// Fails if a device names a sweep that its vault has not reached, according to a settled quorum of head replicas. They
+/// are asked only if the number is well ahead of the followed sweep.
 pub(crate) async fn check_named(core: &Arc<Core>, vault: VaultId, number: u64) -> Result<(), wire::Error> {
     if !is_ahead(number, core.sweeps.number(&vault)) {
         return Ok(());

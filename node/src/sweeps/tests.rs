@@ -1,4 +1,4 @@
-//! What a sweep condemns is found with few looks at the disk.
+//! A sweep finds the condemned stripes with few disk reads.
 
 use potluck_proto::blocks;
 use potluck_proto::cert::{DeviceCert, Rights};
@@ -11,7 +11,7 @@ use crate::store::segments::disk::faults::{Faults, FaultyDisk};
 /// Stripes of each vault here.
 const STRIPES: u8 = 40;
 
-/// Stores a stripe of 1+1 of a vault, whose shards are the data itself.
+/// Stores a 1+1 stripe of a vault. Each shard is the data itself.
 fn store_stripe(store: &SegmentStore, vault: &SecretKey, number: u8) -> StripeId {
     let (writer, data) = (SecretKey::from_seed(&[9; 32]), Bytes::from(vec![number; 1024]));
     let device = DeviceCert::issue(vault, writer.public().into(), Rights::ALL, 0, 0);
@@ -44,7 +44,7 @@ fn a_prune_reads_no_more_than_what_its_list_lacks() {
     let sweeps = Sweeps::open(store.clone());
     let vaults = keys.each_ref().map(|vault| VaultId::from(vault.public()));
     sweeps.follow(vaults[0], StripeId([7; 32]), Sweep::new(1, &stripes[0][3..]));
-    // The other one was carried out long ago, and its vault has much that is newer.
+    // The other sweep was applied long ago, and its vault has many newer stripes.
     sweeps.follow(vaults[1], StripeId([8; 32]), Sweep::new(1, &[]));
     sweeps.state().followed.get_mut(&vaults[1]).unwrap().done = true;
 
@@ -68,6 +68,6 @@ fn only_what_no_list_has_is_looked_at_where_a_record_does_not_say_whose_it_is() 
     assert_eq!([told(listed, &[own]), told(unlisted, &[own])], [ByLists::Needed, ByLists::Unlisted]);
     assert_eq!([told(listed, &[other]), told(unlisted, &[other])], [ByLists::Foreign, ByLists::Foreign]);
     assert_eq!([told(listed, &[none]), told(unlisted, &[none])], [ByLists::Needed, ByLists::Unlisted]);
-    // One of its shards was copied by a version that notes it.
+    // One of its shards was copied by a version that records the tag.
     assert_eq!([told(unlisted, &[none, other]), told(unlisted, &[none, own])], [ByLists::Foreign, ByLists::Unlisted]);
 }

@@ -1,4 +1,4 @@
-//! One stripe of a simulated cluster, with as many futures as are asked for.
+//! Isolates one stripe of a simulated cluster, so that many futures can be drawn for it.
 
 use std::collections::{BTreeSet, BinaryHeap};
 
@@ -7,12 +7,12 @@ use rand::rngs::Xoshiro256PlusPlus;
 
 use super::{Churn, Event, File, Node, Report, Reverse, Stripe, World, number_of};
 
-/// However busy nodes are, so much of their budget is left for a stripe that is looked at alone.
+/// The smallest fraction of the budget left for an isolated stripe, however busy the nodes are.
 const BUDGET_LEFT_MIN: f64 = 0.01;
 
 impl World<'_> {
-    /// This stripe in the same cluster at the same moment, and no other: repair of the others takes as much of the budget as it took so
-    /// far. The ring stays as it is from now on.
+    /// A copy of the world with only this stripe. The other stripes' repairs keep the share of the budget that they
+    /// have used so far. The ring no longer changes.
     pub(in crate::simulate) fn alone(&self, number: usize) -> Self {
         let Report { repaired, .. } = self.report;
         let busy = repaired / (self.model.budget as f64 * self.now as f64 * self.members() as f64).max(1.0);
@@ -39,15 +39,14 @@ impl World<'_> {
         world
     }
 
-    /// The same at the same moment with another future, for a stripe that is alone: when nodes come, go and die is drawn anew. That is as
-    /// good as what was drawn before, since what happens at any moment with the same likelihood does not remember for how long it has
-    /// not. `doomed` die `haste` times as fast as others.
+    /// A copy of an isolated stripe's world in which arrivals, absences and deaths are redrawn. This adds no bias,
+    /// since their distributions are memoryless. The `doomed` nodes die `haste` times as fast as the others.
     pub(in crate::simulate) fn anew(&self, seed: u64, doomed: &BTreeSet<usize>, haste: f64) -> Self {
         let mut world = self.clone();
         world.rng = Xoshiro256PlusPlus::seed_from_u64(seed);
         world.events.retain(|Reverse((_, _, event))| !matches!(event, Event::Turn(_) | Event::Gone(_)));
         let Churn::Random { lifetime, .. } = &self.model.churn else { return world };
-        // What others do makes no difference to it.
+        // Only nearby nodes matter to the stripe.
         let mut near: BTreeSet<usize> = self.walk(0).iter().flatten().map(number_of).collect();
         near.extend(doomed);
         for number in near.into_iter().filter(|number| self.nodes[*number].gone.is_none()) {
@@ -60,12 +59,12 @@ impl World<'_> {
         world
     }
 
-    /// Shards of a stripe that is alone which no node has any more.
+    /// How many shards of the isolated stripe no node has any more.
     pub(in crate::simulate) fn gone(&self) -> usize {
         self.stripes[0].gone
     }
 
-    /// The nodes that hold something of a stripe that is alone, and are not gone for good.
+    /// The isolated stripe's holders that have not died.
     pub(in crate::simulate) fn holders(&self) -> BTreeSet<usize> {
         let shards = self.stripes[0].shards.iter().map(|shard| shard.node);
         shards.filter(|node| self.nodes[*node].gone.is_none()).collect()

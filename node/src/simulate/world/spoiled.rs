@@ -1,4 +1,4 @@
-//! Nodes that have lost what they hold and do not say so: audits find them out.
+//! Nodes that silently lose their shards, until audits expose them.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use crate::repair::scores::{Scores, Trust};
 const PASSED: usize = 60;
 
 impl World<'_> {
-    /// Draws when a node loses what it holds, if nodes do.
+    /// Schedules a node's silent loss, if the model has such losses.
     pub(super) fn spoil_some_day(&mut self, number: usize) {
         if let Some(average) = self.model.spoils_after {
             let time = self.now + self.about(average.as_secs_f64());
@@ -18,7 +18,7 @@ impl World<'_> {
         }
     }
 
-    /// A node has nothing of what it says it holds, from now on.
+    /// The node loses its shards but keeps claiming them.
     pub(super) fn spoil(&mut self, number: usize) {
         if self.nodes[number].gone.is_some() {
             return;
@@ -31,8 +31,7 @@ impl World<'_> {
         }
     }
 
-    /// How long it takes until a node's peers count on it no more. One of them stands for all: each audits it for itself, as often as their
-    /// shards have their turns.
+    /// Time until a node's peers exclude it. One peer represents all, since each audits on its own at the same rate.
     fn until_excluded(&mut self, number: usize) -> Duration {
         let (scores, node) = (Scores::default(), self.nodes[number].id);
         (0..PASSED).for_each(|_| scores.audited(node, true));
@@ -54,7 +53,7 @@ impl World<'_> {
         }
     }
 
-    /// A node is found out: it is as good as gone, and nobody waits for it to come back.
+    /// An exposed node counts as dead, and repair does not wait for it.
     pub(super) fn expose(&mut self, number: usize) {
         let Some(spoiled) = self.nodes[number].spoiled.filter(|_| self.nodes[number].gone.is_none()) else { return };
         self.report.exposures.count(self.now - spoiled);
