@@ -52,7 +52,7 @@ struct Responder(ServiceDaemon);
 impl Drop for Responder {
     fn drop(&mut self) {
         if let Err(error) = self.0.shutdown() {
-            tracing::debug!(%error, "the beacon was not ended in order");
+            tracing::debug!(%error, "the beacon did not stop cleanly");
         }
     }
 }

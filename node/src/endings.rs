@@ -83,7 +83,7 @@ impl Endings {
         let counts = match durable::read(&file)?.map(|bytes| decode(&bytes)) {
             Some(Ok(counts)) => counts,
             Some(Err(error)) => {
-                tracing::warn!(%error, "how long ended vaults are kept cannot be read: their 90 days begin anew");
+                tracing::warn!(%error, "the countdowns of ended vaults are damaged: their 90 days restart");
                 BTreeMap::new()
             }
             None => BTreeMap::new(),

@@ -213,7 +213,7 @@ impl Membership {
             Ok(Some(stored)) => _ = table.merge(&stored),
             Ok(None) => {}
             // Every record in it can be fetched again from any other member.
-            Err(error) => tracing::warn!(%error, "the member table on disk is damaged: fetching it anew"),
+            Err(error) => tracing::warn!(%error, "the member table on disk is damaged: fetching it again"),
         }
         let me = NodeId::from(key.public());
         let up = BTreeMap::from([(me, Instant::now())]);

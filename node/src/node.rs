@@ -94,7 +94,11 @@ impl Node {
         {
             // Only a warning: a container's disk may move to another machine.
             let joined = identity.cert.zone();
-            tracing::warn!(joined, configured = zone, "a zone is chosen when a node joins, and stays");
+            tracing::warn!(
+                joined,
+                configured = zone,
+                "the configured zone is ignored: a node keeps the zone it joined with"
+            );
         }
         let (folder, cluster) = (config.data.clone(), identity.cert.cluster());
         let mut seeds = match parts.seed {
@@ -129,13 +133,13 @@ impl Node {
         // The next two writes may fail: a node with an unwritable disk can still serve reads.
         let address = core.endpoint.local_address();
         if let Err(error) = durable::replace(&folder.join(LISTENING), address.to_string().as_bytes()) {
-            tracing::error!(%error, %address, "the address cannot be written down: programs on this machine may not find this node");
+            tracing::error!(%error, %address, "the address cannot be saved: programs on this machine may not find this node");
         }
         if let Err(error) = core.renew_record(Renewal::Start) {
             if core.membership.view().table.record(&core.identity.node()).is_none() {
                 return Err(error.into());
             }
-            tracing::error!(%error, "this node's record cannot be renewed: others know the node as it was");
+            tracing::error!(%error, "this node's record cannot be renewed: peers keep the old one");
         }
         let refutations = core.metrics.refutations.clone();
         let swim = Swim::new(queue, core.membership.clone(), core.endpoint.clone(), refutations, gossip_seed);
@@ -211,7 +215,7 @@ impl Node {
         }
         let core = self.core.clone();
         if let Err(error) = self.core.executor.run(move || core.store.close()).await {
-            tracing::error!(%error, "the store was not closed in order");
+            tracing::error!(%error, "the store was not closed cleanly");
         }
         tracing::info!("the node has stopped");
     }
@@ -242,7 +246,7 @@ async fn keep_time(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
         };
         revoked = lost;
         if lost {
-            tracing::warn!("this node was declared lost: it says that it is back");
+            tracing::warn!("this node was declared lost: announcing that it is back");
         } else {
             next = Instant::now() + RUNNING_INTERVAL;
         }
@@ -286,7 +290,9 @@ async fn tell_of_leaving(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
             }
             match exchange::with(&core.membership, &core.swim, &core.endpoint, node, None).await {
                 Ok(()) => _ = told.insert(node),
-                Err(error) => tracing::debug!(with = %node.short(), %error, "not told that this node has left"),
+                Err(error) => {
+                    tracing::debug!(with = %node.short(), %error, "cannot tell a peer that this node has left")
+                }
             }
         }
         if told.len() >= WITNESSES.min(members) {

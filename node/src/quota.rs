@@ -113,7 +113,7 @@ impl Quotas {
         let noted = match durable::read(&file)?.map(|bytes| decode(&bytes)) {
             Some(Ok(noted)) => noted,
             Some(Err(error)) => {
-                tracing::warn!(%error, "what vaults have left of their reserves cannot be read: all are whole again");
+                tracing::warn!(%error, "the file of quota reserves is damaged: all reserves start out full");
                 BTreeMap::new()
             }
             None => BTreeMap::new(),
@@ -147,7 +147,7 @@ impl Quotas {
         // The lock stays held, so that a later write is always newer.
         match durable::replace(&self.file, &encode(&grounds.now)) {
             Ok(()) => grounds.noted = grounds.now.clone(),
-            Err(error) => tracing::warn!(%error, "what a vault has left of its reserve cannot be written down"),
+            Err(error) => tracing::warn!(%error, "a vault's quota reserve cannot be saved"),
         }
     }
 

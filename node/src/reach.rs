@@ -135,7 +135,7 @@ pub(crate) async fn examine(core: &Arc<Core>) {
                 core.membership.outside.heard(*node, witness.sees.ip());
                 witnesses.push(witness);
             }
-            Err(error) => tracing::debug!(node = %node.short(), %error, "it does not knock"),
+            Err(error) => tracing::debug!(node = %node.short(), %error, "a witness did not knock"),
         }
     }
     if !witnesses.is_empty() {
@@ -167,7 +167,7 @@ fn tell(core: &Core) {
     let facts = facts(core, &view);
     let said = Whereabouts { way: facts.way(), relays: core.config.relay_budget > 0, names: core.config.names.clone() };
     if core.membership.tell(said) && facts.way() != Way::Unknown {
-        tracing::info!(way = facts.way().name(), "others are told how this node is reached");
+        tracing::info!(way = facts.way().name(), "published how this node is reached");
     }
 }
 

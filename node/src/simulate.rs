@@ -80,14 +80,14 @@ pub enum ModelError {
         nodes: usize,
     },
     /// Nothing would be simulated.
-    #[error("there must be a file, a stripe of it, and some time")]
+    #[error("files, stripes and time must all be greater than zero")]
     Nothing,
     /// The fraction of time away is negative, or 1 or more.
-    #[error("nodes may be away for less than all of the time")]
+    #[error("the time that nodes are away must be at least 0% and below 100%")]
     AlwaysAway,
     /// The model has no random deaths to resample, or has silent losses.
     #[error(
-        "what is rare can only be estimated where nodes are gone for good by chance: without a trace, with some loss, and none that is silent"
+        "rare losses can only be estimated if nodes die by chance: without a trace, with some loss, and with no silent loss"
     )]
     NoChance,
 }

@@ -74,7 +74,7 @@ impl Sweeps {
         for vault in store.kept_keys(Kind::Sweep).into_iter().map(VaultId) {
             match store.kept(Kind::Sweep, vault.0).map_err(|error| error.to_string()).and_then(|kept| read(&kept)) {
                 Ok(followed) => _ = state.followed.insert(vault, Followed { done, ..followed }),
-                Err(error) => tracing::warn!(%vault, error, "a sweep on disk cannot be read: it is fetched anew"),
+                Err(error) => tracing::warn!(%vault, error, "a sweep on disk cannot be read: fetching it again"),
             }
         }
         Self { store, state: Mutex::new(state), claims: Claims::default(), wake: Notify::new() }
@@ -268,7 +268,7 @@ impl Sweeps {
         let is_news = self.is_news(&vault, (sweep.number(), list));
         let mut state = self.state();
         if is_news {
-            tracing::info!(vault = %vault.short(), sweep = sweep.number(), "a newer sweep is followed");
+            tracing::info!(vault = %vault.short(), sweep = sweep.number(), "following a newer sweep");
             // The stripes that it lists are needed again, so deleting them takes a proof from another node.
             state.condemned.retain(|stripe, owner| *owner != vault || !sweep.lists(stripe));
             state.followed.insert(vault, Followed { list, sweep: Arc::new(sweep), done: false });

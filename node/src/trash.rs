@@ -189,7 +189,7 @@ async fn make_room(core: &Arc<Core>) -> Result<bool, StoreError> {
         core.store.set_ready(left);
     }
     if deleted > 0 {
-        tracing::info!(shards = deleted, "deleted from the trash before their time, as their space is needed");
+        tracing::info!(shards = deleted, "deleted from the trash early to free space");
     }
     Ok(deleted > 0)
 }

@@ -95,7 +95,7 @@ async fn take_in_scrubbed(core: &Arc<Core>, found: Scrubbed) {
         core.found_corrupt(stripe, FoundBy::Scrub);
     }
     for (kind, key) in found.facts {
-        tracing::warn!(?kind, "a record that scrub found damaged is written anew");
+        tracing::warn!(?kind, "rewriting a record that scrub found damaged");
         core.metrics.store_mended.inc();
         let written = match kind {
             Kind::Head => core.heads.rewrite(VaultId(key)).await.map_err(|error| error.message),
@@ -111,7 +111,7 @@ async fn take_in_scrubbed(core: &Arc<Core>, found: Scrubbed) {
             }
         };
         if let Err(error) = written {
-            tracing::error!(?kind, error, "a damaged record could not be written anew");
+            tracing::error!(?kind, error, "a damaged record could not be rewritten");
         }
     }
 }
@@ -133,7 +133,7 @@ async fn note_cursor(core: &Arc<Core>, at: Cursor) {
     encoder.u64(at.segment).u64(at.offset);
     let noted = core.executor.run(move || durable::replace(&path, encoder.as_slice())).await;
     if let Ok(Err(error)) = noted {
-        tracing::warn!(%error, "how far scrub has come cannot be noted: a start begins a new pass");
+        tracing::warn!(%error, "scrub's progress cannot be saved: a restart will lose it");
     }
 }
 

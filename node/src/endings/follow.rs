@@ -29,7 +29,7 @@ pub(crate) async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
             biased;
             _ = stop.wait_for(|stop| *stop) => return,
             looked = look(&core, &mut given) => if let Err(error) = looked {
-                tracing::error!(%error, "the end of a vault cannot be carried out: it is tried again");
+                tracing::error!(%error, "a vault's ending cannot be applied: will retry");
             }
         }
         tokio::select! {
@@ -51,11 +51,7 @@ async fn look(core: &Arc<Core>, given: &mut BTreeSet<VaultId>) -> Result<(), Sto
     if !back.is_empty() {
         let wanted = back.clone();
         let shards = go_over(core, &back, move |core, stripes| take_back(core, &wanted, stripes)).await?;
-        tracing::info!(
-            vaults = back.len(),
-            shards,
-            "vaults stay after all: what was left of them here is wanted again"
-        );
+        tracing::info!(vaults = back.len(), shards, "endings were cancelled: the vaults' remaining shards are revived");
     }
     // Saved after the revival, so that a node which is stopped midway resumes it.
     let shared = core.clone();
@@ -65,7 +61,7 @@ async fn look(core: &Arc<Core>, given: &mut BTreeSet<VaultId>) -> Result<(), Sto
         let ended = over.clone();
         let shards =
             go_over(core, &over, move |core, stripes| core.sweeps.give_up(&ended, stripes, running_ms)).await?;
-        tracing::info!(vaults = over.len(), shards, "what ended vaults had here is in the trash");
+        tracing::info!(vaults = over.len(), shards, "moved the shards of ended vaults to the trash");
         *given = over;
     }
     Ok(())

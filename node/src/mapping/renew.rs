@@ -31,7 +31,7 @@ pub(crate) async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
     tokio::select! {
         biased;
         _ = futures_util::future::join_all(kept) => {}
-        () = overdue => tracing::debug!("the router is not waited for any longer"),
+        () = overdue => tracing::debug!("timed out waiting for the router"),
     }
 }
 

@@ -155,7 +155,7 @@ impl Alone {
         self.since = is_alone.then_some(since);
         if since.elapsed() >= ADVICE_INTERVAL {
             tracing::warn!(
-                "no other node answers: if all have other addresses by now, stop this one and run 'potluck node join' with a new invite"
+                "no other node answers: if all their addresses have changed, stop this one and run 'potluck node join' with a new invite"
             );
             self.since = None;
         }

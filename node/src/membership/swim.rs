@@ -367,7 +367,7 @@ impl Swim {
                             self.hear(from);
                         }
                     }
-                    _ => tracing::debug!(from = %from.short(), "a gossip datagram in another's name, or damaged"),
+                    _ => tracing::debug!(from = %from.short(), "a gossip datagram is damaged or names a false sender"),
                 }
             }
             Input::Heard(node) => {
@@ -480,7 +480,7 @@ impl Swim {
         let newest = lives.map(|life| life.incarnation).fold(me.incarnation, u64::max);
         self.live(Life { incarnation: newest.saturating_add(1), ..me });
         self.refutations.inc();
-        tracing::info!("others took this node for down; it said that it is up");
+        tracing::info!("peers considered this node down: it announced that it is up");
         // Refuting has not helped, so peers know a far newer life than this node has heard of.
         if self.pace.row() > FUTILE {
             self.membership.set_outlived();

@@ -116,6 +116,9 @@ pub(crate) async fn look_for_others(core: &Arc<Core>, header: &SignedHeader, by:
             Ok(())
         }
         // Not a quota error, which would stop the sender from retrying.
-        _ => Err(wire::Error::new(Code::Overloaded, "who else holds the stripe cannot be told now: try again later")),
+        _ => Err(wire::Error::new(
+            Code::Overloaded,
+            "the stripe's other holders did not answer in time: try again later",
+        )),
     }
 }

@@ -119,7 +119,7 @@ pub async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
             let Some(record) = view.table.record(&node) else { continue };
             let mine = witnesses(&node, view.table.members().map(|record| record.node())).contains(&view.me);
             if mine && !view.table.has_vote(node, view.me) {
-                tracing::warn!(node = %node.short(), "a node has been away for long: this one votes that it is lost");
+                tracing::warn!(node = %node.short(), "a node has been away too long: voting that it is lost");
                 let cluster = view.table.cluster();
                 let vote = Vote::cast(cluster, node, record.generation, &core.identity.key, (core.clock)());
                 core.membership.vote(vote);

@@ -101,8 +101,8 @@ pub async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
             let shared = core.clone();
             match core.executor.run(move || shared.scores.write(&shared.identity.folder)).await {
                 Ok(Ok(())) => {}
-                Ok(Err(error)) => tracing::error!(%error, "what is thought of the peers cannot be written to disk"),
-                Err(error) => tracing::error!(%error, "what is thought of the peers cannot be written to disk"),
+                Ok(Err(error)) => tracing::error!(%error, "the peers' scores cannot be written to disk"),
+                Err(error) => tracing::error!(%error, "the peers' scores cannot be written to disk"),
             }
         }
         core.metrics.loop_ran(Loop::Audit, began.elapsed(), core.uptime());

@@ -25,7 +25,7 @@ impl Told {
         if !self.0.contains(&node) {
             let told = exchange::with(&core.membership, &core.swim, &core.endpoint, node, None).await;
             if let Err(error) = told {
-                tracing::debug!(node = %node.short(), %error, "a node cannot be told of the leaving");
+                tracing::debug!(node = %node.short(), %error, "cannot tell a peer that this node is leaving");
                 return false;
             }
             self.0.insert(node);

@@ -51,7 +51,7 @@ async fn tell(core: &Core, view: &View, alerts: impl Iterator<Item = (NodeId, wi
         let Some(peer) = view.peer(&node).filter(|_| !silent().contains(&node)) else { return };
         let alert = request::Kind::Alert(alert);
         if let Err(error) = core.endpoint.call(&peer, alert, Vec::new(), ASK_DEADLINE).await {
-            tracing::debug!(%error, "an alert was not heard");
+            tracing::debug!(%error, "an alert was not delivered");
             silent().insert(node);
         }
     });

@@ -166,7 +166,7 @@ impl Round<'_> {
             }
             let unsound = unsound(core, header, &siblings).await;
             if unsound.is_empty() {
-                tracing::error!(%stripe, "malformed: its shards match their hashes, but do not give what its header says");
+                tracing::error!(%stripe, "malformed: its shards match their hashes, but the rebuilt ones do not match the header");
                 return Err(Outcome::Malformed);
             }
             for (node, index) in unsound {
@@ -217,7 +217,7 @@ impl Round<'_> {
                     core.metrics.repair_read_bytes.inc_by(bytes.len() as u64);
                     got.insert(index, Sibling { node, index, bytes });
                 }
-                None => tracing::debug!(from = %node.short(), index, "a sibling could not be had"),
+                None => tracing::debug!(from = %node.short(), index, "a sibling could not be fetched"),
             }
             if got.len() >= k {
                 return Some(got.into_values().take(k).collect());
@@ -258,7 +258,7 @@ impl Round<'_> {
             left = left.saturating_sub(asked.elapsed());
             let (_, piece) = answer.inspect_err(|error| self.slow.note(node, error)).ok()?;
             if piece.len() != length {
-                tracing::warn!(from = %node.short(), %stripe, index, "a node gave another length of a shard than was asked for");
+                tracing::warn!(from = %node.short(), %stripe, index, "a node sent the wrong number of bytes of a shard");
                 ask_to_check(core, view, stripe, node, index).await;
                 return None;
             }

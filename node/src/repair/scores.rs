@@ -176,7 +176,7 @@ impl Scores {
         peer.audited(passed, failed);
         let now = peer.trust();
         if now != before {
-            tracing::warn!(node = %node.short(), ?before, ?now, "a peer is trusted otherwise than before");
+            tracing::warn!(node = %node.short(), ?before, ?now, "a peer's trust level has changed");
         }
     }
 
@@ -253,7 +253,7 @@ impl Scores {
     pub fn read(folder: &Path) -> io::Result<Self> {
         let Some(bytes) = durable::read(&folder.join(FILE))? else { return Ok(Self::default()) };
         let peers = decode(&bytes).unwrap_or_else(|error| {
-            tracing::warn!(%error, "what was thought of the peers is damaged: all are trusted anew");
+            tracing::warn!(%error, "the peers' scores are damaged: all peers are trusted again");
             BTreeMap::new()
         });
         Ok(Self(Mutex::new(peers)))

@@ -118,7 +118,7 @@ async fn forward(core: &Core, inviter: NodeId, call: wire::Redeem) -> Result<wir
     })?;
     match core.endpoint.call(&peer, request::Kind::Redeem(call), Vec::new(), FORWARD_DEADLINE).await {
         Ok((reply::Kind::Redeemed(redeemed), _)) => Ok(redeemed),
-        Ok(_) => Err(wire::Error::new(Code::Internal, "the inviter gave another answer")),
+        Ok(_) => Err(wire::Error::new(Code::Internal, "the inviter sent an unexpected reply")),
         Err(potluck_proto::transport::CallError::Refused(error)) => Err(error),
         Err(error) => {
             let message =
@@ -206,7 +206,7 @@ async fn leave(core: &Arc<Core>) -> Result<wire::AdminReply, wire::Error> {
     let shared = core.clone();
     let text = match core.executor.run(move || too_wide(&shared)).await {
         Ok(text) => text.unwrap_or_default(),
-        Err(error) => format!("whether all shards find another place cannot be told: {error}"),
+        Err(error) => format!("cannot check whether all shards have somewhere to go: {error}"),
     };
     Ok(wire::AdminReply { text, ..Default::default() })
 }
@@ -296,7 +296,7 @@ async fn state_end(core: &Arc<Core>, call: &admin::Vault, ends: bool) -> Result<
         return Err(wire::Error::new(Code::NotFound, "no such vault in this cluster"));
     }
     if view.table.ends(&vault) == ends {
-        let message = if ends { "that vault ends already" } else { "nobody has ended that vault" };
+        let message = if ends { "that vault is already ending" } else { "nobody has ended that vault" };
         return Err(wire::Error::new(Code::BadRequest, message));
     }
     let number = view.table.ending(&vault).map_or(0, Ending::number) + 1;
@@ -326,7 +326,7 @@ async fn keep_table(core: &Arc<Core>) -> Result<(), wire::Error> {
     let written = core.executor.run(move || shared.membership.persist()).await;
     written.map_err(std::io::Error::other).and_then(|written| written).map_err(|error| {
         tracing::error!(%error, "the member table cannot be written to disk");
-        let message = format!("the statement was made and is being told, but not kept on this node's disk: {error}");
+        let message = format!("the statement is being sent to other nodes, but cannot be saved on this one: {error}");
         wire::Error::new(Code::Internal, message)
     })
 }

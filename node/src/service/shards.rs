@@ -94,7 +94,7 @@ pub(super) async fn put(
             return Err(wire::Error::new(Code::BadRequest, "the index lies outside the stripe's scheme"));
         };
         if payload.len() != header.shard_len as usize {
-            return Err(wire::Error::new(Code::BadRequest, "the shard does not have the length that its header says"));
+            return Err(wire::Error::new(Code::BadRequest, "the shard's length does not match its header"));
         }
         let (root, tree) = blocks::hash_shard(&payload);
         if root != *expected {

@@ -51,7 +51,7 @@ pub(crate) async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
     let mut rng = core.rng();
     let mut next = Instant::now() + START.mul_f64(rng.random_range(0.5..1.5));
     if let Err(error) = recall(&core).await {
-        tracing::error!(%error, "it cannot be told which of the trash is condemned");
+        tracing::error!(%error, "cannot determine which trashed shards are condemned");
     }
     loop {
         tokio::select! {
@@ -126,7 +126,7 @@ async fn carry_out(core: &Arc<Core>) -> Result<(), StoreError> {
         core.metrics.swept_shards.inc_by(sorted.gone);
         gone += sorted.gone;
     }
-    tracing::info!(shards = gone, "what sweeps condemn is in the trash");
+    tracing::info!(shards = gone, "moved condemned shards to the trash");
     for (vault, number) in following {
         let done = {
             let mut state = core.sweeps.state();
@@ -153,7 +153,7 @@ async fn look(core: &Arc<Core>, view: &View, vault: VaultId) -> Option<()> {
     match Sweep::decode(&data) {
         Ok(sweep) if may && sweep.number() == number => core.sweeps.follow(vault, list, sweep),
         Ok(_) => tracing::warn!(%vault, number, "a sweep by a device that may not sweep, or under a wrong number"),
-        Err(error) => tracing::warn!(%vault, number, %error, "heads name a sweep that is none"),
+        Err(error) => tracing::warn!(%vault, number, %error, "heads name a malformed sweep"),
     }
     Some(())
 }
@@ -262,6 +262,6 @@ pub(crate) async fn check_named(core: &Arc<Core>, vault: VaultId, number: u64) -
     if !answer.refuses(number) {
         return Ok(());
     }
-    tracing::warn!(vault = %vault.short(), number, "a device names a sweep that its vault has not come to");
+    tracing::warn!(vault = %vault.short(), number, "a device names a sweep that its vault has not reached");
     Err(wire::Error::new(Code::BadRequest, "the vault has not been pruned as often as this device says"))
 }
