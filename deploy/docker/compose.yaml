@@ -1,5 +1,5 @@
-# Five nodes, Prometheus and Grafana on one machine, to look at a cluster. It is no place for backups: all five share one
-# disk. README.md beside this folder says how the nodes are admitted.
+# A trial cluster on one machine: five nodes, Prometheus and Grafana. Do not keep backups in it, since all nodes share
+# one disk. ../README.md explains how to admit the nodes.
 name: potluck
 
 x-node: &node

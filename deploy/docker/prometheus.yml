@@ -1,4 +1,4 @@
-# For compose.yaml: the nodes by their names in its network.
+# Scrapes the nodes of compose.yaml by their service names.
 global:
   scrape_interval: 15s
   evaluation_interval: 15s

@@ -1,4 +1,4 @@
-# Nodes as a StatefulSet, one on each machine. README.md says how they are admitted.
+# Nodes as a StatefulSet, one on each machine. ../README.md explains how to admit them.
 apiVersion: v1
 kind: Service
 metadata:
@@ -30,7 +30,7 @@ spec:
         prometheus.io/scrape: "true"
         prometheus.io/port: "4702"
     spec:
-      # Nodes know each other by addresses, and a pod's own is another one after each start: all at once would not find each other again.
+      # A pod's own address changes at each start. Nodes that all restarted at once would not find each other.
       hostNetwork: true
       dnsPolicy: ClusterFirstWithHostNet
       terminationGracePeriodSeconds: 60
@@ -96,7 +96,7 @@ spec:
         resources:
           requests: {storage: 100Gi}
 ---
-# Drains of machines may take one node at a time.
+# Draining machines may stop only one node at a time.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:

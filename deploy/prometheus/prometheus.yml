@@ -1,5 +1,5 @@
-# Scrapes Potluck nodes. Put your nodes' HTTP addresses below, and where your Alertmanager is: it sends alerts on, as mail or otherwise. Without one
-# they are seen on Prometheus's own page alone.
+# Scrapes Potluck nodes. Enter the HTTP addresses of your nodes and your Alertmanager below. Without an Alertmanager,
+# alerts appear only on Prometheus's own page.
 global:
   scrape_interval: 15s
   evaluation_interval: 15s
