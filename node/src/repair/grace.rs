@@ -12,7 +12,7 @@ use potluck_proto::stripe::Scheme;
 use super::plan::Condition;
 
 /// Survey intervals that each of a stripe's leaders gives the previous one before it takes over.
-const TAKEOVER_ROUNDS: u32 = 10;
+const TAKEOVER_PASSES: u32 = 10;
 
 /// The minimum for that time, since the first leader may have many stripes to rebuild.
 const TAKEOVER_MIN: Duration = Duration::from_secs(15);
@@ -111,7 +111,7 @@ pub fn wait(seen: Seen, lazy_after: Duration) -> Duration {
 #[must_use]
 pub fn takeover(turn: usize, survey_interval: Duration) -> Duration {
     let turn = u32::try_from(turn).unwrap_or(u32::MAX);
-    TAKEOVER_MIN.max(survey_interval.saturating_mul(TAKEOVER_ROUNDS)).saturating_mul(turn)
+    TAKEOVER_MIN.max(survey_interval.saturating_mul(TAKEOVER_PASSES)).saturating_mul(turn)
 }
 
 /// Whether it is unknown if some member is up. That holds for a node that is said to be up but does not answer. For
@@ -189,7 +189,7 @@ mod tests {
 
     #[test]
     fn later_leaders_give_the_earlier_ones_time() {
-        assert_eq!([0, 1, 2].map(|turn| takeover(turn, SURVEY)), [0, 1, 2].map(|turn| turn * TAKEOVER_ROUNDS * SURVEY));
+        assert_eq!([0, 1, 2].map(|turn| takeover(turn, SURVEY)), [0, 1, 2].map(|turn| turn * TAKEOVER_PASSES * SURVEY));
         assert_eq!(takeover(1, Duration::from_secs(1)), TAKEOVER_MIN);
         assert_eq!(takeover(usize::MAX, Duration::MAX), Duration::MAX);
     }

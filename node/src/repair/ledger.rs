@@ -1,7 +1,7 @@
 //! What repair remembers, and what it decides from that: which stripes to ask about, whom to ask, and what to rebuild.
 //!
-//! A [`Situation`] and peers' answers go in; an agenda, a queue and plans come out. The ledger sends nothing and reads no
-//! clock. This file picks the stripes of a *pass* over all that the node holds, and `assess` judges the answers.
+//! A [`Situation`] and peers' answers go in; an agenda, a queue and plans come out. The ledger sends nothing and
+//! reads no clock. This file picks the stripes in a *pass* over all that the node holds; `assess` judges the answers.
 
 mod assess;
 
@@ -295,8 +295,8 @@ impl Ledger {
             let moves = found.placement(at, stripe).rebalance(is_full);
             let sends = moves.iter().any(|(_, what)| what.is_send());
             match cause {
-                // Sends take long, so they come last. They also need every holder's answer: only one shard is remembered
-                // per node, and two homes could get the same shard in turn.
+                // Sends take long, so they come last. They also need every holder's answer: only one shard is
+                // remembered per node, and two homes could get the same shard in turn.
                 Cause::Change | Cause::Search if sends => self.agenda.add(*stripe, at.now, Cause::Verify),
                 // A repair step moves nothing. The doubt brings the stripe back in the next pass.
                 Cause::Repair => self.locations.doubt(*stripe, moves.iter().map(|(_, what)| what.home())),

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 const REFRESHES: u32 = 6;
 
 /// Fewest survey intervals between two refreshes of a stripe.
-const REFRESH_ROUNDS: u32 = 10;
+const REFRESH_PASSES: u32 = 10;
 
 /// The other holders check too, once in this many laps.
 const OTHERS: u32 = 6;
@@ -28,7 +28,7 @@ pub(super) struct Refresh {
 impl Refresh {
     /// Advances the window for this pass.
     pub(super) fn next(&mut self, now: Instant, lost_after: Duration, interval: Duration) {
-        let all = (lost_after / REFRESHES).max(interval * REFRESH_ROUNDS);
+        let all = (lost_after / REFRESHES).max(interval * REFRESH_PASSES);
         let passed = now.duration_since(*self.last.get_or_insert(now));
         let end = u32::from(self.at) + self.width;
         (self.at, self.laps) = (end as u16, self.laps.wrapping_add(end >> 16));

@@ -200,7 +200,7 @@ impl Survey<'_> {
         self.repaired = Instant::now();
     }
 
-    /// Moves can take hours, so repair gets a step between them now and then. Returns whether a loss needs a look first.
+    /// Moves can take hours, so repair gets a step now and then. Returns whether a loss needs a look first.
     async fn yield_to_repair(&mut self) -> bool {
         if self.repaired.elapsed() >= REPAIR_STEP {
             self.repair().await;

@@ -161,7 +161,7 @@ impl World {
         ledger.end_pass(|_| true)
     }
 
-    /// Makes a pass in every interval until the stripe is queued. Takes it off the queue and returns the minutes passed.
+    /// Makes a pass in every interval until the stripe is queued. Takes it out and returns the minutes passed.
     fn minutes_until_queued(&mut self, ledger: &mut Ledger) -> u64 {
         let began = self.now;
         loop {

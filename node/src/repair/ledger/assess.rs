@@ -258,7 +258,7 @@ impl Ledger {
         look.cause == Cause::Repair && turn.is_some() && shortage.retry.is_none()
     }
 
-    /// Queues a stripe if its grace period is over and this node's `turn` has come. Otherwise returns when that will be.
+    /// Queues a stripe if its grace period is over and this node's `turn` has come. Otherwise returns the due time.
     fn schedule(&mut self, look: &Look<'_>, case: &Case<'_>, turn: usize, shortage: &mut Shortage) -> Option<Instant> {
         let (at @ &Situation { now, config, .. }, &Case { stripe, census, ref plan, .. }) = (look.at, case);
         let sleepers = || self.locations.asleep(&stripe, config.repair_lazy_after, now);
