@@ -437,10 +437,12 @@ impl MemberTable {
         let vault = revocation.vault();
         let known = self.vaults.contains_key(&vault);
         let same_vault = (vault, DeviceId([0; 32]))..=(vault, DeviceId([255; 32]));
-        if !known
-            || self.revocations.contains_key(&key)
-            || self.revocations.range(same_vault).count() >= REVOCATION_LIMIT
-        {
+        let is_wanted = match self.revocations.get(&key) {
+            // A device may be revoked twice. All tables must keep the same one, or their digests never agree.
+            Some(old) => revocation.as_bytes() < old.as_bytes(),
+            None => self.revocations.range(same_vault).count() < REVOCATION_LIMIT,
+        };
+        if !known || !is_wanted {
             return false;
         }
         self.revocations.insert(key, revocation);

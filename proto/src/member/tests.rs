@@ -216,3 +216,16 @@ fn a_merge_stops_after_many_forged_entries() {
     records.push(bytes(record(2, 1)));
     assert_eq!(table.merge_within(&wire::Table { records, ..Default::default() }, FORGED).news, 1);
 }
+
+#[test]
+fn tables_agree_on_a_device_that_was_revoked_twice() {
+    let [cluster, vault] = [1, 2].map(|seed| SecretKey::from_seed(&[seed; 32]));
+    let digest = |times: &[u64]| {
+        let mut table = MemberTable::new(cluster.public().into());
+        table.add_vault(VaultCert::issue(&cluster, vault.public().into(), 0, 0));
+        times.iter().for_each(|time| _ = table.add_revocation(Revocation::issue(&vault, DeviceId([3; 32]), *time)));
+        table.digest()
+    };
+    assert_ne!(digest(&[5]), digest(&[6]));
+    assert_eq!(digest(&[5, 6]), digest(&[6, 5]));
+}
