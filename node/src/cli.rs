@@ -35,7 +35,7 @@ use potluck_proto::transport::{CallError, Endpoint, Limits, Peer};
 use potluck_proto::wire::{self, admin, reply, request};
 use rand::SeedableRng;
 
-use crate::config::{Config, ConfigArgs, FILE_NAME, LogFormat, Settings, path, variable};
+use crate::config::{Config, ConfigArgs, FILE_NAME, Settings, path, variable};
 use crate::core::{Ended, LISTENING};
 use crate::gate::OperatorGate;
 use crate::join::{Wish, find_again, join, why};
@@ -337,7 +337,7 @@ async fn join_cluster(mut args: JoinArgs) -> anyhow::Result<u8> {
 
 async fn run_node(config: Config) -> anyhow::Result<u8> {
     log::start(config.log_format, &config.log)?;
-    let text = config.log_format == LogFormat::Text;
+    let text = config.log_format == log::LogFormat::Text;
     let parts = Parts::real(&config);
     if let Some(capacity) = config.capacity.filter(|capacity| *capacity < USELESS_CAPACITY) {
         tracing::warn!("this node offers only {}: is the unit of its capacity right?", rough(capacity));

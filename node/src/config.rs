@@ -20,7 +20,8 @@ use potluck_proto::transport::{Limits, SPEED_MIN};
 use potluck_proto::whereabouts::NAMES_LIMIT;
 use serde::{Deserialize, Serialize};
 
-use crate::{log, zone};
+use crate::log::{self, LogFormat};
+use crate::zone;
 pub(crate) use values::{path, variable};
 
 /// The configuration file's name in the data folder.
@@ -79,16 +80,6 @@ pub struct Config {
     pub log_format: LogFormat,
     /// What is logged, as tracing's `EnvFilter` reads it.
     pub log: String,
-}
-
-/// Form of the log on standard error.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, clap::ValueEnum)]
-#[serde(rename_all = "lowercase")]
-pub enum LogFormat {
-    /// Lines for people, coloured on a terminal.
-    Text,
-    /// One JSON object a line.
-    Json,
 }
 
 /// A setting that is on or off.

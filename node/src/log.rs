@@ -11,7 +11,15 @@ use tracing::{Subscriber, subscriber::SetGlobalDefaultError};
 use tracing_subscriber::fmt::{format::Writer, time::FormatTime};
 use tracing_subscriber::{EnvFilter, filter::ParseError, fmt::MakeWriter};
 
-use crate::config::LogFormat;
+/// Form of the log on standard error.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, clap::ValueEnum)]
+#[serde(rename_all = "lowercase")]
+pub enum LogFormat {
+    /// Lines for people, coloured on a terminal.
+    Text,
+    /// One JSON object a line.
+    Json,
+}
 
 /// Why there is no log.
 #[derive(Debug, thiserror::Error)]

@@ -6,6 +6,7 @@
 mod lease;
 mod pcp;
 pub(crate) mod renew;
+mod request;
 mod state;
 mod upnp;
 
@@ -13,6 +14,8 @@ use std::net::SocketAddr;
 use std::sync::{Mutex, PoisonError};
 
 pub use self::state::{Failure, Protocol, State};
+#[cfg(feature = "testing")]
+pub use self::{pcp::parse_pcp, upnp::parse_upnp};
 use crate::config::Config;
 use crate::route::Family;
 

@@ -107,7 +107,6 @@ impl Node {
                 .map_err(|error| std::io::Error::other(format!("no randomness: {error}")))?,
         };
         let empty = MemberTable::new(cluster);
-        import::refuse(&folder)?;
         let (stop, stopping) = watch::channel(false);
         let mut tasks = JoinSet::new();
         let page = Arc::new(NodePage::default());

@@ -12,7 +12,7 @@ use potluck_proto::text::{bare, in_home};
 use serde::de::{Deserialize, Deserializer, Error};
 use toml::Value;
 
-use super::LogFormat;
+use crate::log::LogFormat;
 
 /// The name of a flag's environment variable, unless that is empty: `${ZONE:-}` means that no zone is set.
 pub(crate) fn variable(name: &'static str) -> Option<&'static str> {

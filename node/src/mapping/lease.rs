@@ -3,42 +3,13 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use potluck_proto::key::SecretKey;
 use tokio::time::Instant;
 
+use super::request::{Grant, LEASE_S, Wish};
 use super::{Failure, Protocol, State, pcp, upnp};
-use crate::route::Route;
-
-/// For how long a port is asked, in seconds: so long it stays open after a crash.
-pub(super) const LEASE_S: u32 = 3600;
 
 /// Least and most time between two renewals. Only a renewal shows that the router has a new address, or has forgotten.
 const PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(120));
-
-/// What is asked, and of whom.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) struct Wish {
-    pub(super) route: Route,
-    /// The port that the node listens on.
-    pub(super) port: u16,
-    /// PCP lets only those change a lease who know this. It is the same after a crash.
-    pub(super) nonce: [u8; 12],
-}
-
-impl Wish {
-    pub(super) fn new(route: Route, port: u16, key: &SecretKey) -> Self {
-        let (mut hasher, mut nonce) = (blake3::Hasher::new_derive_key("potluck 2026 port mapping nonce"), [0; 12]);
-        hasher.update(&*key.seed()).update(route.own.to_string().as_bytes()).finalize_xof().fill(&mut nonce);
-        Self { route, port, nonce }
-    }
-}
-
-/// A router's yes.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) struct Grant {
-    pub(super) outside: SocketAddr,
-    pub(super) seconds: u32,
-}
 
 /// The part of the router that keeps a lease.
 #[derive(Clone)]

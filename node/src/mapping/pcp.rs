@@ -9,7 +9,7 @@ use bytes::{Buf, BufMut};
 use tokio::net::UdpSocket;
 use tokio::time::timeout;
 
-use super::lease::{Grant, Wish};
+use super::request::{Grant, Wish};
 use super::{Failure, Protocol};
 
 const PORT: u16 = 5351;
@@ -45,14 +45,20 @@ pub(super) async fn map(wish: Wish, outside_port: u16, seconds: u32) -> Result<G
 
 /// Does by NAT-PMP what [`map`] does.
 pub(super) async fn map_by_nat_pmp(wish: Wish, outside_port: u16, seconds: u32) -> Result<Grant, Failure> {
-    let request = [NAT_PMP, ADDRESS];
-    let ip = Ipv4Addr::from((&accepted(&request, &exchange(wish, &request).await?, 12)?[8..]).get_u32());
+    let ip = nat_pmp_address(&exchange(wish, &[NAT_PMP, ADDRESS]).await?)?;
     let mut request = vec![NAT_PMP, MAP, 0, 0];
     request.put_u16(wish.port);
     request.put_u16(outside_port);
     request.put_u32(seconds);
-    let answer = exchange(wish, &request).await?;
-    let mut rest = &accepted(&request, &answer, 16)?[8..];
+    nat_pmp_granted(wish, ip, &exchange(wish, &request).await?)
+}
+
+fn nat_pmp_address(answer: &[u8]) -> Result<Ipv4Addr, Failure> {
+    Ok((&accepted(&[NAT_PMP, ADDRESS], answer, 12)?[8..]).get_u32().into())
+}
+
+fn nat_pmp_granted(wish: Wish, ip: Ipv4Addr, answer: &[u8]) -> Result<Grant, Failure> {
+    let mut rest = &accepted(&[NAT_PMP, MAP], answer, 16)?[8..];
     if rest.get_u16() != wish.port {
         return Err(Failure::Garbled(Protocol::NatPmp));
     }
@@ -117,6 +123,16 @@ async fn exchange(Wish { route, .. }: Wish, request: &[u8]) -> Result<Vec<u8>, F
         tracing::debug!(%error, router = %route.router, "no answer by PCP or NAT-PMP");
         Failure::Silent
     })
+}
+
+/// For fuzzing: parses `answer` as each kind of PCP and NAT-PMP answer. Returns whether any parser accepted it.
+#[cfg(feature = "testing")]
+#[must_use]
+pub fn parse_pcp(own: IpAddr, answer: &[u8]) -> bool {
+    let wish = Wish { route: crate::route::Route { own, router: own, interface: 0 }, port: 4701, nonce: [7; 12] };
+    granted(&map_request(wish, 0, 0), answer).is_ok()
+        | nat_pmp_address(answer).is_ok()
+        | nat_pmp_granted(wish, Ipv4Addr::UNSPECIFIED, answer).is_ok()
 }
 
 #[cfg(test)]

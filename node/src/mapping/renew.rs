@@ -7,7 +7,8 @@ use rand::RngExt as _;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use super::lease::{Lease, Wish};
+use super::lease::Lease;
+use super::request::Wish;
 use super::{Failure, State};
 use crate::core::Core;
 use crate::route::{Family, Route};

@@ -12,7 +12,7 @@ use tokio::net::UdpSocket;
 use tokio::time::{Instant, timeout_at};
 
 use self::http::Url;
-use super::lease::{Grant, LEASE_S};
+use super::request::{Grant, LEASE_S};
 use super::{Failure, Protocol};
 use crate::route::Route;
 
@@ -202,6 +202,20 @@ fn text<'a>(xml: &'a str, name: &str) -> Option<&'a str> {
 
 fn value<T: std::str::FromStr>(xml: &str, name: &str) -> Option<T> {
     text(xml, name)?.parse().ok()
+}
+
+/// For fuzzing: parses `answer` as an SSDP answer, a description and a SOAP answer. Returns the heads of the requests
+/// that would follow, and whether it holds a SOAP value.
+#[cfg(feature = "testing")]
+#[must_use]
+pub fn parse_upnp(own: IpAddr, answer: &[u8]) -> (Vec<String>, bool) {
+    let route = Route { own, router: own, interface: 0 };
+    let body = http::whole(answer, true).map(|answer| answer.body).unwrap_or_default();
+    let services = Url::parse("http://router/").map(|base| described(route, &base, &body)).unwrap_or_default();
+    let urls = services.into_iter().map(|service| service.control).chain(location(&String::from_utf8_lossy(answer)));
+    let has_value = value::<Ipv4Addr>(&body, "NewExternalIPAddress").is_some()
+        | ["UniqueID", "errorCode"].iter().any(|name| value::<u16>(&body, name).is_some());
+    (urls.map(|url| url.head("GET")).collect(), has_value)
 }
 
 #[cfg(test)]

@@ -7,12 +7,12 @@
 //! A shard that proves damaged is ended by a record that says so, and counts as missing. One that the disk does not give
 //! stays, counts as missing too, and is tried again.
 
-mod busy;
 pub mod check;
 pub mod compaction;
 pub mod disk;
 pub mod format;
 pub mod index;
+mod locks;
 pub mod log;
 mod memory;
 pub mod pages;
@@ -34,11 +34,10 @@ use potluck_proto::blocks::BlockTree;
 use potluck_proto::id::{Digest, StripeId, VaultId};
 use potluck_proto::stripe::SignedHeader;
 
-use self::busy::{Busy, Name};
 use self::disk::Disk;
-use self::disk::faults::FaultyDisk;
 use self::format::{BLOCK, FormatError, Kind, PAYLOAD_LIMIT, Record, RecordHeader, StoreId, Trashed};
 use self::index::Index;
+use self::locks::{KeyLocks, Name};
 use self::log::{AppendError, Clock, Job, Log, lock};
 use self::reading::{Files, Fronts, LOOKUPS, ReadError, describe};
 use self::recovery::{Found, Progress};
@@ -119,7 +118,7 @@ pub struct SegmentStore {
     log: Arc<Log>,
     files: Files,
     fronts: Fronts,
-    busy: Busy,
+    locks: KeyLocks,
     compacting: Mutex<Option<compaction::Emptying>>,
     scrubbing: Mutex<Option<scrub::Listing>>,
     room: Mutex<Option<Room>>,
@@ -145,7 +144,8 @@ pub struct SegmentStore {
 
 impl SegmentStore {
     /// A store on a disk in memory: small segments, without a thread and without an index.
-    pub fn simulated(disk: FaultyDisk, capacity: u64) -> Result<Self, StoreError> {
+    #[cfg(any(test, feature = "testing"))]
+    pub fn simulated(disk: disk::faults::FaultyDisk, capacity: u64) -> Result<Self, StoreError> {
         let fresh = StoreId(disk.random());
         let options = Options {
             capacity,
@@ -188,7 +188,7 @@ impl SegmentStore {
             log,
             files: Files::default(),
             fronts: Fronts::default(),
-            busy: Busy::default(),
+            locks: KeyLocks::default(),
             compacting: Mutex::default(),
             scrubbing: Mutex::default(),
             room: Mutex::default(),
@@ -314,7 +314,7 @@ impl SegmentStore {
 
     /// Ends a shard that proved damaged, durably if the disk takes the word of it.
     fn give_up(&self, key: ShardKey, seen: &Entry) {
-        let _claim = self.busy.claim(name_of(key));
+        let _claim = self.locks.claim(name_of(key));
         self.give_up_claimed(key, seen);
     }
 
@@ -355,7 +355,7 @@ impl SegmentStore {
 
     /// Changes what is said of a shard, unless it is said already for sure.
     fn change(&self, key: ShardKey, kind: Kind, change: impl Fn(&mut Held)) -> Result<(), StoreError> {
-        let _claim = self.busy.claim(name_of(key));
+        let _claim = self.locks.claim(name_of(key));
         let entry = self.entry(&key).ok_or(StoreError::NotFound)?;
         let mut held = entry.held;
         change(&mut held);
@@ -371,7 +371,7 @@ impl SegmentStore {
             return Err(StoreError::Io(io::Error::other("no record of this kind or length is kept")));
         }
         self.check_space_for_words(kind)?;
-        let _claim = self.busy.claim((kind, key, 0));
+        let _claim = self.locks.claim((kind, key, 0));
         let header = fact_header(kind, key, payload);
         self.log.append(Job::new(&*self.disk, header, &[], &[], payload)).map_err(append_failed)?;
         Ok(())
@@ -442,7 +442,7 @@ impl SegmentStore {
         let Some(hash) = header.shards.get(index).filter(|_| shard.len() == header.shard_len as usize) else {
             return Err(StoreError::Io(io::Error::other("a shard that its stripe's header does not name")));
         };
-        let _claim = self.busy.claim(name_of(key));
+        let _claim = self.locks.claim(name_of(key));
         if let Some(entry) = self.entry(&key) {
             let held = Held { state: ShardState::Live, touched: entry.held.touched.max(touched), ..entry.held };
             if held == entry.held && !lock(&self.table).is_doubted(&key) {
@@ -562,7 +562,7 @@ impl SegmentStore {
     /// Deletes a shard that is in the trash since this running time or longer; false if it is not. Whether another copy
     /// exists is for the caller to know.
     pub fn delete(&self, key: ShardKey, since_ms: u64) -> Result<bool, StoreError> {
-        let _claim = self.busy.claim(name_of(key));
+        let _claim = self.locks.claim(name_of(key));
         // It may have been revived meanwhile.
         let past =
             |entry: &Entry| matches!(entry.held.state, ShardState::Trash { since_ms: since } if since <= since_ms);
@@ -626,7 +626,7 @@ impl SegmentStore {
 impl SegmentStore {
     /// Takes an unreadable shard back if the disk gives it and it is sound.
     fn readable_again(&self, key: ShardKey) -> bool {
-        let _claim = self.busy.claim(name_of(key));
+        let _claim = self.locks.claim(name_of(key));
         let Some(entry) = lock(&self.table).entry(&key).filter(|entry| entry.unreadable) else { return false };
         let read = self.read_whole(&key, &entry);
         if matches!(read, Err(ReadError::Disk(_))) {

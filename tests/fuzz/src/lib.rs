@@ -4,6 +4,7 @@
 //! crate feed each function the small files in `seeds/`, so that none of them rots between two such runs.
 
 pub mod codec;
+pub mod router;
 pub mod signed;
 pub mod store;
 pub mod typed;
@@ -14,13 +15,14 @@ pub mod wire;
 pub type Target = fn(&[u8]);
 
 /// Each target by its name, which its program and its folder of seeds have too.
-pub const TARGETS: [(&str, Target); 6] = [
+pub const TARGETS: [(&str, Target); 7] = [
     ("signed", signed::run),
     ("wire", wire::run),
     ("vault", vault::run),
     ("store", store::run),
     ("codec", codec::run),
     ("typed", typed::run),
+    ("router", router::run),
 ];
 
 #[cfg(test)]

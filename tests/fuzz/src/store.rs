@@ -105,14 +105,9 @@ fn decode(data: &[u8], block: &[u8]) {
     }
 }
 
-/// A record's header is written back as the same bytes; one of an older version, as the present one that says the same.
+/// A record header must encode to the bytes that it was decoded from.
 fn written_back(header: &RecordHeader, bytes: &[u8]) {
-    let written = header.encode();
-    if written[VERSION] == bytes[VERSION] {
-        assert_eq!(written, bytes[..RECORD_LEN]);
-    } else {
-        assert_eq!(RecordHeader::decode(&written).as_ref(), Ok(header));
-    }
+    assert_eq!(header.encode(), bytes[..RECORD_LEN]);
 }
 
 /// Any bytes behind a magic and a version, with a checksum that fits.

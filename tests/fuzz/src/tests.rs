@@ -55,6 +55,21 @@ fn typed_text_is_taken_with_a_slip_at_any_place() {
     }
 }
 
+#[test]
+fn router_answers_parse_and_no_cut_or_changed_byte_causes_a_panic() {
+    let seeds = fs::read_dir(folder("router")).unwrap().map(|seed| seed.unwrap());
+    for seed in seeds.filter(|seed| seed.file_name().to_string_lossy().starts_with("valid-")) {
+        let bytes = fs::read(seed.path()).unwrap();
+        assert!(super::router::parse(&bytes), "{seed:?}");
+        for at in 0..bytes.len() {
+            super::router::run(&bytes[..at]);
+            for byte in [0, b' ', b'\n', 0xff] {
+                super::router::run(&[&bytes[..at], &[byte], &bytes[at + 1..]].concat());
+            }
+        }
+    }
+}
+
 /// The vectors of proto/FORMAT.md by their names.
 fn vectors() -> Vec<(String, Vec<u8>)> {
     let text = include_str!("../../../proto/FORMAT.md");

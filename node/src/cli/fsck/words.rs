@@ -164,125 +164,89 @@ fn standing(part: &Part) -> String {
     }
 }
 
-/// What the findings mean, by sort.
+/// Explains each kind of damage that was found.
 fn meaning(report: &Report) -> Vec<String> {
     let counts = Counts::of(report);
-    let mut lines = Vec::new();
-    let mut say = |count: u64, line: String| {
-        if count > 0 {
-            lines.push(line);
-        }
-    };
-    say(
-        counts.shards - counts.unreadable,
-        format!(
-            "{} damaged. The other nodes rebuild what counts as missing here, by themselves, from the rest of its stripe \
-             once this node runs again.",
-            many(counts.shards - counts.unreadable, "shard is", "shards are")
+    let segments = |is: fn(&State) -> bool| report.segments.iter().filter(|segment| is(&segment.state)).count() as u64;
+    let line = |count, (one, more), rest| (count > 0).then(|| format!("{} {rest}", many(count, one, more)));
+    let lines = [
+        line(
+            counts.shards - counts.unreadable,
+            ("shard is", "shards are"),
+            "damaged. Once this node runs again, the other nodes rebuild missing shards from the rest of the stripe.",
         ),
-    );
-    say(
-        counts.unreadable,
-        format!(
-            "{} not given by the disk. They stay, count as missing while the disk does not give them, and are tried \
-             again; meanwhile the other nodes rebuild them.",
-            many(counts.unreadable, "shard is", "shards are")
+        line(
+            counts.unreadable,
+            ("shard", "shards"),
+            "cannot be read from the disk. Such shards are kept and retried. Meanwhile they count as missing, and \
+             the other nodes rebuild them.",
         ),
-    );
-    say(
-        counts.heads,
-        format!(
-            "The heads of {} are damaged here. The other replicas have them, and give them back once this node runs.",
-            many(counts.heads, "vault", "vaults")
+        line(
+            counts.heads,
+            ("vault has", "vaults have"),
+            "damaged heads here. The other replicas restore them once this node runs.",
         ),
-    );
-    say(
-        counts.members,
-        format!(
-            "{} damaged here. Every other member has them, and gives them back once this node runs.",
-            many(counts.members, "member's record is", "members' records are")
+        line(
+            counts.members,
+            ("member's record is", "members' records are"),
+            "damaged here. The other members restore such records once this node runs.",
         ),
-    );
-    say(
-        counts.sweeps,
-        format!(
-            "The sweeps of {} are damaged here. The other replicas have them. Until they came back nothing is deleted \
-             by them.",
-            many(counts.sweeps, "vault", "vaults")
+        line(
+            counts.sweeps,
+            ("vault has", "vaults have"),
+            "a damaged sweep here. The other replicas have a copy. The sweep deletes nothing until it is restored.",
         ),
-    );
-    say(
-        counts.said,
-        format!(
-            "What was said of {} cannot be known: a deletion may be undone, and what is in the trash is taken for wanted. \
-             Too much is kept, never too little.",
-            many(counts.said, "shard", "shards")
+        line(
+            counts.said,
+            ("shard has", "shards have"),
+            "a damaged state record. A deletion may be undone, and shards in the trash count as live. The node keeps \
+             too much rather than too little.",
         ),
-    );
-    say(
-        counts.unknown,
-        format!(
-            "In {} nobody can say what stood there. Shards among it count as missing, and the other nodes rebuild them; \
-             what is in the trash is taken for wanted. It cannot be repaired here, and goes when its segment is emptied.",
-            many(counts.unknown, "place", "places")
+        line(
+            counts.unknown,
+            ("damaged region", "damaged regions"),
+            "cannot be identified. Any shards there count as missing, and the other nodes rebuild them. Shards in the \
+             trash count as live. The damage cannot be repaired here, and goes when its segment is compacted.",
         ),
-    );
-    say(
-        counts.repeated,
-        format!(
-            "{} only what stands elsewhere too: nothing is lost. It stays as it is until its segment is emptied.",
-            many(counts.repeated, "damaged part says", "damaged parts say")
+        line(
+            counts.repeated,
+            ("damaged part is", "damaged parts are"),
+            "redundant: nothing is lost. The damage stays until its segment is compacted.",
         ),
-    );
-    let odd = |odd: fn(&State) -> bool| report.segments.iter().filter(|segment| odd(&segment.state)).count() as u64;
-    let foreign = odd(|state| *state == State::Foreign);
-    say(
-        foreign,
-        format!(
-            "{} of another store, or under a wrong name: was it copied here? It is left as it is and used for nothing.",
-            many(foreign, "segment is", "segments are")
+        line(
+            segments(|state| *state == State::Foreign),
+            ("segment is", "segments are"),
+            "from another store or wrongly named, perhaps after copying. Such files are ignored and left in place.",
         ),
-    );
-    let newer = odd(|state| matches!(state, State::Newer(_)));
-    say(
-        newer,
-        format!(
-            "{} written by a newer Potluck: install that again. Nothing is damaged; with this one its shards count as \
-             missing.",
-            many(newer, "segment was", "segments were")
+        line(
+            segments(|state| matches!(state, State::Newer(_))),
+            ("segment was", "segments were"),
+            "written by a newer Potluck: install that version again. Nothing is damaged, but this version counts the \
+             shards there as missing.",
         ),
-    );
-    let lost = odd(|state| matches!(state, State::Unreadable(_)));
-    say(
-        lost,
-        format!(
-            "{} not given by the disk at all: its shards count as missing, and the other nodes rebuild them. It stays \
-             where it is.",
-            many(lost, "segment is", "segments are")
+        line(
+            segments(|state| matches!(state, State::Unreadable(_))),
+            ("segment", "segments"),
+            "cannot be read from the disk at all. Such files are left in place. Their shards count as missing, and \
+             the other nodes rebuild them.",
         ),
-    );
-    say(
-        u64::from(report.store_file != StoreFile::Sound),
-        "The segments say too which store they are of: nothing is lost with the file \"store\", and a start writes it \
-         anew."
-            .into(),
-    );
-    say(
-        counts.torn,
-        format!(
-            "{} end does not match. A crash leaves that of a write that was under way, and nobody was told that it was \
-             done: then nothing is lost. If there was no crash, the shards there count as missing, and are rebuilt.",
-            many(counts.torn, "segment's", "segments'")
+        (report.store_file != StoreFile::Sound).then(|| {
+            "The segments also name their store: nothing is lost with the file \"store\", and a start rewrites it."
+                .into()
+        }),
+        line(
+            counts.torn,
+            ("segment has", "segments have"),
+            "a damaged end. If a crash interrupted a write there, it was never acknowledged and nothing is lost. If \
+             there was no crash, the shards there count as missing and are rebuilt.",
         ),
-    );
-    say(
-        counts.dead,
-        format!(
-            "{} count any more: nothing is lost, and the space comes back when the segment is emptied.",
-            many(counts.dead, "damaged record does not", "damaged records do not")
+        line(
+            counts.dead,
+            ("damaged record does not", "damaged records do not"),
+            "count any more: nothing is lost, and compaction frees the space.",
         ),
-    );
-    lines
+    ];
+    lines.into_iter().flatten().collect()
 }
 
 /// What was done, and what is to be done next.

@@ -64,10 +64,14 @@ impl Url {
         self.request(route, "POST", &rest).await
     }
 
+    /// The request line and the headers that every request has.
+    pub(super) fn head(&self, method: &str) -> String {
+        format!("{method} /{} HTTP/1.1\r\nHost: {}\r\nConnection: close\r\n", self.path, self.host)
+    }
+
     async fn request(&self, route: Route, method: &str, rest: &str) -> Result<Answer, Failure> {
-        let Self { host, port, path } = self;
-        let request = format!("{method} /{path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n{rest}");
-        let answer = tokio::time::timeout(DEADLINE, exchange(route, *port, &request)).await;
+        let (port, request) = (self.port, self.head(method) + rest);
+        let answer = tokio::time::timeout(DEADLINE, exchange(route, port, &request)).await;
         let answer = answer.map_err(io::Error::from).flatten().map_err(|error| {
             tracing::debug!(%error, router = %route.router, port, "no answer by UPnP");
             Failure::Silent
@@ -93,7 +97,7 @@ async fn exchange(route: Route, port: u16, request: &str) -> io::Result<Option<A
 }
 
 /// The answer, if all of it is there. Not every router closes the connection then.
-fn whole(bytes: &[u8], has_ended: bool) -> Option<Answer> {
+pub(super) fn whole(bytes: &[u8], has_ended: bool) -> Option<Answer> {
     let mut headers = [httparse::EMPTY_HEADER; HEADER_LIMIT];
     let mut head = httparse::Response::new(&mut headers);
     let Ok(Complete(length)) = head.parse(bytes) else { return None };

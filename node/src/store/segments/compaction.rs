@@ -4,29 +4,18 @@
 //! read back, for a start because it is newer, and the segment goes last. A word that a shard is no more is copied as
 //! well, as long as another segment has, or may have, what it ends.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 use std::io;
 
 use bytes::Bytes;
 use potluck_proto::id::StripeId;
 
-use super::busy::Name;
 use super::format::{Kind, Record, RecordHeader};
+use super::locks::Name;
 use super::log::{AppendError, Job, lock, segment_name};
 use super::reading::{ReadError, is_shortage};
-use super::space::Need;
-use super::table::SegmentFacts;
 use super::{SegmentStore, fact_header, recovery, state_header};
 use crate::store::{ShardKey, ShardState};
-
-/// What must be dead of a segment to be worth the copying, in percent of its bytes: the less space there is, the less.
-fn dead_percent(need: Need) -> u64 {
-    match need {
-        Need::None => 50,
-        Need::Some => 25,
-        Need::Urgent => 10,
-    }
-}
 
 /// Bytes of records that compaction copies at once: what waits behind them waits a millisecond.
 const COPY_BYTES: u64 = 1 << 20;
@@ -62,29 +51,6 @@ pub struct Compacted {
     pub copied: u64,
 }
 
-/// The segments whose emptying pays: never the one that is written, nor one that must stay, nor one of which more
-/// counts than the `room` in bytes that there is for copies.
-pub(super) fn worth(
-    segments: &BTreeMap<u64, SegmentFacts>,
-    active: Option<u64>,
-    need: Need,
-    room: u64,
-) -> impl Iterator<Item = (&u64, &SegmentFacts)> {
-    segments
-        .iter()
-        .filter(move |(segment, facts)| active != Some(**segment) && !facts.keep && facts.live <= room)
-        .filter(move |(_, facts)| facts.dead() * 100 >= facts.bytes * dead_percent(need))
-}
-
-/// The segment whose emptying pays most, if one pays.
-#[must_use]
-pub fn choose(segments: &BTreeMap<u64, SegmentFacts>, active: Option<u64>, need: Need, room: u64) -> Option<u64> {
-    worth(segments, active, need, room)
-        // The share, in thousandths: a nearly dead one costs least per byte that comes back.
-        .max_by_key(|(_, facts)| facts.dead() * 1000 / facts.bytes.max(1))
-        .map(|(segment, _)| *segment)
-}
-
 /// A segment that is being emptied.
 pub(super) struct Emptying {
     segment: u64,
@@ -111,6 +77,7 @@ pub enum Step {
 impl SegmentStore {
     /// Empties the segment with most to gain, if one is worth it: copies what counts, reads the copies back, and removes
     /// it. One at a time. At whatever point it ends, each record that counts is there at least once.
+    #[cfg(any(test, feature = "testing"))]
     pub fn compact(&self) -> Result<Option<Compacted>, CompactError> {
         loop {
             match self.compact_step()? {
@@ -147,11 +114,6 @@ impl SegmentStore {
         emptying.copied += copied;
         *compacting = Some(emptying);
         Ok(Step::Copied(copied))
-    }
-
-    /// The segment that compaction takes next, if it has so much room for copies.
-    pub(super) fn worth_emptying(&self, need: Need, room: u64) -> Option<u64> {
-        choose(lock(&self.table).segments(), self.log.active(), need, room)
     }
 
     fn begin_emptying(&self, segment: u64) -> Emptying {
@@ -208,7 +170,7 @@ impl SegmentStore {
         // Claims are held together, and the first alone is waited for: so nobody waits in a circle.
         let (mut claims, mut moves, mut bytes) = (Vec::new(), Vec::new(), 0);
         while let Some(name) = names.front().copied().filter(|_| bytes < COPY_BYTES) {
-            let claim = if claims.is_empty() { Some(self.busy.claim(name)) } else { self.busy.try_claim(name) };
+            let claim = if claims.is_empty() { Some(self.locks.claim(name)) } else { self.locks.try_claim(name) };
             let Some(claim) = claim else { break };
             claims.push(claim);
             names.pop_front();
@@ -223,7 +185,7 @@ impl SegmentStore {
 
     /// Writes anew what counts of one name and stands in the segment.
     pub(super) fn write_anew(&self, segment: u64, name: Name) -> Result<(), CompactError> {
-        let _claim = self.busy.claim(name);
+        let _claim = self.locks.claim(name);
         let moves = self.moves_of(segment, name)?;
         self.write_moves(moves)
     }
@@ -354,24 +316,5 @@ struct Move {
 impl Move {
     fn bare(header: RecordHeader) -> Self {
         Self { header, stripe: Bytes::new(), tree: Bytes::new(), payload: Bytes::new() }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_most_dead_goes_first_and_the_active_never() {
-        let facts = |bytes, live| SegmentFacts { bytes, live, ..SegmentFacts::default() };
-        let mut segments = BTreeMap::from([(1, facts(100, 60)), (2, facts(100, 30)), (3, facts(1000, 400))]);
-        assert_eq!(choose(&segments, None, Need::None, 400), Some(2));
-        assert_eq!(choose(&segments, Some(2), Need::None, 400), Some(3));
-        assert_eq!(choose(&segments, Some(2), Need::Urgent, 399), Some(1));
-        segments.insert(3, SegmentFacts { keep: true, ..facts(1000, 0) });
-        assert_eq!(choose(&segments, Some(2), Need::None, 400), None);
-        assert_eq!(choose(&segments, Some(2), Need::Some, 400), Some(1));
-        segments.insert(1, facts(100, 80));
-        assert_eq!([Need::Some, Need::Urgent].map(|need| choose(&segments, Some(2), need, 400)), [None, Some(1)]);
     }
 }

@@ -3,6 +3,7 @@
 //! The real one is a folder of the file system. The other ([`faults`]) is memory that keeps apart what was written and
 //! what was synced, and fails as disks do; the store is tested on it.
 
+#[cfg(any(test, feature = "testing"))]
 pub mod faults;
 
 use std::fs::{self, File, OpenOptions, TryLockError};

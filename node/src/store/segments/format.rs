@@ -33,7 +33,7 @@ pub const RECORDS_LIMIT: usize = 1 << 15;
 /// Newest version of a segment's header and of its seal.
 const VERSION: u16 = 1;
 
-/// Newest version of a record. In the first, shards do not name their vault, and the segment stands in its place.
+/// The only record version that is read or written.
 const RECORD_VERSION: u16 = 2;
 
 const SEGMENT_MAGIC: [u8; 8] = *b"potsegmt";
@@ -55,7 +55,10 @@ pub enum FormatError {
     #[error("not the beginning of a {0}")]
     Magic(&'static str),
     /// A newer program wrote them.
-    #[error("format version {0} is not known: a newer Potluck is needed")]
+    #[error(
+        "format version {0} is not known: {which} Potluck is needed",
+        which = if *.0 < RECORD_VERSION { "an older" } else { "a newer" }
+    )]
     Version(u16),
     /// They end too early.
     #[error("cut off")]
@@ -428,6 +431,9 @@ impl RecordHeader {
             return Err(FormatError::Checksum("record header"));
         }
         let version = decoder.version("record", RECORD_VERSION)?;
+        if version != RECORD_VERSION {
+            return Err(FormatError::Version(version));
+        }
         let kind = Kind::from_byte(decoder.u8("kind")?).ok_or(FormatError::Field("an unknown kind of record"))?;
         let index = decoder.u8("index")?;
         let flags = decoder.u8("flags")?;
@@ -440,10 +446,7 @@ impl RecordHeader {
         let touched = decoder.u64("touched")?;
         let trashed = decoder.u64("trashed")?;
         let (generation, sequence) = (decoder.u64("generation")?, decoder.u64("sequence")?);
-        let (segment, vault) = match version {
-            1 => (decoder.u64("segment")?, VaultTag::default()),
-            _ => (sequence >> 32, VaultTag(decoder.array("vault")?)),
-        };
+        let (segment, vault) = (sequence >> 32, VaultTag(decoder.array("vault")?));
         let header = Self {
             kind,
             index,
@@ -494,7 +497,7 @@ impl RecordHeader {
             return Err(FormatError::Field("a length outside its range"));
         }
         let places = self.offset.is_multiple_of(BLOCK as u64) || !self.is_aligned();
-        if !places || self.offset < BLOCK as u64 || self.sequence >> 32 != self.segment {
+        if !places || self.offset < BLOCK as u64 {
             return Err(FormatError::Field("a place where no record can be"));
         }
         if self.kind != Kind::Shard && (self.scheme, self.vault) != ((0, 0), VaultTag::default()) {
@@ -528,6 +531,7 @@ pub struct Record<'a> {
 
 /// Bytes of a record before its payload, the place in the header still to be filled in.
 #[must_use]
+#[cfg(test)]
 pub fn encode_front(header: &RecordHeader, stripe: &[u8], tree: &[u8]) -> Vec<u8> {
     let mut front = Vec::with_capacity(header.payload_at() as usize);
     front.extend_from_slice(&header.encode());
@@ -594,6 +598,7 @@ impl<'a> Record<'a> {
 
 /// The payload of a footer: the headers' bytes one after the other.
 #[must_use]
+#[cfg(any(test, feature = "testing"))]
 pub fn encode_footer(headers: &[RecordHeader]) -> Vec<u8> {
     headers.iter().flat_map(RecordHeader::encode).collect()
 }

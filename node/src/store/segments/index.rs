@@ -218,12 +218,14 @@ impl Index {
 
     /// Whether sled works.
     #[must_use]
+    #[cfg(test)]
     pub fn works(&self) -> bool {
         !matches!(*lock(&self.db), Db::Failed)
     }
 
     /// Entries that were not believed since the start.
     #[must_use]
+    #[cfg(test)]
     pub fn refused(&self) -> u64 {
         self.refused.load(Ordering::Relaxed)
     }

@@ -142,6 +142,7 @@ pub struct Found {
 impl Found {
     /// Whether everything that was ever written could be read, as far as one can tell.
     #[must_use]
+    #[cfg(test)]
     pub fn is_whole(&self) -> bool {
         self.gaps.is_empty() && self.unusable.is_empty()
     }

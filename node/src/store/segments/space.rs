@@ -1,13 +1,15 @@
 //! Space: how much puts may take, so that deletions and compaction always find some.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
 use potluck_proto::stripe::DATA_LIMIT;
 
+use super::SegmentStore;
 use super::disk::Space;
 use super::format::Kind;
 use super::log::lock;
-use super::{SegmentStore, compaction};
+use super::table::SegmentFacts;
 use crate::store::StoreError;
 
 /// Disk space that the node leaves free: the smaller of this many bytes and a twentieth of the disk, but three segments
@@ -86,7 +88,43 @@ pub(super) fn reserve(total: u64, segment_bytes: u64) -> u64 {
     RESERVE_BYTES.min(total / 20).max(3 * segment_bytes)
 }
 
+/// What must be dead of a segment to be worth the copying, in percent of its bytes: the less space there is, the less.
+fn dead_percent(need: Need) -> u64 {
+    match need {
+        Need::None => 50,
+        Need::Some => 25,
+        Need::Urgent => 10,
+    }
+}
+
+/// The segments whose emptying pays: never the one that is written, nor one that must stay, nor one of which more
+/// counts than the `room` in bytes that there is for copies.
+fn worth(
+    segments: &BTreeMap<u64, SegmentFacts>,
+    active: Option<u64>,
+    need: Need,
+    room: u64,
+) -> impl Iterator<Item = (&u64, &SegmentFacts)> {
+    segments
+        .iter()
+        .filter(move |(segment, facts)| active != Some(**segment) && !facts.keep && facts.live <= room)
+        .filter(move |(_, facts)| facts.dead() * 100 >= facts.bytes * dead_percent(need))
+}
+
+/// The segment whose emptying pays most, if one pays.
+fn choose(segments: &BTreeMap<u64, SegmentFacts>, active: Option<u64>, need: Need, room: u64) -> Option<u64> {
+    worth(segments, active, need, room)
+        // The share, in thousandths: a nearly dead one costs least per byte that comes back.
+        .max_by_key(|(_, facts)| facts.dead() * 1000 / facts.bytes.max(1))
+        .map(|(segment, _)| *segment)
+}
+
 impl SegmentStore {
+    /// The segment that compaction takes next, if it has so much room for copies.
+    pub(super) fn worth_emptying(&self, need: Need, room: u64) -> Option<u64> {
+        choose(lock(&self.table).segments(), self.log.active(), need, room)
+    }
+
     /// An error if a put of so many bytes is to be refused.
     pub(super) fn check_space(&self, incoming: u64) -> Result<(), StoreError> {
         if self.log.is_refused() {
@@ -126,7 +164,7 @@ impl SegmentStore {
         let room = space.free + self.log.left();
         let freed = {
             let table = lock(&self.table);
-            let worth = compaction::worth(table.segments(), self.log.active(), Need::Some, room);
+            let worth = worth(table.segments(), self.log.active(), Need::Some, room);
             worth.map(|(_, facts)| facts.dead().saturating_sub(facts.bytes / OVERHEAD)).sum()
         };
         self.bounds(space).less(freed)
@@ -198,5 +236,24 @@ impl SegmentStore {
     pub fn will_take(&self, bytes: u64) -> bool {
         let room = |space: Space| self.bounds_after_compaction(&space).less(self.ready()).room();
         !self.is_closed() && !self.log.is_refused() && self.disk.space().is_ok_and(|space| room(space) >= bytes)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_most_dead_goes_first_and_the_active_never() {
+        let facts = |bytes, live| SegmentFacts { bytes, live, ..SegmentFacts::default() };
+        let mut segments = BTreeMap::from([(1, facts(100, 60)), (2, facts(100, 30)), (3, facts(1000, 400))]);
+        assert_eq!(choose(&segments, None, Need::None, 400), Some(2));
+        assert_eq!(choose(&segments, Some(2), Need::None, 400), Some(3));
+        assert_eq!(choose(&segments, Some(2), Need::Urgent, 399), Some(1));
+        segments.insert(3, SegmentFacts { keep: true, ..facts(1000, 0) });
+        assert_eq!(choose(&segments, Some(2), Need::None, 400), None);
+        assert_eq!(choose(&segments, Some(2), Need::Some, 400), Some(1));
+        segments.insert(1, facts(100, 80));
+        assert_eq!([Need::Some, Need::Urgent].map(|need| choose(&segments, Some(2), need, 400)), [None, Some(1)]);
     }
 }

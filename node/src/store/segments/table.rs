@@ -695,12 +695,6 @@ impl Table {
         self.trash.len()
     }
 
-    /// Words of deletion that are kept.
-    #[must_use]
-    pub fn tombs(&self) -> usize {
-        self.tombs.len()
-    }
-
     /// Whether what is counted is what there is.
     #[cfg(test)]
     pub(super) fn check(&self) {

@@ -654,7 +654,12 @@ fn what_can_be_had_of_the_trash_is_space() {
 
 /// Whoever goes back to an older program reads less, and loses nothing.
 #[test]
-fn what_a_newer_program_wrote_stays() {
+fn records_of_an_unknown_version_stay() {
+    unknown_version_stays(1, "an older Potluck");
+    unknown_version_stays(99, "a newer Potluck");
+}
+
+fn unknown_version_stays(version: u8, advice: &str) {
     let disk = double(1);
     let stripe = stripe(1, 1_000);
     let store = open(&disk);
@@ -667,7 +672,7 @@ fn what_a_newer_program_wrote_stays() {
     let contents = recovery::read_segment(&*file, StoreId([7; 16]), 1).unwrap();
     for at in contents.records.iter().map(|header| header.offset as usize) {
         let mut header = bytes[at..at + RECORD_LEN].to_vec();
-        header[8] = 99;
+        header[8] = version;
         let (checked, checksum) = header.split_at_mut(RECORD_LEN - 32);
         checksum.copy_from_slice(blake3::hash(checked).as_bytes());
         file.write_at(at as u64, &[&header]).unwrap();
@@ -676,6 +681,7 @@ fn what_a_newer_program_wrote_stays() {
     file.write_at(end - BLOCK as u64, &[&[0; BLOCK]]).unwrap();
     let older = open(&disk);
     assert!(!older.found().is_whole() && older.held(&stripe.0.id()).is_empty());
+    assert!(older.found().gaps[0].why.contains(advice));
     assert_eq!(older.compact().unwrap(), None);
     drop(older);
     assert!(disk.has(&segment_name(1)));

@@ -128,22 +128,12 @@ fn a_segment_is_as_documented() {
     assert_eq!(kinds.map(|kind| kind as u8), [1, 2, 3, 4, 5, 6, 7, 8, 9, 10]);
 }
 
-/// The first version had the segment where the vault is now.
 #[test]
-fn records_of_the_first_version_are_read_and_name_no_vault() {
-    let (header, bytes) = shard_record(1_000, 8192);
-    let mut old = bytes;
-    let checked = RECORD_LEN - CHECKSUM_LEN;
-    old[8..10].copy_from_slice(&[1, 0]);
-    old[60..68].copy_from_slice(&header.segment.to_le_bytes());
-    let checksum = blake3::hash(&old[..checked]);
-    old[checked..RECORD_LEN].copy_from_slice(checksum.as_bytes());
-    let read = Record::decode(&old, STORE, 3, 8192).unwrap();
-    assert_eq!(read.header, RecordHeader { vault: VaultTag::default(), ..header });
-    // A vault that is not the stripe's own is a fault.
+fn a_record_that_names_another_vault_than_its_stripe_is_refused() {
+    let (header, mut bytes) = shard_record(1_000, 8192);
     let wrong = RecordHeader { vault: VaultTag([7; 8]), ..header };
-    old[..RECORD_LEN].copy_from_slice(&wrong.encode());
-    assert!(Record::decode(&old, STORE, 3, 8192).is_err());
+    bytes[..RECORD_LEN].copy_from_slice(&wrong.encode());
+    assert!(Record::decode(&bytes, STORE, 3, 8192).is_err());
 }
 
 /// Bytes whose hash was never computed: the format is these and no others.
@@ -301,7 +291,7 @@ proptest! {
     fn nonsense_is_refused_and_never_panics(mut bytes in proptest::collection::vec(any::<u8>(), 0..400), dress in 0u8..4) {
         if dress > 0 && bytes.len() >= RECORD_LEN {
             bytes[..8].copy_from_slice(b"potrecrd");
-            bytes[8..10].copy_from_slice(&[1 + dress % 2, 0]);
+            bytes[8..10].copy_from_slice(&[2, 0]);
             if dress > 1 {
                 bytes[10] = bytes[10] % 10 + 1;
                 bytes[12] &= 7;

@@ -14,7 +14,7 @@ const PARTS: usize = 16;
 
 /// Names of which someone writes.
 #[derive(Default)]
-pub(super) struct Busy([Part; PARTS]);
+pub(super) struct KeyLocks([Part; PARTS]);
 
 #[derive(Default)]
 struct Part {
@@ -34,7 +34,7 @@ pub(super) struct Claim<'a> {
     name: Name,
 }
 
-impl Busy {
+impl KeyLocks {
     fn part(&self, name: &Name) -> &Part {
         &self.0[usize::from(name.1[0]) % PARTS]
     }
