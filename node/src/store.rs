@@ -1,7 +1,7 @@
-//! The store: what a node keeps, on a disk that the simulation can stand in for.
+//! The node's persistent store, on a real or a simulated disk.
 //!
-//! All calls block; the node runs them on its executor. A put is durable when it returns. A read is verified against the
-//! stripe's header or is an error: a store never returns other bytes than were put.
+//! All calls block; the node runs them on its executor. A put is durable when it returns. Every read is verified
+//! against the stripe header, by the store or by the reader (see [`Check`]).
 
 pub mod segments;
 mod unbuffered;
@@ -22,8 +22,8 @@ pub struct ShardKey {
     pub index: usize,
 }
 
-/// The first eight bytes of a vault's id: whose a shard is, in as little space as will do. Whoever wanted a vault whose id
-/// begins like another's would have to make 2^64 keys.
+/// The first eight bytes of a vault id: a compact way to record a shard's owner. Matching another vault's tag would
+/// take 2^64 key generations.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct VaultTag(pub [u8; 8]);
 
@@ -42,12 +42,12 @@ pub enum ShardState {
     Live,
     /// It is in the trash; reading it revives it.
     Trash {
-        /// When it went there, in milliseconds of this node's running time.
+        /// When it was trashed, in milliseconds of this node's running time.
         since_ms: u64,
     },
 }
 
-/// What the store knows of a shard without reading it.
+/// A shard's metadata, known without reading the disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Held {
     /// Which of the stripe's shards.
@@ -58,11 +58,11 @@ pub struct Held {
     pub complete: bool,
     /// The newest sweep that a put or a revival carried.
     pub touched: u64,
-    /// Bytes of shard.
+    /// The shard's length in bytes.
     pub len: u32,
     /// How the stripe is coded.
     pub scheme: Scheme,
-    /// Its vault; zeros if it was stored by a version that did not note it.
+    /// Its vault; zeros if the record names none.
     pub vault: VaultTag,
 }
 
@@ -75,46 +75,46 @@ pub struct ShardRead {
     pub tree: BlockTree,
     /// Where `data` begins in the shard.
     pub offset: u64,
-    /// The asked range, widened to whole blocks.
+    /// The requested range, widened to whole blocks.
     pub data: Bytes,
 }
 
-/// Who compares a shard's bytes with their hashes. What stands before them in the store is compared in any case.
+/// Which side verifies a shard's payload. The store always verifies the headers in front of it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Check {
-    /// The store, before it gives them.
+    /// The store, before it returns the bytes.
     Here,
-    /// Whoever asked for them: he must do it in any case, and says so ([`segments::SegmentStore::verify`]) when they do not match.
+    /// The reader, which must verify them anyway. It reports a mismatch through [`segments::SegmentStore::verify`].
     Reader,
 }
 
 /// Bytes in use.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Usage {
-    /// Of live shards, headers and overhead included.
+    /// Live shards, including headers and overhead.
     pub live: u64,
-    /// Of shards in the trash.
+    /// Shards in the trash.
     pub trash: u64,
-    /// Of shards that were found damaged or unreadable and are still there.
+    /// Damaged or unreadable shards that still take up space.
     pub damaged: u64,
     /// How many shards are live.
     pub shards: u64,
 }
 
-/// Why the store did not do what was asked. In every case the shards that it held before are still there.
+/// Why a store operation failed. The failure itself destroys no shard.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
     /// There is no such shard.
     #[error("no such shard here")]
     NotFound,
-    /// What is on disk does not match its hash, or is gone; the shard was set aside and counts as missing.
+    /// The bytes on disk are gone or do not match their hash. The shard was set aside and counts as missing.
     #[error("the shard on disk is damaged and was set aside: {0}")]
     Corrupt(&'static str),
-    /// The disk does not give the shard, or a newer version wrote it. It stays where it is, counts as missing, and is
-    /// tried again from time to time.
+    /// The disk cannot read the shard, or its record version is unknown. The shard stays on disk, counts as missing and
+    /// is retried periodically.
     #[error("the shard on disk cannot be read: {0}")]
     Unreadable(String),
-    /// The offered capacity or the disk is used up; reads and deletions go on.
+    /// The offered capacity or the disk is used up. Reads and deletions still work.
     #[error("no space for new shards")]
     Full,
     /// The range lies outside the shard.

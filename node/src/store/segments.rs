@@ -1,11 +1,11 @@
-//! One append-only log of self-describing, checksummed records in segments: what a node keeps.
+//! The store as one append-only log of self-describing, checksummed records, split into segments.
 //!
-//! A put is on disk when it returns: those that come together share one sync ([`log`]). What is held is known from a
-//! table in memory that a start makes anew from the log ([`recovery`]). Nothing is written over: what a shard becomes is
-//! one more record, and the space of what is dead comes back when its segment is emptied ([`SegmentStore::compact`]).
+//! A put is durable when it returns, and concurrent puts share one sync ([`log`]). Lookups use an in-memory table that
+//! is rebuilt at startup ([`recovery`]). Nothing is overwritten: a change of state appends a record, and [`compaction`]
+//! reclaims the space of dead records.
 //!
-//! A shard that proves damaged is ended by a record that says so, and counts as missing. One that the disk does not give
-//! stays, counts as missing too, and is tried again.
+//! A damaged shard gets a tombstone and counts as missing. An unreadable shard also counts as missing, but it stays on
+//! disk and is retried.
 
 pub mod check;
 pub mod compaction;
@@ -45,14 +45,14 @@ use self::space::Room;
 use self::table::{Entry, Table};
 use super::{Check, Held, ShardKey, ShardRead, ShardState, StoreError, Usage, VaultTag};
 
-/// Length at which a segment is sealed, in bytes: emptied in a second, and few enough files.
+/// Length at which a segment is sealed, in bytes. Compacting one takes a second, and the file count stays low.
 pub const SEGMENT_BYTES: u64 = 256 << 20;
 
-/// The least of it, in bytes: see [`segment_bytes`].
+/// Lower bound of [`segment_bytes`].
 const SEGMENT_BYTES_LEAST: u64 = 1 << 20;
 
-/// Length at which a segment is sealed in a store of so many bytes: so that the one that is written, and those that are
-/// mostly dead, take a small part of it.
+/// The segment length for a store of `capacity` bytes. It is small enough that the active segment and the mostly dead
+/// ones take little of the capacity.
 #[must_use]
 pub fn segment_bytes(capacity: u64) -> u64 {
     (capacity / 64 / BLOCK as u64 * BLOCK as u64).clamp(SEGMENT_BYTES_LEAST, SEGMENT_BYTES)
@@ -61,52 +61,52 @@ pub fn segment_bytes(capacity: u64) -> u64 {
 /// Bytes of a store's lineage.
 pub const LINEAGE_LEN: usize = 16;
 
-/// Stripes that wait to be taken for repair; the survey comes to all others anyway.
+/// Most stripes queued for repair after a loss. The survey finds any others.
 const LOST_STRIPES: usize = 4096;
 
-/// Unreadable shards that are tried again at once.
+/// Unreadable shards retried in one round.
 const RETRIES: usize = 16;
 
-/// Segments that are taken into the index at the end, beside the one that was written.
+/// Most segments indexed at shutdown.
 const INDEXED_AT_END: usize = 8;
 
 /// How a store is opened.
 #[derive(Clone)]
 pub struct Options {
-    /// Bytes that the store may use; puts end before, within one segment.
+    /// Bytes that the store may use. Puts are refused a little before it is reached.
     pub capacity: u64,
     /// Length at which a segment is sealed, in bytes.
     pub segment_bytes: u64,
-    /// Sixteen random bytes, for a store that is not there yet.
+    /// A random id, used if the store does not exist yet.
     pub fresh: StoreId,
-    /// How long shards stay in the trash, in milliseconds: some records say only when that ends.
+    /// How long shards stay in the trash, in milliseconds. Needed for records that store only an expiry time.
     pub trash_ms: u64,
-    /// The time, which people read in records.
+    /// The source of record timestamps, which are informational only.
     pub clock: Clock,
-    /// Whether a thread does the writing; else those who wait for it.
+    /// Whether a dedicated thread writes. Otherwise the waiting callers do.
     pub threaded: bool,
-    /// The folder of the index, if there is to be one.
+    /// The index folder; `None` disables the index.
     pub index: Option<PathBuf>,
-    /// How far the start has come.
+    /// Receives the progress of recovery.
     pub progress: Arc<Progress>,
 }
 
-/// Figures of a store.
+/// Statistics of a store.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Stats {
     /// Segments.
     pub segments: u64,
     /// Bytes of their records.
     pub bytes: u64,
-    /// Of them, bytes of records that count.
+    /// Bytes of live records.
     pub live: u64,
-    /// Segments that the index knows.
+    /// Segments in the index.
     pub indexed: u64,
-    /// Parts of segments that the start could not read.
+    /// Regions that recovery could not read.
     pub gaps: u64,
-    /// Files of segments of which the start could use nothing.
+    /// Segment files that recovery could not use at all.
     pub unusable: u64,
-    /// Segments that a failed write or sync has ended since the start.
+    /// Segments abandoned after a failed write or sync, since startup.
     pub failures: u64,
 }
 
@@ -123,27 +123,27 @@ pub struct SegmentStore {
     scrubbing: Mutex<Option<scrub::Listing>>,
     room: Mutex<Option<Room>>,
     capacity: u64,
-    /// Bytes of the trash that can be had as soon as they are needed.
+    /// Bytes of trash that can be freed on demand.
     ready: AtomicU64,
     /// The last put found no space.
     tight: AtomicBool,
     segment_bytes: u64,
     found: Found,
     index: Option<Index>,
-    /// Segments that the index cannot have: parts of them are lost, or may not last.
+    /// Segments that must not be indexed, because parts of them are lost or may not be durable.
     unindexed: Mutex<BTreeSet<u64>>,
-    /// The first segment since the start.
+    /// The first segment created since startup.
     first: u64,
     writer: Mutex<Option<std::thread::JoinHandle<()>>>,
     turn: AtomicU64,
     /// Shards found damaged or unreadable since the start.
     lost: AtomicU64,
-    /// Their stripes, until somebody asks.
+    /// Their stripes, until `take_lost` collects them.
     lost_of: Mutex<BTreeSet<StripeId>>,
 }
 
 impl SegmentStore {
-    /// A store on a disk in memory: small segments, without a thread and without an index.
+    /// Opens a store on an in-memory disk, with small segments, no writer thread and no index.
     #[cfg(any(test, feature = "testing"))]
     pub fn simulated(disk: disk::faults::FaultyDisk, capacity: u64) -> Result<Self, StoreError> {
         let fresh = StoreId(disk.random());
@@ -160,7 +160,7 @@ impl SegmentStore {
         Self::open(Arc::new(disk), options)
     }
 
-    /// Opens the store on a disk, or begins one. What is damaged is no error: see [`SegmentStore::found`].
+    /// Opens or creates the store. Damage is not an error: see [`SegmentStore::found`].
     pub fn open(disk: Arc<dyn Disk>, options: Options) -> Result<Self, StoreError> {
         let table = Table::new(options.trash_ms);
         let opened = recovery::open(&disk, options.fresh, options.index.as_deref(), table, &options.progress)?;
@@ -205,7 +205,7 @@ impl SegmentStore {
             lost: AtomicU64::new(0),
             lost_of: Mutex::default(),
         };
-        // Footers are longer than what is read from now on.
+        // Footers needed larger buffers than later reads will.
         store.disk.pool().clear();
         if options.threaded {
             let log = store.log.clone();
@@ -215,14 +215,14 @@ impl SegmentStore {
         Ok(store)
     }
 
-    /// What the start found, gaps and unusable files among it.
+    /// The findings of recovery, including gaps and unusable files.
     #[must_use]
     pub fn found(&self) -> &Found {
         &self.found
     }
 
-    /// Names what lies on this disk. It is another one where the disk is, and after losses of which the stripes are not known:
-    /// who has relied on this store holding something has to ask again.
+    /// Identifies this store's contents. It changes with a new disk and after a loss whose stripes are unknown. Peers
+    /// must then ask again which shards this node holds.
     #[must_use]
     pub fn lineage(&self) -> Bytes {
         let mut hasher = blake3::Hasher::new();
@@ -245,20 +245,19 @@ impl SegmentStore {
         }
     }
 
-    /// Stripes of which a shard was found damaged or unreadable since this was last asked, whoever found it: compaction
-    /// does too.
+    /// Returns the stripes that lost a shard since the last call, whether a read, scrub or compaction found the loss.
     #[must_use]
     pub fn take_lost(&self) -> BTreeSet<StripeId> {
         std::mem::take(&mut lock(&self.lost_of))
     }
 
-    /// Segments that a failed write or sync has ended since the start.
+    /// Segments abandoned after a failed write or sync, since startup.
     #[must_use]
     pub fn failures(&self) -> u64 {
         self.log.failures()
     }
 
-    /// Figures for operators.
+    /// Statistics for operators.
     #[must_use]
     pub fn stats(&self) -> Stats {
         let table = lock(&self.table);
@@ -275,7 +274,7 @@ impl SegmentStore {
         }
     }
 
-    /// Takes up to `most` finished segments into the index. Returns how many are still to come.
+    /// Indexes up to `most` finished segments. Returns how many remain.
     pub fn index_segments(&self, most: usize) -> usize {
         let Some(index) = &self.index else { return 0 };
         let active = self.log.active();
@@ -292,7 +291,7 @@ impl SegmentStore {
                 Ok((recovery::mark(&*file, self.store, *segment)?, contents))
             });
             match read {
-                // One that a failure has ended is read at the next start, and synced before it is believed.
+                // An abandoned segment is trusted only after the next startup has read and synced it.
                 Ok((mark, contents)) if contents.are_whole() && (contents.sealed || *segment < self.first) => {
                     index.put(*segment, mark, &contents.records);
                 }
@@ -303,7 +302,7 @@ impl SegmentStore {
         left.len().saturating_sub(most)
     }
 
-    /// What the log says, for a look at it.
+    /// Runs `look` with the table locked.
     pub fn with_table<T>(&self, look: impl FnOnce(&Table) -> T) -> T {
         look(&lock(&self.table))
     }
@@ -312,7 +311,7 @@ impl SegmentStore {
         lock(&self.table).entry(key).filter(|entry| !entry.unreadable)
     }
 
-    /// Ends a shard that proved damaged, durably if the disk takes the word of it.
+    /// Drops a damaged shard. This is durable only if the tombstone can be written.
     fn give_up(&self, key: ShardKey, seen: &Entry) {
         let _claim = self.locks.claim(name_of(key));
         self.give_up_claimed(key, seen);
@@ -330,7 +329,7 @@ impl SegmentStore {
         }
     }
 
-    /// Says what a shard has become. The key is claimed.
+    /// Records a shard's new state. The caller holds the key's lock.
     fn say(&self, key: ShardKey, entry: &Entry, kind: Kind, held: Held) -> Result<(), StoreError> {
         if lock(&self.table).is_uncertain(&key) {
             return self.say_by_copy(key, held);
@@ -344,7 +343,7 @@ impl SegmentStore {
         Ok(())
     }
 
-    /// Says it by a whole new record: another is there perhaps that ended this generation, or says otherwise of it.
+    /// Records the state by rewriting the whole shard, because a failed write may have left a conflicting record.
     fn say_by_copy(&self, key: ShardKey, held: Held) -> Result<(), StoreError> {
         let (front, data) = self.on_shard_claimed(key)?;
         let header = RecordHeader { generation: 0, ..state_header(front.header, &held) };
@@ -353,7 +352,7 @@ impl SegmentStore {
         Ok(())
     }
 
-    /// Changes what is said of a shard, unless it is said already for sure.
+    /// Changes a shard's state. Writes nothing if the log is certain to have that state already.
     fn change(&self, key: ShardKey, kind: Kind, change: impl Fn(&mut Held)) -> Result<(), StoreError> {
         let _claim = self.locks.claim(name_of(key));
         let entry = self.entry(&key).ok_or(StoreError::NotFound)?;
@@ -365,7 +364,7 @@ impl SegmentStore {
         self.say(key, &entry, kind, held)
     }
 
-    /// Keeps a head, member record or sweep: the newest of its kind and key counts. Durable on return.
+    /// Stores a head, member record or sweep, replacing the one with the same kind and key. Durable on return.
     pub fn keep(&self, kind: Kind, key: [u8; 32], payload: &[u8]) -> Result<(), StoreError> {
         if !kind.is_fact() || payload.len() > PAYLOAD_LIMIT {
             return Err(StoreError::Io(io::Error::other("no record of this kind or length is kept")));
@@ -414,7 +413,7 @@ fn append_failed(error: AppendError) -> StoreError {
     }
 }
 
-/// A header that says what is held.
+/// Copies a shard's state into a record header.
 fn state_header(header: RecordHeader, held: &Held) -> RecordHeader {
     RecordHeader {
         complete: held.complete,
@@ -428,8 +427,8 @@ fn state_header(header: RecordHeader, held: &Held) -> RecordHeader {
 }
 
 impl SegmentStore {
-    /// Keeps a shard, verified by the caller; durable on return. False if it was there; a copy in the trash is revived. One
-    /// that begins at a block of memory is not copied.
+    /// Stores a shard that the caller has verified; durable on return. Returns false if it was already here, and
+    /// revives it if it was trashed. A block-aligned buffer is written without copying.
     pub fn put(
         &self,
         header: &SignedHeader,
@@ -449,7 +448,7 @@ impl SegmentStore {
                 return Ok(false);
             }
             match self.say(key, &entry, Kind::Restore, held) {
-                // Gone after all: written anew.
+                // The old copy is lost after all, so store the new one.
                 Err(StoreError::Corrupt(_) | StoreError::Unreadable(_)) => {}
                 said => return said.map(|()| false),
             }
@@ -468,7 +467,7 @@ impl SegmentStore {
         let job = Job::sharing(&*self.disk, record, header.bytes(), tree.as_bytes(), shard);
         match self.log.append(job) {
             Ok(_) => Ok(true),
-            // Nothing was written, and nothing is wrong with what is here: whoever sends it looks for another node.
+            // Nothing was written and nothing is damaged. The sender should try another node.
             Err(_) if self.log.is_refused() => Err(StoreError::Full),
             Err(error) => Err(append_failed(error)),
         }
@@ -484,18 +483,18 @@ impl SegmentStore {
         if trashed {
             self.revive(key)?;
         } else if doubted && let Err(error) = self.revive(key) {
-            // It is served all the same, as any live one on a disk that takes nothing.
+            // Serve it anyway, like any live shard on a disk that refuses writes.
             tracing::warn!(stripe = %key.stripe, index = key.index, %error, "that a shard is wanted could not be recorded");
         }
         Ok(read)
     }
 
-    /// As [`SegmentStore::read`], and leaves in the trash what is there.
+    /// Like [`SegmentStore::read`], but does not revive a trashed shard.
     pub fn peek(&self, key: ShardKey, range: Range<u64>, check: Check) -> Result<ShardRead, StoreError> {
         self.read_range(key, range, check, true)
     }
 
-    /// The stripe's header, from any shard held of it.
+    /// Reads the stripe header from any local shard of the stripe.
     pub fn header(&self, stripe: &StripeId) -> Result<SignedHeader, StoreError> {
         let mut failed = StoreError::NotFound;
         for held in self.held(stripe) {
@@ -508,13 +507,13 @@ impl SegmentStore {
         Err(failed)
     }
 
-    /// What is held of a stripe, in order of index.
+    /// The local shards of a stripe, ordered by index.
     #[must_use]
     pub fn held(&self, stripe: &StripeId) -> Vec<Held> {
         lock(&self.table).held(stripe)
     }
 
-    /// Up to `limit` stripes of which something is held, after `after`, in order of their ids.
+    /// Up to `limit` stripes with local shards, ordered by id and starting after `after`.
     #[must_use]
     pub fn stripes(&self, after: Option<StripeId>, limit: usize) -> Vec<StripeId> {
         lock(&self.table).stripes(after, limit)
@@ -534,14 +533,14 @@ impl SegmentStore {
         self.change(key, Kind::Restore, |held| held.state = ShardState::Live)
     }
 
-    /// Takes a shard out of the trash for somebody who names this sweep for it.
+    /// Revives a shard and marks it as touched by `sweep`.
     pub fn hold(&self, key: ShardKey, sweep: u64) -> Result<(), StoreError> {
         self.change(key, Kind::Restore, |held| {
             (held.state, held.touched) = (ShardState::Live, held.touched.max(sweep));
         })
     }
 
-    /// As [`SegmentStore::trash`], unless this sweep or a newer one was named for the shard. Whether it did.
+    /// Trashes a live shard unless this sweep or a newer one has touched it. Returns whether it was trashed.
     pub fn condemn(&self, key: ShardKey, sweep: u64, since_ms: u64) -> Result<bool, StoreError> {
         let condemned = std::cell::Cell::new(false);
         self.change(key, Kind::Trash, |held| {
@@ -553,14 +552,14 @@ impl SegmentStore {
         Ok(condemned.get())
     }
 
-    /// Up to `limit` shards, after `after` in order, that went to the trash at this running time or before.
+    /// Up to `limit` shards trashed at or before running time `since_ms`, in order and starting after `after`.
     #[must_use]
     pub fn trashed_by(&self, since_ms: u64, after: Option<ShardKey>, limit: usize) -> Vec<ShardKey> {
         lock(&self.table).trashed_by(since_ms, after, limit)
     }
 
-    /// Deletes a shard that is in the trash since this running time or longer; false if it is not. Whether another copy
-    /// exists is for the caller to know.
+    /// Deletes a shard if it was trashed at or before running time `since_ms`, and returns whether it did. The store
+    /// does not check that another copy exists.
     pub fn delete(&self, key: ShardKey, since_ms: u64) -> Result<bool, StoreError> {
         let _claim = self.locks.claim(name_of(key));
         // It may have been revived meanwhile.
@@ -570,16 +569,16 @@ impl SegmentStore {
             return Ok(false);
         }
         self.check_space_for_words(Kind::Delete)?;
-        // It ends all before it, also a copy that failed to be written and is there perhaps.
+        // The tombstone covers all earlier generations, including any copy that a failed write left behind.
         let header = RecordHeader::bare(Kind::Delete, key.stripe.0, key.index as u8);
         self.log.append(Job::new(&*self.disk, header, &[], &[], &[])).map_err(append_failed)?;
         Ok(true)
     }
 
-    /// Tries shards that could not be read once more, a few at a time; returns those that can be.
+    /// Retries a few unreadable shards. Returns those that are readable again.
     #[must_use]
     pub fn retry_unreadable(&self) -> Vec<ShardKey> {
-        // Each time others first: the front of the queue may never be readable again.
+        // Rotate, because the first in the list may never become readable.
         let turn = self.turn.fetch_add(1, Ordering::Relaxed) as usize;
         let waiting = lock(&self.table).unreadable();
         let count = waiting.len();
@@ -603,8 +602,7 @@ impl SegmentStore {
         lock(&self.table).usage()
     }
 
-    /// Bytes of live shards of a vault, without headers and overhead. Shards stored by a version that did not note whose
-    /// they are count for none.
+    /// Bytes of a vault's live shards, without headers and overhead. Untagged shards count for no vault.
     #[must_use]
     pub fn owned(&self, vault: &VaultId) -> u64 {
         lock(&self.table).owned(VaultTag::from(vault))
@@ -616,7 +614,7 @@ impl SegmentStore {
         self.capacity
     }
 
-    /// Whether nothing is written any more, also where there is space: see [`Log::is_closed`].
+    /// Whether writing has stopped for good: see [`Log::is_closed`].
     #[must_use]
     pub fn is_closed(&self) -> bool {
         self.log.is_closed()
@@ -624,7 +622,7 @@ impl SegmentStore {
 }
 
 impl SegmentStore {
-    /// Takes an unreadable shard back if the disk gives it and it is sound.
+    /// Reinstates an unreadable shard if it can now be read and verified.
     fn readable_again(&self, key: ShardKey) -> bool {
         let _claim = self.locks.claim(name_of(key));
         let Some(entry) = lock(&self.table).entry(&key).filter(|entry| entry.unreadable) else { return false };
@@ -649,8 +647,8 @@ fn name_of(key: ShardKey) -> Name {
 }
 
 impl SegmentStore {
-    /// Writes what waits, seals the segment that is written and has the index take it in. Nothing is written after that.
-    /// The next start is quicker for it; nothing hangs on it.
+    /// Flushes the queue, then seals and indexes the active segment. Later writes fail. Closing speeds up the next
+    /// startup; durability does not depend on it.
     pub fn close(&self) {
         self.log.close();
         let writer = lock(&self.writer).take();

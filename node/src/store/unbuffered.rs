@@ -1,8 +1,8 @@
-//! Files written and read past the page cache (O_DIRECT), where the file system can.
+//! Direct I/O (O_DIRECT), where the file system supports it.
 //!
-//! Shards are written once and seldom read soon: a copy in the page cache costs processor time and other programs'
-//! memory. Such calls must begin and end at blocks, in memory and in the file. What lies so is written as it lies; the
-//! rest is gathered in a buffer that does. Reads go to buffers that are used again.
+//! Shards are written once and seldom read soon, so caching them wastes CPU time and other programs' memory. Direct I/O
+//! needs block alignment in memory and in the file. Aligned data is written without copying, and the rest goes through
+//! a bounce buffer. Reads use pooled buffers.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, IoSlice, Seek, SeekFrom, Write};
@@ -14,13 +14,13 @@ use bytes::Bytes;
 use potluck_proto::buffers::{PAGE, Pool};
 use rustix::fs::{FallocateFlags, OFlags, fallocate};
 
-/// What addresses, offsets and lengths are a multiple of, in bytes: no less than any disk's block.
+/// Alignment of addresses, offsets and lengths, in bytes. No disk has larger blocks.
 const BLOCK: usize = PAGE;
 
 /// Bytes written at once.
 const PIECE: usize = 1 << 20;
 
-/// Bytes of buffers that are kept for the next use.
+/// Bytes of buffers kept for reuse.
 const KEPT: usize = 24 << 20;
 
 /// How files below one folder are written and read.
@@ -30,7 +30,7 @@ pub(in crate::store) struct Disk {
 }
 
 impl Disk {
-    /// For `folder`, where a file is made and removed to see what the file system can do.
+    /// Probes for direct I/O with a temporary file in `folder`.
     pub(in crate::store) fn new(folder: &Path) -> io::Result<Self> {
         let disk = Self { direct: true, pool: Pool::new(KEPT) };
         let probe = folder.join("probe");
@@ -38,7 +38,7 @@ impl Disk {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
             _ => Ok(()),
         };
-        // A start that was cut off may have left one.
+        // An interrupted startup may have left one.
         remove()?;
         let probed = disk.create(&probe, BLOCK as u64).and_then(|file| {
             disk.write_at(&file, 0, &[&[0; BLOCK]])?;
@@ -48,7 +48,7 @@ impl Disk {
         remove()?;
         match probed {
             Ok(_) => Ok(disk),
-            // A full disk may still be served from: nothing is known, and the page cache works everywhere.
+            // A full disk fails the probe but can still serve reads. The page cache works everywhere.
             Err(error) => {
                 tracing::info!(%error, "shards go through the page cache: the file system cannot do without");
                 Ok(Self { direct: false, ..disk })
@@ -56,7 +56,7 @@ impl Disk {
         }
     }
 
-    /// For a folder in which nothing is to be written: a file of it, if there is one, shows what the file system can do.
+    /// Probes for direct I/O without writing, by reading the file `sample` if there is one.
     pub(in crate::store) fn to_read(sample: Option<&Path>) -> Self {
         let disk = Self { direct: true, pool: Pool::new(KEPT) };
         let direct = sample.is_none_or(|path| disk.open(path).and_then(|file| disk.read(&file, 0..1)).is_ok());
@@ -69,7 +69,7 @@ impl Disk {
         OpenOptions::new().read(true).custom_flags(flags.bits() as i32).open(path)
     }
 
-    /// Reads a range of a file, less where the file ends.
+    /// Reads a range. The result is shorter at the end of the file.
     pub(in crate::store) fn read(&self, file: &File, range: Range<u64>) -> io::Result<Bytes> {
         let block = BLOCK as u64;
         let from = range.start / block * block;
@@ -83,7 +83,7 @@ impl Disk {
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) => return Err(error),
             }
-            // Past the page cache, a part of a block is the end of the file.
+            // With direct I/O, a partial block means the end of the file.
             if self.direct && filled % BLOCK != 0 {
                 break;
             }
@@ -93,17 +93,15 @@ impl Disk {
         Ok(buffer.freeze().slice(skipped..end))
     }
 
-    /// Whether files are written and read past the page cache.
     pub(in crate::store) fn is_direct(&self) -> bool {
         self.direct
     }
 
-    /// The buffers that are read to.
     pub(in crate::store) fn pool(&self) -> &Pool {
         &self.pool
     }
 
-    /// Makes a new file for [`Disk::write_at`] that has `room` bytes of the disk for its own. Nothing of it is synced.
+    /// Creates a file for [`Disk::write_at`] and preallocates `room` bytes. Syncs nothing.
     pub(in crate::store) fn create(&self, path: &Path, room: u64) -> io::Result<File> {
         let flags = if self.direct { OFlags::DIRECT } else { OFlags::empty() };
         let file =
@@ -111,15 +109,14 @@ impl Disk {
         match hold_room(&file, room) {
             Ok(()) => Ok(file),
             Err(error) => {
-                // It would be in the way of the next try.
+                // It would make the next attempt fail.
                 let _ = std::fs::remove_file(path);
                 Err(error)
             }
         }
     }
 
-    /// Writes these bytes, whole blocks in all, from a block's beginning on. One writer at a time: it moves the file's
-    /// cursor.
+    /// Writes whole blocks at an aligned offset. It moves the file's cursor, so only one thread may write at a time.
     pub(in crate::store) fn write_at(&self, mut file: &File, at: u64, parts: &[&[u8]]) -> io::Result<()> {
         file.seek(SeekFrom::Start(at))?;
         if !self.direct || parts.iter().all(|part| is_aligned(part) && part.len() % BLOCK == 0) {
@@ -130,7 +127,7 @@ impl Disk {
     }
 }
 
-/// Makes the file so long, with blocks of the disk behind it where the file system can.
+/// Preallocates `room` bytes, if the file system supports it.
 fn hold_room(file: &File, room: u64) -> io::Result<()> {
     if room == 0 {
         return Ok(());
@@ -145,7 +142,7 @@ fn is_aligned(bytes: &[u8]) -> bool {
     bytes.as_ptr().align_offset(BLOCK) == 0
 }
 
-/// Writes all parts, whole blocks together, one after the other by way of the buffer.
+/// Writes `parts` through the bounce buffer. They must add up to whole blocks.
 fn write_through(file: &File, buffer: &mut [u8], parts: &[&[u8]]) -> io::Result<()> {
     let mut filled = 0;
     for part in parts {
@@ -163,7 +160,7 @@ fn write_through(file: &File, buffer: &mut [u8], parts: &[&[u8]]) -> io::Result<
     write_all(file, &mut [IoSlice::new(&buffer[..filled])])
 }
 
-/// Writes whole blocks. A write that ended inside one cannot be continued past the page cache: it is an error.
+/// Writes whole blocks. Direct I/O cannot resume inside a block, so a short write that ends there is an error.
 fn write_all(mut file: &File, mut bytes: &mut [IoSlice<'_>]) -> io::Result<()> {
     IoSlice::advance_slices(&mut bytes, 0);
     while !bytes.is_empty() {
@@ -194,7 +191,7 @@ mod tests {
             (0..(3 * PIECE + BLOCK) as u32).map(|at| (at.wrapping_mul(2_654_435_761) >> 13) as u8).collect();
         let bytes = &memory[memory.as_ptr().align_offset(BLOCK)..];
         for len in [0, BLOCK, PIECE, PIECE + BLOCK, 3 * PIECE - BLOCK] {
-            // The second part begins at a block in memory, in the file, in both, or in neither.
+            // The second part is aligned in memory, in the file, in both, or in neither.
             for (from, split) in [(0, 0), (0, BLOCK), (0, 700), (1, BLOCK), (1, BLOCK - 1)] {
                 let (first, second) = bytes[from..][..len].split_at(split.min(len));
                 let mut expected = vec![0; BLOCK];
@@ -223,7 +220,7 @@ mod tests {
                 }
             }
         }
-        // A file that has room has its length; one that is cut inside a block is read to its end.
+        // A preallocated file has its full length. A file truncated inside a block is read to its end.
         for disk in [&direct, &buffered] {
             let path = folder.path().join("file");
             let file = disk.create(&path, 2 * BLOCK as u64).unwrap();

@@ -1,9 +1,8 @@
-//! What is wrong with a store, found without writing to it.
+//! Finds damage in a store without writing to it.
 //!
-//! [`read`] goes through the log as a start does, but cuts nothing, removes nothing and names nothing. If it is to check
-//! the whole, it also reads every record that a start knows from a footer alone, from end to end, and says of each that
-//! is damaged whether anything hangs on it. In memory are what a start has there, one record, and a line for each
-//! damaged part. [`mend`] then does what a node can do on its own.
+//! [`read`] replays the log as recovery does, but truncates, removes and creates nothing. A full check also verifies
+//! every record that recovery knows only from a footer, and says whether each damaged one matters. It needs memory for
+//! the table, one record, and one entry per damaged part. [`mend`] then makes the repairs that need no other node.
 
 mod mend;
 mod segment;
@@ -23,55 +22,55 @@ use crate::store::ShardKey;
 
 pub use self::mend::{MendError, Mended, mend};
 
-/// How far a look goes.
+/// How thorough a check is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Depth {
-    /// As far as a start: of sealed segments the footer is enough.
+    /// Like recovery: only the footer of a sealed segment is read.
     Listed,
     /// Every record is read.
     Whole,
 }
 
-/// What a damaged part of a segment is.
+/// The identity of a damaged part.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum What {
-    /// The segment's first block, which says what the segment's name and its records say too.
+    /// The segment header. The file name and the records carry the same information.
     First,
-    /// A record of which this is known.
+    /// A record whose header is known.
     Record {
         /// Its kind.
         kind: Kind,
-        /// What it is about.
+        /// Its key.
         key: [u8; 32],
         /// Which of the stripe's shards.
         index: u8,
         /// The put that it belongs to.
         generation: u64,
-        /// Its number.
+        /// Its sequence number.
         sequence: u64,
     },
     /// The last block, which says where the footer is.
     Seal,
-    /// Nobody can say which records were there.
+    /// Records that cannot be identified.
     Unknown,
 }
 
-/// What hangs on a damaged part.
+/// The consequence of a damaged part.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Standing {
-    /// It is the record that counts: what it says is lost here.
+    /// It is the current record, so this node has lost its contents.
     Counts,
-    /// Nobody can say.
+    /// The consequence is unknown.
     Unknown,
-    /// Nothing: all that it says stands elsewhere too.
+    /// Harmless: its contents are also stored elsewhere.
     Repeated,
-    /// Nothing: a newer record says otherwise. Its space comes back by compaction.
+    /// Harmless: a newer record supersedes it. Compaction reclaims its space.
     Dead,
-    /// The end of a segment that was never sealed: a crash leaves this of a write that nobody was told of.
+    /// The tail of an unsealed segment, as left by a crash during an unacknowledged write.
     Torn,
 }
 
-/// A part of a segment that is not what was written.
+/// A damaged part of a segment.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Part {
     /// Where it begins, in bytes.
@@ -82,16 +81,16 @@ pub struct Part {
     pub what: What,
     /// What is wrong with it.
     pub why: String,
-    /// The disk did not give it, and may another time.
+    /// The read failed, and may succeed later.
     pub unreadable: bool,
-    /// What hangs on it.
+    /// Whether the damage matters.
     pub standing: Standing,
-    /// An older, sound record of the same thing.
+    /// An older, intact record with the same key.
     pub older: Option<Place>,
 }
 
 impl Part {
-    /// The shard whose record it is, if it is one's.
+    /// The shard's key, if this is a shard record.
     #[must_use]
     pub fn shard(&self) -> Option<ShardKey> {
         match self.what {
@@ -103,7 +102,7 @@ impl Part {
     }
 }
 
-/// What a segment's file is.
+/// The state of a segment file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum State {
     /// Sealed, and its footer is sound.
@@ -112,62 +111,62 @@ pub enum State {
     Open,
     /// No record was ever written to it.
     Empty,
-    /// Another store's, or another segment's by its first block.
+    /// Its header names another store or another segment.
     Foreign,
     /// A newer program wrote it.
     Newer(String),
-    /// The disk does not give it.
+    /// The disk cannot read it.
     Unreadable(String),
 }
 
-/// What was found of a segment.
+/// The findings for one segment.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SegmentReport {
     /// Its number.
     pub segment: u64,
     /// Length of its file, in bytes.
     pub bytes: u64,
-    /// Records that are there or that its footer lists, padding included.
+    /// Records found or listed in the footer, including padding.
     pub records: u64,
-    /// Records that its last block counts and that are not there.
+    /// Records that the seal counts but that were not found.
     pub missing: u64,
-    /// What it is.
+    /// Its state.
     pub state: State,
-    /// What is damaged of it, in order.
+    /// Its damaged parts, in order.
     pub parts: Vec<Part>,
 }
 
 /// The file that names the store.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum StoreFile {
-    /// As it was written.
+    /// Intact.
     Sound,
     /// Not there.
     Missing,
     /// Damaged.
     Damaged(String),
-    /// The disk does not give it.
+    /// The disk cannot read it.
     Unreadable(String),
 }
 
-/// Why nothing could be said of a store.
+/// Why a store could not be checked.
 #[derive(Debug, thiserror::Error)]
 pub enum CheckError {
     /// There is neither a segment nor the file that names the store.
     #[error("there is no store here")]
     Empty,
-    /// The file that names the store is lost, and no segment says which it is.
+    /// The file that names the store is lost, and no segment supplies the store id.
     #[error("neither a segment nor the file \"store\" says which store this is")]
     Nameless,
     /// A newer program wrote it.
     #[error("{0}")]
     Newer(FormatError),
-    /// The disk does not even list the files.
+    /// The folder cannot be listed.
     #[error("the files cannot be listed: {0}")]
     Disk(#[from] io::Error),
 }
 
-/// What was found of a store.
+/// The findings for a whole store.
 #[derive(Debug)]
 pub struct Report {
     store: StoreId,
@@ -175,9 +174,9 @@ pub struct Report {
     pub store_file: StoreFile,
     /// Its segments, by number.
     pub segments: Vec<SegmentReport>,
-    /// How many records of each kind are there.
+    /// The number of records of each kind.
     pub kinds: BTreeMap<Kind, u64>,
-    /// What a start would know.
+    /// The table that recovery would build.
     pub table: Table,
 }
 
@@ -187,7 +186,7 @@ impl Report {
         self.segments.iter().flat_map(|segment| segment.parts.iter().map(|part| (segment.segment, part)))
     }
 
-    /// Whether nothing is damaged but what nothing hangs on: dead records, and the end of a write that a crash cut short.
+    /// Whether all damage is confined to dead records and writes torn by a crash.
     #[must_use]
     pub fn is_sound(&self) -> bool {
         let readable = |segment: &SegmentReport| matches!(segment.state, State::Sealed | State::Open | State::Empty);
@@ -196,7 +195,7 @@ impl Report {
             && self.parts().all(|(_, part)| matches!(part.standing, Standing::Dead | Standing::Torn))
     }
 
-    /// Shards that are held, those in the trash included, also where their bytes proved damaged.
+    /// The number of shards, including trashed and damaged ones.
     #[must_use]
     pub fn shards(&self) -> u64 {
         self.table.usage().shards + self.trashed()
@@ -209,7 +208,7 @@ impl Report {
     }
 }
 
-/// Looks at a store. `progress` is told how many segments of how many were read. Nothing is written.
+/// Checks a store without writing. `progress` receives the number of segments read and their total.
 pub fn read(disk: &dyn Disk, depth: Depth, progress: &mut dyn FnMut(u64, u64)) -> Result<Report, CheckError> {
     let names = disk.list()?;
     let mut numbers: Vec<u64> = names.iter().filter_map(|name| segment_number(name)).collect();
@@ -229,13 +228,13 @@ pub fn read(disk: &dyn Disk, depth: Depth, progress: &mut dyn FnMut(u64, u64)) -
     Ok(Report { store, store_file, segments, kinds, table })
 }
 
-/// Bytes of a disk that puts leave free, where the store may have all of it.
+/// Bytes that puts leave free if the store may use the whole disk.
 #[must_use]
 pub fn reserve(space: Space) -> u64 {
     space::reserve(space.total, segment_bytes(space.total))
 }
 
-/// The store's id as a start finds it, and how the file fares that should say it.
+/// The store id as recovery would find it, and the state of the file that should hold it.
 fn store_of(disk: &dyn Disk, numbers: &[u64]) -> Result<(StoreId, StoreFile), CheckError> {
     let file = match recovery::name_file(disk) {
         Ok(Ok(store)) => return Ok((store, StoreFile::Sound)),
@@ -251,7 +250,7 @@ fn store_of(disk: &dyn Disk, numbers: &[u64]) -> Result<(StoreId, StoreFile), Ch
     named.map(|store| (store, file)).ok_or(CheckError::Nameless)
 }
 
-/// Says of each part what hangs on it. `superseded` are places of which a newer record says otherwise.
+/// Decides the standing of each part. `superseded` lists damaged records that a newer record replaces.
 fn judge(segments: &mut [SegmentReport], table: &Table, superseded: &BTreeSet<Place>) {
     let damaged: BTreeSet<Place> = segments
         .iter()
@@ -262,7 +261,7 @@ fn judge(segments: &mut [SegmentReport], table: &Table, superseded: &BTreeSet<Pl
             let place = Place { segment: segment.segment, offset: part.offset };
             part.older = part.older.filter(|older| !damaged.contains(older));
             let What::Record { kind, key, .. } = part.what else { continue };
-            // What a footer lists the table knows; other damaged records it does not.
+            // The table knows a damaged record only if a footer lists it.
             let counts = match (segment.state == State::Sealed, part.shard()) {
                 (true, Some(shard)) => table.entry(&shard).is_some_and(|entry| entry.place == place),
                 (true, None) => table.fact(kind, key).is_some_and(|fact| fact.place == place),

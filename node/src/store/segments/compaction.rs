@@ -1,8 +1,8 @@
-//! Space comes back: what counts of a mostly dead segment is written anew, read back, and the segment is removed.
+//! Reclaims space: copies the live records of a mostly dead segment, verifies the copies and removes the segment.
 //!
-//! At whatever point this ends, each record that counts is there at least once: a copy counts for the table once it was
-//! read back, for a start because it is newer, and the segment goes last. A word that a shard is no more is copied as
-//! well, as long as another segment has, or may have, what it ends.
+//! A crash at any point leaves at least one copy of every live record. The table switches to a copy once it is
+//! verified, recovery prefers it because it is newer, and the segment is removed last. A tombstone is copied as long as
+//! another segment may hold a shard that it covers.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::io;
@@ -17,66 +17,65 @@ use super::reading::{ReadError, is_shortage};
 use super::{SegmentStore, fact_header, recovery, state_header};
 use crate::store::{ShardKey, ShardState};
 
-/// Bytes of records that compaction copies at once: what waits behind them waits a millisecond.
+/// Bytes copied in one step. This delays other writes by about a millisecond.
 const COPY_BYTES: u64 = 1 << 20;
 
-/// Shards of a segment that is gone which are looked at while nobody else may.
+/// Shards of a removed segment that are forgotten per hold of the table lock.
 const FORGET_AT_ONCE: usize = 512;
 
-/// How often compaction writes a copy that does not read back as it was written.
+/// Most attempts to write a copy that reads back correctly.
 const COPY_TRIES: usize = 3;
 
-/// Why a segment was not emptied. Whatever was copied counts, and nothing is lost.
+/// Why a segment was not compacted. Finished copies stay valid, and nothing is lost.
 #[derive(Debug, thiserror::Error)]
 pub enum CompactError {
-    /// Records of it cannot be read, or a copy of one cannot: the segment stays.
+    /// A record or its copy cannot be read, so the segment stays.
     #[error("segment {0} stays: {1}")]
     Unreadable(u64, String),
     /// The copies could not be written.
     #[error(transparent)]
     Append(#[from] AppendError),
-    /// The disk failed otherwise.
+    /// Any other disk error.
     #[error("{0}")]
     Io(#[from] io::Error),
 }
 
-/// What an emptied segment gave back.
+/// The result of compacting one segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Compacted {
-    /// The segment, which is gone.
+    /// The removed segment.
     pub segment: u64,
     /// Its bytes.
     pub bytes: u64,
-    /// Of them, those that were copied.
+    /// Bytes copied out of it.
     pub copied: u64,
 }
 
 /// A segment that is being emptied.
 pub(super) struct Emptying {
     segment: u64,
-    /// What is still to be looked at.
+    /// Names still to process.
     names: VecDeque<Name>,
-    /// All shards of which it may hold something.
+    /// All shards that may have a record in it.
     known: Vec<ShardKey>,
     copied: u64,
-    /// What the segment cannot be asked for any more was asked of the table.
+    /// Whether the table was searched for live records that the segment no longer lists.
     asked: bool,
 }
 
-/// What one step of compaction did.
+/// The result of one compaction step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Step {
     /// No segment is worth emptying.
     Idle,
-    /// It copied so many bytes, and there is more to do.
+    /// This many bytes were copied, and more work remains.
     Copied(u64),
-    /// A segment is gone.
+    /// A segment was removed.
     Emptied(Compacted),
 }
 
 impl SegmentStore {
-    /// Empties the segment with most to gain, if one is worth it: copies what counts, reads the copies back, and removes
-    /// it. One at a time. At whatever point it ends, each record that counts is there at least once.
+    /// Runs compaction steps until a segment is removed or none is worth compacting.
     #[cfg(any(test, feature = "testing"))]
     pub fn compact(&self) -> Result<Option<Compacted>, CompactError> {
         loop {
@@ -88,7 +87,7 @@ impl SegmentStore {
         }
     }
 
-    /// A part of that: copies a megabyte or so, or removes what was copied. After an error another segment is chosen.
+    /// Copies about a megabyte, or removes the emptied segment. After an error the segment is chosen afresh.
     pub fn compact_step(&self) -> Result<Step, CompactError> {
         self.log.try_again();
         let mut compacting = lock(&self.compacting);
@@ -131,13 +130,13 @@ impl SegmentStore {
         let mut known: Vec<ShardKey> =
             shards.map(|(_, key, index)| ShardKey { stripe: StripeId(*key), index: *index }).collect();
         if listed.is_none_or(|contents| !contents.sealed) {
-            // Also what was perhaps written there.
+            // Include records that a failed write may have left there.
             known.extend(lock(&self.table).dead_in(segment));
         }
         Emptying { segment, names: names.into_iter().collect(), known, copied: 0, asked: false }
     }
 
-    /// Removes a segment of which nothing counts any more.
+    /// Removes a segment that has no live records left.
     fn finish_emptying(&self, emptying: Emptying) -> Result<Compacted, CompactError> {
         let segment = emptying.segment;
         let (live, bytes) = {
@@ -156,7 +155,7 @@ impl SegmentStore {
             index.remove(segment);
         }
         lock(&self.unindexed).remove(&segment);
-        // Until this is done it may come back, and the words that end what it holds must stay.
+        // Until this sync a crash can bring the segment back, so the tombstones of its shards must stay.
         self.disk.sync_folder()?;
         for keys in emptying.known.chunks(FORGET_AT_ONCE) {
             lock(&self.table).forget_dead(segment, keys);
@@ -165,9 +164,9 @@ impl SegmentStore {
         Ok(Compacted { segment, bytes, copied: emptying.copied })
     }
 
-    /// Writes anew what counts of the next names and stands in the segment. Returns the bytes written.
+    /// Copies the live records of the next few names out of the segment. Returns the bytes written.
     fn move_out(&self, segment: u64, names: &mut VecDeque<Name>) -> Result<u64, CompactError> {
-        // Claims are held together, and the first alone is waited for: so nobody waits in a circle.
+        // Several locks are held at once. Blocking only on the first prevents deadlock.
         let (mut claims, mut moves, mut bytes) = (Vec::new(), Vec::new(), 0);
         while let Some(name) = names.front().copied().filter(|_| bytes < COPY_BYTES) {
             let claim = if claims.is_empty() { Some(self.locks.claim(name)) } else { self.locks.try_claim(name) };
@@ -183,14 +182,14 @@ impl SegmentStore {
         Ok(bytes)
     }
 
-    /// Writes anew what counts of one name and stands in the segment.
+    /// Copies the live records of one name out of the segment.
     pub(super) fn write_anew(&self, segment: u64, name: Name) -> Result<(), CompactError> {
         let _claim = self.locks.claim(name);
         let moves = self.moves_of(segment, name)?;
         self.write_moves(moves)
     }
 
-    /// What must be written anew of one name, which is claimed.
+    /// The records to copy for one name. The caller holds its lock.
     fn moves_of(&self, segment: u64, (kind, key, index): Name) -> Result<Vec<Move>, CompactError> {
         let mut moves = Vec::new();
         if kind.is_fact() {
@@ -241,7 +240,7 @@ impl SegmentStore {
                 moves.push(Move::bare(header));
             }
         }
-        // The one that ends what is given up just now stands elsewhere.
+        // If the shard was just dropped as damaged, its new tombstone is in another segment.
         if let Some(tomb) = tomb.filter(|_| lock(&self.table).needed_tomb(&key, segment).is_some()) {
             let header = RecordHeader {
                 generation: tomb.generation,
@@ -253,7 +252,7 @@ impl SegmentStore {
         Ok(moves)
     }
 
-    /// Writes records and reads them back; only then the table is told, and what they replace counts no more.
+    /// Writes the copies and reads them back. Only a verified copy replaces its original in the table.
     fn write_moves(&self, mut moves: Vec<Move>) -> Result<(), CompactError> {
         for _ in 0..COPY_TRIES {
             let jobs = moves
@@ -279,7 +278,7 @@ impl SegmentStore {
             if let Some(error) = failed {
                 return Err(error.into());
             }
-            // A copy that is not sound is newer than the sound one: there must be a sound one that is newer still.
+            // Recovery would prefer the bad copy because it is newer, so a good one must follow it.
             moves = again;
             if moves.is_empty() {
                 return Ok(());
@@ -297,7 +296,7 @@ impl SegmentStore {
         })
     }
 
-    /// The segment cannot be emptied, and is not tried again until the next start.
+    /// Excludes a segment from compaction until the next startup.
     fn stays(&self, segment: u64, why: &dyn std::fmt::Display) -> CompactError {
         tracing::error!(segment, %why, "a segment cannot be emptied: it stays");
         lock(&self.table).distrust(segment, true);
@@ -305,7 +304,7 @@ impl SegmentStore {
     }
 }
 
-/// A record that compaction writes anew.
+/// A record that compaction copies.
 struct Move {
     header: RecordHeader,
     stripe: Bytes,

@@ -1,7 +1,7 @@
-//! What the store needs of a disk: files of one folder, written in whole blocks and synced.
+//! The store's interface to a disk: files in one folder, written in whole blocks and synced.
 //!
-//! The real one is a folder of the file system. The other ([`faults`]) is memory that keeps apart what was written and
-//! what was synced, and fails as disks do; the store is tested on it.
+//! [`FolderDisk`] is the real one. Tests use `faults`, an in-memory disk that separates written from synced bytes and
+//! injects failures.
 
 #[cfg(any(test, feature = "testing"))]
 pub mod faults;
@@ -39,24 +39,24 @@ pub struct Space {
 
 /// Files of one folder. All calls block.
 pub trait Disk: Send + Sync + 'static {
-    /// Makes a new file, whose length is `room` bytes, zeros, with space set aside for them where the disk can. The name
-    /// lasts once the folder is synced.
+    /// Creates a file of `room` zero bytes, preallocated if the disk supports it. The name is durable once the folder
+    /// is synced.
     fn create(&self, name: &str, room: u64) -> io::Result<Arc<dyn DiskFile>>;
-    /// Opens a file to read and sync it. It can be read as long as it is open, also when its name is gone.
+    /// Opens a file for reading and syncing. The handle stays readable after the file is unlinked.
     fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>>;
     /// Names of the files, in order.
     fn list(&self) -> io::Result<Vec<String>>;
-    /// Gives a file another name, over one that may be there.
+    /// Renames a file, replacing any file named `to`.
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
-    /// Cuts a file that is not being written to `len` bytes; lasts once it was synced.
+    /// Truncates a file that is not being written to `len` bytes. Durable once the file is synced.
     fn cut(&self, name: &str, len: u64) -> io::Result<()>;
-    /// Takes a file's name away.
+    /// Unlinks a file.
     fn unlink(&self, name: &str) -> io::Result<()>;
-    /// Makes names last: those created, renamed, unlinked.
+    /// Makes earlier creates, renames and unlinks durable.
     fn sync_folder(&self) -> io::Result<()>;
     /// Space on the disk.
     fn space(&self) -> io::Result<Space>;
-    /// Buffers that the disk writes as they lie.
+    /// Aligned buffers, which the disk writes without copying.
     fn pool(&self) -> &Pool;
     /// How files are written, for the operator.
     fn describe(&self) -> &'static str;
@@ -64,12 +64,12 @@ pub trait Disk: Send + Sync + 'static {
 
 /// A file of a [`Disk`].
 pub trait DiskFile: Send + Sync {
-    /// Writes `parts` one after the other from `offset` on, a multiple of a block, and so is their length in all. By one
-    /// writer at a time. After an error any part of them may have been written.
+    /// Writes `parts` consecutively at `offset`. The offset and the total length must be multiples of a block. Only one
+    /// thread may write at a time. After an error, any part of the bytes may have been written.
     fn write_at(&self, offset: u64, parts: &[&[u8]]) -> io::Result<()>;
-    /// Reads a range, less where the file ends.
+    /// Reads a range. The result is shorter at the end of the file.
     fn read_at(&self, range: Range<u64>) -> io::Result<Bytes>;
-    /// Makes last what was written. After an error it is not known what does, also when a later call succeeds.
+    /// Makes earlier writes durable. After an error their state is unknown, even if a later sync succeeds.
     fn sync_data(&self) -> io::Result<()>;
     /// The file's length, in bytes.
     fn len(&self) -> io::Result<u64>;
@@ -77,19 +77,19 @@ pub trait DiskFile: Send + Sync {
     fn is_empty(&self) -> io::Result<bool> {
         Ok(self.len()? == 0)
     }
-    /// Cuts the file, or adds zeros. Lasts once synced.
+    /// Truncates the file or extends it with zeros. Durable once synced.
     fn set_len(&self, len: u64) -> io::Result<()>;
 }
 
-/// How often the lock is tried again, and the time between two tries: half a second in all.
+/// Retries of the lock and the pause between them: half a second in total.
 const LOCK_TRIES: u32 = 25;
 const LOCK_PAUSE: Duration = Duration::from_millis(20);
 
-/// A folder of the file system, past the page cache where it can. A second process is kept out of it while this lives.
+/// A real folder, accessed with direct I/O where possible. It is locked against other processes until dropped.
 pub struct FolderDisk {
     folder: PathBuf,
     disk: Arc<unbuffered::Disk>,
-    /// Held, never read: closing the file ends the lock.
+    /// Closing the file releases the lock.
     _lock: Option<File>,
 }
 
@@ -99,8 +99,8 @@ struct FolderFile {
 }
 
 impl FolderDisk {
-    /// Makes the folder if it is not there, locks it, and tries what its file system can do. An error of the kind
-    /// [`io::ErrorKind::WouldBlock`] says that another process has it.
+    /// Creates the folder if needed, locks it and probes for direct I/O. [`io::ErrorKind::WouldBlock`] means that
+    /// another process holds the lock.
     pub fn open(folder: &Path) -> io::Result<Self> {
         fs::create_dir_all(folder)?;
         if let Some(parent) = folder.parent() {
@@ -111,8 +111,8 @@ impl FolderDisk {
         Ok(Self { folder: folder.into(), disk: Arc::new(unbuffered::Disk::new(folder)?), _lock: Some(lock) })
     }
 
-    /// To look at a folder in which nothing is to change: it is not made, and nothing is tried out by writing. Others may
-    /// look at the same time; a process that writes is kept out, or keeps this one out, as with [`FolderDisk::open`].
+    /// Opens a folder read-only, without creating it or writing a probe. The lock is shared with other readers and
+    /// conflicts with [`FolderDisk::open`].
     pub fn open_to_read(folder: &Path) -> io::Result<Self> {
         let lock = match File::open(folder.join(LOCK)) {
             // Nobody has ever locked it.
@@ -129,7 +129,7 @@ impl FolderDisk {
     }
 }
 
-/// Takes the lock, and waits a moment for a process that is just ending.
+/// Takes the lock, waiting briefly in case its holder is exiting.
 fn locked(folder: &Path, mut lock: impl FnMut() -> Result<(), TryLockError>) -> io::Result<()> {
     let mut tried = lock();
     for _ in 0..LOCK_TRIES {
@@ -163,7 +163,7 @@ impl Disk for FolderDisk {
     fn list(&self) -> io::Result<Vec<String>> {
         let mut names = Vec::new();
         for entry in fs::read_dir(&self.folder)? {
-            // Names of ours are plain; what is not is not ours.
+            // A name that is not UTF-8 is not one of ours.
             names.extend(entry?.file_name().into_string().ok().filter(|name| name != LOCK));
         }
         names.sort();
@@ -222,7 +222,7 @@ impl DiskFile for FolderFile {
     }
 }
 
-/// Replaces a small file whole; durable when it returns.
+/// Replaces a small file atomically; durable on return.
 pub fn replace(disk: &dyn Disk, name: &str, contents: &[u8]) -> io::Result<()> {
     let beside = format!("{name}.new");
     match disk.unlink(&beside) {
@@ -248,7 +248,7 @@ mod tests {
         bytes
     }
 
-    /// The two disks do the same where nothing fails.
+    /// Both disks behave alike when nothing fails.
     #[test]
     fn files_are_written_read_cut_renamed_and_unlinked() {
         let folder = tempfile::tempdir().unwrap();
@@ -259,7 +259,7 @@ mod tests {
             assert_eq!(file.len().unwrap(), 16 * BLOCK as u64);
             assert!(disk.create("a", 0).is_err());
             let bytes = noise(5 * BLOCK);
-            // As it lies, and by way of a buffer.
+            // One aligned write, and one that needs a bounce buffer.
             let mut aligned = disk.pool().take(2 * BLOCK);
             aligned.copy_from_slice(&bytes[..2 * BLOCK]);
             file.write_at(0, &[&aligned]).unwrap();

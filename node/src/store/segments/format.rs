@@ -1,8 +1,7 @@
-//! The bytes of a segment: its header, its records, and the footer that seals it. FORMAT.md, "Segments", documents them.
+//! Encodes and decodes segments: header, records, footer and seal. See FORMAT.md, "Segments".
 //!
-//! Everything here is pure. Every header carries a checksum, and says where it belongs (store, segment, offset), so that
-//! what was written to a wrong place, or lies there from another time, is seen for what it is. No bytes make a decoder
-//! panic, and no length is believed before it was compared with its limit.
+//! Everything here is pure. Every header has a checksum and names its store, segment and offset, which exposes
+//! misdirected writes and stale data. No input makes a decoder panic, and every length is checked against its limit.
 
 use potluck_proto::blocks::{BlockTree, VALUE_LEN, block_count};
 use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
@@ -11,11 +10,11 @@ use potluck_proto::stripe::{DATA_LIMIT, SHARDS_LIMIT, Scheme, SignedHeader};
 
 use crate::store::VaultTag;
 
-/// A block of the disk, in bytes: batches begin and end at blocks.
+/// The disk block size in bytes. Batches are aligned to it.
 pub const BLOCK: usize = 4096;
 
-/// Payloads of this length or more, in bytes, begin at a block, so that they can be written as they lie in memory.
-/// Shorter ones are copied once more, which costs less than what would be lost at both ends of them.
+/// Payloads of at least this many bytes are block-aligned, so that they can be written without copying. For shorter
+/// ones, a copy costs less than the padding at both ends.
 pub const ALIGNED_FROM: usize = 128 << 10;
 
 /// Bytes of a record's header.
@@ -27,7 +26,7 @@ pub const PAYLOAD_LIMIT: usize = DATA_LIMIT;
 /// Longest stripe header in a record, in bytes.
 pub const STRIPE_HEADER_LIMIT: usize = 64 << 10;
 
-/// Most records of a segment, so that the footer, which repeats their headers, is no longer than a payload may be.
+/// Most records in a segment. The footer repeats their headers and must fit the payload limit.
 pub const RECORDS_LIMIT: usize = 1 << 15;
 
 /// Newest version of a segment's header and of its seal.
@@ -43,18 +42,17 @@ const SEAL_MAGIC: [u8; 8] = *b"potseald";
 /// Bytes of a checksum: BLAKE3.
 const CHECKSUM_LEN: usize = 32;
 
-/// Sixteen random bytes that name a store. They are told to nobody: so nobody can send a shard in which a record of this
-/// store is hidden.
+/// Sixteen random bytes that identify a store. They are secret, so a sender cannot hide a valid record in a shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct StoreId(pub [u8; 16]);
 
-/// Why bytes are not what should stand at their place.
+/// Why bytes could not be decoded.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FormatError {
-    /// They do not begin as such a thing does.
+    /// The magic number is wrong.
     #[error("not the beginning of a {0}")]
     Magic(&'static str),
-    /// A newer program wrote them.
+    /// This program does not read their format version.
     #[error(
         "format version {0} is not known: {which} Potluck is needed",
         which = if *.0 < RECORD_VERSION { "an older" } else { "a newer" }
@@ -63,13 +61,13 @@ pub enum FormatError {
     /// They end too early.
     #[error("cut off")]
     Truncated,
-    /// They do not match a hash that stands with them.
+    /// They do not match their hash.
     #[error("the {0} does not match its hash")]
     Checksum(&'static str),
-    /// A field holds what the format forbids.
+    /// A field has a forbidden value.
     #[error("{0}")]
     Field(&'static str),
-    /// They are whole, but belong to another store, segment or offset.
+    /// They are intact, but belong to another store, segment or offset.
     #[error("written for another place")]
     Elsewhere,
 }
@@ -84,7 +82,7 @@ impl From<DecodeError> for FormatError {
     }
 }
 
-/// What a record says.
+/// The type of a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum Kind {
@@ -96,7 +94,7 @@ pub enum Kind {
     Member = 3,
     /// A vault's sweep.
     Sweep = 4,
-    /// A shard, up to this generation, is no more.
+    /// A tombstone: deletes a shard up to this generation.
     Delete = 5,
     /// A shard went to the trash.
     Trash = 6,
@@ -104,7 +102,7 @@ pub enum Kind {
     Restore = 7,
     /// k siblings of a shard were proved to exist.
     Complete = 8,
-    /// Nothing: it fills a batch up to a block.
+    /// Fills a batch up to a block boundary.
     Padding = 9,
     /// The headers of all records before it, when the segment is sealed.
     Footer = 10,
@@ -118,13 +116,13 @@ impl Kind {
             .find(|kind| *kind as u8 == byte)
     }
 
-    /// Whether such a record says what became of a shard.
+    /// Whether this is a state record, which changes a shard's state.
     #[must_use]
     pub fn is_state(self) -> bool {
         matches!(self, Self::Trash | Self::Restore | Self::Complete)
     }
 
-    /// Whether such a record is known by its key alone, the newest one counting.
+    /// Whether this is a fact: a record identified by its key alone, where the newest wins.
     #[must_use]
     pub fn is_fact(self) -> bool {
         matches!(self, Self::Head | Self::Member | Self::Sweep)
@@ -138,12 +136,12 @@ pub struct SegmentHeader {
     pub store: StoreId,
     /// Its number; a newer segment has a greater one.
     pub segment: u64,
-    /// When it was begun, in milliseconds since 1970: for people, never for decisions.
+    /// Creation time in milliseconds since 1970. Informational only.
     pub created_ms: u64,
 }
 
 impl SegmentHeader {
-    /// The block.
+    /// Encodes the block.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut encoder = Encoder::new();
@@ -173,14 +171,14 @@ pub struct Seal {
     pub footer: u64,
     /// Records before the footer.
     pub count: u32,
-    /// BLAKE3 of their headers, one after the other: the hash of the footer's payload.
+    /// BLAKE3 of the footer's payload, which is their concatenated headers.
     pub headers: Digest,
     /// Length of the segment, this block included, in bytes.
     pub len: u64,
 }
 
 impl Seal {
-    /// The block.
+    /// Encodes the block.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut encoder = Encoder::new();
@@ -224,7 +222,7 @@ fn checked_block(mut encoder: Encoder) -> Vec<u8> {
     block
 }
 
-/// Checks a block of which `len` bytes, magic and version included, are followed by a checksum and then by zeros.
+/// Verifies a block made of `len` bytes (including magic and version), a checksum and zeros.
 fn open_block<'a>(block: &'a [u8], magic: [u8; 8], what: &'static str, len: usize) -> Result<Decoder<'a>, FormatError> {
     if block.len() < BLOCK {
         return Err(FormatError::Truncated);
@@ -235,7 +233,7 @@ fn open_block<'a>(block: &'a [u8], magic: [u8; 8], what: &'static str, len: usiz
     }
     let (checked, rest) = block[..BLOCK].split_at(len);
     let (checksum, zeros) = rest.split_at(CHECKSUM_LEN);
-    // Before the version: a flipped bit in it is damage, not a newer program.
+    // Check this first, so that a flipped bit in the version counts as damage.
     if blake3::hash(checked).as_bytes() != checksum || zeros.iter().any(|byte| *byte != 0) {
         return Err(FormatError::Checksum(what));
     }
@@ -243,21 +241,21 @@ fn open_block<'a>(block: &'a [u8], magic: [u8; 8], what: &'static str, len: usiz
     Ok(decoder)
 }
 
-/// In the field for the time in the trash: what stands there is when it began. Programs that do not know this see an
-/// end that never comes, and keep the shard.
+/// Marks the trash field as a start time. Programs that predate the flag read it as an expiry that never comes, and
+/// keep the shard.
 const SINCE: u64 = 1 << 63;
 
-/// What a record says of a shard's time in the trash, in milliseconds of the node's running time.
+/// A shard's trash timestamp, in milliseconds of the node's running time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Trashed {
-    /// When it went there. How long it stays is for the node's settings of today to say.
+    /// When it was trashed. The node's current settings decide how long it stays.
     Since(u64),
-    /// When its time there is over, by the settings of then. Written no more.
+    /// When it expires. Only earlier releases write this.
     Until(u64),
 }
 
 impl Trashed {
-    /// The field's number.
+    /// Encodes the field.
     #[must_use]
     pub fn to_field(self) -> u64 {
         match self {
@@ -266,13 +264,13 @@ impl Trashed {
         }
     }
 
-    /// What the field's number means.
+    /// Decodes the field.
     #[must_use]
     pub fn from_field(field: u64) -> Self {
         if field & SINCE != 0 { Self::Since(field & !SINCE) } else { Self::Until(field) }
     }
 
-    /// When it went there, if shards stay for `trash_ms`: what has an end keeps that.
+    /// When it was trashed. An expiry is converted with the trash time `trash_ms`, so that it still holds.
     #[must_use]
     pub fn since_ms(self, trash_ms: u64) -> u64 {
         match self {
@@ -282,31 +280,31 @@ impl Trashed {
     }
 }
 
-/// The fixed part of a record. A footer repeats these bytes as they are, so they say all that the index needs.
+/// The fixed part of a record. The footer repeats it verbatim, and it holds everything that the index needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RecordHeader {
-    /// What the record says.
+    /// The record's type.
     pub kind: Kind,
     /// The stripe, vault or member that it is about; zeros for padding and footers.
     pub key: [u8; 32],
     /// Which of the stripe's shards; 0 where the record is not about one.
     pub index: u8,
-    /// How the stripe is coded, for shards: data and parity shards. Else zeros.
+    /// The numbers of data and parity shards; zeros unless this is a shard.
     pub scheme: (u8, u8),
-    /// The stripe's vault, of a shard; else zeros.
+    /// The stripe's vault; zeros unless this is a shard.
     pub vault: VaultTag,
     /// k siblings were once proved to exist.
     pub complete: bool,
-    /// The shard proved damaged: it was not its keeper who deleted it. For `Delete` only.
+    /// The shard was deleted because it was damaged. For `Delete` only.
     pub damaged: bool,
-    /// Its time in the trash; `None`: it is not there.
+    /// The trash timestamp, if the shard is in the trash.
     pub trashed: Option<Trashed>,
     /// The newest sweep that a put or a revival carried.
     pub touched: u64,
-    /// The sequence of the put that brought this shard: copies and states carry it on, a later put has a greater one. Of a
-    /// deletion, its own: it ends all before it, also what was perhaps written. 0: the writer fills in the sequence.
+    /// The sequence of the put that stored this shard; copies and state records keep it. A tombstone has its own
+    /// sequence here and covers all earlier generations, even failed writes. The writer replaces 0 with the sequence.
     pub generation: u64,
-    /// Number of the record: the newer one has the greater. The upper half is the segment's number.
+    /// Increases with every record. The upper 32 bits are the segment number.
     pub sequence: u64,
     /// The store.
     pub store: StoreId,
@@ -314,19 +312,19 @@ pub struct RecordHeader {
     pub segment: u64,
     /// Where the record begins in the segment, in bytes.
     pub offset: u64,
-    /// When it was written, in milliseconds since 1970: for people, never for decisions.
+    /// When it was written, in milliseconds since 1970. Informational only.
     pub time_ms: u64,
-    /// Bytes of stripe header behind this one.
+    /// Bytes of the stripe header, which follows this header.
     pub header_len: u32,
-    /// Bytes of chaining values behind that.
+    /// Bytes of the chaining values, which follow the stripe header.
     pub tree_len: u32,
     /// Bytes of payload.
     pub payload_len: u32,
-    /// BLAKE3 of the payload; of a shard, the hash that its stripe's header has of it.
+    /// BLAKE3 of the payload. For a shard it equals the hash in the stripe header.
     pub payload: Digest,
 }
 
-/// BLAKE3 of nothing.
+/// BLAKE3 of the empty input.
 const NOTHING: Digest = Digest([
     0xaf, 0x13, 0x49, 0xb9, 0xf5, 0xf9, 0xa1, 0xa6, 0xa0, 0x40, 0x4d, 0xea, 0x36, 0xdc, 0xc9, 0x49, 0x9b, 0xcb, 0x25,
     0xc9, 0xad, 0xc1, 0x12, 0xb7, 0xcc, 0x9a, 0x93, 0xca, 0xe4, 0x1f, 0x32, 0x62,
@@ -337,7 +335,7 @@ const TRASHED: u8 = 2;
 const DAMAGED: u8 = 4;
 
 impl RecordHeader {
-    /// A header of a record without stripe header, chaining values and payload. Its place is filled in by the writer.
+    /// The header of a record without a body. The writer fills in its location.
     #[must_use]
     pub fn bare(kind: Kind, key: [u8; 32], index: u8) -> Self {
         Self {
@@ -363,7 +361,7 @@ impl RecordHeader {
         }
     }
 
-    /// Whether the payload begins at a block, and with it the record.
+    /// Whether the record and its payload are block-aligned.
     #[must_use]
     pub fn is_aligned(&self) -> bool {
         self.payload_len as usize >= ALIGNED_FROM
@@ -376,14 +374,14 @@ impl RecordHeader {
         if self.is_aligned() { front.next_multiple_of(BLOCK as u64) } else { front }
     }
 
-    /// Bytes of the whole record. Where the payload begins at a block, the record also ends at one.
+    /// Bytes of the whole record. An aligned record also ends at a block boundary.
     #[must_use]
     pub fn extent(&self) -> u64 {
         let end = self.payload_at() + u64::from(self.payload_len);
         if self.is_aligned() { end.next_multiple_of(BLOCK as u64) } else { end }
     }
 
-    /// The bytes.
+    /// Encodes the header.
     #[must_use]
     pub fn encode(&self) -> [u8; RECORD_LEN] {
         let mut flags = 0;
@@ -418,7 +416,7 @@ impl RecordHeader {
         bytes
     }
 
-    /// Reads and checks the bytes on their own; more may follow them.
+    /// Decodes and validates a header. Trailing bytes are ignored.
     pub fn decode(bytes: &[u8]) -> Result<Self, FormatError> {
         let Some(bytes) = bytes.get(..RECORD_LEN) else { return Err(FormatError::Truncated) };
         let (checked, checksum) = bytes.split_at(RECORD_LEN - CHECKSUM_LEN);
@@ -426,7 +424,7 @@ impl RecordHeader {
         if decoder.array::<8>("magic")? != RECORD_MAGIC {
             return Err(FormatError::Magic("record"));
         }
-        // Before the version: a flipped bit in it is damage, not a newer program.
+        // Check this first, so that a flipped bit in the version counts as damage.
         if blake3::hash(checked).as_bytes() != checksum {
             return Err(FormatError::Checksum("record header"));
         }
@@ -476,7 +474,7 @@ impl RecordHeader {
         Ok(header)
     }
 
-    /// What the format asks of the fields together.
+    /// Checks that the fields are consistent with each other.
     fn check(&self) -> Result<(), FormatError> {
         let fits = match self.kind {
             Kind::Shard => {
@@ -509,27 +507,27 @@ impl RecordHeader {
         Ok(())
     }
 
-    /// Whether the record was written for this very place.
+    /// Checks that the record was written for this location.
     pub fn expect_at(&self, store: StoreId, segment: u64, offset: u64) -> Result<(), FormatError> {
         let here = self.store == store && self.segment == segment && self.offset == offset;
         if here { Ok(()) } else { Err(FormatError::Elsewhere) }
     }
 }
 
-/// A record read whole, and checked from end to end.
+/// A complete, fully verified record.
 #[derive(Debug)]
 pub struct Record<'a> {
     /// Its fixed part.
     pub header: RecordHeader,
-    /// Its stripe's header, of a shard.
+    /// The stripe header, if this is a shard.
     pub stripe: Option<SignedHeader>,
-    /// Chaining values, of a shard.
+    /// The chaining values, if this is a shard.
     pub tree: Option<BlockTree>,
     /// Its payload.
     pub payload: &'a [u8],
 }
 
-/// Bytes of a record before its payload, the place in the header still to be filled in.
+/// Encodes the part of a record before its payload.
 #[must_use]
 #[cfg(test)]
 pub fn encode_front(header: &RecordHeader, stripe: &[u8], tree: &[u8]) -> Vec<u8> {
@@ -541,8 +539,8 @@ pub fn encode_front(header: &RecordHeader, stripe: &[u8], tree: &[u8]) -> Vec<u8
     front
 }
 
-/// Checks what stands between a record's header and its payload. `front` begins with the record. Returns the stripe's
-/// header and the chaining values of a shard, which fit each other, the key and the index.
+/// Verifies the bytes between a record's header and its payload; `front` starts at the header. For a shard, returns the
+/// stripe header and chaining values, checked against each other, the key and the index.
 pub fn decode_front(header: &RecordHeader, front: &[u8]) -> Result<Option<(SignedHeader, BlockTree)>, FormatError> {
     let header_end = RECORD_LEN + header.header_len as usize;
     let tree_end = header_end + header.tree_len as usize;
@@ -579,7 +577,7 @@ pub fn decode_front(header: &RecordHeader, front: &[u8]) -> Result<Option<(Signe
 }
 
 impl<'a> Record<'a> {
-    /// Reads the record that stands at `offset` of a segment, and checks all of it. More bytes may follow it.
+    /// Decodes and fully verifies the record at `offset` of a segment. Trailing bytes are ignored.
     pub fn decode(bytes: &'a [u8], store: StoreId, segment: u64, offset: u64) -> Result<Self, FormatError> {
         let header = RecordHeader::decode(bytes)?;
         header.expect_at(store, segment, offset)?;
@@ -596,15 +594,14 @@ impl<'a> Record<'a> {
     }
 }
 
-/// The payload of a footer: the headers' bytes one after the other.
+/// Concatenates the headers into a footer's payload.
 #[must_use]
 #[cfg(any(test, feature = "testing"))]
 pub fn encode_footer(headers: &[RecordHeader]) -> Vec<u8> {
     headers.iter().flat_map(RecordHeader::encode).collect()
 }
 
-/// Reads a footer's payload. The records must be of one segment, follow each other without a gap from the first block
-/// on, and end at the block where the footer begins.
+/// Decodes a footer's payload. The records must belong to the segment and be contiguous from its header to its footer.
 pub fn decode_footer(payload: &[u8], seal: &Seal) -> Result<Vec<RecordHeader>, FormatError> {
     let (entries, rest) = payload.as_chunks::<RECORD_LEN>();
     if !rest.is_empty() || entries.len() != seal.count as usize || Digest::of(payload) != seal.headers {

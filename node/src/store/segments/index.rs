@@ -1,8 +1,8 @@
-//! sled's index over the log: what each finished segment holds, so that a start need not read it from the segments.
+//! A cache of each finished segment's record list, kept in sled to speed up recovery.
 //!
-//! It can be lost, damaged, old or another store's at any moment: what it says of a segment is believed only if count,
-//! hash and length are those of the segment itself, and if its rows add up to their own hash. Else the segment is asked.
-//! sled panics over some damage and makes nothing last by itself; no call here fails, the index is only less of use.
+//! The index may be missing, damaged, stale or foreign. An entry is used only if its count, hash and length match the
+//! segment and its rows match their own hash. Otherwise the segment is read. sled panics on some damage and flushes
+//! nothing by itself. No call here fails: a fault only makes the index less useful.
 
 use std::collections::BTreeSet;
 use std::fs::{File, TryLockError};
@@ -21,10 +21,10 @@ use super::log::lock;
 use super::memory;
 use crate::store::VaultTag;
 
-/// Memory that sled may use for its pages, in bytes: it is read once, at the start.
+/// Size of sled's page cache in bytes. The index is read only once, at startup.
 const SLED_CACHE_BYTES: u64 = 1 << 20;
 
-/// How long the threads of a sled that was closed are waited for, and how often they are looked at.
+/// Timeout and polling interval for the threads of a closed sled.
 const CLOSING: Duration = Duration::from_secs(10);
 const CLOSING_LOOK: Duration = Duration::from_millis(2);
 
@@ -38,36 +38,36 @@ const COMPLETE: u8 = 1;
 const TRASHED: u8 = 2;
 const DAMAGED: u8 = 4;
 
-/// What is compared before an entry is believed.
+/// A segment's fingerprint, which an index entry must match.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Mark {
     /// Length of the segment's file, in bytes.
     pub len: u64,
-    /// Records, padding included, of a sealed segment; else 0.
+    /// The number of records, including padding; 0 if the segment is not sealed.
     pub count: u32,
-    /// BLAKE3 of their headers, of a sealed segment; else zeros.
+    /// BLAKE3 of their headers; zeros if the segment is not sealed.
     pub headers: Digest,
 }
 
 impl Mark {
-    /// Of a sealed segment.
+    /// The mark of a sealed segment.
     #[must_use]
     pub fn sealed(seal: &Seal) -> Self {
         Self { len: seal.len, count: seal.count, headers: seal.headers }
     }
 
-    /// Of one that was not sealed, and that is never written to again.
+    /// The mark of an unsealed segment that will never be written again.
     #[must_use]
     pub fn unsealed(len: u64) -> Self {
         Self { len, count: 0, headers: Digest([0; 32]) }
     }
 }
 
-/// sled, open while it is needed: it takes memory that the table has better use for.
+/// sled stays open only while it is needed, to leave its memory to the table.
 enum Db {
     Open(sled::Db),
     Closed,
-    /// It is of no use until the next start.
+    /// Disabled until the next startup.
     Failed,
 }
 
@@ -81,7 +81,7 @@ pub struct Index {
 }
 
 impl Index {
-    /// Opens the index in a folder of its own, or begins it anew where sled cannot.
+    /// Opens the index in its own folder. Starts an empty one if sled cannot open it.
     #[must_use]
     pub fn open(folder: &Path, store: StoreId) -> Self {
         let db = open_sled(folder).or_else(|error| {
@@ -105,14 +105,14 @@ impl Index {
     pub fn rest(&self) {
         let mut db = lock(&self.db);
         if let Db::Open(open) = std::mem::replace(&mut *db, Db::Failed) {
-            // Its end writes, and may panic.
+            // Dropping sled writes to disk and may panic.
             let closed = catch_unwind(AssertUnwindSafe(|| drop(open)));
             *db = if closed.is_ok() { Db::Closed } else { Db::Failed };
             memory::give_back();
         }
     }
 
-    /// Runs `work` on sled; what it fails or panics over ends the index until the next start.
+    /// Runs `work` on sled. An error or a panic disables the index until the next startup.
     fn with<T>(&self, work: impl FnOnce(&sled::Db) -> Result<T, sled::Error>) -> Option<T> {
         let mut db = lock(&self.db);
         if matches!(*db, Db::Closed) {
@@ -153,7 +153,7 @@ impl Index {
         read
     }
 
-    /// Takes in what a segment holds.
+    /// Stores a segment's record list.
     pub fn put(&self, segment: u64, mark: Mark, records: &[RecordHeader]) {
         let rows = encode_rows(records);
         let head = encode_head(self.store, segment, mark, Digest::of(&rows));
@@ -223,7 +223,7 @@ impl Index {
         !matches!(*lock(&self.db), Db::Failed)
     }
 
-    /// Entries that were not believed since the start.
+    /// Entries rejected since startup.
     #[must_use]
     #[cfg(test)]
     pub fn refused(&self) -> u64 {
@@ -235,7 +235,7 @@ fn open_sled(folder: &Path) -> Result<sled::Db, String> {
     open_sled_after(folder, || std::thread::sleep(CLOSING_LOOK))
 }
 
-/// Opens sled once the last one has let go of the folder, with a `pause` between two looks.
+/// Opens sled once the previous instance has released the folder. Calls `pause` between polls.
 fn open_sled_after(folder: &Path, pause: impl FnMut()) -> Result<sled::Db, String> {
     wait_until_closed(folder, pause)
         .and_then(|()| forget_unfinished_snapshots(folder))
@@ -248,8 +248,8 @@ fn open_sled_after(folder: &Path, pause: impl FnMut()) -> Result<sled::Db, Strin
     }
 }
 
-/// Waits for the last sled in this folder: threads of its own may hold its lock for a while after it was closed, and the next one
-/// would not open. No other process is in here: the store has a lock for that.
+/// Waits for the previous sled instance, whose threads may hold its lock for a while after it is closed. The store's
+/// own lock keeps other processes out.
 fn wait_until_closed(folder: &Path, mut pause: impl FnMut()) -> io::Result<()> {
     let locked = match File::open(folder.join("db")) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -264,7 +264,7 @@ fn wait_until_closed(folder: &Path, mut pause: impl FnMut()) -> io::Result<()> {
     }
 }
 
-/// A process that is killed may leave one, and sled then does not open.
+/// A killed process may leave a partial snapshot, which stops sled from opening.
 fn forget_unfinished_snapshots(folder: &Path) -> io::Result<()> {
     let entries = match std::fs::read_dir(folder) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -279,7 +279,7 @@ fn forget_unfinished_snapshots(folder: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Moves a damaged index away, over an older one: who wants to know what happened to it can look.
+/// Moves a damaged index aside for inspection, replacing any earlier one.
 fn set_aside(folder: &Path) -> io::Result<()> {
     let aside = folder.with_extension("damaged");
     let older = if aside.is_dir() { std::fs::remove_dir_all(&aside) } else { std::fs::remove_file(&aside) };
@@ -305,7 +305,7 @@ fn encode_head(store: StoreId, segment: u64, mark: Mark, rows: Digest) -> Vec<u8
     encoder.into_bytes()
 }
 
-/// The hash of the rows, if the entry is about this very segment.
+/// The hash of the rows, if the entry matches this segment.
 fn decode_head(bytes: &[u8], store: StoreId, segment: u64, mark: Mark) -> Option<Digest> {
     let rows = Digest(bytes.get(bytes.len().checked_sub(32)?..)?.try_into().ok()?);
     (encode_head(store, segment, mark, rows) == bytes).then_some(rows)
@@ -335,7 +335,7 @@ fn encode_rows(records: &[RecordHeader]) -> Vec<u8> {
     encoder.into_bytes()
 }
 
-/// Rows of a segment, whose hash was right.
+/// A segment's rows, verified against their hash.
 pub struct Rows {
     bytes: Vec<u8>,
     store: StoreId,
@@ -343,7 +343,7 @@ pub struct Rows {
 }
 
 impl Rows {
-    /// Headers without time and hash, in order. Records of a segment follow each other, so each says where the next one is.
+    /// Decodes the headers, without time and hash. Records are contiguous, so their lengths give their offsets.
     fn records(&self) -> impl Iterator<Item = Result<RecordHeader, DecodeError>> {
         let mut decoder = Decoder::new(&self.bytes);
         let mut offset = BLOCK as u64;
@@ -356,7 +356,7 @@ impl Rows {
             Some(header)
         })
         .scan(false, |ended, record| {
-            // What follows a row that makes no sense makes none either.
+            // Stop after the first invalid row.
             let goes_on = !*ended;
             *ended |= record.is_err();
             goes_on.then_some(record)
@@ -365,7 +365,7 @@ impl Rows {
 
     /// The headers, without time and hash, in order.
     pub fn headers(&self) -> impl Iterator<Item = RecordHeader> {
-        // Each was decoded once before.
+        // `Index::get` has already checked that every row decodes.
         self.records().map_while(Result::ok)
     }
 }

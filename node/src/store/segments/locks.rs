@@ -1,4 +1,4 @@
-//! Who writes of what: one at a time of each shard, head or sweep, as many as there are of others.
+//! Per-key locks: each shard, head or sweep has one writer at a time, and different keys do not block each other.
 
 use std::collections::BTreeSet;
 use std::sync::{Condvar, Mutex, PoisonError};
@@ -6,13 +6,13 @@ use std::sync::{Condvar, Mutex, PoisonError};
 use super::format::Kind;
 use super::log::lock;
 
-/// What a record is about: its kind, a shard's for all that is said of one, its key and its index.
+/// A record's subject: kind, key and index. All records about a shard use `Kind::Shard`.
 pub(super) type Name = (Kind, [u8; 32], usize);
 
-/// Locks among which names are divided by their keys.
+/// Number of mutexes that the names are spread over.
 const PARTS: usize = 16;
 
-/// Names of which someone writes.
+/// The names that are locked.
 #[derive(Default)]
 pub(super) struct KeyLocks([Part; PARTS]);
 
@@ -28,7 +28,7 @@ struct Names {
     waiting: usize,
 }
 
-/// One name, for one who writes of it.
+/// Holds the lock on one name until it is dropped.
 pub(super) struct Claim<'a> {
     part: &'a Part,
     name: Name,
@@ -39,7 +39,7 @@ impl KeyLocks {
         &self.0[usize::from(name.1[0]) % PARTS]
     }
 
-    /// Waits until nobody else writes of it.
+    /// Blocks until the name is free, and locks it.
     pub(super) fn claim(&self, name: Name) -> Claim<'_> {
         let part = self.part(&name);
         let mut names = lock(&part.names);
@@ -52,10 +52,10 @@ impl KeyLocks {
         Claim { part, name }
     }
 
-    /// The name, unless someone else writes of it.
+    /// Locks the name if it is free.
     pub(super) fn try_claim(&self, name: Name) -> Option<Claim<'_>> {
         let part = self.part(&name);
-        // A claim that is made and dropped would free what another holds.
+        // Build the claim only on success: dropping one would release another thread's lock.
         if lock(&part.names).held.insert(name) { Some(Claim { part, name }) } else { None }
     }
 }
@@ -64,7 +64,7 @@ impl Drop for Claim<'_> {
     fn drop(&mut self) {
         let mut names = lock(&self.part.names);
         names.held.remove(&self.name);
-        // Most often nobody waits, and waking nobody costs a call of the system all the same.
+        // Notifying costs a system call even without waiters, and usually there are none.
         if names.waiting > 0 {
             self.part.freed.notify_all();
         }

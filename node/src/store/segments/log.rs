@@ -1,17 +1,15 @@
-//! The one writer of a store.
+//! The store's single writer, with group commit.
 //!
-//! What is to be written waits in a queue that is bounded in bytes, gathered in batches: whoever brings a short record
-//! copies it to its place behind the others. The writer takes the first batch, without waiting for more, fills in the
-//! headers, writes it at once, syncs once, tells the table, and then those who wait. While it syncs the next batch gathers,
-//! so the busier the disk the larger the batches.
+//! Records wait in batches, in a queue that is bounded in bytes. Callers copy short records into the batch themselves.
+//! The writer takes the first batch without delay, fills in the headers, writes and syncs once, updates the table and
+//! wakes the callers. The next batch fills during the sync, so a busier disk gets larger batches.
 //!
-//! Another thread (`chores.rs`) seals what is full and has the next segment ready, so that puts wait for neither.
+//! A second thread (`chores.rs`) seals full segments and prepares the next one, so that puts wait for neither.
 //!
-//! A write or sync that fails ends the segment: what of that batch is on disk is not known, so nothing more is written
-//! behind it, those who wait are told, and the next batch begins a new segment. Nothing is tried again as if nothing had
-//! happened.
+//! After a failed write or sync the state of the batch on disk is unknown. The segment is abandoned, the callers get
+//! the error, and the next batch starts a new segment. The failed call is never retried.
 //!
-//! Without a thread the first who waits writes for all; a simulation needs no more.
+//! Without a writer thread, as in simulations, the first waiting caller writes for all.
 
 mod batch;
 mod chores;
@@ -31,11 +29,11 @@ use super::disk::{Disk, DiskFile};
 use super::format::{BLOCK, Kind, RECORD_LEN, RECORDS_LIMIT, RecordHeader, Seal, SegmentHeader, StoreId};
 use super::table::Table;
 
-/// What may wait, and what is written with one sync: a few milliseconds of a fast disk.
+/// Queue and batch sizes. A batch takes a few milliseconds on a fast disk.
 const LIMITS: Limits =
     Limits { waiting: 32 << 20, batch: BatchLimits { bytes: 8 << 20, gathered: 2 << 20, records: 4096 } };
 
-/// What the queue locks with.
+/// The queue's synchronisation primitives. `schedules` substitutes its own.
 mod sync {
     pub(super) use std::sync::atomic::{AtomicBool, Ordering};
     pub(super) use std::sync::{Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -46,14 +44,13 @@ mod sync {
 /// Milliseconds since 1970.
 pub type Clock = Arc<dyn Fn() -> u64 + Send + Sync>;
 
-/// A segment is made ahead where the disk has space for so many: the last of it is for what is written, and for
-/// compaction.
+/// A spare segment is created only if the disk has room for this many. The last space is for writes and compaction.
 const SPARE_SEGMENTS: u64 = 4;
 
-/// The file by which it is tried out whether the disk takes new ones.
+/// A temporary file that probes whether the disk accepts new files.
 const TRIAL: &str = "trial";
 
-/// Numbers of segments are below this: with a count behind them they make sequences.
+/// Segment numbers stay below this, because they form the upper half of a sequence number.
 const SEGMENT_LIMIT: u64 = u32::MAX as u64;
 
 /// A segment's file name.
@@ -66,17 +63,17 @@ pub fn segment_name(segment: u64) -> String {
 #[must_use]
 pub fn segment_number(name: &str) -> Option<u64> {
     let digits = name.strip_suffix(".segment").filter(|digits| digits.len() == 16)?;
-    // Names of ours are in lower case: two names must not be one number.
+    // Accept only lower case, so that two names never give the same number.
     u64::from_str_radix(digits, 16).ok().filter(|number| *number < SEGMENT_LIMIT && segment_name(*number) == name)
 }
 
-/// Why a record was not written. It may be there after the next start, and it may not; the store goes on without it.
+/// Why an append failed. The store continues without the record, but it may reappear after a restart.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AppendError {
     /// The disk is full.
     #[error("the disk is full")]
     Full,
-    /// The disk failed; its segment is written to no more.
+    /// The disk failed, and the segment was abandoned.
     #[error("the disk did not take it: {1}")]
     Disk(io::ErrorKind, String),
     /// The store was closed.
@@ -95,19 +92,18 @@ impl AppendError {
 
 type Outcome = Result<RecordHeader, AppendError>;
 
-/// The segment that is written.
+/// The segment being written.
 struct Active {
     file: Arc<dyn DiskFile>,
     segment: u64,
-    /// Bytes of the file that were set aside.
+    /// Bytes preallocated.
     room: u64,
     position: u64,
-    /// The headers of its records, one after the other, as its footer will repeat them.
+    /// The concatenated record headers, for the footer.
     footer: Vec<u8>,
 }
 
 impl Active {
-    /// Records in it.
     fn count(&self) -> usize {
         self.footer.len() / RECORD_LEN
     }
@@ -128,11 +124,11 @@ pub struct Log {
     queue: Queue<Writer>,
     chores: Chores,
     failures: AtomicU64,
-    /// The segment that is written, or 0.
+    /// The active segment, or 0.
     active: AtomicU64,
-    /// Bytes that are set aside in it and not written yet.
+    /// Preallocated bytes in it that are still unwritten.
     left: AtomicU64,
-    /// Length of the shortest segment that the disk would not begin, in bytes; 0 if it does now.
+    /// Length in bytes of the shortest segment that could not be created; 0 once creation works again.
     refused: AtomicU64,
 }
 
@@ -141,7 +137,7 @@ pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Log {
-    /// A log that goes on with segment `next_segment`, of up to `segment_bytes` bytes, as all after it.
+    /// Creates a log that continues at `next_segment`, with segments of up to `segment_bytes` bytes.
     #[must_use]
     pub fn new(
         disk: Arc<dyn Disk>,
@@ -166,31 +162,31 @@ impl Log {
         }
     }
 
-    /// The segment that is written, if there is one: it is not for compaction.
+    /// The segment being written, if any. It must not be compacted.
     #[must_use]
     pub fn active(&self) -> Option<u64> {
         Some(self.active.load(Ordering::Acquire)).filter(|segment| *segment != 0)
     }
 
-    /// Bytes that have their space on the disk already, in the segment that is written.
+    /// Preallocated bytes left in the active segment.
     #[must_use]
     pub fn left(&self) -> u64 {
         self.left.load(Ordering::Acquire)
     }
 
-    /// Whether the disk would not begin the last segment that was needed, for want of space or for whatever reason.
+    /// Whether creating the last needed segment failed, for any reason.
     #[must_use]
     pub fn is_refused(&self) -> bool {
         self.refused.load(Ordering::Acquire) > 0
     }
 
-    /// Tries whether the disk begins a segment again. Blocks on it.
+    /// Probes whether segments can be created again. Blocks on the disk.
     pub fn try_again(&self) {
         let refused = self.refused.load(Ordering::Acquire);
         if refused == 0 {
             return;
         }
-        // A start takes no notice of this name.
+        // Recovery ignores this file.
         let tried = self.disk.unlink(TRIAL).or_else(|error| match error.kind() {
             io::ErrorKind::NotFound => Ok(()),
             _ => Err(error),
@@ -206,7 +202,7 @@ impl Log {
         }
     }
 
-    /// A segment of so many bytes was begun, or could be.
+    /// Notes that a segment of `room` bytes can be created.
     fn begins(&self, room: u64) {
         let refused = self.refused.load(Ordering::Acquire);
         if refused > 0 && room >= refused {
@@ -215,22 +211,21 @@ impl Log {
         }
     }
 
-    /// Tells others which segment is written, and how much of it is left.
+    /// Publishes the active segment and its remaining room.
     fn show(&self, active: Option<&Active>) {
         self.active.store(active.map_or(0, |active| active.segment), Ordering::Release);
         self.left.store(active.map_or(0, |active| active.room - active.position), Ordering::Release);
     }
 
-    /// Segments that a failed write or sync has ended.
+    /// Segments abandoned after a failed write or sync.
     #[must_use]
     pub fn failures(&self) -> u64 {
         self.failures.load(Ordering::Relaxed)
     }
 
-    /// Writes until the log is closed and nothing waits. To be called by one thread; from then on those who wait leave
-    /// the writing to it.
+    /// Writes until the log is closed and drained. Call it from one thread; callers then leave all writing to it.
     pub fn run(&self) {
-        /// The other thread is to end also where the writer has panicked.
+        /// Stops the chores thread even if the writer panics.
         struct Closing<'a>(&'a Chores);
         impl Drop for Closing<'_> {
             fn drop(&mut self) {
@@ -240,7 +235,7 @@ impl Log {
         std::thread::scope(|scope| {
             let _closing = Closing(&self.chores);
             let other = std::thread::Builder::new().name("store segments".into());
-            // Without it all is done here.
+            // Without that thread the writer does the chores itself.
             if let Err(error) = other.spawn_scoped(scope, || self.do_chores()) {
                 tracing::warn!(%error, "segments are sealed and begun while puts wait");
                 self.chores.close();
@@ -249,18 +244,18 @@ impl Log {
         });
     }
 
-    /// Whether nothing is written any more: it was closed, or its writer has panicked.
+    /// Whether writing has stopped, because the log was closed or its writer panicked.
     #[must_use]
     pub fn is_closed(&self) -> bool {
         self.queue.is_closed()
     }
 
-    /// Takes nothing more; what waits is written.
+    /// Refuses new records. Queued ones are still written.
     pub fn close(&self) {
         self.queue.close();
     }
 
-    /// Seals the active segment, once the log was closed and nobody writes.
+    /// Seals the active segment. Call it after the log is closed and drained.
     pub fn finish(&self) {
         let mut writer = self.queue.writer();
         if let Some(active) = writer.active.take() {
@@ -269,21 +264,21 @@ impl Log {
         }
     }
 
-    /// Writes a record; it is on disk, and in the table, when this returns its header.
+    /// Appends a record and returns its header. On return it is durable and in the table.
     pub fn append(&self, job: Job<'_>) -> Outcome {
         let write = |writer: &mut Writer, batch: &mut Batch| self.write(writer, batch);
         let ticket = self.queue.enqueue(job, self.disk.pool(), &write)?;
         self.queue.wait(&ticket, &write)
     }
 
-    /// Writes records, most often with one sync.
+    /// Appends several records, usually with one sync.
     pub fn append_all(&self, jobs: Vec<Job<'_>>) -> Vec<Outcome> {
         let write = |writer: &mut Writer, batch: &mut Batch| self.write(writer, batch);
         let tickets: Vec<_> = jobs.into_iter().map(|job| self.queue.enqueue(job, self.disk.pool(), &write)).collect();
         tickets.into_iter().map(|ticket| ticket.and_then(|ticket| self.queue.wait(&ticket, &write))).collect()
     }
 
-    /// Writes and syncs a batch, then tells the table.
+    /// Writes and syncs a batch, then updates the table.
     fn write(&self, writer: &mut Writer, batch: &mut Batch) -> Result<Written, AppendError> {
         let padding = padding_for(batch.short_bytes());
         let bytes = batch.short_bytes() + padding + batch.long_bytes();
@@ -304,7 +299,7 @@ impl Log {
                 AppendError::of(&error)
             })?);
         }
-        // Back in its place once all went well: what panics ends the segment as well.
+        // It is put back only on success, so a panic also abandons the segment.
         let Some(mut active) = writer.active.take() else { return Err(AppendError::Closed) };
 
         let (time_ms, mut at) = ((self.clock)(), active.position);
@@ -327,8 +322,8 @@ impl Log {
             self.failures.fetch_add(1, Ordering::Relaxed);
             table.failed(&written.headers);
             drop(table);
-            // A page cache may show what the disk never took, and a start would believe it: it is cut off. What is behind
-            // the end of the batch before was set aside for nothing too.
+            // Truncate, or recovery could trust bytes that are only in the page cache. This also frees the unused
+            // preallocation.
             if let Err(error) = active.file.set_len(active.position) {
                 tracing::warn!(%error, segment = active.segment, "the ended segment could not be cut");
             }
@@ -348,7 +343,7 @@ impl Log {
         Ok(written)
     }
 
-    /// Begins a segment in which a batch of so many bytes has room. Its name and header last when it returns.
+    /// Starts a segment with room for a batch of `bytes`. Its name and header are durable on return.
     fn begin(&self, writer: &mut Writer, bytes: u64) -> io::Result<Active> {
         let begun = match self.chores.ready() {
             Some(ready) if ready.position + bytes <= ready.room => ready,
@@ -357,13 +352,13 @@ impl Log {
                     self.remove_unused(&short);
                 }
                 let segment = writer.next_segment;
-                // Whatever comes of it, the number is used.
+                // The number is used up even if creation fails.
                 writer.next_segment += 1;
                 let least = BLOCK as u64 + bytes;
                 let mut room = self.segment_bytes.max(least);
                 loop {
                     match self.make(segment, room) {
-                        // A shorter one may do, down to one for this batch alone: deletions must go on.
+                        // Deletions must still work, so try shorter segments, down to one for this batch alone.
                         Err(error) if room > least && AppendError::of(&error) == AppendError::Full => {
                             room = (room / 2).next_multiple_of(BLOCK as u64).max(least);
                         }
@@ -373,7 +368,7 @@ impl Log {
             }
         };
         self.begins(begun.room);
-        // Before the table knows of it: nobody is to take it for one that can be emptied.
+        // Publish it before the table lists it, so that compaction never picks it.
         self.show(Some(&begun));
         lock(&self.table).begin_segment(begun.segment);
         Ok(begun)
@@ -383,7 +378,7 @@ impl Log {
         self.disk.space().is_ok_and(|space| space.free >= SPARE_SEGMENTS * self.segment_bytes)
     }
 
-    /// Makes a segment of this number and length without records. Its name and header last when it returns.
+    /// Creates an empty segment of `room` bytes. Its name and header are durable on return.
     fn make(&self, segment: u64, room: u64) -> io::Result<Active> {
         if segment >= SEGMENT_LIMIT {
             return Err(io::Error::other("no numbers are left for new segments"));
@@ -396,14 +391,14 @@ impl Log {
             .and_then(|()| file.sync_data())
             .and_then(|()| self.disk.sync_folder());
         if let Err(error) = begun {
-            // It holds nothing; the next start removes it if this does not.
+            // It is empty, so recovery removes it if this fails.
             let _ = self.disk.unlink(&name);
             return Err(error);
         }
         Ok(Active { file, segment, room, position: BLOCK as u64, footer: Vec::new() })
     }
 
-    /// Writes the footer. All records are synced already: if this fails, the next start reads them one by one.
+    /// Writes the footer and seal. The records are already synced, so a failure only makes recovery scan them.
     fn seal(&self, active: Active) {
         let payload = &active.footer;
         let header = RecordHeader {
@@ -441,7 +436,7 @@ impl Log {
     }
 }
 
-/// Bytes of padding behind so many: a record's header at the least, so that it can say what it is.
+/// Bytes of padding from `bytes` to a block boundary. Padding is a record, so it needs room for a header.
 fn padding_for(bytes: u64) -> u64 {
     let block = BLOCK as u64;
     let rest = bytes.next_multiple_of(block) - bytes;

@@ -1,7 +1,7 @@
-//! Memory that is no longer needed, given back to the system.
+//! Returns freed memory to the operating system.
 
-/// Gives back what was freed. glibc keeps what lies below something that is still in use: after sled was read, as much as
-/// the table itself. Elsewhere the allocator sees to it.
+/// Trims the heap. glibc keeps freed memory that lies below a live allocation; after reading sled, that is as much as
+/// the table itself. Other allocators need no help.
 pub(super) fn give_back() {
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
     #[expect(unsafe_code, reason = "glibc has no safe way to be asked for it")]

@@ -1,19 +1,19 @@
-//! An ordered set of small rows, kept in sorted pages: a tenth of overhead, where a map of one row per slot has a third.
+//! An ordered set of small rows in sorted pages. Its memory overhead is a tenth, against a third for a plain map.
 //!
-//! Rows are found by a key that they carry. The pages are found by a tree of their least keys.
+//! Each row carries its key. A tree maps each page's lowest key to the page.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
-/// Most rows of a page: moved at once by an insertion, a few kilobytes.
+/// Most rows in a page. An insertion then shifts at most a few kilobytes.
 const PAGE_ROWS: usize = 128;
 
-/// Rows that a page has room for beyond those that it holds.
+/// Spare capacity of a page, in rows.
 const SPARE_ROWS: usize = 4;
 
-/// What is kept in [`Pages`].
+/// An element of [`Pages`].
 pub trait Row: Copy {
-    /// What rows are known by and in order of; no two have the same.
+    /// The unique sort key.
     type Key: Ord + Copy;
     /// The row's key.
     fn key(&self) -> Self::Key;
@@ -22,7 +22,7 @@ pub trait Row: Copy {
 /// Rows in order of their keys.
 #[derive(Clone)]
 pub struct Pages<R: Row> {
-    /// Each page under a key that is no greater than its least, and greater than all of the page before. None is empty.
+    /// A page's key is at most its lowest row's, and above every row of the previous page. No page is empty.
     pages: BTreeMap<R::Key, Vec<R>>,
     len: usize,
 }
@@ -53,11 +53,11 @@ impl<R: Row> Pages<R> {
         page.binary_search_by_key(key, Row::key).ok().map(|at| &page[at])
     }
 
-    /// Puts a row in, and gives the one that was there under its key.
+    /// Inserts a row. Returns the row that it replaces.
     pub fn insert(&mut self, row: R) -> Option<R> {
         let key = row.key();
         let Some((_, page)) = self.pages.range_mut(..=key).next_back() else {
-            // Before all others: the first page takes it, under its key.
+            // The row precedes all others, so it becomes the key of the first page.
             let mut page = self.pages.pop_first().map(|(_, page)| page).unwrap_or_default();
             make_room(&mut page);
             page.insert(0, row);
@@ -88,7 +88,7 @@ impl<R: Row> Pages<R> {
         self.pages.insert(key, page);
     }
 
-    /// Takes a row out.
+    /// Removes a row.
     pub fn remove(&mut self, key: &R::Key) -> Option<R> {
         let (&first, page) = self.pages.range_mut(..=*key).next_back()?;
         let at = page.binary_search_by_key(key, Row::key).ok()?;
@@ -103,7 +103,7 @@ impl<R: Row> Pages<R> {
         Some(row)
     }
 
-    /// Joins a page that has become small with the one before it, where both fit into half a page.
+    /// Merges a small page into the previous one, if both fit into half a page.
     fn join(&mut self, first: R::Key, len: usize) {
         let Some((_, before)) = self.pages.range(..first).next_back() else { return };
         if before.len() + len > PAGE_ROWS / 2 {
@@ -138,7 +138,7 @@ impl<R: Row> Pages<R> {
     }
 }
 
-/// Exactly as much as is soon needed: twice would be half of it wasted.
+/// Grows in small steps, because doubling would waste up to half the memory.
 fn make_room<R>(page: &mut Vec<R>) {
     if page.len() == page.capacity() {
         page.reserve_exact(SPARE_ROWS);
@@ -190,7 +190,7 @@ mod tests {
             steps in proptest::collection::vec((0..4_u8, 0..2_000_u16, any::<u32>()), 1..4_000),
         ) {
             let (mut pages, mut map) = (Pages::default(), BTreeMap::new());
-            // More is put in at first, more is taken out later.
+            // Mostly insert at first, and mostly remove later.
             let turn = steps.len() / 2;
             for (step, (choice, key, value)) in steps.into_iter().enumerate() {
                 if (choice == 0) == (step < turn) {

@@ -1,7 +1,6 @@
-//! Reading: a shard's front, which says what it is and how to check the rest, and ranges of its payload.
+//! Reads shards: first the *front* (record header, stripe header and chaining values), then ranges of the payload.
 //!
-//! A shard that proves damaged is ended by a record that says so. One that the disk does not give stays, counts as missing,
-//! and is tried again.
+//! A damaged shard gets a tombstone. An unreadable one stays on disk, counts as missing and is retried.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -19,16 +18,16 @@ use super::log::{lock, segment_name};
 use super::table::{Entry, Place};
 use crate::store::{Check, ShardKey, ShardRead, StoreError, VaultTag};
 
-/// Files of segments that are kept open.
+/// Most segment files kept open.
 const OPEN_FILES: usize = 256;
 
-/// Fronts of shards that are kept, each a few hundred bytes to a few thousand.
+/// Most cached fronts. Each takes a few hundred to a few thousand bytes.
 const FRONTS: usize = 512;
 
-/// How often a shard is looked for that moves while it is read.
+/// Most attempts to read a record that compaction keeps moving.
 pub(super) const LOOKUPS: usize = 8;
 
-/// Open files of segments, the newest used last.
+/// An LRU cache of open segment files, most recently used last.
 #[derive(Default)]
 pub(super) struct Files(Mutex<Vec<(u64, Arc<dyn DiskFile>)>>);
 
@@ -57,7 +56,7 @@ impl Files {
 /// Why a record could not be read.
 pub(super) enum ReadError {
     Damaged(FormatError),
-    /// Also what a newer program wrote: that one can read it.
+    /// Includes an unknown record version, which another version of the program can read.
     Disk(io::Error),
 }
 
@@ -70,7 +69,7 @@ impl From<FormatError> for ReadError {
     }
 }
 
-/// Fronts of shards that were read last: who reads one range of a shard soon reads the next.
+/// A cache of recently read fronts, because reads of a shard tend to be sequential.
 #[derive(Default)]
 pub(super) struct Fronts(Mutex<BTreeMap<Place, Arc<Front>>>);
 
@@ -82,14 +81,14 @@ impl Fronts {
     pub(super) fn keep(&self, place: Place, front: &Arc<Front>) {
         let mut fronts = lock(&self.0);
         if fronts.len() >= FRONTS {
-            // Seldom, and what is needed soon comes back soon.
+            // This is rare, and the cache refills quickly.
             fronts.clear();
         }
         fronts.insert(place, front.clone());
     }
 }
 
-/// A record's bytes, checked as far as its payload.
+/// The verified part of a shard record before its payload.
 pub(super) struct Front {
     pub(super) header: RecordHeader,
     pub(super) stripe: SignedHeader,
@@ -98,7 +97,7 @@ pub(super) struct Front {
 
 impl SegmentStore {
     pub(super) fn read_file(&self, segment: u64, range: Range<u64>) -> Result<Bytes, ReadError> {
-        // A name that is gone proves nothing of the shard: perhaps the disk is.
+        // A missing file does not prove damage: the whole disk may be unavailable.
         let file = self.files.get(&*self.disk, segment).map_err(ReadError::Disk)?;
         let len = range.end - range.start;
         let bytes = file.read_at(range).map_err(|error| {
@@ -108,7 +107,7 @@ impl SegmentStore {
         if bytes.len() as u64 == len { Ok(bytes) } else { Err(ReadError::Damaged(FormatError::Truncated)) }
     }
 
-    /// Reads what stands before a shard's payload and, of the payload, what `range` says. Only the front is checked.
+    /// Reads a shard's front and a range of its payload. Only the front is verified.
     pub(super) fn read_entry(
         &self,
         key: &ShardKey,
@@ -123,7 +122,7 @@ impl SegmentStore {
         };
         let (from, payload_at) = (entry.place.offset, expected.payload_at());
         let payload = from + payload_at + range.start..from + payload_at + range.end;
-        // One call where they lie side by side.
+        // One read is enough if they are adjacent.
         let (front, data) = if range.start == 0 {
             let bytes = self.read_file(entry.place.segment, from..payload.end)?;
             (bytes.slice(..payload_at as usize), bytes.slice(payload_at as usize..))
@@ -141,7 +140,7 @@ impl SegmentStore {
         }
         match decode_front(&header, &front)? {
             Some((stripe, tree)) => {
-                // Of a version that did not note it: from the next copy on it is there.
+                // The record may lack the vault tag. Its next copy will have it.
                 let header = RecordHeader { vault: VaultTag::from(&stripe.vault), ..header };
                 Ok((Front { header, stripe, tree }, data))
             }
@@ -149,7 +148,7 @@ impl SegmentStore {
         }
     }
 
-    /// As [`SegmentStore::read_entry`], but what stands before the payload may have been read and checked before.
+    /// Like [`SegmentStore::read_entry`], but uses the cache of fronts.
     pub(super) fn read_known(
         &self,
         key: &ShardKey,
@@ -170,8 +169,7 @@ impl SegmentStore {
         Ok((front, data))
     }
 
-    /// Finds a shard and runs `work` on it. One that proves damaged, or that the disk does not give, counts as missing
-    /// from then on.
+    /// Looks up a shard and runs `work` on it. A damaged or unreadable shard counts as missing from then on.
     pub(super) fn on_shard<T>(
         &self,
         key: ShardKey,
@@ -183,7 +181,7 @@ impl SegmentStore {
                 Ok(done) => return Ok(done),
                 Err(error) => error,
             };
-            // It may have been moved, and its segment be gone or its file be another's by now.
+            // Compaction may have moved the shard and removed its segment meanwhile.
             let same = self.entry(&key).is_some_and(|now| now.place == entry.place);
             if !same {
                 continue;
@@ -207,7 +205,7 @@ impl SegmentStore {
         Err(StoreError::Unreadable("it moved each time it was looked for".into()))
     }
 
-    /// Reads a claimed shard whole and checks it.
+    /// Reads and verifies a whole shard. The caller holds its lock.
     pub(super) fn on_shard_claimed(&self, key: ShardKey) -> Result<(Front, Bytes), StoreError> {
         let entry = self.entry(&key).ok_or(StoreError::NotFound)?;
         match self.read_whole(&key, &entry) {
@@ -228,7 +226,7 @@ impl SegmentStore {
         }
     }
 
-    /// Reads a range; `known`: the front need not be read again.
+    /// Reads a range. `known` allows a cached front.
     pub(super) fn read_range(
         &self,
         key: ShardKey,
@@ -267,7 +265,7 @@ pub(super) fn describe(why: &FormatError) -> &'static str {
     }
 }
 
-/// Whether the process is short of something, which says nothing of the shard.
+/// Whether the error is a temporary lack of resources, which says nothing about the shard.
 pub(super) fn is_shortage(error: &io::Error) -> bool {
     let files = [rustix::io::Errno::MFILE, rustix::io::Errno::NFILE].map(|errno| Some(errno.raw_os_error()));
     matches!(error.kind(), io::ErrorKind::OutOfMemory | io::ErrorKind::Interrupted | io::ErrorKind::WouldBlock)

@@ -1,11 +1,10 @@
-//! What a start finds: every segment is read, whole records are kept, gaps are told, and the table is made anew.
+//! Rebuilds the table at startup: reads every segment, keeps intact records and reports gaps.
 //!
-//! Of a finished segment the index is enough, where it proves to be right, and of a sealed one the footer. One that was
-//! not sealed is read record by record, each checked from end to end: a crash may have left any part of what was written
-//! last. No segment that was found is ever written to again.
+//! A segment's record list comes from a valid index entry, or failing that from its footer. An unsealed segment is
+//! scanned and fully verified, because a crash may have torn its last write. No existing segment is appended to.
 //!
-//! Where records are lost, one of them may have taken a shard out of the trash: what is in the trash is then taken for
-//! wanted. And as one may be what a word of deletion ends, such words stay.
+//! A lost record may have revived a shard, so after a loss trashed shards count as live. It may also be a deleted
+//! shard, so tombstones are kept.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -26,13 +25,13 @@ use super::table::Table;
 /// The file that names the store: a segment's header with the number 0.
 pub const STORE_NAME: &str = "store";
 
-/// Segments between two words on how far the start has come.
+/// Segments between two progress messages.
 const PROGRESS_SEGMENTS: u64 = 64;
 
-/// Bytes read at once of a segment without a footer.
+/// Read size in bytes when scanning a segment.
 const PIECE: u64 = 1 << 20;
 
-/// A part of a segment in which there should be records, and none can be read.
+/// A region of a segment that should hold records but has no readable ones.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Gap {
     /// The segment.
@@ -45,32 +44,31 @@ pub struct Gap {
     pub why: String,
 }
 
-/// What a segment holds.
+/// The records and gaps of a segment.
 #[derive(Default)]
 pub struct Contents {
     /// Headers of its records, in order; padding too.
     pub records: Vec<RecordHeader>,
-    /// Whether its footer says so; else the records were read themselves.
+    /// Whether the segment is sealed. Otherwise its records were found by scanning.
     pub sealed: bool,
-    /// Parts that should hold records.
+    /// Regions where records are missing.
     pub gaps: Vec<Gap>,
-    /// Whether the disk failed to give a part, or a newer program wrote one: it may still be read another time.
+    /// Whether a read failed or a record has an unknown version. Such a part may be readable later.
     pub unreadable: bool,
-    /// Where the zeros begin that reach to the end of a segment without a footer, in bytes.
+    /// The byte offset of the trailing zeros in an unsealed segment.
     pub end: u64,
-    /// What the index says of it, in place of the records.
+    /// The index entry, if it is used instead of `records`.
     indexed: Option<Rows>,
 }
 
 impl Contents {
-    /// Whether they are all that the segment ever held, so that the index may have them.
+    /// Whether the record list is complete, so that it may be indexed.
     #[must_use]
     pub fn are_whole(&self) -> bool {
         self.gaps.is_empty() && !self.unreadable
     }
 
-    /// Whether records may be missing that somebody was told of. A gap at the end is what a crash leaves of a batch that
-    /// nobody was told of.
+    /// Whether acknowledged records may be missing. A gap at the end is taken for an unacknowledged, torn write.
     #[must_use]
     pub fn may_lack_records(&self) -> bool {
         let last = self.records.last().map_or(0, |header| header.offset);
@@ -78,7 +76,7 @@ impl Contents {
     }
 }
 
-/// Why nothing of a segment can be used.
+/// Why a whole segment is unusable.
 #[derive(Debug, thiserror::Error)]
 pub enum Unusable {
     /// No record was ever written to it.
@@ -90,12 +88,12 @@ pub enum Unusable {
     /// A newer program wrote it.
     #[error("{0}")]
     Newer(FormatError),
-    /// The disk does not give it.
+    /// The disk cannot read it.
     #[error("the disk does not give it: {0}")]
     Disk(#[from] io::Error),
 }
 
-/// How far a start has come, for others to see.
+/// The progress of recovery, shared with other threads.
 #[derive(Debug, Default)]
 pub struct Progress {
     segments: AtomicU64,
@@ -103,51 +101,51 @@ pub struct Progress {
 }
 
 impl Progress {
-    /// So many segments are to be read.
+    /// Sets the total number of segments.
     pub fn begin(&self, segments: u64) {
         self.segments.store(segments, Ordering::Relaxed);
     }
 
-    /// One more was read. Returns how many were before.
+    /// Counts one segment as read. Returns the previous count.
     pub fn step(&self) -> u64 {
         self.read.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Segments that were read, and all that are to be; 0 before that is known.
+    /// Segments read, and their total. The total is 0 until it is known.
     #[must_use]
     pub fn now(&self) -> (u64, u64) {
         (self.read.load(Ordering::Relaxed), self.segments.load(Ordering::Relaxed))
     }
 }
 
-/// What was found at the start.
+/// The findings of recovery.
 #[derive(Debug, Default)]
 pub struct Found {
     /// Segments that could be read.
     pub segments: u64,
-    /// Of them, those that are sealed.
+    /// Sealed segments.
     pub sealed: u64,
-    /// Of them, those that the index knew.
+    /// Segments loaded from the index.
     pub indexed: u64,
     /// Records.
     pub records: u64,
-    /// Where records are missing. Some of them were perhaps never acknowledged.
+    /// Regions where records are missing. Some of those may never have been acknowledged.
     pub gaps: Vec<Gap>,
-    /// Files of which nothing could be used, and why. They stay where they are.
+    /// Unusable files, each with the reason. They are left in place.
     pub unusable: Vec<(String, String)>,
-    /// Segments that may lack records that somebody was told of.
+    /// Segments that may lack acknowledged records.
     pub lacking: BTreeSet<u64>,
 }
 
 impl Found {
-    /// Whether everything that was ever written could be read, as far as one can tell.
+    /// Whether recovery found no sign of loss.
     #[must_use]
     #[cfg(test)]
     pub fn is_whole(&self) -> bool {
         self.gaps.is_empty() && self.unusable.is_empty()
     }
 
-    /// Names what may be lacking: 0 if nothing is, else another number as soon as more is.
+    /// A fingerprint of the possible losses. It is 0 if there are none, and changes with each new one.
     #[must_use]
     pub fn lacks(&self) -> u64 {
         if self.lacking.is_empty() {
@@ -167,7 +165,7 @@ pub(super) struct Window<'a> {
     file: &'a dyn DiskFile,
     start: u64,
     bytes: Bytes,
-    /// Up to here only what is asked for is read: somewhere before it is what the disk does not give, and each try takes it seconds.
+    /// Read-ahead is off below this offset: a bad sector lies before it, and each failed read takes seconds.
     careful: u64,
 }
 
@@ -176,14 +174,14 @@ impl<'a> Window<'a> {
         Self { file, start: 0, bytes: Bytes::new(), careful: 0 }
     }
 
-    /// So many bytes from a place, less where the file ends.
+    /// Returns `len` bytes at offset `at`, or fewer at the end of the file.
     pub(super) fn get(&mut self, at: u64, len: u64) -> io::Result<&[u8]> {
         let have = self.start..self.start + self.bytes.len() as u64;
         if at < have.start || at + len > have.end {
             let piece = if at < self.careful { len } else { len.max(PIECE) };
             let mut read = self.file.read_at(at..at + piece);
             if read.is_err() && piece > len {
-                // Perhaps this part of it can be read.
+                // The requested bytes alone may still be readable.
                 self.careful = at + piece;
                 read = self.file.read_at(at..at + len);
             }
@@ -200,7 +198,7 @@ pub fn read_segment(file: &dyn DiskFile, store: StoreId, segment: u64) -> Result
     read_with(file, store, segment, None)
 }
 
-/// What the index must say of a finished segment to be believed.
+/// The fingerprint that a finished segment's index entry must match.
 pub fn mark(file: &dyn DiskFile, store: StoreId, segment: u64) -> io::Result<Mark> {
     let len = file.len()?;
     Ok(seal(file, store, segment, len).map_or(Mark::unsealed(len), |seal| Mark::sealed(&seal)))
@@ -211,14 +209,14 @@ fn read_with(file: &dyn DiskFile, store: StoreId, segment: u64, index: Option<&I
     let seal = seal(file, store, segment, len);
     match file.read_at(0..BLOCK as u64).map(|first| SegmentHeader::decode(&first)) {
         Ok(Ok(header)) if header.store != store => return Err(Unusable::Foreign),
-        // The name is wrong, or the file. Its records know where they belong.
+        // The file has the wrong name or the wrong contents.
         Ok(Ok(header)) if header.segment != segment => return Err(Unusable::Foreign),
         Ok(Err(error @ FormatError::Version(_))) => return Err(Unusable::Newer(error)),
-        // Where what follows cannot be read either, the disk does not give this file.
+        // If the next block is unreadable too, give up on the file.
         Err(error) if seal.is_none() && file.read_at(BLOCK as u64..2 * BLOCK as u64).is_err() => {
             return Err(error.into());
         }
-        // The header says nothing that the name does not say too: the records are read all the same.
+        // The header only repeats the file name, so the records can be read without it.
         _ => {}
     }
     let mark = seal.as_ref().map_or(Mark::unsealed(len), Mark::sealed);
@@ -235,13 +233,13 @@ fn read_with(file: &dyn DiskFile, store: StoreId, segment: u64, index: Option<&I
     Ok(contents)
 }
 
-/// The block that seals the segment, if there is a sound one.
+/// The segment's seal, if it is valid.
 fn seal(file: &dyn DiskFile, store: StoreId, segment: u64, len: u64) -> Option<Seal> {
     let last = file.read_at(len.checked_sub(BLOCK as u64)?..len).ok()?;
     Seal::decode(&last).ok().filter(|seal| (seal.store, seal.segment, seal.len) == (store, segment, len))
 }
 
-/// The records that the footer lists, if all about it is sound.
+/// The records that the footer lists, if it is valid.
 fn sealed(file: &dyn DiskFile, seal: &Seal, len: u64) -> Option<Vec<RecordHeader>> {
     let bytes = file.read_at(seal.footer..len).ok()?;
     let footer = Record::decode(&bytes, seal.store, seal.segment, seal.footer).ok()?;
@@ -257,7 +255,7 @@ fn scan(file: &dyn DiskFile, store: StoreId, segment: u64, len: u64) -> Contents
     let mut window = Window::new(file);
     let block = BLOCK as u64;
     let mut at = block;
-    // What was skipped since the last whole record, and what was wrong with it first.
+    // Where the current gap began, and its first error.
     let mut skipped: Option<(u64, String)> = None;
     // Zeros are a gap only if something follows them.
     let mut zeros_from: Option<u64> = None;
@@ -305,7 +303,7 @@ fn scan(file: &dyn DiskFile, store: StoreId, segment: u64, len: u64) -> Contents
         };
         let from = zeros_from.take().unwrap_or(at);
         skipped.get_or_insert((from, why));
-        // The next record that can be found begins at a block, unless this one's length is known.
+        // If this record's length is unknown, resume at the next block.
         at = if extent > 0 { at + extent } else { (at + 1).next_multiple_of(block) };
     }
     contents.end = zeros_from.unwrap_or(len);
@@ -319,7 +317,7 @@ enum Item {
     Record(RecordHeader),
     Seal,
     Zeros,
-    /// Its length, if that is known, and what is wrong with it.
+    /// The record's length (0 if unknown) and the error.
     Damaged(u64, FormatError),
 }
 
@@ -351,13 +349,13 @@ fn read_record(window: &mut Window<'_>, store: StoreId, segment: u64, at: u64, l
     })
 }
 
-/// What the file that names the store says.
+/// Reads the id from the file that names the store.
 pub(super) fn name_file(disk: &dyn Disk) -> io::Result<Result<StoreId, FormatError>> {
     let block = disk.open(STORE_NAME)?.read_at(0..BLOCK as u64)?;
     Ok(SegmentHeader::decode(&block).map(|header| header.store))
 }
 
-/// The store's id as the first segment has it that says one, in its first block or in a record near its beginning.
+/// Takes the store id from the first segment that has one, in its header or in an early record.
 pub(super) fn named_by_segments(disk: &dyn Disk, numbers: &[u64]) -> Option<StoreId> {
     numbers.iter().find_map(|segment| {
         let front = disk.open(&segment_name(*segment)).and_then(|file| file.read_at(0..PIECE)).ok()?;
@@ -382,7 +380,7 @@ fn store_id(disk: &dyn Disk, numbers: &[u64], fresh: StoreId) -> io::Result<Stor
         tracing::warn!("the file that names the store is lost or damaged: its segments name it");
     }
     if named.is_none() {
-        // A segment that a crash cut short has no header; one with records that cannot be told from it must stay.
+        // A crash may leave a segment of zeros. Anything else may hold records, which a new id would orphan.
         for segment in numbers {
             let file = disk.open(&segment_name(*segment))?;
             if !file.read_at(0..2 * BLOCK as u64)?.iter().all(|byte| *byte == 0) {
@@ -395,8 +393,8 @@ fn store_id(disk: &dyn Disk, numbers: &[u64], fresh: StoreId) -> io::Result<Stor
     Ok(store)
 }
 
-/// Reads segments in order and gives each to `take`. With an index, whose folder this is, a thread of its own reads one
-/// ahead: the table is not kept waiting, and the memory that sled has needed does not lie between the table's pages.
+/// Reads segments in order and passes each to `take`. With an `index` folder, a separate thread reads one ahead. That
+/// keeps the table busy, and keeps sled's allocations from fragmenting the table's memory.
 fn read_all(
     disk: &dyn Disk,
     store: StoreId,
@@ -427,39 +425,38 @@ fn read_all(
     })
 }
 
-/// Reads a segment. One that is not sealed is cut where its records end, and on disk when this returns.
+/// Reads a segment. An unsealed one is truncated after its records and synced.
 fn read_one(disk: &dyn Disk, store: StoreId, segment: u64, index: Option<&Index>) -> Result<Contents, Unusable> {
     let name = segment_name(segment);
     let file = disk.open(&name)?;
     let contents = read_with(&*file, store, segment, index)?;
     if !contents.sealed && contents.indexed.is_none() {
         if contents.end < file.len()? {
-            // Space was set aside that it never needed.
+            // Free the unused preallocation.
             disk.cut(&name, contents.end)?;
         }
-        // What is read may be in the page cache alone; nobody is told of it before it is on disk.
+        // The records may be only in the page cache. They must be durable before they are served.
         file.sync_data()?;
     }
     Ok(contents)
 }
 
-/// What a store begins with.
+/// The state of a store after recovery.
 pub struct Opened {
     /// Its id.
     pub store: StoreId,
-    /// What its log says.
+    /// The rebuilt table.
     pub table: Table,
     /// The number of its next segment.
     pub next_segment: u64,
-    /// What was found.
+    /// The findings of recovery.
     pub found: Found,
-    /// The index, if there is to be one.
+    /// The index, if it is enabled.
     pub index: Option<Index>,
 }
 
-/// Reads all segments of a disk into a `table` that is empty. A store that is not there yet is named `fresh`. An error
-/// says that the disk does not list its files, or cannot be written; a damaged segment is none. `index` is the folder
-/// of the index, if there is to be one.
+/// Replays all segments into the empty `table`, using the index in the folder `index` if given. A new store gets the id
+/// `fresh`. Fails if the disk cannot be listed or written; a damaged segment is not an error.
 pub fn open(
     disk: &Arc<dyn Disk>,
     fresh: StoreId,
@@ -467,7 +464,7 @@ pub fn open(
     mut table: Table,
     progress: &Progress,
 ) -> io::Result<Opened> {
-    // What is listed is to last: a name that was removed and not synced may else come back.
+    // Make the listing durable, or a crash could bring back an unlinked file.
     disk.sync_folder()?;
     let mut numbers: Vec<u64> = disk.list()?.iter().filter_map(|name| segment_number(name)).collect();
     numbers.sort_unstable();

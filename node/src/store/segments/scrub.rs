@@ -1,8 +1,8 @@
-//! Scrub: the log is read again, bit by bit, so that what has rotted is found while others still have it.
+//! Scrub rereads the log in small steps, to find bit rot while other nodes can still repair it.
 //!
-//! A pass goes through the segments in order, each record that counts is read past the page cache and checked whole. A
-//! damaged shard is given up, as by any read, and told to whoever repairs it; a damaged word about a shard, which the
-//! table knows, is written anew; of heads, member records and sweeps the caller is told, who has them in memory.
+//! A pass visits the segments in order and verifies every live record, bypassing the page cache. A damaged shard is
+//! dropped and reported for repair. A damaged state record or tombstone is rewritten from the table. Damaged heads,
+//! member records and sweeps are reported to the caller, which has them in memory.
 
 use std::collections::BTreeSet;
 use std::ops::Bound;
@@ -16,7 +16,7 @@ use super::reading::ReadError;
 use super::{SegmentStore, recovery};
 use crate::store::{ShardKey, StoreError};
 
-/// Where a pass has come to: the next record to be read stands there or behind.
+/// The position of a pass. The next record to read is at or after it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Cursor {
     /// The segment's number.
@@ -25,29 +25,30 @@ pub struct Cursor {
     pub offset: u64,
 }
 
-/// What a step found.
+/// The result of one step.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Scrubbed {
-    /// Where the next step begins; none: the pass is over.
+    /// Where the next step begins; `None` at the end of the pass.
     pub next: Option<Cursor>,
     /// Bytes of records that were read and checked.
     pub bytes: u64,
-    /// Stripes of which a shard was found damaged or unreadable.
+    /// Stripes with a damaged or unreadable shard.
     pub lost: BTreeSet<StripeId>,
     /// Heads, member records and sweeps that are damaged or unreadable.
     pub facts: BTreeSet<(Kind, [u8; 32])>,
-    /// Other records that were damaged, and were written anew.
+    /// Other damaged records, which were rewritten.
     pub mended: u64,
 }
 
-/// The records of the segment that is read.
+/// The cached record list of the segment being scrubbed.
 pub(super) struct Listing {
     segment: u64,
     records: Vec<RecordHeader>,
 }
 
 impl SegmentStore {
-    /// Reads about `most` bytes of records that count, from `from` on; of the segment that is written, shards alone. An error says that nothing could be recorded; the step can be tried again.
+    /// Verifies about `most` bytes of live records, starting at `from`. In the active segment it checks only shards. An
+    /// error means that a result could not be recorded; the step can be retried.
     pub fn scrub(&self, from: Cursor, most: u64) -> Result<Scrubbed, StoreError> {
         let mut found = Scrubbed::default();
         let segment = {
@@ -73,12 +74,11 @@ impl SegmentStore {
         Ok(found)
     }
 
-    /// The records of a segment from an offset on. What the segment does not list any more, and the table still counts on,
-    /// is among them as far as shards go.
+    /// A segment's records from `offset` on. Includes shards that the table knows but the segment no longer lists.
     fn listing(&self, segment: u64, offset: u64) -> Vec<RecordHeader> {
         let mut listing = lock(&self.scrubbing);
         if listing.as_ref().is_none_or(|listing| listing.segment != segment) {
-            // The list of one that is written grows: the table knows its shards.
+            // The active segment is still growing, so its shards come from the table.
             let finished = self.log.active() != Some(segment);
             let file = self.files.get(&*self.disk, segment).ok().filter(|_| finished);
             let contents = file.and_then(|file| recovery::read_segment(&*file, self.store, segment).ok());
@@ -137,7 +137,7 @@ impl SegmentStore {
                 let name = (Kind::Shard, header.key, usize::from(header.index));
                 match self.write_anew(header.segment, name) {
                     Ok(()) => found.mended += 1,
-                    // What it is about cannot be read either. The rest of the disk is looked at all the same.
+                    // The shard itself is unreadable too. Carry on with the rest of the disk.
                     Err(CompactError::Unreadable(..)) => _ = found.lost.insert(key.stripe),
                     Err(error) => return Err(StoreError::Io(std::io::Error::other(error))),
                 }

@@ -1,4 +1,4 @@
-//! Space: how much puts may take, so that deletions and compaction always find some.
+//! Space policy: limits puts so that deletions and compaction always have room, and picks the segment to compact.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -12,30 +12,28 @@ use super::log::lock;
 use super::table::SegmentFacts;
 use crate::store::StoreError;
 
-/// Disk space that the node leaves free: the smaller of this many bytes and a twentieth of the disk, but three segments
-/// at the least. Deletions and compaction may use it.
+/// Puts leave free the smaller of this many bytes and a twentieth of the disk, but at least three segments. Deletions
+/// and compaction may use this reserve.
 const RESERVE_BYTES: u64 = 512 << 20;
 
-/// Puts between two questions to the disk how much is free.
+/// Puts between two queries of the free space.
 const ASK_DISK_EVERY: u32 = 64;
 
-/// Below so many free bytes, the reserve apart, the disk is asked at each put.
+/// With less room than this, in bytes, every put queries the free space.
 const ASK_DISK_BELOW: u64 = 1 << 30;
 
-/// What the node wants to have at hand for puts, as a part of what it offers: a twentieth. With less, what the trash
-/// and dead records take is worth the work of freeing it.
+/// The target headroom for puts is the capacity divided by this. Below it, freeing trash and dead records pays off.
 const AT_HAND: u64 = 20;
 
-/// What segments take beside records, as a part of their bytes: header and padding come to a tenth where segments are
-/// small, and compaction does not free them.
+/// Segment overhead, as a divisor. Headers and padding take a tenth of a small segment, and compaction cannot free it.
 const OVERHEAD: u64 = 10;
 
-/// Room that words and heads, which come many at once, must find in a segment.
+/// Room in the active segment for a burst of state records, tombstones and heads.
 const WORDS_BYTES: u64 = 64 << 10;
 
-/// What puts may still take.
+/// A cached estimate of the room for puts.
 pub(super) struct Room {
-    /// Bytes that are left of those that there were.
+    /// Bytes left.
     left: u64,
     /// Puts since it was looked up.
     asked: u32,
@@ -46,49 +44,49 @@ pub(super) struct Room {
 pub enum Need {
     /// There is enough.
     None,
-    /// There is less than the node wants to have at hand.
+    /// The headroom is below its target.
     Some,
     /// Puts are about to be refused.
     Urgent,
 }
 
-/// What bounds puts, in bytes.
+/// The limits on puts, in bytes.
 #[derive(Debug, Clone, Copy)]
 struct Bounds {
-    /// What the node offers, less what the log needs beside shards.
+    /// The offered capacity, less the room for preallocated segments.
     offered: u64,
     /// The part of it that is in use.
     used: u64,
-    /// What the disk has.
+    /// Free space on the disk.
     free: u64,
     /// The part of it that is for deletions and compaction.
     reserve: u64,
 }
 
 impl Bounds {
-    /// The same once so much was freed.
+    /// The bounds after freeing `freed` bytes.
     fn less(self, freed: u64) -> Self {
         Self { used: self.used.saturating_sub(freed), free: self.free.saturating_add(freed), ..self }
     }
 
-    /// What puts may take.
+    /// Bytes available to puts.
     fn room(self) -> u64 {
         self.offered.saturating_sub(self.used).min(self.free.saturating_sub(self.reserve))
     }
 
-    /// What must be freed before puts may take so much.
+    /// Bytes to free before puts have `wanted` bytes.
     fn lacking(self, wanted: u64) -> u64 {
         let of_the_offer = self.used.saturating_add(wanted).saturating_sub(self.offered);
         of_the_offer.max(self.reserve.saturating_add(wanted).saturating_sub(self.free))
     }
 }
 
-/// Bytes of a disk that puts leave free. One segment of them is compaction's alone.
+/// Bytes of a disk that puts leave free. One segment's worth is only for compaction.
 pub(super) fn reserve(total: u64, segment_bytes: u64) -> u64 {
     RESERVE_BYTES.min(total / 20).max(3 * segment_bytes)
 }
 
-/// What must be dead of a segment to be worth the copying, in percent of its bytes: the less space there is, the less.
+/// The dead percentage from which a segment is worth compacting. It falls as space gets short.
 fn dead_percent(need: Need) -> u64 {
     match need {
         Need::None => 50,
@@ -97,8 +95,8 @@ fn dead_percent(need: Need) -> u64 {
     }
 }
 
-/// The segments whose emptying pays: never the one that is written, nor one that must stay, nor one of which more
-/// counts than the `room` in bytes that there is for copies.
+/// The segments worth compacting. Excludes the active one, those that must be kept, and those whose live records do not
+/// fit into `room` bytes.
 fn worth(
     segments: &BTreeMap<u64, SegmentFacts>,
     active: Option<u64>,
@@ -111,27 +109,27 @@ fn worth(
         .filter(move |(_, facts)| facts.dead() * 100 >= facts.bytes * dead_percent(need))
 }
 
-/// The segment whose emptying pays most, if one pays.
+/// The best segment to compact, if any is worth it.
 fn choose(segments: &BTreeMap<u64, SegmentFacts>, active: Option<u64>, need: Need, room: u64) -> Option<u64> {
     worth(segments, active, need, room)
-        // The share, in thousandths: a nearly dead one costs least per byte that comes back.
+        // The dead share, in thousandths. The higher it is, the less is copied per byte freed.
         .max_by_key(|(_, facts)| facts.dead() * 1000 / facts.bytes.max(1))
         .map(|(segment, _)| *segment)
 }
 
 impl SegmentStore {
-    /// The segment that compaction takes next, if it has so much room for copies.
+    /// The next segment to compact, given `room` bytes for copies.
     pub(super) fn worth_emptying(&self, need: Need, room: u64) -> Option<u64> {
         choose(lock(&self.table).segments(), self.log.active(), need, room)
     }
 
-    /// An error if a put of so many bytes is to be refused.
+    /// Fails if there is no room for a put of `incoming` bytes.
     pub(super) fn check_space(&self, incoming: u64) -> Result<(), StoreError> {
         if self.log.is_refused() {
             return Err(StoreError::Full);
         }
         let mut room = lock(&self.room);
-        // Others may write to the disk too; asking it each time would cost small puts as much as all else.
+        // Other programs use the disk too, but querying it every time would double the cost of a small put.
         let known = room.take().filter(|room| room.asked < ASK_DISK_EVERY && room.left > ASK_DISK_BELOW);
         let known = match known {
             Some(known) => known,
@@ -143,15 +141,14 @@ impl SegmentStore {
         granted.map(|_| ()).ok_or(StoreError::Full)
     }
 
-    /// Bytes that puts may still take: of the capacity and of the disk, less what is kept for deletions and compaction.
+    /// Bytes available to puts within both the capacity and the disk, less the reserve.
     pub(super) fn room(&self) -> Result<u64, StoreError> {
         Ok(self.bounds(&self.disk.space()?).room())
     }
 
-    /// What bounds puts on a disk with this space.
     fn bounds(&self, space: &Space) -> Bounds {
         Bounds {
-            // Two segments are set aside before they are written.
+            // Up to two segments are preallocated.
             offered: self.capacity.saturating_sub((2 * self.segment_bytes).min(self.capacity / 10)),
             used: lock(&self.table).file_bytes(),
             free: space.free,
@@ -159,7 +156,6 @@ impl SegmentStore {
         }
     }
 
-    /// The same once compaction has freed what it can.
     fn bounds_after_compaction(&self, space: &Space) -> Bounds {
         let room = space.free + self.log.left();
         let freed = {
@@ -170,8 +166,8 @@ impl SegmentStore {
         self.bounds(space).less(freed)
     }
 
-    /// An error if words of deletion and heads have to wait: what a full disk has left is for compaction, as long as that can give something
-    /// back. Where it cannot, deletions are what helps. Member records are few, and without its own no node comes up.
+    /// Refuses small records while compaction needs the last free space. If compaction can free nothing, only deletions
+    /// help, so they pass. Member records always pass: they are few, and a node needs its own to start.
     pub(super) fn check_space_for_words(&self, kind: Kind) -> Result<(), StoreError> {
         let (left, free) = (self.log.left(), self.disk.space()?.free);
         if kind == Kind::Member || left > WORDS_BYTES || free >= 2 * self.segment_bytes {
@@ -180,12 +176,12 @@ impl SegmentStore {
         if self.worth_emptying(Need::Urgent, free + left).is_some() { Err(StoreError::Full) } else { Ok(()) }
     }
 
-    /// Bytes that the node wants to have at hand for puts, on a disk of so many.
+    /// The target headroom in bytes, on a disk of `total` bytes.
     fn wanted(&self, total: u64) -> u64 {
         (self.capacity.min(total) / AT_HAND).max(2 * self.segment_bytes)
     }
 
-    /// Whether space runs out: compaction is then content with less, and in a hurry in the end.
+    /// How short space is. The greater the need, the more eagerly compaction works.
     #[must_use]
     pub fn need(&self) -> Need {
         let Ok(space) = self.disk.space() else { return Need::Urgent };
@@ -196,42 +192,42 @@ impl SegmentStore {
         }
     }
 
-    /// Bytes that must go from the trash for puts to find what the node wants to have at hand.
+    /// Bytes of trash to delete to reach the target headroom.
     #[must_use]
     pub fn lacking(&self) -> u64 {
         let lacking = |space: Space| self.bounds_after_compaction(&space).lacking(self.wanted(space.total));
         self.disk.space().map_or(0, lacking)
     }
 
-    /// So many bytes of the trash can be had as soon as they are needed: with them the store is not full.
+    /// Sets how many bytes of trash can be freed on demand. They count as room in [`SegmentStore::full`].
     pub fn set_ready(&self, bytes: u64) {
         self.ready.store(bytes, Ordering::Relaxed);
     }
 
-    /// Bytes of the trash that can be had as soon as they are needed.
+    /// Bytes of trash that can be freed on demand.
     #[must_use]
     pub fn ready(&self) -> u64 {
         self.ready.load(Ordering::Relaxed)
     }
 
-    /// Whether puts are refused, at least of the longest shards: for want of space, or because the disk begins no new
-    /// segment, or nothing is written any more. What can be had soon counts as space.
+    /// Whether a put of the largest shard would be refused: space is short, no segment can be created, or the store is
+    /// closed. Space that can soon be freed counts as room.
     #[must_use]
     pub fn full(&self) -> bool {
-        // Whoever said that there is room, and then refused, would be sent the same again and again.
+        // A node that reports room and then refuses would be sent the same shard again and again.
         let longest = DATA_LIMIT as u64 + DATA_LIMIT as u64 / 16;
         let least = |space: Space| longest.min(self.capacity.min(space.total) / 20);
         !self.disk.space().is_ok_and(|space| self.will_take(least(space)))
     }
 
-    /// Whether a put of so many bytes has to wait: the last one found no space, and some can be had that is not free yet.
+    /// Whether a put of `bytes` should wait: the last put found no room, but enough can be freed.
     #[must_use]
     pub fn must_wait(&self, bytes: u64) -> bool {
-        // Asking the disk before each put would cost small ones as much as all else.
+        // Querying the disk every time would double the cost of a small put.
         self.tight.load(Ordering::Relaxed) && self.room().is_ok_and(|room| room < bytes) && self.will_take(bytes)
     }
 
-    /// Whether there is room for a put of so many bytes, or will be as soon as what can be had is freed.
+    /// Whether a put of `bytes` fits, now or after freeing reclaimable space.
     #[must_use]
     pub fn will_take(&self, bytes: u64) -> bool {
         let room = |space: Space| self.bounds_after_compaction(&space).less(self.ready()).room();

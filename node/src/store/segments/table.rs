@@ -1,7 +1,7 @@
-//! What the log says, in memory: which record counts of each shard, and what each segment holds of use.
+//! The in-memory view of the log: each shard's current record and each segment's live bytes.
 //!
-//! The writer applies each record once it is synced; a start applies all that it finds, in the same order, by the same
-//! code: so the table that was kept and the one that is made anew are equal.
+//! The writer applies each record after syncing it. Recovery applies the same records in the same order with the same
+//! code, so it rebuilds an equal table.
 
 use std::collections::{BTreeMap, BTreeSet, btree_map};
 use std::ops::Bound;
@@ -28,17 +28,17 @@ pub struct Place {
 pub struct Entry {
     /// Where its newest record is.
     pub place: Place,
-    /// The record of its state that came after that one.
+    /// Where its newest state record is, if one came later.
     pub said: Option<Place>,
     /// Bytes of stripe header.
     pub header_len: u32,
     /// Bytes of chaining values.
     pub tree_len: u32,
-    /// Sequence of the put that brought it.
+    /// Sequence of the put that stored it.
     pub generation: u64,
-    /// What others are told of it.
+    /// Its public metadata.
     pub held: Held,
-    /// The disk did not give it when it was last asked. It counts as missing.
+    /// The last read failed. The shard counts as missing.
     pub unreadable: bool,
 }
 
@@ -65,7 +65,7 @@ impl Entry {
         Some(entry)
     }
 
-    /// Takes over the state that a record says.
+    /// Copies the state from a record.
     fn tell(&mut self, header: &RecordHeader, trash_ms: u64) {
         let trashed = header.trashed.map(|trashed| ShardState::Trash { since_ms: trashed.since_ms(trash_ms) });
         self.held.state = trashed.unwrap_or(ShardState::Live);
@@ -82,17 +82,17 @@ impl Entry {
     }
 }
 
-/// An [`Entry`] and its key as they are kept: there may be millions of them.
+/// The packed form of an [`Entry`] and its key. There may be millions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Shard {
     stripe: StripeId,
     vault: VaultTag,
     generation: u64,
-    /// Sweeps are numbered from 1: nobody gets past the greatest.
+    /// Sweeps are numbered from 1, so 32 bits are enough.
     touched: u32,
     segment: u32,
     offset: u32,
-    /// Segment and offset of what was said of it since; segment 0 if nothing was.
+    /// Segment and offset of the state record; segment 0 if there is none.
     said: (u32, u32),
     len: u32,
     header_len: u32,
@@ -123,7 +123,7 @@ impl Shard {
         ] {
             flags |= if set { flag } else { 0 };
         }
-        // Numbers of segments and offsets in one are below 2^32, as are counts of records: see the format.
+        // The format keeps segment numbers, offsets and record counts below 2^32.
         Self {
             stripe: key.stripe,
             vault: entry.held.vault,
@@ -144,7 +144,7 @@ impl Shard {
         self.flags & UNREADABLE == 0
     }
 
-    /// The entry; `since_ms` says since when it is in the trash.
+    /// `since_ms` looks up when the shard was trashed.
     fn unpack(&self, since_ms: impl FnOnce(&ShardKey) -> u64) -> Option<Entry> {
         let state = if self.flags & TRASHED == 0 {
             ShardState::Live
@@ -172,7 +172,7 @@ impl Shard {
     }
 }
 
-/// A shard record that counts no more, or that was perhaps written.
+/// A shard record that is superseded or deleted, or that a failed write may have left.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Dead {
     stripe: StripeId,
@@ -189,12 +189,12 @@ impl Row for Dead {
     }
 }
 
-/// The newest word that a shard is no more.
+/// A shard's newest tombstone.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Tomb {
-    /// Where it stands.
+    /// Where its record is.
     pub place: Place,
-    /// The newest generation that it ends.
+    /// The newest generation that it deletes.
     pub generation: u64,
     /// The shard proved damaged.
     pub damaged: bool,
@@ -217,16 +217,16 @@ impl Fact {
     }
 }
 
-/// What is known of a segment.
+/// Statistics of a segment.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct SegmentFacts {
     /// Bytes written, without its footer.
     pub bytes: u64,
-    /// Bytes of records that count.
+    /// Bytes of live records.
     pub live: u64,
     /// Records, padding included.
     pub records: u64,
-    /// Parts of it cannot be read: it stays, whatever else is known.
+    /// Parts of it are unreadable, so it must not be removed.
     pub keep: bool,
 }
 
@@ -238,28 +238,28 @@ impl SegmentFacts {
     }
 }
 
-/// All that the log says.
+/// The current state of the whole log.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub struct Table {
     shards: Pages<Shard>,
-    /// Since when those that are in the trash are there, in milliseconds of running time.
+    /// When each trashed shard was trashed, in milliseconds of running time.
     trash: BTreeMap<ShardKey, u64>,
-    /// How long they stay, in milliseconds, for records that say only when that ends.
+    /// The trash time in milliseconds, for records that store only an expiry.
     trash_ms: u64,
     tombs: BTreeMap<ShardKey, Tomb>,
     dead: Pages<Dead>,
     facts: BTreeMap<(Kind, [u8; 32]), Fact>,
     segments: BTreeMap<u64, SegmentFacts>,
-    /// Shards of which a record failed to be written and is there perhaps. The next thing said of one is said by a copy
-    /// of a new generation, which counts in any case.
+    /// Shards for which a failed write may have left a record. Their next state change is written as a full copy with a
+    /// new generation, which overrides that record.
     uncertain: BTreeSet<ShardKey>,
-    /// Shards that are taken for wanted since the word that they are may be lost. What is said of one next is written,
-    /// although it seems to be said.
+    /// Shards treated as live because their restore record may be lost. Their next state change is written even if it
+    /// looks redundant.
     doubted: BTreeSet<ShardKey>,
-    /// Segments in which there may be records that nobody could read.
+    /// Segments that may hold unread records.
     blind: BTreeSet<u64>,
     usage: Usage,
-    /// Bytes of live shards by vault, without headers and overhead: what quotas count.
+    /// Bytes of live shards by vault, without headers and overhead. Quotas use this.
     owned: BTreeMap<VaultTag, u64>,
     /// Bytes of all segments.
     bytes: u64,
@@ -272,20 +272,18 @@ fn key_of(header: &RecordHeader) -> ShardKey {
 }
 
 impl Table {
-    /// An empty one. Some records say only when a shard's time in the trash is over: that time is taken to be
-    /// `trash_ms` long.
+    /// Creates an empty table. `trash_ms` is the trash time assumed for records that store only an expiry.
     #[must_use]
     pub fn new(trash_ms: u64) -> Self {
         Self { trash_ms, ..Self::default() }
     }
 
-    /// A segment was begun or found.
+    /// Registers a new or recovered segment.
     pub fn begin_segment(&mut self, segment: u64) {
         self.segments.entry(segment).or_default().bytes += BLOCK as u64;
         self.bytes += BLOCK as u64;
     }
 
-    /// A record stands in a segment.
     fn add_record(&mut self, header: &RecordHeader) {
         let facts = self.segments.entry(header.segment).or_default();
         facts.bytes += header.extent();
@@ -294,19 +292,18 @@ impl Table {
         self.records += 1;
     }
 
-    /// A segment has parts that cannot be read, or that did not match: there may be records that nobody knows of. With
-    /// `keep` it is not compacted either.
+    /// Notes that a damaged segment may hold unknown records. `keep` also excludes it from compaction.
     pub fn distrust(&mut self, segment: u64, keep: bool) {
         self.segments.entry(segment).or_default().keep |= keep;
         self.blind.insert(segment);
     }
 
-    /// There is a segment of which nothing could be read.
+    /// Notes a segment that could not be read at all.
     pub fn set_blind(&mut self, segment: u64) {
         self.blind.insert(segment);
     }
 
-    /// Takes in a record that is on disk. Records come in the order of their sequences.
+    /// Applies a durable record. Records must come in sequence order.
     pub fn apply(&mut self, header: &RecordHeader) {
         let place = Place { segment: header.segment, offset: header.offset };
         self.add_record(header);
@@ -355,14 +352,14 @@ impl Table {
         }
     }
 
-    /// Takes note of records whose write or sync failed: they are there perhaps, and never counted on.
+    /// Notes records whose write or sync failed. They may be on disk, but are never relied on.
     pub fn failed(&mut self, headers: &[RecordHeader]) {
         for header in headers {
             let key = key_of(header);
             match header.kind {
                 Kind::Shard => {
                     self.bury(key, header.generation, header.segment);
-                    // It would count before the one that is held.
+                    // After a restart it would override the current record.
                     if self.shards.get(&key).is_some_and(|entry| entry.generation != header.generation) {
                         self.uncertain.insert(key);
                     }
@@ -375,7 +372,7 @@ impl Table {
         }
     }
 
-    /// A copy that was written and is not trusted: it counts as dead.
+    /// Counts a copy that failed verification as dead.
     pub fn refuse(&mut self, header: &RecordHeader) {
         self.add_record(header);
         self.failed(std::slice::from_ref(header));
@@ -448,7 +445,7 @@ impl Table {
         self.trash.remove(key);
     }
 
-    /// A shard, also one that cannot be read.
+    /// Looks up a shard, even an unreadable one.
     #[must_use]
     pub fn entry(&self, key: &ShardKey) -> Option<Entry> {
         self.unpack(self.shards.get(key)?)
@@ -458,26 +455,26 @@ impl Table {
         shard.unpack(|key| self.trash.get(key).copied().unwrap_or(0))
     }
 
-    /// Whether a record of the shard is there perhaps that says otherwise.
+    /// Whether a failed write may have left a conflicting record of the shard.
     #[must_use]
     pub fn is_uncertain(&self, key: &ShardKey) -> bool {
         self.uncertain.contains(key)
     }
 
-    /// Whether what is said of the shard must be written although it seems to be said.
+    /// Whether the shard's next state change must be written even if it looks redundant.
     #[must_use]
     pub fn is_doubted(&self, key: &ShardKey) -> bool {
         self.is_uncertain(key) || self.doubted.contains(key)
     }
 
-    /// Whether there are shards of which that must be written.
+    /// Whether any shard is doubted.
     #[must_use]
     pub fn doubts(&self) -> bool {
         !self.uncertain.is_empty() || !self.doubted.is_empty()
     }
 
-    /// Records were lost in this segment, or in some of it nobody knows: one of them may have taken a shard out of the
-    /// trash. Those that went there before are taken for wanted: too much is kept rather than too little.
+    /// Revives every shard trashed in or before `segment`, which may have lost restore records. Keeping too much is
+    /// safer than keeping too little.
     pub fn doubt_trash(&mut self, segment: u64) {
         let trashed: Vec<ShardKey> = self.trash.keys().copied().collect();
         for key in trashed {
@@ -491,7 +488,7 @@ impl Table {
         }
     }
 
-    /// The disk does not give the shard at `place`, or gives it again. False if it is elsewhere by now.
+    /// Marks the shard at `place` as unreadable or readable. Returns false if it has moved.
     pub fn set_unreadable(&mut self, key: ShardKey, place: Place, unreadable: bool) -> bool {
         let Some(mut entry) = self.entry(&key).filter(|entry| entry.place == place) else { return false };
         self.uncount(&key, &entry);
@@ -500,7 +497,7 @@ impl Table {
         true
     }
 
-    /// A shard proved damaged, and the disk does not take the word of it: it is gone until the next start.
+    /// Drops a damaged shard whose tombstone could not be written. It reappears at the next startup.
     pub fn forget(&mut self, key: ShardKey, place: Place) {
         if let Some(entry) = self.entry(&key).filter(|entry| entry.place == place) {
             self.uncount(&key, &entry);
@@ -512,14 +509,14 @@ impl Table {
     /// Shards that cannot be read, in order.
     #[must_use]
     pub fn unreadable(&self) -> Vec<ShardKey> {
-        // Asked seldom, and there is nothing to go through where all is well.
+        // The full scan below is rare: a healthy store skips it.
         if self.usage.damaged == 0 {
             return Vec::new();
         }
         self.shards.iter().filter(|shard| !shard.is_readable()).map(Row::key).collect()
     }
 
-    /// What is held of a stripe, in order of index.
+    /// The readable shards of a stripe, ordered by index.
     #[must_use]
     pub fn held(&self, stripe: &StripeId) -> Vec<Held> {
         let shards = self.shards.from(Bound::Included(ShardKey { stripe: *stripe, index: 0 }));
@@ -527,7 +524,7 @@ impl Table {
         shards.filter_map(|shard| Some(self.unpack(shard)?.held)).collect()
     }
 
-    /// Up to `limit` stripes of which something is held, after `after`, in order.
+    /// Up to `limit` stripes with readable shards, in order and starting after `after`.
     #[must_use]
     pub fn stripes(&self, after: Option<StripeId>, limit: usize) -> Vec<StripeId> {
         let from = after.map_or(Bound::Unbounded, |stripe| Bound::Excluded(ShardKey { stripe, index: usize::MAX }));
@@ -552,7 +549,7 @@ impl Table {
         trash.map(|(key, _)| *key).filter(readable).take(limit).collect()
     }
 
-    /// When the last shard went to the trash of those that are there; 0 if none is.
+    /// The newest timestamp in the trash; 0 if the trash is empty.
     #[must_use]
     pub fn last_trashed(&self) -> u64 {
         self.trash.values().copied().max().unwrap_or(0)
@@ -565,7 +562,7 @@ impl Table {
         Some((since_ms, self.entry(key)?.extent()))
     }
 
-    /// Whether a record, not of a shard itself, is the one that counts.
+    /// Whether a state record, tombstone or fact is current.
     #[must_use]
     pub fn counts(&self, header: &RecordHeader) -> bool {
         let place = Place { segment: header.segment, offset: header.offset };
@@ -594,20 +591,20 @@ impl Table {
         self.facts.range((kind, [0; 32])..=(kind, [0xff; 32])).map(|((_, key), _)| *key).collect()
     }
 
-    /// The word that ended a shard, if it stands in that segment and is still needed when that is gone.
+    /// The shard's tombstone, if it is in `segment` and must outlive it.
     #[must_use]
     pub fn needed_tomb(&self, key: &ShardKey, segment: u64) -> Option<Tomb> {
         let tomb = self.tombs.get(key).filter(|tomb| tomb.place.segment == segment)?;
         self.is_needed(key, tomb, Some(segment)).then_some(*tomb)
     }
 
-    /// Bytes of records in a segment that count.
+    /// Bytes of live records in a segment.
     #[must_use]
     pub fn live(&self, segment: u64) -> u64 {
         self.segments.get(&segment).map_or(0, |facts| facts.live)
     }
 
-    /// All that records of a segment which count are about: kind, key and index. Goes through everything.
+    /// The kind, key and index of every live record in a segment. Scans the whole table.
     #[must_use]
     pub fn names_in(&self, segment: u64) -> Vec<(Kind, [u8; 32], usize)> {
         let here = |place: &Place| place.segment == segment;
@@ -626,8 +623,8 @@ impl Table {
             || dead.any(|dead| dead.generation <= tomb.generation && besides != Some(dead.segment.into()))
     }
 
-    /// A segment is gone, and its name with it, for good: what it held of these shards is so too, and words of deletion
-    /// that end nothing any more are forgotten. In steps, before [`Table::remove_segment`].
+    /// Forgets the dead records of `keys` in a durably removed segment, and any tombstones that only they needed. Call
+    /// it in batches before [`Table::remove_segment`].
     pub fn forget_dead(&mut self, segment: u64, keys: &[ShardKey]) {
         for key in keys {
             let dead = self.dead.from(Bound::Included((*key, 0, 0)));
@@ -647,14 +644,14 @@ impl Table {
         }
     }
 
-    /// All that a segment may hold of, in the order of keys: for one whose records nobody can list.
+    /// The shards with a dead record or a tombstone in a segment. Used when its records cannot be listed.
     #[must_use]
     pub fn dead_in(&self, segment: u64) -> Vec<ShardKey> {
         let dead = self.dead.iter().filter(|dead| u64::from(dead.segment) == segment).map(|dead| dead.key().0);
         dead.chain(self.tombs.iter().filter(|(_, tomb)| tomb.place.segment == segment).map(|(key, _)| *key)).collect()
     }
 
-    /// A segment is gone, and its name with it, for good. What it held that counted was copied before.
+    /// Forgets a durably removed segment. Its live records must have been copied.
     pub fn remove_segment(&mut self, segment: u64) {
         if let Some(facts) = self.segments.remove(&segment) {
             self.bytes -= facts.bytes;
@@ -665,7 +662,7 @@ impl Table {
         }
     }
 
-    /// Forgets words of deletion that end nothing any more.
+    /// Forgets tombstones that no longer cover any record.
     pub fn settle(&mut self) {
         let keys: Vec<ShardKey> = self.tombs.keys().copied().collect();
         keys.iter().for_each(|key| self.settle_tomb(key));
@@ -683,7 +680,7 @@ impl Table {
         self.bytes
     }
 
-    /// Bytes that the files of all segments have, once they are sealed.
+    /// Bytes of all segment files, once they are sealed.
     #[must_use]
     pub fn file_bytes(&self) -> u64 {
         self.bytes + self.records * RECORD_LEN as u64 + self.segments.len() as u64 * 2 * BLOCK as u64
@@ -695,7 +692,7 @@ impl Table {
         self.trash.len()
     }
 
-    /// Whether what is counted is what there is.
+    /// Asserts that the counters match the entries.
     #[cfg(test)]
     pub(super) fn check(&self) {
         let mut counted: BTreeMap<u64, u64> = self.segments.keys().map(|segment| (*segment, 0)).collect();

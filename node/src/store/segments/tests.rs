@@ -1,4 +1,4 @@
-//! What was put is read back or an error, on a disk that works; the model tries it on one that does not.
+//! A read returns the stored bytes or an error. `model` tests the same under random faults.
 
 mod model;
 mod state_machine;
@@ -14,8 +14,8 @@ use potluck_proto::cert::{DeviceCert, Rights};
 use potluck_proto::key::SecretKey;
 use potluck_proto::stripe::{Scheme, StripeHeader, shard_len};
 
-/// A stripe of 2+1 whose shards need no code: the store does not look across shards. The first begins at a block of memory,
-/// as those that were received do.
+/// A 2+1 stripe without real parity, which the store never checks. The first shard is block-aligned in memory, like a
+/// received one.
 pub(super) fn stripe(salt: u8, data_len: usize) -> Stripe {
     let vault = SecretKey::from_seed(&[1; 32]);
     let device_key = SecretKey::from_seed(&[2; 32]);
@@ -143,7 +143,7 @@ fn trash_revival_and_emptying_survive_restarts() {
     assert_eq!(held.iter().map(|held| (held.index, held.complete)).collect::<Vec<_>>(), [(1, false), (2, true)]);
     assert!(held.iter().all(|held| held.state == ShardState::Live));
     assert_eq!(store.usage().trash, 0);
-    // A deleted one can come again, and is not ended by the old word.
+    // A deleted shard can be put again. The old tombstone does not cover it.
     assert!(put(&store, &stripe, 0).unwrap());
     drop(store);
     assert_eq!(open(&disk).held(&stripe.0.id()).len(), 3);
@@ -159,7 +159,7 @@ fn any_flipped_bit_is_noticed_and_the_shard_is_missing_for_good() {
         put(&store, &stripe, 0).unwrap();
         disk.flip_a_bit();
         match store.verify(key(&stripe, 0)) {
-            // In the megabyte that was set aside for more.
+            // The flip hit the unused preallocation.
             Ok(_) => {}
             Err(StoreError::Corrupt(_)) => {
                 lost += 1;
@@ -174,7 +174,7 @@ fn any_flipped_bit_is_noticed_and_the_shard_is_missing_for_good() {
         }
         drop(disk);
     }
-    // Every bit of a record: one segment that is nothing but records.
+    // Use a segment without spare room, so that flips hit records.
     let small = Options { segment_bytes: BLOCK as u64, ..options(0) };
     for seed in 0..300 {
         let disk = double(seed);
@@ -202,7 +202,7 @@ fn what_cannot_be_read_now_stays_and_comes_back() {
     disk.set_faults(Faults::default());
     assert_eq!(store.retry_unreadable(), [key]);
     assert_eq!((store.verify(key).unwrap(), store.usage()), (stripe.1[2].len() as u64, usage));
-    // What is put meanwhile takes its place.
+    // A new put replaces an unreadable shard.
     disk.set_faults(Faults { read: 1.0, ..Faults::default() });
     assert!(store.verify(key).is_err());
     assert!(put(&store, &stripe, 2).unwrap());
@@ -230,7 +230,7 @@ fn a_failed_sync_ends_its_segment_and_tells_those_who_wait() {
     }
 }
 
-/// A word of deletion that failed may be on disk: who puts the shard after that has it, whatever a crash leaves.
+/// A failed tombstone may be on disk. A later put of the shard must still survive any crash.
 #[test]
 fn what_is_said_after_a_failure_counts_in_any_case() {
     let stripe = stripe(9, 1_000);
@@ -251,7 +251,7 @@ fn what_is_said_after_a_failure_counts_in_any_case() {
     }
 }
 
-/// A copy that failed may be on disk, newer than the shard that is held: a deletion ends both.
+/// A failed copy may be on disk and newer than the current record. A tombstone covers both.
 #[test]
 fn what_was_perhaps_copied_does_not_outlive_its_deletion() {
     let (stripe, other) = (stripe(9, 1_000), stripe(3, 1_000));
@@ -265,7 +265,7 @@ fn what_was_perhaps_copied_does_not_outlive_its_deletion() {
         disk.set_faults(Faults::default());
         put(&store, &other, 0).unwrap();
         disk.set_faults(Faults { sync: 1.0, ..Faults::default() });
-        // The word of it is doubtful now, so that it is said by a copy.
+        // The shard is now uncertain, so its state is written as a full copy.
         assert!(store.revive(key(&stripe, 0)).is_err());
         disk.set_faults(Faults::default());
         assert!(store.delete(key(&stripe, 0), 5).unwrap());
@@ -275,7 +275,7 @@ fn what_was_perhaps_copied_does_not_outlive_its_deletion() {
     }
 }
 
-/// The word that a shard is wanted again is lost: it is not deleted for that.
+/// Losing a restore record must not get the shard deleted.
 #[test]
 fn what_a_gap_may_have_restored_is_taken_for_wanted() {
     let disk = double(1);
@@ -295,7 +295,7 @@ fn what_a_gap_may_have_restored_is_taken_for_wanted() {
     assert_eq!(store.found().gaps.len(), 1);
     assert_eq!(store.held(&first.0.id())[0].state, ShardState::Live);
     assert!(!store.delete(key(&first, 0), 100).unwrap());
-    // What is said of it now is written, and counts also when the gap is gone.
+    // The next state change is written, so it holds even after the gap is gone.
     store.revive(key(&first, 0)).unwrap();
     assert!(!store.with_table(|table| table.is_doubted(&key(&first, 0))));
     drop(store);
@@ -304,7 +304,7 @@ fn what_a_gap_may_have_restored_is_taken_for_wanted() {
     assert_eq!(store.held(&first.0.id())[0].state, ShardState::Live);
 }
 
-/// A put that failed may be on disk: the word that ended its successor is kept as long as the segment that may hold it.
+/// A failed put may be on disk. A later tombstone must last as long as the segment that may hold it.
 #[test]
 fn what_was_perhaps_written_does_not_come_back() {
     let (stays, goes) = (stripe(1, 20_000), stripe(9, 1_000));
@@ -411,7 +411,7 @@ fn another_stores_segments_and_lost_names_are_told() {
     assert_eq!(store.found().unusable.len(), 1);
     assert_eq!(store.held(&stripe.0.id()).len(), 1);
     drop(store);
-    // The store's name is lost: its segments say it, the newest last.
+    // If the file that names the store is lost, the segments supply the id.
     disk.unlink(&segment_name(2)).unwrap();
     disk.unlink(recovery::STORE_NAME).unwrap();
     let store = SegmentStore::open(Arc::new(disk), Options { fresh: StoreId([1; 16]), ..options(1 << 20) }).unwrap();
@@ -419,7 +419,7 @@ fn another_stores_segments_and_lost_names_are_told() {
     assert!(store.found().is_whole());
 }
 
-/// Many at once, with a thread that writes and without, while segments are emptied.
+/// Runs with and without a writer thread.
 #[test]
 fn writers_readers_and_compaction_side_by_side() {
     let folder = tempfile::tempdir().unwrap();
@@ -468,7 +468,7 @@ fn writers_readers_and_compaction_side_by_side() {
         });
         assert_eq!(store.lost(), 0);
         let kept = store.with_table(Table::clone);
-        // As where the process is killed: the last segment is not sealed, nor are those before it that a thread had not got to.
+        // Imitate a kill: the active segment and those queued for sealing stay unsealed.
         std::mem::forget(store);
         let store = SegmentStore::open(disk, options(512 << 10)).unwrap();
         assert_eq!(store.with_table(Table::clone), kept);
@@ -481,7 +481,7 @@ fn writers_readers_and_compaction_side_by_side() {
     }
 }
 
-/// Batches of many records that crash and fail: what was acknowledged to any of their writers is there.
+/// Every acknowledged record survives, even when large batches fail or crash.
 #[test]
 fn writers_side_by_side_on_a_failing_disk_lose_nothing() {
     let stripes: Vec<Stripe> = (0..32).map(|salt| stripe(salt, if salt % 4 == 0 { 150_000 } else { 3_000 })).collect();
@@ -496,7 +496,7 @@ fn writers_side_by_side_on_a_failing_disk_lose_nothing() {
         if seed % 3 < 2 {
             disk.crash_at(disk.syncs() + 5 + seed);
         }
-        // Deleted, held, or, where a call failed, either.
+        // Each shard is deleted, held, or unknown after a failed call.
         let known: Vec<Vec<(ShardKey, Option<bool>)>> = std::thread::scope(|scope| {
             let work = |mine: &[Stripe]| {
                 let mut known = Vec::new();
@@ -529,7 +529,7 @@ fn writers_side_by_side_on_a_failing_disk_lose_nothing() {
     }
 }
 
-/// Others fill the disk while the node is off: it comes up again, serves what it has, and can delete.
+/// Other programs fill the disk while the node is off. It still starts, serves its shards and deletes.
 #[test]
 fn a_disk_that_others_have_filled_takes_words() {
     let disk = FaultyDisk::new(3, 16 << 20, Faults::default());
@@ -553,7 +553,7 @@ fn a_disk_that_others_have_filled_takes_words() {
     assert!(matches!(put(&store, &stripes[3], 1), Err(StoreError::Full)));
 }
 
-/// As the last one, but half of what there is can go: as long as copies of the other half have no room, that helps nobody.
+/// Half of a full disk is dead, but compaction cannot help while the live half has no room to move to.
 #[test]
 fn compaction_leaves_alone_what_has_no_room_elsewhere() {
     let disk = FaultyDisk::new(3, 16 << 20, Faults::default());
@@ -578,8 +578,7 @@ fn compaction_leaves_alone_what_has_no_room_elsewhere() {
     assert!(store.compact().unwrap().is_some());
 }
 
-/// Records of earlier versions say until when a shard stays in the trash: it does, whatever is set today, and is copied
-/// as one of today.
+/// Earlier releases stored a trash expiry. It holds under any current setting, and a copy uses the current form.
 #[test]
 fn what_has_an_end_in_the_trash_keeps_it() {
     let disk = double(1);
@@ -598,14 +597,14 @@ fn what_has_an_end_in_the_trash_keeps_it() {
     for trash_ms in [300, 500, 900] {
         let disk = disk.copy();
         let store = SegmentStore::open(Arc::new(disk), Options { trash_ms, ..options(1 << 20) }).unwrap();
-        // As upkeep asks: it went there `trash_ms` before now.
+        // Ask as upkeep does: was it trashed at least `trash_ms` ago?
         let over = |now_ms: u64| now_ms.checked_sub(trash_ms).is_some_and(|since| store.delete(key, since).unwrap());
         assert!(!over(699), "{trash_ms}");
         assert!(over(700.max(trash_ms)), "{trash_ms}");
     }
 }
 
-/// Whoever sends a shard is to look for another node, not to report a fault again and again.
+/// The sender should try another node instead of reporting the same fault repeatedly.
 #[test]
 fn a_disk_that_begins_no_segment_counts_as_full_until_it_does() {
     let disk = double(1);
@@ -639,7 +638,7 @@ fn what_can_be_had_of_the_trash_is_space() {
     assert!(store.full(), "all of it has its time");
     store.set_ready(store.usage().trash);
     assert!(!store.full());
-    // No more goes than what puts are to find.
+    // Delete only enough to reach the target headroom.
     let mut freed = 0;
     for key in keys.take_while(|_| store.lacking() > 0) {
         freed += store.with_table(|table| table.in_trash(&key)).unwrap().1;
@@ -652,7 +651,7 @@ fn what_can_be_had_of_the_trash_is_space() {
     assert!(put(&store, &stripes[held], 0).unwrap());
 }
 
-/// Whoever goes back to an older program reads less, and loses nothing.
+/// A program that does not know a record version reads less, but destroys nothing.
 #[test]
 fn records_of_an_unknown_version_stay() {
     unknown_version_stays(1, "an older Potluck");
@@ -691,7 +690,7 @@ fn unknown_version_stays(version: u8, advice: &str) {
     assert_eq!(&newer.kept(Kind::Head, [1; 32]).unwrap()[..], b"head");
 }
 
-/// The first block of a file says nothing that its name does not say, and the file that names the store nothing that segments do not.
+/// A segment header and the file that names the store are both redundant.
 #[test]
 fn bad_blocks_take_no_more_with_them() {
     for name in [&segment_name(1)[..], recovery::STORE_NAME] {
@@ -703,7 +702,7 @@ fn bad_blocks_take_no_more_with_them() {
     }
 }
 
-/// Peers ask again about all that a node holds if it may have lost some: once, not at each of its starts.
+/// After a possible loss, peers ask again about all of a node's shards. They must do so once, not at every restart.
 #[test]
 fn a_loss_gives_the_store_another_lineage_and_a_torn_end_does_not() {
     let disk = double(1);

@@ -1,5 +1,5 @@
-//! What a node can do on its own about a damaged store: say durably which shards are lost, so that the others rebuild
-//! them, and write anew the file that names the store. Nothing that can be read is removed.
+//! Repairs that need no other node. Lost shards get tombstones, so that peers rebuild them, and the file that names the
+//! store is rewritten. Nothing readable is removed.
 
 use std::sync::Arc;
 
@@ -10,37 +10,36 @@ use crate::store::segments::table::Place;
 use crate::store::segments::{Options, SegmentStore};
 use crate::store::{ShardKey, StoreError};
 
-/// Length of the segments that a repair writes, in bytes: enough for many words of deletion, and little to set aside on
-/// a disk that may be full.
+/// Segment length during a repair, in bytes. It fits many tombstones and preallocates little on a full disk.
 const SEGMENT_BYTES: u64 = 8 << 20;
 
-/// What was done.
+/// The result of a repair.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Mended {
-    /// Damaged shards that are given up, as the log now says: they count as missing, and the others rebuild them.
+    /// Damaged shards that now have a tombstone. They count as missing, and peers rebuild them.
     pub given_up: u64,
-    /// Shards that were to be given up, of which the log could not be told.
+    /// Damaged shards whose tombstone could not be written.
     pub failed: u64,
-    /// Shards that the disk does not give. They stay: it may give them another time.
+    /// Unreadable shards. They are kept, because a later read may succeed.
     pub unreadable: u64,
-    /// Shards that read well after all.
+    /// Shards that were intact on a second read.
     pub sound: u64,
-    /// The file that names the store was written anew.
+    /// The file that names the store was rewritten.
     pub named: bool,
 }
 
-/// Why a store could not be mended. What was done before stays done.
+/// Why a repair failed. Completed steps are not undone.
 #[derive(Debug, thiserror::Error)]
 pub enum MendError {
     /// It could not be opened, or written to.
     #[error("{0}")]
     Store(#[from] StoreError),
-    /// It could not be looked at afterwards.
+    /// The check after the repair failed.
     #[error("{0}")]
     Check(#[from] CheckError),
 }
 
-/// Carries out what can be done about what a look at the whole has found.
+/// Repairs as much as possible of the damage that a full check found.
 pub fn mend(disk: &Arc<dyn Disk>, report: &Report, clock: Clock) -> Result<Mended, MendError> {
     let damaged: Vec<(ShardKey, Place)> = report
         .parts()
@@ -75,7 +74,7 @@ pub fn mend(disk: &Arc<dyn Disk>, report: &Report, clock: Clock) -> Result<Mende
     }
     drop(store);
     if !given_up.is_empty() {
-        // What the next start will know.
+        // Confirm that the next startup will see the tombstones.
         let after = super::read(&**disk, Depth::Listed, &mut |_, _| {})?;
         let held = |key, place| after.table.entry(key).is_some_and(|entry| entry.place == place);
         mended.failed = given_up.iter().filter(|(key, place)| held(key, *place)).count() as u64;

@@ -1,4 +1,4 @@
-//! One segment, looked at: its records go to the table as at a start, and its damaged parts are named as far as they can be.
+//! Checks one segment: applies its records to the table as recovery does, and identifies its damaged parts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -12,17 +12,17 @@ use crate::store::segments::recovery::{Contents, Gap, Unusable, Window, read_seg
 use crate::store::segments::table::{Place, Table};
 use potluck_proto::id::StripeId;
 
-/// What a record is about: its kind, a shard's for all that is said of one, its key and its index.
+/// A record's subject: kind, key and index. All records about a shard use `Kind::Shard`.
 type Name = (Kind, [u8; 32], u8);
 
-/// What is known while segments are read, in order.
+/// The state of a check, which reads segments in order.
 pub(super) struct Reading {
     store: StoreId,
     depth: Depth,
     pub(super) segments: Vec<SegmentReport>,
     pub(super) table: Table,
     pub(super) kinds: BTreeMap<Kind, u64>,
-    /// Damaged records by what they are about: where, and what a newer one must say to make them dead.
+    /// Damaged records by subject, to detect when a newer record supersedes one.
     damaged: BTreeMap<Name, Vec<Damaged>>,
     pub(super) superseded: BTreeSet<Place>,
     /// The newest segment in which records may have been lost.
@@ -37,7 +37,7 @@ struct Damaged {
 }
 
 impl Damaged {
-    /// Whether a record of the same name makes this one dead.
+    /// Whether `header`, a record with the same subject, supersedes this one.
     fn is_ended_by(&self, header: &RecordHeader) -> bool {
         header.sequence > self.sequence
             && match header.kind {
@@ -73,7 +73,7 @@ impl Reading {
         self.superseded.extend(damaged.iter().filter(|older| older.is_ended_by(header)).map(|older| older.place));
     }
 
-    /// Takes note of a damaged part, before what stands behind it is applied.
+    /// Notes a damaged part. Call it before applying the records that follow the part.
     fn note(&mut self, segment: u64, part: &mut Part) {
         let What::Record { kind, key, index, generation, sequence } = part.what else { return };
         part.older = match kind {
@@ -89,7 +89,7 @@ impl Reading {
     }
 }
 
-/// Reads a segment and adds what was found.
+/// Reads a segment and adds its findings to `reading`.
 pub(super) fn read_one(reading: &mut Reading, disk: &dyn Disk, segment: u64) {
     let mut report =
         SegmentReport { segment, bytes: 0, records: 0, missing: 0, state: State::Empty, parts: Vec::new() };
@@ -139,7 +139,7 @@ fn look(reading: &Reading, file: &dyn DiskFile, contents: &Contents, report: &mu
     }
 }
 
-/// Compares a record with what the footer says of it.
+/// Compares a record with its footer entry.
 fn check_listed(window: &mut Window<'_>, store: StoreId, header: &RecordHeader) -> Option<Part> {
     let (why, unreadable) = match window.get(header.offset, header.extent()) {
         Ok(bytes) => match Record::decode(bytes, store, header.segment, header.offset) {
@@ -152,7 +152,7 @@ fn check_listed(window: &mut Window<'_>, store: StoreId, header: &RecordHeader) 
     Some(Part { unreadable, ..record_part(header, header.extent(), why, true) })
 }
 
-/// Tells the table, in the order of a start, and takes note of what is damaged on the way.
+/// Applies the records in recovery order, and notes the damaged parts between them.
 fn take_in(reading: &mut Reading, contents: &Contents, report: &mut SegmentReport) {
     let segment = report.segment;
     report.records = contents.records.len() as u64;
@@ -181,18 +181,18 @@ fn part(offset: u64, len: u64, what: What, why: String) -> Part {
     Part { offset, len, what, why, unreadable: false, standing: Standing::Unknown, older: None }
 }
 
-/// A damaged record of which the header is known, from the footer if the segment is sealed.
+/// Describes a damaged record whose header is known. In a sealed segment the header comes from the footer.
 fn record_part(header: &RecordHeader, len: u64, why: String, sealed: bool) -> Part {
     let RecordHeader { kind, key, index, generation, sequence, .. } = *header;
     let what = What::Record { kind, key, index, generation, sequence };
-    // Of what has no more than a header, the footer says all.
+    // The footer holds a full copy of every header-only record.
     let bare = kind == Kind::Delete || kind.is_state();
     let repeated = matches!(kind, Kind::Padding | Kind::Footer) || (sealed && bare);
     let standing = if repeated { Standing::Repeated } else { Standing::Unknown };
     Part { standing, ..part(header.offset, len, what, why) }
 }
 
-/// Goes through the gaps of a segment without a sound footer.
+/// Examines the gaps of a segment that has no valid footer.
 struct Gaps<'a> {
     store: StoreId,
     window: Window<'a>,
@@ -230,15 +230,15 @@ impl Gaps<'_> {
         parts
     }
 
-    /// The header that stands at a place and belongs there.
+    /// The record header at `at`, if it is valid and was written for that offset.
     fn header(&mut self, segment: u64, at: u64) -> Option<RecordHeader> {
         let header = RecordHeader::decode(self.window.get(at, RECORD_LEN as u64).ok()?).ok()?;
         header.expect_at(self.store, segment, at).is_ok().then_some(header)
     }
 
-    /// Names the records of a gap whose headers are there.
+    /// Splits a gap into the records whose headers survive.
     fn split(&mut self, gap: &Gap, file_len: u64, parts: &mut Vec<Part>) {
-        // A gap is told in whole blocks.
+        // A gap is rounded up to whole blocks.
         let end = (gap.offset + gap.len).min(file_len);
         let from = parts.len();
         let mut at = gap.offset;

@@ -1,4 +1,4 @@
-//! Every damaged byte is found, nothing is written by looking, and what is said of it is so.
+//! A check finds every damaged byte, classifies it correctly and writes nothing.
 
 use super::*;
 use crate::store::StoreError;
@@ -95,7 +95,7 @@ fn every_byte_of_a_sealed_segment_is_looked_at_and_nothing_is_written() {
     let seal = Seal::decode(&file.read_at(len - BLOCK as u64..len).unwrap()).unwrap();
     let footer = file.read_at(seal.footer..len).unwrap();
     let footer = Record::decode(&footer, seal.store, 1, seal.footer).unwrap().header;
-    // Between the list and the last block there is nothing that anyone reads.
+    // Nothing reads the bytes between the footer and the seal.
     let idle = seal.footer + footer.extent()..len - BLOCK as u64;
     for at in (0..len).step_by(509).chain(len - 4096..len - 4000).filter(|at| !idle.contains(at)) {
         flip(&disk, 1, at);
@@ -135,7 +135,7 @@ fn each_part_of_a_record_is_named_and_weighed() {
         assert_eq!((part.shard(), part.standing, part.older), (Some(key), Standing::Counts, None));
         flip(&disk, 1, header.offset + byte);
     }
-    // The footer repeats what has no more than a header; a head is lost here.
+    // The footer repeats header-only records, but a head is lost.
     for (kind, standing) in
         [(Kind::Trash, Standing::Repeated), (Kind::Padding, Standing::Repeated), (Kind::Head, Standing::Counts)]
     {
@@ -167,14 +167,14 @@ fn a_damaged_footer_and_a_damaged_seal_lose_nothing() {
         assert!(what_fits && !report.is_sound(), "{part:?}");
         flip(&disk, 1, at);
     }
-    // Without its list, a damaged record is named by its own header.
+    // Without the footer, a damaged record is identified by its own header.
     let shard = of_kind(&disk, Kind::Shard)[1];
     flip(&disk, 1, len - BLOCK as u64 + 9);
     flip(&disk, 1, shard.offset + shard.payload_at() + 9);
     let report = look(&disk);
     assert_eq!(standings(&report), [(Some(Kind::Shard), Standing::Counts), (None, Standing::Repeated)]);
     flip(&disk, 1, shard.offset + shard.payload_at() + 9);
-    // And where that is gone too, nobody can.
+    // Without that header it cannot be identified.
     flip(&disk, 1, shard.offset + 9);
     assert_eq!(standings(&look(&disk)), [(None, Standing::Unknown), (None, Standing::Repeated)]);
 }
@@ -211,7 +211,7 @@ fn what_was_replaced_or_deleted_counts_no_more_and_older_copies_are_told() {
     let report = look(&disk);
     assert_eq!(standings(&report), [(Some(Kind::Shard), Standing::Dead), (Some(Kind::Head), Standing::Dead)]);
     assert!(report.is_sound(), "nothing hangs on it");
-    // Also where only the records' own headers tell it.
+    // The same holds without the footer.
     let len = disk.open(&segment_name(1)).unwrap().len().unwrap();
     flip(&disk, 1, len - 4000);
     let report = look(&disk);
@@ -294,7 +294,7 @@ fn a_repair_gives_up_what_is_lost_names_the_store_and_ends() {
     let shared: Arc<dyn Disk> = Arc::new(disk.clone());
     let mended = mend(&shared, &report, Arc::new(|| 0)).unwrap();
     assert_eq!(mended, Mended { given_up: 2, named: true, ..Mended::default() });
-    // Each file is still there, and as it was.
+    // The damaged segment is unchanged.
     let after = bytes(&disk);
     assert_eq!(
         after.iter().find(|(name, _)| *name == segment_name(1)),
@@ -325,7 +325,7 @@ fn a_repair_says_what_the_disk_did_not_take() {
     disk.set_faults(Faults::default());
     assert_eq!(standings(&look(&disk)), [(Some(Kind::Shard), Standing::Counts)]);
     assert_eq!(mend(&shared, &report, Arc::new(|| 0)).unwrap().given_up, 1);
-    // Bits that only a read had wrong.
+    // The damage was only a transient read error.
     let (disk, _) = filled();
     let shared: Arc<dyn Disk> = Arc::new(disk);
     assert_eq!(mend(&shared, &report, Arc::new(|| 0)).unwrap(), Mended { sound: 1, ..Mended::default() });

@@ -1,9 +1,9 @@
-//! A disk in memory that fails as disks do, for tests and the simulation.
+//! An in-memory disk that injects faults, for tests and the simulation.
 //!
-//! It keeps apart what was written and what was synced. A crash keeps any subset of what was written and not synced, in
-//! any order, torn at sectors of 512 bytes; names that were not synced may be kept or lost as well. Writes, reads and
-//! syncs can fail, also after a part was done; a sync that failed may have lost bytes for good although the next one
-//! succeeds; bits flip, and blocks are written to wrong places. Everything follows from one seed.
+//! It separates written from synced bytes. A crash keeps any subset of the unsynced writes, in any order, torn at
+//! 512-byte sectors. It may also keep or lose unsynced names. Writes, reads and syncs can fail partway. A failed sync
+//! may lose bytes even though the next one succeeds. Bits flip, and blocks land at wrong offsets. One seed determines
+//! everything.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -18,21 +18,21 @@ use rand::{RngExt, SeedableRng};
 use super::{Disk, DiskFile, Space};
 use crate::store::segments::format::BLOCK;
 
-/// What a disk writes whole or not at all, in bytes.
+/// The unit of atomic writes, in bytes.
 const SECTOR: usize = 512;
 
-/// How often what fails, each a chance between 0 and 1 per call.
+/// The probability of each fault per call, from 0 to 1.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct Faults {
-    /// A write fails, after any part of it was done.
+    /// A write fails partway.
     pub write: f64,
     /// A read fails.
     pub read: f64,
-    /// A sync of a file fails: what it was to make last is in part lost for good.
+    /// A file sync fails, and some of the unsynced writes are lost.
     pub sync: f64,
-    /// Making, renaming or removing a name fails, or syncing the folder.
+    /// A create, rename, unlink or folder sync fails.
     pub names: f64,
-    /// A bit of what is written is another on the disk.
+    /// A write flips one bit.
     pub flip: f64,
     /// A write lands at another block of the same file.
     pub misdirect: f64,
@@ -51,11 +51,11 @@ struct State {
     capacity: u64,
     files: BTreeMap<u64, Contents>,
     next_file: u64,
-    /// Names as programs see them, and as a crash would leave them at the least.
+    /// The visible names, and the durable ones.
     names: BTreeMap<String, u64>,
     synced_names: BTreeMap<String, u64>,
     changes: Vec<Change>,
-    /// Counts crashes: files opened before one are of no use after it.
+    /// Counts crashes. A crash invalidates all open handles.
     life: u64,
     dead: bool,
     /// Syncs of files and folders since the beginning.
@@ -68,12 +68,12 @@ struct State {
 
 #[derive(Default)]
 struct Contents {
-    /// Handles of it.
+    /// Open handles.
     open: u32,
     live: Vec<u8>,
     durable: Vec<u8>,
     pending: Vec<Pending>,
-    /// Bytes that the disk does not give.
+    /// Offsets of unreadable bytes.
     bad: BTreeSet<u64>,
 }
 
@@ -149,18 +149,18 @@ impl FaultyDisk {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// From now on it has no room for anything new.
+    /// Shrinks the capacity to the bytes in use.
     pub fn fill(&self) {
         let mut state = self.state();
         state.capacity = state.used();
     }
 
-    /// What fails from now on.
+    /// Sets the fault probabilities.
     pub fn set_faults(&self, faults: Faults) {
         self.state().faults = faults;
     }
 
-    /// What fails now.
+    /// The current fault probabilities.
     #[must_use]
     pub fn faults(&self) -> Faults {
         self.state().faults
@@ -178,8 +178,8 @@ impl FaultyDisk {
         self.state().syncs
     }
 
-    /// The power fails at sync number `at`, counted from the beginning, before or after it was done. Nothing works from
-    /// then on until [`FaultyDisk::crash`].
+    /// Cuts the power just before or after sync number `at`, counted from the disk's creation. Every call then fails
+    /// until [`FaultyDisk::crash`].
     pub fn crash_at(&self, at: u64) {
         self.state().crash_at = Some(at);
     }
@@ -196,13 +196,13 @@ impl FaultyDisk {
         self.state().corrupted
     }
 
-    /// Sixteen bytes of the disk's randomness.
+    /// Draws sixteen bytes from the disk's random generator.
     #[must_use]
     pub fn random(&self) -> [u8; 16] {
         self.state().rng.random()
     }
 
-    /// A disk with the same files, as this one would be after a crash now that loses all it may.
+    /// An independent disk that holds only the synced state of this one.
     #[must_use]
     pub fn copy(&self) -> Self {
         let mut state = self.state();
@@ -232,7 +232,7 @@ impl FaultyDisk {
         Self { state: Arc::new(Mutex::new(copy)), pool: self.pool.clone() }
     }
 
-    /// Changes a byte of a file, on the disk itself. False if there is no such byte.
+    /// Corrupts one byte of a file durably. Returns false if there is no such byte.
     pub fn damage(&self, name: &str, offset: u64) -> bool {
         let mut state = self.state();
         let state = &mut *state;
@@ -247,7 +247,7 @@ impl FaultyDisk {
         true
     }
 
-    /// From now on the disk does not give this byte of a file, nor anything that is read together with it.
+    /// Makes every later read fail that includes this byte.
     pub fn spoil(&self, name: &str, offset: u64) {
         let mut state = self.state();
         let state = &mut *state;
@@ -256,17 +256,17 @@ impl FaultyDisk {
         }
     }
 
-    /// Whether a file of that name can be seen.
+    /// Whether the file exists.
     #[must_use]
     pub fn has(&self, name: &str) -> bool {
         self.state().names.contains_key(name)
     }
 
-    /// The power fails and comes back: of what was not synced any part is there.
+    /// Simulates a power cycle. A random part of the unsynced state survives.
     pub fn crash(&self) {
         let mut state = self.state();
         let state = &mut *state;
-        // All, nothing, and anything between them are as likely.
+        // Losing everything or nothing is as likely as each degree between.
         let chance = [0.0, 1.0, 0.5, 0.1, 0.9][state.rng.random_range(0..5)];
         for contents in state.files.values_mut() {
             let mut pieces = Vec::new();
@@ -283,7 +283,7 @@ impl FaultyDisk {
                 }
             }
             for last in (1..pieces.len()).rev() {
-                // Most often in order; a write of the same place may also come to rest under an older one.
+                // Shuffle partly, so that an older write may overwrite a newer one.
                 if state.rng.random_bool(0.5) {
                     pieces.swap(last, state.rng.random_range(0..=last));
                 }
@@ -310,7 +310,7 @@ impl FaultyDisk {
         (state.dead, state.crash_at) = (false, None);
     }
 
-    /// Flips a bit of a file that has bytes, on the disk itself.
+    /// Flips a random bit of a random file durably, unless that file is empty.
     pub fn flip_a_bit(&self) {
         let mut state = self.state();
         let state = &mut *state;
@@ -352,7 +352,7 @@ impl State {
         if self.dead { Err(failed()) } else { Ok(()) }
     }
 
-    /// Whether something with such a chance happens now. Nothing is drawn for what never does.
+    /// Whether a fault happens now. A zero chance consumes no randomness.
     fn strikes(&mut self, chance: f64) -> bool {
         chance > 0.0 && self.rng.random_bool(chance)
     }
@@ -368,14 +368,14 @@ impl State {
         taken.map(|(_, contents)| contents.live.len() as u64).sum()
     }
 
-    /// Counts a sync; true if the power fails at this one, after it was done where the second is true.
+    /// Counts a sync. Returns whether the power fails now, and whether the sync completes first.
     fn sync_point(&mut self) -> (bool, bool) {
         self.syncs += 1;
         let now = self.crash_at == Some(self.syncs);
         (now, now && self.rng.random_bool(0.5))
     }
 
-    /// Forgets files that nobody can reach any more.
+    /// Drops files that have neither a name nor a handle.
     fn collect(&mut self) {
         if self.changes.is_empty() {
             let named: BTreeSet<u64> = self.names.values().chain(self.synced_names.values()).copied().collect();
@@ -536,7 +536,7 @@ impl DiskFile for FaultyFile {
             let (now, after) = state.sync_point();
             let breaks = state.strikes(state.faults.sync);
             if breaks {
-                // What the disk did not take is taken for written from now on.
+                // Lost writes count as clean from now on, so no later sync saves them.
                 for pending in std::mem::take(&mut contents.pending) {
                     if state.rng.random_bool(0.5) {
                         contents.keep(&pending);
@@ -583,7 +583,7 @@ mod tests {
 
     const BLOCKS: u64 = 4 * BLOCK as u64;
 
-    /// What a crash leaves of a file of one block of ones over zeros, by seed.
+    /// Writes a block of ones over zeros, crashes, and returns the surviving bytes.
     fn after_a_crash(seed: u64, sync: bool, sync_folder: bool) -> Option<Vec<u8>> {
         let disk = FaultyDisk::new(seed, 1 << 20, Faults::default());
         let file = disk.create("a", BLOCKS).unwrap();

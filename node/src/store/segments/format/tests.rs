@@ -1,4 +1,4 @@
-//! The bytes are those of FORMAT.md; what is not whole is refused, whatever is wrong with it.
+//! The encoding matches FORMAT.md, and the decoders refuse every kind of damage.
 
 use super::*;
 use crate::store::segments::tests::stripe;
@@ -136,7 +136,7 @@ fn a_record_that_names_another_vault_than_its_stripe_is_refused() {
     assert!(Record::decode(&bytes, STORE, 3, 8192).is_err());
 }
 
-/// Bytes whose hash was never computed: the format is these and no others.
+/// Fixed hashes catch any change to the format.
 #[test]
 fn golden_vectors() {
     let hash = |bytes: &[u8]| blake3::hash(bytes).to_hex()[..16].to_string();
@@ -165,7 +165,7 @@ fn every_flipped_bit_of_a_record_is_noticed() {
         let (header, mut bytes) = shard_record(data_len, 8192);
         let read = Record::decode(&bytes, STORE, 3, 8192).unwrap();
         assert_eq!(read.header, header);
-        // All of the first block and a part of the rest: each decoding hashes all of it.
+        // Only sample a long record, because every decoding hashes all of it.
         let step = if data_len > 10_000 { 977 } else { 1 };
         let places = (0..bytes.len().min(4096)).step_by(step.min(13)).chain((4096..bytes.len()).step_by(step));
         for place in places.chain([bytes.len() - 1]) {
@@ -236,7 +236,7 @@ fn every_flipped_bit_of_a_footer_is_noticed() {
             bytes[place] ^= 1 << bit;
         }
     }
-    // Hashed right, but with a gap, in another order, or short.
+    // The hash is right, but the records are reordered or repeated.
     for wrong in [[0, 1, 3, 2], [1, 0, 2, 3], [0, 0, 2, 3]] {
         let bytes = encode_footer(&wrong.map(|at| headers[at]));
         let seal = Seal { headers: Digest::of(&bytes), ..seal };
@@ -286,7 +286,7 @@ proptest! {
         prop_assert!(header.extent() >= header.payload_at() + u64::from(payload_len));
     }
 
-    /// Also where a checksum was made for the nonsense.
+    /// This holds even if the checksum is valid.
     #[test]
     fn nonsense_is_refused_and_never_panics(mut bytes in proptest::collection::vec(any::<u8>(), 0..400), dress in 0u8..4) {
         if dress > 0 && bytes.len() >= RECORD_LEN {
@@ -309,8 +309,7 @@ proptest! {
 }
 
 proptest! {
-    /// Any bytes, whole blocks of them, and with a checksum that fits: a decoder takes them or refuses them, and what it
-    /// takes it writes back the same.
+    /// Decoders never panic on random blocks, even with valid checksums. Accepted input encodes to the same bytes.
     #[test]
     fn decoders_take_any_bytes(
         mut bytes in proptest::collection::vec(any::<u8>(), 0..3 * BLOCK), dress in 0u8..6,

@@ -1,4 +1,4 @@
-//! What the index says is right, or it says nothing.
+//! The index answers correctly or not at all.
 
 use super::*;
 
@@ -34,7 +34,7 @@ fn mark() -> Mark {
     Mark { len: 1 << 20, count: 1_000, headers: Digest([9; 32]) }
 }
 
-/// As the index gives them: without hash.
+/// The indexed headers, with the payload hash zeroed.
 fn given(index: &Index, segment: u64) -> Option<Vec<RecordHeader>> {
     let rows = index.get(segment, mark())?;
     Some(rows.headers().map(|header| RecordHeader { payload: Digest([0; 32]), ..header }).collect())
@@ -60,7 +60,7 @@ fn it_gives_what_it_was_given_for_the_very_same_segment_alone() {
     other(Mark { headers: Digest([8; 32]), ..mark() });
     other(Mark::unsealed(1 << 20));
     assert_eq!(index.refused(), 4);
-    // Fewer than before: nothing of the old is left.
+    // A shorter entry replaces the old one completely.
     index.put(2, mark(), &records(2, 3));
     assert_eq!(given(&index, 2).unwrap(), records(2, 3));
     index.retain(&BTreeSet::from([2, 9]));
@@ -83,7 +83,7 @@ fn one_that_is_still_closing_is_waited_for() {
     index.put(1, mark(), &records(1, 10));
     drop(index);
     wait_until_closed(&path, std::thread::yield_now).unwrap();
-    // As sled's own threads do now and then: they let go while the next one waits.
+    // Imitate sled's threads, which sometimes release the lock only while the next instance waits.
     let locked = File::open(path.join("db")).unwrap();
     locked.lock().unwrap();
     let mut held = Some(locked);
@@ -165,7 +165,7 @@ fn an_entry_is_as_documented() {
         &[5; 32],
     ];
     assert_eq!(encode_head(STORE, 7, mark(), Digest([5; 32])), head.concat());
-    // A shard, a deletion, a word of the trash, and padding.
+    // A shard, a tombstone, a trash record and padding.
     let records = records(7, 4);
     let row = |record: &RecordHeader, flags: u8, rest: &[u8]| {
         [

@@ -10,25 +10,24 @@ use crate::store::segments::format::{BLOCK, Kind, RECORD_LEN, RecordHeader};
 /// How much is written with one sync.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct BatchLimits {
-    /// Bytes of all records; one record may be longer.
+    /// Total bytes. A single record may exceed this.
     pub(super) bytes: usize,
-    /// Of them, bytes of short records, which are gathered.
+    /// Bytes of short records, which share one buffer.
     pub(super) gathered: usize,
-    /// Records.
     pub(super) records: usize,
 }
 
-/// A record to be written. Sequence, place, time and, where it is 0, generation of its header are the writer's to fill in.
+/// A record to append. The writer fills in its sequence, location and time, and its generation if that is 0.
 pub struct Job<'a> {
     header: RecordHeader,
     body: Body<'a>,
-    /// Whether the table is told; else whoever waits tells it.
+    /// Whether the writer applies it to the table. Otherwise the caller does.
     tell: bool,
 }
 
-/// What stands behind a record's header.
+/// The bytes after a record's header.
 enum Body<'a> {
-    /// It is copied to its place among others: so only once.
+    /// Borrowed, so that it is copied only once, straight into the batch.
     Short {
         stripe: &'a [u8],
         tree: &'a [u8],
@@ -37,11 +36,11 @@ enum Body<'a> {
     Long(Long),
 }
 
-/// A whole record, in memory that the disk can write as it lies.
+/// A whole record in block-aligned memory.
 struct Long {
-    /// All of it but for what `shared` has.
+    /// Everything except the bytes in `shared`.
     own: Buffer,
-    /// Where in `own` the payload begins: `shared` stands there.
+    /// The offset in `own` at which `shared` is spliced in.
     payload_at: usize,
     /// Whole blocks of the payload that were not copied.
     shared: Bytes,
@@ -65,7 +64,7 @@ impl<'a> Job<'a> {
         Self::around(disk, header, stripe, tree, Bytes::new(), payload)
     }
 
-    /// As [`Job::new`]. A long payload that begins at a block of memory is written as it lies, and kept until then.
+    /// Like [`Job::new`], but holds a reference to a long, block-aligned payload instead of copying it.
     #[must_use]
     pub fn sharing(
         disk: &dyn Disk,
@@ -101,7 +100,7 @@ impl<'a> Job<'a> {
         Self { header, body: Body::Long(Long { own, payload_at, shared }), tell: true }
     }
 
-    /// The table is told by whoever waits, once he has seen that the record is sound.
+    /// Leaves it to the caller to verify the record and apply it to the table.
     #[must_use]
     pub fn untold(self) -> Self {
         Self { tell: false, ..self }
@@ -113,7 +112,7 @@ impl<'a> Job<'a> {
     }
 }
 
-/// Copies parts one after the other to the beginning of `to`. Returns their length.
+/// Concatenates `parts` at the start of `to`. Returns their total length.
 fn copy(to: &mut [u8], parts: &[&[u8]]) -> usize {
     let mut at = 0;
     for part in parts {
@@ -123,7 +122,7 @@ fn copy(to: &mut [u8], parts: &[&[u8]]) -> usize {
     at
 }
 
-/// Which record of a batch one is.
+/// A record's position in its batch.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Place {
     Short(usize),
@@ -132,13 +131,12 @@ pub(super) enum Place {
 
 /// The headers of a batch as they were written.
 pub(super) struct Written {
-    /// Of short records, of the padding if there is some, of long records.
+    /// Short records first, then any padding, then long records.
     pub(super) headers: Vec<RecordHeader>,
     longs_from: usize,
 }
 
 impl Written {
-    /// The header of the record at a place.
     pub(super) fn header(&self, place: Place) -> RecordHeader {
         match place {
             Place::Short(place) => self.headers[place],
@@ -147,11 +145,11 @@ impl Written {
     }
 }
 
-/// Records that are written with one sync. Short ones stand together, each longer one begins at a block: records of one
-/// batch have no order among them.
+/// Records that share one sync. Short ones are packed together and long ones are block-aligned, so a batch does not
+/// preserve their order.
 #[derive(Default)]
 pub(super) struct Batch {
-    /// Short records, one behind the other, without their headers.
+    /// The packed short records, with their headers still blank.
     gathered: Option<Buffer>,
     filled: usize,
     shorts: Vec<(RecordHeader, bool)>,
@@ -160,7 +158,7 @@ pub(super) struct Batch {
 }
 
 impl Batch {
-    /// Records, padding counted.
+    /// The number of records, including one for padding.
     pub(super) fn count(&self) -> usize {
         self.shorts.len() + self.longs.len() + 1
     }
@@ -178,7 +176,6 @@ impl Batch {
         self.filled + self.long_bytes
     }
 
-    /// Whether one more record may be written with these.
     pub(super) fn fits(&self, job: &Job<'_>, limits: &BatchLimits) -> bool {
         let short = matches!(job.body, Body::Short { .. });
         self.count() < limits.records
@@ -204,7 +201,7 @@ impl Batch {
         }
     }
 
-    /// Fills in all headers, in the order in which the records will stand: `fill` completes one, and writes it.
+    /// Calls `fill` for each record in disk order, to complete its header and encode it into the buffer.
     pub(super) fn place(&mut self, padding: u64, mut fill: impl FnMut(&mut RecordHeader, &mut [u8])) -> Written {
         let mut headers = Vec::with_capacity(self.count());
         let mut at = 0;
@@ -236,13 +233,13 @@ impl Batch {
         Written { headers, longs_from }
     }
 
-    /// All bytes, as they are to be written.
+    /// The buffers to write, in order.
     pub(super) fn parts(&self, padding: u64) -> Vec<&[u8]> {
         let gathered = self.gathered.iter().map(|gathered| &gathered[..self.filled + padding as usize]);
         gathered.chain(self.longs.iter().flat_map(|(_, _, long)| long.parts())).collect()
     }
 
-    /// The headers that the table is told of: padding is of nobody's, and among them.
+    /// The headers that the writer applies to the table, including padding.
     pub(super) fn told_here<'a>(&'a self, written: &'a Written) -> impl Iterator<Item = &'a RecordHeader> {
         let (shorts, longs) = written.headers.split_at(written.longs_from);
         let told_shorts = shorts

@@ -1,22 +1,21 @@
-//! What is done beside the writing: full segments are sealed, and the next one is made before it is needed.
+//! Background work for the writer: seals full segments and creates the next one in advance.
 //!
-//! Neither is waited for by a put, nor is a put told of what goes wrong here: a segment that is not sealed is read whole by
-//! the next start, and one that was not made is made when it is needed. One that was made and not needed holds nothing, and
-//! is removed.
+//! Puts do not wait for this work or see its errors. Recovery scans a segment that was not sealed, and the writer
+//! creates a missing spare on demand. An unused spare is empty and is removed.
 
 use std::collections::VecDeque;
 use std::sync::{Condvar, Mutex, PoisonError};
 
 use super::{Active, Log, lock, segment_name};
 
-/// Full segments that may wait to be sealed; then the writer does it, and everyone waits.
+/// Most segments queued for sealing. Beyond this the writer seals them itself, and puts wait.
 const SEALS: usize = 4;
 
 #[derive(Default)]
 enum Spare {
     #[default]
     None,
-    /// It is to be made, or just being made.
+    /// Requested, or being created.
     Wanted(u64),
     Ready(Active),
 }
@@ -25,12 +24,12 @@ enum Spare {
 struct List {
     full: VecDeque<Active>,
     spare: Spare,
-    /// A thread does what is listed.
+    /// The chores thread is running.
     open: bool,
     closed: bool,
 }
 
-/// What is to be done, and what was.
+/// The state shared between the writer and the chores thread.
 #[derive(Default)]
 pub(super) struct Chores {
     list: Mutex<List>,
@@ -38,7 +37,7 @@ pub(super) struct Chores {
 }
 
 impl Chores {
-    /// Has a full segment sealed; gives it back if nobody does it.
+    /// Queues a segment for sealing. Returns it if the caller must seal it.
     pub(super) fn seal(&self, full: Active) -> Option<Active> {
         let mut list = lock(&self.list);
         if !list.open || list.full.len() >= SEALS {
@@ -49,7 +48,7 @@ impl Chores {
         None
     }
 
-    /// Has a segment made of the next number, unless there is one, nobody does it, or it may not be.
+    /// Requests a spare segment, if the thread is running, there is no spare yet and `may` allows it.
     pub(super) fn want(&self, next_segment: &mut u64, may: impl FnOnce() -> bool) {
         let mut list = lock(&self.list);
         if list.open && matches!(list.spare, Spare::None) && may() {
@@ -59,8 +58,7 @@ impl Chores {
         }
     }
 
-    /// The segment that was made, if one was; one that is being made is waited for, since those of a later number must
-    /// come later.
+    /// Takes the spare, if any. Waits for one that is being created, because segments must be used in order.
     pub(super) fn ready(&self) -> Option<Active> {
         let mut list = lock(&self.list);
         while list.open && matches!(list.spare, Spare::Wanted(_)) {
@@ -72,13 +70,12 @@ impl Chores {
         }
     }
 
-    /// Whether a thread does what is listed.
     #[cfg(test)]
     pub(super) fn is_open(&self) -> bool {
         lock(&self.list).open
     }
 
-    /// What is listed is done, nothing more.
+    /// Makes the thread exit after it has sealed the queued segments.
     pub(super) fn close(&self) {
         lock(&self.list).closed = true;
         self.changed.notify_all();
@@ -86,9 +83,9 @@ impl Chores {
 }
 
 impl Log {
-    /// Does what is listed until the list is closed.
+    /// Runs the chores until the list is closed.
     pub(super) fn do_chores(&self) {
-        /// Nobody is to wait for a thread that is gone.
+        /// Wakes the writer if this thread exits.
         struct Leaving<'a>(&'a Chores);
         impl Drop for Leaving<'_> {
             fn drop(&mut self) {
@@ -100,7 +97,7 @@ impl Log {
         let mut list = lock(&self.chores.list);
         list.open = true;
         loop {
-            // What is waited for comes first.
+            // The spare comes first, because the writer may be waiting for it.
             if let (Spare::Wanted(segment), false) = (&list.spare, list.closed) {
                 let segment = *segment;
                 drop(list);
@@ -126,7 +123,7 @@ impl Log {
         }
     }
 
-    /// Removes a segment that was made ahead, and is not needed or is too short for what comes.
+    /// Removes a spare that is not needed or is too short for the next batch.
     pub(super) fn remove_unused(&self, spare: &Active) {
         if let Err(error) = self.disk.unlink(&segment_name(spare.segment)) {
             tracing::debug!(%error, "an empty segment is left to the next start");

@@ -1,11 +1,10 @@
-//! What waits to be written, and those who wait for it.
+//! The queue between callers and the writer.
 //!
-//! It is bounded in bytes: who brings more waits before. Whoever brought a record is told one outcome, also where the queue
-//! is closed or the writer panics; what is refused is never written. With a thread that serves the queue, that one writes;
-//! else the first who waits writes for all.
+//! It is bounded in bytes, and callers block while it is full. Every record gets exactly one outcome, even if the queue
+//! closes or the writer panics. A refused record is never written. If no thread serves the queue, the first waiting
+//! caller writes for all.
 //!
-//! Locks come from `super::sync` and limits from `super`, so that the orders in which threads may run can be tried
-//! (`schedules`).
+//! Locks and limits come from `super`, so that `schedules` can substitute its own and explore thread interleavings.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -16,22 +15,20 @@ use super::batch::{Batch, BatchLimits, Job, Place, Written};
 use super::sync::{AtomicBool, Condvar, Mutex, MutexGuard, OnceLock, Ordering, PoisonError, lock};
 use super::{AppendError, LIMITS, Outcome};
 
-/// How many of those who wait for a batch each wakes who was woken: to wake all would keep the writer from the disk for
-/// longer than a small batch takes.
+/// Each woken caller wakes this many more. Waking all of them would cost the writer more time than a small batch.
 const WAKES: usize = 2;
 
-/// How much waits, and how much of it is written at once.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Limits {
-    /// Bytes of records that may wait; who brings more waits before. One record alone may be longer.
+    /// Bytes that may be queued before callers block. A single record may exceed this.
     pub(super) waiting: usize,
     pub(super) batch: BatchLimits,
 }
 
-/// What became of a batch.
+/// The outcome of a batch.
 type Told = Result<Written, AppendError>;
 
-/// Those who wait for a batch, and what they are told once it is known.
+/// The callers that wait for a batch, and its outcome once it is known.
 #[derive(Default)]
 struct Waiters {
     told: OnceLock<Told>,
@@ -56,7 +53,7 @@ impl Waiters {
         }
     }
 
-    /// Only what is told first counts.
+    /// The first outcome wins.
     fn tell(&self, told: Told) {
         let waiting = lock(&self.waiting);
         let _ = self.told.set(told);
@@ -65,7 +62,7 @@ impl Waiters {
     }
 }
 
-/// Those who wait for a batch are told in any case, also that it is dropped.
+/// Guarantees the waiters an outcome, even if their batch is dropped.
 #[derive(Default)]
 struct Promise(Arc<Waiters>);
 
@@ -77,7 +74,7 @@ impl Drop for Promise {
     }
 }
 
-/// One record of a batch, for whoever waits for it.
+/// A caller's handle on one queued record.
 pub(super) struct Ticket {
     batch: Arc<Waiters>,
     place: Place,
@@ -89,17 +86,16 @@ impl Ticket {
     }
 }
 
-/// Batches that wait.
 #[derive(Default)]
 struct Waiting {
     batches: VecDeque<(Batch, Promise)>,
     /// Bytes of their records.
     bytes: usize,
-    /// Nothing more is taken.
+    /// New records are refused.
     closed: bool,
-    /// The thread that writes waits for something to write.
+    /// The writer thread is waiting for work.
     idle: bool,
-    /// How many wait for room.
+    /// Callers blocked on a full queue.
     crowded: usize,
 }
 
@@ -110,26 +106,24 @@ impl Waiting {
         if self.batches.back().is_none_or(|(last, _)| !last.fits(&job, &LIMITS.batch)) {
             self.batches.push_back(Default::default());
         }
-        // There is one now.
         let last = self.batches.len() - 1;
         let (batch, promise) = &mut self.batches[last];
         Ticket { batch: promise.0.clone(), place: batch.add(job, pool, &LIMITS.batch) }
     }
 }
 
-/// The queue, and what records are written with.
+/// The queue and the writer's state `W`.
 pub(super) struct Queue<W> {
     waiting: Mutex<Waiting>,
-    /// Something waits, or the queue was closed.
+    /// Signalled when a record is queued or the queue closes.
     filled: Condvar,
-    /// There is room again, or the queue was closed.
+    /// Signalled when there is room again or the queue closes.
     emptied: Condvar,
     writer: Mutex<W>,
     served: AtomicBool,
 }
 
 impl<W> Queue<W> {
-    /// An empty queue.
     pub(super) fn new(writer: W) -> Self {
         Self {
             waiting: Mutex::default(),
@@ -140,10 +134,9 @@ impl<W> Queue<W> {
         }
     }
 
-    /// Writes until the queue is closed and nothing waits. To be called by one thread; from then on those who wait leave
-    /// the writing to it.
+    /// Writes until the queue is closed and drained. Call it from one thread; callers then leave all writing to it.
     pub(super) fn serve(&self, write: impl Fn(&mut W, &mut Batch) -> Told) {
-        /// Nobody is to wait for a writer that has panicked.
+        /// Releases all callers if the writer panics.
         struct Closing<'a, W>(&'a Queue<W>);
         impl<W> Drop for Closing<'_, W> {
             fn drop(&mut self) {
@@ -162,7 +155,7 @@ impl<W> Queue<W> {
         }
     }
 
-    /// Waits for a batch; `None` once the queue was closed and nothing waits.
+    /// Waits for a batch. Returns `None` once the queue is closed and drained.
     fn next_batch(&self) -> Option<(Batch, Promise)> {
         let mut waiting = lock(&self.waiting);
         loop {
@@ -187,28 +180,27 @@ impl<W> Queue<W> {
         Some((batch, promise))
     }
 
-    /// Takes nothing more; what waits is written.
+    /// Refuses new records. Queued ones are still written.
     pub(super) fn close(&self) {
         lock(&self.waiting).closed = true;
         self.filled.notify_all();
         self.emptied.notify_all();
     }
 
-    /// Whether nothing more is taken.
     pub(super) fn is_closed(&self) -> bool {
         lock(&self.waiting).closed
     }
 
-    /// What records are written with, while none is.
+    /// Locks the writer's state, which blocks all writing.
     pub(super) fn writer(&self) -> MutexGuard<'_, W> {
         lock(&self.writer)
     }
 
-    /// Bytes that wait, and in how many records.
+    /// The numbers of queued bytes and records.
     #[cfg(test)]
     pub(super) fn waiting(&self) -> (usize, usize) {
         let waiting = lock(&self.waiting);
-        // Each counts a record of padding.
+        // Each batch's count includes a padding record.
         (waiting.bytes, waiting.batches.iter().map(|(batch, _)| batch.count() - 1).sum())
     }
 
@@ -216,7 +208,7 @@ impl<W> Queue<W> {
         self.served.load(Ordering::Acquire)
     }
 
-    /// Brings a record, once there is room for it.
+    /// Queues a record, blocking until there is room.
     pub(super) fn enqueue(
         &self,
         job: Job<'_>,
@@ -250,11 +242,11 @@ impl<W> Queue<W> {
         Ok(ticket)
     }
 
-    /// Waits for what became of a record.
+    /// Waits for a record's outcome.
     pub(super) fn wait(&self, ticket: &Ticket, write: &impl Fn(&mut W, &mut Batch) -> Told) -> Outcome {
         while !self.is_served() {
             let mut writer = lock(&self.writer);
-            // Whoever had the writer before may have written this too.
+            // The previous holder of the lock may have written this record too.
             if let Some(told) = ticket.batch.told.get() {
                 return ticket.outcome(told);
             }

@@ -1,17 +1,17 @@
-//! The queue under many orders in which its threads may run: the same source, with locks that choose who goes on.
+//! Runs the queue's source under many thread interleavings, with shuttle's locks in place of the real ones.
 //!
-//! A thread that would wait forever is noticed at once, and the order that led there is printed.
+//! A deadlock is detected at once, and its schedule is printed.
 
 #[path = "queue.rs"]
 #[expect(clippy::duplicate_mod, reason = "it is tried with other locks than those of the log")]
 mod queue;
 
-/// What the queue locks with, here.
+/// The primitives that the queue uses in these tests.
 mod sync {
     pub(super) use shuttle::sync::atomic::{AtomicBool, Ordering};
     pub(super) use shuttle::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 
-    /// Another thread may go on before it is set, after it was, and after it was looked at.
+    /// Allows a context switch before and after `set`, and after `get`.
     pub(super) struct OnceLock<T> {
         value: std::sync::OnceLock<T>,
         changes: AtomicBool,
@@ -56,16 +56,16 @@ use crate::store::segments::disk::Disk;
 use crate::store::segments::disk::faults::{Faults, FaultyDisk};
 use crate::store::segments::format::{ALIGNED_FROM, BLOCK, Kind, RECORD_LEN, RecordHeader};
 
-/// Orders that are tried of each test: random ones, and as many with few and well chosen changes of thread.
+/// Schedules per test: this many random ones, and as many with a few targeted context switches.
 const ORDERS: usize = 2_000;
 
-/// Changes of thread in the latter: most faults need no more.
+/// Context switches in a targeted schedule. Most bugs need no more.
 const CHANGES: usize = 3;
 
-/// Bytes of payload of a short record: two fill what is gathered.
+/// Payload bytes of a short record. Two fill the shared buffer.
 const SHORT: usize = 3 * RECORD_LEN;
 
-/// Bytes of a record of which one fills a batch, save for a few short ones.
+/// Bytes of a long record. It leaves room in a batch for only a few short ones.
 const LONG: usize = ALIGNED_FROM + BLOCK;
 
 /// Two or three records fill the queue, and a batch.
@@ -77,10 +77,10 @@ const LIMITS: Limits = Limits {
 const THREADS: u8 = 3;
 const RECORDS: u8 = 2;
 
-/// The record whose batch cannot be written, if one cannot.
+/// The record whose batch fails, in tests that inject a failure.
 const FAILS: u8 = 1;
 
-/// Bytes of payload, by a record's number: one of them is longer than all that may wait.
+/// Payload bytes by record number. One record exceeds the queue's limit.
 fn payload_len(record: u8) -> usize {
     [SHORT, 0, LONG, SHORT, ALIGNED_FROM, SHORT][usize::from(record) % 6]
 }
@@ -88,22 +88,21 @@ fn payload_len(record: u8) -> usize {
 static DISK: LazyLock<FaultyDisk> = LazyLock::new(|| FaultyDisk::new(1, 1 << 20, Faults::default()));
 static ZEROS: [u8; LONG] = [0; LONG];
 
-/// What was written, in the order in which it was.
+/// The written records, in order.
 #[derive(Default)]
 struct Store {
     records: Vec<u8>,
     /// Those whose batch failed.
     failed: Vec<u8>,
-    /// Nothing more is to come.
+    /// Any further write is a bug.
     sealed: bool,
 }
 
 type Records = Queue<Store>;
 
-/// What was told of each record.
 type Outcomes = Vec<(u8, Outcome)>;
 
-/// A record whose key says its number.
+/// A record with its number as its key.
 fn job(record: u8, payload_len: usize) -> Job<'static> {
     let header = RecordHeader { payload_len: payload_len as u32, ..RecordHeader::bare(Kind::Head, [record; 32], 0) };
     Job::new(&*DISK, header, &[], &[], &ZEROS[..payload_len])
@@ -114,7 +113,7 @@ fn everywhere(test: impl Fn() + Send + Sync + Clone + 'static) {
     shuttle::check_pct(test, ORDERS, CHANGES);
 }
 
-/// Takes a batch and looks at its bounds.
+/// Lays out a batch and checks its limits.
 fn place(store: &Store, batch: &mut Batch) -> (Written, Vec<u8>) {
     let records = batch.count() - 1;
     assert!(!store.sealed, "written after the end");
@@ -123,7 +122,7 @@ fn place(store: &Store, batch: &mut Batch) -> (Written, Vec<u8>) {
     let written = batch.place(0, |_, _| {});
     let numbers: Vec<u8> = written.headers.iter().map(|header| header.key[0]).collect();
     assert_eq!(numbers.len(), records);
-    // As a disk that takes its time.
+    // Imitate a slow disk.
     thread::yield_now();
     (written, numbers)
 }
@@ -154,7 +153,7 @@ fn enqueue(queue: &Records, job: Job<'_>, write: Writing) -> Result<Ticket, Appe
 
 type Writing = fn(&mut Store, &mut Batch) -> Result<Written, AppendError>;
 
-/// Brings records, each alone or all at once, and returns them with their outcomes.
+/// Queues records, singly or together, and returns their outcomes.
 fn bring(queue: &Records, thread: u8, write: Writing) -> Outcomes {
     let records = (0..RECORDS).map(|record| thread * RECORDS + record);
     let begin = |record| (record, enqueue(queue, job(record, payload_len(record)), write));
@@ -186,12 +185,12 @@ fn join<T>(threads: Vec<thread::JoinHandle<Vec<T>>>) -> Vec<T> {
     threads.into_iter().flat_map(|thread| thread.join().unwrap()).collect()
 }
 
-/// As a log whose writing has ended: its last segment is sealed.
+/// Imitates the log sealing its last segment.
 fn seal(queue: &Records) {
     queue.writer().sealed = true;
 }
 
-/// What was told is what was written, once; what was refused was not. Nothing waits, and nothing is taken.
+/// Checks that acknowledged records were written once and refused ones never, and that the queue is closed and empty.
 fn compare(queue: &Records, outcomes: &Outcomes) {
     assert_eq!(enqueue(queue, job(0, 0), write).err(), Some(AppendError::Closed));
     assert_eq!(queue.waiting(), (0, 0));
@@ -283,7 +282,7 @@ fn nobody_waits_for_a_writer_that_has_panicked() {
             move || catch_unwind(AssertUnwindSafe(|| queue.serve(panics))).is_err()
         });
         let outcomes = join(start(&queue, write));
-        // All may have been written before the thread served; then it has nothing to do.
+        // The callers may have written everything before the writer thread started.
         if outcomes.iter().all(|(_, outcome)| outcome.is_ok()) {
             queue.close();
         }
@@ -296,7 +295,7 @@ fn nobody_waits_for_a_writer_that_has_panicked() {
     assert!(PANICS.load(Ordering::Relaxed) > ORDERS / 2);
 }
 
-/// Each who is woken wakes two more, and who comes late needs no waking.
+/// Each woken caller wakes two more, and a late one needs no waking.
 #[test]
 fn the_chain_of_waking_reaches_everybody() {
     everywhere(|| {
@@ -310,7 +309,7 @@ fn the_chain_of_waking_reaches_everybody() {
         };
         let server = serve(&queue, write);
         let threads = tickets.into_iter().map(wait).collect();
-        // What was taken before is written.
+        // Records queued before the close are written.
         queue.close();
         let outcomes = join(threads);
         server.join().unwrap();
@@ -319,7 +318,7 @@ fn the_chain_of_waking_reaches_everybody() {
     });
 }
 
-/// The tests before would see it.
+/// Shows that the tests above would detect a deadlock.
 #[test]
 #[should_panic(expected = "deadlock")]
 fn one_who_waits_forever_is_noticed() {

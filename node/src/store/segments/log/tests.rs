@@ -1,4 +1,4 @@
-//! One sync for those who come together, a new segment where one is full, and no end to what fails.
+//! Concurrent appends share a sync, full segments roll over, and the log survives failed writes.
 
 use std::time::{Duration, Instant};
 
@@ -23,7 +23,7 @@ fn head<'a>(log: &Log, vault: u8, payload: &'a [u8]) -> Job<'a> {
     Job::new(&*log.disk, header, &[], &[], payload)
 }
 
-/// Appends a head of so many bytes.
+/// Appends a head of `len` bytes.
 fn append(log: &Log, vault: u8, len: usize) -> Outcome {
     log.append(head(log, vault, &vec![vault; len]))
 }
@@ -88,7 +88,7 @@ fn those_who_come_together_share_a_sync() {
     for header in outcomes.into_iter().flatten() {
         assert!(found.contains(&header));
     }
-    // Sealed, it says the same.
+    // Sealing does not change the records.
     log.close();
     log.finish();
     assert_eq!(records(&disk), found);
@@ -102,7 +102,7 @@ fn a_full_segment_is_sealed_and_a_new_one_begun() {
     for vault in 0..100 {
         append(&log, vault, 20_000).unwrap();
     }
-    // One that is longer than any segment has one for itself.
+    // A record longer than a segment gets a segment of its own.
     append(&log, 100, 1 << 20).unwrap();
     append(&log, 101, 1).unwrap();
     let names = disk.list().unwrap();
@@ -115,7 +115,7 @@ fn a_full_segment_is_sealed_and_a_new_one_begun() {
     assert_eq!(records(&disk).len(), 102);
 }
 
-/// What was acknowledged is there; what failed was told, and nothing follows it in its segment.
+/// Acknowledged records survive. A failed one is reported, and nothing follows it in its segment.
 #[test]
 fn failures_end_segments_and_nothing_else() {
     for seed in 0..100 {
@@ -181,7 +181,7 @@ fn all_who_wait_for_a_batch_are_woken_and_full_segments_are_sealed() {
     log.close();
     writer.join().unwrap();
     log.finish();
-    // Neither is one left that was made ahead.
+    // No spare segment is left behind.
     for name in disk.list().unwrap() {
         let file = disk.open(&name).unwrap();
         assert!(read_segment(&*file, STORE, segment_number(&name).unwrap()).unwrap().sealed, "{name}");
@@ -199,7 +199,7 @@ fn a_segment_made_ahead_that_is_too_short_does_no_harm() {
     });
     wait_for_chores(&log);
     for vault in 0..10 {
-        // Most of a segment, so that the next is made, then more than fits into that.
+        // Fill enough to trigger a spare, then append a record that does not fit into it.
         append(&log, 2 * vault, 700_000).unwrap();
         append(&log, 2 * vault + 1, 3_000_000).unwrap();
     }
@@ -212,7 +212,7 @@ fn a_segment_made_ahead_that_is_too_short_does_no_harm() {
 #[test]
 fn where_no_whole_segment_has_room_the_next_is_half_as_long() {
     const SEGMENT: u64 = 4 << 20;
-    // Room for one, and for an eighth of one.
+    // Room for one segment and an eighth.
     let disk = FaultyDisk::new(1, SEGMENT + SEGMENT / 8 + (100 << 10), Faults::default());
     let log = log(&disk, SEGMENT);
     let len = |segment| disk.open(&segment_name(segment)).unwrap().len().unwrap();
@@ -222,7 +222,7 @@ fn where_no_whole_segment_has_room_the_next_is_half_as_long() {
         count += 1;
     }
     assert_eq!(len(2), SEGMENT / 8);
-    // Small batches share it, and still shorter ones after it, as long as anything has room.
+    // Small batches fill ever shorter segments until the disk is full.
     while append(&log, 1, 10).is_ok() {
         count += 1;
         assert!(count < 1_000);
@@ -243,7 +243,7 @@ fn wait_for_chores(log: &Log) {
     }
 }
 
-/// How many segments beyond those that were begun a disk of so many bytes has, at the most, while two are filled.
+/// The peak number of spare segments while two segments fill on a disk of `capacity` bytes.
 fn made_ahead(capacity: u64) -> u64 {
     const SEGMENT: u64 = 1 << 20;
     let disk = FaultyDisk::new(1, capacity, Faults::default());
@@ -256,7 +256,7 @@ fn made_ahead(capacity: u64) -> u64 {
     let mut most = 0;
     while log.active() != Some(3) {
         append(&log, 1, 100_000).unwrap();
-        // Given its number at once, made a little later.
+        // A spare gets its number at once, before it is created.
         most = most.max(log.queue.writer().next_segment - 1 - log.active().unwrap());
     }
     log.close();

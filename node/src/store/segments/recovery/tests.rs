@@ -1,4 +1,4 @@
-//! Whole records are kept, whatever is wrong around them; and what is wrong is told.
+//! Recovery keeps intact records and reports the damage around them.
 
 use super::*;
 use crate::store::segments::disk::faults::{Faults, FaultyDisk};
@@ -66,7 +66,7 @@ fn a_footer_says_what_reading_says() {
 fn a_damaged_record_is_a_gap_and_no_more() {
     for len in [100, 9_000, 70_000] {
         let (disk, places) = ten_heads(len, false);
-        // In the header; behind it, where a long payload has zeros before it and they too are what they must be.
+        // Damage a header, and the bytes after another. Even the zeros before a long payload are verified.
         for (vault, byte) in [(3, 20), (8, RECORD_LEN as u64 + 50)] {
             overwrite(&disk, places[vault - 1] + byte, &[0x5a]);
         }

@@ -1,4 +1,4 @@
-//! A pass finds all that has rotted, mends what it can, and goes on where it was.
+//! A pass finds all bit rot, repairs what it can and resumes from its cursor.
 
 use std::sync::Arc;
 
@@ -59,7 +59,7 @@ fn a_pass_reads_all_that_counts_and_finds_what_has_rotted() {
     store.keep(Kind::Head, [1; 32], b"a head").unwrap();
     let again = whole_pass(&store, 100_000).0;
     assert_eq!((again.lost.len(), again.facts.len(), again.mended), (0, 0, 0));
-    // The word that was mended counts after a start as well.
+    // The rewritten state record survives a restart.
     drop(store);
     let held = open().held(&stripes[3].0.id());
     assert_eq!(held[1].state, ShardState::Trash { since_ms: 99 });
@@ -89,7 +89,7 @@ fn what_the_disk_does_not_give_keeps_nothing_behind_it_from_being_read() {
     drop(store);
     let store = open();
     let entry = |salt: usize| store.with_table(|table| table.entry(&key(&stripes[salt], 0)).unwrap());
-    // A shard, the word of what became of it, and the first block of the segment of another that has rotted.
+    // Make unreadable: a shard, its state record, and the header of a segment with another, corrupt shard.
     let (gone, said, rotten) = (entry(1).place, entry(1).said.unwrap(), entry(11).place);
     disk.spoil(&segment_name(gone.segment), gone.offset + 9_000);
     disk.spoil(&segment_name(said.segment), said.offset);

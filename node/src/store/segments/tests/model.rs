@@ -1,7 +1,7 @@
-//! A model of what a store must hold, beside the store, on a disk that fails.
+//! Compares the store with a reference model, on a disk that injects faults.
 //!
-//! The model knows of each shard what was acknowledged last, and what was asked for since and failed: a crash may leave
-//! either. What a start finds must be one of these, with the right bytes. Seeds are printed where it fails.
+//! For each shard the model keeps the last acknowledged state and the failed requests since. Recovery must find one of
+//! these states, with the right bytes. A failure prints its seed.
 
 use std::collections::BTreeMap;
 
@@ -10,14 +10,14 @@ use rand::{RngExt, SeedableRng};
 
 use super::*;
 
-/// What is said of a shard that is held.
+/// A stored shard's state and its `complete` flag.
 type Word = (ShardState, bool);
 
 #[derive(Debug, Clone, Default)]
 struct Known {
-    /// As the store says it now.
+    /// The state that the store reports now.
     now: Option<Word>,
-    /// What a crash may leave instead.
+    /// States that a crash may leave instead.
     perhaps: Vec<Option<Word>>,
 }
 
@@ -35,7 +35,7 @@ struct World {
     known: BTreeMap<ShardKey, Known>,
     heads: BTreeMap<u8, (Option<u8>, Vec<u8>)>,
     now_ms: u64,
-    /// Bytes change behind the writer's back: what is lost may be lost, but nothing wrong may be read.
+    /// The disk corrupts bytes silently. Shards may be lost, but no read may return wrong bytes.
     corrupting: bool,
     /// The index's folder, in some worlds.
     index: Option<tempfile::TempDir>,
@@ -67,7 +67,7 @@ impl World {
         Options { index: self.index.as_ref().map(|folder| folder.path().join("index")), ..options(SEGMENT) }
     }
 
-    /// What may happen to the index while nobody has it open.
+    /// Damages the closed index at random.
     fn spoil_the_index(&mut self) {
         let Some(folder) = self.options().index.filter(|folder| folder.exists()) else { return };
         let mut files: Vec<_> = std::fs::read_dir(&folder).unwrap().map(|entry| entry.unwrap().path()).collect();
@@ -93,7 +93,7 @@ impl World {
         self.store.as_ref().unwrap()
     }
 
-    /// Opens the store, on a disk that works for so long, and compares.
+    /// Reopens the store with faults switched off, and compares it with the model.
     fn reopen(&mut self) {
         self.store = None;
         self.disk.set_faults(Faults::default());
@@ -107,7 +107,7 @@ impl World {
         self.store().with_table(|table| table.entry(&key).is_some_and(|entry| entry.unreadable))
     }
 
-    /// After a start, all that is said must be what is known.
+    /// After recovery, every shard must be in a state that the model allows.
     fn compare(&mut self) {
         let seed = self.seed;
         let whole = self.store().found().is_whole();
@@ -116,7 +116,7 @@ impl World {
             let held = self.store().held(&key.stripe).into_iter().find(|held| held.index == index);
             let found = held.map(|held| (held.state, held.complete));
             let known = self.known.entry(key).or_default().clone();
-            // Where records are lost, what is in the trash is taken for wanted, until something is said of it.
+            // After a loss, a trashed shard counts as live until its state is written again.
             let doubted = self.store().with_table(|table| table.is_doubted(&key));
             let wanted = |word: Word| (ShardState::Live, word.1);
             let likely = |word: Option<Word>| word == found || doubted && word.map(wanted) == found;
@@ -158,16 +158,15 @@ impl World {
         }
     }
 
-    /// A start after this one finds the very same.
     fn rebuilt_equals_kept(&mut self) {
         let kept = self.store().with_table(Table::clone);
         self.reopen();
         let rebuilt = self.store().with_table(Table::clone);
-        // What is doubted is settled by the next word of it, not by a start.
+        // Only a new state record resolves a doubt; a restart does not.
         assert!(rebuilt == kept || kept.doubts(), "seed {}: rebuilt\n{rebuilt:#?}\nkept\n{kept:#?}", self.seed);
     }
 
-    /// Takes note of a call's outcome. True if it did what it was asked for.
+    /// Records a call's outcome in the model. Returns whether the call succeeded.
     fn note<T>(&mut self, key: ShardKey, outcome: &Result<T, StoreError>, then: Option<Word>) -> bool {
         let hidden = self.is_hidden(key);
         let known = self.known.entry(key).or_default();
@@ -176,10 +175,10 @@ impl World {
                 known.sure(then);
                 return true;
             }
-            // It may be found out at any time.
+            // Any call may discover corruption.
             Err(error) if error.lost() && self.corrupting => known.sure(None),
             Err(StoreError::NotFound) if hidden => {}
-            // A copy that should have been made may be there, and the rest of it not.
+            // The call needed to copy the shard and could not read it.
             Err(StoreError::Unreadable(_)) => {}
             Err(StoreError::Io(_) | StoreError::Full) => known.perhaps.push(then),
             Err(StoreError::NotFound) if known.now.is_none() => {}
@@ -199,7 +198,7 @@ impl World {
             0..30 => {
                 let outcome = put(self.store(), &self.stripes[number], index);
                 let visible = known.now.filter(|_| !hidden);
-                // A damaged copy is found out by some puts, and written anew.
+                // Some puts discover a damaged copy and replace it.
                 let fresh = matches!(outcome, Ok(true));
                 if !self.corrupting && !fresh && outcome.is_ok() {
                     assert!(visible.is_some(), "seed {}: {key:?} was not there", self.seed);
@@ -213,7 +212,7 @@ impl World {
                     (Ok(read), now) => {
                         assert!(read.data == self.stripes[number].1[index], "seed {}: wrong bytes", self.seed);
                         let (state, complete) = now.unwrap_or_else(|| panic!("seed {}: deleted is back", self.seed));
-                        // Only what was said by it is sure from now on.
+                        // The state is certain only if the call wrote a record.
                         if state != ShardState::Live {
                             self.known.entry(key).or_default().sure(Some((ShardState::Live, complete)));
                         }
@@ -272,7 +271,7 @@ impl World {
             }
         }
         self.store().with_table(Table::check);
-        // What compaction or a retry found out.
+        // Compaction or a retry may have discovered corruption.
         if self.corrupting {
             let gone: Vec<ShardKey> = self.known.keys().copied().collect();
             for key in gone {
@@ -353,7 +352,7 @@ fn a_crash_at_any_sync_loses_nothing() {
             }
             world.disk.crash();
             if at % 2 == 0 {
-                // The power fails once more, in the middle of the start.
+                // The power fails again, during recovery.
                 world.store = None;
                 world.disk.crash_at(world.disk.syncs() + 1 + at % 3);
                 let opened = SegmentStore::open(Arc::new(world.disk.clone()), options(SEGMENT));
@@ -361,7 +360,7 @@ fn a_crash_at_any_sync_loses_nothing() {
                 drop(opened);
             }
             world.reopen();
-            // The second start finds the same as the first, and the store goes on.
+            // A second recovery finds the same as the first, and the store keeps working.
             world.rebuilt_equals_kept();
             steps(&mut world, 25);
             world.rebuilt_equals_kept();
@@ -381,7 +380,7 @@ fn failing_writes_syncs_and_reads_lose_nothing() {
                 world.disk.crash();
             }
             if world.rng.random_bool(0.5) {
-                // A start on a disk that does not give everything spoils nothing for the next.
+                // Read errors during one recovery must not harm the next.
                 world.store = None;
                 world.disk.set_faults(Faults { read: 0.1, ..Faults::default() });
                 let opened = SegmentStore::open(Arc::new(world.disk.clone()), options(SEGMENT));

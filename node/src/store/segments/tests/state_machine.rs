@@ -1,6 +1,6 @@
-//! Random calls beside a map that does the same: where nothing fails, the store is that map.
+//! Applies random calls to the store and to a map. Without faults, the two must agree.
 //!
-//! A sequence that shows a difference is shrunk to the shortest that still does.
+//! A failing sequence is shrunk to the shortest one that still fails.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -20,7 +20,7 @@ const INDICES: usize = 3;
 /// Vaults that have heads.
 const VAULTS: u8 = 3;
 
-/// Milliseconds at which things go to the trash and come up for deletion.
+/// The range of trash and deletion timestamps, in milliseconds.
 const TIMES: u64 = 8;
 
 static STRIPES: LazyLock<Vec<Stripe>> =
@@ -44,7 +44,7 @@ enum Call {
     Expired(u64, Name, usize),
     Keep(u8, u8, usize),
     Compact,
-    /// Closed in order and opened again.
+    /// Closed cleanly and reopened.
     Reopen,
     /// The power fails between two calls.
     Crash,
@@ -83,7 +83,7 @@ fn key_of((stripe, index): Name) -> ShardKey {
     key(&STRIPES[stripe], index)
 }
 
-/// What both say, errors by their kinds.
+/// Reduces an error to its kind, for comparison.
 fn plain<T>(outcome: Result<T, StoreError>) -> Result<T, &'static str> {
     outcome.map_err(|error| match error {
         StoreError::NotFound => "not found",
@@ -110,7 +110,7 @@ impl Pair {
         self.store.as_ref().unwrap()
     }
 
-    /// Changes what the map has of a shard; an error if it has none.
+    /// Changes a shard in the map. Fails if it is absent.
     fn change(&mut self, key: ShardKey, change: impl FnOnce(&mut Held)) -> Result<(), &'static str> {
         self.shards.get_mut(&key).map(change).ok_or("not found")
     }
@@ -158,7 +158,7 @@ impl Pair {
             Call::Put(name, touched) => self.put(name, touched),
             Call::Read(name) => self.read(name, 0..0),
             Call::ReadRange(name, from, to) => {
-                // Mostly within the shard, and sometimes just behind it.
+                // Mostly within the shard, and sometimes just past its end.
                 let len = STRIPES[name.0].1[name.1].len() as u64 + 2;
                 let (from, to) = (from % len, to % len);
                 self.read(name, from.min(to)..from.max(to));
@@ -228,7 +228,7 @@ impl Pair {
         }
     }
 
-    /// Shards whose time in the trash is over, by the map.
+    /// The map's shards whose trash time has expired.
     fn expired(&self, now_ms: u64) -> Vec<ShardKey> {
         let past = |held: &Held| matches!(held.state, ShardState::Trash { since_ms } if since_ms <= now_ms);
         self.shards.iter().filter(|(_, held)| past(held)).map(|(key, _)| *key).collect()
@@ -267,7 +267,7 @@ proptest! {
             pair.call(call);
             pair.compare();
         }
-        // And all bytes are there, also after a start.
+        // All bytes survive a restart.
         pair.open();
         pair.compare();
         let held: Vec<ShardKey> = pair.shards.keys().copied().collect();
