@@ -1,8 +1,7 @@
-//! The capacity that a node announces where its operator has named none: what the disk has room for, remembered. And how much
-//! of it is in use.
+//! The capacity that a node announces if none is configured, and how full it reports itself.
 //!
-//! The ring weighs nodes by it, so each change moves shards. It therefore does not follow the free space: it changes at
-//! most once in a day of running time, and only when it has become plainly wrong. Layout of the file: FORMAT.md.
+//! The ring weighs nodes by capacity, so every change moves shards. The value is therefore measured and saved. It
+//! changes at most once per day of running time, and only when it is clearly wrong. FORMAT.md describes the file.
 
 use std::io;
 use std::path::Path;
@@ -15,13 +14,13 @@ use potluck_proto::member::FILL_PARTS;
 /// Least running time between two changes of the announced capacity.
 pub const KEEP_TIME: Duration = Duration::from_secs(86_400);
 
-/// By how many percent the disk must differ from what is announced before that changes.
+/// The announced capacity changes only if the measured one differs by more than this percentage.
 const CHANGE_PERCENT: u64 = 10;
 
 /// The file's name in the data folder.
 const FILE: &str = "capacity";
 
-/// What was announced, and since when.
+/// The announced capacity, and when it was chosen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Announced {
     /// Bytes offered.
@@ -31,7 +30,7 @@ pub struct Announced {
 }
 
 impl Announced {
-    /// What this node announces when the disk has room for `measured` bytes: `old` while that is recent or about right.
+    /// The capacity to announce with room for `measured` bytes. Keeps `old` while it is recent or close enough.
     #[must_use]
     pub fn next(old: Option<Self>, measured: u64, running_ms: u64) -> Self {
         let new = Self { bytes: measured, since_ms: running_ms };
@@ -41,7 +40,7 @@ impl Announced {
         if recent || near { old } else { new }
     }
 
-    /// Reads what was announced by the node in `folder`; none if it never was, or if the file is damaged.
+    /// Reads the saved capacity from `folder`. Returns `None` if the file is missing or damaged.
     pub fn read(folder: &Path) -> io::Result<Option<Self>> {
         let Some(bytes) = durable::read(&folder.join(FILE))? else { return Ok(None) };
         let mut decoder = Decoder::new(&bytes);
@@ -56,7 +55,7 @@ impl Announced {
         Ok(announced.ok())
     }
 
-    /// Remembers it; durable on return.
+    /// Saves the capacity; durable on return.
     pub fn write(self, folder: &Path) -> io::Result<()> {
         let mut encoder = Encoder::new();
         encoder.u64(self.bytes).u64(self.since_ms);
@@ -64,11 +63,11 @@ impl Announced {
     }
 }
 
-/// How many sixteenths of its capacity a node says are in use: what it said `before` while that is about right, so that
-/// one at a border does not say another thing all the time.
+/// The fill level to report, in sixteenths of the capacity. Keeps `before` while it is close enough, so that a node
+/// near a boundary does not flap.
 #[must_use]
 pub fn fill(before: Option<u8>, used: u64, capacity: u64) -> u8 {
-    // Two steps to a part: half a part beyond either border is still about right.
+    // Count in half parts: the hysteresis is half a part beyond either boundary.
     let steps = u128::from(used) * 2 * u128::from(FILL_PARTS) / u128::from(capacity.max(1));
     let is_right = |fill: &u8| (2 * u128::from(*fill)..2 * u128::from(*fill) + 4).contains(&(steps + 1));
     before.filter(is_right).unwrap_or((steps / 2).min(u128::from(FILL_PARTS - 1)) as u8)
@@ -84,7 +83,7 @@ mod tests {
     fn how_full_a_node_is_changes_only_clearly() {
         let told = |before, percent: u64| fill(before, percent * 10, 1_000);
         assert_eq!([0, 6, 7, 50, 99, 100, 300].map(|percent| told(None, percent)), [0, 0, 1, 8, 15, 15, 15]);
-        // Half a part beyond its borders, 50 and 56.25 %, is about right.
+        // Part 8 spans 50 to 56.25 %, and holds for half a part beyond that.
         assert_eq!([46, 47, 50, 59, 60].map(|percent| told(Some(8), percent)), [7, 8, 8, 8, 9]);
         assert_eq!([told(Some(3), 0), told(Some(0), 3), told(Some(0), 100)], [0, 0, 15]);
         assert_eq!(fill(None, 5, 0), 15);
@@ -94,7 +93,7 @@ mod tests {
     fn it_changes_at_most_daily_and_not_by_little() {
         let first = Announced::next(None, 1_000, 5 * HOUR);
         assert_eq!(first, Announced { bytes: 1_000, since_ms: 5 * HOUR });
-        // However often the node starts, and whatever the disk has free then.
+        // Neither restarts nor small or early changes of the free space move it.
         for (measured, running_ms) in
             [(500, 5 * HOUR), (2_000, 6 * HOUR), (0, 28 * HOUR), (1_100, 99 * HOUR), (900, 99 * HOUR)]
         {

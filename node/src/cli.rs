@@ -1,6 +1,6 @@
 //! The node's command line, for the binary `potluck-node` and for `potluck node`: thin layers over the library.
 
-/// Prints a line of the answer.
+/// Prints a line to standard output.
 macro_rules! say {
     ($($text:tt)*) => { $crate::cli::print(&format!("{}\n", format_args!($($text)*)))? };
 }
@@ -47,61 +47,61 @@ use crate::{identity, log, owner, reach, zone};
 use potluck_proto::human::{Address, ByteSize, Span, many, rough};
 use which::Which;
 
-/// How long the running node may take to answer its operator.
+/// Timeout of a call to the running node.
 const DEADLINE: Duration = Duration::from_secs(10);
 
-/// Fewer bytes hold hardly one shard. Earlier versions wrote `--capacity 500` into the file as `500B`.
+/// A smaller capacity hardly holds one shard. Earlier versions saved `--capacity 500` as `500B`.
 const USELESS_CAPACITY: u64 = 1_000_000;
 
-/// What a command ends with when all was done.
+/// The exit code for success.
 const DONE: u8 = 0;
 
-/// What `run` ends with when this node runs elsewhere already: to start it again would disturb it there.
+/// The exit code of `run` if this node already runs elsewhere. A restart would disturb that instance.
 const RUNS_ELSEWHERE: u8 = 10;
 
-/// Threads for a node's connections: half as many as there are cores. Hashing and disks have threads of their own, and each thread that
-/// has nothing to do is woken all the time: with two for two cores, nodes took a seventh more of them.
+/// Threads for a node's connections: half the cores. Hashing and disk I/O have their own threads, and idle threads wake
+/// constantly. On two cores, a second thread cost a seventh more CPU time.
 #[must_use]
 pub fn connection_threads() -> usize {
     std::thread::available_parallelism().map_or(1, |cores| (cores.get() / 2).max(1))
 }
 
-/// What an operator does with a node.
+/// The commands for a node's operator.
 #[derive(Debug, Subcommand)]
 pub enum NodeCommand {
-    /// Found a new cluster with this node as its first
+    /// Create a new cluster with this node as its first member
     Init(Start),
-    /// Make an invite token, for a node or for a vault (on the founding node, while it runs)
+    /// Create an invite token for a node or a vault (on the founding node, while it runs)
     Invite(InviteArgs),
-    /// Join the cluster that an invite token names. A member that no longer finds the others learns so where they are now
+    /// Join a cluster with an invite token. A member that has lost contact can join again to find the others
     Join(JoinArgs),
-    /// Run the node until it is stopped. Exit code 10: it runs elsewhere already, and has for longer
+    /// Run the node until it is stopped. Exit code 10: an older instance of it is running elsewhere
     Run(ConfigArgs),
-    /// Show how the running node fares
+    /// Show the status of the running node
     Status(StatusArgs),
-    /// Try each way by which others may reach the running node, and say what would help. Exit code 5: there is none
+    /// Test how others can reach the running node, and suggest fixes. Exit code 5: it is unreachable
     Doctor(StatusArgs),
-    /// Empty this node, and leave the cluster when all its shards are elsewhere
+    /// Move all shards to other nodes, then leave the cluster
     Leave(LeaveArgs),
-    /// Throw a node out of the cluster for ever (on the founding node)
+    /// Remove a node from the cluster permanently (on the founding node)
     Evict(StateArgs),
-    /// Declare a node gone with all that it held (on the founding node)
+    /// Declare a node and its data lost (on the founding node)
     Lost(StateArgs),
-    /// List the vaults of the cluster, what each may store and how much of it is on this node; end one
+    /// List the cluster's vaults with their quotas and their usage on this node, or end a vault
     Vaults(vaults::VaultsArgs),
     /// Change how much a vault may store (on the founding node)
     Quota(vaults::QuotaArgs),
-    /// Make this node, which must be stopped, one that invites: it is given the cluster's key from its 24 words
+    /// Restore the cluster key from its 24 words, so that this node can invite. The node must be stopped
     RestoreKey(RestoreArgs),
-    /// Check the store of a node that is stopped: every byte is read, nothing is changed unless --repair says so
+    /// Check every byte in the store of a stopped node. Changes nothing without --repair
     #[command(after_help = fsck::EXIT_CODES)]
     Fsck(fsck::FsckArgs),
-    /// Look into the store of a node that is stopped
+    /// Inspect the store of a stopped node
     #[command(subcommand)]
     Store(store::StoreCommand),
 }
 
-/// Options of `restore-key`. The words come from standard input: an argument would be seen by all users of the machine.
+/// Options of `restore-key`. The words come from standard input, because other users can see arguments.
 #[derive(Debug, Args)]
 pub struct RestoreArgs {
     #[command(flatten)]
@@ -113,7 +113,7 @@ pub struct RestoreArgs {
 pub struct Start {
     #[command(flatten)]
     config: ConfigArgs,
-    /// Run the node at once, instead of ending when it is set up
+    /// Run the node after setting it up, instead of exiting
     #[arg(long)]
     run: bool,
 }
@@ -127,10 +127,10 @@ pub struct JoinArgs {
     start: Start,
 }
 
-/// Which node's operator speaks.
+/// Selects the local node.
 #[derive(Debug, Args)]
 pub struct Own {
-    /// Folder of the node
+    /// The node's data folder
     #[arg(long, env = variable("POTLUCK_DATA"), value_name = "DIR", value_parser = path())]
     data: PathBuf,
 }
@@ -143,15 +143,15 @@ pub struct InviteArgs {
     /// Invite a vault, not a node
     #[arg(long)]
     vault: bool,
-    /// Zone of the new node: nodes that may fail together share one. Default: as the newcomer says, else its own
+    /// Zone of the new node; nodes that may fail together share one. Default: its choice, or a zone of its own
     #[arg(long, value_name = "NAME", conflicts_with = "vault")]
     zone: Option<String>,
-    /// Most that the new node may offer; what it offers beyond that does not count. Default: four times what is usual in the cluster, at
-    /// least 4 TiB in one of fewer than 15 nodes. To allow more later, make another invite, which the stopped node joins with once more
+    /// Limit on the capacity that the new node may offer. Default: four times the cluster's median, and at least 4 TiB
+    /// with fewer than 15 nodes. To raise it later, stop the node and join again with a new invite
     #[arg(long, value_name = "SIZE", value_parser = ByteSize::space, conflicts_with = "vault")]
     capacity: Option<ByteSize>,
-    /// Most that the vault may store, in bytes of shards on all nodes together: with 4+4 shards a file takes twice its
-    /// size. 'potluck node quota' changes it later
+    /// The vault's quota, in bytes of shards across all nodes: with 4+4 shards a file takes twice its size. Change it
+    /// later with 'potluck node quota'
     #[arg(long, value_name = "SIZE", value_parser = ByteSize::space, requires = "vault")]
     quota: Option<ByteSize>,
     /// How long the token can be redeemed
@@ -191,12 +191,12 @@ pub struct StateArgs {
     node: Which,
 }
 
-/// Carries a command out, and returns what the program ends with. The error is one line that says each thing once.
+/// Runs a command and returns its exit code. An error is a single line without repeated causes.
 pub fn run(command: NodeCommand) -> LocalBoxFuture<'static, anyhow::Result<u8>> {
     Box::pin(async { carry_out(command).await.map_err(|error| anyhow::anyhow!(said_once(&error))) })
 }
 
-/// Prints a part of the answer. Who reads no more of it, as `head` does, wants no more: that is no error.
+/// Prints to standard output. A closed pipe, as with `head`, is not an error.
 fn print(text: &str) -> io::Result<()> {
     let mut out = io::stdout().lock();
     match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
@@ -205,8 +205,7 @@ fn print(text: &str) -> io::Result<()> {
     }
 }
 
-/// An error and its causes in one line. Many errors quote their cause, which then stands behind them once more: a cause
-/// that was quoted is left out.
+/// Formats an error and its causes on one line. Omits a cause that an outer error already quotes.
 fn said_once(error: &anyhow::Error) -> String {
     let mut text = String::new();
     for cause in error.chain().map(ToString::to_string) {
@@ -258,10 +257,10 @@ async fn carry_out(command: NodeCommand) -> anyhow::Result<u8> {
     }
 }
 
-/// Adds the way out to an error that comes of a file which root has left in the data folder.
+/// Adds advice to a permission error caused by a root-owned file in the data folder.
 fn with_advice(error: anyhow::Error, data: Option<&Path>) -> anyhow::Error {
     let said = said_once(&error);
-    // The index hands the system's error on as text alone.
+    // The index passes on the system's error only as text.
     let is_denied = said.contains(&rustix::io::Errno::ACCESS.to_string());
     data.filter(|_| is_denied).and_then(owner::advice).map_or(error, |advice| anyhow::anyhow!("{said}. {advice}"))
 }
@@ -350,7 +349,7 @@ async fn run_node(config: Config) -> anyhow::Result<u8> {
     ended
 }
 
-/// Waits until the node is told to stop, or fails, and stops it. `text`: people read its log.
+/// Waits for a signal or a failure, then stops the node. `text` says that the log is in text format.
 async fn run_until_stopped(node: Node, text: bool) -> anyhow::Result<u8> {
     let mut terminate = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate())?;
     let ended = tokio::select! {
@@ -375,7 +374,7 @@ async fn run_until_stopped(node: Node, text: bool) -> anyhow::Result<u8> {
     ended
 }
 
-/// Speaks to the running node of a data folder with that node's own key.
+/// A connection to the local running node, authenticated with that node's own key.
 struct Operator {
     endpoint: Endpoint,
     peer: Peer,
@@ -393,7 +392,7 @@ impl Operator {
         let address: SocketAddr = String::from_utf8_lossy(&listening).trim().parse().with_context(|| {
             format!("{} holds no address: start the node again, which writes it anew", path.display())
         })?;
-        // `[::]` serves IPv4 too, and `::1` goes when IPv6 is switched off under a running node.
+        // `[::]` serves IPv4 too, and `::1` disappears if IPv6 is switched off while the node runs.
         let ip = if address.ip().is_unspecified() { Ipv4Addr::LOCALHOST.into() } else { address.ip() };
         let local: IpAddr = if ip.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
         let (node, cluster) = (cert.node(), cert.cluster());
@@ -403,7 +402,7 @@ impl Operator {
         Ok(Self { endpoint, peer, cluster })
     }
 
-    /// Sends the goodbye before the program ends. Without it a node that stops waits for its last answer to be taken.
+    /// Closes the connection cleanly. Otherwise a stopping node waits for its last reply to be acknowledged.
     async fn close(self) {
         self.endpoint.close(Duration::ZERO).await;
     }
@@ -429,7 +428,7 @@ impl Operator {
         }
     }
 
-    /// The node that these digits stand for.
+    /// Resolves an id prefix to a node.
     async fn find(&self, which: &Which) -> anyhow::Result<NodeId> {
         if let Some(node) = which.whole() {
             return Ok(node);
@@ -437,7 +436,7 @@ impl Operator {
         Ok(which.find(&self.members().await?)?)
     }
 
-    /// What the node knows of all members and vaults.
+    /// Fetches the node's member table.
     async fn members(&self) -> anyhow::Result<MemberTable> {
         match self.call(request::Kind::Members(wire::Members::default())).await? {
             reply::Kind::Members(reply) => {
@@ -477,7 +476,7 @@ async fn invite(args: InviteArgs) -> anyhow::Result<u8> {
             eprintln!("\nIt can be redeemed once, within {}: {next} TOKEN", args.valid_for);
         }
     }
-    // The invite is made: nothing that fails now may hide it.
+    // The invite exists now, so later errors must not fail the command.
     let status = operator.status().await.unwrap_or_default();
     operator.close().await;
     if status.reach.is_some_and(|reach| reach.way().is_hidden()) {
@@ -507,7 +506,7 @@ async fn status(args: StatusArgs) -> anyhow::Result<u8> {
     row("node", node);
     row("software", status.software);
     row("zone", status.zone);
-    // The status is wanted most where the node answers little else.
+    // Ignore a failure: the status matters most when the node is in trouble.
     let members = operator.members().await.ok();
     operator.close().await;
     for spellings in zone::split(members.iter().flat_map(MemberTable::members).map(|record| record.cert.zone())) {

@@ -1,8 +1,8 @@
-//! A node's configuration: four layers of optional settings (defaults, file, environment, flags), merged and checked.
+//! A node's configuration: four layers of optional settings, merged and validated.
 //!
-//! Flags weigh more than the environment, the environment more than the file, the file more than the defaults. The file
-//! is `node.toml` in the data folder, or the one that `--config` names. Nothing here reads the clock or touches the
-//! data folder beyond that file, and nothing is changed at run time: a new configuration needs a new start.
+//! Flags override the environment, which overrides the file, which overrides the defaults. The file is `node.toml` in
+//! the data folder, or the one that `--config` names. Nothing here reads the clock or any other file. A change takes
+//! effect only after a restart.
 
 mod values;
 
@@ -27,44 +27,44 @@ pub(crate) use values::{path, variable};
 /// The configuration file's name in the data folder.
 pub const FILE_NAME: &str = "node.toml";
 
-/// Longest configuration file, in bytes: anything longer is another file.
+/// Longest configuration file, in bytes. Anything longer must be the wrong file.
 const FILE_LIMIT: u64 = 1 << 20;
 
-/// The page's port, unless another is named.
+/// The default port of the HTTP page.
 const HTTP_PORT: u16 = 4702;
 
 /// Most addresses that a node advertises: an IPv4 and an IPv6 address on each of a few networks.
 pub const ADVERTISE_LIMIT: usize = 8;
 
-/// Least background budget, in bytes a second: below it a repair of one 16 MiB stripe would take minutes.
+/// Lowest background budget, in bytes per second. Below it, repairing one 16 MiB stripe would take minutes.
 const BUDGET_MIN: u64 = 64 << 10;
 
-/// What decides everything that an operator may choose. Made by [`ConfigArgs::load`].
+/// The merged and validated configuration. See [`ConfigArgs::load`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
-    /// The folder with all that the node keeps.
+    /// The data folder.
     pub data: PathBuf,
     /// UDP address to listen on. `[::]` serves IPv6 and IPv4, or IPv4 alone where IPv6 is switched off.
     pub listen: SocketAddr,
-    /// Addresses at which others reach this node; empty: the node finds its own.
+    /// Addresses at which others reach this node. If empty, the node discovers them.
     pub advertise: Vec<SocketAddr>,
-    /// Names that lead to it too, each with its port.
+    /// Host names of this node, each with its port.
     pub names: Vec<(String, u16)>,
     /// Whether the router is asked to open a port.
     pub port_mapping: bool,
-    /// Whether members in the local network are looked for.
+    /// Whether to discover members on the local network.
     pub beacon: bool,
-    /// TCP address of the HTTP page; none: no page.
+    /// TCP address of the HTTP page, if it is enabled.
     pub http: Option<SocketAddr>,
-    /// Bytes offered; none: see [`Config::capacity_on`].
+    /// Bytes offered. For the default, see [`Config::capacity_on`].
     pub capacity: Option<u64>,
-    /// Failure domain; none: the one in the member certificate.
+    /// The failure domain. Defaults to the one in the member certificate.
     pub zone: Option<String>,
-    /// Bytes a second that all background work together may move.
+    /// Bytes per second for all background work together.
     pub background_budget: u64,
-    /// Most bytes that the node sends a second for itself; none: as fast as the network takes them.
+    /// Upload limit in bytes per second, not counting relayed traffic. `None` means no limit.
     pub limit_upload: Option<u64>,
-    /// Most bytes that it relays for others a second, beside that; 0: it relays nothing.
+    /// Bytes per second that it relays for others. 0 disables relaying.
     pub relay_budget: u64,
     /// How long repair waits for a missing node while the margin is large.
     pub repair_lazy_after: Duration,
@@ -76,9 +76,9 @@ pub struct Config {
     pub survey_interval: Duration,
     /// Time in which scrub reads the whole log once.
     pub scrub_time: Duration,
-    /// Form of the log.
+    /// The log format.
     pub log_format: LogFormat,
-    /// What is logged, as tracing's `EnvFilter` reads it.
+    /// The log filter, in the syntax of tracing's `EnvFilter`.
     pub log: String,
 }
 
@@ -102,7 +102,7 @@ pub enum HttpAddress {
     On(SocketAddr),
 }
 
-/// One layer of settings; what is absent is left to the layer below. Also the file's schema.
+/// One layer of settings, and the file's schema. An absent setting comes from the layer below.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, clap::Args)]
 #[serde(default, deny_unknown_fields)]
 pub struct Settings {
@@ -111,7 +111,7 @@ pub struct Settings {
     #[serde(deserialize_with = "values::listen")]
     #[allow(rustdoc::broken_intra_doc_links, reason = "the brackets are those of an address in the help")]
     pub listen: Option<SocketAddr>,
-    /// Addresses or names at which others reach this node, with commas between them. Default: found by the node
+    /// Comma-separated addresses or names at which others reach this node. Default: found by the node
     #[arg(long, env = variable("POTLUCK_ADVERTISE"), value_name = "ADDR", value_delimiter = ',')]
     #[arg(value_parser = values::advertised)]
     #[serde(deserialize_with = "values::advertise")]
@@ -121,7 +121,7 @@ pub struct Settings {
     #[arg(num_args = 0..=1, default_missing_value = "on")]
     #[serde(deserialize_with = "values::parsed", alias = "port-mapping")]
     pub port_mapping: Option<Switch>,
-    /// Find members in the local network, and be found by them, by mDNS: "on" or "off". Default: off
+    /// Announce this node and discover members on the local network by mDNS: "on" or "off". Default: off
     #[arg(long, env = variable("POTLUCK_BEACON"), value_name = "SWITCH")]
     #[arg(num_args = 0..=1, default_missing_value = "on")]
     #[serde(deserialize_with = "values::parsed")]
@@ -130,7 +130,7 @@ pub struct Settings {
     #[arg(long, env = variable("POTLUCK_HTTP"), value_name = "ADDR")]
     #[serde(deserialize_with = "values::parsed")]
     pub http: Option<HttpAddress>,
-    /// Disk space to offer, e.g. 500GB or 1.5TiB. Default: nine tenths of what is free
+    /// Disk space to offer, e.g. 500GB or 1.5TiB. Default: nine tenths of the free space
     #[arg(long, env = variable("POTLUCK_CAPACITY"), value_name = "SIZE")]
     #[arg(value_parser = ByteSize::space)]
     #[serde(deserialize_with = "values::space")]
@@ -139,30 +139,30 @@ pub struct Settings {
     #[arg(long, env = variable("POTLUCK_ZONE"), value_name = "NAME")]
     #[serde(deserialize_with = "values::parsed")]
     pub zone: Option<String>,
-    /// Bytes a second for all background work together, a shard as 64 KiB at least; while clients are served a tenth of it, or a quarter for what is urgent. Default: 20MB
+    /// Bytes per second for all background work; a shard counts as at least 64 KiB. While the node serves clients, this
+    /// work gets a tenth of it, or a quarter if it is urgent. Default: 20MB
     #[arg(long, env = variable("POTLUCK_BACKGROUND_BUDGET"), value_name = "SIZE")]
     #[arg(value_parser = ByteSize::speed)]
     #[serde(deserialize_with = "values::speed", alias = "background-budget")]
     pub background_budget: Option<ByteSize>,
-    /// Most bytes that the node sends a second, relayed ones apart. Default: no limit
+    /// Upload limit in bytes per second, not counting relayed traffic. Default: no limit
     #[arg(long, env = variable("POTLUCK_LIMIT_UPLOAD"), value_name = "SIZE")]
     #[arg(value_parser = ByteSize::speed)]
     #[serde(deserialize_with = "values::speed", alias = "limit-upload")]
     pub limit_upload: Option<ByteSize>,
-    /// Bytes a second that it passes on between members that have no other way, beside its own limit; 0: none. Default: 1MB
+    /// Extra bytes per second for relaying between members with no direct path; 0 disables it. Default: 1MB
     #[arg(long, env = variable("POTLUCK_RELAY_BUDGET"), value_name = "SIZE", value_parser = ByteSize::speed)]
     #[serde(deserialize_with = "values::speed", alias = "relay-budget")]
     pub relay_budget: Option<ByteSize>,
-    /// How long a node is away until what it holds is rebuilt elsewhere, if enough is reachable. Default: 3d
+    /// How long to wait before rebuilding an absent node's shards, while enough others are reachable. Default: 3d
     #[arg(long, env = variable("POTLUCK_REPAIR_LAZY_AFTER"), value_name = "TIME")]
     #[serde(deserialize_with = "values::parsed", alias = "repair-lazy-after")]
     pub repair_lazy_after: Option<Span>,
-    /// How long a node stays away before the others call it lost: the ring goes on without it until it is back. Default: 3d
+    /// How long a node may be away before it is declared lost and leaves the ring until it returns. Default: 3d
     #[arg(long, env = variable("POTLUCK_LOST_AFTER"), value_name = "TIME")]
     #[serde(deserialize_with = "values::parsed", alias = "lost-after")]
     pub lost_after: Option<Span>,
-    /// Running time that unwanted shards are kept before they are deleted; where their space is needed, a day is enough.
-    /// Default: 7d
+    /// Running time for which unwanted shards are kept before deletion; one day if their space is needed. Default: 7d
     #[arg(long, env = variable("POTLUCK_TRASH_TIME"), value_name = "TIME")]
     #[serde(deserialize_with = "values::parsed", alias = "trash-time")]
     pub trash_time: Option<Span>,
@@ -170,11 +170,11 @@ pub struct Settings {
     #[arg(long, env = variable("POTLUCK_SURVEY_INTERVAL"), value_name = "TIME")]
     #[serde(deserialize_with = "values::parsed", alias = "survey-interval")]
     pub survey_interval: Option<Span>,
-    /// Time in which all that is stored here is read and checked once. Default: 14d
+    /// Time in which all data on this node is read and verified once. Default: 14d
     #[arg(long, env = variable("POTLUCK_SCRUB_TIME"), value_name = "TIME")]
     #[serde(deserialize_with = "values::parsed", alias = "scrub-time")]
     pub scrub_time: Option<Span>,
-    /// Form of the log. Default: text
+    /// Log format. Default: text
     #[arg(long, env = variable("POTLUCK_LOG_FORMAT"), value_name = "FORM", value_enum, ignore_case = true)]
     #[serde(deserialize_with = "values::log_format", alias = "log-format")]
     pub log_format: Option<LogFormat>,
@@ -183,7 +183,7 @@ pub struct Settings {
     pub log: Option<String>,
 }
 
-/// The command line's and the environment's share, for `#[command(flatten)]`.
+/// The options from the command line and the environment, for `#[command(flatten)]`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, clap::Args)]
 pub struct ConfigArgs {
     /// Folder in which the node keeps everything
@@ -197,7 +197,7 @@ pub struct ConfigArgs {
     pub settings: Settings,
 }
 
-/// Why there is no configuration.
+/// Why the configuration could not be loaded.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
     /// No data folder was named.
@@ -208,10 +208,10 @@ pub enum ConfigError {
     Read {
         /// The file.
         path: PathBuf,
-        /// What the system said, or why it is no text.
+        /// The I/O or encoding error.
         source: TextError,
     },
-    /// The file is no TOML, or names an unknown key, or a value does not fit its key.
+    /// The file is not TOML, or has an unknown key or an invalid value.
     #[error("{}: {why}", path.display())]
     Parse {
         /// The file.
@@ -230,9 +230,9 @@ pub enum ConfigError {
 }
 
 impl ConfigArgs {
-    /// Reads the file, puts these settings over it, and checks the whole.
+    /// Reads the file, overrides it with these settings and validates the result.
     ///
-    /// A file that `--config` names must be there; `node.toml` in the data folder may be absent.
+    /// A file that `--config` names must exist. `node.toml` in the data folder is optional.
     pub fn load(&self) -> Result<Config, ConfigError> {
         let data = self.data.clone().ok_or(ConfigError::NoData)?;
         let file = match &self.config {
@@ -251,7 +251,7 @@ impl ConfigArgs {
 }
 
 impl Settings {
-    /// The lowest layer. What it leaves out has no fixed default: addresses, capacity and zone.
+    /// The lowest layer. Advertised addresses, capacity and zone have no fixed default.
     pub fn defaults() -> Self {
         const MINUTE: Duration = Duration::from_secs(60);
         const DAY: Duration = Duration::from_secs(86_400);
@@ -267,7 +267,7 @@ impl Settings {
             background_budget: Some(ByteSize(20_000_000)),
             limit_upload: None,
             relay_budget: Some(ByteSize(Limits::node().relay)),
-            // A long weekend: in a cluster of home machines shorter ones have most of the data rebuilt each day for nothing.
+            // A long weekend. With less, a cluster of home machines needlessly rebuilds most of its data every day.
             repair_lazy_after: Some(Span(3 * DAY)),
             lost_after: Some(Span(3 * DAY)),
             trash_time: Some(Span(7 * DAY)),
@@ -278,7 +278,7 @@ impl Settings {
         }
     }
 
-    /// These settings, and where they are silent, those of `below`.
+    /// Fills the absent settings from `below`.
     #[must_use]
     pub fn over(self, below: Self) -> Self {
         Self {
@@ -302,7 +302,7 @@ impl Settings {
         }
     }
 
-    /// Puts these settings over the defaults and checks them.
+    /// Applies the defaults and validates the result.
     pub fn finish(self, data: PathBuf) -> Result<Config, ConfigError> {
         let merged = self.over(Self::defaults());
         let need = |key| ConfigError::Invalid { key, reason: "is not set".into() };
@@ -351,8 +351,7 @@ impl Settings {
 }
 
 impl Config {
-    /// Bytes to offer, where the data folder's file system has `free` bytes and the node itself uses `used`:
-    /// the chosen capacity, else nine tenths of both.
+    /// Bytes to offer: the configured capacity, or nine tenths of the disk's `free` plus the node's `used` bytes.
     pub fn capacity_on(&self, free: u64, used: u64) -> u64 {
         self.capacity.unwrap_or_else(|| free.saturating_add(used) / 10 * 9)
     }
@@ -430,7 +429,7 @@ impl FromStr for HttpAddress {
         if ["off", "false", "no", "none"].iter().any(|word| text.eq_ignore_ascii_case(word)) {
             return Ok(Self::Off);
         }
-        // The status shows it as a link.
+        // Accept the URL that `status` prints.
         let text = text.trim_start_matches("http://").trim_end_matches("/metrics").trim_end_matches('/');
         Address::numeric(text, HTTP_PORT).map(Self::On).map_err(|error| format!("{error}, or \"off\""))
     }

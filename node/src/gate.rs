@@ -1,7 +1,7 @@
-//! Who may speak to this node, and as what.
+//! Decides which peers may connect, and in which role.
 //!
-//! The transport proves keys; this file judges certificates: of this cluster, not revoked, not evicted. A stranger comes
-//! in too, for the two calls that strangers have (`service`).
+//! The transport authenticates keys. This file checks that certificates belong to this cluster and are neither revoked
+//! nor evicted. Strangers may connect too, but `service` allows them only two calls.
 
 use std::sync::Arc;
 
@@ -17,18 +17,18 @@ use crate::WallClock;
 use crate::identity::Identity;
 use crate::membership::Membership;
 
-/// A member's judgement of those who connect.
+/// The gate of a member node.
 pub struct MemberGate {
-    /// This node's admission, shown to everyone.
+    /// This node's certificate, shown to every peer.
     pub cert: MemberCert,
     /// Evictions and revocations.
     pub membership: Arc<Membership>,
-    /// For certificates that run out.
+    /// Used to check certificate expiry.
     pub clock: WallClock,
 }
 
 impl MemberGate {
-    /// The judgement of this node, by what `membership` knows.
+    /// Creates this node's gate.
     #[must_use]
     pub fn new(identity: &Identity, membership: &Arc<Membership>, clock: &WallClock) -> Self {
         Self { cert: identity.cert.clone(), membership: membership.clone(), clock: clock.clone() }
@@ -109,9 +109,9 @@ impl Gate for MemberGate {
     }
 }
 
-/// The judgement of one who is not yet a member: it shows no certificate, and speaks to members of one cluster only.
+/// The gate of a node that has not joined yet. It shows no certificate and accepts only members of one cluster.
 pub struct StrangerGate {
-    /// The cluster that it wants to speak to.
+    /// The cluster to accept.
     pub cluster: ClusterId,
 }
 
@@ -132,9 +132,9 @@ impl Gate for StrangerGate {
     }
 }
 
-/// The judgement of an operator, who speaks to the own node with that node's key.
+/// The gate of an operator's command. It uses the local node's key and accepts only that node.
 pub struct OperatorGate {
-    /// The node's admission.
+    /// The node's certificate.
     pub cert: MemberCert,
 }
 

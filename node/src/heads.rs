@@ -1,8 +1,7 @@
-//! The vaults' heads on this node: synced to disk before they are acknowledged, settled when the replica list changes.
+//! This node's head replicas. Heads are synced before they are acknowledged, and resettled when the list changes.
 //!
-//! What a replica may say, and when, is decided in `potluck_proto::replica`; this file keeps replicas in the store, answers
-//! calls and carries the exchange out. That this node's folder is an older copy it hears from the others (`heads/steps.rs`); that its disk has lost
-//! records, from the store.
+//! `potluck_proto::replica` decides what a replica may say and when. This file stores replicas, answers calls and runs
+//! the exchange. Peers reveal a rolled-back data folder (`heads/steps.rs`), and the store reveals lost records.
 
 mod steps;
 
@@ -29,13 +28,13 @@ use crate::store::segments::SegmentStore;
 use crate::store::segments::format::Kind;
 use steps::{Memory, Steps};
 
-/// Time between two looks at the vaults whose replicas are not settled.
+/// Time between two attempts to settle unsettled replicas.
 const SETTLE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Time between two exchanges of a settled replica with the others.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 
-/// How long one exchange may take.
+/// Timeout of one exchange.
 const DEADLINE: Duration = Duration::from_secs(5);
 
 /// Most exchanges of one vault's heads at once.
@@ -44,24 +43,24 @@ const EXCHANGES: usize = 32;
 /// Vaults whose heads are exchanged at once.
 const VAULTS_AT_ONCE: usize = 8;
 
-/// Most bytes of former heads that are told at once.
+/// Most bytes of former heads in one reply.
 const FORMER_BYTES: usize = 512 << 10;
 
 /// Most nodes that a caller may name as its list.
 const LIST_LIMIT: usize = 64;
 
-/// How many replicas are in which state.
+/// The number of replicas in each state.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct HeadCounts {
-    /// Their word counts.
+    /// Replicas that count in quorums.
     pub settled: u64,
-    /// They have not yet heard what they must.
+    /// Replicas that must still hear from others.
     pub unsettled: u64,
-    /// Heads may be lost that were acknowledged, and nobody has accepted that.
+    /// Replicas that may lack acknowledged heads, where the loss has not been accepted.
     pub behind: u64,
 }
 
-/// One vault's replica; the lock is held over the write to disk, so that writes of one vault come in turn.
+/// One vault's replica. The lock is held during the disk write, which serialises the vault's writes.
 type Slot = Arc<tokio::sync::Mutex<Replica>>;
 
 /// All replicas of this node.
@@ -76,7 +75,7 @@ pub struct Heads {
 }
 
 impl Heads {
-    /// Reads the replicas from the store; none of them is settled until it has exchanged heads anew. `leap` is random.
+    /// Loads the replicas from the store. Each is unsettled until it has exchanged heads again. `leap` is random.
     pub fn open(
         store: Arc<SegmentStore>,
         executor: Executor,
@@ -109,7 +108,7 @@ impl Heads {
             }
         }
         if !store.found().lacking.is_empty() {
-            // Their only record may be what is lost.
+            // A vault's only record may be among the lost ones.
             let vaults = view.table.vaults().map(|cert| cert.vault());
             vaults.filter(|vault| view.head_list(vault).contains(&me)).for_each(|vault| {
                 slots.entry(vault).or_insert_with(|| forgetful(me));
@@ -125,7 +124,7 @@ impl Heads {
         self.memory.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Writes down what is remembered of steps. They are told of after that.
+    /// Persists the steps. Only then may peers hear of them.
     async fn keep_steps(&self, (steps, bytes): (Steps, Vec<u8>)) {
         let (store, me) = (self.store.clone(), self.membership.view().me);
         let written = self.executor.run(move || store.keep(Kind::Head, me.0, &bytes)).await;
@@ -140,7 +139,7 @@ impl Heads {
         }
     }
 
-    /// How many replicas are in which state, as of the last look.
+    /// The number of replicas in each state, as of the last round.
     #[must_use]
     pub fn counts(&self) -> HeadCounts {
         *self.counts.lock().unwrap_or_else(PoisonError::into_inner)
@@ -150,7 +149,7 @@ impl Heads {
         self.slots.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The slot of a vault; one is made only for vaults of the cluster, so strangers cannot fill memory.
+    /// A vault's slot. Only the cluster's vaults get one, so strangers cannot fill memory.
     fn slot(&self, view: &View, vault: &VaultId) -> Result<Slot, wire::Error> {
         if view.table.vault(vault).is_none() {
             return Err(wire::Error::new(Code::NotFound, format!("vault {} is not known here", vault.short())));
@@ -158,7 +157,7 @@ impl Heads {
         Ok(self.slots().entry(*vault).or_default().clone())
     }
 
-    /// Writes a replica to disk; it may be spoken of after that.
+    /// Persists a replica. Only then may its new state appear in a reply.
     async fn write_down(&self, vault: VaultId, replica: &Replica) -> Result<(), wire::Error> {
         let (store, bytes) = (self.store.clone(), replica.encode());
         let written = self.executor.run(move || store.keep(Kind::Head, vault.0, &bytes)).await;
@@ -172,7 +171,7 @@ impl Heads {
         }
     }
 
-    /// Writes a replica anew: what is on disk is damaged.
+    /// Rewrites a replica whose record on disk is damaged.
     pub async fn rewrite(&self, vault: VaultId) -> Result<(), wire::Error> {
         if vault.0 == self.membership.view().me.0 {
             self.memory().not_kept();
@@ -227,7 +226,7 @@ impl Heads {
         Ok(reply)
     }
 
-    /// Answers a writer: the head is on disk, or it is not accepted.
+    /// Answers a writer. A head is accepted only once it is on disk.
     pub async fn write(&self, call: &wire::WriteHead) -> Result<wire::HeadsReply, wire::Error> {
         let vault = wire::id("vault", &call.vault)?;
         let view = self.membership.view();
@@ -255,7 +254,7 @@ impl Heads {
         }
     }
 
-    /// A head from outside, checked against the cluster.
+    /// Decodes a received head and checks it against the member table.
     fn check(&self, view: &View, vault: &VaultId, bytes: Bytes) -> Result<SignedHead, wire::Error> {
         let head = SignedHead::decode(bytes)?;
         if head.vault() != *vault {
@@ -273,7 +272,7 @@ impl Heads {
         Ok(head)
     }
 
-    /// Answers another replica: takes its heads in, and gives all that is known.
+    /// Answers another replica: merges its heads and returns all known ones.
     pub async fn exchange(&self, caller: NodeId, call: &wire::ExchangeHeads) -> Result<wire::HeadsReply, wire::Error> {
         let vault = wire::id("vault", &call.vault)?;
         if call.list.len() > LIST_LIMIT {
@@ -283,18 +282,18 @@ impl Heads {
         let slot = self.slot(&view, &vault)?;
         let mut heads = self.genuine(&view, &vault, &call.heads);
         let mut replica = slot.lock().await;
-        // Any member may call. What a device wrote before it was revoked this node asks the other replicas for; it is not told of it by whoever
-        // has the device's key now.
+        // Any member may call, even one that holds a revoked device's key. So a revoked device's heads are learned only
+        // by asking the other replicas.
         heads.retain(|head| !view.table.revoked(&head.device) || replica.heads().contains(&head.id()));
         let mut changed = replica.clone();
         Self::follow(&view, &vault, &mut changed);
         if let Err(error) = changed.learn(heads) {
-            // The caller hears what is held here all the same, and keeps what it has.
+            // The caller still gets this node's heads, and keeps its own.
             tracing::warn!(%vault, %error, "another replica's heads find no room here");
         }
         changed.remember(&replica, (self.clock)());
         if changed != *replica {
-            // A new list is on disk before it is spoken of: from then on no head is accepted under an earlier one.
+            // Persist a new list before reporting it. From then on no head is accepted under an earlier list.
             self.write_down(vault, &changed).await?;
             *replica = changed;
         }
@@ -303,7 +302,7 @@ impl Heads {
         Ok(wire::HeadsReply { memory, ..Self::describe(&replica, false) })
     }
 
-    /// The heads among these that are what they say; accepted heads of devices revoked since still count.
+    /// Keeps the validly signed heads of this vault and cluster, including those of devices revoked since.
     fn genuine(&self, view: &View, vault: &VaultId, heads: &[Bytes]) -> Vec<SignedHead> {
         let decoded =
             heads.iter().take(potluck_proto::head::CONCURRENT_LIMIT * 2).map(|head| SignedHead::decode(head.clone()));
@@ -330,11 +329,11 @@ impl Heads {
         }
     }
 
-    /// What is held here may be older than what this node has acknowledged: its word counts for nothing until it has heard the others.
+    /// Notes that this node may lack heads that it acknowledged. Its replicas must hear the others before they count.
     pub async fn have_forgotten(&self) {
         let view = self.membership.view();
         let vaults = view.table.vaults().map(|cert| cert.vault());
-        // This folder may know nothing of some yet.
+        // An older copy of the folder may lack some vaults entirely.
         vaults.filter(|vault| view.head_list(vault).contains(&view.me)).for_each(|vault| _ = self.slot(&view, &vault));
         let slots: Vec<_> = self.slots().iter().map(|(vault, slot)| (*vault, slot.clone())).collect();
         for (vault, slot) in slots {
@@ -352,7 +351,7 @@ impl Heads {
         }
     }
 
-    /// One look at all vaults; settled ones exchange heads only if `refresh`.
+    /// Runs one round over all vaults. Settled replicas exchange heads only if `refresh` is set.
     async fn look(&self, endpoint: &Endpoint, refresh: bool) {
         let next = self.memory().next_after_forgotten();
         if let Some(next) = next {
@@ -369,7 +368,7 @@ impl Heads {
         let view = self.membership.view();
         let vaults: BTreeSet<VaultId> =
             view.table.vaults().map(|cert| cert.vault()).chain(self.slots().keys().copied()).collect();
-        // Several at once: one member that does not answer holds up each of them for seconds.
+        // Run several at once, because one silent member delays each vault by seconds.
         let looks = vaults.into_iter().map(|vault| self.look_at(endpoint, vault, refresh)).collect::<Vec<_>>();
         let mut looks = stream::iter(looks).buffer_unordered(VAULTS_AT_ONCE);
         let mut counts = HeadCounts::default();
@@ -382,9 +381,9 @@ impl Heads {
         *self.counts.lock().unwrap_or_else(PoisonError::into_inner) = counts;
     }
 
-    /// A look at one vault: whether its replica here is settled, and whether it may be behind; `None` if there is none.
+    /// Updates one vault's replica, if this node has one. Returns whether it is settled and whether it may be behind.
     async fn look_at(&self, endpoint: &Endpoint, vault: VaultId, refresh: bool) -> Option<(bool, bool)> {
-        // The ring may have changed while others were looked at.
+        // The ring may have changed during this round.
         let view = &self.membership.view();
         let known = self.slots().contains_key(&vault);
         if !known && !view.head_list(&vault).contains(&view.me) {
@@ -396,7 +395,7 @@ impl Heads {
             Self::follow(view, &vault, &mut replica);
             (replica.settled(), replica.list().contains(&view.me))
         };
-        // Whoever was asked for a vault's heads once has a replica, and need not hear of it for ever.
+        // Any request creates a replica, but only nodes on the list need to keep theirs fresh.
         if !settled || (refresh && is_mine) {
             self.settle(endpoint, view, vault, &slot).await;
         }
@@ -404,14 +403,14 @@ impl Heads {
         Some((replica.settled(), replica.behind()))
     }
 
-    /// Exchanges heads with all whom the replica must hear, and settles it if they were enough.
+    /// Exchanges heads with every node that the replica must hear, and settles it if enough answer.
     async fn settle(&self, endpoint: &Endpoint, view: &View, vault: VaultId, slot: &Slot) {
         let before = slot.lock().await.clone();
         let mut ask: BTreeSet<NodeId> = before.list().members().collect();
         ask.extend(before.past().iter().flat_map(|list| list.members()));
         let mut answers = BTreeMap::new();
         let mut asked = BTreeSet::from([view.me]);
-        // Heads of devices that were revoked since, and who holds them.
+        // Heads of revoked devices, with the nodes that hold them.
         let mut revoked: BTreeMap<HeadId, (SignedHead, BTreeSet<NodeId>)> = BTreeMap::new();
         let lists: BTreeSet<ReplicaList> = before.past().iter().chain([before.list()]).cloned().collect();
         loop {
@@ -422,7 +421,7 @@ impl Heads {
             asked.extend(&now);
             let mut learned = Vec::new();
             for (node, heard, heads) in self.ask(endpoint, view, vault, &before, now).await {
-                // Whoever has not settled names those whom we must hear too.
+                // An unsettled peer names past lists, which this node must hear too.
                 if !heard.settled {
                     ask.extend(heard.past.iter().flat_map(|list| list.members()));
                 }
@@ -435,7 +434,7 @@ impl Heads {
                 }
                 answers.insert(node, heard);
             }
-            // Whoever has such a device now can make another, and a replica that lies bring it: what was acknowledged more of them have.
+            // A revoked key and one lying replica can supply a new head. An acknowledged head has more holders.
             let acknowledged =
                 |holders: &BTreeSet<NodeId>| lists.iter().any(|list| list.may_have_acknowledged(holders));
             learned.extend(revoked.values().filter(|(_, holders)| acknowledged(holders)).map(|(head, _)| head.clone()));
@@ -455,10 +454,10 @@ impl Heads {
                 return;
             }
             if before.settled() {
-                // It has heard what it must: this exchange is for the heads, and nothing that is said now undoes that.
+                // A refresh only fetches heads. No answer can unsettle the replica.
                 return;
             }
-            // When it takes everybody's answer to settle, everybody who is up is asked.
+            // If settling needs an answer from every node, ask all that are up.
             let judge = |unheard| before.settling(view.me, &answers, |node| view.gone(node), unheard);
             let missing = |verdict| matches!(verdict, Settling::Missing { .. });
             if missing(judge(usize::MAX)) && !missing(judge(0)) {
@@ -469,7 +468,7 @@ impl Heads {
         let mut replica = slot.lock().await;
         let must_hear = |replica: &Replica| (replica.list().clone(), replica.past().to_vec(), replica.forgotten());
         if must_hear(&replica) != must_hear(&before) || self.memory().has_forgotten() {
-            // It has turned out meanwhile that more has to be heard.
+            // The replica changed meanwhile and must hear more nodes.
             return;
         }
         let behind = match replica.settling(view.me, &answers, |node| view.gone(node), unheard) {
@@ -492,7 +491,7 @@ impl Heads {
         }
     }
 
-    /// Exchanges heads with these nodes; those that hold another list exchange members first, for the next time.
+    /// Exchanges heads with those of `nodes` that are up, and returns their answers.
     async fn ask(
         &self,
         endpoint: &Endpoint,
@@ -533,7 +532,7 @@ impl Heads {
     }
 }
 
-/// Whether the disk may have lost a newer record of a vault's heads than the one that was read: something is missing behind that.
+/// Whether the log has a loss after the vault's head record, which may hide a newer one.
 fn may_lack_newer(store: &SegmentStore, vault: VaultId) -> bool {
     let (found, fact) = (store.found(), store.with_table(|table| table.fact(Kind::Head, vault.0)));
     let Some(place) = fact.map(|fact| fact.place) else { return true };
@@ -542,19 +541,19 @@ fn may_lack_newer(store: &SegmentStore, vault: VaultId) -> bool {
         || gaps.any(|gap| (gap.segment, gap.offset) > (place.segment, place.offset))
 }
 
-/// The replica of a vault of which this node's disk has lost what it held.
+/// An empty replica for a vault whose record this node has lost.
 fn forgetful(me: NodeId) -> Replica {
     let mut replica = Replica::default();
     replica.has_forgotten(me);
     replica
 }
 
-/// What the store knows of steps, with those of this start, which are on disk already.
+/// Loads the steps from the store, and persists the first step of this run.
 fn remember(store: &SegmentStore, me: NodeId, leap: u32) -> io::Result<Memory> {
     let found = match store.kept(Kind::Head, me.0) {
         Ok(bytes) => Some(bytes),
         Err(StoreError::NotFound) => None,
-        // Others remember how far this node had come.
+        // Peers remember this node's last step.
         Err(error) if error.lost() => None,
         Err(error) => return Err(io::Error::other(error)),
     };

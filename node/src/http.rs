@@ -1,11 +1,10 @@
-//! The node's HTTP page: `/metrics` for Prometheus, `/healthz` for supervisors, `/api/v1/status` for people and scripts.
+//! The node's HTTP page: `/metrics` for Prometheus, `/healthz` for supervisors, `/api/v1/status` for anyone.
 //!
-//! It is read-only and unauthenticated, made for this machine and a monitoring network. It never changes anything, never
-//! reads a request's body, and answers one request a connection.
+//! It is read-only and unauthenticated, and meant for this machine or a monitoring network. It never reads a request
+//! body, and answers one request per connection.
 //!
-//! Nobody waits for others here. A caller has little time to say what he wants and some more to take the answer, and where
-//! too many hold a connection, the next one takes the place of the one that has dawdled for longest. So a supervisor hears
-//! from `/healthz` whatever others do.
+//! Slow clients cannot block `/healthz`. The request has a short timeout and the response a longer one. At the
+//! connection limit, a new connection evicts the oldest idle one.
 
 use std::{
     collections::VecDeque,
@@ -36,18 +35,16 @@ use tokio::{
     time::{Instant, Sleep, sleep_until},
 };
 
-/// Most connections at once: a few scrapers, supervisors and people, and as many again who dawdle. Each holds a file
+/// Most connections at once: a few scrapers, supervisors and people, and as many slow clients. Each holds a file
 /// descriptor, which the store needs too.
 pub const CONNECTION_LIMIT: usize = 128;
 
-/// Longest time from a connection's acceptance until its request is there. A request is one small packet: this bears that it
-/// is lost twice.
+/// Timeout from accepting a connection to receiving its request. A request is one packet; this allows two losses.
 pub const REQUEST_TIME: Duration = Duration::from_secs(3);
 
-/// Longest life of a connection, from its acceptance to the last byte of its answer.
+/// Timeout from accepting a connection to sending the last byte of the response.
 pub const CONNECTION_TIME: Duration = Duration::from_secs(10);
 
-/// What callers may hold.
 #[derive(Clone, Copy)]
 struct Limits {
     connections: usize,
@@ -58,25 +55,25 @@ struct Limits {
 const LIMITS: Limits =
     Limits { connections: CONNECTION_LIMIT, request_time: REQUEST_TIME, connection_time: CONNECTION_TIME };
 
-/// What the page shows. Each method is called for every request and must answer at once, without waiting.
+/// The page's contents. A method is called for every request and must not block.
 pub trait Page: Send + Sync + 'static {
     /// All metrics in Prometheus' text format.
     fn metrics(&self) -> String;
 
-    /// Whether the node does its work.
+    /// Whether the node is healthy.
     ///
     /// # Errors
-    /// In a sentence, why it does not.
+    /// One sentence that says why it is not.
     fn health(&self) -> Result<(), String>;
 
     /// The node's state.
     fn status(&self) -> serde_json::Value;
 }
 
-/// Serves `page` until `stop` is done, then finishes what is being answered (at most [`CONNECTION_TIME`]).
+/// Serves `page` until `stop` resolves, then finishes open requests within [`CONNECTION_TIME`].
 ///
 /// # Errors
-/// Where the listener cannot be used at all; a single connection's failure ends that connection.
+/// Only if the listener is unusable. A failed connection does not affect others.
 pub async fn serve(
     listener: TcpListener,
     page: Arc<dyn Page>,
@@ -122,7 +119,7 @@ async fn one_request(mut response: Response) -> Response {
     response
 }
 
-/// A listener that accepts whoever comes, and ends the connection that has dawdled for longest where there are too many.
+/// A listener that always accepts, and evicts an old connection at the limit.
 struct Bounded {
     listener: TcpListener,
     limits: Limits,
@@ -138,7 +135,7 @@ struct Open {
 }
 
 impl Bounded {
-    /// Ends a connection if there are too many for one more: the oldest that has asked for nothing yet, or else the oldest.
+    /// At the limit, closes the oldest connection that has sent no request, or failing that the oldest.
     fn make_room(&mut self) {
         self.open.retain(|open| !open.held.is_closed());
         if self.open.len() >= self.limits.connections {
@@ -170,7 +167,7 @@ impl Listener for Bounded {
 /// A TCP connection whose reads and writes fail after its deadline, and once the listener has dropped its end.
 struct Connection {
     stream: TcpStream,
-    /// For the request at first, then for all.
+    /// The request's deadline at first, then the whole connection's.
     deadline: Pin<Box<Sleep>>,
     end: Instant,
     ended: oneshot::Receiver<()>,
@@ -178,7 +175,7 @@ struct Connection {
 }
 
 impl Connection {
-    /// `polled`, or an error if it is pending and the connection's time is over.
+    /// Turns a pending poll into an error once the connection has timed out or been evicted.
     fn bounded<T>(&mut self, polled: Poll<io::Result<T>>, cx: &mut Context<'_>) -> Poll<io::Result<T>> {
         if polled.is_ready() {
             return polled;

@@ -1,7 +1,7 @@
-//! Who the node is: the keys and certificate in its data folder, and the lock that keeps a second process out.
+//! The node's keys and certificate in its data folder, and the lock that keeps a second process out.
 //!
-//! `node.key` is the node. `cluster.key` is only on the node that founded the cluster; whoever has it admits nodes and
-//! vaults. Both are 32 secret bytes in files that only their owner reads.
+//! `node.key` identifies the node. `cluster.key` admits nodes and vaults, and is only on the founding node. Each file
+//! holds 32 secret bytes and is readable only by its owner.
 
 use std::fs::{self, File, TryLockError};
 use std::io;
@@ -17,11 +17,10 @@ const CLUSTER_KEY: &str = "cluster.key";
 const MEMBER_CERT: &str = "member.cert";
 const LOCK: &str = "lock";
 
-/// The file with the member table as it was at joining or at the last good end: where others are found if the log does
-/// not say.
+/// The file with the member table as of joining or the last clean shutdown. It locates peers if the log is lost.
 pub(crate) const TABLE: &str = "table";
 
-/// Why the data folder is of no use. Nothing in it was changed.
+/// Why the data folder cannot be used. Nothing in it was changed.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
     /// Nothing was set up here yet.
@@ -40,7 +39,7 @@ pub enum IdentityError {
     Inside {
         /// The folder.
         folder: PathBuf,
-        /// The other node's.
+        /// The other node's folder.
         outer: PathBuf,
     },
     /// Another process has it open.
@@ -59,15 +58,15 @@ pub enum IdentityError {
     Io {
         /// The file or folder.
         path: PathBuf,
-        /// What the system said.
+        /// The underlying error.
         source: io::Error,
     },
-    /// A cluster key that is not that of the node's cluster.
+    /// The key belongs to another cluster.
     #[error("these are the words of another cluster than this node's, {}", .0.short())]
     OtherCluster(ClusterId),
 }
 
-/// Keeps a second process out of a data folder while it lives.
+/// Keeps other processes out of a data folder until it is dropped.
 #[derive(Debug)]
 pub struct FolderLock(#[expect(dead_code, reason = "held, never read: closing the file ends the lock")] File);
 
@@ -78,7 +77,7 @@ pub struct Identity {
     pub folder: PathBuf,
     /// The node's key.
     pub key: SecretKey,
-    /// Its admission.
+    /// Its member certificate.
     pub cert: MemberCert,
     /// The cluster's key, on the node that founded it.
     pub cluster_key: Option<SecretKey>,
@@ -101,7 +100,7 @@ impl Identity {
     }
 }
 
-/// Whether the folder holds an admitted node.
+/// The certificate of the folder's node, if it holds an admitted one.
 pub fn exists(folder: &Path) -> Result<Option<MemberCert>, IdentityError> {
     let path = folder.join(MEMBER_CERT);
     match durable::read(&path).map_err(|source| IdentityError::Io { path: path.clone(), source })? {
@@ -119,7 +118,7 @@ pub fn governs(folder: &Path) -> bool {
     folder.join(CLUSTER_KEY).exists()
 }
 
-/// Key and certificate of the node in `folder` without locking it: what lets its operator speak to the running node.
+/// Reads the node's key and certificate without locking, so that its operator can call the running node.
 pub fn operator(folder: &Path) -> Result<(SecretKey, MemberCert), IdentityError> {
     let cert = exists(folder)?.ok_or_else(|| IdentityError::Empty(folder.into()))?;
     let path = folder.join(NODE_KEY);
@@ -130,8 +129,8 @@ pub fn operator(folder: &Path) -> Result<(SecretKey, MemberCert), IdentityError>
     }
 }
 
-/// Makes the key of a node to be, or finds the one that an interrupted attempt made: redeeming an invite again with the
-/// same key gives the same certificate.
+/// Creates a new node's key, or reuses the one from an interrupted attempt. Redeeming an invite again with the same key
+/// gives the same certificate.
 pub fn prepare(folder: &Path, rng: &mut impl rand::Rng) -> Result<SecretKey, IdentityError> {
     if let Some(cert) = exists(folder)? {
         return Err(IdentityError::Taken { folder: folder.into(), cluster: cert.cluster() });
@@ -147,9 +146,9 @@ pub fn prepare(folder: &Path, rng: &mut impl rand::Rng) -> Result<SecretKey, Ide
     Ok(key)
 }
 
-/// A node's folder is that node's alone: another's data in it would be counted, moved and thrown away with it.
+/// Refuses nested data folders: the inner node's data would be counted, moved and deleted with the outer one's.
 fn refuse_inside(folder: &Path) -> Result<(), IdentityError> {
-    // The folder itself need not be there yet, nor some of those around it; links and `..` lead where they lead.
+    // The folder and its parents may not exist yet. Resolve links and `..` in the part that does.
     let absolute = std::path::absolute(folder).map_err(|source| IdentityError::Io { path: folder.into(), source })?;
     let there = absolute.ancestors().find_map(|ancestor| Some((ancestor, ancestor.canonicalize().ok()?)));
     let Some((ancestor, real)) = there else { return Ok(()) };
@@ -201,7 +200,7 @@ pub fn restore_cluster_key(folder: &Path, seed: &[u8; 32]) -> Result<MemberCert,
     Ok(identity.cert)
 }
 
-/// The zone of a node whose operator named none: one of its own.
+/// The default zone, which is unique to the node.
 #[must_use]
 pub fn default_zone(node: NodeId) -> String {
     format!("node-{}", node.short())

@@ -1,10 +1,9 @@
-//! The invites that this node made: each is redeemed once, and again only by the same key.
+//! The invites that this node issued. Each can be redeemed by only one key.
 //!
-//! They are in a synced file, so that neither a token nor a certificate given for it is forgotten by a crash. Only their
-//! secrets' hashes are kept.
+//! They are kept in a synced file, so a crash loses no token or certificate. Only the hashes of secrets are stored.
 //!
-//! What a node offers decides how often it is among the replicas of a vault's heads, and nobody can look into its disk. So each is admitted with a
-//! limit: it may say that it has more, and counts with so much.
+//! A node's capacity decides how often it is a head replica, and nobody can verify that claim. So each node is admitted
+//! with a limit, and any capacity beyond it does not count.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -22,21 +21,21 @@ use potluck_proto::wire::{self, Code};
 /// Newest format version of the invites' file.
 const VERSION: u16 = 1;
 
-/// Most invites kept; the oldest that ran out go first.
+/// Most invites kept. At the limit, expired ones are dropped.
 const LIMIT: usize = 10_000;
 
 /// Longest certificate in the file, in bytes.
 const CERT_LIMIT: usize = 1024;
 
-/// How many times as much as members usually offer a newcomer may offer. More would be of little use: a stripe has one shard on each node. And
-/// with so much, a dozen among a thousand are hardly ever more of a vault's replicas than may lie.
+/// The default limit, as a multiple of the median capacity. More would help little, as a node holds one shard per
+/// stripe. At this size, a dozen liars among a thousand nodes hardly ever exceed a head quorum's tolerance.
 const USUAL_TIMES: u64 = 4;
 
-/// The least limit while all nodes are replicas of each vault, in bytes: no seat is to be had by offering more, and the first disks of a
-/// cluster may be small.
+/// The lowest default limit in bytes while every node replicates every vault's heads. Offering more then gains no
+/// influence, and a cluster's first disks may be small.
 const SMALL_CLUSTER_LIMIT: u64 = 4 << 40;
 
-/// Most bytes that a newcomer may offer if its invite names no limit, by what the members offer.
+/// The default capacity limit of a new node, in bytes, given the members' capacities.
 #[must_use]
 pub fn usual_limit(offered: impl IntoIterator<Item = u64>) -> u64 {
     let mut offered: Vec<u64> = offered.into_iter().collect();
@@ -52,13 +51,13 @@ pub struct Invite {
     secret: Digest,
     /// What it admits.
     pub kind: InviteKind,
-    /// The zone of the node; empty: the newcomer may say.
+    /// The node's zone. If empty, the new node chooses.
     pub zone: String,
-    /// A node's limit of capacity, in bytes; 0: as [`usual_limit`] says when it is redeemed. Or a vault's quota; 0: none.
+    /// In bytes, a node's capacity limit (0: [`usual_limit`] at redemption) or a vault's quota (0: unlimited).
     pub bytes: u64,
-    /// Until when it can be redeemed, seconds since 1970.
+    /// The expiry time, in seconds since 1970.
     pub expires_s: u64,
-    /// By whom it was redeemed, and the certificate given.
+    /// The key that redeemed it, and the certificate issued.
     redeemed: Option<(PublicKey, Vec<u8>)>,
 }
 
@@ -92,7 +91,7 @@ impl Invites {
         self.invites.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Keeps a new invite; durable on return.
+    /// Stores a new invite; durable on return.
     pub fn add(
         &self,
         secret: &[u8; SECRET_LEN],
@@ -114,8 +113,8 @@ impl Invites {
         durable::replace(&self.path, &encode(&invites))
     }
 
-    /// Redeems a secret for `key`: `issue` is shown its invite and all invites, and makes the certificate, which is
-    /// durable when it is returned.
+    /// Redeems a secret for `key`. `issue` makes the certificate from the matching invite and the list of all invites.
+    /// The certificate is durable on return.
     pub fn redeem(
         &self,
         secret: &[u8],
@@ -207,7 +206,7 @@ mod tests {
         assert_eq!(code(redeem(&invites, 1, 100, 1)), Code::InviteExpired);
         assert_eq!(redeem(&invites, 1, 99, 1), Ok(vec![1]));
         let invites = Invites::open(folder.path()).unwrap();
-        // The same key gets the same again, also when it has run out meanwhile; others get nothing.
+        // The same key gets the same certificate, even after expiry. Other keys get nothing.
         assert_eq!(redeem(&invites, 1, 1_000, 2), Ok(vec![1]));
         assert_eq!(code(redeem(&invites, 2, 99, 2)), Code::InviteUsed);
         let wrong_kind = invites.redeem(&secret, InviteKind::Vault, PublicKey([1; 32]), 99, |_, _| vec![]);
@@ -216,7 +215,7 @@ mod tests {
         assert_eq!(code(unknown), Code::InviteUnknown);
     }
 
-    /// A thousand nodes of 500 GB and a dozen that say they have all the room in the world.
+    /// A thousand nodes of 500 GB, and a dozen that claim a huge capacity.
     #[test]
     fn what_a_newcomer_may_offer_follows_from_what_is_usual() {
         const GB: u64 = 1_000_000_000;

@@ -1,7 +1,7 @@
-//! Joining a cluster: an invite's secret becomes a certificate for this node's key.
+//! Joining a cluster: trades an invite's secret for a certificate for this node's key.
 //!
-//! It can be cut off at any point and run again: the key is made first and kept, and an invite redeemed again with the
-//! same key gives the same certificate.
+//! An interrupted join can be run again. The key is saved first, and redeeming an invite again with the same key gives
+//! the same certificate.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -22,16 +22,16 @@ use crate::gate::StrangerGate;
 use crate::identity::{self, Identity, IdentityError, TABLE};
 use crate::parts::{Bind, system_clock};
 
-/// How long the inviter may take.
+/// Timeout of the call to the inviter.
 const DEADLINE: Duration = Duration::from_secs(20);
 
-/// Why this folder holds no member afterwards. Running the same command again goes on where it stopped.
+/// Why joining failed. Running the same command again resumes it.
 #[derive(Debug, thiserror::Error)]
 pub enum JoinError {
-    /// The token is for something else.
+    /// The token invites a vault.
     #[error("this token invites a vault, not a node: use it with 'potluck vault create'")]
     VaultToken,
-    /// It has run out, by the clock of the node that made it.
+    /// The invite has expired by the inviter's clock.
     #[error("{0}")]
     Expired(String),
     /// The inviter said no.
@@ -43,7 +43,7 @@ pub enum JoinError {
         why(.0)
     )]
     Unreachable(CallError),
-    /// The node in the folder is a member no more.
+    /// The node in the folder has left or was evicted.
     #[error("the node in {} has left this cluster, or was thrown out: join with another folder", folder.display())]
     Gone {
         /// The folder.
@@ -52,10 +52,10 @@ pub enum JoinError {
     /// The answer is not a certificate for this node.
     #[error("the inviting node gave no valid certificate: {0}")]
     BadAnswer(String),
-    /// The data folder.
+    /// The data folder cannot be used.
     #[error(transparent)]
     Identity(#[from] IdentityError),
-    /// The network.
+    /// The socket cannot be bound.
     #[error(transparent)]
     Bind(#[from] potluck_proto::transport::BindError),
     /// The member table cannot be written.
@@ -63,7 +63,7 @@ pub enum JoinError {
     Io(#[from] std::io::Error),
 }
 
-/// Why a call had no answer, for people who know whom they called.
+/// Explains a failed call to a user who already knows which node was called.
 pub(crate) fn why(error: &CallError) -> String {
     match error {
         CallError::Unreachable { reason, .. } => reason.clone(),
@@ -74,10 +74,10 @@ pub(crate) fn why(error: &CallError) -> String {
     }
 }
 
-/// What a newcomer says of itself; the invite's own limits win.
+/// A new node's requested zone and capacity. The invite overrides them.
 #[derive(Debug, Clone, Default)]
 pub struct Wish {
-    /// Its zone; empty: one of its own.
+    /// Its zone. If empty, it gets a zone of its own.
     pub zone: String,
     /// Bytes that it offers.
     pub capacity: u64,
@@ -96,14 +96,14 @@ pub async fn join(
     }
     let key = identity::prepare(folder, rng)?;
     let (cert, table) = fetch(&key, token, wish, bind).await?;
-    // The node takes it into its log when it starts; there is no log yet.
+    // There is no log yet. The node imports this file when it starts.
     durable::replace(&folder.join(TABLE), &table.encode_to_vec())?;
     identity::admit(folder, &cert)?;
     Ok(cert)
 }
 
-/// Tells a member that is stopped where the others are now: all whom it knows may have other addresses since it was last there. It stays
-/// who it is, with all that it holds; if the invite lets it offer more than before, its certificate says so from now on.
+/// Refreshes the member table of a stopped member whose peers may all have changed address. The node keeps its identity
+/// and data. It takes the new certificate if the invite raises its capacity limit.
 pub async fn find_again(folder: &Path, token: &InviteToken, bind: &Bind) -> Result<MemberCert, JoinError> {
     if token.kind != InviteKind::Node {
         return Err(JoinError::VaultToken);
@@ -127,7 +127,7 @@ pub async fn find_again(folder: &Path, token: &InviteToken, bind: &Bind) -> Resu
     Ok(cert)
 }
 
-/// Whether a certificate lets its node offer more than the one that it has, and changes nothing else: another zone would move all its shards.
+/// Whether `renewed` raises the capacity limit and keeps the zone. A new zone would move all the node's shards.
 fn allows_more(renewed: &MemberCert, old: &MemberCert) -> bool {
     let limit = |cert: &MemberCert| if cert.capacity_limit() == 0 { u64::MAX } else { cert.capacity_limit() };
     renewed.zone() == old.zone() && limit(renewed) > limit(old)

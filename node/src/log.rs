@@ -1,7 +1,6 @@
-//! The log: events of `tracing` on standard error, as lines for people or as one JSON object a line.
+//! Writes `tracing` events to standard error, as text or as one JSON object per line.
 //!
-//! Standard output is left to what a command answers. It adds nothing to an event and hides nothing of it: who logs keeps
-//! secrets out.
+//! Standard output is reserved for command output. Nothing is redacted, so callers must keep secrets out of events.
 
 use std::fmt;
 use std::io::{self, IsTerminal};
@@ -11,17 +10,17 @@ use tracing::{Subscriber, subscriber::SetGlobalDefaultError};
 use tracing_subscriber::fmt::{format::Writer, time::FormatTime};
 use tracing_subscriber::{EnvFilter, filter::ParseError, fmt::MakeWriter};
 
-/// Form of the log on standard error.
+/// The format of the log on standard error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, clap::ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub enum LogFormat {
-    /// Lines for people, coloured on a terminal.
+    /// Human-readable lines, coloured on a terminal.
     Text,
-    /// One JSON object a line.
+    /// One JSON object per line.
     Json,
 }
 
-/// Why there is no log.
+/// Why logging could not start.
 #[derive(Debug, thiserror::Error)]
 pub enum LogError {
     /// The filter cannot be read.
@@ -32,7 +31,7 @@ pub enum LogError {
     Already(#[from] SetGlobalDefaultError),
 }
 
-/// Starts the process's log on standard error; `filter` as tracing's `EnvFilter` reads it.
+/// Starts logging to standard error. `filter` has the syntax of tracing's `EnvFilter`.
 ///
 /// Colours are used on a terminal, unless the environment variable `NO_COLOR` is set.
 pub fn start(format: LogFormat, filter: &str) -> Result<(), LogError> {
@@ -48,8 +47,8 @@ pub fn start(format: LogFormat, filter: &str) -> Result<(), LogError> {
     Ok(())
 }
 
-/// A filter as people write it, in the words of `EnvFilter`. That takes any word that it does not know for the name of
-/// a module, and logs nothing else. The word may be a slip, so the usual level stays beside it.
+/// Normalises a typed filter for `EnvFilter`, which takes an unknown word for a module and logs nothing else. Such a
+/// word may be a typo, so the default level is added.
 pub(crate) fn filter(text: &str) -> Result<String, String> {
     let spelled = |directive: &str| match directive.rsplit_once('=') {
         Some((module, word)) => format!("{}={}", trimmed(module), level(word).unwrap_or(word)),
@@ -72,7 +71,7 @@ fn is_doubtful(directive: &str) -> bool {
     !is_module && !directive.is_empty() && level(directive).is_none()
 }
 
-/// The level that syslog and other programs mean by a word.
+/// Maps the level names of syslog and other programs to tracing's.
 fn level(word: &str) -> Option<&'static str> {
     Some(match trimmed(word).to_lowercase().as_str() {
         "0" | "off" | "none" => "off",
@@ -85,7 +84,7 @@ fn level(word: &str) -> Option<&'static str> {
     })
 }
 
-/// This machine's time as RFC 3339 writes it, for the lines that people read. JSON stays in UTC.
+/// Local RFC 3339 timestamps for the text log. JSON stays in UTC.
 struct LocalTime;
 
 impl FormatTime for LocalTime {

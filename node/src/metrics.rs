@@ -1,8 +1,7 @@
-//! Everything that a node counts and measures, in one place, with names, units and help texts.
+//! All of a node's metrics, with their names, units and help texts.
 //!
-//! Names begin with `potluck_` and end in their base unit (bytes, seconds). Metrics are written by the loops and calls
-//! that they speak of and read by the HTTP page; no decision of the node depends on one. Nothing here reads a clock: who
-//! records or prints says when, as time since the node's start.
+//! Names begin with `potluck_` and end in their base unit (bytes, seconds). Loops and calls write metrics, and the HTTP
+//! page reads them. No decision depends on one. Nothing here reads a clock: callers pass in the node's uptime.
 
 use std::{
     collections::BTreeMap,
@@ -24,37 +23,37 @@ use label::{
     AuditResult, Call, Direction, FoundBy, HeadState, Label, Loop, PeerTrust, StoreBytes, StripeState, code_text,
 };
 
-/// Upper bounds in seconds of a request's time: a cached answer on a LAN up to a shard over a slow home link.
+/// Request time buckets in seconds, from a cached answer on a LAN to a shard over a slow home link.
 const REQUEST_BUCKETS: [f64; 12] = [0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 5.0, 30.0];
 
-/// Upper bounds in seconds from finding a stripe incomplete to having it whole: a moment up to three days.
+/// Repair time buckets in seconds, up to three days.
 const REPAIR_BUCKETS: [f64; 10] = [1.0, 5.0, 15.0, 60.0, 300.0, 900.0, 3600.0, 14_400.0, 86_400.0, 259_200.0];
 
-/// What a metric is, for those who check that a dashboard speaks of things that exist.
+/// A metric's metadata, used to check that dashboards query only metrics that exist.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Description {
-    /// Full name. A histogram's series have `_bucket`, `_sum` and `_count` behind it.
+    /// The full name. A histogram's series add `_bucket`, `_sum` and `_count`.
     pub name: String,
-    /// What it says.
+    /// The help text.
     pub help: String,
     /// Its kind.
     pub kind: Kind,
-    /// Its labels, and the values of those that have a closed set of them.
+    /// Its labels, each with its values if they are a closed set.
     pub labels: BTreeMap<String, Vec<String>>,
 }
 
 /// The kinds of metrics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// Only grows, but for a restart.
+    /// Only grows, until a restart.
     Counter,
     /// Goes up and down.
     Gauge,
-    /// Counts observations up to several bounds.
+    /// Counts observations in buckets.
     Histogram,
 }
 
-/// One metric for each value of a label, all there from the start.
+/// One metric for each value of a label, all created up front.
 #[derive(Clone, Debug)]
 pub struct Family<L, M> {
     children: Vec<M>,
@@ -75,8 +74,7 @@ impl<L: Label, M> Family<L, M> {
 
 /// All metrics of one node.
 ///
-/// Gauges of the node's state (capacity, stripes, members) are set by who knows the state; the ages are worked out
-/// when the text is made.
+/// The code that owns a piece of state (capacity, stripes, members) sets its gauge. Ages are computed on each scrape.
 #[derive(Debug)]
 pub struct Metrics {
     registry: Registry,
@@ -87,15 +85,15 @@ pub struct Metrics {
     pub used_bytes: IntGauge,
     /// Bytes of shards in the trash.
     pub trash_bytes: IntGauge,
-    /// The part of them that goes as soon as its space is needed.
+    /// Bytes of trash that can be freed on demand.
     pub trash_ready_bytes: IntGauge,
-    /// 1 while the node takes no new shards for want of space.
+    /// 1 while the node refuses new shards for lack of space.
     pub full: IntGauge,
     /// Live shards.
     pub shards: IntGauge,
     /// Stripes that this node is first responsible for, so that a sum over nodes counts each once.
     pub stripes: Family<StripeState, IntGauge>,
-    /// Those of them that lack shards, by why they do still.
+    /// The ones that still lack shards, by reason.
     pub short_stripes: Family<Reason, IntGauge>,
     /// Bytes of the shards that these lack.
     pub short_bytes: Family<Reason, IntGauge>,
@@ -103,7 +101,7 @@ pub struct Metrics {
     pub members: IntGauge,
     /// Those that this node believes up, itself included.
     pub members_up: IntGauge,
-    /// Times that others took this node for down, and it said that it is up.
+    /// Times that this node refuted a claim that it was down.
     pub refutations: IntCounter,
     /// Records of this node that another process made with its key.
     pub identity_conflicts: IntCounter,
@@ -121,11 +119,11 @@ pub struct Metrics {
     pub repair_wait_seconds: Histogram,
     /// Seconds from finding a stripe incomplete to having it whole.
     pub repair_seconds: Histogram,
-    /// Whether the ring has too few zones for what its size suggests: one may hold more shards of a stripe than may be lost.
+    /// Whether there are too few zones to survive the loss of one, with the scheme suggested for the ring's size.
     pub few_zones: IntGauge,
     /// Shards sent home.
     pub rebalanced_shards: IntCounter,
-    /// Shards that this node is sending home. When they are there, more may follow.
+    /// Shards that this node is sending home. More may follow.
     pub moving_shards: IntGauge,
     /// Shards that vaults' sweeps have sent to the trash.
     pub swept_shards: IntCounter,
@@ -141,17 +139,17 @@ pub struct Metrics {
     pub store_segments: IntGauge,
     /// Their bytes.
     pub store_bytes: Family<StoreBytes, IntGauge>,
-    /// Gaps and unusable files that the start found.
+    /// Gaps and unusable files found at startup.
     pub store_gaps: IntGauge,
-    /// Segments that the index knows.
+    /// Segments in the index.
     pub store_indexed: IntGauge,
-    /// Segments that a failed write or sync has ended.
+    /// Segments abandoned after a failed write or sync.
     pub store_failures: IntCounter,
-    /// Records that scrub found damaged and that were written anew.
+    /// Damaged records that scrub rewrote.
     pub store_mended: IntCounter,
     /// Bytes that compaction has copied.
     pub compaction_copied_bytes: IntCounter,
-    /// Bytes that it has given back.
+    /// Bytes that compaction has freed.
     pub compaction_freed_bytes: IntCounter,
     /// Vaults of which this node is a head replica.
     pub heads: Family<HeadState, IntGauge>,
@@ -170,15 +168,15 @@ pub struct Metrics {
     uptime_seconds: Gauge,
     /// Bytes of packets that were relayed for others.
     pub relayed_bytes: IntCounter,
-    /// Packets of others that found the relay's budget used up.
+    /// Packets dropped because the relay budget was used up.
     pub relay_drops: IntCounter,
-    /// How far the clock is ahead of other members' clocks; 0 while too few have told theirs.
+    /// How far the clock is ahead of other members' clocks; 0 while too few have reported theirs.
     pub clock_offset_seconds: Gauge,
     clock_seconds: Gauge,
     last: Mutex<Last>,
 }
 
-/// When things last happened, in time since the node's start.
+/// The uptime at which the survey and each loop last finished.
 #[derive(Debug, Default)]
 struct Last {
     survey: Duration,
@@ -186,10 +184,10 @@ struct Last {
 }
 
 impl Metrics {
-    /// Fresh metrics, all zero.
+    /// Creates all metrics at zero.
     ///
     /// # Errors
-    /// Never, unless two metrics below have one name.
+    /// Only if two metrics share a name.
     pub fn new() -> Result<Self, prometheus::Error> {
         let mut r = Registrar::default();
         let build = r.gauges::<Version>("build_info", "Always 1; the label says which version runs")?;
@@ -289,31 +287,31 @@ relay_drops: r.counter("relay_dropped_packets_total", "Packets of others beyond 
         Ok(Self { descriptions: r.descriptions, registry: r.registry, ..metrics })
     }
 
-    /// A call was answered after `took`; `refused` is the error's code, if it was one.
+    /// Records a call that took `took`. `refused` is its error code, if any.
     pub fn request_done(&self, call: Call, refused: Option<Code>, took: Duration) {
         self.requests.with_label_values(&[call.text(), &code_text(refused)]).inc();
         self.request_seconds.with(call).observe(took.as_secs_f64());
     }
 
-    /// A loop was started, `uptime` after the node. From now on its age is shown, and grows until it finishes a round.
+    /// Records that a loop started at `uptime`. Its age grows from then until it finishes a round.
     pub fn loop_started(&self, which: Loop, uptime: Duration) {
         self.loop_runs.with_label_values(&[which.text()]);
         self.last().loops.insert(which, uptime);
     }
 
-    /// A loop finished a round that took `took`, at `uptime` after the node's start.
+    /// Records a round of a loop that took `took` and ended at `uptime`.
     pub fn loop_ran(&self, which: Loop, took: Duration, uptime: Duration) {
         self.loop_runs.with_label_values(&[which.text()]).inc();
         self.loop_seconds.with_label_values(&[which.text()]).observe(took.as_secs_f64());
         self.last().loops.insert(which, uptime);
     }
 
-    /// All stripes of this node have been looked at, at `uptime` after the node's start.
+    /// Records that a survey of all stripes ended at `uptime`.
     pub fn surveyed(&self, uptime: Duration) {
         self.last().survey = uptime;
     }
 
-    /// Everything in Prometheus' text format, at `uptime` after the node's start and `since_epoch` by its clock.
+    /// Renders all metrics in Prometheus' text format. `since_epoch` is the node's wall clock.
     pub fn text(&self, uptime: Duration, since_epoch: Duration) -> String {
         {
             let last = self.last();
@@ -331,7 +329,7 @@ relay_drops: r.counter("relay_dropped_packets_total", "Packets of others beyond 
         })
     }
 
-    /// What there is, whether or not it has a value yet.
+    /// Describes every metric, including those without a value yet.
     pub fn descriptions(&self) -> &[Description] {
         &self.descriptions
     }
@@ -358,7 +356,7 @@ impl Label for Version {
     }
 }
 
-/// Makes metrics, registers them and writes down what they are.
+/// Creates and registers metrics, and collects their descriptions.
 #[derive(Default)]
 struct Registrar {
     registry: Registry,

@@ -1,7 +1,7 @@
-//! Whose the files in a data folder are. What root makes there goes to the folder's owner, so that one command with
-//! `sudo` does not keep the service from starting.
+//! File ownership in the data folder. Files that root creates go to the folder's owner, so that one `sudo` command does
+//! not keep the service from starting.
 //!
-//! That owner can put links into the folder. So no link is followed, and no file with a second name is given away.
+//! That owner could plant links, so no symbolic link is followed and no hard-linked file is given away.
 
 use std::fs::{self, File};
 use std::io;
@@ -12,15 +12,15 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{Access, CWD, Dir, Mode, OFlags, access, openat};
 use rustix::process::geteuid;
 
-/// Levels of folders that are looked into: the store, its index, and the folders of that.
+/// The recursion limit. It covers the store, its index and the index's subfolders.
 const DEPTH: usize = 4;
 
-/// The file system's own folder, where a disk is mounted.
+/// The file system's own folder at a mount point.
 const LOST: &str = "lost+found";
 
-/// Gives a file or folder of the data folder, and what is in it, to the data folder's owner, if root has made it.
+/// Recursively gives root's files at `path`, an entry of the data folder, to the data folder's owner.
 pub(crate) fn hand_over(path: &Path) {
-    // Some file systems have no owners. Where it fails otherwise, the next start names the file.
+    // Errors are ignored, as some file systems have no owners. The next startup names any file that matters.
     if geteuid().is_root()
         && let Some(name) = path.file_name()
         && let Ok(folder) = openat(CWD, path.with_file_name("."), OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())
@@ -47,7 +47,7 @@ fn give(folder: &dyn AsFd, name: &Path, (user, group): (u32, u32), depth: usize)
     Ok(())
 }
 
-/// What to do, if this user's data folder has something of root's that the user cannot write.
+/// Advice for a user whose data folder holds a root-owned file that they cannot write.
 pub(crate) fn advice(folder: &Path) -> Option<String> {
     let user = fs::metadata(folder).ok().map(|found| found.uid()).filter(|user| *user == geteuid().as_raw())?;
     let path = left_by_root(folder, DEPTH)?;

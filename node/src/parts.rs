@@ -1,4 +1,4 @@
-//! What a node is made of besides its configuration.
+//! A node's replaceable dependencies: socket, store, executor, clock and randomness.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -19,7 +19,7 @@ use crate::store::segments::log::segment_number;
 use crate::store::segments::recovery::{Progress, STORE_NAME};
 use crate::store::segments::{Options, SegmentStore, segment_bytes};
 
-/// Disk and CPU work at once.
+/// Most disk and CPU jobs at once.
 const WORKERS: usize = 8;
 
 /// Makes the node's endpoint: a UDP socket, or a simulated one.
@@ -31,10 +31,10 @@ pub fn bind_udp(address: SocketAddr) -> Bind {
     Arc::new(move |key, gate, limits| Endpoint::bind(bindable(address), key, gate, limits))
 }
 
-/// Opens the shard store of a data folder, and says meanwhile how far it has come.
+/// Opens the store of a data folder, and reports the progress of recovery.
 pub type OpenStore = Arc<dyn Fn(&Path, &Config, Arc<Progress>) -> Result<Arc<SegmentStore>, StoreError> + Send + Sync>;
 
-/// The log in the data folder, written by a thread, and sled's index over it.
+/// Opens the real store in the data folder, with a writer thread and an index.
 #[must_use]
 pub fn log_store() -> OpenStore {
     Arc::new(|folder, config, progress| {
@@ -42,7 +42,7 @@ pub fn log_store() -> OpenStore {
         refuse_lost_store(folder, &path)?;
         let disk = FolderDisk::open(&path)?;
         let space = disk.space()?;
-        // What the node itself uses already is not free, but is part of what it offers.
+        // Space that the store already uses counts towards the offered capacity.
         let capacity = config.capacity_on(space.free, used_bytes(&path)?);
         let options = Options {
             capacity,
@@ -61,8 +61,8 @@ pub fn log_store() -> OpenStore {
 /// Files of a data folder that a node writes only once it has a store.
 pub const TRACES: [&str; 6] = [RUNNING, LISTENING, "scrub", "peers", "capacity", "invites"];
 
-/// An error if the node has run before and its store is not there: most likely its disk is not mounted, and a new store
-/// would have the other nodes rebuild all that it holds onto the disk below.
+/// Fails if the node has run before and its store is missing. Most likely the disk is not mounted, and a new store
+/// would make peers rebuild all its shards onto the disk under the mount point.
 fn refuse_lost_store(data: &Path, store: &Path) -> std::io::Result<()> {
     if has_store(store)? || !TRACES.iter().any(|name| data.join(name).exists()) {
         return Ok(());
@@ -93,7 +93,7 @@ pub(crate) fn has_store(folder: &Path) -> std::io::Result<bool> {
     Ok(false)
 }
 
-/// The name of a store that is to be begun.
+/// A random id for a new store.
 pub(crate) fn fresh_store() -> std::io::Result<StoreId> {
     let mut fresh = [0; 16];
     rand::rngs::SysRng.try_fill_bytes(&mut fresh).map_err(std::io::Error::other)?;
@@ -108,7 +108,7 @@ fn used_bytes(folder: &Path) -> std::io::Result<u64> {
     files.sum()
 }
 
-/// What a node is made of besides its configuration; the simulation puts its own in place.
+/// A node's dependencies. The simulation substitutes its own.
 #[derive(Clone)]
 pub struct Parts {
     /// Makes the endpoint.
@@ -119,9 +119,9 @@ pub struct Parts {
     pub executor: Executor,
     /// The time of day.
     pub clock: WallClock,
-    /// Where all randomness comes from; none: the system's.
+    /// The seed of all randomness. `None` uses the system's generator.
     pub seed: Option<u64>,
-    /// What bounds the endpoint.
+    /// The endpoint's limits.
     pub limits: Limits,
 }
 
@@ -159,7 +159,7 @@ mod tests {
             let data = tempfile::tempdir().unwrap();
             let store = data.path().join(STORE_FOLDER);
             let refused = || refuse_lost_store(data.path(), &store).err().map(|error| error.to_string());
-            // What 'init', 'join' and the operator write.
+            // Files that 'init', 'join' and the operator write.
             for name in ["node.key", "cluster.key", "member.cert", "table", "node.toml", "lock"] {
                 std::fs::write(data.path().join(name), b"x").unwrap();
             }
@@ -167,7 +167,7 @@ mod tests {
             std::fs::write(data.path().join(trace), b"x").unwrap();
             let why = refused().unwrap();
             assert!(why.contains("mounted") && why.contains("--new-store"), "{why}");
-            // Where a disk would be mounted, or one that is new.
+            // An empty mount point, or a new disk.
             std::fs::create_dir_all(store.join("lost+found")).unwrap();
             std::fs::write(store.join("lock"), b"").unwrap();
             assert!(refused().is_some(), "{trace}");

@@ -1,10 +1,9 @@
-//! How this machine's packets leave it: from which address, and through which router. The system is asked; nothing is
-//! sent.
+//! Finds this machine's outgoing address and default router. It only queries the kernel and sends nothing.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6, UdpSocket};
 
-/// Flags of an IPv6 address that others should not keep: temporary, duplicate, deprecated, tentative (`IFA_F_*`).
+/// Flags of IPv6 addresses that should not be advertised: temporary, duplicate, deprecated, tentative (`IFA_F_*`).
 const FLEETING: u32 = 0x01 | 0x08 | 0x20 | 0x40;
 
 /// A version of IP.
@@ -38,11 +37,11 @@ impl Route {
             IpAddr::V4(_) => (ipv4_router(&table("route"))?, 0),
             IpAddr::V6(own) => ipv6_router(own, &table("if_inet6"), &table("ipv6_route"))?,
         };
-        // Where a tunnel takes all packets, the own address is the tunnel's, and the router has no way to it.
+        // If a tunnel carries all traffic, the source address is the tunnel's, which the router cannot reach.
         (family == Family::V6 || source(router) == Some(own)).then_some(Self { own, router, interface })
     }
 
-    /// An address in the router's network, as a socket needs it.
+    /// A socket address on the router's link, with the scope id for IPv6.
     pub(crate) fn on_link(&self, ip: IpAddr, port: u16) -> SocketAddr {
         match ip {
             IpAddr::V4(ip) => (ip, port).into(),
@@ -51,7 +50,7 @@ impl Route {
     }
 }
 
-/// What to bind for `wanted`: `[::]` becomes `0.0.0.0` where IPv6 is switched off.
+/// The address to bind for `wanted`: `[::]` becomes `0.0.0.0` if IPv6 is switched off.
 #[must_use]
 pub fn bindable(wanted: SocketAddr) -> SocketAddr {
     let has_ipv6 = || UdpSocket::bind((Ipv6Addr::LOCALHOST, 0)).is_ok() || own_address(Family::V6).is_some();
@@ -61,7 +60,7 @@ pub fn bindable(wanted: SocketAddr) -> SocketAddr {
     }
 }
 
-/// This machine's address towards the outside. A temporary IPv6 address gives way to the lasting one beside it.
+/// This machine's outgoing address. Prefers a stable IPv6 address to a temporary one in the same network.
 #[must_use]
 pub fn own_address(family: Family) -> Option<IpAddr> {
     // Documentation addresses (RFC 5737, RFC 3849).
@@ -77,7 +76,7 @@ pub fn own_address(family: Family) -> Option<IpAddr> {
     }
 }
 
-/// The address from which a packet would go there: connecting a UDP socket only picks the route.
+/// The source address for packets to `towards`. Connecting a UDP socket only picks the route.
 fn source(towards: IpAddr) -> Option<IpAddr> {
     let socket = UdpSocket::bind(if towards.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" }).ok()?;
     socket.connect((towards, 9)).ok()?;
@@ -89,7 +88,7 @@ pub(crate) fn same_network(one: Ipv6Addr, other: Ipv6Addr) -> bool {
     one.segments()[..4] == other.segments()[..4]
 }
 
-/// One of Linux's tables of the network; empty elsewhere. systemd's `ProcSubset=pid` hides `/proc/net`, and not this.
+/// Reads a Linux network table; empty elsewhere. Avoids `/proc/net`, which systemd's `ProcSubset=pid` hides.
 fn table(name: &str) -> String {
     std::fs::read_to_string(format!("/proc/self/net/{name}")).unwrap_or_default()
 }
@@ -107,7 +106,7 @@ fn ipv6(hex: &str) -> Option<Ipv6Addr> {
     u128::from_str_radix(hex, 16).ok().map(Ipv6Addr::from)
 }
 
-/// `chosen` if it lasts, or else the lowest lasting address in its network, if there is one.
+/// Keeps `chosen` if it is stable. Otherwise picks the lowest stable address in its network, if there is one.
 fn lasting(chosen: Ipv6Addr, addresses: &str) -> Ipv6Addr {
     let all = rows(addresses).filter_map(|[ip, _, _, _, flags]| Some((ipv6(ip)?, number(flags)?)));
     let lasting = all.filter(|(ip, flags)| flags & FLEETING == 0 && same_network(*ip, chosen));
@@ -122,7 +121,7 @@ fn ipv4_router(routes: &str) -> Option<IpAddr> {
     defaults.min().map(|(_, router)| router).filter(|router| !router.is_unspecified())
 }
 
-/// The same on the interface that has the address `own`, and that interface's index.
+/// The default router on the interface that has the address `own`, and that interface's index.
 fn ipv6_router(own: Ipv6Addr, addresses: &str, routes: &str) -> Option<(IpAddr, u32)> {
     let [_, index, _, _, _, interface] = rows(addresses).find(|row: &[&str; 6]| ipv6(row[0]) == Some(own))?;
     let defaults = rows(routes).filter_map(|[_, bits, _, _, router, metric, _, _, _, name]| {

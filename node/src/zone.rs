@@ -1,14 +1,14 @@
-//! Names of zones, which people spell in several ways: `Attic`, `attic`, `attic `.
+//! Zone names, which people spell in several ways: `Attic`, `attic`, `attic `.
 //!
-//! The ring compares zones byte for byte, and must go on so: every version has to compute the same ring. So a spelling
-//! is settled once, when a certificate is made. No certificate is changed for it.
+//! The ring must keep comparing zones byte for byte, because every version has to compute the same ring. So the
+//! spelling is normalised once, when a certificate is issued. Existing certificates never change.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use potluck_proto::cert::ZONE_LIMIT;
 use potluck_proto::text::{bare, composed, folded};
 
-/// A zone's name without blank edges and quotes, with its letters composed.
+/// Normalises a zone name: strips surrounding blanks and quotes, and composes Unicode characters.
 pub(crate) fn name(typed: &str) -> Result<String, String> {
     let name = composed(bare(typed));
     if name.is_empty() || name.len() > ZONE_LIMIT || name.chars().any(char::is_control) {
@@ -26,7 +26,7 @@ pub(crate) fn same(one: &str, other: &str) -> bool {
     key(one) == key(other)
 }
 
-/// The zone for a newcomer's certificate: as the cluster spells it, if it is `known`.
+/// The zone for a new certificate. Uses the cluster's spelling if the zone is `known`.
 pub(crate) fn spelling(wished: &str, known: &[String]) -> String {
     // A member that joins once more keeps its own spelling.
     let found = known.iter().find(|zone| *zone == wished).or_else(|| known.iter().find(|zone| same(zone, wished)));

@@ -1,4 +1,4 @@
-//! The question whether a new node may ask the router for a port. Scripts are never asked, and silence means no.
+//! Asks whether a new node may request a port from the router. Scripts are never asked, and silence means no.
 
 use std::io::{self, IsTerminal};
 use std::time::Duration;
@@ -6,10 +6,10 @@ use std::time::Duration;
 use crate::config::{Config, ConfigArgs, FILE_NAME, Switch};
 use crate::identity;
 
-/// How long the question waits: a container may have a terminal at which nobody sits.
+/// Timeout of the prompt. A container may have an unattended terminal.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Loads the configuration of `init` or `join`. A yes goes into `args`, and is kept as a flag would be.
+/// Loads the configuration for `init` or `join`. A yes is stored in `args`, as if the flag had been given.
 pub(super) async fn load(args: &mut ConfigArgs) -> anyhow::Result<Config> {
     let config = args.load()?;
     let is_settled = args.settings.port_mapping.is_some()
@@ -24,7 +24,7 @@ pub(super) async fn load(args: &mut ConfigArgs) -> anyhow::Result<Config> {
     Ok(args.load()?)
 }
 
-/// Whether this runs in the foreground of a terminal. A job in the background would be stopped for reading.
+/// Whether this is a terminal's foreground job. Reading would suspend a background job.
 fn is_attended() -> bool {
     let is_foreground = rustix::termios::tcgetpgrp(io::stdin()) == Ok(rustix::process::getpgrp());
     is_foreground && io::stdout().is_terminal() && io::stderr().is_terminal()
@@ -36,7 +36,7 @@ async fn agrees() -> bool {
          May the node ask the router for one while it runs (UPnP, NAT-PMP, PCP)? [y/N] "
     );
     let (sender, line) = tokio::sync::oneshot::channel();
-    // The runtime would wait at its end for a thread of its own that still reads.
+    // Use a plain thread: at shutdown the runtime would wait for a blocking task that is still reading.
     std::thread::spawn(move || sender.send(io::stdin().lines().next()));
     let Ok(Ok(Some(Ok(line)))) = tokio::time::timeout(PATIENCE, line).await else {
         eprintln!("no");

@@ -1,4 +1,4 @@
-//! `potluck node doctor`: has the running node try how others reach it, and prints what it found.
+//! `potluck node doctor`: asks the running node to test its reachability, and prints the findings.
 
 use anyhow::Context;
 use potluck_proto::whereabouts::Way;
@@ -7,7 +7,7 @@ use potluck_proto::wire::admin;
 use super::{DONE, Operator, StatusArgs};
 use crate::reach;
 
-/// What the command ends with when no way leads to the node.
+/// The exit code if the node is unreachable.
 const NO_WAY: u8 = 5;
 
 pub(super) async fn doctor(args: StatusArgs) -> anyhow::Result<u8> {

@@ -1,5 +1,5 @@
-//! `potluck node fsck`: reads the whole store of a stopped node, says in plain words what is damaged and what becomes of
-//! it, and, only if asked to, does what a node can do on its own.
+//! `potluck node fsck`: reads the whole store of a stopped node and explains any damage. On request it makes the
+//! repairs that need no other node.
 
 mod anew;
 mod words;
@@ -21,13 +21,12 @@ use crate::parts::system_clock;
 use crate::store::segments::check::{self, Depth, Report};
 use crate::store::segments::disk::{Disk, FolderDisk, INDEX_FOLDER};
 
-/// What it ends with where something is damaged.
+/// The exit code if damage was found.
 const DAMAGED: u8 = 1;
 
-/// What it ends with where nothing could be checked.
+/// The exit code if the store could not be checked.
 const UNCHECKED: u8 = 2;
 
-/// Time between two words on how far it is.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 pub(super) const EXIT_CODES: &str = "Exit codes:
@@ -38,14 +37,14 @@ pub(super) const EXIT_CODES: &str = "Exit codes:
 /// Options of `fsck`.
 #[derive(Debug, Args)]
 pub struct FsckArgs {
-    /// The node's folder, or the store's in it
+    /// The node's data folder, or the store folder inside it
     path: PathBuf,
-    /// Give up damaged shards, so that the other nodes rebuild them; write the file anew that names the store; remove the
-    /// index, which the next start makes anew. Nothing that can be read is removed
+    /// Drop damaged shards so that other nodes rebuild them, rewrite the file that names the store, and remove the
+    /// index, which the next start rebuilds. No readable data is removed
     #[arg(long)]
     repair: bool,
-    /// Begin a new, empty store in the folder of a node whose store is lost for good, with its disk. A node does so by
-    /// itself only before it has run for the first time
+    /// Create a new, empty store for a node that has lost its disk for good. A node creates a store by itself only on
+    /// its first run
     #[arg(long, conflicts_with_all = ["repair", "json"])]
     new_store: bool,
     /// Print JSON
@@ -53,7 +52,7 @@ pub struct FsckArgs {
     json: bool,
 }
 
-/// Checks a store, and returns what the program ends with.
+/// Checks a store and returns the exit code.
 pub(super) fn fsck(args: &FsckArgs) -> u8 {
     let done = if args.new_store { anew::begin(&args.path).map(|()| true) } else { check_and_mend(args) };
     match done {
@@ -91,14 +90,14 @@ fn check_and_mend(args: &FsckArgs) -> anyhow::Result<bool> {
     Ok(report.is_sound())
 }
 
-/// What --repair has done.
+/// The result of `--repair`.
 struct Done {
     mended: check::Mended,
     index_removed: bool,
 }
 
 fn mend(disk: &Arc<dyn Disk>, folder: &Path, report: &Report) -> anyhow::Result<Done> {
-    // First: a store that opens with it would believe it.
+    // Remove the index first, or a store that opens would trust it.
     let index = folder.join(INDEX_FOLDER);
     let index_removed = index.exists();
     if index_removed {
@@ -110,7 +109,7 @@ fn mend(disk: &Arc<dyn Disk>, folder: &Path, report: &Report) -> anyhow::Result<
     Ok(Done { mended, index_removed })
 }
 
-/// Files that another user makes the node could not use.
+/// Requires the folder's owner, because the node could not use files that another user creates.
 fn refuse_strangers(folder: &Path) -> anyhow::Result<()> {
     let owner = std::fs::metadata(folder).with_context(|| format!("cannot look into {}", folder.display()))?.uid();
     if owner != rustix::process::geteuid().as_raw() {
@@ -119,7 +118,7 @@ fn refuse_strangers(folder: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Says from time to time how far it is, to a person.
+/// Prints progress periodically if standard error is a terminal.
 fn progress() -> impl FnMut(u64, u64) {
     let shown = std::io::stderr().is_terminal();
     let mut last = Instant::now();

@@ -1,4 +1,4 @@
-//! The cluster's key as 24 words (BIP-39): shown when the cluster is founded, and taken by `potluck node restore-key`.
+//! The cluster key as 24 words (BIP-39). `init` shows them, and `restore-key` reads them.
 
 use std::io::{self, IsTerminal, Write};
 use std::path::Path;
@@ -10,7 +10,7 @@ use potluck_proto::text::{Text, phrase};
 use super::DONE;
 use crate::identity;
 
-/// Longest input that can be a page with 24 words, in bytes.
+/// Longest input accepted, in bytes.
 const INPUT_LIMIT: u64 = 64 << 10;
 
 /// Prints the words, numbered.
@@ -22,7 +22,7 @@ pub(super) fn show(key: &SecretKey) -> anyhow::Result<()> {
         let numbered = line.iter().enumerate().map(|(column, word)| format!("{:>2} {word:<10}", row * 6 + column + 1));
         text.push_str(&format!("  {}\n", numbered.collect::<Vec<_>>().join(" ").trim_end()));
     }
-    // Unlike any other answer it must be read to its end.
+    // A closed pipe is an error here, because the words are shown only once.
     let mut out = io::stdout().lock();
     let shown = out.write_all(text.as_bytes()).and_then(|()| out.flush());
     shown
@@ -41,7 +41,7 @@ pub(super) fn restore(folder: &Path) -> anyhow::Result<u8> {
     Ok(DONE)
 }
 
-/// The key's seed from its words, with whatever stands around them.
+/// Extracts the key's seed from text that contains its words.
 fn seed(text: &str) -> anyhow::Result<[u8; 32]> {
     Ok(*phrase::read(text).context("this is no cluster's key")?)
 }

@@ -1,4 +1,4 @@
-//! `potluck node leave`: puts the node on its way out and watches it until it may be switched off.
+//! `potluck node leave`: starts the node's departure and reports progress until it may be switched off.
 
 use std::time::Duration;
 
@@ -10,10 +10,9 @@ use super::{DONE, LeaveArgs, Operator};
 use crate::identity;
 use potluck_proto::human::rough;
 
-/// Time between two looks at a leaving node.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// After how long without progress the operator is told so, again and again.
+/// Time without progress between two warnings.
 const STALL: Duration = Duration::from_secs(60);
 
 pub(super) async fn leave(args: LeaveArgs) -> anyhow::Result<u8> {
@@ -65,7 +64,7 @@ fn progress(status: &wire::StatusReply) -> String {
     }
 }
 
-/// What may be the matter when nothing has changed for [`STALL`].
+/// Suggests why nothing has changed for [`STALL`].
 fn stalled(status: &wire::StatusReply) -> String {
     let reached = status.up.len().saturating_sub(1);
     let minutes = STALL.as_secs() / 60;

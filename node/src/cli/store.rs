@@ -1,4 +1,4 @@
-//! `potluck node store stats`: what lies in the store of a stopped node, looked at without writing to it.
+//! `potluck node store stats`: read-only statistics of a stopped node's store.
 
 use std::fmt::Write as _;
 use std::io;
@@ -15,29 +15,29 @@ use crate::store::segments::log::segment_number;
 use crate::store::segments::recovery::STORE_NAME;
 use potluck_proto::human::{many, rough};
 
-/// How many of the segments are shown that compaction would gain most from.
+/// How many of the segments with the most dead bytes are shown.
 const SHOWN: usize = 5;
 
-/// What an operator does with a store.
+/// The subcommands of `store`.
 #[derive(Debug, Subcommand)]
 pub enum StoreCommand {
-    /// Show segments, what is of use in them, the trash and the index
+    /// Show statistics of segments, live data, the trash and the index
     Stats(StatsArgs),
 }
 
 /// Options of `store stats`.
 #[derive(Debug, Args)]
 pub struct StatsArgs {
-    /// The node's folder, or the store's in it
+    /// The node's data folder, or the store folder inside it
     path: PathBuf,
     /// Print JSON
     #[arg(long)]
     json: bool,
 }
 
-/// The store's folder, where `path` is it or the node's.
+/// Finds the store folder. `path` is that folder or the node's data folder.
 pub(super) fn folder_of(path: &Path) -> anyhow::Result<PathBuf> {
-    // In the store's own folder there is a file of that name.
+    // Inside the store folder, this name is a plain file.
     let inside = path.join(STORE_FOLDER);
     if inside.is_dir() {
         return Ok(inside);
@@ -50,7 +50,7 @@ pub(super) fn folder_of(path: &Path) -> anyhow::Result<PathBuf> {
     bail!("there is no store in {}: name the folder of a node", path.display())
 }
 
-/// An error of opening a store's folder, for people.
+/// Explains why a store folder could not be opened.
 pub(super) fn not_opened(error: io::Error, path: &Path) -> anyhow::Error {
     if error.kind() == io::ErrorKind::WouldBlock {
         let data = path.display();
@@ -107,13 +107,12 @@ impl Stats {
         self.report.segments.iter().filter(|segment| segment.state == State::Sealed).count()
     }
 
-    /// Segments of which nothing can be used.
     fn unusable(&self) -> usize {
         let usable = |state: &State| matches!(state, State::Sealed | State::Open | State::Empty);
         self.report.segments.iter().filter(|segment| !usable(&segment.state)).count()
     }
 
-    /// Bytes of files, of records, and of those records that count.
+    /// Bytes of files, of all records, and of live records.
     fn bytes(&self) -> (u64, u64, u64) {
         let facts = self.report.table.segments().values();
         let (bytes, live) = facts.fold((0, 0), |(bytes, live), facts| (bytes + facts.bytes, live + facts.live));
@@ -141,7 +140,7 @@ impl Stats {
     fn text(&self) -> String {
         let mut text = String::new();
         let mut row = |name: &str, value: String| {
-            // A string takes all that is written to it.
+            // Writing to a string cannot fail.
             let _ = writeln!(text, "{name:<12} {value}");
         };
         let (files, bytes, live) = self.bytes();
@@ -212,7 +211,7 @@ impl Stats {
     }
 }
 
-/// What is known by its key alone.
+/// Records that are identified by their key alone.
 const FACTS: [(&str, Kind); 3] = [("heads", Kind::Head), ("members", Kind::Member), ("sweeps", Kind::Sweep)];
 
 /// The other records.

@@ -1,4 +1,4 @@
-//! The vaults that a cluster has admitted: how much each may store, how much of it is here, and whether it ends.
+//! `potluck node vaults` and `quota`: list the cluster's vaults, change their quotas and end them.
 
 use std::path::Path;
 
@@ -29,16 +29,16 @@ pub struct VaultsArgs {
     json: bool,
 }
 
-/// What becomes of a vault.
+/// The subcommands of `vaults`.
 #[derive(Debug, Subcommand)]
 enum VaultsCommand {
-    /// End a vault (on the founding node): it can only be read, and after 90 days each node gives its space back
+    /// End a vault (on the founding node): it becomes read-only, and each node deletes it after 90 days
     #[command(
         after_help = "Its owner is told by each command. Every node counts the 90 days by the time that it has run \
 itself. Until they are over, 'potluck node vaults keep' takes the end back, and the vault is as before."
     )]
     End(EndArgs),
-    /// Take the end of a vault back (on the founding node)
+    /// Cancel the end of a vault (on the founding node)
     Keep(EndArgs),
 }
 
@@ -58,7 +58,7 @@ pub struct QuotaArgs {
     own: Own,
     /// The vault's id, or its first digits as 'potluck node vaults' shows them
     vault: String,
-    /// Most that it may store, in bytes of shards on all nodes together; 0: as much as it wants
+    /// The quota, in bytes of shards across all nodes; 0 means no limit
     #[arg(value_parser = ByteSize::space)]
     size: ByteSize,
 }
@@ -72,12 +72,11 @@ pub(super) async fn run(args: VaultsArgs) -> anyhow::Result<u8> {
     }
 }
 
-/// A vault, as it is listed.
 struct Row {
     vault: VaultId,
     quota: u64,
     here: u64,
-    /// Days for which this node still keeps it, if it ends.
+    /// Days until this node deletes it, if it was ended.
     days_left: Option<u64>,
 }
 
@@ -86,7 +85,7 @@ async fn list(data: &Path, json: bool) -> anyhow::Result<u8> {
     let table = operator.members().await?;
     let (counted, running_ms) = (Endings::open(data)?, running_ms(data)?);
     let days_left = |vault: &VaultId| {
-        // A statement that has just come is counted within a minute.
+        // The countdown for a new statement starts within a minute.
         let left = || counted.of(vault).map_or(READ_ONLY, |count| count.left(running_ms));
         table.ends(vault).then(|| left().as_secs().div_ceil(86_400))
     };
@@ -170,7 +169,7 @@ async fn state_end(args: EndArgs, ends: bool) -> anyhow::Result<u8> {
     Ok(DONE)
 }
 
-/// The one vault whose id begins so.
+/// Resolves a unique id prefix to a vault.
 fn find(table: &MemberTable, digits: &str) -> anyhow::Result<VaultId> {
     let mut found = table.vaults().map(|cert| cert.vault()).filter(|vault| vault.to_string().starts_with(digits));
     match (found.next(), found.next()) {

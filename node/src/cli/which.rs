@@ -1,4 +1,4 @@
-//! Which node an operator means: its id, or as many of the first digits as no other node's id begins with.
+//! Resolves a node id, or a unique prefix of one, from the command line.
 
 use std::fmt;
 use std::str::FromStr;
@@ -7,31 +7,27 @@ use potluck_proto::id::{ID_LEN, NodeId};
 use potluck_proto::member::MemberTable;
 use potluck_proto::text::bare;
 
-/// Least digits that stand for an id: fewer are too easily another's.
+/// Shortest prefix accepted. A shorter one too easily matches the wrong node.
 const LEAST: usize = 4;
 
-/// Digits shown of ids to choose from.
+/// Digits shown of each candidate for an ambiguous prefix.
 const SHOWN: usize = 16;
 
 /// The first hexadecimal digits of a node's id, or all of them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Which(String);
 
-/// Why digits name no node.
+/// Why a prefix does not identify a node.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(super) enum WhichError {
-    /// It is no beginning of an id.
     #[error("a node is named by {LEAST} to {} hexadecimal digits, the first of its id", 2 * ID_LEN)]
     Digits,
-    /// No node has such an id.
     #[error("no node of this cluster has an id that begins with {0}: 'potluck cluster status' shows those there are")]
     Unknown(Which),
-    /// More than one node has.
     #[error("{digits} may be {}: give more digits", nodes.join(" or "))]
     Ambiguous {
-        /// What was given.
         digits: Which,
-        /// The nodes that it may be: the beginnings of their ids, and their zones.
+        /// The candidates, each with its id prefix and zone.
         nodes: Vec<String>,
     },
 }
@@ -58,7 +54,7 @@ impl Which {
         self.0.parse().ok()
     }
 
-    /// The one node of `table` whose id begins so.
+    /// The only node in `table` whose id has this prefix.
     pub(super) fn find(&self, table: &MemberTable) -> Result<NodeId, WhichError> {
         let mut found = table.records().filter(|record| record.node().to_string().starts_with(&self.0));
         let Some(first) = found.next() else { return Err(WhichError::Unknown(self.clone())) };
@@ -88,7 +84,7 @@ mod tests {
         let cluster = SecretKey::from_seed(&[1; 32]);
         let mut table = MemberTable::new(cluster.public().into());
         let mut ids = Vec::new();
-        // So many that two begin with the same digit; keys are what they are.
+        // Enough keys that two ids begin with the same digit.
         for seed in 2..40_u8 {
             let key = SecretKey::from_seed(&[seed; 32]);
             let cert = MemberCert::issue(&cluster, key.public().into(), "attic", 0, 0);

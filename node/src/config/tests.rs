@@ -1,4 +1,4 @@
-//! The layers' weights, the errors' words, and the reference page that operators read.
+//! Precedence of the layers, error messages, and the operators' reference page.
 
 use std::fmt::Write;
 
@@ -6,8 +6,7 @@ use clap::{Args, Command, FromArgMatches};
 
 use super::*;
 
-/// The same settings as the real command has, under other names of environment variables, so that the test does not
-/// depend on the environment it runs in.
+/// Parses flags like the real command, but ignores the environment that the test runs in.
 fn args(words: &[&str]) -> ConfigArgs {
     let command = ConfigArgs::augment_args(Command::new("node")).mut_args(|arg| arg.env(None));
     let words = ["node"].iter().chain(words);
@@ -45,7 +44,7 @@ fn flags_weigh_more_than_the_file_and_the_file_more_than_the_defaults() {
 
 #[test]
 fn the_environment_weighs_less_than_flags() {
-    // PATH is the one variable that is set everywhere; clap itself is what is relied upon for the rest.
+    // PATH is the only variable that is set everywhere. clap treats all others alike.
     let command = || ConfigArgs::augment_args(Command::new("node")).mut_args(|arg| arg.env(None));
     let command = || command().mut_arg("zone", |arg| arg.env("PATH"));
     let zone = |words: &[&str]| {
@@ -97,7 +96,7 @@ fn errors_name_what_is_wrong() {
     assert!(absent.to_string().contains("absent.toml"));
 }
 
-/// What `deploy/CONFIG.md` says between its two marks.
+/// The expected text between the two markers in `deploy/CONFIG.md`.
 fn reference() -> String {
     let defaults = toml::Table::try_from(Settings::defaults()).unwrap();
     let mut text = "| key | flag | environment | default | meaning |\n|---|---|---|---|---|\n".to_string();

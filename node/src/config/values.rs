@@ -1,4 +1,4 @@
-//! Values of settings. One in the environment or the file is read by the parser of its flag, and by no other.
+//! Parses setting values. The environment and the file use the same parser as the flag.
 
 use std::fmt::Display;
 use std::net::SocketAddr;
@@ -14,12 +14,12 @@ use toml::Value;
 
 use crate::log::LogFormat;
 
-/// The name of a flag's environment variable, unless that is empty: `${ZONE:-}` means that no zone is set.
+/// Returns `name` unless that environment variable is empty, so that `${ZONE:-}` sets no zone.
 pub(crate) fn variable(name: &'static str) -> Option<&'static str> {
     (!std::env::var(name).is_ok_and(|value| bare(&value).is_empty())).then_some(name)
 }
 
-/// Reads a path whose `~` no shell has replaced. A folder that an earlier version made under that very name stays.
+/// Parses a path and expands `~`, unless the literal path exists: an earlier version may have created it.
 pub(crate) fn path() -> impl TypedValueParser<Value = PathBuf> {
     PathBufValueParser::new()
         .map(|path| if path.exists() { path } else { in_home(&path, std::env::home_dir().as_deref()) })
@@ -29,16 +29,16 @@ pub(super) fn own_address(text: &str) -> Result<SocketAddr, HumanError> {
     Address::numeric(text, NODE_PORT)
 }
 
-/// One address of a list. Without a port it gets 0, which stands for the port that the node listens on.
+/// Parses one advertised address. A missing port becomes 0, which stands for the listening port.
 pub(super) fn advertised(text: &str) -> Result<Address, HumanError> {
     // Quotes around the whole list stick to its first and last entry.
     let text = bare(text).trim_matches(['"', '\'']);
-    // The example in an error has the usual port.
+    // Validate with the default port, so that the example in an error shows it.
     Address::read(text, NODE_PORT)?;
     Address::numeric(text, 0).map(Address::Numeric).or_else(|_| Address::read(text, 0))
 }
 
-/// Gives a value to a flag's parser as the text that it would be on a command line.
+/// Passes a TOML value to a flag's parser as command-line text.
 fn like_flag<'de, D: Deserializer<'de>, T, E: Display>(
     source: D,
     parser: impl FnOnce(&str) -> Result<T, E>,

@@ -1,11 +1,11 @@
-//! How a node learns that its folder is an older copy: the others remember how far it had come.
+//! Detects that a node's data folder was rolled back to an older copy.
 //!
-//! A replica that has forgotten what it acknowledged must say so, and cannot know it by itself. So a node counts *steps*, one for each time that
-//! it has taken heads since it was last heard. A step is on its disk before others hear of it, and they keep the last one on theirs. To a node
-//! that was set back they name a step that it has never taken.
+//! A replica that has lost acknowledged heads must say so, but cannot notice the loss alone. So a node counts *steps*:
+//! one for each round in which it accepted heads. It persists a step before announcing it, and peers persist the last
+//! step that they heard. After a rollback, a peer names a step that the node does not know.
 //!
-//! Neither the log's sequence nor the generation of the node's record would do: a copy goes on from where the original was, and has soon come as
-//! far. So at each start the count leaps by a random number, and what lies between belongs to another life of this node.
+//! The log sequence or the member record's generation would not work, because the copy soon reaches the same values. So
+//! the count leaps by a random amount at each startup, and any skipped step must come from a forgotten run.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,28 +13,28 @@ use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
 use potluck_proto::id::NodeId;
 use potluck_proto::wire;
 
-/// Newest format version of what is kept.
+/// Newest version of the stored format.
 const VERSION: u16 = 1;
 
-/// Most nodes of which the last step is kept; more than share a vault's heads with one node in any cluster that this table can hold.
+/// Most peers whose last step is kept. In any supported cluster, fewer share a vault's heads with one node.
 const NODES_LIMIT: usize = 16_384;
 
-/// How far ahead of its own steps one may be that a node has forgotten: more than thousands of starts come to. What is beyond it is made up, and
-/// would leave no room for the steps to come.
+/// How far ahead a forgotten step may be; thousands of restarts stay below this. A step beyond it is forged, and would
+/// use up the counter.
 const FARTHEST: u64 = 1 << 48;
 
 /// The steps that a node knows to be its own.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Steps {
-    /// All up to here, from its folder.
+    /// All steps up to this one, which was found on disk.
     found: u64,
-    /// All since its start.
+    /// The steps of this run: `first..=now`.
     first: u64,
     now: u64,
 }
 
 impl Steps {
-    /// Those of a node that starts, or was told of a step that it had forgotten: all up to `found` are known from now on.
+    /// Starts a new run after `found`, at startup or after a rollback is detected.
     fn after(found: u64, leap: u32) -> Self {
         let first = found.saturating_add(1 + u64::from(leap));
         Self { found, first, now: first }
@@ -54,27 +54,27 @@ impl Steps {
     }
 }
 
-/// What a node remembers of itself and of others.
+/// A node's own steps and those of its peers.
 #[derive(Debug, Default)]
 pub(super) struct Memory {
-    /// Its own steps, as they are on disk: others may hear of them.
+    /// Its persisted steps, which may be announced.
     own: Steps,
-    /// Heads were taken since the last step.
+    /// Heads were accepted since the last step.
     moved: bool,
     /// The last step of each other node.
     others: BTreeMap<NodeId, u64>,
-    /// Something of the others is not on disk.
+    /// `others` has unsaved changes.
     heard: bool,
-    /// By how much this start's steps leap.
+    /// The random leap of this run.
     leap: u32,
     /// A step that this node has forgotten.
     forgotten: Option<u64>,
-    /// The nodes that have named one since the start. Each has at most one to name: so one that lies keeps no replica unsettled for long.
+    /// Peers that have reported a forgotten step in this run. Each may do so once, so a liar cannot block settling.
     tellers: BTreeSet<NodeId>,
 }
 
 impl Memory {
-    /// What a node begins with that finds this on its disk. It has to be kept before it is told.
+    /// Starts a run from the stored bytes, if any. Persist the result before announcing it.
     pub(super) fn begin(found: Option<&[u8]>, leap: u32) -> Result<Self, DecodeError> {
         let Some(bytes) = found else { return Ok(Self { own: Steps::after(0, leap), leap, ..Self::default() }) };
         let mut decoder = Decoder::new(bytes);
@@ -88,17 +88,16 @@ impl Memory {
         Ok(Self { own: Steps::after(found, leap), others, leap, ..Self::default() })
     }
 
-    /// The node's own steps.
     pub(super) fn own(&self) -> Steps {
         self.own
     }
 
-    /// Heads were taken.
+    /// Notes that heads were accepted.
     pub(super) fn moves(&mut self) {
         self.moved = true;
     }
 
-    /// What another says of its steps. Gives the last one that is remembered of it: until it knows that one, it stays.
+    /// Notes a peer's steps and returns its last remembered step. That advances only if the peer still knows it.
     pub(super) fn hear(&mut self, node: NodeId, steps: &wire::Steps) -> u64 {
         let last = self.others.get(&node).copied().unwrap_or(0);
         if steps.now == last || !Steps::from_wire(steps).knows(last) {
@@ -111,14 +110,14 @@ impl Memory {
         steps.now
     }
 
-    /// What is to be on disk next, and the steps that may be told of once it is; `None` if all is there.
+    /// The next steps to announce, and the bytes to persist first. `None` if nothing has changed.
     pub(super) fn next(&mut self) -> Option<(Steps, Vec<u8>)> {
         let (moved, heard) = (std::mem::take(&mut self.moved), std::mem::take(&mut self.heard));
         let next = Steps { now: self.own.now.saturating_add(u64::from(moved)), ..self.own };
         (moved || heard).then(|| (next, self.encode(next)))
     }
 
-    /// Another names the last step of this node that it remembers.
+    /// Notes the last step of this node that the peer `by` remembers.
     pub(super) fn is_told(&mut self, by: NodeId, step: u64) {
         let is_made_up = step >= self.own.now.saturating_add(FARTHEST);
         if !self.own.knows(step) && !is_made_up && self.tellers.insert(by) {
@@ -126,12 +125,12 @@ impl Memory {
         }
     }
 
-    /// Whether another has named a step that this node has forgotten, and that is not seen to yet.
+    /// Whether a peer has reported a forgotten step that is not yet handled.
     pub(super) fn has_forgotten(&self) -> bool {
         self.forgotten.is_some()
     }
 
-    /// As [`Memory::next`], once all replicas know that they have forgotten: from then on that step is known.
+    /// Like [`Memory::next`], but leaps past the forgotten step. Persist it only after marking all replicas.
     pub(super) fn next_after_forgotten(&self) -> Option<(Steps, Vec<u8>)> {
         let next = Steps::after(self.forgotten?.max(self.own.now), self.leap);
         Some((next, self.encode(next)))
@@ -143,12 +142,11 @@ impl Memory {
         self.forgotten = self.forgotten.filter(|step| !steps.knows(*step));
     }
 
-    /// It is not on disk: it is tried again.
+    /// Notes a failed write, so that it is retried.
     pub(super) fn not_kept(&mut self) {
         (self.moved, self.heard) = (true, true);
     }
 
-    /// As it is kept.
     pub(super) fn encode(&self, own: Steps) -> Vec<u8> {
         let mut encoder = Encoder::new();
         encoder.u16(VERSION).u64(own.now).varint(self.others.len() as u64);
@@ -163,7 +161,7 @@ mod tests {
 
     const ME: NodeId = NodeId([1; 32]);
 
-    /// A start with what is on disk.
+    /// Simulates a startup from `disk`.
     fn start(disk: &mut Vec<u8>, leap: u32) -> Memory {
         let memory = Memory::begin(Some(&disk[..]).filter(|disk| !disk.is_empty()), leap).unwrap();
         *disk = memory.encode(memory.own());

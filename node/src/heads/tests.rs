@@ -1,4 +1,4 @@
-//! What a node takes from others and from its disk.
+//! Which heads a node trusts, from peers and from its own disk.
 
 use potluck_proto::cert::{DeviceCert, Revocation, VaultCert};
 use potluck_proto::head::{Head, VersionVector};
@@ -29,7 +29,7 @@ fn open(store: Arc<SegmentStore>) -> (Heads, Arc<Membership>) {
     (Heads::open(store, Executor::inline(), membership.clone(), Arc::new(|| 0), 0).unwrap(), membership)
 }
 
-/// What another replica brings of a device's.
+/// An exchange request that carries one device's head.
 fn brought(counter: u64) -> wire::ExchangeHeads {
     let (vault, laptop) = (key(5), key(6));
     let device = DeviceCert::issue(&vault, laptop.public().into(), Rights::ALL, 0, 0);
@@ -53,7 +53,7 @@ async fn nobody_brings_a_head_that_a_revoked_device_has_signed_since() {
     assert_eq!(heads.exchange(OTHER, &before).await.unwrap().heads, before.heads, "what was written before counts");
 }
 
-/// The newest record of a vault's heads is spoiled: before the start reads the log, so that an older one stands in its place, and after it.
+/// Damages the newest head record, either after recovery or before it, when an older record takes its place.
 #[tokio::test]
 async fn a_node_whose_disk_has_lost_heads_says_that_it_has_forgotten() {
     let vault = key(5).public().0;
@@ -69,7 +69,7 @@ async fn a_node_whose_disk_has_lost_heads_says_that_it_has_forgotten() {
         let place = store.with_table(|table| table.fact(Kind::Head, vault)).unwrap().place;
         // Something was acknowledged after it.
         membership.persist().unwrap();
-        // After a good end the start knows of each record, after a crash only of those that it can read.
+        // After a clean shutdown the footer lists every record. After a crash only readable ones are known.
         let disk = if is_read_first { disk } else { disk.copy() };
         drop((heads, membership, store));
         let spoil = || assert!(disk.damage(&segment_name(place.segment), place.offset + 250));

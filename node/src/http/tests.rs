@@ -36,7 +36,7 @@ struct Served {
     task: JoinHandle<io::Result<()>>,
 }
 
-/// Nobody is cut off for being slow.
+/// Limits under which no client times out.
 const PATIENT: Limits = Limits { connections: CONNECTION_LIMIT, request_time: PATIENCE, connection_time: PATIENCE };
 
 async fn served(health: Result<(), String>, limits: Limits) -> Served {
@@ -104,7 +104,7 @@ async fn is_cut_off(mut stream: TcpStream) {
 
 #[tokio::test]
 async fn two_hundred_callers_who_dawdle_keep_nobody_waiting() {
-    // No time runs out here: others are served for another reason.
+    // Nothing times out here, so only eviction can make room.
     let served = served(Ok(()), PATIENT).await;
     let mut dawdlers = VecDeque::new();
     for count in 0..200 {
@@ -114,7 +114,7 @@ async fn two_hundred_callers_who_dawdle_keep_nobody_waiting() {
             assert!(get_path(served.address, "/metrics").await.ends_with("potluck_shards 7\n"));
         }
     }
-    // The first of them had to go, and only they: the last one is still listened to.
+    // Only the oldest were evicted. The newest still gets an answer.
     is_cut_off(dawdlers.pop_front().unwrap()).await;
     let mut last = dawdlers.pop_back().unwrap();
     last.write_all(b"t: node\r\n\r\n").await.unwrap();

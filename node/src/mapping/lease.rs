@@ -1,4 +1,4 @@
-//! One open port, whatever protocol opened it: got, renewed and given back. It does nothing by itself.
+//! Acquires, renews and releases one port mapping, by any protocol. The caller decides when.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -8,10 +8,10 @@ use tokio::time::Instant;
 use super::request::{Grant, LEASE_S, Wish};
 use super::{Failure, Protocol, State, pcp, upnp};
 
-/// Least and most time between two renewals. Only a renewal shows that the router has a new address, or has forgotten.
+/// Bounds on the time between renewals. Only a renewal reveals a new external address or a lost mapping.
 const PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(120));
 
-/// The part of the router that keeps a lease.
+/// The router service that holds a lease.
 #[derive(Clone)]
 enum Lessor {
     Pcp,
@@ -28,7 +28,7 @@ pub(super) struct Lease {
 }
 
 impl Lease {
-    /// Tries each protocol, the cheapest first. The failure is that of the last one that answered.
+    /// Tries each protocol, cheapest first. If all fail, returns the error of the last one that answered.
     pub(super) async fn get(wish: Wish) -> Result<Self, Failure> {
         let mut failure = Failure::Silent;
         for protocol in [Protocol::Pcp, Protocol::NatPmp, Protocol::Upnp] {
@@ -86,7 +86,7 @@ impl Lease {
         State::Opened { outside: self.outside, protocol: self.protocol() }
     }
 
-    /// The time to the next renewal: half of what is left (RFC 6887, 11.2.1).
+    /// The time to the next renewal: half the remaining lifetime (RFC 6887, 11.2.1).
     pub(super) fn pause(&self, now: Instant) -> Duration {
         (self.ends.saturating_duration_since(now) / 2).clamp(PAUSE.0, PAUSE.1)
     }
@@ -100,11 +100,11 @@ impl Lease {
     }
 }
 
-/// Whether the whole internet may dial an address.
+/// Whether an address is globally routable.
 fn is_public(ip: IpAddr) -> bool {
     match ip {
         IpAddr::V4(ip) => {
-            // Providers share the first (RFC 6598), and the second ends their tunnels (RFC 6333).
+            // The first range is carrier-grade NAT (RFC 6598), and the second is DS-Lite (RFC 6333).
             let is_special = matches!(ip.octets(), [100, 64..128, ..] | [192, 0, 0, _] | [0 | 127 | 224.., ..]);
             !(is_special || ip.is_private() || ip.is_link_local())
         }

@@ -1,6 +1,6 @@
-//! PCP (RFC 6887) and its forerunner NAT-PMP (RFC 6886): one datagram to the router, and one back.
+//! PCP (RFC 6887) and its predecessor NAT-PMP (RFC 6886): one datagram to the router, and one back.
 //!
-//! A request leaves from the very address that it is about, as routers demand. Announcements are not listened to.
+//! Routers require a request to come from the address that it maps. Their announcements are ignored.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
@@ -14,7 +14,7 @@ use super::{Failure, Protocol};
 
 const PORT: u16 = 5351;
 
-/// How long each try waits, in milliseconds.
+/// The timeout of each attempt, in milliseconds.
 const WAITS_MS: [u64; 3] = [250, 500, 1000];
 
 /// Longest message, in bytes.
@@ -37,13 +37,13 @@ const PCP_OFFLINE: u8 = 7;
 
 const UDP: u8 = 17;
 
-/// Asks by PCP for a port, `outside_port` if it is free. With both numbers 0 it gives the port back.
+/// Requests a mapping by PCP, preferring `outside_port`. Passing 0 for both numbers deletes the mapping.
 pub(super) async fn map(wish: Wish, outside_port: u16, seconds: u32) -> Result<Grant, Failure> {
     let request = map_request(wish, outside_port, seconds);
     granted(&request, &exchange(wish, &request).await?)
 }
 
-/// Does by NAT-PMP what [`map`] does.
+/// Like [`map`], but by NAT-PMP.
 pub(super) async fn map_by_nat_pmp(wish: Wish, outside_port: u16, seconds: u32) -> Result<Grant, Failure> {
     let ip = nat_pmp_address(&exchange(wish, &[NAT_PMP, ADDRESS]).await?)?;
     let mut request = vec![NAT_PMP, MAP, 0, 0];
@@ -93,7 +93,7 @@ fn granted(request: &[u8], answer: &[u8]) -> Result<Grant, Failure> {
     Ok(Grant { outside: (ip.to_canonical(), port).into(), seconds: (&answer[4..]).get_u32() })
 }
 
-/// The first `length` bytes of an answer that says yes.
+/// The first `length` bytes of a successful answer.
 fn accepted<'a>(request: &[u8], answer: &'a [u8], length: usize) -> Result<&'a [u8], Failure> {
     let protocol = if request[0] == PCP { Protocol::Pcp } else { Protocol::NatPmp };
     match *answer {

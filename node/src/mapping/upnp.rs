@@ -1,7 +1,7 @@
-//! UPnP-IGD: a search finds the router's description, that names its services, and SOAP calls them.
+//! UPnP-IGD: an SSDP search finds the router's description, which lists the services to call by SOAP.
 //!
-//! Any machine in the house may answer the search. So an address in an answer gives a port and a path, and never the
-//! machine that is called: that is always the router.
+//! Any machine on the local network may answer the search. So a URL in an answer supplies only the port and path, and
+//! the connection always goes to the router.
 
 mod http;
 
@@ -21,14 +21,14 @@ const GROUP_V4: Ipv4Addr = Ipv4Addr::new(239, 255, 255, 250);
 const GROUP_V6: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 0xc);
 const GATEWAY: &str = "urn:schemas-upnp-org:device:InternetGatewayDevice:";
 
-/// How often a search is sent, and how long each waits. The router is given one second.
+/// The number of searches and the timeout of each. The router is asked to answer within a second.
 const SEARCHES: usize = 2;
 const SEARCH_TIME: Duration = Duration::from_millis(1250);
 
-/// Most descriptions that are read, and most services of one that are tried.
+/// Most descriptions read, and most services tried per description.
 const FOUND_LIMIT: usize = 4;
 
-/// So many outside ports in a row are tried: other nodes in the house may have the first.
+/// Consecutive external ports to try. Other nodes behind the router may hold the first ones.
 const PORTS: usize = 16;
 
 /// The services that forward an IPv4 port, and the one that opens a pinhole for IPv6.
@@ -53,7 +53,7 @@ pub(super) struct Service {
 }
 
 impl Service {
-    /// Opens the way to the node's `port`, or renews it.
+    /// Opens or renews the mapping to the node's `port`.
     pub(super) async fn open(&mut self, port: u16, outside_port: u16) -> Result<Grant, Failure> {
         let outside = match self.route.own {
             IpAddr::V4(_) => self.forward(port, outside_port).await?,
@@ -148,7 +148,7 @@ async fn search(route: Route) -> std::io::Result<Vec<Service>> {
             && let Ok(received) = timeout_at(end, socket.recv_from(&mut answer)).await
         {
             let (length, from) = received?;
-            // By IPv6 a router answers from any of its addresses.
+            // Over IPv6 a router may answer from any of its addresses.
             if (from.is_ipv6() || from.ip() == route.router)
                 && let Some(url) = location(&String::from_utf8_lossy(&answer[..length]))
                 && !read.contains(&url)
@@ -164,7 +164,7 @@ async fn search(route: Route) -> std::io::Result<Vec<Service>> {
     Ok(Vec::new())
 }
 
-/// Where the description is, if a gateway has answered.
+/// The URL of the description, if the answer comes from a gateway.
 fn location(answer: &str) -> Option<Url> {
     let mut headers = answer.lines().filter_map(|line| line.split_once(':'));
     let (_, url) = headers.find(|(name, _)| name.eq_ignore_ascii_case("location"))?;
@@ -183,7 +183,7 @@ fn described(route: Route, location: &Url, description: &str) -> Vec<Service> {
     services.take(FOUND_LIMIT).collect()
 }
 
-/// The arguments by which a forwarded port is known.
+/// The arguments that identify a port mapping.
 fn outer_end(port: u16) -> String {
     [tag("NewRemoteHost", ""), tag("NewExternalPort", port), tag("NewProtocol", "UDP")].concat()
 }
@@ -192,7 +192,7 @@ fn tag(name: &str, value: impl std::fmt::Display) -> String {
     format!("<{name}>{value}</{name}>")
 }
 
-/// The text of the first element of that name, in any namespace. Nothing more is needed of XML, so none is checked.
+/// The text of the first element called `name`, in any namespace. The XML is not validated.
 fn text<'a>(xml: &'a str, name: &str) -> Option<&'a str> {
     xml.split('<').find_map(|part| {
         let (tag, text) = part.split_once('>')?;

@@ -7,13 +7,13 @@ use potluck_proto::wire::{Code, request};
 pub trait Label: Copy + 'static {
     /// The label's name.
     const NAME: &'static str;
-    /// Every value, in the order of their places.
+    /// Every value, in index order.
     const ALL: &'static [Self];
 
     /// The label's text.
     fn text(self) -> &'static str;
 
-    /// Its place in [`Label::ALL`].
+    /// Its index in [`Label::ALL`].
     fn place(self) -> usize;
 }
 
@@ -39,30 +39,30 @@ macro_rules! labels {
 }
 
 labels! {
-    /// How a stripe fares.
+    /// The health of a stripe.
     StripeState = "state" {
         /// Every index is on a live node.
         Whole = "whole",
-        /// Some are with nodes that are away for a while.
+        /// Some are on nodes that are temporarily away.
         Waiting = "waiting",
         /// Some are missing, and the margin is comfortable.
         Degraded = "degraded",
-        /// Few more losses are borne: repaired at once.
+        /// It survives few more losses, and is repaired at once.
         AtRisk = "at_risk",
-        /// Fewer than k are reachable, of a stripe that was once complete.
+        /// It was once complete, but fewer than k shards are reachable.
         Unreadable = "unreadable",
-        /// Fewer than k were ever seen: an upload that died.
+        /// Fewer than k were ever seen: an aborted upload.
         Unconfirmed = "unconfirmed",
-        /// Its shards do not give what its header says.
+        /// Its shards are inconsistent with its header.
         Malformed = "malformed",
-        /// Not yet looked at.
+        /// Not yet surveyed.
         Unknown = "unknown",
     }
-    /// What found a shard that fails its hash.
+    /// How a corrupt shard was found.
     FoundBy = "found_by" {
         /// A read.
         Read = "read",
-        /// The scrub of own shards.
+        /// This node's scrub.
         Scrub = "scrub",
         /// An audit by a co-holder.
         Audit = "audit",
@@ -83,7 +83,7 @@ labels! {
         /// No answer in time.
         Unanswered = "unanswered",
     }
-    /// How a vault's heads on this replica stand.
+    /// The state of a head replica.
     HeadState = "state" {
         /// The replica counts in quorums.
         Settled = "settled",
@@ -92,37 +92,37 @@ labels! {
         /// A quorum of an old list is gone: newer heads may have been lost.
         Behind = "behind",
     }
-    /// What the bytes of the store's segments are.
+    /// The state of bytes in the store's segments.
     StoreBytes = "state" {
-        /// Records that count.
+        /// Current records.
         Live = "live",
-        /// What compaction gives back.
+        /// Space that compaction can reclaim.
         Dead = "dead",
     }
     /// How far a peer is trusted.
     PeerTrust = "trust" {
-        /// Like anybody.
+        /// Fully trusted.
         Full = "full",
-        /// It gets shards where nobody else does.
+        /// It gets shards only as a last resort.
         Suspect = "suspect",
         /// It gets none.
         Excluded = "excluded",
     }
     /// The loops that run in the background.
     Loop = "loop" {
-        /// Looks at the stripes that this node is first responsible for.
+        /// Surveys the stripes that this node is first responsible for.
         Survey = "survey",
-        /// Rebuilds what is missing.
+        /// Rebuilds missing shards.
         Repair = "repair",
         /// Sends shards home.
         Rebalance = "rebalance",
-        /// Re-reads own shards.
+        /// Rereads this node's shards.
         Scrub = "scrub",
         /// Challenges peers.
         Audit = "audit",
         /// Follows the vaults' sweeps.
         Sweep = "sweep",
-        /// Deletes what has been in the trash long enough.
+        /// Deletes expired shards from the trash.
         Trash = "trash",
         /// Empties mostly dead segments.
         Compact = "compact",
@@ -139,9 +139,9 @@ labels! {
         Redeem = "redeem",
         /// Exchange of the member table.
         Members = "members",
-        /// A shard comes.
+        /// A shard is stored.
         PutShard = "put_shard",
-        /// A shard, or a part of it, goes.
+        /// A shard, or a part of it, is read.
         GetShard = "get_shard",
         /// Which shards are here.
         HaveShards = "have_shards",
@@ -149,7 +149,7 @@ labels! {
         CheckShard = "check_shard",
         /// A shard is proved.
         ProveShard = "prove_shard",
-        /// A stripe is looked at now.
+        /// A peer asks for a stripe to be surveyed now.
         Alert = "alert",
         /// Heads are read.
         ReadHeads = "read_heads",
@@ -157,7 +157,7 @@ labels! {
         WriteHead = "write_head",
         /// Replicas exchange heads.
         ExchangeHeads = "exchange_heads",
-        /// A newer sweep is told of.
+        /// A newer sweep is announced.
         FollowSweep = "follow_sweep",
         /// How much of a vault is here.
         VaultUse = "vault_use",
@@ -167,7 +167,7 @@ labels! {
         Admin = "admin",
         /// Recovery of a vault.
         FetchVault = "fetch_vault",
-        /// No call that this version knows.
+        /// A call that this version does not know.
         Unknown = "unknown",
     }
 }
@@ -181,7 +181,7 @@ impl Label for Reason {
     }
 
     fn place(self) -> usize {
-        // What no node of this version tells has no place of its own.
+        // A reason that this version never reports has no series of its own.
         Self::ALL.iter().position(|reason| *reason == self).unwrap_or_default()
     }
 }
@@ -214,7 +214,7 @@ impl Call {
     }
 }
 
-/// The label `code` of a request that ended so: the wire's name in lower case, or `ok`.
+/// The `code` label of a request: the wire's error name in lower case, or `ok`.
 pub fn code_text(refused: Option<Code>) -> String {
     refused.map_or_else(|| "ok".into(), |code| code.as_str_name().to_ascii_lowercase())
 }

@@ -1,5 +1,5 @@
-//! The erasure code at every level that the machine has, against the crate: the same parity, and the same shards back from
-//! any k, whole and in ranges, wherever the bytes lie.
+//! Compares the erasure code, at every SIMD level of this machine, with the reference crate. Parity must match, and any
+//! k shards must restore the rest, whole or in ranges, at any alignment.
 
 #![expect(clippy::expect_used, reason = "what does not hold is shown by panicking")]
 
@@ -7,8 +7,8 @@ use potluck_proto::codec::{Codec, CodecError, Level};
 use potluck_proto::stripe::Scheme;
 use reed_solomon_erasure::galois_8::ReedSolomon;
 
-/// Longest shard of a small scheme, in bytes: past a block of the loop. Those of wide schemes are shorter, as the crate takes
-/// its time.
+/// Longest shard of a small scheme, in bytes: more than one block of the coding loop. Wide schemes get shorter shards,
+/// because the reference crate is slow.
 const LEN_LIMIT: usize = 17_500;
 
 /// Takes any bytes.
@@ -20,7 +20,7 @@ pub fn run(data: &[u8]) {
     let len = usize::from(u16::from_le_bytes([len_low, len_high])) % (LEN_LIMIT / (1 + k * m / 64)) + 1;
     let shift = usize::from(shift) % 130;
     let Ok(scheme) = Scheme::new(k, m) else { return };
-    // The rest of the input over and over, changed by each turn, so that a short one fills long shards.
+    // Repeat the rest of the input with variations, so that a short input fills long shards.
     let held: Vec<u8> = (0..shift + k * len)
         .map(|at| rest.get(at % rest.len().max(1)).map_or(at as u8, |byte| byte.wrapping_add((at / rest.len()) as u8)))
         .collect();
@@ -31,7 +31,7 @@ pub fn run(data: &[u8]) {
     if m > 0 {
         ReedSolomon::new(k, m).and_then(|code| code.encode(&mut shards)).expect("k shards and room for m");
     }
-    // Which are lost hangs on the input, as does their number, which may be more than m.
+    // The input chooses the lost shards. There may be more than m.
     let lost = |index: usize| rest.get(index).copied().unwrap_or(choice).wrapping_add(choice) & 1 == 1;
     let (wanted, present): (Vec<usize>, Vec<usize>) = (0..k + m).partition(|&index| lost(index));
     let range = usize::from(start) * len / 256..len - usize::from(end) * (len - usize::from(start) * len / 256) / 256;

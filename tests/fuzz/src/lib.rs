@@ -1,7 +1,7 @@
-//! What fuzzing feeds with bytes, as plain functions: all that Potluck parses from outside, and its erasure code.
+//! The fuzz targets as plain functions: every parser of outside input, and the erasure code.
 //!
-//! Each panics where something does not hold. `tests/fuzz/run` looks for such bytes, guided by coverage; the tests of this
-//! crate feed each function the small files in `seeds/`, so that none of them rots between two such runs.
+//! A target panics when an invariant fails. `tests/fuzz/run` searches for such inputs, guided by coverage. This crate's
+//! tests replay the files in `seeds/`, so that no target rots between runs.
 
 pub mod codec;
 pub mod router;
@@ -14,7 +14,7 @@ pub mod wire;
 /// A function that takes any bytes.
 pub type Target = fn(&[u8]);
 
-/// Each target by its name, which its program and its folder of seeds have too.
+/// The targets by name. A target's binary and seed folder have the same name.
 pub const TARGETS: [(&str, Target); 7] = [
     ("signed", signed::run),
     ("wire", wire::run),

@@ -1,4 +1,4 @@
-//! Certificates, records, headers, heads, replicas and tokens: read without panic; what is read is written back the same.
+//! Certificates, records, headers, heads, replicas and tokens must decode without a panic and round-trip.
 
 use bytes::Bytes;
 use potluck_proto::blocks::BlockTree;
@@ -33,7 +33,7 @@ pub fn run(data: &[u8]) {
     let _ = SignedWhereabouts::decode(data);
     let _ = SignedHead::decode(owned.clone());
     let _ = SignedHeader::decode(owned.clone());
-    // Past the hash, so that the fields are reached: the id is made to fit.
+    // Supply a matching id, so that decoding gets past the hash check.
     let _ = SignedHeader::decode_known(owned, &StripeId(potluck_proto::id::Digest::of(data).0));
     if let Ok(replica) = Replica::decode(data) {
         assert_eq!(Replica::decode(&replica.encode()).as_ref(), Ok(&replica));

@@ -1,8 +1,7 @@
-//! A node's log: segments, records, footers and seals, read without panic; what is read is written back the same, and
-//! nothing that is read reaches out of its file.
+//! Segments, records, footers and seals must decode without a panic, round-trip, and stay within their file.
 //!
-//! Checksums keep random bytes out, so most inputs are dressed: records are made from the input's fields, laid out as a
-//! writer does, sealed or not, then bytes of them are changed and checksums made to fit again.
+//! Checksums reject random bytes, so most inputs are used as a recipe. Records are built from the input and laid out as
+//! the writer would, sealed or not. Then some bytes are changed and the checksums are fixed up.
 
 use std::ops::Range;
 
@@ -67,7 +66,7 @@ pub fn run(data: &[u8]) {
     }
 }
 
-/// Everything that decodes bytes on its own.
+/// Runs every standalone decoder.
 fn decode(data: &[u8], block: &[u8]) {
     if let Ok(header) = SegmentHeader::decode(block) {
         assert_eq!(header.encode(), block[..BLOCK]);
@@ -81,7 +80,7 @@ fn decode(data: &[u8], block: &[u8]) {
         written_back(&header, data);
         let end = header.payload_at() + u64::from(header.payload_len);
         assert!(header.payload_at() >= RECORD_LEN as u64 && header.extent() >= end);
-        // A front, a payload and the filling up of both: no length that a header says asks for more memory.
+        // No length in a header may demand more memory than a front, a payload and their padding.
         assert!(header.header_len as usize <= STRIPE_HEADER_LIMIT && header.extent() < 17 << 20);
         let _ = decode_front(&header, data);
         if let Ok(record) = Record::decode(data, header.store, header.segment, header.offset) {
@@ -90,7 +89,7 @@ fn decode(data: &[u8], block: &[u8]) {
             assert_eq!(Digest::of(record.payload), header.payload);
         }
     }
-    // As a footer that its seal is about.
+    // Decode it as a footer with a matching seal.
     let seal = Seal {
         store: STORE,
         segment: SEGMENT,
@@ -110,7 +109,7 @@ fn written_back(header: &RecordHeader, bytes: &[u8]) {
     assert_eq!(header.encode(), bytes[..RECORD_LEN]);
 }
 
-/// Any bytes behind a magic and a version, with a checksum that fits.
+/// Wraps arbitrary bytes in a magic number, a version and a valid checksum.
 fn dressed(input: &mut Input<'_>) {
     let (magic, len) = match input.u8() % 3 {
         0 => (b"potsegmt", 42),
@@ -120,7 +119,7 @@ fn dressed(input: &mut Input<'_>) {
     let mut bytes = input.0.to_vec();
     bytes.resize(bytes.len().max(BLOCK), 0);
     bytes[..8].copy_from_slice(magic);
-    // Of records there are two versions, and one that is not known yet.
+    // Records get the current version or the unknown one on either side of it.
     let version = if len < RECORD_LEN - CHECKSUM_LEN { 1 } else { input.0.first().map_or(1, |byte| byte % 3 + 1) };
     bytes[VERSION].copy_from_slice(&[version, 0]);
     fit(&mut bytes, 0, len);
@@ -152,7 +151,7 @@ fn kind(byte: u8) -> Kind {
     kinds[usize::from(byte) % kinds.len()]
 }
 
-/// A segment as a writer makes it, of records that the input describes, then damaged as the input says.
+/// Builds a segment from the records that the input describes, then damages it as the input says.
 fn segment(input: &mut Input<'_>) -> Vec<u8> {
     let header = SegmentHeader { store: STORE, segment: SEGMENT, created_ms: input.u64() };
     let mut bytes = header.encode();
@@ -202,7 +201,7 @@ fn segment(input: &mut Input<'_>) -> Vec<u8> {
                 bytes[block..block + BLOCK].fill(0);
             }
             2 => bytes.truncate((at / BLOCK).max(1) * BLOCK),
-            // A field of a header, with a checksum that fits.
+            // Change a header field and fix up the checksum.
             _ if !headers.is_empty() => {
                 let start = headers[at % headers.len()].offset as usize;
                 if start + RECORD_LEN <= bytes.len() {
@@ -243,7 +242,7 @@ fn seal(bytes: &mut Vec<u8>, headers: &[RecordHeader]) {
     bytes.extend_from_slice(&seal.encode());
 }
 
-/// Reads bytes as a segment's file, as a start and as a check do.
+/// Reads the bytes as a segment file, through both recovery and the checker.
 fn file(mut bytes: Vec<u8>) {
     bytes.truncate(FILE_LIMIT);
     bytes.resize(bytes.len().next_multiple_of(BLOCK), 0);
@@ -270,13 +269,13 @@ fn file(mut bytes: Vec<u8>) {
     }
 }
 
-/// Whether a record of a version that is not known stands anywhere in these bytes.
+/// Whether the bytes contain a record of an unknown version.
 fn holds_newer(bytes: &[u8]) -> bool {
     let is_newer = |at| matches!(RecordHeader::decode(&bytes[at..]), Err(FormatError::Version(_)));
     (0..bytes.len()).any(|at| bytes[at..].starts_with(b"potrecrd") && is_newer(at))
 }
 
-/// How many records a start finds in a file of these bytes.
+/// How many records recovery finds in a file of these bytes.
 fn read(file: &dyn DiskFile, bytes: &[u8]) -> u64 {
     let len = bytes.len() as u64;
     let contents = match read_segment(file, STORE, SEGMENT) {
@@ -296,7 +295,7 @@ fn read(file: &dyn DiskFile, bytes: &[u8]) -> u64 {
         }
     }
     assert!(contents.end <= len);
-    // The disk gives everything: only what a newer program wrote may be read another time.
+    // This disk never fails, so only an unknown version can make a part unreadable.
     assert!(!contents.unreadable || holds_newer(bytes));
     for gap in &contents.gaps {
         assert!(gap.offset >= BLOCK as u64 && gap.offset + gap.len <= len.next_multiple_of(BLOCK as u64));

@@ -1,7 +1,7 @@
-//! Each target takes what is in its folder of seeds.
+//! Replays each target's seeds.
 //!
-//! `cargo test -p potluck-fuzz make_seeds -- --ignored` makes the seeds anew, from the vectors of proto/FORMAT.md among
-//! others. Files of other names stay: bytes that a target once did not take.
+//! `cargo test -p potluck-fuzz make_seeds -- --ignored` regenerates seeds, partly from the vectors in proto/FORMAT.md.
+//! It leaves other files alone, such as inputs that once failed.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -20,7 +20,7 @@ use rand::rngs::StdRng;
 
 use super::TARGETS;
 
-/// Most bytes of all seeds together: they are read at each test.
+/// Most bytes of all seeds together. Every test run reads them.
 const SEEDS_LIMIT: u64 = 100_000;
 
 fn folder(target: &str) -> PathBuf {
@@ -101,7 +101,7 @@ fn messages() -> Vec<(String, Vec<u8>)> {
     ]
 }
 
-/// What a vault and its owner keep.
+/// Seeds for the `vault` target.
 fn kept() -> Vec<(String, Vec<u8>)> {
     let secret = VaultSecret::from_bytes([5; 32]);
     let node = SheetNode::at(NodeId([2; 32]), vec![([127, 0, 0, 1], 4701).into()]);
@@ -118,7 +118,7 @@ fn kept() -> Vec<(String, Vec<u8>)> {
     ]
 }
 
-/// For targets that make what they test from fields: a first byte of each value in turn, then any others.
+/// Seeds for targets that build their input from fields: each first byte in turn, then pseudorandom bytes.
 fn fields(name: &str, len: usize) -> Vec<(String, Vec<u8>)> {
     let any = |first: u8| {
         let mut bytes = vec![first; len];
@@ -128,7 +128,7 @@ fn fields(name: &str, len: usize) -> Vec<(String, Vec<u8>)> {
     (0..8).map(any).collect()
 }
 
-/// A segment with one record, to which a checksum was made that fits a version of the future.
+/// A segment with one record that has a future version and a valid checksum.
 fn newer_record() -> (String, Vec<u8>) {
     let (segment, record, damage) =
         ([3, 0, 0, 0, 0, 0, 0, 0, 0, 1], [0, 7, 10, 0, 0, 0, 1, 0], [1, 0, 0, 0, 0, 0, 0, 0, 0, 3, 11]);

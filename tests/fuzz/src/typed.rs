@@ -1,4 +1,4 @@
-//! What people type: text files, numbers with units, dates, addresses, tokens, sheets, traces and a node's settings.
+//! Typed input: text files, numbers with units, dates, addresses, tokens, sheets, traces and a node's settings.
 
 use std::fmt::{Debug, Display};
 use std::str::FromStr;
@@ -16,7 +16,7 @@ use potluck_proto::text::{self, Text};
 /// Most characters of a message, however long the input is.
 const MESSAGE_LIMIT: usize = 800;
 
-/// Lines of one input that are each taken for a value.
+/// Most lines of one input that are parsed as values.
 const VALUES_LIMIT: usize = 32;
 
 /// Takes any bytes.
@@ -52,7 +52,7 @@ fn value(line: &str) {
     }
 }
 
-/// The value, if there is one. An error is one short line.
+/// Returns the value, or asserts that the error is one short line.
 fn taken<T>(read: Result<T, impl Display>) -> Option<T> {
     let is_short_line = |message: &str| message.chars().count() <= MESSAGE_LIMIT && !message.contains(char::is_control);
     read.inspect_err(|error| assert!(is_short_line(&error.to_string()), "{error}")).ok()

@@ -1,4 +1,4 @@
-//! What a vault reads back from the cluster, and what a user hands in: entries, commits, key files, sheets, words, paths.
+//! A vault's input from the cluster and the user: entries, commits, key files, sheets, words and paths.
 
 use potluck::vault::commit::Commit;
 use potluck::vault::entry::Entry;
@@ -16,7 +16,7 @@ pub fn run(data: &[u8]) {
         let _ = entry.check();
     }
     let _ = Commit::decode(data, container);
-    // Without a passphrase: the key derivation is slow by design, and all of the file's fields are read before it.
+    // Use no passphrase: key derivation is slow by design, and all fields are parsed before it.
     let _ = keyfile::needs_passphrase(data);
     let _ = keyfile::read(data, None);
     let _ = path::file(data);

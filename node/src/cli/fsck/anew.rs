@@ -12,7 +12,7 @@ use crate::store::segments::disk::{Disk, FolderDisk, STORE_FOLDER};
 use crate::store::segments::recovery::{self, Progress};
 use crate::store::segments::table::Table;
 
-/// Begins an empty store in a node's folder, if it has none.
+/// Creates an empty store in a node's folder. Fails if one exists.
 pub(super) fn begin(data: &Path) -> anyhow::Result<()> {
     if identity::exists(data)?.is_none() {
         bail!("{} holds no node: name the folder of one", data.display());

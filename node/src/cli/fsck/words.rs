@@ -1,4 +1,4 @@
-//! What was found of a store, and what was done about it, in words and as JSON.
+//! Formats the findings and repairs of `fsck` as text and as JSON.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -13,19 +13,19 @@ use crate::store::segments::check::{Part, Report, SegmentReport, Standing, State
 use crate::store::segments::format::Kind;
 use potluck_proto::human::{many, rough};
 
-/// Damaged parts that are listed one by one.
+/// Most damaged parts listed individually.
 const LISTED: usize = 40;
 
-/// How many damaged parts there are of each sort.
+/// Damaged parts by category.
 #[derive(Default)]
 struct Counts {
     shards: u64,
-    /// Of them, those that the disk does not give.
+    /// The unreadable ones among `shards`.
     unreadable: u64,
     heads: u64,
     members: u64,
     sweeps: u64,
-    /// Words on what became of a shard.
+    /// State records and tombstones.
     said: u64,
     unknown: u64,
     repeated: u64,
@@ -63,7 +63,7 @@ impl Counts {
     }
 }
 
-/// What was found, line by line, and what it means.
+/// Lists the findings and explains them.
 pub(super) fn findings(report: &Report, took: Duration) -> String {
     let bytes: u64 = report.segments.iter().map(|segment| segment.bytes).sum();
     let records: u64 = report.segments.iter().map(|segment| segment.records).sum();
@@ -126,7 +126,7 @@ fn damage_lines(report: &Report) -> Vec<String> {
     lines
 }
 
-/// What a part is, for people.
+/// Describes a damaged part.
 fn subject(part: &Part) -> String {
     let What::Record { kind, key, index, .. } = part.what else {
         return match part.what {
@@ -136,7 +136,7 @@ fn subject(part: &Part) -> String {
         }
         .into();
     };
-    // Every id is shown so.
+    // All id types print alike.
     let id = StripeId(key);
     match kind {
         Kind::Shard => format!("shard {index} of stripe {id}"),
@@ -249,11 +249,11 @@ fn meaning(report: &Report) -> Vec<String> {
     lines.into_iter().flatten().collect()
 }
 
-/// What was done, and what is to be done next.
+/// Lists the repairs made and the next steps.
 pub(super) fn outcome(report: &Report, done: Option<&Done>, path: &Path) -> String {
     let counts = Counts::of(report);
     let mut text = String::new();
-    // A string takes all that is written to it.
+    // Writing to a string cannot fail.
     let mut say = |line: &str| {
         let _ = writeln!(text, "{line}");
     };
@@ -332,7 +332,7 @@ fn part_json(segment: &SegmentReport, part: &Part) -> Value {
     })
 }
 
-/// The same for programs.
+/// The findings and repairs as JSON.
 pub(super) fn json(report: &Report, done: Option<&Done>) -> Value {
     let counts = Counts::of(report);
     let segments = report.segments.iter().map(|segment| {

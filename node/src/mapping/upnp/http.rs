@@ -1,5 +1,5 @@
-//! As much HTTP as a router needs: one request a connection, from the address that the port is for. No name is looked
-//! up, no proxy is used and no redirection is followed.
+//! A minimal HTTP client for routers: one request per connection, sent from the address being mapped. It resolves no
+//! names, uses no proxy and follows no redirects.
 
 use std::io;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use super::GARBLED;
 use crate::mapping::Failure;
 use crate::route::Route;
 
-/// How long a request may take. Some routers write each change to their flash memory first.
+/// Timeout of a request. Some routers write each change to flash before they answer.
 const DEADLINE: Duration = Duration::from_secs(8);
 
 /// Longest answer, in bytes. Descriptions have 2 to 20 kB.
@@ -21,10 +21,10 @@ const ANSWER_LIMIT: usize = 128 << 10;
 /// Most headers of an answer.
 const HEADER_LIMIT: usize = 48;
 
-/// A page of the router.
+/// A URL on the router.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Url {
-    /// What the router calls itself, with the port. It only goes into the request.
+    /// The host and port as the router gave them. Used only for the `Host` header.
     host: String,
     port: u16,
     /// Without the first `/`.
@@ -44,7 +44,7 @@ impl Url {
         Some(Self { host: host.into(), port: port.parse().ok()?, path: path.into() })
     }
 
-    /// Follows a link. Routers mean a relative one to begin at the root.
+    /// Resolves a link. Routers expect a relative one to start at the root.
     pub(super) fn join(&self, link: &str) -> Option<Self> {
         match link.contains("://") {
             true => Self::parse(link),
@@ -96,7 +96,7 @@ async fn exchange(route: Route, port: u16, request: &str) -> io::Result<Option<A
     Ok(None)
 }
 
-/// The answer, if all of it is there. Not every router closes the connection then.
+/// Parses the answer once it is complete. Some routers leave the connection open afterwards.
 pub(super) fn whole(bytes: &[u8], has_ended: bool) -> Option<Answer> {
     let mut headers = [httparse::EMPTY_HEADER; HEADER_LIMIT];
     let mut head = httparse::Response::new(&mut headers);
