@@ -50,7 +50,7 @@ impl Announced {
             Ok(Self { bytes, since_ms })
         });
         if let Err(error) = &announced {
-            tracing::warn!(%error, "the remembered capacity is damaged: measuring the disk anew");
+            tracing::warn!(%error, "the saved capacity is damaged: measuring the disk again");
         }
         Ok(announced.ok())
     }

@@ -240,7 +240,7 @@ async fn carry_out(command: NodeCommand) -> anyhow::Result<u8> {
         NodeCommand::Evict(args) => {
             let (node, text) = declare(&args, true).await?;
             say!(
-                "{} is {text}. It gets nothing and decides nothing any more. What it held is rebuilt on the others: leave \
+                "{} is {text}. It no longer gets shards or a vote. The other nodes rebuild its shards: leave \
                  it running, if you can, until 'potluck cluster status' says that all is safe.",
                 node.short()
             );
@@ -266,7 +266,7 @@ fn with_advice(error: anyhow::Error, data: Option<&Path>) -> anyhow::Error {
 }
 
 fn rng() -> anyhow::Result<rand::rngs::StdRng> {
-    rand::rngs::StdRng::try_from_rng(&mut rand::rngs::SysRng).context("the system gives no randomness")
+    rand::rngs::StdRng::try_from_rng(&mut rand::rngs::SysRng).context("cannot get random bytes from the system")
 }
 
 /// Writes the settings of the command line to the configuration file, so that `run` needs only the folder.
@@ -292,8 +292,8 @@ async fn init(mut start: Start) -> anyhow::Result<u8> {
     keep_settings(&config, &start.config.settings)?;
     say!("Cluster {} is founded.\n", cert.cluster());
     say!(
-        "These 24 words are its key. Whoever has them admits nodes and vaults. Write them down: they are not shown again,\n\
-         and with them 'potluck node restore-key' lets another node invite should this one be lost.\n"
+        "These 24 words are its key. Anyone with them can admit nodes and vaults. Write them down: they are not shown again.\n\
+         If this node is lost, 'potluck node restore-key' uses them to let another node invite.\n"
     );
     key::show(&cluster_key)?;
     say!("\nThis node is {} in zone {:?}.", cert.node().short(), cert.zone());
@@ -311,7 +311,7 @@ async fn join_cluster(mut args: JoinArgs) -> anyhow::Result<u8> {
     let wish = Wish { zone: config.zone.clone().unwrap_or_default(), capacity: config.capacity.unwrap_or(0) };
     let is_member = identity::exists(&config.data)?.is_some_and(|cert| cert.cluster() == token.cluster);
     let (cert, has) = if is_member {
-        (find_again(&config.data, &token, &bind).await?, "was a member already, and knows again where the others are:")
+        (find_again(&config.data, &token, &bind).await?, "was a member already, and has updated its addresses for")
     } else {
         (join(&config.data, &token, wish, &bind, &mut rng()?).await?, "has joined")
     };
@@ -321,7 +321,7 @@ async fn join_cluster(mut args: JoinArgs) -> anyhow::Result<u8> {
         && offered > limit
     {
         say!(
-            "Of the {} that it offers, {} count: an invite made with --capacity allows more.",
+            "It offers {}, but only {} count: an invite made with --capacity allows more.",
             rough(offered),
             rough(limit)
         );
@@ -354,22 +354,22 @@ async fn run_until_stopped(node: Node, text: bool) -> anyhow::Result<u8> {
     let mut terminate = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate())?;
     let ended = tokio::select! {
         _ = terminate.recv() => Ok(DONE),
-        interrupted = tokio::signal::ctrl_c() => interrupted.map(|()| DONE).context("signals cannot be heard"),
+        interrupted = tokio::signal::ctrl_c() => interrupted.map(|()| DONE).context("cannot listen for signals"),
         ended = node.failed() => match ended {
             Ended::Network => Err(anyhow::anyhow!("the network endpoint has failed: the node cannot go on")),
             Ended::Elsewhere => Ok(RUNS_ELSEWHERE),
             Ended::Folder => Err(anyhow::anyhow!(
-                "the data folder is gone, so this node has ended. If its disk was taken away, start it again when that is back; \
-                 what is lost the others rebuild"
+                "the data folder is gone, so this node has stopped. If its disk was removed, restart it when the disk is back; \
+                 the other nodes rebuild any lost data"
             )),
         },
     };
     if ended.is_ok() && text && io::stderr().is_terminal() {
-        tracing::info!("stopping; once more Ctrl-C ends it at once");
+        tracing::info!("stopping; press Ctrl-C again to exit at once");
     }
     tokio::select! {
         () = node.stop() => {}
-        _ = tokio::signal::ctrl_c() => bail!("ended before all was finished; nothing acknowledged is lost"),
+        _ = tokio::signal::ctrl_c() => bail!("the shutdown was interrupted; nothing acknowledged is lost"),
     }
     ended
 }
@@ -389,9 +389,10 @@ impl Operator {
         let listening = listening.with_context(|| {
             format!("the node in {} has never run: start it with 'potluck node run'", data.display())
         })?;
-        let address: SocketAddr = String::from_utf8_lossy(&listening).trim().parse().with_context(|| {
-            format!("{} holds no address: start the node again, which writes it anew", path.display())
-        })?;
+        let address: SocketAddr = String::from_utf8_lossy(&listening)
+            .trim()
+            .parse()
+            .with_context(|| format!("{} holds no address: restart the node to rewrite it", path.display()))?;
         // `[::]` serves IPv4 too, and `::1` disappears if IPv6 is switched off while the node runs.
         let ip = if address.ip().is_unspecified() { Ipv4Addr::LOCALHOST.into() } else { address.ip() };
         let local: IpAddr = if ip.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
@@ -413,8 +414,8 @@ impl Operator {
             Err(CallError::Refused(error)) => bail!("{}", error.message),
             Err(error) => {
                 bail!(
-                    "the node does not answer ({}): is it running? Start it with 'potluck node run'; one that has just \
-                     been started reads its log first, and says in its own log and on its HTTP page how far it is",
+                    "the node does not answer ({}): is it running? Start it with 'potluck node run'. A node that has just \
+                     started reads its store first, and shows the progress in its log and on its HTTP page",
                     why(&error)
                 )
             }
@@ -424,7 +425,7 @@ impl Operator {
     async fn admin(&self, kind: admin::Kind) -> anyhow::Result<wire::AdminReply> {
         match self.call(request::Kind::Admin(wire::Admin { kind: Some(kind) })).await? {
             reply::Kind::Admin(reply) => Ok(reply),
-            _ => bail!("the node gave another kind of answer"),
+            _ => bail!("the node sent an unexpected reply"),
         }
     }
 
@@ -444,14 +445,14 @@ impl Operator {
                 table.merge(&reply.table.unwrap_or_default());
                 Ok(table)
             }
-            _ => bail!("the node gave another kind of answer"),
+            _ => bail!("the node sent an unexpected reply"),
         }
     }
 
     async fn status(&self) -> anyhow::Result<wire::StatusReply> {
         match self.call(request::Kind::Status(wire::Status {})).await? {
             reply::Kind::Status(status) => Ok(status),
-            _ => bail!("the node gave another kind of answer"),
+            _ => bail!("the node sent an unexpected reply"),
         }
     }
 }
@@ -486,7 +487,7 @@ async fn invite(args: InviteArgs) -> anyhow::Result<u8> {
     }
     if let Some(off) = clocks::wrong(status.clock_ahead_ms) {
         eprintln!(
-            "warning: this machine's clock is {off} of the other nodes' clocks, and the invite runs out by it: set it right, then make a new invite"
+            "warning: this machine's clock is {off} of the other nodes' clocks, and it decides when the invite expires: correct it, then make a new invite"
         );
     }
     Ok(DONE)
@@ -511,7 +512,7 @@ async fn status(args: StatusArgs) -> anyhow::Result<u8> {
     operator.close().await;
     for spellings in zone::split(members.iter().flat_map(MemberTable::members).map(|record| record.cert.zone())) {
         let names = spellings.iter().map(|name| format!("{name:?}")).collect::<Vec<_>>().join(" and ");
-        let advice = "If they are one place, let the nodes of one leave, and join anew under the other name";
+        let advice = "If they are one place, let the nodes of one leave, and rejoin under the other name";
         row("ZONES", format!("{names} count as different zones. {advice}"));
     }
     row("up for", Span(Duration::from_secs(status.uptime_ms / 1000)).to_string());
@@ -540,7 +541,7 @@ async fn status(args: StatusArgs) -> anyhow::Result<u8> {
             row(
                 "DISK",
                 format!(
-                    "{} ended by failed writes: look at this node's disk",
+                    "{} abandoned after failed writes: check this node's disk",
                     many(store.failures, "segment", "segments")
                 ),
             );
@@ -568,10 +569,7 @@ async fn status(args: StatusArgs) -> anyhow::Result<u8> {
     }
     row("repaired", format!("{} shards, {}", status.repaired_shards, rough(status.repaired_bytes)));
     if status.corrupt_shards > 0 {
-        row(
-            "corrupt",
-            format!("{} shards found damaged and set aside: look at this node's disk", status.corrupt_shards),
-        );
+        row("corrupt", format!("{} shards found damaged and set aside: check this node's disk", status.corrupt_shards));
     }
     if !status.key_also_at.is_empty() {
         let there = status.key_also_at.join(", ");

@@ -201,7 +201,7 @@ pub struct ConfigArgs {
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
     /// No data folder was named.
-    #[error("where does the node keep its data? Say it with --data DIR or POTLUCK_DATA")]
+    #[error("no data folder is set: name one with --data DIR or POTLUCK_DATA")]
     NoData,
     /// The file cannot be read.
     #[error("cannot read the configuration file {}: {source}", path.display())]

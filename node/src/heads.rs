@@ -133,7 +133,7 @@ impl Heads {
         match written {
             Ok(()) => self.memory().kept(steps),
             Err(error) => {
-                tracing::error!(error, "how far this node has come cannot be written to disk");
+                tracing::error!(error, "cannot write the step counter to disk");
                 self.memory().not_kept();
             }
         }
@@ -289,7 +289,7 @@ impl Heads {
         Self::follow(&view, &vault, &mut changed);
         if let Err(error) = changed.learn(heads) {
             // The caller still gets this node's heads, and keeps its own.
-            tracing::warn!(%vault, %error, "another replica's heads find no room here");
+            tracing::warn!(%vault, %error, "no room for another replica's heads");
         }
         changed.remember(&replica, (self.clock)());
         if changed != *replica {
@@ -345,7 +345,7 @@ impl Heads {
                 continue;
             }
             if let Err(error) = self.write_down(vault, &changed).await {
-                tracing::warn!(%vault, error = error.message, "that heads are to be heard anew is not on disk");
+                tracing::warn!(%vault, error = error.message, "cannot record that the replica must resettle");
             }
             *replica = changed;
         }
@@ -356,7 +356,7 @@ impl Heads {
         let next = self.memory().next_after_forgotten();
         if let Some(next) = next {
             tracing::warn!(
-                "others know that this node had come farther: its folder is an older copy, and it hears all heads anew"
+                "peers remember a later state of this node: its folder is an older copy, so it fetches all heads again"
             );
             self.have_forgotten().await;
             self.keep_steps(next).await;
@@ -450,7 +450,7 @@ impl Heads {
             }
             drop(replica);
             if let Err(error) = told {
-                tracing::warn!(%vault, %error, "other replicas' heads find no room here: not settled");
+                tracing::warn!(%vault, %error, "no room for other replicas' heads: not settled");
                 return;
             }
             if before.settled() {
@@ -558,12 +558,12 @@ fn remember(store: &SegmentStore, me: NodeId, leap: u32) -> io::Result<Memory> {
         Err(error) => return Err(io::Error::other(error)),
     };
     let memory = Memory::begin(found.as_deref(), leap).or_else(|error| {
-        tracing::error!(%error, "how far this node had come is damaged: asking the others");
+        tracing::error!(%error, "the step counter is damaged: asking the others");
         Memory::begin(None, leap)
     });
     let memory = memory.map_err(io::Error::other)?;
     if let Err(error) = store.keep(Kind::Head, me.0, &memory.encode(memory.own())) {
-        tracing::error!(%error, "how far this node has come cannot be written to disk");
+        tracing::error!(%error, "cannot write the step counter to disk");
     }
     Ok(memory)
 }

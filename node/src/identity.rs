@@ -62,7 +62,7 @@ pub enum IdentityError {
         source: io::Error,
     },
     /// The key belongs to another cluster.
-    #[error("these are the words of another cluster than this node's, {}", .0.short())]
+    #[error("these words belong to another cluster; this node is in {}", .0.short())]
     OtherCluster(ClusterId),
 }
 

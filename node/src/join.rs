@@ -68,7 +68,7 @@ pub(crate) fn why(error: &CallError) -> String {
     match error {
         CallError::Unreachable { reason, .. } => reason.clone(),
         CallError::WrongPeer { expected } => {
-            format!("another than {} answers at its address", NodeId::from(*expected).short())
+            format!("a node other than {} answers at its address", NodeId::from(*expected).short())
         }
         other => other.to_string(),
     }
@@ -153,7 +153,7 @@ async fn fetch(
 
 fn check(cert: &MemberCert, token: &InviteToken, key: &SecretKey) -> Result<(), JoinError> {
     if cert.cluster() != token.cluster {
-        return Err(JoinError::BadAnswer("it is of another cluster than the token".into()));
+        return Err(JoinError::BadAnswer("its cluster differs from the token's".into()));
     }
     if cert.node() != key.public().into() {
         return Err(JoinError::BadAnswer("it is for another node".into()));
@@ -174,7 +174,7 @@ async fn redeem(endpoint: &Endpoint, token: &InviteToken, wish: Wish) -> Result<
     });
     match endpoint.call(&inviter, call, Vec::new(), DEADLINE).await {
         Ok((reply::Kind::Redeemed(redeemed), _)) => Ok(redeemed),
-        Ok(_) => Err(JoinError::BadAnswer("another kind of answer".into())),
+        Ok(_) => Err(JoinError::BadAnswer("an unexpected reply".into())),
         Err(CallError::Refused(error)) if error.code() == Code::InviteExpired => {
             Err(JoinError::Expired(token.run_out(system_clock()() / 1000)))
         }

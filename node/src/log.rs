@@ -61,7 +61,7 @@ pub(crate) fn filter(text: &str) -> Result<String, String> {
     let filter = directives.join(",");
     match EnvFilter::try_new(&filter) {
         Ok(_) => Ok(filter),
-        Err(error) => Err(format!("\"{}\" is no filter: {}", excerpt(text), shortened(&error.to_string()))),
+        Err(error) => Err(format!("\"{}\" is not a valid filter: {}", excerpt(text), shortened(&error.to_string()))),
     }
 }
 

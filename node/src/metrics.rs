@@ -197,19 +197,19 @@ impl Metrics {
             used_bytes: r.gauge("node_used_bytes", "Disk space taken by live shards")?,
             trash_bytes: r.gauge("node_trash_bytes", "Disk space taken by shards in the trash")?,
             trash_ready_bytes: r
-                .gauge("node_trash_ready_bytes", "The part of the trash that goes as soon as its space is needed")?,
-            full: r.gauge("node_full", "1 while the node takes no new shards for want of space, else 0")?,
+                .gauge("node_trash_ready_bytes", "Trash that can be freed on demand")?,
+            full: r.gauge("node_full", "1 while the node refuses new shards for lack of space, else 0")?,
             shards: r.gauge("shards", "Live shards on this node")?,
-            stripes: r.gauges("stripes", "Stripes that this node is first responsible for, by how they fare")?,
+            stripes: r.gauges("stripes", "Stripes that this node is first responsible for, by health")?,
             short_stripes: r.gauges(
                 "short_stripes",
-                "Stripes that lack shards, of those that this node is first responsible for, by why they do still",
+                "Incomplete stripes that this node is first responsible for, by reason",
             )?,
             short_bytes: r.gauges("short_bytes", "Bytes of the shards that these stripes lack")?,
             members: r.gauge("members", "Nodes admitted and not lost, left or evicted, as this node knows them")?,
             members_up: r.gauge("members_up", "Members that this node believes up, itself included")?,
             refutations: r
-                .counter("refutations_total", "Times that others took this node for down and it said that it is up")?,
+                .counter("refutations_total", "Times that this node refuted a claim that it was down")?,
             identity_conflicts: r.counter(
                 "identity_conflicts_total",
                 "Records of this node that another process made with a copy of its key",
@@ -236,29 +236,29 @@ impl Metrics {
             swept_shards: r
                 .counter("swept_shards_total", "Shards here that vaults do not need any more, sent to the trash")?,
             corrupt_shards: r
-                .counters("corrupt_shards_total", "Shards here that failed their hash, by who found out")?,
+                .counters("corrupt_shards_total", "Shards here that failed their hash, by how they were found")?,
             audits: r.counters("audits_total", "Audits of peers by this node, by result")?,
             peers: r.gauges("peers", "Other members, by how far this node trusts them with shards")?,
             scrubbed_bytes: r.counter("scrubbed_bytes_total", "Bytes of own shards re-read and checked by scrub")?,
             store_segments: r.gauge("store_segments", "Segments of the node's log")?,
             store_bytes: r
-                .gauges("store_bytes", "Bytes of the log's records, by whether they count or wait for compaction")?,
+                .gauges("store_bytes", "Bytes of the log's records, live or awaiting compaction")?,
             store_gaps: r.gauge(
                 "store_gaps",
                 "Parts of the log that the last start could not read; some may never have been acknowledged",
             )?,
-            store_indexed: r.gauge("store_indexed_segments", "Segments that the index knows")?,
+            store_indexed: r.gauge("store_indexed_segments", "Segments in the index")?,
             store_failures: r.counter(
                 "store_failures_total",
-                "Segments that a failed write or sync has ended; nothing that was acknowledged is lost by it",
+                "Segments abandoned after a failed write or sync; no acknowledged data is lost",
             )?,
             store_mended: r
-                .counter("store_mended_records_total", "Records that scrub found damaged and that were written anew")?,
+                .counter("store_mended_records_total", "Damaged records that scrub rewrote")?,
             compaction_copied_bytes: r
                 .counter("compaction_copied_bytes_total", "Bytes that compaction copied out of mostly dead segments")?,
             compaction_freed_bytes: r
-                .counter("compaction_freed_bytes_total", "Bytes that compaction gave back to the disk")?,
-            heads: r.gauges("heads", "Vaults whose heads this node keeps as a replica, by how the replica stands")?,
+                .counter("compaction_freed_bytes_total", "Bytes that compaction freed")?,
+            heads: r.gauges("heads", "Vaults whose heads this node keeps as a replica, by state")?,
             transport_connections: r.gauge("transport_connections", "Open QUIC connections")?,
             transport_datagrams_dropped: r
                 .counter("transport_datagrams_dropped_total", "Gossip datagrams dropped unsent or unread")?,
@@ -268,13 +268,13 @@ impl Metrics {
             loop_runs: r.counter_vec("loop_runs_total", "Rounds of a background loop", &["loop"])?,
             loop_age_seconds: r.age_vec("loop_age_seconds", "Time since a background loop last finished a round")?,
             loop_seconds: r.loop_histogram("loop_duration_seconds", "Time that a round of a background loop took")?,
-            survey_age_seconds: r.float("survey_age_seconds", "Time since all stripes were last looked at")?,
+            survey_age_seconds: r.float("survey_age_seconds", "Time since all stripes were last surveyed")?,
             uptime_seconds: r.float("uptime_seconds", "Time since the node started")?,
 relayed_bytes: r.counter("relayed_bytes_total", "Bytes of packets that this node relayed for others")?,
 relay_drops: r.counter("relay_dropped_packets_total", "Packets of others beyond the relay budget")?,
             clock_offset_seconds: r.float(
                 "clock_offset_seconds",
-                "How far the node's clock is ahead of other members' clocks; 0 while fewer than two have told theirs",
+                "How far the node's clock is ahead of other members' clocks; 0 while fewer than two have reported theirs",
             )?,
             clock_seconds: r.float("clock_seconds", "The node's clock, in seconds since 1970")?,
             last: Mutex::default(),

@@ -71,7 +71,7 @@ fn refuse_lost_store(data: &Path, store: &Path) -> std::io::Result<()> {
         std::io::ErrorKind::NotFound,
         format!(
             "this node has run before, and there is no store in {}. Is its disk mounted? Mount it, and start the node again. If that disk is \
-             lost for good, 'potluck node fsck --new-store {}' begins a new, empty store, and the other nodes rebuild what was in it",
+             lost for good, 'potluck node fsck --new-store {}' creates a new, empty store, and the other nodes rebuild what was in it",
             store.display(),
             data.display()
         ),

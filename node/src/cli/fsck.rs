@@ -31,7 +31,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 pub(super) const EXIT_CODES: &str = "Exit codes:
   0  the store is sound
-  1  something is damaged, also if --repair did something about it
+  1  damage was found, even if --repair dealt with it
   2  it could not be checked: there is no store, or a process uses it";
 
 /// Options of `fsck`.
@@ -113,7 +113,7 @@ fn mend(disk: &Arc<dyn Disk>, folder: &Path, report: &Report) -> anyhow::Result<
 fn refuse_strangers(folder: &Path) -> anyhow::Result<()> {
     let owner = std::fs::metadata(folder).with_context(|| format!("cannot look into {}", folder.display()))?.uid();
     if owner != rustix::process::geteuid().as_raw() {
-        bail!("{} belongs to the user with number {owner}: run the repair as that user", folder.display());
+        bail!("{} belongs to user id {owner}: run the repair as that user", folder.display());
     }
     Ok(())
 }

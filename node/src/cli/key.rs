@@ -25,8 +25,9 @@ pub(super) fn show(key: &SecretKey) -> anyhow::Result<()> {
     // A closed pipe is an error here, because the words are shown only once.
     let mut out = io::stdout().lock();
     let shown = out.write_all(text.as_bytes()).and_then(|()| out.flush());
-    shown
-        .context("the words of the cluster's key could not be shown: remove the data folder and found the cluster anew")
+    shown.context(
+        "the words of the cluster's key could not be shown: remove the data folder and create the cluster again",
+    )
 }
 
 /// Reads the words and gives the node the key.
@@ -43,7 +44,7 @@ pub(super) fn restore(folder: &Path) -> anyhow::Result<u8> {
 
 /// Extracts the key's seed from text that contains its words.
 fn seed(text: &str) -> anyhow::Result<[u8; 32]> {
-    Ok(*phrase::read(text).context("this is no cluster's key")?)
+    Ok(*phrase::read(text).context("this is not a cluster key")?)
 }
 
 #[cfg(test)]

@@ -33,14 +33,12 @@ pub(super) async fn leave(args: LeaveArgs) -> anyhow::Result<u8> {
         );
         return Ok(DONE);
     }
-    eprintln!(
-        "The node is leaving. Ctrl-C ends this watching, not the leaving; keep the node running until it has left."
-    );
+    eprintln!("The node is leaving. Ctrl-C stops only this display; keep the node running until it has left.");
     let mut shown = None;
     let mut moved = Instant::now();
     loop {
         let status =
-            operator.status().await.context("the watching has ended, the leaving goes on while the node runs")?;
+            operator.status().await.context("cannot show the progress, but the node keeps leaving while it runs")?;
         if status.left {
             say!("The node is empty and has left, and others know: it may be switched off.");
             return Ok(DONE);
@@ -58,7 +56,7 @@ pub(super) async fn leave(args: LeaveArgs) -> anyhow::Result<u8> {
 
 fn progress(status: &wire::StatusReply) -> String {
     match status.shards {
-        0 => "No shard is here any more; telling the others".into(),
+        0 => "No shards are left; telling the others".into(),
         1 => format!("1 shard, {} still here", rough(status.used)),
         shards => format!("{shards} shards, {} still here", rough(status.used)),
     }
@@ -69,10 +67,10 @@ fn stalled(status: &wire::StatusReply) -> String {
     let reached = status.up.len().saturating_sub(1);
     let minutes = STALL.as_secs() / 60;
     match (status.shards, reached) {
-        (_, 0) => "This node reaches no other node: is its network up? It goes on when it does.".into(),
-        (0, _) => "Too few others have answered yet that they know. Keep the node running.".into(),
+        (_, 0) => "This node reaches no other node: is its network up? Leaving resumes when it is.".into(),
+        (0, _) => "Too few other nodes have confirmed the departure yet. Keep the node running.".into(),
         (shards, _) => format!(
-            "Nothing has moved for {minutes} min: {shards} shards still need a place. {reached} other nodes are reached; \
+            "Nothing has moved for {minutes} min: {shards} shards still need a place. {reached} other nodes are reachable; \
              they may be full, away, or too few to hold each shard of a stripe on a node of its own"
         ),
     }

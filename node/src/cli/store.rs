@@ -54,9 +54,7 @@ pub(super) fn folder_of(path: &Path) -> anyhow::Result<PathBuf> {
 pub(super) fn not_opened(error: io::Error, path: &Path) -> anyhow::Error {
     if error.kind() == io::ErrorKind::WouldBlock {
         let data = path.display();
-        return anyhow::anyhow!(
-            "{error} (of a node that runs, 'potluck node status --data {data}' shows how it fares)"
-        );
+        return anyhow::anyhow!("{error} (for a running node, use 'potluck node status --data {data}')");
     }
     anyhow::Error::new(error).context(format!("cannot open the store in {}", path.display()))
 }
@@ -67,8 +65,8 @@ pub(super) fn stats(args: &StatsArgs) -> anyhow::Result<u8> {
     let report = check::read(&disk, Depth::Listed, &mut |_, _| {})
         .with_context(|| format!("the store in {} cannot be read", folder.display()))?;
     let stats = Stats {
-        index: bytes_below(&folder.join(INDEX_FOLDER)).context("the index cannot be looked at")?,
-        space: disk.space().context("the disk does not say how much space is free")?,
+        index: bytes_below(&folder.join(INDEX_FOLDER)).context("cannot read the index folder")?,
+        space: disk.space().context("cannot query the free disk space")?,
         written: disk.describe(),
         report,
     };
@@ -151,7 +149,7 @@ impl Stats {
         };
         row("segments", format!("{}, {} sealed{unusable}", self.report.segments.len(), self.sealed()));
         row("files", rough(files));
-        row("of use", format!("{} of {} written, {} %", rough(live), rough(bytes), percent(live, bytes)));
+        row("live", format!("{} of {} written, {} %", rough(live), rough(bytes), percent(live, bytes)));
         row("shards", format!("{} wanted, {}", usage.shards, rough(usage.live)));
         row("trash", format!("{}, {}", many(self.report.trashed(), "shard", "shards"), rough(usage.trash)));
         for (name, kind) in FACTS {
@@ -162,7 +160,7 @@ impl Stats {
         row("records", kinds.collect::<Vec<_>>().join(", "));
         let gaps = self.report.parts().count();
         if gaps > 0 {
-            row("damaged", format!("{gaps} parts, without the insides of sealed segments: see 'potluck node fsck'"));
+            row("damaged", format!("{gaps} parts, not counting any inside sealed segments: see 'potluck node fsck'"));
         }
         for (at, (segment, dead, bytes)) in self.deadest().into_iter().enumerate() {
             let name = if at == 0 { "most dead" } else { "" };

@@ -33,10 +33,8 @@ pub struct VaultsArgs {
 #[derive(Debug, Subcommand)]
 enum VaultsCommand {
     /// End a vault (on the founding node): it becomes read-only, and each node deletes it after 90 days
-    #[command(
-        after_help = "Its owner is told by each command. Every node counts the 90 days by the time that it has run \
-itself. Until they are over, 'potluck node vaults keep' takes the end back, and the vault is as before."
-    )]
+    #[command(after_help = "Every command warns the vault's owner. Each node counts the 90 days in its own running \
+time. Until they are over, 'potluck node vaults keep' cancels the end and makes the vault writable again.")]
     End(EndArgs),
     /// Cancel the end of a vault (on the founding node)
     Keep(EndArgs),
@@ -97,7 +95,7 @@ async fn list(data: &Path, json: bool) -> anyhow::Result<u8> {
                 let (vault, quota) = (cert.vault(), cert.quota());
                 rows.push(Row { vault, quota, here: reply.bytes, days_left: days_left(&vault) });
             }
-            _ => bail!("the node gave another kind of answer"),
+            _ => bail!("the node sent an unexpected reply"),
         }
     }
     if json {
@@ -160,9 +158,9 @@ async fn state_end(args: EndArgs, ends: bool) -> anyhow::Result<u8> {
     let (id, days) = (vault.short(), READ_ONLY.as_secs() / 86_400);
     match ends {
         true => say!(
-            "Vault {id} ends. From now on it can only be read, and its owner is told so by each command. A node that \
-             has run for {days} days from now on deletes what it has of it. Until then 'potluck node vaults keep {id}' \
-             takes this back."
+            "Vault {id} ends. From now on it can only be read, and every command warns its owner. A node that \
+             has run for {days} days more deletes its share of the vault. Until then 'potluck node vaults keep {id}' \
+             cancels this."
         ),
         false => say!("Vault {id} stays. The other nodes hear of it within a minute; then it takes new files again."),
     }
@@ -175,6 +173,6 @@ fn find(table: &MemberTable, digits: &str) -> anyhow::Result<VaultId> {
     match (found.next(), found.next()) {
         (Some(vault), None) if !digits.is_empty() => Ok(vault),
         (Some(_), Some(_)) => bail!("several vaults have an id that begins with {digits:?}: give more digits"),
-        _ => bail!("no vault has an id that begins with {digits:?}: 'potluck node vaults' shows those there are"),
+        _ => bail!("no vault has an id that begins with {digits:?}: 'potluck node vaults' lists them all"),
     }
 }

@@ -22,7 +22,7 @@ pub(super) struct Which(String);
 pub(super) enum WhichError {
     #[error("a node is named by {LEAST} to {} hexadecimal digits, the first of its id", 2 * ID_LEN)]
     Digits,
-    #[error("no node of this cluster has an id that begins with {0}: 'potluck cluster status' shows those there are")]
+    #[error("no node of this cluster has an id that begins with {0}: 'potluck cluster status' lists them all")]
     Unknown(Which),
     #[error("{digits} may be {}: give more digits", nodes.join(" or "))]
     Ambiguous {

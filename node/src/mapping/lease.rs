@@ -78,7 +78,7 @@ impl Lease {
             Lessor::Upnp(service) => service.close(self.outside.port()).await,
         };
         if let Err(error) = closed {
-            tracing::debug!(%error, outside = %self.outside, "the router did not take its port back");
+            tracing::debug!(%error, outside = %self.outside, "the router did not remove the mapping");
         }
     }
 

@@ -125,7 +125,7 @@ impl Service {
 
 /// The router's services for this route's version of IP.
 pub(super) async fn services(route: Route) -> Vec<Service> {
-    search(route).await.inspect_err(|error| tracing::debug!(%error, "no search by UPnP")).unwrap_or_default()
+    search(route).await.inspect_err(|error| tracing::debug!(%error, "the UPnP search failed")).unwrap_or_default()
 }
 
 async fn search(route: Route) -> std::io::Result<Vec<Service>> {

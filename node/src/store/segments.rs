@@ -367,7 +367,7 @@ impl SegmentStore {
     /// Stores a head, member record or sweep, replacing the one with the same kind and key. Durable on return.
     pub fn keep(&self, kind: Kind, key: [u8; 32], payload: &[u8]) -> Result<(), StoreError> {
         if !kind.is_fact() || payload.len() > PAYLOAD_LIMIT {
-            return Err(StoreError::Io(io::Error::other("no record of this kind or length is kept")));
+            return Err(StoreError::Io(io::Error::other("a record of this kind or length cannot be stored")));
         }
         self.check_space_for_words(kind)?;
         let _claim = self.locks.claim((kind, key, 0));
@@ -484,7 +484,7 @@ impl SegmentStore {
             self.revive(key)?;
         } else if doubted && let Err(error) = self.revive(key) {
             // Serve it anyway, like any live shard on a disk that refuses writes.
-            tracing::warn!(stripe = %key.stripe, index = key.index, %error, "that a shard is wanted could not be recorded");
+            tracing::warn!(stripe = %key.stripe, index = key.index, %error, "cannot record that a shard is live");
         }
         Ok(read)
     }

@@ -50,7 +50,7 @@ impl Disk {
             Ok(_) => Ok(disk),
             // A full disk fails the probe but can still serve reads. The page cache works everywhere.
             Err(error) => {
-                tracing::info!(%error, "shards go through the page cache: the file system cannot do without");
+                tracing::info!(%error, "shards go through the page cache: direct I/O is not available");
                 Ok(Self { direct: false, ..disk })
             }
         }
@@ -169,7 +169,7 @@ fn write_all(mut file: &File, mut bytes: &mut [IoSlice<'_>]) -> io::Result<()> {
             written => written?,
         };
         if written == 0 || written % BLOCK != 0 {
-            return Err(io::Error::new(io::ErrorKind::WriteZero, "the disk took a part of a block only"));
+            return Err(io::Error::new(io::ErrorKind::WriteZero, "the disk wrote only part of a block"));
         }
         IoSlice::advance_slices(&mut bytes, written);
     }

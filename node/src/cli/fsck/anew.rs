@@ -28,7 +28,7 @@ pub(super) fn begin(data: &Path) -> anyhow::Result<()> {
     }
     let disk: Arc<dyn Disk> = Arc::new(FolderDisk::open(&folder)?);
     recovery::open(&disk, fresh_store()?, None, Table::default(), &Progress::default())
-        .with_context(|| format!("no store can be begun in {}", folder.display()))?;
+        .with_context(|| format!("cannot create a store in {}", folder.display()))?;
     say!("{} holds a new, empty store. Start the node: the others rebuild what it held.", folder.display());
     Ok(())
 }

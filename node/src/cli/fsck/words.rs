@@ -82,7 +82,7 @@ pub(super) fn findings(report: &Report, took: Duration) -> String {
     if !damaged.is_empty() {
         let left_out = damaged.len().saturating_sub(LISTED);
         damaged.truncate(LISTED);
-        lines.push("\nWhat does not match:".into());
+        lines.push("\nWhat is damaged:".into());
         lines.extend(damaged.into_iter().map(|line| format!("- {line}")));
         if left_out > 0 {
             lines.push(format!("- and {left_out} more, which --json lists"));
@@ -110,13 +110,13 @@ fn damage_lines(report: &Report) -> Vec<String> {
         let name = format!("segment {:016x}", segment.segment);
         match &segment.state {
             State::Sealed | State::Open | State::Empty => {}
-            State::Foreign => lines.push(format!("{name} belongs to another store or has another's name")),
+            State::Foreign => lines.push(format!("{name} belongs to another store or has the wrong name")),
             State::Newer(why) => lines.push(format!("{name}: {why}")),
-            State::Unreadable(why) => lines.push(format!("{name}: the disk does not give it: {why}")),
+            State::Unreadable(why) => lines.push(format!("{name} cannot be read: {why}")),
         }
         if segment.missing > 0 {
             let missing = many(segment.missing, "record", "records");
-            lines.push(format!("{name}: of what its last block counts, {missing} cannot be found"));
+            lines.push(format!("{name}: {missing} counted in its last block cannot be found"));
         }
         lines.extend(segment.parts.iter().map(|part| {
             let place = format!("{name} at byte {} ({})", part.offset, rough(part.len));
@@ -132,7 +132,7 @@ fn subject(part: &Part) -> String {
         return match part.what {
             What::First => "the segment's first block",
             What::Seal => "the segment's last block",
-            _ => "records that nobody can name",
+            _ => "unidentified records",
         }
         .into();
     };
@@ -143,10 +143,10 @@ fn subject(part: &Part) -> String {
         Kind::Head => format!("the heads of vault {id}"),
         Kind::Member => format!("the record of member {id}"),
         Kind::Sweep => format!("the sweep of vault {id}"),
-        Kind::Delete => format!("the word that shard {index} of stripe {id} is no more"),
-        Kind::Trash => format!("the word that shard {index} of stripe {id} went to the trash"),
-        Kind::Restore => format!("the word that shard {index} of stripe {id} left the trash"),
-        Kind::Complete => format!("the word that the stripe {id} of shard {index} is complete"),
+        Kind::Delete => format!("the delete record of shard {index} of stripe {id}"),
+        Kind::Trash => format!("the trash record of shard {index} of stripe {id}"),
+        Kind::Restore => format!("the restore record of shard {index} of stripe {id}"),
+        Kind::Complete => format!("the completion record of shard {index} of stripe {id}"),
         Kind::Padding => "padding".into(),
         Kind::Footer => "the list of the segment's records".into(),
     }
@@ -156,11 +156,11 @@ fn standing(part: &Part) -> String {
     match (part.standing, part.older) {
         (Standing::Counts | Standing::Unknown, None) => String::new(),
         (Standing::Counts | Standing::Unknown, Some(older)) => {
-            format!(" (an older one stands in segment {:016x})", older.segment)
+            format!(" (an older one is in segment {:016x})", older.segment)
         }
-        (Standing::Repeated, _) => " (nothing is lost by it)".into(),
+        (Standing::Repeated, _) => " (nothing is lost)".into(),
         (Standing::Dead, _) => " (it counts no more)".into(),
-        (Standing::Torn, _) => " (perhaps of a write that a crash cut short)".into(),
+        (Standing::Torn, _) => " (perhaps a write interrupted by a crash)".into(),
     }
 }
 
@@ -181,11 +181,8 @@ fn meaning(report: &Report) -> Vec<String> {
             "cannot be read from the disk. Such shards are kept and retried. Meanwhile they count as missing, and \
              the other nodes rebuild them.",
         ),
-        line(
-            counts.heads,
-            ("vault has", "vaults have"),
-            "damaged heads here. The other replicas restore them once this node runs.",
-        ),
+        line(counts.heads, ("vault", "vaults"), "are damaged here. The other replicas have them and restore them.")
+            .map(|rest| format!("The heads of {rest}")),
         line(
             counts.members,
             ("member's record is", "members' records are"),
@@ -263,14 +260,11 @@ pub(super) fn outcome(report: &Report, done: Option<&Done>, path: &Path) -> Stri
         let of = |count: u64| many(count, "damaged shard", "damaged shards");
         let lines = [
             (mended.given_up, format!("{} given up: the other nodes see them as missing.", of(mended.given_up))),
-            (
-                mended.failed,
-                format!("{} could not be given up: the disk did not take the word of it.", of(mended.failed)),
-            ),
-            (mended.sound, format!("{} read well when asked again: left as they are.", of(mended.sound))),
-            (mended.unreadable, format!("{} not given by the disk: left as they are.", of(mended.unreadable))),
+            (mended.failed, format!("{} could not be given up: the write failed.", of(mended.failed))),
+            (mended.sound, format!("{} turned out intact on a second read: left in place.", of(mended.sound))),
+            (mended.unreadable, format!("{} could not be read: left in place.", of(mended.unreadable))),
             (u64::from(mended.named), "The file \"store\" was written anew.".into()),
-            (u64::from(done.index_removed), "The index was removed: the next start makes it anew.".into()),
+            (u64::from(done.index_removed), "The index was removed: the next start rebuilds it.".into()),
         ];
         let before = lines.iter().filter(|(count, _)| *count > 0).map(|(_, line)| say(&format!("- {line}"))).count();
         if before == 0 {
@@ -292,8 +286,8 @@ pub(super) fn outcome(report: &Report, done: Option<&Done>, path: &Path) -> Stri
     }
     say("- Start the node, and keep it running: 'potluck cluster status' says when all is safe again.");
     say(
-        "- Damage that no crash explains comes from the disk, its cable or memory: look at its health (smartctl -a, dmesg). \
-         If it goes on, let the node leave ('potluck node leave') and set it up anew on another disk.",
+        "- Damage that no crash explains comes from the disk, its cable or memory: check its health (smartctl -a, dmesg). \
+         If it recurs, let the node leave ('potluck node leave') and set it up again on another disk.",
     );
     text
 }

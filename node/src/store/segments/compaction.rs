@@ -144,7 +144,7 @@ impl SegmentStore {
             (table.live(segment), table.segments().get(&segment).map_or(0, |facts| facts.bytes))
         };
         if live > 0 && !lock(&self.table).names_in(segment).is_empty() {
-            return Err(CompactError::Unreadable(segment, "records of it still count".into()));
+            return Err(CompactError::Unreadable(segment, "it still has live records".into()));
         }
         match self.disk.unlink(&segment_name(segment)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error.into()),
@@ -264,11 +264,7 @@ impl SegmentStore {
                 match outcome {
                     Ok(header) if self.reads_back(&header) => lock(&self.table).apply(&header),
                     Ok(header) => {
-                        tracing::error!(
-                            segment = header.segment,
-                            offset = header.offset,
-                            "a copy is not what was written"
-                        );
+                        tracing::error!(segment = header.segment, offset = header.offset, "a copy failed verification");
                         lock(&self.table).refuse(&header);
                         again.push(made);
                     }
@@ -284,7 +280,7 @@ impl SegmentStore {
                 return Ok(());
             }
         }
-        Err(CompactError::Append(AppendError::Disk(io::ErrorKind::Other, "copies are not what was written".into())))
+        Err(CompactError::Append(AppendError::Disk(io::ErrorKind::Other, "copies failed verification".into())))
     }
 
     fn reads_back(&self, header: &RecordHeader) -> bool {
@@ -298,7 +294,7 @@ impl SegmentStore {
 
     /// Excludes a segment from compaction until the next startup.
     fn stays(&self, segment: u64, why: &dyn std::fmt::Display) -> CompactError {
-        tracing::error!(segment, %why, "a segment cannot be emptied: it stays");
+        tracing::error!(segment, %why, "cannot compact a segment: keeping it");
         lock(&self.table).distrust(segment, true);
         CompactError::Unreadable(segment, why.to_string())
     }

@@ -85,12 +85,12 @@ impl Index {
     #[must_use]
     pub fn open(folder: &Path, store: StoreId) -> Self {
         let db = open_sled(folder).or_else(|error| {
-            tracing::warn!(%error, folder = %folder.display(), "the index is damaged: it is made anew from the segments");
+            tracing::warn!(%error, folder = %folder.display(), "the index is damaged: rebuilding it from the segments");
             set_aside(folder).map_err(|error| error.to_string())?;
             open_sled(folder)
         });
         if let Err(error) = &db {
-            tracing::error!(%error, folder = %folder.display(), "there is no index: starts read the segments");
+            tracing::error!(%error, folder = %folder.display(), "cannot create the index: startup reads the segments instead");
         }
         Self {
             folder: folder.into(),
@@ -124,11 +124,11 @@ impl Index {
             Ok(Err(error)) => error.to_string(),
             Err(_) => "sled has panicked".into(),
         };
-        tracing::error!(error = failed, "the index failed: it is made anew at the next start");
+        tracing::error!(error = failed, "the index failed: the next start rebuilds it");
         *db = Db::Failed;
         lock(&self.covered).clear();
         if let Err(error) = set_aside(&self.folder) {
-            tracing::error!(%error, "the failed index stays in its place");
+            tracing::error!(%error, "cannot move the failed index aside");
         }
         None
     }

@@ -74,7 +74,7 @@ pub enum AppendError {
     #[error("the disk is full")]
     Full,
     /// The disk failed, and the segment was abandoned.
-    #[error("the disk did not take it: {1}")]
+    #[error("the write failed: {1}")]
     Disk(io::ErrorKind, String),
     /// The store was closed.
     #[error("the store is closed")]
@@ -198,7 +198,7 @@ impl Log {
         let _ = self.disk.unlink(TRIAL);
         match tried {
             Ok(()) => self.begins(refused),
-            Err(error) => tracing::debug!(%error, "the disk still begins no segment"),
+            Err(error) => tracing::debug!(%error, "still cannot create a segment"),
         }
     }
 
@@ -207,7 +207,7 @@ impl Log {
         let refused = self.refused.load(Ordering::Acquire);
         if refused > 0 && room >= refused {
             self.refused.store(0, Ordering::Release);
-            tracing::info!("the disk begins segments again");
+            tracing::info!("segments can be created again");
         }
     }
 
@@ -237,7 +237,7 @@ impl Log {
             let other = std::thread::Builder::new().name("store segments".into());
             // Without that thread the writer does the chores itself.
             if let Err(error) = other.spawn_scoped(scope, || self.do_chores()) {
-                tracing::warn!(%error, "segments are sealed and begun while puts wait");
+                tracing::warn!(%error, "no background thread: puts wait while segments are sealed and created");
                 self.chores.close();
             }
             self.queue.serve(|writer, batch| self.write(writer, batch));
@@ -292,7 +292,7 @@ impl Log {
         }
         if writer.active.is_none() {
             writer.active = Some(self.begin(writer, bytes).map_err(|error| {
-                tracing::error!(%error, "a new segment could not be begun");
+                tracing::error!(%error, "cannot create a new segment");
                 let needed = BLOCK as u64 + bytes;
                 let shortest = Some(self.refused.load(Ordering::Acquire)).filter(|refused| *refused > 0);
                 self.refused.store(shortest.map_or(needed, |refused| refused.min(needed)), Ordering::Release);
@@ -318,14 +318,14 @@ impl Log {
 
         let mut table = lock(&self.table);
         if let Err(error) = done {
-            tracing::error!(%error, segment = active.segment, "a write failed: the segment is ended, what waited is refused");
+            tracing::error!(%error, segment = active.segment, "a write failed: abandoning the segment and refusing the batch");
             self.failures.fetch_add(1, Ordering::Relaxed);
             table.failed(&written.headers);
             drop(table);
             // Truncate, or recovery could trust bytes that are only in the page cache. This also frees the unused
             // preallocation.
             if let Err(error) = active.file.set_len(active.position) {
-                tracing::warn!(%error, segment = active.segment, "the ended segment could not be cut");
+                tracing::warn!(%error, segment = active.segment, "cannot truncate the abandoned segment");
             }
             self.show(None);
             return Err(AppendError::of(&error));

@@ -4,7 +4,7 @@
 /// the table itself. Other allocators need no help.
 pub(super) fn give_back() {
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
-    #[expect(unsafe_code, reason = "glibc has no safe way to be asked for it")]
+    #[expect(unsafe_code, reason = "malloc_trim has no safe wrapper")]
     // SAFETY: it may be called at any time from any thread, and touches nothing that is in use.
     unsafe {
         libc::malloc_trim(0);

@@ -188,7 +188,7 @@ impl SegmentStore {
             }
             return Err(match error {
                 ReadError::Damaged(why) => {
-                    tracing::warn!(stripe = %key.stripe, index = key.index, %why, "a damaged shard is given up");
+                    tracing::warn!(stripe = %key.stripe, index = key.index, %why, "dropping a damaged shard");
                     self.give_up(key, &entry);
                     StoreError::Corrupt(describe(&why))
                 }

@@ -377,14 +377,14 @@ fn store_id(disk: &dyn Disk, numbers: &[u64], fresh: StoreId) -> io::Result<Stor
     }
     let named = named_by_segments(disk, numbers);
     if damaged || !numbers.is_empty() {
-        tracing::warn!("the file that names the store is lost or damaged: its segments name it");
+        tracing::warn!("the file that names the store is lost or damaged: taking the id from the segments");
     }
     if named.is_none() {
         // A crash may leave a segment of zeros. Anything else may hold records, which a new id would orphan.
         for segment in numbers {
             let file = disk.open(&segment_name(*segment))?;
             if !file.read_at(0..2 * BLOCK as u64)?.iter().all(|byte| *byte == 0) {
-                return Err(io::Error::other("segments are there, but none says which store they are of"));
+                return Err(io::Error::other("segments exist, but none has a readable store id"));
             }
         }
     }

@@ -133,7 +133,7 @@ impl SegmentStore {
             Ok(()) => {}
             Err(_) if header.kind.is_fact() => _ = found.facts.insert((header.kind, header.key)),
             Err(_) => {
-                tracing::warn!(segment = header.segment, offset = header.offset, "a damaged word is written anew");
+                tracing::warn!(segment = header.segment, offset = header.offset, "rewriting a damaged record");
                 let name = (Kind::Shard, header.key, usize::from(header.index));
                 match self.write_anew(header.segment, name) {
                     Ok(()) => found.mended += 1,

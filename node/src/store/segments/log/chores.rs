@@ -103,7 +103,7 @@ impl Log {
                 drop(list);
                 let made = self.make(segment, self.segment_bytes);
                 if let Err(error) = &made {
-                    tracing::debug!(%error, segment, "a segment could not be made ahead");
+                    tracing::debug!(%error, segment, "cannot create a spare segment");
                 }
                 list = lock(&self.chores.list);
                 list.spare = made.map_or(Spare::None, Spare::Ready);
@@ -126,7 +126,7 @@ impl Log {
     /// Removes a spare that is not needed or is too short for the next batch.
     pub(super) fn remove_unused(&self, spare: &Active) {
         if let Err(error) = self.disk.unlink(&segment_name(spare.segment)) {
-            tracing::debug!(%error, "an empty segment is left to the next start");
+            tracing::debug!(%error, "cannot remove a spare segment: the next start will");
         }
     }
 }
