@@ -9,7 +9,6 @@
 
 mod network;
 mod router;
-mod socket;
 
 use std::future::Future;
 use std::time::Duration;

@@ -1,5 +1,7 @@
 //! The network itself: who is there, what is under way, and what becomes of each packet.
 
+mod socket;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fs::File;
 use std::io::{BufWriter, Write};
@@ -16,8 +18,8 @@ use rand::{RngExt, SeedableRng};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
 
+use self::socket::{SimRuntime, SimSocket};
 use super::router::{Ports, Router};
-use super::socket::{SimRuntime, SimSocket};
 use super::{NetConfig, PORT, seed_of};
 
 /// Bytes that wait at a host to be read; more is dropped, as by a kernel.
@@ -59,9 +61,9 @@ pub struct NetStats {
 
 /// A packet on its way or at its host.
 #[derive(Debug)]
-pub(super) struct Packet {
-    pub(super) from: SocketAddr,
-    pub(super) data: Bytes,
+struct Packet {
+    from: SocketAddr,
+    data: Bytes,
 }
 
 #[derive(Debug, Default)]
@@ -325,7 +327,7 @@ impl Network {
     }
 
     /// Takes a packet from a socket.
-    pub(super) fn send(&self, from: SocketAddr, generation: u64, to: SocketAddr, data: &[u8]) {
+    fn send(&self, from: SocketAddr, generation: u64, to: SocketAddr, data: &[u8]) {
         let mut state = self.state();
         let first = state.under_way.keys().next().copied();
         state.send(from, generation, to, data);
@@ -335,7 +337,7 @@ impl Network {
     }
 
     /// The next packet at a socket.
-    pub(super) fn receive(&self, at: SocketAddr, generation: u64, context: &mut Context<'_>) -> Poll<Packet> {
+    fn receive(&self, at: SocketAddr, generation: u64, context: &mut Context<'_>) -> Poll<Packet> {
         let mut state = self.state();
         let Some(host) = state.hosts.get_mut(&at).filter(|host| host.generation == generation) else {
             // Of a process that was restarted, nothing is ever heard again.

@@ -11,7 +11,7 @@ use std::time::Instant;
 use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncTimer, AsyncUdpSocket, Runtime, TokioRuntime, UdpPoller};
 
-use super::network::Network;
+use super::Network;
 
 /// One process's socket.
 #[derive(Debug)]
