@@ -109,6 +109,22 @@ impl Writer {
     }
 }
 
+/// A cluster of `count` nodes in `zones` zones, and a writer. Panics on failure.
+#[expect(clippy::unwrap_used, reason = "a test harness")]
+pub async fn ready(
+    network: Network,
+    seed: u64,
+    count: usize,
+    zones: usize,
+    settings: Settings,
+) -> (SimCluster, Writer) {
+    let mut cluster = SimCluster::found(network, seed, settings).await.unwrap();
+    cluster.grow(count, zones).await.unwrap();
+    cluster.settled(Duration::from_secs(60)).await.unwrap();
+    let writer = Writer::admitted(&mut cluster, seed).await.unwrap();
+    (cluster, writer)
+}
+
 /// What repair reads and rebuilds, in bytes, when so many of ten nodes are lost for good at once, as their operator says; and the least that
 /// it has to read, which is k shards of each stripe that lacks any.
 pub async fn repair_reads(network: Network, seed: u64, scheme: Scheme, lost: usize) -> anyhow::Result<[u64; 3]> {

@@ -123,3 +123,47 @@ pub async fn compare(session: &Session, files: &BTreeMap<&str, Vec<u8>>) {
         assert!(read == *bytes, "{name} differs");
     }
 }
+
+/// Opens the vault on another device, which has nothing cached.
+pub async fn another(cluster: &mut SimCluster, session: &Session) -> Session {
+    let Device { environment, folder, .. } = cluster.device(2_000).unwrap();
+    Session::recover(&environment, folder, &session.recovery_sheet().unwrap(), Protection::Bare).await.unwrap().0
+}
+
+/// Removes a file in one commit.
+pub async fn remove(session: &Session, name: &str) {
+    let mut writer = session.writer().await.unwrap();
+    writer.remove(name, false).await.unwrap();
+    writer.commit().await.unwrap();
+}
+
+/// Prunes the vault and returns the number of the sweep.
+pub async fn prune(session: &Session) -> u64 {
+    let writer = session.writer().await.unwrap();
+    let plan = session.plan_prune(writer.base(), 0.3).await.unwrap();
+    let pruned = writer.prune(&plan, &Progress::default()).await.unwrap();
+    assert!(pruned.moved.why.is_none(), "{:?}", pruned.moved.why);
+    pruned.sweep
+}
+
+/// Waits until `nodes` nodes have trashed everything that the sweep condemns.
+pub async fn swept(session: &Session, sweep: u64, nodes: usize) {
+    for _ in 0..600 {
+        let replies = session.follow_sweep(sweep).await;
+        if replies.len() == nodes && replies.iter().all(|reply| reply.sweep >= sweep && reply.done) {
+            return;
+        }
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
+    panic!("not all nodes follow sweep {sweep}");
+}
+
+/// Bytes of shards on all nodes, trash included.
+pub fn used(cluster: &SimCluster) -> u64 {
+    (0..cluster.len()).map(|number| cluster.store(number).usage()).map(|usage| usage.live + usage.trash).sum()
+}
+
+/// Whether all running head replicas have settled.
+pub fn have_settled(cluster: &SimCluster) -> bool {
+    cluster.running().all(|node| node.core().heads.counts().unsettled == 0)
+}

@@ -15,7 +15,7 @@ use potluck_node::config::Settings;
 use potluck_proto::human::Span;
 use potluck_tests::cluster::{Device, SimCluster, quick};
 use potluck_tests::sim::{self, NetConfig, Network};
-use potluck_tests::vaults::{self, compare, noise, put, store};
+use potluck_tests::vaults::{self, another, compare, noise, prune, put, remove, store, swept, used};
 
 const NODES: usize = 10;
 
@@ -32,80 +32,6 @@ fn seed() -> u64 {
 async fn founded(network: Network) -> (SimCluster, Session) {
     let settings = Settings { trash_time: Some(Span(TRASH)), ..quick() };
     vaults::founded(network, seed(), settings, NODES, 5).await
-}
-
-/// Another device of the vault.
-async fn another(cluster: &mut SimCluster, session: &Session) -> Session {
-    let Device { environment, folder, .. } = cluster.device(2_000).unwrap();
-    Session::recover(&environment, folder, &session.recovery_sheet().unwrap(), Protection::Bare).await.unwrap().0
-}
-
-/// Bytes of shards on all nodes.
-fn used(cluster: &SimCluster) -> u64 {
-    (0..cluster.len()).map(|number| cluster.store(number).usage()).map(|usage| usage.live + usage.trash).sum()
-}
-
-async fn prune(session: &Session) -> u64 {
-    let writer = session.writer().await.unwrap();
-    let plan = session.plan_prune(writer.base(), 0.3).await.unwrap();
-    let pruned = writer.prune(&plan, &Progress::default()).await.unwrap();
-    assert!(pruned.moved.why.is_none(), "{:?}", pruned.moved.why);
-    pruned.sweep
-}
-
-/// Waits until every node that runs has put into its trash what a sweep condemns.
-async fn swept(session: &Session, sweep: u64, nodes: usize) {
-    for _ in 0..600 {
-        let replies = session.follow_sweep(sweep).await;
-        if replies.len() == nodes && replies.iter().all(|reply| reply.sweep >= sweep && reply.done) {
-            return;
-        }
-        tokio::time::sleep(Duration::from_secs(1)).await;
-    }
-    panic!("not all nodes follow sweep {sweep}");
-}
-
-async fn remove(session: &Session, name: &str) {
-    let mut writer = session.writer().await.unwrap();
-    writer.remove(name, false).await.unwrap();
-    writer.commit().await.unwrap();
-}
-
-#[test]
-fn space_comes_back_after_its_time_in_the_trash() {
-    sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
-        let (mut cluster, session) = founded(network).await;
-        let gone = BTreeMap::from([("gone", noise(1, 9_000_000))]);
-        let kept = BTreeMap::from([("kept", noise(2, 1_000_000)), ("small", b"few bytes".to_vec())]);
-        store(&session, &gone).await;
-        store(&session, &kept).await;
-        let before = used(&cluster);
-        remove(&session, "gone").await;
-        // One sleeps through it.
-        cluster.stop(7).await;
-        let sweep = prune(&session).await;
-        swept(&session, sweep, NODES - 1).await;
-        compare(&session, &kept).await;
-        assert!(used(&cluster) >= before, "the trash has its time");
-        cluster.start(7).await.unwrap();
-        // What was removed is 14.4 MB on the nodes, what is needed a ninth of it.
-        let space = |cluster: &SimCluster| used(cluster) < before / 4;
-        cluster.until("space has come back", 4 * TRASH, space).await.unwrap();
-        session.cluster().refresh().await.unwrap();
-        compare(&session, &kept).await;
-        // Nothing of it is repaired, and nothing is said to be missing.
-        let calm = |cluster: &SimCluster| {
-            let lacking = |status: &potluck_proto::wire::StatusReply| {
-                status.stripes_degraded
-                    + status.stripes_at_risk
-                    + status.stripes_unreadable
-                    + status.stripes_unconfirmed
-            };
-            cluster.running().all(|node| lacking(&node.core().status()) == 0)
-        };
-        cluster.until("all is whole", TRASH, calm).await.unwrap();
-        assert!(used(&cluster) < before / 4);
-    });
 }
 
 /// Lets time pass for all nodes as if they had run for so long: each notes it in its folder.

@@ -15,7 +15,7 @@ use potluck_proto::id::StripeId;
 use potluck_proto::stripe::Scheme;
 use potluck_proto::wire::StatusReply;
 use potluck_tests::cluster::{SimCluster, quick};
-use potluck_tests::shards::{Writer, repair_reads, sound_indices, told_indices, whole};
+use potluck_tests::shards::{Writer, ready, repair_reads, sound_indices, told_indices, whole};
 use potluck_tests::sim::{self, NetConfig};
 use tokio::time::Instant;
 
@@ -37,21 +37,6 @@ fn scheme() -> Scheme {
 /// A cluster of `count` nodes in 4 zones with a few stripes of different lengths.
 async fn stored(network: sim::Network, count: usize) -> (SimCluster, Writer) {
     stored_with(network, count, quick()).await
-}
-
-/// A cluster of `count` nodes in so many zones, and who may write to it.
-async fn ready(
-    network: sim::Network,
-    seed: u64,
-    count: usize,
-    zones: usize,
-    settings: Settings,
-) -> (SimCluster, Writer) {
-    let mut cluster = SimCluster::found(network, seed, settings).await.unwrap();
-    cluster.grow(count, zones).await.unwrap();
-    cluster.settled(seconds(60)).await.unwrap();
-    let writer = Writer::admitted(&mut cluster, seed).await.unwrap();
-    (cluster, writer)
 }
 
 async fn stored_with(network: sim::Network, count: usize, settings: Settings) -> (SimCluster, Writer) {
@@ -201,36 +186,6 @@ fn what_can_be_repaired_again_is_repaired_by_one() {
         let rebuilt: u64 = cluster.running().map(|node| node.core().metrics.repaired_shards.get()).sum();
         assert!(rebuilt <= lost + lost / 4, "{rebuilt} shards were rebuilt for {lost} that were lost");
     });
-}
-
-/// The same loss takes several times as long to repair while a client reads all the while, and not for ever.
-#[test]
-fn repair_gives_way_to_clients() {
-    let mended_in = |is_read: bool| {
-        sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
-            let scheme = Scheme::new(4, 4).unwrap();
-            let settings = Settings { background_budget: Some(ByteSize(256 << 10)), ..quick() };
-            let (mut cluster, mut writer) = ready(network, seed(), 10, 5, settings).await;
-            for _ in 0..40 {
-                writer.put(scheme, 1 << 20).await.unwrap();
-            }
-            cluster.destroy(3).await;
-            let began = Instant::now();
-            let reading = async {
-                loop {
-                    writer.read_all().await.unwrap();
-                }
-            };
-            let whole = |cluster: &SimCluster| writer.put.keys().all(|stripe| whole(cluster, stripe, scheme));
-            tokio::select! {
-                () = reading, if is_read => {}
-                whole = cluster.until("every stripe is whole", seconds(3600), whole) => whole.unwrap(),
-            }
-            began.elapsed()
-        })
-    };
-    let [alone, beside] = [false, true].map(mended_in);
-    assert!(beside > 3 * alone, "{alone:?}, and {beside:?} while a client reads");
 }
 
 #[test]
@@ -493,25 +448,6 @@ fn a_minority_cut_off_trashes_nothing_and_the_rest_goes_on() {
         cluster.settled(seconds(900)).await.unwrap();
         all_whole(&cluster, &writer, seconds(600)).await;
         writer.read_all().await.unwrap();
-    });
-}
-
-#[test]
-fn a_put_with_nodes_away_says_how_many_losses_it_bears_until_repair_makes_it_whole() {
-    sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
-        // Much patience with who is away: what was never stored is not with him.
-        let (lost_after, lazy) = (Span(seconds(9000)), Span(seconds(8000)));
-        let settings = Settings { lost_after: Some(lost_after), repair_lazy_after: Some(lazy), ..quick() };
-        let (mut cluster, mut writer) = stored_with(network, 9, settings).await;
-        cluster.kill(5).await;
-        cluster.kill(6).await;
-        cluster.settled(seconds(60)).await.unwrap();
-        writer.cluster.refresh().await.unwrap();
-        let (stripe, placed) = writer.put(scheme(), 100_000).await.unwrap();
-        assert_eq!((placed.losses_survived, placed.degraded), (2, true));
-        cluster.start(6).await.unwrap();
-        let is_whole = |cluster: &SimCluster| whole(cluster, &stripe, scheme());
-        cluster.until("the stripe is whole, though one is still away", seconds(600), is_whole).await.unwrap();
     });
 }
 

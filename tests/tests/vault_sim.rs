@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use potluck::session::{Draft, Environment, Freshness, Portion, Progress, Session, SessionError};
+use potluck::session::{Draft, Environment, Portion, Progress, Session, SessionError};
 use potluck::vault::keyfile::Protection;
 use potluck::vault::snapshot::Snapshot;
 use potluck_node::config::Settings;
@@ -15,7 +15,7 @@ use potluck_proto::human::Span;
 use potluck_proto::stripe::Scheme;
 use potluck_tests::cluster::{Device, SimCluster, quick};
 use potluck_tests::sim::{self, NetConfig, Network};
-use potluck_tests::vaults::{self, compare, noise, put, store, try_store};
+use potluck_tests::vaults::{self, compare, have_settled, noise, put, store, try_store};
 use tokio::time::Instant;
 
 fn seed() -> u64 {
@@ -214,10 +214,6 @@ fn heads_outlive_a_change_of_most_replicas() {
     });
 }
 
-fn have_settled(cluster: &SimCluster) -> bool {
-    cluster.running().all(|node| node.core().heads.counts().unsettled == 0)
-}
-
 /// Four nodes: one is away for long, while two leave in good order and are replaced.
 #[test]
 fn a_node_that_was_away_while_others_were_replaced_tells_of_no_loss() {
@@ -255,44 +251,6 @@ fn a_node_that_was_away_while_others_were_replaced_tells_of_no_loss() {
         session.cluster().refresh().await.unwrap();
         assert!(!session.state().await.unwrap().behind);
         compare(&session, &files).await;
-    });
-}
-
-#[test]
-fn a_node_from_an_older_copy_hides_no_head() {
-    sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
-        let patient = Settings { lost_after: Some(Span(seconds(30 * 86_400))), ..quick() };
-        let mut cluster = SimCluster::found(network, seed(), patient).await.unwrap();
-        cluster.grow(3, 3).await.unwrap();
-        cluster.settled(seconds(60)).await.unwrap();
-        let session = vaults::create(&mut cluster, Scheme::new(1, 2).unwrap()).await.unwrap();
-        let files = ["copied", "known to all", "known to two"].map(|name| BTreeMap::from([(name, noise(5, 1000))]));
-        store(&session, &files[0]).await;
-        let copied = cluster.copy_of(1).unwrap();
-        store(&session, &files[1]).await;
-        // The others have heard how far it had come.
-        tokio::time::sleep(seconds(150)).await;
-        cluster.stop(2).await;
-        cluster.settled(seconds(60)).await.unwrap();
-        store(&session, &files[2]).await;
-        cluster.stop(1).await;
-        cluster.stop(0).await;
-        cluster.restore(1, copied).unwrap();
-        cluster.start(1).await.unwrap();
-        cluster.start(2).await.unwrap();
-        cluster.settled(seconds(60)).await.unwrap();
-        tokio::time::sleep(seconds(300)).await;
-        session.cluster().refresh().await.unwrap();
-        let state = session.state().await.unwrap();
-        assert!(matches!(state.freshness, Freshness::PossiblyStale(_)), "a quorum of two speaks as if it knew all");
-        cluster.start(0).await.unwrap();
-        cluster.settled(seconds(60)).await.unwrap();
-        tokio::time::sleep(seconds(15)).await;
-        cluster.until("all have settled", seconds(300), have_settled).await.unwrap();
-        session.cluster().refresh().await.unwrap();
-        for files in &files {
-            compare(&session, files).await;
-        }
     });
 }
 
