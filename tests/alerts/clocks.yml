@@ -1,4 +1,4 @@
-# Cases for `promtool test rules`: a clock that is three days off is told of, one that is a second off is not.
+# Cases for `promtool test rules`: a clock that is three days off raises an alert, one that is a second off does not.
 rule_files: [../../deploy/prometheus/potluck-alerts.yml]
 evaluation_interval: 1m
 tests:

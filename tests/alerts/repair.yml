@@ -1,4 +1,4 @@
-# Series as nodes tell them, and whether the alert for repairs that need somebody fires. Run with `promtool test rules`.
+# Cases for `promtool test rules`: the alert for repairs that need an operator.
 rule_files: [../../deploy/prometheus/potluck-alerts.yml]
 evaluation_interval: 5m
 tests:

@@ -1,10 +1,10 @@
 # Backups as people make them.
 
 snapshot_count() { potluck snapshots --json | wc -l; }
-# What the newest snapshot has below a folder, on one line.
+# Lists the newest snapshot's paths below a folder, on one line.
 stored() { potluck ls -R --snapshot latest "$here/$1" | sed "s|^${here#/}/$1/||" | paste -sd '|'; }
 noise() { head -c "$1" /dev/urandom >"$2"; }
-# halt_at PID FILE: the process runs in short steps until it has the file open, and stands still then.
+# halt_at PID FILE: runs the process in short steps until it has the file open, and leaves it stopped.
 halt_at() {
     local -
     set +x
@@ -155,7 +155,7 @@ case_files_that_grow_or_vanish_meanwhile() {
     mkdir f/z
     potluck backup f --exclude a
     touch f/m1?[0-4]
-    # It is opened ahead, and stays open until `a` is stored.
+    # The backup opens this file early, and keeps it open until `a` is stored.
     noise 1M f/m100
     potluck backup f --limit-upload 50MB --read-concurrency 1 2>warnings &
     halt_at $! f/m100
@@ -173,7 +173,7 @@ case_holes_are_neither_read_nor_filled() {
     truncate -s 200M f/disk
     echo island >>f/disk
     truncate -s 400M f/disk
-    # The shell counts what its ended children have read.
+    # The shell's count includes its exited children.
     bytes_read() { sed -n 's/^rchar: //p' /proc/$$/io; }
     before=$(bytes_read)
     potluck backup f
@@ -286,7 +286,7 @@ case_another_users_mount_is_left_out_with_other_file_systems() {
 
 case_two_signals_in_one_moment_are_one_wish() {
     vault
-    # A busy machine may put more than a moment between the two.
+    # On a busy machine the two signals may be too far apart, so retry.
     for try in {1..5}; do
         noise 130M f/b
         mkfifo warnings$try

@@ -1,14 +1,14 @@
 # A small internet of network namespaces, for case files: source "$cases/lab.bash", and begin each case with `lab`.
 #
-# No cable leads from it to this machine's network. Its namespaces are held by the case's own mounts and processes, so
-# they go when the case ends. Each host and router has a name, and the interface `out` towards the internet. A router
-# also has the bridge `in`, and the nft table `inet router`.
+# It has no link to this machine's network. The case's own mounts and processes hold its namespaces, so they vanish when
+# the case ends. Each host and router has a name, and the interface `out` towards the internet. A router also has the
+# bridge `in` and the nft table `inet router`.
 #
 #   network            IPv4               IPv6, for those made with the word `ipv6`
 #   the internet       203.0.113.N        2001:db8::N
 #   behind router R    192.168.R.N        2001:db8:R::N     (198.51.100.x behind a firewall)
 
-# By name: the addresses of `out`, and the router that it stands behind.
+# By name: the addresses of `out`, and the upstream router.
 declare -A ip4=() ip6=() lab_above=()
 # By router: its network.
 declare -A lab_net4=([internet]=203.0.113) lab_net6=([internet]=2001:db8:)
@@ -20,7 +20,7 @@ on() { nsenter --net="$here/.lab/$1" "${@:2}"; }
 # tune NAME KEY VALUE: sets /proc/sys/net/KEY there.
 tune() { on "$1" tee "/proc/sys/net/$2" <<<"$3" >/dev/null; }
 
-# lab: the internet, with nobody on it.
+# lab: creates an empty internet.
 lab() {
     needs root ip nft nsenter
     [ -n "$OWN_MOUNTS" ] && unshare --net nft 'add table inet t; add chain inet t c; add rule inet t c masquerade' &&
@@ -52,7 +52,7 @@ host() {
     fi
 }
 
-# router NAME KIND [ROUTER [WORD...]]: a router on the `internet`, or behind another. It drops what nobody asked for.
+# router NAME KIND [ROUTER [WORD...]]: a router on the `internet`, or behind another. It drops unsolicited packets.
 #   KIND keeps      masquerades, and keeps a port where it can
 #        random     masquerades with another port for each destination
 #        firewall   changes no address (one in a lab, on the internet)
@@ -74,7 +74,7 @@ router() {
     esac
     lab_network "$name"
     [ -z "${ip6[$name]:-}" ] || on "$above" ip route add "${lab_net6[$name]}:/64" via "${ip6[$name]}"
-    # A packet that the router took for itself would leave an entry, and that would take the port from the host inside.
+    # Drop new input: its conntrack entry would take the port away from the host inside.
     on "$name" nft -f - <<RULES
 table inet router {
     chain pinholes {}
@@ -108,7 +108,7 @@ renumber() {
     lab_address "$1" $((++lab_count))
 }
 
-# obliging ROUTER WORD...: the router opens ports on request (router.py), and tells of it in ROUTER.log.
+# obliging ROUTER WORD...: the router opens ports on request (router.py), and logs to ROUTER.log.
 obliging() {
     needs python3
     : >"$here/$1.log"
@@ -145,7 +145,7 @@ join_on() {
     start_on "$1"
 }
 
-# sees_on NAME COUNT: so many nodes are up in its eyes.
+# sees_on NAME COUNT: the node sees COUNT nodes up.
 sees_on() { [[ $(node_on "$1" status) == *" $2 up of"* ]]; }
 
 # vault_on NAME [FLAGS]: a vault without a passphrase, made from that host. All hosts share the keys.
@@ -159,7 +159,7 @@ vault_on() {
 lab_machine() {
     touch "$here/.lab/$1"
     unshare --net="$here/.lab/$1" ip link set lo up
-    # An address can be used at once.
+    # Make addresses usable at once.
     tune "$1" ipv6/conf/default/accept_dad 0
 }
 
@@ -173,7 +173,7 @@ lab_address() {
 lab_network() {
     tune "$1" ipv4/ip_forward 1
     tune "$1" ipv6/conf/all/forwarding 1
-    # A bridge without an address of its own takes that of a port, and changes it when another host comes.
+    # A bridge without a fixed MAC address borrows a port's, and changes it when a host is added.
     on "$1" ip -batch - <<COMMANDS
 link add in address 02:00:00:00:00:01 up type bridge mcast_snooping 0
 address add ${lab_net4[$1]}.1/24 dev in

@@ -8,7 +8,7 @@ case_root_in_a_users_vault() {
     vault
     to_user keys f
     potluck backup f -q
-    # Root is the second writer too, whose files are others.
+    # Root also runs as the second writer, which uses other files.
     flock keys/default/lock potluck put f/a a -q
     potluck prune -q
     potluck backup f -q
@@ -38,7 +38,7 @@ case_root_in_a_services_node() {
     done
     start 2
     eventually sees 2 2
-    # Links give nothing away.
+    # The targets of links keep their owner.
     ln -s "$here/f" node2/store/link
     ln sheet.txt node2/store/name
     stop 2

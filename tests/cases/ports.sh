@@ -1,4 +1,4 @@
-# How a node comes by an address that others can dial.
+# How a node gets an address that others can dial.
 source "$cases/lab.bash"
 
 # named HOST NODE ADDRESS: a client on that host reaches the node, and the node's record has the address.
@@ -68,7 +68,7 @@ case_two_in_one_house_reach_each_other_at_their_inner_addresses() {
 logs() { eventually grep -F -- "$2" "$1.log"; }
 all_closed() { ! on "$1" nft list ruleset | grep dport; }
 
-# opens PORT PROTOCOL WORD...: the only node stands behind a router, and a client outside has nothing but its token.
+# opens PORT PROTOCOL WORD...: the only node is behind a router, and a client outside has only its token.
 opens() {
     lab
     host client
@@ -113,7 +113,7 @@ case_a_router_that_has_forgotten_the_port_is_asked_anew() {
     eventually named home home "${ip4[home-router]}:4702"
 }
 
-# pierces PROTOCOL: the same by IPv6, for the lasting address.
+# pierces PROTOCOL: the same over IPv6, for the stable address.
 pierces() {
     lab
     host client internet ipv6 no-ipv4

@@ -1,10 +1,10 @@
-"""What opens ports in a router of the lab: router.py WORD...
+"""The port-mapping service of a router in the lab: router.py WORD...
 
 It answers `pcp`, `nat-pmp` and `upnp`, where named, and writes the router's nft rules. It prints a line for each packet
 and each change. Like a real router it opens a port only for the address that asks.
 
-  refuses     it says no
-  permanent   its UPnP knows only leases without an end
+  refuses     it refuses every request
+  permanent   its UPnP supports only permanent leases
   taken       another machine has port 4701
 """
 
@@ -17,11 +17,11 @@ import threading
 from xml.etree import ElementTree
 
 WORDS = sys.argv[1:]
-# Only the lab's routers have this interface: anywhere else the program ends here.
+# Only the lab's routers have this interface, so the program fails here anywhere else.
 INSIDE = socket.if_nametoindex("in")
 SERVICE = "urn:schemas-upnp-org:service:"
 SERVICES = {"/four": "WANIPConnection:1", "/six": "WANIPv6FirewallControl:1"}
-# Seconds that PCP and NAT-PMP grant: renewals come soon.
+# Seconds that PCP and NAT-PMP grant: short, so that tests see renewals.
 LEASE = 4
 leases, nonces, pinholes, lock = {}, {}, [], threading.Lock()
 
@@ -88,7 +88,7 @@ def search(request, client):
     kind = "urn:schemas-upnp-org:device:InternetGatewayDevice:1"
     host = "[fe80::1]" if ":" in client else address("in")
     answer = f"HTTP/1.1 200 OK\r\nST: {kind}\r\nLOCATION: http://{host}:5000/root.xml\r\n\r\n"
-    # As version 1.0 of UPnP has it, only a search in the group is answered.
+    # As in UPnP 1.0, only multicast searches are answered.
     to_group = b"239.255.255.250" in request or b"ff02::c" in request
     return "upnp" in WORDS and kind.encode() in request and to_group and answer.encode()
 

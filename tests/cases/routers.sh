@@ -1,11 +1,11 @@
-# Nodes and clients behind routers that nobody has touched.
+# Nodes and clients behind unconfigured routers.
 source "$cases/lab.bash"
 
 reached() { node_on "$1" status | grep -E "^reached +$2"; }
 noise() { mkdir -p f && head -c "$1" /dev/urandom >f/photo; }
-# restores HOST: all comes back there.
+# restores HOST: a restore on that host is correct.
 restores() { rm -rf out && on "$1" potluck restore --target out && cmp f/photo "out$here/f/photo"; }
-# is_whole HOST: every piece is proved to it.
+# is_whole HOST: a check from that host finds every piece.
 is_whole() { on "$1" potluck check --json | grep '"lacking":\[\]'; }
 
 case_twelve_nodes_of_which_eight_are_at_home() {
@@ -142,7 +142,7 @@ case_released_and_new_nodes_behind_routers() {
     eventually reached home punched
     eventually reached shared relayed
     for name in open oldopen; do eventually sees_on $name 5; done
-    # A released node behind a router is reached by those that it dials, and by no client.
+    # A released node behind a router is reachable only by the nodes that it dials, and by no client.
     vault_on laptop --scheme 2+2
     noise 1M
     on laptop potluck backup f

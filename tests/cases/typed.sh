@@ -89,7 +89,7 @@ case_units_as_they_are_spoken() {
 case_dates_as_programs_print_them() {
     vault
     for time in '2025-03-04 08:15 UTC' '2025-03-04 10:15:00 +0200' '2025-03-04 9:15 '; do
-        # Snapshots that are alike in everything are one.
+        # Identical snapshots would count as one.
         echo "$time" >f/a
         TZ=CET-1 potluck backup f -q --time "$time"
     done

@@ -1,6 +1,6 @@
-# A vault as a whole: getting it back, its devices, its space, and the words that its user meets.
+# A vault as a whole: recovery, devices, space, and the wording of messages.
 
-# half_needed MIB: so much is stored, and every other mebibyte of it is needed no more.
+# half_needed MIB: stores MIB mebibytes, then makes every other one unneeded.
 half_needed() {
     head -c "$1M" /dev/urandom | split -d -a 3 -b 1M - f/
     potluck backup f -q

@@ -1,7 +1,7 @@
-//! Benchmarks: each is one file that makes figures, each figure a value beside its floor.
+//! Benchmarks. Each is one file that produces figures; a figure is a value and its floor.
 //!
-//! A floor is what cannot be beaten, or the ideal, measured or computed in the same run, so that a figure means the same
-//! on every machine. To add one: a file in `bench/` and a line in `BENCHES`.
+//! A floor is the best possible value, measured or computed in the same run, so that ratios compare across machines. To
+//! add a benchmark, add a file in `bench/` and a line in `BENCHES`.
 
 mod backup;
 mod codec;
@@ -43,16 +43,16 @@ const BENCHES: &[Bench] = &[
 /// How much work to put into a measurement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Effort {
-    /// As the figures to reach are stated.
+    /// The size for which the goals are stated.
     Full,
     /// Less work, more noise.
     Quick,
-    /// As [`Self::Full`], but with a file of so many bytes, where there is a file.
+    /// Like [`Self::Full`], with a file of this many bytes if the benchmark uses one.
     Bytes(u64),
 }
 
 impl Effort {
-    /// The size of a benchmark's file that is `full` or `quick` bytes unless another was asked for.
+    /// The size of a benchmark's file: `full` or `quick` bytes, unless overridden.
     fn bytes(self, full: u64, quick: u64) -> u64 {
         match self {
             Self::Full => full,
@@ -73,7 +73,7 @@ pub struct Figure {
     pub unit: &'static str,
     /// The ideal or the bound, in the same unit, if there is one.
     pub floor: Option<f64>,
-    /// What value / floor has to keep, if anything.
+    /// The goal for value / floor, if any.
     pub goal: Option<Goal>,
 }
 
@@ -93,7 +93,7 @@ impl Figure {
         self.floor.map(|floor| self.value / floor)
     }
 
-    /// Whether the goal was missed, as it is by a ratio that is no number. A figure without floor or goal misses nothing.
+    /// Whether the goal was missed. A NaN ratio misses; a figure without floor or goal never does.
     #[must_use]
     pub fn missed(&self) -> bool {
         match (self.ratio(), self.goal) {

@@ -1,10 +1,10 @@
-//! A cluster in which somebody is always away: nodes nap, sleep for nights, stay away for long, lose their disks, and die; new
-//! ones join; clients put and read all the while. Now and then a blow hits many at once: a zone or a third of all goes, packets get
-//! lost or pass in one direction only, a part of the network comes and goes, a disk spoils what it holds. Some disks are slow.
+//! A cluster under churn. Nodes nap, sleep overnight, stay away, lose their disks and die; new ones join; clients put
+//! and read throughout. Some disks are slow. Now and then a *blow* strikes: a zone or a third of all nodes fails,
+//! packets are lost or pass one way only, a partition flaps, or a disk corrupts a shard.
 //!
-//! What must hold is judged by what lies on the disks, not by what nodes say: a stripe of which k shards are on nodes that run can
-//! be read, and gives what was put; once everyone who lives is back, every stripe becomes whole, and a vault has every file of which a
-//! commit was acknowledged.
+//! The checks look at the disks, not at the nodes' reports. A stripe with k shards on running nodes must read back
+//! correctly. Once all living nodes are back, every stripe must become whole, and the vault must have every
+//! acknowledged file.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -31,33 +31,33 @@ use crate::shards::{Writer, whole};
 use crate::sim::{NetConfig, Network, Ports, seed_of};
 use crate::vaults;
 
-/// What a run is like. Times are virtual.
+/// The parameters of a run. Times are virtual.
 #[derive(Debug, Clone)]
 pub struct Churn {
     /// Nodes at the beginning.
     pub nodes: usize,
-    /// Zones that they are in.
+    /// Number of zones.
     pub zones: usize,
     /// How stripes are coded.
     pub scheme: Scheme,
-    /// For how long nodes come and go.
+    /// How long the churn lasts.
     pub time: Duration,
-    /// The time between two things that the client does.
+    /// The pause between the client's turns.
     pub pause: Duration,
-    /// How often nodes go, and what of them.
+    /// How often nodes leave and die.
     pub weather: Weather,
-    /// Whether nodes have the settings and the absences of every day, not those of a week that passes in an hour.
+    /// Use default settings and realistic absences, instead of compressing a week into an hour.
     pub real: bool,
-    /// Whether 60 % of the nodes stand behind routers, a quarter of which have another port for each destination.
+    /// Put 60 % of the nodes behind routers. A quarter of those routers use a new port for each destination.
     pub routers: bool,
 }
 
-/// How often something happens. Times are those of a week that passes in an hour.
+/// Event rates, on a scale where a week passes in an hour.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Weather {
     /// The average time that a node is up.
     pub up: Duration,
-    /// How often of a hundred who goes has lost his disk, and how often he never comes back.
+    /// Roughly the percentages of departures in which a node loses its disk, and in which it never returns.
     pub deaths: [u32; 2],
     /// The average time between two blows.
     pub peace: Duration,
@@ -68,21 +68,21 @@ impl Weather {
     pub const USUAL: Weather =
         Weather { up: Duration::from_secs(800), deaths: [2, 1], peace: Duration::from_secs(400) };
 
-    /// So much that a quarter of an hour has some of everything.
+    /// Rough enough that every kind of event happens within a quarter of an hour.
     pub const STORMY: Weather =
         Weather { up: Duration::from_secs(700), deaths: [8, 8], peace: Duration::from_secs(20) };
 }
 
-/// What a run came to.
+/// The results of a run.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Report {
     /// Stripes that were put, and acknowledged.
     pub puts: u64,
     /// Puts that were refused: too few nodes were up.
     pub refused: u64,
-    /// Reads that gave what was put.
+    /// Reads that returned the right bytes.
     pub reads: u64,
-    /// Times that a stripe could not be read, as fewer than k of its shards were on nodes that ran.
+    /// Reads that failed because fewer than k shards were on running nodes.
     pub unreadable: u64,
     /// Times that a node went away.
     pub absences: u64,
@@ -90,45 +90,43 @@ pub struct Report {
     pub deaths: u64,
     /// Nodes that joined meanwhile.
     pub joined: u64,
-    /// Files that a vault has acknowledged, and those that it has refused: no quorum of its head replicas was up, or too few nodes.
+    /// Files that the vault acknowledged.
     pub files: u64,
-    /// See `files`.
+    /// Files that it refused, for lack of nodes or of a head quorum.
     pub files_refused: u64,
-    /// Times that one of them was read, and was as it had been put.
+    /// Reads of those files that returned the right bytes.
     pub files_read: u64,
-    /// Shards that nodes have rebuilt, and those that had to be: on disks that are gone, and on nodes that were away for longer than a stripe
-    /// waits. Others are rebuilt where a stripe has too few to wait at all.
+    /// Shards rebuilt. `lost + asleep` had to be; others are rebuilt when a stripe has too few shards to wait.
     pub rebuilt: u64,
-    /// See `rebuilt`.
+    /// Shards on disks that are gone.
     pub lost: u64,
-    /// See `rebuilt`.
+    /// Shards on nodes that were away for longer than repair waits.
     pub asleep: u64,
-    /// Shards that nodes have sent home, and those that had to be: put elsewhere as their home was away, or with another home since the ring
-    /// has changed.
+    /// Shards sent home.
     pub moved: u64,
-    /// See `moved`.
+    /// Shards that had to be sent home, because their home was away during the put or the ring changed.
     pub misplaced: u64,
-    /// Blows that hit many at once, and disks that spoiled a shard: of the first [`BLOWS`], each is of another kind.
+    /// Blows struck. The first [`BLOWS`] are all of different kinds.
     pub blows: u64,
-    /// Part of all node-hours that nodes were away, in thousandths.
+    /// The share of node-hours spent away, in thousandths.
     pub away: u64,
-    /// Seconds until all was whole, once everyone was back.
+    /// Seconds from the return of all nodes until every stripe was whole.
     pub healing: u64,
     /// Packets on the network.
     pub packets: u64,
 }
 
-/// How a node goes away that lives, how often, and for how long on average.
+/// Temporary absences: kind, weight, and average length.
 const ABSENCES: [(Away, u32, Duration); 3] = [
     (Away::Nap, 60, Duration::from_secs(30)),
     (Away::Night, 30, Duration::from_secs(400)),
     (Away::Long, 7, Duration::from_secs(2000)),
 ];
 
-/// After how long away what a node holds is rebuilt elsewhere.
+/// How long repair waits for an absent node.
 const LAZY: Duration = Duration::from_secs(300);
 
-/// Until one without its disk is back, and until its operator says of one that is gone that it is.
+/// Average time until a node returns with a new disk, and until the operator declares a dead node lost.
 const DISK: Duration = Duration::from_secs(60);
 const SAID: Duration = Duration::from_secs(300);
 
@@ -150,25 +148,25 @@ const BLOW: Duration = Duration::from_secs(60);
 /// How long packets take between two nodes, in milliseconds: neighbours, and the ends of the earth.
 const LATENCIES: Range<u64> = 5..150;
 
-/// Part of the packets that get lost on a bad day.
+/// Packet loss during a blow.
 const BAD_DAY: f64 = 0.05;
 
-/// Milliseconds by which a slow disk delays everything; one in eight is, until the node's next start.
+/// A slow disk's delay in milliseconds. One restart in eight gets a slow disk.
 const SLOW: Range<u64> = 50..500;
 
-/// One in so many of the client's turns is one of the vault's.
+/// The client also uses the vault in one of this many turns.
 const VAULT_TURNS: u32 = 4;
 
-/// How long a read that must succeed may be tried again: nodes learn of each other's comings and goings in seconds.
+/// How long a read that must succeed may be retried. Membership changes spread within seconds.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// How long it may take until all is whole once everyone is back.
+/// Time allowed for every stripe to become whole once all nodes are back.
 const HEALING: Duration = Duration::from_secs(2 * 3600);
 
-/// How many times longer everything takes that people and their machines do, where nothing is in a hurry.
+/// The factor from compressed to realistic times.
 const REAL: u32 = 168;
 
-/// Settings of every day, or of a week that passes in an hour.
+/// Default settings, or ones that compress a week into an hour.
 fn settings(real: bool) -> Settings {
     let Settings { capacity, http, .. } = quick();
     if real {
@@ -183,8 +181,7 @@ fn settings(real: bool) -> Settings {
     }
 }
 
-/// Endpoints that keep quiet where a real second stands for minutes: lines that nobody uses are pinged less often, and nobody looks for
-/// larger packets than all ways carry. What they cost would be most of a run.
+/// Limits with rare keep-alives and no MTU discovery, which would otherwise dominate the cost of a run.
 fn quiet() -> Limits {
     let (keep_alive, idle_timeout) = (Duration::from_secs(50), Duration::from_secs(150));
     Limits { keep_alive, idle_timeout, largest_packet: 1200, ..Limits::node() }
@@ -196,29 +193,29 @@ struct Run {
     cluster: SimCluster,
     writer: Writer,
     rng: StdRng,
-    /// When each node changes next, or, of one that is gone for ever, the operator says so.
+    /// When each node next leaves or returns, or, if it is dead, is declared lost.
     next: BTreeMap<usize, Instant>,
     gone: BTreeSet<usize>,
-    /// When the next blow falls, or, while one lasts, when it ends.
+    /// When the next blow strikes, or when the current one ends.
     blow: Instant,
     blown: bool,
     blows_left: Vec<u64>,
-    /// Since when each is away.
+    /// When each absent node left.
     since: BTreeMap<usize, Instant>,
-    /// The ring as it was when it was last looked at.
+    /// The ring as last seen.
     ring: Arc<Ring>,
-    /// While a part of the network comes and goes: its two sides, whether they are apart, and when that ends.
+    /// A flapping partition: its two sides, whether they are apart now, and when the flapping ends.
     flapping: Option<([Vec<IpAddr>; 2], bool, Instant)>,
     vault: Session,
-    /// What the vault has acknowledged.
+    /// The files that the vault acknowledged.
     files: BTreeMap<String, Vec<u8>>,
     report: Report,
 }
 
-/// Lets nodes come and go, and judges.
+/// Runs the churn and checks the invariants.
 ///
 /// # Errors
-/// A stripe gave other bytes, could not be read though k of its shards were there, or did not become whole in the end.
+/// A stripe returned wrong bytes, was unreadable despite k reachable shards, or never became whole.
 pub async fn run(network: Network, seed: u64, churn: Churn) -> anyhow::Result<Report> {
     let mut cluster = SimCluster::found_within(network, seed, settings(churn.real), quiet()).await?;
     if churn.routers {
@@ -264,12 +261,12 @@ pub async fn run(network: Network, seed: u64, churn: Churn) -> anyhow::Result<Re
 }
 
 impl Run {
-    /// What takes so long in a hurry.
+    /// Converts a compressed time to this run's scale.
     fn time(&self, hurried: Duration) -> Duration {
         if self.churn.real { REAL * hurried } else { hurried }
     }
 
-    /// A random time with this average, as of things that happen at any moment.
+    /// An exponentially distributed time with this average.
     fn about(&mut self, average: Duration) -> Duration {
         self.time(average).mul_f64(-self.rng.random_range(f64::MIN_POSITIVE..1.0).ln())
     }
@@ -360,7 +357,7 @@ impl Run {
         self.cluster.start(number).await
     }
 
-    /// Takes note of what has to move as the ring has changed.
+    /// Counts the shards that must move because the ring changed.
     fn follow_ring(&mut self) {
         let Some(node) = self.cluster.running().next() else { return };
         let ring = node.core().membership.view().ring.clone();
@@ -375,7 +372,7 @@ impl Run {
         }
     }
 
-    /// Takes note of what has to move as the home of a new stripe was away.
+    /// Counts the shards of a new stripe that must move because their home was away.
     fn note_put(&mut self, stripe: &StripeId) {
         let homes = self.ring.walk_stripe(stripe, self.churn.scheme).take(self.churn.scheme.n());
         let holds = |number: &usize| {
@@ -385,7 +382,7 @@ impl Run {
         self.report.misplaced += (homes.len() - at_home.count()) as u64;
     }
 
-    /// Takes note of what a node has done before it ends.
+    /// Collects a node's counters before it stops.
     fn count(&mut self, number: usize) {
         if let Some(node) = self.cluster.node(number) {
             self.report.rebuilt += node.core().metrics.repaired_shards.get();
@@ -393,7 +390,7 @@ impl Run {
         }
     }
 
-    /// Something bad happens, or ends.
+    /// Starts, continues or ends a blow.
     async fn strike(&mut self) {
         if let Some((sides, apart, until)) = &mut self.flapping
             && Instant::now() < *until
@@ -416,7 +413,7 @@ impl Run {
         (self.blown, self.blow) = (true, Instant::now() + self.time(BLOW));
         self.report.blows += 1;
         let running: Vec<usize> = (0..self.cluster.len()).filter(|node| self.cluster.node(*node).is_some()).collect();
-        // One of each kind falls before any falls again.
+        // Every kind strikes once before any repeats.
         if self.blows_left.is_empty() {
             self.blows_left = (0..BLOWS).collect();
         }
@@ -440,14 +437,14 @@ impl Run {
             4 => {
                 let ips = running.iter().map(|node| self.cluster.ip(*node));
                 let (one, other) = ips.partition(|_| self.rng.random_ratio(1, 4));
-                // It changes with each turn of the client.
+                // The partition toggles on each turn of the client.
                 self.flapping = Some(([one, other], false, std::mem::replace(&mut self.blow, Instant::now())));
             }
             _ => self.spoil(&running),
         }
     }
 
-    /// These go without a goodbye, and come back when the blow is over.
+    /// Kills these nodes until the blow is over.
     async fn fell(&mut self, nodes: Vec<usize>) {
         for node in nodes {
             self.count(node);
@@ -457,7 +454,7 @@ impl Run {
         }
     }
 
-    /// A disk changes a byte of a shard of which enough others are there.
+    /// Corrupts one shard of a stripe that has shards to spare.
     fn spoil(&mut self, running: &[usize]) {
         let stripes: Vec<StripeId> = self.writer.put.keys().copied().collect();
         let held =
@@ -475,18 +472,18 @@ impl Run {
         }
     }
 
-    /// Somebody new comes for one who is gone for ever, which the operator says.
+    /// Declares a dead node lost and adds a new one.
     async fn replace(&mut self, gone: usize) -> anyhow::Result<()> {
         self.next.remove(&gone);
         if self.cluster.node(0).is_none() {
             self.cluster.start(0).await?;
         }
-        // Who has just gone is not lost yet.
+        // A node cannot be declared lost while it seems up.
         let id = self.cluster.id(gone);
         let is_down =
             |cluster: &SimCluster| cluster.node(0).is_some_and(|node| !node.core().membership.view().is_up(&id));
-        self.cluster.until("the founder sees who is gone", PATIENCE, is_down).await?;
-        // The others may have found by themselves that he does not come back.
+        self.cluster.until("the founder notices the absence", PATIENCE, is_down).await?;
+        // The others may already have voted it lost.
         let founder = self.cluster.node(0).context("the founder is away")?;
         if founder.core().membership.view().table.standing(&id) != Some(Standing::Lost) {
             self.cluster.declare_lost(gone).await?;
@@ -525,7 +522,7 @@ impl Run {
         Ok(())
     }
 
-    /// The vault gets a file. Where a commit is refused it may have one all the same, and the next may bring it.
+    /// Stores a file in the vault. A refused commit may still take effect, now or with the next one.
     async fn store(&mut self) {
         let name = format!("file {}", self.report.files + self.report.files_refused);
         let bytes = vaults::noise(self.rng.random(), self.rng.random_range(1..50_000));
@@ -541,7 +538,7 @@ impl Run {
         }
     }
 
-    /// A file that the vault has acknowledged is in its newest state, and as it was, if enough nodes are there to tell.
+    /// Checks that an acknowledged file is intact in the newest state, if enough nodes are up to read it.
     async fn look_up(&mut self) -> anyhow::Result<()> {
         let Some((name, bytes)) = self.files.iter().nth(self.rng.random_range(0..self.files.len().max(1))) else {
             return Ok(());
@@ -552,7 +549,7 @@ impl Run {
         };
         match timeout(2 * PATIENCE, read).await.context("a read of the vault hangs")? {
             Ok(read) => {
-                ensure!(read.as_ref() == Some(bytes), "{name:?} is not as it was, or not there at all");
+                ensure!(read.as_ref() == Some(bytes), "{name:?} differs or is missing");
                 self.report.files_read += 1;
             }
             Err(error) => tracing::info!(%error, "the vault cannot be read"),
@@ -568,7 +565,7 @@ impl Run {
             let reading = self.writer.cluster.read(*stripe, 0..content.len() as u64);
             match timeout(PATIENCE, reading).await.context("a read hangs")? {
                 Ok(read) => {
-                    ensure!(read[..] == content[..], "stripe {} gives other bytes", stripe.short());
+                    ensure!(read[..] == content[..], "stripe {} returns wrong bytes", stripe.short());
                     self.report.reads += 1;
                     return Ok(());
                 }
@@ -585,14 +582,14 @@ impl Run {
         }
     }
 
-    /// How many different shards of a stripe lie on nodes that run.
+    /// The number of distinct shards of a stripe on running nodes.
     fn reachable(&self, stripe: &StripeId) -> usize {
         let running = (0..self.cluster.len()).filter(|number| self.cluster.node(*number).is_some());
         let held = running.flat_map(|number| self.cluster.store(number).held(stripe));
         held.map(|held| held.index).collect::<BTreeSet<_>>().len()
     }
 
-    /// All who live come back; then everything becomes whole, and is as it was put.
+    /// Starts all living nodes, waits until every stripe is whole, and verifies all data.
     async fn heal(&mut self) -> anyhow::Result<()> {
         self.cluster.network.heal();
         self.cluster.network.set_loss(NetConfig::homes().loss);
@@ -613,7 +610,7 @@ impl Run {
             let lacking = lacking(&self.cluster);
             let first = lacking.first().map(|stripe| (stripe.short().to_string(), self.reachable(stripe)));
             format!(
-                "seed {}: {} of {} are not, the first with so many shards: {first:?}",
+                "seed {}: {} of {} are not, the first and its shard count: {first:?}",
                 self.seed,
                 lacking.len(),
                 stripes.len()

@@ -34,33 +34,33 @@ use crate::sim::{NetConfig, Network, Ports, seed_of};
 /// The port of every simulated node.
 const PORT: u16 = 4701;
 
-/// The time of day at which simulations begin: any will do, since no decision hangs on it.
+/// The wall-clock time at which simulations start. No decision depends on it.
 const EPOCH_MS: u64 = 1_700_000_000_000;
 
-/// Time between two looks at a condition that is waited for, in virtual time.
+/// Polling interval, in virtual time.
 const POLL: Duration = Duration::from_millis(250);
 
 /// Capacity of every simulated node, in bytes.
 const CAPACITY: u64 = 64 << 30;
 
-/// One node's place in the cluster, also while it does not run.
+/// One node, running or not.
 struct Slot {
     folder: PathBuf,
     ip: IpAddr,
     disk: FaultyDisk,
     /// Bytes that it offers.
     capacity: u64,
-    /// Open also while the node does not run.
+    /// Stays open while the node is stopped.
     store: Option<Arc<SegmentStore>>,
     node: Option<Node>,
     id: NodeId,
-    /// How much longer all that has to do with its disk takes.
+    /// The delay added to each disk operation.
     slow_by_ms: Arc<AtomicU64>,
     /// How far its clock is ahead of the true time.
     ahead_ms: Arc<AtomicI64>,
 }
 
-/// A copy of all that a node keeps.
+/// A copy of a node's folder and disk.
 pub struct Copied {
     folder: PathBuf,
     disk: FaultyDisk,
@@ -73,7 +73,7 @@ impl Slot {
         Ok(Self { folder, ip, disk, capacity, store, node: None, id, slow_by_ms, ahead_ms })
     }
 
-    /// The power fails: what was not synced is lost, or not.
+    /// Cuts the power. Unsynced writes may or may not survive.
     fn crash(&mut self) -> anyhow::Result<()> {
         self.store = None;
         self.disk.crash();
@@ -88,11 +88,11 @@ fn open(disk: &FaultyDisk, capacity: u64) -> anyhow::Result<Arc<SegmentStore>> {
 
 /// A client's machine on the network of a cluster.
 pub struct Device {
-    /// What its sessions use.
+    /// The environment for its sessions.
     pub environment: Environment,
     /// Its vault's folder.
     pub folder: VaultFolder,
-    /// Where its sessions are, each at one of them.
+    /// Its addresses. Each session uses one.
     pub ips: Vec<IpAddr>,
 }
 
@@ -100,7 +100,7 @@ pub struct Device {
 pub struct SimCluster {
     /// The network, for partitions and loss.
     pub network: Network,
-    /// The router behind which the node of each number stands when it joins.
+    /// The router, if any, that each node is behind when it joins, by node number.
     pub routers: fn(usize) -> Option<Ports>,
     seed: u64,
     folder: tempfile::TempDir,
@@ -109,12 +109,12 @@ pub struct SimCluster {
     limits: Limits,
     hosts: u16,
     disks: u64,
-    /// Of nodes: each has randomness of its own, or a founder would invite with the same secrets again.
+    /// Counts node starts. Each gets its own seed, or a restarted founder would reuse invite secrets.
     starts: u64,
     began: Instant,
 }
 
-/// Settings under which virtual minutes are enough: quick surveys, little patience.
+/// Settings with frequent surveys and short waits, so that virtual minutes suffice.
 #[must_use]
 pub fn quick() -> Settings {
     Settings {
@@ -134,7 +134,7 @@ impl SimCluster {
         Self::found_within(network, seed, settings, Limits::node()).await
     }
 
-    /// As [`SimCluster::found`], its nodes' endpoints within these limits.
+    /// Like [`SimCluster::found`], with these limits for the nodes' endpoints.
     pub async fn found_within(network: Network, seed: u64, settings: Settings, limits: Limits) -> anyhow::Result<Self> {
         let folder = tempfile::tempdir()?;
         let mut cluster = Self {
@@ -160,7 +160,7 @@ impl SimCluster {
         Ok(cluster)
     }
 
-    /// Adds nodes, in so many zones in turn, until there are `count`.
+    /// Adds nodes, round-robin over `zones` zones, until there are `count`.
     pub async fn grow(&mut self, count: usize, zones: usize) -> anyhow::Result<()> {
         while self.slots.len() < count {
             let number = self.slots.len();
@@ -181,17 +181,17 @@ impl SimCluster {
         Ok(())
     }
 
-    /// A host gets a new router, which forgets a way soon after a missed heartbeat: 30 s with the limits of every day.
+    /// Puts a host behind a new router whose mappings expire soon after a missed keep-alive: 30 s by default.
     pub fn put_behind_router(&self, ip: IpAddr, ports: Ports) {
         self.network.put_behind_router(ip, ports, self.limits.keep_alive * 6 / 5);
     }
 
-    /// A node that is stopped has another address from now on.
+    /// Gives a stopped node a new address.
     pub fn relocate(&mut self, number: usize) {
         self.slots[number].ip = self.new_ip();
     }
 
-    /// A node that is stopped learns from an invite where the others are now.
+    /// Tells a stopped node the others' current addresses, through an invite.
     pub async fn tell_where_all_are(&mut self, number: usize) -> anyhow::Result<()> {
         let token = self.invite(false).await?;
         let slot = &self.slots[number];
@@ -199,7 +199,7 @@ impl SimCluster {
         Ok(())
     }
 
-    /// Starts a node, or starts it again with what it had.
+    /// Starts or restarts a node.
     pub async fn start(&mut self, number: usize) -> anyhow::Result<()> {
         let slot = &self.slots[number];
         ensure!(slot.node.is_none(), "node {number} runs already");
@@ -213,17 +213,17 @@ impl SimCluster {
         Ok(())
     }
 
-    /// From now on, all that a node does with its disk takes so much longer.
+    /// Delays each of a node's disk operations from now on.
     pub fn slow_down(&self, number: usize, by: Duration) {
         self.slots[number].slow_by_ms.store(by.as_millis() as u64, Ordering::Relaxed);
     }
 
-    /// A node's clock is so many milliseconds ahead of the true time from now on.
+    /// Sets a node's clock ahead of the true time.
     pub fn set_clock(&self, number: usize, ahead_ms: i64) {
         self.slots[number].ahead_ms.store(ahead_ms, Ordering::Relaxed);
     }
 
-    /// A node that does not run offers so many bytes from its next start on.
+    /// Sets a stopped node's capacity, in bytes.
     ///
     /// # Panics
     ///
@@ -233,12 +233,12 @@ impl SimCluster {
         self.crash(number);
     }
 
-    /// From now on a node's disk has no room for anything new.
+    /// Fills up a node's disk.
     pub fn fill(&self, number: usize) {
         self.slots[number].disk.fill();
     }
 
-    #[expect(clippy::too_many_arguments, reason = "all that tells one start from another")]
+    #[expect(clippy::too_many_arguments, reason = "each argument differs between starts")]
     async fn start_at(
         &self,
         folder: PathBuf,
@@ -265,7 +265,7 @@ impl SimCluster {
         Ok(Copied { folder, disk: self.slots[number].disk.copy() })
     }
 
-    /// Runs a second process with a copy, on a machine of its own.
+    /// Runs a second process from a copy, on a new host.
     pub async fn start_copy(&mut self, copy: Copied) -> anyhow::Result<Node> {
         let ip = self.new_ip();
         let (store, seed) = (open(&copy.disk, CAPACITY)?, self.seed ^ 0xc0 << 56);
@@ -273,14 +273,14 @@ impl SimCluster {
         self.start_at(copy.folder, ip, store, executor, self.clock(), seed, settings).await
     }
 
-    /// Puts a copy in the place of a node's own; the node does not run.
+    /// Replaces a stopped node's folder and disk with a copy.
     pub fn restore(&mut self, number: usize, copy: Copied) -> anyhow::Result<()> {
         let slot = &mut self.slots[number];
         *slot = Slot::new(copy.folder, slot.ip, copy.disk, slot.id)?;
         Ok(())
     }
 
-    /// Ends a node without a goodbye, as a power cut does.
+    /// Kills a node as a power cut would.
     ///
     /// # Panics
     ///
@@ -293,12 +293,12 @@ impl SimCluster {
         }
     }
 
-    #[expect(clippy::expect_used, reason = "a harness of tests")]
+    #[expect(clippy::expect_used, reason = "a test harness")]
     fn crash(&mut self, number: usize) {
         self.slots[number].crash().expect("a store opens after a crash");
     }
 
-    /// Ends a node without a goodbye and loses all that it kept.
+    /// Kills a node and wipes its store.
     ///
     /// # Panics
     ///
@@ -309,7 +309,7 @@ impl SimCluster {
         self.crash(number);
     }
 
-    /// Ends a node in good order. Then the power fails: a good end leaves nothing that it could take.
+    /// Stops a node cleanly, then cuts the power, which must lose nothing.
     ///
     /// # Panics
     ///
@@ -321,13 +321,13 @@ impl SimCluster {
         }
     }
 
-    /// How many nodes there ever were.
+    /// The number of nodes, running or not.
     #[must_use]
     pub fn len(&self) -> usize {
         self.slots.len()
     }
 
-    /// Never: a cluster has its founder.
+    /// Always false: a cluster has its founder.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.slots.is_empty()
@@ -351,13 +351,13 @@ impl SimCluster {
         self.slots[number].ip
     }
 
-    /// A node's shards, also while it does not run.
+    /// A node's store, whether or not the node runs.
     #[must_use]
     ///
     /// # Panics
     ///
     /// Never: it is open between any two calls.
-    #[expect(clippy::expect_used, reason = "a harness of tests")]
+    #[expect(clippy::expect_used, reason = "a test harness")]
     pub fn store(&self, number: usize) -> &Arc<SegmentStore> {
         self.slots[number].store.as_ref().expect("an open store")
     }
@@ -370,7 +370,7 @@ impl SimCluster {
         })
     }
 
-    /// All nodes that run.
+    /// All running nodes.
     pub fn running(&self) -> impl Iterator<Item = &Node> {
         self.slots.iter().filter_map(|slot| slot.node.as_ref())
     }
@@ -381,19 +381,19 @@ impl SimCluster {
         Ok(self.operate(admin::Kind::Invite(invite)).await?.token.parse()?)
     }
 
-    /// Gives a vault another quota as the founder's operator does. Gives what he is told.
+    /// Sets a vault's quota as the founder's operator, and returns the reply's text.
     pub async fn set_quota(&mut self, vault: VaultId, bytes: u64) -> anyhow::Result<String> {
         let vault = bytes::Bytes::copy_from_slice(vault.as_bytes());
         Ok(self.operate(admin::Kind::Quota(admin::Quota { vault, bytes })).await?.text)
     }
 
-    /// Ends a vault as the founder's operator does, or, with `ends` false, takes that back.
+    /// Ends a vault as the founder's operator, or withdraws the end if `ends` is false.
     pub async fn end_vault(&mut self, vault: VaultId, ends: bool) -> anyhow::Result<()> {
         let call = admin::Vault { vault: bytes::Bytes::copy_from_slice(vault.as_bytes()) };
         self.operate(if ends { admin::Kind::End(call) } else { admin::Kind::Keep(call) }).await.map(|_| ())
     }
 
-    /// Each of these nodes has run for so much longer than it has: it is stopped and started again.
+    /// Restarts these nodes with `by` added to their running time.
     pub async fn age(&mut self, numbers: &[usize], by: Duration) -> anyhow::Result<()> {
         for number in numbers.iter().copied() {
             self.stop(number).await;
@@ -405,7 +405,7 @@ impl SimCluster {
         self.settled(Duration::from_secs(300)).await
     }
 
-    /// Throws a node out as the founder's operator does.
+    /// Evicts a node as the founder's operator does.
     pub async fn evict(&mut self, number: usize) -> anyhow::Result<()> {
         let node = bytes::Bytes::copy_from_slice(self.id(number).as_bytes());
         self.operate(admin::Kind::Evict(admin::State { node })).await.map(|_| ())
@@ -445,13 +445,14 @@ impl SimCluster {
         Ok(())
     }
 
-    /// Waits until every running node has all running nodes up and nobody else.
+    /// Waits until every running node sees exactly the running nodes as up.
     pub async fn settled(&self, limit: Duration) -> anyhow::Result<()> {
-        let waited = self.until("all see who runs", limit, |cluster| cluster.mistaken().is_empty()).await;
+        let waited =
+            self.until("all nodes know which are running", limit, |cluster| cluster.mistaken().is_empty()).await;
         waited.with_context(|| self.mistaken().join("; "))
     }
 
-    /// In what the running nodes are wrong about who runs.
+    /// Lists each case in which a running node is wrong about whether another is up.
     #[must_use]
     pub fn mistaken(&self) -> Vec<String> {
         let mut mistaken = Vec::new();
@@ -460,8 +461,8 @@ impl SimCluster {
             let view = node.core().membership.view();
             for (other, other_slot) in self.slots.iter().enumerate() {
                 match (other_slot.node.is_some(), view.is_up(&other_slot.id)) {
-                    (true, false) => mistaken.push(format!("{number} has {other} for down")),
-                    (false, true) => mistaken.push(format!("{number} has {other} for up")),
+                    (true, false) => mistaken.push(format!("{number} sees {other} as down")),
+                    (false, true) => mistaken.push(format!("{number} sees {other} as up")),
                     _ => {}
                 }
             }
@@ -469,7 +470,7 @@ impl SimCluster {
         mistaken
     }
 
-    /// Makes endpoints on a host of its own.
+    /// Makes endpoints on the host `ip`.
     #[must_use]
     pub fn bind(&self, ip: IpAddr) -> Bind {
         let (network, seed) = (self.network.clone(), self.seed);
@@ -491,9 +492,9 @@ impl SimCluster {
         })
     }
 
-    /// A client's machine, of which the sessions' keys come from this number.
+    /// A client's machine. `number` seeds the keys of its sessions.
     pub fn device(&mut self, number: u64) -> anyhow::Result<Device> {
-        /// A session binds anew for each key that it speaks with; on one address the second would find the first.
+        /// A session binds once for each key that it uses, and two endpoints cannot share an address.
         const ADDRESSES: usize = 4;
         let ips: Vec<IpAddr> = (0..ADDRESSES).map(|_| self.new_ip()).collect();
         let binds: Vec<Bind> = ips.iter().map(|ip| self.bind(*ip)).collect();
@@ -510,7 +511,7 @@ impl SimCluster {
         Ok(Device { environment, folder, ips })
     }
 
-    /// An address that nobody has had.
+    /// An address that was never used.
     pub fn new_ip(&mut self) -> IpAddr {
         self.hosts += 1;
         let [high, low] = self.hosts.to_be_bytes();
@@ -531,7 +532,7 @@ impl SimCluster {
         })
     }
 
-    /// A folder of its own below the cluster's, gone with it.
+    /// A new temporary folder, removed with the cluster.
     pub fn new_folder(&self) -> anyhow::Result<PathBuf> {
         let folder = self.folder.path().join(format!("{}", std::fs::read_dir(self.folder.path())?.count()));
         std::fs::create_dir(&folder)?;

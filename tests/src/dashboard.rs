@@ -1,7 +1,7 @@
-//! What `deploy/` asks Prometheus: the queries of the Grafana dashboard and of the alert rules, and a static check that
-//! they speak of metrics, labels and values that a node really has.
+//! The queries of the Grafana dashboard and the alert rules in `deploy/`, and a static check that they use only
+//! metrics, labels and values that a node exports.
 //!
-//! It reads the files as they are shipped. It does not evaluate a query: that is [`crate::prometheus`]'s.
+//! It reads the shipped files. Evaluating queries is left to [`crate::prometheus`].
 
 use std::path::{Path, PathBuf};
 
@@ -14,7 +14,7 @@ use serde_json::Value;
 pub struct Query {
     /// The panel's title, the variable's name or the alert's name.
     pub title: String,
-    /// What is asked, in PromQL, with Grafana's variables still in it.
+    /// The PromQL expression, with Grafana's variables unexpanded.
     pub expr: String,
     /// Names of labels that the panel's legend shows.
     pub legend: Vec<String>,
@@ -45,7 +45,7 @@ pub fn dashboard() -> Result<Vec<Query>> {
     Ok(queries)
 }
 
-/// Every alert rule. It is read line by line: each expression must stand on one line.
+/// Every alert rule. The file is read line by line, so each expression must be on one line.
 pub fn alerts() -> Result<Vec<Query>> {
     let text = std::fs::read_to_string(deploy().join("prometheus/potluck-alerts.yml"))?;
     let mut queries = Vec::new();
@@ -66,10 +66,10 @@ pub fn expand(expr: &str, rate_interval: &str) -> String {
     expr.replace("$__rate_interval", rate_interval).replace("$node", ".*")
 }
 
-/// What `potluck run` tells, which no node does.
+/// Metrics that `potluck run` exports, and nodes do not.
 const RUN: [&str; 2] = ["potluck_run_success_time_seconds", "potluck_run_end_time_seconds"];
 
-/// What is wrong with `query`, given what a node has; nothing if all is well.
+/// Checks `query` against a node's metrics and returns the faults.
 pub fn faults(query: &Query, known: &[Description]) -> Vec<String> {
     let mut faults = Vec::new();
     let mut labels: Vec<&str> = vec!["instance", "job"];
@@ -127,7 +127,7 @@ fn find<'a>(name: &str, known: &'a [Description]) -> Option<&'a Description> {
     })
 }
 
-/// The names of series in `expr`, each with the text behind it.
+/// The names of series in `expr`, each with the text after it.
 fn names(expr: &str) -> Vec<(&str, &str)> {
     let in_name = |c: char| c.is_ascii_alphanumeric() || c == '_' || c == ':';
     let mut found = Vec::new();

@@ -1,4 +1,4 @@
-//! What Potluck's whole-system tests share, and the benchmarks.
+//! Harnesses for Potluck's whole-system tests, and the benchmarks.
 
 pub mod bench;
 pub mod churn;

@@ -1,5 +1,5 @@
-//! A cluster in this process on loopback: real sockets, real time, shards in files; for tests that need what a simulation
-//! has not, such as the HTTP page.
+//! An in-process cluster on loopback, with real sockets, time and files. It serves tests that need something the
+//! simulation lacks, such as the HTTP page.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -17,7 +17,6 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use tokio::time::Instant;
 
-/// Time between two looks at a condition that is waited for.
 const POLL: Duration = Duration::from_millis(50);
 
 /// How long a token may be redeemed, in seconds.
@@ -46,7 +45,7 @@ pub fn quick() -> Settings {
 }
 
 impl LocalCluster {
-    /// Starts so many nodes, each in a zone of its own, and waits until all know all.
+    /// Starts `count` nodes, each in its own zone, and waits until they all know each other.
     pub async fn start(count: usize, settings: &Settings, patience: Duration) -> anyhow::Result<Self> {
         let folder = tempfile::tempdir()?;
         let rng = StdRng::try_from_rng(&mut rand::rngs::SysRng).context("no randomness")?;
@@ -93,12 +92,12 @@ impl LocalCluster {
         })
     }
 
-    /// The nodes that run.
+    /// The running nodes.
     pub fn running(&self) -> impl Iterator<Item = &Node> {
         self.nodes.iter().flatten()
     }
 
-    /// Ends a node without a goodbye.
+    /// Kills a node.
     pub async fn kill(&mut self, number: usize) {
         if let Some(node) = self.nodes[number].take() {
             node.kill().await;

@@ -1,6 +1,6 @@
 //! Small file systems that a test mounts for itself, unmounted and detached when dropped.
 //!
-//! They need the rights of root: a test that is refused them says so loudly ([`skipped`]) and passes.
+//! Mounting needs root. Without it a test prints a notice ([`skipped`]) and passes.
 
 use std::ffi::OsStr;
 use std::io::Write;
@@ -10,19 +10,19 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 
-/// Longest wait for a stopped process's disk to come to rest: the kernel writes what is old every few seconds.
+/// Longest wait for a stopped process's disk to go idle. The kernel writes back old pages every few seconds.
 const REST: Duration = Duration::from_secs(60);
 
 /// A mounted file system.
 #[derive(Debug)]
 pub struct Mounted {
     path: PathBuf,
-    /// The loop device, of an image.
+    /// The loop device, for an image.
     device: Option<String>,
 }
 
 impl Mounted {
-    /// A file system in memory at `path`, which is made.
+    /// Creates `path` and mounts a tmpfs there.
     ///
     /// # Errors
     /// It cannot be mounted.
@@ -36,14 +36,14 @@ impl Mounted {
         Ok(Self { path, device: None })
     }
 
-    /// The ext4 in a file, at `path`, which is made if it is not there. What a crash left in its journal is done first.
+    /// Mounts an ext4 image at `path`, which is created if missing. This replays the journal.
     ///
     /// # Errors
     /// It cannot be mounted.
     pub fn image(image: &Path, path: PathBuf) -> Result<Self> {
         std::fs::create_dir_all(&path)?;
         let device = run("losetup", &["--find".as_ref(), "--show".as_ref(), image.as_ref()])?.trim().to_owned();
-        // The journal is written by syncs alone, and not by a clock.
+        // Only syncs commit the journal, not a timer.
         let options: [&OsStr; 4] = ["-t".as_ref(), "ext4".as_ref(), "-o".as_ref(), "noatime,commit=300".as_ref()];
         let mounted = run("mount", &[&options[..], &[device.as_ref(), path.as_ref()]].concat());
         if mounted.is_err() {
@@ -52,17 +52,17 @@ impl Mounted {
         mounted.map(|_| Self { path, device: Some(device) })
     }
 
-    /// Where it is.
+    /// The mount point.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Copies the image as it is at this moment, without what is only in this machine's memory: what a power cut leaves.
-    /// Nobody may be writing; what the kernel writes on its own meanwhile makes the copy be made again.
+    /// Copies the image without unflushed pages, as a power cut would leave it. No process may be writing. If the
+    /// kernel writes meanwhile, the copy is retried.
     ///
     /// # Errors
-    /// It is no image, cannot be copied, or is written to without end.
+    /// This is not an image, the copy fails, or the writes never stop.
     pub fn copy_image(&self, image: &Path, to: &Path) -> Result<()> {
         let device = self.device.as_deref().context("this file system is not in a file")?;
         let deadline = Instant::now() + REST;
@@ -72,7 +72,7 @@ impl Mounted {
             if before.in_flight == 0 && before == Activity::of(device)? {
                 return Ok(());
             }
-            ensure!(Instant::now() < deadline, "{device} is written to although nobody runs");
+            ensure!(Instant::now() < deadline, "{device} is still being written to");
         }
     }
 }
@@ -80,7 +80,7 @@ impl Mounted {
 impl Drop for Mounted {
     fn drop(&mut self) {
         let path = self.path.as_os_str();
-        // Lazily where need be: a process that is being killed may still be in there.
+        // Fall back to a lazy unmount: a dying process may still use it.
         if run("umount", &[path]).is_err() {
             let _ = run("umount", &["-l".as_ref(), path]);
         }
@@ -90,7 +90,7 @@ impl Drop for Mounted {
     }
 }
 
-/// What a block device has been asked to write.
+/// A block device's write counters.
 #[derive(Debug, PartialEq, Eq)]
 struct Activity {
     writes: u64,
@@ -110,7 +110,7 @@ impl Activity {
     }
 }
 
-/// Makes a file with an empty ext4 in it.
+/// Creates an empty ext4 image.
 ///
 /// # Errors
 /// There is no space for it, or no `mkfs.ext4`.
@@ -122,9 +122,9 @@ pub fn make_ext4(image: &Path, megabytes: u64) -> Result<()> {
     Ok(())
 }
 
-/// Says that a test did not run, and why, also in a run that passes.
+/// Prints that a test was skipped, and why, even if the run passes.
 pub fn skipped(test: &str, why: &anyhow::Error) {
-    // Not through a macro: those are caught where a test passes.
+    // The test harness would capture `eprintln!`.
     let _ = std::io::stderr().write_all(format!("SKIPPED: {test}: {why:#}\n").as_bytes());
 }
 

@@ -1,4 +1,4 @@
-//! Ends of the transport that know nothing of storage: a gate that is open, and a service that takes and gives bytes.
+//! Transport peers without storage: a gate that admits everyone, and a service that takes and returns bytes.
 
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
@@ -34,10 +34,10 @@ impl Gate for Open {
     }
 }
 
-/// What gets are answered with, [`wire::PAYLOAD_LIMIT`] at most: made once, so that it is not what a benchmark measures.
+/// The payload for gets. It is allocated once, so that benchmarks do not measure that.
 static BYTES: LazyLock<Bytes> = LazyLock::new(|| vec![7; wire::PAYLOAD_LIMIT].into());
 
-/// Answers a put after so many seconds as its index says, and a get with so many bytes as it asks for.
+/// Answers a put after `index` seconds, and a get with `length` bytes.
 pub struct Obliging;
 
 impl Service for Obliging {
@@ -67,13 +67,13 @@ impl Service for Obliging {
     fn datagram(&self, _: &Caller, _: Bytes) {}
 }
 
-/// A put that is answered after so many seconds.
+/// A put that is answered after `seconds`.
 #[must_use]
 pub fn put(seconds: u32) -> request::Kind {
     request::Kind::PutShard(wire::PutShard { index: seconds, ..Default::default() })
 }
 
-/// A get of so many bytes.
+/// A get of `length` bytes.
 #[must_use]
 pub fn get(length: u64) -> request::Kind {
     request::Kind::GetShard(wire::GetShard { length, ..Default::default() })

@@ -1,8 +1,7 @@
 //! A cluster of real processes: the built `potluck`, real QUIC on loopback, real disks and signals.
 //!
-//! Everything lies in one temporary folder and is gone, processes and all, when the cluster is dropped; the ends of the
-//! nodes' logs are shown when that happens in a panic. It never runs a cargo of its own: what it runs must have been
-//! built (see [`program`]).
+//! Dropping the cluster kills its processes and removes its temporary folder. In a panic it first prints the tail of
+//! each log. It never runs cargo, so the program must be built already (see [`program`]).
 
 mod client;
 mod running;
@@ -26,22 +25,21 @@ use tempfile::TempDir;
 pub use self::client::Client;
 pub use self::running::{Done, Running, Slowed, Used, cpu_time, program};
 
-/// Longest wait for a node to serve after its start, for its goodbye, and for the answer to an operator.
+/// Timeout for a node's start, its stop, and an operator's command.
 const NODE_TIME: Duration = Duration::from_secs(60);
 
-/// A longer nap is not waited for.
+/// The most that `until_whole` waits for `repair_lazy_after`.
 const LONG_NAP: Duration = Duration::from_secs(5);
 
-/// Time between two looks at nodes.
 const POLL: Duration = Duration::from_millis(200);
 
-/// Capacity of every node, in bytes: disks are not what limits a test unless it says so.
+/// Default capacity of a node, in bytes: more than any test needs.
 const CAPACITY: u64 = 64 << 30;
 
 /// Lines of each log that are shown.
 const LOG_LINES: usize = 40;
 
-/// One node's place, also while it does not run.
+/// One node, running or not.
 struct Slot {
     data: PathBuf,
     settings: Settings,
@@ -56,7 +54,7 @@ pub struct Processes {
     slots: Vec<Slot>,
 }
 
-/// Settings under which seconds are enough: surveys each second, hardly any patience, a wide budget.
+/// Settings with a survey each second, short waits and a large budget, so that seconds suffice.
 #[must_use]
 pub fn quick() -> Settings {
     Settings {
@@ -71,10 +69,10 @@ pub fn quick() -> Settings {
 }
 
 impl Processes {
-    /// Founds a cluster with one node, which runs. `settings` are every node's; see [`quick`].
+    /// Founds a cluster and starts its first node. `settings` apply to every node; see [`quick`].
     ///
     /// # Errors
-    /// The program is not built, or the node does not come up; with its log.
+    /// The program is not built, or the node does not start. The error includes its log.
     pub fn found(settings: Settings) -> Result<Self> {
         let folder = tempfile::Builder::new().prefix("potluck-test-").tempdir()?;
         let mut cluster = Self { program: program()?, folder, settings, slots: Vec::new() };
@@ -86,11 +84,10 @@ impl Processes {
         Ok(cluster)
     }
 
-    /// Adds nodes, in so many zones in turn, until there are `count` places, and waits until every running node knows
-    /// of all.
+    /// Adds nodes, round-robin over `zones` zones, up to `count`. Waits until the running nodes know each other.
     ///
     /// # Errors
-    /// One does not join or does not come up.
+    /// A node fails to join or start.
     pub fn grow(&mut self, count: usize, zones: usize) -> Result<()> {
         while self.slots.len() < count {
             let number = self.slots.len();
@@ -99,7 +96,7 @@ impl Processes {
         self.until_known().map(|_| ())
     }
 
-    /// Adds one node with its data in `data`, and `settings` over those of all; returns its number.
+    /// Adds a node in the folder `data` and returns its number. `settings` override the cluster's.
     ///
     /// # Errors
     /// It does not join or does not come up.
@@ -112,7 +109,7 @@ impl Processes {
         Ok(self.slots.len() - 1)
     }
 
-    /// A token from the founder, for a node, or what `options` say.
+    /// An invite token from the founder: for a node, unless `options` say otherwise.
     ///
     /// # Errors
     /// The founder does not answer.
@@ -121,10 +118,10 @@ impl Processes {
         Ok(self.node(command, Some(&self.slots[0].data), &Settings::default())?.ok()?.out.trim().to_string())
     }
 
-    /// Runs a command of `potluck node` to its end, for the data folder `data`, with `settings` as flags.
+    /// Runs a `potluck node` command on the folder `data`, with `settings` as flags.
     ///
     /// # Errors
-    /// It does not end in time. How it ended is for the caller to judge.
+    /// The command times out. The caller checks the exit code.
     pub fn node<'a>(
         &self,
         words: impl IntoIterator<Item = &'a str>,
@@ -149,7 +146,7 @@ impl Processes {
     /// Starts a node, at the address that it had before, and returns when it answers its operator.
     ///
     /// # Errors
-    /// It ends, or does not answer in time; with its log.
+    /// The node exits or does not answer in time. The error includes its log.
     pub fn start(&mut self, number: usize) -> Result<()> {
         let slot = &self.slots[number];
         ensure!(slot.running.is_none(), "node {number} runs already");
@@ -175,7 +172,7 @@ impl Processes {
         }
     }
 
-    /// Starts a node at an address that it did not have before.
+    /// Starts a node at a new address.
     ///
     /// # Errors
     /// As [`Processes::start`].
@@ -187,15 +184,15 @@ impl Processes {
     /// Kills a node with SIGKILL; its folder stays.
     ///
     /// # Errors
-    /// It does not run.
+    /// The node is not running.
     pub fn kill(&mut self, number: usize) -> Result<()> {
         self.take(number)?.kill()
     }
 
-    /// Stops a node with SIGTERM, and returns when it has ended with success.
+    /// Stops a node with SIGTERM and waits for a successful exit.
     ///
     /// # Errors
-    /// It does not run, does not end in time, or ends in another way; with its log.
+    /// The node is not running, does not exit in time, or fails.
     pub fn stop(&mut self, number: usize) -> Result<()> {
         let running = self.take(number)?;
         running.signal(Signal::TERM)?;
@@ -204,31 +201,31 @@ impl Processes {
         Ok(())
     }
 
-    /// Stops a node's process where it is: it is silent, and its sockets stay.
+    /// Pauses a node with SIGSTOP. Its sockets stay open.
     ///
     /// # Errors
-    /// It does not run.
+    /// The node is not running.
     pub fn pause(&self, number: usize) -> Result<()> {
         self.running(number)?.signal(Signal::STOP)
     }
 
-    /// Lets a node run only a fifth of the time until what is returned is dropped, which must be before the node is killed.
+    /// Lets a node run only a fifth of the time until the guard is dropped. Drop it before killing the node.
     ///
     /// # Errors
-    /// It does not run.
+    /// The node is not running.
     pub fn slow_down(&self, number: usize) -> Result<Slowed> {
         self.running(number)?.slow_down()
     }
 
-    /// Lets a paused node go on.
+    /// Resumes a paused node.
     ///
     /// # Errors
-    /// It does not run.
+    /// The node is not running.
     pub fn resume(&self, number: usize) -> Result<()> {
         self.running(number)?.signal(Signal::CONT)
     }
 
-    /// Deletes all that a killed or stopped node has on its disk, its identity too: this place never runs again.
+    /// Deletes a stopped node's folder, identity included. The node can never run again.
     ///
     /// # Errors
     /// It still runs, or its folder cannot be deleted.
@@ -237,27 +234,27 @@ impl Processes {
         std::fs::remove_dir_all(&self.slots[number].data).context("a node's folder cannot be deleted")
     }
 
-    /// What `status --json` of a node says.
+    /// A node's `status --json`.
     ///
     /// # Errors
     /// It does not answer.
     pub fn status(&self, number: usize) -> Result<Value> {
         let done = self.node(["status", "--json"], Some(&self.slots[number].data), &Settings::default())?.ok()?;
-        serde_json::from_str(&done.out).context("a status that is no JSON")
+        serde_json::from_str(&done.out).context("the status is not JSON")
     }
 
     /// The statuses of all running nodes, with their numbers.
     ///
     /// # Errors
-    /// One does not answer.
+    /// A node does not answer.
     pub fn statuses(&self) -> Result<Vec<(usize, Value)>> {
         self.up().into_iter().map(|number| Ok((number, self.status(number)?))).collect()
     }
 
-    /// Polls until `condition` holds. An error of it counts as not yet, and is told if the time runs out.
+    /// Polls until `condition` holds. An error counts as "not yet", and is reported on timeout.
     ///
     /// # Errors
-    /// `patience` is over; says `what` was waited for.
+    /// `patience` runs out. The error names `what`.
     pub fn until(
         &self,
         what: &str,
@@ -272,13 +269,13 @@ impl Processes {
             }
             if began.elapsed() > patience {
                 let why = looked.err().map(|error| format!(" ({error:#})")).unwrap_or_default();
-                bail!("after {patience:?} still not: {what}{why}");
+                bail!("timed out after {patience:?}: {what}{why}");
             }
             std::thread::sleep(POLL);
         }
     }
 
-    /// Waits until every running node has all running nodes, and no others, for up; returns how long that took.
+    /// Waits until every running node sees exactly the running nodes as up. Returns the time taken.
     ///
     /// # Errors
     /// That takes too long.
@@ -290,18 +287,18 @@ impl Processes {
         })
     }
 
-    /// Waits until each stripe is whole by surveys that were begun after this call, and returns how many stripes there are and
-    /// how long it took. `stripes`: how many there must be, if that is known.
+    /// Waits until surveys begun after this call find every stripe whole. Returns the number of stripes and the time
+    /// taken. `stripes` is the expected number, if known.
     ///
     /// # Errors
     /// That takes longer than `patience`.
     pub fn until_whole(&self, stripes: Option<u64>, patience: Duration) -> Result<(u64, Duration)> {
         let began = Instant::now();
         self.until_known()?;
-        // What is with one who has just gone counts as whole for a nap: a survey that began in it tells no news of him.
+        // The shards of a node that just left still count for a while, so earlier surveys prove nothing.
         let nap = self.settings.repair_lazy_after.map_or(Duration::ZERO, |nap| nap.0.min(LONG_NAP));
         self.surveyed_whole(stripes, Instant::now() + nap, patience)?;
-        // Each node's next one was begun after the last.
+        // Those surveys may have begun too early; the next ones cannot have.
         let whole = self.surveyed_whole(stripes, Instant::now(), patience)?;
         Ok((whole, began.elapsed()))
     }
@@ -339,15 +336,15 @@ impl Processes {
         Client::new(self.program.clone(), self.path(name))
     }
 
-    /// What a running node has used.
+    /// A running node's CPU time and peak memory.
     ///
     /// # Errors
-    /// It does not run.
+    /// The node is not running.
     pub fn used(&mut self, number: usize) -> Result<Used> {
         Ok(self.slots[number].running.as_mut().with_context(|| format!("node {number} does not run"))?.used())
     }
 
-    /// The numbers of the nodes that run.
+    /// The numbers of the running nodes.
     #[must_use]
     pub fn up(&self) -> BTreeSet<usize> {
         (0..self.slots.len()).filter(|number| self.slots[*number].running.is_some()).collect()
@@ -359,7 +356,7 @@ impl Processes {
         &self.slots[number].data
     }
 
-    /// The UDP address at which a node listens, or did last.
+    /// A node's current or last UDP address.
     ///
     /// # Errors
     /// It never ran.
@@ -404,18 +401,18 @@ impl Drop for Processes {
                 eprintln!("---- the end of node {number}'s log\n{}", self.log(number));
             }
         }
-        // Before the folder goes: nobody may write there while it is deleted.
+        // Kill the nodes first, so that none writes while the folder is deleted.
         self.slots.iter_mut().for_each(|slot| slot.running = None);
     }
 }
 
-/// Runs a bash script that finds `potluck` on its path, in an empty folder, with no settings of whoever runs the tests.
+/// Runs a bash script in an empty folder, with `potluck` on its path and none of the user's settings.
 ///
 /// # Errors
-/// The program is not built, or the script does not end in time. How it ended is for the caller to judge.
+/// The program is not built, or the script times out. The caller checks the exit code.
 pub fn run_script(script: &str, patience: Duration) -> Result<Done> {
     let (folder, program) = (tempfile::tempdir()?, program()?);
-    let beside = program.canonicalize()?.parent().context("a program in no folder")?.to_path_buf();
+    let beside = program.canonicalize()?.parent().context("the program has no parent folder")?.to_path_buf();
     let path = std::env::var_os("PATH").unwrap_or_default();
     let path = std::env::join_paths(std::iter::once(beside).chain(std::env::split_paths(&path)))?;
     let mut command = clean(Path::new("bash"));
@@ -424,7 +421,7 @@ pub fn run_script(script: &str, patience: Duration) -> Result<Done> {
     Running::capture(command)?.wait(patience)
 }
 
-/// A command that takes nothing from the settings of whoever runs the tests.
+/// A command that inherits no `POTLUCK_` variable.
 #[must_use]
 pub fn clean(program: &Path) -> Command {
     let mut command = Command::new(program);
@@ -434,14 +431,14 @@ pub fn clean(program: &Path) -> Command {
     command
 }
 
-/// Where a node's log is: beside its folder, which may be wiped, or be full.
+/// A node's log is outside its folder, because that may be wiped or full.
 fn log_of(data: &Path) -> PathBuf {
     data.with_extension("log")
 }
 
 /// Settings as flags, from their names in the configuration file.
 fn flags(settings: &Settings) -> Result<Vec<String>> {
-    let Value::Object(settings) = serde_json::to_value(settings)? else { bail!("settings that are no table") };
+    let Value::Object(settings) = serde_json::to_value(settings)? else { bail!("the settings are not a table") };
     let mut flags = Vec::new();
     for (name, value) in settings {
         let value = match value {

@@ -1,6 +1,6 @@
-//! A real Prometheus for one test: the Debian package's binary on a free loopback port, its data in a folder of its own.
+//! A real Prometheus for one test, on a free loopback port and with a temporary data folder.
 //!
-//! It scrapes every second, is asked through its HTTP interface, and is killed when dropped.
+//! It scrapes every second, is queried over HTTP, and is killed when dropped.
 
 use std::{
     fmt::Write as _,
@@ -25,7 +25,6 @@ const ANSWER_TIME: Duration = Duration::from_secs(30);
 /// Longest answer, in bytes.
 const ANSWER_LIMIT: u64 = 64 << 20;
 
-/// Pause between two looks at a condition.
 const POLL: Duration = Duration::from_millis(100);
 
 /// Ports tried, since another process may take a free one before Prometheus does.
@@ -63,7 +62,7 @@ impl Prometheus {
         let folder = tempfile::tempdir()?;
         let mut config = "global: {scrape_interval: 1s, scrape_timeout: 1s, evaluation_interval: 1s}\n".to_string();
         let rules: Vec<PathBuf> = rules.iter().map(std::fs::canonicalize).collect::<Result<_, _>>()?;
-        // JSON is YAML: lists and strings are written as such.
+        // JSON is valid YAML, so use it for lists and strings.
         writeln!(config, "rule_files: {}", serde_json::to_string(&rules)?)?;
         let targets: Vec<String> = targets.iter().map(ToString::to_string).collect();
         let targets = serde_json::to_string(&targets)?;
@@ -97,12 +96,12 @@ impl Prometheus {
         }
     }
 
-    /// Where it serves.
+    /// Its HTTP address.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// What it has written so far.
+    /// Its log so far.
     pub fn log(&self) -> String {
         std::fs::read_to_string(self.folder.path().join("log")).unwrap_or_default()
     }
@@ -117,14 +116,14 @@ impl Prometheus {
         ensure!(status == 200 && answer["status"] == "success", "{promql}: {answer}");
         match &answer["data"]["result"] {
             Value::Array(result) => Ok(result.clone()),
-            other => bail!("{promql}: no list but {other}"),
+            other => bail!("{promql}: expected a list, got {other}"),
         }
     }
 
-    /// Asks again and again until the result is as `wanted`, at most for `patience`.
+    /// Repeats the query until `wanted` accepts the result, for at most `patience`.
     ///
     /// # Errors
-    /// As [`Prometheus::query`]; and the last result, if it never was as wanted.
+    /// As [`Prometheus::query`], or a timeout, which reports the last result.
     pub fn wait_for(&self, promql: &str, patience: Duration, wanted: impl Fn(&[Value]) -> bool) -> Result<Vec<Value>> {
         let deadline = Instant::now() + patience;
         loop {
@@ -162,7 +161,7 @@ impl Drop for Prometheus {
 /// Runs `promtool`, which comes with Prometheus, on one file: `check config`, `check rules` or `test rules`.
 ///
 /// # Errors
-/// What it finds wrong, or that it is not installed.
+/// `promtool` finds a fault or is not installed.
 pub fn promtool(command: [&str; 2], file: &Path) -> Result<()> {
     let output = Command::new("promtool").args(command).arg(file).stdin(Stdio::null()).output();
     let output = output.context("cannot start promtool; it is in the Debian package prometheus")?;

@@ -1,4 +1,4 @@
-//! TLS with raw Ed25519 keys (RFC 7250) without Potluck's transport: for what has to stay independent of it.
+//! TLS with raw Ed25519 keys (RFC 7250), for tests and benchmarks that must not use Potluck's transport.
 
 use std::sync::Arc;
 
@@ -12,13 +12,13 @@ use rustls::pki_types::{
 use rustls::sign::CertifiedKey;
 use rustls::{DigitallySignedStruct, SignatureScheme};
 
-/// What stands before an Ed25519 key in a SubjectPublicKeyInfo (RFC 8410).
+/// The bytes before an Ed25519 key in a SubjectPublicKeyInfo (RFC 8410).
 const SPKI_PREFIX: [u8; 12] = [0x30, 0x2a, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x03, 0x21, 0x00];
 
-/// A key as one side shows it.
+/// A key in the form that TLS presents to the peer.
 ///
 /// # Errors
-/// The provider does not take it.
+/// The provider rejects the key.
 pub fn certified(identity: &SecretKey, provider: &CryptoProvider) -> Result<Arc<CertifiedKey>> {
     let pkcs8 = identity.to_pkcs8();
     let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(&pkcs8[..])).clone_key();
@@ -26,7 +26,7 @@ pub fn certified(identity: &SecretKey, provider: &CryptoProvider) -> Result<Arc<
     Ok(Arc::new(CertifiedKey::new(vec![spki], provider.key_provider.load_private_key(key)?)))
 }
 
-/// Takes any server's raw public key whose owner proves to have it.
+/// Accepts any raw public key that the server proves it owns.
 #[derive(Debug)]
 pub struct AnyKey(pub Arc<CryptoProvider>);
 

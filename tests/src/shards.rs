@@ -1,7 +1,7 @@
 //! A vault without its upper half: coded stripes of random bytes, and a device that puts and reads them.
 //!
-//! For tests of the cluster below the vault's tree: what was put is compared byte by byte, and a checker of its own
-//! counts which indices are really there.
+//! For tests below the vault's tree. Reads are compared byte by byte, and an independent checker counts the shards that
+//! are really on disk.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -26,16 +26,16 @@ use rand::{Rng, SeedableRng};
 use crate::cluster::{SimCluster, quick};
 use crate::sim::Network;
 
-/// A vault's key, a device of it, and its way to the cluster.
+/// A device of a new vault, connected to the cluster.
 pub struct Writer {
-    /// The way to the cluster.
+    /// Its access to the cluster.
     pub cluster: Cluster,
     /// The device's key.
     pub device_key: SecretKey,
     /// The device's certificate.
     pub device: DeviceCert,
     rng: StdRng,
-    /// What was put, and must be read back.
+    /// The contents of every stripe put so far.
     pub put: BTreeMap<StripeId, Vec<u8>>,
 }
 
@@ -98,12 +98,12 @@ impl Writer {
         Ok((header.id(), placed))
     }
 
-    /// Reads all that was put, and compares it.
+    /// Reads every stripe back and compares it.
     pub async fn read_all(&self) -> anyhow::Result<()> {
         for (stripe, content) in &self.put {
             let read = self.cluster.read(*stripe, 0..content.len() as u64).await;
             let read = read.with_context(|| format!("stripe {} cannot be read", stripe.short()))?;
-            ensure!(read[..] == content[..], "stripe {} gives other bytes", stripe.short());
+            ensure!(read[..] == content[..], "stripe {} returns wrong bytes", stripe.short());
         }
         Ok(())
     }
@@ -125,8 +125,8 @@ pub async fn ready(
     (cluster, writer)
 }
 
-/// What repair reads and rebuilds, in bytes, when so many of ten nodes are lost for good at once, as their operator says; and the least that
-/// it has to read, which is k shards of each stripe that lacks any.
+/// Destroys `lost` of ten nodes at once and declares them lost. Returns the bytes that repair read, the bytes that it
+/// rebuilt, and the minimum to read: k shards of each affected stripe.
 pub async fn repair_reads(network: Network, seed: u64, scheme: Scheme, lost: usize) -> anyhow::Result<[u64; 3]> {
     const LEN: usize = 100_000;
     let patience = Some(Span(Duration::from_secs(60)));
@@ -148,7 +148,7 @@ pub async fn repair_reads(network: Network, seed: u64, scheme: Scheme, lost: usi
         sim.node(0)
             .is_some_and(|node| doomed.clone().all(|number| !node.core().membership.view().is_up(&sim.id(number))))
     };
-    sim.until("the founder sees who is gone", Duration::from_secs(60), noticed).await?;
+    sim.until("the founder notices the absence", Duration::from_secs(60), noticed).await?;
     for number in doomed {
         sim.declare_lost(number).await?;
     }
@@ -159,7 +159,7 @@ pub async fn repair_reads(network: Network, seed: u64, scheme: Scheme, lost: usi
     Ok([sum(|metrics| metrics.repair_read_bytes.get()), sum(|metrics| metrics.repaired_bytes.get()), least as u64])
 }
 
-/// Which indices of a stripe are sound, each on a node that runs: read and hashed, not asked for.
+/// The running nodes that hold each index of a stripe, verified by reading and hashing.
 pub fn sound_indices(sim: &SimCluster, stripe: &StripeId) -> anyhow::Result<BTreeMap<usize, BTreeSet<NodeId>>> {
     let mut found: BTreeMap<usize, BTreeSet<NodeId>> = BTreeMap::new();
     for number in (0..sim.len()).filter(|number| sim.node(*number).is_some()) {
@@ -174,7 +174,7 @@ pub fn sound_indices(sim: &SimCluster, stripe: &StripeId) -> anyhow::Result<BTre
     Ok(found)
 }
 
-/// Which indices of a stripe running nodes have in use, as they say themselves.
+/// The running nodes that list each index of a stripe as live, unverified.
 pub fn told_indices(sim: &SimCluster, stripe: &StripeId) -> BTreeMap<usize, BTreeSet<NodeId>> {
     let mut told: BTreeMap<usize, BTreeSet<NodeId>> = BTreeMap::new();
     for number in (0..sim.len()).filter(|number| sim.node(*number).is_some()) {
@@ -187,12 +187,12 @@ pub fn told_indices(sim: &SimCluster, stripe: &StripeId) -> BTreeMap<usize, BTre
 
 /// Whether `n` different indices are on `n` different running nodes.
 pub fn whole(sim: &SimCluster, stripe: &StripeId, scheme: Scheme) -> bool {
-    // Hashing is left for when it can be.
+    // Hash only if the cheap check passes.
     spread(&told_indices(sim, stripe), scheme) && sound_indices(sim, stripe).is_ok_and(|found| spread(&found, scheme))
 }
 
 fn spread(found: &BTreeMap<usize, BTreeSet<NodeId>>, scheme: Scheme) -> bool {
-    // One index a node is what repair strives for; then counting both is a matching.
+    // Repair aims for one index per node, and then these two counts imply a matching.
     let nodes: BTreeSet<NodeId> = found.values().flatten().copied().collect();
     found.len() == scheme.n() && nodes.len() >= scheme.n()
 }

@@ -1,11 +1,11 @@
-//! A network inside one process and one thread, under virtual time: the same seed gives the same run, packet for packet.
+//! A single-threaded simulated network in virtual time. The same seed gives the same run, packet for packet.
 //!
-//! Endpoints take its sockets in place of UDP ones. Packets take time, get lost, come twice, overtake one another, do not
-//! pass partitions, and end at hosts that were killed. Nothing here sleeps in real time or opens a real socket, and
-//! no socket of it ever returns an error: to QUIC, a network only loses.
+//! Endpoints use its sockets in place of UDP. Packets are delayed, lost, duplicated, reordered, and dropped at
+//! partitions and dead hosts. Nothing here sleeps in real time or opens a real socket. Its sockets never return an
+//! error: QUIC sees only loss.
 //!
-//! What has to hold for a run to repeat: everything runs on this runtime's one thread (work goes through an inline
-//! executor), randomness comes from seeds, no behaviour depends on the order of a hash map, and `select!` is `biased`.
+//! A run repeats only if everything runs on this thread (through an inline executor), randomness is seeded, nothing
+//! depends on the order of a hash map, and `select!` is `biased`.
 
 mod network;
 mod router;
@@ -23,16 +23,16 @@ use tracing_subscriber::fmt::time::FormatTime;
 /// The port of every simulated host.
 pub const PORT: u16 = 7000;
 
-/// How a way from one host to another behaves.
+/// The behaviour of a path between two hosts.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct NetConfig {
-    /// How long a packet takes at least. Virtual time has steps of a millisecond.
+    /// Minimum delay. Virtual time has a resolution of one millisecond.
     pub latency: Duration,
-    /// How much longer it may take. More than the time between packets lets them overtake one another.
+    /// Maximum extra delay. Jitter above the gap between packets reorders them.
     pub jitter: Duration,
     /// The share of packets that get lost, 0 to 1.
     pub loss: f64,
-    /// The share that come twice, 0 to 1.
+    /// The share that are duplicated, 0 to 1.
     pub duplicate: f64,
     /// The share that are late by up to four times the latency, 0 to 1.
     pub late: f64,
@@ -45,7 +45,7 @@ impl NetConfig {
         Self { latency: Duration::from_millis(1), jitter: Duration::ZERO, loss: 0.0, duplicate: 0.0, late: 0.0 }
     }
 
-    /// Homes on one continent: 20 to 30 ms, 1 % lost, some twice, some late.
+    /// Homes on one continent: 20 to 30 ms, 1 % loss, some packets duplicated or late.
     #[must_use]
     pub fn homes() -> Self {
         Self {
@@ -58,7 +58,7 @@ impl NetConfig {
     }
 }
 
-/// Runs `scenario` on a network of its own, on a runtime of its own whose time is virtual, and gives what it gives.
+/// Runs `scenario` on a new network and runtime in virtual time, and returns its result.
 ///
 /// # Panics
 ///
@@ -69,7 +69,7 @@ where
 {
     let mut builder = tokio::runtime::Builder::new_current_thread();
     builder.enable_time().start_paused(true);
-    // Of several who wait for one change, tokio wakes some first by lot.
+    // tokio wakes the waiters of a watch channel in random order.
     #[cfg(tokio_unstable)]
     builder.rng_seed(tokio::runtime::RngSeed::from_bytes(&seed_of(seed, u64::MAX - 1)));
     #[expect(clippy::expect_used, reason = "a runtime without I/O only fails without memory; a scenario is a test")]
@@ -84,7 +84,7 @@ where
     })
 }
 
-/// With `RUST_LOG` set, what goes on is told on standard error, each line with its virtual time.
+/// If `RUST_LOG` is set, logs to standard error with virtual timestamps.
 fn tell() {
     struct Elapsed(Instant);
     impl FormatTime for Elapsed {
@@ -94,12 +94,12 @@ fn tell() {
     }
     if let Ok(filter) = EnvFilter::try_from_default_env() {
         let told = tracing_subscriber::fmt().with_env_filter(filter).with_ansi(false).with_writer(std::io::stderr);
-        // Of several runs in one process the first begins it.
+        // Only the first run in a process installs the subscriber.
         let _ = told.with_timer(Elapsed(Instant::now())).try_init();
     }
 }
 
-/// The seed of a run: `POTLUCK_SIM_SEED`, so that a failure is replayed or others are tried, else `usual`.
+/// The seed of a run: `POTLUCK_SIM_SEED` if set, to replay a failure or try other seeds; otherwise `usual`.
 ///
 /// # Panics
 ///

@@ -1,8 +1,8 @@
-//! Writers on a segment store, in a process of their own that a test kills, or whose disk it takes away.
+//! Writers on a segment store, in a separate process that a test kills or whose power it cuts.
 //!
-//! Each thread has shards and heads that nobody else writes, and does one operation after the other. It says so before
-//! and after each, with one call and no buffer: what was said is there when the process is gone. So whoever reads the
-//! [`lines`] knows what was acknowledged, and what may have happened or not; the [`ledger`] keeps account of that.
+//! Each thread owns some shards and heads and does one operation at a time. It prints an unbuffered line before and
+//! after each, so the output survives a kill. From these [`lines`] the [`ledger`] knows which operations were
+//! acknowledged and which are uncertain.
 //!
 //! It never writes anything but the store's folder and these lines.
 
@@ -31,22 +31,22 @@ use self::careless::CarelessDisk;
 use self::content::{Content, SHARDS, Stripe};
 use self::lines::{HeadName, Line, Operation, ShardName};
 
-/// Time between two looks for a segment to empty, where there was none.
+/// The pause after finding nothing to compact.
 const COMPACTION_PAUSE: Duration = Duration::from_millis(2);
 
 /// Deadlines in the trash are below this, in milliseconds of the store's running time.
 const TRASH_LIMIT_MS: u64 = 1_000_000;
 
-/// What the program is to do: its command line.
+/// The program's command line.
 #[derive(Debug, Clone, clap::Parser)]
 #[command(name = "store_writer")]
 pub struct Plan {
     /// The store's folder.
     pub folder: PathBuf,
-    /// What shards and heads hold follows from it.
+    /// Seeds the contents of shards and heads.
     #[arg(long)]
     pub seed: u64,
-    /// What is done with them follows from it.
+    /// Seeds the operations.
     #[arg(long)]
     pub turn: u64,
     /// Threads that write.
@@ -61,7 +61,7 @@ pub struct Plan {
     /// Length at which a segment is sealed, in bytes.
     #[arg(long, default_value_t = 1 << 20)]
     pub segment_bytes: u64,
-    /// Writes through the page cache and syncs nothing: to show what a test sees then.
+    /// Write through the page cache and never sync, to show that a test notices.
     #[arg(long)]
     pub careless: bool,
     /// Operations of each thread, after which the process ends on its own.
@@ -70,7 +70,7 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// What is written.
+    /// The data to write.
     #[must_use]
     pub fn content(&self) -> Content {
         Content { seed: self.seed, writers: self.writers, stripes: self.stripes, heads: self.heads }
@@ -85,7 +85,7 @@ impl Plan {
         open_store(disk, self.segment_bytes, Some(self.folder.join(INDEX_FOLDER))).context("the store does not open")
     }
 
-    /// The words by which the program is told.
+    /// The plan as command-line arguments.
     #[must_use]
     pub fn arguments(&self) -> Vec<String> {
         let mut words = vec![self.folder.display().to_string()];
@@ -109,8 +109,7 @@ fn open_disk(folder: &Path, careless: bool) -> Result<Arc<dyn Disk>> {
     Ok(if careless { Arc::new(CarelessDisk::open(folder)?) } else { Arc::new(FolderDisk::open(folder)?) })
 }
 
-/// Opens a store that these tests use: a thread writes, and nothing but the disk bounds it. `index` is the folder of the
-/// index, if there is to be one.
+/// Opens a store with a writer thread and no limit but the disk. `index` is the index's folder, if any.
 ///
 /// # Errors
 /// Its disk fails.
@@ -133,14 +132,14 @@ pub fn open_store(disk: Arc<dyn Disk>, segment_bytes: u64, index: Option<PathBuf
 pub struct Told<'a>(pub &'a File);
 
 impl Told<'_> {
-    /// One call for the whole line: what it has returned of is there, whatever becomes of this process.
+    /// Writes the line in one call, so that it survives if the process dies afterwards.
     fn tell(self, line: &Line) -> Result<()> {
         let mut file = self.0;
         Ok(file.write_all(format!("{line}\n").as_bytes())?)
     }
 }
 
-/// Runs the writers until each has done its operations. What a store never may do is told, and the rest goes on.
+/// Runs the writers to completion. A misbehaving store is reported in the output and does not stop them.
 ///
 /// # Errors
 /// The store does not open, or the lines cannot be written.
@@ -251,7 +250,7 @@ impl Writer<'_> {
         match self.store.read(key, 0..0, Check::Here) {
             Ok(read) if read.data[..] == stripe.shards[name.index as usize].0[..] => Ok(()),
             Ok(_) => self.wrong(format!("bytes of {name:?}")),
-            Err(error) => self.wrong(format!("{name:?} is not read: {error}")),
+            Err(error) => self.wrong(format!("{name:?} cannot be read: {error}")),
         }
     }
 

@@ -1,6 +1,6 @@
-//! A vault on a simulated cluster, and files in it: what tests of several kinds begin with. All of it fails by panicking.
+//! Common steps of tests with a vault on a simulated cluster. Functions that return no `Result` panic on failure.
 
-#![allow(clippy::unwrap_used, reason = "a harness of tests")]
+#![allow(clippy::unwrap_used, reason = "a test harness")]
 
 use std::collections::BTreeMap;
 use std::io::Cursor;
@@ -18,7 +18,7 @@ use rand::{Rng, SeedableRng};
 use crate::cluster::{Device, SimCluster};
 use crate::sim::Network;
 
-/// Bytes that nothing makes shorter.
+/// Incompressible bytes.
 #[must_use]
 pub fn noise(seed: u64, len: usize) -> Vec<u8> {
     let mut bytes = vec![0; len];
@@ -26,11 +26,11 @@ pub fn noise(seed: u64, len: usize) -> Vec<u8> {
     bytes
 }
 
-/// So many nodes in so many zones, and a vault of 5+3.
+/// `count` nodes in `zones` zones, and a 5+3 vault.
 ///
 /// # Panics
 ///
-/// If it does not come about.
+/// If the setup fails.
 pub async fn founded(
     network: Network,
     seed: u64,
@@ -48,7 +48,7 @@ pub async fn founded(
 /// A new vault on a cluster.
 ///
 /// # Errors
-/// It does not come about.
+/// The invite or the creation fails.
 pub async fn create(cluster: &mut SimCluster, scheme: Scheme) -> anyhow::Result<Session> {
     let token = cluster.invite(true).await?;
     let Device { environment, folder, .. } = cluster.device(1_000)?;
@@ -75,7 +75,7 @@ async fn try_put(writer: &mut Writer, files: &BTreeMap<&str, Vec<u8>>) -> Result
 /// Stores these files in one commit.
 ///
 /// # Errors
-/// They may or may not be there, as of a commit that was not acknowledged.
+/// The commit was not acknowledged, so the files may or may not be there.
 pub async fn try_store(session: &Session, files: &BTreeMap<&str, Vec<u8>>) -> Result<(), SessionError> {
     let mut writer = session.writer().await?;
     try_put(&mut writer, files).await?;
@@ -94,7 +94,7 @@ pub async fn store(session: &Session, files: &BTreeMap<&str, Vec<u8>>) {
 /// The newest state of a vault.
 ///
 /// # Errors
-/// Too few nodes are there to tell it for certain.
+/// Too few nodes are up to be sure that it is current.
 pub async fn newest(session: &Session) -> anyhow::Result<Reader> {
     let state = session.state().await?;
     ensure!(matches!(state.freshness, Freshness::Current), "{:?}", state.freshness);
@@ -104,7 +104,7 @@ pub async fn newest(session: &Session) -> anyhow::Result<Reader> {
 /// A file's bytes; `None` if it is not there.
 ///
 /// # Errors
-/// Too few nodes are there to read it.
+/// Too few nodes are up to read it.
 pub async fn read(reader: &Reader, name: &str) -> anyhow::Result<Option<Vec<u8>>> {
     let Some((_, entry)) = reader.lookup(name).await? else { return Ok(None) };
     let file = reader.open(entry);
@@ -115,7 +115,7 @@ pub async fn read(reader: &Reader, name: &str) -> anyhow::Result<Option<Vec<u8>>
 ///
 /// # Panics
 ///
-/// If they are not there as they were stored.
+/// If a file is missing or differs.
 pub async fn compare(session: &Session, files: &BTreeMap<&str, Vec<u8>>) {
     let reader = newest(session).await.unwrap();
     for (name, bytes) in files {

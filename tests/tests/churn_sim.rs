@@ -12,13 +12,13 @@ use potluck_tests::sim::{self, NetConfig};
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Runs with as many seeds as `POTLUCK_CHURN_SEEDS` says, from `POTLUCK_SIM_SEED` on, one on each core, and for so many weeks in which
-/// nothing is in a hurry as `POTLUCK_CHURN_WEEKS` says: see `tests/soak`.
+/// Runs `POTLUCK_CHURN_SEEDS` seeds, starting at `POTLUCK_SIM_SEED`, one on each core. `POTLUCK_CHURN_WEEKS` runs that
+/// many weeks with default settings instead: see `tests/soak`.
 #[test]
 fn some_are_always_away_and_nothing_is_lost() {
     let given = |name| std::env::var(name).ok().map(|text| text.parse().unwrap());
     let (soak, weeks): (Option<u64>, _) = (given("POTLUCK_CHURN_SEEDS"), given("POTLUCK_CHURN_WEEKS"));
-    // With this one there is some of everything within a quarter of an hour.
+    // With this seed, every kind of event happens within a quarter of an hour.
     let first = sim::seed(7);
     let seeds = first..first + soak.unwrap_or(1);
     let next = AtomicU64::new(seeds.start);
@@ -49,7 +49,7 @@ fn model(soak: bool, weeks: Option<u64>) -> Churn {
             real: true,
             routers,
         },
-        // An hour of virtual time is a week for nodes that hurry so.
+        // With these settings, an hour of virtual time stands for a week.
         None if soak => Churn { nodes: 60, zones: 10, scheme, time: hour, pause, weather, real: false, routers },
         None => {
             let (scheme, weather) = (Scheme::new(4, 4).unwrap(), Weather::STORMY);
@@ -64,7 +64,7 @@ fn one_seed(seed: u64, churn: Churn) {
     let report = sim::run(seed, NetConfig::homes(), limit, |network| churn::run(network, seed, churn)).unwrap();
     println!("seed {seed}: {:.0} s, {report:?}", began.elapsed().as_secs_f64());
     assert!(report.puts > 30 && report.reads > 30 && report.absences > 10, "{report:?}");
-    // Some is moved twice, as who comes back was replaced, and some rebuilt that would have come back, as a stripe had too few.
+    // Allow for shards that move twice because their home returns, or are rebuilt early because a stripe is at risk.
     let within = |done: u64, least: u64| done <= 2 * least + report.puts;
     assert!(
         within(report.rebuilt, report.lost + report.asleep) && within(report.moved, report.misplaced),
@@ -79,7 +79,7 @@ fn one_seed(seed: u64, churn: Churn) {
     }
 }
 
-/// So that a failure that was found by its seed can be looked at.
+/// A failure must be reproducible from its seed.
 #[test]
 #[cfg(tokio_unstable)]
 fn the_same_seed_gives_the_same_run() {

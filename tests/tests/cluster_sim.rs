@@ -1,4 +1,4 @@
-//! Whole clusters on the simulated network: joining, noticing, partitions, restarts.
+//! Whole clusters on the simulated network: joining, failure detection, partitions, restarts.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -88,7 +88,7 @@ fn two_halves_of_a_partition_find_each_other_again() {
 }
 
 #[test]
-fn those_who_have_lost_what_they_knew_of_the_others_are_found_by_them() {
+fn nodes_that_lost_their_member_tables_are_found_by_the_others() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let mut cluster = SimCluster::found(network, seed(), quick()).await.unwrap();
         cluster.grow(8, 8).await.unwrap();
@@ -97,7 +97,7 @@ fn those_who_have_lost_what_they_knew_of_the_others_are_found_by_them() {
             cluster.destroy(number).await;
         }
         cluster.settled(seconds(60)).await.unwrap();
-        // What they were told when they joined names only each other.
+        // The member tables from when they joined name only these four.
         for number in 0..4 {
             cluster.start(number).await.unwrap();
         }
@@ -106,7 +106,7 @@ fn those_who_have_lost_what_they_knew_of_the_others_are_found_by_them() {
 }
 
 #[test]
-fn those_who_are_called_lost_are_looked_for_too() {
+fn nodes_declared_lost_are_looked_for_too() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let mut cluster = SimCluster::found(network, seed(), quick()).await.unwrap();
         cluster.grow(8, 8).await.unwrap();
@@ -124,8 +124,8 @@ fn those_who_are_called_lost_are_looked_for_too() {
         let told = |cluster: &SimCluster| {
             (4..8).all(|number| (1..4).all(|of| standing(cluster, number, of) == Some(Standing::Lost)))
         };
-        cluster.until("all take them for lost", seconds(60), told).await.unwrap();
-        // The only one besides each other of whom they know.
+        cluster.until("all see them as lost", seconds(60), told).await.unwrap();
+        // The founder is the only other node that they know.
         cluster.destroy(0).await;
         for number in 1..4 {
             cluster.start(number).await.unwrap();
@@ -137,8 +137,8 @@ fn those_who_are_called_lost_are_looked_for_too() {
 }
 
 #[test]
-fn who_stays_away_is_called_lost_by_the_others_until_he_is_back() {
-    // Whatever the clocks of two of them say.
+fn a_node_that_stays_away_is_declared_lost_until_it_returns() {
+    // Wrong clocks on two nodes must not matter.
     const YEARS_50: i64 = 50 * 365 * 86_400_000;
     for ahead in [0, YEARS_50] {
         absences(ahead);
@@ -152,7 +152,7 @@ fn absences(ahead: i64) {
         cluster.settled(seconds(60)).await.unwrap();
         cluster.set_clock(1, ahead);
         cluster.set_clock(2, -ahead);
-        // Of two, one a day: the ring must not fall apart because a village has no electricity.
+        // Only one of the two is declared lost per day, so that a regional power cut cannot break up the ring.
         cluster.kill(5).await;
         cluster.kill(6).await;
         let lost = |cluster: &SimCluster, node: &Node| {
@@ -164,7 +164,7 @@ fn absences(ahead: i64) {
         assert_eq!(cluster.node(0).unwrap().core().membership.view().ring.len(), 7);
         tokio::time::sleep(seconds(3600)).await;
         assert!(all_say(1)(&cluster));
-        // They are set right, and others wrong.
+        // Correct those clocks, and make another one wrong.
         (1..3).for_each(|number| cluster.set_clock(number, 0));
         cluster.set_clock(3, ahead);
         cluster.start(5).await.unwrap();
@@ -199,7 +199,7 @@ fn an_evicted_node_is_refused_by_all() {
     });
 }
 
-/// Five nodes, of which the last was evicted while node 3 reached nobody but that one, or did not run, and so has not heard of it.
+/// Five nodes. The last was evicted while node 3 was off or partitioned with it, so node 3 does not know yet.
 async fn evicted_unheard(network: Network, runs: bool) -> SimCluster {
     let mut cluster = SimCluster::found(network, seed(), quick()).await.unwrap();
     cluster.grow(5, 5).await.unwrap();
@@ -207,7 +207,7 @@ async fn evicted_unheard(network: Network, runs: bool) -> SimCluster {
     let ips: Vec<_> = (0..5).map(|number| cluster.ip(number)).collect();
     cluster.network.partition(&ips[..3], &ips[3..]);
     if !runs {
-        // What it has heard in the last moment would be gone with it.
+        // The kill would otherwise lose its latest news.
         cluster.node(3).unwrap().core().membership.persist().unwrap();
         cluster.kill(3).await;
     }
@@ -221,7 +221,7 @@ fn standing_of_last(cluster: &SimCluster, number: usize) -> Option<Standing> {
     cluster.node(number).unwrap().core().membership.view().table.standing(&cluster.id(4))
 }
 
-/// What becomes of a question of the last node to node 3.
+/// Sends a request from the last node to node 3.
 fn ask(cluster: &SimCluster) -> JoinHandle<Result<(), CallError>> {
     assert_eq!(standing_of_last(cluster, 3), Some(Standing::Member));
     let stranger = cluster.node(4).unwrap().core().endpoint.clone();
@@ -243,7 +243,7 @@ async fn answers_once_told(cluster: &SimCluster) {
 }
 
 #[test]
-fn who_comes_back_hears_what_he_missed_before_he_serves() {
+fn a_returning_node_catches_up_before_it_serves() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let mut cluster = evicted_unheard(network, false).await;
         cluster.start(3).await.unwrap();
@@ -255,9 +255,9 @@ fn who_comes_back_hears_what_he_missed_before_he_serves() {
 fn a_machine_that_has_slept_hears_what_it_missed_before_it_serves() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let cluster = evicted_unheard(network, true).await;
-        // Only cut off, it serves by what it knows.
+        // A node that is only cut off serves from what it knows.
         ask(&cluster).await.unwrap().unwrap();
-        // What tells that it has slept is the time of day.
+        // A jump of the wall clock tells the node that it slept.
         cluster.set_clock(3, 8 * 3_600_000);
         answers_once_told(&cluster).await;
     });
@@ -279,13 +279,13 @@ fn a_node_with_a_wrong_clock_knows_it_and_no_other_is_blamed() {
         cluster.until("all clocks are right", seconds(600), are_right).await.unwrap();
         cluster.set_clock(WRONG, AHEAD);
         cluster.until("it knows", seconds(600), |cluster| is_ahead(cluster, WRONG, AHEAD)).await.unwrap();
-        // By then all have heard its time.
+        // By then every node has seen its clock.
         tokio::time::sleep(seconds(1200)).await;
         for number in 0..5 {
             assert!(is_ahead(&cluster, number, if number == WRONG { AHEAD } else { 0 }), "seed {}: {number}", seed());
         }
         let session = vaults::create(&mut cluster, Scheme::new(2, 1).unwrap()).await.unwrap();
-        // A client asks two nodes. It is not blamed either, also if the wrong one is among them.
+        // A client asks two nodes, and trusts its own clock even if one of them is the wrong one.
         assert!(session.cluster().clock_ahead_ms(session.now_ms()).unwrap().abs() < 1000, "seed {}", seed());
         session.close().await;
         cluster.set_clock(WRONG, 0);
@@ -297,16 +297,16 @@ fn a_node_with_a_wrong_clock_knows_it_and_no_other_is_blamed() {
     });
 }
 
-/// At home the provider gives another one without a word.
+/// Internet providers change a home's address without notice.
 #[test]
-fn who_gets_another_address_while_he_runs_is_soon_reached_by_all() {
+fn a_running_node_that_gets_another_address_is_soon_reached_by_all() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         const MOVED: usize = 3;
         let mut cluster = SimCluster::found(network, seed(), quick()).await.unwrap();
         cluster.grow(6, 6).await.unwrap();
         cluster.settled(seconds(60)).await.unwrap();
         cluster.network.readdress(cluster.ip(MOVED), [192, 0, 2, 1].into());
-        // By then whoever would miss it has.
+        // Long enough for failure detection to react.
         tokio::time::sleep(seconds(60)).await;
         cluster.settled(seconds(60)).await.unwrap();
         for number in (0..cluster.len()).filter(|number| *number != MOVED) {
@@ -318,9 +318,9 @@ fn who_gets_another_address_while_he_runs_is_soon_reached_by_all() {
     });
 }
 
-/// Three weeks at a friend's, where the provider gives another one each night.
+/// The node spends three weeks switched off at a friend's, and providers change addresses every night.
 #[test]
-fn who_was_off_while_all_got_other_addresses_comes_back_with_an_invite() {
+fn a_node_that_was_off_while_all_got_other_addresses_comes_back_with_an_invite() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         const OFF: usize = 2;
         let mut cluster = SimCluster::found(network, seed(), quick()).await.unwrap();
@@ -362,9 +362,9 @@ fn after_a_start_the_table_is_exchanged_at_growing_intervals() {
         let mut cluster = SimCluster::found(network, seed(), quick()).await.unwrap();
         cluster.grow(2, 2).await.unwrap();
         cluster.settled(seconds(60)).await.unwrap();
-        // A lost packet may be news: then exchanges begin anew.
+        // A lost packet can cause news, which resets the interval.
         cluster.network.set_loss(0.0);
-        // All news is old, and each asks the other once a minute.
+        // Wait until there is no news, and each asks the other once a minute.
         tokio::time::sleep(seconds(300)).await;
         cluster.stop(1).await;
         cluster.start(1).await.unwrap();
@@ -376,7 +376,7 @@ fn after_a_start_the_table_is_exchanged_at_growing_intervals() {
             counts.push(exchanges(&cluster, 0) + exchanges(&cluster, 1) - before);
         }
         let [soon, then, later, at_last] = counts[..] else { panic!("{counts:?}") };
-        // After 1, 2, 4, 8, 16, 32 seconds by both, then once a minute, give or take those that fall on the edge.
+        // Both exchange after 1, 2, 4, 8, 16 and 32 seconds, then once a minute. Allow for those on a boundary.
         assert!((2..=6).contains(&soon) && (4..=8).contains(&then), "{counts:?}");
         assert!((2..=6).contains(&later) && (18..=22).contains(&at_last), "{counts:?}");
     });
@@ -391,11 +391,11 @@ fn two_that_lost_sight_of_each_other_do_not_doubt_for_ever() {
         let ips = [cluster.ip(0), cluster.ip(1)];
         cluster.network.partition(&ips[..1], &ips[1..]);
         let alone = |cluster: &SimCluster| cluster.mistaken().len() == 2;
-        cluster.until("each has the other for down", seconds(120), alone).await.unwrap();
+        cluster.until("each sees the other as down", seconds(120), alone).await.unwrap();
         cluster.network.heal();
         cluster.settled(seconds(60)).await.unwrap();
         let no_doubt_is_left = async |cluster: &SimCluster, what: &str| {
-            // Two without a third to ask would doubt each other anew now and then where packets get lost.
+            // With no third node to ask, packet loss would cause new suspicions.
             cluster.network.set_loss(0.0);
             tokio::time::sleep(seconds(100)).await;
             let before = exchanges(cluster, 0) + exchanges(cluster, 1);
@@ -405,11 +405,11 @@ fn two_that_lost_sight_of_each_other_do_not_doubt_for_ever() {
             cluster.settled(seconds(1)).await.unwrap();
             cluster.network.set_loss(NetConfig::homes().loss);
         };
-        // Nobody is told that it was gone, and the one that returns knows the other by a life that is over.
+        // The restart goes unnoticed, and the restarted node knows only an old incarnation of the other.
         cluster.kill(1).await;
         cluster.start(1).await.unwrap();
         no_doubt_is_left(&cluster, "a quick restart").await;
-        // Long enough for gossip to give the other up, some of them short enough for it to answer the probe.
+        // Each cut is long enough for gossip to give up on the peer; some end in time for it to answer the probe.
         for cut in 5..11 {
             cluster.network.partition(&ips[..1], &ips[1..]);
             tokio::time::sleep(seconds(cut)).await;
@@ -420,8 +420,8 @@ fn two_that_lost_sight_of_each_other_do_not_doubt_for_ever() {
 }
 
 #[test]
-fn who_says_goodbye_is_soon_down_for_all() {
-    // Also where a question is answered only when who was asked is gone.
+fn a_node_that_says_goodbye_is_soon_down_for_all() {
+    // Also with latency so high that an answer arrives after its sender has stopped.
     let far = NetConfig { latency: Duration::from_millis(150), ..NetConfig::homes() };
     for config in [NetConfig::homes(), far] {
         goodbyes(config);
@@ -436,15 +436,14 @@ fn goodbyes(config: NetConfig) {
         for number in [11, 3, 7] {
             let stopped = cluster.stop(number);
             tokio::time::timeout(seconds(15), stopped).await.unwrap();
-            // It has told each of these few thrice, also those to whom it had no connection, before it ended: what is left
-            // is the last datagram's way. One that lost all three hears of it from the others within a second, and its own
-            // probe ends after three more.
+            // The node sent each peer three goodbyes, connected or not; only the last is still in flight. A peer that
+            // lost all three hears from the others within a second, and its own probe ends three seconds later.
             tokio::time::sleep(seconds(1)).await;
             let mistaken = cluster.mistaken();
             assert!(mistaken.len() <= 1, "seed {}: {mistaken:?}", seed());
             cluster.settled(seconds(4)).await.unwrap();
         }
-        // It is not taken back on hearsay, and comes back when it does.
+        // Hearsay does not bring it back, but a restart does.
         tokio::time::sleep(seconds(120)).await;
         cluster.settled(Duration::ZERO).await.unwrap();
         cluster.start(3).await.unwrap();
@@ -452,13 +451,13 @@ fn goodbyes(config: NetConfig) {
     });
 }
 
-/// A node in the first life that its record names, and so many after that.
+/// The incarnation of a node that is `later` steps after the first one of its record.
 fn life_of(core: &Core, node: NodeId, later: u64) -> Life {
     let first = Life::new(node, core.membership.view().table.record(&node).unwrap().life);
     Life { incarnation: first.incarnation + later, ..first }
 }
 
-/// Tells a node in the name of another what is said of others.
+/// Delivers gossip to a node as if `from` had sent it.
 fn tell(core: &Core, from: NodeId, said: &[foca::Member<Life>]) {
     let (src, dst) = (life_of(core, from, 0), life_of(core, core.membership.view().me, 0));
     let header = foca::Header { src, src_incarnation: 0, dst, message: foca::Message::Gossip };
@@ -469,7 +468,7 @@ fn tell(core: &Core, from: NodeId, said: &[foca::Member<Life>]) {
     core.swim.datagram(from, data.into());
 }
 
-/// One of them lies: others must not wait for what a dead node held, nor count on it.
+/// A lying node must not make the others count on a dead node's shards.
 #[test]
 fn a_dead_node_is_down_though_one_says_again_and_again_that_it_is_up() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
@@ -479,7 +478,7 @@ fn a_dead_node_is_down_though_one_says_again_and_again_that_it_is_up() {
         let (liar, dead) = (cluster.id(1), cluster.id(5));
         cluster.kill(5).await;
         let (mut lives, mut seen_up) = (0, [0; 2]);
-        // A new life clears it of every suspicion, and one that has ended makes the next one news.
+        // A new incarnation clears all suspicion, and declaring one down makes the next one news.
         for (half, seen_up) in seen_up.iter_mut().enumerate() {
             for _ in 0..1200 {
                 lives += 1;
@@ -501,7 +500,7 @@ fn a_dead_node_is_down_though_one_says_again_and_again_that_it_is_up() {
     });
 }
 
-/// Gossip to a life in which a node is not finds nobody, and the node itself says that it is over.
+/// Gossip addressed to a false incarnation goes unanswered, and the node itself declares that incarnation over.
 #[test]
 fn a_node_stays_up_though_one_says_again_and_again_that_it_is_in_another_life() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
@@ -521,7 +520,7 @@ fn a_node_stays_up_though_one_says_again_and_again_that_it_is_in_another_life() 
     });
 }
 
-/// How many gossip datagrams the running nodes send in a minute from now.
+/// Counts the gossip datagrams that running nodes send in the next minute.
 async fn gossip(cluster: &SimCluster) -> u64 {
     let sent = || cluster.running().map(|node| node.core().endpoint.stats().datagrams_out).sum::<u64>();
     let before = sent();
@@ -621,10 +620,10 @@ fn a_node_declared_lost_while_it_was_cut_off_counts_again_without_a_restart() {
         };
         cluster.network.partition(&ips[..4], &ips[4..]);
         let down = |cluster: &SimCluster| !cluster.node(0).unwrap().core().membership.view().is_up(&lost);
-        cluster.until("the founder has it for down", seconds(120), down).await.unwrap();
+        cluster.until("the founder sees it as down", seconds(120), down).await.unwrap();
         cluster.declare_lost(4).await.unwrap();
         let told = |cluster: &SimCluster| (0..4).all(|number| standing(cluster, number) == Some(Standing::Lost));
-        cluster.until("the others take it for lost", seconds(120), told).await.unwrap();
+        cluster.until("the others see it as lost", seconds(120), told).await.unwrap();
         cluster.network.heal();
         let back = |cluster: &SimCluster| (0..5).all(|number| standing(cluster, number) == Some(Standing::Member));
         cluster.until("it has revoked its loss", seconds(120), back).await.unwrap();

@@ -1,4 +1,4 @@
-//! What `deploy/` ships for Prometheus and Grafana speaks of metrics that exist, and a real Prometheus accepts it.
+//! The Prometheus and Grafana files in `deploy/` use only metrics that exist, and a real Prometheus accepts them.
 
 use std::{fs, net::SocketAddr, path::Path, sync::Arc, time::Duration};
 

@@ -1,4 +1,4 @@
-//! Backups on real processes: what comes back is what was there, attribute by attribute, and nothing is stored twice.
+//! Backups with real processes: a restore matches the original in every attribute, and nothing is stored twice.
 
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -35,7 +35,7 @@ const INTERRUPTED: i32 = 130;
 
 const MIB: usize = 1 << 20;
 
-/// Where Linux keeps who else may use a file.
+/// The extended attribute in which Linux keeps a file's ACL.
 const ACCESS_LIST: &str = "system.posix_acl_access";
 
 /// Six nodes, and a client with a vault.
@@ -62,7 +62,7 @@ fn objects(done: &Done) -> Vec<Value> {
     done.out.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
 }
 
-/// All that can be seen of a folder, by path.
+/// Describes everything observable in a folder, by path.
 fn described(root: &Path) -> BTreeMap<PathBuf, String> {
     let (mut found, mut names) = (BTreeMap::new(), BTreeMap::<u64, BTreeSet<PathBuf>>::new());
     let mut stack = vec![root.to_path_buf()];
@@ -131,7 +131,7 @@ fn furnish(root: &Path) {
     let sparse = File::create(root.join("sparse")).unwrap();
     sparse.set_len(64 * MIB as u64).unwrap();
     sparse.write_all_at(b"an island", 40 * MIB as u64 + 5).unwrap();
-    // Not every file system has them.
+    // Not every file system has extended attributes.
     let _ = lsetxattr(root.join("worn"), "user.potluck", b"a note", XattrFlags::empty());
     let long_ago = std::time::UNIX_EPOCH + Duration::new(1_000_000_000, 123_456_789);
     let worn = File::options().write(true).open(root.join("worn")).unwrap();
@@ -157,12 +157,12 @@ fn what_was_backed_up_comes_back_with_all_that_it_was() {
     assert_eq!(first["new"], plan[0]["new"]);
     let again = objects(&backup(&[]).ok().unwrap()).remove(0);
     assert_eq!((&again["new"], &again["bytes_read"]), (&0.into(), &0.into()), "{again}");
-    // The folder of all temporary files, which is above, is changed by other tests.
+    // Other tests change the system's temporary folder, which is a parent.
     let changed = again["changed"].as_u64().unwrap();
     assert!(changed <= 1, "{again}");
     assert_eq!(again["unchanged"].as_u64().unwrap() + changed, first["new"].as_u64().unwrap());
 
-    // To another place: everything is as it was.
+    // A restore to another place reproduces everything.
     let target = cluster.path("target");
     let restore = |id: &str, more: &[&str]| {
         let words = ["restore", "--json", "--verify", "--target", target.to_str().unwrap(), id];
@@ -172,7 +172,7 @@ fn what_was_backed_up_comes_back_with_all_that_it_was() {
     let restored = target.join(source.strip_prefix("/").unwrap());
     assert_eq!(described(&restored), before);
 
-    // As an archive it is the same for any other program.
+    // Other programs unpack the same from an archive.
     let path = source.strip_prefix("/").unwrap().display().to_string();
     let archive = |kind: &str| {
         let archive = cluster.path(kind);
@@ -210,7 +210,7 @@ fn what_was_backed_up_comes_back_with_all_that_it_was() {
     for line in [format!("+ {path}/late"), format!("- {path}/again"), format!("M {path}/worn")] {
         assert!(diff.lines().any(|other| other == line), "{line:?} is not in {diff}");
     }
-    // What is there already is not written again.
+    // Files that already match are not rewritten.
     let back = objects(&restore(&id(&first), &[]).ok().unwrap()).remove(0);
     assert!(back["as_they_were"].as_u64() > Some(8), "{back}");
     assert_eq!(described(&restored), before);
@@ -252,7 +252,7 @@ fn a_device_does_what_the_owner_lets_it_do() {
     assert_eq!(friend.run(["dump", "latest", &path]).unwrap().ok().unwrap().out, "dear friend");
     friend.run(["backup", source.to_str().unwrap()]).unwrap().fails(KEYS, &["may not store anything"]).unwrap();
     friend.run(["vault", "sheet"]).unwrap().fails(KEYS, &["the vault's words"]).unwrap();
-    // Whatever a device says of itself, its files are not taken for the owner's.
+    // A guest's snapshot is never mistaken for the owner's, even with the same host and paths.
     fs::write(source.join("letter"), "dear fiend").unwrap();
     nas.run(["backup", source.to_str().unwrap()]).unwrap().ok().unwrap();
     assert_eq!(owner.run(["dump", "latest", &path]).unwrap().ok().unwrap().out, "dear friend");
@@ -277,7 +277,7 @@ fn a_device_does_what_the_owner_lets_it_do() {
     friend.run(["ls"]).unwrap().fails(KEYS, &["may not use the vault any more"]).unwrap();
     nas.run(["snapshots"]).unwrap().ok().unwrap();
 
-    // Another passphrase, and none any more.
+    // Change the passphrase. Removing it needs the right one too.
     let (old, new) = (cluster.path("old"), cluster.path("new"));
     fs::write(&old, "correct horse").unwrap();
     fs::write(&new, "battery staple").unwrap();
@@ -289,10 +289,10 @@ fn a_device_does_what_the_owner_lets_it_do() {
     nas.run(["ls", "--passphrase-file", new]).unwrap().ok().unwrap();
 }
 
-/// What nodes say is not believed: each shard is proved, and what is away is told from what is damaged.
+/// A check demands proof of each shard, and tells absent nodes from damage.
 #[test]
 fn a_check_says_what_is_there() {
-    // So few that repair has nowhere to put what two of them had.
+    // Too few nodes for repair to replace two of them.
     let (mut cluster, client) = cluster_of(5);
     let source = cluster.path("source");
     fs::create_dir(&source).unwrap();
@@ -306,7 +306,7 @@ fn a_check_says_what_is_there() {
     let part = objects(&check(&["--read-data-subset", "1/1"]).ok().unwrap()).remove(0);
     assert_eq!(part["read_bytes"], all["read_bytes"]);
 
-    // As many as may go, then all but one: 2+2 needs two.
+    // Kill as many as 2+2 tolerates, then all but one.
     let holds = |number: &usize| cluster.status(*number).unwrap()["shards"].as_u64() > Some(0);
     let holders: Vec<usize> = cluster.up().into_iter().filter(holds).take(2).collect();
     holders.into_iter().for_each(|number| cluster.kill(number).unwrap());
@@ -315,16 +315,16 @@ fn a_check_says_what_is_there() {
     let lacking = some["lacking"].as_array().unwrap();
     let proved: Vec<u64> = lacking.iter().map(|stripe| stripe["proved"].as_u64().unwrap()).collect();
     assert!(!proved.is_empty() && proved.iter().all(|proved| (2..4).contains(proved)), "{some}");
-    // What would not survive another loss is worth an alarm.
+    // A stripe that would not survive another loss raises an alarm.
     let at_its_last = lacking.iter().any(|stripe| stripe["proved"] == stripe["needed"]);
     assert_eq!(two_away.code, Some(if at_its_last { NODES_AWAY } else { 0 }), "{some}");
     cluster.up().into_iter().skip(1).for_each(|number| cluster.kill(number).unwrap());
-    // Not even the vault's newest state can be told for certain, or its tree read: that is no damage.
+    // Now there is no quorum and the tree is unreadable, but that is not damage.
     let few = check(&[]);
     assert_eq!(few.code, Some(NODES_AWAY), "{few}");
 }
 
-/// Of a stream that is cut off, what was stored is kept, and is not stored again.
+/// The stored part of an interrupted stream is kept and not sent again.
 #[test]
 fn an_interrupted_backup_goes_on_where_it_was() {
     let (_cluster, client) = cluster();
@@ -333,7 +333,7 @@ fn an_interrupted_backup_goes_on_where_it_was() {
     let (running, mut pipe) = client.start_fed(words).unwrap();
     pipe.write_all(&bytes[..16 * MIB]).unwrap();
     running.terminate().unwrap();
-    // It may read on until it has heard of it.
+    // It may keep reading until it handles the signal.
     while pipe.write_all(&bytes[16 * MIB..17 * MIB]).is_ok() {}
     let cut = running.wait(PATIENCE).unwrap();
     assert_eq!(cut.code, Some(INTERRUPTED), "{cut}");
@@ -385,7 +385,7 @@ fn a_mounted_vault_shows_its_files_and_is_not_backed_up() {
     let again = backup();
     assert_eq!((&again["new"], &again["gone"]), (&0.into(), &0.into()), "{again}");
 
-    // Not taken from under a program unless somebody insists.
+    // A mount in use ends only at a second Ctrl-C.
     let held = File::open(root.join("photo")).unwrap();
     let end = |_: &Processes| Ok(!first.is_alive() || first.interrupt().is_err());
     cluster.until("Ctrl-C has ended the mount", PATIENCE, end).unwrap();
@@ -397,7 +397,7 @@ fn a_mounted_vault_shows_its_files_and_is_not_backed_up() {
     assert!(Command::new("fusermount3").arg("-u").arg(&shown).status().unwrap().success());
     second.wait(PATIENCE).unwrap().ok().unwrap();
 
-    // What was on a disk that is not mounted is not gone.
+    // Files on an unmounted disk do not count as deleted.
     let disk = match Mounted::tmpfs(source.join("disk"), 1) {
         Ok(disk) => disk,
         Err(error) => return skipped("a disk that is not mounted", &error),
@@ -415,9 +415,9 @@ fn a_mounted_vault_shows_its_files_and_is_not_backed_up() {
     assert_eq!(backup()["gone"], 1);
 }
 
-/// What only an administrator can make comes back too; where the tests are not one, the rest of it.
+/// Devices and foreign owners are covered only when the test runs as root.
 #[test]
-fn a_backup_bears_a_network_that_is_gone_for_a_while_and_keeps_what_is_seldom() {
+fn a_backup_survives_an_outage_and_keeps_rare_file_types() {
     let (cluster, client) = cluster();
     let source = cluster.path("source");
     fs::create_dir(&source).unwrap();
@@ -427,7 +427,7 @@ fn a_backup_bears_a_network_that_is_gone_for_a_while_and_keeps_what_is_seldom() 
     let shared = source.join("shared");
     fs::write(&shared, "by a list").unwrap();
     let _ = chown(&shared, Some(12_345), Some(54_321));
-    // Its owner may write, user 1000 and the group read, others nothing.
+    // The owner may write, user 1000 and the group may read, others have no access.
     let entries: [(u16, u16, u32); 5] =
         [(1, 6, u32::MAX), (2, 4, 1000), (4, 4, u32::MAX), (16, 4, u32::MAX), (32, 0, u32::MAX)];
     let entry =
@@ -437,7 +437,7 @@ fn a_backup_bears_a_network_that_is_gone_for_a_while_and_keeps_what_is_seldom() 
     fs::write(source.join("large"), noise(3, 100 * MIB)).unwrap();
     let before = described(&source);
 
-    // The new vault's own state is there already.
+    // The new vault's first commit already has shards.
     let shards = |cluster: &Processes| cluster.status(0).map(|status| status["shards"].as_u64());
     let before_it = shards(&cluster).unwrap();
     let running = client.start(["backup", "--limit-upload", "16MB", source.to_str().unwrap()]).unwrap();
@@ -455,7 +455,7 @@ fn a_backup_bears_a_network_that_is_gone_for_a_while_and_keeps_what_is_seldom() 
         assert_eq!(described(&restored), before);
     };
     restore();
-    // Who was let in since then is not any more.
+    // A restore removes an ACL that was added later.
     let _ = lsetxattr(restored.join("large"), ACCESS_LIST, &list, XattrFlags::empty());
     restore();
 }
@@ -485,7 +485,7 @@ fn a_profile_does_what_it_says_and_lets_go_of_nothing_where_a_backup_fails() {
     assert!(failed.code != Some(0) && failed.err.contains("nothing that was kept before is let go of"), "{failed}");
     assert_eq!(kept().len(), 3, "the other backup was done");
 
-    // A list may be long, and who forgets too much can take it back.
+    // A long list of paths works, and a forgotten snapshot can be brought back.
     let names = (0..700).map(|number| notes.join(format!("a name of forty characters or more {number:09}")));
     let names: Vec<PathBuf> = names.collect();
     names.iter().for_each(|name| fs::write(name, "").unwrap());
@@ -500,7 +500,7 @@ fn a_profile_does_what_it_says_and_lets_go_of_nothing_where_a_backup_fails() {
     assert_eq!(kept().len(), 4);
 }
 
-/// 'latest' is what a person means by it: never half a file, never the word of a clock that was wrong.
+/// 'latest' never picks an interrupted snapshot, or one dated by a wrong clock.
 #[test]
 fn the_latest_snapshot_is_whole_and_not_of_the_future() {
     let (cluster, client) = cluster();
@@ -519,7 +519,7 @@ fn the_latest_snapshot_is_whole_and_not_of_the_future() {
         (fs::read(target.join(films.strip_prefix("/").unwrap()).join("film")).unwrap(), done.err)
     };
 
-    // What was restored there before may have left a link on the way, which leads somewhere else.
+    // An earlier restore may have left a symlink in the path that points elsewhere.
     let there = target.join(notes.strip_prefix("/").unwrap());
     fs::create_dir_all(there.parent().unwrap()).unwrap();
     symlink(&films, &there).unwrap();
@@ -529,7 +529,7 @@ fn the_latest_snapshot_is_whole_and_not_of_the_future() {
     fs::remove_file(&there).unwrap();
     client.run(fetch).unwrap().ok().unwrap();
     assert_eq!(fs::read(there.join("note")).unwrap(), b"milk");
-    // A folder that is only on the way to what is wanted stays as it is.
+    // A folder with no included file stays as it is.
     fs::set_permissions(&there, Permissions::from_mode(0o751)).unwrap();
     restored(&["--include", "film"]);
     assert_eq!(fs::metadata(&there).unwrap().mode() & 0o777, 0o751);
@@ -538,7 +538,7 @@ fn the_latest_snapshot_is_whole_and_not_of_the_future() {
         Ok(cluster.statuses()?.iter().filter_map(|(_, status)| status["shards"].as_u64()).sum())
     };
     let before = stored(&cluster).unwrap();
-    // More than is on its way at once: the end is not read yet when the beginning has arrived.
+    // Larger than the upload window, so the start arrives before the end is read.
     fs::write(&film, noise(2, 160 * MIB)).unwrap();
     let running = client.start(words.into_iter().chain(["--limit-upload", "16MB"])).unwrap();
     cluster.until("a part of it is on disk", PATIENCE, |cluster| Ok(stored(cluster)? > before)).unwrap();
@@ -561,16 +561,16 @@ fn the_latest_snapshot_is_whole_and_not_of_the_future() {
     let sorted = objects(&client.run(rule).unwrap().ok().unwrap());
     assert!(sorted.iter().all(|kept| !kept["kept_as"].as_array().unwrap().is_empty()), "{sorted:?}");
 
-    // What is not there when its turn comes stays as it was.
+    // A missing path keeps its contents from the previous snapshot.
     fs::remove_dir_all(&notes).unwrap();
     client.run(words).unwrap().fails(PARTLY, &["not read", "notes"]).unwrap();
-    // Nor does a disk that is not mounted empty the vault.
+    // So does an empty mount point.
     fs::create_dir(&notes).unwrap();
     client.run(words).unwrap().fails(PARTLY, &["not read", "notes", "not mounted"]).unwrap();
     let note = format!("{}/note", notes.strip_prefix("/").unwrap().display());
     let words = ["dump", "latest", &note, "--path", films.to_str().unwrap()];
     assert_eq!(client.run(words).unwrap().ok().unwrap().out, "milk");
-    // A pipe, as any device, is written to and not replaced.
+    // A pipe, like a device, is written to and not replaced.
     let pipe = cluster.path("pipe");
     mknodat(CWD, &pipe, FileType::Fifo, Mode::RWXU, 0).unwrap();
     let reader = std::thread::spawn({
@@ -584,14 +584,14 @@ fn the_latest_snapshot_is_whole_and_not_of_the_future() {
     assert!(fs::metadata(&pipe).unwrap().file_type().is_fifo());
 }
 
-/// A folder in which things happen, as in a home.
+/// A folder that changes at random.
 struct Restless {
     root: PathBuf,
     rng: StdRng,
 }
 
 impl Restless {
-    /// A path that is there: a folder if `is_dir`, else anything else. The root is a folder too.
+    /// Picks an existing folder (possibly the root) if `is_dir`, otherwise any other entry.
     fn any(&mut self, is_dir: bool) -> Option<PathBuf> {
         let mut found = Vec::new();
         let mut stack = vec![self.root.clone()];
@@ -613,7 +613,7 @@ impl Restless {
         self.any(true).unwrap().join(name)
     }
 
-    /// Something changes. What cannot be done does not happen.
+    /// Makes one random change. An impossible change is skipped.
     fn stir(&mut self) {
         let (new, seed, action) = (self.new_path(), self.rng.random(), self.rng.random_range(0..12));
         let (folder, file) = (self.any(true).unwrap(), self.any(false));
@@ -641,7 +641,7 @@ impl Restless {
     }
 }
 
-/// Whatever happens to the folder, to the program and to the nodes: a snapshot is the folder as it was.
+/// Snapshots stay exact while the folder changes and clients and nodes are killed.
 #[test]
 fn thirty_snapshots_stay_as_they_were() {
     let (mut cluster, client) = cluster();
@@ -655,7 +655,7 @@ fn thirty_snapshots_stay_as_they_were() {
     for round in 0..30 {
         (0..home.rng.random_range(0..20)).for_each(|_| home.stir());
         if round % 3 == 1 {
-            // It dies somewhere in the middle, or is done by then: both happen.
+            // The kill comes sometimes during the backup, sometimes after it.
             let running = client.start(words).unwrap();
             std::thread::sleep(Duration::from_millis(home.rng.random_range(0..400)));
             running.kill().unwrap();
@@ -682,7 +682,7 @@ fn thirty_snapshots_stay_as_they_were() {
     }
 }
 
-/// Writes words as source code has them: much of it again and again.
+/// Writes text as repetitive as source code.
 fn write_source(path: &Path, rng: &mut StdRng) -> u64 {
     const WORDS: [&str; 12] =
         ["static ", "int ", "struct ", "return ", "if (", ") {\n", "}\n\n", "->", " = ", ";\n", "/* ", " */\n"];
@@ -696,8 +696,8 @@ fn write_source(path: &Path, rng: &mut StdRng) -> u64 {
     text.len() as u64
 }
 
-/// The tree of a large program, and a later state of it: of what stayed as it was nothing is read, and both come back. It has as many
-/// files as `POTLUCK_TREE_FILES` says: see `tests/soak`.
+/// The second backup of a large source tree reads only changed files, and both snapshots restore. `POTLUCK_TREE_FILES`
+/// sets the number of files: see `tests/soak`.
 #[test]
 fn a_source_tree_is_backed_up_again_after_changes() {
     let files: usize = std::env::var("POTLUCK_TREE_FILES").map_or(3_000, |text| text.parse().unwrap());
@@ -738,7 +738,7 @@ fn a_source_tree_is_backed_up_again_after_changes() {
     let second = backup();
     let told = |name: &str| second.2[name].as_u64().unwrap();
     assert_eq!((told("bytes_read"), told("gone")), (touched, removed + renamed), "{:?}", second.2);
-    assert!(told("new_bytes") < touched, "what moved is there already: {:?}", second.2);
+    assert!(told("new_bytes") < touched, "renamed files are not sent again: {:?}", second.2);
 
     for (id, before, _) in [first, second] {
         let target = cluster.path("target");
@@ -750,10 +750,9 @@ fn a_source_tree_is_backed_up_again_after_changes() {
     client.start(["check"]).unwrap().wait(10 * PATIENCE).unwrap().ok().unwrap();
 }
 
-/// There is one node, and a part of its log is spoiled: what the first backup wrote. The second has written some names
-/// anew.
+/// Corrupts the first backup in the log of a single node. The second backup has rewritten part of the tree.
 #[test]
-fn what_is_lost_of_a_snapshots_names_keeps_nothing_else_from_coming_back() {
+fn a_snapshot_with_a_damaged_tree_restores_the_rest() {
     let mut cluster = Processes::found(quick()).unwrap();
     let client = cluster.client("client");
     let token = cluster.invite(&["--vault"]).unwrap();
@@ -765,14 +764,14 @@ fn what_is_lost_of_a_snapshots_names_keeps_nothing_else_from_coming_back() {
     let backup = || run(&["backup", folder.to_str().unwrap()]).ok().unwrap();
     (0..400).for_each(|number| fs::write(folder.join(format!("{number:03}")), "old").unwrap());
     let log = cluster.data(0).join("store/0000000000000001.segment");
-    // Behind what was written are zeros.
+    // The unwritten rest of the segment is zeros.
     let end = || fs::read(&log).unwrap().iter().rposition(|byte| *byte != 0).unwrap() as u64;
     let (begin, _, end) = (end(), backup(), end());
     fs::write(folder.join("200"), "new").unwrap();
     backup();
     cluster.stop(0).unwrap();
     let file = File::options().read(true).write(true).open(&log).unwrap();
-    // The head comes last, and is needed.
+    // Spare the head, which was written last.
     for at in (begin + 2000..end - 3000).step_by(1000) {
         let mut byte = [0];
         file.read_exact_at(&mut byte, at).unwrap();

@@ -1,5 +1,5 @@
-//! A real node under what no client of ours would send to its port: noise, a protocol of the future, frames that lie about
-//! their length. Each is answered by name or dropped, the node goes on serving, and nothing in it panics.
+//! Sends a real node bad input: noise, a future protocol version, frames with false lengths. The node refuses each with
+//! a named error or drops it, keeps serving, and never panics.
 
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -24,10 +24,10 @@ use rustls::crypto::aws_lc_rs;
 /// Longest wait for any answer, on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Longest message of someone who has shown no certificate, in bytes: see proto/FORMAT.md.
+/// Longest message from a peer without a certificate, in bytes: see proto/FORMAT.md.
 const STRANGER_MESSAGE_LIMIT: usize = 16 << 10;
 
-/// A raw connection with a valid key and no manners; the endpoint keeps it alive.
+/// A raw QUIC connection with a valid key. The endpoint keeps it alive.
 async fn connect(address: SocketAddr, key: &SecretKey) -> (quinn::Endpoint, Connection) {
     let provider = Arc::new(aws_lc_rs::default_provider());
     let certified = certified(key, &provider).unwrap();
@@ -57,10 +57,10 @@ fn request(kind: request::Kind) -> Vec<u8> {
     framed(&wire::Request { kind: Some(kind) }.encode_to_vec(), b"")
 }
 
-/// Sends these bytes on a stream of their own, ends it, and gives the answer.
+/// Sends the bytes on a new stream, finishes it, and returns the reply.
 async fn ask(connection: &Connection, bytes: &[u8]) -> reply::Kind {
     let (mut send, mut recv) = connection.open_bi().await.unwrap();
-    // May be stopped before the end: the answer counts.
+    // The node may stop the stream early; only the reply matters.
     let _ = send.write_all(bytes).await;
     let _ = send.finish();
     let answer = recv.read_to_end(MESSAGE_LIMIT).await.unwrap();
@@ -80,7 +80,7 @@ fn hello(cert: Option<&[u8]>) -> wire::Hello {
     wire::Hello { version_min, version_max, member_cert, ..Default::default() }
 }
 
-/// Its operator is answered, and nothing has panicked.
+/// Asserts that the node answers its operator and has not panicked.
 fn serves(cluster: &Processes, after: &str) {
     let status = cluster.status(0).unwrap_or_else(|error| panic!("after {after}: {error:#}"));
     assert_eq!(status["members_up"], 1, "after {after}");
@@ -119,7 +119,7 @@ async fn timely(act: impl Future<Output = ()>) {
     tokio::time::timeout(PATIENCE, act).await.unwrap();
 }
 
-/// Datagrams of every length; some pass for the first packet of a connection, of a QUIC that is known or not.
+/// Sends datagrams of every length. Some look like initial packets of a known or unknown QUIC version.
 fn noise(address: SocketAddr, rng: &mut StdRng) {
     let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
     let mut packet = [0; 1472];
@@ -132,7 +132,7 @@ fn noise(address: SocketAddr, rng: &mut StdRng) {
             2 => packet[0] = packet[0] & 0x7f | 0x40,
             _ => {}
         }
-        // A full queue drops a packet: that is as good.
+        // A full queue may drop the packet, which is fine.
         let _ = socket.send_to(&packet[..length], address);
     }
 }
@@ -150,7 +150,7 @@ async fn a_future_version(address: SocketAddr, key: &SecretKey) {
         ConnectionError::ApplicationClosed(close) => assert_eq!(close.reason, "UNSUPPORTED_VERSION"),
         other => panic!("{other}"),
     }
-    // Whoever also speaks a version of today is welcome.
+    // A peer that also speaks a current version is accepted.
     let (_endpoint, connection) = connect(address, key).await;
     let both = wire::Hello { version_max: 41, ..hello(None) };
     assert!(matches!(ask(&connection, &request(request::Kind::Hello(both))).await, reply::Kind::Hello(_)));
@@ -165,7 +165,7 @@ async fn no_hello(address: SocketAddr, key: &SecretKey) {
     }
 }
 
-/// `message` and `payload`: the longest that this caller may send, in bytes.
+/// `message` and `payload` are this caller's size limits, in bytes.
 async fn broken_frames(address: SocketAddr, key: &SecretKey, cert: Option<&[u8]>, message: usize, payload: usize) {
     let (_endpoint, connection) = connect(address, key).await;
     let welcome = ask(&connection, &request(request::Kind::Hello(hello(cert)))).await;
@@ -178,15 +178,15 @@ async fn broken_frames(address: SocketAddr, key: &SecretKey, cert: Option<&[u8]>
         ("a payload over the limit", [lengths(2, payload + 1), vec![0; 4096]].concat()),
         ("the longest lengths there are", vec![0xff; 4096]),
         ("a message that is cut", status[..status.len() - 1].to_vec()),
-        ("a message that is none", framed(&[0xff; 50], b"")),
-        ("bytes behind the end", [&status[..], b"x"].concat()),
+        ("a malformed message", framed(&[0xff; 50], b"")),
+        ("trailing bytes", [&status[..], b"x"].concat()),
         ("a second Hello", request(request::Kind::Hello(hello(cert)))),
     ];
     for (what, bytes) in &broken {
         let error = refusal(&connection, bytes).await;
         assert_eq!(error.code(), Code::BadRequest, "{what}: {}", error.message);
     }
-    // The connection itself is sound.
+    // The connection still works.
     match (cert, ask(&connection, &status).await) {
         (Some(_), reply::Kind::Status(status)) => assert_eq!(status.members_up, 1),
         (None, reply::Kind::Error(error)) => assert_eq!(error.code(), Code::NotAdmitted),
@@ -194,7 +194,7 @@ async fn broken_frames(address: SocketAddr, key: &SecretKey, cert: Option<&[u8]>
     }
 }
 
-/// Requests begun and abandoned: on streams that stay open, on streams that are reset, on a connection that just goes.
+/// Abandons requests halfway: leaves streams open, resets them, and closes the connection.
 async fn left_open(address: SocketAddr, key: &SecretKey) {
     let status = request(request::Kind::Status(wire::Status::default()));
     for _ in 0..20 {

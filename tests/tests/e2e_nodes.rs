@@ -1,4 +1,4 @@
-//! Nodes alone, as real processes: tokens that do not admit, signals, restarts, noise on the port, wrong settings.
+//! Nodes as real processes: bad tokens, signals, restarts, noise on the port, wrong settings.
 
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -15,14 +15,14 @@ use rand::{Rng, RngExt, SeedableRng};
 /// Longest wait for anything, on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// By when a node that was stopped in order is down for all, counted from the end of its process: well below what it takes
-/// to notice a death by silence. Mostly the time of the commands that ask.
+/// Time from a node's clean exit until all peers see it as down. This is well below the failure detector's timeout, and
+/// mostly spent running status commands.
 const GOODBYE_TIME: Duration = Duration::from_secs(3);
 
-/// What an operator's command ends with when it fails.
+/// Exit code of a failed operator's command.
 const FAILED: i32 = 1;
 
-/// What a command ends with when its arguments are wrong, as clap has it.
+/// clap's exit code for wrong arguments.
 const USAGE: i32 = 2;
 
 #[test]
@@ -48,12 +48,12 @@ fn only_a_good_token_admits() {
     let expires = Duration::from_secs(brief.parse::<InviteToken>().unwrap().expires_s);
     cluster.until("the token has run out", PATIENCE, |_| Ok(UNIX_EPOCH + expires < SystemTime::now())).unwrap();
     join(&brief, "a").fails(FAILED, &["run out", "ask for a new one"]).unwrap();
-    // A clock that is wrong, or a newcomer that does not care, is told the same by the inviter.
+    // The inviter checks expiry too, in case the newcomer ignores it or has a wrong clock.
     let mut later: InviteToken = brief.parse().unwrap();
     later.expires_s += 1_000_000;
     join(&later.to_string(), "a").fails(FAILED, &["run out"]).unwrap();
 
-    // None of these used the token up, and cut off or done twice it gives the same certificate.
+    // None of these used up the token, and joining twice gives the same certificate.
     join(&token, "a").ok().unwrap();
     assert!(join(&token, "a").ok().unwrap().out.contains("a member already"));
     join(&token, "b").fails(FAILED, &["already used"]).unwrap();
@@ -62,11 +62,11 @@ fn only_a_good_token_admits() {
     let mut foreign: InviteToken = cluster.invite(&[]).unwrap().parse().unwrap();
     let there: InviteToken = other.invite(&[]).unwrap().parse().unwrap();
     foreign.addresses.clone_from(&there.addresses);
-    // At that address answers someone whom the token does not name.
+    // The node at that address is not the one that the token names.
     join(&foreign.to_string(), "c").fails(FAILED, &["cannot be reached"]).unwrap();
     foreign.inviter = there.inviter;
     join(&foreign.to_string(), "c").fails(FAILED, &["cluster"]).unwrap();
-    assert_eq!(cluster.status(0).unwrap()["members"], 1, "who was admitted and never ran has no place on the ring");
+    assert_eq!(cluster.status(0).unwrap()["members"], 1, "a node that never ran has no place on the ring");
 }
 
 #[test]
@@ -76,15 +76,15 @@ fn nodes_come_and_go_and_bear_noise() {
     let id = |cluster: &Processes, number| cluster.status(number).unwrap()["node"].clone();
     let before = id(&cluster, 2);
 
-    // One folder, one process; the first is not disturbed.
+    // A second process on the same folder is refused and does not disturb the first.
     let second = cluster.node(["run"], Some(cluster.data(1)), &quick()).unwrap();
     second.fails(FAILED, &["in use by another process"]).unwrap();
     assert_eq!(cluster.status(1).unwrap()["members_up"], 3);
 
-    // Whether it ends in order or is killed: the others notice, and it comes back as who it was.
+    // The others notice both a stop and a kill, and the node returns with the same identity.
     cluster.stop(2).unwrap();
     let noticed = cluster.until_known().unwrap();
-    assert!(noticed < GOODBYE_TIME, "after an orderly stop it was taken for up for {noticed:?}");
+    assert!(noticed < GOODBYE_TIME, "after an orderly stop it still seemed up for {noticed:?}");
     cluster.start(2).unwrap();
     cluster.until_known().unwrap();
     cluster.kill(2).unwrap();
@@ -93,7 +93,7 @@ fn nodes_come_and_go_and_bear_noise() {
     cluster.until_known().unwrap();
     assert_eq!(id(&cluster, 2), before);
 
-    // Noise, for as long as it takes a fourth node to join and be known by all.
+    // Send noise until a fourth node has joined and all know it.
     let mut rng = StdRng::seed_from_u64(1);
     let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
     let addresses: Vec<_> = (0..3).map(|number| cluster.address(number).unwrap()).collect();
@@ -103,12 +103,12 @@ fn nodes_come_and_go_and_bear_noise() {
             for _ in 0..200 {
                 let length = rng.random_range(1..packet.len());
                 rng.fill_bytes(&mut packet[..length]);
-                // Some pass for the first packet of a QUIC connection of a version that is, or is not, known.
+                // Some look like initial packets of a known or unknown QUIC version.
                 if rng.random() {
                     packet[0] |= 0xc0;
                     packet[1..5].copy_from_slice(&[0, 0, 0, rng.random_range(0..3)]);
                 }
-                // A full queue drops a packet: that is as good.
+                // A full queue may drop the packet, which is fine.
                 let _ = socket.send_to(&packet[..length], address);
             }
         }
@@ -133,7 +133,7 @@ fn nodes_come_and_go_and_bear_noise() {
     }
 }
 
-/// One after the other and all at once: slow, killed, paused, moved to another address, and gone with its disk.
+/// Nodes are slowed, killed, paused, moved to another address and wiped, with overlaps.
 #[test]
 fn what_is_stored_bears_nodes_that_die_sleep_and_move() {
     let mut cluster = Processes::found(quick()).unwrap();
@@ -165,23 +165,22 @@ fn what_is_stored_bears_nodes_that_die_sleep_and_move() {
     cluster.start_elsewhere(3).unwrap();
     cluster.start(4).unwrap();
     cluster.until_whole(None, 2 * PATIENCE).unwrap();
-    // Three others, which with the dead one are as many as a stripe bears: what that held was rebuilt.
+    // Three more nodes go. With the wiped one, whose shards were rebuilt, that makes m.
     [0, 1, 2].into_iter().for_each(|number| cluster.kill(number).unwrap());
     assert!(same(), "with three others gone");
 }
 
-/// The address of a node in a network namespace of the test's own.
+/// A node's address in the test's network namespace.
 fn own_address(number: usize) -> Ipv4Addr {
     Ipv4Addr::new(10, 77, 0, number as u8 + 1)
 }
 
-/// Runs `ip` with these words.
 fn ip(words: &str) {
     let done = std::process::Command::new("ip").args(words.split(' ')).output().unwrap();
     assert!(done.status.success(), "ip {words}: {}", String::from_utf8_lossy(&done.stderr));
 }
 
-/// Lets no packet pass between the two sides, or lets them pass again.
+/// Adds (`add`) or removes (`del`) rules that drop all packets between the two sides.
 fn partition(what: &str, one: &[usize], other: &[usize]) {
     for (one, other) in one.iter().flat_map(|one| other.iter().map(move |other| (*one, *other))) {
         for (from, to) in [(one, other), (other, one)] {
@@ -190,7 +189,7 @@ fn partition(what: &str, one: &[usize], other: &[usize]) {
     }
 }
 
-/// Where the system lets, the test runs once more in a network namespace of its own, in which it may cut the network.
+/// The test reruns itself in its own network namespace, if the system allows, so that it can partition the network.
 #[test]
 fn a_cut_network_grows_together_again() {
     const INSIDE: &str = "POTLUCK_TEST_NAMESPACE";
@@ -212,7 +211,7 @@ fn a_cut_network_grows_together_again() {
     }
     const NODES: usize = 7;
     ip("link set lo up");
-    // Whoever is cut off is so before the system sees that all addresses are its own.
+    // The blackhole rules must come before the lookup of local addresses.
     ip("rule add pref 20 lookup local");
     ip("rule del pref 0");
     (0..NODES).for_each(|number| ip(&format!("addr add {}/32 dev lo", own_address(number))));
@@ -236,11 +235,11 @@ fn a_cut_network_grows_together_again() {
     partition("add", &few, &many);
     let ups = |cluster: &Processes, number| cluster.status(number).map(|status| status["members_up"].as_u64());
     cluster
-        .until("each side has the other for down", 2 * PATIENCE, |cluster| {
+        .until("each side sees the other as down", 2 * PATIENCE, |cluster| {
             Ok(ups(cluster, 1)? == Some(few.len() as u64) && ups(cluster, 0)? == Some(many.len() as u64))
         })
         .unwrap();
-    // The client reaches both sides, and neither has a say for the other.
+    // The client reaches both sides, although each sees the other as down.
     put("meanwhile", 2);
     partition("del", &few, &many);
     cluster.until_known().unwrap();
@@ -281,7 +280,7 @@ fn wrong_settings_are_named() {
     run(&["init", "--config", file.to_str().unwrap()], Some(&folder)).fails(FAILED, &["settings.toml"]).unwrap();
     assert!(!folder.exists(), "nothing is made before the settings are right");
 
-    // A taken address ends a start with the address in the message, and harms nobody.
+    // A start on an address in use fails, names the address, and harms no other node.
     let taken = cluster.address(0).unwrap();
     run(&["init", "--listen", &taken.to_string(), "--http", "off"], Some(&folder)).ok().unwrap();
     run(&["run"], Some(&folder)).fails(FAILED, &[&taken.to_string()]).unwrap();
@@ -335,7 +334,7 @@ fn a_sheet_from_when_the_cluster_was_small_is_doubted() {
     assert!(!told.contains("recovery sheet"), "{told}");
 }
 
-/// Some of what it holds was pruned, and looked at since by whoever might want it back.
+/// The node also holds shards that were pruned and then read by `undelete`.
 #[test]
 fn a_node_that_leaves_says_when_it_may_be_switched_off() {
     let mut cluster = Processes::found(quick()).unwrap();

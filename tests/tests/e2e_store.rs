@@ -1,8 +1,8 @@
-//! The segment store on real disks, under writers in a process of their own that is killed, or whose disk loses its
-//! power: what was acknowledged is there, with the right bytes, and what was deleted is not.
+//! The segment store on real disks, while its writer process is killed or its disk loses power. Acknowledged writes
+//! must be intact, and deleted shards must stay deleted.
 //!
-//! `tests/soak store` runs the same for longer. Which bytes are written and what is done with them follows from a seed,
-//! which is printed where a test fails; when the process is cut off is up to the machine.
+//! `tests/soak store` runs these tests for longer. A seed, printed on failure, determines the data and the operations,
+//! but not the moment of the kill.
 
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -26,7 +26,7 @@ use rustix::process::{Pid, Signal, kill_process};
 /// Longest wait for a process, on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Time between two looks at what a process has said.
+/// Polling interval for a process's output.
 const POLL: Duration = Duration::from_micros(200);
 
 /// Times a process is killed, unless [`ROUNDS`] says otherwise.
@@ -35,22 +35,22 @@ const KILLS: u64 = 40;
 /// Times the power fails.
 const CUTS: u64 = 6;
 
-/// How many times the power fails for one kill, in a longer run: it takes so much longer.
+/// Kills per power cut in a long run, because a power cut takes that much longer.
 const KILLS_PER_CUT: u64 = 5;
 
-/// The variables that set rounds and seed, for longer runs and to repeat one.
+/// Environment variables that set the rounds and the seed.
 const ROUNDS: &str = "POTLUCK_STORE_ROUNDS";
 const SEED: &str = "POTLUCK_STORE_SEED";
 
-/// Most bytes of lines after which a process is cut off: a few hundred operations.
+/// Most bytes of output before a process is killed: a few hundred operations.
 const LINES: u64 = 30_000;
 
-/// Deletions after which segments are emptied.
+/// Deletions between compactions.
 const DELETIONS: usize = 16;
 
 const MIB: u64 = 1 << 20;
 
-/// Says the seed where a test fails.
+/// Prints the seed if the test fails.
 struct Seed {
     test: &'static str,
     seed: u64,
@@ -84,7 +84,7 @@ struct Writers {
 }
 
 impl Writers {
-    /// Starts it; what it says goes to a file.
+    /// Starts the process with its output going to the file `lines`.
     fn start(plan: &Plan, lines: PathBuf) -> Result<Self> {
         let _ = fs::remove_file(&lines);
         let out = OpenOptions::new().append(true).create_new(true).open(&lines)?;
@@ -93,20 +93,20 @@ impl Writers {
         Ok(Self { child: command.spawn().context("the writers cannot be started")?, lines })
     }
 
-    /// Waits until it has said so many bytes of lines.
+    /// Waits for `bytes` bytes of output.
     fn until_said(&mut self, bytes: u64) -> Result<()> {
         let deadline = Instant::now() + PATIENCE;
         while fs::metadata(&self.lines)?.len() < bytes {
             if let Some(status) = self.child.try_wait()? {
                 bail!("the writers ended with {status}: {}", fs::read_to_string(&self.lines)?);
             }
-            ensure!(Instant::now() < deadline, "the writers say nothing more");
+            ensure!(Instant::now() < deadline, "the writers have stalled");
             std::thread::sleep(POLL);
         }
         Ok(())
     }
 
-    /// Stops all its threads where they are, and returns when they stand.
+    /// Sends SIGSTOP and waits until all threads have stopped.
     fn stop(&self) -> Result<()> {
         let pid = self.child.id();
         kill_process(Pid::from_raw(pid.try_into()?).context("no process")?, Signal::STOP)?;
@@ -118,7 +118,7 @@ impl Writers {
         Ok(())
     }
 
-    /// Kills it, and returns all that it said.
+    /// Kills the process and returns its output.
     fn kill(mut self) -> Result<String> {
         self.child.kill()?;
         self.child.wait()?;
@@ -137,7 +137,7 @@ impl Drop for Writers {
 fn stands(pid: u32) -> Result<bool> {
     for thread in fs::read_dir(format!("/proc/{pid}/task"))? {
         let stat = fs::read_to_string(thread?.path().join("stat"))?;
-        // The state stands behind the name, which is in brackets.
+        // The state follows the name, which is in parentheses.
         let state = stat.rsplit_once(") ").context("a thread without a state")?.1;
         if !state.starts_with('T') {
             return Ok(false);
@@ -171,7 +171,7 @@ fn killed_at_any_moment_it_keeps_what_it_acknowledged() {
     for round in 0..rounds {
         plan.turn = rng.random();
         let mut writers = Writers::start(&plan, folder.path().join("lines")).unwrap();
-        // Some while it reads what the one before left.
+        // Some kills hit recovery from the previous one.
         let until = if round % 8 == 7 { rng.random_range(0..3) } else { rng.random_range(0..LINES) };
         writers.until_said(until).unwrap();
         let said = writers.kill().unwrap();
@@ -179,7 +179,7 @@ fn killed_at_any_moment_it_keeps_what_it_acknowledged() {
         let store = plan.open().unwrap();
         ledger.expect(&store).with_context(|| format!("round {round}")).unwrap();
         if rng.random_bool(0.5) {
-            // A start after a start finds the same.
+            // Reopening finds the same state.
             drop(store);
             ledger.expect(&plan.open().unwrap()).with_context(|| format!("round {round}, again")).unwrap();
         }
@@ -188,9 +188,9 @@ fn killed_at_any_moment_it_keeps_what_it_acknowledged() {
     assert!(all.full == 0 && all.deleted > rounds && all.emptied > rounds / 4 && all.open > 0, "{all:?}");
 }
 
-/// A store on an ext4 in a file, whose power fails again and again.
+/// A store on an ext4 image that suffers repeated power cuts.
 struct Machine {
-    // Unmounted before its folder goes.
+    // Declared first, so it is unmounted before the folder is removed.
     disk: Option<Mounted>,
     folder: tempfile::TempDir,
     cuts: u64,
@@ -217,14 +217,14 @@ impl Machine {
         self.folder.path().join("mounted/store")
     }
 
-    /// Runs writers for a while and cuts the power. Returns what they said; the disk is as the cut left it.
+    /// Runs writers for a while, cuts the power, and returns their output. The disk is as the cut left it.
     fn run_and_cut(&mut self, plan: &Plan, bytes: u64) -> Result<String> {
         let mut writers = Writers::start(plan, self.folder.path().join("lines"))?;
         writers.until_said(bytes)?;
         writers.stop()?;
         let disk = self.disk.take().context("there is no disk")?;
         disk.copy_image(&self.image(self.cuts), &self.image(self.cuts + 1))?;
-        // Not continued: what it says is what it had said before the copy.
+        // The process never resumes, so all its output predates the copy.
         let said = writers.kill()?;
         drop(disk);
         fs::remove_file(self.image(self.cuts))?;
@@ -258,7 +258,7 @@ fn a_power_cut_loses_nothing_that_was_acknowledged() {
     assert!(all.full == 0 && all.done > 100 * rounds / 2 && all.open > 0, "{all:?}");
 }
 
-/// The test before would see it.
+/// Shows that the previous test can fail.
 #[test]
 fn without_syncs_a_power_cut_loses_what_was_acknowledged() {
     let seed = Seed::of("without_syncs_a_power_cut_loses_what_was_acknowledged");
@@ -283,9 +283,9 @@ fn without_syncs_a_power_cut_loses_what_was_acknowledged() {
     assert!(!lost.iter().any(|breach| matches!(breach, Breach::Wrong(_))), "{lost:?}");
 }
 
-/// A store in a small file system in memory, and the account of it.
+/// A store on a small tmpfs, and its ledger.
 struct Small {
-    // Closed before its disk goes.
+    // Declared first, so it is closed before the disk is unmounted.
     store: Option<SegmentStore>,
     ledger: Ledger,
     disk: Mounted,
@@ -333,7 +333,7 @@ impl Small {
         self.note(Operation::Delete(name), &outcome)
     }
 
-    /// Empties segments until none is worth it.
+    /// Compacts until no segment is worth it.
     fn compact(&self) {
         while self.store().compact().unwrap().is_some() {}
     }
@@ -349,8 +349,8 @@ impl Small {
     }
 }
 
-/// Fills a file system of 16 MB with shards until puts are refused: the store, what it holds in the order in which it was
-/// put, and a shard that it refused. None where no such file system can be mounted.
+/// Fills a 16 MB file system until puts are refused. Returns the store, its shards in the order of their puts, and a
+/// shard that it lacks. `None` if no tmpfs can be mounted.
 fn filled(seed: &Seed, folder: &Path, segment_bytes: u64) -> Option<(Small, Vec<ShardName>, ShardName)> {
     let disk = match Mounted::tmpfs(folder.join("small-disk"), 16) {
         Ok(disk) => disk,
@@ -359,7 +359,7 @@ fn filled(seed: &Seed, folder: &Path, segment_bytes: u64) -> Option<(Small, Vec<
             return None;
         }
     };
-    // More than twice of what the disk has.
+    // More than twice the disk's size.
     let plan = Plan { writers: 1, stripes: 300, ..plan(disk.path().join("store"), seed.seed) };
     let ledger = Ledger::new(plan.content()).unwrap();
     let mut small = Small { store: None, ledger, disk, segment_bytes };
@@ -376,12 +376,12 @@ fn a_full_disk_takes_no_puts_and_keeps_all_else() {
     let seed = Seed::of("a_full_disk_takes_no_puts_and_keeps_all_else");
     let folder = tempfile::tempdir().unwrap();
     let Some((mut small, held, refused)) = filled(&seed, folder.path(), MIB / 4) else { return };
-    // Deletions go on, also after a start on the full disk.
+    // Deletions still work, even after reopening on the full disk.
     assert!(held[..10].iter().all(|name| small.delete(*name)));
     small.open();
     assert!(small.store().full());
     assert!(held[10..20].iter().all(|name| small.delete(*name)));
-    // Not only full for puts: not a byte is left.
+    // Now use up the reserve too, to the last byte.
     let ballast = fill(&small.disk.path().join("ballast"));
     assert_eq!(small.free(), 0);
     let deleted = held[20..300].iter().filter(|name| small.delete(**name)).count();
@@ -389,7 +389,7 @@ fn a_full_disk_takes_no_puts_and_keeps_all_else() {
     small.expect();
     small.open();
     fs::remove_file(ballast).unwrap();
-    // As upkeep does: some deletions, then what they gave back.
+    // Like upkeep: delete some shards, then compact.
     let gone: Vec<ShardName> = held.iter().take(held.len() * 3 / 4).filter(|name| name.index != 1).copied().collect();
     for some in gone.chunks(DELETIONS) {
         for name in some {
@@ -413,7 +413,7 @@ fn deletions_leave_compaction_its_space() {
     let seed = Seed::of("deletions_leave_compaction_its_space");
     let folder = tempfile::tempdir().unwrap();
     let Some((mut small, held, _)) = filled(&seed, folder.path(), MIB / 4) else { return };
-    // Something of each segment stays.
+    // Keep some live data in every segment.
     let gone: Vec<ShardName> = held.into_iter().filter(|name| name.index != 1).collect();
     let refused = gone.iter().find(|name| !small.delete(**name)).copied().unwrap();
     eprintln!("{refused:?} is not deleted, with {} bytes free", small.free());
@@ -424,7 +424,7 @@ fn deletions_leave_compaction_its_space() {
     small.expect();
 }
 
-/// Writes to a new file until the disk has not a byte left.
+/// Writes a new file until the disk is completely full.
 fn fill(path: &Path) -> PathBuf {
     use std::io::Write;
     let mut file = File::create_new(path).unwrap();
@@ -441,7 +441,7 @@ fn killed_on_a_full_disk_it_keeps_what_it_acknowledged() {
         Err(error) => return skipped(seed.test, &error.context("no tmpfs can be mounted")),
     };
     let mut rng = StdRng::seed_from_u64(seed.seed);
-    // Three of four shards are held, where there is space.
+    // Given space, the writers hold three shards in four.
     let mut plan = Plan { stripes: 80, ..plan(disk.path().join("store"), seed.seed) };
     let mut ledger = Ledger::new(plan.content()).unwrap();
     let (rounds, mut all) = (asked().map_or(CUTS, |rounds| rounds.div_ceil(KILLS_PER_CUT)), Tally::default());

@@ -1,5 +1,5 @@
-//! The tools that need no running cluster, as real processes on a real disk. Those for a stopped node's store say what is so, and change
-//! only what they are asked to; others say how clusters would fare.
+//! Tools that need no running cluster, as real processes. The store tools report accurately and change only what they
+//! are asked to; the planning tools predict how a cluster would fare.
 
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -34,12 +34,12 @@ const SOUND: Option<i32> = Some(0);
 const DAMAGED: Option<i32> = Some(1);
 const UNCHECKED: Option<i32> = Some(2);
 
-/// What the operator's other commands end with when they fail.
+/// Exit code of the operator's other commands on failure.
 const FAILED: Option<i32> = Some(1);
 
 const STORE: StoreId = StoreId([7; 16]);
 
-/// Shards in the store that is made.
+/// Shards in the test store.
 const SHARDS: usize = 6;
 
 /// A node's folder with a store of one sealed segment in it.
@@ -64,7 +64,7 @@ fn open(data: &Path) -> SegmentStore {
     SegmentStore::open(disk, options).unwrap()
 }
 
-/// A stripe 1+1 of noise.
+/// A 1+1 stripe of noise.
 fn stripe(seed: u64, len: usize) -> (SignedHeader, Vec<u8>) {
     let mut rng = StdRng::seed_from_u64(seed);
     let (vault, device_key) = (SecretKey::generate(&mut rng), SecretKey::generate(&mut rng));
@@ -112,7 +112,7 @@ impl Made {
         records.into_iter().find(|header| header.kind == kind && header.key == key).unwrap()
     }
 
-    /// Changes a byte of the first segment behind everyone's back.
+    /// Flips a bit of the first segment on disk.
     fn damage(&self, at: u64) {
         let file = OpenOptions::new().read(true).write(true).open(self.folder().join(segment_name(1))).unwrap();
         let mut byte = [0];
@@ -125,7 +125,7 @@ impl Made {
         self.damage(record.offset + record.payload_at() + 77);
     }
 
-    /// Every file and folder, its bytes and when it was changed last.
+    /// Every file and folder, with its contents and modification time.
     fn all(&self) -> BTreeMap<PathBuf, (Vec<u8>, SystemTime)> {
         let mut all = BTreeMap::new();
         let mut folders = vec![self.data.path().to_path_buf()];
@@ -144,7 +144,7 @@ impl Made {
         all
     }
 
-    /// `potluck node WORDS PATH` to its end.
+    /// Runs `potluck node WORDS PATH`.
     fn run(&self, words: &[&str]) -> Output {
         run(words, self.data.path())
     }
@@ -159,7 +159,7 @@ fn run(words: &[&str], path: &Path) -> Output {
     command.args(words).arg(path).output().unwrap()
 }
 
-/// What a command printed, if it ended with `code`, said each of `words`, and did not panic.
+/// Asserts that a command exited with `code`, printed all `words` and did not panic. Returns standard output.
 #[track_caller]
 fn said(done: &Output, code: Option<i32>, words: &[&str]) -> String {
     let all = format!("{}{}", String::from_utf8_lossy(&done.stdout), String::from_utf8_lossy(&done.stderr));
@@ -209,7 +209,7 @@ fn a_repair_gives_up_the_damaged_and_keeps_the_rest() {
     fs::create_dir(made.folder().join(INDEX_FOLDER)).unwrap();
     made.damage_shard(&made.keys[1]);
     made.damage_shard(&made.keys[2]);
-    // The one that was deleted is damaged as well, and nothing hangs on it.
+    // Damage the deleted shard too, which must not matter.
     made.damage_shard(&made.keys[0]);
     fs::write(made.folder().join("store"), [0; 4096]).unwrap();
     let first = fs::read(made.folder().join(segment_name(1))).unwrap();
@@ -231,7 +231,7 @@ fn a_repair_gives_up_the_damaged_and_keeps_the_rest() {
     }
     drop(store);
 
-    // What only others have is told again and again.
+    // Damage that only other nodes can fix is reported on every run.
     let head = made.record(Kind::Head, [4; 32]);
     made.damage(head.offset + head.payload_at());
     for _ in 0..2 {
@@ -263,7 +263,7 @@ fn a_store_in_use_and_no_store_at_all() {
 }
 
 #[test]
-fn clusters_that_one_might_have_are_reckoned_with_and_played_through() {
+fn clusters_can_be_planned_and_simulated() {
     let folder = tempfile::tempdir().unwrap();
     let (program, trace, plot) = (program().unwrap(), folder.path().join("trace"), folder.path().join("plot.svg"));
     let cluster = |words: &str| clean(&program).arg("cluster").args(words.split(' ')).output().unwrap();

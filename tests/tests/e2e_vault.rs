@@ -1,5 +1,5 @@
-//! A vault on real processes, through what users and machines do wrong: nothing false is ever read, nothing is ever half
-//! there, and every refusal says what to do.
+//! A vault on real processes, under user errors and machine faults. Reads never return wrong data, no file is half
+//! stored, and every refusal says what to do.
 
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -22,7 +22,7 @@ use rand::{Rng, SeedableRng};
 /// Longest wait for anything, on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(120);
 
-/// Longest time of a put of 80 MiB of which a node dies or falls silent: the put, and the notice that it is so.
+/// Longest time for a put of 80 MiB during which a node dies or hangs, failure detection included.
 const SILENCE: Duration = Duration::from_secs(60);
 
 /// Exit codes of `potluck`: see its help.
@@ -33,21 +33,21 @@ const NODES_AWAY: i32 = 5;
 
 const MIB: usize = 1 << 20;
 
-/// Bytes that nothing can compress.
+/// Incompressible bytes.
 fn noise(seed: u64, length: usize) -> Vec<u8> {
     let mut bytes = vec![0; length];
     StdRng::seed_from_u64(seed).fill_bytes(&mut bytes);
     bytes
 }
 
-/// A file on this machine with noise in it.
+/// Writes a local file and returns its path.
 fn file(cluster: &Processes, name: &str, bytes: &[u8]) -> String {
     let path = cluster.path(name);
     fs::write(&path, bytes).unwrap();
     path.to_str().unwrap().to_string()
 }
 
-/// Gets a path of the vault into a file, and its bytes from there.
+/// Fetches a file from the vault and returns its bytes.
 fn read(cluster: &Processes, client: &Client, path: &str) -> Result<Vec<u8>> {
     let target = cluster.path("restored");
     client.run(["get", path, target.to_str().context("an odd path")?])?.ok()?;
@@ -117,7 +117,7 @@ fn making_it(cluster: &Processes, client: &Client, sheet: &Path) {
     let token = cluster.invite(&["--vault"]).unwrap();
     let refused = create(&token, "5+3").fails(USAGE, &["5+3 needs 8 nodes", "has 5", "would fit"]).unwrap();
     assert!(!sheet.exists(), "no sheet of a vault that is not there: {refused}");
-    // The invite is not used up by that.
+    // The refusal did not use up the invite.
     create(&token, "2+2").ok().unwrap();
     let second = cluster.client("someone-else");
     let words = ["vault", "create", "--token", &token, "--scheme", "2+2"];
@@ -135,16 +135,16 @@ fn wrong_keys(cluster: &Processes, client: &Client, sheet: &Path) {
         fs::write(&path, text).unwrap();
         cluster.client("thief").run(["vault", "recover", "--sheet", path.to_str().unwrap()]).unwrap()
     };
-    // Words that are some vault's, but of none that this cluster knows.
+    // Valid words, but of a vault that this cluster does not know.
     let theirs = with_words(&text, "abandon", "art");
     recover(&theirs).fails(KEYS, &["does not know", "words"]).unwrap();
-    // Words with an error in them.
+    // Words with a bad checksum.
     let typed = with_words(&text, "abandon", "abandon");
     recover(&typed).fails(KEYS, &["recovery sheet cannot be read"]).unwrap();
     recover("").fails(KEYS, &["recovery sheet"]).unwrap();
 }
 
-/// The sheet with each of its 24 numbered words replaced: all by `word`, but for the last, which is `last`.
+/// Replaces the sheet's first 23 words with `word`, and the 24th with `last`.
 fn with_words(sheet: &str, word: &str, last: &str) -> String {
     let mut count = 0;
     let mut number = None;
@@ -169,7 +169,7 @@ fn with_words(sheet: &str, word: &str, last: &str) -> String {
 fn a_client_dies(cluster: &Processes, client: &Client, small: &[u8]) {
     let bytes = noise(2, 40 * MIB);
     let (put, pipe) = half_a_put(cluster, client, "torn", &bytes).unwrap();
-    // Someone who only reads is not in the way; a second writer is told.
+    // Reading works during the put.
     assert!(read(cluster, client, "small").unwrap() == small);
     put.kill().unwrap();
     drop(pipe);
@@ -199,7 +199,7 @@ fn a_node_dies(cluster: &mut Processes, client: &Client) {
     cluster.until_whole(Some(stripes), PATIENCE).unwrap();
 }
 
-/// A node is there and never answers: worse than a dead one, since nothing says so.
+/// A hung node is worse than a dead one, because no error reveals it.
 fn a_node_falls_silent(cluster: &Processes, client: &Client) {
     let (stripes, _) = cluster.until_whole(None, PATIENCE).unwrap();
     let bytes = noise(5, 80 * MIB);
@@ -217,7 +217,7 @@ fn a_node_falls_silent(cluster: &Processes, client: &Client) {
     assert!(more >= stripes + 5, "{stripes} stripes, then {more}");
 }
 
-/// Every shard on two nodes is damaged, each in another place: as much as 2+2 can bear.
+/// Damages every shard on two nodes, each at a different offset: the most that 2+2 survives.
 fn disks_lie(cluster: &Processes, client: &Client, small: &[u8]) {
     let (stripes, _) = cluster.until_whole(None, PATIENCE).unwrap();
     let corrupt = |number| cluster.status(number).unwrap()["corrupt_shards"].as_u64().unwrap();
@@ -236,17 +236,17 @@ fn disks_lie(cluster: &Processes, client: &Client, small: &[u8]) {
         Ok(true)
     };
     cluster.until("every damaged shard is found", PATIENCE, found).unwrap();
-    // Whoever has asked the two for several shards that were damaged excludes them, and counts what they see to as well, until they have
-    // proved enough others: four a round.
+    // A node that got several damaged shards from these two excludes them and counts their stripes as well. That lasts
+    // until they have proved enough other shards, four a round.
     cluster.until_whole(Some(stripes), 3 * PATIENCE).unwrap();
 }
 
-/// Flips one bit of each shard in the log, each at another place; returns how many there are.
+/// Flips one bit of each shard in the log, at varying offsets. Returns the number of shards.
 fn damage(store: &Path) -> Result<usize> {
     let mut count = 0;
     for entry in fs::read_dir(store)? {
         let path = entry?.path();
-        // One may be emptied meanwhile.
+        // Compaction may remove a segment meanwhile.
         let Some(bytes) = fs::read(&path).ok().filter(|_| path.extension().is_some_and(|end| end == "segment")) else {
             continue;
         };
@@ -270,7 +270,7 @@ fn too_few_nodes(cluster: &mut Processes, client: &Client, source: &str, small: 
     for number in 1..5 {
         cluster.kill(number).unwrap();
     }
-    // Side by side, since both wait for nodes to come back before they give up.
+    // Run both at once, since each waits for nodes to return before it gives up.
     let put = client.start(["put", source, "more"]).unwrap();
     let cat = client.run(["cat", "survivor"]).unwrap();
     cat.fails(NODES_AWAY, &["2 of its pieces are needed, 1 can be reached"]).unwrap();
@@ -302,7 +302,7 @@ fn a_full_disk_leaves_the_shards_to_others() {
     let client = cluster.client("laptop");
     let token = cluster.invite(&["--vault"]).unwrap();
     client.run(["vault", "create", "--token", &token, "--scheme", "2+2", "--no-passphrase"]).unwrap().ok().unwrap();
-    // Its fair part would be 32 MiB of shards.
+    // The small node's fair share would be 32 MiB of shards.
     let bytes = noise(4, 80 * MIB);
     let source = file(&cluster, "large", &bytes);
     client.run(["put", &source, "large"]).unwrap().ok().unwrap();
@@ -311,7 +311,7 @@ fn a_full_disk_leaves_the_shards_to_others() {
     let (least, most) = (used(small), (0..4).map(used).max().unwrap());
     assert!(0 < least && least < 16 << 20 && most > 32 << 20, "{least} on the small disk, at most {most} on others");
     cluster.until_whole(None, PATIENCE).unwrap();
-    // It goes on serving what it has, and ends in order.
+    // The full node keeps serving its shards, and stops cleanly.
     cluster.kill(3).unwrap();
     cluster.kill(2).unwrap();
     assert!(read(&cluster, &client, "large").unwrap() == bytes);
@@ -331,7 +331,7 @@ fn the_walk_through_of_the_readme_works() {
     }
 }
 
-/// Twelve nodes, of which six lose their disks, the founder first; then all of them meet again, and go on.
+/// Six of twelve nodes lose their disks, the founder first. Then all rejoin and the cluster keeps working.
 const DEMO: &str = r#"
 set -eu
 mkdir goods

@@ -1,5 +1,5 @@
-//! The end of a vault on the simulated network: read-only, repaired and withdrawn until each node's 90 days are over,
-//! and gone after them.
+//! Ending a vault on the simulated network. For 90 days of each node's running time the vault is read-only, is still
+//! repaired, and the end can be withdrawn. Then it is deleted.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -18,7 +18,6 @@ use potluck_tests::vaults::{compare, create, noise, store, try_store};
 
 const NODES: usize = 5;
 
-/// What goes to the trash stays there for so long.
 const TRASH: Duration = Duration::from_secs(600);
 
 const DAY: Duration = Duration::from_secs(86_400);
@@ -87,7 +86,7 @@ fn an_ended_vault_is_read_only_for_90_days_of_each_nodes_running_time() {
 
         cluster.end_vault(vault, true).await.unwrap();
         heard(&cluster, vault, true).await;
-        // Old clients know nothing of ends: it is the nodes that refuse.
+        // Old clients do not know about endings, so the nodes must refuse.
         assert!(try_store(&session, &new).await.is_err(), "seed {}", seed());
         session.cluster().refresh().await.unwrap();
         assert!(session.ended().is_some());
@@ -108,7 +107,7 @@ fn an_ended_vault_is_read_only_for_90_days_of_each_nodes_running_time() {
         };
         cluster.until("the vault is repaired", Duration::from_secs(1800), repaired).await.unwrap();
 
-        // Withdrawn: it takes files again, and the next end begins with new days.
+        // After a withdrawal the vault accepts files again, and the next end restarts the count.
         cluster.end_vault(vault, false).await.unwrap();
         heard(&cluster, vault, false).await;
         session.cluster().refresh().await.unwrap();
@@ -120,7 +119,7 @@ fn an_ended_vault_is_read_only_for_90_days_of_each_nodes_running_time() {
         tokio::time::sleep(2 * TRASH).await;
         compare(&session, &files).await;
 
-        // One that has run for longer gives up its own, and no others do. Taken back, it is as before.
+        // Only the node whose 90 days are over trashes its shards. A withdrawal revives them.
         cluster.age(&[2], 2 * DAY).await.unwrap();
         let gave_up = |cluster: &SimCluster| owned(cluster, vault)[2] == 0;
         cluster.until("a node's days are over", TRASH, gave_up).await.unwrap();
@@ -128,7 +127,7 @@ fn an_ended_vault_is_read_only_for_90_days_of_each_nodes_running_time() {
         cluster.end_vault(vault, false).await.unwrap();
         heard(&cluster, vault, false).await;
         let back = |cluster: &SimCluster| owned(cluster, vault)[2] > 0;
-        cluster.until("what it gave up is wanted again", TRASH, back).await.unwrap();
+        cluster.until("its shards are revived", TRASH, back).await.unwrap();
         compare(&session, &files).await;
 
         cluster.end_vault(vault, true).await.unwrap();
@@ -137,7 +136,7 @@ fn an_ended_vault_is_read_only_for_90_days_of_each_nodes_running_time() {
         cluster.age(&left, 91 * DAY).await.unwrap();
         let (stored, gone) = (held(&cluster), |cluster: &SimCluster| owned(cluster, vault).iter().sum::<u64>() == 0);
         cluster.until("the vault is in the trash", TRASH, gone).await.unwrap();
-        assert!(held(&cluster) > stored / 2, "the trash has its time");
+        assert!(held(&cluster) > stored / 2, "the trash time is not over");
         cluster.until("its space is free", 4 * TRASH, |cluster| held(cluster) < 100_000).await.unwrap();
     });
 }

@@ -1,4 +1,4 @@
-//! Nodes that offer less than they hold, on the simulated network: what is too much goes to others, and does not come back.
+//! Nodes that offer less than they hold, on the simulated network: the excess moves to other nodes and stays there.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -16,10 +16,10 @@ use potluck_tests::sim::{self, NetConfig, Network};
 /// Virtual time after which a scenario has failed.
 const LIMIT: Duration = Duration::from_secs(12 * 3600);
 
-/// What each node offers at first: so little that all weigh the same on the ring.
+/// Each node's initial capacity: small enough that all weigh the same on the ring.
 const SMALL: u64 = 256 << 20;
 
-/// What one of them offers then.
+/// One node's reduced capacity.
 const LESS: u64 = 5_000_000;
 
 fn seed() -> u64 {
@@ -34,7 +34,7 @@ fn scheme() -> Scheme {
     Scheme::new(2, 2).unwrap()
 }
 
-/// `count` small nodes that hold so many stripes of a mebibyte.
+/// `count` small nodes that hold `stripes` stripes of 1 MiB.
 async fn stored(network: Network, count: usize, stripes: usize) -> (SimCluster, Writer) {
     let (lazy, lost_after) = (Some(Span(seconds(600))), Some(Span(seconds(1800))));
     let survey_interval = Some(Span(seconds(60)));
@@ -60,7 +60,7 @@ async fn stored(network: Network, count: usize, stripes: usize) -> (SimCluster, 
     (cluster, writer)
 }
 
-/// A node starts again and offers so much.
+/// Restarts a node with a new capacity.
 async fn offer(cluster: &mut SimCluster, number: usize, capacity: u64) {
     cluster.stop(number).await;
     cluster.offer(number, capacity);
@@ -77,7 +77,7 @@ fn all_whole(cluster: &SimCluster, writer: &Writer) -> bool {
     stripes.iter().all(|stripe| whole(cluster, stripe, scheme()))
 }
 
-/// Shards that nodes have sent to others, and that were rebuilt.
+/// The numbers of shards moved and rebuilt.
 fn moved(cluster: &SimCluster) -> [u64; 2] {
     let metrics = || cluster.running().map(|node| &node.core().metrics);
     [metrics().map(|it| it.rebalanced_shards.get()).sum(), metrics().map(|it| it.repaired_shards.get()).sum()]
@@ -99,17 +99,17 @@ fn a_node_that_offers_less_than_it_holds_hands_on_what_is_too_much() {
         let left = status(&cluster, 4);
         let shard = (1 << 19) + (64 << 10);
         assert!((LESS - 2 * shard..=LESS).contains(&left.used), "no more went than had to: {left:?}");
-        // Each went once, nothing was rebuilt, and nobody sends it back, however long that lasts.
+        // Each shard moved once, none was rebuilt, and none is sent back later.
         let sent = moved(&cluster);
         assert!(sent[0] <= (held - LESS) / (1 << 19) + 2 && sent[1] == 0, "seed {}: {sent:?}", seed());
         tokio::time::sleep(seconds(3600)).await;
         assert_eq!((moved(&cluster), status(&cluster, 4).shards), (sent, left.shards), "seed {}", seed());
         assert!(all_whole(&cluster, &writer), "seed {}", seed());
         writer.read_all().await.unwrap();
-        // With more room again, it gets what belongs to it.
+        // With room again, the node gets its shards back.
         offer(&mut cluster, 4, SMALL).await;
         let back = |cluster: &SimCluster| status(cluster, 4).used + (1 << 20) > held;
-        cluster.until("what belongs to it is back", seconds(1800), back).await.unwrap();
+        cluster.until("its shards are back", seconds(1800), back).await.unwrap();
         assert!(all_whole(&cluster, &writer), "seed {}", seed());
     });
 }
@@ -124,7 +124,7 @@ fn where_no_other_node_can_take_it_the_status_says_so_and_nothing_moves() {
         tokio::time::sleep(seconds(1200)).await;
         assert_eq!(moved(&cluster), [0, 0], "seed {}", seed());
         assert!(status(&cluster, 2).excess > 0 && all_whole(&cluster, &writer), "seed {}", seed());
-        // One that comes takes it, once others have given up the copies of what went there first.
+        // A new node takes the excess, once the others have dropped their copies of the shards that moved to it first.
         cluster.grow(5, 5).await.unwrap();
         let done = |cluster: &SimCluster| status(cluster, 2).excess == 0;
         cluster.until("a fifth node takes it", seconds(3 * 3600), done).await.unwrap();

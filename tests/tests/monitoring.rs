@@ -1,4 +1,4 @@
-//! Every panel of the dashboard, asked of a real Prometheus that scrapes a running cluster.
+//! Runs every query of the dashboard on a real Prometheus that scrapes a running cluster.
 
 use std::io::Cursor;
 use std::net::SocketAddr;

@@ -86,7 +86,7 @@ fn acknowledged_data_survives() {
 
 fn a_put_with_nodes_away_reports_how_many_losses_it_survives() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
-        // Much patience with who is away: what was never stored is not with him.
+        // Repair waits long for absent nodes, but not for shards that were never stored on them.
         let (lost_after, lazy) = (Span(seconds(9000)), Span(seconds(8000)));
         let settings = Settings { lost_after: Some(lost_after), repair_lazy_after: Some(lazy), ..quick() };
         let (mut cluster, mut writer) = ready(network, seed(), 9, 4, settings).await;
@@ -137,7 +137,7 @@ fn reads_are_current_or_marked_stale() {
         store(&session, &files[0]).await;
         let copied = cluster.copy_of(1).unwrap();
         store(&session, &files[1]).await;
-        // The others have heard how far it had come.
+        // Let the others learn how far node 1 has come.
         sleep(seconds(150)).await;
         cluster.stop(2).await;
         cluster.settled(seconds(60)).await.unwrap();
@@ -154,7 +154,7 @@ fn reads_are_current_or_marked_stale() {
         sleep(seconds(300)).await;
         session.cluster().refresh().await.unwrap();
         let state = session.state().await.unwrap();
-        assert!(matches!(state.freshness, Freshness::PossiblyStale(_)), "a quorum of two speaks as if it knew all");
+        assert!(matches!(state.freshness, Freshness::PossiblyStale(_)), "two outdated replicas pass for a quorum");
         cluster.start(0).await.unwrap();
         cluster.settled(seconds(60)).await.unwrap();
         sleep(seconds(15)).await;
@@ -251,7 +251,7 @@ fn only_a_prune_deletes_data() {
         sleep(TRASH + TRASH / 2).await;
         assert!(used(&cluster) >= before, "nothing is deleted without a prune");
 
-        // One sleeps through it.
+        // One node misses the prune.
         cluster.stop(7).await;
         let sweep = prune(&session).await;
         swept(&session, sweep, 9).await;
@@ -259,12 +259,12 @@ fn only_a_prune_deletes_data() {
         cluster.start(7).await.unwrap();
         sleep(TRASH - seconds(60)).await;
         assert!(used(&cluster) >= before, "nothing is deleted before the trash time");
-        // What was removed is 14.4 MB on the nodes, what is needed a ninth of it.
+        // The removed file takes 14.4 MB on the nodes, the kept ones a ninth of that.
         let space = |cluster: &SimCluster| used(cluster) < before / 4;
         cluster.until("space has come back", 4 * TRASH, space).await.unwrap();
         session.cluster().refresh().await.unwrap();
         compare(&session, &kept).await;
-        // Nothing of it is repaired, and nothing is said to be missing.
+        // Pruned stripes are neither repaired nor reported missing.
         let calm = |cluster: &SimCluster| {
             let lacking = |status: &wire::StatusReply| {
                 status.stripes_degraded

@@ -1,4 +1,4 @@
-//! Pruning on the simulated network: space comes back, and nothing that anybody needs goes, whoever writes or sleeps meanwhile.
+//! Pruning on the simulated network: space is freed and no needed data is lost, despite writers and absent nodes.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -19,7 +19,7 @@ use potluck_tests::vaults::{self, another, compare, noise, prune, put, remove, s
 
 const NODES: usize = 10;
 
-/// How long what was pruned can be brought back.
+/// How long pruned data can be brought back.
 const TRASH: Duration = Duration::from_secs(600);
 
 /// Virtual time after which a scenario has failed.
@@ -34,7 +34,7 @@ async fn founded(network: Network) -> (SimCluster, Session) {
     vaults::founded(network, seed(), settings, NODES, 5).await
 }
 
-/// Lets time pass for all nodes as if they had run for so long: each notes it in its folder.
+/// Adds `by` to the running time that each node keeps in its folder.
 async fn age(cluster: &mut SimCluster, by: Duration) {
     for number in 0..cluster.len() {
         let core = cluster.node(number).unwrap().core();
@@ -46,8 +46,7 @@ async fn age(cluster: &mut SimCluster, by: Duration) {
     cluster.settled(Duration::from_secs(300)).await.unwrap();
 }
 
-/// One backup that was too big fills the cluster. What is forgotten of it has a week in the trash, or a day where its
-/// space is needed.
+/// An oversized backup fills the cluster. Once pruned, it stays in the trash for a day instead of a week.
 #[test]
 fn a_full_cluster_takes_back_the_space_of_what_was_pruned_a_day_ago() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
@@ -57,7 +56,7 @@ fn a_full_cluster_takes_back_the_space_of_what_was_pruned_a_day_ago() {
         store(&session, &big).await;
         store(&session, &kept).await;
         let before = used(&cluster);
-        // A snapshot of it that is let go of.
+        // Make a snapshot of it, then forget the snapshot.
         let mut writer = session.writer().await.unwrap();
         let snapshot =
             Snapshot { files: writer.base().root.clone(), time_ms: 5, complete: true, ..Snapshot::default() };
@@ -72,7 +71,7 @@ fn a_full_cluster_takes_back_the_space_of_what_was_pruned_a_day_ago() {
         (0..8).for_each(|number| cluster.fill(number));
         let full = |cluster: &SimCluster| cluster.running().filter(|node| node.core().status().full).count();
         assert_eq!(full(&cluster), 8);
-        // For a day nothing of it goes, whatever comes.
+        // Nothing is deleted for a day, however full the nodes are.
         age(&mut cluster, Duration::from_secs(23 * 3600)).await;
         tokio::time::sleep(Duration::from_secs(200)).await;
         assert_eq!(full(&cluster), 8);
@@ -87,7 +86,7 @@ fn a_full_cluster_takes_back_the_space_of_what_was_pruned_a_day_ago() {
         compare(&session, &kept).await;
         compare(&session, &new).await;
 
-        // What is gone of the snapshot is said, and nothing is changed.
+        // Undeleting the snapshot reports the loss and changes nothing.
         let forgotten = session.forgotten(&session.state().await.unwrap()).await.unwrap();
         let writer = session.writer().await.unwrap();
         let error = writer.check_left(&forgotten[0]).await.unwrap_err();
@@ -97,7 +96,7 @@ fn a_full_cluster_takes_back_the_space_of_what_was_pruned_a_day_ago() {
     });
 }
 
-/// As by 'potluck undelete', which lists what can be brought back.
+/// 'potluck undelete' reads pruned data when it lists snapshots.
 #[test]
 fn what_was_pruned_can_be_read_for_a_while_and_goes_all_the_same() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
@@ -145,7 +144,7 @@ fn a_writer_who_slept_through_three_prunes_loses_nothing() {
         let late = BTreeMap::from([("late/one", noise(2, 2_500_000)), ("late/two", noise(3, 90_000))]);
         let mut writer = other.writer().await.unwrap();
         put(&mut writer, &late).await;
-        // A copy of what will be gone when it is committed.
+        // Copy a file that will be pruned before the commit.
         writer.copy("old", "late/three").await.unwrap();
         remove(&session, "old").await;
         for _ in 0..3 {
@@ -167,7 +166,7 @@ fn a_writer_who_slept_through_three_prunes_loses_nothing() {
     });
 }
 
-/// Its machine remembers which chunks the vault has, and they are gone.
+/// The laptop's cache lists chunks that the vault no longer has.
 #[test]
 fn a_backup_that_was_killed_before_three_prunes_goes_on_after_them() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
@@ -199,7 +198,7 @@ fn a_backup_that_was_killed_before_three_prunes_goes_on_after_them() {
     });
 }
 
-/// Of one number, if they cannot know of each other: nodes follow either, and what both move and list has to stay.
+/// Concurrent prunes may use the same sweep number. Nodes follow either, so the data of both must survive.
 #[test]
 fn two_prunes_at_once_lose_nothing() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
@@ -207,7 +206,7 @@ fn two_prunes_at_once_lose_nothing() {
         let other = another(&mut cluster, &session).await;
         let mut files = BTreeMap::from([("kept", noise(1, 300_000))]);
         store(&session, &files).await;
-        // Most of the stripe that the second lies in is dead soon: both move it.
+        // The stripe with "one" will be mostly dead, so both prunes move that file.
         let added = BTreeMap::from([("gone", noise(10, 3_000_000)), ("one", noise(2, 200_000))]);
         store(&session, &added).await;
         remove(&session, "gone").await;
@@ -219,7 +218,7 @@ fn two_prunes_at_once_lose_nothing() {
         };
         let (ours, theirs) = tokio::join!(pruning(&session), pruning(&other));
         assert!(ours.is_ok() || theirs.is_ok(), "{ours:?} {theirs:?}");
-        // Some nodes look only once an hour whether there is another.
+        // Some nodes check for a new sweep only once an hour.
         tokio::time::sleep(Duration::from_secs(5500) + 2 * TRASH).await;
         for device in [&session, &other] {
             device.cluster().refresh().await.unwrap();
@@ -228,11 +227,11 @@ fn two_prunes_at_once_lose_nothing() {
     });
 }
 
-/// Work that ends after so many steps, as if its machine had died there: the rest of it never happens.
+/// A future that is abandoned after a number of polls, as if its machine had died.
 struct Mortal<F> {
     work: Pin<Box<F>>,
     steps: u64,
-    /// Steps that it may take.
+    /// Polls allowed.
     life: u64,
 }
 
@@ -243,7 +242,7 @@ impl<F: Future> Mortal<F> {
 }
 
 impl<F: Future> Future for Mortal<F> {
-    /// How many steps it took, and what came of it if it came to its end.
+    /// The number of polls, and the result if the work finished.
     type Output = (u64, Option<F::Output>);
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
@@ -256,7 +255,7 @@ impl<F: Future> Future for Mortal<F> {
     }
 }
 
-/// The machine that prunes dies at one moment after the other, while another device writes and nodes come and go.
+/// The pruning machine dies a little later in each round, while another device writes and nodes come and go.
 #[test]
 fn a_prune_that_ends_anywhere_loses_nothing_and_the_next_two_give_the_space_back() {
     const ROUNDS: usize = 9;
@@ -279,7 +278,7 @@ fn a_prune_that_ends_anywhere_loses_nothing_and_the_next_two_give_the_space_back
         let (mut files, mut whole, mut died) = (BTreeMap::new(), 0, 0);
         for round in 0..=ROUNDS {
             let name = &NAMES[round..=round];
-            // What is left of the stripe that they share has to move.
+            // These share a stripe, so the prune must move the survivor.
             let new = BTreeMap::from([
                 ("gone", noise(1_000 + round as u64, 600_000)),
                 (name, noise(round as u64 + 2, 90_000)),
@@ -297,7 +296,7 @@ fn a_prune_that_ends_anywhere_loses_nothing_and_the_next_two_give_the_space_back
                 tokio::spawn(async move { store(&session, &late).await })
             };
             let pruner = Session::open(&environment, folder.clone(), None).await.unwrap();
-            // The first comes to its end, which tells how long one takes.
+            // The first prune runs to completion, to measure its length.
             let life = if round == 0 { u64::MAX } else { whole * round as u64 / ROUNDS as u64 };
             let (steps, done) = Mortal::new(life, async {
                 let writer = pruner.writer().await?;
@@ -315,12 +314,12 @@ fn a_prune_that_ends_anywhere_loses_nothing_and_the_next_two_give_the_space_back
             }
             session.cluster().refresh().await.unwrap();
             compare(&session, &files).await;
-            // What an earlier one has condemned is deleted between two others.
+            // Let the trash of earlier prunes expire between later ones.
             tokio::time::sleep(TRASH / 3).await;
         }
         assert!(died > ROUNDS / 2, "{died} died");
 
-        // What a prune moved before it died is written for the next sweep, and outlives that one.
+        // Data moved by a killed prune was written for the next sweep, so only the one after that frees it.
         for _ in 0..2 {
             let sweep = prune(&session).await;
             swept(&session, sweep, NODES).await;
@@ -333,7 +332,7 @@ fn a_prune_that_ends_anywhere_loses_nothing_and_the_next_two_give_the_space_back
         let (_, entry) = reader.lookup("old").await.unwrap().unwrap();
         assert!(reader.open(entry).read_at(0, 200_000).await.unwrap()[..] == old["old"][..]);
         let needed: usize = files.values().chain(old.values()).map(Vec::len).sum();
-        // 8 shards for 5, a part of stripes that may be dead, padding, and what each record takes.
+        // Allow for 8/5 coding, partly dead stripes, padding and record headers.
         let space = |cluster: &SimCluster| used(cluster) < needed as u64 * 3;
         cluster.until("space has come back", 4 * TRASH, space).await.unwrap();
     });
@@ -393,7 +392,7 @@ fn a_forgotten_snapshot_can_be_brought_back_for_a_while() {
         let reader = session.reader(&state.at(&session.snapshots(&state).await.unwrap()[0].snapshot));
         let (_, entry) = reader.lookup("photos/one").await.unwrap().unwrap();
         assert!(reader.open(entry).read_at(0, 2_000_000).await.unwrap()[..] == files["photos/one"][..]);
-        // After its time it is gone, and says so.
+        // After the trash time the snapshot is gone, and the error says so.
         let forgotten = forget().await;
         tokio::time::sleep(3 * TRASH).await;
         let mut writer = session.writer().await.unwrap();

@@ -1,4 +1,4 @@
-//! Quotas on the simulated network: they bind what devices store, never repair, moving or leaving, and lock no vault.
+//! Quotas on the simulated network: they limit devices, never repair, rebalancing or leaving, and lock no vault.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -37,7 +37,7 @@ async fn has_quota(sim: &SimCluster, vault: VaultId, bytes: u64) {
     sim.until("all know the quota", seconds(300), heard).await.unwrap();
 }
 
-/// What a node says to another that brings it a shard of this stripe.
+/// Sends a shard from one node to another and returns the answer.
 async fn bring(sim: &SimCluster, from: usize, to: usize, stripe: (&wire::PutShard, &Bytes)) -> Result<(), Code> {
     let core = sim.node(from).unwrap().core();
     let peer = core.membership.view().peer(&sim.id(to)).unwrap();
@@ -58,7 +58,7 @@ fn no_quota_stops_repair_or_leaving_and_no_node_stores_its_own_past_it() {
         sim.grow(7, 7).await.unwrap();
         sim.settled(seconds(60)).await.unwrap();
         let mut writer = Writer::admitted(&mut sim, seed()).await.unwrap();
-        // On each node some 55 MiB: more than what any vault may have there beyond its quota.
+        // About 55 MiB on each node: more than any vault may exceed its quota by.
         for _ in 0..16 {
             writer.put(scheme, LEN).await.unwrap();
         }
@@ -79,8 +79,7 @@ fn no_quota_stops_repair_or_leaving_and_no_node_stores_its_own_past_it() {
         sim.until("every stripe is whole without it", seconds(600), all).await.unwrap();
         writer.read_all().await.unwrap();
 
-        // A node of the vault's owner brings what nobody has, as if it were repaired: no further than the vault's
-        // reserve reaches.
+        // A node of the vault's owner passes off new stripes as repairs. The vault's reserve limits this.
         let before = sim.store(4).owned(&vault);
         let refused = loop {
             let (header, shards, _) = writer.stripe(scheme, LEN).unwrap();
@@ -88,12 +87,12 @@ fn no_quota_stops_repair_or_leaving_and_no_node_stores_its_own_past_it() {
             if let Err(code) = bring(&sim, 1, 4, (&call, &shards[0])).await {
                 break code;
             }
-            // It may send a copy of something else home meanwhile: what counts is what it has.
+            // Node 4 may hand off other shards meanwhile, so check its total.
             let owned = sim.store(4).owned(&vault);
             assert!(owned <= before + (32 << 20), "seed {}: {before}, then {owned}", seed());
         };
         assert_eq!(refused, Code::Quota);
-        // What was stored before is taken all the same.
+        // A shard that was stored before is still accepted.
         let (known, store) = (stripes[0], sim.store(4));
         let (header, index) = (store.header(&known).unwrap(), store.held(&known)[0].index);
         let key = ShardKey { stripe: known, index };
@@ -111,7 +110,7 @@ fn a_quota_below_what_is_stored_locks_no_vault() {
         sim.grow(3, 3).await.unwrap();
         sim.settled(seconds(60)).await.unwrap();
         let session = create(&mut sim, Scheme::new(1, 2).unwrap()).await.unwrap();
-        // 46 MiB on each node: more than what nodes allow beyond any quota.
+        // 46 MiB on each node: more than any vault may exceed its quota by.
         let names = ["a", "b", "c"];
         let files: BTreeMap<&str, Vec<u8>> =
             (0..3).map(|number| (names[number], noise(number as u64, 16_000_000))).collect();

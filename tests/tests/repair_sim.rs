@@ -49,7 +49,7 @@ async fn stored_with(network: sim::Network, count: usize, settings: Settings) ->
     (cluster, writer)
 }
 
-/// A cluster of `count` nodes with `stripes` stripes that two nodes can give.
+/// A cluster of `count` nodes with `stripes` stripes of 2+2.
 async fn pairs(
     network: sim::Network,
     seed: u64,
@@ -70,7 +70,7 @@ async fn all_whole(cluster: &SimCluster, writer: &Writer, limit: Duration) {
     cluster.until("every stripe is whole", limit, whole).await.unwrap();
 }
 
-/// What all running nodes say together.
+/// Sums a status field over all running nodes.
 fn count(cluster: &SimCluster, of: impl Fn(&StatusReply) -> u64) -> u64 {
     cluster.running().map(|node| of(&node.core().status())).sum()
 }
@@ -91,8 +91,8 @@ fn m_nodes_die_with_their_disks_twice_and_nothing_is_lost() {
     });
 }
 
-/// A queue of repairs is longer than the time after which other holders of a stripe take over: they help, but nothing is done twice,
-/// and nobody moves more than his budget lets him.
+/// The repair queue takes so long that other holders of a stripe step in. Still, little is rebuilt twice and no node
+/// exceeds its budget.
 #[test]
 fn what_one_node_repairs_no_other_does() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
@@ -114,29 +114,29 @@ fn what_one_node_repairs_no_other_does() {
         cluster.until("every stripe is whole", seconds(3600), whole).await.unwrap();
         let rebuilt: u64 = cluster.running().map(|node| node.core().metrics.repaired_shards.get()).sum();
         assert!(rebuilt <= lost + lost / 8, "{rebuilt} shards were rebuilt for {lost} that were lost");
-        // Each stripe's repair is on record: how long it waited, and how long it took from when it was found until it was whole.
+        // Metrics record each repair: its time in the queue, and the time from detection until the stripe is whole.
         let metrics = || cluster.running().map(|node| &node.core().metrics);
         let begun: u64 = metrics().map(|metrics| metrics.repair_wait_seconds.get_sample_count()).sum();
         let done: u64 = metrics().map(|metrics| metrics.repair_seconds.get_sample_count()).sum();
         assert!(begun >= done && done * 10 >= lost * 9, "{begun} begun, {done} done, of {lost}");
-        // Whoever rebuilds a shard has one of its siblings, fetches the others and sends the result: as much as a stripe's data.
+        // A rebuilding node has one sibling, fetches the others and sends the result: one stripe's data in all.
         let least = seconds((lost << 20) / BUDGET / cluster.running().count() as u64);
         assert!(began.elapsed() >= least, "{:?} for what takes {least:?}", began.elapsed());
-        // Nor does one of them more than his part; what he may do at once is a second's.
+        // No single node exceeds its budget either. A burst may use one second's worth.
         let most = (began.elapsed().as_secs() + 2) * BUDGET;
         for node in cluster.running() {
             let moved = node.core().metrics.repaired_shards.get() << 20;
-            assert!(moved <= most, "{moved} bytes by one who may move {most}");
+            assert!(moved <= most, "{moved} bytes by a node that may move {most}");
         }
     });
 }
 
-/// Two homes hold what others do too, and a third shard lies with one that is to send it home: it does so once. Which of the homes has what it
-/// does not remember, as it has heard of each that it holds one. Nor does it matter that a home once did not prove that very shard.
+/// Two homes hold duplicates, and another node must send a shard home. It sends it once, although it remembers only
+/// that each home holds some shard, and although that home once failed to prove this one.
 #[test]
 fn what_is_sent_home_is_not_sent_again_and_again() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
-        // Until its home has been up for so long, a copy stays where it was.
+        // A copy stays until its home has been up this long.
         let settings = Settings { lost_after: Some(Span(seconds(7200))), ..quick() };
         let (cluster, mut writer) = ready(network, seed(), 7, 7, settings).await;
         let scheme = Scheme::new(2, 3).unwrap();
@@ -164,7 +164,7 @@ fn what_is_sent_home_is_not_sent_again_and_again() {
     });
 }
 
-/// For long nobody could do anything: once somebody can, those whose turn comes later do not think that it has passed.
+/// When repair becomes possible after a long outage, later holders still wait for their turn.
 #[test]
 fn what_can_be_repaired_again_is_repaired_by_one() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
@@ -217,7 +217,7 @@ fn what_a_stripe_lacks_is_rebuilt_from_one_read() {
     });
 }
 
-/// Who stands in for a node that is away is of its zone, if any is there: so the loss of a zone still costs each stripe one shard.
+/// A stand-in comes from the absent node's zone if possible, so losing a zone still costs each stripe one shard.
 #[test]
 fn no_zone_gets_more_than_it_should_while_a_node_is_away() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
@@ -248,7 +248,7 @@ fn no_zone_gets_more_than_it_should_while_a_node_is_away() {
     });
 }
 
-/// More holders of a stripe are evicted at once than it survives: what they hold is still read for its repair.
+/// More than m holders of a stripe are evicted at once. Repair still reads their shards.
 #[test]
 fn what_evicted_nodes_hold_is_rebuilt_from() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
@@ -295,11 +295,11 @@ fn damaged_shards_are_never_data_and_are_repaired() {
     });
 }
 
-/// Every shard on two nodes of five is damaged: once all is repaired, each stripe is the business of one node, not of two. Who was excluded for
-/// what he did not prove is asked again what he holds.
+/// Every shard on two of five nodes is damaged. After repair exactly one node looks after each stripe, because nodes
+/// excluded for failed proofs are asked for their holdings again.
 #[test]
 fn after_all_was_damaged_each_stripe_is_counted_once() {
-    // With some of these somebody is excluded while another repairs.
+    // With some of these seeds, one node is excluded while another repairs.
     let first = sim::seed(1);
     (first..first + 5).for_each(|seed| sim::run(seed, NetConfig::homes(), LIMIT, |network| all_damaged(network, seed)));
 }
@@ -332,7 +332,7 @@ fn below_k_is_an_error_that_names_numbers_and_ends_when_holders_return() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let (mut cluster, writer) = stored(network, 8).await;
         cluster.kill(4).await;
-        // Nobody can take its place: what it held is looked after ever less often.
+        // No node can replace it, so checks of its stripes back off.
         tokio::time::sleep(seconds(3600)).await;
         for number in 5..8 {
             cluster.kill(number).await;
@@ -340,7 +340,7 @@ fn below_k_is_an_error_that_names_numbers_and_ends_when_holders_return() {
         cluster.settled(seconds(60)).await.unwrap();
         let seen = |cluster: &SimCluster| count(cluster, |node| 100 * node.stripes_unreadable + node.repair_queue);
         cluster.until("each is known to wait, once", seconds(30), |cluster| seen(cluster) == 606).await.unwrap();
-        // All five data shards are needed for the whole of it, and four nodes are up.
+        // Reading the whole stripe needs five shards, and four nodes are up.
         let (stripe, content) = writer.put.iter().max_by_key(|(_, content)| content.len()).unwrap();
         let error = writer.cluster.read(*stripe, 0..content.len() as u64).await.unwrap_err().to_string();
         assert!(error.contains('5') && error.contains('4'), "{error}");
@@ -460,11 +460,11 @@ fn rebuilt(cluster: &SimCluster) -> Vec<(usize, u64)> {
         .collect()
 }
 
-/// Nobody rebuilds anything for so many seconds from now.
+/// Asserts that nothing is rebuilt for the next `for_s` seconds.
 async fn nothing_is_rebuilt(cluster: &SimCluster, for_s: u64) {
     for second in 0..for_s {
         let rebuilt = rebuilt(cluster);
-        assert!(rebuilt.is_empty(), "seed {}: rebuilt after {second} s, by whom and how many: {rebuilt:?}", seed());
+        assert!(rebuilt.is_empty(), "seed {}: rebuilt after {second} s, as (node, shards): {rebuilt:?}", seed());
         tokio::time::sleep(seconds(1)).await;
     }
 }
@@ -480,7 +480,7 @@ fn homes(cluster: &SimCluster, stripe: &StripeId) -> Vec<usize> {
 fn an_upload_under_way_is_not_repaired() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let (cluster, mut writer) = stored(network, 12).await;
-        // All nodes survey every few seconds: some survey falls into some put.
+        // All nodes survey every few seconds, so some survey overlaps a put.
         let began = Instant::now();
         while began.elapsed() < seconds(20) {
             writer.put(scheme(), 100_000).await.unwrap();
@@ -495,8 +495,8 @@ fn a_node_that_returns_rebuilds_nothing_before_it_has_found_the_others() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let (mut cluster, writer) = stored(network, 14).await;
         let homes = homes(&cluster, writer.put.keys().next().unwrap());
-        // The stripe's first holder starts again and hears of all, but for a moment cannot reach two of the others: the
-        // six that are left are a thin margin, and there is room for two more.
+        // The stripe's first holder restarts and briefly cannot reach two other holders. The remaining six are a thin
+        // margin, and two spare nodes could take shards.
         let ip = |number: &usize| cluster.ip(*number);
         let (first, out_of_reach) = ([ip(&homes[0])], [ip(&homes[6]), ip(&homes[7])]);
         cluster.kill(homes[0]).await;
@@ -517,7 +517,7 @@ fn a_cluster_that_starts_again_rebuilds_nothing() {
         for number in 0..14 {
             cluster.kill(number).await;
         }
-        // While they come one after another, each knows a few more of the others than the one before.
+        // They start one by one, so the early ones see only a few peers.
         for number in 0..14 {
             cluster.start(number).await.unwrap();
             tokio::time::sleep(Duration::from_millis(700)).await;
@@ -528,7 +528,7 @@ fn a_cluster_that_starts_again_rebuilds_nothing() {
     });
 }
 
-/// What one who sleeps holds is not rebuilt because the others were switched off and on meanwhile.
+/// Restarting the other nodes does not trigger repair of a sleeping node's shards.
 #[test]
 fn a_restart_does_not_forget_what_sleepers_keep() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
@@ -549,7 +549,7 @@ fn a_restart_does_not_forget_what_sleepers_keep() {
         let stripes: Vec<StripeId> = writer.put.keys().copied().collect();
         let scheme = Scheme::new(2, 2).unwrap();
         let whole = |cluster: &SimCluster| stripes.iter().all(|stripe| whole(cluster, stripe, scheme));
-        cluster.until("who stays away is not waited for for ever", seconds(1800), whole).await.unwrap();
+        cluster.until("repair stops waiting for the absent node", seconds(1800), whole).await.unwrap();
     });
 }
 
@@ -563,12 +563,12 @@ fn asked(cluster: &SimCluster, numbers: impl Iterator<Item = usize>) -> u64 {
     numbers.map(asked).sum()
 }
 
-/// How many challenges were met.
+/// The number of passed audits.
 fn audits(cluster: &SimCluster) -> u64 {
     cluster.running().map(|node| node.core().metrics.audits.with(AuditResult::Passed).get()).sum()
 }
 
-/// A stripe's id says when its turn comes in a cycle; then each holder of it is challenged by one other.
+/// A stripe's id sets its turn in the cycle. Each holder is then challenged by one other.
 #[test]
 fn every_shard_is_audited_when_its_turn_comes() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
@@ -579,7 +579,7 @@ fn every_shard_is_audited_when_its_turn_comes() {
             (0..4).flat_map(holds).all(|held| held.complete)
         };
         cluster.until("every new stripe is proved", seconds(1200), proved).await.unwrap();
-        // Days later: the turn of one of them comes in the middle of what follows.
+        // Jump days ahead, so that one stripe's turn falls in the middle of the wait.
         let (cycle, wait, round) = (CYCLE.as_millis() as f64, 300e3, INTERVAL.as_millis() as f64);
         let turn = |stripe: &StripeId| {
             cycle * f64::from(u32::from_be_bytes(stripe.0[..4].try_into().unwrap())) / f64::from(u32::MAX)
@@ -589,7 +589,7 @@ fn every_shard_is_audited_when_its_turn_comes() {
         (0..4).for_each(|number| cluster.set_clock(number, ahead as i64));
         let before = audits(&cluster);
         tokio::time::sleep(Duration::from_millis(2 * wait as u64)).await;
-        // Each node looks whose turn has come at moments of its own.
+        // Each node checks for due stripes on its own schedule.
         let due = |margin: f64| {
             let since = |stripe: &StripeId| (turn(stripe) - now - ahead - margin).rem_euclid(cycle);
             4 * stripes().filter(|stripe| since(stripe) < 2.0 * (wait - margin)).count() as u64
@@ -599,11 +599,11 @@ fn every_shard_is_audited_when_its_turn_comes() {
     });
 }
 
-/// What the others hold is known: only who has come is asked, not everybody by everybody.
+/// The other nodes' holdings are already known, so only the returning node is asked.
 #[test]
-fn who_comes_back_is_asked_what_he_holds_and_the_others_are_not() {
+fn only_a_returning_node_is_asked_what_it_holds() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
-        // Nobody's turn to be asked all the same comes soon, nor is anything rebuilt.
+        // Keep routine queries and rebuilds out of the count.
         let (lost_after, lazy) = (Some(Span(seconds(36_000))), Some(Span(seconds(3600))));
         let calm = Settings { lost_after, repair_lazy_after: lazy, ..quick() };
         let (mut cluster, writer) = stored_with(network, 16, calm).await;
@@ -618,13 +618,13 @@ fn who_comes_back_is_asked_what_he_holds_and_the_others_are_not() {
             all_whole(&cluster, &writer, seconds(120)).await;
         }
         let asked = asked(&cluster, stay()) - before;
-        assert!(asked < 12 * 11, "{asked}: as if each of those who stay had asked each other");
+        assert!(asked < 12 * 11, "{asked}: as if all remaining nodes had asked each other");
     });
 }
 
-/// What its homes that sleep may have is no reason to ask everybody about a stripe.
+/// A sleeping home is no reason to ask every node about a stripe.
 #[test]
-fn who_starts_asks_only_those_that_may_hold_something() {
+fn a_starting_node_asks_only_likely_holders() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let (lost_after, lazy) = (Some(Span(seconds(36_000))), Some(Span(seconds(3600))));
         let calm = Settings { lost_after, repair_lazy_after: lazy, ..quick() };
@@ -635,7 +635,7 @@ fn who_starts_asks_only_those_that_may_hold_something() {
         cluster.stop(homes[3]).await;
         cluster.settled(seconds(120)).await.unwrap();
         tokio::time::sleep(seconds(60)).await;
-        // One more is likely to stand in for the one that sleeps.
+        // The next node of the walk is a likely stand-in for the sleeper.
         let view = cluster.node(homes[0]).unwrap().core().membership.view();
         let next = view.ring.walk_stripe(&stripe, scheme()).iter().nth(scheme().n()).unwrap();
         let strangers: Vec<usize> =
@@ -649,7 +649,7 @@ fn who_starts_asks_only_those_that_may_hold_something() {
     });
 }
 
-/// It still gossips: the others take it for up.
+/// The node still gossips, so the others see it as up.
 #[test]
 fn what_a_node_holds_that_does_not_answer_any_more_is_rebuilt() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
@@ -683,7 +683,7 @@ fn a_dead_first_holder_is_not_waited_for_though_the_second_has_just_started() {
     });
 }
 
-/// One proves it by challenges, the others take it over.
+/// One holder establishes this by challenges, and the others adopt its result.
 #[test]
 fn every_holder_learns_that_a_stripe_was_whole_once() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
@@ -702,7 +702,7 @@ fn every_holder_learns_that_a_stripe_was_whole_once() {
 fn what_is_only_in_trash_is_brought_back_and_not_deleted() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let (cluster, writer) = stored(network, 10).await;
-        // As if all who took over had been lost at once, after the trash time.
+        // As if every node that took over a shard had been lost after the trash time.
         for stripe in writer.put.keys() {
             for number in 0..cluster.len() {
                 for held in cluster.store(number).held(stripe) {
@@ -716,7 +716,7 @@ fn what_is_only_in_trash_is_brought_back_and_not_deleted() {
 }
 
 #[test]
-fn who_did_not_prove_a_shard_may_do_so_before_it_is_rebuilt() {
+fn a_node_that_failed_a_proof_may_retry_before_the_shard_is_rebuilt() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let (cluster, writer) = stored(network, 10).await;
         let stripe = *writer.put.keys().next().unwrap();
@@ -727,7 +727,7 @@ fn who_did_not_prove_a_shard_may_do_so_before_it_is_rebuilt() {
             node.core().alerts.add(stripe);
         }
         let settled = |cluster: &SimCluster| {
-            // Who leads the repair asks; the others go by what they know until they do.
+            // Only the repair's leader challenges again; the others keep their record for now.
             cluster.running().any(|node| node.core().failed_audits.of(&stripe).is_empty())
         };
         cluster.until("somebody has asked again", seconds(600), settled).await.unwrap();

@@ -1,4 +1,4 @@
-//! The ways through routers on the simulated network: holes, relays and their budget, and a cluster of homes.
+//! NAT traversal on the simulated network: hole punching, relays and their budget, and a cluster of homes.
 
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -20,10 +20,10 @@ const SEED: u64 = 11;
 const MINUTE: Duration = Duration::from_secs(60);
 const MEMORY: Duration = Duration::from_secs(30);
 
-/// Those that anybody can dial.
+/// Publicly reachable hosts.
 const GO_BETWEENS: [u8; 2] = [1, 2];
 
-/// One that says that anybody can dial it.
+/// A host that wrongly claims to be publicly reachable.
 const MISTAKEN: u8 = 9;
 
 fn ip(number: u8) -> IpAddr {
@@ -34,7 +34,7 @@ fn peer(number: u8) -> Peer {
     Peer { key: key(number).public(), addresses: vec![SocketAddr::new(ip(number), sim::PORT)] }
 }
 
-/// All are a round trip of 50 ms apart.
+/// Runs a scenario with a round trip of 50 ms between all hosts.
 fn run<F: Future>(scenario: impl FnOnce(Network) -> F) -> F::Output {
     sim::run(SEED, NetConfig { latency: Duration::from_millis(25), ..NetConfig::perfect() }, 120 * MINUTE, scenario)
 }
@@ -64,7 +64,7 @@ fn go_betweens(network: &Network, relay: u64) -> [Endpoint; 2] {
     both
 }
 
-/// A node that keeps its go-betweens, and has been idle for longer than any timeout.
+/// Starts a node that stays connected to its go-betweens, and lets it idle past every timeout.
 async fn node(network: &Network, number: u8, router: Option<Ports>) {
     // Longer probes would not leave a machine with Ethernet.
     let endpoint = start(network, number, router, Limits { largest_packet: 1472, ..Limits::node() });
@@ -79,7 +79,7 @@ async fn node(network: &Network, number: u8, router: Option<Ports>) {
     sleep(3 * MINUTE).await;
 }
 
-/// How long it takes to fetch so many bytes.
+/// The time to fetch `bytes` bytes.
 async fn fetch(client: &Endpoint, from: u8, bytes: u64) -> Result<Duration, CallError> {
     let begun = Instant::now();
     let (_, payload) = client.call(&peer(from), get(bytes), Vec::new(), 2 * MINUTE).await?;
@@ -200,7 +200,7 @@ fn a_relay_that_says_goodbye_costs_no_waiting() {
     });
 }
 
-/// A router that looks at addresses alone lets the knocks of all witnesses in, and no stranger.
+/// A router that filters by address alone lets in the knocks of all witnesses, but no stranger.
 #[test]
 fn a_node_that_takes_itself_for_open_is_reached_all_the_same() {
     run(async |network| {
@@ -224,7 +224,7 @@ fn a_member_cannot_aim_a_flood_through_another() {
             .iter()
             .filter(|answer| answer.as_ref().is_err_and(|why| why.code() == Some(Code::Overloaded)))
             .count();
-        // Nobody is there, so the knocks are what the network drops.
+        // No host has that address, so the dropped packets are the knocks.
         assert!(refused > 1500 && network.stats().dropped - before <= 3 * (4000 - refused as u64), "{refused}");
     });
 }
@@ -244,7 +244,7 @@ fn an_idle_node_stays_reachable_for_little() {
     });
 }
 
-/// Twelve nodes, eight of them behind routers if there are `routers`. Gives how long repair takes after three are lost.
+/// Repair time after three of twelve nodes are lost. With `routers`, eight nodes are behind routers.
 fn three_of_twelve_are_lost(seed: u64, routers: bool) -> Duration {
     sim::run(seed, NetConfig::homes(), 60 * MINUTE, async |network| {
         let mut cluster = SimCluster::found(network, seed, quick()).await.unwrap();

@@ -1,4 +1,4 @@
-//! Stripes that lack shards, on the simulated network: each says why, and what nobody takes is not fetched again and again.
+//! Stripes that lack shards, on the simulated network: each reports why, and futile repairs back off.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -34,7 +34,7 @@ fn scheme() -> Scheme {
     Scheme::new(2, 2).unwrap()
 }
 
-/// `count` nodes with patience, and who writes to them.
+/// `count` nodes that wait for absent peers, and a writer.
 async fn ready(network: Network, count: usize) -> (SimCluster, Writer) {
     let (lazy, lost_after) = (Some(Span(LAZY)), Some(Span(seconds(100_000))));
     let interval = Some(Span(seconds(60)));
@@ -46,7 +46,7 @@ async fn ready(network: Network, count: usize) -> (SimCluster, Writer) {
     (cluster, writer)
 }
 
-/// How many stripes lack shards for which reason, by what these nodes say.
+/// The number of short stripes for each reason, as these nodes report it.
 fn reasons(cluster: &SimCluster, numbers: impl IntoIterator<Item = usize>) -> BTreeMap<&'static str, u64> {
     let running = numbers.into_iter().filter_map(|number| cluster.node(number));
     let told: Vec<_> = running.flat_map(|node| node.core().status().short).collect();
@@ -56,13 +56,13 @@ fn reasons(cluster: &SimCluster, numbers: impl IntoIterator<Item = usize>) -> BT
 async fn until(cluster: &SimCluster, limit: Duration, expected: &[(&'static str, u64)]) {
     let expected: BTreeMap<&str, u64> = expected.iter().copied().collect();
     let told = |cluster: &SimCluster| reasons(cluster, 0..cluster.len()) == expected;
-    let waited = cluster.until("the reasons are told", limit, told).await;
+    let waited = cluster.until("the reasons are reported", limit, told).await;
     waited.unwrap_or_else(|error| panic!("{error}: {expected:?}, not {:?}", reasons(cluster, 0..cluster.len())));
 }
 
-/// Nodes go one after the other: what they hold is waited for, rebuilt, and then there are too few of them.
+/// Nodes die one by one. Repair waits, then rebuilds, and finally has too few nodes.
 #[test]
-fn what_is_with_nodes_that_went_says_until_when_it_is_waited_for_and_then_that_nodes_are_missing() {
+fn repair_reports_how_long_it_waits_and_then_that_nodes_are_missing() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let (mut cluster, mut writer) = ready(network, 5).await;
         for _ in 0..8 {
@@ -79,19 +79,19 @@ fn what_is_with_nodes_that_went_says_until_when_it_is_waited_for_and_then_that_n
         assert!((400_000..=600_000).contains(&wait), "{wait} ms");
         until(&cluster, 2 * LAZY, &[]).await;
         assert!(writer.put.keys().all(|stripe| whole(&cluster, stripe, scheme())));
-        // Until all have asked who has the new shards.
+        // Wait until all nodes know where the new shards are.
         tokio::time::sleep(seconds(180)).await;
         cluster.destroy(3).await;
         until(&cluster, seconds(180), &[("away", 8)]).await;
         until(&cluster, 2 * LAZY, &[("too_few_nodes", 8)]).await;
-        // One that comes takes what is missing.
+        // A returning node takes the missing shards.
         cluster.start(3).await.unwrap();
         until(&cluster, seconds(600), &[]).await;
     });
 }
 
 #[test]
-fn who_is_cut_off_says_so() {
+fn a_node_that_is_cut_off_says_so() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let (cluster, mut writer) = ready(network, 5).await;
         for _ in 0..8 {
@@ -99,7 +99,7 @@ fn who_is_cut_off_says_so() {
         }
         let ips: Vec<_> = (0..5).map(|number| cluster.ip(number)).collect();
         cluster.network.partition(&ips[..2], &ips[2..]);
-        // What they sleep with is waited for first.
+        // At first they wait for the absent nodes.
         let told = |cluster: &SimCluster| {
             let reasons = reasons(cluster, 0..2);
             reasons.len() == 1 && reasons.contains_key("cut_off")
@@ -112,7 +112,7 @@ fn who_is_cut_off_says_so() {
 fn what_a_faulty_program_stored_is_malformed_and_not_repaired() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let (mut cluster, mut writer) = ready(network, 6).await;
-        // Each shard matches its hash, and the last two are no parity of the others.
+        // Each shard matches its hash, but the last two are not the parity of the others.
         let (header, mut shards, _) = writer.stripe(scheme(), 70_000).unwrap();
         let mut faulty = (*header).clone();
         for (shard, hash) in shards.iter_mut().zip(&mut faulty.shards).skip(2) {
@@ -128,7 +128,7 @@ fn what_a_faulty_program_stored_is_malformed_and_not_repaired() {
     });
 }
 
-/// Two nodes are free of all stripes, and offer less than a shard takes, though neither is full.
+/// Two nodes are empty, so not full, but offer less than one shard.
 #[test]
 fn what_nobody_takes_is_hardly_ever_fetched_until_somebody_has_room() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {

@@ -1,8 +1,8 @@
-//! Every order in which a prune, a late writer, three head replicas and a node's disk can act, fail and begin anew, within small bounds: the rules by which
-//! replicas take heads and nodes follow sweeps, run by a model checker.
+//! Model-checks the rules by which replicas accept heads and nodes follow sweeps. Within small bounds it tries every
+//! order in which a prune, a late writer, three head replicas and a node's disk can act, fail and restart.
 //!
-//! The vault has the file a, in the stripe OLD. One device copies it to b and adds c, in the stripe NEW. The other removes a and prunes,
-//! twice. What must hold: what an acknowledged state needs is never deleted.
+//! The vault has the file a in the stripe OLD. One device copies it to b and adds c in the stripe NEW. The other
+//! removes a and prunes twice. Invariant: no stripe that an acknowledged state needs is ever deleted.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -31,7 +31,7 @@ const PRUNER: usize = 1;
 
 const KEPT: &str = "what an acknowledged state needs is there";
 
-/// How many commits each device has made that a state includes: that says what is in it.
+/// How many commits of each device a state includes. This determines its contents.
 type Made = [u8; 2];
 
 /// A sweep's number, and a bit for each stripe that it lists.
@@ -51,7 +51,7 @@ fn stripe(number: usize) -> StripeId {
     StripeId([number as u8 + 1; 32])
 }
 
-/// The code's own rule.
+/// Calls the production rule.
 fn condemns((number, listed): Swept, which: usize, born: u8, touched: u8) -> bool {
     let listed: Vec<StripeId> = (0..STRIPES).filter(|place| listed >> place & 1 == 1).map(stripe).collect();
     Sweep::new(number.into(), &listed).condemns(&stripe(which), born.into(), touched.into())
@@ -74,7 +74,7 @@ fn head(made: Made, swept: Swept) -> SignedHead {
     HEADS.lock().unwrap().entry((made, swept)).or_insert_with(make).clone()
 }
 
-/// What a head says.
+/// The inverse of `head`.
 fn read(head: &SignedHead) -> (Made, Swept) {
     ([1, 2].map(|number| head.vector.get(number) as u8), (head.sweep as u8, head.sweep_hash.0[0]))
 }
@@ -89,7 +89,7 @@ enum Shard {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 struct Device {
-    /// What its next commit includes, its own part aside.
+    /// The commits that its next one builds on.
     made: Made,
     /// The sweep that it will name.
     swept: Swept,
@@ -99,13 +99,13 @@ struct Device {
     head: Option<(Made, Swept)>,
     took: u8,
     refused: u8,
-    /// Commits to be made, and attempts that are left.
+    /// Commits and retries left.
     commits: u8,
     tries: u8,
 }
 
 impl Device {
-    /// It begins its commit anew, if it may. The counter is used: what too few took may yet come up.
+    /// Retries the commit, if a retry is left. The counter is spent, since a head without a quorum may still surface.
     fn again(self) -> Option<Self> {
         let (made, swept) = self.head?;
         let (tries, commits) = (self.tries.checked_sub(1)?, self.commits);
@@ -122,7 +122,7 @@ struct State {
     acknowledged: Vec<(Made, Swept)>,
 }
 
-/// All that makes a state another than others.
+/// Everything that distinguishes one state from another.
 type Key<'s> = (Vec<Vec<(Made, Swept)>>, [Device; 2], [Shard; STRIPES], Swept, &'s [(Made, Swept)]);
 
 impl State {
@@ -131,8 +131,7 @@ impl State {
         (heads, self.devices, self.disk, self.followed, &self.acknowledged)
     }
 
-    /// The same with its replicas in an order that does not depend on their names. All that can happen can happen with each of them, so what is
-    /// true of this state is true of up to six.
+    /// Sorts the replicas into a canonical order. They are symmetric, so one state stands for up to six.
     fn in_order(self) -> Self {
         let answered =
             |replica: usize| self.devices.map(|device| [device.took, device.refused].map(|of| of >> replica & 1));
@@ -147,7 +146,7 @@ impl State {
             ..device
         });
         let mut replicas = self.replicas.map(Some);
-        // Each comes once.
+        // Each index occurs once.
         let replicas = order.map(|replica| replicas[replica].take().unwrap());
         Self { replicas, devices, ..self }
     }
@@ -169,13 +168,13 @@ impl PartialEq for State {
 enum Action {
     /// The writer's data goes to the disk.
     Upload,
-    /// A device takes in what two replicas tell.
+    /// A device reads the heads of two replicas.
     Read(usize, [usize; 2]),
-    /// It takes hold of what its sweep does not list.
+    /// A device touches the needed stripes that its sweep does not list.
     Hold(usize),
-    /// It makes a head.
+    /// A device makes a head.
     Make(usize),
-    /// It sends that to a replica.
+    /// A device sends its head to a replica.
     Write(usize, usize),
     /// A replica tells another its heads.
     Exchange(usize, usize),
@@ -183,9 +182,9 @@ enum Action {
     Follow([usize; 2]),
     Condemn(usize),
     Delete(usize),
-    /// The node begins anew, and knows of no sweep.
+    /// The node restarts and forgets all sweeps.
     Restart,
-    /// A device is killed amid a commit. Who took its head keeps it.
+    /// A device is killed during a commit. Replicas that accepted its head keep it.
     Kill(usize),
 }
 
@@ -195,7 +194,7 @@ const PAIRS: [[usize; 2]; 3] = [[0, 1], [0, 2], [1, 2]];
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Rules {
     Sound,
-    /// Devices do not take hold of what a sweep does not list.
+    /// Devices do not touch the stripes that a sweep omits.
     WithoutHold,
     /// Nodes follow the newest sweep that a quorum has heard of, whatever else they hold.
     Hearsay,
@@ -272,7 +271,7 @@ impl Model for Rules {
                         Shard::Live { born, touched } | Shard::Trash { born, touched } => {
                             Shard::Live { born, touched: touched.max(device.swept.0) }
                         }
-                        // It is told so, and gives up.
+                        // The device learns that the stripe is gone, and gives up.
                         Shard::Absent | Shard::Deleted => {
                             device.commits = 0;
                             return Some(next.in_order());

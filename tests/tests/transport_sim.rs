@@ -1,4 +1,4 @@
-//! The transport on the simulated network: loss, partitions, restarts, and runs that repeat.
+//! The transport on the simulated network: loss, partitions, restarts, and determinism.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -71,7 +71,7 @@ async fn eventful(network: Network) -> (Digest, NetStats) {
         ];
         for result in join_all(calls).await {
             let alive = !(30..35).contains(&round) && !(60..65).contains(&round);
-            // Once all is well again there may be a back-off of up to 15 seconds to wait for.
+            // After recovery, a back-off of up to 15 seconds may still run.
             let recovering = (35..45).contains(&round) || (65..75).contains(&round);
             assert!(result.is_ok() == alive || recovering, "round {round}: {result:?}");
             network.record(&format!("{result:?}"));
@@ -86,7 +86,7 @@ fn the_same_seed_gives_the_same_run() {
     let run = |seed| sim::run(seed, NetConfig::homes(), seconds(3600), eventful);
     let (trace, stats) = run(SEED);
     assert_eq!(run(SEED), (trace, stats));
-    // The check can fail: another seed is another run. And what should go wrong did.
+    // The check can fail: another seed gives another run. Every kind of fault occurred too.
     assert_ne!(run(SEED + 1).0, trace);
     assert!(stats.lost > 0 && stats.cut > 0 && stats.duplicated > 0 && stats.dropped > 0, "{stats:?}");
 }
@@ -104,7 +104,7 @@ fn large_payloads_arrive_whole_in_spite_of_loss() {
     });
 }
 
-/// Bytes a second of a home's uplink, and what may wait before it: a fifth of a second.
+/// A home's uplink in bytes per second, and its queue: a fifth of a second.
 const UPLINK: u64 = 2_500_000;
 const QUEUE: u64 = UPLINK / 5;
 
@@ -122,7 +122,7 @@ fn a_line_that_loses_packets_is_used_all_the_same_and_not_clogged() {
         }
         let (time, passed) = (begun.elapsed().as_secs_f64(), network.passed(ip(1)));
         let used = (6 * data.len()) as f64 / time / UPLINK as f64;
-        // CUBIC alone comes to a sixth.
+        // Plain CUBIC reaches a sixth.
         assert!(used > 0.75, "{used} of the line were used");
         let waited = passed.waited / passed.packets;
         assert!(waited < Duration::from_millis(40), "others waited {waited:?}");
@@ -131,7 +131,7 @@ fn a_line_that_loses_packets_is_used_all_the_same_and_not_clogged() {
 
 #[test]
 fn a_line_that_fell_silent_is_soon_used_again() {
-    // 50 Mbit/s, and half a second of it may queue. Without the silence each run takes some 9 s.
+    // 50 Mbit/s with a queue of half a second. Without the outage each run takes about 9 s.
     let (uplink, latency, silence) = (6_250_000, Duration::from_millis(40), Duration::from_millis(600));
     for seed in 1..=5 {
         let config = NetConfig { latency, loss: 0.01, ..NetConfig::perfect() };
@@ -164,7 +164,7 @@ fn a_limit_on_what_is_sent_holds_and_all_get_their_part_of_it() {
         let limits = Limits { upload: Some(limit), ..Limits::client() };
         let a = start_at(&network, 1, address(1), limits);
         let _others: Vec<Endpoint> = (2..10).map(|number| start(&network, number)).collect();
-        // Counts what passes, and holds nothing up.
+        // This uplink only counts bytes; it delays nothing.
         network.limit_uplink(ip(1), u64::MAX / 4, u64::MAX / 4);
         let (data, begun) = (Bytes::from(vec![5; 1 << 20]), Instant::now());
         let peers: Vec<Peer> = (2..10).map(peer).collect();
@@ -184,7 +184,7 @@ fn slow_is_late_and_silent_is_unreachable() {
         let (a, b) = (start(&network, 1), start(&network, 2));
         let error = call(&a, 2, put(60)).await.unwrap_err();
         assert!(matches!(error, CallError::Deadline), "{error}");
-        // Long beyond every sign of life, and answered all the same.
+        // A reply may take far longer than any liveness timeout.
         assert!(a.call(&peer(2), put(60), Vec::new(), seconds(90)).await.is_ok());
 
         for one_way in [false, true] {
@@ -267,7 +267,7 @@ fn calls_to_a_dead_host_dial_less_and_less_often() {
 }
 
 #[test]
-fn who_is_down_is_told_from_who_is_far_and_not_waited_for_at_the_end() {
+fn a_dead_peer_is_told_from_a_distant_one_and_does_not_delay_closing() {
     sim::run(SEED, NetConfig::perfect(), seconds(3600), |network| async move {
         let (a, _near, _far) = (start(&network, 1), start(&network, 2), start(&network, 3));
         let far = NetConfig { latency: Duration::from_millis(150), ..NetConfig::perfect() };
@@ -282,14 +282,14 @@ fn who_is_down_is_told_from_who_is_far_and_not_waited_for_at_the_end() {
         sleep(seconds(2)).await;
         assert_eq!(silence(3), Duration::ZERO);
         assert!(silence(4) > seconds(1), "{:?}", silence(4));
-        // One that was connected falls silent too.
+        // A connected peer can fall silent too.
         call(&a, 2, get(1)).await.unwrap();
         network.kill(address(2));
         let (lost, ()) = tokio::join!(call(&a, 2, get(1)), async {
             sleep(Duration::from_millis(400)).await;
             assert_eq!(silence(2), Duration::ZERO, "a service may take its time");
             sleep(seconds(2)).await;
-            // Eight round trips of the one that is far are not counted; this one was near.
+            // The grace of eight round trips uses this peer's latency, not the far peer's.
             assert!(silence(2) > seconds(1), "{:?}", silence(2));
         });
         assert!(lost.unwrap_err().is_unreachable());
@@ -329,7 +329,7 @@ fn one_address_gets_so_many_connections_and_no_more() {
             let result = call(endpoint, 1, get(1)).await;
             assert_eq!(result.is_ok(), fits, "{result:?}");
         }
-        // Elsewhere there is room, and where one leaves, too.
+        // Another address can connect, and so can this one once a connection closes.
         call(&start(&network, 5), 1, get(1)).await.unwrap();
         crowd[0].close(seconds(1)).await;
         sleep(seconds(16)).await;

@@ -70,7 +70,7 @@ fn join_put_lose_m_repair_lose_m_more_read() {
             // The survey must have seen the deaths first.
             tokio::time::sleep(seconds(15)).await;
             cluster.until("all is whole", seconds(900), whole).await.unwrap();
-            // Six of fourteen gone would be too many for a head quorum, were they only away.
+            // With six of fourteen merely absent, there would be no head quorum.
             for number in deaths {
                 cluster.declare_lost(number).await.unwrap();
             }
@@ -86,7 +86,7 @@ fn join_put_lose_m_repair_lose_m_more_read() {
 fn what_a_disk_has_spoiled_is_found_by_a_check_and_rebuilt() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let (cluster, session) = founded(network, 12, 4).await;
-        // So small that a shard has one block: no challenge misses what is wrong with it.
+        // Each shard has a single block, so no challenge can miss the damage.
         let files = BTreeMap::from([("one", noise(1, 3000)), ("two", noise(2, 2000))]);
         store(&session, &files).await;
         let check = async || {
@@ -103,7 +103,7 @@ fn what_a_disk_has_spoiled_is_found_by_a_check_and_rebuilt() {
                 }
             }
         }
-        // All can be read still, and the nodes that could not prove what they have are known.
+        // Everything is still readable, and the check counts the failed proofs.
         let found = check().await;
         assert!(found.unproved > 0 && found.unproved <= spoiled && found.wrong.is_empty(), "{spoiled}: {found:?}");
         assert_eq!(found.whole + found.lacking.len() as u64, found.stripes);
@@ -148,7 +148,7 @@ fn a_partition_stops_the_minoritys_writes_and_loses_nothing() {
 fn a_backup_outlasts_a_network_that_is_gone_at_any_time() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let (mut cluster, session) = founded(network, 9, 9).await;
-        // Their tree has many nodes, as they live in it.
+        // Files this small are stored inline, so the tree has many nodes.
         let names: Vec<String> = (0..3000).map(|number| format!("{number:04}")).collect();
         let mut files: BTreeMap<&str, Vec<u8>> =
             names.iter().zip(0..).map(|(name, seed)| (&**name, noise(seed, 200))).collect();
@@ -157,7 +157,7 @@ fn a_backup_outlasts_a_network_that_is_gone_at_any_time() {
         let Device { environment, folder, ips } = cluster.device(2_000).unwrap();
         let nodes: Vec<_> = (0..9).map(|number| cluster.ip(number)).collect();
         Session::recover(&environment, folder.clone(), &sheet, Protection::Bare).await.unwrap().0.close().await;
-        // Nothing is in its memory.
+        // Reopen, so that nothing is cached.
         let device = Session::open(&environment, folder, None).await.unwrap();
         let gone_after = async |time: Duration, left: usize| {
             tokio::time::sleep(time).await;
@@ -168,7 +168,7 @@ fn a_backup_outlasts_a_network_that_is_gone_at_any_time() {
         let mut writer = device.writer().await.unwrap();
         let changed = BTreeMap::from([(&*names[1500], noise(3, 200_000))]);
         device.outlast(seconds(600));
-        // While it reads what is there, and at all points of a commit.
+        // The network fails while the writer reads the tree, then at each stage of a commit.
         tokio::join!(put(&mut writer, &changed), gone_after(Duration::ZERO, 2));
         writer.commit().await.unwrap();
         files.extend(changed);
@@ -176,7 +176,7 @@ fn a_backup_outlasts_a_network_that_is_gone_at_any_time() {
             let changed = BTreeMap::from([("little", vec![begun])]);
             let mut writer = device.writer().await.unwrap();
             put(&mut writer, &changed).await;
-            // A few may stay: what they take comes up when the others are back, and is committed then.
+            // A few nodes may stay reachable. A head that they accept is committed once the others return.
             let (after, left) = (Duration::from_millis(50) * begun.into(), usize::from(begun) % 3);
             let (committed, ()) = tokio::join!(writer.commit(), gone_after(after, left));
             assert!(!committed.unwrap().unchanged);
@@ -184,7 +184,7 @@ fn a_backup_outlasts_a_network_that_is_gone_at_any_time() {
         }
         compare(&session, &files).await;
 
-        // Patience has an end.
+        // The wait has a limit.
         device.outlast(seconds(60));
         let mut writer = device.writer().await.unwrap();
         put(&mut writer, &BTreeMap::from([("late", vec![3])])).await;
@@ -214,7 +214,7 @@ fn heads_outlive_a_change_of_most_replicas() {
     });
 }
 
-/// Four nodes: one is away for long, while two leave in good order and are replaced.
+/// One of four nodes is away for a long time, while two leave cleanly and are replaced.
 #[test]
 fn a_node_that_was_away_while_others_were_replaced_tells_of_no_loss() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
@@ -231,7 +231,7 @@ fn a_node_that_was_away_while_others_were_replaced_tells_of_no_loss() {
             cluster.settled(seconds(60)).await.unwrap();
             cluster.until("the newcomer has settled", seconds(300), have_settled).await.unwrap();
             cluster.node(leaver).unwrap().core().leave().await.unwrap();
-            // The others hear its heads, and rebuild its shards. Whether it can give those away by itself does not matter here.
+            // The others learn its heads and rebuild its shards. Whether it hands them off itself does not matter.
             tokio::time::sleep(seconds(120)).await;
             cluster.until("the others have settled without it", seconds(300), have_settled).await.unwrap();
             cluster.stop(leaver).await;
@@ -268,7 +268,7 @@ fn a_loss_is_told_until_its_owner_accepts_it() {
         for number in [1, 2] {
             cluster.declare_lost(number).await.unwrap();
         }
-        // Those who take their places know no more than the one that is left.
+        // The replacements know no more than the survivor.
         cluster.grow(5, 5).await.unwrap();
         cluster.settled(seconds(120)).await.unwrap();
         tokio::time::sleep(seconds(15)).await;
@@ -297,7 +297,7 @@ fn a_device_that_knows_only_old_addresses_can_be_told_one() {
         let made = Session::create(&environment, folder.clone(), &token, Protection::Bare, None);
         let (session, sheet) = made.await.unwrap();
         session.close().await;
-        // One after the other moves: the nodes tell each other, and nobody tells the device.
+        // The nodes move one by one. They tell each other, but not the device.
         for number in 0..5 {
             cluster.stop(number).await;
             cluster.relocate(number);
@@ -313,7 +313,7 @@ fn a_device_that_knows_only_old_addresses_can_be_told_one() {
             let lost = lost.err().unwrap().to_string();
             assert!(lost.contains("--node ADDRESS"), "{lost}");
         }
-        // Any node will do, and what it says is remembered.
+        // Any node will do, and the device remembers its member table.
         open(&told(&environment, cluster.ip(2).to_string())).await.unwrap().close().await;
         open(&environment).await.unwrap().close().await;
 
@@ -401,7 +401,7 @@ fn a_device_that_was_let_in_has_the_rights_it_was_given_until_they_are_taken_bac
             SessionError::DeviceName { .. }
         ));
 
-        // As good as the owner's own, but for what takes the vault's words.
+        // A device with all rights can do everything that does not need the vault's words.
         let laptop = join("laptop", Rights::ALL, 6_000).await.unwrap();
         let mut change = laptop.writer().await.unwrap();
         let oldest = laptop.snapshots(change.base()).await.unwrap().remove(0);

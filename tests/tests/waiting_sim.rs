@@ -1,5 +1,5 @@
-//! How long commands take while a node is down, on the simulated network: nobody waits for it. A slow line is no node
-//! that is down, and carries no data where headers are enough.
+//! Command latency on the simulated network. No command waits for a node that is down, a slow link is not mistaken for
+//! one, and no data is fetched where headers suffice.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -23,10 +23,10 @@ fn seed() -> u64 {
 /// Virtual time after which a scenario has failed.
 const LIMIT: Duration = Duration::from_secs(3600);
 
-/// What somebody types: each opens the vault, does one thing, and ends.
+/// Each command opens the vault, does one thing, and exits.
 const COMMANDS: [&str; 4] = ["put", "backup", "ls", "cluster status"];
 
-/// How often each is tried: stripes have other homes each time. The others do not notice a death sooner.
+/// Runs of each command, with different homes each time. More would give the nodes time to notice the death.
 const ROUNDS: u64 = 2;
 
 /// A cluster, and a machine with a vault on it.
@@ -74,7 +74,7 @@ async fn status(session: &Session) {
     session.cluster().status().await;
 }
 
-/// The longest that each of the commands takes.
+/// The longest time that each command takes.
 async fn times(device: &Device) -> [Duration; COMMANDS.len()] {
     let mut longest = [Duration::ZERO; COMMANDS.len()];
     for round in 0..ROUNDS {
@@ -120,7 +120,7 @@ fn no_command_waits_for_a_node_that_is_down() {
     });
 }
 
-/// Bytes a second that a home's line of 1 Mbit/s sends, and what may wait before it: half a second.
+/// An uplink of 1 Mbit/s, in bytes per second.
 const SLOW_LINE: u64 = 125_000;
 
 #[test]
@@ -179,7 +179,7 @@ fn where_headers_are_enough_no_data_is_fetched() {
         }
         println!("bytes for each stripe, by prune, recode and check: {fetched:?}");
         assert!(fetched[0] > 0);
-        // A check has each of the four shards proved besides.
+        // A check also fetches a proof for each of the four shards.
         assert!(fetched[0] <= 2048 && fetched[1] <= 2048 && fetched[2] <= 5 * 2048, "{fetched:?}");
     });
 }

@@ -1,9 +1,8 @@
-//! Backups to 8 nodes as processes beside those of restic to a folder of the same disk: many small files, and few large ones.
-//! Then a million tiny files: what that takes of memory, and how soon one of their folders is listed.
+//! Backups of many small and a few large files to 8 node processes, compared with restic to a folder on the same disk.
+//! Then a million tiny files: memory use, and the time to list one folder.
 //!
-//! The floor of a case is restic's time in the same run; without restic on the path there is none. Restores read from the disk,
-//! not from memory. restic writes everything once and encrypts it; here it is coded 5+3 besides, and on eight disks before it
-//! counts.
+//! The floor is restic's time in the same run, if restic is installed. Restores start with a cold page cache. restic
+//! encrypts and writes everything once; Potluck also codes it 5+3 and waits for eight nodes to sync.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -26,18 +25,18 @@ const SMALL: std::ops::Range<usize> = 1 << 10..64 << 10;
 /// Large files.
 const LARGE: usize = 20;
 
-/// Parts of restic's time that are to be kept: of any work, and of looking whether anything has changed.
+/// Goals as fractions of restic's time: in general, and for a backup without changes.
 const TIME: f64 = 1.0;
 const QUIET: f64 = 0.5;
 
-/// Stored bytes beside the least that the scheme makes of the files'.
+/// Goal for stored bytes, relative to the scheme's minimum.
 const STORED: f64 = 1.03;
 
-/// What a backup of very many files may take, and listing a folder of theirs, in MiB.
+/// Memory goals in MiB: for a backup of very many files, and for listing one folder.
 const MANY_MEMORY: f64 = 400.0;
 const LIST_MEMORY: f64 = 50.0;
 
-/// How long that may take, from the start of the program to its end, in milliseconds.
+/// Time goal for the listing, from process start to exit, in milliseconds.
 const LIST_TIME: f64 = 100.0;
 
 /// How often it is listed; the median counts.
@@ -64,7 +63,7 @@ pub(super) fn run(effort: Effort) -> Result<Vec<Figure>> {
         goal: other.map(|_| Goal::AtMost(TIME)),
     });
     figures.push(plain("the same: CPU of client and nodes", together.as_secs_f64(), "s"));
-    let stored: serde_json::Value = serde_json::from_str(first.out.trim()).context("no JSON of a backup")?;
+    let stored: serde_json::Value = serde_json::from_str(first.out.trim()).context("the backup printed no JSON")?;
     let (scheme, stored) = (scheme()?, stored["stored_bytes"].as_u64().context("no number of bytes")?);
     figures.push(Figure {
         case: "stored bytes".into(),
@@ -94,7 +93,7 @@ pub(super) fn run(effort: Effort) -> Result<Vec<Figure>> {
     Ok(figures)
 }
 
-/// A backup of so many files, in a vault of their own.
+/// Backs up `count` files to a new vault.
 fn very_many(count: usize) -> Result<Vec<Figure>> {
     let (cluster, client) = cluster(NODES)?;
     let files = cluster.path("files");
@@ -134,7 +133,7 @@ fn backup(client: &Client, folder: &Path) -> Result<Done> {
 
 fn restored(cluster: &Processes, client: &Client, restic: Option<&Restic>, case: &str) -> Result<Figure> {
     let target = cluster.path("restored");
-    // Who restores has stored long ago.
+    // A real restore comes long after the backup, with cold caches.
     (0..NODES).try_for_each(|number| forget_cached(cluster.data(number)))?;
     restic.map_or(Ok(()), |restic| forget_cached(&restic.0))?;
     let done = client.start(["restore", "--target", &target.to_string_lossy()])?.wait(PATIENCE)?.ok()?;
@@ -147,7 +146,7 @@ fn restored(cluster: &Processes, client: &Client, restic: Option<&Restic>, case:
     Ok(figure)
 }
 
-/// Makes the system read a folder's files from the disk again.
+/// Evicts a folder's files from the page cache.
 fn forget_cached(folder: &Path) -> Result<()> {
     for entry in std::fs::read_dir(folder)? {
         let entry = entry?;
@@ -156,7 +155,7 @@ fn forget_cached(folder: &Path) -> Result<()> {
             forget_cached(&path)?;
         } else if kind.is_file() {
             let file = std::fs::File::open(path)?;
-            // Only what is on the disk can be forgotten.
+            // Only clean pages can be evicted.
             file.sync_all()?;
             rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed)?;
         }
@@ -164,7 +163,7 @@ fn forget_cached(folder: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Makes files that nothing can compress, and returns how many bytes.
+/// Makes incompressible files and returns their total size.
 fn make_small(folder: &Path, count: usize) -> Result<u64> {
     let (mut rng, mut bytes, mut sum) = (StdRng::seed_from_u64(4), vec![0; SMALL.end], 0);
     for number in 0..count {
@@ -213,7 +212,7 @@ impl Restic {
         command.env("RESTIC_PASSWORD", "bench").env("RESTIC_CACHE_DIR", self.0.with_extension("cache"));
         let began = Instant::now();
         let mut child = command.stdout(Stdio::null()).spawn()?;
-        // Its time is read while the system still knows it.
+        // Read its CPU time before reaping it.
         let waited = rustix::process::waitid(
             rustix::process::WaitId::Pid(rustix::process::Pid::from_child(&child)),
             rustix::process::WaitIdOptions::EXITED | rustix::process::WaitIdOptions::NOWAIT,

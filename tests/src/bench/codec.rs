@@ -1,11 +1,11 @@
-//! The erasure code on one core: encoding, and rebuilding of as many data shards as may be lost, with every level of
-//! instructions that the machine has, beside copying the same data.
+//! The erasure code on one core, compared with memcpy: encoding, and rebuilding the most data shards that may be lost,
+//! with each instruction set that the machine has.
 //!
-//! Hot: one stripe over and over. Cold: stripes in turn that are together far larger than the caches. All that is compared
-//! is measured in turns, and of each the median counts. Values are GB/s of the k shards that go in.
+//! Hot runs reuse one stripe. Cold runs cycle through far more stripes than the caches hold. Contenders take turns, and
+//! each one's median counts. Values are GB/s of the k input shards.
 //!
-//! ISA-L is the mark: version 2.32 by what it reached beside copying when it was measured on a machine with GFNI and
-//! AVX-512, and the one that this machine has, if any, in the same run.
+//! The reference is ISA-L: version 2.32 by its recorded ratio to memcpy on a machine with GFNI and AVX-512, and the
+//! installed version, if any, in the same run.
 
 mod isal;
 
@@ -23,10 +23,10 @@ use self::isal::Isal;
 use super::store::median;
 use super::{Effort, Figure, Goal};
 
-/// Bytes of a shard: 64 KiB, and as much more as keeps shards from falling on the same lines of the cache.
+/// Bytes of a shard: 64 KiB, plus an offset that keeps shards out of the same cache sets.
 const SHARD: usize = (64 << 10) + 192;
 
-/// Bytes of a line of the cache.
+/// Bytes of a cache line.
 const LINE: usize = 64;
 
 /// Bytes of all cold stripes together.
@@ -35,10 +35,10 @@ const COLD: usize = 256 << 20;
 /// The level that ISA-L 2.32 was measured at.
 const MEASURED_LEVEL: &str = "GFNI + AVX-512";
 
-/// What has to be reached of the AVX2 code of the ISA-L that this machine has.
+/// Goal as a fraction of the installed ISA-L's AVX2 speed.
 const AVX2_SHARE: f64 = 0.9;
 
-/// A scheme, and what ISA-L 2.32 made of memcpy's GB/s when it encoded in it.
+/// A scheme, and ISA-L 2.32's encoding speed in it as a fraction of memcpy's.
 struct Case {
     k: usize,
     m: usize,
@@ -54,7 +54,7 @@ const CASES: [Case; 5] = [
     Case { k: 29, m: 51, hot: 4.8 / 61.0, cold: 2.8 / 31.0 },
 ];
 
-/// How often, and how long each time, something is measured.
+/// The number and length of measurements.
 #[derive(Clone, Copy)]
 struct Pace {
     rounds: usize,
@@ -102,7 +102,7 @@ impl<'a> Stripe<'a> {
         self.shards.chunks_exact(SHARD).skip(first).take(k).collect()
     }
 
-    /// Room for so many shards.
+    /// Room for `count` shards.
     fn outputs(&mut self, count: usize) -> Vec<&mut [u8]> {
         self.room.chunks_exact_mut(SHARD).take(count).collect()
     }
@@ -116,7 +116,7 @@ struct Stripes<'a> {
 }
 
 impl<'a> Stripes<'a> {
-    /// As many as take `bytes`, and at least one, in a buffer that is kept.
+    /// Enough stripes to fill `bytes`, at least one, in a reused buffer.
     fn new(buffer: &'a mut Vec<u8>, scheme: Scheme, bytes: usize) -> Result<Self> {
         let len = Self::stripe_len(scheme);
         let count = bytes.div_ceil(len);
@@ -149,7 +149,7 @@ impl<'a> Stripes<'a> {
 /// Codes a stripe, and returns how many shards it made.
 type Work<'a> = Box<dyn FnMut(Stripe<'_>) -> Result<usize> + 'a>;
 
-/// Everything that one figure may be about: a name, and what it does.
+/// One implementation to measure.
 struct Contender<'a> {
     name: String,
     work: Work<'a>,
@@ -203,7 +203,7 @@ fn measure(
     Ok(figures(case, task, cold, lost, &rates))
 }
 
-/// The coefficients of what is made, row by row: unit shards coded give them.
+/// The coefficients of the outputs, row by row, found by coding unit shards.
 fn coefficients(scheme: Scheme, task: Task) -> Result<Vec<u8>> {
     let (k, codec) = (scheme.k(), Codec::new(scheme));
     let mut units = vec![0; k * k];
@@ -228,7 +228,7 @@ fn copy(stripe: Stripe<'_>, k: usize) -> Result<usize> {
     Ok(0)
 }
 
-/// The crate alone.
+/// The plain reed-solomon-erasure crate.
 fn reference(scheme: Scheme, task: Task) -> Result<Contender<'static>> {
     let code = ReedSolomon::new(scheme.k(), scheme.m()).map_err(|error| anyhow::anyhow!("{error:?}"))?;
     let k = scheme.k();
@@ -240,7 +240,7 @@ fn reference(scheme: Scheme, task: Task) -> Result<Contender<'static>> {
                 .map_err(|error| anyhow::anyhow!("{error:?}"))?;
             Ok(scheme.m())
         }
-        // Its own form wants to own the shards; these are the products that it makes.
+        // The crate's own call needs to own the shards, so compute the same products directly.
         Task::Rebuild => {
             let inputs = stripe.inputs(lost, k);
             for (row, to) in rows.iter().zip(stripe.outputs(lost)) {
@@ -271,19 +271,19 @@ fn ours(scheme: Scheme, task: Task, lost: usize, level: Level) -> impl FnMut(Str
     }
 }
 
-/// Everyone's bytes are the same.
+/// Checks that a contender produces the right bytes.
 fn check(contender: &mut Contender<'_>, task: Task, k: usize, stripe: Stripe<'_>) -> Result<()> {
     let Stripe { shards, room } = stripe;
     room.fill(0);
     let made = (contender.work)(Stripe { shards, room })?;
     let first = if task == Task::Encode { k } else { 0 };
-    ensure!(shards[first * SHARD..][..made * SHARD] == room[..made * SHARD], "{} made other bytes", contender.name);
+    ensure!(shards[first * SHARD..][..made * SHARD] == room[..made * SHARD], "{} produced wrong bytes", contender.name);
     Ok(())
 }
 
-/// GB/s of the k shards that go in.
+/// GB/s of the k input shards.
 fn rate(contender: &mut Contender<'_>, k: usize, stripes: &mut Stripes<'_>, time: Duration) -> Result<f64> {
-    // Once before, for what comes from memory only the first time.
+    // Warm the caches.
     black_box((contender.work)(stripes.next())?);
     let (started, mut count) = (Instant::now(), 0u32);
     while started.elapsed() < time {
@@ -308,7 +308,7 @@ fn figures(case: &Case, task: Task, cold: bool, lost: usize, rates: &[(String, f
             goal: None,
         })
         .collect();
-    // Its work is as much as there are shards to make, where they are fewer than the parity that it made then.
+    // The recorded ratio is for m outputs. Scale it, since work is proportional to their number.
     let share = if cold { case.cold } else { case.hot } * case.m as f64 / lost as f64;
     let marks = [
         ("beside ISA-L 2.32", rate(MEASURED_LEVEL), copied.map(|copied| copied * share), 1.0),

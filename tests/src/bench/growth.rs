@@ -1,7 +1,6 @@
 //! What a byte and a file cost as the work grows: larger files, more nodes, more clients, more files in the vault.
 //!
-//! Processes on one machine, scheme 5+3. The floor of a case is the same figure where the work was small, taken in the same
-//! run: it should stay as it is.
+//! Processes on one machine, scheme 5+3. The floor is the same figure at the smallest size in the same run.
 
 use anyhow::Result;
 
@@ -13,20 +12,20 @@ use super::store::median;
 use super::{Effort, Figure, Goal};
 use crate::process::{Client, Processes, quick as quick_settings};
 
-/// Nodes of the cluster, and the larger ones.
+/// The usual cluster size, and the larger ones.
 const NODES: usize = 8;
 const MORE_NODES: [usize; 2] = [16, 64];
 
-/// Capacity of each of so many nodes, in bytes.
+/// Capacity of each node in the larger clusters, in bytes.
 const MORE_CAPACITY: u64 = 2 << 30;
 
 /// Clients that put at once.
 const CLIENTS: usize = 8;
 
-/// The same speed is this part of it.
+/// The fraction of the usual speed that still counts as flat.
 const FLAT: f64 = 0.85;
 
-/// What a small put may take in a vault of many files: a tree is a node or two deeper.
+/// Allowed slowdown of a small put in a vault of many files, whose tree is a level or two deeper.
 const DEEPER: f64 = 1.5;
 
 /// How often each put is done; the median counts.
@@ -62,7 +61,7 @@ pub(super) fn run(effort: Effort) -> Result<Vec<Figure>> {
     drop(cluster);
 
     for nodes in MORE_NODES.into_iter().filter(|nodes| !quick || *nodes <= 2 * NODES) {
-        // All of them lie on this disk, and each sets some of it aside.
+        // All nodes share this disk, and each reserves part of it.
         let settings = Settings { capacity: Some(ByteSize(MORE_CAPACITY)), ..quick_settings() };
         let (cluster, client) = cluster_with(nodes, settings)?;
         let speed = speed(&cluster, &client, &format!("on-{nodes}"), small)?;
@@ -72,7 +71,7 @@ pub(super) fn run(effort: Effort) -> Result<Vec<Figure>> {
     Ok(figures)
 }
 
-/// MB/s of putting files of so many bytes, one after the other. `name` must be new: what is stored already is not sent.
+/// Median MB/s of putting a file of `bytes` bytes. `name` must be new, or deduplication skips the upload.
 fn speed(cluster: &Processes, client: &Client, name: &str, bytes: u64) -> Result<f64> {
     let speed_of = |round| {
         let file = cluster.path(&format!("{name}-{round}"));
@@ -84,7 +83,7 @@ fn speed(cluster: &Processes, client: &Client, name: &str, bytes: u64) -> Result
     (0..ROUNDS).map(speed_of).collect::<Result<_>>().map(median)
 }
 
-/// What putting one more file takes in a vault of few files, and in one of many.
+/// The cost of one more file in a small vault and in a large one.
 fn files_in_a_vault(few: usize, many: usize) -> Result<Vec<Figure>> {
     let (cluster, client) = cluster(NODES)?;
     let folder = cluster.path("folder");

@@ -1,4 +1,4 @@
-//! What the benchmarks of whole clusters share: incompressible files, a vault to put them in, and figures of what was used.
+//! Shared parts of the cluster benchmarks: incompressible files, a vault for them, and resource figures.
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -15,12 +15,12 @@ use crate::process::{Client, Done, Processes, Used};
 /// Longest run of one command.
 pub(super) const PATIENCE: Duration = Duration::from_secs(1800);
 
-/// The scheme of the figures to reach.
+/// The scheme for which the goals are stated.
 pub(super) fn scheme() -> Result<Scheme> {
     Ok(Scheme::new(5, 3)?)
 }
 
-/// Writes `bytes` that nothing can compress, others under each name, and returns their hash.
+/// Writes incompressible bytes, seeded by the file's name, and returns their hash.
 pub(super) fn make(path: &Path, bytes: u64) -> Result<blake3::Hash> {
     let name = path.file_name().context("a file without a name")?;
     let mut source = blake3::Hasher::new().update(name.as_encoded_bytes()).finalize_xof();
@@ -33,7 +33,7 @@ pub(super) fn make(path: &Path, bytes: u64) -> Result<blake3::Hash> {
         file.write_all(&buffer[..length])?;
         left -= length as u64;
     }
-    // What is left in the page cache would be written while something is measured.
+    // Dirty pages would otherwise be written back during a measurement.
     file.sync_all()?;
     Ok(hasher.finalize())
 }
@@ -54,10 +54,10 @@ pub(super) fn make_text(path: &Path, bytes: u64) -> Result<()> {
     Ok(file.sync_all()?)
 }
 
-/// Files in one folder of many.
+/// Files per folder.
 pub(super) const FOLDER: usize = 1_000;
 
-/// Makes small files of text, a thousand in a folder, that were not there with another `count`, and returns the last folder.
+/// Makes small text files, a thousand per folder and distinct for each `count`. Returns the last folder.
 pub(super) fn make_folders(path: &Path, count: usize) -> Result<PathBuf> {
     let mut within = path.to_owned();
     for number in 0..count {
@@ -82,8 +82,8 @@ pub(super) fn hash(path: &Path) -> Result<blake3::Hash> {
     }
 }
 
-/// A cluster of `nodes`, each its own zone, and a client with a vault. Its key file is bare: what is measured has no
-/// passphrase to stretch.
+/// A cluster of `nodes`, each in its own zone, and a client with a vault. The vault has no passphrase, so that key
+/// stretching is not measured.
 pub(super) fn cluster(nodes: usize) -> Result<(Processes, Client)> {
     cluster_with(nodes, crate::process::quick())
 }
@@ -104,13 +104,13 @@ pub(super) fn vault(cluster: &Processes, client: &Client) -> Result<()> {
     client.run(["vault", "create", "--token", &token, "--scheme", &scheme, "--no-passphrase"])?.ok().map(drop)
 }
 
-/// Runs `potluck put FILE PATH` to its end.
+/// Runs `potluck put FILE PATH`.
 pub(super) fn put(client: &Client, file: &Path, path: &str) -> Result<Done> {
     let file = file.to_str().context("a temporary folder with an odd name")?;
     client.start(["put", file, path])?.wait(PATIENCE)?.ok()
 }
 
-/// Gets `path` into a file at `to`, and makes sure that it is what was put.
+/// Gets `path` into the file `to` and verifies its hash.
 pub(super) fn get(client: &Client, path: &str, to: &Path, expected: blake3::Hash) -> Result<Done> {
     let target = to.to_str().context("a temporary folder with an odd name")?;
     let done = client.start(["get", path, target])?.wait(PATIENCE)?.ok()?;
@@ -119,7 +119,7 @@ pub(super) fn get(client: &Client, path: &str, to: &Path, expected: blake3::Hash
     Ok(done)
 }
 
-/// What all running nodes have used: their CPU time together, and the peak of the fullest.
+/// The total CPU time and the highest peak memory of the running nodes.
 pub(super) fn nodes_used(cluster: &mut Processes) -> Result<Used> {
     let mut sum = Used::default();
     for number in cluster.up() {
@@ -134,7 +134,7 @@ pub(super) fn plain(case: &str, value: f64, unit: &'static str) -> Figure {
     Figure { case: case.into(), value, unit, floor: None, goal: None }
 }
 
-/// A figure that may be no more than `bound`, which stands for its floor.
+/// A figure that must not exceed `bound`, which serves as its floor.
 pub(super) fn bounded(case: &str, value: f64, unit: &'static str, bound: f64) -> Figure {
     Figure { case: case.into(), value, unit, floor: Some(bound), goal: Some(Goal::AtMost(1.0)) }
 }

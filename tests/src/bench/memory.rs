@@ -1,5 +1,5 @@
-//! Peak memory of the client and of a node while a large file is put, and got again, and of the client while many smaller
-//! ones are put behind a larger one, beside the bound that holds for any size and number of files.
+//! Peak memory of client and nodes while a large file is put and fetched, and of the client while many small files
+//! follow a large one. The bound holds for any size and number of files.
 
 use anyhow::Result;
 
@@ -8,13 +8,13 @@ use super::{Effort, Figure};
 
 const NODES: usize = 8;
 
-/// Length of the smaller files, in bytes: little more than a chunk has at least.
+/// Length of the smaller files, in bytes: just above the minimum chunk size.
 const SMALLER: u64 = 400 << 10;
 
 /// How many of them there are.
 const HOW_MANY: usize = 600;
 
-/// What a process may take, in MiB.
+/// Memory goal per process, in MiB.
 const BOUND: f64 = 256.0;
 
 pub(super) fn run(effort: Effort) -> Result<Vec<Figure>> {
@@ -31,7 +31,7 @@ pub(super) fn run(effort: Effort) -> Result<Vec<Figure>> {
 
     let folder = cluster.path("folder");
     std::fs::create_dir(&folder)?;
-    // First by name, and of many chunks.
+    // This file sorts first and has many chunks.
     make(&folder.join("0"), effort.bytes(256 << 20, 64 << 20))?;
     for number in 0..HOW_MANY {
         make(&folder.join(format!("file-{number}")), SMALLER)?;

@@ -1,10 +1,8 @@
-//! Put and get of one file on 8 nodes as processes, each beside its floor; once more with m nodes gone, and with a file that
-//! compresses.
+//! Put and get of one file on 8 node processes; again with m nodes gone, and with a compressible file.
 //!
-//! The floor is the slower of raw QUIC in its best configuration, and of the raw disk past the page cache, moving the same
-//! shard bytes: for a put all n shards of each stripe, synced every 4 MiB, for a get k of them; in bytes of the user's a
-//! second. Neither has to read, cut, hash, encrypt or code. All figures are times of whole commands, from the start of the
-//! process to its end.
+//! The floor is the slower of tuned raw QUIC and direct disk I/O moving the same shard bytes: all n shards for a put,
+//! synced every 4 MiB, and k for a get. Neither chunks, hashes, encrypts or codes. Rates count the user's bytes, and
+//! times cover whole commands from process start to exit.
 
 use std::time::Duration;
 
@@ -20,12 +18,12 @@ use crate::process::{Client, Processes, Used};
 
 const NODES: usize = 8;
 
-/// Parts of the floor that are to be reached: by a put, a get, and a get with m nodes gone.
+/// Goals as fractions of the floor: for a put, a get, and a get with m nodes gone.
 const PUT: f64 = 0.6;
 const GET: f64 = 0.7;
 const DEGRADED: f64 = 0.6;
 
-/// CPU time that a put may take beside that of raw QUIC, in seconds a GB of the user's.
+/// CPU time that a put may take on top of raw QUIC's, in seconds per GB of user data.
 pub(super) const OWN_CPU: f64 = 1.2;
 
 /// How often each floor is measured; the median counts.
@@ -52,7 +50,7 @@ pub(super) fn run(effort: Effort) -> Result<Vec<Figure>> {
     let synced = get(&client, "file", &cluster.path("restored"), hash)?;
     let texting = put(&client, &text, "text")?;
     meter.take(&mut cluster, "put of a text", texting.used)?;
-    // The founder lives, but does nothing that the others do not.
+    // The founder survives, but has no special role here.
     for number in 1..=scheme()?.m() {
         cluster.kill(number)?;
     }
@@ -91,14 +89,14 @@ pub(super) fn run(effort: Effort) -> Result<Vec<Figure>> {
     Ok(figures)
 }
 
-/// What commands and nodes use.
+/// Tracks the resource use of commands and nodes.
 struct Meter {
     before: Used,
     figures: Vec<Figure>,
 }
 
 impl Meter {
-    /// Notes what a command and, since the last one, the nodes have used. Returns the CPU time of all.
+    /// Records a command's use, and the nodes' since the last call. Returns the total CPU time.
     fn take(&mut self, cluster: &mut Processes, case: &str, client: Used) -> Result<Duration> {
         let now = nodes_used(cluster)?;
         let nodes = now.cpu.saturating_sub(self.before.cpu);
@@ -113,7 +111,7 @@ impl Meter {
     }
 }
 
-/// The user's bytes a second that nothing can beat, in MB, and the CPU time that raw QUIC takes for a put.
+/// The floors in MB/s of user data, and raw QUIC's CPU time for a put.
 struct Floors {
     quic_put: f64,
     quic_get: f64,

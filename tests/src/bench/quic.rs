@@ -1,7 +1,7 @@
 //! The floor of the network: raw quinn in its best configuration, between two processes on loopback.
 //!
-//! The other process is this executable again, as [`PEER`]: it throws away what it gets, or sends what it is asked for. Both
-//! ends know each other by nothing: this is a floor for speed, not a transport.
+//! The other process is this executable, run as [`PEER`]. It discards or sends bytes on request. Neither end checks the
+//! other's identity: this is a floor for speed, not a transport.
 
 use std::io::{BufRead, BufReader};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -23,16 +23,16 @@ use rustls::version::TLS13;
 use crate::process::cpu_time;
 use crate::raw_key::{AnyKey, certified};
 
-/// The bench's argument that makes it the other process.
+/// The argument that makes the benchmark act as the peer.
 pub const PEER: &str = "quic-peer";
 
-/// Largest packet: ten times it, which is sent at once, must stay below 65,536 bytes.
+/// Largest packet. Ten are sent in one batch, which must stay below 65,536 bytes.
 const LARGEST_MTU: u16 = 6500;
 
-/// What one stream, and a whole connection, may send ahead of the reader, in bytes.
+/// Flow control window of a stream and of a connection, in bytes.
 const WINDOW: u32 = 64 << 20;
 
-/// What the kernel is asked to buffer, in bytes.
+/// Requested size of the socket buffers, in bytes.
 const SOCKET_BUFFER: usize = 4 << 20;
 
 /// Bytes written at once.
@@ -50,16 +50,16 @@ pub enum Direction {
     Get,
 }
 
-/// What moving bytes took.
+/// The cost of a transfer.
 #[derive(Debug, Clone, Copy)]
 pub struct Moved {
-    /// From the first to the last.
+    /// From the first byte to the last.
     pub time: Duration,
     /// CPU time of both sides.
     pub cpu: Duration,
 }
 
-/// What `bytes` take, the handshake and the discovery of the packet size apart: a warm-up comes first.
+/// Measures a transfer of `bytes`. A warm-up keeps the handshake and MTU discovery out of it.
 ///
 /// # Errors
 /// The other process cannot be started, or the connection fails.
@@ -133,7 +133,7 @@ async fn drain(receive: &mut quinn::RecvStream) -> Result<u64> {
 /// # Errors
 /// No socket, or no keys.
 pub fn peer() -> Result<()> {
-    // The parent's end closes its pipe, whatever way it ends.
+    // The pipe closes however the parent exits.
     std::thread::spawn(|| {
         let _ = std::io::copy(&mut std::io::stdin().lock(), &mut std::io::sink());
         std::process::exit(0);

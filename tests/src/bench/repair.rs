@@ -1,15 +1,15 @@
-//! From the SIGKILL of a node until every stripe is whole again, on 10 nodes and more as processes.
+//! Time from the SIGKILL of a node until every stripe is whole again, on 10 to 12 node processes.
 //!
-//! Whole is what the survivors' surveys say, all of them finished after the kill and counting every stripe. Whether they are
-//! right is shown then: m more of the first nodes are killed, and everything is read. Nodes repair at once here, with a
-//! budget that does not bind: what is measured is the work, not the patience that operators choose.
+//! Stripes count as whole when the survivors' surveys, finished after the kill, say so for all of them. To verify that,
+//! m more nodes are killed and everything is read. Repair starts at once and its budget is ample, so this measures the
+//! work and not the configured waits.
 //!
-//! The floor of the work is raw QUIC moving the same bytes: k - 1 siblings to whoever rebuilds, who has the k-th, and the new
-//! shard to its home. As its own speed differs by half from one minute to the next, three nodes are killed one after the other, each beside
-//! a floor of its own, and the median is told.
+//! The floor is raw QUIC moving the same bytes: k - 1 siblings to the rebuilding node, and the new shard to its home.
+//! That speed varies by half from minute to minute, so three nodes are killed in turn, each with its own floor, and the
+//! median is reported.
 //!
-//! In another cluster, whose nodes have the budget for repair that operators get, a node is killed while a client puts and gets: what
-//! the client waits for is set beside what it waits for before and after.
+//! A second cluster has the default repair budget. A node is killed while a client puts and gets, and the client's
+//! latency during repair is compared with that before and after.
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -32,31 +32,31 @@ use crate::process::{Processes, Used, quick};
 use crate::shards::repair_reads;
 use crate::sim::{self, NetConfig};
 
-/// Part of raw QUIC's speed that is to be reached.
+/// Goal as a fraction of raw QUIC's speed.
 const SPEED: f64 = 0.5;
 
 const NODES: usize = 10;
 
 const SEED: u64 = 5;
 
-/// How much longer a client may wait for the slowest in a hundred while nodes repair.
+/// The factor by which a client's p99 latency may grow during repair.
 const SLOWER: f64 = 1.5;
 
-/// Bytes of the files that the client puts and gets, and how many there are: more than it keeps of what it has read.
+/// Size and number of the client's files. Together they exceed its read cache.
 const SMALL: usize = 64 << 10;
 const FILES: usize = 1_000;
 
-/// For how long the client is watched before a node is killed, and again when all is whole: the slowest in a hundred of thousands are dozens.
+/// Sampling time before the kill and after repair: long enough for dozens of samples above p99.
 const WATCHED: Duration = Duration::from_secs(40);
 
-/// How long after its end a node may be waited for by a client.
+/// How long a client may still wait for a dead node.
 const NOTICED: Duration = Duration::from_secs(3);
 
-/// Time between two looks at what is repaired, and after which nothing more comes.
+/// Polling interval, and the quiet time after which repair counts as finished.
 const LOOK: Duration = Duration::from_millis(100);
 const QUIET: Duration = Duration::from_secs(4);
 
-/// Nodes when the first of three is killed. The founder lives, but does nothing that the others do not.
+/// Nodes before the first of three kills. The founder survives, but has no special role here.
 const ALL: usize = NODES + 2;
 
 pub(super) fn run(effort: Effort) -> Result<Vec<Figure>> {
@@ -101,7 +101,7 @@ pub(super) fn run(effort: Effort) -> Result<Vec<Figure>> {
     Ok(figures)
 }
 
-/// Where so many bytes of the nodes have room: ten nodes would share one disk, as they do nowhere else, and wait for that.
+/// A folder in memory, if `bytes` fit. Ten nodes on one disk would be an unrealistic bottleneck.
 fn place(bytes: u64) -> Result<TempDir> {
     const MEMORY: &str = "/dev/shm";
     let room = statvfs(MEMORY).map_or(0, |memory| memory.f_bavail * memory.f_frsize);
@@ -112,24 +112,24 @@ fn place(bytes: u64) -> Result<TempDir> {
     Ok(tempfile::tempdir_in(MEMORY)?)
 }
 
-/// What the loss of one node took.
+/// The cost of losing one node.
 struct Round {
-    /// From the node's end until the first shard was rebuilt, and until all was whole.
+    /// From the kill until the first shard was rebuilt, and until every stripe was whole.
     first: Duration,
     took: Duration,
-    /// For how long anything was being rebuilt.
+    /// Time during which at least one rebuild ran.
     busy: Duration,
     /// Bytes.
     lost: u64,
     rebuilt: u64,
-    /// CPU time of the survivors, and the peak of the fullest.
+    /// The survivors' total CPU time and highest peak memory.
     used: Used,
-    /// Raw QUIC's, for the same bytes.
+    /// Raw QUIC's cost for the same bytes.
     floor: Moved,
 }
 
 impl Round {
-    /// What part of raw QUIC's speed that is.
+    /// Repair's speed as a fraction of raw QUIC's.
     fn speed(&self) -> f64 {
         self.floor.time.as_secs_f64() / self.busy.as_secs_f64()
     }
@@ -163,7 +163,7 @@ impl Round {
     }
 }
 
-/// Kills a node, waits until the others have rebuilt what it had, and lets raw QUIC move as much.
+/// Kills a node, waits until its shards are rebuilt, and measures raw QUIC on as many bytes.
 fn round(cluster: &mut Processes, victim: usize, stripes: u64) -> Result<Round> {
     let lost = cluster.status(victim)?["used_bytes"].as_u64().context("no number of bytes")?;
     cluster.kill(victim)?;
@@ -199,8 +199,8 @@ fn repairing(cluster: &Processes, killed: Timestamp) -> Result<(Instant, Instant
     Ok((first.unwrap_or(last), last))
 }
 
-/// From when to when each shard was rebuilt since a moment, in milliseconds since 1970, by the nodes' logs. To ask ten nodes ten times a second
-/// took a third of two cores, which repair then lacked.
+/// The span of each rebuild after `since`, in milliseconds since 1970. It reads the logs, because polling ten nodes ten
+/// times a second would take a third of two cores away from repair.
 fn repairs(cluster: &Processes, since: Timestamp) -> Result<Vec<Range<i64>>> {
     let (mut repairs, since) = (Vec::new(), since.as_millisecond());
     for number in cluster.up() {
@@ -217,7 +217,7 @@ fn repairs(cluster: &Processes, since: Timestamp) -> Result<Vec<Range<i64>>> {
     Ok(repairs)
 }
 
-/// How long any of these lasted.
+/// The total time that the spans cover.
 fn union(mut spans: Vec<Range<i64>>) -> Duration {
     spans.sort_by_key(|span| span.start);
     let (mut sum, mut until) = (0, i64::MIN);
@@ -228,14 +228,14 @@ fn union(mut spans: Vec<Range<i64>>) -> Duration {
     Duration::from_millis(sum as u64)
 }
 
-/// What a client waits for at one moment, in milliseconds.
+/// One sample of a client's latency, in milliseconds.
 struct Wait {
     at: Instant,
     put: f64,
     get: f64,
 }
 
-/// Lets a client put and get while a node is killed and what it had is rebuilt.
+/// Measures a client's latency while a node is killed and its shards are rebuilt.
 fn waits(effort: Effort) -> Result<Vec<Figure>> {
     let (mut cluster, other) = cluster_with(NODES, Settings { background_budget: None, ..quick() })?;
     let file = cluster.path("file");
@@ -319,7 +319,7 @@ fn client(token: &str, place: &std::path::Path, stop: &AtomicBool, waited: &Mute
     })
 }
 
-/// Bytes that the nodes which run have rebuilt.
+/// Bytes rebuilt by the running nodes.
 fn repaired(cluster: &Processes) -> Result<u64> {
     Ok(cluster.statuses()?.iter().filter_map(|(_, status)| status["repaired_bytes"].as_u64()).sum())
 }

@@ -1,6 +1,6 @@
-//! The ring: how even, how calm when a node joins or leaves, how true to weights, how fast.
+//! The ring: balance, movement when a node joins or leaves, accuracy of weights, and speed.
 //!
-//! Weighted rendezvous hashing, which looks at every node for every stripe, is the ideal beside it.
+//! The floor is weighted rendezvous hashing, which scores every node for every stripe.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hint::black_box;
@@ -18,7 +18,7 @@ const ZONES: u64 = 10;
 const CAPACITY: u64 = 100 << 30;
 const HEAVY: u64 = 8;
 
-/// How much more may be moved than must be, and how much fuller the fullest node may be than with rendezvous hashing.
+/// Goal for shards moved relative to the minimum, and for the fullest node relative to rendezvous hashing.
 const CLOSE: f64 = 1.10;
 
 /// Microseconds that finding the homes of a stripe may take.
@@ -71,7 +71,7 @@ fn stripe(number: u64) -> StripeId {
 
 fn ring(nodes: u64, weight: impl Fn(u64) -> u64) -> Ring {
     let entry = |number: u64| {
-        // Light and heavy ones in each.
+        // Each zone gets light and heavy nodes.
         let (zone, capacity) = ((number / 2 % ZONES).to_string(), weight(number) * CAPACITY);
         RingEntry { node: node(number), zone, capacity }
     };
@@ -88,7 +88,7 @@ fn ring_load(ring: &Ring, stripes: u64, scheme: Scheme) -> BTreeMap<NodeId, u64>
     load
 }
 
-/// The same with weighted rendezvous hashing: of each stripe, the n nodes with the lowest `-ln(hash) / weight`.
+/// The load with weighted rendezvous hashing: each stripe goes to the n nodes with the lowest `-ln(hash) / weight`.
 fn rendezvous_load(weights: &[(NodeId, f64)], stripes: u64, scheme: Scheme) -> BTreeMap<NodeId, u64> {
     let mut load = BTreeMap::new();
     let seeds: Vec<u64> = weights.iter().map(|(node, _)| word(&node.0)).collect();
@@ -96,7 +96,7 @@ fn rendezvous_load(weights: &[(NodeId, f64)], stripes: u64, scheme: Scheme) -> B
     for stripe in (0..stripes).map(|number| word(&stripe(number).0)) {
         scores.clear();
         scores.extend(seeds.iter().zip(weights).enumerate().map(|(position, (seed, (_, weight)))| {
-            // 53 bits and a half: between 0 and 1, never either.
+            // 53 bits plus a half: strictly between 0 and 1.
             let uniform = ((mix(seed ^ mix(stripe)) >> 11) as f64 + 0.5) / (1u64 << 53) as f64;
             (-uniform.ln() / weight, position)
         }));
@@ -119,7 +119,7 @@ fn mix(mut word: u64) -> u64 {
     word ^ (word >> 31)
 }
 
-/// The fullest node's load as a multiple of what its weight stands for.
+/// The fullest node's load as a multiple of its fair share.
 fn fullest(load: &BTreeMap<NodeId, u64>, weights: &[(NodeId, f64)]) -> f64 {
     let shards: u64 = load.values().sum();
     let whole: f64 = weights.iter().map(|(_, weight)| weight).sum();
@@ -139,7 +139,7 @@ fn balance(case: String, nodes: u64, weight: impl Fn(u64) -> u64, stripes: u64, 
     }
 }
 
-/// Shards that are moved as one ring follows another, and the fewest that could be: one for each home that is new.
+/// The shards moved by a change of the ring, and the minimum: one for each new home.
 fn moved(before: &Ring, after: &Ring, stripes: u64, scheme: Scheme) -> (u64, u64) {
     let (mut moved, mut least) = (0, 0);
     let gone: BTreeSet<NodeId> = before.nodes().iter().copied().filter(|node| !after.contains(node)).collect();
@@ -150,7 +150,7 @@ fn moved(before: &Ring, after: &Ring, stripes: u64, scheme: Scheme) -> (u64, u64
             held.by_home().iter().map(|&(home, index)| (home, BTreeSet::from([index]))).collect();
         let now = after.walk_stripe(&stripe, scheme).take(scheme.n());
         moved += assign(&now, scheme.n(), |home| holdings.get(home)).wanting(&holdings).count() as u64;
-        // What the one who has gone had has to go somewhere, and who has come gets his part.
+        // A departed node's shards must move, and a new node must get its share.
         let lost = homes.iter().filter(|home| gone.contains(home)).count();
         let won = now.iter().filter(|home| !before.contains(home)).count();
         least += (lost + won) as u64;
@@ -178,7 +178,7 @@ fn speed(nodes: u64, scheme: Scheme) -> Figure {
 mod tests {
     use super::*;
 
-    /// The ring is the user's choice; poor balance is not.
+    /// Choosing a ring must not cost balance.
     #[test]
     fn the_ring_is_as_even_as_rendezvous_hashing_and_moves_no_more_than_it_must() -> anyhow::Result<()> {
         for figure in run(Effort::Quick)?.into_iter().filter(|figure| figure.unit.is_empty()) {

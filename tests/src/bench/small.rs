@@ -1,6 +1,6 @@
-//! Many small files, and the time until the first byte of one: 8 nodes as processes, each a zone, scheme 5+3.
+//! Many small files, and time to first byte: 8 node processes, each in its own zone, scheme 5+3.
 //!
-//! The floor of a case is the figure to reach: so many objects a second, or so many milliseconds.
+//! The floor of each case is its goal, in objects per second or milliseconds.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -24,14 +24,14 @@ const SMALL: usize = 4 << 10;
 /// Puts, or gets, at once.
 const AT_ONCE: usize = 32;
 
-/// Bytes of a file of which the first are waited for: longer than what is kept of one read.
+/// File size for the time to first byte: more than one read caches.
 const LONGER: usize = 1 << 20;
 
-/// Objects a second that are to be reached, put by one client and got.
+/// Goals for one client, in objects per second.
 const PUTS: f64 = 5_000.0;
 const GETS: f64 = 10_000.0;
 
-/// Milliseconds until the first byte, half of the time and 99 times of 100.
+/// Goals for the time to first byte, p50 and p99.
 const HALF_MS: f64 = 2.0;
 const MOST_MS: f64 = 10.0;
 
@@ -123,7 +123,7 @@ async fn put(session: &Session, count: usize, len: usize) -> Result<Duration> {
     Ok(time)
 }
 
-/// Gets files; they are compared after the time was taken.
+/// Gets files, and verifies them outside the measured time.
 async fn get(reader: &Reader, count: usize) -> Result<Duration> {
     let next = Arc::new(AtomicUsize::new(0));
     let began = Instant::now();
@@ -145,7 +145,7 @@ async fn get(reader: &Reader, count: usize) -> Result<Duration> {
     let time = began.elapsed();
     for lane in lanes {
         for (number, bytes) in lane? {
-            ensure!(bytes == noise(number, SMALL), "other bytes than were put");
+            ensure!(bytes == noise(number, SMALL), "the bytes read differ from those put");
         }
     }
     Ok(time)
@@ -161,7 +161,7 @@ async fn first_bytes(session: &Session, count: usize) -> Result<Vec<f64>> {
         let size = entry.size;
         let first = reader.open(entry).stream(0..size).next().await.context("a file without bytes")??;
         times.push(began.elapsed().as_secs_f64() * 1e3);
-        ensure!(noise(number, LONGER).starts_with(&first), "other bytes than were put");
+        ensure!(noise(number, LONGER).starts_with(&first), "the bytes read differ from those put");
     }
     Ok(times)
 }

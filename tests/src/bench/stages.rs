@@ -1,7 +1,7 @@
-//! What the stages of a put and a get cost at the least: each alone, on one core, with its bytes in the processor's cache.
+//! The minimum cost of each stage of a put and a get: alone, on one core, with its data in the CPU cache.
 //!
-//! Values are seconds of one processor a GB of the user's, in the scheme of `putget`. QUIC and the disk are measured there. The sum
-//! stands beside what a put may take in all on top of raw QUIC: where it is more, no pipeline can reach that figure on this machine.
+//! Values are CPU seconds per GB of user data, in the scheme of `putget`, which measures QUIC and the disk. If the sum
+//! exceeds a put's CPU goal on top of raw QUIC, no pipeline can reach that goal on this machine.
 
 use std::hint::black_box;
 use std::io::{Read, Seek, Write};
@@ -22,10 +22,10 @@ use super::{Effort, Figure, Goal};
 /// Bytes of a chunk.
 const CHUNK: usize = 256 << 10;
 
-/// Bytes that are cut, of which each cut looks at a part.
+/// Bytes given to the chunker, which scans only part of each chunk.
 const CUT: usize = 4 << 20;
 
-/// How often each stage is measured; the best time counts, as it is what the processor can do.
+/// Rounds per stage. The best counts, because it shows what the processor can do.
 const ROUNDS: usize = 15;
 
 pub(super) fn run(effort: Effort) -> Result<Vec<Figure>> {
@@ -38,7 +38,7 @@ pub(super) fn run(effort: Effort) -> Result<Vec<Figure>> {
 
     let mut file = tempfile::tempfile()?;
     file.write_all(&noise[..CHUNK])?;
-    // At a page, as the client's are: sixteen bytes behind one, where an allocator puts it, this copy takes eight times as long.
+    // Page-aligned, like the client's buffers. At an allocator's offset of 16 bytes the copy takes eight times as long.
     let mut buffer = Pool::new(0).take(CHUNK);
     let read = seconds(bytes, CHUNK, || {
         file.rewind()?;
@@ -94,7 +94,7 @@ pub(super) fn run(effort: Effort) -> Result<Vec<Figure>> {
     Ok(figures)
 }
 
-/// Seconds a GB of work that is done on `piece` bytes at a time.
+/// Seconds per GB for work on `piece` bytes at a time.
 fn seconds(bytes: usize, piece: usize, mut work: impl FnMut() -> Result<()>) -> Result<f64> {
     let times = bytes.div_ceil(piece);
     let mut rounds = (0..ROUNDS).map(|_| {

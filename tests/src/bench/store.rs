@@ -1,8 +1,8 @@
-//! One node's store beside its floors: raw writing and reading of the same disk, and a file for each shard.
+//! One node's store compared with its floors: raw I/O on the same disk, and one file per shard.
 //!
-//! A value and its floor are measured in turns, and of each the median counts: what else the machine does hits both. Each
-//! round has a folder of its own. The small files of a floor stay to the end: ext4 is slow to make files for minutes where
-//! many were deleted.
+//! A value and its floor are measured alternately, so that other load affects both, and the medians count. Each round
+//! has its own folder. A floor's small files stay until the end, because ext4 creates files slowly for minutes after a
+//! mass deletion.
 
 pub mod child;
 mod compaction;
@@ -33,16 +33,16 @@ use self::stripes::Stripes;
 use super::load::{plain, scheme};
 use super::{Effort, Figure, Goal};
 
-/// What the floor puts before a payload: as much as the store does, in bytes.
+/// Bytes of header that the floor writes before a payload: as many as the store does.
 const FRONT: usize = 800;
 
-/// Writers, or readers, at once, if nothing else is said.
+/// The default number of concurrent writers or readers.
 const LANES: usize = 8;
 
 /// Bytes of a read.
 const READ: usize = 64 << 10;
 
-/// Bytes that reads are spread over, of shards and of the floor's file.
+/// Bytes over which reads are spread, in the store and in the floor's file.
 const SPREAD: usize = 512 << 20;
 
 pub(super) fn run(effort: Effort) -> Result<Vec<Figure>> {
@@ -75,8 +75,7 @@ fn open(folder: &Path) -> Result<SegmentStore> {
     Ok(SegmentStore::open(disk, options)?)
 }
 
-/// A folder of one round. Few and large files are in it: it is removed at once, and the disk is left alone until it has
-/// taken notice.
+/// Runs one round in a new folder. It holds only a few large files, so it is removed and synced right after.
 fn in_folder<T>(below: &Path, work: impl FnOnce(&Path) -> Result<T>) -> Result<T> {
     let folder = TempDir::new_in(below)?;
     rustix::fs::syncfs(File::open(below)?)?;
@@ -88,7 +87,7 @@ fn in_folder<T>(below: &Path, work: impl FnOnce(&Path) -> Result<T>) -> Result<T
 
 /// Bytes that the files below a folder take on the disk.
 fn device_bytes(folder: &Path) -> Result<u64> {
-    /// What `st_blocks` counts, whatever the file system's own blocks are.
+    /// The unit of `st_blocks`, whatever the file system's block size.
     const SECTOR: u64 = 512;
     let mut sum = 0;
     for entry in fs::read_dir(folder)? {
@@ -101,7 +100,7 @@ fn per_second(count: usize, time: Duration) -> f64 {
     count as f64 / time.as_secs_f64()
 }
 
-/// What one case of puts is.
+/// One put workload.
 struct Case {
     name: &'static str,
     len: usize,
@@ -156,12 +155,12 @@ fn puts(below: &Path, quick: bool) -> Result<Vec<Figure>> {
 }
 
 fn put_case(below: &Path, case: &Case, rounds: usize, figures: &mut Vec<Figure>) -> Result<()> {
-    /// Files of a round, which take longer than puts.
+    /// The floor writes fewer files by this factor, because files are slower than puts.
     const FILES_SHARE: usize = 4;
     let source = Stripes::new(scheme()?, case.len);
     let stripes = source.stripes(0..case.count / source.n());
     let payload_bytes = stripes.len() * source.n() * case.len;
-    // A file per shard is what shards shorter than a batch are compared with.
+    // Shards smaller than a batch are compared with one file per shard.
     let files = case.len < 256 << 10;
     let (mut values, mut floors, mut taken) = (Vec::new(), Vec::new(), Vec::new());
     for round in 0..rounds {
@@ -183,7 +182,7 @@ fn put_case(below: &Path, case: &Case, rounds: usize, figures: &mut Vec<Figure>)
     }
     let (mut value, mut floor) = (median(values), median(floors));
     if !files {
-        // Said in bytes, as raw writing is.
+        // Report in bytes, like raw writes.
         (value, floor) = (value * case.len as f64 / 1e6, floor * case.len as f64 / 1e6);
     }
     let unit = if files { "/s" } else { "MB/s" };
@@ -208,7 +207,7 @@ fn reads(below: &Path, quick: bool) -> Result<Vec<Figure>> {
     let raw = below.join("raw");
     floor::sequential(&raw, spread)?;
     let mut figures = Vec::new();
-    // 5+3 would make longer stripes of the long shards than there may be.
+    // With 5+3, the long shards would exceed the stripe limit.
     for (name, scheme, len) in [("shards", scheme()?, READ), ("ranges of 4 MiB shards", Scheme::new(4, 2)?, 4 << 20)] {
         in_folder(below, |folder| {
             let source = Stripes::new(scheme, len);
@@ -230,8 +229,8 @@ fn reads(below: &Path, quick: bool) -> Result<Vec<Figure>> {
                     let case = format!("read 64 KiB {name}, {readers} readers{beside}");
                     figures.push(Figure { case, value, unit: "MB/s", floor: Some(floor), goal });
                 };
-                // Bytes that somebody looks at cost more than bytes that nobody does, whoever reads them: what is
-                // verified is held against reading and hashing, and what is passed on as it is against reading.
+                // Touching bytes has a cost for any reader. So verified reads are compared with pread plus hashing, and
+                // unverified reads with plain pread.
                 figure(" / pread and hash", verified, hashed, Some(Goal::AtLeast(0.9)));
                 figure(", not hashed / pread", plain, pread, Some(Goal::AtLeast(0.9)));
                 figure(" / pread", verified, pread, None);

@@ -1,7 +1,7 @@
-//! A put over links as homes have them, on the simulated network: 8 nodes, scheme 5+3, virtual time. Nothing here depends on
+//! A put over home links on the simulated network: 8 nodes, scheme 5+3. Time is virtual, so results do not depend on
 //! the machine.
 //!
-//! The floor is the link: the bytes of shards a second that the uplink can carry. Packets are what the Internet carries.
+//! The floor is the uplink's capacity. Packets have the Internet's usual size.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -28,18 +28,18 @@ const PACKET: usize = 1472;
 /// Longest virtual time of one case.
 const LIMIT: Duration = Duration::from_secs(3600);
 
-/// Each decides anew which packets get lost. Of lines with a goal the worst run counts.
+/// Each seed loses different packets. For a link with a goal, the worst run counts.
 const SEEDS: [u64; 3] = [7, 8, 9];
 
-/// How long a line that falls silent does.
+/// The length of an outage.
 const SILENCE: Duration = Duration::from_millis(600);
 
-/// A home's way to the Internet, and what the client makes of it.
+/// A home's Internet link, and the client's limit on it.
 #[derive(Clone, Copy)]
 struct Line {
     rtt_ms: u64,
     loss: f64,
-    /// What may wait before the uplink, in milliseconds of it.
+    /// The uplink's queue, in milliseconds.
     queue_ms: u64,
     /// Nothing passes for [`SILENCE`] in the middle of the put.
     falls_silent: bool,
@@ -62,7 +62,7 @@ pub(super) fn run(effort: Effort) -> Result<Vec<Figure>> {
         ("80 ms, 1 % lost", Line::new(80, 0.01), Some(0.85)),
         ("80 ms, 2 % lost", Line::new(80, 0.02), None),
         ("200 ms, 1 % lost", Line::new(200, 0.01), Some(0.8)),
-        // Less than makes a queue that could be seen: packets get lost first.
+        // Too short a queue to show up as delay: packets are lost first.
         ("80 ms, 5 ms may queue", Line { queue_ms: 5, ..Line::new(80, 0.0) }, Some(0.85)),
         ("80 ms, 1 % lost, silent for 0.6 s", Line { falls_silent: true, ..Line::new(80, 0.01) }, Some(0.6)),
     ];
@@ -108,7 +108,7 @@ fn mbits(bytes: f64) -> f64 {
     bytes * 8.0 / 1e6
 }
 
-/// What has left the client during a put.
+/// The client's outgoing traffic during a put.
 struct Left {
     time: Duration,
     bytes: u64,
@@ -116,14 +116,14 @@ struct Left {
     waited: Duration,
 }
 
-/// Bytes of shards a second of a put, and what went over the client's uplink.
+/// A put's rate in shard bytes per second, and the traffic on the client's uplink.
 fn put_over(line: Line, seed: u64, size: usize) -> Result<(f64, Left)> {
     let latency = Duration::from_millis(line.rtt_ms / 2);
     let config = NetConfig { latency, loss: line.loss, ..NetConfig::perfect() };
     sim::run(seed, config, LIMIT, |network| put(network, line, seed, size))
 }
 
-/// Nothing passes between the two sides for a while, some time from now.
+/// Partitions the two sides briefly, after a delay.
 async fn fall_silent(network: Network, one: Vec<IpAddr>, other: Vec<IpAddr>, after: Duration) {
     sleep(after).await;
     network.partition(&one, &other);

@@ -7,9 +7,9 @@ use potluck_proto::human::ByteSize;
 use potluck_tests::bench::{self, Effort, quic, store, transport};
 use tracing_subscriber::EnvFilter;
 
-/// Measures one part of Potluck beside its floor.
+/// Measures one part of Potluck against its floor.
 #[derive(Parser)]
-#[command(name = "tests/bench", after_help = "With RUST_LOG set, what goes on is told on standard error.")]
+#[command(name = "tests/bench", after_help = "Set RUST_LOG to log to standard error.")]
 struct Arguments {
     /// Which benchmark.
     #[arg(value_parser = bench::names())]
@@ -17,16 +17,16 @@ struct Arguments {
     /// Less work and more noise: does it run, and is the order of magnitude right?
     #[arg(long)]
     quick: bool,
-    /// Another size of the file, where there is one, e.g. 256MiB
+    /// File size, for benchmarks that use a file, e.g. 256MiB
     #[arg(long, conflicts_with = "quick")]
     size: Option<ByteSize>,
-    /// One JSON object a line in place of the table.
+    /// Print one JSON object per line instead of the table.
     #[arg(long)]
     json: bool,
 }
 
 fn main() -> anyhow::Result<ExitCode> {
-    // The other end of a measurement: this program, started by itself.
+    // Some benchmarks start this program again as their peer.
     let all: Vec<String> = std::env::args().skip(1).collect();
     match all.first().map(String::as_str) {
         Some(quic::PEER) => {

@@ -1,4 +1,4 @@
-//! Writes to a segment store until it is killed, and says on standard output what it does: for `tests/tests/e2e_store.rs`.
+//! Writes to a segment store until killed, logging to standard output. Used by `tests/tests/e2e_store.rs`.
 
 use std::fs::File;
 use std::os::fd::AsFd;
@@ -8,7 +8,7 @@ use potluck_tests::store_writer::{Plan, Told, run};
 use rustix::process::{Signal, set_parent_process_death_signal};
 
 fn main() -> anyhow::Result<()> {
-    // Nobody is to fill a disk whose test is gone.
+    // Do not keep filling the disk after the test has died.
     set_parent_process_death_signal(Some(Signal::KILL))?;
     let out = File::from(std::io::stdout().as_fd().try_clone_to_owned()?);
     run(&Plan::parse(), Told(&out))

@@ -10,7 +10,7 @@ use anyhow::Result;
 
 use super::running::{Done, Running};
 
-/// Longest time for a command of which a test expects no long work.
+/// Timeout for a short command.
 const COMMAND_TIME: Duration = Duration::from_secs(120);
 
 /// One installation of the client.
@@ -47,10 +47,10 @@ impl Client {
         command
     }
 
-    /// Runs a command to its end.
+    /// Runs a command to completion.
     ///
     /// # Errors
-    /// It cannot be started or does not end in two minutes. How it ended is for the caller to judge.
+    /// It cannot be started or takes over two minutes. The caller checks the exit code.
     pub fn run<S: AsRef<OsStr>>(&self, words: impl IntoIterator<Item = S>) -> Result<Done> {
         self.start(words)?.wait(COMMAND_TIME)
     }
@@ -74,7 +74,7 @@ impl Client {
         Ok((Running::capture(command)?, writer))
     }
 
-    /// Starts a command whose standard output is thrown away as it comes.
+    /// Starts a command and discards its standard output.
     ///
     /// # Errors
     /// It cannot be started.

@@ -1,7 +1,6 @@
 //! One child process: started with its output in files, waited for with a deadline, measured, and killed when dropped.
 //!
-//! What it used is read from `/proc` (Linux): its CPU time when it has ended but is not yet collected, its peak memory
-//! while it runs.
+//! Resource use comes from Linux's `/proc`: CPU time between exit and reaping, peak memory while the child runs.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -15,7 +14,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 
-/// Time between two looks at a child: also how old its last known peak of memory may be when it ends.
+/// Polling interval for a child, and thus the greatest age of its last memory sample.
 pub(super) const POLL: Duration = Duration::from_millis(20);
 
 /// How long a slowed process runs before it is paused again.
@@ -24,20 +23,19 @@ const SLICE: Duration = Duration::from_millis(20);
 /// Longest output that is read back, in bytes.
 const OUTPUT_LIMIT: u64 = 64 << 20;
 
-/// The program that the tests run: `POTLUCK_BIN`'s value, or `potluck` of the release build that this executable is
-/// of.
+/// The program under test: `POTLUCK_BIN`, or the `potluck` from the same build as this executable.
 ///
-/// A file called `potluck-node` is taken too: it has the node's commands alone, without `node` before them.
+/// A file called `potluck-node` works too. It has only the node's commands, without the `node` prefix.
 ///
 /// # Errors
-/// It is not there: what to build is said.
+/// The program is missing. The error says how to build it.
 pub fn program() -> Result<PathBuf> {
     if let Some(path) = std::env::var_os("POTLUCK_BIN").map(PathBuf::from) {
-        ensure!(path.is_file(), "POTLUCK_BIN names {}, which is no file", path.display());
+        ensure!(path.is_file(), "POTLUCK_BIN names {}, which is not a file", path.display());
         return Ok(path);
     }
     let own = std::env::current_exe().context("this executable cannot be found")?;
-    // Benchmarks lie beside the program, tests one folder deeper.
+    // Benchmarks are in the program's folder, tests one level deeper.
     let found = own.ancestors().skip(1).take(2).map(|folder| folder.join("potluck")).find(|path| path.is_file());
     found.with_context(|| {
         format!(
@@ -47,12 +45,12 @@ pub fn program() -> Result<PathBuf> {
     })
 }
 
-/// What a process has used.
+/// A process's resource use.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Used {
-    /// Time on processors, in user and kernel mode together.
+    /// User plus system CPU time.
     pub cpu: Duration,
-    /// Most memory ever resident, in bytes. It is looked at every 20 ms: a peak just before the end is missed.
+    /// Peak resident memory, in bytes. It is sampled every 20 ms, so a peak just before exit is missed.
     pub peak: u64,
 }
 
@@ -66,17 +64,17 @@ pub struct Done {
     pub out: String,
     /// What it wrote to standard error.
     pub err: String,
-    /// What it used.
+    /// Its resource use.
     pub used: Used,
-    /// From its start until it had ended.
+    /// Wall time from start to exit.
     pub time: Duration,
 }
 
 impl Done {
-    /// The same, if it ended with success.
+    /// Returns `self` if the command succeeded.
     ///
     /// # Errors
-    /// It did not; with all that it said.
+    /// It failed. The error includes its output.
     pub fn ok(self) -> Result<Self> {
         ensure!(self.code == Some(0), "{self}");
         Ok(self)
@@ -85,7 +83,7 @@ impl Done {
     /// Standard error, if the exit code is `code` and standard error has each of `words`.
     ///
     /// # Errors
-    /// It is not so; with all that the command said.
+    /// Either differs, or it panicked. The error includes its output.
     pub fn fails(self, code: i32, words: &[&str]) -> Result<String> {
         ensure!(self.code == Some(code), "expected exit code {code}: {self}");
         for word in words {
@@ -103,7 +101,7 @@ impl std::fmt::Display for Done {
     }
 }
 
-/// A process that runs.
+/// A running process.
 #[derive(Debug)]
 pub struct Running {
     command: String,
@@ -115,7 +113,7 @@ pub struct Running {
 }
 
 impl Running {
-    /// Starts `command`, whose output goes where the command says.
+    /// Starts `command` without redirecting its output.
     pub(super) fn start(mut command: Command) -> Result<Self> {
         Self::spawn(&mut command, None, None)
     }
@@ -141,15 +139,14 @@ impl Running {
     }
 
     fn pid(&self) -> Result<Pid> {
-        Pid::from_raw(self.child.id().try_into()?).context("a process without a number")
+        Pid::from_raw(self.child.id().try_into()?).context("the process has no id")
     }
 
     pub(super) fn signal(&self, signal: Signal) -> Result<()> {
         kill_process(self.pid()?, signal).with_context(|| format!("{} got no {signal:?}", self.command))
     }
 
-    /// Lets it run only a fifth of the time, as on a machine that has too much to do, until what is returned is dropped: before
-    /// the process is.
+    /// Lets the process run only a fifth of the time, as on an overloaded machine. Drop the guard before the process.
     pub(super) fn slow_down(&self) -> Result<Slowed> {
         let (pid, (end, ended)) = (self.pid()?, mpsc::channel());
         let slowing = std::thread::spawn(move || {
@@ -166,7 +163,7 @@ impl Running {
         Ok(Slowed(Some((end, slowing))))
     }
 
-    /// Sends what Ctrl-C sends.
+    /// Sends SIGINT, as Ctrl-C does.
     ///
     /// # Errors
     /// It has ended.
@@ -174,7 +171,7 @@ impl Running {
         self.signal(Signal::INT)
     }
 
-    /// Asks it to end, as a service manager does.
+    /// Sends SIGTERM, as a service manager does.
     ///
     /// # Errors
     /// It has ended.
@@ -182,7 +179,7 @@ impl Running {
         self.signal(Signal::TERM)
     }
 
-    /// What it has used up to now.
+    /// Its resource use so far.
     pub fn used(&mut self) -> Used {
         let proc = PathBuf::from(format!("/proc/{}", self.child.id()));
         if let Some(cpu) = cpu(&proc) {
@@ -200,7 +197,7 @@ impl Running {
     /// Waits until it has ended.
     ///
     /// # Errors
-    /// It still runs after `patience` from now, and is killed then.
+    /// It is still running after `patience`, and is killed.
     pub fn wait(mut self, patience: Duration) -> Result<Done> {
         let status = self.ended(Instant::now() + patience)?;
         let time = self.began.elapsed();
@@ -217,7 +214,7 @@ impl Running {
     fn ended(&mut self, deadline: Instant) -> Result<ExitStatus> {
         loop {
             self.used();
-            // An ended child keeps its times until it is collected: they are read once more, in between.
+            // A zombie keeps its CPU times, so read them once more before reaping it.
             if is_zombie(self.child.id()) {
                 self.used();
                 return Ok(self.child.wait()?);
@@ -237,7 +234,7 @@ impl Running {
     }
 }
 
-/// A process that gets on slowly, until this is dropped: see [`Processes::slow_down`](super::Processes::slow_down).
+/// Slows a process until dropped: see [`Processes::slow_down`](super::Processes::slow_down).
 #[derive(Debug)]
 pub struct Slowed(Option<(Sender<()>, JoinHandle<()>)>);
 
@@ -253,7 +250,7 @@ impl Drop for Slowed {
 
 impl Drop for Running {
     fn drop(&mut self) {
-        // It may have ended, and been collected, long ago.
+        // The child may have been reaped long ago.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
@@ -272,7 +269,7 @@ fn text(file: Option<File>) -> Result<String> {
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
-/// The fields of `/proc/PID/stat` behind the command's name, which may itself have spaces; the first is the state.
+/// The fields of `/proc/PID/stat` after the command's name, which may contain spaces. The first is the state.
 fn stat(proc: &Path) -> Option<Vec<String>> {
     let text = std::fs::read_to_string(proc.join("stat")).ok()?;
     let (_, behind) = text.rsplit_once(')')?;
@@ -283,7 +280,7 @@ fn is_zombie(pid: u32) -> bool {
     stat(&PathBuf::from(format!("/proc/{pid}"))).is_some_and(|fields| fields.first().is_some_and(|state| state == "Z"))
 }
 
-/// The CPU time that a process has used, in user and kernel mode together; `None` if it is not there.
+/// A process's user plus system CPU time; `None` if there is no such process.
 #[must_use]
 pub fn cpu_time(pid: u32) -> Option<Duration> {
     cpu(&PathBuf::from(format!("/proc/{pid}")))
@@ -318,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn who_takes_too_long_is_killed() {
+    fn a_child_that_takes_too_long_is_killed() {
         let mut command = Command::new("sleep");
         command.arg("600");
         let error = Running::capture(command).unwrap().wait(Duration::ZERO).unwrap_err();

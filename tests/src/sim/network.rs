@@ -1,4 +1,4 @@
-//! The network itself: who is there, what is under way, and what becomes of each packet.
+//! The network itself: its hosts, the packets in flight, and the fate of each packet.
 
 mod socket;
 
@@ -22,23 +22,23 @@ use self::socket::{SimRuntime, SimSocket};
 use super::router::{Ports, Router};
 use super::{NetConfig, PORT, seed_of};
 
-/// Bytes that wait at a host to be read; more is dropped, as by a kernel.
+/// A host's receive buffer, in bytes. Packets that do not fit are dropped.
 const INBOX_LIMIT: usize = 4 << 20;
 
-/// Bytes of IP's and UDP's headers on a packet.
+/// Bytes of IP and UDP headers per packet.
 const HEADERS: usize = 28;
 
 /// Bytes of the trace that are hashed together.
 const HASHED_AT_ONCE: usize = 64 << 10;
 
-/// How much later than due a late packet is, in latencies.
+/// The greatest extra delay of a late packet, in latencies.
 const LATE_BY: u32 = 4;
 
 /// A simulated network. Clones are handles to the same one.
 #[derive(Clone, Debug)]
 pub struct Network {
     state: Arc<Mutex<State>>,
-    /// Something was sent that is due before all else.
+    /// Signals that a new packet is due before all others.
     sooner: Arc<Notify>,
 }
 
@@ -49,13 +49,13 @@ pub struct NetStats {
     pub sent: u64,
     /// Handed to a host.
     pub delivered: u64,
-    /// Lost by lot.
+    /// Lost at random.
     pub lost: u64,
     /// Lost at a partition.
     pub cut: u64,
-    /// Sent to or by nobody (any more), or dropped by a full host.
+    /// Sent to or by a dead or unknown host, or dropped by a full queue.
     pub dropped: u64,
-    /// Came twice.
+    /// Duplicated.
     pub duplicated: u64,
 }
 
@@ -68,7 +68,7 @@ struct Packet {
 
 #[derive(Debug, Default)]
 struct Host {
-    /// Which socket of this address is the living one.
+    /// Identifies the current socket on this address.
     generation: u64,
     alive: bool,
     inbox: VecDeque<Packet>,
@@ -76,24 +76,24 @@ struct Host {
     reader: Option<Waker>,
 }
 
-/// A host's way into the network.
+/// A host's rate-limited link into the network.
 #[derive(Debug)]
 struct Uplink {
     rate: u64,
     queue: u64,
-    /// When all that waits is sent.
+    /// When the queue will be empty.
     free: Instant,
     passed: Passed,
 }
 
-/// What went through an uplink.
+/// The traffic through an uplink.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Passed {
-    /// Bytes, headers of IP and UDP counted.
+    /// Bytes, including IP and UDP headers.
     pub bytes: u64,
     /// Packets.
     pub packets: u32,
-    /// What they have waited before it, together.
+    /// Their total time in the queue.
     pub waited: Duration,
 }
 
@@ -124,10 +124,10 @@ struct State {
     uplinks: BTreeMap<IpAddr, Uplink>,
     /// Longest packet that passes, in bytes.
     mtu: usize,
-    /// Hosts that others see at another address than their own.
+    /// The public addresses of hosts behind address translation.
     outside: BTreeMap<IpAddr, IpAddr>,
     routers: BTreeMap<IpAddr, Router>,
-    /// Outside addresses that routers have been given.
+    /// The number of public addresses given to routers.
     leased: u16,
     /// By the time they are due, then by the order in which they were sent.
     under_way: BTreeMap<(Instant, u64), (SocketAddr, Packet)>,
@@ -136,36 +136,36 @@ struct State {
     trace: Trace,
 }
 
-/// All that happened, as a hash, and line by line in the file that `POTLUCK_SIM_TRACE` names: where two runs with one seed
-/// differ, comparing their files says since when.
+/// A hash of all events. If `POTLUCK_SIM_TRACE` names a file, the events go there too, so that a diff shows where two
+/// runs with one seed diverge.
 #[derive(Debug)]
 struct Trace {
-    /// Hashed in large pieces, which takes a fraction of the time.
+    /// Buffered, because hashing large pieces is much faster.
     hash: BufWriter<blake3::Hasher>,
     lines: Option<BufWriter<File>>,
 }
 
 impl Trace {
-    #[expect(clippy::expect_used, reason = "a harness of tests")]
+    #[expect(clippy::expect_used, reason = "a test harness")]
     fn new() -> Self {
         let lines = std::env::var_os("POTLUCK_SIM_TRACE")
             .map(|path| BufWriter::new(File::create(path).expect("the file that POTLUCK_SIM_TRACE names can be made")));
         Self { hash: BufWriter::with_capacity(HASHED_AT_ONCE, blake3::Hasher::new()), lines }
     }
 
-    #[expect(clippy::expect_used, reason = "a harness of tests")]
+    #[expect(clippy::expect_used, reason = "a test harness")]
     fn hash(&mut self, part: &[u8]) -> &mut Self {
         self.hash.write_all(part).expect("a hasher takes everything");
         self
     }
 
-    #[expect(clippy::expect_used, reason = "a harness of tests")]
+    #[expect(clippy::expect_used, reason = "a test harness")]
     fn digest(&mut self) -> Digest {
         self.hash.flush().expect("a hasher takes everything");
         Digest(*self.hash.get_ref().finalize().as_bytes())
     }
 
-    #[expect(clippy::expect_used, reason = "a harness of tests")]
+    #[expect(clippy::expect_used, reason = "a test harness")]
     fn write(&mut self, line: impl FnOnce() -> String) {
         if let Some(lines) = &mut self.lines {
             lines.write_all(line().as_bytes()).expect("the trace can be written");
@@ -210,8 +210,7 @@ impl Network {
         network
     }
 
-    /// The socket of the host `ip`, on [`PORT`]. Asked for again, the old socket is dead and this one is the host's: a
-    /// process was restarted.
+    /// A socket for the host `ip`, on [`PORT`]. A second call kills the old socket, as a restart would.
     #[must_use]
     pub fn host(&self, ip: IpAddr) -> (Arc<dyn AsyncUdpSocket>, Arc<dyn quinn::Runtime>) {
         self.host_at(SocketAddr::new(ip, PORT))
@@ -227,65 +226,63 @@ impl Network {
         (Arc::new(socket), Arc::new(SimRuntime))
     }
 
-    /// The process at `address` is gone, like a machine switched off: nothing comes from it or gets to it any more.
+    /// Switches off the process at `address`: it no longer sends or receives.
     pub fn kill(&self, address: SocketAddr) {
         if let Some(host) = self.state().hosts.get_mut(&address) {
             *host = Host { generation: host.generation, ..Host::default() };
         }
     }
 
-    /// No packet passes between the two sides, in either direction. What is under way still arrives.
+    /// Blocks packets between the two sides, in both directions. Packets in flight still arrive.
     pub fn partition(&self, one: &[IpAddr], other: &[IpAddr]) {
         self.partition_one_way(one, other);
         self.partition_one_way(other, one);
     }
 
-    /// No packet passes from `from` to `to`; the other direction is as it was.
+    /// Blocks packets from `from` to `to`, and leaves the other direction alone.
     pub fn partition_one_way(&self, from: &[IpAddr], to: &[IpAddr]) {
         self.state().cut.extend(from.iter().flat_map(|from| to.iter().map(|to| (*from, *to))));
     }
 
-    /// All partitions end.
+    /// Ends all partitions.
     pub fn heal(&self) {
         self.state().cut.clear();
     }
 
-    /// The share of packets that get lost from now on, 0 to 1, on every way.
+    /// Sets the packet loss of every path, 0 to 1.
     pub fn set_loss(&self, loss: f64) {
         let state = &mut *self.state();
         state.ways.values_mut().chain([&mut state.config]).for_each(|way| way.loss = loss);
     }
 
-    /// The ways between `one` and `other`, in both directions, get a configuration of their own.
+    /// Configures the path between `one` and `other`, in both directions.
     pub fn set_way(&self, one: IpAddr, other: IpAddr, config: NetConfig) {
         self.state().ways.extend([((one, other), config), ((other, one), config)]);
     }
 
-    /// What `host` sends goes through a link of `rate` bytes per second, before which up to `queue` bytes wait; more is
-    /// dropped.
+    /// Limits `host` to sending `rate` bytes per second. Up to `queue` bytes wait; the rest is dropped.
     pub fn limit_uplink(&self, host: IpAddr, rate: u64, queue: u64) {
         self.state().uplinks.insert(host, Uplink { rate, queue, free: Instant::now(), passed: Passed::default() });
     }
 
-    /// What went through a host's uplink since it was limited.
+    /// The traffic through a host's uplink since it was limited.
     #[must_use]
     pub fn passed(&self, host: IpAddr) -> Passed {
         self.state().uplinks.get(&host).map_or_else(Passed::default, |uplink| uplink.passed)
     }
 
-    /// Longer packets (UDP's payload, in bytes) get lost from now on.
+    /// Drops packets with more than `mtu` bytes of UDP payload from now on.
     pub fn limit_packets(&self, mtu: usize) {
         self.state().mtu = mtu;
     }
 
-    /// The router of `host` gets another address, which nobody else has: what is sent to the old one is lost, and what the host sends comes
-    /// from the new one. The host itself does not notice.
+    /// Gives `host` a new, unused public address without telling it. Packets to the old address are lost.
     pub fn readdress(&self, host: IpAddr, outside: IpAddr) {
         self.state().outside.insert(host, outside);
     }
 
-    /// A host stands behind a new router from now on, with an address that nobody had. The router forgets a way on which
-    /// the host has sent nothing for as long as its `memory`.
+    /// Puts a host behind a new router with a fresh address. A mapping expires after `memory` without an outgoing
+    /// packet.
     pub fn put_behind_router(&self, host: IpAddr, ports: Ports, memory: Duration) {
         let mut state = self.state();
         state.leased += 1;
@@ -294,7 +291,7 @@ impl Network {
         state.routers.insert(host, Router::new(ports, memory));
     }
 
-    /// What lets a host send from a second port: for `Endpoint::knock_with`.
+    /// Lets a host send from a second port, for `Endpoint::knock_with`.
     pub fn side_door(&self, host: IpAddr) -> impl Fn(SocketAddr, &[u8]) + Send + Sync + 'static {
         let (network, from) = (self.clone(), SocketAddr::new(host, 1));
         self.state().hosts.insert(from, Host { alive: true, ..Host::default() });
@@ -307,7 +304,7 @@ impl Network {
         self.state().stats
     }
 
-    /// Puts something of the scenario's own into the trace.
+    /// Adds an event of the scenario to the trace.
     pub fn record(&self, what: &str) {
         let mut state = self.state();
         let now = state.since_begin();
@@ -315,8 +312,8 @@ impl Network {
         state.trace.write(|| format!("{now} {what}\n"));
     }
 
-    /// The hash of all that has happened: time, way, length and fate of each packet, and what was recorded. Not the
-    /// packets' bytes: TLS draws its keys from the system.
+    /// The hash of all events: each packet's time, path, length and fate, and everything recorded. Packet contents are
+    /// left out, because TLS draws its keys from the system.
     #[must_use]
     pub fn trace(&self) -> Digest {
         self.state().trace.digest()
@@ -340,7 +337,7 @@ impl Network {
     fn receive(&self, at: SocketAddr, generation: u64, context: &mut Context<'_>) -> Poll<Packet> {
         let mut state = self.state();
         let Some(host) = state.hosts.get_mut(&at).filter(|host| host.generation == generation) else {
-            // Of a process that was restarted, nothing is ever heard again.
+            // The old socket of a restarted process never receives again.
             return Poll::Pending;
         };
         match host.inbox.pop_front() {
@@ -411,7 +408,7 @@ impl State {
         let inside = self.inside(to);
         let way = (from.ip(), inside.unwrap_or(to).ip());
         let config = self.ways.get(&way).copied().unwrap_or(self.config);
-        // Always the same number of lots, so that one change of a scenario does not change every lot after it.
+        // Always draw five numbers, so that one change to a scenario does not shift all later draws.
         let [lost, twice, late, jitter, again] = [(); 5].map(|()| self.rng.random::<f64>());
         if self.cut.contains(&way) {
             return self.note(Fate::Cut, from, to, data.len());

@@ -1,4 +1,4 @@
-//! A home router: it lets in only answers, and forgets a way that is not used.
+//! A home router: it lets in only replies, and expires idle mappings.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// What a router does with the ports of its host.
+/// How a router maps its host's ports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ports {
     /// They are the same outside.
     Kept,
-    /// Each destination sees another one.
+    /// Each destination sees a different port.
     Changed,
 }
 
@@ -20,7 +20,7 @@ pub enum Ports {
 pub(super) struct Router {
     ports: Ports,
     memory: Duration,
-    /// By the far end and the inner port: the outer port, and when the way was last used.
+    /// Maps the remote address and inner port to the outer port and the time of last use.
     ways: BTreeMap<(SocketAddr, u16), (u16, Instant)>,
     last_port: u16,
 }
@@ -30,7 +30,7 @@ impl Router {
         Self { ports, memory, ways: BTreeMap::new(), last_port: 0 }
     }
 
-    /// The outer port of a packet that leaves.
+    /// The outer port of an outgoing packet.
     pub(super) fn out(&mut self, inner: u16, to: SocketAddr) -> u16 {
         let known = self.ways.get(&(to, inner)).filter(|(_, used)| used.elapsed() < self.memory);
         let outer = match (known, self.ports) {
@@ -45,7 +45,7 @@ impl Router {
         outer
     }
 
-    /// The inner port of a packet that comes, if it is let in.
+    /// The inner port of an incoming packet, if it is let in.
     pub(super) fn let_in(&self, from: SocketAddr, outer: u16) -> Option<u16> {
         let mut ways = self.ways.range((from, 0)..=(from, u16::MAX));
         ways.find(|(_, (port, used))| *port == outer && used.elapsed() < self.memory).map(|((_, inner), _)| *inner)

@@ -1,4 +1,4 @@
-//! A disk that syncs nothing: what a store on it acknowledges is in the page cache, and a power cut takes it.
+//! A disk that never syncs. Acknowledged writes stay in the page cache, and a power cut loses them.
 //!
 //! It shows that a test of power cuts can fail.
 
@@ -28,7 +28,7 @@ impl CarelessDisk {
     /// Makes the folder if it is not there.
     ///
     /// # Errors
-    /// It cannot be made, or another process has it.
+    /// It cannot be created, or another process has locked it.
     pub fn open(folder: &Path) -> io::Result<Self> {
         Ok(Self { folder: folder.into(), names: FolderDisk::open(folder)? })
     }
@@ -66,7 +66,7 @@ impl Disk for CarelessDisk {
     }
 
     fn space(&self) -> io::Result<Space> {
-        // It is not for full disks.
+        // No test fills this disk.
         Ok(Space { free: CLAIMED, total: CLAIMED })
     }
 

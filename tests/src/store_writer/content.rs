@@ -1,4 +1,4 @@
-//! What writers store: it follows from a seed, so that a checker knows each byte without having seen it written.
+//! The writers' data. It derives from a seed, so a checker knows every byte without seeing the writes.
 
 use anyhow::{Context, Result};
 use bytes::Bytes;
@@ -16,13 +16,13 @@ pub const SHARDS: u32 = 3;
 /// Longest payload of a head, in bytes.
 const HEAD_LIMIT: u64 = 9_000;
 
-/// Lengths of stripes, in bytes: most are short, so that records are many, and one in five has payloads that begin at blocks.
+/// Stripe lengths in bytes. Most are short, to make many records; the last gives block-aligned payloads.
 const LENGTHS: [u64; 5] = [200, 3_000, 12_000, 40_000, 400_000];
 
 /// How much is written, and which bytes.
 #[derive(Debug, Clone, Copy)]
 pub struct Content {
-    /// What all bytes follow from.
+    /// Seeds all bytes.
     pub seed: u64,
     /// Threads that write, each its own shards and heads.
     pub writers: u32,
@@ -32,11 +32,11 @@ pub struct Content {
     pub heads: u32,
 }
 
-/// A stripe of 2+1, whose shards need no code: a store does not look across shards.
+/// A 2+1 stripe without real parity, since a store never compares shards.
 pub struct Stripe {
     /// Its header.
     pub header: SignedHeader,
-    /// Its shards, each with its chaining values. They begin at pages, as those that were received do.
+    /// Its shards with their chaining values. They are page-aligned, like received shards.
     pub shards: Vec<(Bytes, BlockTree)>,
 }
 
@@ -55,7 +55,7 @@ impl Content {
     /// The stripes of a thread: one signature each.
     ///
     /// # Errors
-    /// The scheme is none.
+    /// The scheme is invalid.
     pub fn stripes_of(&self, writer: u32) -> Result<Vec<Stripe>> {
         let device_key = SecretKey::from_seed(&[2; 32]);
         let vault = SecretKey::from_seed(&[1; 32]);
@@ -89,7 +89,7 @@ impl Content {
         Ok(Stripe { header: header.sign(key), shards })
     }
 
-    /// Under what a head is kept.
+    /// A head's key in the store.
     #[must_use]
     pub fn head_key(&self, head: HeadName) -> [u8; 32] {
         let bytes = self.noise("head key", &[head.writer, head.head], 32);
@@ -98,7 +98,7 @@ impl Content {
         key
     }
 
-    /// What a head holds at one of its values.
+    /// A head's payload for `value`.
     #[must_use]
     pub fn head(&self, head: HeadName, value: u32) -> Vec<u8> {
         let len = u64::from(value.wrapping_mul(0x9e37_79b9)) % HEAD_LIMIT;
@@ -107,10 +107,10 @@ impl Content {
         bytes
     }
 
-    /// The value of which a head says that it holds it: its first bytes. Whether the others fit is to be compared.
+    /// The value in a head's first bytes. The caller must compare the rest.
     ///
     /// # Errors
-    /// It is too short to say one.
+    /// The payload is too short.
     pub fn value_of(payload: &[u8]) -> Result<u32> {
         let first = payload.first_chunk().context("a head of less than four bytes")?;
         Ok(u32::from_le_bytes(*first))

@@ -1,4 +1,4 @@
-//! What a store must hold, by what its writers were told: what was acknowledged last, or what was asked for since.
+//! The expected state of a store: for each item, the last acknowledged operation or any begun since.
 //!
 //! It knows nothing of how a store works: it reads the writers' lines, and asks the store as a node does.
 
@@ -13,10 +13,10 @@ use potluck_proto::id::StripeId;
 use super::content::{Content, Stripe};
 use super::lines::{HeadName, Line, Operation, ShardName};
 
-/// What is said of a shard that is held: its state, and whether it is complete.
+/// A held shard's state, and whether it is complete.
 type Word = (ShardState, bool);
 
-/// What is sure of something, and what may be instead.
+/// An acknowledged value, and the unacknowledged ones that may have replaced it.
 #[derive(Debug, Clone)]
 struct Known<T> {
     now: Option<T>,
@@ -47,7 +47,7 @@ impl<T: PartialEq + Copy> Known<T> {
     }
 }
 
-/// What is said of a shard once this was done.
+/// A shard's state after an operation.
 fn after(operation: Operation, before: Option<Word>) -> Option<Word> {
     let complete = before.is_some_and(|(_, complete)| complete);
     match operation {
@@ -60,21 +60,21 @@ fn after(operation: Operation, before: Option<Word>) -> Option<Word> {
     }
 }
 
-/// What a store did that it never may.
+/// A violation of the store's guarantees.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Breach {
-    /// What was acknowledged is not so.
+    /// An acknowledged operation was lost.
     Lost(String),
-    /// Something was given that nobody stored there.
+    /// The store returned data that was never stored.
     Wrong(String),
 }
 
-/// How much happened.
+/// Counts of operations.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Tally {
     /// Operations that were acknowledged.
     pub done: u64,
-    /// Of them, deletions.
+    /// The deletions among them.
     pub deleted: u64,
     /// Operations that were begun and neither acknowledged nor refused.
     pub open: u64,
@@ -94,7 +94,7 @@ impl std::ops::AddAssign for Tally {
     }
 }
 
-/// The account of one store.
+/// The expected state of one store.
 pub struct Ledger {
     content: Content,
     stripes: Vec<Vec<Stripe>>,
@@ -103,7 +103,7 @@ pub struct Ledger {
 }
 
 impl Ledger {
-    /// Of a store that holds nothing yet.
+    /// A ledger for an empty store.
     ///
     /// # Errors
     /// The content cannot be made.
@@ -114,14 +114,14 @@ impl Ledger {
         Ok(Self { content, stripes, shards, heads })
     }
 
-    /// Takes note of all that a process's writers said. A last line that has no end was never said.
+    /// Records a process's output. An unterminated last line is ignored.
     ///
     /// # Errors
-    /// A line says nothing, or that something went wrong.
+    /// A line is malformed or reports a fault.
     pub fn read(&mut self, text: &str) -> Result<Tally> {
         let mut tally = Tally::default();
         for line in text.split_inclusive('\n').filter(|line| line.ends_with('\n')) {
-            match line.parse().with_context(|| format!("a line that is none: {line}"))? {
+            match line.parse().with_context(|| format!("malformed line: {line}"))? {
                 Line::Ready => {}
                 Line::Begun(operation) => {
                     tally.open += 1;
@@ -138,13 +138,13 @@ impl Ledger {
                     tally.full += 1;
                 }
                 Line::Emptied(_) => tally.emptied += 1,
-                Line::Wrong(what) => anyhow::bail!("a writer saw what never may be: {what}"),
+                Line::Wrong(what) => anyhow::bail!("a writer reported a fault: {what}"),
             }
         }
         Ok(tally)
     }
 
-    /// An operation was begun, or is done.
+    /// Records an operation as begun or done.
     pub fn note(&mut self, operation: Operation, done: bool) {
         match operation {
             Operation::Keep(head, value) => self.heads.entry(head).or_default().note(Some(value), done),
@@ -159,10 +159,10 @@ impl Ledger {
         }
     }
 
-    /// Compares a store with the account. Afterwards what was found is what is known: the next crash cannot undo it.
+    /// Compares a store with the ledger. The state found becomes certain: the next crash must not undo it.
     ///
     /// # Errors
-    /// The store cannot be asked.
+    /// The store cannot be queried.
     pub fn check(&mut self, store: &SegmentStore) -> Result<Vec<Breach>> {
         let mut breaches = Vec::new();
         for name in self.content.shards() {
@@ -186,7 +186,7 @@ impl Ledger {
         let bytes = &stripe.shards[key.index].0;
         let held = store.held(&key.stripe).into_iter().find(|held| held.index == key.index);
         let found = held.map(|held| (held.state, held.complete));
-        // Where records that nobody was told of are torn, what is in the trash is taken for wanted: it is kept longer.
+        // After torn, unacknowledged records the store treats trashed shards as live, which only keeps them longer.
         let doubted = store.with_table(|table| table.is_doubted(&key));
         let wanted = |word: Option<Word>| word.map(|(_, complete)| (ShardState::Live, complete));
         let known = self.shards.entry(name).or_default();
@@ -200,7 +200,7 @@ impl Ledger {
         }
         let read = match found {
             None => return Ok(None),
-            // Reading would take it out.
+            // Reading would revive the shard.
             Some((ShardState::Trash { .. }, _)) => store.verify(key).map(|len| len == bytes.len() as u64),
             Some((ShardState::Live, _)) => {
                 let read = store.read(key, 0..0, Check::Here);
@@ -209,8 +209,8 @@ impl Ledger {
         };
         Ok(match read {
             Ok(true) => None,
-            Ok(false) => Some(Breach::Wrong(format!("{name:?} has other bytes"))),
-            Err(error) => Some(Breach::Lost(format!("{name:?} is {found:?} and is not read: {error}"))),
+            Ok(false) => Some(Breach::Wrong(format!("{name:?} has wrong bytes"))),
+            Err(error) => Some(Breach::Lost(format!("{name:?} is {found:?} and cannot be read: {error}"))),
         })
     }
 
@@ -218,10 +218,10 @@ impl Ledger {
         let found = match store.kept(Kind::Head, self.content.head_key(name)) {
             Ok(payload) => match Content::value_of(&payload) {
                 Ok(value) if payload[..] == self.content.head(name, value)[..] => Some(value),
-                _ => return Some(Breach::Wrong(format!("{name:?} has other bytes"))),
+                _ => return Some(Breach::Wrong(format!("{name:?} has wrong bytes"))),
             },
             Err(StoreError::NotFound) => None,
-            Err(error) => return Some(Breach::Lost(format!("{name:?} is not read: {error}"))),
+            Err(error) => return Some(Breach::Lost(format!("{name:?} cannot be read: {error}"))),
         };
         let known = self.heads.entry(name).or_default();
         let before: Vec<Option<u32>> = known.all().collect();
@@ -242,10 +242,10 @@ impl Ledger {
         &self.stripes[name.writer as usize][name.stripe as usize]
     }
 
-    /// Says that nothing is wrong.
+    /// Checks that there is no breach.
     ///
     /// # Errors
-    /// Something is; with all of it.
+    /// Lists every breach.
     pub fn expect(&mut self, store: &SegmentStore) -> Result<()> {
         let breaches = self.check(store)?;
         ensure!(breaches.is_empty(), "{breaches:#?}\nfound at the start: {:#?}", store.found());
@@ -286,7 +286,7 @@ mod tests {
         assert_eq!(ledger.read("ready\nbegun put 0 1 2\nbegun keep 1 0 7\nbegun pu").unwrap().open, 2);
         ledger.expect(&store).unwrap();
         put(&ledger, &store);
-        // Not there before, and nobody has asked for it since.
+        // The shard was absent at the last check, and no put has begun since.
         assert!(matches!(ledger.check(&store).unwrap()[..], [Breach::Lost(_)]));
         ledger.expect(&store).unwrap();
         let text = "begun trash 0 1 2 5\ndone trash 0 1 2 5\n";

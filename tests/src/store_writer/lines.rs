@@ -1,4 +1,4 @@
-//! What a writer says of its work: a line before each operation and one after it, in words that a person can read too.
+//! A writer's log: one human-readable line before each operation and one after it.
 
 use std::fmt;
 use std::str::{FromStr, SplitWhitespace};
@@ -8,7 +8,7 @@ use anyhow::{Context, Result, bail};
 /// A shard of a [`super::content::Content`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ShardName {
-    /// The thread whose it is.
+    /// The thread that owns it.
     pub writer: u32,
     /// Which of its stripes.
     pub stripe: u32,
@@ -19,7 +19,7 @@ pub struct ShardName {
 /// A head of a [`super::content::Content`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct HeadName {
-    /// The thread whose it is.
+    /// The thread that owns it.
     pub writer: u32,
     /// Which of its heads.
     pub head: u32,
@@ -34,7 +34,7 @@ pub enum Operation {
     Trash(ShardName, u64),
     /// It is taken out of the trash.
     Revive(ShardName),
-    /// It is recorded that enough siblings exist.
+    /// It is marked as having enough siblings.
     Complete(ShardName),
     /// It is deleted.
     Delete(ShardName),
@@ -47,15 +47,15 @@ pub enum Operation {
 pub enum Line {
     /// The store is open, and the threads begin.
     Ready,
-    /// This is about to be asked for.
+    /// The operation is about to start.
     Begun(Operation),
-    /// The store has said that it is done.
+    /// The store acknowledged the operation.
     Done(Operation),
-    /// The store has said that it is full: the operation may be found done after a crash, and may not.
+    /// The store was full. After a crash the operation may or may not have happened.
     Full(Operation),
     /// A segment was emptied.
     Emptied(u64),
-    /// Something that a store never may do, or that its disk did.
+    /// The store or its disk misbehaved.
     Wrong(String),
 }
 
@@ -89,7 +89,7 @@ impl fmt::Display for Line {
 
 fn number<T: FromStr>(words: &mut SplitWhitespace<'_>) -> Result<T> {
     let word = words.next().context("a number is missing")?;
-    word.parse().ok().with_context(|| format!("{word} is no number"))
+    word.parse().ok().with_context(|| format!("{word} is not a number"))
 }
 
 fn operation(words: &mut SplitWhitespace<'_>) -> Result<Operation> {
@@ -105,7 +105,7 @@ fn operation(words: &mut SplitWhitespace<'_>) -> Result<Operation> {
         "revive" => Operation::Revive(shard),
         "complete" => Operation::Complete(shard),
         "delete" => Operation::Delete(shard),
-        other => bail!("{other} is no operation"),
+        other => bail!("{other} is not an operation"),
     })
 }
 
@@ -121,7 +121,7 @@ impl FromStr for Line {
             Some("full") => Self::Full(operation(&mut words)?),
             Some("emptied") => Self::Emptied(number(&mut words)?),
             Some("wrong") => Self::Wrong(line.trim_start_matches("wrong ").into()),
-            _ => bail!("{line:?} says nothing"),
+            _ => bail!("unknown line {line:?}"),
         };
         Ok(read)
     }

@@ -1,5 +1,5 @@
-//! Intel's ISA-L, if the machine has it (Debian: libisal2): the fastest erasure code in common use, loaded while the
-//! benchmark runs, so that nothing needs it to build.
+//! Intel's ISA-L, if installed (Debian: libisal2): the fastest erasure code in common use. It is loaded at run time, so
+//! the build does not need it.
 #![expect(unsafe_code, reason = "functions of a C library")]
 
 use std::ffi::{CStr, c_int, c_uchar, c_void};
@@ -10,7 +10,7 @@ const TABLE_LEN: usize = 32;
 type InitTables = unsafe extern "C" fn(c_int, c_int, *const c_uchar, *mut c_uchar);
 type EncodeData = unsafe extern "C" fn(c_int, c_int, c_int, *const c_uchar, *const *const c_uchar, *const *mut c_uchar);
 
-/// The library, loaded for good.
+/// The library, which is never unloaded.
 #[derive(Clone, Copy)]
 pub(super) struct Isal {
     init_tables: InitTables,
@@ -47,7 +47,7 @@ impl Isal {
         }
     }
 
-    /// Prepares `rows` of k coefficients each, one after the other, for the best instructions that it knows here.
+    /// Prepares consecutive `rows` of k coefficients for the best instruction set available.
     pub(super) fn best(self, k: usize, rows: &[u8]) -> Sums {
         self.sums(self.best, k, rows)
     }
@@ -74,7 +74,7 @@ impl Sums {
         assert!(outputs.len() == self.rows && outputs.iter().all(|output| output.len() == len));
         let sources: Vec<*const u8> = inputs.iter().map(|input| input.as_ptr()).collect();
         let targets: Vec<*mut u8> = outputs.iter_mut().map(|output| output.as_mut_ptr()).collect();
-        // SAFETY: k inputs and `rows` outputs of `len` bytes, as was looked at, and tables that were made for as many.
+        // SAFETY: k inputs and `rows` outputs of `len` bytes, as asserted above, and tables made for these counts.
         unsafe {
             (self.encode)(
                 len as c_int,

@@ -1,5 +1,5 @@
-//! The other process of a measurement: this executable again, as [`CHILD`], which fills or opens a store and says on its
-//! output what it took.
+//! The child process of a measurement: this executable, run as [`CHILD`]. It fills or opens a store and prints the
+//! cost.
 
 use std::fs::File;
 use std::io::Write;
@@ -13,7 +13,7 @@ use rand::{RngExt, SeedableRng};
 use super::stripes::Stripes;
 use crate::bench::load::scheme;
 
-/// The bench's argument that makes it the other process.
+/// The argument that makes the benchmark act as the child.
 pub const CHILD: &str = "store-child";
 
 /// Bytes of a payload where only the number of records counts.
@@ -22,7 +22,7 @@ const SMALL: usize = 1 << 10;
 /// Writers at once: few syncs for many records.
 const WRITERS: usize = 64;
 
-/// Reads after the first one, before the memory is looked at.
+/// Reads before memory is measured.
 const READS: usize = 1_000;
 
 /// The stripes that such a store is filled with.
@@ -30,12 +30,12 @@ pub(super) fn source() -> Result<Stripes> {
     Ok(Stripes::new(scheme()?, SMALL))
 }
 
-/// What the other process says when it is done, in one line.
+/// The child's one-line result.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) struct Said {
     /// Seconds from before opening to after the first read.
     pub(super) seconds: f64,
-    /// Bytes that the process had more in memory at the end than before opening.
+    /// Growth of resident memory since before opening, in bytes.
     pub(super) memory: f64,
 }
 
@@ -52,19 +52,19 @@ impl Said {
     }
 }
 
-/// `fill FOLDER FROM TO` puts the stripes with these numbers and closes the store; `fill-on` goes on with more until it is
-/// killed; `open FOLDER FROM TO` opens it, reads some of them, and closes it.
+/// `fill FOLDER FROM TO` puts the stripes with these numbers and closes the store. `fill-on` keeps putting until it is
+/// killed. `open FOLDER FROM TO` opens the store, reads some of them, and closes it.
 ///
 /// # Errors
 /// The store fails, or the arguments make no sense.
 pub fn main(arguments: &[String]) -> Result<()> {
-    let [what, folder, from, to] = arguments else { bail!("what, a folder and two numbers") };
+    let [what, folder, from, to] = arguments else { bail!("expected an action, a folder and two numbers") };
     let (folder, from, to) = (Path::new(folder), from.parse()?, to.parse()?);
     match what.as_str() {
         "fill" => fill(folder, from, to, false),
         "fill-on" => fill(folder, from, to, true),
         "open" => open(folder, from, to),
-        _ => bail!("{what:?} is nothing to do"),
+        _ => bail!("unknown action {what:?}"),
     }
 }
 
@@ -74,7 +74,7 @@ fn fill(folder: &Path, from: usize, to: usize, on: bool) -> Result<()> {
     let began = Instant::now();
     let store = super::open(folder)?;
     let seconds = began.elapsed().as_secs_f64();
-    // Each writer signs what it puts: stripes that were made before would count as the store's memory.
+    // Writers sign as they go, because stripes made in advance would count as the store's memory.
     let put = |number: usize| {
         let stripe = source.stripe(number);
         (0..source.n()).try_for_each(|index| source.put(&store, &stripe, index))
@@ -82,7 +82,7 @@ fn fill(folder: &Path, from: usize, to: usize, on: bool) -> Result<()> {
     super::in_lanes(WRITERS, to - from, |number, ()| put(from + number))?;
     Said { seconds, memory: memory()? - before }.tell()?;
     if on {
-        // The parent's end closes its pipe, whatever way it ends.
+        // The pipe closes however the parent exits.
         std::thread::spawn(|| {
             let _ = std::io::copy(&mut std::io::stdin().lock(), &mut std::io::sink());
             std::process::exit(0);
@@ -96,7 +96,7 @@ fn open(folder: &Path, from: usize, to: usize) -> Result<()> {
     let source = source()?;
     let mut rng = StdRng::seed_from_u64(1);
     let some: Vec<_> = (0..READS).map(|_| source.stripe(rng.random_range(from..to))).collect();
-    // Past the page cache all the same, but for what a file system does that cannot.
+    // This matters only on file systems without direct I/O.
     for entry in std::fs::read_dir(folder.join("segments"))? {
         let _ = rustix::fs::fadvise(File::open(entry?.path())?, 0, None, rustix::fs::Advice::DontNeed);
     }
@@ -111,7 +111,7 @@ fn open(folder: &Path, from: usize, to: usize) -> Result<()> {
     Said { seconds, memory: memory()? - before }.tell()
 }
 
-/// Bytes of memory that this process has now.
+/// This process's resident memory, in bytes.
 fn memory() -> Result<f64> {
     let status = std::fs::read_to_string("/proc/self/status")?;
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).context("no VmRSS")?;

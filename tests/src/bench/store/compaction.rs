@@ -1,4 +1,4 @@
-//! How long puts take while segments are emptied, beside how long they take when they are not.
+//! Put latency with and without compaction.
 
 use std::path::Path;
 use std::sync::Mutex;
@@ -22,10 +22,10 @@ const SHARD: usize = 64 << 10;
 /// Writers whose puts are timed.
 const WRITERS: usize = 4;
 
-/// Of what is put beforehand, one shard of so many stays.
+/// One in this many prepared shards stays.
 const KEPT: usize = 4;
 
-/// Time for which puts are timed, in either way.
+/// Length of each measurement.
 const TIMED: Duration = Duration::from_secs(4);
 
 pub(super) fn run(below: &Path, quick: bool) -> Result<Vec<Figure>> {
@@ -41,7 +41,7 @@ pub(super) fn run(below: &Path, quick: bool) -> Result<Vec<Figure>> {
         for _ in 0..rounds {
             let stripes = fresh.take(prepared);
             source.put_all(&store, &stripes, LANES)?;
-            // Its last segment is no longer the one that is written.
+            // Their last segment is no longer the active one.
             delete_most(&store, &source, &stripes)?;
             let enough = TIMED.as_nanos().div_ceil(pace.as_nanos()) as usize * WRITERS;
             idle.push(timed(&store, &source, &fresh.take(enough), pace, || ())?);
@@ -71,7 +71,7 @@ struct Fresh<'a> {
 }
 
 impl Fresh<'_> {
-    /// As many as have so many shards.
+    /// Enough stripes for `shards` shards.
     fn take(&mut self, shards: usize) -> Vec<SignedHeader> {
         let from = self.next;
         self.next += shards / self.source.n();
@@ -96,7 +96,7 @@ fn delete_most(store: &SegmentStore, source: &Stripes, stripes: &[SignedHeader])
     Ok(())
 }
 
-/// Empties what is worth it as a node does, within its background budget, and says how many bytes it copied.
+/// Compacts within the background budget, as a node does. Returns the bytes copied.
 fn compact(store: &SegmentStore) -> Result<u64> {
     let budget = Settings::defaults().background_budget.context("no default")?.0;
     let (began, mut copied) = (Instant::now(), 0);
@@ -114,7 +114,7 @@ fn compact(store: &SegmentStore) -> Result<u64> {
     Ok(copied)
 }
 
-/// The time in seconds that one put of a hundred exceeds, of all that begin in [`TIMED`] while `meanwhile` runs.
+/// The p99 latency, in seconds, of the puts that begin within [`TIMED`] while `meanwhile` runs.
 fn timed(
     store: &SegmentStore,
     source: &Stripes,
@@ -131,7 +131,7 @@ fn timed(
             let Some(stripe) = stripes.get(number / source.n()) else { break };
             due += pace;
             let now = Instant::now();
-            // One that comes late because another took long has waited too.
+            // A put delayed by a slow predecessor counts that wait too.
             let began = if now < due {
                 std::thread::sleep(due - now);
                 Instant::now()
@@ -151,5 +151,5 @@ fn timed(
     })?;
     let mut times = times.into_inner().map_err(|_| anyhow::anyhow!("a writer panicked"))?;
     times.sort_by(f64::total_cmp);
-    times.get(times.len() * 99 / 100).copied().context("no put in all the time")
+    times.get(times.len() * 99 / 100).copied().context("no put was timed")
 }

@@ -1,4 +1,4 @@
-//! What the store is measured against: the disk written and read past the page cache, and a file for each shard.
+//! The store's floors: direct disk I/O, and one file per shard.
 
 use std::fs::{self, File, OpenOptions};
 use std::hint::black_box;
@@ -15,7 +15,7 @@ use rustix::fs::{FallocateFlags, OFlags, fallocate};
 
 use super::lanes::in_lanes;
 
-/// What addresses, offsets and lengths are a multiple of past the page cache, in bytes.
+/// The alignment that direct I/O needs, in bytes.
 const BLOCK: usize = 4096;
 
 /// Bytes written with one sync.
@@ -28,14 +28,14 @@ fn direct(options: &mut OpenOptions, path: &Path) -> Result<File> {
     Ok(options.custom_flags(OFlags::DIRECT.bits() as i32).open(path)?)
 }
 
-/// Bytes that nothing can compress, where the disk can take them from.
+/// Incompressible bytes, aligned for direct I/O.
 fn noise(len: usize) -> Buffer {
     let mut buffer = Pool::new(0).take(len);
     blake3::Hasher::new().update(b"noise").finalize_xof().fill(&mut buffer);
     buffer
 }
 
-/// Writes a new file one piece after the other, each synced, into space that was set aside before.
+/// Writes a preallocated file sequentially, syncing each piece.
 pub(in crate::bench) fn sequential(path: &Path, bytes: usize) -> Result<Duration> {
     let file = direct(OpenOptions::new().write(true).create_new(true), path)?;
     fallocate(&file, FallocateFlags::empty(), 0, bytes as u64)?;
@@ -49,8 +49,7 @@ pub(in crate::bench) fn sequential(path: &Path, bytes: usize) -> Result<Duration
     Ok(began.elapsed())
 }
 
-/// Reads `count` pieces of `len` bytes, each from anywhere in a file, on `readers` threads, and hashes each if it is to be
-/// verified.
+/// Reads `count` random pieces of `len` bytes on `readers` threads, and hashes them if `check` asks for it.
 pub(in crate::bench) fn random(
     path: &Path,
     len: usize,
@@ -88,8 +87,7 @@ impl Files {
         Ok(Self { folder })
     }
 
-    /// Puts `count` shards on `writers` threads, each durable before the next: what stands before a payload and the
-    /// payload in a new file, which is synced, then renamed, then its folder is synced.
+    /// Puts `count` shards durably on `writers` threads: write a temporary file, sync it, rename it, sync the folder.
     pub(super) fn put(&self, front: &[u8], payload: &[u8], count: usize, writers: usize) -> Result<Duration> {
         in_lanes(writers, count, |number, own: &mut Option<Buffer>| {
             let len = front.len() + payload.len();

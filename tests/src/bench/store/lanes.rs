@@ -1,4 +1,4 @@
-//! Work that is shared out to threads, and how long it took.
+//! Times work that is shared among threads.
 
 use std::sync::Barrier;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 
-/// Runs `work` for 0..count on `lanes` threads, each with something of its own, from when all of them are there.
+/// Runs `work` for 0..count on `lanes` threads, each with its own state. Timing starts when all are ready.
 pub(super) fn in_lanes<T: Default>(
     lanes: usize,
     count: usize,
@@ -33,7 +33,7 @@ pub(super) fn in_lanes<T: Default>(
     })
 }
 
-/// The median; of an even number, the greater of the two.
+/// The median; for an even count, the upper one.
 pub(in crate::bench) fn median(mut values: Vec<f64>) -> f64 {
     values.sort_by(f64::total_cmp);
     values.get(values.len() / 2).copied().unwrap_or(f64::NAN)

@@ -1,5 +1,4 @@
-//! A store of many records opened again: after it was closed, after its process was killed, and without its index; and the
-//! memory that it takes.
+//! Time and memory to reopen a store of many records: after a clean close, after a kill, and without its index.
 
 use std::io::{BufRead, BufReader};
 use std::path::Path;
@@ -16,7 +15,7 @@ use super::{Figure, Goal, SEGMENTS, in_folder};
 /// How often a store is opened in each way.
 const ROUNDS: usize = 3;
 
-/// Most seconds until a store of a million records serves: closed before, killed, and without its index.
+/// Goals in seconds for reopening a million records: closed, killed, and without the index.
 const SECONDS: [f64; 3] = [1.5, 3.0, 20.0];
 
 /// Most bytes of memory per record.
@@ -43,8 +42,8 @@ pub(super) fn run(below: &Path, quick: bool) -> Result<Vec<Figure>> {
             seconds[2].push(spoken(folder, "open", 0, stripes)?.seconds);
         }
         for round in 1..=ROUNDS {
-            // A tenth more, so that there is something in the segment that is not sealed; and others each time, as the
-            // process goes on until it is killed.
+            // Add a tenth, so that the unsealed segment has records. Use new numbers each round, because the child
+            // keeps writing until it is killed.
             let from = round * records;
             let to = from + stripes / 10;
             let mut child = start(folder, "fill-on", from, to)?;
@@ -59,7 +58,7 @@ pub(super) fn run(below: &Path, quick: bool) -> Result<Vec<Figure>> {
             value,
             unit,
             floor: Some(floor),
-            // What is small is not what the bound is for.
+            // The goals apply only at full size.
             goal: (!quick).then_some(Goal::AtMost(1.0)),
         };
         let [clean, killed, deleted] = seconds.map(median);
@@ -80,14 +79,14 @@ fn start(folder: &Path, what: &str, from: usize, to: usize) -> Result<Child> {
     Ok(command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?)
 }
 
-/// Waits for the line that it says.
+/// Waits for the child's result.
 fn listen(child: &mut Child) -> Result<Said> {
     let mut line = String::new();
     BufReader::new(child.stdout.take().context("no output")?).read_line(&mut line)?;
     Said::parse(&line)
 }
 
-/// Runs it to its end.
+/// Runs the child to completion.
 fn spoken(folder: &Path, what: &str, from: usize, to: usize) -> Result<Said> {
     let mut child = start(folder, what, from, to)?;
     let said = listen(&mut child);

@@ -1,7 +1,7 @@
-//! Shards as a store gets them: of stripes that are really signed, each of them its own.
+//! Realistic shards for a store: from distinct, properly signed stripes.
 //!
-//! All stripes have the same n payloads and differ in what is signed, so that nothing but the signing has to be paid for
-//! beforehand. A stripe's number is all that is needed to make it again, in another process too.
+//! All stripes share the same n payloads and differ only in their headers, so preparing them costs only the signing.
+//! Any process can recreate a stripe from its number.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -36,7 +36,7 @@ impl Stripes {
         let key = SecretKey::from_seed(&[2; 32]);
         let device = DeviceCert::issue(&vault, key.public().into(), Rights::ALL, 0, 0);
         let payload = |index: usize| {
-            // As those that were received, they begin at a page.
+            // Page-aligned, like received shards.
             let mut bytes = Pool::new(0).take(len);
             blake3::Hasher::new().update(&index.to_le_bytes()).finalize_xof().fill(&mut bytes);
             let tree = chaining_values(&bytes);
@@ -87,7 +87,7 @@ impl Stripes {
                     scope.spawn(move || part.map(|number| self.stripe(number)).collect::<Vec<_>>())
                 })
                 .collect();
-            // A thread that panicked leaves too few: whoever counts on them panics too.
+            // If a thread panicked, stripes are missing and the caller panics too.
             parts.into_iter().filter_map(|part| part.join().ok()).flatten().collect()
         })
     }
@@ -110,7 +110,7 @@ impl Stripes {
     pub(super) fn read(&self, store: &SegmentStore, stripe: &SignedHeader, index: usize) -> Result<()> {
         let key = ShardKey { stripe: stripe.id(), index };
         let read = store.read(key, 0..0, Check::Here)?;
-        ensure!(read.data == self.payloads[index].0, "other bytes than were put");
+        ensure!(read.data == self.payloads[index].0, "the bytes read differ from those put");
         Ok(())
     }
 }

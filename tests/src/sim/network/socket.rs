@@ -1,4 +1,4 @@
-//! A simulated host's socket, and the runtime that goes with it, as QUIC wants them.
+//! quinn's socket and runtime traits for a simulated host.
 
 use std::future::Future;
 use std::io::{self, IoSliceMut};
@@ -49,7 +49,7 @@ impl AsyncUdpSocket for SimSocket {
         let mut count = 0;
         for (buffer, meta) in buffers.iter_mut().zip(metas) {
             let Poll::Ready(packet) = self.network.receive(self.address, self.generation, context) else { break };
-            // A longer packet is cut, as by recvmsg.
+            // Truncate a longer packet, as recvmsg does.
             let length = packet.data.len().min(buffer.len());
             buffer[..length].copy_from_slice(&packet.data[..length]);
             *meta =
@@ -63,7 +63,7 @@ impl AsyncUdpSocket for SimSocket {
         Ok(self.address)
     }
 
-    /// Packets are carried whole, whatever their size; otherwise QUIC would not look for larger ones.
+    /// Packets are never fragmented. QUIC would otherwise skip MTU discovery.
     fn may_fragment(&self) -> bool {
         false
     }
