@@ -30,7 +30,7 @@ use tokio::time::{Instant, sleep};
 /// Virtual time after which a scenario has failed.
 const LIMIT: Duration = Duration::from_secs(6 * 3600);
 
-const TRASH: Duration = Duration::from_secs(600);
+const TRASH: Duration = Duration::from_secs(300);
 
 fn seed() -> u64 {
     sim::seed(23)
@@ -241,41 +241,25 @@ async fn lie_to(cluster: &SimCluster, number: usize, session: &Session) {
 fn only_a_prune_deletes_data() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let (mut cluster, session) =
-            vaults::founded(network, seed(), Settings { trash_time: Some(Span(TRASH)), ..quick() }, 10, 5).await;
-        let gone = BTreeMap::from([("gone", noise(1, 9_000_000))]);
-        let kept = BTreeMap::from([("kept", noise(2, 1_000_000)), ("small", b"few bytes".to_vec())]);
-        store(&session, &gone).await;
+            vault(network, 4, "2+2", Settings { trash_time: Some(Span(TRASH)), ..quick() }).await;
+        let kept = BTreeMap::from([("kept", noise(2, 100_000))]);
+        store(&session, &BTreeMap::from([("gone", noise(1, 2_000_000))])).await;
         store(&session, &kept).await;
         let before = used(&cluster);
+
+        // Even in the trash, the last copy of a shard stays unless a sweep condemns it.
         remove(&session, "gone").await;
-        sleep(TRASH + TRASH / 2).await;
+        for number in 0..4 {
+            shards_on(&cluster, number).into_iter().for_each(|key| cluster.store(number).trash(key, 0).unwrap());
+        }
+        sleep(2 * TRASH).await;
         assert!(used(&cluster) >= before, "nothing is deleted without a prune");
 
-        // One node misses the prune.
-        cluster.stop(7).await;
-        let sweep = prune(&session).await;
-        swept(&session, sweep, 9).await;
-        compare(&session, &kept).await;
-        cluster.start(7).await.unwrap();
-        sleep(TRASH - seconds(60)).await;
+        swept(&session, prune(&session).await, 4).await;
+        sleep(TRASH - seconds(30)).await;
         assert!(used(&cluster) >= before, "nothing is deleted before the trash time");
-        // The removed file takes 14.4 MB on the nodes, the kept ones a ninth of that.
-        let space = |cluster: &SimCluster| used(cluster) < before / 4;
-        cluster.until("space has come back", 4 * TRASH, space).await.unwrap();
-        session.cluster().refresh().await.unwrap();
-        compare(&session, &kept).await;
-        // Pruned stripes are neither repaired nor reported missing.
-        let calm = |cluster: &SimCluster| {
-            let lacking = |status: &wire::StatusReply| {
-                status.stripes_degraded
-                    + status.stripes_at_risk
-                    + status.stripes_unreadable
-                    + status.stripes_unconfirmed
-            };
-            cluster.running().all(|node| lacking(&node.core().status()) == 0)
-        };
-        cluster.until("all is whole", TRASH, calm).await.unwrap();
-        assert!(used(&cluster) < before / 4);
+        cluster.until("space has come back", TRASH, |cluster| used(cluster) < before / 4).await.unwrap();
+        compare(&another(&mut cluster, &session).await, &kept).await;
     });
 }
 

@@ -34,6 +34,44 @@ async fn founded(network: Network) -> (SimCluster, Session) {
     vaults::founded(network, seed(), settings, NODES, 5).await
 }
 
+#[test]
+fn space_comes_back_after_its_time_in_the_trash() {
+    sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
+        let (mut cluster, session) = founded(network).await;
+        let gone = BTreeMap::from([("gone", noise(1, 9_000_000))]);
+        let kept = BTreeMap::from([("kept", noise(2, 1_000_000)), ("small", b"few bytes".to_vec())]);
+        store(&session, &gone).await;
+        store(&session, &kept).await;
+        let before = used(&cluster);
+        remove(&session, "gone").await;
+
+        // One node misses the prune.
+        cluster.stop(7).await;
+        let sweep = prune(&session).await;
+        swept(&session, sweep, NODES - 1).await;
+        compare(&session, &kept).await;
+        assert!(used(&cluster) >= before, "nothing is deleted before the trash time");
+        cluster.start(7).await.unwrap();
+        // The removed file takes 14.4 MB on the nodes, the kept ones a ninth of that.
+        let space = |cluster: &SimCluster| used(cluster) < before / 4;
+        cluster.until("space has come back", 4 * TRASH, space).await.unwrap();
+        session.cluster().refresh().await.unwrap();
+        compare(&session, &kept).await;
+        // Pruned stripes are neither repaired nor reported missing.
+        let calm = |cluster: &SimCluster| {
+            let lacking = |status: &potluck_proto::wire::StatusReply| {
+                status.stripes_degraded
+                    + status.stripes_at_risk
+                    + status.stripes_unreadable
+                    + status.stripes_unconfirmed
+            };
+            cluster.running().all(|node| lacking(&node.core().status()) == 0)
+        };
+        cluster.until("all is whole", TRASH, calm).await.unwrap();
+        assert!(used(&cluster) < before / 4);
+    });
+}
+
 /// Adds `by` to the running time that each node keeps in its folder.
 async fn age(cluster: &mut SimCluster, by: Duration) {
     for number in 0..cluster.len() {
