@@ -9,6 +9,7 @@ mod claims;
 pub(crate) mod follow;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
@@ -22,7 +23,7 @@ use self::claims::Claims;
 use crate::store::segments::SegmentStore;
 use crate::store::segments::format::Kind;
 use crate::store::segments::table::Table;
-use crate::store::{ShardKey, ShardState, StoreError, VaultTag};
+use crate::store::{Check, ShardKey, ShardRead, ShardState, StoreError, VaultTag};
 
 /// The sweep number of an ended vault. No number named for a stripe exceeds it.
 const ENDED: u64 = u64::MAX;
@@ -100,6 +101,13 @@ impl Sweeps {
     #[must_use]
     pub fn condemns_held(&self, header: &SignedHeader) -> bool {
         self.condemns(header, self.touched(&header.id()))
+    }
+
+    /// Reads a local shard. That revives a trashed one, unless a sweep condemns it: then only a hold revives it.
+    pub(crate) fn read(&self, key: ShardKey, range: Range<u64>, check: Check) -> Result<ShardRead, StoreError> {
+        let is_condemned = self.store.with_table(|table| table.in_trash(&key)).is_some()
+            && self.store.header(&key.stripe).is_ok_and(|header| self.condemns_held(&header));
+        if is_condemned { self.store.peek(key, range, check) } else { self.store.read(key, range, check) }
     }
 
     /// The number of the followed sweep; 0 if there is none.

@@ -13,6 +13,7 @@ use potluck::vault::keyfile::Protection;
 use potluck::vault::snapshot::Snapshot;
 use potluck_node::config::Settings;
 use potluck_proto::human::Span;
+use potluck_proto::wire;
 use potluck_tests::cluster::{Device, SimCluster, quick};
 use potluck_tests::sim::{self, NetConfig, Network};
 use potluck_tests::vaults::{self, another, compare, noise, prune, put, remove, store, swept, used};
@@ -45,12 +46,24 @@ fn space_comes_back_after_its_time_in_the_trash() {
         let before = used(&cluster);
         remove(&session, "gone").await;
 
-        // One node misses the prune.
+        // One node misses the prune. It has seen the stripes proved, so it will try to repair them when it returns.
+        let are_proved = |cluster: &SimCluster| {
+            let store = cluster.store(7);
+            store.stripes(None, 100).iter().all(|stripe| store.held(stripe).iter().all(|held| held.complete))
+        };
+        cluster.until("the stripes are proved", Duration::from_secs(900), are_proved).await.unwrap();
         cluster.stop(7).await;
         let sweep = prune(&session).await;
         swept(&session, sweep, NODES - 1).await;
         compare(&session, &kept).await;
         assert!(used(&cluster) >= before, "nothing is deleted before the trash time");
+        // A proof takes nothing out of the trash that a sweep has put there.
+        let (asker, holder) = (cluster.node(0).unwrap().core(), cluster.store(1));
+        let (trashed, peer) = (holder.trashed_by(u64::MAX, None, 100), asker.membership.view().peer(&cluster.id(1)));
+        let proof =
+            wire::ProveShard { stripe: trashed[0].stripe.0.to_vec().into(), index: trashed[0].index as u32, offset: 0 };
+        asker.endpoint.call(&peer.unwrap(), wire::request::Kind::ProveShard(proof), Vec::new(), TRASH).await.unwrap();
+        assert_eq!(holder.trashed_by(u64::MAX, None, 100), trashed);
         cluster.start(7).await.unwrap();
         // The removed file takes 14.4 MB on the nodes, the kept ones a ninth of that.
         let space = |cluster: &SimCluster| used(cluster) < before / 4;
@@ -59,7 +72,7 @@ fn space_comes_back_after_its_time_in_the_trash() {
         compare(&session, &kept).await;
         // Pruned stripes are neither repaired nor reported missing.
         let calm = |cluster: &SimCluster| {
-            let lacking = |status: &potluck_proto::wire::StatusReply| {
+            let lacking = |status: &wire::StatusReply| {
                 status.stripes_degraded
                     + status.stripes_at_risk
                     + status.stripes_unreadable

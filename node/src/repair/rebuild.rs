@@ -238,7 +238,7 @@ impl Round<'_> {
             core.pace_for(shard_cost(whole), urgent).await;
             let shared = core.clone();
             let read =
-                core.executor.run(move || shared.store.read(ShardKey { stripe, index }, 0..0, Check::Here)).await;
+                core.executor.run(move || shared.sweeps.read(ShardKey { stripe, index }, 0..0, Check::Here)).await;
             return read.ok()?.ok().map(|read| read.data);
         }
         let peer = view.peer(&node)?;
@@ -448,7 +448,7 @@ pub(crate) enum Sent {
 pub(crate) async fn send(core: &Arc<Core>, view: &View, stripe: StripeId, index: usize, to: NodeId) -> Sent {
     let shared = core.clone();
     let read = core.executor.run(move || {
-        let read = shared.store.read(ShardKey { stripe, index }, 0..0, Check::Here)?;
+        let read = shared.sweeps.read(ShardKey { stripe, index }, 0..0, Check::Here)?;
         let header = shared.store.header(&stripe)?;
         Ok::<_, StoreError>((Arc::new(header), read))
     });

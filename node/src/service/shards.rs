@@ -17,7 +17,6 @@ use crate::core::Core;
 use crate::metrics::label::FoundBy;
 use crate::quota::admit;
 use crate::repair::census::live_indices;
-use crate::store::segments::SegmentStore;
 use crate::store::{Check, Held, ShardKey, ShardRead, ShardState, StoreError};
 use crate::{sweeps, trash};
 
@@ -192,11 +191,7 @@ pub(super) async fn get(core: &Arc<Core>, caller: &Caller, call: wire::GetShard)
             length => call.offset.saturating_add(length),
         };
         let key = ShardKey { stripe, index: wanted.index };
-        // A condemned shard stays readable until it is deleted, but only a hold revives it.
-        let is_condemned = wanted.state != ShardState::Live
-            && core.store.header(&stripe).is_ok_and(|header| core.sweeps.condemns_held(&header));
-        let read = if is_condemned { SegmentStore::peek } else { SegmentStore::read };
-        match read(&core.store, key, call.offset..end, Check::Reader) {
+        match core.sweeps.read(key, call.offset..end, Check::Reader) {
             Ok(ShardRead { header, tree, offset, data }) => {
                 let chaining_values = Bytes::copy_from_slice(tree.as_bytes());
                 Ok((wire::GetShardReply { header, index, offset, chaining_values }, vec![data]))
@@ -289,7 +284,7 @@ pub(super) async fn prove(
     call: wire::ProveShard,
 ) -> Result<wire::ProveShardReply, wire::Error> {
     on_shard(core, caller, &call.stripe, call.index, move |core, key| {
-        let read = core.store.read(key, call.offset..call.offset.saturating_add(1), Check::Here).map_err(|error| {
+        let read = core.sweeps.read(key, call.offset..call.offset.saturating_add(1), Check::Here).map_err(|error| {
             if error.lost() {
                 core.found_corrupt(key.stripe, FoundBy::Audit);
             }

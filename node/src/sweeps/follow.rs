@@ -230,7 +230,7 @@ async fn one_shard(
         let shared = core.clone();
         let read = core.executor.run(move || {
             let index = shared.store.held(&stripe).first()?.index;
-            let read = shared.store.read(ShardKey { stripe, index }, 0..0, Check::Here).ok()?;
+            let read = shared.sweeps.read(ShardKey { stripe, index }, 0..0, Check::Here).ok()?;
             Some((read.header, index, read.data))
         });
         read.await.ok()??
