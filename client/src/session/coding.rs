@@ -8,7 +8,7 @@ use bytes::Bytes;
 use potluck_proto::scheme::{self, ASSUMED_UPTIME};
 use potluck_proto::stripe::Scheme;
 
-use super::losses::unless_lost;
+use super::error::unless_lost;
 use super::writer::Writer;
 use super::{Session, SessionError, State, home};
 use crate::vault::entry::{Entry, Kind};

@@ -1,24 +1,8 @@
 //! The end of a vault: its owner deletes all that is in it, or whoever runs the cluster ends it.
 
-use potluck_proto::ending::{Ending, READ_ONLY};
+use potluck_proto::ending::Ending;
 
-use super::{Session, SessionError, Writer};
-
-/// That the cluster has ended a vault.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Ended {
-    /// When that was said, milliseconds since 1970.
-    pub since_ms: u64,
-}
-
-impl Ended {
-    /// Until when no node deletes anything of it, milliseconds since 1970. Each counts for itself how long it has run
-    /// since it knows of the end, so one that is off at times keeps it for longer.
-    #[must_use]
-    pub fn kept_until_ms(&self) -> u64 {
-        self.since_ms.saturating_add(READ_ONLY.as_millis() as u64)
-    }
-}
+use super::{Ended, Session, SessionError, Writer};
 
 impl Session {
     /// Whether whoever runs the cluster has ended the vault: then it can only be read.

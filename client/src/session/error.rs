@@ -1,12 +1,13 @@
 //! What can go wrong in a session, said so that its user knows what remains and what to do.
 
+use potluck_proto::ending::READ_ONLY;
 use potluck_proto::human;
 use potluck_proto::scheme::TooSmall;
 use potluck_proto::stripe::Scheme;
 use potluck_proto::transport::{BindError, ExecutorError};
 
+use super::Quota;
 use super::home::HomeError;
-use super::{Ended, Quota};
 use crate::cluster::join::JoinError;
 use crate::cluster::{Disconnected, PutError, ReadError, Stale, WriteHeadError};
 use crate::vault::VaultError;
@@ -223,6 +224,40 @@ impl SessionError {
             | Self::TooManyStripes
             | Self::Internal(_) => 1,
         }
+    }
+}
+
+/// That the cluster has ended a vault.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Ended {
+    /// When that was said, milliseconds since 1970.
+    pub since_ms: u64,
+}
+
+impl Ended {
+    /// Until when no node deletes anything of it, milliseconds since 1970. Each counts for itself how long it has run
+    /// since it knows of the end, so one that is off at times keeps it for longer.
+    #[must_use]
+    pub fn kept_until_ms(&self) -> u64 {
+        self.since_ms.saturating_add(READ_ONLY.as_millis() as u64)
+    }
+}
+
+/// Whether bytes are lost, or cannot be had now: then the rest can be gone on with.
+#[must_use]
+pub fn is_loss(why: &SessionError) -> bool {
+    matches!(
+        why,
+        SessionError::Read(ReadError::NotFound { .. } | ReadError::Unreadable { .. })
+            | SessionError::Vault(VaultError::Decode { .. } | VaultError::Open(_) | VaultError::WrongId(_))
+    )
+}
+
+/// `None` in the place of an error that is a loss, for work that can do without the result.
+pub(super) fn unless_lost<T>(read: Result<T, SessionError>) -> Result<Option<T>, SessionError> {
+    match read {
+        Err(why) if is_loss(&why) => Ok(None),
+        read => read.map(Some),
     }
 }
 

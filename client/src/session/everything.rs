@@ -2,12 +2,13 @@
 //! be read is said, and left out.
 
 use std::collections::{BTreeMap, HashSet};
+use std::fmt;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use potluck_proto::id::{ChunkId, StripeId};
 
-use super::SessionError;
-use super::losses::{Broken, Whose};
+use super::error::{SessionError, is_loss};
 use crate::vault::content::References;
 use crate::vault::entry::{ChunkRef, Content, Kind};
 use crate::vault::keys::VaultKeys;
@@ -15,6 +16,74 @@ use crate::vault::pointer::{PendingPointer, StripeRef};
 use crate::vault::snapshot::Snapshot;
 use crate::vault::tree::{Part, Root, Subtree, Walk};
 use crate::vault::{NodeStore, unreadable};
+
+/// Digits of a snapshot's id that are shown.
+const DIGITS: usize = 8;
+
+/// Whose a part of a vault's trees is.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Whose {
+    /// The present files.
+    Files,
+    /// The list of snapshots itself.
+    Snapshots,
+    /// The snapshot of this id.
+    Snapshot(Arc<str>),
+}
+
+impl Whose {
+    /// What people name it by in a command: the first digits of the snapshot's id, else a word.
+    #[must_use]
+    pub fn name(&self) -> &str {
+        match self {
+            Self::Files => "files",
+            Self::Snapshots => "snapshots",
+            Self::Snapshot(id) => id.get(..DIGITS).unwrap_or(id),
+        }
+    }
+
+    /// Whether a person means this by a name.
+    #[must_use]
+    pub fn is_named(&self, name: &str) -> bool {
+        match self {
+            Self::Snapshot(id) => name.len() >= 4 && id.starts_with(&name.to_ascii_lowercase()),
+            other => other.name() == name,
+        }
+    }
+}
+
+impl fmt::Display for Whose {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Files => f.write_str("the present files"),
+            Self::Snapshots => f.write_str("the list of snapshots"),
+            Self::Snapshot(_) => write!(f, "snapshot {}", self.name()),
+        }
+    }
+}
+
+/// A part of a tree that a walk could not read.
+#[derive(Debug)]
+pub struct Broken {
+    /// Whose it is. Others may share it.
+    pub whose: Whose,
+    /// The file that it belongs to, or the last one before it.
+    pub near: Bytes,
+    /// The tree node, or the file's topmost list of chunks; `None` if something else is wrong.
+    pub(super) object: Option<PendingPointer>,
+    /// Files, folders and links below it.
+    pub entries: u64,
+    /// Why.
+    pub why: SessionError,
+}
+
+impl Broken {
+    /// Whether it is a part of a tree, so that it is among the [`Losses`] too.
+    #[must_use]
+    pub fn is_node(&self) -> bool {
+        self.object.is_some() && is_loss(&self.why)
+    }
+}
 
 /// Something that was not met before.
 pub(super) enum Met {

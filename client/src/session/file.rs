@@ -39,10 +39,6 @@ pub struct FileReader {
 }
 
 impl FileReader {
-    pub(super) fn new(reader: Reader, entry: Entry) -> Self {
-        Self { reader, entry }
-    }
-
     /// Bytes in the file.
     #[must_use]
     pub fn size(&self) -> u64 {
@@ -93,6 +89,12 @@ impl FileReader {
 }
 
 impl Reader {
+    /// Opens a file, or a link's target, for reading.
+    #[must_use]
+    pub fn open(&self, entry: Entry) -> FileReader {
+        FileReader { reader: self.clone(), entry }
+    }
+
     /// The bytes of several files, one after the other: what lies side by side in a stripe is fetched at once, whosever it is.
     /// No part of what the stream gives is of two files.
     #[must_use]

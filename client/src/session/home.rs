@@ -369,12 +369,6 @@ impl VaultFolder {
         self.path.join(PROFILE).is_file()
     }
 
-    /// Whether the key file asks for a passphrase; `None` if there is no key file yet.
-    pub fn needs_passphrase(&self) -> Result<Option<bool>, super::SessionError> {
-        let Some(keyfile) = self.keyfile()? else { return Ok(None) };
-        Ok(Some(crate::vault::keyfile::needs_passphrase(&keyfile)?))
-    }
-
     /// Makes the folder.
     pub(super) fn make(&self) -> Result<(), HomeError> {
         durable::make_folder(&self.path).map_err(io_at(&self.path))

@@ -11,9 +11,8 @@ use potluck_proto::head::{Causality, SignedHead, VersionVector};
 use potluck_proto::id::{ChunkId, DeviceId, Digest, HeadId};
 use potluck_proto::wire;
 
+use super::error::is_loss;
 use super::everything::Everything;
-use super::losses::is_loss;
-use super::pruning::FORGOTTEN_MS;
 use super::{Session, SessionError};
 use crate::cluster::ReadError;
 use crate::vault::commit::{Commit, Parent, RootPointer};
@@ -29,6 +28,8 @@ use crate::vault::{NodeStore, VaultError};
 /// merged as if they had none: differing paths become conflict copies, and nothing is lost.
 pub(super) const ANCESTORS: usize = 256;
 
+/// How long a pruned commit may stay readable, in milliseconds: the nodes' default trash time plus a day.
+pub(super) const FORGOTTEN_MS: u64 = 8 * 86_400_000;
 /// What the keys of guests' snapshots begin with in the tree of snapshots.
 const GUESTS: &str = "by/";
 

@@ -8,10 +8,11 @@ use bytes::Bytes;
 use potluck_proto::id::{ChunkId, StripeId};
 use tokio::time::Instant;
 
+use super::error::is_loss;
 use super::everything::mark_chunk;
-use super::losses::is_loss;
+use super::outcome::Stored;
 use super::upload::{Sealing, Upload};
-use super::writer::{CHECKPOINT_INTERVAL, Stored, Writer};
+use super::writer::{CHECKPOINT_INTERVAL, Writer};
 use super::{Progress, SessionError};
 use crate::vault::entry::ChunkRef;
 use crate::vault::pointer::{PendingPointer, StripeRef};

@@ -13,18 +13,17 @@ use potluck_proto::sweep::Sweep;
 use potluck_proto::wire;
 
 use super::everything::{Everything, Met};
-use super::merging::ANCESTORS;
+use super::merging::{ANCESTORS, FORGOTTEN_MS};
+use super::outcome::Committed;
 use super::quota::{Sparse, worth_moving};
-use super::writer::{Committed, Writer};
+use super::writer::Writer;
 use super::{Kept, Losses, Moved, Progress, Session, SessionError, State};
 use crate::cluster::ReadError;
 use crate::vault::commit::{Commit, RootPointer};
 use crate::vault::pointer::PendingPointer;
 use crate::vault::{VaultError, unreadable, unwritable};
 
-/// Commits of so many milliseconds are looked at for snapshots that were let go of, a day more than what nodes keep in their trash unless
-/// configured, and at most so many; the last [`ANCESTORS`] in any case.
-pub(super) const FORGOTTEN_MS: u64 = 8 * 86_400_000;
+/// Most commits searched for forgotten snapshots, within [`FORGOTTEN_MS`]. The last [`ANCESTORS`] always are.
 const FORGOTTEN: usize = 8192;
 
 /// Stripes that nodes are told to hold at once.

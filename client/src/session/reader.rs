@@ -6,7 +6,6 @@ use std::sync::Arc;
 use bytes::Bytes;
 use potluck_proto::id::{ChunkId, Digest};
 
-use super::file::FileReader;
 use super::{Inner, Session, SessionError, State};
 use crate::vault::entry::Entry;
 use crate::vault::path;
@@ -104,12 +103,6 @@ impl Reader {
     pub fn differences(&self, other: &Reader) -> Differences<'_> {
         let both = Reader { overlay: joined(&self.overlay, &other.overlay), ..self.clone() };
         Differences { both, diff: tree::Diff::new(&self.inner.keys, &self.root, &other.root) }
-    }
-
-    /// Opens a file, or a link's target, for reading.
-    #[must_use]
-    pub fn open(&self, entry: Entry) -> FileReader {
-        FileReader::new(self.clone(), entry)
     }
 }
 

@@ -21,8 +21,8 @@ use rand::{Rng, SeedableRng};
 use tokio::time::Instant;
 use zeroize::Zeroizing;
 
+use super::error::unless_lost;
 use super::home::Profile;
-use super::losses::unless_lost;
 use super::outage::Outage;
 use super::state::Heads;
 use super::{CLOSE_DEADLINE, Environment, Fetcher, HomeError, Inner, Session, SessionError, State, VaultFolder};
@@ -89,6 +89,14 @@ impl Wrap {
             Self::Passphrase(passphrase, cost) => Protection::Passphrase(passphrase, *cost),
             Self::Bare => Protection::Bare,
         }
+    }
+}
+
+impl VaultFolder {
+    /// Whether the key file asks for a passphrase; `None` if there is no key file yet.
+    pub fn needs_passphrase(&self) -> Result<Option<bool>, SessionError> {
+        let Some(keyfile) = self.keyfile()? else { return Ok(None) };
+        Ok(Some(keyfile::needs_passphrase(&keyfile)?))
     }
 }
 

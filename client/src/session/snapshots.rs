@@ -11,7 +11,8 @@ use potluck_proto::id::DeviceId;
 
 use super::holes::{Holes, ZerosId};
 use super::merging::{guest_folder, guest_of};
-use super::writer::{HELD_BACK, Preparing, Stored, Writer};
+use super::outcome::Stored;
+use super::writer::{HELD_BACK, Preparing, Writer};
 use super::{Progress, Reader, Session, SessionError, State};
 use crate::vault::attributes::Attributes;
 use crate::vault::content::{Piece, Pieces};
