@@ -8,6 +8,7 @@ pub mod address;
 mod cache;
 mod calls;
 mod clocks;
+mod error;
 mod fetch;
 pub mod gate;
 mod gather;
@@ -35,7 +36,8 @@ use rand::rngs::StdRng;
 
 use cache::Cache;
 use calls::Calls;
-pub use fetch::{Proof, ReadError, StripeBytes};
+pub use error::ReadError;
+pub use fetch::{Proof, StripeBytes};
 pub use heads::{HeadsRead, Stale, WriteHeadError, Written};
 pub use members::{Disconnected, Members, View};
 pub use proving::Proved;

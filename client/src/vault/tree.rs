@@ -16,11 +16,11 @@ mod scan;
 pub use self::apply::{Change, apply};
 pub use self::diff::{Diff, Difference};
 pub use self::edit::{copy, remove, rename};
-pub use self::missing::{Missing, Skipped, without};
+pub use self::missing::{Missing, without};
 pub use self::node::{HEIGHT_LIMIT, NODE_VERSION, Subtree};
 pub use self::opened::Opened;
 pub use self::relocate::{Relocated, relocate};
-pub use self::scan::{Listed, Listing, Part, Scan, Walk};
+pub use self::scan::{Listed, Listing, Part, Scan, Skipped, Walk};
 
 use bytes::Bytes;
 

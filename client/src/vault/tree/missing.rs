@@ -6,9 +6,9 @@ use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 
+use super::Root;
 use super::apply::{Change, rebuild};
 use super::node::{Items, Node, Subtree};
-use super::{Root, Walk};
 use crate::vault::entry::{Content, Kind};
 use crate::vault::keys::VaultKeys;
 use crate::vault::pointer::PendingPointer;
@@ -104,22 +104,4 @@ pub async fn without<S: NodeStore + Send>(
 ) -> Result<Root, VaultError> {
     let gone: Vec<Change> = missing.files.iter().map(|key| (key.clone(), None)).collect();
     rebuild(store, keys, root, gone, &missing.nodes).await
-}
-
-/// What a walk has left out, as it cannot be read.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Skipped {
-    /// The node.
-    pub(crate) pointer: PendingPointer,
-    /// Entries below it.
-    pub entries: u64,
-    /// Bytes of their contents.
-    pub bytes: u64,
-}
-
-impl Walk<'_> {
-    /// Leaves out the part that comes next, and what is in it: after an error.
-    pub fn skip(&mut self) -> Option<Skipped> {
-        self.0.skip()
-    }
 }

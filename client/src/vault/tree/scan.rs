@@ -2,11 +2,12 @@
 
 use bytes::Bytes;
 
+use super::Root;
 use super::node::{Items, Node, Subtree};
-use super::{Root, Skipped};
 use crate::vault::entry::Entry;
 use crate::vault::keys::VaultKeys;
 use crate::vault::path::after_prefix;
+use crate::vault::pointer::PendingPointer;
 use crate::vault::{NodeStore, VaultError};
 
 /// A part of a tree: an entry, or a node with all below it.
@@ -16,6 +17,17 @@ pub enum Part {
     Entry(Bytes, Entry),
     /// With its last key, unless it is the root.
     Subtree(Option<Bytes>, Subtree),
+}
+
+/// What a walk has left out, as it cannot be read.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Skipped {
+    /// The node.
+    pub(crate) pointer: PendingPointer,
+    /// Entries below it.
+    pub entries: u64,
+    /// Bytes of their contents.
+    pub bytes: u64,
 }
 
 /// A position in a tree: all parts still to come, the next on top.
@@ -92,7 +104,7 @@ impl<'k> Walker<'k> {
 
 /// Every node of a tree and every entry: each node before what is in it.
 #[derive(Debug, Clone)]
-pub struct Walk<'k>(pub(super) Walker<'k>);
+pub struct Walk<'k>(Walker<'k>);
 
 impl<'k> Walk<'k> {
     /// All parts of a tree.
@@ -106,6 +118,11 @@ impl<'k> Walk<'k> {
         let Some(node @ Part::Subtree(..)) = self.0.peek().cloned() else { return Ok(self.0.pop()) };
         self.0.open(store).await?;
         Ok(Some(node))
+    }
+
+    /// Leaves out the part that comes next, and what is in it: after an error.
+    pub fn skip(&mut self) -> Option<Skipped> {
+        self.0.skip()
     }
 
     /// As [`Walk::next`], without the nodes that are `known`, and what is in them.
