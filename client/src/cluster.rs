@@ -16,15 +16,15 @@ mod headers;
 pub mod heads;
 pub mod join;
 mod latency;
-mod line;
 pub mod members;
 mod placing;
 mod proving;
 mod quorum;
-mod sound;
 pub mod status;
 pub mod stripes;
 mod sweeping;
+mod uplink;
+mod verify;
 
 use std::sync::Arc;
 use std::time::Duration;

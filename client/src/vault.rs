@@ -114,7 +114,7 @@ pub trait NodeStore: Sync {
     fn load(&self, pointer: &PendingPointer) -> impl Future<Output = Result<Bytes, VaultError>> + Send;
 
     /// Tree nodes that lookups have opened before, if this store keeps them.
-    fn opened(&self) -> Option<&tree::Opened> {
+    fn node_cache(&self) -> Option<&tree::NodeCache> {
         None
     }
 

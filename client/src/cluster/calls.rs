@@ -16,7 +16,7 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::latency::{HEDGE_MIN, Latency};
-use super::line::Line;
+use super::uplink::Uplink;
 use super::{Limits, Members};
 
 /// Most calls to one node at once; a node serves 128 of one connection.
@@ -126,7 +126,7 @@ pub(super) struct Calls {
     /// Bytes of reads under way.
     pub(super) reads: Budget,
     /// Shards on their way.
-    pub(super) line: Line,
+    pub(super) uplink: Uplink,
     reports: Arc<Semaphore>,
     stragglers: Arc<Semaphore>,
     /// A call has ended.
@@ -143,7 +143,7 @@ impl Calls {
             lanes: Mutex::default(),
             puts: Budget::new(limits.put_bytes),
             reads: Budget::new(limits.read_bytes),
-            line: Line::default(),
+            uplink: Uplink::default(),
             reports: Arc::new(Semaphore::new(REPORTS)),
             stragglers: Arc::new(Semaphore::new(STRAGGLERS)),
             ended: Notify::new(),

@@ -25,7 +25,7 @@ use tokio::time::Instant;
 use super::gather::{Action, Circle, Failure, Gather, Outcome};
 use super::headers::{SEARCHES, Wanted};
 use super::members::View;
-use super::{Cluster, ReadError, sound};
+use super::{Cluster, ReadError, verify};
 
 /// How long a node may take for a range of a shard, its bytes apart.
 const DEADLINE: Duration = Duration::from_secs(15);
@@ -365,15 +365,15 @@ impl Cluster {
             wire::GetShard { stripe: id, index: Some(index as u32), offset: range.start, length, header_only: false };
         let deadline = DEADLINE + Duration::from_secs(length / SLOW_RATE);
         let answer = self.calls.call(node, request::Kind::GetShard(call), Bytes::new(), deadline).await;
-        let unsound = match answer {
+        let mismatch = match answer {
             Ok((reply::Kind::GetShard(reply), payload)) => {
                 let checked = match proof {
                     Proof::Now => {
                         let (header, range) = (header.clone(), range.clone());
-                        let check = move || sound::check(&header, index, &range, &reply, &payload).map(|()| payload);
+                        let check = move || verify::check(&header, index, &range, &reply, &payload).map(|()| payload);
                         self.executor.run_on(length as usize, check).await
                     }
-                    Proof::Later => Ok(sound::check_answer(index, range, &reply, &payload).map(|()| payload)),
+                    Proof::Later => Ok(verify::check_answer(index, range, &reply, &payload).map(|()| payload)),
                 };
                 match checked {
                     Ok(Ok(bytes)) => {
@@ -400,7 +400,7 @@ impl Cluster {
                 return Err(failure);
             }
         };
-        self.damaged(stripe, index, node, &unsound);
+        self.damaged(stripe, index, node, &mismatch);
         Err(Failure::NotThere)
     }
 

@@ -12,7 +12,7 @@ use potluck_proto::transport::CallError;
 use potluck_proto::wire::{self, reply, request};
 use tokio::time::Instant;
 
-use super::{Cluster, ReadError, sound};
+use super::{Cluster, ReadError, verify};
 
 /// How long a node may take to send a header with one block.
 const PROBE_DEADLINE: Duration = Duration::from_secs(10);
@@ -129,7 +129,7 @@ impl Cluster {
         }
         let index = reply.index as usize;
         let range = widen(0, 1, u64::from(header.shard_len));
-        match sound::check(&header, index, &range, &reply, &payload) {
+        match verify::check(&header, index, &range, &reply, &payload) {
             Ok(()) => {
                 self.cache.note(&stripe, |known| _ = known.holders.entry(index).or_default().insert(node));
                 self.cache.keep_block(stripe, index, 0, &payload);

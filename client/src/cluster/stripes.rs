@@ -232,7 +232,7 @@ impl Cluster {
         let call = wire::PutShard { header: header.bytes().clone(), index: index as u32, sweep };
         let deadline = DEADLINE + frame_time(shard.len());
         let answer = loop {
-            let place = self.calls.line.turn(shard.len() as u64, || note(moved)).await;
+            let place = self.calls.uplink.turn(shard.len() as u64, || note(moved)).await;
             note(moved);
             let request = request::Kind::PutShard(call.clone());
             tokio::select! {

@@ -7,7 +7,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use potluck_proto::id::StripeId;
 use potluck_proto::stripe::Scheme;
 
-use super::everything::{Everything, Met};
+use super::traversal::{Traversal, Visit};
 use super::{Broken, Losses, Progress, Session, SessionError, State};
 use crate::vault::pointer::StripeRef;
 
@@ -105,10 +105,10 @@ impl Session {
     ) -> Result<Checked, SessionError> {
         let (mut checked, mut stripes, mut reads) = (Checked::default(), BTreeSet::new(), FuturesUnordered::new());
         let reader = self.reader(state);
-        let mut everything = Everything::of(&self.inner.keys, state.root.clone(), state.snapshots.clone());
+        let mut traversal = Traversal::of(&self.inner.keys, state.root.clone(), state.snapshots.clone());
         loop {
             let met = {
-                let mut next = std::pin::pin!(everything.next(&reader));
+                let mut next = std::pin::pin!(traversal.next(&reader));
                 loop {
                     // Those that are under way hold room that the next of the tree may need.
                     tokio::select! {
@@ -120,14 +120,14 @@ impl Session {
             };
             let Some(met) = met else { break };
             let (pointer, chunk) = match met {
-                Met::Object(pointer) => (pointer, None),
-                Met::Chunk(key, chunk) => (chunk.pointer, Some((everything.whose().clone(), key, chunk))),
-                Met::Entry => {
+                Visit::Object(pointer) => (pointer, None),
+                Visit::Chunk(key, chunk) => (chunk.pointer, Some((traversal.whose().clone(), key, chunk))),
+                Visit::Entry => {
                     checked.entries += 1;
                     Progress::add(&progress.files, 1);
                     continue;
                 }
-                Met::Wrong(part) => {
+                Visit::Wrong(part) => {
                     checked.wrong.push(part);
                     continue;
                 }

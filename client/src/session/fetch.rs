@@ -20,7 +20,7 @@ use crate::vault::entry::ChunkRef;
 use crate::vault::keys::VaultKeys;
 use crate::vault::pointer::Pointer;
 use crate::vault::seal::{OpenError, Opener};
-use crate::vault::tree::Opened;
+use crate::vault::tree::NodeCache;
 use crate::vault::{VaultError, seal};
 
 /// Bytes of opened chunks and tree nodes that are kept.
@@ -48,7 +48,7 @@ pub(super) struct Fetcher {
     kept: Mutex<Lru<Digest, Bytes>>,
     /// Why stripes could not be read of late, and when that was.
     hopeless: Mutex<Lru<StripeId, (ReadError, Instant)>>,
-    opened: Opened,
+    node_cache: NodeCache,
     outage: Arc<Outage>,
 }
 
@@ -78,7 +78,7 @@ impl Fetcher {
     pub(super) fn new(cluster: Cluster, executor: Executor, keys: VaultKeys, outage: Arc<Outage>) -> Self {
         let openers = Arc::new(Openers { keys, idle: Mutex::new(Vec::new()) });
         let (kept, hopeless) = (Mutex::new(Lru::new(CACHE_BYTES)), Mutex::new(Lru::new(HOPELESS_STRIPES)));
-        Self { cluster, executor, openers, kept, hopeless, opened: Opened::default(), outage }
+        Self { cluster, executor, openers, kept, hopeless, node_cache: NodeCache::default(), outage }
     }
 
     fn plaintexts(&self) -> MutexGuard<'_, Lru<Digest, Bytes>> {
@@ -86,8 +86,8 @@ impl Fetcher {
     }
 
     /// Tree nodes that lookups have opened.
-    pub(super) fn opened(&self) -> &Opened {
-        &self.opened
+    pub(super) fn node_cache(&self) -> &NodeCache {
+        &self.node_cache
     }
 
     /// Keeps the plaintext of an object that was just written: it will be read again soon.

@@ -11,7 +11,7 @@ use potluck_proto::id::{NodeId, StripeId};
 use potluck_proto::member::Standing;
 
 use super::error::is_loss;
-use super::everything::{Broken, Everything, Met, Whose};
+use super::traversal::{Broken, Traversal, Visit, Whose};
 use super::writer::Writer;
 use super::{Kept, Progress, Session, SessionError, State};
 use crate::vault::pointer::PendingPointer;
@@ -118,10 +118,10 @@ impl Writer {
     /// lacks. Nobody else sees it.
     pub async fn readable(&mut self, snapshot: &Snapshot) -> Result<(Snapshot, u64), SessionError> {
         let (keys, mut lost) = (self.session.inner.keys.clone(), HashSet::new());
-        let mut everything = Everything::of(&keys, None, None);
-        everything.add(snapshot);
-        while let Some(met) = everything.next(&self.upload).await {
-            let Met::Wrong(part) = met else { continue };
+        let mut traversal = Traversal::of(&keys, None, None);
+        traversal.add(snapshot);
+        while let Some(met) = traversal.next(&self.upload).await {
+            let Visit::Wrong(part) = met else { continue };
             match part.object.filter(|_| is_loss(&part.why)) {
                 Some(object) => _ = lost.insert(object),
                 None => return Err(part.why),

@@ -12,7 +12,7 @@ use potluck_proto::id::{ChunkId, DeviceId, Digest, HeadId};
 use potluck_proto::wire;
 
 use super::error::is_loss;
-use super::everything::Everything;
+use super::traversal::Traversal;
 use super::{Session, SessionError};
 use crate::cluster::ReadError;
 use crate::vault::commit::{Commit, Parent, RootPointer};
@@ -255,7 +255,7 @@ impl Session {
                 // No commit could name what is gone.
                 let commit = Commit::load(store, keys, &RootPointer::open(keys, &head.root)?).await?;
                 let sealed = |pointer: &PendingPointer| Ok(pointer.sealed().ok().map(|pointer| pointer.stripe));
-                let needed = Everything::of(keys, commit.files, commit.snapshots).stripes(store, sealed).await?;
+                let needed = Traversal::of(keys, commit.files, commit.snapshots).stripes(store, sealed).await?;
                 let sweep = self.sweep_of(newest).await?;
                 self.hold(needed.into_keys().filter(|stripe| !sweep.lists(stripe)), newest.0).await?;
             }

@@ -12,10 +12,10 @@ use potluck_proto::id::{Digest, NodeId, StripeId};
 use potluck_proto::sweep::Sweep;
 use potluck_proto::wire;
 
-use super::everything::{Everything, Met};
 use super::merging::{ANCESTORS, FORGOTTEN_MS};
 use super::outcome::Committed;
 use super::quota::{Sparse, worth_moving};
+use super::traversal::{Traversal, Visit};
 use super::writer::Writer;
 use super::{Kept, Losses, Moved, Progress, Session, SessionError, State};
 use crate::cluster::ReadError;
@@ -248,20 +248,20 @@ impl Writer {
         let too_late =
             |bytes, example, away| SessionError::TooLate { snapshot: forgotten.id.clone(), bytes, example, away };
         let keys = self.session.inner.keys.clone();
-        let mut everything = Everything::of(&keys, forgotten.snapshot.files.clone(), None);
+        let mut traversal = Traversal::of(&keys, forgotten.snapshot.files.clone(), None);
         // Bytes of each stripe, and a file that needs them.
         let mut needed: BTreeMap<StripeId, (u64, Option<Bytes>)> = BTreeMap::new();
-        while let Some(met) = everything.next(&self.upload).await {
+        while let Some(met) = traversal.next(&self.upload).await {
             let (pointer, path) = match met {
-                Met::Entry => continue,
-                Met::Object(pointer) => (pointer, None),
-                Met::Chunk(path, chunk) => (chunk.pointer, Some(path)),
-                Met::Wrong(broken) if broken.is_node() => {
+                Visit::Entry => continue,
+                Visit::Object(pointer) => (pointer, None),
+                Visit::Chunk(path, chunk) => (chunk.pointer, Some(path)),
+                Visit::Wrong(broken) if broken.is_node() => {
                     let view = self.session.inner.cluster.members().view();
                     let away = view.holders().iter().filter(|node| !view.up.contains(*node)).count();
                     return Err(too_late(0, None, away));
                 }
-                Met::Wrong(broken) => return Err(broken.why),
+                Visit::Wrong(broken) => return Err(broken.why),
             };
             let stripe = self.upload.resolve(&pointer).map_err(VaultError::from)?.stripe;
             let (bytes, example) = needed.entry(stripe).or_default();
@@ -285,9 +285,9 @@ impl Writer {
         self.fold().await?;
         self.upload.flush(progress).await?;
         let (keys, upload) = (self.session.inner.keys.clone(), &self.upload);
-        let everything = Everything::of(&keys, self.joined.files.clone(), self.joined.snapshots.clone());
+        let traversal = Traversal::of(&keys, self.joined.files.clone(), self.joined.snapshots.clone());
         let stripe = |pointer: &PendingPointer| Ok(Some(upload.resolve(pointer).map_err(VaultError::from)?.stripe));
-        Ok(everything.stripes(upload, stripe).await?.into_keys().collect())
+        Ok(traversal.stripes(upload, stripe).await?.into_keys().collect())
     }
 
     /// Makes sure that all that the next commit needs outlives the sweep that it will name: some of it comes from a state that did not

@@ -37,8 +37,8 @@ impl NodeStore for Reader {
         }
     }
 
-    fn opened(&self) -> Option<&tree::Opened> {
-        Some(self.inner.fetcher.opened())
+    fn node_cache(&self) -> Option<&tree::NodeCache> {
+        Some(self.inner.fetcher.node_cache())
     }
 
     async fn store(&mut self, _: &dyn StoredObject) -> Result<(ChunkId, PendingPointer), VaultError> {

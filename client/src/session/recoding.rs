@@ -7,7 +7,7 @@ use futures_util::stream::{self, BoxStream, StreamExt};
 use potluck_proto::id::StripeId;
 use potluck_proto::stripe::{Scheme, SignedHeader};
 
-use super::everything::Everything;
+use super::traversal::Traversal;
 use super::writer::Writer;
 use super::{Broken, Moved, Progress, Session, SessionError, State, home};
 use crate::cluster::ReadError;
@@ -44,7 +44,7 @@ impl Weak {
 impl Session {
     /// How many bytes of which stripe a state needs, its snapshots included, and what of its trees cannot be read.
     pub(super) async fn needed(&self, state: &State) -> Result<(BTreeMap<StripeId, u64>, Vec<Broken>), SessionError> {
-        let everything = Everything::of(&self.inner.keys, state.root.clone(), state.snapshots.clone());
+        let traversal = Traversal::of(&self.inner.keys, state.root.clone(), state.snapshots.clone());
         let mut broken = Vec::new();
         // What is merged in memory is on no node yet.
         let sealed = |pointer: &PendingPointer| Ok(pointer.sealed().ok().map(|pointer| pointer.stripe));
@@ -52,7 +52,7 @@ impl Session {
             broken.push(part);
             Ok(())
         };
-        let needed = everything.stripes_but(&self.reader(state), sealed, note).await?;
+        let needed = traversal.stripes_but(&self.reader(state), sealed, note).await?;
         Ok((needed, broken))
     }
 

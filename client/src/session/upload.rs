@@ -31,7 +31,7 @@ use crate::vault::keys::VaultKeys;
 use crate::vault::pack::{self, OpenStripe, Packer, Placed as Packed};
 use crate::vault::pointer::{PendingPointer, Pointer, StripeRef, Unsealed};
 use crate::vault::seal::{self, ReadyChunk, SealError, Sealer};
-use crate::vault::tree::Opened;
+use crate::vault::tree::NodeCache;
 use crate::vault::{NodeStore, StoredObject, VaultError};
 
 /// Pieces of work that are being sealed, or wait to be packed.
@@ -729,8 +729,8 @@ impl NodeStore for Upload {
         fetcher.object(&sealed).await
     }
 
-    fn opened(&self) -> Option<&Opened> {
-        Some(self.inner.fetcher.opened())
+    fn node_cache(&self) -> Option<&NodeCache> {
+        Some(self.inner.fetcher.node_cache())
     }
 
     async fn store(&mut self, object: &dyn StoredObject) -> Result<(ChunkId, PendingPointer), VaultError> {

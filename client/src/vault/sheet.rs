@@ -3,7 +3,7 @@
 //! Twenty-four words, the cluster's id, and a few nodes to ask. It is printed for people and read back from whatever
 //! they type: see `typed`.
 
-mod typed;
+mod parse;
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -57,7 +57,7 @@ fn node_name(text: &str) -> Option<Address> {
     let Address::Named(host, _) = &address else { return None };
     let is_label = |label: &str| label.starts_with(char::is_alphanumeric) && label.ends_with(char::is_alphanumeric);
     let (_, last) = host.rsplit_once('.')?;
-    let has_letters = last.len() > 1 && typed::digits(host).chars().filter(char::is_ascii_alphabetic).count() > 1;
+    let has_letters = last.len() > 1 && parse::digits(host).chars().filter(char::is_ascii_alphabetic).count() > 1;
     (host.is_ascii() && host.split('.').all(is_label) && has_letters).then_some(address)
 }
 
@@ -124,7 +124,7 @@ impl FromStr for SheetNode {
 
 /// A node's key as it is copied from paper: in groups perhaps, and with letters for the digits that look like them.
 pub(crate) fn node_key(text: &str) -> Result<NodeId, NodeError> {
-    typed::digits(text).parse().map_err(|_| NodeError::Key)
+    parse::digits(text).parse().map_err(|_| NodeError::Key)
 }
 
 impl fmt::Display for RecoverySheet {
@@ -162,7 +162,7 @@ impl FromStr for RecoverySheet {
     type Err = SheetError;
 
     fn from_str(text: &str) -> Result<Self, SheetError> {
-        typed::read(text)
+        parse::read(text)
     }
 }
 

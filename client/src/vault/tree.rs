@@ -5,20 +5,20 @@
 //! is in it, never where that lies. Nothing here waits but for its [`NodeStore`]. Layout: FORMAT.md, "Tree node".
 
 mod apply;
+mod cache;
 mod diff;
 mod edit;
 mod missing;
 mod node;
-mod opened;
 mod relocate;
 mod scan;
 
 pub use self::apply::{Change, apply};
+pub use self::cache::NodeCache;
 pub use self::diff::{Diff, Difference};
 pub use self::edit::{copy, remove, rename};
 pub use self::missing::{Missing, without};
 pub use self::node::{HEIGHT_LIMIT, NODE_VERSION, Subtree};
-pub use self::opened::Opened;
 pub use self::relocate::{Relocated, relocate};
 pub use self::scan::{Listed, Listing, Part, Scan, Skipped, Walk};
 
@@ -41,7 +41,7 @@ pub async fn get<S: NodeStore>(
 ) -> Result<Option<Entry>, VaultError> {
     let mut next = root.clone();
     while let Some(subtree) = next.take() {
-        match &opened::load(store, keys, &subtree).await?.items {
+        match &cache::load(store, keys, &subtree).await?.items {
             Items::Entries(entries) => {
                 let found = entries.binary_search_by(|(have, _)| have[..].cmp(key));
                 return Ok(found.ok().map(|index| entries[index].1.clone()));

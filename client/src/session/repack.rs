@@ -9,14 +9,14 @@ use potluck_proto::id::{ChunkId, StripeId};
 use tokio::time::Instant;
 
 use super::error::is_loss;
-use super::everything::mark_chunk;
 use super::outcome::Stored;
+use super::traversal::mark_chunk;
 use super::upload::{Sealing, Upload};
 use super::writer::{CHECKPOINT_INTERVAL, Writer};
 use super::{Progress, SessionError};
 use crate::vault::entry::ChunkRef;
 use crate::vault::pointer::{PendingPointer, StripeRef};
-use crate::vault::tree::{self, Opened, Relocated, Root};
+use crate::vault::tree::{self, NodeCache, Relocated, Root};
 use crate::vault::{NodeStore, Relocate, StoredObject, VaultError};
 
 /// Chunks that are fetched and sealed at once.
@@ -53,8 +53,8 @@ impl NodeStore for Mover<'_> {
         self.upload.load(pointer).await
     }
 
-    fn opened(&self) -> Option<&Opened> {
-        self.upload.opened()
+    fn node_cache(&self) -> Option<&NodeCache> {
+        self.upload.node_cache()
     }
 
     async fn store(&mut self, object: &dyn StoredObject) -> Result<(ChunkId, PendingPointer), VaultError> {

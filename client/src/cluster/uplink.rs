@@ -78,7 +78,7 @@ impl Sending {
 
 /// This machine's line.
 #[derive(Debug, Default)]
-pub(super) struct Line {
+pub(super) struct Uplink {
     sending: Mutex<Sending>,
     /// A shard is under way no more.
     ended: Notify,
@@ -86,7 +86,7 @@ pub(super) struct Line {
     next: tokio::sync::Mutex<()>,
 }
 
-impl Line {
+impl Uplink {
     fn sending(&self) -> MutexGuard<'_, Sending> {
         self.sending.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -106,7 +106,7 @@ impl Line {
                 let mut sending = self.sending();
                 if sending.fits(sending.shards.values().sum(), bytes) {
                     let on_trial = sending.rate.is_none();
-                    return Place { line: self, number: sending.begin(bytes), on_trial };
+                    return Place { uplink: self, number: sending.begin(bytes), on_trial };
                 }
             }
             // Either way it is looked again.
@@ -118,7 +118,7 @@ impl Line {
 
 /// A shard's place among those that are being sent.
 pub(super) struct Place<'a> {
-    line: &'a Line,
+    uplink: &'a Uplink,
     number: u64,
     /// It began before it was known how fast the line is.
     on_trial: bool,
@@ -130,7 +130,7 @@ impl Place<'_> {
         loop {
             sleep(LOOK).await;
             let delivered = delivered();
-            let mut sending = self.line.sending();
+            let mut sending = self.uplink.sending();
             sending.look(Instant::now(), delivered);
             if self.on_trial && sending.is_crowded(self.number) {
                 return;
@@ -141,8 +141,8 @@ impl Place<'_> {
 
 impl Drop for Place<'_> {
     fn drop(&mut self) {
-        self.line.sending().shards.remove(&self.number);
-        self.line.ended.notify_one();
+        self.uplink.sending().shards.remove(&self.number);
+        self.uplink.ended.notify_one();
     }
 }
 

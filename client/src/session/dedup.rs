@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use super::SessionError;
-use super::everything::{Everything, Met};
 use super::index::{About, Index};
+use super::traversal::{Traversal, Visit};
 use super::writer::Writer;
 use crate::cluster::Proved;
 use crate::vault::VaultError;
@@ -53,7 +53,7 @@ impl Writer {
         let (keys, sweep) = (self.session.inner.keys.clone(), self.joined.sweep);
         let (base, session) = (&self.base, &self.session);
         let reader = session.reader(base);
-        let mut all = Everything::of(&keys, base.root.clone(), None);
+        let mut all = Traversal::of(&keys, base.root.clone(), None);
         let (listed, _) = session.snapshots_that_are_listed(base).await?;
         for kept in listed.iter().filter(|kept| kept.by.is_none() || session.trusts(kept)) {
             all.add(&kept.snapshot);
@@ -61,13 +61,13 @@ impl Writer {
         let (mut chunks, mut ended) = (Vec::new(), false);
         while !ended {
             match all.next(&reader).await {
-                Some(Met::Chunk(_, chunk)) => {
+                Some(Visit::Chunk(_, chunk)) => {
                     let at = chunk.pointer.sealed().map_err(VaultError::from)?;
                     chunks.push((chunk, at));
                 }
-                Some(Met::Object(_) | Met::Entry) => {}
+                Some(Visit::Object(_) | Visit::Entry) => {}
                 // What cannot be read now will be sent again.
-                Some(Met::Wrong(part)) => tracing::debug!(error = %part.why, "a part of the vault is not known"),
+                Some(Visit::Wrong(part)) => tracing::debug!(error = %part.why, "a part of the vault is not known"),
                 None => ended = true,
             }
             if chunks.len() >= AT_ONCE || ended {

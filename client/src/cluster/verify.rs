@@ -10,7 +10,7 @@ use potluck_proto::wire;
 /// Bytes of an answer are not those of the shard.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub(super) struct Unsound(String);
+pub(super) struct Mismatch(String);
 
 /// Checks that `payload` is bytes `range` (whole blocks) of shard `index`.
 pub(super) fn check(
@@ -19,13 +19,13 @@ pub(super) fn check(
     range: &Range<u64>,
     reply: &wire::GetShardReply,
     payload: &Bytes,
-) -> Result<(), Unsound> {
+) -> Result<(), Mismatch> {
     check_answer(index, range, reply, payload)?;
-    let root = header.shards.get(index).ok_or_else(|| Unsound(format!("no shard {index} in the stripe")))?;
+    let root = header.shards.get(index).ok_or_else(|| Mismatch(format!("no shard {index} in the stripe")))?;
     let tree = BlockTree::from_bytes(&reply.chaining_values, u64::from(header.shard_len));
-    let tree = tree.map_err(|error| Unsound(error.to_string()))?;
-    tree.verify(root).map_err(|error| Unsound(error.to_string()))?;
-    tree.check_range(reply.offset, payload).map_err(|error| Unsound(error.to_string()))
+    let tree = tree.map_err(|error| Mismatch(error.to_string()))?;
+    tree.verify(root).map_err(|error| Mismatch(error.to_string()))?;
+    tree.check_range(reply.offset, payload).map_err(|error| Mismatch(error.to_string()))
 }
 
 /// Checks that an answer is about bytes `range` of shard `index`.
@@ -34,12 +34,12 @@ pub(super) fn check_answer(
     range: &Range<u64>,
     reply: &wire::GetShardReply,
     payload: &Bytes,
-) -> Result<(), Unsound> {
+) -> Result<(), Mismatch> {
     if reply.index as usize != index {
-        return Err(Unsound(format!("shard {} instead of {index}", reply.index)));
+        return Err(Mismatch(format!("shard {} instead of {index}", reply.index)));
     }
     if reply.offset != range.start || payload.len() as u64 != range.end - range.start {
-        return Err(Unsound(format!("{} bytes from {} instead of {range:?}", payload.len(), reply.offset)));
+        return Err(Mismatch(format!("{} bytes from {} instead of {range:?}", payload.len(), reply.offset)));
     }
     Ok(())
 }

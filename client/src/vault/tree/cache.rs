@@ -18,15 +18,15 @@ type Key = (ChunkId, Digest, StripeId);
 
 /// Nodes that were opened last.
 #[derive(Debug)]
-pub struct Opened(Mutex<Lru<Key, Arc<Node>>>);
+pub struct NodeCache(Mutex<Lru<Key, Arc<Node>>>);
 
-impl Default for Opened {
+impl Default for NodeCache {
     fn default() -> Self {
         Self(Mutex::new(Lru::new(ITEMS)))
     }
 }
 
-impl Opened {
+impl NodeCache {
     fn nodes(&self) -> MutexGuard<'_, Lru<Key, Arc<Node>>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -38,14 +38,14 @@ pub(super) async fn load<S: NodeStore>(
     keys: &VaultKeys,
     subtree: &Subtree,
 ) -> Result<Arc<Node>, VaultError> {
-    let (StripeRef::Sealed(stripe), Some(opened)) = (subtree.pointer.stripe, store.opened()) else {
+    let (StripeRef::Sealed(stripe), Some(cache)) = (subtree.pointer.stripe, store.node_cache()) else {
         return Ok(Arc::new(Node::load(store, keys, subtree).await?));
     };
     let key = (subtree.id, subtree.pointer.hash, stripe);
-    if let Some(node) = opened.nodes().get(&key) {
+    if let Some(node) = cache.nodes().get(&key) {
         return Ok(node.clone());
     }
     let node = Arc::new(Node::load(store, keys, subtree).await?);
-    opened.nodes().insert(key, node.clone(), node.items.len());
+    cache.nodes().insert(key, node.clone(), node.items.len());
     Ok(node)
 }

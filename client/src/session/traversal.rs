@@ -86,7 +86,7 @@ impl Broken {
 }
 
 /// Something that was not met before.
-pub(super) enum Met {
+pub(super) enum Visit {
     /// A node of a tree, or a list of chunks.
     Object(PendingPointer),
     /// An entry; what its bytes lie in comes next.
@@ -123,7 +123,7 @@ fn mark(level: u8, id: &ChunkId, size: u64, pointer: &PendingPointer) -> u128 {
 }
 
 /// A walk over whole trees, and over the trees of the snapshots in them.
-pub(super) struct Everything<'k> {
+pub(super) struct Traversal<'k> {
     keys: &'k VaultKeys,
     roots: Vec<(Whose, Root)>,
     walk: Walk<'k>,
@@ -135,7 +135,7 @@ pub(super) struct Everything<'k> {
     met: HashSet<u128>,
 }
 
-impl<'k> Everything<'k> {
+impl<'k> Traversal<'k> {
     /// The present files, and the list of snapshots with all of theirs.
     pub(super) fn of(keys: &'k VaultKeys, files: Root, snapshots: Root) -> Self {
         let (walk, roots) = (Walk::new(keys, &None), vec![(Whose::Files, files), (Whose::Snapshots, snapshots)]);
@@ -153,23 +153,29 @@ impl<'k> Everything<'k> {
     }
 
     /// The next of it; `None` at the end.
-    pub(super) async fn next<S: NodeStore>(&mut self, store: &S) -> Option<Met> {
+    pub(super) async fn next<S: NodeStore>(&mut self, store: &S) -> Option<Visit> {
         let met = &mut self.met;
         loop {
             if let Some((key, references, list)) = &mut self.file {
                 match references.next_new(store, self.keys, |item, depth| !met.insert(mark_chunk(item, depth))).await {
-                    Ok(Some((chunk, 0))) => return Some(Met::Chunk(key.clone(), chunk)),
-                    Ok(Some((list, _))) => return Some(Met::Object(list.pointer)),
+                    Ok(Some((chunk, 0))) => return Some(Visit::Chunk(key.clone(), chunk)),
+                    Ok(Some((list, _))) => return Some(Visit::Object(list.pointer)),
                     Ok(None) => self.file = None,
                     Err(error) => {
                         let (whose, near) = (self.whose.clone(), key.clone());
-                        return Some(Met::Wrong(Broken { whose, near, object: *list, entries: 1, why: error.into() }));
+                        return Some(Visit::Wrong(Broken {
+                            whose,
+                            near,
+                            object: *list,
+                            entries: 1,
+                            why: error.into(),
+                        }));
                     }
                 }
                 continue;
             }
             match self.walk.next_new(store, |node| !met.insert(mark_node(node))).await {
-                Ok(Some(Part::Subtree(_, node))) => return Some(Met::Object(node.pointer)),
+                Ok(Some(Part::Subtree(_, node))) => return Some(Visit::Object(node.pointer)),
                 Ok(Some(Part::Entry(key, entry))) if entry.kind == Kind::Snapshot => match Snapshot::of(&entry) {
                     Ok(snapshot) => {
                         self.roots.push((Whose::Snapshot(snapshot.id(self.keys).into()), snapshot.files));
@@ -177,7 +183,7 @@ impl<'k> Everything<'k> {
                     Err(error) => {
                         let why = SessionError::from(unreadable("a snapshot")(error));
                         let whose = self.whose.clone();
-                        return Some(Met::Wrong(Broken { whose, near: key, object: None, entries: 1, why }));
+                        return Some(Visit::Wrong(Broken { whose, near: key, object: None, entries: 1, why }));
                     }
                 },
                 Ok(Some(Part::Entry(key, entry))) => {
@@ -187,7 +193,7 @@ impl<'k> Everything<'k> {
                         _ => None,
                     };
                     self.file = Some((key, References::of(&entry), list));
-                    return Some(Met::Entry);
+                    return Some(Visit::Entry);
                 }
                 Ok(None) => {
                     let (whose, root) = self.roots.pop()?;
@@ -197,7 +203,7 @@ impl<'k> Everything<'k> {
                     let skipped = self.walk.skip();
                     let (object, entries) = skipped.map_or((None, 0), |part| (Some(part.pointer), part.entries));
                     let (whose, near) = (self.whose.clone(), self.last.clone());
-                    return Some(Met::Wrong(Broken { whose, near, object, entries, why: error.into() }));
+                    return Some(Visit::Wrong(Broken { whose, near, object, entries, why: error.into() }));
                 }
             }
         }
@@ -223,9 +229,9 @@ impl<'k> Everything<'k> {
         let mut needed: BTreeMap<StripeId, u64> = BTreeMap::new();
         while let Some(met) = self.next(store).await {
             let pointer = match met {
-                Met::Object(pointer) | Met::Chunk(_, ChunkRef { pointer, .. }) => pointer,
-                Met::Entry => continue,
-                Met::Wrong(part) => {
+                Visit::Object(pointer) | Visit::Chunk(_, ChunkRef { pointer, .. }) => pointer,
+                Visit::Entry => continue,
+                Visit::Wrong(part) => {
                     broken(part)?;
                     continue;
                 }
@@ -280,14 +286,14 @@ mod tests {
         let lies = Entry { size, content: Content::Chunks(names.to_vec()), ..own };
         let guest = now(tree::apply(&mut store, &keys, &None, [("x".into(), Some(lies))])).unwrap();
 
-        let mut everything = Everything::of(&keys, root, guest);
+        let mut traversal = Traversal::of(&keys, root, guest);
         let (mut entries, mut chunks) = (0, Vec::new());
-        while let Some(met) = now(everything.next(&store)) {
+        while let Some(met) = now(traversal.next(&store)) {
             match met {
-                Met::Entry => entries += 1,
-                Met::Chunk(_, chunk) => chunks.push(chunk),
-                Met::Object(_) => {}
-                Met::Wrong(part) => panic!("{part:?}"),
+                Visit::Entry => entries += 1,
+                Visit::Chunk(_, chunk) => chunks.push(chunk),
+                Visit::Object(_) => {}
+                Visit::Wrong(part) => panic!("{part:?}"),
             }
         }
         assert_eq!(entries, 201);
