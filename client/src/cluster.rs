@@ -90,7 +90,6 @@ pub struct Cluster {
     calls: Arc<Calls>,
     executor: Executor,
     cache: Arc<Cache>,
-    limits: Limits,
 }
 
 impl Cluster {
@@ -101,7 +100,7 @@ impl Cluster {
         members.guide(&parts.endpoint);
         let calls = Calls::new(parts.endpoint, members, parts.rng, parts.limits);
         let cache = Cache::new(parts.limits.cache_stripes, parts.limits.cache_bytes);
-        Self { calls: Arc::new(calls), executor: parts.executor, cache: Arc::new(cache), limits: parts.limits }
+        Self { calls: Arc::new(calls), executor: parts.executor, cache: Arc::new(cache) }
     }
 
     /// Who is in the cluster, as far as is known.
@@ -138,12 +137,6 @@ impl Cluster {
     pub(crate) fn silent(&self) -> Vec<NodeId> {
         let members = self.members();
         members.ring().nodes().iter().copied().filter(|node| members.is_down(node) || members.is_silent(node)).collect()
-    }
-
-    /// The bounds that it was made with.
-    #[must_use]
-    pub fn limits(&self) -> Limits {
-        self.limits
     }
 }
 

@@ -13,7 +13,8 @@ pub mod content;
 pub mod entry;
 pub mod keyfile;
 pub mod keys;
-pub mod memory;
+#[cfg(test)]
+pub(crate) mod memory;
 pub mod merge;
 pub mod pack;
 pub mod path;
@@ -106,8 +107,7 @@ pub trait StoredObject: Sync {
 
 /// Where tree nodes, chunk lists and commits are read from and written to.
 ///
-/// The asynchronous layer implements it over the cluster (see [`pack::Packer::place`], which does the hard half of
-/// `store`), [`memory::MemoryStore`] over a map.
+/// The session implements it on top of the cluster. [`pack::Packer::place`] does most of the work of `store`.
 pub trait NodeStore: Sync {
     /// The plaintext of the chunk at `pointer`, checked against the hash in it. A store may, but need not, serve
     /// pointers into stripes of its own that are still open; else it answers [`VaultError::Unsealed`].

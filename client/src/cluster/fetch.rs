@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use futures_util::future::BoxFuture;
-use futures_util::stream::{self, FuturesUnordered, Stream, StreamExt};
+use futures_util::stream::{self, FuturesUnordered, StreamExt};
 use potluck_proto::blocks::{BLOCK_LEN, widen};
 use potluck_proto::buffers::{Buffer, Pool};
 use potluck_proto::codec::Codec;
@@ -156,21 +156,6 @@ impl Cluster {
         let (Some(scheme), view) = (scheme, self.members().view()) else { return false };
         let homes = view.ring.walk_stripe(stripe, scheme).take(scheme.k());
         homes.iter().any(|node| !view.up.contains(node) || self.calls.is_unreached(node))
-    }
-
-    /// All data bytes of a stripe.
-    pub async fn read_whole(&self, stripe: StripeId) -> Result<Bytes, ReadError> {
-        let header = self.header(stripe).await?;
-        self.read(stripe, 0..u64::from(header.data_len)).await
-    }
-
-    /// Reads in the order of `wanted`, up to `window` of them at once.
-    pub fn read_many<'a>(
-        &'a self,
-        wanted: impl Stream<Item = (StripeId, Range<u64>)> + 'a,
-        window: usize,
-    ) -> impl Stream<Item = Result<Bytes, ReadError>> + 'a {
-        wanted.map(move |(stripe, range)| self.read(stripe, range)).buffered(window.max(1))
     }
 
     fn cached(&self, stripe: StripeId, wanted: &BTreeMap<usize, Range<u64>>) -> Option<Pieces> {

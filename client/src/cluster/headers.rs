@@ -1,10 +1,9 @@
 //! Finding a stripe's header, and who holds what of a stripe, by asking nodes.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::stream::{self, FuturesUnordered, StreamExt};
+use futures_util::stream::{FuturesUnordered, StreamExt};
 use potluck_proto::blocks::{BLOCK_LEN, widen};
 use potluck_proto::id::{NodeId, StripeId};
 use potluck_proto::stripe::{Scheme, SignedHeader};
@@ -144,15 +143,11 @@ impl Cluster {
 
     /// What a node holds of a stripe.
     pub(super) async fn have(&self, node: NodeId, stripe: StripeId) -> Option<wire::Holding> {
-        self.have_many(node, &[stripe]).await?.into_iter().next()
+        self.holdings_of(node, &[stripe], None).await?.into_iter().next()
     }
 
-    /// What a node holds of each of these stripes, at most [`wire::HAVE_LIMIT`]; `None` if it does not say.
-    pub(super) async fn have_many(&self, node: NodeId, stripes: &[StripeId]) -> Option<Vec<wire::Holding>> {
-        self.holdings_of(node, stripes, None).await
-    }
-
-    /// As [`Cluster::have_many`]; with a sweep, the node is to hold on to them so that they outlive it.
+    /// A node's shards of up to [`wire::HAVE_LIMIT`] stripes; `None` if it does not answer. With `hold`, the node also
+    /// protects them from that sweep.
     pub(super) async fn holdings_of(
         &self,
         node: NodeId,
@@ -170,17 +165,5 @@ impl Cluster {
                 None
             }
         }
-    }
-
-    /// What each member that answers holds of a stripe; who holds nothing is left out.
-    pub async fn holdings(&self, stripe: StripeId) -> BTreeMap<NodeId, wire::Holding> {
-        let nodes = self.members().view().holders();
-        stream::iter(nodes)
-            .map(|node| async move { Some((node, self.have(node, stripe).await?)) })
-            .buffer_unordered(SEARCHES)
-            .filter_map(|holding| async move { holding })
-            .filter(|(_, holding)| std::future::ready(!holding.live.is_empty() || !holding.trash.is_empty()))
-            .collect()
-            .await
     }
 }

@@ -45,12 +45,6 @@ impl FileReader {
         self.entry.size
     }
 
-    /// What was opened.
-    #[must_use]
-    pub fn entry(&self) -> &Entry {
-        &self.entry
-    }
-
     /// The bytes from `offset` on, `len` of them, fewer only where the file ends. Recently read chunks are kept.
     pub async fn read_at(&self, offset: u64, len: usize) -> Result<Bytes, SessionError> {
         let inner = &self.reader.inner;

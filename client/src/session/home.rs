@@ -4,7 +4,6 @@
 //! contents or the new ones. `profile.toml` comes last: a folder without it is a vault whose setting up was cut off, and
 //! can be gone on with.
 
-use std::collections::BTreeMap;
 use std::fs::{self, File, TryLockError};
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -489,17 +488,6 @@ impl VaultFolder {
             }
         }
         Err(HomeError::Busy(self.name.clone()))
-    }
-
-    /// What is in the folder and how long it is, for people.
-    pub fn files(&self) -> Result<BTreeMap<String, u64>, HomeError> {
-        let mut files = BTreeMap::new();
-        for file in fs::read_dir(&self.path).map_err(io_at(&self.path))? {
-            let file = file.map_err(io_at(&self.path))?;
-            let len = file.metadata().map_err(io_at(&self.path))?.len();
-            files.insert(file.file_name().to_string_lossy().into_owned(), len);
-        }
-        Ok(files)
     }
 }
 

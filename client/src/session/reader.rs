@@ -144,11 +144,6 @@ impl Scan<'_> {
         Ok(self.scan.next(self.reader).await?)
     }
 
-    /// Leaves out everything before `key`.
-    pub fn seek(&mut self, key: Bytes) {
-        self.scan.seek(key);
-    }
-
     /// Leaves out what could not be read just now, and says how much that is; `None` if nothing was in the way. After
     /// an error.
     pub fn skip(&mut self) -> Option<tree::Skipped> {

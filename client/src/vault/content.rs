@@ -14,8 +14,7 @@ use potluck_proto::id::ChunkId;
 
 use super::entry::{ChunkRef, Content, DIRECT_LIMIT, Entry, INLINE_LIMIT, Kind, LIST_DEPTH_LIMIT, total};
 use super::keys::VaultKeys;
-use super::pointer::{PendingPointer, Place, StripeRef, Unsealed};
-use super::seal::ReadyChunk;
+use super::pointer::{Place, StripeRef, Unsealed};
 use super::{NodeStore, Relocate, StoredObject, VaultError, unreadable, unwritable};
 
 /// References in a full list: about 500 MiB of file.
@@ -99,22 +98,6 @@ impl ContentBuilder {
     #[must_use]
     pub fn new() -> Self {
         Self::default()
-    }
-
-    /// Bytes of plaintext so far.
-    #[must_use]
-    pub fn size(&self) -> u64 {
-        self.size
-    }
-
-    /// Adds the next chunk, which lies at `pointer`. Stores a list where one is full.
-    pub async fn push<S: NodeStore>(
-        &mut self,
-        store: &mut S,
-        chunk: &ReadyChunk,
-        pointer: PendingPointer,
-    ) -> Result<(), VaultError> {
-        self.push_ref(store, ChunkRef { id: chunk.id, size: chunk.plain_len.into(), pointer }).await
     }
 
     /// Adds a chunk that is stored already.

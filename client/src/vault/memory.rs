@@ -14,7 +14,7 @@ use super::seal::{Opener, ReadyChunk, SealError, Sealer};
 use super::{NodeStore, StoredObject, VaultError};
 
 /// Stripes in a map. Their ids are made up.
-pub struct MemoryStore {
+pub(crate) struct MemoryStore {
     packer: Packer,
     sealer: Sealer,
     opener: Mutex<Opener>,
@@ -25,9 +25,7 @@ pub struct MemoryStore {
 
 impl MemoryStore {
     /// An empty store.
-    #[must_use]
-    #[expect(clippy::expect_used, reason = "only for tests; zstd contexts are made unless memory is out")]
-    pub fn new(keys: &VaultKeys) -> Self {
+    pub(crate) fn new(keys: &VaultKeys) -> Self {
         let scheme = Scheme::new(1, 0).expect("1+0 is a scheme");
         Self {
             packer: Packer::new(scheme),
@@ -40,7 +38,7 @@ impl MemoryStore {
     }
 
     /// Seals and packs a data chunk.
-    pub fn put(&mut self, plain: &[u8]) -> Result<(ReadyChunk, PendingPointer), SealError> {
+    pub(crate) fn put(&mut self, plain: &[u8]) -> Result<(ReadyChunk, PendingPointer), SealError> {
         let chunk = self.sealer.seal(plain)?;
         loop {
             if let Some(pointer) = self.packer.append(&chunk) {
@@ -51,17 +49,17 @@ impl MemoryStore {
     }
 
     /// Ends the open stripe, so that what was stored so far has pointers with a stripe id.
-    pub fn finish_stripe(&mut self) -> Result<(), SealError> {
+    pub(crate) fn finish_stripe(&mut self) -> Result<(), SealError> {
         self.packer.close().map_or(Ok(()), |closed| self.keep(closed))
     }
 
     /// The finished pointer.
-    pub fn resolve(&self, pointer: &PendingPointer) -> Result<Pointer, Unsealed> {
+    pub(crate) fn resolve(&self, pointer: &PendingPointer) -> Result<Pointer, Unsealed> {
         pointer.resolve(|sequence| self.packer.resolve(sequence))
     }
 
     /// Objects stored and objects loaded since the last call.
-    pub fn take_counts(&mut self) -> (usize, usize) {
+    pub(crate) fn take_counts(&mut self) -> (usize, usize) {
         let loaded = match self.loaded.get_mut() {
             Ok(loaded) => std::mem::take(loaded),
             Err(_) => 0,
@@ -70,9 +68,10 @@ impl MemoryStore {
     }
 
     fn keep(&mut self, closed: OpenStripe) -> Result<(), SealError> {
-        let id = StripeId(*blake3::hash(&closed.sequence().to_le_bytes()).as_bytes());
-        self.packer.finished(closed.sequence(), id);
-        self.stripes.insert(id, closed.into_data()?.into());
+        let (sequence, data) = closed.into_data()?;
+        let id = StripeId(*blake3::hash(&sequence.to_le_bytes()).as_bytes());
+        self.packer.finished(sequence, id);
+        self.stripes.insert(id, data.into());
         Ok(())
     }
 
@@ -116,7 +115,6 @@ impl NodeStore for MemoryStore {
 }
 
 /// The result of a future that never waits, as those over a [`MemoryStore`].
-#[cfg(test)]
 pub(crate) fn now<T>(future: impl Future<Output = T>) -> T {
     futures_util::FutureExt::now_or_never(future).expect("a memory store never waits")
 }

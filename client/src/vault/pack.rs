@@ -225,17 +225,12 @@ pub struct SealedStripe {
 }
 
 impl OpenStripe {
-    /// The number that its packer gave it.
-    #[must_use]
-    pub fn sequence(&self) -> u64 {
-        self.sequence
-    }
-
-    /// The chunks as they were packed, without padding.
-    pub fn into_data(self) -> Result<Vec<u8>, SealError> {
+    /// The sequence number and the packed chunks, without padding.
+    #[cfg(test)]
+    pub(super) fn into_data(self) -> Result<(u64, Vec<u8>), SealError> {
         let mut data = vec![0; self.chunks.len];
         self.chunks.write(&mut data)?;
-        Ok(data)
+        Ok((self.sequence, data))
     }
 
     /// Encrypts, pads, codes, hashes and signs; `created_ms` is the writer's clock, for people. Takes milliseconds of one

@@ -6,7 +6,7 @@ use proptest::prelude::{ProptestConfig, prop_assert_eq, proptest};
 use super::chunker::Chunker;
 use super::commit::{Commit, RootPointer};
 use super::content::{ContentBuilder, Piece, Pieces, inline_file};
-use super::entry::{Entry, Kind};
+use super::entry::{ChunkRef, Entry, Kind};
 use super::keys::VaultSecret;
 use super::memory::{MemoryStore, now};
 use super::tree::{apply, lookup};
@@ -25,7 +25,7 @@ fn put(store: &mut MemoryStore, chunker: &Chunker, data: &[u8]) -> Entry {
     let mut builder = ContentBuilder::new();
     let mut push = |store: &mut MemoryStore, plain: &[u8]| {
         let (chunk, pointer) = store.put(plain).unwrap();
-        now(builder.push(store, &chunk, pointer)).unwrap();
+        now(builder.push_ref(store, ChunkRef { id: chunk.id, size: chunk.plain_len.into(), pointer })).unwrap();
     };
     let mut ahead = data;
     while let Some(len) = chunker.cut(ahead, true) {

@@ -7,7 +7,6 @@
 mod apply;
 mod cache;
 mod diff;
-mod edit;
 mod missing;
 mod node;
 mod relocate;
@@ -16,7 +15,6 @@ mod scan;
 pub use self::apply::{Change, apply};
 pub use self::cache::NodeCache;
 pub use self::diff::{Diff, Difference};
-pub use self::edit::{copy, remove, rename};
 pub use self::missing::{Missing, without};
 pub use self::node::{HEIGHT_LIMIT, NODE_VERSION, Subtree};
 pub use self::relocate::{Relocated, relocate};

@@ -14,7 +14,6 @@ async fn each_home_gets_its_shard() {
     assert_eq!((placed.losses_survived, placed.degraded), (2, false));
     assert_eq!(world.held(&header.id()).len(), 4);
     assert!(client.status().await.iter().all(|node| node.answer.as_ref().is_some_and(|answer| answer.is_ok())));
-    assert_eq!(client.holdings(header.id()).await.len(), 4);
 }
 
 #[tokio::test]

@@ -22,8 +22,8 @@ async fn reads_everything(client: &Cluster, header: &SignedHeader, data: &[u8]) 
     let len = data.len() as u64;
     let ranges =
         [0..1, 65_535..65_537, shard - 1..shard + 1, shard..shard + 10, len - 1..len, 1000..len - 1000, 0..len];
-    let wanted = stream::iter(ranges.clone().map(|range| (header.id(), range)));
-    let read: Vec<_> = client.read_many(wanted, 3).collect().await;
+    let reads = stream::iter(ranges.clone()).map(|range| client.read(header.id(), range));
+    let read: Vec<_> = reads.buffered(3).collect().await;
     for (range, bytes) in ranges.into_iter().zip(read) {
         let expected = &data[range.start as usize..range.end as usize];
         assert_eq!(bytes.as_deref(), Ok(expected), "{range:?}");

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use potluck_proto::id::ChunkId;
 use proptest::prelude::{ProptestConfig, Strategy, any, prop, prop_assert, prop_assert_eq, proptest};
 
-use super::{Change, Diff, Listed, Listing, Root, Scan, apply, copy, get, lookup, remove, rename};
+use super::{Change, Diff, Listed, Listing, Root, Scan, apply, get, lookup};
 use crate::vault::entry::{Entry, Kind};
 use crate::vault::keys::{VaultKeys, VaultSecret};
 use crate::vault::memory::{MemoryStore, now};
@@ -237,35 +237,6 @@ fn listings_jump_over_subdirectories() {
     assert_eq!(found("b/y"), Some(("b/y/".into(), false)));
     assert_eq!(found("nothing"), None);
     assert_eq!(found(""), Some(("".into(), false)));
-}
-
-#[test]
-fn files_and_directories_are_moved_copied_and_removed() {
-    let keys = keys();
-    let mut store = MemoryStore::new(&keys);
-    let names = |store: &MemoryStore, root: &Root| {
-        let all = scan_all(store, &keys, root, b"");
-        all.into_iter().map(|(key, _)| String::from_utf8(key.to_vec()).unwrap()).collect::<Vec<_>>()
-    };
-    let model: Model = ["a/", "a/x", "a/y", "b"].map(|name| (name.into(), Entry::dir())).into();
-    let root = now(apply(&mut store, &keys, &None, insertions(&model))).unwrap();
-    // Locations inside a stripe do not depend on what is stored later: one store to read from, one to write to.
-    let mut other = MemoryStore::new(&keys);
-    now(apply(&mut other, &keys, &None, insertions(&model))).unwrap();
-    let mut edited = |changes: Vec<Change>| {
-        let root = now(apply(&mut store, &keys, &root, changes)).unwrap();
-        names(&store, &root)
-    };
-    let changes = now(rename(&other, &keys, &root, &"a/".into(), &"c/d/".into())).unwrap();
-    assert_eq!(edited(changes), ["b", "c/d/", "c/d/x", "c/d/y"]);
-    let changes = now(rename(&other, &keys, &root, &"a/".into(), &"a/a/".into())).unwrap();
-    assert_eq!(edited(changes), ["a/a/", "a/a/x", "a/a/y", "b"]);
-    let changes = now(copy(&other, &keys, &root, &"b".into(), &"a/x".into())).unwrap();
-    assert_eq!(edited(changes), ["a/", "a/x", "a/y", "b"]);
-    let changes = now(remove(&other, &keys, &root, &"a/".into())).unwrap();
-    assert_eq!(edited(changes), ["b"]);
-    let changes = now(remove(&other, &keys, &root, &"".into())).unwrap();
-    assert_eq!(edited(changes), [""; 0]);
 }
 
 #[test]
