@@ -1,7 +1,7 @@
-//! A session: one device of a vault at work, the vault's pure core joined to the cluster, the clock and the disk.
+//! A session is one device at work on a vault. It connects the vault's pure core to the cluster, clock and disk.
 //!
-//! A [`Session`] reads the newest state ([`State`], through a [`Reader`]) and moves the vault on (a [`Writer`], which
-//! commits). It decides nothing about placement or quorums, and nothing here prints or asks: front ends do.
+//! A [`Session`] reads the newest [`State`] through a [`Reader`] and commits changes through a [`Writer`]. It decides
+//! nothing about placement or quorums. It never prints or prompts: front ends do that.
 
 mod checking;
 mod commit;
@@ -84,19 +84,19 @@ use crate::vault::sheet::{NODES_LIMIT, RecoverySheet, SheetNode, name_of};
 /// Makes an endpoint for a key: a UDP socket, or a simulated one.
 pub type Bind = Arc<dyn Fn(&SecretKey, Arc<dyn Gate>, Limits) -> Result<Endpoint, BindError> + Send + Sync>;
 
-/// Most bytes that a session moves a second; none: as fast as can be.
+/// A session's rate limits in bytes per second; `None` means unlimited.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Speed {
-    /// Sent, headers of packets counted.
+    /// Bytes sent, including packet headers.
     pub upload: Option<u64>,
     /// Fetched by reads.
     pub download: Option<u64>,
 }
 
-/// How long ending a session waits for calls under way.
+/// How long closing an endpoint waits for calls in flight.
 const CLOSE_DEADLINE: Duration = Duration::from_secs(1);
 
-/// What the outside world is.
+/// A session's access to the outside world.
 #[derive(Clone)]
 pub struct Environment {
     /// Makes the endpoint.
@@ -105,26 +105,25 @@ pub struct Environment {
     pub executor: Executor,
     /// The time of day.
     pub clock: WallClock,
-    /// Where all randomness comes from, a seed of its own for each session: equal ones make equal keys. None: the
-    /// system's.
+    /// Seeds all randomness; `None` uses the system's. Each session needs its own: equal seeds produce equal keys.
     pub seed: Option<u64>,
-    /// What it may use of the network.
+    /// Rate limits.
     pub speed: Speed,
-    /// Where a node is, as the user says: for who knows none, or only where they were.
+    /// A node address from the user, for when the known addresses are missing or outdated.
     pub node: Option<NodeAddress>,
-    /// Whether a session asks little and ends: then nobody looks for packets larger than all ways carry, which costs both sides what many
-    /// answers do.
+    /// The session makes only a few requests. It then skips path MTU discovery, which costs both sides as much as many
+    /// replies.
     pub brief: bool,
 }
 
 impl Environment {
-    /// The real one: any free UDP port, as many threads as cores (two at least), the system's clock and randomness.
+    /// Uses any free UDP port, one thread per core (at least two), and the system's clock and randomness.
     pub fn real() -> Result<Self, SessionError> {
         let cores = std::thread::available_parallelism().map_or(2, NonZero::get).max(2);
         Ok(Self {
             bind: Arc::new(|key, gate, limits| {
                 let bind = |ip: SocketAddr| Endpoint::bind(ip, key, gate.clone(), limits.clone());
-                // The IPv6 wildcard takes IPv4 too; where the machine has no IPv6 at all, IPv4 alone.
+                // The IPv6 wildcard accepts IPv4 too. Fall back to IPv4 if the machine has no IPv6.
                 bind((Ipv6Addr::UNSPECIFIED, 0).into()).or_else(|_| bind((Ipv4Addr::UNSPECIFIED, 0).into()))
             }),
             executor: Executor::threads(cores),
@@ -154,7 +153,6 @@ impl Environment {
     }
 }
 
-/// What people call this machine.
 fn host_name() -> String {
     let read = |path| std::fs::read_to_string(path).ok().map(|name| name.trim().to_string());
     let named = read("/proc/sys/kernel/hostname").or_else(|| read("/etc/hostname"));
@@ -162,7 +160,7 @@ fn host_name() -> String {
     named.unwrap_or_else(|| "unnamed".into())
 }
 
-/// What the parts of a session share.
+/// State shared by all parts of a session.
 struct Inner {
     folder: VaultFolder,
     executor: Executor,
@@ -189,7 +187,7 @@ impl Inner {
     }
 }
 
-/// One device of a vault, connected to its cluster. Clones are handles to the same.
+/// One device of a vault, connected to its cluster. Clones share the session.
 #[derive(Clone)]
 pub struct Session {
     inner: Arc<Inner>,
@@ -202,25 +200,25 @@ impl Session {
         self.inner.keys.vault()
     }
 
-    /// The cluster that keeps it.
+    /// The cluster that stores the vault.
     #[must_use]
     pub fn cluster_id(&self) -> ClusterId {
         self.inner.profile().cluster
     }
 
-    /// The way to the cluster.
+    /// The cluster client.
     #[must_use]
     pub fn cluster(&self) -> &Cluster {
         &self.inner.cluster
     }
 
-    /// Its folder on this machine.
+    /// The vault's folder on this machine.
     #[must_use]
     pub fn folder(&self) -> &VaultFolder {
         &self.inner.folder
     }
 
-    /// What this device is known by.
+    /// This device's id.
     #[must_use]
     pub fn device(&self) -> DeviceId {
         self.inner.cert.device()
@@ -238,7 +236,7 @@ impl Session {
         (self.inner.clock)()
     }
 
-    /// The scheme of the next stripe: the one chosen, else the default for as many nodes as the cluster has now.
+    /// The scheme for new stripes: the chosen one, or the default for the cluster's current size.
     #[must_use]
     pub fn scheme(&self) -> Scheme {
         let nodes = self.inner.cluster.members().ring().len();
@@ -251,7 +249,7 @@ impl Session {
         self.inner.profile().scheme
     }
 
-    /// Chooses the scheme of new stripes, or leaves it to the cluster's size. Stripes that exist stay as they are.
+    /// Sets the scheme for new stripes; `None` lets the cluster's size decide. Existing stripes do not change.
     pub fn set_scheme(&self, scheme: Option<Scheme>) -> Result<(), SessionError> {
         if let Some(scheme) = scheme {
             scheme::fits(scheme, self.inner.cluster.members().ring().len())?;
@@ -262,7 +260,7 @@ impl Session {
     fn change_profile(&self, change: impl FnOnce(home::Profile) -> home::Profile) -> Result<(), SessionError> {
         let mut profile = self.inner.profile.lock().unwrap_or_else(PoisonError::into_inner);
         let changed = change(profile.clone());
-        // It is written at the end of setting the vault up: that it is there says that all is.
+        // Setup writes the profile last, because its presence marks the folder as complete.
         if changed != *profile && self.inner.folder.is_set_up() {
             self.inner.folder.set_profile(&changed)?;
         }
@@ -276,17 +274,17 @@ impl Session {
         self.inner.cert.rights()
     }
 
-    /// Whether this device may neither remove snapshots nor sweep: it adds snapshots of its own, and the owner's devices take them in.
+    /// A guest may neither remove snapshots nor sweep. It adds its own snapshots, and the owner's devices merge them.
     fn is_guest(&self) -> bool {
         self.inner.cert.guest_number().is_some()
     }
 
-    /// An error unless this device may change the present files.
+    /// Fails unless this device may change the current files.
     pub fn may_change(&self) -> Result<(), SessionError> {
         if self.is_guest() { Err(SessionError::NoRight("change the present files")) } else { Ok(()) }
     }
 
-    /// An error unless this device may remove snapshots and prune.
+    /// Fails unless this device may remove snapshots and prune.
     pub fn may_remove(&self) -> Result<(), SessionError> {
         let may = self.rights().contains(Rights::SWEEP);
         if may { Ok(()) } else { Err(SessionError::NoRight("change or let go of snapshots, or prune")) }
@@ -303,13 +301,13 @@ impl Session {
         self.inner.secrets.vault.secret().ok_or(SessionError::NotOwner)
     }
 
-    /// Nodes to begin with on another machine, drawn from those that are up, in different zones if there are: nobody can see to it that they are
-    /// his. Each with its address at home and one that is reached from elsewhere.
+    /// Picks bootstrap nodes for another machine, preferably up and in different zones. The pick is random, so an
+    /// operator cannot arrange to own them all. Each node comes with a local and a public address.
     fn contacts(&self) -> Vec<SheetNode> {
         let view = self.inner.cluster.members().view();
         let mut records: Vec<_> = view.table.members().filter(|record| !record.addresses.is_empty()).collect();
         self.inner.with_rng(|rng| records.shuffle(rng));
-        // One with a name is among them, as that outlasts addresses.
+        // Include a node with a DNS name, since names outlast addresses.
         if let Some(named) = records.iter().position(|record| name_of(&view.table, &record.node()).is_some()) {
             records.swap(0, named);
         }
@@ -323,7 +321,7 @@ impl Session {
             )
         });
         let nodes = records.iter().take(NODES_LIMIT).map(|record| {
-            // Where all are in a network of their own, it is the second that others see.
+            // If all addresses are private, the second is the one that other nodes see.
             let outside = record.addresses.iter().skip(1).find(|address| is_global(address.ip()));
             let outside = outside.or(record.addresses.get(1));
             let outside = outside.filter(|_| !is_global(record.addresses[0].ip()));
@@ -336,7 +334,7 @@ impl Session {
         nodes.collect()
     }
 
-    /// Bytes that go over the network, in both directions: they tell whether anything moves.
+    /// Bytes sent and received so far. Shows whether a transfer is making progress.
     pub(crate) fn traffic(&self) -> u64 {
         self.inner.endpoint.traffic()
     }
@@ -345,7 +343,7 @@ impl Session {
     pub fn recovery_sheet(&self) -> Result<RecoverySheet, SessionError> {
         let (secret, nodes) = (self.secret()?.clone(), self.contacts());
         if let Err(error) = self.remember_sheet(&nodes) {
-            // Nothing hangs on it but a later word that it has become old.
+            // Only the later warning about an outdated sheet depends on this.
             tracing::warn!(%error, "which nodes the sheet names could not be remembered");
         }
         Ok(RecoverySheet { secret, cluster: self.cluster_id(), nodes })
@@ -356,8 +354,8 @@ impl Session {
         self.change_profile(|profile| home::Profile { sheet, ..profile })
     }
 
-    /// Why the recovery sheet should be printed anew, if so: of the nodes that it names one is not in the cluster any more, or all but one have
-    /// other addresses by now. The sheet that this device showed last is meant.
+    /// A warning if the recovery sheet that this device last showed is outdated: one of its nodes has left the cluster,
+    /// or fewer than two still have the printed address.
     #[must_use]
     pub fn sheet_doubt(&self) -> Option<String> {
         let (named, members) = (self.inner.profile().sheet, self.inner.cluster.members());
@@ -379,11 +377,11 @@ impl Session {
         })
     }
 
-    /// Ends the session: what is known of the members is kept for the next, connections are closed.
+    /// Saves the member table for the next session and closes all connections.
     pub async fn close(self) {
         self.keep_members();
         self.inner.cluster.settle().await;
-        // Nobody waits for what is still under way.
+        // Do not wait for calls still in flight.
         self.inner.endpoint.close(Duration::ZERO).await;
     }
 }

@@ -1,5 +1,5 @@
-//! Checking a vault: whether its trees lead to all files, whether nodes prove that they hold what the files are made of, and,
-//! if that is wanted, whether the files' bytes are right.
+//! Checks a vault: its trees must lead to all files, and nodes must prove that they hold the shards. On request, file
+//! contents are read and verified too.
 
 use std::collections::BTreeSet;
 
@@ -11,55 +11,55 @@ use super::traversal::{Traversal, Visit};
 use super::{Broken, Losses, Progress, Session, SessionError, State};
 use crate::vault::pointer::StripeRef;
 
-/// Chunks that are read at once.
+/// Most concurrent chunk reads.
 const READS: usize = 16;
 
-/// Stripes that nodes prove at once.
+/// Stripes per batch of proofs.
 const STRIPES: usize = 256;
 
-/// What a check has found.
+/// The result of a check.
 #[derive(Debug, Default)]
 pub struct Checked {
-    /// Files, folders and links, in all snapshots and the present files; what several share counts once.
+    /// Files, folders and links in all snapshots and the current files. Shared entries count once.
     pub entries: u64,
-    /// Stripes that they are made of.
+    /// Stripes that hold them.
     pub stripes: u64,
-    /// Those with every shard in its place.
+    /// Stripes with every shard proved.
     pub whole: u64,
-    /// The others.
+    /// The remaining stripes.
     pub lacking: Vec<Lacking>,
-    /// Shards that a node said to hold and could not prove.
+    /// Shards that a node claimed to hold but could not prove.
     pub unproved: u64,
     /// Bytes that were read and compared.
     pub read: u64,
-    /// Nodes that did not answer, and may have what is lacking.
+    /// Nodes that did not answer and may hold the missing shards.
     pub away: usize,
-    /// What is wrong, in the order in which it was noticed.
+    /// Unreadable parts, in the order found.
     pub wrong: Vec<Broken>,
-    /// What snapshots and the present files lack by that, where it leads to more.
+    /// Entries that snapshots and the current files have lost below unreadable parts.
     pub losses: Losses,
 }
 
-/// A stripe of which not all shards were proved: nodes rebuild what is gone, and wait for a while for who is away.
+/// A stripe with unproved shards. Nodes rebuild missing shards, but first wait a while for absent holders.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Lacking {
-    /// Which one.
+    /// The stripe.
     pub stripe: StripeId,
-    /// Different shards that nodes have proved.
+    /// Distinct shards proved.
     pub proved: usize,
-    /// How it is coded; `None` if no node that can be reached knows it.
+    /// The stripe's scheme; `None` if no reachable node knows it.
     pub scheme: Option<Scheme>,
 }
 
 impl Lacking {
-    /// How many more shards may be lost before it cannot be read; `None` if it cannot now.
+    /// How many more shards the stripe can lose; `None` if it is already unreadable.
     #[must_use]
     pub fn spare(&self) -> Option<usize> {
         self.scheme.and_then(|scheme| self.proved.checked_sub(scheme.k()))
     }
 }
 
-/// Which part of all stripes is to be read: a range of hashes of their ids.
+/// The share of stripes to read, as a range of hashes of their ids.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Portion {
     seed: u64,
@@ -74,13 +74,13 @@ impl Portion {
         Self::random(1.0, 0)
     }
 
-    /// A part of this size, 0 to 1: another one with each seed.
+    /// A share of this size (0 to 1). Each seed selects different stripes.
     #[must_use]
     pub fn random(share: f64, seed: u64) -> Self {
         Self { seed, from: 0.0, to: share }
     }
 
-    /// One of `of` equal parts, counted from 1: all of them together are everything.
+    /// One of `of` equal parts, counted from 1. Together the parts cover every stripe.
     #[must_use]
     pub fn nth(number: u64, of: u64) -> Self {
         let part = |number: u64| number as f64 / of as f64;
@@ -89,14 +89,14 @@ impl Portion {
 
     fn has(&self, stripe: &StripeId) -> bool {
         let hash = blake3::Hasher::new().update(&self.seed.to_le_bytes()).update(stripe.as_bytes()).finalize();
-        // Four bytes are below 1 as a fraction, whatever they are.
+        // Read four bytes as a fraction, which is always below 1.
         let place = hash.as_bytes()[..4].iter().rev().fold(0.0, |place, byte| (place + f64::from(*byte)) / 256.0);
         (self.from..self.to).contains(&place)
     }
 }
 
 impl Session {
-    /// Checks a state and all its snapshots. What is wrong does not end it.
+    /// Checks a state and all its snapshots, continuing past any damage.
     pub async fn check(
         &self,
         state: &State,
@@ -110,7 +110,7 @@ impl Session {
             let met = {
                 let mut next = std::pin::pin!(traversal.next(&reader));
                 loop {
-                    // Those that are under way hold room that the next of the tree may need.
+                    // Keep polling the reads: they hold budget that the traversal may need.
                     tokio::select! {
                         biased;
                         Some(done) = reads.next() => note(done, &mut checked, progress),
@@ -132,7 +132,7 @@ impl Session {
                     continue;
                 }
             };
-            // What is merged in memory is nowhere else yet.
+            // Objects merged in memory are not in any stripe yet.
             let StripeRef::Sealed(stripe) = pointer.stripe else { continue };
             stripes.insert(stripe);
             let Some((whose, near, chunk)) = chunk.filter(|_| read.is_some_and(|portion| portion.has(&stripe))) else {

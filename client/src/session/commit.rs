@@ -1,7 +1,7 @@
-//! Committing: what was uploaded becomes the vault's newest state, for everyone at once.
+//! A commit atomically makes the uploaded changes the vault's newest state.
 //!
-//! The data is on disks first, then the tree and the commit, then this device's counter is synced, then the head is
-//! written to a quorum. Whatever others have committed meanwhile is merged in; nothing that was acknowledged is lost.
+//! The order is: store the data, store the tree and the commit, sync this device's counter, write the head to a quorum.
+//! Concurrent commits are merged in, so no acknowledged commit is lost.
 
 use std::time::Duration;
 
@@ -23,31 +23,30 @@ use crate::vault::commit::{Commit, PARENTS_LIMIT, RootPointer};
 use crate::vault::tree::{Root, Subtree};
 use crate::vault::{NodeStore, unwritable};
 
-/// How often a commit is tried while others are faster.
+/// Most attempts at a commit that keeps losing to other writers.
 const ATTEMPTS: u32 = 8;
 
-/// Longest wait before the second try; it grows with each.
+/// Longest backoff before the second attempt. It grows with each attempt.
 const PAUSE: Duration = Duration::from_millis(250);
 
-/// Time between two writes of what this device has seen, while it commits again and again.
+/// Shortest interval between saves of the newest seen state during a run of commits.
 const REMEMBER_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long it is taken for granted that nobody else has written: what others write in this time is merged by whoever reads
-/// or commits next, as what they write during a commit is.
+/// How long a writer assumes that no other device has committed. The next read or commit merges any write in that
+/// window, like any other concurrent write.
 const FRESH: Duration = Duration::from_secs(1);
 
 impl Writer {
-    /// Commits: all changes are visible to everyone when this returns. Says what this writer's commits came to, its
-    /// checkpoints included.
+    /// Commits, making all changes visible to everyone. Returns the totals of this writer, including its checkpoints.
     ///
-    /// After an error nothing is visible, save for [`SessionError::Head`]: then the new state may yet come up, whole.
+    /// After an error nothing is visible, except that after [`SessionError::Head`] the whole new state may yet appear.
     pub async fn commit(mut self) -> Result<Committed, SessionError> {
         let last = self.commit_last().await?;
         self.write_down()?;
         Ok(last.after(self.before.take()))
     }
 
-    /// Commits, and again for as long as the session is patient while too few replicas can be reached.
+    /// Commits, and retries until the outage timeout while too few replicas are reachable.
     async fn commit_last(&mut self) -> Result<Committed, SessionError> {
         let outage = self.session.inner.outage.clone();
         let (mut until, mut before) = (Until::default(), None);
@@ -58,23 +57,23 @@ impl Writer {
                     before = Some(error);
                     outage.pause().await;
                 }
-                // What was sent before may yet come up, whatever is in the way now.
+                // Prefer the earlier error: it warns that the head may still appear.
                 Err(error) => return Err(before.unwrap_or(error)),
                 Ok(committed) => return Ok(committed),
             }
         }
     }
 
-    /// Commits what was changed so far and goes on: for long uploads, every ten minutes. After an error it may be tried
-    /// again, unless storing data failed.
+    /// Commits the changes so far and keeps the writer open. Long uploads do this every ten minutes. It may be retried
+    /// after an error, unless storing data failed.
     pub async fn checkpoint(&mut self, progress: &Progress) -> Result<Committed, SessionError> {
         let committed = self.commit_so_far(progress).await?;
         self.before = Some(committed.clone().after(self.before.take()));
         Ok(committed)
     }
 
-    /// From the next commit on it is known that commits may be lost for good ([`super::State::behind`]), and no command speaks of it any more;
-    /// but for a later loss, of which nobody knows yet.
+    /// Accepts in the next commit that earlier commits may be lost for good ([`super::State::behind`]). Commands stop
+    /// warning about it until a new loss occurs.
     pub fn accept_loss(&mut self) {
         if std::mem::take(&mut self.base.behind) {
             let accepted = self.joined.vector.get(LOSSES);
@@ -83,7 +82,7 @@ impl Writer {
         }
     }
 
-    /// Commits though nothing has changed: from then on it is known that this device writes.
+    /// Commits even if nothing changed, which makes this device known as a writer.
     pub(super) async fn begin(mut self) -> Result<Committed, SessionError> {
         self.dirty = true;
         self.commit().await
@@ -95,18 +94,18 @@ impl Writer {
 
     async fn fold_and_commit(&mut self, progress: &Progress) -> Result<Committed, SessionError> {
         self.fold().await?;
-        // Data first, without holding the others up.
+        // Flush the data first, before racing other writers.
         self.upload.flush_most(progress).await?;
         let heard = self.heard.take().is_some_and(|heard| heard.elapsed() < FRESH);
         let mut newest = if heard { None } else { Some(self.session.read_heads().await?) };
-        // Heads that stand beside the last one of ours that was acknowledged.
+        // The number of heads concurrent with our last acknowledged one.
         let mut acknowledged = None;
         for attempt in 1..=ATTEMPTS {
             if let Some(newest) = &newest {
                 self.take_in(newest).await?;
             }
             if !self.dirty {
-                // What was sent before and not acknowledged has come to a quorum since.
+                // An earlier unacknowledged head has reached a quorum since.
                 let unchanged = !std::mem::take(&mut self.unacknowledged);
                 if !unchanged {
                     self.seen = Some((self.joined.vector.clone(), self.joined.time_ms));
@@ -116,7 +115,7 @@ impl Writer {
             if let Some(newest) = &newest {
                 self.include_refused(newest);
             }
-            // Kept until it is dispelled: a checkpoint that fails may be tried again.
+            // Stays set until `outlive` succeeds, because a failed checkpoint may be retried.
             self.joined.mixed |= self.upload.take_doubt();
             if self.joined.mixed {
                 self.outlive(progress).await?;
@@ -150,9 +149,8 @@ impl Writer {
         }
     }
 
-    /// Looks whether another machine with this guest's key wrote at the same instant: of two heads with one vector
-    /// replicas hold one, and keep the other among the former. Whoever finds that takes the other's snapshots in. Says
-    /// whether there is something to commit again.
+    /// Merges the snapshots of another machine that wrote with this guest's key at the same instant. Given two heads
+    /// with equal vectors, replicas keep one as current and the other as former. Returns whether to commit again.
     async fn take_in_twins(&mut self) -> bool {
         let Some((own, vector)) = self.joined.parents.first().filter(|_| self.session.is_guest()).cloned() else {
             return false;
@@ -164,7 +162,7 @@ impl Writer {
             return false;
         }
         self.rival = true;
-        // It may be ours that was replaced.
+        // The replaced head may be ours.
         if let Ok(newest) = session.read_heads().await {
             let is_news = |head: &SignedHead| head.vector == vector || !self.joined.includes(head);
             twins.extend(session.own_lane(&newest.heads).into_iter().filter(is_news));
@@ -172,7 +170,7 @@ impl Writer {
         twins.retain(|head| head.id() != own.head);
         let before = ids(&self.joined.files, &self.joined.snapshots);
         if let Err(error) = session.join(&mut self.upload, &mut self.joined, &twins).await {
-            // Ours is acknowledged all the same, and replicas keep the other for the owner's next commit.
+            // Ours is still acknowledged, and replicas keep the other for the owner's next commit.
             tracing::warn!(%error, "what another machine with this device's key wrote cannot be taken in now");
         }
         self.dirty |= ids(&self.joined.files, &self.joined.snapshots) != before;
@@ -184,7 +182,7 @@ impl Writer {
         head.vault() == vault && head.cluster == self.session.cluster_id()
     }
 
-    /// Merges what others have committed meanwhile.
+    /// Merges commits that other devices have made in the meantime.
     async fn take_in(&mut self, newest: &Heads) -> Result<(), SessionError> {
         let session = self.session.clone();
         if session.is_guest() {
@@ -196,15 +194,15 @@ impl Writer {
             return Ok(());
         }
         if news.iter().any(|head| head.is_guests()) {
-            // Once ours includes what a guest says now, nobody keeps what it said before.
+            // Once our head includes a guest's current head, replicas drop its former ones.
             let mut former = session.former(&newest.heads).await;
             former.retain(|head| !self.joined.includes(head));
             news.splice(..0, former);
         }
         let theirs = session.join(&mut self.upload, &mut self.joined, &news).await?;
         self.open_dir = bytes::Bytes::new();
-        // Where nothing of ours is left beside what they wrote, there is nothing to commit, if a quorum has that: it may be what we wrote
-        // ourselves, and too few replicas took.
+        // If we add nothing to their state, there is nothing to commit, provided that a quorum has it. It may be our
+        // own head, which too few replicas accepted.
         self.dirty = self.moved
             || newest.stale.is_some()
             || self.joined.parents.len() > 1
@@ -212,8 +210,8 @@ impl Writer {
         Ok(())
     }
 
-    /// What is written next includes a head of this writer that most replicas refused: one that had not heard of the prune may have taken it, and is
-    /// not to keep it beside that. If another machine uses the number too, what a quorum took of it has come in by now, and says more.
+    /// Makes the next head supersede one of ours that most replicas refused, since a replica unaware of the prune may
+    /// hold it. If another machine shares our number, its acknowledged heads are merged by now and take precedence.
     fn include_refused(&mut self, newest: &Heads) {
         let refused = self.refused.take().filter(|_| newest.stale.is_none());
         if let Some(Counter { number, counter, .. }) = refused
@@ -223,7 +221,7 @@ impl Writer {
         }
     }
 
-    /// Writes tree, commit and head once. `Err` with the heads that are newer than ours.
+    /// Writes tree, commit and head once. The inner `Err` holds the heads that are newer than ours.
     async fn attempt(&mut self, progress: &Progress) -> Result<Result<usize, Vec<SignedHead>>, SessionError> {
         let inner = self.session.inner.clone();
         self.note_scheme().await?;
@@ -258,14 +256,14 @@ impl Writer {
         let head = head.sign(&inner.secrets.device);
         SignedHead::decode(head.bytes().clone()).map_err(unwritable("the new state"))?;
         RootPointer::open(&inner.keys, &head.root)?;
-        // From here on the counter is used, whatever happens. After a checkpoint of this writer that is written down already; but a guest's
-        // number is one for ever, so that it must know how far it has counted.
+        // The counter is now spent, whatever happens. After a checkpoint the file is already marked unclean. A guest
+        // never changes its number, though, so it must save every count.
         if self.acknowledged.take().is_none() || self.session.is_guest() {
             self.seat.set_counter(&Counter { clean: false, ..counter })?;
         }
         let mut written = inner.cluster.write_head(&head).await;
         for _ in 0..ATTEMPTS {
-            // Someone has merged what we wrote before we heard that it was written: it counts once a quorum has theirs.
+            // Another writer merged our head before it was acknowledged. Ours counts once a quorum has theirs.
             let Err(WriteHeadError::Dominated(theirs)) = &written else { break };
             let Some(merged) = including(theirs, counter) else { break };
             written = inner.cluster.write_head(merged).await;
@@ -273,7 +271,7 @@ impl Writer {
         let concurrent = match written {
             Ok(written) => written.concurrent.iter().filter(|other| other.id() != head.id()).count(),
             Err(WriteHeadError::Dominated(theirs)) => return Ok(Err(theirs)),
-            // Another device has pruned the vault: its state comes in first.
+            // Another device has pruned the vault, so merge its state first.
             Err(WriteHeadError::StaleSweep(_)) => {
                 self.refused = Some(counter);
                 return Ok(Err(Vec::new()));
@@ -283,13 +281,12 @@ impl Writer {
                 return Err(SessionError::Head(error));
             }
         };
-        // Only now: what too few replicas took may yet come up, and others may build upon it.
+        // Clean only now: a head that too few replicas accepted may still appear, and others may build on it.
         self.acknowledged = Some(Counter { clean: true, ..counter });
         self.committed(&head, root, vector, commit)?;
         Ok(Ok(concurrent))
     }
 
-    /// The counter of the next head.
     fn next_counter(&self) -> Result<Counter, SessionError> {
         let inner = &self.session.inner;
         let kept = match self.acknowledged {
@@ -297,7 +294,7 @@ impl Writer {
             None => self.seat.counter()?,
         };
         if let Some(number) = inner.cert.guest_number() {
-            // One number for ever, whatever became of what was sent. The vault may know of more than a machine that was restored from an image.
+            // A guest never changes its number. The vault may know a higher count than a restored machine does.
             let sent = kept.filter(|kept| kept.number == number).map_or(0, |kept| kept.counter);
             let known = self.joined.vector.get(number).max(self.base.vector.get(number));
             let counter = sent.max(known).saturating_add(1);
@@ -306,15 +303,15 @@ impl Writer {
         Ok(counter_after(kept, &self.joined.vector, || inner.with_rng(Rng::next_u64)))
     }
 
-    /// Writes down what this device has seen.
+    /// Saves the newest state that this device has seen.
     fn remember(&mut self) -> Result<(), SessionError> {
         let Some((vector, time_ms)) = self.seen.take() else { return Ok(()) };
         self.remembered = Some(Instant::now());
         self.session.remember_vector(&vector, time_ms)
     }
 
-    /// Writes down what checkpoints leave to the end: what was seen, and that all that was sent under the counter was
-    /// acknowledged. A device that lacks the second takes a new number.
+    /// Saves the two things that checkpoints defer: the newest seen state, and the counter's clean flag. Without the
+    /// flag, the device picks a new number.
     fn write_down(&mut self) -> Result<(), SessionError> {
         self.remember()?;
         if let Some(counter) = self.acknowledged.take() {
@@ -323,21 +320,21 @@ impl Writer {
         Ok(())
     }
 
-    /// Our trees lie in stripes that are on disks now: their roots name them from here on.
+    /// Points the tree roots at their stripes' ids, now that the stripes are stored.
     fn settle_roots(&mut self) -> Result<(), SessionError> {
         let (files, snapshots) = (self.settled(&self.joined.files)?, self.settled(&self.joined.snapshots)?);
         (self.joined.files, self.joined.snapshots) = (files, snapshots);
         Ok(())
     }
 
-    /// A tree that lies in stripes that are on disks, by the ids of those.
+    /// The root with its stripe's id filled in. The stripe must have been stored.
     pub(super) fn settled(&self, root: &Root) -> Result<Root, SessionError> {
         let Some(root) = root else { return Ok(None) };
         let pointer = self.upload.resolve(&root.pointer).map_err(crate::vault::VaultError::from)?;
         Ok(Some(Subtree { pointer: pointer.into(), ..root.clone() }))
     }
 
-    /// What was committed is what further changes are made to.
+    /// Makes the new commit the base for further changes.
     fn committed(
         &mut self,
         head: &SignedHead,
@@ -358,7 +355,7 @@ impl Writer {
         (self.joined.time_ms, self.joined.host) = (commit.time_ms, commit.host.clone());
         (self.dirty, self.moved, self.unacknowledged) = (false, false, false);
         if self.session.is_guest() {
-            // What the vault holds beside it is as it was.
+            // The rest of the vault is unchanged.
             return Ok(());
         }
         self.scheme_is_noted();
@@ -377,7 +374,7 @@ impl Writer {
     fn result(&mut self, concurrent: usize, unchanged: bool) -> Committed {
         let totals = self.upload.take_totals();
         let scheme = self.upload.scheme();
-        // The spine may bear more, but not what it leads to.
+        // The spine may survive more losses, but the data does not.
         let losses_survived = totals.survived.unwrap_or(scheme.m()).min(scheme.m());
         let degraded = (totals.degraded && losses_survived < scheme.m()).then(|| {
             let nodes = if losses_survived == 1 { "node" } else { "nodes" };
@@ -410,26 +407,26 @@ impl Drop for Writer {
     }
 }
 
-/// One of these heads that includes what was sent under this counter. A counter beyond it was sent by another machine
-/// under our number, from an image of this one: its head need not include ours.
+/// Finds a head that includes the one sent under `counter`. A higher count does not qualify: it comes from a clone of
+/// this machine, whose head need not include ours.
 fn including(heads: &[SignedHead], counter: Counter) -> Option<&SignedHead> {
     heads.iter().find(|head| !head.is_guests() && head.vector.get(counter.number) == counter.counter)
 }
 
-/// The counter of a head that is made from the state `joined`: the next one of the number kept if `joined` includes all
-/// that was ever sent under that number and nothing else, else the first one of a new number, which `draw` draws.
+/// The counter for a head built on `joined`. The saved number continues if `joined` includes exactly the heads sent
+/// under it. Otherwise `draw` supplies a new number.
 ///
-/// A counter says that a head includes all that its number has sent before. So a head made from a state that lacks an
-/// earlier one of ours (too few replicas took that one, the user has accepted a rollback) must not have its number: if the
-/// earlier one came up again, merging would take it for an ancestor and its files for removed. A counter in `joined`
-/// beyond the one kept is that of a machine that this one is an older image of.
+/// A counter claims that a head includes all earlier heads of its number. A state can lack one of ours, because too few
+/// replicas accepted it or the user accepted a rollback. If we kept the number and that head reappeared, a merge would
+/// treat it as an ancestor and its files as deleted. A count in `joined` above the saved one means that this machine
+/// was restored from an older image.
 fn counter_after(kept: Option<Counter>, joined: &VersionVector, draw: impl FnMut() -> u64) -> Counter {
     let kept = kept.filter(|kept| kept.clean && joined.get(kept.number) == kept.counter && kept.counter < u64::MAX);
     match kept {
         Some(kept) => Counter { counter: kept.counter + 1, ..kept },
         None => {
             let unused = |number: &u64| *number != LOSSES && joined.get(*number) == 0;
-            // 64 random bits that anyone has drawn before: not in the life of the universe, but free to rule out.
+            // A collision of 64 random bits is very unlikely, but free to rule out.
             let number = std::iter::repeat_with(draw).find(unused).unwrap_or_default();
             Counter { number, counter: 1, clean: true }
         }

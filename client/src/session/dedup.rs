@@ -1,4 +1,4 @@
-//! Learning which chunks a vault has, before much is put into it.
+//! Sets up deduplication: learns which chunks the vault has before a large upload.
 
 use std::collections::BTreeSet;
 
@@ -9,17 +9,17 @@ use super::writer::Writer;
 use crate::cluster::Proved;
 use crate::vault::VaultError;
 
-/// Chunks that are written into the index at once.
+/// Chunks per write to the index.
 const AT_ONCE: usize = 10_000;
 
-/// Stripes that nodes are asked about at once: each looks on its disk whose they are.
+/// Stripes per request. The node looks up each stripe's owner on disk.
 const ASKED_AT_ONCE: usize = 128;
 
 impl Writer {
-    /// From now on, what the vault has is not sent again, wherever in it that is, and what was sent and never committed neither. With
-    /// `everything` the vault's trees are read where this machine does not know them yet; else only what it has stored itself counts.
+    /// Deduplicates against the whole vault, including uploads that were never committed. With `everything`, reads the
+    /// vault's trees if the index is incomplete. Without it, only chunks already indexed count.
     ///
-    /// Without an index all goes on as before, so a disk that fails is no error.
+    /// Uploads work without an index, so a local disk failure is not an error.
     pub async fn know_chunks(&mut self, everything: bool) -> Result<(), SessionError> {
         let whole = match self.open_index().await? {
             None => return Ok(()),
@@ -28,15 +28,15 @@ impl Writer {
         if whole || !everything { Ok(()) } else { self.learn_all().await }
     }
 
-    /// Compresses files with another of zstd's levels than the usual one, 1 to 19. To be called before any file is prepared.
+    /// Sets the zstd level, 1 to 19. Call it before preparing any file.
     pub fn compress(&self, level: i32) {
         self.upload.compress(level);
     }
 
-    /// In the place of [`Writer::know_chunks`]: has nodes prove that they hold what the vault's trees name. What lies in stripes that cannot be
-    /// read now is sent again, if it is still here: they may be lost.
+    /// Like [`Writer::know_chunks`], but nodes must prove that they hold the chunks. Currently unreadable stripes may
+    /// be lost, so their chunks are uploaded again if a local file still has them.
     pub async fn prove_chunks(&mut self) -> Result<(), SessionError> {
-        // It lacks the stripes into which other devices have moved chunks.
+        // The index misses stripes into which other devices have moved chunks.
         self.forget_chunks();
         self.know_chunks(true).await?;
         let Some(index) = self.upload.index() else { return Ok(()) };
@@ -48,7 +48,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Reads the vault's trees, and takes down which chunks they name.
+    /// Indexes every chunk that the vault's trees reference.
     async fn learn_all(&self) -> Result<(), SessionError> {
         let (keys, sweep) = (self.session.inner.keys.clone(), self.joined.sweep);
         let (base, session) = (&self.base, &self.session);
@@ -66,7 +66,7 @@ impl Writer {
                     chunks.push((chunk, at));
                 }
                 Some(Visit::Object(_) | Visit::Entry) => {}
-                // What cannot be read now will be sent again.
+                // Chunks below an unreadable part will be uploaded again.
                 Some(Visit::Wrong(part)) => tracing::debug!(error = %part.why, "a part of the vault is not known"),
                 None => ended = true,
             }
@@ -82,7 +82,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Opens the index that fits the newest sweep, or begins one. Says whether it has the whole vault; `None` if there is none.
+    /// Opens or creates the index for the newest sweep. Returns whether it is complete; `None` if it is unusable.
     async fn open_index(&self) -> Result<Option<bool>, SessionError> {
         let inner = self.session.inner.clone();
         let (path, keys, sweep) = (self.seat.chunks(), inner.keys.clone(), self.joined.sweep);
@@ -114,7 +114,7 @@ impl Writer {
         }
     }
 
-    /// Forgets which chunks the vault has: they have moved.
+    /// Deletes the chunk indexes, because chunks have moved.
     pub(super) fn forget_chunks(&self) {
         if let Err(error) = self.seat.forget_chunks() {
             tracing::warn!(%error, "the index of chunks cannot be removed");

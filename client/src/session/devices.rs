@@ -1,7 +1,7 @@
-//! The devices that a vault's owner lets in beside his own: a laptop that may only add, a friend who may only read.
+//! Guest devices that a vault's owner admits, such as an append-only laptop or a read-only friend.
 //!
-//! Which there are is written in the vault itself, in the tree of snapshots: one entry a device, which holds its certificate. Their keys derive
-//! from the vault's secret and their names, so that the owner can show a token again.
+//! The snapshot tree has one entry per device, holding its certificate. A device's key derives from the vault's secret
+//! and the device's name, so the owner can show a token again.
 
 use std::time::Duration;
 
@@ -16,17 +16,17 @@ use crate::vault::entry::{Content, Entry, Kind};
 use crate::vault::token::DeviceToken;
 use crate::vault::unwritable;
 
-/// What the keys of devices begin with in the tree of snapshots.
+/// Key prefix of devices in the snapshot tree.
 const FOLDER: &str = "device/";
 
-/// A device that the vault's owner has let in.
+/// A device that the vault's owner has admitted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Device {
-    /// What the owner calls it.
+    /// The name that the owner gave it.
     pub name: String,
-    /// Its key, rights and times.
+    /// Its key, rights and validity period.
     pub cert: DeviceCert,
-    /// The owner has taken its certificate back.
+    /// The owner has revoked its certificate.
     pub revoked: bool,
 }
 
@@ -45,16 +45,16 @@ impl Unlisted {
     }
 }
 
-/// How long it may take to take in what a device has written, before it is revoked.
+/// Timeout for merging a device's last writes before revoking it.
 const BEFORE: Duration = Duration::from_secs(15);
 
 impl Session {
-    /// The devices that the vault's owner has let in with tokens, by name. Those that were set up with the vault's words are not among them.
+    /// The devices admitted with tokens, sorted by name. Devices set up with the vault's words are not listed.
     pub async fn devices(&self, state: &State) -> Result<Vec<Device>, SessionError> {
         Ok(self.devices_that_are_listed(state).await?.0)
     }
 
-    /// As [`Session::devices`], and what cannot be read of their list.
+    /// Like [`Session::devices`], but also reports the unreadable part of the list.
     pub async fn devices_that_are_listed(&self, state: &State) -> Result<(Vec<Device>, Unlisted), SessionError> {
         let table = self.inner.cluster.members().view().table;
         let read = |key: &Bytes, entry: &Entry| {
@@ -65,7 +65,7 @@ impl Session {
         self.list_records(state, FOLDER, true, read).await
     }
 
-    /// Lets a device in, until `expires_ms` (0: no end), and gives the token that sets it up. The same again gives the same token again.
+    /// Admits a device until `expires_ms` (0: forever) and returns its token. Repeating the call returns it again.
     pub async fn add_device(&self, name: &str, rights: Rights, expires_ms: u64) -> Result<DeviceToken, SessionError> {
         let secret = self.secret()?;
         let refused = |why| SessionError::DeviceName { name: name.into(), why };
@@ -100,12 +100,12 @@ impl Session {
         Ok(DeviceToken { device, keys, cert, vault_cert, nodes: self.contacts() })
     }
 
-    /// Takes a device's certificate back, for ever: nodes refuse it from the next call on. Some are told now, the others by them.
+    /// Revokes a device for good. Nodes refuse it from its next call on: some are told now and tell the rest.
     pub async fn revoke_device(&self, name: &str) -> Result<(), SessionError> {
         let secret = self.secret()?;
-        // What the device has written until now is in our own head first: once it is revoked, fewer listen to what it has said.
+        // Merge the device's writes into our head first, because a revoked device's heads need more witnesses.
         let committed = async { self.writer().await?.begin().await };
-        // A thief is not given long.
+        // Do not give a thief much time.
         match tokio::time::timeout(BEFORE, committed).await {
             Ok(Ok(_)) => {}
             Ok(Err(error)) => {

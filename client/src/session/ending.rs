@@ -1,11 +1,11 @@
-//! The end of a vault: its owner deletes all that is in it, or whoever runs the cluster ends it.
+//! A vault ends when its owner deletes its contents or the cluster's operator ends it.
 
 use potluck_proto::ending::Ending;
 
 use super::{Ended, Session, SessionError, Writer};
 
 impl Session {
-    /// Whether whoever runs the cluster has ended the vault: then it can only be read.
+    /// Whether the cluster's operator has ended the vault, which makes it read-only.
     #[must_use]
     pub fn ended(&self) -> Option<Ended> {
         let table = self.inner.cluster.members().view().table;
@@ -13,15 +13,14 @@ impl Session {
         ending.map(Ending::issued_ms).map(|since_ms| Ended { since_ms })
     }
 
-    /// An error if the vault has ended.
+    /// Fails if the vault has ended.
     pub(super) fn takes_changes(&self) -> Result<(), SessionError> {
         self.ended().map_or(Ok(()), |ended| Err(SessionError::Ended(ended)))
     }
 }
 
 impl Writer {
-    /// Removes all files, all snapshots and the list of devices, from the next commit on. A prune then gives their
-    /// space back.
+    /// Removes all files, snapshots and devices in the next commit. A prune then frees their space.
     pub fn remove_all(&mut self) -> Result<(), SessionError> {
         self.session.may_remove()?;
         self.changes.clear();

@@ -1,4 +1,4 @@
-//! What can go wrong in a session, said so that its user knows what remains and what to do.
+//! Session errors. Their messages tell the user what state remains and what to do.
 
 use potluck_proto::ending::READ_ONLY;
 use potluck_proto::human;
@@ -14,10 +14,10 @@ use crate::vault::VaultError;
 use crate::vault::keyfile::KeyfileError;
 use crate::vault::path::PathError;
 
-/// Why a session did not do what it was asked to. The vault is as it was, unless a variant says otherwise.
+/// Why a session operation failed. The vault is unchanged unless the variant says otherwise.
 #[derive(Debug, thiserror::Error)]
 pub enum SessionError {
-    /// The folder of the vault on this machine.
+    /// The vault's local folder cannot be used.
     #[error(transparent)]
     Home(#[from] HomeError),
     /// The device's secrets cannot be read.
@@ -26,7 +26,7 @@ pub enum SessionError {
     /// The vault was not admitted or not found.
     #[error(transparent)]
     Join(#[from] JoinError),
-    /// No socket.
+    /// The socket could not be bound.
     #[error(transparent)]
     Bind(#[from] BindError),
     /// No node could be reached.
@@ -35,7 +35,7 @@ pub enum SessionError {
     /// The cluster has too few nodes for the scheme.
     #[error(transparent)]
     TooSmall(#[from] TooSmall),
-    /// A new vault's scheme needs more nodes than there are. Its keys are made, and the invite is theirs.
+    /// A new vault's scheme needs more nodes than exist. Its keys are saved, and the invite stays valid for them.
     #[error(
         "{0}. The vault is not made yet, and its invite is not lost: run the same command again with another scheme, the \
          same invite and the same passphrase"
@@ -59,16 +59,16 @@ pub enum SessionError {
     /// Data could not be stored.
     #[error("{}", not_stored(.0))]
     Put(PutError),
-    /// Data cannot be had now.
+    /// Data is currently unavailable.
     #[error("{0}: try again when more nodes are up")]
     Read(ReadError),
     /// Stored bytes are damaged or of another version, or changes break a limit.
     #[error(transparent)]
     Vault(VaultError),
-    /// A path that a vault cannot have.
+    /// The path is not valid in a vault.
     #[error(transparent)]
     Path(#[from] PathError),
-    /// The newest state is not known for certain, and something is to be written.
+    /// A write needs the newest state, and no quorum confirms it.
     #[error("the newest state of the vault cannot be told: {0}. Nothing was written: try again when more nodes are up")]
     NoQuorum(Stale),
     /// The new state was not acknowledged.
@@ -76,54 +76,54 @@ pub enum SessionError {
         "the new state was not acknowledged: {0}. The vault is as it was, or has the new state if enough nodes took it"
     )]
     Head(WriteHeadError),
-    /// A prune of another device came in between, and what was held on to is gone.
+    /// Another device pruned concurrently, and data that this commit needs is gone.
     #[error(
         "another device pruned the vault meanwhile, and too little is left of some data that this needs ({stripes} blocks of it). Nothing was \
          committed: run the same command again"
     )]
     Swept {
-        /// How many.
+        /// Stripes affected.
         stripes: usize,
     },
-    /// Not all of a snapshot that was forgotten is left.
+    /// Part of a forgotten snapshot has already been deleted.
     #[error("{}", too_late(snapshot, *bytes, example.as_deref(), *away))]
     TooLate {
         /// The snapshot's id.
         snapshot: String,
-        /// Bytes that are gone, as they are stored; 0 if even the list of its files is.
+        /// Stored bytes that are gone; 0 if the file list itself is gone.
         bytes: u64,
         /// A file that needs some of them.
         example: Option<String>,
         /// Nodes that do not answer, and may have them.
         away: usize,
     },
-    /// Something that another device has added cannot be read, so nobody can tell what it needs.
+    /// Another device's backup is unreadable, so the stripes that it needs are unknown.
     #[error(
         "a backup of another device cannot be read now ({0}), and might lose what it needs. Nothing was pruned: try again when more nodes are \
          up, or revoke the device"
     )]
     Unheard(String),
-    /// What is to be stored does not fit into what the cluster lets the vault store.
+    /// The data exceeds the vault's quota.
     #[error(
         "the vault's quota is used up: {} of {} are stored. What was committed before is safe, the rest was not stored. Make room with \
          'potluck forget' and 'potluck prune', or ask whoever runs the cluster for more", human::rough(.0.used), human::rough(.0.limit)
     )]
     OverQuota(Quota),
-    /// Whoever runs the cluster has ended the vault.
+    /// The cluster's operator has ended the vault.
     #[error("whoever runs the cluster has ended this vault: it can only be read. Nothing was changed")]
     Ended(Ended),
     /// More stripes than a sweep can list.
     #[error("the vault has more blocks of data than this version can list: nothing was pruned")]
     TooManyStripes,
-    /// Others were always faster.
+    /// Other writers won every attempt.
     #[error(
         "other devices changed the vault {attempts} times in a row before this one: nothing was committed, try again"
     )]
     Contended {
-        /// How often a commit was tried.
+        /// Attempts made.
         attempts: u32,
     },
-    /// The cluster answered with a state that is older than one that this device has seen.
+    /// The cluster returned an older state than this device has seen.
     #[error(
         "the cluster answers with an older state of the vault than this device has seen: nodes have lost or hide the \
          newest state. Reading shows the older one; nothing was written. Bring back the nodes that are away, or, if the \
@@ -147,7 +147,7 @@ pub enum SessionError {
     /// The vault's owner has not given this device the right to do that.
     #[error("this device may not {0}: the vault's owner has not given it that right. Nothing was changed")]
     NoRight(&'static str),
-    /// The owner uses the name of a device for another one.
+    /// The name is invalid or already used for another device.
     #[error("{name:?} cannot be a new device's name: {why}")]
     DeviceName {
         /// The name.
@@ -158,7 +158,7 @@ pub enum SessionError {
     /// There is nothing at this path.
     #[error("{0:?} is not in the vault: 'potluck find NAME' looks for a name everywhere")]
     NotFound(String),
-    /// There is something at this path that is not what it has to be.
+    /// The entry at this path is of the wrong kind.
     #[error("{path:?} is {is}")]
     WrongKind {
         /// The path.
@@ -166,15 +166,15 @@ pub enum SessionError {
         /// What it is, as the end of a sentence.
         is: &'static str,
     },
-    /// This vault has folders and keys that do not go together.
+    /// The vault's local files and keys do not match.
     #[error(
         "the files of this vault on this machine do not belong together ({0}): recover the vault into another folder"
     )]
     Mismatch(&'static str),
-    /// What was to be stored could not be read.
+    /// The source file could not be read.
     #[error("reading the file to be stored failed: {0}. It was not stored")]
     Source(std::io::Error),
-    /// The machine has no randomness to give.
+    /// The system's random number generator failed.
     #[error("the system gives no randomness: {0}")]
     Randomness(String),
     /// Work on another thread failed in a way that no input should cause.
@@ -183,8 +183,8 @@ pub enum SessionError {
 }
 
 impl SessionError {
-    /// What a command exits with: 1 a fault, 2 a wrong argument, 3 not found, 4 keys or admission, 5 nodes that are not
-    /// there (trying again helps), 6 damaged data or a rollback, 7 in use by another process.
+    /// The exit code: 1 general failure, 2 bad argument, 3 not found, 4 keys or admission, 5 nodes unavailable (a retry
+    /// may help), 6 damaged data or a rollback, 7 in use by another process.
     #[must_use]
     pub fn exit_code(&self) -> u8 {
         match self {
@@ -227,23 +227,23 @@ impl SessionError {
     }
 }
 
-/// That the cluster has ended a vault.
+/// Notice that the cluster has ended a vault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Ended {
-    /// When that was said, milliseconds since 1970.
+    /// When the notice was issued, in milliseconds since 1970.
     pub since_ms: u64,
 }
 
 impl Ended {
-    /// Until when no node deletes anything of it, milliseconds since 1970. Each counts for itself how long it has run
-    /// since it knows of the end, so one that is off at times keeps it for longer.
+    /// The earliest time at which a node deletes the vault's data, in milliseconds since 1970. Each node counts its own
+    /// uptime since it learned of the end, so a node that is sometimes off keeps the data longer.
     #[must_use]
     pub fn kept_until_ms(&self) -> u64 {
         self.since_ms.saturating_add(READ_ONLY.as_millis() as u64)
     }
 }
 
-/// Whether bytes are lost, or cannot be had now: then the rest can be gone on with.
+/// Whether the error means that some data is lost or unavailable, so that work can continue with the rest.
 #[must_use]
 pub fn is_loss(why: &SessionError) -> bool {
     matches!(
@@ -253,7 +253,7 @@ pub fn is_loss(why: &SessionError) -> bool {
     )
 }
 
-/// `None` in the place of an error that is a loss, for work that can do without the result.
+/// Maps a loss to `None`, for work that can do without the result.
 pub(super) fn unless_lost<T>(read: Result<T, SessionError>) -> Result<Option<T>, SessionError> {
     match read {
         Err(why) if is_loss(&why) => Ok(None),
@@ -288,7 +288,7 @@ fn too_late(snapshot: &str, bytes: u64, example: Option<&str>, away: usize) -> S
 impl From<VaultError> for SessionError {
     fn from(error: VaultError) -> Self {
         match error {
-            // What the session's own stores wrapped on its way through the vault.
+            // Unwrap errors that the session's own stores passed through the vault layer.
             VaultError::Store(inner) => match inner.downcast::<SessionError>() {
                 Ok(own) => *own,
                 Err(other) => Self::Vault(VaultError::Store(other)),

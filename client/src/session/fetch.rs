@@ -1,7 +1,7 @@
-//! Fetching stored bytes and opening them: on the way in, a vault's chunks pass here and nowhere else.
+//! Fetches and opens stored chunks. Every chunk that a session reads passes through here.
 //!
-//! Opened chunks are kept, up to a bound, by the keyed hash of what was encrypted: equal hashes are equal plaintexts,
-//! wherever they lie. Decryption and checking run on the executor.
+//! A bounded cache holds opened chunks under the keyed hash from their pointers: equal hashes mean equal plaintexts,
+//! wherever they are stored. Decryption and verification run on the executor.
 
 use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -23,36 +23,34 @@ use crate::vault::seal::{OpenError, Opener};
 use crate::vault::tree::NodeCache;
 use crate::vault::{VaultError, seal};
 
-/// Bytes of opened chunks and tree nodes that are kept.
+/// Cache size for opened chunks and tree nodes.
 const CACHE_BYTES: usize = 32 << 20;
 
-/// Openers kept for the next use.
+/// Most idle openers kept for reuse.
 const OPENERS: usize = 8;
 
-/// What an entry of the cache costs beside its bytes.
+/// Overhead per cache entry, in bytes.
 const ENTRY_COST: usize = 128;
 
-/// So long a stripe that could not be read is not tried again: many files or tree nodes may lie in it, and each would
-/// take seconds to fail.
+/// How long an unreadable stripe is not retried. It may hold many objects, and each would take seconds to fail.
 const HOPELESS: Duration = Duration::from_secs(3);
 
-/// Stripes of which that is remembered.
+/// Most unreadable stripes remembered.
 const HOPELESS_STRIPES: usize = 1024;
 
-/// Where chunks come from.
 pub(super) struct Fetcher {
     cluster: Cluster,
     executor: Executor,
     openers: Arc<Openers>,
     /// Plaintexts by hash.
     kept: Mutex<Lru<Digest, Bytes>>,
-    /// Why stripes could not be read of late, and when that was.
+    /// Recent read failures, with their times.
     hopeless: Mutex<Lru<StripeId, (ReadError, Instant)>>,
     node_cache: NodeCache,
     outage: Arc<Outage>,
 }
 
-/// Openers that nobody uses just now: one is needed per thread.
+/// A pool of idle openers. Each thread needs its own.
 struct Openers {
     keys: VaultKeys,
     idle: Mutex<Vec<Opener>>,
@@ -85,18 +83,17 @@ impl Fetcher {
         self.kept.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Tree nodes that lookups have opened.
     pub(super) fn node_cache(&self) -> &NodeCache {
         &self.node_cache
     }
 
-    /// Keeps the plaintext of an object that was just written: it will be read again soon.
+    /// Caches a plaintext that is likely to be read again soon.
     pub(super) fn keep(&self, hash: Digest, plain: Bytes) {
         let cost = plain.len() + ENTRY_COST;
         self.plaintexts().insert(hash, plain, cost);
     }
 
-    /// The plaintext that was kept under this hash, if it still is.
+    /// The cached plaintext with this hash.
     pub(super) fn kept(&self, hash: &Digest) -> Option<Bytes> {
         self.plaintexts().get(hash).map(|plain| plain.clone())
     }
@@ -106,7 +103,7 @@ impl Fetcher {
         self.cluster.lacks_data(stripe)
     }
 
-    /// The plaintext of an object, which checks its own id.
+    /// The plaintext of an object. The caller verifies the object's id.
     pub(super) async fn object(&self, pointer: &Pointer) -> Result<Bytes, VaultError> {
         if let Some(plain) = self.kept(&pointer.hash) {
             return Ok(plain);
@@ -119,7 +116,7 @@ impl Fetcher {
         Ok(plain)
     }
 
-    /// Reads from the cluster, and again after an outage. What could not be read a moment ago is not tried.
+    /// Reads from the cluster, retrying after an outage. Fails at once for a stripe that has just failed.
     async fn read(&self, stripe: StripeId, range: Range<u64>, proof: Proof) -> Result<StripeBytes, ReadError> {
         let hopeless = || self.hopeless.lock().unwrap_or_else(PoisonError::into_inner);
         let known = hopeless().get(&stripe).map(|known| known.clone());
@@ -149,11 +146,11 @@ impl Fetcher {
         Ok(opened.map_err(SessionError::from)??)
     }
 
-    /// The plaintext of a data chunk, checked against its id; it is kept for the next call.
+    /// The plaintext of a data chunk, verified against its id and cached.
     pub(super) async fn chunk(&self, chunk: &ChunkRef) -> Result<Bytes, SessionError> {
         let pointer = chunk.pointer.sealed().map_err(VaultError::from)?;
         if let Some(plain) = self.kept(&pointer.hash) {
-            // Equal hashes are equal plaintexts, but the reference's id may still be a wrong one.
+            // Equal hashes mean equal plaintexts, but the reference's id may still be wrong.
             let (keys, id) = (self.openers.clone(), chunk.id);
             let check = plain.clone();
             let right = self.executor.run_on(plain.len(), move || seal::chunk_id(&keys.keys, &check) == id).await?;
@@ -167,7 +164,7 @@ impl Fetcher {
         Ok(plain)
     }
 
-    /// The plaintexts of data chunks that lie in `range` of one stripe, which is read at once. Nothing is kept.
+    /// The plaintexts of data chunks within `range` of one stripe, fetched in one read and not cached.
     pub(super) async fn chunks(
         &self,
         stripe: StripeId,
@@ -177,7 +174,7 @@ impl Fetcher {
         let start = range.start;
         let wanted: Arc<[_]> = wanted.into();
         let stored = self.read(stripe, range.clone(), Proof::Later).await?;
-        // What opens proves itself: by the cipher's tag, and by the chunk's id over every byte.
+        // Opening verifies every byte, through the cipher's tag and the chunk's id.
         if let Ok(opened) = self.open_chunks(start, stored, wanted.clone()).await? {
             return Ok(opened);
         }
@@ -199,7 +196,7 @@ impl Fetcher {
                 let mut opened = Vec::with_capacity(wanted.len());
                 for (id, pointer) in wanted.iter() {
                     let begin = (u64::from(pointer.offset) - start) as usize;
-                    // The cluster gives as many bytes as were asked for; less would fail the tag.
+                    // The cluster returns the full range. A short one would fail the tag.
                     let bytes = stored.get(begin..begin + pointer.len as usize).unwrap_or_default();
                     opened.push(opener.open_chunk(id, &pointer.hash, &bytes)?);
                 }

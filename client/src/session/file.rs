@@ -1,6 +1,6 @@
-//! Reading a file: any range, or as a stream that fetches ahead.
+//! Reads a file by range, or as a stream with read-ahead.
 //!
-//! Neighbouring chunks of one stripe are read together. What is fetched ahead is bounded, and given out in order.
+//! Adjacent chunks of a stripe are read together. Read-ahead is bounded and delivered in order.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -21,14 +21,14 @@ use crate::vault::entry::{ChunkRef, Entry};
 use crate::vault::pointer::Pointer;
 use crate::vault::seal;
 
-/// Most plaintext that a stream has fetched ahead or is fetching, in bytes.
+/// A stream's read-ahead limit, in bytes of plaintext buffered or in flight.
 const WINDOW: usize = 48 << 20;
 
 /// Most stored bytes that are read from a stripe at once.
 const GROUP_LIMIT: u64 = 4 << 20;
 
-/// How long the first chunk has the way to itself: what is asked for beside it would come between. Where it takes longer it
-/// is far away, and the rest must not wait.
+/// Head start for the first chunk, so that other fetches do not delay it. If it takes longer, its node is far away and
+/// the rest should not wait.
 const ALONE: Duration = Duration::from_millis(3);
 
 /// An open file.
@@ -45,7 +45,7 @@ impl FileReader {
         self.entry.size
     }
 
-    /// The bytes from `offset` on, `len` of them, fewer only where the file ends. Recently read chunks are kept.
+    /// Reads `len` bytes at `offset`, or fewer at the end of the file. Recently read chunks are cached.
     pub async fn read_at(&self, offset: u64, len: usize) -> Result<Bytes, SessionError> {
         let inner = &self.reader.inner;
         let mut pieces = Pieces::new(&self.entry, offset..offset.saturating_add(len as u64));
@@ -55,7 +55,7 @@ impl FileReader {
                 Piece::Inline(bytes) => bytes,
                 Piece::Chunk { chunk, from, to } => cut(&inner.fetcher.chunk(&chunk).await?, from, to)?,
             };
-            // Most reads lie in one chunk and are not copied.
+            // Most reads fall within one chunk and need no copy.
             match first {
                 None => first = Some(bytes),
                 Some(ref first) => {
@@ -69,13 +69,13 @@ impl FileReader {
         Ok(if rest.is_empty() { first.unwrap_or_default() } else { rest.freeze() })
     }
 
-    /// The bytes of a range as a stream; what is beyond the end is left out.
+    /// Streams a range, clipped to the end of the file.
     #[must_use]
     pub fn stream(&self, range: Range<u64>) -> FileStream {
         FileStream::new(&self.reader, Pieces::new(&self.entry, range), VecDeque::new())
     }
 
-    /// All bytes. Chunks that `older`, another state of the file on this machine, has at the same places are not fetched.
+    /// Streams the whole file. Chunks that the local version `older` has at the same offset are not fetched.
     #[must_use]
     pub fn stream_over(&self, older: File) -> FileStream {
         FileStream { older: Some((Arc::new(older), 0)), ..self.stream(0..u64::MAX) }
@@ -89,15 +89,15 @@ impl Reader {
         FileReader { reader: self.clone(), entry }
     }
 
-    /// The bytes of several files, one after the other: what lies side by side in a stripe is fetched at once, whosever it is.
-    /// No part of what the stream gives is of two files.
+    /// Streams several files in order. Adjacent chunks of a stripe are fetched together, even across files. No item of
+    /// the stream spans two files.
     #[must_use]
     pub fn stream_all(&self, files: impl IntoIterator<Item = Entry>) -> FileStream {
         FileStream::new(self, Pieces::new(&Entry::dir(), 0..0), files.into_iter().collect())
     }
 }
 
-/// The asked part of a chunk whose id was checked.
+/// Slices a verified chunk.
 fn cut(plain: &Bytes, from: usize, to: usize) -> Result<Bytes, SessionError> {
     if from > to || to > plain.len() {
         return Err(SessionError::Vault(crate::vault::VaultError::WrongId("a chunk shorter than its reference says")));
@@ -105,7 +105,7 @@ fn cut(plain: &Bytes, from: usize, to: usize) -> Result<Bytes, SessionError> {
     Ok(plain.slice(from..to))
 }
 
-/// Chunks that lie one after the other in a stripe.
+/// Adjacent chunks of one stripe.
 struct Group {
     stripe: potluck_proto::id::StripeId,
     start: u64,
@@ -114,13 +114,13 @@ struct Group {
     chunks: Vec<(ChunkRef, Pointer, usize, usize)>,
 }
 
-/// What is on its way, in order.
+/// An item of the read-ahead queue.
 enum Ahead {
     Here(Bytes),
     Coming { plain: usize, task: Task },
 }
 
-/// A fetch that ends with the one who waits for it.
+/// A fetch that is aborted on drop.
 struct Task(JoinHandle<Result<Vec<Bytes>, SessionError>>);
 
 impl Drop for Task {
@@ -135,12 +135,12 @@ pub struct FileStream {
     pieces: Pieces,
     /// Files that come after this one.
     files: VecDeque<Entry>,
-    /// Another state of the only file, and where in it the next piece would be.
+    /// A local version of the stream's only file, and the offset of the next piece.
     older: Option<(Arc<File>, u64)>,
     zeros: ZerosId,
     peeked: Option<Piece>,
     ended: bool,
-    /// Most stored bytes that the next read takes from a stripe: the first chunk comes alone, and so sooner.
+    /// Most stored bytes in the next read. Starts at 0, so that the first chunk arrives alone and sooner.
     reach: u64,
     ahead: VecDeque<Ahead>,
     /// Bytes of plaintext in `ahead` and `ready`.
@@ -165,7 +165,7 @@ impl FileStream {
         }
     }
 
-    /// One more file after the others, whether they are all read or not.
+    /// Appends a file, even if the stream has already ended.
     pub fn add(&mut self, file: Entry) {
         self.files.push_back(file);
         self.ended = false;
@@ -204,7 +204,7 @@ impl FileStream {
         }
     }
 
-    /// Waits for what was asked for first; `false` if nothing was. Nothing is lost if it is given up.
+    /// Waits for the oldest fetch; `false` if there is none. Cancel-safe.
     async fn arrive(&mut self) -> Result<bool, SessionError> {
         match self.ahead.front_mut() {
             None => return Ok(false),
@@ -219,7 +219,6 @@ impl FileStream {
         Ok(true)
     }
 
-    /// What is next in order, if it is here.
     fn take_ready(&mut self) -> Option<Bytes> {
         while let Some(bytes) = self.ready.pop_front() {
             self.window -= bytes.len();
@@ -230,7 +229,6 @@ impl FileStream {
         None
     }
 
-    /// Begins the next fetch.
     async fn fetch_next(&mut self) -> Result<(), SessionError> {
         match self.piece().await? {
             None => self.ended = true,
@@ -262,7 +260,7 @@ impl FileStream {
         }
     }
 
-    /// The piece with its bytes, if they are zeros or the older state of the file has them.
+    /// Inlines the piece's bytes if they are zeros or the local version has them.
     async fn at_hand(&mut self, piece: Piece) -> Result<Piece, SessionError> {
         let piece = if self.zeros.is(&self.reader.inner.keys, &piece) { Piece::Inline(ZEROS.clone()) } else { piece };
         let Some((file, place)) = &mut self.older else { return Ok(piece) };

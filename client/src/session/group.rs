@@ -1,7 +1,7 @@
-//! Many small puts at once: those that come together share stripes and one commit.
+//! Group commit: concurrent small puts share stripes and one commit.
 //!
-//! While a commit is on its way others gather, and go with the next one; a put that comes alone goes at once. Only where
-//! the last commit had more puts than wait now, those who were just told are given a moment to come again.
+//! Puts that arrive during a commit join the next one, and a lone put starts at once. If fewer puts are waiting than
+//! the last commit had, its callers get a moment to submit their next put.
 
 use std::io::Cursor;
 use std::sync::Arc;
@@ -16,27 +16,26 @@ use super::upload::Preparer;
 use super::writer::{Preparing, Writer};
 use super::{Committed, Meta, Progress, Session, SessionError, Stored};
 
-/// Puts of one commit, and most that wait for the next.
+/// Most puts per commit, and most queued for the next.
 const TOGETHER: usize = 1024;
 
-/// Longest wait for as many puts as the last commit had.
+/// Longest wait for a batch to reach the size of the last one.
 const MOMENT: Duration = Duration::from_millis(1);
 
-/// Bytes of files that wait or are being put; who brings more waits before. A longer file waits for all others.
+/// Most bytes queued or in progress; further puts wait. A larger file waits for all the others.
 const WAITING: usize = 32 << 20;
 
 /// Why a put of a group failed.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum GroupError {
-    /// This file, or all that were put together with it.
+    /// This put failed, or its whole batch did.
     #[error(transparent)]
     Put(Arc<SessionError>),
-    /// An error before has ended the group: another one may be begun. Nothing of this file was committed.
+    /// An earlier error ended the group, and this file was not committed. Start a new group.
     #[error("the group of puts has ended, nothing of this file was stored: begin another")]
     Ended,
 }
 
-/// A file that waits.
 struct Request {
     key: Bytes,
     meta: Meta,
@@ -45,7 +44,7 @@ struct Request {
     room: OwnedSemaphorePermit,
 }
 
-/// The writer of many small files, shared by those who bring them.
+/// A writer that many callers share to put small files.
 pub struct Group {
     requests: mpsc::Sender<Request>,
     room: Arc<Semaphore>,
@@ -54,7 +53,7 @@ pub struct Group {
 }
 
 impl Session {
-    /// Begins a group of puts. It is a writer until it is closed or dropped.
+    /// Starts a group of puts. It holds a writer until it is closed or dropped.
     pub async fn group(&self) -> Result<Group, SessionError> {
         let writer = self.writer().await?;
         let preparer = writer.preparer();
@@ -69,8 +68,8 @@ impl Session {
 }
 
 impl Group {
-    /// Puts a file at `key` ([`crate::vault::path::file`]); it is committed when this returns. Of several puts to one key
-    /// that are under way at once any may be the last.
+    /// Puts a file at `key` ([`crate::vault::path::file`]) and returns once it is committed. Among concurrent puts to
+    /// one key, any may win.
     pub async fn put(&self, key: Bytes, meta: Meta, bytes: Bytes) -> Result<Stored, GroupError> {
         let units = bytes.len().clamp(1, WAITING) as u32;
         let room = self.room.clone().acquire_many_owned(units).await.map_err(|_| GroupError::Ended)?;
@@ -81,7 +80,7 @@ impl Group {
         outcome.await.map_err(|_| GroupError::Ended)?
     }
 
-    /// Waits for all that were brought. Says what the commits came to; `None` if there was none.
+    /// Waits for all puts. Returns the totals of the commits; `None` if there were none.
     pub async fn close(self) -> Result<Option<Committed>, GroupError> {
         drop(self.requests);
         match self.task.await {
@@ -91,7 +90,7 @@ impl Group {
     }
 }
 
-/// Puts and commits what has come, again and again, until nobody can bring more or an error ends the group.
+/// Commits batch after batch until the channel closes or an error ends the group.
 async fn serve(mut writer: Writer, mut requests: mpsc::Receiver<Request>) -> Result<Option<Committed>, GroupError> {
     let progress = Progress::default();
     let (mut batch, mut sum) = (Vec::with_capacity(TOGETHER), None);
@@ -110,12 +109,12 @@ async fn serve(mut writer: Writer, mut requests: mpsc::Receiver<Request>) -> Res
         let mut failed = None;
         for Request { key, meta, source, told, room } in batch.drain(..) {
             if failed.is_some() {
-                // Its sender goes: that is told as the end of the group.
+                // Dropping the sender tells the caller that the group has ended.
                 continue;
             }
             match writer.put_prepared(key, meta, source, &progress).await {
                 Ok(stored) => put.push((told, stored, room)),
-                // Whoever gave a name that cannot be has harmed nobody else.
+                // A bad name fails only its own put.
                 Err(error @ (SessionError::WrongKind { .. } | SessionError::Path(_))) => {
                     let _ = told.send(Err(GroupError::Put(Arc::new(error))));
                 }

@@ -1,7 +1,7 @@
-//! Holes in files: long runs of zeros are neither read, hashed nor fetched.
+//! Sparse files: long runs of zeros are not read, hashed or fetched.
 //!
-//! The vault knows no holes. Zeros are cut into chunks of the greatest length, which are all the same chunk. So a file
-//! has the same entry whether its zeros were read or jumped over.
+//! The vault format has no holes. Zeros are cut into identical chunks of maximum length, so a file has the same entry
+//! whether its zeros were read or skipped.
 
 use std::io::{self, Read};
 use std::sync::{LazyLock, OnceLock};
@@ -17,19 +17,19 @@ use crate::vault::seal;
 /// The chunk that holes are made of.
 pub(super) static ZEROS: LazyLock<Bytes> = LazyLock::new(|| vec![0; CHUNK_MAX].into());
 
-/// A source that knows where it has only zeros.
+/// A source that knows where its holes are.
 pub trait Holes: Read {
-    /// Jumps over up to `most` blocks of `block` bytes that come next and are all zeros. Says how many.
+    /// Skips up to `most` all-zero blocks of `block` bytes. Returns how many it skipped.
     fn skip_zeros(&mut self, block: usize, most: usize) -> io::Result<usize>;
 }
 
-/// Whether all bytes are zero. What a stream gives for a hole is not even looked at.
+/// Whether all bytes are zero. The buffer that streams return for holes is recognised without a scan.
 #[must_use]
 pub fn is_zeros(bytes: &[u8]) -> bool {
     bytes.chunks(CHUNK_MAX).all(|part| part.as_ptr() == ZEROS.as_ptr() || *part == ZEROS[..part.len()])
 }
 
-/// The id of [`ZEROS`] in one vault, worked out when it is first needed.
+/// The id of [`ZEROS`] in one vault, computed on first use.
 #[derive(Default)]
 pub(super) struct ZerosId(OnceLock<ChunkId>);
 

@@ -1,8 +1,8 @@
 //! The client's folder on this machine: one folder per vault, each with a profile, keys and a little synced state.
 //!
-//! It knows files, not what they mean to the cluster. Every file is replaced whole, so that a crash leaves the old
-//! contents or the new ones. `profile.toml` comes last: a folder without it is a vault whose setting up was cut off, and
-//! can be gone on with.
+//! This module handles files and knows nothing of the cluster. Every file is replaced atomically, so a crash leaves the
+//! old or the new contents. `profile.toml` is written last: a folder without it is an interrupted setup, which can be
+//! resumed.
 
 use std::fs::{self, File, TryLockError};
 use std::io;
@@ -24,7 +24,7 @@ use crate::vault::sheet::SheetNode;
 /// Environment variable that names the home folder.
 pub const HOME_VARIABLE: &str = "POTLUCK_HOME";
 
-/// The vault that is meant where several are there and none is named.
+/// The vault to use when there are several and none is named.
 pub const DEFAULT_VAULT: &str = "default";
 
 /// Longest name of a vault, in bytes.
@@ -47,36 +47,36 @@ const PROFILE_LIMIT: u64 = 1 << 20;
 /// Newest format version of the small binary files.
 const STATE_VERSION: u16 = 1;
 
-/// Why a folder on this machine is of no use. Nothing was changed.
+/// Why a local folder cannot be used. Nothing was changed.
 #[derive(Debug, thiserror::Error)]
 pub enum HomeError {
-    /// Neither the variable nor the platform says where.
+    /// Neither the environment variable nor the platform names a folder.
     #[error("this system has no folder for a program's data: set {HOME_VARIABLE}")]
     NoFolder,
-    /// The name cannot be a folder's.
+    /// The name is not a valid folder name.
     #[error("{0:?} cannot be a vault's name: use letters, digits, '-', '_' and '.', not first")]
     Name(String),
-    /// No vault is there at all.
+    /// This machine has no vault.
     #[error(
         "there is no vault on this machine yet (in {}): make one with 'potluck vault create', use one with 'potluck vault join', or \
          recover one from its sheet", .0.display()
     )]
     NoVault(PathBuf),
-    /// Not this one.
+    /// No vault has this name.
     #[error("there is no vault {name:?} on this machine (there is: {})", there.join(", "))]
     Unknown {
         /// The name asked for.
         name: String,
-        /// Those that are there.
+        /// The vaults that exist.
         there: Vec<String>,
     },
-    /// Several, and none was named.
+    /// There are several vaults, and none was named.
     #[error("there are several vaults on this machine: name one of {}", .0.join(", "))]
     Several(Vec<String>),
-    /// There is a vault of this name.
+    /// A vault with this name already exists.
     #[error("there is a vault {0:?} on this machine already: choose another with --name")]
     Taken(String),
-    /// As many processes write to the vault as can; for a device that may only add, one.
+    /// All writer seats are taken. A guest has only one.
     #[error("another process is writing to vault {0:?}: wait for it to end")]
     Busy(String),
     /// A file is damaged.
@@ -92,12 +92,12 @@ pub enum HomeError {
     Io {
         /// The file or folder.
         path: PathBuf,
-        /// What the system said.
+        /// The system's error.
         source: io::Error,
     },
 }
 
-/// What to do where an earlier version, run as root, has left a file in a user's folder.
+/// Advice for when an earlier version, run as root, left a file in the user's folder.
 fn left_by_root(path: &Path, error: &io::Error) -> String {
     let (folder, user) = (path.parent().unwrap_or(path), rustix::process::geteuid().as_raw());
     let owners = [path, folder].map(|path| fs::metadata(path).ok().map(|found| found.uid()));
@@ -107,9 +107,9 @@ fn left_by_root(path: &Path, error: &io::Error) -> String {
     format!(". It belongs to root: take it back with: sudo chown -R {user} {folder:?}")
 }
 
-/// A path with the user's home folder for its `~` or `$HOME`, unless something has that very name.
+/// Expands a leading `~` or `$HOME`, unless the literal path exists.
 pub(crate) fn expanded(path: PathBuf) -> PathBuf {
-    // A folder named `~` is a mishap, but earlier versions made one, and it may have the keys.
+    // Earlier versions created a folder named `~` by mistake, and it may hold the keys.
     if path.exists() && path.components().count() > 1 { path } else { in_home(&path, std::env::home_dir().as_deref()) }
 }
 
@@ -128,7 +128,7 @@ impl Home {
         Self(path)
     }
 
-    /// The home that is meant: `explicit`, else `$POTLUCK_HOME`, else the platform's folder for a program's data.
+    /// Finds the home: `explicit`, then `$POTLUCK_HOME`, then the platform's data folder.
     pub fn find(explicit: Option<PathBuf>) -> Result<Self, HomeError> {
         let named =
             explicit.or_else(|| std::env::var_os(HOME_VARIABLE).filter(|path| !path.is_empty()).map(Into::into));
@@ -140,7 +140,7 @@ impl Home {
         Ok(Self(base.data_dir().join("potluck")))
     }
 
-    /// Where it is.
+    /// The folder's path.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.0
@@ -173,8 +173,7 @@ impl Home {
         Ok(VaultFolder { name: name.into(), path: self.0.join(name) })
     }
 
-    /// The folder of the vault that is meant: that of this name, or without one the only one, or the one called
-    /// [`DEFAULT_VAULT`]. It is set up.
+    /// The folder of the named vault, which must be set up. Without a name, picks the only vault or [`DEFAULT_VAULT`].
     pub fn only_or_default(&self, name: Option<&str>) -> Result<VaultFolder, HomeError> {
         let there = self.vaults()?;
         match (name, &there[..]) {
@@ -196,31 +195,30 @@ pub(super) fn valid_name(name: &str) -> bool {
     letters && (1..=NAME_LIMIT).contains(&name.len()) && !name.starts_with('.')
 }
 
-/// What people may read and, apart from the ids, change.
+/// A vault's local settings. Users may edit all but the ids.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Profile {
-    /// The cluster that keeps the vault.
+    /// The cluster that stores the vault.
     #[serde(with = "text")]
     pub cluster: ClusterId,
     /// The vault.
     #[serde(with = "text")]
     pub vault: VaultId,
-    /// How new stripes are coded, if the user chose; else the cluster's size decides.
+    /// The scheme that the user chose for new stripes; `None` lets the cluster's size decide.
     #[serde(default, with = "text_option", skip_serializing_if = "Option::is_none")]
     pub scheme: Option<Scheme>,
-    /// What this device has last written of that into the vault, or found there; empty if it has not written its last
-    /// choice yet.
+    /// The choice that this device last recorded or found in the vault; empty if a new one is not recorded yet.
     #[serde(rename = "noted_scheme", default, skip_serializing_if = "Option::is_none")]
     pub noted: Option<String>,
-    /// All that the vault holds bears as many losses as this scheme does, or more, as far as this device knows.
+    /// As far as this device knows, all data in the vault survives at least as many losses as this scheme.
     #[serde(default, with = "text_option", skip_serializing_if = "Option::is_none")]
     pub coded: Option<Scheme>,
-    /// Nodes that the recovery sheet names, as this device showed it last.
+    /// The nodes on the recovery sheet that this device last showed.
     #[serde(rename = "sheet_nodes", default, with = "text_list", skip_serializing_if = "Vec::is_empty")]
     pub sheet: Vec<SheetNode>,
 }
 
-/// Values that are written as their text.
+/// Serializes a value as a string.
 mod text {
     use std::fmt::Display;
     use std::str::FromStr;
@@ -236,7 +234,7 @@ mod text {
     }
 }
 
-/// The same for several values.
+/// The same for a list.
 mod text_list {
     use std::fmt::Display;
     use std::str::FromStr;
@@ -255,7 +253,7 @@ mod text_list {
     }
 }
 
-/// The same for values that may be missing.
+/// The same for an optional value.
 mod text_option {
     use std::fmt::Display;
     use std::str::FromStr;
@@ -276,21 +274,21 @@ mod text_option {
     }
 }
 
-/// A device's place in version vectors.
+/// A device's entry in version vectors.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Counter {
     /// The number under which it writes.
     pub number: u64,
     /// The last counter that it may have sent.
     pub counter: u64,
-    /// Whatever was sent was acknowledged: no head is on its way, and none was left with too few replicas.
+    /// Every head sent was acknowledged: none is in flight or stranded on too few replicas.
     pub clean: bool,
 }
 
-/// What this device remembers of the newest state that it has seen.
+/// The newest state that this device has seen.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Seen {
-    /// All that it included.
+    /// Its version vector.
     pub vector: VersionVector,
     /// When it was committed, milliseconds since 1970, by its writer's clock.
     pub committed_ms: u64,
@@ -303,10 +301,10 @@ pub struct VaultFolder {
     path: PathBuf,
 }
 
-/// Writers of a vault that there may be on this machine at once, each as if it were a device of its own.
+/// Most concurrent writers per vault on this machine. Each acts like a separate device.
 pub(super) const SEATS: usize = 8;
 
-/// What one of this machine's writers has to itself while it writes: a counter, and what it knows of the vault's chunks.
+/// A writer's exclusive slot, with its own counter and chunk index.
 #[derive(Debug)]
 pub(super) struct Seat {
     folder: VaultFolder,
@@ -315,7 +313,7 @@ pub(super) struct Seat {
 }
 
 impl Seat {
-    /// The counter of its heads; `None` where none was kept, or it is damaged: then a new number is taken.
+    /// The saved counter; `None` if it is missing or damaged, in which case the writer picks a new number.
     pub(super) fn counter(&self) -> Result<Option<Counter>, HomeError> {
         Ok(self.folder.read(&of_seat(COUNTER, self.number))?.and_then(|bytes| checked(&bytes, decode_counter).ok()))
     }
@@ -327,12 +325,12 @@ impl Seat {
         self.folder.replace(&of_seat(COUNTER, self.number), &with_sum(encoder))
     }
 
-    /// The file with the chunk index: a cache.
+    /// The path of the chunk index, which is a cache.
     pub(super) fn chunks(&self) -> PathBuf {
         self.folder.path.join(of_seat(CHUNKS, self.number))
     }
 
-    /// Removes the chunk indexes of all seats. Who has one open goes on with it.
+    /// Removes the chunk indexes of all seats. A writer that has one open keeps using it.
     pub(super) fn forget_chunks(&self) -> Result<(), HomeError> {
         for path in (0..SEATS).map(|number| self.folder.path.join(of_seat(CHUNKS, number))) {
             match fs::remove_file(&path) {
@@ -344,7 +342,7 @@ impl Seat {
     }
 }
 
-/// The name of a file of which each seat has its own.
+/// The name of a per-seat file.
 fn of_seat(file: &str, number: usize) -> String {
     if number == 0 { file.into() } else { format!("{file}.{number}") }
 }
@@ -356,7 +354,7 @@ impl VaultFolder {
         &self.name
     }
 
-    /// Where it is.
+    /// The folder's path.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
@@ -368,7 +366,6 @@ impl VaultFolder {
         self.path.join(PROFILE).is_file()
     }
 
-    /// Makes the folder.
     pub(super) fn make(&self) -> Result<(), HomeError> {
         durable::make_folder(&self.path).map_err(io_at(&self.path))
     }
@@ -429,13 +426,13 @@ impl VaultFolder {
         self.replace(VAULT_CERT, vault.as_bytes())
     }
 
-    /// The members' table as it was kept; `None` if there is none or it is damaged: it is a cache.
+    /// The cached member table, still encoded; `None` if there is none.
     pub(super) fn members(&self) -> Result<Option<Vec<u8>>, HomeError> {
         self.read(MEMBERS)
     }
 
     pub(super) fn set_members(&self, bytes: &[u8]) -> Result<(), HomeError> {
-        // Each command keeps them, and they seldom change: whoever lists a folder need not wait for the disk.
+        // Every command saves the table, but it seldom changes. Skip the sync if it is the same.
         if matches!(self.members(), Ok(Some(kept)) if kept == bytes) {
             let path = self.path.join(MEMBERS);
             let kept = File::options().append(true).open(&path);
@@ -444,7 +441,7 @@ impl VaultFolder {
         self.replace(MEMBERS, bytes)
     }
 
-    /// Whether the members' table was found to be true not longer ago than that.
+    /// Whether the cached member table was confirmed within `age`.
     pub(super) fn knows_members_since(&self, age: Duration) -> bool {
         let kept = fs::metadata(self.path.join(MEMBERS)).and_then(|kept| kept.modified());
         kept.is_ok_and(|at| at.elapsed().is_ok_and(|since| since < age))
@@ -455,7 +452,7 @@ impl VaultFolder {
         self.path.join(COUNTER).is_file()
     }
 
-    /// Waits for the turn to change what was seen: others of this machine change it too, and each only adds to it. Gone with what is given.
+    /// Locks the seen state against other local processes, which also add to it. Dropping the file unlocks it.
     pub(super) fn seen_turn(&self) -> Result<File, HomeError> {
         let path = self.path.join(SEEN_LOCK);
         let file = durable::open(&path).map_err(io_at(&path))?;
@@ -463,7 +460,7 @@ impl VaultFolder {
         Ok(file)
     }
 
-    /// The newest state seen. Damage is an error: what it guards against may have caused it.
+    /// The newest state seen. Damage is an error, because it could hide the rollback that this file guards against.
     pub(super) fn seen(&self) -> Result<Seen, HomeError> {
         let Some(bytes) = self.read(SEEN)? else { return Ok(Seen::default()) };
         checked(&bytes, decode_seen).map_err(|error| self.damaged(SEEN, error))
@@ -476,7 +473,7 @@ impl VaultFolder {
         self.replace(SEEN, &with_sum(encoder))
     }
 
-    /// Takes the first of these seats that is free; [`HomeError::Busy`] if none is.
+    /// Takes the first free seat out of `seats`, or fails with [`HomeError::Busy`].
     pub(super) fn seat(&self, seats: usize) -> Result<Seat, HomeError> {
         for number in 0..seats {
             let path = self.path.join(of_seat(LOCK, number));
@@ -493,7 +490,7 @@ impl VaultFolder {
 
 const SUM_LEN: usize = 16;
 
-/// A file's bytes with the start of their BLAKE3 behind them, so that damage is seen.
+/// Appends a truncated BLAKE3 checksum.
 fn with_sum(encoder: Encoder) -> Vec<u8> {
     let mut bytes = encoder.into_bytes();
     let sum = blake3::hash(&bytes);

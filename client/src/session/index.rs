@@ -1,7 +1,7 @@
-//! Which chunks the vault has, as far as this machine knows: what was renamed, copied, or sent before a crash is not sent again.
+//! The local index of the vault's chunks. It avoids re-uploading data that was renamed, copied or sent before a crash.
 //!
-//! It is a cache, a file of records of one length, and may be deleted at any time. Each record carries a keyed sum, so that a damaged one
-//! is never believed. Each writer on this machine has its own. Layout: FORMAT.md, "Chunk index".
+//! The index is a cache of fixed-length records and may be deleted at any time. A keyed checksum in each record detects
+//! damage. Each local writer has its own index. Layout: FORMAT.md, "Chunk index".
 
 use std::collections::{HashMap, HashSet};
 use std::fs::File;
@@ -22,25 +22,24 @@ use crate::vault::pointer::{PendingPointer, Pointer, StripeRef};
 const MAGIC: &[u8; 8] = b"potchunk";
 const VERSION: u16 = 1;
 
-/// Bytes of a record, and of the header, which is as long.
+/// Length of a record, and of the header, in bytes.
 const RECORD: usize = 116;
 
-/// Bytes of a record's sum.
+/// Length of a record's checksum, in bytes.
 const SUM: usize = 8;
 
-/// Records that are looked up: about 30 MiB of memory for a million.
+/// Most records indexed. A million take about 30 MiB of memory.
 const MOST: usize = 16 << 20;
 
-/// What the file says of itself.
+/// The file's header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct About {
-    /// The newest sweep when it was written, and the stripe with its list: what a newer one does not list may be gone.
+    /// The newest sweep at the time of writing, and its list's stripe. A newer sweep may have removed chunks.
     pub(super) sweep: (u64, Digest),
-    /// It has all chunks that the vault had once.
+    /// The index covered the whole vault at some point.
     pub(super) whole: bool,
 }
 
-/// An open index.
 pub(super) struct Index {
     file: File,
     key: [u8; 32],
@@ -49,10 +48,10 @@ pub(super) struct Index {
 
 #[derive(Default)]
 struct Places {
-    /// Records by the beginnings of chunks' ids.
+    /// Record numbers by chunk id prefix.
     by_id: HashMap<u64, u32>,
     records: u32,
-    /// Stripes that chunks lie in, and those that cannot be read now.
+    /// Stripes that hold the chunks. `lost` has the ones that are currently unreadable.
     stripes: HashSet<StripeId>,
     lost: HashSet<StripeId>,
 }
@@ -72,7 +71,7 @@ fn sealed(key: &[u8; 32], mut encoder: Encoder) -> Vec<u8> {
     encoder.into_bytes()
 }
 
-/// What is in front of a sum, if that is right.
+/// Verifies and strips the checksum.
 fn opened<'a>(key: &[u8; 32], bytes: &'a [u8]) -> Option<&'a [u8]> {
     let (body, sum) = bytes.split_at_checked(bytes.len().checked_sub(SUM)?)?;
     (blake3::keyed_hash(key, body).as_bytes()[..SUM] == *sum).then_some(body)
@@ -100,7 +99,7 @@ impl About {
 fn encode(key: &[u8; 32], chunk: &ChunkRef, at: &Pointer) -> Vec<u8> {
     let mut encoder = Encoder::new();
     encoder.raw(chunk.id.as_bytes()).raw(at.stripe.as_bytes()).raw(at.hash.as_bytes());
-    // A chunk is at most some MiB.
+    // Fits: a chunk is at most a few MiB.
     encoder.u32(at.offset).u32(at.len).u32(chunk.size as u32);
     sealed(key, encoder)
 }
@@ -116,14 +115,14 @@ fn decode(key: &[u8; 32], bytes: &[u8]) -> Option<(ChunkRef, StripeId)> {
 }
 
 impl Index {
-    /// What an index says of itself; `None` if there is none, or a damaged one.
+    /// Reads the header; `None` if the index is missing or damaged.
     pub(super) fn about(path: &Path, keys: &VaultKeys) -> Option<About> {
         let mut header = [0; RECORD];
         File::open(path).ok()?.read_exact(&mut header).ok()?;
         About::decode(&key_of(keys), &header)
     }
 
-    /// Begins an empty one in the place of whatever is there.
+    /// Creates an empty index, replacing any existing one.
     pub(super) fn begin(path: &Path, keys: &VaultKeys, about: About) -> io::Result<Self> {
         let key = key_of(keys);
         let mut file = durable::open_empty(path)?;
@@ -131,11 +130,11 @@ impl Index {
         Ok(Self { file, key, places: Mutex::default() })
     }
 
-    /// Opens one. With a newer sweep, only what that lists is kept.
+    /// Opens an index. Given a newer sweep, drops the records whose stripes it does not list.
     pub(super) fn open(path: &Path, keys: &VaultKeys, newer: Option<(About, Sweep)>) -> io::Result<Self> {
         let key = key_of(keys);
         if let Some((about, sweep)) = newer {
-            // Each writer's index has its own.
+            // Each index needs its own temporary file.
             let mut new_path = path.as_os_str().to_owned();
             new_path.push(".new");
             let mut old = BufReader::new(File::open(path)?);
@@ -161,7 +160,7 @@ impl Index {
             places.stripes.extend(StripeId::from_slice(&record[ID_LEN..2 * ID_LEN]));
             places.records += 1;
         }
-        // A record that a crash has cut off would shift all behind it.
+        // Drop a record torn by a crash, which would shift all later ones.
         file.set_len((u64::from(places.records) + 1) * RECORD as u64)?;
         Ok(Self { file, key, places: Mutex::new(places) })
     }
@@ -170,7 +169,6 @@ impl Index {
         self.places.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Where a chunk lies, if it is known.
     pub(super) fn find(&self, id: &ChunkId) -> Option<ChunkRef> {
         let record = *self.places().by_id.get(&prefix(id))?;
         let mut bytes = [0; RECORD];
@@ -179,26 +177,25 @@ impl Index {
         (chunk.id == *id && !self.places().lost.contains(&stripe)).then_some(chunk)
     }
 
-    /// The stripes that it names.
     pub(super) fn stripes(&self) -> Vec<StripeId> {
         self.places().stripes.iter().copied().collect()
     }
 
-    /// What lies in these stripes is not relied on.
+    /// Stops deduplicating against these stripes.
     pub(super) fn distrust(&self, stripes: impl Iterator<Item = StripeId>) {
         self.places().lost.extend(stripes);
     }
 
-    /// Whether a chunk lies where it cannot be read.
+    /// Whether the pointer leads into a distrusted stripe.
     pub(super) fn is_lost(&self, pointer: &PendingPointer) -> bool {
         matches!(&pointer.stripe, StripeRef::Sealed(stripe) if self.places().lost.contains(stripe))
     }
 
-    /// Remembers chunks that are on disks.
+    /// Records chunks that nodes have stored.
     pub(super) fn add(&self, chunks: impl Iterator<Item = (ChunkRef, Pointer)>) -> io::Result<()> {
         let chunks: Vec<(ChunkRef, Pointer)> = chunks.collect();
         let bytes: Vec<u8> = chunks.iter().flat_map(|(chunk, at)| encode(&self.key, chunk, at)).collect();
-        // One after the other: their places are counted.
+        // Hold the lock while writing, because the record count gives the offset.
         let mut places = self.places();
         if places.records as usize + chunks.len() > MOST {
             return Ok(());
@@ -213,7 +210,7 @@ impl Index {
         Ok(())
     }
 
-    /// Writes down that it has all that the vault has.
+    /// Marks the index as covering the whole vault.
     pub(super) fn set_whole(&self, sweep: (u64, Digest)) -> io::Result<()> {
         self.file.write_all_at(&About { sweep, whole: true }.encode(&self.key), 0)
     }
@@ -243,7 +240,7 @@ mod tests {
         index.set_whole(about.sweep).unwrap();
         drop(index);
         assert_eq!(Index::about(&path, &keys), Some(About { whole: true, ..about }));
-        // A crash in the middle of a record, and a bit that has changed.
+        // A torn record and a flipped bit.
         let mut bytes = std::fs::read(&path).unwrap();
         bytes[RECORD + 40] ^= 1;
         bytes.extend([9; 50]);
@@ -254,7 +251,7 @@ mod tests {
         assert_eq!(found, [false, true, true, true]);
         // Another vault's keys do not open it.
         assert_eq!(Index::about(&path, &VaultSecret::from_bytes([4; 32]).keys()), None);
-        // A sweep that lists one of its stripes; the first writer is about to follow it, too.
+        // A sweep lists one of the stripes, while the first writer is rewriting its own index.
         std::fs::create_dir(folder.path().join("chunks.new")).unwrap();
         let newer = About { sweep: (1, Digest([1; 32])), whole: true };
         let index = Index::open(&path, &keys, Some((newer, Sweep::new(1, &[StripeId([8; 32])])))).unwrap();

@@ -1,7 +1,7 @@
-//! A file on its way in: read, cut, and each chunk named while its bytes are in the processor's cache.
+//! Reads a file, cuts it into chunks, and hashes each chunk while it is still in the CPU cache.
 //!
-//! Chunks are slices of the buffers that were read into: nothing is copied but what lies behind a buffer's last cut, and the
-//! chunks of a file that fills less than half of one, which would keep all of it.
+//! Chunks are slices of the read buffers. Only two things are copied: the bytes after a buffer's last cut, and chunks
+//! that fill less than half a buffer but would pin all of it.
 
 use std::io::{self, Read};
 use std::ops::Range;
@@ -19,26 +19,26 @@ use crate::vault::seal;
 /// Length of a buffer, in bytes.
 const BUFFER: usize = 4 * CHUNK_MAX;
 
-/// Bytes read before cutting goes on.
+/// Bytes read between rounds of cutting.
 const STEP: usize = 1 << 20;
 
-/// Bytes of buffers that are kept while they are not in use.
+/// Most bytes of idle buffers kept for reuse.
 const POOL_LIMIT: usize = 4 * BUFFER;
 
-/// Most chunks of a hole in one part: each is compressed as long as none of them is packed.
+/// Most chunks of a hole per part. Each one is compressed until the first has been packed.
 const HOLE_CHUNKS: usize = 32;
 
 static POOL: LazyLock<Pool> = LazyLock::new(|| Pool::new(POOL_LIMIT));
 
-/// A chunk that has its name.
+/// A chunk with its id.
 pub(super) struct Named {
     pub(super) id: ChunkId,
     pub(super) plain: Bytes,
 }
 
-/// What a source begins with.
+/// The result of reading the start of a source.
 pub(super) enum Begun<R> {
-    /// All of it: no more than [`CHUNK_MIN`] bytes.
+    /// The whole source, at most [`CHUNK_MIN`] bytes.
     Whole(Vec<u8>),
     /// There is more.
     More(Box<Intake<R>>),
@@ -50,15 +50,15 @@ pub(super) struct Intake<R> {
     chunker: Chunker,
     keys: VaultKeys,
     held: Held,
-    /// Bytes that are held, from behind a cut on.
+    /// Bytes held since the last cut.
     filled: usize,
     skip_zeros: fn(&mut R, usize, usize) -> io::Result<usize>,
     zeros: ZerosId,
 }
 
-/// What was read and is in no part yet.
+/// Bytes read but not yet returned in a part.
 enum Held {
-    /// The source's beginning: many sources may be begun at once, and none has a buffer before its turn.
+    /// The start of the source. Many sources may be open at once, so none gets a buffer before its turn.
     Head(Vec<u8>),
     Buffer(Buffer),
     /// The source has ended.
@@ -69,9 +69,8 @@ enum Held {
 #[derive(Default)]
 pub(super) struct Part {
     pub(super) chunks: Vec<Named>,
-    /// Bytes read for it.
+    /// Bytes read for this part.
     pub(super) read: usize,
-    /// Nothing follows it.
     pub(super) last: bool,
 }
 
@@ -96,21 +95,20 @@ pub(super) fn begin<R: Read>(mut source: R, keys: &VaultKeys) -> io::Result<Begu
 }
 
 impl<R: Holes> Intake<R> {
-    /// From now on holes are not read.
     pub(super) fn skip_holes(&mut self) {
         self.skip_zeros = R::skip_zeros;
     }
 }
 
 impl<R: Read> Intake<R> {
-    /// Bytes read that are in no part yet.
+    /// Bytes read but not yet returned in a part.
     pub(super) fn ahead(&self) -> usize {
         self.filled
     }
 
     /// Reads until the buffer is full or the source ends. After the last part there are only empty ones.
     pub(super) fn next(&mut self) -> io::Result<Part> {
-        // Where only zeros are held, those that follow may as well come before them.
+        // If the held bytes are all zeros, the zeros that follow can be returned before them.
         if matches!(&self.held, Held::Buffer(buffer) if is_zeros(&buffer[..self.filled]))
             && let count @ 1.. = (self.skip_zeros)(&mut self.source, CHUNK_MAX, HOLE_CHUNKS)?
         {
@@ -163,7 +161,7 @@ impl<R: Read> Intake<R> {
     }
 }
 
-/// Fills the buffer, less only where the source ends; returns how much.
+/// Reads until the buffer is full or the source ends. Returns the bytes read.
 fn fill(source: &mut impl Read, buffer: &mut [u8]) -> io::Result<usize> {
     let mut filled = 0;
     while filled < buffer.len() {

@@ -1,9 +1,9 @@
-//! What of a vault's trees cannot be read, by the snapshot that it belongs to, and going on without it.
+//! Attributes unreadable parts of a vault's trees to their snapshots, and lets the vault continue without them.
 //!
-//! A lost tree node takes all below it along, though its data may be there. Whoever reads goes on with the rest. A
-//! prune must not: the sweep would not list what is below, and nodes would delete it. So it lets go of what is lost
-//! first, and only if the vault's owner says so. That all nodes answer proves no loss: a node's disk may be unplugged,
-//! or a newer program may have written what this one cannot read.
+//! A lost tree node hides everything below it, even if the data survives. Readers continue with the rest. A prune must
+//! not: its sweep would omit the hidden stripes, and nodes would delete them. So it first drops the lost parts, and
+//! only with the owner's consent. Even an answer from every node does not prove a loss: a disk may be unplugged, or a
+//! newer program may have written a format that this one cannot read.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
@@ -18,7 +18,7 @@ use crate::vault::pointer::PendingPointer;
 use crate::vault::snapshot::Snapshot;
 use crate::vault::tree::{Missing, without};
 
-/// Why something cannot be read, without advice.
+/// The error's message without the advice.
 fn reason(why: &SessionError) -> String {
     match why {
         SessionError::Read(why) => why.to_string(),
@@ -26,35 +26,34 @@ fn reason(why: &SessionError) -> String {
     }
 }
 
-/// What one snapshot lacks, or the present files.
+/// The unreadable entries of one tree.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Loss {
-    /// Whose it is.
+    /// The tree.
     pub whose: Whose,
     /// Files, folders and links that cannot be read.
     pub entries: u64,
     /// Bytes in them.
     pub bytes: u64,
-    /// Why, of one of them.
+    /// One of the errors.
     pub why: String,
     missing: Missing,
     kept: Option<Kept>,
 }
 
-/// What a state lacks.
+/// The unreadable entries of a state.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Losses {
-    /// By whose it is, each once.
+    /// One item per affected tree.
     pub all: Vec<Loss>,
-    /// Nodes that may have it, and do not answer now.
+    /// Nodes that do not answer and may hold the missing data.
     pub away: usize,
-    /// Some of it can be read by now: whoever looks again finds less.
+    /// Some of the data is readable again, so another check would find fewer losses.
     pub passing: bool,
 }
 
 impl Losses {
-    /// Whether something is lost for good, as far as can be told: it cannot be read, and nobody is away who may have
-    /// it.
+    /// Whether the losses appear permanent: the data is unreadable, and no absent node may hold it.
     #[must_use]
     pub fn are_final(&self) -> bool {
         !self.all.is_empty() && self.away == 0 && !self.passing
@@ -62,9 +61,9 @@ impl Losses {
 }
 
 impl Session {
-    /// What these broken parts make a state lack. What is wrong in another way is passed over.
+    /// Works out the losses that these broken parts cause. Ignores errors that are not losses.
     pub(super) async fn losses(&self, state: &State, broken: &[Broken]) -> Result<Losses, SessionError> {
-        // In the list of snapshots a single entry leads to more, too.
+        // In the snapshot list, even a single entry leads to a whole tree.
         let leads_on = |part: &&Broken| part.object.is_some() || part.whose == Whose::Snapshots;
         let lost: Vec<&Broken> = broken.iter().filter(leads_on).filter(|part| is_loss(&part.why)).collect();
         let Some(why) = lost.first().map(|part| reason(&part.why)) else { return Ok(Losses::default()) };
@@ -89,7 +88,7 @@ impl Session {
         Ok(losses)
     }
 
-    /// How many nodes do not answer and may have what is lost, and whether some of it is there after all.
+    /// Returns how many silent nodes may hold the lost objects, and whether any of the objects is available again.
     async fn who_may_have(&self, lost: &HashMap<PendingPointer, &SessionError>) -> (usize, bool) {
         let stripe = |object: &PendingPointer| object.sealed().ok().map(|object| object.stripe);
         let stripes: BTreeSet<StripeId> = lost.keys().filter_map(stripe).collect();
@@ -99,12 +98,12 @@ impl Session {
             let proved = stripe(object).and_then(|stripe| proved.get(&stripe));
             proved.is_some_and(|proved| proved.scheme.is_some_and(|scheme| proved.shards.len() >= scheme.k()))
         };
-        // What is damaged is there, and stays damaged.
+        // Only a read error can be temporary. A damaged object is available but stays damaged.
         let passing = lost.iter().any(|(object, why)| matches!(why, SessionError::Read(_)) && is_there(object));
         (self.with_those_called_lost(silent).len(), passing)
     }
 
-    /// Nodes that do not answer, and those that were declared lost: they may come back.
+    /// Adds the nodes that were declared lost, since they may come back.
     pub(super) fn with_those_called_lost(&self, mut silent: BTreeSet<NodeId>) -> BTreeSet<NodeId> {
         let table = self.inner.cluster.members().view().table;
         let records = table.records().map(|record| record.node());
@@ -114,8 +113,8 @@ impl Session {
 }
 
 impl Writer {
-    /// A snapshot without the parts of its tree that cannot be read, to build the next one upon, and how many files it
-    /// lacks. Nobody else sees it.
+    /// Returns a private copy of a snapshot without its unreadable parts, as a base for the next one, and the number of
+    /// entries dropped.
     pub async fn readable(&mut self, snapshot: &Snapshot) -> Result<(Snapshot, u64), SessionError> {
         let (keys, mut lost) = (self.session.inner.keys.clone(), HashSet::new());
         let mut traversal = Traversal::of(&keys, None, None);
@@ -133,8 +132,8 @@ impl Writer {
         Ok((Snapshot { files: self.settled(&files)?, ..snapshot.clone() }, missing.entries))
     }
 
-    /// Lets go of what is lost, from the next commit on: the rest of each tree stays, and each snapshot counts what it
-    /// lacks among the files that could not be read.
+    /// Drops the lost parts in the next commit and keeps the rest of each tree. Each snapshot adds the dropped entries
+    /// to its count of unreadable files.
     pub async fn let_go(&mut self, losses: &Losses) -> Result<(), SessionError> {
         self.session.may_remove()?;
         self.fold().await?;

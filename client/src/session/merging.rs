@@ -1,6 +1,6 @@
-//! Heads become one state: commits are loaded, and those of concurrent writers merged, always in the same order.
+//! Turns heads into one state: loads their commits and merges concurrent ones in a deterministic order.
 //!
-//! The same code merges in memory for a reader and into stripes for a writer; which of the two its store decides.
+//! The store decides where the result goes: into memory for a reader, into stripes for a writer.
 
 use std::cmp::{Ordering, Reverse};
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,38 +24,37 @@ use crate::vault::snapshot::{NEVER, Snapshot};
 use crate::vault::tree::{self, Root};
 use crate::vault::{NodeStore, VaultError};
 
-/// Most commits that are looked at in search of a common ancestor. Where it is farther away, or pruned, two states are
-/// merged as if they had none: differing paths become conflict copies, and nothing is lost.
+/// Most commits searched for a common ancestor. If it is older or pruned, the states are merged without one: differing
+/// paths become conflict copies, and nothing is lost.
 pub(super) const ANCESTORS: usize = 256;
 
 /// How long a pruned commit may stay readable, in milliseconds: the nodes' default trash time plus a day.
 pub(super) const FORGOTTEN_MS: u64 = 8 * 86_400_000;
-/// What the keys of guests' snapshots begin with in the tree of snapshots.
+/// Key prefix of guests' snapshots in the snapshot tree.
 const GUESTS: &str = "by/";
 
-/// Most snapshots that are taken from a guest at once.
+/// Most snapshots accepted from one guest head.
 const GUEST_LIMIT: usize = 10_000;
 
-/// Several heads' states as one; without any, an empty vault.
+/// The merged state of several heads. The default is an empty vault.
 #[derive(Debug, Clone)]
 pub(super) struct Joined {
     pub(super) files: Root,
     pub(super) snapshots: Root,
     pub(super) vector: VersionVector,
-    /// What it came from, each with its own vector.
+    /// The merged commits, each with its vector.
     pub(super) parents: Vec<(Parent, VersionVector)>,
     pub(super) time_ms: u64,
     pub(super) host: String,
-    /// The sweep that is followed, and the stripe with its list.
+    /// The sweep that this state follows, and the stripe with its list.
     pub(super) sweep: (u64, Digest),
-    /// Parts of it come from states that follow another sweep: it may not list what they need.
+    /// Some parts come from states that follow another sweep, so `sweep` may not list their stripes.
     pub(super) mixed: bool,
-    /// The next commit is made from it.
+    /// The next commit builds on this state.
     pub(super) is_base: bool,
-    /// Heads whose states are not in it, as too little is left of them.
+    /// Heads that were skipped because too little of their data is left.
     pub(super) left_out: BTreeSet<HeadId>,
-    /// Why something that another device has written is not in it: what a guest has added or, for readers, any head's
-    /// state.
+    /// Why a head could not be merged: a guest's head or, for readers, any head.
     pub(super) unheard: Option<String>,
     pub(super) conflicts: Vec<Conflict>,
 }
@@ -79,17 +78,16 @@ impl Default for Joined {
     }
 }
 
-/// What the trees of a commit are known by.
+/// The ids of a commit's two trees.
 pub(super) type Trees = [Option<ChunkId>; 2];
 
-/// The ids of these trees.
 pub(super) fn ids(files: &Root, snapshots: &Root) -> Trees {
     [files, snapshots].map(|root| root.as_ref().map(|root| root.id))
 }
 
 impl Session {
-    /// Takes the states that these heads name into `joined`, those that follow the newest sweep first, and what guests have added to them.
-    /// Gives the trees of the last.
+    /// Merges these heads into `joined`: first those that follow the newest sweep, and guests' additions last. Returns
+    /// the trees of the last owner's head.
     pub(super) fn join<'a, S: NodeStore + Send>(
         &'a self,
         store: &'a mut S,
@@ -106,7 +104,7 @@ impl Session {
         heads: &[SignedHead],
     ) -> Result<Trees, SessionError> {
         let (mut guests, mut heads): (Vec<_>, Vec<_>) = heads.iter().partition(|head| head.is_guests());
-        // Each guest's in the order in which they were written.
+        // Keep each guest's heads in the order written.
         guests.sort_by_key(|head| (head.vector.clone(), head.id()));
         heads.sort_by_key(|head| (Reverse(head.sweep), head.id()));
         let mut states: Vec<Swept<'_>> = heads.iter().map(|head| Swept::of(head)).collect();
@@ -123,7 +121,7 @@ impl Session {
             let before = (!joined.is_base).then(|| joined.clone());
             match (joined.include(store, &self.inner.keys, head).await, before) {
                 (Ok(trees), _) => last = trees,
-                // Whoever only reads goes on with what the others have written.
+                // A reader continues with the other heads.
                 (Err(error), Some(before)) if is_loss(&error) => {
                     *joined = before;
                     unread.get_or_insert(error);
@@ -141,7 +139,7 @@ impl Session {
         joined.unheard = unread.map(|error| error.to_string());
         let mut unheard = BTreeSet::new();
         for head in guests {
-            // What it said later includes, for the replicas, what cannot be read now.
+            // Skip the guest's later heads too: to replicas, they include the unreadable one.
             if !unheard.contains(&head.device.device()) && !self.welcome(store, joined, head).await? {
                 unheard.insert(head.device.device());
             }
@@ -149,8 +147,8 @@ impl Session {
         Ok(last)
     }
 
-    /// Takes in the snapshots that a guest has added. What else its state says does not matter: it may add, and go on with a backup of its
-    /// own that has not come to its end. Gives whether it could be heard.
+    /// Merges a guest's new snapshots and ignores the rest of its state. A guest may only add snapshots or replace its
+    /// own incomplete ones. Returns `false` if the head is unreadable for now.
     async fn welcome<S: NodeStore + Send>(
         &self,
         store: &mut S,
@@ -162,7 +160,7 @@ impl Session {
         let times = (joined.time_ms, joined.time_ms.max(self.now_ms()));
         let added = match added(store, keys, head, times).await {
             Ok(added) => added,
-            // Nobody can ever read it, or nobody wants to: the next commit takes its place.
+            // The head is malformed or revoked, so let the next commit supersede it.
             Err(error)
                 if matches!(error, SessionError::Vault(_))
                     || self.inner.cluster.members().view().table.revoked(&head.device) =>
@@ -201,8 +199,8 @@ impl Session {
         Ok(true)
     }
 
-    /// What guests said before these heads, and what no owner's among them includes: a stolen one may not say any more what it said then. An
-    /// owner's next commit takes all of it in.
+    /// Guests' former heads that no owner's head includes yet. A stolen guest may have dropped snapshots since. The
+    /// owner's next commit merges them all.
     pub(super) async fn former(&self, heads: &[SignedHead]) -> Vec<SignedHead> {
         if self.is_guest() || !heads.iter().any(|head| head.is_guests()) {
             return Vec::new();
@@ -214,13 +212,13 @@ impl Session {
         former
     }
 
-    /// The heads that this device's own next one takes further: a guest's only those of its own.
+    /// The heads that this device's next head supersedes. A guest supersedes only its own.
     pub(super) fn own_lane(&self, heads: &[SignedHead]) -> Vec<SignedHead> {
         let own = |head: &&SignedHead| !self.is_guest() || head.device.device() == self.device();
         heads.iter().filter(own).cloned().collect()
     }
 
-    /// Has a guest's state follow the newest sweep of the owner's devices: what it needs may not be on its list.
+    /// Moves a guest's state to the owner's newest sweep, which may not list the guest's stripes.
     pub(super) async fn follow_owners(&self, joined: &mut Joined, heads: &[SignedHead]) {
         let owners: Vec<Swept<'_>> = heads.iter().filter(|head| !head.is_guests()).map(Swept::of).collect();
         let newest = self.followed(&owners).await.newest(&owners).unwrap_or(joined.sweep);
@@ -229,7 +227,7 @@ impl Session {
         }
     }
 
-    /// The sweeps that nodes follow. None is asked where all of these states name one, as there is nothing to tell apart.
+    /// Asks the nodes which sweeps they follow, unless all these states name the same one.
     async fn followed(&self, states: &[Swept<'_>]) -> Followed {
         let named: BTreeSet<(u64, Digest)> = states.iter().map(|state| state.sweep).collect();
         let Some(newest) = named.last().filter(|_| named.len() > 1) else { return Followed::default() };
@@ -239,8 +237,8 @@ impl Session {
         Followed { sweeps: replies.iter().map(sweep).collect(), nodes: self.inner.cluster.members().ring().len() }
     }
 
-    /// Takes in a head that was never acknowledged: its writer was told that it is not in the vault. So it is left out where too little is left of
-    /// what it needs; `None` then.
+    /// Merges a head that was never acknowledged. Its writer was told that the commit failed, so the head is skipped
+    /// (`None`) if too little of its data is left.
     async fn include_late<S: NodeStore + Send>(
         &self,
         store: &mut S,
@@ -252,7 +250,7 @@ impl Session {
         let before = joined.clone();
         let included = async {
             if joined.is_base {
-                // No commit could name what is gone.
+                // The next commit must not reference deleted stripes.
                 let commit = Commit::load(store, keys, &RootPointer::open(keys, &head.root)?).await?;
                 let sealed = |pointer: &PendingPointer| Ok(pointer.sealed().ok().map(|pointer| pointer.stripe));
                 let needed = Traversal::of(keys, commit.files, commit.snapshots).stripes(store, sealed).await?;
@@ -263,7 +261,8 @@ impl Session {
         };
         match included.await {
             Ok(trees) => Ok(Some(trees)),
-            // Who had merged two prunes of one number before nodes followed either is taken for late too: what it needs is there, if not just now.
+            // A head that merged two prunes of one number before nodes followed either also looks late. Its data still
+            // exists, so the error is temporary.
             Err(error) if head.sweep == newest.0 && self.now_ms() < head.created_ms.saturating_add(FORGOTTEN_MS) => {
                 Err(error)
             }
@@ -282,7 +281,7 @@ impl Session {
     }
 }
 
-/// What a state includes, and the sweep that it names.
+/// A state's sweep and version vector.
 struct Swept<'a> {
     sweep: (u64, Digest),
     vector: &'a VersionVector,
@@ -301,8 +300,8 @@ impl Followed {
         2 * self.sweeps.iter().filter(|sweep| wanted(sweep)).count() > self.nodes
     }
 
-    /// The sweep that what is made of these states names. Of two with one number, that is the one that most nodes follow; before they do, everybody
-    /// takes the one with the greater hash.
+    /// The sweep for the merge of these states. Between two with the same number, the one that most nodes follow wins.
+    /// Until there is such a majority, the greater hash wins.
     fn newest(&self, states: &[Swept<'_>]) -> Option<(u64, Digest)> {
         let timely = states.iter().filter(|state| !state.is_late(states, self)).map(|state| state.sweep);
         timely.max_by_key(|sweep| (sweep.0, self.by_most(|followed| followed == sweep), sweep.1))
@@ -314,8 +313,9 @@ impl<'a> Swept<'a> {
         Self { sweep: (head.sweep, head.sweep_hash), vector: &head.vector }
     }
 
-    /// Whether a state was never acknowledged. Before most nodes follow a sweep, a quorum of head replicas has agreed on it; from then on they
-    /// take nothing that names an older one, and of what names another of the same number only what includes all that names theirs.
+    /// Whether a state was never acknowledged. Most nodes follow a sweep only after a quorum of replicas agrees on it.
+    /// That quorum then refuses heads with an older sweep. It accepts another sweep of the same number only in a head
+    /// that includes all heads with the agreed one.
     fn is_late(&self, others: &[Swept<'_>], followed: &Followed) -> bool {
         let (number, list) = self.sweep;
         others.iter().any(|other| match other.sweep.0.cmp(&number) {
@@ -329,7 +329,7 @@ impl<'a> Swept<'a> {
     }
 }
 
-/// Where the snapshots of a guest are, in the tree of snapshots.
+/// The key prefix of one guest's snapshots.
 pub(super) fn guest_folder(device: &DeviceId) -> Bytes {
     format!("{GUESTS}{device}/").into()
 }
@@ -340,8 +340,8 @@ pub(super) fn guest_of(key: &[u8]) -> Option<DeviceId> {
     std::str::from_utf8(rest.split(|&byte| byte == b'/').next()?).ok()?.parse().ok()
 }
 
-/// The snapshots that a guest's head adds: those in its own folder that can be read, none of which was there at `after_ms`, and all of which are
-/// there at `now_ms`. Of more than [`GUEST_LIMIT`], the first.
+/// The first [`GUEST_LIMIT`] readable snapshots in a guest's own folder. They are known to have appeared between
+/// `after_ms` and `now_ms`.
 async fn added<S: NodeStore>(
     store: &S,
     keys: &VaultKeys,
@@ -357,10 +357,10 @@ async fn added<S: NodeStore>(
         if entry.kind == Kind::Snapshot
             && let Ok(snapshot) = Snapshot::of(&entry)
         {
-            // Its time would else come, and that of many more that were all made today.
+            // Never trust a future date: in time it would turn valid, as would many more forged today.
             let after_ms = if snapshot.is_ahead(now_ms) { NEVER } else { after_ms.max(snapshot.after_ms.min(now_ms)) };
             let entry = Snapshot { after_ms, ..snapshot.clipped() }.entry();
-            // No commit could hold one that is too long: it would keep everybody from the vault.
+            // An oversized entry would fail every commit and lock everyone out of the vault.
             if entry.check().is_ok() {
                 added.insert(key, entry);
             }
@@ -378,14 +378,14 @@ impl Joined {
         if self.parents.iter().any(|(parent, _)| parent.head == head.id()) {
             return true;
         }
-        // A head with the very vector of a parent is another one's with the same number: it is concurrent.
+        // A different head with a parent's vector comes from another machine with the same number: it is concurrent.
         let twin = self.parents.iter().any(|(_, vector)| *vector == head.vector);
         !twin
             && !self.parents.is_empty()
             && !matches!(head.vector.compare(&self.vector), Causality::After | Causality::Concurrent)
     }
 
-    /// Takes another head's state in, and gives its trees.
+    /// Merges another head's state and returns its trees.
     async fn include<S: NodeStore + Send>(
         &mut self,
         store: &mut S,
@@ -413,7 +413,7 @@ impl Joined {
                     .await?;
             let ours = (&self.snapshots, &*self.host, self.time_ms);
             let theirs = (&commit.snapshots, &*commit.host, commit.time_ms);
-            // Snapshots have names of their own; two of one name are both kept, which is no conflict for people.
+            // Snapshot keys are unique. If two collide, both are kept and no conflict is reported.
             self.snapshots = three_way(store, keys, (&snapshots, swept), ours, theirs, &mut Vec::new()).await?;
         }
         self.vector.join(&commit.vector);
@@ -448,7 +448,7 @@ async fn three_way<S: NodeStore + Send>(
     Ok(tree::apply(store, keys, ours.0, merged.changes).await?)
 }
 
-/// `None` if something cannot be had of an ancestor that was pruned; if the vault is `swept`, also if some of its shards are still there.
+/// Maps a pruned ancestor's read error to `None`. In a `swept` vault, a partly deleted stripe counts as pruned too.
 fn unless_gone<T>(found: Result<T, SessionError>, swept: bool) -> Result<Option<T>, SessionError> {
     match found {
         Err(SessionError::Read(ReadError::NotFound { .. })) => Ok(None),
@@ -468,7 +468,7 @@ async fn ancestor<S: NodeStore>(
     if included(theirs) && theirs.vector != *ours {
         return Ok((theirs.files.clone(), theirs.snapshots.clone()));
     }
-    // By how many commits each includes: parents include less than their children.
+    // Order commits by how many they include, so that children come before parents.
     let weight = |vector: &VersionVector| vector.entries().map(|(_, counter)| u128::from(counter)).sum::<u128>();
     let mut queue: BTreeMap<(u128, ChunkId), Commit> = BTreeMap::new();
     let mut met: BTreeSet<ChunkId> = BTreeSet::new();
@@ -513,7 +513,7 @@ mod tests {
         let early = Followed { sweeps: vec![ours; 2], nodes: 5 };
         assert_eq!(states.each_ref().map(|state| state.is_late(&states, &early)), [false, false]);
         assert_eq!(early.newest(&states), Some(theirs));
-        // Who merged them that early follows the other list, and nodes come to that later.
+        // A writer that merged them that early follows the other list, and nodes switch to it later.
         let states = [state(ours, &first), state(theirs, &merged)];
         assert!(!states[1].is_late(&states, &followed));
         let older = state((0, Digest([0; 32])), &merged);

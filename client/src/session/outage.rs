@@ -1,4 +1,4 @@
-//! Patience with a network that is gone for a while: a router starts anew, a machine changes its network.
+//! Rides out network outages, such as a router restart or a switch of networks.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -10,16 +10,16 @@ use tokio::time::Instant;
 use super::Session;
 use crate::cluster::Cluster;
 
-/// How long an upload should go on trying while too few nodes can be reached ([`Session::outlast`]).
+/// How long an upload should keep retrying while too few nodes are reachable ([`Session::outlast`]).
 pub const OUTAGE: Duration = Duration::from_secs(900);
 
-/// About how long it is waited between two looks at who is there.
+/// Average interval between reachability checks.
 const PAUSE: Duration = Duration::from_secs(2);
 
-/// So long after an outage what fails may be tried again: who is back is not reached at once.
+/// Failures are retried for this long after an outage, because reconnecting takes time.
 const RETURN: Duration = Duration::from_secs(30);
 
-/// What a session does while too few nodes can be reached.
+/// A session's retry policy while too few nodes are reachable.
 pub(super) struct Outage {
     cluster: Cluster,
     patience: Mutex<Patience>,
@@ -27,15 +27,15 @@ pub(super) struct Outage {
 
 #[derive(Clone, Copy, Default)]
 struct Patience {
-    /// For how long something is tried after it has failed for the first time.
+    /// How long an operation is retried after its first failure.
     longest: Duration,
-    /// Nodes without which nothing can be stored. `None` for a reader, which makes do with any one.
+    /// Nodes needed to store anything. `None` for a reader, for which any one node will do.
     needed: Option<usize>,
-    /// When too few were there last.
+    /// When too few nodes were last reachable.
     last: Option<Instant>,
 }
 
-/// Until when something that has failed may be tried again; its first failure decides.
+/// An operation's retry deadline, set by its first failure.
 #[derive(Default)]
 pub(super) struct Until(Option<Instant>);
 
@@ -48,18 +48,18 @@ impl Outage {
         self.patience.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether something that has just failed may be tried again, if only the network is in its way.
+    /// Whether an operation that has just failed still has time for a retry.
     pub(super) fn has_time(&self, until: &mut Until) -> bool {
         let now = Instant::now();
         now < *until.0.get_or_insert_with(|| now + self.patience().longest)
     }
 
-    /// Waits about so long as there is between two tries.
+    /// Waits between two attempts, with jitter.
     pub(super) async fn pause(&self) {
         self.cluster.pause(PAUSE).await;
     }
 
-    /// Whether too few nodes can be reached to store anything, or, as far as can be told, to commit it.
+    /// Whether too few nodes are reachable to store data or, by estimate, to commit it.
     fn is_on(&self) -> bool {
         self.are_too_few(self.cluster.count_reached())
     }
@@ -71,15 +71,15 @@ impl Outage {
         reached < needed || reached * replicas < head_quorum(replicas) * all
     }
 
-    /// Whether something that has just failed should be tried again, as too few nodes could be reached. Waits until enough can. What fails with
-    /// enough nodes there has another cause; and where it was waited in vain, nothing is waited for any more.
+    /// Waits out an outage and returns whether to retry the failed operation. A failure with enough nodes reachable has
+    /// another cause. Once a wait has timed out, later calls do not wait.
     pub(super) async fn has_passed(&self, until: &mut Until) -> bool {
         if !self.has_time(until) {
             return false;
         }
         if !self.is_on() {
             let is_new = self.patience().last.is_some_and(|last| last.elapsed() < RETURN);
-            // To find many nodes silent takes longer than the first of them is taken for away.
+            // Finding many nodes silent can take so long that the first no longer counts as away.
             let is_unsure = self.are_too_few(self.cluster.count_not_silent());
             if is_new || is_unsure {
                 self.pause().await;
@@ -103,20 +103,19 @@ impl Outage {
 }
 
 impl Session {
-    /// While so few nodes can be reached that nothing could be stored, goes on trying for so long instead of failing at once: to read, to store
-    /// and to commit.
+    /// Retries reads, puts and commits for up to `outage` while too few nodes are reachable to store anything.
     pub fn outlast(&self, outage: Duration) {
         let needed = Some(self.scheme().degraded_minimum());
         *self.inner.outage.patience() = Patience { longest: outage, needed, last: None };
     }
 
-    /// As [`Session::outlast`], but only while no node at all can be reached: the few that are there may have other
-    /// things that are wanted.
+    /// Like [`Session::outlast`], but waits only while no node is reachable. Even a few nodes may hold other data that
+    /// the caller wants.
     pub fn outlast_silence(&self, outage: Duration) {
         *self.inner.outage.patience() = Patience { longest: outage, needed: None, last: None };
     }
 
-    /// The nodes that are away, by what the others say now.
+    /// Refreshes the member table and returns the nodes that are away.
     pub async fn nodes_away(&self) -> Vec<NodeId> {
         if let Err(error) = self.cluster().refresh().await {
             tracing::debug!(%error, "members cannot be refreshed");

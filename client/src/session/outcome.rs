@@ -2,7 +2,7 @@
 
 use crate::vault::merge::Conflict;
 
-/// What a file has beside its bytes.
+/// A file's metadata.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Meta {
     /// Unix permission bits; 0 where unknown.
@@ -16,39 +16,39 @@ pub struct Meta {
 pub struct Stored {
     /// Bytes in the file.
     pub size: u64,
-    /// Chunks that it was cut into; 0 for one that lives in its entry.
+    /// Its number of chunks; 0 for an inline file.
     pub chunks: u64,
-    /// Bytes of them that this upload had not seen before.
+    /// Bytes that were not deduplicated.
     pub new_bytes: u64,
 }
 
-/// A commit that was acknowledged; of a writer's last one, all of its commits together.
+/// An acknowledged commit. A writer's final commit reports the totals of all its commits.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Committed {
     /// Stripes written, tree nodes included.
     pub stripes: u64,
-    /// Bytes of shards that they have on all nodes together.
+    /// Their shard bytes on all nodes.
     pub bytes_stored: u64,
-    /// How many nodes may be lost without losing any of what was written: the least over all stripes.
+    /// Node losses that the written data survives: the minimum over all stripes.
     pub losses_survived: usize,
-    /// Why that is less than the scheme promises, until repair has made it whole.
+    /// A warning if that is less than the scheme promises until repair catches up.
     pub degraded: Option<String>,
     /// Files, directories and links in the vault now.
     pub files: u64,
     /// Bytes of all files in the vault now.
     pub bytes: u64,
-    /// Other devices have written at the same time: the next read or commit merges.
+    /// Concurrent heads of other devices. The next read or commit merges them.
     pub concurrent: usize,
     /// Paths that another device had changed too, and where its version was saved.
     pub conflicts: Vec<Conflict>,
-    /// Another machine wrote with this device's key at the same time. What both stored is kept.
+    /// Another machine wrote with this device's key at the same time. Both writes are kept.
     pub rival: bool,
     /// Nothing had changed, so nothing was written.
     pub unchanged: bool,
 }
 
 impl Committed {
-    /// What this commit and those before it of the same writer come to together.
+    /// Adds the totals of the writer's earlier commits.
     pub(super) fn after(mut self, before: Option<Committed>) -> Committed {
         let Some(before) = before else { return self };
         self.stripes += before.stripes;

@@ -1,8 +1,8 @@
-//! Plain counters of an upload, for whoever draws a progress bar.
+//! Upload counters for progress bars.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// How far an upload has come. Counters only grow, but for one; read them at any time, from any thread.
+/// An upload's progress, readable from any thread. All counters but `bytes_waiting` only grow.
 #[derive(Debug, Default)]
 pub struct Progress {
     /// Files done.
@@ -11,13 +11,13 @@ pub struct Progress {
     pub bytes_read: AtomicU64,
     /// Bytes of plaintext that the vault did not have yet, as far as this upload knows.
     pub bytes_new: AtomicU64,
-    /// Bytes of those after compression and encryption.
+    /// The same bytes after compression and encryption.
     pub bytes_stored: AtomicU64,
     /// Bytes of shards that nodes have on disk.
     pub bytes_sent: AtomicU64,
-    /// Bytes of shards of what is packed and not on disks yet. This one falls, too.
+    /// Shard bytes of data that is packed but not stored yet.
     pub bytes_waiting: AtomicU64,
-    /// Bytes that there are to read, if the caller knows; 0 if not.
+    /// Total bytes to read; 0 if the caller does not know.
     pub total: AtomicU64,
 }
 

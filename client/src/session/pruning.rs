@@ -1,8 +1,8 @@
-//! Pruning: what no file and no snapshot needs any more gives its space back, and what may be brought back until then.
+//! Pruning frees the space that no file or snapshot needs. Forgotten snapshots can be restored until it is freed.
 //!
-//! First what is left of mostly dead stripes moves to new ones. Then a sweep lists the stripes that are needed, and the next head names it;
-//! nodes do the rest ([`potluck_proto::sweep`]). Nobody who writes meanwhile is stopped: whoever finds a newer sweep than the one that he began
-//! with takes hold of all that it does not list before he commits ([`Writer::outlive`]).
+//! A prune first repacks mostly dead stripes. It then writes a sweep that lists the live stripes, and a head that names
+//! the sweep. Nodes do the rest ([`potluck_proto::sweep`]). Concurrent writers are not blocked: a writer that finds a
+//! newer sweep places a hold on its unlisted stripes before it commits ([`Writer::outlive`]).
 
 use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
 
@@ -26,10 +26,10 @@ use crate::vault::{VaultError, unreadable, unwritable};
 /// Most commits searched for forgotten snapshots, within [`FORGOTTEN_MS`]. The last [`ANCESTORS`] always are.
 const FORGOTTEN: usize = 8192;
 
-/// Stripes that nodes are told to hold at once.
+/// Stripes per hold request.
 const HELD_AT_ONCE: usize = 128;
 
-/// How often they are asked: a proof may come late where a node is busy.
+/// Attempts per hold, since a busy node's proof may be late.
 const HOLD_TRIES: usize = 3;
 
 /// What a prune will do.
@@ -37,36 +37,35 @@ const HOLD_TRIES: usize = 3;
 pub struct Plan {
     /// Stripes that files and snapshots need.
     pub stripes: u64,
-    /// Bytes of them that are needed, as they are stored: compressed, each once, before coding.
+    /// Live bytes in them: compressed and deduplicated, before coding.
     pub needed: u64,
     /// Bytes of all of their shards, on all nodes together.
     pub on_nodes: u64,
-    /// Stripes of which too little is needed: that moves to others.
+    /// Mostly dead stripes to repack.
     sparse: HashSet<StripeId>,
-    /// Stripes that no node knows. What of the trees lies there may be read all the same, where an equal node lies
-    /// elsewhere.
+    /// Stripes that no node knows. Their tree nodes may still be readable if identical ones are stored elsewhere.
     lost: HashSet<StripeId>,
-    /// Bytes that move.
+    /// Bytes to move.
     pub moves: u64,
-    /// Bytes that this gives back.
+    /// Bytes freed by repacking.
     pub freed: u64,
-    /// Bytes that a later prune gives back: there is no room now for what has to move first.
+    /// Dead bytes left for a later prune, because there is no room to repack their stripes now.
     pub put_off: u64,
-    /// What of the files and snapshots cannot be read. Nobody knows which stripes it needs, so it is lost with the
-    /// prune: see [`Writer::let_go`].
+    /// Unreadable parts of files and snapshots. Their stripes are unknown, so the prune loses them for good: see
+    /// [`Writer::let_go`].
     pub losses: Losses,
 }
 
-/// What cannot be held on to.
+/// The part of a hold that failed.
 #[derive(Default)]
 struct Lost {
-    /// Stripes of which too little is left.
+    /// Stripes with too few shards left.
     stripes: BTreeSet<StripeId>,
-    /// Nodes that did not answer, and may have more of them.
+    /// Nodes that did not answer and may hold more shards.
     silent: BTreeSet<NodeId>,
 }
 
-/// What a prune came to.
+/// The result of a prune.
 #[derive(Debug)]
 pub struct Pruned {
     /// The commit.
@@ -78,7 +77,7 @@ pub struct Pruned {
 }
 
 impl Session {
-    /// What pruning a state comes to. Of a stripe, no more than this part (0 to 1) may be dead: else what is left of it moves.
+    /// Plans a prune. A stripe is repacked if more than the fraction `dead` (0 to 1) of it is dead.
     pub async fn plan_prune(&self, state: &State, dead: f64) -> Result<Plan, SessionError> {
         let (needed, broken) = self.needed(state).await?;
         let losses = self.losses(state, &broken).await?;
@@ -86,7 +85,7 @@ impl Session {
         let mut plan = Plan { stripes: needed.len() as u64, needed: needed.values().sum(), losses, ..Plan::default() };
         let mut headers = self.headers(needed.keys().copied().collect());
         while let Some((stripe, header)) = headers.next().await {
-            // What cannot be had now stays where it is.
+            // An unavailable stripe stays where it is.
             let Ok(header) = header else {
                 plan.lost.insert(stripe);
                 continue;
@@ -108,12 +107,12 @@ impl Session {
         Ok(plan)
     }
 
-    /// Tells all nodes that can be reached of a sweep, and asks how far they are.
+    /// Announces a sweep to all reachable nodes and returns their progress.
     pub async fn follow_sweep(&self, sweep: u64) -> Vec<wire::FollowSweepReply> {
         self.inner.cluster.follow_sweep(self.vault_id(), sweep).await
     }
 
-    /// The list of a sweep, by what heads name.
+    /// Fetches the list of the sweep that a head names.
     pub(super) async fn sweep_of(&self, (_, list): (u64, Digest)) -> Result<Sweep, SessionError> {
         let list = StripeId(list.0);
         let header = self.inner.cluster.header(list).await?;
@@ -121,14 +120,14 @@ impl Session {
         Ok(Sweep::decode(&data).map_err(unreadable("the list of the last prune"))?)
     }
 
-    /// Takes hold of stripes, so that they outlive a sweep that does not list them.
+    /// Places a hold on stripes, so that they survive a sweep that does not list them.
     pub(super) async fn hold(&self, stripes: impl Iterator<Item = StripeId>, sweep: u64) -> Result<(), SessionError> {
         let lost = self.hold_what_is_left(stripes, sweep).await?;
         if lost.stripes.is_empty() { Ok(()) } else { Err(SessionError::Swept { stripes: lost.stripes.len() }) }
     }
 
-    /// As [`Session::hold`]. Gives those of which too little is left: nodes that need space may be deleting them, so
-    /// what is held on to has to bear as much as what was just stored.
+    /// Like [`Session::hold`], but returns the stripes with too few shards left. Nodes short of space may be deleting
+    /// them, so a held stripe needs as many shards as a new put.
     async fn hold_what_is_left(
         &self,
         stripes: impl Iterator<Item = StripeId>,
@@ -160,8 +159,8 @@ impl Session {
         Ok(lost)
     }
 
-    /// Snapshots that were let go of and that a commit of late still knows, the oldest first. Whether their files are still there, bringing
-    /// one back will tell ([`Writer::bring_back`]).
+    /// Forgotten snapshots that a recent commit still lists, oldest first. Their data may be gone: see
+    /// [`Writer::bring_back`].
     pub async fn forgotten(&self, state: &State) -> Result<Vec<Kept>, SessionError> {
         let (reader, keys) = (self.reader(state), &self.inner.keys);
         let same = |kept: &Kept| {
@@ -184,7 +183,7 @@ impl Session {
                 forgotten.extend(then.into_iter().filter(|kept| known.insert(same(kept))));
             }
             for parent in &commit.parents {
-                // What is older than the trash is gone.
+                // Commits older than the trash time are gone.
                 let near = met.len() < ANCESTORS || (met.len() < FORGOTTEN && commit.time_ms >= since);
                 if near
                     && met.insert(parent.commit.id)
@@ -200,14 +199,14 @@ impl Session {
 }
 
 impl Writer {
-    /// Commits what was merged of other devices' states, if anything was, so that a plan can be made. Gives the state.
+    /// Commits any pending merge of other devices' states, and returns the state to plan from.
     pub async fn settle(&mut self) -> Result<&State, SessionError> {
         self.checkpoint(&Progress::default()).await?;
         Ok(&self.base)
     }
 
-    /// Carries a plan out: moves, commits, and has the nodes give back what is not needed. What is not needed stays in their trash for
-    /// some days ([`Session::forgotten`]). An error if a part of the vault cannot be read that was not let go of.
+    /// Carries out a plan: repacks, commits, and has nodes free the dead stripes. Those stay in the trash for some days
+    /// ([`Session::forgotten`]). Fails on any unreadable part that has not been dropped.
     pub async fn prune(mut self, plan: &Plan, progress: &Progress) -> Result<Pruned, SessionError> {
         self.session.may_remove()?;
         if let Some(why) = self.joined.unheard.take() {
@@ -215,7 +214,7 @@ impl Writer {
         }
         self.upload.name_sweep(self.joined.sweep.0 + 1);
         let moved = self.vacate(&plan.sparse, &plan.lost, progress).await?;
-        // Others may have pruned meanwhile. What is written from now on, the list too, outlives this sweep.
+        // Others may have pruned meanwhile. Everything written from now on, including the list, survives this sweep.
         let number = self.joined.sweep.0 + 1;
         self.upload.name_sweep(number);
         let needed = self.needed(progress).await?;
@@ -232,14 +231,14 @@ impl Writer {
         Ok(Pruned { committed, moved, sweep })
     }
 
-    /// Keeps a snapshot again that was let go of, from the next commit on: that fails if too little of it is left.
-    /// [`Writer::check_left`] says before what is gone.
+    /// Restores a forgotten snapshot in the next commit, which fails if too little of it is left.
+    /// [`Writer::check_left`] reports the missing data beforehand.
     pub async fn bring_back(&mut self, forgotten: &Kept) -> Result<Kept, SessionError> {
         self.joined.mixed = true;
         self.enter(forgotten.by, None, forgotten.snapshot.clone().clipped()).await
     }
 
-    /// An error if some of a snapshot that was let go of is gone. The rest is held on to.
+    /// Fails if part of a forgotten snapshot is gone. Places a hold on the rest.
     pub async fn check_left(&self, forgotten: &Kept) -> Result<(), SessionError> {
         let (number, _) = self.joined.sweep;
         if number == 0 {
@@ -280,7 +279,7 @@ impl Writer {
         Err(too_late(gone.iter().map(|(bytes, _)| bytes).sum(), example, lost.silent.len()))
     }
 
-    /// The stripes that the next commit needs, all of which are on disks.
+    /// Flushes, and returns the stripes that the next commit needs.
     async fn needed(&mut self, progress: &Progress) -> Result<BTreeSet<StripeId>, SessionError> {
         self.fold().await?;
         self.upload.flush(progress).await?;
@@ -290,8 +289,8 @@ impl Writer {
         Ok(traversal.stripes(upload, stripe).await?.into_keys().collect())
     }
 
-    /// Makes sure that all that the next commit needs outlives the sweep that it will name: some of it comes from a state that did not
-    /// follow it.
+    /// Ensures that the next commit's stripes survive the sweep that it names. Some come from a state that did not
+    /// follow that sweep.
     pub(super) async fn outlive(&mut self, progress: &Progress) -> Result<(), SessionError> {
         let (number, _) = self.joined.sweep;
         if number > 0 {

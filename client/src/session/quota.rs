@@ -1,4 +1,4 @@
-//! What the cluster lets a vault store, and how much of that is left.
+//! A vault's quota and the room left in it.
 
 use potluck_proto::cert::VaultCert;
 use potluck_proto::id::StripeId;
@@ -7,24 +7,24 @@ use potluck_proto::stripe::Scheme;
 use super::{Inner, Session};
 use crate::cluster::status::NodeStatus;
 
-/// Bytes for each data shard that a prune moves beyond the vault's quota. Nodes let a vault store a little more than
-/// that, so that it can be pruned; the next prune moves more.
+/// Bytes per data shard that a prune may move beyond the quota. Nodes allow a small excess, so that a full vault can be
+/// pruned. The next prune moves more.
 const MOVED_ABOVE: u64 = 8 << 20;
 
-/// Most bytes of its offer that a node keeps for its own log. It keeps no more than a tenth.
+/// Most bytes of its capacity that a node reserves for its log, and never more than a tenth.
 const SET_ASIDE: u64 = 512 << 20;
 
-/// How much a vault may store, and does.
+/// A vault's quota and usage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Quota {
     /// Most bytes of shards on all nodes together.
     pub limit: u64,
-    /// Bytes of shards there are, as the nodes say.
+    /// Shard bytes stored, as reported by the nodes.
     pub used: u64,
 }
 
 impl Quota {
-    /// Bytes of files that still fit, coded so.
+    /// File bytes that still fit with this scheme.
     #[must_use]
     pub fn room(&self, scheme: Scheme) -> u64 {
         let left = self.limit.saturating_sub(self.used);
@@ -33,7 +33,7 @@ impl Quota {
 }
 
 impl Inner {
-    /// The vault's quota by the newest certificate that is known; `None` if it has none, or if no node says how much is used.
+    /// The quota in the newest known certificate; `None` if there is none, or if no node reports usage.
     pub(super) async fn quota(&self) -> Option<Quota> {
         let limit = self.quota_limit()?;
         Some(Quota { limit, used: self.cluster.used(self.keys.vault()).await? })
@@ -46,7 +46,7 @@ impl Inner {
 }
 
 impl Session {
-    /// Bytes of shards that all nodes together hold of the vault, as far as those that answer tell; `None` if none does.
+    /// The vault's shard bytes on all nodes, estimated from those that answer; `None` if none does.
     pub async fn on_nodes(&self) -> Option<u64> {
         self.inner.cluster.used(self.vault_id()).await
     }
@@ -63,24 +63,24 @@ impl Session {
     }
 }
 
-/// A stripe of which too little is needed.
+/// A mostly dead stripe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Sparse {
     pub(super) stripe: StripeId,
-    /// Bytes that are needed, and have to move.
+    /// Bytes to move.
     pub(super) live: u64,
-    /// Bytes that are not.
+    /// Bytes freed by moving them.
     pub(super) dead: u64,
 }
 
-/// Those that give back most for what has to move, with no more than `room` bytes to move in all.
+/// Picks the stripes that free the most per byte moved, moving at most `room` bytes in total.
 pub(super) fn worth_moving(mut stripes: Vec<Sparse>, mut room: u64) -> impl Iterator<Item = Sparse> {
     stripes.sort_by_key(|stripe| stripe.live.saturating_mul(1 << 20) / stripe.dead.max(1));
     stripes.into_iter().filter(move |stripe| room.checked_sub(stripe.live).map(|left| room = left).is_some())
 }
 
 impl Session {
-    /// Bytes that a prune may move before it has given anything back. One that runs out of room gives nothing back.
+    /// Bytes that a prune can move before it has freed any. A prune that runs out of room frees nothing.
     pub(super) async fn room_to_move(&self) -> u64 {
         let scheme = self.scheme();
         let (quota, nodes) = tokio::join!(self.quota(), self.inner.cluster.status());
@@ -89,7 +89,7 @@ impl Session {
     }
 }
 
-/// Bytes that a node has room for, if it answers and takes shards.
+/// A node's free bytes, if it answers and accepts shards.
 fn free(node: &NodeStatus) -> Option<u64> {
     let status = node.answer.as_ref()?.as_ref().ok().filter(|status| !status.full && !status.leaving)?;
     let taken = status.used.saturating_add(status.trash.saturating_sub(status.trash_ready));
@@ -97,26 +97,26 @@ fn free(node: &NodeStatus) -> Option<u64> {
     Some((offered - SET_ASIDE.min(offered / 10)).saturating_sub(taken))
 }
 
-/// Bytes of files that take half of what nodes have `free`. The shards of a stripe need different nodes.
+/// File bytes that fit into half of the nodes' `free` space. Each shard of a stripe needs its own node.
 fn room_on_disks(mut free: Vec<u64>, scheme: Scheme) -> u64 {
     free.sort_unstable();
     let least = free.rchunks_exact(scheme.degraded_minimum()).map(|nodes| nodes[0] / 2);
     least.fold(0, u64::saturating_add).saturating_mul(scheme.k() as u64)
 }
 
-/// What an upload may still store.
+/// How much an upload may still store.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Allowance {
     /// Not asked for yet.
     Unknown,
-    /// As much as it wants.
+    /// Unlimited.
     Any,
-    /// So many bytes of files, of this quota.
+    /// File bytes left under this quota.
     Left(u64, Quota),
 }
 
 impl Allowance {
-    /// What there is room for beside `open` bytes that are not sent yet.
+    /// Asks the cluster, and subtracts the `open` bytes that are not sent yet.
     pub(super) async fn ask(inner: &Inner, scheme: Scheme, open: usize) -> Self {
         match inner.quota().await {
             Some(quota) => Self::Left(quota.room(scheme).saturating_sub(open as u64), quota),
@@ -124,7 +124,7 @@ impl Allowance {
         }
     }
 
-    /// Takes room for so many bytes of a file, if there is so much. False if it is time to ask.
+    /// Reserves file bytes. Returns `false` if the caller must ask the cluster again.
     pub(super) fn take(&mut self, bytes: u64) -> bool {
         match self {
             Self::Unknown => false,

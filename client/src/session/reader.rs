@@ -1,4 +1,4 @@
-//! Reading one state of a vault: looking up, listing, opening files. Nothing here changes anything.
+//! Read-only lookups, listings and diffs of one state of a vault.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use crate::vault::pointer::PendingPointer;
 use crate::vault::tree::{self, Listed, Root};
 use crate::vault::{NodeStore, StoredObject, VaultError};
 
-/// A state opened for reading. Clones are handles to the same.
+/// A state opened for reading. Cheap to clone.
 #[derive(Clone)]
 pub struct Reader {
     pub(super) inner: Arc<Inner>,
@@ -22,7 +22,7 @@ pub struct Reader {
 }
 
 impl Session {
-    /// Opens a state for reading. It stays as it is while others write.
+    /// Opens a state for reading. Later commits do not affect it.
     #[must_use]
     pub fn reader(&self, state: &State) -> Reader {
         Reader { inner: self.inner.clone(), root: state.root.clone(), overlay: state.overlay.clone() }
@@ -47,8 +47,8 @@ impl NodeStore for Reader {
 }
 
 impl Reader {
-    /// The same state as the cluster stores it now: what it is made of moves, and is pruned where nothing needs it any more. `None` if neither
-    /// the vault's files nor any snapshot are as they are here.
+    /// Reopens the same tree at its current location, since a prune may have moved it. `None` if neither the current
+    /// files nor any snapshot match this tree any more.
     pub async fn renewed(&self) -> Result<Option<Self>, SessionError> {
         let session = Session { inner: self.inner.clone() };
         let is_same = |root: &Root| root.as_ref().map(|root| &root.id) == self.root.as_ref().map(|root| &root.id);
@@ -61,8 +61,8 @@ impl Reader {
         Ok(same.map(|kept| session.reader(&state.at(&kept.snapshot))))
     }
 
-    /// What people mean by a path: the file there, else the directory. The key comes with it (a directory's ends in
-    /// `/`, the root's is empty); a directory that only its contents imply gets a plain entry.
+    /// Resolves a path to a file or, failing that, a directory, and returns its key and entry. A directory's key ends
+    /// in `/`, and the root's is empty. An implicit directory gets a default entry.
     pub async fn lookup(&self, path: impl AsRef<[u8]>) -> Result<Option<(Bytes, Entry)>, SessionError> {
         let found = tree::lookup(self, &self.inner.keys, &self.root, path).await?;
         Ok(found.map(|(key, entry)| (key, entry.unwrap_or_else(Entry::dir))))
@@ -73,13 +73,13 @@ impl Reader {
         Ok(tree::get(self, &self.inner.keys, &self.root, key).await?)
     }
 
-    /// What is in a directory itself, in order; the path may be with or without slashes, the root's is empty.
+    /// Lists a directory's children in order. Leading and trailing slashes are optional; the root's path is empty.
     pub fn list(&self, dir: impl AsRef<[u8]>) -> Result<Listing<'_>, SessionError> {
         let dir = path::dir(dir)?;
         Ok(Listing { reader: self, listing: tree::Listing::new(&self.inner.keys, &self.root, dir) })
     }
 
-    /// What is in a directory from the key `from` on: for listings in pages.
+    /// Lists a directory starting at the key `from`, for paging.
     pub fn list_from(&self, dir: impl AsRef<[u8]>, from: Bytes) -> Result<Listing<'_>, SessionError> {
         let dir = path::dir(dir)?;
         Ok(Listing { reader: self, listing: tree::Listing::starting_at(&self.inner.keys, &self.root, dir, from) })
@@ -91,14 +91,14 @@ impl Reader {
         Scan { reader: self, scan: tree::Scan::new(&self.inner.keys, &self.root, prefix) }
     }
 
-    /// Reads the names and attributes of everything; an error says that some cannot be read.
+    /// Reads all names and attributes, and fails if any is unreadable.
     pub async fn read_tree(&self) -> Result<(), SessionError> {
         let mut scan = self.scan(Bytes::new());
         while scan.next().await?.is_some() {}
         Ok(())
     }
 
-    /// The differences from this state to another, in order of keys: left is this one.
+    /// The differences between this state (left) and another, in key order.
     #[must_use]
     pub fn differences(&self, other: &Reader) -> Differences<'_> {
         let both = Reader { overlay: joined(&self.overlay, &other.overlay), ..self.clone() };
@@ -121,49 +121,48 @@ pub struct Listing<'r> {
 }
 
 impl Listing<'_> {
-    /// As [`Scan::skip`].
+    /// See [`Scan::skip`].
     pub fn skip(&mut self) -> Option<tree::Skipped> {
         self.listing.skip()
     }
 
-    /// The next of them; `None` after the last. After an error the same can be asked for again.
+    /// The next child; `None` at the end. May be retried after an error.
     pub async fn next(&mut self) -> Result<Option<Listed>, SessionError> {
         Ok(self.listing.next(self.reader).await?)
     }
 }
 
-/// Entries in order of keys.
+/// Entries in key order.
 pub struct Scan<'r> {
     reader: &'r Reader,
     scan: tree::Scan<'r>,
 }
 
 impl Scan<'_> {
-    /// The next entry; `None` after the last. After an error the same can be asked for again.
+    /// The next entry; `None` at the end. May be retried after an error.
     pub async fn next(&mut self) -> Result<Option<(Bytes, Entry)>, SessionError> {
         Ok(self.scan.next(self.reader).await?)
     }
 
-    /// Leaves out what could not be read just now, and says how much that is; `None` if nothing was in the way. After
-    /// an error.
+    /// After an error, skips the unreadable part and returns its size; `None` if there is nothing to skip.
     pub fn skip(&mut self) -> Option<tree::Skipped> {
         self.scan.skip()
     }
 }
 
-/// What differs between two states.
+/// The differences between two states.
 pub struct Differences<'r> {
     both: Reader,
     diff: tree::Diff<'r>,
 }
 
 impl Differences<'_> {
-    /// As [`Scan::skip`]. Nothing is told of the keys that are left out, whichever state has them.
+    /// See [`Scan::skip`]. The skipped keys are omitted from both states.
     pub fn skip(&mut self) -> Option<tree::Skipped> {
         self.diff.skip()
     }
 
-    /// The next difference; `None` after the last. After an error the same can be asked for again.
+    /// The next difference; `None` at the end. May be retried after an error.
     pub async fn next(&mut self) -> Result<Option<tree::Difference>, SessionError> {
         Ok(self.diff.next(&self.both).await?)
     }

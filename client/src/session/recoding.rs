@@ -1,5 +1,5 @@
-//! Coding anew: a stripe keeps the scheme of its day, so what was stored while the cluster was small is lost with few nodes,
-//! however many there are by now. Here it moves to stripes of the vault's present scheme.
+//! Recodes old data with the vault's current scheme. A stripe keeps its original scheme, so data stored in a small
+//! cluster survives few losses however much the cluster has grown.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -13,22 +13,21 @@ use super::{Broken, Moved, Progress, Session, SessionError, State, home};
 use crate::cluster::ReadError;
 use crate::vault::pointer::PendingPointer;
 
-/// Headers that are asked for at once.
+/// Most concurrent header lookups.
 const HEADERS: usize = 32;
 
-/// What bears fewer losses than the scheme of new data.
+/// Data that survives fewer losses than new data does.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Weak {
-    /// The stripes.
     stripes: HashSet<StripeId>,
-    /// Bytes in them that files and snapshots need, as they are stored: compressed, each once.
+    /// Live bytes in the weak stripes, compressed and deduplicated.
     pub bytes: u64,
-    /// Parts of the trees that cannot be read: what they lead to may be as weak.
+    /// Unreadable tree parts. The data below them may be weak too.
     pub unread: u64,
 }
 
 impl Weak {
-    /// How many stripes do.
+    /// The number of weak stripes.
     #[must_use]
     pub fn stripes(&self) -> u64 {
         self.stripes.len() as u64
@@ -42,11 +41,11 @@ impl Weak {
 }
 
 impl Session {
-    /// How many bytes of which stripe a state needs, its snapshots included, and what of its trees cannot be read.
+    /// The live bytes per stripe of a state and its snapshots, and the unreadable tree parts.
     pub(super) async fn needed(&self, state: &State) -> Result<(BTreeMap<StripeId, u64>, Vec<Broken>), SessionError> {
         let traversal = Traversal::of(&self.inner.keys, state.root.clone(), state.snapshots.clone());
         let mut broken = Vec::new();
-        // What is merged in memory is on no node yet.
+        // Objects merged in memory are not in any stripe yet.
         let sealed = |pointer: &PendingPointer| Ok(pointer.sealed().ok().map(|pointer| pointer.stripe));
         let note = |part| {
             broken.push(part);
@@ -56,19 +55,19 @@ impl Session {
         Ok((needed, broken))
     }
 
-    /// The headers of stripes, as they come: all of a large vault's together would fill the memory.
+    /// Streams stripe headers, because a large vault's would not all fit in memory.
     pub(super) fn headers(&self, stripes: Vec<StripeId>) -> BoxStream<'_, (StripeId, Result<SignedHeader, ReadError>)> {
         let cluster = &self.inner.cluster;
         let headers = stream::iter(stripes).map(move |stripe| async move { (stripe, cluster.header(stripe).await) });
         headers.buffer_unordered(HEADERS).boxed()
     }
 
-    /// What of a state, and of its snapshots, bears fewer losses than the scheme of new data. Looks at all of their trees.
+    /// Finds the weak data of a state and its snapshots. Reads all their trees.
     pub async fn weak(&self, state: &State) -> Result<Weak, SessionError> {
         let ((needed, broken), goal) = (self.needed(state).await?, self.scheme());
         let (mut headers, mut stripes) = (self.headers(needed.keys().copied().collect()), HashSet::new());
         while let Some((stripe, header)) = headers.next().await {
-            // A stripe that nobody knows is weak: it is moved, or named as what it is.
+            // An unknown stripe counts as weak, so that it is either moved or reported.
             if !header.is_ok_and(|header| header.scheme.m() >= goal.m()) {
                 stripes.insert(stripe);
             }
@@ -77,7 +76,7 @@ impl Session {
         Ok(Weak { bytes, stripes, unread: broken.len() as u64 })
     }
 
-    /// Why what was stored long ago is in danger, as far as this device knows, and what to do.
+    /// A warning with advice, if this device knows that older data has a weaker scheme.
     #[must_use]
     pub fn coding_doubt(&self) -> Option<String> {
         let (coded, scheme) = (self.inner.profile().coded?, self.scheme());
@@ -93,8 +92,7 @@ impl Session {
         })
     }
 
-    /// The scheme of what of a state, and of its snapshots, bears the fewest losses; `None` if there is nothing or nobody knows. Looks at all of their
-    /// trees.
+    /// The weakest scheme in a state and its snapshots; `None` if no header is found. Reads all their trees.
     pub(super) async fn weakest(&self, state: &State) -> Result<Option<Scheme>, SessionError> {
         let (needed, mut broken) = self.needed(state).await?;
         if let Some(part) = broken.pop() {
@@ -114,16 +112,16 @@ impl Session {
         coded.n().min(self.scheme().n())
     }
 
-    /// Remembers that all that the vault holds has this scheme, or a better one.
+    /// Records that all data in the vault has this scheme or a stronger one.
     pub fn set_coded(&self, scheme: Scheme) -> Result<(), SessionError> {
         self.change_profile(|profile| home::Profile { coded: Some(scheme), ..profile })
     }
 }
 
 impl Writer {
-    /// Moves what is weak to stripes of the present scheme; [`Writer::commit`] makes it count, and long work is committed now and then.
+    /// Moves weak data to the current scheme. Long runs make checkpoints, and [`Writer::commit`] commits the rest.
     ///
-    /// What another device commits meanwhile may bring old places back: [`Session::weak`] tells.
+    /// A concurrent commit may bring old locations back. Check with [`Session::weak`].
     pub async fn recode(&mut self, weak: &Weak, progress: &Progress) -> Result<Moved, SessionError> {
         self.session.may_remove()?;
         self.forget_chunks();

@@ -1,6 +1,6 @@
-//! Moving what a vault needs out of some stripes: into those that are written now, with the present scheme.
+//! Repacks the live contents of some stripes into new stripes with the current scheme.
 //!
-//! Chunks are fetched and sealed several at once. Files, snapshots and their times stay as they are, and so do all ids.
+//! Chunks are fetched and sealed concurrently. Files, snapshots, their times and all ids stay the same.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 
@@ -22,27 +22,27 @@ use crate::vault::{NodeStore, Relocate, StoredObject, VaultError};
 /// Chunks that are fetched and sealed at once.
 const AHEAD: usize = 32;
 
-/// What was moved.
+/// The result of repacking.
 #[derive(Debug, Default)]
 pub struct Moved {
-    /// Chunks of files.
+    /// File chunks moved.
     pub chunks: u64,
-    /// Chunks and parts of trees that stay where they were, as they cannot be read now.
+    /// Chunks and tree parts left in place because they are currently unreadable.
     pub left: u64,
-    /// Why, of one of them.
+    /// One of the errors.
     pub why: Option<SessionError>,
 }
 
-/// An upload that moves.
+/// An upload that relocates chunks.
 struct Mover<'a> {
     upload: &'a mut Upload,
     leaving: &'a HashSet<StripeId>,
-    /// Nodes lie here that were read only because equal ones lie elsewhere, too.
+    /// Lost stripes. A tree node in one is readable only if an identical node is stored elsewhere.
     lost: &'a HashSet<StripeId>,
-    /// Where chunks are now, by what was said of them: several trees may have them.
+    /// New locations by reference fingerprint, since several trees may share a chunk.
     known: &'a mut HashMap<u128, PendingPointer>,
     moved: &'a mut Moved,
-    /// When it is time to commit what was moved, and whether anything was.
+    /// When the next checkpoint is due, provided that `any` object has moved.
     until: Instant,
     any: bool,
     progress: &'a Progress,
@@ -109,7 +109,7 @@ impl Relocate for Mover<'_> {
 }
 
 impl Mover<'_> {
-    /// Packs a chunk that was fetched. Gives its new place, or the old one if it cannot be had.
+    /// Packs a fetched chunk. Returns its new location, or the old one if the fetch failed.
     async fn put(&mut self, chunk: &ChunkRef, sealing: Sealing) -> Result<PendingPointer, SessionError> {
         Progress::add(&self.progress.bytes_read, chunk.size);
         let sealed = sealing.await.map_err(|error| SessionError::Internal(error.to_string()))?;
@@ -130,9 +130,8 @@ impl Mover<'_> {
 }
 
 impl Writer {
-    /// Moves all that files and snapshots need out of the stripes that are `leaving`, and what of the trees can be read
-    /// all the same out of those that are `lost`. [`Writer::commit`] makes it count, and long work is committed now and
-    /// then. What cannot be read now stays.
+    /// Moves all live data out of the `leaving` stripes, and any readable tree parts out of the `lost` ones. Unreadable
+    /// data stays. Long runs make checkpoints, and [`Writer::commit`] commits the rest.
     pub(super) async fn vacate(
         &mut self,
         leaving: &HashSet<StripeId>,

@@ -1,7 +1,7 @@
-//! How new data is to be coded, as it was chosen last, written in the vault: whoever recovers it goes on the same way.
+//! Records the chosen scheme in the vault, so that a recovered device keeps using it.
 //!
-//! It is a name in the tree of snapshots, which older programs pass over. They take the scheme of the newest commit's
-//! stripe instead: that has as many shards and bears more losses, at more space. A newer program on the same device
+//! The record is a name in the snapshot tree, which older programs ignore. They adopt the scheme of the newest commit's
+//! stripe instead, which has as many shards but more parity and takes more space. A newer program on the same device
 //! undoes that. Layout: FORMAT.md, "Scheme".
 
 use bytes::Bytes;
@@ -15,27 +15,26 @@ use crate::vault::entry::{Entry, Kind};
 use crate::vault::pack::spine_scheme;
 use crate::vault::tree::{Root, Scan};
 
-/// What the names begin with in the tree of snapshots.
+/// Key prefix in the snapshot tree.
 const FOLDER: &str = "scheme/";
 
-/// Clusters larger than this all suggest the same scheme.
+/// All clusters larger than this have the same default scheme.
 const DIFFERENT: usize = 2 * scheme::DEFAULT_SHARDS_LIMIT;
 
-/// The name where the cluster's size decides.
+/// The name recorded when the cluster's size decides.
 const BY_SIZE: &str = "auto";
 
-/// What was chosen, as it is written.
 fn name_of(chosen: Option<Scheme>) -> String {
     chosen.map_or_else(|| BY_SIZE.into(), |scheme| scheme.to_string())
 }
 
-/// What a name says was chosen; `None` if it says nothing.
+/// Parses a recorded choice; `None` if the name is not one.
 fn chosen(name: &[u8]) -> Option<Option<Scheme>> {
     let name = std::str::from_utf8(name.strip_prefix(FOLDER.as_bytes())?).ok()?;
     if name == BY_SIZE { Some(None) } else { name.parse().ok().map(Some) }
 }
 
-/// Whether an older program took a scheme from a commit's stripe, where this was chosen.
+/// Whether `taken` looks like a scheme that an older program adopted from a commit's stripe, given the real choice.
 fn is_from_a_commit(taken: Scheme, chosen: Option<Scheme>, nodes: usize) -> bool {
     let suggested = |nodes| scheme::default_scheme(nodes, ASSUMED_UPTIME);
     match chosen {
@@ -45,17 +44,17 @@ fn is_from_a_commit(taken: Scheme, chosen: Option<Scheme>, nodes: usize) -> bool
 }
 
 impl Session {
-    /// Takes the scheme that was chosen for the vault, which a device that is new to it has found there.
+    /// Adopts the choice recorded in the vault.
     pub(super) fn adopt_choice(&self, scheme: Option<Scheme>) -> Result<(), SessionError> {
         self.change_profile(|profile| home::Profile { scheme, noted: Some(name_of(scheme)), ..profile })
     }
 
-    /// What the vault says was chosen, `Some(None)` if the cluster's size is to decide; `None` where only older
+    /// The choice recorded in the vault. `Some(None)` lets the cluster's size decide; `None` means that only older
     /// programs have written.
     pub(super) async fn noted_scheme(&self, state: &State) -> Result<Option<Option<Scheme>>, SessionError> {
         let reader = self.reader(&State { root: state.snapshots.clone(), ..state.clone() });
         let mut scan = reader.scan(FOLDER.into());
-        // Two devices may have written one each at the same time: what people chose goes before.
+        // Two devices may have recorded a choice concurrently. An explicit scheme sorts first and wins.
         while let Some((key, _)) = scan.next().await? {
             if let Some(chosen) = chosen(&key) {
                 return Ok(Some(chosen));
@@ -64,7 +63,7 @@ impl Session {
         Ok(None)
     }
 
-    /// Whether there is nothing in a state that is coded in some way, so that new data will be all.
+    /// Whether the state is empty, apart from the recorded choice.
     pub(super) async fn holds_nothing(&self, state: &State) -> Result<bool, SessionError> {
         Ok(state.root.is_none()
             && match &state.snapshots {
@@ -75,7 +74,7 @@ impl Session {
 }
 
 impl Writer {
-    /// Has the next commit say how new data is to be coded, if this device has not said so yet.
+    /// Records this device's choice in the next commit, unless it is already recorded.
     pub(super) async fn note_scheme(&mut self) -> Result<(), SessionError> {
         let (session, profile) = (self.session.clone(), self.session.inner.profile());
         if session.is_guest() || profile.noted.as_ref() == Some(&name_of(profile.scheme)) {
@@ -88,7 +87,7 @@ impl Writer {
             match unless_lost(scan.next(&self.upload).await.map_err(SessionError::from))? {
                 Some(Some((key, _))) => there.push(key),
                 Some(None) => break,
-                // No commit fails for this note: a later one makes it.
+                // Do not fail the commit over this: a later one records the choice.
                 None => return Ok(()),
             }
         }
@@ -96,7 +95,7 @@ impl Writer {
         let nodes = session.inner.cluster.members().ring().len();
         let is_taken = |own: &Scheme| said.is_some_and(|said| is_from_a_commit(*own, said, nodes));
         let own = profile.scheme.filter(|own| profile.noted.is_some() || !is_taken(own));
-        // Where nobody has chosen anything on this device, what was chosen on others stands.
+        // If the user never chose on this device, the choice of other devices stands.
         if said.is_none() || own.is_some() || profile.noted.is_some() {
             let key = Bytes::from([FOLDER, &name_of(own)].concat());
             let others = there.into_iter().filter(|other| *other != key).map(|other| (other, None));
@@ -107,11 +106,11 @@ impl Writer {
         Ok(())
     }
 
-    /// What was to be said of it is in a commit that was acknowledged.
+    /// Call once the commit that records the choice has been acknowledged.
     pub(super) fn scheme_is_noted(&mut self) {
         let Some(scheme) = self.noting.take() else { return };
         if let Err(error) = self.session.adopt_choice(scheme) {
-            // The next commit says it again.
+            // The next commit records it again.
             tracing::warn!(%error, "that the vault knows this device's scheme is not written down");
         }
     }

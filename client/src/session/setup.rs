@@ -1,7 +1,7 @@
-//! How a session comes about: a new vault, an old one opened, one recovered from its sheet, one that its owner shares.
+//! Starts a session: creates a vault, opens one, recovers one from its sheet, or joins one with a device token.
 //!
-//! Setting up can be cut off at any point and run again: the key file comes first and is gone on with, an invite that is
-//! redeemed again by the same key gives the same certificate, and the profile, which makes a folder a vault, comes last.
+//! Setup can be interrupted and run again. The key file is written first and reused. Redeeming an invite again with the
+//! same key returns the same certificate. The profile, which completes the folder, is written last.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -35,19 +35,19 @@ use crate::vault::keys::VaultSecret;
 use crate::vault::sheet::{RecoverySheet, SheetNode};
 use crate::vault::token::DeviceToken;
 
-/// How long a new vault's first state may take: its head replicas have to find each other first.
+/// Timeout for a new vault's first commit. Its head replicas must find each other first.
 const FIRST_STATE: Duration = Duration::from_secs(90);
 
-/// For so long nodes are taken to have the addresses that they had.
+/// How long cached node addresses are assumed to be current.
 const YOUNG: Duration = Duration::from_secs(3600);
 
-/// Time between two attempts at it.
+/// Pause between attempts at the first commit.
 const FIRST_STATE_PAUSE: Duration = Duration::from_millis(500);
 
-/// How long a device that is new to a vault looks for what bears few losses.
+/// How long a new device searches the vault for weak data.
 const LOOK_TIME: Duration = Duration::from_secs(20);
 
-/// What the client's cluster access may use of the memory.
+/// Memory limits of the cluster client.
 const CLUSTER_LIMITS: cluster::Limits = cluster::Limits {
     put_bytes: 80 << 20,
     read_bytes: 120 << 20,
@@ -56,14 +56,14 @@ const CLUSTER_LIMITS: cluster::Limits = cluster::Limits {
     download: None,
 };
 
-/// What a recovery found.
+/// The result of a recovery.
 #[derive(Debug, Clone)]
 pub struct Recovered {
-    /// The newest state that any member of the cluster knows, with its date and how certain it is: show it to the user.
+    /// The newest state that any member knows. Show its date and freshness to the user.
     pub state: State,
 }
 
-/// What stands between a key file and its secrets, owned.
+/// An owned [`Protection`].
 enum Wrap {
     Passphrase(Zeroizing<String>, Cost),
     Bare,
@@ -101,12 +101,12 @@ impl VaultFolder {
 }
 
 impl Session {
-    /// Makes a new vault: redeems the token, makes this device, writes the first, empty state. If it was cut off, the
-    /// same call, with the same protection, goes on. Show the sheet: it is all that brings the vault back elsewhere.
+    /// Creates a vault: redeems the invite, sets up this device and commits an empty state. An interrupted call resumes
+    /// if repeated with the same protection. Show the sheet to the user: nothing else can recover the vault.
     ///
-    /// How many nodes there are is told only to those who have redeemed their invite. So a scheme that they are too few
-    /// for is refused after that ([`SessionError::SchemeRefused`]); the keys stay in the folder, and the invite is good
-    /// for them: the same call with another scheme makes the vault.
+    /// The cluster reveals its size only after the invite is redeemed, so only then is too wide a scheme refused
+    /// ([`SessionError::SchemeRefused`]). The keys stay in the folder and the invite stays valid for them: call again
+    /// with another scheme.
     pub fn create<'a>(
         env: &'a Environment,
         folder: VaultFolder,
@@ -142,12 +142,11 @@ impl Session {
         Ok((session, sheet))
     }
 
-    /// Sets a vault up on this machine from its recovery sheet alone, as a new device. Every member is asked for the
-    /// vault's heads, also those that do not replicate them now.
+    /// Sets this machine up as a new device from the recovery sheet alone. Asks every member for the vault's heads, not
+    /// only the current replicas.
     ///
-    /// New data is coded as was chosen for the vault last, unless the cluster is too small for that by now. Where only
-    /// older programs have written, it is coded as the newest commit is, unless that is what the cluster's size
-    /// suggests, or did while it was smaller.
+    /// New data uses the vault's last chosen scheme, unless the cluster is now too small for it. If only older programs
+    /// have written, it uses the newest commit's scheme, unless that is the default for this or a smaller cluster.
     pub async fn recover(
         env: &Environment,
         folder: VaultFolder,
@@ -168,8 +167,8 @@ impl Session {
         session.found(heads).await
     }
 
-    /// Sets up on this machine the device that a token holds, with the rights that its vault's owner has given it. A token that only reads may
-    /// serve several machines; of one that backs up, the first machine takes possession ([`SessionError::TokenUsed`]).
+    /// Sets this machine up as the device in a token, with the rights that the owner granted. Several machines may
+    /// share a read-only token. The first machine to use a backup token claims it ([`SessionError::TokenUsed`]).
     pub async fn join_vault(
         env: &Environment,
         folder: VaultFolder,
@@ -202,7 +201,7 @@ impl Session {
         session.found(heads).await
     }
 
-    /// What a device that was new to a vault has found makes it a vault of this machine.
+    /// Completes a new device's setup from the heads that it found.
     async fn found(self, heads: Heads) -> Result<(Session, Recovered), SessionError> {
         let state = self.readable(&heads).await?;
         self.adopt_scheme(&heads.heads, &state).await?;
@@ -230,7 +229,7 @@ impl Session {
             session.inner.cluster.approach(session.vault_id());
         }
         if let Err(error) = session.inner.cluster.connect().await {
-            // Why the named one was of no use says more than that the others are not where they were.
+            // The named node's error is more useful than a report of outdated addresses.
             named?;
             return Err(error.into());
         }
@@ -238,49 +237,47 @@ impl Session {
         Ok(session)
     }
 
-    /// Wraps this device's secrets anew: from now on the key file opens with the new passphrase alone. Copies of the old file still open with
-    /// the old one.
+    /// Rewrites the key file with new protection. Copies of the old file still open with the old passphrase.
     pub async fn protect(&self, protection: Protection<'_>) -> Result<(), SessionError> {
         let inner = &self.inner;
         let rng = StdRng::from_rng(&mut *inner.rng.lock().unwrap_or_else(PoisonError::into_inner));
         keep(&inner.executor, &inner.folder, &inner.secrets, Wrap::new(&protection), rng).await
     }
 
-    /// Takes the scheme that the vault says was chosen, or, where only older programs have written, that of the newest
-    /// of these heads' commits.
+    /// Adopts the scheme recorded in the vault or, if only older programs have written, that of the newest commit.
     pub(super) async fn adopt_scheme(&self, heads: &[SignedHead], state: &State) -> Result<(), SessionError> {
         let nodes = self.inner.cluster.members().ring().len();
         match unless_lost(self.noted_scheme(state).await)? {
             Some(Some(chosen)) => self.adopt_choice(chosen.filter(|chosen| scheme::fits(*chosen, nodes).is_ok()))?,
             Some(None) => self.adopt_scheme_of_commit(heads, nodes).await?,
-            // The files matter more than this note: the cluster's size decides.
+            // The record is lost, but the files matter more. Let the cluster's size decide.
             None => {}
         }
-        // That says nothing of what was stored while the cluster was smaller. It stays unknown where there is too much
-        // to look at, or nodes are away: a recovery does not wait for that.
+        // Data from when the cluster was smaller may be weaker. Leave that unknown if the vault is too large or nodes
+        // are away, so that recovery is not delayed.
         let weakest = tokio::time::timeout(LOOK_TIME, self.weakest(state)).await;
         let present = self.scheme();
         let coded = weakest.ok().and_then(Result::ok).map(|weakest| {
-            // What comes next is coded so, too.
+            // New data will use the current scheme, so count it too.
             weakest.filter(|weakest| weakest.m() < present.m()).unwrap_or(present)
         });
         self.change_profile(|profile| Profile { coded, ..profile })
     }
 
-    /// Older programs have data and commits in the same stripes.
+    /// Older programs store data and commits in the same stripes.
     async fn adopt_scheme_of_commit(&self, heads: &[SignedHead], nodes: usize) -> Result<(), SessionError> {
         let owners = heads.iter().filter(|head| !head.is_guests());
         let Some(newest) = owners.max_by_key(|head| (head.created_ms, head.id())) else { return Ok(()) };
         let root = RootPointer::open(&self.inner.keys, &newest.root)?;
         let used = self.inner.cluster.header(root.pointer.stripe).await?.scheme;
-        // What a smaller cluster's size suggested nobody has chosen.
+        // The default of a smaller cluster was not the user's choice.
         let suggested =
             (1..=nodes.min(scheme::COMPUTED_FROM)).any(|nodes| used == scheme::default_scheme(nodes, ASSUMED_UPTIME));
         let scheme = Some(used).filter(|used| !suggested && scheme::fits(*used, nodes).is_ok());
         self.change_profile(|profile| Profile { scheme, ..profile })
     }
 
-    /// Learns where all nodes are now from the one that the user has named.
+    /// Fetches current addresses from the node that the user named.
     async fn ask_named(&self, env: &Environment) -> Result<(), JoinError> {
         let inner = &self.inner;
         let contacts = contacts(env, &inner.endpoint, &[]).await?;
@@ -289,13 +286,13 @@ impl Session {
     }
 
     pub(super) fn keep_members(&self) {
-        // A cache: the next session asks anyway.
+        // The table is only a cache: the next session asks anyway.
         if let Err(error) = self.inner.folder.set_members(&self.inner.cluster.members().table_bytes()) {
             tracing::warn!(%error, "the members' table could not be kept");
         }
     }
 
-    /// Writes the first state, unless there is one: tried again for a while, as a young cluster is still settling.
+    /// Commits the first state unless one exists. Retries for a while, since a new cluster may still be settling.
     async fn first_state(&self) -> Result<(), SessionError> {
         let over = Instant::now() + FIRST_STATE;
         loop {
@@ -325,7 +322,7 @@ impl Session {
     }
 }
 
-/// As [`prepare`], for a device of the vault's owner. Gives the vault's secret beside the device's: the given one, or a new one.
+/// Like [`prepare`], for an owner's device. Also returns the vault's secret, which is generated if none is given.
 async fn prepare_owner(
     env: &Environment,
     folder: &VaultFolder,
@@ -342,7 +339,7 @@ async fn prepare_owner(
     Ok((secrets, vault))
 }
 
-/// Makes the folder and this device's keys in it, or finds those that an attempt before this one made, if they are the `same`.
+/// Creates the folder and this device's keys. Reuses the keys of an earlier attempt if they pass `same`.
 async fn prepare(
     env: &Environment,
     folder: &VaultFolder,
@@ -394,7 +391,7 @@ async fn unwrap(
     Ok(env.executor.run(read).await??)
 }
 
-/// Whom to ask first: the node that the user has named, if any, and those that are `given`.
+/// The nodes to ask first: the one that the user named, if any, and the `given` ones.
 async fn contacts(env: &Environment, endpoint: &Endpoint, given: &[SheetNode]) -> Result<Vec<SheetNode>, JoinError> {
     let Some(named) = &env.node else { return Ok(given.to_vec()) };
     match join::find(endpoint, named).await {
@@ -407,7 +404,7 @@ async fn contacts(env: &Environment, endpoint: &Endpoint, given: &[SheetNode]) -
     }
 }
 
-/// An invite with the address that the user has named, if the inviter may be there.
+/// Adds the user's node address to an invite, unless it names a key other than the inviter's.
 async fn placed(env: &Environment, token: &InviteToken) -> InviteToken {
     let mut token = token.clone();
     if let Some(named) = env.node.as_ref().filter(|named| named.key.is_none_or(|key| key == token.inviter)) {
@@ -416,13 +413,13 @@ async fn placed(env: &Environment, token: &InviteToken) -> InviteToken {
     token
 }
 
-/// An endpoint that proves the vault's own key.
+/// An endpoint that authenticates with the vault's own key.
 fn stranger(env: &Environment, vault: &VaultSecret, cluster: ClusterId) -> Result<Endpoint, SessionError> {
     let gate = Arc::new(ClientGate::stranger(cluster));
     Ok((env.bind)(&vault.signing(), gate, env.endpoint_limits())?)
 }
 
-/// The certificate of an owner's device: the one that an attempt before this one made, or a new one.
+/// Issues the certificate of an owner's device, or reuses the one from an earlier attempt.
 fn owner_cert(env: &Environment, folder: &VaultFolder, secrets: &DeviceSecrets, vault: &VaultSecret) -> DeviceCert {
     let (signing, device) = (vault.signing(), DeviceId::from(secrets.device.public()));
     let kept = folder.certs().ok().map(|(cert, _)| cert);
@@ -430,7 +427,7 @@ fn owner_cert(env: &Environment, folder: &VaultFolder, secrets: &DeviceSecrets, 
         .unwrap_or_else(|| DeviceCert::issue(&signing, device, Rights::ALL, (env.clock)(), 0))
 }
 
-/// The session of a vault that was just admitted or found again. The profile is not written yet.
+/// Connects a vault that was just admitted or recovered. Does not write the profile.
 async fn admitted(
     env: &Environment,
     folder: VaultFolder,
@@ -448,7 +445,7 @@ async fn admitted(
     Ok(session)
 }
 
-/// Puts a session together; nothing is sent yet.
+/// Builds a session without sending anything.
 pub(super) fn assemble(
     env: &Environment,
     folder: VaultFolder,

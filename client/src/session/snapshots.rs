@@ -1,7 +1,6 @@
-//! Snapshots: reading those that a vault keeps, making new ones, letting go of old ones.
+//! Lists, creates and forgets snapshots.
 //!
-//! A new one is drawn as a draft: it begins with the tree of the one before, so that what has not changed is neither read nor
-//! stored again.
+//! A new snapshot starts as a draft of the previous one's tree, so unchanged files are not read or stored again.
 
 use std::io::Read;
 
@@ -24,27 +23,27 @@ use crate::vault::{VaultError, seal, unwritable};
 /// A snapshot of a vault.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Kept {
-    /// What it is known by: 64 hexadecimal digits.
+    /// Its id: 64 hexadecimal digits.
     pub id: String,
-    /// Its place among the others.
+    /// Its key in the snapshot tree.
     pub key: Bytes,
-    /// What it is.
+    /// The snapshot itself.
     pub snapshot: Snapshot,
     /// The guest that made it; `None` if one of the owner's devices did.
     pub by: Option<DeviceId>,
 }
 
-/// What a list of snapshots or of devices lacks.
+/// Entries missing from a list of snapshots or devices.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Unlisted {
     /// Entries in parts of the list that cannot be read.
     pub lost: u64,
-    /// The keys of entries that are there, and that this program cannot read.
+    /// Keys of entries that exist but that this program cannot decode.
     pub unreadable: Vec<Bytes>,
 }
 
 impl State {
-    /// The vault as if a snapshot's files were all that it holds.
+    /// This state with a snapshot's files as its current files.
     #[must_use]
     pub fn at(&self, snapshot: &Snapshot) -> Self {
         let root = snapshot.files.clone();
@@ -55,12 +54,12 @@ impl State {
 }
 
 impl Session {
-    /// All snapshots of a state that this program can read, the oldest first. An error if a part of their list is lost.
+    /// All snapshots that this program can decode, oldest first. Fails if part of the list is lost.
     pub async fn snapshots(&self, state: &State) -> Result<Vec<Kept>, SessionError> {
         Ok(self.list_snapshots(state, false).await?.0)
     }
 
-    /// As [`Session::snapshots`], without those in parts of the list that cannot be read, and what it lacks.
+    /// Like [`Session::snapshots`], but skips and reports unreadable parts of the list.
     pub async fn snapshots_that_are_listed(&self, state: &State) -> Result<(Vec<Kept>, Unlisted), SessionError> {
         self.list_snapshots(state, true).await
     }
@@ -76,14 +75,14 @@ impl Session {
             }))
         };
         let (mut kept, unlisted) = self.list_records(state, "", skip, read).await?;
-        // Those of guests are in folders of their own, and a clock may have been set back.
+        // Key order is not time order: guests have their own folders, and a clock may have been set back.
         let now_ms = self.now_ms();
         kept.sort_by_key(|kept| kept.snapshot.made_ms(now_ms));
         Ok((kept, unlisted))
     }
 
-    /// What `read` makes of the entries under `prefix` in the tree of snapshots. An entry that it refuses is stepped
-    /// over, and with `skip` a part of the tree that cannot be read is, too.
+    /// Decodes the snapshot tree's entries under `prefix` with `read`. Skips the entries that it rejects and, with
+    /// `skip`, unreadable parts of the tree.
     pub(super) async fn list_records<T>(
         &self,
         state: &State,
@@ -105,14 +104,14 @@ impl Session {
         }
     }
 
-    /// Whether this device may build upon a snapshot: the owner's devices do on those of each other, a guest on its own alone. What another
-    /// guest says of its files is not believed.
+    /// Whether this device may build on a snapshot. The owner's devices trust each other's snapshots, and a guest
+    /// trusts only its own.
     #[must_use]
     pub fn trusts(&self, kept: &Kept) -> bool {
         kept.by == self.is_guest().then(|| self.device())
     }
 
-    /// The key of a snapshot that a guest has made, or one of the owner's devices. What a guest writes is always its own.
+    /// The key of a snapshot made by the guest `by`, or by the owner. A guest always writes to its own folder.
     pub(super) fn snapshot_key(&self, snapshot: &Snapshot, by: Option<DeviceId>) -> Bytes {
         let key = snapshot.key(&self.inner.keys);
         match if self.is_guest() { Some(self.device()) } else { by } {
@@ -123,7 +122,7 @@ impl Session {
 }
 
 impl Session {
-    /// Whether two entries have the same kind and bytes, whatever else is said of them.
+    /// Whether two entries have the same kind and bytes, ignoring metadata.
     #[must_use]
     pub fn same_content(&self, left: &Entry, right: &Entry) -> bool {
         left.content_id(&self.inner.keys) == right.content_id(&self.inner.keys)
@@ -131,8 +130,7 @@ impl Session {
 }
 
 impl Reader {
-    /// Whether a file of this machine has the very bytes of an entry: of chunks only their hashes are compared, and nothing is
-    /// fetched.
+    /// Whether a local file has exactly an entry's bytes. Compares chunk hashes and fetches no file data.
     pub async fn matches(&self, entry: &Entry, mut file: impl Holes) -> Result<bool, SessionError> {
         let keys = &self.inner.keys;
         let (mut pieces, mut buffer, zeros) = (Pieces::whole(entry), Vec::new(), ZerosId::default());
@@ -167,7 +165,7 @@ pub struct Draft {
 }
 
 impl Draft {
-    /// Begins with the files of an earlier one.
+    /// Starts from the files of an earlier snapshot.
     #[must_use]
     pub fn after(parent: Option<&Snapshot>) -> Self {
         Self { files: parent.and_then(|parent| parent.files.clone()), changes: Vec::new() }
@@ -175,8 +173,8 @@ impl Draft {
 }
 
 impl Writer {
-    /// Uploads a file that was begun before ([`Writer::prepare`]) and gives an entry with its bytes, which is nowhere yet. What is
-    /// known of its older version is not uploaded again.
+    /// Uploads a file from [`Writer::prepare`] and returns its entry without adding it to a tree. Known chunks of the
+    /// `old` version are not uploaded again.
     pub async fn take<R: Read + Send + 'static>(
         &mut self,
         source: Preparing<R>,
@@ -187,7 +185,7 @@ impl Writer {
         self.upload.file(source, old, progress).await
     }
 
-    /// Puts an entry into a draft, or takes one out of it. Keys must come in order.
+    /// Sets or removes an entry in a draft. Keys must come in order.
     pub async fn draw(&mut self, draft: &mut Draft, key: Bytes, entry: Option<Entry>) -> Result<(), SessionError> {
         if let Some(Err(source)) = entry.as_ref().map(Attributes::of) {
             return Err(VaultError::Entry { path: String::from_utf8_lossy(&key).into(), source }.into());
@@ -202,8 +200,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Keeps a draft as a snapshot, in the place of `former` if there is one, from the next commit on. The draft can be gone
-    /// on with.
+    /// Saves a draft as a snapshot in the next commit, replacing `former` if given. The draft remains usable.
     pub async fn keep(
         &mut self,
         draft: &mut Draft,
@@ -215,13 +212,13 @@ impl Writer {
         self.enter(None, former, Snapshot { files: draft.files.clone(), ..about }).await
     }
 
-    /// Puts a snapshot in the place of `former`. It stays that of whoever made it.
+    /// Replaces the snapshot `former`, keeping its author.
     pub async fn replace(&mut self, former: &Kept, snapshot: Snapshot) -> Result<Kept, SessionError> {
         self.session.may_remove()?;
         self.enter(former.by, Some(former.key.clone()), snapshot.clipped()).await
     }
 
-    /// Puts a snapshot among the others, in the place of `former` if there is one. `by`: the guest that made it.
+    /// Inserts a snapshot, replacing `former` if given. `by` is the guest that made it.
     pub(super) async fn enter(
         &mut self,
         by: Option<DeviceId>,
@@ -236,7 +233,7 @@ impl Writer {
         Ok(Kept { id, by: guest_of(&key), key, snapshot })
     }
 
-    /// Lets go of snapshots. Those that are not there do not matter.
+    /// Forgets snapshots. Unknown keys are ignored.
     pub async fn forget(&mut self, snapshots: impl IntoIterator<Item = Bytes>) -> Result<(), SessionError> {
         self.session.may_remove()?;
         self.change_snapshots(snapshots.into_iter().map(|key| (key, None)).collect()).await

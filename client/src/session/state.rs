@@ -1,4 +1,4 @@
-//! The newest state of a vault, as far as it can be told, and how certain that is.
+//! Reads a vault's newest known state and reports how certain it is.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -20,20 +20,20 @@ use crate::vault::{NodeStore, StoredObject, VaultError};
 /// Whether a state is certain to hold every acknowledged commit.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Freshness {
-    /// It is: a settled quorum answered.
+    /// A settled quorum answered.
     Current,
     /// It may be older, for this reason.
     PossiblyStale(String),
 }
 
-/// The cluster answered with less than this device has already seen.
+/// The cluster returned an older state than this device has seen.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rollback {
     /// When the newer state was committed, milliseconds since 1970, by its writer's clock.
     pub seen_ms: u64,
 }
 
-/// What a vault holds at one moment.
+/// A vault's contents at one moment.
 #[derive(Debug, Clone)]
 pub struct State {
     /// The current files.
@@ -54,17 +54,16 @@ pub struct State {
     pub rollback: Option<Rollback>,
     /// A quorum of an earlier replica list is gone: acknowledged commits may be lost for good.
     pub behind: bool,
-    /// Heads that were merged for this; more than 1: devices wrote at the same time, and the next commit joins them.
+    /// Heads merged into this state. More than 1 means concurrent writes, which the next commit joins.
     pub heads: usize,
     /// Paths that two devices changed, and where the other version was saved.
     pub conflicts: Vec<Conflict>,
-    /// All that it includes.
     pub(super) vector: VersionVector,
-    /// Nodes of a tree merged in memory, which are nowhere else.
+    /// Tree nodes from an in-memory merge, which are stored nowhere else.
     pub(super) overlay: Arc<HashMap<Digest, Bytes>>,
 }
 
-/// What the replicas said, checked against what this device has seen.
+/// The replicas' heads, checked against the newest state that this device has seen.
 pub(super) struct Heads {
     pub(super) heads: Vec<SignedHead>,
     pub(super) stale: Option<Stale>,
@@ -72,17 +71,17 @@ pub(super) struct Heads {
     pub(super) rollback: Option<Rollback>,
 }
 
-/// A store for merging in memory: what is committed is read from the cluster, what is new stays here.
+/// A store for in-memory merges. It reads committed objects from the cluster and keeps new ones in memory.
 struct Scratch {
     inner: Arc<Inner>,
     overlay: HashMap<Digest, Bytes>,
 }
 
-/// The number of a stripe that is none: objects in memory are found by their hash alone.
+/// A placeholder stripe number. In-memory objects are found by hash alone.
 const NOWHERE: u64 = u64::MAX;
 
-/// The place of all that is merged in memory. What points to something there has the same place, so no made-up stripe
-/// is ever named: whoever walks the state would ask nodes for it.
+/// The place of all in-memory objects. They refer to each other as "own stripe" rather than by a made-up id, which a
+/// traversal would request from nodes.
 struct InMemory;
 
 impl Place for InMemory {
@@ -104,7 +103,7 @@ impl NodeStore for Scratch {
 
     async fn store(&mut self, object: &dyn StoredObject) -> Result<(ChunkId, PendingPointer), VaultError> {
         let plain = Bytes::from(object.encode(&InMemory)?);
-        // Hashes of stored bytes are keyed, so this one, which is not, is never one of them.
+        // This hash is unkeyed, so it cannot collide with the keyed hashes of stored objects.
         let hash = Digest::of(&plain);
         let len = plain.len() as u32;
         self.overlay.insert(hash, plain);
@@ -113,14 +112,14 @@ impl NodeStore for Scratch {
 }
 
 impl Session {
-    /// The newest state. Heads of concurrent writers are merged in memory. Without a quorum it is marked possibly stale;
-    /// an error only if nothing can be read at all.
+    /// The newest state, with concurrent heads merged in memory. Without a quorum it is marked possibly stale. Fails
+    /// only if nothing can be read.
     pub async fn state(&self) -> Result<State, SessionError> {
         let heads = self.read_heads().await?;
         self.readable(&heads).await
     }
 
-    /// The state that these heads name, which is remembered. An error if nobody told any.
+    /// Loads the state of these heads and records it as seen. Fails if there is neither a head nor a quorum.
     pub(super) async fn readable(&self, heads: &Heads) -> Result<State, SessionError> {
         if heads.heads.is_empty()
             && let Some(stale) = &heads.stale
@@ -129,20 +128,20 @@ impl Session {
         }
         let state = self.state_of(heads).await?;
         if let Err(error) = self.remember(heads) {
-            // Reading goes on, as from a full disk; a rollback would be noticed later than it might.
+            // Keep reading, even on a full disk. At worst a rollback is noticed later.
             tracing::warn!(%error, "the newest state seen could not be remembered");
         }
         Ok(state)
     }
 
     pub(super) async fn read_heads(&self) -> Result<Heads, SessionError> {
-        // Before the question: another command of this machine may see a newer state while the answers come.
+        // Read this first: another local command may see a newer state while we wait for answers.
         let seen = self.inner.folder.seen()?;
         let read = self.inner.cluster.read_heads(self.vault_id()).await;
         Ok(self.checked(read, &seen))
     }
 
-    /// As [`Session::read_heads`], from every member: for a device that remembers nothing.
+    /// Like [`Session::read_heads`], but asks every member. For a device with no local state.
     pub(super) async fn read_heads_of_all(&self) -> Result<Heads, SessionError> {
         let seen = self.inner.folder.seen()?;
         let read = self.inner.cluster.read_heads_of_all(self.vault_id()).await;
@@ -158,7 +157,6 @@ impl Session {
         Heads { heads, stale, behind, rollback }
     }
 
-    /// The state that these heads name.
     pub(super) fn state_of<'a>(&'a self, heads: &'a Heads) -> BoxFuture<'a, Result<State, SessionError>> {
         Box::pin(self.read_state(heads))
     }
@@ -174,7 +172,7 @@ impl Session {
             (Some(stale), None) => Freshness::PossiblyStale(stale.to_string()),
             (Some(stale), Some(_)) => Freshness::PossiblyStale(format!("{stale}; this device has seen a newer state")),
         };
-        // Without a quorum an older answer is to be expected, and no rollback.
+        // Without a quorum, an older answer is expected and is not a rollback.
         let rollback = heads.rollback.clone().filter(|_| heads.stale.is_none());
         Ok(State {
             files: joined.files.as_ref().map_or(0, |root| root.count),
@@ -193,7 +191,7 @@ impl Session {
         })
     }
 
-    /// Remembers that these heads were seen, if they are news.
+    /// Records these heads as seen, if they are new.
     pub(super) fn remember(&self, heads: &Heads) -> Result<(), SessionError> {
         let committed_ms = heads.heads.iter().map(|head| head.created_ms).max().unwrap_or(0);
         self.remember_vector(&joined(&heads.heads), committed_ms)
@@ -214,9 +212,8 @@ impl Session {
         Ok(())
     }
 
-    /// Takes `shown` for the true state from now on, although this device has seen a newer one: after the user has been
-    /// told. Nothing is done if it is no rollback ([`State::rollback`]). Should the newer state come up again, both are
-    /// merged.
+    /// Accepts `shown` as the true state although this device has seen a newer one. Warn the user first. Does nothing
+    /// unless [`State::rollback`] is set. If the newer state reappears, the two are merged.
     pub fn accept_rollback(&self, shown: &State) -> Result<(), SessionError> {
         if shown.rollback.is_none() {
             return Ok(());

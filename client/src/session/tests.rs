@@ -1,4 +1,4 @@
-//! Sessions over nodes in memory: what becomes of a commit that too few replicas took, or that replicas forget.
+//! Sessions against in-memory nodes, including commits that too few replicas accept or that replicas forget.
 
 use std::collections::BTreeSet;
 use std::io::Cursor;
@@ -62,7 +62,7 @@ impl Setup {
             brief: false,
             bind: Arc::new(|key, gate, limits| Endpoint::bind("127.0.0.1:0".parse().unwrap(), key, gate, limits)),
             executor: Executor::inline(),
-            // Whoever comes later may come weeks later.
+            // Each later device's clock is weeks further on.
             clock: Arc::new(move || 1_000 + u64::from(key) * 30 * 86_400_000),
             seed: Some(1),
         };
@@ -97,7 +97,7 @@ impl Setup {
         self.world.nodes[&self.nodes[index]].1.state().replicas.insert(vault, replica);
     }
 
-    /// Puts a file, or says at once why not.
+    /// Puts a file without waiting for a quorum.
     async fn try_put(&self, name: &'static str) -> Result<(), SessionError> {
         self.put_within(name, Duration::ZERO).await
     }
@@ -108,13 +108,13 @@ impl Setup {
         writer.commit().await.map(drop)
     }
 
-    /// Puts a file; all replicas have heard of it that can.
+    /// Puts a file and waits until all reachable replicas have the head.
     async fn put(&self, name: &'static str) {
         self.put_within(name, PATIENCE).await.unwrap();
         self.device.inner.cluster.settle().await;
     }
 
-    /// Prunes for the first time, while the last two replicas are there. Gives the sweep.
+    /// Runs the first prune and returns its sweep. The last two replicas must be up.
     async fn prune(&self) -> Result<(u64, Digest), SessionError> {
         let writer = self.device.writer_within(PATIENCE).await?;
         let plan = self.device.plan_prune(writer.base(), 1.0).await?;
@@ -124,7 +124,7 @@ impl Setup {
         Ok(sweep)
     }
 
-    /// The stripes that are stored with a commit that only one replica takes.
+    /// Returns the stripes written by a commit that only one replica accepts.
     async fn stripes_of(&self, commit: impl AsyncFnOnce() -> SessionError) -> BTreeSet<StripeId> {
         let stripes = || -> BTreeSet<StripeId> {
             let held =
@@ -144,7 +144,7 @@ impl Setup {
         stripes().difference(&before).copied().collect()
     }
 
-    /// All replicas are there, and have exchanged their heads.
+    /// Brings all replicas up and exchanges their heads.
     fn replicas_meet(&self) {
         self.set(ALL);
         let heads: Vec<SignedHead> =
@@ -156,15 +156,15 @@ impl Setup {
         }
     }
 
-    /// Deletes stripes: everybody writes, and reads what is left, once most nodes follow the sweep that was acknowledged.
+    /// Deletes stripes, and checks that writes and reads work again once most nodes follow the acknowledged sweep.
     async fn goes_on_without(mut self, gone: &BTreeSet<StripeId>, acknowledged: (u64, Digest), left: &[&str]) {
         for (_, fake) in self.world.nodes.values() {
             fake.state().shards.retain(|(stripe, _), _| !gone.contains(stripe));
         }
-        // Another device has nothing of it in its memory.
+        // A new device has nothing cached.
         let (device, _home) = Self::device(&self.world, 9).await;
         self.device = device;
-        // While most nodes do not follow the sweep, it may have been acknowledged.
+        // Until most nodes follow the sweep, the late head may have been acknowledged.
         assert!(self.try_put("x").await.is_err(), "committed: {:?}", self.names().await);
         self.world.nodes.values().for_each(|(_, fake)| fake.state().sweep = Some(acknowledged));
         self.put("z").await;
@@ -206,7 +206,7 @@ async fn what_too_few_replicas_took_is_never_an_ancestor_of_a_state_without_it()
     setup.set([Fault::None, Fault::HeadsRefused, Fault::HeadsRefused]);
     let error = setup.try_put("b").await.unwrap_err();
     assert!(matches!(error, SessionError::Head(WriteHeadError::Refused(_))), "{error}");
-    // The one that took it is away when the next is put, and comes back.
+    // The replica that accepted it misses the next put, then returns.
     setup.set([Fault::HeadsAway, Fault::None, Fault::None]);
     setup.put("c").await;
     assert_eq!(setup.names().await, ["a", "c"]);
@@ -225,7 +225,7 @@ async fn what_too_few_replicas_took_is_not_said_to_be_stored_when_it_is_committe
     let progress = Progress::default();
     writer.put_file("b".into(), Meta::default(), Cursor::new("b"), &progress).await.unwrap();
     for _ in 0..2 {
-        // The second time it is found with the one that took it.
+        // The second attempt finds the head on the replica that accepted it.
         let error = writer.checkpoint(&progress).await.unwrap_err();
         assert!(matches!(error, SessionError::Head(WriteHeadError::Refused(_))), "{error}");
     }
@@ -246,7 +246,7 @@ async fn an_upload_outlasts_nodes_that_are_away_for_a_while() {
     };
     let error = put(Duration::ZERO).await.unwrap_err();
     assert!(matches!(error, SessionError::Put(PutError::TooFew { away: 3, .. })), "{error}");
-    // A put asks each of them three times: with the next call it has begun once more.
+    // A put tries each node three times, so the tenth call is a retry of the whole put.
     let asked = || -> usize { setup.world.nodes.values().map(|(_, fake)| fake.state().put_off).sum() };
     let and_then = async |fault: Fault| {
         let (enough, over) = (asked() + 10, Instant::now() + PATIENCE);
@@ -263,7 +263,7 @@ async fn an_upload_outlasts_nodes_that_are_away_for_a_while() {
     stored.unwrap();
 }
 
-/// What is lost is not taken for stored: a copy that is still on this machine is sent again.
+/// A lost chunk does not count as stored, so a local copy is uploaded again.
 #[tokio::test]
 async fn a_chunk_in_a_stripe_that_is_lost_is_stored_anew() {
     let setup = Setup::new().await;
@@ -284,7 +284,7 @@ async fn a_chunk_in_a_stripe_that_is_lost_is_stored_anew() {
         fake.state().shards.retain(|(stripe, _), _| *stripe != lost);
     }
     assert_eq!((put("c").await, put("d").await), (5000, 0));
-    // The file that it is missing from has it again, too.
+    // Putting the original file again heals it too.
     assert_eq!(put("a").await, 0);
     let (device, _home) = Setup::device(&setup.world, 9).await;
     let reader = device.reader(&device.state().await.unwrap());
@@ -321,17 +321,17 @@ async fn a_stream_takes_more_files_at_its_end_and_after_an_error() {
     assert!(stream.next().await.is_none());
 }
 
-/// Many files may lie in it: each would take seconds to fail, one after the other.
+/// The stripe may hold many files, and each would take seconds to fail.
 #[tokio::test]
 async fn a_stripe_that_cannot_be_read_is_tried_again_after_a_while_and_not_at_once() {
     let setup = Setup::new().await;
     let mut writer = setup.device.writer_within(PATIENCE).await.unwrap();
-    // More than comes along when the tree beside it is read.
+    // Too large to be fetched along with the tree.
     let mut bytes = vec![0; 400_000];
     blake3::Hasher::new().finalize_xof().fill(&mut bytes);
     writer.put_file("a".into(), Meta::default(), Cursor::new(bytes), &Progress::default()).await.unwrap();
     writer.commit().await.unwrap();
-    // Another device has nothing of it in its memory.
+    // A new device has nothing cached.
     let (device, _home) = Setup::device(&setup.world, 9).await;
     let reader = device.reader(&device.state().await.unwrap());
     let entry = reader.get(b"a").await.unwrap().unwrap();
@@ -373,7 +373,7 @@ async fn a_vault_takes_no_more_files_than_its_quota_has_room_for() {
     assert!(room().await < all / 2 + 1);
     let refused = put(1, all as usize / 2 + 50_000).await.unwrap_err();
     assert!(matches!(refused, SessionError::OverQuota(quota) if quota.limit == 600_000), "{refused}");
-    // What is there can be removed, however full it is.
+    // Files can be removed however full the vault is.
     setup.world.set_quota(1);
     device.inner.cluster.refresh().await.unwrap();
     let mut writer = device.writer_within(PATIENCE).await.unwrap();
@@ -382,7 +382,7 @@ async fn a_vault_takes_no_more_files_than_its_quota_has_room_for() {
     assert_eq!(device.state().await.unwrap().files, 0);
 }
 
-/// Prunes come after it, and what they do not list is deleted: that must neither keep anybody from reading nor from writing.
+/// A later prune deletes the head's stripes. That must block neither readers nor writers.
 #[tokio::test]
 async fn what_too_few_replicas_took_hinders_nobody_once_it_is_pruned() {
     let setup = Setup::new().await;
@@ -395,10 +395,10 @@ async fn what_too_few_replicas_took_hinders_nobody_once_it_is_pruned() {
     setup.goes_on_without(&gone, acknowledged, &["a", "z"]).await;
 }
 
-/// Both prunes have the same number, and lists of their own.
+/// Both prunes have the same number but different lists.
 #[tokio::test]
 async fn a_prune_that_too_few_replicas_took_hinders_nobody_after_the_next() {
-    // Whoever merges two at once follows the one with the greater list.
+    // A merge of both follows the list with the greater hash.
     for list in [Digest([0; 32]), Digest([0xff; 32])] {
         let setup = Setup::new().await;
         setup.put("a").await;
@@ -419,7 +419,7 @@ async fn a_prune_that_too_few_replicas_took_hinders_nobody_after_the_next() {
     }
 }
 
-/// Its names can still be read: whoever took them in could never commit again.
+/// The head's tree is still readable, but a writer that merged it could never commit again.
 #[tokio::test]
 async fn a_file_that_too_few_replicas_took_is_left_out_once_its_bytes_are_gone() {
     let setup = Setup::new().await;
@@ -442,7 +442,7 @@ async fn a_file_that_too_few_replicas_took_is_left_out_once_its_bytes_are_gone()
     setup.goes_on_without(&gone, acknowledged, &["a", "z"]).await;
 }
 
-/// Others have pruned, which one replica has not heard of: it takes what all others refuse.
+/// One replica has missed another device's prune, so it accepts a head that the others refuse.
 #[tokio::test]
 async fn what_a_writer_tried_first_does_not_stay_beside_what_it_commits() {
     let setup = Setup::new().await;
@@ -455,7 +455,7 @@ async fn what_a_writer_tried_first_does_not_stay_beside_what_it_commits() {
     let plan = other.plan_prune(pruner.base(), 1.0).await.unwrap();
     assert_eq!(pruner.prune(&plan, &Progress::default()).await.unwrap().sweep, 1);
     setup.set([Fault::HeadsUntold, Fault::None, Fault::None]);
-    // It came in only just now.
+    // Pretend that the prune happened just after the writer's last read.
     writer.heard = Some(Instant::now());
     writer.commit().await.unwrap();
     setup.device.inner.cluster.settle().await;
@@ -507,7 +507,7 @@ async fn what_comes_back_after_a_rollback_was_accepted_is_merged() {
     setup.put("c").await;
     assert_eq!(setup.names().await, ["a", "c"]);
     for head in newer.heads().iter() {
-        // Refused where it is taken for an ancestor of what is there.
+        // This would be refused if the head looked like an ancestor of the current one.
         let mut replica = setup.replica(0);
         replica.write(head.clone()).unwrap();
         setup.set_replica(0, replica);
@@ -515,7 +515,7 @@ async fn what_comes_back_after_a_rollback_was_accepted_is_merged() {
     setup.comes_to_hold(&["a", "b", "c"]).await;
 }
 
-/// A stolen device does not ask its own program what it may do.
+/// A stolen device can bypass the client's own permission checks.
 #[tokio::test]
 async fn a_guest_adds_snapshots_and_changes_nothing_else() {
     let setup = Setup::new().await;
@@ -545,7 +545,7 @@ async fn a_guest_adds_snapshots_and_changes_nothing_else() {
     setup.put("the owner takes them in").await;
     assert_eq!(setup.device.state().await.unwrap().heads, 1);
 
-    // It forgets all that it can name, its own too, and adds something in the owner's place.
+    // The guest forgets every snapshot, including its own, and adds one under the owner's prefix.
     let forged = Snapshot { host: "forged".into(), complete: true, ..Snapshot::default() };
     let all = setup.device.snapshots(&setup.device.state().await.unwrap()).await.unwrap();
     let mut changes: Vec<tree::Change> = all.into_iter().map(|kept| (kept.key, None)).collect();
@@ -558,12 +558,12 @@ async fn a_guest_adds_snapshots_and_changes_nothing_else() {
     let put = writer.put_file("x".into(), Meta::default(), Cursor::new("x"), &Progress::default()).await;
     assert!(matches!(put.unwrap_err(), SessionError::NoRight(_)));
     drop(writer);
-    // A backup that did not come to its end makes way for the one that did.
+    // A complete backup replaces the incomplete one.
     backup(&nas, "half", true).await;
     let kept = setup.device.snapshots(&setup.device.state().await.unwrap()).await.unwrap();
     assert!(kept.len() == 3 && kept.iter().all(|kept| kept.snapshot.complete), "{kept:?}");
 
-    // A head that leads nowhere stops nobody, and is gone with the owner's next commit.
+    // A dangling head blocks nobody, and the owner's next commit removes it.
     let state = nas.read_heads().await.unwrap();
     let own = state.heads.iter().find(|head| head.is_guests()).unwrap();
     let mut vector = potluck_proto::head::VersionVector::default();
@@ -579,7 +579,7 @@ async fn a_guest_adds_snapshots_and_changes_nothing_else() {
     assert_eq!(setup.names().await, ["file", "more", "the owner takes them in"]);
 }
 
-/// Nobody of the owner's has seen what it added before it was stolen.
+/// No owner's device saw the guest's snapshots before the theft.
 #[tokio::test]
 async fn what_a_stolen_guest_had_added_comes_back_with_the_owners_next_commit() {
     let setup = Setup::new().await;
@@ -607,7 +607,7 @@ async fn what_a_stolen_guest_had_added_comes_back_with_the_owners_next_commit() 
     assert_eq!(hosts().await, BTreeSet::from(["monday".into(), "tuesday".into()]));
     assert_eq!(setup.device.inner.cluster.former_heads(setup.device.vault_id()).await, []);
 
-    // The same while a device of the owner's is at a long backup.
+    // The same while an owner's device is running a long backup.
     let mut writer = setup.device.writer_within(PATIENCE).await.unwrap();
     let wednesday = Snapshot { host: "wednesday".into(), complete: true, ..Snapshot::default() };
     let key = nas.snapshot_key(&wednesday, None);
@@ -619,7 +619,7 @@ async fn what_a_stolen_guest_had_added_comes_back_with_the_owners_next_commit() 
     assert!(hosts().await.contains("wednesday"));
 }
 
-/// Its folder is empty, or an old one: the vault knows of more commits than it does.
+/// The guest's folder is empty or outdated, so the vault knows more of its commits than it does.
 #[tokio::test]
 async fn a_guest_that_was_restored_from_an_image_loses_no_snapshot() {
     let setup = Setup::new().await;

@@ -1,5 +1,5 @@
-//! All that trees are made of: each node, list and chunk once, however many trees and snapshots share it. What cannot
-//! be read is said, and left out.
+//! Visits every reachable tree node, chunk list and chunk once, however many trees and snapshots share it. Unreadable
+//! parts are reported and skipped.
 
 use std::collections::{BTreeMap, HashSet};
 use std::fmt;
@@ -20,19 +20,19 @@ use crate::vault::{NodeStore, unreadable};
 /// Digits of a snapshot's id that are shown.
 const DIGITS: usize = 8;
 
-/// Whose a part of a vault's trees is.
+/// Identifies one of a vault's trees.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Whose {
-    /// The present files.
+    /// The current files.
     Files,
     /// The list of snapshots itself.
     Snapshots,
-    /// The snapshot of this id.
+    /// The snapshot with this id.
     Snapshot(Arc<str>),
 }
 
 impl Whose {
-    /// What people name it by in a command: the first digits of the snapshot's id, else a word.
+    /// Its name in commands: the first digits of a snapshot's id, or a word.
     #[must_use]
     pub fn name(&self) -> &str {
         match self {
@@ -42,7 +42,7 @@ impl Whose {
         }
     }
 
-    /// Whether a person means this by a name.
+    /// Whether a name that the user typed refers to this tree.
     #[must_use]
     pub fn is_named(&self, name: &str) -> bool {
         match self {
@@ -65,7 +65,7 @@ impl fmt::Display for Whose {
 /// A part of a tree that a walk could not read.
 #[derive(Debug)]
 pub struct Broken {
-    /// Whose it is. Others may share it.
+    /// The tree in which it was found. Other trees may share it.
     pub whose: Whose,
     /// The file that it belongs to, or the last one before it.
     pub near: Bytes,
@@ -73,42 +73,42 @@ pub struct Broken {
     pub(super) object: Option<PendingPointer>,
     /// Files, folders and links below it.
     pub entries: u64,
-    /// Why.
+    /// The error.
     pub why: SessionError,
 }
 
 impl Broken {
-    /// Whether it is a part of a tree, so that it is among the [`Losses`] too.
+    /// Whether it is a lost tree node or chunk list, and so also counts among the state's losses.
     #[must_use]
     pub fn is_node(&self) -> bool {
         self.object.is_some() && is_loss(&self.why)
     }
 }
 
-/// Something that was not met before.
+/// An item reached for the first time.
 pub(super) enum Visit {
     /// A node of a tree, or a list of chunks.
     Object(PendingPointer),
-    /// An entry; what its bytes lie in comes next.
+    /// An entry. Its lists and chunks follow.
     Entry,
-    /// A chunk, with the key of a file that has it.
+    /// A chunk, with the key of a file that uses it.
     Chunk(Bytes, ChunkRef),
-    /// What is below this cannot be told.
+    /// An unreadable part. Anything below it is unknown.
     Wrong(Broken),
 }
 
-/// What a reference to a node of a tree is remembered by.
+/// The fingerprint of a reference to a tree node.
 fn mark_node(node: &Subtree) -> u128 {
     mark(0x80 | node.height, &node.id, 0, &node.pointer)
 }
 
-/// What a reference to a chunk is remembered by, or to a list that leads to chunks in so many steps.
+/// The fingerprint of a reference to a chunk, or to a list `depth` levels above chunks.
 pub(super) fn mark_chunk(chunk: &ChunkRef, depth: u8) -> u128 {
     mark(depth, &chunk.id, chunk.size, &chunk.pointer)
 }
 
-/// Sixteen bytes, so that very many can be remembered, of all that a reference says. A device that may only add could name another's node as a
-/// chunk of its own, or with a wrong id or hash: what it says so stands for nothing else.
+/// Hashes every field of a reference, to only 16 bytes to save memory. A guest could reference another device's node as
+/// a chunk, or with a wrong id or hash. Such a reference must not mark the real one as visited.
 fn mark(level: u8, id: &ChunkId, size: u64, pointer: &PendingPointer) -> u128 {
     let mut hasher = blake3::Hasher::new();
     hasher.update(&[level]).update(id.as_bytes()).update(&size.to_le_bytes());
@@ -122,37 +122,35 @@ fn mark(level: u8, id: &ChunkId, size: u64, pointer: &PendingPointer) -> u128 {
     u128::from_le_bytes(first)
 }
 
-/// A walk over whole trees, and over the trees of the snapshots in them.
+/// A traversal of whole trees, including the trees of the snapshots in them.
 pub(super) struct Traversal<'k> {
     keys: &'k VaultKeys,
     roots: Vec<(Whose, Root)>,
     walk: Walk<'k>,
-    /// Whose tree is walked.
+    /// The tree being walked.
     whose: Whose,
-    /// A file, what its bytes lie in, and the list that leads to them.
+    /// The current file: its key, its remaining references and its top chunk list.
     file: Option<(Bytes, References, Option<PendingPointer>)>,
     last: Bytes,
     met: HashSet<u128>,
 }
 
 impl<'k> Traversal<'k> {
-    /// The present files, and the list of snapshots with all of theirs.
+    /// Covers the current files, the snapshot list and every snapshot's files.
     pub(super) fn of(keys: &'k VaultKeys, files: Root, snapshots: Root) -> Self {
         let (walk, roots) = (Walk::new(keys, &None), vec![(Whose::Files, files), (Whose::Snapshots, snapshots)]);
         Self { keys, roots, walk, whose: Whose::Files, file: None, last: Bytes::new(), met: HashSet::new() }
     }
 
-    /// A snapshot more.
     pub(super) fn add(&mut self, snapshot: &Snapshot) {
         self.roots.push((Whose::Snapshot(snapshot.id(self.keys).into()), snapshot.files.clone()));
     }
 
-    /// Whose tree was met last.
+    /// The tree of the last item.
     pub(super) fn whose(&self) -> &Whose {
         &self.whose
     }
 
-    /// The next of it; `None` at the end.
     pub(super) async fn next<S: NodeStore>(&mut self, store: &S) -> Option<Visit> {
         let met = &mut self.met;
         loop {
@@ -209,8 +207,8 @@ impl<'k> Traversal<'k> {
         }
     }
 
-    /// How many bytes of which stripe all of it needs. `stripe` names each, and gives none for what is in none. An error if anything cannot
-    /// be read: what is below it would be missing.
+    /// Counts the live bytes per stripe. `stripe` maps a pointer to its stripe, if it has one. Fails on any unreadable
+    /// part, because the count would miss everything below it.
     pub(super) async fn stripes<S: NodeStore>(
         self,
         store: &S,
@@ -219,7 +217,7 @@ impl<'k> Traversal<'k> {
         self.stripes_but(store, stripe, |broken| Err(broken.why)).await
     }
 
-    /// The same, where `broken` is told what cannot be read, and whether that ends it.
+    /// Like [`Self::stripes`], but `broken` decides whether an unreadable part is fatal.
     pub(super) async fn stripes_but<S: NodeStore>(
         mut self,
         store: &S,
@@ -252,7 +250,7 @@ mod tests {
     use crate::vault::memory::{MemoryStore, now};
     use crate::vault::tree;
 
-    /// A vault of the owner's, and a tree of somebody's who may only add, whose files name the owner's root in all wrong ways. It is walked first.
+    /// A guest's tree is walked first, and its file references the owner's root in every wrong way.
     #[test]
     fn who_names_anothers_nodes_as_chunks_hides_nothing_below_them() {
         let keys = VaultSecret::from_bytes([3; 32]).keys();

@@ -1,10 +1,10 @@
-//! From blocks of a file to stripes on disks: cutting, sealing, packing, coding and placing, all at the same time.
+//! The upload pipeline: cuts, seals, packs, codes and places data concurrently.
 //!
-//! Data and the vault's spine go to stripes of their own, as the spine bears more losses. A little data goes along with
-//! the spine.
+//! Data and spine go into separate stripes, because the spine has more parity. Small amounts of data share the spine's
+//! stripe.
 //!
-//! Chunks are sealed several at once and packed in order. Every stage waits for the next one where that is behind, so
-//! memory is bounded whatever the length of a file and the speed of the network. Nothing here makes anything visible.
+//! Chunks are sealed in parallel and packed in order. Every stage applies backpressure, so memory is bounded for any
+//! file size and network speed. Nothing here makes data visible.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::io::Read;
@@ -34,47 +34,47 @@ use crate::vault::seal::{self, ReadyChunk, SealError, Sealer};
 use crate::vault::tree::NodeCache;
 use crate::vault::{NodeStore, StoredObject, VaultError};
 
-/// Pieces of work that are being sealed, or wait to be packed.
+/// Most batches being sealed or waiting to be packed.
 const SEALING: usize = 3;
 
 /// Most bytes of shards that one stripe may have.
 const CODED_LIMIT: usize = 52 << 20;
 
-/// Bytes of shards that are being coded and placed; a stripe more waits.
+/// Most shard bytes being coded and placed. Further stripes wait.
 const UNDER_WAY: usize = 78 << 20;
 
 /// Budgets are counted in units of this many bytes.
 const UNIT: usize = 64 << 10;
 
-/// Stripes that are being coded and placed.
+/// Most stripes being coded and placed.
 const STRIPES: usize = 3;
 
-/// Chunks that an upload remembers, so as not to store them twice: about 10 MiB of memory, 32 GiB of files.
+/// Most chunks remembered for deduplication: about 10 MiB of memory, covering 32 GiB of files.
 const KNOWN: usize = 1 << 16;
 
-/// Chunks of a file's older version that are looked up to be recognised.
+/// Most chunks of a file's previous version loaded for deduplication.
 const KNOWN_OF_OLD: usize = 1 << 13;
 
-/// Bytes that are not waited for before the commit is made.
+/// Up to this many bytes are flushed together with the commit instead of before it.
 const LITTLE: usize = 1 << 20;
 
-/// Bytes of data that lie in the spine's stripe, if there are no more when that is begun. They take more space there,
-/// but a stripe of their own costs each home a record and a sync more.
+/// Up to this many data bytes share a new spine stripe. They take more space there, but a separate stripe costs each
+/// home an extra record and sync.
 const ALONG: usize = 64 << 10;
 
-/// Sealers kept for the next use.
+/// Most idle sealers kept for reuse.
 const SEALERS: usize = 8;
 
-/// What became of the stripes that were closed.
+/// The status of the closed stripes.
 #[derive(Default)]
 struct Fates {
-    /// Ids of those that were coded, by number.
+    /// Ids of coded stripes, by sequence number.
     coded: BTreeMap<u64, StripeId>,
-    /// Closed and not placed yet.
+    /// Stripes closed but not yet placed.
     pending: usize,
-    /// Bytes of data in those.
+    /// Data bytes in the pending stripes.
     under_way: usize,
-    /// Why one could not be placed: the upload is over.
+    /// The first placement error, which ends the upload.
     failed: Option<SessionError>,
     stripes: u64,
     bytes: u64,
@@ -98,17 +98,17 @@ impl Board {
         self.changed.notify_waiters();
     }
 
-    /// Waits until `ready` says so, or a stripe has failed.
+    /// Waits until `ready` returns a value or a stripe fails.
     async fn wait<T>(&self, mut ready: impl FnMut(&mut Fates) -> Option<T>) -> Result<T, SessionError> {
         loop {
             let changed = self.changed.notified();
             tokio::pin!(changed);
-            // Listening before looking, so that no change is missed.
+            // Subscribe before checking, so that no change is missed.
             changed.as_mut().enable();
             {
                 let mut fates = self.fates();
                 if let Some(error) = fates.failed.take() {
-                    // The first to look gets the reason; the upload stays failed.
+                    // The first caller gets the real error, and the upload stays failed.
                     fates.failed = Some(SessionError::Internal("this upload has failed before".into()));
                     return Err(error);
                 }
@@ -126,15 +126,15 @@ struct Sealers {
     keys: VaultKeys,
     idle: Mutex<Vec<Sealer>>,
     known: Mutex<HashMap<ChunkId, (PendingPointer, u64)>>,
-    /// What the vault has besides, if that is asked for.
+    /// The vault's other chunks, if the caller enabled the index.
     index: OnceLock<Index>,
-    /// zstd's, if it is not the usual one.
+    /// The zstd level, if it is not the default.
     level: OnceLock<i32>,
 }
 
 /// A chunk after sealing.
 pub(super) enum Sealed {
-    /// It lies somewhere already.
+    /// A duplicate of an existing chunk.
     Known(ChunkRef),
     New(ReadyChunk),
 }
@@ -184,7 +184,7 @@ impl Sealers {
         }
     }
 
-    /// Takes note of chunks whose stripe is on disks.
+    /// Indexes the chunks of a stripe that has been stored.
     fn placed(&self, stripe: StripeId, chunks: Vec<ChunkRef>) {
         let Some(index) = self.index.get() else { return };
         let placed = chunks.into_iter().filter_map(|chunk| {
@@ -211,7 +211,7 @@ impl Sealers {
     }
 }
 
-/// What all stripes of an upload come to.
+/// Totals over an upload's stripes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Totals {
     pub(super) stripes: u64,
@@ -232,46 +232,46 @@ struct Lane {
     packed: Vec<ChunkRef>,
 }
 
-/// What a lane is for.
+/// Selects a lane.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Kept {
     Data,
     Spine,
 }
 
-/// One upload: the open stripes, and those on their way.
+/// One upload, with its open stripes and those in flight.
 pub(super) struct Upload {
     inner: Arc<Inner>,
     writer: pack::Writer,
     data: Lane,
     spine: Lane,
-    /// A newer sweep has come since the beginning: what was known may be condemned.
+    /// A newer sweep has appeared since the start, so known chunks may be condemned.
     swept: bool,
-    /// Something that was known is used since it came.
+    /// A known chunk has been reused since that sweep.
     doubted: bool,
     sealer: Sealer,
     sealers: Arc<Sealers>,
     board: Arc<Board>,
     budget: Arc<Semaphore>,
     turns: Arc<Semaphore>,
-    /// Ends with the upload: whatever is still on its way is given up.
+    /// Dropping the upload aborts these tasks.
     tasks: JoinSet<()>,
     reported: u64,
-    /// What the vault's quota has left for contents. What a tree takes is not counted: who wants to remove things needs some.
+    /// Quota left for file contents. Trees are exempt, because removing files writes tree nodes too.
     allowance: Allowance,
 }
 
 /// A source whose beginning was read.
 pub(super) enum Prepared<R> {
-    /// So short that it lives in its entry.
+    /// Short enough to be stored in its entry.
     Inline(Entry),
-    /// A single chunk, as the chunker would find: it ends here, and is too short to be cut. With its length.
+    /// A source too short to cut, as a single chunk with its length.
     Single(Sealed, usize),
     /// There is more.
     Longer(Box<Intake<R>>),
 }
 
-/// Begins to read files, several at once.
+/// Starts reading files concurrently.
 #[derive(Clone)]
 pub(super) struct Preparer {
     executor: Executor,
@@ -285,7 +285,7 @@ impl Preparer {
     }
 }
 
-/// A piece of work on its way through the sealers.
+/// A batch of chunks being sealed.
 pub(super) type Sealing = JoinHandle<Result<Vec<Sealed>, SessionError>>;
 
 impl Upload {
@@ -324,27 +324,25 @@ impl Upload {
         let _ = self.sealers.index.set(index);
     }
 
-    /// Compresses files with this level of zstd. Only the first choice counts, and only before any file.
+    /// Sets the zstd level. Only the first call counts, and only before the first file.
     pub(super) fn compress(&self, level: i32) {
         let _ = self.sealers.level.set(level);
     }
 
-    /// Stores what has to be, whatever the vault's quota says: of what is moved the old place is given back.
+    /// For repacking, which frees the old copy of everything that it stores.
     pub(super) fn ignore_quota(&mut self) {
         self.allowance = Allowance::Any;
     }
 
-    /// The index that is used, if any.
     pub(super) fn index(&self) -> Option<&Index> {
         self.sealers.index.get()
     }
 
-    /// What begins to read files.
     pub(super) fn preparer(&self) -> Preparer {
         Preparer { executor: self.inner.executor.clone(), sealers: self.sealers.clone() }
     }
 
-    /// Uploads a file; what is known of its older version is not uploaded again.
+    /// Uploads a file, skipping the known chunks of its `old` version.
     pub(super) async fn file<R: Read + Send + 'static>(
         &mut self,
         source: Prepared<R>,
@@ -411,7 +409,7 @@ impl Upload {
         let keys = self.inner.keys.clone();
         let mut pieces = Pieces::whole(old);
         for _ in 0..KNOWN_OF_OLD {
-            // That the old version cannot be read now is no reason not to store the new one.
+            // An unreadable old version must not block the new one.
             match pieces.next(&*self, &keys).await {
                 Ok(Some(Piece::Chunk { chunk, .. })) => self.sealers.remember(&chunk),
                 Ok(Some(Piece::Inline(_))) => {}
@@ -425,7 +423,7 @@ impl Upload {
         Ok(())
     }
 
-    /// Begins to seal chunks at once, on another thread.
+    /// Starts sealing chunks on another thread.
     fn begin_sealing(&self, chunks: Vec<Named>) -> Sealing {
         let (executor, sealers) = (self.inner.executor.clone(), self.sealers.clone());
         tokio::spawn(async move {
@@ -434,7 +432,7 @@ impl Upload {
         })
     }
 
-    /// Begins to fetch a chunk and to seal it once more, for another stripe.
+    /// Starts fetching a chunk and resealing it for another stripe.
     pub(super) fn begin_moving(&self, chunk: ChunkRef) -> Sealing {
         let (inner, sealers) = (self.inner.clone(), self.sealers.clone());
         tokio::spawn(async move {
@@ -444,7 +442,7 @@ impl Upload {
         })
     }
 
-    /// Packs the chunks that were given to the sealers first.
+    /// Packs the oldest batch.
     async fn pack_next(
         &mut self,
         sealing: &mut VecDeque<Sealing>,
@@ -462,7 +460,7 @@ impl Upload {
         Ok(())
     }
 
-    /// Packs a chunk, unless it lies somewhere already.
+    /// Packs a chunk unless it is a duplicate.
     pub(super) async fn pack_new(
         &mut self,
         chunk: Sealed,
@@ -489,12 +487,12 @@ impl Upload {
         self.pack(&new).await
     }
 
-    /// Takes so many bytes out of what the vault's quota has left; an error if they do not fit.
+    /// Charges `bytes` to the quota, or fails if they do not fit.
     async fn make_room(&mut self, bytes: u64) -> Result<(), SessionError> {
         if self.allowance.take(bytes) {
             return Ok(());
         }
-        // Where too little was left, room may have been made since. What is on its way nobody counts yet.
+        // Space may have been freed since we last asked. Wait for stripes in flight, which nodes do not count yet.
         self.board.wait(|fates| (fates.pending == 0).then_some(())).await?;
         self.allowance = Allowance::ask(&self.inner, self.data.scheme, self.data.packer.open_len()).await;
         if !self.allowance.take(bytes)
@@ -526,7 +524,7 @@ impl Upload {
         Ok(chunk)
     }
 
-    /// Adds to `progress` what has reached disks since the last time.
+    /// Adds the bytes stored since the last call to `progress`.
     pub(super) fn report(&mut self, progress: &Progress) {
         let sent = self.board.sent.load(Ordering::Relaxed);
         Progress::add(&progress.bytes_sent, sent - self.reported);
@@ -542,13 +540,13 @@ impl Upload {
         }
     }
 
-    /// Closes a lane's open stripe and sends it on its way, once there is room for one more.
+    /// Closes a lane's open stripe and starts placing it, once the budget allows.
     async fn close_stripe(&mut self, kept: Kept) -> Result<(), SessionError> {
         let lane = self.lane(kept);
         let (scheme, len) = (lane.scheme, lane.packer.open_len());
         let coded = shard_len(padded_len(len), scheme.k()) * scheme.n();
         let units = coded.div_ceil(UNIT).clamp(1, UNDER_WAY / UNIT) as u32;
-        // What has failed will never give its room back.
+        // Stop here if a stripe has failed, rather than wait for budget.
         self.board.wait(|_| Some(())).await?;
         let ended = |_| SessionError::Internal("the upload has ended".into());
         let turn = self.turns.clone().acquire_owned().await.map_err(ended)?;
@@ -557,7 +555,7 @@ impl Upload {
         let Some(open) = lane.packer.close() else { return Ok(()) };
         let packed = std::mem::take(&mut lane.packed);
         self.board.change(|fates| (fates.pending, fates.under_way) = (fates.pending + 1, fates.under_way + len));
-        // Those that have ended are let go of.
+        // Reap finished tasks.
         while self.tasks.try_join_next().is_some() {}
         let (inner, writer, board) = (self.inner.clone(), self.writer.clone(), self.board.clone());
         let sealers = self.sealers.clone();
@@ -574,19 +572,18 @@ impl Upload {
         Ok(())
     }
 
-    /// Sends what is open on its way and waits until all stripes are on disks.
+    /// Closes the open stripes and waits until all stripes are stored.
     pub(super) async fn flush(&mut self, progress: &Progress) -> Result<(), SessionError> {
         self.flush_over(0, progress).await
     }
 
-    /// As [`Upload::flush`], but for a little that may as well be waited for together with the commit: one round trip
-    /// less.
+    /// Like [`Upload::flush`], but leaves a small remainder to go with the commit, which saves a round trip.
     pub(super) async fn flush_most(&mut self, progress: &Progress) -> Result<(), SessionError> {
         let open = self.data.packer.open_len() + self.spine.packer.open_len();
         if self.board.fates().under_way + open <= LITTLE { Ok(()) } else { self.flush_over(LITTLE, progress).await }
     }
 
-    /// Waits until all is on disks but an open stripe of the spine with no more bytes than this.
+    /// Flushes everything except an open spine stripe of at most `little` bytes.
     async fn flush_over(&mut self, little: usize, progress: &Progress) -> Result<(), SessionError> {
         for (kept, least) in [(Kept::Data, 0), (Kept::Spine, little)] {
             if self.lane(kept).packer.open_len() > least {
@@ -604,20 +601,20 @@ impl Upload {
         }
     }
 
-    /// What is written from now on knows this sweep.
+    /// Stamps all further stripes with this sweep.
     pub(super) fn name_sweep(&mut self, sweep: u64) {
         self.swept |= self.writer.born != sweep;
         self.writer.born = sweep;
     }
 
-    /// Whether something is used, since the last call, of which a newer sweep may know nothing.
+    /// Whether a chunk that a newer sweep may not list has been reused since the last call.
     pub(super) fn take_doubt(&mut self) -> bool {
         std::mem::take(&mut self.doubted)
     }
 
-    /// Puts a stripe of bytes that nodes may read.
+    /// Puts an unencrypted stripe, which nodes can read.
     pub(super) async fn put_plain(&self, data: Vec<u8>) -> Result<StripeId, SessionError> {
-        // A very long one has room in a stripe of data only.
+        // Very long contents fit only in a data stripe.
         let lane = [&self.spine, &self.data].into_iter().find(|lane| data.len() <= lane.full);
         let scheme = lane.ok_or(SessionError::TooManyStripes)?.scheme;
         let (writer, now) = (self.writer.clone(), (self.inner.clock)());
@@ -628,12 +625,12 @@ impl Upload {
         Ok(header.id())
     }
 
-    /// How data is coded.
+    /// The scheme of data stripes.
     pub(super) fn scheme(&self) -> Scheme {
         self.data.scheme
     }
 
-    /// What all stripes since the last call come to.
+    /// The totals since the last call.
     pub(super) fn take_totals(&mut self) -> Totals {
         let mut fates = self.board.fates();
         let (stripes, bytes) = (std::mem::take(&mut fates.stripes), std::mem::take(&mut fates.bytes));
@@ -646,7 +643,7 @@ impl Upload {
         }
     }
 
-    /// The finished pointer, of a stripe that was placed.
+    /// Resolves a pointer into a stripe that has been placed.
     pub(super) fn resolve(&self, pointer: &PendingPointer) -> Result<Pointer, Unsealed> {
         pointer.resolve(|sequence| self.spine.packer.resolve(sequence))
     }
@@ -660,7 +657,7 @@ impl Upload {
     }
 }
 
-/// Data bytes at which a stripe of this scheme is closed: few parity shards fill a stripe, many must not fill the memory.
+/// Data bytes at which a stripe is closed. Schemes with much parity close early to bound memory.
 fn full_at(scheme: Scheme) -> usize {
     DATA_LIMIT.min(CODED_LIMIT / scheme.n() * scheme.k())
 }
@@ -683,7 +680,7 @@ async fn place(
     let mut until = Until::default();
     let Placed { nodes, losses_survived, degraded } = loop {
         match inner.cluster.put_stripe(&coded.header, coded.shards.clone(), sweep).await {
-            // A router that starts anew, or a laptop that changes its network, does not end a long backup.
+            // A router restart or a change of network must not end a long backup.
             Err(error @ PutError::TooFew { needed, reachable, away, .. })
                 if reachable + away >= needed && inner.outage.has_time(&mut until) =>
             {
@@ -723,7 +720,7 @@ impl NodeStore for Upload {
         let coded = |sequence| self.board.fates().coded.get(&sequence).copied();
         let sealed = pointer.resolve(|sequence| self.spine.packer.resolve(sequence).or_else(|| coded(sequence)))?;
         if pointer.stripe != StripeRef::Sealed(sealed.stripe) {
-            // It may be on its way still.
+            // The stripe may still be in flight.
             self.board.wait(|fates| (fates.pending == 0).then_some(())).await?;
         }
         fetcher.object(&sealed).await
@@ -750,7 +747,7 @@ impl NodeStore for Upload {
                 Packed::At(pointer) => return Ok((id, pointer)),
                 Packed::Full => self.close_stripe(kept).await?,
                 Packed::Waits(Unsealed(sequence)) => {
-                    // It has no id before it is closed. That takes no round trip: both are on their way at once.
+                    // A stripe gets its id when closed. This adds no round trip, since both are sent concurrently.
                     for other in [Kept::Data, Kept::Spine] {
                         if self.lane(other).packer.sequence() == sequence {
                             self.close_stripe(other).await?;

@@ -1,7 +1,6 @@
-//! Changing a vault: files are uploaded as they come, and become visible all at once when the writer commits.
+//! A writer changes a vault. It uploads files as they come, and its commit makes them visible atomically.
 //!
-//! Until then nobody sees anything: a writer that is dropped leaves stripes that nothing points to, and the vault as it
-//! was.
+//! A writer dropped before that leaves the vault unchanged, apart from unreferenced stripes.
 
 use std::collections::BTreeMap;
 use std::io::Read;
@@ -27,27 +26,27 @@ use crate::vault::entry::Entry;
 use crate::vault::path;
 use crate::vault::tree::{self, Change, Root};
 
-/// Changes that are held back until they are folded into the tree.
+/// Most changes buffered before they are applied to the tree.
 pub(super) const HELD_BACK: usize = 10_000;
 
-/// How long a writer waits for others on this machine to end, and for the one that ends soon: its seat knows the vault's chunks.
+/// How long a writer waits for any seat, and for the first seat, whose chunk index is likely to be warm.
 const SEAT_WAIT: Duration = Duration::from_secs(5);
 const FIRST_SEAT_WAIT: Duration = Duration::from_secs(1);
 
-/// How long a writer waits for a quorum to tell the newest state.
+/// How long a writer waits for a read quorum.
 const QUORUM_WAIT: Duration = Duration::from_secs(30);
 
-/// How long a long upload goes on before it commits what it has.
+/// Interval between the checkpoints of a long upload.
 pub const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(600);
 
-/// Time between two looks.
+/// Polling interval for a seat or a quorum.
 const PAUSE: Duration = Duration::from_millis(200);
 
 /// A file that is being read: see [`Writer::prepare`].
 pub struct Preparing<R>(JoinHandle<Result<Prepared<R>, SessionError>>);
 
 impl<R> Preparing<R> {
-    /// Its beginning, once that is read.
+    /// Waits until the start of the file has been read.
     pub(super) async fn ready(self) -> Result<Prepared<R>, SessionError> {
         self.0.await.map_err(|error| SessionError::Internal(error.to_string()))?
     }
@@ -65,48 +64,48 @@ pub struct Writer {
     pub(super) seat: Seat,
     /// The state that changes are made to.
     pub(super) base: State,
-    /// That state with the changes that were folded in, and where it comes from.
+    /// The base with the applied changes, and its parents.
     pub(super) joined: Joined,
-    /// Something was folded in that is not committed.
+    /// There are applied but uncommitted changes.
     pub(super) dirty: bool,
-    /// A head was sent, and too few replicas were heard to say that they took it.
+    /// A head was sent, but too few replicas acknowledged it.
     pub(super) unacknowledged: bool,
-    /// Something was moved to other stripes since the last commit, though no id says so.
+    /// Data has moved to other stripes since the last commit, which ids do not show.
     pub(super) moved: bool,
-    /// Snapshots are drawn from older ones: parts of those may come in at any commit.
+    /// A draft builds on an older snapshot, so any commit may reference old stripes.
     pub(super) draws: bool,
     /// Changes not in the tree yet.
     pub(super) changes: BTreeMap<Bytes, Option<Entry>>,
-    /// A directory that something was put into last: neither it nor one above it is a file.
+    /// The directory of the last put. Neither it nor any ancestor is a file.
     pub(super) open_dir: Bytes,
-    /// What the checkpoints so far came to.
+    /// The totals of the checkpoints so far.
     pub(super) before: Option<Committed>,
     /// The counter of a head that most replicas refused, as another device had pruned the vault.
     pub(super) refused: Option<Counter>,
     /// Another machine was seen to write with this guest's key.
     pub(super) rival: bool,
-    /// What the commit that is made says of the scheme of new data.
+    /// The scheme choice that the pending commit records.
     pub(super) noting: Option<Option<Scheme>>,
-    /// The counter of the last commit, if that was acknowledged and this is not written down yet.
+    /// The last commit's counter, if it is acknowledged but not yet saved as clean.
     pub(super) acknowledged: Option<Counter>,
-    /// What was seen since that was written down last, and when that was.
+    /// The newest seen state, if unsaved. `remembered` is the time of the last save.
     pub(super) seen: Option<(VersionVector, u64)>,
     pub(super) remembered: Option<Instant>,
-    /// When a quorum was heard last, if nobody else was writing then.
+    /// When a quorum last answered, if no other device was writing then.
     pub(super) heard: Option<Instant>,
-    /// When this writer began, or when a checkpoint was tried last.
+    /// When this writer started or last attempted a checkpoint.
     checked: Instant,
     pub(super) upload: Upload,
 }
 
 impl Session {
-    /// Takes a writer's seat and begins at the newest state, which a quorum has to tell. Waits some seconds for both, but
-    /// not for nodes that are known to be down: where too few are left, the error comes at once.
+    /// Takes a writer's seat and reads the newest state from a quorum, waiting some seconds for each. Fails at once if
+    /// too many nodes are known to be down.
     pub async fn writer(&self) -> Result<Writer, SessionError> {
         self.writer_within(QUORUM_WAIT).await
     }
 
-    /// As [`Session::writer`], with another patience for a quorum that tells the newest state.
+    /// Like [`Session::writer`], with a different quorum timeout.
     pub(super) fn writer_within(&self, patience: Duration) -> BoxFuture<'_, Result<Writer, SessionError>> {
         Box::pin(self.begin_writer(patience))
     }
@@ -124,7 +123,7 @@ impl Session {
         let scheme = self.scheme();
         self.takes_changes()?;
         self.can_store(scheme).await?;
-        // A guest has nothing to say of sweeps: what is written outlives all up to this one.
+        // Only the owner's heads decide the sweep. New stripes survive all sweeps up to this one.
         let owners = heads.heads.iter().filter(|head| !head.is_guests());
         let sweep = owners.map(|head| head.sweep).max().unwrap_or(0);
         let mut upload = Upload::new(self.inner.clone(), scheme, sweep)?;
@@ -135,7 +134,7 @@ impl Session {
         if self.is_guest() {
             self.follow_owners(&mut joined, &heads.heads).await;
         }
-        // Nobody is to build upon what is not in the next commit.
+        // The base must not contain heads that the next commit leaves out.
         heads.heads.retain(|head| !joined.left_out.contains(&head.id()));
         let base = self.state_of(&heads).await?;
         if self.holds_nothing(&base).await? {
@@ -165,7 +164,7 @@ impl Session {
         })
     }
 
-    /// Whether enough nodes are there, and not known to be down, to store anything.
+    /// Fails if the cluster is too small for the scheme, or too many nodes are known to be down.
     async fn can_store(&self, scheme: Scheme) -> Result<(), SessionError> {
         let (cluster, needed) = (&self.inner.cluster, scheme.degraded_minimum());
         let ring = cluster.members().ring();
@@ -183,7 +182,7 @@ impl Session {
     async fn seat(&self) -> Result<Seat, SessionError> {
         let began = Instant::now();
         loop {
-            // A guest's heads have one number for ever.
+            // A guest has one fixed number, and so only one seat.
             let one = self.is_guest() || began.elapsed() < FIRST_SEAT_WAIT;
             match self.inner.folder.seat(if one { 1 } else { SEATS }) {
                 Err(HomeError::Busy(_)) if began.elapsed() < SEAT_WAIT => tokio::time::sleep(PAUSE).await,
@@ -192,8 +191,8 @@ impl Session {
         }
     }
 
-    /// Heads that a quorum told. One that has not settled will do, if it tells no less than this device has seen: what it
-    /// may not know of others is merged later.
+    /// Reads heads from a quorum. An unsettled quorum will do if it is not behind the state that this device has seen.
+    /// Any heads that it misses are merged later.
     async fn quorum(&self, patience: Duration) -> Result<Heads, SessionError> {
         let over = Instant::now() + patience;
         loop {
@@ -204,7 +203,7 @@ impl Session {
                     return Err(SessionError::NoQuorum(stale.clone()));
                 }
                 Some(Stale::Unsettled { .. } | Stale::NotWrittenBack) if heads.rollback.is_none() => return Ok(heads),
-                // Not yet a rollback: those that have not settled may still hear of the newer state.
+                // Not a rollback yet: unsettled replicas may still learn the newer state.
                 Some(stale @ (Stale::Unsettled { .. } | Stale::NotWrittenBack)) if Instant::now() >= over => {
                     return Err(SessionError::NoQuorum(stale.clone()));
                 }
@@ -214,7 +213,7 @@ impl Session {
     }
 }
 
-/// What a path names.
+/// The entries at or below a path.
 struct Named {
     key: Bytes,
     entries: BTreeMap<Bytes, Entry>,
@@ -227,7 +226,7 @@ impl Writer {
         &self.base
     }
 
-    /// The entry at exactly this key, with the changes made so far: to see whether a file is as it was.
+    /// The entry at exactly this key, including uncommitted changes.
     pub async fn get(&self, key: &[u8]) -> Result<Option<Entry>, SessionError> {
         match self.changes.get(key) {
             Some(change) => Ok(change.clone()),
@@ -235,9 +234,9 @@ impl Writer {
         }
     }
 
-    /// Uploads a file and puts it at `key` ([`crate::vault::path::file`]). It is read on the executor. Chunks that this upload or the file's older
-    /// version has are not sent again. [`SessionError::WrongKind`], before anything is read, where a directory is there or
-    /// a file is in the place of a directory above it.
+    /// Uploads a file to `key` ([`crate::vault::path::file`]), reading it on the executor. Skips chunks that this
+    /// upload or the file's previous version has. Fails with [`SessionError::WrongKind`] before reading if `key` is a
+    /// directory or one of its ancestors is a file.
     pub async fn put_file(
         &mut self,
         key: Bytes,
@@ -250,13 +249,13 @@ impl Writer {
         self.put_at(key, meta, old, source, progress).await
     }
 
-    /// Begins to read a file on the executor, for [`Writer::put_prepared`]: of many small ones some dozen may be begun at
-    /// once, each of which holds up to 256 KiB.
+    /// Starts reading a file on the executor, for [`Writer::put_prepared`]. A few dozen files may be prepared at once;
+    /// each holds up to 256 KiB.
     pub fn prepare<R: Read + Send + 'static>(&self, source: R) -> Preparing<R> {
         self.preparer().begin(source)
     }
 
-    /// As [`Writer::prepare`], for a file whose holes need not be read.
+    /// Like [`Writer::prepare`], but skips the file's holes.
     pub fn prepare_sparse<R: Holes + Send + 'static>(&self, source: R) -> Preparing<R> {
         let prepared = self.preparer().prepare(source);
         Preparing(tokio::spawn(async {
@@ -272,7 +271,7 @@ impl Writer {
         self.upload.preparer()
     }
 
-    /// As [`Writer::put_file`], of a file that was begun before.
+    /// Like [`Writer::put_file`], for a prepared file.
     pub async fn put_prepared<R: Read + Send + 'static>(
         &mut self,
         key: Bytes,
@@ -300,14 +299,14 @@ impl Writer {
         Ok(stored)
     }
 
-    /// Puts an entry at `key`: a directory's ends in `/`. [`SessionError::WrongKind`] as with [`Writer::put_file`].
+    /// Puts an entry at `key`, which ends in `/` for a directory. Checks kinds like [`Writer::put_file`].
     pub async fn put_entry(&mut self, key: Bytes, entry: Entry) -> Result<(), SessionError> {
         path::check_key(&key)?;
         self.place_for(&key).await?;
         self.change(key, Some(entry)).await
     }
 
-    /// As [`Writer::place_for`], of a file's key.
+    /// Like [`Writer::place_for`], but rejects a directory's key.
     async fn place_for_file(&self, key: &Bytes) -> Result<Option<Entry>, SessionError> {
         path::check_key(key)?;
         if key.ends_with(b"/") {
@@ -316,7 +315,7 @@ impl Writer {
         self.place_for(key).await
     }
 
-    /// What is at `key`, if there may be something: a name is a file's or a directory's, never both.
+    /// The existing entry at `key`. Fails if a new entry would make one name both a file and a directory.
     async fn place_for(&self, key: &Bytes) -> Result<Option<Entry>, SessionError> {
         let old = self.get(key).await?;
         if old.is_some() {
@@ -343,7 +342,7 @@ impl Writer {
         }
         let mut scan = tree::Scan::new(&self.session.inner.keys, &self.joined.files, dir.clone());
         while let Some((key, _)) = scan.next(&self.upload).await? {
-            // What is left of the changes here removes.
+            // Any buffered change in this directory is a removal.
             if !self.changes.contains_key(&key) {
                 return Ok(true);
             }
@@ -351,9 +350,8 @@ impl Writer {
         Ok(false)
     }
 
-    /// Commits what was changed so far, if `interval` has passed since this writer began or the last time that this was
-    /// tried: to be called after each file of a long upload with [`CHECKPOINT_INTERVAL`]. `None` if it is too early. After
-    /// an error as after one of [`Writer::checkpoint`].
+    /// Runs [`Writer::checkpoint`] if `interval` has passed since the start or the last attempt; otherwise returns
+    /// `None`. Call it with [`CHECKPOINT_INTERVAL`] after each file of a long upload.
     pub async fn checkpoint_if_due(
         &mut self,
         interval: Duration,
@@ -380,7 +378,7 @@ impl Writer {
         if self.changes.len() >= HELD_BACK { self.fold().await } else { Ok(()) }
     }
 
-    /// Applies the changes held back to the tree, which nobody else sees yet.
+    /// Applies the buffered changes to the uncommitted tree.
     pub(super) async fn fold(&mut self) -> Result<(), SessionError> {
         if self.changes.is_empty() {
             return Ok(());
@@ -390,7 +388,7 @@ impl Writer {
         let keys = self.session.inner.keys.clone();
         let root = tree::apply(&mut self.upload, &keys, &self.joined.files, changes).await?;
         if root != self.joined.files {
-            // The same files may lie elsewhere now, since what held them is lost.
+            // The same files may have new locations, if their old stripes were lost.
             let id = |root: &Root| root.as_ref().map(|root| root.id);
             self.moved |= id(&root) == id(&self.joined.files);
             (self.dirty, self.joined.files) = (true, root);
@@ -399,7 +397,7 @@ impl Writer {
         Ok(())
     }
 
-    /// What is at a path, with the changes made so far: the file, else the directory and all in it.
+    /// The file at a path or, failing that, the directory and its contents. Includes uncommitted changes.
     async fn named(&self, path: &[u8]) -> Result<Named, SessionError> {
         let dir = path::dir(path)?;
         if !path.ends_with(b"/") && !dir.is_empty() {
@@ -430,7 +428,7 @@ impl Writer {
         Ok(entries)
     }
 
-    /// Removes a file, or a directory: one that is not empty only with `recursive`. Says how many entries that were.
+    /// Removes a file or directory and returns the number of entries. A non-empty directory needs `recursive`.
     pub async fn remove(&mut self, path: impl AsRef<[u8]>, recursive: bool) -> Result<u64, SessionError> {
         let named = self.named(path.as_ref()).await?;
         if !recursive && named.entries.keys().any(|key| *key != named.key) {
@@ -444,12 +442,12 @@ impl Writer {
         Ok(count)
     }
 
-    /// Renames a file or a directory with all that is in it; a file at `to` is replaced. Says how many entries moved.
+    /// Renames a file or directory, replacing a file at `to`. Returns the number of entries moved.
     pub async fn rename(&mut self, from: impl AsRef<[u8]>, to: impl AsRef<[u8]>) -> Result<u64, SessionError> {
         self.transfer(from.as_ref(), to.as_ref(), true).await
     }
 
-    /// Copies a file or a directory with all that is in it, without moving a byte. Says how many entries were copied.
+    /// Copies a file or directory without transferring data. Returns the number of entries copied.
     pub async fn copy(&mut self, from: impl AsRef<[u8]>, to: impl AsRef<[u8]>) -> Result<u64, SessionError> {
         self.transfer(from.as_ref(), to.as_ref(), false).await
     }

@@ -1,4 +1,4 @@
-//! The spine of a vault bears more losses than its data, and what is lost of it takes along as little as can be.
+//! A vault's spine survives more losses than its data, and losing part of it costs as little as possible.
 
 use super::*;
 use crate::cluster::tests::fake::Fake;
@@ -11,7 +11,7 @@ async fn eight() -> (World, Session, TempDir) {
     (world, device, home)
 }
 
-/// How the stripes are coded that came since the last call.
+/// The schemes of the stripes added since the last call.
 fn coded(world: &World, known: &mut BTreeSet<StripeId>) -> Vec<String> {
     let mut new = std::collections::BTreeMap::new();
     for (_, fake) in world.nodes.values() {
@@ -56,7 +56,7 @@ async fn what_leads_to_data_bears_more_losses_than_the_data() {
     let state = device.state().await.unwrap();
     assert!(device.weak(&state).await.unwrap().is_empty(), "the spine is not taken for what was stored long ago");
 
-    // Five of eight are gone: no data is left, and all names are.
+    // With five of eight nodes gone, the data is lost but all names survive.
     for (_, fake) in world.nodes.values().take(5) {
         fake.state().shards.clear();
     }
@@ -89,20 +89,20 @@ async fn a_device_that_is_new_to_a_vault_codes_data_as_was_chosen_last() {
     put(&device, "a").await;
     let (chosen, other, _home) = adopted(9).await;
     assert_eq!(chosen.as_deref(), Some("4+4"));
-    // What nobody has changed is not written again.
+    // An unchanged choice is not written again.
     put(&other, "b").await;
     device.set_scheme(None).unwrap();
     put(&device, "c").await;
     let (chosen, other, _home) = adopted(10).await;
     assert_eq!(chosen, None, "the cluster's size decides");
-    // So an older program would go on after a commit of ours.
+    // Set the profile as an older program would after one of our commits.
     let taken = other.inner.profile();
     other.change_profile(|profile| Profile { scheme: "1+3".parse().ok(), noted: None, ..profile }).unwrap();
     put(&other, "d").await;
     assert_eq!(other.inner.profile(), taken);
 }
 
-/// Two snapshots and the present files share all but one leaf of their trees, and what they share is lost.
+/// Two snapshots and the current files share all but one leaf, and the shared nodes are lost.
 async fn broken(setup: &Setup, folder: &str) -> (Session, TempDir) {
     let progress = Progress::default();
     let (mut draft, mut writer) = (Draft::default(), setup.device.writer_within(PATIENCE).await.unwrap());
@@ -130,11 +130,11 @@ async fn broken(setup: &Setup, folder: &str) -> (Session, TempDir) {
     for (_, fake) in setup.world.nodes.values() {
         fake.state().shards.retain(|(stripe, _), _| !lost.contains(stripe));
     }
-    // It has nothing of that in its memory.
+    // A new device has nothing cached.
     Setup::device(&setup.world, 9).await
 }
 
-/// A vault that has lost all files of a folder but those near `150`, and what keeps its nodes running.
+/// Returns a vault that has lost a folder's files except those near `150`, and a guard that keeps its nodes running.
 pub(crate) async fn with_lost_leaves(folder: &'static str) -> (Session, impl Sized) {
     let setup = Setup::new().await;
     let (device, home) = broken(&setup, folder).await;
@@ -179,7 +179,7 @@ async fn a_lost_part_of_a_tree_stops_neither_reading_nor_a_check_nor_for_ever_a_
     }
     assert!(found > 0 && lacking > 0 && found + lacking == 300, "{found} {lacking}");
 
-    // The first snapshot is lost as a whole, the others but for what is new.
+    // The first snapshot is lost entirely. The other trees keep only their new nodes.
     let checked = device.check(&state, None, &Progress::default()).await.unwrap();
     let kept = device.snapshots(&state).await.unwrap();
     let expected = |host: &str, entries| {
@@ -191,7 +191,7 @@ async fn a_lost_part_of_a_tree_stops_neither_reading_nor_a_check_nor_for_ever_a_
     assert_eq!(lost(&checked.losses), all);
     assert!(checked.wrong.iter().all(Broken::is_node));
 
-    // Nobody prunes what he cannot see.
+    // A prune refuses to run while parts are unreadable.
     let plan = device.plan_prune(&state, 1.0).await.unwrap();
     assert_eq!((lost(&plan.losses), plan.losses.away, plan.losses.passing), (all.to_vec(), 0, false));
     let writer = device.writer_within(PATIENCE).await.unwrap();
@@ -259,7 +259,7 @@ async fn a_commit_that_is_lost_keeps_nobody_from_reading_what_others_wrote() {
     writer.put_file("theirs".into(), Meta::default(), Cursor::new("x"), &Progress::default()).await.unwrap();
     setup.put("ours").await;
     let kept = stripes(&setup.world);
-    // It has not heard of ours.
+    // This writer has not seen our commit.
     writer.heard = Some(Instant::now());
     writer.commit().await.unwrap();
     for (_, fake) in setup.world.nodes.values() {

@@ -1,4 +1,4 @@
-//! Records that cannot be read: none is written, and one that is there stops nothing but a prune.
+//! Undecodable records are never written, and an existing one blocks only a prune.
 
 use potluck_proto::head::VECTOR_LIMIT;
 

@@ -1,8 +1,8 @@
-//! Several devices at once: what is merged in memory is nowhere else, and two machines may have one guest's key.
+//! Concurrent devices: in-memory merges, and two machines that share a guest's key.
 
 use super::*;
 
-/// A folder of so many files has a tree of several nodes: of a merged one some are new, and name others that are.
+/// The tree has several nodes, so the merge creates new nodes that point to other new ones.
 async fn two_wrote_at_once(setup: &Setup) -> (Session, TempDir) {
     let progress = Progress::default();
     let mut writer = setup.device.writer_within(PATIENCE).await.unwrap();
@@ -37,8 +37,8 @@ async fn what_is_merged_in_memory_names_no_stripe_that_never_was() {
     assert_eq!(setup.device.plan_prune(&state, 1.0).await.unwrap().stripes, checked.stripes);
 }
 
-/// Of two heads of one guest with one number, replicas hold only one. No device of the owner's writes for longer than
-/// they keep the others.
+/// Replicas hold only one of two guest heads with equal vectors. Here no owner's device commits before they drop the
+/// former heads.
 #[tokio::test]
 async fn two_machines_with_one_guests_key_lose_no_snapshot() {
     let setup = Setup::new().await;
