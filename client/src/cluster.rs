@@ -1,8 +1,8 @@
-//! The cluster as a client sees it: who is in it, and how stripes and heads get there and back.
+//! The client's view of the cluster: its members, and the transfer of stripes and heads.
 //!
-//! Decisions (whom to ask next, when a put is done, which answers make a quorum) are pure functions in files of their
-//! own; the async code beside them only carries calls. Nothing here knows vault keys or plaintext: it moves shards and
-//! signed heads, and checks every byte that comes back.
+//! Decisions (which node to ask next, when a put is done, which answers form a quorum) are pure functions in their own
+//! files. The async code only makes the calls. Nothing here knows vault keys or plaintext: it moves shards and signed
+//! heads, and verifies every byte that comes back.
 
 pub mod address;
 mod cache;
@@ -47,18 +47,18 @@ pub use stripes::{Placed, PutError};
 /// Milliseconds since 1970.
 pub type WallClock = Arc<dyn Fn() -> u64 + Send + Sync>;
 
-/// What a client may use of this machine for the cluster.
+/// Memory and bandwidth limits of the cluster client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
-    /// Bytes of shards of all puts under way; further puts wait.
+    /// Shard bytes of all puts in flight. Further puts wait.
     pub put_bytes: usize,
-    /// Bytes of shards and results of all reads under way; further reads wait.
+    /// Shard and result bytes of all reads in flight. Further reads wait.
     pub read_bytes: usize,
-    /// Bytes of blocks kept after they were read.
+    /// Size of the block cache, in bytes.
     pub cache_bytes: usize,
-    /// Stripes whose header and holders are remembered.
+    /// Stripes whose header and holders are cached.
     pub cache_stripes: usize,
-    /// Bytes that reads may fetch a second; none: as fast as they come.
+    /// Download limit in bytes per second; `None` means unlimited.
     pub download: Option<u64>,
 }
 
@@ -68,23 +68,23 @@ impl Default for Limits {
     }
 }
 
-/// What a [`Cluster`] is made of.
+/// The arguments of [`Cluster::new`].
 pub struct Parts {
     /// Makes the calls; its gate is a [`gate::ClientGate`].
     pub endpoint: Endpoint,
     /// Runs hashing and decoding.
     pub executor: Executor,
-    /// The cluster that is meant.
+    /// The cluster's id.
     pub cluster: ClusterId,
-    /// What is known of its members: from the disk, or from joining. Its records are checked.
+    /// The known members, from disk or from joining. The records are verified.
     pub table: wire::Table,
-    /// For jitter and for whom to ask first.
+    /// For jitter and for picking the first nodes to ask.
     pub rng: StdRng,
-    /// Bounds of memory.
+    /// Resource limits.
     pub limits: Limits,
 }
 
-/// A client's way to its cluster. Clones are handles to the same.
+/// A client of one cluster. Clones share their state.
 #[derive(Clone)]
 pub struct Cluster {
     calls: Arc<Calls>,
@@ -93,7 +93,7 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Gets ready; nothing is sent yet. [`Cluster::connect`] comes next.
+    /// Builds the client without sending anything. Call [`Cluster::connect`] next.
     #[must_use]
     pub fn new(parts: Parts) -> Self {
         let members = Members::new(parts.cluster, &parts.table);
@@ -103,19 +103,18 @@ impl Cluster {
         Self { calls: Arc::new(calls), executor: parts.executor, cache: Arc::new(cache) }
     }
 
-    /// Who is in the cluster, as far as is known.
+    /// The known members.
     #[must_use]
     pub fn members(&self) -> &Members {
         self.calls.members()
     }
 
-    /// Waits a moment for nodes that answer and are still being told something: a head that a quorum has, a stripe that
-    /// lacks a shard.
+    /// Waits briefly for background calls to responsive nodes: head writes beyond the quorum, and missing-shard alerts.
     pub async fn settle(&self) {
         self.calls.settle().await;
     }
 
-    /// Waits between half of `about` and one and a half of it.
+    /// Sleeps for 0.5 to 1.5 times `about`.
     pub(crate) async fn pause(&self, about: Duration) {
         tokio::time::sleep(self.calls.jitter(about)).await;
     }
@@ -128,7 +127,7 @@ impl Cluster {
         members.ring().nodes().iter().filter(is_reached).count()
     }
 
-    /// How many nodes of the ring would be reached if all that were silent when they were last asked still are.
+    /// The number of ring nodes that are not [`Self::silent`].
     pub(crate) fn count_not_silent(&self) -> usize {
         self.members().ring().len().saturating_sub(self.silent().len())
     }

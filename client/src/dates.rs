@@ -1,7 +1,7 @@
-//! Dates: shown in this machine's time, read as people write them.
+//! Formats dates in local time, and parses them as people write them.
 //!
-//! What is shown reads back as the same minute on any machine. A date that does not begin with its year is never
-//! guessed at: `01/02/2026` is another day in America than in Europe.
+//! A formatted date parses to the same minute on any machine. A date must start with its year, because `01/02/2026`
+//! means different days in America and Europe.
 
 use std::str::FromStr;
 
@@ -12,7 +12,7 @@ use jiff::{Span, Timestamp, ZonedDateTime};
 use potluck_proto::human::CalendarSpan;
 use potluck_proto::text::{bare, excerpt, is_blank, trimmed};
 
-/// The date and time in UTC of milliseconds since 1970; after the year 9999 its end.
+/// Converts milliseconds since 1970 to UTC, saturating at the end of the year 9999.
 pub(crate) fn utc(ms: u64) -> DateTime {
     TimeZone::UTC.to_datetime(timestamp(ms))
 }
@@ -21,7 +21,7 @@ fn timestamp(ms: u64) -> Timestamp {
     Timestamp::from_millisecond(i64::try_from(ms).unwrap_or(i64::MAX)).unwrap_or(Timestamp::MAX)
 }
 
-/// Milliseconds since 1970 in this machine's time: `2026-12-20 06:43 +01:00`, or `2026-12-20 05:43 UTC`.
+/// Formats milliseconds since 1970 in local time: `2026-12-20 06:43 +01:00`, or `2026-12-20 05:43 UTC`.
 #[must_use]
 pub fn shown(ms: i64) -> String {
     shown_in(ms, &TimeZone::system())
@@ -33,13 +33,13 @@ fn shown_in(ms: i64, zone: &TimeZone) -> String {
     ZonedDateTime::new(time, zone.clone()).strftime(form).to_string()
 }
 
-/// Milliseconds since 1970 of `2026-12-19`, `2026-12-19 9:30`, `2026-12-19 10:30 UTC`, `2026-12-19T10:30:05+01:00` or
-/// `2026-12-19T10:30[Europe/Berlin]`. Without a zone it is this machine's time. A day alone means its beginning.
+/// Parses `2026-12-19`, `2026-12-19 9:30`, `2026-12-19 10:30 UTC`, `2026-12-19T10:30:05+01:00` or
+/// `2026-12-19T10:30[Europe/Berlin]` to milliseconds since 1970. The defaults are local time and the day's start.
 pub fn parse(text: &str) -> Result<u64, String> {
     parse_in(text, &TimeZone::system(), Time::MIN)
 }
 
-/// As [`parse`], but a day alone means its end: "until the 24th" includes the 24th.
+/// Like [`parse`], but a day alone means its end: "until the 24th" includes the 24th.
 pub(crate) fn parse_end(text: &str) -> Result<u64, String> {
     parse_in(text, &TimeZone::system(), Time::MAX)
 }
@@ -66,13 +66,13 @@ fn moment(text: &str, here: &TimeZone, usual: Time) -> Result<Timestamp, &'stati
     if abbreviation.is_empty() {
         return zone.to_timestamp(civil).map_err(|_| FORM);
     }
-    // Three zones call themselves CST, so only this machine's own name counts.
+    // Three zones are called CST, so accept only the local zone's abbreviation.
     let both = [zone.to_ambiguous_timestamp(civil).earlier(), zone.to_ambiguous_timestamp(civil).later()];
     let is_named = |time: &Timestamp| zone.to_offset_info(*time).abbreviation().eq_ignore_ascii_case(abbreviation);
     both.into_iter().flatten().find(is_named).ok_or(ZONE)
 }
 
-/// A date as RFC 9557 writes it, and the abbreviation of a zone if it ends in one.
+/// Rewrites a date in RFC 9557 form, and splits off a trailing zone abbreviation.
 fn standard(text: &str, usual: Time) -> Option<(String, &str)> {
     const BETWEEN: [char; 6] = ['-', '/', '.', '‐', '‑', '–'];
     let (year, rest) = leading(text, "");
@@ -85,7 +85,7 @@ fn standard(text: &str, usual: Time) -> Option<(String, &str)> {
         "" if from_utc.is_some() => ("Z".into(), ""),
         offset if offset.starts_with(['+', '-']) => {
             let (hours, rest) = leading(&offset[1..], "");
-            // Some programs print the zone's name behind its offset.
+            // Some programs print the zone's name after its offset.
             let minutes = rest.trim_end_matches(|letter: char| letter.is_ascii_uppercase() || is_blank(letter));
             (format!("{}{:0>2}{minutes}", &offset[..1], Some(hours).filter(|hours| !hours.is_empty())?), "")
         }
@@ -96,7 +96,7 @@ fn standard(text: &str, usual: Time) -> Option<(String, &str)> {
     (year.len() == 4).then(|| (format!("{year}-{month:0>2}-{day:0>2}T{clock}{zone}"), abbreviation))
 }
 
-/// Hour and minute of `03:00`, `3.30`, `3:30 pm` or `3am`. A number alone is refused: it may mean either half of a day.
+/// Parses `03:00`, `3.30`, `3:30 pm` or `3am` to hour and minute. A bare number is ambiguous and refused.
 pub fn time_of_day(text: &str) -> Result<(u8, u8), String> {
     let read = || {
         let (clock, half) = leading(bare(text), ":.");
@@ -111,7 +111,7 @@ pub fn time_of_day(text: &str) -> Result<(u8, u8), String> {
     read().ok_or_else(|| "a time of day is written like 03:00".into())
 }
 
-/// A time of day with two digits for its hour, and what follows its `am` or `pm`.
+/// Converts a time to 24-hour form, and returns the text after its `am` or `pm`.
 fn of_24_hours<'a>(clock: &str, rest: &'a str) -> Option<(String, &'a str)> {
     let (hour, minutes) = leading(clock, "");
     let (half, behind) = rest.split_once(is_blank).unwrap_or((rest, ""));
@@ -123,12 +123,12 @@ fn of_24_hours<'a>(clock: &str, rest: &'a str) -> Option<(String, &'a str)> {
     Some((format!("{hour:02}{minutes}"), trimmed(rest)))
 }
 
-/// The digits and `others` that a text begins with, and the rest.
+/// Splits a text after its leading digits and `others`.
 fn leading<'a>(text: &'a str, others: &str) -> (&'a str, &'a str) {
     text.split_at(text.find(|letter: char| !letter.is_ascii_digit() && !others.contains(letter)).unwrap_or(text.len()))
 }
 
-/// A time by the calendar, as restic reads it too: `m` are months here.
+/// A calendar duration in restic's syntax, where `m` means months.
 #[derive(Debug, Clone, Copy)]
 pub struct Within(Span);
 
@@ -144,7 +144,7 @@ impl FromStr for Within {
 }
 
 impl Within {
-    /// The time that was so much before another by this machine's calendar, in milliseconds since 1970.
+    /// Subtracts the duration from a time in milliseconds since 1970, using the local calendar.
     #[must_use]
     pub fn before(self, time_ms: u64) -> u64 {
         self.before_in(time_ms, TimeZone::system())
@@ -192,7 +192,7 @@ mod tests {
         ] {
             assert_eq!(in_berlin(text).map(|ms| utc(ms).to_string()), Ok("2026-12-02T08:30:00".into()), "{text}");
         }
-        // A machine may have no list of zones. The name is never ignored.
+        // The machine may lack a time zone database, but the name must never be ignored.
         let there = TimeZone::get("America/New_York").ok().and(in_berlin("2026-12-20 15:00Z").ok());
         assert_eq!(in_berlin("2026-12-20T10:00[America/New_York]").ok(), there);
         assert_eq!(in_berlin("2026-12-20 10:00 America/New_York").ok(), there);

@@ -1,9 +1,9 @@
-//! A map that forgets what was not used for longest when its entries' cost passes a limit.
+//! A map that evicts its least recently used entries when their total cost exceeds a limit.
 
 use std::collections::{BTreeMap, HashMap};
 use std::hash::Hash;
 
-/// The map. Costs are in whatever the limit is in.
+/// Costs and the limit share a unit of the caller's choice.
 #[derive(Debug)]
 pub(crate) struct Lru<K, V> {
     entries: HashMap<K, (V, usize, u64)>,
@@ -27,7 +27,7 @@ impl<K: Hash + Eq + Clone, V> Lru<K, V> {
         Some(value)
     }
 
-    /// Keeps a value in the place of an older one. What costs more than the limit is not kept.
+    /// Inserts or replaces a value. A value that costs more than the limit is not stored.
     pub(crate) fn insert(&mut self, key: K, value: V, cost: usize) {
         if let Some((_, old_cost, old_turn)) = self.entries.remove(&key) {
             self.order.remove(&old_turn);

@@ -1,7 +1,7 @@
 //! `potluck mount`: a state of a vault as a read-only folder.
 //!
-//! What is shown is the state at the time of mounting: it stays as it is while others write. Nothing is printed here,
-//! and nothing in the vault is ever changed.
+//! The mount shows the state at the time of mounting and ignores later commits. It prints nothing and never changes the
+//! vault.
 
 mod filesystem;
 mod inodes;
@@ -25,58 +25,57 @@ use self::inodes::Owner;
 use self::tree::Tree;
 use crate::session::{Session, State};
 
-/// The kernel's side of it.
 const DEVICE: &str = "/dev/fuse";
 
-/// What mounts and unmounts for users who are not root.
+/// The program that mounts and unmounts for users other than root.
 const HELPER: &str = "fusermount3";
 
-/// While programs use what is to be unmounted, it is tried again so often.
+/// Interval between attempts to unmount a busy mount.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// Least time from one report of something that could not be read to the next.
+/// Shortest interval between reports of read errors.
 const SAID_AGAIN: Duration = Duration::from_secs(60);
 
-/// Why nothing was mounted, or how it ended.
+/// Why mounting failed or the mount ended.
 #[derive(Debug, thiserror::Error)]
 pub enum MountError {
-    /// Nothing can be mounted there.
+    /// The mountpoint is unusable.
     #[error("{}: {why}. Nothing was mounted: name an empty folder", path.display())]
     Mountpoint {
         /// The folder that was named.
         path: PathBuf,
-        /// What it is instead.
+        /// The reason.
         why: String,
     },
     /// This machine has no FUSE.
     #[error("{0} is not there, which mounting needs. Nothing was mounted: install the package fuse3")]
     NoFuse(&'static str),
-    /// The system refuses.
+    /// The system refused the mount.
     #[error("{} cannot be mounted: {error}. Nothing was mounted", path.display())]
     Refused {
         /// The folder that was named.
         path: PathBuf,
-        /// What the system says.
+        /// The system's error.
         error: io::Error,
     },
-    /// The system gives no signals or threads, or ended the mount in a way that it should not.
+    /// A signal handler or thread could not be set up, or the mount ended abnormally.
     #[error("the mount ended with an error: {0}")]
     System(io::Error),
 }
 
-/// What people are to be told while something is mounted.
+/// Events to report to the user.
 #[derive(Debug)]
 pub enum News {
-    /// It is there.
+    /// The mount is ready.
     Mounted,
-    /// Something could not be read, and why.
+    /// A read failed for this reason.
     Failed(String),
-    /// It is to end, but programs still use it.
+    /// Unmounting must wait, because programs still use the mount.
     Busy,
 }
 
-/// Mounts a state of the session's vault at an empty folder, and returns when somebody has unmounted it, or unmounts it: at Ctrl-C once no program
-/// uses it any more or at the second one, at SIGTERM and SIGHUP at once.
+/// Mounts a state on an empty folder and returns once it is unmounted. Ctrl-C unmounts as soon as the mount is idle. A
+/// second Ctrl-C, SIGTERM or SIGHUP unmounts at once.
 pub async fn run(
     session: &Session,
     state: &State,
@@ -141,7 +140,7 @@ pub async fn run(
     .map_err(MountError::System)
 }
 
-/// Whether the process was started so that it goes on when its terminal is closed, as by `nohup`.
+/// Whether the process was started with SIGHUP ignored, as by `nohup`.
 fn ignores_hang_up() -> bool {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
@@ -162,7 +161,7 @@ fn settings() -> Config {
     config
 }
 
-/// Looks at what is needed before anything is done; whose the mountpoint is.
+/// Checks the prerequisites and returns the mountpoint's owner.
 fn check(mountpoint: &Path) -> Result<Owner, MountError> {
     let wrong = |why: String| MountError::Mountpoint { path: mountpoint.to_path_buf(), why };
     let unreadable = |error: io::Error| match error.kind() {
@@ -186,12 +185,11 @@ fn check(mountpoint: &Path) -> Result<Owner, MountError> {
     Ok(Owner { uid: found.uid(), gid: found.gid() })
 }
 
-/// Runs what blocks on a thread for it.
 async fn off_thread<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
     tokio::task::spawn_blocking(work).await.unwrap_or_else(|error| Err(io::Error::other(error)))
 }
 
-/// Unmounts unless programs still use the files, or, if it is to be `at_once`, takes it from under them. Gives whether it is unmounted.
+/// Returns whether the unmount succeeded. A busy mount stays, unless `at_once` detaches it.
 async fn unmount(mountpoint: &Path, at_once: bool) -> Result<bool, MountError> {
     let path = mountpoint.to_path_buf();
     let done = off_thread(move || {
@@ -202,7 +200,7 @@ async fn unmount(mountpoint: &Path, at_once: bool) -> Result<bool, MountError> {
     done.await.map_err(MountError::System)
 }
 
-/// Ends the mount without a wait for programs that use it: theirs ends with this process.
+/// Detaches the mount without waiting. Programs that use it lose access when this process exits.
 async fn detach(mountpoint: &Path) -> Result<(), MountError> {
     if unmount(mountpoint, true).await? {
         Ok(())

@@ -1,9 +1,9 @@
 //! The vault: one user's end-to-end encrypted map from paths to files, as pure computation.
 //!
-//! Bytes become chunks (`chunker`), sealed chunks (`seal`) and stripes (`pack`); chunks make up files (`entry`,
-//! `content`), files make up the `tree`, trees make up a `commit` and stay as a `snapshot`, and commits are merged (`merge`). Secrets begin in
-//! `keys`, rest in a `keyfile`, survive a fire on a `sheet` of paper, and go to other machines in a `token`. Nothing here knows the network, the disk, the
-//! clock or the command line: whatever is stored or loaded goes through [`NodeStore`].
+//! Bytes become chunks (`chunker`), sealed chunks (`seal`) and stripes (`pack`). Chunks form files (`entry`,
+//! `content`), files form a `tree`, and trees form a `commit` or a `snapshot`. `merge` combines commits. Secrets come
+//! from `keys` and are kept in a `keyfile`, on a paper `sheet` or in a `token`. Nothing here knows the network, disk,
+//! clock or command line: all storage goes through [`NodeStore`].
 
 pub mod attributes;
 pub mod chunker;
@@ -38,120 +38,120 @@ use self::pointer::{PendingPointer, Place, StripeRef, Unsealed};
 /// Why something in a vault could not be read or written.
 #[derive(Debug, thiserror::Error)]
 pub enum VaultError {
-    /// Stored bytes do not have the form they should have. Nothing was changed.
+    /// Stored bytes are malformed. Nothing was changed.
     #[error("{what} cannot be read: {source}")]
     Decode {
-        /// The kind of thing.
+        /// The kind of object.
         what: &'static str,
         /// What is wrong with it.
         source: DecodeError,
     },
-    /// A chunk was damaged or is another one. No byte of it was used.
+    /// A chunk is damaged or is the wrong one. None of it was used.
     #[error(transparent)]
     Open(#[from] seal::OpenError),
     /// A chunk could not be sealed.
     #[error(transparent)]
     Seal(#[from] seal::SealError),
-    /// What was read is genuine, but not what the reference to it names.
+    /// The object is genuine, but is not the one referenced.
     #[error("{0} is not the one that its reference names")]
     WrongId(&'static str),
-    /// A path is no valid key of a tree.
+    /// A path is not a valid tree key.
     #[error(transparent)]
     Path(#[from] path::PathError),
-    /// An entry breaks a limit of its format. The old tree stands.
+    /// An entry exceeds a format limit. The tree is unchanged.
     #[error("the entry of {path:?} cannot be stored: {source}")]
     Entry {
-        /// Its path, for people.
+        /// Its path, for display.
         path: String,
         /// What is wrong with it.
         source: DecodeError,
     },
-    /// What was about to be written could not be read again. It was not written.
+    /// An object failed its read-back check and was not written.
     #[error("{what} cannot be stored, as it could not be read again: {source}. Nothing of it was committed")]
     Unwritable {
-        /// The kind of thing.
+        /// The kind of object.
         what: &'static str,
         /// What is wrong with it.
         source: DecodeError,
     },
-    /// Changes to a tree must come sorted by path, each path once. The old tree stands.
+    /// Changes must be sorted by path, without duplicates. The tree is unchanged.
     #[error("changes are not sorted by path: {0:?} comes after a path that is not smaller")]
     Unsorted(String),
-    /// Something points into a stripe that is still open, where only finished ones can be read.
+    /// A pointer leads into an open stripe, but only finished ones can be read here.
     #[error(transparent)]
     Unsealed(#[from] Unsealed),
-    /// The store below failed.
+    /// The underlying store failed.
     #[error("reading or writing the vault's data failed: {0}")]
     Store(#[source] Box<dyn std::error::Error + Send + Sync>),
 }
 
-/// Something made of references that is stored as one chunk: a tree node, a list of chunks, a commit.
+/// A structure of references that is stored as one chunk: a tree node, a chunk list or a commit.
 ///
-/// Its id does not depend on where things are; its bytes do.
+/// Its bytes depend on storage locations, but its id does not.
 pub trait StoredObject: Sync {
-    /// What it is known by.
+    /// The object's id.
     fn id(&self, keys: &VaultKeys) -> ChunkId;
 
-    /// Its plaintext, if it is to lie at `place`. [`Unsealed`] when it points into a stripe that has no id yet and is
-    /// not the one at `place`: wait for that stripe and try again.
+    /// Encodes the object for `place`. Fails with [`Unsealed`] if it points into another stripe that has no id yet:
+    /// wait for that stripe and retry.
     fn encode(&self, place: &dyn Place) -> Result<Vec<u8>, Unsealed>;
 
-    /// Runs its decoder on what [`StoredObject::encode`] gave for the stripe `container`.
+    /// Checks that the output of [`StoredObject::encode`] decodes in the stripe `container`.
     fn read_back(&self, plain: &[u8], container: StripeRef) -> Result<(), VaultError>;
 
-    /// Whether so much hangs on it that it is to bear more losses than data does ([`pack::spine_scheme`]).
+    /// Whether so much depends on the object that it needs more parity than data ([`pack::spine_scheme`]).
     fn is_spine(&self) -> bool {
         true
     }
 }
 
-/// Where tree nodes, chunk lists and commits are read from and written to.
+/// Storage for tree nodes, chunk lists and commits.
 ///
 /// The session implements it on top of the cluster. [`pack::Packer::place`] does most of the work of `store`.
 pub trait NodeStore: Sync {
-    /// The plaintext of the chunk at `pointer`, checked against the hash in it. A store may, but need not, serve
-    /// pointers into stripes of its own that are still open; else it answers [`VaultError::Unsealed`].
+    /// The plaintext at `pointer`, verified against the pointer's hash. A store that cannot read its own open stripes
+    /// returns [`VaultError::Unsealed`] for them.
     fn load(&self, pointer: &PendingPointer) -> impl Future<Output = Result<Bytes, VaultError>> + Send;
 
-    /// Tree nodes that lookups have opened before, if this store keeps them.
+    /// The store's cache of decoded tree nodes, if it has one.
     fn node_cache(&self) -> Option<&tree::NodeCache> {
         None
     }
 
-    /// Seals and packs `object`; its id, and where it is. That may be an open stripe: nothing is durable yet.
+    /// Seals and packs `object`, and returns its id and location. The stripe may be open, so nothing is durable yet.
     fn store(
         &mut self,
         object: &dyn StoredObject,
     ) -> impl Future<Output = Result<(ChunkId, PendingPointer), VaultError>> + Send;
 }
 
-/// A store that moves what lies in some stripes to others: see [`tree::relocate`].
+/// A store that moves the contents of some stripes to others: see [`tree::relocate`].
 pub trait Relocate: NodeStore {
-    /// Whether a chunk of data that lies here is to move.
+    /// Whether the data chunk at `pointer` must move.
     fn leaves(&self, pointer: &PendingPointer) -> bool;
 
-    /// Whether a node or a list of chunks that lies here, and was read, is to move.
+    /// Whether the tree node or chunk list that was read from `pointer` must move.
     fn leaves_object(&self, pointer: &PendingPointer) -> bool {
         self.leaves(pointer)
     }
 
-    /// Whether enough was moved for now: what is left stays where it is.
+    /// Whether to stop for now and leave the rest in place.
     fn is_enough(&self) -> bool;
 
-    /// A node or a list of chunks cannot be read for this reason: it stays where it is, with all below it. An error if
-    /// that ends the move.
+    /// Reports an unreadable tree node or chunk list, which stays in place with everything below it. Returning an error
+    /// aborts the move.
     fn leave(&mut self, why: VaultError) -> Result<(), VaultError>;
 
-    /// Gives chunks of data new places. One that cannot be read now stays where it is.
+    /// Moves data chunks and returns their new references. Unreadable chunks stay in place.
     fn relocate(&mut self, chunks: Vec<ChunkRef>) -> impl Future<Output = Result<Vec<ChunkRef>, VaultError>> + Send;
 }
 
-/// Wraps an error of reading `what`.
+/// Wraps an error from decoding `what`.
 pub(crate) fn unreadable(what: &'static str) -> impl Fn(DecodeError) -> VaultError {
     move |source| VaultError::Decode { what, source }
 }
 
-/// Wraps an error of reading `what` back before it is written.
+/// Wraps an error from the read-back check of `what`.
 pub(crate) fn unwritable(what: &'static str) -> impl Fn(DecodeError) -> VaultError {
     move |source| VaultError::Unwritable { what, source }
 }

@@ -1,4 +1,4 @@
-//! Where a node is, as people say it.
+//! Node addresses as users type them.
 
 use std::net::SocketAddr;
 use std::str::FromStr;
@@ -10,20 +10,19 @@ use potluck_proto::text::bare;
 
 use crate::vault::sheet::{NodeError, node_key};
 
-/// How long it may take to look a name up.
+/// DNS lookup timeout.
 const LOOKUP_TIME: Duration = Duration::from_secs(5);
 
-/// A node's address: `photos.example.org`, `192.0.2.7:4701`, or a line of a recovery sheet, which has the node's key
-/// too.
+/// A node's address: `photos.example.org`, `192.0.2.7:4701`, or a recovery sheet's line, which includes the key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeAddress {
-    /// The key that it has to prove; `None`: any member of the cluster may answer.
+    /// The key that the node must prove; `None` accepts any member of the cluster.
     pub key: Option<NodeId>,
     /// Names or addresses, each with its port.
     places: Vec<Address>,
 }
 
-/// A text is no address of a node.
+/// The text is not a node address.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}. A node is HOST, HOST:PORT, or KEY@HOST:PORT as on the recovery sheet")]
 pub struct NoAddress(NodeError);
@@ -48,7 +47,7 @@ impl From<Address> for NodeAddress {
 }
 
 impl NodeAddress {
-    /// Where it is now. Names are looked up each time: a home gets other addresses.
+    /// Resolves the address. Names are not cached, because home connections change their addresses.
     pub async fn look_up(&self) -> Result<Vec<SocketAddr>, String> {
         let (mut found, mut failure) = (Vec::new(), String::new());
         for place in &self.places {

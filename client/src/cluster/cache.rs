@@ -1,4 +1,4 @@
-//! What reads leave behind for the next ones: headers, who held what, who held damage, and recent blocks. All bounded.
+//! Bounded caches for reads: headers, known holders, holders of damaged shards, and recent blocks.
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -11,37 +11,35 @@ use tokio::sync::watch;
 
 use crate::lru::Lru;
 
-/// Most headers looked for at once.
+/// Most concurrent header lookups.
 const TURNS: usize = 64;
 
-/// What is remembered of one stripe.
+/// Cached facts about one stripe.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Known {
-    /// Its header.
     pub(super) header: Option<SignedHeader>,
-    /// Who was seen to hold which index.
+    /// Known holders by shard index.
     pub(super) holders: BTreeMap<usize, BTreeSet<NodeId>>,
-    /// Who sent wrong bytes for which index.
+    /// Shard indices that came back damaged, each with the sending node.
     pub(super) damaged: BTreeSet<(usize, NodeId)>,
 }
 
 type BlockKey = (StripeId, usize, u64);
 
-/// The memory of reads.
 #[derive(Debug)]
 pub(super) struct Cache {
     stripes: Mutex<Lru<StripeId, Known>>,
     blocks: Mutex<Lru<BlockKey, Bytes>>,
-    /// The scheme of the last header that came: a guess at that of the next.
+    /// The scheme of the last header fetched, as a guess for the next.
     scheme: Mutex<Option<Scheme>>,
-    /// Reads of blocks that are under way; each ends with its flight.
+    /// Block reads in flight. Each channel closes when its [`Flight`] is dropped.
     flights: Mutex<HashMap<BlockKey, watch::Receiver<()>>>,
-    /// Locks shared by the stripes whose ids begin alike.
+    /// Locks sharded by the first byte of the stripe id.
     turns: Vec<tokio::sync::Mutex<()>>,
 }
 
 impl Cache {
-    /// For so many stripes, and so many bytes of blocks.
+    /// A cache for up to `stripes` stripes and `bytes` bytes of blocks.
     pub(super) fn new(stripes: usize, bytes: usize) -> Self {
         Self {
             stripes: Mutex::new(Lru::new(stripes)),
@@ -56,17 +54,15 @@ impl Cache {
         self.stripes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What is remembered of a stripe.
     pub(super) fn known(&self, stripe: &StripeId) -> Known {
         self.stripes().get(stripe).cloned().unwrap_or_default()
     }
 
-    /// A stripe's header.
     pub(super) fn header(&self, stripe: &StripeId) -> Option<SignedHeader> {
         self.stripes().get(stripe).and_then(|known| known.header.clone())
     }
 
-    /// Remembers something of a stripe.
+    /// Updates a stripe's entry, creating it if needed.
     pub(super) fn note(&self, stripe: &StripeId, change: impl FnOnce(&mut Known)) {
         let mut stripes = self.stripes();
         if let Some(known) = stripes.get(stripe) {
@@ -78,23 +74,21 @@ impl Cache {
         stripes.insert(*stripe, known, 1);
     }
 
-    /// Held by whoever looks for the stripe's header.
+    /// The lock to hold while looking up the stripe's header.
     pub(super) fn turn(&self, stripe: &StripeId) -> &tokio::sync::Mutex<()> {
         &self.turns[usize::from(stripe.as_bytes()[0]) % TURNS]
     }
 
-    /// The scheme that the last header named.
     pub(super) fn scheme(&self) -> Option<Scheme> {
         *self.scheme.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Remembers the scheme of a header.
     pub(super) fn note_scheme(&self, scheme: Scheme) {
         *self.scheme.lock().unwrap_or_else(PoisonError::into_inner) = Some(scheme);
     }
 
-    /// To be held by whoever reads a block that is not kept. `None` after somebody else's read of it has ended, however it
-    /// did: it is kept now, or everyone is to try for himself.
+    /// Deduplicates reads of an uncached block. The first caller gets a guard to hold while it reads. Others wait and
+    /// get `None`: the block is then cached, or they must read it themselves.
     pub(super) async fn flight(&self, stripe: StripeId, index: usize, block: u64) -> Option<Flight<'_>> {
         let key = (stripe, index, block);
         let other = match self.flights().entry(key) {
@@ -106,7 +100,7 @@ impl Cache {
             }
         };
         let mut other = other;
-        // Nothing is ever sent: it ends.
+        // Nothing is sent: this waits for the channel to close.
         let _ = other.changed().await;
         None
     }
@@ -115,13 +109,12 @@ impl Cache {
         self.flights.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A block of a shard that was read and checked before.
     pub(super) fn block(&self, stripe: StripeId, index: usize, block: u64) -> Option<Bytes> {
         let mut blocks = self.blocks.lock().unwrap_or_else(PoisonError::into_inner);
         blocks.get(&(stripe, index, block)).map(|bytes| bytes.clone())
     }
 
-    /// Keeps a checked block. Its bytes are copied, so that a slice does not hold on to a whole payload.
+    /// Caches a verified block. Copies it, so that a slice does not pin a whole payload.
     pub(super) fn keep_block(&self, stripe: StripeId, index: usize, block: u64, bytes: &[u8]) {
         let mut blocks = self.blocks.lock().unwrap_or_else(PoisonError::into_inner);
         blocks.insert((stripe, index, block), Bytes::copy_from_slice(bytes), bytes.len());

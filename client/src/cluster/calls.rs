@@ -1,4 +1,4 @@
-//! One call to one node: in its turn, within its deadline, and remembered as luck or failure.
+//! Makes single calls to nodes, with a concurrency limit and a deadline, and records success or failure.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -19,49 +19,48 @@ use super::latency::{HEDGE_MIN, Latency};
 use super::uplink::Uplink;
 use super::{Limits, Members};
 
-/// Most calls to one node at once; a node serves 128 of one connection.
+/// Most concurrent calls per node. A node serves 128 per connection.
 const CALLS_PER_NODE: usize = 32;
 
-/// Most reports of bad shards under way at once; a report more is not made.
+/// Most bad-shard reports in flight. Further reports are dropped.
 const REPORTS: usize = 8;
 
-/// Heads that are still being brought to replicas beyond a quorum; where there are as many, the next writer waits a little.
+/// Most head writes that continue in the background after their quorum. Beyond that, the writer waits briefly.
 const STRAGGLERS: usize = 16;
 
-/// How long a node that is known to be down may take for a small answer: should it be back, it will do in that time.
+/// Timeout for a small reply from a node that is known to be down. It is long enough if the node is back.
 pub(super) const DOWN_WAIT: Duration = Duration::from_millis(1500);
 
-/// Packets add about one part of so many to what they carry.
+/// Packet headers add about one byte per this many payload bytes.
 const HEADERS_PART: u64 = 25;
 
 /// Budgets are counted in units of this many bytes.
 const UNIT: usize = 1 << 10;
 
-/// A node that was not reached in this time is likely away, whoever else answers. Some time later it is tried again.
+/// A node counts as away while a connection attempt's age is in this range. After that it is tried again.
 const UNREACHED: Range<Duration> = Duration::from_secs(1)..Duration::from_secs(10);
 
-/// A node that keeps silent for longer, round trips apart, is likely away, though that is known only when the attempt
-/// to reach it ends. A packet that got lost is sent again after 300 ms.
+/// After this much silence beyond the round trip, a node is probably away, although only the end of the connection
+/// attempt confirms it. A lost packet is retransmitted after 300 ms.
 pub(super) const SILENT: Duration = Duration::from_millis(400);
 
-/// After this silence a node is done without: one whose machine is merely busy should not be.
+/// After this much silence we give up on a node. It is long enough for one that is merely busy.
 pub(super) const GONE: Duration = Duration::from_secs(1);
 
-/// How often it is looked whether a node that is waited for keeps silent.
+/// Interval between checks for a silent node.
 pub(super) const LOOK: Duration = Duration::from_millis(50);
 
-/// How long a node is waited for at the most that others call down, and, at the end, one that is still being told
-/// something.
+/// Longest wait for a node that others report down, and for background calls at shutdown.
 const MOMENT: Duration = Duration::from_millis(200);
 
-/// What a node without a connection is waited for at the most before others are asked as well: it may be far, or away.
+/// Longest hedge delay for an unconnected node, which may be distant or away.
 const NOT_CONNECTED: Duration = Duration::from_secs(1);
 
-/// One node's turn and record.
+/// One node's concurrency limit and statistics.
 struct Lane {
     turn: Semaphore,
     latency: Mutex<Latency>,
-    /// Since when it is tried to reach it. The caller that waited for that may have gone: a connection counts for more.
+    /// When the connection attempt began. Stale if its caller was cancelled, so an open connection overrides it.
     reaching: Mutex<Option<Instant>>,
 }
 
@@ -75,7 +74,7 @@ impl Lane {
     }
 }
 
-/// A call's turn at its node. That it ends is told: the permit first.
+/// A call's permit. Dropping it releases the permit and then wakes waiters.
 struct Turn<'a> {
     permit: Option<SemaphorePermit<'a>>,
     ended: &'a Notify,
@@ -88,7 +87,7 @@ impl Drop for Turn<'_> {
     }
 }
 
-/// A share of a budget of bytes, given back when it is dropped.
+/// A share of a byte budget, released on drop.
 pub(super) struct Share(#[expect(dead_code, reason = "held for its drop")] Option<OwnedSemaphorePermit>);
 
 /// Bytes that may be in memory at once.
@@ -103,12 +102,11 @@ impl Budget {
         Self { units, left: Arc::new(Semaphore::new(units)) }
     }
 
-    /// Whether any of it is taken.
     pub(super) fn is_used(&self) -> bool {
         self.left.available_permits() < self.units
     }
 
-    /// Waits for `bytes`; more than there are in all means all of them.
+    /// Waits for `bytes`, capped at the whole budget.
     pub(super) async fn take(&self, bytes: usize) -> Share {
         let units = bytes.div_ceil(UNIT).min(self.units) as u32;
         Share(self.left.clone().acquire_many_owned(units).await.ok())
@@ -121,15 +119,14 @@ pub(super) struct Calls {
     members: Members,
     rng: Mutex<StdRng>,
     lanes: Mutex<BTreeMap<NodeId, Arc<Lane>>>,
-    /// Bytes of puts under way.
+    /// Bytes of puts in flight.
     pub(super) puts: Budget,
-    /// Bytes of reads under way.
+    /// Bytes of reads in flight.
     pub(super) reads: Budget,
-    /// Shards on their way.
     pub(super) uplink: Uplink,
     reports: Arc<Semaphore>,
     stragglers: Arc<Semaphore>,
-    /// A call has ended.
+    /// Notified when a call ends.
     ended: Notify,
     download: Option<Rate>,
 }
@@ -159,12 +156,12 @@ impl Calls {
         work(&mut self.rng.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// A duration between half of `about` and one and a half of it.
+    /// A random duration of 0.5 to 1.5 times `about`.
     pub(super) fn jitter(&self, about: Duration) -> Duration {
         about.mul_f64(self.with_rng(|rng| rng.random_range(0.5..1.5)))
     }
 
-    /// Lanes are made for known nodes only, so there are no more than members ever known.
+    /// Only known nodes get lanes, so the member table bounds their number.
     fn lane(&self, node: NodeId) -> Arc<Lane> {
         let mut lanes = self.lanes.lock().unwrap_or_else(PoisonError::into_inner);
         let lane = || {
@@ -177,30 +174,29 @@ impl Calls {
         lanes.entry(node).or_insert_with(lane).clone()
     }
 
-    /// When `bytes` of a shard may be asked for.
+    /// When the download limit allows a request for `bytes`.
     pub(super) fn turn(&self, bytes: u64) -> Instant {
         let (now, wire) = (Instant::now(), (bytes + bytes / HEADERS_PART) as usize);
         self.download.as_ref().map_or(now, |rate| rate.turn(wire, now))
     }
 
-    /// For how long a node has kept silent though it was asked, beyond what round trips take.
+    /// How long a node has been silent after a request, beyond the round trip.
     pub(super) fn silence(&self, node: &NodeId) -> Duration {
         self.endpoint.silence((*node).into())
     }
 
-    /// Whether a node is being reached for in vain: it keeps silent while others answer, or for longer.
+    /// Whether a node seems unreachable: it is silent while others answer, or connecting takes too long.
     pub(super) fn is_unreached(&self, node: &NodeId) -> bool {
         let since = *self.lane(*node).reaching();
         let is_away = since.is_some_and(|since| UNREACHED.contains(&since.elapsed())) && !self.is_connected(node);
         is_away || self.silence(node) >= SILENT
     }
 
-    /// Bytes that this machine's line has taken so far, over all connections that are open.
+    /// Bytes delivered so far over all open connections.
     pub(super) fn delivered(&self) -> u64 {
         self.endpoint.delivered()
     }
 
-    /// Whether there is a connection to a node.
     pub(super) fn is_connected(&self, node: &NodeId) -> bool {
         self.endpoint.is_connected((*node).into())
     }
@@ -210,7 +206,7 @@ impl Calls {
         self.endpoint.is_relayed((*node).into())
     }
 
-    /// After what time another node is worth asking as well, if this one is to send `bytes` bytes.
+    /// How long to wait for `bytes` from this node before asking another one too.
     pub(super) fn hedge_after(&self, node: NodeId, bytes: usize) -> Duration {
         let after = self.lane(node).hedge_after(bytes);
         match self.silence(&node) {
@@ -220,13 +216,13 @@ impl Calls {
         }
     }
 
-    /// A deadline for a small answer: a node that is known to be down gets no more than [`DOWN_WAIT`].
+    /// Caps a small reply's deadline at [`DOWN_WAIT`] if the node is known to be down.
     pub(super) fn patience(&self, node: &NodeId, deadline: Duration) -> Duration {
         if self.members.is_down(node) { deadline.min(DOWN_WAIT) } else { deadline }
     }
 
-    /// As [`Calls::call`], for what all nodes are asked, and can be told without one of them: it is given up once it
-    /// seems to be down; if others say so too, a moment after an answer would have come.
+    /// Like [`Calls::call`], for requests to all nodes that can do without some. Gives up on a silent node, and does so
+    /// sooner if others report it down.
     pub(super) async fn ask(
         &self,
         node: NodeId,
@@ -245,7 +241,7 @@ impl Calls {
         }
     }
 
-    /// Calls a node; waiting for its turn counts.
+    /// Calls a node. The deadline includes the wait for a permit.
     pub(super) async fn call(
         &self,
         node: NodeId,
@@ -278,7 +274,7 @@ impl Calls {
                 self.members.answered(node);
             }
             Err(CallError::Refused(_)) => self.members.answered(node),
-            // This side's own trouble says nothing of the node.
+            // These errors do not show whether the node is up.
             Err(CallError::Stopped(_) | CallError::BadRequest(_) | CallError::BadReply(_)) => {}
             Err(
                 CallError::Unreachable { .. }
@@ -291,18 +287,17 @@ impl Calls {
         answer
     }
 
-    /// Begins to connect to a node that will be called soon.
+    /// Starts connecting to a node that will be called soon.
     pub(super) fn approach(&self, peer: &Peer) {
         self.endpoint.approach(peer);
     }
 
-    /// Leave to go on telling replicas a head that a quorum has, behind its writer's back; `None` if too many are told already.
+    /// A permit to finish a head write in the background after its quorum; `None` if too many are running.
     pub(super) fn straggler(&self) -> Option<OwnedSemaphorePermit> {
         self.stragglers.clone().try_acquire_owned().ok()
     }
 
-    /// Waits a moment for what nodes are still being told, each for as long as it usually takes. One that keeps silent
-    /// is not waited for.
+    /// Waits briefly for calls in flight, giving each node its usual latency. Ignores silent nodes.
     pub(super) async fn settle(&self) {
         let begun = Instant::now();
         loop {
@@ -318,12 +313,12 @@ impl Calls {
             if now >= until {
                 return tracing::debug!("a node is slow: it will hear from the others what it was being told");
             }
-            // Either way it is looked again.
+            // Check again on either outcome.
             let _ = timeout_at(until.min(now + LOOK), ended).await;
         }
     }
 
-    /// Tells a node something without waiting for its answer; nothing happens when too much is being told already.
+    /// Sends a request without waiting for the reply. Drops it if too many are in flight.
     pub(super) fn report(self: &Arc<Self>, node: NodeId, request: request::Kind, deadline: Duration) {
         let Ok(turn) = self.reports.clone().try_acquire_owned() else { return };
         let calls = self.clone();

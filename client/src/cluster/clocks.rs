@@ -1,4 +1,4 @@
-//! What time it is by the clocks of the nodes that this client exchanges members with: people are told if this machine's is wrong.
+//! Collects nodes' times from member exchanges, so that users can be warned about a wrong local clock.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
@@ -10,12 +10,12 @@ use tokio::time::Instant;
 
 use super::Cluster;
 
-/// What nodes said last: milliseconds since 1970, and when that came.
+/// Each node's last reported time in milliseconds since 1970, and when it arrived.
 #[derive(Debug, Default)]
 pub(super) struct Clocks(Mutex<BTreeMap<NodeId, (u64, Instant)>>);
 
 impl Clocks {
-    /// A node has said what time it is, `round_trip` after it was asked. One of an older version says 0, which is no time.
+    /// Records a node's time, received `round_trip` after the request. Older nodes send 0, which is ignored.
     pub(super) fn heard(&self, from: NodeId, time_ms: u64, round_trip: Duration) {
         if time_ms != 0 {
             let halfway = time_ms.saturating_add(round_trip.as_millis() as u64 / 2);
@@ -30,8 +30,8 @@ impl Clocks {
 }
 
 impl Cluster {
-    /// How far a clock that says `now_ms` is ahead of the nodes' clocks, in milliseconds; below 0 if it is behind. `None` while too few have told
-    /// theirs.
+    /// How many milliseconds `now_ms` is ahead of the nodes' clocks; negative if it is behind. `None` until enough
+    /// nodes have reported.
     #[must_use]
     pub fn clock_ahead_ms(&self, now_ms: u64) -> Option<i64> {
         self.members().clocks.ahead_ms(now_ms)

@@ -2,20 +2,20 @@
 
 use potluck_proto::id::StripeId;
 
-/// Why bytes could not be read. They are never wrong instead.
+/// Why a read failed. A read fails rather than return wrong bytes.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ReadError {
-    /// Fewer than k different shards can be had now.
+    /// Fewer than k distinct shards are available.
     #[error("block {} cannot be read: {needed} of its pieces are needed, {reachable} can be reached", stripe.short())]
     Unreadable {
         /// The stripe.
         stripe: StripeId,
         /// k.
         needed: usize,
-        /// Different sound shards found.
+        /// Distinct intact shards found.
         reachable: usize,
     },
-    /// No node that can be reached has any shard of the stripe.
+    /// No reachable node has a shard of the stripe.
     #[error("block {} cannot be read: none of {asked} nodes has a piece of it that can be reached", stripe.short())]
     NotFound {
         /// The stripe.
@@ -23,7 +23,7 @@ pub enum ReadError {
         /// Members asked.
         asked: usize,
     },
-    /// Its writer's parity does not fit its data, and a data shard is gone: no reader can help that.
+    /// A data shard is gone, and the writer's parity does not match the data. A reader cannot fix that.
     #[error("block {} was not coded as its header says", stripe.short())]
     Malformed {
         /// The stripe.

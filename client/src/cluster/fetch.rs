@@ -1,7 +1,7 @@
-//! Reading data back from the ring: the likely holders first, then whoever has enough of the stripe.
+//! Reads data from the ring: from the likely holders first, then from any node that holds a shard.
 //!
-//! Every byte is checked against the stripe's header, and the header against the stripe's id, before it is used, unless the
-//! caller has a better proof ([`Proof::Later`]). What is asked next is decided in `gather`; this file carries the calls.
+//! Bytes are verified against the stripe's header, and the header against the stripe's id, unless the caller verifies
+//! them itself ([`Proof::Later`]). `gather` decides what to request; this file makes the calls.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -27,46 +27,45 @@ use super::headers::{SEARCHES, Wanted};
 use super::members::View;
 use super::{Cluster, ReadError, verify};
 
-/// How long a node may take for a range of a shard, its bytes apart.
+/// Timeout for a shard range, excluding transfer time.
 const DEADLINE: Duration = Duration::from_secs(15);
 
-/// The slowest downlink that is reckoned with, in bytes per second.
+/// The slowest downlink allowed for, in bytes per second.
 const SLOW_RATE: u64 = 128 << 10;
 
-/// How long a holder may take to look at a shard that came damaged.
+/// Timeout for a holder's check of a shard that arrived damaged.
 const REPORT_DEADLINE: Duration = Duration::from_secs(30);
 
-/// After this time nothing waits for a search any more that could be had otherwise.
+/// How long a read waits for a search before it also tries to rebuild.
 const SEARCH_HEDGE: Duration = Duration::from_millis(500);
 
-/// How often a read begins anew before it fails.
+/// Attempts per read.
 const ROUNDS: usize = 2;
 
-/// About how long it waits in between.
+/// Average pause between attempts.
 const PAUSE: Duration = Duration::from_millis(400);
 
-/// Bytes of buffers for rebuilt ranges that are kept while they are not in use.
+/// Most bytes of idle rebuild buffers kept for reuse.
 const POOL_LIMIT: usize = 16 << 20;
 
 static POOL: LazyLock<Pool> = LazyLock::new(|| Pool::new(POOL_LIMIT));
 
-/// Ranges of a shard up to this length leave their blocks in the cache, in bytes: longer ones are read once.
+/// Shard ranges up to this many bytes are cached. Longer ones are usually read only once.
 const CACHED_RANGE: u64 = 4 * BLOCK_LEN as u64;
 
 /// Pieces of shards that were fetched and checked.
 type Pieces = Vec<(usize, Range<u64>, Bytes)>;
 
-/// When the nodes' bytes are proved to be those of the stripe.
+/// When fetched bytes are verified.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Proof {
-    /// Before they are given.
+    /// Before they are returned.
     Now,
-    /// By the caller, who can tell wrong bytes from right ones by what he makes of them, and who then reads again with
-    /// [`Proof::Now`]: that names the node that sent them and does without it.
+    /// By the caller, as it decodes them. On a mismatch it reads again with [`Proof::Now`], which identifies and avoids
+    /// the faulty node.
     Later,
 }
 
-/// What happened during a read.
 enum Event {
     Fetched(usize, NodeId, Range<u64>, Result<Bytes, Failure>),
     Slow(usize, NodeId),
@@ -91,12 +90,12 @@ impl fmt::Display for Event {
 }
 
 impl Cluster {
-    /// The data bytes `range` of a stripe.
+    /// Reads a range of a stripe's data.
     pub async fn read(&self, stripe: StripeId, range: Range<u64>) -> Result<Bytes, ReadError> {
         self.read_pieces(stripe, range, Proof::Now).await.map(StripeBytes::join)
     }
 
-    /// The data bytes `range` of a stripe, as they came. Short ranges are proved and kept in any case.
+    /// Reads a range of a stripe's data without joining the pieces. Short ranges are always verified and cached.
     pub fn read_pieces(
         &self,
         stripe: StripeId,
@@ -125,7 +124,7 @@ impl Cluster {
             && let Some((&index, range)) = wanted.first_key_value()
             && range.end - range.start <= CACHED_RANGE
         {
-            // Many small pieces lie in one block: it is fetched once, however many ask for them.
+            // A block holds many small objects, so concurrent readers share one fetch.
             _flight = self.cache.flight(stripe, index, range.start / BLOCK_LEN as u64).await;
             cached = self.cached(stripe, &wanted);
         }
@@ -135,7 +134,7 @@ impl Cluster {
                 let lengths = || wanted.values().map(|range| range.end - range.start);
                 let (sum, widest) = (lengths().sum::<u64>(), lengths().max().unwrap_or(0));
                 let result = range.end - range.start;
-                // Room for the ranges or for a column of siblings, and for what is made of them.
+                // Reserve memory for the ranges or a column of siblings, plus the result.
                 let bytes = sum.max(widest * header.scheme.k() as u64) + result;
                 let _share = self.calls.reads.take(bytes as usize).await;
                 let proof = if sum > CACHED_RANGE { proof } else { Proof::Now };
@@ -149,8 +148,7 @@ impl Cluster {
         assemble(&pieces, &parts).ok_or_else(|| ReadError::Internal("a wanted piece is not there".into()))
     }
 
-    /// Whether a data shard of the stripe is likely out of reach. What lacks is then rebuilt, from as many bytes whether a
-    /// little of the stripe is read or all of it.
+    /// Whether a data shard is probably unreachable. Rebuilding it fetches about as much as reading the whole stripe.
     pub fn lacks_data(&self, stripe: &StripeId) -> bool {
         let scheme = self.cache.header(stripe).map(|header| header.scheme).or_else(|| self.cache.scheme());
         let (Some(scheme), view) = (scheme, self.members().view()) else { return false };
@@ -186,7 +184,7 @@ impl Cluster {
         }
     }
 
-    /// Brings these ranges of data shards together, whoever has to be asked for it.
+    /// Fetches or rebuilds these ranges of data shards.
     async fn gather(
         &self,
         header: &SignedHeader,
@@ -199,7 +197,7 @@ impl Cluster {
         let mut events: FuturesUnordered<BoxFuture<'_, Event>> = FuturesUnordered::new();
         let mut pieces: Pieces = Vec::new();
         let mut rounds = 1;
-        // A search asks many nodes; those that wait for their turn. `None` marks its end.
+        // The running search, if any. It asks many nodes, a limited number at a time.
         let mut search: Option<stream::BoxStream<'_, Event>> = None;
         loop {
             while let Some(action) = gather.next() {
@@ -234,7 +232,7 @@ impl Cluster {
             match gather.verdict() {
                 Some(Outcome::Direct) => return Ok(pieces),
                 Some(Outcome::Rebuild { column, from, missing }) => {
-                    // Nobody needs what is still under way, and it would keep its turns at the nodes meanwhile.
+                    // Cancel the remaining calls, which would hold their permits during the rebuild.
                     drop((events, search));
                     pieces.extend(self.rebuild(header, &pieces, &column, &from, &missing, proof).await?);
                     return Ok(pieces);
@@ -284,8 +282,8 @@ impl Cluster {
         }
     }
 
-    /// Who probably holds each shard: who did before, and the home; those that are up and can be reached, and have not sent
-    /// damage.
+    /// The likely holders of each shard: its known holders and its home. Omits nodes that are unreachable or have sent
+    /// the shard damaged.
     fn likely(&self, header: &SignedHeader) -> Vec<Vec<NodeId>> {
         let known = self.cache.known(&header.id());
         let view = self.members().view();
@@ -302,7 +300,7 @@ impl Cluster {
                 nodes
             })
             .collect();
-        // A relay is slow and another member's line. Should the others fail, a search finds these again.
+        // A relay is slow and uses another member's bandwidth. If the others fail, a search finds these again.
         let is_dear = |node: &NodeId| {
             self.calls.is_relayed(node) || (view.table.way(node) == Way::Relayed && !self.calls.is_connected(node))
         };
@@ -312,7 +310,7 @@ impl Cluster {
         likely
     }
 
-    /// Asks the nodes of a circle, those of the walk first, what they hold.
+    /// Asks the nodes of a circle, in walk order, which shards they hold.
     fn search<'a>(&'a self, header: &'a SignedHeader, circle: Circle) -> stream::BoxStream<'a, Event> {
         let known = self.cache.known(&header.id());
         let nodes = circle_nodes(&self.members().view(), header, circle);
@@ -334,7 +332,7 @@ impl Cluster {
         Box::pin(found)
     }
 
-    /// Fetches a range of a shard from a node, and checks it, its bytes too unless their proof comes later.
+    /// Fetches a shard range from a node and checks the reply. Verifies the bytes too with [`Proof::Now`].
     async fn fetch(
         &self,
         header: &SignedHeader,
@@ -389,7 +387,7 @@ impl Cluster {
         Err(Failure::NotThere)
     }
 
-    /// Remembers that a node gave a damaged shard, and tells it.
+    /// Records that a node sent a damaged shard, and tells the node.
     fn damaged(&self, stripe: StripeId, index: usize, node: NodeId, why: &str) {
         tracing::warn!(stripe = %stripe.short(), index, node = %node.short(), why, "a node sent a damaged shard");
         self.cache.note(&stripe, |known| {
@@ -401,13 +399,13 @@ impl Cluster {
         self.report_damage(node, stripe, index);
     }
 
-    /// Has a node look at a shard that came damaged from it: nodes give clients what is on disk as it is.
+    /// Asks a node to check a shard that arrived damaged. Nodes serve clients without verifying the bytes.
     pub(super) fn report_damage(&self, node: NodeId, stripe: StripeId, index: usize) {
         let check = wire::CheckShard { stripe: Bytes::copy_from_slice(stripe.as_bytes()), index: index as u32 };
         self.calls.report(node, request::Kind::CheckShard(check), REPORT_DEADLINE);
     }
 
-    /// Rebuilds the column of the missing shards from that of the others, which has its proof unless the caller brings one.
+    /// Rebuilds a column of the missing shards from the others, which are verified unless the caller does that.
     async fn rebuild(
         &self,
         header: &SignedHeader,
@@ -421,7 +419,7 @@ impl Cluster {
             from.iter().map(|&index| Some((index, part_of(pieces, index, column)?))).collect();
         let present = present.ok_or_else(|| ReadError::Internal("a fetched piece is not there".into()))?;
         let (codec, wanted) = (Codec::new(header.scheme), missing.to_vec());
-        // Ranges that were checked give the range that was coded; only a whole shard has a hash to prove it.
+        // Verified ranges decode to the range that was coded. Only a whole shard has a hash to confirm that.
         let whole = proof == Proof::Now && column.start == 0 && column.end == u64::from(header.shard_len);
         let (checked, len) = (header.clone(), (column.end - column.start) as usize);
         let rebuilt = self.executor.run(move || {
@@ -479,7 +477,7 @@ fn parts(header: &SignedHeader, range: &Range<u64>) -> Vec<(usize, Range<u64>)> 
     parts
 }
 
-/// A range of a shard from the piece that holds it; nothing is copied.
+/// Slices a shard range out of the piece that contains it.
 fn part_of(pieces: &Pieces, index: usize, range: &Range<u64>) -> Option<Bytes> {
     let (_, piece, bytes) = pieces
         .iter()
@@ -487,18 +485,17 @@ fn part_of(pieces: &Pieces, index: usize, range: &Range<u64>) -> Option<Bytes> {
     Some(bytes.slice((range.start - piece.start) as usize..(range.end - piece.start) as usize))
 }
 
-/// The parts one after the other.
 fn assemble(pieces: &Pieces, parts: &[(usize, Range<u64>)]) -> Option<StripeBytes> {
     let parts = parts.iter().map(|(index, range)| part_of(pieces, *index, range)).collect::<Option<Vec<_>>>()?;
     Some(StripeBytes(parts))
 }
 
-/// A range of a stripe's data, as it came from the nodes: in pieces, of which most are never joined.
+/// A range of a stripe's data, in the pieces that nodes sent. Most pieces never need joining.
 #[derive(Debug, Clone, Default)]
 pub struct StripeBytes(Vec<Bytes>);
 
 impl StripeBytes {
-    /// A part of it, copied only if it lies in more than one piece; `None` if it reaches behind the end.
+    /// A subrange, copied only if it spans pieces; `None` if it extends past the end.
     #[must_use]
     pub fn get(&self, range: Range<usize>) -> Option<Bytes> {
         let (mut begin, mut joined) = (0, BytesMut::new());
@@ -520,7 +517,7 @@ impl StripeBytes {
         (joined.len() == range.len() && range.end <= begin).then(|| joined.freeze())
     }
 
-    /// All of it in one piece.
+    /// Joins the pieces.
     #[must_use]
     pub fn join(self) -> Bytes {
         let len = self.0.iter().map(Bytes::len).sum();

@@ -1,4 +1,4 @@
-//! What a client says of itself on each connection, and whom it accepts: nodes of its cluster, nobody else.
+//! A client's side of the handshake: it presents its certificates and accepts only nodes of its cluster.
 
 use potluck_proto::cert::{DeviceCert, MemberCert, VaultCert};
 use potluck_proto::id::{ClusterId, NodeId};
@@ -14,13 +14,13 @@ pub struct ClientGate {
 }
 
 impl ClientGate {
-    /// The gate of a device of a vault: it shows both certificates.
+    /// The gate of a vault's device, which presents both certificates.
     #[must_use]
     pub fn device(cluster: ClusterId, device: DeviceCert, vault: VaultCert) -> Self {
         Self { cluster, certs: Some((device, vault)) }
     }
 
-    /// The gate of someone who has no certificate yet: to redeem an invite, or for recovery.
+    /// The gate of a client with no certificate yet, for redeeming an invite or recovering.
     #[must_use]
     pub fn stranger(cluster: ClusterId) -> Self {
         Self { cluster, certs: None }
@@ -56,7 +56,7 @@ impl Gate for ClientGate {
     }
 
     fn still_admitted(&self, _caller: &Caller) -> Result<(), wire::Error> {
-        // A client serves nobody, so nothing hangs on a node that was evicted meanwhile.
+        // A client serves no requests, so a later eviction does not matter.
         Ok(())
     }
 }

@@ -1,8 +1,8 @@
-//! Which shards of a stripe to ask from whom, so that some ranges of its data come together. Decides; sends nothing.
+//! Decides which shards to request from which nodes in order to read ranges of a stripe. Sends nothing.
 //!
-//! First each wanted data shard is asked from its likely holder. Where that one is away or slow, the *column* is asked:
-//! the same range of so many siblings that k of them rebuild what is missing. Where likely holders answer that they do
-//! not have it, the stripe's other holders are searched for, in widening circles.
+//! Each wanted data shard is first requested from its likely holder. If that node is away or slow, the read requests
+//! the *column*: the same range of k siblings, from which the missing range is rebuilt. If the likely holders do not
+//! have the shard, the read searches for other holders in widening circles.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -13,7 +13,7 @@ use potluck_proto::stripe::Scheme;
 /// How a fetch failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Failure {
-    /// The node was not reached, not in time, or is busy: it may have the shard.
+    /// The node is unreachable, timed out or is busy. It may have the shard.
     Away,
     /// The node answered that it does not have the shard, or sent something else.
     NotThere,
@@ -24,9 +24,9 @@ pub(super) enum Failure {
 pub(super) enum Circle {
     /// The first nodes of the walk.
     Walk,
-    /// All that are up.
+    /// All nodes that are up.
     Up,
-    /// All members, also those that seem to be away.
+    /// All members, including those that seem to be away.
     All,
 }
 
@@ -34,35 +34,28 @@ pub(super) enum Circle {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Action {
     /// Ask `node` for bytes `range` of shard `index`.
-    Fetch {
-        /// The shard.
-        index: usize,
-        /// Whom to ask.
-        node: NodeId,
-        /// Which bytes of it.
-        range: Range<u64>,
-    },
-    /// Ask who holds what, as far as this circle.
+    Fetch { index: usize, node: NodeId, range: Range<u64> },
+    /// Ask the nodes in this circle which shards they hold.
     Search(Circle),
 }
 
-/// What came together.
+/// The result of a read.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Outcome {
-    /// Every wanted range is there.
+    /// Every wanted range has arrived.
     Direct,
-    /// Range `column` of the shards `from` rebuilds that of the shards `missing`, which covers what is wanted of them.
+    /// Rebuild the range `column` of the `missing` shards from the shards in `from`.
     Rebuild {
-        /// Which bytes of the shards.
+        /// Covers the wanted ranges of all missing shards.
         column: Range<u64>,
         /// k shards that were fetched.
         from: Vec<usize>,
-        /// The wanted ones that were not.
+        /// Wanted shards that were not fetched.
         missing: Vec<usize>,
     },
-    /// Nobody else is left to ask.
+    /// No node is left to ask.
     Failed {
-        /// Different shards that could be had.
+        /// Distinct shards fetched.
         reachable: usize,
     },
 }
@@ -75,21 +68,21 @@ struct Asked {
     slow: bool,
 }
 
-/// A read under way.
+/// A read in progress.
 #[derive(Debug)]
 pub(super) struct Gather {
     scheme: Scheme,
     wanted: BTreeMap<usize, Range<u64>>,
     got: Vec<(usize, Range<u64>)>,
-    /// The range that siblings are asked for, once one is needed.
+    /// The range to request from siblings, once a rebuild is needed.
     column: Option<Range<u64>>,
-    /// By index: who may hold it, likeliest first, and how it failed.
+    /// Each shard's possible holders, likeliest first, with their failures.
     holders: Vec<Vec<(NodeId, Option<Failure>)>>,
-    /// Nodes of which it is not known whether they are there.
+    /// Nodes not known to be reachable.
     doubted: BTreeSet<NodeId>,
     asked: Vec<Asked>,
     searched: Option<Circle>,
-    /// The widest circle that may be searched: reaching for those away costs time, so it is the last thing to do.
+    /// The widest circle allowed. Absent nodes cost time, so they are the last resort.
     widest: Circle,
     searching: bool,
     search_slow: bool,
@@ -100,7 +93,7 @@ fn covers(outer: &Range<u64>, inner: &Range<u64>) -> bool {
 }
 
 impl Gather {
-    /// A read of these ranges of data shards; `likely` has a holder or several for each index.
+    /// A read of these ranges of data shards. `likely` lists the likely holders by shard index.
     pub(super) fn new(scheme: Scheme, wanted: BTreeMap<usize, Range<u64>>, likely: Vec<Vec<NodeId>>) -> Self {
         let mut holders: Vec<Vec<_>> =
             likely.into_iter().map(|nodes| nodes.into_iter().map(|node| (node, None)).collect()).collect();
@@ -120,7 +113,7 @@ impl Gather {
         }
     }
 
-    /// Of siblings, those of other nodes than these are taken first.
+    /// Marks nodes to avoid when choosing siblings.
     pub(super) fn doubting(self, doubt: impl Fn(&NodeId) -> bool) -> Self {
         let nodes = self.holders.iter().flatten().map(|(node, _)| *node);
         Self { doubted: nodes.filter(doubt).collect(), ..self }
@@ -134,18 +127,18 @@ impl Gather {
         self.got.iter().any(|(got, bytes)| *got == index && covers(bytes, range))
     }
 
-    /// Who may still give shard `index`, and is not being asked for it.
+    /// A holder of shard `index` that has not failed and is not being asked for it.
     fn untried(&self, index: usize) -> Option<NodeId> {
         let idle = |node: &NodeId| !self.asked.iter().any(|asked| asked.index == index && asked.node == *node);
         self.holders[index].iter().find(|(node, failure)| failure.is_none() && idle(node)).map(|(node, _)| *node)
     }
 
-    /// Whether shard `index` is being asked for, in this range, from someone who is not slow.
+    /// Whether a fetch that is not slow covers this range of shard `index`.
     fn pending(&self, index: usize, range: &Range<u64>) -> bool {
         self.asked.iter().any(|asked| asked.index == index && !asked.slow && covers(&asked.range, range))
     }
 
-    /// The next thing to do; it counts as begun.
+    /// Returns the next action and marks it as started.
     pub(super) fn next(&mut self) -> Option<Action> {
         if self.outcome().is_some() {
             return None;
@@ -171,7 +164,7 @@ impl Gather {
             if not_there && self.searched.is_none() {
                 search_needed = true;
             } else if not_there && self.searching && !self.search_slow {
-                // The answer is on its way.
+                // Wait for the search.
             } else {
                 column_needed = true;
             }
@@ -206,7 +199,7 @@ impl Gather {
         match found {
             Some((index, node)) => Some(self.begin(Action::Fetch { index, node, range: column })),
             None if !self.searching && self.searched < Some(self.widest) => {
-                // Those away are asked only when nothing else is under way that could still help.
+                // Ask absent nodes only when no fetch in flight could still help.
                 (self.searched < Some(Circle::Up) || self.asked.is_empty()).then(|| self.search())
             }
             None => None,
@@ -230,13 +223,12 @@ impl Gather {
         Action::Search(circle)
     }
 
-    /// A fetch brought the bytes that were asked, checked.
+    /// A fetch returned the requested bytes.
     pub(super) fn arrived(&mut self, index: usize, node: NodeId, range: Range<u64>) {
         self.asked.retain(|asked| !(asked.index == index && asked.node == node));
         self.got.push((index, range));
     }
 
-    /// A fetch brought nothing.
     pub(super) fn failed(&mut self, index: usize, node: NodeId, failure: Failure) {
         self.asked.retain(|asked| !(asked.index == index && asked.node == node));
         if let Some(holder) = self.holders[index].iter_mut().find(|(holder, _)| *holder == node) {
@@ -261,18 +253,16 @@ impl Gather {
         }
     }
 
-    /// The search takes long: nothing waits for it any more.
+    /// Stops waiting for a slow search.
     pub(super) fn search_slow(&mut self) {
         self.search_slow = true;
     }
 
-    /// The search has ended.
     pub(super) fn search_ended(&mut self) {
         self.searching = false;
     }
 
-    /// Begins anew with those that failed by being away, and with the search, which now goes as far as to nodes that seem
-    /// to be away.
+    /// Starts another round: retries the nodes that were away, and widens the search to absent nodes.
     pub(super) fn again(&mut self) {
         (self.searched, self.widest) = (None, Circle::All);
         for holder in self.holders.iter_mut().flatten() {
@@ -282,7 +272,7 @@ impl Gather {
         }
     }
 
-    /// What has come together; [`Outcome::Failed`] is the truth only after [`Gather::next`] had nothing more.
+    /// The result, once enough has arrived. Only [`Gather::verdict`] reports failure.
     pub(super) fn outcome(&self) -> Option<Outcome> {
         let missing: BTreeSet<usize> = self.missing().map(|(index, _)| index).collect();
         if missing.is_empty() {
@@ -297,7 +287,7 @@ impl Gather {
         None
     }
 
-    /// The end of a read for which [`Gather::next`] has nothing more; `None` while something is under way.
+    /// The result, once [`Gather::next`] returns nothing; `None` while calls are in flight.
     pub(super) fn verdict(&self) -> Option<Outcome> {
         self.outcome().or_else(|| {
             let idle = self.asked.is_empty() && !self.searching;

@@ -1,4 +1,4 @@
-//! Finding a stripe's header, and who holds what of a stripe, by asking nodes.
+//! Asks nodes for a stripe's header and for the shards that they hold.
 
 use std::time::Duration;
 
@@ -19,23 +19,23 @@ const PROBE_DEADLINE: Duration = Duration::from_secs(10);
 /// How long a node may take to say what it holds.
 pub(super) const HAVE_DEADLINE: Duration = Duration::from_secs(5);
 
-/// How long a node may take to hold on to stripes: it writes a word of each to its disk.
+/// Timeout for a hold, which writes a record per stripe to the node's disk.
 const HOLD_DEADLINE: Duration = Duration::from_secs(60);
 
 /// Most nodes that are asked for a header at once.
 const PROBES: usize = 16;
 
-/// Most nodes that are asked at once what they hold.
+/// Most nodes asked for their holdings at once.
 pub(super) const SEARCHES: usize = 32;
 
-/// Time between two tries when nobody had the header.
+/// Pause before the retry when no node had the header.
 const PAUSE: Duration = Duration::from_millis(400);
 
 /// What a node is asked for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Wanted {
     Header,
-    /// The first block of its shard too: that saves the reader of a small stripe a round trip.
+    /// The header and the shard's first block, which saves a round trip for a small stripe.
     FirstBlock,
 }
 
@@ -45,7 +45,7 @@ impl Cluster {
         self.find_header(stripe, Wanted::Header).await
     }
 
-    /// The header of a stripe, from memory or from any holder.
+    /// The header of a stripe, from the cache or from any holder.
     pub(super) async fn find_header(&self, stripe: StripeId, wanted: Wanted) -> Result<SignedHeader, ReadError> {
         if let Some(header) = self.cache.header(&stripe) {
             return Ok(header);
@@ -58,7 +58,7 @@ impl Cluster {
         if let Some(header) = self.probe_all(stripe, wanted, false).await {
             return Ok(header);
         }
-        // Once more, with fresh members: nodes come and go.
+        // Retry with a fresh member table, since nodes come and go.
         tokio::time::sleep(self.calls.jitter(PAUSE)).await;
         if let Err(error) = self.refresh().await {
             tracing::debug!(%error, "members cannot be refreshed");
@@ -68,9 +68,9 @@ impl Cluster {
             .ok_or_else(|| ReadError::NotFound { stripe, asked: self.members().view().holders().len() })
     }
 
-    /// Asks nodes for any shard of the stripe, in the likeliest order; each that fails or is slow brings in one more.
+    /// Asks nodes for any shard of the stripe, likeliest first. Each failed or slow probe starts more.
     ///
-    /// Those that seem to be away are asked only with `everyone`: reaching for them costs time.
+    /// Absent nodes cost time, so they are asked only with `everyone`.
     async fn probe_all(&self, stripe: StripeId, wanted: Wanted, everyone: bool) -> Option<SignedHeader> {
         let view = self.members().view();
         let walk: Vec<NodeId> = match self.cache.scheme() {
@@ -81,7 +81,7 @@ impl Cluster {
         let mut nodes: Vec<NodeId> = walk.iter().copied().chain(leaving).collect();
         nodes.retain(|node| everyone || view.up.contains(node));
         nodes.sort_by_key(|node| !view.up.contains(node));
-        // Of the likely holders, one that is known to be there answers sooner.
+        // Among the likely holders, a connected one answers sooner.
         let homes = self.cache.scheme().map_or(0, Scheme::n).min(nodes.len());
         nodes[..homes].sort_by_key(|node| !self.calls.is_connected(node));
         let mut nodes = nodes.into_iter();
@@ -100,7 +100,7 @@ impl Cluster {
                     Some((_, Ok(header))) => return Some(header),
                     Some((node, Err(error))) => {
                         tracing::debug!(stripe = %stripe.short(), node = %node.short(), %error, "no header");
-                        // Doubling: in a large cluster the holders may be anywhere.
+                        // Double the probes: in a large cluster the holders may be anywhere.
                         room.min(2)
                     }
                     None => return None,
@@ -110,7 +110,7 @@ impl Cluster {
         }
     }
 
-    /// Asks one node for the header. A block that comes with it is kept too: older nodes always send one.
+    /// Asks one node for the header, and caches any block in the reply. Older nodes always send one.
     async fn probe(&self, node: NodeId, stripe: StripeId, wanted: Wanted) -> Result<SignedHeader, CallError> {
         let (id, header_only) = (Bytes::copy_from_slice(stripe.as_bytes()), wanted == Wanted::Header);
         let call = wire::GetShard { stripe: id, index: None, offset: 0, length: 1, header_only };
@@ -141,7 +141,7 @@ impl Cluster {
         Ok(header)
     }
 
-    /// What a node holds of a stripe.
+    /// The shards of a stripe that a node holds.
     pub(super) async fn have(&self, node: NodeId, stripe: StripeId) -> Option<wire::Holding> {
         self.holdings_of(node, &[stripe], None).await?.into_iter().next()
     }

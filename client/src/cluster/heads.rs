@@ -1,8 +1,8 @@
-//! Reading and moving a vault's heads: all replicas are asked, a quorum decides.
+//! Reads and writes a vault's heads. All replicas are asked, and a quorum decides.
 //!
-//! Which answers make a quorum is decided in `quorum`; this file carries calls, exchanges members with replicas whose list
-//! differs, writes back what too few hold, and waits and retries within a deadline. It never writes on a doubt: without a
-//! quorum a read is marked possibly stale and a write is an error.
+//! `quorum` judges the answers. This file makes the calls, exchanges members with replicas whose list differs, writes
+//! back heads that too few hold, and retries until a deadline. Without a quorum, a read is marked possibly stale and a
+//! write fails.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -29,29 +29,29 @@ const READ_TOTAL: Duration = Duration::from_secs(8);
 /// How long a write waits for a quorum.
 const WRITE_TOTAL: Duration = Duration::from_secs(60);
 
-/// What a read always gives to writing back.
+/// Minimum time that a read allows for a write-back.
 const WRITE_BACK: Duration = Duration::from_secs(5);
 
-/// How long all members may take to say what they keep of a vault's heads.
+/// Timeout for asking all members for a vault's heads.
 const EVERYONE_TOTAL: Duration = Duration::from_secs(15);
 
 /// How many members are asked at once.
 const AT_ONCE: usize = 64;
 
-/// How long the other replicas are waited for once a quorum has answered, where that is of use.
+/// Grace period for the remaining replicas once a quorum has answered.
 const GRACE: Duration = Duration::from_millis(200);
 
-/// About how long before the replicas are asked again.
+/// Average pause between retries.
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// What a vault's replicas answered.
+/// The result of reading a vault's heads.
 #[derive(Debug, Clone)]
 pub struct HeadsRead {
     /// The maximal heads; several mean concurrent writers, none that the vault is new (or that nobody answered).
     pub heads: Vec<SignedHead>,
     /// Why the answer may lack an acknowledged head; `None` if a settled quorum answered and holds these heads.
     pub stale: Option<Stale>,
-    /// Acknowledged heads may be lost for good, as too many replicas were lost at once; no head accepts that yet.
+    /// Too many replicas were lost at once, so acknowledged heads may be gone. No head accepts the loss yet.
     pub behind: bool,
 }
 
@@ -73,15 +73,15 @@ pub enum Stale {
         /// Replicas that did not answer and are known to be down.
         down: usize,
     },
-    /// Enough answered, but too few of them have heard all that they must after a change of the ring.
+    /// Enough answered, but too few have caught up since the ring changed.
     #[error("only {settled} of {needed} needed nodes have caught up since nodes came or went")]
     Unsettled {
-        /// Replicas whose word counts.
+        /// Replicas that have caught up.
         settled: usize,
         /// A quorum.
         needed: usize,
     },
-    /// A head was found that fewer than a quorum hold, and could not be brought to one.
+    /// Less than a quorum holds one of the heads, and writing it back failed.
     #[error("too few nodes know of a newer state, and the others could not be told")]
     NotWrittenBack,
 }
@@ -95,7 +95,7 @@ fn down_text(down: usize) -> String {
 }
 
 impl Stale {
-    /// Whether asking again is of no use until nodes come back: so many are known to be down that no quorum is left.
+    /// Whether so many replicas are known to be down that a retry cannot reach a quorum.
     #[must_use]
     pub fn is_hopeless(&self) -> bool {
         matches!(self, Self::TooFew { needed, replicas, down, .. } if replicas - down < *needed)
@@ -107,28 +107,28 @@ impl Stale {
 pub struct Written {
     /// Replicas that have it on disk.
     pub replicas: usize,
-    /// Whether a quorum of settled replicas are among them; else quorums of all lists in question are.
+    /// Whether they include a quorum of settled replicas. If not, a quorum of every relevant list has the head.
     pub settled: bool,
-    /// Heads that stand beside it: concurrent writers, to be merged.
+    /// Heads of concurrent writers, to be merged.
     pub concurrent: Vec<SignedHead>,
 }
 
 /// Why a head was not acknowledged.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum WriteHeadError {
-    /// A newer head includes all that it does: read, merge and commit anew. Nothing was lost.
+    /// A newer head includes this one. Read, merge and commit again; nothing was lost.
     #[error("a newer state is known: read it and commit again")]
     Dominated(Vec<SignedHead>),
     /// A newer sweep is known: follow it first. Nothing was written.
     #[error("another device has pruned the vault: {0}")]
     StaleSweep(String),
-    /// So many replicas refuse that no quorum can come about.
+    /// So many replicas refused that a quorum is impossible.
     #[error("the nodes refuse: {}", .0.message)]
     Refused(wire::Error),
-    /// Too few replicas took it before the deadline. Some may have: the same head may be written again.
+    /// Too few replicas accepted it before the deadline, but some may have. Writing the same head again is safe.
     #[error("{reachable} of {replicas} nodes took it, {needed} are needed: try again when more nodes are up")]
     TooFew {
-        /// Replicas that took it.
+        /// Replicas that accepted it.
         reachable: usize,
         /// A quorum.
         needed: usize,
@@ -138,16 +138,16 @@ pub enum WriteHeadError {
 }
 
 impl Cluster {
-    /// Begins to connect to the vault's head replicas, which are asked next, while members are still being exchanged. Who has another address
-    /// by now is waited for at the old one for some seconds: call it only where the members are known from a short while ago.
+    /// Starts connecting to the vault's head replicas while members are still being exchanged. An outdated address
+    /// costs some seconds, so call this only if the member table is recent.
     pub fn approach(&self, vault: VaultId) {
         let view = self.members().view();
         let peers = view.head_list(&vault).members().filter_map(|node| view.peer(&node)).collect::<Vec<_>>();
         peers.iter().for_each(|peer| self.calls.approach(peer));
     }
 
-    /// The maximal heads of a vault. Waits some seconds for a quorum, unless so many replicas are known to be down that
-    /// there is none; without one the answer says why it may be stale.
+    /// Reads a vault's maximal heads. Waits some seconds for a quorum, unless too many replicas are known to be down.
+    /// Without a quorum, the result says why it may be stale.
     pub async fn read_heads(&self, vault: VaultId) -> HeadsRead {
         let until = Instant::now() + READ_TOTAL;
         let (mut heads, mut swept) = (HeadSet::default(), false);
@@ -158,7 +158,7 @@ impl Cluster {
             tally.heads_into(&mut heads);
             let (stale, hopeless) = if tally.has_quorum() {
                 let unwritten = self.write_back(&tally, &mut heads, until).await.err();
-                // What is from before a sweep is refused for good, but for one that includes it and was just being written.
+                // A head that predates a sweep is refused for good. Retry once, in case its successor is in flight.
                 let was_swept = std::mem::replace(&mut swept, matches!(unwritten, Some(WriteHeadError::StaleSweep(_))));
                 (unwritten.map(|_| Stale::NotWrittenBack), was_swept && swept)
             } else {
@@ -170,7 +170,7 @@ impl Cluster {
             if !last {
                 self.prepare_retry(&tally, until).await;
             }
-            // Nobody would have the time to answer another question: this is how it stands.
+            // Give up if there is no time for another round.
             if last || Instant::now() >= until {
                 let behind = tally.behind(&heads);
                 return HeadsRead { heads: heads.iter().cloned().collect(), stale, behind };
@@ -178,8 +178,7 @@ impl Cluster {
         }
     }
 
-    /// What guests said before they said what the vault's heads say now, and what no owner's head includes yet; the oldest first. As many
-    /// replicas are heard as answer soon once a quorum has.
+    /// Guests' former heads that no owner's head includes yet, oldest first. Waits for a quorum plus a grace period.
     pub async fn former_heads(&self, vault: VaultId) -> Vec<SignedHead> {
         let list = self.members().view().head_list(&vault);
         let call =
@@ -202,9 +201,9 @@ impl Cluster {
         former.into_values().collect()
     }
 
-    /// As [`Cluster::read_heads`], and asks every other member too: one that leaves a vault's replicas keeps its heads,
-    /// so where too many replicas were lost at once, it may know the newest. A head that only such a member holds is
-    /// brought to a quorum, and the vault is said to be behind: what the lost replicas held alone is gone.
+    /// Like [`Cluster::read_heads`], but also asks every other member. A former replica keeps its heads, so it may have
+    /// the newest if too many replicas were lost at once. Such a head is written back to a quorum. The vault is then
+    /// reported as behind, because heads held only by the lost replicas are gone.
     pub async fn read_heads_of_all(&self, vault: VaultId) -> HeadsRead {
         let mut read = self.read_heads(vault).await;
         let view = self.members().view();
@@ -217,7 +216,7 @@ impl Cluster {
             heads.offer(head.clone());
         });
         let until = Instant::now() + EVERYONE_TOTAL;
-        // Under no list: these are asked for what they keep, not for their word as replicas.
+        // Send no list: these nodes are not asked as replicas.
         let answers =
             stream::iter(others).map(|node| self.clone().ask(vault, node, Question::Read.request(vault, None)));
         let mut answers = std::pin::pin!(answers.buffer_unordered(AT_ONCE));
@@ -239,13 +238,13 @@ impl Cluster {
         read
     }
 
-    /// Brings every maximal head that fewer than a quorum hold to one. Heads that turn up newer take their place.
+    /// Writes back every maximal head that less than a quorum holds. Newer heads found on the way replace them.
     async fn write_back(&self, tally: &Tally, heads: &mut HeadSet, until: Instant) -> Result<(), WriteHeadError> {
         let scarce: Vec<SignedHead> = heads.iter().filter(|head| !tally.quorum_holds(&head.id())).cloned().collect();
         for head in scarce {
             match self.offer(&head, until.max(Instant::now() + WRITE_BACK)).await {
                 Ok(_) => {}
-                // What includes it was found with whoever wrote it; the next poll settles who holds that.
+                // A newer head turned up. The next poll shows which replicas hold it.
                 Err(WriteHeadError::Dominated(newer)) => {
                     newer.iter().for_each(|head| _ = heads.offer(head.clone()));
                     return Err(WriteHeadError::Dominated(newer));
@@ -287,7 +286,7 @@ impl Cluster {
             if Instant::now() < until {
                 self.prepare_retry(&tally, until).await;
             }
-            // Nobody would have the time to answer another question: this is how it stands.
+            // Give up if there is no time for another round.
             if Instant::now() >= until {
                 let (needed, replicas) = (tally.list().quorum(), tally.list().len());
                 return Err(WriteHeadError::TooFew { reachable: tally.accepted(), needed, replicas });
@@ -295,7 +294,7 @@ impl Cluster {
         }
     }
 
-    /// Asks all replicas, and whom their answers name, until the question is answered or nobody is left.
+    /// Asks all replicas, and the nodes that their answers name, until the result is decided or no node is left.
     async fn poll(&self, vault: VaultId, tally: &mut Tally, question: Question<'_>, until: Instant) {
         let request = question.request(vault, Some(tally.list().id()));
         let ask = |node| self.clone().ask(vault, node, request.clone());
@@ -309,7 +308,7 @@ impl Cluster {
             tally.take(node, answer);
             if let Question::Write(_) = question {
                 for node in tally.more_to_ask() {
-                    // Asked once: an answer of some kind is in the tally before the next look.
+                    // Enter a placeholder, so that the node is asked only once.
                     tally.take(node, Answer::Away);
                     calls.push(ask(node));
                 }
@@ -319,13 +318,13 @@ impl Cluster {
             }
             match question {
                 Question::Read if tally.is_agreed() => break,
-                // Who is left seems to be away: he will hear of it from the others when he is back.
+                // The remaining replicas seem to be away. They will catch up from the others.
                 Question::Write(_)
                     if !tally.list().members().any(|node| tally.is_awaited(&node) && self.answers(&node)) =>
                 {
                     break;
                 }
-                // The others are to have it too, but are not worth waiting for.
+                // Finish the remaining writes in the background.
                 Question::Write(_) if let Some(turn) = self.calls.straggler() => {
                     tokio::spawn(async move {
                         while calls.next().await.is_some() {}
@@ -333,7 +332,7 @@ impl Cluster {
                     });
                     break;
                 }
-                // What the others tell may spare writing back.
+                // More answers may save a write-back.
                 Question::Read | Question::Write(_) => patience = patience.min(Instant::now() + GRACE),
             }
         }
@@ -344,7 +343,6 @@ impl Cluster {
         self.members().is_up(node) && !self.calls.is_unreached(node)
     }
 
-    /// Asks one node.
     async fn ask(self, vault: VaultId, node: NodeId, request: request::Kind) -> (NodeId, Answer) {
         let answer = match self.calls.call(node, request, Bytes::new(), DEADLINE).await {
             Ok((reply::Kind::Heads(reply), _)) => self.understand(vault, &reply),
@@ -358,7 +356,7 @@ impl Cluster {
         (node, answer)
     }
 
-    /// A replica's answer with what is genuine of it.
+    /// Parses a replica's reply, keeping only genuine heads.
     fn understand(&self, vault: VaultId, reply: &wire::HeadsReply) -> Answer {
         let Some(heard) = Heard::read(reply) else { return Answer::Away };
         let table = self.members().view().table;
@@ -367,7 +365,7 @@ impl Cluster {
         Answer::Told { heard, heads, revoked, accepted: reply.accepted }
     }
 
-    /// The heads among the first `most` of these that are what they say.
+    /// Decodes the first `most` heads and keeps those validly signed for this vault.
     fn genuine<'a>(
         &self,
         vault: VaultId,
@@ -379,14 +377,14 @@ impl Cluster {
         heads.filter(move |head| head.vault() == vault && head.cluster == cluster)
     }
 
-    /// Why these answers make no quorum.
+    /// Why these answers do not form a quorum.
     async fn why_stale(&self, tally: &Tally, until: Instant) -> Stale {
         let (answered, settled) = (tally.answered(), tally.settled());
         let (needed, replicas) = (tally.list().quorum(), tally.list().len());
         if answered >= needed {
             return Stale::Unsettled { settled, needed };
         }
-        // Nobody is given up on what was heard long ago.
+        // Do not count a node as down based on old reports.
         if !self.members().fresh() {
             let until = until.max(Instant::now() + DOWN_WAIT);
             if let Ok(Err(error)) = tokio::time::timeout_at(until, self.refresh()).await {
@@ -397,7 +395,7 @@ impl Cluster {
         Stale::TooFew { answered, needed, replicas, down }
     }
 
-    /// Pauses, after exchanging members with whoever holds another list.
+    /// Exchanges members, preferably with a replica whose list differs, and pauses.
     async fn prepare_retry(&self, tally: &Tally, until: Instant) {
         let exchanged = match tally.other_list() {
             Some(node) => self.exchange(node).await.map(|_| ()).map_err(|error| error.to_string()),
@@ -411,7 +409,6 @@ impl Cluster {
     }
 }
 
-/// What the replicas are asked.
 #[derive(Debug, Clone, Copy)]
 enum Question<'a> {
     Read,
@@ -419,7 +416,7 @@ enum Question<'a> {
 }
 
 impl Question<'_> {
-    /// The question as a node is asked it; with a list, it refuses where its own is another.
+    /// Builds the request. Given a list, a node refuses if its own list differs.
     fn request(self, vault: VaultId, list: Option<Digest>) -> request::Kind {
         let vault = Bytes::copy_from_slice(vault.as_bytes());
         let list = list.map_or_else(Bytes::new, |list| Bytes::copy_from_slice(list.as_bytes()));

@@ -1,8 +1,8 @@
-//! How one who knows nothing of a cluster's members but a few addresses comes to know them.
+//! Bootstraps the member table from a few addresses.
 //!
-//! A stranger may do two things: redeem a vault's invite, and, proving a vault's key, fetch what recovery needs. Both use an endpoint
-//! bound to the *vault* key with a gate from [`ClientGate::stranger`](super::gate::ClientGate). A device that was given its certificate
-//! ([`fetch_members`]) is no stranger. Somebody may also name an address alone ([`find`]).
+//! A client without a certificate may redeem a vault's invite, or prove a vault's key to recover it. Both need an
+//! endpoint bound to the *vault* key with [`ClientGate::stranger`](super::gate::ClientGate). A device that has a
+//! certificate uses [`fetch_members`]. [`find`] identifies the node at a bare address.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -23,7 +23,7 @@ use crate::vault::sheet::SheetNode;
 /// How long one call may take; an inviter may first have to ask another node.
 const DEADLINE: Duration = Duration::from_secs(20);
 
-/// How long the others are waited for at least once one has answered; else twice as long as that took.
+/// After the first answer, wait twice as long as it took for the others, and at least this long.
 const OTHERS_LEAST: Duration = Duration::from_millis(500);
 
 /// Most nodes that are tried, all at once.
@@ -38,22 +38,22 @@ pub enum JoinError {
     /// No node knows the token's secret.
     #[error("the cluster does not know this invite: ask for a new one")]
     UnknownInvite,
-    /// Its time is over, by the clock of the node that made it.
+    /// The invite has expired, by the inviter's clock.
     #[error("{0}")]
     ExpiredInvite(String),
     /// Another key has redeemed it.
     #[error("the invite was already used, by another vault: ask for a new one")]
     UsedInvite,
-    /// It belongs to another cluster than the nodes at its addresses, or so does the sheet.
+    /// The nodes at these addresses belong to a different cluster than the invite or sheet.
     #[error("the nodes at these addresses are of another cluster")]
     ForeignCluster,
     /// The cluster has no such vault.
     #[error("this cluster does not know the vault: check the words and the cluster id")]
     UnknownVault,
-    /// The vault's owner has taken the device's certificate back, or it has run out.
+    /// The device's certificate was revoked or has expired.
     #[error("this device may not use the vault any more: ask its owner for a new device token")]
     Revoked,
-    /// Nobody could be reached.
+    /// No node could be reached.
     #[error(
         "none of {tried} addresses can be reached (last: {last}): check the network, or say where a node is now with \
          --node ADDRESS"
@@ -61,10 +61,10 @@ pub enum JoinError {
     Unreachable {
         /// Addresses tried.
         tried: usize,
-        /// What became of the last one.
+        /// The last error.
         last: String,
     },
-    /// Anything else that a node refuses.
+    /// A node refused for another reason.
     #[error("a node refused: {0}")]
     Refused(String),
     /// A node's answer is not genuine.
@@ -72,9 +72,9 @@ pub enum JoinError {
     BadAnswer(String),
 }
 
-/// Redeems an invite for the vault whose key `endpoint` proves: the vault's certificate, and the cluster's members.
+/// Redeems an invite for the vault whose key `endpoint` proves. Returns the vault's certificate and the members.
 ///
-/// Redeeming again with the same key gives the same certificate. `now_ms` is the time of day here, milliseconds since 1970.
+/// Repeating it with the same key returns the same certificate. `now_ms` is local time in milliseconds since 1970.
 pub async fn redeem_vault(
     endpoint: &Endpoint,
     token: &InviteToken,
@@ -103,8 +103,8 @@ pub async fn redeem_vault(
     }
 }
 
-/// Fetches the certificate of the vault whose key `endpoint` proves, and the cluster's members, from these nodes. All are asked at once, and what
-/// those say that answer soon counts together: one alone could name its friends only.
+/// Fetches the members and the certificate of the vault whose key `endpoint` proves. Asks all contacts at once and
+/// merges the prompt answers, since a single node could list only its accomplices.
 pub async fn fetch_vault(
     endpoint: &Endpoint,
     cluster: ClusterId,
@@ -118,12 +118,12 @@ pub async fn fetch_vault(
         _ => Err(JoinError::BadAnswer("not an answer to a recovery".into())),
     });
     let (certs, tables): (Vec<_>, Vec<_>) = answers.await?.into_iter().unzip();
-    // The first answered. What another says of the quota is in its table.
+    // Use the first certificate. Any newer quota is in the merged table.
     let cert = certs.into_iter().next().ok_or_else(|| JoinError::BadAnswer("nobody has the vault".into()))?;
     Ok((cert, together(cluster, &tables)))
 }
 
-/// Fetches the cluster's members, as the device whose certificates the endpoint's gate shows, from those of these nodes that answer soon.
+/// Fetches the members as a certified device, merging the prompt answers of these nodes.
 pub async fn fetch_members(
     endpoint: &Endpoint,
     cluster: ClusterId,
@@ -136,8 +136,8 @@ pub async fn fetch_members(
     Ok(together(cluster, &answers.await?))
 }
 
-/// The node at an address that somebody has named. Where no key was given, whoever answers there is asked for its own:
-/// the endpoint's gate sees to it that it is a member of the cluster.
+/// Identifies the node at an address from the user. Without a given key, accepts the key of any node that answers. The
+/// endpoint's gate ensures that it is a member of the cluster.
 pub async fn find(endpoint: &Endpoint, named: &NodeAddress) -> Result<SheetNode, JoinError> {
     let addresses = named.look_up().await.map_err(|last| JoinError::Unreachable { tried: 1, last })?;
     if let Some(node) = named.key {
@@ -157,14 +157,14 @@ pub async fn find(endpoint: &Endpoint, named: &NodeAddress) -> Result<SheetNode,
     Err(failure)
 }
 
-/// All that these tables say.
+/// Merges member tables.
 fn together(cluster: ClusterId, tables: &[wire::Table]) -> wire::Table {
     let mut members = MemberTable::new(cluster);
     tables.iter().for_each(|table| _ = members.merge(table));
     members.to_wire()
 }
 
-/// Asks all of these nodes at once, and gives the answers that are of use: at least one, and those that come soon after it.
+/// Asks all these nodes at once. Returns the first usable answer and those that follow soon after.
 async fn ask_all<T>(
     endpoint: &Endpoint,
     contacts: &[SheetNode],
@@ -207,7 +207,7 @@ async fn ask_all<T>(
             },
             Err(error) => explain(&error, contacts.len()),
         };
-        // What a node said tells more than that another could not be reached.
+        // A node's refusal is more informative than an unreachable node.
         if matches!(failure, JoinError::Unreachable { .. }) {
             failure = error;
         }
@@ -215,7 +215,7 @@ async fn ask_all<T>(
     if found.is_empty() { Err(failure) } else { Ok(found) }
 }
 
-/// Checks what a node answered: the certificate is this vault's in this cluster, and the table names members.
+/// Checks that the certificate is for this vault and cluster, and that the table lists members.
 fn genuine(
     endpoint: &Endpoint,
     cluster: ClusterId,
@@ -232,7 +232,7 @@ fn genuine(
     Ok((cert, members_of(cluster, table)?))
 }
 
-/// What is genuine of a table, which has to name members of the cluster.
+/// Keeps a table's genuine records. Fails if no member is left.
 fn members_of(cluster: ClusterId, table: wire::Table) -> Result<wire::Table, JoinError> {
     let mut members = MemberTable::new(cluster);
     members.merge(&table);
@@ -242,7 +242,6 @@ fn members_of(cluster: ClusterId, table: wire::Table) -> Result<wire::Table, Joi
     Ok(members.to_wire())
 }
 
-/// What a failed call means to someone who wants in.
 fn explain(error: &CallError, tried: usize) -> JoinError {
     match error.code() {
         Some(Code::InviteUnknown) => JoinError::UnknownInvite,

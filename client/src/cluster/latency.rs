@@ -1,22 +1,22 @@
-//! How long a node usually takes, and so after what time asking another one as well is worth it.
+//! Estimates a node's latency, to decide when to hedge by asking another node too.
 //!
 //! The estimate is that of TCP's retransmission timer (RFC 6298): a smoothed mean and a smoothed deviation. Pure.
 
 use std::time::Duration;
 
-/// A hedge is never started sooner than this.
+/// Shortest hedge delay.
 pub(super) const HEDGE_MIN: Duration = Duration::from_millis(50);
 
-/// A hedge is never started later than this, before the length of the answer is counted.
+/// Longest hedge delay, excluding transfer time.
 pub(super) const HEDGE_MAX: Duration = Duration::from_secs(1);
 
-/// The estimate of a node that has not answered yet.
+/// The estimate for a node that has not answered yet.
 const UNKNOWN: Duration = Duration::from_millis(300);
 
-/// A slower transfer than this is called slow, in bytes per second.
+/// Transfers below this rate count as slow, in bytes per second.
 const SLOW_RATE: u64 = 4 << 20;
 
-/// Mean and deviation of a node's answers.
+/// Mean and deviation of a node's response time, in seconds.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub(super) struct Latency(Option<(f64, f64)>);
 
@@ -42,7 +42,7 @@ impl Latency {
     }
 }
 
-/// What so many bytes may take by themselves.
+/// The transfer time allowed for `bytes`.
 fn transfer(bytes: usize) -> Duration {
     Duration::from_micros(bytes as u64 * 1_000_000 / SLOW_RATE)
 }

@@ -1,7 +1,7 @@
-//! Who is in the cluster, and who is up: the signed table, what nodes say of each other, and this client's own luck.
+//! Membership and liveness: the signed table, nodes' reports about each other, and this client's own calls.
 //!
-//! The table merges by its own rules, so nobody has to be believed. Who is up is hearsay: a node that fails this client is
-//! away for some seconds, whatever others say of it, and one that answers is up.
+//! The table is signed and needs no trust. Liveness reports are hearsay, so the client's own calls override them: a
+//! node that fails is away for some seconds, and one that answers is up.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -23,32 +23,32 @@ use tokio::time::Instant;
 use super::Cluster;
 use super::clocks::Clocks;
 
-/// How long a node that failed is not asked when others will do: longer than it takes to find the next one away, or with
-/// many of them the first would count as back each time.
+/// How long a failed node is avoided. It must exceed the time to detect the next absent node, or with many absent nodes
+/// the first would keep counting as back.
 const AWAY: Duration = Duration::from_secs(10);
 
 /// How many nodes are asked for their members at the start.
 const ASKED: usize = 3;
 
-/// How many nodes are being asked at once while none has answered.
+/// Most concurrent exchanges while no node has answered.
 const AT_ONCE: usize = 64;
 
-/// After this time without any answer as many again are asked as are being asked.
+/// After this long without an answer, the number of exchanges doubles.
 const HEDGE: Duration = Duration::from_millis(500);
 
-/// After this time without any answer no further node is asked: those that are have their own time.
+/// After this long without an answer, no new exchanges start. Running ones keep their deadlines.
 const TRYING: Duration = Duration::from_secs(4);
 
 /// How long an exchange may take.
 const EXCHANGE_DEADLINE: Duration = Duration::from_secs(10);
 
-/// Once one node has answered, others are waited for as long again, within these bounds.
+/// After the first answer, wait as long again for the others, within these bounds.
 const OTHERS_WAIT: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
 
-/// What was heard is not asked for again sooner than this.
+/// Shortest interval between refreshes.
 const FRESH: Duration = Duration::from_secs(3);
 
-/// No member could be reached, or none lets this device in.
+/// No member is reachable, or none admits this device.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{}", self.text())]
 pub struct Disconnected {
@@ -56,9 +56,9 @@ pub struct Disconnected {
     pub known: usize,
     /// Nodes tried.
     pub tried: usize,
-    /// What became of the last one.
+    /// The last error.
     pub last: String,
-    /// A node said that this device's certificate was taken back, or has run out.
+    /// A node said that this device's certificate was revoked or has expired.
     pub revoked: bool,
 }
 
@@ -79,7 +79,7 @@ impl Disconnected {
     }
 }
 
-/// What a client knows of its cluster at one moment.
+/// A client's knowledge of its cluster at one moment.
 #[derive(Debug, Clone)]
 pub struct View {
     /// All signed records.
@@ -88,12 +88,12 @@ pub struct View {
     pub digest: Digest,
     /// The ring of the members.
     pub ring: Arc<Ring>,
-    /// Members that some node, or this client, reaches; all of them while nobody was heard.
+    /// Members that some node or this client can reach; all members until a node has reported.
     pub up: BTreeSet<NodeId>,
 }
 
 impl View {
-    /// Where a node is reached; `None` if it is not known.
+    /// A node's addresses; `None` if the node is unknown.
     #[must_use]
     pub fn peer(&self, node: &NodeId) -> Option<Peer> {
         self.table.peer(node)
@@ -105,7 +105,7 @@ impl View {
         ReplicaList::new(self.ring.head_replicas(vault))
     }
 
-    /// Nodes that may hold shards: members, also those on their way out.
+    /// Nodes that may hold shards: all members, including those that are leaving.
     #[must_use]
     pub fn holders(&self) -> Vec<NodeId> {
         self.table.members().map(|record| record.node()).collect()
@@ -117,17 +117,17 @@ struct State {
     table: Arc<MemberTable>,
     digest: Digest,
     ring: Arc<Ring>,
-    /// Who is up by what nodes said; empty while nobody was heard.
+    /// Nodes reported up; empty until a node has reported.
     said_up: BTreeSet<NodeId>,
-    /// Until when a node that failed counts as away.
+    /// When each failed node stops counting as away.
     away: BTreeMap<NodeId, Instant>,
-    /// When members were last heard of.
+    /// The time of the last successful exchange.
     heard: Option<Instant>,
-    /// When members were last asked for, nobody answered.
+    /// No node answered the last exchange.
     alone: bool,
 }
 
-/// Keeps what is known of the members.
+/// Tracks the cluster's members.
 #[derive(Debug)]
 pub struct Members {
     state: Arc<Mutex<State>>,
@@ -135,7 +135,7 @@ pub struct Members {
 }
 
 impl Members {
-    /// Takes in what is genuine of `table`.
+    /// Starts from the genuine records in `table`.
     #[must_use]
     pub(super) fn new(cluster: ClusterId, table: &wire::Table) -> Self {
         let mut own = MemberTable::new(cluster);
@@ -161,7 +161,7 @@ impl Members {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Lets an endpoint find the members that stand behind routers.
+    /// Tells an endpoint how to reach members behind routers.
     pub(super) fn guide(&self, endpoint: &Endpoint) {
         let state = self.state.clone();
         endpoint.guide(move |key| {
@@ -170,7 +170,7 @@ impl Members {
         });
     }
 
-    /// What is known now.
+    /// The current view.
     #[must_use]
     pub fn view(&self) -> View {
         let now = Instant::now();
@@ -185,7 +185,7 @@ impl Members {
         self.state().ring.clone()
     }
 
-    /// Where a node is reached; `None` if it is not known.
+    /// A node's addresses; `None` if the node is unknown.
     #[must_use]
     pub fn peer(&self, node: &NodeId) -> Option<Peer> {
         self.state().table.peer(node)
@@ -197,32 +197,32 @@ impl Members {
         self.state().up(node, Instant::now())
     }
 
-    /// Whether a node is known to be down: no node that was asked reaches it, or none answers at all, and it has not
-    /// answered this client since. One that merely failed this client is not.
+    /// Whether a node is known to be down: the nodes asked cannot reach it, or none of them answers, and it has not
+    /// answered this client since. A failed call alone does not count.
     #[must_use]
     pub fn is_down(&self, node: &NodeId) -> bool {
         let state = self.state();
         state.alone || (!state.said_up.is_empty() && !state.said_up.contains(node))
     }
 
-    /// Whether a node has failed this client and not answered since, however long ago that was.
+    /// Whether the last call to a node failed, however long ago.
     pub(super) fn is_silent(&self, node: &NodeId) -> bool {
         self.state().away.contains_key(node)
     }
 
-    /// The table as it is kept on disk: an encoded [`wire::Table`], for [`Members::decode_table`].
+    /// The table for storing on disk: an encoded [`wire::Table`], for [`Members::decode_table`].
     #[must_use]
     pub fn table_bytes(&self) -> Vec<u8> {
         self.state().table.to_wire().encode_to_vec()
     }
 
-    /// Reads what [`Members::table_bytes`] gave; `None` if the bytes are damaged. Its records are checked later.
+    /// Decodes [`Members::table_bytes`]; `None` if the bytes are damaged. The records are verified later.
     #[must_use]
     pub fn decode_table(bytes: &[u8]) -> Option<wire::Table> {
         wire::Table::decode(bytes).ok()
     }
 
-    /// Takes in what is genuine of a table.
+    /// Merges a table's genuine records.
     pub fn merge(&self, table: &wire::Table) {
         let mut state = self.state();
         let mut own = (*state.table).clone();
@@ -237,7 +237,7 @@ impl Members {
         }
     }
 
-    /// Takes in whom a node says it reaches; with `anew`, what was said before is forgotten.
+    /// Records the nodes that `from` reports up. With `anew`, discards earlier reports.
     fn hear(&self, up: &[Bytes], from: NodeId, anew: bool) {
         let mut state = self.state();
         if anew {
@@ -250,7 +250,6 @@ impl Members {
         (state.heard, state.alone) = (Some(Instant::now()), false);
     }
 
-    /// Notes that a node answered.
     pub(super) fn answered(&self, node: NodeId) {
         let mut state = self.state();
         state.away.remove(&node);
@@ -268,12 +267,11 @@ impl Members {
         }
     }
 
-    /// Whether members were heard of moments ago.
     pub(super) fn fresh(&self) -> bool {
         self.heard_within(FRESH)
     }
 
-    /// Whether members were last heard of not longer ago than that.
+    /// Whether an exchange succeeded within `age`.
     pub(super) fn heard_within(&self, age: Duration) -> bool {
         self.state().heard.is_some_and(|heard| heard.elapsed() < age)
     }
@@ -287,7 +285,7 @@ impl State {
 }
 
 impl Cluster {
-    /// Exchanges members with up to three nodes; the first time, and when what is known may be old.
+    /// Exchanges members with up to three nodes. Call it at the start, and when the view may be outdated.
     pub fn connect(&self) -> BoxFuture<'_, Result<View, Disconnected>> {
         Box::pin(self.exchange_with_some())
     }
@@ -297,7 +295,7 @@ impl Cluster {
         let mut nodes: Vec<NodeId> = view.table.members().map(|record| record.node()).collect();
         let known = nodes.len();
         self.calls.with_rng(|rng| nodes.shuffle(rng));
-        // Those that seem up first, and among them those that need no go-between.
+        // Prefer nodes that seem up, and among them those that need no go-between.
         nodes.sort_by_key(|node| (!view.up.contains(node), view.table.way(node).is_hidden()));
         let mut nodes = nodes.into_iter();
         let mut pending = BTreeSet::new();
@@ -346,7 +344,7 @@ impl Cluster {
                 ask(AT_ONCE.saturating_sub(exchanges.len()), &mut exchanges, &mut pending);
             } else if !answers.is_empty() {
                 ask(ASKED.saturating_sub(answers.len() + exchanges.len()), &mut exchanges, &mut pending);
-                // Nobody waits for those that the others call down.
+                // Do not wait for nodes that the others report down.
                 let is_up = |node: &NodeId| answers.iter().any(|(_, up)| up.iter().any(|up| up[..] == node.0));
                 if answers.len() >= ASKED || !pending.iter().any(is_up) {
                     break;
@@ -364,16 +362,16 @@ impl Cluster {
         Ok(self.members().view())
     }
 
-    /// As [`Cluster::connect`], unless members were heard of moments ago.
+    /// Like [`Cluster::connect`], unless an exchange succeeded moments ago.
     pub async fn refresh(&self) -> Result<View, Disconnected> {
         if self.members().fresh() { Ok(self.members().view()) } else { self.connect().await }
     }
 
-    /// Makes this client's table and a node's equal, and hears whom the node reaches.
+    /// Synchronises the member table with a node, and returns the nodes that it reports up.
     pub(super) async fn exchange(&self, node: NodeId) -> Result<(NodeId, Vec<Bytes>), CallError> {
         let mut news = None;
         let mut up = Vec::new();
-        // Twice at most: the first answer brings what we lack, the second call takes what the node lacks.
+        // At most two calls: the first fetches the records that we lack, the second sends those that the node lacks.
         for _ in 0..2 {
             let view = self.members().view();
             let digest = Bytes::copy_from_slice(view.digest.as_bytes());

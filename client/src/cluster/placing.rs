@@ -1,9 +1,8 @@
-//! Which node gets which shard of a stripe, as nodes take, refuse, are slow or fail. Decides; sends nothing.
+//! Decides which node gets which shard of a stripe as nodes accept, refuse, lag or fail. Sends nothing.
 //!
-//! Shard i goes to the i-th node of the walk. A home that is known to be down, fails, refuses, is slow or keeps silent
-//! is replaced by the next node of the walk behind the n-th. Each node gets one shard, so n shards taken are n
-//! different nodes. Where no other is left, those that are slow are waited for, and those that keep silent for long are
-//! not: they seem to be down.
+//! Shard i goes to the i-th node of the walk. A home that is down, fails, refuses, is slow or stays silent is replaced
+//! by the next node after the n-th. Each node gets one shard, so n stored shards are on n distinct nodes. With no spare
+//! left, the put waits for slow nodes but not for those that have been silent for long.
 
 use std::time::Duration;
 
@@ -13,32 +12,31 @@ use tokio::time::Instant;
 
 use super::calls::{GONE, SILENT};
 
-/// How often one node is tried.
+/// Most attempts per node.
 const TRIES: u32 = 3;
 
-/// A node is slow only if it takes so many times as long as any that has taken its shard: over a slow line all take
-/// long.
+/// A node is slow only if it takes this many times as long as the slowest success, since a slow uplink delays all.
 const SLOWER: u32 = 2;
 
 /// How a node failed to take its shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Failure {
-    /// It is there, and may take the shard later.
+    /// The node is up and may accept the shard later.
     Busy,
-    /// It was not reached, or not in time: tried again only if the put cannot do without it.
+    /// The node is unreachable or timed out. It is retried only if the put would otherwise fail.
     Away,
-    /// It will not take it: full, over quota, or of another mind.
+    /// The node refuses for good, for example because it is full or the vault is over quota.
     Refused,
 }
 
-/// Where a put stands when nothing is left to do.
+/// The result of a put.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Verdict {
     /// Every shard is on a node of its own.
     Whole,
-    /// Enough are, and no further node is there to take one.
+    /// Enough shards are stored, and no node is left for the rest.
     Degraded,
-    /// Too few are.
+    /// Too few shards are stored.
     TooFew,
 }
 
@@ -59,27 +57,27 @@ struct Candidate {
     tries: u32,
 }
 
-/// A put under way.
+/// A put in progress.
 #[derive(Debug)]
 pub(super) struct Placing {
     scheme: Scheme,
     candidates: Vec<Candidate>,
-    /// The longest that a node took for its shard.
+    /// The duration of the slowest success.
     longest: Duration,
 }
 
 impl Placing {
-    /// A put along `walk`; each node with whether it is known to be up and to take shards.
+    /// A put along `walk`. Each node's flag says whether it is known to be up and accepting shards.
     pub(super) fn new(scheme: Scheme, walk: impl IntoIterator<Item = (NodeId, bool)>) -> Self {
         let candidate = |(node, ready)| Candidate { node, ready, state: State::Fresh, tries: 0 };
         Self { scheme, candidates: walk.into_iter().map(candidate).collect(), longest: Duration::ZERO }
     }
 
-    /// The next shard to send, and to whom; it counts as being sent from now on.
+    /// Returns the next shard to send and its node, and marks it as in flight.
     pub(super) fn next(&mut self, now: Instant) -> Option<(usize, NodeId)> {
         let n = self.scheme.n();
         let found = (0..n).find_map(|index| Some((index, self.candidate_for(index, now)?)));
-        // Only when all others are on their way is it known whether these will do.
+        // Whether the last resort is needed shows only once all other shards are in flight.
         let found = found.or_else(|| {
             let short = self.short();
             (0..n).filter(|_| short).find_map(|index| Some((index, self.last_resort(index, now)?)))
@@ -108,7 +106,7 @@ impl Placing {
     fn candidate_for(&self, index: usize, now: Instant) -> Option<usize> {
         let n = self.scheme.n();
         let sender = self.sender(index);
-        // While most are slow it is this client's uplink that is, and sending more would make it worse.
+        // If most nodes are slow, our own uplink is the cause, and sending more would make it worse.
         if sender == Some(false) || (sender == Some(true) && 2 * self.taken().len() < n) {
             return None;
         }
@@ -119,12 +117,11 @@ impl Placing {
         if let Some(spare) = self.candidates.iter().skip(n).position(usable) {
             return Some(n + spare);
         }
-        // A slow one may still take it; nodes that failed before are not better.
+        // The slow node may still succeed, and nodes that have failed are no better.
         if sender.is_some() { None } else { self.retry(index, now, |failure| failure == Failure::Busy) }
     }
 
-    /// Who else may take shard `index` where too few will: those that failed, and those that seem to be away. Reaching
-    /// for them costs time.
+    /// A failed or absent node for shard `index`. These cost time, so they are used only when too few others remain.
     fn last_resort(&self, index: usize, now: Instant) -> Option<usize> {
         if self.sender(index).is_some() {
             return None;
@@ -133,7 +130,7 @@ impl Placing {
         self.retry(index, now, |_| true).or_else(|| self.candidates.iter().position(fresh))
     }
 
-    /// A node to try again with shard `index`; best the one that was tried with it, which may have it already.
+    /// A node to retry with shard `index`. Prefers the one tried with it before, which may already have it.
     fn retry(&self, index: usize, now: Instant, which: impl Fn(Failure) -> bool) -> Option<usize> {
         let waiting = |candidate: &Candidate| match candidate.state {
             State::Waiting { index, until, failure } if until <= now && which(failure) => Some(index),
@@ -168,9 +165,8 @@ impl Placing {
         }
     }
 
-    /// Looks at those that have not answered yet: beside one that takes longer than `usual` and than the others, or
-    /// that keeps silent, another may be asked. `silence` is what
-    /// [`Endpoint::silence`](potluck_proto::transport::Endpoint::silence) says.
+    /// Marks pending nodes as slow, which allows a hedge. A node is slow if it is silent, or takes longer than both
+    /// `usual` and the others. `silence` is [`Endpoint::silence`](potluck_proto::transport::Endpoint::silence).
     pub(super) fn look(&mut self, now: Instant, usual: Duration, silence: impl Fn(&NodeId) -> Duration) {
         let usual = usual.max(self.longest * SLOWER);
         for candidate in &mut self.candidates {
@@ -182,13 +178,13 @@ impl Placing {
         }
     }
 
-    /// Those that were sent a shard and have not answered.
+    /// Nodes that were sent a shard and have not answered.
     pub(super) fn sending(&self) -> impl Iterator<Item = NodeId> {
         let sending = |candidate: &&Candidate| matches!(candidate.state, State::Sending { .. });
         self.candidates.iter().filter(sending).map(|candidate| candidate.node)
     }
 
-    /// A node did not take its shard; it may be asked again from `retry` on.
+    /// A node did not accept its shard. `retry` is the earliest time to ask it again.
     pub(super) fn failed(&mut self, node: NodeId, failure: Failure, retry: Instant) {
         let Some(candidate) = self.find(node) else { return };
         let State::Sending { index, .. } = candidate.state else { return };
@@ -199,12 +195,11 @@ impl Placing {
         };
     }
 
-    /// How often a node was tried.
     pub(super) fn tries(&self, node: NodeId) -> u32 {
         self.candidates.iter().find(|candidate| candidate.node == node).map_or(0, |candidate| candidate.tries)
     }
 
-    /// When [`Placing::next`] may have something again by time alone.
+    /// When the next retry is due for [`Placing::next`].
     pub(super) fn wake(&self) -> Option<Instant> {
         let short = self.short();
         let waiting = self.candidates.iter().filter_map(|candidate| match candidate.state {
@@ -214,7 +209,7 @@ impl Placing {
         waiting.min()
     }
 
-    /// Who has taken which shard, by index. Two nodes may have taken the same one; the first of the walk is named.
+    /// The stored shards and their nodes, by index. If two nodes stored a shard, names the first in the walk.
     pub(super) fn taken(&self) -> Vec<(usize, NodeId)> {
         let mut taken = std::collections::BTreeMap::new();
         for candidate in &self.candidates {
@@ -225,7 +220,7 @@ impl Placing {
         taken.into_iter().collect()
     }
 
-    /// Where the put stands, asked after [`Placing::next`] had nothing more; `None` while it goes on.
+    /// The result, once [`Placing::next`] returns nothing; `None` while the put continues.
     pub(super) fn verdict(&self) -> Option<Verdict> {
         if self.taken().len() == self.scheme.n() {
             return Some(Verdict::Whole);
@@ -234,11 +229,11 @@ impl Placing {
         if self.candidates.iter().any(sending) || self.wake().is_some() {
             return None;
         }
-        // Only where too few have taken theirs it is of use to wait for those that seem to be down.
+        // Wait for nodes that seem down only if the put would otherwise fail.
         Some(self.final_verdict()).filter(|verdict| *verdict != Verdict::TooFew || self.sending().next().is_none())
     }
 
-    /// Where the put stands if nothing more is tried.
+    /// The result if the put stops now.
     pub(super) fn final_verdict(&self) -> Verdict {
         match self.taken().len() {
             taken if taken == self.scheme.n() => Verdict::Whole,
@@ -319,7 +314,7 @@ mod tests {
         assert_eq!((put.sending().count(), put.verdict()), (2, Some(Verdict::Degraded)));
         put.look(now, USUAL, all_heard);
         assert_eq!((put.sending().count(), put.verdict()), (2, None), "they are heard again");
-        // Where too few have taken theirs, everyone is waited for.
+        // With too few shards stored, the put waits for every node.
         let mut put = placing("2+2", &[true; 4]);
         all(&mut put, now);
         [0, 2].into_iter().for_each(|number| put.took(node(number), now));
@@ -381,7 +376,7 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever nodes do: it ends, nobody has two shards, and the verdict is what the taken shards say.
+        /// A put always ends, no node gets two shards, and the verdict matches the stored shards.
         #[test]
         fn every_put_ends_and_says_the_truth(
             k in 1usize..5, m in 0usize..4, ready in proptest::collection::vec(any::<bool>(), 1..12),

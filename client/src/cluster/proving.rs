@@ -1,4 +1,4 @@
-//! Whether shards are where they should be: nodes are asked what they hold, and then have to prove it.
+//! Audits stripes: asks nodes which shards they hold, and has them prove it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,28 +13,28 @@ use rand::RngExt;
 use super::Cluster;
 use super::headers::{HAVE_DEADLINE, SEARCHES};
 
-/// Proofs that are waited for at once.
+/// Most proofs in flight.
 const PROOFS: usize = 64;
 
-/// What has become of a stripe.
+/// The result of auditing a stripe.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Proved {
-    /// How it is coded; `None` if no node that can be reached knows it.
+    /// The stripe's scheme; `None` if no reachable node knows it.
     pub scheme: Option<Scheme>,
-    /// Different shards of which a random piece was proved.
+    /// Distinct shards that passed a random challenge.
     pub shards: BTreeSet<usize>,
-    /// Nodes that said that they held a shard, and could not prove it. They look for it now, and others rebuild it.
+    /// Claimed shards that failed their challenge. The node is asked to check the shard, and others rebuild it.
     pub failed: Vec<(NodeId, usize)>,
 }
 
 impl Cluster {
-    /// Has all nodes that can be reached prove what they hold of these stripes, at most [`wire::HAVE_LIMIT`] of them: a random
-    /// kibibyte of each shard, against the hashes that the stripe's id stands for. Adds those that do not answer to `silent`.
+    /// Has all reachable nodes prove their shards of up to [`wire::HAVE_LIMIT`] stripes. A random KiB of each shard is
+    /// verified against the header's hashes. Nodes that do not answer are added to `silent`.
     pub async fn prove(&self, stripes: &[StripeId], silent: &mut BTreeSet<NodeId>) -> BTreeMap<StripeId, Proved> {
         self.prove_held(stripes, None, silent).await
     }
 
-    /// As [`Cluster::prove`]; with a sweep, only what nodes hold on to from now on, so that it outlives that one.
+    /// Like [`Cluster::prove`]. Given a sweep, counts only shards that nodes now protect from it.
     pub async fn prove_held(
         &self,
         stripes: &[StripeId],
@@ -52,7 +52,7 @@ impl Cluster {
         let claims = said.into_iter().flat_map(|(node, holdings)| {
             let claims = stripes.iter().zip(holdings.unwrap_or_default());
             claims.flat_map(move |(id, holding)| {
-                // Each once, whatever the node says how often.
+                // Count each shard once, even if the node repeats it.
                 let live: BTreeSet<usize> = holding.live.into_iter().map(|index| index as usize).collect();
                 live.into_iter().take_while(|index| *index < SHARDS_LIMIT).map(move |index| (*id, node, index))
             })
@@ -74,14 +74,14 @@ impl Cluster {
                     about.failed.push((node, index));
                     self.report_damage(node, stripe, index);
                 }
-                // It cannot be reached any more: no shard to count on, but none that is damaged either.
+                // The node became unreachable, so the shard is neither proved nor damaged.
                 None => _ = silent.insert(node),
             }
         }
         proved
     }
 
-    /// Whether a node proves a shard, and how the stripe is coded; `None` if there is no answer.
+    /// Returns the stripe's scheme and whether the node proved the shard; `None` if it did not answer.
     async fn prove_one(&self, stripe: StripeId, node: NodeId, index: usize) -> Option<(Scheme, bool)> {
         let header = self.header(stripe).await.ok()?;
         let (root, len) = (header.shards.get(index)?, u64::from(header.shard_len));

@@ -1,7 +1,7 @@
-//! Which answers of head replicas make a quorum, and which heads win. Decides; sends nothing.
+//! Decides which answers of head replicas form a quorum, and which heads win. Sends nothing.
 //!
-//! Only a settled replica's answer under the caller's own list counts by itself. Heads count whoever sends them: they are
-//! signed, so a liar can hold one back but not make one.
+//! An answer counts on its own only if the replica is settled and has the caller's list. Heads count from any sender:
+//! they are signed, so a liar can withhold one but not forge one.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,22 +11,21 @@ use potluck_proto::quorum::head_faults;
 use potluck_proto::replica::{Heard, ReplicaList};
 use potluck_proto::wire::{self, Code};
 
-/// What one replica answered.
+/// One replica's answer.
 #[derive(Debug, Clone)]
 pub(super) enum Answer {
-    /// It told what it holds.
+    /// It reported its heads.
     Told {
-        /// Its list, and whether its word counts.
+        /// Its list, and whether it is settled.
         heard: Heard,
         /// The genuine heads that it holds.
         heads: Vec<SignedHead>,
-        /// Those of devices that were revoked since. They count once so many replicas hold them that they may have been acknowledged: else
-        /// whoever has the device could make one today, and a single replica bring it.
+        /// Heads of revoked devices. They count only if enough replicas hold them to have acknowledged them. Otherwise
+        /// a thief could sign one today and have a single replica present it.
         revoked: Vec<SignedHead>,
-        /// Of a write: the head is on its disk.
+        /// For a write: the head is on its disk.
         accepted: bool,
     },
-    /// It refused.
     Refused(wire::Error),
     /// It was not reached.
     Away,
@@ -39,10 +38,10 @@ pub(super) struct Tally {
     answers: BTreeMap<NodeId, Answer>,
 }
 
-/// What a write has come to.
+/// The result of a write.
 #[derive(Debug, Clone)]
 pub(super) enum WriteVerdict {
-    /// Quorums of all lists in question have it.
+    /// A quorum of every relevant list has the head.
     Acknowledged {
         /// Replicas of the list that have it.
         replicas: usize,
@@ -51,24 +50,22 @@ pub(super) enum WriteVerdict {
     },
     /// A newer head includes it.
     Dominated,
-    /// So many refuse that no quorum can come about.
+    /// So many replicas refuse that a quorum is impossible.
     Refused(wire::Error),
     /// Too few have it.
     Missing,
 }
 
 impl Tally {
-    /// No answers yet, to a question to this list.
     pub(super) fn new(list: ReplicaList) -> Self {
         Self { list, answers: BTreeMap::new() }
     }
 
-    /// The list that was asked.
     pub(super) fn list(&self) -> &ReplicaList {
         &self.list
     }
 
-    /// Takes an answer in.
+    /// Records an answer.
     pub(super) fn take(&mut self, node: NodeId, answer: Answer) {
         self.answers.insert(node, answer);
         let mut holders: BTreeMap<HeadId, BTreeSet<NodeId>> = BTreeMap::new();
@@ -96,18 +93,18 @@ impl Tally {
         self.told().filter(|(node, ..)| self.list.contains(node)).count()
     }
 
-    /// Replicas of the list that have not told anything.
+    /// Replicas of the list that have not reported their heads.
     pub(super) fn silent(&self) -> impl Iterator<Item = NodeId> {
         let told = |node: &NodeId| matches!(self.answers.get(node), Some(Answer::Told { .. }));
         self.list.members().filter(move |node| !told(node))
     }
 
-    /// Whether a node of the list has not been heard of yet, not even that it is away.
+    /// Whether the call to a node has neither returned nor failed yet.
     pub(super) fn is_awaited(&self, node: &NodeId) -> bool {
         !self.answers.contains_key(node)
     }
 
-    /// Replicas of the list whose word counts.
+    /// Replicas that are settled on our list.
     pub(super) fn settled(&self) -> usize {
         let id = self.list.id();
         self.told().filter(|(node, heard, ..)| self.list.contains(node) && heard.settled && heard.list == id).count()
@@ -118,7 +115,7 @@ impl Tally {
         self.settled() >= self.list.quorum()
     }
 
-    /// Whether more replicas than may lie say that acknowledged heads may be lost, and none of these `heads` accepts that.
+    /// Whether more replicas than could be lying report a loss that none of `heads` accepts.
     pub(super) fn behind(&self, heads: &HeadSet) -> bool {
         let accepted = heads.losses();
         let says = |answer: &Answer| matches!(answer, Answer::Told { heard, .. } if heard.loss > accepted);
@@ -137,7 +134,7 @@ impl Tally {
         self.answers.iter().find(|(_, answer)| differs(answer)).map(|(node, _)| *node)
     }
 
-    /// Takes all heads that came into `heads`.
+    /// Adds all reported heads to `heads`.
     pub(super) fn heads_into(&self, heads: &mut HeadSet) {
         for head in self.told().flat_map(|(_, _, heads, _)| heads) {
             heads.offer(head.clone());
@@ -151,14 +148,14 @@ impl Tally {
         holders.count() >= self.list.quorum()
     }
 
-    /// Whether quorums hold all that was told: nothing has to be written back.
+    /// Whether a quorum holds each maximal head, so that no write-back is needed.
     pub(super) fn is_agreed(&self) -> bool {
         let mut heads = HeadSet::default();
         self.heads_into(&mut heads);
         heads.iter().all(|head| self.quorum_holds(&head.id()))
     }
 
-    /// Replicas of the list that have taken the head.
+    /// Replicas of the list that accepted the head.
     pub(super) fn accepted(&self) -> usize {
         self.takers().iter().filter(|node| self.list.contains(node)).count()
     }
@@ -168,7 +165,7 @@ impl Tally {
         self.told().filter(|(_, heard, _, accepted)| *accepted && heard.list == id).map(|(node, ..)| node).collect()
     }
 
-    /// The earlier lists whose quorum must have the head as well: those that unsettled takers still have to hear.
+    /// Earlier lists that also need a quorum, because an accepting replica has not caught up with them yet.
     fn past_lists(&self) -> BTreeSet<&ReplicaList> {
         let unsettled = self.told().filter(|(_, heard, _, accepted)| *accepted && !heard.settled);
         unsettled.flat_map(|(_, heard, ..)| &heard.past).filter(|list| !list.is_empty()).collect()
@@ -180,7 +177,7 @@ impl Tally {
         past.filter(|node| !self.list.contains(node) && !self.answers.contains_key(node)).collect()
     }
 
-    /// What a write of `head` has come to.
+    /// The result of writing `head`, so far.
     pub(super) fn written(&self, head: &SignedHead) -> WriteVerdict {
         let takers = self.takers();
         let has_quorum =
@@ -197,7 +194,7 @@ impl Tally {
         if self.told().any(|(_, _, heads, _)| heads.iter().any(newer)) {
             return WriteVerdict::Dominated;
         }
-        // More than may lie, and so many that the others are no quorum.
+        // A refusal needs more replicas than could be lying, and so many that the rest are not a quorum.
         let final_refusal = |answer: &&Answer| matches!(answer, Answer::Refused(error) if is_final(error.code()));
         let refusals = self.answers.iter().filter(|(node, _)| self.list.contains(node)).map(|(_, answer)| answer);
         let refusals: Vec<&Answer> = refusals.filter(final_refusal).collect();
@@ -212,7 +209,7 @@ impl Tally {
     }
 }
 
-/// Whether asking again later is of no use.
+/// Whether a retry is pointless.
 fn is_final(code: Code) -> bool {
     match code {
         Code::StaleList | Code::Overloaded | Code::Stopping | Code::Internal | Code::NotFound => false,

@@ -1,4 +1,4 @@
-//! What all nodes say of themselves, gathered at once: for people who ask how the cluster is.
+//! Collects every node's status and usage, for users who ask about the cluster.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -19,21 +19,21 @@ const DEADLINE: Duration = Duration::from_secs(5);
 /// How many nodes are asked at once.
 const AT_ONCE: usize = 64;
 
-/// One node, as the cluster's records and it itself say.
+/// One node's record and its own report.
 #[derive(Debug, Clone)]
 pub struct NodeStatus {
     /// The node.
     pub node: NodeId,
     /// Its newest record.
     pub record: MemberRecord,
-    /// What it is to the cluster.
+    /// Its membership status.
     pub standing: Standing,
-    /// Its answer; of those that have gone, and are not asked, `None`.
+    /// Its answer; `None` for former members, which are not asked.
     pub answer: Option<Result<wire::StatusReply, CallError>>,
 }
 
 impl Cluster {
-    /// Asks every member how it is. One that others call down is not waited for; one that keeps silent for a second.
+    /// Asks every member for its status. Gives up on a silent node after a second, or sooner if it is reported down.
     pub async fn status(&self) -> Vec<NodeStatus> {
         let view = self.members().view();
         let known: Vec<(NodeId, MemberRecord, Standing)> = (view.table.records())
@@ -55,14 +55,14 @@ impl Cluster {
             .buffered(AT_ONCE)
             .collect()
             .await;
-        // Who has left may still run, and says nothing of the cluster.
+        // A node that has left may still be running, but does not count as up.
         for answer in all.iter_mut().filter_map(|node| node.answer.as_mut()?.as_mut().ok()) {
             answer.up.retain(|node| members.contains(node));
         }
         all
     }
 
-    /// Asks all nodes that can be reached and may hold shards the same thing, and gives what those say that answer.
+    /// Sends a request to all reachable nodes that may hold shards, and returns the replies.
     pub(super) async fn ask_holders(&self, request: request::Kind, deadline: Duration) -> Vec<(NodeId, reply::Kind)> {
         let view = self.members().view();
         let nodes = view.holders().into_iter().filter(|node| view.up.contains(node)).collect::<Vec<_>>();
@@ -77,8 +77,8 @@ impl Cluster {
             .await
     }
 
-    /// Bytes of a vault's shards on all nodes together: what its quota counts. Nodes that do not answer are taken to hold as much
-    /// as the others, by their share of the ring. `None` if none answers.
+    /// A vault's shard bytes on all nodes, which its quota limits. Nodes that do not answer are extrapolated by their
+    /// share of the ring. `None` if no node answers.
     pub async fn used(&self, vault: VaultId) -> Option<u64> {
         let call = request::Kind::VaultUse(wire::VaultUse { vault: Bytes::copy_from_slice(vault.as_bytes()) });
         let ring = self.members().ring();
@@ -97,8 +97,8 @@ impl Cluster {
     }
 }
 
-/// What all nodes hold together, by what some say, each with its share of the ring. Up to a third of them may exaggerate: they count for no more than
-/// twice what the others hold, by themselves or in proportion, or else one could say that a vault's quota is used up.
+/// Estimates total usage from (ring share, bytes) answers. Up to a third of the nodes may exaggerate to exhaust a
+/// quota, so each is capped at twice the others' usage, per node or per share.
 fn sum_of(answers: &[(f64, u64)]) -> Option<u64> {
     let dense = |(share, bytes): &(f64, u64)| if *share > 0.0 { *bytes as f64 / share } else { 0.0 };
     let honest = |of: &dyn Fn(&(f64, u64)) -> f64| {

@@ -1,7 +1,7 @@
-//! Putting a stripe on the ring: each shard on a node of its own, on disk, before the put is acknowledged.
+//! Puts a stripe on the ring. The put succeeds once the shards are on the disks of distinct nodes.
 //!
-//! Who gets which shard is decided in `placing`; this file carries the calls, each with a deadline that grows with the
-//! shard, and looks who is slow or keeps silent.
+//! `placing` decides which node gets which shard. This file makes the calls, with deadlines that grow with the shard's
+//! size, and watches for slow or silent nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, PoisonError};
@@ -22,41 +22,41 @@ use super::calls::LOOK;
 use super::members::View;
 use super::placing::{Failure, Placing, Verdict};
 
-/// After this time, and that of its bytes, a node that takes a shard is slow: another is asked beside it.
+/// After this time plus the transfer time, a node counts as slow and another is asked too.
 const HEDGE: Duration = Duration::from_secs(5);
 
-/// How long a node may take for a shard once it has come. Its disk may be waking up, and its queue be full.
+/// Timeout for storing a shard after it has arrived. The node's disk may be spinning up, or its queue full.
 const DEADLINE: Duration = Duration::from_secs(30);
 
-/// How long a put may take once no shard of it waits for its turn on the line, its bytes apart.
+/// Timeout for a whole put, excluding transfer time and waits for the uplink.
 const TOTAL: Duration = Duration::from_secs(120);
 
-/// About how long a node that failed is left alone; grows with its tries.
+/// Average backoff for a failed node. It grows with each attempt.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
-/// Who is up is asked anew, behind the put's back, if a home is away and this is how old the last word on it is.
+/// If a home is away and the liveness reports are this old, they are refreshed in the background.
 const NEWS_OLD: Duration = Duration::from_secs(30);
 
-/// A node that takes its bytes more slowly than this is slow, if most others are not; in bytes per second.
+/// Below this rate in bytes per second a node counts as slow, unless most others are slow too.
 const HEDGE_RATE: u64 = 1 << 20;
 
-/// The slowest uplink that is reckoned with, in bytes per second.
+/// The slowest uplink allowed for, in bytes per second.
 const SLOW_RATE: u64 = 128 << 10;
 
 /// Spare nodes beyond n that a put may turn to.
 const SPARES: usize = 16;
 
-/// Holders of a stripe that are told which of its shards nobody took: the first is to repair it, the next if that one goes.
+/// Holders alerted after a degraded put. The first repairs the stripe, and the second is its fallback.
 const TOLD: usize = 2;
 
 /// A stripe is on disk.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Placed {
-    /// Who has acknowledged which shard: as many different nodes as different indices.
+    /// The acknowledged shards and their nodes. Indices and nodes are both distinct.
     pub nodes: Vec<(usize, NodeId)>,
     /// How many of these nodes may be lost without losing the stripe, until repair has made it whole.
     pub losses_survived: usize,
-    /// Fewer than n nodes were there to take shards.
+    /// Fewer than n nodes accepted a shard.
     pub degraded: bool,
 }
 
@@ -66,21 +66,21 @@ pub enum PutError {
     /// The cluster has fewer nodes than the scheme has shards.
     #[error(transparent)]
     TooSmall(#[from] TooSmall),
-    /// Fewer nodes than even a degraded put needs took a shard.
+    /// Too few nodes accepted a shard even for a degraded put.
     #[error("{}", too_few(*needed, *reachable, *scheme, refusal.as_ref()))]
     TooFew {
         /// Nodes that must have a shard on disk.
         needed: usize,
         /// Nodes that have one.
         reachable: usize,
-        /// Nodes that did not answer, or had no room for the request: they may take one later.
+        /// Nodes that were unreachable or overloaded, and may accept a shard later.
         away: usize,
         /// How the stripe is coded.
         scheme: Scheme,
-        /// What the nodes that refused said most.
+        /// The most common refusal.
         refusal: Option<wire::Error>,
     },
-    /// Not n shards of the header's length. Nothing was sent.
+    /// The shards' number or length does not match the header. Nothing was sent.
     #[error("an internal fault in coding data: {0}")]
     Malformed(String),
 }
@@ -98,13 +98,12 @@ fn too_few(needed: usize, reachable: usize, scheme: Scheme, refusal: Option<&wir
     let why = refusal.map_or_else(String::new, |error| match error.code() {
         Code::Full => "; others have no space".into(),
         Code::Overloaded => "; others are busy".into(),
-        // Nodes of any version answer in their operators' words.
+        // Nodes use operators' terms, so translate them for the user.
         _ => format!("; others refuse: {}", error.message.replace("stripe", "block").replace("shard", "piece")),
     });
     format!("{} took the data, {scheme} needs at least {needed}{why}", human::many(reachable as u64, "node", "nodes"))
 }
 
-/// What happened during a put.
 enum Event {
     Answer(NodeId, Result<(), CallError>),
     Look,
@@ -125,7 +124,7 @@ impl Cluster {
         let _share = self.calls.puts.take(bytes).await;
         let mut view = self.members().view();
         if ready(&view).count() < scheme.n() {
-            // It may have grown, or nodes may have come back, since members were last heard of.
+            // The cluster may have grown, or nodes may have returned, since the last exchange.
             view = self.refresh().await.unwrap_or(view);
         }
         scheme::fits(scheme, view.ring.len())?;
@@ -166,7 +165,7 @@ impl Cluster {
             }
         };
         drop(sends);
-        // What they were being sent is repair's to bring them, and they are left alone for a while.
+        // Avoid the silent nodes for a while. Repair will bring them their shards.
         placing.sending().filter(|node| self.calls.is_unreached(node)).for_each(|node| self.members().failed(node));
         self.look_around(&view, header);
         let nodes = placing.taken();
@@ -194,8 +193,7 @@ impl Cluster {
         }
     }
 
-    /// Asks who is up, behind the put's back, if a home is away and the last word on it is old: it may be back, or
-    /// known to be down by now.
+    /// Refreshes old liveness reports in the background if a home is away. It may be back, or known to be down.
     fn look_around(&self, view: &View, header: &SignedHeader) {
         let homes = view.ring.walk_stripe(&header.id(), header.scheme).take(header.scheme.n());
         if self.members().heard_within(NEWS_OLD) || homes.iter().all(|node| self.members().is_up(node)) {
@@ -209,7 +207,7 @@ impl Cluster {
         });
     }
 
-    /// Tells the first holders, who repair, that the shards which nobody took are with nobody who is away.
+    /// Tells the first holders, which do the repair, that no absent node has the missing shards.
     fn tell_of_missing(&self, view: &View, header: &SignedHeader, nodes: &[(usize, NodeId)]) {
         let stripe = header.id();
         let walk = view.ring.walk_stripe(&stripe, header.scheme);
@@ -219,7 +217,7 @@ impl Cluster {
         }
     }
 
-    /// Sends a node its shard. `moved` is when the put last had to wait for its turn on the line, or went on.
+    /// Sends a shard to a node. Waiting for the uplink resets `moved`, from which the put's timeout runs.
     async fn put_shard(
         &self,
         node: NodeId,
@@ -275,8 +273,8 @@ fn is_ready(view: &View, node: &NodeId) -> bool {
     view.up.contains(node) && view.table.takes_shards(node)
 }
 
-/// The nodes that a put may use: the homes, then those who would be homes if nobody were on the ring who is away. As many as are ever needed, not
-/// the whole of a large ring.
+/// The nodes that a put may use: the homes, then the nodes that would be homes without the absent ones. The list is
+/// bounded even on a large ring.
 fn candidates(view: &View, header: &SignedHeader) -> Vec<(NodeId, bool)> {
     let n = header.scheme.n();
     let walk = view.ring.walk_stripe(&header.id(), header.scheme);
@@ -284,7 +282,7 @@ fn candidates(view: &View, header: &SignedHeader) -> Vec<(NodeId, bool)> {
     let present = view.ring.present(|node| is_ready(view, node));
     let is_other = |node: &NodeId| !homes.contains(node);
     let stand_ins = walk.among(&present).iter().filter(is_other).take(n + SPARES);
-    // Those that seem to be away are the last that are tried.
+    // Absent nodes come last.
     let away = walk.iter().filter(|node| is_other(node) && !is_ready(view, node)).take(n);
     let homes = homes.iter().map(|node| (*node, is_ready(view, node)));
     homes.chain(stand_ins.map(|node| (node, true))).chain(away.map(|node| (node, false))).collect()
@@ -306,12 +304,12 @@ fn failure_of(error: &CallError) -> Failure {
     }
 }
 
-/// What so many bytes may take by themselves.
+/// The transfer time allowed for `bytes`.
 fn transfer(bytes: usize) -> Duration {
     Duration::from_secs(bytes as u64 / SLOW_RATE)
 }
 
-/// What nodes said, by code.
+/// Refusals counted by error code.
 #[derive(Default)]
 struct Refusals(BTreeMap<i32, (usize, wire::Error)>);
 
@@ -322,7 +320,7 @@ impl Refusals {
         }
     }
 
-    /// What most said.
+    /// The most common refusal.
     fn most(self) -> Option<wire::Error> {
         self.0.into_values().max_by_key(|(count, _)| *count).map(|(_, error)| error)
     }

@@ -1,4 +1,4 @@
-//! What nodes are told of a vault's sweeps: that there is a new one, and what has to outlive it.
+//! Announces a vault's sweeps to the nodes.
 
 use std::time::Duration;
 
@@ -8,11 +8,11 @@ use potluck_proto::wire::{self, reply, request};
 
 use super::Cluster;
 
-/// How long a node may take to say how far it is with a sweep.
+/// Timeout for a node's progress report.
 const DEADLINE: Duration = Duration::from_secs(10);
 
 impl Cluster {
-    /// Tells all nodes that can be reached that a vault has a sweep of this number, and asks how far they are with it.
+    /// Announces a sweep to all reachable nodes and returns their progress.
     pub async fn follow_sweep(&self, vault: VaultId, sweep: u64) -> Vec<wire::FollowSweepReply> {
         let call = wire::FollowSweep { vault: Bytes::copy_from_slice(vault.as_bytes()), sweep };
         let replies = self.ask_holders(request::Kind::FollowSweep(call), DEADLINE).await;

@@ -1,8 +1,8 @@
-//! How many shards are sent at once: no more than this machine's line gets there while their nodes wait for them.
+//! Limits concurrent shard uploads to as many as the uplink can deliver before nodes time out.
 //!
-//! All connections share the line, and a node gives a request up that comes too slowly. Nobody tells how fast a line
-//! is, so at first all shards are sent at once, and what went over it is measured. If they are too many, the last begin
-//! anew, each in its turn.
+//! All connections share the uplink, and a node drops a request that arrives too slowly. The bandwidth is unknown at
+//! first, so all shards start at once and throughput is measured. If they are too many, the newest are cancelled and
+//! queued.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -12,28 +12,28 @@ use potluck_proto::transport::frame_time;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
-/// Only with more bytes under way the line is measured: one that has little to do seems slow.
+/// Measure only with more bytes than this in flight, because an idle uplink looks slow.
 const LITTLE: u64 = 1 << 20;
 
-/// How long is measured: what waits in routers counts as sent, and may be a second of a slow line.
+/// The measuring window. Bytes queued in routers count as sent, and can be a second's worth on a slow uplink.
 const MEASURED: Duration = Duration::from_secs(2);
 
-/// How often it is looked whether too much is under way.
+/// Interval between checks for overload.
 const LOOK: Duration = Duration::from_millis(500);
 
-/// Of the time that a node waits for a shard so much is reckoned with, in percent: lines become slower, too.
+/// Percentage of a node's timeout to plan with, since the uplink may slow down.
 const RELIED_ON: u32 = 60;
 
-/// What is under way.
+/// The shards in flight.
 #[derive(Debug, Default)]
 struct Sending {
-    /// Bytes of each shard, in the order in which they began.
+    /// Each shard's size in bytes, in starting order.
     shards: BTreeMap<u64, u64>,
-    /// How many there ever were.
+    /// Shards started so far.
     count: u64,
-    /// When measuring began, and how many bytes had gone over the line by then.
+    /// The start of the window, and the bytes delivered by then.
     since: Option<(Instant, u64)>,
-    /// Bytes a second; `None` before it was measured.
+    /// Bytes per second; `None` until measured.
     rate: Option<f64>,
 }
 
@@ -44,7 +44,7 @@ impl Sending {
         self.count
     }
 
-    /// Measures; `delivered` is how many bytes the line has taken so far.
+    /// Updates the rate. `delivered` is the total of bytes delivered so far.
     fn look(&mut self, now: Instant, delivered: u64) {
         if self.shards.values().sum::<u64>() <= LITTLE {
             self.since = None;
@@ -53,9 +53,9 @@ impl Sending {
         let (since, before) = *self.since.get_or_insert((now, delivered));
         let time = now.saturating_duration_since(since);
         if time >= MEASURED {
-            // Of a connection that has ended the bytes are not counted any more: that tells nothing.
+            // The total drops when a connection closes. Discard that sample.
             let rate = delivered.checked_sub(before).map(|bytes| bytes as f64 / time.as_secs_f64());
-            // Where a single one is left it may be its node's line that is slow.
+            // With only one shard left, the bottleneck may be its node's link.
             let tells = |rate: &f64| self.shards.len() > 1 || self.rate.is_some_and(|before| before < *rate);
             let mean = |rate: f64| self.rate.map_or(rate, |before| (before + rate) / 2.0);
             self.rate = rate.filter(tells).map(mean).or(self.rate);
@@ -63,7 +63,7 @@ impl Sending {
         }
     }
 
-    /// Whether a shard of `bytes` gets there in time though `before` bytes go with it.
+    /// Whether a shard of `bytes` arrives in time while sharing the uplink with `before` bytes.
     fn fits(&self, before: u64, bytes: u64) -> bool {
         let time = frame_time(bytes as usize) * RELIED_ON / 100;
         before == 0 || self.rate.is_none_or(|rate| (before + bytes) as f64 <= rate * time.as_secs_f64())
@@ -76,13 +76,12 @@ impl Sending {
     }
 }
 
-/// This machine's line.
 #[derive(Debug, Default)]
 pub(super) struct Uplink {
     sending: Mutex<Sending>,
-    /// A shard is under way no more.
+    /// Notified when a shard ends.
     ended: Notify,
-    /// Held by the one whose turn is next.
+    /// Held by the first waiter in the queue.
     next: tokio::sync::Mutex<()>,
 }
 
@@ -91,7 +90,7 @@ impl Uplink {
         self.sending.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Waits until a shard of `bytes` may be sent, and says so all the while.
+    /// Waits until a shard of `bytes` may be sent, calling `waits` periodically.
     pub(super) async fn turn(&self, bytes: u64, mut waits: impl FnMut()) -> Place<'_> {
         let mut next = std::pin::pin!(self.next.lock());
         let _next = loop {
@@ -109,23 +108,23 @@ impl Uplink {
                     return Place { uplink: self, number: sending.begin(bytes), on_trial };
                 }
             }
-            // Either way it is looked again.
+            // Check again on either outcome.
             let _ = timeout(LOOK, ended).await;
             waits();
         }
     }
 }
 
-/// A shard's place among those that are being sent.
+/// A shard's slot on the uplink.
 pub(super) struct Place<'a> {
     uplink: &'a Uplink,
     number: u64,
-    /// It began before it was known how fast the line is.
+    /// The shard started before the rate was known.
     on_trial: bool,
 }
 
 impl Place<'_> {
-    /// Returns once it is one too many. `delivered` says how many bytes the line has taken so far.
+    /// Returns once this shard should be cancelled. `delivered` returns the total of bytes delivered so far.
     pub(super) async fn crowded(&self, delivered: impl Fn() -> u64) {
         loop {
             sleep(LOOK).await;
@@ -183,7 +182,7 @@ mod tests {
         sending.look(begun, 0);
         sending.look(begun + MEASURED, 10);
         assert_eq!(sending.rate, None);
-        // A connection has ended, and its bytes with it.
+        // A connection has closed, so the total drops.
         sending.begin(1);
         sending.look(begun + MEASURED, 10);
         sending.look(begun + MEASURED * 2, 9);

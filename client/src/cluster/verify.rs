@@ -1,4 +1,4 @@
-//! What a node sends for a shard is worth nothing until it is checked here, against hashes that the stripe's id vouches for.
+//! Verifies shard bytes from a node against the hashes that the stripe's id commits to.
 
 use std::ops::Range;
 
@@ -7,7 +7,7 @@ use potluck_proto::blocks::BlockTree;
 use potluck_proto::stripe::SignedHeader;
 use potluck_proto::wire;
 
-/// Bytes of an answer are not those of the shard.
+/// A reply does not match the shard.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub(super) struct Mismatch(String);

@@ -1,6 +1,6 @@
-//! The kernel's questions, answered off its thread: each in a task with a deadline, a bounded number at once.
+//! Handles FUSE requests off the FUSE thread, in a bounded number of tasks with deadlines.
 //!
-//! Everything that would change something is refused as on a read-only file system.
+//! Every request to change something fails with `EROFS`.
 
 use std::ffi::OsStr;
 use std::future::Future;
@@ -20,22 +20,21 @@ use tokio::sync::{Semaphore, oneshot};
 
 use super::tree::Tree;
 
-/// Most requests that are worked on at once.
+/// Most concurrent requests.
 const AT_ONCE: usize = 64;
 
-/// How long a request may take on the slowest line. Where nobody answers it ends much earlier.
+/// Request timeout, sized for the slowest link. A request fails much sooner if no node answers.
 const DEADLINE: Duration = Duration::from_secs(10 * 60);
 
-/// How long the kernel may rely on an answer: what is mounted does not change.
+/// How long the kernel may cache a reply. The mounted state never changes.
 const VALID: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// Bytes in a block, as the whole's size is told.
+/// Block size reported by `statfs`, in bytes.
 const BLOCK: u32 = 4096;
 
-/// Longest name that is told to programs, in bytes.
+/// Longest name reported by `statfs`, in bytes.
 const NAME_MAX: u32 = 255;
 
-/// How much there is in all.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Totals {
     pub(super) files: u64,
@@ -59,7 +58,7 @@ impl Mounted {
         Self { tree: Arc::new(tree), totals, runtime, permits, ended: Some(ended) }
     }
 
-    /// Works on a request in a task of its own; while too many are under way, the kernel waits.
+    /// Runs a request in its own task. Blocks the FUSE thread while too many are running.
     fn answer<T, W>(&self, what: &'static str, work: W, reply: impl FnOnce(Result<T, Errno>) + Send + 'static)
     where
         T: Send + 'static,
@@ -82,8 +81,7 @@ impl Mounted {
 
 impl Filesystem for Mounted {
     fn init(&mut self, _: &Request, config: &mut KernelConfig) -> io::Result<()> {
-        // A directory's entries come with all that `stat` tells: then nothing more is asked about them. Old kernels
-        // cannot, and ask.
+        // READDIRPLUS returns attributes with the entries and saves lookups. Old kernels do without it.
         let _ = config.add_capabilities(InitFlags::FUSE_DO_READDIRPLUS | InitFlags::FUSE_READDIRPLUS_AUTO);
         Ok(())
     }
@@ -220,7 +218,7 @@ impl Filesystem for Mounted {
                 };
                 let name = OsStr::from_bytes(&line.name);
                 if reply.add(stat.ino, line.offset, name, &VALID, &stat, Generation(0)) {
-                    // It did not fit: the kernel is not told of it.
+                    // The entry did not fit, so undo its lookup count.
                     if line.is_counted() {
                         tree.forget(stat.ino, 1);
                     }
@@ -242,7 +240,7 @@ impl Filesystem for Mounted {
         reply.statfs(blocks, 0, 0, self.totals.files, 0, BLOCK, NAME_MAX, BLOCK);
     }
 
-    // There are no extended attributes: after this answer the kernel asks no more.
+    // There are no extended attributes. After ENOSYS the kernel stops asking.
     fn getxattr(&self, _: &Request, _: INodeNo, _: &OsStr, _: u32, reply: ReplyXattr) {
         reply.error(Errno::ENOSYS);
     }
@@ -251,7 +249,7 @@ impl Filesystem for Mounted {
         reply.error(Errno::ENOSYS);
     }
 
-    // What follows the kernel refuses itself, as it knows that the mount is read-only; unless somebody remounts it.
+    // The kernel refuses the following itself, unless the mount is remounted read-write.
 
     fn setattr(
         &self,

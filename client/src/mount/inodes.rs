@@ -1,6 +1,6 @@
-//! Numbers for what the kernel knows of: a key of the vault for each, kept as long as the kernel remembers the number.
+//! Maps inode numbers to vault keys for as long as the kernel remembers the numbers.
 //!
-//! Keeps no contents and asks nobody; what a number stands for never changes, and no number is given twice.
+//! It holds no contents and does no I/O. A number never changes its meaning and is never reused.
 
 use std::collections::HashMap;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -10,23 +10,23 @@ use fuser::{FileAttr, FileType, INodeNo};
 
 use crate::vault::entry::{Entry, Kind};
 
-/// What programs are told to read at once, in bytes: as much as the kernel asks for in one request.
+/// Preferred read size in bytes, equal to one kernel request.
 const READ_SIZE: u32 = 128 << 10;
 
 /// Bytes in a block, as `stat` counts them.
 const BLOCK: u64 = 512;
 
-/// Permissions that are shown: never set-user-id.
+/// Permission bits shown. Excludes setuid.
 const MODE_MASK: u32 = 0o777;
 
-/// Whose the files appear to be: the mountpoint's owner.
+/// The apparent owner of all files: the mountpoint's owner.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Owner {
     pub(super) uid: u32,
     pub(super) gid: u32,
 }
 
-/// What `stat` tells of an entry.
+/// An entry's `stat` fields.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Attributes {
     pub(super) kind: FileType,
@@ -36,10 +36,10 @@ pub(super) struct Attributes {
 }
 
 impl Attributes {
-    /// The root's, which has no entry.
+    /// The root has no entry.
     const ROOT: Self = Self { kind: FileType::Directory, size: 0, mode: 0o755, mtime_ns: 0 };
 
-    /// An entry's; `None` for a kind of a newer version, which cannot be shown.
+    /// `None` for a kind that cannot be shown, such as one from a newer version.
     pub(super) fn of(entry: &Entry) -> Option<Self> {
         let (kind, mode) = match entry.kind {
             Kind::File => (FileType::RegularFile, 0o644),
@@ -47,7 +47,7 @@ impl Attributes {
             Kind::Symlink => (FileType::Symlink, 0o777),
             Kind::Fifo => (FileType::NamedPipe, 0o644),
             Kind::Socket => (FileType::Socket, 0o644),
-            // Nobody is to get at this machine's devices through a vault.
+            // A vault must not give access to this machine's devices.
             Kind::CharDevice | Kind::BlockDevice | Kind::Snapshot | Kind::Other(_) => return None,
         };
         let known = (entry.mode & MODE_MASK) as u16;
@@ -55,7 +55,6 @@ impl Attributes {
         Some(Self { kind, size: entry.size, mode, mtime_ns: entry.mtime_ns })
     }
 
-    /// As the kernel wants them.
     pub(super) fn to_stat(self, ino: INodeNo, owner: Owner) -> FileAttr {
         let since = Duration::from_nanos(self.mtime_ns.unsigned_abs());
         let time = if self.mtime_ns < 0 { UNIX_EPOCH.checked_sub(since) } else { UNIX_EPOCH.checked_add(since) };
@@ -80,7 +79,6 @@ impl Attributes {
     }
 }
 
-/// What a number stands for.
 #[derive(Debug, Clone)]
 pub(super) struct Inode {
     pub(super) key: Bytes,
@@ -88,7 +86,7 @@ pub(super) struct Inode {
     lookups: u64,
 }
 
-/// All numbers that the kernel remembers, and the root's.
+/// The root, and all inodes that the kernel remembers.
 #[derive(Debug)]
 pub(super) struct Inodes {
     by_number: HashMap<u64, Inode>,
@@ -97,7 +95,6 @@ pub(super) struct Inodes {
 }
 
 impl Inodes {
-    /// The table with the root alone.
     pub(super) fn new() -> Self {
         let ino = INodeNo::ROOT.0;
         // The kernel never looks the root up, and it is never forgotten.
@@ -105,17 +102,15 @@ impl Inodes {
         Self { by_number: HashMap::from([(ino, inode)]), by_key: HashMap::from([(Bytes::new(), ino)]), next: ino + 1 }
     }
 
-    /// What the number stands for, if the kernel may still use it.
     pub(super) fn get(&self, ino: INodeNo) -> Option<&Inode> {
         self.by_number.get(&ino.0)
     }
 
-    /// The number of a key that has one.
     pub(super) fn number(&self, key: &[u8]) -> Option<INodeNo> {
         self.by_key.get(key).copied().map(INodeNo)
     }
 
-    /// The key's number, old or new; the kernel is about to be told of it once more.
+    /// Increments the key's lookup count and returns its number, assigning one if needed.
     pub(super) fn remember(&mut self, key: &Bytes, attributes: Attributes) -> INodeNo {
         let ino = match self.by_key.get(key) {
             Some(&ino) => ino,
@@ -131,7 +126,7 @@ impl Inodes {
         INodeNo(ino)
     }
 
-    /// The kernel forgets having been told of the number `times` times.
+    /// Subtracts `times` from the lookup count, and drops the inode at zero.
     pub(super) fn forget(&mut self, ino: INodeNo, times: u64) {
         if ino == INodeNo::ROOT {
             return;

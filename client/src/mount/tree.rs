@@ -1,6 +1,6 @@
-//! What the kernel's questions come down to: finding, listing and reading in one state of the vault.
+//! Lookups, listings and reads in one state of the vault, on behalf of FUSE requests.
 //!
-//! Knows the kernel's words for errors and nothing else of it; deadlines are the caller's.
+//! It returns the kernel's error codes but never talks to the kernel. The caller sets deadlines.
 
 use std::collections::{HashMap, VecDeque};
 use std::ffi::OsStr;
@@ -19,25 +19,25 @@ use crate::session::{FileReader, Reader, SessionError, is_loss};
 use crate::vault::entry::{Entry, TARGET_LIMIT};
 use crate::vault::path::{self, PathError};
 
-/// What is read at once where a program reads on and on, in bytes.
+/// Read-ahead for sequential reads, in bytes.
 const AHEAD: usize = 1 << 20;
 
-/// Most open files that keep what was read ahead: memory stays bounded with any number of open files.
+/// Most open files with a read-ahead buffer, which bounds memory.
 const WINDOWS: usize = 32;
 
-/// Most entries of a directory that are gathered for one answer.
+/// Most directory entries per reply.
 const PAGE: usize = 128;
 
-/// The state is looked for anew at most so often.
+/// Shortest interval between reloads of the state.
 const RENEWAL: Duration = Duration::from_secs(60);
 
-/// Longest name that the kernel takes, in bytes; one that is longer would spoil its whole directory.
+/// Longest name that the kernel accepts, in bytes. A longer one would fail its whole directory's listing.
 const NAME_LIMIT: usize = 1024;
 
-/// What stands for a number that the kernel was not told yet; it asks for the name if it wants to know.
+/// Placeholder for an entry with no inode yet. The kernel looks the name up if it needs the number.
 const UNKNOWN: INodeNo = INodeNo(0xffff_ffff);
 
-/// Things that the kernel has open.
+/// Open files or directories, by handle.
 struct Handles<T> {
     open: HashMap<u64, Arc<T>>,
     next: u64,
@@ -56,14 +56,13 @@ impl<T> Handles<T> {
     }
 }
 
-/// An open file.
 pub(super) struct OpenFile {
     key: Bytes,
     file: Mutex<FileReader>,
     window: tokio::sync::Mutex<Window>,
 }
 
-/// What was read ahead of a file, and where its reader is expected next.
+/// A file's read-ahead buffer, and the offset of the next expected read.
 #[derive(Default)]
 struct Window {
     start: u64,
@@ -73,7 +72,7 @@ struct Window {
 }
 
 impl Window {
-    /// The asked bytes, if all of them are here.
+    /// The requested bytes, if all are buffered.
     fn cut(&self, offset: u64, end: u64) -> Option<Bytes> {
         let from = usize::try_from(offset.checked_sub(self.start)?).ok()?;
         let to = usize::try_from(end.checked_sub(self.start)?).ok()?;
@@ -81,31 +80,31 @@ impl Window {
     }
 }
 
-/// An open directory, and the last positions that its reader was told, each with the key to go on from.
+/// An open directory, with its recently returned offsets and the key to resume from at each.
 pub(super) struct OpenDir {
     key: Bytes,
     told: Mutex<VecDeque<(u64, Bytes)>>,
-    /// A part that cannot be read was stepped over: the listing ends with an error.
+    /// An unreadable part was skipped, so the listing ends with an error.
     lacks: AtomicBool,
 }
 
-/// A line of a directory.
+/// A directory entry.
 pub(super) struct Line {
     /// The position after it.
     pub(super) offset: u64,
     pub(super) name: Bytes,
     pub(super) kind: FileType,
-    /// Its key, where to go on after it, and what `stat` tells; none for `.` and `..`.
+    /// Its key, the key to resume from, and its attributes; `None` for `.` and `..`.
     listed: Option<(Bytes, Bytes, Attributes)>,
     ino: INodeNo,
 }
 
-/// One state of a vault with what the kernel knows of it.
+/// One state of a vault, with its inodes and open handles.
 pub(super) struct Tree {
     reader: Mutex<Reader>,
-    /// When the state was last looked for anew.
+    /// When the state was last reloaded.
     renewed: tokio::sync::Mutex<Option<Instant>>,
-    /// Where people are told why something cannot be read; what comes too fast is left out.
+    /// Read errors for the user. They are dropped while the channel is full.
     failures: mpsc::Sender<String>,
     owner: Owner,
     inodes: Mutex<Inodes>,
@@ -118,12 +117,12 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Whether a file system can have the name.
+/// Whether the name is valid in a file system.
 fn showable(name: &[u8]) -> bool {
     !matches!(name, b"" | b"." | b"..") && name.len() <= NAME_LIMIT && !name.contains(&0)
 }
 
-/// The first key after one that a listing gave, and after all that is in it.
+/// The first key after a listed key and all its contents.
 fn after(key: &[u8]) -> Bytes {
     if key.ends_with(b"/") { path::after_prefix(key).unwrap_or_default() } else { [key, b"\0"].concat().into() }
 }
@@ -150,7 +149,7 @@ impl Tree {
         lock(&self.reader).clone()
     }
 
-    /// What the kernel is told of an error; people hear more.
+    /// Maps an error to an errno, and reports the details to the user.
     fn errno(&self, error: SessionError) -> Errno {
         match error {
             SessionError::Path(PathError::TooLong(_)) => Errno::ENAMETOOLONG,
@@ -163,13 +162,13 @@ impl Tree {
         }
     }
 
-    /// Tells people why something could not be read.
+    /// Reports a read error to the user.
     pub(super) fn fail(&self, why: String) {
         tracing::warn!(why, "a request of the mount failed");
         let _ = self.failures.try_send(why);
     }
 
-    /// Whether it is worth trying again after this error, with the state as it is stored now: since it was mounted, the vault may have been pruned.
+    /// Reloads the state if a prune may have caused this error. Returns whether to retry.
     async fn renews(&self, error: &SessionError) -> bool {
         if !matches!(error, SessionError::Read(ReadError::NotFound { .. } | ReadError::Unreadable { .. })) {
             return false;
@@ -201,7 +200,6 @@ impl Tree {
         entry.map_err(|error| self.errno(error))?.ok_or(Errno::ENOENT)
     }
 
-    /// Reads from the vault.
     async fn fetch(&self, file: &OpenFile, offset: u64, len: usize) -> Result<Bytes, Errno> {
         let reader = lock(&file.file).clone();
         let bytes = match reader.read_at(offset, len).await {
@@ -223,7 +221,7 @@ impl Tree {
         lock(&self.inodes).forget(ino, times);
     }
 
-    /// The named thing in a directory; the kernel is told of it once more.
+    /// Looks a name up in a directory and increments its lookup count.
     pub(super) async fn find(&self, parent: INodeNo, name: &OsStr) -> Result<FileAttr, Errno> {
         let inode = self.inode(parent)?;
         if inode.attributes.kind != FileType::Directory {
@@ -244,7 +242,7 @@ impl Tree {
         Ok(attributes.to_stat(ino, self.owner))
     }
 
-    /// The folder at a path whose own entry cannot be read, if something in it can.
+    /// A stand-in for a folder whose own entry is unreadable, if any of its contents is readable.
     async fn folder_with_remains(&self, path: &[u8]) -> Option<(Bytes, Entry)> {
         let (reader, key) = (self.reader(), path::dir_of(path));
         let mut scan = reader.scan(key.clone());
@@ -293,7 +291,7 @@ impl Tree {
             }
             return Ok(bytes);
         }
-        // The kernel asks for neighbouring parts at the same time, and they come in any order. Many programs read how a file begins, and no more.
+        // The kernel requests adjacent ranges concurrently, in any order. Many programs read only a file's start.
         let next = window.expected..=window.expected.saturating_add(AHEAD as u64);
         let reads_on = window.expected > 0 && next.contains(&offset);
         window.expected = end;
@@ -305,7 +303,7 @@ impl Tree {
             drop(window);
             return self.fetch(file, offset, len).await;
         }
-        // Who reads the next part waits here for this one, and finds it.
+        // Keep the lock, so that the next read waits and finds its bytes buffered.
         let bytes = self.fetch(file, offset, len.max(AHEAD)).await?;
         window.start = offset;
         window.bytes = bytes;
@@ -328,8 +326,8 @@ impl Tree {
         lock(&self.dirs).open.remove(&handle.0);
     }
 
-    /// The lines of a directory after the position `offset`, some of them; none after the last. Where a part is lost
-    /// all other lines come first, and then an error: no program is to take them for all.
+    /// One page of entries after `offset`; empty at the end. If a part is lost, the listing returns all other entries
+    /// and then fails, so that no program mistakes it for complete.
     pub(super) async fn lines(&self, dir: &OpenDir, offset: u64) -> Result<Vec<Line>, Errno> {
         if offset == 0 {
             dir.lacks.store(false, Ordering::Relaxed);
@@ -342,14 +340,14 @@ impl Tree {
         if lines.is_empty() && dir.lacks.load(Ordering::Relaxed) { Err(Errno::EIO) } else { Ok(lines) }
     }
 
-    /// With `skip`, parts that are lost are stepped over.
+    /// With `skip`, continues past lost parts.
     async fn page(&self, dir: &OpenDir, offset: u64, skip: bool) -> Result<Vec<Line>, SessionError> {
         let mut lines = Vec::new();
         if offset < FIRST_LISTED {
             lines.extend(self.dots(dir).into_iter().skip(offset as usize));
         }
         let wanted = offset.max(FIRST_LISTED);
-        // Who goes further back reads again from the start.
+        // Seeking further back restarts the listing.
         let told = lock(&dir.told).iter().find(|told| told.0 == wanted).cloned();
         let (mut at, from) = told.unwrap_or_else(|| (FIRST_LISTED, dir.key.clone()));
         let reader = self.reader();
@@ -391,7 +389,7 @@ impl Tree {
         [line(1, b".", &dir.key), line(FIRST_LISTED, b"..", path::parent(&dir.key))]
     }
 
-    /// The line was given to the kernel: the next question is about what comes after it, or after one shortly before, if a program takes fewer.
+    /// Records an entry as returned. The next request resumes after it, or after a recent one.
     pub(super) fn passed(&self, dir: &OpenDir, line: &Line) {
         if let Some((_, next, _)) = &line.listed {
             let mut told = lock(&dir.told);
@@ -402,7 +400,7 @@ impl Tree {
         }
     }
 
-    /// What `stat` tells of a line; the kernel is told of it once more, of `.` and `..` not.
+    /// An entry's attributes. Increments its lookup count, except for `.` and `..`.
     pub(super) fn stat_line(&self, line: &Line) -> Result<FileAttr, Errno> {
         match &line.listed {
             Some((key, _, attributes)) => {
@@ -415,12 +413,12 @@ impl Tree {
 }
 
 impl Line {
-    /// The line's number, as far as it is known.
+    /// The inode number, or [`UNKNOWN`].
     pub(super) fn number(&self) -> INodeNo {
         self.ino
     }
 
-    /// Whether the kernel counts having been told of it.
+    /// Whether the kernel counts this entry as a lookup.
     pub(super) fn is_counted(&self) -> bool {
         self.listed.is_some()
     }

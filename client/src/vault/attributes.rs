@@ -1,4 +1,4 @@
-//! What a backup keeps of a file beside its bytes, permissions and time of change: attributes of its entry.
+//! File metadata that a backup stores in addition to permissions and modification time.
 //!
 //! Layout: FORMAT.md, "Entry".
 
@@ -17,36 +17,36 @@ const TAG_SPARSE: u64 = 14;
 const TAG_LACKING: u64 = 15;
 const TAG_ABOVE: u64 = 19;
 
-/// Longest name of an extended attribute, in bytes: what Linux takes.
+/// Longest name of an extended attribute on Linux, in bytes.
 const XATTR_NAME_LIMIT: usize = 255;
 
-/// Attributes beyond those of every entry. The default is that of a file of which nothing more is known.
+/// An entry's optional attributes. The default has none.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Attributes {
     /// User and group, as numbers.
     pub owner: Option<(u32, u32)>,
-    /// Last change of anything about it, nanoseconds since 1970; 0 where unknown. Nobody can set it, so that it tells what was
-    /// changed best.
+    /// Status change time in nanoseconds since 1970; 0 if unknown. Programs cannot set it, so it is the best sign of a
+    /// change.
     pub ctime_ns: i64,
-    /// Its number in its file system; 0 where unknown.
+    /// The inode number; 0 if unknown.
     pub inode: u64,
-    /// It has further names. The number of its file system in the backup, from 1 on: files that have this and the inode in
-    /// common are one.
+    /// For a hard link, the number of its file system within the backup, from 1. Entries that share this number and the
+    /// inode are the same file.
     pub linked: Option<u64>,
-    /// The number of a device file; of a folder 1 if another file system begins there.
+    /// A device file's device number. For a folder, 1 marks the root of another file system.
     pub device: u64,
-    /// Extended attributes, access lists among them, sorted by name.
+    /// Extended attributes, including ACLs, sorted by name.
     pub xattrs: Vec<(Bytes, Bytes)>,
-    /// It has holes: zeros that take no space.
+    /// The file has holes.
     pub sparse: bool,
     /// The file had further extended attributes, which were too long or could not be read.
     pub lacks_xattrs: bool,
-    /// A folder that is only on the way to what was backed up.
+    /// The folder is only an ancestor of the backed-up paths.
     pub above: bool,
 }
 
 impl Attributes {
-    /// Those of an entry.
+    /// Decodes an entry's attributes.
     pub fn of(entry: &Entry) -> Result<Self, DecodeError> {
         let mut attributes = Self::default();
         for (tag, value) in &entry.other {
@@ -77,7 +77,7 @@ impl Attributes {
         Ok(attributes)
     }
 
-    /// Gives them to an entry, in the place of those that it has.
+    /// Replaces an entry's attributes with these.
     pub fn give(&self, entry: &mut Entry) {
         entry.other.retain(|(tag, _)| !matches!(*tag, TAG_OWNER..=TAG_LACKING | TAG_ABOVE));
         let mut put = |tag: u64, write: &dyn Fn(&mut Encoder)| {

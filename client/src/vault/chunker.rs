@@ -1,19 +1,19 @@
 //! Content-defined chunking: where a stream of plaintext is cut.
 //!
-//! FastCDC (Xia et al. 2020, as the crate `fastcdc` has it) with a gear table that derives from the vault's seed, so
-//! that the lengths of chunks tell a stranger nothing about known files. Cuts depend on seed and content alone, never
-//! on how the bytes came in. Parameters: FORMAT.md, "Cuts".
+//! Uses FastCDC (Xia et al. 2020, from the crate `fastcdc`). The gear table derives from the vault's seed, so chunk
+//! lengths do not reveal known files. Cuts depend only on seed and content, never on read sizes. Parameters: FORMAT.md,
+//! "Cuts".
 
 use fastcdc::v2020::{Normalization, cut_gear, select_masks};
 
-/// Length of the first chunk of a source that is longer than [`CHUNK_MIN`], in bytes: 64 KiB. What a file begins with tells
-/// what it is, and is had without the rest of a chunk.
+/// Length of the first chunk of a source longer than [`CHUNK_MIN`]: 64 KiB. A file's first bytes identify its type, so
+/// they should be cheap to fetch.
 pub const CHUNK_FIRST: usize = 64 << 10;
 
-/// Shortest chunk but the first and the last, in bytes: 256 KiB.
+/// Shortest chunk other than the first and the last, in bytes: 256 KiB.
 pub const CHUNK_MIN: usize = 256 << 10;
 
-/// Where cuts begin to be more likely, in bytes: 512 KiB.
+/// Length from which cuts become more likely, in bytes: 512 KiB.
 pub const CHUNK_AVG: usize = 512 << 10;
 
 /// Longest chunk, in bytes: 2 MiB.
@@ -21,7 +21,7 @@ pub const CHUNK_MAX: usize = 2 << 20;
 
 const GEAR_LEN: usize = 256;
 
-/// Says where to cut. It remembers nothing of what it has seen.
+/// Finds cut points. It is stateless.
 pub struct Chunker {
     gear: Box<[u64; GEAR_LEN]>,
     gear_shifted: Box<[u64; GEAR_LEN]>,
@@ -45,8 +45,8 @@ impl Chunker {
         Self { gear, gear_shifted, mask_small, mask_large }
     }
 
-    /// Length of the chunk at the beginning of `ahead`, the bytes of the stream behind the last cut. `None` while later
-    /// bytes could move its end: with [`CHUNK_MAX`] bytes, or all that are left (`last`), none can; or if nothing is left.
+    /// The length of the next chunk in `ahead`, the bytes after the last cut. `None` if `ahead` is empty, or if later
+    /// bytes could move the cut: it is shorter than [`CHUNK_MAX`] and not the `last` of the stream.
     #[must_use]
     pub fn cut(&self, ahead: &[u8], last: bool) -> Option<usize> {
         if ahead.is_empty() || (ahead.len() < CHUNK_MAX && !last) {
@@ -131,7 +131,7 @@ mod tests {
         assert!((CHUNK_AVG / 2..CHUNK_AVG * 2).contains(&average), "{average}");
     }
 
-    /// Golden: another cut here would store everything a second time.
+    /// Golden: different cuts would store everything a second time.
     #[test]
     fn cuts_stay_where_they_are() {
         let data = noise(0, 4 << 20);

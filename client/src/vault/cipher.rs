@@ -1,15 +1,13 @@
 //! AES-256-GCM, as the vault uses it: one message per key and nonce.
 //!
-//! Callers derive key and nonce so that the same pair never meets two messages; this file cannot check that.
+//! Callers must never use one key and nonce for two messages. This file cannot check that.
 
 use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 
 use super::keys::KEY_LEN;
 
-/// Bytes that a tag takes.
 pub(crate) const TAG_LEN: usize = 16;
 
-/// Bytes of a nonce.
 pub(crate) const NONCE_LEN: usize = 12;
 
 /// The tag does not match, or the cipher failed.
@@ -30,7 +28,7 @@ pub(crate) fn encrypt(
     Ok(tag)
 }
 
-/// Encrypts `message`, and behind it `last`, into `sealed`, where the tag follows: its length is theirs and the tag's.
+/// Encrypts `message` and the byte `last` into `sealed` and appends the tag. `sealed` must fit them exactly.
 pub(crate) fn encrypt_into(
     key: &[u8; KEY_LEN],
     nonce: [u8; NONCE_LEN],
@@ -56,8 +54,8 @@ pub(crate) fn decrypt(
     Ok(message)
 }
 
-/// Decrypts `sealed` (ciphertext, then tag) into `message`, which has the ciphertext's length. After an error its bytes are
-/// not to be used.
+/// Decrypts `sealed` (ciphertext, then tag) into `message`, which has the ciphertext's length. Do not use `message`
+/// after an error.
 pub(crate) fn decrypt_into(
     key: &[u8; KEY_LEN],
     nonce: [u8; NONCE_LEN],

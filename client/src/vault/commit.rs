@@ -1,7 +1,7 @@
 //! Commits: a vault's whole state at one moment, and how a head names one.
 //!
-//! A commit holds the roots of the trees and where it came from. It is stored as a chunk like everything else; what the
-//! head carries in the open is only an encrypted pointer to it. Layout: FORMAT.md, "Commit" and "Root pointer".
+//! A commit holds its tree roots and its parents. It is stored as a chunk like everything else, and the head carries
+//! only an encrypted pointer to it. Layout: FORMAT.md, "Commit" and "Root pointer".
 
 use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
 use potluck_proto::head::VersionVector;
@@ -48,22 +48,22 @@ pub struct Commit {
     pub files: Root,
     /// The snapshots, a tree of their own.
     pub snapshots: Root,
-    /// The states that this one takes further: none for the first, several after a merge. At most [`PARENTS_LIMIT`].
+    /// None for the first commit, several after a merge, and at most [`PARENTS_LIMIT`].
     pub parents: Vec<Parent>,
-    /// What this state includes; the head says the same.
+    /// The version vector, equal to the head's.
     pub vector: VersionVector,
-    /// Milliseconds since 1970 by the writer's clock: for people, and to tell the later of two changes.
+    /// Milliseconds since 1970 by the writer's clock. Used for display and to order conflicting changes.
     pub time_ms: u64,
-    /// The writer's host name: for people. Clipped to [`HOST_LIMIT`].
+    /// The writer's host name, for display. Clipped to [`HOST_LIMIT`].
     pub host: String,
 }
 
-/// Where a commit is: what a head carries, encrypted.
+/// A reference to a commit. A head carries it encrypted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RootPointer {
     /// The commit's id.
     pub id: ChunkId,
-    /// Its place.
+    /// Its location.
     pub pointer: Pointer,
 }
 
@@ -95,7 +95,7 @@ fn read_root(decoder: &mut Decoder<'_>, container: StripeRef) -> Result<Root, De
 }
 
 impl Commit {
-    /// Reads a commit that lies in `container`.
+    /// Decodes a commit stored in `container`.
     pub fn decode(bytes: &[u8], container: StripeRef) -> Result<Self, DecodeError> {
         let mut decoder = Decoder::new(bytes);
         decoder.version("commit", COMMIT_VERSION)?;
@@ -175,7 +175,7 @@ fn root_key(keys: &VaultKeys, nonce: &[u8; NONCE_LEN]) -> Zeroizing<[u8; KEY_LEN
 }
 
 impl RootPointer {
-    /// The bytes for a head's `root`: [`ROOT_LEN`] of them, which nodes cannot read.
+    /// Encrypts the pointer into [`ROOT_LEN`] bytes for a head's `root`. Nodes cannot read them.
     pub fn seal(&self, keys: &VaultKeys) -> Result<Vec<u8>, super::seal::SealError> {
         let mut plain = Encoder::new();
         plain

@@ -1,8 +1,8 @@
-//! The chunks of a file: gathered into an entry when it is written, found for a byte range when it is read.
+//! A file's chunks: collects them into an entry for writing, and finds those of a byte range for reading.
 //!
-//! A file of more than a few chunks has lists of references, lists of lists and so on, each stored as a chunk: memory
-//! stays bounded for any length, and a range is found in as many steps as lists are deep. Data chunks themselves never
-//! pass through here. Layout: FORMAT.md, "Chunk list".
+//! A file with more than a few chunks has nested lists of references, each stored as a chunk. Memory stays bounded for
+//! any file size, and finding a range takes one step per level. File data never passes through here. Layout: FORMAT.md,
+//! "Chunk list".
 
 use std::ops::Range;
 
@@ -20,14 +20,14 @@ use super::{NodeStore, Relocate, StoredObject, VaultError, unreadable, unwritabl
 /// References in a full list: about 500 MiB of file.
 pub const LIST_LEN: usize = 1000;
 
-/// A list that leads to so many bytes is part of the vault's spine. Less is about as much as the stripe has that it
-/// lies in, and goes with it.
+/// A list that covers this many bytes belongs to the spine. A smaller one covers about as much as its own stripe, and
+/// is stored with the data.
 const SPINE_BYTES: u64 = 64 << 20;
 
 /// Newest format version of a list.
 pub const LIST_VERSION: u16 = 1;
 
-/// References to chunks, or to lists one less deep.
+/// References to chunks, or to lists one level down.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct List {
     depth: u8,
@@ -46,7 +46,7 @@ impl List {
         Ok(Self { depth, refs })
     }
 
-    /// Loads the list that `list` refers to, `depth` deep, and checks that it is the one.
+    /// Loads a list and verifies its depth, size and id.
     async fn load<S: NodeStore>(store: &S, keys: &VaultKeys, list: &ChunkRef, depth: u8) -> Result<Self, VaultError> {
         let bytes = store.load(&list.pointer).await?;
         let loaded = Self::decode(&bytes, list.pointer.stripe).map_err(unreadable("a chunk list"))?;
@@ -94,13 +94,13 @@ pub struct ContentBuilder {
 }
 
 impl ContentBuilder {
-    /// A file without bytes so far.
+    /// An empty file.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Adds a chunk that is stored already.
+    /// Adds the next chunk, and stores any list that becomes full.
     pub async fn push_ref<S: NodeStore>(&mut self, store: &mut S, chunk: ChunkRef) -> Result<(), VaultError> {
         self.size += chunk.size;
         self.chunks += 1;
@@ -132,7 +132,7 @@ impl ContentBuilder {
             depth += 1;
         }
         let list = self.levels[depth].remove(0);
-        // At most 5: a sixth level would need 1,000 to the fifth chunks.
+        // At most 5: a sixth level would need 1000^5 chunks.
         Ok((self.size, Content::List { list, depth: depth as u8 }))
     }
 
@@ -167,15 +167,14 @@ pub enum Piece {
     Chunk {
         /// The chunk.
         chunk: ChunkRef,
-        /// First byte in it.
+        /// Start offset in the chunk.
         from: usize,
-        /// After the last byte.
+        /// End offset, exclusive.
         to: usize,
     },
 }
 
 impl Piece {
-    /// Its bytes of the file.
     pub(crate) fn size(&self) -> usize {
         match self {
             Self::Inline(bytes) => bytes.len(),
@@ -189,12 +188,12 @@ impl Piece {
 pub struct Pieces {
     range: Range<u64>,
     inline: Option<Bytes>,
-    /// What comes next, on top: reference, how deep it is (0: a chunk), its first byte in the file.
+    /// Pending references, next on top, each with its depth (0 for a chunk) and file offset.
     stack: Vec<(ChunkRef, u8, u64)>,
 }
 
 impl Pieces {
-    /// The pieces of `range` of the file; what is beyond its end is left out.
+    /// The pieces of `range`, clipped to the end of the file.
     #[must_use]
     pub fn new(entry: &Entry, range: Range<u64>) -> Self {
         let range = range.start.min(entry.size)..range.end.min(entry.size);
@@ -220,7 +219,7 @@ impl Pieces {
         Self::new(entry, 0..u64::MAX)
     }
 
-    /// The next piece; `None` after the last. After an error the same piece can be asked for again.
+    /// The next piece; `None` at the end. May be retried after an error.
     pub async fn next<S: NodeStore>(&mut self, store: &S, keys: &VaultKeys) -> Result<Option<Piece>, VaultError> {
         if let Some(bytes) = self.inline.take() {
             return Ok(Some(Piece::Inline(bytes)));
@@ -242,7 +241,7 @@ impl Pieces {
         Ok(None)
     }
 
-    /// Pushes those of the references that overlap the range, the first on top.
+    /// Pushes the references that overlap the range, the first on top.
     fn push_all(&mut self, refs: &[ChunkRef], depth: u8, mut start: u64) {
         let begin = self.stack.len();
         for item in refs {
@@ -256,12 +255,12 @@ impl Pieces {
     }
 }
 
-/// Everything that a file's bytes lie in: lists, each before what is in it, and chunks.
+/// All lists and chunks of a file, in pre-order.
 #[derive(Debug, Clone)]
 pub struct References(Vec<(ChunkRef, u8)>);
 
 impl References {
-    /// Those of an entry's content.
+    /// The references of an entry's content.
     #[must_use]
     pub fn of(entry: &Entry) -> Self {
         Self(match &entry.content {
@@ -271,8 +270,8 @@ impl References {
         })
     }
 
-    /// The next one that is not `known`, and how many lists deep the chunks are below it: 0 for a chunk. What is in a known list is left
-    /// out, and so it is after an error.
+    /// The next reference that is not `known`, with its depth (0 for a chunk). Skips the contents of known and
+    /// unreadable lists.
     pub async fn next_new<S: NodeStore>(
         &mut self,
         store: &S,
@@ -293,7 +292,7 @@ impl References {
     }
 }
 
-/// Moves those of these chunks that have to; whether any was.
+/// Relocates the chunks that must move. Returns whether any moved.
 pub(super) async fn relocate_chunks<S: Relocate + Send>(
     store: &mut S,
     chunks: &mut [&mut ChunkRef],
@@ -311,7 +310,7 @@ pub(super) async fn relocate_chunks<S: Relocate + Send>(
     Ok(any)
 }
 
-/// Moves what has to move of a list and all that is in it; whether anything was.
+/// Relocates a list and its contents as needed. Returns whether anything moved.
 pub(super) fn relocate_list<'a, S: Relocate + Send>(
     store: &'a mut S,
     keys: &'a VaultKeys,

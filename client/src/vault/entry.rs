@@ -1,8 +1,7 @@
-//! Entries: what a path of the tree maps to.
+//! Entries: the values of the tree.
 //!
-//! An entry is a sequence of attributes, sorted by tag. Attributes of newer versions are kept as they are when an entry
-//! is rewritten. Its identity covers everything but locations, so that moving chunks changes no id. Layout: FORMAT.md,
-//! "Entry".
+//! An entry is a sequence of attributes, sorted by tag. Rewriting an entry preserves attributes from newer versions.
+//! Its identity excludes locations, so moving chunks changes no id. Layout: FORMAT.md, "Entry".
 
 use bytes::Bytes;
 use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
@@ -20,13 +19,13 @@ pub const INLINE_LIMIT: usize = 256;
 /// Longest target of a symbolic link, in bytes.
 pub const TARGET_LIMIT: usize = 4096;
 
-/// Most references in an entry; files of more chunks have a list of their own.
+/// Most references in an entry. A file with more chunks uses a chunk list.
 pub const DIRECT_LIMIT: usize = 8;
 
-/// Deepest nesting of lists: 1,000 to the fifth chunks are beyond any file.
+/// Deepest nesting of lists. No file has 1000^5 chunks.
 pub const LIST_DEPTH_LIMIT: u8 = 5;
 
-/// What kind of thing a path names.
+/// An entry's type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Kind {
     /// A file.
@@ -39,13 +38,13 @@ pub enum Kind {
     Fifo,
     /// A socket.
     Socket,
-    /// A device that is read by bytes.
+    /// A character device.
     CharDevice,
-    /// A device that is read by blocks.
+    /// A block device.
     BlockDevice,
-    /// A snapshot, in the tree of those: see [`super::snapshot`].
+    /// An entry of the snapshot tree: see [`super::snapshot`].
     Snapshot,
-    /// A kind of a newer version, kept as it is.
+    /// A kind from a newer version, preserved unchanged.
     Other(u8),
 }
 
@@ -82,22 +81,22 @@ impl Kind {
 /// A reference to a chunk of data, or to a list of such references.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ChunkRef {
-    /// What it is known by.
+    /// Its id.
     pub id: ChunkId,
-    /// Bytes of plaintext that it stands for.
+    /// Plaintext bytes that it covers.
     pub size: u64,
-    /// Where it lies.
+    /// Its location.
     pub pointer: PendingPointer,
 }
 
 /// Where a file's bytes are.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Content {
-    /// Here.
+    /// In the entry itself.
     Inline(Bytes),
-    /// In these chunks, one after the other.
+    /// In these chunks, in order.
     Chunks(Vec<ChunkRef>),
-    /// In the chunks of a list of lists of ... `depth` times (1: the list holds chunks).
+    /// In the chunks below `depth` levels of lists.
     List {
         /// The outermost list.
         list: ChunkRef,
@@ -106,10 +105,10 @@ pub enum Content {
     },
 }
 
-/// What a path maps to.
+/// The value that a path maps to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry {
-    /// What kind of thing it is.
+    /// Its type.
     pub kind: Kind,
     /// Bytes of content.
     pub size: u64,
@@ -119,7 +118,7 @@ pub struct Entry {
     pub mtime_ns: i64,
     /// Its bytes.
     pub content: Content,
-    /// Further attributes, sorted by tag: those of a backup ([`super::attributes`]), and what this version does not know.
+    /// Other attributes, sorted by tag: those in [`super::attributes`], and any unknown to this version.
     pub other: Vec<(u64, Bytes)>,
 }
 
@@ -131,10 +130,10 @@ const TAG_INLINE: u64 = 5;
 const TAG_CHUNKS: u64 = 6;
 const TAG_LIST: u64 = 7;
 
-/// Room that most entries need, in bytes.
+/// Buffer size that fits most entries, in bytes.
 const USUAL_LEN: usize = 192;
 
-/// Whether references are written with where they point, or by their ids alone.
+/// Whether references are encoded with their locations.
 #[derive(Clone, Copy)]
 enum Form<'a> {
     Located(&'a dyn Place),
@@ -150,12 +149,12 @@ impl ChunkRef {
         }
     }
 
-    /// Writes the reference into an object that is to lie at `place`.
+    /// Encodes the reference for an object stored at `place`.
     pub fn encode(&self, encoder: &mut Encoder, place: &dyn Place) -> Result<(), Unsealed> {
         self.write(encoder, Form::Located(place))
     }
 
-    /// Reads a reference out of an object that lies in `container`.
+    /// Decodes a reference from an object stored in `container`.
     pub fn decode(decoder: &mut Decoder<'_>, container: StripeRef) -> Result<Self, DecodeError> {
         Ok(Self {
             id: decoder.id("chunk id")?,
@@ -173,7 +172,7 @@ pub(crate) fn total(refs: &[ChunkRef]) -> Result<u64, DecodeError> {
 }
 
 impl Entry {
-    /// An entry of this kind with content that is inline and `size` to match; mode and time are 0.
+    /// An entry with inline content. Mode and time are 0.
     #[must_use]
     pub fn inline(kind: Kind, bytes: impl Into<Bytes>) -> Self {
         let bytes = bytes.into();
@@ -193,13 +192,13 @@ impl Entry {
         Self::inline(Kind::Symlink, target)
     }
 
-    /// The last modification, if anybody kept it. What came from a pipe has neither a time nor a mode.
+    /// The modification time, if recorded. Data from a pipe has neither a time nor a mode.
     #[must_use]
     pub fn modified_ns(&self) -> Option<i64> {
         (self.mtime_ns != 0 || self.mode != 0 || !self.other.is_empty()).then_some(self.mtime_ns)
     }
 
-    /// The entry's bytes in a tree node that is to lie at `place`.
+    /// Encodes the entry for a tree node stored at `place`.
     pub fn encode(&self, place: &dyn Place) -> Result<Vec<u8>, Unsealed> {
         self.write(Form::Located(place))
     }
@@ -207,7 +206,7 @@ impl Entry {
     /// Checks that the entry can be read back once it is written.
     pub fn check(&self) -> Result<(), DecodeError> {
         let anywhere = StripeRef::Sealed(StripeId([0; 32]));
-        // Anywhere has a name for each stripe.
+        // Cannot fail: `Anywhere` names every stripe.
         let bytes = self.encode(&Anywhere).unwrap_or_default();
         if bytes.len() > ENTRY_LIMIT {
             return Err(DecodeError::Invalid { field: "entry", why: "longer than its limit" });
@@ -215,14 +214,14 @@ impl Entry {
         Self::decode(&bytes, anywhere).map(drop)
     }
 
-    /// What the entry says, locations left out: equal for equal entries wherever their chunks are.
+    /// The encoding without locations. It is the same wherever the entry's chunks are stored.
     #[must_use]
     pub fn identity(&self) -> Vec<u8> {
-        // Without locations nothing can be unsealed.
+        // Cannot fail without locations.
         self.write(Form::Identity).unwrap_or_default()
     }
 
-    /// A keyed hash of what the content is, whatever its name, times and location.
+    /// A keyed hash of the content, independent of name, times and location.
     #[must_use]
     pub fn content_id(&self, keys: &VaultKeys) -> Digest {
         let bare = Self { mode: 0, mtime_ns: 0, other: Vec::new(), ..self.clone() };
@@ -265,7 +264,7 @@ impl Entry {
         Ok(all.into_bytes())
     }
 
-    /// Reads an entry out of a tree node that lies in `container`.
+    /// Decodes an entry from a tree node stored in `container`.
     pub fn decode(bytes: &[u8], container: StripeRef) -> Result<Self, DecodeError> {
         let mut entry = Self::inline(Kind::Other(0), Bytes::new());
         let mut decoder = Decoder::new(bytes);

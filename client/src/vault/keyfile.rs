@@ -1,8 +1,8 @@
-//! The file that keeps a device's secrets at rest: wrapped by a passphrase, or, where chosen so, bare.
+//! The file that stores a device's secrets, protected by a passphrase unless the user opts out.
 //!
-//! A checksum tells a damaged file from a wrong passphrase. The cost of a guess is stored with the file and bounded when
-//! it is read, so that no file can ask for all memory. Bytes in, bytes out: writing them, readable by their owner only,
-//! is the caller's. Layout: FORMAT.md, "Key file".
+//! A checksum distinguishes a damaged file from a wrong passphrase. The file stores its key derivation cost, which is
+//! bounded on reading so that it cannot exhaust memory. This module does no I/O: the caller must make the file readable
+//! only by its owner. Layout: FORMAT.md, "Key file".
 
 use std::fmt;
 
@@ -33,7 +33,7 @@ const KDF_NONE: u8 = 0;
 const KDF_ARGON2ID: u8 = 1;
 const BARE_CONTEXT: &str = "potluck 2026 key file 1 without passphrase";
 
-/// What a guess of the passphrase costs: Argon2id's parameters.
+/// Argon2id's parameters, which set the cost of guessing a passphrase.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Cost {
     memory_kib: u32,
@@ -64,11 +64,11 @@ impl Cost {
     }
 }
 
-/// What stands between the file and its secrets.
+/// How a key file is protected.
 pub enum Protection<'a> {
     /// A passphrase.
     Passphrase(&'a str, Cost),
-    /// Nothing: whoever can read the file has the secrets.
+    /// No protection: anyone who can read the file has the secrets.
     Bare,
 }
 
@@ -77,16 +77,16 @@ pub enum Protection<'a> {
 pub struct DeviceSecrets {
     /// The device's key.
     pub device: SecretKey,
-    /// What it has of its vault.
+    /// Its access to the vault.
     pub vault: Access,
 }
 
-/// What a device has of its vault.
+/// A device's access to its vault.
 #[derive(Clone)]
 pub enum Access {
-    /// The secret: it is the owner's, and may do everything.
+    /// The vault's secret. The device is the owner's and has all rights.
     Owner(VaultSecret),
-    /// The keys that open the contents. Nodes hold the device to the rights of its certificate.
+    /// Only the content keys. Nodes enforce the rights in the device's certificate.
     Keys(Box<VaultKeys>),
 }
 
@@ -100,7 +100,7 @@ impl Access {
         }
     }
 
-    /// The vault's secret, if the device is its owner's.
+    /// The vault's secret, if this is an owner's device.
     #[must_use]
     pub fn secret(&self) -> Option<&VaultSecret> {
         match self {
@@ -110,28 +110,28 @@ impl Access {
     }
 }
 
-/// Why a key file gives no secrets.
+/// Why a key file cannot be opened.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum KeyfileError {
     /// Not a key file at all.
     #[error("this is not a Potluck key file")]
     NotAKeyfile,
-    /// Its checksum or its form is wrong.
+    /// Its checksum or format is wrong.
     #[error("the key file is damaged ({0}): restore it from a copy, or recover the vault from its recovery sheet")]
     Damaged(#[from] DecodeError),
     /// Written by a newer version.
     #[error("the key file is protected in a way ({0}) that this program does not know: a newer Potluck is needed")]
     Kdf(u8),
-    /// It asks for more memory or time than any honest one does.
+    /// It asks for more memory or time than the limits allow.
     #[error("the key file asks for more memory or time than is allowed")]
     Cost,
     /// It needs a passphrase and none was given.
     #[error("the key file needs its passphrase")]
     PassphraseNeeded,
-    /// The file is whole, the passphrase is not its.
+    /// The file is intact, but the passphrase is wrong.
     #[error("the passphrase is wrong")]
     WrongPassphrase,
-    /// The library that derives the key failed, most likely for want of memory.
+    /// Key derivation failed, most likely for lack of memory.
     #[error("deriving the key from the passphrase failed: {0}")]
     Derivation(String),
 }
@@ -187,8 +187,8 @@ fn checksum(bytes: &[u8]) -> [u8; CHECKSUM_LEN] {
     sum
 }
 
-/// What counts of a passphrase: no blank edges, and each letter and space in one form. A file, a
-/// variable and any keyboard then give the same.
+/// Normalises a passphrase: trims it, and unifies Unicode letters and spaces. A file, an environment variable and any
+/// keyboard then produce the same bytes.
 #[must_use]
 pub fn spelling(passphrase: &str) -> Zeroizing<String> {
     let is_odd_space = |letter: char| letter.is_whitespace() && !letter.is_ascii();
@@ -196,8 +196,8 @@ pub fn spelling(passphrase: &str) -> Zeroizing<String> {
     Zeroizing::new(composed(&spaced).into_owned())
 }
 
-/// What a key file may have been made with, the likeliest first. Earlier versions took a passphrase byte for byte, with
-/// what an editor or a shell had added unseen.
+/// Spellings to try, likeliest first. Earlier versions used the raw passphrase, including invisible characters added by
+/// an editor or shell.
 fn spellings(passphrase: &str) -> Vec<Zeroizing<String>> {
     let plain = spelling(passphrase);
     let added = [("\u{feff}", ""), ("", "\n"), ("", "\r"), ("", "\r\n"), ("", " ")];
@@ -221,7 +221,7 @@ pub fn write(
         Protection::Passphrase(passphrase, cost) => (Some(*cost), *passphrase),
         Protection::Bare => (None, ""),
     };
-    // Room for all of it: nothing is left behind in a smaller place.
+    // Allocate once, so that no reallocation leaves a copy of the secret behind.
     let mut secret = Zeroizing::new(Vec::with_capacity(KEY_LEN + KEYS_LEN));
     secret.extend_from_slice(&*secrets.device.seed());
     let version = match &secrets.vault {
@@ -247,7 +247,7 @@ pub fn write(
     Ok(file.into_bytes())
 }
 
-/// The parts of a key file whose checksum is right: header, its bytes, what is encrypted.
+/// Verifies the checksum, and returns the header, the header's bytes and the ciphertext.
 fn parts(file: &[u8]) -> Result<(Header, &[u8], &[u8]), KeyfileError> {
     let rest = file.strip_prefix(&MAGIC).ok_or(KeyfileError::NotAKeyfile)?;
     let damaged = |why| KeyfileError::Damaged(DecodeError::Invalid { field: "key file", why });
@@ -273,7 +273,7 @@ pub fn needs_passphrase(file: &[u8]) -> Result<bool, KeyfileError> {
     Ok(parts(file)?.0.cost.is_some())
 }
 
-/// The secrets in a key file. A passphrase given for a bare one is ignored.
+/// Decrypts a key file. The passphrase is ignored if the file is unprotected.
 pub fn read(file: &[u8], passphrase: Option<&str>) -> Result<DeviceSecrets, KeyfileError> {
     let (header, head, sealed) = parts(file)?;
     if header.cost.is_some() && passphrase.is_none() {
@@ -320,7 +320,6 @@ mod tests {
         DeviceSecrets { device: SecretKey::from_seed(&[1; 32]), vault }
     }
 
-    /// Of a device that has the keys alone.
     fn guest() -> DeviceSecrets {
         let keys = secrets().vault.keys();
         DeviceSecrets { vault: Access::Keys(Box::new(keys)), ..secrets() }
@@ -334,7 +333,7 @@ mod tests {
         file_of(&secrets(), protection)
     }
 
-    /// The file with bytes of its body replaced and the checksum made right again.
+    /// Overwrites bytes of the file and fixes its checksum.
     fn forged(file: &[u8], at: usize, bytes: &[u8]) -> Vec<u8> {
         let mut body = file[..file.len() - 16].to_vec();
         body[at..at + bytes.len()].copy_from_slice(bytes);

@@ -1,7 +1,7 @@
 //! The vault's one secret, its 24 words, and the keys that derive from it.
 //!
-//! Everything is zeroed when dropped and never printed. An owner's device stores the secret, wrapped (`keyfile`) or on paper (`sheet`);
-//! any other one stores the derived keys alone: it reads and writes, but cannot speak for the vault. Derivation contexts: FORMAT.md, "Keys".
+//! Secrets are zeroed on drop and never printed. The owner keeps the secret in a `keyfile` or on a `sheet`. Guests get
+//! only the derived keys, which read and write but cannot sign for the vault. Derivation: FORMAT.md, "Keys".
 
 use std::fmt;
 
@@ -13,18 +13,18 @@ use zeroize::{Zeroize, ZeroizeOnDrop, Zeroizing};
 /// Length of the secret and of each key, in bytes.
 pub const KEY_LEN: usize = 32;
 
-/// Length of a vault's name and derived keys together, in bytes.
+/// Length of a vault's id and derived keys together, in bytes.
 pub const KEYS_LEN: usize = 8 * KEY_LEN;
 
-/// Words that stand for a vault's secret.
+/// Words in a recovery phrase.
 pub const WORD_COUNT: usize = 24;
 
-/// A vault's 256-bit secret. Whoever has it owns the vault.
+/// A vault's 256-bit secret. Anyone who has it owns the vault.
 #[derive(Clone, PartialEq, Eq, Zeroize, ZeroizeOnDrop)]
 pub struct VaultSecret([u8; KEY_LEN]);
 
 impl VaultSecret {
-    /// The secret that is these bytes.
+    /// Wraps raw bytes.
     #[must_use]
     pub fn from_bytes(bytes: [u8; KEY_LEN]) -> Self {
         Self(bytes)
@@ -68,15 +68,15 @@ impl VaultSecret {
         SecretKey::from_seed(&self.derive("potluck 2026 vault 1 signing key"))
     }
 
-    /// The key of the device that the owner has given this name. The same name always gives the same key: so a device can be revoked by
-    /// whoever has the vault's secret, and nothing else.
+    /// Derives a device's key from its name. The result is deterministic, so the vault's secret alone is enough to
+    /// revoke a device.
     #[must_use]
     pub fn device(&self, name: &str) -> SecretKey {
         let key = self.derive("potluck 2026 vault 1 device keys");
         SecretKey::from_seed(blake3::keyed_hash(&key, name.as_bytes()).as_bytes())
     }
 
-    /// The keys that derive from it and open what the vault stores.
+    /// Derives the keys for the vault's contents.
     #[must_use]
     pub fn keys(&self) -> VaultKeys {
         let derive = |context: &str| self.derive(context);
@@ -101,7 +101,7 @@ impl fmt::Debug for VaultSecret {
 
 type Key = Zeroizing<[u8; KEY_LEN]>;
 
-/// What opens the contents of a vault. Zeroed when dropped.
+/// The keys for a vault's contents. Zeroed on drop.
 #[derive(Clone)]
 pub struct VaultKeys {
     vault: VaultId,
@@ -115,13 +115,13 @@ pub struct VaultKeys {
 }
 
 impl VaultKeys {
-    /// The vault's name: the public half of its signing key.
+    /// The vault's id: the public half of its signing key.
     #[must_use]
     pub fn vault(&self) -> VaultId {
         self.vault
     }
 
-    /// The vault's name and the keys, for a device that is not given the secret.
+    /// Encodes the vault's id and keys, for a device that does not get the secret.
     #[must_use]
     pub fn to_bytes(&self) -> Zeroizing<[u8; KEYS_LEN]> {
         let keys = [
@@ -141,7 +141,7 @@ impl VaultKeys {
         bytes
     }
 
-    /// Reads what [`VaultKeys::to_bytes`] gave.
+    /// Decodes [`VaultKeys::to_bytes`].
     #[must_use]
     pub fn from_bytes(bytes: &[u8; KEYS_LEN]) -> Self {
         let part = |index: usize| {
@@ -161,7 +161,7 @@ impl VaultKeys {
         }
     }
 
-    /// What cuts of this vault's plaintext depend on (see [`super::chunker::Chunker`]).
+    /// The seed for this vault's [`super::chunker::Chunker`].
     #[must_use]
     pub fn chunking_seed(&self) -> &[u8; KEY_LEN] {
         &self.chunking

@@ -1,4 +1,4 @@
-//! A store in memory, for tests and trials: real sealing and packing, stripes that nobody codes or sends.
+//! An in-memory store for tests. It seals and packs for real, but neither codes nor sends stripes.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -24,7 +24,6 @@ pub(crate) struct MemoryStore {
 }
 
 impl MemoryStore {
-    /// An empty store.
     pub(crate) fn new(keys: &VaultKeys) -> Self {
         let scheme = Scheme::new(1, 0).expect("1+0 is a scheme");
         Self {
@@ -48,12 +47,11 @@ impl MemoryStore {
         }
     }
 
-    /// Ends the open stripe, so that what was stored so far has pointers with a stripe id.
+    /// Closes the open stripe, so that all pointers so far can be resolved.
     pub(crate) fn finish_stripe(&mut self) -> Result<(), SealError> {
         self.packer.close().map_or(Ok(()), |closed| self.keep(closed))
     }
 
-    /// The finished pointer.
     pub(crate) fn resolve(&self, pointer: &PendingPointer) -> Result<Pointer, Unsealed> {
         pointer.resolve(|sequence| self.packer.resolve(sequence))
     }
@@ -114,7 +112,7 @@ impl NodeStore for MemoryStore {
     }
 }
 
-/// The result of a future that never waits, as those over a [`MemoryStore`].
+/// Runs a future that never waits, such as one that uses a [`MemoryStore`].
 pub(crate) fn now<T>(future: impl Future<Output = T>) -> T {
     futures_util::FutureExt::now_or_never(future).expect("a memory store never waits")
 }

@@ -1,13 +1,12 @@
-//! Merging what two devices did to the same vault without knowing of each other: three-way, path by path.
+//! Three-way merge of two devices' concurrent changes, path by path.
 //!
-//! Against the common ancestor, a change of one side applies, a change beats a deletion, and of two changes the later one
-//! stays while the other is saved beside it as a conflict copy. Without an ancestor (the empty tree) all is change.
-//! Where one side's file has the name of the other's directory, the directory stays and the file is saved as a conflict
-//! copy. Nothing that either side wrote is lost.
+//! A change on one side applies, and a change beats a deletion. If both sides changed a path, the later version stays
+//! and the other becomes a conflict copy. Without a common ancestor, everything counts as changed. If a file collides
+//! with a directory, the file becomes a conflict copy. Nothing that either side wrote is lost.
 //!
-//! The result does not depend on which side is called ours, nor, as long as no path was changed differently by two
-//! sides, on the order in which several are merged; with conflicts, other orders may keep other names. Merging a state
-//! with itself, or with its own ancestor as both side and base, changes nothing.
+//! The result does not depend on which side is ours. Without conflicts it does not depend on the order of merges
+//! either; with conflicts, the names may differ. Merging a state with itself, or with its own ancestor as both side and
+//! base, changes nothing.
 
 use std::collections::BTreeSet;
 
@@ -20,7 +19,7 @@ use super::tree::{Change, Diff, Root, Scan, get};
 use super::{NodeStore, VaultError};
 use crate::dates::utc;
 
-/// Longest file name that common file systems take, in bytes.
+/// Longest file name on common file systems, in bytes.
 const NAME_LIMIT: usize = 255;
 
 /// Longest device label in the name of a conflict copy, in bytes.
@@ -31,7 +30,7 @@ const LABEL_LIMIT: usize = 64;
 pub struct Side {
     /// Its files.
     pub files: Root,
-    /// What people call the device that wrote it.
+    /// The name of the device that wrote it.
     pub device: String,
     /// When it was committed, milliseconds since 1970.
     pub time_ms: u64,
@@ -46,23 +45,23 @@ pub struct Conflict {
     pub copy: Bytes,
 }
 
-/// A file of the result. What comes below its path in the order of keys may yet show that it is a directory's.
+/// A file in the result. A later key may still show that its name is also a directory's.
 struct File<'s> {
     key: Bytes,
     entry: Entry,
     side: &'s Side,
 }
 
-/// What a merge comes to.
+/// The result of a merge.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Merged {
-    /// What to apply to our files, sorted by path. As many as paths differ.
+    /// Changes to apply to our files, sorted by path. Their number grows with the difference.
     pub changes: Vec<Change>,
-    /// What people should look at, sorted by path.
+    /// Conflicts for the user to review, sorted by path.
     pub conflicts: Vec<Conflict>,
 }
 
-/// Merges two states that come from `base`; the empty tree if they have no common ancestor.
+/// Merges two descendants of `base`. Pass the empty tree if they have no common ancestor.
 pub async fn merge<S: NodeStore>(
     store: &S,
     keys: &VaultKeys,
@@ -72,8 +71,8 @@ pub async fn merge<S: NodeStore>(
 ) -> Result<Merged, VaultError> {
     let mut copies: Vec<(Bytes, Entry, &Side)> = Vec::new();
     let mut changes: Vec<Change> = Vec::new();
-    // Files of the result whose keys begin the key that is looked at, shortest first; a side alone has no file beside a
-    // directory of its name, so where both sides together have, both are among the differences.
+    // Result files whose keys are prefixes of the current key, shortest first. Neither side has a file and a directory
+    // of one name, so both halves of such a clash appear in the diff.
     let mut files: Vec<File<'_>> = Vec::new();
     let mut displaced: BTreeSet<Bytes> = BTreeSet::new();
     let mut diff = Diff::new(keys, &ours.files, &theirs.files);
@@ -84,7 +83,7 @@ pub async fn merge<S: NodeStore>(
         let ours_stays = matches!(verdict, Verdict::Ours | Verdict::Both { ours_first: true });
         let (kept, lost) = if ours_stays { ((our, ours), (their, theirs)) } else { ((their, theirs), (our, ours)) };
         if let Verdict::Both { .. } = verdict {
-            // Both are there, or it would be no conflict.
+            // In a conflict, both entries exist.
             copies.extend(lost.0.map(|entry| (key.clone(), entry, lost.1)));
         }
         if !ours_stays {
@@ -121,7 +120,7 @@ enum Verdict {
     Both { ours_first: bool },
 }
 
-/// Whose entry a path gets; the two differ.
+/// Chooses between two differing entries for a path.
 fn decide(
     keys: &VaultKeys,
     old: Option<&Entry>,
@@ -147,7 +146,7 @@ fn decide(
     }
 }
 
-/// A name for a conflict copy that neither side has, not even as a directory's, nor another copy of this merge.
+/// A name for a conflict copy that no file or directory on either side uses, and no other copy.
 async fn free_name<S: NodeStore>(
     store: &S,
     keys: &VaultKeys,
@@ -172,11 +171,11 @@ async fn free_name<S: NodeStore>(
     }
 }
 
-/// `dir/name (conflict DEVICE DATE).ext`; from the second on with a number.
+/// `dir/name (conflict DEVICE DATE).ext`, numbered from the second copy on.
 fn copy_name(path: &[u8], entry: &Entry, side: &Side, number: u64) -> Bytes {
     let (dir, slash) = (path::parent(path), if path.ends_with(b"/") { &b"/"[..] } else { b"" });
     let name = path::name(path);
-    // What is hidden or only dots has no extension; a very long one is no extension either.
+    // A leading dot does not start an extension, and a very long suffix is not one either.
     let dot = name.iter().rposition(|&byte| byte == b'.').filter(|&dot| dot > 0 && name.len() - dot <= 16);
     let (stem, extension) = name.split_at(dot.unwrap_or(name.len()));
     let changed_ms = if entry.mtime_ns > 0 { entry.mtime_ns as u64 / 1_000_000 } else { side.time_ms };
@@ -184,12 +183,12 @@ fn copy_name(path: &[u8], entry: &Entry, side: &Side, number: u64) -> Bytes {
     let mark = format!(" (conflict {} {}{count})", label(&side.device), utc(changed_ms).date());
     let room = NAME_LIMIT.saturating_sub(mark.len() + extension.len());
     let file = [clip(stem, room), mark.as_bytes(), extension, slash].concat();
-    // Where even that is too long for its directory, the copy goes to the top.
+    // If the path is still too long, put the copy in the root.
     let dir = if dir.len() + file.len() > PATH_LIMIT { b"" } else { dir };
     [dir, &file].concat().into()
 }
 
-/// The longest start of `bytes` within `limit` that does not split a UTF-8 character.
+/// The longest prefix of `bytes` within `limit` that does not split a UTF-8 character.
 fn clip(bytes: &[u8], limit: usize) -> &[u8] {
     let mut end = bytes.len().min(limit);
     while end > 0 && end < bytes.len() && bytes[end] & 0xc0 == 0x80 {

@@ -1,8 +1,8 @@
 //! Packing: sealed chunks go into stripes, full stripes are coded and signed.
 //!
-//! The packer owns the one open stripe and never waits: where a stripe has to be closed, or its id to be known, it says
-//! so, and the caller does it. Coding and hashing is a plain function on an owned value, for whichever thread has time.
-//! Chunks are encrypted into the buffer that the shards are slices of, then; until it they keep their own memory.
+//! The packer owns one open stripe and never waits. It tells the caller when to close a stripe or wait for its id.
+//! Coding and hashing work on an owned value, so any thread can do them. Chunks keep their own memory until then, and
+//! are encrypted straight into the buffer that backs the shards.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -20,16 +20,15 @@ use super::pointer::{Location, PendingPointer, Place, StripeRef, Unsealed};
 use super::seal::{ReadyChunk, SealError, Sealer};
 use super::{StoredObject, VaultError};
 
-/// Bytes of buffers of stripes that are on the ring, kept for the next ones: fresh memory of this size costs as much as
-/// coding.
+/// Most bytes of stripe buffers kept for reuse. Allocating one costs as much as coding it.
 const BUFFERS: usize = 56 << 20;
 
-/// The scheme of a vault's spine, the tree nodes and commits that lead to its data: as many shards as `data` has, half
-/// of the data shards. So what leads to much is never the first to be lost.
+/// The scheme for a vault's spine, its tree nodes and commits: the same n as `data`, but half the k. The spine is then
+/// never lost before the data that depends on it.
 #[must_use]
 pub fn spine_scheme(data: Scheme) -> Scheme {
     let k = data.k().div_ceil(2);
-    // There always is one: more of the same shards are parity.
+    // Cannot fail: n stays the same.
     Scheme::new(k, data.n() - k).unwrap_or(data)
 }
 
@@ -37,22 +36,21 @@ pub fn spine_scheme(data: Scheme) -> Scheme {
 pub struct Packer {
     scheme: Scheme,
     sequence: u64,
-    /// From one stripe's number to the next one's.
+    /// The increment between sequence numbers.
     step: u64,
     chunks: Chunks,
     buffers: Pool,
     finished: BTreeMap<u64, StripeId>,
 }
 
-/// What became of an object that was to be packed.
+/// The result of packing an object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Placed {
     /// It is in the open stripe.
     At(PendingPointer),
     /// The open stripe has no room for it: [`Packer::close`] it, then try again.
     Full,
-    /// It points into a stripe that was closed but has no id yet: wait until that is [`Packer::finished`], then try
-    /// again.
+    /// It points into a closed stripe that has no id yet. Retry after [`Packer::finished`].
     Waits(Unsealed),
 }
 
@@ -64,8 +62,7 @@ impl Packer {
         Self { scheme, sequence: 0, step: 1, chunks, buffers, finished: BTreeMap::new() }
     }
 
-    /// Two empty packers, whose stripes never have the same number: an object in a stripe of one may name a stripe of
-    /// the other.
+    /// Two empty packers with disjoint sequence numbers, so that objects in one can point into the other's stripes.
     #[must_use]
     pub fn pair(first: Scheme, second: Scheme) -> [Self; 2] {
         let first = Self { step: 2, ..Self::new(first) };
@@ -73,13 +70,13 @@ impl Packer {
         [first, second]
     }
 
-    /// Gives the open stripe to the other packer of a pair, which codes it, and takes that one's.
+    /// Swaps open stripes with the other packer of a pair. Each stripe is then coded with its new packer's scheme.
     pub fn swap_open(&mut self, other: &mut Self) {
         std::mem::swap(&mut self.sequence, &mut other.sequence);
         std::mem::swap(&mut self.chunks, &mut other.chunks);
     }
 
-    /// The number of the open stripe. It changes with each [`Packer::close`] that has something to close.
+    /// The open stripe's sequence number. [`Packer::close`] advances it unless the stripe is empty.
     #[must_use]
     pub fn sequence(&self) -> u64 {
         self.sequence
@@ -91,7 +88,7 @@ impl Packer {
         self.chunks.len
     }
 
-    /// Puts a chunk into the open stripe; `None`, and nothing done, if there is no room: close it and try again.
+    /// Appends a chunk to the open stripe. Returns `None` if it does not fit: close the stripe and retry.
     pub fn append(&mut self, chunk: &ReadyChunk) -> Option<PendingPointer> {
         if self.chunks.len + chunk.stored_len() > DATA_LIMIT {
             return None;
@@ -102,7 +99,7 @@ impl Packer {
         Some(PendingPointer { stripe: StripeRef::Open(self.sequence), offset, len, hash: chunk.hash })
     }
 
-    /// Encodes an object, whose id is `id`, for the open stripe, reads it back, seals it, and puts it there.
+    /// Encodes an object, checks that it decodes, seals it and appends it to the open stripe.
     pub fn place(&mut self, sealer: &mut Sealer, id: ChunkId, object: &dyn StoredObject) -> Result<Placed, VaultError> {
         let plain = match object.encode(self) {
             Ok(plain) => plain,
@@ -113,7 +110,7 @@ impl Packer {
         Ok(self.append(&chunk).map_or(Placed::Full, Placed::At))
     }
 
-    /// Closes the open stripe and begins the next; `None` if it is empty. The caller seals it, then reports its id by
+    /// Closes the open stripe and starts the next; `None` if it is empty. The caller seals it and reports its id to
     /// [`Packer::finished`].
     pub fn close(&mut self) -> Option<OpenStripe> {
         if self.chunks.len == 0 {
@@ -125,7 +122,7 @@ impl Packer {
         Some(closed)
     }
 
-    /// The chunk at a place in the open stripe; `None` if the pointer is not to one there.
+    /// The chunk at `pointer`, if it is in the open stripe.
     #[must_use]
     pub fn read_open(&self, pointer: &PendingPointer) -> Option<&ReadyChunk> {
         let chunk = self.chunks.at(pointer.offset as usize)?;
@@ -133,12 +130,12 @@ impl Packer {
             .then_some(chunk)
     }
 
-    /// Learns the id of a stripe that was closed and sealed.
+    /// Records the id of a closed and sealed stripe.
     pub fn finished(&mut self, sequence: u64, id: StripeId) {
         self.finished.insert(sequence, id);
     }
 
-    /// The id of the stripe of this number, if it is known.
+    /// The id of the stripe with this sequence number, if known.
     #[must_use]
     pub fn resolve(&self, sequence: u64) -> Option<StripeId> {
         self.finished.get(&sequence).copied()
@@ -156,7 +153,7 @@ impl Place for Packer {
     }
 }
 
-/// Who writes stripes, and what each of them carries.
+/// The identity and sweep that go into each stripe's header.
 #[derive(Clone)]
 pub struct Writer {
     /// The device's certificate.
@@ -167,12 +164,11 @@ pub struct Writer {
     pub born: u64,
 }
 
-/// Chunks one after the other.
 #[derive(Default)]
 struct Chunks {
-    /// Each with the place where it begins, in order.
+    /// Each chunk with its offset, in order.
     placed: Vec<(usize, ReadyChunk)>,
-    /// Bytes of all.
+    /// Total bytes.
     len: usize,
 }
 
@@ -188,7 +184,7 @@ impl Chunks {
         Some(&self.placed[place].1)
     }
 
-    /// Encrypts all of them into `data`, which must have their length, and lets go of each.
+    /// Encrypts the chunks into `data`, which must fit them exactly, freeing each in turn.
     fn write(self, data: &mut [u8]) -> Result<(), SealError> {
         self.placed.into_iter().try_for_each(|(begin, chunk)| chunk.write(&mut data[begin..begin + chunk.stored_len()]))
     }
@@ -202,21 +198,21 @@ pub struct OpenStripe {
     buffers: Pool,
 }
 
-/// Why a closed stripe could not be coded. Neither depends on the bytes.
+/// Why a closed stripe could not be coded. Neither error depends on the data.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CloseError {
     /// A chunk could not be encrypted.
     #[error(transparent)]
     Seal(#[from] SealError),
-    /// The code failed.
+    /// Erasure coding failed.
     #[error(transparent)]
     Code(#[from] CodecError),
 }
 
-/// A stripe as it goes to its homes.
+/// A coded stripe, ready to send.
 #[derive(Debug, Clone)]
 pub struct SealedStripe {
-    /// The number that its packer gave it.
+    /// Its sequence number in the packer.
     pub sequence: u64,
     /// The signed header.
     pub header: SignedHeader,
@@ -233,8 +229,7 @@ impl OpenStripe {
         Ok((self.sequence, data))
     }
 
-    /// Encrypts, pads, codes, hashes and signs; `created_ms` is the writer's clock, for people. Takes milliseconds of one
-    /// core.
+    /// Encrypts, pads, codes, hashes and signs, in milliseconds of CPU time. `created_ms` is only for display.
     pub fn seal(self, writer: &Writer, created_ms: u64) -> Result<SealedStripe, CloseError> {
         let Self { sequence, scheme, chunks, buffers } = self;
         let (header, shards) = code(scheme, &buffers, chunks.len, |room| chunks.write(room), writer, created_ms)?;
@@ -242,7 +237,7 @@ impl OpenStripe {
     }
 }
 
-/// A stripe of bytes that everybody may read: its header, and its shards. At most [`DATA_LIMIT`] of them.
+/// Codes up to [`DATA_LIMIT`] bytes without encryption. Returns the header and the shards.
 pub fn plain_stripe(
     scheme: Scheme,
     data: &[u8],
@@ -273,7 +268,7 @@ fn code(
     write(packed)?;
     padding.fill(0);
     let mut trees = vec![TreeBuilder::new(shard as u64); scheme.n()];
-    // Hashed while they are in the processor's cache.
+    // Hash the blocks while they are in the CPU cache.
     Codec::new(scheme).encode_stepwise(data, parity, BLOCK_LEN, |index, block| trees[index].push(block))?;
     let buffer = buffer.freeze();
     let shards: Vec<Bytes> = (0..scheme.n()).map(|index| buffer.slice(index * shard..(index + 1) * shard)).collect();

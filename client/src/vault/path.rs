@@ -1,29 +1,29 @@
 //! Paths: the keys of a tree.
 //!
-//! A key is bytes, without a leading slash. A directory's key ends in `/`, so that it sorts right before what is in it
-//! and a listing by prefix is exact S3 order. The tree takes any key; what people and file systems name passes through
-//! [`file()`] and [`dir()`], which refuse whatever could lead out of a folder that is restored into.
+//! A key is a byte string without a leading slash. A directory's key ends in `/`, so it sorts just before its contents
+//! and prefix listings are in S3 order. The tree accepts any key. Paths from users and file systems go through
+//! [`file()`] and [`dir()`], which reject anything that could escape a restore's target folder.
 
 use bytes::Bytes;
 
 /// Longest path, in bytes.
 pub const PATH_LIMIT: usize = 4096;
 
-/// Why a path is no key.
+/// Why a path is not a valid key.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PathError {
-    /// It names nothing.
+    /// The path is empty.
     #[error("an empty path names no file")]
     Empty,
     /// Longer than [`PATH_LIMIT`].
     #[error("a path of {0} bytes is longer than the limit of {PATH_LIMIT}")]
     TooLong(usize),
-    /// It has a part that a file system would take for something else.
+    /// A file system would misread one of its components.
     #[error("the path {0:?} has a part that is empty, `.`, `..` or holds a zero byte")]
     Part(String),
 }
 
-/// Checks what the tree itself asks of a key: 1 to [`PATH_LIMIT`] bytes.
+/// Checks the tree's only rule for keys: 1 to [`PATH_LIMIT`] bytes.
 pub fn check_key(key: &[u8]) -> Result<(), PathError> {
     match key.len() {
         0 => Err(PathError::Empty),
@@ -50,8 +50,8 @@ pub fn file(path: impl AsRef<[u8]>) -> Result<Bytes, PathError> {
     normal(path.as_ref(), b"")
 }
 
-/// The key of the directory at `path`, also the prefix of all that is in it. The root (`""` or `/`) has the empty
-/// prefix, which is no key.
+/// The key of the directory at `path`, which is also the prefix of its contents. The root (`""` or `/`) has the empty
+/// prefix, which is not a valid key.
 pub fn dir(path: impl AsRef<[u8]>) -> Result<Bytes, PathError> {
     match path.as_ref() {
         b"" | b"/" => Ok(Bytes::new()),
@@ -59,7 +59,7 @@ pub fn dir(path: impl AsRef<[u8]>) -> Result<Bytes, PathError> {
     }
 }
 
-/// The key of the directory that would have the name of the file with this key.
+/// The key of a directory with the same name as this file.
 #[must_use]
 pub fn dir_of(key: &[u8]) -> Bytes {
     [key, b"/"].concat().into()
@@ -79,7 +79,7 @@ pub fn parent(key: &[u8]) -> &[u8] {
     &key[..inner.len() - name(inner).len()]
 }
 
-/// The first key after all keys that begin with `prefix`; `None` if there is no such (the prefix is empty or all 0xff).
+/// The first key after all keys that start with `prefix`; `None` if the prefix is empty or all 0xff.
 #[must_use]
 pub fn after_prefix(prefix: &[u8]) -> Option<Bytes> {
     let end = prefix.iter().rposition(|&byte| byte != 0xff)?;

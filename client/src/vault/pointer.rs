@@ -1,8 +1,8 @@
-//! Where a chunk lies: stripe, offset, length, and the hash of what was encrypted.
+//! A chunk's location: stripe, offset, length, and the hash of its bytes before encryption.
 //!
-//! While a stripe is open it has no id, only a number that its packer gave it; so there are pointers that are pending.
-//! Inside a stored object a pointer may say "the same stripe as me", because an object packed with what it points to
-//! cannot name a stripe whose id is not known before both are in it. Layout: FORMAT.md, "Pointer".
+//! An open stripe has no id, only a sequence number, so pointers into it are *pending*. A stored pointer may say "my
+//! own stripe", because a stripe's id depends on its contents and so cannot appear in them. Layout: FORMAT.md,
+//! "Pointer".
 
 use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
 use potluck_proto::id::{Digest, StripeId};
@@ -12,37 +12,37 @@ use potluck_proto::id::{Digest, StripeId};
 pub enum StripeRef {
     /// Finished: its id is known.
     Sealed(StripeId),
-    /// The packer's stripe of this number, which may be still open.
+    /// The packer's stripe with this sequence number, which may still be open.
     Open(u64),
 }
 
-/// Where a chunk lies in a finished stripe.
+/// A chunk's location in a finished stripe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Pointer {
     /// The stripe.
     pub stripe: StripeId,
     /// First byte in the stripe's data.
     pub offset: u32,
-    /// Bytes stored there, the cipher's tag included.
+    /// Stored length in bytes, including the cipher's tag.
     pub len: u32,
     /// Keyed BLAKE3 of the bytes that were encrypted.
     pub hash: Digest,
 }
 
-/// Where a chunk lies, in a stripe that may be still open.
+/// A chunk's location in a stripe that may still be open.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PendingPointer {
     /// The stripe.
     pub stripe: StripeRef,
     /// First byte in the stripe's data.
     pub offset: u32,
-    /// Bytes stored there, the cipher's tag included.
+    /// Stored length in bytes, including the cipher's tag.
     pub len: u32,
     /// Keyed BLAKE3 of the bytes that were encrypted.
     pub hash: Digest,
 }
 
-/// The stripe of this number has no id yet: it is open, or being coded.
+/// The stripe with this sequence number has no id yet, because it is open or being coded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("block number {0} of this upload is not finished yet")]
 pub struct Unsealed(pub u64);
@@ -50,7 +50,7 @@ pub struct Unsealed(pub u64);
 /// How an object names a stripe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Location {
-    /// The stripe that the object itself lies in.
+    /// The stripe that contains the object.
     Own,
     /// Another one.
     Stripe(StripeId),
@@ -62,8 +62,8 @@ pub trait Place {
     fn name(&self, stripe: StripeRef) -> Result<Location, Unsealed>;
 }
 
-/// A place where every stripe has a name, made up if need be: for checking and measuring an encoding before its place is
-/// known. All names are of full length.
+/// A place that gives every stripe a full-length id, made up if needed. Used to check and measure an encoding before
+/// its real place is known.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Anywhere;
 
@@ -80,12 +80,12 @@ const OWN: u8 = 0;
 const NAMED: u8 = 1;
 
 impl PendingPointer {
-    /// The pointer, if its stripe is finished as far as this value knows.
+    /// Converts the pointer, if it already has a stripe id.
     pub fn sealed(&self) -> Result<Pointer, Unsealed> {
         self.resolve(|_| None)
     }
 
-    /// The pointer, with `id_of` asked for the stripe's id if it was open.
+    /// Converts the pointer, using `id_of` to look up an open stripe's id.
     pub fn resolve(&self, id_of: impl FnOnce(u64) -> Option<StripeId>) -> Result<Pointer, Unsealed> {
         let stripe = match self.stripe {
             StripeRef::Sealed(id) => id,
@@ -94,7 +94,7 @@ impl PendingPointer {
         Ok(Pointer { stripe, offset: self.offset, len: self.len, hash: self.hash })
     }
 
-    /// Writes the pointer into an object that is to lie at `place`.
+    /// Encodes the pointer for an object stored at `place`.
     pub fn encode(&self, encoder: &mut Encoder, place: &dyn Place) -> Result<(), Unsealed> {
         match place.name(self.stripe)? {
             Location::Own => encoder.u8(OWN),
@@ -104,7 +104,7 @@ impl PendingPointer {
         Ok(())
     }
 
-    /// Reads a pointer out of an object that lies in `container`.
+    /// Decodes a pointer from an object stored in `container`.
     pub fn decode(decoder: &mut Decoder<'_>, container: StripeRef) -> Result<Self, DecodeError> {
         let stripe = match decoder.u8("pointer kind")? {
             OWN => container,

@@ -1,11 +1,11 @@
 //! Sealing: plaintext chunk to stored bytes, and back.
 //!
-//! A chunk is compressed where that pays, hashed with a key, and encrypted under a key and nonce that derive from that
-//! hash: the same bytes always give the same stored bytes, different ones never share a key. Opening gives exactly what
-//! was sealed or an error, never other bytes. Layout: FORMAT.md, "Chunk".
+//! A chunk is compressed if that pays, hashed with a key, and encrypted with a key and nonce derived from the hash.
+//! Equal inputs give equal stored bytes, and different inputs never share a key. Opening returns exactly the sealed
+//! bytes or an error. Layout: FORMAT.md, "Chunk".
 //!
-//! A data chunk that does not compress is hashed once: its hash goes over its id, which is a keyed hash of every byte
-//! already. And no chunk is copied: it is encrypted to where it goes once that is known.
+//! An incompressible data chunk is hashed only once: its hash covers its id, which is already a keyed hash of every
+//! byte. Chunks are not copied, but encrypted straight into their destination.
 
 use std::fmt;
 use std::sync::LazyLock;
@@ -24,31 +24,31 @@ pub const PLAIN_LIMIT: usize = 8 << 20;
 /// Most bytes that sealing adds: the form byte and the tag.
 pub const OVERHEAD: usize = 1 + TAG_LEN;
 
-/// zstd's level if nobody chooses another, 1 to 19: the fastest, as uplinks and disks are slower still and most backups hold compressed
-/// files.
+/// The default zstd level, out of 1 to 19. It is the fastest: it outpaces uplinks and disks, and most backups hold
+/// files that are already compressed.
 pub const ZSTD_LEVEL: i32 = 1;
 
 /// Compression pays if it saves at least this fraction: 1/16.
 const LEAST_SAVING: usize = 16;
 
-/// An object as it is.
+/// An uncompressed object.
 const FORM_OBJECT: u8 = 0;
 /// The plaintext's length and a zstd frame.
 const FORM_ZSTD: u8 = 1;
-/// A data chunk as it is.
+/// An uncompressed data chunk.
 const FORM_CHUNK: u8 = 2;
 
-/// The plaintext's length before zstd's bytes.
+/// Size of the length field before a zstd frame.
 const ZSTD_PREFIX: usize = 4;
 
-/// Bytes of a sample, and distance from one to the next: 1 in 16.
+/// Sample size and spacing in bytes: one byte in 16 is sampled.
 const SAMPLE: usize = 4 << 10;
 const SAMPLE_DISTANCE: usize = 64 << 10;
 
-/// Chunks of this length or more, in bytes, are opened into buffers that are used again.
+/// Chunks of at least this many bytes are opened into pooled buffers.
 const POOLED_FROM: usize = 64 << 10;
 
-/// Bytes of buffers for opened chunks that are kept while they are not in use.
+/// Most bytes of idle buffers kept for reuse.
 const POOL_LIMIT: usize = 48 << 20;
 
 static POOL: LazyLock<Pool> = LazyLock::new(|| Pool::new(POOL_LIMIT));
@@ -64,13 +64,13 @@ pub enum SealError {
     Library(&'static str),
 }
 
-/// Why stored bytes are not the chunk they should be.
+/// Why a chunk could not be opened.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum OpenError {
     /// The cipher's tag does not match: damaged, another chunk, or another vault's.
     #[error("a chunk is damaged, or not of this vault")]
     Tag,
-    /// What was decrypted does not have the pointer's hash.
+    /// The decrypted bytes do not match the pointer's hash.
     #[error("a chunk is not the one that its pointer names")]
     Hash,
     /// The plaintext does not have the expected chunk id.
@@ -79,24 +79,24 @@ pub enum OpenError {
     /// Written by a newer version.
     #[error("a chunk has the form {0}, which this program does not know: a newer Potluck is needed")]
     Form(u8),
-    /// The compressed bytes are no valid compression of what their length says.
+    /// The bytes do not decompress to the stated length.
     #[error("a chunk cannot be decompressed")]
     Compression,
-    /// The decompressor could not be made.
+    /// The decompressor could not be created.
     #[error("the decompressor failed")]
     Library,
 }
 
-/// A chunk ready to be packed: what is to be encrypted, and how.
+/// A chunk ready to pack: the message to encrypt, with its key and nonce.
 #[derive(Clone)]
 pub struct ReadyChunk {
-    /// What its plaintext is known by.
+    /// The plaintext's id.
     pub id: ChunkId,
     /// Bytes of plaintext.
     pub plain_len: u32,
-    /// Keyed BLAKE3 of what was encrypted; goes into the pointer.
+    /// Keyed BLAKE3 of the message, for the pointer.
     pub hash: Digest,
-    /// What is encrypted, but for the form's byte behind it.
+    /// The message without its trailing form byte.
     body: Bytes,
     form: u8,
     key: Zeroizing<[u8; KEY_LEN]>,
@@ -110,7 +110,7 @@ impl ReadyChunk {
         self.body.len() + OVERHEAD
     }
 
-    /// Writes the stored bytes, ciphertext and tag, over `place`, which must have their length.
+    /// Writes ciphertext and tag into `place`, which must fit them exactly.
     pub fn write(&self, place: &mut [u8]) -> Result<(), SealError> {
         cipher::encrypt_into(&self.key, self.nonce, &self.body, self.form, place)
             .map_err(|_| SealError::Library("cipher"))
@@ -148,26 +148,26 @@ fn key_and_nonce(keys: &VaultKeys, hash: &Digest) -> (Zeroizing<[u8; KEY_LEN]>, 
     (key, nonce)
 }
 
-/// The hash of what is encrypted: `body`, then the form's byte.
+/// Hashes the message: `body`, then the form byte.
 fn hash_of(keys: &VaultKeys, body: &[u8], form: u8) -> Digest {
     Digest(*blake3::Hasher::new_keyed(&keys.stored_hash).update(body).update(&[form]).finalize().as_bytes())
 }
 
-/// Seals chunks; one per thread, as it keeps a compressor and a buffer of up to a chunk.
+/// Seals chunks. Use one per thread: it holds a compressor and a chunk-sized buffer.
 pub struct Sealer {
     keys: VaultKeys,
     zstd: zstd::bulk::Compressor<'static>,
-    /// What zstd writes into, kept so that a sealed chunk takes no more memory than it needs.
+    /// zstd's output buffer. The result is copied out, so that a sealed chunk has no spare capacity.
     scratch: Vec<u8>,
 }
 
 impl Sealer {
-    /// A sealer for the vault of these keys.
+    /// A sealer with the default zstd level.
     pub fn new(keys: &VaultKeys) -> Result<Self, SealError> {
         Self::with_level(keys, ZSTD_LEVEL)
     }
 
-    /// One that compresses with another of zstd's levels.
+    /// A sealer with the given zstd level.
     pub fn with_level(keys: &VaultKeys, level: i32) -> Result<Self, SealError> {
         let zstd = zstd::bulk::Compressor::new(level).map_err(|_| SealError::Library("compressor"))?;
         Ok(Self { keys: keys.clone(), zstd, scratch: Vec::new() })
@@ -179,12 +179,12 @@ impl Sealer {
         &self.keys
     }
 
-    /// Seals a data chunk: its id is [`chunk_id`] of it.
+    /// Computes a data chunk's [`chunk_id`] and seals it.
     pub fn seal(&mut self, plain: &[u8]) -> Result<ReadyChunk, SealError> {
         self.seal_chunk(chunk_id(&self.keys, plain), Bytes::copy_from_slice(plain))
     }
 
-    /// Seals a data chunk whose id, which must be [`chunk_id`] of it, is known.
+    /// Seals a data chunk. `id` must be its [`chunk_id`].
     pub fn seal_chunk(&mut self, id: ChunkId, plain: Bytes) -> Result<ReadyChunk, SealError> {
         let plain_len = plain_len(&plain)?;
         match self.compress(&plain, plain_len) {
@@ -193,7 +193,7 @@ impl Sealer {
         }
     }
 
-    /// Seals an object, whose id, unlike a data chunk's, is no hash of its bytes.
+    /// Seals an object. Unlike a data chunk's id, an object's id is not a hash of its bytes.
     pub fn seal_object(&mut self, id: ChunkId, plain: &[u8]) -> Result<ReadyChunk, SealError> {
         let plain_len = plain_len(plain)?;
         let (body, form) = match self.compress(plain, plain_len) {
@@ -210,7 +210,7 @@ impl Sealer {
 
     /// The length and a zstd frame, if that pays.
     fn compress(&mut self, plain: &[u8], plain_len: u32) -> Option<Bytes> {
-        // Space that compression must fit into for it to pay: so zstd stops early where it does not.
+        // Limit the output to the size that pays, so that zstd stops early otherwise.
         let room = (plain.len() - plain.len() / LEAST_SAVING).checked_sub(ZSTD_PREFIX)?;
         if room == 0 || room + ZSTD_PREFIX == plain.len() || !self.promises(plain) {
             return None;
@@ -225,8 +225,8 @@ impl Sealer {
         Some(body.freeze())
     }
 
-    /// Whether any sample of a long chunk gets shorter. Most of what people keep is compressed already, and trying a
-    /// sample costs a sixteenth of trying the whole.
+    /// Whether any sample of a long chunk compresses. Most user data is already compressed, and sampling costs a
+    /// sixteenth of a full attempt.
     fn promises(&mut self, plain: &[u8]) -> bool {
         if plain.len() < 2 * SAMPLE_DISTANCE {
             return true;
@@ -247,20 +247,20 @@ fn plain_len(plain: &[u8]) -> Result<u32, SealError> {
     len.ok_or(SealError::TooLong(plain.len()))
 }
 
-/// Opens chunks; one per thread, as it keeps a decompressor.
+/// Opens chunks. Use one per thread: it holds a decompressor.
 pub struct Opener {
     keys: VaultKeys,
     zstd: zstd::bulk::Decompressor<'static>,
 }
 
 impl Opener {
-    /// An opener for the vault of these keys.
+    /// An opener for the vault with these keys.
     pub fn new(keys: &VaultKeys) -> Result<Self, OpenError> {
         let zstd = zstd::bulk::Decompressor::new().map_err(|_| OpenError::Library)?;
         Ok(Self { keys: keys.clone(), zstd })
     }
 
-    /// The plaintext of stored bytes whose pointer carries `hash`: for objects, which check their own ids.
+    /// Opens an object whose pointer has `hash`. The caller verifies the object's id.
     pub fn open(&mut self, hash: &Digest, stored: &[u8]) -> Result<Bytes, OpenError> {
         Ok(self.open_any(hash, stored)?.0)
     }
@@ -274,7 +274,7 @@ impl Opener {
         Ok(plain)
     }
 
-    /// The plaintext, and its id if that had to be found out.
+    /// Returns the plaintext, and its id if verification computed it.
     fn open_any(&mut self, hash: &Digest, stored: &[u8]) -> Result<(Bytes, Option<ChunkId>), OpenError> {
         if stored.len() > PLAIN_LIMIT + OVERHEAD {
             return Err(OpenError::Tag);

@@ -1,7 +1,6 @@
 //! The recovery sheet: what a person keeps on paper to get everything back on a new machine.
 //!
-//! Twenty-four words, the cluster's id, and a few nodes to ask. It is printed for people and read back from whatever
-//! they type: see `typed`.
+//! It has 24 words, the cluster's id and a few nodes to contact. `parse` reads it back from a hand-typed copy.
 
 mod parse;
 
@@ -19,39 +18,39 @@ use super::keys::VaultSecret;
 /// Most nodes on a sheet.
 pub const NODES_LIMIT: usize = 3;
 
-/// Most addresses of one: at home, and from outside.
+/// Most addresses per node: a local and a public one.
 pub const ADDRESSES_LIMIT: usize = 2;
 
 /// Digits of a key in text.
 const KEY_DIGITS: usize = 64;
 
-/// A node to ask: its key, and where it is reached.
+/// A node to contact, with its key and addresses.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SheetNode {
     /// Its key, which it has to prove.
     pub node: NodeId,
     /// Its addresses; at most [`ADDRESSES_LIMIT`] are printed.
     pub addresses: Vec<SocketAddr>,
-    /// A name that leads to it when those are old.
+    /// A DNS name, for when the addresses are outdated.
     pub name: Option<Address>,
 }
 
 impl SheetNode {
-    /// One without a name.
+    /// A node without a DNS name.
     #[must_use]
     pub fn at(node: NodeId, addresses: Vec<SocketAddr>) -> Self {
         Self { node, addresses, name: None }
     }
 }
 
-/// The name under which a sheet has a member.
+/// The DNS name to print for a member.
 pub(crate) fn name_of(table: &MemberTable, node: &NodeId) -> Option<Address> {
     let mut names = table.whereabouts(node)?.said.names.iter();
     names.find_map(|(host, port)| node_name(&format!("{}:{port}", host.trim_end_matches('.'))))
 }
 
-/// A name that may stand on a sheet. Nodes choose theirs, so it must not read as anything else: a note, or an address
-/// with a slip of the pen.
+/// Accepts a name only if it is safe to print. Nodes choose their names, so a name must not parse as a note or as a
+/// mistyped address.
 fn node_name(text: &str) -> Option<Address> {
     let address = Address::read(&text.to_ascii_lowercase(), NODE_PORT).ok()?;
     let Address::Named(host, _) = &address else { return None };
@@ -61,43 +60,43 @@ fn node_name(text: &str) -> Option<Address> {
     (host.is_ascii() && host.split('.').all(is_label) && has_letters).then_some(address)
 }
 
-/// What a recovery sheet says.
+/// The contents of a recovery sheet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RecoverySheet {
     /// The vault's secret.
     pub secret: VaultSecret,
-    /// The cluster that keeps the vault.
+    /// The cluster that stores the vault.
     pub cluster: ClusterId,
     /// Nodes to ask; at most [`NODES_LIMIT`] are printed.
     pub nodes: Vec<SheetNode>,
 }
 
-/// Why a text is no recovery sheet.
+/// Why a text is not a valid recovery sheet.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SheetError {
-    /// The words are not a vault's.
+    /// The words are not a valid recovery phrase.
     #[error(transparent)]
     Words(#[from] PhraseError),
     /// Nothing looks like the cluster's id.
     #[error("the cluster's id is missing: it has {KEY_DIGITS} digits, and stands under \"Cluster:\"")]
     NoCluster,
-    /// The cluster's id, which begins in this line, has a slip.
+    /// The cluster id that starts on this line has a typo.
     #[error(
         "line {0}: the cluster's id must have {KEY_DIGITS} digits, each 0 to 9 or a to f: look for a slip of the pen"
     )]
     Cluster(usize),
-    /// The node in this line has a slip.
+    /// The node on this line has a typo.
     #[error("line {0}: {1}. Mend it, or leave this node out: --node ADDRESS names any other")]
     Node(usize, NodeError),
 }
 
-/// Why a text is not `KEY@ADDRESS:PORT`, with another address behind a comma perhaps.
+/// Why a text is not `KEY@ADDRESS:PORT`, optionally followed by a comma and another address.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NodeError {
     /// The part before the `@` is wrong.
     #[error("a node's key must have {KEY_DIGITS} digits, each 0 to 9 or a to f, before its @")]
     Key,
-    /// The part behind it is wrong.
+    /// The part after the `@` is wrong.
     #[error(transparent)]
     Address(#[from] HumanError),
 }
@@ -122,7 +121,7 @@ impl FromStr for SheetNode {
     }
 }
 
-/// A node's key as it is copied from paper: in groups perhaps, and with letters for the digits that look like them.
+/// Parses a node's key copied from paper, allowing digit groups and look-alike letters.
 pub(crate) fn node_key(text: &str) -> Result<NodeId, NodeError> {
     parse::digits(text).parse().map_err(|_| NodeError::Key)
 }

@@ -1,7 +1,7 @@
-//! Snapshots: trees that stay as they were, each an entry in a tree of their own.
+//! Snapshots are frozen file trees. Each is an entry in the snapshot tree.
 //!
-//! An entry's content is the root of the snapshot's tree; one of its attributes says the rest. So a list of all snapshots is one
-//! short scan. Layout: FORMAT.md, "Snapshot".
+//! The entry's content is the root of the file tree, and an attribute holds the metadata. Listing all snapshots is
+//! therefore one short scan. Layout: FORMAT.md, "Snapshot".
 
 use bytes::Bytes;
 use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
@@ -17,37 +17,37 @@ const TAG_SNAPSHOT: u64 = 16;
 const TAG_DEVICE: u64 = 17;
 const TAG_AFTER: u64 = 18;
 
-/// What stands for the time at which a snapshot is believed that was of a time to come.
+/// The [`Snapshot::after_ms`] of a snapshot dated in the future, whose time is never trusted.
 pub const NEVER: u64 = u64::MAX;
 
-/// Most tags of a snapshot.
+/// Most tags per snapshot.
 pub const TAGS_LIMIT: usize = 64;
 
 /// Longest tag, in bytes.
 pub const TAG_LIMIT: usize = 100;
 
-/// A snapshot's time may be so much later than now, in milliseconds, before a clock must have been wrong.
+/// A snapshot dated more than this far ahead, in milliseconds, comes from a wrong clock.
 const AHEAD_MS: u64 = 24 * 3_600_000;
 
 /// Hexadecimal digits of an id that are in a snapshot's key.
 const KEY_DIGITS: usize = 16;
 
-/// A state of files that is kept.
+/// A saved state of files.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Snapshot {
-    /// The files, by their paths on the machine they were on.
+    /// The files, under their paths on the source machine.
     pub files: Root,
-    /// When it was begun, milliseconds since 1970 by that machine's clock.
+    /// The start time, in milliseconds since 1970 by that machine's clock.
     pub time_ms: u64,
     /// That machine's name.
     pub host: String,
-    /// The device that made it, as machines can have one name; `None` if people gave the name, and mean all that have it.
+    /// The device that made it, since machines can share a name. `None` if the user chose a name for them all.
     pub device: Option<DeviceId>,
-    /// What was to be backed up, as absolute paths.
+    /// The absolute paths requested.
     pub paths: Vec<Bytes>,
-    /// What people call it. Sorted, each once.
+    /// The user's tags, sorted and unique.
     pub tags: Vec<String>,
-    /// Whether the backup came to its end; else the rest is as it was in the one before.
+    /// Whether the backup finished. If not, the remaining files are those of the previous snapshot.
     pub complete: bool,
     /// Files that could not be read.
     pub left_out: u64,
@@ -55,9 +55,9 @@ pub struct Snapshot {
     pub new_bytes: u64,
     /// How long it took, in milliseconds.
     pub took_ms: u64,
-    /// It is not older than this, whatever its maker's clock said: milliseconds since 1970. Of a guest's, when the owner's devices had not heard
-    /// of it yet, or [`NEVER`] if it was of a time to come when they did; of others, when the newest was made that the vault had, or 0 if
-    /// their own time says so.
+    /// A lower bound on its time that ignores its author's clock, in milliseconds since 1970. For a guest's snapshot,
+    /// it is a time when the owner had not seen it yet, or [`NEVER`] if it was dated in the future. For others, it is
+    /// just after the vault's newest snapshot, or 0 if `time_ms` already is.
     pub after_ms: u64,
 }
 
@@ -85,7 +85,7 @@ impl Snapshot {
         Entry { size, content, other, ..Entry::inline(Kind::Snapshot, Bytes::new()) }
     }
 
-    /// An error unless every version can read its entry.
+    /// Fails unless every version can decode its entry.
     pub fn check(&self) -> Result<(), DecodeError> {
         let too_long = |field| Err(DecodeError::Invalid { field, why: "longer than its limit" });
         if self.host.len() > HOST_LIMIT {
@@ -97,7 +97,7 @@ impl Snapshot {
         Self::of(&self.entry()).map(drop)
     }
 
-    /// The same with host and paths cut to their limits. Its files keep their names.
+    /// Truncates host and paths to their limits. File names are unaffected.
     #[must_use]
     pub fn clipped(mut self) -> Self {
         self.host.truncate(clipped(&self.host).len());
@@ -105,7 +105,7 @@ impl Snapshot {
         self
     }
 
-    /// Reads an entry. Host and paths may be longer than their limits: version 0.1.0 wrote such.
+    /// Decodes an entry. Accepts hosts and paths over their limits, which version 0.1.0 wrote.
     pub fn of(entry: &Entry) -> Result<Self, DecodeError> {
         let value = |wanted| entry.other.iter().find(|(tag, _)| *tag == wanted).map(|(_, value)| Decoder::new(value));
         let missing = || DecodeError::Invalid { field: "snapshot", why: "missing" };
@@ -135,33 +135,33 @@ impl Snapshot {
         Ok(Self { files, time_ms, host, device, paths, tags, complete, left_out, new_bytes, took_ms, after_ms })
     }
 
-    /// Whether it is of a time that is yet to come: a clock was wrong, and it is no newer than others.
+    /// Whether it is dated in the future. Then a clock was wrong, and it does not count as newer than others.
     #[must_use]
     pub fn is_ahead(&self, now_ms: u64) -> bool {
         self.after_ms == NEVER || is_ahead(self.time_ms, now_ms)
     }
 
-    /// When it was made, as far as that can be believed: milliseconds since 1970.
+    /// The best estimate of when it was made, in milliseconds since 1970.
     #[must_use]
     pub fn made_ms(&self, now_ms: u64) -> u64 {
-        // Where the clock of an owner's device was wrong it says nothing.
+        // Ignore a bound that came from a wrong clock on an owner's device.
         if is_ahead(self.after_ms, now_ms) { self.time_ms } else { self.time_ms.max(self.after_ms) }
     }
 
-    /// It was made after these, though its maker's clock may have been set back since: rules would let go of the newest.
+    /// Orders it after `older` even if the clock was set back. Otherwise retention would drop the newest snapshot.
     pub fn after<'a>(&mut self, older: impl IntoIterator<Item = &'a Self>) {
         let made = older.into_iter().map(|older| older.made_ms(NEVER)).filter(|&made_ms| made_ms < NEVER - 1);
         self.after_ms = made.max().filter(|&made_ms| made_ms >= self.time_ms).map_or(0, |made_ms| made_ms + 1);
     }
 
-    /// What it is known by, as 64 hexadecimal digits, the first few of which will do: a keyed hash of all that its maker says.
+    /// Its id: a keyed hash of all fields that its author sets, as 64 hex digits. A short prefix identifies it.
     #[must_use]
     pub fn id(&self, keys: &VaultKeys) -> String {
         let bytes = [&b"snapshot"[..], &Self { after_ms: 0, ..self.clone() }.entry().identity()].concat();
         blake3::keyed_hash(&keys.tree_id, &bytes).to_hex().to_string()
     }
 
-    /// Its key: in order of time, and never the same for two that differ.
+    /// Its tree key. Keys sort by time, and different snapshots have different keys.
     #[must_use]
     pub fn key(&self, keys: &VaultKeys) -> Bytes {
         format!("{:016x}-{}", self.time_ms, &self.id(keys)[..KEY_DIGITS]).into()
@@ -235,7 +235,7 @@ mod tests {
         assert!(old.made_ms(now_ms) < back.made_ms(now_ms) && back.made_ms(now_ms) < next.made_ms(now_ms));
         right.after([&old, &back, &next]);
         assert_eq!((right.after_ms, right.made_ms(now_ms)), (0, now_ms));
-        // Whoever had a clock that was ahead by years says nothing of others' times.
+        // A clock that was years ahead does not affect other snapshots' times.
         right.after([&at(u64::MAX), &at(10_000 * HOUR)]);
         assert_eq!(right.made_ms(now_ms), now_ms);
     }

@@ -62,7 +62,7 @@ proptest! {
         store.finish_stripe().unwrap();
         let sealed = RootPointer { id, pointer: store.resolve(&pending).unwrap() }.seal(&keys).unwrap();
 
-        // From here on all that is known is the secret and the head's bytes.
+        // From here on, only the secret and the head's bytes are known.
         let root = RootPointer::open(&keys, &sealed).unwrap();
         let commit = now(Commit::load(&store, &keys, &root)).unwrap();
         for (name, data) in &files {

@@ -1,7 +1,7 @@
-//! Device tokens: what the owner of a vault gives to another machine, or another person, so that it may use the vault.
+//! Device tokens let another machine or person use a vault. The owner issues them.
 //!
-//! A token holds a device's key, its certificate with the rights that it has, and the keys that open what the vault stores, but not the
-//! vault's secret: whoever has it can neither admit others nor change what it may do. Layout: FORMAT.md, "Device token".
+//! A token holds a device's key, its certificate and the content keys, but not the vault's secret. Its holder can
+//! neither admit other devices nor change its own rights. Layout: FORMAT.md, "Device token".
 
 use std::fmt;
 use std::str::FromStr;
@@ -22,7 +22,6 @@ use super::sheet::{ADDRESSES_LIMIT, NODES_LIMIT, SheetNode};
 /// Newest format version of a token.
 const TOKEN_VERSION: u8 = 1;
 
-/// What every token begins with.
 const PREFIX: &str = "potdevice";
 
 /// Length of its checksum, in bytes.
@@ -33,7 +32,7 @@ const SUM_LEN: usize = 16;
 pub struct DeviceToken {
     /// The device's key.
     pub device: SecretKey,
-    /// What opens the vault's contents.
+    /// The keys for the vault's contents.
     pub keys: VaultKeys,
     /// The device's rights, signed by the vault.
     pub cert: DeviceCert,
@@ -49,7 +48,7 @@ pub enum DeviceTokenError {
     /// It does not start like one.
     #[error("a device token starts with {PREFIX}1; one that starts with potvault1 is for 'potluck vault create'")]
     Prefix,
-    /// The text has more than one.
+    /// The text contains several tokens.
     #[error("here are several device tokens: give only this machine's")]
     Several,
     /// Characters are missing or wrong.
@@ -61,7 +60,7 @@ pub enum DeviceTokenError {
 }
 
 impl DeviceToken {
-    /// The cluster that keeps the vault.
+    /// The cluster that stores the vault.
     #[must_use]
     pub fn cluster(&self) -> ClusterId {
         self.vault_cert.cluster()
@@ -74,7 +73,7 @@ fn sum(bytes: &[u8]) -> [u8; SUM_LEN] {
     sum
 }
 
-/// A token's bytes before their checksum, if that is right.
+/// Decodes a token's bytes, and verifies and strips the checksum.
 fn body(token: &str) -> Option<Zeroizing<Vec<u8>>> {
     let mut bytes = Zeroizing::new(CheckedHrpstring::new::<NoChecksum>(token).ok()?.byte_iter().collect::<Vec<u8>>());
     let length = bytes.len().checked_sub(SUM_LEN)?;

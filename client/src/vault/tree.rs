@@ -1,8 +1,8 @@
 //! The tree: an immutable, encrypted, ordered map from path to entry.
 //!
-//! Its nodes are cut where a keyed hash of a key says so, hence equal contents give equal trees whatever their history,
-//! a change writes one path of nodes, and two trees are compared in the size of their difference. A node's id says what
-//! is in it, never where that lies. Nothing here waits but for its [`NodeStore`]. Layout: FORMAT.md, "Tree node".
+//! A keyed hash of each key decides where nodes end. So equal contents give equal trees whatever their history, a
+//! change writes one path of nodes, and a diff costs as much as the difference. A node's id covers its contents but not
+//! their locations. All I/O goes through a [`NodeStore`]. Layout: FORMAT.md, "Tree node".
 
 mod apply;
 mod cache;
@@ -53,8 +53,8 @@ pub async fn get<S: NodeStore>(
     Ok(None)
 }
 
-/// What people mean by a path: the file there, else the directory, else the directory that only its contents imply
-/// (`None` in its place). The key comes with it.
+/// Resolves a path to a file or, failing that, a directory, and returns its key and entry. The entry is `None` for a
+/// directory that only its contents imply.
 pub async fn lookup<S: NodeStore>(
     store: &S,
     keys: &VaultKeys,

@@ -1,4 +1,4 @@
-//! Whom a read asks next: every holder is tried before a read is given up, and none twice for the same.
+//! A read tries every holder before it gives up, and never repeats a request.
 
 use super::*;
 use proptest::prelude::{any, prop_assert, prop_assert_eq, proptest};
@@ -103,7 +103,7 @@ fn everybody_is_asked_before_it_fails_and_those_away_once_more() {
     [Circle::Walk, Circle::Up].into_iter().for_each(|circle| search(&mut read, circle));
     assert_eq!((read.next(), read.verdict()), (None, Some(Outcome::Failed { reachable: 1 })));
     read.again();
-    // Shard 2 was answered for: only the one that was away is worth another try.
+    // Shard 2's holder answered, so only the absent node is worth a retry.
     assert_eq!(all(&mut read), [fetch(0, 0, 0..4)]);
     read.failed(0, node(0), Failure::Away);
     [Circle::Walk, Circle::Up, Circle::All].into_iter().for_each(|circle| search(&mut read, circle));
@@ -111,7 +111,7 @@ fn everybody_is_asked_before_it_fails_and_those_away_once_more() {
 }
 
 proptest! {
-    /// Whatever holders do: a read ends, with data if and only if k different shards (or all wanted) can be had.
+    /// A read always ends. It succeeds exactly if k distinct shards, or all wanted ones, are available.
     #[test]
     fn a_read_succeeds_if_enough_shards_can_be_had(
         k in 1usize..5, m in 0usize..4,

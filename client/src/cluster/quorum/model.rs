@@ -1,8 +1,8 @@
-//! Every order in which replicas come, settle and fall away while a head is written, within small bounds: the code by which nodes and
-//! clients decide, run by a model checker.
+//! Model-checks the real decision code of nodes and clients. Within small bounds, it tries every order in which
+//! replicas join, settle and fail while a head is written.
 //!
-//! The ring changes as a story tells, and each node learns of that in its own time. What must hold: once a head is acknowledged, no quorum of
-//! settled replicas of any list lacks it, or they say that the vault may be behind. And they never say so where nodes go in good order.
+//! The ring follows a story, and each node learns of changes in its own time. No settled quorum of any list may lack an
+//! acknowledged head unless it reports the vault as behind. It must never report that after orderly departures.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{LazyLock, Mutex, MutexGuard};
@@ -13,28 +13,28 @@ use stateright::{Checker, Model, Property};
 use super::tests::{head, node};
 use super::{Answer, Heard, ReplicaList, SignedHead, Tally, WriteVerdict};
 
-/// Most nodes of a story.
+/// Most nodes in a story.
 const NODES: usize = 6;
 
 /// How the ring changes.
 #[derive(Debug)]
 struct Story {
-    /// The replicas, one list after the other.
+    /// The successive replica lists.
     lists: &'static [&'static [u8]],
-    /// Nodes go in good order, and only once a quorum of a list without them has settled. Otherwise they are lost, and only then left out.
+    /// Nodes leave only after a quorum of a list without them has settled. If false, they fail before removal.
     leave: bool,
 }
 
 /// One joins, then the first is lost for good.
 const ONE_GOES: Story = Story { lists: &[&[0, 1, 2], &[0, 1, 2, 3], &[1, 2, 3]], leave: false };
 
-/// Nobody comes and nobody goes.
+/// The ring never changes.
 const ALL_STAY: Story = Story { lists: &[&[0, 1, 2]], leave: false };
 
-/// So many are lost at once that nobody may know what they knew, and others take their places.
+/// A whole quorum is lost at once and replaced.
 const TWO_ARE_LOST: Story = Story { lists: &[&[0, 1, 2], &[2, 3, 4]], leave: false };
 
-/// As many leave, and others take their places.
+/// Two nodes leave in order and are replaced.
 const TWO_LEAVE: Story = Story { lists: &[&[0, 1, 2, 3], &[1, 3, 4, 5]], leave: true };
 
 impl Story {
@@ -47,28 +47,27 @@ impl Story {
         (0..NODES).filter(|number| self.first(*number).is_some())
     }
 
-    /// Whether a node was in an earlier list than this one, and is no more.
+    /// Whether a node was in an earlier list but is not in this one.
     fn is_left_out(&self, view: usize, number: usize) -> bool {
         self.first(number).is_some_and(|first| first < view) && !self.lists[view].contains(&(number as u8))
     }
 
-    /// Whether a node is not there in the end.
+    /// Whether a node is missing from the last list.
     fn goes(&self, number: usize) -> bool {
         self.is_left_out(self.lists.len() - 1, number)
     }
 }
 
-/// What must always hold.
+/// The invariants.
 const REMEMBERED: &str = "an acknowledged head is known to every settled quorum";
 const NEVER_BEHIND: &str = "nobody is behind without a loss";
 
-/// Events in a row that are tried where all would take hours.
+/// Search depth where an exhaustive search would take hours.
 const EVENTS: usize = 9;
 
-/// What is written.
 static HEAD: LazyLock<SignedHead> = LazyLock::new(|| head(1));
 
-/// What was said by whom, by the numbers of the answers.
+/// Each node's answer, as an index into [`Met::answers`].
 type Answers = [Option<u16>; NODES];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -80,7 +79,7 @@ struct Node {
     up: bool,
 }
 
-/// A replica that settles step by step, while all else goes on; the others do it at once.
+/// A replica that settles step by step, interleaved with other events. The others settle atomically.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct Slow {
     me: usize,
@@ -105,20 +104,20 @@ struct State {
     left: Bounds,
 }
 
-/// How often something may still happen.
+/// The remaining budget for each kind of event.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 struct Bounds {
-    /// Nodes fall away, and may come back.
+    /// Nodes fail, and may come back.
     falls: u8,
     /// Replicas settle step by step.
     slow: u8,
     /// An answer gets lost.
     losses: u8,
-    /// A node is set back to a copy that is older than the head.
+    /// A node is restored from a copy older than the head.
     copies: u8,
 }
 
-/// What becomes of a replica.
+/// A replica's state transition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Change {
     Follow { me: usize, view: usize },
@@ -129,15 +128,15 @@ enum Change {
     Forget { me: usize },
 }
 
-/// What is asked of a replica again and again.
+/// Cached properties of a replica.
 #[derive(Clone, Copy, Debug)]
 struct Facts {
-    /// The number of its list, if that is one.
+    /// The index of its list in the story, if any.
     list: Option<usize>,
     settled: bool,
     knows: bool,
     behind: bool,
-    /// The nodes that are in its list or in one that it still has to hear.
+    /// The nodes in its list, or in an earlier one that it must still hear from.
     members: [bool; NODES],
 }
 
@@ -159,8 +158,8 @@ impl Facts {
     }
 }
 
-/// What has come up so far: each replica and each answer once, by number, so that a state is a few bytes; and what followed, so that the code
-/// which is checked runs once for each case.
+/// Interns replicas and answers, so that a state takes a few bytes. Also memoises transitions, so that the checked code
+/// runs once per case.
 #[derive(Debug, Default)]
 struct Met {
     lists: Vec<ReplicaList>,
@@ -169,14 +168,14 @@ struct Met {
     replicas: Vec<Replica>,
     facts: Vec<Facts>,
     answers: Vec<Heard>,
-    /// By replica: what became of it.
+    /// Memoised transitions, by replica.
     changed: Vec<Vec<(Change, u16)>>,
     told: HashMap<u16, u16>,
     settled: HashMap<(Slow, usize, [bool; NODES]), Option<bool>>,
     written: HashMap<Writer, bool>,
 }
 
-/// The number of what is like this.
+/// Interns a value and returns its index.
 fn number_of<T>(all: &mut Vec<T>, one: T, is_same: impl Fn(&T, &T) -> bool) -> u16 {
     let known = all.iter().position(|other| is_same(other, &one));
     let number = known.unwrap_or_else(|| {
@@ -212,7 +211,7 @@ impl Met {
         }
         let mut replica = self.replica(number).clone();
         match change {
-            // What a node does before anything else: it follows the ring.
+            // A node follows the ring before it does anything else.
             Change::Follow { me, view } => {
                 let list = self.list(view);
                 let before = ReplicaList::new(list.members().filter(|member| *member != node(me as u8)));
@@ -230,7 +229,7 @@ impl Met {
         changed
     }
 
-    /// What a replica says of itself.
+    /// A replica's answer about itself.
     fn describe(&mut self, number: u16) -> u16 {
         if let Some(told) = self.told.get(&number) {
             return *told;
@@ -248,7 +247,7 @@ impl Met {
         told.map(|(from, told)| (from, self.answers[usize::from(told)].clone())).collect()
     }
 
-    /// Whether what a replica heard is enough to settle, and whether it is behind then; with who is `gone` for good.
+    /// `Some(behind)` if the replica has heard enough to settle. `gone` marks nodes that are lost for good.
     fn settles(&mut self, slow: Slow, unheard: usize, gone: [bool; NODES]) -> Option<bool> {
         if let Some(settled) = self.settled.get(&(slow, unheard, gone)) {
             return *settled;
@@ -264,7 +263,7 @@ impl Met {
         settled
     }
 
-    /// Whether a client that was told so takes the head for acknowledged.
+    /// Whether a client with these answers considers the head acknowledged.
     fn is_written(&mut self, writer: Writer) -> bool {
         if let Some(written) = self.written.get(&writer) {
             return *written;
@@ -290,7 +289,7 @@ impl State {
         self.change(met, me, Change::Follow { me, view: self.nodes[me].view });
     }
 
-    /// One replica asks another, which takes its heads; it gets the other's, unless the answer is lost.
+    /// One replica sends its heads to another and gets the other's back, unless the answer is lost.
     fn exchange(&mut self, met: &mut Met, slow: &mut Slow, other: usize, is_lost: bool) {
         self.follow(met, other);
         if met.facts[usize::from(slow.before)].knows {
@@ -305,7 +304,7 @@ impl State {
         }
     }
 
-    /// A replica settles if what it heard is enough.
+    /// Settles a replica if it has heard enough.
     fn settle(&mut self, met: &mut Met, story: &Story, slow: Slow) {
         let known = story.nodes().filter(|of| story.first(*of) <= Some(slow.view));
         let unheard = known.filter(|of| *of != slow.me && self.nodes[*of].up && slow.answers[*of].is_none());
@@ -347,19 +346,19 @@ impl State {
 enum Action {
     /// A node learns of the next list.
     Learn(usize),
-    /// A replica settles at once with those whom it reaches.
+    /// A replica settles atomically with all reachable nodes.
     Settle(usize),
-    /// A replica begins to settle step by step, hears another, or has asked it in vain, and decides.
+    /// The steps of a slow settle: begin, ask another replica (whose answer may be lost), decide.
     Begin(usize),
     Hear(usize, bool),
     Decide,
-    /// A client begins to write under a list, and brings the head to a replica, whose answer may get lost.
+    /// A client starts a write under a list, and sends the head to a replica, whose answer may be lost.
     Write(usize),
     Put(usize, bool),
-    /// A node falls away, and comes back.
+    /// A node fails, and comes back.
     Fall(usize),
     Return(usize),
-    /// A node's folder is set back to an older copy, and others tell it so.
+    /// A node's folder is restored from an older copy, and the others tell it so.
     SetBack(usize),
 }
 
@@ -367,11 +366,11 @@ enum Action {
 struct Replicas {
     story: Story,
     bounds: Bounds,
-    /// Whether the head is acknowledged at the beginning, by as few replicas as can: so few events are enough to forget it.
+    /// The head starts out acknowledged by a minimal quorum, so that few events suffice to lose it.
     written: bool,
-    /// Whether replicas settle without asking anybody, which they must not.
+    /// An injected bug: replicas settle without asking any other.
     hasty: bool,
-    /// Whether a node does not know that it was set back.
+    /// An injected bug: a node does not learn that it was restored.
     unaware: bool,
     met: Mutex<Met>,
 }
@@ -415,7 +414,7 @@ impl Model for Replicas {
     fn actions(&self, state: &State, actions: &mut Vec<Action>) {
         let (met, story) = (self.met(), &self.story);
         for (number, node) in story.nodes().map(|number| (number, &state.nodes[number])) {
-            // Nobody is declared lost who is up, and who was does not come back here.
+            // A running node is never declared lost, and a lost one never returns.
             let may_leave_out = |view| {
                 story.leave || story.nodes().all(|other| !story.is_left_out(view, other) || !state.nodes[other].up)
             };
@@ -429,7 +428,7 @@ impl Model for Replicas {
             if may_learn {
                 actions.push(Action::Learn(number));
             }
-            // Those that go for good do not count.
+            // Permanent departures do not use the budget.
             let may_go = match story.goes(number) {
                 true if story.leave => {
                     (0..story.lists.len()).any(|view| story.is_left_out(view, number) && state.has_settled(&met, view))
@@ -546,7 +545,7 @@ impl Model for Replicas {
 
 const ONCE: Bounds = Bounds { falls: 1, slow: 1, losses: 1, copies: 0 };
 
-/// While a node falls away and comes back, and an answer gets lost.
+/// One node fails and returns, and one answer is lost.
 #[test]
 fn no_order_of_events_makes_replicas_forget_an_acknowledged_head() {
     let bounds = Bounds { slow: 0, ..ONCE };
@@ -561,14 +560,14 @@ fn no_order_of_events_makes_a_replica_that_settles_step_by_step_forget() {
     let all = Replicas { bounds, written: true, ..Replicas::of(ONE_GOES) }.checker().spawn_bfs().join();
     println!("{} states", all.unique_state_count());
     all.assert_properties();
-    // All at once, and written meanwhile, only so many events: there is no end to them otherwise.
+    // Combining all faults with a concurrent write needs a depth limit.
     let some =
         Replicas { bounds: ONCE, ..Replicas::of(ONE_GOES) }.checker().target_max_depth(EVENTS).spawn_bfs().join();
     println!("{} states within {EVENTS} events", some.unique_state_count());
     some.assert_no_discovery(REMEMBERED);
 }
 
-/// A loss is known as long as nobody has accepted it, also when all others have come since.
+/// A loss stays known until it is accepted, even if all other replicas have joined since.
 #[test]
 fn no_order_of_events_hides_that_too_many_were_lost() {
     let bounds = Bounds { falls: 1, ..Bounds::default() };
@@ -577,7 +576,7 @@ fn no_order_of_events_hides_that_too_many_were_lost() {
     all.assert_properties();
 }
 
-/// One is away meanwhile.
+/// One other node is away in the meantime.
 #[test]
 fn no_order_of_events_makes_a_loss_of_nodes_that_leave_in_good_order() {
     let bounds = Bounds { falls: 1, ..Bounds::default() };
@@ -602,7 +601,7 @@ fn no_order_of_events_hides_a_head_from_which_a_node_was_set_back() {
 fn replicas_that_settle_without_asking_are_found_to_forget() {
     let hasty = || Replicas { hasty: true, ..Replicas::of(ONE_GOES) };
     hasty().checker().spawn_bfs().join().assert_any_discovery(REMEMBERED);
-    // So few events are enough, too.
+    // The depth-limited search finds the bug too.
     let hasty = Replicas { bounds: ONCE, written: true, ..hasty() };
     hasty.checker().target_max_depth(EVENTS).spawn_bfs().join().assert_any_discovery(REMEMBERED);
 }

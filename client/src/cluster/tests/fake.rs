@@ -30,23 +30,23 @@ pub(crate) enum Fault {
     None,
     /// Shards are sent with one bit changed.
     WrongBytes,
-    /// A sound shard of the stripe is sent, but one that was not asked for, under the number of the one that was.
+    /// Sends an intact sibling under the requested shard's index.
     AnotherIndex,
-    /// A sound shard of another stripe is sent, with that stripe's header.
+    /// Sends an intact shard of another stripe, with that stripe's header.
     AnotherStripe,
-    /// Nothing about shards or heads is ever answered.
+    /// Never answers requests about shards or heads.
     Silent,
-    /// Every shard is denied.
+    /// Claims to have no shards.
     NotFound,
-    /// No shard is taken.
+    /// Refuses all shards.
     Full,
-    /// No shard is taken for now.
+    /// Refuses shards temporarily.
     Stopping,
-    /// No head is taken, for good.
+    /// Refuses heads permanently.
     HeadsRefused,
-    /// Nothing about heads is answered for now.
+    /// Refuses head reads and writes temporarily.
     HeadsAway,
-    /// Heads are taken, and none is told for now.
+    /// Accepts head writes, but refuses reads temporarily.
     HeadsUntold,
 }
 
@@ -56,7 +56,7 @@ pub(crate) struct State {
     pub(crate) replicas: BTreeMap<VaultId, Replica>,
     pub(crate) fault: Fault,
     pub(crate) checks: usize,
-    /// Shards that were not taken for now.
+    /// Shards refused temporarily.
     pub(crate) put_off: usize,
     /// The newest sweep that it says it follows, and the stripe with its list.
     pub(crate) sweep: Option<(u64, Digest)>,
@@ -279,7 +279,7 @@ fn key(seed: u8) -> SecretKey {
 }
 
 impl World {
-    /// A cluster of so many nodes, all up.
+    /// A cluster of `count` nodes, all up.
     pub(crate) fn new(count: u8) -> Self {
         Self::with_vault(count, key(2))
     }
@@ -328,12 +328,10 @@ impl World {
         DeviceCert::issue(&self.vault, self.device.public().into(), Rights::ALL, 0, 0)
     }
 
-    /// What admits the vault.
     pub(crate) fn vault_cert(&self) -> VaultCert {
         VaultCert::issue(&self.founder, self.vault.public().into(), 0, 0)
     }
 
-    /// The members, as nodes tell them.
     pub(crate) fn members(&self) -> wire::Table {
         self.table.to_wire()
     }
@@ -343,7 +341,7 @@ impl World {
         ReplicaList::new(self.table.ring().head_replicas(vault))
     }
 
-    /// A fresh client without any memory.
+    /// A new client with empty caches.
     pub(crate) async fn client(&self) -> Cluster {
         let cluster = self.founder.public().into();
         let vault = self.vault_cert();
@@ -413,7 +411,7 @@ impl World {
         (header.sign(&self.device), shards, data)
     }
 
-    /// Who holds which index of a stripe.
+    /// Each node's shard indices of a stripe.
     pub(crate) fn held(&self, stripe: &StripeId) -> BTreeMap<NodeId, BTreeSet<usize>> {
         let held = |fake: &Fake| {
             fake.state().shards.keys().filter(|(held, _)| held == stripe).map(|(_, index)| *index).collect()

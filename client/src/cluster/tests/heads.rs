@@ -1,4 +1,4 @@
-//! Heads through real endpoints: quorums, writing back, and what is said when too few answer.
+//! Heads through real endpoints: quorums, write-back, and errors when too few replicas answer.
 
 use std::time::Duration;
 
@@ -106,7 +106,7 @@ async fn nobody_waits_for_a_quorum_that_is_known_to_be_down() {
     assert_eq!(read.stale, Some(Stale::TooFew { answered: 2, needed: 3, replicas: 5, down: 3 }));
     assert_eq!(read.heads, [head(&world, 1)]);
     assert!(begun.elapsed() < Duration::from_secs(5), "{:?}", begun.elapsed());
-    // All are, and this client has not heard yet: its connections have to fall silent first.
+    // All nodes are down, and this client finds out only when its connections fall silent.
     nodes[3..].iter().for_each(|node| world.kill(*node));
     let begun = Instant::now();
     let read = before.read_heads(vault(&world)).await;

@@ -73,7 +73,7 @@ async fn a_proof_that_comes_later_is_the_callers_and_nothing_of_it_is_kept() {
     assert!(wrong.len() == data.len() && wrong != data, "as the node gave it");
     reads_everything(&client, &header, &data).await;
     assert_eq!(later(&client).await, data, "its damage is known by now");
-    // So is that of what has to be rebuilt from it.
+    // The same holds for ranges rebuilt from the damaged shard.
     world.kill(homes[1]);
     let stranger = world.client().await;
     assert_ne!(later(&stranger).await, data);

@@ -1,4 +1,4 @@
-//! Entries round trip, keep what they do not know, and have one encoding.
+//! Entries round-trip, preserve unknown attributes, and have one encoding.
 
 use bytes::Bytes;
 use potluck_proto::id::{ChunkId, Digest, StripeId};

@@ -89,7 +89,7 @@ proptest! {
                 prop_assert!(found, "{key:?} of {}", side.device);
             }
         }
-        // What only one side removed is gone, and nothing comes from nowhere.
+        // A path that only one side removed is gone, and no path is invented.
         let (ours, theirs) = (world.all(&ours.files), world.all(&theirs.files));
         for (key, entry) in &old {
             let (our, their) = (ours.get(key), theirs.get(key));
@@ -110,7 +110,7 @@ proptest! {
         let theirs = side(world.edit(&base, &right), "right", 2);
         prop_assert_eq!(world.merge(&base, &ours, &ours.clone()).1, Merged::default());
         let (merged, _) = world.merge(&base, &ours, &theirs);
-        // Who meets the merged state again has one side of it as the ancestor.
+        // In a second merge with either side, that side is the ancestor.
         for side in [&ours, &theirs] {
             let (again, report) = world.merge(&side.files, &merged, side);
             prop_assert_eq!(id(&again.files), id(&merged.files));
@@ -138,7 +138,7 @@ proptest! {
     }
 }
 
-/// Names that are in each other's way: `a` and `a/`, with names in between in the order of keys.
+/// Clashing names such as `a` and `a/`, and names that sort between them.
 const NESTED: [&str; 8] = ["a", "a!", "a!/x", "a/", "a/b", "a/b/c", "a/b/d", "b"];
 
 /// Whether a file has the name of a directory.
@@ -155,7 +155,7 @@ proptest! {
         start in any::<u8>(), left in any::<u8>(), right in any::<u8>(), contents in any::<(u8, u8)>(),
     ) {
         let mut world = World::new();
-        // A name that an earlier one rules out is not there.
+        // Omit names that clash with an earlier one.
         let mut state = |mask: u8, content: u8| {
             let mut files = BTreeMap::new();
             for (bit, name) in NESTED.iter().enumerate().filter(|(bit, _)| mask & (1 << bit) != 0) {

@@ -1,4 +1,4 @@
-//! Sealing round trips, gives equal bytes for equal content, and no damage passes.
+//! Sealing round-trips, is deterministic, and detects all damage.
 
 use potluck_proto::id::{ChunkId, Digest};
 use proptest::prelude::{any, prop, prop_assert, prop_assert_eq, proptest};
@@ -6,7 +6,6 @@ use proptest::prelude::{any, prop, prop_assert, prop_assert_eq, proptest};
 use super::{OpenError, Opener, PLAIN_LIMIT, ReadyChunk, SealError, Sealer};
 use crate::vault::keys::VaultSecret;
 
-/// The stored bytes in one piece.
 fn stored(sealed: &ReadyChunk) -> Vec<u8> {
     sealed.stored().unwrap()
 }
@@ -89,7 +88,7 @@ fn unknown_forms_and_bad_compression_are_refused() {
     };
     assert_eq!(check(&[1, 2, 9]), Err(OpenError::Form(9)));
     assert_eq!(check(&[]), Err(OpenError::Hash));
-    // A chunk's hash goes over its id, not over its bytes.
+    // A chunk's hash covers its id, not its bytes.
     assert_eq!(check(b"one\x02"), Err(OpenError::Hash));
     let (hash, bytes) = seal_form_under(hash_of(b"one\0"), b"two\0");
     assert_eq!(both().1.open(&hash, &bytes), Err(OpenError::Hash));

@@ -1,7 +1,7 @@
-//! A recovery sheet as a person has copied it, with or without its headings, and with notes of their own.
+//! Parses a hand-copied recovery sheet, which may lack headings and contain personal notes.
 //!
-//! Keys are known by their 64 digits. One with an address behind it is a node's, another is the cluster's. The 24 words
-//! are looked for in the rest. No message repeats a line, as that may have the words in it.
+//! A key is any run of 64 digits: a node's if an address follows, otherwise the cluster's. The 24 words are in the
+//! remaining text. Error messages never quote a line, because it may contain the words.
 
 use std::ops::Range;
 
@@ -13,17 +13,17 @@ use zeroize::Zeroizing;
 use super::{KEY_DIGITS, NodeError, RecoverySheet, SheetError, SheetNode, node_name};
 use crate::vault::keys::VaultSecret;
 
-/// So many digits in one line were meant to be a key.
+/// A line with this many digits was meant to be a key.
 const TELLING_DIGITS: usize = 20;
 
-/// What stands around an address and is no part of it.
+/// Punctuation that may surround an address.
 const AROUND_ADDRESS: &str = ",;\"'“”‘’`()<>|";
 
 pub(super) fn read(text: &str) -> Result<RecoverySheet, SheetError> {
     let text = Zeroizing::new(plain(text).lines().map(uncommented).collect::<Vec<_>>().join("\n"));
     let groups = groups(&text);
     let (mut cluster, mut nodes, mut is_headed) = (None, Vec::new(), false);
-    // The text without keys and addresses, and how much of the text that covers.
+    // The text without keys and addresses, and the offset processed so far.
     let (mut rest, mut done) = (Zeroizing::new(String::with_capacity(text.len())), 0);
     for (first, group) in groups.iter().enumerate() {
         let Some((key, end)) = key_at(&text, &groups, first).filter(|_| group.start >= done) else { continue };
@@ -59,7 +59,7 @@ fn uncommented(line: &str) -> &str {
     if first.is_some_and(|group| group.len() > 2) { "" } else { phrase::uncommented(line) }
 }
 
-/// Looks for what was meant to be a key among all that was not taken for one.
+/// Looks for mistyped keys in the remaining text.
 fn find_slips(rest: &str, has_cluster: bool) -> Result<(), SheetError> {
     for (number, line) in (1..).zip(rest.lines()) {
         let (key, address) = line.split_once('@').map_or((line, None), |(key, address)| (key, Some(address)));
@@ -75,7 +75,7 @@ fn find_slips(rest: &str, has_cluster: bool) -> Result<(), SheetError> {
     Ok(())
 }
 
-/// Where the runs of letters and digits are.
+/// The ranges of all alphanumeric runs.
 fn groups(text: &str) -> Vec<Range<usize>> {
     let mut groups: Vec<Range<usize>> = Vec::new();
     for (at, letter) in text.match_indices(char::is_alphanumeric) {
@@ -119,7 +119,7 @@ fn key_at(text: &str, groups: &[Range<usize>], first: usize) -> Option<(NodeId, 
     Some((digits(written).parse().ok()?, groups[last].end))
 }
 
-/// The node at the addresses that a text begins with, and the text behind them. Only the first may be a name.
+/// Parses a node's addresses from the start of a text, and returns the rest too. Only the first may be a name.
 fn node(key: NodeId, text: &str) -> Result<(SheetNode, &str), HumanError> {
     let (first, mut rest) = address(text)?;
     let mut node = SheetNode::at(key, Vec::new());
@@ -144,7 +144,7 @@ fn address(text: &str) -> Result<(Address, &str), HumanError> {
         None => Address::numeric(written, port).map(Address::Numeric),
     };
     let usual = with(NODE_PORT)?;
-    // The port may stand apart: "192.0.2.7: 4811", "192.0.2.7, port 4811".
+    // The port may be separate: "192.0.2.7: 4811", "192.0.2.7, port 4811".
     let apart =
         rest.trim_start_matches([' ', '\t', ',', ';', ':']).trim_start_matches("port").trim_start_matches([' ', ':']);
     let (port, behind) = apart.split_at(apart.find(is_around).unwrap_or(apart.len()));

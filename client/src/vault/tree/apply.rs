@@ -1,8 +1,7 @@
-//! Changing a tree: a new one is written that shares all untouched nodes with the old.
+//! Changes a tree by writing a new one that shares all untouched nodes with the old.
 //!
-//! A builder holds, per height, the items of the one node that is being filled. A node ends after a key whose level says
-//! so; the nodes at the right edge end where the map does. Untouched subtrees are taken over whole where the builder has
-//! nothing pending below their height.
+//! The builder fills one node per height. A key's level decides which nodes end after it, and the nodes at the right
+//! edge end with the map. An untouched subtree is reused whole if nothing is pending below its height.
 
 use std::iter::Peekable;
 
@@ -16,13 +15,13 @@ use crate::vault::keys::VaultKeys;
 use crate::vault::path::check_key;
 use crate::vault::{NodeStore, VaultError};
 
-/// A key, and what it maps to from now on; `None` removes it.
+/// A key and its new entry; `None` removes it.
 pub type Change = (Bytes, Option<Entry>);
 
-/// Applies changes, sorted by key, each key once, and gives the new root.
+/// Applies changes, which must be sorted by key and unique, and returns the new root.
 ///
-/// The old tree stays as it is. Removing what is not there changes nothing. Only touched nodes are loaded and written;
-/// a node that turns out as it was, locations included, is not written again.
+/// The old tree is not modified, and removing an absent key does nothing. Only touched nodes are loaded and written. A
+/// node that ends up identical, including locations, is not rewritten.
 pub async fn apply<S, C>(store: &mut S, keys: &VaultKeys, root: &Root, changes: C) -> Result<Root, VaultError>
 where
     S: NodeStore + Send,
@@ -32,8 +31,8 @@ where
     rebuild(store, keys, root, changes, &[]).await
 }
 
-/// As [`apply`], without the nodes that are `gone`, each with the last key below it, in order: they are not opened, and
-/// what is in them is not in the new tree.
+/// Like [`apply`], but also drops the subtrees in `gone` without loading them. `gone` is sorted, and has each subtree's
+/// last key.
 pub(super) async fn rebuild<S, C>(
     store: &mut S,
     keys: &VaultKeys,
@@ -52,8 +51,8 @@ where
         return Ok(root.clone());
     }
     let mut builder = Builder::new(store, keys);
-    // The old tree's parts still to come, the next on top: its last key (of the root's it is not known), and whether it
-    // is at the right edge, where keys beyond its last belong to it too.
+    // The remaining old subtrees, next on top. Each has its last key (unknown for the root) and a flag for the right
+    // edge, where it also receives all larger keys.
     let mut rest: Vec<(Bytes, Subtree, bool)> = Vec::new();
     rest.extend(root.clone().map(|subtree| (Bytes::new(), subtree, true)));
     while let Some((last, subtree, at_edge)) = rest.pop() {
@@ -93,7 +92,7 @@ where
     builder.finish().await
 }
 
-/// The changes to come, checked for order as they go.
+/// The remaining changes. Their order is checked as they are taken.
 struct Changes<C: Iterator<Item = Change>> {
     source: Peekable<C>,
     last: Bytes,
@@ -129,7 +128,7 @@ struct Builder<'a, S> {
     entries: Vec<(Bytes, Entry)>,
     /// Index h: children of height h, items of the node of height h + 1 that is being filled.
     children: Vec<Vec<(Bytes, Subtree)>>,
-    /// The node last loaded at each height: the only one that a node written there can be equal to.
+    /// The last node loaded at each height, which is the only one that a new node can equal.
     old: Vec<Option<(Node, Subtree)>>,
     /// The node last written at each height, and its child, if it has just one.
     written: Vec<Option<(ChunkId, Option<Subtree>)>>,
@@ -140,7 +139,7 @@ impl<'a, S: NodeStore> Builder<'a, S> {
         Self { store, keys, entries: Vec::new(), children: Vec::new(), old: Vec::new(), written: Vec::new() }
     }
 
-    /// Whether a subtree of this height can be taken over whole: nothing below or at its height is being filled.
+    /// Whether a subtree of this height can be reused whole, because nothing is pending at or below its height.
     fn aligned(&self, height: u8) -> bool {
         self.entries.is_empty() && self.children.iter().take(height.into()).all(Vec::is_empty)
     }
@@ -176,7 +175,7 @@ impl<'a, S: NodeStore> Builder<'a, S> {
         self.children[height].push((last, subtree));
     }
 
-    /// Ends the nodes of heights `from` up to, not including, `to`.
+    /// Ends the nodes at heights `from..to`.
     async fn end(&mut self, from: u8, to: u8) -> Result<(), VaultError> {
         for height in from..to {
             self.write(height).await?;
@@ -184,7 +183,7 @@ impl<'a, S: NodeStore> Builder<'a, S> {
         Ok(())
     }
 
-    /// Writes the node that is being filled at this height, if it has any items, and gives it to its parent.
+    /// Writes the pending node at this height, unless it is empty, and adds it to its parent.
     async fn write(&mut self, height: u8) -> Result<(), VaultError> {
         let (last, items) = if height == 0 {
             let entries = std::mem::take(&mut self.entries);
@@ -228,14 +227,14 @@ impl<'a, S: NodeStore> Builder<'a, S> {
         self.collapse(root).await.map(Some)
     }
 
-    /// A root with a single child gives way to it, as the same contents without that history would have had it.
+    /// Replaces a single-child root with its child, so that the tree's shape does not depend on its history.
     async fn collapse(&self, mut root: Subtree) -> Result<Subtree, VaultError> {
         while root.height > 0 {
             let written = self.written.get(usize::from(root.height)).and_then(Option::as_ref);
             root = match written.filter(|(id, _)| *id == root.id) {
                 Some((_, Some(child))) => child.clone(),
                 Some((_, None)) => break,
-                // Taken over from the old tree.
+                // Reused from the old tree.
                 None => match Node::load(&*self.store, self.keys, &root).await?.items {
                     Items::Children(mut children) if children.len() == 1 => children.remove(0).1,
                     _ => break,

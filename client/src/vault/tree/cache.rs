@@ -1,4 +1,4 @@
-//! Tree nodes that were opened and checked, for lookups: each comes through the upper ones.
+//! Caches decoded and verified tree nodes, because every lookup passes through the upper ones.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -10,13 +10,13 @@ use crate::vault::keys::VaultKeys;
 use crate::vault::pointer::StripeRef;
 use crate::vault::{NodeStore, VaultError};
 
-/// Items of all nodes that are kept, each about half a KiB.
+/// Most items in all cached nodes. Each takes about half a KiB.
 const ITEMS: usize = 32 << 10;
 
-/// What a node is known by, its bytes, and the stripe that they lie in, which pointers in them leave out.
+/// A node's id, its hash and its stripe. The stripe matters because pointers into it omit its id.
 type Key = (ChunkId, Digest, StripeId);
 
-/// Nodes that were opened last.
+/// Recently used tree nodes.
 #[derive(Debug)]
 pub struct NodeCache(Mutex<Lru<Key, Arc<Node>>>);
 
@@ -32,7 +32,7 @@ impl NodeCache {
     }
 }
 
-/// A subtree's node, kept if the store keeps any.
+/// Loads a subtree's node through the store's cache, if it has one.
 pub(super) async fn load<S: NodeStore>(
     store: &S,
     keys: &VaultKeys,

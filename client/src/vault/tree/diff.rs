@@ -1,4 +1,4 @@
-//! What differs between two trees, in the size of the difference: subtrees with equal ids are never opened.
+//! Compares two trees at a cost proportional to their difference. Subtrees with equal ids are never loaded.
 
 use std::cmp::Ordering;
 
@@ -10,23 +10,23 @@ use crate::vault::entry::Entry;
 use crate::vault::keys::VaultKeys;
 use crate::vault::{NodeStore, VaultError};
 
-/// A key whose entries differ. Where chunks lie is no difference.
+/// A key whose entries differ. Chunk locations are ignored.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Difference {
     /// The key.
     pub key: Bytes,
-    /// What the left tree has there.
+    /// The left tree's entry.
     pub left: Option<Entry>,
-    /// What the right tree has there.
+    /// The right tree's entry.
     pub right: Option<Entry>,
 }
 
-/// The differences between two trees, in order of keys.
+/// The differences between two trees, in key order.
 #[derive(Debug, Clone)]
 pub struct Diff<'k> {
     left: Walker<'k>,
     right: Walker<'k>,
-    /// Where a node was to be opened last.
+    /// The side of the last attempted load.
     opening: Side,
 }
 
@@ -44,7 +44,7 @@ impl<'k> Diff<'k> {
         Self { left, right, opening: Side::Left }
     }
 
-    /// The next difference; `None` after the last. After an error it can be asked for again.
+    /// The next difference; `None` at the end. May be retried after an error.
     pub async fn next<S: NodeStore>(&mut self, store: &S) -> Result<Option<Difference>, VaultError> {
         loop {
             match (self.left.peek(), self.right.peek()) {
@@ -55,7 +55,7 @@ impl<'k> Diff<'k> {
                         self.right.pop();
                         continue;
                     }
-                    // The higher one first, so that equal subtrees meet at the same height.
+                    // Open the higher one first, so that equal subtrees meet at the same height.
                     let order = left.height.cmp(&right.height);
                     if order != Ordering::Less {
                         self.open(Side::Left, store).await?;
@@ -79,8 +79,8 @@ impl<'k> Diff<'k> {
         }
     }
 
-    /// Leaves out the part that could not be read just now, and says how much that is: after an error. Its keys are
-    /// left out of the other tree too, as nobody can tell whether they differ.
+    /// After an error, skips the unreadable part and returns its size. Skips the same keys in the other tree, since
+    /// they cannot be compared.
     pub fn skip(&mut self) -> Option<Skipped> {
         let (broken, other) = self.sides();
         match broken.peek()? {
@@ -96,7 +96,7 @@ impl<'k> Diff<'k> {
         self.sides().0.open(store).await
     }
 
-    /// The tree in which a node was to be opened last, and the other one.
+    /// The side of the last attempted load, and the other side.
     fn sides(&mut self) -> (&mut Walker<'k>, &mut Walker<'k>) {
         match self.opening {
             Side::Left => (&mut self.left, &mut self.right),

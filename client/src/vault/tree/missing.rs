@@ -1,4 +1,4 @@
-//! A tree of which some nodes are lost: what is missing from it, and the same tree without that.
+//! Finds the entries that a tree has lost with some of its nodes, and rebuilds the tree without them.
 
 use std::collections::HashSet;
 
@@ -15,12 +15,12 @@ use crate::vault::pointer::PendingPointer;
 use crate::vault::snapshot::Snapshot;
 use crate::vault::{NodeStore, VaultError};
 
-/// What cannot be read of one tree, in order of keys.
+/// The unreadable parts of one tree, in key order.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Missing {
-    /// Nodes, each with the last key below it; the root's is not known.
+    /// Lost nodes, each with its last key (unknown for the root).
     pub(super) nodes: Vec<(Bytes, Subtree)>,
-    /// Files whose bytes cannot be found, as a list of their chunks is lost, and snapshots that cannot be read.
+    /// Files with a lost chunk list, and undecodable snapshots.
     files: Vec<Bytes>,
     /// Entries that are missing.
     pub entries: u64,
@@ -29,8 +29,8 @@ pub struct Missing {
 }
 
 impl Missing {
-    /// What is missing from a tree when these objects are `lost`: its nodes, and files' topmost lists of chunks. Nodes
-    /// below which nothing is are remembered as `sound`, so that trees that share them are quickly looked through.
+    /// Finds the parts affected by the `lost` tree nodes and top chunk lists. Intact subtrees are added to `sound`, so
+    /// that other trees that share them are searched quickly.
     pub async fn of<S: NodeStore>(
         store: &S,
         keys: &VaultKeys,
@@ -45,7 +45,7 @@ impl Missing {
         Ok(missing)
     }
 
-    /// Whether nothing is.
+    /// Whether nothing is missing.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.nodes.is_empty() && self.files.is_empty()
@@ -95,7 +95,7 @@ impl Missing {
     }
 }
 
-/// The tree without what is missing from it.
+/// Rebuilds the tree without its missing parts.
 pub async fn without<S: NodeStore + Send>(
     store: &mut S,
     keys: &VaultKeys,

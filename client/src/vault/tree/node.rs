@@ -13,24 +13,24 @@ use crate::vault::{NodeStore, StoredObject, VaultError, unreadable, unwritable};
 /// Newest format version of a tree node.
 pub const NODE_VERSION: u16 = 1;
 
-/// Highest node: one more than the levels that 64 hash bits give.
+/// Greatest height: one more than the levels that 64 hash bits allow.
 pub const HEIGHT_LIMIT: u8 = 13;
 
-/// Most bytes of all keys of a node together, shared parts counted each time, so that few bytes cannot unfold to many:
-/// 16 MiB. A node that a writer cuts stays far below.
+/// Limit on a node's keys after prefix expansion, 16 MiB, so that a small node cannot expand without bound. Real nodes
+/// stay far below it.
 const KEYS_LIMIT: usize = 16 << 20;
 
-/// Leading zero bits per level: a node has 2 to the 5 items on average, 8 KiB of common paths and entries.
+/// Leading zero bits per level. A node averages 2^5 items, or 8 KiB of typical paths and entries.
 const CUT_BITS: u32 = 5;
 
-/// A node and all below it: what its parent, or a commit, keeps of it.
+/// A reference to a node and everything below it, as stored in a parent or a commit.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Subtree {
-    /// Hash of what is in it, wherever that lies.
+    /// Hash of its contents, independent of their locations.
     pub id: ChunkId,
-    /// 0 for a leaf, else one more than its children's.
+    /// 0 for a leaf, otherwise one more than its children's.
     pub height: u8,
-    /// Where its node lies.
+    /// The node's location.
     pub pointer: PendingPointer,
     /// Entries below.
     pub count: u64,
@@ -39,13 +39,13 @@ pub struct Subtree {
 }
 
 impl Subtree {
-    /// Writes it into an object that is to lie at `place`.
+    /// Encodes the reference for an object stored at `place`.
     pub fn encode(&self, encoder: &mut Encoder, place: &dyn Place) -> Result<(), Unsealed> {
         encoder.u8(self.height).raw(self.id.as_bytes()).varint(self.count).varint(self.size);
         self.pointer.encode(encoder, place)
     }
 
-    /// Reads it out of an object that lies in `container`.
+    /// Decodes a reference from an object stored in `container`.
     pub fn decode(decoder: &mut Decoder<'_>, container: StripeRef) -> Result<Self, DecodeError> {
         let height = decoder.u8("height")?;
         if height > HEIGHT_LIMIT {
@@ -70,7 +70,6 @@ pub(super) fn level(keys: &VaultKeys, key: &[u8]) -> u8 {
     (u64::from_be_bytes(first).leading_zeros() / CUT_BITS) as u8
 }
 
-/// What is in a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Items {
     Entries(Vec<(Bytes, Entry)>),
@@ -85,7 +84,6 @@ pub(super) struct Node {
 }
 
 impl Items {
-    /// How many there are.
     pub(super) fn len(&self) -> usize {
         match self {
             Self::Entries(entries) => entries.len(),
@@ -95,7 +93,7 @@ impl Items {
 }
 
 impl Node {
-    /// Loads a subtree's node and checks that it is the one.
+    /// Loads a subtree's node and verifies its height and id.
     pub(super) async fn load<S: NodeStore>(store: &S, keys: &VaultKeys, subtree: &Subtree) -> Result<Self, VaultError> {
         let bytes = store.load(&subtree.pointer).await?;
         let node = Self::decode(&bytes, subtree.pointer.stripe).map_err(unreadable("a tree node"))?;
@@ -105,7 +103,7 @@ impl Node {
         Ok(node)
     }
 
-    /// The node's parent's view of it.
+    /// The reference that the node's parent stores.
     pub(super) fn subtree(&self, id: ChunkId, pointer: PendingPointer) -> Subtree {
         let (count, size) = match &self.items {
             Items::Entries(entries) => {
@@ -118,7 +116,7 @@ impl Node {
         Subtree { id, height: self.height, pointer, count, size }
     }
 
-    /// Reads a node that lies in `container`.
+    /// Decodes a node stored in `container`.
     pub(super) fn decode(bytes: &[u8], container: StripeRef) -> Result<Self, DecodeError> {
         let mut decoder = Decoder::new(bytes);
         decoder.version("tree node", NODE_VERSION)?;
@@ -157,7 +155,7 @@ impl Node {
     }
 }
 
-/// A key is written as what it shares with the one before, and the rest.
+/// Encodes a key as the length of the prefix shared with the previous key, and the rest.
 fn write_key(encoder: &mut Encoder, before: &[u8], key: &[u8]) {
     let shared = before.iter().zip(key).take_while(|(a, b)| a == b).count();
     encoder.varint(shared as u64).bytes(&key[shared..]);

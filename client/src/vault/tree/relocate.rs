@@ -1,6 +1,6 @@
-//! Moving a tree: the same nodes and entries, in other stripes.
+//! Moves a tree's nodes and chunks to other stripes.
 //!
-//! Ids say nothing of places, so a tree that was moved is the same tree; what several trees share is moved once.
+//! Ids do not depend on locations, so a moved tree is the same tree. Shared subtrees are moved once.
 
 use std::collections::HashMap;
 
@@ -17,10 +17,10 @@ use crate::vault::pointer::PendingPointer;
 use crate::vault::snapshot::Snapshot;
 use crate::vault::{Relocate, VaultError, unreadable};
 
-/// Where the nodes are now that were looked at, by where they were.
+/// Maps each visited node's old location to its new one.
 pub type Relocated = HashMap<PendingPointer, PendingPointer>;
 
-/// Moves what has to move of a tree, and of the trees of the snapshots in it. What the store has enough of stays.
+/// Relocates a tree and its snapshots' trees as needed. Stops early once [`Relocate::is_enough`].
 pub async fn relocate<S: Relocate + Send>(
     store: &mut S,
     keys: &VaultKeys,
@@ -71,7 +71,7 @@ fn node<'a, S: Relocate + Send>(
     .boxed()
 }
 
-/// Moves what has to move of a leaf's entries, the chunks of all of them together; whether anything was.
+/// Relocates a leaf's entries, moving their chunks in one batch. Returns whether anything moved.
 async fn entries<S: Relocate + Send>(
     store: &mut S,
     keys: &VaultKeys,

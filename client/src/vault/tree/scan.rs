@@ -1,4 +1,4 @@
-//! Reading a tree in order of keys: from a key on, by prefix, or one directory's own contents.
+//! Reads a tree in key order: from a key, by prefix, or one directory's children.
 
 use bytes::Bytes;
 
@@ -10,7 +10,7 @@ use crate::vault::path::after_prefix;
 use crate::vault::pointer::PendingPointer;
 use crate::vault::{NodeStore, VaultError};
 
-/// A part of a tree: an entry, or a node with all below it.
+/// An entry or a subtree.
 #[derive(Debug, Clone)]
 pub enum Part {
     /// With its key.
@@ -19,7 +19,7 @@ pub enum Part {
     Subtree(Option<Bytes>, Subtree),
 }
 
-/// What a walk has left out, as it cannot be read.
+/// An unreadable subtree that a walk skipped.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Skipped {
     /// The node.
@@ -30,7 +30,7 @@ pub struct Skipped {
     pub bytes: u64,
 }
 
-/// A position in a tree: all parts still to come, the next on top.
+/// A position in a tree: a stack of the remaining parts.
 #[derive(Debug, Clone)]
 pub(super) struct Walker<'k> {
     keys: &'k VaultKeys,
@@ -52,7 +52,7 @@ impl<'k> Walker<'k> {
         self.parts.pop()
     }
 
-    /// Goes on at the first key not smaller than `key`; never backwards.
+    /// Advances to the first key that is at least `key`. Never moves backwards.
     pub(super) fn seek(&mut self, key: Bytes) {
         while let Some(Part::Entry(last, _) | Part::Subtree(Some(last), _)) = self.parts.last()
             && *last < key
@@ -62,7 +62,7 @@ impl<'k> Walker<'k> {
         self.from = self.from.clone().max(key);
     }
 
-    /// Leaves out the subtree on top, which cannot be read.
+    /// Skips the unreadable subtree on top.
     pub(super) fn skip(&mut self) -> Option<Skipped> {
         match self.parts.pop_if(|part| matches!(part, Part::Subtree(..))) {
             Some(Part::Subtree(_, Subtree { pointer, count, size, .. })) => {
@@ -72,7 +72,7 @@ impl<'k> Walker<'k> {
         }
     }
 
-    /// Replaces the subtree on top by what is in it. On an error it is still there.
+    /// Replaces the subtree on top with its items. After an error it stays on top.
     pub(super) async fn open<S: NodeStore>(&mut self, store: &S) -> Result<(), VaultError> {
         let Some(Part::Subtree(_, subtree)) = self.parts.last() else { return Ok(()) };
         let node = Node::load(store, self.keys, subtree).await?;
@@ -102,7 +102,7 @@ impl<'k> Walker<'k> {
     }
 }
 
-/// Every node of a tree and every entry: each node before what is in it.
+/// All nodes and entries of a tree, in pre-order.
 #[derive(Debug, Clone)]
 pub struct Walk<'k>(Walker<'k>);
 
@@ -113,19 +113,19 @@ impl<'k> Walk<'k> {
         Self(Walker::new(keys, root, Bytes::new()))
     }
 
-    /// The next part; `None` after the last. After an error the same one can be asked for again.
+    /// The next part; `None` at the end. May be retried after an error.
     pub async fn next<S: NodeStore>(&mut self, store: &S) -> Result<Option<Part>, VaultError> {
         let Some(node @ Part::Subtree(..)) = self.0.peek().cloned() else { return Ok(self.0.pop()) };
         self.0.open(store).await?;
         Ok(Some(node))
     }
 
-    /// Leaves out the part that comes next, and what is in it: after an error.
+    /// After an error, skips the unreadable subtree.
     pub fn skip(&mut self) -> Option<Skipped> {
         self.0.skip()
     }
 
-    /// As [`Walk::next`], without the nodes that are `known`, and what is in them.
+    /// Like [`Walk::next`], but skips `known` subtrees.
     pub async fn next_new<S: NodeStore>(
         &mut self,
         store: &S,
@@ -148,31 +148,30 @@ pub struct Scan<'k> {
 }
 
 impl<'k> Scan<'k> {
-    /// All entries under `prefix`; the empty prefix stands for all.
+    /// All entries under `prefix`. The empty prefix matches everything.
     #[must_use]
     pub fn new(keys: &'k VaultKeys, root: &Root, prefix: Bytes) -> Self {
         Self::starting_at(keys, root, prefix.clone(), prefix)
     }
 
-    /// The entries under `prefix` from the key `from` on.
+    /// The entries under `prefix`, starting at the key `from`.
     #[must_use]
     pub fn starting_at(keys: &'k VaultKeys, root: &Root, prefix: Bytes, from: Bytes) -> Self {
         Self { walker: Walker::new(keys, root, from.max(prefix.clone())), prefix }
     }
 
-    /// The next entry; `None` after the last. After an error the same entry can be asked for again.
+    /// The next entry; `None` at the end. May be retried after an error.
     pub async fn next<S: NodeStore>(&mut self, store: &S) -> Result<Option<(Bytes, Entry)>, VaultError> {
         let next = self.walker.next(store).await?;
         Ok(next.filter(|(key, _)| key.starts_with(&self.prefix)))
     }
 
-    /// Leaves out everything before `key`.
+    /// Skips everything before `key`.
     pub fn seek(&mut self, key: Bytes) {
         self.walker.seek(key);
     }
 
-    /// Leaves out the part that could not be read just now, and says how much that is: after an error. It may reach
-    /// beyond the prefix, and then the scan ends.
+    /// After an error, skips the unreadable part and returns its size. If it extends past the prefix, the scan ends.
     pub fn skip(&mut self) -> Option<Skipped> {
         let is_beyond = |last: &Bytes| *last > self.prefix && !last.starts_with(&self.prefix);
         let ends = matches!(self.walker.peek(), Some(Part::Subtree(Some(last), _)) if is_beyond(last));
@@ -184,7 +183,7 @@ impl<'k> Scan<'k> {
     }
 }
 
-/// Something in a directory.
+/// A child of a directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Listed {
     /// Its full key; a directory's ends in `/`.
@@ -193,7 +192,7 @@ pub struct Listed {
     pub entry: Option<Entry>,
 }
 
-/// What is in a directory itself, in order, without what is in its subdirectories: those are jumped over.
+/// A directory's children in order. The contents of subdirectories are skipped.
 #[derive(Debug, Clone)]
 pub struct Listing<'k>(Scan<'k>);
 
@@ -204,18 +203,18 @@ impl<'k> Listing<'k> {
         Self(Scan::new(keys, root, dir))
     }
 
-    /// The contents from the key `from` on.
+    /// The children starting at the key `from`.
     #[must_use]
     pub fn starting_at(keys: &'k VaultKeys, root: &Root, dir: Bytes, from: Bytes) -> Self {
         Self(Scan::starting_at(keys, root, dir, from))
     }
 
-    /// As [`Scan::skip`].
+    /// See [`Scan::skip`].
     pub fn skip(&mut self) -> Option<Skipped> {
         self.0.skip()
     }
 
-    /// The next of its contents; `None` after the last.
+    /// The next child; `None` at the end.
     pub async fn next<S: NodeStore>(&mut self, store: &S) -> Result<Option<Listed>, VaultError> {
         let dir = self.0.prefix.len();
         loop {

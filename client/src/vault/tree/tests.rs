@@ -59,7 +59,7 @@ impl NodeStore for Lossy<'_> {
     }
 }
 
-/// Whichever nodes are lost, the rest is the tree that it would be without what was in them.
+/// Dropping any lost nodes gives the same tree as never inserting their entries.
 #[test]
 fn a_tree_without_lost_nodes_is_as_if_they_had_never_been() {
     let keys = keys();
@@ -74,7 +74,7 @@ fn a_tree_without_lost_nodes_is_as_if_they_had_never_been() {
     }
     assert!(nodes.len() > 40);
     for turn in 0..60 {
-        // One of them, or every so many; the first is the root.
+        // Lose a single node, or every n-th. The first is the root.
         let is_lost = |at: usize| if turn < 40 { at == turn } else { at % (turn - 36) == 3 };
         let lost: HashSet<_> =
             nodes.iter().enumerate().filter(|(at, _)| is_lost(*at)).map(|(_, pointer)| *pointer).collect();
