@@ -51,7 +51,7 @@ fn parse_in(text: &str, here: &TimeZone, usual: Time) -> Result<u64, String> {
 }
 
 fn moment(text: &str, here: &TimeZone, usual: Time) -> Result<Timestamp, &'static str> {
-    const FORM: &str = "is no date: write year, month and day, for example 2026-12-24 10:30";
+    const FORM: &str = "is not a date: write year, month and day, for example 2026-12-24 10:30";
     const ZONE: &str = "has a time zone that is not known here: write for example 2026-12-24 10:30 +01:00";
     let (standard, abbreviation) = match Pieces::parse(text) {
         Ok(_) => (text.into(), ""),

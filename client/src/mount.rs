@@ -48,7 +48,7 @@ pub enum MountError {
         why: String,
     },
     /// This machine has no FUSE.
-    #[error("{0} is not there, which mounting needs. Nothing was mounted: install the package fuse3")]
+    #[error("{0} is missing, and mounting needs it. Nothing was mounted: install the package fuse3")]
     NoFuse(&'static str),
     /// The system refused the mount.
     #[error("{} cannot be mounted: {error}. Nothing was mounted", path.display())]
@@ -170,7 +170,7 @@ fn check(mountpoint: &Path) -> Result<Owner, MountError> {
     };
     let found = fs::metadata(mountpoint).map_err(unreadable)?;
     if !found.is_dir() {
-        return Err(wrong("it is no folder".into()));
+        return Err(wrong("it is not a folder".into()));
     }
     if fs::read_dir(mountpoint).map_err(unreadable)?.next().is_some() {
         return Err(wrong("the folder is not empty".into()));

@@ -344,7 +344,7 @@ impl Session {
         let (secret, nodes) = (self.secret()?.clone(), self.contacts());
         if let Err(error) = self.remember_sheet(&nodes) {
             // Only the later warning about an outdated sheet depends on this.
-            tracing::warn!(%error, "which nodes the sheet names could not be remembered");
+            tracing::warn!(%error, "cannot save the recovery sheet's list of nodes");
         }
         Ok(RecoverySheet { secret, cluster: self.cluster_id(), nodes })
     }
@@ -370,7 +370,7 @@ impl Session {
         let old = !named.is_empty() && (there.len() < NODES_LIMIT.min(ring.len()) || found < 2.min(ring.len()));
         old.then(|| {
             format!(
-                "the recovery sheet names {found} of the cluster's {} nodes where they are now, and is of use only while one of these is up: \
+                "the recovery sheet names {found} of the cluster's {} nodes at their current addresses, and works only while one of them is up: \
                  print a new one with 'potluck vault sheet'",
                 ring.len()
             )

@@ -67,7 +67,7 @@ pub enum VaultError {
         source: DecodeError,
     },
     /// An object failed its read-back check and was not written.
-    #[error("{what} cannot be stored, as it could not be read again: {source}. Nothing of it was committed")]
+    #[error("{what} cannot be stored, because it could not be read back: {source}. Nothing of it was committed")]
     Unwritable {
         /// The kind of object.
         what: &'static str,

@@ -236,7 +236,7 @@ impl Calls {
             }
             if self.silence(&node) >= if self.members.is_down(&node) { MOMENT } else { GONE } {
                 self.members.failed(node);
-                return Err(CallError::Unreachable { peer: node.into(), reason: "it keeps silent".into() });
+                return Err(CallError::Unreachable { peer: node.into(), reason: "it does not answer".into() });
             }
         }
     }
@@ -311,7 +311,7 @@ impl Calls {
             let Some(until) = longest.map(|longest| begun + longest.min(MOMENT)) else { return };
             let now = Instant::now();
             if now >= until {
-                return tracing::debug!("a node is slow: it will hear from the others what it was being told");
+                return tracing::debug!("a node is slow: it will catch up from the others");
             }
             // Check again on either outcome.
             let _ = timeout_at(until.min(now + LOOK), ended).await;
@@ -325,7 +325,7 @@ impl Calls {
         tokio::spawn(async move {
             let _turn = turn;
             if let Err(error) = calls.call(node, request, Bytes::new(), deadline).await {
-                tracing::debug!(node = %node.short(), %error, "a report was not heard");
+                tracing::debug!(node = %node.short(), %error, "a report was not delivered");
             }
         });
     }

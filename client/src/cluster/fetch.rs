@@ -145,7 +145,7 @@ impl Cluster {
                 pieces
             }
         };
-        assemble(&pieces, &parts).ok_or_else(|| ReadError::Internal("a wanted piece is not there".into()))
+        assemble(&pieces, &parts).ok_or_else(|| ReadError::Internal("a wanted piece is missing".into()))
     }
 
     /// Whether a data shard is probably unreachable. Rebuilding it fetches about as much as reading the whole stripe.
@@ -417,7 +417,7 @@ impl Cluster {
     ) -> Result<Pieces, ReadError> {
         let present: Option<Vec<(usize, Bytes)>> =
             from.iter().map(|&index| Some((index, part_of(pieces, index, column)?))).collect();
-        let present = present.ok_or_else(|| ReadError::Internal("a fetched piece is not there".into()))?;
+        let present = present.ok_or_else(|| ReadError::Internal("a fetched piece is missing".into()))?;
         let (codec, wanted) = (Codec::new(header.scheme), missing.to_vec());
         // Verified ranges decode to the range that was coded. Only a whole shard has a hash to confirm that.
         let whole = proof == Proof::Now && column.start == 0 && column.end == u64::from(header.shard_len);

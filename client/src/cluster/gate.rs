@@ -50,7 +50,7 @@ impl Gate for ClientGate {
             ));
         }
         if cert.node() != NodeId::from(key) {
-            return Err(wire::Error::new(Code::NotAdmitted, "the member certificate is of another key"));
+            return Err(wire::Error::new(Code::NotAdmitted, "the member certificate is for another key"));
         }
         Ok(Role::Node(cert))
     }

@@ -161,7 +161,7 @@ impl Cluster {
             Ok((reply::Kind::HaveShards(reply), _)) => Some(reply.holdings),
             Ok(_) => None,
             Err(error) => {
-                tracing::debug!(node = %node.short(), %error, "cannot say what it holds");
+                tracing::debug!(node = %node.short(), %error, "a node did not list its shards");
                 None
             }
         }

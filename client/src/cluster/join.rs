@@ -45,7 +45,7 @@ pub enum JoinError {
     #[error("the invite was already used, by another vault: ask for a new one")]
     UsedInvite,
     /// The nodes at these addresses belong to a different cluster than the invite or sheet.
-    #[error("the nodes at these addresses are of another cluster")]
+    #[error("the nodes at these addresses belong to another cluster")]
     ForeignCluster,
     /// The cluster has no such vault.
     #[error("this cluster does not know the vault: check the words and the cluster id")]
@@ -185,7 +185,7 @@ async fn ask_all<T>(
                 if let Some(name) = name {
                     match NodeAddress::from(name).look_up().await {
                         Ok(found) => addresses.extend(found),
-                        Err(error) => tracing::warn!(error, "only the addresses of a node are tried"),
+                        Err(error) => tracing::warn!(error, "cannot resolve a node's name: trying its addresses"),
                     }
                 }
                 endpoint.call(&Peer { key: node.into(), addresses }, call, Vec::new(), DEADLINE).await
@@ -227,7 +227,7 @@ fn genuine(
         return Err(JoinError::ForeignCluster);
     }
     if cert.vault() != VaultId::from(endpoint.public_key()) {
-        return Err(JoinError::BadAnswer("the certificate is of another vault".into()));
+        return Err(JoinError::BadAnswer("the certificate is for another vault".into()));
     }
     Ok((cert, members_of(cluster, table)?))
 }

@@ -92,7 +92,7 @@ impl Cluster {
     async fn status_of(&self, node: NodeId) -> Result<wire::StatusReply, CallError> {
         match self.calls.ask(node, request::Kind::Status(wire::Status {}), DEADLINE).await? {
             (reply::Kind::Status(status), _) => Ok(status),
-            _ => Err(CallError::BadReply("not an answer to a question for the status".into())),
+            _ => Err(CallError::BadReply("not an answer to a status request".into())),
         }
     }
 }

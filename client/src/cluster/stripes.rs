@@ -237,7 +237,7 @@ impl Cluster {
                 biased;
                 answer = self.calls.call(node, request, shard.clone(), deadline) => break answer,
                 () = place.crowded(|| self.calls.delivered()) => {
-                    tracing::debug!(node = %node.short(), index, "the line is too slow for all shards at once");
+                    tracing::debug!(node = %node.short(), index, "the uplink is too slow for all shards at once");
                 }
             }
         };

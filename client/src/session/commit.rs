@@ -53,7 +53,7 @@ impl Writer {
         loop {
             match self.commit_so_far(&Progress::default()).await {
                 Err(error @ SessionError::Head(WriteHeadError::TooFew { .. })) if outage.has_time(&mut until) => {
-                    tracing::info!(%error, "too few nodes can be reached: it is committed again");
+                    tracing::info!(%error, "too few nodes can be reached: retrying the commit");
                     before = Some(error);
                     outage.pause().await;
                 }
@@ -171,7 +171,7 @@ impl Writer {
         let before = ids(&self.joined.files, &self.joined.snapshots);
         if let Err(error) = session.join(&mut self.upload, &mut self.joined, &twins).await {
             // Ours is still acknowledged, and replicas keep the other for the owner's next commit.
-            tracing::warn!(%error, "what another machine with this device's key wrote cannot be taken in now");
+            tracing::warn!(%error, "cannot merge the commit of another machine with this device's key");
         }
         self.dirty |= ids(&self.joined.files, &self.joined.snapshots) != before;
         self.dirty
@@ -402,7 +402,7 @@ impl Writer {
 impl Drop for Writer {
     fn drop(&mut self) {
         if let Err(error) = self.write_down() {
-            tracing::warn!(%error, "what was committed last is not written down on this machine");
+            tracing::warn!(%error, "cannot record the last commit on this machine");
         }
     }
 }

@@ -67,7 +67,7 @@ impl Writer {
                 }
                 Some(Visit::Object(_) | Visit::Entry) => {}
                 // Chunks below an unreadable part will be uploaded again.
-                Some(Visit::Wrong(part)) => tracing::debug!(error = %part.why, "a part of the vault is not known"),
+                Some(Visit::Wrong(part)) => tracing::debug!(error = %part.why, "cannot index a part of the vault"),
                 None => ended = true,
             }
             if chunks.len() >= AT_ONCE || ended {
@@ -91,7 +91,7 @@ impl Writer {
             Some(about) if about.sweep != sweep => match self.session.sweep_of(sweep).await {
                 Ok(list) => Some((About { sweep, ..about }, list)),
                 Err(error) => {
-                    tracing::debug!(%error, "the newest sweep cannot be read: what is known is forgotten");
+                    tracing::debug!(%error, "the newest sweep cannot be read: discarding the chunk index");
                     None
                 }
             },

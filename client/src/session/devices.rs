@@ -70,7 +70,7 @@ impl Session {
         let secret = self.secret()?;
         let refused = |why| SessionError::DeviceName { name: name.into(), why };
         if !valid_name(name) {
-            return Err(refused("use letters, digits, '-', '_' and '.', not first"));
+            return Err(refused("use letters, digits, '-', '_' and '.', but no leading '.'"));
         }
         let device = secret.device(name);
         let cert = DeviceCert::issue(
@@ -81,13 +81,13 @@ impl Session {
             expires_ms,
         );
         if self.inner.cluster.members().view().table.revoked(&cert) {
-            return Err(refused("a device of this name was revoked, and that is for ever"));
+            return Err(refused("a device with this name was revoked permanently"));
         }
         let mut writer = self.writer().await?;
         let known = self.devices(writer.base()).await?.into_iter().find(|device| device.name == name);
         let cert = match known {
             Some(known) if known.cert.rights() == rights && known.cert.expires_ms() == expires_ms => known.cert,
-            Some(_) => return Err(refused("there is one of this name, with other rights or another end")),
+            Some(_) => return Err(refused("a device with this name has different rights or a different expiry")),
             None => {
                 DeviceCert::decode(cert.as_bytes()).map_err(unwritable("the device's certificate"))?;
                 let entry = Entry::inline(Kind::File, cert.as_bytes().clone());
@@ -109,10 +109,10 @@ impl Session {
         match tokio::time::timeout(BEFORE, committed).await {
             Ok(Ok(_)) => {}
             Ok(Err(error)) => {
-                tracing::warn!(%error, "what the device wrote last was not taken in before it was revoked")
+                tracing::warn!(%error, "cannot merge the device's last writes before revoking it")
             }
             Err(_) => {
-                tracing::warn!("what the device wrote last was not taken in before it was revoked: that takes too long")
+                tracing::warn!("timed out merging the device's last writes before revoking it")
             }
         }
         let device = DeviceId::from(secret.device(name).public());

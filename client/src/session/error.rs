@@ -37,7 +37,7 @@ pub enum SessionError {
     TooSmall(#[from] TooSmall),
     /// A new vault's scheme needs more nodes than exist. Its keys are saved, and the invite stays valid for them.
     #[error(
-        "{0}. The vault is not made yet, and its invite is not lost: run the same command again with another scheme, the \
+        "{0}. The vault was not created, and its invite is still valid: run the same command again with another scheme, the \
          same invite and the same passphrase"
     )]
     SchemeRefused(TooSmall),
@@ -69,7 +69,9 @@ pub enum SessionError {
     #[error(transparent)]
     Path(#[from] PathError),
     /// A write needs the newest state, and no quorum confirms it.
-    #[error("the newest state of the vault cannot be told: {0}. Nothing was written: try again when more nodes are up")]
+    #[error(
+        "the newest state of the vault cannot be determined: {0}. Nothing was written: try again when more nodes are up"
+    )]
     NoQuorum(Stale),
     /// The new state was not acknowledged.
     #[error(
@@ -78,7 +80,7 @@ pub enum SessionError {
     Head(WriteHeadError),
     /// Another device pruned concurrently, and data that this commit needs is gone.
     #[error(
-        "another device pruned the vault meanwhile, and too little is left of some data that this needs ({stripes} blocks of it). Nothing was \
+        "another device pruned the vault meanwhile, and some data that this command needs is gone ({stripes} blocks). Nothing was \
          committed: run the same command again"
     )]
     Swept {
@@ -99,13 +101,13 @@ pub enum SessionError {
     },
     /// Another device's backup is unreadable, so the stripes that it needs are unknown.
     #[error(
-        "a backup of another device cannot be read now ({0}), and might lose what it needs. Nothing was pruned: try again when more nodes are \
+        "a backup of another device cannot be read now ({0}), so a prune might delete its data. Nothing was pruned: try again when more nodes are \
          up, or revoke the device"
     )]
     Unheard(String),
     /// The data exceeds the vault's quota.
     #[error(
-        "the vault's quota is used up: {} of {} are stored. What was committed before is safe, the rest was not stored. Make room with \
+        "the vault's quota is used up: {} of {} are stored. Earlier commits are safe; the rest was not stored. Make room with \
          'potluck forget' and 'potluck prune', or ask whoever runs the cluster for more", human::rough(.0.used), human::rough(.0.limit)
     )]
     OverQuota(Quota),
@@ -127,7 +129,7 @@ pub enum SessionError {
     #[error(
         "the cluster answers with an older state of the vault than this device has seen: nodes have lost or hide the \
          newest state. Reading shows the older one; nothing was written. Bring back the nodes that are away, or, if the \
-         newest state is lost for good, go on from the older one with 'potluck vault accept-rollback'"
+         newest state is lost for good, continue from the older one with 'potluck vault accept-rollback'"
     )]
     RolledBack {
         /// When the newer state was committed, milliseconds since 1970; 0 if not known.
@@ -172,7 +174,7 @@ pub enum SessionError {
     )]
     Mismatch(&'static str),
     /// The source file could not be read.
-    #[error("reading the file to be stored failed: {0}. It was not stored")]
+    #[error("reading the file failed: {0}. It was not stored")]
     Source(std::io::Error),
     /// The system's random number generator failed.
     #[error("the system gives no randomness: {0}")]
@@ -279,7 +281,7 @@ fn too_late(snapshot: &str, bytes: u64, example: Option<&str>, away: usize) -> S
     };
     let nodes = human::many(away as u64, "node does not answer", "nodes do not answer");
     let why = match away {
-        0 => "the nodes have deleted it, after its time in their trash or since they needed the space".into(),
+        0 => "the nodes have deleted it, after its time in their trash or because they needed the space".into(),
         _ => format!("{nodes}, and may have it: try again when more are up"),
     };
     format!("snapshot {id} cannot be brought back: {what} cannot be read any more, as {why}. Nothing was changed")

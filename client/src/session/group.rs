@@ -32,7 +32,7 @@ pub enum GroupError {
     #[error(transparent)]
     Put(Arc<SessionError>),
     /// An earlier error ended the group, and this file was not committed. Start a new group.
-    #[error("the group of puts has ended, nothing of this file was stored: begin another")]
+    #[error("the group of puts has ended and this file was not stored: start a new group")]
     Ended,
 }
 

@@ -54,7 +54,7 @@ pub enum HomeError {
     #[error("this system has no folder for a program's data: set {HOME_VARIABLE}")]
     NoFolder,
     /// The name is not a valid folder name.
-    #[error("{0:?} cannot be a vault's name: use letters, digits, '-', '_' and '.', not first")]
+    #[error("{0:?} cannot be a vault's name: use letters, digits, '-', '_' and '.', but no leading '.'")]
     Name(String),
     /// This machine has no vault.
     #[error(
@@ -63,7 +63,7 @@ pub enum HomeError {
     )]
     NoVault(PathBuf),
     /// No vault has this name.
-    #[error("there is no vault {name:?} on this machine (there is: {})", there.join(", "))]
+    #[error("there is no vault {name:?} on this machine (available: {})", there.join(", "))]
     Unknown {
         /// The name asked for.
         name: String,

@@ -165,12 +165,12 @@ impl Session {
                 if matches!(error, SessionError::Vault(_))
                     || self.inner.cluster.members().view().table.revoked(&head.device) =>
             {
-                tracing::warn!(device = %device.short(), %error, "what a device has added cannot be read, and is left out");
+                tracing::warn!(device = %device.short(), %error, "skipping a device's unreadable snapshots");
                 joined.vector.join(&head.vector);
                 return Ok(true);
             }
             Err(error) => {
-                tracing::warn!(device = %device.short(), %error, "what a device has added cannot be read now");
+                tracing::warn!(device = %device.short(), %error, "a device's new snapshots cannot be read now");
                 joined.unheard = Some(error.to_string());
                 return Ok(false);
             }
@@ -270,7 +270,7 @@ impl Session {
                 SessionError::Swept { .. }
                 | SessionError::Read(ReadError::NotFound { .. } | ReadError::Unreadable { .. }),
             ) => {
-                tracing::warn!(head = %head.id(), "a commit that too few replicas took was pruned since");
+                tracing::warn!(head = %head.id(), "skipping an unacknowledged commit that has been pruned");
                 *joined = before;
                 joined.vector.join(&head.vector);
                 joined.left_out.insert(head.id());

@@ -219,7 +219,7 @@ impl Writer {
         self.upload.name_sweep(number);
         let needed = self.needed(progress).await?;
         let list = Sweep::new(number, &needed).encode();
-        Sweep::decode(&list).map_err(unwritable("the list of what is needed"))?;
+        Sweep::decode(&list).map_err(unwritable("the list of live blocks"))?;
         let list = self.upload.put_plain(list).await?;
         self.joined.sweep = (number, Digest(list.0));
         self.dirty = true;

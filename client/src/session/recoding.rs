@@ -83,11 +83,11 @@ impl Session {
         (coded.m() < scheme.m()).then(|| {
             let bears = match coded.m() {
                 0 => "is lost with any node that holds a part of it".to_string(),
-                1 => "bears the loss of one node only".to_string(),
-                losses => format!("bears the loss of {losses} nodes only"),
+                1 => "survives the loss of only one node".to_string(),
+                losses => format!("survives the loss of only {losses} nodes"),
             };
             format!(
-                "some of what was stored before is coded {coded} and {bears}: 'potluck vault recode' codes it {scheme}, as new data is"
+                "some older data is coded {coded} and {bears}: 'potluck vault recode' converts it to {scheme}, like new data"
             )
         })
     }

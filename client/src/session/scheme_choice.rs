@@ -111,7 +111,7 @@ impl Writer {
         let Some(scheme) = self.noting.take() else { return };
         if let Err(error) = self.session.adopt_choice(scheme) {
             // The next commit records it again.
-            tracing::warn!(%error, "that the vault knows this device's scheme is not written down");
+            tracing::warn!(%error, "cannot save the recorded scheme in the profile");
         }
     }
 }

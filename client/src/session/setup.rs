@@ -288,7 +288,7 @@ impl Session {
     pub(super) fn keep_members(&self) {
         // The table is only a cache: the next session asks anyway.
         if let Err(error) = self.inner.folder.set_members(&self.inner.cluster.members().table_bytes()) {
-            tracing::warn!(%error, "the members' table could not be kept");
+            tracing::warn!(%error, "cannot save the member table");
         }
     }
 
@@ -356,7 +356,7 @@ async fn prepare(
         let is_bare = !keyfile::needs_passphrase(&keyfile)?;
         let secrets = unwrap(env, keyfile, wrap.passphrase()).await?;
         if !same(&secrets) {
-            return Err(SessionError::Mismatch("an attempt at setting up another vault was begun here"));
+            return Err(SessionError::Mismatch("the setup of another vault was started here"));
         }
         if is_bare && wrap.passphrase().is_some() {
             keep(&env.executor, folder, &secrets, wrap, env.rng()?).await?;
@@ -398,7 +398,7 @@ async fn contacts(env: &Environment, endpoint: &Endpoint, given: &[SheetNode]) -
         Ok(node) => Ok([&[node], given].concat()),
         Err(error) if given.is_empty() => Err(error),
         Err(error) => {
-            tracing::warn!(%error, "the named node is of no use");
+            tracing::warn!(%error, "cannot use the named node");
             Ok(given.to_vec())
         }
     }
@@ -459,10 +459,10 @@ pub(super) fn assemble(
         return Err(SessionError::Mismatch("keys, certificates and profile name different vaults"));
     }
     if cert.device() != DeviceId::from(secrets.device.public()) {
-        return Err(SessionError::Mismatch("the certificate is of another device"));
+        return Err(SessionError::Mismatch("the certificate is for another device"));
     }
     if vault_cert.cluster() != profile.cluster {
-        return Err(SessionError::Mismatch("the certificate is of another cluster"));
+        return Err(SessionError::Mismatch("the certificate is for another cluster"));
     }
     let gate = Arc::new(ClientGate::device(profile.cluster, cert.clone(), vault_cert));
     let endpoint = (env.bind)(&secrets.device, gate, env.endpoint_limits())?;

@@ -129,7 +129,7 @@ impl Session {
         let state = self.state_of(heads).await?;
         if let Err(error) = self.remember(heads) {
             // Keep reading, even on a full disk. At worst a rollback is noticed later.
-            tracing::warn!(%error, "the newest state seen could not be remembered");
+            tracing::warn!(%error, "cannot save the newest state seen");
         }
         Ok(state)
     }
@@ -167,7 +167,7 @@ impl Session {
         self.join(&mut scratch, &mut joined, &heads.heads).await?;
         let freshness = match (&heads.stale, &heads.rollback) {
             (None, _) => joined.unheard.take().map_or(Freshness::Current, |why| {
-                Freshness::PossiblyStale(format!("what another device has written last cannot be read: {why}"))
+                Freshness::PossiblyStale(format!("another device's last commit cannot be read: {why}"))
             }),
             (Some(stale), None) => Freshness::PossiblyStale(stale.to_string()),
             (Some(stale), Some(_)) => Freshness::PossiblyStale(format!("{stale}; this device has seen a newer state")),

@@ -109,7 +109,7 @@ impl Board {
                 let mut fates = self.fates();
                 if let Some(error) = fates.failed.take() {
                     // The first caller gets the real error, and the upload stays failed.
-                    fates.failed = Some(SessionError::Internal("this upload has failed before".into()));
+                    fates.failed = Some(SessionError::Internal("this upload has already failed".into()));
                     return Err(error);
                 }
                 if let Some(value) = ready(&mut fates) {
@@ -192,7 +192,7 @@ impl Sealers {
             Some((chunk, at))
         });
         if let Err(error) = index.add(placed) {
-            tracing::warn!(%error, "the index of chunks cannot be written: some may be sent again another time");
+            tracing::warn!(%error, "the index of chunks cannot be written: some may be uploaded again later");
         }
     }
 
@@ -684,7 +684,7 @@ async fn place(
             Err(error @ PutError::TooFew { needed, reachable, away, .. })
                 if reachable + away >= needed && inner.outage.has_time(&mut until) =>
             {
-                tracing::info!(%error, "too few nodes can be reached: the stripe is put again");
+                tracing::info!(%error, "too few nodes can be reached: retrying the upload");
                 inner.outage.pause().await;
             }
             placed => break placed.map_err(SessionError::Put)?,

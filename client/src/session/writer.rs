@@ -464,7 +464,7 @@ impl Writer {
             return wrong(to, "inside the directory itself");
         }
         if !self.below(&path::dir(to)?).await?.is_empty() {
-            return wrong(to, "a directory that is there already");
+            return wrong(to, "a directory that already exists");
         }
         self.place_for(&target).await?;
         let count = named.entries.len() as u64;

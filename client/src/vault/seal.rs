@@ -68,7 +68,7 @@ pub enum SealError {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum OpenError {
     /// The cipher's tag does not match: damaged, another chunk, or another vault's.
-    #[error("a chunk is damaged, or not of this vault")]
+    #[error("a chunk is damaged, or belongs to another vault")]
     Tag,
     /// The decrypted bytes do not match the pointer's hash.
     #[error("a chunk is not the one that its pointer names")]

@@ -78,7 +78,7 @@ pub enum SheetError {
     #[error(transparent)]
     Words(#[from] PhraseError),
     /// Nothing looks like the cluster's id.
-    #[error("the cluster's id is missing: it has {KEY_DIGITS} digits, and stands under \"Cluster:\"")]
+    #[error("the cluster's id is missing: it has {KEY_DIGITS} digits, and is printed under \"Cluster:\"")]
     NoCluster,
     /// The cluster id that starts on this line has a typo.
     #[error(
@@ -86,7 +86,7 @@ pub enum SheetError {
     )]
     Cluster(usize),
     /// The node on this line has a typo.
-    #[error("line {0}: {1}. Mend it, or leave this node out: --node ADDRESS names any other")]
+    #[error("line {0}: {1}. Correct it, or leave this node out: --node ADDRESS names any other")]
     Node(usize, NodeError),
 }
 

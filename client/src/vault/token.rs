@@ -49,7 +49,7 @@ pub enum DeviceTokenError {
     #[error("a device token starts with {PREFIX}1; one that starts with potvault1 is for 'potluck vault create'")]
     Prefix,
     /// The text contains several tokens.
-    #[error("here are several device tokens: give only this machine's")]
+    #[error("there are several device tokens: give only this machine's")]
     Several,
     /// Characters are missing or wrong.
     #[error("the device token is damaged: copy it again, as a whole")]
