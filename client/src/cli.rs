@@ -5,18 +5,19 @@ mod backup;
 mod beside;
 mod change;
 mod check;
-mod chosen;
 mod cluster;
 mod context;
+#[cfg(feature = "embedded")]
+mod demo;
 mod device;
 mod dump;
 mod failure;
 mod find;
-pub(crate) mod human;
+mod human;
 mod input;
 mod list;
-pub(crate) mod local;
-pub(crate) mod meter;
+mod local;
+mod meter;
 mod mount;
 mod mounts;
 mod options;
@@ -29,12 +30,13 @@ mod receive;
 mod recode;
 mod restore;
 mod retention;
-pub(crate) mod screen;
+mod screen;
+mod selection;
 mod send;
 #[cfg(feature = "embedded")]
 mod simulate;
 mod snapshots;
-pub(crate) mod table;
+mod table;
 mod target;
 mod typed;
 mod unlisted;
@@ -143,7 +145,7 @@ enum Command {
     Node(potluck_node::cli::NodeCommand),
     /// See it work: a cluster of 12 nodes in this process, files stored, nodes killed, every byte compared
     #[cfg(feature = "embedded")]
-    Demo(crate::demo::Demo),
+    Demo(demo::Demo),
     /// Print the completions for a shell
     Completions {
         /// The shell
@@ -369,7 +371,7 @@ async fn run(command: Command, root: Options, screen: &Screen) -> anyhow::Result
         #[cfg(feature = "embedded")]
         Command::Node(command) => potluck_node::cli::run(command).await,
         #[cfg(feature = "embedded")]
-        Command::Demo(demo) => crate::demo::run(demo, screen).await,
+        Command::Demo(demo) => demo::run(demo, screen).await,
         Command::Completions { shell } => {
             let mut text = Vec::new();
             clap_complete::generate(shell, &mut Arguments::command(), "potluck", &mut text);
@@ -386,7 +388,7 @@ const PRUNE_CUT: &str = "Nothing is lost: run the same command again to go on.";
 /// Runs `work` unless Ctrl-C or SIGTERM comes first.
 ///
 /// The signals are caught only once `work` waits for something: a prompt comes before, and there Ctrl-C just ends it.
-pub(crate) async fn unless_interrupted<'a>(
+async fn unless_interrupted<'a>(
     screen: &Screen,
     remains: &str,
     work: impl Future<Output = anyhow::Result<u8>> + 'a,
@@ -403,7 +405,7 @@ pub(crate) async fn unless_interrupted<'a>(
 }
 
 /// Returns at Ctrl-C or SIGTERM.
-pub(crate) async fn signalled() {
+async fn signalled() {
     let Ok(mut terminate) = signal(SignalKind::terminate()) else { return std::future::pending().await };
     tokio::select! {
         _ = terminate.recv() => {}

@@ -3,8 +3,6 @@
 pub mod cli;
 pub mod cluster;
 pub mod dates;
-#[cfg(feature = "embedded")]
-pub mod demo;
 mod lru;
 pub mod mount;
 pub mod session;

@@ -35,7 +35,7 @@ use super::input::Piped;
 use super::local::Unreadable;
 use super::meter::Meter;
 use super::options::Options;
-use super::snapshots::short;
+use super::selection::short;
 use super::{INTERRUPTED, human, signalled, typed};
 use crate::dates;
 use crate::session::{Draft, OUTAGE, Progress, SessionError, is_loss};

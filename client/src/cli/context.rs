@@ -7,7 +7,8 @@ use super::failure::NotCertain;
 use super::meter::waiting;
 use super::options::{Options, VAULT_VARIABLE, Which};
 use super::screen::Screen;
-use super::{human, passphrase, snapshots};
+use super::selection::{latest, pick, short};
+use super::{human, passphrase};
 use crate::session::{
     Committed, Environment, Freshness, Home, Kept, Session, SessionError, Speed, State, VaultFolder, Writer,
 };
@@ -152,6 +153,29 @@ impl<'a> Context<'a> {
         Ok(kept)
     }
 
+    /// Says where the files are, if a command reads the present files and the vault has only snapshots.
+    pub(super) async fn point_to_snapshots(
+        &self,
+        session: &Session,
+        state: &State,
+        which: &Which,
+    ) -> anyhow::Result<()> {
+        if which.snapshot.is_some() || state.files > 0 {
+            return Ok(());
+        }
+        let kept = self.snapshots(session, state).await?;
+        if let Some(newest) = latest(&kept, |kept| session.trusts(kept), session.now_ms()) {
+            self.screen.note(format!(
+                "the vault's files are in {}; the newest is {} of {}. 'potluck ls --snapshot latest' looks into it, \
+             'potluck restore latest --target FOLDER' brings it back",
+                human::count(kept.len() as u64, "snapshot"),
+                short(&newest.id),
+                human::date(newest.snapshot.time_ms)
+            ));
+        }
+        Ok(())
+    }
+
     /// The state that a command is to read: the newest, or a snapshot's.
     pub(super) async fn view(&self, session: &Session, which: &Which) -> anyhow::Result<State> {
         let state = self.state(session, which.certain).await?;
@@ -159,7 +183,7 @@ impl<'a> Context<'a> {
             None => Ok(state),
             Some(name) => {
                 let kept = self.snapshots(session, &state).await?;
-                Ok(state.at(&snapshots::pick(self, session, &kept, name)?.snapshot))
+                Ok(state.at(&pick(self.screen, session, &kept, name)?.snapshot))
             }
         }
     }

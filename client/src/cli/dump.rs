@@ -15,7 +15,6 @@ use tokio::runtime::Handle;
 use zip::write::{SimpleFileOptions, StreamWriter, ZipWriter};
 
 use super::beside::Beside;
-use super::chosen::Chosen;
 use super::context::Context;
 use super::failure::Usage;
 use super::human;
@@ -23,7 +22,8 @@ use super::list::link_target;
 use super::meter::Meter;
 use super::options::Options;
 use super::receive::{find_of_machine, size_of};
-use super::snapshots::{keep_those_of, pick};
+use super::selection::{SnapshotFilter, pick};
+use super::snapshots::keep_those_of;
 use super::unlisted::Unlisted;
 use crate::session::home::expanded;
 use crate::session::{FileStream, Reader, SessionError};
@@ -68,7 +68,7 @@ pub(super) struct Dump {
     #[arg(long, short, value_name = "FILE")]
     target: Option<PathBuf>,
     #[command(flatten)]
-    chosen: Chosen,
+    filter: SnapshotFilter,
     #[command(flatten)]
     pub(super) options: Options,
 }
@@ -77,9 +77,9 @@ pub(super) async fn dump(context: &Context<'_>, mut dump: Dump) -> anyhow::Resul
     dump.target = dump.target.map(expanded);
     let session = context.open().await?;
     let state = context.state(&session, false).await?;
-    let mut kept = dump.chosen.among(&context.snapshots(&session, &state).await?)?;
+    let mut kept = dump.filter.among(&context.snapshots(&session, &state).await?)?;
     keep_those_of(&mut kept, &dump.snapshot, std::slice::from_ref(&dump.source));
-    let reader = session.reader(&state.at(&pick(context, &session, &kept, &dump.snapshot)?.snapshot));
+    let reader = session.reader(&state.at(&pick(context.screen, &session, &kept, &dump.snapshot)?.snapshot));
     let (key, entry) = find_of_machine(&reader, &dump.source).await?;
     let is_dir = entry.kind == Kind::Dir;
     if is_dir && dump.target.is_none() && io::stdout().is_terminal() {

@@ -9,13 +9,12 @@ use clap::Args;
 use owo_colors::Style;
 use serde_json::json;
 
-use super::chosen::Chosen;
 use super::context::Context;
 use super::human;
 use super::list;
 use super::options::Options;
 use super::patterns::{Patterns, Written};
-use super::snapshots::short;
+use super::selection::{SnapshotFilter, short};
 use super::table::{Cell, Table};
 use super::unlisted::Unlisted;
 use crate::session::{Kept, Session, State};
@@ -39,7 +38,7 @@ pub(super) struct Find {
     #[arg(long, short)]
     ignore_case: bool,
     #[command(flatten)]
-    chosen: Chosen,
+    filter: SnapshotFilter,
     #[command(flatten)]
     pub(super) options: Options,
 }
@@ -64,7 +63,7 @@ pub(super) async fn find(context: &Context<'_>, find: Find) -> anyhow::Result<u8
     let mut patterns = Patterns::new(Written::arguments(&find.patterns), &[], find.ignore_case)?;
     let session = context.open().await?;
     let state = context.state(&session, false).await?;
-    let kept = find.chosen.among(&context.snapshots(&session, &state).await?)?;
+    let kept = find.filter.among(&context.snapshots(&session, &state).await?)?;
     let mut rows: BTreeMap<_, Row<'_>> = BTreeMap::new();
     for kept in &kept {
         let row = rows.entry((&kept.snapshot.host, &kept.snapshot.paths));
@@ -73,7 +72,7 @@ pub(super) async fn find(context: &Context<'_>, find: Find) -> anyhow::Result<u8
         row.snapshots.push(kept);
     }
     let mut rows: Vec<Row<'_>> = rows.into_values().collect();
-    if find.chosen.is_any() {
+    if find.filter.is_any() {
         rows.push(Row { states: vec![state.clone()], snapshots: Vec::new() });
     }
     let nothing = state.at(&Snapshot::default());

@@ -12,7 +12,6 @@ use super::context::Context;
 use super::human;
 use super::options::{Options, Which};
 use super::receive::find;
-use super::snapshots::point_to_snapshots;
 use super::table::{Cell, Table};
 use super::unlisted::Unlisted;
 use crate::dates;
@@ -58,7 +57,7 @@ pub(super) struct Stat {
 pub(super) async fn ls(context: &Context<'_>, ls: Ls) -> anyhow::Result<u8> {
     let session = context.open().await?;
     let state = context.view(&session, &ls.which).await?;
-    point_to_snapshots(context, &session, &state, &ls.which).await?;
+    context.point_to_snapshots(&session, &state, &ls.which).await?;
     let mut rows =
         Rows { context, long: ls.long, batch: Vec::new(), text: String::new(), lacking: Unlisted::default() };
     let listed = rows.add_all(&ls, &session.reader(&state)).await;

@@ -13,7 +13,8 @@ use super::human;
 use super::meter::{Meter, waiting};
 use super::options::Options;
 use super::screen::Screen;
-use super::snapshots::{named, object, row, short};
+use super::selection::{named, short};
+use super::snapshots::{object, row};
 use super::table::{Cell, Table};
 use crate::session::{Kept, Loss, Losses, Progress, Session, SessionError};
 

@@ -14,7 +14,6 @@ use super::failure::Usage;
 use super::meter::Meter;
 use super::options::{Options, Which};
 use super::restore::{How, Restore, Wanted};
-use super::snapshots::point_to_snapshots;
 use super::target::{self, Source};
 use super::unlisted::Unlisted;
 use super::{human, typed};
@@ -126,7 +125,7 @@ async fn write_out(reader: &Reader, path: &OsStr) -> anyhow::Result<()> {
 pub(super) async fn get(context: &Context<'_>, get: Get) -> anyhow::Result<u8> {
     let session = context.open().await?;
     let state = context.view(&session, &get.which).await?;
-    point_to_snapshots(context, &session, &state, &get.which).await?;
+    context.point_to_snapshots(&session, &state, &get.which).await?;
     let reader = session.reader(&state);
     if get.target == Path::new("-") {
         write_out(&reader, &get.source).await?;

@@ -20,7 +20,6 @@ use clap::Args;
 use potluck_proto::human::Span;
 
 pub(super) use self::rounds::{Restore, Wanted};
-use super::chosen::Chosen;
 use super::context::Context;
 use super::failure::Missing;
 use super::human;
@@ -28,7 +27,8 @@ use super::meter::Meter;
 use super::options::Options;
 use super::patterns::{Patterns, Written};
 use super::receive::{find_of_machine, size_of};
-use super::snapshots::{keep_those_of, pick, short, tell_of_others};
+use super::selection::{SnapshotFilter, pick, short};
+use super::snapshots::{keep_those_of, tell_of_others};
 use super::unlisted::Unlisted;
 use crate::session::home::expanded;
 use crate::session::{Reader, SessionError};
@@ -76,7 +76,7 @@ pub(super) struct RestoreSnapshot {
     #[arg(long, short = 'n', conflicts_with = "verify")]
     dry_run: bool,
     #[command(flatten)]
-    chosen: Chosen,
+    filter: SnapshotFilter,
     #[command(flatten)]
     pub(super) options: Options,
 }
@@ -84,9 +84,9 @@ pub(super) struct RestoreSnapshot {
 pub(super) async fn restore(context: &Context<'_>, wish: RestoreSnapshot) -> anyhow::Result<u8> {
     let session = context.open().await?;
     let state = context.state(&session, false).await?;
-    let mut all = wish.chosen.among(&context.snapshots(&session, &state).await?)?;
+    let mut all = wish.filter.among(&context.snapshots(&session, &state).await?)?;
     keep_those_of(&mut all, &wish.snapshot, &wish.paths);
-    let kept = pick(context, &session, &all, &wish.snapshot)?;
+    let kept = pick(context.screen, &session, &all, &wish.snapshot)?;
     let reader = session.reader(&state.at(&kept.snapshot));
     let root = [OsString::new()];
     let paths = if wish.paths.is_empty() { &root[..] } else { &wish.paths };

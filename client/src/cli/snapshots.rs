@@ -12,30 +12,24 @@ use potluck_proto::text;
 use serde_json::{Value, json};
 
 pub(super) use self::forget::{Forget, forget};
-use super::chosen::Chosen;
 use super::context::Context;
-use super::failure::{Missing, Usage};
+use super::failure::Missing;
 use super::human;
 use super::list::set_path;
-use super::options::{Options, Which};
+use super::options::Options;
 use super::retention::has_tag;
+use super::selection::{SnapshotFilter, pick, short};
 use super::table::{Cell, Table};
 use super::typed;
 use super::unlisted::Unlisted;
-use crate::session::{Kept, Session, State};
+use crate::session::Kept;
 use crate::vault::snapshot::Snapshot;
-
-/// Digits of an id that are shown.
-const SHOWN: usize = 8;
-
-/// Fewest digits that name a snapshot.
-const FEWEST: usize = 4;
 
 /// Options of `snapshots`.
 #[derive(Debug, Args)]
 pub(super) struct Snapshots {
     #[command(flatten)]
-    chosen: Chosen,
+    filter: SnapshotFilter,
     #[command(flatten)]
     pub(super) options: Options,
 }
@@ -69,43 +63,6 @@ pub(super) struct Diff {
     new: String,
     #[command(flatten)]
     pub(super) options: Options,
-}
-
-/// The digits of an id that are shown.
-pub(super) fn short(id: &str) -> &str {
-    id.get(..SHOWN).unwrap_or(id)
-}
-
-/// The snapshot that a user means; they are in order of time. What speaks against it is told.
-pub(super) fn pick<'k>(
-    context: &Context<'_>,
-    session: &Session,
-    kept: &'k [Kept],
-    name: &str,
-) -> anyhow::Result<&'k Kept> {
-    let picked = match name {
-        "latest" => {
-            let none = || Missing("there is no such snapshot yet: 'potluck backup FOLDER' makes one".into());
-            latest(kept, |kept| session.trusts(kept), session.now_ms()).ok_or_else(none)?
-        }
-        name => named(kept, name)?,
-    };
-    let id = short(&picked.id);
-    if !picked.snapshot.complete {
-        let what = "was interrupted: files that it did not come to are missing, or as they were in the one before";
-        context.screen.warn(format!("the backup of snapshot {id} {what}"));
-    }
-    if let Some(ahead) = kept.iter().filter(|_| name == "latest").find(|kept| is_passed_over(session, kept, picked)) {
-        let (id, time) = (short(&ahead.id), human::date(ahead.snapshot.time_ms));
-        context.screen.warn(format!(
-            "snapshot {id} of {time} is of a time yet to come by this machine's clock, so 'latest' is {}: if the clock is wrong, name it",
-            short(&picked.id)
-        ));
-    }
-    if name == "latest" && picked.by.is_some() && !session.trusts(picked) {
-        context.screen.warn(format!("snapshot {id} was made by a device that was let in, not by one of the owner's"));
-    }
-    Ok(picked)
 }
 
 /// Whether a path lies in what a snapshot was made of.
@@ -159,61 +116,6 @@ pub(super) fn tell_of_others(context: &Context<'_>, kept: &[Kept], picked: &Kept
     }
 }
 
-/// Says where the files are, if a command reads the present files and the vault has only snapshots.
-pub(super) async fn point_to_snapshots(
-    context: &Context<'_>,
-    session: &Session,
-    state: &State,
-    which: &Which,
-) -> anyhow::Result<()> {
-    if which.snapshot.is_some() || state.files > 0 {
-        return Ok(());
-    }
-    let kept = context.snapshots(session, state).await?;
-    if let Some(newest) = latest(&kept, |kept| session.trusts(kept), session.now_ms()) {
-        context.screen.note(format!(
-            "the vault's files are in {}; the newest is {} of {}. 'potluck ls --snapshot latest' looks into it, \
-             'potluck restore latest --target FOLDER' brings it back",
-            human::count(kept.len() as u64, "snapshot"),
-            short(&newest.id),
-            human::date(newest.snapshot.time_ms)
-        ));
-    }
-    Ok(())
-}
-
-/// Whether only its time keeps a snapshot from being the latest.
-fn is_passed_over(session: &Session, kept: &Kept, latest: &Kept) -> bool {
-    let now_ms = session.now_ms();
-    session.trusts(kept) && kept.snapshot.is_ahead(now_ms) && !latest.snapshot.is_ahead(now_ms)
-}
-
-/// The snapshot that 'latest' means: the newest by a trusted device whose clock was right and that came to its end. Where none is all that,
-/// the one that is most of it.
-fn latest(kept: &[Kept], is_trusted: impl Fn(&Kept) -> bool, now_ms: u64) -> Option<&Kept> {
-    kept.iter().max_by_key(|kept| (is_trusted(kept), !kept.snapshot.is_ahead(now_ms), kept.snapshot.complete))
-}
-
-/// The one snapshot whose id begins so.
-pub(super) fn named<'k>(kept: &'k [Kept], name: &str) -> anyhow::Result<&'k Kept> {
-    if name.len() < FEWEST || !name.bytes().all(|digit| digit.is_ascii_hexdigit()) {
-        let what = format!("{name:?} is no snapshot: give at least {FEWEST} digits of its id, or 'latest'");
-        return Err(Usage(what).into());
-    }
-    let found = || kept.iter().filter(|kept| kept.id.starts_with(&name.to_lowercase()));
-    // A device that was let in may have copied one of the owner's.
-    let Some(first) = found().min_by_key(|kept| kept.by.is_some()) else {
-        return Err(Missing(format!(
-            "no snapshot's id begins with {name}: 'potluck snapshots' lists them, 'potluck undelete' those let go of"
-        ))
-        .into());
-    };
-    if found().any(|kept| kept.id != first.id) {
-        return Err(Usage(format!("several snapshots begin with {name}: give more digits")).into());
-    }
-    Ok(first)
-}
-
 fn paths(snapshot: &Snapshot) -> String {
     snapshot.paths.iter().map(|path| human::name(path)).collect::<Vec<_>>().join(" ")
 }
@@ -262,7 +164,7 @@ pub(super) fn row(kept: &Kept, last: impl Into<Cell>) -> [Cell; 7] {
 pub(super) async fn snapshots(context: &Context<'_>, snapshots: Snapshots) -> anyhow::Result<u8> {
     let session = context.open().await?;
     let state = context.state(&session, false).await?;
-    let (kept, none) = match snapshots.chosen.among(&context.snapshots(&session, &state).await?) {
+    let (kept, none) = match snapshots.filter.among(&context.snapshots(&session, &state).await?) {
         Ok(kept) => (kept, "no snapshots: 'potluck backup PATH' makes one".into()),
         Err(Missing(why)) => (Vec::new(), why),
     };
@@ -300,7 +202,7 @@ pub(super) async fn tag(context: &Context<'_>, tag: Tag) -> anyhow::Result<u8> {
     let all = context.snapshots(&session, writer.base()).await?;
     let mut renamed = Vec::new();
     for id in &tag.ids {
-        let kept = pick(context, &session, &all, id)?;
+        let kept = pick(context.screen, &session, &all, id)?;
         let had = || typed::each_tag(&kept.snapshot.tags).filter(|tag| !tag.is_empty());
         for unknown in typed::each_tag(&tag.remove).filter(|tag| !has_tag(&kept.snapshot.tags, tag)) {
             context.screen.warn(format!("snapshot {} has no tag \"{}\"", short(&kept.id), text::excerpt(unknown)));
@@ -327,7 +229,7 @@ pub(super) async fn diff(context: &Context<'_>, diff: Diff) -> anyhow::Result<u8
     let state = context.state(&session, false).await?;
     let all = context.snapshots(&session, &state).await?;
     let reader = |name: &str| {
-        let picked = pick(context, &session, &all, name)?;
+        let picked = pick(context.screen, &session, &all, name)?;
         Ok::<_, anyhow::Error>(session.reader(&state.at(&picked.snapshot)))
     };
     let (old, new) = (reader(&diff.old)?, reader(&diff.new)?);
@@ -350,43 +252,4 @@ pub(super) async fn diff(context: &Context<'_>, diff: Diff) -> anyhow::Result<u8
     }
     session.close().await;
     Ok(unlisted.tell(screen))
-}
-
-#[cfg(test)]
-mod tests {
-    use bytes::Bytes;
-    use potluck_proto::id::DeviceId;
-
-    use super::*;
-
-    pub(super) fn kept(id: &str, time_ms: u64, host: &str) -> Kept {
-        let snapshot = Snapshot { time_ms, host: host.into(), complete: true, ..Snapshot::default() };
-        Kept { id: id.into(), key: Bytes::new(), snapshot, by: None }
-    }
-
-    #[test]
-    fn a_snapshot_is_named_by_digits_that_only_it_has() {
-        let all = [kept("abcd11", 1, "a"), kept("abcd22", 2, "a")];
-        assert_eq!(named(&all, "ABCD1").unwrap().id, "abcd11");
-        for wrong in ["abcd", "abc", "latest2", "abcdef", ""] {
-            assert!(named(&all, wrong).is_err(), "{wrong}");
-        }
-    }
-
-    #[test]
-    fn the_latest_is_whole_of_a_trusted_device_and_of_no_time_to_come() {
-        const YEAR: u64 = 365 * 86_400_000;
-        let mut all = vec![kept("whole", YEAR, "a"), kept("cut", YEAR + 1, "a"), kept("guest", YEAR + 2, "a")];
-        all.push(kept("future", 50 * YEAR, "a"));
-        (all[1].snapshot.complete, all[2].by) = (false, Some(DeviceId([1; 32])));
-        let latest = |all: &[Kept]| latest(all, |kept| kept.by.is_none(), YEAR).map(|kept| kept.id.clone());
-        assert_eq!(latest(&all).as_deref(), Some("whole"));
-        assert_eq!(latest(&all[1..]).as_deref(), Some("cut"));
-        assert_eq!(latest(&all[2..]).as_deref(), Some("future"));
-        assert_eq!(latest(&all[2..3]).as_deref(), Some("guest"));
-        assert_eq!(latest(&[]), None);
-        // A clock that is behind by years makes all snapshots those of a time to come.
-        let behind = super::latest(&all[..1], |_| true, 0).map(|kept| kept.id.clone());
-        assert_eq!(behind.as_deref(), Some("whole"));
-    }
 }

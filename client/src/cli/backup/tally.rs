@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::cli::context::Context;
 use crate::cli::human;
-use crate::cli::snapshots::short;
+use crate::cli::selection::short;
 use crate::session::{Committed, Kept, Session};
 
 /// What a backup came to.

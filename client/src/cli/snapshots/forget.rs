@@ -10,12 +10,12 @@ use potluck_proto::id::DeviceId;
 use potluck_proto::text;
 use serde_json::json;
 
-use super::{object, paths, pick, row, short};
-use crate::cli::chosen::Chosen;
+use super::{object, paths, row};
 use crate::cli::context::Context;
 use crate::cli::failure::{Missing, Usage};
 use crate::cli::options::Options;
 use crate::cli::retention::{Dated, Policy, has_tag};
+use crate::cli::selection::{SnapshotFilter, pick, short};
 use crate::cli::table::{Cell, Table};
 use crate::cli::{human, prune};
 use crate::session::Kept;
@@ -47,7 +47,7 @@ pub(in crate::cli) struct Forget {
     #[command(flatten)]
     policy: Policy,
     #[command(flatten)]
-    chosen: Chosen,
+    filter: SnapshotFilter,
     /// Apply the rules to each group of snapshots that have this in common
     #[arg(long, value_name = "WHAT", value_delimiter = ',', default_value = "host,paths")]
     group_by: Vec<Group>,
@@ -132,7 +132,7 @@ pub(in crate::cli) async fn forget(context: &Context<'_>, forget: Forget) -> any
     }
     let mut writer = context.writer(&session).await?;
     let all = context.snapshots(&session, writer.base()).await?;
-    let (chosen, code) = match forget.chosen.among(&all) {
+    let (chosen, code) = match forget.filter.among(&all) {
         Ok(chosen) => (chosen, 0),
         Err(Missing(why)) => {
             context.screen.warn(why);
@@ -148,7 +148,7 @@ pub(in crate::cli) async fn forget(context: &Context<'_>, forget: Forget) -> any
         sorted_out(&complete, &forget.policy, &forget.group_by, session.now_ms())?
     } else {
         let mut named = BTreeSet::new();
-        let picked = forget.ids.iter().map(|id| pick(context, &session, &all, id));
+        let picked = forget.ids.iter().map(|id| pick(context.screen, &session, &all, id));
         let picked = picked.collect::<anyhow::Result<Vec<_>>>()?;
         (picked.into_iter().filter(|kept| named.insert(&kept.key)).map(|kept| (kept, Vec::new())).collect(), 1)
     };
@@ -207,8 +207,8 @@ pub(in crate::cli) async fn forget(context: &Context<'_>, forget: Forget) -> any
 
 #[cfg(test)]
 mod tests {
-    use super::super::tests::kept;
     use super::*;
+    use crate::cli::selection::tests::kept;
 
     #[test]
     fn a_rule_counts_for_each_group() {

@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use crate::cli::context::Context;
-use crate::cli::{human, snapshots};
+use crate::cli::{human, selection, snapshots};
 use crate::session::{Kept, Session, SessionError, State};
 
 /// The snapshots and the present files of a state.
@@ -34,7 +34,7 @@ impl<'s> Holds<'s> {
         let Kept { id, snapshot, .. } = self.kept.last()?;
         Some(format!(
             "{} of {} by {}, {}{}",
-            snapshots::short(id),
+            selection::short(id),
             human::date(snapshot.time_ms),
             human::name(snapshot.host.as_bytes()),
             human::size(snapshot.files.as_ref().map_or(0, |root| root.size)),

@@ -50,7 +50,7 @@ const VAULT: &str = "demo";
 
 /// Options of `demo`.
 #[derive(Debug, Args)]
-pub struct Demo {
+pub(super) struct Demo {
     /// Folder to store. Default: Potluck's source tree, if it is there, and a file of 256 MiB
     #[arg(value_name = "DIR")]
     folder: Option<PathBuf>,
@@ -60,7 +60,7 @@ pub struct Demo {
 }
 
 /// Runs the demo; its exit code.
-pub(crate) async fn run(demo: Demo, screen: &Screen) -> anyhow::Result<u8> {
+pub(super) async fn run(demo: Demo, screen: &Screen) -> anyhow::Result<u8> {
     let goods = match &demo.folder {
         Some(folder) => Goods::folder(folder)?,
         None => Goods::default_goods(),

@@ -1,0 +1,192 @@
+//! Which snapshots are meant by `--host`, `--tag` and `--path`.
+
+use std::os::unix::ffi::OsStrExt;
+use std::path::PathBuf;
+
+use clap::Args;
+use potluck_proto::text;
+
+use super::failure::{Missing, Usage};
+use super::screen::Screen;
+use super::{human, typed};
+use crate::session::{Kept, Session};
+use crate::vault::snapshot::Snapshot;
+
+/// Digits of an id that are shown.
+const SHOWN: usize = 8;
+
+/// Fewest digits that name a snapshot.
+const FEWEST: usize = 4;
+
+/// Which snapshots are meant, by what they are of.
+#[derive(Debug, Clone, Default, Args)]
+pub(super) struct SnapshotFilter {
+    /// Only those of this machine
+    #[arg(long, value_name = "NAME")]
+    host: Option<String>,
+    /// Only those with this tag; may be repeated: with all of them
+    #[arg(long, value_name = "TAG")]
+    tag: Vec<String>,
+    /// Only those of this path; may be repeated: of all of them
+    #[arg(long, value_name = "PATH")]
+    path: Vec<PathBuf>,
+}
+
+impl SnapshotFilter {
+    /// Whether any is meant.
+    pub(super) fn is_any(&self) -> bool {
+        self.host.is_none() && self.tag.is_empty() && self.path.is_empty()
+    }
+
+    /// Those that are meant. Where there are snapshots and none is, the error says what was asked for.
+    pub(super) fn among(&self, all: &[Kept]) -> Result<Vec<Kept>, Missing> {
+        let (mut kept, mut asked) = (all.to_vec(), Vec::new());
+        if let Some(host) = &self.host {
+            kept.retain(called(all, host, |snapshot| vec![&snapshot.host]));
+            asked.push(format!("the host \"{}\"", text::excerpt(host)));
+        }
+        for tag in typed::each_tag(&self.tag) {
+            kept.retain(called(all, tag, |snapshot| typed::each_tag(&snapshot.tags).collect()));
+            asked.push(format!("the tag \"{}\"", text::excerpt(tag)));
+        }
+        for path in &self.path {
+            let [written, followed] = typed::absolute(path);
+            // What came from standard input has a name and no path.
+            let forms = [path, &written, &followed].map(|form| typed::composed(form.as_os_str().as_bytes()));
+            let has = |kept: &Kept, form: &[u8]| kept.snapshot.paths.iter().any(|path| typed::composed(path) == form);
+            // Only the most literal form that is known counts: `forget` must not thin out a second group.
+            let meant = forms.iter().find(|form| kept.iter().any(|kept| has(kept, form)));
+            kept.retain(|kept| meant.is_some_and(|form| has(kept, form)));
+            asked.push(format!("the path {}", human::path(&followed)));
+        }
+        if kept.is_empty() && !all.is_empty() {
+            return Err(Missing(format!("no snapshot has {}: 'potluck snapshots' lists all", asked.join(" and "))));
+        }
+        Ok(kept)
+    }
+}
+
+/// Tells the snapshots that have a name. Capitals count only where some snapshot has it just as it was typed.
+fn called(all: &[Kept], wanted: &str, names: fn(&Snapshot) -> Vec<&str>) -> impl Fn(&Kept) -> bool {
+    let exactly =
+        move |kept: &Kept| names(&kept.snapshot).iter().any(|name| text::composed(name) == text::composed(wanted));
+    let roughly = move |kept: &Kept| names(&kept.snapshot).iter().any(|name| text::same_name(name, wanted));
+    let is_known = all.iter().any(exactly);
+    move |kept| if is_known { exactly(kept) } else { roughly(kept) }
+}
+
+/// The digits of an id that are shown.
+pub(super) fn short(id: &str) -> &str {
+    id.get(..SHOWN).unwrap_or(id)
+}
+
+/// The snapshot that a user means; they are in order of time. What speaks against it is told.
+pub(super) fn pick<'k>(screen: &Screen, session: &Session, kept: &'k [Kept], name: &str) -> anyhow::Result<&'k Kept> {
+    let picked = match name {
+        "latest" => {
+            let none = || Missing("there is no such snapshot yet: 'potluck backup FOLDER' makes one".into());
+            latest(kept, |kept| session.trusts(kept), session.now_ms()).ok_or_else(none)?
+        }
+        name => named(kept, name)?,
+    };
+    let id = short(&picked.id);
+    if !picked.snapshot.complete {
+        let what = "was interrupted: files that it did not come to are missing, or as they were in the one before";
+        screen.warn(format!("the backup of snapshot {id} {what}"));
+    }
+    if let Some(ahead) = kept.iter().filter(|_| name == "latest").find(|kept| is_passed_over(session, kept, picked)) {
+        let (id, time) = (short(&ahead.id), human::date(ahead.snapshot.time_ms));
+        screen.warn(format!(
+            "snapshot {id} of {time} is of a time yet to come by this machine's clock, so 'latest' is {}: if the clock is wrong, name it",
+            short(&picked.id)
+        ));
+    }
+    if name == "latest" && picked.by.is_some() && !session.trusts(picked) {
+        screen.warn(format!("snapshot {id} was made by a device that was let in, not by one of the owner's"));
+    }
+    Ok(picked)
+}
+
+/// Whether only its time keeps a snapshot from being the latest.
+fn is_passed_over(session: &Session, kept: &Kept, latest: &Kept) -> bool {
+    let now_ms = session.now_ms();
+    session.trusts(kept) && kept.snapshot.is_ahead(now_ms) && !latest.snapshot.is_ahead(now_ms)
+}
+
+/// The snapshot that 'latest' means: the newest by a trusted device whose clock was right and that came to its end. Where none is all that,
+/// the one that is most of it.
+pub(super) fn latest(kept: &[Kept], is_trusted: impl Fn(&Kept) -> bool, now_ms: u64) -> Option<&Kept> {
+    kept.iter().max_by_key(|kept| (is_trusted(kept), !kept.snapshot.is_ahead(now_ms), kept.snapshot.complete))
+}
+
+/// The one snapshot whose id begins so.
+pub(super) fn named<'k>(kept: &'k [Kept], name: &str) -> anyhow::Result<&'k Kept> {
+    if name.len() < FEWEST || !name.bytes().all(|digit| digit.is_ascii_hexdigit()) {
+        let what = format!("{name:?} is no snapshot: give at least {FEWEST} digits of its id, or 'latest'");
+        return Err(Usage(what).into());
+    }
+    let found = || kept.iter().filter(|kept| kept.id.starts_with(&name.to_lowercase()));
+    // A device that was let in may have copied one of the owner's.
+    let Some(first) = found().min_by_key(|kept| kept.by.is_some()) else {
+        return Err(Missing(format!(
+            "no snapshot's id begins with {name}: 'potluck snapshots' lists them, 'potluck undelete' those let go of"
+        ))
+        .into());
+    };
+    if found().any(|kept| kept.id != first.id) {
+        return Err(Usage(format!("several snapshots begin with {name}: give more digits")).into());
+    }
+    Ok(first)
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use bytes::Bytes;
+    use potluck_proto::id::DeviceId;
+
+    use super::*;
+
+    #[test]
+    fn names_are_found_in_other_spellings_unless_those_tell_snapshots_apart() {
+        let all = [("nas", "final,2026"), ("NAS", "Final"), ("bu\u{308}ro", "x")].map(|(host, tag)| {
+            let snapshot = Snapshot { host: host.into(), tags: vec![tag.into()], ..Snapshot::default() };
+            Kept { id: String::new(), key: Bytes::new(), snapshot, by: None }
+        });
+        let count = |filter: SnapshotFilter| filter.among(&all).map_or(0, |kept| kept.len());
+        let host = |host: &str| count(SnapshotFilter { host: Some(host.into()), ..SnapshotFilter::default() });
+        assert_eq!(["nas", "Nas", "Büro ", "attic"].map(host), [1, 2, 1, 0]);
+        let tag = |tag: &str| count(SnapshotFilter { tag: vec![tag.into()], ..SnapshotFilter::default() });
+        assert_eq!(["final", "FINAL", "2026, final", "final,x", ""].map(tag), [1, 2, 1, 0, 0]);
+    }
+
+    pub(in crate::cli) fn kept(id: &str, time_ms: u64, host: &str) -> Kept {
+        let snapshot = Snapshot { time_ms, host: host.into(), complete: true, ..Snapshot::default() };
+        Kept { id: id.into(), key: Bytes::new(), snapshot, by: None }
+    }
+
+    #[test]
+    fn a_snapshot_is_named_by_digits_that_only_it_has() {
+        let all = [kept("abcd11", 1, "a"), kept("abcd22", 2, "a")];
+        assert_eq!(named(&all, "ABCD1").unwrap().id, "abcd11");
+        for wrong in ["abcd", "abc", "latest2", "abcdef", ""] {
+            assert!(named(&all, wrong).is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn the_latest_is_whole_of_a_trusted_device_and_of_no_time_to_come() {
+        const YEAR: u64 = 365 * 86_400_000;
+        let mut all = vec![kept("whole", YEAR, "a"), kept("cut", YEAR + 1, "a"), kept("guest", YEAR + 2, "a")];
+        all.push(kept("future", 50 * YEAR, "a"));
+        (all[1].snapshot.complete, all[2].by) = (false, Some(DeviceId([1; 32])));
+        let latest = |all: &[Kept]| latest(all, |kept| kept.by.is_none(), YEAR).map(|kept| kept.id.clone());
+        assert_eq!(latest(&all).as_deref(), Some("whole"));
+        assert_eq!(latest(&all[1..]).as_deref(), Some("cut"));
+        assert_eq!(latest(&all[2..]).as_deref(), Some("future"));
+        assert_eq!(latest(&all[2..3]).as_deref(), Some("guest"));
+        assert_eq!(latest(&[]), None);
+        // A clock that is behind by years makes all snapshots those of a time to come.
+        let behind = super::latest(&all[..1], |_| true, 0).map(|kept| kept.id.clone());
+        assert_eq!(behind.as_deref(), Some("whole"));
+    }
+}
