@@ -52,6 +52,7 @@ use clap_complete::Shell;
 use futures_util::future::LocalBoxFuture;
 use tokio::signal::unix::{SignalKind, signal};
 
+use self::context::Context;
 use self::failure::Failure;
 use self::options::Options;
 use self::screen::Screen;
@@ -157,6 +158,66 @@ enum Command {
 const BLOCKING_THREADS: usize = 4;
 
 impl Command {
+    /// The options given before the command's name and behind it; those behind it win.
+    fn options_over(&self, root: &Options) -> Options {
+        let own = match self {
+            Self::Vault(command) => command.options(),
+            Self::Device(command) => command.options(),
+            Self::Backup(command) => &command.options,
+            Self::Snapshots(command) => &command.options,
+            Self::Restore(command) => &command.options,
+            Self::Dump(command) => &command.options,
+            Self::Find(command) => &command.options,
+            Self::Forget(command) => &command.options,
+            Self::Prune(command) => &command.options,
+            Self::Undelete(command) => &command.options,
+            Self::Run(command) => &command.options,
+            Self::Schedule(command) => &command.options,
+            Self::Stats(command) => &command.options,
+            Self::Tag(command) => &command.options,
+            Self::Diff(command) => &command.options,
+            Self::Check(command) => &command.options,
+            Self::Put(command) => &command.options,
+            Self::Get(command) => &command.options,
+            Self::Cat(command) => &command.options,
+            Self::Ls(command) => &command.options,
+            Self::Stat(command) => &command.options,
+            Self::Cp(command) => &command.options,
+            Self::Mv(command) => &command.options,
+            Self::Rm(command) => &command.options,
+            Self::Mount(command) => &command.options,
+            Self::Cluster(command) => command.options(),
+            #[cfg(feature = "embedded")]
+            Self::Node(_) | Self::Demo(_) => return root.clone(),
+            Self::Completions { .. } => return root.clone(),
+        };
+        own.over(root)
+    }
+
+    /// What to tell the user after Ctrl-C. `None` if the command handles signals itself, or never waits.
+    fn after_interrupt(&self) -> Option<&'static str> {
+        Some(match self {
+            Self::Backup(_) | Self::Run(_) | Self::Mount(_) | Self::Schedule(_) | Self::Completions { .. } => {
+                return None;
+            }
+            #[cfg(feature = "embedded")]
+            Self::Node(_) | Self::Demo(_) => return None,
+            Self::Vault(_) => "What was done so far is kept: run the same command again to go on.",
+            Self::Restore(_) => "Files that were finished are kept: run the same command again to go on.",
+            Self::Prune(_) => "Nothing is lost: run the same command again to go on.",
+            Self::Put(_) => "Nothing that was under way is in the vault: it is as it was at the last commit.",
+            Self::Get(_) => "Files that were finished are kept, of the one under way nothing remains.",
+            Self::Device(_)
+            | Self::Forget(_)
+            | Self::Undelete(_)
+            | Self::Tag(_)
+            | Self::Cp(_)
+            | Self::Mv(_)
+            | Self::Rm(_) => "The change may or may not have been committed; it is never in there by halves.",
+            _ => "",
+        })
+    }
+
     /// How many threads the runtime has: nodes sync many shards at once.
     fn limit_threads(&self, builder: &mut tokio::runtime::Builder) {
         #[cfg(feature = "embedded")]
@@ -215,175 +276,61 @@ pub fn main() -> ExitCode {
 }
 
 impl Arguments {
-    /// The options given before the command's name and behind it; those behind it win.
     fn all_options(&self) -> Options {
-        let own = match &self.command {
-            Command::Vault(command) => command.options(),
-            Command::Device(command) => command.options(),
-            Command::Backup(command) => &command.options,
-            Command::Snapshots(command) => &command.options,
-            Command::Restore(command) => &command.options,
-            Command::Dump(command) => &command.options,
-            Command::Find(command) => &command.options,
-            Command::Forget(command) => &command.options,
-            Command::Prune(command) => &command.options,
-            Command::Undelete(command) => &command.options,
-            Command::Run(command) => &command.options,
-            Command::Schedule(command) => &command.options,
-            Command::Stats(command) => &command.options,
-            Command::Tag(command) => &command.options,
-            Command::Diff(command) => &command.options,
-            Command::Check(command) => &command.options,
-            Command::Put(command) => &command.options,
-            Command::Get(command) => &command.options,
-            Command::Cat(command) => &command.options,
-            Command::Ls(command) => &command.options,
-            Command::Stat(command) => &command.options,
-            Command::Cp(command) => &command.options,
-            Command::Mv(command) => &command.options,
-            Command::Rm(command) => &command.options,
-            Command::Mount(command) => &command.options,
-            Command::Cluster(command) => command.options(),
-            #[cfg(feature = "embedded")]
-            Command::Node(_) | Command::Demo(_) => return self.options.clone(),
-            Command::Completions { .. } => return self.options.clone(),
-        };
-        own.over(&self.options)
+        self.command.options_over(&self.options)
     }
 }
 
 async fn run(command: Command, root: Options, screen: &Screen) -> anyhow::Result<u8> {
-    let context = |own: &Options| context::Context::new(own.over(&root), screen);
-    let brief = |own: &Options| context(own).map(context::Context::brief);
-    match command {
-        Command::Vault(command) => {
-            let context = context(command.options())?;
-            let what = "What was done so far is kept: run the same command again to go on.";
-            unless_interrupted(screen, what, vault::run(&context, command)).await
+    let options = command.options_over(&root);
+    let context = || Context::new(options.clone(), screen);
+    let brief = || context().map(Context::brief);
+    let remains = command.after_interrupt();
+    let work = async {
+        match command {
+            Command::Vault(args) => vault::run(&context()?, args).await,
+            Command::Device(args) => device::run(&context()?, args).await,
+            Command::Backup(args) => backup::backup(&context()?, args).await,
+            Command::Snapshots(args) => snapshots::snapshots(&brief()?, args).await,
+            Command::Restore(args) => restore::restore(&context()?, args).await,
+            Command::Dump(args) => dump::dump(&context()?, args).await,
+            Command::Find(args) => find::find(&context()?, args).await,
+            Command::Forget(args) => snapshots::forget(&context()?, args).await,
+            Command::Prune(args) => prune::prune(&context()?, args).await,
+            Command::Undelete(args) => prune::undelete(&context()?, args).await,
+            Command::Tag(args) => snapshots::tag(&brief()?, args).await,
+            Command::Diff(args) => snapshots::diff(&context()?, args).await,
+            Command::Check(args) => check::check(&context()?, args).await,
+            Command::Put(args) => send::put(&context()?, args).await,
+            Command::Get(args) => receive::get(&context()?, args).await,
+            Command::Cat(args) => receive::cat(&context()?, args).await,
+            Command::Stat(args) => list::stat(&context()?, args).await,
+            Command::Cp(args) => change::cp(&brief()?, args).await,
+            Command::Mv(args) => change::mv(&brief()?, args).await,
+            Command::Rm(args) => change::rm(&brief()?, args).await,
+            Command::Mount(args) => mount::mount(&context()?, args).await,
+            Command::Cluster(args) => cluster::run(&context()?, args).await,
+            Command::Ls(args) => list::ls(&if args.recursive { context() } else { brief() }?, args).await,
+            Command::Stats(_) => prune::stats(&context()?).await,
+            Command::Run(args) => profile::run_profile(args, &options, screen).await,
+            Command::Schedule(args) => profile::schedule(args, &options, screen),
+            #[cfg(feature = "embedded")]
+            Command::Node(command) => potluck_node::cli::run(command).await,
+            #[cfg(feature = "embedded")]
+            Command::Demo(demo) => demo::run(demo, screen).await,
+            Command::Completions { shell } => {
+                let mut text = Vec::new();
+                clap_complete::generate(shell, &mut Arguments::command(), "potluck", &mut text);
+                screen.raw(&text)?;
+                Ok(0)
+            }
         }
-        Command::Device(command) => {
-            let context = context(command.options())?;
-            unless_interrupted(screen, CHANGE_CUT, device::run(&context, command)).await
-        }
-        // It hears signals itself: it keeps what it has.
-        Command::Backup(backup) => {
-            let context = context(&backup.options)?;
-            backup::backup(&context, backup).await
-        }
-        Command::Snapshots(snapshots) => {
-            let context = brief(&snapshots.options)?;
-            unless_interrupted(screen, "", snapshots::snapshots(&context, snapshots)).await
-        }
-        Command::Restore(restore) => {
-            let context = context(&restore.options)?;
-            let what = "Files that were finished are kept: run the same command again to go on.";
-            unless_interrupted(screen, what, restore::restore(&context, restore)).await
-        }
-        Command::Dump(dump) => {
-            let context = context(&dump.options)?;
-            unless_interrupted(screen, "", dump::dump(&context, dump)).await
-        }
-        Command::Find(find) => {
-            let context = context(&find.options)?;
-            unless_interrupted(screen, "", find::find(&context, find)).await
-        }
-        Command::Forget(forget) => {
-            let context = context(&forget.options)?;
-            unless_interrupted(screen, CHANGE_CUT, snapshots::forget(&context, forget)).await
-        }
-        Command::Prune(prune) => {
-            let context = context(&prune.options)?;
-            unless_interrupted(screen, PRUNE_CUT, prune::prune(&context, prune)).await
-        }
-        Command::Undelete(undelete) => {
-            let context = context(&undelete.options)?;
-            unless_interrupted(screen, CHANGE_CUT, prune::undelete(&context, undelete)).await
-        }
-        // Each of its steps hears signals.
-        Command::Run(wish) => {
-            let options = wish.options.over(&root);
-            profile::run_profile(wish, &options, screen).await
-        }
-        Command::Schedule(wish) => {
-            let options = wish.options.over(&root);
-            profile::schedule(wish, &options, screen)
-        }
-        Command::Stats(stats) => {
-            let context = context(&stats.options)?;
-            unless_interrupted(screen, "", prune::stats(&context)).await
-        }
-        Command::Tag(tag) => {
-            let context = brief(&tag.options)?;
-            unless_interrupted(screen, CHANGE_CUT, snapshots::tag(&context, tag)).await
-        }
-        Command::Diff(diff) => {
-            let context = context(&diff.options)?;
-            unless_interrupted(screen, "", snapshots::diff(&context, diff)).await
-        }
-        Command::Check(check) => {
-            let context = context(&check.options)?;
-            unless_interrupted(screen, "", check::check(&context, check)).await
-        }
-        Command::Put(put) => {
-            let context = context(&put.options)?;
-            let what = "Nothing that was under way is in the vault: it is as it was at the last commit.";
-            unless_interrupted(screen, what, send::put(&context, put)).await
-        }
-        Command::Get(get) => {
-            let context = context(&get.options)?;
-            let what = "Files that were finished are kept, of the one under way nothing remains.";
-            unless_interrupted(screen, what, receive::get(&context, get)).await
-        }
-        Command::Cat(cat) => {
-            let context = context(&cat.options)?;
-            unless_interrupted(screen, "", receive::cat(&context, cat)).await
-        }
-        Command::Ls(ls) => {
-            let context = if ls.recursive { context(&ls.options) } else { brief(&ls.options) }?;
-            unless_interrupted(screen, "", list::ls(&context, ls)).await
-        }
-        Command::Stat(stat) => {
-            let context = context(&stat.options)?;
-            unless_interrupted(screen, "", list::stat(&context, stat)).await
-        }
-        Command::Cp(cp) => {
-            let context = brief(&cp.options)?;
-            unless_interrupted(screen, CHANGE_CUT, change::cp(&context, cp)).await
-        }
-        Command::Mv(mv) => {
-            let context = brief(&mv.options)?;
-            unless_interrupted(screen, CHANGE_CUT, change::mv(&context, mv)).await
-        }
-        Command::Rm(rm) => {
-            let context = brief(&rm.options)?;
-            unless_interrupted(screen, CHANGE_CUT, change::rm(&context, rm)).await
-        }
-        // It hears signals itself, once it is mounted: it unmounts.
-        Command::Mount(mount) => {
-            let context = context(&mount.options)?;
-            mount::mount(&context, mount).await
-        }
-        Command::Cluster(command) => {
-            let context = context(command.options())?;
-            unless_interrupted(screen, "", cluster::run(&context, command)).await
-        }
-        // Nodes hear signals themselves: they say goodbye.
-        #[cfg(feature = "embedded")]
-        Command::Node(command) => potluck_node::cli::run(command).await,
-        #[cfg(feature = "embedded")]
-        Command::Demo(demo) => demo::run(demo, screen).await,
-        Command::Completions { shell } => {
-            let mut text = Vec::new();
-            clap_complete::generate(shell, &mut Arguments::command(), "potluck", &mut text);
-            screen.raw(&text)?;
-            Ok(0)
-        }
+    };
+    match remains {
+        Some(remains) => unless_interrupted(screen, remains, work).await,
+        None => work.await,
     }
 }
-
-const CHANGE_CUT: &str = "The change may or may not have been committed; it is never in there by halves.";
-
-const PRUNE_CUT: &str = "Nothing is lost: run the same command again to go on.";
 
 /// Runs `work` unless Ctrl-C or SIGTERM comes first.
 ///

@@ -18,10 +18,12 @@ use super::human;
 use super::meter::Meter;
 use super::options::Options;
 use super::plan::{self, Plan};
+use super::screen::Screen;
 #[cfg(feature = "embedded")]
 use super::simulate::{self, Simulate};
 use super::table::{Cell, Table};
 use crate::cluster::NodeStatus;
+use crate::session::Session;
 
 /// A survey older than this says little; nodes make one a minute, or as they are told.
 const SURVEY_OLD_MS: u64 = 10 * 60_000;
@@ -386,6 +388,15 @@ async fn status(context: &Context<'_>) -> anyhow::Result<u8> {
         table.row(row(node));
     }
     screen.line(table.render(screen))?;
+    screen.line("")?;
+    screen.line(facts(&session, &nodes, &stripes).render(screen))?;
+    warn_of_risks(screen, &session, &nodes, &doubts);
+    session.close().await;
+    Ok(0)
+}
+
+/// The summary below the table of nodes.
+fn facts(session: &Session, nodes: &[NodeStatus], stripes: &Stripes) -> Table {
     let counts = [
         (stripes.whole, "whole"),
         (stripes.waiting, "waiting for nodes that are away"),
@@ -410,7 +421,7 @@ async fn status(context: &Context<'_>) -> anyhow::Result<u8> {
     for short in &stripes.short {
         facts.fact("short", short.told());
     }
-    for status in answers(&nodes).flatten().filter(|status| status.excess > 0) {
+    for status in answers(nodes).flatten().filter(|status| status.excess > 0) {
         let node = NodeId::from_slice(&status.node).map(|node| node.short()).unwrap_or_default();
         facts.fact("too much", format!("{node} holds {}", short::excess_told(status.excess, status.excess_left_ms)));
     }
@@ -430,27 +441,29 @@ async fn status(context: &Context<'_>) -> anyhow::Result<u8> {
         let left = human::span(Duration::from_millis(stripes.repair_left_ms));
         facts.fact("repair", format!("has about {left} of work, once it no longer waits for nodes that may come back"));
     }
-    if let Some(trash) = trash(answers(&nodes).flatten()) {
+    if let Some(trash) = trash(answers(nodes).flatten()) {
         facts.fact("trash", trash);
     }
     facts.fact("safe?", Cell::styled(stripes.sentence(), stripes.verdict().style()));
-    screen.line("")?;
-    screen.line(facts.render(screen))?;
-    for (node, Doubts { suspect, excluded }) in &doubts {
+    facts
+}
+
+fn warn_of_risks(screen: &Screen, session: &Session, nodes: &[NodeStatus], doubts: &BTreeMap<NodeId, Doubts>) {
+    for (node, Doubts { suspect, excluded }) in doubts {
         screen.warn(format!(
             "{} did not prove shards that it says it holds, or is hardly ever there: {}",
             node.short(),
             consequence(*suspect, *excluded)
         ));
     }
-    for status in answers(&nodes).flatten().filter(|status| !status.key_also_at.is_empty()) {
+    for status in answers(nodes).flatten().filter(|status| !status.key_also_at.is_empty()) {
         let node = NodeId::from_slice(&status.node).map(|node| node.short()).unwrap_or_default();
         let there = status.key_also_at.join(", ");
         screen.warn(format!(
             "{node} ran at {there} too in the last hour, with the same key: if it still does, stop one of them, or neither can be relied on"
         ));
     }
-    for status in answers(&nodes).flatten() {
+    for status in answers(nodes).flatten() {
         let Some(off) = clocks::wrong(status.clock_ahead_ms) else { continue };
         let node = NodeId::from_slice(&status.node).map(|node| node.short()).unwrap_or_default();
         screen.warn(format!("the clock of {node} is {off} of the other nodes' clocks: {}", clocks::ADVICE));
@@ -466,8 +479,6 @@ async fn status(context: &Context<'_>) -> anyhow::Result<u8> {
     if let Some(doubt) = session.coding_doubt() {
         screen.warn(doubt);
     }
-    session.close().await;
-    Ok(0)
 }
 
 /// What nodes have in their trash, and how much of that is as good as free; `None` if it is empty.

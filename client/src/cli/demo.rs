@@ -117,14 +117,7 @@ async fn play(nodes: &mut Nodes, goods: Goods, screen: &Screen) -> anyhow::Resul
     teller.step("vault", "made with an invite token; its recovery sheet has 24 words and three addresses")?;
 
     // Files.
-    let progress = std::sync::Arc::new(Progress::default());
-    let mut meter = Meter::bytes(screen, "put", goods.bytes());
-    meter.follow(&progress, &session);
-    let put = Instant::now();
-    let stored = goods.store(&session, &progress).await?;
-    let put_time = put.elapsed();
-    drop(meter);
-    session.close().await;
+    let (stored, put_time) = put(&goods, session, screen).await?;
     let mut census = Census::take(nodes).await?;
     teller.step(
         "put",
@@ -156,35 +149,9 @@ async fn play(nodes: &mut Nodes, goods: Goods, screen: &Screen) -> anyhow::Resul
     let (first, _) = read_back(nodes, &environment, &sheet, "client-2", &stored, &mut teller, screen).await?;
 
     // Repair.
-    let meter = Meter::things(screen, "repair", census.stripes() as u64);
-    let (mut most, mut since) = (0, Instant::now());
-    let proved = loop {
-        census.renew(nodes).await?;
-        let whole = census.whole(nodes);
-        meter.set(whole as u64);
-        if whole > most {
-            (most, since) = (whole, Instant::now());
-        }
-        if whole == census.stripes() {
-            meter.say("reading and hashing every shard");
-            match check::read_all(nodes, &census).await {
-                Ok(bytes) => break bytes,
-                // What is wrong is for repair to mend.
-                Err(error) => tracing::warn!(%error, "a stripe is not whole after all"),
-            }
-        }
-        if since.elapsed() >= REPAIR_DEADLINE {
-            bail!(
-                "repair has not got on for {}: {whole} of {} stripes are whole",
-                human::span(REPAIR_DEADLINE),
-                census.stripes()
-            );
-        }
-        tokio::time::sleep(REPAIR_LOOK).await;
-    };
+    let proved = await_repair(nodes, &mut census, screen).await?;
     let repair_time = lost.elapsed();
     let repaired = nodes.repaired_bytes().saturating_sub(repaired_before);
-    drop(meter);
     teller.step(
         "repair",
         &format!(
@@ -197,8 +164,82 @@ async fn play(nodes: &mut Nodes, goods: Goods, screen: &Screen) -> anyhow::Resul
     )?;
 
     // The second loss.
-    let views = census.views(&original, nodes);
-    let Some(second) = choice::second(&nodes.alive(), &views, scheme.m(), &on(&sheet)) else {
+    let second = second_loss(nodes, &original, &census, &sheet, scheme, &mut teller, screen).await?;
+    let (last, state) = read_back(nodes, &environment, &sheet, LAST, &stored, &mut teller, screen).await?;
+    if let Freshness::PossiblyStale(why) = &state.freshness {
+        teller.note(&format!("with half of the cluster down it says itself that there may be a newer state: {why}"))?;
+    }
+
+    teller.summary(&Summary {
+        scheme,
+        files: stored.files(),
+        bytes: stored.bytes(),
+        shard_bytes: original.bytes(),
+        put_time,
+        reads: [first, last],
+        repair_time,
+        repaired,
+        killed: doomed.len() + second,
+        whole_time: begun.elapsed(),
+    })?;
+    Ok(())
+}
+
+/// Stores the files and closes the session. Also returns how long storing took.
+async fn put(goods: &Goods, session: Session, screen: &Screen) -> anyhow::Result<(goods::Stored, Duration)> {
+    let progress = std::sync::Arc::new(Progress::default());
+    let mut meter = Meter::bytes(screen, "put", goods.bytes());
+    meter.follow(&progress, &session);
+    let put = Instant::now();
+    let stored = goods.store(&session, &progress).await?;
+    let put_time = put.elapsed();
+    drop(meter);
+    session.close().await;
+    Ok((stored, put_time))
+}
+
+/// Waits until every stripe is whole. Returns the bytes of shards that were read to prove it.
+async fn await_repair(nodes: &Nodes, census: &mut Census, screen: &Screen) -> anyhow::Result<u64> {
+    let meter = Meter::things(screen, "repair", census.stripes() as u64);
+    let (mut most, mut since) = (0, Instant::now());
+    loop {
+        census.renew(nodes).await?;
+        let whole = census.whole(nodes);
+        meter.set(whole as u64);
+        if whole > most {
+            (most, since) = (whole, Instant::now());
+        }
+        if whole == census.stripes() {
+            meter.say("reading and hashing every shard");
+            match check::read_all(nodes, census).await {
+                Ok(bytes) => return Ok(bytes),
+                // What is wrong is for repair to mend.
+                Err(error) => tracing::warn!(%error, "a stripe is not whole after all"),
+            }
+        }
+        if since.elapsed() >= REPAIR_DEADLINE {
+            bail!(
+                "repair has not got on for {}: {whole} of {} stripes are whole",
+                human::span(REPAIR_DEADLINE),
+                census.stripes()
+            );
+        }
+        tokio::time::sleep(REPAIR_LOOK).await;
+    }
+}
+
+/// Kills more of the original holders, so that reads need rebuilt shards. Returns how many it killed.
+async fn second_loss(
+    nodes: &mut Nodes,
+    original: &Census,
+    census: &Census,
+    sheet: &RecoverySheet,
+    scheme: Scheme,
+    teller: &mut Teller<'_>,
+    screen: &Screen,
+) -> anyhow::Result<usize> {
+    let views = census.views(original, nodes);
+    let Some(second) = choice::second(&nodes.alive(), &views, scheme.m(), &on(sheet)) else {
         bail!(
             "no {} of the nodes can be lost without losing more than {} holders of some stripe",
             scheme.m(),
@@ -218,24 +259,7 @@ async fn play(nodes: &mut Nodes, goods: Goods, screen: &Screen) -> anyhow::Resul
     if second.forced == 0 {
         screen.warn("no choice of nodes makes reads need rebuilt shards with these stripes: store more to see that");
     }
-    let (last, state) = read_back(nodes, &environment, &sheet, LAST, &stored, &mut teller, screen).await?;
-    if let Freshness::PossiblyStale(why) = &state.freshness {
-        teller.note(&format!("with half of the cluster down it says itself that there may be a newer state: {why}"))?;
-    }
-
-    teller.summary(&Summary {
-        scheme,
-        files: stored.files(),
-        bytes: stored.bytes(),
-        shard_bytes: original.bytes(),
-        put_time,
-        reads: [first, last],
-        repair_time,
-        repaired,
-        killed: doomed.len() + second.nodes.len(),
-        whole_time: begun.elapsed(),
-    })?;
-    Ok(())
+    Ok(second.nodes.len())
 }
 
 /// A new client with nothing but the recovery sheet reads everything and compares it.

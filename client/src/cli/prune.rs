@@ -16,7 +16,7 @@ use super::screen::Screen;
 use super::selection::{named, short};
 use super::snapshots::{object, row};
 use super::table::{Cell, Table};
-use crate::session::{Kept, Loss, Losses, Progress, Session, SessionError};
+use crate::session::{Kept, Loss, Losses, Plan, Progress, Session, SessionError, Writer};
 
 /// Most of a stripe that may be dead, in percent, if the user does not say.
 const DEAD: u8 = 30;
@@ -197,10 +197,15 @@ pub(super) async fn run(context: &Context<'_>, session: &Session, prune: &Prune)
         return Ok(0);
     };
     screen.remark(&needed)?;
+    execute(screen, session, writer, &plan).await
+}
+
+/// Carries out the plan and waits for the nodes to follow the sweep.
+async fn execute(screen: &Screen, session: &Session, writer: Writer, plan: &Plan) -> anyhow::Result<u8> {
     let progress = Arc::new(Progress::default());
     let mut meter = Meter::bytes(screen, "pruning", 0);
     meter.follow(&progress, session);
-    let pruned = match writer.prune(&plan, &progress).await {
+    let pruned = match writer.prune(plan, &progress).await {
         Err(SessionError::Put(error)) if error.is_for_space() => {
             let what = "your friends' disks are too full to prune. Nothing is lost. 'potluck prune --max-unused 100' \
                         needs the least space; if that fails too, ask for a little more";
