@@ -2,10 +2,10 @@
 //! it went. It decides nothing about data: what is stored, where and how is the session's business.
 
 mod backup;
-mod beside;
 mod change;
 mod check;
 mod cluster;
+mod console;
 mod context;
 #[cfg(feature = "embedded")]
 mod demo;
@@ -13,36 +13,30 @@ mod device;
 mod dump;
 mod failure;
 mod find;
-mod human;
+mod get;
 mod input;
 mod list;
-mod local;
+mod lookup;
 mod meter;
 mod mount;
-mod mounts;
 mod options;
 mod passphrase;
-mod patterns;
 mod plan;
 mod profile;
 mod prune;
-mod receive;
+mod put;
 mod recode;
 mod restore;
 mod retention;
 mod screen;
 mod selection;
-mod send;
 #[cfg(feature = "embedded")]
 mod simulate;
 mod snapshots;
 mod table;
 mod target;
 mod typed;
-mod unlisted;
-mod vanished;
 mod vault;
-mod xattrs;
 
 use std::future::Future;
 use std::process::ExitCode;
@@ -120,11 +114,11 @@ enum Command {
     /// See whether everything in the vault is there, by proof, and right
     Check(check::Check),
     /// Store files or folders in the vault
-    Put(send::Put),
+    Put(put::Put),
     /// Fetch files or folders from the vault
-    Get(receive::Get),
+    Get(get::Get),
     /// Write files of the vault to standard output
-    Cat(receive::Cat),
+    Cat(get::Cat),
     /// List what is in the vault
     Ls(list::Ls),
     /// Show all about paths of the vault
@@ -301,9 +295,9 @@ async fn run(command: Command, root: Options, screen: &Screen) -> anyhow::Result
             Command::Tag(args) => snapshots::tag(&brief()?, args).await,
             Command::Diff(args) => snapshots::diff(&context()?, args).await,
             Command::Check(args) => check::check(&context()?, args).await,
-            Command::Put(args) => send::put(&context()?, args).await,
-            Command::Get(args) => receive::get(&context()?, args).await,
-            Command::Cat(args) => receive::cat(&context()?, args).await,
+            Command::Put(args) => put::put(&context()?, args).await,
+            Command::Get(args) => get::get(&context()?, args).await,
+            Command::Cat(args) => get::cat(&context()?, args).await,
             Command::Stat(args) => list::stat(&context()?, args).await,
             Command::Cp(args) => change::cp(&brief()?, args).await,
             Command::Mv(args) => change::mv(&brief()?, args).await,

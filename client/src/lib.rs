@@ -1,8 +1,10 @@
 //! The Potluck client: how it reaches its cluster, what a vault is made of, and the ways to use one.
 
+pub mod archive;
 pub mod cli;
 pub mod cluster;
 pub mod dates;
+mod human;
 mod lru;
 pub mod mount;
 pub mod session;

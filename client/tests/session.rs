@@ -3,6 +3,8 @@
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+#[path = "session/archive.rs"]
+mod archive;
 #[path = "common/cluster.rs"]
 mod cluster;
 

@@ -1,17 +1,7 @@
 //! `potluck backup`: files and folders of this machine, kept as a snapshot.
-//!
-//! A new snapshot begins as the last one of the same host and paths. What the system says has not changed since is not even
-//! opened; what cannot be read now stays as it was there. An interrupted backup keeps what it has as an incomplete snapshot,
-//! and the next one goes on from it.
 
-mod about;
-mod former;
-mod kin;
 mod lists;
-mod run;
-mod source;
-mod tally;
-mod turn;
+mod summary;
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt;
@@ -21,38 +11,29 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use potluck_proto::human::ByteSize;
 use potluck_proto::text;
 
-use self::about::parent;
-use self::kin::Kin;
-use self::run::{Run, Work, size};
-use self::source::{Excludes, Filter, Walk, roots};
-use self::tally::{tell, tell_plan};
-use self::turn::Turn;
+use self::summary::{print_dry_run, print_summary};
+use super::console::{Console, Job};
 use super::context::Context;
 use super::failure::Usage;
 use super::input::Piped;
-use super::local::Unreadable;
-use super::meter::Meter;
 use super::options::Options;
-use super::selection::short;
-use super::{INTERRUPTED, human, signalled, typed};
+use super::{INTERRUPTED, signalled, typed};
+use crate::archive::{self, BackedUp, BackupOptions, Event, OpenStream, Pattern, Reporter, Source};
 use crate::dates;
-use crate::session::{Draft, OUTAGE, Progress, SessionError, is_loss};
 use crate::vault::commit::HOST_LIMIT;
-use crate::vault::path;
 use crate::vault::seal::ZSTD_LEVEL;
-use crate::vault::snapshot::Snapshot;
 
-/// Files that are read at once, and at most.
-const AHEAD: u64 = 32;
-const AHEAD_MOST: u64 = 256;
+/// Upper limit of `--read-concurrency`.
+const CONCURRENCY_LIMIT: u64 = 256;
 
 /// The highest of zstd's levels that needs no more memory than a backup has.
-const LEVEL_MOST: i64 = 19;
+const LEVEL_LIMIT: i64 = 19;
 
 /// Signals within this time are one wish: `timeout` sends one to the program and one to its group.
-const ONE_WISH: Duration = Duration::from_millis(250);
+const SIGNAL_DEBOUNCE: Duration = Duration::from_millis(250);
 
 /// Options of `backup`.
 #[derive(Debug, Args)]
@@ -92,24 +73,68 @@ pub(super) struct Backup {
     #[arg(long)]
     reread: bool,
     /// Read so many files at once: fewer for a slow disk, more for a folder on the network
-    #[arg(long, value_name = "N", default_value_t = AHEAD, value_parser = clap::value_parser!(u64).range(1..=AHEAD_MOST))]
+    #[arg(long, value_name = "N", default_value_t = BackupOptions::default().read_concurrency as u64)]
+    #[arg(value_parser = clap::value_parser!(u64).range(1..=CONCURRENCY_LIMIT))]
     read_concurrency: u64,
     /// How hard to compress what is new, 1 to 19: what does not shrink is stored as it is at any level
-    #[arg(long, value_name = "LEVEL", default_value_t = ZSTD_LEVEL, value_parser = clap::value_parser!(i32).range(1..=LEVEL_MOST))]
+    #[arg(long, value_name = "LEVEL", default_value_t = ZSTD_LEVEL)]
+    #[arg(value_parser = clap::value_parser!(i32).range(1..=LEVEL_LIMIT))]
     compression: i32,
     /// Only say what would be stored
     #[arg(long, short = 'n')]
     dry_run: bool,
     /// Set once a named path or a whole disk could not be read. The exit code is the same as for one locked file.
     #[arg(skip)]
-    pub(super) lacks_much: Arc<AtomicBool>,
+    pub(super) lacks_root: Arc<AtomicBool>,
     #[command(flatten)]
     pub(super) options: Options,
 }
 
+/// What is left out. What is named itself never is.
+#[derive(Debug, Args)]
+struct Excludes {
+    /// Leave out what fits a pattern as in .gitignore files, e.g. '*.o', 'node_modules/' or '/srv/tmp'; may be repeated
+    #[arg(long, short = 'e', value_name = "PATTERN")]
+    exclude: Vec<String>,
+    /// Leave out what fits a pattern in this file, one a line; may be repeated
+    #[arg(long, value_name = "FILE")]
+    exclude_file: Vec<PathBuf>,
+    /// Leave out what is in folders that are marked as caches by a file CACHEDIR.TAG
+    #[arg(long)]
+    exclude_caches: bool,
+    /// Leave out what is in folders with a file of this name; may be repeated
+    #[arg(long, value_name = "NAME")]
+    exclude_if_present: Vec<OsString>,
+    /// Leave out files that are larger
+    #[arg(long, value_name = "SIZE")]
+    exclude_larger_than: Option<ByteSize>,
+    /// Leave out the extended attribute of this name; may be repeated
+    #[arg(long, value_name = "NAME")]
+    exclude_xattr: Vec<String>,
+    /// Leave out what is in folders of other file systems
+    #[arg(long, short = 'x')]
+    one_file_system: bool,
+}
+
+impl Excludes {
+    fn apply(self, source: Source<'_>) -> anyhow::Result<Source<'_>> {
+        let mut patterns = Pattern::arguments(&self.exclude);
+        for file in &self.exclude_file {
+            patterns.extend(typed::patterns_in(file)?);
+        }
+        let excludes = archive::Excludes {
+            caches: self.exclude_caches,
+            if_present: self.exclude_if_present,
+            larger_than: self.exclude_larger_than.map(|size| size.0),
+            xattrs: self.exclude_xattr,
+            other_file_systems: self.one_file_system,
+        };
+        Ok(source.excluding(patterns, excludes)?)
+    }
+}
+
 impl Backup {
-    /// What is to be backed up, `None` for standard input; and what of it cannot be read.
-    fn roots(&self) -> anyhow::Result<(Option<Vec<PathBuf>>, Vec<Unreadable>)> {
+    fn source<'a>(&self, stdin: OpenStream<'a>) -> anyhow::Result<Source<'a>> {
         let mut paths: Vec<PathBuf> = self.paths.iter().map(|path| lists::spelled(path)).collect();
         for file in &self.files_from {
             paths.extend(lists::lines(file)?);
@@ -122,11 +147,11 @@ impl Backup {
         }
         match &paths[..] {
             [] => Err(Usage("name what is to be backed up".into()).into()),
-            [only] if only == Path::new("-") => Ok((None, Vec::new())),
+            [only] if only == Path::new("-") => Ok(Source::stream(self.stdin_name.as_bytes(), stdin)?),
             all if all.iter().any(|path| path == Path::new("-")) => {
                 Err(Usage("standard input is a backup of its own: leave out the other paths".into()).into())
             }
-            all => roots(all).map(|(roots, missing)| (Some(roots), missing)),
+            all => Ok(Source::files(all)?),
         }
     }
 }
@@ -141,126 +166,58 @@ fn host(typed: &str) -> Result<String, String> {
     }
 }
 
-pub(super) async fn backup(context: &Context<'_>, backup: Backup) -> anyhow::Result<u8> {
-    let (tags, (roots, missing)) = (typed::tags(typed::each_tag(&backup.tag))?, backup.roots()?);
-    let paths = match &roots {
-        Some(roots) => {
-            let all = roots.iter().chain(missing.iter().map(|missing| &missing.path));
-            about::summary(all.map(PathBuf::as_path).collect())
-        }
-        None => vec![path::file(backup.stdin_name.as_bytes()).map_err(SessionError::from)?],
+pub(super) async fn backup(context: &Context<'_>, args: Backup) -> anyhow::Result<u8> {
+    let screen = context.screen;
+    let options = BackupOptions {
+        tags: typed::tags(typed::each_tag(&args.tag))?,
+        host: args.host.clone(),
+        time_ms: args.time,
+        reread: args.reread,
+        read_concurrency: args.read_concurrency as usize,
+        compression: args.compression,
     };
-    let filter = Filter::new(&backup.excludes, roots.as_deref().unwrap_or_default(), &paths)?;
+    let stdin = || args.piped.open();
+    let source = args.source(&stdin)?;
+    let source = args.excludes.apply(source)?;
     let session = context.open().await?;
-    let _turn = match roots.is_some() && !backup.dry_run {
-        true => Some(Turn::wait(session.folder(), &paths, context.screen).await?),
-        false => None,
-    };
+    let backup = archive::Backup::new(&session, &source, options);
+    let started = if args.dry_run { None } else { Some(backup.start(screen).await?) };
     let begun = Instant::now();
-    let host = backup.host.clone().unwrap_or_else(|| session.host().into());
-    let time_ms = backup.time.unwrap_or_else(|| session.now_ms());
-    let device = backup.host.is_none().then(|| session.device());
-    let mut about = Snapshot { time_ms, host, device, paths, tags, ..Snapshot::default() };
-    let total = match &roots {
-        Some(roots) if context.screen.measures() => {
-            Walk::new(roots, &filter).filter_map(Result::ok).map(|found| size(&found)).sum()
-        }
-        _ => 0,
-    };
-    let progress = Arc::new(Progress::default());
-    progress.total.store(total, Ordering::Relaxed);
-    let mut meter = Meter::bytes(context.screen, "storing", total);
-    meter.follow(&progress, &session);
-    let stop = Arc::new(AtomicBool::new(false));
-    let begin = || Run::new(context, &backup, &meter, &progress, &stop, &missing);
-    let mut run = begin();
-    if backup.dry_run {
-        let state = context.state(&session, false).await?;
-        let kept = context.snapshots(&session, &state).await?;
-        let parent = parent(&session, &kept, &about);
-        run.kin = Kin::of(&session, &state, &kept, &about);
-        let reader = session.reader(&state.at(parent.as_ref().map_or(&Snapshot::default(), |parent| &parent.snapshot)));
-        let roots = roots.as_deref().unwrap_or_default();
-        run.doubt_empty(&reader, roots).await?;
-        run.look(&reader, roots, &filter).await?;
-        let tally = run.tally;
-        drop(meter);
-        context.foresee_quota(&session, tally.solid).await;
-        tell_plan(context, &tally)?;
+    let total = if screen.measures() { source.size() } else { 0 };
+    backup.progress.total.store(total, Ordering::Relaxed);
+    let mut console = Console::new(screen, Job::Backup, total);
+    console.meter.follow(&backup.progress, &session);
+    let Some(started) = started else {
+        let stats = backup.dry_run(&context.state(&session, false).await?, &console).await?;
+        drop(console);
+        args.lacks_root.store(stats.lacks_root, Ordering::Relaxed);
+        print_dry_run(context, &stats)?;
         session.close().await;
-        return Ok(if tally.left_out > 0 { 3 } else { 0 });
-    }
-    session.outlast(OUTAGE);
-    let mut writer = context.writer(&session).await?;
-    writer.compress(backup.compression);
-    meter.say("looking at what the vault has");
-    match backup.reread {
-        true => writer.prove_chunks().await?,
-        false => writer.know_chunks(true).await?,
-    }
-    meter.say("");
-    let kept = context.snapshots(&session, writer.base()).await?;
-    if backup.time.is_none() {
-        about.after(kept.iter().filter(|kept| session.trusts(kept)).map(|kept| &kept.snapshot));
-    }
-    let mut parent = parent(&session, &kept, &about);
-    run.kin = Kin::of(&session, writer.base(), &kept, &about);
-    if let (true, Some(last)) = (backup.reread, &parent)
-        && let Err(error) = session.reader(&writer.base().at(&last.snapshot)).read_tree().await
-    {
-        let id = short(&last.id);
-        context
-            .screen
-            .warn(format!("the names in the last snapshot, {id}, cannot all be read: this one begins anew ({error})"));
-        parent = None;
-    }
-    // An incomplete one has served its purpose.
-    let mut former = parent.as_ref().filter(|parent| !parent.snapshot.complete).map(|parent| parent.key.clone());
-    let mut last = parent.map(|parent| parent.snapshot).unwrap_or_default();
-    tokio::spawn(stop_when_told(stop.clone(), meter.warner(context.screen)));
-    let mut is_whole = false;
-    let mut work = loop {
-        let (draft, about) = (Draft::after(Some(&last)), about.clone());
-        let mut work = Work { draft, about, begun, former: former.take() };
-        let reader = session.reader(&writer.base().at(&last));
-        match run.all(&session, &mut writer, &mut work, &reader, (roots.as_deref(), &filter)).await {
-            // Each file that the last one has no more is read once more, and only those.
-            Err(error) if !is_whole && error.downcast_ref::<SessionError>().is_some_and(is_loss) => {
-                let (rest, lacks) = writer.readable(&last).await?;
-                let lacks = human::count(lacks, "file");
-                let why = format!("{lacks} of the last snapshot cannot be read any more, and are stored anew");
-                meter.aside(|| context.screen.warn(why));
-                (last, is_whole, former) = (rest, true, work.former);
-                run = begin();
-            }
-            stored => {
-                stored?;
-                break work;
-            }
-        }
+        return Ok(if stats.left_out > 0 { 3 } else { 0 });
     };
-    let complete = !stop.load(Ordering::Relaxed);
-    meter.say("committing");
-    let kept = run.keep(&mut writer, &mut work, complete).await?;
-    let tally = run.tally;
-    let committed = writer.commit().await?;
-    drop(meter);
+    let reporter = |event: Event<'_>| match event {
+        Event::Stoppable => drop(tokio::spawn(stop_on_signal(backup.stop.clone(), console.meter.warner(screen)))),
+        event => console.report(event),
+    };
+    let BackedUp { kept, stats, committed } = backup.run(&started, context.writer(&session).await?, &reporter).await?;
+    drop(console);
+    args.lacks_root.store(stats.lacks_root, Ordering::Relaxed);
     context.tell_conflicts(&committed.conflicts);
-    tell(context, &session, &kept, &tally, &committed, begun.elapsed())?;
+    print_summary(context, &session, &kept, &stats, &committed, begun.elapsed())?;
     session.close().await;
-    Ok(match complete {
+    Ok(match kept.snapshot.complete {
         false => INTERRUPTED,
-        true if tally.left_out > 0 => 3,
+        true if stats.left_out > 0 => 3,
         true => 0,
     })
 }
 
 /// The first signal lets the backup keep what it has, the second ends it.
-async fn stop_when_told(stop: Arc<AtomicBool>, warn: impl Fn(&str)) {
+async fn stop_on_signal(stop: Arc<AtomicBool>, warn: impl Fn(&str)) {
     signalled().await;
     stop.store(true, Ordering::Relaxed);
     warn("stopping once what was read is stored: the next backup goes on from there. Ctrl-C again ends at once");
-    tokio::time::sleep(ONE_WISH).await;
+    tokio::time::sleep(SIGNAL_DEBOUNCE).await;
     signalled().await;
     std::process::exit(INTERRUPTED.into());
 }

@@ -7,10 +7,10 @@ use clap::Args;
 
 use super::context::Context;
 use super::failure::Usage;
-use super::human;
+use super::lookup::find;
 use super::options::Options;
-use super::receive::find;
-use super::target::join;
+use crate::archive::paths::join;
+use crate::human;
 use crate::session::{Reader, Session, SessionError, Writer};
 use crate::vault::entry::Kind;
 use crate::vault::path;

@@ -9,12 +9,12 @@ use clap::Args;
 use serde_json::json;
 
 use super::context::Context;
-use super::human;
 use super::list::set_path;
 use super::meter::Meter;
 use super::options::Options;
 use super::prune::{loss, tell_losses};
 use super::table::{Cell, Table};
+use crate::human;
 use crate::session::{Broken, Checked, Lacking, Portion, Progress, SessionError};
 
 /// Most faults that are named one by one.

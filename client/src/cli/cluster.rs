@@ -14,7 +14,6 @@ use potluck_proto::wire::{Short, StatusReply};
 use serde_json::json;
 
 use super::context::Context;
-use super::human;
 use super::meter::Meter;
 use super::options::Options;
 use super::plan::{self, Plan};
@@ -23,6 +22,7 @@ use super::screen::Screen;
 use super::simulate::{self, Simulate};
 use super::table::{Cell, Table};
 use crate::cluster::NodeStatus;
+use crate::human;
 use crate::session::Session;
 
 /// A survey older than this says little; nodes make one a minute, or as they are told.

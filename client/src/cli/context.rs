@@ -6,9 +6,11 @@ use potluck_proto::clocks;
 use super::failure::NotCertain;
 use super::meter::waiting;
 use super::options::{Options, VAULT_VARIABLE, Which};
+use super::passphrase;
 use super::screen::Screen;
 use super::selection::{latest, pick, short};
-use super::{human, passphrase};
+use crate::archive::readable_snapshots;
+use crate::human;
 use crate::session::{
     Committed, Environment, Freshness, Home, Kept, Session, SessionError, Speed, State, VaultFolder, Writer,
 };
@@ -122,35 +124,9 @@ impl<'a> Context<'a> {
         }
     }
 
-    /// Says beforehand if the vault's quota may have no room for so many `new` bytes of files.
-    pub(super) async fn foresee_quota(&self, session: &Session, new: u64) {
-        let room = session.quota().await.map(|quota| quota.room(session.scheme()));
-        if let Some(room) = room.filter(|room| new > *room) {
-            self.screen.warn(format!(
-                "up to {} are new, and the vault's quota has room for {}: if that is not enough, nothing of it will be kept, and the vault stays \
-                 as it is",
-                human::size(new),
-                human::size(room)
-            ));
-        }
-    }
-
     /// All snapshots, for a command that only reads: where a part of their list cannot be read, it goes on with the others.
     pub(super) async fn snapshots(&self, session: &Session, state: &State) -> Result<Vec<Kept>, SessionError> {
-        let (kept, unlisted) = session.snapshots_that_are_listed(state).await?;
-        for key in &unlisted.unreadable {
-            self.screen.warn(format!(
-                "the snapshot {} cannot be read and is left out here. A newer version may read it; 'potluck prune \
-                 --accept-loss snapshots' lets go of it",
-                human::name(key)
-            ));
-        }
-        if unlisted.lost > 0 {
-            let missing = human::count(unlisted.lost, "snapshot");
-            self.screen
-                .warn(format!("a part of the list of snapshots cannot be read: up to {missing} may be missing here"));
-        }
-        Ok(kept)
+        readable_snapshots(session, state, self.screen).await
     }
 
     /// Says where the files are, if a command reads the present files and the vault has only snapshots.

@@ -7,10 +7,10 @@ use serde_json::json;
 
 use super::context::Context;
 use super::failure::Usage;
-use super::human;
 use super::options::Options;
 use super::table::{Cell, Table};
 use crate::dates;
+use crate::human;
 use crate::session::Device;
 
 /// What revoking does not do.

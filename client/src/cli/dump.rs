@@ -14,17 +14,18 @@ use jiff::tz::TimeZone;
 use tokio::runtime::Handle;
 use zip::write::{SimpleFileOptions, StreamWriter, ZipWriter};
 
-use super::beside::Beside;
+use super::console::warn_of_unlisted;
 use super::context::Context;
 use super::failure::Usage;
-use super::human;
 use super::list::link_target;
+use super::lookup::find_of_machine;
 use super::meter::Meter;
 use super::options::Options;
-use super::receive::{find_of_machine, size_of};
 use super::selection::{SnapshotFilter, pick};
 use super::snapshots::keep_those_of;
-use super::unlisted::Unlisted;
+use crate::archive::temporary::TempFile;
+use crate::archive::{Unlisted, size_of};
+use crate::human;
 use crate::session::home::expanded;
 use crate::session::{FileStream, Reader, SessionError};
 use crate::vault::attributes::Attributes;
@@ -91,12 +92,12 @@ pub(super) async fn dump(context: &Context<'_>, mut dump: Dump) -> anyhow::Resul
     let cannot = |place: &PathBuf| format!("cannot write {}", place.display());
     // A pipe or a device is written to, not replaced.
     let is_special = |place: &&PathBuf| fs::metadata(place).is_ok_and(|there| !there.is_file() && !there.is_dir());
-    let beside = match dump.target.as_ref().filter(|place| !is_special(place)) {
-        Some(place) => Some((Beside::new(place).with_context(|| cannot(place))?, place)),
+    let temporary = match dump.target.as_ref().filter(|place| !is_special(place)) {
+        Some(place) => Some((TempFile::new(place).with_context(|| cannot(place))?, place)),
         None => None,
     };
-    let to: Box<dyn Write + Send> = match (&beside, &dump.target) {
-        (Some((beside, _)), _) => Box::new(beside.file.try_clone()?),
+    let to: Box<dyn Write + Send> = match (&temporary, &dump.target) {
+        (Some((temporary, _)), _) => Box::new(temporary.file.try_clone()?),
         (None, Some(place)) => Box::new(fs::OpenOptions::new().write(true).open(place).with_context(|| cannot(place))?),
         (None, None) => Box::new(io::stdout()),
     };
@@ -110,11 +111,11 @@ pub(super) async fn dump(context: &Context<'_>, mut dump: Dump) -> anyhow::Resul
     tokio::task::block_in_place(|| out.flush())?;
     let Pack { left_out, unlisted, .. } = pack;
     drop(meter);
-    if let Some((beside, place)) = beside {
-        beside.finish(place).with_context(|| cannot(place))?;
+    if let Some((temporary, place)) = temporary {
+        temporary.finish(place).with_context(|| cannot(place))?;
     }
     session.close().await;
-    Ok(unlisted.tell(context.screen).max(if left_out > 0 { 3 } else { 0 }))
+    Ok(warn_of_unlisted(context.screen, &unlisted).max(if left_out > 0 { 3 } else { 0 }))
 }
 
 type Out = BufWriter<Box<dyn Write + Send>>;

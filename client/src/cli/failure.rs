@@ -2,6 +2,7 @@
 
 use std::io::ErrorKind;
 
+use crate::archive::PatternError;
 use crate::session::SessionError;
 use crate::vault::VaultError;
 
@@ -49,7 +50,7 @@ impl Failure {
             if let Some(error) = cause.downcast_ref::<SessionError>() {
                 return Self { code: error.exit_code(), silent: false };
             }
-            if cause.is::<Usage>() {
+            if cause.is::<Usage>() || cause.is::<PatternError>() {
                 return Self { code: 2, silent: false };
             }
             if cause.is::<NoPassphrase>() || cause.is::<NoKey>() {

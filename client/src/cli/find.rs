@@ -9,14 +9,14 @@ use clap::Args;
 use owo_colors::Style;
 use serde_json::json;
 
+use super::console::{warn_of_patterns, warn_of_unlisted};
 use super::context::Context;
-use super::human;
 use super::list;
 use super::options::Options;
-use super::patterns::{Patterns, Written};
 use super::selection::{SnapshotFilter, short};
 use super::table::{Cell, Table};
-use super::unlisted::Unlisted;
+use crate::archive::{Pattern, Patterns, Unlisted};
+use crate::human;
 use crate::session::{Kept, Session, State};
 use crate::vault::entry::{Entry, Kind};
 use crate::vault::snapshot::Snapshot;
@@ -60,7 +60,7 @@ struct Row<'k> {
 }
 
 pub(super) async fn find(context: &Context<'_>, find: Find) -> anyhow::Result<u8> {
-    let mut patterns = Patterns::new(Written::arguments(&find.patterns), &[], find.ignore_case)?;
+    let mut patterns = Patterns::new(Pattern::arguments(&find.patterns), &[], find.ignore_case)?;
     let session = context.open().await?;
     let state = context.state(&session, false).await?;
     let kept = find.filter.among(&context.snapshots(&session, &state).await?)?;
@@ -76,20 +76,20 @@ pub(super) async fn find(context: &Context<'_>, find: Find) -> anyhow::Result<u8
         rows.push(Row { states: vec![state.clone()], snapshots: Vec::new() });
     }
     let nothing = state.at(&Snapshot::default());
-    if patterns.need_trial() {
+    if patterns.are_ambiguous() {
         search_all(&session, &nothing, &rows, &patterns).await?;
-        patterns.settle();
+        patterns.resolve();
     }
     let (mut found, unlisted) = search_all(&session, &nothing, &rows, &patterns).await?;
     found.sort_by(|left, right| (&left.key, left.entry.mtime_ns).cmp(&(&right.key, right.entry.mtime_ns)));
     tell(context, &found)?;
     if !found.is_empty() {
-        patterns.tell(context.screen);
+        warn_of_patterns(context.screen, &patterns.warnings());
     }
     if found.len() == MOST {
         context.screen.warn(format!("only the first {MOST} are shown: a narrower pattern shows all"));
     }
-    let code = unlisted.tell(context.screen).max(if found.is_empty() { 3 } else { 0 });
+    let code = warn_of_unlisted(context.screen, &unlisted).max(if found.is_empty() { 3 } else { 0 });
     session.close().await;
     Ok(code)
 }
@@ -138,7 +138,7 @@ async fn search<'k>(
         let reader = session.reader(state);
         let mut differences = before.differences(&reader);
         while let Some(difference) = unlisted.difference(&mut differences).await? {
-            if !patterns.fit(&difference.key) {
+            if !patterns.matches(&difference.key) {
                 continue;
             }
             if let (Some(left), Some(right)) = (&difference.left, &difference.right)

@@ -8,13 +8,14 @@ use clap::Args;
 use owo_colors::Style;
 use serde_json::{Value, json};
 
+use super::console::warn_of_unlisted;
 use super::context::Context;
-use super::human;
+use super::lookup::find;
 use super::options::{Options, Which};
-use super::receive::find;
 use super::table::{Cell, Table};
-use super::unlisted::Unlisted;
+use crate::archive::Unlisted;
 use crate::dates;
+use crate::human;
 use crate::session::Reader;
 use crate::vault::entry::{Content, Entry, Kind, TARGET_LIMIT};
 
@@ -63,7 +64,7 @@ pub(super) async fn ls(context: &Context<'_>, ls: Ls) -> anyhow::Result<u8> {
     let listed = rows.add_all(&ls, &session.reader(&state)).await;
     // Also what was found before something could not be read.
     rows.flush()?;
-    let code = rows.lacking.tell(context.screen);
+    let code = warn_of_unlisted(context.screen, &rows.lacking);
     listed?;
     session.close().await;
     Ok(code)
@@ -268,7 +269,7 @@ pub(super) async fn stat(context: &Context<'_>, stat: Stat) -> anyhow::Result<u8
         screen.line(table.render(screen))?;
     }
     session.close().await;
-    Ok(unlisted.tell(screen))
+    Ok(warn_of_unlisted(screen, &unlisted))
 }
 
 /// Where a file's bytes are, in words.

@@ -14,8 +14,8 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use self::backlog::{Backlog, Look};
-use super::human;
 use super::screen::Screen;
+use crate::human;
 use crate::session::{Progress, Session};
 
 /// Time between two looks at the counters.
@@ -260,7 +260,7 @@ impl Meter {
                 }
                 let total = bar.length().unwrap_or(0);
                 if screen.reports() {
-                    screen.report(&transfer.object(&what, total));
+                    screen.side_object(&transfer.object(&what, total));
                 } else {
                     bar.set_message(transfer.line(total, room(&what)));
                 }

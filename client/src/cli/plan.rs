@@ -12,9 +12,9 @@ use serde_json::json;
 
 use super::context::Context;
 use super::failure::Usage;
-use super::human;
 use super::options::Options;
 use super::table::{Cell, Table};
+use crate::human;
 
 /// Options of `plan`.
 #[derive(Debug, Args)]

@@ -20,8 +20,9 @@ use super::context::Context;
 use super::failure::{self, Failure};
 use super::options::Options;
 use super::screen::Screen;
-use super::{Command, INTERRUPTED, human, run, signalled};
+use super::{Command, INTERRUPTED, run, signalled};
 use crate::dates::time_of_day;
+use crate::human;
 use crate::session::Home;
 use crate::session::home::expanded;
 use reading::{Profile, Step};
@@ -158,16 +159,16 @@ impl Done {
     }
 }
 
-pub(super) async fn run_profile(wish: Run, options: &Options, screen: &Screen) -> anyhow::Result<u8> {
-    if wish.example {
+pub(super) async fn run_profile(args: Run, options: &Options, screen: &Screen) -> anyhow::Result<u8> {
+    if args.example {
         screen.raw(EXAMPLE.as_bytes())?;
         return Ok(0);
     }
-    if wish.on_mains && on_battery() {
+    if args.on_mains && on_battery() {
         screen.remark("nothing done: the machine runs on battery")?;
         return Ok(0);
     }
-    let path = file(wish.file, options)?;
+    let path = file(args.file, options)?;
     let profile = Profile::load(&path)?;
     let keep_metrics = |done: &[Done]| {
         if let Some(metrics) = &profile.metrics
@@ -192,7 +193,7 @@ pub(super) async fn run_profile(wish: Run, options: &Options, screen: &Screen) -
         }
     }
     let mut done: Vec<Done> = Vec::new();
-    let mut budget = wish.retry.0;
+    let mut budget = args.retry.0;
     for step in &profile.steps {
         let command = step.command;
         // What was kept before is all there is, perhaps.
@@ -205,11 +206,11 @@ pub(super) async fn run_profile(wish: Run, options: &Options, screen: &Screen) -
         let _ = screen.remark(format!("== {}", name(command, number)));
         let begun = Instant::now();
         let mut pause = FIRST_PAUSE;
-        let lacks_much = Arc::new(AtomicBool::new(false));
+        let lacks_root = Arc::new(AtomicBool::new(false));
         let (code, kept) = loop {
             let mut line = step.arguments()?;
             if let Command::Backup(backup) = &mut line.command {
-                backup.lacks_much = lacks_much.clone();
+                backup.lacks_root = lacks_root.clone();
             }
             let ended = Box::pin(run(line.command, options.clone(), screen)).await;
             let kept = ended.as_ref().is_ok_and(|code| matches!(*code, 0 | LEFT_OUT));
@@ -233,7 +234,7 @@ pub(super) async fn run_profile(wish: Run, options: &Options, screen: &Screen) -
             (budget, pause) = (budget.saturating_sub(pause), longer);
         };
         // Some file is always locked or unreadable. A disk that is not mounted night after night needs a person.
-        let went_well = code == 0 || (kept && command == "backup" && !lacks_much.load(Ordering::Relaxed));
+        let went_well = code == 0 || (kept && command == "backup" && !lacks_root.load(Ordering::Relaxed));
         done.push(Done { command, number, code, kept, went_well, took: begun.elapsed() });
         // Who was told to stop begins nothing new.
         if code == INTERRUPTED {
@@ -320,8 +321,8 @@ fn write_metrics(path: &Path, done: &[Done]) -> std::io::Result<()> {
     durable::publish(path, text.as_bytes())
 }
 
-pub(super) fn schedule(wish: Schedule, options: &Options, screen: &Screen) -> anyhow::Result<u8> {
-    let (path, (hour, minute)) = (file(wish.file, options)?, wish.at);
+pub(super) fn schedule(args: Schedule, options: &Options, screen: &Screen) -> anyhow::Result<u8> {
+    let (path, (hour, minute)) = (file(args.file, options)?, args.at);
     let program = program().context("where this program is cannot be told")?;
     // Neither this command's options nor its environment will be there.
     let lasting = options.lasting()?;
@@ -337,16 +338,16 @@ pub(super) fn schedule(wish: Schedule, options: &Options, screen: &Screen) -> an
     let words = [program.display().to_string(), "run".into(), path.display().to_string()].into_iter();
     let words = words.chain(["--retry".into(), PATIENCE.into()]);
     let words = words.chain(lasting.into_iter().flat_map(|(name, value)| [format!("--{name}"), value]));
-    let on_mains = wish.on_mains.then(|| "--on-mains".to_string());
-    if wish.launchd {
+    let on_mains = args.on_mains.then(|| "--on-mains".to_string());
+    if args.launchd {
         let home = std::env::var("HOME").context("HOME is not set")?;
-        screen.line(property_list(&name, words.chain(on_mains), wish.at, &home))?;
+        screen.line(property_list(&name, words.chain(on_mains), args.at, &home))?;
         screen.remark(format!(
             "<!-- To begin: save it as ~/Library/LaunchAgents/{name}.plist, then launchctl load that file -->"
         ))?;
         return Ok(0);
     }
-    if wish.cron {
+    if args.cron {
         let line: Vec<String> = words.chain(on_mains).map(|word| for_cron(&word)).collect();
         screen.line(format!("{minute} {hour} * * * {} --quiet", line.join(" ")))?;
         return Ok(0);
@@ -355,7 +356,7 @@ pub(super) fn schedule(wish: Schedule, options: &Options, screen: &Screen) -> an
     let service = format!(
         "[Unit]\nDescription=Potluck: backup as {} says\n{}\n[Service]\nType=oneshot\nExecStart={line}\nNice=10\nIOSchedulingClass=idle\n",
         path.display().to_string().replace('%', "%%"),
-        if wish.on_mains { "ConditionACPower=true\n" } else { "" },
+        if args.on_mains { "ConditionACPower=true\n" } else { "" },
     );
     let timer = format!(
         "[Unit]\nDescription=Potluck: daily backup\n\n[Timer]\nOnCalendar=*-*-* {hour:02}:{minute:02}:00\nRandomizedDelaySec=15min\nPersistent=true\n\n\
@@ -369,7 +370,7 @@ pub(super) fn schedule(wish: Schedule, options: &Options, screen: &Screen) -> an
     let units = [(format!("{name}.service"), service), (format!("{name}.timer"), timer)];
     for (file, unit) in &units {
         let place = folder.join(file);
-        if wish.install {
+        if args.install {
             std::fs::create_dir_all(&folder).with_context(|| format!("cannot make {}", folder.display()))?;
             std::fs::write(&place, unit).with_context(|| format!("cannot write {}", place.display()))?;
             screen.remark(format!("wrote {}", place.display()))?;

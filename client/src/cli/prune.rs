@@ -9,13 +9,13 @@ use serde_json::json;
 
 use super::context::Context;
 use super::failure::{Missing, NotCertain, Usage};
-use super::human;
 use super::meter::{Meter, waiting};
 use super::options::Options;
 use super::screen::Screen;
 use super::selection::{named, short};
 use super::snapshots::{object, row};
 use super::table::{Cell, Table};
+use crate::human;
 use crate::session::{Kept, Loss, Losses, Plan, Progress, Session, SessionError, Writer};
 
 /// Most of a stripe that may be dead, in percent, if the user does not say.

@@ -6,9 +6,9 @@ use clap::Args;
 use serde_json::json;
 
 use super::context::Context;
-use super::human;
 use super::meter::{Meter, waiting};
 use super::options::Options;
+use crate::human;
 use crate::session::{Moved, Progress, Session, State, Weak};
 
 /// Options of `recode`.

@@ -1,42 +1,24 @@
-//! `potluck restore`: files of a snapshot onto this machine, with all that was kept of them. `get` makes its files here too.
-//!
-//! A file is written beside its place under another name and renamed when it is whole. Nothing is ever written through a
-//! link that lies below the target: links are made last, and folders on the way are looked at.
+//! `potluck restore`: files of a snapshot onto this machine, with all that was kept of them.
 
-mod done;
-mod dress;
-mod failed;
-mod files;
-mod half;
-mod places;
-mod rounds;
-
+use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use bytes::Bytes;
 use clap::Args;
 use potluck_proto::human::Span;
 
-pub(super) use self::rounds::{Restore, Wanted};
+use super::console::{Console, Job, warn_of_patterns};
 use super::context::Context;
-use super::failure::Missing;
-use super::human;
-use super::meter::Meter;
+use super::failure::{self, Missing};
+use super::lookup::find_of_machine;
 use super::options::Options;
-use super::patterns::{Patterns, Written};
-use super::receive::{find_of_machine, size_of};
+use super::screen::Screen;
 use super::selection::{SnapshotFilter, pick, short};
 use super::snapshots::{keep_those_of, tell_of_others};
-use super::unlisted::Unlisted;
+use crate::archive::{Pattern, Patterns, Restore, RestoreError, RestoreOptions, RestoreStats, Selection};
+use crate::human;
 use crate::session::home::expanded;
-use crate::session::{Reader, SessionError};
-use crate::vault::attributes::Attributes;
-use crate::vault::entry::{Entry, Kind};
-
-/// Most files that are named one by one for the same reason, and most nodes.
-const NAMED: u64 = 20;
 
 /// Options of `restore`.
 #[derive(Debug, Args)]
@@ -81,120 +63,116 @@ pub(super) struct RestoreSnapshot {
     pub(super) options: Options,
 }
 
-pub(super) async fn restore(context: &Context<'_>, wish: RestoreSnapshot) -> anyhow::Result<u8> {
+pub(super) async fn restore(context: &Context<'_>, args: RestoreSnapshot) -> anyhow::Result<u8> {
     let session = context.open().await?;
     let state = context.state(&session, false).await?;
-    let mut all = wish.filter.among(&context.snapshots(&session, &state).await?)?;
-    keep_those_of(&mut all, &wish.snapshot, &wish.paths);
-    let kept = pick(context.screen, &session, &all, &wish.snapshot)?;
+    let mut all = args.filter.among(&context.snapshots(&session, &state).await?)?;
+    keep_those_of(&mut all, &args.snapshot, &args.paths);
+    let kept = pick(context.screen, &session, &all, &args.snapshot)?;
     let reader = session.reader(&state.at(&kept.snapshot));
     let root = [OsString::new()];
-    let paths = if wish.paths.is_empty() { &root[..] } else { &wish.paths };
+    let paths = if args.paths.is_empty() { &root[..] } else { &args.paths };
     let mut found = Vec::new();
     for path in paths {
         found.push(find_of_machine(&reader, path).await?);
     }
-    found.sort_by(|left, right| left.0.cmp(&right.0));
-    found.dedup_by(|(key, _), (other, entry)| key == other || (entry.kind == Kind::Dir && key.starts_with(other)));
-    let includes = !wish.include.is_empty();
+    let includes = !args.include.is_empty();
     // The root has no entry that a pattern could fit.
     let rooted = |pattern: String| if pattern == "/" { "/*".into() } else { pattern };
-    let written = Written::arguments(&wish.include.into_iter().chain(wish.exclude).map(rooted).collect::<Vec<_>>());
-    let mut patterns = Patterns::new(written, &kept.snapshot.paths, false)?;
-    settle(&mut patterns, &reader, &found).await?;
-    let wanted = |key: &[u8], entry: &Entry| match patterns.fit_with_parents(key) == includes {
-        false => Wanted::No,
-        true if is_above(key, entry, &kept.snapshot.paths) => Wanted::OnTheWay,
-        true => Wanted::Yes,
-    };
-    let mut total = 0;
-    if context.screen.measures() {
-        for (key, entry) in &found {
-            total += size_of(&reader, key, entry).await?;
-        }
-    }
-    let meter = Meter::bytes(context.screen, "fetching", total);
+    let written = Pattern::arguments(&args.include.into_iter().chain(args.exclude).map(rooted).collect::<Vec<_>>());
+    let patterns = Patterns::new(written, &kept.snapshot.paths, false)?;
+    let selection = Selection::new(&kept.snapshot, found).filter(&reader, patterns, includes).await?;
+    let total = if context.screen.measures() { selection.size(&reader).await? } else { 0 };
+    let console = Console::new(context.screen, Job::Restore { dry_run: args.dry_run }, total);
     let begun = Instant::now();
-    session.outlast_silence(wish.wait.0);
-    let how = How { whole: true, verify: wish.verify, keep: wish.keep, dry_run: wish.dry_run, wait: wish.wait.0 };
-    let target = expanded(wish.target);
-    let restore = Restore::new(context, &session, &reader, &meter, how, (Bytes::new(), &target));
-    let done = restore.all(&found, wanted).await?;
-    drop(meter);
-    patterns.tell(context.screen);
-    if wish.snapshot == "latest" && wish.paths.is_empty() {
+    let options = RestoreOptions {
+        preserve_all: true,
+        verify: args.verify,
+        keep: args.keep,
+        dry_run: args.dry_run,
+        wait: args.wait.0,
+    };
+    let target = expanded(args.target);
+    let restore = Restore { session: &session, reader: &reader, home: &context.home, options, reporter: &console };
+    let stats = restore.snapshot(&selection, &target).await.map_err(explain)?;
+    drop(console);
+    warn_of_patterns(context.screen, &selection.patterns().warnings());
+    if args.snapshot == "latest" && args.paths.is_empty() {
         tell_of_others(context, &all, kept);
     }
-    if !done.any_wanted && done.left_out == 0 && !patterns.is_empty() {
+    if !stats.any_wanted && stats.left_out == 0 && !selection.patterns().is_empty() {
         let id = short(&kept.id);
         return Err(
             Missing(format!("nothing was restored: 'potluck ls -R --snapshot {id}' shows what there is")).into()
         );
     }
     if context.screen.json {
+        let not_set = stats.metadata_errors.0.iter().map(|(kind, (count, ..))| (kind.replace(' ', "_"), count));
         context.screen.object(&serde_json::json!({
             "snapshot": kept.id,
-            "files": done.files,
-            "bytes": done.bytes,
-            "as_they_were": done.same,
-            "replaced": done.replaced,
-            "kept": done.kept,
-            "left_out": done.left_out,
-            "waiting": done.waiting,
-            "renamed": done.renamed,
-            "incomplete": done.incomplete,
-            "not_set": done.unset.counts(),
+            "files": stats.files,
+            "bytes": stats.bytes,
+            "as_they_were": stats.same,
+            "replaced": stats.replaced,
+            "kept": stats.kept,
+            "left_out": stats.left_out,
+            "waiting": stats.waiting,
+            "renamed": stats.renamed,
+            "incomplete": stats.incomplete,
+            "not_set": not_set.collect::<BTreeMap<_, _>>(),
             "seconds": begun.elapsed().as_secs_f64(),
             "target": target.to_string_lossy(),
         }))?;
     } else {
-        let files = human::count(done.files, "file");
-        let asides = done.asides();
-        context.screen.remark(match wish.dry_run {
-            true => format!("would restore {files}{asides}, {}; nothing was written", human::size(done.bytes)),
+        let files = human::count(stats.files, "file");
+        let asides = asides(&stats);
+        context.screen.remark(match args.dry_run {
+            true => format!("would restore {files}{asides}, {}; nothing was written", human::size(stats.bytes)),
             false => {
-                let pace = human::pace(done.bytes, begun.elapsed());
-                format!("restored {files}{asides}, {} in {pace}", human::size(done.bytes))
+                let pace = human::pace(stats.bytes, begun.elapsed());
+                format!("restored {files}{asides}, {} in {pace}", human::size(stats.bytes))
             }
         })?;
     }
     session.close().await;
-    Ok(done.end(context.screen))
+    Ok(conclude(&stats, context.screen))
 }
 
-/// Finds out what patterns mean among these files and folders.
-async fn settle(patterns: &mut Patterns, reader: &Reader, found: &[(Bytes, Entry)]) -> Result<(), SessionError> {
-    for (key, _) in found.iter().filter(|_| patterns.need_trial()) {
-        patterns.fit_with_parents(key);
-        let mut scan = reader.scan(key.clone());
-        while let Some((key, _)) = Unlisted::default().entry(&mut scan).await? {
-            patterns.fit(&key);
-        }
+/// What happened besides, in brackets.
+pub(super) fn asides(stats: &RestoreStats) -> String {
+    let of = |count: u64, what: &str| (count > 0).then(|| format!("{count} {what}"));
+    let asides = [
+        of(stats.same, "there already"),
+        of(stats.replaced, "in the place of others"),
+        of(stats.kept, "differing left alone"),
+    ];
+    let asides: Vec<String> = asides.into_iter().flatten().collect();
+    if asides.is_empty() { String::new() } else { format!(" ({})", asides.join(", ")) }
+}
+
+/// Says what is not as it was, and gives the exit code.
+pub(super) fn conclude(stats: &RestoreStats, screen: &Screen) -> u8 {
+    for (kind, (count, first, error)) in &stats.metadata_errors.0 {
+        let (count, first) = (human::count(*count, "path"), human::path(first));
+        screen.warn(format!(
+            "{kind} could not be set for {count}; the contents are restored. The first is {first}: {error}"
+        ));
     }
-    patterns.settle();
-    Ok(())
+    if stats.left_out > 0 {
+        screen.warn(format!("{} left out", human::count(stats.left_out, "file")));
+    }
+    if stats.left_out + stats.incomplete > 0 { 3 } else { 0 }
 }
 
-/// Whether something is a folder that is only on the way to what was backed up. Older snapshots tell it by their paths.
-fn is_above(key: &[u8], entry: &Entry, paths: &[Bytes]) -> bool {
-    let leads_to = |path: &Bytes| path.strip_prefix(b"/").is_some_and(|path| path.starts_with(key));
-    let holds = |path: &Bytes| crate::vault::path::dir(path).is_ok_and(|folder| key.starts_with(&folder));
-    entry.kind == Kind::Dir
-        && (Attributes::of(entry).is_ok_and(|had| had.above)
-            || (paths.iter().any(leads_to) && !paths.iter().any(holds)))
-}
-
-/// How files are made.
-#[derive(Debug, Clone, Copy, Default)]
-pub(super) struct How {
-    /// With owners, extended attributes, holes and further names, and whatever is no plain file.
-    pub(super) whole: bool,
-    /// Each is read again.
-    pub(super) verify: bool,
-    /// What is there with other bytes is left alone too.
-    pub(super) keep: bool,
-    /// Nothing is made: what is replaced is named.
-    pub(super) dry_run: bool,
-    /// How long nodes are waited for, after the last file that could be read.
-    pub(super) wait: Duration,
+/// Adds to an error how far the restore got.
+pub(super) fn explain(error: RestoreError) -> anyhow::Error {
+    let files = potluck_proto::human::many(error.restored, "file is", "files are");
+    if error.is_disk_full() {
+        let cause = failure::text(&error.into());
+        anyhow::anyhow!("the disk is full. {files} restored; make room and run this again ({cause})")
+    } else if error.restored > 0 {
+        anyhow::Error::new(error).context(format!("{files} restored, and the same command goes on from there"))
+    } else {
+        error.into()
+    }
 }

@@ -5,8 +5,8 @@ use std::io::{self, IsTerminal, Write};
 
 use owo_colors::{OwoColorize, Style};
 
-use super::human;
 use super::options::Options;
+use crate::human;
 
 /// Most columns of a warning or an error, whatever input it repeats.
 const MESSAGE_COLUMNS: usize = 2000;
@@ -65,7 +65,7 @@ impl Screen {
     }
 
     /// An object beside the answer.
-    pub(crate) fn report(&self, value: &serde_json::Value) {
+    pub(crate) fn side_object(&self, value: &serde_json::Value) {
         // There is nobody left to tell if standard error is closed.
         let _ = writeln!(io::stderr().lock(), "{value}");
     }
@@ -101,7 +101,7 @@ impl Screen {
     pub(crate) fn warn(&self, text: impl Display) {
         let text = message(&text.to_string());
         if self.json {
-            return self.report(&serde_json::json!({ "warning": text }));
+            return self.side_object(&serde_json::json!({ "warning": text }));
         }
         let label = if self.err_colour { "warning:".yellow().bold().to_string() } else { "warning:".into() };
         // There is nobody left to tell if standard error is closed.
@@ -120,7 +120,7 @@ impl Screen {
     pub(super) fn error(&self, text: &str, code: u8) {
         let text = message(text);
         if self.json {
-            return self.report(&serde_json::json!({ "error": text, "code": code }));
+            return self.side_object(&serde_json::json!({ "error": text, "code": code }));
         }
         let mut err = io::stderr().lock();
         let _ = if self.err_colour {

@@ -8,7 +8,9 @@ use potluck_proto::text;
 
 use super::failure::{Missing, Usage};
 use super::screen::Screen;
-use super::{human, typed};
+use super::typed;
+use crate::archive::paths::{absolute, composed};
+use crate::human;
 use crate::session::{Kept, Session};
 use crate::vault::snapshot::Snapshot;
 
@@ -50,10 +52,10 @@ impl SnapshotFilter {
             asked.push(format!("the tag \"{}\"", text::excerpt(tag)));
         }
         for path in &self.path {
-            let [written, followed] = typed::absolute(path);
+            let [written, followed] = absolute(path);
             // What came from standard input has a name and no path.
-            let forms = [path, &written, &followed].map(|form| typed::composed(form.as_os_str().as_bytes()));
-            let has = |kept: &Kept, form: &[u8]| kept.snapshot.paths.iter().any(|path| typed::composed(path) == form);
+            let forms = [path, &written, &followed].map(|form| composed(form.as_os_str().as_bytes()));
+            let has = |kept: &Kept, form: &[u8]| kept.snapshot.paths.iter().any(|path| composed(path) == form);
             // Only the most literal form that is known counts: `forget` must not thin out a second group.
             let meant = forms.iter().find(|form| kept.iter().any(|kept| has(kept, form)));
             kept.retain(|kept| meant.is_some_and(|form| has(kept, form)));
@@ -140,7 +142,7 @@ pub(super) fn named<'k>(kept: &'k [Kept], name: &str) -> anyhow::Result<&'k Kept
 }
 
 #[cfg(test)]
-pub(super) mod tests {
+mod tests {
     use bytes::Bytes;
     use potluck_proto::id::DeviceId;
 
@@ -159,14 +161,14 @@ pub(super) mod tests {
         assert_eq!(["final", "FINAL", "2026, final", "final,x", ""].map(tag), [1, 2, 1, 0, 0]);
     }
 
-    pub(in crate::cli) fn kept(id: &str, time_ms: u64, host: &str) -> Kept {
-        let snapshot = Snapshot { time_ms, host: host.into(), complete: true, ..Snapshot::default() };
+    fn kept(id: &str, time_ms: u64) -> Kept {
+        let snapshot = Snapshot { time_ms, complete: true, ..Snapshot::default() };
         Kept { id: id.into(), key: Bytes::new(), snapshot, by: None }
     }
 
     #[test]
     fn a_snapshot_is_named_by_digits_that_only_it_has() {
-        let all = [kept("abcd11", 1, "a"), kept("abcd22", 2, "a")];
+        let all = [kept("abcd11", 1), kept("abcd22", 2)];
         assert_eq!(named(&all, "ABCD1").unwrap().id, "abcd11");
         for wrong in ["abcd", "abc", "latest2", "abcdef", ""] {
             assert!(named(&all, wrong).is_err(), "{wrong}");
@@ -176,8 +178,8 @@ pub(super) mod tests {
     #[test]
     fn the_latest_is_whole_of_a_trusted_device_and_of_no_time_to_come() {
         const YEAR: u64 = 365 * 86_400_000;
-        let mut all = vec![kept("whole", YEAR, "a"), kept("cut", YEAR + 1, "a"), kept("guest", YEAR + 2, "a")];
-        all.push(kept("future", 50 * YEAR, "a"));
+        let mut all = vec![kept("whole", YEAR), kept("cut", YEAR + 1), kept("guest", YEAR + 2)];
+        all.push(kept("future", 50 * YEAR));
         (all[1].snapshot.complete, all[2].by) = (false, Some(DeviceId([1; 32])));
         let latest = |all: &[Kept]| latest(all, |kept| kept.by.is_none(), YEAR).map(|kept| kept.id.clone());
         assert_eq!(latest(&all).as_deref(), Some("whole"));

@@ -20,11 +20,11 @@ use serde_json::json;
 
 use super::context::Context;
 use super::failure::Usage;
-use super::human;
 use super::meter::Meter;
 use super::options::Options;
 use super::plan::{overhead, share};
 use super::table::Table;
+use crate::human;
 
 /// Seconds in a year, and in a twelfth of it.
 const YEAR: f64 = 31_557_600.0;

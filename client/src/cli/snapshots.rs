@@ -12,16 +12,18 @@ use potluck_proto::text;
 use serde_json::{Value, json};
 
 pub(super) use self::forget::{Forget, forget};
+use super::console::warn_of_unlisted;
 use super::context::Context;
 use super::failure::Missing;
-use super::human;
 use super::list::set_path;
 use super::options::Options;
 use super::retention::has_tag;
 use super::selection::{SnapshotFilter, pick, short};
 use super::table::{Cell, Table};
 use super::typed;
-use super::unlisted::Unlisted;
+use crate::archive::Unlisted;
+use crate::archive::paths::absolute;
+use crate::human;
 use crate::session::Kept;
 use crate::vault::snapshot::Snapshot;
 
@@ -73,7 +75,7 @@ fn covers(snapshot: &Snapshot, path: &Path) -> bool {
 /// Narrows what 'latest' chooses from to the snapshots that were made of these paths, or of something in them.
 pub(super) fn keep_those_of(kept: &mut Vec<Kept>, name: &str, paths: &[OsString]) {
     let forms: Vec<_> =
-        paths.iter().map(|path| [Path::new("/").join(path), typed::absolute(Path::new(path))[1].clone()]).collect();
+        paths.iter().map(|path| [Path::new("/").join(path), absolute(Path::new(path))[1].clone()]).collect();
     let has = |snapshot: &Snapshot, path: &Path| {
         covers(snapshot, path)
             || snapshot.paths.iter().any(|own| Path::new("/").join(OsStr::from_bytes(own)).starts_with(path))
@@ -251,5 +253,5 @@ pub(super) async fn diff(context: &Context<'_>, diff: Diff) -> anyhow::Result<u8
         }
     }
     session.close().await;
-    Ok(unlisted.tell(screen))
+    Ok(warn_of_unlisted(screen, &unlisted))
 }

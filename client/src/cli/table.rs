@@ -5,8 +5,8 @@ use std::fmt::Write;
 use owo_colors::Style;
 use unicode_width::UnicodeWidthStr;
 
-use super::human;
 use super::screen::Screen;
+use crate::human;
 
 /// Spaces between two columns.
 const GAP: usize = 2;

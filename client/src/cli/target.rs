@@ -3,6 +3,8 @@
 //! A folder copied to a name becomes that name, whether it exists or not, so that a second run does the same as the
 //! first. To copy *into* a folder one ends it with a slash.
 
+use crate::archive::paths::join;
+
 /// What is copied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Source<'a> {
@@ -37,12 +39,6 @@ pub(super) fn of(
         Source::Folder(b"") => Ok(target.to_vec()),
         Source::File(name) | Source::Folder(name) => Ok(join(target, name)),
     }
-}
-
-/// `folder/name`, without a second slash, and without one where there is no folder.
-pub(super) fn join(folder: &[u8], name: &[u8]) -> Vec<u8> {
-    let slash: &[u8] = if folder.is_empty() || folder.ends_with(b"/") || name.is_empty() { b"" } else { b"/" };
-    [folder, slash, name].concat()
 }
 
 #[cfg(test)]

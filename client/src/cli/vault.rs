@@ -28,7 +28,8 @@ use super::options::Options;
 use super::recode::{self, Recode};
 use super::screen::Screen;
 use super::table::{Cell, Table};
-use super::{device, human, passphrase};
+use super::{device, passphrase};
+use crate::human;
 use crate::session::home::DEFAULT_VAULT;
 use crate::session::{Freshness, HomeError, Session, SessionError, State, VaultFolder};
 use crate::vault::keyfile::{Cost, Protection};
@@ -206,7 +207,7 @@ pub(super) async fn run(context: &Context<'_>, command: VaultCommand) -> anyhow:
         VaultCommand::Open(_) => open(context).await,
         VaultCommand::Recover(recover) => self::recover(context, recover).await,
         VaultCommand::Join(join) => self::join(context, join).await,
-        VaultCommand::Passphrase(wish) => change_passphrase(context, wish).await,
+        VaultCommand::Passphrase(args) => change_passphrase(context, args).await,
         VaultCommand::Status(_) => status(context).await,
         VaultCommand::Sheet(sheet) => self::sheet(context, sheet).await,
         VaultCommand::Scheme(scheme) => self::scheme(context, scheme).await,
@@ -405,11 +406,11 @@ async fn show_found(context: &Context<'_>, session: &Session, state: &State) -> 
     Ok(())
 }
 
-async fn change_passphrase(context: &Context<'_>, wish: Passphrase) -> anyhow::Result<u8> {
+async fn change_passphrase(context: &Context<'_>, args: Passphrase) -> anyhow::Result<u8> {
     let session = context.open().await?;
-    let chosen = match wish.no_passphrase {
+    let chosen = match args.no_passphrase {
         true => None,
-        false => Some(passphrase::choose_another(wish.new_passphrase_file.as_deref())?),
+        false => Some(passphrase::choose_another(args.new_passphrase_file.as_deref())?),
     };
     session.protect(protection(&chosen)).await?;
     let (screen, name) = (context.screen, session.folder().name());

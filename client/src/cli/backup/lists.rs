@@ -9,7 +9,8 @@ use std::path::{Path, PathBuf};
 use potluck_proto::text::{self, Line, Text, TextError};
 
 use crate::cli::failure::Usage;
-use crate::cli::{human, typed};
+use crate::cli::typed;
+use crate::human;
 use crate::session::home::expanded;
 
 /// Longest list, in bytes: some millions of paths.

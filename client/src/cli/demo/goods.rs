@@ -14,9 +14,9 @@ use blake3::{Hash, Hasher, OutputReader};
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 
-use crate::cli::human;
-use crate::cli::local::{Walk, measure};
+use crate::archive::walk::Walk;
 use crate::cli::meter::Meter;
+use crate::human;
 use crate::session::{Meta, Progress, Reader, Session, SessionError, State};
 use crate::vault::entry::{Entry, Kind};
 use crate::vault::path;
@@ -69,7 +69,10 @@ impl Goods {
 
     /// Bytes there are.
     pub(super) fn bytes(&self) -> u64 {
-        let folder = self.folder.as_ref().map_or(0, |folder| measure(folder, &self.exclude).1);
+        let folder = self
+            .folder
+            .as_ref()
+            .map_or(0, |folder| Walk::for_copy(folder, &self.exclude).flatten().map(|found| found.size()).sum());
         folder + if self.generated { GENERATED } else { 0 }
     }
 
@@ -77,7 +80,7 @@ impl Goods {
     pub(super) async fn store(&self, session: &Session, progress: &Arc<Progress>) -> anyhow::Result<Stored> {
         let mut writer = session.writer().await?;
         let mut stored = Stored { files: BTreeMap::new(), left_out: 0 };
-        for found in self.folder.iter().flat_map(|folder| Walk::new(folder, &self.exclude)) {
+        for found in self.folder.iter().flat_map(|folder| Walk::for_copy(folder, &self.exclude)) {
             let Ok(found) = found else {
                 stored.left_out += 1;
                 continue;
@@ -86,7 +89,7 @@ impl Goods {
             if kind.is_dir() {
                 continue;
             }
-            let key = path::file([b"files/", &found.relative[..]].concat())?;
+            let key = path::file([b"files/", &found.key[..]].concat())?;
             if kind.is_symlink() {
                 let target = Bytes::from(std::fs::read_link(&found.path)?.into_os_string().into_vec());
                 stored.files.insert(key.clone(), (target.len() as u64, blake3::hash(&target)));

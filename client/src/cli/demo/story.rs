@@ -11,9 +11,9 @@ use potluck_proto::stripe::Scheme;
 use super::check::Census;
 use super::goods::Compared;
 use super::nodes::Nodes;
-use crate::cli::human;
 use crate::cli::screen::Screen;
 use crate::cli::table::{Cell, Table};
+use crate::human;
 use crate::session::Home;
 
 /// Width of a step's name.

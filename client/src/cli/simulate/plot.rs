@@ -9,7 +9,7 @@ use plotters::prelude::{
 };
 use potluck_node::simulate::Report;
 
-use crate::cli::human;
+use crate::human;
 
 /// Width and height, in pixels.
 const SIZE: (u32, u32) = (900, 960);

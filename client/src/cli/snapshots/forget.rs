@@ -14,10 +14,11 @@ use super::{object, paths, row};
 use crate::cli::context::Context;
 use crate::cli::failure::{Missing, Usage};
 use crate::cli::options::Options;
+use crate::cli::prune;
 use crate::cli::retention::{Dated, Policy, has_tag};
 use crate::cli::selection::{SnapshotFilter, pick, short};
 use crate::cli::table::{Cell, Table};
-use crate::cli::{human, prune};
+use crate::human;
 use crate::session::Kept;
 use crate::vault::snapshot::Snapshot;
 
@@ -208,7 +209,12 @@ pub(in crate::cli) async fn forget(context: &Context<'_>, forget: Forget) -> any
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::selection::tests::kept;
+    use crate::vault::snapshot::Snapshot;
+
+    fn kept(id: &str, time_ms: u64, host: &str) -> Kept {
+        let snapshot = Snapshot { time_ms, host: host.into(), complete: true, ..Snapshot::default() };
+        Kept { id: id.into(), key: Bytes::new(), snapshot, by: None }
+    }
 
     #[test]
     fn a_rule_counts_for_each_group() {

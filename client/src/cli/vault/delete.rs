@@ -6,7 +6,8 @@ use serde_json::json;
 use super::agree;
 use crate::cli::context::Context;
 use crate::cli::options::Options;
-use crate::cli::{human, prune};
+use crate::cli::prune;
+use crate::human;
 use crate::session::{Device, Session, SessionError};
 
 /// Options of `delete`.

@@ -3,7 +3,8 @@
 use serde_json::Value;
 
 use crate::cli::context::Context;
-use crate::cli::{human, selection, snapshots};
+use crate::cli::{selection, snapshots};
+use crate::human;
 use crate::session::{Kept, Session, SessionError, State};
 
 /// The snapshots and the present files of a state.

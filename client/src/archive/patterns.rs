@@ -6,23 +6,17 @@
 
 mod readings;
 
-use std::cell::Cell;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
-use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use globset::{Glob, GlobSet, GlobSetBuilder};
 use potluck_proto::text;
 
 use self::readings::{Reading, readings};
-use super::failure::Usage;
-use super::screen::Screen;
-use super::{human, typed};
+use super::paths;
 use crate::vault::path::{self, PATH_LIMIT};
-
-/// Longest file of patterns, in bytes.
-const FILE_LIMIT: u64 = 4 << 20;
 
 /// About the most bytes of memory for all globs: some 100,000 paths, or 15,000 patterns with wildcards.
 const MEMORY_LIMIT: usize = 512 << 20;
@@ -33,49 +27,32 @@ fn memory(glob: &Glob) -> usize {
     (text.len() + 16) * if text.contains(['*', '?', '[', '{']) { 1024 } else { 64 }
 }
 
-/// Most patterns that one warning names.
-const NAMED: usize = 5;
-
 /// A pattern as somebody wrote it.
 #[derive(Debug, Clone)]
-pub(super) struct Written {
-    text: String,
+pub struct Pattern {
+    /// The pattern itself.
+    pub text: String,
     /// The file and its line, unless it is an argument.
-    line: Option<(String, usize)>,
+    pub line: Option<(String, usize)>,
 }
 
-impl Written {
+impl Pattern {
     /// Those that are arguments.
-    pub(super) fn arguments(all: &[String]) -> Vec<Self> {
+    pub fn arguments(all: &[String]) -> Vec<Self> {
         all.iter().map(|text| Self { text: text.clone(), line: None }).collect()
     }
 
-    /// Those of a file.
-    pub(super) fn in_file(file: &Path) -> anyhow::Result<Vec<Self>> {
-        let read = || {
-            let list = typed::list(file, FILE_LIMIT)?;
-            let lines = list.lines().map(|line| {
-                line.as_str()?;
-                Ok(Self {
-                    text: String::from_utf8_lossy(line.raw).into(),
-                    line: Some((human::path(file), line.number)),
-                })
-            });
-            lines.collect::<Result<_, _>>()
-        };
-        read().map_err(|why| typed::unreadable(file, why))
-    }
-
-    fn shown(&self) -> String {
+    /// The pattern in quotes, with its origin, for messages.
+    pub fn shown(&self) -> String {
         let line = self.line.as_ref().map(|(file, number)| format!(" ({file}, line {number})"));
         format!("'{}'{}", text::excerpt(&self.text), line.unwrap_or_default())
     }
 }
 
 /// Some patterns. A path fits if the last one that says anything about it says so.
-#[derive(Debug)]
-pub(super) struct Patterns {
-    written: Vec<Written>,
+#[derive(Debug, Default)]
+pub struct Patterns {
+    patterns: Vec<Pattern>,
     /// In the order of their patterns, and for each the most literal first.
     rules: Vec<Rule>,
     globs: GlobSet,
@@ -90,68 +67,77 @@ struct Rule {
     reading: Reading,
     /// It decides what fits. Others are only watched.
     counts: bool,
-    has_fit: Cell<bool>,
+    has_matched: AtomicBool,
 }
 
 impl Patterns {
     /// Reads them. One that begins with `./` lies in the working folder or, if that leads into none of the `folders`,
     /// in each of those. With `any_case`, capital and small letters are the same.
-    pub(super) fn new(written: Vec<Written>, folders: &[Bytes], any_case: bool) -> Result<Self, Usage> {
+    pub fn new(patterns: Vec<Pattern>, folders: &[Bytes], any_case: bool) -> Result<Self, PatternError> {
         let (mut rules, mut globs, mut owners) = (Vec::new(), GlobSetBuilder::new(), Vec::new());
         let mut room = MEMORY_LIMIT;
-        for (pattern, one) in written.iter().enumerate() {
+        for (pattern, one) in patterns.iter().enumerate() {
             if one.text.len() > PATH_LIMIT {
-                return Err(Usage(format!("the pattern {} is longer than any path", one.shown())));
+                return Err(PatternError(format!("the pattern {} is longer than any path", one.shown())));
             }
             let all = readings(&one.text, one.line.is_some(), folders, any_case);
-            for (reading, its) in all.map_err(|why| Usage(format!("{} is no pattern: {}", one.shown(), why.kind())))? {
+            for (reading, its) in
+                all.map_err(|why| PatternError(format!("{} is no pattern: {}", one.shown(), why.kind())))?
+            {
                 let too_many =
-                    || Usage(format!("the patterns are too many from {} on: name whole folders", one.shown()));
+                    || PatternError(format!("the patterns are too many from {} on: name whole folders", one.shown()));
                 room = room.checked_sub(its.iter().map(memory).sum()).ok_or_else(too_many)?;
                 owners.extend(its.iter().map(|_| rules.len()));
                 its.into_iter().for_each(|glob| _ = globs.add(glob));
                 // A far-fetched reading would hide from the trial what the others fit.
-                rules.push(Rule { pattern, counts: !reading.is_far_fetched, reading, has_fit: Cell::new(false) });
+                rules.push(Rule {
+                    pattern,
+                    counts: !reading.is_unlikely,
+                    reading,
+                    has_matched: AtomicBool::new(false),
+                });
             }
         }
-        let globs =
-            globs.build().map_err(|why| Usage(format!("the patterns are too many or too long: {}", why.kind())))?;
-        Ok(Self { written, rules, globs, owners })
+        let globs = globs
+            .build()
+            .map_err(|why| PatternError(format!("the patterns are too many or too long: {}", why.kind())))?;
+        Ok(Self { patterns, rules, globs, owners })
     }
 
     /// Whether there are none.
-    pub(super) fn is_empty(&self) -> bool {
-        self.written.is_empty()
+    pub fn is_empty(&self) -> bool {
+        self.patterns.is_empty()
     }
 
-    /// Whether some have several readings: all paths are then to be tried, and [`Patterns::settle`] called.
-    pub(super) fn need_trial(&self) -> bool {
+    /// Whether some have several readings: all paths are then to be tried, and [`Patterns::resolve`] called.
+    pub fn are_ambiguous(&self) -> bool {
         self.rules.windows(2).any(|pair| pair[0].pattern == pair[1].pattern)
     }
 
     /// Gives each pattern its first reading that has fit something, or else its last.
-    pub(super) fn settle(&mut self) {
+    pub fn resolve(&mut self) {
         for rules in self.rules.chunk_by_mut(|left, right| left.pattern == right.pattern) {
-            let meant = rules.iter().position(|rule| rule.has_fit.get()).unwrap_or(rules.len() - 1);
+            let meant =
+                rules.iter().position(|rule| rule.has_matched.load(Ordering::Relaxed)).unwrap_or(rules.len() - 1);
             rules.iter_mut().enumerate().for_each(|(number, rule)| rule.counts = number == meant);
         }
     }
 
     /// Takes back the far-fetched readings that were settled on. Once the last draft is deleted, `*[draft]*` must not
     /// keep every name with an `a` out of a backup.
-    pub(super) fn spare_in_doubt(&mut self) {
-        for rule in self.rules.iter_mut().filter(|rule| rule.reading.is_far_fetched && !rule.reading.is_exception) {
+    pub(super) fn drop_unlikely(&mut self) {
+        for rule in self.rules.iter_mut().filter(|rule| rule.reading.is_unlikely && !rule.reading.is_exception) {
             rule.counts = false;
         }
     }
 
     /// Whether a key fits itself. A folder's ends in a slash.
-    pub(super) fn fit(&self, key: &[u8]) -> bool {
+    pub fn matches(&self, key: &[u8]) -> bool {
         self.verdict(key).unwrap_or(false)
     }
 
     /// Whether a key fits, or a folder that it is in.
-    pub(super) fn fit_with_parents(&self, key: &[u8]) -> bool {
+    pub fn matches_with_parents(&self, key: &[u8]) -> bool {
         let upwards = std::iter::successors(Some(key), |key| Some(path::parent(key)));
         upwards.take_while(|key| !key.is_empty() && !self.is_empty()).find_map(|key| self.verdict(key)).unwrap_or(false)
     }
@@ -162,47 +148,46 @@ impl Patterns {
         }
         let folder = key.strip_suffix(b"/");
         let mut verdict = None;
-        for glob in self.globs.matches(OsStr::from_bytes(&typed::composed(folder.unwrap_or(key)))) {
+        for glob in self.globs.matches(OsStr::from_bytes(&paths::composed(folder.unwrap_or(key)))) {
             let rule = &self.rules[self.owners[glob]];
             if folder.is_some() || !rule.reading.only_folders {
-                rule.has_fit.set(true);
+                rule.has_matched.store(true, Ordering::Relaxed);
                 verdict = rule.counts.then_some(!rule.reading.is_exception).or(verdict);
             }
         }
         verdict
     }
 
-    /// Says which patterns have fit nothing, and which perhaps not what was meant.
-    pub(super) fn tell(&self, screen: &Screen) {
-        let mut idle: Vec<Option<&Written>> = self.written.iter().map(Some).collect();
-        for rule in self.rules.iter().filter(|rule| rule.counts && rule.has_fit.get()) {
+    /// The patterns that have matched nothing so far, or perhaps not what was meant.
+    pub fn warnings(&self) -> PatternWarnings<'_> {
+        let mut idle: Vec<Option<&Pattern>> = self.patterns.iter().map(Some).collect();
+        let mut brackets_as_class = Vec::new();
+        for rule in self.rules.iter().filter(|rule| rule.counts && rule.has_matched.load(Ordering::Relaxed)) {
             idle[rule.pattern] = None;
-            if rule.reading.is_far_fetched {
-                screen.warn(format!(
-                    "nothing has the name {}, so its brackets stand for any one of the letters in them, and that fits \
-                     other names. Write \\[ for a bracket itself",
-                    self.written[rule.pattern].shown()
-                ));
-            }
+            brackets_as_class.extend(rule.reading.is_unlikely.then(|| &self.patterns[rule.pattern]));
         }
-        for rule in self.rules.iter().filter(|rule| rule.reading.is_far_fetched && rule.has_fit.get()) {
-            if let Some(written) = idle[rule.pattern].take() {
-                screen.warn(format!(
-                    "the pattern {} fits nothing: its brackets are taken as part of a name. Write {{a,b,c}} for any \
-                     one of some letters",
-                    written.shown()
-                ));
-            }
-        }
-        let named: Vec<String> = idle.iter().flatten().take(NAMED).map(|written| written.shown()).collect();
-        match (idle.iter().flatten().count(), named.join(", ")) {
-            (0, _) => {}
-            (1, named) => screen.warn(format!("the pattern {named} fits nothing")),
-            (count @ ..=NAMED, named) => screen.warn(format!("{count} patterns fit nothing: {named}")),
-            (count, named) => screen.warn(format!("{count} patterns fit nothing, among them {named}")),
-        }
+        let unused =
+            self.rules.iter().filter(|rule| rule.reading.is_unlikely && rule.has_matched.load(Ordering::Relaxed));
+        let brackets_as_name = unused.filter_map(|rule| idle[rule.pattern].take()).collect();
+        PatternWarnings { brackets_as_class, brackets_as_name, unmatched: idle.into_iter().flatten().collect() }
     }
 }
+
+/// Patterns that may be mistakes.
+#[derive(Debug)]
+pub struct PatternWarnings<'a> {
+    /// These have a word in brackets that matched only as a character class, and was used as one.
+    pub brackets_as_class: Vec<&'a Pattern>,
+    /// These would have matched in that way, but were taken literally and matched nothing.
+    pub brackets_as_name: Vec<&'a Pattern>,
+    /// The other patterns that matched nothing.
+    pub unmatched: Vec<&'a Pattern>,
+}
+
+/// A pattern is malformed, or the patterns exceed a limit.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct PatternError(String);
 
 #[cfg(test)]
 mod tests {
@@ -212,13 +197,13 @@ mod tests {
 
     /// Those of the keys that fit these lines of a file.
     fn fitting<'k>(lines: &[&str], keys: &[&'k str]) -> Vec<&'k str> {
-        let written = lines.iter().map(|text| Written { text: (*text).into(), line: Some(("list".into(), 1)) });
-        let mut patterns = Patterns::new(written.collect(), &["/srv/[a]".into()], false).unwrap();
-        if patterns.need_trial() {
-            keys.iter().for_each(|key| _ = patterns.fit(key.as_bytes()));
-            patterns.settle();
+        let patterns = lines.iter().map(|text| Pattern { text: (*text).into(), line: Some(("list".into(), 1)) });
+        let mut patterns = Patterns::new(patterns.collect(), &["/srv/[a]".into()], false).unwrap();
+        if patterns.are_ambiguous() {
+            keys.iter().for_each(|key| _ = patterns.matches(key.as_bytes()));
+            patterns.resolve();
         }
-        keys.iter().copied().filter(|key| patterns.fit(key.as_bytes())).collect()
+        keys.iter().copied().filter(|key| patterns.matches(key.as_bytes())).collect()
     }
 
     #[test]
@@ -230,8 +215,8 @@ mod tests {
         assert_eq!(fitting(&["letters/**"], &letters), letters[2..3]);
         assert_eq!(fitting(&["/ann", "/", "!", "."], &letters), [""; 0]);
         assert_eq!(fitting(&["\\!a", "\\#b", "c\\ ", "\\[d\\]"], &["!a", "#b", "c ", "[d]", "c", "d"]).len(), 4);
-        let any_case = Patterns::new(Written::arguments(&["ANN/".into()]), &[], true).unwrap();
-        assert!(any_case.fit_with_parents(b"users/ann/letters/x") && !any_case.fit(b"users/ann/letters/x"));
+        let any_case = Patterns::new(Pattern::arguments(&["ANN/".into()]), &[], true).unwrap();
+        assert!(any_case.matches_with_parents(b"users/ann/letters/x") && !any_case.matches(b"users/ann/letters/x"));
     }
 
     #[test]

@@ -2,63 +2,51 @@
 
 use std::time::Duration;
 
+use crate::archive::BackupStats;
 use crate::cli::context::Context;
-use crate::cli::human;
 use crate::cli::selection::short;
+use crate::human;
 use crate::session::{Committed, Kept, Session};
 
-/// What a backup came to.
-#[derive(Debug, Default)]
-pub(super) struct Tally {
-    pub(super) new: u64,
-    pub(super) changed: u64,
-    pub(super) unchanged: u64,
-    pub(super) gone: u64,
-    pub(super) bytes: u64,
-    /// Those of them that are in no hole; counted for a plan only.
-    pub(super) solid: u64,
-    pub(super) left_out: u64,
-}
-
 /// Says what would be stored.
-pub(super) fn tell_plan(context: &Context<'_>, tally: &Tally) -> anyhow::Result<()> {
+pub(super) fn print_dry_run(context: &Context<'_>, stats: &BackupStats) -> anyhow::Result<()> {
     if context.screen.json {
-        let Tally { new, changed, unchanged, gone, bytes, left_out, .. } = tally;
+        let BackupStats { new, changed, unchanged, gone, bytes, left_out, .. } = stats;
         return Ok(context.screen.object(&serde_json::json!({
             "new": new, "changed": changed, "unchanged": unchanged, "gone": gone, "bytes_to_read": bytes, "not_read": left_out,
         }))?);
     }
-    context.screen.line(format!("{}, {} to read; nothing was stored", counted(tally), human::size(tally.bytes)))?;
+    context.screen.line(format!("{}, {} to read; nothing was stored", counted(stats), human::size(stats.bytes)))?;
     Ok(())
 }
 
-fn counted(tally: &Tally) -> String {
-    let mut text = format!("{} new, {} changed, {} unchanged", tally.new, tally.changed, tally.unchanged);
-    if tally.gone > 0 {
-        text.push_str(&format!(", {} gone", tally.gone));
+fn counted(stats: &BackupStats) -> String {
+    let mut text = format!("{} new, {} changed, {} unchanged", stats.new, stats.changed, stats.unchanged);
+    if stats.gone > 0 {
+        text.push_str(&format!(", {} gone", stats.gone));
     }
     text
 }
 
 /// Says what was stored.
-pub(super) fn tell(
+pub(super) fn print_summary(
     context: &Context<'_>,
     session: &Session,
     kept: &Kept,
-    tally: &Tally,
+    stats: &BackupStats,
     committed: &Committed,
     time: Duration,
 ) -> anyhow::Result<()> {
     let (screen, snapshot) = (context.screen, &kept.snapshot);
     let (files, bytes) = snapshot.files.as_ref().map_or((0, 0), |root| (root.count, root.size));
-    if bytes == 0 && tally.gone > 0 && snapshot.complete {
+    if bytes == 0 && stats.gone > 0 && snapshot.complete {
         screen.warn(format!(
             "this snapshot has no data, and {} of the last one are not in it: is all excluded?",
-            human::count(tally.gone, "path")
+            human::count(stats.gone, "path")
         ));
     }
     if screen.json {
-        let Tally { new, changed, unchanged, gone, bytes: read, left_out, .. } = tally;
+        let BackupStats { new, changed, unchanged, gone, bytes: read, left_out, .. } = stats;
         return Ok(screen.object(&serde_json::json!({
             "snapshot": kept.id,
             "complete": snapshot.complete,
@@ -89,8 +77,8 @@ pub(super) fn tell(
     if let Some(why) = &committed.degraded {
         screen.warn(why);
     }
-    if tally.left_out > 0 {
-        screen.warn(format!("{} could not be read, or not whole", human::count(tally.left_out, "path")));
+    if stats.left_out > 0 {
+        screen.warn(format!("{} could not be read, or not whole", human::count(stats.left_out, "path")));
     }
     let id = short(&kept.id);
     if !snapshot.complete {
@@ -103,10 +91,10 @@ pub(super) fn tell(
     let which = if snapshot.new_bytes < bytes { "for what is new, " } else { "" };
     screen.remark(format!(
         "snapshot {id}: {}; {} read ({} new) in {}; {which}{} may be lost",
-        counted(tally),
-        human::size(tally.bytes),
+        counted(stats),
+        human::size(stats.bytes),
         human::size(snapshot.new_bytes),
-        human::pace(tally.bytes, time),
+        human::pace(stats.bytes, time),
         human::losses(committed.losses_survived),
     ))?;
     Ok(())

@@ -14,10 +14,11 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use potluck_proto::text;
 
-use super::How;
-use super::dress::Unset;
-use super::failed::{Failed, at, in_the_way};
-use crate::cli::{beside, human};
+use super::RestoreOptions;
+use super::metadata::MetadataErrors;
+use crate::archive::error::{FileError, at};
+use crate::archive::temporary;
+use crate::human;
 use crate::vault::entry::Entry;
 use crate::vault::path;
 
@@ -36,7 +37,7 @@ const NODE_NAMES: &str = "capacity cluster.key endings invites listening lock me
 
 /// The places below one target.
 pub(super) struct Places {
-    how: How,
+    options: RestoreOptions,
     root: Level,
     /// The folders from there to the last key.
     branch: Vec<Level>,
@@ -47,11 +48,11 @@ pub(super) struct Places {
     /// A folder to which no link led a moment ago.
     safe: PathBuf,
     /// What has happened on the way, for the caller to take and tell.
-    pub(super) events: Vec<Event>,
+    pub(super) changes: Vec<Change>,
 }
 
 /// Something that a person should hear of.
-pub(super) enum Event {
+pub(super) enum Change {
     /// A folder takes the place of this file.
     Replaces(PathBuf),
     /// This key has that place, under a name that is not its own.
@@ -79,7 +80,7 @@ struct Folder {
     /// Where it is, once it was entered.
     place: Option<PathBuf>,
     /// The mode that it had before it was opened to its owner.
-    closed: Option<u32>,
+    original_mode: Option<u32>,
 }
 
 impl Level {
@@ -90,29 +91,29 @@ impl Level {
 
 impl Places {
     /// The folder with the key `top` becomes `target`. This machine's vaults are in `home`.
-    pub(super) fn new(top: Bytes, target: &Path, home: &Path, how: How) -> Self {
+    pub(super) fn new(top: Bytes, target: &Path, home: &Path, options: RestoreOptions) -> Self {
         let guarded =
             target.canonicalize().ok().filter(|target| target.parent().is_none()).or_else(|| home.canonicalize().ok());
         let root = Level::new(top, target.into());
         Self {
-            how,
+            options,
             root,
             branch: Vec::new(),
             folders: BTreeMap::new(),
             guarded,
             safe: target.into(),
-            events: Vec::new(),
+            changes: Vec::new(),
         }
     }
 
     /// Makes the target, which may be a link, and begins with the first key.
-    pub(super) fn begin(&mut self) -> Result<(), Failed> {
+    pub(super) fn begin(&mut self) -> Result<(), FileError> {
         let (key, place) = (self.root.key.clone(), self.root.place.clone());
         (self.root, self.branch) = (self.level(key.clone(), place.clone()), Vec::new());
         if self.is_in_use(&place, VAULT_MARKS) {
-            return Err(Failed::InUse(place));
+            return Err(FileError::InUse(place));
         }
-        if !self.how.dry_run {
+        if !self.options.dry_run {
             let there = fs::create_dir_all(&place).and_then(|()| place.metadata()).map_err(at(&place))?;
             self.folders.entry(key).or_default().enter(&place, &there);
         }
@@ -126,9 +127,9 @@ impl Places {
     }
 
     /// The place of a key. The folders that lead to it are made, and so is a folder itself.
-    pub(super) fn of(&mut self, key: &Bytes) -> Result<PathBuf, Failed> {
+    pub(super) fn of(&mut self, key: &Bytes) -> Result<PathBuf, FileError> {
         if !key.strip_prefix(&self.root.key[..]).is_some_and(stays_below) {
-            return Err(Failed::LeftOut(anyhow::anyhow!("this path would lead out of the target")));
+            return Err(FileError::Unsupported("this path would lead out of the target".into()));
         }
         while self.branch.pop_if(|level| !key.starts_with(&level.key)).is_some() {}
         loop {
@@ -146,21 +147,21 @@ impl Places {
     }
 
     /// A place in the last folder that no other key has.
-    fn claim(&mut self, key: &Bytes) -> Result<PathBuf, Failed> {
+    fn claim(&mut self, key: &Bytes) -> Result<PathBuf, FileError> {
         let level = self.branch.last_mut().unwrap_or(&mut self.root);
         if let Some((_, place)) = level.last.as_ref().filter(|(last, _)| last == key) {
             return Ok(place.clone());
         }
         let own = OsStr::from_bytes(path::name(key));
         if level.has_node && NODE_NAMES.split(' ').any(|name| name == own) {
-            return Err(Failed::InUse(level.place.clone()));
+            return Err(FileError::InUse(level.place.clone()));
         }
         let mut name = own.to_os_string();
         loop {
-            let twins = level.names.entry(spelling(&name)).or_default();
+            let twins = level.names.entry(folded(&name)).or_default();
             let is_taken = !twins.is_empty()
-                && !self.how.dry_run
-                && beside::confuses(&level.place, &name, twins).map_err(at(&level.place))?;
+                && !self.options.dry_run
+                && temporary::collides(&level.place, &name, twins).map_err(at(&level.place))?;
             twins.push(name.clone());
             if !is_taken {
                 break;
@@ -168,36 +169,36 @@ impl Places {
             name = numbered(&name, twins.len());
         }
         let place = level.place.join(&name);
-        self.events.extend((name != own).then(|| Event::Renamed(key.clone(), place.clone())));
+        self.changes.extend((name != own).then(|| Change::Renamed(key.clone(), place.clone())));
         level.last = Some((key.clone(), place.clone()));
         Ok(place)
     }
 
     /// Makes a folder, also in the place of a file.
-    fn make(&mut self, key: &Bytes, place: &Path) -> Result<(), Failed> {
+    fn make(&mut self, key: &Bytes, place: &Path) -> Result<(), FileError> {
         let there = match fs::symlink_metadata(place) {
             Ok(there) if there.is_dir() && self.is_in_use(place, VAULT_MARKS) => {
-                return Err(Failed::InUse(place.into()));
+                return Err(FileError::InUse(place.into()));
             }
             Ok(there) if there.is_dir() => Some(there),
             Ok(there) if there.is_symlink() => {
                 let what = "is a link, and nothing is written through links: remove it, or restore to another place";
-                return Err(in_the_way(place, what));
+                return Err(FileError::InTheWay(place.into(), what));
             }
-            Ok(_) if self.how.keep => return Err(in_the_way(place, "is a file, and kept")),
+            Ok(_) if self.options.keep => return Err(FileError::InTheWay(place.into(), "is a file, and kept")),
             Ok(_) => {
-                if !self.how.dry_run {
+                if !self.options.dry_run {
                     fs::remove_file(place).map_err(at(place))?;
                 }
-                self.events.push(Event::Replaces(place.into()));
+                self.changes.push(Change::Replaces(place.into()));
                 None
             }
             Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => None,
             Err(error) => return Err(at(place)(error)),
         };
-        if !self.how.dry_run {
+        if !self.options.dry_run {
             let folder = self.folders.entry(key.clone()).or_default();
-            let there = there.map_or_else(|| folder.make(place, self.how.whole), Ok).map_err(at(place))?;
+            let there = there.map_or_else(|| folder.make(place, self.options.preserve_all), Ok).map_err(at(place))?;
             folder.enter(place, &there);
         }
         Ok(())
@@ -218,27 +219,29 @@ impl Places {
     }
 
     /// Looks again whether only folders lead to a place that was given out a while ago.
-    pub(super) fn check(&mut self, place: &Path) -> Result<(), Failed> {
-        place.parent().filter(|_| !self.how.dry_run).map_or(Ok(()), |folder| self.check_folder(folder))
+    pub(super) fn check(&mut self, place: &Path) -> Result<(), FileError> {
+        place.parent().filter(|_| !self.options.dry_run).map_or(Ok(()), |folder| self.check_folder(folder))
     }
 
-    fn check_folder(&mut self, folder: &Path) -> Result<(), Failed> {
+    fn check_folder(&mut self, folder: &Path) -> Result<(), FileError> {
         let mut unknown = folder.ancestors().take_while(|above| !self.safe.starts_with(above));
         if let Some(other) = unknown.find(|above| !above.symlink_metadata().is_ok_and(|there| there.is_dir())) {
-            return Err(in_the_way(other, "is no folder any more"));
+            return Err(FileError::InTheWay(other.into(), "is no folder any more"));
         }
         self.safe = folder.into();
         Ok(())
     }
 
     /// Gives the folders what was kept of them, now that nothing more is made in them.
-    pub(super) fn finish(&mut self, unset: &mut Unset) {
+    pub(super) fn finish(&mut self, metadata_errors: &mut MetadataErrors) {
         while let Some((place, folder)) = self.innermost() {
-            beside::clear(&place);
+            temporary::clear(&place);
             folder.close(&place);
             match &folder.entry {
-                Some(entry) if folder.is_wanted => unset.dress(&place, &place, entry, self.how.whole),
-                _ => folder.dress_if_made(&place, self.how.whole),
+                Some(entry) if folder.is_wanted => {
+                    metadata_errors.set_metadata(&place, &place, entry, self.options.preserve_all)
+                }
+                _ => folder.set_metadata_if_made(&place, self.options.preserve_all),
             }
         }
     }
@@ -257,7 +260,7 @@ impl Places {
 impl Drop for Places {
     /// A restore that is cut off leaves no folder more open than it was.
     fn drop(&mut self) {
-        self.folders.retain(|_, folder| folder.closed.is_some());
+        self.folders.retain(|_, folder| folder.original_mode.is_some());
         while let Some((place, folder)) = self.innermost() {
             folder.close(&place);
         }
@@ -265,37 +268,40 @@ impl Drop for Places {
 }
 
 impl Folder {
-    fn make(&mut self, place: &Path, whole: bool) -> io::Result<Metadata> {
+    fn make(&mut self, place: &Path, preserve_all: bool) -> io::Result<Metadata> {
         // Nobody else looks in before it has the mode that it is to have.
-        let gets_mode = whole && self.entry.as_ref().is_some_and(|entry| entry.modified_ns().is_some());
+        let gets_mode = preserve_all && self.entry.as_ref().is_some_and(|entry| entry.modified_ns().is_some());
         fs::DirBuilder::new().mode(if gets_mode { OPEN } else { 0o777 }).create(place)?;
         self.is_made = true;
         if !self.is_wanted {
             // A restore that goes on after this one would take it for somebody's own.
-            self.dress_if_made(place, whole);
+            self.set_metadata_if_made(place, preserve_all);
         }
         fs::symlink_metadata(place)
     }
 
     /// Nobody has asked for a folder on the way, so what it does not take is not told.
-    fn dress_if_made(&self, place: &Path, whole: bool) {
+    fn set_metadata_if_made(&self, place: &Path, preserve_all: bool) {
         if let Some(entry) = self.entry.as_ref().filter(|_| self.is_made) {
-            Unset::default().dress(place, place, entry, whole);
+            MetadataErrors::default().set_metadata(place, place, entry, preserve_all);
         }
     }
 
     /// Opens a folder that is read-only for the time being. Where that fails, each file says that it cannot be made.
     fn enter(&mut self, place: &Path, there: &Metadata) {
         let (mode, user) = (there.mode() & 0o7777, rustix::process::geteuid());
-        let is_closed = self.entry.is_some() && mode & OPEN != OPEN && !user.is_root() && there.uid() == user.as_raw();
-        if is_closed && fs::set_permissions(place, Permissions::from_mode(mode | OPEN)).is_ok() {
-            self.closed = Some(mode);
+        let is_read_only =
+            self.entry.is_some() && mode & OPEN != OPEN && !user.is_root() && there.uid() == user.as_raw();
+        if is_read_only && fs::set_permissions(place, Permissions::from_mode(mode | OPEN)).is_ok() {
+            self.original_mode = Some(mode);
         }
         self.place = Some(place.into());
     }
 
     fn close(&self, place: &Path) {
-        if let Some(Err(error)) = self.closed.map(|mode| fs::set_permissions(place, Permissions::from_mode(mode))) {
+        if let Some(Err(error)) =
+            self.original_mode.map(|mode| fs::set_permissions(place, Permissions::from_mode(mode)))
+        {
             tracing::warn!(folder = %place.display(), %error, "the folder cannot be made read-only again");
         }
     }
@@ -308,7 +314,7 @@ fn stays_below(rest: &[u8]) -> bool {
 }
 
 /// What all names have in common that some file system takes for one. FAT drops dots at the end.
-fn spelling(name: &OsStr) -> String {
+fn folded(name: &OsStr) -> String {
     let name = human::name(name.as_bytes());
     let name = name.trim_end_matches(['.', ' ']);
     if name.is_ascii() { name.to_ascii_lowercase() } else { text::folded(name) }
@@ -325,7 +331,7 @@ mod tests {
     use super::*;
 
     fn places(target: &Path) -> Places {
-        let mut places = Places::new(Bytes::new(), target, Path::new(""), How::default());
+        let mut places = Places::new(Bytes::new(), target, Path::new(""), RestoreOptions::default());
         places.begin().unwrap();
         places
     }

@@ -9,8 +9,8 @@ use std::path::Path;
 
 use bytes::Bytes;
 
-use super::about::untouched;
-use super::source::Found;
+use super::stat::if_unchanged;
+use crate::archive::walk::Found;
 use crate::session::{Kept, Reader, Session, State};
 use crate::vault::entry::Entry;
 use crate::vault::snapshot::Snapshot;
@@ -20,35 +20,36 @@ const MOST: usize = 8;
 
 /// Such snapshots, the newest first.
 #[derive(Default)]
-pub(super) struct Kin(Vec<Reader>);
+pub(super) struct Related(Vec<Reader>);
 
-impl Kin {
+impl Related {
     /// The newest for each list of paths, among those made since the last whole backup like this one.
-    pub(super) fn of(session: &Session, state: &State, kept: &[Kept], about: &Snapshot) -> Self {
+    pub(super) fn of(session: &Session, state: &State, kept: &[Kept], header: &Snapshot) -> Self {
         let is_within =
             |inner: &Bytes, outer: &Bytes| Path::new(OsStr::from_bytes(inner)).starts_with(OsStr::from_bytes(outer));
-        let overlaps = |path: &Bytes| about.paths.iter().any(|own| is_within(own, path) || is_within(path, own));
-        let is_alike =
-            |other: &Snapshot| (&other.host, other.device, &other.paths) == (&about.host, about.device, &about.paths);
+        let overlaps = |path: &Bytes| header.paths.iter().any(|own| is_within(own, path) || is_within(path, own));
+        let is_alike = |other: &Snapshot| {
+            (&other.host, other.device, &other.paths) == (&header.host, header.device, &header.paths)
+        };
         let mut lists = BTreeSet::new();
-        let kin = kept
+        let related = kept
             .iter()
             .rev()
             .filter(|kept| session.trusts(kept))
             .map(|kept| &kept.snapshot)
             .take_while(|other| !(other.complete && is_alike(other)))
             .filter(|other| {
-                !is_alike(other) && other.device.map_or(other.host == about.host, |device| device == session.device())
+                !is_alike(other) && other.device.map_or(other.host == header.host, |device| device == session.device())
             })
             .filter(|other| lists.insert((&other.paths, other.complete)) && other.paths.iter().any(overlaps));
-        Self(kin.take(MOST).map(|other| session.reader(&state.at(other))).collect())
+        Self(related.take(MOST).map(|other| session.reader(&state.at(other))).collect())
     }
 
     /// An entry that has the bytes of a file as they are now.
     pub(super) async fn entry(&mut self, found: &Found) -> Option<Entry> {
         for (number, reader) in self.0.iter().enumerate() {
             match reader.get(&found.key).await {
-                Ok(Some(entry)) if untouched(&entry, found).is_some() => return Some(entry),
+                Ok(Some(entry)) if if_unchanged(&entry, found).is_some() => return Some(entry),
                 Ok(_) => {}
                 Err(error) => {
                     tracing::debug!(%error, "another snapshot cannot be read: its files are read from the disk");

@@ -7,8 +7,16 @@ use std::path::Path;
 
 use bytes::Bytes;
 
-use crate::session::{Reader, Scan, SessionError};
+use crate::session::{Kept, Reader, Scan, Session, SessionError};
 use crate::vault::entry::Entry;
+use crate::vault::snapshot::Snapshot;
+
+/// The last snapshot of the same paths on the same machine, by a device that is trusted.
+pub(super) fn find_parent(session: &Session, kept: &[Kept], header: &Snapshot) -> Option<Kept> {
+    let of = |snapshot: &Snapshot| (snapshot.host.clone(), snapshot.device, snapshot.paths.clone());
+    let same = |kept: &&Kept| session.trusts(kept) && of(&kept.snapshot) == of(header);
+    kept.iter().filter(same).max_by_key(|kept| !kept.snapshot.is_ahead(session.now_ms())).cloned()
+}
 
 /// The keys of what could not be read now: what the snapshot before has there stays.
 #[derive(Debug, Clone, Default)]
@@ -21,20 +29,20 @@ impl Unread {
     }
 
     /// Whether something has one of the keys, or is in a folder that has.
-    pub(super) fn has(&self, former: &[u8]) -> bool {
-        let slashes = (0..former.len()).filter(|at| former[*at] == b'/');
-        slashes.chain([0, former.len()]).any(|end| self.0.contains(&former[..end]))
+    pub(super) fn has(&self, old: &[u8]) -> bool {
+        let slashes = (0..old.len()).filter(|at| old[*at] == b'/');
+        slashes.chain([0, old.len()]).any(|end| self.0.contains(&old[..end]))
     }
 
     /// Whether something is a folder above one of the keys.
-    pub(super) fn is_below(&self, former: &[u8]) -> bool {
-        let mut behind = self.0.range::<[u8], _>((Bound::Included(former), Bound::Unbounded));
-        former.ends_with(b"/") && behind.next().is_some_and(|key| key.starts_with(former))
+    pub(super) fn is_below(&self, old: &[u8]) -> bool {
+        let mut behind = self.0.range::<[u8], _>((Bound::Included(old), Bound::Unbounded));
+        old.ends_with(b"/") && behind.next().is_some_and(|key| key.starts_with(old))
     }
 }
 
 /// The files of the snapshot before, looked at in step with those of this machine.
-pub(super) struct Former<'r> {
+pub(super) struct ParentScan<'r> {
     scan: Scan<'r>,
     pub(super) next: Option<(Bytes, Entry)>,
     /// What was met since the last key.
@@ -43,7 +51,7 @@ pub(super) struct Former<'r> {
     missing: Unread,
 }
 
-impl<'r> Former<'r> {
+impl<'r> ParentScan<'r> {
     pub(super) async fn new(reader: &'r Reader, missing: Unread) -> Result<Self, SessionError> {
         let mut scan = reader.scan(Bytes::new());
         Ok(Self { next: scan.next().await?, scan, unread: Unread::default(), missing })
@@ -52,17 +60,17 @@ impl<'r> Former<'r> {
     /// Goes on to `key`, to the end for none. Gives what is there, and what was before it and is gone.
     pub(super) async fn until(&mut self, key: Option<&Bytes>) -> Result<(Option<Entry>, Vec<Bytes>), SessionError> {
         let (mut gone, unread) = (Vec::new(), std::mem::take(&mut self.unread));
-        while let Some((former, entry)) = self.next.take() {
-            if key.is_some_and(|key| former > *key) {
-                self.next = Some((former, entry));
+        while let Some((old, entry)) = self.next.take() {
+            if key.is_some_and(|key| old > *key) {
+                self.next = Some((old, entry));
                 break;
             }
             self.next = self.scan.next().await?;
-            if key == Some(&former) {
+            if key == Some(&old) {
                 return Ok((Some(entry), gone));
             }
-            if !unread.has(&former) && !self.missing.has(&former) && !self.missing.is_below(&former) {
-                gone.push(former);
+            if !unread.has(&old) && !self.missing.has(&old) && !self.missing.is_below(&old) {
+                gone.push(old);
             }
         }
         Ok((None, gone))

@@ -12,18 +12,18 @@ use std::{fs, io};
 use rustix::io::Errno;
 
 /// How often a folder is listed in vain. A share may have thousands of names in one folder that it cannot open.
-const LOOKS: u32 = 16;
+const RELIST_LIMIT: u32 = 16;
 
 /// Where a walk met a name. What a person has named itself has none of this.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Met {
+pub(crate) struct Origin {
     /// The file system of the folder that listed it.
     pub(super) device: u64,
     /// Levels up to the folder that was named.
     depth: usize,
 }
 
-impl Met {
+impl Origin {
     /// In a folder that was met so, and lies on this file system.
     pub(super) fn inside(folder: Option<Self>, device: u64) -> Self {
         Self { device, depth: folder.map_or(0, |folder| folder.depth) + 1 }
@@ -36,23 +36,23 @@ pub(super) struct Vanished {
     folder: PathBuf,
     names: HashSet<OsString>,
     /// Listings of it that still had the name that was asked for.
-    in_vain: u32,
+    misses: u32,
 }
 
 impl Vanished {
     /// Whether this error means that something was deleted.
-    pub(super) fn has(&mut self, path: &Path, met: Option<Met>, error: &io::Error) -> bool {
+    pub(super) fn has(&mut self, path: &Path, origin: Option<Origin>, error: &io::Error) -> bool {
         let is_missing = matches!(Errno::from_io_error(error), Some(Errno::NOENT | Errno::STALE));
-        let Some(met) = met.filter(|_| is_missing) else { return false };
-        let mut upwards = path.ancestors().take(met.depth).filter_map(|path| path.parent().zip(path.file_name()));
+        let Some(origin) = origin.filter(|_| is_missing) else { return false };
+        let mut upwards = path.ancestors().take(origin.depth).filter_map(|path| path.parent().zip(path.file_name()));
         let nearest = upwards.find_map(|(folder, name)| Some((folder, name, fs::metadata(folder).ok()?.dev())));
-        let Some((folder, name, _)) = nearest.filter(|(.., device)| *device == met.device) else { return false };
-        if self.folder != folder || (self.names.contains(name) && self.in_vain < LOOKS) {
+        let Some((folder, name, _)) = nearest.filter(|(.., device)| *device == origin.device) else { return false };
+        if self.folder != folder || (self.names.contains(name) && self.misses < RELIST_LIMIT) {
             let names = fs::read_dir(folder).and_then(|all| all.map(|entry| Ok(entry?.file_name())).collect());
             let Ok(names) = names else { return false };
-            let in_vain = if self.folder == folder { self.in_vain } else { 0 };
-            *self = Self { folder: folder.into(), names, in_vain };
-            self.in_vain += u32::from(self.names.contains(name));
+            let misses = if self.folder == folder { self.misses } else { 0 };
+            *self = Self { folder: folder.into(), names, misses };
+            self.misses += u32::from(self.names.contains(name));
         }
         !self.names.contains(name)
     }
@@ -68,7 +68,7 @@ mod tests {
         fs::write(named.path().join("listed"), "").unwrap();
         let device = named.path().metadata().unwrap().dev();
         let has = |path: &str, device, depth| {
-            Vanished::default().has(&named.path().join(path), Some(Met { device, depth }), &Errno::NOENT.into())
+            Vanished::default().has(&named.path().join(path), Some(Origin { device, depth }), &Errno::NOENT.into())
         };
         assert!(has("file", device, 1) && has("folder/file", device, 2));
         assert!(!has("listed", device, 1), "a name that cannot be opened");
@@ -81,8 +81,8 @@ mod tests {
         let named = tempfile::tempdir().unwrap();
         let (path, mut vanished) = (named.path().join("listed"), Vanished::default());
         fs::write(&path, "").unwrap();
-        let met = Met::inside(None, named.path().metadata().unwrap().dev());
-        assert!(!(0..2 * LOOKS).any(|_| vanished.has(&path, Some(met), &Errno::NOENT.into())));
-        assert_eq!(vanished.in_vain, LOOKS);
+        let origin = Origin::inside(None, named.path().metadata().unwrap().dev());
+        assert!(!(0..2 * RELIST_LIMIT).any(|_| vanished.has(&path, Some(origin), &Errno::NOENT.into())));
+        assert_eq!(vanished.misses, RELIST_LIMIT);
     }
 }

@@ -6,19 +6,19 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
-use bytes::Bytes;
 use clap::Args;
 
+use super::console::{Console, Job};
 use super::context::Context;
 use super::failure::Usage;
-use super::meter::Meter;
+use super::lookup::find;
 use super::options::{Options, Which};
-use super::restore::{How, Restore, Wanted};
+use super::restore::{asides, conclude, explain};
 use super::target::{self, Source};
-use super::unlisted::Unlisted;
-use super::{human, typed};
+use crate::archive::{Restore, RestoreOptions, size_of};
+use crate::human;
 use crate::session::{Reader, SessionError};
-use crate::vault::entry::{Entry, Kind};
+use crate::vault::entry::Kind;
 use crate::vault::path;
 
 /// Options of `get`.
@@ -55,45 +55,6 @@ pub(super) struct Cat {
     which: Which,
     #[command(flatten)]
     pub(super) options: Options,
-}
-
-/// What there is at a path, or that there is nothing.
-pub(super) async fn find(reader: &Reader, path: &OsStr) -> Result<(Bytes, Entry), SessionError> {
-    let found = match reader.lookup(path.as_bytes()).await? {
-        None if !path.is_ascii() => reader.lookup(spelled(reader, path.as_bytes()).await?).await?,
-        found => found,
-    };
-    found.ok_or_else(|| SessionError::NotFound(human::key(path.as_bytes())))
-}
-
-/// As [`find`], in a snapshot: the path may also be one of this machine, as it was typed for the backup.
-pub(super) async fn find_of_machine(reader: &Reader, path: &OsStr) -> Result<(Bytes, Entry), SessionError> {
-    match find(reader, path).await {
-        Err(SessionError::NotFound(_) | SessionError::Path(_)) => {
-            let [_, followed] = typed::absolute(Path::new(path));
-            find(reader, followed.as_os_str()).await
-        }
-        found => found,
-    }
-}
-
-/// A path with each name as the vault has it: `ü` is one character on Linux, and two on macOS.
-async fn spelled(reader: &Reader, typed: &[u8]) -> Result<Vec<u8>, SessionError> {
-    let mut path = Vec::new();
-    for name in typed.split(|byte| *byte == b'/').filter(|name| !name.is_empty()) {
-        let mut listing = reader.list(&path)?;
-        path = target::join(&path, name);
-        if name.is_ascii() || reader.lookup(&path).await?.is_some() {
-            continue;
-        }
-        while let Some(listed) = listing.next().await? {
-            if typed::composed(path::name(&listed.key)) == typed::composed(name) {
-                path = listed.key.to_vec();
-                break;
-            }
-        }
-    }
-    Ok(path)
 }
 
 pub(super) async fn cat(context: &Context<'_>, cat: Cat) -> anyhow::Result<u8> {
@@ -143,47 +104,32 @@ pub(super) async fn get(context: &Context<'_>, get: Get) -> anyhow::Result<u8> {
     let place = target::of(what, get.target.as_os_str().as_bytes(), false, get.target.is_dir());
     let place = PathBuf::from(OsString::from_vec(place.map_err(|why| Usage(why.into()))?));
     let total = if context.screen.measures() { size_of(&reader, &key, &entry).await? } else { 0 };
-    let meter = Meter::bytes(context.screen, "fetching", total);
+    let console = Console::new(context.screen, Job::Restore { dry_run: false }, total);
     let begun = Instant::now();
-    let how = How { keep: get.keep, ..How::default() };
-    let restore = Restore::new(context, &session, &reader, &meter, how, (key.clone(), &place));
-    let done = match is_dir {
-        true => restore.all(&[(key, entry)], |_, _| Wanted::Yes).await?,
-        false => restore.one(&key, entry, &place).await?,
-    };
-    drop(meter);
+    let options = RestoreOptions { keep: get.keep, ..RestoreOptions::default() };
+    let restore = Restore { session: &session, reader: &reader, home: &context.home, options, reporter: &console };
+    let stats = restore.get(key, entry, &place).await.map_err(explain)?;
+    drop(console);
     let time = begun.elapsed();
     if context.screen.json {
         context.screen.object(&serde_json::json!({
-            "files": done.files,
-            "bytes": done.bytes,
-            "replaced": done.replaced,
-            "kept": done.kept,
-            "left_out": done.left_out,
+            "files": stats.files,
+            "bytes": stats.bytes,
+            "replaced": stats.replaced,
+            "kept": stats.kept,
+            "left_out": stats.left_out,
             "seconds": time.as_secs_f64(),
             "target": place.to_string_lossy(),
         }))?;
     } else {
         context.screen.remark(format!(
             "fetched {}{}, {} in {}",
-            human::count(done.files, "file"),
-            done.asides(),
-            human::size(done.bytes),
-            human::pace(done.bytes, time)
+            human::count(stats.files, "file"),
+            asides(&stats),
+            human::size(stats.bytes),
+            human::pace(stats.bytes, time)
         ))?;
     }
     session.close().await;
-    Ok(done.end(context.screen))
-}
-
-pub(super) async fn size_of(reader: &Reader, key: &Bytes, entry: &Entry) -> Result<u64, SessionError> {
-    if entry.kind != Kind::Dir {
-        return Ok(entry.size);
-    }
-    let (mut scan, mut bytes) = (reader.scan(key.clone()), 0);
-    // Whoever makes the files says what is missing.
-    while let Some((_, entry)) = Unlisted::default().entry(&mut scan).await? {
-        bytes += entry.size;
-    }
-    Ok(bytes)
+    Ok(conclude(&stats, context.screen))
 }

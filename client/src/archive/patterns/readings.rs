@@ -8,7 +8,7 @@ use bytes::Bytes;
 use globset::{Error, Glob, GlobBuilder};
 use potluck_proto::text;
 
-use crate::cli::typed;
+use crate::archive::paths;
 
 /// Letters between brackets that look more like a word than like a choice.
 const WORD: usize = 3;
@@ -21,7 +21,7 @@ pub(super) struct Reading {
     /// It ends with `/`.
     pub(super) only_folders: bool,
     /// It takes a word in brackets for a choice of letters.
-    pub(super) is_far_fetched: bool,
+    pub(super) is_unlikely: bool,
 }
 
 /// The readings of a pattern, the most literal first. An error if it has none.
@@ -45,7 +45,7 @@ pub(super) fn readings(
             let reading = Reading {
                 is_exception: path.is_some(),
                 only_folders: pattern.ends_with('/'),
-                is_far_fetched: number > 0 && has_word_in_brackets(text),
+                is_unlikely: number > 0 && has_word_in_brackets(text),
             };
             let glob = |glob: &String| {
                 GlobBuilder::new(glob).literal_separator(true).backslash_escape(true).case_insensitive(any_case).build()
@@ -121,15 +121,15 @@ fn anchored(pattern: &str, folders: &[Bytes]) -> Vec<String> {
     let is_inside = |path: &Path| folders.clone().any(|folder| path.starts_with(folder));
     // A backup follows no link that it meets in a folder. What lies behind such a link has a path of its own.
     let real = |path: PathBuf| path.canonicalize().unwrap_or(path);
-    let ([written, _], [base, _]) = (typed::absolute(&start), typed::absolute(Path::new(&format!("{first}/"))));
+    let ([written, _], [base, _]) = (paths::absolute(&start), paths::absolute(Path::new(&format!("{first}/"))));
     let followed = (1..plain).fold(real(base), |above, at| {
-        let path = typed::without_dots(&above.join(parts[at]));
+        let path = paths::without_dots(&above.join(parts[at]));
         if is_inside(&above) || below(&parts[at + 1..]).is_empty() { path } else { real(path) }
     });
     let is_elsewhere = parts[0] == "." && !is_inside(&followed);
     let mut starts = vec![written, followed];
     if is_elsewhere {
-        starts.extend(folders.map(|folder| typed::without_dots(&folder.join(&start))));
+        starts.extend(folders.map(|folder| paths::without_dots(&folder.join(&start))));
     }
     starts.sort();
     starts.dedup();

@@ -14,23 +14,23 @@ use rustix::process::{Pid, test_kill_process};
 use crate::vault::path::PATH_LIMIT;
 
 /// What names of such files end with, before their process's number.
-const SIGN: &str = ".potluck-";
+const MARKER: &str = ".potluck-";
 
 /// Bytes of the file's own name in them: names have a limit of 255. What is cut off the end is made up for by the process's number.
-const NAME: usize = 200;
+const NAME_LIMIT: usize = 200;
 
 /// A file that is being written, beside the place where it will be; gone if it is dropped before.
-pub(super) struct Beside {
+pub(crate) struct TempFile {
     pub(super) path: PathBuf,
-    pub(super) file: fs::File,
+    pub(crate) file: fs::File,
     finished: bool,
     /// The folder, where the path leads through this handle to be short enough.
     _folder: Option<fs::File>,
 }
 
-impl Beside {
-    pub(super) fn new(place: &Path) -> io::Result<Self> {
-        let name = OsString::from_vec([beginning(place), std::process::id().to_string().into()].concat());
+impl TempFile {
+    pub(crate) fn new(place: &Path) -> io::Result<Self> {
+        let name = OsString::from_vec([prefix(place), std::process::id().to_string().into()].concat());
         let mut path = place.with_file_name(&name);
         let folder = place.parent().filter(|_| path.as_os_str().len() >= PATH_LIMIT).map(fs::File::open).transpose()?;
         if let Some(folder) = &folder {
@@ -48,7 +48,7 @@ impl Beside {
     }
 
     /// Gives it its name, in the place of what is there.
-    pub(super) fn finish(mut self, place: &Path) -> io::Result<()> {
+    pub(crate) fn finish(mut self, place: &Path) -> io::Result<()> {
         fs::rename(&self.path, place)?;
         self.finished = true;
         Ok(())
@@ -56,28 +56,28 @@ impl Beside {
 }
 
 /// The name of a file beside this place, but for its process's number.
-fn beginning(place: &Path) -> Vec<u8> {
+fn prefix(place: &Path) -> Vec<u8> {
     let own = place.file_name().unwrap_or_default();
     // Some file systems refuse half a letter.
     let is_between_letters = |at: &usize| own.to_str().is_none_or(|own| own.is_char_boundary(*at));
-    let kept = (0..=own.len().min(NAME)).rfind(is_between_letters).unwrap_or(0);
-    [b".", &own.as_bytes()[..kept], SIGN.as_bytes()].concat()
+    let kept = (0..=own.len().min(NAME_LIMIT)).rfind(is_between_letters).unwrap_or(0);
+    [b".", &own.as_bytes()[..kept], MARKER.as_bytes()].concat()
 }
 
 /// Whether a folder takes `name` for one of the `others`, as those do that ignore case. It is tried out.
-pub(super) fn confuses(folder: &Path, name: &OsStr, others: &[OsString]) -> io::Result<bool> {
-    let trial = folder.join(format!(".names{SIGN}{}", std::process::id()));
+pub(super) fn collides(folder: &Path, name: &OsStr, others: &[OsString]) -> io::Result<bool> {
+    let trial = folder.join(format!(".names{MARKER}{}", std::process::id()));
     fs::DirBuilder::new().mode(0o700).create(&trial)?;
     let made = fs::File::create_new(trial.join(name));
-    let confuses = made.map(|_| others.iter().any(|other| trial.join(other).exists()));
+    let collides = made.map(|_| others.iter().any(|other| trial.join(other).exists()));
     fs::remove_dir_all(&trial)?;
-    confuses
+    collides
 }
 
 /// What there is of a file that is to be written to this place: what a killed process has left of it, or else an older state.
 pub(super) fn older(place: &Path) -> Option<fs::File> {
-    let begins = beginning(place);
-    let is_of_it = |name: &OsStr| name.as_bytes().starts_with(&begins) && is_left(name);
+    let begins = prefix(place);
+    let is_of_it = |name: &OsStr| name.as_bytes().starts_with(&begins) && is_stale(name);
     let entries = fs::read_dir(place.parent()?).into_iter().flatten().flatten();
     let left = entries.filter(|entry| is_of_it(&entry.file_name()));
     let longest = left.max_by_key(|entry| entry.metadata().map_or(0, |metadata| metadata.len()));
@@ -89,22 +89,22 @@ pub(super) fn older(place: &Path) -> Option<fs::File> {
 /// Removes from a folder what processes have left there that were killed while they wrote. It may fail: it is in nobody's way.
 pub(super) fn clear(folder: &Path) {
     let entries = fs::read_dir(folder).into_iter().flatten().flatten();
-    for entry in entries.filter(|entry| is_left(&entry.file_name())) {
+    for entry in entries.filter(|entry| is_stale(&entry.file_name())) {
         let removed = fs::remove_file(entry.path());
         tracing::debug!(path = %entry.path().display(), ?removed, "left by a process that was killed");
     }
 }
 
 /// Whether a name is one of ours, and its process runs no more.
-fn is_left(name: &OsStr) -> bool {
+fn is_stale(name: &OsStr) -> bool {
     let name = name.as_bytes();
     let number = name.rsplit(|byte| *byte == b'-').next().and_then(|digits| std::str::from_utf8(digits).ok());
-    let is_ours = |number: &&str| name.starts_with(b".") && name.ends_with(format!("{SIGN}{number}").as_bytes());
+    let is_ours = |number: &&str| name.starts_with(b".") && name.ends_with(format!("{MARKER}{number}").as_bytes());
     let process = number.filter(is_ours).and_then(|number| Pid::from_raw(number.parse().ok()?));
     process.is_some_and(|process| test_kill_process(process) == Err(rustix::io::Errno::SRCH))
 }
 
-impl Drop for Beside {
+impl Drop for TempFile {
     fn drop(&mut self) {
         if !self.finished {
             let _ = fs::remove_file(&self.path);
@@ -121,7 +121,7 @@ mod tests {
     #[test]
     fn what_a_killed_process_has_left_is_removed_and_nothing_else() {
         let folder = tempfile::tempdir().unwrap();
-        let own = Beside::new(&folder.path().join("own")).unwrap();
+        let own = TempFile::new(&folder.path().join("own")).unwrap();
         let mut short = std::process::Command::new("true").spawn().unwrap();
         let ended = short.id();
         short.wait().unwrap();
@@ -142,11 +142,11 @@ mod tests {
     fn half_a_file_vanishes_and_a_whole_one_stays() {
         let folder = tempfile::tempdir().unwrap();
         let place = folder.path().join("x".repeat(255));
-        drop(Beside::new(&place).unwrap());
+        drop(TempFile::new(&place).unwrap());
         assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 0);
-        let beside = Beside::new(&place).unwrap();
-        (&beside.file).write_all(b"whole").unwrap();
-        beside.finish(&place).unwrap();
+        let temporary = TempFile::new(&place).unwrap();
+        (&temporary.file).write_all(b"whole").unwrap();
+        temporary.finish(&place).unwrap();
         assert_eq!(fs::read(&place).unwrap(), b"whole");
         assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 1);
     }

@@ -6,45 +6,47 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use anyhow::Context as _;
 use bytes::Bytes;
 
-use crate::cli::human;
-use crate::cli::screen::Screen;
-use crate::session::{HomeError, SessionError, VaultFolder};
+use crate::archive::error::StoreError;
+use crate::archive::report::{Event, Reporter};
+use crate::session::{HomeError, VaultFolder};
 
 /// How long the second waits for the first, and the time between two looks.
-const PATIENCE: Duration = Duration::from_secs(600);
-const PAUSE: Duration = Duration::from_millis(200);
+const TIMEOUT: Duration = Duration::from_secs(600);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The turn to back up some paths into a vault. It ends with this value, or with the process.
-pub(super) struct Turn {
+pub(super) struct Lock {
     path: PathBuf,
     _lock: File,
 }
 
-impl Turn {
-    pub(super) async fn wait(folder: &VaultFolder, paths: &[Bytes], screen: &Screen) -> anyhow::Result<Self> {
+impl Lock {
+    pub(super) async fn acquire(
+        folder: &VaultFolder,
+        paths: &[Bytes],
+        reporter: &dyn Reporter,
+    ) -> Result<Self, StoreError> {
         let path = folder.path().join(format!("backup-{}.lock", &blake3::hash(&paths.join(&0)).to_hex()[..16]));
         let mut since = None;
         loop {
-            if let Some(lock) = lock(&path).with_context(|| format!("cannot lock {}", human::path(&path)))? {
+            if let Some(lock) = lock(&path).map_err(|error| StoreError::Lock(path.clone(), error))? {
                 return Ok(Self { path, _lock: lock });
             }
             let since = since.get_or_insert_with(|| {
-                screen.note("the same backup is running already: this one waits for it, up to ten minutes");
+                reporter.report(Event::WaitingForLock);
                 Instant::now()
             });
-            if since.elapsed() > PATIENCE {
-                let busy = SessionError::from(HomeError::Busy(folder.name().into()));
-                return Err(busy).context("the same backup is still running, so this one was not begun");
+            if since.elapsed() > TIMEOUT {
+                return Err(StoreError::Busy(HomeError::Busy(folder.name().into()).into()));
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }
 
-impl Drop for Turn {
+impl Drop for Lock {
     fn drop(&mut self) {
         // A file that stays is in nobody's way: only its lock counts.
         let _ = fs::remove_file(&self.path);

@@ -10,9 +10,7 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, XattrFlags};
 
-use super::super::human;
-use super::super::screen::Screen;
-use super::super::xattrs::xattrs;
+use crate::archive::xattrs::xattrs;
 use crate::vault::attributes::Attributes;
 use crate::vault::entry::{Entry, Kind};
 
@@ -22,13 +20,14 @@ const MODE_MASK: u32 = 0o777;
 
 /// What the target did not take, by kind: for how many files, and the first of them with the reason.
 #[derive(Debug, Default)]
-pub(super) struct Unset(BTreeMap<&'static str, (u64, PathBuf, io::Error)>);
+pub struct MetadataErrors(pub BTreeMap<&'static str, (u64, PathBuf, io::Error)>);
 
-impl Unset {
+impl MetadataErrors {
     /// Gives what is at `path`, and will be at `place`, its owner, permissions, attributes and time. One that is not
     /// `whole` gets only permissions and time.
-    pub(super) fn dress(&mut self, path: &Path, place: &Path, entry: &Entry, whole: bool) {
-        let attributes = whole.then(|| self.note("owners", place, Attributes::of(entry).map_err(io::Error::other)));
+    pub(super) fn set_metadata(&mut self, path: &Path, place: &Path, entry: &Entry, preserve_all: bool) {
+        let attributes =
+            preserve_all.then(|| self.note("owners", place, Attributes::of(entry).map_err(io::Error::other)));
         let (attributes, mut mask) = (attributes.flatten().unwrap_or_default(), MODE_MASK);
         if let Some((user, group)) = attributes.owner {
             if self.note("owners", place, std::os::unix::fs::lchown(path, Some(user), Some(group))).is_some() {
@@ -54,21 +53,6 @@ impl Unset {
 
     fn note<T>(&mut self, kind: &'static str, place: &Path, result: Result<T, impl Into<io::Error>>) -> Option<T> {
         result.map_err(|error| self.0.entry(kind).or_insert_with(|| (0, place.into(), error.into())).0 += 1).ok()
-    }
-
-    /// How many files lack each kind.
-    pub(super) fn counts(&self) -> BTreeMap<String, u64> {
-        self.0.iter().map(|(kind, (count, ..))| (kind.replace(' ', "_"), *count)).collect()
-    }
-
-    /// One warning for each kind.
-    pub(super) fn tell(&self, screen: &Screen) {
-        for (kind, (count, first, error)) in &self.0 {
-            let (count, first) = (human::count(*count, "path"), human::path(first));
-            screen.warn(format!(
-                "{kind} could not be set for {count}; the contents are restored. The first is {first}: {error}"
-            ));
-        }
     }
 }
 

@@ -7,18 +7,15 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use anyhow::anyhow;
 use bytes::Bytes;
 use rustix::fs::{CWD, FileType, Mode};
 
-use super::done::Done;
-use super::failed::{Failed, at, in_the_way};
-use super::half::Half;
-use super::{How, NAMED};
-use crate::cli::input::Bounded;
-use crate::cli::meter::Meter;
-use crate::cli::screen::Screen;
-use crate::cli::{beside, human};
+use super::sparse::SparseWriter;
+use super::{RestoreOptions, RestoreStats};
+use crate::archive::error::{FileError, at};
+use crate::archive::local::{Bounded, is_empty_folder};
+use crate::archive::report::{Event, Reporter};
+use crate::archive::temporary;
 use crate::session::{Reader, SessionError};
 use crate::vault::attributes::Attributes;
 use crate::vault::entry::{Entry, Kind, TARGET_LIMIT};
@@ -27,115 +24,108 @@ use crate::vault::entry::{Entry, Kind, TARGET_LIMIT};
 const SMALL: u64 = 16 << 20;
 
 /// Most beginnings of files that are kept for another try.
-const BEGUN: usize = 16;
+const PARTIAL_LIMIT: usize = 16;
 
 /// Makes files on this machine.
 pub(super) struct Files<'a> {
     reader: &'a Reader,
-    screen: &'a Screen,
-    meter: &'a Meter,
-    how: How,
-    pub(super) done: Done,
+    reporter: &'a dyn Reporter,
+    options: RestoreOptions,
+    pub(super) stats: RestoreStats,
     /// Files, links and the like with several names: the first that was made, and its entry.
     linked: HashMap<(u64, u64), (PathBuf, Entry)>,
     /// What there is of large files whose rest could not be read, by their places.
-    begun: HashMap<PathBuf, fs::File>,
+    partial: HashMap<PathBuf, fs::File>,
     /// Bytes that the meter shows and that are in no finished file.
-    in_vain: u64,
+    overcounted: u64,
 }
 
 impl<'a> Files<'a> {
-    pub(super) fn new(reader: &'a Reader, screen: &'a Screen, meter: &'a Meter, how: How) -> Self {
+    pub(super) fn new(reader: &'a Reader, reporter: &'a dyn Reporter, options: RestoreOptions) -> Self {
         Self {
             reader,
-            screen,
-            meter,
-            how,
-            done: Done::default(),
+            reporter,
+            options,
+            stats: RestoreStats::default(),
             linked: HashMap::new(),
-            begun: HashMap::new(),
-            in_vain: 0,
+            partial: HashMap::new(),
+            overcounted: 0,
         }
     }
 
     fn advance(&mut self, bytes: u64) {
-        self.meter.add(bytes.saturating_sub(self.in_vain));
-        self.in_vain = self.in_vain.saturating_sub(bytes);
+        self.reporter.report(Event::Advanced(bytes.saturating_sub(self.overcounted)));
+        self.overcounted = self.overcounted.saturating_sub(bytes);
     }
 
-    /// Counts something that another takes the place of, and names it.
-    pub(super) fn replaces(&mut self, place: &Path) -> Result<(), Failed> {
-        self.done.replaced += 1;
-        if self.how.dry_run {
-            let what = format!("would replace {}", human::name(place.as_os_str().as_bytes()));
-            self.meter.aside(|| self.screen.remark(what)).map_err(at(place))?;
-        } else if self.done.replaced <= NAMED {
-            self.meter.aside(|| self.screen.note(format!("replaced {}", human::path(place))));
-        }
-        Ok(())
+    pub(super) fn replaces(&mut self, path: &Path) {
+        self.stats.replaced += 1;
+        self.reporter.report(Event::Replaced { path, nth: self.stats.replaced });
     }
 
     /// Whether a file may come with others: nothing but its bytes is wanted, and there is nothing at its place that may have them.
     pub(super) fn is_small(&self, entry: &Entry, place: &Path) -> bool {
         let is_linked = || self.attributes(entry).is_ok_and(|attributes| attributes.linked.is_some());
-        let may_be = entry.kind == Kind::File && entry.size <= SMALL && !self.how.dry_run;
+        let may_be = entry.kind == Kind::File && entry.size <= SMALL && !self.options.dry_run;
         may_be && !is_linked() && fs::symlink_metadata(place).is_err()
     }
 
-    pub(super) async fn write_parts(&mut self, entry: &Entry, parts: &[Bytes], place: &Path) -> Result<(), Failed> {
-        let mut half = Half::new(entry, place).map_err(at(place))?;
+    pub(super) async fn write_parts(&mut self, entry: &Entry, parts: &[Bytes], place: &Path) -> Result<(), FileError> {
+        let mut writer = SparseWriter::new(entry, place).map_err(at(place))?;
         for part in parts {
-            half.write(part).map_err(at(place))?;
+            writer.write(part).map_err(at(place))?;
         }
-        self.finish(half, entry, place)?;
+        self.finish(writer, entry, place)?;
         self.advance(entry.size);
         self.check(entry, place).await
     }
 
     /// Counts a file that was written, after it was read again if that is wanted.
-    async fn check(&mut self, entry: &Entry, place: &Path) -> Result<(), Failed> {
-        if self.how.verify && !self.is_there(entry, place).await? {
-            return Err(in_the_way(place, "is not what was written to it"));
+    async fn check(&mut self, entry: &Entry, place: &Path) -> Result<(), FileError> {
+        if self.options.verify && !self.is_there(entry, place).await? {
+            return Err(FileError::InTheWay(place.into(), "is not what was written to it"));
         }
-        self.done.files += 1;
-        self.done.bytes += entry.size;
+        self.stats.files += 1;
+        self.stats.bytes += entry.size;
         Ok(())
     }
 
     /// Makes anything but a folder.
-    pub(super) async fn make(&mut self, entry: Entry, place: &Path) -> Result<(), Failed> {
+    pub(super) async fn make(&mut self, entry: Entry, place: &Path) -> Result<(), FileError> {
         let mut there = fs::symlink_metadata(place);
         if there.as_ref().is_ok_and(fs::Metadata::is_dir) {
-            let is_empty = fs::read_dir(place).is_ok_and(|mut entries| entries.next().is_none());
-            if self.how.keep || !is_empty {
+            if self.options.keep || !is_empty_folder(place) {
                 let what = "is a folder, and not removed: move it away, or restore to another place";
-                return Err(in_the_way(place, what));
+                return Err(FileError::InTheWay(place.into(), what));
             }
-            if !self.how.dry_run {
+            if !self.options.dry_run {
                 fs::remove_dir(place).map_err(at(place))?;
             }
             there = Err(io::ErrorKind::NotFound.into());
         }
-        if !self.how.whole && there.as_ref().is_ok_and(|there| !there.is_file() && !there.is_symlink()) {
+        if !self.options.preserve_all && there.as_ref().is_ok_and(|there| !there.is_file() && !there.is_symlink()) {
             let what = "is a device or a pipe, and not replaced: name another place";
-            return Err(in_the_way(place, what));
+            return Err(FileError::InTheWay(place.into(), what));
         }
         let same = there.is_ok() && self.is_as_it_was(&entry, place).await?;
-        if there.is_ok() && !same && self.how.keep {
-            self.done.kept += 1;
+        if there.is_ok() && !same && self.options.keep {
+            self.stats.kept += 1;
             self.advance(entry.size);
             return Ok(());
         }
         self.make_or_link(entry, place, same).await?;
-        if there.is_ok() && !same { self.replaces(place) } else { Ok(()) }
+        if there.is_ok() && !same {
+            self.replaces(place);
+        }
+        Ok(())
     }
 
     /// Makes something, as a further name if it has one already. With `same`, its bytes are there.
-    async fn make_or_link(&mut self, entry: Entry, place: &Path, same: bool) -> Result<(), Failed> {
-        if self.how.dry_run {
+    async fn make_or_link(&mut self, entry: Entry, place: &Path, same: bool) -> Result<(), FileError> {
+        if self.options.dry_run {
             let (files, bytes) = if same { (0, 0) } else { (1, entry.size) };
-            self.done.same += u64::from(same);
-            (self.done.files, self.done.bytes) = (self.done.files + files, self.done.bytes + bytes);
+            self.stats.same += u64::from(same);
+            (self.stats.files, self.stats.bytes) = (self.stats.files + files, self.stats.bytes + bytes);
             return Ok(());
         }
         let attributes = self.attributes(&entry)?;
@@ -146,11 +136,11 @@ impl<'a> Files<'a> {
             let inode = |path: &Path| fs::symlink_metadata(path).map(|there| (there.dev(), there.ino())).ok();
             let is_linked = same && inode(first) == inode(place);
             // What is there stays until the link is.
-            let beside = place.with_file_name(format!(".potluck-link-{}", std::process::id()));
-            let made = || fs::hard_link(first, &beside).and_then(|()| fs::rename(&beside, place));
+            let temporary = place.with_file_name(format!(".potluck-link-{}", std::process::id()));
+            let made = || fs::hard_link(first, &temporary).and_then(|()| fs::rename(&temporary, place));
             if is_linked || made().is_ok() {
-                self.done.same += u64::from(is_linked);
-                self.done.files += u64::from(!is_linked);
+                self.stats.same += u64::from(is_linked);
+                self.stats.files += u64::from(!is_linked);
                 self.advance(entry.size);
                 return Ok(());
             }
@@ -164,32 +154,34 @@ impl<'a> Files<'a> {
     }
 
     /// Makes anything but a folder or a further name of a file; with `same`, it is there but for its attributes.
-    async fn make_new(&mut self, entry: Entry, place: &Path, same: bool) -> Result<(), Failed> {
+    async fn make_new(&mut self, entry: Entry, place: &Path, same: bool) -> Result<(), FileError> {
         match entry.kind {
             Kind::File => self.file(entry, place, same).await,
             _ if same => {
-                self.done.same += 1;
-                if self.how.whole {
-                    self.dress(place, &entry);
+                self.stats.same += 1;
+                if self.options.preserve_all {
+                    self.set_metadata(place, &entry);
                 }
                 Ok(())
             }
             Kind::Symlink => self.link(&entry, place).await,
-            Kind::Fifo | Kind::Socket | Kind::CharDevice | Kind::BlockDevice if self.how.whole => {
+            Kind::Fifo | Kind::Socket | Kind::CharDevice | Kind::BlockDevice if self.options.preserve_all => {
                 self.special(&entry, place)
             }
             Kind::Other(kind) => {
-                Err(Failed::LeftOut(anyhow!("a newer Potluck is needed for this kind of thing ({kind})")))
+                Err(FileError::Unsupported(format!("a newer Potluck is needed for this kind of thing ({kind})")))
             }
-            _ => Err(Failed::LeftOut(anyhow!("neither a file nor a folder nor a link: 'potluck restore' makes it"))),
+            _ => {
+                Err(FileError::Unsupported("neither a file nor a folder nor a link: 'potluck restore' makes it".into()))
+            }
         }
     }
 
     /// Makes a file; with `same`, its bytes are there already.
-    async fn file(&mut self, entry: Entry, place: &Path, same: bool) -> Result<(), Failed> {
+    async fn file(&mut self, entry: Entry, place: &Path, same: bool) -> Result<(), FileError> {
         if same {
-            self.dress(place, &entry);
-            self.done.same += 1;
+            self.set_metadata(place, &entry);
+            self.stats.same += 1;
             self.advance(entry.size);
         } else {
             self.write(&entry, place).await?;
@@ -199,7 +191,7 @@ impl<'a> Files<'a> {
     }
 
     /// Whether there is a file with the same bytes.
-    async fn is_there(&self, entry: &Entry, place: &Path) -> Result<bool, Failed> {
+    async fn is_there(&self, entry: &Entry, place: &Path) -> Result<bool, FileError> {
         let same_size = |there: fs::Metadata| there.is_file() && there.len() == entry.size;
         if !fs::symlink_metadata(place).is_ok_and(same_size) {
             return Ok(false);
@@ -214,7 +206,7 @@ impl<'a> Files<'a> {
     }
 
     /// Whether what is there is what would be made.
-    async fn is_as_it_was(&self, entry: &Entry, place: &Path) -> Result<bool, Failed> {
+    async fn is_as_it_was(&self, entry: &Entry, place: &Path) -> Result<bool, FileError> {
         match entry.kind {
             Kind::File => self.is_there(entry, place).await,
             Kind::Symlink => {
@@ -226,9 +218,10 @@ impl<'a> Files<'a> {
         }
     }
 
-    async fn write(&mut self, entry: &Entry, place: &Path) -> Result<(), Failed> {
-        let older = if entry.size > SMALL { self.begun.remove(place).or_else(|| beside::older(place)) } else { None };
-        let mut half = Half::new(entry, place).map_err(at(place))?;
+    async fn write(&mut self, entry: &Entry, place: &Path) -> Result<(), FileError> {
+        let older =
+            if entry.size > SMALL { self.partial.remove(place).or_else(|| temporary::older(place)) } else { None };
+        let mut writer = SparseWriter::new(entry, place).map_err(at(place))?;
         let reader = self.reader.open(entry.clone());
         let mut stream = match older {
             Some(older) => reader.stream_over(older),
@@ -236,15 +229,15 @@ impl<'a> Files<'a> {
         };
         loop {
             match stream.next().await {
-                None => return self.finish(half, entry, place),
+                None => return self.finish(writer, entry, place),
                 Some(Ok(bytes)) => {
-                    tokio::task::block_in_place(|| half.write(&bytes)).map_err(at(place))?;
+                    tokio::task::block_in_place(|| writer.write(&bytes)).map_err(at(place))?;
                     self.advance(bytes.len() as u64);
                 }
                 Some(Err(error)) => {
-                    self.in_vain += half.given();
-                    if half.given() > SMALL && self.begun.len() < BEGUN && !self.how.wait.is_zero() {
-                        self.begun.insert(place.into(), half.into_file().map_err(at(place))?);
+                    self.overcounted += writer.position();
+                    if writer.position() > SMALL && self.partial.len() < PARTIAL_LIMIT && !self.options.wait.is_zero() {
+                        self.partial.insert(place.into(), writer.into_file().map_err(at(place))?);
                     }
                     return Err(error.into());
                 }
@@ -253,28 +246,28 @@ impl<'a> Files<'a> {
     }
 
     /// Gives a file that is written its length, its attributes and its name.
-    fn finish(&mut self, half: Half, entry: &Entry, place: &Path) -> Result<(), Failed> {
-        let beside = half.end().map_err(at(place))?;
-        self.done.unset.dress(&beside.path, place, entry, self.how.whole);
-        beside.finish(place).map_err(at(place))
+    fn finish(&mut self, writer: SparseWriter, entry: &Entry, place: &Path) -> Result<(), FileError> {
+        let temporary = writer.end().map_err(at(place))?;
+        self.stats.metadata_errors.set_metadata(&temporary.path, place, entry, self.options.preserve_all);
+        temporary.finish(place).map_err(at(place))
     }
 
-    async fn link(&mut self, entry: &Entry, place: &Path) -> Result<(), Failed> {
+    async fn link(&mut self, entry: &Entry, place: &Path) -> Result<(), FileError> {
         let target = self.reader.open(entry.clone()).read_at(0, TARGET_LIMIT).await?;
         let target = OsString::from_vec(target.to_vec());
         if fs::symlink_metadata(place).is_ok() {
             fs::remove_file(place).map_err(at(place))?;
         }
         std::os::unix::fs::symlink(target, place).map_err(at(place))?;
-        if self.how.whole {
-            self.dress(place, entry);
+        if self.options.preserve_all {
+            self.set_metadata(place, entry);
         }
-        self.done.files += 1;
+        self.stats.files += 1;
         Ok(())
     }
 
     /// A pipe, a socket or a device.
-    fn special(&mut self, entry: &Entry, place: &Path) -> Result<(), Failed> {
+    fn special(&mut self, entry: &Entry, place: &Path) -> Result<(), FileError> {
         let kind = match entry.kind {
             Kind::Fifo => FileType::Fifo,
             Kind::Socket => FileType::Socket,
@@ -287,19 +280,19 @@ impl<'a> Files<'a> {
         }
         let made = rustix::fs::mknodat(CWD, place, kind, Mode::RUSR | Mode::WUSR, device);
         made.map_err(|error| at(place)(error.into()))?;
-        self.dress(place, entry);
-        self.done.files += 1;
+        self.set_metadata(place, entry);
+        self.stats.files += 1;
         Ok(())
     }
 
-    pub(super) fn attributes(&self, entry: &Entry) -> Result<Attributes, Failed> {
-        if !self.how.whole {
+    pub(super) fn attributes(&self, entry: &Entry) -> Result<Attributes, FileError> {
+        if !self.options.preserve_all {
             return Ok(Attributes::default());
         }
-        Attributes::of(entry).map_err(|error| Failed::LeftOut(error.into()))
+        Attributes::of(entry).map_err(|error| FileError::Unsupported(error.to_string()))
     }
 
-    fn dress(&mut self, place: &Path, entry: &Entry) {
-        self.done.unset.dress(place, place, entry, self.how.whole);
+    fn set_metadata(&mut self, place: &Path, entry: &Entry) {
+        self.stats.metadata_errors.set_metadata(place, place, entry, self.options.preserve_all);
     }
 }

@@ -1,0 +1,214 @@
+//! Makes a snapshot of local files and folders.
+//!
+//! A new snapshot starts as a copy of its *parent*, the last one with the same host and paths. Files with unchanged
+//! metadata are not opened. Files that cannot be read keep their version from the parent. A backup that is stopped
+//! commits an incomplete snapshot, and the next backup resumes from it.
+
+mod lock;
+mod parent;
+mod pass;
+mod related;
+mod source;
+mod stat;
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::time::Instant;
+
+use self::lock::Lock;
+use self::parent::find_parent;
+use self::pass::{Pass, Work};
+use self::related::Related;
+pub use self::source::Source;
+use super::error::StoreError;
+use super::report::{Event, Phase, Reporter};
+use super::upload::check_quota;
+use crate::session::{Committed, Draft, Kept, OUTAGE, Progress, Session, SessionError, State, Writer, is_loss};
+use crate::vault::seal::ZSTD_LEVEL;
+use crate::vault::snapshot::Snapshot;
+
+/// Settings of a backup.
+#[derive(Debug, Clone)]
+pub struct BackupOptions {
+    /// The snapshot's tags.
+    pub tags: Vec<String>,
+    /// Overrides the host name. Machines that use the same override count as one.
+    pub host: Option<String>,
+    /// Overrides the snapshot's time, in milliseconds since 1970.
+    pub time_ms: Option<u64>,
+    /// Read unchanged files too, and store the chunks that the vault has lost.
+    pub reread: bool,
+    /// Number of files read at once.
+    pub read_concurrency: usize,
+    /// The zstd level for new chunks.
+    pub compression: i32,
+}
+
+impl Default for BackupOptions {
+    fn default() -> Self {
+        Self {
+            tags: Vec::new(),
+            host: None,
+            time_ms: None,
+            reread: false,
+            read_concurrency: 32,
+            compression: ZSTD_LEVEL,
+        }
+    }
+}
+
+/// How the source differs from the parent snapshot.
+#[derive(Debug, Default)]
+pub struct BackupStats {
+    /// Paths that the parent lacks.
+    pub new: u64,
+    /// Paths that changed.
+    pub changed: u64,
+    /// Paths that did not have to be read.
+    pub unchanged: u64,
+    /// Paths that only the parent has.
+    pub gone: u64,
+    /// Bytes read, or to be read in a dry run.
+    pub bytes: u64,
+    /// The same without holes. Only a dry run counts this.
+    allocated: u64,
+    /// Paths that could not be read completely.
+    pub left_out: u64,
+    /// A named path or a whole disk is among those left out.
+    pub lacks_root: bool,
+}
+
+/// The result of a backup.
+#[derive(Debug)]
+pub struct BackedUp {
+    /// The new snapshot. It is incomplete if the backup was stopped.
+    pub kept: Kept,
+    /// What changed.
+    pub stats: BackupStats,
+    /// The commit that holds the snapshot.
+    pub committed: Committed,
+}
+
+/// One backup. Call [`Backup::start`], then open a writer, then call [`Backup::run`].
+pub struct Backup<'a> {
+    session: &'a Session,
+    source: &'a Source<'a>,
+    options: BackupOptions,
+    /// Counters that any thread may watch.
+    pub progress: Arc<Progress>,
+    /// Set this to stop reading and commit an incomplete snapshot.
+    pub stop: Arc<AtomicBool>,
+}
+
+/// A backup that has started. Other backups of the same paths wait until this is dropped.
+pub struct Started {
+    _lock: Option<Lock>,
+    begun: Instant,
+    header: Snapshot,
+}
+
+impl<'a> Backup<'a> {
+    /// Sets up a backup of `source` into the session's vault.
+    pub fn new(session: &'a Session, source: &'a Source<'a>, options: BackupOptions) -> Self {
+        Self { session, source, options, progress: Arc::default(), stop: Arc::default() }
+    }
+
+    /// Counts what a backup on top of `state` would read. Stores nothing, and needs no [`Backup::start`].
+    pub async fn dry_run(&self, state: &State, reporter: &dyn Reporter) -> Result<BackupStats, SessionError> {
+        let (session, header, mut pass) = (self.session, self.header(), Pass::new(self, reporter));
+        let kept = readable_snapshots(session, state, reporter).await?;
+        let parent = find_parent(session, &kept, &header).map(|parent| parent.snapshot).unwrap_or_default();
+        pass.related = Related::of(session, state, &kept, &header);
+        pass.dry_run(&session.reader(&state.at(&parent))).await?;
+        check_quota(session, pass.stats.allocated, reporter).await;
+        Ok(pass.stats)
+    }
+
+    /// Waits for a running backup of the same paths, and then takes the snapshot's time. From here on the session waits
+    /// out network outages of up to [`OUTAGE`].
+    pub async fn start(&self, reporter: &dyn Reporter) -> Result<Started, StoreError> {
+        let lock = match self.source.stream {
+            None => Some(Lock::acquire(self.session.folder(), &self.source.paths, reporter).await?),
+            Some(_) => None,
+        };
+        self.session.outlast(OUTAGE);
+        Ok(Started { _lock: lock, begun: Instant::now(), header: self.header() })
+    }
+
+    /// Stores the source and commits the snapshot.
+    pub async fn run(
+        &self,
+        started: &Started,
+        mut writer: Writer,
+        reporter: &dyn Reporter,
+    ) -> Result<BackedUp, StoreError> {
+        let (session, mut header, mut pass) = (self.session, started.header.clone(), Pass::new(self, reporter));
+        writer.compress(self.options.compression);
+        reporter.report(Event::Phase(Phase::Indexing));
+        match self.options.reread {
+            true => writer.prove_chunks().await?,
+            false => writer.know_chunks(true).await?,
+        }
+        reporter.report(Event::Phase(Phase::Transferring));
+        let kept = readable_snapshots(session, writer.base(), reporter).await?;
+        if self.options.time_ms.is_none() {
+            header.after(kept.iter().filter(|kept| session.trusts(kept)).map(|kept| &kept.snapshot));
+        }
+        let mut parent = find_parent(session, &kept, &header);
+        pass.related = Related::of(session, writer.base(), &kept, &header);
+        if let (true, Some(last)) = (self.options.reread, &parent)
+            && let Err(error) = session.reader(&writer.base().at(&last.snapshot)).read_tree().await
+        {
+            reporter.report(Event::ParentUnreadable { id: &last.id, error });
+            parent = None;
+        }
+        let replaces = parent.as_ref().filter(|parent| !parent.snapshot.complete).map(|parent| parent.key.clone());
+        let parent = parent.map(|parent| parent.snapshot).unwrap_or_default();
+        reporter.report(Event::Stoppable);
+        let mut work = Work { draft: Draft::after(Some(&parent)), header, begun: started.begun, replaces };
+        let reader = session.reader(&writer.base().at(&parent));
+        let stored = pass.run(&mut writer, &mut work, &reader).await;
+        drop(reader);
+        match stored {
+            // Retry once on top of the readable part of the parent, so that only its lost files are read again.
+            Err(StoreError::Session(error)) if is_loss(&error) => {
+                let (rest, files) = writer.readable(&parent).await?;
+                reporter.report(Event::ParentDamaged { files });
+                (pass, work.draft) = (Pass::new(self, reporter), Draft::after(Some(&rest)));
+                let reader = session.reader(&writer.base().at(&rest));
+                pass.run(&mut writer, &mut work, &reader).await?;
+            }
+            stored => stored?,
+        }
+        let complete = !pass.stopped();
+        reporter.report(Event::Phase(Phase::Committing));
+        let kept = pass.keep(&mut writer, &mut work, complete).await?;
+        Ok(BackedUp { kept, stats: pass.stats, committed: writer.commit().await? })
+    }
+
+    /// The new snapshot, still without files.
+    fn header(&self) -> Snapshot {
+        let Self { session, options, .. } = self;
+        Snapshot {
+            time_ms: options.time_ms.unwrap_or_else(|| session.now_ms()),
+            host: options.host.clone().unwrap_or_else(|| session.host().into()),
+            device: options.host.is_none().then(|| session.device()),
+            paths: self.source.paths.clone(),
+            tags: options.tags.clone(),
+            ..Snapshot::default()
+        }
+    }
+}
+
+/// Lists the snapshots that can be read, and reports the others.
+pub async fn readable_snapshots(
+    session: &Session,
+    state: &State,
+    reporter: &dyn Reporter,
+) -> Result<Vec<Kept>, SessionError> {
+    let (kept, unlisted) = session.snapshots_that_are_listed(state).await?;
+    if !unlisted.unreadable.is_empty() || unlisted.lost > 0 {
+        reporter.report(Event::SnapshotsUnreadable { keys: &unlisted.unreadable, lost: unlisted.lost });
+    }
+    Ok(kept)
+}

@@ -1,0 +1,458 @@
+//! One pass of a backup over the files: which are read, and what goes into the snapshot for each.
+
+use std::collections::{HashSet, VecDeque};
+use std::fs::Metadata;
+use std::io::{self, Read};
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Instant;
+
+use bytes::Bytes;
+
+use super::parent::{ParentScan, Unread};
+use super::related::Related;
+use super::stat::{if_unchanged, is_unmodified, kind};
+use super::{Backup, BackupStats};
+use crate::archive::error::{FileError, StoreError};
+use crate::archive::local::{Bounded, allocated_len, is_empty_folder, nanoseconds, open};
+use crate::archive::report::{Event, Reporter, leave_out};
+use crate::archive::upload::{OpenStream, check_quota, checkpoint};
+use crate::archive::vanished::Vanished;
+use crate::archive::walk::{Found, Unreadable, Walk};
+use crate::archive::xattrs::{Xattrs, xattrs};
+use crate::session::{CHECKPOINT_INTERVAL, Draft, Holes, Kept, Preparing, Progress, Reader, SessionError, Writer};
+use crate::vault::attributes::Attributes;
+use crate::vault::entry::{Entry, Kind};
+use crate::vault::path::check_key;
+use crate::vault::snapshot::Snapshot;
+
+/// Most changes that wait for a file before them to be read.
+const QUEUE_LIMIT: usize = 4096;
+
+/// A file that seems to end once it is told to: what was read of it until then is kept.
+struct Stoppable<R> {
+    file: R,
+    stop: Arc<AtomicBool>,
+}
+
+impl<R: Read> Read for Stoppable<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        if self.stop.load(Ordering::Relaxed) { Ok(0) } else { self.file.read(buffer) }
+    }
+}
+
+impl Holes for Stoppable<Bounded> {
+    fn skip_zeros(&mut self, block: usize, most: usize) -> io::Result<usize> {
+        if self.stop.load(Ordering::Relaxed) { Ok(0) } else { self.file.skip_zeros(block, most) }
+    }
+}
+
+/// A change to the snapshot's tree, in order.
+enum Step {
+    Done(Bytes, Option<Entry>),
+    Reading(Box<Reading>),
+}
+
+/// A file that is being read.
+struct Reading {
+    key: Bytes,
+    path: PathBuf,
+    /// All but its content.
+    entry: Entry,
+    old: Option<Entry>,
+    metadata: Metadata,
+    source: Preparing<Stoppable<Bounded>>,
+}
+
+pub(super) struct Pass<'a> {
+    backup: &'a Backup<'a>,
+    reporter: &'a dyn Reporter,
+    pub(super) related: Related,
+    vanished: Vanished,
+    missing: Unread,
+    /// File systems in the order in which they were met.
+    file_systems: Vec<u64>,
+    steps: VecDeque<Step>,
+    reading: usize,
+    pub(super) stats: BackupStats,
+}
+
+/// What the snapshot is made of, beside the files.
+pub(super) struct Work {
+    pub(super) draft: Draft,
+    pub(super) header: Snapshot,
+    pub(super) begun: Instant,
+    /// The incomplete snapshot that this one takes the place of.
+    pub(super) replaces: Option<Bytes>,
+}
+
+impl<'a> Pass<'a> {
+    /// Begins by saying which of the named paths are `missing`.
+    pub(super) fn new(backup: &'a Backup<'a>, reporter: &'a dyn Reporter) -> Self {
+        let mut pass = Self {
+            backup,
+            reporter,
+            related: Related::default(),
+            vanished: Vanished::default(),
+            missing: Unread::default(),
+            file_systems: Vec::new(),
+            steps: VecDeque::new(),
+            reading: 0,
+            stats: BackupStats::default(),
+        };
+        for Unreadable { path, error } in &backup.source.missing {
+            pass.missing.add(path);
+            pass.stats.lacks_root = true;
+            pass.leave_out(path, FileError::Read(io::Error::new(error.kind(), error.to_string())));
+        }
+        pass
+    }
+
+    /// Reads the source into the draft. `reader` reads the parent snapshot.
+    pub(super) async fn run(
+        &mut self,
+        writer: &mut Writer,
+        work: &mut Work,
+        reader: &Reader,
+    ) -> Result<(), StoreError> {
+        if let Some(open) = self.backup.source.stream {
+            return self.store_stream(open, writer, work, reader).await;
+        }
+        self.keep_unmounted_roots(reader).await?;
+        if self.backup.session.has_quota() {
+            // Only a warning: deduplication and compression may still make it fit.
+            check_quota(self.backup.session, self.bytes_to_read(reader).await?, self.reporter).await;
+        }
+        Ok(self.store(writer, work, reader).await?)
+    }
+
+    /// Whether an entry can stay as it is. One that lacks something is made anew, so that each run says so.
+    fn is_same(&self, old: &Entry, found: &Found) -> bool {
+        !self.backup.options.reread
+            && if_unchanged(old, found).is_some_and(|had| !had.lacks_xattrs && had.above == found.above)
+    }
+
+    /// An entry with the content of something that need not be read: of the last snapshot, or of another one.
+    async fn known(&mut self, old: Option<&Entry>, found: &Found) -> Option<Entry> {
+        match old {
+            _ if self.backup.options.reread => None,
+            Some(old) if if_unchanged(old, found).is_some() => Some(old.clone()),
+            _ => self.related.entry(found).await,
+        }
+    }
+
+    fn report_walk(&self, walk: &Walk<'_>) {
+        walk.stores.iter().for_each(|store| self.reporter.report(Event::NodeStore(store)));
+        self.reporter.report(Event::Patterns(self.backup.source.filter.patterns.warnings()));
+    }
+
+    /// Takes named folders for disks that are not mounted which are empty, and were not in the last snapshot: what it has there stays.
+    async fn keep_unmounted_roots(&mut self, reader: &Reader) -> Result<(), SessionError> {
+        for root in &self.backup.source.roots {
+            let Ok(mut listing) = reader.list(root.as_os_str().as_bytes()) else { continue };
+            if is_empty_folder(root) && listing.next().await?.is_some() {
+                self.missing.add(root);
+                self.lacks_disk(root);
+            }
+        }
+        Ok(())
+    }
+
+    fn lacks_disk(&mut self, place: &Path) {
+        self.stats.lacks_root = true;
+        self.leave_out(place, FileError::Unmounted);
+    }
+
+    /// The same for a folder below where another file system had begun.
+    fn is_unmounted(&mut self, parent: &mut ParentScan<'_>, old: Option<&Entry>, found: &Found) -> bool {
+        let was_mounted = |old: &Entry| old.kind == Kind::Dir && Attributes::of(old).is_ok_and(|had| had.device != 0);
+        let had_files = parent.next.as_ref().is_some_and(|(next, _)| next.starts_with(&found.key));
+        if found.mounted || !had_files || !old.is_some_and(was_mounted) || !is_empty_folder(&found.path) {
+            return false;
+        }
+        parent.unread.add(&found.path);
+        self.lacks_disk(&found.path);
+        true
+    }
+
+    /// Counts what would be stored.
+    pub(super) async fn dry_run(&mut self, reader: &Reader) -> Result<(), SessionError> {
+        self.keep_unmounted_roots(reader).await?;
+        let mut parent = ParentScan::new(reader, self.missing.clone()).await?;
+        let mut walk = self.backup.source.walk();
+        for found in &mut walk {
+            match found {
+                Ok(found) => {
+                    let bytes = found.size();
+                    let (old, gone) = parent.until(Some(&found.key.clone().into())).await?;
+                    self.stats.gone += gone.len() as u64;
+                    if self.is_unmounted(&mut parent, old.as_ref(), &found) {
+                        continue;
+                    }
+                    let same = self.known(old.as_ref(), &found).await.is_some();
+                    let to_read = if same { 0 } else { bytes };
+                    self.count(old.is_some(), same, to_read);
+                    self.stats.allocated += to_read.min(allocated_len(&found.metadata));
+                    Progress::add(&self.backup.progress.bytes_read, bytes);
+                }
+                Err(unreadable) => {
+                    parent.unread.add(&unreadable.path);
+                    self.leave_out(&unreadable.path, FileError::Read(unreadable.error));
+                }
+            }
+        }
+        self.stats.gone += parent.until(None).await?.1.len() as u64;
+        self.report_walk(&walk);
+        Ok(())
+    }
+
+    /// Bytes that a backup would read: what is new or has changed.
+    async fn bytes_to_read(&mut self, reader: &Reader) -> Result<u64, SessionError> {
+        let (mut parent, mut bytes) = (ParentScan::new(reader, Unread::default()).await?, 0);
+        for found in self.backup.source.walk().flatten() {
+            let (old, _) = parent.until(Some(&found.key.clone().into())).await?;
+            if found.metadata.is_file() && self.known(old.as_ref(), &found).await.is_none() {
+                bytes += allocated_len(&found.metadata);
+            }
+        }
+        Ok(bytes)
+    }
+
+    fn count(&mut self, was_there: bool, same: bool, bytes: u64) {
+        let counter = match (was_there, same) {
+            (_, true) => &mut self.stats.unchanged,
+            (true, false) => &mut self.stats.changed,
+            (false, false) => &mut self.stats.new,
+        };
+        *counter += 1;
+        self.stats.bytes += bytes;
+    }
+
+    pub(super) fn stopped(&self) -> bool {
+        self.backup.stop.load(Ordering::Relaxed)
+    }
+
+    async fn store(&mut self, writer: &mut Writer, work: &mut Work, reader: &Reader) -> Result<(), SessionError> {
+        let mut parent = ParentScan::new(reader, self.missing.clone()).await?;
+        let mut walk = self.backup.source.walk();
+        let named: HashSet<&PathBuf> = self.backup.source.roots.iter().collect();
+        for found in &mut walk {
+            if self.stopped() {
+                break;
+            }
+            match found {
+                Ok(found) => self.found(writer, &mut parent, found).await?,
+                Err(unreadable) => {
+                    self.stats.lacks_root |= named.contains(&unreadable.path);
+                    parent.unread.add(&unreadable.path);
+                    self.leave_out(&unreadable.path, FileError::Read(unreadable.error));
+                }
+            }
+            self.drain(writer, work, self.backup.options.read_concurrency).await?;
+            self.checkpoint(writer, work).await?;
+        }
+        if !self.stopped() {
+            self.gone(parent.until(None).await?.1);
+            self.report_walk(&walk);
+        }
+        self.drain(writer, work, 0).await
+    }
+
+    fn gone(&mut self, keys: Vec<Bytes>) {
+        self.stats.gone += keys.len() as u64;
+        self.steps.extend(keys.into_iter().map(|key| Step::Done(key, None)));
+    }
+
+    async fn found(&mut self, writer: &Writer, parent: &mut ParentScan<'_>, found: Found) -> Result<(), SessionError> {
+        let key = Bytes::from(found.key.clone());
+        if let Err(error) = check_key(&key) {
+            self.leave_out(&found.path, FileError::Session(error.into()));
+            return Ok(());
+        }
+        let (old, gone) = parent.until(Some(&key)).await?;
+        self.gone(gone);
+        if old.as_ref().is_some_and(|old| self.is_same(old, &found)) {
+            self.count(true, true, 0);
+            Progress::add(&self.backup.progress.bytes_read, found.size());
+            return Ok(());
+        }
+        if self.is_unmounted(parent, old.as_ref(), &found) {
+            return Ok(());
+        }
+        let known = self.known(old.as_ref(), &found).await;
+        let is_to_read = known.is_none() && found.metadata.is_file();
+        let file = is_to_read.then(|| open(&found.path)).transpose();
+        match file.and_then(|file| Ok((self.entry(&found)?, file))) {
+            Ok((entry, Some(file))) => {
+                let source = writer.prepare_sparse(Stoppable { file, stop: self.backup.stop.clone() });
+                let Found { path, metadata, .. } = found;
+                self.steps.push_back(Step::Reading(Box::new(Reading { key, path, entry, old, metadata, source })));
+                self.reading += 1;
+            }
+            Ok((mut entry, None)) => {
+                self.count(old.is_some(), known.is_some(), 0);
+                if let Some(known) = known.filter(|known| known.kind == Kind::File) {
+                    Progress::add(&self.backup.progress.bytes_read, known.size);
+                    (entry.size, entry.content) = (known.size, known.content);
+                }
+                self.steps.push_back(Step::Done(key, Some(entry)));
+            }
+            Err(error) if self.vanished.has(&found.path, found.origin, &error) => {
+                self.gone(Vec::from_iter(old.map(|_| key)))
+            }
+            // What cannot be read is not touched: it stays as it was.
+            Err(error) => self.leave_out(&found.path, FileError::Read(error)),
+        }
+        Ok(())
+    }
+
+    /// All that is kept of something but a file's bytes.
+    fn entry(&mut self, found: &Found) -> io::Result<Entry> {
+        let metadata = &found.metadata;
+        let kind = kind(metadata);
+        let mut entry = match kind {
+            Kind::Symlink => Entry::symlink(std::fs::read_link(&found.path)?.into_os_string().into_vec()),
+            kind => Entry::inline(kind, Bytes::new()),
+        };
+        entry.mode = metadata.mode() & 0o7777;
+        entry.mtime_ns = nanoseconds(metadata.mtime(), metadata.mtime_nsec());
+        let linked = (metadata.nlink() > 1 && !metadata.is_dir()).then(|| self.file_system(metadata.dev()));
+        let (xattrs, lacking) = match xattrs(&found.path, &self.backup.source.filter.excludes.xattrs) {
+            Ok(Xattrs { kept, lacking }) => {
+                let mut lacking = lacking.into_iter();
+                (kept, lacking.next().map(|(name, why)| FileError::XattrsDropped(name, lacking.len(), why)))
+            }
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Err(error),
+            // A dead mount that the walk has not entered.
+            Err(error) if error.kind() == io::ErrorKind::NotConnected && found.mounted => (Vec::new(), None),
+            Err(error) => (Vec::new(), Some(FileError::XattrsUnreadable(error))),
+        };
+        // Nobody has asked for the folders above.
+        let lacking = lacking.filter(|_| !found.above);
+        let lacks_xattrs = lacking.is_some();
+        if let Some(reason) = lacking {
+            self.leave_out(&found.path, reason);
+        }
+        let attributes = Attributes {
+            owner: Some((metadata.uid(), metadata.gid())),
+            ctime_ns: nanoseconds(metadata.ctime(), metadata.ctime_nsec()),
+            inode: metadata.ino(),
+            linked,
+            device: match kind {
+                Kind::CharDevice | Kind::BlockDevice => metadata.rdev(),
+                _ => found.mounted.into(),
+            },
+            xattrs,
+            sparse: metadata.is_file() && allocated_len(metadata) < metadata.len(),
+            lacks_xattrs,
+            above: found.above,
+        };
+        attributes.give(&mut entry);
+        Ok(entry)
+    }
+
+    /// The number of a file system in this backup: those that the system gives may be others after its next start.
+    fn file_system(&mut self, device: u64) -> u64 {
+        let known = self.file_systems.iter().position(|known| *known == device);
+        let index = known.unwrap_or_else(|| {
+            self.file_systems.push(device);
+            self.file_systems.len() - 1
+        });
+        index as u64 + 1
+    }
+
+    /// Puts what is done into the draft, in order, until no more than so many files are being read.
+    async fn drain(&mut self, writer: &mut Writer, work: &mut Work, reading: usize) -> Result<(), SessionError> {
+        while self.reading > reading
+            || self.steps.len() > QUEUE_LIMIT
+            || matches!(self.steps.front(), Some(Step::Done(..)))
+        {
+            match self.steps.pop_front() {
+                None => break,
+                Some(Step::Done(key, entry)) => writer.draw(&mut work.draft, key, entry).await?,
+                Some(Step::Reading(file)) => {
+                    self.reading -= 1;
+                    self.take(writer, work, *file).await?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    async fn take(&mut self, writer: &mut Writer, work: &mut Work, file: Reading) -> Result<(), SessionError> {
+        let Reading { key, path, mut entry, old, metadata, source } = file;
+        let content = match writer.take(source, old.as_ref(), &self.backup.progress).await {
+            Ok((content, _)) => content,
+            Err(SessionError::Source(error)) => {
+                self.leave_out(&path, FileError::Read(error));
+                return Ok(());
+            }
+            Err(error) => return Err(error),
+        };
+        if self.stopped() && content.size < metadata.len() {
+            // Half of it is no file. The backup that goes on finds that it was sent already.
+            return Ok(());
+        }
+        if !is_unmodified(&path, &metadata) {
+            self.reporter.report(Event::ChangedWhileRead(&path));
+        }
+        (entry.size, entry.content) = (content.size, content.content);
+        self.count(old.is_some(), false, entry.size);
+        Progress::add(&self.backup.progress.files, 1);
+        writer.draw(&mut work.draft, key, Some(entry)).await
+    }
+
+    async fn store_stream(
+        &mut self,
+        open: OpenStream<'_>,
+        writer: &mut Writer,
+        work: &mut Work,
+        reader: &Reader,
+    ) -> Result<(), StoreError> {
+        let key = work.header.paths.first().cloned().unwrap_or_default();
+        let old = reader.get(&key).await?;
+        let source =
+            writer.prepare(Stoppable { file: open().map_err(StoreError::Stream)?, stop: self.backup.stop.clone() });
+        let (mut entry, _) = writer.take(source, old.as_ref(), &self.backup.progress).await?;
+        if self.stopped() {
+            return Ok(());
+        }
+        (entry.mode, entry.mtime_ns) = (0o600, work.header.time_ms as i64 * 1_000_000);
+        self.count(old.is_some(), false, entry.size);
+        Ok(writer.draw(&mut work.draft, key, Some(entry)).await?)
+    }
+
+    pub(super) async fn keep(
+        &self,
+        writer: &mut Writer,
+        work: &mut Work,
+        complete: bool,
+    ) -> Result<Kept, SessionError> {
+        let header = Snapshot {
+            complete,
+            left_out: self.stats.left_out,
+            new_bytes: self.backup.progress.bytes_new.load(Ordering::Relaxed),
+            took_ms: work.begun.elapsed().as_millis() as u64,
+            ..work.header.clone()
+        };
+        let kept = writer.keep(&mut work.draft, header, work.replaces.take()).await?;
+        work.replaces = Some(kept.key.clone());
+        Ok(kept)
+    }
+
+    /// Commits what a long backup has so far, as an incomplete snapshot. That this cannot be now is no reason to give up.
+    async fn checkpoint(&mut self, writer: &mut Writer, work: &mut Work) -> Result<(), SessionError> {
+        if !writer.is_checkpoint_due(CHECKPOINT_INTERVAL) {
+            return Ok(());
+        }
+        self.keep(writer, work, false).await?;
+        checkpoint(writer, &self.backup.progress, self.reporter).await
+    }
+
+    fn leave_out(&mut self, path: &Path, reason: FileError) {
+        leave_out(self.reporter, &mut self.stats.left_out, path, reason);
+    }
+}

@@ -1,0 +1,209 @@
+//! What a backup reads: named files and folders, or one stream.
+
+use std::collections::HashSet;
+use std::fs;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+
+use crate::archive::error::StoreError;
+use crate::archive::filter::{Excludes, Filter};
+use crate::archive::patterns::{Pattern, PatternError, Patterns};
+use crate::archive::upload::OpenStream;
+use crate::archive::walk::{Unreadable, Walk, key_of};
+use crate::session::SessionError;
+use crate::vault::path::{self, PATH_LIMIT};
+
+/// Most bytes of the paths that a snapshot says it was made of, so that its entry holds them.
+const PATHS: usize = 8 << 10;
+
+/// The input of a backup. It needs no session, so mistakes show up before the vault is opened.
+#[derive(Default)]
+pub struct Source<'a> {
+    pub(super) roots: Vec<PathBuf>,
+    /// Named paths that cannot be read.
+    pub(super) missing: Vec<Unreadable>,
+    /// If set, there are no roots.
+    pub(super) stream: Option<OpenStream<'a>>,
+    /// The paths that the snapshot records.
+    pub(super) paths: Vec<Bytes>,
+    pub(super) filter: Filter,
+}
+
+impl<'a> Source<'a> {
+    /// Local files and folders. Fails if none of them can be read.
+    pub fn files(paths: &[PathBuf]) -> Result<Self, StoreError> {
+        let (roots, missing) = roots(paths)?;
+        let all = roots.iter().chain(missing.iter().map(|missing| &missing.path));
+        let paths = summary(all.map(PathBuf::as_path).collect());
+        Ok(Self { roots, missing, paths, ..Self::default() })
+    }
+
+    /// A stream, stored as the file `name`. Fails if that is not a valid path.
+    pub fn stream(name: &[u8], open: OpenStream<'a>) -> Result<Self, SessionError> {
+        Ok(Self { stream: Some(open), paths: vec![path::file(name)?], ..Self::default() })
+    }
+
+    /// Sets what to exclude. If a pattern is ambiguous, this walks the folders to resolve it.
+    pub fn excluding(mut self, patterns: Vec<Pattern>, excludes: Excludes) -> Result<Self, PatternError> {
+        self.filter = Filter { patterns: Patterns::new(patterns, &self.paths, false)?, excludes };
+        if self.filter.patterns.are_ambiguous() {
+            let mut trial = self.walk();
+            trial.only_folders = true;
+            trial.for_each(drop);
+            self.filter.patterns.resolve();
+            self.filter.patterns.drop_unlikely();
+        }
+        Ok(self)
+    }
+
+    /// Walks the files and returns their total size in bytes. A stream counts as 0.
+    pub fn size(&self) -> u64 {
+        self.walk().flatten().map(|found| found.size()).sum()
+    }
+
+    pub(super) fn walk(&self) -> Walk<'_> {
+        Walk::for_backup(&self.roots, &self.filter)
+    }
+}
+
+/// What was named, as absolute paths, sorted, without what is in another one, and why the rest cannot be read. Where a link was named, what it
+/// leads to comes too. An error if nothing can be read.
+fn roots(paths: &[PathBuf]) -> Result<(Vec<PathBuf>, Vec<Unreadable>), StoreError> {
+    let (mut keyed, mut missing) = (Vec::new(), Vec::new());
+    for path in paths {
+        if let Err(error) = add_root(path, &mut keyed) {
+            missing.push(error);
+        }
+    }
+    if keyed.is_empty()
+        && let Some(first) = missing.drain(..).next()
+    {
+        return Err(StoreError::Unreadable(first.path, first.error));
+    }
+    keyed.sort();
+    let mut roots: Vec<(Vec<u8>, PathBuf)> = Vec::new();
+    for (key, path) in keyed {
+        let within = |(other, _): &(Vec<u8>, PathBuf)| {
+            *other == key || other.is_empty() || (other.ends_with(b"/") && key.starts_with(other))
+        };
+        // What lies in a folder follows it.
+        if !roots.last().is_some_and(within) {
+            roots.push((key, path));
+        }
+    }
+    // What is gone from a folder that is backed up anyway is gone.
+    let named: HashSet<&Path> = roots.iter().map(|(_, root)| root.as_path()).collect();
+    missing.retain(|missing| !missing.path.ancestors().any(|above| named.contains(above)));
+    missing.sort_by(|left, right| left.path.cmp(&right.path));
+    missing.dedup_by(|left, right| left.path == right.path);
+    Ok((roots.into_iter().map(|(_, path)| path).collect(), missing))
+}
+
+fn add_root(path: &Path, keyed: &mut Vec<(Vec<u8>, PathBuf)>) -> Result<(), Unreadable> {
+    let mut add = |path: PathBuf| match fs::symlink_metadata(&path) {
+        Ok(metadata) => {
+            keyed.push((key_of(&path, metadata.is_dir()), path));
+            Ok(metadata.is_symlink())
+        }
+        Err(error) => Err(Unreadable { path, error }),
+    };
+    // Without `..`, which no key may have.
+    let parent = |path: &Path| path.parent().map(Path::canonicalize).transpose();
+    let absolute = std::path::absolute(path).map_err(|error| Unreadable { path: path.into(), error })?;
+    let absolute = match (parent(&absolute), absolute.file_name()) {
+        (Ok(Some(parent)), Some(name)) => parent.join(name),
+        _ => absolute.canonicalize().map_err(|error| Unreadable { path: absolute.clone(), error })?,
+    };
+    if add(absolute.clone())? {
+        let target = absolute.canonicalize().map_err(|error| {
+            // Of a disk that is not mounted, perhaps: what the last snapshot has of it stays.
+            let above = absolute.parent().unwrap_or(Path::new("/"));
+            let target = fs::read_link(&absolute).map_or_else(|_| absolute.clone(), |target| above.join(target));
+            Unreadable { path: target, error }
+        })?;
+        add(target)?;
+    }
+    Ok(())
+}
+
+/// What a snapshot says was to be backed up: these paths, sorted, or, where that would be too long, the folders that they are in.
+fn summary(mut paths: Vec<&Path>) -> Vec<Bytes> {
+    let depth = |path: &Path| path.components().count();
+    for path in &mut paths {
+        *path = path.ancestors().find(|path| path.as_os_str().len() <= PATH_LIMIT).unwrap_or(path);
+    }
+    loop {
+        paths.sort();
+        let deepest = paths.iter().map(|path| depth(path)).max().unwrap_or(0);
+        if deepest <= 1 || paths.iter().map(|path| path.as_os_str().len()).sum::<usize>() <= PATHS {
+            let mut told: Vec<Bytes> =
+                paths.into_iter().map(|path| Bytes::copy_from_slice(path.as_os_str().as_bytes())).collect();
+            told.sort();
+            told.dedup();
+            return told;
+        }
+        for path in paths.iter_mut().filter(|path| depth(path) == deepest) {
+            *path = path.parent().unwrap_or(path);
+        }
+        // What lies in a folder follows it.
+        paths.sort();
+        paths.dedup_by(|path, folder| path.starts_with(folder));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_long_list_of_paths_is_told_by_its_folders() {
+        let few = ["/b", "/a/x"].map(Path::new);
+        assert_eq!(summary(few.to_vec()), ["/a/x", "/b"]);
+        let of = |folder: &str, count: usize| (0..count).map(|n| PathBuf::from(format!("{folder}/{n:040}"))).collect();
+        let (one, other): (Vec<PathBuf>, Vec<PathBuf>) = (of("/srv/photos/2026", 700), of("/srv/music", 20));
+        let all: Vec<&Path> = one.iter().chain(&other).map(PathBuf::as_path).collect();
+        let told = summary(all);
+        assert_eq!((told.len(), &told[20][..]), (21, &b"/srv/photos/2026"[..]));
+        let long = "x".repeat(5000);
+        let long = [format!("/a/{long}"), format!("/b/{long}")];
+        assert_eq!(summary(long.iter().map(Path::new).collect()), ["/a", "/b"]);
+        assert_eq!(summary(vec![Path::new(&long[0])]), ["/a"]);
+    }
+
+    #[test]
+    fn where_a_link_leads_nowhere_now_its_target_is_missing() {
+        let folder = tempfile::tempdir().unwrap();
+        let root = folder.path().canonicalize().unwrap();
+        std::os::unix::fs::symlink("disk/photos", root.join("photos")).unwrap();
+        let (found, missing) = roots(&[root.join("photos")]).unwrap();
+        assert_eq!((found, missing.len()), (vec![root.join("photos")], 1));
+        assert_eq!(missing[0].path, root.join("disk/photos"));
+        fs::create_dir_all(root.join("disk/photos")).unwrap();
+        assert_eq!(roots(&[root.join("photos")]).unwrap().0, [root.join("disk/photos"), root.join("photos")]);
+    }
+
+    #[test]
+    fn what_is_named_twice_comes_once_with_the_folders_above() {
+        let folder = tempfile::tempdir().unwrap();
+        let root = folder.path().canonicalize().unwrap();
+        fs::create_dir_all(root.join("a/b")).unwrap();
+        fs::write(root.join("a.c"), "x").unwrap();
+        std::os::unix::fs::symlink("a/b", root.join("link")).unwrap();
+        let named = [root.join("a/b"), root.join("a"), root.join("a/../a.c"), root.join("link")];
+        let (found, missing) = roots(&named).unwrap();
+        assert!(missing.is_empty());
+        assert_eq!(found, [root.join("a.c"), root.join("a"), root.join("link")]);
+        let filter = Filter::default();
+        let paths: Vec<PathBuf> = Walk::for_backup(&found, &filter).map(|found| found.unwrap().path).collect();
+        let expected = ["a.c", "a", "a/b", "link"].map(|name| root.join(name));
+        assert_eq!(paths[paths.len() - 4..], expected);
+        assert_eq!(paths.iter().filter(|path| **path == root).count(), 1);
+        assert!(roots(&[root.join("missing")]).is_err());
+        let named = [root.join("missing"), root.join("missing"), root.join("a"), root.join("a/missing")];
+        let (found, missing) = roots(&named).unwrap();
+        let missing: Vec<PathBuf> = missing.into_iter().map(|missing| missing.path).collect();
+        assert_eq!((found, missing), (vec![root.join("a")], vec![root.join("missing")]));
+    }
+}

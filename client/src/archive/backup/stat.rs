@@ -1,0 +1,49 @@
+//! What the system says of a file, beside its bytes, and what a snapshot says it was made of.
+
+use std::fs::Metadata;
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
+use std::path::Path;
+
+use crate::archive::local::nanoseconds;
+use crate::archive::walk::Found;
+use crate::vault::attributes::Attributes;
+use crate::vault::entry::{Entry, Kind};
+
+/// File systems that may number their files anew at each mount, as `statfs` names them: FAT, exFAT, FUSE, two of SMB.
+const RENUMBERING: [u32; 5] = [0x4d44, 0x2011_bab0, 0x6573_5546, 0xff53_4d42, 0xfe53_4d42];
+
+/// What it is.
+pub(super) fn kind(metadata: &Metadata) -> Kind {
+    let kind = metadata.file_type();
+    match () {
+        () if kind.is_dir() => Kind::Dir,
+        () if kind.is_symlink() => Kind::Symlink,
+        () if kind.is_fifo() => Kind::Fifo,
+        () if kind.is_socket() => Kind::Socket,
+        () if kind.is_char_device() => Kind::CharDevice,
+        () if kind.is_block_device() => Kind::BlockDevice,
+        () => Kind::File,
+    }
+}
+
+/// Whether nobody has written to a file since. One that was deleted or replaced meanwhile was read whole.
+pub(super) fn is_unmodified(path: &Path, before: &Metadata) -> bool {
+    let what = |metadata: &Metadata| (metadata.len(), metadata.mtime(), metadata.mtime_nsec());
+    !std::fs::symlink_metadata(path).is_ok_and(|now| now.ino() == before.ino() && what(&now) != what(before))
+}
+
+/// The attributes of an entry, if the system says that nothing has happened to its file since.
+pub(super) fn if_unchanged(old: &Entry, found: &Found) -> Option<Attributes> {
+    let (attributes, metadata) = (Attributes::of(old).ok()?, &found.metadata);
+    let is_renumbered = || {
+        let place = found.path.parent().filter(|_| metadata.is_symlink()).unwrap_or(&found.path);
+        rustix::fs::statfs(place).is_ok_and(|statfs| RENUMBERING.contains(&(statfs.f_type as u32)))
+    };
+    let is_untouched = kind(metadata) == old.kind
+        && (!metadata.is_file() || old.size == metadata.len())
+        && old.mtime_ns == nanoseconds(metadata.mtime(), metadata.mtime_nsec())
+        && attributes.ctime_ns == nanoseconds(metadata.ctime(), metadata.ctime_nsec())
+        && (attributes.inode == metadata.ino() || is_renumbered())
+        && (!metadata.is_dir() || attributes.device == u64::from(found.mounted));
+    is_untouched.then_some(attributes)
+}

@@ -1,0 +1,61 @@
+//! What a backup excludes.
+
+use std::ffi::{OsStr, OsString};
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+
+use super::local::begins;
+use super::patterns::Patterns;
+
+/// How a file begins that marks a folder as a cache (bford.info/cachedir).
+pub(super) const CACHE_MARK: &[u8] = b"Signature: 8a477f597d28d172789f06886806bc55";
+
+/// Its name.
+const CACHE_FILE: &str = "CACHEDIR.TAG";
+
+/// The file that a node's store has, and how it begins: node/FORMAT.md, "Segments".
+const STORE_FILE: &str = "store";
+const STORE_MARK: &[u8] = b"potsegmt";
+
+/// Rules that exclude files from a backup, in addition to patterns.
+#[derive(Debug, Clone, Default)]
+pub struct Excludes {
+    /// The contents of folders that a `CACHEDIR.TAG` marks as caches.
+    pub caches: bool,
+    /// The contents of folders that hold a file with one of these names.
+    pub if_present: Vec<OsString>,
+    /// Files of more than this many bytes.
+    pub larger_than: Option<u64>,
+    /// Extended attributes with these names.
+    pub xattrs: Vec<String>,
+    /// The contents of mount points.
+    pub other_file_systems: bool,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Filter {
+    pub(super) patterns: Patterns,
+    pub(super) excludes: Excludes,
+}
+
+impl Filter {
+    /// The file for whose sake a folder's other contents are left out.
+    pub(super) fn mark(&self, folder: &Path, names: &[(OsString, bool)]) -> Option<OsString> {
+        let there = |name: &OsStr| names.iter().any(|(other, _)| other == name);
+        let mark = self.excludes.if_present.iter().find(|name| there(name));
+        let cache = OsStr::new(CACHE_FILE);
+        let is_cache = || self.excludes.caches && there(cache) && begins(&folder.join(cache), CACHE_MARK);
+        mark.cloned().or_else(|| is_cache().then(|| cache.into()))
+    }
+}
+
+/// Whether a folder with these entries holds a node's store.
+pub(super) fn has_store(folder: &Path, names: &[(OsString, bool)]) -> bool {
+    names.iter().any(|(name, _)| name == STORE_FILE) && begins(&folder.join(STORE_FILE), STORE_MARK)
+}
+
+/// Whether a node's store has this name in its folder.
+pub(super) fn is_of_store(name: &OsStr) -> bool {
+    name.as_bytes().ends_with(b".segment")
+        || matches!(name.to_str(), Some(STORE_FILE | "lock" | "trial" | "index" | "index.damaged"))
+}

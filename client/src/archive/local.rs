@@ -1,0 +1,132 @@
+//! Reading local files that may grow, have holes or be replaced meanwhile.
+
+use std::fs::{self, File, Metadata};
+use std::io::{self, Read, Seek};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::path::Path;
+
+use rustix::fs::{OFlags, SeekFrom};
+use rustix::io::Errno;
+
+use crate::session::Holes;
+
+/// Bytes of the blocks in which the system counts a file's space.
+const BLOCK: u64 = 512;
+
+/// Bytes of a file that take space. Holes take none.
+pub(super) fn allocated_len(metadata: &Metadata) -> u64 {
+    metadata.len().min(metadata.blocks().saturating_mul(BLOCK))
+}
+
+/// A file that ends where it ended when it was opened, however fast it grows.
+pub(super) struct Bounded {
+    file: File,
+    position: u64,
+    length: u64,
+    is_sparse: bool,
+}
+
+impl Bounded {
+    pub(super) fn new(file: File, metadata: &Metadata) -> Self {
+        Self { file, position: 0, length: metadata.len(), is_sparse: allocated_len(metadata) < metadata.len() }
+    }
+}
+
+impl Read for Bounded {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let mut read = self.file.read(buffer)?;
+        let left = self.length.saturating_sub(self.position);
+        // Files in /proc have more than their length says, without having grown.
+        if read as u64 > left && self.file.metadata()?.len() > self.length {
+            read = left as usize;
+        }
+        self.position += read as u64;
+        Ok(read)
+    }
+}
+
+impl Holes for Bounded {
+    fn skip_zeros(&mut self, block: usize, most: usize) -> io::Result<usize> {
+        if !self.is_sparse {
+            return Ok(0);
+        }
+        let data = match rustix::fs::seek(&self.file, SeekFrom::Data(self.position)) {
+            Ok(data) => data,
+            Err(Errno::NXIO) => self.file.metadata()?.len(),
+            // This file system does not tell its holes: they are read.
+            Err(_) => return Ok(0),
+        };
+        let count = (data.min(self.length).saturating_sub(self.position) / block as u64).min(most as u64);
+        self.position += count * block as u64;
+        self.file.seek(io::SeekFrom::Start(self.position))?;
+        Ok(count as usize)
+    }
+}
+
+/// Opens a file to read it, and nothing else that may be at its place by now: a pipe would be waited for.
+pub(super) fn open(path: &Path) -> io::Result<Bounded> {
+    let with = |flags: OFlags| File::options().read(true).custom_flags(flags.bits() as i32).open(path);
+    let file = match with(OFlags::NONBLOCK | OFlags::NOFOLLOW) {
+        // Another machine has it on lease, which only files have: it is asked to give it back.
+        Err(error) if error.kind() == io::ErrorKind::WouldBlock => with(OFlags::NOFOLLOW)?,
+        file => file?,
+    };
+    let metadata = file.metadata()?;
+    if metadata.is_file() { Ok(Bounded::new(file, &metadata)) } else { Err(io::Error::other("it is no file any more")) }
+}
+
+pub(super) fn begins(path: &Path, with: &[u8]) -> bool {
+    let mut begin = vec![0; with.len()];
+    // To open a device may already do something.
+    path.is_file() && open(path).and_then(|mut file| file.read_exact(&mut begin)).is_ok() && begin == with
+}
+
+/// Whether there is a folder without anything in it.
+pub(super) fn is_empty_folder(path: &Path) -> bool {
+    fs::read_dir(path).is_ok_and(|mut entries| entries.next().is_none())
+}
+
+/// Since 1970.
+pub(super) fn nanoseconds(seconds: i64, rest: i64) -> i64 {
+    seconds.saturating_mul(1_000_000_000).saturating_add(rest)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write;
+
+    use rustix::fs::{CWD, FileType, Mode};
+
+    use super::*;
+
+    fn bounded(path: impl AsRef<Path>) -> Bounded {
+        Bounded::new(File::open(&path).unwrap(), &path.as_ref().metadata().unwrap())
+    }
+
+    #[test]
+    fn what_is_appended_meanwhile_is_for_the_next_time() {
+        for before in ["", "before"] {
+            let mut log = tempfile::NamedTempFile::new().unwrap();
+            log.write_all(before.as_bytes()).unwrap();
+            let file = bounded(log.path());
+            log.write_all(&[b'x'; 100_000]).unwrap();
+            assert_eq!(io::read_to_string(file).unwrap(), before);
+        }
+    }
+
+    #[test]
+    fn a_file_without_a_length_is_read_whole() {
+        assert_eq!(io::read_to_string(bounded("/proc/version")).unwrap(), fs::read_to_string("/proc/version").unwrap());
+    }
+
+    #[test]
+    fn a_pipe_in_the_place_of_a_file_is_not_waited_for() {
+        let folder = tempfile::tempdir().unwrap();
+        let (pipe, link, file) = (folder.path().join("pipe"), folder.path().join("link"), folder.path().join("file"));
+        rustix::fs::mknodat(CWD, &pipe, FileType::Fifo, Mode::RUSR | Mode::WUSR, 0).unwrap();
+        fs::write(&file, b"mark").unwrap();
+        std::os::unix::fs::symlink(&file, &link).unwrap();
+        assert!(open(&pipe).is_err() && open(&link).is_err());
+        assert!(begins(&file, b"mark") && !begins(&pipe, b"mark"));
+    }
+}

@@ -1,0 +1,274 @@
+//! Copies local files, folders and streams into the vault's present files.
+//!
+//! A file whose size, time and mode match the vault's is not read again. Unreadable files are reported and left out.
+//! Everything becomes visible with the final commit, except that a long put commits a checkpoint every ten minutes.
+
+use std::collections::VecDeque;
+use std::ffi::OsString;
+use std::fs::{File, Metadata};
+use std::os::unix::ffi::OsStringExt;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use bytes::Bytes;
+
+use super::error::{FileError, StoreError};
+use super::local::{Bounded, allocated_len, nanoseconds};
+use super::paths::join;
+use super::report::{Event, Phase, Reporter, leave_out};
+use super::upload::{OpenStream, checkpoint};
+use super::vanished::Vanished;
+use super::walk::{Found, Walk};
+use crate::session::{Committed, Meta, Preparing, Progress, SessionError, Stored, Writer};
+use crate::vault::entry::{Entry, Kind};
+use crate::vault::path;
+
+/// Small files that are read at once.
+const READ_CONCURRENCY: usize = 32;
+
+/// Something to put.
+pub enum Input<'a> {
+    /// A local file, or a folder with its contents. If the path itself is a link, it is followed.
+    Path(&'a Path),
+    /// A stream, stored as one file.
+    Stream(OpenStream<'a>),
+}
+
+/// One put.
+#[derive(Default)]
+pub struct Put<'a> {
+    /// Each input with its key in the vault. The empty key puts a folder's contents into the root.
+    pub inputs: Vec<(Input<'a>, Bytes)>,
+    /// Names of files and folders to skip.
+    pub exclude: &'a [OsString],
+    /// Read unchanged files too, and store the chunks that the vault has lost.
+    pub reread: bool,
+    /// Counters that any thread may watch.
+    pub progress: Arc<Progress>,
+}
+
+/// What a put did.
+#[derive(Debug, Default)]
+pub struct PutStats {
+    /// Files read and stored.
+    pub files: u64,
+    /// Their total size in bytes.
+    pub bytes: u64,
+    /// Files that did not have to be read.
+    pub unchanged: u64,
+    /// Paths that could not be stored.
+    pub left_out: u64,
+}
+
+impl Put<'_> {
+    /// Walks the files and returns their total size in bytes, with and without holes. Streams count as 0.
+    pub fn size(&self) -> (u64, u64) {
+        let (mut total, mut allocated) = (0, 0);
+        for (input, _) in &self.inputs {
+            let Input::Path(path) = input else { continue };
+            for file in Walk::for_copy(path, self.exclude).flatten().filter(|found| found.metadata.is_file()) {
+                (total, allocated) = (total + file.metadata.len(), allocated + allocated_len(&file.metadata));
+            }
+        }
+        (total, allocated)
+    }
+
+    /// Stores the inputs and commits.
+    pub async fn run(&self, mut writer: Writer, reporter: &dyn Reporter) -> Result<(PutStats, Committed), StoreError> {
+        // Chunks that an interrupted put has sent are not sent again.
+        match self.reread {
+            true => writer.prove_chunks().await?,
+            false => writer.know_chunks(false).await?,
+        }
+        let mut upload = Upload {
+            put: self,
+            reporter,
+            stats: PutStats::default(),
+            reading: VecDeque::new(),
+            vanished: Vanished::default(),
+            unmatched: self.exclude.iter().collect(),
+        };
+        for (input, key) in &self.inputs {
+            match input {
+                Input::Path(path) => upload.tree(&mut writer, path, key).await?,
+                Input::Stream(open) => {
+                    let stream = open().map_err(StoreError::Stream)?;
+                    upload.count(&writer.put_file(key.clone(), Meta::default(), stream, &self.progress).await?);
+                    checkpoint(&mut writer, &self.progress, reporter).await?;
+                }
+            }
+        }
+        upload.unmatched.iter().for_each(|name| reporter.report(Event::UnmatchedName(Path::new(name))));
+        reporter.report(Event::Phase(Phase::Committing));
+        Ok((upload.stats, writer.commit().await?))
+    }
+}
+
+/// A file of a folder that is being read.
+struct Reading {
+    key: Bytes,
+    meta: Meta,
+    path: PathBuf,
+    /// It is in a folder that was named, not named itself.
+    inside: bool,
+    source: Preparing<Bounded>,
+}
+
+struct Upload<'a> {
+    put: &'a Put<'a>,
+    reporter: &'a dyn Reporter,
+    stats: PutStats,
+    /// Files that are being read, in order.
+    reading: VecDeque<Reading>,
+    vanished: Vanished,
+    /// Names to be left out that nothing had so far.
+    unmatched: Vec<&'a OsString>,
+}
+
+impl Upload<'_> {
+    async fn tree(&mut self, writer: &mut Writer, start: &Path, top: &[u8]) -> Result<(), SessionError> {
+        let mut walk = Walk::for_copy(start, self.put.exclude);
+        for found in &mut walk {
+            match found {
+                Ok(found) => {
+                    let key = join(top, &found.key);
+                    let (inside, path) = (!found.key.is_empty(), found.path.clone());
+                    let done = self.found(writer, found, key).await;
+                    self.tolerate(done, inside, &path)?;
+                }
+                Err(unreadable) => self.leave_out(&unreadable.path, FileError::Read(unreadable.error)),
+            }
+            while self.reading.len() >= READ_CONCURRENCY {
+                self.store_next(writer).await?;
+            }
+            checkpoint(writer, &self.put.progress, self.reporter).await?;
+        }
+        self.unmatched.retain(|name| walk.unmatched.contains(name));
+        while !self.reading.is_empty() {
+            self.store_next(writer).await?;
+            checkpoint(writer, &self.put.progress, self.reporter).await?;
+        }
+        Ok(())
+    }
+
+    /// What was named itself is an error; of a folder the rest is stored.
+    fn tolerate(&mut self, done: Result<(), SessionError>, inside: bool, path: &Path) -> Result<(), SessionError> {
+        match done {
+            Err(error @ SessionError::WrongKind { .. }) if inside => {
+                self.leave_out(path, FileError::WrongKind(error));
+                Ok(())
+            }
+            Err(SessionError::Source(error)) => {
+                self.leave_out(path, FileError::Read(error));
+                Ok(())
+            }
+            other => other,
+        }
+    }
+
+    /// Stores the file that was begun first.
+    async fn store_next(&mut self, writer: &mut Writer) -> Result<(), SessionError> {
+        let Some(Reading { key, meta, path, inside, source }) = self.reading.pop_front() else { return Ok(()) };
+        let stored = writer.put_prepared(key, meta, source, &self.put.progress).await;
+        let done = stored.map(|stored| self.count(&stored));
+        self.tolerate(done, inside, &path)
+    }
+
+    async fn found(&mut self, writer: &mut Writer, found: Found, key: Vec<u8>) -> Result<(), SessionError> {
+        let (kind, meta) = (found.metadata.file_type(), meta(&found.metadata));
+        if kind.is_dir() {
+            let key = path::dir(&key).map_err(SessionError::from)?;
+            // The root has no entry of its own.
+            if !key.is_empty() {
+                let entry = Entry { mode: meta.mode, mtime_ns: meta.mtime_ns, ..Entry::dir() };
+                writer.put_entry(key, entry).await?;
+            }
+            return Ok(());
+        }
+        let key = match path::file(&key) {
+            Ok(key) => key,
+            Err(error) => {
+                self.leave_out(&found.path, FileError::Session(error.into()));
+                return Ok(());
+            }
+        };
+        if kind.is_symlink() {
+            match std::fs::read_link(&found.path) {
+                Ok(link) => {
+                    let entry = Entry::symlink(link.into_os_string().into_vec());
+                    writer.put_entry(key, Entry { mode: meta.mode, mtime_ns: meta.mtime_ns, ..entry }).await?;
+                }
+                Err(error) if self.vanished.has(&found.path, found.origin, &error) => {}
+                Err(error) => self.leave_out(&found.path, FileError::Read(error)),
+            }
+            return Ok(());
+        }
+        if !kind.is_file() {
+            self.leave_out(&found.path, FileError::Unsupported("neither a file nor a folder nor a link".into()));
+            return Ok(());
+        }
+        if !self.put.reread && same(writer.get(&key).await?.as_ref(), &found.metadata) {
+            self.stats.unchanged += 1;
+            self.put.progress.bytes_read.fetch_add(found.metadata.len(), Ordering::Relaxed);
+            return Ok(());
+        }
+        match File::open(&found.path).and_then(|file| file.metadata().map(|metadata| Bounded::new(file, &metadata))) {
+            Ok(file) => {
+                let (inside, source) = (!found.key.is_empty(), writer.prepare_sparse(file));
+                self.reading.push_back(Reading { key, meta, path: found.path, inside, source });
+            }
+            Err(error) if self.vanished.has(&found.path, found.origin, &error) => {}
+            Err(error) => self.leave_out(&found.path, FileError::Read(error)),
+        }
+        Ok(())
+    }
+
+    fn count(&mut self, stored: &Stored) {
+        self.stats.files += 1;
+        self.stats.bytes += stored.size;
+    }
+
+    fn leave_out(&mut self, path: &Path, reason: FileError) {
+        leave_out(self.reporter, &mut self.stats.left_out, path, reason);
+    }
+}
+
+/// What the vault keeps of a file beside its bytes.
+fn meta(metadata: &Metadata) -> Meta {
+    Meta { mode: metadata.mode() & 0o7777, mtime_ns: nanoseconds(metadata.mtime(), metadata.mtime_nsec()) }
+}
+
+/// Whether a file is, by size and time, the one that the vault has.
+fn same(stored: Option<&Entry>, metadata: &Metadata) -> bool {
+    let meta = meta(metadata);
+    stored.is_some_and(|entry| {
+        entry.kind == Kind::File
+            && entry.size == metadata.len()
+            && entry.mtime_ns == meta.mtime_ns
+            && entry.mtime_ns != 0
+            && entry.mode == meta.mode
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_is_known_by_size_time_and_mode() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("x");
+        std::fs::write(&path, "12345").unwrap();
+        let metadata = std::fs::metadata(&path).unwrap();
+        let own = meta(&metadata);
+        let entry = Entry { mode: own.mode, mtime_ns: own.mtime_ns, ..Entry::inline(Kind::File, "12345") };
+        assert!(same(Some(&entry), &metadata));
+        assert!(!same(None, &metadata));
+        assert!(!same(Some(&Entry { size: 6, ..entry.clone() }), &metadata));
+        assert!(!same(Some(&Entry { mtime_ns: own.mtime_ns + 1, ..entry.clone() }), &metadata));
+        assert!(!same(Some(&Entry { mode: own.mode ^ 0o100, ..entry.clone() }), &metadata));
+        assert!(!same(Some(&Entry { kind: Kind::Symlink, ..entry }), &metadata));
+    }
+}

@@ -1,0 +1,96 @@
+//! How a job tells its front end what happens. Events carry facts; the front end chooses the words.
+
+use std::path::Path;
+use std::time::Duration;
+
+use bytes::Bytes;
+use potluck_proto::id::NodeId;
+
+use super::error::FileError;
+use super::patterns::PatternWarnings;
+use super::unlisted::Unlisted;
+use crate::session::SessionError;
+
+/// Receives the events of a job. Any closure that takes an [`Event`] is a reporter.
+pub trait Reporter: Sync {
+    /// Handles one event. The job waits until this returns.
+    fn report(&self, event: Event<'_>);
+}
+
+impl<F: Fn(Event<'_>) + Sync> Reporter for F {
+    fn report(&self, event: Event<'_>) {
+        self(event);
+    }
+}
+
+/// What a job is doing.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Phase {
+    /// Finding out which chunks the vault already has.
+    Indexing,
+    /// Storing or fetching files. Every job starts in this phase.
+    Transferring,
+    /// Waiting for nodes to come back.
+    Waiting,
+    /// Committing.
+    Committing,
+}
+
+/// Something that happened during a job. The job continues after each of these.
+///
+/// `nth` counts the events of one kind from 1, so that a front end can show only the first few. A job that needs a
+/// second pass may repeat events, and then counts them from 1 again.
+#[derive(Debug)]
+#[expect(missing_docs, reason = "each variant describes its fields")]
+pub enum Event<'a> {
+    /// The job entered another phase.
+    Phase(Phase),
+    /// `path` was not copied, or not completely. It is a local path when storing, and a key when restoring.
+    LeftOut { path: &'a Path, reason: FileError, nth: u64 },
+    /// Up to `new` bytes are to be stored, but the quota has `room` for fewer.
+    QuotaShort { new: u64, room: u64 },
+    /// A checkpoint could not be committed. The next one will include its files.
+    CheckpointFailed(SessionError),
+    /// A put found no file with this excluded name.
+    UnmatchedName(&'a Path),
+    /// The same backup is already running, and this one waits for it.
+    WaitingForLock,
+    /// From now on the backup heeds its stop flag. Until now it has stored nothing.
+    Stoppable,
+    /// The snapshots with these `keys` cannot be decoded, and up to `lost` more cannot be listed.
+    SnapshotsUnreadable { keys: &'a [Bytes], lost: u64 },
+    /// The tree of the parent snapshot `id` cannot be read, so the backup starts from scratch.
+    ParentUnreadable { id: &'a str, error: SessionError },
+    /// The parent snapshot has lost this many `files`. A second pass stores them again.
+    ParentDamaged { files: u64 },
+    /// This file changed while it was read. It was stored as read.
+    ChangedWhileRead(&'a Path),
+    /// The backup skipped a node's store in this folder.
+    NodeStore(&'a Path),
+    /// The backup has tried its patterns on all paths, with this result.
+    Patterns(PatternWarnings<'a>),
+    /// A restore starts a pass over all files, and its progress returns to zero.
+    PassStarted,
+    /// A restore has dealt with this many more bytes.
+    Advanced(u64),
+    /// A different file at `path` was replaced, or would be in a dry run.
+    Replaced { path: &'a Path, nth: u64 },
+    /// `key` is restored as `path`, because the target cannot tell its name from another one.
+    Renamed { key: &'a [u8], path: &'a Path, nth: u64 },
+    /// `key` had extended attributes that the snapshot lacks.
+    XattrsMissing { key: &'a [u8], nth: u64 },
+    /// A restore spared the keys in use here: see [`FileError::InUse`]. They do not count as left out.
+    Protected(FileError),
+    /// This many `files`, starting with `first`, need nodes that are `away`. The restore waits up to `timeout`.
+    WaitingForNodes { files: u64, first: Option<&'a [u8]>, away: &'a [NodeId], timeout: Duration },
+    /// A restore gave up on this many `files`. The nodes that are `away`, if any, may have them.
+    Unavailable { files: u64, away: &'a [NodeId] },
+    /// A restore skipped parts of the tree that cannot be read.
+    Unlisted(&'a Unlisted),
+}
+
+/// Counts a path as left out and reports it.
+pub(super) fn leave_out(reporter: &dyn Reporter, count: &mut u64, path: &Path, reason: FileError) {
+    *count += 1;
+    reporter.report(Event::LeftOut { path, reason, nth: *count });
+}

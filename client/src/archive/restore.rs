@@ -1,0 +1,186 @@
+//! Brings files from a vault onto this machine.
+//!
+//! A file is written under a temporary name and renamed when it is complete. Nothing is written through a link below
+//! the target: links are created last, and the folders on the way are checked.
+
+mod files;
+mod metadata;
+mod places;
+mod rounds;
+mod sparse;
+
+use std::path::Path;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+pub use self::metadata::MetadataErrors;
+use self::rounds::{Rounds, Wanted};
+use super::error::RestoreError;
+use super::patterns::Patterns;
+use super::report::Reporter;
+use super::unlisted::Unlisted;
+use crate::session::{Home, Reader, Session, SessionError};
+use crate::vault::attributes::Attributes;
+use crate::vault::entry::{Entry, Kind};
+use crate::vault::snapshot::Snapshot;
+
+/// One restore or get. Dropping its future keeps the finished files and removes the temporary one.
+///
+/// Temporary names contain the process id, so one process must not restore to the same target twice at once.
+pub struct Restore<'a> {
+    /// The open vault.
+    pub session: &'a Session,
+    /// Reads the snapshot or state that has the files.
+    pub reader: &'a Reader,
+    /// The folder of this machine's vaults. The keys in it are not overwritten.
+    pub home: &'a Home,
+    /// Settings.
+    pub options: RestoreOptions,
+    /// Receives progress and warnings.
+    pub reporter: &'a dyn Reporter,
+}
+
+impl Restore<'_> {
+    /// Restores the selected files under their full paths below `target`.
+    pub async fn snapshot(self, selection: &Selection, target: &Path) -> Result<RestoreStats, RestoreError> {
+        self.session.outlast_silence(self.options.wait);
+        Rounds::new(self, Bytes::new(), target).all(&selection.roots, &|key, entry| selection.wants(key, entry)).await
+    }
+
+    /// Fetches one file, or one folder with its contents, as `target`.
+    pub async fn get(self, key: Bytes, entry: Entry, target: &Path) -> Result<RestoreStats, RestoreError> {
+        let rounds = Rounds::new(self, key.clone(), target);
+        match entry.kind {
+            Kind::Dir => rounds.all(&[(key, entry)], &|_, _| Wanted::Yes).await,
+            _ => rounds.one(key, entry, target).await,
+        }
+    }
+}
+
+/// Settings of a restore.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct RestoreOptions {
+    /// Also restore owners, extended attributes, hard links and special files.
+    pub preserve_all: bool,
+    /// Read each written file back and compare it.
+    pub verify: bool,
+    /// Keep existing files even if they differ.
+    pub keep: bool,
+    /// Only count and report; write nothing.
+    pub dry_run: bool,
+    /// How long to wait for absent nodes after the last file that could be read.
+    pub wait: Duration,
+}
+
+/// What a restore did.
+#[derive(Debug, Default)]
+pub struct RestoreStats {
+    /// Files created.
+    pub files: u64,
+    /// Bytes written.
+    pub bytes: u64,
+    /// Files that were already in place.
+    pub same: u64,
+    /// Existing files that differed and were replaced.
+    pub replaced: u64,
+    /// Existing files that differed and were kept.
+    pub kept: u64,
+    /// Files that were not restored.
+    pub left_out: u64,
+    /// The part of `left_out` that absent nodes may have.
+    pub waiting: u64,
+    /// Files that got another name, because the target cannot tell theirs from another file's.
+    pub renamed: u64,
+    /// Files that had extended attributes which the snapshot lacks.
+    pub incomplete: u64,
+    /// Whether the selection matched anything.
+    pub any_wanted: bool,
+    /// Metadata that the target refused.
+    pub metadata_errors: MetadataErrors,
+}
+
+/// The part of a snapshot to restore.
+#[derive(Debug)]
+pub struct Selection {
+    /// Sorted, and none is inside another.
+    roots: Vec<(Bytes, Entry)>,
+    patterns: Patterns,
+    includes: bool,
+    /// The paths that were backed up.
+    paths: Vec<Bytes>,
+}
+
+impl Selection {
+    /// Selects these files and folders, as [`Reader::lookup`] returns them.
+    pub fn new(snapshot: &Snapshot, mut roots: Vec<(Bytes, Entry)>) -> Self {
+        roots.sort_by(|left, right| left.0.cmp(&right.0));
+        roots.dedup_by(|(key, _), (other, entry)| key == other || (entry.kind == Kind::Dir && key.starts_with(other)));
+        Self { roots, patterns: Patterns::default(), includes: false, paths: snapshot.paths.clone() }
+    }
+
+    /// Selects the whole snapshot.
+    pub fn all(snapshot: &Snapshot) -> Self {
+        Self::new(snapshot, vec![(Bytes::new(), Entry::dir())])
+    }
+
+    /// Keeps only the matches of `patterns` if `includes` is set, and drops them otherwise. If a pattern is ambiguous,
+    /// this scans the tree to resolve it.
+    pub async fn filter(self, reader: &Reader, mut patterns: Patterns, includes: bool) -> Result<Self, SessionError> {
+        if patterns.are_ambiguous() {
+            for (key, _) in &self.roots {
+                patterns.matches_with_parents(key);
+                let mut scan = reader.scan(key.clone());
+                while let Some((key, _)) = Unlisted::default().entry(&mut scan).await? {
+                    patterns.matches(&key);
+                }
+            }
+        }
+        patterns.resolve();
+        Ok(Self { patterns, includes, ..self })
+    }
+
+    /// The patterns, which remember what they have matched.
+    pub fn patterns(&self) -> &Patterns {
+        &self.patterns
+    }
+
+    /// The total size in bytes, ignoring the patterns.
+    pub async fn size(&self, reader: &Reader) -> Result<u64, SessionError> {
+        let mut total = 0;
+        for (key, entry) in &self.roots {
+            total += size_of(reader, key, entry).await?;
+        }
+        Ok(total)
+    }
+
+    fn wants(&self, key: &[u8], entry: &Entry) -> Wanted {
+        match self.patterns.matches_with_parents(key) == self.includes {
+            false => Wanted::No,
+            true if is_above(key, entry, &self.paths) => Wanted::OnTheWay,
+            true => Wanted::Yes,
+        }
+    }
+}
+
+/// Whether something is a folder that is only on the way to what was backed up. Older snapshots tell it by their paths.
+fn is_above(key: &[u8], entry: &Entry, paths: &[Bytes]) -> bool {
+    let leads_to = |path: &Bytes| path.strip_prefix(b"/").is_some_and(|path| path.starts_with(key));
+    let holds = |path: &Bytes| crate::vault::path::dir(path).is_ok_and(|folder| key.starts_with(&folder));
+    entry.kind == Kind::Dir
+        && (Attributes::of(entry).is_ok_and(|had| had.above)
+            || (paths.iter().any(leads_to) && !paths.iter().any(holds)))
+}
+
+/// The size in bytes of a file, or of everything that can be listed in a folder.
+pub async fn size_of(reader: &Reader, key: &Bytes, entry: &Entry) -> Result<u64, SessionError> {
+    if entry.kind != Kind::Dir {
+        return Ok(entry.size);
+    }
+    let (mut scan, mut bytes) = (reader.scan(key.clone()), 0);
+    // Whoever makes the files says what is missing.
+    while let Some((_, entry)) = Unlisted::default().entry(&mut scan).await? {
+        bytes += entry.size;
+    }
+    Ok(bytes)
+}

@@ -1,0 +1,360 @@
+//! The order in which things are restored: all that can be read now, then what nodes bring that come back, then links,
+//! and last what folders had.
+
+use std::collections::{HashSet, VecDeque};
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use potluck_proto::id::NodeId;
+
+use super::files::Files;
+use super::places::{Change, Places};
+use super::{Restore, RestoreOptions, RestoreStats};
+use crate::archive::error::{FileError, RestoreError, wants_nodes};
+use crate::archive::report::{Event, Phase, Reporter, leave_out};
+use crate::archive::unlisted::Unlisted;
+use crate::session::{FileStream, Reader, Session, SessionError};
+use crate::vault::entry::{Entry, Kind};
+
+/// How many bytes and small files may be fetched ahead.
+const PREFETCH: (u64, usize) = (64 << 20, 4096);
+
+/// Most files that are remembered while they wait for nodes. Beyond that, all are gone through again.
+const REMEMBERED: usize = 100_000;
+
+/// About the time between two looks at who is away, and between two tries though nobody is known to be back.
+const POLL_INTERVAL: Duration = Duration::from_secs(4);
+const RETRY_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Whether something is to be restored.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Wanted {
+    Yes,
+    /// A folder that is made if it is missing, and otherwise stays as it is.
+    OnTheWay,
+    /// A folder is made all the same once something in it is wanted.
+    No,
+}
+
+type Selector<'a> = &'a (dyn Fn(&[u8], &Entry) -> Wanted + Sync);
+
+/// Something that has its place, and is not there yet.
+struct Job {
+    key: Bytes,
+    entry: Entry,
+    place: PathBuf,
+}
+
+/// What one round has left for later.
+#[derive(Default)]
+struct Deferred {
+    links: Vec<Job>,
+    /// Files that nodes may have which are away, each with what was said.
+    waiting: Vec<(Job, SessionError)>,
+    /// Further ones, beyond [`REMEMBERED`].
+    forgotten: u64,
+    unlisted: Unlisted,
+}
+
+impl Deferred {
+    /// Files that wait for nodes and are found only by going through all again.
+    fn unknown(&self) -> u64 {
+        self.forgotten + if self.unlisted.why.as_ref().is_some_and(wants_nodes) { self.unlisted.files } else { 0 }
+    }
+
+    fn all_waiting(&self) -> u64 {
+        self.waiting.len() as u64 + self.unknown()
+    }
+}
+
+/// Brings files of the vault into a folder of this machine.
+pub(super) struct Rounds<'a> {
+    session: &'a Session,
+    reader: &'a Reader,
+    reporter: &'a dyn Reporter,
+    options: RestoreOptions,
+    places: Places,
+    files: Files<'a>,
+    /// In the order of their bytes in the stream.
+    small: VecDeque<Job>,
+    small_bytes: u64,
+    stream: Option<FileStream>,
+    deferred: Deferred,
+    /// What a person has named, and why the first of those failed: that is the command's error.
+    named: HashSet<Bytes>,
+    failure: Option<(Bytes, FileError)>,
+}
+
+impl<'a> Rounds<'a> {
+    /// What has the key `top` becomes `target`.
+    pub(super) fn new(restore: Restore<'a>, top: Bytes, target: &Path) -> Self {
+        let Restore { session, reader, home, options, reporter } = restore;
+        Self {
+            session,
+            reader,
+            reporter,
+            options,
+            places: Places::new(top, target, home.path(), options),
+            files: Files::new(reader, reporter, options),
+            small: VecDeque::new(),
+            small_bytes: 0,
+            stream: None,
+            deferred: Deferred::default(),
+            named: HashSet::new(),
+            failure: None,
+        }
+    }
+
+    /// One file or link at a place that a person has named.
+    pub(super) async fn one(mut self, key: Bytes, entry: Entry, place: &Path) -> Result<RestoreStats, RestoreError> {
+        match self.files.make(entry, place).await {
+            Ok(()) => Ok(self.files.stats),
+            Err(error) => Err(self.error(Some(key), error)),
+        }
+    }
+
+    /// These files, and what is `wanted` in these folders. They are in order, and none is in another.
+    pub(super) async fn all(
+        mut self,
+        named: &[(Bytes, Entry)],
+        wanted: Selector<'_>,
+    ) -> Result<RestoreStats, RestoreError> {
+        self.named = named.iter().map(|(key, _)| key.clone()).collect();
+        match (self.rounds(named, wanted).await, self.failure.take()) {
+            (Err(error), _) => Err(self.error(None, error)),
+            (Ok(()), Some((key, error))) => Err(self.error(Some(key), error)),
+            (Ok(()), None) => Ok(self.files.stats),
+        }
+    }
+
+    fn error(&self, key: Option<Bytes>, source: FileError) -> RestoreError {
+        RestoreError { restored: self.files.stats.files + self.files.stats.same, key, source }
+    }
+
+    async fn rounds(&mut self, named: &[(Bytes, Entry)], wanted: Selector<'_>) -> Result<(), FileError> {
+        self.round(named, wanted).await?;
+        let (mut away, mut fewest, mut since) = (Vec::new(), u64::MAX, Instant::now());
+        while let waiting @ 1.. = self.deferred.all_waiting() {
+            away = self.session.nodes_away().await;
+            let has_gained = waiting < fewest;
+            if has_gained {
+                (fewest, since) = (waiting, Instant::now());
+            }
+            let left = self.options.wait.saturating_sub(since.elapsed());
+            // With everybody there one more try is made: a node may have come back during the round.
+            if left.is_zero() || self.options.dry_run || (away.is_empty() && !has_gained) {
+                break;
+            }
+            if has_gained && !away.is_empty() {
+                let (first, timeout) = (self.deferred.waiting.first().map(|(job, _)| &job.key[..]), self.options.wait);
+                self.reporter.report(Event::WaitingForNodes { files: waiting, first, away: &away, timeout });
+            }
+            self.await_any(&away, left.min(RETRY_INTERVAL)).await;
+            if self.deferred.unknown() > 0 {
+                self.round(named, wanted).await?;
+            } else {
+                for (job, _) in std::mem::take(&mut self.deferred.waiting) {
+                    self.make_late(job).await?;
+                }
+            }
+        }
+        for link in std::mem::take(&mut self.deferred.links) {
+            self.make_late(link).await?;
+        }
+        self.places.finish(&mut self.files.stats.metadata_errors);
+        self.give_up(&away)
+    }
+
+    /// Goes through everything once.
+    async fn round(&mut self, named: &[(Bytes, Entry)], wanted: Selector<'_>) -> Result<(), FileError> {
+        let RestoreStats { files, bytes, replaced, .. } = self.files.stats;
+        (self.files.stats, self.deferred, self.failure) =
+            (RestoreStats { files, bytes, replaced, ..RestoreStats::default() }, Deferred::default(), None);
+        self.reporter.report(Event::PassStarted);
+        for (key, entry) in named.iter().filter(|(key, _)| !key.is_empty()) {
+            self.expect_ancestors(key, entry).await?;
+        }
+        self.places.begin()?;
+        for (key, entry) in named {
+            if entry.kind != Kind::Dir {
+                self.take(key.clone(), entry.clone(), Wanted::Yes).await?;
+                continue;
+            }
+            let mut scan = self.reader.scan(key.clone());
+            while let Some((key, entry)) = self.deferred.unlisted.entry(&mut scan).await? {
+                let wanted = wanted(&key, &entry);
+                self.take(key, entry, wanted).await?;
+            }
+        }
+        self.write_small((0, 0)).await?;
+        // What an earlier round has made was not there already.
+        self.files.stats.same = self.files.stats.same.saturating_sub(files);
+        Ok(())
+    }
+
+    /// Looks up the folders down to what was named: those that have to be made are as private as they were.
+    async fn expect_ancestors(&mut self, key: &Bytes, entry: &Entry) -> Result<(), FileError> {
+        let above =
+            (0..key.len() - 1).filter(|at| self.options.preserve_all && key[*at] == b'/').map(|at| key.slice(..=at));
+        for folder in above {
+            match self.reader.get(&folder).await.map_err(FileError::from) {
+                Ok(Some(entry)) => self.places.expect(&folder, entry, false),
+                Err(error) if error.is_fatal() => return Err(error),
+                // It is made as any new folder is.
+                Ok(None) | Err(_) => {}
+            }
+        }
+        if entry.kind == Kind::Dir {
+            self.places.expect(key, entry.clone(), false);
+        }
+        Ok(())
+    }
+
+    async fn take(&mut self, key: Bytes, entry: Entry, wanted: Wanted) -> Result<(), FileError> {
+        if entry.kind == Kind::Dir {
+            self.places.expect(&key, entry.clone(), wanted == Wanted::Yes);
+        }
+        if wanted == Wanted::No {
+            return Ok(());
+        }
+        self.files.stats.any_wanted |= wanted == Wanted::Yes;
+        let place = match (entry.kind == Kind::Dir) == key.ends_with(b"/") {
+            true => self.places.of(&key),
+            false => Err(FileError::Unsupported("its path does not fit what it is".into())),
+        };
+        self.report_changes();
+        let job = match place {
+            Ok(place) => Job { key, entry, place },
+            Err(error) => return self.leave_out(&key, error),
+        };
+        if self.files.attributes(&job.entry).is_ok_and(|had| had.lacks_xattrs) {
+            self.files.stats.incomplete += 1;
+            self.reporter.report(Event::XattrsMissing { key: &job.key, nth: self.files.stats.incomplete });
+        }
+        match job.entry.kind {
+            Kind::Dir => {}
+            Kind::Symlink => self.deferred.links.push(job),
+            _ if self.files.is_small(&job.entry, &job.place) => {
+                self.stream.get_or_insert_with(|| self.reader.stream_all([])).add(job.entry.clone());
+                self.small_bytes += job.entry.size;
+                self.small.push_back(job);
+                self.write_small(PREFETCH).await?;
+            }
+            _ => {
+                // What was fetched ahead for them would be in memory beside what comes for this one.
+                self.write_small((0, 0)).await?;
+                self.make(job).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Writes the small files that have waited longest, until no more bytes and files wait than these.
+    async fn write_small(&mut self, (bytes, files): (u64, usize)) -> Result<(), FileError> {
+        // Without a stream one of them could not be had: each is fetched by itself, and says so.
+        while self.small_bytes > bytes || self.small.len() > files || self.stream.is_none() {
+            let Some(job) = self.small.pop_front() else { break };
+            self.small_bytes -= job.entry.size;
+            if let Some(stream) = &mut self.stream
+                && let Some(parts) = next_file(stream, job.entry.size).await
+            {
+                let made = self.files.write_parts(&job.entry, &parts, &job.place).await;
+                self.settle(job, made)?;
+            } else {
+                self.stream = None;
+                self.make(job).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn make(&mut self, job: Job) -> Result<(), FileError> {
+        let made = self.files.make(job.entry.clone(), &job.place).await;
+        self.settle(job, made)
+    }
+
+    async fn make_late(&mut self, job: Job) -> Result<(), FileError> {
+        match self.places.check(&job.place) {
+            Ok(()) => self.make(job).await,
+            Err(error) => self.leave_out(&job.key, error),
+        }
+    }
+
+    fn settle(&mut self, job: Job, made: Result<(), FileError>) -> Result<(), FileError> {
+        match made {
+            Ok(()) => {}
+            Err(FileError::Session(why)) if wants_nodes(&why) => match self.deferred.waiting.len() {
+                ..REMEMBERED => self.deferred.waiting.push((job, why)),
+                _ => self.deferred.forgotten += 1,
+            },
+            Err(error) => self.leave_out(&job.key, error)?,
+        }
+        Ok(())
+    }
+
+    /// Returns when one of these nodes is back, or after about so long.
+    async fn await_any(&mut self, away: &[NodeId], longest: Duration) {
+        let begun = Instant::now();
+        self.reporter.report(Event::Phase(Phase::Waiting));
+        loop {
+            tokio::time::sleep(POLL_INTERVAL.mul_f64(rand::random_range(0.8..1.2))).await;
+            let still = self.session.nodes_away().await;
+            if still.is_empty() || away.iter().any(|node| !still.contains(node)) || begun.elapsed() >= longest {
+                return self.reporter.report(Event::Phase(Phase::Transferring));
+            }
+        }
+    }
+
+    /// Names what is still missing.
+    fn give_up(&mut self, away: &[NodeId]) -> Result<(), FileError> {
+        let (all, deferred) = (self.deferred.all_waiting(), std::mem::take(&mut self.deferred));
+        for (job, why) in deferred.waiting {
+            self.leave_out(&job.key, why.into())?;
+        }
+        if deferred.unlisted.why.is_some() {
+            self.reporter.report(Event::Unlisted(&deferred.unlisted));
+        }
+        self.files.stats.left_out += deferred.forgotten + deferred.unlisted.files;
+        if all > 0 {
+            self.files.stats.waiting = if away.is_empty() { 0 } else { all };
+            self.reporter.report(Event::Unavailable { files: all, away });
+        }
+        Ok(())
+    }
+
+    fn leave_out(&mut self, key: &Bytes, error: FileError) -> Result<(), FileError> {
+        match error {
+            _ if error.is_fatal() => return Err(error),
+            _ if self.named.contains(key) && self.failure.is_none() => self.failure = Some((key.clone(), error)),
+            FileError::InUse(_) => self.reporter.report(Event::Protected(error)),
+            _ => leave_out(self.reporter, &mut self.files.stats.left_out, Path::new(OsStr::from_bytes(key)), error),
+        }
+        Ok(())
+    }
+
+    fn report_changes(&mut self) {
+        for change in std::mem::take(&mut self.places.changes) {
+            match change {
+                Change::Replaces(place) => self.files.replaces(&place),
+                Change::Renamed(key, place) => {
+                    self.files.stats.renamed += 1;
+                    self.reporter.report(Event::Renamed { key: &key, path: &place, nth: self.files.stats.renamed });
+                }
+            }
+        }
+    }
+}
+
+/// The next file's parts out of a stream of several; `None` if they cannot be had.
+async fn next_file(stream: &mut FileStream, size: u64) -> Option<Vec<Bytes>> {
+    let (mut parts, mut len) = (Vec::new(), 0);
+    while len < size {
+        let part = stream.next().await?.ok()?;
+        len += part.len() as u64;
+        parts.push(part);
+    }
+    Some(parts)
+}

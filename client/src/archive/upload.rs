@@ -1,0 +1,32 @@
+//! The steps that backup and put share.
+
+use std::io::{self, Read};
+
+use super::report::{Event, Reporter};
+use crate::session::{CHECKPOINT_INTERVAL, Progress, Session, SessionError, Writer};
+
+/// Opens a stream to be stored as a file. A job calls it only when it is ready to read.
+pub type OpenStream<'a> = &'a (dyn Fn() -> io::Result<Box<dyn Read + Send>> + Sync);
+
+/// Commits a long job's work so far, if a checkpoint is due. A commit that may succeed later does not end the job.
+pub(super) async fn checkpoint(
+    writer: &mut Writer,
+    progress: &Progress,
+    reporter: &dyn Reporter,
+) -> Result<(), SessionError> {
+    match writer.checkpoint_if_due(CHECKPOINT_INTERVAL, progress).await {
+        Err(error @ (SessionError::NoQuorum(_) | SessionError::Head(_) | SessionError::Contended { .. })) => {
+            reporter.report(Event::CheckpointFailed(error));
+            Ok(())
+        }
+        other => other.map(drop),
+    }
+}
+
+/// Reports [`Event::QuotaShort`] if `new` bytes of files may not fit into the vault's quota.
+pub async fn check_quota(session: &Session, new: u64, reporter: &dyn Reporter) {
+    let room = session.quota().await.map(|quota| quota.room(session.scheme()));
+    if let Some(room) = room.filter(|room| new > *room) {
+        reporter.report(Event::QuotaShort { new, room });
+    }
+}

@@ -1,0 +1,52 @@
+//! Finds the entry that a typed path refers to.
+
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+
+use bytes::Bytes;
+
+use crate::archive::paths;
+use crate::human;
+use crate::session::{Reader, SessionError};
+use crate::vault::entry::Entry;
+use crate::vault::path;
+
+/// What there is at a path, or that there is nothing.
+pub(super) async fn find(reader: &Reader, path: &OsStr) -> Result<(Bytes, Entry), SessionError> {
+    let found = match reader.lookup(path.as_bytes()).await? {
+        None if !path.is_ascii() => reader.lookup(spelled(reader, path.as_bytes()).await?).await?,
+        found => found,
+    };
+    found.ok_or_else(|| SessionError::NotFound(human::key(path.as_bytes())))
+}
+
+/// As [`find`], in a snapshot: the path may also be one of this machine, as it was typed for the backup.
+pub(super) async fn find_of_machine(reader: &Reader, path: &OsStr) -> Result<(Bytes, Entry), SessionError> {
+    match find(reader, path).await {
+        Err(SessionError::NotFound(_) | SessionError::Path(_)) => {
+            let [_, followed] = paths::absolute(Path::new(path));
+            find(reader, followed.as_os_str()).await
+        }
+        found => found,
+    }
+}
+
+/// A path with each name as the vault has it: `ü` is one character on Linux, and two on macOS.
+async fn spelled(reader: &Reader, typed: &[u8]) -> Result<Vec<u8>, SessionError> {
+    let mut path = Vec::new();
+    for name in typed.split(|byte| *byte == b'/').filter(|name| !name.is_empty()) {
+        let mut listing = reader.list(&path)?;
+        path = paths::join(&path, name);
+        if name.is_ascii() || reader.lookup(&path).await?.is_some() {
+            continue;
+        }
+        while let Some(listed) = listing.next().await? {
+            if paths::composed(path::name(&listed.key)) == paths::composed(name) {
+                path = listed.key.to_vec();
+                break;
+            }
+        }
+    }
+    Ok(path)
+}
