@@ -1,5 +1,5 @@
-//! The command line: reads arguments, runs one command against the library, prints, and ends with a code that says how
-//! it went. It decides nothing about data: what is stored, where and how is the session's business.
+//! The command line. It parses arguments, runs one command against the library, prints the result and sets the exit
+//! code. All decisions about data are left to the library.
 
 mod backup;
 mod change;
@@ -51,7 +51,7 @@ use self::failure::Failure;
 use self::options::Options;
 use self::screen::Screen;
 
-/// What a command ends with when it was interrupted, as shells have it.
+/// The exit code after an interrupt, as in shells.
 const INTERRUPTED: u8 = 130;
 
 const EXIT_CODES: &str = "Exit codes:
@@ -67,7 +67,7 @@ const EXIT_CODES: &str = "Exit codes:
 
 Paths in the vault are written like photos/2026/cat.jpg, with or without a slash in front.";
 
-/// Backups on machines that nobody fully trusts: encrypted, spread over a cluster of nodes, repaired by itself
+/// Backups on machines that nobody fully trusts: encrypted, spread over a cluster of nodes, self-repairing
 #[derive(Debug, Parser)]
 #[command(name = "potluck", version, after_help = EXIT_CODES, arg_required_else_help = true)]
 struct Arguments {
@@ -79,39 +79,39 @@ struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Make, open, recover or look at a vault
+    /// Create, open, recover or inspect a vault
     #[command(subcommand)]
     Vault(vault::VaultCommand),
-    /// Let other machines and people use the vault, until that is taken back
+    /// Grant or revoke access to the vault for other machines and people
     #[command(subcommand)]
     Device(device::DeviceCommand),
-    /// Keep files and folders of this machine as a snapshot
+    /// Back up local files and folders as a snapshot
     Backup(backup::Backup),
-    /// List the snapshots that backups made
+    /// List snapshots
     Snapshots(snapshots::Snapshots),
-    /// Put files of a snapshot back onto this machine
+    /// Restore files from a snapshot
     Restore(restore::RestoreSnapshot),
     /// Write a file of a snapshot, or a folder as an archive, to standard output
     Dump(dump::Dump),
-    /// Say in which snapshots a file is, by a pattern for its name or path
+    /// Search all snapshots for files by name or path
     Find(find::Find),
-    /// Let go of snapshots: named ones, or all that a rule does not keep
+    /// Forget snapshots, by id or by a retention rule
     Forget(snapshots::Forget),
-    /// Give back the space of what no file and no snapshot needs any more
+    /// Free the space that no file or snapshot needs any more
     Prune(prune::Prune),
     /// List snapshots that were forgotten, or bring them back
     Undelete(prune::Undelete),
-    /// Do all that a profile says: back up, let go of old snapshots, prune, check
+    /// Run a profile: back up, forget old snapshots, prune, check
     Run(profile::Run),
-    /// Have that done every day
+    /// Run a profile every day
     Schedule(profile::Schedule),
-    /// Show what the vault takes
+    /// Show how much space the vault uses
     Stats(prune::Stats),
-    /// Give snapshots tags, or take them away
+    /// Add or remove tags of snapshots
     Tag(snapshots::Tag),
     /// Show what differs between two snapshots
     Diff(snapshots::Diff),
-    /// See whether everything in the vault is there, by proof, and right
+    /// Verify that all data in the vault is present and intact
     Check(check::Check),
     /// Store files or folders in the vault
     Put(put::Put),
@@ -119,9 +119,9 @@ enum Command {
     Get(get::Get),
     /// Write files of the vault to standard output
     Cat(get::Cat),
-    /// List what is in the vault
+    /// List files in the vault
     Ls(list::Ls),
-    /// Show all about paths of the vault
+    /// Show details of paths in the vault
     Stat(list::Stat),
     /// Copy inside the vault, without moving a byte
     Cp(change::Cp),
@@ -129,16 +129,16 @@ enum Command {
     Mv(change::Mv),
     /// Remove from the vault
     Rm(change::Rm),
-    /// Show the vault as a read-only folder, as it is at the time of mounting
+    /// Mount the vault's current state as a read-only folder
     Mount(mount::Mount),
-    /// Look at the cluster
+    /// Inspect the cluster
     #[command(subcommand)]
     Cluster(cluster::ClusterCommand),
-    /// Run and govern a storage node
+    /// Run and manage a storage node
     #[cfg(feature = "embedded")]
     #[command(subcommand)]
     Node(potluck_node::cli::NodeCommand),
-    /// See it work: a cluster of 12 nodes in this process, files stored, nodes killed, every byte compared
+    /// See it work: run 12 nodes in this process, store files, kill nodes, compare every byte
     #[cfg(feature = "embedded")]
     Demo(demo::Demo),
     /// Print the completions for a shell
@@ -148,11 +148,11 @@ enum Command {
     },
 }
 
-/// Threads of a client command for disk and CPU work: more than either ever has use for at once.
+/// Threads for a client command's disk and CPU work. Neither needs more at once.
 const BLOCKING_THREADS: usize = 4;
 
 impl Command {
-    /// The options given before the command's name and behind it; those behind it win.
+    /// Merges the command's options with `root`, those before its name. The command's own win.
     fn options_over(&self, root: &Options) -> Options {
         let own = match self {
             Self::Vault(command) => command.options(),
@@ -212,7 +212,7 @@ impl Command {
         })
     }
 
-    /// How many threads the runtime has: nodes sync many shards at once.
+    /// Sizes the runtime. Nodes get no cap on blocking threads, because they sync many shards at once.
     fn limit_threads(&self, builder: &mut tokio::runtime::Builder) {
         #[cfg(feature = "embedded")]
         match self {
@@ -223,8 +223,7 @@ impl Command {
             Self::Demo(_) => return,
             _ => {}
         }
-        // Each thread that codes stripes keeps an arena of the allocator for itself: with dozens of them, an upload would hold
-        // twice the memory that it uses.
+        // Each coding thread keeps its own allocator arena. Dozens of them would double an upload's memory.
         builder.max_blocking_threads(BLOCKING_THREADS);
     }
 
@@ -264,7 +263,7 @@ pub fn main() -> ExitCode {
         }
         failure.code
     });
-    // A thread that waits for a disk or a terminal does not hold the end up.
+    // Do not wait for threads that are blocked on a disk or a terminal.
     runtime.shutdown_background();
     ExitCode::from(code)
 }
@@ -328,7 +327,7 @@ async fn run(command: Command, root: Options, screen: &Screen) -> anyhow::Result
 
 /// Runs `work` unless Ctrl-C or SIGTERM comes first.
 ///
-/// The signals are caught only once `work` waits for something: a prompt comes before, and there Ctrl-C just ends it.
+/// Signals are caught only after `work` first yields. Prompts come earlier, so Ctrl-C there ends the process.
 async fn unless_interrupted<'a>(
     screen: &Screen,
     remains: &str,
@@ -360,7 +359,7 @@ mod tests {
 
     #[test]
     fn the_command_line_is_sound() {
-        // Two arguments of one name take each other's values; clap itself notices that only where it was compiled for debugging.
+        // Two arguments with one name take each other's values. clap notices that only in debug builds.
         fn each_once(command: &clap::Command) {
             let mut names = std::collections::BTreeSet::new();
             for argument in command.get_arguments() {

@@ -19,7 +19,7 @@ pub(crate) fn speed(bytes: u64, time: Duration) -> String {
     if rate < 9.95 { format!("{rate:.1} MB/s") } else { format!("{rate:.0} MB/s") }
 }
 
-/// How long it took and, where that says something, how fast it was: `2.1 s, 120 MB/s`, `0.1 s`.
+/// A duration, with the speed if enough bytes moved: `2.1 s, 120 MB/s`, `0.1 s`.
 pub(crate) fn pace(bytes: u64, time: Duration) -> String {
     if bytes < 1_000_000 { span(time) } else { format!("{}, {}", span(time), speed(bytes, time)) }
 }
@@ -64,7 +64,7 @@ pub(crate) fn losses(number: usize) -> String {
     }
 }
 
-/// Milliseconds since 1970 in this machine's time.
+/// Formats milliseconds since 1970 in local time.
 pub(crate) fn date(ms: u64) -> String {
     dates::shown(i64::try_from(ms).unwrap_or(i64::MAX))
 }
@@ -80,7 +80,7 @@ pub(crate) fn mode(kind: char, mode: u32) -> String {
     text
 }
 
-/// A path for people: control characters and bytes that are no UTF-8 are escaped, so that no name moves the cursor.
+/// Escapes control characters and invalid UTF-8 in a path, so that no name moves the cursor.
 pub(crate) fn name(path: &[u8]) -> String {
     let mut text = String::new();
     for chunk in path.utf8_chunks() {
@@ -96,7 +96,7 @@ pub(crate) fn name(path: &[u8]) -> String {
     text
 }
 
-/// A path of this machine in a message: as [`name`], and without its middle if it is very long.
+/// A local path for a message: escaped by [`name`], and shortened in the middle if very long.
 pub(crate) fn path(path: &Path) -> String {
     key(path.as_os_str().as_bytes())
 }
@@ -111,7 +111,7 @@ pub(crate) fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// A text in at most so many columns of a terminal: `…` stands for its middle.
+/// Fits a text into `columns` terminal columns by replacing its middle with `…`.
 pub(crate) fn within(text: &str, columns: usize) -> Cow<'_, str> {
     fn bytes_in(letters: impl Iterator<Item = char>, columns: usize) -> usize {
         let fit = letters.scan(columns, |left, letter| {

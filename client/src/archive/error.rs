@@ -125,12 +125,11 @@ pub(super) fn at(path: &Path) -> impl FnOnce(io::Error) -> FileError + '_ {
     }
 }
 
-/// Whether the disk has no room for this user.
 fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
 }
 
-/// Whether more nodes could help.
+/// Whether a read might succeed with more nodes up.
 pub(super) fn wants_nodes(error: &SessionError) -> bool {
     matches!(error, SessionError::Read(ReadError::Unreadable { .. } | ReadError::NotFound { .. }))
 }

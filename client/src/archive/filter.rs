@@ -7,13 +7,12 @@ use std::path::Path;
 use super::local::begins;
 use super::patterns::Patterns;
 
-/// How a file begins that marks a folder as a cache (bford.info/cachedir).
+/// The first bytes of the file that marks a folder as a cache (bford.info/cachedir).
 pub(super) const CACHE_MARK: &[u8] = b"Signature: 8a477f597d28d172789f06886806bc55";
 
-/// Its name.
 const CACHE_FILE: &str = "CACHEDIR.TAG";
 
-/// The file that a node's store has, and how it begins: node/FORMAT.md, "Segments".
+/// The name and first bytes of the file that marks a node's store: node/FORMAT.md, "Segments".
 const STORE_FILE: &str = "store";
 const STORE_MARK: &[u8] = b"potsegmt";
 
@@ -39,7 +38,7 @@ pub(super) struct Filter {
 }
 
 impl Filter {
-    /// The file for whose sake a folder's other contents are left out.
+    /// The marker file, if any, that excludes the rest of a folder.
     pub(super) fn mark(&self, folder: &Path, names: &[(OsString, bool)]) -> Option<OsString> {
         let there = |name: &OsStr| names.iter().any(|(other, _)| other == name);
         let mark = self.excludes.if_present.iter().find(|name| there(name));
@@ -54,7 +53,7 @@ pub(super) fn has_store(folder: &Path, names: &[(OsString, bool)]) -> bool {
     names.iter().any(|(name, _)| name == STORE_FILE) && begins(&folder.join(STORE_FILE), STORE_MARK)
 }
 
-/// Whether a node's store has this name in its folder.
+/// Whether this name in a store's folder belongs to the store.
 pub(super) fn is_of_store(name: &OsStr) -> bool {
     name.as_bytes().ends_with(b".segment")
         || matches!(name.to_str(), Some(STORE_FILE | "lock" | "trial" | "index" | "index.damaged"))

@@ -10,15 +10,15 @@ use rustix::io::Errno;
 
 use crate::session::Holes;
 
-/// Bytes of the blocks in which the system counts a file's space.
+/// The unit of `st_blocks`, in bytes.
 const BLOCK: u64 = 512;
 
-/// Bytes of a file that take space. Holes take none.
+/// A file's length without its holes.
 pub(super) fn allocated_len(metadata: &Metadata) -> u64 {
     metadata.len().min(metadata.blocks().saturating_mul(BLOCK))
 }
 
-/// A file that ends where it ended when it was opened, however fast it grows.
+/// Reads a file up to the length that it had when opened, however fast it grows.
 pub(super) struct Bounded {
     file: File,
     position: u64,
@@ -36,7 +36,7 @@ impl Read for Bounded {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let mut read = self.file.read(buffer)?;
         let left = self.length.saturating_sub(self.position);
-        // Files in /proc have more than their length says, without having grown.
+        // Files in /proc hold more than their length without having grown.
         if read as u64 > left && self.file.metadata()?.len() > self.length {
             read = left as usize;
         }
@@ -53,7 +53,7 @@ impl Holes for Bounded {
         let data = match rustix::fs::seek(&self.file, SeekFrom::Data(self.position)) {
             Ok(data) => data,
             Err(Errno::NXIO) => self.file.metadata()?.len(),
-            // This file system does not tell its holes: they are read.
+            // This file system cannot report holes, so they are read.
             Err(_) => return Ok(0),
         };
         let count = (data.min(self.length).saturating_sub(self.position) / block as u64).min(most as u64);
@@ -63,11 +63,11 @@ impl Holes for Bounded {
     }
 }
 
-/// Opens a file to read it, and nothing else that may be at its place by now: a pipe would be waited for.
+/// Opens a regular file, and refuses anything that has replaced it: a pipe would block.
 pub(super) fn open(path: &Path) -> io::Result<Bounded> {
     let with = |flags: OFlags| File::options().read(true).custom_flags(flags.bits() as i32).open(path);
     let file = match with(OFlags::NONBLOCK | OFlags::NOFOLLOW) {
-        // Another machine has it on lease, which only files have: it is asked to give it back.
+        // Only regular files have leases. A blocking open asks the holder to release it.
         Err(error) if error.kind() == io::ErrorKind::WouldBlock => with(OFlags::NOFOLLOW)?,
         file => file?,
     };
@@ -77,16 +77,14 @@ pub(super) fn open(path: &Path) -> io::Result<Bounded> {
 
 pub(super) fn begins(path: &Path, with: &[u8]) -> bool {
     let mut begin = vec![0; with.len()];
-    // To open a device may already do something.
+    // Merely opening a device can have side effects.
     path.is_file() && open(path).and_then(|mut file| file.read_exact(&mut begin)).is_ok() && begin == with
 }
 
-/// Whether there is a folder without anything in it.
 pub(super) fn is_empty_folder(path: &Path) -> bool {
     fs::read_dir(path).is_ok_and(|mut entries| entries.next().is_none())
 }
 
-/// Since 1970.
 pub(super) fn nanoseconds(seconds: i64, rest: i64) -> i64 {
     seconds.saturating_mul(1_000_000_000).saturating_add(rest)
 }

@@ -7,8 +7,8 @@ use potluck_proto::text;
 
 use crate::session::home::expanded;
 
-/// The absolute paths that a typed one may stand for: as it is written, and with the links on its way followed, as a
-/// backup does. It need not exist.
+/// The two absolute forms of a typed path: as written, and with links among its ancestors resolved, as a backup records
+/// it. The path need not exist.
 pub(crate) fn absolute(path: &Path) -> [PathBuf; 2] {
     let path = expanded(path.into());
     let path = std::path::absolute(&path).unwrap_or(path);
@@ -17,7 +17,7 @@ pub(crate) fn absolute(path: &Path) -> [PathBuf; 2] {
     [without_dots(&path), without_dots(followed.as_ref().unwrap_or(&path))]
 }
 
-/// A path without `.`, `..` and slashes that say nothing.
+/// Removes `.`, `..` and redundant slashes.
 pub(crate) fn without_dots(path: &Path) -> PathBuf {
     let mut plain = PathBuf::new();
     for part in path.components() {
@@ -30,7 +30,7 @@ pub(crate) fn without_dots(path: &Path) -> PathBuf {
     plain
 }
 
-/// A name in the one form in which all ways to write `ü` are equal.
+/// A name in Unicode's composed form, in which all encodings of `ü` are equal.
 pub(crate) fn composed(name: &[u8]) -> Cow<'_, [u8]> {
     match str::from_utf8(name).ok().filter(|name| !name.is_ascii()).map(text::composed) {
         Some(Cow::Owned(composed)) => composed.into_bytes().into(),
@@ -38,7 +38,7 @@ pub(crate) fn composed(name: &[u8]) -> Cow<'_, [u8]> {
     }
 }
 
-/// `folder/name`, without a second slash, and without one where there is no folder.
+/// `folder/name`. Adds a slash only if one is needed between them.
 pub(crate) fn join(folder: &[u8], name: &[u8]) -> Vec<u8> {
     let slash: &[u8] = if folder.is_empty() || folder.ends_with(b"/") || name.is_empty() { b"" } else { b"/" };
     [folder, slash, name].concat()

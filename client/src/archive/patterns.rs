@@ -1,8 +1,8 @@
-//! Patterns as in .gitignore files, for paths of this machine and in the vault.
+//! Patterns as in .gitignore files, for local paths and paths in the vault.
 //!
-//! People paste names too, and `[old] x` is then no choice of three letters. So a pattern has readings, the most
-//! literal one first. Where there are several, they are tried on all paths before anything is done, and the first
-//! reading that fits something is the pattern's meaning.
+//! People also paste names, and `[old] x` is then not a character class. So a pattern has several *readings*, the most
+//! literal first. A trial run matches them against all paths before any work is done. The first reading that matches
+//! something becomes the pattern's meaning.
 
 mod readings;
 
@@ -18,26 +18,26 @@ use self::readings::{Reading, readings};
 use super::paths;
 use crate::vault::path::{self, PATH_LIMIT};
 
-/// About the most bytes of memory for all globs: some 100,000 paths, or 15,000 patterns with wildcards.
+/// Approximate memory limit for all globs, in bytes: some 100,000 paths, or 15,000 patterns with wildcards.
 const MEMORY_LIMIT: usize = 512 << 20;
 
-/// About the bytes of memory that a glob takes once it is compiled, as measured.
+/// Estimates the bytes that a compiled glob takes, from measurements.
 fn memory(glob: &Glob) -> usize {
     let text = glob.glob().trim_start_matches("**/");
     (text.len() + 16) * if text.contains(['*', '?', '[', '{']) { 1024 } else { 64 }
 }
 
-/// A pattern as somebody wrote it.
+/// A pattern as the user wrote it.
 #[derive(Debug, Clone)]
 pub struct Pattern {
     /// The pattern itself.
     pub text: String,
-    /// The file and its line, unless it is an argument.
+    /// The file and line number that it comes from, if any.
     pub line: Option<(String, usize)>,
 }
 
 impl Pattern {
-    /// Those that are arguments.
+    /// Patterns that come from no file.
     pub fn arguments(all: &[String]) -> Vec<Self> {
         all.iter().map(|text| Self { text: text.clone(), line: None }).collect()
     }
@@ -49,30 +49,30 @@ impl Pattern {
     }
 }
 
-/// Some patterns. A path fits if the last one that says anything about it says so.
+/// Compiled patterns. The last one that applies to a path decides.
 #[derive(Debug, Default)]
 pub struct Patterns {
     patterns: Vec<Pattern>,
-    /// In the order of their patterns, and for each the most literal first.
+    /// Ordered by pattern, and then most literal first.
     rules: Vec<Rule>,
     globs: GlobSet,
     /// The rule of each glob.
     owners: Vec<usize>,
 }
 
-/// A reading of a pattern, and how it has fared.
+/// One reading of a pattern.
 #[derive(Debug)]
 struct Rule {
     pattern: usize,
     reading: Reading,
-    /// It decides what fits. Others are only watched.
+    /// This reading decides matches. The others only record whether they would match.
     counts: bool,
     has_matched: AtomicBool,
 }
 
 impl Patterns {
-    /// Reads them. One that begins with `./` lies in the working folder or, if that leads into none of the `folders`,
-    /// in each of those. With `any_case`, capital and small letters are the same.
+    /// Compiles the patterns. One that begins with `./` is relative to the working folder or, if that leads into none
+    /// of the `folders`, to each of them. `any_case` ignores case.
     pub fn new(patterns: Vec<Pattern>, folders: &[Bytes], any_case: bool) -> Result<Self, PatternError> {
         let (mut rules, mut globs, mut owners) = (Vec::new(), GlobSetBuilder::new(), Vec::new());
         let mut room = MEMORY_LIMIT;
@@ -89,7 +89,7 @@ impl Patterns {
                 room = room.checked_sub(its.iter().map(memory).sum()).ok_or_else(too_many)?;
                 owners.extend(its.iter().map(|_| rules.len()));
                 its.into_iter().for_each(|glob| _ = globs.add(glob));
-                // A far-fetched reading would hide from the trial what the others fit.
+                // An unlikely reading could exclude folders and so hide other matches from the trial.
                 rules.push(Rule {
                     pattern,
                     counts: !reading.is_unlikely,
@@ -104,17 +104,17 @@ impl Patterns {
         Ok(Self { patterns, rules, globs, owners })
     }
 
-    /// Whether there are none.
+    /// Whether there are no patterns.
     pub fn is_empty(&self) -> bool {
         self.patterns.is_empty()
     }
 
-    /// Whether some have several readings: all paths are then to be tried, and [`Patterns::resolve`] called.
+    /// Whether a pattern has several readings. If so, match all paths once and then call [`Patterns::resolve`].
     pub fn are_ambiguous(&self) -> bool {
         self.rules.windows(2).any(|pair| pair[0].pattern == pair[1].pattern)
     }
 
-    /// Gives each pattern its first reading that has fit something, or else its last.
+    /// Gives each pattern its first reading that has matched, or its last if none has.
     pub fn resolve(&mut self) {
         for rules in self.rules.chunk_by_mut(|left, right| left.pattern == right.pattern) {
             let meant =
@@ -123,20 +123,20 @@ impl Patterns {
         }
     }
 
-    /// Takes back the far-fetched readings that were settled on. Once the last draft is deleted, `*[draft]*` must not
-    /// keep every name with an `a` out of a backup.
+    /// Disables the unlikely readings, even resolved ones. Once the last draft is deleted, `*[draft]*` must not keep
+    /// every name with an `a` out of a backup.
     pub(super) fn drop_unlikely(&mut self) {
         for rule in self.rules.iter_mut().filter(|rule| rule.reading.is_unlikely && !rule.reading.is_exception) {
             rule.counts = false;
         }
     }
 
-    /// Whether a key fits itself. A folder's ends in a slash.
+    /// Whether the key itself matches. A folder's key ends in a slash.
     pub fn matches(&self, key: &[u8]) -> bool {
         self.verdict(key).unwrap_or(false)
     }
 
-    /// Whether a key fits, or a folder that it is in.
+    /// Whether the key or a folder above it matches.
     pub fn matches_with_parents(&self, key: &[u8]) -> bool {
         let upwards = std::iter::successors(Some(key), |key| Some(path::parent(key)));
         upwards.take_while(|key| !key.is_empty() && !self.is_empty()).find_map(|key| self.verdict(key)).unwrap_or(false)
@@ -195,7 +195,7 @@ mod tests {
 
     use super::*;
 
-    /// Those of the keys that fit these lines of a file.
+    /// The keys that match these lines of a pattern file.
     fn fitting<'k>(lines: &[&str], keys: &[&'k str]) -> Vec<&'k str> {
         let patterns = lines.iter().map(|text| Pattern { text: (*text).into(), line: Some(("list".into(), 1)) });
         let mut patterns = Patterns::new(patterns.collect(), &["/srv/[a]".into()], false).unwrap();

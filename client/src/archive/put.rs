@@ -25,7 +25,6 @@ use crate::session::{Committed, Meta, Preparing, Progress, SessionError, Stored,
 use crate::vault::entry::{Entry, Kind};
 use crate::vault::path;
 
-/// Small files that are read at once.
 const READ_CONCURRENCY: usize = 32;
 
 /// Something to put.
@@ -106,12 +105,11 @@ impl Put<'_> {
     }
 }
 
-/// A file of a folder that is being read.
 struct Reading {
     key: Bytes,
     meta: Meta,
     path: PathBuf,
-    /// It is in a folder that was named, not named itself.
+    /// The file was found inside a named folder.
     inside: bool,
     source: Preparing<Bounded>,
 }
@@ -123,7 +121,7 @@ struct Upload<'a> {
     /// Files that are being read, in order.
     reading: VecDeque<Reading>,
     vanished: Vanished,
-    /// Names to be left out that nothing had so far.
+    /// Excluded names that have matched nothing so far.
     unmatched: Vec<&'a OsString>,
 }
 
@@ -153,7 +151,7 @@ impl Upload<'_> {
         Ok(())
     }
 
-    /// What was named itself is an error; of a folder the rest is stored.
+    /// Turns an error about one file into an omission. A clash of kinds at a named path stays an error.
     fn tolerate(&mut self, done: Result<(), SessionError>, inside: bool, path: &Path) -> Result<(), SessionError> {
         match done {
             Err(error @ SessionError::WrongKind { .. }) if inside => {
@@ -168,7 +166,7 @@ impl Upload<'_> {
         }
     }
 
-    /// Stores the file that was begun first.
+    /// Stores the oldest file that is being read.
     async fn store_next(&mut self, writer: &mut Writer) -> Result<(), SessionError> {
         let Some(Reading { key, meta, path, inside, source }) = self.reading.pop_front() else { return Ok(()) };
         let stored = writer.put_prepared(key, meta, source, &self.put.progress).await;
@@ -235,12 +233,11 @@ impl Upload<'_> {
     }
 }
 
-/// What the vault keeps of a file beside its bytes.
 fn meta(metadata: &Metadata) -> Meta {
     Meta { mode: metadata.mode() & 0o7777, mtime_ns: nanoseconds(metadata.mtime(), metadata.mtime_nsec()) }
 }
 
-/// Whether a file is, by size and time, the one that the vault has.
+/// Whether size, time and mode match the vault's entry.
 fn same(stored: Option<&Entry>, metadata: &Metadata) -> bool {
     let meta = meta(metadata);
     stored.is_some_and(|entry| {

@@ -163,7 +163,7 @@ impl Selection {
     }
 }
 
-/// Whether something is a folder that is only on the way to what was backed up. Older snapshots tell it by their paths.
+/// Whether this folder is only an ancestor of the backed-up paths. Older snapshots lack the flag for that.
 fn is_above(key: &[u8], entry: &Entry, paths: &[Bytes]) -> bool {
     let leads_to = |path: &Bytes| path.strip_prefix(b"/").is_some_and(|path| path.starts_with(key));
     let holds = |path: &Bytes| crate::vault::path::dir(path).is_ok_and(|folder| key.starts_with(&folder));
@@ -178,7 +178,7 @@ pub async fn size_of(reader: &Reader, key: &Bytes, entry: &Entry) -> Result<u64,
         return Ok(entry.size);
     }
     let (mut scan, mut bytes) = (reader.scan(key.clone()), 0);
-    // Whoever makes the files says what is missing.
+    // The restore itself reports unreadable parts.
     while let Some((_, entry)) = Unlisted::default().entry(&mut scan).await? {
         bytes += entry.size;
     }

@@ -1,4 +1,4 @@
-//! Files that are written beside the place where they will be.
+//! Temporary files, written next to their final path and then renamed.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, OpenOptions};
@@ -13,18 +13,18 @@ use rustix::process::{Pid, test_kill_process};
 
 use crate::vault::path::PATH_LIMIT;
 
-/// What names of such files end with, before their process's number.
+/// Precedes the process id at the end of a temporary name.
 const MARKER: &str = ".potluck-";
 
-/// Bytes of the file's own name in them: names have a limit of 255. What is cut off the end is made up for by the process's number.
+/// Most bytes of the final name that a temporary name repeats. Names are limited to 255 bytes.
 const NAME_LIMIT: usize = 200;
 
-/// A file that is being written, beside the place where it will be; gone if it is dropped before.
+/// A temporary file. It is removed on drop unless it was finished.
 pub(crate) struct TempFile {
     pub(super) path: PathBuf,
     pub(crate) file: fs::File,
     finished: bool,
-    /// The folder, where the path leads through this handle to be short enough.
+    /// The open folder, if `path` goes through its descriptor to stay short enough.
     _folder: Option<fs::File>,
 }
 
@@ -38,7 +38,7 @@ impl TempFile {
         }
         let open = || OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(&path);
         let file = open().or_else(|error| {
-            // What an earlier process of the same number has left.
+            // An earlier process with the same id left this file.
             if error.kind() == io::ErrorKind::AlreadyExists {
                 fs::remove_file(&path)?;
             }
@@ -47,7 +47,7 @@ impl TempFile {
         Ok(Self { path, file, finished: false, _folder: folder })
     }
 
-    /// Gives it its name, in the place of what is there.
+    /// Renames the file to `place`, replacing any file there.
     pub(crate) fn finish(mut self, place: &Path) -> io::Result<()> {
         fs::rename(&self.path, place)?;
         self.finished = true;
@@ -55,16 +55,16 @@ impl TempFile {
     }
 }
 
-/// The name of a file beside this place, but for its process's number.
+/// The temporary name for `place`, without the process id.
 fn prefix(place: &Path) -> Vec<u8> {
     let own = place.file_name().unwrap_or_default();
-    // Some file systems refuse half a letter.
+    // Some file systems refuse a partial UTF-8 character.
     let is_between_letters = |at: &usize| own.to_str().is_none_or(|own| own.is_char_boundary(*at));
     let kept = (0..=own.len().min(NAME_LIMIT)).rfind(is_between_letters).unwrap_or(0);
     [b".", &own.as_bytes()[..kept], MARKER.as_bytes()].concat()
 }
 
-/// Whether a folder takes `name` for one of the `others`, as those do that ignore case. It is tried out.
+/// Tests whether a folder treats `name` as one of the `others`, as case-insensitive ones do.
 pub(super) fn collides(folder: &Path, name: &OsStr, others: &[OsString]) -> io::Result<bool> {
     let trial = folder.join(format!(".names{MARKER}{}", std::process::id()));
     fs::DirBuilder::new().mode(0o700).create(&trial)?;
@@ -74,7 +74,7 @@ pub(super) fn collides(folder: &Path, name: &OsStr, others: &[OsString]) -> io::
     collides
 }
 
-/// What there is of a file that is to be written to this place: what a killed process has left of it, or else an older state.
+/// A file to resume from: the temporary file of a killed process, or else the older version at `place`.
 pub(super) fn older(place: &Path) -> Option<fs::File> {
     let begins = prefix(place);
     let is_of_it = |name: &OsStr| name.as_bytes().starts_with(&begins) && is_stale(name);
@@ -86,7 +86,7 @@ pub(super) fn older(place: &Path) -> Option<fs::File> {
     if is_file { fs::File::open(path).ok() } else { None }
 }
 
-/// Removes from a folder what processes have left there that were killed while they wrote. It may fail: it is in nobody's way.
+/// Removes the temporary files of killed processes from a folder. Failure does no harm.
 pub(super) fn clear(folder: &Path) {
     let entries = fs::read_dir(folder).into_iter().flatten().flatten();
     for entry in entries.filter(|entry| is_stale(&entry.file_name())) {
@@ -95,7 +95,7 @@ pub(super) fn clear(folder: &Path) {
     }
 }
 
-/// Whether a name is one of ours, and its process runs no more.
+/// Whether this is a temporary name whose process has ended.
 fn is_stale(name: &OsStr) -> bool {
     let name = name.as_bytes();
     let number = name.rsplit(|byte| *byte == b'-').next().and_then(|digits| std::str::from_utf8(digits).ok());
@@ -127,7 +127,7 @@ mod tests {
         short.wait().unwrap();
         let (left, others) = (format!(".a.potluck-{ended}"), [format!("a.potluck-{ended}"), ".b.potluck-x".into()]);
         [&left, &others[0], &others[1]].into_iter().for_each(|name| fs::write(folder.path().join(name), "").unwrap());
-        // What there is of the file can be gone on with.
+        // A restore can resume from the partial file.
         fs::write(folder.path().join("a"), "older").unwrap();
         fs::write(folder.path().join(&left), "half of a newer").unwrap();
         let length = |place: &str| older(&folder.path().join(place)).map(|file| file.metadata().unwrap().len());

@@ -1,4 +1,4 @@
-//! Going on where a part of a list of files cannot be read, and saying so once.
+//! Scans a tree past its unreadable parts, and counts them.
 
 use bytes::Bytes;
 
@@ -6,10 +6,10 @@ use crate::session::{Differences, Scan, SessionError};
 use crate::vault::entry::Entry;
 use crate::vault::tree::{Difference, Skipped};
 
-/// Parts of lists of files that cannot be read.
+/// The parts of a tree that a scan had to skip.
 #[derive(Debug, Default)]
 pub struct Unlisted {
-    /// Files in them.
+    /// Number of files in them.
     pub files: u64,
     /// Total size of those files in bytes.
     pub bytes: u64,
@@ -28,7 +28,7 @@ impl Unlisted {
         }
     }
 
-    /// The next difference that can be told.
+    /// The next difference that can be read.
     pub async fn difference(&mut self, all: &mut Differences<'_>) -> Result<Option<Difference>, SessionError> {
         loop {
             match all.next().await {
@@ -38,7 +38,7 @@ impl Unlisted {
         }
     }
 
-    /// Counts a part that was skipped. Gives the error back if it concerns more than that part.
+    /// Counts a skipped part. Returns the error if it affects more than that part.
     pub fn add(&mut self, part: Option<Skipped>, why: SessionError) -> Result<(), SessionError> {
         let (Some(part), SessionError::Read(_) | SessionError::Vault(_)) = (part, &why) else { return Err(why) };
         self.files = self.files.saturating_add(part.entries);

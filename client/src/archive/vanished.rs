@@ -1,7 +1,7 @@
-//! Telling a file that was deleted during a walk from one that only cannot be found.
+//! Distinguishes a file that was deleted during a walk from one that merely cannot be found.
 //!
-//! "No such file" is also what the system says once a disk is taken away, a named folder is moved, or a share lists a
-//! name that it cannot open. Those files are not gone, and a backup must not pass over them in silence.
+//! The system also says "no such file" when a disk is removed, a named folder is moved, or a share lists a name that it
+//! cannot open. Those files still exist, and a backup must not skip them silently.
 
 use std::collections::HashSet;
 use std::ffi::OsString;
@@ -11,10 +11,10 @@ use std::{fs, io};
 
 use rustix::io::Errno;
 
-/// How often a folder is listed in vain. A share may have thousands of names in one folder that it cannot open.
+/// Most fruitless listings of one folder. A share may list thousands of names that it cannot open.
 const RELIST_LIMIT: u32 = 16;
 
-/// Where a walk met a name. What a person has named itself has none of this.
+/// Where a walk found a name. A path that the user named has no origin.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Origin {
     /// The file system of the folder that listed it.
@@ -24,23 +24,23 @@ pub(crate) struct Origin {
 }
 
 impl Origin {
-    /// In a folder that was met so, and lies on this file system.
+    /// The origin of names in a folder that has the origin `folder` and is on `device`.
     pub(super) fn inside(folder: Option<Self>, device: u64) -> Self {
         Self { device, depth: folder.map_or(0, |folder| folder.depth) + 1 }
     }
 }
 
-/// The folder that was listed last, as files vanish by the thousand.
+/// Caches the last folder listed, because files vanish by the thousand.
 #[derive(Debug, Default)]
 pub(super) struct Vanished {
     folder: PathBuf,
     names: HashSet<OsString>,
-    /// Listings of it that still had the name that was asked for.
+    /// Listings that still contained the name in question.
     misses: u32,
 }
 
 impl Vanished {
-    /// Whether this error means that something was deleted.
+    /// Whether `error` means that `path` was deleted.
     pub(super) fn has(&mut self, path: &Path, origin: Option<Origin>, error: &io::Error) -> bool {
         let is_missing = matches!(Errno::from_io_error(error), Some(Errno::NOENT | Errno::STALE));
         let Some(origin) = origin.filter(|_| is_missing) else { return false };

@@ -12,17 +12,16 @@ use super::mounts;
 use super::paths::{composed, join};
 use super::vanished::{Origin, Vanished};
 
-/// Something found.
 #[derive(Debug)]
 pub(crate) struct Found {
     pub(crate) path: PathBuf,
-    /// Its key in a snapshot: the path without the slash in front, with one at the end of a folder's.
+    /// In a backup, the path without its leading slash; a folder's ends in one. In a copy, relative to the start.
     pub(crate) key: Vec<u8>,
-    /// What the system says; of a link, of the link itself.
+    /// A link's metadata describes the link itself.
     pub(crate) metadata: Metadata,
-    /// Another file system begins here.
+    /// It is a mount point.
     pub(super) mounted: bool,
-    /// It is only on the way to what was named.
+    /// It is only an ancestor of a named path.
     pub(super) above: bool,
     pub(super) origin: Option<Origin>,
 }
@@ -34,13 +33,13 @@ impl Found {
     }
 }
 
-/// What is still to be visited.
+/// A path still to be visited.
 #[derive(Debug)]
 struct Next {
     path: PathBuf,
     key: Vec<u8>,
     origin: Option<Origin>,
-    /// Whether its contents are wanted: not of the folders above what was named.
+    /// Whether to visit its contents. False for the ancestors of a named path.
     inside: bool,
 }
 
@@ -74,7 +73,7 @@ pub(crate) struct Walk<'a> {
     pub(super) unmatched: Vec<&'a OsString>,
 }
 
-/// The key of something at an absolute path.
+/// The snapshot key of an absolute path.
 pub(super) fn key_of(path: &Path, is_dir: bool) -> Vec<u8> {
     let path = path.as_os_str().as_bytes();
     let path = path.strip_prefix(b"/").unwrap_or(path);

@@ -6,23 +6,22 @@ use std::path::Path;
 use bytes::Bytes;
 use rustix::io::Errno;
 
-/// Most bytes of a file's extended attributes that are kept, and what each takes in an entry beside its name and value.
+/// Most bytes of extended attributes kept per file, and the overhead of each attribute in an entry.
 const XATTRS: usize = 8 << 10;
 const LENGTHS: usize = 4;
 
-/// Most bytes of all their names that Linux lists.
+/// Linux's limit for the list of names, in bytes.
 const XATTR_NAMES: usize = 64 << 10;
 
-/// The extended attributes of a file.
 #[derive(Debug, Default)]
 pub(super) struct Xattrs {
     /// Names and values, sorted.
     pub(super) kept: Vec<(Bytes, Bytes)>,
-    /// The names of the others, each with why it is not kept.
+    /// The names that were not kept, each with the reason.
     pub(super) lacking: Vec<(Bytes, io::Error)>,
 }
 
-/// Those of something itself, but for the `unwanted` ones. An error if not even their names can be read.
+/// Reads all but the `unwanted` attributes, without following a link. Fails if they cannot be listed.
 pub(super) fn xattrs(path: &Path, unwanted: &[String]) -> io::Result<Xattrs> {
     let mut names = vec![0; 1024];
     let mut listed = rustix::fs::llistxattr(path, &mut names[..]);
@@ -36,7 +35,7 @@ pub(super) fn xattrs(path: &Path, unwanted: &[String]) -> io::Result<Xattrs> {
     Ok(gather(names.split(|byte| *byte == 0).filter(is_wanted), |name, value| rustix::fs::lgetxattr(path, name, value)))
 }
 
-/// Reads each, and keeps as many as fit: first those that say who may use the file.
+/// Reads the attributes and keeps as many as fit, starting with those that control access.
 fn gather<'a>(
     names: impl Iterator<Item = &'a [u8]>,
     read: impl Fn(&[u8], &mut [u8]) -> Result<usize, Errno>,
@@ -47,7 +46,7 @@ fn gather<'a>(
         value.resize(XATTRS, 0);
         match read(&name, &mut value) {
             Ok(len) => all.push((name, Bytes::copy_from_slice(&value[..len]))),
-            // It was removed meanwhile, or the file system lists what it does not have.
+            // It was removed meanwhile, or the file system lists attributes that it lacks.
             Err(Errno::NODATA | Errno::NOTSUP) => {}
             Err(Errno::RANGE) => xattrs.lacking.push((name, too_long())),
             Err(error) => xattrs.lacking.push((name, error.into())),

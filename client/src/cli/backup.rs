@@ -1,4 +1,4 @@
-//! `potluck backup`: files and folders of this machine, kept as a snapshot.
+//! `potluck backup`: its options, and how it reacts to signals.
 
 mod lists;
 mod summary;
@@ -29,13 +29,12 @@ use crate::vault::seal::ZSTD_LEVEL;
 /// Upper limit of `--read-concurrency`.
 const CONCURRENCY_LIMIT: u64 = 256;
 
-/// The highest of zstd's levels that needs no more memory than a backup has.
+/// The highest zstd level that fits a backup's memory budget.
 const LEVEL_LIMIT: i64 = 19;
 
-/// Signals within this time are one wish: `timeout` sends one to the program and one to its group.
+/// Signals within this time count as one: `timeout` sends one to the program and one to its group.
 const SIGNAL_DEBOUNCE: Duration = Duration::from_millis(250);
 
-/// Options of `backup`.
 #[derive(Debug, Args)]
 #[command(
     after_help = "What cannot be read stays as it was in the last snapshot of the same paths, and the exit code is 3.\n\
@@ -44,74 +43,73 @@ Where the network is gone, it is waited for: up to 15 minutes.\n\
 Ctrl-C keeps the files that were stored so far: run the same command again to go on. Ctrl-C twice ends at once."
 )]
 pub(super) struct Backup {
-    /// Files and folders of this machine; - is standard input
+    /// Local files and folders; - is standard input
     #[arg(value_name = "PATH")]
     paths: Vec<PathBuf>,
-    /// Read further paths from a file, one a line; may be repeated; - is standard input
+    /// Read more paths from a file, one per line; may be repeated; - is standard input
     #[arg(long, value_name = "FILE")]
     files_from: Vec<PathBuf>,
-    /// The same with a NUL byte behind each path, as 'find -print0' writes them
+    /// Like --files-from, with a NUL byte after each path, as from 'find -print0'
     #[arg(long, value_name = "FILE")]
     files_from_raw: Vec<PathBuf>,
-    /// Name of what comes from standard input
+    /// File name for the data from standard input
     #[arg(long, value_name = "NAME", default_value = "stdin")]
     stdin_name: OsString,
     #[command(flatten)]
     piped: Piped,
     #[command(flatten)]
     excludes: Excludes,
-    /// Call the snapshot so, to find it or keep it; may be repeated, or have commas between several
+    /// Tag the snapshot, to find or keep it later; may be repeated or comma-separated
     #[arg(long, value_name = "TAG")]
     tag: Vec<String>,
-    /// Name of this machine in the snapshot: machines that are given the same name count as one
+    /// Host name to record in the snapshot; machines given the same name count as one
     #[arg(long, value_name = "NAME", value_parser = host)]
     host: Option<String>,
     /// Time of the snapshot, if not now: 2026-12-19, '2026-12-19 10:30' or 2026-12-19T10:30:00Z
     #[arg(long, value_name = "TIME", value_parser = dates::parse)]
     time: Option<u64>,
-    /// Read every file, also one that the system says has not changed, and store anew what the vault has lost
+    /// Read unchanged files too, and store again any data that the vault has lost
     #[arg(long)]
     reread: bool,
-    /// Read so many files at once: fewer for a slow disk, more for a folder on the network
+    /// Number of files to read at once: fewer for a slow disk, more for a network folder
     #[arg(long, value_name = "N", default_value_t = BackupOptions::default().read_concurrency as u64)]
     #[arg(value_parser = clap::value_parser!(u64).range(1..=CONCURRENCY_LIMIT))]
     read_concurrency: u64,
-    /// How hard to compress what is new, 1 to 19: what does not shrink is stored as it is at any level
+    /// Compression level for new data, 1 to 19; data that does not shrink is always stored uncompressed
     #[arg(long, value_name = "LEVEL", default_value_t = ZSTD_LEVEL)]
     #[arg(value_parser = clap::value_parser!(i32).range(1..=LEVEL_LIMIT))]
     compression: i32,
-    /// Only say what would be stored
+    /// Only show what would be stored
     #[arg(long, short = 'n')]
     dry_run: bool,
-    /// Set once a named path or a whole disk could not be read. The exit code is the same as for one locked file.
+    /// Set if a named path or a whole disk could not be read. The exit code cannot tell that from one locked file.
     #[arg(skip)]
     pub(super) lacks_root: Arc<AtomicBool>,
     #[command(flatten)]
     pub(super) options: Options,
 }
 
-/// What is left out. What is named itself never is.
 #[derive(Debug, Args)]
 struct Excludes {
-    /// Leave out what fits a pattern as in .gitignore files, e.g. '*.o', 'node_modules/' or '/srv/tmp'; may be repeated
+    /// Exclude paths that match a .gitignore pattern, e.g. '*.o', 'node_modules/' or '/srv/tmp'; may be repeated
     #[arg(long, short = 'e', value_name = "PATTERN")]
     exclude: Vec<String>,
-    /// Leave out what fits a pattern in this file, one a line; may be repeated
+    /// Read exclude patterns from a file, one per line; may be repeated
     #[arg(long, value_name = "FILE")]
     exclude_file: Vec<PathBuf>,
-    /// Leave out what is in folders that are marked as caches by a file CACHEDIR.TAG
+    /// Exclude the contents of folders marked by a CACHEDIR.TAG file
     #[arg(long)]
     exclude_caches: bool,
-    /// Leave out what is in folders with a file of this name; may be repeated
+    /// Exclude the contents of folders that contain a file with this name; may be repeated
     #[arg(long, value_name = "NAME")]
     exclude_if_present: Vec<OsString>,
-    /// Leave out files that are larger
+    /// Exclude files larger than this
     #[arg(long, value_name = "SIZE")]
     exclude_larger_than: Option<ByteSize>,
-    /// Leave out the extended attribute of this name; may be repeated
+    /// Exclude the extended attribute with this name; may be repeated
     #[arg(long, value_name = "NAME")]
     exclude_xattr: Vec<String>,
-    /// Leave out what is in folders of other file systems
+    /// Do not descend into other file systems
     #[arg(long, short = 'x')]
     one_file_system: bool,
 }
@@ -156,7 +154,7 @@ impl Backup {
     }
 }
 
-/// A machine's name that a snapshot can hold.
+/// Parses a host name that fits into a snapshot.
 fn host(typed: &str) -> Result<String, String> {
     let name = text::composed(text::trimmed(typed));
     if name.len() > HOST_LIMIT {
@@ -212,7 +210,7 @@ pub(super) async fn backup(context: &Context<'_>, args: Backup) -> anyhow::Resul
     })
 }
 
-/// The first signal lets the backup keep what it has, the second ends it.
+/// The first signal stops the backup and keeps its work. The second ends the process.
 async fn stop_on_signal(stop: Arc<AtomicBool>, warn: impl Fn(&str)) {
     signalled().await;
     stop.store(true, Ordering::Relaxed);

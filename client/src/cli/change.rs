@@ -15,52 +15,49 @@ use crate::session::{Reader, Session, SessionError, Writer};
 use crate::vault::entry::Kind;
 use crate::vault::path;
 
-/// Options of `cp`.
 #[derive(Debug, Args)]
 pub(super) struct Cp {
     /// Path in the vault
     #[arg(value_name = "FROM")]
     from: OsString,
-    /// New path; a folder, or a path with a slash at its end, is copied into
+    /// New path; if it is a folder or ends in a slash, the copy goes inside it
     #[arg(value_name = "TO")]
     to: OsString,
-    /// Copy folders with all that is in them
+    /// Copy folders with their contents
     #[arg(long, short)]
     recursive: bool,
     #[command(flatten)]
     pub(super) options: Options,
 }
 
-/// Options of `mv`.
 #[derive(Debug, Args)]
 pub(super) struct Mv {
     /// Path in the vault
     #[arg(value_name = "FROM")]
     from: OsString,
-    /// New path; a folder, or a path with a slash at its end, is moved into
+    /// New path; if it is a folder or ends in a slash, the source moves inside it
     #[arg(value_name = "TO")]
     to: OsString,
     #[command(flatten)]
     pub(super) options: Options,
 }
 
-/// Options of `rm`.
 #[derive(Debug, Args)]
 pub(super) struct Rm {
     /// Paths in the vault
     #[arg(required = true, value_name = "PATH")]
     paths: Vec<OsString>,
-    /// Remove folders with all that is in them
+    /// Remove folders with their contents
     #[arg(long, short)]
     recursive: bool,
-    /// Do not mind what is not there
+    /// Ignore missing paths
     #[arg(long, short)]
     force: bool,
     #[command(flatten)]
     pub(super) options: Options,
 }
 
-/// The new path of what is at `key`.
+/// The destination of `key`.
 async fn place(reader: &Reader, key: &[u8], to: &OsStr) -> Result<Vec<u8>, SessionError> {
     let to = to.as_bytes();
     let folder = to.is_empty() || to.ends_with(b"/") || {

@@ -1,4 +1,4 @@
-//! `potluck check`: whether everything in the vault is there and right.
+//! `potluck check`: verifies that the vault's data is present and intact.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,11 +20,10 @@ use crate::session::{Broken, Checked, Lacking, Portion, Progress, SessionError};
 /// Most faults that are named one by one.
 const NAMED: usize = 20;
 
-/// What a command ends with when data cannot be had now, and when it is damaged.
+/// The exit codes for data that is unavailable now, and for damaged data.
 const AWAY: u8 = 5;
 const DAMAGED: u8 = 6;
 
-/// Options of `check`.
 #[derive(Debug, Args)]
 #[command(
     after_help = "Data is kept in blocks, each in pieces on several nodes. The nodes have to prove every piece.\n\
@@ -154,7 +153,7 @@ pub(super) async fn check(context: &Context<'_>, check: Check) -> anyhow::Result
     Ok(severity(&checked))
 }
 
-/// What a check ends with. Who is away explains what cannot be read; what is there and wrong is damage.
+/// The exit code. Absent nodes explain unreadable data, but data that is present and wrong is damage.
 fn severity(checked: &Checked) -> u8 {
     let spare = checked.lacking.iter().map(Lacking::spare).min();
     let lost = spare == Some(None) && checked.away == 0;
@@ -170,7 +169,7 @@ fn severity(checked: &Checked) -> u8 {
     }
 }
 
-/// How many of their shards are in place, for stripes that lack some, those with the least to spare first.
+/// A table of the stripes that lack shards, starting with those that have the fewest to spare.
 fn in_place(lacking: &[Lacking]) -> Table {
     let mut alike: BTreeMap<_, Vec<&Lacking>> = BTreeMap::new();
     for stripe in lacking {

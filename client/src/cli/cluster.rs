@@ -25,22 +25,20 @@ use crate::cluster::NodeStatus;
 use crate::human;
 use crate::session::Session;
 
-/// A survey older than this says little; nodes make one a minute, or as they are told.
+/// An older survey is stale. Nodes survey once a minute by default.
 const SURVEY_OLD_MS: u64 = 10 * 60_000;
 
-/// What one does with a cluster.
 #[derive(Debug, Subcommand)]
 pub(super) enum ClusterCommand {
     /// Show every node, and whether the data is safe
     Status(StatusOptions),
     /// Work out which schemes keep a file readable
     Plan(Plan),
-    /// Let years of a cluster pass in seconds: what is lost, and what repair moves
+    /// Simulate years of a cluster in seconds, to see losses and repair traffic
     #[cfg(feature = "embedded")]
     Simulate(Simulate),
 }
 
-/// Options of `status`.
 #[derive(Debug, Args)]
 pub(super) struct StatusOptions {
     #[command(flatten)]
@@ -82,33 +80,32 @@ pub(crate) struct Stripes {
     members: u64,
     /// Members that did not answer.
     silent: u64,
-    /// So many that stripes may be with them alone, which then nobody counts.
+    /// So many are silent that some stripes may be counted by no node.
     blind: bool,
-    /// Nodes that a new stripe takes to be whole, if fewer answered: until others come, none can be made so.
+    /// The nodes that a whole stripe needs, if fewer than that answered.
     too_few_for: Option<u64>,
     /// Nodes whose count is missing, old, or from before nodes came up.
     unsurveyed: u64,
     /// Shards that the nodes hold.
     shards: u64,
-    /// How long the busiest node's repair still takes, in milliseconds.
+    /// The remaining repair time of the busiest node, in milliseconds.
     repair_left_ms: u64,
-    /// Stripes that wait for repair, each counted by all who may have to see to it.
+    /// Stripes queued for repair, counted once by each node that may have to repair them.
     queued: u64,
-    /// Stripes by how many more of their shards may go before they cannot be read; the last so many or more.
+    /// Stripes by the number of shards that they can still lose. The last bucket includes higher numbers.
     by_spare: Vec<u64>,
     /// Shards that are still to move from nodes that leave.
     leaving_shards: u64,
-    /// Shards on their way to where they belong since nodes have come or gone.
+    /// Shards moving to new homes because nodes joined or left.
     moving_shards: u64,
-    /// Why those that lack shards do still, what needs somebody first. Nodes of older versions do not say it.
+    /// Why stripes still lack shards; reasons that need an operator come first. Older nodes do not report this.
     short: Vec<Short>,
 }
 
-/// How good it is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Verdict {
     Safe,
-    /// Nothing is missing, but some stripes were coded so that they bear no loss.
+    /// Nothing is missing, but some stripes have no parity.
     Bare,
     Repairing,
     AtRisk,
@@ -117,14 +114,13 @@ pub(crate) enum Verdict {
 }
 
 impl Stripes {
-    /// Sums the members' answers up. Of a stripe of `n` shards some live node holds one, and counts it, while fewer than
-    /// `n` are silent.
+    /// Sums the members' answers. While fewer than `n` are silent, a live node counts every stripe of `n` shards.
     pub(crate) fn sum<'a>(answers: impl IntoIterator<Item = Option<&'a StatusReply>>, n: usize) -> Self {
         let answers: Vec<Option<&StatusReply>> = answers.into_iter().collect();
         let heard: Vec<&StatusReply> = answers.iter().flatten().copied().collect();
-        // A survey from before a node came up, or from before it was noticed, is of another ring.
+        // A survey from before a node came up, or before that was noticed, describes an outdated ring.
         let youngest_ms = heard.iter().map(|status| status.uptime_ms).min().unwrap_or(0);
-        // Whoever still takes the silent for live has not looked at what they held either.
+        // A node that still thinks the silent ones are up has not checked their shards either.
         let answered = |node: &Bytes| heard.iter().any(|other| other.node == *node);
         let unnoticed = |status: &StatusReply| {
             let others = heard.iter().filter(|other| other.node != status.node);
@@ -151,20 +147,20 @@ impl Stripes {
             sum.leaving_shards += if status.leaving { status.shards } else { 0 };
             sum.by_spare.resize(sum.by_spare.len().max(status.stripes_by_spare.len()), 0);
             sum.by_spare.iter_mut().zip(&status.stripes_by_spare).for_each(|(sum, count)| *sum += count);
-            // The age of a survey that never was is the largest number there is.
+            // A node that has never surveyed reports the maximum age.
             let old = status.survey_age_ms > SURVEY_OLD_MS || status.survey_age_ms > youngest_ms;
             sum.unsurveyed += u64::from(old || status.survey_outdated || unnoticed(status));
         }
         sum
     }
 
-    /// The same where some stripes have but so many shards, as those from when the cluster was smaller.
+    /// Allows for stripes with only this many shards, written while the cluster was smaller.
     pub(crate) fn with_stripes_of(mut self, shards: usize) -> Self {
         self.blind |= self.silent > 0 && self.silent >= shards as u64;
         self
     }
 
-    /// Stripes that cannot be read any more once another holder goes.
+    /// Stripes that become unreadable if one more holder fails.
     fn at_their_last(&self) -> u64 {
         self.by_spare.first().copied().unwrap_or(0)
     }
@@ -203,7 +199,7 @@ impl Stripes {
         (!counts.is_empty()).then(|| counts.join(", "))
     }
 
-    /// In plain words.
+    /// The verdict in plain words.
     pub(crate) fn sentence(&self) -> String {
         match self.verdict() {
             Verdict::Safe if self.total() == 0 => "Nothing is stored yet.".into(),
@@ -253,7 +249,7 @@ impl Stripes {
         }
     }
 
-    /// Whether there are stripes that nobody has seen whole, and nodes that may have the rest. Without them those are uploads that were cut off.
+    /// Whether silent nodes may hold the rest of unconfirmed stripes. Otherwise those are interrupted uploads.
     fn in_doubt(&self) -> bool {
         self.unconfirmed > 0 && self.silent > 0
     }
@@ -283,23 +279,22 @@ impl Stripes {
         }
     }
 
-    /// What becomes of those that are at risk, and what to do.
+    /// Advice about the stripes at risk.
     fn advice(&self) -> String {
         self.foremost().map_or("Bring nodes back, or add some.".into(), |short| format!("{}.", short.told()))
     }
 
-    /// What to say first of those that lack shards: what only waits for sleepers comes last.
+    /// The reason to show first. Merely waiting for absent nodes ranks last.
     fn foremost(&self) -> Option<&Short> {
         self.short.iter().find(|short| short.reason() != Reason::Away).or(self.short.first())
     }
 
-    /// That some lack shards.
     fn lacking(&self) -> String {
         let verb = if self.degraded == 1 { "lacks" } else { "lack" };
         format!("{} of {} {verb} shards", self.degraded, human::count(self.total(), "stripe"))
     }
 
-    /// Whose reports are missing from the sums; empty if nobody's.
+    /// A sentence about the reports missing from the sums, if they matter.
     fn missing(&self) -> String {
         if !self.blind {
             return String::new();
@@ -334,7 +329,7 @@ impl Verdict {
     }
 }
 
-/// A member's answer; `None` of one that does not answer. Those that have gone are left out.
+/// Each member's answer, or `None` if it is silent. Former members are skipped.
 fn answers(nodes: &[NodeStatus]) -> impl Iterator<Item = Option<&StatusReply>> {
     nodes.iter().filter_map(|node| Some(node.answer.as_ref()?.as_ref().ok()))
 }
@@ -481,7 +476,7 @@ fn warn_of_risks(screen: &Screen, session: &Session, nodes: &[NodeStatus], doubt
     }
 }
 
-/// What nodes have in their trash, and how much of that is as good as free; `None` if it is empty.
+/// Describes the size of the trash and how much of it can be freed at once. `None` if it is empty.
 fn trash<'a>(answers: impl Iterator<Item = &'a StatusReply>) -> Option<String> {
     let sum = answers.fold((0, 0), |(all, ready), status| (all + status.trash, ready + status.trash_ready));
     match sum {
@@ -493,7 +488,7 @@ fn trash<'a>(answers: impl Iterator<Item = &'a StatusReply>) -> Option<String> {
     }
 }
 
-/// Why stripes lack shards still, by the names of the reasons that there are.
+/// The stripes that still lack shards, keyed by reason.
 fn short_object(short: &[Short]) -> serde_json::Value {
     let parts = short.iter().map(|part| {
         let told = json!({ "stripes": part.stripes, "bytes": part.bytes, "wait_ms": part.wait_ms });
@@ -502,14 +497,14 @@ fn short_object(short: &[Short]) -> serde_json::Value {
     parts.collect::<serde_json::Map<_, _>>().into()
 }
 
-/// How many nodes do not fully trust one.
+/// How many nodes distrust a given node.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct Doubts {
     suspect: u64,
     excluded: u64,
 }
 
-/// What a node gets from those who doubt it.
+/// Describes how the other nodes treat a node that they distrust.
 fn consequence(suspect: u64, excluded: u64) -> String {
     let give = |count| potluck_proto::human::many(count, "node gives", "nodes give");
     let none = (excluded > 0).then(|| format!("{} it no new shards", give(excluded)));
@@ -517,7 +512,7 @@ fn consequence(suspect: u64, excluded: u64) -> String {
     none.into_iter().chain(last).collect::<Vec<_>>().join(", ")
 }
 
-/// Whom others do not fully trust, by what each has seen itself.
+/// The distrusted nodes, from each node's own observations.
 fn doubts<'a>(answers: impl Iterator<Item = &'a StatusReply>) -> BTreeMap<NodeId, Doubts> {
     let mut doubts: BTreeMap<NodeId, Doubts> = BTreeMap::new();
     for status in answers {
@@ -556,7 +551,7 @@ fn row(node: &NodeStatus) -> Vec<Cell> {
             reached(status).unwrap_or_default().into(),
         ]);
     } else if node.standing == Standing::Member {
-        // What it said last; the number of its shards is not among that.
+        // Use the node's last record, which has no shard count.
         let used = match node.record.used() {
             0 => format!("under {}", human::size(node.record.capacity / FILL_PARTS)),
             used => format!("about {}", human::size(used)),
@@ -571,7 +566,7 @@ fn row(node: &NodeStatus) -> Vec<Cell> {
     cells
 }
 
-/// How a node says that others reach it. Older ones do not say.
+/// How others reach a node, by its own account. Older nodes do not report this.
 fn reached(status: &StatusReply) -> Option<String> {
     status.reach.as_ref().map(|reach| reach.way().name())
 }
@@ -666,7 +661,7 @@ mod tests {
         let last = StatusReply { stripes_by_spare: vec![5], ..node(5, 0, 0, 0) };
         let text = Stripes::sum([Some(&last)], 1).sentence();
         assert!(text.starts_with("Only while no node goes: 5 of 5 stripes"), "{text}");
-        // Older ones have fewer shards than new ones, and may be with the silent alone.
+        // Older stripes have fewer shards, which may all be on silent nodes.
         assert_eq!(Stripes::sum([Some(&two), None], 2).with_stripes_of(1).verdict(), Verdict::NotYetKnown);
         let risky = node(4, 0, 2, 0);
         let text = Stripes::sum([Some(&risky), None, None], 2).sentence();
@@ -701,7 +696,7 @@ mod tests {
             let text = sum.sentence();
             assert!(text.starts_with("Not known yet: 2 of 3 nodes do not answer: what only they have"), "{text}");
         }
-        // One has come up after the other's last survey.
+        // One node came up after the other's last survey.
         let named = |name: &'static [u8], up: &[&'static [u8]], uptime_ms, survey_age_ms| StatusReply {
             node: name.into(),
             up: up.iter().map(|name| (*name).into()).collect(),

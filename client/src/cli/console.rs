@@ -175,7 +175,7 @@ impl Reporter for Screen {
     }
 }
 
-/// What files wait for.
+/// Names the nodes that must come back.
 fn needed(away: &[NodeId]) -> String {
     let named: Vec<String> = away.iter().take(NAMED as usize).map(|node| node.short().to_string()).collect();
     match away.len() {

@@ -1,5 +1,4 @@
-//! What the commands on a vault begin with: the folder that is meant, the vault opened, its state with what is to be
-//! said about it.
+//! The first steps of every vault command: find the vault, open it, read its state and warn about problems.
 
 use potluck_proto::clocks;
 
@@ -16,7 +15,6 @@ use crate::session::{
 };
 use crate::vault::merge::Conflict;
 
-/// A command's surroundings.
 pub(super) struct Context<'a> {
     pub(super) options: Options,
     pub(super) screen: &'a Screen,
@@ -33,7 +31,7 @@ impl<'a> Context<'a> {
         Ok(Self { options, screen, home, environment })
     }
 
-    /// As it is, for a command that moves few bytes.
+    /// Tunes the context for a command that moves few bytes.
     pub(super) fn brief(self) -> Self {
         Self { environment: Environment { brief: true, ..self.environment }, ..self }
     }
@@ -44,12 +42,12 @@ impl<'a> Context<'a> {
         self.options.vault.clone().or_else(from_environment)
     }
 
-    /// The folder of the vault that is meant.
+    /// The folder of the selected vault.
     pub(super) fn folder(&self) -> Result<VaultFolder, SessionError> {
         Ok(self.home.only_or_default(self.vault_name().as_deref())?)
     }
 
-    /// Opens the vault that is meant; its passphrase is asked for if it has one.
+    /// Opens the selected vault, asking for its passphrase if it has one.
     pub(super) async fn open(&self) -> anyhow::Result<Session> {
         let folder = self.folder()?;
         let passphrase = match folder.needs_passphrase()? {
@@ -64,7 +62,7 @@ impl<'a> Context<'a> {
         Ok(session)
     }
 
-    /// Says so if whoever runs the cluster has ended the vault.
+    /// Warns if the cluster's operator has ended the vault.
     pub(super) fn tell_of_end(&self, session: &Session) {
         if let Some(ended) = session.ended() {
             self.screen.warn(format!(
@@ -77,7 +75,7 @@ impl<'a> Context<'a> {
         }
     }
 
-    /// Says so if this machine's clock is wrong, by what the nodes say.
+    /// Warns if this machine's clock disagrees with the nodes' clocks.
     fn tell_of_clock(&self, session: &Session) {
         if let Some(off) = clocks::wrong(session.cluster().clock_ahead_ms(session.now_ms())) {
             self.screen.warn(format!(
@@ -87,12 +85,11 @@ impl<'a> Context<'a> {
         }
     }
 
-    /// A writer of the vault.
     pub(super) async fn writer(&self, session: &Session) -> Result<Writer, SessionError> {
         waiting(self.screen, "the vault's newest state from enough nodes", session.writer()).await
     }
 
-    /// The newest state; what makes it doubtful is told. With `certain` a doubtful one is an error.
+    /// Reads the newest state and warns if it may be stale. With `certain`, that is an error.
     pub(super) async fn state(&self, session: &Session, certain: bool) -> anyhow::Result<State> {
         let state = waiting(self.screen, "the vault's newest state", session.state()).await?;
         let doubts = doubts(&state);
@@ -106,14 +103,14 @@ impl<'a> Context<'a> {
         Ok(state)
     }
 
-    /// Commits, and says what of other devices' changes came in the way.
+    /// Commits, and warns about conflicts with other devices' changes.
     pub(super) async fn commit(&self, writer: Writer) -> Result<Committed, SessionError> {
         let committed = writer.commit().await?;
         self.tell_conflicts(&committed.conflicts);
         Ok(committed)
     }
 
-    /// Says where files are that were changed on two devices at once.
+    /// Names the files that two devices changed at once, and their copies.
     pub(super) fn tell_conflicts(&self, conflicts: &[Conflict]) {
         for conflict in conflicts {
             self.screen.warn(format!(
@@ -124,12 +121,12 @@ impl<'a> Context<'a> {
         }
     }
 
-    /// All snapshots, for a command that only reads: where a part of their list cannot be read, it goes on with the others.
+    /// The readable snapshots. Warns about the others.
     pub(super) async fn snapshots(&self, session: &Session, state: &State) -> Result<Vec<Kept>, SessionError> {
         readable_snapshots(session, state, self.screen).await
     }
 
-    /// Says where the files are, if a command reads the present files and the vault has only snapshots.
+    /// Prints a hint if a command reads the present files and the vault has only snapshots.
     pub(super) async fn point_to_snapshots(
         &self,
         session: &Session,
@@ -165,7 +162,7 @@ impl<'a> Context<'a> {
     }
 }
 
-/// Why a state may not be the newest; in sentences.
+/// The reasons why a state may not be the newest, as messages.
 pub(super) fn doubts(state: &State) -> Vec<String> {
     let mut doubts = Vec::new();
     if let Freshness::PossiblyStale(why) = &state.freshness {

@@ -1,8 +1,8 @@
-//! `potluck demo`: the whole promise in one process. A cluster of real nodes on loopback, files stored, nodes killed,
-//! every byte compared, repair awaited and checked, more nodes killed, every byte compared again.
+//! `potluck demo`: runs a cluster of real nodes on loopback. It stores files, kills nodes and compares every byte.
+//! After repair it kills more nodes and compares again.
 //!
-//! Nothing here is simulated: identities, disks, QUIC and the client are those of every day, only the intervals are
-//! short. It succeeds only if every byte compared equal.
+//! Nothing is simulated: identities, disks, QUIC and the client are the real ones, with shorter intervals. The demo
+//! succeeds only if every byte compares equal.
 
 mod check;
 mod choice;
@@ -31,10 +31,9 @@ use crate::session::{Environment, Freshness, Home, Progress, Session, State};
 use crate::vault::keyfile::Protection;
 use crate::vault::sheet::RecoverySheet;
 
-/// Nodes of the cluster.
 const NODES: usize = 12;
 
-/// Their zones, in turn.
+/// Assigned to the nodes in turn.
 const ZONES: [&str; 4] = ["north", "east", "south", "west"];
 
 /// Data and parity shards.
@@ -43,24 +42,22 @@ const SCHEME: (usize, usize) = (5, 3);
 /// How long repair may go without making another stripe whole before the demo gives up.
 const REPAIR_DEADLINE: Duration = Duration::from_secs(180);
 
-/// Time between two looks at the shards while repair is on.
+/// How often to poll the shards during repair.
 const REPAIR_LOOK: Duration = Duration::from_millis(200);
 
 /// The vault's name in the demo's folders.
 const VAULT: &str = "demo";
 
-/// Options of `demo`.
 #[derive(Debug, Args)]
 pub(super) struct Demo {
     /// Folder to store. Default: Potluck's source tree, if it is there, and a file of 256 MiB
     #[arg(value_name = "DIR")]
     folder: Option<PathBuf>,
-    /// Leave the cluster running, and print how to go on by hand
+    /// Leave the cluster running, and print commands to try by hand
     #[arg(long)]
     keep: bool,
 }
 
-/// Runs the demo; its exit code.
 pub(super) async fn run(demo: Demo, screen: &Screen) -> anyhow::Result<u8> {
     let goods = match &demo.folder {
         Some(folder) => Goods::folder(folder)?,
@@ -102,13 +99,11 @@ async fn play(nodes: &mut Nodes, goods: Goods, screen: &Screen) -> anyhow::Resul
         scheme.m()
     ))?;
 
-    // A cluster.
     let meter = Meter::things(screen, "cluster", NODES as u64);
     nodes.found_and_join(&meter).await?;
     drop(meter);
     teller.step("cluster", &format!("{NODES} nodes, each with its own key, disk folder and QUIC port"))?;
 
-    // A vault.
     let environment = Environment::real()?;
     let meter = Meter::things(screen, "vault", 0);
     let token = nodes.invite(InviteKind::Vault)?;
@@ -117,7 +112,6 @@ async fn play(nodes: &mut Nodes, goods: Goods, screen: &Screen) -> anyhow::Resul
     drop(meter);
     teller.step("vault", "made with an invite token; its recovery sheet has 24 words and three addresses")?;
 
-    // Files.
     let (stored, put_time) = put(&goods, session, screen).await?;
     let mut census = Census::take(nodes).await?;
     teller.step(
@@ -141,7 +135,6 @@ async fn play(nodes: &mut Nodes, goods: Goods, screen: &Screen) -> anyhow::Resul
     let doomed = choice::first(&nodes.zones(), nodes.founder(), &on(&sheet), scheme.m());
     teller.holdings(nodes, &census, &doomed)?;
 
-    // The first loss.
     let original = census.clone();
     let repaired_before = nodes.repaired_bytes();
     let lost = Instant::now();
@@ -149,7 +142,6 @@ async fn play(nodes: &mut Nodes, goods: Goods, screen: &Screen) -> anyhow::Resul
     teller.step("kill", &format!("{} are gone without a goodbye, their disks wiped", names(nodes, &doomed)))?;
     let (first, _) = read_back(nodes, &environment, &sheet, "client-2", &stored, &mut teller, screen).await?;
 
-    // Repair.
     let proved = await_repair(nodes, &mut census, screen).await?;
     let repair_time = lost.elapsed();
     let repaired = nodes.repaired_bytes().saturating_sub(repaired_before);
@@ -164,7 +156,6 @@ async fn play(nodes: &mut Nodes, goods: Goods, screen: &Screen) -> anyhow::Resul
         ),
     )?;
 
-    // The second loss.
     let second = second_loss(nodes, &original, &census, &sheet, scheme, &mut teller, screen).await?;
     let (last, state) = read_back(nodes, &environment, &sheet, LAST, &stored, &mut teller, screen).await?;
     if let Freshness::PossiblyStale(why) = &state.freshness {
@@ -214,7 +205,7 @@ async fn await_repair(nodes: &Nodes, census: &mut Census, screen: &Screen) -> an
             meter.say("reading and hashing every shard");
             match check::read_all(nodes, census).await {
                 Ok(bytes) => return Ok(bytes),
-                // What is wrong is for repair to mend.
+                // Keep waiting: repair should fix this too.
                 Err(error) => tracing::warn!(%error, "a stripe is not whole after all"),
             }
         }

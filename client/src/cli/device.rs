@@ -1,4 +1,4 @@
-//! `potluck device`: let other machines and people use the vault, until that is taken back.
+//! `potluck device`: grants and revokes access to the vault for other machines and people.
 
 use clap::{Args, Subcommand, ValueEnum};
 use owo_colors::Style;
@@ -17,59 +17,54 @@ use crate::session::Device;
 const KEYS_STAY: &str = "It keeps the vault's keys: whoever was let in and runs a node can still read what is stored \
                          later. For secrets, make a new vault.";
 
-/// What one does with devices.
 #[derive(Debug, Subcommand)]
 pub(super) enum DeviceCommand {
-    /// Let a device in: prints the token that 'potluck vault join' sets it up with
+    /// Add a device, and print its token for 'potluck vault join'
     Add(Add),
-    /// List the devices that were let in
+    /// List the added devices
     List(List),
-    /// Take the rights of a device back, for ever
+    /// Revoke a device's access permanently
     Revoke(Revoke),
 }
 
-/// Options of `add`.
 #[derive(Debug, Args)]
 pub(super) struct Add {
-    /// What to call it; the same name with the same rights prints the same token again
+    /// Name of the device; the same name with the same rights prints the same token again
     #[arg(value_name = "NAME")]
     name: String,
-    /// What it may do
+    /// What the device may do
     #[arg(long, value_enum, default_value_t = Role::Backup)]
     may: Role,
-    /// Until when; without it there is no end. 2026-12-19 (all that day), '2026-12-19 10:30' or 2026-12-19T10:30:00Z
+    /// When access ends (default: never): 2026-12-19 (inclusive), '2026-12-19 10:30' or 2026-12-19T10:30:00Z
     #[arg(long, value_name = "TIME", value_parser = dates::parse_end)]
     until: Option<u64>,
     #[command(flatten)]
     options: Options,
 }
 
-/// Options of `list`.
 #[derive(Debug, Args)]
 pub(super) struct List {
     #[command(flatten)]
     options: Options,
 }
 
-/// Options of `revoke`.
 #[derive(Debug, Args)]
 #[command(after_help = KEYS_STAY)]
 pub(super) struct Revoke {
-    /// The device, as it was called when it was let in
+    /// The name that the device was added with
     #[arg(value_name = "NAME")]
     name: String,
     #[command(flatten)]
     options: Options,
 }
 
-/// What a device that was let in may do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Role {
     /// List and restore
     Read,
-    /// That, and add snapshots: nothing that is in the vault can be changed or removed
+    /// Also add snapshots, but not change or remove anything
     Backup,
-    /// All that its owner may, but let others in or send them away
+    /// Everything that the owner may do, except adding and revoking devices
     Everything,
 }
 

@@ -1,4 +1,4 @@
-//! `potluck dump`: a file of a snapshot, or a folder as an archive, into a file or for another program.
+//! `potluck dump`: writes a snapshot's file, or a folder as an archive, to a file or a pipe.
 
 use std::collections::HashMap;
 use std::ffi::{OsStr, OsString};
@@ -31,10 +31,10 @@ use crate::session::{FileStream, Reader, SessionError};
 use crate::vault::attributes::Attributes;
 use crate::vault::entry::{Entry, Kind};
 
-/// Files that are fetched together: so many bytes, so many files.
+/// Most bytes and files fetched in one batch.
 const TOGETHER: (u64, usize) = (32 << 20, 1024);
 
-/// From this size on a zip file needs longer numbers, with room for what does not shrink.
+/// Files from this size on need ZIP64. The margin allows for data that does not compress.
 const ZIP64: u64 = 0xF000_0000;
 
 /// Nanoseconds of a second.
@@ -45,11 +45,10 @@ const NS: i64 = 1_000_000_000;
 enum Format {
     /// With owners, extended attributes, links and devices
     Tar,
-    /// Compressed, for any system: names, contents, permissions and times. A byte of a name that is no UTF-8 becomes %XX
+    /// Compressed and portable: names, contents, permissions and times. Invalid UTF-8 in a name becomes %XX
     Zip,
 }
 
-/// Options of `dump`.
 #[derive(Debug, Args)]
 #[command(
     after_help = "A file comes as it is, a folder as an archive in which paths are those of the snapshot: 'potluck dump latest \
@@ -59,10 +58,10 @@ pub(super) struct Dump {
     /// Snapshot, by the first digits of its id or as 'latest'
     #[arg(value_name = "ID")]
     snapshot: String,
-    /// File or folder, by its path in the snapshot; /: all
+    /// File or folder, by its path in the snapshot; / is everything
     #[arg(value_name = "PATH")]
     source: OsString,
-    /// Kind of archive that a folder becomes
+    /// Archive format for a folder
     #[arg(long, short, value_name = "KIND", default_value = "tar")]
     archive: Format,
     /// Write into this file, not to standard output
@@ -120,7 +119,7 @@ pub(super) async fn dump(context: &Context<'_>, mut dump: Dump) -> anyhow::Resul
 
 type Out = BufWriter<Box<dyn Write + Send>>;
 
-/// What is on its way into an archive.
+/// The state of a running dump.
 struct Pack<'a> {
     reader: &'a Reader,
     context: &'a Context<'a>,
@@ -140,7 +139,7 @@ impl Pack<'_> {
         Ok(out)
     }
 
-    /// All that is in a folder, in order. What lies side by side in the vault is fetched together.
+    /// Packs a folder's contents in order, fetching neighbouring files together.
     async fn folder(&mut self, key: Bytes, mut archive: impl Archive) -> anyhow::Result<Out> {
         let (mut scan, mut batch, mut bytes) = (self.reader.scan(key), Vec::new(), 0);
         loop {
@@ -188,23 +187,23 @@ impl Pack<'_> {
     }
 }
 
-/// Something that is to be in an archive.
+/// A member of the archive.
 struct Thing {
     key: Bytes,
     entry: Entry,
     attributes: Attributes,
-    /// What a symbolic link points to; of a file, another name under which it is in the archive already.
+    /// A symbolic link's target, or another name of this file that is already in the archive.
     link: Option<Bytes>,
 }
 
 impl Thing {
-    /// How many of them follow in the archive.
+    /// Bytes of content that follow in the archive.
     fn bytes(&self) -> u64 {
         if self.entry.kind == Kind::File && self.link.is_none() { self.entry.size } else { 0 }
     }
 }
 
-/// The contents of several files, one after the other, for who waits for them on his own thread.
+/// A blocking reader over the contents of several files, one after the other.
 struct Bodies {
     stream: FileStream,
     rest: Bytes,
@@ -230,12 +229,12 @@ impl Read for Bodies {
 }
 
 trait Archive {
-    /// The name under which a file is in the archive already, if it can say that two names are one file.
+    /// An earlier name of this file in the archive, if the format supports hard links.
     fn first_name(&mut self, _key: &Bytes, _entry: &Entry, _attributes: &Attributes) -> Option<Bytes> {
         None
     }
 
-    /// Adds something whose bytes are `body`; `false` if this kind of archive cannot hold it.
+    /// Adds a member with the content `body`. Returns `false` if the format cannot hold it.
     fn add(&mut self, thing: &Thing, body: &mut impl Read) -> io::Result<bool>;
 
     fn finish(self) -> io::Result<Out>;
@@ -243,7 +242,7 @@ trait Archive {
 
 struct Tar {
     builder: tar::Builder<Out>,
-    /// Of files with several names the first one.
+    /// The first name in each group of hard links.
     linked: HashMap<(u64, u64), (Bytes, Vec<u8>)>,
 }
 
@@ -285,7 +284,7 @@ impl Archive for Tar {
             header.set_device_major(rustix::fs::major(attributes.device))?;
             header.set_device_minor(rustix::fs::minor(attributes.device))?;
         }
-        // What the old header has no room for.
+        // PAX extensions carry the fields that the old header lacks.
         let sign = if seconds < 0 { "-" } else { "" };
         let time = format!("{sign}{}.{:09}", (entry.mtime_ns / NS).abs(), (entry.mtime_ns % NS).abs());
         let mut more: Vec<(String, &[u8])> = Vec::new();
@@ -308,7 +307,7 @@ impl Archive for Tar {
     }
 }
 
-/// Names in a zip file are UTF-8. Other bytes are written as in an address, so that two names stay two.
+/// Names in a zip file are UTF-8. Other bytes are percent-encoded, so that different names stay different.
 fn zip_name(name: &[u8]) -> String {
     let mut text = String::new();
     for chunk in name.utf8_chunks() {
@@ -327,7 +326,7 @@ impl Archive for Zip {
         if entry.mode != 0 {
             options = options.unix_permissions(entry.mode);
         }
-        // Its times are those of the wall, from 1980 on.
+        // Zip stores local time, from 1980 on.
         let time = jiff::Timestamp::from_nanosecond(entry.mtime_ns.into()).map_err(io::Error::other)?;
         if let Ok(time) = TimeZone::system().to_datetime(time).try_into() {
             options = options.last_modified_time(time);

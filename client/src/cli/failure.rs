@@ -1,4 +1,4 @@
-//! What an error means for the program's end. Messages are the errors' own.
+//! Maps errors to exit codes. The errors supply their own messages.
 
 use std::io::ErrorKind;
 
@@ -6,27 +6,27 @@ use crate::archive::PatternError;
 use crate::session::SessionError;
 use crate::vault::VaultError;
 
-/// The arguments cannot be meant so.
+/// The arguments are invalid.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub(super) struct Usage(pub(super) String);
 
-/// A token or the words of a sheet are not what was given out.
+/// A token or recovery sheet is garbled.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub(super) struct NoKey(pub(super) String);
 
-/// A passphrase is wanted and there is none.
+/// No usable passphrase was given.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub(super) struct NoPassphrase(pub(super) String);
 
-/// There is no such thing.
+/// Something that the user named does not exist.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub(super) struct Missing(pub(super) String);
 
-/// Something was to be done only on a certain answer, and the answer is not.
+/// The command needs a definite answer from the cluster and did not get one.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub(super) struct NotCertain(pub(super) String);
@@ -36,14 +36,14 @@ pub(super) struct NotCertain(pub(super) String);
 pub(super) struct Failure {
     /// The exit code.
     pub(super) code: u8,
-    /// The reader of the output has gone, as `head` does: no error to be told.
+    /// The reader closed the pipe, as `head` does, so no error is printed.
     pub(super) silent: bool,
 }
 
 impl Failure {
     pub(super) fn of(error: &anyhow::Error) -> Self {
         for cause in error.chain() {
-            // A path that no vault can have is the user's, wherever it was noticed.
+            // An invalid vault path is a usage error, wherever it was noticed.
             if let Some(SessionError::Vault(VaultError::Path(_))) = cause.downcast_ref::<SessionError>() {
                 return Self { code: 2, silent: false };
             }
@@ -72,7 +72,7 @@ impl Failure {
     }
 }
 
-/// An error with its causes, each told once: some say their cause themselves.
+/// Formats an error with its causes. Skips a cause that the message already includes.
 pub(super) fn text(error: &anyhow::Error) -> String {
     error.chain().skip(1).fold(error.to_string(), |text, cause| {
         let cause = cause.to_string();

@@ -1,6 +1,6 @@
-//! `potluck find`: where in the vault something is, or was: among the present files and in all snapshots.
+//! `potluck find`: searches the present files and all snapshots.
 //!
-//! Of a row of snapshots of the same paths only the first is read whole, of each other what differs from the one before.
+//! In a series of snapshots of the same paths, only the first is read whole. The others are read as differences.
 
 use std::collections::BTreeMap;
 
@@ -24,7 +24,6 @@ use crate::vault::snapshot::Snapshot;
 /// Most versions of files that are shown: memory stays bounded whatever the pattern.
 const MOST: usize = 100_000;
 
-/// Options of `find`.
 #[derive(Debug, Args)]
 #[command(
     after_help = "Patterns are those of .gitignore files: 'letter*' is a name anywhere, 'photos/*.jpg' the end of a path, '/srv/photos/*.jpg' a whole one, 'photos/' a folder.\nEach version of a \
@@ -34,7 +33,7 @@ pub(super) struct Find {
     /// Names or paths, e.g. '*.jpg'
     #[arg(required = true, value_name = "PATTERN")]
     patterns: Vec<String>,
-    /// Take capital and small letters for the same
+    /// Ignore case
     #[arg(long, short)]
     ignore_case: bool,
     #[command(flatten)]
@@ -43,19 +42,19 @@ pub(super) struct Find {
     pub(super) options: Options,
 }
 
-/// A version of something that was found.
+/// One version of a matching path.
 struct Found<'k> {
     key: Bytes,
     /// Without its content.
     entry: Entry,
-    /// The snapshots that have it, in order of time; none: it is among the present files.
+    /// The snapshots that have it, oldest first. Empty for a present file.
     snapshots: &'k [&'k Kept],
 }
 
 /// States of the same files, in order of time.
 struct Row<'k> {
     states: Vec<State>,
-    /// What they are of; none: the present files.
+    /// The snapshot of each state. Empty for the present files.
     snapshots: Vec<&'k Kept>,
 }
 
@@ -94,7 +93,7 @@ pub(super) async fn find(context: &Context<'_>, find: Find) -> anyhow::Result<u8
     Ok(code)
 }
 
-/// What fits in all rows, and what could not be looked at.
+/// The matches in all rows, and the parts that could not be read.
 async fn search_all<'k>(
     session: &Session,
     nothing: &State,
@@ -106,7 +105,7 @@ async fn search_all<'k>(
         let (before, mut gaps) = (found.len(), Unlisted::default());
         search(session, nothing, (&row.states, &row.snapshots), patterns, &mut found, &mut gaps).await?;
         if gaps.why.is_some() {
-            // A gap in one state hides what its neighbours have there: each is read by itself.
+            // A gap in one state hides its neighbours' entries there, so read each state separately.
             found.truncate(before);
             for number in 0..row.states.len() {
                 let alone = (&row.states[number..=number], row.snapshots.get(number..=number).unwrap_or_default());
@@ -117,7 +116,7 @@ async fn search_all<'k>(
     Ok((found, unlisted))
 }
 
-/// Adds what fits in a row of states.
+/// Adds the matches in one row of states.
 async fn search<'k>(
     session: &Session,
     nothing: &State,
@@ -126,7 +125,7 @@ async fn search<'k>(
     found: &mut Vec<Found<'k>>,
     unlisted: &mut Unlisted,
 ) -> anyhow::Result<()> {
-    // What the last state has, and since which.
+    // The matches in the previous state, each with the first state that had it.
     let mut there: BTreeMap<Bytes, (Entry, usize)> = BTreeMap::new();
     let mut add = |key: Bytes, entry: Entry, states: std::ops::Range<usize>| {
         if found.len() < MOST {
@@ -151,7 +150,7 @@ async fn search<'k>(
                 add(difference.key.clone(), entry, since..number);
             }
             if let Some(entry) = difference.right.filter(|_| there.len() < MOST) {
-                // Of thousands only what is shown is kept.
+                // There may be thousands, so keep only the fields that are shown.
                 let shown = Entry {
                     size: entry.size,
                     mode: entry.mode,

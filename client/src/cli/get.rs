@@ -1,4 +1,4 @@
-//! `potluck get` and `potluck cat`: files of the vault onto this machine.
+//! `potluck get` and `potluck cat`: fetch files from the vault.
 
 use std::ffi::{OsStr, OsString};
 use std::io::{self, Write};
@@ -21,7 +21,6 @@ use crate::session::{Reader, SessionError};
 use crate::vault::entry::Kind;
 use crate::vault::path;
 
-/// Options of `get`.
 #[derive(Debug, Args)]
 #[command(
     after_help = "A folder got to a name becomes that name; end the target with a slash to get it into a folder."
@@ -30,13 +29,13 @@ pub(super) struct Get {
     /// Path in the vault
     #[arg(value_name = "SRC")]
     source: OsString,
-    /// Where on this machine; - is standard output
+    /// Local path; - is standard output
     #[arg(value_name = "DST", default_value = ".")]
     target: PathBuf,
-    /// Get folders with all that is in them
+    /// Get folders with their contents
     #[arg(long, short)]
     recursive: bool,
-    /// Leave what is there alone, also where it differs
+    /// Keep existing files, even if they differ
     #[arg(long)]
     keep: bool,
     #[command(flatten)]
@@ -45,7 +44,6 @@ pub(super) struct Get {
     pub(super) options: Options,
 }
 
-/// Options of `cat`.
 #[derive(Debug, Args)]
 pub(super) struct Cat {
     /// Paths in the vault
@@ -75,7 +73,7 @@ async fn write_out(reader: &Reader, path: &OsStr) -> anyhow::Result<()> {
     }
     let mut stream = reader.open(entry).stream(0..u64::MAX);
     while let Some(bytes) = stream.next().await {
-        // A pipe's reader may be slow; meanwhile the network goes on on other threads.
+        // A pipe's reader may be slow. The network keeps running on other threads meanwhile.
         let bytes = bytes?;
         tokio::task::block_in_place(|| io::stdout().lock().write_all(&bytes))?;
     }

@@ -1,4 +1,4 @@
-//! The bytes that are stored: a file as long as it was when it was opened, or what another program writes.
+//! The stream behind the path `-`: standard input, or the output of a command.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -7,13 +7,12 @@ use std::process::{Child, Command, Stdio};
 
 use clap::Args;
 
-/// Options for what is stored as `-`.
 #[derive(Debug, Args)]
 pub(super) struct Piped {
-    /// Run this shell command and take its output for standard input. If it fails, nothing is stored
+    /// Store the output of this shell command instead of standard input. If it fails, nothing is stored
     #[arg(long, value_name = "COMMAND")]
     pub(super) stdin_command: Option<String>,
-    /// Store standard input also if it is empty
+    /// Store standard input even if it is empty
     #[arg(long)]
     allow_empty: bool,
 }

@@ -19,22 +19,21 @@ use crate::human;
 use crate::session::Reader;
 use crate::vault::entry::{Content, Entry, Kind, TARGET_LIMIT};
 
-/// Most rows that are aligned with one another: memory stays bounded in a folder of any size.
+/// Most rows aligned together, so that memory stays bounded in a folder of any size.
 const BATCH: usize = 1000;
 
-/// As many bytes of other rows are written at once, not by a call of the system for each.
+/// Bytes of output buffered, to avoid a system call per row.
 const TOGETHER: usize = 32 << 10;
 
-/// Options of `ls`.
 #[derive(Debug, Args)]
 pub(super) struct Ls {
-    /// Paths in the vault; none: its root
+    /// Paths in the vault. Default: its root
     #[arg(value_name = "PATH")]
     paths: Vec<OsString>,
     /// Show permissions, sizes and times
     #[arg(long, short)]
     long: bool,
-    /// Show also what is in folders, with whole paths
+    /// List subfolders too, with full paths
     #[arg(long, short = 'R')]
     pub(super) recursive: bool,
     #[command(flatten)]
@@ -43,7 +42,6 @@ pub(super) struct Ls {
     pub(super) options: Options,
 }
 
-/// Options of `stat`.
 #[derive(Debug, Args)]
 pub(super) struct Stat {
     /// Paths in the vault
@@ -62,7 +60,7 @@ pub(super) async fn ls(context: &Context<'_>, ls: Ls) -> anyhow::Result<u8> {
     let mut rows =
         Rows { context, long: ls.long, batch: Vec::new(), text: String::new(), lacking: Unlisted::default() };
     let listed = rows.add_all(&ls, &session.reader(&state)).await;
-    // Also what was found before something could not be read.
+    // Print the rows found so far, even after an error.
     rows.flush()?;
     let code = warn_of_unlisted(context.screen, &rows.lacking);
     listed?;
@@ -97,7 +95,7 @@ fn kind_letter(kind: Kind) -> char {
     }
 }
 
-/// An entry as an object.
+/// An entry as JSON.
 pub(super) fn object(key: &[u8], entry: &Entry, target: Option<&[u8]>) -> Value {
     let mut value = json!({
         "kind": kind_name(entry.kind),
@@ -112,7 +110,7 @@ pub(super) fn object(key: &[u8], entry: &Entry, target: Option<&[u8]>) -> Value 
     value
 }
 
-/// Puts a path into a field of an object. One that is no UTF-8 comes in hexadecimal digits too, in `FIELD_hex`.
+/// Sets a JSON field to a path. A path that is not UTF-8 also appears in hexadecimal, as `FIELD_hex`.
 pub(super) fn set_path(value: &mut Value, field: &str, path: &[u8]) {
     value[field] = String::from_utf8_lossy(path).into();
     if str::from_utf8(path).is_err() {
@@ -120,12 +118,11 @@ pub(super) fn set_path(value: &mut Value, field: &str, path: &[u8]) {
     }
 }
 
-/// When it was changed; empty where nobody knows.
+/// The modification date, or an empty string if it is unknown.
 pub(super) fn date_of(entry: &Entry) -> String {
     entry.modified_ns().map(|ns| dates::shown(ns.div_euclid(1_000_000))).unwrap_or_default()
 }
 
-/// What a symbolic link points to.
 pub(super) async fn link_target(reader: &Reader, entry: &Entry) -> anyhow::Result<Option<bytes::Bytes>> {
     Ok(match entry.kind {
         Kind::Symlink => Some(reader.open(entry.clone()).read_at(0, TARGET_LIMIT).await?),

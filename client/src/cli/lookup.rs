@@ -12,7 +12,7 @@ use crate::session::{Reader, SessionError};
 use crate::vault::entry::Entry;
 use crate::vault::path;
 
-/// What there is at a path, or that there is nothing.
+/// Looks up a path in either Unicode form. A missing path is an error.
 pub(super) async fn find(reader: &Reader, path: &OsStr) -> Result<(Bytes, Entry), SessionError> {
     let found = match reader.lookup(path.as_bytes()).await? {
         None if !path.is_ascii() => reader.lookup(spelled(reader, path.as_bytes()).await?).await?,
@@ -21,7 +21,7 @@ pub(super) async fn find(reader: &Reader, path: &OsStr) -> Result<(Bytes, Entry)
     found.ok_or_else(|| SessionError::NotFound(human::key(path.as_bytes())))
 }
 
-/// As [`find`], in a snapshot: the path may also be one of this machine, as it was typed for the backup.
+/// Like [`find`], but also accepts a local path as it was typed for the backup.
 pub(super) async fn find_of_machine(reader: &Reader, path: &OsStr) -> Result<(Bytes, Entry), SessionError> {
     match find(reader, path).await {
         Err(SessionError::NotFound(_) | SessionError::Path(_)) => {
@@ -32,7 +32,7 @@ pub(super) async fn find_of_machine(reader: &Reader, path: &OsStr) -> Result<(By
     }
 }
 
-/// A path with each name as the vault has it: `ü` is one character on Linux, and two on macOS.
+/// Respells each name as the vault has it: `ü` is one character on Linux and two on macOS.
 async fn spelled(reader: &Reader, typed: &[u8]) -> Result<Vec<u8>, SessionError> {
     let mut path = Vec::new();
     for name in typed.split(|byte| *byte == b'/').filter(|name| !name.is_empty()) {

@@ -1,4 +1,4 @@
-//! A progress bar on standard error, where a person watches, and objects with `--json`; elsewhere nothing. Whoever waits for long is told for what.
+//! Progress on standard error: a bar on a terminal, objects with `--json`, and otherwise nothing.
 
 mod backlog;
 
@@ -18,24 +18,24 @@ use super::screen::Screen;
 use crate::human;
 use crate::session::{Progress, Session};
 
-/// Time between two looks at the counters.
+/// How often the counters are sampled.
 const TICK: Duration = Duration::from_millis(100);
 
 /// Time between two objects with `--json`.
 const REPORT: Duration = Duration::from_secs(1);
 
-/// Columns of a terminal that does not say how many it has.
+/// The assumed width of a terminal that reports none.
 const COLUMNS: usize = 80;
 
-/// Who has waited for this long is told for what.
+/// After waiting this long, say what for.
 const PATIENCE: Duration = Duration::from_secs(3);
 
-/// Waits for `work`. If that takes long, a wheel that turns says `what` is waited for.
+/// Waits for `work`. If that takes long, shows a spinner that names `what`.
 pub(crate) async fn waiting<T>(screen: &Screen, what: &str, work: impl Future<Output = T>) -> T {
     with_patience(PATIENCE, work, || Meter::things(screen, &format!("waiting for {what}"), 0)).await
 }
 
-/// Waits for `work`, and holds what `notice` makes once that has taken longer than `patience`.
+/// Waits for `work`. After `patience`, calls `notice` and holds its result until the work is done.
 async fn with_patience<T, N>(patience: Duration, work: impl Future<Output = T>, notice: impl FnOnce() -> N) -> T {
     let mut work = pin!(work);
     if let Ok(done) = tokio::time::timeout(patience, &mut work).await {
@@ -48,64 +48,63 @@ async fn with_patience<T, N>(patience: Duration, work: impl Future<Output = T>, 
 /// Columns of the bar itself.
 const BAR: usize = 8;
 
-/// Before a transfer has gone on for so long, nobody can say when it ends.
+/// A transfer must run this long before its end is estimated.
 const FORETOLD: Duration = Duration::from_secs(1);
 
-/// For about how long the speed told remembers what was before.
+/// The time constant of the smoothed speed.
 const MEMORY: Duration = Duration::from_secs(3);
 
-/// Bytes a second over the network below which only signs of life are exchanged.
+/// Traffic below this many bytes per second is only keep-alives.
 const ALIVE: f64 = 4096.0;
 
-/// A bar that vanishes when it is dropped. It is one line on a terminal of any width: what does not fit is left out at
-/// the end, so what matters most comes first.
+/// A progress bar that disappears on drop. It is cut to one line, so the most important parts come first.
 pub(crate) struct Meter {
     bar: ProgressBar,
-    /// Of a wheel: what stands in front of what is said.
+    /// A spinner's label, shown before its message.
     what: String,
     transfer: Option<Arc<Mutex<Transfer>>>,
     watcher: Option<JoinHandle<()>>,
 }
 
-/// What is told of bytes on their way.
+/// The measurements of a running transfer.
 #[derive(Default)]
 struct Transfer {
-    /// Counters to follow; else the bar's own position counts.
+    /// The counters to follow. Without them, the bar's own position counts.
     progress: Option<Arc<Progress>>,
-    /// Whose network tells whether anything is on its way.
+    /// The session whose traffic shows whether data is moving.
     session: Option<Session>,
-    /// What that told last.
+    /// Its traffic in bytes at the last sample.
     traffic: u64,
-    /// What happens just now, if it is anything else than the transfer.
+    /// The current activity, if it is not the transfer itself.
     note: String,
-    /// Bytes done at the last look.
+    /// Bytes done at the last sample.
     done: u64,
-    /// Bytes sent at the last look.
+    /// Bytes sent at the last sample.
     sent: u64,
     /// Bytes a second.
     rate: f64,
-    /// For how long none was done.
+    /// Time since `done` last changed.
     pause: Duration,
-    /// For how long it goes on.
+    /// Time since the start.
     age: Duration,
-    /// For how long nothing has moved.
+    /// Time since anything moved.
     still: Duration,
     backlog: Backlog,
 }
 
-/// How much the last `time` counts in a speed that is measured for `age`. At first that gives the mean.
+/// The weight of the last `time` in a speed measured for `age`. Early on, this yields the plain mean.
 fn weight(time: Duration, age: Duration) -> f64 {
     let (time, age) = (time.as_secs_f64().max(1e-3), age.as_secs_f64().max(1e-3));
     (1.0 - (-time / MEMORY.as_secs_f64()).exp()).max(time / age)
 }
 
 impl Transfer {
-    /// Takes in where it stands after another `time`.
+    /// Records a sample taken `time` after the last one.
     fn step(&mut self, done: u64, sent: u64, time: Duration) {
         let moved = (done, sent) != (self.done, self.sent);
         self.still = if moved { Duration::ZERO } else { self.still + time };
         (self.age, self.pause) = (self.age + time, self.pause + time);
-        // Over a slow line a stripe is done at once after many seconds.
+        // On a slow link, progress jumps by a whole stripe after many seconds.
         if done != self.done {
             let (pause, news) = (self.pause.as_secs_f64().max(1e-3), weight(self.pause, self.age));
             self.rate += (done.saturating_sub(self.done) as f64 / pause - self.rate) * news;
@@ -114,7 +113,7 @@ impl Transfer {
         (self.done, self.sent) = (done, sent);
     }
 
-    /// Takes in how many bytes went over the network, after another `time`.
+    /// Records the total network traffic, `time` after the last sample.
     fn hear(&mut self, traffic: u64, time: Duration) {
         if traffic.abs_diff(self.traffic) as f64 > ALIVE * time.as_secs_f64() {
             self.still = Duration::ZERO;
@@ -122,13 +121,13 @@ impl Transfer {
         self.traffic = traffic;
     }
 
-    /// Bytes a second, as told: what was read ahead says little of what follows.
+    /// The speed to show, in bytes per second. After a pause it is capped, because read-ahead inflates it.
     fn speed(&self) -> f64 {
         let mean = self.done as f64 / self.age.as_secs_f64().max(1e-3);
         if self.pause < PATIENCE { self.rate } else { self.rate.min(mean) }
     }
 
-    /// How long it still takes, once that can be said: reading or sending, whichever ends later.
+    /// The estimated time until both reading and sending end.
     fn left(&self, total: u64) -> Option<Duration> {
         let unread = total.saturating_sub(self.done) as f64;
         let reading = (unread > 0.0).then(|| unread / self.speed());
@@ -137,7 +136,7 @@ impl Transfer {
         known.then(|| Duration::from_secs_f64(left.clamp(0.0, 1e9)))
     }
 
-    /// The line behind the bar, of `total` bytes; 0: not known. What does not fit into `room` columns is left out.
+    /// The text after the bar, cut to `room` columns. A `total` of 0 bytes means unknown.
     fn line(&self, total: u64, room: usize) -> String {
         let mut parts = vec![match total {
             0 => human::size(self.done),
@@ -174,7 +173,7 @@ impl Transfer {
         line
     }
 
-    /// The same for programs.
+    /// The same as JSON.
     fn object(&self, what: &str, total: u64) -> Value {
         let mut value = json!({
             "progress": what,
@@ -199,7 +198,7 @@ impl Transfer {
     }
 }
 
-/// A span of time in as few letters as will do: `12 s`, `4 min`, `3 h`, `5 d`.
+/// A short form of a duration: `12 s`, `4 min`, `3 h`, `5 d`.
 fn rough(time: Duration) -> String {
     match time.as_secs() {
         seconds @ 0..100 => format!("{seconds} s"),
@@ -209,7 +208,7 @@ fn rough(time: Duration) -> String {
     }
 }
 
-/// Columns behind the bar on this terminal: in front of it are the wheel, `what`, and spaces.
+/// The terminal's columns left after the spinner, `what`, the bar and their spaces.
 fn room(what: &str) -> usize {
     let size = rustix::termios::tcgetwinsize(std::io::stderr()).ok();
     let columns = size.map(|size| usize::from(size.ws_col)).filter(|columns| *columns > 0);
@@ -221,7 +220,7 @@ fn locked(transfer: &Mutex<Transfer>) -> MutexGuard<'_, Transfer> {
 }
 
 impl Meter {
-    /// A bar of bytes, `total` of them; 0: not known. Only in a Tokio runtime.
+    /// A bar for `total` bytes; 0 means unknown. Needs a Tokio runtime.
     pub(crate) fn bytes(screen: &Screen, what: &str, total: u64) -> Self {
         let form = if total == 0 { "{spinner} {prefix}  {wide_msg}" } else { "{spinner} {prefix} {bar:8} {wide_msg}" };
         let mut meter = Self::with(screen, what, total, form);
@@ -269,7 +268,7 @@ impl Meter {
         meter
     }
 
-    /// A bar of things, `total` of them; 0: a wheel that turns.
+    /// A bar for `total` items, or a spinner if that is 0.
     pub(crate) fn things(screen: &Screen, what: &str, total: u64) -> Self {
         let form =
             if total == 0 { "{spinner} {wide_msg}" } else { "{spinner} {prefix} {bar:8} {pos} of {len}  {wide_msg}" };
@@ -284,7 +283,7 @@ impl Meter {
     fn with(screen: &Screen, what: &str, total: u64, form: &str) -> Self {
         let target = if screen.draws() { ProgressDrawTarget::stderr() } else { ProgressDrawTarget::hidden() };
         let bar = ProgressBar::with_draw_target((total > 0).then_some(total), target);
-        // The forms above are fixed and sound; another would show the default bar.
+        // The templates are constants and valid. A bad one would show the default bar.
         if let Ok(style) = ProgressStyle::with_template(form) {
             bar.set_style(style.progress_chars("━╸─"));
         }
@@ -295,7 +294,7 @@ impl Meter {
         Self { bar, what: String::new(), transfer: None, watcher: None }
     }
 
-    /// Follows the counters of what a session does.
+    /// Takes the position from an upload's counters.
     pub(crate) fn follow(&mut self, progress: &Arc<Progress>, session: &Session) {
         if let Some(transfer) = &self.transfer {
             let mut transfer = locked(transfer);
@@ -303,17 +302,15 @@ impl Meter {
         }
     }
 
-    /// So many more are done.
     pub(crate) fn add(&self, amount: u64) {
         self.bar.inc(amount);
     }
 
-    /// So many are done.
     pub(crate) fn set(&self, position: u64) {
         self.bar.set_position(position);
     }
 
-    /// What happens just now.
+    /// Shows the current activity.
     pub(crate) fn say(&self, text: impl Into<String>) {
         let text = text.into();
         match &self.transfer {
@@ -323,7 +320,7 @@ impl Meter {
         }
     }
 
-    /// What warns with the bar out of the way, from another task too.
+    /// A function that any task can call to warn with the bar out of the way.
     pub(crate) fn warner(&self, screen: &Screen) -> impl Fn(&str) + Send + 'static {
         let (bar, screen) = (self.bar.clone(), *screen);
         move |text| bar.suspend(|| screen.warn(text))
@@ -352,7 +349,7 @@ mod tests {
 
     #[test]
     fn a_transfer_is_told_in_one_line_of_eighty_columns() {
-        // In front of it: the wheel, the longest word (fetching), the bar, and spaces.
+        // The text follows the spinner, the longest label (fetching), the bar, and spaces.
         const ROOM: usize = COLUMNS - (2 + 8 + 1 + BAR + 1);
         let total = 99_900 << 20;
         let mut transfer = Transfer { progress: Some(Arc::default()), ..Transfer::default() };
@@ -396,7 +393,7 @@ mod tests {
     async fn who_waits_for_long_is_told_for_what_and_nobody_else() {
         let untold = || panic!("told of what was done at once");
         assert_eq!(with_patience(Duration::MAX, async { 1 }, untold).await, 1);
-        // Goes on only once it is told.
+        // This work finishes only after the notice.
         let (tell, told) = oneshot::channel();
         assert_eq!(with_patience(Duration::ZERO, told, || tell.send(2).unwrap()).await, Ok(2));
     }

@@ -10,7 +10,6 @@ use super::failure::Usage;
 use super::options::{Options, Which};
 use crate::mount::{self, MountError, News};
 
-/// Options of `mount`.
 #[derive(Debug, Args)]
 #[command(
     after_help = "What is shown is the vault as it was when it was mounted: mount it again to see later changes. All files appear as yours: \
@@ -18,7 +17,7 @@ use crate::mount::{self, MountError, News};
                         It ends at Ctrl-C, SIGTERM, or with fusermount3 -u MOUNTPOINT. Needs the package fuse3."
 )]
 pub(super) struct Mount {
-    /// Empty folder to show the vault in
+    /// Empty folder to mount the vault on
     #[arg(value_name = "MOUNTPOINT")]
     mountpoint: PathBuf,
     #[command(flatten)]

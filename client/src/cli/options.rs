@@ -12,35 +12,35 @@ use crate::session::home::{HOME_VARIABLE, expanded};
 /// Environment variable that names the vault.
 pub(super) const VAULT_VARIABLE: &str = "POTLUCK_VAULT";
 
-/// Which vault is meant, and how to speak about it.
+/// Selects the vault and the form of the output.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Args)]
 #[command(next_help_heading = "Options of all commands")]
 pub(crate) struct Options {
-    /// Vault, where there are several on this machine (or POTLUCK_VAULT)
+    /// Vault to use, if this machine has several (or POTLUCK_VAULT)
     #[arg(long, value_name = "NAME")]
     pub(crate) vault: Option<String>,
     /// Folder of this machine's vaults (or POTLUCK_HOME)
     #[arg(long, value_name = "DIR")]
     pub(crate) home: Option<PathBuf>,
-    /// Where a node is now, if none is found where they were: HOST:PORT, or its line on the recovery sheet. Remembered
+    /// A node's current address, if no known one answers: HOST:PORT, or its line on the recovery sheet. It is saved
     #[arg(long, value_name = "ADDRESS")]
     pub(crate) node: Option<NodeAddress>,
-    /// File whose first line is the passphrase (else POTLUCK_PASSPHRASE, else you are asked)
+    /// File whose first line is the passphrase. Default: POTLUCK_PASSPHRASE, or a prompt
     #[arg(long, value_name = "FILE", conflicts_with = "passphrase_command")]
     pub(crate) passphrase_file: Option<PathBuf>,
     /// Command whose first line of output is the passphrase
     #[arg(long, value_name = "COMMAND")]
     pub(crate) passphrase_command: Option<String>,
-    /// Send no more than so many bytes a second, e.g. 2MB or 16Mbit/s
+    /// Limit the upload speed, in bytes per second, e.g. 2MB or 16Mbit/s
     #[arg(long, value_name = "SIZE", value_parser = speed)]
     pub(crate) limit_upload: Option<ByteSize>,
-    /// Fetch no more than so many bytes a second
+    /// Limit the download speed, in bytes per second
     #[arg(long, value_name = "SIZE", value_parser = speed)]
     pub(crate) limit_download: Option<ByteSize>,
-    /// Print one JSON object a line
+    /// Print one JSON object per line
     #[arg(long)]
     pub(crate) json: bool,
-    /// Print nothing but what was asked for, and errors
+    /// Print only the requested output, warnings and errors
     #[arg(long, short)]
     pub(crate) quiet: bool,
 }
@@ -48,7 +48,7 @@ pub(crate) struct Options {
 /// Which state of the vault a command reads.
 #[derive(Debug, Clone, Args)]
 pub(super) struct Which {
-    /// Read a snapshot, by the first digits of its id or as 'latest', not the present files
+    /// Read a snapshot instead of the present files: the first digits of its id, or 'latest'
     #[arg(long, value_name = "ID")]
     pub(super) snapshot: Option<String>,
     /// Fail rather than read a state that may not be the newest
@@ -66,8 +66,7 @@ fn speed(text: &str) -> Result<ByteSize, String> {
 }
 
 impl Options {
-    /// What a command has to be told that some other program runs later: which vault is meant and how it is opened, as these options and the
-    /// environment say now.
+    /// The options that a scheduled command needs to open the same vault, including those from the environment.
     pub(super) fn lasting(&self) -> std::io::Result<Vec<(&'static str, String)>> {
         let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
         let home = self.home.clone().or_else(|| variable(HOME_VARIABLE).map(PathBuf::from));
@@ -83,7 +82,7 @@ impl Options {
         Ok(all.into_iter().filter_map(|(name, value)| Some((name, value?))).collect())
     }
 
-    /// These, and where they are silent, `below`.
+    /// These options, with unset ones taken from `below`.
     pub(crate) fn over(&self, below: &Self) -> Self {
         let says_how = self.passphrase_file.is_some() || self.passphrase_command.is_some();
         let how = if says_how { self } else { below };

@@ -1,5 +1,5 @@
-//! Where passphrases come from: a command, a file, the environment, or a person at a terminal; never an argument, which
-//! every user of a machine can read.
+//! Reads a passphrase from a command, a file, the environment or the terminal. It never comes from an argument, which
+//! every user of the machine could read.
 
 use std::io::{BufRead, BufReader, IsTerminal, Read};
 use std::path::Path;
@@ -23,10 +23,10 @@ const LIMIT: usize = 1024;
 /// Longest file in UTF-16, in bytes: it is decoded as a whole.
 const UTF16_LIMIT: u64 = 64 << 10;
 
-/// Shortest new passphrase, in characters: below it a thief of the key file just tries them all.
+/// Shortest new passphrase, in characters. A thief with the key file could try all shorter ones.
 const SHORTEST: usize = 8;
 
-/// The passphrase that the options or the environment give; `None` if they are silent.
+/// The passphrase from the options or the environment, if any.
 fn given(options: &Options) -> anyhow::Result<Option<Zeroizing<String>>> {
     if let Some(command) = &options.passphrase_command {
         return from_command(command).map(Some);
@@ -59,7 +59,7 @@ pub(super) fn choose(options: &Options) -> anyhow::Result<Zeroizing<String>> {
     Ok(text)
 }
 
-/// A passphrase that takes the place of the one that the options or the environment give.
+/// A replacement passphrase. The options and the environment still hold the old one.
 pub(super) fn choose_another(file: Option<&Path>) -> anyhow::Result<Zeroizing<String>> {
     let text = match file {
         Some(path) => from_file(path)?,
@@ -96,7 +96,7 @@ fn at_terminal(prompt: &str) -> anyhow::Result<Zeroizing<String>> {
     if !std::io::stdin().is_terminal() && !Path::new("/dev/tty").exists() {
         return Err(missing());
     }
-    // It asks the terminal itself, not standard input, which may be a file to be stored.
+    // This reads from the terminal itself, because standard input may be a file to store.
     rpassword::prompt_password(prompt).map(Zeroizing::new).map_err(|_| missing())
 }
 
@@ -119,11 +119,11 @@ fn from_command(command: &str) -> anyhow::Result<Zeroizing<String>> {
     line.with_context(failed)
 }
 
-/// The first line with its mark and its blank edges: the key file decides what counts. Other lines may be anything.
+/// The first line, with any byte order mark and outer blanks: the key file normalizes it. Other lines are ignored.
 fn first_line(source: impl Read) -> anyhow::Result<Zeroizing<String>> {
     let mut source = BufReader::new(source);
     let mut line = Zeroizing::new(String::with_capacity(LIMIT + 2));
-    // No UTF-8 begins like the mark of UTF-16.
+    // UTF-8 never begins like a UTF-16 byte order mark.
     if let [0xfe | 0xff, ..] = source.fill_buf()? {
         line.extend(Text::read(source, UTF16_LIMIT)?.as_str()?.lines().next());
     } else {

@@ -1,6 +1,6 @@
-//! `potluck cluster plan`: which schemes keep what one hopes for, worked out for a whole file.
+//! `potluck cluster plan`: computes which schemes keep a whole file readable as often as required.
 //!
-//! Nothing is asked of anybody unless the number of nodes is to be that of the cluster.
+//! It contacts the cluster only if it has to count the nodes.
 
 use clap::Args;
 use owo_colors::Style;
@@ -16,7 +16,6 @@ use super::options::Options;
 use super::table::{Cell, Table};
 use crate::human;
 
-/// Options of `plan`.
 #[derive(Debug, Args)]
 #[command(
     after_help = "A file is readable when each of its blocks is: a longer file asks for more than a shorter one. Nodes \
@@ -24,26 +23,26 @@ are taken to be\naway independently of each other; those that share a house or a
 What repair adds is left out: 'potluck cluster simulate' shows it. Disks also die: only schemes that bear it are offered."
 )]
 pub(super) struct Plan {
-    /// Nodes in the cluster; else as many as it has now
+    /// Number of nodes. Default: the cluster's current size
     #[arg(long, value_name = "N")]
     nodes: Option<usize>,
-    /// Part of the time that a node is up
+    /// Share of the time that a node is up
     #[arg(long, value_name = "PERCENT", value_parser = share, default_value = "80%")]
     online: f64,
-    /// How often the file is to be readable at the first try
+    /// How often the file must be readable at the first try
     #[arg(long, value_name = "PERCENT", value_parser = share, default_value = "99.9%")]
     goal: f64,
-    /// Length of the file
+    /// Size of the file
     #[arg(long, value_name = "SIZE", default_value = "1GiB")]
     file: ByteSize,
-    /// Judge this scheme alone, as k+m
+    /// Evaluate only this scheme, as k+m
     #[arg(long, value_name = "K+M")]
     scheme: Option<Scheme>,
     #[command(flatten)]
     pub(super) options: Options,
 }
 
-/// A percentage of the time, above 0 and below 100, as a part of 1.
+/// Parses a percentage above 0 and below 100 into a fraction.
 pub(super) fn share(text: &str) -> Result<f64, String> {
     match text.parse::<Percent>().map_err(|error| error.to_string())? {
         _ if bare(text) == "1" => {
@@ -66,7 +65,7 @@ pub(super) async fn plan(context: &Context<'_>, plan: Plan) -> anyhow::Result<u8
     };
     let stripes = stripes_of_file(plan.file.0);
     let judged = |scheme: Scheme| (scheme, file_readability(scheme, nodes, plan.online, stripes));
-    // As it was asked for, not as a probability is rounded.
+    // Echo the user's figures without the rounding used for probabilities.
     let asked = |part: f64| format!("{} %", (part * 1e8).round() / 1e6);
     let (goal, online) = (asked(plan.goal), asked(plan.online));
     let file = human::size(plan.file.0);
@@ -127,7 +126,7 @@ pub(super) async fn plan(context: &Context<'_>, plan: Plan) -> anyhow::Result<u8
     Ok(0)
 }
 
-/// Bytes stored for each of the user's.
+/// Bytes stored per byte of data.
 pub(super) fn overhead(scheme: Scheme) -> f64 {
     scheme.n() as f64 / scheme.k() as f64
 }

@@ -1,6 +1,6 @@
-//! `potluck run` and `schedule`: what is to be done each night, written down once.
+//! `potluck run` and `schedule`: the nightly routine, written down once in a profile.
 //!
-//! A profile's sections are commands, and their keys the commands' own options. So whatever a command can do a profile can say.
+//! A profile's sections are commands and their keys are the commands' options, so it can do all that they can.
 
 mod reading;
 
@@ -27,20 +27,20 @@ use crate::session::Home;
 use crate::session::home::expanded;
 use reading::{Profile, Step};
 
-/// The file that is meant where none is named.
+/// The default profile.
 const FILE: &str = "potluck.toml";
 
-/// What a backup ends with that has left files out: what it kept is kept.
+/// The exit code of a backup that left files out but made its snapshot.
 const LEFT_OUT: u8 = 3;
 
-/// What a command ends with that too few nodes have answered.
+/// The exit code when too few nodes answer.
 const NODES_AWAY: u8 = 5;
 
-/// The wait before the first new attempt, and the longest.
+/// The first and the longest delay before a retry.
 const FIRST_PAUSE: Duration = Duration::from_secs(30);
 const LONGEST_PAUSE: Duration = Duration::from_secs(15 * 60);
 
-/// How long what is scheduled tries again.
+/// How long a scheduled run keeps retrying.
 const PATIENCE: &str = "2h";
 
 const EXAMPLE: &str = r#"# What 'potluck run' does, in this order. Each section is a command, each key one of its options: see 'potluck backup --help'.
@@ -72,7 +72,6 @@ keep-monthly = 12
 read-data-subset = "1%"
 "#;
 
-/// Options of `run`.
 #[derive(Debug, Args)]
 #[command(
     after_help = "'potluck run --example' prints a profile to begin with. Snapshots are let go of only after a backup that was done."
@@ -81,20 +80,19 @@ pub(super) struct Run {
     /// Profile; by default potluck.toml in the folder of this machine's vaults
     #[arg(value_name = "FILE")]
     file: Option<PathBuf>,
-    /// Print a profile to begin with, and do nothing
+    /// Print an example profile and exit
     #[arg(long)]
     example: bool,
     /// Do nothing while the machine runs on battery
     #[arg(long)]
     on_mains: bool,
-    /// Where too few nodes can be reached, as by a machine that has just woken up, try again for so long, e.g. 2h
+    /// How long to retry if too few nodes can be reached, as after waking from sleep, e.g. 2h
     #[arg(long, value_name = "TIME", default_value = "0s")]
     retry: Span,
     #[command(flatten)]
     pub(super) options: Options,
 }
 
-/// Options of `schedule`.
 #[derive(Debug, Args)]
 pub(super) struct Schedule {
     /// Profile; by default potluck.toml in the folder of this machine's vaults
@@ -103,13 +101,13 @@ pub(super) struct Schedule {
     /// Time of day
     #[arg(long, value_name = "HH:MM", default_value = "03:00", value_parser = time_of_day)]
     at: (u8, u8),
-    /// A line for crontab, not units for systemd
+    /// Print a crontab line instead of systemd units
     #[arg(long, conflicts_with = "install")]
     cron: bool,
-    /// A property list for macOS's launchd, not units for systemd
+    /// Print a property list for macOS's launchd instead of systemd units
     #[arg(long, conflicts_with_all = ["install", "cron"])]
     launchd: bool,
-    /// Not while the machine runs on battery
+    /// Skip the run while the machine is on battery
     #[arg(long)]
     on_mains: bool,
     /// Write the units into your systemd folder
@@ -130,17 +128,17 @@ fn file(named: Option<PathBuf>, options: &Options) -> anyhow::Result<PathBuf> {
 /// How a step went.
 struct Done {
     command: &'static str,
-    /// How many there were of this command, with this one.
+    /// Counts the steps with this command, from 1.
     number: usize,
     code: u8,
-    /// It did what it could do.
+    /// The step finished, though it may have left files out.
     kept: bool,
     /// It gives no reason to call the backup overdue.
     went_well: bool,
     took: Duration,
 }
 
-/// A step's name: with a number from the second of a command on.
+/// A step's name, numbered if its command has run before.
 fn name(command: &str, number: usize) -> String {
     if number > 1 { format!("{command} {number}") } else { command.into() }
 }
@@ -196,13 +194,13 @@ pub(super) async fn run_profile(args: Run, options: &Options, screen: &Screen) -
     let mut budget = args.retry.0;
     for step in &profile.steps {
         let command = step.command;
-        // What was kept before is all there is, perhaps.
+        // After a failed backup, the old snapshots may be the only copy.
         if command != "backup" && done.iter().any(|done| !done.kept && done.command == "backup") {
             screen.warn("a backup failed: nothing that was kept before is let go of");
             break;
         }
         let number = 1 + done.iter().filter(|done| done.command == command).count();
-        // Where nobody reads along, what is to be done is done all the same.
+        // Carry on even if standard output is closed.
         let _ = screen.remark(format!("== {}", name(command, number)));
         let begun = Instant::now();
         let mut pause = FIRST_PAUSE;
@@ -229,14 +227,13 @@ pub(super) async fn run_profile(args: Run, options: &Options, screen: &Screen) -
                 () = tokio::time::sleep(pause) => {}
                 () = signalled() => break (INTERRUPTED, false),
             }
-            // Others wait for the same nodes.
+            // Add jitter, because other clients wait for the same nodes.
             let longer = pause.mul_f64(rand::random_range(1.5..2.0)).min(LONGEST_PAUSE);
             (budget, pause) = (budget.saturating_sub(pause), longer);
         };
         // Some file is always locked or unreadable. A disk that is not mounted night after night needs a person.
         let went_well = code == 0 || (kept && command == "backup" && !lacks_root.load(Ordering::Relaxed));
         done.push(Done { command, number, code, kept, went_well, took: begun.elapsed() });
-        // Who was told to stop begins nothing new.
         if code == INTERRUPTED {
             break;
         }
@@ -253,7 +250,7 @@ pub(super) async fn run_profile(args: Run, options: &Options, screen: &Screen) -
     Ok(worst)
 }
 
-/// Whether the machine runs on battery, as far as it can be told.
+/// Whether the machine is known to run on battery.
 fn on_battery() -> bool {
     if cfg!(target_os = "macos") {
         let told = Process::new("pmset").args(["-g", "batt"]).output();
@@ -262,7 +259,7 @@ fn on_battery() -> bool {
     is_discharging(Path::new("/sys/class/power_supply"))
 }
 
-/// Whether some battery of the machine is being emptied, and no mains adapter is plugged in: see `sysfs-class-power` in the kernel's documentation.
+/// Whether a battery is discharging and no adapter is plugged in. See the kernel's `sysfs-class-power` documentation.
 fn is_discharging(supplies: &Path) -> bool {
     let supplies: Vec<PathBuf> =
         std::fs::read_dir(supplies).into_iter().flatten().flatten().map(|entry| entry.path()).collect();
@@ -284,7 +281,7 @@ fn hook(command: &str, code: u8) -> anyhow::Result<std::process::ExitStatus> {
     tokio::task::block_in_place(|| shell.status()).context("cannot start a shell")
 }
 
-/// Writes how a run went, for node_exporter's textfile collector. When it was last done well stays known.
+/// Writes a run's results for node_exporter's textfile collector. The time of the last success is preserved.
 fn write_metrics(path: &Path, done: &[Done]) -> std::io::Result<()> {
     const SUCCESS: &str = "potluck_run_success_time_seconds";
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
@@ -324,7 +321,7 @@ fn write_metrics(path: &Path, done: &[Done]) -> std::io::Result<()> {
 pub(super) fn schedule(args: Schedule, options: &Options, screen: &Screen) -> anyhow::Result<u8> {
     let (path, (hour, minute)) = (file(args.file, options)?, args.at);
     let program = program().context("where this program is cannot be told")?;
-    // Neither this command's options nor its environment will be there.
+    // The scheduled run inherits neither this command's options nor its environment.
     let lasting = options.lasting()?;
     match Profile::load(&path) {
         Err(error) => screen.warn(format!("the profile will not do: {}", failure::text(&error))),
@@ -384,8 +381,8 @@ pub(super) fn schedule(args: Schedule, options: &Options, screen: &Screen) -> an
     Ok(0)
 }
 
-/// This program by the path that it was called by. Links in that path stay: an upgrade points them at the new version,
-/// and removes the file that runs now.
+/// The path that this program was called by. Links stay unresolved, because an upgrade points them at the new version
+/// and removes the running file.
 fn program() -> std::io::Result<PathBuf> {
     let variable = |name| std::env::var_os(name).unwrap_or_default();
     let running = std::env::current_exe()?.canonicalize()?;
@@ -394,14 +391,14 @@ fn program() -> std::io::Result<PathBuf> {
         1 => std::env::split_paths(&variable("PATH")).map(|folder| folder.join(&called)).collect(),
         _ => vec![called],
     };
-    // Only the shell knows by which links it came to the present folder.
+    // Only the shell knows which links led to the working folder.
     let here = PathBuf::from(variable("PWD"));
     let mut places = places.into_iter().flat_map(|place| [here.join(&place), place]);
     let found = places.find(|place| place.canonicalize().is_ok_and(|real| real == running));
     found.map_or(Ok(running), std::path::absolute)
 }
 
-/// What the job of a profile is called: each has its own, and so has each vault.
+/// A job name that is unique per profile and vault.
 fn job(profile: &Path, lasting: &[(&str, String)]) -> String {
     let vault: Vec<_> = lasting.iter().filter(|(name, _)| matches!(*name, "home" | "vault")).collect();
     if profile.file_name() == Some(FILE.as_ref()) && vault.is_empty() {
@@ -414,18 +411,18 @@ fn job(profile: &Path, lasting: &[(&str, String)]) -> String {
     format!("{name}-{}", &blake3::hash(all.as_bytes()).to_hex()[..6])
 }
 
-/// A word of a command line, as systemd reads it.
+/// Quotes an argument for systemd.
 fn for_systemd(word: &str) -> String {
     let word = word.replace('\\', "\\\\").replace('"', "\\\"").replace('%', "%%").replace('$', "$$");
     format!("\"{word}\"")
 }
 
-/// A word of a command line, as cron and then a shell read it.
+/// Quotes an argument for cron and its shell.
 fn for_cron(word: &str) -> String {
     format!("'{}'", word.replace('\'', "'\\''").replace('%', "\\%"))
 }
 
-/// Whether a run as this profile says would stop at a question that nobody answers. Where there is no vault yet, it is not known.
+/// Whether the profile would stop at a passphrase prompt. False if there is no vault yet.
 fn asks_for_passphrase(profile: &Profile, options: &Options, screen: &Screen) -> bool {
     let is_given = |options: &Options| options.passphrase_file.is_some() || options.passphrase_command.is_some();
     let folder = Context::new(options.clone(), screen).and_then(|context| context.folder());
@@ -434,7 +431,7 @@ fn asks_for_passphrase(profile: &Profile, options: &Options, screen: &Screen) ->
     is_wanted && !is_given(options) && profile.steps.iter().any(asks)
 }
 
-/// A job for launchd that runs these words each day, and writes what they say into a file in the `home`.
+/// A launchd job that runs this command line daily and logs to a file below `home`.
 fn property_list(name: &str, words: impl Iterator<Item = String>, (hour, minute): (u8, u8), home: &str) -> String {
     let escaped = |word: String| word.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
     let words: String = words.map(|word| format!("    <string>{}</string>\n", escaped(word))).collect();

@@ -1,4 +1,4 @@
-//! `potluck prune` and `undelete`: giving back the space of what is not needed, and bringing back what was let go of.
+//! `potluck prune`, `undelete` and `stats`: free unused space, bring back forgotten snapshots, and show usage.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -18,20 +18,19 @@ use super::table::{Cell, Table};
 use crate::human;
 use crate::session::{Kept, Loss, Losses, Plan, Progress, Session, SessionError, Writer};
 
-/// Most of a stripe that may be dead, in percent, if the user does not say.
+/// The default limit for the unused part of a stripe, in percent.
 const DEAD: u8 = 30;
 
-/// What a prune ends with where something is lost, and nobody is away who may have it.
+/// The exit code if data is lost and no absent node can have it.
 const DAMAGED: u8 = 6;
 
 /// What `--accept-loss` means without a name: commits that may come back.
 pub(super) const COMMITS: &str = "commits";
 
-/// How long the nodes are waited for after a prune, and how often they are asked.
+/// How long to wait for the nodes after a prune, and how often to poll them.
 const PATIENCE: Duration = Duration::from_secs(30);
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// Options of `prune`.
 #[derive(Debug, Args)]
 #[command(
     after_help = "What no file and no snapshot needs any more goes to the nodes' trash, and is deleted after seven days there, or whatever their \
@@ -40,35 +39,33 @@ again at any time.\nWhere a part of a snapshot's list of files cannot be read, n
 for good,\n'--accept-loss ID' goes on: the snapshot keeps all other files."
 )]
 pub(super) struct Prune {
-    /// Move what is left of a block of data when more than this part of it is dead, in percent
+    /// Repack a block of data if more than this percentage of it is unused
     #[arg(long, value_name = "PERCENT", default_value_t = DEAD, value_parser = potluck_proto::human::Percent::whole)]
     max_unused: u8,
-    /// Prune also where too many nodes were lost at once, and commits that this device does not know of may come back.
-    /// That loss is not spoken of any more then. With the ID of a snapshot, 'files' or 'snapshots': go on without what cannot be read of that
+    /// Prune even if too many nodes were lost at once and unknown commits may come back; this also ends the warnings
+    /// about that loss. With a snapshot's ID, 'files' or 'snapshots': give up the unreadable parts of that
     #[arg(long, value_name = "ID", num_args = 0..=1, default_missing_value = COMMITS, value_delimiter = ',')]
     accept_loss: Vec<String>,
-    /// Only say what would be done
+    /// Only show what would be done
     #[arg(long, short = 'n')]
     dry_run: bool,
     #[command(flatten)]
     pub(super) options: Options,
 }
 
-/// Options of `undelete`.
 #[derive(Debug, Args)]
 #[command(
     after_help = "A snapshot that was forgotten can be brought back until a 'potluck prune' is a week past, or a day where the nodes need the space. \
 What is gone by then is said, and nothing is changed."
 )]
 pub(super) struct Undelete {
-    /// Snapshots by the first digits of their ids, or 'latest' for the newest; none: list those that were forgotten
+    /// Snapshots by the first digits of their ids, or 'latest'; omit them to list the forgotten snapshots
     #[arg(value_name = "ID")]
     ids: Vec<String>,
     #[command(flatten)]
     pub(super) options: Options,
 }
 
-/// Options of `stats`.
 #[derive(Debug, Args)]
 pub(super) struct Stats {
     #[command(flatten)]
@@ -107,12 +104,12 @@ pub(super) async fn stats(context: &Context<'_>) -> anyhow::Result<u8> {
 }
 
 impl Prune {
-    /// What the command is without any other options.
+    /// A prune with default options.
     pub(super) fn usual(accept_loss: Vec<String>) -> Self {
         Self { max_unused: DEAD, accept_loss, dry_run: false, options: Options::default() }
     }
 
-    /// As it is after all was let go of: what may come back is not wanted either.
+    /// The prune after deleting a vault, when commits that may come back are unwanted too.
     pub(super) fn of_all() -> Self {
         Self::usual(vec![COMMITS.into()])
     }
@@ -256,7 +253,7 @@ async fn execute(screen: &Screen, session: &Session, writer: Writer, plan: &Plan
     }
 }
 
-/// Says what of the files and snapshots cannot be read.
+/// Warns about the unreadable parts of files and snapshots.
 pub(super) fn tell_losses(screen: &Screen, losses: &Losses) {
     for Loss { whose, entries, bytes, why, .. } in &losses.all {
         let what = if *entries == 1 { "1 entry".into() } else { format!("{entries} entries") };
@@ -267,12 +264,12 @@ pub(super) fn tell_losses(screen: &Screen, losses: &Losses) {
     }
 }
 
-/// The same for programs.
+/// One loss as JSON.
 pub(super) fn loss(loss: &Loss) -> serde_json::Value {
     json!({ "of": loss.whose.name(), "entries": loss.entries, "bytes": loss.bytes, "why": loss.why })
 }
 
-/// An error unless the loss of all that cannot be read was `accepted`.
+/// Fails unless every loss was `accepted`.
 fn may_go_on(losses: &Losses, accepted: &[String]) -> Result<(), NotCertain> {
     if losses.passing {
         return Err(NotCertain(
@@ -295,7 +292,7 @@ fn may_go_on(losses: &Losses, accepted: &[String]) -> Result<(), NotCertain> {
     )))
 }
 
-/// The forgotten snapshot that a name means. Those that a backup left behind on its way are the last to be 'latest'.
+/// Finds a forgotten snapshot by name. 'latest' prefers complete snapshots to checkpoints.
 fn meant<'k>(forgotten: &'k [Kept], name: &str, now_ms: u64) -> anyhow::Result<&'k Kept> {
     if name != "latest" {
         return named(forgotten, name);
@@ -364,7 +361,7 @@ mod tests {
         }
     }
 
-    /// A node whose disk has dropped off its cable answers, and says that it holds nothing.
+    /// A node whose disk is unplugged still answers, and says that it holds nothing.
     #[tokio::test]
     async fn nothing_is_let_go_of_unasked_though_all_nodes_answer() {
         let (session, _nodes) = crate::session::tests::losses::with_lost_leaves("").await;

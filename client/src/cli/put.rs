@@ -1,4 +1,4 @@
-//! `potluck put`: files, folders and standard input into the vault.
+//! `potluck put`: stores files, folders and standard input in the vault.
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
@@ -23,7 +23,6 @@ use crate::human;
 use crate::session::{Committed, OUTAGE, Progress, Reader, Session, SessionError};
 use crate::vault::path;
 
-/// Options of `put`.
 #[derive(Debug, Args)]
 #[command(
     override_usage = "potluck put [OPTIONS] <SRC>... <DST>",
@@ -32,16 +31,16 @@ often it is run.\nEnd the target with a slash to put into it: 'put -r photos bac
 Where the network is gone, it is waited for: up to 15 minutes."
 )]
 pub(super) struct Put {
-    /// Files or, with -r, folders of this machine (- is standard input), and last where in the vault they go
+    /// Local files, or folders with -r (- is standard input), followed by the destination in the vault
     #[arg(required = true, value_name = "PATH")]
     paths: Vec<PathBuf>,
-    /// Put folders with all that is in them
+    /// Put folders with their contents
     #[arg(long, short)]
     recursive: bool,
-    /// Leave out files and folders of this name; may be repeated
+    /// Exclude files and folders with this name; may be repeated
     #[arg(long, value_name = "NAME")]
     exclude: Vec<OsString>,
-    /// Read every file, also one whose size and time are those in the vault, and store anew what the vault has lost
+    /// Also read files whose size and time are unchanged, and store again any data that the vault has lost
     #[arg(long)]
     reread: bool,
     #[command(flatten)]
@@ -100,7 +99,7 @@ pub(super) async fn put(context: &Context<'_>, put: Put) -> anyhow::Result<u8> {
     Ok(if stats.left_out > 0 { 3 } else { 0 })
 }
 
-/// Where each source goes.
+/// Pairs each source with its key in the vault.
 async fn inputs<'a>(put: &'a Put, reader: &Reader, stdin: OpenStream<'a>) -> anyhow::Result<Vec<(Input<'a>, Bytes)>> {
     let target = put.target().as_bytes();
     let is_folder = match reader.lookup(target).await? {
@@ -116,7 +115,7 @@ async fn inputs<'a>(put: &'a Put, reader: &Reader, stdin: OpenStream<'a>) -> any
         };
         let what = if source.is_dir() { Source::Folder(own.as_bytes()) } else { Source::File(own.as_bytes()) };
         let place = target::of(what, target, several, is_folder).map_err(|why| Usage(why.into()))?;
-        // A folder may be poured into the root, a file needs a name.
+        // A folder's contents may go into the root, but a file needs a name.
         let root = matches!(what, Source::Folder(_)) && matches!(&place[..], b"" | b"/");
         let key = if root { Bytes::new() } else { path::file(&place).map_err(SessionError::from)? };
         inputs.push((input, key));
@@ -124,7 +123,7 @@ async fn inputs<'a>(put: &'a Put, reader: &Reader, stdin: OpenStream<'a>) -> any
     Ok(inputs)
 }
 
-/// The last part of a path that a user gave, also of `.` and `dir/..`; empty for the root.
+/// The last component of a path, resolving `.` and `dir/..`. Empty for the root.
 fn name(path: &Path) -> OsString {
     let own = path.file_name().map(OsStr::to_os_string);
     own.or_else(|| path.canonicalize().ok()?.file_name().map(OsStr::to_os_string)).unwrap_or_default()
@@ -161,7 +160,7 @@ fn tell(
         screen.warn(doubt);
     }
     let files = match (stats.files, stats.unchanged) {
-        // Read again, and found to be what the vault has.
+        // Any files that were read turned out to be unchanged.
         _ if committed.unchanged => format!("nothing new in {}", human::count(stats.files + stats.unchanged, "file")),
         (0, unchanged) => format!("nothing new in {}", human::count(unchanged, "file")),
         (files, 0) => format!("stored {}", human::count(files, "file")),

@@ -1,4 +1,4 @@
-//! `potluck vault recode`: what was stored while the cluster was smaller gets the vault's present scheme.
+//! `potluck vault recode`: applies the current scheme to data stored while the cluster was smaller.
 
 use std::sync::Arc;
 
@@ -11,7 +11,6 @@ use super::options::Options;
 use crate::human;
 use crate::session::{Moved, Progress, Session, State, Weak};
 
-/// Options of `recode`.
 #[derive(Debug, Args)]
 #[command(
     after_help = "Data keeps the scheme that it was stored with: what came while the cluster had one node is lost with \
@@ -19,7 +18,7 @@ that node, however many\nthere are by now. This stores it anew, as new data is. 
 copies keep their\nspace on the nodes until 'potluck prune'."
 )]
 pub(super) struct Recode {
-    /// Show what would be coded anew, and change nothing
+    /// Only show what would be recoded
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
@@ -58,7 +57,7 @@ pub(super) async fn recode(context: &Context<'_>, recode: Recode) -> anyhow::Res
     let committed = writer.commit().await?;
     drop(meter);
     context.tell_conflicts(&committed.conflicts);
-    // What another device has written meanwhile may be coded as before.
+    // Another device may have written with the old scheme meanwhile.
     let still = look(context, &session, &session.state().await?).await?;
     if screen.json {
         screen.object(&json!({
@@ -89,7 +88,7 @@ pub(super) async fn recode(context: &Context<'_>, recode: Recode) -> anyhow::Res
     Ok(code)
 }
 
-/// What is weak in a state. That nothing is, is remembered.
+/// Finds the weakly coded data. If there is none, the session remembers that.
 async fn look(context: &Context<'_>, session: &Session, state: &State) -> anyhow::Result<Weak> {
     let weak = waiting(context.screen, "nodes to tell how everything is coded", session.weak(state)).await?;
     if weak.is_empty() && weak.unread == 0 {

@@ -1,4 +1,4 @@
-//! `potluck restore`: files of a snapshot onto this machine, with all that was kept of them.
+//! `potluck restore`: its options and its summary, parts of which `get` shares.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -20,7 +20,6 @@ use crate::archive::{Pattern, Patterns, Restore, RestoreError, RestoreOptions, R
 use crate::human;
 use crate::session::home::expanded;
 
-/// Options of `restore`.
 #[derive(Debug, Args)]
 #[command(
     after_help = "Files get the paths that they had, below the target: '--target /' puts them back in their places. What is there with \
@@ -36,25 +35,25 @@ pub(super) struct RestoreSnapshot {
     /// Only these files and folders, by their paths in the snapshot
     #[arg(value_name = "PATH")]
     paths: Vec<OsString>,
-    /// Folder of this machine to restore into
+    /// Local folder to restore into
     #[arg(long, short, value_name = "DIR")]
     target: PathBuf,
-    /// Only what fits a pattern as in .gitignore files; may be repeated
+    /// Restore only paths that match a .gitignore pattern; may be repeated
     #[arg(long, short, value_name = "PATTERN")]
     include: Vec<String>,
-    /// Leave out what fits a pattern; may be repeated
+    /// Exclude paths that match a pattern; may be repeated
     #[arg(long, short, value_name = "PATTERN", conflicts_with = "include")]
     exclude: Vec<String>,
-    /// Leave what is there alone, also where it differs
+    /// Keep existing files, even if they differ
     #[arg(long)]
     keep: bool,
     /// Read every restored file again and compare it with what was backed up
     #[arg(long)]
     verify: bool,
-    /// Wait so long for nodes that are away and have some of the files, e.g. 8h
+    /// How long to wait for absent nodes that have some of the files, e.g. 8h
     #[arg(long, value_name = "TIME", default_value = "2m")]
     wait: Span,
-    /// Only say what would be written, and what it would replace
+    /// Only show what would be written and replaced
     #[arg(long, short = 'n', conflicts_with = "verify")]
     dry_run: bool,
     #[command(flatten)]
@@ -77,7 +76,7 @@ pub(super) async fn restore(context: &Context<'_>, args: RestoreSnapshot) -> any
         found.push(find_of_machine(&reader, path).await?);
     }
     let includes = !args.include.is_empty();
-    // The root has no entry that a pattern could fit.
+    // The root has no entry that a pattern could match.
     let rooted = |pattern: String| if pattern == "/" { "/*".into() } else { pattern };
     let written = Pattern::arguments(&args.include.into_iter().chain(args.exclude).map(rooted).collect::<Vec<_>>());
     let patterns = Patterns::new(written, &kept.snapshot.paths, false)?;
@@ -138,7 +137,7 @@ pub(super) async fn restore(context: &Context<'_>, args: RestoreSnapshot) -> any
     Ok(conclude(&stats, context.screen))
 }
 
-/// What happened besides, in brackets.
+/// The counts of existing files, in parentheses.
 pub(super) fn asides(stats: &RestoreStats) -> String {
     let of = |count: u64, what: &str| (count > 0).then(|| format!("{count} {what}"));
     let asides = [
@@ -150,7 +149,7 @@ pub(super) fn asides(stats: &RestoreStats) -> String {
     if asides.is_empty() { String::new() } else { format!(" ({})", asides.join(", ")) }
 }
 
-/// Says what is not as it was, and gives the exit code.
+/// Warns about everything that was not restored, and returns the exit code.
 pub(super) fn conclude(stats: &RestoreStats, screen: &Screen) -> u8 {
     for (kind, (count, first, error)) in &stats.metadata_errors.0 {
         let (count, first) = (human::count(*count, "path"), human::path(first));

@@ -1,4 +1,4 @@
-//! Which snapshots are kept: a rule as people give it, and what it says of each. Pure.
+//! Retention rules: pure functions that decide which snapshots to keep.
 
 use std::collections::BTreeSet;
 
@@ -13,39 +13,39 @@ use crate::dates::{Within, utc};
 const HOUR_MS: u64 = 3_600_000;
 const DAY_MS: u64 = 24 * HOUR_MS;
 
-/// A snapshot so much newer than the one before it was perhaps made by a clock that was wrong.
+/// A gap this long between two snapshots suggests a wrong clock.
 const LEAP_MS: u64 = 5 * 365 * DAY_MS;
 
-/// What is to be kept. Hours, days and so on are those of this machine's time, as in all dates that are shown.
+/// The retention rules. Hours, days and so on are in local time, like all dates shown.
 #[derive(Debug, Clone, Default, Args)]
 pub(super) struct Policy {
-    /// Keep the last N
+    /// Keep the last N snapshots
     #[arg(long, value_name = "N")]
     keep_last: Option<u32>,
-    /// Keep the last one of each of the last N hours that have any
+    /// Keep the newest snapshot of each of the last N hours that have one
     #[arg(long, value_name = "N")]
     keep_hourly: Option<u32>,
-    /// The same with days, by this machine's time zone
+    /// The same for days, in this machine's time zone
     #[arg(long, value_name = "N")]
     keep_daily: Option<u32>,
-    /// The same with weeks, which begin on Mondays
+    /// The same for weeks, which begin on Mondays
     #[arg(long, value_name = "N")]
     keep_weekly: Option<u32>,
-    /// The same with months
+    /// The same for months
     #[arg(long, value_name = "N")]
     keep_monthly: Option<u32>,
-    /// The same with years
+    /// The same for years
     #[arg(long, value_name = "N")]
     keep_yearly: Option<u32>,
-    /// Keep all that are no more than so much older than the newest: 30d, or 1y6m, one year and six months
+    /// Keep all snapshots within this time of the newest: 30d, or 1y6m for a year and six months
     #[arg(long, value_name = "TIME")]
     keep_within: Option<Within>,
-    /// Keep all with this tag; may be repeated, or have commas between several
+    /// Keep all snapshots with this tag; may be repeated or comma-separated
     #[arg(long, value_name = "TAG")]
     keep_tag: Vec<String>,
 }
 
-/// What a rule looks at.
+/// The parts of a snapshot that the rules use.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Dated<'a> {
     /// Milliseconds since 1970.
@@ -53,11 +53,11 @@ pub(super) struct Dated<'a> {
     pub(super) tags: &'a [String],
 }
 
-/// How many lots a rule keeps one of, its name, and what snapshots of one lot have in common, by their time on the wall.
+/// A rule's number of periods, its name, and a function from local time to the period.
 type Count = (Option<u32>, &'static str, fn(u64) -> u64);
 
 impl Policy {
-    /// Whether nothing would be kept by it.
+    /// Whether the policy keeps nothing.
     pub(super) fn is_empty(&self) -> bool {
         let counts = self.counts().into_iter().all(|(count, ..)| count.unwrap_or(0) == 0);
         counts && self.keep_within.is_none() && self.keep_tag.is_empty()
@@ -68,7 +68,7 @@ impl Policy {
         each_tag(&self.keep_tag)
     }
 
-    /// Each rule that counts.
+    /// The rules that take a count.
     fn counts(&self) -> [Count; 6] {
         let year = |time: u64| u64::from(utc(time).year().unsigned_abs());
         let month = |time: u64| {
@@ -86,7 +86,7 @@ impl Policy {
         ]
     }
 
-    /// Why each of these is kept, in their order; it is not where there is no reason. They must be in the order in which they were made.
+    /// The reasons to keep each snapshot; one without any is forgotten. The snapshots must be in order of creation.
     pub(super) fn reasons(&self, snapshots: &[Dated<'_>], zone: &TimeZone) -> Vec<Vec<&'static str>> {
         let mut reasons = vec![Vec::new(); snapshots.len()];
         for (count, name, lot) in self.counts() {
@@ -102,7 +102,7 @@ impl Policy {
         let (mut newer, mut since) = (None, u64::MAX);
         for (number, snapshot) in snapshots.iter().enumerate().rev() {
             if let Some(within) = self.keep_within {
-                // Whatever a wrong clock says, what was the newest without it stays, and what was made shortly before that.
+                // Restart the window after a leap, so that a wrong clock cannot push out the recent snapshots.
                 if newer.is_none_or(|newer| snapshot.time_ms + LEAP_MS < newer) {
                     since = within.before(snapshot.time_ms);
                 }
@@ -119,12 +119,12 @@ impl Policy {
     }
 }
 
-/// Whether a tag is among these, in any spelling: in doubt a snapshot stays.
+/// Whether `tag` is among `tags` in any spelling. When in doubt, a snapshot is kept.
 pub(super) fn has_tag(tags: &[String], tag: &str) -> bool {
     each_tag(tags).any(|other| text::same_name(other, tag))
 }
 
-/// What a clock in this zone shows at a time, as milliseconds since it showed 1970.
+/// Converts milliseconds since 1970 from UTC to local time.
 fn on_the_wall(time_ms: u64, zone: &TimeZone) -> u64 {
     let time = i64::try_from(time_ms).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok());
     time_ms.saturating_add_signed(time.map_or(0, |time| i64::from(zone.to_offset(time).seconds()) * 1000))

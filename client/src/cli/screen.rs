@@ -1,4 +1,4 @@
-//! Where words go: answers to standard output, everything else to standard error; colours only on a terminal.
+//! Output: results go to standard output, everything else to standard error. Only terminals get colours.
 
 use std::fmt::Display;
 use std::io::{self, IsTerminal, Write};
@@ -8,7 +8,7 @@ use owo_colors::{OwoColorize, Style};
 use super::options::Options;
 use crate::human;
 
-/// Most columns of a warning or an error, whatever input it repeats.
+/// Most columns of a warning or an error, however long the input that it quotes.
 const MESSAGE_COLUMNS: usize = 2000;
 
 /// How to print.
@@ -26,7 +26,6 @@ pub(crate) struct Screen {
 }
 
 impl Screen {
-    /// The process's own.
     pub(super) fn real(options: Options) -> Self {
         let set = |name: &str| std::env::var_os(name).is_some_and(|value| !value.is_empty());
         let plain = set("NO_COLOR") || std::env::var_os("TERM").is_some_and(|term| term == "dumb");
@@ -54,17 +53,17 @@ impl Screen {
         self.err_terminal && !self.json && !self.quiet
     }
 
-    /// Whether anybody is told how far something is, by a bar or by objects.
+    /// Whether progress is shown at all, as a bar or as JSON.
     pub(crate) fn measures(&self) -> bool {
         self.draws() || self.reports()
     }
 
-    /// Whether it is told by objects on standard error.
+    /// Whether progress is shown as JSON on standard error.
     pub(crate) fn reports(&self) -> bool {
         self.json && !self.quiet
     }
 
-    /// An object beside the answer.
+    /// Prints JSON on standard error.
     pub(crate) fn side_object(&self, value: &serde_json::Value) {
         // There is nobody left to tell if standard error is closed.
         let _ = writeln!(io::stderr().lock(), "{value}");
@@ -75,29 +74,29 @@ impl Screen {
         if self.out_colour { text.style(style).to_string() } else { text.to_string() }
     }
 
-    /// A line of the answer.
+    /// Prints a line on standard output.
     pub(crate) fn line(&self, text: impl Display) -> io::Result<()> {
         writeln!(io::stdout().lock(), "{text}")
     }
 
-    /// A line of the answer that `--quiet` and `--json` leave out.
+    /// Like `line`, but silent with `--quiet` or `--json`.
     pub(crate) fn remark(&self, text: impl Display) -> io::Result<()> {
         if self.json || self.quiet { Ok(()) } else { self.line(text) }
     }
 
-    /// An object of the answer.
+    /// Prints JSON on standard output.
     pub(crate) fn object(&self, value: &serde_json::Value) -> io::Result<()> {
         self.line(value)
     }
 
-    /// Bytes of the answer as they are.
+    /// Writes bytes to standard output and flushes it.
     pub(crate) fn raw(&self, bytes: &[u8]) -> io::Result<()> {
         let mut out = io::stdout().lock();
         out.write_all(bytes)?;
         out.flush()
     }
 
-    /// Something that the user should know, beside the answer. It is told even with `--quiet`.
+    /// Prints a warning on standard error, even with `--quiet`.
     pub(crate) fn warn(&self, text: impl Display) {
         let text = message(&text.to_string());
         if self.json {
@@ -108,7 +107,7 @@ impl Screen {
         let _ = writeln!(io::stderr().lock(), "{label} {text}");
     }
 
-    /// Something that helps a person, beside the answer. `--quiet` and `--json` leave it out.
+    /// Prints a hint on standard error, except with `--quiet` or `--json`.
     pub(crate) fn note(&self, text: impl Display) {
         if !self.json && !self.quiet {
             // There is nobody left to tell if standard error is closed.
@@ -116,7 +115,7 @@ impl Screen {
         }
     }
 
-    /// Why the command ends.
+    /// Prints the error that ends the command.
     pub(super) fn error(&self, text: &str, code: u8) {
         let text = message(text);
         if self.json {
@@ -131,7 +130,7 @@ impl Screen {
     }
 }
 
-/// A message of bounded length that moves no cursor but to the next line.
+/// Limits a message's length and escapes all control characters except newlines.
 fn message(text: &str) -> String {
     let lines: Vec<String> = text.split('\n').map(|line| human::name(line.as_bytes())).collect();
     human::within(&lines.join("\n"), MESSAGE_COLUMNS).into_owned()

@@ -1,4 +1,4 @@
-//! Which snapshots are meant by `--host`, `--tag` and `--path`.
+//! Selects snapshots by id, as 'latest', or by `--host`, `--tag` and `--path`.
 
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
@@ -20,27 +20,26 @@ const SHOWN: usize = 8;
 /// Fewest digits that name a snapshot.
 const FEWEST: usize = 4;
 
-/// Which snapshots are meant, by what they are of.
 #[derive(Debug, Clone, Default, Args)]
 pub(super) struct SnapshotFilter {
-    /// Only those of this machine
+    /// Only snapshots of this machine
     #[arg(long, value_name = "NAME")]
     host: Option<String>,
-    /// Only those with this tag; may be repeated: with all of them
+    /// Only snapshots with this tag; if repeated, with all of them
     #[arg(long, value_name = "TAG")]
     tag: Vec<String>,
-    /// Only those of this path; may be repeated: of all of them
+    /// Only snapshots of this path; if repeated, of all of them
     #[arg(long, value_name = "PATH")]
     path: Vec<PathBuf>,
 }
 
 impl SnapshotFilter {
-    /// Whether any is meant.
+    /// Whether every snapshot passes.
     pub(super) fn is_any(&self) -> bool {
         self.host.is_none() && self.tag.is_empty() && self.path.is_empty()
     }
 
-    /// Those that are meant. Where there are snapshots and none is, the error says what was asked for.
+    /// The matching snapshots. If there are snapshots but none matches, the error repeats the criteria.
     pub(super) fn among(&self, all: &[Kept]) -> Result<Vec<Kept>, Missing> {
         let (mut kept, mut asked) = (all.to_vec(), Vec::new());
         if let Some(host) = &self.host {
@@ -53,7 +52,7 @@ impl SnapshotFilter {
         }
         for path in &self.path {
             let [written, followed] = absolute(path);
-            // What came from standard input has a name and no path.
+            // A backup of standard input has a name instead of a path.
             let forms = [path, &written, &followed].map(|form| composed(form.as_os_str().as_bytes()));
             let has = |kept: &Kept, form: &[u8]| kept.snapshot.paths.iter().any(|path| composed(path) == form);
             // Only the most literal form that is known counts: `forget` must not thin out a second group.
@@ -68,7 +67,7 @@ impl SnapshotFilter {
     }
 }
 
-/// Tells the snapshots that have a name. Capitals count only where some snapshot has it just as it was typed.
+/// A predicate for snapshots with the `wanted` name. Case matters only if some snapshot has that exact name.
 fn called(all: &[Kept], wanted: &str, names: fn(&Snapshot) -> Vec<&str>) -> impl Fn(&Kept) -> bool {
     let exactly =
         move |kept: &Kept| names(&kept.snapshot).iter().any(|name| text::composed(name) == text::composed(wanted));
@@ -77,12 +76,11 @@ fn called(all: &[Kept], wanted: &str, names: fn(&Snapshot) -> Vec<&str>) -> impl
     move |kept| if is_known { exactly(kept) } else { roughly(kept) }
 }
 
-/// The digits of an id that are shown.
 pub(super) fn short(id: &str) -> &str {
     id.get(..SHOWN).unwrap_or(id)
 }
 
-/// The snapshot that a user means; they are in order of time. What speaks against it is told.
+/// Finds `name` among snapshots sorted by time, and warns if the result may surprise the user.
 pub(super) fn pick<'k>(screen: &Screen, session: &Session, kept: &'k [Kept], name: &str) -> anyhow::Result<&'k Kept> {
     let picked = match name {
         "latest" => {
@@ -115,20 +113,19 @@ fn is_passed_over(session: &Session, kept: &Kept, latest: &Kept) -> bool {
     session.trusts(kept) && kept.snapshot.is_ahead(now_ms) && !latest.snapshot.is_ahead(now_ms)
 }
 
-/// The snapshot that 'latest' means: the newest by a trusted device whose clock was right and that came to its end. Where none is all that,
-/// the one that is most of it.
+/// The newest snapshot, preferring a trusted device, then a time that is not in the future, then a complete backup.
 pub(super) fn latest(kept: &[Kept], is_trusted: impl Fn(&Kept) -> bool, now_ms: u64) -> Option<&Kept> {
     kept.iter().max_by_key(|kept| (is_trusted(kept), !kept.snapshot.is_ahead(now_ms), kept.snapshot.complete))
 }
 
-/// The one snapshot whose id begins so.
+/// The one snapshot whose id begins with `name`.
 pub(super) fn named<'k>(kept: &'k [Kept], name: &str) -> anyhow::Result<&'k Kept> {
     if name.len() < FEWEST || !name.bytes().all(|digit| digit.is_ascii_hexdigit()) {
         let what = format!("{name:?} is no snapshot: give at least {FEWEST} digits of its id, or 'latest'");
         return Err(Usage(what).into());
     }
     let found = || kept.iter().filter(|kept| kept.id.starts_with(&name.to_lowercase()));
-    // A device that was let in may have copied one of the owner's.
+    // A guest may have copied one of the owner's snapshots.
     let Some(first) = found().min_by_key(|kept| kept.by.is_some()) else {
         return Err(Missing(format!(
             "no snapshot's id begins with {name}: 'potluck snapshots' lists them, 'potluck undelete' those let go of"
@@ -187,7 +184,7 @@ mod tests {
         assert_eq!(latest(&all[2..]).as_deref(), Some("future"));
         assert_eq!(latest(&all[2..3]).as_deref(), Some("guest"));
         assert_eq!(latest(&[]), None);
-        // A clock that is behind by years makes all snapshots those of a time to come.
+        // A clock that is years behind puts all snapshots in the future.
         let behind = super::latest(&all[..1], |_| true, 0).map(|kept| kept.id.clone());
         assert_eq!(behind.as_deref(), Some("whole"));
     }

@@ -1,6 +1,6 @@
-//! `potluck cluster simulate`: years of a cluster that one might have, in seconds.
+//! `potluck cluster simulate`: runs years of a hypothetical cluster in seconds.
 //!
-//! Nothing is asked of anybody. What is simulated, and how, is the node's business ([`potluck_node::simulate`]).
+//! It contacts no node. The model is in [`potluck_node::simulate`].
 
 mod plot;
 
@@ -30,12 +30,11 @@ use crate::human;
 const YEAR: f64 = 31_557_600.0;
 const MONTH: f64 = YEAR / 12.0;
 
-/// Most nodes, years and files: more would take days or all memory.
+/// Most nodes, years and stripes: more would take days or all memory.
 const NODES_LIMIT: u64 = 100_000;
 const YEARS_LIMIT: f64 = 1000.0;
 const STRIPES_LIMIT: u64 = 10_000_000;
 
-/// Options of `simulate`.
 #[derive(Debug, Args)]
 #[command(
     after_help = "Repair, the ring and their patience are those of the nodes; the network is left out. A sample of\n\
@@ -49,34 +48,34 @@ pub(super) struct Simulate {
     /// Nodes in the cluster
     #[arg(long, value_name = "N", default_value = "30", value_parser = clap::value_parser!(u64).range(1..=NODES_LIMIT))]
     nodes: u64,
-    /// Zones that they are spread over. Default: each is one of its own
+    /// Number of zones. Default: one per node
     #[arg(long, value_name = "N", default_value = "0", hide_default_value = true)]
     zones: usize,
     /// Coding scheme, as k+m. Default: that of a new vault
     #[arg(long, value_name = "K+M")]
     scheme: Option<Scheme>,
-    /// Part of the time that a node is up
+    /// Share of the time that a node is up
     #[arg(long, value_name = "PERCENT", value_parser = share, default_value = "80%")]
     online: f64,
     /// How long a node is away, on average
     #[arg(long, value_name = "TIME", default_value = "8h")]
     absence: Span,
-    /// Nodes that are gone for good in a month, with what they held; others come for them
+    /// Share of nodes lost with their data each month; new nodes replace them
     #[arg(long, value_name = "PERCENT", value_parser = loss, default_value = "2%")]
     monthly_loss: f64,
-    /// Nodes that lose in a month what they hold and do not say so, until audits find them out
+    /// Share of nodes that silently lose their data each month, until audits notice
     #[arg(long, value_name = "PERCENT", value_parser = loss, default_value = "0%", conflicts_with = "rare")]
     monthly_silent_loss: f64,
     /// Take nodes and their sessions from this file
     #[arg(long, value_name = "FILE", conflicts_with_all = ["nodes", "online", "absence", "monthly_loss", "years"])]
     trace: Option<PathBuf>,
-    /// How many years pass
+    /// Years to simulate
     #[arg(long, value_name = "N", value_parser = years, default_value = "1")]
     years: f64,
     /// Files in the sample
     #[arg(long, value_name = "N", default_value = "8")]
     files: u64,
-    /// Length of each
+    /// Size of each file
     #[arg(long, value_name = "SIZE", default_value = "1GiB")]
     file: ByteSize,
     /// Bytes that each node holds
@@ -85,29 +84,29 @@ pub(super) struct Simulate {
     /// Bytes a second that each node may move for repair. Default: a node's background_budget
     #[arg(long, value_name = "SIZE", value_parser = ByteSize::speed)]
     budget: Option<ByteSize>,
-    /// How long a node is away until what it holds is rebuilt elsewhere. Default: a node's repair_lazy_after
+    /// How long a node may be away before its data is rebuilt elsewhere. Default: a node's repair_lazy_after
     #[arg(long, value_name = "TIME")]
     repair_lazy_after: Option<Span>,
-    /// Estimate how likely a loss is that no sample shows: takes minutes
+    /// Estimate the chance of losses too rare for the sample to show; takes minutes
     #[arg(long, conflicts_with = "trace")]
     rare: bool,
-    /// What chance comes from: the same number gives the same
+    /// Random seed; the same seed gives the same result
     #[arg(long, value_name = "N", default_value = "1")]
     seed: u64,
-    /// Draw repair day by day, and how long it took, into this file (SVG)
+    /// Plot daily repair traffic and repair times into this file (SVG)
     #[arg(long, value_name = "FILE")]
     plot: Option<PathBuf>,
     #[command(flatten)]
     pub(super) options: Options,
 }
 
-/// A percentage below 100 as a part of 1.
+/// Parses a percentage below 100 into a fraction.
 fn loss(text: &str) -> Result<f64, String> {
     let percent = text.parse::<Percent>().map_err(|error| error.to_string())?;
     if percent.0 < 100.0 { Ok(percent.part()) } else { Err("it must be below 100%: write for example 2%".into()) }
 }
 
-/// How long something lasts on average of which this part is gone after a month; none: for ever.
+/// The mean lifetime at this monthly loss rate. `None` means forever.
 fn lasts(monthly_loss: f64) -> Option<Duration> {
     (monthly_loss > 0.0).then(|| Duration::from_secs_f64(MONTH / -(-monthly_loss).ln_1p()))
 }
@@ -175,7 +174,7 @@ pub(super) async fn simulate(context: &Context<'_>, simulate: Simulate) -> anyho
     let model = simulate.model()?;
     let (scheme, time, nodes) = (model.scheme, model.time, model.nodes);
     let meter = Meter::things(context.screen, "letting time pass", 0);
-    // On a thread of its own: Ctrl-C ends the program meanwhile.
+    // Run on another thread, so that Ctrl-C still works.
     let simulated = tokio::task::spawn_blocking(move || {
         let report = model.run()?;
         Ok::<_, ModelError>((report, simulate.rare.then(|| model.rare()).transpose()?))
@@ -291,7 +290,7 @@ fn facts(report: &Report, rare: Option<&Rare>, file: u64) -> Table {
     facts
 }
 
-/// Of how many one is, to one digit.
+/// The N in "1 in N", to one significant digit.
 fn odds(part: f64) -> String {
     if part == 0.0 {
         return "more than can be told".into();

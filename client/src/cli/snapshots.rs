@@ -1,4 +1,4 @@
-//! `potluck snapshots`, `forget`, `tag` and `diff`: what backups have left, and letting go of it.
+//! `potluck snapshots`, `forget`, `tag` and `diff`: list and manage snapshots.
 
 mod forget;
 
@@ -27,7 +27,6 @@ use crate::human;
 use crate::session::Kept;
 use crate::vault::snapshot::Snapshot;
 
-/// Options of `snapshots`.
 #[derive(Debug, Args)]
 pub(super) struct Snapshots {
     #[command(flatten)]
@@ -36,7 +35,6 @@ pub(super) struct Snapshots {
     pub(super) options: Options,
 }
 
-/// Options of `tag`.
 #[derive(Debug, Args)]
 #[command(after_help = "A snapshot gets a new id with its new tags.")]
 pub(super) struct Tag {
@@ -53,26 +51,25 @@ pub(super) struct Tag {
     pub(super) options: Options,
 }
 
-/// Options of `diff`.
 #[derive(Debug, Args)]
 #[command(after_help = "+ new, - gone, M changed in its contents, m in its permissions, times or other attributes.")]
 pub(super) struct Diff {
     /// Snapshot, by the first digits of its id or as 'latest'
     #[arg(value_name = "OLD")]
     old: String,
-    /// Another one
+    /// Snapshot to compare it with
     #[arg(value_name = "NEW")]
     new: String,
     #[command(flatten)]
     pub(super) options: Options,
 }
 
-/// Whether a path lies in what a snapshot was made of.
+/// Whether `path` is inside one of the snapshot's paths.
 fn covers(snapshot: &Snapshot, path: &Path) -> bool {
     snapshot.paths.iter().any(|own| Path::new("/").join(path).starts_with(Path::new("/").join(OsStr::from_bytes(own))))
 }
 
-/// Narrows what 'latest' chooses from to the snapshots that were made of these paths, or of something in them.
+/// Limits 'latest' to the snapshots that overlap each of these paths, if there are any.
 pub(super) fn keep_those_of(kept: &mut Vec<Kept>, name: &str, paths: &[OsString]) {
     let forms: Vec<_> =
         paths.iter().map(|path| [Path::new("/").join(path), absolute(Path::new(path))[1].clone()]).collect();
@@ -86,7 +83,7 @@ pub(super) fn keep_those_of(kept: &mut Vec<Kept>, name: &str, paths: &[OsString]
     }
 }
 
-/// Names the newest snapshots of other folders and machines: whoever restores the latest may believe that to be all.
+/// Names the newest snapshots of other folders and machines, because the user may think that 'latest' is everything.
 pub(super) fn tell_of_others(context: &Context<'_>, kept: &[Kept], picked: &Kept) {
     const NAMED: usize = 5;
     let mut told = vec![picked];

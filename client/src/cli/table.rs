@@ -19,14 +19,14 @@ const NARROWEST: usize = 12;
 pub(crate) struct Cell {
     text: String,
     style: Style,
-    /// It loses its middle where the terminal is too narrow.
+    /// The cell is shortened in the middle if the terminal is too narrow.
     yields: bool,
 }
 
 /// Rows of cells; columns are as wide as their widest cell.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Table {
-    /// Columns whose numbers are set flush right.
+    /// The indices of right-aligned columns.
     right: Vec<usize>,
     rows: Vec<Vec<Cell>>,
     indent: usize,
@@ -39,7 +39,6 @@ impl<T: Into<String>> From<T> for Cell {
 }
 
 impl Cell {
-    /// The cell in another style.
     pub(crate) fn styled(text: impl Into<String>, style: Style) -> Self {
         Self { text: text.into(), style, yields: false }
     }
@@ -51,7 +50,7 @@ impl Cell {
 }
 
 impl Table {
-    /// An empty table, `indent` spaces from the edge, whose columns `right` are set flush right.
+    /// An empty table, indented by `indent` spaces, with the columns `right` aligned right.
     pub(crate) fn new(indent: usize, right: &[usize]) -> Self {
         Self { right: right.to_vec(), rows: Vec::new(), indent }
     }
@@ -61,17 +60,16 @@ impl Table {
         self.rows.push(names.iter().map(|name| Cell::styled(*name, Style::new().dimmed())).collect());
     }
 
-    /// Adds a row.
     pub(crate) fn row(&mut self, cells: impl IntoIterator<Item = Cell>) {
         self.rows.push(cells.into_iter().collect());
     }
 
-    /// Adds a row of a name and what it is.
+    /// Adds a row with a label and a value.
     pub(crate) fn fact(&mut self, name: &str, value: impl Into<Cell>) {
         self.row([Cell::styled(name, Style::new().dimmed()), value.into()]);
     }
 
-    /// How wide each column is. The widest that may yields first, until all fit into `room`.
+    /// The column widths. The widest column that can shrink does so first, until all fit into `room`.
     fn widths(&self, room: Option<usize>) -> Vec<usize> {
         let columns = self.rows.iter().map(Vec::len).max().unwrap_or(0);
         let (mut widths, mut least) = (vec![0; columns], vec![NARROWEST; columns]);
@@ -90,7 +88,7 @@ impl Table {
         widths
     }
 
-    /// The lines, without one at the end.
+    /// The table as text, without a final newline.
     pub(crate) fn render(&self, screen: &Screen) -> String {
         let widths = self.widths(screen.columns);
         let mut lines = Vec::new();

@@ -1,20 +1,19 @@
 //! Where a copy goes: the rules of `put` and `get`, as functions of names.
 //!
 //! A folder copied to a name becomes that name, whether it exists or not, so that a second run does the same as the
-//! first. To copy *into* a folder one ends it with a slash.
+//! first. A trailing slash copies *into* a folder.
 
 use crate::archive::paths::join;
 
-/// What is copied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Source<'a> {
-    /// A file of this name; empty if it has none, as standard input.
+    /// A file's name, which is empty for standard input.
     File(&'a [u8]),
-    /// A folder of this name; empty if it has none, as the vault's root.
+    /// A folder's name, which is empty for the root.
     Folder(&'a [u8]),
 }
 
-/// The path that a copy gets, or what is wrong, as a sentence.
+/// The path of the copy, or an error message.
 ///
 /// `several`: there are more sources than this one. `target_is_folder`: there is a folder at `target`.
 pub(super) fn of(
@@ -24,7 +23,7 @@ pub(super) fn of(
     target_is_folder: bool,
 ) -> Result<Vec<u8>, &'static str> {
     let last = target.rsplit(|&byte| byte == b'/').next().unwrap_or(target);
-    // Of a path that ends in a slash the last part is empty, as of the empty path.
+    // The last part is empty if the path is empty or ends in a slash.
     let says_folder = matches!(last, b"" | b"." | b"..");
     let inside = match source {
         Source::File(_) => several || says_folder || target_is_folder,
@@ -35,7 +34,7 @@ pub(super) fn of(
     }
     match source {
         Source::File(b"") => Err("standard input has no name: end the target with a file's name"),
-        // A root without a name is poured out.
+        // The root has no name, so its contents go straight into the target.
         Source::Folder(b"") => Ok(target.to_vec()),
         Source::File(name) | Source::Folder(name) => Ok(join(target, name)),
     }

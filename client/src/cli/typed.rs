@@ -1,4 +1,4 @@
-//! Paths and tags as people type them, and what they mean by them.
+//! Parses the tags and pattern files that people type.
 
 use std::fs::File;
 use std::path::Path;
@@ -11,12 +11,12 @@ use crate::human;
 use crate::session::home::expanded;
 use crate::vault::snapshot::{TAG_LIMIT, TAGS_LIMIT};
 
-/// Each tag by itself: commas part them. Earlier versions stored `a,b` as one, which is read as two.
+/// Splits tags at commas. Earlier versions stored `a,b` as one tag, which is read as two.
 pub(super) fn each_tag(tags: &[String]) -> impl Iterator<Item = &str> {
     tags.iter().flat_map(|tag| tag.split(',')).map(text::trimmed)
 }
 
-/// Tags as a snapshot has them.
+/// Normalizes and checks tags for a snapshot.
 pub(super) fn tags<'a>(typed: impl Iterator<Item = &'a str>) -> Result<Vec<String>, Usage> {
     let mut tags: Vec<String> = typed.map(|tag| text::composed(tag).into_owned()).collect();
     tags.sort();
@@ -34,7 +34,7 @@ fn list(file: &Path, limit: u64) -> Result<Text, TextError> {
     Text::read(File::open(expanded(file.into()))?, limit)
 }
 
-/// What is said of a list that cannot be read.
+/// The error for a list that cannot be read.
 pub(super) fn unreadable(file: &Path, why: TextError) -> anyhow::Error {
     let cause = match why {
         TextError::Read(error) => anyhow::Error::new(error),
@@ -46,7 +46,6 @@ pub(super) fn unreadable(file: &Path, why: TextError) -> anyhow::Error {
 /// Longest file of patterns, in bytes.
 const FILE_LIMIT: u64 = 4 << 20;
 
-/// Those of a file.
 pub(super) fn patterns_in(file: &Path) -> anyhow::Result<Vec<Pattern>> {
     let read = || {
         let list = list(file, FILE_LIMIT)?;

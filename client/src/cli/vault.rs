@@ -1,4 +1,4 @@
-//! `potluck vault`: make a vault, open it, get it back from its recovery sheet, join another's, look at it.
+//! `potluck vault`: creates, opens, recovers, joins and inspects vaults.
 
 mod delete;
 mod holds;
@@ -37,36 +37,35 @@ use crate::vault::keys::WORD_COUNT;
 use crate::vault::sheet::RecoverySheet;
 use crate::vault::token::DeviceToken;
 
-/// The file of which the readability is told.
+/// The file size, in bytes, for which readability is shown.
 const SAMPLE_FILE: u64 = 1 << 30;
 
 /// Longest recovery sheet that is read, in bytes.
 const SHEET_LIMIT: u64 = 64 << 10;
 
-/// What one does with a vault.
 #[derive(Debug, Subcommand)]
 pub(super) enum VaultCommand {
-    /// Make a vault from an invite token, and show its recovery sheet
+    /// Create a vault from an invite token, and show its recovery sheet
     Create(Create),
     /// Check the passphrase and that the vault can be reached
     Open(Plain),
-    /// Get a vault back on this machine, from its recovery sheet alone
+    /// Recover a vault on this machine from its recovery sheet alone
     Recover(Recover),
     /// Use a vault with the device token that its owner made with 'potluck device add'
     Join(Join),
-    /// Choose another passphrase for this device, or none
+    /// Change or remove this device's passphrase
     Passphrase(Passphrase),
-    /// Show how the vault is: files, age, scheme, how likely it can be read
+    /// Show the vault's files, age, scheme and availability
     Status(Plain),
     /// Show the recovery sheet again, with nodes that are up now
     Sheet(Sheet),
     /// Show or choose how new data is coded
     Scheme(SchemeOptions),
-    /// Store anew what was stored while the cluster was smaller, so that it bears as many losses as new data
+    /// Recode data stored while the cluster was smaller, so that it survives as many losses as new data
     Recode(Recode),
-    /// Delete all files and snapshots that the vault holds, so that its space comes back
+    /// Delete all files and snapshots in the vault, and free its space
     Delete(delete::Delete),
-    /// Go on from the older state that the cluster shows, where a newer one that this device has seen is lost
+    /// Continue from the cluster's older state, if a newer one that this device has seen is lost
     AcceptRollback(AcceptRollback),
 }
 
@@ -83,25 +82,24 @@ struct Keeping {
     /// Name of the vault on this machine
     #[arg(long, value_name = "NAME")]
     name: Option<String>,
-    /// Keep this device's key without a passphrase: whoever can read the file has the vault
+    /// Store this device's key without a passphrase: anyone who can read the file can use the vault
     #[arg(long, conflicts_with_all = ["passphrase_file", "passphrase_command"])]
     no_passphrase: bool,
 }
 
-/// What lets a vault or a device in, with or without the option's name before it.
+/// A token, given as an argument or with `--token`.
 #[derive(Debug, Args)]
 #[group(required = true, multiple = false)]
 struct Token {
-    /// Invite token for a vault (potvault1...) or device token (potdevice1...); - reads it from standard input, where no other
-    /// user of this machine sees it
+    /// Invite token for a vault (potvault1...) or device token (potdevice1...); - reads it from standard input, which
+    /// hides it from other users of this machine
     #[arg(value_name = "TOKEN")]
     bare: Option<String>,
-    /// The same
+    /// The same token, given as an option
     #[arg(long, value_name = "TOKEN")]
     token: Option<String>,
 }
 
-/// Options of `create`.
 #[derive(Debug, Args)]
 pub(super) struct Create {
     #[command(flatten)]
@@ -118,10 +116,9 @@ pub(super) struct Create {
     options: Options,
 }
 
-/// Options of `recover`.
 #[derive(Debug, Args)]
 pub(super) struct Recover {
-    /// File with the recovery sheet; - or none: type or paste it
+    /// File with the recovery sheet; omit it or give - to type or paste the sheet
     #[arg(long, value_name = "FILE")]
     sheet: Option<PathBuf>,
     #[command(flatten)]
@@ -130,7 +127,6 @@ pub(super) struct Recover {
     options: Options,
 }
 
-/// Options of `join`.
 #[derive(Debug, Args)]
 pub(super) struct Join {
     #[command(flatten)]
@@ -141,20 +137,18 @@ pub(super) struct Join {
     options: Options,
 }
 
-/// Options of `passphrase`.
 #[derive(Debug, Args)]
 pub(super) struct Passphrase {
     /// File whose first line is the new passphrase; without it you are asked
     #[arg(long, value_name = "FILE")]
     new_passphrase_file: Option<PathBuf>,
-    /// Keep this device's key without a passphrase: whoever can read the file has the vault
+    /// Store this device's key without a passphrase: anyone who can read the file can use the vault
     #[arg(long, conflicts_with = "new_passphrase_file")]
     no_passphrase: bool,
     #[command(flatten)]
     options: Options,
 }
 
-/// Options of `sheet`.
 #[derive(Debug, Args)]
 pub(super) struct Sheet {
     /// Write it to a new file instead of standard output
@@ -164,20 +158,18 @@ pub(super) struct Sheet {
     options: Options,
 }
 
-/// Options of `scheme`.
 #[derive(Debug, Args)]
 pub(super) struct SchemeOptions {
-    /// k+m for new data, or "auto" for what the cluster's size suggests; none: show
+    /// k+m for new data, or "auto" to follow the cluster's size; omit it to show the scheme
     #[arg(value_name = "K+M")]
     scheme: Option<String>,
     #[command(flatten)]
     options: Options,
 }
 
-/// Options of `accept-rollback`.
 #[derive(Debug, Args)]
 pub(super) struct AcceptRollback {
-    /// Do not ask
+    /// Do not ask for confirmation
     #[arg(long)]
     yes: bool,
     #[command(flatten)]
@@ -227,7 +219,7 @@ fn new_folder(context: &Context<'_>, keeping: &Keeping) -> anyhow::Result<VaultF
     Ok(folder)
 }
 
-/// The passphrase for a new key file, or that there is to be none.
+/// The passphrase for a new key file, unless `--no-passphrase` is given.
 fn choose(context: &Context<'_>, keeping: &Keeping) -> anyhow::Result<Option<Zeroizing<String>>> {
     if keeping.no_passphrase { Ok(None) } else { passphrase::choose(&context.options).map(Some) }
 }
@@ -242,7 +234,7 @@ fn protection(passphrase: &Option<Zeroizing<String>>) -> Protection<'_> {
 async fn create(context: &Context<'_>, create: Create) -> anyhow::Result<u8> {
     let folder = new_folder(context, &create.keeping)?;
     let place = || create.sheet.as_deref().map(NewSheet::at).transpose();
-    // Tried, and given up again: at the prompt, Ctrl-C ends the program without a clean-up.
+    // Only test that the file can be created: Ctrl-C at the prompt would leave it behind.
     drop(place()?);
     let token: InviteToken = create.token.read()?;
     let passphrase = choose(context, &create.keeping)?;
@@ -284,7 +276,7 @@ async fn create(context: &Context<'_>, create: Create) -> anyhow::Result<u8> {
             screen.remark(format!("The recovery sheet is in {}: print it, and delete the file.", path.display()))?;
         }
         if !written {
-            // Which word it is, is no secret.
+            // The choice of word need not be secret.
             ask_for_a_word(screen, &sheet, session.now_ms() as usize % WORD_COUNT)?;
         }
         screen.remark("Next: potluck backup FOLDER, or potluck put -r FOLDER NAME")?;
@@ -294,7 +286,7 @@ async fn create(context: &Context<'_>, create: Create) -> anyhow::Result<u8> {
     Ok(0)
 }
 
-/// Asks a person at a terminal for one of the words that are on the screen: nobody is told later that they were to be written down.
+/// Asks the user to type one of the words back. Nothing reminds them later to write the words down.
 fn ask_for_a_word(screen: &Screen, sheet: &RecoverySheet, index: usize) -> anyhow::Result<()> {
     if !std::io::stdin().is_terminal() || !std::io::stdout().is_terminal() {
         return Ok(());
@@ -315,7 +307,7 @@ fn ask_for_a_word(screen: &Screen, sheet: &RecoverySheet, index: usize) -> anyho
 }
 
 impl Token {
-    /// The token that an argument is, or that standard input has.
+    /// Parses the token from the argument or from standard input.
     fn read<T: FromStr<Err: Display>>(&self) -> anyhow::Result<T> {
         let text = match self.bare.as_deref().or(self.token.as_deref()) {
             Some("-") | None => {
@@ -370,7 +362,7 @@ async fn join(context: &Context<'_>, join: Join) -> anyhow::Result<u8> {
     Ok(0)
 }
 
-/// Tells what a device that is new to a vault has found.
+/// Describes the vault that this device has just recovered or joined.
 async fn show_found(context: &Context<'_>, session: &Session, state: &State) -> anyhow::Result<()> {
     let (screen, name) = (context.screen, session.folder().name());
     let (may, holds) = (device::may(session.rights()), Holds::of(context, session, state).await?);
@@ -642,7 +634,6 @@ fn scheme_object(scheme: Scheme, nodes: usize) -> serde_json::Value {
     })
 }
 
-/// Says so where a scheme bears no loss at all.
 fn warn_of_no_parity(screen: &Screen, scheme: Scheme) {
     if scheme.m() == 0 {
         screen.warn(format!(
@@ -652,7 +643,7 @@ fn warn_of_no_parity(screen: &Screen, scheme: Scheme) {
     }
 }
 
-/// What a scheme gives: losses borne, space, how likely data can be read.
+/// A scheme's tolerated losses, overhead and readability.
 fn readability_facts(scheme: Scheme, nodes: usize) -> [(&'static str, String); 3] {
     let stripe = human::percent(readability(scheme, ASSUMED_UPTIME));
     let file = human::percent(file_readability(scheme, nodes, ASSUMED_UPTIME, stripes_of_file(SAMPLE_FILE)));
@@ -680,9 +671,9 @@ fn read_bounded(source: impl Read) -> anyhow::Result<Zeroizing<String>> {
     Ok(Text::read(source, SHEET_LIMIT).context("standard input or the file cannot be read as text")?.lossy())
 }
 
-/// A new file for a recovery sheet, which its owner alone reads; gone if it is dropped before the sheet is in it.
+/// A new file for a recovery sheet, readable only by its owner. It is removed on drop unless it was written.
 ///
-/// It is made before a vault is, so that a place that cannot be written to costs no invite.
+/// It is created before the vault, so that an unwritable path does not waste an invite.
 #[derive(Debug)]
 struct NewSheet {
     path: PathBuf,
@@ -719,7 +710,7 @@ impl NewSheet {
 impl Drop for NewSheet {
     fn drop(&mut self) {
         if !self.written {
-            // An empty file, or half a sheet: the next attempt finds its place free.
+            // Remove the empty or partial file, so that the next attempt can create it.
             let _ = std::fs::remove_file(&self.path);
         }
     }

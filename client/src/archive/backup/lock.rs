@@ -1,4 +1,4 @@
-//! One backup of the same paths at a time: two would each send all that is new, and at twice the limit.
+//! Allows one backup of the same paths at a time. Two would each send all new data, at twice the speed limit.
 
 use std::fs::{self, File, Permissions, TryLockError};
 use std::io;
@@ -12,11 +12,11 @@ use crate::archive::error::StoreError;
 use crate::archive::report::{Event, Reporter};
 use crate::session::{HomeError, VaultFolder};
 
-/// How long the second waits for the first, and the time between two looks.
+/// How long a backup waits for the lock.
 const TIMEOUT: Duration = Duration::from_secs(600);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The turn to back up some paths into a vault. It ends with this value, or with the process.
+/// The lock on one list of paths in one vault. It is released on drop, or when the process ends.
 pub(super) struct Lock {
     path: PathBuf,
     _lock: File,
@@ -48,14 +48,14 @@ impl Lock {
 
 impl Drop for Lock {
     fn drop(&mut self) {
-        // A file that stays is in nobody's way: only its lock counts.
+        // A leftover file does no harm: only its lock counts.
         let _ = fs::remove_file(&self.path);
     }
 }
 
-/// The locked file, unless another process has it.
+/// Locks the file. Returns `None` if another process holds it.
 fn lock(path: &Path) -> io::Result<Option<File>> {
-    // To read it is enough, so root's file keeps no user out. Where there are no modes, anybody may.
+    // Read access is enough to lock, so a file of root's shuts no user out. Some file systems have no modes.
     let made = File::create_new(path).inspect(|file| _ = file.set_permissions(Permissions::from_mode(0o644)));
     let file = match made {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {

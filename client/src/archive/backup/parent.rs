@@ -1,4 +1,4 @@
-//! What the last snapshot has, and which of it stays because it cannot be read now.
+//! The parent snapshot, and which of its files are kept because they cannot be read now.
 
 use std::collections::BTreeSet;
 use std::ops::Bound;
@@ -18,7 +18,7 @@ pub(super) fn find_parent(session: &Session, kept: &[Kept], header: &Snapshot) -
     kept.iter().filter(same).max_by_key(|kept| !kept.snapshot.is_ahead(session.now_ms())).cloned()
 }
 
-/// The keys of what could not be read now: what the snapshot before has there stays.
+/// The keys that could not be read. The parent's entries at and below them are kept.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Unread(BTreeSet<Bytes>);
 
@@ -28,26 +28,26 @@ impl Unread {
         self.0.insert(Bytes::copy_from_slice(key.strip_prefix(b"/").unwrap_or(key)));
     }
 
-    /// Whether something has one of the keys, or is in a folder that has.
+    /// Whether `old` is one of the keys, or is inside one.
     pub(super) fn has(&self, old: &[u8]) -> bool {
         let slashes = (0..old.len()).filter(|at| old[*at] == b'/');
         slashes.chain([0, old.len()]).any(|end| self.0.contains(&old[..end]))
     }
 
-    /// Whether something is a folder above one of the keys.
+    /// Whether `old` is a folder above one of the keys.
     pub(super) fn is_below(&self, old: &[u8]) -> bool {
         let mut behind = self.0.range::<[u8], _>((Bound::Included(old), Bound::Unbounded));
         old.ends_with(b"/") && behind.next().is_some_and(|key| key.starts_with(old))
     }
 }
 
-/// The files of the snapshot before, looked at in step with those of this machine.
+/// Scans the parent's entries in step with the walk.
 pub(super) struct ParentScan<'r> {
     scan: Scan<'r>,
     pub(super) next: Option<(Bytes, Entry)>,
-    /// What was met since the last key.
+    /// Unreadable paths found since the last key.
     pub(super) unread: Unread,
-    /// What was to be backed up and is not there at all.
+    /// Named paths that are missing altogether.
     missing: Unread,
 }
 
@@ -57,7 +57,7 @@ impl<'r> ParentScan<'r> {
         Ok(Self { next: scan.next().await?, scan, unread: Unread::default(), missing })
     }
 
-    /// Goes on to `key`, to the end for none. Gives what is there, and what was before it and is gone.
+    /// Advances to `key`, or to the end. Returns the entry at `key`, and the keys before it that are gone.
     pub(super) async fn until(&mut self, key: Option<&Bytes>) -> Result<(Option<Entry>, Vec<Bytes>), SessionError> {
         let (mut gone, unread) = (Vec::new(), std::mem::take(&mut self.unread));
         while let Some((old, entry)) = self.next.take() {

@@ -1,4 +1,4 @@
-//! One pass of a backup over the files: which are read, and what goes into the snapshot for each.
+//! One pass of a backup over its source. It decides which files to read and builds their entries.
 
 use std::collections::{HashSet, VecDeque};
 use std::fs::Metadata;
@@ -29,10 +29,10 @@ use crate::vault::entry::{Entry, Kind};
 use crate::vault::path::check_key;
 use crate::vault::snapshot::Snapshot;
 
-/// Most changes that wait for a file before them to be read.
+/// Most changes queued behind a file that is still being read.
 const QUEUE_LIMIT: usize = 4096;
 
-/// A file that seems to end once it is told to: what was read of it until then is kept.
+/// Reports end of file once `stop` is set, so that the chunks read so far are kept.
 struct Stoppable<R> {
     file: R,
     stop: Arc<AtomicBool>,
@@ -56,11 +56,10 @@ enum Step {
     Reading(Box<Reading>),
 }
 
-/// A file that is being read.
 struct Reading {
     key: Bytes,
     path: PathBuf,
-    /// All but its content.
+    /// Complete except for the content.
     entry: Entry,
     old: Option<Entry>,
     metadata: Metadata,
@@ -73,24 +72,24 @@ pub(super) struct Pass<'a> {
     pub(super) related: Related,
     vanished: Vanished,
     missing: Unread,
-    /// File systems in the order in which they were met.
+    /// Device numbers in order of first appearance.
     file_systems: Vec<u64>,
     steps: VecDeque<Step>,
     reading: usize,
     pub(super) stats: BackupStats,
 }
 
-/// What the snapshot is made of, beside the files.
+/// The snapshot under construction.
 pub(super) struct Work {
     pub(super) draft: Draft,
     pub(super) header: Snapshot,
     pub(super) begun: Instant,
-    /// The incomplete snapshot that this one takes the place of.
+    /// The key of the incomplete snapshot that this one replaces.
     pub(super) replaces: Option<Bytes>,
 }
 
 impl<'a> Pass<'a> {
-    /// Begins by saying which of the named paths are `missing`.
+    /// Starts a pass and reports the named paths that are missing.
     pub(super) fn new(backup: &'a Backup<'a>, reporter: &'a dyn Reporter) -> Self {
         let mut pass = Self {
             backup,
@@ -129,13 +128,13 @@ impl<'a> Pass<'a> {
         Ok(self.store(writer, work, reader).await?)
     }
 
-    /// Whether an entry can stay as it is. One that lacks something is made anew, so that each run says so.
+    /// Whether an entry can stay. One that lacks attributes is rebuilt, so that every run warns about it.
     fn is_same(&self, old: &Entry, found: &Found) -> bool {
         !self.backup.options.reread
             && if_unchanged(old, found).is_some_and(|had| !had.lacks_xattrs && had.above == found.above)
     }
 
-    /// An entry with the content of something that need not be read: of the last snapshot, or of another one.
+    /// An entry in the parent or a related snapshot that already has the file's content.
     async fn known(&mut self, old: Option<&Entry>, found: &Found) -> Option<Entry> {
         match old {
             _ if self.backup.options.reread => None,
@@ -149,7 +148,7 @@ impl<'a> Pass<'a> {
         self.reporter.report(Event::Patterns(self.backup.source.filter.patterns.warnings()));
     }
 
-    /// Takes named folders for disks that are not mounted which are empty, and were not in the last snapshot: what it has there stays.
+    /// A named folder that has become empty is probably an unmounted disk. Keeps the parent's files in it.
     async fn keep_unmounted_roots(&mut self, reader: &Reader) -> Result<(), SessionError> {
         for root in &self.backup.source.roots {
             let Ok(mut listing) = reader.list(root.as_os_str().as_bytes()) else { continue };
@@ -166,7 +165,7 @@ impl<'a> Pass<'a> {
         self.leave_out(place, FileError::Unmounted);
     }
 
-    /// The same for a folder below where another file system had begun.
+    /// The same check for a folder that was a mount point in the parent.
     fn is_unmounted(&mut self, parent: &mut ParentScan<'_>, old: Option<&Entry>, found: &Found) -> bool {
         let was_mounted = |old: &Entry| old.kind == Kind::Dir && Attributes::of(old).is_ok_and(|had| had.device != 0);
         let had_files = parent.next.as_ref().is_some_and(|(next, _)| next.starts_with(&found.key));
@@ -209,7 +208,7 @@ impl<'a> Pass<'a> {
         Ok(())
     }
 
-    /// Bytes that a backup would read: what is new or has changed.
+    /// Allocated bytes of the new and changed files.
     async fn bytes_to_read(&mut self, reader: &Reader) -> Result<u64, SessionError> {
         let (mut parent, mut bytes) = (ParentScan::new(reader, Unread::default()).await?, 0);
         for found in self.backup.source.walk().flatten() {
@@ -303,13 +302,13 @@ impl<'a> Pass<'a> {
             Err(error) if self.vanished.has(&found.path, found.origin, &error) => {
                 self.gone(Vec::from_iter(old.map(|_| key)))
             }
-            // What cannot be read is not touched: it stays as it was.
+            // An unreadable file keeps its entry from the parent.
             Err(error) => self.leave_out(&found.path, FileError::Read(error)),
         }
         Ok(())
     }
 
-    /// All that is kept of something but a file's bytes.
+    /// Builds an entry, still without a regular file's content.
     fn entry(&mut self, found: &Found) -> io::Result<Entry> {
         let metadata = &found.metadata;
         let kind = kind(metadata);
@@ -330,7 +329,7 @@ impl<'a> Pass<'a> {
             Err(error) if error.kind() == io::ErrorKind::NotConnected && found.mounted => (Vec::new(), None),
             Err(error) => (Vec::new(), Some(FileError::XattrsUnreadable(error))),
         };
-        // Nobody has asked for the folders above.
+        // The folders above the named paths were not asked for, so they get no warning.
         let lacking = lacking.filter(|_| !found.above);
         let lacks_xattrs = lacking.is_some();
         if let Some(reason) = lacking {
@@ -354,7 +353,7 @@ impl<'a> Pass<'a> {
         Ok(entry)
     }
 
-    /// The number of a file system in this backup: those that the system gives may be others after its next start.
+    /// Numbers the file systems within this backup, because device numbers may change at reboot.
     fn file_system(&mut self, device: u64) -> u64 {
         let known = self.file_systems.iter().position(|known| *known == device);
         let index = known.unwrap_or_else(|| {
@@ -364,7 +363,7 @@ impl<'a> Pass<'a> {
         index as u64 + 1
     }
 
-    /// Puts what is done into the draft, in order, until no more than so many files are being read.
+    /// Moves finished steps into the draft, in order, until at most `reading` files are being read.
     async fn drain(&mut self, writer: &mut Writer, work: &mut Work, reading: usize) -> Result<(), SessionError> {
         while self.reading > reading
             || self.steps.len() > QUEUE_LIMIT
@@ -393,7 +392,7 @@ impl<'a> Pass<'a> {
             Err(error) => return Err(error),
         };
         if self.stopped() && content.size < metadata.len() {
-            // Half of it is no file. The backup that goes on finds that it was sent already.
+            // A partial file gets no entry. The next backup finds its chunks already sent.
             return Ok(());
         }
         if !is_unmodified(&path, &metadata) {
@@ -443,7 +442,7 @@ impl<'a> Pass<'a> {
         Ok(kept)
     }
 
-    /// Commits what a long backup has so far, as an incomplete snapshot. That this cannot be now is no reason to give up.
+    /// Commits an incomplete snapshot if a checkpoint is due.
     async fn checkpoint(&mut self, writer: &mut Writer, work: &mut Work) -> Result<(), SessionError> {
         if !writer.is_checkpoint_due(CHECKPOINT_INTERVAL) {
             return Ok(());

@@ -1,6 +1,6 @@
-//! Other snapshots of this machine that have some of the same files: it had another name, or another list of paths.
+//! Snapshots of this machine under another host name or list of paths, which may have some of the same files.
 //!
-//! They only spare reading. A new snapshot takes from them the contents of untouched files, and nothing else.
+//! They only save reading: a new snapshot takes the contents of unchanged files from them, and nothing else.
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
@@ -18,12 +18,12 @@ use crate::vault::snapshot::Snapshot;
 /// Most snapshots in which a file is looked up.
 const MOST: usize = 8;
 
-/// Such snapshots, the newest first.
+/// Newest first.
 #[derive(Default)]
 pub(super) struct Related(Vec<Reader>);
 
 impl Related {
-    /// The newest for each list of paths, among those made since the last whole backup like this one.
+    /// Picks the newest snapshot per list of paths, among those made since this backup last completed.
     pub(super) fn of(session: &Session, state: &State, kept: &[Kept], header: &Snapshot) -> Self {
         let is_within =
             |inner: &Bytes, outer: &Bytes| Path::new(OsStr::from_bytes(inner)).starts_with(OsStr::from_bytes(outer));
@@ -45,7 +45,7 @@ impl Related {
         Self(related.take(MOST).map(|other| session.reader(&state.at(other))).collect())
     }
 
-    /// An entry that has the bytes of a file as they are now.
+    /// Finds an entry that has the file's current content.
     pub(super) async fn entry(&mut self, found: &Found) -> Option<Entry> {
         for (number, reader) in self.0.iter().enumerate() {
             match reader.get(&found.key).await {

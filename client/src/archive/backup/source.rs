@@ -15,7 +15,7 @@ use crate::archive::walk::{Unreadable, Walk, key_of};
 use crate::session::SessionError;
 use crate::vault::path::{self, PATH_LIMIT};
 
-/// Most bytes of the paths that a snapshot says it was made of, so that its entry holds them.
+/// Most bytes of paths that a snapshot records, so that they fit into its entry.
 const PATHS: usize = 8 << 10;
 
 /// The input of a backup. It needs no session, so mistakes show up before the vault is opened.
@@ -68,8 +68,8 @@ impl<'a> Source<'a> {
     }
 }
 
-/// What was named, as absolute paths, sorted, without what is in another one, and why the rest cannot be read. Where a link was named, what it
-/// leads to comes too. An error if nothing can be read.
+/// Makes the named paths absolute, sorts them and drops nested ones. A named link also brings in its target. Returns
+/// the unreadable paths separately, and fails if there are no others.
 fn roots(paths: &[PathBuf]) -> Result<(Vec<PathBuf>, Vec<Unreadable>), StoreError> {
     let (mut keyed, mut missing) = (Vec::new(), Vec::new());
     for path in paths {
@@ -88,12 +88,12 @@ fn roots(paths: &[PathBuf]) -> Result<(Vec<PathBuf>, Vec<Unreadable>), StoreErro
         let within = |(other, _): &(Vec<u8>, PathBuf)| {
             *other == key || other.is_empty() || (other.ends_with(b"/") && key.starts_with(other))
         };
-        // What lies in a folder follows it.
+        // A folder's contents sort right after it.
         if !roots.last().is_some_and(within) {
             roots.push((key, path));
         }
     }
-    // What is gone from a folder that is backed up anyway is gone.
+    // A path that is missing inside another root counts as deleted.
     let named: HashSet<&Path> = roots.iter().map(|(_, root)| root.as_path()).collect();
     missing.retain(|missing| !missing.path.ancestors().any(|above| named.contains(above)));
     missing.sort_by(|left, right| left.path.cmp(&right.path));
@@ -109,7 +109,7 @@ fn add_root(path: &Path, keyed: &mut Vec<(Vec<u8>, PathBuf)>) -> Result<(), Unre
         }
         Err(error) => Err(Unreadable { path, error }),
     };
-    // Without `..`, which no key may have.
+    // Resolve `..`, which no key may contain.
     let parent = |path: &Path| path.parent().map(Path::canonicalize).transpose();
     let absolute = std::path::absolute(path).map_err(|error| Unreadable { path: path.into(), error })?;
     let absolute = match (parent(&absolute), absolute.file_name()) {
@@ -118,7 +118,7 @@ fn add_root(path: &Path, keyed: &mut Vec<(Vec<u8>, PathBuf)>) -> Result<(), Unre
     };
     if add(absolute.clone())? {
         let target = absolute.canonicalize().map_err(|error| {
-            // Of a disk that is not mounted, perhaps: what the last snapshot has of it stays.
+            // The target may be on an unmounted disk, so the parent's files there must stay.
             let above = absolute.parent().unwrap_or(Path::new("/"));
             let target = fs::read_link(&absolute).map_or_else(|_| absolute.clone(), |target| above.join(target));
             Unreadable { path: target, error }
@@ -128,7 +128,7 @@ fn add_root(path: &Path, keyed: &mut Vec<(Vec<u8>, PathBuf)>) -> Result<(), Unre
     Ok(())
 }
 
-/// What a snapshot says was to be backed up: these paths, sorted, or, where that would be too long, the folders that they are in.
+/// The paths that a snapshot records, sorted. If the list is too long, folders replace the paths inside them.
 fn summary(mut paths: Vec<&Path>) -> Vec<Bytes> {
     let depth = |path: &Path| path.components().count();
     for path in &mut paths {
@@ -147,7 +147,7 @@ fn summary(mut paths: Vec<&Path>) -> Vec<Bytes> {
         for path in paths.iter_mut().filter(|path| depth(path) == deepest) {
             *path = path.parent().unwrap_or(path);
         }
-        // What lies in a folder follows it.
+        // A folder's contents sort right after it.
         paths.sort();
         paths.dedup_by(|path, folder| path.starts_with(folder));
     }

@@ -1,4 +1,4 @@
-//! What the system says of a file, beside its bytes, and what a snapshot says it was made of.
+//! Tells from a file's metadata whether it has changed.
 
 use std::fs::Metadata;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
@@ -9,10 +9,9 @@ use crate::archive::walk::Found;
 use crate::vault::attributes::Attributes;
 use crate::vault::entry::{Entry, Kind};
 
-/// File systems that may number their files anew at each mount, as `statfs` names them: FAT, exFAT, FUSE, two of SMB.
+/// The `statfs` types that may renumber inodes at each mount: FAT, exFAT, FUSE, CIFS and SMB2.
 const RENUMBERING: [u32; 5] = [0x4d44, 0x2011_bab0, 0x6573_5546, 0xff53_4d42, 0xfe53_4d42];
 
-/// What it is.
 pub(super) fn kind(metadata: &Metadata) -> Kind {
     let kind = metadata.file_type();
     match () {
@@ -26,13 +25,13 @@ pub(super) fn kind(metadata: &Metadata) -> Kind {
     }
 }
 
-/// Whether nobody has written to a file since. One that was deleted or replaced meanwhile was read whole.
+/// Whether the file was not written to since `before`. A file deleted or replaced meanwhile was still read whole.
 pub(super) fn is_unmodified(path: &Path, before: &Metadata) -> bool {
     let what = |metadata: &Metadata| (metadata.len(), metadata.mtime(), metadata.mtime_nsec());
     !std::fs::symlink_metadata(path).is_ok_and(|now| now.ino() == before.ino() && what(&now) != what(before))
 }
 
-/// The attributes of an entry, if the system says that nothing has happened to its file since.
+/// The attributes of `old`, if the file's metadata shows no change since.
 pub(super) fn if_unchanged(old: &Entry, found: &Found) -> Option<Attributes> {
     let (attributes, metadata) = (Attributes::of(old).ok()?, &found.metadata);
     let is_renumbered = || {

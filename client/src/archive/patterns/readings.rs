@@ -1,4 +1,4 @@
-//! What one pattern may mean, as globs over keys.
+//! Turns one pattern into its possible readings, as globs over keys.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -10,21 +10,20 @@ use potluck_proto::text;
 
 use crate::archive::paths;
 
-/// Letters between brackets that look more like a word than like a choice.
+/// This many letters in brackets look more like a word than a character class.
 const WORD: usize = 3;
 
-/// What a reading says beside its globs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Reading {
     /// It begins with `!`.
     pub(super) is_exception: bool,
     /// It ends with `/`.
     pub(super) only_folders: bool,
-    /// It takes a word in brackets for a choice of letters.
+    /// It treats a word in brackets as a character class.
     pub(super) is_unlikely: bool,
 }
 
-/// The readings of a pattern, the most literal first. An error if it has none.
+/// The readings of a pattern, the most literal first. Fails if there are none.
 pub(super) fn readings(
     written: &str,
     is_line: bool,
@@ -37,7 +36,7 @@ pub(super) fn readings(
     texts.dedup();
     let (mut all, mut refusal) = (Vec::new(), None);
     for text in texts {
-        // As in a shell, braces without a comma are no choice.
+        // As in a shell, braces without a comma are literal.
         let mut patterns = vec![escaped(text, "[]{}"), escaped(text, if text.contains(',') { "" } else { "{}" })];
         patterns.dedup();
         for (number, pattern) in patterns.iter().enumerate() {
@@ -59,13 +58,13 @@ pub(super) fn readings(
     refusal.filter(|_| all.is_empty()).map_or(Ok(all), Err)
 }
 
-/// A line up to a `#` that follows a blank and begins a remark. `Take #1` has none.
+/// Strips a trailing comment, which starts at a `#` between blanks. `Take #1` has none.
 fn uncommented(line: &str) -> &str {
     let is_comment = |at: &usize| line[..*at].ends_with(text::is_blank) && line[at + 1..].starts_with(text::is_blank);
     &line[..line.match_indices('#').map(|(at, _)| at).find(is_comment).unwrap_or(line.len())]
 }
 
-/// A pattern in which these signs stand for themselves.
+/// Escapes `signs` in a pattern.
 fn escaped(pattern: &str, signs: &str) -> String {
     let (mut text, mut letters) = (String::new(), pattern.chars());
     while let Some(letter) = letters.next() {
@@ -78,7 +77,7 @@ fn escaped(pattern: &str, signs: &str) -> String {
     text
 }
 
-/// Whether letters between brackets are hardly a choice: `old`, `2021-22` and `1` are not, `Cc`, `0-9` and `abc` are.
+/// Whether bracketed text is a word (`old`, `2021-22`, `1`) rather than a class (`Cc`, `0-9`, `abc`).
 fn is_word(inside: &str) -> bool {
     let letters: Vec<char> = inside.chars().collect();
     let is_run = letters.windows(2).all(|pair| u32::from(pair[0]) + 1 == u32::from(pair[1]));
@@ -95,31 +94,31 @@ fn has_word_in_brackets(pattern: &str) -> bool {
     })
 }
 
-/// The globs of a pattern. It fits at the end of any path, unless it begins at the root, at home or with a dot.
+/// The globs of a pattern. It matches the end of any path, unless it begins at the root, at home or with a dot.
 fn anchored(pattern: &str, folders: &[Bytes]) -> Vec<String> {
     let parts: Vec<&str> = pattern.split('/').collect();
     let is_relative = matches!(parts[0], "." | "..");
     let is_at_home = matches!(parts[0], "~" | "$HOME" | "${HOME}" | r"$\{HOME\}");
     let below = |parts: &[&str]| {
         let mut parts: Vec<&str> = parts.iter().copied().filter(|part| !matches!(*part, "" | ".")).collect();
-        // All that is in a folder, and not the folder itself.
+        // Match the folder's contents, but not the folder itself.
         parts.extend((parts.last() == Some(&"**")).then_some("*"));
         parts.join("/")
     };
     if below(&parts).is_empty() {
         return Vec::new();
     }
-    // A lone `~` is the name that a mistyped target leaves behind, not all of the home folder.
+    // A lone `~` means the stray name that a mistyped target leaves behind, not the home folder.
     if !(is_relative || is_at_home || parts[0].is_empty()) || below(&parts) == "~" {
         return vec![format!("**/{}", below(&parts))];
     }
-    // The parts before the first wildcard are a path of this machine, perhaps through links.
+    // The parts before the first wildcard are a local path, which may lead through links.
     let plain = 1 + parts[1..].iter().take_while(|part| !part.contains(['*', '?', '[', '{', '\\'])).count();
     let (first, rest) = (if is_at_home { "~" } else { parts[0] }, below(&parts[plain..]));
     let start = PathBuf::from(format!("{first}/{}", parts[1..plain].join("/")));
     let folders = folders.iter().map(|folder| Path::new(OsStr::from_bytes(folder)));
     let is_inside = |path: &Path| folders.clone().any(|folder| path.starts_with(folder));
-    // A backup follows no link that it meets in a folder. What lies behind such a link has a path of its own.
+    // A backup follows no link inside its folders, so resolve only the links above them.
     let real = |path: PathBuf| path.canonicalize().unwrap_or(path);
     let ([written, _], [base, _]) = (paths::absolute(&start), paths::absolute(Path::new(&format!("{first}/"))));
     let followed = (1..plain).fold(real(base), |above, at| {

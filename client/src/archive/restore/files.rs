@@ -1,4 +1,4 @@
-//! Making one file, link or device in a folder that is there. What is there with the same bytes is not fetched.
+//! Creates one file, link or device in an existing folder. Content that is already in place is not fetched.
 
 use std::collections::HashMap;
 use std::ffi::OsString;
@@ -23,20 +23,19 @@ use crate::vault::entry::{Entry, Kind, TARGET_LIMIT};
 /// Files up to this many bytes are fetched in one stream with others.
 const SMALL: u64 = 16 << 20;
 
-/// Most beginnings of files that are kept for another try.
+/// Most partial files kept for a retry.
 const PARTIAL_LIMIT: usize = 16;
 
-/// Makes files on this machine.
 pub(super) struct Files<'a> {
     reader: &'a Reader,
     reporter: &'a dyn Reporter,
     options: RestoreOptions,
     pub(super) stats: RestoreStats,
-    /// Files, links and the like with several names: the first that was made, and its entry.
+    /// The first path created for each group of hard links, with its entry.
     linked: HashMap<(u64, u64), (PathBuf, Entry)>,
-    /// What there is of large files whose rest could not be read, by their places.
+    /// Large files whose remainder could not be read, by target path.
     partial: HashMap<PathBuf, fs::File>,
-    /// Bytes that the meter shows and that are in no finished file.
+    /// Bytes reported as progress that ended up in no finished file.
     overcounted: u64,
 }
 
@@ -63,7 +62,7 @@ impl<'a> Files<'a> {
         self.reporter.report(Event::Replaced { path, nth: self.stats.replaced });
     }
 
-    /// Whether a file may come with others: nothing but its bytes is wanted, and there is nothing at its place that may have them.
+    /// Whether a file can be batched: it is small, has no hard links, and nothing exists at its path.
     pub(super) fn is_small(&self, entry: &Entry, place: &Path) -> bool {
         let is_linked = || self.attributes(entry).is_ok_and(|attributes| attributes.linked.is_some());
         let may_be = entry.kind == Kind::File && entry.size <= SMALL && !self.options.dry_run;
@@ -80,7 +79,7 @@ impl<'a> Files<'a> {
         self.check(entry, place).await
     }
 
-    /// Counts a file that was written, after it was read again if that is wanted.
+    /// Verifies a written file if asked to, and counts it.
     async fn check(&mut self, entry: &Entry, place: &Path) -> Result<(), FileError> {
         if self.options.verify && !self.is_there(entry, place).await? {
             return Err(FileError::InTheWay(place.into(), "is not what was written to it"));
@@ -90,7 +89,7 @@ impl<'a> Files<'a> {
         Ok(())
     }
 
-    /// Makes anything but a folder.
+    /// Creates anything but a folder.
     pub(super) async fn make(&mut self, entry: Entry, place: &Path) -> Result<(), FileError> {
         let mut there = fs::symlink_metadata(place);
         if there.as_ref().is_ok_and(fs::Metadata::is_dir) {
@@ -120,7 +119,7 @@ impl<'a> Files<'a> {
         Ok(())
     }
 
-    /// Makes something, as a further name if it has one already. With `same`, its bytes are there.
+    /// Creates a file, or a hard link if another of its names exists. `same` means that the content is in place.
     async fn make_or_link(&mut self, entry: Entry, place: &Path, same: bool) -> Result<(), FileError> {
         if self.options.dry_run {
             let (files, bytes) = if same { (0, 0) } else { (1, entry.size) };
@@ -135,7 +134,7 @@ impl<'a> Files<'a> {
         {
             let inode = |path: &Path| fs::symlink_metadata(path).map(|there| (there.dev(), there.ino())).ok();
             let is_linked = same && inode(first) == inode(place);
-            // What is there stays until the link is.
+            // The existing file stays until the link replaces it.
             let temporary = place.with_file_name(format!(".potluck-link-{}", std::process::id()));
             let made = || fs::hard_link(first, &temporary).and_then(|()| fs::rename(&temporary, place));
             if is_linked || made().is_ok() {
@@ -144,7 +143,7 @@ impl<'a> Files<'a> {
                 self.advance(entry.size);
                 return Ok(());
             }
-            // Not every file system has links: then it is a file of its own.
+            // Some file systems have no hard links, so fall back to a copy.
             return self.make_new(entry, place, same).await;
         }
         let first = group.map(|group| (group, (place.into(), entry.clone())));
@@ -153,7 +152,7 @@ impl<'a> Files<'a> {
         Ok(())
     }
 
-    /// Makes anything but a folder or a further name of a file; with `same`, it is there but for its attributes.
+    /// Creates anything but a folder or a hard link. With `same`, only sets the metadata.
     async fn make_new(&mut self, entry: Entry, place: &Path, same: bool) -> Result<(), FileError> {
         match entry.kind {
             Kind::File => self.file(entry, place, same).await,
@@ -177,7 +176,6 @@ impl<'a> Files<'a> {
         }
     }
 
-    /// Makes a file; with `same`, its bytes are there already.
     async fn file(&mut self, entry: Entry, place: &Path, same: bool) -> Result<(), FileError> {
         if same {
             self.set_metadata(place, &entry);
@@ -190,7 +188,7 @@ impl<'a> Files<'a> {
         Ok(())
     }
 
-    /// Whether there is a file with the same bytes.
+    /// Whether the file at `place` has the entry's content.
     async fn is_there(&self, entry: &Entry, place: &Path) -> Result<bool, FileError> {
         let same_size = |there: fs::Metadata| there.is_file() && there.len() == entry.size;
         if !fs::symlink_metadata(place).is_ok_and(same_size) {
@@ -199,13 +197,13 @@ impl<'a> Files<'a> {
         let file = fs::File::open(place).map_err(at(place))?;
         let metadata = file.metadata().map_err(at(place))?;
         match self.reader.matches(entry, Bounded::new(file, &metadata)).await {
-            // What the disk does not give is not what it should be.
+            // An unreadable file counts as different.
             Err(SessionError::Source(_)) => Ok(false),
             matches => Ok(matches?),
         }
     }
 
-    /// Whether what is there is what would be made.
+    /// Whether `place` already holds this entry, apart from metadata.
     async fn is_as_it_was(&self, entry: &Entry, place: &Path) -> Result<bool, FileError> {
         match entry.kind {
             Kind::File => self.is_there(entry, place).await,
@@ -213,7 +211,7 @@ impl<'a> Files<'a> {
                 let target = self.reader.open(entry.clone()).read_at(0, TARGET_LIMIT).await?;
                 Ok(fs::read_link(place).is_ok_and(|there| there.as_os_str().as_bytes() == target))
             }
-            // A pipe or a device has nothing of its own to lose.
+            // A pipe or a device has no content to lose.
             _ => Ok(fs::symlink_metadata(place).is_ok_and(|there| !there.is_file() && !there.is_symlink())),
         }
     }
@@ -245,7 +243,7 @@ impl<'a> Files<'a> {
         }
     }
 
-    /// Gives a file that is written its length, its attributes and its name.
+    /// Sets a written file's length and metadata, and renames it into place.
     fn finish(&mut self, writer: SparseWriter, entry: &Entry, place: &Path) -> Result<(), FileError> {
         let temporary = writer.end().map_err(at(place))?;
         self.stats.metadata_errors.set_metadata(&temporary.path, place, entry, self.options.preserve_all);

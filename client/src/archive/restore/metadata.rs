@@ -1,6 +1,6 @@
-//! Gives something that was restored what a snapshot has of it beside its content.
+//! Sets the owner, permissions, extended attributes and time of a restored file.
 //!
-//! Many targets take only some of that: a USB stick, a share, any disk for a user who is not root. The file stays.
+//! Many targets refuse some of these: a USB stick, a share, any disk unless the user is root. The file is kept.
 
 use std::collections::BTreeMap;
 use std::fs::{self, Permissions};
@@ -14,17 +14,16 @@ use crate::archive::xattrs::xattrs;
 use crate::vault::attributes::Attributes;
 use crate::vault::entry::{Entry, Kind};
 
-/// Permissions that are restored of files that are not this user's to give away: those for reading, writing and executing,
-/// never set-user-id.
+/// The permissions restored if the owner is not: read, write and execute, but never set-user-id.
 const MODE_MASK: u32 = 0o777;
 
-/// What the target did not take, by kind: for how many files, and the first of them with the reason.
+/// For each kind of metadata that the target refused: the number of files, the first of them, and its error.
 #[derive(Debug, Default)]
 pub struct MetadataErrors(pub BTreeMap<&'static str, (u64, PathBuf, io::Error)>);
 
 impl MetadataErrors {
-    /// Gives what is at `path`, and will be at `place`, its owner, permissions, attributes and time. One that is not
-    /// `whole` gets only permissions and time.
+    /// Sets the metadata of `path`, which will be renamed to `place`. Without `preserve_all`, sets only permissions and
+    /// time.
     pub(super) fn set_metadata(&mut self, path: &Path, place: &Path, entry: &Entry, preserve_all: bool) {
         let attributes =
             preserve_all.then(|| self.note("owners", place, Attributes::of(entry).map_err(io::Error::other)));
@@ -35,7 +34,7 @@ impl MetadataErrors {
             }
             self.note("extended attributes", place, set_xattrs(path, &attributes));
         }
-        // A mode that nobody kept is 0.
+        // Without an owner, mode 0 means that none was recorded.
         if (attributes.owner.is_some() || entry.mode != 0) && entry.kind != Kind::Symlink {
             self.note("permissions", place, fs::set_permissions(path, Permissions::from_mode(entry.mode & mask)));
         }
@@ -56,11 +55,10 @@ impl MetadataErrors {
     }
 }
 
-/// Sets all that can be set, and gives the first error.
+/// Sets as many extended attributes as possible, and returns the first error.
 ///
-/// Attributes that the snapshot does not have are taken away, so that nobody may do more than then: those that came
-/// since, and access lists that the folder gives to all that is made in it. What the system itself writes stays, and
-/// what the snapshot could not hold.
+/// Removes those that the snapshot lacks, including inherited ACLs, so that nobody gains access. Attributes that the
+/// system manages stay, and so do those that the snapshot could not hold.
 fn set_xattrs(path: &Path, attributes: &Attributes) -> Result<(), rustix::io::Errno> {
     let there = xattrs(path, &[]).unwrap_or_default().kept;
     let had = |name: &[u8]| attributes.xattrs.iter().any(|(known, _)| known == name);
@@ -73,7 +71,7 @@ fn set_xattrs(path: &Path, attributes: &Attributes) -> Result<(), rustix::io::Er
     for (name, _) in there.iter().filter(|(name, _)| given(name) && !had(name)) {
         result = result.and(rustix::fs::lremovexattr(path, &name[..]));
     }
-    // Access lists come last, as they may forbid to set the others.
+    // ACLs come last, because they may forbid setting the others.
     for (name, value) in attributes.xattrs.iter().rev().filter(|xattr| !there.contains(xattr)) {
         result = result.and(rustix::fs::lsetxattr(path, &name[..], value, XattrFlags::empty()));
     }

@@ -1,7 +1,7 @@
-//! Where each key goes below the target, and the folders on the way there.
+//! Maps each key to its *place*, a path below the target, and creates the folders on the way.
 //!
-//! Keys come in order, so only the branch to the last one is remembered, and each folder is looked at once. No way
-//! leads through a link, and no two keys get one place.
+//! Keys arrive in order, so only the branch to the last one is remembered, and each folder is examined once. No path
+//! leads through a link, and no two keys get the same place.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ffi::{OsStr, OsString};
@@ -22,50 +22,47 @@ use crate::human;
 use crate::vault::entry::Entry;
 use crate::vault::path;
 
-/// What a folder's owner needs to make things in it.
+/// The permissions that an owner needs to create files in a folder.
 const OPEN: u32 = 0o700;
 
-/// Files by which the folder of a vault's device is known. A restore makes the second one last.
+/// The files that identify the folder of a vault's device. A restore creates the second one last.
 const VAULT_MARKS: [&str; 2] = ["device.key", "vault.cert"];
 
 /// The same for a node that has joined, and for one that has run.
 const NODE_MARKS: [[&str; 2]; 2] = [["node.key", "table"], ["node.key", "store/store"]];
 
-/// What a node keeps in its folder: node/FORMAT.md. That folder may be a whole disk, with a person's files too.
+/// The names that a node owns (node/FORMAT.md). Its folder may be a whole disk that holds the user's files too.
 const NODE_NAMES: &str = "capacity cluster.key endings invites listening lock member.cert node.key node.toml peers \
      reserves running scrub store table";
 
-/// The places below one target.
 pub(super) struct Places {
     options: RestoreOptions,
     root: Level,
-    /// The folders from there to the last key.
+    /// The folders between the root and the last key.
     branch: Vec<Level>,
-    /// By their keys.
     folders: BTreeMap<Bytes, Folder>,
-    /// Below this folder, keys and counters are in use: old ones in their place would shut this machine out.
+    /// Keys and counters below this folder are in use. Restoring old ones would lock this machine out.
     guarded: Option<PathBuf>,
-    /// A folder to which no link led a moment ago.
+    /// The folder most recently checked to have no link in its path.
     safe: PathBuf,
-    /// What has happened on the way, for the caller to take and tell.
+    /// The caller takes and reports these.
     pub(super) changes: Vec<Change>,
 }
 
-/// Something that a person should hear of.
 pub(super) enum Change {
-    /// A folder takes the place of this file.
+    /// A folder replaces this file.
     Replaces(PathBuf),
-    /// This key has that place, under a name that is not its own.
+    /// This key got a place with another name.
     Renamed(Bytes, PathBuf),
 }
 
-/// A folder in which things are being made.
+/// A folder on the current branch.
 struct Level {
     key: Bytes,
     place: PathBuf,
-    /// The names that were given out in it, by what their spellings have in common.
+    /// The names assigned in it, grouped by their folded form.
     names: HashMap<String, Vec<OsString>>,
-    /// The last key that was given one. A folder that cannot be made is asked for again.
+    /// The last key that was assigned a name. A folder that cannot be created is requested repeatedly.
     last: Option<(Bytes, PathBuf)>,
     /// A node of this machine lives in it.
     has_node: bool,
@@ -74,12 +71,12 @@ struct Level {
 #[derive(Default)]
 struct Folder {
     entry: Option<Entry>,
-    /// It is restored for its own sake. One that was there and is only on the way stays as it is.
+    /// The folder itself is selected. An existing folder that is only on the way stays unchanged.
     is_wanted: bool,
     is_made: bool,
-    /// Where it is, once it was entered.
+    /// Set once the folder is entered.
     place: Option<PathBuf>,
-    /// The mode that it had before it was opened to its owner.
+    /// Set if the folder had to be made writable.
     original_mode: Option<u32>,
 }
 
@@ -106,7 +103,7 @@ impl Places {
         }
     }
 
-    /// Makes the target, which may be a link, and begins with the first key.
+    /// Creates the target, which may be a link, and rewinds to the first key.
     pub(super) fn begin(&mut self) -> Result<(), FileError> {
         let (key, place) = (self.root.key.clone(), self.root.place.clone());
         (self.root, self.branch) = (self.level(key.clone(), place.clone()), Vec::new());
@@ -120,13 +117,13 @@ impl Places {
         Ok(())
     }
 
-    /// Takes note of what a folder is to get, should it be entered.
+    /// Records a folder's entry, in case the folder is entered later.
     pub(super) fn expect(&mut self, key: &Bytes, entry: Entry, is_wanted: bool) {
         let folder = self.folders.entry(key.clone()).or_default();
         (folder.entry, folder.is_wanted) = (Some(entry), is_wanted);
     }
 
-    /// The place of a key. The folders that lead to it are made, and so is a folder itself.
+    /// The place of a key. Creates the folders above it, and the key itself if it is a folder.
     pub(super) fn of(&mut self, key: &Bytes) -> Result<PathBuf, FileError> {
         if !key.strip_prefix(&self.root.key[..]).is_some_and(stays_below) {
             return Err(FileError::Unsupported("this path would lead out of the target".into()));
@@ -146,7 +143,7 @@ impl Places {
         }
     }
 
-    /// A place in the last folder that no other key has.
+    /// Assigns a unique place in the current folder.
     fn claim(&mut self, key: &Bytes) -> Result<PathBuf, FileError> {
         let level = self.branch.last_mut().unwrap_or(&mut self.root);
         if let Some((_, place)) = level.last.as_ref().filter(|(last, _)| last == key) {
@@ -174,7 +171,7 @@ impl Places {
         Ok(place)
     }
 
-    /// Makes a folder, also in the place of a file.
+    /// Creates a folder, replacing a file if necessary.
     fn make(&mut self, key: &Bytes, place: &Path) -> Result<(), FileError> {
         let there = match fs::symlink_metadata(place) {
             Ok(there) if there.is_dir() && self.is_in_use(place, VAULT_MARKS) => {
@@ -218,7 +215,7 @@ impl Places {
                 .is_some_and(|(folder, guarded)| folder.starts_with(guarded))
     }
 
-    /// Looks again whether only folders lead to a place that was given out a while ago.
+    /// Checks again that only folders lead to a place that was assigned earlier.
     pub(super) fn check(&mut self, place: &Path) -> Result<(), FileError> {
         place.parent().filter(|_| !self.options.dry_run).map_or(Ok(()), |folder| self.check_folder(folder))
     }
@@ -232,7 +229,7 @@ impl Places {
         Ok(())
     }
 
-    /// Gives the folders what was kept of them, now that nothing more is made in them.
+    /// Sets the folders' metadata, now that nothing more is created in them.
     pub(super) fn finish(&mut self, metadata_errors: &mut MetadataErrors) {
         while let Some((place, folder)) = self.innermost() {
             temporary::clear(&place);
@@ -246,7 +243,7 @@ impl Places {
         }
     }
 
-    /// Takes the folders that were entered, each before the one that it is in.
+    /// Removes and returns the next entered folder, children before parents.
     fn innermost(&mut self) -> Option<(PathBuf, Folder)> {
         loop {
             let (_, mut folder) = self.folders.pop_last()?;
@@ -258,7 +255,7 @@ impl Places {
 }
 
 impl Drop for Places {
-    /// A restore that is cut off leaves no folder more open than it was.
+    /// An interrupted restore leaves no folder more open than it was.
     fn drop(&mut self) {
         self.folders.retain(|_, folder| folder.original_mode.is_some());
         while let Some((place, folder)) = self.innermost() {
@@ -269,25 +266,25 @@ impl Drop for Places {
 
 impl Folder {
     fn make(&mut self, place: &Path, preserve_all: bool) -> io::Result<Metadata> {
-        // Nobody else looks in before it has the mode that it is to have.
+        // Keep the folder private until it gets its final mode.
         let gets_mode = preserve_all && self.entry.as_ref().is_some_and(|entry| entry.modified_ns().is_some());
         fs::DirBuilder::new().mode(if gets_mode { OPEN } else { 0o777 }).create(place)?;
         self.is_made = true;
         if !self.is_wanted {
-            // A restore that goes on after this one would take it for somebody's own.
+            // A resumed restore would take this for the user's own folder and leave it unchanged.
             self.set_metadata_if_made(place, preserve_all);
         }
         fs::symlink_metadata(place)
     }
 
-    /// Nobody has asked for a folder on the way, so what it does not take is not told.
+    /// Ignores errors, because the user did not ask for a folder that is only on the way.
     fn set_metadata_if_made(&self, place: &Path, preserve_all: bool) {
         if let Some(entry) = self.entry.as_ref().filter(|_| self.is_made) {
             MetadataErrors::default().set_metadata(place, place, entry, preserve_all);
         }
     }
 
-    /// Opens a folder that is read-only for the time being. Where that fails, each file says that it cannot be made.
+    /// Makes a read-only folder writable for now. If that fails, each file in it reports its own error.
     fn enter(&mut self, place: &Path, there: &Metadata) {
         let (mode, user) = (there.mode() & 0o7777, rustix::process::geteuid());
         let is_read_only =
@@ -307,13 +304,13 @@ impl Folder {
     }
 }
 
-/// Whether the rest of a key is a path that stays below where it begins.
+/// Whether a relative key stays below its starting folder.
 fn stays_below(rest: &[u8]) -> bool {
     // Only one slash, at the end, may have been dropped.
     rest.is_empty() || path::file(rest).is_ok_and(|key| rest.strip_suffix(b"/").unwrap_or(rest) == &key[..])
 }
 
-/// What all names have in common that some file system takes for one. FAT drops dots at the end.
+/// A form shared by all names that some file system treats as equal. FAT drops trailing dots.
 fn folded(name: &OsStr) -> String {
     let name = human::name(name.as_bytes());
     let name = name.trim_end_matches(['.', ' ']);

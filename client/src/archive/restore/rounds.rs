@@ -1,5 +1,4 @@
-//! The order in which things are restored: all that can be read now, then what nodes bring that come back, then links,
-//! and last what folders had.
+//! The order of a restore: readable files, then files from nodes that come back, then links, then folder metadata.
 
 use std::collections::{HashSet, VecDeque};
 use std::ffi::OsStr;
@@ -22,45 +21,44 @@ use crate::vault::entry::{Entry, Kind};
 /// How many bytes and small files may be fetched ahead.
 const PREFETCH: (u64, usize) = (64 << 20, 4096);
 
-/// Most files that are remembered while they wait for nodes. Beyond that, all are gone through again.
+/// Most files remembered while they wait for nodes. If there are more, the whole tree is scanned again.
 const REMEMBERED: usize = 100_000;
 
-/// About the time between two looks at who is away, and between two tries though nobody is known to be back.
+/// Roughly how often to check for returning nodes, and how often to retry even if none has returned.
 const POLL_INTERVAL: Duration = Duration::from_secs(4);
 const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Whether something is to be restored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Wanted {
     Yes,
-    /// A folder that is made if it is missing, and otherwise stays as it is.
+    /// A folder that is created if missing, and otherwise left unchanged.
     OnTheWay,
-    /// A folder is made all the same once something in it is wanted.
+    /// A folder is still created if something in it is wanted.
     No,
 }
 
 type Selector<'a> = &'a (dyn Fn(&[u8], &Entry) -> Wanted + Sync);
 
-/// Something that has its place, and is not there yet.
+/// An entry that has a place but is not created yet.
 struct Job {
     key: Bytes,
     entry: Entry,
     place: PathBuf,
 }
 
-/// What one round has left for later.
+/// Work left over from a round.
 #[derive(Default)]
 struct Deferred {
     links: Vec<Job>,
-    /// Files that nodes may have which are away, each with what was said.
+    /// Files that absent nodes may have, each with its read error.
     waiting: Vec<(Job, SessionError)>,
-    /// Further ones, beyond [`REMEMBERED`].
+    /// The number of such files beyond [`REMEMBERED`].
     forgotten: u64,
     unlisted: Unlisted,
 }
 
 impl Deferred {
-    /// Files that wait for nodes and are found only by going through all again.
+    /// The number of waiting files that only another full round can find.
     fn unknown(&self) -> u64 {
         self.forgotten + if self.unlisted.why.as_ref().is_some_and(wants_nodes) { self.unlisted.files } else { 0 }
     }
@@ -70,7 +68,6 @@ impl Deferred {
     }
 }
 
-/// Brings files of the vault into a folder of this machine.
 pub(super) struct Rounds<'a> {
     session: &'a Session,
     reader: &'a Reader,
@@ -83,13 +80,13 @@ pub(super) struct Rounds<'a> {
     small_bytes: u64,
     stream: Option<FileStream>,
     deferred: Deferred,
-    /// What a person has named, and why the first of those failed: that is the command's error.
+    /// The keys that the caller named. The first of them to fail becomes the restore's error.
     named: HashSet<Bytes>,
     failure: Option<(Bytes, FileError)>,
 }
 
 impl<'a> Rounds<'a> {
-    /// What has the key `top` becomes `target`.
+    /// The key `top` maps to `target`.
     pub(super) fn new(restore: Restore<'a>, top: Bytes, target: &Path) -> Self {
         let Restore { session, reader, home, options, reporter } = restore;
         Self {
@@ -108,7 +105,7 @@ impl<'a> Rounds<'a> {
         }
     }
 
-    /// One file or link at a place that a person has named.
+    /// Restores one file or link at exactly `place`.
     pub(super) async fn one(mut self, key: Bytes, entry: Entry, place: &Path) -> Result<RestoreStats, RestoreError> {
         match self.files.make(entry, place).await {
             Ok(()) => Ok(self.files.stats),
@@ -116,7 +113,7 @@ impl<'a> Rounds<'a> {
         }
     }
 
-    /// These files, and what is `wanted` in these folders. They are in order, and none is in another.
+    /// Restores the named files, and the `wanted` parts of the named folders. They are sorted and not nested.
     pub(super) async fn all(
         mut self,
         named: &[(Bytes, Entry)],
@@ -144,7 +141,7 @@ impl<'a> Rounds<'a> {
                 (fewest, since) = (waiting, Instant::now());
             }
             let left = self.options.wait.saturating_sub(since.elapsed());
-            // With everybody there one more try is made: a node may have come back during the round.
+            // Retry once even if no node is away: one may have come back during the round.
             if left.is_zero() || self.options.dry_run || (away.is_empty() && !has_gained) {
                 break;
             }
@@ -168,7 +165,6 @@ impl<'a> Rounds<'a> {
         self.give_up(&away)
     }
 
-    /// Goes through everything once.
     async fn round(&mut self, named: &[(Bytes, Entry)], wanted: Selector<'_>) -> Result<(), FileError> {
         let RestoreStats { files, bytes, replaced, .. } = self.files.stats;
         (self.files.stats, self.deferred, self.failure) =
@@ -190,12 +186,12 @@ impl<'a> Rounds<'a> {
             }
         }
         self.write_small((0, 0)).await?;
-        // What an earlier round has made was not there already.
+        // Files created by an earlier round do not count as already in place.
         self.files.stats.same = self.files.stats.same.saturating_sub(files);
         Ok(())
     }
 
-    /// Looks up the folders down to what was named: those that have to be made are as private as they were.
+    /// Looks up the folders above a named key, so that those to be created are as private as they were.
     async fn expect_ancestors(&mut self, key: &Bytes, entry: &Entry) -> Result<(), FileError> {
         let above =
             (0..key.len() - 1).filter(|at| self.options.preserve_all && key[*at] == b'/').map(|at| key.slice(..=at));
@@ -203,7 +199,7 @@ impl<'a> Rounds<'a> {
             match self.reader.get(&folder).await.map_err(FileError::from) {
                 Ok(Some(entry)) => self.places.expect(&folder, entry, false),
                 Err(error) if error.is_fatal() => return Err(error),
-                // It is made as any new folder is.
+                // The folder gets default permissions.
                 Ok(None) | Err(_) => {}
             }
         }
@@ -244,7 +240,7 @@ impl<'a> Rounds<'a> {
                 self.write_small(PREFETCH).await?;
             }
             _ => {
-                // What was fetched ahead for them would be in memory beside what comes for this one.
+                // Flush the small files first, so that their prefetched bytes leave memory.
                 self.write_small((0, 0)).await?;
                 self.make(job).await?;
             }
@@ -252,9 +248,9 @@ impl<'a> Rounds<'a> {
         Ok(())
     }
 
-    /// Writes the small files that have waited longest, until no more bytes and files wait than these.
+    /// Writes the oldest small files until at most this many bytes and files are queued.
     async fn write_small(&mut self, (bytes, files): (u64, usize)) -> Result<(), FileError> {
-        // Without a stream one of them could not be had: each is fetched by itself, and says so.
+        // The stream is dropped when a file fails. Each queued file is then fetched alone and gets its own error.
         while self.small_bytes > bytes || self.small.len() > files || self.stream.is_none() {
             let Some(job) = self.small.pop_front() else { break };
             self.small_bytes -= job.entry.size;
@@ -295,7 +291,7 @@ impl<'a> Rounds<'a> {
         Ok(())
     }
 
-    /// Returns when one of these nodes is back, or after about so long.
+    /// Returns when one of these nodes is back, or after about `longest`.
     async fn await_any(&mut self, away: &[NodeId], longest: Duration) {
         let begun = Instant::now();
         self.reporter.report(Event::Phase(Phase::Waiting));
@@ -308,7 +304,7 @@ impl<'a> Rounds<'a> {
         }
     }
 
-    /// Names what is still missing.
+    /// Reports the files that are still missing.
     fn give_up(&mut self, away: &[NodeId]) -> Result<(), FileError> {
         let (all, deferred) = (self.deferred.all_waiting(), std::mem::take(&mut self.deferred));
         for (job, why) in deferred.waiting {
@@ -348,7 +344,7 @@ impl<'a> Rounds<'a> {
     }
 }
 
-/// The next file's parts out of a stream of several; `None` if they cannot be had.
+/// Takes the next file's parts from a stream of several files. Returns `None` if they cannot be read.
 async fn next_file(stream: &mut FileStream, size: u64) -> Option<Vec<Bytes>> {
     let (mut parts, mut len) = (Vec::new(), 0);
     while len < size {

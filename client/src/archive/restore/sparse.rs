@@ -1,4 +1,4 @@
-//! A file that is being written, with holes where it may have them.
+//! Writes a temporary file, leaving holes for zeros if the file may have them.
 
 use std::fs::File;
 use std::io;
@@ -10,21 +10,20 @@ use crate::session::is_zeros;
 use crate::vault::attributes::Attributes;
 use crate::vault::entry::Entry;
 
-/// Zeros that make a hole worth while, in bytes: a block of most file systems.
+/// The smallest useful hole, in bytes: one block on most file systems.
 const HOLE: usize = 4096;
 
-/// A file that has not all its bytes yet, nor its name.
 pub(super) struct SparseWriter {
     temporary: TempFile,
     sparse: bool,
-    /// Bytes that it has been given, and where the last ones end that were no hole.
+    /// Bytes received so far. `written` is the end of the last data that was not a hole.
     position: u64,
     written: u64,
 }
 
 impl SparseWriter {
     pub(super) fn new(entry: &Entry, place: &Path) -> io::Result<Self> {
-        // Only a backup knows that a file had no holes, and some must have none.
+        // Only a backup records that a file had no holes, and some files must have none.
         let sparse = Attributes::of(entry).is_ok_and(|had| had.sparse || had.owner.is_none());
         Ok(Self { temporary: TempFile::new(place)?, sparse, position: 0, written: 0 })
     }
@@ -42,7 +41,7 @@ impl SparseWriter {
         Ok(())
     }
 
-    /// The file with its whole length.
+    /// Extends the file over a trailing hole.
     pub(super) fn end(self) -> io::Result<TempFile> {
         if self.written < self.position {
             self.temporary.file.set_len(self.position)?;
@@ -50,18 +49,17 @@ impl SparseWriter {
         Ok(self.temporary)
     }
 
-    /// Bytes that it has been given.
     pub(super) fn position(&self) -> u64 {
         self.position
     }
 
-    /// What was written so far, without a name: it is gone with the handle.
+    /// The bytes written so far, as an unlinked file.
     pub(super) fn into_file(self) -> io::Result<File> {
         self.temporary.file.try_clone()
     }
 }
 
-/// How many of the bytes at this offset are blocks of one kind, and whether those are zeros.
+/// The length of the leading run of zero blocks or data blocks at this offset, and whether it is zeros.
 fn run(bytes: &[u8], offset: u64) -> (usize, bool) {
     if is_zeros(bytes) {
         return (bytes.len(), true);

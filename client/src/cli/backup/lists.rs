@@ -1,4 +1,4 @@
-//! Lists of paths in files, as people write them and as programs do.
+//! Reads lists of paths, written by people or by programs.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -16,7 +16,7 @@ use crate::session::home::expanded;
 /// Longest list, in bytes: some millions of paths.
 const LIMIT: u64 = 512 << 20;
 
-/// The paths in a text, one a line.
+/// Reads one path per line.
 pub(super) fn lines(file: &Path) -> anyhow::Result<Vec<PathBuf>> {
     match open(file).and_then(|source| Text::read(source, LIMIT)) {
         Ok(list) => Ok(list.all_lines().filter_map(meant).collect()),
@@ -28,7 +28,7 @@ pub(super) fn lines(file: &Path) -> anyhow::Result<Vec<PathBuf>> {
     }
 }
 
-/// The paths between NUL bytes, each as it stands.
+/// Reads NUL-separated paths, taking each literally.
 pub(super) fn raw(file: &Path) -> anyhow::Result<Vec<PathBuf>> {
     let mut bytes = Vec::new();
     match open(file).and_then(|source| Ok(source.take(LIMIT + 1).read_to_end(&mut bytes)? as u64)) {
@@ -46,9 +46,9 @@ fn path(bytes: &[u8]) -> PathBuf {
     OsStr::from_bytes(bytes).into()
 }
 
-/// The path that a line means. A name may begin with `#` or end in a blank: what is there is meant as it stands.
+/// The path on a line. An existing path is taken literally, even if it begins with `#` or ends in a blank.
 fn meant(line: Line<'_>) -> Option<PathBuf> {
-    // The names of macOS's folder icons end in a carriage return, which was taken for a part of the line's end.
+    // The names of macOS folder icons end in a carriage return, which was stripped with the line ending.
     let mut exact = [path(line.raw), path(&[line.raw, b"\r"].concat())].into_iter();
     exact.find(|path| is_there(path)).or_else(|| {
         let bare = line.as_str().map_or(line.bytes, |line| text::unquoted(line).as_bytes());
@@ -56,7 +56,7 @@ fn meant(line: Line<'_>) -> Option<PathBuf> {
     })
 }
 
-/// A typed path as the disk has it: in the home folder for `~`, and with `ü` in either form.
+/// Finds a typed path on disk: expands `~`, and tries both Unicode forms of letters like `ü`.
 pub(super) fn spelled(typed: &Path) -> PathBuf {
     if is_there(typed) {
         return typed.into();

@@ -1,4 +1,4 @@
-//! What a backup came to, and how it is told.
+//! Prints the result of a backup.
 
 use std::time::Duration;
 
@@ -8,7 +8,6 @@ use crate::cli::selection::short;
 use crate::human;
 use crate::session::{Committed, Kept, Session};
 
-/// Says what would be stored.
 pub(super) fn print_dry_run(context: &Context<'_>, stats: &BackupStats) -> anyhow::Result<()> {
     if context.screen.json {
         let BackupStats { new, changed, unchanged, gone, bytes, left_out, .. } = stats;
@@ -28,7 +27,6 @@ fn counted(stats: &BackupStats) -> String {
     text
 }
 
-/// Says what was stored.
 pub(super) fn print_summary(
     context: &Context<'_>,
     session: &Session,
@@ -87,7 +85,7 @@ pub(super) fn print_summary(
         ));
         return Ok(());
     }
-    // Only `check` knows how the files fare that were stored before.
+    // Only `check` knows how many losses the older data survives.
     let which = if snapshot.new_bytes < bytes { "for what is new, " } else { "" };
     screen.remark(format!(
         "snapshot {id}: {}; {} read ({} new) in {}; {which}{} may be lost",

@@ -1,4 +1,4 @@
-//! The demo's own look at the shards, over the network: who holds what, and whether it is what it should be.
+//! The demo's independent check, over the network, of where the shards are and whether they are intact.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,7 +28,7 @@ const AT_ONCE: usize = 8;
 /// Most stripes of one node that are counted.
 const STRIPES_LIMIT: usize = 1 << 20;
 
-/// Who holds which shard of every stripe, as the nodes answer.
+/// The holders of every shard, as the nodes report them.
 #[derive(Debug, Clone)]
 pub(super) struct Census {
     schemes: BTreeMap<StripeId, (Scheme, u64)>,
@@ -48,7 +48,7 @@ fn raw(stripe: &StripeId) -> Bytes {
 }
 
 impl Census {
-    /// Finds all stripes there are, and who holds them.
+    /// Finds all stripes and their holders.
     pub(super) async fn take(nodes: &Nodes) -> anyhow::Result<Self> {
         let mut schemes = BTreeMap::new();
         for node in nodes.running() {
@@ -64,7 +64,7 @@ impl Census {
         Ok(census)
     }
 
-    /// Asks every live node anew.
+    /// Asks every live node again.
     pub(super) async fn renew(&mut self, nodes: &Nodes) -> anyhow::Result<()> {
         let stripes: Vec<StripeId> = self.schemes.keys().copied().collect();
         self.holders = stripes.iter().map(|stripe| (*stripe, BTreeMap::new())).collect();
@@ -84,7 +84,6 @@ impl Census {
         Ok(())
     }
 
-    /// How many stripes there are.
     pub(super) fn stripes(&self) -> usize {
         self.schemes.len()
     }
@@ -103,7 +102,7 @@ impl Census {
         self.holders.iter().map(of).sum()
     }
 
-    /// Shards and bytes of them on a node.
+    /// The number and total bytes of the shards on a node.
     pub(super) fn of(&self, node: NodeId) -> (u64, u64) {
         let mut sum = (0, 0);
         for (stripe, held) in &self.holders {

@@ -1,4 +1,4 @@
-//! Which nodes the demo kills: pure choices from who holds what.
+//! Pure functions that choose the nodes which the demo kills.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,30 +7,30 @@ use potluck_proto::id::NodeId;
 /// A stripe before the second loss.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct View {
-    /// Different shards that it takes to read it.
+    /// Distinct shards needed to read it.
     pub(super) k: usize,
     /// Live nodes that hold each shard.
     pub(super) holders: BTreeMap<usize, BTreeSet<NodeId>>,
-    /// Those of them that have had it since the put: the others were rebuilt.
+    /// The holders that have had their shard since the put. The others hold rebuilt shards.
     pub(super) original: BTreeMap<usize, BTreeSet<NodeId>>,
 }
 
 /// The second loss.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Second {
-    /// Whom to kill.
+    /// The nodes to kill.
     pub(super) nodes: Vec<NodeId>,
     /// Stripes that cannot be read from original shards alone any more.
     pub(super) forced: usize,
 }
 
-/// The founder and others, each of another zone, sparing `keep` where that is possible.
+/// Picks the founder and more nodes from different zones, sparing `keep` if possible.
 pub(super) fn first(zones: &BTreeMap<NodeId, String>, founder: NodeId, keep: &[NodeId], count: usize) -> Vec<NodeId> {
     let mut chosen = vec![founder];
     let mut others: Vec<&NodeId> = zones.keys().filter(|node| **node != founder).collect();
     while chosen.len() < count.min(zones.len()) {
         let used: BTreeSet<&String> = chosen.iter().filter_map(|node| zones.get(node)).collect();
-        // What matters most: not to cut off the sheet's addresses, then to hit another zone.
+        // First spare the nodes on the recovery sheet, then prefer a new zone.
         let next = others
             .iter()
             .enumerate()
@@ -41,8 +41,8 @@ pub(super) fn first(zones: &BTreeMap<NodeId, String>, founder: NodeId, keep: &[N
     chosen
 }
 
-/// Of all sets of `count` candidates that leave every stripe readable and one of `keep` alive (if one is), the one after
-/// which most stripes need rebuilt shards. `None` if every set would lose a stripe.
+/// Picks the `count` candidates whose loss makes the most stripes need rebuilt shards. Every stripe must stay readable,
+/// and one of `keep` alive if any is. Returns `None` if no set qualifies.
 pub(super) fn second(candidates: &[NodeId], stripes: &[View], count: usize, keep: &[NodeId]) -> Option<Second> {
     let mut best: Option<Second> = None;
     for nodes in subsets(candidates, count) {
@@ -62,7 +62,7 @@ pub(super) fn second(candidates: &[NodeId], stripes: &[View], count: usize, keep
     best
 }
 
-/// All sets of `count` of these, in order. For a handful of nodes.
+/// All subsets of size `count`, in order. Suitable only for a handful of nodes.
 fn subsets(of: &[NodeId], count: usize) -> Vec<Vec<NodeId>> {
     match (count, of) {
         (0, _) => vec![Vec::new()],

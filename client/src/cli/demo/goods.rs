@@ -1,4 +1,4 @@
-//! What the demo stores, and whether it comes back: every file's BLAKE3 is taken from the bytes handed to the client.
+//! Stores the demo's files and compares them later. Each file is hashed as the client reads it.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -24,27 +24,25 @@ use crate::vault::path;
 /// Bytes of the generated file.
 const GENERATED: u64 = 256 << 20;
 
-/// Its name.
 const GENERATED_NAME: &str = "generated.bin";
 
 /// Files compared at once: many are small, and each waits for the network.
 const AT_ONCE: usize = 8;
 
-/// What there is to store.
 pub(super) struct Goods {
     folder: Option<PathBuf>,
     exclude: Vec<OsString>,
     generated: bool,
 }
 
-/// What was stored.
+/// The size and hash of each stored file.
 pub(super) struct Stored {
     files: BTreeMap<Bytes, (u64, Hash)>,
-    /// Things that could not be read.
+    /// Paths that could not be read.
     pub(super) left_out: u64,
 }
 
-/// What came back.
+/// The result of reading everything back.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Compared {
     pub(super) files: u64,
@@ -53,7 +51,6 @@ pub(super) struct Compared {
 }
 
 impl Goods {
-    /// A folder of the user's.
     pub(super) fn folder(folder: &Path) -> anyhow::Result<Self> {
         if !folder.is_dir() {
             bail!("{} is no folder", folder.display());
@@ -61,13 +58,12 @@ impl Goods {
         Ok(Self { folder: Some(folder.into()), exclude: Vec::new(), generated: false })
     }
 
-    /// The source tree that this program was built from, where it still is, and a generated file.
+    /// The source tree that this program was built from, if it still exists, and a generated file.
     pub(super) fn default_goods() -> Self {
         let tree = Path::new(env!("CARGO_MANIFEST_DIR")).parent().filter(|tree| tree.join("Cargo.lock").is_file());
         Self { folder: tree.map(Path::to_path_buf), exclude: vec!["target".into(), ".git".into()], generated: true }
     }
 
-    /// Bytes there are.
     pub(super) fn bytes(&self) -> u64 {
         let folder = self
             .folder
@@ -76,7 +72,7 @@ impl Goods {
         folder + if self.generated { GENERATED } else { 0 }
     }
 
-    /// Stores all in one commit.
+    /// Stores everything in one commit.
     pub(super) async fn store(&self, session: &Session, progress: &Arc<Progress>) -> anyhow::Result<Stored> {
         let mut writer = session.writer().await?;
         let mut stored = Stored { files: BTreeMap::new(), left_out: 0 };
@@ -130,12 +126,10 @@ impl Goods {
 }
 
 impl Stored {
-    /// How many files.
     pub(super) fn files(&self) -> u64 {
         self.files.len() as u64
     }
 
-    /// Their bytes.
     pub(super) fn bytes(&self) -> u64 {
         self.files.values().map(|(bytes, _)| bytes).sum()
     }
@@ -182,7 +176,7 @@ struct Hashed<R> {
     seen: Seen,
 }
 
-/// What was read through a [`Hashed`]: how many bytes, and their hash.
+/// The count and hash of the bytes read through a [`Hashed`].
 #[derive(Clone, Default)]
 struct Seen(Arc<Mutex<(u64, Hasher)>>);
 
@@ -210,7 +204,7 @@ impl<R: Read> Read for Hashed<R> {
     }
 }
 
-/// Bytes that no compression shortens: BLAKE3's output stream.
+/// Incompressible bytes: BLAKE3's output stream.
 struct Noise {
     source: OutputReader,
     left: u64,

@@ -23,7 +23,7 @@ use rand::{Rng, SeedableRng};
 use super::{NODES, ZONES};
 use crate::cli::meter::Meter;
 
-/// Disk and CPU work of all nodes at once: they share one machine.
+/// Threads for disk and CPU work, shared by all nodes.
 const WORKERS: usize = 8;
 
 /// What each node offers, in bytes; equal weights make equal shares.
@@ -41,13 +41,12 @@ const SURVEY: Duration = Duration::from_millis(500);
 /// How long the nodes may take to find each other.
 const MEET_DEADLINE: Duration = Duration::from_secs(30);
 
-/// Time between two looks whether they have.
+/// How often to check whether they have.
 const MEET_LOOK: Duration = Duration::from_millis(20);
 
 /// How long an invite is good for, in seconds.
 const INVITE_S: u64 = 7 * 86_400;
 
-/// One of them.
 struct Member {
     id: NodeId,
     config: Config,
@@ -55,7 +54,7 @@ struct Member {
     node: Option<Node>,
 }
 
-/// All of them. The order matters: nodes end before their folder goes.
+/// The cluster. Field order matters: the nodes must stop before their folder is removed.
 pub(super) struct Nodes {
     members: Vec<Member>,
     executor: Executor,
@@ -65,7 +64,7 @@ pub(super) struct Nodes {
     folder: Folder,
 }
 
-/// A folder that goes when it is dropped.
+/// A folder that is removed on drop.
 struct Folder(PathBuf);
 
 impl Drop for Folder {
@@ -88,7 +87,7 @@ impl Nodes {
         Ok(Self { members: Vec::new(), executor: Executor::threads(WORKERS), rng, pages, folder: Folder(folder) })
     }
 
-    /// The folder of everything.
+    /// The folder that holds all of the demo's data.
     pub(super) fn folder(&self) -> &Path {
         &self.folder.0
     }
@@ -126,7 +125,7 @@ impl Nodes {
             };
             let mut config = self.settings().finish(data)?;
             let node = self.start(&config).await?;
-            // The others know where it was: one that has lost what it knew of them is found there.
+            // Keep the port, so that the others find this node even if it has forgotten them.
             config.listen = node.core().endpoint.local_address();
             self.members.push(Member { id: cert.node(), config, node: Some(node) });
             meter.add(1);
@@ -186,27 +185,25 @@ impl Nodes {
         self.members.iter().enumerate().map(|(index, member)| (member.id, ZONES[index % ZONES.len()].into())).collect()
     }
 
-    /// The nodes that run.
     pub(super) fn running(&self) -> impl Iterator<Item = &Node> {
         self.members.iter().filter_map(|member| member.node.as_ref())
     }
 
-    /// Their ids.
     pub(super) fn alive(&self) -> Vec<NodeId> {
         self.running().map(Node::id).collect()
     }
 
-    /// Bytes of live shards on all that run.
+    /// Bytes of live shards on the running nodes.
     pub(super) fn used(&self) -> u64 {
         self.running().map(|node| node.core().store.usage().live).sum()
     }
 
-    /// Bytes that those that run have rebuilt.
+    /// Bytes that the running nodes have rebuilt.
     pub(super) fn repaired_bytes(&self) -> u64 {
         self.running().map(|node| node.core().status().repaired_bytes).sum()
     }
 
-    /// Ends nodes as by a power cut, and wipes their stores.
+    /// Kills nodes as a power cut would, and wipes their stores.
     pub(super) async fn kill(&mut self, which: &[NodeId]) -> anyhow::Result<()> {
         for member in self.members.iter_mut().filter(|member| which.contains(&member.id)) {
             if let Some(node) = member.node.take() {
@@ -219,7 +216,7 @@ impl Nodes {
                 }
                 _ => {}
             }
-            // A node that knows that it has run before waits for the disk that it had.
+            // A node that knows it has run before would wait for its old disk.
             TRACES.iter().for_each(|trace| _ = std::fs::remove_file(member.config.data.join(trace)));
         }
         Ok(())
@@ -236,7 +233,7 @@ impl Nodes {
         self.meet().await
     }
 
-    /// Ends all; the folder goes with this.
+    /// Stops all nodes and removes the folder.
     pub(super) async fn end(mut self) {
         for member in &mut self.members {
             if let Some(node) = member.node.take() {

@@ -1,4 +1,4 @@
-//! What the demo says: a line for each step, who holds what, and a summary.
+//! The demo's output: a line for each step, each node's share, and a summary.
 
 use std::io;
 use std::time::{Duration, Instant};
@@ -47,13 +47,11 @@ impl<'a> Teller<'a> {
         Self { screen, begun: Instant::now() }
     }
 
-    /// What this is.
     pub(super) fn title(&self, text: &str) -> io::Result<()> {
         self.screen.remark(self.screen.paint(text, Style::new().bold()))?;
         self.screen.remark("")
     }
 
-    /// A step that is done.
     pub(super) fn step(&mut self, name: &str, text: &str) -> io::Result<()> {
         let style = match name {
             "kill" => Style::new().red().bold(),
@@ -65,13 +63,13 @@ impl<'a> Teller<'a> {
         self.screen.remark(format!("{time}  {name} {text}"))
     }
 
-    /// Something to know about the step before.
+    /// Adds a remark to the previous step.
     pub(super) fn note(&self, text: &str) -> io::Result<()> {
         let text = self.screen.paint(text, Style::new().dimmed());
         self.screen.remark(format!("{:7}  {:NAME$} {text}", "", ""))
     }
 
-    /// Who holds what, and who will be killed.
+    /// Shows each node's shards, and marks the nodes that will be killed.
     pub(super) fn holdings(&self, nodes: &Nodes, census: &Census, doomed: &[NodeId]) -> io::Result<()> {
         let mut rows: Vec<(String, NodeId, (u64, u64))> =
             nodes.zones().into_iter().map(|(node, zone)| (zone, node, census.of(node))).collect();
@@ -97,7 +95,6 @@ impl<'a> Teller<'a> {
         self.screen.remark(table.render(self.screen))
     }
 
-    /// The figures.
     pub(super) fn summary(&self, figures: &Summary) -> io::Result<()> {
         let Summary { scheme, .. } = figures;
         if self.screen.json {
@@ -152,7 +149,7 @@ impl<'a> Teller<'a> {
     }
 }
 
-/// What to type next, while the cluster runs on.
+/// Prints commands to try while the cluster keeps running.
 pub(super) fn how_to_go_on(screen: &Screen, nodes: &mut Nodes, home: &Home) -> anyhow::Result<()> {
     let program = std::env::current_exe()?;
     let node_token = nodes.invite(InviteKind::Node)?;

@@ -1,13 +1,13 @@
-//! What an upload has read and the line has not taken yet. Reading is some stripes ahead: minutes on a slow line.
+//! Estimates the bytes read but not yet sent. Reading runs a few stripes ahead, which is minutes on a slow link.
 
 use std::time::Duration;
 
 use super::{ALIVE, FORETOLD, weight};
 
-/// About this part of what goes over the network is shards.
+/// The approximate share of network traffic that is shards.
 const PAYLOAD: f64 = 0.95;
 
-/// Where an upload stands, in bytes of shards.
+/// One sample of an upload, in bytes of shards.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Look {
     /// Nodes have these on disk.
@@ -18,20 +18,19 @@ pub(super) struct Look {
     pub(super) putting: bool,
 }
 
-/// Follows an upload from look to look.
 #[derive(Debug, Default)]
 pub(super) struct Backlog {
     last: Look,
-    /// The line has taken so much of what waits.
+    /// The waiting bytes that have already been transmitted.
     taken: f64,
-    /// Bytes a second that it takes while stripes are put.
+    /// Bytes per second while stripes are being put.
     rate: f64,
-    /// For how long stripes were put.
+    /// Total time spent putting stripes.
     busy: Duration,
 }
 
 impl Backlog {
-    /// Takes in a look, after another `time` in which `traffic` bytes went over the network.
+    /// Records a sample. `traffic` bytes crossed the network in the `time` since the last one.
     pub(super) fn step(&mut self, look: Look, traffic: u64, time: Duration) {
         if look.putting || self.last.putting {
             let taken = traffic as f64 * PAYLOAD;
@@ -40,14 +39,14 @@ impl Backlog {
             self.taken += taken;
         }
         self.taken = (self.taken - look.sent.saturating_sub(self.last.sent) as f64).max(0.0);
-        // Packets that were sent twice add up over hours. While new stripes follow, those that wait are half done.
+        // Retransmissions add up over hours. While new stripes keep coming, assume the waiting ones are half sent.
         if look.waiting > self.last.waiting {
             self.taken = self.taken.min(look.waiting as f64 / 2.0);
         }
         self.last = look;
     }
 
-    /// Seconds that the line still takes, if it is in use. `unread` is what is left to read, for each byte that was.
+    /// Seconds of sending left, if the link is busy. `unread` is the ratio of bytes still to read to bytes read.
     pub(super) fn left(&self, unread: f64) -> Option<f64> {
         let Look { sent, waiting, putting } = self.last;
         let bytes = waiting as f64 - self.taken + unread * (sent + waiting) as f64;

@@ -1,6 +1,6 @@
 //! A profile's text, turned into the command lines that it stands for. Nothing is run here.
 //!
-//! Each command's own parser checks its section, and a complaint names the line of the profile.
+//! Each command's own parser checks its section, and errors name the line in the profile.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -17,7 +17,7 @@ use crate::cli::Arguments;
 use crate::cli::failure::Usage;
 use crate::session::home::expanded;
 
-/// What a profile can have done, in this order.
+/// The commands that a profile can run, in this order.
 const STEPS: [&str; 4] = ["backup", "forget", "prune", "check"];
 
 /// Keys that are about the whole run.
@@ -26,11 +26,11 @@ const AROUND: [&str; 3] = ["before", "after", "metrics"];
 /// Longest profile, in bytes: room for some ten thousand paths. Reading takes up to a hundred times as much memory.
 const FILE_LIMIT: u64 = 2 << 20;
 
-/// Most steps, and most bytes of their command lines together: what stands on top is repeated in each.
+/// Most steps, and most bytes of all their command lines. Top-level keys are repeated in each step.
 const STEPS_LIMIT: usize = 1000;
 const WORDS_LIMIT: usize = 16 << 20;
 
-/// A profile, as command lines and what is around them.
+/// A profile's command lines, hooks and metrics file.
 #[derive(Debug, Default)]
 pub(super) struct Profile {
     pub(super) steps: Vec<Step>,
@@ -39,7 +39,7 @@ pub(super) struct Profile {
     pub(super) metrics: Option<PathBuf>,
 }
 
-/// A command, and all that was written after it.
+/// A command and its arguments.
 #[derive(Debug)]
 pub(super) struct Step {
     pub(super) command: &'static str,
@@ -54,7 +54,7 @@ struct Entry<'a> {
     value: &'a DeValue<'a>,
 }
 
-/// Where in the text something is wrong, and what.
+/// An error message, with its offset in the text.
 struct Slip(Option<usize>, String);
 
 impl Profile {
@@ -114,7 +114,7 @@ impl Profile {
 }
 
 impl Step {
-    /// The step that these entries say. Its bytes are taken from `room`.
+    /// Builds a step from these entries, and subtracts its size from `room`.
     fn new(command: &'static str, entries: &[&Entry<'_>], room: &mut usize) -> Result<Self, Slip> {
         let (mut words, mut paths) = (Vec::new(), vec![OsString::from("--")]);
         for entry in entries {
@@ -142,7 +142,7 @@ impl Step {
     }
 }
 
-/// Why a command refuses its words, without the advice that is about command lines.
+/// clap's error message, without the advice that applies only to command lines.
 fn refusal(error: &clap::Error) -> String {
     let all = error.render().to_string();
     let why: Vec<&str> =
@@ -182,7 +182,7 @@ impl<'a> Entry<'a> {
         }
     }
 
-    /// What a command line has for one of the values.
+    /// The command-line argument for one of the values.
     fn word(&self, value: &DeValue<'_>) -> Result<Option<OsString>, Slip> {
         let key = self.key.as_str();
         let is_path =

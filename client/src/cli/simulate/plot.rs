@@ -1,4 +1,4 @@
-//! A simulation as a picture: what nodes moved and what lacked shards, day by day, and how long repair took.
+//! Plots a simulation: daily traffic, stripes that lack shards, and repair times.
 
 use anyhow::Context;
 use plotters::coord::Shift;
@@ -38,7 +38,7 @@ fn charts(root: &Area<'_>, report: &Report) -> anyhow::Result<()> {
         .draw_series(LineSeries::new(moved, &BLUE))?;
     chart(&areas[1], "Stripes that lack shards", "day", "%", days, highest(&lacking))?
         .draw_series(LineSeries::new(lacking, &RED))?;
-    // On a scale on which each doubling is as wide.
+    // The time axis is logarithmic.
     let classes: Vec<(f64, f64)> =
         report.times.classes().map(|(longest, count)| (longest.log2(), count as f64)).collect();
     let last = classes.last().map_or(1.0, |(longest, _)| *longest);
@@ -98,7 +98,7 @@ mod tests {
         let picture = draw(&Report { days, ..Report::default() }).unwrap();
         assert!(picture.starts_with("<svg") && picture.trim_end().ends_with("</svg>"));
         assert!(picture.matches("<polyline").count() >= 2);
-        // Nothing at all can be drawn too.
+        // An empty report can be drawn too.
         assert!(draw(&Report::default()).is_ok());
     }
 }

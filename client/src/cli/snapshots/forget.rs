@@ -1,4 +1,4 @@
-//! `potluck forget`: letting go of snapshots, by name or by a rule. A rule never takes the last one of a group.
+//! `potluck forget`: removes snapshots by id or by rule. A rule never removes the last snapshot of a group.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,7 +22,7 @@ use crate::human;
 use crate::session::Kept;
 use crate::vault::snapshot::Snapshot;
 
-/// What snapshots have in common for which a rule is applied on its own.
+/// A property that snapshots are grouped by. The rules apply to each group separately.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Group {
     /// The machine
@@ -35,14 +35,13 @@ enum Group {
     Nothing,
 }
 
-/// Options of `forget`.
 #[derive(Debug, Args)]
 #[command(
     after_help = "The files of a forgotten snapshot are not shown any more. Their space is given back by --prune, or by 'potluck prune' at any time; \
 until a week\nafter that 'potluck undelete' brings them back."
 )]
 pub(in crate::cli) struct Forget {
-    /// Snapshots by the first digits of their ids; none: those that the rules below do not keep
+    /// Snapshots by the first digits of their ids; omit them to apply the rules below
     #[arg(value_name = "ID", conflicts_with_all = ["host", "tag", "path"])]
     ids: Vec<String>,
     #[command(flatten)]
@@ -52,30 +51,30 @@ pub(in crate::cli) struct Forget {
     /// Apply the rules to each group of snapshots that have this in common
     #[arg(long, value_name = "WHAT", value_delimiter = ',', default_value = "host,paths")]
     group_by: Vec<Group>,
-    /// Give back the space of what is not needed any more, as 'potluck prune' does
+    /// Also free the unused space, as 'potluck prune' does
     #[arg(long, conflicts_with = "dry_run")]
     prune: bool,
-    /// With --prune: go on in spite of a loss, as 'potluck prune --accept-loss' does
+    /// With --prune: continue despite a loss, as 'potluck prune --accept-loss' does
     #[arg(
         long, value_name = "ID", num_args = 0..=1, require_equals = true, default_missing_value = prune::COMMITS, value_delimiter = ',',
         requires = "prune"
     )]
     accept_loss: Vec<String>,
-    /// Only say what would be forgotten
+    /// Only show what would be forgotten
     #[arg(long, short = 'n')]
     dry_run: bool,
     #[command(flatten)]
     pub(in crate::cli) options: Options,
 }
 
-/// What a group of snapshots has in common: the guest that made them, in any case, machine, paths, tags.
+/// A group's key: always the guest that made the snapshots, and optionally machine, paths and tags.
 type Common<'k> = (Option<DeviceId>, Option<(&'k str, Option<DeviceId>)>, Option<&'k [Bytes]>, Option<&'k [String]>);
 
-/// Snapshots, each with why it stays. One without a reason goes.
+/// Snapshots with the reasons to keep them. One without a reason is forgotten.
 type Sorted<'k> = Vec<(&'k Kept, Vec<&'static str>)>;
 
-/// Which snapshots a rule lets go of, group by group, and how many groups there are. One of a time that is yet to come
-/// would take the place of all others: it counts for no rule, and goes only by its name.
+/// Applies the policy to each group, and also returns the number of groups. A snapshot dated in the future would
+/// displace all others, so the rules ignore it and it can be forgotten only by id.
 fn sorted_out<'k>(
     kept: &[&'k Kept],
     policy: &Policy,
@@ -100,7 +99,7 @@ fn sorted_out<'k>(
     for mut group in groups.into_values() {
         let made_ms = |kept: &Kept| kept.snapshot.made_ms(now_ms);
         group.sort_by_key(|kept| made_ms(kept));
-        // The owner's devices are believed their days. After one whose clock was ahead, others seem to be made in the same moment.
+        // Trust the dates of the owner's devices. After a fast clock, `made_ms` lumps later snapshots together.
         let time_ms = |kept: &Kept| if kept.by.is_some() { made_ms(kept) } else { kept.snapshot.time_ms };
         let dated: Vec<Dated<'_>> =
             group.iter().map(|kept| Dated { time_ms: time_ms(kept), tags: &kept.snapshot.tags }).collect();
@@ -144,7 +143,7 @@ pub(in crate::cli) async fn forget(context: &Context<'_>, forget: Forget) -> any
         for tag in forget.policy.tags().filter(|tag| !all.iter().any(|kept| has_tag(&kept.snapshot.tags, tag))) {
             context.screen.warn(format!("no snapshot has the tag \"{}\": it keeps nothing", text::excerpt(tag)));
         }
-        // An unfinished backup would be begun anew.
+        // Spare incomplete snapshots, so that their backups can resume.
         let complete: Vec<&Kept> = chosen.iter().filter(|kept| kept.snapshot.complete).collect();
         sorted_out(&complete, &forget.policy, &forget.group_by, session.now_ms())?
     } else {
@@ -154,7 +153,7 @@ pub(in crate::cli) async fn forget(context: &Context<'_>, forget: Forget) -> any
         (picked.into_iter().filter(|kept| named.insert(&kept.key)).map(|kept| (kept, Vec::new())).collect(), 1)
     };
     let gone: Vec<&Kept> = sorted.iter().filter(|(_, why)| why.is_empty()).map(|(kept, _)| *kept).collect();
-    // Nothing is said to be forgotten before it is.
+    // Commit before reporting anything as forgotten.
     if forget.dry_run {
         drop(writer);
     } else {
@@ -230,14 +229,14 @@ mod tests {
         let future = kept("4", u64::MAX, "a");
         let all: Vec<&Kept> = all.into_iter().chain([&future]).collect();
         assert_eq!(gone(&all, &[Group::Host]), ["1"], "the newest is not given up for one of a wrong clock");
-        // Two machines that happen to have one name do not let go of each other's.
+        // Two machines that happen to share a name do not displace each other's snapshots.
         let [mut left, mut right] = [kept("left", 1, "pc"), kept("right", 2, "pc")];
         (left.snapshot.device, right.snapshot.device) = (Some(DeviceId([1; 32])), Some(DeviceId([2; 32])));
         assert_eq!(gone(&[&left, &right], &[Group::Host]), [""; 0]);
         assert_eq!(gone(&[&left, &right], &[]), ["left"]);
     }
 
-    /// One of each day is kept. Whoever has stolen a device adds snapshots of all the days before, later in the evening.
+    /// The rule keeps one snapshot a day. A thief with a device adds a backdated one late on each earlier day.
     #[test]
     fn backdated_snapshots_do_not_take_the_place_of_true_ones() {
         const DAY: u64 = 86_400_000;
@@ -255,7 +254,7 @@ mod tests {
         assert_eq!(gone(&all), ["junk 1", "junk 2", "junk 3", "junk 4"]);
     }
 
-    /// One was made while the clock was ahead by days; those after it have to be newer, and are each of a day.
+    /// One snapshot was made while the clock was days ahead. Later ones must sort after it, yet keep their own days.
     #[test]
     fn a_clock_that_was_wrong_once_costs_no_snapshots() {
         const DAY: u64 = 86_400_000;

@@ -1,4 +1,4 @@
-//! `potluck vault delete`: lets go of all that a vault holds, so that its space comes back.
+//! `potluck vault delete`: removes everything from a vault and frees its space.
 
 use clap::Args;
 use serde_json::json;
@@ -10,7 +10,6 @@ use crate::cli::prune;
 use crate::human;
 use crate::session::{Device, Session, SessionError};
 
-/// Options of `delete`.
 #[derive(Debug, Args)]
 #[command(
     after_help = "All files and all snapshots go, those of other devices too, and devices that were let in are sent \
@@ -18,14 +17,14 @@ away for ever. The nodes keep it in their trash for seven days, or whatever thei
 undelete' brings snapshots back."
 )]
 pub(in crate::cli) struct Delete {
-    /// Do not ask
+    /// Do not ask for confirmation
     #[arg(long)]
     yes: bool,
     #[command(flatten)]
     pub(super) options: Options,
 }
 
-/// The devices that are still let in. Readers are among them: once their list is gone, nobody can send them away.
+/// The devices that still have access. That includes readers: once the list is gone, they cannot be revoked.
 fn let_in(devices: Vec<Device>) -> impl Iterator<Item = String> {
     devices.into_iter().filter(|device| !device.revoked).map(|device| device.name)
 }

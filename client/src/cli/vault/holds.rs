@@ -1,4 +1,4 @@
-//! What a vault holds, in words: its snapshots first, as most vaults have nothing else.
+//! Describes a vault's contents. Snapshots come first, because most vaults have nothing else.
 
 use serde_json::Value;
 
@@ -18,7 +18,6 @@ impl<'s> Holds<'s> {
         Ok(Self { state, kept: context.snapshots(session, state).await? })
     }
 
-    /// How much it is.
     pub(super) fn text(&self) -> String {
         let entries = potluck_proto::human::many(self.state.files, "entry", "entries");
         let present = format!("{entries}, {}", human::size(self.state.bytes));
@@ -30,7 +29,6 @@ impl<'s> Holds<'s> {
         }
     }
 
-    /// The newest snapshot.
     pub(super) fn newest(&self) -> Option<String> {
         let Kept { id, snapshot, .. } = self.kept.last()?;
         Some(format!(
@@ -43,7 +41,7 @@ impl<'s> Holds<'s> {
         ))
     }
 
-    /// The commands that fetch it; `None` if there is nothing.
+    /// The commands that fetch the contents, if there are any.
     pub(super) fn advice(&self) -> Option<&'static str> {
         match (self.kept.len(), self.state.files) {
             (0, 0) => None,
@@ -53,7 +51,7 @@ impl<'s> Holds<'s> {
         }
     }
 
-    /// The same for programs, with the state's own fields.
+    /// The contents as JSON, with the state's own fields.
     pub(super) fn object(&self) -> Value {
         let mut value = super::state_object(self.state);
         value["snapshots"] = self.kept.len().into();
