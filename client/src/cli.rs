@@ -55,10 +55,10 @@ use self::screen::Screen;
 const INTERRUPTED: u8 = 130;
 
 const EXIT_CODES: &str = "Exit codes:
-  0    all was done
+  0    success
   1    a fault of this machine or program
   2    wrong arguments
-  3    something named is not there, or some files were left out and the others done
+  3    something named is not there, or some files were left out
   4    a key, passphrase, invite or admission is wrong
   5    not enough nodes can be reached: trying again later helps
   6    damaged data, or a state older than one seen before
@@ -196,18 +196,18 @@ impl Command {
             }
             #[cfg(feature = "embedded")]
             Self::Node(_) | Self::Demo(_) => return None,
-            Self::Vault(_) => "What was done so far is kept: run the same command again to go on.",
-            Self::Restore(_) => "Files that were finished are kept: run the same command again to go on.",
-            Self::Prune(_) => "Nothing is lost: run the same command again to go on.",
-            Self::Put(_) => "Nothing that was under way is in the vault: it is as it was at the last commit.",
-            Self::Get(_) => "Files that were finished are kept, of the one under way nothing remains.",
+            Self::Vault(_) => "The work so far is kept: run the same command again to resume.",
+            Self::Restore(_) => "Finished files are kept: run the same command again to resume.",
+            Self::Prune(_) => "Nothing is lost: run the same command again to resume.",
+            Self::Put(_) => "The vault is unchanged since the last commit.",
+            Self::Get(_) => "Finished files are kept; the unfinished one was removed.",
             Self::Device(_)
             | Self::Forget(_)
             | Self::Undelete(_)
             | Self::Tag(_)
             | Self::Cp(_)
             | Self::Mv(_)
-            | Self::Rm(_) => "The change may or may not have been committed; it is never in there by halves.",
+            | Self::Rm(_) => "The change may or may not have been committed, but it is never applied in part.",
             _ => "",
         })
     }
@@ -252,7 +252,7 @@ pub fn main() -> ExitCode {
     let runtime = match builder.build() {
         Ok(runtime) => runtime,
         Err(error) => {
-            screen.error(&format!("the system gives no threads: {error}"), 1);
+            screen.error(&format!("cannot start threads: {error}"), 1);
             return ExitCode::FAILURE;
         }
     };

@@ -22,12 +22,12 @@ use tokio::time::timeout;
 
 use self::cluster::{Cluster, noise, put};
 
-/// Whatever a test waits for comes within this time, or the test fails.
+/// The timeout for everything that a test waits for.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 const LARGE: usize = 3 << 20;
 
-/// More than one page of a listing, and than one answer to the kernel.
+/// More than one page of a listing, and more than one reply to the kernel.
 const MANY: usize = 400;
 
 fn needs_fuse() {
@@ -38,7 +38,7 @@ fn needs_fuse() {
     );
 }
 
-/// Runs what blocks while the nodes, in the same process, go on.
+/// Runs blocking code while the nodes in this process keep running.
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     timeout(PATIENCE, tokio::task::spawn_blocking(work)).await.unwrap().unwrap()
 }

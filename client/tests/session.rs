@@ -1,5 +1,4 @@
-//! Sessions over real nodes: a cluster in this process, its nodes on loopback and in temporary folders, everything else
-//! as it is for users.
+//! Sessions against real nodes, which run in this process on loopback and in temporary folders.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -170,7 +169,7 @@ async fn a_name_is_a_files_or_a_directorys_never_both() {
     let before = everything(&session).await;
     let meta = Meta::default();
     let progress = Progress::default();
-    // Of what is committed, then of what this writer has just put.
+    // First with committed paths, then with paths that this writer has just put.
     for fresh in [false, true] {
         let mut writer = session.writer().await.unwrap();
         if fresh {
@@ -204,7 +203,7 @@ async fn a_name_is_a_files_or_a_directorys_never_both() {
         writer.commit().await.unwrap();
         assert_eq!(everything(&session).await, before);
     }
-    // What is removed first is in nobody's way.
+    // A path that is removed first causes no clash.
     let mut writer = session.writer().await.unwrap();
     writer.remove("dir", true).await.unwrap();
     put(&mut writer, "dir", b"a file now").await;
@@ -251,7 +250,7 @@ async fn equal_content_is_stored_once() {
     cluster.end().await;
 }
 
-/// Whether a crash comes before the commit, the file gets another name, or the index is lost.
+/// This holds after a crash before the commit, a rename of the file, or the loss of the index.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_was_sent_once_is_not_sent_again() {
     let cluster = Cluster::of(2).await;
@@ -356,7 +355,7 @@ async fn a_snapshot_stays_though_another_device_was_faster() {
     put(&mut two, "x", b"from the phone").await;
     two.commit().await.unwrap();
     assert_eq!(one.checkpoint(&Progress::default()).await.unwrap().concurrent, 1);
-    // This one has joined both, and nothing but a snapshot is new beside it.
+    // This writer has merged both, and adds only a snapshot.
     let mut two = phone.writer().await.unwrap();
     put(&mut two, "y", b"again").await;
     two.commit().await.unwrap();
@@ -397,7 +396,7 @@ async fn recovery_from_the_sheet_and_passphrases() {
     let taken = Session::create(&env, folder, &token, secret(), None).await.err().unwrap();
     assert_eq!(taken.exit_code(), 2, "{taken}");
 
-    // All that is left is what was on paper.
+    // Only the recovery sheet is left.
     let paper: RecoverySheet = sheet.to_string().parse().unwrap();
     let (again, recovered) = Session::recover(&env, cluster.machine("new"), &paper, secret()).await.unwrap();
     assert!(recovered.state.committed_ms > 0);
@@ -486,7 +485,7 @@ async fn a_recovered_vault_is_coded_as_before() {
     cluster.end().await;
 }
 
-/// A vault that was begun on one node would be lost with it, however many there are by now.
+/// Without recoding, a vault begun on one node is lost with that node, however many there are now.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_was_stored_in_a_small_cluster_is_coded_anew() {
     let mut cluster = Cluster::of(5).await;
@@ -505,7 +504,7 @@ async fn what_was_stored_in_a_small_cluster_is_coded_anew() {
     assert!(doubt.contains("coded 1+0") && doubt.contains("codes it 2+2"), "{doubt}");
     let weak = session.weak(&session.state().await.unwrap()).await.unwrap();
     assert!(weak.stripes() > 1 && (23 << 20..24 << 20).contains(&weak.bytes), "{weak:?}");
-    // What is coded as it should be is not touched.
+    // Data that already has the right scheme is not touched.
     let mut writer = session.writer().await.unwrap();
     put(&mut writer, "new", &noise(9, 1 << 20)).await;
     writer.commit().await.unwrap();
@@ -589,7 +588,7 @@ async fn what_cannot_be_is_told_within_ten_seconds() {
     let begun = Instant::now();
     let session = Session::open(&env, cluster.machine("laptop"), None).await.unwrap();
     let unread = match session.state().await {
-        // One shard may have all of the tree, and its node be up; no two have all of the file.
+        // One live shard may hold the whole tree, but no two hold the whole file.
         Ok(state) => first_error(&session, &state, "file").await,
         Err(error) => error,
     };
@@ -696,7 +695,7 @@ async fn rollbacks_are_told_and_restored_images_take_a_new_number() {
     assert_ne!(number(), before, "its own counter was beyond what it knew");
     assert_eq!(everything(&session).await.len(), 3);
 
-    // What this device remembers is more than the cluster knows of.
+    // This device remembers a newer state than the cluster has.
     let (token, env) = (cluster.invite(InviteKind::Vault, 78), Environment::real().unwrap());
     let other = cluster.machine("other");
     let (_other, _) = Session::create(&env, other.clone(), &token, Protection::Bare, None).await.unwrap();
@@ -727,11 +726,11 @@ async fn small_puts_that_come_together_share_commits_and_each_is_kept_when_it_is
     while let Some(stored) = puts.join_next().await {
         stored.unwrap().unwrap();
     }
-    // What is acknowledged is there, also for another session, whatever becomes of the group.
+    // Another session sees every acknowledged put, whatever becomes of the group.
     let stored = everything(&session).await;
     assert_eq!(stored.len(), PUTS);
     assert!((0..PUTS).all(|number| stored[&format!("a/{number}")] == bytes(number)));
-    // A name that cannot be is refused alone, beside one that can.
+    // An invalid name is refused without affecting a valid one.
     let (wrong, right) = tokio::join!(
         group.put("a/1/below".into(), Meta::default(), Bytes::from_static(b"wrong")),
         group.put("b".into(), Meta::default(), Bytes::from_static(b"right")),

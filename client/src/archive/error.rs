@@ -25,7 +25,7 @@ pub enum StoreError {
     #[error("cannot lock {}", human::path(.0))]
     Lock(PathBuf, #[source] io::Error),
     /// Another backup of the same paths held the lock until the timeout.
-    #[error("the same backup is still running, so this one was not begun")]
+    #[error("the same backup is still running, so this one did not start")]
     Busy(#[source] SessionError),
     /// The vault or the cluster failed.
     #[error("{0}")]
@@ -62,8 +62,8 @@ pub enum FileError {
     Read(#[source] io::Error),
     /// The folder looks like the mount point of an absent disk. The snapshot keeps its parent's files there.
     #[error(
-        "it is empty, and was not in the last snapshot, whose files there stay: is its disk not mounted? If it is \
-         meant to be empty, put any file into it"
+        "it is empty but had files in the last snapshot, which are kept: is its disk not mounted? If it should be \
+         empty, put any file into it"
     )]
     Unmounted,
     /// It was stored without the named extended attribute, and without this many more.
@@ -83,7 +83,8 @@ pub enum FileError {
     Write(PathBuf, #[source] io::Error),
     /// The target's file system refuses the length of the path.
     #[error(
-        "its path or name is too long there: name a shorter target, or fetch its folder alone with 'potluck get -r'"
+        "its path or name is too long for the target: choose a shorter target, or fetch its folder alone with \
+         'potluck get -r'"
     )]
     NameTooLong,
     /// Something else is at this local path. The text completes the sentence.
@@ -91,8 +92,8 @@ pub enum FileError {
     InTheWay(PathBuf, &'static str),
     /// It would overwrite the state of a device or node that lives in this folder.
     #[error(
-        "{} has the keys that Potluck uses on this machine: what it keeps there stays as it is. For the old ones, \
-         restore to another target",
+        "{} has the keys that Potluck uses on this machine: its state there stays as it is. To get the old \
+         ones, restore to another target",
         human::path(.0)
     )]
     InUse(PathBuf),

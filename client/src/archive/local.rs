@@ -72,7 +72,11 @@ pub(super) fn open(path: &Path) -> io::Result<Bounded> {
         file => file?,
     };
     let metadata = file.metadata()?;
-    if metadata.is_file() { Ok(Bounded::new(file, &metadata)) } else { Err(io::Error::other("it is no file any more")) }
+    if metadata.is_file() {
+        Ok(Bounded::new(file, &metadata))
+    } else {
+        Err(io::Error::other("it is no longer a regular file"))
+    }
 }
 
 pub(super) fn begins(path: &Path, with: &[u8]) -> bool {

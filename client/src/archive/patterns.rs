@@ -82,7 +82,7 @@ impl Patterns {
             }
             let all = readings(&one.text, one.line.is_some(), folders, any_case);
             for (reading, its) in
-                all.map_err(|why| PatternError(format!("{} is no pattern: {}", one.shown(), why.kind())))?
+                all.map_err(|why| PatternError(format!("{} is not a valid pattern: {}", one.shown(), why.kind())))?
             {
                 let too_many =
                     || PatternError(format!("the patterns are too many from {} on: name whole folders", one.shown()));

@@ -204,7 +204,7 @@ impl Upload<'_> {
             return Ok(());
         }
         if !kind.is_file() {
-            self.leave_out(&found.path, FileError::Unsupported("neither a file nor a folder nor a link".into()));
+            self.leave_out(&found.path, FileError::Unsupported("not a file, folder or link".into()));
             return Ok(());
         }
         if !self.put.reread && same(writer.get(&key).await?.as_ref(), &found.metadata) {

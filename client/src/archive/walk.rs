@@ -129,7 +129,7 @@ impl<'a> Walk<'a> {
         let metadata =
             if is_copy && next.origin.is_none() { next.path.metadata() } else { next.path.symlink_metadata() }?;
         if !is_copy && metadata.is_dir() != (next.key.ends_with(b"/") || next.key.is_empty()) {
-            return Err(io::Error::other("it became something else while it was looked at"));
+            return Err(io::Error::other("its kind changed during the backup"));
         }
         if metadata.is_dir() && self.enters(next, metadata.dev()) {
             let children = self.children(next, metadata.dev())?;

@@ -37,10 +37,11 @@ const SIGNAL_DEBOUNCE: Duration = Duration::from_millis(250);
 
 #[derive(Debug, Args)]
 #[command(
-    after_help = "What cannot be read stays as it was in the last snapshot of the same paths, and the exit code is 3.\n\
+    after_help = "Files that cannot be read keep their version from the last snapshot of the same paths, and the exit \
+code is 3.\n\
 Mounted vaults and the stores of nodes are left out.\n\
-Where the network is gone, it is waited for: up to 15 minutes.\n\
-Ctrl-C keeps the files that were stored so far: run the same command again to go on. Ctrl-C twice ends at once."
+If the network goes down, the command waits for up to 15 minutes.\n\
+Ctrl-C keeps the files that were stored so far: run the same command again to resume. Ctrl-C twice quits at once."
 )]
 pub(super) struct Backup {
     /// Local files and folders; - is standard input
@@ -144,7 +145,7 @@ impl Backup {
             paths.push("-".into());
         }
         match &paths[..] {
-            [] => Err(Usage("name what is to be backed up".into()).into()),
+            [] => Err(Usage("name the files or folders to back up".into()).into()),
             [only] if only == Path::new("-") => Ok(Source::stream(self.stdin_name.as_bytes(), stdin)?),
             all if all.iter().any(|path| path == Path::new("-")) => {
                 Err(Usage("standard input is a backup of its own: leave out the other paths".into()).into())
@@ -214,7 +215,7 @@ pub(super) async fn backup(context: &Context<'_>, args: Backup) -> anyhow::Resul
 async fn stop_on_signal(stop: Arc<AtomicBool>, warn: impl Fn(&str)) {
     signalled().await;
     stop.store(true, Ordering::Relaxed);
-    warn("stopping once what was read is stored: the next backup goes on from there. Ctrl-C again ends at once");
+    warn("stopping after the data read so far is stored; the next backup resumes there. Ctrl-C again quits at once");
     tokio::time::sleep(SIGNAL_DEBOUNCE).await;
     signalled().await;
     std::process::exit(INTERRUPTED.into());

@@ -96,7 +96,7 @@ pub(super) async fn cp(context: &Context<'_>, cp: Cp) -> anyhow::Result<u8> {
     let (key, entry) = find(&reader, &cp.from).await?;
     if entry.kind == Kind::Dir && !cp.recursive {
         let path = human::name(cp.from.as_bytes());
-        return Err(Usage(format!("{path} is a folder: add -r to copy it with all that is in it")).into());
+        return Err(Usage(format!("{path} is a folder: add -r to copy it with its contents")).into());
     }
     let to = place(&reader, &key, &cp.to).await?;
     let entries = writer.copy(&key, to).await?;
@@ -120,7 +120,7 @@ pub(super) async fn rm(context: &Context<'_>, rm: Rm) -> anyhow::Result<u8> {
             Err(error) => return Err(error.into()),
             Ok((_, entry)) if entry.kind == Kind::Dir && !rm.recursive => {
                 let path = human::name(path.as_bytes());
-                return Err(Usage(format!("{path} is a folder: add -r to remove it with all that is in it")).into());
+                return Err(Usage(format!("{path} is a folder: add -r to remove it with its contents")).into());
             }
             Ok(_) => entries += writer.remove(path.as_bytes(), rm.recursive).await?,
         }

@@ -27,9 +27,9 @@ const DAMAGED: u8 = 6;
 #[derive(Debug, Args)]
 #[command(
     after_help = "Data is kept in blocks, each in pieces on several nodes. The nodes have to prove every piece.\n\
-What a node cannot prove is rebuilt by the others. Files' bytes are read only with --read-data.\n\
-The exit code is 5 if some files cannot be read now or would not survive the loss of one more node, and 6 if something is damaged,\n\
-or lacks more than it bears while nobody is away."
+The others rebuild any piece that a node cannot prove. File contents are read only with --read-data.\n\
+The exit code is 5 if some files cannot be read now or would not survive the loss of one more node, and 6 if \
+something is damaged or lacks too many pieces while no node is away."
 )]
 pub(super) struct Check {
     /// Read and compare the bytes of all files too
@@ -96,11 +96,7 @@ pub(super) async fn check(context: &Context<'_>, check: Check) -> anyhow::Result
             checked.entries,
             human::count(checked.stripes, "block"),
             checked.whole,
-            if checked.read > 0 {
-                format!("; {} read and found right", human::size(checked.read))
-            } else {
-                String::new()
-            },
+            if checked.read > 0 { format!("; {} read and verified", human::size(checked.read)) } else { String::new() },
             human::span(begun.elapsed()),
         ))?;
         if checked.unproved > 0 {
@@ -114,7 +110,8 @@ pub(super) async fn check(context: &Context<'_>, check: Check) -> anyhow::Result
         }
         if lacking(Some(1)) > 0 {
             screen.warn(
-                "not all pieces are on nodes that can be reached: what is gone is rebuilt, who is away is waited for",
+                "not all pieces are on nodes that can be reached: the cluster rebuilds lost pieces and waits for \
+                 absent nodes",
             );
         }
         if lacking(Some(0)) > 0 {
@@ -127,7 +124,8 @@ pub(super) async fn check(context: &Context<'_>, check: Check) -> anyhow::Result
             let why = if checked.away > 0 {
                 "cannot be read until more of the nodes that hold them are back"
             } else {
-                "cannot be read, and nobody is away who could have the rest: what is damaged or was on nodes that are gone for good is lost"
+                "cannot be read, and no absent node can have the rest: data that is damaged or was on lost nodes is \
+                 lost"
             };
             screen.warn(format!("{} {why}", human::count(lacking(None), "block")));
         }

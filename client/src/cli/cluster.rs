@@ -208,11 +208,11 @@ impl Stripes {
                 self.waiting,
                 human::count(self.total(), "stripe"),
             ),
-            Verdict::Safe if self.whole == 1 => "Yes: the one stripe that is there has all its shards.".into(),
+            Verdict::Safe if self.whole == 1 => "Yes: the only stripe has all its shards.".into(),
             Verdict::Safe => format!("Yes: all {} have all their shards.", human::count(self.whole, "stripe")),
             Verdict::Bare => format!(
-                "Only while no node goes: {} of {} cannot be read any more once one does. Add nodes, run 'potluck vault recode', and then \
-                 'potluck prune'.",
+                "Only while no node goes: {} of {} cannot be read any more once one does. Add nodes, run 'potluck \
+                 vault recode', and then 'potluck prune'.",
                 self.at_their_last(),
                 human::count(self.total(), "stripe")
             ),
@@ -220,7 +220,8 @@ impl Stripes {
                 (Some(short), _) => format!("Yes, with less to spare: {}, and {}.", self.lacking(), short.told()),
                 (None, None) => format!("Yes, with less to spare: {}.", self.lacking()),
                 (None, Some(nodes)) => format!(
-                    "Yes, with less to spare: {}. To be whole they take {nodes} nodes, and {} up: bring nodes back, or add some.",
+                    "Yes, with less to spare: {}. To be whole they take {nodes} nodes, and {} up: bring nodes back, \
+                     or add some.",
                     self.lacking(),
                     match self.members - self.silent {
                         1 => "1 is".into(),
@@ -229,13 +230,13 @@ impl Stripes {
                 ),
             },
             Verdict::AtRisk if self.at_their_last() > 0 => format!(
-                "At risk: {} cannot be read any more once one more node goes. {}{}",
+                "At risk: {} cannot be read if one more node fails. {}{}",
                 human::count(self.at_their_last(), "stripe"),
                 self.advice(),
                 self.missing()
             ),
             Verdict::AtRisk => format!(
-                "At risk: {} can be read while no more than one node more goes. {}{}",
+                "At risk: {} can be read only while at most one more node fails. {}{}",
                 human::count(self.at_risk, "stripe"),
                 self.advice(),
                 self.missing()
@@ -258,12 +259,13 @@ impl Stripes {
     fn doubt(&self) -> String {
         let so_far = match (self.total(), self.degraded) {
             (0, _) => String::new(),
-            (total, 0) => format!(" Of {} that others report, none lacks shards.", human::count(total, "stripe")),
-            _ => format!(" Of those that others report, {}.", self.lacking()),
+            (total, 0) => format!(" The others report {}, and none lacks shards.", human::count(total, "stripe")),
+            _ => format!(" The others report that {}.", self.lacking()),
         };
         match (self.blind, self.unsurveyed) {
             (false, 0) if self.unknown == 0 && self.in_doubt() => format!(
-                "{} cannot be read, and nobody has seen them whole: uploads that were cut off, or stored just before nodes went. Bring nodes back to know.",
+                "{} cannot be read, and nobody has seen them whole: interrupted uploads, or stored just before nodes \
+                 went. Bring nodes back to know.",
                 human::count(self.unconfirmed, "stripe")
             ),
             (false, 0) => "nodes are still looking through their stripes. Ask again in a minute.".into(),
@@ -273,7 +275,7 @@ impl Stripes {
                 if late == 1 { "its" } else { "their" },
             ),
             _ => format!(
-                "{}{so_far} Bring the silent back, or declare them lost ('potluck node lost').",
+                "{}{so_far} Bring the silent nodes back, or declare them lost ('potluck node lost').",
                 self.missing().trim_start()
             ),
         }
@@ -398,7 +400,7 @@ fn facts(session: &Session, nodes: &[NodeStatus], stripes: &Stripes) -> Table {
         (stripes.degraded, "degraded"),
         (stripes.at_risk, "at risk"),
         (stripes.unreadable, "unreadable"),
-        (stripes.unconfirmed, "unconfirmed (never seen whole: most likely uploads that were cut off)"),
+        (stripes.unconfirmed, "unconfirmed (never seen whole: most likely interrupted uploads)"),
         (stripes.malformed, "malformed"),
         (stripes.unknown, "not looked at yet"),
     ];
@@ -446,7 +448,7 @@ fn facts(session: &Session, nodes: &[NodeStatus], stripes: &Stripes) -> Table {
 fn warn_of_risks(screen: &Screen, session: &Session, nodes: &[NodeStatus], doubts: &BTreeMap<NodeId, Doubts>) {
     for (node, Doubts { suspect, excluded }) in doubts {
         screen.warn(format!(
-            "{} did not prove shards that it says it holds, or is hardly ever there: {}",
+            "{} did not prove shards that it says it holds, or is rarely up: {}",
             node.short(),
             consequence(*suspect, *excluded)
         ));
@@ -455,7 +457,8 @@ fn warn_of_risks(screen: &Screen, session: &Session, nodes: &[NodeStatus], doubt
         let node = NodeId::from_slice(&status.node).map(|node| node.short()).unwrap_or_default();
         let there = status.key_also_at.join(", ");
         screen.warn(format!(
-            "{node} ran at {there} too in the last hour, with the same key: if it still does, stop one of them, or neither can be relied on"
+            "{node} ran at {there} too in the last hour, with the same key: if it still does, stop one of them, or \
+             neither can be relied on"
         ));
     }
     for status in answers(nodes).flatten() {
@@ -466,8 +469,8 @@ fn warn_of_risks(screen: &Screen, session: &Session, nodes: &[NodeStatus], doubt
     let scheme = session.scheme();
     if session.cluster().members().ring().has_few_zones(scheme) {
         screen.warn(format!(
-            "there are too few zones for {scheme}: one may hold more than {} of a stripe's shards, all lost when a house burns down. \
-             Nodes in other places help",
+            "there are too few zones for {scheme}: one may hold more than {} of a stripe's shards, all lost when a \
+             house burns down. Nodes in other places help",
             scheme.zone_cap()
         ));
     }
@@ -481,7 +484,7 @@ fn trash<'a>(answers: impl Iterator<Item = &'a StatusReply>) -> Option<String> {
     let sum = answers.fold((0, 0), |(all, ready), status| (all + status.trash, ready + status.trash_ready));
     match sum {
         (0, _) => None,
-        (all, 0) => Some(format!("{}, deleted after its time there", human::size(all))),
+        (all, 0) => Some(format!("{}, deleted when the trash time is over", human::size(all))),
         (all, ready) => {
             Some(format!("{}, of which {} go as soon as space is needed", human::size(all), human::size(ready)))
         }
@@ -508,7 +511,7 @@ struct Doubts {
 fn consequence(suspect: u64, excluded: u64) -> String {
     let give = |count| potluck_proto::human::many(count, "node gives", "nodes give");
     let none = (excluded > 0).then(|| format!("{} it no new shards", give(excluded)));
-    let last = (suspect > 0).then(|| format!("{} it some only where nobody else takes them", give(suspect)));
+    let last = (suspect > 0).then(|| format!("{} it shards only as a last resort", give(suspect)));
     none.into_iter().chain(last).collect::<Vec<_>>().join(", ")
 }
 

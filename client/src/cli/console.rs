@@ -87,7 +87,7 @@ impl Reporter for Console<'_> {
             Event::Replaced { .. } => {}
             Event::Renamed { key, path, nth } => {
                 let (key, path) = (human::key(key), human::path(path));
-                self.warn(nth, format!("{key} is restored as {path}: the target takes its name for that of another"));
+                self.warn(nth, format!("{key} is restored as {path}: the target cannot tell its name from another"));
             }
             Event::XattrsMissing { key, nth } => {
                 self.warn(nth, format!("{} had extended attributes that the snapshot lacks", human::key(key)))
@@ -103,23 +103,23 @@ impl Reporter for Screen {
     fn report(&self, event: Event<'_>) {
         match event {
             Event::QuotaShort { new, room } => self.warn(format!(
-                "up to {} are new, and the vault's quota has room for {}: if that is not enough, nothing of it will be \
+                "up to {} are new, and the vault's quota has room for {}: if that is not enough, none of it will be \
                  kept, and the vault stays as it is",
                 human::size(new),
                 human::size(room)
             )),
-            Event::CheckpointFailed(error) => self.warn(format!("what is stored so far is not committed yet: {error}")),
+            Event::CheckpointFailed(error) => {
+                self.warn(format!("the data stored so far is not committed yet: {error}"))
+            }
             Event::UnmatchedName(name) => {
                 self.warn(format!("--exclude '{}' fits nothing: put takes names, not patterns", human::path(name)))
             }
-            Event::WaitingForLock => {
-                self.note("the same backup is running already: this one waits for it, up to ten minutes")
-            }
+            Event::WaitingForLock => self.note("the same backup is already running: waiting up to ten minutes for it"),
             Event::SnapshotsUnreadable { keys, lost } => {
                 for key in keys {
                     self.warn(format!(
                         "the snapshot {} cannot be read and is left out here. A newer version may read it; 'potluck \
-                         prune --accept-loss snapshots' lets go of it",
+                         prune --accept-loss snapshots' removes it",
                         human::name(key)
                     ));
                 }
@@ -131,7 +131,7 @@ impl Reporter for Screen {
                 }
             }
             Event::ParentUnreadable { id, error } => self.warn(format!(
-                "the names in the last snapshot, {}, cannot all be read: this one begins anew ({error})",
+                "the file list of the last snapshot, {}, is partly unreadable: starting from scratch ({error})",
                 short(id)
             )),
             Event::ParentDamaged { files } => self.warn(format!(
@@ -145,7 +145,7 @@ impl Reporter for Screen {
             )),
             Event::Patterns(warnings) => warn_of_patterns(self, &warnings),
             Event::WaitingForNodes { files, first, away, timeout } => self.warn(format!(
-                "all that can be read now is restored. For {}{}, {}. This waits for {}; Ctrl-C keeps what is here",
+                "all readable files are restored. For {}{}, {}. Waiting up to {}; Ctrl-C keeps the restored files",
                 human::count(files, "more file"),
                 first.map(|key| format!(", first {}", human::key(key))).unwrap_or_default(),
                 needed(away),
@@ -188,22 +188,22 @@ fn needed(away: &[NodeId]) -> String {
 pub(super) fn warn_of_unlisted(screen: &Screen, unlisted: &Unlisted) -> u8 {
     let Some(why) = &unlisted.why else { return 0 };
     let (files, bytes) = (human::count(unlisted.files, "file"), human::size(unlisted.bytes));
-    screen.warn(format!("{files} ({bytes}) cannot be told by name and are left out: {why}"));
+    screen.warn(format!("{files} ({bytes}) cannot be listed and are left out: {why}"));
     why.exit_code()
 }
 
 pub(super) fn warn_of_patterns(screen: &Screen, warnings: &PatternWarnings<'_>) {
     for pattern in &warnings.brackets_as_class {
         screen.warn(format!(
-            "nothing has the name {}, so its brackets stand for any one of the letters in them, and that fits other \
-             names. Write \\[ for a bracket itself",
+            "nothing has the name {}, so its brackets were read as a character class, which matches other names. \
+             Write \\[ for a literal bracket",
             pattern.shown()
         ));
     }
     for pattern in &warnings.brackets_as_name {
         screen.warn(format!(
-            "the pattern {} fits nothing: its brackets are taken as part of a name. Write {{a,b,c}} for any one of \
-             some letters",
+            "the pattern {} fits nothing: its brackets are taken as part of a name. Write {{a,b,c}} to match one of \
+             several letters",
             pattern.shown()
         ));
     }

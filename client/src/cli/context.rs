@@ -66,9 +66,9 @@ impl<'a> Context<'a> {
     pub(super) fn tell_of_end(&self, session: &Session) {
         if let Some(ended) = session.ended() {
             self.screen.warn(format!(
-                "whoever runs the cluster has ended this vault on {}. It can only be read, and nodes begin to delete \
-                 it after {}. Get your files out before, with 'potluck restore --target FOLDER' and 'potluck get -r / \
-                 FOLDER', or ask for the end to be taken back",
+                "the cluster's operator has ended this vault on {}. It can only be read, and nodes begin to delete it \
+                 after {}. Get your files out before then, with 'potluck restore --target FOLDER' and 'potluck get -r \
+                 / FOLDER', or ask the operator to undo this",
                 human::date(ended.since_ms),
                 human::date(ended.kept_until_ms())
             ));
@@ -79,8 +79,8 @@ impl<'a> Context<'a> {
     fn tell_of_clock(&self, session: &Session) {
         if let Some(off) = clocks::wrong(session.cluster().clock_ahead_ms(session.now_ms())) {
             self.screen.warn(format!(
-                "this machine's clock is {off} of the nodes' clocks: set it right. Until then new snapshots, and device \
-                 tokens with an end, get wrong times"
+                "this machine's clock is {off} of the nodes' clocks: correct it. Until then, new snapshots and \
+                 expiring device tokens get wrong times"
             ));
         }
     }
@@ -139,8 +139,8 @@ impl<'a> Context<'a> {
         let kept = self.snapshots(session, state).await?;
         if let Some(newest) = latest(&kept, |kept| session.trusts(kept), session.now_ms()) {
             self.screen.note(format!(
-                "the vault's files are in {}; the newest is {} of {}. 'potluck ls --snapshot latest' looks into it, \
-             'potluck restore latest --target FOLDER' brings it back",
+                "the vault's files are in {}; the newest is {} of {}. 'potluck ls --snapshot latest' lists it, \
+                 'potluck restore latest --target FOLDER' brings it back",
                 human::count(kept.len() as u64, "snapshot"),
                 short(&newest.id),
                 human::date(newest.snapshot.time_ms)
@@ -170,14 +170,14 @@ pub(super) fn doubts(state: &State) -> Vec<String> {
     }
     if let Some(rollback) = &state.rollback {
         doubts.push(format!(
-            "the cluster shows an older state than this device has seen (of {}): nodes have lost or hide the newer one. \
-             Nothing can be written until it is back, or until 'potluck vault accept-rollback'",
+            "the cluster shows an older state than this device has seen (of {}): nodes have lost or hide the newer \
+             one. Nothing can be written until it is back, or until 'potluck vault accept-rollback'",
             human::date(rollback.seen_ms)
         ));
     }
     if state.behind {
-        let what = "too many nodes were lost at once: commits that were acknowledged may be missing. If the nodes are gone for good, \
-                    'potluck prune --accept-loss' ends this warning";
+        let what = "too many nodes were lost at once: commits that were acknowledged may be missing. If the nodes are \
+                    gone for good, 'potluck prune --accept-loss' ends this warning";
         doubts.push(what.into());
     }
     doubts

@@ -139,7 +139,7 @@ async fn play(nodes: &mut Nodes, goods: Goods, screen: &Screen) -> anyhow::Resul
     let repaired_before = nodes.repaired_bytes();
     let lost = Instant::now();
     nodes.kill(&doomed).await?;
-    teller.step("kill", &format!("{} are gone without a goodbye, their disks wiped", names(nodes, &doomed)))?;
+    teller.step("kill", &format!("{} are killed without warning, their disks wiped", names(nodes, &doomed)))?;
     let (first, _) = read_back(nodes, &environment, &sheet, "client-2", &stored, &mut teller, screen).await?;
 
     let proved = await_repair(nodes, &mut census, screen).await?;
@@ -148,7 +148,8 @@ async fn play(nodes: &mut Nodes, goods: Goods, screen: &Screen) -> anyhow::Resul
     teller.step(
         "repair",
         &format!(
-            "whole again {} after the loss, {} rebuilt; checked: {} different shards of every stripe, each read and hashed from a live node of its own, {}",
+            "whole again {} after the loss, {} rebuilt; checked: {} different shards of every stripe, each read and \
+             hashed from a live node of its own, {}",
             human::span(repair_time),
             human::size(repaired),
             scheme.n(),
@@ -159,7 +160,8 @@ async fn play(nodes: &mut Nodes, goods: Goods, screen: &Screen) -> anyhow::Resul
     let second = second_loss(nodes, &original, &census, &sheet, scheme, &mut teller, screen).await?;
     let (last, state) = read_back(nodes, &environment, &sheet, LAST, &stored, &mut teller, screen).await?;
     if let Freshness::PossiblyStale(why) = &state.freshness {
-        teller.note(&format!("with half of the cluster down it says itself that there may be a newer state: {why}"))?;
+        teller
+            .note(&format!("with half of the cluster down, the client warns that there may be a newer state: {why}"))?;
     }
 
     teller.summary(&Summary {
@@ -211,7 +213,7 @@ async fn await_repair(nodes: &Nodes, census: &mut Census, screen: &Screen) -> an
         }
         if since.elapsed() >= REPAIR_DEADLINE {
             bail!(
-                "repair has not got on for {}: {whole} of {} stripes are whole",
+                "repair has made no progress for {}: {whole} of {} stripes are whole",
                 human::span(REPAIR_DEADLINE),
                 census.stripes()
             );
@@ -242,7 +244,7 @@ async fn second_loss(
     teller.step(
         "kill",
         &format!(
-            "{} too, nodes of the first hour: {} of {} stripes can now be read only with rebuilt shards",
+            "{} too, all original holders: {} of {} stripes can now be read only with rebuilt shards",
             names(nodes, &second.nodes),
             second.forced,
             census.stripes()

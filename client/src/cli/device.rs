@@ -14,8 +14,8 @@ use crate::human;
 use crate::session::Device;
 
 /// What revoking does not do.
-const KEYS_STAY: &str = "It keeps the vault's keys: whoever was let in and runs a node can still read what is stored \
-                         later. For secrets, make a new vault.";
+const KEYS_STAY: &str = "It keeps the vault's keys: anyone who had access and runs a node can still read what is \
+                         stored later. For secrets, make a new vault.";
 
 #[derive(Debug, Subcommand)]
 pub(super) enum DeviceCommand {
@@ -120,8 +120,8 @@ async fn add(context: &Context<'_>, add: Add) -> anyhow::Result<u8> {
         screen.remark("")?;
         screen.remark("On the other machine: potluck vault join -, and paste the token there.")?;
         screen.remark(format!(
-            "Whoever has it can read all files of the vault, until 'potluck device revoke {}'; and after that too, \
-             if they run a node.",
+            "Anyone with the token can read all files of the vault, until 'potluck device revoke {}'; and after that \
+             too, if they run a node.",
             add.name
         ))?;
     }
@@ -144,7 +144,8 @@ async fn list(context: &Context<'_>) -> anyhow::Result<u8> {
         devices.iter().try_for_each(|device| screen.object(&object(device, now_ms)))?;
     } else if devices.is_empty() {
         screen.remark(
-            "No device was let in: 'potluck device add NAME' does that. Those with the vault's words are not listed.",
+            "No device was let in: 'potluck device add NAME' does that. Devices set up with the vault's words are not \
+             listed.",
         )?;
     } else {
         let mut table = Table::new(0, &[]);
@@ -165,7 +166,7 @@ async fn list(context: &Context<'_>) -> anyhow::Result<u8> {
             ]);
         }
         screen.line(table.render(screen))?;
-        screen.remark("Those that were set up with the vault's words are not listed.")?;
+        screen.remark("Devices set up with the vault's words are not listed.")?;
     }
     session.close().await;
     Ok(0)
@@ -178,17 +179,19 @@ async fn revoke(context: &Context<'_>, revoke: Revoke) -> anyhow::Result<u8> {
     let (devices, unlisted) = session.devices_that_are_listed(&state).await?;
     let is_known = devices.into_iter().map(|device| device.name).chain(unlisted.devices()).any(|known| known == *name);
     if !is_known && unlisted.lost > 0 {
-        screen.warn(format!("the list of devices cannot be read: see that {name:?} is spelt as it was let in"));
+        screen.warn(format!("the list of devices cannot be read: check that {name:?} is spelt as when it was let in"));
     } else if !is_known {
-        let what = "'potluck device list' shows those that were. One that was set up with the vault's words knows its secret, which cannot be \
-                    taken back: if a thief may know its passphrase, make a new vault";
+        let what = "'potluck device list' shows those that were. One that was set up with the vault's words knows its \
+                    secret, which cannot be taken back: if a thief may know its passphrase, make a new vault";
         return Err(Usage(format!("no device was let in as {name:?}: {what}")).into());
     }
     session.revoke_device(name).await?;
     if screen.json {
         screen.object(&json!({ "name": name, "revoked": true }))?;
     } else {
-        screen.remark(format!("{name} may not use the vault any more. What it has read before, it may have kept."))?;
+        screen.remark(format!(
+            "{name} may not use the vault any more. It may still have the data that it read before."
+        ))?;
         screen.remark(KEYS_STAY)?;
     }
     session.close().await;

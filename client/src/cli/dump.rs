@@ -51,8 +51,9 @@ enum Format {
 
 #[derive(Debug, Args)]
 #[command(
-    after_help = "A file comes as it is, a folder as an archive in which paths are those of the snapshot: 'potluck dump latest \
-/srv/photos | tar xf - -C /tmp'.\n--host, --tag and --path choose the snapshot that 'latest' means."
+    after_help = "A file is written unchanged, and a folder as an archive with the snapshot's paths: 'potluck dump \
+latest /srv/photos | tar xf - -C /tmp'.\n\
+--host, --tag and --path choose the snapshot that 'latest' means."
 )]
 pub(super) struct Dump {
     /// Snapshot, by the first digits of its id or as 'latest'
@@ -83,7 +84,7 @@ pub(super) async fn dump(context: &Context<'_>, mut dump: Dump) -> anyhow::Resul
     let (key, entry) = find_of_machine(&reader, &dump.source).await?;
     let is_dir = entry.kind == Kind::Dir;
     if is_dir && dump.target.is_none() && io::stdout().is_terminal() {
-        let what = "an archive is nothing for a terminal: name a file with --target, or a command behind a |";
+        let what = "refusing to write an archive to a terminal: name a file with --target, or use a pipe";
         return Err(Usage(what.into()).into());
     }
     let total = if context.screen.measures() { size_of(&reader, &key, &entry).await? } else { 0 };

@@ -26,8 +26,9 @@ const MOST: usize = 100_000;
 
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Patterns are those of .gitignore files: 'letter*' is a name anywhere, 'photos/*.jpg' the end of a path, '/srv/photos/*.jpg' a whole one, 'photos/' a folder.\nEach version of a \
-file is shown once, with the newest snapshot that has it: 'potluck restore ID PATH' brings it back."
+    after_help = "Patterns work as in .gitignore files: 'letter*' is a name anywhere, 'photos/*.jpg' the end of a \
+path, '/srv/photos/*.jpg' a whole one, 'photos/' a folder.\n\
+Each version of a file is shown once, with the newest snapshot that has it: 'potluck restore ID PATH' brings it back."
 )]
 pub(super) struct Find {
     /// Names or paths, e.g. '*.jpg'
@@ -180,7 +181,7 @@ fn tell(context: &Context<'_>, found: &[Found<'_>]) -> anyhow::Result<()> {
         return Ok(());
     }
     if found.is_empty() {
-        return Ok(screen.remark("nothing fits")?);
+        return Ok(screen.remark("no matches")?);
     }
     let mut table = Table::new(0, &[1, 3]);
     table.head(&["SNAPSHOT", "", "CHANGED", "SIZE", "PATH"]);

@@ -23,7 +23,7 @@ use crate::vault::path;
 
 #[derive(Debug, Args)]
 #[command(
-    after_help = "A folder got to a name becomes that name; end the target with a slash to get it into a folder."
+    after_help = "A folder is copied under the target's name. End the target with a slash to copy into it instead."
 )]
 pub(super) struct Get {
     /// Path in the vault
@@ -95,7 +95,7 @@ pub(super) async fn get(context: &Context<'_>, get: Get) -> anyhow::Result<u8> {
     let is_dir = entry.kind == Kind::Dir;
     if is_dir && !get.recursive {
         let path = human::name(get.source.as_bytes());
-        return Err(Usage(format!("{path} is a folder: add -r to get it with all that is in it")).into());
+        return Err(Usage(format!("{path} is a folder: add -r to get it with its contents")).into());
     }
     let name = path::name(&key);
     let what = if is_dir { Source::Folder(name) } else { Source::File(name) };

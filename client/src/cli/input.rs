@@ -46,9 +46,9 @@ impl Read for Pipe {
         }
         match self.writer.as_mut().map(Child::wait).transpose()? {
             Some(status) if !status.success() => Err(io::Error::other(format!("its command ended with {status}"))),
-            _ if !self.may_end => Err(io::Error::other(
-                "standard input is empty, as when a dump fails (--allow-empty stores it all the same)",
-            )),
+            _ if !self.may_end => {
+                Err(io::Error::other("standard input is empty, as when a dump fails (--allow-empty stores it anyway)"))
+            }
             _ => Ok(0),
         }
     }

@@ -12,9 +12,9 @@ use crate::mount::{self, MountError, News};
 
 #[derive(Debug, Args)]
 #[command(
-    after_help = "What is shown is the vault as it was when it was mounted: mount it again to see later changes. All files appear as yours: \
-                        their owners, extended attributes and further names come back with 'potluck restore'.\n\
-                        It ends at Ctrl-C, SIGTERM, or with fusermount3 -u MOUNTPOINT. Needs the package fuse3."
+    after_help = "The folder shows the vault as it was when it was mounted: mount it again to see later changes. All \
+files appear as yours: their owners, extended attributes and hard links come back with 'potluck restore'.\n\
+It ends at Ctrl-C, SIGTERM, or with fusermount3 -u MOUNTPOINT. Needs the package fuse3."
 )]
 pub(super) struct Mount {
     /// Empty folder to mount the vault on
@@ -30,9 +30,7 @@ pub(super) async fn mount(context: &Context<'_>, mount: Mount) -> anyhow::Result
     let session = context.open().await?;
     let state = context.view(&session, &mount.which).await?;
     if state.files == 0 && state.snapshots.is_some() {
-        context
-            .screen
-            .warn("beside its snapshots the vault has no files: 'potluck mount --snapshot latest' shows the newest");
+        context.screen.warn("the vault has only snapshots: 'potluck mount --snapshot latest' shows the newest");
     }
     let mut told = Ok(());
     let path = mount.mountpoint.display();
@@ -47,7 +45,7 @@ pub(super) async fn mount(context: &Context<'_>, mount: Mount) -> anyhow::Result
         }
         News::Failed(why) => context.screen.warn(format!("a program could not read from {path}: {why}")),
         News::Busy => context.screen.warn(format!(
-            "programs still use {path}: it ends when they do not any more, or at once with another Ctrl-C"
+            "programs still use {path}: it is unmounted when they finish, or at once with another Ctrl-C"
         )),
     };
     let done = mount::run(&session, &state, &mount.mountpoint, tell).await;

@@ -72,7 +72,7 @@ pub(super) fn choose_another(file: Option<&Path>) -> anyhow::Result<Zeroizing<St
 fn twice_at_terminal() -> anyhow::Result<Zeroizing<String>> {
     let text = at_terminal(&format!("New passphrase for this device, at least {SHORTEST} characters: "))?;
     long_enough(&text)?;
-    if spelling(&at_terminal("The same once more: ")?) != spelling(&text) {
+    if spelling(&at_terminal("Repeat the passphrase: ")?) != spelling(&text) {
         return Err(NoPassphrase("the two passphrases differ: nothing was changed".into()).into());
     }
     Ok(text)
@@ -102,7 +102,8 @@ fn at_terminal(prompt: &str) -> anyhow::Result<Zeroizing<String>> {
 
 fn missing() -> anyhow::Error {
     let why = format!(
-        "a passphrase is needed and there is no terminal to ask at: use --passphrase-file, --passphrase-command or {VARIABLE}"
+        "a passphrase is needed and there is no terminal to prompt on: use --passphrase-file, --passphrase-command or \
+         {VARIABLE}"
     );
     NoPassphrase(why).into()
 }

@@ -17,11 +17,10 @@ use super::table::{Cell, Table};
 use crate::human;
 
 #[derive(Debug, Args)]
-#[command(
-    after_help = "A file is readable when each of its blocks is: a longer file asks for more than a shorter one. Nodes \
-are taken to be\naway independently of each other; those that share a house or a provider are not, so spread them over zones.\n\
-What repair adds is left out: 'potluck cluster simulate' shows it. Disks also die: only schemes that bear it are offered."
-)]
+#[command(after_help = "A file is readable when each of its blocks is, so larger files need more redundancy.\n\
+Nodes are assumed to fail independently. Those that share a house or a provider do not, so spread them over zones.\n\
+Repair is ignored here: 'potluck cluster simulate' includes it. Only schemes that also survive disk failures are \
+offered.")]
 pub(super) struct Plan {
     /// Number of nodes. Default: the cluster's current size
     #[arg(long, value_name = "N")]
@@ -77,8 +76,8 @@ pub(super) async fn plan(context: &Context<'_>, plan: Plan) -> anyhow::Result<u8
             if readable < plan.goal {
                 let readable = human::percent(readable);
                 return Err(Usage(format!(
-                    "{scheme} does not do: a file of {file} is readable {readable} of the time, not {goal}. Leave --scheme out to \
-                     see what does"
+                    "{scheme} is not enough: a file of {file} is readable {readable} of the time, not {goal}. Omit \
+                     --scheme to see which schemes are"
                 ))
                 .into());
             }
@@ -87,8 +86,8 @@ pub(super) async fn plan(context: &Context<'_>, plan: Plan) -> anyhow::Result<u8
     };
     if offers.is_empty() {
         return Err(Usage(format!(
-            "no scheme does: with {nodes} nodes, each up {online} of the time, no file of {file} is readable {goal} of it. More \
-             nodes help, and so does leaving them on"
+            "no scheme does that: with {nodes} nodes, each up {online} of the time, no file of {file} is readable \
+             {goal} of it. More nodes help, and so does leaving them on"
         ))
         .into());
     }

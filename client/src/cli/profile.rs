@@ -43,7 +43,8 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(15 * 60);
 /// How long a scheduled run keeps retrying.
 const PATIENCE: &str = "2h";
 
-const EXAMPLE: &str = r#"# What 'potluck run' does, in this order. Each section is a command, each key one of its options: see 'potluck backup --help'.
+const EXAMPLE: &str = r#"# What 'potluck run' does, in this order. Each section is a command, each key one of its options:
+# see 'potluck backup --help'.
 
 passphrase-file = "/etc/potluck/passphrase"
 limit-upload = "2MB"
@@ -60,7 +61,7 @@ paths = ["/srv", "/etc"]
 exclude = ["*.tmp", "node_modules"]
 exclude-caches = true
 
-# Of what all machines have backed up into this vault; with host = "name" of one alone.
+# Applies to the snapshots of all machines; add host = "name" to limit it to one.
 [forget]
 keep-daily = 7
 keep-weekly = 4
@@ -74,7 +75,8 @@ read-data-subset = "1%"
 
 #[derive(Debug, Args)]
 #[command(
-    after_help = "'potluck run --example' prints a profile to begin with. Snapshots are let go of only after a backup that was done."
+    after_help = "'potluck run --example' prints an example profile. Snapshots are forgotten only after a successful \
+backup."
 )]
 pub(super) struct Run {
     /// Profile; by default potluck.toml in the folder of this machine's vaults
@@ -151,7 +153,7 @@ impl Done {
     fn words(&self) -> String {
         match self.code {
             0 => format!("{} {}", self.name(), human::span(self.took)),
-            _ if self.kept => format!("{} done but for what could not be read", self.name()),
+            _ if self.kept => format!("{} done except for unreadable files", self.name()),
             code => format!("{} failed with code {code}", self.name()),
         }
     }
@@ -303,10 +305,10 @@ fn write_metrics(path: &Path, done: &[Done]) -> std::io::Result<()> {
         vec![(String::new(), now.to_string())],
     );
     let success = success.map(|at| (String::new(), at.to_string()));
-    gauge(SUCCESS, "When a run last ended well, in seconds since 1970", success.into_iter().collect());
+    gauge(SUCCESS, "When a run last succeeded, in seconds since 1970", success.into_iter().collect());
     gauge(
         "potluck_run_step_exit_code",
-        "What each step of the last run ended with; 0: well",
+        "Exit code of each step of the last run; 0 is success",
         of(|done| done.code.to_string()),
     );
     gauge(
@@ -320,11 +322,11 @@ fn write_metrics(path: &Path, done: &[Done]) -> std::io::Result<()> {
 
 pub(super) fn schedule(args: Schedule, options: &Options, screen: &Screen) -> anyhow::Result<u8> {
     let (path, (hour, minute)) = (file(args.file, options)?, args.at);
-    let program = program().context("where this program is cannot be told")?;
+    let program = program().context("cannot find the path of this program")?;
     // The scheduled run inherits neither this command's options nor its environment.
     let lasting = options.lasting()?;
     match Profile::load(&path) {
-        Err(error) => screen.warn(format!("the profile will not do: {}", failure::text(&error))),
+        Err(error) => screen.warn(format!("the profile is not usable: {}", failure::text(&error))),
         Ok(profile) if asks_for_passphrase(&profile, options, screen) => {
             let what = "nobody will be there to type the vault's passphrase: name a file or a command for it";
             screen.warn(format!("{what} in {}, as in 'potluck run --example'", path.display()));
@@ -377,7 +379,7 @@ pub(super) fn schedule(args: Schedule, options: &Options, screen: &Screen) -> an
     }
     screen
         .remark(format!("# To begin: systemctl --user daemon-reload && systemctl --user enable --now {name}.timer"))?;
-    screen.remark("# To have it run also while you are not logged in: loginctl enable-linger")?;
+    screen.remark("# To run it even while you are not logged in: loginctl enable-linger")?;
     Ok(0)
 }
 

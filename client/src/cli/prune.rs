@@ -32,12 +32,12 @@ const PATIENCE: Duration = Duration::from_secs(30);
 const PAUSE: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Args)]
-#[command(
-    after_help = "What no file and no snapshot needs any more goes to the nodes' trash, and is deleted after seven days there, or whatever their \
-operators chose; after one day where space is short.\nUntil then 'potluck undelete' brings snapshots back. Other devices may write meanwhile, and this can be broken off and run \
-again at any time.\nWhere a part of a snapshot's list of files cannot be read, nothing is pruned. If that part is gone \
-for good,\n'--accept-loss ID' goes on: the snapshot keeps all other files."
-)]
+#[command(after_help = "Data that no file or snapshot needs goes to the nodes' trash. It is deleted after seven days \
+(operators can change that), or after one day if space is short. Until then 'potluck undelete' brings snapshots \
+back.\n\
+Other devices may write meanwhile, and a prune can be interrupted and run again at any time.\n\
+If part of a snapshot's file list cannot be read, nothing is pruned. If that part is gone for good, use \
+'--accept-loss ID': the snapshot keeps all other files.")]
 pub(super) struct Prune {
     /// Repack a block of data if more than this percentage of it is unused
     #[arg(long, value_name = "PERCENT", default_value_t = DEAD, value_parser = potluck_proto::human::Percent::whole)]
@@ -55,8 +55,8 @@ pub(super) struct Prune {
 
 #[derive(Debug, Args)]
 #[command(
-    after_help = "A snapshot that was forgotten can be brought back until a 'potluck prune' is a week past, or a day where the nodes need the space. \
-What is gone by then is said, and nothing is changed."
+    after_help = "A forgotten snapshot can be brought back for a week after 'potluck prune', or for a day if the \
+nodes need the space. If some of its data is already gone, the command says so and changes nothing."
 )]
 pub(super) struct Undelete {
     /// Snapshots by the first digits of their ids, or 'latest'; omit them to list the forgotten snapshots
@@ -77,7 +77,7 @@ pub(super) async fn stats(context: &Context<'_>) -> anyhow::Result<u8> {
     let state = context.state(&session, false).await?;
     let kept = context.snapshots(&session, &state).await?;
     let plan = session.plan_prune(&state, f64::from(DEAD) / 100.0);
-    let plan = waiting(screen, "nodes to tell what the vault takes", plan).await?;
+    let plan = waiting(screen, "nodes to report the vault's size", plan).await?;
     tell_losses(screen, &plan.losses);
     let in_snapshots: u64 = kept.iter().filter_map(|kept| Some(kept.snapshot.files.as_ref()?.size)).sum();
     if screen.json {
@@ -140,14 +140,14 @@ pub(super) async fn run(context: &Context<'_>, session: &Session, prune: &Prune)
         && let Some(writer) = &mut writer
     {
         if !prune.accept_loss.iter().any(|name| name == COMMITS) {
-            let what = "too many nodes were lost at once, and commits that this device does not know may come back: nothing was pruned. \
-                        If the nodes are gone for good, add --accept-loss";
+            let what = "too many nodes were lost at once, and commits that this device does not know may come back: \
+                        nothing was pruned. If the nodes are gone for good, add --accept-loss";
             return Err(Usage(what.into()).into());
         }
         writer.accept_loss();
     }
     let plan = session.plan_prune(&state, f64::from(prune.max_unused) / 100.0);
-    let plan = waiting(screen, "nodes to tell what the vault takes", plan).await?;
+    let plan = waiting(screen, "nodes to report the vault's size", plan).await?;
     tell_losses(screen, &plan.losses);
     if let Some(writer) = &mut writer
         && !plan.losses.all.is_empty()
@@ -163,13 +163,13 @@ pub(super) async fn run(context: &Context<'_>, session: &Session, prune: &Prune)
     }
     if plan.put_off > 0 {
         screen.warn(format!(
-            "{} are left for the next prune: space is too short to move all that is still needed beside them",
+            "{} are left for the next prune: there is not enough space to move the live data stored with them",
             human::size(plan.put_off)
         ));
     }
     let moves = match plan.moves {
         0 => String::new(),
-        moves => format!("; {} of them move, which gives back {}", human::size(moves), human::size(plan.freed)),
+        moves => format!("; {} of them move, which frees {}", human::size(moves), human::size(plan.freed)),
     };
     let needed = format!("files and snapshots need {}{moves}", human::size(plan.needed));
     let Some(writer) = writer else {
@@ -185,9 +185,9 @@ pub(super) async fn run(context: &Context<'_>, session: &Session, prune: &Prune)
             }))?;
         } else {
             let trash = match unneeded {
-                Some(0) => "Nodes hold nothing besides".into(),
-                Some(bytes) => format!("About {} that nodes hold besides would go to their trash", human::size(bytes)),
-                None => "All else would go to the nodes' trash".into(),
+                Some(0) => "Nodes hold nothing else".into(),
+                Some(bytes) => format!("About {} of unused data would go to the nodes' trash", human::size(bytes)),
+                None => "Everything else would go to the nodes' trash".into(),
             };
             screen.remark(format!("{needed}. {trash}"))?;
         }
@@ -233,10 +233,10 @@ async fn execute(screen: &Screen, session: &Session, writer: Writer, plan: &Plan
             "done": done,
         }))?;
     } else {
-        let so_far = if done { "" } else { " so far, and go on" };
+        let so_far = if done { "" } else { " so far (more will follow)" };
         screen.remark(format!(
-            "pruned: the nodes have {} of this vault in their trash{so_far}, and delete it after its time there, or after a day if they need \
-             the space",
+            "pruned: the nodes have {} of this vault in their trash{so_far}, and delete it when the trash time is \
+             over, or after a day if they need the space",
             human::size(bytes)
         ))?;
     }
@@ -260,7 +260,7 @@ pub(super) fn tell_losses(screen: &Screen, losses: &Losses) {
         screen.warn(format!("{whose}: {what} ({}) cannot be read: {why}", human::size(*bytes)));
     }
     if losses.are_final() {
-        screen.warn("all nodes answer: that is lost, unless a disk comes back. All else can be restored");
+        screen.warn("all nodes answer: that is lost, unless a disk comes back. Everything else can be restored");
     }
 }
 
@@ -280,13 +280,13 @@ fn may_go_on(losses: &Losses, accepted: &[String]) -> Result<(), NotCertain> {
         return Ok(());
     }
     let advice = match losses.away {
-        0 => "See that the disks of all nodes work, and that this program is not older than on other devices".into(),
+        0 => "Check that the disks of all nodes work, and that this program is not older than on other devices".into(),
         1 => "A node is away and may have that: bring it back".into(),
         away => format!("{away} nodes are away and may have that: bring them back"),
     };
     let names: Vec<&str> = losses.all.iter().map(|loss| loss.whose.name()).collect();
     Err(NotCertain(format!(
-        "nothing was pruned. {advice}. If it is gone for good, go on without these files with 'potluck prune \
+        "nothing was pruned. {advice}. If it is gone for good, continue without these files with 'potluck prune \
          --accept-loss {}'",
         names.join(",")
     )))
@@ -299,7 +299,7 @@ fn meant<'k>(forgotten: &'k [Kept], name: &str, now_ms: u64) -> anyhow::Result<&
     }
     let rank =
         |Kept { snapshot, .. }: &&Kept| (snapshot.complete, !snapshot.is_ahead(now_ms), snapshot.made_ms(now_ms));
-    Ok(forgotten.iter().max_by_key(rank).ok_or_else(|| Missing("no snapshot was forgotten of late".into()))?)
+    Ok(forgotten.iter().max_by_key(rank).ok_or_else(|| Missing("no snapshot was forgotten recently".into()))?)
 }
 
 pub(super) async fn undelete(context: &Context<'_>, undelete: Undelete) -> anyhow::Result<u8> {
@@ -311,7 +311,7 @@ pub(super) async fn undelete(context: &Context<'_>, undelete: Undelete) -> anyho
         if screen.json {
             forgotten.iter().try_for_each(|kept| screen.object(&object(kept)))?;
         } else if forgotten.is_empty() {
-            screen.remark("no snapshot was forgotten of late")?;
+            screen.remark("no snapshot was forgotten recently")?;
         } else {
             let mut table = Table::new(0, &[3]);
             table.head(&["ID", "TIME", "HOST", "SIZE", "TAGS", "PATHS", ""]);

@@ -26,9 +26,10 @@ use crate::vault::path;
 #[derive(Debug, Args)]
 #[command(
     override_usage = "potluck put [OPTIONS] <SRC>... <DST>",
-    after_help = "A folder put to a name becomes that name: 'put -r photos backup' makes backup/cat.jpg, however \
-often it is run.\nEnd the target with a slash to put into it: 'put -r photos backup/' makes backup/photos/cat.jpg.\n\
-Where the network is gone, it is waited for: up to 15 minutes."
+    after_help = "A folder is stored under the target's name: 'put -r photos backup' makes backup/cat.jpg, however \
+often it is run.\n\
+End the target with a slash to put into it: 'put -r photos backup/' makes backup/photos/cat.jpg.\n\
+If the network goes down, the command waits for up to 15 minutes."
 )]
 pub(super) struct Put {
     /// Local files, or folders with -r (- is standard input), followed by the destination in the vault
@@ -67,13 +68,13 @@ pub(super) async fn put(context: &Context<'_>, put: Put) -> anyhow::Result<u8> {
         return Err(Usage(what.into()).into());
     }
     if put.piped.stdin_command.is_some() && !put.sources().iter().any(|source| source == stdin) {
-        return Err(Usage("--stdin-command takes the place of standard input: name - as the source".into()).into());
+        return Err(Usage("--stdin-command replaces standard input: name - as the source".into()).into());
     }
     for source in put.sources().iter().filter(|source| **source != stdin) {
         let metadata = std::fs::metadata(source).with_context(|| format!("cannot read {}", human::path(source)))?;
         if metadata.is_dir() && !put.recursive {
             return Err(
-                Usage(format!("{} is a folder: add -r to put it with all that is in it", human::path(source))).into()
+                Usage(format!("{} is a folder: add -r to put it with its contents", human::path(source))).into()
             );
         }
     }
@@ -167,7 +168,7 @@ fn tell(
         (files, unchanged) => format!("stored {} ({unchanged} unchanged)", human::count(files, "file")),
     };
     if committed.unchanged {
-        screen.remark(format!("{files}: the vault is as it was"))?;
+        screen.remark(format!("{files}: the vault is unchanged"))?;
     } else {
         screen.remark(format!(
             "{files}, {} ({} new) in {}; {} may be lost",

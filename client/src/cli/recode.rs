@@ -13,9 +13,10 @@ use crate::session::{Moved, Progress, Session, State, Weak};
 
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Data keeps the scheme that it was stored with: what came while the cluster had one node is lost with \
-that node, however many\nthere are by now. This stores it anew, as new data is. It can be broken off and run again. The old \
-copies keep their\nspace on the nodes until 'potluck prune'."
+    after_help = "Data keeps the scheme that it was stored with. Data stored while the cluster had one node is lost \
+with that node, however many there are now.\n\
+This command stores such data again with the current scheme. It can be interrupted and run again. The old copies use \
+space until 'potluck prune'."
 )]
 pub(super) struct Recode {
     /// Only show what would be recoded
@@ -29,21 +30,23 @@ pub(super) async fn recode(context: &Context<'_>, recode: Recode) -> anyhow::Res
     let (session, screen) = (context.open().await?, context.screen);
     let state = context.state(&session, false).await?;
     let weak = look(context, &session, &state).await?;
-    let bears = format!("bears the loss of {}", human::losses(session.scheme().m()));
+    let bears = format!("survives the loss of {}", human::losses(session.scheme().m()));
     if weak.unread > 0 {
         let parts = human::count(weak.unread, "part");
         context.screen.warn(format!(
-            "{parts} of the lists of files cannot be read: what is there stays as it is. 'potluck check' says more"
+            "{parts} of the file lists cannot be read: the data in them stays as it is. 'potluck check' says more"
         ));
     }
     if recode.dry_run || weak.is_empty() {
         if screen.json {
             screen.object(&json!({ "stripes": weak.stripes(), "bytes": weak.bytes }))?;
         } else if weak.is_empty() {
-            screen.remark(format!("All that the vault holds {bears}: there is nothing to code anew"))?;
+            screen.remark(format!("Everything in the vault {bears}: there is nothing to recode"))?;
         } else {
-            screen
-                .remark(format!("{} would be coded anew: new data {bears}, that does not", human::size(weak.bytes),))?;
+            screen.remark(format!(
+                "{} would be recoded: new data {bears}, this data does not",
+                human::size(weak.bytes),
+            ))?;
         }
         session.close().await;
         return Ok(0);
@@ -69,13 +72,13 @@ pub(super) async fn recode(context: &Context<'_>, recode: Recode) -> anyhow::Res
             "losses_survived": committed.losses_survived,
         }))?;
     } else {
-        screen.remark(format!("coded {} anew, files and snapshots: that {bears}", human::size(weak.bytes)))?;
+        screen.remark(format!("recoded {} of files and snapshots: the data now {bears}", human::size(weak.bytes)))?;
     }
     if let Some(why) = &committed.degraded {
         screen.warn(why);
     }
     if !still.is_empty() && left == 0 {
-        screen.warn("another device wrote at the same time, and something is coded as before: run this again");
+        screen.warn("another device wrote at the same time, and some data still has the old scheme: run this again");
     }
     let code = match why {
         Some(why) => {

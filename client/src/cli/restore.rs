@@ -21,13 +21,14 @@ use crate::human;
 use crate::session::home::expanded;
 
 #[derive(Debug, Args)]
-#[command(
-    after_help = "Files get the paths that they had, below the target: '--target /' puts them back in their places. What is there with \
-the same bytes is left as it is, so that an interrupted restore goes on where it was. What differs is replaced, unless you say --keep; files that \
-the snapshot does not have are not touched.\nNor are the folders above what was backed up, and the keys that Potluck uses on this machine.\n\
-Where nodes are away, all that can be read comes first; the rest is named, and fetched if they come back in time.\n\
---host, --tag, --path and PATH choose the snapshot that 'latest' means."
-)]
+#[command(after_help = "Files keep their full paths below the target: '--target /' puts them back where they were. \
+Identical files are skipped, so an interrupted restore resumes. Files that differ are replaced, unless you give \
+--keep.\n\
+Never touched: files that the snapshot lacks, the folders above the backed-up paths, and the keys that Potluck uses \
+on this machine.\n\
+If nodes are away, the readable files come first. The rest are fetched if the nodes return in time, and listed \
+otherwise.\n\
+--host, --tag, --path and PATH choose the snapshot that 'latest' means.")]
 pub(super) struct RestoreSnapshot {
     /// Snapshot, by the first digits of its id or as 'latest'
     #[arg(value_name = "ID", default_value = "latest")]
@@ -140,11 +141,8 @@ pub(super) async fn restore(context: &Context<'_>, args: RestoreSnapshot) -> any
 /// The counts of existing files, in parentheses.
 pub(super) fn asides(stats: &RestoreStats) -> String {
     let of = |count: u64, what: &str| (count > 0).then(|| format!("{count} {what}"));
-    let asides = [
-        of(stats.same, "there already"),
-        of(stats.replaced, "in the place of others"),
-        of(stats.kept, "differing left alone"),
-    ];
+    let asides =
+        [of(stats.same, "there already"), of(stats.replaced, "replaced"), of(stats.kept, "different but kept")];
     let asides: Vec<String> = asides.into_iter().flatten().collect();
     if asides.is_empty() { String::new() } else { format!(" ({})", asides.join(", ")) }
 }
@@ -170,7 +168,7 @@ pub(super) fn explain(error: RestoreError) -> anyhow::Error {
         let cause = failure::text(&error.into());
         anyhow::anyhow!("the disk is full. {files} restored; make room and run this again ({cause})")
     } else if error.restored > 0 {
-        anyhow::Error::new(error).context(format!("{files} restored, and the same command goes on from there"))
+        anyhow::Error::new(error).context(format!("{files} restored, and the same command resumes from there"))
     } else {
         error.into()
     }

@@ -134,7 +134,7 @@ fn on_the_wall(time_ms: u64, zone: &TimeZone) -> u64 {
 mod tests {
     use super::*;
 
-    /// How many of these are kept, by day and hour of 2026, and why the last is.
+    /// Which of these times are kept. Each is a day and an hour of 2026.
     fn kept(policy: &Policy, times: &[(u64, u64)]) -> Vec<(u64, u64)> {
         // 2026 began 20,454 days after 1970, on a Thursday.
         let time = |(day, hour): &(u64, u64)| (20_453 + day) * DAY_MS + hour * HOUR_MS;

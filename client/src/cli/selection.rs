@@ -91,13 +91,14 @@ pub(super) fn pick<'k>(screen: &Screen, session: &Session, kept: &'k [Kept], nam
     };
     let id = short(&picked.id);
     if !picked.snapshot.complete {
-        let what = "was interrupted: files that it did not come to are missing, or as they were in the one before";
+        let what = "was interrupted: files that it did not reach are missing, or as in the previous snapshot";
         screen.warn(format!("the backup of snapshot {id} {what}"));
     }
     if let Some(ahead) = kept.iter().filter(|_| name == "latest").find(|kept| is_passed_over(session, kept, picked)) {
         let (id, time) = (short(&ahead.id), human::date(ahead.snapshot.time_ms));
         screen.warn(format!(
-            "snapshot {id} of {time} is of a time yet to come by this machine's clock, so 'latest' is {}: if the clock is wrong, name it",
+            "snapshot {id} of {time} is in the future by this machine's clock, so 'latest' is {}: if the clock is \
+             wrong, give the id",
             short(&picked.id)
         ));
     }
@@ -121,14 +122,15 @@ pub(super) fn latest(kept: &[Kept], is_trusted: impl Fn(&Kept) -> bool, now_ms: 
 /// The one snapshot whose id begins with `name`.
 pub(super) fn named<'k>(kept: &'k [Kept], name: &str) -> anyhow::Result<&'k Kept> {
     if name.len() < FEWEST || !name.bytes().all(|digit| digit.is_ascii_hexdigit()) {
-        let what = format!("{name:?} is no snapshot: give at least {FEWEST} digits of its id, or 'latest'");
+        let what = format!("{name:?} does not name a snapshot: give at least {FEWEST} digits of its id, or 'latest'");
         return Err(Usage(what).into());
     }
     let found = || kept.iter().filter(|kept| kept.id.starts_with(&name.to_lowercase()));
     // A guest may have copied one of the owner's snapshots.
     let Some(first) = found().min_by_key(|kept| kept.by.is_some()) else {
         return Err(Missing(format!(
-            "no snapshot's id begins with {name}: 'potluck snapshots' lists them, 'potluck undelete' those let go of"
+            "no snapshot's id begins with {name}: 'potluck snapshots' lists them, 'potluck undelete' the forgotten \
+             ones"
         ))
         .into());
     };

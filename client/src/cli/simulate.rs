@@ -37,12 +37,12 @@ const STRIPES_LIMIT: u64 = 10_000_000;
 
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Repair, the ring and their patience are those of the nodes; the network is left out. A sample of\n\
-files stands for all that is stored. Nodes come and go independently of each other, unless a trace\n\
-says otherwise: one session a line, as NODE BEGIN END in seconds.\n\
-What was never seen to be lost may still be: the bounds say how much is known, more --files or\n\
---years tell more, and --rare estimates what no sample shows. Where nodes are few all stripes share\n\
-them: there only more --years and other --seeds tell more."
+    after_help = "The model uses the nodes' own ring, repair rules and delays; the network is left out. A sample of \
+files stands for all data. Nodes come and go independently, unless a trace says otherwise: one session per line, as \
+NODE BEGIN END in seconds.\n\
+A run without losses does not prove that none can happen: the bounds show how much is known. More --files or --years \
+narrow them, and --rare estimates losses that no sample shows. In a small cluster all stripes share the same nodes, \
+so only more --years or another --seed helps."
 )]
 pub(super) struct Simulate {
     /// Nodes in the cluster
@@ -144,7 +144,7 @@ impl Simulate {
         let stripes = stripes_of_file(self.file.0);
         if self.files.saturating_mul(stripes) > STRIPES_LIMIT {
             return Err(Usage(format!(
-                "{} of {stripes} stripes each are too many: take fewer or shorter ones, up to {STRIPES_LIMIT} stripes",
+                "{} of {stripes} stripes each are too many: use fewer or smaller files, up to {STRIPES_LIMIT} stripes",
                 human::count(self.files, "file")
             ))
             .into());
@@ -252,13 +252,13 @@ fn facts(report: &Report, rare: Option<&Rare>, file: u64) -> Table {
     } else {
         format!("{} of stripes or more last a year", human::percent(1.0 - greatest))
     };
-    facts.fact("durability", format!("{bounds}, by what this sample can tell"));
+    facts.fact("durability", format!("{bounds}, as far as this sample shows"));
     if let Some([least, likeliest, greatest]) = rare.map(Rare::yearly_loss) {
         let (from, to) = (odds(greatest), odds(least));
         let estimated = if greatest > 0.0 && greatest < Rare::NEGLIGIBLE {
             format!("fewer than 1 stripe of {} lost within a year", odds(Rare::NEGLIGIBLE))
         } else {
-            format!("1 stripe of {} lost within a year; of {from} to {to} by other tries", odds(likeliest))
+            format!("1 stripe of {} lost within a year; of {from} to {to} in other trials", odds(likeliest))
         };
         facts.fact("estimated", estimated);
     }
@@ -286,7 +286,7 @@ fn facts(report: &Report, rare: Option<&Rare>, file: u64) -> Table {
             facts.fact(name, format!("half within {}, 99 % within {}", within(0.5), within(0.99)));
         }
     }
-    facts.fact("stored", format!("{:.2} shards for each that there should be", report.copies));
+    facts.fact("stored", format!("{:.2} copies of each shard on average", report.copies));
     facts
 }
 

@@ -109,7 +109,8 @@ pub(super) fn tell_of_others(context: &Context<'_>, kept: &[Kept], picked: &Kept
         && !others.is_empty()
     {
         context.screen.warn(format!(
-            "this is only snapshot {picked}. The vault also has {}: restore each by its id; 'potluck snapshots' lists all",
+            "this is only snapshot {picked}. The vault also has {}: restore each by its id; 'potluck snapshots' lists \
+             all",
             others.join(", ")
         ));
     }
@@ -185,7 +186,7 @@ pub(super) async fn snapshots(context: &Context<'_>, snapshots: Snapshots) -> an
             let notes = [
                 by,
                 (!kept.snapshot.complete).then(|| "incomplete".into()),
-                kept.snapshot.is_ahead(session.now_ms()).then(|| "by a wrong clock".into()),
+                kept.snapshot.is_ahead(session.now_ms()).then(|| "dated in the future".into()),
             ];
             table.row(row(kept, notes.into_iter().flatten().collect::<Vec<_>>().join(", ")));
         }

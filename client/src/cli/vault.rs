@@ -247,7 +247,7 @@ async fn create(context: &Context<'_>, create: Create) -> anyhow::Result<u8> {
     let screen = context.screen;
     let written = file.is_some();
     if let Some(file) = file {
-        file.write(&sheet).with_context(|| format!("vault {name} is made"))?;
+        file.write(&sheet).with_context(|| format!("vault {name} was created"))?;
     }
     if screen.json {
         let mut value = json!({
@@ -267,7 +267,7 @@ async fn create(context: &Context<'_>, create: Create) -> anyhow::Result<u8> {
             screen.remark("")?;
         }
         screen.remark(format!(
-            "Vault {} is made, in cluster {}.",
+            "Vault {} was created in cluster {}.",
             screen.paint(&name, Style::new().bold()),
             session.cluster_id().short()
         ))?;
@@ -298,11 +298,11 @@ fn ask_for_a_word(screen: &Screen, sheet: &RecoverySheet, index: usize) -> anyho
         std::io::stdin().lock().take(SHEET_LIMIT).read_line(&mut answer).context("the answer cannot be read")?;
         match answer.trim() {
             "" => break,
-            word if word.eq_ignore_ascii_case(sheet.secret.words()[index]) => return Ok(screen.remark("That is it.")?),
-            _ => eprintln!("That is another word."),
+            word if word.eq_ignore_ascii_case(sheet.secret.words()[index]) => return Ok(screen.remark("Correct.")?),
+            _ => eprintln!("That is not the right word."),
         }
     }
-    screen.warn("the words are shown again by 'potluck vault sheet', as long as this machine is there");
+    screen.warn("'potluck vault sheet' shows the words again, but only while you have this machine");
     Ok(())
 }
 
@@ -339,8 +339,8 @@ async fn recover(context: &Context<'_>, recover: Recover) -> anyhow::Result<u8> 
     let sheet: RecoverySheet =
         text.parse().map_err(|error| NoKey(format!("the recovery sheet cannot be read: {error}")))?;
     if sheet.nodes.is_empty() && context.environment.node.is_none() {
-        let why = "the recovery sheet names no nodes, so nobody knows where the cluster is: say where any node \
-                   of it is with --node ADDRESS";
+        let why = "the recovery sheet names no nodes, so the cluster cannot be found: give any node's address with \
+                   --node ADDRESS";
         return Err(Usage(why.into()).into());
     }
     let passphrase = choose(context, &recover.keeping)?;
@@ -543,7 +543,7 @@ async fn accept_rollback(context: &Context<'_>, accept: AcceptRollback) -> anyho
     let screen = context.screen;
     if let Freshness::PossiblyStale(why) = &state.freshness {
         let why = format!(
-            "whether the newest state of the vault is lost cannot be told now ({why}). Nothing was changed: try again \
+            "cannot tell now whether the newest state of the vault is lost ({why}). Nothing was changed: try again \
              when more nodes are up"
         );
         return Err(NotCertain(why).into());
@@ -560,7 +560,7 @@ async fn accept_rollback(context: &Context<'_>, accept: AcceptRollback) -> anyho
         if state.behind {
             screen.warn(
                 "too many nodes were lost at once: commits of other devices may be missing. This device can write; \
-                 whoever made such commits stores those files again",
+                 the other devices must store those files again",
             );
         }
         session.close().await;
@@ -569,16 +569,17 @@ async fn accept_rollback(context: &Context<'_>, accept: AcceptRollback) -> anyho
     let (shown, seen) = (committed_text(&state), human::date(rollback.seen_ms));
     if !accept.yes {
         agree(&format!(
-            "The cluster shows the vault's state of {shown}.\nThis device has seen a newer one, of {seen}: nodes have lost \
-             it or hide it.\nIf you go on from the older one, what was stored between the two is missing, unless the newer \
-             one comes back:\nthen both are merged. Nodes that are away may have it: bring them back first.\n"
+            "The cluster shows the vault's state of {shown}.\nThis device has seen a newer one, of {seen}: nodes have \
+             lost it or hide it.\nIf you continue from the older one, what was stored between the two is missing, \
+             unless the newer one comes back:\nthen both are merged. Nodes that are away may have it: bring them back \
+             first.\n"
         ))?;
     }
     session.accept_rollback(&state)?;
     if screen.json {
         screen.object(&json!({ "accepted": true, "shown_ms": state.committed_ms, "seen_ms": rollback.seen_ms }))?;
     } else {
-        screen.remark(format!("The vault goes on from its state of {shown}, not from the newer one of {seen}."))?;
+        screen.remark(format!("The vault continues from its state of {shown}, not from the newer one of {seen}."))?;
     }
     session.close().await;
     Ok(0)
@@ -588,10 +589,10 @@ async fn accept_rollback(context: &Context<'_>, accept: AcceptRollback) -> anyho
 fn agree(question: &str) -> anyhow::Result<()> {
     if !std::io::stdin().is_terminal() {
         return Err(
-            Usage("this asks, and there is no terminal to ask at: add --yes. Nothing was changed".into()).into()
+            Usage("this needs confirmation and there is no terminal: add --yes. Nothing was changed".into()).into()
         );
     }
-    eprint!("{question}Type yes to go on: ");
+    eprint!("{question}Type yes to continue: ");
     let mut answer = String::new();
     std::io::stdin().lock().take(SHEET_LIMIT).read_line(&mut answer).context("the answer cannot be read")?;
     anyhow::ensure!(answer.trim().eq_ignore_ascii_case("yes"), "the answer was not yes: nothing was changed");
@@ -601,7 +602,7 @@ fn agree(question: &str) -> anyhow::Result<()> {
 /// When the state was committed and by whom.
 fn committed_text(state: &State) -> String {
     match (state.committed_ms, &state.host[..]) {
-        (0, _) => "its making, without any files yet".into(),
+        (0, _) => "its creation, without any files yet".into(),
         (ms, "") => human::date(ms),
         (ms, host) => format!("{} by {}", human::date(ms), human::name(host.as_bytes())),
     }
@@ -637,8 +638,8 @@ fn scheme_object(scheme: Scheme, nodes: usize) -> serde_json::Value {
 fn warn_of_no_parity(screen: &Screen, scheme: Scheme) {
     if scheme.m() == 0 {
         screen.warn(format!(
-            "{scheme} has no parity: with any node that is away files cannot be read, and with any node that is lost they \
-             are lost. Add nodes and choose a scheme with parity, or keep another copy elsewhere"
+            "{scheme} has no parity: files cannot be read while any node is away, and are lost if any node is lost. \
+             Add nodes and choose a scheme with parity, or keep another copy elsewhere"
         ));
     }
 }
@@ -648,7 +649,7 @@ fn readability_facts(scheme: Scheme, nodes: usize) -> [(&'static str, String); 3
     let stripe = human::percent(readability(scheme, ASSUMED_UPTIME));
     let file = human::percent(file_readability(scheme, nodes, ASSUMED_UPTIME, stripes_of_file(SAMPLE_FILE)));
     [
-        ("new files bear", format!("the loss of {}", human::losses(scheme.m()))),
+        ("new files survive", format!("the loss of {}", human::losses(scheme.m()))),
         ("stores", format!("{:.2} bytes for each byte", scheme.n() as f64 / scheme.k() as f64)),
         (
             "readable",
@@ -664,7 +665,7 @@ fn readability_facts(scheme: Scheme, nodes: usize) -> [(&'static str, String); 3
 
 fn scheme_text(scheme: Scheme, nodes: usize) -> String {
     let [(_, bears), (_, stores), (_, readable)] = readability_facts(scheme, nodes);
-    format!("New data is coded {scheme}: it bears {bears} and stores {stores}.\nReadable: {readable}.")
+    format!("New data is coded {scheme}: it survives {bears} and stores {stores}.\nReadable: {readable}.")
 }
 
 fn read_bounded(source: impl Read) -> anyhow::Result<Zeroizing<String>> {

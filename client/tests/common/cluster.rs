@@ -1,4 +1,4 @@
-//! A cluster in this process for tests: its nodes on loopback and in temporary folders, everything else as it is for users.
+//! A cluster of real nodes for tests, in this process, on loopback and in temporary folders.
 
 #![allow(dead_code, reason = "each test file uses its part")]
 
@@ -23,7 +23,7 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use tempfile::TempDir;
 
-/// Whatever a test waits for comes within this time, or the test fails.
+/// The timeout for everything that a test waits for.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 pub(crate) fn rng(seed: u64) -> StdRng {
@@ -50,7 +50,7 @@ impl Cluster {
             let data = cluster.folder.path().join(format!("node-{index}"));
             let local = SocketAddr::from(([127, 0, 0, 1], 0));
             if index == 0 {
-                // A key of its own: a node of another test that gets a dead one's port is a stranger then, and no stand-in.
+                // Use a fresh key, so that another test's node on a reused port is not mistaken for a member.
                 let mut fresh = StdRng::try_from_rng(&mut rand::rngs::SysRng).unwrap();
                 identity::found(&data, None, system_clock()(), &mut fresh).unwrap();
             } else {
@@ -78,19 +78,19 @@ impl Cluster {
         self.all_see("the nodes do not find each other", |members, up| members == all && up == all).await;
     }
 
-    /// Waits until those that live have noticed that only so many do.
+    /// Waits until the live nodes have noticed that only `up` nodes are up.
     pub(crate) async fn know_the_dead(&self, up: u64) {
         self.all_see("the dead are not noticed", |_, seen| seen as u64 == up).await;
     }
 
-    /// Waits until `right` says so of what every live node sees: how many members there are, and how many are up.
+    /// Waits until `right` accepts every live node's counts of members and of members that are up.
     async fn all_see(&self, failed: &str, right: impl Fn(usize, usize) -> bool) {
         let sees = |view: &View| {
             let up = view.table.members().filter(|record| view.is_up(&record.node())).count();
             right(view.table.members().count(), up)
         };
         let all = async {
-            // One after the other, then once more for those that have changed their minds meanwhile.
+            // Check each node in turn, and then again in case one has changed its view meanwhile.
             while !self.nodes.iter().flatten().all(|node| sees(&node.core().membership.view())) {
                 for node in self.nodes.iter().flatten() {
                     node.core().membership.watch().wait_for(|view| sees(view)).await.unwrap();

@@ -82,7 +82,7 @@ impl<'a> Files<'a> {
     /// Verifies a written file if asked to, and counts it.
     async fn check(&mut self, entry: &Entry, place: &Path) -> Result<(), FileError> {
         if self.options.verify && !self.is_there(entry, place).await? {
-            return Err(FileError::InTheWay(place.into(), "is not what was written to it"));
+            return Err(FileError::InTheWay(place.into(), "differs from the data that was written"));
         }
         self.stats.files += 1;
         self.stats.bytes += entry.size;
@@ -94,7 +94,7 @@ impl<'a> Files<'a> {
         let mut there = fs::symlink_metadata(place);
         if there.as_ref().is_ok_and(fs::Metadata::is_dir) {
             if self.options.keep || !is_empty_folder(place) {
-                let what = "is a folder, and not removed: move it away, or restore to another place";
+                let what = "is a folder and was not removed: move it away, or restore to another place";
                 return Err(FileError::InTheWay(place.into(), what));
             }
             if !self.options.dry_run {
@@ -103,7 +103,7 @@ impl<'a> Files<'a> {
             there = Err(io::ErrorKind::NotFound.into());
         }
         if !self.options.preserve_all && there.as_ref().is_ok_and(|there| !there.is_file() && !there.is_symlink()) {
-            let what = "is a device or a pipe, and not replaced: name another place";
+            let what = "is a device or a pipe and was not replaced: choose another target";
             return Err(FileError::InTheWay(place.into(), what));
         }
         let same = there.is_ok() && self.is_as_it_was(&entry, place).await?;
@@ -168,11 +168,9 @@ impl<'a> Files<'a> {
                 self.special(&entry, place)
             }
             Kind::Other(kind) => {
-                Err(FileError::Unsupported(format!("a newer Potluck is needed for this kind of thing ({kind})")))
+                Err(FileError::Unsupported(format!("a newer Potluck is needed for this kind of file ({kind})")))
             }
-            _ => {
-                Err(FileError::Unsupported("neither a file nor a folder nor a link: 'potluck restore' makes it".into()))
-            }
+            _ => Err(FileError::Unsupported("not a file, folder or link: 'potluck restore' can create it".into())),
         }
     }
 

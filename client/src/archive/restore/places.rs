@@ -182,7 +182,7 @@ impl Places {
                 let what = "is a link, and nothing is written through links: remove it, or restore to another place";
                 return Err(FileError::InTheWay(place.into(), what));
             }
-            Ok(_) if self.options.keep => return Err(FileError::InTheWay(place.into(), "is a file, and kept")),
+            Ok(_) if self.options.keep => return Err(FileError::InTheWay(place.into(), "is a file and was kept")),
             Ok(_) => {
                 if !self.options.dry_run {
                     fs::remove_file(place).map_err(at(place))?;
@@ -223,7 +223,7 @@ impl Places {
     fn check_folder(&mut self, folder: &Path) -> Result<(), FileError> {
         let mut unknown = folder.ancestors().take_while(|above| !self.safe.starts_with(above));
         if let Some(other) = unknown.find(|above| !above.symlink_metadata().is_ok_and(|there| there.is_dir())) {
-            return Err(FileError::InTheWay(other.into(), "is no folder any more"));
+            return Err(FileError::InTheWay(other.into(), "is no longer a folder"));
         }
         self.safe = folder.into();
         Ok(())

@@ -219,7 +219,7 @@ impl<'a> Rounds<'a> {
         self.files.stats.any_wanted |= wanted == Wanted::Yes;
         let place = match (entry.kind == Kind::Dir) == key.ends_with(b"/") {
             true => self.places.of(&key),
-            false => Err(FileError::Unsupported("its path does not fit what it is".into())),
+            false => Err(FileError::Unsupported("its path does not match its kind".into())),
         };
         self.report_changes();
         let job = match place {

@@ -39,7 +39,7 @@ pub(super) fn print_summary(
     let (files, bytes) = snapshot.files.as_ref().map_or((0, 0), |root| (root.count, root.size));
     if bytes == 0 && stats.gone > 0 && snapshot.complete {
         screen.warn(format!(
-            "this snapshot has no data, and {} of the last one are not in it: is all excluded?",
+            "this snapshot has no data, and {} of the last one are not in it: is everything excluded?",
             human::count(stats.gone, "path")
         ));
     }
@@ -68,25 +68,26 @@ pub(super) fn print_summary(
     }
     if committed.rival {
         screen.warn(
-            "another machine backs up with this device's token. What both have stored is kept, but each needs a token of its own: the vault's owner \
-             makes one with 'potluck device add NAME'",
+            "another machine backs up with this device's token. The data from both is kept, but each needs a token of \
+             its own: the vault's owner makes one with 'potluck device add NAME'",
         );
     }
     if let Some(why) = &committed.degraded {
         screen.warn(why);
     }
     if stats.left_out > 0 {
-        screen.warn(format!("{} could not be read, or not whole", human::count(stats.left_out, "path")));
+        screen.warn(format!("{} could not be read completely", human::count(stats.left_out, "path")));
     }
     let id = short(&kept.id);
     if !snapshot.complete {
         screen.warn(format!(
-            "interrupted. What was stored so far is kept as the incomplete snapshot {id}: run the same command again to go on"
+            "interrupted. The files stored so far are kept as the incomplete snapshot {id}: run the same command \
+             again to resume"
         ));
         return Ok(());
     }
     // Only `check` knows how many losses the older data survives.
-    let which = if snapshot.new_bytes < bytes { "for what is new, " } else { "" };
+    let which = if snapshot.new_bytes < bytes { "for the new data, " } else { "" };
     screen.remark(format!(
         "snapshot {id}: {}; {} read ({} new) in {}; {which}{} may be lost",
         counted(stats),

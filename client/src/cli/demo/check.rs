@@ -193,7 +193,7 @@ async fn read(nodes: &Nodes, stripe: StripeId, index: usize, node: NodeId) -> an
     let (reply, shard) = call(nodes, node, request::Kind::GetShard(request)).await?;
     let reply::Kind::GetShard(reply) = reply else { bail!("a node gave another kind of answer") };
     let header = SignedHeader::decode_known(reply.header, &stripe)?;
-    ensure!(reply.index as usize == index && shard.len() == header.shard_len as usize, "another shard than asked for");
+    ensure!(reply.index as usize == index && shard.len() == header.shard_len as usize, "a node sent the wrong shard");
     ensure!(header.shards.get(index) == Some(&Digest::of(&shard)), "shard {index} of {} is damaged", stripe.short());
     Ok(shard.len() as u64)
 }

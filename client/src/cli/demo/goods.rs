@@ -53,7 +53,7 @@ pub(super) struct Compared {
 impl Goods {
     pub(super) fn folder(folder: &Path) -> anyhow::Result<Self> {
         if !folder.is_dir() {
-            bail!("{} is no folder", folder.display());
+            bail!("{} is not a folder", folder.display());
         }
         Ok(Self { folder: Some(folder.into()), exclude: Vec::new(), generated: false })
     }
@@ -164,7 +164,7 @@ impl Stored {
             meter.add(part.len() as u64);
         }
         if bytes != *size || hasher.finalize() != *hash {
-            bail!("{} came back with other bytes than were stored", name());
+            bail!("{} came back with different content", name());
         }
         Ok(bytes)
     }

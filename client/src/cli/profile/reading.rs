@@ -60,7 +60,7 @@ struct Slip(Option<usize>, String);
 impl Profile {
     pub(super) fn load(path: &Path) -> anyhow::Result<Self> {
         let failed = || format!("cannot read {}", path.display());
-        let missing = || format!("{}: 'potluck run --example' prints one to begin with", failed());
+        let missing = || format!("{}: 'potluck run --example' prints an example", failed());
         let text = Text::read(File::open(path).with_context(missing)?, FILE_LIMIT).with_context(failed)?;
         let profile = Self::read(text.as_str().with_context(failed)?);
         Ok(profile.map_err(|Usage(why)| Usage(format!("{}: {why}", path.display())))?)
@@ -70,7 +70,7 @@ impl Profile {
         let profile = match DeTable::parse(text) {
             Ok(table) => Self::of(table.get_ref()),
             Err(error) => {
-                Err(Slip(error.span().map(|span| span.start), format!("this is no TOML: {}", error.message())))
+                Err(Slip(error.span().map(|span| span.start), format!("this is not valid TOML: {}", error.message())))
             }
         };
         profile.map_err(|Slip(offset, why)| Usage(complaint(text, offset, &why)))
@@ -148,7 +148,7 @@ fn refusal(error: &clap::Error) -> String {
     let why: Vec<&str> =
         all.trim_start_matches("error:").lines().map(str::trim).take_while(|line| !line.is_empty()).collect();
     let similar = error.get(ContextKind::SuggestedArg).map(ToString::to_string);
-    why.join(" ") + &similar.map(|flag| format!(". Is {} meant?", flag.trim_start_matches('-'))).unwrap_or_default()
+    why.join(" ") + &similar.map(|flag| format!(". Did you mean {}?", flag.trim_start_matches('-'))).unwrap_or_default()
 }
 
 /// A table's entries. `Keep_Daily` is `keep-daily`.
@@ -171,7 +171,7 @@ impl<'a> Entry<'a> {
     }
 
     fn text(&self) -> Result<&str, Slip> {
-        self.value.as_str().ok_or_else(|| self.slip("must be one text in quotes"))
+        self.value.as_str().ok_or_else(|| self.slip("must be one quoted string"))
     }
 
     /// The values of a list, or the only one.

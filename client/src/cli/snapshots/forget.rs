@@ -37,8 +37,8 @@ enum Group {
 
 #[derive(Debug, Args)]
 #[command(
-    after_help = "The files of a forgotten snapshot are not shown any more. Their space is given back by --prune, or by 'potluck prune' at any time; \
-until a week\nafter that 'potluck undelete' brings them back."
+    after_help = "The files of a forgotten snapshot are not shown any more. Their space is given back by --prune, or \
+by 'potluck prune' at any time; for a week after that, 'potluck undelete' brings them back."
 )]
 pub(in crate::cli) struct Forget {
     /// Snapshots by the first digits of their ids; omit them to apply the rules below
@@ -106,8 +106,8 @@ fn sorted_out<'k>(
         let reasons = policy.reasons(&dated, &zone);
         if let Some(Kept { snapshot, .. }) = group.last().filter(|_| reasons.iter().all(Vec::is_empty)) {
             return Err(Usage(format!(
-                "this rule would keep no snapshot of {} on \"{}\", so nothing was forgotten. Add --keep-last 1, or name \
-                 the snapshots by their ids",
+                "this rule would keep no snapshot of {} on \"{}\", so nothing was forgotten. Add --keep-last 1, or \
+                 name the snapshots by their ids",
                 human::key(paths(snapshot).as_bytes()),
                 text::excerpt(&snapshot.host)
             )));
@@ -194,9 +194,9 @@ pub(in crate::cli) async fn forget(context: &Context<'_>, forget: Forget) -> any
     }
     if groups > 1 {
         screen.note(format!(
-            "the rule was applied to each of {groups} groups by itself. '--group-by paths' joins those of all machines \
-             (one that was set up anew counts as another), \
-             '--group-by host' those of all paths, '--group-by nothing' both"
+            "the rule was applied to each of {groups} groups separately. '--group-by paths' joins those of all \
+             machines (one that was set up again counts as another), '--group-by host' those of all paths, \
+             '--group-by nothing' both"
         ));
     }
     let prune = prune::Prune::usual(forget.accept_loss);

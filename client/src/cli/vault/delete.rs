@@ -12,9 +12,9 @@ use crate::session::{Device, Session, SessionError};
 
 #[derive(Debug, Args)]
 #[command(
-    after_help = "All files and all snapshots go, those of other devices too, and devices that were let in are sent \
-away for ever. The nodes keep it in their trash for seven days, or whatever their operators chose: until then 'potluck \
-undelete' brings snapshots back."
+    after_help = "Deletes all files and snapshots, including those of other devices, and permanently revokes all \
+added devices. The nodes keep the data in their trash for seven days, or whatever their operators chose: until then \
+'potluck undelete' brings snapshots back."
 )]
 pub(in crate::cli) struct Delete {
     /// Do not ask for confirmation
@@ -48,11 +48,11 @@ pub(super) async fn delete(context: &Context<'_>, delete: Delete) -> anyhow::Res
     if !delete.yes {
         let sent_away = match &devices[..] {
             [] => String::new(),
-            devices => format!("Devices that are sent away for ever: {}.\n", devices.join(", ")),
+            devices => format!("Devices to be revoked permanently: {}.\n", devices.join(", ")),
         };
         agree(&format!(
-            "This deletes all that vault {name} holds, for all of its devices: {what}.\n{sent_away}\
-             Some days later nobody can bring it back.\n"
+            "This deletes everything in vault {name}, for all of its devices: {what}.\n{sent_away}After a few days \
+             nobody can bring it back.\n"
         ))?;
     }
     for device in &devices {

@@ -25,7 +25,7 @@ impl<'s> Holds<'s> {
         match (self.kept.len(), self.state.files) {
             (0, _) => present,
             (_, 0) => snapshots,
-            _ => format!("{snapshots}, and beside them {present}"),
+            _ => format!("{snapshots}, plus {present}"),
         }
     }
 
