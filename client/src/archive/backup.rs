@@ -81,8 +81,16 @@ pub struct BackupStats {
 /// The result of a backup.
 #[derive(Debug)]
 pub struct BackedUp {
-    /// The new snapshot. It is incomplete if the backup was stopped.
-    pub kept: Kept,
+    /// The new snapshot's id. To read the snapshot, find it in [`Session::snapshots`].
+    pub id: String,
+    /// False if the backup was stopped.
+    pub complete: bool,
+    /// Number of entries in the snapshot.
+    pub entries: u64,
+    /// Their total size in bytes.
+    pub bytes: u64,
+    /// The bytes that were new to the vault.
+    pub new_bytes: u64,
     /// What changed.
     pub stats: BackupStats,
     /// The commit that holds the snapshot.
@@ -182,8 +190,11 @@ impl<'a> Backup<'a> {
         }
         let complete = !pass.stopped();
         reporter.report(Event::Phase(Phase::Committing));
-        let kept = pass.keep(&mut writer, &mut work, complete).await?;
-        Ok(BackedUp { kept, stats: pass.stats, committed: writer.commit().await? })
+        // This copy of the snapshot may point into a stripe that has no id yet, so it is not returned.
+        let Kept { id, snapshot, .. } = pass.keep(&mut writer, &mut work, complete).await?;
+        let (entries, bytes) = snapshot.files.map_or((0, 0), |root| (root.count, root.size));
+        let committed = writer.commit().await?;
+        Ok(BackedUp { id, complete, entries, bytes, new_bytes: snapshot.new_bytes, stats: pass.stats, committed })
     }
 
     /// The new snapshot, still without files.

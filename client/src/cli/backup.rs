@@ -21,7 +21,7 @@ use super::failure::Usage;
 use super::input::Piped;
 use super::options::Options;
 use super::{INTERRUPTED, signalled, typed};
-use crate::archive::{self, BackedUp, BackupOptions, Event, OpenStream, Pattern, Reporter, Source};
+use crate::archive::{self, BackupOptions, Event, OpenStream, Pattern, Reporter, Source};
 use crate::dates;
 use crate::vault::commit::HOST_LIMIT;
 use crate::vault::seal::ZSTD_LEVEL;
@@ -198,15 +198,15 @@ pub(super) async fn backup(context: &Context<'_>, args: Backup) -> anyhow::Resul
         Event::Stoppable => drop(tokio::spawn(stop_on_signal(backup.stop.clone(), console.meter.warner(screen)))),
         event => console.report(event),
     };
-    let BackedUp { kept, stats, committed } = backup.run(&started, context.writer(&session).await?, &reporter).await?;
+    let done = backup.run(&started, context.writer(&session).await?, &reporter).await?;
     drop(console);
-    args.lacks_root.store(stats.lacks_root, Ordering::Relaxed);
-    context.tell_conflicts(&committed.conflicts);
-    print_summary(context, &session, &kept, &stats, &committed, begun.elapsed())?;
+    args.lacks_root.store(done.stats.lacks_root, Ordering::Relaxed);
+    context.tell_conflicts(&done.committed.conflicts);
+    print_summary(context, &session, &done, begun.elapsed())?;
     session.close().await;
-    Ok(match kept.snapshot.complete {
+    Ok(match done.complete {
         false => INTERRUPTED,
-        true if stats.left_out > 0 => 3,
+        true if done.stats.left_out > 0 => 3,
         true => 0,
     })
 }

@@ -54,12 +54,13 @@ fn ignore(_: Event<'_>) {}
 async fn a_backup_is_stopped_resumed_and_restored() {
     spawn(|session, root| async move {
         let paths = [root.join("data"), root.join("missing")];
-        assert!(!back_up(&session, &paths, true).await.0.kept.snapshot.complete);
-        let (BackedUp { kept, stats, .. }, left_out) = back_up(&session, &paths, false).await;
-        assert_eq!((kept.snapshot.complete, stats.bytes, stats.lacks_root), (true, 300_000, true));
+        assert!(!back_up(&session, &paths, true).await.0.complete);
+        let (BackedUp { id, complete, stats, .. }, left_out) = back_up(&session, &paths, false).await;
+        assert_eq!((complete, stats.bytes, stats.lacks_root), (true, 300_000, true));
         assert_eq!(left_out, paths[1..]);
         let state = session.state().await.unwrap();
-        assert_eq!(session.snapshots(&state).await.unwrap().len(), 1, "the incomplete snapshot is replaced");
+        let [kept] = &session.snapshots(&state).await.unwrap()[..] else { panic!("the incomplete snapshot remains") };
+        assert_eq!(kept.id, id);
 
         let (reader, home, target) =
             (session.reader(&state.at(&kept.snapshot)), Home::at(root.join("home")), root.join("out"));

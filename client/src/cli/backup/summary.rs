@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use crate::archive::BackupStats;
+use crate::archive::{BackedUp, BackupStats};
 use crate::cli::context::Context;
 use crate::cli::selection::short;
 use crate::human;
-use crate::session::{Committed, Kept, Session};
+use crate::session::Session;
 
 pub(super) fn print_dry_run(context: &Context<'_>, stats: &BackupStats) -> anyhow::Result<()> {
     if context.screen.json {
@@ -30,14 +30,11 @@ fn counted(stats: &BackupStats) -> String {
 pub(super) fn print_summary(
     context: &Context<'_>,
     session: &Session,
-    kept: &Kept,
-    stats: &BackupStats,
-    committed: &Committed,
+    done: &BackedUp,
     time: Duration,
 ) -> anyhow::Result<()> {
-    let (screen, snapshot) = (context.screen, &kept.snapshot);
-    let (files, bytes) = snapshot.files.as_ref().map_or((0, 0), |root| (root.count, root.size));
-    if bytes == 0 && stats.gone > 0 && snapshot.complete {
+    let (screen, BackedUp { stats, committed, .. }) = (context.screen, done);
+    if done.bytes == 0 && stats.gone > 0 && done.complete {
         screen.warn(format!(
             "this snapshot has no data, and {} of the last one are not in it: is everything excluded?",
             human::count(stats.gone, "path")
@@ -46,17 +43,17 @@ pub(super) fn print_summary(
     if screen.json {
         let BackupStats { new, changed, unchanged, gone, bytes: read, left_out, .. } = stats;
         return Ok(screen.object(&serde_json::json!({
-            "snapshot": kept.id,
-            "complete": snapshot.complete,
-            "entries": files,
-            "bytes": bytes,
+            "snapshot": done.id,
+            "complete": done.complete,
+            "entries": done.entries,
+            "bytes": done.bytes,
             "new": new,
             "changed": changed,
             "unchanged": unchanged,
             "gone": gone,
             "not_read": left_out,
             "bytes_read": read,
-            "new_bytes": snapshot.new_bytes,
+            "new_bytes": done.new_bytes,
             "stored_bytes": committed.bytes_stored,
             "seconds": time.as_secs_f64(),
             "losses_survived": committed.losses_survived,
@@ -78,8 +75,8 @@ pub(super) fn print_summary(
     if stats.left_out > 0 {
         screen.warn(format!("{} could not be read completely", human::count(stats.left_out, "path")));
     }
-    let id = short(&kept.id);
-    if !snapshot.complete {
+    let id = short(&done.id);
+    if !done.complete {
         screen.warn(format!(
             "interrupted. The files stored so far are kept as the incomplete snapshot {id}: run the same command \
              again to resume"
@@ -87,12 +84,12 @@ pub(super) fn print_summary(
         return Ok(());
     }
     // Only `check` knows how many losses the older data survives.
-    let which = if snapshot.new_bytes < bytes { "for the new data, " } else { "" };
+    let which = if done.new_bytes < done.bytes { "for the new data, " } else { "" };
     screen.remark(format!(
         "snapshot {id}: {}; {} read ({} new) in {}; {which}{} may be lost",
         counted(stats),
         human::size(stats.bytes),
-        human::size(snapshot.new_bytes),
+        human::size(done.new_bytes),
         human::pace(stats.bytes, time),
         human::losses(committed.losses_survived),
     ))?;
