@@ -617,12 +617,9 @@ mod tests {
 
     #[test]
     fn doubts_are_said_as_they_are() {
-        assert_eq!(consequence(1, 0), "1 node gives it some only where nobody else takes them");
+        assert_eq!(consequence(1, 0), "1 node gives it shards only as a last resort");
         assert_eq!(consequence(0, 2), "2 nodes give it no new shards");
-        assert_eq!(
-            consequence(3, 1),
-            "1 node gives it no new shards, 3 nodes give it some only where nobody else takes them"
-        );
+        assert_eq!(consequence(3, 1), "1 node gives it no new shards, 3 nodes give it shards only as a last resort");
     }
 
     fn node(whole: u64, degraded: u64, at_risk: u64, unreadable: u64) -> StatusReply {

@@ -725,7 +725,7 @@ mod tests {
     #[test]
     fn a_scheme_is_told_with_its_promises() {
         let text = scheme_text("5+3".parse().unwrap(), 8);
-        assert!(text.contains("bears the loss of any 3 nodes and stores 1.60 bytes"), "{text}");
+        assert!(text.contains("survives the loss of any 3 nodes and stores 1.60 bytes"), "{text}");
         assert!(text.contains("a small file 94.3 %") && text.contains("a file of 1 GiB 94.3 %"), "{text}");
         let object = scheme_object("4+4".parse().unwrap(), 8);
         assert_eq!((object["losses_survived"].as_u64(), object["overhead"].as_f64()), (Some(4), Some(2.0)));

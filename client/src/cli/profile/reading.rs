@@ -225,7 +225,7 @@ mod tests {
             ("[restore]\n", "[restore]"),
             ("before = 3\n[prune]", "before"),
             ("[forget]\n\nkeep-dayly = 7", "line 3"),
-            ("[forget]\nkeep-dayly = 7", "Is keep-daily meant?"),
+            ("[forget]\nkeep-dayly = 7", "Did you mean keep-daily?"),
             ("[forget]\nkeep-last = 7\nkeep_last = 1", "twice"),
             ("[prune]\nafter = \"true\"", "above the first section"),
             ("paths = \"/a\"\n[prune]", "belongs under [backup]"),
