@@ -3,10 +3,19 @@
 //! Each rule is a function of a file's path and text, and each is shown to fail on a sample. Words that the rules look
 //! for are built from pieces, so that this file does not break them itself.
 
+#[path = "tidy/imports.rs"]
+mod imports;
+
 use std::{fs, io, path::Path};
 
 /// Most lines in a file that people write; a longer one is asking to be two.
 const LINE_LIMIT: usize = 800;
+
+/// Most lines in a function, from its name to its closing brace.
+const FUNCTION_LIMIT: usize = 100;
+
+/// Most columns in a line of a comment or a page.
+const COLUMN_LIMIT: usize = 120;
 
 /// Longest file that is read, in bytes: anything longer was not written by a person.
 const FILE_LIMIT: u64 = 4 << 20;
@@ -16,6 +25,13 @@ const MADE: [&str; 6] = ["target", ".git", "Cargo.lock", "Cargo.toml.orig", "nod
 
 /// Endings of the files that are read.
 const READ: [&str; 10] = ["rs", "toml", "md", "proto", "yml", "yaml", "json", "service", "conf", "sh"];
+
+/// The modules of `node/src/repair` that use the network. All others decide.
+const REPAIR_ACTORS: [&str; 8] = ["absence", "audit", "challenge", "departure", "notify", "poll", "rebuild", "survey"];
+
+/// The node's other modules that run a loop, answer calls or show a page.
+const NODE_ACTORS: [&str; 12] =
+    ["beacon", "exchange", "follow", "http", "page", "reach", "renew", "rival", "service", "swim", "trash", "upkeep"];
 
 /// A file's text, as its rules see it.
 struct Text<'a> {
@@ -45,6 +61,28 @@ impl<'a> Text<'a> {
         self.path.ends_with("/tests.rs") || self.path.contains("/tests/")
     }
 
+    /// Whether the code has a path into this crate that leads through one of `modules`.
+    fn imports(&self, modules: &[&str]) -> bool {
+        let own = imports::module(self.path).unwrap_or_default();
+        let mut outside = imports::named(self).into_iter().filter(|name| !name.starts_with(&own));
+        !self.is_test() && outside.any(|name| name.iter().skip(1).any(|part| modules.contains(part)))
+    }
+
+    /// The length of the longest function, in lines. In formatted code a function ends at its own indentation.
+    fn longest_function(&self) -> usize {
+        let lines: Vec<&str> = self.all.lines().collect();
+        let indentation = |line: &str| line.len() - line.trim_start().len();
+        let begins = |line: &str| {
+            let qualifies = |word: &&str| word.starts_with("pub") || ["const", "async", "unsafe"].contains(word);
+            line.split_whitespace().find(|word| !qualifies(word) && !word.ends_with(')')) == Some("fn")
+        };
+        let lengths = (0..lines.len()).filter(|at| begins(lines[*at])).filter_map(|at| {
+            let ends = |line: &&str| indentation(line) == indentation(lines[at]) && line.ends_with(['}', ';']);
+            lines[at..].iter().position(ends).map(|last| last + 1)
+        });
+        lengths.max().unwrap_or(0)
+    }
+
     /// Whether the code names `word` as a whole: not as a part of a longer name.
     fn names(&self, word: &str) -> bool {
         let part = |c: Option<char>| c.is_some_and(|c| c.is_ascii_alphanumeric() || c == '_');
@@ -59,7 +97,7 @@ impl<'a> Text<'a> {
 /// A rule's name, and whether a file breaks it.
 type Rule = (&'static str, fn(&Text<'_>) -> bool);
 
-const RULES: [Rule; 11] = [
+const RULES: [Rule; 18] = [
     ("a file has at most 800 lines", |text| {
         let is_made = text.path.ends_with(".json") || text.path == "proto/src/wire/messages.rs";
         !is_made && text.all.lines().count() > LINE_LIMIT
@@ -97,7 +135,7 @@ const RULES: [Rule; 11] = [
         text.under(&["node/"]) && (rust || manifest)
     }),
     ("only the client's command line imports the node", |text| {
-        let cli = text.under(&["client/src/cli", "client/src/demo", "client/tests/"]);
+        let cli = text.under(&["client/src/cli", "client/tests/"]);
         text.is_rust() && text.under(&["client/"]) && !cli && text.names("potluck_node")
     }),
     ("only the transport knows quinn", |text| {
@@ -106,6 +144,37 @@ const RULES: [Rule; 11] = [
         let manifest = ["node/Cargo.toml", "client/Cargo.toml"].contains(&text.path)
             && text.all.lines().any(|line| line.starts_with("quinn"));
         !allowed && (rust || manifest)
+    }),
+    ("only the node's command line names the running node", |text| {
+        text.under(&["node/src/"]) && !text.under(&["node/src/cli", "node/src/main.rs"]) && text.imports(&["node"])
+    }),
+    ("the core names no loop, service or page", |text| {
+        text.path == "node/src/core.rs" && (text.imports(&NODE_ACTORS) || text.imports(&REPAIR_ACTORS))
+    }),
+    ("repair's decisions need no network and no clock", |text| {
+        let Some(file) = text.path.strip_prefix("node/src/repair/") else { return false };
+        let decides = text.is_rust() && !text.is_test() && !REPAIR_ACTORS.iter().any(|actor| file.starts_with(actor));
+        let impure = ["async", "Core", "Endpoint", "wire", "Instant::now", "elapsed"];
+        decides && (impure.iter().any(|word| text.names(word)) || text.imports(&REPAIR_ACTORS))
+    }),
+    ("the simulation imports only repair's decisions", |text| {
+        let is_foreign = |name: &Vec<&str>| !matches!(name[..], [_, "simulate" | "repair", ..]);
+        text.under(&["node/src/simulate"])
+            && (imports::named(text).iter().any(is_foreign) || text.imports(&REPAIR_ACTORS))
+    }),
+    ("the archive knows no terminal", |text| {
+        let terminal =
+            ["cli", "clap", "anyhow", "indicatif", "print!", "println!", "eprint!", "eprintln!", "stdout", "stderr"];
+        text.under(&["client/src/archive"]) && terminal.iter().any(|word| text.names(word))
+    }),
+    ("a function has at most 100 lines", |text| text.is_rust() && text.longest_function() > FUNCTION_LIMIT),
+    ("a line of a comment or a page has at most 120 columns", |text| {
+        let mut wide = text.all.lines().filter(|line| line.chars().count() > COLUMN_LIMIT).map(str::trim_start);
+        // A row of a table cannot be broken.
+        wide.any(|line| match text.path.ends_with(".md") {
+            true => !line.starts_with('|'),
+            false => line.starts_with("//") || line.starts_with("# "),
+        })
     }),
     ("no path of one machine", |text| {
         let machines = [concat!("/ro", "ot/"), concat!("/ho", "me/"), concat!("/wo", "rk/"), concat!("/Us", "ers/")];
@@ -150,7 +219,8 @@ fn the_tree_is_tidy() {
         assert!(found.iter().any(|(path, _)| path == expected), "{expected} was not looked at");
     }
     let broken: Vec<String> = found.iter().flat_map(|(path, text)| broken(path, text)).collect();
-    assert!(broken.is_empty(), "{broken:#?}");
+    let circles = imports::circles(&found.iter().map(|(path, text)| Text::new(path, text)).collect::<Vec<_>>());
+    assert!(broken.is_empty() && circles.is_empty(), "{broken:#?}\nfiles import each other in circles: {circles:#?}");
 }
 
 #[test]
@@ -158,7 +228,9 @@ fn each_rule_can_fail() {
     let long = format!("//! Long.\n{}", "\n".repeat(LINE_LIMIT));
     let later = format!("//! Later.\n// {}: more\n", concat!("TO", "DO"));
     let place = format!("data = \"{}x\"\n", concat!("/ro", "ot/"));
-    let samples: [(&str, &str); 11] = [
+    let tall = format!("//! Tall.\npub(crate) async fn tall(\n) {{\n{}}}\n", "    a();\n".repeat(FUNCTION_LIMIT - 2));
+    let wide = format!("//! {}\n", "w".repeat(COLUMN_LIMIT - 3));
+    let samples: [(&str, &str); RULES.len()] = [
         ("node/src/long.rs", &long),
         ("node/src/later.rs", &later),
         ("node/src/glob.rs", "//! Glob.\nuse std::io::*;\n"),
@@ -169,6 +241,13 @@ fn each_rule_can_fail() {
         ("node/src/store.rs", "//! Store.\nuse potluck::vault;\n"),
         ("client/src/vault.rs", "//! Vault.\nuse potluck_node::config;\n"),
         ("node/src/store.rs", "//! Store.\nuse quinn::Endpoint;\n"),
+        ("node/src/join.rs", "//! Join.\nuse crate::{log, node::Node};\n"),
+        ("node/src/core.rs", "//! Core.\nuse crate::sweeps::follow;\n"),
+        ("node/src/repair/ledger.rs", "//! Ledger.\nasync fn ask() {}\n"),
+        ("node/src/simulate/world.rs", "//! World.\nuse crate::repair::survey;\n"),
+        ("client/src/archive/walk.rs", "//! Walk.\nfn warn() { eprintln!(); }\n"),
+        ("node/src/tall.rs", &tall),
+        ("node/src/wide.rs", &wide),
         ("deploy/sample.toml", &place),
     ];
     for ((rule, _), (path, text)) in RULES.iter().zip(samples) {
@@ -190,4 +269,19 @@ fn what_is_allowed_passes() {
     ] {
         assert_eq!(broken(path, text), [] as [&str; 0]);
     }
+}
+
+#[test]
+fn a_circle_is_found_also_behind_a_re_export() {
+    let circles = |last| {
+        imports::circles(&[
+            Text::new("node/src/a.rs", "pub use self::b::B;\npub struct A;"),
+            Text::new("node/src/a/b.rs", "use super::{A, c::{self, C as D}};"),
+            Text::new("node/src/a/c.rs", last),
+        ])
+    };
+    let circle = ["node/src/a/b.rs -> node/src/a/c.rs", "node/src/a/c.rs -> node/src/a/b.rs"];
+    assert_eq!(Vec::from_iter(circles("fn f() { crate::a::b::g() }")), [circle]);
+    assert_eq!(Vec::from_iter(circles("use super::B;")), [circle]);
+    assert!(circles("use super::A;").is_empty());
 }

@@ -1,8 +1,7 @@
-//! What it costs nodes to know that everything is where it should be: bytes between two of them in a survey's interval, on the
-//! simulated network, with the settings of a real node.
+//! What the survey costs: bytes between two nodes per interval, on the simulated network with real settings.
 //!
-//! The floor is what asking about every stripe each time would take: an id of 32 bytes there, some 12 back. What a node with a
-//! million stripes takes is reckoned from that, and the time to look over them is measured.
+//! The floor asks about every stripe each time: 32 bytes out, about 12 back. The traffic for a million stripes is
+//! extrapolated, and the time to visit them is measured.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -26,7 +25,7 @@ const NODES: usize = 12;
 /// Bytes about one stripe in a question and its answer.
 const QUESTION: f64 = 44.0;
 
-/// The part of that which is to be reached while nothing changes.
+/// The goal while nothing changes, as a fraction of the floor.
 const QUIET: f64 = 0.05;
 
 /// Stripes that are there at first.
@@ -35,18 +34,16 @@ const FEW: usize = 300;
 /// A survey's interval.
 const INTERVAL: Duration = Duration::from_secs(60);
 
-/// Intervals that are measured: an hour, or a lap, in which a node asks once about each stripe though nothing speaks against it.
+/// Intervals measured: an hour, or the time in which a node verifies each stripe once.
 const HOUR: u32 = 60;
 const LAP: u32 = 12 * HOUR;
 
-/// Stripes of a full node, and what knowing that all of them are in place may take a peer and interval: kilobytes, and
-/// milliseconds of a processor.
+/// Stripes of a full node, and its goals per interval: kilobytes per peer, and milliseconds of CPU.
 const MANY: usize = 1_000_000;
 const MANY_KB: f64 = 100.0;
 const MANY_MS: f64 = 50.0;
 
-/// What hearing that one in a thousand of them is new may take, in kilobytes, and how many are put to measure it: so many that they show
-/// beside all else.
+/// The goal in kilobytes when one stripe in a thousand is new, and how many are put to measure it above the noise.
 const MANY_NEW_KB: f64 = 5000.0;
 const NEW: usize = 100;
 
@@ -66,7 +63,7 @@ pub(super) fn run(effort: Effort) -> Result<Vec<Figure>> {
     Ok(figures)
 }
 
-/// How long it takes to see of each of so many stripes that nothing has to be asked.
+/// The time to judge this many stripes from memory.
 fn look_over(stripes: usize) -> Result<Duration> {
     let (mut inventory, scheme, now) = (Locations::default(), scheme()?, Instant::now());
     let nodes: Vec<NodeId> = (0..NODES as u8).map(|number| NodeId([number; 32])).collect();
@@ -81,7 +78,7 @@ fn look_over(stripes: usize) -> Result<Duration> {
     for id in &ids {
         inventory.learn(*id, (scheme, 50), &holders, &answered, |node| usize::from(node.0[0]));
     }
-    // As a node goes through what it holds.
+    // A pass visits them in this order.
     ids.sort_unstable();
     let began = std::time::Instant::now();
     inventory.follow(&up, |_| false, now);
@@ -99,7 +96,7 @@ async fn measured(network: Network, stripes: usize) -> Result<Vec<Figure>> {
     let empty = spent(&cluster, HOUR).await;
     let mut writer = Writer::admitted(&mut cluster, SEED).await?;
     let mut quiet = [0.0; 2];
-    // What is there with the first stripe costs no more with a million.
+    // The fixed cost does not grow with the number of stripes.
     for (quiet, more) in quiet.iter_mut().zip([FEW, stripes - FEW]) {
         for _ in 0..more {
             writer.put(scheme()?, 1).await?;

@@ -1,8 +1,7 @@
-//! The transport beside raw QUIC: the same bytes between two processes on loopback, as calls with the payload of a shard, and
-//! how long and how often small calls are answered.
+//! The transport beside raw QUIC, between two processes on loopback: throughput of shards, and latency of small calls.
 //!
-//! Raw QUIC sends one endless stream in its best configuration. A call has a request, an answer, limits and a deadline; its
-//! payload is received into one piece of memory.
+//! Raw QUIC sends one endless stream in its best configuration. A call has a request, an answer, limits and a deadline,
+//! and its payload is received into one buffer.
 
 mod ways;
 
