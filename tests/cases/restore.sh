@@ -229,4 +229,11 @@ case_the_latest_snapshot_is_not_taken_for_all() {
     ends 0 potluck restore --target out
     never_says warning
     says "replaced out$here/g"
+    potluck backup f/a
+    ends 0 potluck restore latest f --target part
+    says "The vault also has"
+    ends 0 potluck dump latest f --target part.tar
+    says "The vault also has"
+    ends 0 potluck restore latest f/a --target part
+    never_says warning
 }

@@ -22,7 +22,7 @@ use super::lookup::find_of_machine;
 use super::meter::Meter;
 use super::options::Options;
 use super::selection::{SnapshotFilter, pick};
-use super::snapshots::keep_those_of;
+use super::snapshots::{keep_those_of, tell_of_others};
 use crate::archive::temporary::TempFile;
 use crate::archive::{Unlisted, size_of};
 use crate::human;
@@ -80,8 +80,12 @@ pub(super) async fn dump(context: &Context<'_>, mut dump: Dump) -> anyhow::Resul
     let state = context.state(&session, false).await?;
     let mut kept = dump.filter.among(&context.snapshots(&session, &state).await?)?;
     keep_those_of(&mut kept, &dump.snapshot, std::slice::from_ref(&dump.source));
-    let reader = session.reader(&state.at(&pick(context.screen, &session, &kept, &dump.snapshot)?.snapshot));
+    let picked = pick(context.screen, &session, &kept, &dump.snapshot)?;
+    let reader = session.reader(&state.at(&picked.snapshot));
     let (key, entry) = find_of_machine(&reader, &dump.source).await?;
+    if dump.snapshot == "latest" {
+        tell_of_others(context, &kept, picked, std::slice::from_ref(&dump.source));
+    }
     let is_dir = entry.kind == Kind::Dir;
     if is_dir && dump.target.is_none() && io::stdout().is_terminal() {
         let what = "refusing to write an archive to a terminal: name a file with --target, or use a pipe";

@@ -97,8 +97,8 @@ pub(super) async fn restore(context: &Context<'_>, args: RestoreSnapshot) -> any
     let stats = restore.snapshot(&selection, &target).await.map_err(explain)?;
     drop(console);
     warn_of_patterns(context.screen, &selection.patterns().warnings());
-    if args.snapshot == "latest" && args.paths.is_empty() {
-        tell_of_others(context, &all, kept);
+    if args.snapshot == "latest" {
+        tell_of_others(context, &all, kept, &args.paths);
     }
     if !stats.any_wanted && stats.left_out == 0 && !selection.patterns().is_empty() {
         let id = short(&kept.id);

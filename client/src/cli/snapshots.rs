@@ -4,7 +4,7 @@ mod forget;
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use clap::Args;
 use owo_colors::Style;
@@ -69,10 +69,15 @@ fn covers(snapshot: &Snapshot, path: &Path) -> bool {
     snapshot.paths.iter().any(|own| Path::new("/").join(path).starts_with(Path::new("/").join(OsStr::from_bytes(own))))
 }
 
+/// What a typed path may mean: a path from the root, or one from the working folder.
+fn forms(path: &OsString) -> [PathBuf; 2] {
+    let [_, followed] = absolute(Path::new(path));
+    [Path::new("/").join(path), followed]
+}
+
 /// Limits 'latest' to the snapshots that overlap each of these paths, if there are any.
 pub(super) fn keep_those_of(kept: &mut Vec<Kept>, name: &str, paths: &[OsString]) {
-    let forms: Vec<_> =
-        paths.iter().map(|path| [Path::new("/").join(path), absolute(Path::new(path))[1].clone()]).collect();
+    let forms: Vec<_> = paths.iter().map(forms).collect();
     let has = |snapshot: &Snapshot, path: &Path| {
         covers(snapshot, path)
             || snapshot.paths.iter().any(|own| Path::new("/").join(OsStr::from_bytes(own)).starts_with(path))
@@ -84,8 +89,12 @@ pub(super) fn keep_those_of(kept: &mut Vec<Kept>, name: &str, paths: &[OsString]
 }
 
 /// Names the newest snapshots of other folders and machines, because the user may think that 'latest' is everything.
-pub(super) fn tell_of_others(context: &Context<'_>, kept: &[Kept], picked: &Kept) {
+/// Says nothing if the user `asked` for paths that lie wholly in the `picked` one.
+pub(super) fn tell_of_others(context: &Context<'_>, kept: &[Kept], picked: &Kept, asked: &[OsString]) {
     const NAMED: usize = 5;
+    if !asked.is_empty() && asked.iter().all(|path| forms(path).iter().any(|path| covers(&picked.snapshot, path))) {
+        return;
+    }
     let mut told = vec![picked];
     for other in kept.iter().rev().filter(|other| other.snapshot.complete) {
         let is_told = |path: &[u8]| {
