@@ -179,7 +179,7 @@ impl<'a> Backup<'a> {
         drop(reader);
         match stored {
             // Retry once on top of the readable part of the parent, so that only its lost files are read again.
-            Err(StoreError::Session(error)) if is_loss(&error) => {
+            Err(StoreError::Session(error)) if is_loss(&error) && !pass.has_opened_stream => {
                 let (rest, files) = writer.readable(&parent).await?;
                 reporter.report(Event::ParentDamaged { files });
                 (pass, work.draft) = (Pass::new(self, reporter), Draft::after(Some(&rest)));

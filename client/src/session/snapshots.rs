@@ -201,6 +201,7 @@ impl Writer {
     }
 
     /// Saves a draft as a snapshot in the next commit, replacing `former` if given. The draft remains usable.
+    /// The result may point into a stripe that has no id yet: to read its files, list the snapshots after the commit.
     pub async fn keep(
         &mut self,
         draft: &mut Draft,

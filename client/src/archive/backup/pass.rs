@@ -76,6 +76,8 @@ pub(super) struct Pass<'a> {
     file_systems: Vec<u64>,
     steps: VecDeque<Step>,
     reading: usize,
+    /// A stream cannot be read twice, so such a pass must not be repeated.
+    pub(super) has_opened_stream: bool,
     pub(super) stats: BackupStats,
 }
 
@@ -100,6 +102,7 @@ impl<'a> Pass<'a> {
             file_systems: Vec::new(),
             steps: VecDeque::new(),
             reading: 0,
+            has_opened_stream: false,
             stats: BackupStats::default(),
         };
         for Unreadable { path, error } in &backup.source.missing {
@@ -413,6 +416,7 @@ impl<'a> Pass<'a> {
     ) -> Result<(), StoreError> {
         let key = work.header.paths.first().cloned().unwrap_or_default();
         let old = reader.get(&key).await?;
+        self.has_opened_stream = true;
         let source =
             writer.prepare(Stoppable { file: open().map_err(StoreError::Stream)?, stop: self.backup.stop.clone() });
         let (mut entry, _) = writer.take(source, old.as_ref(), &self.backup.progress).await?;
