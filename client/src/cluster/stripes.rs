@@ -95,7 +95,7 @@ impl PutError {
 }
 
 fn too_few(needed: usize, reachable: usize, scheme: Scheme, refusal: Option<&wire::Error>) -> String {
-    let why = refusal.map_or_else(String::new, |error| match error.code() {
+    let why = refusal.map_or("; try again when more nodes are up".into(), |error| match error.code() {
         Code::Full => "; others have no space".into(),
         Code::Overloaded => "; others are busy".into(),
         // Nodes use operators' terms, so translate them for the user.
