@@ -93,7 +93,7 @@ fn what_a_home_should_have_that_was_never_heard_is_taken_to_be_there_until_it_is
     assert_eq!((young.judge(&STRIPE, LAZY, at(10)), young.judge(&STRIPE, LAZY, at(910))), (Some(waits), None));
     assert!(young.holds(&node(7), &STRIPE) && !young.is_unsure(&STRIPE));
     up.insert(node(7), at(20));
-    assert_eq!(young.follow(&up, |_| false, at(21)), [], "he is asked about the stripe, not only for his disk");
+    assert_eq!(young.follow(&up, |_| false, at(21)), [], "it is asked about the stripe, not only for its lineage");
     assert_eq!((young.judge(&STRIPE, LAZY, at(21)), young.doubted(&STRIPE)), (None, Some([node(7)].into())));
     young.heard(node(7), at(20), &Bytes::from_static(b"disk"));
     learn(&mut young, &up);
@@ -103,7 +103,7 @@ fn what_a_home_should_have_that_was_never_heard_is_taken_to_be_there_until_it_is
     young.follow(&up, |gone| *gone == node(8), at(40));
     assert_eq!(young.judge(&STRIPE, LAZY, at(40)), None);
     learn(&mut young, &up);
-    assert!(!young.is_unsure(&STRIPE) && young.asleep(&STRIPE, LAZY, at(40)).count() == 0, "it is gone with him");
+    assert!(!young.is_unsure(&STRIPE) && young.asleep(&STRIPE, LAZY, at(40)).count() == 0, "the shard is gone with its holder");
 }
 
 #[test]
