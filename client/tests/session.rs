@@ -501,7 +501,7 @@ async fn what_was_stored_in_a_small_cluster_is_coded_anew() {
 
     session.set_scheme(None).unwrap();
     let doubt = session.coding_doubt().unwrap();
-    assert!(doubt.contains("coded 1+0") && doubt.contains("codes it 2+2"), "{doubt}");
+    assert!(doubt.contains("coded 1+0") && doubt.contains("converts it to 2+2"), "{doubt}");
     let weak = session.weak(&session.state().await.unwrap()).await.unwrap();
     assert!(weak.stripes() > 1 && (23 << 20..24 << 20).contains(&weak.bytes), "{weak:?}");
     // Data that already has the right scheme is not touched.
