@@ -103,7 +103,10 @@ fn what_a_home_should_have_that_was_never_heard_is_taken_to_be_there_until_it_is
     young.follow(&up, |gone| *gone == node(8), at(40));
     assert_eq!(young.judge(&STRIPE, LAZY, at(40)), None);
     learn(&mut young, &up);
-    assert!(!young.is_unsure(&STRIPE) && young.asleep(&STRIPE, LAZY, at(40)).count() == 0, "the shard is gone with its holder");
+    assert!(
+        !young.is_unsure(&STRIPE) && young.asleep(&STRIPE, LAZY, at(40)).count() == 0,
+        "the shard is gone with its holder"
+    );
 }
 
 #[test]
