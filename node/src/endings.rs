@@ -9,7 +9,6 @@ pub(crate) mod follow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use potluck_proto::durable;
@@ -17,6 +16,7 @@ use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
 use potluck_proto::ending::READ_ONLY;
 use potluck_proto::id::VaultId;
 use potluck_proto::member::MemberTable;
+use potluck_proto::sync::Mutex;
 
 use crate::store::{Held, VaultTag};
 
@@ -91,26 +91,22 @@ impl Endings {
         Ok(Self { file, counts: Mutex::new(counts) })
     }
 
-    fn counts(&self) -> MutexGuard<'_, BTreeMap<VaultId, Count>> {
-        self.counts.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// The count of an ending vault.
     #[must_use]
     pub fn of(&self, vault: &VaultId) -> Option<Count> {
-        self.counts().get(vault).copied()
+        self.counts.lock().get(vault).copied()
     }
 
     /// Whether these shards belong to an ending vault.
     #[must_use]
     pub fn is_ending(&self, held: &[Held]) -> bool {
-        let counts = self.counts();
+        let counts = self.counts.lock();
         held.first().is_some_and(|held| counts.keys().any(|vault| VaultTag::from(vault) == held.vault))
     }
 
     /// Saves the counts. Blocks on the disk if they changed.
     fn set(&self, next: BTreeMap<VaultId, Count>) -> io::Result<()> {
-        let mut counts = self.counts();
+        let mut counts = self.counts.lock();
         if *counts != next {
             durable::replace(&self.file, &encode(&next))?;
             *counts = next;

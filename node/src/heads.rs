@@ -7,7 +7,7 @@ mod steps;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -16,6 +16,7 @@ use potluck_proto::cert::Rights;
 use potluck_proto::head::SignedHead;
 use potluck_proto::id::{HeadId, NodeId, VaultId};
 use potluck_proto::replica::{Heard, RefusedHead, Replica, ReplicaList, Settling};
+use potluck_proto::sync::Mutex;
 use potluck_proto::transport::{Endpoint, Executor};
 use potluck_proto::wire::{self, Code, reply, request};
 use tokio::sync::{Semaphore, watch};
@@ -120,10 +121,6 @@ impl Heads {
         Ok(Self { store, executor, membership, clock, slots, counts: Mutex::default(), memory })
     }
 
-    fn memory(&self) -> MutexGuard<'_, Memory> {
-        self.memory.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Persists the steps. Only then may peers hear of them.
     async fn keep_steps(&self, (steps, bytes): (Steps, Vec<u8>)) {
         let (store, me) = (self.store.clone(), self.membership.view().me);
@@ -131,10 +128,10 @@ impl Heads {
         let written =
             written.map_err(|error| error.to_string()).and_then(|kept| kept.map_err(|error| error.to_string()));
         match written {
-            Ok(()) => self.memory().kept(steps),
+            Ok(()) => self.memory.lock().kept(steps),
             Err(error) => {
                 tracing::error!(error, "cannot write the step counter to disk");
-                self.memory().not_kept();
+                self.memory.lock().not_kept();
             }
         }
     }
@@ -142,11 +139,7 @@ impl Heads {
     /// The number of replicas in each state, as of the last round.
     #[must_use]
     pub fn counts(&self) -> HeadCounts {
-        *self.counts.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn slots(&self) -> MutexGuard<'_, BTreeMap<VaultId, Slot>> {
-        self.slots.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.counts.lock()
     }
 
     /// A vault's slot. Only the cluster's vaults get one, so strangers cannot fill memory.
@@ -154,7 +147,7 @@ impl Heads {
         if view.table.vault(vault).is_none() {
             return Err(wire::Error::new(Code::NotFound, format!("vault {} is not known here", vault.short())));
         }
-        Ok(self.slots().entry(*vault).or_default().clone())
+        Ok(self.slots.lock().entry(*vault).or_default().clone())
     }
 
     /// Persists a replica. Only then may its new state appear in a reply.
@@ -174,10 +167,10 @@ impl Heads {
     /// Rewrites a replica whose record on disk is damaged.
     pub async fn rewrite(&self, vault: VaultId) -> Result<(), wire::Error> {
         if vault.0 == self.membership.view().me.0 {
-            self.memory().not_kept();
+            self.memory.lock().not_kept();
             return Ok(());
         }
-        let slot = self.slots().get(&vault).cloned();
+        let slot = self.slots.lock().get(&vault).cloned();
         let Some(slot) = slot else { return Ok(()) };
         let replica = slot.lock().await;
         self.write_down(vault, &replica).await
@@ -244,7 +237,7 @@ impl Heads {
                 changed.remember(&replica, (self.clock)());
                 self.write_down(vault, &changed).await?;
                 *replica = changed;
-                self.memory().moves();
+                self.memory.lock().moves();
                 Ok(Self::describe(&replica, true))
             }
             Ok(false) => Ok(Self::describe(&replica, true)),
@@ -297,7 +290,7 @@ impl Heads {
             self.write_down(vault, &changed).await?;
             *replica = changed;
         }
-        let step = call.steps.as_ref().map_or(0, |steps| self.memory().hear(caller, steps));
+        let step = call.steps.as_ref().map_or(0, |steps| self.memory.lock().hear(caller, steps));
         let memory = Some(wire::Memory { step, forgotten: replica.forgotten() });
         Ok(wire::HeadsReply { memory, ..Self::describe(&replica, false) })
     }
@@ -335,7 +328,7 @@ impl Heads {
         let vaults = view.table.vaults().map(|cert| cert.vault());
         // An older copy of the folder may lack some vaults entirely.
         vaults.filter(|vault| view.head_list(vault).contains(&view.me)).for_each(|vault| _ = self.slot(&view, &vault));
-        let slots: Vec<_> = self.slots().iter().map(|(vault, slot)| (*vault, slot.clone())).collect();
+        let slots: Vec<_> = self.slots.lock().iter().map(|(vault, slot)| (*vault, slot.clone())).collect();
         for (vault, slot) in slots {
             let mut replica = slot.lock().await;
             let mut changed = replica.clone();
@@ -353,7 +346,7 @@ impl Heads {
 
     /// Runs one round over all vaults. Settled replicas exchange heads only if `refresh` is set.
     async fn look(&self, endpoint: &Endpoint, refresh: bool) {
-        let next = self.memory().next_after_forgotten();
+        let next = self.memory.lock().next_after_forgotten();
         if let Some(next) = next {
             tracing::warn!(
                 "peers remember a later state of this node: its folder is an older copy, so it fetches all heads again"
@@ -361,13 +354,13 @@ impl Heads {
             self.have_forgotten().await;
             self.keep_steps(next).await;
         }
-        let next = if refresh { self.memory().next() } else { None };
+        let next = if refresh { self.memory.lock().next() } else { None };
         if let Some(next) = next {
             self.keep_steps(next).await;
         }
         let view = self.membership.view();
         let vaults: BTreeSet<VaultId> =
-            view.table.vaults().map(|cert| cert.vault()).chain(self.slots().keys().copied()).collect();
+            view.table.vaults().map(|cert| cert.vault()).chain(self.slots.lock().keys().copied()).collect();
         // Run several at once, because one silent member delays each vault by seconds.
         let looks = vaults.into_iter().map(|vault| self.look_at(endpoint, vault, refresh)).collect::<Vec<_>>();
         let mut looks = stream::iter(looks).buffer_unordered(VAULTS_AT_ONCE);
@@ -378,14 +371,14 @@ impl Heads {
             counts.unsettled += u64::from(!settled);
             counts.behind += u64::from(behind);
         }
-        *self.counts.lock().unwrap_or_else(PoisonError::into_inner) = counts;
+        *self.counts.lock() = counts;
     }
 
     /// Updates one vault's replica, if this node has one. Returns whether it is settled and whether it may be behind.
     async fn look_at(&self, endpoint: &Endpoint, vault: VaultId, refresh: bool) -> Option<(bool, bool)> {
         // The ring may have changed during this round.
         let view = &self.membership.view();
-        let known = self.slots().contains_key(&vault);
+        let known = self.slots.lock().contains_key(&vault);
         if !known && !view.head_list(&vault).contains(&view.me) {
             return None;
         }
@@ -467,7 +460,7 @@ impl Heads {
         let unheard = view.others_up().filter(|node| !answers.contains_key(node)).count();
         let mut replica = slot.lock().await;
         let must_hear = |replica: &Replica| (replica.list().clone(), replica.past().to_vec(), replica.forgotten());
-        if must_hear(&replica) != must_hear(&before) || self.memory().has_forgotten() {
+        if must_hear(&replica) != must_hear(&before) || self.memory.lock().has_forgotten() {
             // The replica changed meanwhile and must hear more nodes.
             return;
         }
@@ -510,7 +503,7 @@ impl Heads {
                     vault: Bytes::copy_from_slice(vault.as_bytes()),
                     heads: replica.heads().iter().map(|head| head.bytes().clone()).collect(),
                     list: replica.list().members().map(id_bytes).collect(),
-                    steps: Some(self.memory().own().to_wire()),
+                    steps: Some(self.memory.lock().own().to_wire()),
                 });
                 let permits = &permits;
                 async move {
@@ -524,7 +517,7 @@ impl Heads {
         let mut answers = Vec::new();
         while let Some(answer) = calls.next().await {
             let Some((node, reply)) = answer else { continue };
-            self.memory().is_told(node, reply.memory.map_or(0, |memory| memory.step));
+            self.memory.lock().is_told(node, reply.memory.map_or(0, |memory| memory.step));
             let Some(heard) = Heard::read(&reply) else { continue };
             answers.push((node, heard, self.genuine(view, &vault, &reply.heads)));
         }

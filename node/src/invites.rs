@@ -7,7 +7,6 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use potluck_proto::cert::MemberCert;
 use potluck_proto::durable;
@@ -16,6 +15,7 @@ use potluck_proto::id::Digest;
 use potluck_proto::invite::{InviteKind, SECRET_LEN};
 use potluck_proto::key::PublicKey;
 use potluck_proto::quorum::HEAD_REPLICAS_LIMIT;
+use potluck_proto::sync::Mutex;
 use potluck_proto::wire::{self, Code};
 
 /// Newest format version of the invites' file.
@@ -87,10 +87,6 @@ impl Invites {
         Ok(Self { path, invites: Mutex::new(invites) })
     }
 
-    fn lock(&self) -> MutexGuard<'_, Vec<Invite>> {
-        self.invites.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Stores a new invite; durable on return.
     pub fn add(
         &self,
@@ -101,7 +97,7 @@ impl Invites {
         expires_s: u64,
         now_s: u64,
     ) -> io::Result<()> {
-        let mut invites = self.lock();
+        let mut invites = self.invites.lock();
         if invites.len() >= LIMIT {
             invites.retain(|invite| invite.expires_s > now_s);
         }
@@ -124,7 +120,7 @@ impl Invites {
         issue: impl FnOnce(&Invite, &[Invite]) -> Vec<u8>,
     ) -> Result<Vec<u8>, wire::Error> {
         let hash = Digest::of(secret);
-        let mut invites = self.lock();
+        let mut invites = self.invites.lock();
         let unknown = || wire::Error::new(Code::InviteUnknown, "no such invite: ask for a new one");
         let position = invites.iter().position(|invite| invite.secret == hash && invite.kind == kind);
         let position = position.ok_or_else(unknown)?;

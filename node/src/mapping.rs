@@ -11,7 +11,8 @@ mod state;
 mod upnp;
 
 use std::net::SocketAddr;
-use std::sync::{Mutex, PoisonError};
+
+use potluck_proto::sync::Mutex;
 
 pub use self::state::{Failure, Protocol, State};
 #[cfg(feature = "testing")]
@@ -39,7 +40,7 @@ impl Mapping {
     /// The state for one IP version.
     #[must_use]
     pub fn state_for(&self, family: Family) -> State {
-        self.families.lock().unwrap_or_else(PoisonError::into_inner)[family as usize]
+        self.families.lock()[family as usize]
     }
 
     /// Adds the mapped addresses to those of a record.
@@ -49,7 +50,7 @@ impl Mapping {
 
     /// Returns whether the state changed.
     fn set(&self, family: Family, state: State) -> bool {
-        let mut families = self.families.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut families = self.families.lock();
         std::mem::replace(&mut families[family as usize], state) != state
     }
 }

@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -25,6 +25,7 @@ use potluck_proto::key::SecretKey;
 use potluck_proto::member::{MemberRecord, MemberTable, Merged, SignedRecord, Standing, Statement};
 use potluck_proto::replica::ReplicaList;
 use potluck_proto::ring::{Present, Ring};
+use potluck_proto::sync::Mutex;
 use potluck_proto::transport::Peer;
 use potluck_proto::vote::Vote;
 use potluck_proto::whereabouts::Whereabouts;
@@ -306,18 +307,18 @@ impl Membership {
     /// Signs a new record of this node, and makes it durable before using it. `change` gets the old record, if any,
     /// which stays in force after an error. Blocks on the disk.
     pub fn renew(&self, change: impl FnOnce(Option<&MemberRecord>) -> MemberRecord) -> io::Result<()> {
-        let mut writing = self.writing();
+        let mut writing = self.writing.lock();
         let record = {
-            let table = self.table();
+            let table = self.table.lock();
             let old = table.record(&self.me);
             let generation = old.map_or(1, |old| old.generation + 1);
             MemberRecord { generation, ..change(old.map(|old| &**old)) }.sign(&self.key)
         };
-        let mut with_record = self.table().clone();
+        let mut with_record = self.table.lock().clone();
         with_record.add_record(record.clone());
         self.write(&mut writing, &with_record)?;
         self.change(|own| {
-            *self.made.lock().unwrap_or_else(PoisonError::into_inner) = Some(record.clone());
+            *self.made.lock() = Some(record.clone());
             (own.add_record(record), ())
         });
         Ok(())
@@ -326,13 +327,13 @@ impl Membership {
     /// The last record that this process signed.
     #[must_use]
     pub fn made(&self) -> Option<SignedRecord> {
-        self.made.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.made.lock().clone()
     }
 
     /// This node's newest record, if another process signed it.
     #[must_use]
     pub fn rival(&self) -> Option<SignedRecord> {
-        let table = self.table();
+        let table = self.table.lock();
         let made = self.made()?;
         table.record(&self.me).filter(|record| **record != made).cloned()
     }
@@ -393,33 +394,29 @@ impl Membership {
     /// Notes the addresses of another process with this node's key.
     pub fn set_key_also_at(&self, addresses: Vec<SocketAddr>) {
         let seen = Some((addresses, Instant::now()));
-        *self.key_also_at.lock().unwrap_or_else(PoisonError::into_inner) = seen;
+        *self.key_also_at.lock() = seen;
     }
 
     /// Where another process with this node's key was seen in the last hour.
     #[must_use]
     pub fn key_also_at(&self) -> Vec<SocketAddr> {
-        let seen = self.key_also_at.lock().unwrap_or_else(PoisonError::into_inner);
+        let seen = self.key_also_at.lock();
         seen.iter().filter(|(_, at)| at.elapsed() < RIVAL_SHOWN).flat_map(|(there, _)| there.clone()).collect()
     }
 
     /// Saves the table. Everything known before the call is durable when it returns. Blocks on the disk.
     pub fn persist(&self) -> io::Result<()> {
-        let mut writing = self.writing();
-        let table = self.table().clone();
+        let mut writing = self.writing.lock();
+        let table = self.table.lock().clone();
         self.write(&mut writing, &table)
     }
 
     /// Saves the table even if unchanged, to replace a damaged copy. Blocks on the disk.
     pub fn rewrite(&self) -> io::Result<()> {
-        let mut writing = self.writing();
+        let mut writing = self.writing.lock();
         *writing = None;
-        let table = self.table().clone();
+        let table = self.table.lock().clone();
         self.write(&mut writing, &table)
-    }
-
-    fn writing(&self) -> MutexGuard<'_, Option<Digest>> {
-        self.writing.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn write(&self, written: &mut Option<Digest>, table: &MemberTable) -> io::Result<()> {
@@ -454,13 +451,9 @@ impl Membership {
         })
     }
 
-    fn table(&self) -> MutexGuard<'_, MemberTable> {
-        self.table.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Changes the table and, if `change` says that it did, publishes a new view.
     fn change<T>(&self, change: impl FnOnce(&mut MemberTable) -> (bool, T)) -> T {
-        let mut table = self.table();
+        let mut table = self.table.lock();
         let (changed, result) = change(&mut table);
         if changed {
             self.view.send_modify(|view| {

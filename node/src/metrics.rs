@@ -3,14 +3,12 @@
 //! Names begin with `potluck_` and end in their base unit (bytes, seconds). Loops and calls write metrics, and the HTTP
 //! page reads them. No decision depends on one. Nothing here reads a clock: callers pass in the node's uptime.
 
-use std::{
-    collections::BTreeMap,
-    marker::PhantomData,
-    sync::{Mutex, PoisonError},
-    time::Duration,
-};
+use std::collections::BTreeMap;
+use std::marker::PhantomData;
+use std::time::Duration;
 
 use potluck_proto::short::Reason;
+use potluck_proto::sync::Mutex;
 use potluck_proto::wire::Code;
 use prometheus::{
     Gauge, GaugeVec, Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts,
@@ -296,25 +294,25 @@ relay_drops: r.counter("relay_dropped_packets_total", "Packets of others beyond 
     /// Records that a loop started at `uptime`. Its age grows from then until it finishes a round.
     pub fn loop_started(&self, which: Loop, uptime: Duration) {
         self.loop_runs.with_label_values(&[which.text()]);
-        self.last().loops.insert(which, uptime);
+        self.last.lock().loops.insert(which, uptime);
     }
 
     /// Records a round of a loop that took `took` and ended at `uptime`.
     pub fn loop_ran(&self, which: Loop, took: Duration, uptime: Duration) {
         self.loop_runs.with_label_values(&[which.text()]).inc();
         self.loop_seconds.with_label_values(&[which.text()]).observe(took.as_secs_f64());
-        self.last().loops.insert(which, uptime);
+        self.last.lock().loops.insert(which, uptime);
     }
 
     /// Records that a survey of all stripes ended at `uptime`.
     pub fn surveyed(&self, uptime: Duration) {
-        self.last().survey = uptime;
+        self.last.lock().survey = uptime;
     }
 
     /// Renders all metrics in Prometheus' text format. `since_epoch` is the node's wall clock.
     pub fn text(&self, uptime: Duration, since_epoch: Duration) -> String {
         {
-            let last = self.last();
+            let last = self.last.lock();
             self.survey_age_seconds.set(uptime.saturating_sub(last.survey).as_secs_f64());
             for (which, at) in &last.loops {
                 let age = uptime.saturating_sub(*at).as_secs_f64();
@@ -332,10 +330,6 @@ relay_drops: r.counter("relay_dropped_packets_total", "Packets of others beyond 
     /// Describes every metric, including those without a value yet.
     pub fn descriptions(&self) -> &[Description] {
         &self.descriptions
-    }
-
-    fn last(&self) -> std::sync::MutexGuard<'_, Last> {
-        self.last.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

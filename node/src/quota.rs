@@ -10,13 +10,13 @@ pub(crate) mod admit;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use potluck_proto::durable;
 use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
 use potluck_proto::id::{StripeId, VaultId};
 use potluck_proto::stripe::Scheme;
+use potluck_proto::sync::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
@@ -122,14 +122,10 @@ impl Quotas {
         Ok(Self { file, grounds, stored: Mutex::default(), asking: Semaphore::new(ASKED_AT_ONCE) })
     }
 
-    fn grounds(&self) -> MutexGuard<'_, Grounds> {
-        self.grounds.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Sets the level from which a vault's reserve counts; `None` if it is within its quota. Blocks on the disk after a
     /// large change.
     fn set_ground(&self, vault: VaultId, ground: Option<u64>) {
-        let mut grounds = self.grounds();
+        let mut grounds = self.grounds.lock();
         match ground {
             Some(ground) if grounds.now.len() < VAULTS || grounds.now.contains_key(&vault) => {
                 grounds.now.insert(vault, ground);
@@ -152,12 +148,12 @@ impl Quotas {
     }
 
     fn recall(&self, stripe: &StripeId) -> Option<bool> {
-        let stored = self.stored.lock().unwrap_or_else(PoisonError::into_inner);
+        let stored = self.stored.lock();
         stored.get(stripe).filter(|(_, until)| Instant::now() < *until).map(|(stored, _)| *stored)
     }
 
     fn remember(&self, stripe: StripeId, is_stored: bool) {
-        let (mut stored, now) = (self.stored.lock().unwrap_or_else(PoisonError::into_inner), Instant::now());
+        let (mut stored, now) = (self.stored.lock(), Instant::now());
         if stored.len() >= REMEMBERED {
             stored.retain(|_, (_, until)| now < *until);
         }
@@ -249,8 +245,8 @@ mod tests {
         quotas.set_ground(vault(2), None);
         quotas.set_ground(vault(1), Some((100 << 20) - 1));
         let again = Quotas::open(folder.path()).unwrap();
-        assert_eq!(again.grounds().now, BTreeMap::from([(vault(1), 100 << 20)]), "a little less is not written");
+        assert_eq!(again.grounds.lock().now, BTreeMap::from([(vault(1), 100 << 20)]), "a little less is not written");
         std::fs::write(folder.path().join(FILE), b"damaged").unwrap();
-        assert!(Quotas::open(folder.path()).unwrap().grounds().now.is_empty());
+        assert!(Quotas::open(folder.path()).unwrap().grounds.lock().now.is_empty());
     }
 }

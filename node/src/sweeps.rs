@@ -10,12 +10,13 @@ pub(crate) mod follow;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use potluck_proto::id::{Digest, ID_LEN, StripeId, VaultId};
 use potluck_proto::stripe::SignedHeader;
 use potluck_proto::sweep::Sweep;
+use potluck_proto::sync::Mutex;
 use potluck_proto::wire::{self};
 use tokio::sync::Notify;
 
@@ -81,20 +82,16 @@ impl Sweeps {
         Self { store, state: Mutex::new(state), claims: Claims::default(), wake: Notify::new() }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Whether a stripe's shards here are in the trash because of a sweep.
     #[must_use]
     pub fn has_condemned(&self, stripe: &StripeId) -> bool {
-        self.state().condemned.contains_key(stripe)
+        self.state.lock().condemned.contains_key(stripe)
     }
 
     /// Whether the followed sweep condemns a stripe. `touched` is the newest sweep named for the stripe.
     #[must_use]
     pub fn condemns(&self, header: &SignedHeader, touched: u64) -> bool {
-        self.state().condemns(header, touched)
+        self.state.lock().condemns(header, touched)
     }
 
     /// As [`Sweeps::condemns`], with the sweep recorded for the local shards.
@@ -113,12 +110,12 @@ impl Sweeps {
     /// The number of the followed sweep; 0 if there is none.
     #[must_use]
     pub fn number(&self, vault: &VaultId) -> u64 {
-        self.state().followed.get(vault).map_or(0, |followed| followed.sweep.number())
+        self.state.lock().followed.get(vault).map_or(0, |followed| followed.sweep.number())
     }
 
     /// Takes a hint that a sweep with this number exists.
     pub fn tell(&self, vault: VaultId, number: u64) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if state.followed.get(&vault).is_none_or(|followed| followed.sweep.number() < number) {
             state.told.insert(vault);
             self.wake.notify_one();
@@ -129,7 +126,7 @@ impl Sweeps {
     #[must_use]
     pub fn progress(&self, vault: &VaultId) -> wire::FollowSweepReply {
         let (followed, condemned) = {
-            let state = self.state();
+            let state = self.state.lock();
             let condemned = state.condemned.iter().filter(|(_, owner)| *owner == vault).map(|(stripe, _)| *stripe);
             (state.followed.get(vault).cloned(), condemned.collect::<Vec<_>>())
         };
@@ -144,7 +141,7 @@ impl Sweeps {
 
     /// Replaces the set of ended vaults, whose stripes are all condemned.
     pub fn set_ended(&self, vaults: BTreeSet<VaultId>) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let before = std::mem::replace(&mut state.ended, vaults);
         for vault in before.difference(&state.ended.clone()) {
             state.condemned.retain(|_, owner| owner != vault);
@@ -158,7 +155,7 @@ impl Sweeps {
     /// Whether a vault has ended, so that none of its shards are needed.
     #[must_use]
     pub fn has_ended(&self, vault: &VaultId) -> bool {
-        self.state().ended.contains(vault)
+        self.state.lock().ended.contains(vault)
     }
 
     /// Revives a stripe for a caller that names sweep `number`, unless it is still condemned. Blocks on the disk.
@@ -170,7 +167,7 @@ impl Sweeps {
         for held in self.store.held(stripe) {
             self.store.hold(ShardKey { stripe: *stripe, index: held.index }, touched)?;
         }
-        self.state().condemned.remove(stripe);
+        self.state.lock().condemned.remove(stripe);
         Ok(())
     }
 
@@ -182,7 +179,7 @@ impl Sweeps {
 
     /// Forgets that a stripe is condemned, as when its last local shard is deleted.
     pub fn forget(&self, stripe: &StripeId) {
-        self.state().condemned.remove(stripe);
+        self.state.lock().condemned.remove(stripe);
     }
 
     /// Trashes those of `stripes` that these vaults' sweeps condemn. Blocks on the disk.
@@ -220,7 +217,7 @@ impl Sweeps {
                 sorted.gone += u64::from(self.store.condemn(key, number, running_ms)?);
             }
             // Check again, since a hold may have come meanwhile. A later hold removes the entry itself.
-            let mut state = self.state();
+            let mut state = self.state.lock();
             if state.condemns(&header, self.touched(stripe)) {
                 state.condemned.insert(*stripe, header.vault);
             }
@@ -240,7 +237,7 @@ impl Sweeps {
 
     /// The followed sweeps of these vaults. An ended vault gets an empty list.
     fn lists(&self, vaults: &BTreeSet<VaultId>) -> Lists {
-        let state = self.state();
+        let state = self.state.lock();
         let sweep = |vault: &VaultId| match state.ended.contains(vault) {
             true => Some(Arc::new(Sweep::new(ENDED, &[]))),
             false => state.followed.get(vault).map(|followed| followed.sweep.clone()),
@@ -250,21 +247,21 @@ impl Sweeps {
 
     /// The number of each vault's followed sweep. With `undone`, only the sweeps still to be applied.
     fn following(&self, undone: bool) -> BTreeMap<VaultId, u64> {
-        let state = self.state();
+        let state = self.state.lock();
         let some = state.followed.iter().filter(|(_, followed)| !undone || !followed.done);
         some.map(|(vault, followed)| (*vault, followed.sweep.number())).collect()
     }
 
     /// Saves a vault's followed sweep. Blocks on the disk.
     pub fn write(&self, vault: VaultId) -> Result<(), StoreError> {
-        let Some(followed) = self.state().followed.get(&vault).cloned() else { return Ok(()) };
+        let Some(followed) = self.state.lock().followed.get(&vault).cloned() else { return Ok(()) };
         self.store.keep(Kind::Sweep, vault.0, &[&followed.list.0[..], &followed.sweep.encode()].concat())
     }
 
     /// Whether a sweep differs from the followed one and is not older. Two devices may make sweeps with the same number
     /// at once. The replicas then agree on the one whose writer has merged the other.
     fn is_news(&self, vault: &VaultId, (number, list): (u64, StripeId)) -> bool {
-        let state = self.state();
+        let state = self.state.lock();
         state.followed.get(vault).map_or(number > 0, |followed| {
             let known = followed.sweep.number();
             number > known || (number == known && list != followed.list)
@@ -274,7 +271,7 @@ impl Sweeps {
     /// Starts to follow a sweep, if it is new.
     fn follow(&self, vault: VaultId, list: StripeId, sweep: Sweep) {
         let is_news = self.is_news(&vault, (sweep.number(), list));
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if is_news {
             tracing::info!(vault = %vault.short(), sweep = sweep.number(), "following a newer sweep");
             // The stripes that it lists are needed again, so deleting them takes a proof from another node.

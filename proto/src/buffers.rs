@@ -6,10 +6,12 @@
 use std::alloc::{Layout, handle_alloc_error};
 use std::fmt;
 use std::ops::{Deref, DerefMut};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use memmap2::MmapMut;
+
+use crate::sync::Mutex;
 
 /// Alignment of a buffer, in bytes.
 pub const PAGE: usize = 4096;
@@ -36,13 +38,13 @@ impl Pool {
 
     /// Frees all idle buffers. Call it when buffers of another size will be needed.
     pub fn clear(&self) {
-        self.0.buffers.lock().unwrap_or_else(PoisonError::into_inner).clear();
+        self.0.buffers.lock().clear();
     }
 
     /// A buffer of `len` bytes with arbitrary contents. The smallest idle buffer that fits is reused.
     #[must_use]
     pub fn take(&self, len: usize) -> Buffer {
-        let mut kept = self.0.buffers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut kept = self.0.buffers.lock();
         let fitting = kept.iter().enumerate().filter(|(_, memory)| memory.len() >= len);
         let fits = fitting.min_by_key(|(_, memory)| memory.len()).map(|(place, _)| place);
         let memory = fits.map(|place| kept.remove(place));
@@ -105,7 +107,7 @@ impl Drop for Buffer {
         if memory.len() > self.home.limit {
             return;
         }
-        let mut kept = self.home.buffers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut kept = self.home.buffers.lock();
         kept.push(memory);
         // Evict the oldest: the newest buffer has the size that is needed now.
         let mut beyond = kept.iter().map(|memory| memory.len()).sum::<usize>().saturating_sub(self.home.limit);
@@ -147,13 +149,13 @@ mod tests {
         drop(frozen);
         assert_ne!(pool.take(STEP).as_ptr(), address, "still in use");
         drop((slice, second));
-        assert!(pool.0.buffers.lock().unwrap().iter().map(|memory| memory.len()).sum::<usize>() <= 3 * STEP);
+        assert!(pool.0.buffers.lock().iter().map(|memory| memory.len()).sum::<usize>() <= 3 * STEP);
     }
 
     #[test]
     fn the_size_that_was_used_last_is_kept() {
         let pool = Pool::new(3 * STEP);
-        let kept = || pool.0.buffers.lock().unwrap().iter().map(|memory| memory.len() / STEP).collect::<Vec<_>>();
+        let kept = || pool.0.buffers.lock().iter().map(|memory| memory.len() / STEP).collect::<Vec<_>>();
         let small = [pool.take(STEP), pool.take(STEP)];
         drop(small);
         drop(pool.take(3 * STEP));

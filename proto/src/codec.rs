@@ -8,9 +8,10 @@ mod kernel;
 mod plan;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use crate::stripe::{SHARDS_LIMIT, Scheme};
+use crate::sync::Mutex;
 pub use kernel::Level;
 use plan::Planner;
 
@@ -87,7 +88,7 @@ impl Codec {
     /// The same with a chosen instruction set, for tests and benchmarks. All levels produce the same bytes.
     #[must_use]
     pub fn at(scheme: Scheme, level: Level) -> Codec {
-        let mut codecs = CODECS.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut codecs = CODECS.lock();
         if let Some(planner) = codecs.get(&(level, scheme)) {
             return Codec { scheme, planner: planner.clone() };
         }

@@ -26,6 +26,7 @@ pub mod scheme;
 pub mod short;
 pub mod stripe;
 pub mod sweep;
+pub mod sync;
 pub mod text;
 pub mod transport;
 pub mod vote;

@@ -3,9 +3,9 @@
 use std::collections::HashSet;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
-use std::sync::{Mutex, PoisonError};
 
 use potluck_proto::id::NodeId;
+use potluck_proto::sync::Mutex;
 
 use super::failure;
 use super::meter::Meter;
@@ -45,7 +45,7 @@ impl<'a> Console<'a> {
 
     /// Shows a warning about a file, which is the `nth` of its kind.
     fn warn(&self, nth: u64, text: String) {
-        let is_new = || self.shown.lock().unwrap_or_else(PoisonError::into_inner).insert(text.clone());
+        let is_new = || self.shown.lock().insert(text.clone());
         if nth <= NAMED && (!matches!(self.job, Job::Restore { .. }) || is_new()) {
             self.meter.aside(|| self.screen.warn(text));
         }

@@ -4,11 +4,12 @@ mod backlog;
 
 use std::future::Future;
 use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use potluck_proto::sync::Mutex;
 use serde_json::{Value, json};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
@@ -215,10 +216,6 @@ fn room(what: &str) -> usize {
     columns.unwrap_or(COLUMNS).saturating_sub(2 + what.len() + 1 + BAR + 1)
 }
 
-fn locked(transfer: &Mutex<Transfer>) -> MutexGuard<'_, Transfer> {
-    transfer.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Meter {
     /// A bar for `total` bytes; 0 means unknown. Needs a Tokio runtime.
     pub(crate) fn bytes(screen: &Screen, what: &str, total: u64) -> Self {
@@ -236,7 +233,7 @@ impl Meter {
             let mut last = Instant::now();
             loop {
                 ticks.tick().await;
-                let mut transfer = locked(&transfer);
+                let mut transfer = transfer.lock();
                 let (mut done, mut sent, mut waiting) = (bar.position(), 0, 0);
                 if let Some(progress) = &transfer.progress {
                     done = progress.bytes_read.load(Ordering::Relaxed);
@@ -297,7 +294,7 @@ impl Meter {
     /// Takes the position from an upload's counters.
     pub(crate) fn follow(&mut self, progress: &Arc<Progress>, session: &Session) {
         if let Some(transfer) = &self.transfer {
-            let mut transfer = locked(transfer);
+            let mut transfer = transfer.lock();
             (transfer.progress, transfer.session) = (Some(progress.clone()), Some(session.clone()));
         }
     }
@@ -314,7 +311,7 @@ impl Meter {
     pub(crate) fn say(&self, text: impl Into<String>) {
         let text = text.into();
         match &self.transfer {
-            Some(transfer) => locked(transfer).note = text,
+            Some(transfer) => transfer.lock().note = text,
             None if self.what.is_empty() => self.bar.set_message(text),
             None => self.bar.set_message(format!("{}  {text}", self.what)),
         }

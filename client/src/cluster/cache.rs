@@ -2,11 +2,11 @@
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use potluck_proto::id::{NodeId, StripeId};
 use potluck_proto::stripe::{Scheme, SignedHeader};
+use potluck_proto::sync::Mutex;
 use tokio::sync::watch;
 
 use crate::lru::Lru;
@@ -50,21 +50,17 @@ impl Cache {
         }
     }
 
-    fn stripes(&self) -> MutexGuard<'_, Lru<StripeId, Known>> {
-        self.stripes.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) fn known(&self, stripe: &StripeId) -> Known {
-        self.stripes().get(stripe).cloned().unwrap_or_default()
+        self.stripes.lock().get(stripe).cloned().unwrap_or_default()
     }
 
     pub(super) fn header(&self, stripe: &StripeId) -> Option<SignedHeader> {
-        self.stripes().get(stripe).and_then(|known| known.header.clone())
+        self.stripes.lock().get(stripe).and_then(|known| known.header.clone())
     }
 
     /// Updates a stripe's entry, creating it if needed.
     pub(super) fn note(&self, stripe: &StripeId, change: impl FnOnce(&mut Known)) {
-        let mut stripes = self.stripes();
+        let mut stripes = self.stripes.lock();
         if let Some(known) = stripes.get(stripe) {
             change(known);
             return;
@@ -80,18 +76,18 @@ impl Cache {
     }
 
     pub(super) fn scheme(&self) -> Option<Scheme> {
-        *self.scheme.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.scheme.lock()
     }
 
     pub(super) fn note_scheme(&self, scheme: Scheme) {
-        *self.scheme.lock().unwrap_or_else(PoisonError::into_inner) = Some(scheme);
+        *self.scheme.lock() = Some(scheme);
     }
 
     /// Deduplicates reads of an uncached block. The first caller gets a guard to hold while it reads. Others wait and
     /// get `None`: the block is then cached, or they must read it themselves.
     pub(super) async fn flight(&self, stripe: StripeId, index: usize, block: u64) -> Option<Flight<'_>> {
         let key = (stripe, index, block);
-        let other = match self.flights().entry(key) {
+        let other = match self.flights.lock().entry(key) {
             Entry::Occupied(other) => other.get().clone(),
             Entry::Vacant(place) => {
                 let (ends, ended) = watch::channel(());
@@ -105,18 +101,14 @@ impl Cache {
         None
     }
 
-    fn flights(&self) -> MutexGuard<'_, HashMap<BlockKey, watch::Receiver<()>>> {
-        self.flights.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) fn block(&self, stripe: StripeId, index: usize, block: u64) -> Option<Bytes> {
-        let mut blocks = self.blocks.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut blocks = self.blocks.lock();
         blocks.get(&(stripe, index, block)).map(|bytes| bytes.clone())
     }
 
     /// Caches a verified block. Copies it, so that a slice does not pin a whole payload.
     pub(super) fn keep_block(&self, stripe: StripeId, index: usize, block: u64, bytes: &[u8]) {
-        let mut blocks = self.blocks.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut blocks = self.blocks.lock();
         blocks.insert((stripe, index, block), Bytes::copy_from_slice(bytes), bytes.len());
     }
 }
@@ -130,7 +122,7 @@ pub(super) struct Flight<'a> {
 
 impl Drop for Flight<'_> {
     fn drop(&mut self) {
-        self.cache.flights().remove(&self.key);
+        self.cache.flights.lock().remove(&self.key);
     }
 }
 
@@ -148,6 +140,6 @@ mod tests {
         assert!(futures_util::poll!(second.as_mut()).is_pending());
         drop(first);
         assert!(second.await.is_none());
-        assert!(cache.flight(stripe, 0, 7).await.is_some() && cache.flights().is_empty());
+        assert!(cache.flight(stripe, 0, 7).await.is_some() && cache.flights.lock().is_empty());
     }
 }

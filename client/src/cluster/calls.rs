@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use potluck_proto::id::NodeId;
+use potluck_proto::sync::Mutex;
 use potluck_proto::transport::{CallError, Endpoint, Peer, Rate};
 use potluck_proto::wire::{reply, request};
 use rand::RngExt;
@@ -65,12 +66,8 @@ struct Lane {
 }
 
 impl Lane {
-    fn reaching(&self) -> MutexGuard<'_, Option<Instant>> {
-        self.reaching.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn hedge_after(&self, bytes: usize) -> Duration {
-        self.latency.lock().unwrap_or_else(PoisonError::into_inner).hedge_after(bytes)
+        self.latency.lock().hedge_after(bytes)
     }
 }
 
@@ -153,7 +150,7 @@ impl Calls {
     }
 
     pub(super) fn with_rng<T>(&self, work: impl FnOnce(&mut StdRng) -> T) -> T {
-        work(&mut self.rng.lock().unwrap_or_else(PoisonError::into_inner))
+        work(&mut self.rng.lock())
     }
 
     /// A random duration of 0.5 to 1.5 times `about`.
@@ -163,7 +160,7 @@ impl Calls {
 
     /// Only known nodes get lanes, so the member table bounds their number.
     fn lane(&self, node: NodeId) -> Arc<Lane> {
-        let mut lanes = self.lanes.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut lanes = self.lanes.lock();
         let lane = || {
             Arc::new(Lane {
                 turn: Semaphore::new(CALLS_PER_NODE),
@@ -187,7 +184,7 @@ impl Calls {
 
     /// Whether a node seems unreachable: it is silent while others answer, or connecting takes too long.
     pub(super) fn is_unreached(&self, node: &NodeId) -> bool {
-        let since = *self.lane(*node).reaching();
+        let since = *self.lane(*node).reaching.lock();
         let is_away = since.is_some_and(|since| UNREACHED.contains(&since.elapsed())) && !self.is_connected(node);
         is_away || self.silence(node) >= SILENT
     }
@@ -260,16 +257,16 @@ impl Calls {
         let _turn = Turn { permit: Some(turn), ended: &self.ended };
         let begun = Instant::now();
         if !self.is_connected(&node) {
-            let mut reaching = lane.reaching();
+            let mut reaching = lane.reaching.lock();
             *reaching = reaching.filter(|since| since.elapsed() < UNREACHED.end).or(Some(begun));
         }
         let payload = if payload.is_empty() { Vec::new() } else { vec![payload] };
         let answer = self.endpoint.call(&peer, request, payload, until - begun).await;
-        *lane.reaching() = None;
+        *lane.reaching.lock() = None;
         tracing::trace!(node = %node.short(), took = ?begun.elapsed(), answered = answer.is_ok(), "a call has ended");
         match &answer {
             Ok((_, bytes)) => {
-                let mut latency = lane.latency.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut latency = lane.latency.lock();
                 latency.count(begun.elapsed(), bytes.len());
                 self.members.answered(node);
             }
@@ -303,7 +300,7 @@ impl Calls {
         loop {
             let mut ended = pin!(self.ended.notified());
             ended.as_mut().enable();
-            let lanes = self.lanes.lock().unwrap_or_else(PoisonError::into_inner).clone();
+            let lanes = self.lanes.lock().clone();
             let is_busy = |(node, lane): &(&NodeId, &Arc<Lane>)| {
                 lane.turn.available_permits() < CALLS_PER_NODE && self.silence(node) < HEDGE_MIN
             };

@@ -1,11 +1,11 @@
 //! Collects nodes' times from member exchanges, so that users can be warned about a wrong local clock.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use potluck_proto::clocks::{ahead_of, judge};
 use potluck_proto::id::NodeId;
+use potluck_proto::sync::Mutex;
 use tokio::time::Instant;
 
 use super::Cluster;
@@ -19,12 +19,12 @@ impl Clocks {
     pub(super) fn heard(&self, from: NodeId, time_ms: u64, round_trip: Duration) {
         if time_ms != 0 {
             let halfway = time_ms.saturating_add(round_trip.as_millis() as u64 / 2);
-            self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(from, (halfway, Instant::now()));
+            self.0.lock().insert(from, (halfway, Instant::now()));
         }
     }
 
     fn ahead_ms(&self, now_ms: u64) -> Option<i64> {
-        let heard = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let heard = self.0.lock();
         judge(heard.values().map(|(time_ms, at)| ahead_of(now_ms, *time_ms, 2 * at.elapsed())).collect())
     }
 }

@@ -4,7 +4,7 @@
 //! node that fails is away for some seconds, and one that answers is up.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -14,6 +14,7 @@ use potluck_proto::id::{ClusterId, Digest, NodeId, VaultId};
 use potluck_proto::member::MemberTable;
 use potluck_proto::replica::ReplicaList;
 use potluck_proto::ring::Ring;
+use potluck_proto::sync::Mutex;
 use potluck_proto::transport::{CallError, Endpoint, Peer};
 use potluck_proto::wire::{self, Code, reply, request};
 use prost::Message;
@@ -157,15 +158,11 @@ impl Members {
         }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Tells an endpoint how to reach members behind routers.
     pub(super) fn guide(&self, endpoint: &Endpoint) {
         let state = self.state.clone();
         endpoint.guide(move |key| {
-            let (state, now) = (state.lock().unwrap_or_else(PoisonError::into_inner), Instant::now());
+            let (state, now) = (state.lock(), Instant::now());
             state.table.directions(&key.into(), |node| state.up(node, now))
         });
     }
@@ -174,7 +171,7 @@ impl Members {
     #[must_use]
     pub fn view(&self) -> View {
         let now = Instant::now();
-        let state = self.state();
+        let state = self.state.lock();
         let up = state.table.members().map(|record| record.node()).filter(|node| state.up(node, now)).collect();
         View { table: state.table.clone(), digest: state.digest, ring: state.ring.clone(), up }
     }
@@ -182,38 +179,38 @@ impl Members {
     /// The ring of the members.
     #[must_use]
     pub fn ring(&self) -> Arc<Ring> {
-        self.state().ring.clone()
+        self.state.lock().ring.clone()
     }
 
     /// A node's addresses; `None` if the node is unknown.
     #[must_use]
     pub fn peer(&self, node: &NodeId) -> Option<Peer> {
-        self.state().table.peer(node)
+        self.state.lock().table.peer(node)
     }
 
     /// Whether a node is up, as far as is known.
     #[must_use]
     pub fn is_up(&self, node: &NodeId) -> bool {
-        self.state().up(node, Instant::now())
+        self.state.lock().up(node, Instant::now())
     }
 
     /// Whether a node is known to be down: the nodes asked cannot reach it, or none of them answers, and it has not
     /// answered this client since. A failed call alone does not count.
     #[must_use]
     pub fn is_down(&self, node: &NodeId) -> bool {
-        let state = self.state();
+        let state = self.state.lock();
         state.alone || (!state.said_up.is_empty() && !state.said_up.contains(node))
     }
 
     /// Whether the last call to a node failed, however long ago.
     pub(super) fn is_silent(&self, node: &NodeId) -> bool {
-        self.state().away.contains_key(node)
+        self.state.lock().away.contains_key(node)
     }
 
     /// The table for storing on disk: an encoded [`wire::Table`], for [`Members::decode_table`].
     #[must_use]
     pub fn table_bytes(&self) -> Vec<u8> {
-        self.state().table.to_wire().encode_to_vec()
+        self.state.lock().table.to_wire().encode_to_vec()
     }
 
     /// Decodes [`Members::table_bytes`]; `None` if the bytes are damaged. The records are verified later.
@@ -224,7 +221,7 @@ impl Members {
 
     /// Merges a table's genuine records.
     pub fn merge(&self, table: &wire::Table) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let mut own = (*state.table).clone();
         let merged = own.merge(table);
         if merged.refused > 0 {
@@ -239,7 +236,7 @@ impl Members {
 
     /// Records the nodes that `from` reports up. With `anew`, discards earlier reports.
     fn hear(&self, up: &[Bytes], from: NodeId, anew: bool) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if anew {
             state.said_up.clear();
         }
@@ -251,7 +248,7 @@ impl Members {
     }
 
     pub(super) fn answered(&self, node: NodeId) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.away.remove(&node);
         state.alone = false;
         if !state.said_up.is_empty() && state.table.record(&node).is_some() {
@@ -261,7 +258,7 @@ impl Members {
 
     /// Notes that a node could not be reached, or did not answer.
     pub(super) fn failed(&self, node: NodeId) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if state.table.record(&node).is_some() {
             state.away.insert(node, Instant::now() + AWAY);
         }
@@ -273,7 +270,7 @@ impl Members {
 
     /// Whether an exchange succeeded within `age`.
     pub(super) fn heard_within(&self, age: Duration) -> bool {
-        self.state().heard.is_some_and(|heard| heard.elapsed() < age)
+        self.state.lock().heard.is_some_and(|heard| heard.elapsed() < age)
     }
 }
 
@@ -353,7 +350,7 @@ impl Cluster {
             tried += exchanges.len() - before;
         }
         if answers.is_empty() {
-            self.members().state().alone = true;
+            self.members().state.lock().alone = true;
             return Err(Disconnected { known, tried, last, revoked });
         }
         for (turn, (node, up)) in answers.iter().enumerate() {
@@ -441,7 +438,7 @@ mod tests {
         members.answered(nodes[2]);
         assert!(members.is_up(&nodes[2]));
         let later = Instant::now() + AWAY;
-        assert!(members.state().up(&nodes[0], later), "said to be up, and the failure is long ago");
+        assert!(members.state.lock().up(&nodes[0], later), "said to be up, and the failure is long ago");
         assert!(nodes.iter().all(|node| !members.is_down(node)), "a failure alone is no word of others");
         members.hear(&[id(nodes[0])], nodes[1], true);
         assert!(members.is_down(&nodes[2]));

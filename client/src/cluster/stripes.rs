@@ -4,7 +4,6 @@
 //! size, and watches for slow or silent nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -13,6 +12,7 @@ use potluck_proto::human;
 use potluck_proto::id::NodeId;
 use potluck_proto::scheme::{self, TooSmall};
 use potluck_proto::stripe::{Scheme, SignedHeader};
+use potluck_proto::sync::Mutex;
 use potluck_proto::transport::{CallError, frame_time};
 use potluck_proto::wire::{self, Code, reply, request};
 use tokio::time::Instant;
@@ -141,7 +141,7 @@ impl Cluster {
             if let Some(verdict) = placing.verdict() {
                 break verdict;
             }
-            let over = *moved.lock().unwrap_or_else(PoisonError::into_inner) + longest;
+            let over = *moved.lock() + longest;
             let wake = placing.wake().unwrap_or(over).min(over).min(Instant::now() + LOOK);
             let event = tokio::select! {
                 biased;
@@ -251,7 +251,7 @@ impl Cluster {
 }
 
 fn note(moved: &Mutex<Instant>) {
-    *moved.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
+    *moved.lock() = Instant::now();
 }
 
 fn check(header: &SignedHeader, shards: &[Bytes]) -> Result<(), PutError> {

@@ -5,9 +5,9 @@
 //! queued.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use potluck_proto::sync::Mutex;
 use potluck_proto::transport::frame_time;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
@@ -86,10 +86,6 @@ pub(super) struct Uplink {
 }
 
 impl Uplink {
-    fn sending(&self) -> MutexGuard<'_, Sending> {
-        self.sending.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Waits until a shard of `bytes` may be sent, calling `waits` periodically.
     pub(super) async fn turn(&self, bytes: u64, mut waits: impl FnMut()) -> Place<'_> {
         let mut next = std::pin::pin!(self.next.lock());
@@ -102,7 +98,7 @@ impl Uplink {
         loop {
             let ended = self.ended.notified();
             {
-                let mut sending = self.sending();
+                let mut sending = self.sending.lock();
                 if sending.fits(sending.shards.values().sum(), bytes) {
                     let on_trial = sending.rate.is_none();
                     return Place { uplink: self, number: sending.begin(bytes), on_trial };
@@ -129,7 +125,7 @@ impl Place<'_> {
         loop {
             sleep(LOOK).await;
             let delivered = delivered();
-            let mut sending = self.uplink.sending();
+            let mut sending = self.uplink.sending.lock();
             sending.look(Instant::now(), delivered);
             if self.on_trial && sending.is_crowded(self.number) {
                 return;
@@ -140,7 +136,7 @@ impl Place<'_> {
 
 impl Drop for Place<'_> {
     fn drop(&mut self) {
-        self.uplink.sending().shards.remove(&self.number);
+        self.uplink.sending.lock().shards.remove(&self.number);
         self.uplink.ended.notify_one();
     }
 }

@@ -8,12 +8,12 @@ use std::fs::File;
 use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use potluck_proto::durable;
 use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
 use potluck_proto::id::{ChunkId, Digest, ID_LEN, StripeId};
 use potluck_proto::sweep::Sweep;
+use potluck_proto::sync::Mutex;
 
 use crate::vault::entry::ChunkRef;
 use crate::vault::keys::VaultKeys;
@@ -165,30 +165,26 @@ impl Index {
         Ok(Self { file, key, places: Mutex::new(places) })
     }
 
-    fn places(&self) -> MutexGuard<'_, Places> {
-        self.places.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) fn find(&self, id: &ChunkId) -> Option<ChunkRef> {
-        let record = *self.places().by_id.get(&prefix(id))?;
+        let record = *self.places.lock().by_id.get(&prefix(id))?;
         let mut bytes = [0; RECORD];
         self.file.read_exact_at(&mut bytes, (u64::from(record) + 1) * RECORD as u64).ok()?;
         let (chunk, stripe) = decode(&self.key, &bytes)?;
-        (chunk.id == *id && !self.places().lost.contains(&stripe)).then_some(chunk)
+        (chunk.id == *id && !self.places.lock().lost.contains(&stripe)).then_some(chunk)
     }
 
     pub(super) fn stripes(&self) -> Vec<StripeId> {
-        self.places().stripes.iter().copied().collect()
+        self.places.lock().stripes.iter().copied().collect()
     }
 
     /// Stops deduplicating against these stripes.
     pub(super) fn distrust(&self, stripes: impl Iterator<Item = StripeId>) {
-        self.places().lost.extend(stripes);
+        self.places.lock().lost.extend(stripes);
     }
 
     /// Whether the pointer leads into a distrusted stripe.
     pub(super) fn is_lost(&self, pointer: &PendingPointer) -> bool {
-        matches!(&pointer.stripe, StripeRef::Sealed(stripe) if self.places().lost.contains(stripe))
+        matches!(&pointer.stripe, StripeRef::Sealed(stripe) if self.places.lock().lost.contains(stripe))
     }
 
     /// Records chunks that nodes have stored.
@@ -196,7 +192,7 @@ impl Index {
         let chunks: Vec<(ChunkRef, Pointer)> = chunks.collect();
         let bytes: Vec<u8> = chunks.iter().flat_map(|(chunk, at)| encode(&self.key, chunk, at)).collect();
         // Hold the lock while writing, because the record count gives the offset.
-        let mut places = self.places();
+        let mut places = self.places.lock();
         if places.records as usize + chunks.len() > MOST {
             return Ok(());
         }

@@ -1,10 +1,10 @@
 //! Rides out network outages, such as a router restart or a switch of networks.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use potluck_proto::id::NodeId;
 use potluck_proto::quorum::{head_quorum, head_replicas};
+use potluck_proto::sync::Mutex;
 use tokio::time::Instant;
 
 use super::Session;
@@ -44,14 +44,10 @@ impl Outage {
         Self { cluster, patience: Mutex::default() }
     }
 
-    fn patience(&self) -> MutexGuard<'_, Patience> {
-        self.patience.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Whether an operation that has just failed still has time for a retry.
     pub(super) fn has_time(&self, until: &mut Until) -> bool {
         let now = Instant::now();
-        now < *until.0.get_or_insert_with(|| now + self.patience().longest)
+        now < *until.0.get_or_insert_with(|| now + self.patience.lock().longest)
     }
 
     /// Waits between two attempts, with jitter.
@@ -65,7 +61,7 @@ impl Outage {
     }
 
     fn are_too_few(&self, reached: usize) -> bool {
-        let Some(needed) = self.patience().needed else { return reached == 0 };
+        let Some(needed) = self.patience.lock().needed else { return reached == 0 };
         let all = self.cluster.members().ring().len();
         let replicas = head_replicas(all);
         reached < needed || reached * replicas < head_quorum(replicas) * all
@@ -78,7 +74,7 @@ impl Outage {
             return false;
         }
         if !self.is_on() {
-            let is_new = self.patience().last.is_some_and(|last| last.elapsed() < RETURN);
+            let is_new = self.patience.lock().last.is_some_and(|last| last.elapsed() < RETURN);
             // Finding many nodes silent can take so long that the first no longer counts as away.
             let is_unsure = self.are_too_few(self.cluster.count_not_silent());
             if is_new || is_unsure {
@@ -88,10 +84,10 @@ impl Outage {
         }
         tracing::info!(reached = self.cluster.count_reached(), "too few nodes can be reached: waiting for more");
         while self.is_on() {
-            self.patience().last = Some(Instant::now());
+            self.patience.lock().last = Some(Instant::now());
             self.pause().await;
             if !self.has_time(until) {
-                self.patience().longest = Duration::ZERO;
+                self.patience.lock().longest = Duration::ZERO;
                 return false;
             }
             if let Err(error) = self.cluster.refresh().await {
@@ -106,13 +102,13 @@ impl Session {
     /// Retries reads, puts and commits for up to `outage` while too few nodes are reachable to store anything.
     pub fn outlast(&self, outage: Duration) {
         let needed = Some(self.scheme().degraded_minimum());
-        *self.inner.outage.patience() = Patience { longest: outage, needed, last: None };
+        *self.inner.outage.patience.lock() = Patience { longest: outage, needed, last: None };
     }
 
     /// Like [`Session::outlast`], but waits only while no node is reachable. Even a few nodes may hold other data that
     /// the caller wants.
     pub fn outlast_silence(&self, outage: Duration) {
-        *self.inner.outage.patience() = Patience { longest: outage, needed: None, last: None };
+        *self.inner.outage.patience.lock() = Patience { longest: outage, needed: None, last: None };
     }
 
     /// Refreshes the member table and returns the nodes that are away.

@@ -9,11 +9,12 @@
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::io::Read;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use potluck_proto::id::{ChunkId, StripeId};
 use potluck_proto::stripe::{DATA_LIMIT, Scheme, padded_len, shard_len};
+use potluck_proto::sync::Mutex;
 use potluck_proto::transport::Executor;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::task::{JoinHandle, JoinSet};
@@ -89,12 +90,8 @@ struct Board {
 }
 
 impl Board {
-    fn fates(&self) -> MutexGuard<'_, Fates> {
-        self.fates.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn change(&self, change: impl FnOnce(&mut Fates)) {
-        change(&mut self.fates());
+        change(&mut self.fates.lock());
         self.changed.notify_waiters();
     }
 
@@ -106,7 +103,7 @@ impl Board {
             // Subscribe before checking, so that no change is missed.
             changed.as_mut().enable();
             {
-                let mut fates = self.fates();
+                let mut fates = self.fates.lock();
                 if let Some(error) = fates.failed.take() {
                     // The first caller gets the real error, and the upload stays failed.
                     fates.failed = Some(SessionError::Internal("this upload has already failed".into()));
@@ -141,7 +138,7 @@ pub(super) enum Sealed {
 
 impl Sealers {
     fn known(&self, id: &ChunkId) -> Option<ChunkRef> {
-        let known = self.known.lock().unwrap_or_else(PoisonError::into_inner).get(id).copied();
+        let known = self.known.lock().get(id).copied();
         match known {
             Some((pointer, size)) => Some(ChunkRef { id: *id, size, pointer }),
             None => self.index.get()?.find(id),
@@ -152,7 +149,7 @@ impl Sealers {
         if self.index.get().is_some_and(|index| index.is_lost(&chunk.pointer)) {
             return;
         }
-        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.known.lock();
         if known.len() < KNOWN {
             known.insert(chunk.id, (chunk.pointer, chunk.size));
         }
@@ -197,13 +194,13 @@ impl Sealers {
     }
 
     fn with_sealer<T>(&self, work: impl FnOnce(&mut Sealer) -> Result<T, SealError>) -> Result<T, SealError> {
-        let idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner).pop();
+        let idle = self.idle.lock().pop();
         let mut sealer = match idle {
             Some(sealer) => sealer,
             None => Sealer::with_level(&self.keys, self.level.get().copied().unwrap_or(seal::ZSTD_LEVEL))?,
         };
         let sealed = work(&mut sealer)?;
-        let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut idle = self.idle.lock();
         if idle.len() < SEALERS {
             idle.push(sealer);
         }
@@ -529,7 +526,7 @@ impl Upload {
         let sent = self.board.sent.load(Ordering::Relaxed);
         Progress::add(&progress.bytes_sent, sent - self.reported);
         self.reported = sent;
-        let (waiting, scheme) = (self.board.fates().under_way + self.data.packer.open_len(), self.data.scheme);
+        let (waiting, scheme) = (self.board.fates.lock().under_way + self.data.packer.open_len(), self.data.scheme);
         progress.bytes_waiting.store((waiting / scheme.k() * scheme.n()) as u64, Ordering::Relaxed);
     }
 
@@ -580,7 +577,11 @@ impl Upload {
     /// Like [`Upload::flush`], but leaves a small remainder to go with the commit, which saves a round trip.
     pub(super) async fn flush_most(&mut self, progress: &Progress) -> Result<(), SessionError> {
         let open = self.data.packer.open_len() + self.spine.packer.open_len();
-        if self.board.fates().under_way + open <= LITTLE { Ok(()) } else { self.flush_over(LITTLE, progress).await }
+        if self.board.fates.lock().under_way + open <= LITTLE {
+            Ok(())
+        } else {
+            self.flush_over(LITTLE, progress).await
+        }
     }
 
     /// Flushes everything except an open spine stripe of at most `little` bytes.
@@ -632,7 +633,7 @@ impl Upload {
 
     /// The totals since the last call.
     pub(super) fn take_totals(&mut self) -> Totals {
-        let mut fates = self.board.fates();
+        let mut fates = self.board.fates.lock();
         let (stripes, bytes) = (std::mem::take(&mut fates.stripes), std::mem::take(&mut fates.bytes));
         let least = fates.least.take();
         Totals {
@@ -650,7 +651,7 @@ impl Upload {
 
     /// Tells the packers the ids of stripes that were coded meanwhile.
     fn learn(&mut self) {
-        for (sequence, id) in std::mem::take(&mut self.board.fates().coded) {
+        for (sequence, id) in std::mem::take(&mut self.board.fates.lock().coded) {
             self.data.packer.finished(sequence, id);
             self.spine.packer.finished(sequence, id);
         }
@@ -717,7 +718,7 @@ impl NodeStore for Upload {
         {
             self.board.wait(|fates| fates.coded.contains_key(&sequence).then_some(())).await?;
         }
-        let coded = |sequence| self.board.fates().coded.get(&sequence).copied();
+        let coded = |sequence| self.board.fates.lock().coded.get(&sequence).copied();
         let sealed = pointer.resolve(|sequence| self.spine.packer.resolve(sequence).or_else(|| coded(sequence)))?;
         if pointer.stripe != StripeRef::Sealed(sealed.stripe) {
             // The stripe may still be in flight.

@@ -42,7 +42,7 @@ pub(crate) async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
 
 /// Acts on the current counts. Vaults already `given` to the trash since the start need no new scan.
 async fn look(core: &Arc<Core>, given: &mut BTreeSet<VaultId>) -> Result<(), StoreError> {
-    let (view, before, running_ms) = (core.membership.view(), core.endings.counts().clone(), core.running_ms());
+    let (view, before, running_ms) = (core.membership.view(), core.endings.counts.lock().clone(), core.running_ms());
     let (counts, over) = judge(stated(&view.table), &before, running_ms);
     let was_over = before.iter().filter(|(_, count)| count.left(running_ms).is_zero()).map(|(vault, _)| *vault);
     let back: BTreeSet<VaultId> = was_over.filter(|vault| !over.contains(vault)).collect();

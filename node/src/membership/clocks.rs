@@ -2,11 +2,11 @@
 //! operator, but no decision depends on it.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use potluck_proto::clocks::{ADVICE, ahead_of, judge, wrong};
 use potluck_proto::id::NodeId;
+use potluck_proto::sync::Mutex;
 
 use super::Moment;
 
@@ -42,16 +42,12 @@ struct State {
 pub struct Clocks(Mutex<State>);
 
 impl Clocks {
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Records a member's time, received at `now` after `round_trip`. Older versions send 0, which is ignored.
     pub fn heard(&self, from: NodeId, time_ms: u64, round_trip: Duration, now: Moment) {
         if time_ms == 0 {
             return;
         }
-        let mut state = self.state();
+        let mut state = self.0.lock();
         state.heard.retain(|heard| heard.from != from && heard.counts(now));
         state.heard.push_back(Heard { from, ahead_ms: ahead_of(now.wall_ms, time_ms, round_trip), at: now });
         let surplus = state.heard.len().saturating_sub(HEARD);
@@ -70,7 +66,7 @@ impl Clocks {
     /// Milliseconds by which this node's clock is ahead, negative if behind; `None` with too few reports.
     #[must_use]
     pub fn ahead_ms(&self, now: Moment) -> Option<i64> {
-        self.state().ahead_ms(now)
+        self.0.lock().ahead_ms(now)
     }
 }
 
@@ -119,6 +115,6 @@ mod tests {
         assert_eq!(clocks.ahead_ms(at(6, 0)), Some(0));
         assert_eq!(clocks.ahead_ms(at(4000, 0)), None, "others' clocks may have been set since");
         (0..100).for_each(|node| hear(node, 4000, 0));
-        assert_eq!(clocks.state().heard.len(), HEARD);
+        assert_eq!(clocks.0.lock().heard.len(), HEARD);
     }
 }

@@ -3,9 +3,9 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::sync::{Mutex, PoisonError};
 
 use potluck_proto::id::NodeId;
+use potluck_proto::sync::Mutex;
 use potluck_proto::whereabouts::is_global_ipv4;
 
 use crate::route::{Family, own_address, same_network};
@@ -26,7 +26,7 @@ pub struct Outside(Mutex<VecDeque<(NodeId, IpAddr)>>);
 impl Outside {
     /// Records the address at which a peer sees this node.
     pub fn heard(&self, from: NodeId, seen: IpAddr) {
-        let mut heard = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut heard = self.0.lock();
         heard.retain(|(node, _)| *node != from);
         heard.push_back((from, seen));
         let surplus = heard.len().saturating_sub(HEARD);
@@ -37,7 +37,7 @@ impl Outside {
     #[must_use]
     pub fn agreed(&self, others: usize) -> Vec<IpAddr> {
         let mut counts: BTreeMap<IpAddr, usize> = BTreeMap::new();
-        for (_, seen) in &*self.0.lock().unwrap_or_else(PoisonError::into_inner) {
+        for (_, seen) in &*self.0.lock() {
             *counts.entry(*seen).or_default() += 1;
         }
         let can_be_dialled = |ip: &IpAddr| !ip.is_loopback() && !ip.is_unspecified();

@@ -7,12 +7,13 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 use std::num::{NonZeroU32, NonZeroUsize};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes};
 use foca::{Codec, Foca, Identity, Member, NoCustomBroadcast, Notification, PostcardCodec, Runtime, State, Timer};
 use potluck_proto::id::NodeId;
+use potluck_proto::sync::Mutex;
 use potluck_proto::transport::{DATAGRAM_LIMIT, Endpoint, Peer};
 use prometheus::IntCounter;
 use rand::rngs::StdRng;
@@ -382,7 +383,7 @@ impl Swim {
     fn take_up(&mut self, nodes: Vec<NodeId>) {
         let view = self.membership.view();
         let lives: Vec<Life> = {
-            let doubts = self.doubts();
+            let doubts = self.doubts.lock();
             let is_news = |node: &NodeId| *node != view.me && (!view.is_up(node) || doubts.nodes.contains(node));
             let life = |node| view.table.record(&node).map(|record| Life::new(node, record.life));
             nodes.into_iter().filter(is_news).filter_map(life).collect()
@@ -405,7 +406,7 @@ impl Swim {
         self.heard.insert(node, Instant::now());
         let is_sure = {
             // While this lock is held, no failing probe can mark the node down.
-            let mut doubts = self.doubts();
+            let mut doubts = self.doubts.lock();
             doubts.failed.remove(&node);
             !doubts.nodes.contains(&node) && self.membership.view().is_up(&node)
         };
@@ -419,7 +420,7 @@ impl Swim {
         self.look_at = now + UNHEARD_LOOK;
         let view = self.membership.view();
         self.heard.retain(|node, _| view.table.record(node).is_some());
-        self.doubts().failed.retain(|node, _| view.table.record(node).is_some());
+        self.doubts.lock().failed.retain(|node, _| view.table.record(node).is_some());
         let patience = UNHEARD + UNHEARD_ROUNDS * config(self.size).probe_period * self.size;
         let last = |node: &NodeId| self.heard.get(node).copied().max(view.up.get(node).copied());
         let unheard = view.others_up().filter(|node| last(node).is_some_and(|last| now - last > patience));
@@ -437,7 +438,7 @@ impl Swim {
             return;
         }
         self.effects.down.retain(|node| *node != from);
-        self.doubts().nodes.remove(&from);
+        self.doubts.lock().nodes.remove(&from);
         if self.membership.set_up(from, false) {
             tracing::info!(node = %from.short(), "down: it has said goodbye");
         }
@@ -510,7 +511,7 @@ impl Swim {
         }
         for node in std::mem::take(&mut self.effects.up) {
             let news = {
-                let mut doubts = self.doubts();
+                let mut doubts = self.doubts.lock();
                 if doubts.failed.get(&node).is_some_and(|failed| *failed >= MISBELIEVED) {
                     continue;
                 }
@@ -538,7 +539,7 @@ impl Swim {
     /// answers stays in doubt, and is probed until it fails or SWIM considers it up.
     fn confirm(&mut self, node: NodeId) {
         {
-            let mut doubts = self.doubts();
+            let mut doubts = self.doubts.lock();
             if !doubts.nodes.insert(node) || !doubts.probed.insert(node) {
                 return;
             }
@@ -554,7 +555,7 @@ impl Swim {
                 drop(permit);
                 let (is_over, is_news) = {
                     // Hold the lock until the node is marked down: SWIM may report it up right now, and only once.
-                    let mut doubts = doubts.lock().unwrap_or_else(PoisonError::into_inner);
+                    let mut doubts = doubts.lock();
                     if !answers {
                         *doubts.failed.entry(node).or_default() += 1;
                     }
@@ -577,17 +578,13 @@ impl Swim {
                 }
                 // Sleep even if SWIM has the node back, so that repeated false reports cause no extra probes.
                 tokio::time::sleep(DOUBT_INTERVAL + spread).await;
-                let mut doubts = doubts.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut doubts = doubts.lock();
                 if !doubts.nodes.contains(&node) {
                     doubts.probed.remove(&node);
                     return;
                 }
             }
         });
-    }
-
-    fn doubts(&self) -> MutexGuard<'_, Doubts> {
-        self.doubts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

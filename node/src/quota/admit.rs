@@ -39,7 +39,7 @@ fn account(core: &Core, header: &SignedHeader) -> Option<Account> {
     (quota > 0).then(|| Account {
         part: part_of(quota, view.ring.share(&view.me), header.scheme),
         owned: core.store.owned(&header.vault),
-        ground: core.quotas.grounds().now.get(&header.vault).copied(),
+        ground: core.quotas.grounds.lock().now.get(&header.vault).copied(),
     })
 }
 
@@ -69,7 +69,7 @@ pub(crate) fn check(core: &Core, header: &SignedHeader, index: usize, by_node: b
 
 /// Accounts for a stored shard, so that a repair uses none of the reserve. Blocks on the disk.
 pub(crate) fn stored(core: &Core, header: &SignedHeader, room: Room) {
-    let ground = core.quotas.grounds().now.get(&header.vault).copied();
+    let ground = core.quotas.grounds.lock().now.get(&header.vault).copied();
     if let (Room::Repair, Some(ground)) = (room, ground) {
         core.quotas.set_ground(header.vault, Some(ground + u64::from(header.shard_len)));
     }

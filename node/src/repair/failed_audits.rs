@@ -4,9 +4,9 @@
 //! it may have the shard again.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use potluck_proto::id::{NodeId, StripeId};
+use potluck_proto::sync::Mutex;
 
 /// Most stripes tracked. Claims about further ones are believed.
 const REMEMBERED: usize = 65_536;
@@ -16,13 +16,9 @@ const REMEMBERED: usize = 65_536;
 pub struct FailedAudits(Mutex<BTreeMap<StripeId, BTreeSet<(NodeId, usize)>>>);
 
 impl FailedAudits {
-    fn stripes(&self) -> MutexGuard<'_, BTreeMap<StripeId, BTreeSet<(NodeId, usize)>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Records that a node did not prove this shard.
     pub fn add(&self, stripe: StripeId, node: NodeId, index: usize) {
-        let mut stripes = self.stripes();
+        let mut stripes = self.0.lock();
         if stripes.len() < REMEMBERED || stripes.contains_key(&stripe) {
             stripes.entry(stripe).or_default().insert((node, index));
         }
@@ -30,7 +26,7 @@ impl FailedAudits {
 
     /// Clears an entry: the node has proved the shard, or no longer claims it.
     pub fn remove(&self, stripe: &StripeId, node: NodeId, index: usize) {
-        let mut stripes = self.stripes();
+        let mut stripes = self.0.lock();
         if let Some(claims) = stripes.get_mut(stripe) {
             claims.remove(&(node, index));
             if claims.is_empty() {
@@ -42,7 +38,7 @@ impl FailedAudits {
     /// A stripe's failed claims, as node and index.
     #[must_use]
     pub fn of(&self, stripe: &StripeId) -> BTreeSet<(NodeId, usize)> {
-        self.stripes().get(stripe).cloned().unwrap_or_default()
+        self.0.lock().get(stripe).cloned().unwrap_or_default()
     }
 }
 

@@ -3,11 +3,11 @@
 //! Nothing depends on delivery: a peer that misses a notice finds out when it next asks.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, PoisonError};
 
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt};
 use potluck_proto::id::{NodeId, StripeId};
+use potluck_proto::sync::Mutex;
 use potluck_proto::wire::{self, request};
 
 use super::census::NodesByStripe;
@@ -46,13 +46,12 @@ pub(super) async fn lost(core: &Core, ledger: &Ledger, stripes: &[StripeId]) {
 /// Alerts nodes, a few at a time. After one failure a node is skipped, since each further alert would time out too.
 async fn tell(core: &Core, view: &View, alerts: impl Iterator<Item = (NodeId, wire::Alert)>) {
     let silent = &Mutex::new(BTreeSet::new());
-    let silent = || silent.lock().unwrap_or_else(PoisonError::into_inner);
     let calls = alerts.map(|(node, alert)| async move {
-        let Some(peer) = view.peer(&node).filter(|_| !silent().contains(&node)) else { return };
+        let Some(peer) = view.peer(&node).filter(|_| !silent.lock().contains(&node)) else { return };
         let alert = request::Kind::Alert(alert);
         if let Err(error) = core.endpoint.call(&peer, alert, Vec::new(), ASK_DEADLINE).await {
             tracing::debug!(%error, "an alert was not delivered");
-            silent().insert(node);
+            silent.lock().insert(node);
         }
     });
     stream::iter(calls).buffer_unordered(ASKED_AT_ONCE).collect::<Vec<()>>().await;

@@ -5,12 +5,12 @@
 //! that have used up their quota.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use potluck_proto::cert::VaultCert;
 use potluck_proto::id::{NodeId, VaultId};
 use potluck_proto::member::{MemberRecord, MemberTable};
+use potluck_proto::sync::Mutex;
 use tokio::time::Instant;
 
 use crate::store::VaultTag;
@@ -112,17 +112,13 @@ pub fn pause(first: Duration, times: u32) -> Duration {
 }
 
 impl Refusals {
-    fn known(&self) -> MutexGuard<'_, BTreeMap<(Option<VaultTag>, NodeId), Refusal>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Records that a node refused a shard.
     pub fn add(&self, node: NodeId, refused: Refused, table: &MemberTable, now: Instant) {
         let (key, len, then) = match refused {
             Refused::Room { len } => ((None, node), len, Then::of_node(table.record(&node).map(|record| &**record))),
             Refused::Quota { vault } => ((Some(VaultTag::from(&vault)), node), 0, Then::of_vault(vault, table)),
         };
-        let mut known = self.known();
+        let mut known = self.0.lock();
         if known.len() >= REMEMBERED && !known.contains_key(&key) {
             return;
         }
@@ -132,7 +128,7 @@ impl Refusals {
 
     /// Records that a node accepted a shard of this vault.
     pub fn remove(&self, node: NodeId, vault: &VaultId) {
-        let mut known = self.known();
+        let mut known = self.0.lock();
         if !known.is_empty() {
             known.remove(&(None, node));
             known.remove(&(Some(VaultTag::from(vault)), node));
@@ -142,7 +138,7 @@ impl Refusals {
     /// The nodes that refuse a vault's shard of `len` bytes.
     #[must_use]
     pub fn of(&self, vault: VaultTag, len: u32, now: Instant) -> Refusing {
-        let known = self.known();
+        let known = self.0.lock();
         let mut refusing = Refusing::default();
         if known.is_empty() {
             return refusing;
@@ -163,7 +159,7 @@ impl Refusals {
 
     /// Forgets the refusals whose node has gained room or whose vault has gained quota. Returns whether there were any.
     pub fn follow(&self, table: &MemberTable, now: Instant) -> bool {
-        let mut known = self.known();
+        let mut known = self.0.lock();
         // Keep the count beyond the pause, so that the next refusal backs off further.
         known.retain(|_, refusal| refusal.until + PAUSE_MOST > now);
         let before = known.len();

@@ -9,12 +9,12 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 use std::path::Path;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use potluck_proto::durable;
 use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
 use potluck_proto::id::NodeId;
+use potluck_proto::sync::Mutex;
 use tokio::time::Instant;
 
 /// Each audit multiplies the weight of earlier ones by this, so about the last twenty decide.
@@ -143,10 +143,6 @@ impl Peer {
 pub struct Scores(Mutex<BTreeMap<NodeId, Peer>>);
 
 impl Scores {
-    fn peers(&self) -> MutexGuard<'_, BTreeMap<NodeId, Peer>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Records whether a peer proved a shard that it claimed.
     pub fn audited(&self, node: NodeId, passed: bool) {
         self.count(node, f64::from(u8::from(passed)), f64::from(u8::from(!passed)));
@@ -154,7 +150,7 @@ impl Scores {
 
     /// Records that a peer has lost its shards, as its new lineage shows.
     pub fn lost(&self, node: NodeId) {
-        let mut peers = self.peers();
+        let mut peers = self.0.lock();
         let past = &mut peers.entry(node).or_default().past;
         past.push_back(Window::Lost);
         past.drain(..past.len().saturating_sub(WINDOWS));
@@ -162,15 +158,15 @@ impl Scores {
 
     /// Records that a peer which is up did not answer a challenge for a shard that it claimed.
     pub fn evaded(&self, node: NodeId, now: Instant) {
-        let last = self.peers().entry(node).or_default().evaded;
+        let last = self.0.lock().entry(node).or_default().evaded;
         if last.is_none_or(|last| now.saturating_duration_since(last) >= EVASION_PAUSE) {
             self.count(node, 0.0, EVASION);
-            self.peers().entry(node).or_default().evaded = Some(now);
+            self.0.lock().entry(node).or_default().evaded = Some(now);
         }
     }
 
     fn count(&self, node: NodeId, passed: f64, failed: f64) {
-        let mut peers = self.peers();
+        let mut peers = self.0.lock();
         let peer = peers.entry(node).or_default();
         let before = peer.trust();
         peer.audited(passed, failed);
@@ -183,7 +179,7 @@ impl Scores {
     /// Samples which members are up at this running time, and forgets all other nodes.
     pub fn saw(&self, members: impl IntoIterator<Item = (NodeId, bool)>, running_ms: u64) {
         let window = running_ms / WINDOW.as_millis() as u64;
-        let mut peers = self.peers();
+        let mut peers = self.0.lock();
         let mut before = std::mem::take(&mut *peers);
         for (node, up) in members {
             let mut peer = before.remove(&node).unwrap_or_default();
@@ -195,19 +191,19 @@ impl Scores {
     /// How far a peer is trusted.
     #[must_use]
     pub fn trust(&self, node: &NodeId) -> Trust {
-        self.peers().get(node).map_or(Trust::Full, Peer::trust)
+        self.0.lock().get(node).map_or(Trust::Full, Peer::trust)
     }
 
     /// Fraction of the time that a peer is up; a half if little is known.
     #[must_use]
     pub fn presence(&self, node: &NodeId) -> f64 {
-        self.peers().get(node).map_or(0.5, Peer::presence)
+        self.0.lock().get(node).map_or(0.5, Peer::presence)
     }
 
     /// The peers that are not fully trusted.
     #[must_use]
     pub fn doubted(&self) -> BTreeMap<NodeId, Trust> {
-        let peers = self.peers();
+        let peers = self.0.lock();
         let trusts = peers.iter().map(|(node, peer)| (*node, peer.trust()));
         trusts.filter(|(_, trust)| *trust != Trust::Full).collect()
     }
@@ -215,7 +211,7 @@ impl Scores {
     /// The peers that are distrusted for failed audits. Further audits may clear them.
     #[must_use]
     pub fn failing(&self) -> BTreeSet<NodeId> {
-        let peers = self.peers();
+        let peers = self.0.lock();
         let failing = peers.iter().filter(|(_, peer)| peer.failed > SUSPECT_FROM * (peer.passed + peer.failed));
         failing.map(|(node, _)| *node).collect()
     }
@@ -229,7 +225,7 @@ impl Scores {
     /// The absences last given to [`Scores::set_absences`].
     #[must_use]
     pub fn absences(&self) -> BTreeMap<NodeId, Absence> {
-        let peers = self.peers();
+        let peers = self.0.lock();
         let away = peers.iter().filter(|(_, peer)| !peer.absence.time.is_zero());
         away.map(|(node, peer)| (*node, peer.absence)).collect()
     }
@@ -237,14 +233,14 @@ impl Scores {
     /// When a peer with this record generation went away; `now` if this node has not noticed.
     #[must_use]
     pub fn away_since(&self, node: &NodeId, generation: Option<u64>, now: Instant) -> Instant {
-        let absence = self.peers().get(node).map(|peer| peer.absence);
+        let absence = self.0.lock().get(node).map(|peer| peer.absence);
         let absence = absence.filter(|absence| Some(absence.generation) == generation);
         absence.and_then(|absence| now.checked_sub(absence.time)).unwrap_or(now)
     }
 
     /// Stores the absences, so that they survive a restart.
     pub fn set_absences(&self, away: &BTreeMap<NodeId, Absence>) {
-        for (node, peer) in self.peers().iter_mut() {
+        for (node, peer) in self.0.lock().iter_mut() {
             peer.absence = away.get(node).copied().unwrap_or_default();
         }
     }
@@ -263,7 +259,7 @@ impl Scores {
     pub fn write(&self, folder: &Path) -> io::Result<()> {
         let mut encoder = Encoder::new();
         {
-            let peers = self.peers();
+            let peers = self.0.lock();
             encoder.u16(VERSION).varint(peers.len() as u64);
             for (node, peer) in &*peers {
                 let past: Vec<u8> = peer.past.iter().map(|window| *window as u8).collect();
@@ -369,7 +365,7 @@ mod tests {
         // Unobserved time does not count, and non-members are forgotten.
         assert_eq!(days(&new, 400, 1, |_| false), Trust::Full);
         new.saw([], 0);
-        assert!(new.peers().is_empty());
+        assert!(new.0.lock().is_empty());
     }
 
     #[test]
@@ -387,7 +383,7 @@ mod tests {
     #[test]
     fn it_is_written_down() {
         let folder = tempfile::tempdir().unwrap();
-        assert!(Scores::read(folder.path()).unwrap().peers().is_empty());
+        assert!(Scores::read(folder.path()).unwrap().0.lock().is_empty());
         let scores = Scores::default();
         audits(&scores, false, 5);
         days(&scores, 0, 9, |hour| hour % 24 < 3);
@@ -397,11 +393,11 @@ mod tests {
         scores.write(folder.path()).unwrap();
         let read = Scores::read(folder.path()).unwrap();
         assert_eq!(read.absences(), away);
-        let (mut read, written) = (read.peers()[&PEER].clone(), scores.peers()[&PEER].clone());
+        let (mut read, written) = (read.0.lock()[&PEER].clone(), scores.0.lock()[&PEER].clone());
         assert!((read.failed - written.failed).abs() < 1e-3);
         read.failed = written.failed;
         assert_eq!(read, written);
         std::fs::write(folder.path().join(FILE), b"\x01\x00\xff").unwrap();
-        assert!(Scores::read(folder.path()).unwrap().peers().is_empty());
+        assert!(Scores::read(folder.path()).unwrap().0.lock().is_empty());
     }
 }

@@ -5,10 +5,11 @@
 //! stripes with few shards.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use potluck_proto::id::VaultId;
+use potluck_proto::sync::Mutex;
 use tokio::time::Instant;
 
 /// How far a device may be ahead of the newest agreed sweep. A pruning device names the next sweep before any head
@@ -51,7 +52,7 @@ pub(super) struct Claims(Mutex<BTreeMap<VaultId, Arc<tokio::sync::Mutex<Answer>>
 impl Claims {
     /// A vault's entry, which one task refreshes while others wait; `None` if the cache is full.
     pub(super) fn about(&self, vault: VaultId, now: Instant) -> Option<Arc<tokio::sync::Mutex<Answer>>> {
-        let mut answers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut answers = self.0.lock();
         if answers.len() >= VAULTS && !answers.contains_key(&vault) {
             // A locked entry is being refreshed.
             answers.retain(|_, answer| !answer.try_lock().is_ok_and(|answer| !answer.is_fresh(now)));

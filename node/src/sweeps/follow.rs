@@ -62,7 +62,7 @@ pub(crate) async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
         }
         let began = Instant::now();
         let view = core.membership.view();
-        let told = std::mem::take(&mut core.sweeps.state().told);
+        let told = std::mem::take(&mut core.sweeps.state.lock().told);
         let everything = began >= next;
         let vaults: Vec<VaultId> = view.table.vaults().map(|cert| cert.vault()).collect();
         let mut left = false;
@@ -71,7 +71,7 @@ pub(crate) async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
             // Retry if an announced sweep cannot be confirmed.
             left |= found.is_none() && told.contains(&vault);
         }
-        let undone = |core: &Core| core.sweeps.state().followed.values().any(|followed| !followed.done);
+        let undone = |core: &Core| core.sweeps.state.lock().followed.values().any(|followed| !followed.done);
         if undone(&core) && view.majority() {
             tokio::select! {
                 biased;
@@ -93,7 +93,7 @@ pub(crate) async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
 async fn recall(core: &Arc<Core>) -> Result<(), StoreError> {
     let mut after = None;
     let (vaults, running_ms) = (Arc::new(core.sweeps.following(false).into_keys().collect()), core.running_ms());
-    while !core.sweeps.state().followed.is_empty() {
+    while !core.sweeps.state.lock().followed.is_empty() {
         let (shared, vaults) = (core.clone(), Arc::clone(&vaults));
         let sorted = core.executor.run(move || {
             let trashed = shared.store.trashed_by(u64::MAX, after, BATCH);
@@ -129,7 +129,7 @@ async fn carry_out(core: &Arc<Core>) -> Result<(), StoreError> {
     tracing::info!(shards = gone, "moved condemned shards to the trash");
     for (vault, number) in following {
         let done = {
-            let mut state = core.sweeps.state();
+            let mut state = core.sweeps.state.lock();
             let followed = state.followed.get_mut(&vault).filter(|followed| followed.sweep.number() == number);
             followed.is_some_and(|followed| !std::mem::replace(&mut followed.done, true))
         };

@@ -46,7 +46,7 @@ fn a_prune_reads_no_more_than_what_its_list_lacks() {
     sweeps.follow(vaults[0], StripeId([7; 32]), Sweep::new(1, &stripes[0][3..]));
     // The other sweep was applied long ago, and its vault has many newer stripes.
     sweeps.follow(vaults[1], StripeId([8; 32]), Sweep::new(1, &[]));
-    sweeps.state().followed.get_mut(&vaults[1]).unwrap().done = true;
+    sweeps.state.lock().followed.get_mut(&vaults[1]).unwrap().done = true;
 
     let undone: BTreeSet<VaultId> = sweeps.following(true).into_keys().collect();
     let before = disk.reads();

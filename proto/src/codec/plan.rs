@@ -4,12 +4,13 @@
 //! coefficients. So the crate stays the one definition of the code.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use reed_solomon_erasure::galois_8::ReedSolomon;
 
 use super::kernel::{Level, Rows};
 use crate::stripe::Scheme;
+use crate::sync::Mutex;
 
 /// Plans cached per scheme, at most 16 KiB each. While a few nodes are away, the stripes share few loss patterns.
 const PLANS_LIMIT: usize = 32;
@@ -64,12 +65,12 @@ impl Planner {
 
     fn plan(&self, chosen: &[usize]) -> Arc<Plan> {
         let bits = chosen.iter().fold(0u128, |bits, index| bits | 1 << index);
-        let kept = self.plans.lock().unwrap_or_else(PoisonError::into_inner).get(&bits).cloned();
+        let kept = self.plans.lock().get(&bits).cloned();
         if let Some(plan) = kept {
             return plan;
         }
         let plan = Arc::new(make(self.scheme, self.code.as_ref(), chosen));
-        let mut plans = self.plans.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut plans = self.plans.lock();
         if plans.len() >= PLANS_LIMIT {
             plans.pop_first();
         }

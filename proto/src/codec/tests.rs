@@ -161,7 +161,7 @@ fn instances_are_shared_and_bounded() -> Result<(), SchemeError> {
     for k in 1..3 * CODECS_LIMIT {
         codec(k, 7)?;
     }
-    let kept = super::CODECS.lock().unwrap_or_else(std::sync::PoisonError::into_inner).len();
+    let kept = super::CODECS.lock().len();
     assert!(kept <= CODECS_LIMIT, "{kept}");
     Ok(())
 }

@@ -2,9 +2,10 @@
 //! hash costs a hundredth of a verification.
 
 use std::collections::HashSet;
-use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
+use std::sync::LazyLock;
 
 use super::{Context, PublicKey};
+use crate::sync::Mutex;
 
 /// Signatures per generation, at 32 bytes each.
 const GENERATION: usize = 4096;
@@ -16,10 +17,6 @@ static VERIFIED: LazyLock<Mutex<Verified>> = LazyLock::new(Mutex::default);
 struct Verified {
     young: HashSet<[u8; 32]>,
     old: HashSet<[u8; 32]>,
-}
-
-fn verified() -> MutexGuard<'static, Verified> {
-    VERIFIED.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// The cache key: a hash of everything that the verification depends on.
@@ -35,12 +32,12 @@ impl Mark {
     }
 
     pub(super) fn is_known(&self) -> bool {
-        let verified = verified();
+        let verified = VERIFIED.lock();
         verified.young.contains(&self.0) || verified.old.contains(&self.0)
     }
 
     pub(super) fn remember(self) {
-        let mut verified = verified();
+        let mut verified = VERIFIED.lock();
         if verified.young.len() >= GENERATION {
             verified.old = std::mem::take(&mut verified.young);
         }

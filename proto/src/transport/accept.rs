@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
@@ -10,6 +10,7 @@ use tokio::time::timeout;
 use super::limits::HANDSHAKES;
 use super::shared::{Shared, State};
 use super::{Caller, Gate, Limits, close_code, hello, link, routes, tls};
+use crate::sync::Mutex;
 
 /// Accepts connections until the endpoint ends, and marks it as failed unless it was closed.
 pub(super) async fn run(shared: Arc<Shared>) {
@@ -79,7 +80,7 @@ impl Door {
         if network.is_loopback() {
             return Some(IpPlace(None));
         }
-        let mut per_ip = self.per_ip.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut per_ip = self.per_ip.lock();
         let count = per_ip.entry(network).or_insert(0);
         if *count >= limit {
             return None;
@@ -106,7 +107,7 @@ struct IpPlace(Option<(PerIp, IpAddr)>);
 impl Drop for IpPlace {
     fn drop(&mut self) {
         let Some((per_ip, network)) = &self.0 else { return };
-        let mut per_ip = per_ip.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut per_ip = per_ip.lock();
         if let Some(count) = per_ip.get_mut(network) {
             *count -= 1;
             if *count == 0 {
@@ -173,7 +174,7 @@ mod tests {
         let (first, second) = (door.ip_place(ip, 2), door.ip_place(ip, 2));
         assert!(first.is_some() && second.is_some() && door.ip_place(ip, 2).is_none());
         drop((first, second));
-        assert!(door.per_ip.lock().unwrap().is_empty());
+        assert!(door.per_ip.lock().is_empty());
         assert!((0..9).map(|_| door.ip_place("127.0.0.1".parse().unwrap(), 2)).all(|place| place.is_some()));
     }
 }

@@ -14,7 +14,7 @@ use super::link::Link;
 use super::relay::party;
 use super::routes::{Hop, may_name, parse_address};
 use super::shared::Shared;
-use super::switch::{self, locked};
+use super::switch;
 use super::{CallError, Peer, Role, dial, exchange};
 use crate::wire::{self, Code, reply, request};
 
@@ -51,7 +51,7 @@ fn grant(shared: &Shared, link: &Link, cost: usize, to_devices: bool) -> Result<
     if link.is_stranger() || link.caller().is_relayed() || !(to_devices || matches!(link.caller.role, Role::Node(_))) {
         return Err(wire::Error::new(Code::Forbidden, "this call is for members on a direct connection"));
     }
-    let (mut favours, now) = (locked(&shared.favours), Instant::now());
+    let (mut favours, now) = (shared.favours.lock(), Instant::now());
     let allowance = favours.entry(party(&link.caller)).or_insert_with(|| Allowance::new(FAVOURS, now));
     if allowance.take(cost, now) {
         Ok(())
@@ -71,7 +71,7 @@ pub(super) async fn introduce(
     let other = other.ok_or_else(|| wire::Error::new(Code::NotFound, "it has no connection to that node"))?;
     let (ends, fresh) = ([link, &other].map(|end| (end.caller(), end.hop())), shared.token());
     let [here, there] = ends.each_ref().map(|(_, hop)| hop.address.to_string());
-    let opened = locked(&shared.switch.relay).open(ends, fresh, Instant::now());
+    let opened = shared.switch.relay.lock().open(ends, fresh, Instant::now());
     let circuit = opened.clone().unwrap_or(0);
     let summon = request::Kind::Summon(wire::Summon { address: here, token: wish.token, circuit });
     match exchange::over(shared, other, summon, DEADLINE).await {
@@ -86,7 +86,7 @@ pub(super) fn summon(shared: &Arc<Shared>, link: &Link, summon: &wire::Summon) -
     let address =
         parse_address(&summon.address).ok_or_else(|| wire::Error::new(Code::BadRequest, "that is no address"))?;
     let relay = link.hop();
-    if summon.circuit != 0 && locked(&shared.switch.routes).add(relay, summon.circuit, Instant::now()).is_none() {
+    if summon.circuit != 0 && shared.switch.routes.lock().add(relay, summon.circuit, Instant::now()).is_none() {
         return Err(wire::Error::new(Code::Overloaded, "too many relayed connections"));
     }
     let (switch, knock) = (shared.switch.clone(), switch::knock(summon.token));

@@ -1,13 +1,14 @@
 //! Limits the requests or bytes in flight, in total and per caller.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
 use super::limits::ADMISSION_TIME;
 use super::{Caller, Role};
+use crate::sync::Mutex;
 
 /// A limit on work in flight. Each key has one share across all its connections. A vault's devices also have a common
 /// share, because the owner can create any number of them.
@@ -52,7 +53,7 @@ impl Budget {
     }
 
     fn share(&self, who: [u8; 32], part: usize) -> Arc<Semaphore> {
-        let mut shares = self.shares.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut shares = self.shares.lock();
         if let Some(share) = shares.get(&who).and_then(Weak::upgrade) {
             return share;
         }

@@ -12,7 +12,7 @@ use super::limits::SWEEP_INTERVAL;
 use super::pool::Next;
 use super::quic::Quic;
 use super::shared::{Shared, State};
-use super::switch::{Switch, locked};
+use super::switch::Switch;
 use super::throttle::Throttle;
 use super::{
     BindError, CallError, Directions, Gate, Limits, Peer, Service, Stats, Witness, accept, between, call, close_code,
@@ -210,7 +210,7 @@ impl Endpoint {
     #[must_use]
     pub fn stats(&self) -> Stats {
         let own = self.shared.counters.stats(self.shared.pool().open().count());
-        let relay = locked(&self.shared.switch.relay);
+        let relay = self.shared.switch.relay.lock();
         Stats { relayed_bytes: relay.bytes, relay_drops: relay.drops, ..own }
     }
 

@@ -1,7 +1,7 @@
 //! One connection that passed its Hello.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -10,9 +10,9 @@ use tokio::time::Instant;
 use super::budget::{self, Shares};
 use super::limits::{CONNECTION_WINDOW, LIFE_ROUND_TRIPS, PING_AFTER, RETRY_DIRECT};
 use super::routes::{Hop, canonical};
-use super::switch::locked;
 use super::{Caller, Role};
 use crate::key::PublicKey;
+use crate::sync::Mutex;
 
 /// One connection that passed its Hello. Either side may call over it.
 pub(super) struct Link {
@@ -107,7 +107,7 @@ impl Link {
 
     /// Whether it is time to try a direct connection instead of this relayed one. The pauses double.
     pub(super) fn take_turn_to_improve(&self, now: Instant) -> bool {
-        let mut tried = locked(&self.tried);
+        let mut tried = self.tried.lock();
         // The other side may get through where the dialler does not, so both try.
         let is_due = self.caller.is_relayed()
             && matches!(self.caller.role, Role::Node(_))
@@ -129,7 +129,7 @@ impl Link {
     /// round trips, or zero if the peer seems healthy.
     pub(super) fn silence(&self) -> Duration {
         let (received, now) = (self.connection.stats().udp_rx.datagrams, Instant::now());
-        let mut life = self.life.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut life = self.life.lock();
         if life.received != received {
             *life = Life { received, heard: now, pinged: None };
         }
@@ -148,7 +148,7 @@ impl Link {
 
     /// Restarts the silence timer at the start of a call, unless a ping is outstanding.
     pub(super) fn listen(&self) {
-        let mut life = self.life.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut life = self.life.lock();
         if life.pinged.is_none() {
             life.heard = Instant::now();
         }
@@ -156,7 +156,7 @@ impl Link {
 
     /// Marks it as used now.
     pub(super) fn touch(&self) {
-        *self.used.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
+        *self.used.lock() = Instant::now();
     }
 
     /// Marks it as in use until the guard is dropped.
@@ -171,7 +171,7 @@ impl Link {
         if self.busy.load(Ordering::Relaxed) > 0 {
             return Duration::ZERO;
         }
-        now.saturating_duration_since(*self.used.lock().unwrap_or_else(PoisonError::into_inner))
+        now.saturating_duration_since(*self.used.lock())
     }
 
     /// Reserves `bytes` of the window for unanswered requests. A larger request takes the whole window.

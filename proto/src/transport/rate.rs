@@ -1,9 +1,10 @@
 //! A shared limit on bytes per second. Its users take turns.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::time::Instant;
+
+use crate::sync::Mutex;
 
 /// Idle time that may be made up for. Timers fire a millisecond or more late, which must not lower the rate.
 const CREDIT: Duration = Duration::from_millis(10);
@@ -25,7 +26,7 @@ impl Rate {
 
     /// Reserves time for `bytes` after all earlier reservations, and returns when that time ends.
     pub fn turn(&self, bytes: usize, now: Instant) -> Instant {
-        let mut free = self.lock();
+        let mut free = self.free.lock();
         let begin = free.map_or(now, |free| free.max(now.checked_sub(CREDIT).unwrap_or(now)));
         let end = begin + Duration::from_secs_f64(bytes as f64 / self.per_second as f64);
         *free = Some(end);
@@ -34,16 +35,12 @@ impl Rate {
 
     /// When the next bytes may pass; `None` if they may pass now.
     pub(super) fn busy_until(&self, now: Instant) -> Option<Instant> {
-        self.lock().filter(|free| *free > now)
+        self.free.lock().filter(|free| *free > now)
     }
 
     /// Bytes that pass in `time`.
     pub(super) fn in_time(&self, time: Duration) -> u64 {
         (self.per_second as f64 * time.as_secs_f64()) as u64
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Option<Instant>> {
-        self.free.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, MutexGuard, OnceLock};
 use std::time::Duration;
 
 use rand::rngs::StdRng;
@@ -16,9 +16,10 @@ use super::counters::Counters;
 use super::limits::{GOODBYE_POLL, GOODBYE_TIME, STRANGERS_ONE_IN, WAITING_DATAGRAMS};
 use super::link::{Link, Place};
 use super::pool::Pool;
-use super::switch::{Switch, locked};
+use super::switch::Switch;
 use super::{CallError, Caller, Directions, Gate, Limits, Service, backoff, quic};
 use crate::key::PublicKey;
+use crate::sync::Mutex;
 
 /// An endpoint's life cycle.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -109,7 +110,7 @@ impl Shared {
     }
 
     pub(super) fn pool(&self) -> MutexGuard<'_, Pool> {
-        self.pool.lock().unwrap_or_else(PoisonError::into_inner)
+        self.pool.lock()
     }
 
     /// The error for new calls, unless the endpoint is open.
@@ -173,7 +174,7 @@ impl Shared {
     pub(super) fn close_relayed_by(&self, gone: SocketAddr) {
         let relayed: Vec<Arc<Link>> = self.pool().open().filter(|link| link.caller.is_relayed()).cloned().collect();
         for link in relayed {
-            let route = locked(&self.switch.routes).behind(link.caller.address);
+            let route = self.switch.routes.lock().behind(link.caller.address);
             if route.is_some_and(|(relay, _)| relay.address == gone) {
                 link.connection.close(super::close_code::UNUSED, b"its relay has stopped");
             }
@@ -182,7 +183,7 @@ impl Shared {
 
     /// An unpredictable non-zero number.
     pub(super) fn token(&self) -> u64 {
-        locked(&self.rng).random_range(1..=u64::MAX)
+        self.rng.lock().random_range(1..=u64::MAX)
     }
 
     /// Runs `dial` once the limits on dials and connections allow it.
@@ -211,16 +212,16 @@ impl Shared {
     }
 
     pub(super) fn backoff(&self, failures: u32) -> Duration {
-        let jitter = self.rng.lock().unwrap_or_else(PoisonError::into_inner).random_range(0.0..1.0);
+        let jitter = self.rng.lock().random_range(0.0..1.0);
         backoff::wait(failures, self.limits.backoff, jitter)
     }
 
     pub(super) fn sweep(&self, now: Instant) {
         self.pool().sweep(&self.limits, now);
         let unused = self.limits.idle_timeout + self.limits.dial_timeout;
-        locked(&self.switch.routes).sweep(unused, now);
-        locked(&self.switch.relay).sweep(unused, |end| self.gate.still_admitted(end).is_ok(), now);
-        locked(&self.favours).retain(|_, allowance| !allowance.is_full(now));
+        self.switch.routes.lock().sweep(unused, now);
+        self.switch.relay.lock().sweep(unused, |end| self.gate.still_admitted(end).is_ok(), now);
+        self.favours.lock().retain(|_, allowance| !allowance.is_full(now));
     }
 
     /// Closes all connections and releases the socket. A lost close frame is not resent; that peer times out instead.

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::io::{self, IoSliceMut};
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, ready};
 
 use quinn::udp::{RecvMeta, Transmit};
@@ -18,6 +18,7 @@ use tokio::time::{Instant, sleep_until};
 
 use super::relay::Relay;
 use super::routes::{Hop, Routes, canonical, is_virtual};
+use crate::sync::Mutex;
 
 /// The marks: to a relay, from a relay, and a knock.
 const FORWARD: u8 = 1;
@@ -43,10 +44,6 @@ fn head(mark: u8, number: u64) -> [u8; HEAD] {
 fn read_head(packet: &[u8]) -> Option<(u8, u64)> {
     let [mark @ FORWARD..=KNOCK, number @ ..] = *packet.first_chunk::<HEAD>()? else { return None };
     Some((mark, u64::from_le_bytes(number)))
-}
-
-pub(super) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// What the endpoint's tasks share with its socket. It does not keep the socket open.
@@ -82,7 +79,7 @@ impl Switch {
 
     /// Reports the sender of the first knock with this token.
     pub(super) fn listen(&self, token: u64) -> oneshot::Receiver<SocketAddr> {
-        let (mut listeners, (tell, told)) = (locked(&self.listeners), oneshot::channel());
+        let (mut listeners, (tell, told)) = (self.listeners.lock(), oneshot::channel());
         listeners.retain(|_, listener| !listener.is_closed());
         listeners.insert(token, tell);
         told
@@ -116,12 +113,12 @@ impl Switch {
     /// Sends the relay's queued packets when they are due. It never returns.
     pub(super) async fn pump(&self) {
         loop {
-            let next = || locked(&self.relay).next(Instant::now());
+            let next = || self.relay.lock().next(Instant::now());
             while let Some((to, packet)) = next() {
                 self.send(to, &packet, packet.len());
                 tokio::task::coop::consume_budget().await;
             }
-            let due = locked(&self.relay).due(Instant::now());
+            let due = self.relay.lock().due(Instant::now());
             match due {
                 Some(due) => sleep_until(due).await,
                 None => self.queued.notified().await,
@@ -131,7 +128,7 @@ impl Switch {
 
     fn forward(&self, circuit: u64, from: SocketAddr, packets: &mut [u8], stride: usize) {
         packets.chunks_mut(stride).for_each(|packet| packet[0] = DELIVER);
-        let to = locked(&self.relay).take(circuit, from, packets, stride, Instant::now());
+        let to = self.relay.lock().take(circuit, from, packets, stride, Instant::now());
         match to {
             Some(to) => self.send(to, packets, stride),
             None => self.queued.notify_one(),
@@ -166,7 +163,7 @@ impl Switched {
                 Some((FORWARD, circuit)) => self.switch.forward(circuit, from, &mut buffer[at..at + len], stride),
                 Some((DELIVER, circuit)) => self.deliver(circuit, from, &buffer[at..at + len], stride),
                 Some((_, token)) => {
-                    let listener = locked(&self.switch.listeners).remove(&token);
+                    let listener = self.switch.listeners.lock().remove(&token);
                     _ = listener.map(|listener| listener.send(from));
                 }
             }
@@ -176,7 +173,7 @@ impl Switched {
     }
 
     fn deliver(&self, circuit: u64, relay: SocketAddr, packets: &[u8], stride: usize) {
-        let known = locked(&self.switch.routes).heard(relay, circuit, Instant::now());
+        let known = self.switch.routes.lock().heard(relay, circuit, Instant::now());
         let Some(address) = known.filter(|_| stride > HEAD) else { return };
         let mut bare = Vec::with_capacity(packets.len());
         packets.chunks(stride).for_each(|packet| bare.extend_from_slice(&packet[HEAD..]));
@@ -187,7 +184,7 @@ impl Switched {
             ecn: None,
             dst_ip: None,
         };
-        locked(&self.delivered).push_back((meta, bare));
+        self.delivered.lock().push_back((meta, bare));
     }
 }
 
@@ -196,7 +193,7 @@ impl AsyncUdpSocket for Switched {
         if !is_virtual(transmit.destination) {
             return self.socket.try_send(transmit);
         }
-        let Some((relay, circuit)) = locked(&self.switch.routes).behind(canonical(transmit.destination)) else {
+        let Some((relay, circuit)) = self.switch.routes.lock().behind(canonical(transmit.destination)) else {
             return Ok(());
         };
         let stride = transmit.segment_size.unwrap_or(transmit.contents.len()).max(1);
@@ -214,7 +211,7 @@ impl AsyncUdpSocket for Switched {
         buffers: &mut [IoSliceMut<'_>],
         metas: &mut [RecvMeta],
     ) -> Poll<io::Result<usize>> {
-        if let Some((meta, bare)) = locked(&self.delivered).pop_front() {
+        if let Some((meta, bare)) = self.delivered.lock().pop_front() {
             // They fit, because they arrived in a buffer of this size.
             buffers[0][..meta.len].copy_from_slice(&bare);
             metas[0] = meta;
@@ -281,8 +278,8 @@ mod tests {
         };
         let (own, from) = (hop(9).address, hop(if is_known { 0 } else { 2 }).address);
         let (switch, socket) = Switch::new(Arc::new(Silent(own)), own, 1000);
-        let route = locked(&switch.routes).add(hop(0), 1, Instant::now()).unwrap();
-        locked(&switch.relay).open([end(0), end(1)], 1, Instant::now()).unwrap();
+        let route = switch.routes.lock().add(hop(0), 1, Instant::now()).unwrap();
+        switch.relay.lock().open([end(0), end(1)], 1, Instant::now()).unwrap();
         let mut knocked = switch.listen(1);
         let switched = Switched { socket, switch, delivered: Mutex::default() };
 
@@ -294,13 +291,13 @@ mod tests {
 
         let marked =
             |mark| bytes.chunks(stride).filter(move |packet| packet.starts_with(&[mark, 1, 0, 0, 0, 0, 0, 0, 0]));
-        let delivered = locked(&switched.delivered);
+        let delivered = switched.delivered.lock();
         assert!(delivered.iter().all(|(meta, bare)| meta.addr == route && meta.len == bare.len()));
         let bodies = marked(2).map(|packet| &packet[9..]).filter(|body| is_known && !body.is_empty());
         assert!(delivered.iter().flat_map(|(meta, bare)| bare.chunks(meta.stride)).eq(bodies));
 
         let forwarded: usize = marked(1).filter(|_| is_known).map(<[u8]>::len).sum();
-        assert_eq!(locked(&switched.switch.relay).bytes, forwarded as u64);
+        assert_eq!(switched.switch.relay.lock().bytes, forwarded as u64);
         assert_eq!(knocked.try_recv().ok(), marked(3).next().map(|_| from));
     }
 

@@ -6,13 +6,14 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
 use blake3::{Hash, Hasher, OutputReader};
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
+use potluck_proto::sync::Mutex;
 
 use crate::archive::walk::Walk;
 use crate::cli::meter::Meter;
@@ -182,7 +183,7 @@ struct Seen(Arc<Mutex<(u64, Hasher)>>);
 
 impl Seen {
     fn of_all(&self) -> (u64, Hash) {
-        let seen = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let seen = self.0.lock();
         (seen.0, seen.1.finalize())
     }
 }
@@ -197,7 +198,7 @@ impl<R> Hashed<R> {
 impl<R: Read> Read for Hashed<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let read = self.inner.read(buffer)?;
-        let mut seen = self.seen.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut seen = self.seen.0.lock();
         seen.0 += read as u64;
         seen.1.update(&buffer[..read]);
         Ok(read)

@@ -1,8 +1,9 @@
 //! Caches decoded and verified tree nodes, because every lookup passes through the upper ones.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use potluck_proto::id::{ChunkId, Digest, StripeId};
+use potluck_proto::sync::Mutex;
 
 use super::node::{Node, Subtree};
 use crate::lru::Lru;
@@ -26,11 +27,7 @@ impl Default for NodeCache {
     }
 }
 
-impl NodeCache {
-    fn nodes(&self) -> MutexGuard<'_, Lru<Key, Arc<Node>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
+impl NodeCache {}
 
 /// Loads a subtree's node through the store's cache, if it has one.
 pub(super) async fn load<S: NodeStore>(
@@ -42,10 +39,10 @@ pub(super) async fn load<S: NodeStore>(
         return Ok(Arc::new(Node::load(store, keys, subtree).await?));
     };
     let key = (subtree.id, subtree.pointer.hash, stripe);
-    if let Some(node) = cache.nodes().get(&key) {
+    if let Some(node) = cache.0.lock().get(&key) {
         return Ok(node.clone());
     }
     let node = Arc::new(Node::load(store, keys, subtree).await?);
-    cache.nodes().insert(key, node.clone(), node.items.len());
+    cache.0.lock().insert(key, node.clone(), node.items.len());
     Ok(node)
 }

@@ -17,7 +17,6 @@ use crate::text::excerpt;
 use crate::transport::limits::{ADDRESSES, STAGGER};
 use crate::transport::routes::{may_name, parse_address};
 use crate::transport::shared::Shared;
-use crate::transport::switch::locked;
 use crate::transport::{CallError, Directions, Peer, exchange};
 use crate::wire::{self, reply, request};
 
@@ -85,7 +84,7 @@ async fn through(shared: &Arc<Shared>, key: PublicKey, between: &Peer, may_relay
         }
         sleep((link.connection.rtt() * PUNCH_ROUND_TRIPS).clamp(PUNCH_TIME.0, PUNCH_TIME.1)).await;
         let relay = link.hop();
-        let address = locked(&shared.switch.routes).add(relay, told.circuit, Instant::now());
+        let address = shared.switch.routes.lock().add(relay, told.circuit, Instant::now());
         attempt(shared, Some(key), address.ok_or_else(|| failed("too many relayed connections".into()))?).await
     };
     tokio::select! {

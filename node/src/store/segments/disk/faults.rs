@@ -8,10 +8,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use potluck_proto::buffers::Pool;
+use potluck_proto::sync::Mutex;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
@@ -145,67 +146,63 @@ impl FaultyDisk {
         Self { state: Arc::new(Mutex::new(state)), pool: Pool::new(4 << 20) }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Shrinks the capacity to the bytes in use.
     pub fn fill(&self) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.capacity = state.used();
     }
 
     /// Sets the fault probabilities.
     pub fn set_faults(&self, faults: Faults) {
-        self.state().faults = faults;
+        self.state.lock().faults = faults;
     }
 
     /// The current fault probabilities.
     #[must_use]
     pub fn faults(&self) -> Faults {
-        self.state().faults
+        self.state.lock().faults
     }
 
     /// Reads so far.
     #[must_use]
     pub fn reads(&self) -> u64 {
-        self.state().reads
+        self.state.lock().reads
     }
 
     /// Syncs so far, of files and of the folder.
     #[must_use]
     pub fn syncs(&self) -> u64 {
-        self.state().syncs
+        self.state.lock().syncs
     }
 
     /// Cuts the power just before or after sync number `at`, counted from the disk's creation. Every call then fails
     /// until [`FaultyDisk::crash`].
     pub fn crash_at(&self, at: u64) {
-        self.state().crash_at = Some(at);
+        self.state.lock().crash_at = Some(at);
     }
 
     /// Whether the power has failed.
     #[must_use]
     pub fn is_dead(&self) -> bool {
-        self.state().dead
+        self.state.lock().dead
     }
 
     /// Whether bits flipped or writes went astray since the beginning.
     #[must_use]
     pub fn is_corrupted(&self) -> bool {
-        self.state().corrupted
+        self.state.lock().corrupted
     }
 
     /// Draws sixteen bytes from the disk's random generator.
     #[must_use]
     pub fn random(&self) -> [u8; 16] {
-        self.state().rng.random()
+        self.state.lock().rng.random()
     }
 
     /// An independent disk that holds only the synced state of this one.
     #[must_use]
     pub fn copy(&self) -> Self {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let copied = |contents: &Contents| Contents {
             open: 0,
             live: contents.durable.clone(),
@@ -234,7 +231,7 @@ impl FaultyDisk {
 
     /// Corrupts one byte of a file durably. Returns false if there is no such byte.
     pub fn damage(&self, name: &str, offset: u64) -> bool {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let state = &mut *state;
         let Some(contents) = state.names.get(name).and_then(|number| state.files.get_mut(number)) else { return false };
         let at = offset as usize;
@@ -249,7 +246,7 @@ impl FaultyDisk {
 
     /// Makes every later read fail that includes this byte.
     pub fn spoil(&self, name: &str, offset: u64) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let state = &mut *state;
         if let Some(contents) = state.names.get(name).and_then(|number| state.files.get_mut(number)) {
             contents.bad.insert(offset);
@@ -259,12 +256,12 @@ impl FaultyDisk {
     /// Whether the file exists.
     #[must_use]
     pub fn has(&self, name: &str) -> bool {
-        self.state().names.contains_key(name)
+        self.state.lock().names.contains_key(name)
     }
 
     /// Simulates a power cycle. A random part of the unsynced state survives.
     pub fn crash(&self) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let state = &mut *state;
         // Losing everything or nothing is as likely as each degree between.
         let chance = [0.0, 1.0, 0.5, 0.1, 0.9][state.rng.random_range(0..5)];
@@ -312,7 +309,7 @@ impl FaultyDisk {
 
     /// Flips a random bit of a random file durably, unless that file is empty.
     pub fn flip_a_bit(&self) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let state = &mut *state;
         let named: Vec<u64> = state.names.values().copied().collect();
         if named.is_empty() {
@@ -386,7 +383,7 @@ impl State {
 
 impl Disk for FaultyDisk {
     fn create(&self, name: &str, room: u64) -> io::Result<Arc<dyn DiskFile>> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.name_call()?;
         if state.names.contains_key(name) {
             return Err(io::Error::from(io::ErrorKind::AlreadyExists));
@@ -404,7 +401,7 @@ impl Disk for FaultyDisk {
     }
 
     fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.alive()?;
         let number = *state.names.get(name).ok_or_else(no_such_file)?;
         let chance = state.faults.read;
@@ -418,13 +415,13 @@ impl Disk for FaultyDisk {
     }
 
     fn list(&self) -> io::Result<Vec<String>> {
-        let state = self.state();
+        let state = self.state.lock();
         state.alive()?;
         Ok(state.names.keys().cloned().collect())
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.name_call()?;
         if !state.names.contains_key(from) {
             return Err(no_such_file());
@@ -439,7 +436,7 @@ impl Disk for FaultyDisk {
     }
 
     fn unlink(&self, name: &str) -> io::Result<()> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.name_call()?;
         state.names.remove(name).ok_or_else(no_such_file)?;
         state.changes.push(Change::Unlink(name.into()));
@@ -447,7 +444,7 @@ impl Disk for FaultyDisk {
     }
 
     fn sync_folder(&self) -> io::Result<()> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.name_call()?;
         let (now, after) = state.sync_point();
         if !now || after {
@@ -460,7 +457,7 @@ impl Disk for FaultyDisk {
     }
 
     fn space(&self) -> io::Result<Space> {
-        let state = self.state();
+        let state = self.state.lock();
         state.alive()?;
         Ok(Space { free: state.capacity.saturating_sub(state.used()), total: state.capacity })
     }
@@ -477,7 +474,7 @@ impl Disk for FaultyDisk {
 impl FaultyFile {
     /// Runs `work` on the file's contents, unless the power failed since it was opened.
     fn with<T>(&self, work: impl FnOnce(&mut State, &mut Contents) -> io::Result<T>) -> io::Result<T> {
-        let mut state = self.disk.state();
+        let mut state = self.disk.state.lock();
         state.alive()?;
         if state.life != self.life {
             return Err(failed());
@@ -567,7 +564,7 @@ impl DiskFile for FaultyFile {
 
 impl Drop for FaultyFile {
     fn drop(&mut self) {
-        let mut state = self.disk.state();
+        let mut state = self.disk.state.lock();
         if state.life == self.life
             && let Some(contents) = state.files.get_mut(&self.number)
         {
