@@ -1,5 +1,7 @@
 //! The state that a node's loops, its service and its page share. It starts none of them and names none.
 
+mod blocking;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::path::Path;

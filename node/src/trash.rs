@@ -95,8 +95,7 @@ pub async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
         }
         let began = Instant::now();
         (earliest, next) = (began + PAUSE, began + INTERVAL);
-        let shared = core.clone();
-        if let Ok(back) = core.executor.run(move || shared.store.retry_unreadable()).await {
+        if let Ok(back) = core.blocking(move |core| core.store.retry_unreadable()).await {
             back.iter().for_each(|key| core.alerts.add(key.stripe));
         }
         after = match empty(&core, after, &stop).await {
@@ -139,9 +138,7 @@ async fn empty(
 /// node must have just proved that it holds it. Any other may be the last copy of its index, and stays.
 async fn delete_expired(core: &Arc<Core>, after: Option<ShardKey>) -> Result<Option<ShardKey>, StoreError> {
     let Some(since_ms) = gone_by(core.running_ms(), core.config.trash_time) else { return Ok(None) };
-    let shared = core.clone();
-    let expired = core.executor.run(move || shared.store.trashed_by(since_ms, after, AT_ONCE)).await;
-    let expired = expired.map_err(std::io::Error::other)?;
+    let expired = core.blocking(move |core| core.store.trashed_by(since_ms, after, AT_ONCE)).await?;
     let needed = expired.iter().map(|key| key.stripe).filter(|stripe| !core.sweeps.has_condemned(stripe));
     let stripes: BTreeSet<StripeId> = needed.collect();
     let (at, stripes) = (core.situation(), Vec::from_iter(stripes));
@@ -175,9 +172,7 @@ async fn delete_expired(core: &Arc<Core>, after: Option<ShardKey>) -> Result<Opt
 /// whether there may be more to do.
 async fn make_room(core: &Arc<Core>) -> Result<bool, StoreError> {
     let Some(since_ms) = gone_by(core.running_ms(), LEAST.min(core.config.trash_time)) else { return Ok(false) };
-    let shared = core.clone();
-    let found = core.executor.run(move || (find_ready(&shared, since_ms), shared.store.lacking())).await;
-    let (ready, lacking) = found.map_err(std::io::Error::other)?;
+    let (ready, lacking) = core.blocking(move |core| (find_ready(core, since_ms), core.store.lacking())).await?;
     let (mut left, mut deleted) = (ready.bytes, 0);
     core.store.set_ready(left);
     for (key, bytes) in ready.first(lacking) {
@@ -211,9 +206,7 @@ fn find_ready(core: &Core, since_ms: u64) -> Ready {
 
 /// Deletes a shard if it is still in the trash, and has been since `since_ms` or earlier.
 async fn delete(core: &Arc<Core>, key: ShardKey, since_ms: u64) -> Result<bool, StoreError> {
-    let shared = core.clone();
-    let gone = core.executor.run(move || shared.store.delete(key, since_ms)).await;
-    let gone = gone.map_err(std::io::Error::other)??;
+    let gone = core.blocking(move |core| core.store.delete(key, since_ms)).await??;
     if core.store.held(&key.stripe).is_empty() {
         core.sweeps.forget(&key.stripe);
     }

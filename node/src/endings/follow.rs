@@ -1,7 +1,6 @@
 //! The loop that counts down ended vaults and moves their shards to the trash when the time is over.
 
 use std::collections::BTreeSet;
-use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -54,8 +53,7 @@ async fn look(core: &Arc<Core>, given: &mut BTreeSet<VaultId>) -> Result<(), Sto
         tracing::info!(vaults = back.len(), shards, "endings were cancelled: the vaults' remaining shards are revived");
     }
     // Saved after the revival, so that a node which is stopped midway resumes it.
-    let shared = core.clone();
-    core.executor.run(move || shared.endings.set(counts)).await.map_err(io::Error::other)??;
+    core.blocking(move |core| core.endings.set(counts)).await??;
     // A node that reaches no more than half of the ring moves nothing.
     if !over.is_subset(given) && view.majority() {
         let ended = over.clone();
@@ -98,7 +96,7 @@ async fn go_over(
         after = Some(*last);
         stripes.retain(|stripe| core.store.held(stripe).first().is_some_and(|held| tags.contains(&held.vault)));
         core.pace(stripes.len() * LOOK_BYTES).await;
-        let (shared, act) = (core.clone(), act.clone());
-        done += core.executor.run(move || act(&shared, &stripes)).await.map_err(io::Error::other)??;
+        let act = act.clone();
+        done += core.blocking(move |core| act(core, &stripes)).await??;
     }
 }

@@ -98,11 +98,8 @@ pub async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
         }
         if written.elapsed() >= WRITE_INTERVAL {
             written = Instant::now();
-            let shared = core.clone();
-            match core.executor.run(move || shared.scores.write(&shared.identity.folder)).await {
-                Ok(Ok(())) => {}
-                Ok(Err(error)) => tracing::error!(%error, "the peers' scores cannot be written to disk"),
-                Err(error) => tracing::error!(%error, "the peers' scores cannot be written to disk"),
+            if let Err(error) = core.blocking(move |core| core.scores.write(&core.identity.folder)).await.flatten() {
+                tracing::error!(%error, "the peers' scores cannot be written to disk");
             }
         }
         core.metrics.loop_ran(Loop::Audit, began.elapsed(), core.uptime());

@@ -44,8 +44,7 @@ pub(crate) async fn challenge(
     node: NodeId,
     index: usize,
 ) -> AuditResult {
-    let shared = core.clone();
-    match core.executor.run(move || shared.store.header(&stripe)).await {
+    match core.blocking(move |core| core.store.header(&stripe)).await {
         Ok(Ok(header)) => challenge_by(core, view, &header, node, index).await,
         _ => AuditResult::Unanswered,
     }
@@ -111,17 +110,14 @@ pub(crate) async fn ask_to_check(core: &Core, view: &View, stripe: StripeId, nod
 
 /// Records on a stripe's local shards that k of its shards have been proved.
 pub(crate) async fn mark_complete(core: &Arc<Core>, stripe: StripeId) {
-    let shared = core.clone();
-    let marked = core.executor.run(move || {
-        for index in live_indices(&shared.store.held(&stripe)) {
-            shared.store.set_complete(ShardKey { stripe, index })?;
+    let marked = core.blocking(move |core| {
+        for index in live_indices(&core.store.held(&stripe)) {
+            core.store.set_complete(ShardKey { stripe, index })?;
         }
         Ok::<_, StoreError>(())
     });
-    match marked.await {
-        Ok(Ok(())) => {}
-        Ok(Err(error)) => tracing::error!(%error, "a stripe cannot be marked complete"),
-        Err(error) => tracing::error!(%error, "a stripe cannot be marked complete"),
+    if let Err(error) = marked.await.map_err(StoreError::Io).flatten() {
+        tracing::error!(%error, "a stripe cannot be marked complete");
     }
 }
 

@@ -87,12 +87,10 @@ pub(super) async fn finish(core: &Arc<Core>) {
     if view.table.record(&view.me).is_some_and(|record| record.left) {
         return;
     }
-    let shared = core.clone();
-    match core.executor.run(move || shared.renew_record(Renewal::Left)).await {
-        Ok(Ok(())) => {
+    match core.blocking(move |core| core.renew_record(Renewal::Left)).await.flatten() {
+        Ok(()) => {
             tracing::info!("this node holds nothing any more and has left the cluster: it may be switched off")
         }
-        Ok(Err(error)) => tracing::error!(%error, "leaving cannot be written to disk"),
         Err(error) => tracing::error!(%error, "leaving cannot be written to disk"),
     }
 }

@@ -52,11 +52,7 @@ async fn work<T: Send + 'static>(
     core: &Arc<Core>,
     work: impl FnOnce(&Core) -> Result<T, wire::Error> + Send + 'static,
 ) -> Result<T, wire::Error> {
-    let shared = core.clone();
-    match core.executor.run(move || work(&shared)).await {
-        Ok(result) => result,
-        Err(error) => Err(wire::Error::new(Code::Internal, error.to_string())),
-    }
+    core.blocking(work).await.map_err(|error| wire::Error::new(Code::Internal, error.to_string()))?
 }
 
 pub(super) async fn put(

@@ -94,14 +94,14 @@ async fn recall(core: &Arc<Core>) -> Result<(), StoreError> {
     let mut after = None;
     let (vaults, running_ms) = (Arc::new(core.sweeps.following(false).into_keys().collect()), core.running_ms());
     while !core.sweeps.state.lock().followed.is_empty() {
-        let (shared, vaults) = (core.clone(), Arc::clone(&vaults));
-        let sorted = core.executor.run(move || {
-            let trashed = shared.store.trashed_by(u64::MAX, after, BATCH);
+        let vaults = Arc::clone(&vaults);
+        let sorted = core.blocking(move |core| {
+            let trashed = core.store.trashed_by(u64::MAX, after, BATCH);
             let stripes: BTreeSet<StripeId> = trashed.iter().map(|key| key.stripe).collect();
-            shared.sweeps.sort_out(&vaults, &stripes.into_iter().collect::<Vec<_>>(), running_ms)?;
+            core.sweeps.sort_out(&vaults, &stripes.into_iter().collect::<Vec<_>>(), running_ms)?;
             Ok::<_, StoreError>(trashed.last().copied())
         });
-        after = sorted.await.map_err(std::io::Error::other)??;
+        after = sorted.await??;
         if after.is_none() {
             break;
         }
@@ -119,9 +119,8 @@ async fn carry_out(core: &Arc<Core>) -> Result<(), StoreError> {
         let stripes = core.store.stripes(after, BATCH);
         let Some(last) = stripes.last() else { break };
         after = Some(*last);
-        let (shared, vaults) = (core.clone(), vaults.clone());
-        let sorted = core.executor.run(move || shared.sweeps.sort_out(&vaults, &stripes, running_ms)).await;
-        let sorted = sorted.map_err(std::io::Error::other)??;
+        let vaults = vaults.clone();
+        let sorted = core.blocking(move |core| core.sweeps.sort_out(&vaults, &stripes, running_ms)).await??;
         core.pace(sorted.read as usize * LOOK_BYTES).await;
         core.metrics.swept_shards.inc_by(sorted.gone);
         gone += sorted.gone;
@@ -134,8 +133,7 @@ async fn carry_out(core: &Arc<Core>) -> Result<(), StoreError> {
             followed.is_some_and(|followed| !std::mem::replace(&mut followed.done, true))
         };
         if done {
-            let shared = core.clone();
-            core.executor.run(move || shared.sweeps.write(vault)).await.map_err(std::io::Error::other)??;
+            core.blocking(move |core| core.sweeps.write(vault)).await??;
         }
     }
     Ok(())
@@ -227,10 +225,9 @@ async fn one_shard(
     stripe: StripeId,
 ) -> Option<(SignedHeader, usize, Bytes)> {
     let (header, index, shard) = if node == view.me {
-        let shared = core.clone();
-        let read = core.executor.run(move || {
-            let index = shared.store.held(&stripe).first()?.index;
-            let read = shared.sweeps.read(ShardKey { stripe, index }, 0..0, Check::Here).ok()?;
+        let read = core.blocking(move |core| {
+            let index = core.store.held(&stripe).first()?.index;
+            let read = core.sweeps.read(ShardKey { stripe, index }, 0..0, Check::Here).ok()?;
             Some((read.header, index, read.data))
         });
         read.await.ok()??
