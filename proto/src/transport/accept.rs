@@ -45,7 +45,7 @@ impl Door {
     fn open(&self, shared: &Arc<Shared>, incoming: quinn::Incoming) {
         let serving = shared.service.get().is_some() && *shared.state.borrow() == State::Open;
         if !serving {
-            shared.counters.turned_away.one();
+            shared.stats.lock().turned_away += 1;
             return incoming.refuse();
         }
         // Under load, a peer that cannot prove its address costs one packet and no memory.
@@ -69,7 +69,7 @@ impl Door {
             ),
         );
         let (Ok(handshake), Ok(connection), Some(ip)) = places else {
-            shared.counters.turned_away.one();
+            shared.stats.lock().turned_away += 1;
             return incoming.refuse();
         };
         tokio::spawn(accept(shared.clone(), incoming, handshake, connection, ip));
@@ -127,11 +127,11 @@ async fn accept(
     let address = incoming.remote_address();
     match timeout(shared.limits.hello_timeout, handshake(&shared, incoming)).await {
         Ok(Ok((connection, caller))) => {
-            shared.counters.accepted.one();
+            shared.stats.lock().accepted += 1;
             shared.admit(connection, caller, false, Box::new((connection_place, ip_place)));
         }
         failed => {
-            shared.counters.turned_away.one();
+            shared.stats.lock().turned_away += 1;
             let reason = failed.map_or("too slow".to_string(), |result| result.err().unwrap_or_default());
             tracing::debug!(%address, reason, "incoming connection turned away");
         }

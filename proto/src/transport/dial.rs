@@ -214,7 +214,7 @@ impl Drop for Told<'_> {
         let Told { shared, peer, .. } = self;
         let result = self.result.take().unwrap_or(Err(CallError::Stopped("its dial was interrupted")));
         if result.is_err() {
-            shared.counters.dial_failures.one();
+            shared.stats.lock().dial_failures += 1;
         }
         let wait = |failures| shared.backoff(failures);
         shared.pool().dialled(peer.key, peer.addresses.clone(), result, Instant::now(), wait);

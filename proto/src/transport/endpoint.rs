@@ -146,9 +146,9 @@ impl Endpoint {
         deadline: Duration,
     ) -> BoxFuture<'a, Result<(wire::reply::Kind, Bytes), CallError>> {
         Box::pin(async move {
-            self.shared.counters.calls.one();
+            self.shared.stats.lock().calls += 1;
             let result = call::call(&self.shared, peer, request, payload, deadline).await;
-            result.inspect_err(|_| self.shared.counters.call_errors.one())
+            result.inspect_err(|_| self.shared.stats.lock().call_errors += 1)
         })
     }
 
@@ -178,7 +178,7 @@ impl Endpoint {
     /// datagram that cannot be sent is dropped and counted.
     pub fn send_datagram(&self, peer: &Peer, data: Bytes) {
         let shared = &self.shared;
-        let dropped = || shared.counters.datagrams_dropped.one();
+        let dropped = || shared.stats.lock().datagrams_dropped += 1;
         if shared.stopped().is_some() {
             return dropped();
         }
@@ -201,7 +201,8 @@ impl Endpoint {
     /// dial. Use it just before closing the endpoint.
     pub async fn send_last_datagram(&self, peer: &Peer, data: Bytes) {
         if self.shared.stopped().is_some() {
-            return self.shared.counters.datagrams_dropped.one();
+            self.shared.stats.lock().datagrams_dropped += 1;
+            return;
         }
         send_when_connected(&self.shared, peer, data).await;
     }
@@ -209,9 +210,10 @@ impl Endpoint {
     /// A snapshot of the counters.
     #[must_use]
     pub fn stats(&self) -> Stats {
-        let own = self.shared.counters.stats(self.shared.pool().open().count());
+        let own = *self.shared.stats.lock();
+        let connections = self.shared.pool().open().count() as u64;
         let relay = self.shared.switch.relay.lock();
-        Stats { relayed_bytes: relay.bytes, relay_drops: relay.drops, ..own }
+        Stats { connections, relayed_bytes: relay.bytes, relay_drops: relay.drops, ..own }
     }
 
     /// Packet bytes sent and received on the open connections. It shows whether transfers make progress.
@@ -333,15 +335,15 @@ async fn send_when_connected(shared: &Arc<Shared>, peer: &Peer, data: Bytes) {
     let end = Instant::now() + shared.limits.dial_timeout;
     match dial::connect(shared, peer, end).await {
         Ok((link, _)) => send(shared, &link, data),
-        Err(_) => shared.counters.datagrams_dropped.one(),
+        Err(_) => shared.stats.lock().datagrams_dropped += 1,
     }
 }
 
 fn send(shared: &Shared, link: &super::link::Link, data: Bytes) {
     link.touch();
     match link.connection.send_datagram(data) {
-        Ok(()) => shared.counters.datagrams_out.one(),
-        Err(_) => shared.counters.datagrams_dropped.one(),
+        Ok(()) => shared.stats.lock().datagrams_out += 1,
+        Err(_) => shared.stats.lock().datagrams_dropped += 1,
     }
 }
 

@@ -89,7 +89,7 @@ async fn converse(
     match frame::write(&mut send.stream, frame).await {
         Ok(()) => {
             send.whole = true;
-            shared.counters.bytes_out.add(head.frame_len());
+            shared.stats.lock().bytes_out += head.frame_len() as u64;
         }
         // The other side wants no more of the request; its answer says why.
         Err(WriteError::Stopped(_)) => {}
@@ -102,7 +102,7 @@ async fn converse(
     let head = frame::read_head(&mut recv, limit).await.map_err(not_understood)?;
     send.answered = true;
     let (message, payload) = frame::read_body::<wire::Reply>(&mut recv, head).await.map_err(not_understood)?;
-    shared.counters.bytes_in.add(head.frame_len());
+    shared.stats.lock().bytes_in += head.frame_len() as u64;
     match message.kind {
         Some(reply::Kind::Error(error)) => Err(CallError::Refused(error)),
         Some(kind) => Ok((kind, payload)),

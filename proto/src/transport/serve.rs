@@ -50,10 +50,9 @@ async fn datagrams(shared: Arc<Shared>, link: Arc<Link>) {
             continue;
         }
         if shared.gate.still_admitted(&link.caller).is_err() {
-            shared.counters.datagrams_dropped.one();
+            shared.stats.lock().datagrams_dropped += 1;
             continue;
         }
-        shared.counters.datagrams_in.one();
         link.touch();
         if let Err(panic) = std::panic::catch_unwind(AssertUnwindSafe(|| service.datagram(&link.caller(), data))) {
             tracing::error!(panic = message(&*panic), "a datagram made the service panic");
@@ -93,7 +92,7 @@ async fn answer(
     _running: Running,
 ) {
     let _busy = link.busy();
-    shared.counters.requests.one();
+    shared.stats.lock().requests += 1;
     let served = match &slot {
         Some(_) => serve(&shared, &link, &mut recv).await,
         None => Err(overloaded("requests").into()),
@@ -101,11 +100,11 @@ async fn answer(
     let (answer, _budget) = match served {
         Ok(served) => served,
         Err(Failure::Tell(error)) => {
-            shared.counters.request_errors.one();
+            shared.stats.lock().request_errors += 1;
             (Answer::of(reply::Kind::Error(error)), None)
         }
         Err(Failure::Gone) => {
-            shared.counters.request_errors.one();
+            shared.stats.lock().request_errors += 1;
             // Without a reset, quinn would finish the stream as if it held a complete, empty answer.
             let _ = send.reset(close_code::GIVEN_UP);
             return;
@@ -125,7 +124,7 @@ async fn answer(
     };
     let sent = async {
         if frame::write(&mut send, frame).await.is_ok() {
-            shared.counters.bytes_out.add(head.frame_len());
+            shared.stats.lock().bytes_out += head.frame_len() as u64;
             // The answer stays in memory until it is acknowledged, and closing would lose it.
             tokio::select! {
                 biased;
@@ -177,7 +176,7 @@ async fn serve(
     };
     let body = frame::read_body::<wire::Request>(recv, head);
     let (message, payload) = timeout(frame_time(head.frame_len()), body).await.map_err(|_| slow())??;
-    shared.counters.bytes_in.add(HEAD_LEN + head.message + head.payload);
+    shared.stats.lock().bytes_in += (HEAD_LEN + head.message + head.payload) as u64;
 
     if !matches!(*shared.state.borrow(), State::Open) {
         return Err(wire::Error::new(Code::Stopping, "this process is stopping").into());
@@ -215,7 +214,7 @@ async fn run(shared: &Shared, link: &Link, request: request::Kind, payload: Byte
     // The call itself is made inside, so that a panic before the first await is caught too.
     let call = AssertUnwindSafe(async move { service.call(caller, request, payload).await }).catch_unwind();
     match timeout(shared.limits.service_timeout, call).await {
-        Ok(Ok(result)) => result.inspect_err(|_| shared.counters.request_errors.one()),
+        Ok(Ok(result)) => result.inspect_err(|_| shared.stats.lock().request_errors += 1),
         Ok(Err(panic)) => {
             tracing::error!(panic = message(&*panic), "a request made the service panic");
             Err(wire::Error::new(Code::Internal, "the request failed here; the log says more"))

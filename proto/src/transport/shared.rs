@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::allowance::Allowance;
 use super::budget::{Budget, Shares};
-use super::counters::Counters;
+use super::counters::Stats;
 use super::limits::{GOODBYE_POLL, GOODBYE_TIME, STRANGERS_ONE_IN, WAITING_DATAGRAMS};
 use super::link::{Link, Place};
 use super::pool::Pool;
@@ -41,7 +41,7 @@ pub(super) struct Shared {
     pub(super) gate: Arc<dyn Gate>,
     pub(super) limits: Limits,
     pub(super) service: OnceLock<Arc<dyn Service>>,
-    pub(super) counters: Counters,
+    pub(super) stats: Mutex<Stats>,
     pub(super) switch: Arc<Switch>,
     pub(super) guide: OnceLock<Box<dyn Fn(PublicKey) -> Directions + Send + Sync>>,
     pub(super) side_door: OnceLock<SideDoor>,
@@ -87,7 +87,7 @@ impl Shared {
             key,
             gate,
             service: OnceLock::new(),
-            counters: Counters::default(),
+            stats: Mutex::default(),
             switch,
             guide: OnceLock::new(),
             side_door: OnceLock::new(),
@@ -207,7 +207,7 @@ impl Shared {
             _ => return Err(busy("connections")),
         };
         let (connection, caller) = dial.await?;
-        self.counters.dialled.one();
+        self.stats.lock().dialled += 1;
         Ok(self.admit(connection, caller, true, Box::new(place)))
     }
 
