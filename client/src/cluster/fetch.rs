@@ -243,9 +243,7 @@ impl Cluster {
                 Some(Outcome::Failed { .. }) => {
                     rounds += 1;
                     tokio::time::sleep(self.calls.jitter(PAUSE)).await;
-                    if let Err(error) = self.refresh().await {
-                        tracing::debug!(%error, "members cannot be refreshed");
-                    }
+                    self.try_refresh().await;
                     gather.again();
                     continue;
                 }

@@ -60,9 +60,7 @@ impl Cluster {
         }
         // Retry with a fresh member table, since nodes come and go.
         tokio::time::sleep(self.calls.jitter(PAUSE)).await;
-        if let Err(error) = self.refresh().await {
-            tracing::debug!(%error, "members cannot be refreshed");
-        }
+        self.try_refresh().await;
         self.probe_all(stripe, wanted, true)
             .await
             .ok_or_else(|| ReadError::NotFound { stripe, asked: self.members().view().holders().len() })

@@ -387,9 +387,7 @@ impl Cluster {
         // Do not count a node as down based on old reports.
         if !self.members().fresh() {
             let until = until.max(Instant::now() + DOWN_WAIT);
-            if let Ok(Err(error)) = tokio::time::timeout_at(until, self.refresh()).await {
-                tracing::debug!(%error, "members cannot be refreshed");
-            }
+            let _ = tokio::time::timeout_at(until, self.try_refresh()).await;
         }
         let down = tally.silent().filter(|node| self.members().is_down(node)).count();
         Stale::TooFew { answered, needed, replicas, down }

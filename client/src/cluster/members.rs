@@ -364,6 +364,13 @@ impl Cluster {
         if self.members().fresh() { Ok(self.members().view()) } else { self.connect().await }
     }
 
+    /// Like [`Cluster::refresh`], for a caller that goes on with the known members if no node answers.
+    pub(crate) async fn try_refresh(&self) {
+        if let Err(error) = self.refresh().await {
+            tracing::debug!(%error, "members cannot be refreshed");
+        }
+    }
+
     /// Synchronises the member table with a node, and returns the nodes that it reports up.
     pub(super) async fn exchange(&self, node: NodeId) -> Result<(NodeId, Vec<Bytes>), CallError> {
         let mut news = None;

@@ -201,9 +201,7 @@ impl Cluster {
         }
         let cluster = self.clone();
         tokio::spawn(async move {
-            if let Err(error) = cluster.refresh().await {
-                tracing::debug!(%error, "members cannot be refreshed");
-            }
+            cluster.try_refresh().await;
         });
     }
 

@@ -90,9 +90,7 @@ impl Outage {
                 self.patience.lock().longest = Duration::ZERO;
                 return false;
             }
-            if let Err(error) = self.cluster.refresh().await {
-                tracing::debug!(%error, "members cannot be refreshed");
-            }
+            self.cluster.try_refresh().await;
         }
         true
     }
@@ -113,9 +111,7 @@ impl Session {
 
     /// Refreshes the member table and returns the nodes that are away.
     pub async fn nodes_away(&self) -> Vec<NodeId> {
-        if let Err(error) = self.cluster().refresh().await {
-            tracing::debug!(%error, "members cannot be refreshed");
-        }
+        self.cluster().try_refresh().await;
         self.cluster().silent()
     }
 }
