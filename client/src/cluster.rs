@@ -47,26 +47,11 @@ pub use stripes::{Placed, PutError};
 /// Milliseconds since 1970.
 pub type WallClock = Arc<dyn Fn() -> u64 + Send + Sync>;
 
-/// Memory and bandwidth limits of the cluster client.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Limits {
-    /// Shard bytes of all puts in flight. Further puts wait.
-    pub put_bytes: usize,
-    /// Shard and result bytes of all reads in flight. Further reads wait.
-    pub read_bytes: usize,
-    /// Size of the block cache, in bytes.
-    pub cache_bytes: usize,
-    /// Stripes whose header and holders are cached.
-    pub cache_stripes: usize,
-    /// Download limit in bytes per second; `None` means unlimited.
-    pub download: Option<u64>,
-}
+/// Most bytes of cached blocks.
+const CACHE_BYTES: usize = 8 << 20;
 
-impl Default for Limits {
-    fn default() -> Self {
-        Self { put_bytes: 80 << 20, read_bytes: 80 << 20, cache_bytes: 16 << 20, cache_stripes: 1024, download: None }
-    }
-}
+/// Most stripes whose headers and holders are remembered.
+const CACHE_STRIPES: usize = 1024;
 
 /// The arguments of [`Cluster::new`].
 pub struct Parts {
@@ -80,8 +65,8 @@ pub struct Parts {
     pub table: wire::Table,
     /// For jitter and for picking the first nodes to ask.
     pub rng: StdRng,
-    /// Resource limits.
-    pub limits: Limits,
+    /// Most bytes per second that reads fetch.
+    pub download: Option<u64>,
 }
 
 /// A client of one cluster. Clones share their state.
@@ -98,8 +83,8 @@ impl Cluster {
     pub fn new(parts: Parts) -> Self {
         let members = Members::new(parts.cluster, &parts.table);
         members.guide(&parts.endpoint);
-        let calls = Calls::new(parts.endpoint, members, parts.rng, parts.limits);
-        let cache = Cache::new(parts.limits.cache_stripes, parts.limits.cache_bytes);
+        let calls = Calls::new(parts.endpoint, members, parts.rng, parts.download);
+        let cache = Cache::new(CACHE_STRIPES, CACHE_BYTES);
         Self { calls: Arc::new(calls), executor: parts.executor, cache: Arc::new(cache) }
     }
 

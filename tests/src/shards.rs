@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use bytes::Bytes;
 use potluck::cluster::gate::ClientGate;
-use potluck::cluster::{Cluster, Limits, Parts, join};
+use potluck::cluster::{Cluster, Parts, join};
 use potluck_node::config::Settings;
 use potluck_node::metrics::Metrics;
 use potluck_node::store::{ShardKey, ShardState};
@@ -19,7 +19,7 @@ use potluck_proto::human::Span;
 use potluck_proto::id::{Digest, NodeId, StripeId};
 use potluck_proto::key::SecretKey;
 use potluck_proto::stripe::{Scheme, SignedHeader, StripeHeader, shard_len};
-use potluck_proto::transport::{Executor, Limits as EndpointLimits};
+use potluck_proto::transport::{Executor, Limits};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
@@ -47,21 +47,21 @@ impl Writer {
         let vault_key = SecretKey::generate(&mut rng);
         let ip = sim.new_ip();
         let gate = std::sync::Arc::new(ClientGate::stranger(token.cluster));
-        let endpoint = (sim.bind(ip))(&vault_key, gate, EndpointLimits::client())?;
+        let endpoint = (sim.bind(ip))(&vault_key, gate, Limits::client())?;
         let (cert, table) = join::redeem_vault(&endpoint, &token, (sim.clock())()).await?;
         endpoint.close(Duration::from_secs(1)).await;
         let device_key = SecretKey::generate(&mut rng);
         let device = DeviceCert::issue(&vault_key, device_key.public().into(), Rights::ALL, 0, 0);
         let ip = sim.new_ip();
         let gate = std::sync::Arc::new(ClientGate::device(token.cluster, device.clone(), cert));
-        let endpoint = (sim.bind(ip))(&device_key, gate, EndpointLimits::client())?;
+        let endpoint = (sim.bind(ip))(&device_key, gate, Limits::client())?;
         let cluster = Cluster::new(Parts {
             endpoint,
             executor: Executor::inline(),
             cluster: token.cluster,
             table,
             rng: StdRng::seed_from_u64(seed + 1),
-            limits: Limits::default(),
+            download: None,
         });
         cluster.connect().await?;
         Ok(Self { cluster, device_key, device, rng, put: BTreeMap::new() })

@@ -16,12 +16,18 @@ use rand::rngs::StdRng;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 use tokio::time::{Instant, timeout, timeout_at};
 
+use super::Members;
 use super::latency::{HEDGE_MIN, Latency};
 use super::uplink::Uplink;
-use super::{Limits, Members};
 
 /// Most concurrent calls per node. A node serves 128 per connection.
 const CALLS_PER_NODE: usize = 32;
+
+/// Shard bytes of all puts in flight. Further puts wait.
+const PUT_BYTES: usize = 80 << 20;
+
+/// Shard and result bytes of all reads in flight. Further reads wait.
+const READ_BYTES: usize = 120 << 20;
 
 /// Most bad-shard reports in flight. Further reports are dropped.
 const REPORTS: usize = 8;
@@ -129,19 +135,19 @@ pub(super) struct Calls {
 }
 
 impl Calls {
-    pub(super) fn new(endpoint: Endpoint, members: Members, rng: StdRng, limits: Limits) -> Self {
+    pub(super) fn new(endpoint: Endpoint, members: Members, rng: StdRng, download: Option<u64>) -> Self {
         Self {
             endpoint,
             members,
             rng: Mutex::new(rng),
             lanes: Mutex::default(),
-            puts: Budget::new(limits.put_bytes),
-            reads: Budget::new(limits.read_bytes),
+            puts: Budget::new(PUT_BYTES),
+            reads: Budget::new(READ_BYTES),
             uplink: Uplink::default(),
             reports: Arc::new(Semaphore::new(REPORTS)),
             stragglers: Arc::new(Semaphore::new(STRAGGLERS)),
             ended: Notify::new(),
-            download: limits.download.map(Rate::new),
+            download: download.map(Rate::new),
         }
     }
 

@@ -47,15 +47,6 @@ const FIRST_STATE_PAUSE: Duration = Duration::from_millis(500);
 /// How long a new device searches the vault for weak data.
 const LOOK_TIME: Duration = Duration::from_secs(20);
 
-/// Memory limits of the cluster client.
-const CLUSTER_LIMITS: cluster::Limits = cluster::Limits {
-    put_bytes: 80 << 20,
-    read_bytes: 120 << 20,
-    cache_bytes: 8 << 20,
-    cache_stripes: 1024,
-    download: None,
-};
-
 /// The result of a recovery.
 #[derive(Debug, Clone)]
 pub struct Recovered {
@@ -473,7 +464,7 @@ pub(super) fn assemble(
         cluster: profile.cluster,
         table: table.clone(),
         rng: StdRng::seed_from_u64(rng.next_u64()),
-        limits: cluster::Limits { download: env.speed.download, ..CLUSTER_LIMITS },
+        download: env.speed.download,
     });
     let outage = Arc::new(Outage::new(cluster.clone()));
     let fetcher = Fetcher::new(cluster.clone(), env.executor.clone(), keys.clone(), outage.clone());

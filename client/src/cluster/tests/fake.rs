@@ -354,7 +354,7 @@ impl World {
             cluster,
             table: self.table.to_wire(),
             rng: StdRng::seed_from_u64(7),
-            limits: crate::cluster::Limits::default(),
+            download: None,
         });
         client.connect().await.unwrap();
         client
