@@ -34,16 +34,6 @@ impl MemberGate {
         Self { cert: identity.cert.clone(), membership: membership.clone(), clock: clock.clone() }
     }
 
-    fn admit_node(&self, key: PublicKey, cert: &MemberCert) -> Result<Role, wire::Error> {
-        if cert.cluster() != self.cert.cluster() {
-            return Err(foreign(cert.cluster()));
-        }
-        if NodeId::from(key) != cert.node() {
-            return Err(wire::Error::new(Code::Forbidden, "the member certificate is another node's"));
-        }
-        Ok(Role::Node(cert.clone()))
-    }
-
     fn admit_device(&self, key: PublicKey, cert: DeviceCert, vault: &[u8]) -> Result<Role, wire::Error> {
         let vault = VaultCert::decode(vault)?;
         if vault.cluster() != self.cert.cluster() {
@@ -76,18 +66,18 @@ fn foreign(theirs: ClusterId) -> wire::Error {
     wire::Error::new(Code::ForeignCluster, message)
 }
 
+fn hello_of(cert: &MemberCert) -> wire::Hello {
+    wire::Hello { member_cert: cert.as_bytes().clone(), ..StrangerGate { cluster: cert.cluster() }.hello() }
+}
+
 impl Gate for MemberGate {
     fn hello(&self) -> wire::Hello {
-        wire::Hello {
-            cluster: Bytes::copy_from_slice(self.cert.cluster().as_bytes()),
-            member_cert: self.cert.as_bytes().clone(),
-            ..Default::default()
-        }
+        hello_of(&self.cert)
     }
 
     fn admit(&self, key: PublicKey, hello: &wire::Hello) -> Result<Role, wire::Error> {
         if !hello.member_cert.is_empty() {
-            return self.admit_node(key, &MemberCert::decode(&hello.member_cert)?);
+            return StrangerGate { cluster: self.cert.cluster() }.admit(key, hello);
         }
         if !hello.device_cert.is_empty() {
             return self.admit_device(key, DeviceCert::decode(&hello.device_cert)?, &hello.vault_cert);
@@ -140,11 +130,7 @@ pub struct OperatorGate {
 
 impl Gate for OperatorGate {
     fn hello(&self) -> wire::Hello {
-        wire::Hello {
-            cluster: Bytes::copy_from_slice(self.cert.cluster().as_bytes()),
-            member_cert: self.cert.as_bytes().clone(),
-            ..Default::default()
-        }
+        hello_of(&self.cert)
     }
 
     fn admit(&self, key: PublicKey, hello: &wire::Hello) -> Result<Role, wire::Error> {

@@ -3,7 +3,7 @@
 use potluck_proto::cert::{DeviceCert, MemberCert, VaultCert};
 use potluck_proto::id::{ClusterId, NodeId};
 use potluck_proto::key::PublicKey;
-use potluck_proto::transport::{Caller, Gate, Role};
+use potluck_proto::transport::{Gate, Role};
 use potluck_proto::wire::{self, Code};
 
 /// A client's gate.
@@ -53,11 +53,6 @@ impl Gate for ClientGate {
             return Err(wire::Error::new(Code::NotAdmitted, "the member certificate is for another key"));
         }
         Ok(Role::Node(cert))
-    }
-
-    fn still_admitted(&self, _caller: &Caller) -> Result<(), wire::Error> {
-        // A client serves no requests, so a later eviction does not matter.
-        Ok(())
     }
 }
 
