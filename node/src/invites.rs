@@ -8,7 +8,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use potluck_proto::cert::MemberCert;
+use potluck_proto::cert::{CERT_LIMIT, MemberCert};
 use potluck_proto::durable;
 use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
 use potluck_proto::id::Digest;
@@ -23,9 +23,6 @@ const VERSION: u16 = 1;
 
 /// Most invites kept. At the limit, expired ones are dropped.
 const LIMIT: usize = 10_000;
-
-/// Longest certificate in the file, in bytes.
-const CERT_LIMIT: usize = 1024;
 
 /// The default limit, as a multiple of the median capacity. More would help little, as a node holds one shard per
 /// stripe. At this size, a dozen liars among a thousand nodes hardly ever exceed a head quorum's tolerance.

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use crate::encoding::{DecodeError, Decoder, Encoder};
 use crate::id::{ClusterId, DeviceId, NodeId, VaultId};
 use crate::key::{Context, PublicKey, SIGNATURE_LEN, SecretKey};
+use crate::text::clip;
 
 /// Longest certificate, in bytes.
 pub const CERT_LIMIT: usize = 1024;
@@ -385,15 +386,6 @@ debug_as! {
     VaultCert: "{:?} in {:?}", vault, cluster;
     DeviceCert: "{:?} of {:?} {:?}", device, vault, rights;
     Revocation: "{:?} of {:?}", device, vault;
-}
-
-/// The longest prefix of `text` that has at most `limit` bytes.
-fn clip(text: &str, limit: usize) -> &str {
-    let mut end = text.len().min(limit);
-    while !text.is_char_boundary(end) {
-        end -= 1;
-    }
-    &text[..end]
 }
 
 #[cfg(test)]

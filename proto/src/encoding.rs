@@ -3,7 +3,7 @@
 //! Each value has exactly one encoding, so that hashes and signatures are stable. Decoding never panics, never
 //! allocates more than the input's length, and refuses trailing bytes.
 
-use crate::id::{Digest, ID_LEN};
+use crate::id::ID_LEN;
 
 /// Why bytes could not be decoded.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -157,7 +157,7 @@ impl<'a> Decoder<'a> {
 
     /// A 32-byte id of any kind.
     pub fn id<T: From<RawId>>(&mut self, field: &'static str) -> Result<T, DecodeError> {
-        Ok(T::from(RawId(self.array::<ID_LEN>(field)?)))
+        self.array(field).map(T::from)
     }
 
     /// One byte.
@@ -235,31 +235,8 @@ impl<'a> Decoder<'a> {
     }
 }
 
-/// Thirty-two bytes to be converted to an id type.
-#[derive(Debug, Clone, Copy)]
-pub struct RawId([u8; ID_LEN]);
-
-macro_rules! from_raw {
-    ($($name:ty),*) => {$(
-        impl From<RawId> for $name {
-            fn from(raw: RawId) -> Self {
-                Self(raw.0)
-            }
-        }
-    )*};
-}
-
-from_raw!(
-    crate::id::NodeId,
-    crate::id::ClusterId,
-    crate::id::VaultId,
-    crate::id::DeviceId,
-    crate::id::StripeId,
-    crate::id::HeadId,
-    crate::id::ChunkId,
-    crate::key::PublicKey,
-    Digest
-);
+/// The bytes of any kind of id.
+pub type RawId = [u8; ID_LEN];
 
 #[cfg(test)]
 mod tests {

@@ -92,6 +92,12 @@ macro_rules! id {
             }
         }
 
+        impl From<[u8; ID_LEN]> for $name {
+            fn from(bytes: [u8; ID_LEN]) -> Self {
+                Self(bytes)
+            }
+        }
+
         impl FromStr for $name {
             type Err = ParseIdError;
 

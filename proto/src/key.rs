@@ -88,6 +88,12 @@ impl PublicKey {
     }
 }
 
+impl From<[u8; ID_LEN]> for PublicKey {
+    fn from(bytes: [u8; ID_LEN]) -> Self {
+        Self(bytes)
+    }
+}
+
 impl fmt::Debug for PublicKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "PublicKey({})", NodeId(self.0).short())

@@ -170,12 +170,9 @@ impl StripeHeader {
     /// Signs the header with the device key that its certificate names.
     #[must_use]
     pub fn sign(self, device: &SecretKey) -> SignedHeader {
-        let mut encoder = self.encode_unsigned();
-        let signature = device.sign(Context::StripeHeader, encoder.as_slice());
-        encoder.raw(&signature);
-        let bytes = encoder.into_bytes();
+        let bytes = crate::cert::seal(self.encode_unsigned(), Context::StripeHeader, device);
         let id = StripeId(*blake3::hash(&bytes).as_bytes());
-        SignedHeader { header: self, bytes: bytes.into(), id }
+        SignedHeader { header: self, bytes, id }
     }
 
     /// The data shard that holds data byte `offset`, and the offset in it.
@@ -190,10 +187,8 @@ impl SignedHeader {
     /// Reads a header and checks all that can be checked without the cluster: version, geometry, the device's
     /// certificate by its vault, its right to write, and the signature.
     pub fn decode(bytes: bytes::Bytes) -> Result<Self, DecodeError> {
-        let (header, signed_len) = StripeHeader::read(&bytes, DeviceCert::decode)?;
-        crate::key::PublicKey::from(header.device.device())
-            .verify(Context::StripeHeader, &bytes[..signed_len], &bytes[signed_len..])
-            .map_err(|_| DecodeError::Signature("stripe header"))?;
+        let header = StripeHeader::read(&bytes, DeviceCert::decode)?;
+        crate::cert::check(&bytes, Context::StripeHeader, header.device.device().into(), "stripe header")?;
         let id = StripeId(*blake3::hash(&bytes).as_bytes());
         Ok(Self { header, bytes, id })
     }
@@ -204,7 +199,7 @@ impl SignedHeader {
         if blake3::hash(&bytes).as_bytes() != id.as_bytes() {
             return Err(DecodeError::Invalid { field: "stripe header", why: "does not match the stripe id" });
         }
-        let (header, _) = StripeHeader::read(&bytes, DeviceCert::decode_signed_elsewhere)?;
+        let header = StripeHeader::read(&bytes, DeviceCert::decode_signed_elsewhere)?;
         Ok(Self { header, bytes, id: *id })
     }
 
@@ -232,11 +227,8 @@ impl StripeHeader {
         decoder.u64("born").ok()
     }
 
-    /// Reads the fields, and says where the signature begins.
-    fn read(
-        bytes: &[u8],
-        device: impl Fn(&[u8]) -> Result<DeviceCert, DecodeError>,
-    ) -> Result<(Self, usize), DecodeError> {
+    /// Reads and checks everything but the signature. `device` decodes the certificate.
+    fn read(bytes: &[u8], device: impl Fn(&[u8]) -> Result<DeviceCert, DecodeError>) -> Result<Self, DecodeError> {
         let mut decoder = Decoder::new(bytes);
         decoder.version("stripe header", HEADER_VERSION)?;
         let vault: VaultId = decoder.id("vault")?;
@@ -252,7 +244,6 @@ impl StripeHeader {
         for _ in 0..scheme.n() {
             shards.push(decoder.id("shard hash")?);
         }
-        let signed_len = bytes.len() - decoder.left();
         decoder.raw("signature", SIGNATURE_LEN)?;
         decoder.finish()?;
 
@@ -268,7 +259,7 @@ impl StripeHeader {
         if !device.rights().contains(Rights::WRITE) {
             return Err(DecodeError::Invalid { field: "device certificate", why: "without the right to write" });
         }
-        Ok((StripeHeader { vault, device, born, created_ms, scheme, shard_len, data_len, shards }, signed_len))
+        Ok(StripeHeader { vault, device, born, created_ms, scheme, shard_len, data_len, shards })
     }
 }
 

@@ -286,6 +286,16 @@ pub fn excerpt(text: &str) -> String {
     if shown.next().is_some() { beginning + "..." } else { beginning }
 }
 
+/// The longest beginning of `text` that has at most `limit` bytes.
+#[must_use]
+pub fn clip(text: &str, limit: usize) -> &str {
+    let mut end = text.len().min(limit);
+    while !text.is_char_boundary(end) {
+        end -= 1;
+    }
+    &text[..end]
+}
+
 /// A library's message on one line, without its middle if it repeats a long input.
 #[must_use]
 pub fn shortened(message: &str) -> String {

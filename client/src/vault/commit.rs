@@ -6,6 +6,7 @@
 use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
 use potluck_proto::head::VersionVector;
 use potluck_proto::id::{ChunkId, HeadId, StripeId};
+use potluck_proto::text::clip;
 use zeroize::Zeroizing;
 
 use super::cipher::{self, NONCE_LEN};
@@ -65,15 +66,6 @@ pub struct RootPointer {
     pub id: ChunkId,
     /// Its location.
     pub pointer: Pointer,
-}
-
-/// A host name, cut to [`HOST_LIMIT`].
-pub(super) fn clipped(text: &str) -> &str {
-    let mut end = text.len().min(HOST_LIMIT);
-    while !text.is_char_boundary(end) {
-        end -= 1;
-    }
-    &text[..end]
 }
 
 fn write_root(encoder: &mut Encoder, root: &Root, place: &dyn Place) -> Result<(), Unsealed> {
@@ -144,7 +136,7 @@ impl StoredObject for Commit {
             encoder.raw(parent.head.as_bytes()).raw(parent.commit.id.as_bytes());
         }
         self.vector.encode(&mut encoder);
-        encoder.u64(self.time_ms).bytes(clipped(&self.host).as_bytes());
+        encoder.u64(self.time_ms).bytes(clip(&self.host, HOST_LIMIT).as_bytes());
         ChunkId(*blake3::keyed_hash(&keys.tree_id, encoder.as_slice()).as_bytes())
     }
 
@@ -159,7 +151,7 @@ impl StoredObject for Commit {
             PendingPointer::from(commit.pointer).encode(&mut encoder, place)?;
         }
         self.vector.encode(&mut encoder);
-        encoder.u64(self.time_ms).bytes(clipped(&self.host).as_bytes());
+        encoder.u64(self.time_ms).bytes(clip(&self.host, HOST_LIMIT).as_bytes());
         Ok(encoder.into_bytes())
     }
 

@@ -6,8 +6,9 @@
 use bytes::Bytes;
 use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
 use potluck_proto::id::DeviceId;
+use potluck_proto::text::clip;
 
-use super::commit::{HOST_LIMIT, clipped};
+use super::commit::HOST_LIMIT;
 use super::entry::{ChunkRef, Content, ENTRY_LIMIT, Entry, Kind};
 use super::keys::VaultKeys;
 use super::path::PATH_LIMIT;
@@ -100,7 +101,7 @@ impl Snapshot {
     /// Truncates host and paths to their limits. File names are unaffected.
     #[must_use]
     pub fn clipped(mut self) -> Self {
-        self.host.truncate(clipped(&self.host).len());
+        self.host.truncate(clip(&self.host, HOST_LIMIT).len());
         self.paths.iter_mut().for_each(|path| path.truncate(PATH_LIMIT));
         self
     }
