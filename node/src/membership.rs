@@ -255,34 +255,27 @@ impl Membership {
 
     /// Merges the genuine entries of a peer's table. It stops after too many forged or stale ones.
     pub fn merge(&self, table: &wire::Table) -> Merged {
+        let mut merged = Merged::default();
         self.change(|own| {
-            let merged = own.merge_within(table, IN_VAIN);
-            (merged.news > 0, merged)
-        })
+            merged = own.merge_within(table, IN_VAIN);
+            merged.news > 0
+        });
+        merged
     }
 
     /// Adds a vault's certificate. Returns whether it is new.
     pub fn learn_vault(&self, cert: VaultCert) -> bool {
-        self.change(|own| {
-            let news = own.add_vault(cert);
-            (news, news)
-        })
+        self.change(|own| own.add_vault(cert))
     }
 
     /// Adds a vault's ending, or its cancellation. Returns whether it is new.
     pub fn state_end(&self, ending: Ending) -> bool {
-        self.change(|own| {
-            let news = own.add_ending(ending);
-            (news, news)
-        })
+        self.change(|own| own.add_ending(ending))
     }
 
     /// Adds a statement. Returns whether it is new.
     pub fn state(&self, statement: Statement) -> bool {
-        self.change(|own| {
-            let news = own.add_statement(statement);
-            (news, news)
-        })
+        self.change(|own| own.add_statement(statement))
     }
 
     /// Publishes how this node is reached. Returns whether that changed.
@@ -290,18 +283,13 @@ impl Membership {
         self.change(|own| {
             let old = own.whereabouts(&self.me);
             let number = old.map_or(1, |old| old.number.saturating_add(1));
-            let is_news = old.is_none_or(|old| old.said != said)
-                && own.add_whereabouts(said.sign(own.cluster(), number, &self.key));
-            (is_news, is_news)
+            old.is_none_or(|old| old.said != said) && own.add_whereabouts(said.sign(own.cluster(), number, &self.key))
         })
     }
 
     /// Adds a vote. Returns whether it is new.
     pub fn vote(&self, vote: Vote) -> bool {
-        self.change(|own| {
-            let news = own.add_vote(vote);
-            (news, news)
-        })
+        self.change(|own| own.add_vote(vote))
     }
 
     /// Signs a new record of this node, and makes it durable before using it. `change` gets the old record, if any,
@@ -319,7 +307,7 @@ impl Membership {
         self.write(&mut writing, &with_record)?;
         self.change(|own| {
             *self.made.lock() = Some(record.clone());
-            (own.add_record(record), ())
+            own.add_record(record)
         });
         Ok(())
     }
@@ -452,9 +440,9 @@ impl Membership {
     }
 
     /// Changes the table and, if `change` says that it did, publishes a new view.
-    fn change<T>(&self, change: impl FnOnce(&mut MemberTable) -> (bool, T)) -> T {
+    fn change(&self, change: impl FnOnce(&mut MemberTable) -> bool) -> bool {
         let mut table = self.table.lock();
-        let (changed, result) = change(&mut table);
+        let changed = change(&mut table);
         if changed {
             self.view.send_modify(|view| {
                 let mut up = view.up.clone();
@@ -462,7 +450,7 @@ impl Membership {
                 *view = Arc::new(View::new(self.me, &table, table.ring_after(&view.ring), up));
             });
         }
-        result
+        changed
     }
 }
 
