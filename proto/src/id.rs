@@ -138,6 +138,7 @@ id!(
 );
 id!(
     /// BLAKE3 of some bytes.
+    #[derive(Default)]
     Digest
 );
 

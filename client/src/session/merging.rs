@@ -37,7 +37,7 @@ const GUESTS: &str = "by/";
 const GUEST_LIMIT: usize = 10_000;
 
 /// The merged state of several heads. The default is an empty vault.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub(super) struct Joined {
     pub(super) files: Root,
     pub(super) snapshots: Root,
@@ -57,25 +57,6 @@ pub(super) struct Joined {
     /// Why a head could not be merged: a guest's head or, for readers, any head.
     pub(super) unheard: Option<String>,
     pub(super) conflicts: Vec<Conflict>,
-}
-
-impl Default for Joined {
-    fn default() -> Self {
-        Self {
-            files: None,
-            snapshots: None,
-            vector: VersionVector::default(),
-            parents: Vec::new(),
-            time_ms: 0,
-            host: String::new(),
-            sweep: (0, Digest([0; 32])),
-            mixed: false,
-            is_base: false,
-            left_out: BTreeSet::new(),
-            unheard: None,
-            conflicts: Vec::new(),
-        }
-    }
 }
 
 /// The ids of a commit's two trees.
@@ -232,8 +213,7 @@ impl Session {
         let named: BTreeSet<(u64, Digest)> = states.iter().map(|state| state.sweep).collect();
         let Some(newest) = named.last().filter(|_| named.len() > 1) else { return Followed::default() };
         let replies = self.follow_sweep(newest.0).await;
-        let sweep =
-            |reply: &wire::FollowSweepReply| (reply.sweep, Digest::from_slice(&reply.list).unwrap_or(Digest([0; 32])));
+        let sweep = |reply: &wire::FollowSweepReply| (reply.sweep, Digest::from_slice(&reply.list).unwrap_or_default());
         Followed { sweeps: replies.iter().map(sweep).collect(), nodes: self.inner.cluster.members().ring().len() }
     }
 

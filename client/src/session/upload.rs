@@ -77,9 +77,7 @@ struct Fates {
     under_way: usize,
     /// The first placement error, which ends the upload.
     failed: Option<SessionError>,
-    stripes: u64,
-    bytes: u64,
-    least: Option<(usize, bool)>,
+    totals: Totals,
 }
 
 #[derive(Default)]
@@ -633,15 +631,7 @@ impl Upload {
 
     /// The totals since the last call.
     pub(super) fn take_totals(&mut self) -> Totals {
-        let mut fates = self.board.fates.lock();
-        let (stripes, bytes) = (std::mem::take(&mut fates.stripes), std::mem::take(&mut fates.bytes));
-        let least = fates.least.take();
-        Totals {
-            stripes,
-            bytes,
-            survived: least.map(|(survived, _)| survived),
-            degraded: least.is_some_and(|(_, degraded)| degraded),
-        }
+        std::mem::take(&mut self.board.fates.lock().totals)
     }
 
     /// Resolves a pointer into a stripe that has been placed.
@@ -695,10 +685,11 @@ async fn place(
     board.sent.fetch_add(bytes, Ordering::Relaxed);
     board.change(|fates| {
         fates.under_way -= len;
-        fates.stripes += 1;
-        fates.bytes += bytes;
-        let (least, any) = fates.least.unwrap_or((losses_survived, false));
-        fates.least = Some((least.min(losses_survived), any || degraded));
+        let totals = &mut fates.totals;
+        totals.stripes += 1;
+        totals.bytes += bytes;
+        totals.survived = Some(totals.survived.map_or(losses_survived, |least| least.min(losses_survived)));
+        totals.degraded |= degraded;
     });
     Ok(coded.header.id())
 }
