@@ -330,9 +330,9 @@ const NOTHING: Digest = Digest([
     0xc9, 0xad, 0xc1, 0x12, 0xb7, 0xcc, 0x9a, 0x93, 0xca, 0xe4, 0x1f, 0x32, 0x62,
 ]);
 
-const COMPLETE: u8 = 1;
-const TRASHED: u8 = 2;
-const DAMAGED: u8 = 4;
+pub(super) const COMPLETE: u8 = 1;
+pub(super) const TRASHED: u8 = 2;
+pub(super) const DAMAGED: u8 = 4;
 
 impl RecordHeader {
     /// The header of a record without a body. The writer fills in its location.
@@ -381,13 +381,18 @@ impl RecordHeader {
         if self.is_aligned() { end.next_multiple_of(BLOCK as u64) } else { end }
     }
 
-    /// Encodes the header.
-    #[must_use]
-    pub fn encode(&self) -> [u8; RECORD_LEN] {
+    /// The byte of flags, as the log and the index store it.
+    pub(super) fn flags(&self) -> u8 {
         let mut flags = 0;
         for (set, flag) in [(self.complete, COMPLETE), (self.trashed.is_some(), TRASHED), (self.damaged, DAMAGED)] {
             flags |= if set { flag } else { 0 };
         }
+        flags
+    }
+
+    /// Encodes the header.
+    #[must_use]
+    pub fn encode(&self) -> [u8; RECORD_LEN] {
         let mut bytes = [0; RECORD_LEN];
         let (checked, checksum) = bytes.split_at_mut(RECORD_LEN - CHECKSUM_LEN);
         let mut at = 0;
@@ -397,7 +402,7 @@ impl RecordHeader {
         };
         put(&RECORD_MAGIC);
         put(&RECORD_VERSION.to_le_bytes());
-        put(&[self.kind as u8, self.index, flags, self.scheme.0, self.scheme.1, 0]);
+        put(&[self.kind as u8, self.index, self.flags(), self.scheme.0, self.scheme.1, 0]);
         for length in [self.header_len, self.tree_len, self.payload_len] {
             put(&length.to_le_bytes());
         }

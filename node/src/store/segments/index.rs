@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
 use potluck_proto::id::Digest;
 
-use super::format::{BLOCK, Kind, RecordHeader, Seal, StoreId, Trashed};
+use super::format::{BLOCK, COMPLETE, DAMAGED, Kind, RecordHeader, Seal, StoreId, TRASHED, Trashed};
 use super::log::lock;
 use super::memory;
 use crate::store::VaultTag;
@@ -33,10 +33,6 @@ const PIECE_BYTES: usize = 16 << 10;
 
 /// Version of the rows.
 const VERSION: u16 = 2;
-
-const COMPLETE: u8 = 1;
-const TRASHED: u8 = 2;
-const DAMAGED: u8 = 4;
 
 /// A segment's fingerprint, which an index entry must match.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -318,12 +314,7 @@ fn encode_rows(records: &[RecordHeader]) -> Vec<u8> {
         if header.kind == Kind::Padding {
             continue;
         }
-        let mut flags = 0;
-        for (set, flag) in [(header.complete, COMPLETE), (header.trashed.is_some(), TRASHED), (header.damaged, DAMAGED)]
-        {
-            flags |= if set { flag } else { 0 };
-        }
-        encoder.raw(&header.key).u8(header.index).u8(flags).u8(header.scheme.0).u8(header.scheme.1);
+        encoder.raw(&header.key).u8(header.index).u8(header.flags()).u8(header.scheme.0).u8(header.scheme.1);
         encoder.u32(header.header_len).u32(header.tree_len).u64(header.generation).u64(header.touched);
         if header.kind == Kind::Shard {
             encoder.raw(&header.vault.0);
