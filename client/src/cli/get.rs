@@ -44,16 +44,8 @@ pub(super) struct Get {
     pub(super) options: Options,
 }
 
-#[derive(Debug, Args)]
-pub(super) struct Cat {
-    /// Paths in the vault
-    #[arg(required = true, value_name = "PATH")]
-    paths: Vec<OsString>,
-    #[command(flatten)]
-    which: Which,
-    #[command(flatten)]
-    pub(super) options: Options,
-}
+/// `cat` has the arguments of `stat`.
+pub(super) type Cat = super::list::Stat;
 
 pub(super) async fn cat(context: &Context<'_>, cat: Cat) -> anyhow::Result<u8> {
     let session = context.open().await?;

@@ -46,9 +46,9 @@ pub(super) struct Ls {
 pub(super) struct Stat {
     /// Paths in the vault
     #[arg(required = true, value_name = "PATH")]
-    paths: Vec<OsString>,
+    pub(super) paths: Vec<OsString>,
     #[command(flatten)]
-    which: Which,
+    pub(super) which: Which,
     #[command(flatten)]
     pub(super) options: Options,
 }
