@@ -205,11 +205,5 @@ impl Codec {
     }
 }
 
-impl std::fmt::Debug for Codec {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Codec({})", self.scheme)
-    }
-}
-
 #[cfg(test)]
 mod tests;

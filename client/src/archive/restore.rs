@@ -119,11 +119,6 @@ impl Selection {
         Self { roots, patterns: Patterns::default(), includes: false, paths: snapshot.paths.clone() }
     }
 
-    /// Selects the whole snapshot.
-    pub fn all(snapshot: &Snapshot) -> Self {
-        Self::new(snapshot, vec![(Bytes::new(), Entry::dir())])
-    }
-
     /// Keeps only the matches of `patterns` if `includes` is set, and drops them otherwise. If a pattern is ambiguous,
     /// this scans the tree to resolve it.
     pub async fn filter(self, reader: &Reader, mut patterns: Patterns, includes: bool) -> Result<Self, SessionError> {

@@ -27,12 +27,6 @@ pub const PARENTS_LIMIT: usize = 64;
 /// Longest host name, in bytes.
 pub const HOST_LIMIT: usize = 255;
 
-/// Length of a sealed root pointer, in bytes.
-pub const ROOT_LEN: usize = 1 + NONCE_LEN + ROOT_PLAIN_LEN + cipher::TAG_LEN;
-
-/// Chunk id, stripe, offset, length, hash.
-const ROOT_PLAIN_LEN: usize = 32 + 32 + 4 + 4 + 32;
-
 /// A state that a commit came from.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Parent {
@@ -167,7 +161,7 @@ fn root_key(keys: &VaultKeys, nonce: &[u8; NONCE_LEN]) -> Zeroizing<[u8; KEY_LEN
 }
 
 impl RootPointer {
-    /// Encrypts the pointer into [`ROOT_LEN`] bytes for a head's `root`. Nodes cannot read them.
+    /// Encrypts the pointer for a head's `root`. Nodes cannot read them.
     pub fn seal(&self, keys: &VaultKeys) -> Result<Vec<u8>, super::seal::SealError> {
         let mut plain = Encoder::new();
         plain
@@ -216,7 +210,7 @@ mod tests {
     use potluck_proto::head::VersionVector;
     use potluck_proto::id::{ChunkId, Digest, HeadId, StripeId};
 
-    use super::{Commit, Parent, ROOT_LEN, RootPointer};
+    use super::{Commit, Parent, RootPointer};
     use crate::vault::entry::Entry;
     use crate::vault::keys::VaultSecret;
     use crate::vault::memory::{MemoryStore, now};
@@ -274,7 +268,7 @@ mod tests {
     fn a_root_pointer_is_for_the_vault_only() {
         let keys = VaultSecret::from_bytes([3; 32]).keys();
         let sealed = pointer(4).seal(&keys).unwrap();
-        assert_eq!(sealed.len(), ROOT_LEN);
+        assert_eq!(sealed.len(), 133);
         assert!(sealed.len() <= potluck_proto::head::ROOT_LIMIT);
         assert_eq!(RootPointer::open(&keys, &sealed).unwrap(), pointer(4));
         assert!(RootPointer::open(&VaultSecret::from_bytes([4; 32]).keys(), &sealed).is_err());

@@ -5,7 +5,6 @@
 //! are encrypted straight into the buffer that backs the shards.
 
 use std::collections::BTreeMap;
-use std::fmt;
 
 use bytes::Bytes;
 use potluck_proto::blocks::{BLOCK_LEN, TreeBuilder};
@@ -284,12 +283,6 @@ fn code(
         shards: trees.into_iter().map(|tree| tree.finish().root()).collect(),
     };
     Ok((header.sign(&writer.key), shards))
-}
-
-impl fmt::Debug for OpenStripe {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "OpenStripe({}, {} bytes)", self.sequence, self.chunks.len)
-    }
 }
 
 #[cfg(test)]

@@ -7,7 +7,6 @@
 //! An incompressible data chunk is hashed only once: its hash covers its id, which is already a keyed hash of every
 //! byte. Chunks are not copied, but encrypted straight into their destination.
 
-use std::fmt;
 use std::sync::LazyLock;
 
 use bytes::{Bytes, BytesMut};
@@ -121,12 +120,6 @@ impl ReadyChunk {
         let mut stored = vec![0; self.stored_len()];
         self.write(&mut stored)?;
         Ok(stored)
-    }
-}
-
-impl fmt::Debug for ReadyChunk {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "ReadyChunk({}, {} bytes)", self.id, self.plain_len)
     }
 }
 

@@ -67,7 +67,13 @@ async fn a_backup_is_stopped_resumed_and_restored() {
         let options = RestoreOptions { preserve_all: true, verify: true, ..RestoreOptions::default() };
         for created_and_same in [(2, 0), (0, 2)] {
             let restore = Restore { session: &session, reader: &reader, home: &home, options, reporter: &ignore };
-            let stats = restore.snapshot(&Selection::all(&kept.snapshot), &target).await.unwrap();
+            let stats = restore
+                .snapshot(
+                    &Selection::new(&kept.snapshot, vec![("".into(), potluck::vault::entry::Entry::dir())]),
+                    &target,
+                )
+                .await
+                .unwrap();
             assert_eq!((stats.files, stats.same), created_and_same);
             assert_is_copy(&target.join(paths[0].strip_prefix("/").unwrap()));
         }

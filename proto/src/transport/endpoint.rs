@@ -306,12 +306,6 @@ impl Endpoint {
     }
 }
 
-impl std::fmt::Debug for Endpoint {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Endpoint of {:?} on {}", self.shared.key, self.address)
-    }
-}
-
 /// Sends the relay's queued packets and sweeps periodically, until the endpoint ends.
 async fn tend(shared: Arc<Shared>) {
     let mut state = shared.state.subscribe();

@@ -524,10 +524,6 @@ impl RecordHeader {
 pub struct Record<'a> {
     /// Its fixed part.
     pub header: RecordHeader,
-    /// The stripe header, if this is a shard.
-    pub stripe: Option<SignedHeader>,
-    /// The chaining values, if this is a shard.
-    pub tree: Option<BlockTree>,
     /// Its payload.
     pub payload: &'a [u8],
 }
@@ -587,7 +583,7 @@ impl<'a> Record<'a> {
         let header = RecordHeader::decode(bytes)?;
         header.expect_at(store, segment, offset)?;
         let bytes = bytes.get(..header.extent() as usize).ok_or(FormatError::Truncated)?;
-        let (stripe, tree) = decode_front(&header, bytes)?.unzip();
+        decode_front(&header, bytes)?;
         let (payload, zeros) = bytes[header.payload_at() as usize..].split_at(header.payload_len as usize);
         if zeros.iter().any(|byte| *byte != 0) {
             return Err(FormatError::Field("no zeros behind a payload"));
@@ -595,7 +591,7 @@ impl<'a> Record<'a> {
         if Digest::of(payload) != header.payload {
             return Err(FormatError::Checksum("payload"));
         }
-        Ok(Self { header, stripe, tree, payload })
+        Ok(Self { header, payload })
     }
 }
 

@@ -24,28 +24,15 @@ pub trait Row: Copy {
 pub struct Pages<R: Row> {
     /// A page's key is at most its lowest row's, and above every row of the previous page. No page is empty.
     pages: BTreeMap<R::Key, Vec<R>>,
-    len: usize,
 }
 
 impl<R: Row> Default for Pages<R> {
     fn default() -> Self {
-        Self { pages: BTreeMap::new(), len: 0 }
+        Self { pages: BTreeMap::new() }
     }
 }
 
 impl<R: Row> Pages<R> {
-    /// How many rows there are.
-    #[must_use]
-    pub fn len(&self) -> usize {
-        self.len
-    }
-
-    /// Whether there are none.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        self.len == 0
-    }
-
     /// The row of a key.
     #[must_use]
     pub fn get(&self, key: &R::Key) -> Option<&R> {
@@ -61,7 +48,6 @@ impl<R: Row> Pages<R> {
             let mut page = self.pages.pop_first().map(|(_, page)| page).unwrap_or_default();
             make_room(&mut page);
             page.insert(0, row);
-            self.len += 1;
             self.settle(key, page);
             return None;
         };
@@ -70,7 +56,6 @@ impl<R: Row> Pages<R> {
             Err(at) => {
                 make_room(page);
                 page.insert(at, row);
-                self.len += 1;
                 if page.len() > PAGE_ROWS {
                     let upper = halve(page);
                     self.pages.insert(upper[0].key(), upper);
@@ -93,7 +78,6 @@ impl<R: Row> Pages<R> {
         let (&first, page) = self.pages.range_mut(..=*key).next_back()?;
         let at = page.binary_search_by_key(key, Row::key).ok()?;
         let row = page.remove(at);
-        self.len -= 1;
         let left = page.len();
         if left == 0 {
             self.pages.remove(&first);
@@ -155,7 +139,7 @@ fn halve<R: Copy>(page: &mut Vec<R>) -> Vec<R> {
 
 impl<R: Row + PartialEq> PartialEq for Pages<R> {
     fn eq(&self, other: &Self) -> bool {
-        self.len == other.len && self.iter().eq(other.iter())
+        self.iter().eq(other.iter())
     }
 }
 
@@ -199,7 +183,7 @@ mod tests {
                     prop_assert_eq!(pages.insert(Pair(key, value)).map(|Pair(_, value)| value), map.insert(key, value));
                 }
                 prop_assert_eq!(pages.get(&key).map(|pair| pair.1), map.get(&key).copied());
-                prop_assert_eq!(pages.len(), map.len());
+                prop_assert_eq!(pages.iter().count(), map.len());
             }
             prop_assert!(pages.iter().map(|pair| (pair.0, pair.1)).eq(map.iter().map(|(key, value)| (*key, *value))));
             for bound in [Bound::Unbounded, Bound::Included(700), Bound::Excluded(700), Bound::Included(0)] {

@@ -207,8 +207,6 @@ pub struct Fact {
     pub place: Place,
     /// Bytes of payload.
     pub len: u32,
-    /// Sequence of that record.
-    pub sequence: u64,
 }
 
 impl Fact {
@@ -342,7 +340,7 @@ impl Table {
                 self.more(header.segment, RECORD_LEN as u64);
             }
             Kind::Head | Kind::Member | Kind::Sweep => {
-                let fact = Fact { place, len: header.payload_len, sequence: header.sequence };
+                let fact = Fact { place, len: header.payload_len };
                 if let Some(older) = self.facts.insert((header.kind, header.key), fact) {
                     self.less(older.place.segment, older.extent());
                 }
