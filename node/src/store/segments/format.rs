@@ -528,18 +528,6 @@ pub struct Record<'a> {
     pub payload: &'a [u8],
 }
 
-/// Encodes the part of a record before its payload.
-#[must_use]
-#[cfg(test)]
-pub fn encode_front(header: &RecordHeader, stripe: &[u8], tree: &[u8]) -> Vec<u8> {
-    let mut front = Vec::with_capacity(header.payload_at() as usize);
-    front.extend_from_slice(&header.encode());
-    front.extend_from_slice(stripe);
-    front.extend_from_slice(tree);
-    front.resize(header.payload_at() as usize, 0);
-    front
-}
-
 /// Verifies the bytes between a record's header and its payload; `front` starts at the header. For a shard, returns the
 /// stripe header and chaining values, checked against each other, the key and the index.
 pub fn decode_front(header: &RecordHeader, front: &[u8]) -> Result<Option<(SignedHeader, BlockTree)>, FormatError> {

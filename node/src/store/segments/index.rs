@@ -211,20 +211,6 @@ impl Index {
     pub fn covers(&self, segment: u64) -> bool {
         lock(&self.covered).contains(&segment)
     }
-
-    /// Whether sled works.
-    #[must_use]
-    #[cfg(test)]
-    pub fn works(&self) -> bool {
-        !matches!(*lock(&self.db), Db::Failed)
-    }
-
-    /// Entries rejected since startup.
-    #[must_use]
-    #[cfg(test)]
-    pub fn refused(&self) -> u64 {
-        self.refused.load(Ordering::Relaxed)
-    }
 }
 
 fn open_sled(folder: &Path) -> Result<sled::Db, String> {

@@ -5,6 +5,16 @@ use crate::store::segments::tests::stripe;
 use potluck_proto::blocks::chaining_values;
 use proptest::prelude::{any, prop_assert, prop_assert_eq, proptest};
 
+/// Encodes the part of a record before its payload.
+fn encode_front(header: &RecordHeader, stripe: &[u8], tree: &[u8]) -> Vec<u8> {
+    let mut front = Vec::with_capacity(header.payload_at() as usize);
+    front.extend_from_slice(&header.encode());
+    front.extend_from_slice(stripe);
+    front.extend_from_slice(tree);
+    front.resize(header.payload_at() as usize, 0);
+    front
+}
+
 const STORE: StoreId = StoreId([9; 16]);
 
 /// A shard's record as a writer makes it.

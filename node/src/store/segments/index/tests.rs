@@ -2,6 +2,18 @@
 
 use super::*;
 
+impl Index {
+    /// Whether sled works.
+    fn works(&self) -> bool {
+        !matches!(*lock(&self.db), Db::Failed)
+    }
+
+    /// Entries rejected since startup.
+    fn refused(&self) -> u64 {
+        self.refused.load(Ordering::Relaxed)
+    }
+}
+
 const STORE: StoreId = StoreId([3; 16]);
 
 fn records(segment: u64, count: u32) -> Vec<RecordHeader> {
