@@ -224,6 +224,9 @@ case_the_latest_snapshot_is_not_taken_for_all() {
     says "The vault also has [0-9a-f]{8} \($here/f on"
     potluck restore latest "$here/f" --target out
     same "$(potluck dump latest f/a)" 1
+    same "$(potluck ls --snapshot latest "$here/f")" a
+    same "$(potluck cat --snapshot latest "$here/f/a") $(potluck get --snapshot latest "$here/f/a" -)" '1 1'
+    potluck stat --snapshot latest "$here/f/a"
     potluck backup f g
     echo newer >"out$here/g"
     ends 0 potluck restore --target out

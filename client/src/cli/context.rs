@@ -1,5 +1,7 @@
 //! The first steps of every vault command: find the vault, open it, read its state and warn about problems.
 
+use std::ffi::OsString;
+
 use potluck_proto::clocks;
 
 use super::failure::NotCertain;
@@ -7,7 +9,7 @@ use super::meter::waiting;
 use super::options::{Options, VAULT_VARIABLE, Which};
 use super::passphrase;
 use super::screen::Screen;
-use super::selection::{latest, pick, short};
+use super::selection::{keep_those_of, latest, pick, short};
 use crate::archive::readable_snapshots;
 use crate::human;
 use crate::session::{
@@ -151,11 +153,17 @@ impl<'a> Context<'a> {
 
     /// The state that a command is to read: the newest, or a snapshot's.
     pub(super) async fn view(&self, session: &Session, which: &Which) -> anyhow::Result<State> {
+        self.view_of(session, which, &[]).await
+    }
+
+    /// Like [`Context::view`], but 'latest' prefers the snapshots that have these paths.
+    pub(super) async fn view_of(&self, session: &Session, which: &Which, paths: &[OsString]) -> anyhow::Result<State> {
         let state = self.state(session, which.certain).await?;
         match &which.snapshot {
             None => Ok(state),
             Some(name) => {
-                let kept = self.snapshots(session, &state).await?;
+                let mut kept = self.snapshots(session, &state).await?;
+                keep_those_of(&mut kept, name, paths);
                 Ok(state.at(&pick(self.screen, session, &kept, name)?.snapshot))
             }
         }

@@ -49,7 +49,7 @@ pub(super) type Cat = super::list::Stat;
 
 pub(super) async fn cat(context: &Context<'_>, cat: Cat) -> anyhow::Result<u8> {
     let session = context.open().await?;
-    let state = context.view(&session, &cat.which).await?;
+    let state = context.view_of(&session, &cat.which, &cat.paths).await?;
     let reader = session.reader(&state);
     for path in &cat.paths {
         write_out(&reader, path).await?;
@@ -75,7 +75,7 @@ async fn write_out(reader: &Reader, path: &OsStr) -> anyhow::Result<()> {
 
 pub(super) async fn get(context: &Context<'_>, get: Get) -> anyhow::Result<u8> {
     let session = context.open().await?;
-    let state = context.view(&session, &get.which).await?;
+    let state = context.view_of(&session, &get.which, std::slice::from_ref(&get.source)).await?;
     context.point_to_snapshots(&session, &state, &get.which).await?;
     let reader = session.reader(&state);
     if get.target == Path::new("-") {

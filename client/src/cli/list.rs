@@ -55,7 +55,7 @@ pub(super) struct Stat {
 
 pub(super) async fn ls(context: &Context<'_>, ls: Ls) -> anyhow::Result<u8> {
     let session = context.open().await?;
-    let state = context.view(&session, &ls.which).await?;
+    let state = context.view_of(&session, &ls.which, &ls.paths).await?;
     context.point_to_snapshots(&session, &state, &ls.which).await?;
     let mut rows =
         Rows { context, long: ls.long, batch: Vec::new(), text: String::new(), lacking: Unlisted::default() };
@@ -218,7 +218,7 @@ impl Rows<'_> {
 
 pub(super) async fn stat(context: &Context<'_>, stat: Stat) -> anyhow::Result<u8> {
     let session = context.open().await?;
-    let state = context.view(&session, &stat.which).await?;
+    let state = context.view_of(&session, &stat.which, &stat.paths).await?;
     let reader = session.reader(&state);
     let screen = context.screen;
     let mut unlisted = Unlisted::default();

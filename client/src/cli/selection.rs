@@ -1,7 +1,8 @@
 //! Selects snapshots by id, as 'latest', or by `--host`, `--tag` and `--path`.
 
+use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::Args;
 use potluck_proto::text;
@@ -74,6 +75,30 @@ fn called(all: &[Kept], wanted: &str, names: fn(&Snapshot) -> Vec<&str>) -> impl
     let roughly = move |kept: &Kept| names(&kept.snapshot).iter().any(|name| text::same_name(name, wanted));
     let is_known = all.iter().any(exactly);
     move |kept| if is_known { exactly(kept) } else { roughly(kept) }
+}
+
+/// Whether `path` is inside one of the snapshot's paths.
+pub(super) fn covers(snapshot: &Snapshot, path: &Path) -> bool {
+    snapshot.paths.iter().any(|own| Path::new("/").join(path).starts_with(Path::new("/").join(OsStr::from_bytes(own))))
+}
+
+/// What a typed path may mean: a path from the root, or one from the working folder.
+pub(super) fn forms(path: &OsString) -> [PathBuf; 2] {
+    let [_, followed] = absolute(Path::new(path));
+    [Path::new("/").join(path), followed]
+}
+
+/// Limits 'latest' to the snapshots that overlap each of these paths, if there are any.
+pub(super) fn keep_those_of(kept: &mut Vec<Kept>, name: &str, paths: &[OsString]) {
+    let forms: Vec<_> = paths.iter().map(forms).collect();
+    let has = |snapshot: &Snapshot, path: &Path| {
+        covers(snapshot, path)
+            || snapshot.paths.iter().any(|own| Path::new("/").join(OsStr::from_bytes(own)).starts_with(path))
+    };
+    let has_all = |kept: &Kept| forms.iter().all(|forms| forms.iter().any(|path| has(&kept.snapshot, path)));
+    if name == "latest" && kept.iter().any(has_all) {
+        kept.retain(has_all);
+    }
 }
 
 pub(super) fn short(id: &str) -> &str {

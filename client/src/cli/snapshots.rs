@@ -4,7 +4,7 @@ mod forget;
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use clap::Args;
 use owo_colors::Style;
@@ -18,11 +18,10 @@ use super::failure::Missing;
 use super::list::set_path;
 use super::options::Options;
 use super::retention::has_tag;
-use super::selection::{SnapshotFilter, pick, short};
+use super::selection::{SnapshotFilter, covers, forms, pick, short};
 use super::table::{Cell, Table};
 use super::typed;
 use crate::archive::Unlisted;
-use crate::archive::paths::absolute;
 use crate::human;
 use crate::session::Kept;
 use crate::vault::snapshot::Snapshot;
@@ -62,30 +61,6 @@ pub(super) struct Diff {
     new: String,
     #[command(flatten)]
     pub(super) options: Options,
-}
-
-/// Whether `path` is inside one of the snapshot's paths.
-fn covers(snapshot: &Snapshot, path: &Path) -> bool {
-    snapshot.paths.iter().any(|own| Path::new("/").join(path).starts_with(Path::new("/").join(OsStr::from_bytes(own))))
-}
-
-/// What a typed path may mean: a path from the root, or one from the working folder.
-fn forms(path: &OsString) -> [PathBuf; 2] {
-    let [_, followed] = absolute(Path::new(path));
-    [Path::new("/").join(path), followed]
-}
-
-/// Limits 'latest' to the snapshots that overlap each of these paths, if there are any.
-pub(super) fn keep_those_of(kept: &mut Vec<Kept>, name: &str, paths: &[OsString]) {
-    let forms: Vec<_> = paths.iter().map(forms).collect();
-    let has = |snapshot: &Snapshot, path: &Path| {
-        covers(snapshot, path)
-            || snapshot.paths.iter().any(|own| Path::new("/").join(OsStr::from_bytes(own)).starts_with(path))
-    };
-    let has_all = |kept: &Kept| forms.iter().all(|forms| forms.iter().any(|path| has(&kept.snapshot, path)));
-    if name == "latest" && kept.iter().any(has_all) {
-        kept.retain(has_all);
-    }
 }
 
 /// Names the newest snapshots of other folders and machines, because the user may think that 'latest' is everything.
