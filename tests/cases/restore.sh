@@ -36,7 +36,9 @@ case_what_waits_in_vain_is_named() {
     ends 3 potluck restore --target out --wait 0s --json
     says 'left out: .*f/large'
     says '"files":2,.*"waiting":1'
-    ends 5 potluck restore latest f/large --target out --wait 0s
+    # The nodes that are down are asked before the wait, and not again after it.
+    RUST_LOG=potluck::cluster::headers=debug ends 5 potluck restore latest f/large --target out --wait 1s
+    same "$(grep -aoE 'did not list|Waiting up to' "$here.said" | uniq | paste -sd '|')" 'did not list|Waiting up to'
 }
 
 case_files_stay_where_the_target_takes_no_modes_or_owners() {

@@ -150,6 +150,11 @@ impl<'a> Rounds<'a> {
                 self.reporter.report(Event::WaitingForNodes { files: waiting, first, away: &away, timeout });
             }
             self.await_any(&away, left.min(RETRY_INTERVAL)).await;
+            // A try takes many seconds while nodes are down, so the last one needs a chance to succeed.
+            let is_down = |node| self.session.cluster().members().is_down(node);
+            if since.elapsed() >= self.options.wait && !away.is_empty() && away.iter().all(is_down) {
+                break;
+            }
             if self.deferred.unknown() > 0 {
                 self.round(named, wanted).await?;
             } else {
@@ -296,7 +301,8 @@ impl<'a> Rounds<'a> {
         let begun = Instant::now();
         self.reporter.report(Event::Phase(Phase::Waiting));
         loop {
-            tokio::time::sleep(POLL_INTERVAL.mul_f64(rand::random_range(0.8..1.2))).await;
+            let pause = POLL_INTERVAL.mul_f64(rand::random_range(0.8..1.2));
+            tokio::time::sleep(pause.min(longest.saturating_sub(begun.elapsed()))).await;
             let still = self.session.nodes_away().await;
             if still.is_empty() || away.iter().any(|node| !still.contains(node)) || begun.elapsed() >= longest {
                 return self.reporter.report(Event::Phase(Phase::Transferring));
