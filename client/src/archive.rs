@@ -32,4 +32,4 @@ pub use self::put::{Input, Put, PutStats};
 pub use self::report::{Event, Phase, Reporter};
 pub use self::restore::{MetadataErrors, Restore, RestoreOptions, RestoreStats, Selection, size_of};
 pub use self::unlisted::Unlisted;
-pub use self::upload::{OpenStream, check_quota};
+pub use self::upload::{OpenStream, check_quota, report_stall};

@@ -99,9 +99,16 @@ impl Cluster {
         self.calls.settle().await;
     }
 
-    /// Sleeps for 0.5 to 1.5 times `about`.
+    /// Waits for about this long before a retry that needs more nodes.
     pub(crate) async fn pause(&self, about: Duration) {
+        self.calls.stalled.notify_waiters();
         tokio::time::sleep(self.calls.jitter(about)).await;
+    }
+
+    /// Returns when an operation next waits for more nodes, and names those that do not answer.
+    pub(crate) async fn stalled(&self) -> Vec<NodeId> {
+        self.calls.stalled.notified().await;
+        self.silent()
     }
 
     /// How many nodes of the ring can be reached, as far as is known.

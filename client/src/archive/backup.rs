@@ -22,7 +22,7 @@ use self::related::Related;
 pub use self::source::Source;
 use super::error::StoreError;
 use super::report::{Event, Phase, Reporter};
-use super::upload::check_quota;
+use super::upload::{check_quota, report_stall};
 use crate::session::{Committed, Draft, Kept, OUTAGE, Progress, Session, SessionError, State, Writer, is_loss};
 use crate::vault::seal::ZSTD_LEVEL;
 use crate::vault::snapshot::Snapshot;
@@ -145,6 +145,15 @@ impl<'a> Backup<'a> {
 
     /// Stores the source and commits the snapshot.
     pub async fn run(
+        &self,
+        started: &Started,
+        writer: Writer,
+        reporter: &dyn Reporter,
+    ) -> Result<BackedUp, StoreError> {
+        report_stall(self.session, reporter, self.store(started, writer, reporter)).await
+    }
+
+    async fn store(
         &self,
         started: &Started,
         mut writer: Writer,

@@ -51,6 +51,8 @@ pub enum Event<'a> {
     QuotaShort { new: u64, room: u64 },
     /// A checkpoint could not be committed. The next one will include its files.
     CheckpointFailed(SessionError),
+    /// Too few nodes answer to store or commit, and the upload waits for more.
+    Stalled { away: &'a [NodeId] },
     /// A put found no file with this excluded name.
     UnmatchedName(&'a Path),
     /// The same backup is already running, and this one waits for it.

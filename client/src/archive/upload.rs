@@ -30,3 +30,14 @@ pub async fn check_quota(session: &Session, new: u64, reporter: &dyn Reporter) {
         reporter.report(Event::QuotaShort { new, room });
     }
 }
+
+/// Runs an upload, and reports the first time that it waits for nodes.
+pub async fn report_stall<T>(session: &Session, reporter: &dyn Reporter, upload: impl Future<Output = T>) -> T {
+    let mut upload = Box::pin(upload);
+    tokio::select! {
+        biased;
+        away = session.cluster().stalled() => reporter.report(Event::Stalled { away: &away }),
+        done = &mut upload => return done,
+    }
+    upload.await
+}

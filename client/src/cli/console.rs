@@ -13,6 +13,7 @@ use super::screen::Screen;
 use super::selection::short;
 use crate::archive::{Event, FileError, PatternWarnings, Phase, Reporter, Unlisted};
 use crate::human;
+use crate::session::OUTAGE;
 
 /// Most files named for the same reason, and most nodes named in one message.
 const NAMED: u64 = 20;
@@ -110,6 +111,10 @@ impl Reporter for Screen {
             )),
             Event::CheckpointFailed(error) => {
                 self.warn(format!("the data stored so far is not committed yet: {error}"))
+            }
+            Event::Stalled { away } => {
+                let remedy = if away.is_empty() { "'potluck cluster status' says more".into() } else { needed(away) };
+                self.warn(format!("too few nodes answer: {remedy}. Waiting up to {} minutes", OUTAGE.as_secs() / 60));
             }
             Event::UnmatchedName(name) => {
                 self.warn(format!("--exclude '{}' fits nothing: put takes names, not patterns", human::path(name)))

@@ -92,7 +92,7 @@ pub(super) async fn put(context: &Context<'_>, put: Put) -> anyhow::Result<u8> {
     let mut console = Console::new(context.screen, Job::Put, total);
     console.meter.follow(&job.progress, &session);
     let begun = Instant::now();
-    let (stats, committed) = job.run(writer, &console).await?;
+    let (stats, committed) = archive::report_stall(&session, &console, job.run(writer, &console)).await?;
     drop(console);
     context.tell_conflicts(&committed.conflicts);
     tell(context.screen, &session, &stats, &job.progress, &committed, begun.elapsed())?;

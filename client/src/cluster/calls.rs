@@ -127,6 +127,8 @@ pub(super) struct Calls {
     /// Bytes of reads in flight.
     pub(super) reads: Budget,
     pub(super) uplink: Uplink,
+    /// Notified when an operation must be retried for lack of nodes.
+    pub(super) stalled: Notify,
     reports: Arc<Semaphore>,
     stragglers: Arc<Semaphore>,
     /// Notified when a call ends.
@@ -144,6 +146,7 @@ impl Calls {
             puts: Budget::new(PUT_BYTES),
             reads: Budget::new(READ_BYTES),
             uplink: Uplink::default(),
+            stalled: Notify::new(),
             reports: Arc::new(Semaphore::new(REPORTS)),
             stragglers: Arc::new(Semaphore::new(STRAGGLERS)),
             ended: Notify::new(),

@@ -29,6 +29,9 @@ const READ_TOTAL: Duration = Duration::from_secs(8);
 /// How long a write waits for a quorum.
 const WRITE_TOTAL: Duration = Duration::from_secs(60);
 
+/// A write counts as stalled if it still lacks a quorum after this long.
+const STALLED: Duration = Duration::from_secs(3);
+
 /// Minimum time that a read allows for a write-back.
 const WRITE_BACK: Duration = Duration::from_secs(5);
 
@@ -264,7 +267,7 @@ impl Cluster {
     }
 
     async fn offer(&self, head: &SignedHead, until: Instant) -> Result<Written, WriteHeadError> {
-        let vault = head.vault();
+        let (vault, begun) = (head.vault(), Instant::now());
         loop {
             let list = self.members().view().head_list(&vault);
             let mut tally = Tally::new(list);
@@ -281,6 +284,7 @@ impl Cluster {
                     return Err(WriteHeadError::StaleSweep(error.message));
                 }
                 WriteVerdict::Refused(error) => return Err(WriteHeadError::Refused(error)),
+                WriteVerdict::Missing if begun.elapsed() >= STALLED => self.calls.stalled.notify_waiters(),
                 WriteVerdict::Missing => {}
             }
             if Instant::now() < until {

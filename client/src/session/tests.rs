@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::io::Cursor;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -17,6 +18,7 @@ use tokio::time::Instant;
 
 use super::home::Profile;
 use super::*;
+use crate::archive::{Backup, BackupOptions, Event, Phase, Source};
 use crate::cluster::tests::fake::{Fault, World};
 use crate::cluster::{PutError, Stale, WriteHeadError};
 use crate::vault::entry::Content;
@@ -261,6 +263,31 @@ async fn an_upload_outlasts_nodes_that_are_away_for_a_while() {
     assert!(matches!(error, SessionError::Put(PutError::TooFew { away: 0, .. })), "waiting is of no use: {error}");
     let (stored, ()) = tokio::join!(put(PATIENCE), and_then(Fault::None));
     stored.unwrap();
+}
+
+#[tokio::test]
+async fn a_backup_says_once_that_it_waits_for_nodes() {
+    let setup = Setup::new().await;
+    let open = || Ok(Box::new(Cursor::new("a")) as _);
+    let source = Source::stream(b"a", &open).unwrap();
+    for fault in [Fault::HeadsAway, Fault::Stopping] {
+        let stalls = AtomicUsize::new(0);
+        // The nodes come back only after the backup has said that it waits.
+        let reporter = |event: Event<'_>| match event {
+            Event::Phase(Phase::Committing) => setup.set([Fault::None, fault, fault]),
+            Event::Stalled { .. } => {
+                stalls.fetch_add(1, Ordering::Relaxed);
+                setup.set([Fault::None; 3]);
+            }
+            _ => {}
+        };
+        let options = BackupOptions { tags: vec![format!("{fault:?}")], ..BackupOptions::default() };
+        let backup = Backup::new(&setup.device, &source, options);
+        let started = backup.start(&reporter).await.unwrap();
+        let run = backup.run(&started, setup.device.writer_within(PATIENCE).await.unwrap(), &reporter);
+        tokio::time::timeout(PATIENCE, run).await.expect("it waits in silence").unwrap();
+        assert_eq!(stalls.into_inner(), 1, "{fault:?}");
+    }
 }
 
 /// A lost chunk does not count as stored, so a local copy is uploaded again.
