@@ -100,7 +100,8 @@ impl Index {
     /// Closes sled until it is needed again.
     pub fn rest(&self) {
         let mut db = lock(&self.db);
-        if let Db::Open(open) = std::mem::replace(&mut *db, Db::Failed) {
+        if matches!(*db, Db::Open(_)) {
+            let open = std::mem::replace(&mut *db, Db::Failed);
             // Dropping sled writes to disk and may panic.
             let closed = catch_unwind(AssertUnwindSafe(|| drop(open)));
             *db = if closed.is_ok() { Db::Closed } else { Db::Failed };

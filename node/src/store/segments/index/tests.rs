@@ -78,6 +78,9 @@ fn it_gives_what_it_was_given_for_the_very_same_segment_alone() {
     index.retain(&BTreeSet::from([2, 9]));
     assert!(given(&index, 1).is_none() && given(&index, 300).is_none() && given(&index, 2).is_some());
     index.rest();
+    index.rest();
+    assert!(given(&index, 2).is_some(), "resting twice does not disable it");
+    index.rest();
     index.remove(2);
     assert!(given(&index, 2).is_none() && !index.covers(2));
     drop(index);
