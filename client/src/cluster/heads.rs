@@ -328,17 +328,18 @@ impl Cluster {
                 {
                     break;
                 }
-                // Finish the remaining writes in the background.
-                Question::Write(_) if let Some(turn) = self.calls.straggler() => {
-                    tokio::spawn(async move {
-                        while calls.next().await.is_some() {}
-                        drop(turn);
-                    });
-                    break;
-                }
-                // More answers may save a write-back.
-                Question::Read | Question::Write(_) => patience = patience.min(Instant::now() + GRACE),
+                _ => {}
             }
+            // Finish the remaining writes in the background.
+            if let Some(turn) = matches!(question, Question::Write(_)).then(|| self.calls.straggler()).flatten() {
+                tokio::spawn(async move {
+                    while calls.next().await.is_some() {}
+                    drop(turn);
+                });
+                break;
+            }
+            // More answers may save a write-back.
+            patience = patience.min(Instant::now() + GRACE);
         }
     }
 
