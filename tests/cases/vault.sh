@@ -111,3 +111,11 @@ case_revoke_says_what_it_cannot_do() {
     ends 0 potluck device revoke friend
     says 'runs a node can still read what is stored later'
 }
+
+case_a_new_passphrase_without_a_terminal_comes_from_a_file() {
+    needs setsid
+    vault
+    ends 4 setsid --wait potluck vault passphrase
+    says --new-passphrase-file
+    never_says POTLUCK_PASSPHRASE
+}

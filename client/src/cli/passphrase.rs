@@ -17,6 +17,9 @@ use crate::vault::keyfile::spelling;
 /// Environment variable that holds the passphrase.
 const VARIABLE: &str = "POTLUCK_PASSPHRASE";
 
+/// How a passphrase is given without a terminal.
+const USUAL_WAYS: &str = "--passphrase-file, --passphrase-command or POTLUCK_PASSPHRASE";
+
 /// Longest passphrase, in bytes.
 const LIMIT: usize = 1024;
 
@@ -46,14 +49,14 @@ pub(super) fn ask(options: &Options, vault: &str) -> anyhow::Result<Zeroizing<St
     if let Some(text) = given(options)? {
         return Ok(text);
     }
-    at_terminal(&format!("Passphrase of vault {vault}: "))
+    at_terminal(&format!("Passphrase of vault {vault}: "), USUAL_WAYS)
 }
 
 /// A passphrase for a new key file; at a terminal it is asked for twice.
 pub(super) fn choose(options: &Options) -> anyhow::Result<Zeroizing<String>> {
     let text = match given(options)? {
         Some(text) => text,
-        None => twice_at_terminal()?,
+        None => twice_at_terminal(USUAL_WAYS)?,
     };
     long_enough(&text)?;
     Ok(text)
@@ -63,16 +66,16 @@ pub(super) fn choose(options: &Options) -> anyhow::Result<Zeroizing<String>> {
 pub(super) fn choose_another(file: Option<&Path>) -> anyhow::Result<Zeroizing<String>> {
     let text = match file {
         Some(path) => from_file(path)?,
-        None => twice_at_terminal()?,
+        None => twice_at_terminal("--new-passphrase-file for the new one, or --no-passphrase")?,
     };
     long_enough(&text)?;
     Ok(text)
 }
 
-fn twice_at_terminal() -> anyhow::Result<Zeroizing<String>> {
-    let text = at_terminal(&format!("New passphrase for this device, at least {SHORTEST} characters: "))?;
+fn twice_at_terminal(other_ways: &str) -> anyhow::Result<Zeroizing<String>> {
+    let text = at_terminal(&format!("New passphrase for this device, at least {SHORTEST} characters: "), other_ways)?;
     long_enough(&text)?;
-    if spelling(&at_terminal("Repeat the passphrase: ")?) != spelling(&text) {
+    if spelling(&at_terminal("Repeat the passphrase: ", other_ways)?) != spelling(&text) {
         return Err(NoPassphrase("the two passphrases differ: nothing was changed".into()).into());
     }
     Ok(text)
@@ -92,19 +95,17 @@ fn long_enough(text: &str) -> Result<(), NoPassphrase> {
     )))
 }
 
-fn at_terminal(prompt: &str) -> anyhow::Result<Zeroizing<String>> {
+/// Prompts for a passphrase. Without a terminal, the error advises `other_ways`.
+fn at_terminal(prompt: &str, other_ways: &str) -> anyhow::Result<Zeroizing<String>> {
     if !std::io::stdin().is_terminal() && !Path::new("/dev/tty").exists() {
-        return Err(missing());
+        return Err(missing(other_ways));
     }
     // This reads from the terminal itself, because standard input may be a file to store.
-    rpassword::prompt_password(prompt).map(Zeroizing::new).map_err(|_| missing())
+    rpassword::prompt_password(prompt).map(Zeroizing::new).map_err(|_| missing(other_ways))
 }
 
-fn missing() -> anyhow::Error {
-    let why = format!(
-        "a passphrase is needed and there is no terminal to prompt on: use --passphrase-file, --passphrase-command or \
-         {VARIABLE}"
-    );
+fn missing(other_ways: &str) -> anyhow::Error {
+    let why = format!("a passphrase is needed and there is no terminal to prompt on: use {other_ways}");
     NoPassphrase(why).into()
 }
 
