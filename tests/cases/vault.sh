@@ -48,12 +48,15 @@ case_after_a_fire_the_snapshots_are_named() {
     vault
     potluck backup f -q
     potluck backup f -q --host kitchen
+    # A guest's snapshot is newer, but the owner's 'latest' passes it over.
+    potluck vault join "$(potluck device add nas -q)" --home nas --no-passphrase
+    potluck backup f -q --home nas --host nas
     token=$(potluck device add friend --may read -q)
     rm -r keys
     for command in "recover --sheet sheet.txt --no-passphrase" status "join $token --home friend --no-passphrase"; do
         ends 0 potluck vault $command
-        says '2 snapshots'
-        says 'by kitchen'
+        says '3 snapshots'
+        [[ $command == join* ]] || says 'snapshot .* by kitchen'
         says 'potluck restore latest --target FOLDER'
         never_says '0 entries'
     done

@@ -11,11 +11,15 @@ use crate::session::{Kept, Session, SessionError, State};
 pub(super) struct Holds<'s> {
     state: &'s State,
     kept: Vec<Kept>,
+    /// The snapshot that 'latest' names.
+    latest: Option<Kept>,
 }
 
 impl<'s> Holds<'s> {
     pub(super) async fn of(context: &Context<'_>, session: &Session, state: &'s State) -> Result<Self, SessionError> {
-        Ok(Self { state, kept: context.snapshots(session, state).await? })
+        let kept = context.snapshots(session, state).await?;
+        let latest = selection::latest(&kept, |kept| session.trusts(kept), session.now_ms()).cloned();
+        Ok(Self { state, kept, latest })
     }
 
     pub(super) fn text(&self) -> String {
@@ -30,7 +34,7 @@ impl<'s> Holds<'s> {
     }
 
     pub(super) fn newest(&self) -> Option<String> {
-        let Kept { id, snapshot, .. } = self.kept.last()?;
+        let Kept { id, snapshot, .. } = self.latest.as_ref()?;
         Some(format!(
             "{} of {} by {}, {}{}",
             selection::short(id),
@@ -55,7 +59,7 @@ impl<'s> Holds<'s> {
     pub(super) fn object(&self) -> Value {
         let mut value = super::state_object(self.state);
         value["snapshots"] = self.kept.len().into();
-        value["newest_snapshot"] = self.kept.last().map(snapshots::object).into();
+        value["newest_snapshot"] = self.latest.as_ref().map(snapshots::object).into();
         value
     }
 }
