@@ -122,3 +122,10 @@ case_a_new_passphrase_without_a_terminal_comes_from_a_file() {
     says --new-passphrase-file
     never_says POTLUCK_PASSPHRASE
 }
+
+case_a_plan_counts_one_node_as_one() {
+    ends 2 potluck cluster plan --nodes 1
+    says 'with 1 node,'
+    ends 0 potluck cluster plan --nodes 1 --scheme 1+0 --goal 50% --file 1kB
+    never_says '1 (nodes|blocks)'
+}

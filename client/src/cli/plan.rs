@@ -68,6 +68,7 @@ pub(super) async fn plan(context: &Context<'_>, plan: Plan) -> anyhow::Result<u8
     let asked = |part: f64| format!("{} %", (part * 1e8).round() / 1e6);
     let (goal, online) = (asked(plan.goal), asked(plan.online));
     let file = human::size(plan.file.0);
+    let counted = human::count(nodes as u64, "node");
     let offers = match plan.scheme {
         None => schemes_for(nodes, plan.online, stripes, plan.goal).into_iter().map(judged).collect::<Vec<_>>(),
         Some(scheme) => {
@@ -86,7 +87,7 @@ pub(super) async fn plan(context: &Context<'_>, plan: Plan) -> anyhow::Result<u8
     };
     if offers.is_empty() {
         return Err(Usage(format!(
-            "no scheme does that: with {nodes} nodes, each up {online} of the time, no file of {file} is readable \
+            "no scheme does that: with {counted}, each up {online} of the time, no file of {file} is readable \
              {goal} of it. More nodes help, and so does leaving them on"
         ))
         .into());
@@ -105,6 +106,7 @@ pub(super) async fn plan(context: &Context<'_>, plan: Plan) -> anyhow::Result<u8
         }
         return Ok(0);
     }
+    let blocks = if stripes == 1 { ",".into() } else { format!(", all {stripes} blocks of it,") };
     let mut table = Table::new(0, &[1, 2, 3]);
     table.head(&["scheme", "nodes lost", "stores", "readable", ""]);
     for (scheme, readable) in offers {
@@ -117,9 +119,7 @@ pub(super) async fn plan(context: &Context<'_>, plan: Plan) -> anyhow::Result<u8
         ]);
     }
     context.screen.remark(format!(
-        "For {nodes} nodes, each up {online} of the time: a file of {file}, all {stripes} blocks of it, \
-         readable {goal} of the time \
-         or more."
+        "For {counted}, each up {online} of the time: a file of {file}{blocks} readable {goal} of the time or more."
     ))?;
     context.screen.line(table.render(context.screen))?;
     Ok(0)
