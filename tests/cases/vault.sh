@@ -129,3 +129,13 @@ case_a_plan_counts_one_node_as_one() {
     ends 0 potluck cluster plan --nodes 1 --scheme 1+0 --goal 50% --file 1kB
     never_says '1 (nodes|blocks)'
 }
+
+case_an_empty_sample_is_called_so() {
+    vault 2 --scheme 1+1
+    head -c 100k /dev/urandom >f/b
+    potluck backup f -q
+    ends 0 potluck check --read-data-subset 1/1000000000
+    says 'none were read'
+    ends 0 potluck check --read-data-subset 1/1
+    never_says 'none were read'
+}

@@ -147,6 +147,9 @@ pub(super) async fn check(context: &Context<'_>, check: Check) -> anyhow::Result
             screen.warn(format!("{} more files have faults, and are not named here", wrong.len() - NAMED));
         }
     }
+    if check.read_data_subset.is_some() && checked.read == 0 && checked.wrong.is_empty() {
+        screen.note("this sample holds no file contents, so none were read: choose a larger part, or --read-data");
+    }
     session.close().await;
     Ok(severity(&checked))
 }
