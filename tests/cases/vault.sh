@@ -139,3 +139,13 @@ case_an_empty_sample_is_called_so() {
     ends 0 potluck check --read-data-subset 1/1
     never_says 'none were read'
 }
+
+case_recode_is_advised_only_for_weaker_data() {
+    vault 2 --scheme 1+0
+    potluck backup f -q
+    ends 0 potluck vault status
+    never_says recode
+    potluck vault scheme 1+1
+    ends 0 potluck vault status
+    says 'potluck vault recode'
+}

@@ -488,7 +488,9 @@ async fn status(context: &Context<'_>) -> anyhow::Result<u8> {
     for (name, text) in readability_facts(scheme, admitted) {
         table.fact(name, text);
     }
-    table.fact("older files", "are coded as when they were put: 'potluck vault recode' codes them like new ones");
+    if holds.advice().is_some() && session.folder().profile()?.coded.is_none() {
+        table.fact("older files", "may have a weaker scheme: 'potluck vault recode' looks, and converts them");
+    }
     screen.line(table.render(screen))?;
     for doubt in session.sheet_doubt().into_iter().chain(session.coding_doubt()) {
         screen.warn(doubt);
