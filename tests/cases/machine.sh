@@ -74,7 +74,8 @@ case_an_unreadable_file_makes_no_backup_overdue() {
     printf '%s\n' 'metrics = "metrics/run.prom"' '[backup]' 'paths = "f"' >p.toml
     ends 3 as_user potluck run p.toml
     grep '^potluck_run_success_time_seconds' metrics/run.prom
-    grep -F 'exit_code{step="backup"} 3' metrics/run.prom
+    grep -F 'exit_code{profile="p",step="backup"} 3' metrics/run.prom
+    grep -Fx 'potluck_run_unreadable_paths{profile="p"} 1' metrics/run.prom
 }
 
 case_a_disk_that_is_not_mounted_makes_a_backup_overdue() {
@@ -90,9 +91,10 @@ case_a_disk_that_is_not_mounted_makes_a_backup_overdue() {
 }
 
 case_the_collector_can_read_the_metrics() {
-    printf '%s\n' 'metrics = "run.prom"' 'before = "false"' '[prune]' >p.toml
+    printf '%s\n' 'metrics = "run.prom"' 'name = "photos"' 'before = "false"' '[prune]' >p.toml
     umask 077
     ends 1 potluck run p.toml
+    grep -F 'potluck_run_end_time_seconds{profile="photos"}' run.prom
     same "$(stat -c %a run.prom)" 644
     ends 1 grep '^potluck_run_success' run.prom
 }

@@ -7,7 +7,7 @@ use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use clap::Args;
@@ -86,6 +86,9 @@ pub(super) struct Backup {
     /// Set if a named path or a whole disk could not be read. The exit code cannot tell that from one locked file.
     #[arg(skip)]
     pub(super) lacks_root: Arc<AtomicBool>,
+    /// Set to the number of paths that could not be read.
+    #[arg(skip)]
+    pub(super) left_out: Arc<AtomicU64>,
     #[command(flatten)]
     pub(super) options: Options,
 }
@@ -201,6 +204,7 @@ pub(super) async fn backup(context: &Context<'_>, args: Backup) -> anyhow::Resul
     let done = backup.run(&started, context.writer(&session).await?, &reporter).await?;
     drop(console);
     args.lacks_root.store(done.stats.lacks_root, Ordering::Relaxed);
+    args.left_out.store(done.stats.left_out, Ordering::Relaxed);
     context.tell_conflicts(&done.committed.conflicts);
     print_summary(context, &session, &done, begun.elapsed())?;
     session.close().await;

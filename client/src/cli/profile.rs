@@ -2,18 +2,17 @@
 //!
 //! A profile's sections are commands and their keys are the commands' options, so it can do all that they can.
 
+mod metrics;
 mod reading;
 
-use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::Command as Process;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::Context as _;
 use clap::Args;
-use potluck_proto::durable;
 use potluck_proto::human::Span;
 
 use super::context::Context;
@@ -53,7 +52,7 @@ limit-upload = "2MB"
 before = "umask 077; pg_dumpall -U postgres > /srv/dump.sql"
 after = "rm -f /srv/dump.sql"
 
-# For node_exporter's textfile collector.
+# For node_exporter's textfile collector. The metrics carry this file's name, unless you add name = "other".
 metrics = "/var/lib/prometheus/node-exporter/potluck.prom"
 
 [backup]
@@ -137,6 +136,8 @@ struct Done {
     kept: bool,
     /// It gives no reason to call the backup overdue.
     went_well: bool,
+    /// Paths that a backup could not read.
+    left_out: u64,
     took: Duration,
 }
 
@@ -153,6 +154,9 @@ impl Done {
     fn words(&self) -> String {
         match self.code {
             0 => format!("{} {}", self.name(), human::span(self.took)),
+            _ if self.kept && self.left_out > 0 => {
+                format!("{} done except for {}", self.name(), human::count(self.left_out, "unreadable path"))
+            }
             _ if self.kept => format!("{} done except for unreadable files", self.name()),
             code => format!("{} failed with code {code}", self.name()),
         }
@@ -171,8 +175,10 @@ pub(super) async fn run_profile(args: Run, options: &Options, screen: &Screen) -
     let path = file(args.file, options)?;
     let profile = Profile::load(&path)?;
     let keep_metrics = |done: &[Done]| {
+        let stem = path.file_stem().unwrap_or_default().to_string_lossy();
+        let now_s = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
         if let Some(metrics) = &profile.metrics
-            && let Err(error) = write_metrics(metrics, done)
+            && let Err(error) = metrics::write(metrics, profile.name.as_deref().unwrap_or(&stem), done, now_s)
         {
             screen.warn(format!("cannot write {}: {error}", metrics.display()));
         }
@@ -187,6 +193,7 @@ pub(super) async fn run_profile(args: Run, options: &Options, screen: &Screen) -
                 code: 1,
                 kept: false,
                 went_well: false,
+                left_out: 0,
                 took: begun.elapsed(),
             }]);
             anyhow::bail!("the command before the run failed ({ended}): nothing was done");
@@ -206,11 +213,11 @@ pub(super) async fn run_profile(args: Run, options: &Options, screen: &Screen) -
         let _ = screen.remark(format!("== {}", name(command, number)));
         let begun = Instant::now();
         let mut pause = FIRST_PAUSE;
-        let lacks_root = Arc::new(AtomicBool::new(false));
+        let (lacks_root, left_out) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
         let (code, kept) = loop {
             let mut line = step.arguments()?;
             if let Command::Backup(backup) = &mut line.command {
-                backup.lacks_root = lacks_root.clone();
+                (backup.lacks_root, backup.left_out) = (lacks_root.clone(), left_out.clone());
             }
             let ended = Box::pin(run(line.command, options.clone(), screen)).await;
             let kept = ended.as_ref().is_ok_and(|code| matches!(*code, 0 | LEFT_OUT));
@@ -235,7 +242,8 @@ pub(super) async fn run_profile(args: Run, options: &Options, screen: &Screen) -
         };
         // Some file is always locked or unreadable. A disk that is not mounted night after night needs a person.
         let went_well = code == 0 || (kept && command == "backup" && !lacks_root.load(Ordering::Relaxed));
-        done.push(Done { command, number, code, kept, went_well, took: begun.elapsed() });
+        let left_out = left_out.load(Ordering::Relaxed);
+        done.push(Done { command, number, code, kept, went_well, left_out, took: begun.elapsed() });
         if code == INTERRUPTED {
             break;
         }
@@ -281,43 +289,6 @@ fn hook(command: &str, code: u8) -> anyhow::Result<std::process::ExitStatus> {
     let mut shell = Process::new("sh");
     shell.arg("-c").arg(command).env("POTLUCK_EXIT_CODE", code.to_string());
     tokio::task::block_in_place(|| shell.status()).context("cannot start a shell")
-}
-
-/// Writes a run's results for node_exporter's textfile collector. The time of the last success is preserved.
-fn write_metrics(path: &Path, done: &[Done]) -> std::io::Result<()> {
-    const SUCCESS: &str = "potluck_run_success_time_seconds";
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-    let before = std::fs::read_to_string(path).unwrap_or_default();
-    let before = before.lines().find_map(|line| line.strip_prefix(SUCCESS)?.trim().parse().ok());
-    let success = if done.iter().all(|done| done.went_well) { Some(now) } else { before };
-    let mut text = String::new();
-    let mut gauge = |name: &str, help: &str, values: Vec<(String, String)>| {
-        // Writing to a string cannot fail.
-        let _ = writeln!(text, "# HELP {name} {help}\n# TYPE {name} gauge");
-        values.iter().for_each(|(labels, value)| _ = writeln!(text, "{name}{labels} {value}"));
-    };
-    let of = |value: fn(&Done) -> String| -> Vec<(String, String)> {
-        done.iter().map(|done| (format!("{{step=\"{}\"}}", done.name()), value(done))).collect()
-    };
-    gauge(
-        "potluck_run_end_time_seconds",
-        "When the last run ended, in seconds since 1970",
-        vec![(String::new(), now.to_string())],
-    );
-    let success = success.map(|at| (String::new(), at.to_string()));
-    gauge(SUCCESS, "When a run last succeeded, in seconds since 1970", success.into_iter().collect());
-    gauge(
-        "potluck_run_step_exit_code",
-        "Exit code of each step of the last run; 0 is success",
-        of(|done| done.code.to_string()),
-    );
-    gauge(
-        "potluck_run_step_duration_seconds",
-        "How long each step took",
-        of(|done| done.took.as_secs_f64().to_string()),
-    );
-    // The collector runs as another user.
-    durable::publish(path, text.as_bytes())
 }
 
 pub(super) fn schedule(args: Schedule, options: &Options, screen: &Screen) -> anyhow::Result<u8> {
@@ -454,30 +425,6 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
-
-    #[test]
-    fn metrics_remember_the_last_run_that_went_well() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("potluck.prom");
-        let done = |code| {
-            [Done {
-                command: "backup",
-                number: 1,
-                code,
-                kept: code == 0,
-                went_well: code == 0,
-                took: Duration::from_millis(1500),
-            }]
-        };
-        write_metrics(&path, &done(0)).unwrap();
-        let line = |text: &str| text.lines().find(|line| line.starts_with("potluck_run_success")).map(String::from);
-        let first = std::fs::read_to_string(&path).unwrap();
-        assert!(first.contains("potluck_run_step_duration_seconds{step=\"backup\"} 1.5"), "{first}");
-        write_metrics(&path, &done(5)).unwrap();
-        let second = std::fs::read_to_string(&path).unwrap();
-        assert!(line(&first).is_some() && line(&first) == line(&second), "{second}");
-        assert!(second.contains("potluck_run_step_exit_code{step=\"backup\"} 5"), "{second}");
-    }
 
     #[test]
     fn a_laptop_runs_on_battery_unless_it_is_plugged_in() {

@@ -21,7 +21,7 @@ use crate::session::home::expanded;
 const STEPS: [&str; 4] = ["backup", "forget", "prune", "check"];
 
 /// Keys that are about the whole run.
-const AROUND: [&str; 3] = ["before", "after", "metrics"];
+const AROUND: [&str; 4] = ["before", "after", "metrics", "name"];
 
 /// Longest profile, in bytes: room for some ten thousand paths. Reading takes up to a hundred times as much memory.
 const FILE_LIMIT: u64 = 2 << 20;
@@ -37,6 +37,8 @@ pub(super) struct Profile {
     pub(super) before: Option<String>,
     pub(super) after: Option<String>,
     pub(super) metrics: Option<PathBuf>,
+    /// Its name in the metrics, if that is not the file's.
+    pub(super) name: Option<String>,
 }
 
 /// A command and its arguments.
@@ -84,6 +86,7 @@ impl Profile {
                 "before" => profile.before = Some(entry.text()?.into()),
                 "after" => profile.after = Some(entry.text()?.into()),
                 "metrics" => profile.metrics = Some(expanded(entry.text()?.into())),
+                "name" => profile.name = Some(entry.text()?.into()),
                 "paths" if section("backup").is_none() => return Err(entry.slip("belongs under [backup]")),
                 key if STEPS.contains(&key) => {}
                 _ if entry.values().iter().any(|value| value.is_table()) => {

@@ -1,0 +1,79 @@
+//! A run's results, as a file for node_exporter's textfile collector.
+//!
+//! The collector merges all files of a machine, so every series carries the name of its profile.
+
+use std::fmt::Write as _;
+use std::path::Path;
+
+use potluck_proto::durable;
+
+use super::Done;
+
+const SUCCESS: &str = "potluck_run_success_time_seconds";
+
+/// Replaces the file at `path`, and preserves the time of the last success. `now_s` counts from 1970.
+pub(super) fn write(path: &Path, profile: &str, done: &[Done], now_s: u64) -> std::io::Result<()> {
+    let before = std::fs::read_to_string(path).unwrap_or_default();
+    // The collector runs as another user.
+    durable::publish(path, text(&before, profile, done, now_s).as_bytes())
+}
+
+fn text(before: &str, profile: &str, done: &[Done], now_s: u64) -> String {
+    let profile = format!("profile=\"{}\"", profile.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n"));
+    // Older versions wrote no label. Another profile's success does not count.
+    let own = [format!("{SUCCESS}{{{profile}}} "), format!("{SUCCESS} ")];
+    let before = before.lines().find_map(|line| own.iter().find_map(|start| line.strip_prefix(start)?.parse().ok()));
+    let success = if done.iter().all(|done| done.went_well) { Some(now_s) } else { before };
+    let mut text = String::new();
+    let mut gauge = |name: &str, help: &str, values: Vec<(String, String)>| {
+        // Writing to a string cannot fail.
+        let _ = writeln!(text, "# HELP {name} {help}\n# TYPE {name} gauge");
+        values.iter().for_each(|(labels, value)| _ = writeln!(text, "{name}{{{profile}{labels}}} {value}"));
+    };
+    let of_run = |value: Option<u64>| Vec::from_iter(value.map(|value| (String::new(), value.to_string())));
+    let of_steps = |value: fn(&Done) -> String| {
+        Vec::from_iter(done.iter().map(|done| (format!(",step=\"{}\"", done.name()), value(done))))
+    };
+    gauge("potluck_run_end_time_seconds", "When the last run ended, in seconds since 1970", of_run(Some(now_s)));
+    gauge(SUCCESS, "When a run last succeeded, in seconds since 1970", of_run(success));
+    let left_out = of_run(Some(done.iter().map(|done| done.left_out).sum()));
+    gauge("potluck_run_unreadable_paths", "Paths that the last run's backups could not read completely", left_out);
+    let codes = of_steps(|done| done.code.to_string());
+    gauge("potluck_run_step_exit_code", "Exit code of each step of the last run; 0 is success", codes);
+    let times = of_steps(|done| done.took.as_secs_f64().to_string());
+    gauge("potluck_run_step_duration_seconds", "How long each step took", times);
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    fn backup(code: u8) -> [Done; 1] {
+        let (kept, took) = (code == 0, Duration::from_millis(1500));
+        [Done { command: "backup", number: 1, code, kept, went_well: kept, left_out: 0, took }]
+    }
+
+    #[test]
+    fn metrics_remember_the_last_run_that_went_well() {
+        let name = "my \"own\"} \\\n";
+        let first = text("", name, &backup(0), 100);
+        let second = text(&first, name, &backup(5), 200);
+        for line in [
+            r#"potluck_run_success_time_seconds{profile="my \"own\"} \\\n"} 100"#,
+            r#"potluck_run_step_exit_code{profile="my \"own\"} \\\n",step="backup"} 5"#,
+            r#"potluck_run_step_duration_seconds{profile="my \"own\"} \\\n",step="backup"} 1.5"#,
+        ] {
+            assert!(second.lines().any(|found| found == line), "{line} is not in\n{second}");
+        }
+        assert!(!text(&first, "other", &backup(5), 200).contains(" 100\n"));
+    }
+
+    #[test]
+    fn a_success_without_a_label_outlasts_the_upgrade() {
+        let after = text("potluck_run_success_time_seconds 100\n", "nightly", &backup(5), 200);
+        assert!(after.contains("potluck_run_success_time_seconds{profile=\"nightly\"} 100\n"), "{after}");
+    }
+}
