@@ -29,6 +29,7 @@ use potluck_proto::durable;
 use potluck_proto::id::{ClusterId, NodeId};
 use potluck_proto::invite::InviteToken;
 use potluck_proto::member::MemberTable;
+use potluck_proto::name::NodeName;
 use potluck_proto::short::excess_told;
 use potluck_proto::text::bare;
 use potluck_proto::transport::{CallError, Endpoint, Limits, Peer};
@@ -334,7 +335,12 @@ async fn join_cluster(mut args: JoinArgs) -> anyhow::Result<u8> {
     Ok(DONE)
 }
 
-async fn run_node(config: Config) -> anyhow::Result<u8> {
+fn host_name() -> Option<NodeName> {
+    NodeName::of_host(std::fs::read_to_string("/proc/sys/kernel/hostname").ok()?.trim())
+}
+
+async fn run_node(mut config: Config) -> anyhow::Result<u8> {
+    config.name = config.name.or_else(host_name);
     log::start(config.log_format, &config.log)?;
     let text = config.log_format == log::LogFormat::Text;
     let parts = Parts::real(&config);
@@ -496,20 +502,25 @@ async fn invite(args: InviteArgs) -> anyhow::Result<u8> {
 async fn status(args: StatusArgs) -> anyhow::Result<u8> {
     let operator = Operator::connect(&args.own.data)?;
     let status = operator.status().await?;
-    if args.json {
-        operator.close().await;
-        say!("{:#}", status_json(&status));
-        return Ok(DONE);
-    }
-    let node = NodeId::from_slice(&status.node).map(|node| node.to_string()).unwrap_or_default();
-    let mut rows = String::new();
-    let mut row = |name: &str, value: String| rows.push_str(&format!("{name:<12} {value}\n"));
-    row("node", node);
-    row("software", status.software);
-    row("zone", status.zone);
     // Ignore a failure: the status matters most when the node is in trouble.
     let members = operator.members().await.ok();
+    let node = NodeId::from(operator.peer.key);
     operator.close().await;
+    let name = members.as_ref().and_then(|table| table.name(&node));
+    if args.json {
+        let mut json = status_json(&status);
+        json["name"] = name.into();
+        say!("{json:#}");
+        return Ok(DONE);
+    }
+    let mut rows = String::new();
+    let mut row = |name: &str, value: String| rows.push_str(&format!("{name:<12} {value}\n"));
+    row("node", node.to_string());
+    if let Some(label) = name.and(members.as_ref()).and_then(|table| table.labels().remove(&node)) {
+        row("name", label);
+    }
+    row("software", status.software.clone());
+    row("zone", status.zone.clone());
     for spellings in zone::split(members.iter().flat_map(MemberTable::members).map(|record| record.cert.zone())) {
         let names = spellings.iter().map(|name| format!("{name:?}")).collect::<Vec<_>>().join(" and ");
         let advice = "If they are one place, let the nodes of one leave, and rejoin under the other name";
@@ -552,18 +563,7 @@ async fn status(args: StatusArgs) -> anyhow::Result<u8> {
             row("gaps", format!("{parts} of the log could not be read: stop the node, then 'potluck node fsck'"));
         }
     }
-    let stripes = [
-        (status.stripes_whole, "whole"),
-        (status.stripes_waiting, "waiting for nodes that are away"),
-        (status.stripes_degraded, "degraded"),
-        (status.stripes_at_risk, "at risk"),
-        (status.stripes_unreadable, "UNREADABLE"),
-        (status.stripes_unconfirmed, "unconfirmed"),
-        (status.stripes_malformed, "malformed"),
-    ];
-    let stripes = stripes.iter().filter(|(count, _)| *count > 0).map(|(count, what)| format!("{count} {what}"));
-    let stripes: Vec<String> = stripes.collect();
-    row("looks after", if stripes.is_empty() { "no stripe yet".into() } else { stripes.join(", ") });
+    row("looks after", looked_after(&status));
     for short in &status.short {
         row("short", short.told());
     }
@@ -589,6 +589,22 @@ async fn status(args: StatusArgs) -> anyhow::Result<u8> {
     row("http", if status.http.is_empty() { "off".into() } else { format!("http://{}/metrics", status.http) });
     print(&rows)?;
     Ok(DONE)
+}
+
+/// The stripes that the node counts, by their condition.
+fn looked_after(status: &wire::StatusReply) -> String {
+    let stripes = [
+        (status.stripes_whole, "whole"),
+        (status.stripes_waiting, "waiting for nodes that are away"),
+        (status.stripes_degraded, "degraded"),
+        (status.stripes_at_risk, "at risk"),
+        (status.stripes_unreadable, "UNREADABLE"),
+        (status.stripes_unconfirmed, "unconfirmed"),
+        (status.stripes_malformed, "malformed"),
+    ];
+    let stripes = stripes.iter().filter(|(count, _)| *count > 0).map(|(count, what)| format!("{count} {what}"));
+    let stripes: Vec<String> = stripes.collect();
+    if stripes.is_empty() { "no stripe yet".into() } else { stripes.join(", ") }
 }
 
 async fn declare(args: &StateArgs, evict: bool) -> anyhow::Result<(NodeId, String)> {

@@ -15,6 +15,7 @@ use std::{
 };
 
 use potluck_proto::human::{Address, ByteSize, NODE_PORT, Span};
+use potluck_proto::name::NodeName;
 use potluck_proto::text::{Text, TextError, bare, complaint};
 use potluck_proto::transport::{Limits, SPEED_MIN};
 use potluck_proto::whereabouts::NAMES_LIMIT;
@@ -44,6 +45,8 @@ const BUDGET_MIN: u64 = 64 << 10;
 pub struct Config {
     /// The data folder.
     pub data: PathBuf,
+    /// What people call this node. Only the command line falls back on the host's name, so no simulation depends on it.
+    pub name: Option<NodeName>,
     /// UDP address to listen on. `[::]` serves IPv6 and IPv4, or IPv4 alone where IPv6 is switched off.
     pub listen: SocketAddr,
     /// Addresses at which others reach this node. If empty, the node discovers them.
@@ -106,6 +109,10 @@ pub enum HttpAddress {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, clap::Args)]
 #[serde(default, deny_unknown_fields)]
 pub struct Settings {
+    /// What all members and vaults see this node called, in at most 32 characters. Default: the host's name
+    #[arg(long, env = variable("POTLUCK_NAME"), value_name = "NAME")]
+    #[serde(deserialize_with = "values::parsed")]
+    pub name: Option<NodeName>,
     /// UDP address to listen on; `0.0.0.0:4701` serves IPv4 alone. Default: [::]:4701
     #[arg(long, env = variable("POTLUCK_LISTEN"), value_name = "ADDR", value_parser = values::own_address)]
     #[serde(deserialize_with = "values::listen")]
@@ -251,11 +258,12 @@ impl ConfigArgs {
 }
 
 impl Settings {
-    /// The lowest layer. Advertised addresses, capacity and zone have no fixed default.
+    /// The lowest layer. Name, advertised addresses, capacity and zone have no fixed default.
     pub fn defaults() -> Self {
         const MINUTE: Duration = Duration::from_secs(60);
         const DAY: Duration = Duration::from_secs(86_400);
         Self {
+            name: None,
             listen: Some(SocketAddr::from((Ipv6Addr::UNSPECIFIED, NODE_PORT))),
             advertise: None,
             port_mapping: Some(Switch::Off),
@@ -282,6 +290,7 @@ impl Settings {
     #[must_use]
     pub fn over(self, below: Self) -> Self {
         Self {
+            name: self.name.or(below.name),
             listen: self.listen.or(below.listen),
             advertise: self.advertise.or(below.advertise),
             port_mapping: self.port_mapping.or(below.port_mapping),
@@ -323,6 +332,7 @@ impl Settings {
         }
         let config = Config {
             data,
+            name: merged.name,
             listen,
             advertise,
             names,

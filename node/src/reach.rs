@@ -158,14 +158,15 @@ pub(crate) async fn tell_addresses(core: &Arc<Core>) {
 
 fn tell(core: &Core) {
     let view = core.membership.view();
+    let (name, names) = (core.config.name.clone(), core.config.names.clone());
     let has_nothing_to_say =
-        is_local(core) && core.config.names.is_empty() && view.table.whereabouts(&view.me).is_none();
+        is_local(core) && name.is_none() && names.is_empty() && view.table.whereabouts(&view.me).is_none();
     // Two processes with one key would supersede each other forever.
     if has_nothing_to_say || core.membership.rival().is_some() {
         return;
     }
     let facts = facts(core, &view);
-    let said = Whereabouts { way: facts.way(), relays: core.config.relay_budget > 0, names: core.config.names.clone() };
+    let said = Whereabouts { way: facts.way(), relays: core.config.relay_budget > 0, names, name };
     if core.membership.tell(said) && facts.way() != Way::Unknown {
         tracing::info!(way = facts.way().name(), "published how this node is reached");
     }

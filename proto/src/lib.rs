@@ -18,6 +18,7 @@ pub mod id;
 pub mod invite;
 pub mod key;
 pub mod member;
+pub mod name;
 pub mod proof;
 pub mod quorum;
 pub mod replica;

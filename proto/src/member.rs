@@ -4,6 +4,7 @@
 //! in any order, any number of times. The table does not say which nodes are *up*: each node observes that itself.
 
 mod directions;
+mod labels;
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::fmt;

@@ -1,4 +1,4 @@
-//! A node's signed statement of how it can be reached.
+//! A node's signed statement of its name, and of how it can be reached.
 //!
 //! It is a separate entry in the member table, because released nodes refuse records with new fields. It does not
 //! affect the ring. Layout: FORMAT.md, "Whereabouts".
@@ -11,15 +11,16 @@ use crate::cert::{check, seal, signed_part};
 use crate::encoding::{DecodeError, Encoder};
 use crate::id::{ClusterId, NodeId};
 use crate::key::{Context, SecretKey};
+use crate::name::NodeName;
 pub use crate::wire::reach::Way;
 
 /// Newest format version.
 pub const WHEREABOUTS_VERSION: u16 = 1;
 
-/// Most names of a node.
+/// Most host names of a node.
 pub const NAMES_LIMIT: usize = 2;
 
-/// Longest name, in bytes (RFC 1035).
+/// Longest host name, in bytes (RFC 1035).
 const NAME_LIMIT: usize = 255;
 
 /// Go-betweens that a node stays connected to. A caller tries one more, as the two may disagree on which are up.
@@ -34,6 +35,8 @@ pub struct Whereabouts {
     pub relays: bool,
     /// Its host names, each with a port.
     pub names: Vec<(String, u16)>,
+    /// What people call it.
+    pub name: Option<NodeName>,
 }
 
 /// The same with its exact bytes and a checked signature.
@@ -56,6 +59,9 @@ impl Whereabouts {
         encoder.u16(WHEREABOUTS_VERSION).raw(cluster.as_bytes()).raw(node.as_bytes()).u64(number);
         encoder.u8(self.way as u8).u8(self.relays.into()).varint(self.names.len() as u64);
         self.names.iter().for_each(|(name, port)| _ = encoder.bytes(name.as_bytes()).u16(*port));
+        if let Some(name) = &self.name {
+            encoder.bytes(name.as_str().as_bytes());
+        }
         SignedWhereabouts { said: self, number, cluster, node, bytes: seal(encoder, Context::Whereabouts, key) }
     }
 }
@@ -76,9 +82,11 @@ impl SignedWhereabouts {
         let names = (0..decoder.count("names", NAMES_LIMIT)?)
             .map(|_| Ok((decoder.text("name", NAME_LIMIT)?.into(), decoder.u16("port")?)))
             .collect::<Result<_, DecodeError>>()?;
+        // A bad name does not void the entry: versions differ in the characters that they know, but tables must agree.
+        let name = decoder.text("name", LIMIT).ok().and_then(|name| NodeName::new(name).ok());
         check(bytes, Context::Whereabouts, node.into(), "whereabouts")?;
         Ok(Self {
-            said: Whereabouts { way, relays, names },
+            said: Whereabouts { way, relays, names, name },
             number,
             cluster,
             node,
@@ -135,13 +143,30 @@ pub fn is_global_ipv4(ip: IpAddr) -> bool {
 mod tests {
     use super::*;
 
+    #[test]
+    fn a_missing_or_bad_name_is_no_name_and_the_rest_counts() {
+        let key = SecretKey::from_seed(&[2; 32]);
+        let nameless = Whereabouts { way: Way::Direct, ..Whereabouts::default() }.sign(ClusterId([1; 32]), 7, &key);
+        for name in [&b""[..], b"\0", b"\x03a\nb", b"\x01\xff", b"\x09a", &[33; 34]] {
+            let mut encoder = Encoder::new();
+            encoder.raw(&nameless.bytes[..nameless.bytes.len() - 64]).raw(name);
+            let read = SignedWhereabouts::decode(&seal(encoder, Context::Whereabouts, &key));
+            assert_eq!(read.unwrap().said, nameless.said);
+        }
+    }
+
     /// Golden: FORMAT.md, "Whereabouts".
     #[test]
     fn whereabouts_are_as_documented_and_no_byte_can_be_changed() {
         let key = SecretKey::from_seed(&[2; 32]);
-        let said = Whereabouts { way: Way::Punched, relays: true, names: vec![("nas".into(), 0x1234)] };
+        let said = Whereabouts {
+            way: Way::Punched,
+            relays: true,
+            names: vec![("nas".into(), 0x1234)],
+            name: "pi".parse().ok(),
+        };
         let signed = said.sign(ClusterId([1; 32]), 7, &key);
-        let tail = [3, 1, 1, 3, b'n', b'a', b's', 0x34, 0x12];
+        let tail = [3, 1, 1, 3, b'n', b'a', b's', 0x34, 0x12, 2, b'p', b'i'];
         let expected = [&[1, 0][..], &[1; 32], &key.public().0, &7u64.to_le_bytes(), &tail].concat();
         assert_eq!(signed.bytes[..signed.bytes.len() - 64], expected);
         assert_eq!(SignedWhereabouts::decode(&signed.bytes).as_ref(), Ok(&signed));

@@ -26,6 +26,22 @@ fn empty() -> MemberTable {
 }
 
 #[test]
+fn labels_tell_alike_names_apart() {
+    let (mut told, mut table) = (empty(), empty());
+    for (number, name) in (2..).zip(["attic", "Büro", "ＢU\u{308}RO", ""]) {
+        let said = crate::whereabouts::Whereabouts { name: name.parse().ok(), ..Default::default() };
+        told.add_record(record(number, 1));
+        told.add_whereabouts(said.sign(told.cluster(), 1, &node(number)));
+    }
+    table.merge(&told.to_wire());
+    let ids = [2, 3, 4, 5].map(|number| NodeId::from(node(number).public()));
+    let [_, one, other, nameless] = ids.map(|id| id.short());
+    let expected = ["\"attic\"".into(), format!("\"Büro\" ({one})"), format!("\"ＢÜRO\" ({other})"), nameless];
+    assert_eq!(table.labels(), ids.into_iter().zip(expected).collect());
+    assert_eq!((table.name(&ids[0]), table.name(&ids[3])), (Some("attic"), None));
+}
+
+#[test]
 fn records_round_trip_and_the_newest_holds() {
     let old = record(2, 1);
     let decoded = SignedRecord::decode(old.as_bytes()).unwrap();
