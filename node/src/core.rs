@@ -20,6 +20,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use crate::WallClock;
+use crate::activity::Activity;
 use crate::capacity::{self, Announced};
 use crate::config::Config;
 use crate::endings::Endings;
@@ -157,6 +158,8 @@ pub struct Core {
     pub endings: Endings,
     /// Invites made here.
     pub invites: Invites,
+    /// What this node did and saw lately.
+    pub(crate) activity: Activity,
     /// All metrics.
     pub metrics: Metrics,
     /// Stripes that need a look out of turn.
@@ -224,6 +227,7 @@ impl Core {
         let announced = Announced::read(&folder)?;
         let was_leaving = membership.view().table.record(&identity.node()).is_some_and(|record| record.leaving);
         Ok(Self {
+            activity: Activity::open(&folder),
             quotas: Quotas::open(&folder)?,
             endings: Endings::open(&folder)?,
             invites: Invites::open(&folder)?,

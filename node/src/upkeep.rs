@@ -40,7 +40,8 @@ const COMPACT_INTERVAL: Duration = Duration::from_secs(5);
 /// Most finished segments indexed in one step.
 const INDEXED_AT_ONCE: usize = 4;
 
-async fn rest(stop: &mut watch::Receiver<bool>, time: Duration) -> bool {
+/// Waits for `time`. Returns false at once when `stop` is set.
+pub(crate) async fn rest(stop: &mut watch::Receiver<bool>, time: Duration) -> bool {
     tokio::select! {
         biased;
         _ = stop.wait_for(|stop| *stop) => false,
@@ -78,6 +79,7 @@ pub async fn scrub(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
         pause = if bytes == 0 && next.is_none_or(|next| next == at) { SCRUB_REST } else { SCRUB_PAUSE };
         pause = pause.max(core.config.scrub_time.mul_f64(part.min(1.0)).min(SCRUB_REST));
         at = next.unwrap_or_default();
+        *core.activity.scrub() = at;
         if noted.elapsed() >= SCRUB_NOTE || next.is_none() {
             note_cursor(&core, at).await;
             noted = Instant::now();

@@ -1,0 +1,177 @@
+//! Finds events by comparing two states of a node. It reads no clock and writes no log.
+
+use std::collections::BTreeMap;
+
+use potluck_proto::human::many;
+use potluck_proto::id::NodeId;
+
+use super::history::{Event, Level};
+
+/// Most machines that one event names.
+const NAMED: usize = 5;
+
+/// The facts whose changes are events. The default is a node without trouble.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub(super) struct State {
+    pub is_full: bool,
+    /// The node reaches at most half of the ring.
+    pub is_cut_off: bool,
+    /// Unreadable stripes among those that it looks after.
+    pub unreadable: u64,
+    /// Shards found damaged since its start.
+    pub damaged: u64,
+    pub others: BTreeMap<NodeId, Presence>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(super) enum Presence {
+    /// This node has just started, and has not heard from it yet.
+    Awaited,
+    Up,
+    Away,
+    Lost,
+    /// It has left, or was evicted.
+    Gone,
+}
+
+impl State {
+    /// The state at a node's start: it has no trouble yet, and awaits the members that it does not see.
+    pub(super) fn at_start(mut self) -> Self {
+        self.others.values_mut().filter(|seen| **seen == Presence::Away).for_each(|seen| *seen = Presence::Awaited);
+        Self { others: self.others, ..Self::default() }
+    }
+
+    /// The state that follows on what is `seen` now. A node that `is_starting` draws no conclusion from silence.
+    pub(super) fn next(&self, mut seen: Self, is_starting: bool) -> Self {
+        let mut awaits = false;
+        seen.others.retain(|node, presence| {
+            let (before, is_silent) = (self.others.get(node), *presence == Presence::Away);
+            if is_silent && is_starting && matches!(before, None | Some(Presence::Awaited)) {
+                (*presence, awaits) = (Presence::Awaited, true);
+            }
+            // A newcomer's record arrives before its first sign of life.
+            before.is_some() || !is_silent || is_starting
+        });
+        if awaits { Self { is_cut_off: self.is_cut_off, unreadable: self.unreadable, ..seen } } else { seen }
+    }
+
+    /// What has happened since `before`, causes first.
+    pub(super) fn events(&self, before: &Self, labels: &BTreeMap<NodeId, String>) -> Vec<Event> {
+        let mut events = self.comings_and_goings(before, labels);
+        let mut add = |level, text: &str| events.push(Event::new(level, text));
+        match (before.is_full, self.is_full) {
+            (false, true) => add(Level::Warn, "This node is full and takes no new data. Offer more space."),
+            (true, false) => add(Level::Info, "This node is no longer full."),
+            _ => {}
+        }
+        match (before.is_cut_off, self.is_cut_off) {
+            (false, true) => add(
+                Level::Warn,
+                "The majority is lost: this node reaches at most half of the machines. Bring them back, or fix the \
+                 network.",
+            ),
+            (true, false) => add(Level::Info, "The majority is back: this node reaches most of the machines."),
+            _ => {}
+        }
+        // A growing count is told again each time it gains a digit.
+        let has_grown = |of: fn(&Self) -> u64| of(self).checked_ilog10() > of(before).checked_ilog10();
+        if has_grown(|state| state.damaged) {
+            let pieces = many(self.damaged, "damaged piece", "damaged pieces");
+            add(Level::Warn, &format!("This node has found {pieces} of data since it started. Check its disk."));
+        }
+        if has_grown(|state| state.unreadable) {
+            let (blocks, why) = (many(self.unreadable, "block", "blocks"), self.why_unreadable(labels));
+            add(Level::Error, &format!("This node looks after {blocks} of data that cannot be read: {why}."));
+        } else if before.unreadable > 0 && self.unreadable == 0 {
+            add(Level::Info, "No data that this node looks after is unreadable any more.");
+        }
+        events
+    }
+
+    fn why_unreadable(&self, labels: &BTreeMap<NodeId, String>) -> String {
+        let absent = self.others.iter().filter(|(_, presence)| matches!(presence, Presence::Away | Presence::Lost));
+        match &absent.map(|(node, _)| *node).collect::<Vec<_>>()[..] {
+            [] => "too many pieces are damaged or gone, though no machine is known to be away".into(),
+            absent => format!("too few pieces can be reached. {}", sentence(absent, labels, ["is", "are"], "away")),
+        }
+    }
+
+    /// One event for all machines that have changed in the same way.
+    fn comings_and_goings(&self, before: &Self, labels: &BTreeMap<NodeId, String>) -> Vec<Event> {
+        let mut groups = BTreeMap::<_, Vec<NodeId>>::new();
+        for (node, now) in &self.others {
+            let (be, have) = (["is", "are"], ["has", "have"]);
+            let (verb, what, is_routine) = match (before.others.get(node), now) {
+                (Some(was), now) if was == now => continue,
+                (_, Presence::Awaited) | (Some(Presence::Awaited), Presence::Up) => continue,
+                (None, Presence::Up) => (have, "joined", true),
+                (Some(was), Presence::Up) => (be, "back", *was == Presence::Away),
+                (_, Presence::Away) => (be, "away", true),
+                (_, Presence::Lost) => (be, "declared lost", false),
+                (_, Presence::Gone) => (be, "no longer in the cluster", false),
+            };
+            groups.entry((verb, what, is_routine, *now == Presence::Lost)).or_default().push(*node);
+        }
+        let events = groups.into_iter().map(|((verb, what, routine, is_bad), nodes)| {
+            let level = if is_bad { Level::Warn } else { Level::Info };
+            Event { level, text: sentence(&nodes, labels, verb, what) + ".", routine }
+        });
+        events.collect()
+    }
+}
+
+/// `The machines "attic" and "barn" are away`. The `verb` comes for one and for several.
+fn sentence(nodes: &[NodeId], labels: &BTreeMap<NodeId, String>, verb: [&str; 2], what: &str) -> String {
+    let mut names: Vec<_> = nodes.iter().map(|node| labels.get(node).cloned().unwrap_or(node.short())).collect();
+    names.sort();
+    names.truncate(NAMED);
+    let last =
+        if nodes.len() > NAMED { format!("{} more", nodes.len() - NAMED) } else { names.pop().unwrap_or_default() };
+    match names.is_empty() {
+        true => format!("The machine {last} {} {what}", verb[0]),
+        false => format!("The machines {} and {last} {} {what}", names.join(", "), verb[1]),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Presence::{Away, Gone, Lost, Up};
+    use super::*;
+
+    fn seeing(others: &[Presence]) -> State {
+        State { others: (0..).map(|at| NodeId([at; 32])).zip(others.iter().copied()).collect(), ..State::default() }
+    }
+
+    /// Takes one step, and checks that each event has its part of `expected`.
+    #[track_caller]
+    fn step(state: &mut State, seen: &State, is_starting: bool, expected: &[&str]) {
+        let labels = seen.others.keys().map(|node| (*node, format!("n{}", node.0[0]))).collect();
+        let next = state.next(seen.clone(), is_starting);
+        let events = next.events(state, &labels);
+        assert_eq!(events.len(), expected.len(), "{events:?}");
+        assert!(events.iter().zip(expected).all(|(event, part)| event.text.contains(part)), "{events:?}");
+        *state = next;
+    }
+
+    #[test]
+    fn a_start_raises_no_alarm_until_the_others_had_time_to_answer() {
+        let alone = State { is_cut_off: true, unreadable: 3, ..seeing(&[Away, Away, Gone]) };
+        let state = &mut alone.clone().at_start();
+        step(state, &alone, true, &[]);
+        step(&mut state.clone(), &seeing(&[Up, Up, Gone]), true, &[]);
+        step(state, &alone, false, &["n0 and n1 are away.", "majority is lost", "reached. The machines n0 and n1"]);
+        step(state, &alone, false, &[]);
+        step(state, &seeing(&[Up, Lost, Gone]), false, &["n0 is back", "n1 is declared", "is back:", "any more"]);
+    }
+
+    #[test]
+    fn each_change_is_told_once() {
+        let state = &mut seeing(&[]);
+        step(state, &seeing(&[Away; 9]), false, &[]);
+        step(state, &seeing(&[Up; 9]), false, &["The machines n0, n1, n2, n3, n4 and 4 more have joined."]);
+        let bad = |count| State { is_full: true, damaged: count, unreadable: count, ..seeing(&[Up; 9]) };
+        step(state, &bad(1), false, &["is full", "1 damaged piece of", "damaged or gone"]);
+        step(state, &bad(9), false, &[]);
+        step(state, &State { is_full: false, ..bad(10) }, false, &["no longer full", "10 damaged", "10 blocks"]);
+    }
+}
