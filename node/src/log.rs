@@ -2,6 +2,8 @@
 //!
 //! Standard output is reserved for command output. Nothing is redacted, so callers must keep secrets out of events.
 
+mod journal;
+
 use std::fmt;
 use std::io::{self, IsTerminal};
 
@@ -20,6 +22,14 @@ pub enum LogFormat {
     Json,
 }
 
+/// Where the text format goes.
+#[derive(Clone, Copy, PartialEq)]
+enum Outlet {
+    Plain,
+    Coloured,
+    Journal,
+}
+
 /// Why logging could not start.
 #[derive(Debug, thiserror::Error)]
 pub enum LogError {
@@ -36,8 +46,12 @@ pub enum LogError {
 /// Colours are used on a terminal, unless the environment variable `NO_COLOR` is set.
 pub fn start(format: LogFormat, filter: &str) -> Result<(), LogError> {
     let no_color = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
-    let colour = io::stderr().is_terminal() && !no_color;
-    tracing::subscriber::set_global_default(subscriber(format, filter, colour, io::stderr)?)?;
+    let outlet = match io::stderr().is_terminal() && !no_color {
+        true => Outlet::Coloured,
+        false if journal::is_stderr() => Outlet::Journal,
+        false => Outlet::Plain,
+    };
+    tracing::subscriber::set_global_default(subscriber(format, filter, outlet, io::stderr)?)?;
     for word in filter.split(',').filter(|word| is_doubtful(word)).map(excerpt) {
         tracing::warn!(
             "setting log: \"{word}\" is no level, and is taken for the name of a module: write error, warn, info, \
@@ -98,7 +112,7 @@ impl FormatTime for LocalTime {
 fn subscriber<W>(
     format: LogFormat,
     filter: &str,
-    colour: bool,
+    outlet: Outlet,
     writer: W,
 ) -> Result<Box<dyn Subscriber + Send + Sync>, ParseError>
 where
@@ -106,7 +120,10 @@ where
 {
     let builder = tracing_subscriber::fmt().with_env_filter(EnvFilter::try_new(filter)?).with_writer(writer);
     Ok(match format {
-        LogFormat::Text => Box::new(builder.with_timer(LocalTime).with_ansi(colour).finish()),
+        LogFormat::Text if outlet == Outlet::Journal => {
+            Box::new(builder.with_ansi(false).event_format(journal::Journal).finish())
+        }
+        LogFormat::Text => Box::new(builder.with_timer(LocalTime).with_ansi(outlet == Outlet::Coloured).finish()),
         LogFormat::Json => Box::new(builder.json().flatten_event(true).finish()),
     })
 }
@@ -131,10 +148,10 @@ mod tests {
         }
     }
 
-    fn logged(format: LogFormat, colour: bool) -> String {
+    fn logged(format: LogFormat, outlet: Outlet) -> String {
         let page = Page::default();
         let writer = page.clone();
-        let subscriber = subscriber(format, "info", colour, move || writer.clone()).unwrap();
+        let subscriber = subscriber(format, "info", outlet, move || writer.clone()).unwrap();
         tracing::subscriber::with_default(subscriber, || {
             tracing::info!(stripes = 3, "repaired");
             tracing::debug!("left out");
@@ -145,7 +162,7 @@ mod tests {
 
     #[test]
     fn json_is_one_object_a_line() {
-        let text = logged(LogFormat::Json, true);
+        let text = logged(LogFormat::Json, Outlet::Journal);
         let event: serde_json::Value = serde_json::from_str(&text).unwrap();
         assert_eq!((event["message"].as_str(), event["stripes"].as_u64()), (Some("repaired"), Some(3)));
         assert_eq!(event["level"], "INFO");
@@ -153,10 +170,10 @@ mod tests {
 
     #[test]
     fn text_has_colours_only_where_they_are_asked_for() {
-        let text = logged(LogFormat::Text, false);
+        let text = logged(LogFormat::Text, Outlet::Plain);
         assert!(text.contains("repaired stripes=3") && !text.contains("left out"), "{text}");
         assert!(!text.contains('\x1b'), "{text}");
-        assert!(logged(LogFormat::Text, true).contains('\x1b'));
+        assert!(logged(LogFormat::Text, Outlet::Coloured).contains('\x1b'));
     }
 
     #[test]
@@ -172,6 +189,6 @@ mod tests {
 
     #[test]
     fn a_bad_filter_is_an_error() {
-        assert!(subscriber(LogFormat::Text, "a=b=c", false, io::sink).is_err());
+        assert!(subscriber(LogFormat::Text, "a=b=c", Outlet::Plain, io::sink).is_err());
     }
 }

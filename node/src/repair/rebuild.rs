@@ -302,7 +302,7 @@ impl Round<'_> {
                     core.metrics.repaired_shards.inc();
                     core.metrics.repaired_bytes.inc_by(shard.len() as u64);
                     let took_ms = began.elapsed().as_millis() as u64;
-                    tracing::info!(stripe = %stripe.short(), index, on = %target.short(), took_ms, "a shard was rebuilt");
+                    tracing::debug!(stripe = %stripe.short(), index, on = %target.short(), took_ms, "a shard was rebuilt");
                     placed = true;
                     break;
                 }
@@ -460,7 +460,7 @@ pub(crate) async fn send(core: &Arc<Core>, view: &View, stripe: StripeId, index:
         return if slow.is(&to) { Sent::Unheard } else { Sent::Refused };
     }
     core.metrics.rebalanced_shards.inc();
-    tracing::info!(stripe = %stripe.short(), index, to = %to.short(), "a surplus shard was sent");
+    tracing::debug!(stripe = %stripe.short(), index, to = %to.short(), "a surplus shard was sent");
     Sent::Taken
 }
 
@@ -474,7 +474,7 @@ pub(crate) async fn hand_over(core: &Arc<Core>, view: &View, stripe: StripeId, i
     let trashed = core.executor.run(trash).await;
     match trashed {
         Ok(Ok(())) => {
-            tracing::info!(stripe = %stripe.short(), index, home = %home.short(), "a surplus copy is trashed");
+            tracing::debug!(stripe = %stripe.short(), index, home = %home.short(), "a surplus copy is trashed");
             return true;
         }
         Ok(Err(error)) => tracing::error!(%error, "a surplus copy cannot be trashed"),

@@ -62,7 +62,7 @@ const ALL: usize = NODES + 2;
 pub(super) fn run(effort: Effort) -> Result<Vec<Figure>> {
     let size = effort.bytes(2 << 30, 128 << 20);
     let place = place(4 * size)?;
-    let mut cluster = Processes::found(quick())?;
+    let mut cluster = Processes::found(logging_shards())?;
     for number in 1..ALL {
         cluster.add(place.path().join(format!("node-{number}")), &format!("zone-{number}"), Settings::default())?;
     }
@@ -199,6 +199,11 @@ fn repairing(cluster: &Processes, killed: Timestamp) -> Result<(Instant, Instant
     Ok((first.unwrap_or(last), last))
 }
 
+/// Settings with which a node logs each shard that it rebuilds.
+fn logging_shards() -> Settings {
+    Settings { log: Some("info,potluck_node::repair::rebuild=debug".into()), ..quick() }
+}
+
 /// The span of each rebuild after `since`, in milliseconds since 1970. It reads the logs, because polling ten nodes ten
 /// times a second would take a third of two cores away from repair.
 fn repairs(cluster: &Processes, since: Timestamp) -> Result<Vec<Range<i64>>> {
@@ -237,7 +242,7 @@ struct Wait {
 
 /// Measures a client's latency while a node is killed and its shards are rebuilt.
 fn waits(effort: Effort) -> Result<Vec<Figure>> {
-    let (mut cluster, other) = cluster_with(NODES, Settings { background_budget: None, ..quick() })?;
+    let (mut cluster, other) = cluster_with(NODES, Settings { background_budget: None, ..logging_shards() })?;
     let file = cluster.path("file");
     make(&file, effort.bytes(2 << 30, 128 << 20))?;
     put(&other, &file, "file")?;

@@ -221,7 +221,7 @@ impl Ledger {
         let (before, is_first) = (self.shortages.get(&stripe).copied(), case.turn == Some(0));
         if before.is_none() && plan.condition == Condition::Unreadable && is_first {
             let (reachable, needed) = (plan.reachable, census.scheme.k());
-            tracing::warn!(stripe = %stripe, reachable, needed, "unreadable until more of its holders are back");
+            tracing::debug!(stripe = %stripe, reachable, needed, "unreadable until more of its holders are back");
         }
         let since = before.map_or(now, |before| before.since);
         let planned = before.map(|before| before.recheck).filter(|time| !look.cause.searches() && *time > now);
