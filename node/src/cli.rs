@@ -8,6 +8,7 @@ macro_rules! say {
 mod consent;
 mod doctor;
 mod fsck;
+mod keep;
 mod key;
 mod leave;
 mod store;
@@ -36,7 +37,7 @@ use potluck_proto::transport::{CallError, Endpoint, Limits, Peer};
 use potluck_proto::wire::{self, admin, reply, request};
 use rand::SeedableRng;
 
-use crate::config::{Config, ConfigArgs, FILE_NAME, Settings, path, variable};
+use crate::config::{Config, ConfigArgs, path, variable};
 use crate::core::{Ended, LISTENING};
 use crate::gate::OperatorGate;
 use crate::join::{Wish, find_again, join, why};
@@ -45,7 +46,7 @@ use crate::page::status_json;
 use crate::parts::{Parts, bind_udp, system_clock};
 use crate::store::segments::disk::STORE_FOLDER;
 use crate::{identity, log, owner, reach, zone};
-use potluck_proto::human::{Address, ByteSize, Span, many, rough};
+use potluck_proto::human::{ByteSize, Span, many, rough};
 use which::Which;
 
 /// Timeout of a call to the running node.
@@ -270,27 +271,12 @@ fn rng() -> anyhow::Result<rand::rngs::StdRng> {
     rand::rngs::StdRng::try_from_rng(&mut rand::rngs::SysRng).context("cannot get random bytes from the system")
 }
 
-/// Writes the settings of the command line to the configuration file, so that `run` needs only the folder.
-fn keep_settings(config: &Config, settings: &Settings) -> anyhow::Result<()> {
-    let path = config.data.join(FILE_NAME);
-    let names = config.names.iter().map(|(name, port)| Address::Named(name.clone(), *port));
-    let advertise = settings
-        .advertise
-        .as_ref()
-        .map(|_| config.advertise.iter().copied().map(Address::Numeric).chain(names).collect());
-    // The zone is in the certificate from now on.
-    let settings = Settings { zone: None, advertise, ..settings.clone() };
-    if settings != Settings::default() && !path.exists() {
-        let text = toml::to_string(&settings).context("the settings cannot be written as TOML")?;
-        durable::replace(&path, text.as_bytes()).with_context(|| format!("cannot write {}", path.display()))?;
-    }
-    Ok(())
-}
-
 async fn init(mut start: Start) -> anyhow::Result<u8> {
     let config = consent::load(&mut start.config).await?;
+    let change = keep::Change::plan(&config, &start.config)?;
     let (cluster_key, cert) = identity::found(&config.data, config.zone.as_deref(), system_clock()(), &mut rng()?)?;
-    keep_settings(&config, &start.config.settings)?;
+    // A failure must not hide the words.
+    let kept = change.map_or(Ok(()), keep::Change::write);
     say!("Cluster {} is founded.\n", cert.cluster());
     say!(
         "These 24 words are its key. Anyone with them can admit nodes and vaults. Write them down: they are not shown again.\n\
@@ -298,6 +284,7 @@ async fn init(mut start: Start) -> anyhow::Result<u8> {
     );
     key::show(&cluster_key)?;
     say!("\nThis node is {} in zone {:?}.", cert.node().short(), cert.zone());
+    kept?;
     if start.run {
         return run_node(config).await;
     }
@@ -308,6 +295,7 @@ async fn init(mut start: Start) -> anyhow::Result<u8> {
 async fn join_cluster(mut args: JoinArgs) -> anyhow::Result<u8> {
     let token: InviteToken = args.token.parse()?;
     let config = consent::load(&mut args.start.config).await?;
+    let change = keep::Change::plan(&config, &args.start.config)?;
     let bind = bind_udp((Ipv6Addr::UNSPECIFIED, 0).into());
     let wish = Wish { zone: config.zone.clone().unwrap_or_default(), capacity: config.capacity.unwrap_or(0) };
     let is_member = identity::exists(&config.data)?.is_some_and(|cert| cert.cluster() == token.cluster);
@@ -316,7 +304,7 @@ async fn join_cluster(mut args: JoinArgs) -> anyhow::Result<u8> {
     } else {
         (join(&config.data, &token, wish, &bind, &mut rng()?).await?, "has joined")
     };
-    keep_settings(&config, &args.start.config.settings)?;
+    change.map_or(Ok(()), keep::Change::write)?;
     say!("Node {} {has} cluster {} in zone {:?}.", cert.node().short(), cert.cluster().short(), cert.zone());
     if let (Some(offered), limit @ 1..) = (config.capacity, cert.capacity_limit())
         && offered > limit

@@ -243,14 +243,14 @@ impl ConfigArgs {
     pub fn load(&self) -> Result<Config, ConfigError> {
         let data = self.data.clone().ok_or(ConfigError::NoData)?;
         let file = match &self.config {
-            Some(path) => read(path)?,
+            Some(path) => read(path)?.1,
             None => match read(&data.join(FILE_NAME)) {
                 Err(ConfigError::Read { source: TextError::Read(source), .. })
                     if source.kind() == io::ErrorKind::NotFound =>
                 {
                     Settings::default()
                 }
-                other => other?,
+                other => other?.1,
             },
         };
         self.settings.clone().over(file).finish(data)
@@ -402,11 +402,13 @@ fn invalid(key: &'static str, reason: String) -> ConfigError {
     ConfigError::Invalid { key, reason }
 }
 
-fn read(path: &Path) -> Result<Settings, ConfigError> {
+/// A file's text and its settings.
+pub(crate) fn read(path: &Path) -> Result<(String, Settings), ConfigError> {
     let failed = |source| ConfigError::Read { path: path.into(), source };
     let file = std::fs::File::open(path).map_err(TextError::Read);
     let text = file.and_then(|file| Text::read(file, FILE_LIMIT)).map_err(failed)?;
-    text.as_str().map_err(failed)?.parse().map_err(|why| ConfigError::Parse { path: path.into(), why })
+    let text = text.as_str().map_err(failed)?;
+    Ok((text.into(), text.parse().map_err(|why| ConfigError::Parse { path: path.into(), why })?))
 }
 
 impl FromStr for Settings {
