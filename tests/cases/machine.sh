@@ -112,3 +112,37 @@ case_a_schedule_outlasts_an_upgrade() {
     ends 0 ./potluck schedule "$here/p.toml"
     says "$here/current/potluck"
 }
+
+case_flags_go_into_a_file_that_exists() {
+    mkdir node1 node2
+    printf '%s\n' '# mine' 'capacity = "1GB" # for now' 'http = "off"' | tee node{1,2}/node.toml
+    POTLUCK_HTTP=$loopback potluck node init --data node1 --listen "$loopback:4811" --capacity=2GB
+    ends 1 potluck node init --data node1 --capacity 3GB
+    printf '%s\n' '# mine' 'capacity = "2GB" # for now' 'http = "off"' "listen = \"$loopback:4811\"" |
+        diff - node1/node.toml
+    same "$(stat -c %a node1/node.toml)" 644
+    start 1 --name Attic
+    eventually sees 1 1
+    joining=(potluck node join "$(potluck node invite --data node1)" --data node2 --listen "$loopback:4812")
+    chmod a-w node2/node.toml
+    ends 1 "${joining[@]}" --name attic
+    says '--listen, --name cannot be kept'
+    chmod u+w node2/node.toml
+    "${joining[@]}" --name attic
+    start 2
+    eventually sees 2 2
+    ends 0 potluck node status --data node2
+    says '^name +"attic" \([0-9a-f]+\)$'
+}
+
+case_only_the_journal_gets_priorities() {
+    potluck node init --data node1 --listen "$loopback:4811" --http off --capacity 250B
+    echo damaged >node1/activity
+    touch node1.log
+    JOURNAL_STREAM=$(stat -c %d:%i node1.log) start 1
+    eventually grep '^<6>INFO.*is running' node1.log
+    eventually grep '^<4>WARN.*This node is full' node1.log
+    stop 1
+    JOURNAL_STREAM=1:1 start 1
+    eventually grep '^[0-9].*INFO.*is running' node1.log
+}

@@ -178,3 +178,42 @@ fn what_nobody_takes_is_hardly_ever_fetched_until_somebody_has_room() {
         cluster.until("all is whole once one has room", seconds(600), whole).await.unwrap();
     });
 }
+
+#[test]
+fn a_node_tells_what_has_happened_also_after_a_restart() {
+    sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
+        let (mut cluster, mut writer) = ready(network, 5).await;
+        for _ in 0..30 {
+            writer.put(scheme(), 70_000).await.unwrap();
+        }
+        let activity = |cluster: &SimCluster| cluster.node(0).unwrap().core().activity_json();
+        let times = |cluster: &SimCluster, text: &str| activity(cluster)["events"].to_string().matches(text).count();
+        let tells = async |cluster: &SimCluster, text: &str| {
+            let told = cluster.until(text, 2 * LAZY, |cluster| times(cluster, text) > 0).await;
+            told.unwrap_or_else(|error| panic!("{error}: {:#}", activity(cluster)));
+        };
+        tells(&cluster, "joined").await;
+        cluster.destroy(4).await;
+        tells(&cluster, &format!("The machine {} is away.", cluster.id(4).short())).await;
+        tells(&cluster, "This node has rebuilt").await;
+        for number in 1..4 {
+            cluster.kill(number).await;
+        }
+        tells(&cluster, "cannot be read: too few pieces can be reached. The machines").await;
+        for number in 1..4 {
+            cluster.start(number).await.unwrap();
+        }
+        tells(&cluster, "unreadable any more").await;
+        tells(&cluster, "majority is back").await;
+        cluster.kill(0).await;
+        cluster.start(0).await.unwrap();
+        cluster.fill(0);
+        tells(&cluster, "This node is full").await;
+        let told = activity(&cluster);
+        let counts = ["has started", "majority is lost", "majority is back"].map(|text| times(&cluster, text));
+        assert_eq!(counts, [2, 1, 1], "seed {}: {told:#}", seed());
+        let hours = told["hours"].as_array().unwrap();
+        let received: u64 = hours.iter().map(|hour| hour["in_bytes"].as_u64().unwrap()).sum();
+        assert!((30 * 35_000..10_000_000).contains(&received), "seed {}: {told:#}", seed());
+    });
+}
