@@ -444,7 +444,7 @@ impl Operator {
     }
 
     async fn status(&self) -> anyhow::Result<wire::StatusReply> {
-        match self.call(request::Kind::Status(wire::Status {})).await? {
+        match self.call(request::Kind::Status(wire::Status::default())).await? {
             reply::Kind::Status(status) => Ok(status),
             _ => bail!("the node sent an unexpected reply"),
         }

@@ -80,7 +80,7 @@ pub(crate) async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
 /// Whether the other process answers, and has run for longer than this one.
 async fn is_older(core: &Core, rival: &SignedRecord) -> bool {
     let peer = Peer { key: core.identity.key.public(), addresses: rival.addresses.clone() };
-    let call = request::Kind::Status(wire::Status {});
+    let call = request::Kind::Status(wire::Status::default());
     match core.endpoint.call(&peer, call, Vec::new(), ASK_DEADLINE).await {
         Ok((reply::Kind::Status(status), _)) => u128::from(status.uptime_ms) > core.uptime().as_millis(),
         Ok(_) => false,

@@ -74,6 +74,8 @@ impl Core {
             excluded: self.doubted(Trust::Excluded),
             clock_ahead_ms: self.membership.clocks.ahead_ms(self.membership.now()),
             key_also_at: self.membership.key_also_at().iter().map(ToString::to_string).collect(),
+            margin: None,
+            vaults: Vec::new(),
             reach: Some(reach::status(self)),
             store: Some(wire::StoreStatus {
                 segments: stats.segments,

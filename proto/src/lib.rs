@@ -30,6 +30,7 @@ pub mod sweep;
 pub mod sync;
 pub mod text;
 pub mod transport;
+pub mod verdict;
 pub mod vote;
 pub mod whereabouts;
 pub mod wire;

@@ -90,7 +90,7 @@ impl Cluster {
     }
 
     async fn status_of(&self, node: NodeId) -> Result<wire::StatusReply, CallError> {
-        match self.calls.ask(node, request::Kind::Status(wire::Status {}), DEADLINE).await? {
+        match self.calls.ask(node, request::Kind::Status(wire::Status::default()), DEADLINE).await? {
             (reply::Kind::Status(status), _) => Ok(status),
             _ => Err(CallError::BadReply("not an answer to a status request".into())),
         }

@@ -1,0 +1,155 @@
+//! Is the data safe? One pure function answers, from the member table and what each member reports.
+//!
+//! Commands, the page and the metrics all show [`Overview::of`]. `evidence` works out what the reports prove, and
+//! `words` says it. A report is a claim: it can make the answer worse than other holders do, but never better.
+
+mod evidence;
+mod members;
+mod stripes;
+mod words;
+
+use std::collections::BTreeMap;
+
+use serde::Serialize;
+
+use self::evidence::Evidence;
+pub use self::members::{Member, State, VaultUse};
+pub use self::stripes::{SPARES, Stripes};
+use crate::id::{NodeId, VaultId};
+use crate::member::{MemberTable, Standing};
+use crate::wire::StatusReply;
+
+/// Most vaults in one list of a report.
+pub const VAULTS_LIMIT: usize = 1024;
+
+/// Whether the data is safe.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Answer {
+    /// Everything can be read, also after one more machine has failed.
+    Yes,
+    /// No data is known to be unreadable, but somebody should act.
+    Careful,
+    /// Some data cannot be read now.
+    No,
+    /// The reports prove none of these.
+    Unknown,
+}
+
+impl Answer {
+    /// All answers.
+    pub const ALL: [Self; 4] = [Self::Yes, Self::Careful, Self::No, Self::Unknown];
+
+    /// Its name in metrics and JSON.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Yes => "yes",
+            Self::Careful => "careful",
+            Self::No => "no",
+            Self::Unknown => "unknown",
+        }
+    }
+}
+
+/// The answer with its reason. It serializes to the `verdict` object of the API.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct Verdict {
+    /// The answer.
+    pub answer: Answer,
+    /// The answer and its reason, in whole sentences.
+    pub text: String,
+    /// What to do, if anything.
+    pub advice: Option<String>,
+    /// At least so many more machines may fail, whichever they are. `None` if that is unknown, or nothing is stored.
+    pub may_fail: Option<u64>,
+    /// The answer is unknown only because the nodes are still counting.
+    #[serde(skip)]
+    pub counting: bool,
+}
+
+impl Verdict {
+    /// No answer yet, for a `reason` that passes by itself.
+    #[must_use]
+    pub fn pending(reason: &str) -> Self {
+        let (text, advice) = (format!("Not known yet: {reason}."), Some("Ask again in a moment.".into()));
+        Self { answer: Answer::Unknown, text, advice, may_fail: None, counting: true }
+    }
+}
+
+/// A cluster at one glance.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Overview {
+    /// Whether the data is safe.
+    pub verdict: Verdict,
+    /// More than half of the ring has answered.
+    pub majority: bool,
+    /// Bytes that the members offer, also those that are away.
+    pub capacity_bytes: u64,
+    /// Bytes that they hold.
+    pub used_bytes: u64,
+    /// Bytes of data that bear no further failure, or only one while repair is stuck.
+    pub at_risk_bytes: u64,
+    /// Bytes of data that cannot be read.
+    pub unreadable_bytes: u64,
+    /// The stripes by condition, and the work of repair.
+    pub stripes: Stripes,
+    /// Every vault. Only nodes are told the use.
+    pub vaults: Vec<VaultUse>,
+    /// Members and lost nodes, by zone and label.
+    pub members: Vec<Member>,
+}
+
+/// The reports of the members that answered.
+type Heard<'a> = BTreeMap<NodeId, &'a StatusReply>;
+
+impl Overview {
+    /// Judges a cluster. A member without a reply is silent. `narrowest` is the smallest n that the caller knows a
+    /// stripe to have: such a stripe may lie on silent members alone.
+    #[must_use]
+    pub fn of<'a>(
+        table: &MemberTable,
+        replies: impl IntoIterator<Item = (NodeId, &'a StatusReply)>,
+        narrowest: Option<usize>,
+    ) -> Self {
+        let is_member = |node: &NodeId| table.standing(node) == Some(Standing::Member);
+        let heard: Heard<'_> = replies.into_iter().filter(|(node, _)| is_member(node)).collect();
+        let labels = table.labels();
+        let members = members::list(table, &heard, &labels);
+        let narrowest = evidence::narrowest(&heard, narrowest, table.members().count());
+        let stripes = Stripes::sum(table, &heard, narrowest);
+        let evidence = Evidence::weigh(table, &heard, &members, &stripes, narrowest);
+        let present = || members.iter().filter(|member| member.state != State::Lost);
+        Self {
+            verdict: words::verdict(&evidence, &stripes, &labels),
+            majority: evidence.majority,
+            capacity_bytes: total(present().map(|member| member.capacity_bytes)),
+            used_bytes: total(present().map(|member| member.used_bytes)),
+            at_risk_bytes: if evidence.is_thin() { evidence.weakest.bytes } else { 0 },
+            unreadable_bytes: evidence.unreadable.map_or(0, |amount| amount.bytes),
+            stripes,
+            vaults: members::vaults(table, &heard, &members),
+            members,
+        }
+    }
+}
+
+/// What stands for an id in a report's margin: its first four bytes.
+#[must_use]
+pub fn mark(id: &[u8]) -> u32 {
+    id.first_chunk().copied().map_or(0, u32::from_le_bytes)
+}
+
+/// What stands for a vault in a report of its use. It is too long for another vault to imitate.
+#[must_use]
+pub fn long_mark(vault: &VaultId) -> u64 {
+    vault.0.first_chunk().copied().map_or(0, u64::from_le_bytes)
+}
+
+/// A sum that no lie can overflow.
+fn total(figures: impl IntoIterator<Item = u64>) -> u64 {
+    figures.into_iter().fold(0, u64::saturating_add)
+}
+
+#[cfg(test)]
+mod tests;

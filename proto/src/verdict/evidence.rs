@@ -1,0 +1,185 @@
+//! Works out what the members' reports prove, although they differ in age and some are missing.
+//!
+//! Each node reports the fewest spare shards among all stripes that it holds, and the holders that it counted on. Each
+//! of those that has gone since costs at most one shard, so an old count still gives a lower bound. The worst bound
+//! holds for the cluster, provided that every stripe has a holder with a count: a *witness*.
+
+use std::collections::BTreeSet;
+
+use super::stripes::COUNT_OLD_MS;
+use super::{Heard, Member, SPARES, State, Stripes, VAULTS_LIMIT, mark, total};
+use crate::id::NodeId;
+use crate::member::MemberTable;
+use crate::scheme::{ASSUMED_UPTIME, default_scheme};
+use crate::short::Reason;
+use crate::wire::{Margin, Share, StatusReply};
+
+/// A node finds its peers within this time after its start.
+const SETTLING_MS: u64 = 30_000;
+
+/// The accepted chance that some stripe has no witness. A large cluster always lacks more nodes than a stripe has.
+const UNSEEN_CHANCE: f64 = 1e-6;
+
+/// No scheme has more shards.
+const MOST_SHARDS: u32 = 128;
+
+/// Some data.
+#[derive(Debug, Default)]
+pub(super) struct Amount {
+    pub bytes: u64,
+    pub vaults: BTreeSet<u32>,
+}
+
+impl Amount {
+    fn add(&mut self, share: &Share, most_bytes: u64) {
+        self.bytes = self.bytes.saturating_add(share.bytes.min(most_bytes));
+        self.vaults.extend(share.vaults.iter().take(VAULTS_LIMIT));
+    }
+}
+
+/// What is known of the cluster's weakest data.
+#[derive(Debug, Default)]
+pub(super) struct Evidence {
+    pub majority: bool,
+    pub away: Vec<NodeId>,
+    /// A lower bound of the spare shards of all stripes that were readable when they were counted.
+    pub spare: Option<i64>,
+    pub weakest: Amount,
+    pub unreadable: Option<Amount>,
+    /// At least `needed` of the `awaited` nodes must return before everything can be read.
+    pub needed: u32,
+    pub awaited: BTreeSet<NodeId>,
+    /// The nodes whose shards repair puts back.
+    pub replaced: BTreeSet<NodeId>,
+    /// Why repair cannot go on without a person.
+    pub stuck: Option<Reason>,
+    /// Absent nodes, if they are so many that they may have data to themselves.
+    pub hiding: Vec<NodeId>,
+    /// Absent nodes may have the rest of what looks like an interrupted upload.
+    pub doubtful: bool,
+    /// The counts do not cover all stripes yet.
+    pub counting: bool,
+    /// The amounts lack the shares of some nodes.
+    pub understated: bool,
+}
+
+/// The smallest n of any stripe. If nobody knows one, it is that of the default scheme.
+pub(super) fn narrowest(heard: &Heard<'_>, known: Option<usize>, members: usize) -> usize {
+    let reported = heard.values().filter_map(|status| Some(status.margin.as_ref()?.narrowest? as usize));
+    let fewest = reported.chain(known).min().unwrap_or_else(|| default_scheme(members.max(1), ASSUMED_UPTIME).n());
+    fewest.clamp(1, MOST_SHARDS as usize)
+}
+
+impl Evidence {
+    pub(super) fn weigh(table: &MemberTable, heard: &Heard<'_>, members: &[Member], sum: &Stripes, n: usize) -> Self {
+        let ring = || table.members().filter(|record| !record.leaving);
+        let needs_a_person = |reason: &Reason| !matches!(reason, Reason::Away | Reason::Repairing);
+        let mut found = Self {
+            majority: 2 * ring().filter(|record| heard.contains_key(&record.node())).count() > ring().count(),
+            away: members.iter().filter(|member| member.state == State::Away).map(|member| member.id).collect(),
+            stuck: sum.short.iter().map(|short| short.reason()).find(needs_a_person),
+            ..Self::default()
+        };
+        let nodes: Vec<_> = table.records().map(|record| (record.node(), heard.get(&record.node()).copied())).collect();
+        // Votes declare a node lost without anybody having looked at what it held.
+        let absent: Vec<NodeId> = table.electors().filter(|node| !heard.contains_key(node)).collect();
+        let mut no_witnesses = absent.clone();
+        for (member, status) in members.iter().filter_map(|member| Some((member, *heard.get(&member.id)?))) {
+            let is_witness = match &status.margin {
+                Some(margin) if is_ill_informed(status, margin, heard.len()) => false,
+                Some(margin) => {
+                    found.add(margin, member.capacity_bytes, &nodes);
+                    status.shards == 0 || (!margin.partial && margin.age_ms <= COUNT_OLD_MS)
+                }
+                // An older node counts only the stripes that it is first for. That suffices if all counts are current.
+                None => {
+                    found.add_older(status);
+                    sum.unsurveyed == 0 && sum.unknown == 0
+                }
+            };
+            found.understated |= !is_witness;
+            no_witnesses.extend((!is_witness || member.state == State::Excluded).then_some(member.id));
+        }
+        let may_hide = |nodes: &[NodeId]| may_hide(table, nodes, n, sum.total());
+        if table.vaults().next().is_some() && (sum.shards == 0 || may_hide(&absent)) {
+            (found.understated, found.hiding) = (true, absent);
+        }
+        found.counting |= sum.shards > 0 && (found.spare.is_none() || may_hide(&no_witnesses));
+        let vaults: BTreeSet<u32> = table.vaults().map(|cert| mark(&cert.vault().0)).collect();
+        for amount in found.unreadable.iter_mut().chain([&mut found.weakest]) {
+            amount.vaults.retain(|vault| vaults.contains(vault));
+        }
+        found
+    }
+
+    /// Whether the weakest data bears no failure, or only one while repair is stuck.
+    pub(super) fn is_thin(&self) -> bool {
+        self.spare.is_some_and(|spare| spare <= i64::from(self.stuck.is_some()))
+    }
+
+    fn add(&mut self, margin: &Margin, capacity: u64, nodes: &[(NodeId, Option<&StatusReply>)]) {
+        // If two nodes have the same mark, both are meant. That can only lower the bound.
+        let named = |marks: &[u32]| {
+            let marks: BTreeSet<u32> = marks.iter().copied().collect();
+            nodes.iter().filter(move |(node, _)| marks.contains(&mark(&node.0)))
+        };
+        // A node that has started since the count may have another disk.
+        let has_stayed = |status: &StatusReply| status.uptime_ms >= margin.age_ms;
+        let gone = named(&margin.holders).filter(|(_, status)| !status.is_some_and(has_stayed)).count();
+        self.understated |= gone > 0;
+        if let Some(spare) = margin.spare {
+            self.lower(i64::from(spare.min(MOST_SHARDS)) - gone as i64, margin.weakest.as_ref(), capacity);
+        }
+        if let Some(share) = &margin.unreadable {
+            let back = named(&margin.awaited).filter(|(_, status)| status.is_some()).count() as u32;
+            match margin.needed.clamp(1, MOST_SHARDS).saturating_sub(back) {
+                0 => self.counting = true,
+                needed => {
+                    self.unreadable.get_or_insert_default().add(share, capacity.saturating_mul(MOST_SHARDS.into()));
+                    self.needed = self.needed.max(needed);
+                    let awaited = named(&margin.awaited).filter(|(_, status)| status.is_none());
+                    self.awaited.extend(awaited.map(|(node, _)| node));
+                }
+            }
+        }
+        self.replaced.extend(named(&margin.replaced).map(|(node, _)| node));
+        self.doubtful |= margin.doubtful;
+    }
+
+    fn add_older(&mut self, status: &StatusReply) {
+        self.understated = true;
+        if let Some(spare) = status.stripes_by_spare.iter().take(SPARES).position(|count| *count > 0) {
+            self.lower(spare as i64, None, 0);
+        }
+        if status.stripes_unreadable > 0 {
+            self.unreadable.get_or_insert_default();
+            self.needed = self.needed.max(1);
+        }
+        self.doubtful |= status.stripes_unconfirmed > 0 && !self.away.is_empty();
+    }
+
+    fn lower(&mut self, spare: i64, share: Option<&Share>, capacity: u64) {
+        if self.spare.is_none_or(|fewest| spare < fewest) {
+            (self.spare, self.weakest) = (Some(spare), Amount::default());
+        }
+        if let Some(share) = share.filter(|_| self.spare == Some(spare)) {
+            self.weakest.add(share, capacity);
+        }
+    }
+}
+
+/// Whether a node raises an alarm while it misses members that do answer, as it has just started or is cut off.
+fn is_ill_informed(status: &StatusReply, margin: &Margin, answering: usize) -> bool {
+    let is_settling = status.uptime_ms.saturating_sub(margin.age_ms) < SETTLING_MS;
+    let too_few = if is_settling { answering - 1 } else { answering / 2 };
+    (margin.unreadable.is_some() || margin.doubtful || margin.spare == Some(0)) && margin.reached as usize <= too_few
+}
+
+/// Whether one of about so many `stripes` may have all its `n` shards on these nodes. The ring picks homes by weight.
+fn may_hide(table: &MemberTable, nodes: &[NodeId], n: usize, stripes: u64) -> bool {
+    let weight = |node: NodeId| table.record(&node).map_or(0, |record| record.weight());
+    let by_number = nodes.len() as f64 / table.electors().count().max(1) as f64;
+    let (theirs, all) = (total(nodes.iter().copied().map(weight)), total(table.electors().map(weight)));
+    let share = by_number.max(theirs as f64 / all.max(1) as f64);
+    nodes.len() >= n && share.powi(n as i32) * (stripes as f64 + 1.0) > UNSEEN_CHANCE
+}

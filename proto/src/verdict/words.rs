@@ -1,0 +1,185 @@
+//! Picks the answer that the evidence allows, and says it in the words of a vault's user.
+
+use std::collections::BTreeMap;
+
+use super::evidence::{Amount, Evidence};
+use super::{Answer, Stripes, Verdict};
+use crate::human::{many, rough};
+use crate::id::NodeId;
+use crate::short::Reason;
+
+/// Most machines that one sentence names.
+const NAMED: usize = 6;
+
+const BRING_BACK: &str = "Bring machines back, or check the network.";
+
+struct Case<'a> {
+    found: &'a Evidence,
+    stripes: &'a Stripes,
+    labels: &'a BTreeMap<NodeId, String>,
+}
+
+/// The first rule that applies gives the verdict.
+pub(super) fn verdict(found: &Evidence, stripes: &Stripes, labels: &BTreeMap<NodeId, String>) -> Verdict {
+    let case = Case { found, stripes, labels };
+    let unknown = |why: &str, advice| said(Answer::Unknown, format!("Not known: {why}."), Some(advice), None);
+    let careful = |why: &str, advice, spare| said(Answer::Careful, format!("Careful: {why}."), Some(advice), spare);
+    if let Some(amount) = &found.unreadable {
+        return case.unreadable(amount);
+    }
+    match found.spare {
+        _ if stripes.silent == stripes.members => unknown("no machine answers", BRING_BACK),
+        Some(..0) => unknown("more machines have just gone or restarted than some data may bear", BRING_BACK),
+        _ if found.doubtful => unknown(
+            "some data cannot be read: its upload was interrupted, or it lies on machines that are away",
+            "Bring machines back to know. 'potluck check' tells whether files are affected.",
+        ),
+        Some(0) => case.thin(0),
+        _ if !found.hiding.is_empty() => unknown(
+            &format!("some data may lie only on machines that do not answer: {}", case.names(&found.hiding)),
+            "Bring them back, or declare them lost ('potluck node lost').",
+        ),
+        _ if found.counting => Verdict::pending("the machines are still counting what they hold"),
+        Some(1) if found.is_thin() => case.thin(1),
+        spare if !found.majority => careful(&format!("{}, so backups may fail", case.minority()), BRING_BACK, spare),
+        _ if stripes.malformed > 0 => careful("some data cannot be repaired", remedy(Reason::Malformed), None),
+        Some(spare) => case.safe(spare),
+        None => said(Answer::Yes, "Yes. Nothing is stored yet.".into(), None, None),
+    }
+}
+
+fn said(answer: Answer, text: String, advice: Option<&str>, spare: Option<i64>) -> Verdict {
+    let may_fail = spare.and_then(|spare| spare.try_into().ok());
+    Verdict { answer, text, advice: advice.map(String::from), may_fail, counting: false }
+}
+
+impl Case<'_> {
+    fn unreadable(&self, amount: &Amount) -> Verdict {
+        let (found, needed) = (self.found, self.found.needed as usize);
+        // Where the holders are not known, any absent machine may be one.
+        let awaited =
+            if found.awaited.is_empty() { found.away.clone() } else { found.awaited.iter().copied().collect() };
+        let (names, verb) = (self.names(&awaited), if needed == 1 { "is" } else { "are" });
+        let bring = "Bring machines back. 'potluck check' names the files.";
+        let (until, advice) = if awaited.len() < needed {
+            (", as too many of its pieces are lost".into(), "'potluck check' names the files: back them up again.")
+        } else if awaited.len() == needed {
+            (format!(" until {names} {verb} back"), bring)
+        } else {
+            (format!(" until at least {} of these machines {verb} back: {names}", number(needed)), bring)
+        };
+        let text = format!("No: {} cannot be read{until}.{}", self.amount(amount), self.caveat());
+        said(Answer::No, text, Some(advice), Some(0))
+    }
+
+    fn thin(&self, spare: i64) -> Verdict {
+        let amount = self.amount(&self.found.weakest);
+        let risk = match spare {
+            0 => format!("if one more machine fails, {amount} cannot be read"),
+            _ => format!("one more machine may fail, after that {amount} cannot be read"),
+        };
+        let advice = match (self.found.stuck, self.repair()) {
+            (Some(reason), _) => remedy(reason).into(),
+            (None, Some(repair)) => format!("Keep the machines on while {repair}."),
+            (None, None) if !self.found.away.is_empty() => BRING_BACK.into(),
+            (None, None) => "Add machines, run 'potluck vault recode', and then 'potluck prune'.".into(),
+        };
+        let away = self.away().map(|away| format!(" {away}.")).unwrap_or_default();
+        said(Answer::Careful, format!("Careful: {risk}.{away}{}", self.caveat()), Some(&advice), Some(spare))
+    }
+
+    fn safe(&self, spare: i64) -> Verdict {
+        let yes = match (self.found.stuck, self.repair()) {
+            (Some(_), _) => "Yes, but repair cannot go on".into(),
+            (None, Some(repair)) => format!("Yes, and {repair}"),
+            (None, None) => "Yes".into(),
+        };
+        let text = match self.away() {
+            Some(away) => format!("{yes}. {away}; {} more may fail.", number(spare as usize)),
+            None => format!("{yes}. Any {} may fail.", counted(spare as usize, "machine")),
+        };
+        said(Answer::Yes, text, self.found.stuck.map(remedy), Some(spare))
+    }
+
+    fn repair(&self) -> Option<String> {
+        let replaced: Vec<NodeId> = self.found.replaced.iter().copied().collect();
+        let what = match replaced.len() {
+            0 if self.stripes.short.iter().all(|short| short.reason() != Reason::Repairing) => return None,
+            0 => "is missing".into(),
+            1 => format!("was on the disk of {}", self.names(&replaced)),
+            _ => format!("was on the disks of {}", self.names(&replaced)),
+        };
+        let left = match self.stripes.repair_left_ms.div_ceil(60_000) {
+            0 => String::new(),
+            minutes @ 1..120 => format!(": {} left", many(minutes, "minute", "minutes")),
+            minutes @ 120..2880 => format!(": {} hours left", minutes.div_ceil(60)),
+            minutes => format!(": {} days left", minutes.div_ceil(1440)),
+        };
+        Some(format!("repair puts back what {what}{left}"))
+    }
+
+    fn away(&self) -> Option<String> {
+        match self.found.away.len() {
+            0 => None,
+            1 => Some(format!("The machine {} is away", self.names(&self.found.away))),
+            2..=NAMED => Some(format!("The machines {} are away", self.names(&self.found.away))),
+            away => Some(format!("{away} of {} machines are away", self.stripes.members)),
+        }
+    }
+
+    /// A sentence about what cannot be seen from here, if anything.
+    fn caveat(&self) -> String {
+        match (self.found.majority, self.found.hiding.is_empty()) {
+            (true, true) => String::new(),
+            (false, true) => format!(" From here, {}.", self.minority()),
+            (_, false) => format!(" From here, {}, and more data may be affected.", self.minority()),
+        }
+    }
+
+    fn minority(&self) -> String {
+        let Stripes { members, silent, .. } = self.stripes;
+        format!("only {} of {members} machines can be reached", members - silent)
+    }
+
+    fn amount(&self, amount: &Amount) -> String {
+        let bytes = match amount.bytes {
+            0 => "some data".into(),
+            bytes if self.found.understated => format!("about {} or more", rough(bytes)),
+            bytes => rough(bytes),
+        };
+        match amount.vaults.len() {
+            0 => bytes,
+            vaults => format!("{bytes} of {}", counted(vaults, "vault")),
+        }
+    }
+
+    fn names(&self, nodes: &[NodeId]) -> String {
+        let label = |node: &NodeId| self.labels.get(node).cloned().unwrap_or_else(|| node.short());
+        let mut names: Vec<String> = nodes.iter().map(label).collect();
+        names.sort();
+        names.truncate(NAMED);
+        names.extend((nodes.len() > NAMED).then(|| format!("{} more", nodes.len() - NAMED)));
+        let last = names.pop().unwrap_or_default();
+        if names.is_empty() { last } else { format!("{} and {last}", names.join(", ")) }
+    }
+}
+
+fn remedy(reason: Reason) -> &'static str {
+    match reason {
+        Reason::Full => "Repair needs room: ask for more space.",
+        Reason::Quota => "A quota stops repair on older machines: update them, or raise it ('potluck node quota').",
+        Reason::TooFewNodes => "Repair needs more machines: bring some back, or add some.",
+        Reason::Malformed => "A faulty program stored some data: back up the files again that 'potluck check' names.",
+        Reason::Unknown => "Repair stops for a reason that this version does not know: update it.",
+        Reason::CutOff | Reason::TooFewShards | Reason::Away | Reason::Repairing => BRING_BACK,
+    }
+}
+
+fn number(count: usize) -> String {
+    let words = ["no", "one", "two", "three", "four", "five", "six", "seven", "eight", "nine"];
+    words.get(count).map_or_else(|| count.to_string(), |word| (*word).into())
+}
+
+fn counted(count: usize, thing: &str) -> String {
+    format!("{} {thing}{}", number(count), if count == 1 { "" } else { "s" })
+}
