@@ -33,6 +33,7 @@ use crate::membership::handle::SwimHandle;
 use crate::membership::{Membership, View};
 use crate::metrics::Metrics;
 use crate::metrics::label::FoundBy;
+use crate::overview::Latest;
 use crate::quota::Quotas;
 use crate::repair::budget::background_cost;
 use crate::repair::counts::Counts;
@@ -119,6 +120,11 @@ impl Alerts {
         }
     }
 
+    /// Whether any move is pending.
+    pub(crate) fn has_moved(&self) -> bool {
+        !self.moved.lock().unwrap_or_else(PoisonError::into_inner).is_empty()
+    }
+
     /// Takes the moves reported since the last call.
     pub fn take_moved(&self) -> BTreeMap<StripeId, BTreeSet<NodeId>> {
         std::mem::take(&mut self.moved.lock().unwrap_or_else(PoisonError::into_inner))
@@ -179,6 +185,7 @@ pub struct Core {
     /// The address of the HTTP page.
     pub http: Option<SocketAddr>,
     witnesses: Mutex<Vec<Witness>>,
+    pub(crate) overview: Latest,
     surveyed: Mutex<Option<Surveyed>>,
     announced: Mutex<Option<Announced>>,
     /// Why this process must exit.
@@ -251,6 +258,7 @@ impl Core {
             space_wanted: Notify::new(),
             clock,
             http,
+            overview: Latest::default(),
             surveyed: Mutex::default(),
             announced: Mutex::new(announced),
             leaving: AtomicBool::new(was_leaving),

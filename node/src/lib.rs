@@ -21,6 +21,7 @@ pub mod mapping;
 pub mod membership;
 pub mod metrics;
 pub mod node;
+pub mod overview;
 mod owner;
 pub mod page;
 pub mod parts;

@@ -153,6 +153,7 @@ impl Node {
         tasks.spawn(rival::run(core.clone(), stopping.clone()));
         tasks.spawn(core.heads.clone().run(core.endpoint.clone(), stopping.clone()));
         tasks.spawn(survey::run(core.clone(), stopping.clone()));
+        tasks.spawn(crate::overview::gather::run(core.clone(), stopping.clone()));
         tasks.spawn(audit::run(core.clone(), stopping.clone()));
         tasks.spawn(sweeps::follow::run(core.clone(), stopping.clone()));
         tasks.spawn(endings::follow::run(core.clone(), stopping.clone()));

@@ -126,11 +126,11 @@ async fn answer(
             let bytes = core.store.owned(&wire::id("vault", &call.vault)?);
             reply::Kind::VaultUse(wire::VaultUseReply { bytes })
         }
-        Kind::Status(_) => {
+        Kind::Status(call) => {
             if matches!(caller.role, Role::Stranger) {
                 return Err(not_admitted());
             }
-            reply::Kind::Status(core.status())
+            reply::Kind::Status(core.report(call, matches!(caller.role, Role::Node(_))).await)
         }
         Kind::Admin(call) => reply::Kind::Admin(operator::admin(core, caller, call).await?),
         Kind::Hello(_) | Kind::Introduce(_) | Kind::Summon(_) | Kind::Knock(_) => {

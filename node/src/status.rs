@@ -1,16 +1,71 @@
 //! Gathers a node's status from all its parts.
 
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
 use bytes::Bytes;
+use potluck_proto::id::NodeId;
 use potluck_proto::short::Reason;
+use potluck_proto::verdict::{VAULTS_LIMIT, long_mark, mark};
 use potluck_proto::wire;
 use tokio::time::Instant;
 
 use crate::core::{Core, SOFTWARE};
+use crate::overview::Counted;
 use crate::reach;
 use crate::repair::counts::Counts;
+use crate::repair::ledger::Share;
 use crate::repair::scores::Trust;
 
+/// How long a node waits for a new count. After that it gets the old one, which still gives a bound.
+const COUNT_WAIT: Duration = Duration::from_millis(1200);
+
+/// The same for a command, which a person waits for.
+const COMMAND_WAIT: Duration = Duration::from_millis(250);
+
+/// A caller has a count renewed at this age: the first while stripes need repair, the second otherwise.
+const CHANGING_COUNT_LASTS: Duration = Duration::from_secs(2);
+const COUNT_LASTS: Duration = Duration::from_secs(300);
+
 impl Core {
+    /// The status for a caller, after a new count if the last is outdated. Only a node learns what each vault uses.
+    pub(crate) async fn report(&self, call: wire::Status, is_node: bool) -> wire::StatusReply {
+        let mut counts = self.overview.counted.subscribe();
+        let last = counts.borrow().clone();
+        if last.is_none_or(|last| self.is_outdated(&last)) {
+            self.overview.count_wanted.notify_one();
+            let _ = tokio::time::timeout(if is_node { COUNT_WAIT } else { COMMAND_WAIT }, counts.changed()).await;
+        }
+        let mut status = self.status();
+        if call.brief {
+            status.up.clear();
+        }
+        if is_node {
+            status.vaults = self.largest_vaults();
+        }
+        status
+    }
+
+    fn is_outdated(&self, last: &Counted) -> bool {
+        let is_changing = last.margin.is_changing || last.margin.has_unseen || self.alerts.has_moved();
+        last.predates(&self.membership.view())
+            || self.surveyed().as_ref().is_none_or(|survey| !survey.up.iter().eq(last.view.up.keys()))
+            || last.shards != self.store.usage().shards
+            || last.has_lost_since.load(Ordering::Relaxed)
+            || last.at.elapsed() >= if is_changing { CHANGING_COUNT_LASTS } else { COUNT_LASTS }
+    }
+
+    fn largest_vaults(&self) -> Vec<wire::VaultBytes> {
+        let view = self.membership.view();
+        let used = |vault| wire::VaultBytes { vault: long_mark(&vault), bytes: self.store.owned(&vault) };
+        let mut all: Vec<_> = view.table.vaults().map(|cert| used(cert.vault())).filter(|it| it.bytes > 0).collect();
+        all.sort_by_key(|vault| Reverse(vault.bytes));
+        all.truncate(VAULTS_LIMIT);
+        all
+    }
+
     fn doubted(&self, trust: Trust) -> Vec<Bytes> {
         let doubted = self.scores.doubted().into_iter().filter(|(_, found)| *found == trust);
         doubted.map(|(node, _)| Bytes::copy_from_slice(node.as_bytes())).collect()
@@ -28,6 +83,8 @@ impl Core {
             }
             None => (Counts { unknown: usage.shards, ..Counts::default() }, u64::MAX, true),
         };
+        let counted = self.overview.counted.borrow().clone();
+        let repair_bytes = counted.as_ref().map_or(0, |counted| counted.repair_bytes);
         let record = view.table.record(&view.me);
         wire::StatusReply {
             node: Bytes::copy_from_slice(view.me.as_bytes()),
@@ -69,12 +126,12 @@ impl Core {
             survey_outdated,
             http: self.http.map(|address| address.to_string()).unwrap_or_default(),
             up: view.up_on_wire(),
-            repair_left_ms: counts.repair_bytes * 1000 / self.config.background_budget,
+            repair_left_ms: repair_bytes * 1000 / self.config.background_budget,
             suspect: self.doubted(Trust::Suspect),
             excluded: self.doubted(Trust::Excluded),
             clock_ahead_ms: self.membership.clocks.ahead_ms(self.membership.now()),
             key_also_at: self.membership.key_also_at().iter().map(ToString::to_string).collect(),
-            margin: None,
+            margin: Some(margin_on_wire(counted.as_deref(), usage.shards, counts.unknown > 0)),
             vaults: Vec::new(),
             reach: Some(reach::status(self)),
             store: Some(wire::StoreStatus {
@@ -87,6 +144,33 @@ impl Core {
                 failures: stats.failures,
             }),
         }
+    }
+}
+
+/// The margin of a node that now holds so many `shards`, and whose survey `is_behind`.
+fn margin_on_wire(counted: Option<&Counted>, shards: u64, is_behind: bool) -> wire::Margin {
+    let Some(counted @ Counted { margin, view, .. }) = counted else {
+        return wire::Margin { age_ms: u64::MAX, partial: true, ..wire::Margin::default() };
+    };
+    let marks = |nodes: &BTreeSet<NodeId>| nodes.iter().map(|node| mark(&node.0)).collect();
+    let share = |share: &Share| wire::Share { bytes: share.bytes, vaults: share.vaults.iter().copied().collect() };
+    let up: BTreeSet<NodeId> = view.table.members().map(|it| it.node()).filter(|node| view.is_up(node)).collect();
+    // A stripe that was not counted may lie on any node that was up.
+    let has_uncounted = margin.has_unseen || shards > counted.shards;
+    wire::Margin {
+        age_ms: counted.at.elapsed().as_millis() as u64,
+        partial: has_uncounted && (margin.spare.is_none() || (margin.has_unseen && is_behind)),
+        reached: up.len() as u32,
+        holders: marks(&margin.holders),
+        possible: marks(&(if has_uncounted { &up } else { &margin.possible } - &margin.holders)),
+        narrowest: margin.narrowest.map(|n| n as u32),
+        spare: margin.spare.map(|spare| spare as u32),
+        weakest: Some(share(&margin.weakest)),
+        unreadable: margin.unreadable.as_ref().map(share),
+        needed: margin.needed as u32,
+        awaited: marks(&margin.awaited),
+        replaced: marks(&margin.replaced),
+        doubtful: margin.doubtful,
     }
 }
 

@@ -30,8 +30,10 @@ const READ: [&str; 10] = ["rs", "toml", "md", "proto", "yml", "yaml", "json", "s
 const REPAIR_ACTORS: [&str; 8] = ["absence", "audit", "challenge", "departure", "notify", "poll", "rebuild", "survey"];
 
 /// The node's other modules that run a loop, answer calls or show a page.
-const NODE_ACTORS: [&str; 12] =
-    ["beacon", "exchange", "follow", "http", "page", "reach", "renew", "rival", "service", "swim", "trash", "upkeep"];
+const NODE_ACTORS: [&str; 13] = [
+    "beacon", "exchange", "follow", "gather", "http", "page", "reach", "renew", "rival", "service", "swim", "trash",
+    "upkeep",
+];
 
 /// A file's text, as its rules see it.
 struct Text<'a> {

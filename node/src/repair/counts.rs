@@ -1,13 +1,11 @@
 //! Counts stripes by their condition, and short stripes by their reason.
 
 use potluck_proto::short::Reason;
+pub use potluck_proto::verdict::SPARES;
 use tokio::time::Instant;
 
 use super::plan::Condition;
 use super::reason::Lack;
-
-/// Buckets in the histogram of spare shards.
-pub const SPARES: usize = 16;
 
 /// Counts of the stripes whose first holder is this node.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -28,8 +26,6 @@ pub struct Counts {
     pub malformed: u64,
     /// Held here and not asked about yet.
     pub unknown: u64,
-    /// The cost of repairing them, in bytes of the background budget.
-    pub repair_bytes: u64,
     /// Readable stripes by how many more shards they may lose. The last bucket includes all higher numbers.
     pub by_spare: [u64; SPARES],
     /// No node takes this node's excess shards.

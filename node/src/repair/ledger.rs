@@ -4,6 +4,7 @@
 //! reads no clock. This file picks the stripes in a *pass* over all that the node holds; `assess` judges the answers.
 
 mod assess;
+mod margin;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,6 +16,7 @@ use potluck_proto::stripe::Scheme;
 
 pub use self::assess::Outcome;
 use self::assess::Shortage;
+pub use self::margin::{Margin, Share};
 use super::agenda::{Agenda, BATCH, Cause};
 use super::census::{Answers, NodesByStripe};
 use super::counts::Counts;
@@ -43,6 +45,8 @@ pub struct Ledger {
     refresh: Refresh,
     /// The view at the beginning of the latest pass.
     view: Arc<View>,
+    /// The view that `locations` last followed.
+    followed: Arc<View>,
     /// The nodes that were up and not excluded then.
     up: BTreeSet<NodeId>,
     /// The ring of the last pass that could move shards, and the nodes that have arrived since.
@@ -74,6 +78,7 @@ impl Ledger {
             shortages: BTreeMap::new(),
             malformed: BTreeSet::new(),
             refresh: Refresh::default(),
+            followed: view.clone(),
             view,
             up: BTreeSet::new(),
             ring: None,
@@ -122,6 +127,8 @@ impl Ledger {
             self.locations.doubt(stripe, nodes);
             self.shortages.entry(stripe).and_modify(|shortage| shortage.recheck = at.now);
         }
+        let before = std::mem::replace(&mut self.followed, at.view.clone());
+        restarted(&before, &at.view).for_each(|node| self.locations.restarted(&node, at.now));
         let excluded = at.scores.excluded();
         self.locations.follow(&at.view.up, |node| at.view.gone(node) || excluded.contains(node), at.now)
     }
@@ -234,7 +241,6 @@ impl Ledger {
         }
         let mut counts = Counts { malformed: self.malformed.len() as u64, ..self.pass.counts };
         for shortage in self.shortages.values() {
-            counts.repair_bytes += shortage.bytes;
             shortage.lack.iter().for_each(|lack| counts.lacks(lack));
         }
         counts
@@ -315,6 +321,13 @@ impl Ledger {
         let nodes = self.locations.there(stripe).map(|(_, node)| node).chain(at.likely(stripe, scheme));
         nodes.filter(|node| *node != at.view.me && at.view.is_up(node)).collect()
     }
+}
+
+/// The peers that have started anew between two views. Gossip misses a quick restart, which may be on another disk.
+pub(crate) fn restarted(before: &View, now: &View) -> impl Iterator<Item = NodeId> {
+    let records = now.table.records().filter(|record| record.node() != now.me);
+    let newer = records.filter(|record| before.table.record(&record.node()).is_some_and(|old| old.life < record.life));
+    newer.map(|record| record.node())
 }
 
 fn homes(ring: &Ring, stripe: &StripeId, scheme: Scheme) -> Vec<NodeId> {

@@ -83,6 +83,8 @@ struct Stripe {
     /// Bytes of each of its shards.
     len: u32,
     was_whole: bool,
+    /// The last holder that lost its shard, while some shard is [`GONE`]. Otherwise [`UNKNOWN`].
+    loser: u16,
     /// Inline for most schemes, which saves a cache miss per stripe and pass.
     places: SmallVec<[Place; 16]>,
 }
@@ -151,6 +153,14 @@ impl Locations {
         back
     }
 
+    /// Takes in that a node has started anew. It counts as away until it reports its lineage again.
+    pub fn restarted(&mut self, node: &NodeId, now: Instant) {
+        let holder = self.numbers.get(node).map(|number| &mut self.holders[usize::from(*number)]);
+        if let Some(holder) = holder.filter(|holder| holder.standing == Standing::There) {
+            holder.standing = Standing::Away(now);
+        }
+    }
+
     /// Records a node's lineage. Returns whether the node has lost its shards.
     pub fn heard(&mut self, node: NodeId, up_since: Instant, lineage: &Bytes) -> bool {
         let known = self.numbers.get(&node).copied();
@@ -208,8 +218,13 @@ impl Locations {
         places.sort_by_key(|place| {
             self.holders.get(usize::from(place.holder)).map_or(usize::MAX, |holder| position(&holder.node))
         });
-        self.stripes
-            .insert(stripe, Stripe { scheme, len, was_whole: before.is_some_and(|before| before.was_whole), places });
+        let loser = before.as_ref().and_then(|before| {
+            let gone = places.iter().find(|place| place.holder == GONE)?;
+            let last = before.places.iter().find(|place| place.index == gone.index)?.holder;
+            Some(if last == GONE { before.loser } else { last })
+        });
+        let (was_whole, loser) = (before.is_some_and(|before| before.was_whole), loser.unwrap_or(UNKNOWN));
+        self.stripes.insert(stripe, Stripe { scheme, len, was_whole, loser, places });
         self.doubts.remove(&stripe);
     }
 
@@ -279,6 +294,20 @@ impl Locations {
     pub fn away(&self, stripe: &StripeId) -> impl Iterator<Item = NodeId> {
         let away = self.holders_of(stripe).filter(|(_, holder)| matches!(holder.standing, Standing::Away(_)));
         away.map(|(_, holder)| holder.node)
+    }
+
+    /// Nodes that have lost their shard of a stripe, or have been away for `nap` or longer.
+    pub fn given_up(&self, stripe: &StripeId, nap: Duration, now: Instant) -> impl Iterator<Item = NodeId> {
+        let loser = self.stripes.get(stripe).and_then(|known| self.holders.get(usize::from(known.loser)));
+        let holders = self.holders_of(stripe).map(|(_, holder)| holder);
+        let absent = holders.filter(|holder| matches!(holder.standing, Standing::Away(_) | Standing::Lost));
+        absent.filter(move |holder| !holder.naps(nap, now)).chain(loser).map(|holder| holder.node)
+    }
+
+    /// How many shards of a stripe are known to be gone.
+    #[must_use]
+    pub fn gone(&self, stripe: &StripeId) -> usize {
+        self.stripes.get(stripe).map_or(0, |known| known.places.iter().filter(|place| place.holder == GONE).count())
     }
 
     /// Forgets the stripes that `keep` rejects.

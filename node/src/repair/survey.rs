@@ -4,6 +4,7 @@
 //! cut short or run twice does no harm.
 
 mod rebalance;
+mod recount;
 mod shedding;
 
 use std::sync::Arc;
@@ -46,12 +47,14 @@ struct Survey<'a> {
     shedding: Shedding,
     /// When the last repair step ended.
     repaired: Instant,
+    /// No count is tried during a pass before this time.
+    next_count: Instant,
 }
 
 /// Surveys and repairs until `stop` is set.
 pub async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
-    let ledger = Ledger::new(core.membership.view());
-    let mut survey = Survey { core: &core, ledger, shedding: Shedding::default(), repaired: Instant::now() };
+    let (ledger, now) = (Ledger::new(core.membership.view()), Instant::now());
+    let mut survey = Survey { core: &core, ledger, shedding: Shedding::default(), repaired: now, next_count: now };
     tokio::select! {
         biased;
         _ = stop.wait_for(|stop| *stop) => {}
@@ -65,6 +68,7 @@ impl Survey<'_> {
         LOOPS.into_iter().for_each(|which| core.metrics.loop_started(which, core.uptime()));
         let (mut views, mut view) = (core.membership.watch(), core.membership.view());
         let mut next_pass = Instant::now() + GATHER;
+        let mut soonest_pass = next_pass;
         loop {
             let work = tokio::select! {
                 biased;
@@ -77,6 +81,10 @@ impl Survey<'_> {
                     view = at.view;
                     continue;
                 }
+                () = core.overview.count_wanted.notified() => {
+                    next_pass = next_pass.min(soonest_pass);
+                    continue;
+                }
                 () = sleep_until(self.ledger.agenda.next().unwrap_or(next_pass)) => Work::Agenda,
                 () = core.alerts.wait() => Work::Agenda,
                 () = std::future::ready(()), if !self.ledger.queue.is_empty() => Work::Repair,
@@ -87,6 +95,7 @@ impl Survey<'_> {
                     view = core.membership.view();
                     self.pass().await;
                     core.metrics.surveyed(core.uptime());
+                    soonest_pass = Instant::now() + self.pause();
                     next_pass = Instant::now() + core.config.survey_interval;
                 }
                 Work::Agenda => self.work_agenda().await,
@@ -125,6 +134,7 @@ impl Survey<'_> {
             self.ledger.end_pass(|stripe| !core.store.held(stripe).is_empty() && !core.sweeps.has_condemned(stripe));
         core.metrics.repair_queue.set(self.ledger.backlog() as i64);
         core.set_counts(Counts { is_stuck: self.shedding.is_stuck(), ..counts }, at.view.up.keys().copied().collect());
+        self.recount().await;
         self.shed().await;
         departure::finish(core).await;
     }
@@ -139,6 +149,7 @@ impl Survey<'_> {
                 return;
             }
             let found = self.look(&stripes, cause).await;
+            self.recount_if_due(cause == Cause::Loss).await;
             self.repair().await;
             self.rebalance(&found, cause).await;
             // Alerts do not follow each other, or a stream of them would keep the pass from ending.
@@ -205,6 +216,7 @@ impl Survey<'_> {
         if self.repaired.elapsed() >= REPAIR_STEP {
             self.repair().await;
         }
+        self.recount_if_due(false).await;
         self.core.alerts.is_any() || self.ledger.misses_anybody(&self.core.membership.view())
     }
 }

@@ -125,7 +125,9 @@ impl Evidence {
         };
         // A node that has started since the count may have another disk.
         let has_stayed = |status: &StatusReply| status.uptime_ms >= margin.age_ms;
-        let gone = named(&margin.holders).filter(|(_, status)| !status.is_some_and(has_stayed)).count();
+        let still_holds = |status: &StatusReply| has_stayed(status) && status.shards > 0;
+        let gone = named(&margin.holders).filter(|(_, status)| !status.is_some_and(still_holds)).count()
+            + named(&margin.possible).filter(|(_, status)| !status.is_some_and(has_stayed)).count();
         self.understated |= gone > 0;
         if let Some(spare) = margin.spare {
             self.lower(i64::from(spare.min(MOST_SHARDS)) - gone as i64, margin.weakest.as_ref(), capacity);

@@ -116,6 +116,11 @@ fn each_situation_has_its_sentence() {
         (one(&[], &[3]), "Yes. The machine D is away; one more may fail."),
         (one(&[3], &[3]).change([0], short(Reason::Away)), "Yes. The machine D is away; one more may fail."),
         (one(&[], &[]).change([3], |status| status.uptime_ms = 100), "Yes. Any one machine may fail."),
+        (one(&[], &[]).change([3], |status| status.shards = 0), "Yes. Any one machine may fail."),
+        (
+            one(&[], &[7]).change([0], |status| margin(status).possible = EIGHT.marks(&[6, 7])),
+            "Yes. The machine H is away; one",
+        ),
         (one(&[3], &[]).change([0], repairs), "Yes, and repair puts back what was on the disk of D: 40 minutes left."),
         (
             one(&[3], &[3]).change([0], short(Reason::Full)),
@@ -181,7 +186,8 @@ fn a_fifth_of_300_nodes_may_come_and_go() {
         (status.uptime_ms, *margin(status)) = (9, Margin { partial: true, ..Margin::default() })
     };
     let said = World::new(300).with(&stripes, &then, &now).change([0, 5], started).said();
-    assert!(said.starts_with("Yes. 60 of 300 machines are away; eight more may fail."), "{said}");
+    // Each stripe had eight holders away, and no node shares stripes with more than two of those that went since.
+    assert!(said.starts_with("Yes. 60 of 300 machines are away; 10 more may fail."), "{said}");
 }
 
 #[test]

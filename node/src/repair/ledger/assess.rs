@@ -28,6 +28,8 @@ pub(super) struct Shortage {
     /// When the grace period ended. The turns of later leaders count from there.
     ready: Option<Instant>,
     pub(super) judgement: Judgement,
+    /// Reachable shards that share a node with another.
+    pub(super) doubled: usize,
     pub(super) asked: Instant,
     /// The first pass after this time asks about the stripe again.
     pub(super) recheck: Instant,
@@ -41,6 +43,11 @@ pub(super) struct Shortage {
 }
 
 impl Shortage {
+    /// Whether all looks at the stripe may have met the same running put.
+    pub(super) fn is_new(&self) -> bool {
+        self.asked < self.since + grace::UPLOAD_PATIENCE
+    }
+
     pub(super) fn is_dangerous(&self) -> bool {
         matches!(self.judgement.condition, Condition::AtRisk | Condition::Unreadable)
     }
@@ -229,6 +236,7 @@ impl Ledger {
             since,
             ready: before.and_then(|before| before.ready).filter(|_| !plan.steps.is_empty()),
             judgement,
+            doubled: (plan.reachable + plan.missing).saturating_sub(census.scheme.n()),
             asked: now,
             recheck: planned.unwrap_or(now + grace::recheck(now - since, config.survey_interval)),
             bytes: if is_first && !plan.steps.is_empty() { case.cost() } else { 0 },

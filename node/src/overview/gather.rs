@@ -1,0 +1,161 @@
+//! Asks the members for their status when somebody looks. However many look, one round runs at a time.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::stream::{self, StreamExt};
+use potluck_proto::id::NodeId;
+use potluck_proto::verdict::{Answer, Overview, Verdict};
+use potluck_proto::wire::{self, StatusReply, reply, request};
+use prost::Message;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+
+use super::Gathered;
+use crate::core::Core;
+use crate::membership::View;
+
+/// The shortest time from one round's start to the next.
+const PAUSE: Duration = Duration::from_secs(1);
+
+/// A look at an older overview starts a round.
+const RENEWED: Duration = Duration::from_secs(3);
+
+/// A look at an older overview waits for that round. A page that refreshes every five seconds does not wait.
+const CURRENT: Duration = Duration::from_secs(7);
+
+/// An older overview gives no verdict.
+const EXPIRED: Duration = Duration::from_secs(12);
+
+/// The time that one member has to answer, and all of them together.
+const ASK_DEADLINE: Duration = Duration::from_secs(3);
+const ROUND_DEADLINE: Duration = Duration::from_secs(6);
+
+/// The longest wait for a round. Prometheus gives a scrape ten seconds.
+const WAIT: Duration = Duration::from_secs(8);
+
+const ASKED_AT_ONCE: usize = 128;
+
+/// A node that has run for less may not have found all members that are up, so it asks the others too.
+const SETTLING: Duration = Duration::from_secs(30);
+
+/// A longer reply counts as silence. Lists of nodes add the second figure for each known node.
+const REPLY_BYTES: usize = 40_000;
+const REPLY_BYTES_A_NODE: usize = 128;
+
+/// What members said before, which still matters while they are silent.
+#[derive(Default)]
+struct Memory {
+    narrowest: BTreeMap<NodeId, u32>,
+    pages: BTreeMap<NodeId, SocketAddr>,
+}
+
+impl Core {
+    /// Waits until the overview is current, for at most eight seconds. A request awaits this before it calls
+    /// [`Core::verdict_json`], [`Core::cluster_json`], [`Core::cluster_metrics`] or [`Core::discovery_json`].
+    /// Without it, the first look after a pause gets the answer "unknown".
+    pub async fn await_overview(&self) {
+        let mut gathered = self.overview.gathered.subscribe();
+        if !self.overview_holds(CURRENT) {
+            self.overview.gather_wanted.notify_one();
+            let _ = timeout(WAIT, gathered.changed()).await;
+        }
+    }
+
+    /// Whether the overview can be served without a new round, if it may be so `old`.
+    fn overview_holds(&self, old: Duration) -> bool {
+        let Some(last) = self.overview.gathered.borrow().clone() else { return false };
+        let lasts = match (last.overview.verdict.answer, last.overview.verdict.may_fail) {
+            // It says that nothing is stored.
+            (Answer::Yes, None) if self.store.usage().shards > 0 => Duration::ZERO,
+            (_, Some(_)) if last.view.up == self.membership.view().up => old,
+            _ => PAUSE,
+        };
+        last.at.elapsed() < lasts
+    }
+
+    /// The latest overview, without its verdict if that has expired. Starts a round if one is due.
+    pub(super) fn look(&self) -> Arc<Gathered> {
+        if !self.overview_holds(RENEWED) {
+            self.overview.gather_wanted.notify_one();
+        }
+        let last = self.overview.gathered.borrow().clone();
+        let mut old = match last {
+            Some(last) if last.at.elapsed() < EXPIRED => return last,
+            Some(last) => Arc::unwrap_or_clone(last),
+            None => Memory::default().judge(self.membership.view(), &[], Instant::now() - self.uptime()),
+        };
+        old.overview.verdict = Verdict::pending("this node is asking the other machines");
+        old.overview.majority = self.membership.view().majority();
+        Arc::new(old)
+    }
+}
+
+/// Gathers on demand until `stop` is set.
+pub async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
+    let mut memory = Memory::default();
+    let rounds = async {
+        loop {
+            core.overview.gather_wanted.notified().await;
+            if core.overview_holds(RENEWED) {
+                continue;
+            }
+            let (view, at) = (core.membership.view(), Instant::now());
+            let replies = ask_all(&core, &view).await;
+            core.overview.gathered.send_replace(Some(Arc::new(memory.judge(view, &replies, at))));
+            sleep_until(at + PAUSE).await;
+        }
+    };
+    tokio::select! {
+        biased;
+        _ = stop.wait_for(|stop| *stop) => {}
+        () = rounds => {}
+    }
+}
+
+impl Memory {
+    fn judge(&mut self, view: Arc<View>, replies: &[(NodeId, StatusReply)], at: Instant) -> Gathered {
+        for (node, status) in replies {
+            self.narrowest.remove(node);
+            self.narrowest.extend(status.margin.as_ref().and_then(|margin| Some((*node, margin.narrowest?))));
+            self.pages.remove(node);
+            self.pages.extend(status.http.parse().map(|page: SocketAddr| (*node, page)));
+        }
+        let narrowest = view.table.electors().filter_map(|node| self.narrowest.get(&node)).min().map(|n| *n as usize);
+        let overview = Overview::of(&view.table, replies.iter().map(|(node, status)| (*node, status)), narrowest);
+        Gathered { overview, pages: self.pages.clone(), view, at }
+    }
+}
+
+async fn ask_all(core: &Core, view: &View) -> Vec<(NodeId, StatusReply)> {
+    let mut nodes: Vec<NodeId> = view.table.members().map(|record| record.node()).collect();
+    nodes.retain(|node| view.is_up(node) || core.uptime() < SETTLING);
+    nodes.sort_by_key(|node| !view.is_up(node));
+    let replies = stream::iter(nodes).map(|node| async move { Some((node, ask(core, view, node).await?)) });
+    let replies = replies.buffer_unordered(ASKED_AT_ONCE).take_until(sleep(ROUND_DEADLINE));
+    replies.filter_map(std::future::ready).collect().await
+}
+
+async fn ask(core: &Core, view: &View, node: NodeId) -> Option<StatusReply> {
+    let call = wire::Status { brief: true };
+    if node == view.me {
+        return Some(core.report(call, true).await);
+    }
+    let most = REPLY_BYTES + REPLY_BYTES_A_NODE * view.table.records().count();
+    let (peer, mut views) = (view.peer(&node)?, core.membership.watch());
+    let answer = tokio::select! {
+        biased;
+        answer = core.endpoint.call(&peer, request::Kind::Status(call), Vec::new(), ASK_DEADLINE) => answer,
+        _ = views.wait_for(|now| view.is_up(&node) && !now.is_up(&node)) => return None,
+    };
+    match answer {
+        Ok((reply::Kind::Status(status), _)) if status.encoded_len() <= most => Some(status),
+        Ok(_) => None,
+        Err(error) => {
+            tracing::debug!(%error, "a node did not tell its status");
+            None
+        }
+    }
+}

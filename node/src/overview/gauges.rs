@@ -1,0 +1,124 @@
+//! The overview in Prometheus' text format.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use potluck_proto::id::ClusterId;
+use potluck_proto::short::Reason;
+use potluck_proto::verdict::{Answer, Overview};
+
+use crate::core::Core;
+
+impl Core {
+    /// The body of `/metrics/cluster`. See [`Core::await_overview`].
+    #[must_use]
+    pub fn cluster_metrics(&self) -> String {
+        let last = self.look();
+        text(last.view.table.cluster(), &last.overview, last.at.elapsed())
+    }
+}
+
+struct Gauges {
+    cluster: String,
+    text: String,
+}
+
+impl Gauges {
+    /// Adds a gauge with a series for each row: its labels and its value. Short ids may collide; the first one counts.
+    fn add(&mut self, name: &str, help: &str, rows: impl IntoIterator<Item = (String, u64)>) {
+        let (name, mut seen) = (format!("potluck_cluster_{name}"), BTreeSet::new());
+        self.text += &format!("# HELP {name} {help}\n# TYPE {name} gauge\n");
+        for (labels, value) in rows.into_iter().filter(|(labels, _)| seen.insert(labels.clone())) {
+            self.text += &format!("{name}{{cluster=\"{}\"{labels}}} {value}\n", self.cluster);
+        }
+    }
+
+    fn one(&mut self, name: &str, help: &str, value: impl Into<Option<u64>>) {
+        self.add(name, help, value.into().map(|value| (String::new(), value)));
+    }
+}
+
+fn label(name: &str, value: &str) -> String {
+    format!(",{name}=\"{}\"", value.replace('\\', "\\\\").replace('"', "\\\"").replace(char::is_control, " "))
+}
+
+fn text(cluster: ClusterId, overview: &Overview, age: Duration) -> String {
+    let Overview { verdict, stripes, vaults, members, .. } = overview;
+    let mut gauges = Gauges { cluster: cluster.short(), text: String::new() };
+    let answers = Answer::ALL.map(|answer| (label("answer", answer.name()), u64::from(answer == verdict.answer)));
+    gauges.add("verdict", "Whether the data is safe: 1 for the answer that holds.", answers);
+    let words = label("text", &verdict.text) + &label("advice", verdict.advice.as_deref().unwrap_or_default());
+    gauges.add("verdict_info", "The verdict in words, and what to do.", [(words, 1)]);
+    gauges.one("spare_shards_min", "Shards that the weakest stripe may still lose.", verdict.may_fail);
+    gauges.one("majority", "1 if more than half of the ring answers.", u64::from(overview.majority));
+    gauges.one("age_seconds", "Time since the members were asked.", age.as_secs());
+    gauges.one("capacity_bytes", "Space that the members offer.", overview.capacity_bytes);
+    gauges.one("used_bytes", "Space that their shards take.", overview.used_bytes);
+    let help = "Data that bears no further failure, or only one while repair is stuck.";
+    gauges.one("at_risk_bytes", help, overview.at_risk_bytes);
+    gauges.one("unreadable_bytes", "Data that cannot be read now.", overview.unreadable_bytes);
+    let conditions = stripes.conditions().map(|(name, count)| (label("condition", name), count));
+    gauges.add("stripes", "Stripes by condition.", conditions);
+    gauges.one("repair_left_seconds", "Repair work of the busiest node.", stripes.repair_left_ms.div_ceil(1000));
+
+    let short = Reason::ALL.map(|reason| {
+        let short = stripes.short.iter().find(|short| short.reason() == reason);
+        (label("reason", reason.name()), short.copied().unwrap_or_default())
+    });
+    gauges.add("short_stripes", "Stripes that lack shards.", short.clone().map(|(why, short)| (why, short.stripes)));
+    gauges.add("short_bytes", "Size of the missing shards.", short.map(|(why, short)| (why, short.bytes)));
+
+    let vaults = || vaults.iter().map(|vault| (label("vault", &vault.vault.short()), vault));
+    let used = vaults().map(|(id, vault)| (id, vault.used_bytes));
+    gauges.add("vault_used_bytes", "A vault's shards on the members that answer.", used);
+    let quotas = vaults().filter_map(|(id, vault)| Some((id, vault.quota_bytes?)));
+    gauges.add("vault_quota_bytes", "A vault's quota.", quotas);
+
+    let members = || members.iter().map(|member| (label("id", &member.id.short()), member));
+    let infos = members().map(|(id, member)| {
+        let (name, zone) = (label("name", &member.label), label("zone", &member.zone));
+        let reached = label("reached", member.reached.as_deref().unwrap_or_default());
+        ([id, name, zone, label("state", member.state.name()), reached].concat(), 1)
+    });
+    gauges.add("member_info", "A member and its state.", infos);
+    let used = members().map(|(id, member)| (id, member.used_bytes));
+    gauges.add("member_used_bytes", "Space that a member's shards take.", used);
+    let offered = members().map(|(id, member)| (id, member.capacity_bytes));
+    gauges.add("member_capacity_bytes", "Space that a member offers.", offered);
+    gauges.text
+}
+
+#[cfg(test)]
+mod tests {
+    use potluck_proto::id::{Digest, NodeId, VaultId};
+    use potluck_proto::member::MemberTable;
+    use potluck_proto::verdict::{Member, State, VaultUse};
+
+    use super::*;
+
+    #[test]
+    fn three_hundred_members_and_vaults_fit_300_kb_and_their_text_stays_text() {
+        let cluster = ClusterId([1; 32]);
+        let mut overview = Overview::of(&MemberTable::new(cluster), [], None);
+        for Digest(id) in (0..300u32).map(|number| Digest::of(&number.to_le_bytes())) {
+            overview.vaults.push(VaultUse { vault: VaultId(id), used_bytes: u64::MAX, quota_bytes: Some(u64::MAX) });
+            overview.members.push(Member {
+                id: NodeId(id),
+                name: None,
+                label: format!("\"{}\" (12345678)", "🏠".repeat(32)),
+                zone: format!("\\\"}} 1\nup{}", "z".repeat(56)),
+                state: State::Excluded,
+                used_bytes: u64::MAX,
+                capacity_bytes: u64::MAX,
+                reached: Some("relayed".into()),
+                software: String::new(),
+            });
+        }
+        let began = std::time::Instant::now();
+        let text = text(cluster, &overview, Duration::ZERO);
+        println!("{} bytes in {:?}", text.len(), began.elapsed());
+        assert!(text.len() <= 300_000);
+        assert_eq!(text.matches(r#",zone="\\\"} 1 upz"#).count(), 300);
+        assert!(text.lines().all(|line| line.starts_with("# ") || line.starts_with("potluck_cluster_")));
+    }
+}

@@ -1,0 +1,121 @@
+//! The overview as JSON: for the API, and as Prometheus' list of targets.
+
+use std::net::{IpAddr, SocketAddr};
+
+use potluck_proto::verdict::State;
+use potluck_proto::whereabouts::is_global;
+use serde_json::{Value, json};
+
+use crate::core::Core;
+
+impl Core {
+    /// The object `verdict` of `/api/v1/status`. See [`Core::await_overview`].
+    #[must_use]
+    pub fn verdict_json(&self) -> Value {
+        json!(self.look().overview.verdict)
+    }
+
+    /// The body of `/api/v1/cluster`. See [`Core::await_overview`].
+    #[must_use]
+    pub fn cluster_json(&self) -> Value {
+        let last = self.look();
+        let overview = &last.overview;
+        let reasons = overview.stripes.short.iter().map(|short| {
+            let (reason, text) = (short.reason().name(), short.told());
+            json!({ "reason": reason, "stripes": short.stripes, "bytes": short.bytes, "text": text })
+        });
+        let vaults = overview.vaults.iter().map(|vault| {
+            let id = vault.vault.to_string();
+            json!({ "vault": id, "used_bytes": vault.used_bytes, "quota_bytes": vault.quota_bytes })
+        });
+        let members = overview.members.iter().map(|member| {
+            json!({
+                "id": member.id.to_string(),
+                "name": member.name,
+                "label": member.label,
+                "zone": member.zone,
+                "state": member.state.name(),
+                "used_bytes": member.used_bytes,
+                "capacity_bytes": member.capacity_bytes,
+                "reached": member.reached,
+                "software": member.software,
+            })
+        });
+        json!({
+            "cluster": last.view.table.cluster().to_string(),
+            "node": last.view.me.to_string(),
+            "age_ms": last.at.elapsed().as_millis() as u64,
+            "verdict": overview.verdict,
+            "majority": overview.majority,
+            "capacity_bytes": overview.capacity_bytes,
+            "used_bytes": overview.used_bytes,
+            "stripes_by_spare": overview.stripes.by_spare,
+            "at_risk_bytes": overview.at_risk_bytes,
+            "unreadable_bytes": overview.unreadable_bytes,
+            "repair": { "left_ms": overview.stripes.repair_left_ms, "reasons": Value::from_iter(reasons) },
+            "vaults": Value::from_iter(vaults),
+            "members": Value::from_iter(members),
+        })
+    }
+
+    /// The body of `/sd`. A member that is away stays listed. See [`Core::await_overview`].
+    #[must_use]
+    pub fn discovery_json(&self) -> Value {
+        let last = self.look();
+        let table = &last.view.table;
+        let ips = |node| Vec::from_iter(table.record(node).iter().flat_map(|it| &it.addresses).map(SocketAddr::ip));
+        let (own, is_local) = (ips(&last.view.me), self.http.is_some_and(|page| page.ip().is_loopback()));
+        let members = last.overview.members.iter().filter(|member| member.state != State::Lost);
+        let groups = members.filter_map(|member| {
+            let target = target(*last.pages.get(&member.id)?, &ips(&member.id), &own, is_local)?;
+            let (cluster, id) = (table.cluster().short(), member.id.short());
+            let labels = json!({ "cluster": cluster, "id": id, "name": member.label, "zone": member.zone });
+            Some(json!({ "targets": [target.to_string()], "labels": labels }))
+        });
+        groups.collect()
+    }
+}
+
+/// Where a scraper finds a member's `page`, given the addresses in the member's record and in this node's `own`. A
+/// scraper that `is_local` runs on this machine, and so also reaches the loopback pages of the members here.
+fn target(page: SocketAddr, theirs: &[IpAddr], own: &[IpAddr], is_local: bool) -> Option<SocketAddr> {
+    let is_here = !theirs.is_empty() && theirs.iter().all(|ip| own.contains(ip));
+    if page.ip().is_loopback() {
+        return (is_local && is_here).then_some(page);
+    }
+    let listens = |ip: &IpAddr| *ip == page.ip() || (page.ip().is_unspecified() && (page.is_ipv6() || ip.is_ipv4()));
+    // A private address leads to the member only from behind the same router.
+    let outside = |ips: &[IpAddr]| ips.iter().copied().find(|ip| ip.is_ipv4() && is_global(*ip));
+    let is_near = outside(theirs).is_none_or(|ip| own.contains(&ip));
+    let is_usable = |ip: &IpAddr| match ip.to_canonical() {
+        ip if ip.is_loopback() => is_here,
+        ip if ip.is_unspecified() || ip.is_multicast() => false,
+        IpAddr::V4(ip) if ip.is_link_local() => false,
+        IpAddr::V6(ip) if ip.is_unicast_link_local() => false,
+        ip => is_near || is_global(ip),
+    };
+    let ip = theirs.iter().copied().filter(listens).filter(is_usable).min_by_key(|ip| is_global(*ip))?;
+    Some(SocketAddr::new(ip, page.port()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_target_is_an_address_of_the_member_that_leads_to_its_page() {
+        let ips = |text: &str| text.split(' ').map(|ip| ip.parse().unwrap()).collect::<Vec<IpAddr>>();
+        for (page, theirs, is_local, expected) in [
+            ("0.0.0.0:1", "11.0.0.1 10.0.0.2", false, Some("10.0.0.2:1")),
+            ("0.0.0.0:1", "10.0.0.2 11.0.0.9", false, Some("11.0.0.9:1")),
+            ("10.0.0.3:1", "10.0.0.2", false, None),
+            ("0.0.0.0:1", "169.254.0.7 127.0.0.1 fd00::2", true, None),
+            ("127.0.0.1:1", "10.0.0.2", true, None),
+            ("127.0.0.1:1", "10.0.0.1", true, Some("127.0.0.1:1")),
+            ("127.0.0.1:1", "10.0.0.1", false, None),
+        ] {
+            let found = target(page.parse().unwrap(), &ips(theirs), &ips("11.0.0.1 10.0.0.1"), is_local);
+            assert_eq!(found.map(|it| it.to_string()).as_deref(), expected, "{page} of {theirs}");
+        }
+    }
+}

@@ -1,0 +1,120 @@
+//! Finds the weakest of all stripes that a node holds, from memory alone. The cluster's verdict rests on this.
+
+use std::collections::BTreeSet;
+
+use potluck_proto::id::{NodeId, StripeId};
+use potluck_proto::stripe::Scheme;
+use potluck_proto::verdict::{VAULTS_LIMIT, mark};
+
+use super::Ledger;
+use crate::repair::plan::Condition;
+use crate::repair::situation::Situation;
+use crate::store::Held;
+
+/// How the weakest stripes stand.
+#[derive(Debug, Default)]
+pub struct Margin {
+    /// Some stripes were not looked at yet.
+    pub has_unseen: bool,
+    /// The nodes whose shards are counted.
+    pub holders: BTreeSet<NodeId>,
+    /// The nodes that running puts may reach.
+    pub possible: BTreeSet<NodeId>,
+    /// The smallest n.
+    pub narrowest: Option<usize>,
+    /// The fewest spare shards of a readable stripe.
+    pub spare: Option<usize>,
+    /// The stripes with so few.
+    pub weakest: Share,
+    /// The stripes that cannot be read.
+    pub unreadable: Option<Share>,
+    /// The most holders that one of those lacks.
+    pub needed: usize,
+    /// Their absent holders.
+    pub awaited: BTreeSet<NodeId>,
+    /// The nodes whose shards are missing, and are not waited for.
+    pub replaced: BTreeSet<NodeId>,
+    /// A stripe that was never seen whole cannot be read, and its put may have been acknowledged.
+    pub doubtful: bool,
+    /// Some stripe needs repair, or a returned node is not heard yet. So the next pass may find other figures.
+    pub is_changing: bool,
+}
+
+/// This node's share of some stripes. The shares of all holders add up to the stripes' data.
+#[derive(Debug, Default)]
+pub struct Share {
+    /// Bytes of data.
+    pub bytes: u64,
+    /// The marks of the vaults.
+    pub vaults: BTreeSet<u32>,
+}
+
+impl Share {
+    fn add(&mut self, held: &Held, holders: usize) {
+        self.bytes += u64::from(held.len) * held.scheme.k() as u64 / holders.max(1) as u64;
+        if self.vaults.len() < VAULTS_LIMIT {
+            self.vaults.insert(mark(&held.vault.0));
+        }
+    }
+}
+
+impl Ledger {
+    /// Adds the stripe of a live shard to `margin`. Nobody misses the data of a vault that `is_ending`.
+    pub fn weigh(&self, at: &Situation<'_>, stripe: &StripeId, held: &Held, is_ending: bool, margin: &mut Margin) {
+        let (locations, shortage, scheme) = (&self.locations, self.shortages.get(stripe), held.scheme);
+        margin.narrowest = Some(margin.narrowest.map_or(scheme.n(), |n| n.min(scheme.n())));
+        let mut there = locations.there(stripe).map(|(_, node)| margin.holders.insert(node)).count();
+        if there == 0 {
+            margin.has_unseen = true;
+            return;
+        }
+        margin.is_changing |= shortage.is_some();
+        let given_up = || locations.given_up(stripe, at.config.repair_lazy_after, at.now);
+        let is_confirmed = || {
+            let by_others = shortage.is_some_and(|shortage| shortage.judgement.condition == Condition::Unreadable);
+            held.complete || by_others || locations.was_whole(stripe)
+        };
+        let (k, acknowledged) = (scheme.k(), scheme.k() + scheme.m().div_ceil(2));
+        let reachable = there + shortage.map_or(0, |shortage| shortage.doubled);
+        if reachable >= k {
+            if there < acknowledged && shortage.is_some_and(|shortage| shortage.is_new()) && !is_confirmed() {
+                // The put was still running. It either fails, or reaches so many of the nodes that are up.
+                let (up, absent) = candidates(at, stripe, scheme);
+                there = there.max(acknowledged.min(scheme.n().saturating_sub(absent)));
+                margin.possible.extend(up);
+            }
+            if there < scheme.n() {
+                margin.replaced.extend(given_up());
+            }
+            let spare = there.saturating_sub(k);
+            if margin.spare.is_none_or(|fewest| spare < fewest) {
+                (margin.spare, margin.weakest) = (Some(spare), Share::default());
+            }
+            if margin.spare == Some(spare) {
+                margin.weakest.add(held, there);
+            }
+        } else if !is_ending && is_confirmed() {
+            margin.unreadable.get_or_insert_default().add(held, there);
+            margin.needed = margin.needed.max(k - reachable);
+            margin.awaited.extend(locations.away(stripe));
+        } else if !is_ending {
+            let silent = locations.doubted(stripe).into_iter().flatten().filter(|node| at.view.is_up(node)).count();
+            let absent = candidates(at, stripe, scheme).1.max(locations.away(stripe).count());
+            margin.doubtful |= there + silent + absent + locations.gone(stripe) >= acknowledged;
+        }
+    }
+
+    /// The cost of the repairs that this node is first for, in bytes of the background budget.
+    #[must_use]
+    pub fn repair_bytes(&self) -> u64 {
+        self.shortages.values().map(|shortage| shortage.bytes).sum()
+    }
+}
+
+/// The homes and first stand-ins that a put may have used: those that are up, and the number of the others.
+fn candidates(at: &Situation<'_>, stripe: &StripeId, scheme: Scheme) -> (Vec<NodeId>, usize) {
+    let walk = at.view.ring.walk_stripe(stripe, scheme);
+    let nodes = walk.iter().filter(|node| at.view.table.takes_shards(node) || !at.view.is_up(node));
+    let (up, absent): (Vec<_>, Vec<_>) = nodes.take(scheme.n() + scheme.m() / 2).partition(|node| at.view.is_up(node));
+    (up, absent.len())
+}
