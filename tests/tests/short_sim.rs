@@ -1,4 +1,5 @@
-//! Stripes that lack shards, on the simulated network: each reports why, and futile repairs back off.
+//! Stripes that lack shards, on the simulated network: each reports why, futile repairs back off, and every node gives
+//! the true verdict.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -8,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use potluck_node::config::Settings;
 use potluck_proto::blocks::hash_shard;
-use potluck_proto::human::Span;
+use potluck_proto::human::{ByteSize, Span};
 use potluck_proto::id::StripeId;
 use potluck_proto::short;
 use potluck_proto::stripe::Scheme;
@@ -36,9 +37,15 @@ fn scheme() -> Scheme {
 
 /// `count` nodes that wait for absent peers, and a writer.
 async fn ready(network: Network, count: usize) -> (SimCluster, Writer) {
+    ready_within(network, count, 1 << 30).await
+}
+
+/// The same with a background `budget` in bytes a second.
+async fn ready_within(network: Network, count: usize, budget: u64) -> (SimCluster, Writer) {
     let (lazy, lost_after) = (Some(Span(LAZY)), Some(Span(seconds(100_000))));
     let interval = Some(Span(seconds(60)));
     let settings = Settings { repair_lazy_after: lazy, lost_after, survey_interval: interval, ..quick() };
+    let settings = Settings { background_budget: Some(ByteSize(budget)), ..settings };
     let mut cluster = SimCluster::found(network, seed(), settings).await.unwrap();
     cluster.grow(count, count).await.unwrap();
     cluster.settled(seconds(60)).await.unwrap();
@@ -58,6 +65,130 @@ async fn until(cluster: &SimCluster, limit: Duration, expected: &[(&'static str,
     let told = |cluster: &SimCluster| reasons(cluster, 0..cluster.len()) == expected;
     let waited = cluster.until("the reasons are reported", limit, told).await;
     waited.unwrap_or_else(|error| panic!("{error}: {expected:?}, not {:?}", reasons(cluster, 0..cluster.len())));
+}
+
+/// What a request for `/api/v1/cluster` gets from a node.
+async fn overview(cluster: &SimCluster, number: usize) -> serde_json::Value {
+    let core = cluster.node(number).unwrap().core();
+    core.await_overview().await;
+    core.cluster_json()
+}
+
+/// Looks each second until the verdict's text has `words`, for at most 15 s. No answer on the way may be `wrong`.
+async fn says(cluster: &SimCluster, number: usize, words: &str, wrong: &[&str]) -> serde_json::Value {
+    let began = tokio::time::Instant::now();
+    loop {
+        let all = overview(cluster, number).await;
+        let (verdict, took) = (&all["verdict"], began.elapsed());
+        assert!(took <= seconds(15), "seed {}: {verdict} after {took:?}, expected: {words}", seed());
+        assert!(!wrong.contains(&verdict["answer"].as_str().unwrap()), "seed {}: {verdict}", seed());
+        if verdict["text"].as_str().unwrap().contains(words) {
+            println!("{took:?}: {verdict}");
+            return all;
+        }
+        tokio::time::sleep(seconds(1)).await;
+    }
+}
+
+fn label(cluster: &SimCluster, number: usize) -> String {
+    cluster.node(0).unwrap().core().membership.view().table.labels()[&cluster.id(number)].clone()
+}
+
+async fn store(writer: &mut Writer, stripes: usize) {
+    for _ in 0..stripes {
+        writer.put(scheme(), 70_000).await.unwrap();
+    }
+}
+
+#[test]
+fn the_verdict_follows_a_backup_a_sleeper_and_unreadable_data() {
+    sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
+        let (mut cluster, mut writer) = ready(network, 5).await;
+        says(&cluster, 0, "Yes. Nothing is stored yet.", &["no", "careful"]).await;
+        store(&mut writer, 12).await;
+        assert!(!overview(&cluster, 0).await["verdict"].to_string().contains("Nothing"));
+        let all = says(&cluster, 0, "Yes. Any two machines may fail.", &["no", "careful"]).await;
+        assert!(all["vaults"][0]["used_bytes"].as_u64().unwrap() >= 12 * 140_000, "{all}");
+        for node in writer.cluster.status().await {
+            assert_eq!(node.answer.unwrap().unwrap().vaults, [], "a device learns no vault's use");
+        }
+        // No node is asked while nobody looks, and the old answer is not served.
+        tokio::time::sleep(seconds(100)).await;
+        let old = cluster.node(0).unwrap().core().cluster_json();
+        assert!(old["verdict"]["answer"] == "unknown" && old["age_ms"].as_u64() > Some(95_000), "{old}");
+        overview(&cluster, 0).await;
+
+        cluster.kill(4).await;
+        let asleep = format!("Yes. The machine {} is away; one more may fail.", label(&cluster, 4));
+        for _ in 0..12 {
+            assert_eq!(says(&cluster, 0, &asleep, &["no", "careful", "unknown"]).await["at_risk_bytes"], 0);
+            tokio::time::sleep(seconds(8)).await;
+        }
+        cluster.kill(3).await;
+        cluster.kill(2).await;
+        says(&cluster, 0, "of one vault cannot be read until at least one of these machines is back", &["yes"]).await;
+        tokio::time::sleep(seconds(15)).await;
+        let is_unreadable = |stripe: &&StripeId| (0..2).any(|number| cluster.store(number).held(stripe).is_empty());
+        let bytes = overview(&cluster, 0).await["unreadable_bytes"].as_u64().unwrap();
+        assert_eq!(bytes / 70_000, writer.put.keys().filter(is_unreadable).count() as u64);
+        for number in 2..5 {
+            cluster.start(number).await.unwrap();
+        }
+        says(&cluster, 0, "Yes. Any two machines may fail.", &[]).await;
+    });
+}
+
+#[test]
+fn the_verdict_names_a_wiped_disk_and_each_side_of_a_split_tells_what_it_sees() {
+    sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
+        let (mut cluster, mut writer) = ready_within(network, 5, 64 << 10).await;
+        store(&mut writer, 40).await;
+        tokio::time::sleep(seconds(120)).await;
+        // Gossip misses a restart that is so quick.
+        cluster.kill(3).await;
+        cluster.start(3).await.unwrap();
+        says(&cluster, 0, "Yes. Any two machines may fail.", &["no", "careful"]).await;
+        cluster.destroy(4).await;
+        cluster.settled(seconds(60)).await.unwrap();
+        cluster.start(4).await.unwrap();
+        let repairs =
+            format!("Yes, and repair puts back what was on the disk of {}: 1 minute left.", label(&cluster, 4));
+        assert_eq!(says(&cluster, 0, &repairs, &["no", "careful"]).await["verdict"]["may_fail"], 1);
+        let is_whole = |cluster: &SimCluster| writer.put.keys().all(|stripe| whole(cluster, stripe, scheme()));
+        cluster.until("all is whole", LAZY, is_whole).await.unwrap();
+        says(&cluster, 0, "Yes. Any two machines may fail.", &["no", "careful"]).await;
+
+        tokio::time::sleep(seconds(120)).await;
+        let ips: Vec<_> = (0..5).map(|number| cluster.ip(number)).collect();
+        cluster.network.partition(&ips[..4], &ips[4..]);
+        assert_eq!(says(&cluster, 4, "Not known: more machines have just gone", &["yes"]).await["majority"], false);
+        // A lone node's gossip gives up its peers one by one. Only then does it know what cannot be read.
+        cluster
+            .until("it is alone", seconds(60), |it| it.node(4).unwrap().core().status().members_up == 1)
+            .await
+            .unwrap();
+        assert_eq!(says(&cluster, 4, "From here, only 1 of 5 machines", &["yes"]).await["majority"], false);
+        assert_eq!(says(&cluster, 1, "is away; one more may fail.", &["no", "careful"]).await["majority"], true);
+    });
+}
+
+#[test]
+fn the_verdict_is_never_yes_when_holders_die_before_their_stripe_is_counted() {
+    for dead in [3, 4] {
+        sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
+            let (mut cluster, mut writer) = ready(network, 9).await;
+            store(&mut writer, 1).await;
+            let (holders, others): (Vec<usize>, Vec<usize>) =
+                (0..9).partition(|at| cluster.store(*at).usage().shards > 0);
+            for number in &holders[..dead] {
+                cluster.kill(*number).await;
+            }
+            for _ in 0..5 {
+                says(&cluster, others[0], "Not known: some data", &["yes", "careful"]).await;
+                tokio::time::sleep(seconds(8)).await;
+            }
+        });
+    }
 }
 
 /// Nodes die one by one. Repair waits, then rebuilds, and finally has too few nodes.
@@ -171,6 +302,8 @@ fn what_nobody_takes_is_hardly_ever_fetched_until_somebody_has_room() {
         // Three holders try in turn, with all three stripes, after 1, 2, 4, ... minutes.
         assert!((1..=3 * 3 * 8).contains(&(read / DATA as u64)), "seed {}: {read} bytes for nothing", seed());
         until(&cluster, seconds(600), &[("full", 3)]).await;
+        let risk = "Careful: one more machine may fail, after that 24 MiB of one vault cannot be read.";
+        assert_eq!(says(&cluster, 0, risk, &[]).await["verdict"]["advice"], "Repair needs room: ask for more space.");
         cluster.stop(4).await;
         cluster.offer(4, 1 << 30);
         cluster.start(4).await.unwrap();
