@@ -11,6 +11,7 @@ mod fsck;
 mod keep;
 mod key;
 mod leave;
+mod reports;
 mod store;
 mod vaults;
 mod which;
@@ -47,6 +48,7 @@ use crate::parts::{Parts, bind_udp, system_clock};
 use crate::store::segments::disk::STORE_FOLDER;
 use crate::{identity, log, owner, reach, zone};
 use potluck_proto::human::{ByteSize, Span, many, rough};
+pub use reports::reports;
 use which::Which;
 
 /// Timeout of a call to the running node.

@@ -1,6 +1,7 @@
 //! Serves calls: dispatches each one, checks the caller's rights, and records its cost.
 
 mod operator;
+mod report;
 mod shards;
 
 use std::sync::{Arc, Weak};

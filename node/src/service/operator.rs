@@ -159,6 +159,7 @@ pub(super) async fn admin(
         Some(admin::Kind::Quota(quota)) => set_quota(core, &quota).await,
         Some(admin::Kind::End(call)) => state_end(core, &call, true).await,
         Some(admin::Kind::Keep(call)) => state_end(core, &call, false).await,
+        Some(admin::Kind::Report(state)) => Ok(super::report::of(core, wire::id("node", &state.node)?).await),
         Some(admin::Kind::Examine(_)) => {
             reach::examine(core).await;
             Ok(wire::AdminReply::default())

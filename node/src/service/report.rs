@@ -1,0 +1,26 @@
+//! Asks another member for its status on behalf of this node's operator.
+//!
+//! The operator's command cannot ask by itself: it has this node's key, so members would take it for this node.
+
+use std::time::Duration;
+
+use potluck_proto::id::NodeId;
+use potluck_proto::wire::{self, reply, request};
+
+use crate::core::Core;
+
+const DEADLINE: Duration = Duration::from_secs(3);
+
+/// A node that has run for less may not know yet which members are up.
+const SETTLING: Duration = Duration::from_secs(30);
+
+pub(super) async fn of(core: &Core, node: NodeId) -> wire::AdminReply {
+    let (view, mut answer) = (core.membership.view(), wire::AdminReply::default());
+    let call = request::Kind::Status(wire::Status::default());
+    if let Some(peer) = view.peer(&node).filter(|_| view.is_up(&node) || core.uptime() < SETTLING)
+        && let Ok((reply::Kind::Status(status), _)) = core.endpoint.call(&peer, call, Vec::new(), DEADLINE).await
+    {
+        answer.report = Some(status);
+    }
+    answer
+}
