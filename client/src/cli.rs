@@ -26,6 +26,7 @@ mod profile;
 mod prune;
 mod put;
 mod recode;
+mod reports;
 mod restore;
 mod retention;
 mod screen;
@@ -37,6 +38,7 @@ mod table;
 mod target;
 mod typed;
 mod vault;
+mod verdict;
 
 use std::future::Future;
 use std::process::ExitCode;
@@ -63,6 +65,8 @@ const EXIT_CODES: &str = "Exit codes:
   5    not enough nodes can be reached: trying again later helps
   6    damaged data, or a state older than one seen before
   7    another process is writing to the vault
+  8    status: careful, somebody should act
+  9    status: some data cannot be read
   130  interrupted
 
 Paths in the vault are written like photos/2026/cat.jpg, with or without a slash in front.";

@@ -32,6 +32,14 @@ pub struct NodeStatus {
     pub answer: Option<Result<wire::StatusReply, CallError>>,
 }
 
+impl NodeStatus {
+    /// Its report, if it has answered.
+    #[must_use]
+    pub fn reply(&self) -> Option<&wire::StatusReply> {
+        self.answer.as_ref()?.as_ref().ok()
+    }
+}
+
 impl Cluster {
     /// Asks every member for its status. Gives up on a silent node after a second, or sooner if it is reported down.
     pub async fn status(&self) -> Vec<NodeStatus> {

@@ -1,0 +1,114 @@
+//! `cluster status --json`: an object for each node, and one for the cluster. Scripts rely on every field and value.
+
+use potluck_proto::member::Standing;
+use potluck_proto::wire::Short;
+use serde_json::{Value, json};
+
+use super::risks::{Doubts, doubts};
+use crate::cli::reports::Reports;
+use crate::cluster::NodeStatus;
+
+pub(super) fn objects(reports: &Reports) -> Vec<Value> {
+    let doubts = doubts(reports);
+    let nodes = reports
+        .nodes
+        .iter()
+        .map(|node| node_object(reports, node, doubts.get(&node.node).copied().unwrap_or_default()));
+    nodes.chain([cluster_object(reports)]).collect()
+}
+
+fn cluster_object(reports: &Reports) -> Value {
+    let stripes = &reports.overview.stripes;
+    json!({
+        "cluster": reports.cluster.to_string(),
+        "safety": reports.overview.verdict,
+        "verdict": stripes.released_verdict(),
+        "stripes": Value::from_iter(stripes.conditions()),
+        "short_stripes": short_object(&stripes.short),
+        "stripes_by_spare_shards": stripes.by_spare,
+        "repair_queue": stripes.queued,
+        "repair_left_ms": stripes.repair_left_ms,
+        "leaving_shards": stripes.leaving_shards,
+        "moving_shards": stripes.moving_shards,
+        "trash_bytes": reports.sum(|status| status.trash),
+        "trash_ready_bytes": reports.sum(|status| status.trash_ready),
+        "nodes": stripes.members,
+        "nodes_silent": stripes.silent,
+        "nodes_unsurveyed": stripes.unsurveyed,
+        "few_zones": reports.few_zones,
+    })
+}
+
+/// The stripes that still lack shards, keyed by reason.
+fn short_object(short: &[Short]) -> Value {
+    let parts = short.iter().map(|part| {
+        let told = json!({ "stripes": part.stripes, "bytes": part.bytes, "wait_ms": part.wait_ms });
+        (part.reason().name().to_string(), told)
+    });
+    parts.collect::<serde_json::Map<_, _>>().into()
+}
+
+fn state(node: &NodeStatus) -> &'static str {
+    match (node.standing, node.reply()) {
+        (Standing::Left, _) => "left",
+        (Standing::Lost, _) => "lost",
+        (Standing::Evicted, _) => "evicted",
+        (Standing::Member, Some(status)) if status.leaving => "leaving",
+        (Standing::Member, Some(status)) if status.full => "up, full",
+        (Standing::Member, Some(_)) => "up",
+        (Standing::Member, None) => "down",
+    }
+}
+
+fn node_object(reports: &Reports, node: &NodeStatus, doubts: Doubts) -> Value {
+    let member = reports.member(node.node);
+    let mut value = json!({
+        "node": node.node.to_string(),
+        "name": member.and_then(|member| member.name.as_ref()),
+        "label": reports.label(node.node),
+        "zone": node.record.cert.zone(),
+        "state": state(node),
+        "addresses": node.record.addresses,
+        "suspect_to": doubts.suspect,
+        "excluded_by": doubts.excluded,
+    });
+    match &node.answer {
+        Some(Ok(status)) => {
+            value["used_bytes"] = status.used.into();
+            value["reached"] = member.and_then(|member| member.reached.clone()).into();
+            value["trash_bytes"] = status.trash.into();
+            value["trash_ready_bytes"] = status.trash_ready.into();
+            value["capacity_bytes"] = status.capacity.into();
+            value["shards"] = status.shards.into();
+            value["excess_bytes"] = status.excess.into();
+            value["excess_left_ms"] = Some(status.excess_left_ms).filter(|left| *left != u64::MAX).into();
+            value["software"] = status.software.clone().into();
+            value["uptime_ms"] = status.uptime_ms.into();
+            value["repaired_bytes"] = status.repaired_bytes.into();
+            value["corrupt_shards"] = status.corrupt_shards.into();
+            value["clock_ahead_ms"] = status.clock_ahead_ms.into();
+        }
+        silent => {
+            value["about_used_bytes"] = node.record.used().into();
+            value["capacity_bytes"] = node.record.weight().into();
+            value["software"] = node.record.software.clone().into();
+            if let Some(Err(error)) = silent {
+                value["error"] = error.to_string().into();
+            }
+        }
+    }
+    value
+}
+
+#[cfg(test)]
+mod tests {
+    use potluck_proto::short::Reason;
+
+    use super::*;
+
+    #[test]
+    fn reasons_are_keys() {
+        let parts = [Short { reason: Reason::Full.into(), stripes: 1, bytes: 0, wait_ms: 0 }];
+        assert_eq!(short_object(&parts), json!({ "full": { "stripes": 1, "bytes": 0, "wait_ms": 0 } }));
+    }
+}

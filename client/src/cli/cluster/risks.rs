@@ -1,0 +1,80 @@
+//! The warnings of `cluster status`: distrusted nodes, copied keys, wrong clocks and too few zones.
+
+use std::collections::BTreeMap;
+
+use potluck_proto::clocks;
+use potluck_proto::id::NodeId;
+
+use crate::cli::reports::Reports;
+use crate::human;
+
+pub(super) fn warnings(reports: &Reports) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for (node, Doubts { suspect, excluded }) in doubts(reports) {
+        let (node, consequence) = (reports.label(node), consequence(suspect, excluded));
+        warnings.push(format!("{node} did not prove shards that it says it holds, or is rarely up: {consequence}"));
+    }
+    for (node, status) in reports.replies() {
+        let node = reports.label(node);
+        if !status.key_also_at.is_empty() {
+            let there = human::name(status.key_also_at.join(", ").as_bytes());
+            warnings.push(format!(
+                "{node} ran at {there} too in the last hour, with the same key: if it still does, stop one of them, or \
+                 neither can be relied on"
+            ));
+        }
+        if let Some(off) = clocks::wrong(status.clock_ahead_ms) {
+            warnings.push(format!("the clock of {node} is {off} of the other nodes' clocks: {}", clocks::ADVICE));
+        }
+    }
+    if reports.few_zones {
+        let scheme = reports.scheme;
+        warnings.push(format!(
+            "there are too few zones for {scheme}: one may hold more than {} of a stripe's shards, all lost when a \
+             house burns down. Nodes in other places help",
+            scheme.zone_cap()
+        ));
+    }
+    warnings
+}
+
+/// How many nodes distrust a given node.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct Doubts {
+    pub(super) suspect: u64,
+    pub(super) excluded: u64,
+}
+
+/// Describes how the other nodes treat a node that they distrust.
+fn consequence(suspect: u64, excluded: u64) -> String {
+    let give = |count| potluck_proto::human::many(count, "node gives", "nodes give");
+    let none = (excluded > 0).then(|| format!("{} it no new shards", give(excluded)));
+    let last = (suspect > 0).then(|| format!("{} it shards only as a last resort", give(suspect)));
+    none.into_iter().chain(last).collect::<Vec<_>>().join(", ")
+}
+
+/// The distrusted nodes, from each node's own observations.
+pub(super) fn doubts(reports: &Reports) -> BTreeMap<NodeId, Doubts> {
+    let mut doubts: BTreeMap<NodeId, Doubts> = BTreeMap::new();
+    for (_, status) in reports.replies() {
+        for node in status.suspect.iter().filter_map(|id| NodeId::from_slice(id)) {
+            doubts.entry(node).or_default().suspect += 1;
+        }
+        for node in status.excluded.iter().filter_map(|id| NodeId::from_slice(id)) {
+            doubts.entry(node).or_default().excluded += 1;
+        }
+    }
+    doubts
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn doubts_are_said_as_they_are() {
+        assert_eq!(consequence(1, 0), "1 node gives it shards only as a last resort");
+        assert_eq!(consequence(0, 2), "2 nodes give it no new shards");
+        assert_eq!(consequence(3, 1), "1 node gives it no new shards, 3 nodes give it shards only as a last resort");
+    }
+}

@@ -1,0 +1,132 @@
+//! The two tables of `cluster status`: the nodes, and the figures behind the verdict.
+
+use std::time::Duration;
+
+use owo_colors::Style;
+use potluck_proto::member::{FILL_PARTS, Standing};
+use potluck_proto::short;
+use potluck_proto::verdict::{Member, State};
+
+use crate::cli::reports::Reports;
+use crate::cli::table::{Cell, Table};
+use crate::cluster::NodeStatus;
+use crate::human;
+
+pub(super) fn nodes(reports: &Reports) -> Table {
+    let mut nodes: Vec<&NodeStatus> = reports.nodes.iter().collect();
+    nodes.sort_by_cached_key(|node| (node.record.cert.zone(), reports.label(node.node)));
+    let mut table = Table::new(0, &[4, 5, 6]);
+    table.head(&["machine", "node", "zone", "state", "used", "of", "shards", "version", "reached"]);
+    for node in nodes {
+        let member = reports.member(node.node);
+        let names = [reports.label(node.node), node.node.short(), human::name(node.record.cert.zone().as_bytes())];
+        let figures = member.filter(|member| member.state != State::Lost).map(|member| figures(node, member));
+        let cells = names.into_iter().map(Cell::from).chain([state(node, member)]);
+        table.row(cells.chain(figures.into_iter().flatten().map(Cell::from)));
+    }
+    table
+}
+
+fn state(node: &NodeStatus, member: Option<&Member>) -> Cell {
+    let Some(Member { state, .. }) = member else {
+        return Cell::styled(
+            if node.standing == Standing::Evicted { "evicted" } else { "left" },
+            Style::new().dimmed(),
+        );
+    };
+    let style = match state {
+        State::Up => Style::new().green(),
+        State::Away | State::Full | State::Leaving => Style::new().yellow(),
+        State::Lost | State::Excluded => Style::new().red(),
+    };
+    Cell::styled(state.name(), style)
+}
+
+fn figures(node: &NodeStatus, member: &Member) -> [String; 5] {
+    // A silent node's last record has a rough fill, and no shard count.
+    let used = match (node.reply(), member.used_bytes) {
+        (Some(_), used) => human::size(used),
+        (None, 0) => format!("under {}", human::size(node.record.capacity / FILL_PARTS)),
+        (None, used) => format!("about {}", human::size(used)),
+    };
+    [
+        used,
+        human::size(member.capacity_bytes),
+        node.reply().map(|status| status.shards.to_string()).unwrap_or_default(),
+        human::name(member.software.as_bytes()),
+        member.reached.clone().unwrap_or_default(),
+    ]
+}
+
+pub(super) fn facts(reports: &Reports) -> Table {
+    let stripes = &reports.overview.stripes;
+    let counts = [
+        (stripes.whole, "whole"),
+        (stripes.waiting, "waiting for nodes that are away"),
+        (stripes.degraded, "degraded"),
+        (stripes.at_risk, "with at most one shard to spare"),
+        (stripes.unreadable, "unreadable"),
+        (stripes.unconfirmed, "unconfirmed (never seen whole: most likely interrupted uploads)"),
+        (stripes.malformed, "malformed"),
+        (stripes.unknown, "not looked at yet"),
+    ];
+    let mut counts: Vec<String> =
+        counts.iter().filter(|(count, _)| *count > 0).map(|(count, what)| format!("{count} {what}")).collect();
+    if stripes.unsurveyed > 0 {
+        counts.push(format!("{} still counting", human::count(stripes.unsurveyed, "node")));
+    }
+    if stripes.blind {
+        counts.push("those that only silent nodes have".into());
+    }
+    let mut facts = Table::new(0, &[]);
+    facts.fact("cluster", reports.cluster.to_string());
+    facts.fact("stripes", if counts.is_empty() { "none".into() } else { counts.join(", ") });
+    if let Some(spares) = spares(&stripes.by_spare) {
+        facts.fact("to spare", format!("{spares} (stripes, by the shards that each may still lose)"));
+    }
+    for short in &stripes.short {
+        facts.fact("short", short.told());
+    }
+    for (node, status) in reports.replies().filter(|(_, status)| status.excess > 0) {
+        let node = reports.label(node);
+        facts.fact("too much", format!("{node} holds {}", short::excess_told(status.excess, status.excess_left_ms)));
+    }
+    let moving = [
+        (stripes.leaving_shards, "from nodes that leave"),
+        (stripes.moving_shards, "to where they belong since nodes have come or gone (more may follow)"),
+    ];
+    let moving: Vec<String> = moving
+        .iter()
+        .filter(|(count, _)| *count > 0)
+        .map(|(count, why)| format!("{} {why}", human::count(*count, "shard")))
+        .collect();
+    if !moving.is_empty() {
+        facts.fact("moving", moving.join(", "));
+    }
+    if stripes.repair_left_ms > 0 {
+        let left = human::span(Duration::from_millis(stripes.repair_left_ms));
+        facts.fact("repair", format!("has about {left} of work, once it no longer waits for nodes that may come back"));
+    }
+    match (reports.sum(|status| status.trash), reports.sum(|status| status.trash_ready)) {
+        (0, _) => {}
+        (all, 0) => facts.fact("trash", format!("{}, deleted when the trash time is over", human::size(all))),
+        (all, ready) => {
+            let [all, ready] = [all, ready].map(human::size);
+            facts.fact("trash", format!("{all}, of which {ready} go as soon as space is needed"));
+        }
+    }
+    facts
+}
+
+/// How many stripes have how many shards to spare: `none: 3, 1: 20, 7: 400`; `None` if no stripe is known.
+fn spares(by_spare: &[u64]) -> Option<String> {
+    let last = by_spare.len().saturating_sub(1);
+    let spare = |number: usize| match number {
+        0 => "none".into(),
+        number if number == last => format!("{number} or more"),
+        number => number.to_string(),
+    };
+    let counts = by_spare.iter().enumerate().filter(|(_, count)| **count > 0);
+    let counts: Vec<String> = counts.map(|(number, count)| format!("{}: {count}", spare(number))).collect();
+    (!counts.is_empty()).then(|| counts.join(", "))
+}
