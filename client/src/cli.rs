@@ -34,6 +34,7 @@ mod selection;
 #[cfg(feature = "embedded")]
 mod simulate;
 mod snapshots;
+mod status;
 mod table;
 mod target;
 mod typed;
@@ -83,6 +84,8 @@ struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum Command {
+    /// Show whether the data is safe, the last backup, the room left, and what waits
+    Status(reports::StatusOptions),
     /// Create, open, recover or inspect a vault
     #[command(subcommand)]
     Vault(vault::VaultCommand),
@@ -159,6 +162,7 @@ impl Command {
     /// Merges the command's options with `root`, those before its name. The command's own win.
     fn options_over(&self, root: &Options) -> Options {
         let own = match self {
+            Self::Status(command) => &command.options,
             Self::Vault(command) => command.options(),
             Self::Device(command) => command.options(),
             Self::Backup(command) => &command.options,
@@ -285,6 +289,7 @@ async fn run(command: Command, root: Options, screen: &Screen) -> anyhow::Result
     let remains = command.after_interrupt();
     let work = async {
         match command {
+            Command::Status(args) => status::status(&brief()?, &args).await,
             Command::Vault(args) => vault::run(&context()?, args).await,
             Command::Device(args) => device::run(&context()?, args).await,
             Command::Backup(args) => backup::backup(&context()?, args).await,

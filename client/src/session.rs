@@ -63,7 +63,7 @@ pub use self::outage::OUTAGE;
 pub use self::outcome::{Committed, Meta, Stored};
 pub use self::progress::Progress;
 pub use self::pruning::{Plan, Pruned};
-pub use self::quota::Quota;
+pub use self::quota::{Quota, room_on_nodes};
 pub use self::reader::{Differences, Listing, Reader, Scan};
 pub use self::recoding::Weak;
 pub use self::repack::Moved;

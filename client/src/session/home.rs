@@ -461,7 +461,7 @@ impl VaultFolder {
     }
 
     /// The newest state seen. Damage is an error, because it could hide the rollback that this file guards against.
-    pub(super) fn seen(&self) -> Result<Seen, HomeError> {
+    pub(crate) fn seen(&self) -> Result<Seen, HomeError> {
         let Some(bytes) = self.read(SEEN)? else { return Ok(Seen::default()) };
         checked(&bytes, decode_seen).map_err(|error| self.damaged(SEEN, error))
     }

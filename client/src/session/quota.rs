@@ -91,10 +91,32 @@ impl Session {
 
 /// A node's free bytes, if it answers and accepts shards.
 fn free(node: &NodeStatus) -> Option<u64> {
-    let status = node.answer.as_ref()?.as_ref().ok().filter(|status| !status.full && !status.leaving)?;
+    let status = node.reply().filter(|status| !status.full && !status.leaving)?;
     let taken = status.used.saturating_add(status.trash.saturating_sub(status.trash_ready));
-    let offered = node.record.capacity;
-    Some((offered - SET_ASIDE.min(offered / 10)).saturating_sub(taken))
+    Some(usable(node.record.capacity).saturating_sub(taken))
+}
+
+fn usable(offered: u64) -> u64 {
+    offered - SET_ASIDE.min(offered / 10)
+}
+
+/// File bytes that still fit on the members with all their parity. A member that is away counts by its last record.
+#[must_use]
+pub fn room_on_nodes(nodes: &[NodeStatus], scheme: Scheme) -> u64 {
+    let rooms = nodes.iter().filter(|node| !node.record.leaving).filter_map(|node| {
+        let by_record = usable(node.record.weight()).saturating_sub(node.record.used());
+        Some(if node.answer.as_ref()?.is_ok() { free(node)?.min(by_record) } else { by_record })
+    });
+    room_when_spread(rooms.collect(), scheme)
+}
+
+/// File bytes that fit into the nodes' `free` space. No node takes more than one shard of each stripe.
+fn room_when_spread(mut free: Vec<u64>, scheme: Scheme) -> u64 {
+    free.sort_unstable_by(|left, right| right.cmp(left));
+    // However large the largest nodes are, the others must take the remaining shards.
+    let bounds = (0..scheme.n())
+        .map(|large| free.iter().skip(large).copied().fold(0, u64::saturating_add) / (scheme.n() - large) as u64);
+    bounds.min().unwrap_or(0).saturating_mul(scheme.k() as u64)
 }
 
 /// File bytes that fit into half of the nodes' `free` space. Each shard of a stripe needs its own node.
@@ -154,6 +176,14 @@ mod tests {
         assert_eq!(moved(u64::MAX), [4, 2, 3, 1]);
         assert_eq!(moved(60), [4, 2, 3]);
         assert_eq!(moved(9), [4]);
+    }
+
+    #[test]
+    fn room_leaves_out_parity_and_what_no_other_node_can_match() {
+        let room = |free: &[u64]| room_when_spread(free.to_vec(), Scheme::new(2, 2).unwrap());
+        assert_eq!([room(&[100; 6]), room(&[100, 9000, 100, 100]), room(&[9000, 90, 90, 90, 90])], [300, 200, 240]);
+        assert_eq!([room(&[]), room(&[9000; 3])], [0, 0]);
+        assert!(room(&[u64::MAX; 9]) > 1 << 62);
     }
 
     #[test]

@@ -1,0 +1,170 @@
+//! `potluck status`: the verdict, the last backup, the room left and what waits, on one screen.
+//!
+//! A part that cannot be found out hides no other. The command prints what it knows, and then the error.
+
+mod backups;
+mod waits;
+
+use std::time::Duration;
+
+use potluck_proto::verdict::{Answer, State, Verdict};
+use serde_json::{Value, json};
+
+use self::backups::Backups;
+use super::context::{Context, doubts};
+use super::failure::{self, Failure, NotCertain};
+use super::meter::waiting;
+use super::reports::{Reports, StatusOptions};
+use super::table::Table;
+use super::{snapshots, verdict};
+use crate::human;
+use crate::session::{Kept, Quota, Session, VaultFolder, room_on_nodes};
+
+/// How long the vault's state and its list of snapshots may take.
+const READ_DEADLINE: Duration = Duration::from_secs(30);
+
+/// The exit code for a state older than one seen before.
+const ROLLED_BACK: u8 = 6;
+
+/// What was found out.
+#[derive(Default)]
+struct Status {
+    vault: Option<VaultFolder>,
+    reports: Option<Reports>,
+    quota: Option<Quota>,
+    backups: Option<Backups>,
+    /// What waits, for a person or for the cluster.
+    waits: Vec<String>,
+    rolled_back: bool,
+}
+
+pub(super) async fn status(context: &Context<'_>, args: &StatusOptions) -> anyhow::Result<u8> {
+    let (screen, mut status) = (context.screen, Status::default());
+    let asked = if let Some(data) = args.node_folder(context)? {
+        Reports::through_node(screen, &data).await.map(|reports| status.reports = Some(reports))
+    } else {
+        status.vault = Some(context.folder()?);
+        status.ask_as_vault(context).await
+    };
+    status.waits.extend(waits::of_room(status.reports.as_ref().map(room), status.room_by_quota()));
+    status.waits.extend(status.reports.iter().flat_map(|reports| waits::of_cluster(&reports.overview.stripes)));
+    let (verdict, error) = (status.verdict(), asked.as_ref().err().map(failure::text));
+    if screen.json {
+        screen.object(&status.object(error.as_deref()))?;
+    } else {
+        verdict::print(screen, &verdict, &[status.table((context.environment.clock)())])?;
+    }
+    // A yes about the cluster does not make up for a vault that cannot be read.
+    let code = match (verdict.answer, &asked) {
+        (Answer::Yes | Answer::Unknown, Err(error)) => Failure::of(error).code,
+        (Answer::Yes | Answer::Unknown, Ok(())) if status.rolled_back => ROLLED_BACK,
+        _ => verdict::exit_code(&verdict),
+    };
+    if let Some(error) = error {
+        screen.error(&error, code);
+    }
+    Ok(code)
+}
+
+impl Status {
+    async fn ask_as_vault(&mut self, context: &Context<'_>) -> anyhow::Result<()> {
+        let session = context.open().await?;
+        let (reports, quota) = tokio::join!(Reports::through_vault(context.screen, &session), session.quota());
+        (self.reports, self.quota) = (Some(reports?), quota);
+        let read = tokio::time::timeout(READ_DEADLINE, self.read_vault(context, &session));
+        let read = waiting(context.screen, "the vault's newest state", read).await;
+        self.waits.extend(session.coding_doubt().into_iter().chain(session.sheet_doubt()));
+        session.close().await;
+        let late =
+            format!("the vault was not read within {}: 'potluck snapshots' waits longer", human::span(READ_DEADLINE));
+        read.map_err(|_| NotCertain(late))?
+    }
+
+    async fn read_vault(&mut self, context: &Context<'_>, session: &Session) -> anyhow::Result<()> {
+        let state = session.state().await?;
+        self.rolled_back = state.rollback.is_some();
+        self.waits.extend(doubts(&state));
+        let kept = match context.snapshots(session, &state).await? {
+            // The strict listing fails if the snapshots are only out of reach.
+            none if none.is_empty() => session.snapshots(&state).await?,
+            kept => kept,
+        };
+        let backups = Backups::among(&kept, |kept| session.trusts(kept), session.now_ms());
+        self.waits.extend(backups.unfinished());
+        self.backups = Some(backups);
+        Ok(())
+    }
+
+    fn verdict(&self) -> Verdict {
+        let text = "Not known: the cluster cannot be asked from here.".into();
+        let blind = Verdict { answer: Answer::Unknown, text, advice: None, may_fail: None, counting: false };
+        self.reports.as_ref().map_or(blind, |reports| reports.overview.verdict.clone())
+    }
+
+    fn room_by_quota(&self) -> Option<u64> {
+        Some(self.quota?.room(self.reports.as_ref()?.scheme))
+    }
+
+    /// The time of the newest change that this device has seen. It needs neither a node nor the passphrase.
+    fn changed_ms(&self) -> Option<u64> {
+        Some(self.vault.as_ref()?.seen().ok()?.committed_ms).filter(|ms| *ms > 0)
+    }
+
+    fn table(&self, now_ms: u64) -> Table {
+        let mut table = Table::new(0, &[]);
+        table.fact("vault", self.vault.as_ref().map_or("none: this is the view of a node", VaultFolder::name));
+        if let Some(backups) = &self.backups {
+            backups.add_to(&mut table, now_ms);
+        } else if self.vault.is_some() {
+            table.fact("last backup", "not known: the vault cannot be read now");
+        }
+        if let Some(ms) = self.changed_ms().filter(|_| self.last_backup().is_none()) {
+            table.fact("last change", format!("{}, as far as this device has seen", backups::when(ms, now_ms)));
+        }
+        let Some(reports) = &self.reports else { return table };
+        let states = machines(reports).filter(|(_, count)| *count > 0).map(|(state, count)| format!("{count} {state}"));
+        table.fact(
+            "machines",
+            format!("{} ('potluck cluster status' lists them)", states.collect::<Vec<_>>().join(", ")),
+        );
+        let by_quota = self.room_by_quota().map(|room| format!(", {} by this vault's quota", human::size(room)));
+        table.fact(
+            "room for files",
+            format!("about {} on the cluster{}", human::size(room(reports)), by_quota.unwrap_or_default()),
+        );
+        for wait in &self.waits {
+            table.fact("waiting", human::name(wait.as_bytes()));
+        }
+        table
+    }
+
+    fn last_backup(&self) -> Option<&Kept> {
+        self.backups.as_ref()?.last.as_ref()
+    }
+
+    fn object(&self, error: Option<&str>) -> Value {
+        let (reports, backups) = (self.reports.as_ref(), self.backups.as_ref());
+        json!({
+            "safety": self.verdict(),
+            "name": self.vault.as_ref().map(VaultFolder::name),
+            "cluster": reports.map(|reports| reports.cluster.to_string()),
+            "last_backup": self.last_backup().map(snapshots::object),
+            "other_backups": backups.map(|backups| backups.others.iter().map(snapshots::object).collect::<Value>()),
+            "changed_ms": self.changed_ms(),
+            "machines": reports.map(|reports| machines(reports).collect::<Value>()),
+            "room": { "cluster_bytes": reports.map(room), "quota_bytes": self.room_by_quota() },
+            "waiting": self.waits,
+            "error": error,
+        })
+    }
+}
+
+fn room(reports: &Reports) -> u64 {
+    room_on_nodes(&reports.nodes, reports.scheme)
+}
+
+/// How many machines are in each state.
+fn machines(reports: &Reports) -> impl Iterator<Item = (&'static str, usize)> {
+    let states = [State::Up, State::Full, State::Leaving, State::Away, State::Excluded, State::Lost].into_iter();
+    states.map(|state| (state.name(), reports.overview.members.iter().filter(|member| member.state == state).count()))
+}

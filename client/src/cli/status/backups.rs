@@ -1,0 +1,97 @@
+//! The last backup of a vault, and that of every other machine that backs up into it.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use crate::cli::selection::{latest, short};
+use crate::cli::table::Table;
+use crate::human;
+use crate::session::Kept;
+
+/// Most other machines on the screen.
+const SHOWN: usize = 4;
+
+pub(super) struct Backups {
+    /// The snapshot that 'latest' names.
+    pub(super) last: Option<Kept>,
+    /// The last of each other machine. The oldest comes first, as it is the one to worry about.
+    pub(super) others: Vec<Kept>,
+    /// The newest trusted snapshot, if its backup did not finish.
+    interrupted: Option<Kept>,
+}
+
+impl Backups {
+    /// Picks from snapshots that are sorted by time.
+    pub(super) fn among(kept: &[Kept], is_trusted: impl Fn(&Kept) -> bool, now_ms: u64) -> Self {
+        // A guest may give any host's name, so its snapshots never stand in for that host's.
+        let machine = |kept: &Kept| (kept.snapshot.host.clone(), kept.by);
+        let last = latest(kept, &is_trusted, now_ms).cloned();
+        let mut groups: BTreeMap<_, Vec<Kept>> = BTreeMap::new();
+        for other in kept.iter().filter(|kept| Some(machine(kept)) != last.as_ref().map(machine)) {
+            groups.entry(machine(other)).or_default().push(other.clone());
+        }
+        let mut others: Vec<Kept> =
+            groups.values().filter_map(|all| latest(all, &is_trusted, now_ms).cloned()).collect();
+        others.sort_by_key(|kept| kept.snapshot.time_ms);
+        let newest = kept.iter().rfind(|kept| is_trusted(kept) && !kept.snapshot.is_ahead(now_ms));
+        Self { last, others, interrupted: newest.filter(|kept| !kept.snapshot.complete).cloned() }
+    }
+
+    /// A sentence about a backup that is still to be finished.
+    pub(super) fn unfinished(&self) -> Option<String> {
+        let begun = human::date(self.interrupted.as_ref()?.snapshot.time_ms);
+        Some(format!("the backup of {begun} has not finished: if it no longer runs, start it again"))
+    }
+
+    pub(super) fn add_to(&self, table: &mut Table, now_ms: u64) {
+        let last = self.last.as_ref().map(|kept| told(kept, now_ms));
+        table.fact("last backup", last.as_deref().unwrap_or("none yet: 'potluck backup FOLDER' makes one"));
+        for other in self.others.iter().take(SHOWN) {
+            table.fact("", told(other, now_ms));
+        }
+        if self.others.len() > SHOWN {
+            table.fact("", format!("and {} more: 'potluck snapshots' lists all", self.others.len() - SHOWN));
+        }
+    }
+}
+
+fn told(Kept { id, snapshot, .. }: &Kept, now_ms: u64) -> String {
+    let flaw = match snapshot.left_out {
+        _ if !snapshot.complete => ", incomplete".into(),
+        0 => String::new(),
+        files => format!(", {} left out", human::count(files, "file")),
+    };
+    let size = human::size(snapshot.files.as_ref().map_or(0, |root| root.size));
+    format!("{} by {:?}: {}, {size}{flaw}", when(snapshot.time_ms, now_ms), snapshot.host, short(id))
+}
+
+/// A time with its age.
+pub(super) fn when(ms: u64, now_ms: u64) -> String {
+    let age = match now_ms.abs_diff(ms) {
+        ..60_000 => "just now".into(),
+        _ if ms > now_ms => "in the future".into(),
+        age => format!("{} ago", human::span(Duration::from_millis(age))),
+    };
+    format!("{age} ({})", human::date(ms))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::vault::snapshot::Snapshot;
+
+    #[test]
+    fn an_interrupted_backup_hides_no_age() {
+        let all = [("nas", 1, true), ("pc", 2, true), ("nas", 3, false), ("pc", 4, false)].map(
+            |(host, time_ms, complete)| {
+                let snapshot = Snapshot { host: host.into(), time_ms, complete, ..Snapshot::default() };
+                Kept { id: time_ms.to_string(), key: bytes::Bytes::new(), snapshot, by: None }
+            },
+        );
+        let backups = Backups::among(&all, |_| true, 5);
+        assert!(backups.last.iter().chain(&backups.others).map(|kept| &kept.id).eq(["2", "1"]));
+        assert!(backups.unfinished().is_some());
+        assert_eq!(Backups::among(&all[..2], |_| true, 5).unfinished(), None);
+        assert!(when(u64::MAX, 5).starts_with("in the future"));
+    }
+}

@@ -1,0 +1,54 @@
+//! What waits, in the words of a vault's user.
+
+use std::time::Duration;
+
+use potluck_proto::short::Reason;
+use potluck_proto::verdict::Stripes;
+
+use crate::human;
+
+/// Advice for each kind of room that is used up.
+pub(super) fn of_room(on_cluster: Option<u64>, by_quota: Option<u64>) -> impl Iterator<Item = String> {
+    let rooms = [(on_cluster, "too few machines have room"), (by_quota, "the quota is used up")];
+    let used_up = rooms.into_iter().filter(|(room, _)| *room == Some(0));
+    used_up.map(|(_, why)| format!("{why}: ask for more space, or run 'potluck forget' and 'potluck prune'"))
+}
+
+/// The cluster's unfinished work, for all vaults.
+pub(super) fn of_cluster(stripes: &Stripes) -> Vec<String> {
+    let span = |ms| human::span(Duration::from_millis(ms));
+    let repairs = stripes.short.iter().map(|short| {
+        let how = match short.reason() {
+            Reason::Repairing => "is under way",
+            Reason::Away => &format!("begins in {}, unless the machines come back", span(short.wait_ms)),
+            Reason::TooFewShards | Reason::CutOff => "needs machines that are away",
+            Reason::TooFewNodes => "needs more machines",
+            Reason::Full => "needs room",
+            Reason::Quota => "needs a larger quota",
+            Reason::Malformed => "is impossible: 'potluck check' names the files",
+            Reason::Unknown => "has stopped for a reason that this version does not know",
+        };
+        format!("the repair of {} {how}", human::count(short.stripes, "block"))
+    });
+    let moving = stripes.moving_shards.saturating_add(stripes.leaving_shards);
+    repairs
+        .chain((moving > 0).then(|| format!("{} must move to other machines", human::count(moving, "piece"))))
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use potluck_proto::wire::Short;
+
+    use super::*;
+
+    #[test]
+    fn only_a_running_repair_is_under_way() {
+        assert!(of_cluster(&Stripes::default()).is_empty());
+        for reason in Reason::ALL {
+            let short = vec![Short { reason: reason.into(), stripes: 2, bytes: 0, wait_ms: u64::MAX }];
+            let told = of_cluster(&Stripes { short, ..Stripes::default() }).concat();
+            assert_eq!(told.starts_with("the repair of 2 blocks is under way"), reason == Reason::Repairing, "{told}");
+        }
+    }
+}

@@ -1,0 +1,81 @@
+# `potluck status` and `cluster status`: one verdict, with and without a vault.
+
+# tells CODE PATTERN WORDS...: `potluck WORDS` exits with that code, and its first line has that verdict.
+tells() { ends "$1" potluck "${@:3}" && head -n 1 "$here.said" | grep -qE "^Is the data safe\? $2"; }
+
+# all_tell CODE PATTERN: both commands come to that verdict, as a vault and through a node.
+all_tell() {
+    local words
+    for words in {"cluster status",status}{" --data node1",}; do
+        eventually tells "$1" "$2" $words || tells "$1" "$2" $words
+    done
+    never_says 'stripe|shard|replica'
+}
+
+case_the_verdict_and_the_exit_code_follow_the_machines() {
+    export POTLUCK_SURVEY_INTERVAL=1s
+    vault 3 --scheme 2+1
+    stop 3
+    start 3 --name attic
+    eventually sees 3 3
+    eventually sees 1 3
+    head -c 1M /dev/urandom >f/b
+    potluck backup f -q
+    all_tell 0 'Yes. Any one machine'
+    stop 3
+    all_tell 8 'Careful.*"attic" is away'
+    says 'machines +2 up, 1 away'
+    ends 8 potluck cluster status
+    says '^"attic" +[0-9a-f]{8} +z3 +away'
+    ends 8 potluck status --json
+    says '"answer":"careful"'
+    ends 0 potluck cluster status --json
+    says '"name":"attic".*"state":"down"'
+    says '"safety":.*"answer":"careful".*"verdict":"(at risk|not yet known)"'
+    stop 2
+    all_tell 9 'No: .*"attic"'
+}
+
+case_status_shows_backups_and_room_without_parity() {
+    vault 2 --scheme 1+1
+    ends 0 potluck status
+    says 'last backup +none yet'
+    says 'about 4\.[12][0-9]* GiB on the cluster$'
+    potluck backup f -q --host nas --time 2020-01-01
+    potluck backup f -q --host kitchen
+    id=$(potluck vault status | awk '$1 == "id" { print $2 }')
+    potluck node quota --data node1 "$id" 101MiB
+    eventually eval 'potluck status | grep "50\.. MiB by this vault"'
+    ends 0 potluck status
+    says 'last backup +just now .* by "kitchen"'
+    says 'ago \(2020-01-01.* by "nas"'
+    ends 0 potluck status --json
+    says '"last_backup":\{[^}]*"host":"kitchen"'
+}
+
+case_status_says_what_it_can_without_the_vault() {
+    vault
+    potluck backup f -q
+    potluck vault passphrase --new-passphrase-file <(echo open sesame)
+    POTLUCK_PASSPHRASE=wrong tells 4 'Not known:' status
+    says 'last change +just now'
+    stop 1
+    tells 5 'Not known:' status --passphrase-command 'echo open sesame'
+    says 'last backup +not known'
+    says 'last change '
+    says 'check the network'
+}
+
+case_a_machine_with_only_a_node_asks_it() {
+    potluck node init --data node1 --listen "$loopback:4811" --http off --name barn
+    tells 5 'Not known:' status --data node1
+    says 'potluck node run'
+    start 1
+    eventually sees 1 1
+    POTLUCK_DATA=node1 tells 0 'Yes. Nothing' status
+    POTLUCK_DATA=node1 tells 0 'Yes. Nothing' cluster status
+    says '^"barn" .* up '
+    POTLUCK_DATA=node1 ends 3 potluck status --vault mine
+    ends 2 potluck status --data node1 --vault mine
+    ends 3 potluck cluster status --data nowhere
+}
