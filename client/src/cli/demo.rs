@@ -33,6 +33,9 @@ use crate::vault::sheet::RecoverySheet;
 
 const NODES: usize = 12;
 
+const NAMES: [&str; NODES] =
+    ["attic", "barn", "cellar", "den", "garage", "hall", "kitchen", "loft", "office", "porch", "shed", "tower"];
+
 /// Assigned to the nodes in turn.
 const ZONES: [&str; 4] = ["north", "east", "south", "west"];
 
@@ -134,12 +137,14 @@ async fn play(nodes: &mut Nodes, goods: Goods, screen: &Screen) -> anyhow::Resul
     }
     let doomed = choice::first(&nodes.zones(), nodes.founder(), &on(&sheet), scheme.m());
     teller.holdings(nodes, &census, &doomed)?;
+    teller.verdict(&nodes.verdict(scheme.m()).await?)?;
 
     let original = census.clone();
     let repaired_before = nodes.repaired_bytes();
     let lost = Instant::now();
     nodes.kill(&doomed).await?;
     teller.step("kill", &format!("{} are killed without warning, their disks wiped", names(nodes, &doomed)))?;
+    teller.verdict(&nodes.verdict(0).await?)?;
     let (first, _) = read_back(nodes, &environment, &sheet, "client-2", &stored, &mut teller, screen).await?;
 
     let proved = await_repair(nodes, &mut census, screen).await?;
@@ -156,6 +161,7 @@ async fn play(nodes: &mut Nodes, goods: Goods, screen: &Screen) -> anyhow::Resul
             human::size(proved)
         ),
     )?;
+    teller.verdict(&nodes.verdict(scheme.m()).await?)?;
 
     let second = second_loss(nodes, &original, &census, &sheet, scheme, &mut teller, screen).await?;
     let (last, state) = read_back(nodes, &environment, &sheet, LAST, &stored, &mut teller, screen).await?;
@@ -295,7 +301,7 @@ fn on(sheet: &RecoverySheet) -> Vec<NodeId> {
 fn names(nodes: &Nodes, which: &[NodeId]) -> String {
     let names: Vec<String> = which
         .iter()
-        .map(|node| format!("{}{}", node.short(), if *node == nodes.founder() { " (the founder)" } else { "" }))
+        .map(|node| format!("{}{}", nodes.label(*node), if *node == nodes.founder() { " (the founder)" } else { "" }))
         .collect();
     match &names[..] {
         [all @ .., last] if !all.is_empty() => format!("{} and {last}", all.join(", ")),

@@ -16,11 +16,13 @@ use potluck_node::store::segments::disk::STORE_FOLDER;
 use potluck_proto::human::{ByteSize, Span};
 use potluck_proto::id::NodeId;
 use potluck_proto::invite::{InviteKind, InviteToken, SECRET_LEN};
+use potluck_proto::name::NodeName;
 use potluck_proto::transport::Executor;
+use potluck_proto::verdict::{Overview, Verdict};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-use super::{NODES, ZONES};
+use super::{NAMES, ZONES};
 use crate::cli::meter::Meter;
 
 /// Threads for disk and CPU work, shared by all nodes.
@@ -43,6 +45,9 @@ const MEET_DEADLINE: Duration = Duration::from_secs(30);
 
 /// How often to check whether they have.
 const MEET_LOOK: Duration = Duration::from_millis(20);
+
+/// How long the nodes may take to count their stripes anew.
+const COUNT_DEADLINE: Duration = Duration::from_secs(5);
 
 /// How long an invite is good for, in seconds.
 const INVITE_S: u64 = 7 * 86_400;
@@ -112,7 +117,7 @@ impl Nodes {
 
     /// Founds the cluster with the first node; the others join with an invite each.
     pub(super) async fn found_and_join(&mut self, meter: &Meter) -> anyhow::Result<()> {
-        for index in 0..NODES {
+        for (index, name) in NAMES.into_iter().enumerate() {
             let data = self.folder().join(format!("node-{:02}", index + 1));
             let zone = ZONES[index % ZONES.len()];
             let cert = if index == 0 {
@@ -124,6 +129,7 @@ impl Nodes {
                 join(&data, &token, wish, &bind, &mut self.rng).await?
             };
             let mut config = self.settings().finish(data)?;
+            config.name = Some(NodeName::new(name)?);
             let node = self.start(&config).await?;
             // Keep the port, so that the others find this node even if it has forgotten them.
             config.listen = node.core().endpoint.local_address();
@@ -178,6 +184,30 @@ impl Nodes {
     /// The node that founded the cluster.
     pub(super) fn founder(&self) -> NodeId {
         self.members.first().map_or(NodeId([0; 32]), |member| member.id)
+    }
+
+    /// What the story calls a node.
+    pub(super) fn label(&self, node: NodeId) -> String {
+        let name = self.members.iter().find(|member| member.id == node).and_then(|member| member.config.name.as_ref());
+        name.map_or_else(|| node.short(), NodeName::quoted)
+    }
+
+    /// The verdict, as soon as every running node has counted anew. At the deadline, older counts must do.
+    ///
+    /// Holders hear late of rebuilt shards, so it also waits for them to know of the `spare` ones that are proven.
+    pub(super) async fn verdict(&self, spare: usize) -> anyhow::Result<Verdict> {
+        let (begun, any) = (Instant::now(), self.running().next().context("no node runs")?);
+        loop {
+            let replies: Vec<_> = self.running().map(|node| (node.id(), node.core().status())).collect();
+            let heard = replies.iter().map(|(node, status)| (*node, status));
+            let verdict = Overview::of(&any.core().membership.view().table, heard, None).verdict;
+            let is_new =
+                replies.iter().all(|(_, status)| Duration::from_millis(status.survey_age_ms) < begun.elapsed());
+            if (is_new && verdict.may_fail >= Some(spare as u64)) || begun.elapsed() >= COUNT_DEADLINE {
+                return Ok(verdict);
+            }
+            tokio::time::sleep(MEET_LOOK).await;
+        }
     }
 
     /// Every node's zone.

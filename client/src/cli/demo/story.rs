@@ -7,12 +7,14 @@ use owo_colors::Style;
 use potluck_proto::id::NodeId;
 use potluck_proto::invite::InviteKind;
 use potluck_proto::stripe::Scheme;
+use potluck_proto::verdict::Verdict;
 
 use super::check::Census;
 use super::goods::Compared;
 use super::nodes::Nodes;
 use crate::cli::screen::Screen;
 use crate::cli::table::{Cell, Table};
+use crate::cli::verdict::painted;
 use crate::human;
 use crate::session::Home;
 
@@ -63,6 +65,10 @@ impl<'a> Teller<'a> {
         self.screen.remark(format!("{time}  {name} {text}"))
     }
 
+    pub(super) fn verdict(&mut self, verdict: &Verdict) -> io::Result<()> {
+        self.step("safe?", &painted(self.screen, verdict))
+    }
+
     /// Adds a remark to the previous step.
     pub(super) fn note(&self, text: &str) -> io::Result<()> {
         let text = self.screen.paint(text, Style::new().dimmed());
@@ -73,7 +79,7 @@ impl<'a> Teller<'a> {
     pub(super) fn holdings(&self, nodes: &Nodes, census: &Census, doomed: &[NodeId]) -> io::Result<()> {
         let mut rows: Vec<(String, NodeId, (u64, u64))> =
             nodes.zones().into_iter().map(|(node, zone)| (zone, node, census.of(node))).collect();
-        rows.sort();
+        rows.sort_by_cached_key(|(zone, node, _)| (zone.clone(), nodes.label(*node)));
         let most = rows.iter().map(|(_, _, (_, bytes))| *bytes).max().unwrap_or(0).max(1);
         let mut table = Table::new(18, &[2, 3]);
         table.head(&["zone", "node", "shards", "bytes"]);
@@ -85,7 +91,7 @@ impl<'a> Teller<'a> {
             let shown = if zone == last { String::new() } else { zone.clone() };
             table.row([
                 shown.into(),
-                node.short().into(),
+                nodes.label(node).into(),
                 shards.to_string().into(),
                 human::size(bytes).into(),
                 Cell::styled(bar, style),
@@ -155,14 +161,14 @@ pub(super) fn how_to_go_on(screen: &Screen, nodes: &mut Nodes, home: &Home) -> a
     let node_token = nodes.invite(InviteKind::Node)?;
     let vault_token = nodes.invite(InviteKind::Vault)?;
     let pages: Vec<String> =
-        nodes.running().filter_map(|node| node.core().http).map(|page| format!("http://{page}/metrics")).collect();
+        nodes.running().filter_map(|node| node.core().http).map(|page| format!("http://{page}/")).collect();
     if screen.json {
         screen.object(&serde_json::json!({
             "program": program.to_string_lossy(),
             "home": home.path().to_string_lossy(),
             "node_token": node_token.to_string(),
             "vault_token": vault_token.to_string(),
-            "metrics": pages,
+            "metrics": pages.iter().map(|page| format!("{page}metrics")).collect::<Vec<_>>(),
         }))?;
         return Ok(());
     }
@@ -173,20 +179,21 @@ The dead nodes are back, with empty disks, and the cluster runs on until you pre
 
   alias potluck={program}
   export POTLUCK_HOME={home}
+  potluck status
   potluck ls -l
   potluck cluster status
   potluck put README.md docs/
   potluck get -r / {folder}/restored
 
 Another node, from an invite:
-  potluck node join --data {folder}/node-13 --listen 127.0.0.1:0 --http off --run \\
+  potluck node join --data {folder}/node-13 --listen 127.0.0.1:0 --http off --name yard --run \\
     {node_token}
 
 Another vault, from an invite:
   potluck vault create --name second --no-passphrase \\
     --token {vault_token}
 
-Metrics, a page for each node:
+Each node shows the cluster in a browser, and has /metrics:
   {pages}",
         program = program.display(),
         home = home.path().display(),
