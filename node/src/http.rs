@@ -1,39 +1,30 @@
-//! The node's HTTP page: `/metrics` for Prometheus, `/healthz` for supervisors, `/api/v1/status` for anyone.
+//! The node's HTTP server: a page for people, metrics for Prometheus, `/healthz` for supervisors, JSON for scripts.
 //!
-//! It is read-only and unauthenticated, and meant for this machine or a monitoring network. It never reads a request
-//! body, and answers one request per connection.
+//! It is read-only. It never reads a request body, and answers one request per connection. [`Access`] says which
+//! callers get a [`Report`]. All other paths are open.
 //!
 //! Slow clients cannot block `/healthz`. The request has a short timeout and the response a longer one. At the
 //! connection limit, a new connection evicts the oldest idle one.
 
-use std::{
-    collections::VecDeque,
-    future::Future,
-    io,
-    net::SocketAddr,
-    pin::Pin,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-    task::{Context, Poll, ready},
-    time::Duration,
-};
+mod access;
+mod files;
+mod listener;
+mod stream;
+
+use std::{io, sync::Arc, time::Duration};
 
 use axum::{
     Json, Router,
-    extract::State,
-    http::{HeaderValue, StatusCode, header},
+    extract::{ConnectInfo, State},
+    http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header},
     response::{IntoResponse, Response},
     routing::get,
-    serve::Listener,
 };
-use tokio::{
-    io::{AsyncRead, AsyncWrite, ReadBuf},
-    net::{TcpListener, TcpStream},
-    sync::oneshot,
-    time::{Instant, Sleep, sleep_until},
-};
+use futures_util::future::BoxFuture;
+use tokio::net::TcpListener;
+
+use self::listener::{Bounded, Line};
+pub use self::{access::Access, files::FileError};
 
 /// Most connections at once: a few scrapers, supervisors and people, and as many slow clients. Each holds a file
 /// descriptor, which the store needs too.
@@ -45,6 +36,9 @@ pub const REQUEST_TIME: Duration = Duration::from_secs(3);
 /// Timeout from accepting a connection to sending the last byte of the response.
 pub const CONNECTION_TIME: Duration = Duration::from_secs(10);
 
+/// Longest wait of `/api/v1/status` for a current verdict. It outlasts one call to a silent member.
+const STATUS_WAIT: Duration = Duration::from_secs(4);
+
 #[derive(Clone, Copy)]
 struct Limits {
     connections: usize,
@@ -54,6 +48,52 @@ struct Limits {
 
 const LIMITS: Limits =
     Limits { connections: CONNECTION_LIMIT, request_time: REQUEST_TIME, connection_time: CONNECTION_TIME };
+
+/// The page's files: path, type and text. They hold no data, so a browser can load them and then ask for the token.
+const ASSETS: [(&str, &str, &str); 5] = [
+    ("/", "text/html; charset=utf-8", include_str!("page/index.html")),
+    ("/page.css", "text/css; charset=utf-8", include_str!("page/page.css")),
+    ("/draw.js", "text/javascript; charset=utf-8", include_str!("page/draw.js")),
+    ("/refresh.js", "text/javascript; charset=utf-8", include_str!("page/refresh.js")),
+    ("/icon.svg", "image/svg+xml", include_str!("page/icon.svg")),
+];
+
+/// The path and the type of each report.
+const REPORTS: [(&str, &str, Report); 4] = [
+    ("/api/v1/cluster", "application/json", Report::Cluster),
+    ("/api/v1/activity", "application/json", Report::Activity),
+    ("/metrics/cluster", prometheus::TEXT_FORMAT, Report::ClusterMetrics),
+    ("/sd", "application/json", Report::Discovery),
+];
+
+/// The headers of every response. The policy admits only the page's own files, and lets no script turn text into HTML.
+const HEADERS: [(HeaderName, &str); 5] = [
+    (header::CONNECTION, "close"),
+    (header::CACHE_CONTROL, "no-store"),
+    (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
+    (header::REFERRER_POLICY, "no-referrer"),
+    (
+        header::CONTENT_SECURITY_POLICY,
+        "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
+         base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'",
+    ),
+];
+
+const NOT_FOUND: &str = "here are /, /metrics, /metrics/cluster, /sd, /healthz, /api/v1/status, /api/v1/cluster and \
+                         /api/v1/activity\n";
+
+/// A text that only this machine and the token's holders may read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Report {
+    /// The verdict and the members, as JSON.
+    Cluster,
+    /// This node's history and events, as JSON.
+    Activity,
+    /// The whole cluster in Prometheus' text format.
+    ClusterMetrics,
+    /// The members as targets of Prometheus' HTTP discovery.
+    Discovery,
+}
 
 /// The page's contents. A method is called for every request and must not block.
 pub trait Page: Send + Sync + 'static {
@@ -68,35 +108,75 @@ pub trait Page: Send + Sync + 'static {
 
     /// The node's state.
     fn status(&self) -> serde_json::Value;
+
+    /// The text of a report, or one sentence that says why there is none.
+    fn report(&self, _: Report) -> Result<String, String> {
+        Err("this page knows no cluster".into())
+    }
+
+    /// Waits until the figures of the cluster are current, for less than [`CONNECTION_TIME`].
+    fn freshen(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async {})
+    }
+}
+
+/// As [`serve_with`], without a token and without TLS.
+pub async fn serve(
+    listener: TcpListener,
+    page: Arc<dyn Page>,
+    stop: impl Future<Output = ()> + Send + 'static,
+) -> io::Result<()> {
+    serve_with(listener, page, Access::default(), stop).await
 }
 
 /// Serves `page` until `stop` resolves, then finishes open requests within [`CONNECTION_TIME`].
 ///
 /// # Errors
 /// Only if the listener is unusable. A failed connection does not affect others.
-pub async fn serve(
+pub async fn serve_with(
     listener: TcpListener,
     page: Arc<dyn Page>,
+    access: Access,
     stop: impl Future<Output = ()> + Send + 'static,
 ) -> io::Result<()> {
-    serve_within(listener, page, stop, LIMITS).await
+    serve_within(listener, page, access, stop, LIMITS).await
 }
 
 async fn serve_within(
     listener: TcpListener,
     page: Arc<dyn Page>,
+    access: Access,
     stop: impl Future<Output = ()> + Send + 'static,
     limits: Limits,
 ) -> io::Result<()> {
-    let routes = Router::new()
+    let mut routes = Router::new()
         .route("/metrics", get(metrics))
         .route("/healthz", get(health))
         .route("/api/v1/status", get(status))
-        .fallback(async || (StatusCode::NOT_FOUND, "here are /metrics, /healthz and /api/v1/status\n"))
-        .layer(axum::middleware::map_response(one_request))
-        .with_state(page);
-    let listener = Bounded { listener, limits, open: VecDeque::new() };
-    axum::serve(listener, routes).with_graceful_shutdown(stop).await
+        .fallback(async || (StatusCode::NOT_FOUND, NOT_FOUND));
+    for (path, kind, text) in ASSETS {
+        routes = routes.route(path, get(move || async move { ([(header::CONTENT_TYPE, kind)], text) }));
+    }
+    for (path, kind, report) in REPORTS {
+        let (page, access) = (page.clone(), access.clone());
+        let answer = move |ConnectInfo(line): ConnectInfo<Line>, headers: HeaderMap| async move {
+            if let Err(refusal) = access.admit(&line.caller(), &headers) {
+                return refusal.into_response();
+            }
+            if report != Report::Activity {
+                line.hold();
+                page.freshen().await;
+            }
+            match page.report(report) {
+                Ok(text) => ([(header::CONTENT_TYPE, kind)], text).into_response(),
+                Err(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")).into_response(),
+            }
+        };
+        routes = routes.route(path, get(answer));
+    }
+    let routes = routes.layer(axum::middleware::map_response(add_headers)).with_state(page);
+    let listener = Bounded::new(listener, access.tls, limits);
+    axum::serve(listener, routes.into_make_service_with_connect_info::<Line>()).with_graceful_shutdown(stop).await
 }
 
 async fn metrics(State(page): State<Arc<dyn Page>>) -> impl IntoResponse {
@@ -110,109 +190,15 @@ async fn health(State(page): State<Arc<dyn Page>>) -> (StatusCode, String) {
     }
 }
 
-async fn status(State(page): State<Arc<dyn Page>>) -> Json<serde_json::Value> {
+async fn status(ConnectInfo(line): ConnectInfo<Line>, State(page): State<Arc<dyn Page>>) -> Json<serde_json::Value> {
+    line.hold();
+    let _ = tokio::time::timeout(STATUS_WAIT, page.freshen()).await;
     Json(page.status())
 }
 
-async fn one_request(mut response: Response) -> Response {
-    response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+async fn add_headers(mut response: Response) -> Response {
+    response.headers_mut().extend(HEADERS.map(|(name, value)| (name, HeaderValue::from_static(value))));
     response
-}
-
-/// A listener that always accepts, and evicts an old connection at the limit.
-struct Bounded {
-    listener: TcpListener,
-    limits: Limits,
-    /// The connections, oldest first; some may have ended.
-    open: VecDeque<Open>,
-}
-
-/// The listener's end of a connection. Dropping it ends the connection.
-struct Open {
-    held: oneshot::Sender<()>,
-    /// Whether the answer has begun.
-    answered: Arc<AtomicBool>,
-}
-
-impl Bounded {
-    /// At the limit, closes the oldest connection that has sent no request, or failing that the oldest.
-    fn make_room(&mut self) {
-        self.open.retain(|open| !open.held.is_closed());
-        if self.open.len() >= self.limits.connections {
-            let dawdler = self.open.iter().position(|open| !open.answered.load(Ordering::Relaxed));
-            self.open.remove(dawdler.unwrap_or(0));
-        }
-    }
-}
-
-impl Listener for Bounded {
-    type Io = Connection;
-    type Addr = SocketAddr;
-
-    async fn accept(&mut self) -> (Connection, SocketAddr) {
-        let (stream, address) = Listener::accept(&mut self.listener).await;
-        self.make_room();
-        let ((held, ended), answered) = (oneshot::channel(), Arc::new(AtomicBool::new(false)));
-        self.open.push_back(Open { held, answered: answered.clone() });
-        let now = Instant::now();
-        let deadline = Box::pin(sleep_until(now + self.limits.request_time));
-        (Connection { stream, deadline, end: now + self.limits.connection_time, ended, answered }, address)
-    }
-
-    fn local_addr(&self) -> io::Result<SocketAddr> {
-        self.listener.local_addr()
-    }
-}
-
-/// A TCP connection whose reads and writes fail after its deadline, and once the listener has dropped its end.
-struct Connection {
-    stream: TcpStream,
-    /// The request's deadline at first, then the whole connection's.
-    deadline: Pin<Box<Sleep>>,
-    end: Instant,
-    ended: oneshot::Receiver<()>,
-    answered: Arc<AtomicBool>,
-}
-
-impl Connection {
-    /// Turns a pending poll into an error once the connection has timed out or been evicted.
-    fn bounded<T>(&mut self, polled: Poll<io::Result<T>>, cx: &mut Context<'_>) -> Poll<io::Result<T>> {
-        if polled.is_ready() {
-            return polled;
-        }
-        if Pin::new(&mut self.ended).poll(cx).is_pending() {
-            ready!(self.deadline.as_mut().poll(cx));
-        }
-        Poll::Ready(Err(io::ErrorKind::TimedOut.into()))
-    }
-}
-
-impl AsyncRead for Connection {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let polled = Pin::new(&mut self.stream).poll_read(cx, buf);
-        self.bounded(polled, cx)
-    }
-}
-
-impl AsyncWrite for Connection {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        if !self.answered.swap(true, Ordering::Relaxed) {
-            let end = self.end;
-            self.deadline.as_mut().reset(end);
-        }
-        let polled = Pin::new(&mut self.stream).poll_write(cx, bytes);
-        self.bounded(polled, cx)
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let polled = Pin::new(&mut self.stream).poll_flush(cx);
-        self.bounded(polled, cx)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let polled = Pin::new(&mut self.stream).poll_shutdown(cx);
-        self.bounded(polled, cx)
-    }
 }
 
 #[cfg(test)]

@@ -64,6 +64,9 @@ pub enum StartError {
         /// The system's error.
         source: std::io::Error,
     },
+    /// The HTTP page's token or certificate.
+    #[error(transparent)]
+    Access(#[from] http::FileError),
     /// The operating system.
     #[error("{0}")]
     Io(#[from] std::io::Error),
@@ -320,11 +323,12 @@ async fn serve_page(
     let failed = |source| StartError::Http { address, source };
     let listener = TcpListener::bind(address).await.map_err(failed)?;
     let bound = listener.local_addr().map_err(failed)?;
+    let access = http::Access::open(&config.data, bound.ip())?;
     tasks.spawn(async move {
         let stopped = async move {
             let _ = stopping.wait_for(|stop| *stop).await;
         };
-        if let Err(error) = http::serve(listener, page, stopped).await {
+        if let Err(error) = http::serve_with(listener, page, access, stopped).await {
             tracing::error!(%error, "the HTTP page has ended");
         }
     });

@@ -1,14 +1,18 @@
-//! The contents of a node's HTTP page: progress while it starts, then its metrics, health and status.
+//! The contents of a node's HTTP page: progress while it starts, then its metrics, health, status and reports.
+//!
+//! `page/` holds the files that a browser loads.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use potluck_proto::id::NodeId;
+use potluck_proto::verdict::Verdict;
 use potluck_proto::wire;
 
 use crate::core::Core;
-use crate::http::Page;
+use crate::http::{Page, Report};
 use crate::store::segments::recovery::Progress;
 use crate::{reach, upkeep};
 
@@ -24,6 +28,14 @@ impl NodePage {
     /// Switches from showing progress to showing the running node.
     pub(crate) fn runs(&self, core: Arc<Core>) {
         let _ = self.running.set(core);
+    }
+
+    /// The running node, or a sentence about its start. The page's script knows that sentence by its first words.
+    fn core(&self) -> Result<&Arc<Core>, String> {
+        self.running.get().ok_or_else(|| {
+            let (read, segments) = self.opening.now();
+            format!("the node is starting: {read} of the log's {segments} segments are read")
+        })
     }
 }
 
@@ -48,10 +60,7 @@ impl Page for NodePage {
     }
 
     fn health(&self) -> Result<(), String> {
-        let Some(core) = self.running.get() else {
-            let (read, segments) = self.opening.now();
-            return Err(format!("the node is starting: {read} of the log's {segments} segments are read"));
-        };
+        let core = self.core()?;
         if core.store.is_closed() {
             return Err("nothing can be stored here any more: the log says why; a restart may help".into());
         }
@@ -66,12 +75,35 @@ impl Page for NodePage {
 
     fn status(&self) -> serde_json::Value {
         match self.running.get() {
-            Some(core) => status_json(&core.status()),
+            Some(core) => {
+                let mut status = status_json(&core.status());
+                status["verdict"] = core.verdict_json();
+                status
+            }
             None => {
                 let (read, segments) = self.opening.now();
-                serde_json::json!({ "starting": { "segments_read": read, "segments": segments } })
+                let verdict = Verdict::pending("the node is starting");
+                serde_json::json!({ "starting": { "segments_read": read, "segments": segments }, "verdict": verdict })
             }
         }
+    }
+
+    fn report(&self, report: Report) -> Result<String, String> {
+        let core = self.core()?;
+        Ok(match report {
+            Report::Cluster => core.cluster_json().to_string(),
+            Report::Activity => core.activity_json().to_string(),
+            Report::ClusterMetrics => core.cluster_metrics(),
+            Report::Discovery => core.discovery_json().to_string(),
+        })
+    }
+
+    fn freshen(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async {
+            if let Some(core) = self.running.get() {
+                core.await_overview().await;
+            }
+        })
     }
 }
 
@@ -165,7 +197,9 @@ mod tests {
         page.opening.begin(64);
         (0..12).for_each(|_| _ = page.opening.step());
         assert_eq!(page.health().unwrap_err(), "the node is starting: 12 of the log's 64 segments are read");
-        assert_eq!(page.status(), serde_json::json!({ "starting": { "segments_read": 12, "segments": 64 } }));
+        assert_eq!(page.status()["starting"], serde_json::json!({ "segments_read": 12, "segments": 64 }));
+        assert_eq!(page.status()["verdict"]["answer"], "unknown");
+        assert_eq!(page.report(Report::Cluster).err(), page.health().err());
         assert!(page.metrics().starts_with('#'));
     }
 }

@@ -1,12 +1,18 @@
 //! The page over real loopback sockets.
 
+use std::{collections::VecDeque, fs, net::SocketAddr};
+
+use axum::serve::Listener;
+use rustls::{ServerConfig, crypto::aws_lc_rs, server::ResolvesServerCertUsingSni};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
+    net::TcpStream,
     sync::oneshot,
     task::JoinHandle,
     time::timeout,
 };
 
+use super::access::{Caller, Refusal};
 use super::*;
 
 /// Longer than anything here takes, even on a busy machine.
@@ -28,6 +34,10 @@ impl Page for Sample {
     fn status(&self) -> serde_json::Value {
         serde_json::json!({ "shards": 7 })
     }
+
+    fn freshen(&self) -> BoxFuture<'_, ()> {
+        Box::pin(tokio::time::sleep(Duration::from_millis(1500)))
+    }
 }
 
 struct Served {
@@ -40,13 +50,17 @@ struct Served {
 const PATIENT: Limits = Limits { connections: CONNECTION_LIMIT, request_time: PATIENCE, connection_time: PATIENCE };
 
 async fn served(health: Result<(), String>, limits: Limits) -> Served {
+    served_with(health, Access::default(), limits).await
+}
+
+async fn served_with(health: Result<(), String>, access: Access, limits: Limits) -> Served {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let (stop, stopped) = oneshot::channel();
     let until = async move {
         let _ = stopped.await;
     };
-    let task = tokio::spawn(serve_within(listener, Arc::new(Sample { health }), until, limits));
+    let task = tokio::spawn(serve_within(listener, Arc::new(Sample { health }), access, until, limits));
     Served { address, stop, task }
 }
 
@@ -72,7 +86,7 @@ async fn pages() {
     assert!(get_path(served.address, "/healthz").await.ends_with("\r\n\r\nok\n"));
     let status = get_path(served.address, "/api/v1/status").await;
     assert!(status.contains("application/json") && status.ends_with("{\"shards\":7}"), "{status}");
-    assert!(get_path(served.address, "/").await.starts_with("HTTP/1.1 404"));
+    assert!(get_path(served.address, "/other").await.starts_with("HTTP/1.1 404"));
     let post = exchange(served.address, "POST /metrics HTTP/1.1\r\nhost: n\r\ncontent-length: 0\r\n\r\n").await;
     assert!(post.starts_with("HTTP/1.1 405"), "{post}");
     assert!(exchange(served.address, "\0\u{1}\u{2}nonsense\r\n\r\n").await.starts_with("HTTP/1.1 400"));
@@ -135,7 +149,7 @@ async fn an_answer_may_take_longer_than_the_request() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let limits = Limits { request_time: Duration::ZERO, ..PATIENT };
-    let mut bounded = Bounded { listener, limits, open: VecDeque::new() };
+    let mut bounded = Bounded::new(listener, None, limits);
     let (caller, (mut connection, _)) = tokio::join!(TcpStream::connect(address), Listener::accept(&mut bounded));
     assert_eq!(connection.read_u8().await.unwrap_err().kind(), io::ErrorKind::TimedOut);
     connection.write_all(b"answer").await.unwrap();
@@ -150,4 +164,105 @@ async fn stopping_does_not_wait_for_callers_who_dawdle() {
     assert!(get_path(served.address, "/healthz").await.ends_with("ok\n"));
     served.stop.send(()).unwrap();
     timeout(PATIENCE, served.task).await.expect("it stops").unwrap().unwrap();
+}
+
+#[tokio::test]
+async fn waiting_for_other_nodes_may_take_longer_than_the_request() {
+    let served = served(Ok(()), Limits { request_time: Duration::from_secs(1), ..PATIENT }).await;
+    let report = exchange(served.address, "GET /sd HTTP/1.1\r\nhost: localhost\r\n\r\n");
+    let (status, report) = tokio::join!(get_path(served.address, "/api/v1/status"), report);
+    assert!(status.starts_with("HTTP/1.1 200") && report.starts_with("HTTP/1.1 503"), "{status}{report}");
+}
+
+const TOKEN: &str = "0123456789abcdefXYZ";
+
+/// The access that follows from a data folder with these files.
+fn access_of(files: &[(&str, &str)]) -> Result<Access, FileError> {
+    let folder = tempfile::tempdir().unwrap();
+    files.iter().for_each(|(name, text)| fs::write(folder.path().join(name), text).unwrap());
+    Access::open(folder.path(), [127, 0, 0, 1].into())
+}
+
+/// Decides a request without TLS. `headers` are separated by `|`.
+fn admit(access: &Access, from: &str, headers: &str) -> Result<(), Refusal> {
+    let pairs = headers.split('|').filter_map(|line| line.split_once(": "));
+    let headers = pairs.map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap())).collect();
+    access.admit(&Caller { address: from.parse().unwrap(), encrypted: false }, &headers)
+}
+
+#[test]
+fn only_this_machine_needs_no_token() {
+    let access = access_of(&[("http.token", &format!("\u{feff}# ours\r\n \"{TOKEN}\" \r\n"))]).unwrap();
+    for (from, headers) in [
+        ("127.0.0.1", "host: LocalHost:4702"),
+        ("::1", "host: [::1]:4702|origin: http://[::1]:4702"),
+        ("::ffff:127.0.0.1", "host: 127.0.0.2"),
+    ] {
+        assert_eq!(admit(&access, from, headers), Ok(()), "{headers}");
+    }
+    for (from, headers) in [
+        ("192.0.2.1", "host: localhost"),
+        ("127.0.0.1", ""),
+        ("127.0.0.1", "host: localhost.example"),
+        ("127.0.0.1", "host: 127.0.0.1.example:4702"),
+        ("127.0.0.1", "host: example@localhost"),
+        ("127.0.0.1", "host: localhost|x-forwarded-for: 192.0.2.1"),
+    ] {
+        let with = |token: &str| admit(&access, from, &format!("{headers}|authorization: bearer {token}"));
+        assert_eq!(admit(&access, from, headers), Err(Refusal::Token), "{headers}");
+        assert_eq!([with(TOKEN), with(&TOKEN[..18]), with("")], [Ok(()), Err(Refusal::Token), Err(Refusal::Token)]);
+        assert_eq!(admit(&Access::default(), from, headers), Err(Refusal::NoToken));
+    }
+    for origin in ["null", "http://localhost:8000", "https://other.example"] {
+        let headers = format!("host: localhost:4702|origin: {origin}|authorization: Bearer {TOKEN}");
+        assert_eq!(admit(&access, "127.0.0.1", &headers), Err(Refusal::Origin));
+    }
+}
+
+#[test]
+fn a_node_that_listens_beyond_loopback_makes_one_token() {
+    let folder = tempfile::tempdir().unwrap();
+    let (path, open) =
+        (folder.path().join("http.token"), |ip: [u8; 4]| Access::open(folder.path(), ip.into()).unwrap());
+    open([127, 0, 0, 1]);
+    assert!(!path.exists());
+    let first = open([0; 4]);
+    assert_eq!(std::os::unix::fs::MetadataExt::mode(&path.metadata().unwrap()) & 0o777, 0o600);
+    let headers = format!("authorization: Bearer {}", fs::read_to_string(path).unwrap().trim());
+    assert_eq!([first, open([0; 4])].map(|access| admit(&access, "192.0.2.1", &headers)), [Ok(()), Ok(())]);
+}
+
+#[test]
+fn a_bad_file_is_named_with_its_fault() {
+    let certificate = ("http.crt", "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n");
+    for (files, fault) in [
+        (&[("http.token", "\n")][..], "http.token: it must hold one line"),
+        (&[("http.token", "short")], "http.token: a token has 16 to"),
+        (&[("http.token", "a token with some blanks")], "without blanks"),
+        (&[certificate], "http.key: it is missing"),
+        (&[("http.key", "")], "http.crt: it is missing"),
+        (&[("http.crt", "words"), ("http.key", "")], "http.crt: it holds no"),
+        (&[certificate, ("http.key", certificate.1)], "http.key: it holds no"),
+        (&[certificate, ("http.key", "Proc-Type: 4,ENCRYPTED")], "http.key: it has a passphrase"),
+    ] {
+        let error = access_of(files).err().unwrap().to_string();
+        assert!(error.contains(fault), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn a_handshake_is_bounded_like_a_request() {
+    let config = ServerConfig::builder_with_provider(aws_lc_rs::default_provider().into());
+    let config = config.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
+    let config = Arc::new(config.with_cert_resolver(Arc::new(ResolvesServerCertUsingSni::new())));
+    let never = Limits { request_time: 2 * PATIENCE, ..PATIENT };
+    for limits in [Limits { request_time: Duration::from_secs(1), ..never }, Limits { connections: 1, ..never }] {
+        let mut access = Access::default();
+        access.tls = Some(config.clone().into());
+        let served = served_with(Ok(()), access, limits).await;
+        let mut stalled = TcpStream::connect(served.address).await.unwrap();
+        stalled.write_all(&[0x16, 3, 1]).await.unwrap();
+        assert!(get_path(served.address, "/healthz").await.ends_with("ok\n"));
+        is_cut_off(stalled).await;
+    }
 }

@@ -1,0 +1,118 @@
+//! The page's token, certificate and key in the data folder. No message quotes their contents.
+
+use std::{
+    fs::{self, File},
+    io,
+    path::{Path, PathBuf},
+};
+
+use potluck_proto::{
+    durable,
+    text::{self, Text, TextError},
+};
+use rand::TryRng;
+use rustls::{
+    ServerConfig,
+    crypto::aws_lc_rs,
+    pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject},
+};
+
+const TOKEN: &str = "http.token";
+const CERTIFICATE: &str = "http.crt";
+const KEY: &str = "http.key";
+
+/// Longest file, in bytes. A long chain of certificates has a tenth of it.
+const FILE_LIMIT: u64 = 128 << 10;
+
+/// Fewest and most characters of a token. Nothing slows down guessing, so a token must be long.
+const TOKEN_LENGTHS: (usize, usize) = (16, 512);
+
+/// A file of the page that cannot be used. It is left as it is.
+#[derive(Debug, thiserror::Error)]
+#[error("{}: {why}", path.display())]
+pub struct FileError {
+    path: PathBuf,
+    why: String,
+}
+
+fn fault(path: &Path, why: impl ToString) -> FileError {
+    FileError { path: path.into(), why: why.to_string() }
+}
+
+/// The hash of the token, if there is one.
+pub(super) fn token(folder: &Path) -> Result<Option<blake3::Hash>, FileError> {
+    let path = &folder.join(TOKEN);
+    let Some(text) = read(path, "text in UTF-8")? else { return Ok(None) };
+    let [line] = text.lines().collect::<Vec<_>>()[..] else {
+        return Err(fault(path, "it must hold one line with the token: correct the file, or delete it"));
+    };
+    let token = text::bare(line.as_str().map_err(|error| fault(path, error))?);
+    let (fewest, most) = TOKEN_LENGTHS;
+    if !(fewest..=most).contains(&token.len()) || !token.bytes().all(|byte| byte.is_ascii_graphic()) {
+        let rule = format!("a token has {fewest} to {most} ASCII characters, without blanks");
+        return Err(fault(path, format!("{rule}: 'openssl rand -hex 16' makes one")));
+    }
+    Ok(Some(blake3::hash(token.as_bytes())))
+}
+
+/// Saves a new token, and returns its hash. A failure is only logged: a node with an unwritable disk still serves.
+pub(super) fn make_token(folder: &Path) -> Option<blake3::Hash> {
+    let (path, mut random) = (folder.join(TOKEN), [0; 16]);
+    let drawn = rand::rngs::SysRng.try_fill_bytes(&mut random).map_err(io::Error::other);
+    let token = format!("{:032x}", u128::from_le_bytes(random));
+    if let Err(error) = drawn.and_then(|()| durable::replace(&path, format!("{token}\n").as_bytes())) {
+        tracing::error!(%error, file = %path.display(), "no token can be saved: only this machine can see the page");
+        return None;
+    }
+    tracing::info!(file = %path.display(), "other machines need the token in this file to see the page");
+    Some(blake3::hash(token.as_bytes()))
+}
+
+/// The settings for TLS, if the folder has a certificate.
+pub(super) fn tls(folder: &Path) -> Result<Option<ServerConfig>, FileError> {
+    let (chain_path, key_path) = (&folder.join(CERTIFICATE), &folder.join(KEY));
+    let missing = |path| fault(path, format!("it is missing: TLS needs both {CERTIFICATE} and {KEY}"));
+    let (chain, key) = match (read(chain_path, "PEM")?, read(key_path, "PEM")?) {
+        (None, None) => return Ok(None),
+        (chain, key) => (chain.ok_or_else(|| missing(chain_path))?, key.ok_or_else(|| missing(key_path))?),
+    };
+    let chain = CertificateDer::pem_slice_iter(&unindented(&chain)).collect::<Result<Vec<_>, _>>().unwrap_or_default();
+    if chain.is_empty() {
+        return Err(fault(chain_path, "it holds no certificate in PEM (BEGIN CERTIFICATE), or a damaged one"));
+    }
+    if ["BEGIN ENCRYPTED", ",ENCRYPTED"].iter().any(|mark| key.lossy().contains(mark)) {
+        return Err(fault(key_path, "it has a passphrase: remove that with 'openssl pkey'"));
+    }
+    let key = PrivateKeyDer::from_pem_slice(&unindented(&key))
+        .map_err(|_| fault(key_path, "it holds no private key in PEM, or a damaged one"))?;
+    let config = ServerConfig::builder_with_provider(aws_lc_rs::default_provider().into())
+        .with_safe_default_protocol_versions()
+        .and_then(|config| config.with_no_client_auth().with_single_cert(chain, key));
+    config.map(Some).map_err(|error| match error {
+        rustls::Error::InconsistentKeys(_) => {
+            fault(key_path, format!("it is not the key of the first certificate in {CERTIFICATE}"))
+        }
+        rustls::Error::InvalidCertificate(why) => {
+            fault(chain_path, format!("the first certificate is not valid X.509 of version 3 ({why})"))
+        }
+        _ => fault(key_path, "the key cannot be used: it must be ECDSA, Ed25519, or RSA of at least 2048 bits"),
+    })
+}
+
+fn unindented(text: &Text) -> Vec<u8> {
+    text.lines().map(|line| line.bytes).collect::<Vec<_>>().join(&b'\n')
+}
+
+/// Reads a file that should be in `format`. A link to nowhere is an error: it must not turn TLS off in silence.
+fn read(path: &Path, format: &str) -> Result<Option<Text>, FileError> {
+    if fs::symlink_metadata(path).is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
+        return Ok(None);
+    }
+    if !fs::metadata(path).map_err(|error| fault(path, error))?.is_file() {
+        return Err(fault(path, "it is not a plain file"));
+    }
+    match Text::read(File::open(path).map_err(|error| fault(path, error))?, FILE_LIMIT) {
+        Err(TextError::Nul(_)) => Err(fault(path, format!("it is a binary file: convert it to {format}"))),
+        read => read.map(Some).map_err(|error| fault(path, error)),
+    }
+}

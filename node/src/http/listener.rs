@@ -1,0 +1,155 @@
+//! Accepts connections, and bounds their number and their time. A TLS handshake counts as a part of the request.
+
+use std::{
+    collections::VecDeque,
+    io,
+    net::SocketAddr,
+    pin::Pin,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    task::{Context, Poll, ready},
+};
+
+use axum::{
+    extract::connect_info::Connected,
+    serve::{IncomingStream, Listener},
+};
+use tokio::{
+    io::{AsyncRead, AsyncWrite, ReadBuf},
+    net::TcpListener,
+    sync::oneshot,
+    time::{Instant, Sleep, sleep_until},
+};
+use tokio_rustls::TlsAcceptor;
+
+use super::{Limits, access::Caller, stream::Stream};
+
+/// A listener that always accepts, and evicts an old connection at the limit.
+pub(super) struct Bounded {
+    listener: TcpListener,
+    tls: Option<TlsAcceptor>,
+    limits: Limits,
+    /// The connections, oldest first; some may have ended.
+    open: VecDeque<Open>,
+}
+
+/// The listener's end of a connection. Dropping it ends the connection.
+struct Open {
+    held: oneshot::Sender<()>,
+    /// Whether the answer has begun, or the work on it.
+    answered: Arc<AtomicBool>,
+}
+
+impl Bounded {
+    pub(super) fn new(listener: TcpListener, tls: Option<TlsAcceptor>, limits: Limits) -> Self {
+        Self { listener, tls, limits, open: VecDeque::new() }
+    }
+
+    /// At the limit, closes the oldest connection that has sent no request, or failing that the oldest.
+    fn make_room(&mut self) {
+        self.open.retain(|open| !open.held.is_closed());
+        if self.open.len() >= self.limits.connections {
+            let dawdler = self.open.iter().position(|open| !open.answered.load(Ordering::Relaxed));
+            self.open.remove(dawdler.unwrap_or(0));
+        }
+    }
+}
+
+impl Listener for Bounded {
+    type Io = Connection;
+    type Addr = SocketAddr;
+
+    async fn accept(&mut self) -> (Connection, SocketAddr) {
+        let (stream, address) = Listener::accept(&mut self.listener).await;
+        let stream = Stream::new(stream, self.tls.clone());
+        self.make_room();
+        let ((held, ended), answered) = (oneshot::channel(), Arc::new(AtomicBool::new(false)));
+        self.open.push_back(Open { held, answered: answered.clone() });
+        let now = Instant::now();
+        let deadline = Box::pin(sleep_until(now + self.limits.request_time));
+        (Connection { stream, deadline, end: now + self.limits.connection_time, ended, answered }, address)
+    }
+
+    fn local_addr(&self) -> io::Result<SocketAddr> {
+        self.listener.local_addr()
+    }
+}
+
+/// A connection whose reads and writes fail after its deadline, and once the listener has dropped its end.
+pub(super) struct Connection {
+    stream: Stream,
+    /// The request's deadline at first, then the whole connection's.
+    deadline: Pin<Box<Sleep>>,
+    end: Instant,
+    ended: oneshot::Receiver<()>,
+    answered: Arc<AtomicBool>,
+}
+
+impl Connection {
+    /// Turns a pending poll into an error once the connection has timed out or been evicted.
+    fn bounded<T>(&mut self, polled: Poll<io::Result<T>>, cx: &mut Context<'_>) -> Poll<io::Result<T>> {
+        if polled.is_ready() {
+            return polled;
+        }
+        if self.answered.load(Ordering::Relaxed) && self.deadline.deadline() != self.end {
+            self.deadline.as_mut().reset(self.end);
+        }
+        if !self.ended.is_terminated() && Pin::new(&mut self.ended).poll(cx).is_pending() {
+            ready!(self.deadline.as_mut().poll(cx));
+        }
+        Poll::Ready(Err(io::ErrorKind::TimedOut.into()))
+    }
+}
+
+impl AsyncRead for Connection {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let polled = self.stream.poll(cx, |stream, cx| stream.poll_read(cx, buf));
+        self.bounded(polled, cx)
+    }
+}
+
+impl AsyncWrite for Connection {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        self.answered.store(true, Ordering::Relaxed);
+        let polled = self.stream.poll(cx, |stream, cx| stream.poll_write(cx, bytes));
+        self.bounded(polled, cx)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let polled = self.stream.poll(cx, |stream, cx| stream.poll_flush(cx));
+        self.bounded(polled, cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let polled = self.stream.poll(cx, |stream, cx| stream.poll_shutdown(cx));
+        self.bounded(polled, cx)
+    }
+}
+
+/// A request's view of its connection.
+#[derive(Clone)]
+pub(super) struct Line {
+    address: SocketAddr,
+    encrypted: Arc<AtomicBool>,
+    answered: Arc<AtomicBool>,
+}
+
+impl Line {
+    pub(super) fn caller(&self) -> Caller {
+        Caller { address: self.address.ip(), encrypted: self.encrypted.load(Ordering::Relaxed) }
+    }
+
+    /// Ends the request's short timeout. An answer that waits for other nodes needs the connection's longer one.
+    pub(super) fn hold(&self) {
+        self.answered.store(true, Ordering::Relaxed);
+    }
+}
+
+impl Connected<IncomingStream<'_, Bounded>> for Line {
+    fn connect_info(incoming: IncomingStream<'_, Bounded>) -> Self {
+        let Connection { stream, answered, .. } = incoming.io();
+        Self { address: *incoming.remote_addr(), encrypted: stream.encrypted.clone(), answered: answered.clone() }
+    }
+}

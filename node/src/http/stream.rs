@@ -1,0 +1,70 @@
+//! A connection's bytes, with TLS if the caller begins with a handshake.
+//!
+//! Both kinds share the port, so a certificate breaks no health check and no scraper. The handshake runs within the
+//! first read, and so never holds up the listener.
+
+use std::{
+    io,
+    pin::Pin,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    task::{Context, Poll, ready},
+};
+
+use futures_util::future::BoxFuture;
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    net::TcpStream,
+};
+use tokio_rustls::TlsAcceptor;
+
+/// The first byte of a TLS handshake. No HTTP request begins with it.
+const HANDSHAKE: u8 = 0x16;
+
+pub(super) trait Duplex: AsyncRead + AsyncWrite + Send {}
+
+impl<T: AsyncRead + AsyncWrite + Send> Duplex for T {}
+
+type Opened = Pin<Box<dyn Duplex>>;
+
+pub(super) struct Stream {
+    opening: BoxFuture<'static, io::Result<Opened>>,
+    opened: Option<io::Result<Opened>>,
+    /// Set once a handshake has succeeded.
+    pub(super) encrypted: Arc<AtomicBool>,
+}
+
+impl Stream {
+    pub(super) fn new(tcp: TcpStream, tls: Option<TlsAcceptor>) -> Self {
+        let encrypted = Arc::new(AtomicBool::new(false));
+        Self { opening: Box::pin(open(tcp, tls, encrypted.clone())), opened: None, encrypted }
+    }
+
+    /// Finishes the handshake, if there is one, and then polls `operation`.
+    pub(super) fn poll<T>(
+        &mut self,
+        cx: &mut Context<'_>,
+        operation: impl FnOnce(Pin<&mut dyn Duplex>, &mut Context<'_>) -> Poll<io::Result<T>>,
+    ) -> Poll<io::Result<T>> {
+        let opened = match &mut self.opened {
+            Some(opened) => opened,
+            none => none.insert(ready!(self.opening.as_mut().poll(cx))),
+        };
+        operation(opened.as_mut().map_err(|error| error.kind())?.as_mut(), cx)
+    }
+}
+
+async fn open(tcp: TcpStream, tls: Option<TlsAcceptor>, encrypted: Arc<AtomicBool>) -> io::Result<Opened> {
+    let mut first = [0];
+    if let Some(tls) = tls
+        && tcp.peek(&mut first).await? == 1
+        && first == [HANDSHAKE]
+    {
+        let stream = tls.accept(tcp).await?;
+        encrypted.store(true, Ordering::Relaxed);
+        return Ok(Box::pin(stream));
+    }
+    Ok(Box::pin(tcp))
+}

@@ -1,0 +1,212 @@
+// Draws the node's answers. Every string becomes a text node, never HTML. The verdict is the node's: none is made here.
+"use strict";
+
+const HOUR_MS = 3_600_000;
+const CHART_HOURS = 48;
+// The order of the machines: those that need a look come first.
+const STATES = ["lost", "excluded", "away", "full", "leaving", "up"];
+// The rows that each table shows until its button is pressed.
+const FIRST_ROWS = { machines: 10, zones: 5, vaults: 3, hours: 0, events: 6 };
+
+// ---- words ---------------------------------------------------------------------------------------------------------
+
+const sum = (items, key) => items.reduce((total, item) => total + item[key], 0);
+const count = (number, noun) => `${number} ${noun}${number === 1 ? "" : "s"}`;
+const percent = (part, whole) => (whole > 0 ? Math.min(100, (100 * part) / whole) : 0);
+const short = (id) => id.slice(0, 8);
+const alphabetical = new Intl.Collator("en", { numeric: true }).compare;
+const DATE = new Intl.DateTimeFormat([], { month: "short", day: "numeric", hour: "numeric", minute: "2-digit" });
+
+// Rounds as the commands do.
+function size(bytes) {
+  const units = ["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
+  for (; bytes >= (units[0] === "B" ? 1024 : 999.95) && units.length > 1; units.shift()) bytes /= 1024;
+  return `${Number(bytes.toFixed(bytes < 99.95 ? 1 : 0))}\u00a0${units[0]}`;
+}
+
+function duration(ms) {
+  const minutes = Math.ceil(ms / 60_000);
+  if (minutes < 120) return count(minutes, "minute");
+  const hours = Math.round(minutes / 60);
+  return hours < 48 ? count(hours, "hour") : hours < 365 * 24 ? count(Math.round(hours / 24), "day") : "Over a year";
+}
+
+// ---- elements ------------------------------------------------------------------------------------------------------
+
+const byId = (id) => document.getElementById(id);
+const present = (children) => children.flat(Infinity).filter(Boolean);
+
+// el("p.quiet", "text", child). Children that are false, null or empty are left out.
+function el(kind, ...children) {
+  const [tag, ...classes] = kind.split(".");
+  const element = document.createElement(tag);
+  if (classes.length) element.className = classes.join(" ");
+  element.append(...present(children));
+  return element;
+}
+
+// Changes only what differs. So a refresh keeps the selection and a screen reader's place.
+function patch(shown, wanted) {
+  const [olds, news] = [[...shown.childNodes], [...wanted.childNodes]];
+  news.forEach((node, at) => {
+    const old = olds[at];
+    if (!old) shown.append(node);
+    else if (old.isEqualNode(node)) return;
+    else if (old.cloneNode().isEqualNode(node.cloneNode())) patch(old, node);
+    else old.replaceWith(node);
+  });
+  olds.slice(news.length).forEach((old) => old.remove());
+}
+
+const put = (id, ...children) => patch(byId(id), el("div", children));
+
+function sized(side, part, whole) {
+  const span = el("span");
+  span.style[side] = part > 0 ? `max(2px, ${percent(part, whole).toFixed(1)}%)` : 0;
+  return span;
+}
+
+const bar = (part, whole, tone = "") => el(`span.bar.${tone}`, sized("width", part, whole));
+const fill = (used, room) =>
+  [bar(used, room, used > 0.9 * room ? "full" : ""), el("small", size(used), " of ", size(room))];
+const time = (ms) => el("time", isNaN(new Date(ms)) ? "unknown" : DATE.format(ms));
+const zoneName = (zone) => (zone ? ['"', el("bdi", zone), '"'] : "no zone");
+
+function table(id, titles, items, cells, none) {
+  const button = document.querySelector(`[aria-controls=${id}]`);
+  const isOpen = button.getAttribute("aria-expanded") === "true";
+  const labels = FIRST_ROWS[id]
+    ? [`Show all ${items.length} ${id}`, `Show fewer ${id}`]
+    : [`Show the ${id}`, `Hide the ${id}`];
+  button.hidden = items.length <= FIRST_ROWS[id];
+  patch(button, el("span", labels[Number(isOpen)]));
+  const heading = (scope, content) => Object.assign(el("th", content), { scope });
+  const row = ([first, ...rest]) => el("tr", heading("row", first), rest.map((cell) => el("td", cell)));
+  const rows = (isOpen ? items : items.slice(0, FIRST_ROWS[id])).map(cells).map(row);
+  const whole = el("table", el("thead", el("tr", titles.map((title) => heading("col", title)))), el("tbody", rows));
+  whole.setAttribute("aria-label", id);
+  put(id, rows.length ? whole : el("p.quiet", none));
+}
+
+// ---- sections ------------------------------------------------------------------------------------------------------
+
+function drawVerdict({ answer, text, advice }) {
+  // The first words are the answer, and are set large.
+  const lead = text.match(/^[\w ]{2,20}[.,:](?= |$)/)?.[0] ?? "";
+  byId("verdict").className = answer;
+  put("answer", lead && el("strong", lead), text.slice(lead.length));
+  put("advice", advice);
+  document.title = lead ? `${lead.slice(0, -1)} · Potluck` : "Potluck";
+}
+
+function drawBears({ verdict, stripes_by_spare: bySpare, at_risk_bytes: atRisk, unreadable_bytes: unreadable }) {
+  const total = bySpare.reduce((one, other) => one + other, 0);
+  const unsaid = { yes: "Nothing stored", no: "None" }[verdict.answer] ?? "Not known";
+  const share = (blocks, spare) => blocks > 0 && [
+    bar(blocks, total, spare === 0 ? "careful" : ""),
+    el("small", `${count(blocks, "block")} with ${count(spare, "piece")} to spare`),
+  ];
+  put("bears",
+    el("p.figure", verdict.may_fail === null ? unsaid : verdict.may_fail ? count(verdict.may_fail, "machine") : "None"),
+    unreadable > 0 && el("p", el("strong.no", `${size(unreadable)} cannot be read.`)),
+    atRisk > 0 && el("p", el("strong.careful", `${size(atRisk)} at risk.`)),
+    bySpare.map(share));
+}
+
+function drawRepair({ repair: { left_ms: left, reasons }, majority, verdict }) {
+  const open = reasons.filter((reason) => reason.stripes > 0);
+  const busy = open.some(({ reason }) => reason === "repairing") ? "At work" : "Waiting";
+  const state = open.length ? busy : verdict.answer === "yes" ? "Nothing to do" : "No work known";
+  put("repair",
+    el("p.figure", left > 0 ? `${duration(left)} left` : state),
+    !majority && el("p", el("strong.careful", "This node reaches at most half of the machines.")),
+    // The node's text begins with a bare number.
+    open.map(({ text, stripes, bytes }) =>
+      el("p.quiet", el("bdi", text.replace(/^\d+/, count(stripes, "block"))), `. To rebuild: ${size(bytes)}.`)));
+}
+
+function drawRoom({ used_bytes: used, capacity_bytes: capacity, vaults, members }) {
+  const takers = members.filter((member) => member.state === "up");
+  const free = Math.max(0, sum(takers, "capacity_bytes") - sum(takers, "used_bytes"));
+  put("room", el("p.figure", `${size(free)} free`), fill(used, capacity),
+    el("p.quiet", "Free room counts only on machines that are up."));
+  const cells = ({ vault, used_bytes: used, quota_bytes: quota }) =>
+    [el("code", short(vault)), quota === null ? el("small", `${size(used)}, no quota`) : fill(used, quota)];
+  const largest = [...vaults].sort((one, other) => other.used_bytes - one.used_bytes);
+  table("vaults", ["Vault", "Used"], largest, cells, "No vault is known to store anything here.");
+}
+
+// A machine that does not answer has not told its use.
+const answers = (member) => member.state !== "away" && member.state !== "lost";
+
+function drawMachines({ members, node }) {
+  const rank = (member) => STATES.indexOf(member.state);
+  const sorted = [...members].sort((one, other) => rank(one) - rank(other) || alphabetical(one.label, other.label));
+  const tally = STATES.map((state) => [members.filter((member) => member.state === state).length, state]).reverse();
+  put("census",
+    el("p.figure", tally.filter(([number]) => number).map((pair) => pair.join("\u00a0")).join(", ")),
+    el("div.dots", sorted.map((member) => el(`span.dot.${member.state}`))));
+  table("machines", ["Machine", "State", "Used"], sorted, (member) => [
+    [el("bdi", member.label), el("small", "in ", zoneName(member.zone), member.id === node && " · this machine")],
+    [el(`span.dot.${member.state}`), member.state, el("small", member.reached)],
+    answers(member) ? fill(member.used_bytes, member.capacity_bytes) : el("small", "not known"),
+  ]);
+}
+
+function drawZones({ members }) {
+  const zones = new Map(members.map(({ zone }) => [zone, { zone, there: [], missing: [] }]));
+  for (const member of members) zones.get(member.zone)[answers(member) ? "there" : "missing"].push(member);
+  const order = (one, other) => other.missing.length - one.missing.length || alphabetical(one.zone, other.zone);
+  table("zones", ["Zone", "Used"], [...zones.values()].sort(order), ({ zone, there, missing }) => [
+    [zoneName(zone), el("small", `${there.length} of ${there.length + missing.length} reached`)],
+    there.length ? fill(sum(there, "used_bytes"), sum(there, "capacity_bytes")) : el("small", "not known"),
+  ]);
+}
+
+function drawOwn({ disk, scrub, audits, reached }) {
+  const fact = (title, ...content) => el("div", el("dt", title), el("dd", content));
+  const faults = (number, text) => (number > 0 ? el("strong.warn", text) : text);
+  put("own",
+    fact("Disk", disk.full && el("strong.full", "Full. "), `${size(disk.used_bytes)} of ${size(disk.capacity_bytes)}`,
+      bar(disk.used_bytes, disk.capacity_bytes, disk.full ? "full" : ""),
+      el("small", `${size(disk.trash_bytes)} in the trash`)),
+    fact("Scrub: rereads its own disk",
+      scrub.progress === null ? "Resting" : [`${Math.floor(100 * scrub.progress)}% done`, bar(scrub.progress, 1)],
+      el("small", faults(scrub.damaged, `${count(scrub.damaged, "damaged piece")} found`))),
+    fact("Audits: tests other machines", `${audits.passed} passed`,
+      el("small", faults(audits.failed, `${audits.failed} failed`), `, ${audits.unanswered} unanswered`)),
+    fact("Reached", reached));
+}
+
+function drawHours({ hours }) {
+  // An hour in which the node was off stays a gap.
+  const byAge = new Map(hours.map((hour) => [Math.round((hours.at(-1).start_ms - hour.start_ms) / HOUR_MS), hour]));
+  const slots = Array.from({ length: CHART_HOURS }, (_, at) => byAge.get(CHART_HOURS - 1 - at));
+  const series = { in_bytes: "Received", out_bytes: "Sent", scrubbed_bytes: "Reread", used_bytes: "Stored" };
+  put("charts", Object.entries(series).map(([key, title]) => {
+    const values = slots.map((hour) => hour?.[key] ?? 0);
+    const peak = Math.max(...values);
+    return el("figure",
+      el("figcaption", title, el("small", peak ? [`up to ${size(peak)}`, key !== "used_bytes" && " an hour"] : "nothing")),
+      el("div.chart", values.map((value) => sized("height", value, peak))),
+      el("small.ends", el("span", `${CHART_HOURS} hours ago`), el("span", "now")));
+  }));
+  table("hours", ["Hour", ...Object.values(series), "Audits"], [...hours].reverse(),
+    (hour) => [time(hour.start_ms), ...Object.keys(series).map((key) => size(hour[key])), `${hour.audits}`]);
+}
+
+function drawEvents({ events }) {
+  const words = { warn: "Warning: ", error: "Error: " };
+  const cells = ({ time_ms: ms, level, text }) =>
+    [time(ms), [words[level] && el(`strong.${level}`, words[level]), text]];
+  table("events", ["When", "What"], events, cells, "Nothing has happened yet.");
+}
+
+function drawAll(cluster, activity) {
+  const label = cluster.members.find((member) => member.id === cluster.node)?.label ?? short(cluster.node);
+  put("where", `Cluster ${short(cluster.cluster)}, seen from `, el("bdi", label));
+  drawVerdict(cluster.verdict);
+  for (const draw of [drawBears, drawRepair, drawRoom, drawMachines, drawZones]) draw(cluster);
+  for (const draw of [drawOwn, drawHours, drawEvents]) draw(activity);
+  byId("details").hidden = false;
+}
