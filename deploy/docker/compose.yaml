@@ -18,26 +18,31 @@ x-environment: &environment
 services:
   node1:
     <<: *node
+    hostname: node1
     environment: {<<: *environment, POTLUCK_ADVERTISE: "172.30.47.11:4701", POTLUCK_ZONE: one}
     volumes: ["node1:/data"]
     networks: {potluck: {ipv4_address: 172.30.47.11}}
   node2:
     <<: *node
+    hostname: node2
     environment: {<<: *environment, POTLUCK_ADVERTISE: "172.30.47.12:4701", POTLUCK_ZONE: two}
     volumes: ["node2:/data"]
     networks: {potluck: {ipv4_address: 172.30.47.12}}
   node3:
     <<: *node
+    hostname: node3
     environment: {<<: *environment, POTLUCK_ADVERTISE: "172.30.47.13:4701", POTLUCK_ZONE: three}
     volumes: ["node3:/data"]
     networks: {potluck: {ipv4_address: 172.30.47.13}}
   node4:
     <<: *node
+    hostname: node4
     environment: {<<: *environment, POTLUCK_ADVERTISE: "172.30.47.14:4701", POTLUCK_ZONE: four}
     volumes: ["node4:/data"]
     networks: {potluck: {ipv4_address: 172.30.47.14}}
   node5:
     <<: *node
+    hostname: node5
     environment: {<<: *environment, POTLUCK_ADVERTISE: "172.30.47.15:4701", POTLUCK_ZONE: five}
     volumes: ["node5:/data"]
     networks: {potluck: {ipv4_address: 172.30.47.15}}
@@ -48,6 +53,7 @@ services:
     volumes:
       - ./prometheus.yml:/etc/prometheus/prometheus.yml:ro
       - ../prometheus/potluck-alerts.yml:/etc/prometheus/potluck-alerts.yml:ro
+      - ./tokens:/etc/prometheus/tokens:ro
       - prometheus:/prometheus
     ports: ["127.0.0.1:9090:9090"]
     networks: [potluck]

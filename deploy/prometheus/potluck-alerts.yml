@@ -1,110 +1,230 @@
-# Severity `page` should wake somebody; `look` can wait until morning.
+# Severity `page` should wake somebody; `look` can wait until morning. Each alert links to its section of RUNBOOK.md.
+# Set the external label `potluck_docs` to the address of the folder where you publish that file, with a final slash.
 groups:
   - name: potluck
     rules:
-      - alert: PotluckUnreadableStripes
-        expr: sum(potluck_stripes{state="unreadable"}) > 0
+      # When each target of /metrics/cluster last answered. This remembers the cluster of a silent target, until the
+      # target is removed from the configuration.
+      - record: potluck:target
+        expr: >-
+          topk by (job, instance) (1, timestamp(potluck_cluster_majority) or last_over_time(potluck:target[1d]))
+          and on (job, instance) up
+
+      # The targets with recent figures: 1 if the target reaches a majority, else 0.
+      - record: potluck:fresh
+        expr: potluck_cluster_majority and potluck_cluster_age_seconds < 300
+
+      # The targets that count. One that is cut off counts only if no other reaches a majority.
+      - record: potluck:witness
+        expr: potluck:fresh == on (cluster) group_left () max by (cluster) (potluck:fresh)
+
+      - record: potluck:verdict
+        expr: >-
+          (potluck_cluster_verdict == 1 and on (job, instance) potluck:witness)
+          * on (job, instance) group_left (text, advice) potluck_cluster_verdict_info
+
+      - record: potluck:member
+        expr: >-
+          group by (cluster, id, name, state) (potluck_cluster_member_info and on (job, instance) potluck:witness == 1)
+
+      # Older nodes report a risk without its size. That counts as one byte.
+      - record: potluck:at_risk_bytes
+        expr: >-
+          max by (cluster) (potluck_cluster_at_risk_bytes > 0 and on (job, instance) potluck:witness)
+          or max by (cluster)
+          (potluck:verdict{answer="careful"} and on (job, instance) potluck_cluster_spare_shards_min)
+          or 0 * max by (cluster) (potluck:witness)
+
+      - record: potluck:short_stripes
+        expr: max by (cluster, reason) (potluck_cluster_short_stripes and on (job, instance) potluck:witness)
+
+      - alert: PotluckClusterDark
+        expr: >-
+          (group by (cluster) (potluck:target) unless on (cluster) potluck:fresh)
+          or (max(up{job=~"potluck.*"}) == 0 unless on () potluck:target)
         for: 5m
         labels:
           severity: page
         annotations:
-          summary: "{{ $value }} stripes cannot be read: fewer than k of their holders are reachable"
-          description: "Bring the offline nodes back. Do not declare any of them lost before that."
+          summary: "no target{{ with $labels.cluster }} of cluster {{ . }}{{ end }} answers"
+          description: "The cluster is dark, or Prometheus is cut off from it."
+          runbook_url: "{{ $externalLabels.potluck_docs }}RUNBOOK.md#potluckclusterdark"
 
-      - alert: PotluckDataAtRisk
-        expr: sum(potluck_stripes{state="at_risk"}) > 0
-        for: 30m
+      - alert: PotluckNoVerdict
+        expr: absent(potluck:target) unless max(up{job=~"potluck.*"}) == 0
+        for: 15m
         labels:
           severity: page
         annotations:
-          summary: "{{ $value }} stripes have had few shards to spare for half an hour"
-          description: "Repair is not catching up. Check the repair queue, and look for offline or full nodes."
+          summary: "Prometheus scrapes no /metrics/cluster"
+          description: "No alert about data can fire. Add two targets, with their tokens."
+          runbook_url: "{{ $externalLabels.potluck_docs }}RUNBOOK.md#potlucknoverdict"
+
+      - alert: PotluckMajorityLost
+        expr: max by (cluster) (potluck:fresh) == 0
+        for: 5m
+        labels:
+          severity: page
+        annotations:
+          summary: "no target of cluster {{ $labels.cluster }} reaches a majority of the machines"
+          description: "Repair stands still, and backups may fail. Bring machines back, or fix the network."
+          runbook_url: "{{ $externalLabels.potluck_docs }}RUNBOOK.md#potluckmajoritylost"
+
+      - alert: PotluckUnreadableStripes
+        expr: group by (cluster) (potluck:verdict{answer="no"})
+        for: 5m
+        labels:
+          severity: page
+        annotations:
+          summary: "data in cluster {{ $labels.cluster }} cannot be read"
+          description: >-
+            {{ range printf "topk(1, potluck:verdict{cluster=%q,answer='no'})" $labels.cluster | query -}}
+            {{ .Labels.text }}{{ with .Labels.advice }} {{ . }}{{ end }}{{ end }}
+          runbook_url: "{{ $externalLabels.potluck_docs }}RUNBOOK.md#potluckunreadablestripes"
+
+      - alert: PotluckDataAtRisk
+        # A fall of less than 1 % does not count, and neither does a short dip while nodes count again.
+        expr: >-
+          potluck:at_risk_bytes > 0.99 * max_over_time(potluck:at_risk_bytes[3h])
+          and quantile_over_time(0.1, potluck:at_risk_bytes[3h]) > 0 and potluck:at_risk_bytes offset 3h > 0
+          and on (cluster) potluck:verdict{answer="careful"}
+        for: 5m
+        labels:
+          severity: page
+        annotations:
+          summary: "the risk to data in cluster {{ $labels.cluster }} has not fallen for three hours"
+          description: >-
+            {{ range printf "topk(1, potluck:verdict{cluster=%q,answer='careful'})" $labels.cluster | query -}}
+            {{ .Labels.text }}{{ with .Labels.advice }} {{ . }}{{ end }}{{ end }}
+          runbook_url: "{{ $externalLabels.potluck_docs }}RUNBOOK.md#potluckdataatrisk"
+
+      - alert: PotluckCannotSee
+        expr: >-
+          (up{job=~"potluck-cluster.*"} or up and on (job, instance) potluck:target)
+          unless on (job, instance)
+          (potluck:fresh == 1 and on (job, instance) potluck_cluster_verdict{answer="unknown"} == 0)
+        for: 30m
+        labels:
+          severity: look
+        annotations:
+          summary: "cannot see the cluster through {{ $labels.instance }}"
+          description: "This says nothing about the data. The alerts rely on the other target meanwhile."
+          runbook_url: "{{ $externalLabels.potluck_docs }}RUNBOOK.md#potluckcannotsee"
 
       - alert: PotluckMalformedStripes
-        expr: sum(potluck_stripes{state="malformed"}) > 0
+        expr: max by (cluster) (potluck:short_stripes{reason="malformed"}) > 0
         labels:
           severity: look
         annotations:
           summary: "{{ $value }} stripes hold shards that do not match their header; they are not repaired"
           description: "The client that wrote them is faulty or malicious."
+          runbook_url: "{{ $externalLabels.potluck_docs }}RUNBOOK.md#potluckmalformedstripes"
 
       - alert: PotluckNodeDown
-        expr: up{job="potluck"} == 0
+        # Targets from /sd carry cluster and id, so a machine that merely sleeps is left out.
+        expr: up{job="potluck"} == 0 unless on (cluster, id) potluck:member{state=~"away|lost"}
         for: 10m
         labels:
           severity: look
         annotations:
-          summary: "{{ $labels.instance }} does not answer"
-          description: "Its shards count as missing until it is back."
+          summary: "{{ $labels.instance }} is not scraped"
+          description: "The alerts about its disk and its clock cannot fire."
+          runbook_url: "{{ $externalLabels.potluck_docs }}RUNBOOK.md#potlucknodedown"
 
       - alert: PotluckMembersUnreachable
-        expr: max(potluck_members) - min(potluck_members_up) > 0
+        expr: potluck:member{state="away"} unless on (cluster, id) potluck:member{state!="away"}
+        for: 2d
+        labels:
+          severity: look
+        annotations:
+          summary: "{{ $labels.name }} has been away for two days"
+          description: "If it will not come back, say so with `potluck node lost {{ $labels.id }}`."
+          runbook_url: "{{ $externalLabels.potluck_docs }}RUNBOOK.md#potluckmembersunreachable"
+
+      - alert: PotluckMemberLost
+        expr: potluck:member{state="lost"}
+        for: 10m
+        labels:
+          severity: look
+        annotations:
+          summary: "the cluster has given up {{ $labels.name }}"
+          description: "Start it again, or remove it for good with `potluck node evict {{ $labels.id }}`."
+          runbook_url: "{{ $externalLabels.potluck_docs }}RUNBOOK.md#potluckmemberlost"
+
+      - alert: PotluckMemberExcluded
+        expr: potluck:member{state="excluded"}
         for: 1h
         labels:
           severity: look
         annotations:
-          summary: "up to {{ $value }} members have been unreachable from some node for an hour"
-          description: "If one will not come back, say so with `potluck node lost ID`."
+          summary: "{{ $labels.name }} has failed audits and gets no new shards"
+          description: "Ask its owner to check the disk."
+          runbook_url: "{{ $externalLabels.potluck_docs }}RUNBOOK.md#potluckmemberexcluded"
 
       - alert: PotluckNodeFull
-        expr: potluck_node_full == 1
-        for: 10m
+        expr: potluck:member{state="full"}
+        for: 1h
         labels:
           severity: look
         annotations:
-          summary: "{{ $labels.instance }} takes no new shards"
+          summary: "{{ $labels.name }} takes no new shards"
           description: "Offer more space, or add a node. Its data stays readable."
+          runbook_url: "{{ $externalLabels.potluck_docs }}RUNBOOK.md#potlucknodefull"
 
       - alert: PotluckClusterFillsUp
-        # Trash that can be deleted on demand counts as free.
-        expr: (sum(potluck_node_used_bytes + potluck_node_trash_bytes) - (sum(potluck_node_trash_ready_bytes) or vector(0))) / sum(potluck_node_capacity_bytes) > 0.85
+        expr: >-
+          max by (cluster) (potluck_cluster_used_bytes / (potluck_cluster_capacity_bytes > 0) and potluck:witness)
+          > 0.85
         for: 1h
         labels:
           severity: look
         annotations:
           summary: "{{ $value | humanizePercentage }} of the offered space is taken"
           description: "Add a node before repair runs out of room."
+          runbook_url: "{{ $externalLabels.potluck_docs }}RUNBOOK.md#potluckclusterfillsup"
 
       - alert: PotluckRepairStuck
-        expr: sum(potluck_repair_queue) > 0 and sum(increase(potluck_repaired_shards_total[1h])) == 0
-        # Longer than the default repair_lazy_after, for which repair waits for offline nodes.
-        for: 4d
+        # Four days are longer than the default repair_lazy_after, for which repair waits for offline nodes.
+        expr: >-
+          potluck:short_stripes{reason!="away"} >= potluck:short_stripes offset 4d
+          and min_over_time(potluck:short_stripes[4d]) > 0
+        for: 1h
         labels:
           severity: look
         annotations:
-          summary: "{{ $value }} stripes wait for repair, and no shard was rebuilt for four days"
-          description: "Too few nodes are up for the scheme, space has run out, or the network is partitioned."
+          summary: "{{ $value }} stripes wait for repair, no fewer than four days ago ({{ $labels.reason }})"
+          description: "`potluck cluster status` says what repair waits for."
+          runbook_url: "{{ $externalLabels.potluck_docs }}RUNBOOK.md#potluckrepairstuck"
 
       - alert: PotluckRepairNeedsYou
-        expr: sum by (reason) (potluck_short_stripes{reason=~"full|quota|malformed"}) > 0
         # The other reasons clear by themselves, or when nodes come back.
+        expr: potluck:short_stripes{reason=~"full|quota|malformed"} > 0
         for: 6h
         labels:
           severity: look
         annotations:
-          summary: >-
-            {{ $value }} stripes have lacked shards for hours, and repair cannot change that ({{ $labels.reason }})
-          description: >-
-            full: no node has room for what they lack: offer more space, or add nodes. quota: nodes refuse it, as a
-            vault has used up its quota: raise that, or update these nodes. malformed: a faulty program stored them:
-            store the files anew that `potluck check` names.
+          summary: "{{ $value }} stripes have lacked shards for hours ({{ $labels.reason }})"
+          description: "Repair cannot change that. `potluck cluster status` says what helps."
+          runbook_url: "{{ $externalLabels.potluck_docs }}RUNBOOK.md#potluckrepairneedsyou"
 
       - alert: PotluckFewZones
-        expr: max(potluck_few_zones) > 0
+        expr: max by (cluster) (potluck_few_zones) > 0
         for: 1d
         labels:
           severity: look
         annotations:
           summary: "there are too few zones to survive the loss of one"
           description: "One zone may hold more shards of a stripe than the stripe can lose. Add nodes in new zones."
+          runbook_url: "{{ $externalLabels.potluck_docs }}RUNBOOK.md#potluckfewzones"
 
       - alert: PotluckCorruptShards
-        expr: sum by (instance, found_by) (increase(potluck_corrupt_shards_total[1d])) > 0
+        expr: sum by (cluster, name, instance, found_by) (increase(potluck_corrupt_shards_total[1d])) > 0
         labels:
           severity: look
         annotations:
           summary: "{{ $labels.instance }}: shards failed their hash in the last day (found by {{ $labels.found_by }})"
           description: "They are rebuilt from other nodes. More than a few mean that the disk is failing."
+          runbook_url: "{{ $externalLabels.potluck_docs }}RUNBOOK.md#potluckcorruptshards"
 
       - alert: PotluckDiskFails
         expr: increase(potluck_store_failures_total[1d]) > 0
@@ -115,6 +235,7 @@ groups:
           description: >-
             No acknowledged data is lost, and the node continues in a new segment. Check the system log, and consider
             replacing the disk.
+          runbook_url: "{{ $externalLabels.potluck_docs }}RUNBOOK.md#potluckdiskfails"
 
       - alert: PotluckLogGaps
         expr: potluck_store_gaps > 0
@@ -125,6 +246,7 @@ groups:
           description: >-
             The missing data is rebuilt from other nodes. A power cut can leave a gap that held no acknowledged data.
             Stop the node and run `potluck node fsck` for details.
+          runbook_url: "{{ $externalLabels.potluck_docs }}RUNBOOK.md#potluckloggaps"
 
       - alert: PotluckSurveyOld
         expr: potluck_survey_age_seconds > 3600
@@ -134,14 +256,16 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has not surveyed its stripes for {{ $value | humanizeDuration }}"
           description: "Its stripe counts are out of date."
+          runbook_url: "{{ $externalLabels.potluck_docs }}RUNBOOK.md#potlucksurveyold"
 
       - alert: PotluckHeadsBehind
-        expr: sum(potluck_heads{state="behind"}) > 0
+        expr: sum by (cluster) (potluck_heads{state="behind"}) > 0
         labels:
           severity: look
         annotations:
           summary: "vaults may have lost their newest commits: a quorum of their old head replicas is gone"
           description: "Each vault's owner must confirm its state before any of its data is deleted."
+          runbook_url: "{{ $externalLabels.potluck_docs }}RUNBOOK.md#potluckheadsbehind"
 
       - alert: PotluckKeyInUseTwice
         expr: increase(potluck_identity_conflicts_total[1h]) > 0
@@ -150,9 +274,11 @@ groups:
         annotations:
           summary: "another process runs with the key of {{ $labels.instance }}"
           description: "Two copies of one data folder are running: stop one. `potluck node status` shows the other."
+          runbook_url: "{{ $externalLabels.potluck_docs }}RUNBOOK.md#potluckkeyinusetwice"
 
       - alert: PotluckClockWrong
-        expr: abs(potluck_clock_offset_seconds) > 60 or abs(potluck_clock_seconds - timestamp(potluck_clock_seconds)) > 60
+        expr: >-
+          abs(potluck_clock_offset_seconds) > 60 or abs(potluck_clock_seconds - timestamp(potluck_clock_seconds)) > 60
         for: 10m
         labels:
           severity: look
@@ -163,13 +289,17 @@ groups:
           description: >-
             Set it right: invites, and device tokens with an end, run out too early or too late by it. Where all nodes
             are named, the clock of Prometheus' own machine is wrong.
+          runbook_url: "{{ $externalLabels.potluck_docs }}RUNBOOK.md#potluckclockwrong"
 
       # Needs the key `metrics` in the profile of `potluck run`, and node_exporter.
       - alert: PotluckBackupOverdue
-        expr: time() - potluck_run_success_time_seconds > 2 * 86400 or potluck_run_end_time_seconds unless potluck_run_success_time_seconds
+        expr: >-
+          time() - potluck_run_success_time_seconds > 2 * 86400
+          or potluck_run_end_time_seconds unless potluck_run_success_time_seconds
         for: 1h
         labels:
           severity: look
         annotations:
-          summary: "no backup of {{ $labels.instance }} has succeeded for two days"
+          summary: "{{ $labels.instance }}: no run of {{ or $labels.profile `its profile` }} has succeeded for two days"
           description: "See the output of its last `potluck run`: `journalctl --user -u 'potluck*'`."
+          runbook_url: "{{ $externalLabels.potluck_docs }}RUNBOOK.md#potluckbackupoverdue"

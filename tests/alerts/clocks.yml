@@ -24,7 +24,9 @@ tests:
             exp_annotations:
               summary: "the clock of attic is 3d 0h 0m 0s off, by the other nodes' clocks or by Prometheus'"
               description: "Set it right: invites, and device tokens with an end, run out too early or too late by it. Where all nodes are named, the clock of Prometheus' own machine is wrong."
+              runbook_url: RUNBOOK.md#potluckclockwrong
           - exp_labels: { severity: look, instance: barn }
             exp_annotations:
               summary: "the clock of barn is 2h 0m 0s off, by the other nodes' clocks or by Prometheus'"
               description: "Set it right: invites, and device tokens with an end, run out too early or too late by it. Where all nodes are named, the clock of Prometheus' own machine is wrong."
+              runbook_url: RUNBOOK.md#potluckclockwrong

@@ -5,8 +5,9 @@
 
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use potluck_node::metrics::{Description, Kind};
+use potluck_proto::verdict::State;
 use serde_json::Value;
 
 /// One query of a panel, a template variable or an alert.
@@ -45,34 +46,64 @@ pub fn dashboard() -> Result<Vec<Query>> {
     Ok(queries)
 }
 
-/// Every alert rule. The file is read line by line, so each expression must be on one line.
+/// Every alert rule.
 pub fn alerts() -> Result<Vec<Query>> {
-    let text = std::fs::read_to_string(deploy().join("prometheus/potluck-alerts.yml"))?;
-    let mut queries = Vec::new();
-    let mut title = "";
-    for line in text.lines().map(str::trim) {
-        if let Some(name) = line.strip_prefix("- alert: ") {
-            title = name;
-        } else if let Some(expr) = line.strip_prefix("expr: ") {
-            ensure!(expr.len() > 2, "alert {title}: its expression must stand on one line");
-            queries.push(Query { title: title.into(), expr: expr.into(), legend: Vec::new() });
-        }
-    }
-    Ok(queries)
+    rules("alert")
 }
 
-/// `expr` as Grafana sends it with every node chosen and `rate_interval` (e.g. `1m`) as the shortest sensible rate.
-pub fn expand(expr: &str, rate_interval: &str) -> String {
-    expr.replace("$__rate_interval", rate_interval).replace("$node", ".*")
+/// Every recording rule.
+pub fn records() -> Result<Vec<Query>> {
+    rules("record")
+}
+
+/// The text of the rule file.
+pub fn rule_file() -> Result<String> {
+    Ok(std::fs::read_to_string(deploy().join("prometheus/potluck-alerts.yml"))?)
+}
+
+/// Reads the rules by their indentation. An expression stands on one line, or in a folded block.
+fn rules(kind: &str) -> Result<Vec<Query>> {
+    let query = |rule: &str| {
+        let title = rule.lines().next().unwrap_or_default();
+        let mut lines = rule.split_once(" expr: ").with_context(|| format!("{title} has an expression"))?.1.lines();
+        let first = lines.next().filter(|line| *line != ">-");
+        let expr = Vec::from_iter(first.into_iter().chain(lines.map_while(|line| line.strip_prefix("          "))));
+        Ok(Query { title: title.into(), expr: expr.join(" "), legend: Vec::new() })
+    };
+    rule_file()?.split(&format!("- {kind}: ")).skip(1).map(query).collect()
+}
+
+/// The gauges on a page of `/metrics/cluster`, and the recording rules, which may have any of their labels.
+pub fn cluster_gauges(page: &str) -> Result<Vec<Description>> {
+    let gauge = |name: &str, labels| Description { name: name.into(), help: String::new(), kind: Kind::Gauge, labels };
+    let states = [State::Up, State::Away, State::Lost, State::Full, State::Excluded, State::Leaving];
+    let values = |label: &str| match label {
+        "state" => states.map(|state| state.name().to_string()).to_vec(),
+        _ => between(page, &format!(",{label}=\""), "\""),
+    };
+    let labels = |text: &str| {
+        let pairs = text.split(',').filter_map(|pair| pair.split_once("=\""));
+        pairs.map(|(label, _)| (label.to_string(), values(label))).collect()
+    };
+    let served = page.lines().filter_map(|line| line.split_once('{')).map(|(name, rest)| gauge(name, labels(rest)));
+    Ok(served.chain(records()?.iter().map(|record| gauge(&record.title, labels(page)))).collect())
+}
+
+/// `expr` as Grafana sends it with this cluster and every node chosen.
+pub fn expand(expr: &str, cluster: &str) -> String {
+    expr.replace("$__rate_interval", "10s").replace("$cluster", cluster).replace("$node", ".*")
 }
 
 /// Metrics that `potluck run` exports, and nodes do not.
 const RUN: [&str; 2] = ["potluck_run_success_time_seconds", "potluck_run_end_time_seconds"];
 
+/// Labels that Prometheus and `/sd` give to a target.
+const TARGET: [&str; 4] = ["instance", "job", "cluster", "name"];
+
 /// Checks `query` against a node's metrics and returns the faults.
 pub fn faults(query: &Query, known: &[Description]) -> Vec<String> {
     let mut faults = Vec::new();
-    let mut labels: Vec<&str> = vec!["instance", "job"];
+    let mut labels: Vec<&str> = TARGET.to_vec();
     let mut any = false;
     for (name, rest) in names(&query.expr) {
         any = true;
@@ -91,7 +122,7 @@ pub fn faults(query: &Query, known: &[Description]) -> Vec<String> {
             let label = label.trim();
             let value = value.trim_start_matches(['=', '~', '"']).trim_end_matches('"');
             match metric.labels.get(label) {
-                None if label == "instance" || label == "job" => {}
+                None if TARGET.contains(&label) => {}
                 None => faults.push(format!("{name} has no label {label}")),
                 Some(closed) if closed.is_empty() => {}
                 Some(closed) => faults.extend(
@@ -136,7 +167,7 @@ fn names(expr: &str) -> Vec<(&str, &str)> {
         let word = &rest[start..];
         let end = word.find(|c| !in_name(c)).unwrap_or(word.len());
         let (name, behind) = word.split_at(end);
-        if name.starts_with("potluck_") || name == "up" {
+        if name.starts_with("potluck_") || name.starts_with("potluck:") || name == "up" {
             found.push((name, behind));
         }
         rest = behind;

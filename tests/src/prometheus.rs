@@ -7,7 +7,7 @@ use std::{
     fs::File,
     io::{Read, Write},
     net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream},
-    path::{Path, PathBuf},
+    path::Path,
     process::{Child, Command, Stdio},
     time::{Duration, Instant},
 };
@@ -39,16 +39,16 @@ pub struct Prometheus {
 }
 
 impl Prometheus {
-    /// Starts one that scrapes `/metrics` of each of `targets` as job `potluck`, and evaluates `rules` every second.
+    /// Starts one that scrapes `jobs`, the YAML of `scrape_configs`, and evaluates the YAML in `rules` every second.
     /// Returns when it serves.
     ///
     /// # Errors
     /// The program is not installed, or does not serve in time; its log is part of the error.
-    pub fn start(targets: &[SocketAddr], rules: &[PathBuf]) -> Result<Self> {
+    pub fn start(jobs: &str, rules: &str) -> Result<Self> {
         let mut last = None;
         for _ in 0..ATTEMPTS {
             let address = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?;
-            let mut server = Self::spawn(address, targets, rules)?;
+            let mut server = Self::spawn(address, jobs, rules)?;
             match server.wait_until_ready() {
                 Ok(()) => return Ok(server),
                 Err(error) if error.to_string().contains("address already in use") => last = Some(error),
@@ -58,15 +58,11 @@ impl Prometheus {
         Err(last.unwrap_or_else(|| anyhow::anyhow!("no port was tried")))
     }
 
-    fn spawn(address: SocketAddr, targets: &[SocketAddr], rules: &[PathBuf]) -> Result<Self> {
+    fn spawn(address: SocketAddr, jobs: &str, rules: &str) -> Result<Self> {
         let folder = tempfile::tempdir()?;
         let mut config = "global: {scrape_interval: 1s, scrape_timeout: 1s, evaluation_interval: 1s}\n".to_string();
-        let rules: Vec<PathBuf> = rules.iter().map(std::fs::canonicalize).collect::<Result<_, _>>()?;
-        // JSON is valid YAML, so use it for lists and strings.
-        writeln!(config, "rule_files: {}", serde_json::to_string(&rules)?)?;
-        let targets: Vec<String> = targets.iter().map(ToString::to_string).collect();
-        let targets = serde_json::to_string(&targets)?;
-        writeln!(config, "scrape_configs:\n  - job_name: potluck\n    static_configs: [{{targets: {targets}}}]")?;
+        writeln!(config, "rule_files: [rules.yml]\nscrape_configs: {jobs}")?;
+        std::fs::write(folder.path().join("rules.yml"), rules)?;
         let file = folder.path().join("prometheus.yml");
         std::fs::write(&file, config)?;
         let log = File::create(folder.path().join("log"))?;
@@ -88,7 +84,7 @@ impl Prometheus {
             if let Some(status) = self.child.try_wait()? {
                 bail!("prometheus ended with {status}: {}", self.log());
             }
-            if matches!(self.get("/-/ready"), Ok((200, _))) {
+            if matches!(get(self.address, "/-/ready"), Ok((200, _))) {
                 return Ok(());
             }
             ensure!(Instant::now() < deadline, "prometheus does not serve: {}", self.log());
@@ -111,7 +107,7 @@ impl Prometheus {
     /// # Errors
     /// Prometheus refuses the query, or does not answer.
     pub fn query(&self, promql: &str) -> Result<Vec<Value>> {
-        let (status, answer) = self.get(&format!("/api/v1/query?query={}", percent(promql)))?;
+        let (status, answer) = get(self.address, &format!("/api/v1/query?query={}", percent(promql)))?;
         let answer: Value = serde_json::from_str(&answer).with_context(|| format!("{promql}: {answer}"))?;
         ensure!(status == 200 && answer["status"] == "success", "{promql}: {answer}");
         match &answer["data"]["result"] {
@@ -135,19 +131,22 @@ impl Prometheus {
             std::thread::sleep(POLL);
         }
     }
+}
 
-    /// A GET: status and body. HTTP/1.0, so that the answer ends with the connection and is not chunked.
-    fn get(&self, path: &str) -> Result<(u16, String)> {
-        let mut stream = TcpStream::connect_timeout(&self.address, ANSWER_TIME)?;
-        stream.set_read_timeout(Some(ANSWER_TIME))?;
-        stream.set_write_timeout(Some(ANSWER_TIME))?;
-        write!(stream, "GET {path} HTTP/1.0\r\nhost: {}\r\n\r\n", self.address)?;
-        let mut answer = String::new();
-        stream.take(ANSWER_LIMIT).read_to_string(&mut answer)?;
-        let (head, body) = answer.split_once("\r\n\r\n").context("an answer has a head")?;
-        let status = head.split(' ').nth(1).and_then(|status| status.parse().ok()).context("a head has a status")?;
-        Ok((status, body.into()))
-    }
+/// A GET: status and body. HTTP/1.0, so that the answer ends with the connection and is not chunked.
+///
+/// # Errors
+/// No HTTP answer comes in time.
+pub fn get(address: SocketAddr, path: &str) -> Result<(u16, String)> {
+    let mut stream = TcpStream::connect_timeout(&address, ANSWER_TIME)?;
+    stream.set_read_timeout(Some(ANSWER_TIME))?;
+    stream.set_write_timeout(Some(ANSWER_TIME))?;
+    write!(stream, "GET {path} HTTP/1.0\r\nhost: {address}\r\n\r\n")?;
+    let mut answer = String::new();
+    stream.take(ANSWER_LIMIT).read_to_string(&mut answer)?;
+    let (head, body) = answer.split_once("\r\n\r\n").context("an answer has a head")?;
+    let status = head.split(' ').nth(1).and_then(|status| status.parse().ok()).context("a head has a status")?;
+    Ok((status, body.into()))
 }
 
 impl Drop for Prometheus {

@@ -1,6 +1,15 @@
-//! The Prometheus and Grafana files in `deploy/` use only metrics that exist, and a real Prometheus accepts them.
+//! A real Prometheus accepts the files in `deploy/`, and every alert has its tests and its section of the runbook.
+//!
+//! Whatever needs the metrics of a whole cluster is in `monitoring.rs`.
 
-use std::{fs, net::SocketAddr, path::Path, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeSet,
+    fs,
+    net::SocketAddr,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
 
 use potluck_node::{
     http::{self, Page},
@@ -11,7 +20,7 @@ use potluck_node::{
 };
 use potluck_proto::wire::Code;
 use potluck_tests::{
-    dashboard::{alerts, dashboard, deploy, expand, faults},
+    dashboard::{alerts, dashboard, deploy, expand, rule_file},
     prometheus::{Prometheus, promtool},
 };
 
@@ -19,30 +28,58 @@ use potluck_tests::{
 const PATIENCE: Duration = Duration::from_secs(90);
 
 #[test]
-fn queries_speak_of_metrics_that_exist() {
-    let metrics = Metrics::new().unwrap();
-    let (panels, rules) = (dashboard().unwrap(), alerts().unwrap());
-    assert!(panels.len() > 20 && rules.len() > 8, "{} panels, {} rules", panels.len(), rules.len());
-    let mut wrong = Vec::new();
-    for query in panels.iter().chain(&rules) {
-        wrong
-            .extend(faults(query, metrics.descriptions()).into_iter().map(|fault| format!("{}: {fault}", query.title)));
+fn promtool_accepts_configurations_and_rules() {
+    let folder = tempfile::tempdir().unwrap();
+    let path = |name| folder.path().join(name);
+    fs::create_dir(path("tokens")).unwrap();
+    fs::write(path("tokens/1"), "one").unwrap();
+    fs::write(path("tokens/2"), "two").unwrap();
+    fs::write(path("potluck-alerts.yml"), rule_file().unwrap()).unwrap();
+    for example in ["prometheus", "docker", "kubernetes"] {
+        fs::copy(deploy().join(example).join("prometheus.yml"), path(example)).unwrap();
+        promtool(["check", "config"], &path(example)).unwrap();
     }
-    assert!(wrong.is_empty(), "{wrong:#?}");
 }
 
-#[test]
-fn promtool_accepts_configuration_and_rules() {
-    promtool(["check", "config"], &deploy().join("prometheus/prometheus.yml")).unwrap();
-    promtool(["check", "rules"], &deploy().join("prometheus/potluck-alerts.yml")).unwrap();
+fn cases() -> std::io::Result<Vec<PathBuf>> {
+    fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("alerts"))?.map(|entry| Ok(entry?.path())).collect()
 }
 
 #[test]
 fn alerts_fire_when_they_should_and_only_then() {
-    let cases = Path::new(env!("CARGO_MANIFEST_DIR")).join("alerts");
-    let files: Vec<_> = fs::read_dir(cases).unwrap().map(|entry| entry.unwrap().path()).collect();
-    assert!(!files.is_empty());
-    files.iter().for_each(|file| promtool(["test", "rules"], file).unwrap());
+    cases().unwrap().iter().for_each(|file| promtool(["test", "rules"], file).unwrap());
+}
+
+#[test]
+fn every_alert_has_both_kinds_of_test_and_a_section_of_the_runbook() {
+    // The names that follow `mark`, where the text up to the next mark has `wanted(name)`.
+    let named = |text: &str, mark: &str, wanted: fn(&str) -> String| {
+        let parts = text.split(mark).skip(1).filter_map(|part| part.split_once([',', '\n']));
+        BTreeSet::from_iter(parts.filter(|(name, rest)| rest.contains(&wanted(name))).map(|(name, _)| name.to_string()))
+    };
+    let all = BTreeSet::from_iter(alerts().unwrap().into_iter().map(|alert| alert.title));
+    assert!(all.len() > 20, "{all:?}");
+    let cases: String = cases().unwrap().iter().map(|file| fs::read_to_string(file).unwrap()).collect();
+    let runbook = fs::read_to_string(deploy().join("RUNBOOK.md")).unwrap();
+    let link = |name: &str| format!("RUNBOOK.md#{}\"", name.to_lowercase());
+    for (what, found) in [
+        ("tests that fire", named(&cases, "alertname: ", |_| "exp_labels:".into())),
+        ("tests that do not fire", named(&cases, "alertname: ", |_| "exp_alerts: []".into())),
+        ("sections", named(&runbook, "\n### ", |_| ".".into())),
+        ("links", named(&rule_file().unwrap(), "- alert: ", link)),
+    ] {
+        assert!(found == all, "the alerts and their {what} differ in {:?}", &found ^ &all);
+    }
+}
+
+#[test]
+fn the_dashboard_begins_with_the_verdict_and_shows_one_cluster_whatever_its_jobs() {
+    let queries = dashboard().unwrap();
+    assert_eq!([&queries[0].title, &queries[1].title], ["Is my data safe?", "Machines"]);
+    for query in queries {
+        let count = |word| query.expr.matches(word).count();
+        assert!(count("job") == 0 && count("potluck") == count("$cluster"), "{query:?}");
+    }
 }
 
 /// A page whose counters grow whenever it is read, so that every rate is a number.
@@ -72,23 +109,20 @@ impl Page for Busy {
 }
 
 #[test]
-fn a_real_prometheus_answers_every_query() {
+fn a_real_prometheus_answers_every_query_about_a_node() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let listen = async || tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let listener = runtime.block_on(listen());
     let address: SocketAddr = listener.local_addr().unwrap();
     runtime.spawn(http::serve(listener, Arc::new(Busy(Metrics::new().unwrap())), std::future::pending()));
 
-    let rules = [deploy().join("prometheus/potluck-alerts.yml")];
-    let prometheus = Prometheus::start(&[address], &rules).unwrap();
-    prometheus.wait_for("up{job=\"potluck\"} == 1", PATIENCE, |result| result.len() == 1).unwrap();
-    for query in dashboard().unwrap() {
-        let expr = expand(&query.expr, "10s");
+    let jobs = serde_json::json!([{"job_name": "any", "static_configs": [{"targets": [address]}]}]);
+    let prometheus = Prometheus::start(&jobs.to_string(), &rule_file().unwrap()).unwrap();
+    prometheus.wait_for("up == 1", PATIENCE, |result| result.len() == 1).unwrap();
+    for query in dashboard().unwrap().iter().filter(|query| !query.expr.contains("potluck_cluster_")) {
+        let expr = expand(&query.expr, "any");
         let found = prometheus.wait_for(&expr, PATIENCE, |result| !result.is_empty());
-        let found = found.unwrap_or_else(|error| panic!("panel {}: {error:#}", query.title));
-        if query.title == "Is my data safe?" {
-            assert_eq!(found[0]["value"][1], "3", "one stripe is at risk");
-        }
+        found.unwrap_or_else(|error| panic!("panel {}: {error:#}", query.title));
     }
     for query in alerts().unwrap() {
         prometheus.query(&query.expr).unwrap_or_else(|error| panic!("alert {}: {error:#}", query.title));

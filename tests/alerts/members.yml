@@ -1,0 +1,139 @@
+# Cases for `promtool test rules`: members and their space.
+rule_files: [../../deploy/prometheus/potluck-alerts.yml]
+evaluation_interval: 1h
+tests:
+  - name: two sound clusters of different sizes
+    interval: 1h
+    input_series:
+      - { series: 'potluck_cluster_majority{cluster="home",instance="a"}', values: 1x60 }
+      - { series: 'potluck_cluster_age_seconds{cluster="home",instance="a"}', values: 2x60 }
+      - series: 'potluck_cluster_member_info{cluster="home",instance="a",id="a1",name="attic",state="up"}'
+        values: 1x60
+      - series: 'potluck_cluster_member_info{cluster="home",instance="a",id="b1",name="barn",state="up"}'
+        values: 1x60
+      - { series: 'potluck_cluster_majority{cluster="club",instance="c"}', values: 1x60 }
+      - { series: 'potluck_cluster_age_seconds{cluster="club",instance="c"}', values: 2x60 }
+      - series: 'potluck_cluster_member_info{cluster="club",instance="c",id="c1",name="cellar",state="up"}'
+        values: 1x60
+    alert_rule_test:
+      - { alertname: PotluckMembersUnreachable, eval_time: 60h, exp_alerts: [] }
+      - { alertname: PotluckMemberLost, eval_time: 60h, exp_alerts: [] }
+      - { alertname: PotluckMemberExcluded, eval_time: 60h, exp_alerts: [] }
+      - { alertname: PotluckNodeFull, eval_time: 60h, exp_alerts: [] }
+
+  - name: a member that is not scraped dies, and the cluster gives it up
+    interval: 1h
+    input_series:
+      - { series: 'potluck_cluster_majority{cluster="home",instance="a"}', values: 1x90 }
+      - { series: 'potluck_cluster_age_seconds{cluster="home",instance="a"}', values: 2x90 }
+      - series: 'potluck_cluster_member_info{cluster="home",instance="a",id="b1",name="barn",state="away"}'
+        values: 1x74
+      - series: 'potluck_cluster_member_info{cluster="home",instance="a",id="b1",name="barn",state="lost"}'
+        values: _x75 1x15
+    alert_rule_test:
+      - { alertname: PotluckMembersUnreachable, eval_time: 47h, exp_alerts: [] }
+      - alertname: PotluckMembersUnreachable
+        eval_time: 70h
+        exp_alerts:
+          - exp_labels: { severity: look, cluster: home, id: b1, name: barn, state: away }
+            exp_annotations:
+              summary: "barn has been away for two days"
+              description: "If it will not come back, say so with `potluck node lost b1`."
+              runbook_url: RUNBOOK.md#potluckmembersunreachable
+      - { alertname: PotluckMemberLost, eval_time: 70h, exp_alerts: [] }
+      - alertname: PotluckMemberLost
+        eval_time: 90h
+        exp_alerts:
+          - exp_labels: { severity: look, cluster: home, id: b1, name: barn, state: lost }
+            exp_annotations:
+              summary: "the cluster has given up barn"
+              description: "Start it again, or remove it for good with `potluck node evict b1`."
+              runbook_url: RUNBOOK.md#potluckmemberlost
+
+  - name: only one target misses a member
+    interval: 1h
+    input_series:
+      - { series: 'potluck_cluster_majority{cluster="home",instance="a"}', values: 1x60 }
+      - { series: 'potluck_cluster_age_seconds{cluster="home",instance="a"}', values: 2x60 }
+      - series: 'potluck_cluster_member_info{cluster="home",instance="a",id="b1",name="barn",state="away"}'
+        values: 1x60
+      - { series: 'potluck_cluster_majority{cluster="home",instance="b"}', values: 1x60 }
+      - { series: 'potluck_cluster_age_seconds{cluster="home",instance="b"}', values: 2x60 }
+      - series: 'potluck_cluster_member_info{cluster="home",instance="b",id="b1",name="barn",state="up"}'
+        values: 1x60
+    alert_rule_test:
+      - { alertname: PotluckMembersUnreachable, eval_time: 60h, exp_alerts: [] }
+
+  - name: a member sleeps, then runs with its page closed
+    interval: 1h
+    input_series:
+      - { series: 'potluck_cluster_majority{cluster="home",instance="a"}', values: 1x14 }
+      - { series: 'potluck_cluster_age_seconds{cluster="home",instance="a"}', values: 2x14 }
+      - series: 'potluck_cluster_member_info{cluster="home",instance="a",id="b1",name="barn",state="away"}'
+        values: 1x11
+      - series: 'potluck_cluster_member_info{cluster="home",instance="a",id="b1",name="barn",state="up"}'
+        values: _x12 1x2
+      - { series: 'up{instance="b",job="potluck",cluster="home",id="b1"}', values: 0x14 }
+    alert_rule_test:
+      - { alertname: PotluckNodeDown, eval_time: 11h, exp_alerts: [] }
+      - alertname: PotluckNodeDown
+        eval_time: 14h
+        exp_alerts:
+          - exp_labels: { severity: look, cluster: home, id: b1, instance: b, job: potluck }
+            exp_annotations:
+              summary: "b is not scraped"
+              description: "The alerts about its disk and its clock cannot fire."
+              runbook_url: RUNBOOK.md#potlucknodedown
+
+  - name: two targets report the same member once
+    interval: 1h
+    input_series:
+      - { series: 'potluck_cluster_majority{cluster="home",instance="a"}', values: 1x2 }
+      - { series: 'potluck_cluster_age_seconds{cluster="home",instance="a"}', values: 2x2 }
+      - { series: 'potluck_cluster_majority{cluster="home",instance="b"}', values: 1x2 }
+      - { series: 'potluck_cluster_age_seconds{cluster="home",instance="b"}', values: 2x2 }
+      - series: 'potluck_cluster_member_info{cluster="home",instance="a",id="a1",name="attic",state="full"}'
+        values: 1x2
+      - series: 'potluck_cluster_member_info{cluster="home",instance="b",id="a1",name="attic",state="full"}'
+        values: 1x2
+      - series: 'potluck_cluster_member_info{cluster="home",instance="a",id="b1",name="barn",state="excluded"}'
+        values: 1x2
+    alert_rule_test:
+      - alertname: PotluckNodeFull
+        eval_time: 1h
+        exp_alerts:
+          - exp_labels: { severity: look, cluster: home, id: a1, name: attic, state: full }
+            exp_annotations:
+              summary: "attic takes no new shards"
+              description: "Offer more space, or add a node. Its data stays readable."
+              runbook_url: RUNBOOK.md#potlucknodefull
+      - alertname: PotluckMemberExcluded
+        eval_time: 1h
+        exp_alerts:
+          - exp_labels: { severity: look, cluster: home, id: b1, name: barn, state: excluded }
+            exp_annotations:
+              summary: "barn has failed audits and gets no new shards"
+              description: "Ask its owner to check the disk."
+              runbook_url: RUNBOOK.md#potluckmemberexcluded
+
+  - name: a cluster fills up beside an empty one
+    interval: 1h
+    input_series:
+      - { series: 'potluck_cluster_majority{cluster="home",instance="a"}', values: 1x5 }
+      - { series: 'potluck_cluster_age_seconds{cluster="home",instance="a"}', values: 2x5 }
+      - { series: 'potluck_cluster_used_bytes{cluster="home",instance="a"}', values: 80x2 90x2 }
+      - { series: 'potluck_cluster_capacity_bytes{cluster="home",instance="a"}', values: 100x5 }
+      - { series: 'potluck_cluster_majority{cluster="club",instance="c"}', values: 1x5 }
+      - { series: 'potluck_cluster_age_seconds{cluster="club",instance="c"}', values: 2x5 }
+      - { series: 'potluck_cluster_used_bytes{cluster="club",instance="c"}', values: 0x5 }
+      - { series: 'potluck_cluster_capacity_bytes{cluster="club",instance="c"}', values: 900x5 }
+    alert_rule_test:
+      - { alertname: PotluckClusterFillsUp, eval_time: 3h, exp_alerts: [] }
+      - alertname: PotluckClusterFillsUp
+        eval_time: 4h
+        exp_alerts:
+          - exp_labels: { severity: look, cluster: home }
+            exp_annotations:
+              summary: "90% of the offered space is taken"
+              description: "Add a node before repair runs out of room."
+              runbook_url: RUNBOOK.md#potluckclusterfillsup
