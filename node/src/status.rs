@@ -84,6 +84,7 @@ impl Core {
             None => (Counts { unknown: usage.shards, ..Counts::default() }, u64::MAX, true),
         };
         let counted = self.overview.counted.borrow().clone();
+        let budget = self.config.background_budget;
         let repair_bytes = counted.as_ref().map_or(0, |counted| counted.repair_bytes);
         let record = view.table.record(&view.me);
         wire::StatusReply {
@@ -126,12 +127,12 @@ impl Core {
             survey_outdated,
             http: self.http.map(|address| address.to_string()).unwrap_or_default(),
             up: view.up_on_wire(),
-            repair_left_ms: repair_bytes * 1000 / self.config.background_budget,
+            repair_left_ms: repair_bytes * 1000 / budget,
             suspect: self.doubted(Trust::Suspect),
             excluded: self.doubted(Trust::Excluded),
             clock_ahead_ms: self.membership.clocks.ahead_ms(self.membership.now()),
             key_also_at: self.membership.key_also_at().iter().map(ToString::to_string).collect(),
-            margin: Some(margin_on_wire(counted.as_deref(), usage.shards, counts.unknown > 0)),
+            margin: Some(margin_on_wire(counted.as_deref(), usage.shards, counts.unknown > 0, budget)),
             vaults: Vec::new(),
             reach: Some(reach::status(self)),
             store: Some(wire::StoreStatus {
@@ -147,8 +148,8 @@ impl Core {
     }
 }
 
-/// The margin of a node that now holds so many `shards`, and whose survey `is_behind`.
-fn margin_on_wire(counted: Option<&Counted>, shards: u64, is_behind: bool) -> wire::Margin {
+/// The margin of a node that now holds so many `shards`, and whose survey `is_behind`. The `budget` is in bytes/s.
+fn margin_on_wire(counted: Option<&Counted>, shards: u64, is_behind: bool, budget: u64) -> wire::Margin {
     let Some(counted @ Counted { margin, view, .. }) = counted else {
         return wire::Margin { age_ms: u64::MAX, partial: true, ..wire::Margin::default() };
     };
@@ -171,6 +172,7 @@ fn margin_on_wire(counted: Option<&Counted>, shards: u64, is_behind: bool) -> wi
         awaited: marks(&margin.awaited),
         replaced: marks(&margin.replaced),
         doubtful: margin.doubtful,
+        repairing_ms: (margin.repairing_bytes * 1000).div_ceil(budget),
     }
 }
 

@@ -121,7 +121,8 @@ fn the_verdict_follows_a_backup_a_sleeper_and_unreadable_data() {
         cluster.kill(4).await;
         let asleep = format!("Yes. The machine {} is away; one more may fail.", label(&cluster, 4));
         for _ in 0..12 {
-            assert_eq!(says(&cluster, 0, &asleep, &["no", "careful", "unknown"]).await["at_risk_bytes"], 0);
+            let now = says(&cluster, 0, &asleep, &["no", "careful", "unknown"]).await;
+            assert!(now["at_risk_bytes"] == 0 && now["repair"]["left_ms"] == 0, "{now}");
             tokio::time::sleep(seconds(8)).await;
         }
         cluster.kill(3).await;

@@ -59,7 +59,7 @@ fn text(cluster: ClusterId, overview: &Overview, age: Duration) -> String {
     gauges.one("unreadable_bytes", "Data that cannot be read now.", overview.unreadable_bytes);
     let conditions = stripes.conditions().map(|(name, count)| (label("condition", name), count));
     gauges.add("stripes", "Stripes by condition.", conditions);
-    gauges.one("repair_left_seconds", "Repair work of the busiest node.", stripes.repair_left_ms.div_ceil(1000));
+    gauges.one("repair_left_seconds", "Due repairs of the busiest node.", stripes.repairing_ms.div_ceil(1000));
 
     let short = Reason::ALL.map(|reason| {
         let short = stripes.short.iter().find(|short| short.reason() == reason);

@@ -52,7 +52,7 @@ impl Core {
             "stripes_by_spare": overview.stripes.by_spare,
             "at_risk_bytes": overview.at_risk_bytes,
             "unreadable_bytes": overview.unreadable_bytes,
-            "repair": { "left_ms": overview.stripes.repair_left_ms, "reasons": Value::from_iter(reasons) },
+            "repair": { "left_ms": overview.stripes.repairing_ms, "reasons": Value::from_iter(reasons) },
             "vaults": Value::from_iter(vaults),
             "members": Value::from_iter(members),
         })

@@ -115,8 +115,7 @@ function drawBears({ verdict, stripes_by_spare: bySpare, at_risk_bytes: atRisk, 
 
 function drawRepair({ repair: { left_ms: left, reasons }, majority, verdict }) {
   const open = reasons.filter((reason) => reason.stripes > 0);
-  const busy = open.some(({ reason }) => reason === "repairing") ? "At work" : "Waiting";
-  const state = open.length ? busy : verdict.answer === "yes" ? "Nothing to do" : "No work known";
+  const state = open.length ? "Waiting" : verdict.answer === "yes" ? "Nothing to do" : "No work known";
   put("repair",
     el("p.figure", left > 0 ? `${duration(left)} left` : state),
     !majority && el("p", el("strong.careful", "This node reaches at most half of the machines.")),

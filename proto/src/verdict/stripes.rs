@@ -45,6 +45,8 @@ pub struct Stripes {
     pub shards: u64,
     /// The remaining repair time of the busiest node, in milliseconds.
     pub repair_left_ms: u64,
+    /// The same without the work that waits, as for sleeping nodes. Older nodes do not report this.
+    pub repairing_ms: u64,
     /// Stripes queued for repair.
     pub queued: u64,
     /// Stripes by the number of shards that they can still lose. The last bucket includes higher numbers.
@@ -89,6 +91,7 @@ impl Stripes {
             unsurveyed: heard.iter().filter(|(node, status)| !is_current(**node, status)).count() as u64,
             shards: sum(&|status| status.shards),
             repair_left_ms: heard.values().map(|status| status.repair_left_ms).max().unwrap_or(0),
+            repairing_ms: heard.values().flat_map(|it| &it.margin).map(|it| it.repairing_ms).max().unwrap_or(0),
             queued: sum(&|status| status.repair_queue),
             by_spare: (0..buckets).map(bucket).collect(),
             leaving_shards: sum(&|status| if status.leaving { status.shards } else { 0 }),

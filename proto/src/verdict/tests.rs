@@ -106,7 +106,8 @@ fn each_situation_has_its_sentence() {
         }
     };
     let repairs =
-        |status: &mut StatusReply| (margin(status).replaced, status.repair_left_ms) = (EIGHT.marks(&[3]), 2_399_000);
+        |status: &mut StatusReply| (margin(status).replaced, status.repair_left_ms) = (EIGHT.marks(&[3]), 9_000_000);
+    let lost = || one(&[3], &[]).change([0], repairs).change([0], short(Reason::Repairing));
     let counting = "Not known yet: the machines are still counting";
     let cases = [
         (EIGHT.with(&[], &[], &[]), "Yes. Nothing is stored yet."),
@@ -121,7 +122,11 @@ fn each_situation_has_its_sentence() {
             one(&[], &[7]).change([0], |status| margin(status).possible = EIGHT.marks(&[6, 7])),
             "Yes. The machine H is away; one",
         ),
-        (one(&[3], &[]).change([0], repairs), "Yes, and repair puts back what was on the disk of D: 40 minutes left."),
+        (lost(), "Yes. Any one machine may fail."),
+        (
+            lost().change([0], |status| margin(status).repairing_ms = 2_399_000),
+            "Yes, and repair puts back what was on the disk of D: 40 minutes left.",
+        ),
         (
             one(&[3], &[3]).change([0], short(Reason::Full)),
             "Careful: one more machine may fail, after that 12 MiB of one vault cannot be read. The machine D is \

@@ -82,6 +82,9 @@ impl Case<'_> {
             (Some(reason), _) => remedy(reason).into(),
             (None, Some(repair)) => format!("Keep the machines on while {repair}."),
             (None, None) if !self.found.away.is_empty() => BRING_BACK.into(),
+            (None, None) if self.stripes.queued > 0 || !self.found.replaced.is_empty() => {
+                "Keep the machines on, so that repair can begin.".into()
+            }
             (None, None) => "Add machines, run 'potluck vault recode', and then 'potluck prune'.".into(),
         };
         let away = self.away().map(|away| format!(" {away}.")).unwrap_or_default();
@@ -104,13 +107,12 @@ impl Case<'_> {
     fn repair(&self) -> Option<String> {
         let replaced: Vec<NodeId> = self.found.replaced.iter().copied().collect();
         let what = match replaced.len() {
-            0 if self.stripes.short.iter().all(|short| short.reason() != Reason::Repairing) => return None,
             0 => "is missing".into(),
             1 => format!("was on the disk of {}", self.names(&replaced)),
             _ => format!("was on the disks of {}", self.names(&replaced)),
         };
-        let left = match self.stripes.repair_left_ms.div_ceil(60_000) {
-            0 => String::new(),
+        let left = match self.stripes.repairing_ms.div_ceil(60_000) {
+            0 => return None,
             minutes @ 1..120 => format!(": {} left", many(minutes, "minute", "minutes")),
             minutes @ 120..2880 => format!(": {} hours left", minutes.div_ceil(60)),
             minutes => format!(": {} days left", minutes.div_ceil(1440)),

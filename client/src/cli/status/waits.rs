@@ -19,6 +19,7 @@ pub(super) fn of_cluster(stripes: &Stripes) -> Vec<String> {
     let span = |ms| human::span(Duration::from_millis(ms));
     let repairs = stripes.short.iter().map(|short| {
         let how = match short.reason() {
+            Reason::Repairing if stripes.repairing_ms == 0 => "is being planned",
             Reason::Repairing => "is under way",
             Reason::Away => &format!("begins in {}, unless the machines come back", span(short.wait_ms)),
             Reason::TooFewShards | Reason::CutOff => "needs machines that are away",
@@ -47,7 +48,7 @@ mod tests {
         assert!(of_cluster(&Stripes::default()).is_empty());
         for reason in Reason::ALL {
             let short = vec![Short { reason: reason.into(), stripes: 2, bytes: 0, wait_ms: u64::MAX }];
-            let told = of_cluster(&Stripes { short, ..Stripes::default() }).concat();
+            let told = of_cluster(&Stripes { short, repairing_ms: 1, ..Stripes::default() }).concat();
             assert_eq!(told.starts_with("the repair of 2 blocks is under way"), reason == Reason::Repairing, "{told}");
         }
     }

@@ -48,6 +48,11 @@ impl Shortage {
         self.asked < self.since + grace::UPLOAD_PATIENCE
     }
 
+    /// Whether its grace period is over, and no failure has paused its repair.
+    pub(super) fn is_due(&self) -> bool {
+        self.ready.is_some() && self.retry.is_none()
+    }
+
     pub(super) fn is_dangerous(&self) -> bool {
         matches!(self.judgement.condition, Condition::AtRisk | Condition::Unreadable)
     }

@@ -38,6 +38,8 @@ pub struct Margin {
     pub doubtful: bool,
     /// Some stripe needs repair, or a returned node is not heard yet. So the next pass may find other figures.
     pub is_changing: bool,
+    /// The part of [`Ledger::repair_bytes`] that waits for nothing.
+    pub repairing_bytes: u64,
 }
 
 /// This node's share of some stripes. The shares of all holders add up to the stripes' data.
@@ -69,6 +71,8 @@ impl Ledger {
             return;
         }
         margin.is_changing |= shortage.is_some();
+        let due = shortage.filter(|shortage| shortage.is_due() && !self.malformed.contains(stripe));
+        margin.repairing_bytes += due.map_or(0, |shortage| shortage.bytes);
         let given_up = || locations.given_up(stripe, at.config.repair_lazy_after, at.now);
         let is_confirmed = || {
             let by_others = shortage.is_some_and(|shortage| shortage.judgement.condition == Condition::Unreadable);
