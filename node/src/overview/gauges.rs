@@ -70,7 +70,7 @@ fn text(cluster: ClusterId, overview: &Overview, age: Duration) -> String {
 
     let vaults = || vaults.iter().map(|vault| (label("vault", &vault.vault.short()), vault));
     let used = vaults().map(|(id, vault)| (id, vault.used_bytes));
-    gauges.add("vault_used_bytes", "A vault's shards on the members that answer.", used);
+    gauges.add("vault_used_bytes", "A vault's shards; estimated on silent members.", used);
     let quotas = vaults().filter_map(|(id, vault)| Some((id, vault.quota_bytes?)));
     gauges.add("vault_quota_bytes", "A vault's quota.", quotas);
 

@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Heard, VAULTS_LIMIT, long_mark};
+use super::{Heard, VAULTS_LIMIT, long_mark, total};
 use crate::id::{NodeId, VaultId};
-use crate::member::{MemberTable, SignedRecord, Standing};
+use crate::member::{FILL_PARTS, MemberTable, SignedRecord, Standing};
 
 /// How a member stands.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -51,7 +51,7 @@ pub struct Member {
     pub zone: String,
     /// How it stands.
     pub state: State,
-    /// Bytes that it holds; a rough figure if it is silent.
+    /// Bytes that it holds; an estimate if it is silent.
     pub used_bytes: u64,
     /// Bytes that it offers.
     pub capacity_bytes: u64,
@@ -66,7 +66,7 @@ pub struct Member {
 pub struct VaultUse {
     /// The vault.
     pub vault: VaultId,
-    /// Bytes of its shards on the members that answered. Older nodes do not report this.
+    /// Bytes of its shards on all members. The part on silent and older nodes is an estimate.
     pub used_bytes: u64,
     /// Its limit, if it has one.
     pub quota_bytes: Option<u64>,
@@ -103,7 +103,25 @@ pub(super) fn list(table: &MemberTable, heard: &Heard<'_>, labels: &BTreeMap<Nod
     };
     let mut members: Vec<Member> = table.records().filter_map(member).collect();
     members.sort_by(|left, right| (&left.zone, &left.label).cmp(&(&right.zone, &right.label)));
+    estimate_away(&mut members, heard);
     members
+}
+
+/// A record gives the use in whole sixteenths. Within that step, a silent member counts as full as the others are.
+fn estimate_away(members: &mut [Member], heard: &Heard<'_>) {
+    let others = || members.iter().filter(|member| heard.contains_key(&member.id));
+    let (used, offered) = (total(others().map(|it| it.used_bytes)), total(others().map(|it| it.capacity_bytes)));
+    // In a small cluster a large disk holds no more than the others.
+    let most = others().map(|member| member.used_bytes).max().unwrap_or(0);
+    for Member { used_bytes, capacity_bytes, .. } in members.iter_mut().filter(|member| member.state == State::Away) {
+        let next_step = used_bytes.saturating_add(*capacity_bytes / FILL_PARTS).min(*capacity_bytes);
+        *used_bytes = scaled(used, *capacity_bytes, offered).min(most).min(next_step).max(*used_bytes);
+    }
+}
+
+/// `bytes * times / by`, without overflow.
+fn scaled(bytes: u64, times: u64, by: u64) -> u64 {
+    (u128::from(bytes) * u128::from(times) / u128::from(by.max(1))).try_into().unwrap_or(u64::MAX)
 }
 
 pub(super) fn vaults(table: &MemberTable, heard: &Heard<'_>, members: &[Member]) -> Vec<VaultUse> {
@@ -116,9 +134,13 @@ pub(super) fn vaults(table: &MemberTable, heard: &Heard<'_>, members: &[Member])
             used.entry(claim.vault).and_modify(|sum| *sum = sum.saturating_add(bytes));
         }
     }
+    // The members that name no vaults are taken to hold the same mix as the others.
+    let is_mute = |member: &&Member| heard.get(&member.id).is_none_or(|status| status.margin.is_none());
+    let untold = total(members.iter().filter(is_mute).filter(|it| it.state != State::Lost).map(|it| it.used_bytes));
+    let told = total(used.values().copied());
     let uses = table.vaults().map(|cert| VaultUse {
         vault: cert.vault(),
-        used_bytes: used[&long_mark(&cert.vault())],
+        used_bytes: scaled(used[&long_mark(&cert.vault())], told.saturating_add(untold), told),
         quota_bytes: Some(cert.quota()).filter(|quota| *quota > 0),
     });
     uses.collect()

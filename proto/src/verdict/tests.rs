@@ -196,6 +196,13 @@ fn a_fifth_of_300_nodes_may_come_and_go() {
 }
 
 #[test]
+fn the_used_space_does_not_fall_while_a_machine_sleeps() {
+    let vaults = vec![VaultBytes { vault: long_mark(&VAULT), bytes: 1000 }];
+    let overview = one(&[], &[7]).change(0..7, |it| (it.used, it.vaults) = (1000, vaults.clone())).overview();
+    assert_eq!([overview.used_bytes, overview.vaults[0].used_bytes], [8000; 2]);
+}
+
+#[test]
 fn claims_are_bounded_and_improve_nothing() {
     let lies = one(&[3], &[3]).change([0, 1], |status| {
         [status.used, status.shards, status.stripes_whole, status.repair_left_ms] = [u64::MAX; 4];
@@ -206,7 +213,7 @@ fn claims_are_bounded_and_improve_nothing() {
     });
     let overview = lies.overview();
     assert_eq!((overview.verdict.may_fail, overview.stripes.by_spare.len()), (Some(1), SPARES));
-    assert_eq!([overview.used_bytes, overview.vaults[0].used_bytes], [2 * OFFER; 2]);
+    assert_eq!([overview.used_bytes, overview.vaults[0].used_bytes], [2 * OFFER + OFFER / 16; 2]);
     assert_eq!(overview.members[2].state, State::Up);
     // Accusers cannot silence the holder that contradicts them.
     let overview = lies.change([4], |status| status.excluded = vec![EIGHT.ids[2].0.to_vec().into()]).overview();
