@@ -6,6 +6,7 @@
 mod evidence;
 mod members;
 mod stripes;
+mod unseen;
 mod words;
 
 use std::collections::BTreeMap;

@@ -7,7 +7,8 @@
 use std::collections::BTreeSet;
 
 use super::stripes::COUNT_OLD_MS;
-use super::{Heard, Member, SPARES, State, Stripes, VAULTS_LIMIT, mark, total};
+use super::unseen::{Chance, Unseen};
+use super::{Heard, Member, SPARES, State, Stripes, VAULTS_LIMIT, mark};
 use crate::id::NodeId;
 use crate::member::MemberTable;
 use crate::scheme::{ASSUMED_UPTIME, default_scheme};
@@ -16,9 +17,6 @@ use crate::wire::{Margin, Share, StatusReply};
 
 /// A node finds its peers within this time after its start.
 const SETTLING_MS: u64 = 30_000;
-
-/// The accepted chance that some stripe has no witness. A large cluster always lacks more nodes than a stripe has.
-const UNSEEN_CHANCE: f64 = 1e-6;
 
 /// No scheme has more shards.
 const MOST_SHARDS: u32 = 128;
@@ -55,6 +53,8 @@ pub(super) struct Evidence {
     pub stuck: Option<Reason>,
     /// Absent nodes, if they are so many that they may have data to themselves.
     pub hiding: Vec<NodeId>,
+    /// There is a small chance of a stripe without a witness.
+    pub unproven: bool,
     /// Absent nodes may have the rest of what looks like an interrupted upload.
     pub doubtful: bool,
     /// The counts do not cover all stripes yet.
@@ -100,7 +100,10 @@ impl Evidence {
             found.understated |= !is_witness;
             no_witnesses.extend((!is_witness || member.state == State::Excluded).then_some(member.id));
         }
-        let may_hide = |nodes: &[NodeId]| may_hide(table, nodes, n, sum.total());
+        let unseen = Unseen::new(table, heard, &absent, n, sum.total());
+        let may_hide = |nodes: &[NodeId]| unseen.on(nodes) == Chance::Real;
+        found.unproven = unseen.on(&no_witnesses) == Chance::Small;
+        found.understated |= found.unproven;
         if table.vaults().next().is_some() && (sum.shards == 0 || may_hide(&absent)) {
             (found.understated, found.hiding) = (true, absent);
         }
@@ -175,13 +178,4 @@ fn is_ill_informed(status: &StatusReply, margin: &Margin, answering: usize) -> b
     let is_settling = status.uptime_ms.saturating_sub(margin.age_ms) < SETTLING_MS;
     let too_few = if is_settling { answering - 1 } else { answering / 2 };
     (margin.unreadable.is_some() || margin.doubtful || margin.spare == Some(0)) && margin.reached as usize <= too_few
-}
-
-/// Whether one of about so many `stripes` may have all its `n` shards on these nodes. The ring picks homes by weight.
-fn may_hide(table: &MemberTable, nodes: &[NodeId], n: usize, stripes: u64) -> bool {
-    let weight = |node: NodeId| table.record(&node).map_or(0, |record| record.weight());
-    let by_number = nodes.len() as f64 / table.electors().count().max(1) as f64;
-    let (theirs, all) = (total(nodes.iter().copied().map(weight)), total(table.electors().map(weight)));
-    let share = by_number.max(theirs as f64 / all.max(1) as f64);
-    nodes.len() >= n && share.powi(n as i32) * (stripes as f64 + 1.0) > UNSEEN_CHANCE
 }

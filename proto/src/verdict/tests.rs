@@ -53,7 +53,7 @@ impl World {
             let (away, there): (Vec<usize>, Vec<usize>) = holders.iter().partition(|node| off.contains(node));
             let share = Some(Share { bytes: (12 << 20) / there.len() as u64, vaults: vec![mark(&VAULT.0)] });
             let (k, up) = (holders.len() as u32 / 2, there.len() as u32);
-            margin.narrowest = Some(2 * k);
+            (margin.narrowest, margin.narrowest_k) = (Some(2 * k), k);
             margin.holders.extend(self.marks(&there));
             if up < k {
                 (margin.unreadable, margin.needed) = (share, k - up);
@@ -193,6 +193,22 @@ fn a_fifth_of_300_nodes_may_come_and_go() {
     let said = World::new(300).with(&stripes, &then, &now).change([0, 5], started).said();
     // Each stripe had eight holders away, and no node shares stripes with more than two of those that went since.
     assert!(said.starts_with("Yes. 60 of 300 machines are away; 10 more may fail."), "{said}");
+}
+
+#[test]
+fn narrow_stripes_get_a_yes_among_many_sleepers_only_if_a_loss_would_show() {
+    let (world, away) = (World::new(300), Vec::from_iter((0..300).step_by(5)));
+    let said = |n: usize, k: u32| {
+        let stripes: Vec<Vec<usize>> = (0..290).map(|at| (at..at + n).collect()).collect();
+        let many = |status: &mut StatusReply| (status.stripes_whole, margin(status).narrowest_k) = (10_000, k);
+        let world = world.with(&stripes, &away, &away).change((0..300).filter(|node| node % 5 > 0), many);
+        world.change([1], |liar| margin(liar).narrowest_k = 7).said()
+    };
+    let yes = said(8, 4);
+    assert!(yes.starts_with("Yes. 60 of 300 machines are away; two more") && yes.contains("not proven"), "{yes}");
+    for (n, k) in [(8, 1), (8, u32::MAX), (4, 2)] {
+        assert!(said(n, k).starts_with("Not known: some data may lie only"), "{k} of {n}");
+    }
 }
 
 #[test]

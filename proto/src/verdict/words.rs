@@ -13,6 +13,8 @@ const NAMED: usize = 6;
 
 const BRING_BACK: &str = "Bring machines back, or check the network.";
 
+const UNPROVEN: &str = "With so many machines away, this is very likely but not proven. 'potluck check' proves it.";
+
 struct Case<'a> {
     found: &'a Evidence,
     stripes: &'a Stripes,
@@ -101,7 +103,7 @@ impl Case<'_> {
             Some(away) => format!("{yes}. {away}; {} more may fail.", number(spare as usize)),
             None => format!("{yes}. Any {} may fail.", counted(spare as usize, "machine")),
         };
-        said(Answer::Yes, text, self.found.stuck.map(remedy), Some(spare))
+        said(Answer::Yes, text, self.found.stuck.map(remedy).or(self.found.unproven.then_some(UNPROVEN)), Some(spare))
     }
 
     fn repair(&self) -> Option<String> {

@@ -1,5 +1,6 @@
 //! Finds the weakest of all stripes that a node holds, from memory alone. The cluster's verdict rests on this.
 
+use std::cmp::{Reverse, min_by_key};
 use std::collections::BTreeSet;
 
 use potluck_proto::id::{NodeId, StripeId};
@@ -20,8 +21,8 @@ pub struct Margin {
     pub holders: BTreeSet<NodeId>,
     /// The nodes that running puts may reach.
     pub possible: BTreeSet<NodeId>,
-    /// The smallest n.
-    pub narrowest: Option<usize>,
+    /// The scheme with the smallest n, and among those with the largest k.
+    pub narrowest: Option<Scheme>,
     /// The fewest spare shards of a readable stripe.
     pub spare: Option<usize>,
     /// The stripes with so few.
@@ -64,7 +65,7 @@ impl Ledger {
     /// Adds the stripe of a live shard to `margin`. Nobody misses the data of a vault that `is_ending`.
     pub fn weigh(&self, at: &Situation<'_>, stripe: &StripeId, held: &Held, is_ending: bool, margin: &mut Margin) {
         let (locations, shortage, scheme) = (&self.locations, self.shortages.get(stripe), held.scheme);
-        margin.narrowest = Some(margin.narrowest.map_or(scheme.n(), |n| n.min(scheme.n())));
+        margin.narrowest = Some(min_by_key(margin.narrowest.unwrap_or(scheme), scheme, |it| (it.n(), Reverse(it.k()))));
         let mut there = locations.there(stripe).map(|(_, node)| margin.holders.insert(node)).count();
         if there == 0 {
             margin.has_unseen = true;
