@@ -10,7 +10,7 @@ use super::stripes::COUNT_OLD_MS;
 use super::unseen::{Chance, Unseen};
 use super::{Heard, Member, SPARES, State, Stripes, VAULTS_LIMIT, mark};
 use crate::id::NodeId;
-use crate::member::MemberTable;
+use crate::member::{MemberTable, Standing};
 use crate::scheme::{ASSUMED_UPTIME, default_scheme};
 use crate::short::Reason;
 use crate::wire::{Margin, Share, StatusReply};
@@ -57,6 +57,8 @@ pub(super) struct Evidence {
     pub unproven: bool,
     /// Absent nodes may have the rest of what looks like an interrupted upload.
     pub doubtful: bool,
+    /// There are vaults but no shards, and nodes have gone without handing theirs over.
+    pub emptied: bool,
     /// The counts do not cover all stripes yet.
     pub counting: bool,
     /// The amounts lack the shares of some nodes.
@@ -86,7 +88,12 @@ impl Evidence {
         let mut no_witnesses = absent.clone();
         for (member, status) in members.iter().filter_map(|member| Some((member, *heard.get(&member.id)?))) {
             let is_witness = match &status.margin {
-                Some(margin) if is_ill_informed(status, margin, heard.len()) => false,
+                Some(margin) if is_ill_informed(status, margin, heard.len()) => {
+                    // It may be the last holder. So its alarm is void only if the nodes that it misses do answer.
+                    let back = heard.keys().filter(|node| margin.awaited.contains(&mark(&node.0))).count();
+                    found.counting |= margin.unreadable.is_some() && back < margin.needed as usize;
+                    false
+                }
                 Some(margin) => {
                     found.add(margin, member.capacity_bytes, &nodes);
                     status.shards == 0 || (!margin.partial && margin.age_ms <= COUNT_OLD_MS)
@@ -109,6 +116,8 @@ impl Evidence {
         }
         found.counting |= sum.shards > 0 && (found.spare.is_none() || may_hide(&no_witnesses));
         let vaults: BTreeSet<u32> = table.vaults().map(|cert| mark(&cert.vault().0)).collect();
+        let was_dropped = |node| matches!(table.standing(node), Some(Standing::Lost | Standing::Evicted));
+        found.emptied = sum.shards == 0 && !vaults.is_empty() && nodes.iter().any(|(node, _)| was_dropped(node));
         for amount in found.unreadable.iter_mut().chain([&mut found.weakest]) {
             amount.vaults.retain(|vault| vaults.contains(vault));
         }
@@ -155,6 +164,10 @@ impl Evidence {
         self.understated = true;
         if let Some(spare) = status.stripes_by_spare.iter().take(SPARES).position(|count| *count > 0) {
             self.lower(spare as i64, None, 0);
+        }
+        // Its histogram also counts shards that share a node.
+        if status.stripes_at_risk > 0 {
+            self.lower(1, None, 0);
         }
         if status.stripes_unreadable > 0 {
             self.unreadable.get_or_insert_default();

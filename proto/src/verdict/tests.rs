@@ -8,7 +8,7 @@ use proptest::prelude::{any, prop_assert, prop_assert_eq, proptest};
 use super::*;
 use crate::cert::{MemberCert, VaultCert};
 use crate::key::SecretKey;
-use crate::member::MemberRecord;
+use crate::member::{MemberRecord, Statement};
 use crate::short::Reason;
 use crate::wire::{Margin, Share, Short, VaultBytes};
 
@@ -108,6 +108,10 @@ fn each_situation_has_its_sentence() {
     let repairs =
         |status: &mut StatusReply| (margin(status).replaced, status.repair_left_ms) = (EIGHT.marks(&[3]), 9_000_000);
     let lost = || one(&[3], &[]).change([0], repairs).change([0], short(Reason::Repairing));
+    let cut_off = EIGHT.count(4, &[vec![4, 5, 6, 7]], &[0, 5, 6, 7]);
+    let mut emptied = EIGHT.with(&[], &[], &[7]);
+    let cluster = SecretKey::from_seed(&[0; 32]);
+    emptied.table.add_statement(Statement::issue(&cluster, EIGHT.ids[7], crate::member::Verdict::Evicted, 0));
     let counting = "Not known yet: the machines are still counting";
     let cases = [
         (EIGHT.with(&[], &[], &[]), "Yes. Nothing is stored yet."),
@@ -147,6 +151,9 @@ fn each_situation_has_its_sentence() {
         (one(&[], &[]).change(0..4, |status| margin(status).partial = true), counting),
         (one(&[], &[]).change(0..4, |status| margin(status).age_ms = 700_000), counting),
         (one(&[], &[]).change([0], |status| *status = EIGHT.count(0, &[vec![0, 1]], &[1, 2, 3, 4, 5])), "Yes."),
+        (one(&[], &[]).change([4], |status| *status = cut_off.clone()), "Yes."),
+        (one(&[], &[]).change([4], |it| *it = cut_off.clone()).change([4], |it| margin(it).awaited.clear()), counting),
+        (emptied, "Not known: the remaining machines hold nothing"),
         (EIGHT.clone(), "Not known: no machine answers."),
     ];
     for (world, expected) in cases {
@@ -179,6 +186,7 @@ fn older_nodes_are_believed_while_their_counts_are_current() {
         let overview = world.overview();
         assert_eq!((overview.verdict.answer, overview.stripes.released_verdict()), (answer, released));
     }
+    assert_eq!(current().change([0], |status| status.stripes_at_risk = 1).overview().verdict.may_fail, Some(1));
 }
 
 #[test]

@@ -13,7 +13,7 @@ const NAMED: usize = 6;
 
 const BRING_BACK: &str = "Bring machines back, or check the network.";
 
-const UNPROVEN: &str = "With so many machines away, this is very likely but not proven. 'potluck check' proves it.";
+const UNPROVEN: &str = "With so many machines away, this is likely but not proven: 'potluck check' tests a vault.";
 
 struct Case<'a> {
     found: &'a Evidence,
@@ -39,7 +39,11 @@ pub(super) fn verdict(found: &Evidence, stripes: &Stripes, labels: &BTreeMap<Nod
         Some(0) => case.thin(0),
         _ if !found.hiding.is_empty() => unknown(
             &format!("some data may lie only on machines that do not answer: {}", case.names(&found.hiding)),
-            "Bring them back, or declare them lost ('potluck node lost').",
+            "Bring them back. If they are gone for good, run 'potluck node lost', and 'potluck check' for each vault.",
+        ),
+        _ if found.emptied => unknown(
+            "the remaining machines hold nothing, and data may have gone with the lost ones",
+            "'potluck check' tells whether files are affected.",
         ),
         _ if found.counting => Verdict::pending("the machines are still counting what they hold"),
         Some(1) if found.is_thin() => case.thin(1),
