@@ -36,6 +36,15 @@ case_the_verdict_and_the_exit_code_follow_the_machines() {
     all_tell 9 'No: .*"attic"'
 }
 
+case_status_does_not_wait_for_a_quorum_that_has_just_died() {
+    vault 3 --scheme 1+2
+    potluck backup f -q
+    eventually tells 0 'Yes. Any two' status
+    kill -9 "$(<node2.pid)" "$(<node3.pid)"
+    tells 8 Careful status
+    says 'not read within 4'
+}
+
 case_status_shows_backups_and_room_without_parity() {
     vault 2 --scheme 1+1
     ends 0 potluck status

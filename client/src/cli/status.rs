@@ -5,9 +5,9 @@
 mod backups;
 mod waits;
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use potluck_proto::verdict::{Answer, State, Verdict};
+use potluck_proto::verdict::{Answer, Overview, State, Verdict};
 use serde_json::{Value, json};
 
 use self::backups::Backups;
@@ -22,6 +22,14 @@ use crate::session::{Kept, Quota, Session, VaultFolder, room_on_nodes};
 
 /// How long the vault's state and its list of snapshots may take.
 const READ_DEADLINE: Duration = Duration::from_secs(30);
+
+/// The same while absent machines put data at risk, and while they may make it unreadable. The verdict matters most
+/// then, and a read would wait for them.
+const RISK_READ_DEADLINE: Duration = Duration::from_secs(4);
+const OUTAGE_READ_DEADLINE: Duration = Duration::from_secs(2);
+
+/// After a longer read the nodes are asked again, as their verdict may have changed.
+const REPORTS_LAST: Duration = Duration::from_secs(2);
 
 /// The exit code for a state older than one seen before.
 const ROLLED_BACK: u8 = 6;
@@ -70,13 +78,22 @@ impl Status {
     async fn ask_as_vault(&mut self, context: &Context<'_>) -> anyhow::Result<()> {
         let session = context.open().await?;
         let (reports, quota) = tokio::join!(Reports::through_vault(context.screen, &session), session.quota());
-        (self.reports, self.quota) = (Some(reports?), quota);
-        let read = tokio::time::timeout(READ_DEADLINE, self.read_vault(context, &session));
+        self.quota = quota;
+        let Overview { verdict, stripes, .. } = &self.reports.insert(reports?).overview;
+        let deadline = match verdict.answer {
+            Answer::Careful if stripes.silent > 0 => RISK_READ_DEADLINE,
+            Answer::No | Answer::Unknown if stripes.silent > 0 && !verdict.counting => OUTAGE_READ_DEADLINE,
+            _ => READ_DEADLINE,
+        };
+        let begun = Instant::now();
+        let read = tokio::time::timeout(deadline, self.read_vault(context, &session));
         let read = waiting(context.screen, "the vault's newest state", read).await;
+        if begun.elapsed() >= REPORTS_LAST {
+            self.reports = Reports::through_vault(context.screen, &session).await.ok();
+        }
         self.waits.extend(session.coding_doubt().into_iter().chain(session.sheet_doubt()));
         session.close().await;
-        let late =
-            format!("the vault was not read within {}: 'potluck snapshots' waits longer", human::span(READ_DEADLINE));
+        let late = format!("the vault was not read within {}: 'potluck snapshots' waits longer", human::span(deadline));
         read.map_err(|_| NotCertain(late))?
     }
 
