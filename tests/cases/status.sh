@@ -75,6 +75,20 @@ case_status_says_what_it_can_without_the_vault() {
     says 'check the network'
 }
 
+case_status_gives_no_yes_when_every_disk_was_wiped() {
+    vault 2 --scheme 1+1
+    potluck backup f -q
+    for n in 1 2; do stop $n; done
+    for n in 1 2; do
+        rm -r node$n/store
+        potluck node fsck --new-store node$n
+        start $n
+    done
+    eventually tells 0 'Yes. Nothing' status --data node1
+    potluck status >"$here.said" && false
+    says 'safe\? Not known: the machines miss nothing'
+}
+
 case_a_machine_with_only_a_node_asks_it() {
     potluck node init --data node1 --listen "$loopback:4811" --http off --name barn
     tells 5 'Not known:' status --data node1

@@ -62,10 +62,9 @@ pub(super) async fn status(context: &Context<'_>, args: &StatusOptions) -> anyho
     } else {
         verdict::print(screen, &verdict, &[status.table((context.environment.clock)())])?;
     }
-    // A yes about the cluster does not make up for a vault that cannot be read.
     let code = match (verdict.answer, &asked) {
-        (Answer::Yes | Answer::Unknown, Err(error)) => Failure::of(error).code,
-        (Answer::Yes | Answer::Unknown, Ok(())) if status.rolled_back => ROLLED_BACK,
+        (Answer::Unknown, Err(error)) => Failure::of(error).code,
+        (Answer::Unknown, Ok(())) if status.rolled_back => ROLLED_BACK,
         _ => verdict::exit_code(&verdict),
     };
     if let Some(error) = error {
@@ -113,9 +112,17 @@ impl Status {
     }
 
     fn verdict(&self) -> Verdict {
-        let text = "Not known: the cluster cannot be asked from here.".into();
-        let blind = Verdict { answer: Answer::Unknown, text, advice: None, may_fail: None, counting: false };
-        self.reports.as_ref().map_or(blind, |reports| reports.overview.verdict.clone())
+        let is_unread = self.vault.is_some() && (self.backups.is_none() || self.rolled_back);
+        let why = match self.reports.as_ref().map(|reports| &reports.overview.verdict) {
+            None => "the cluster cannot be asked from here",
+            // Nodes do not miss data that all its holders have lost.
+            Some(verdict) if verdict.answer == Answer::Yes && is_unread => {
+                "the machines miss nothing, but this vault's newest state cannot be read"
+            }
+            Some(verdict) => return verdict.clone(),
+        };
+        let text = format!("Not known: {why}.");
+        Verdict { answer: Answer::Unknown, text, advice: None, may_fail: None, counting: false }
     }
 
     fn room_by_quota(&self) -> Option<u64> {
