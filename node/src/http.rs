@@ -152,7 +152,7 @@ async fn serve_within(
     let mut routes = Router::new()
         .route("/metrics", get(metrics))
         .route("/healthz", get(health))
-        .route("/api/v1/status", get(status))
+        .route("/api/v1/status", get(status).with_state((page.clone(), access.clone())))
         .fallback(async || (StatusCode::NOT_FOUND, NOT_FOUND));
     for (path, kind, text) in ASSETS {
         routes = routes.route(path, get(move || async move { ([(header::CONTENT_TYPE, kind)], text) }));
@@ -190,10 +190,20 @@ async fn health(State(page): State<Arc<dyn Page>>) -> (StatusCode, String) {
     }
 }
 
-async fn status(ConnectInfo(line): ConnectInfo<Line>, State(page): State<Arc<dyn Page>>) -> Json<serde_json::Value> {
+/// The answer is open to all. Its sentences name other people's machines, so they are guarded like a [`Report`].
+async fn status(
+    ConnectInfo(line): ConnectInfo<Line>,
+    State((page, access)): State<(Arc<dyn Page>, Access)>,
+    headers: HeaderMap,
+) -> Json<serde_json::Value> {
     line.hold();
     let _ = tokio::time::timeout(STATUS_WAIT, page.freshen()).await;
-    Json(page.status())
+    let mut status = page.status();
+    if let (Err(refusal), Some(verdict)) = (access.admit(&line.caller(), &headers), status.get_mut("verdict")) {
+        verdict["text"] = format!("The reason is not shown: {refusal}.").into();
+        verdict["advice"].take();
+    }
+    Json(status)
 }
 
 async fn add_headers(mut response: Response) -> Response {

@@ -32,7 +32,7 @@ impl Page for Sample {
     }
 
     fn status(&self) -> serde_json::Value {
-        serde_json::json!({ "shards": 7 })
+        serde_json::json!({ "shards": 7, "verdict": { "answer": "no", "text": "attic", "advice": "attic" } })
     }
 
     fn freshen(&self) -> BoxFuture<'_, ()> {
@@ -85,7 +85,7 @@ async fn pages() {
     assert!(metrics.contains("content-type: text/plain; version=0.0.4") && metrics.contains("connection: close"));
     assert!(get_path(served.address, "/healthz").await.ends_with("\r\n\r\nok\n"));
     let status = get_path(served.address, "/api/v1/status").await;
-    assert!(status.contains("application/json") && status.ends_with("{\"shards\":7}"), "{status}");
+    assert!(status.contains("application/json") && status.contains("{\"shards\":7,"), "{status}");
     assert!(get_path(served.address, "/other").await.starts_with("HTTP/1.1 404"));
     let post = exchange(served.address, "POST /metrics HTTP/1.1\r\nhost: n\r\ncontent-length: 0\r\n\r\n").await;
     assert!(post.starts_with("HTTP/1.1 405"), "{post}");
@@ -172,6 +172,18 @@ async fn waiting_for_other_nodes_may_take_longer_than_the_request() {
     let report = exchange(served.address, "GET /sd HTTP/1.1\r\nhost: localhost\r\n\r\n");
     let (status, report) = tokio::join!(get_path(served.address, "/api/v1/status"), report);
     assert!(status.starts_with("HTTP/1.1 200") && report.starts_with("HTTP/1.1 503"), "{status}{report}");
+}
+
+#[tokio::test]
+async fn the_open_status_names_no_machine_to_a_stranger() {
+    let served = served_with(Ok(()), access_of(&[("http.token", TOKEN)]).unwrap(), PATIENT).await;
+    let names = async |headers: &str| {
+        let said = exchange(served.address, &format!("GET /api/v1/status HTTP/1.1\r\n{headers}\r\n\r\n")).await;
+        assert!(said.contains(r#""answer":"no""#), "{said}");
+        said.matches("attic").count()
+    };
+    let with_token = format!("host: n\r\nauthorization: Bearer {TOKEN}");
+    assert_eq!(tokio::join!(names("host: n"), names("host: localhost"), names(&with_token)), (0, 2, 2));
 }
 
 const TOKEN: &str = "0123456789abcdefXYZ";
