@@ -30,8 +30,8 @@ const COMMANDS: [&str; 4] = ["put", "backup", "ls", "cluster status"];
 const ROUNDS: u64 = 2;
 
 /// A cluster, and a machine with a vault on it.
-async fn founded(network: Network, nodes: usize, scheme: &str) -> (SimCluster, Device) {
-    let mut cluster = SimCluster::found(network, seed(), quick()).await.unwrap();
+async fn founded(network: Network, seed: u64, nodes: usize, scheme: &str) -> (SimCluster, Device) {
+    let mut cluster = SimCluster::found(network, seed, quick()).await.unwrap();
     cluster.grow(nodes, nodes).await.unwrap();
     cluster.settled(Duration::from_secs(60)).await.unwrap();
     let token = cluster.invite(true).await.unwrap();
@@ -97,9 +97,14 @@ async fn times(device: &Device) -> [Duration; COMMANDS.len()] {
 
 #[test]
 fn no_command_waits_for_a_node_that_is_down() {
+    // With the other seeds, the dead node is the first that a command asks.
+    [seed(), 3, 8].into_iter().for_each(commands_around_a_death);
+}
+
+fn commands_around_a_death(seed: u64) {
     let config = NetConfig { latency: Duration::from_millis(20), ..NetConfig::perfect() };
-    sim::run(seed(), config, LIMIT, |network| async move {
-        let (mut cluster, device) = founded(network, 5, "2+2").await;
+    sim::run(seed, config, LIMIT, |network| async move {
+        let (mut cluster, device) = founded(network, seed, 5, "2+2").await;
         let up = times(&device).await;
         cluster.kill(3).await;
         let unknown = times(&device).await;
@@ -128,7 +133,7 @@ fn over_a_slow_line_all_shards_get_to_their_homes_and_none_is_sent_twice() {
     let config = NetConfig { latency: Duration::from_millis(20), ..NetConfig::perfect() };
     sim::run(seed(), config, LIMIT, |network| async move {
         network.limit_packets(1472);
-        let (cluster, device) = founded(network.clone(), 10, "5+3").await;
+        let (cluster, device) = founded(network.clone(), seed(), 10, "5+3").await;
         device.ips.iter().for_each(|ip| network.limit_uplink(*ip, SLOW_LINE, SLOW_LINE / 2));
         let session = open(&device).await;
         let begun = Instant::now();
@@ -151,7 +156,7 @@ fn over_a_slow_line_all_shards_get_to_their_homes_and_none_is_sent_twice() {
 fn where_headers_are_enough_no_data_is_fetched() {
     let config = NetConfig { latency: Duration::from_millis(20), ..NetConfig::perfect() };
     sim::run(seed(), config, LIMIT, |network| async move {
-        let (cluster, device) = founded(network.clone(), 4, "2+2").await;
+        let (cluster, device) = founded(network.clone(), seed(), 4, "2+2").await;
         let session = open(&device).await;
         for number in 0..24 {
             let name = format!("{number}");

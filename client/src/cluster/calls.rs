@@ -216,6 +216,8 @@ impl Calls {
     pub(super) fn hedge_after(&self, node: NodeId, bytes: usize) -> Duration {
         let after = self.lane(node).hedge_after(bytes);
         match self.silence(&node) {
+            // Its dial is overdue, so it has had its time.
+            silence if silence >= HEDGE_MIN && !self.is_connected(&node) => Duration::ZERO,
             silence if silence >= HEDGE_MIN => HEDGE_MIN,
             _ if self.is_connected(&node) => after,
             _ => after.min(NOT_CONNECTED),

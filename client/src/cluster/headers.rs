@@ -25,6 +25,9 @@ const HOLD_DEADLINE: Duration = Duration::from_secs(60);
 /// Most nodes that are asked for a header at once.
 const PROBES: usize = 16;
 
+/// The homes that a stripe is taken to have while no scheme is known. A wrong guess costs one round trip.
+const USUAL_HOMES: usize = 4;
+
 /// Most nodes asked for their holdings at once.
 pub(super) const SEARCHES: usize = 32;
 
@@ -80,7 +83,7 @@ impl Cluster {
         nodes.retain(|node| everyone || view.up.contains(node));
         nodes.sort_by_key(|node| !view.up.contains(node));
         // Among the likely holders, a connected one answers sooner.
-        let homes = self.cache.scheme().map_or(0, Scheme::n).min(nodes.len());
+        let homes = self.cache.scheme().map_or(USUAL_HOMES, Scheme::n).min(nodes.len());
         nodes[..homes].sort_by_key(|node| !self.calls.is_connected(node));
         let mut nodes = nodes.into_iter();
         let (mut probes, mut hedges) = (FuturesUnordered::new(), FuturesUnordered::new());

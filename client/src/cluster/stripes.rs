@@ -18,7 +18,7 @@ use potluck_proto::wire::{self, Code, reply, request};
 use tokio::time::Instant;
 
 use super::Cluster;
-use super::calls::LOOK;
+use super::calls::{LOOK, SILENT};
 use super::members::View;
 use super::placing::{Failure, Placing, Verdict};
 
@@ -142,7 +142,10 @@ impl Cluster {
                 break verdict;
             }
             let over = *moved.lock() + longest;
-            let wake = placing.wake().unwrap_or(over).min(over).min(Instant::now() + LOOK);
+            // Look again at the very moment when a silent node is due to be replaced.
+            let left = placing.sending().map(|node| SILENT.saturating_sub(self.calls.silence(&node)));
+            let look = left.filter(|left| !left.is_zero()).fold(LOOK, Duration::min);
+            let wake = placing.wake().unwrap_or(over).min(over).min(Instant::now() + look);
             let event = tokio::select! {
                 biased;
                 Some((node, answer)) = sends.next() => Event::Answer(node, answer),
@@ -160,9 +163,10 @@ impl Cluster {
                     }
                     refusals.count(error);
                 }
-                Event::Look => placing.look(Instant::now(), usual, |node| self.calls.silence(node)),
+                Event::Look => {}
                 Event::Over => break placing.final_verdict(),
             }
+            placing.look(Instant::now(), usual, |node| self.calls.silence(node));
         };
         drop(sends);
         // Avoid the silent nodes for a while. Repair will bring them their shards.
