@@ -27,6 +27,11 @@ pub fn shown(ms: i64) -> String {
     shown_in(ms, &TimeZone::system())
 }
 
+/// Formats milliseconds since 1970 in local time, as a folder's name: `2026-12-20_06-43-05`.
+pub(crate) fn as_name(ms: u64) -> String {
+    ZonedDateTime::new(timestamp(ms), TimeZone::system()).strftime("%Y-%m-%d_%H-%M-%S").to_string()
+}
+
 fn shown_in(ms: i64, zone: &TimeZone) -> String {
     let time = Timestamp::from_millisecond(ms).unwrap_or(if ms < 0 { Timestamp::MIN } else { Timestamp::MAX });
     let form = if zone.to_offset(time).seconds() == 0 { "%Y-%m-%d %H:%M UTC" } else { "%Y-%m-%d %H:%M %:z" };

@@ -4,8 +4,10 @@
 //! vault.
 
 mod filesystem;
-mod inodes;
-mod tree;
+mod settings;
+mod staging;
+mod view;
+mod volume;
 
 use std::fs;
 use std::io;
@@ -20,9 +22,10 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::MissedTickBehavior;
 
-use self::filesystem::{Mounted, Totals};
-use self::inodes::Owner;
-use self::tree::Tree;
+use self::filesystem::Mounted;
+pub use self::settings::{Settings, Shows};
+pub use self::staging::{Staging, StagingError, Waiting, WaitingPath};
+pub use self::volume::{Event, UploadError, Volume};
 use crate::session::{Session, State};
 
 const DEVICE: &str = "/dev/fuse";
@@ -89,10 +92,11 @@ pub async fn run(
     let mut hang_up = signal(SignalKind::hangup()).map_err(MountError::System)?;
 
     let (failures, mut failed) = mpsc::channel(1);
-    let tree = Tree::new(session.reader(state), owner, failures);
-    let totals = Totals { files: state.files, bytes: state.bytes };
+    let volume =
+        Volume::open(session, state, Settings { owner, shows: Shows::Snapshot, ..Settings::default() }, None, failures)
+            .await;
     let (ended, mut end) = oneshot::channel();
-    let mounted = Mounted::new(tree, totals, Handle::current(), ended);
+    let mounted = Mounted::new(volume, Handle::current(), ended);
     let (path, settings) = (mountpoint.to_path_buf(), settings());
     let background = off_thread(move || fuser::spawn_mount(mounted, path, &settings)).await;
     let background = background.map_err(|error| MountError::Refused { path: mountpoint.to_path_buf(), error })?;
@@ -106,7 +110,7 @@ pub async fn run(
         tokio::select! {
             // Nothing is ever sent: the other end is dropped.
             _ = &mut end => break,
-            Some(why) = failed.recv() => {
+            Some(Event::Failed(why)) = failed.recv() => {
                 if said.is_none_or(|said| said.elapsed() >= SAID_AGAIN) {
                     said = Some(Instant::now());
                     tell(News::Failed(why));
@@ -162,7 +166,7 @@ fn settings() -> Config {
 }
 
 /// Checks the prerequisites and returns the mountpoint's owner.
-fn check(mountpoint: &Path) -> Result<Owner, MountError> {
+fn check(mountpoint: &Path) -> Result<(u32, u32), MountError> {
     let wrong = |why: String| MountError::Mountpoint { path: mountpoint.to_path_buf(), why };
     let unreadable = |error: io::Error| match error.kind() {
         io::ErrorKind::NotConnected => wrong(format!("an earlier mount has died there: run {HELPER} -u on it")),
@@ -182,7 +186,7 @@ fn check(mountpoint: &Path) -> Result<Owner, MountError> {
     if !std::env::split_paths(&folders).any(|folder| folder.join(HELPER).is_file()) {
         return Err(MountError::NoFuse(HELPER));
     }
-    Ok(Owner { uid: found.uid(), gid: found.gid() })
+    Ok((found.uid(), found.gid()))
 }
 
 async fn off_thread<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {

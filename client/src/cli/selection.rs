@@ -12,6 +12,7 @@ use super::screen::Screen;
 use super::typed;
 use crate::archive::paths::{absolute, composed};
 use crate::human;
+pub(super) use crate::session::latest;
 use crate::session::{Kept, Session};
 use crate::vault::snapshot::Snapshot;
 
@@ -137,11 +138,6 @@ pub(super) fn pick<'k>(screen: &Screen, session: &Session, kept: &'k [Kept], nam
 fn is_passed_over(session: &Session, kept: &Kept, latest: &Kept) -> bool {
     let now_ms = session.now_ms();
     session.trusts(kept) && kept.snapshot.is_ahead(now_ms) && !latest.snapshot.is_ahead(now_ms)
-}
-
-/// The newest snapshot, preferring a trusted device, then a time that is not in the future, then a complete backup.
-pub(super) fn latest(kept: &[Kept], is_trusted: impl Fn(&Kept) -> bool, now_ms: u64) -> Option<&Kept> {
-    kept.iter().max_by_key(|kept| (is_trusted(kept), !kept.snapshot.is_ahead(now_ms), kept.snapshot.complete))
 }
 
 /// The one snapshot whose id begins with `name`.

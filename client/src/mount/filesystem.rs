@@ -1,6 +1,7 @@
-//! Handles FUSE requests off the FUSE thread, in a bounded number of tasks with deadlines.
+//! Translates the kernel's requests for the volume, and decides nothing.
 //!
-//! Every request to change something fails with `EROFS`.
+//! A request that can be answered at once is answered on the FUSE thread. One that must wait becomes a task.
+//! Locks are left to the kernel, which keeps them within one mount.
 
 use std::ffi::OsStr;
 use std::future::Future;
@@ -8,81 +9,140 @@ use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::task::{Context, Waker};
+use std::time::SystemTime;
 
+use bytes::Bytes;
 use fuser::{
     BsdFileFlags, Errno, FileHandle, Filesystem, FopenFlags, Generation, INodeNo, InitFlags, KernelConfig, LockOwner,
     OpenAccMode, OpenFlags, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus,
     ReplyEmpty, ReplyEntry, ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr, Request, TimeOrNow, WriteFlags,
 };
+use rustix::fs::{FallocateFlags, FileType, XattrFlags};
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, oneshot};
 
-use super::tree::Tree;
+use super::view::{Caller, Line, NAME_MAX, New, Nodes, SetStat, Stop, View};
+use super::volume::Volume;
+use crate::vault::entry::{Entry, Kind, TARGET_LIMIT};
 
-/// Most concurrent requests.
-const AT_ONCE: usize = 64;
-
-/// Request timeout, sized for the slowest link. A request fails much sooner if no node answers.
-const DEADLINE: Duration = Duration::from_secs(10 * 60);
-
-/// How long the kernel may cache a reply. The mounted state never changes.
-const VALID: Duration = Duration::from_secs(24 * 60 * 60);
+/// Most requests that wait at once.
+const AT_ONCE: usize = 256;
 
 /// Block size reported by `statfs`, in bytes.
 const BLOCK: u32 = 4096;
 
-/// Longest name reported by `statfs`, in bytes.
-const NAME_MAX: u32 = 255;
+/// The kernel keeps a file's pages, because other content always has another inode.
+const OPENED: FopenFlags = FopenFlags::FOPEN_KEEP_CACHE;
 
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Totals {
-    pub(super) files: u64,
-    pub(super) bytes: u64,
-}
-
-/// A state of a vault as the kernel sees it.
+/// A volume as the kernel sees it.
 pub(super) struct Mounted {
-    tree: Arc<Tree>,
-    totals: Totals,
+    volume: Arc<Volume>,
     runtime: Handle,
     permits: Arc<Semaphore>,
+    handles: AtomicU64,
     /// Dropped at the end of the mount.
     ended: Option<oneshot::Sender<()>>,
 }
 
+/// Runs `$work` with `$volume`. Sends its error to `$reply`, or evaluates `$send` with its value.
+macro_rules! answer {
+    ($mounted:ident, $reply:ident, |$volume:ident| $work:expr, |$value:pat_param| $send:expr) => {{
+        let $volume = $mounted.volume.clone();
+        $mounted.begin(async move {
+            let done = $work.await;
+            match done {
+                Ok($value) => $send,
+                Err(errno) => $reply.error(errno),
+            }
+        })
+    }};
+}
+
+fn caller(request: &Request) -> Caller {
+    Caller { uid: request.uid(), gid: request.gid() }
+}
+
+fn new(request: &Request, parent: INodeNo, name: &OsStr, entry: Entry, mode: u32) -> New {
+    New { parent: parent.0, name: name.as_bytes().into(), entry: Entry { mode, ..entry }, caller: caller(request) }
+}
+
+fn owned(name: &OsStr) -> Bytes {
+    Bytes::copy_from_slice(name.as_bytes())
+}
+
+/// Runs an operation once the staging has room for `len` bytes.
+async fn growing<T>(
+    volume: &Volume,
+    len: usize,
+    operation: impl FnMut(&mut View) -> Result<T, Stop>,
+) -> Result<T, Errno> {
+    volume.make_room(len as u64).await?;
+    volume.with(operation).await
+}
+
+/// Runs an operation that stages no data.
+async fn changing<T>(volume: &Volume, operation: impl FnMut(&mut View) -> Result<T, Stop>) -> Result<T, Errno> {
+    volume.make_memory().await?;
+    volume.with(operation).await
+}
+
+/// A program first asks for the length, with a `size` of 0.
+fn send_xattr(reply: ReplyXattr, size: u32, bytes: &[u8]) {
+    match bytes.len() as u32 {
+        len if size == 0 => reply.size(len),
+        len if len > size => reply.error(Errno::ERANGE),
+        _ => reply.data(bytes),
+    }
+}
+
 impl Mounted {
     /// `ended` is dropped when the file system is no longer mounted.
-    pub(super) fn new(tree: Tree, totals: Totals, runtime: Handle, ended: oneshot::Sender<()>) -> Self {
-        let permits = Arc::new(Semaphore::new(AT_ONCE));
-        Self { tree: Arc::new(tree), totals, runtime, permits, ended: Some(ended) }
+    pub(super) fn new(volume: Arc<Volume>, runtime: Handle, ended: oneshot::Sender<()>) -> Self {
+        Self { volume, runtime, permits: Arc::new(Semaphore::new(AT_ONCE)), handles: 1.into(), ended: Some(ended) }
     }
 
-    /// Runs a request in its own task. Blocks the FUSE thread while too many are running.
-    fn answer<T, W>(&self, what: &'static str, work: W, reply: impl FnOnce(Result<T, Errno>) + Send + 'static)
-    where
-        T: Send + 'static,
-        W: Future<Output = Result<T, Errno>> + Send + 'static,
-    {
-        let Ok(permit) = self.runtime.block_on(self.permits.clone().acquire_owned()) else {
-            return reply(Err(Errno::EIO));
-        };
-        let tree = self.tree.clone();
+    /// Runs a request until it must wait, and the rest in a task. Blocks while too many requests wait.
+    fn begin(&self, request: impl Future<Output = ()> + Send + 'static) {
+        let (mut request, _inside) = (Box::pin(request), self.runtime.enter());
+        if request.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_ready() {
+            return;
+        }
+        // The task starts before the wait for a permit, as it may hold something that the other requests need.
+        let (hand_over, permit) = oneshot::channel();
         self.runtime.spawn(async move {
-            let done = tokio::time::timeout(DEADLINE, work).await.unwrap_or_else(|_| {
-                tree.fail(format!("{what} took longer than {} minutes", DEADLINE.as_secs() / 60));
-                Err(Errno::EIO)
-            });
-            reply(done);
+            request.await;
             drop(permit);
         });
+        let _ = hand_over.send(self.runtime.block_on(self.permits.clone().acquire_owned()));
+    }
+
+    fn handle(&self) -> FileHandle {
+        FileHandle(self.handles.fetch_add(1, Ordering::Relaxed))
+    }
+
+    fn make(&self, new: New, reply: ReplyEntry) {
+        answer!(self, reply, |volume| growing(&volume, 0, |view| view.create(&new)), |stat| {
+            reply.entry(&volume.settings.valid(), &stat, Generation(0))
+        });
+    }
+
+    fn change(&self, reply: ReplyEmpty, operation: impl FnMut(&mut View) -> Result<(), Stop> + Send + 'static) {
+        answer!(self, reply, |volume| changing(&volume, operation), |()| reply.ok());
     }
 }
 
 impl Filesystem for Mounted {
     fn init(&mut self, _: &Request, config: &mut KernelConfig) -> io::Result<()> {
-        // READDIRPLUS returns attributes with the entries and saves lookups. Old kernels do without it.
-        let _ = config.add_capabilities(InitFlags::FUSE_DO_READDIRPLUS | InitFlags::FUSE_READDIRPLUS_AUTO);
+        // Each saves requests or waiting, and old kernels do without it. The write-back cache stays off.
+        for wish in [
+            InitFlags::FUSE_DO_READDIRPLUS | InitFlags::FUSE_READDIRPLUS_AUTO,
+            InitFlags::FUSE_PARALLEL_DIROPS,
+            InitFlags::FUSE_HANDLE_KILLPRIV_V2,
+        ] {
+            let _ = config.add_capabilities(wish);
+        }
         Ok(())
     }
 
@@ -91,176 +151,31 @@ impl Filesystem for Mounted {
     }
 
     fn lookup(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
-        let (tree, name) = (self.tree.clone(), name.to_owned());
-        let work = async move { tree.find(parent, &name).await };
-        self.answer("looking for a name", work, |found| match found {
-            Ok(stat) => reply.entry(&VALID, &stat, Generation(0)),
-            Err(error) => reply.error(error),
+        let name = owned(name);
+        answer!(self, reply, |volume| volume.with(|view| view.lookup(parent.0, &name)), |stat| {
+            reply.entry(&volume.settings.valid(), &stat, Generation(0))
         });
     }
 
     fn forget(&self, _: &Request, ino: INodeNo, times: u64) {
-        self.tree.forget(ino, times);
+        self.volume.view().forget(ino.0, times);
     }
 
     fn getattr(&self, _: &Request, ino: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
-        match self.tree.stat(ino) {
-            Ok(stat) => reply.attr(&VALID, &stat),
-            Err(error) => reply.error(error),
-        }
+        let valid = self.volume.settings.valid();
+        answer!(self, reply, |volume| volume.with(|view| view.stat(ino.0)), |stat| reply.attr(&valid, &stat));
     }
-
-    fn readlink(&self, _: &Request, ino: INodeNo, reply: ReplyData) {
-        let tree = self.tree.clone();
-        let work = async move { tree.link_target(ino).await };
-        self.answer("reading a link", work, |target| match target {
-            Ok(target) => reply.data(&target),
-            Err(error) => reply.error(error),
-        });
-    }
-
-    fn open(&self, _: &Request, ino: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
-        if flags.acc_mode() != OpenAccMode::O_RDONLY {
-            return reply.error(Errno::EROFS);
-        }
-        let tree = self.tree.clone();
-        let work = async move { tree.open_file(ino).await };
-        self.answer("opening a file", work, |handle| match handle {
-            Ok(handle) => reply.opened(handle, FopenFlags::FOPEN_KEEP_CACHE),
-            Err(error) => reply.error(error),
-        });
-    }
-
-    fn read(
-        &self,
-        _: &Request,
-        _: INodeNo,
-        handle: FileHandle,
-        offset: u64,
-        size: u32,
-        _: OpenFlags,
-        _: Option<LockOwner>,
-        reply: ReplyData,
-    ) {
-        let tree = self.tree.clone();
-        let work = async move { tree.read(&*tree.file(handle)?, offset, size as usize).await };
-        self.answer("reading", work, |bytes| match bytes {
-            Ok(bytes) => reply.data(&bytes),
-            Err(error) => reply.error(error),
-        });
-    }
-
-    fn flush(&self, _: &Request, _: INodeNo, _: FileHandle, _: LockOwner, reply: ReplyEmpty) {
-        reply.ok();
-    }
-
-    fn release(
-        &self,
-        _: &Request,
-        _: INodeNo,
-        handle: FileHandle,
-        _: OpenFlags,
-        _: Option<LockOwner>,
-        _: bool,
-        reply: ReplyEmpty,
-    ) {
-        self.tree.close_file(handle);
-        reply.ok();
-    }
-
-    fn opendir(&self, _: &Request, ino: INodeNo, _: OpenFlags, reply: ReplyOpen) {
-        match self.tree.open_dir(ino) {
-            Ok(handle) => reply.opened(handle, FopenFlags::FOPEN_KEEP_CACHE | FopenFlags::FOPEN_CACHE_DIR),
-            Err(error) => reply.error(error),
-        }
-    }
-
-    fn readdir(&self, _: &Request, _: INodeNo, handle: FileHandle, offset: u64, mut reply: ReplyDirectory) {
-        let dir = match self.tree.dir(handle) {
-            Ok(dir) => dir,
-            Err(error) => return reply.error(error),
-        };
-        let (tree, opened) = (self.tree.clone(), dir.clone());
-        let work = async move { tree.lines(&opened, offset).await };
-        let tree = self.tree.clone();
-        self.answer("listing a folder", work, move |lines| {
-            let lines = match lines {
-                Ok(lines) => lines,
-                Err(error) => return reply.error(error),
-            };
-            for line in lines {
-                if reply.add(line.number(), line.offset, line.kind, OsStr::from_bytes(&line.name)) {
-                    break;
-                }
-                tree.passed(&dir, &line);
-            }
-            reply.ok();
-        });
-    }
-
-    fn readdirplus(&self, _: &Request, _: INodeNo, handle: FileHandle, offset: u64, mut reply: ReplyDirectoryPlus) {
-        let dir = match self.tree.dir(handle) {
-            Ok(dir) => dir,
-            Err(error) => return reply.error(error),
-        };
-        let (tree, opened) = (self.tree.clone(), dir.clone());
-        let work = async move { tree.lines(&opened, offset).await };
-        let tree = self.tree.clone();
-        self.answer("listing a folder", work, move |lines| {
-            let lines = match lines {
-                Ok(lines) => lines,
-                Err(error) => return reply.error(error),
-            };
-            for line in lines {
-                let stat = match tree.stat_line(&line) {
-                    Ok(stat) => stat,
-                    Err(error) => return reply.error(error),
-                };
-                let name = OsStr::from_bytes(&line.name);
-                if reply.add(stat.ino, line.offset, name, &VALID, &stat, Generation(0)) {
-                    // The entry did not fit, so undo its lookup count.
-                    if line.is_counted() {
-                        tree.forget(stat.ino, 1);
-                    }
-                    break;
-                }
-                tree.passed(&dir, &line);
-            }
-            reply.ok();
-        });
-    }
-
-    fn releasedir(&self, _: &Request, _: INodeNo, handle: FileHandle, _: OpenFlags, reply: ReplyEmpty) {
-        self.tree.close_dir(handle);
-        reply.ok();
-    }
-
-    fn statfs(&self, _: &Request, _: INodeNo, reply: ReplyStatfs) {
-        let blocks = self.totals.bytes.div_ceil(BLOCK.into());
-        reply.statfs(blocks, 0, 0, self.totals.files, 0, BLOCK, NAME_MAX, BLOCK);
-    }
-
-    // There are no extended attributes. After ENOSYS the kernel stops asking.
-    fn getxattr(&self, _: &Request, _: INodeNo, _: &OsStr, _: u32, reply: ReplyXattr) {
-        reply.error(Errno::ENOSYS);
-    }
-
-    fn listxattr(&self, _: &Request, _: INodeNo, _: u32, reply: ReplyXattr) {
-        reply.error(Errno::ENOSYS);
-    }
-
-    // The kernel refuses the following itself, unless the mount is remounted read-write.
 
     fn setattr(
         &self,
-        _: &Request,
-        _: INodeNo,
-        _: Option<u32>,
-        _: Option<u32>,
-        _: Option<u32>,
-        _: Option<u64>,
-        _: Option<TimeOrNow>,
-        _: Option<TimeOrNow>,
+        request: &Request,
+        ino: INodeNo,
+        mode: Option<u32>,
+        uid: Option<u32>,
+        gid: Option<u32>,
+        size: Option<u64>,
+        atime: Option<TimeOrNow>,
+        mtime: Option<TimeOrNow>,
         _: Option<SystemTime>,
         _: Option<FileHandle>,
         _: Option<SystemTime>,
@@ -269,65 +184,214 @@ impl Filesystem for Mounted {
         _: Option<BsdFileFlags>,
         reply: ReplyAttr,
     ) {
-        reply.error(Errno::EROFS);
+        let (set, caller) = (SetStat { mode, uid, gid, size, atime, mtime }, caller(request));
+        answer!(self, reply, |volume| changing(&volume, |view| view.set_stat(ino.0, set, caller)), |stat| {
+            reply.attr(&volume.settings.valid(), &stat)
+        });
     }
 
-    fn mknod(&self, _: &Request, _: INodeNo, _: &OsStr, _: u32, _: u32, _: u32, reply: ReplyEntry) {
-        reply.error(Errno::EROFS);
+    fn readlink(&self, _: &Request, ino: INodeNo, reply: ReplyData) {
+        answer!(self, reply, |volume| volume.read(ino.0, None, 0..TARGET_LIMIT as u64), |target| reply.data(&target));
     }
 
-    fn mkdir(&self, _: &Request, _: INodeNo, _: &OsStr, _: u32, _: u32, reply: ReplyEntry) {
-        reply.error(Errno::EROFS);
+    fn mknod(&self, request: &Request, parent: INodeNo, name: &OsStr, mode: u32, _: u32, _: u32, reply: ReplyEntry) {
+        let kind = match FileType::from_raw_mode(mode) {
+            FileType::RegularFile => Kind::File,
+            FileType::Fifo => Kind::Fifo,
+            FileType::Socket => Kind::Socket,
+            _ => return reply.error(Errno::EPERM),
+        };
+        self.make(new(request, parent, name, Entry::inline(kind, ""), mode), reply);
     }
 
-    fn unlink(&self, _: &Request, _: INodeNo, _: &OsStr, reply: ReplyEmpty) {
-        reply.error(Errno::EROFS);
+    fn mkdir(&self, request: &Request, parent: INodeNo, name: &OsStr, mode: u32, _: u32, reply: ReplyEntry) {
+        self.make(new(request, parent, name, Entry::dir(), mode), reply);
     }
 
-    fn rmdir(&self, _: &Request, _: INodeNo, _: &OsStr, reply: ReplyEmpty) {
-        reply.error(Errno::EROFS);
+    fn symlink(&self, request: &Request, parent: INodeNo, name: &OsStr, target: &Path, reply: ReplyEntry) {
+        self.make(new(request, parent, name, Entry::symlink(owned(target.as_os_str())), 0o777), reply);
     }
 
-    fn symlink(&self, _: &Request, _: INodeNo, _: &OsStr, _: &Path, reply: ReplyEntry) {
-        reply.error(Errno::EROFS);
+    fn create(&self, request: &Request, parent: INodeNo, name: &OsStr, mode: u32, _: u32, _: i32, reply: ReplyCreate) {
+        let (new, handle) = (new(request, parent, name, Entry::inline(Kind::File, ""), mode), self.handle());
+        let create =
+            move |view: &mut View| view.create(&new).and_then(|stat| view.open(stat.ino.0, true).map(|()| stat));
+        answer!(self, reply, |volume| growing(&volume, 0, create), |stat| {
+            reply.created(&volume.settings.valid(), &stat, Generation(0), handle, OPENED)
+        });
     }
 
-    fn rename(&self, _: &Request, _: INodeNo, _: &OsStr, _: INodeNo, _: &OsStr, _: RenameFlags, reply: ReplyEmpty) {
-        reply.error(Errno::EROFS);
+    fn unlink(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        let name = owned(name);
+        // Removing a file may be the only way to make room, so it waits for memory but never fails for it.
+        let remove = move |volume: Arc<Volume>| async move {
+            let _ = volume.make_memory().await;
+            volume.with(|view| view.remove(parent.0, &name, false)).await
+        };
+        answer!(self, reply, |volume| remove(volume), |()| reply.ok());
     }
 
+    fn rmdir(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        let name = owned(name);
+        self.change(reply, move |view| view.remove(parent.0, &name, true));
+    }
+
+    fn rename(
+        &self,
+        _: &Request,
+        from: INodeNo,
+        old: &OsStr,
+        to: INodeNo,
+        new: &OsStr,
+        how: RenameFlags,
+        reply: ReplyEmpty,
+    ) {
+        if !RenameFlags::RENAME_NOREPLACE.contains(how) {
+            return reply.error(Errno::EINVAL);
+        }
+        let (old, new) = (owned(old), owned(new));
+        self.change(reply, move |view| view.rename((from.0, &old), (to.0, &new), how.is_empty()));
+    }
+
+    // As on FAT: a write would have to search the vault for the file's other names.
     fn link(&self, _: &Request, _: INodeNo, _: INodeNo, _: &OsStr, reply: ReplyEntry) {
-        reply.error(Errno::EROFS);
+        reply.error(Errno::EPERM);
+    }
+
+    fn open(&self, _: &Request, ino: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
+        let (writes, handle) = (flags.acc_mode() != OpenAccMode::O_RDONLY, self.handle());
+        answer!(self, reply, |volume| volume.with(|view| view.open(ino.0, writes)), |()| reply.opened(handle, OPENED));
+    }
+
+    fn read(
+        &self,
+        _: &Request,
+        ino: INodeNo,
+        handle: FileHandle,
+        offset: u64,
+        size: u32,
+        _: OpenFlags,
+        _: Option<LockOwner>,
+        reply: ReplyData,
+    ) {
+        let range = offset..offset.saturating_add(size.into());
+        answer!(self, reply, |volume| volume.read(ino.0, Some(handle.0), range), |bytes| reply.data(&bytes));
     }
 
     fn write(
         &self,
         _: &Request,
-        _: INodeNo,
+        ino: INodeNo,
         _: FileHandle,
-        _: u64,
-        _: &[u8],
-        _: WriteFlags,
+        offset: u64,
+        bytes: &[u8],
+        how: WriteFlags,
         _: OpenFlags,
         _: Option<LockOwner>,
         reply: ReplyWrite,
     ) {
-        reply.error(Errno::EROFS);
+        let write = move |view: &mut View, bytes: &[u8]| {
+            if how.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID) {
+                view.drop_privileges(ino.0)?;
+            }
+            view.write(ino.0, offset, bytes)
+        };
+        let (volume, len) = (&self.volume, bytes.len());
+        // Only a write that must wait needs a copy of its bytes.
+        if volume.has_room(len as u64) && volume.attempt(&mut Nodes::default(), |view| write(view, bytes)).is_ok() {
+            return reply.written(len as u32);
+        }
+        let bytes = bytes.to_vec();
+        answer!(self, reply, |volume| growing(&volume, len, |view| write(view, &bytes)), |()| reply
+            .written(len as u32));
     }
 
-    fn create(&self, _: &Request, _: INodeNo, _: &OsStr, _: u32, _: u32, _: i32, reply: ReplyCreate) {
-        reply.error(Errno::EROFS);
+    fn fallocate(&self, _: &Request, ino: INodeNo, _: FileHandle, offset: u64, len: u64, mode: i32, reply: ReplyEmpty) {
+        let mode = FallocateFlags::from_bits_retain(mode as u32);
+        self.change(reply, move |view| view.allocate(ino.0, offset, len, mode));
     }
 
-    fn setxattr(&self, _: &Request, _: INodeNo, _: &OsStr, _: &[u8], _: i32, _: u32, reply: ReplyEmpty) {
-        reply.error(Errno::EROFS);
+    // Every write is in the journal already, so `close` has nothing to do. After ENOSYS the kernel stops asking.
+    fn flush(&self, _: &Request, _: INodeNo, _: FileHandle, _: LockOwner, reply: ReplyEmpty) {
+        reply.error(Errno::ENOSYS);
     }
 
-    fn removexattr(&self, _: &Request, _: INodeNo, _: &OsStr, reply: ReplyEmpty) {
-        reply.error(Errno::EROFS);
+    fn release(
+        &self,
+        _: &Request,
+        ino: INodeNo,
+        handle: FileHandle,
+        _: OpenFlags,
+        _: Option<LockOwner>,
+        _: bool,
+        reply: ReplyEmpty,
+    ) {
+        self.volume.close(ino.0, handle.0);
+        reply.ok();
     }
 
-    fn fallocate(&self, _: &Request, _: INodeNo, _: FileHandle, _: u64, _: u64, _: i32, reply: ReplyEmpty) {
-        reply.error(Errno::EROFS);
+    fn fsync(&self, _: &Request, _: INodeNo, _: FileHandle, _: bool, reply: ReplyEmpty) {
+        answer!(self, reply, |volume| volume.fsync(), |()| reply.ok());
+    }
+
+    fn fsyncdir(&self, request: &Request, ino: INodeNo, handle: FileHandle, only_data: bool, reply: ReplyEmpty) {
+        self.fsync(request, ino, handle, only_data, reply);
+    }
+
+    fn opendir(&self, _: &Request, _: INodeNo, _: OpenFlags, reply: ReplyOpen) {
+        reply.opened(self.handle(), FopenFlags::empty());
+    }
+
+    fn readdir(&self, _: &Request, ino: INodeNo, handle: FileHandle, offset: u64, mut reply: ReplyDirectory) {
+        let list = move |view: &mut View, reply: &mut ReplyDirectory| {
+            view.list((ino.0, handle.0), offset, false, &mut |Line { offset, name, stat }| {
+                reply.add(stat.ino, offset, stat.kind, OsStr::from_bytes(name))
+            })
+        };
+        answer!(self, reply, |volume| volume.with(|view| list(view, &mut reply)), |()| reply.ok());
+    }
+
+    fn readdirplus(&self, _: &Request, ino: INodeNo, handle: FileHandle, offset: u64, mut reply: ReplyDirectoryPlus) {
+        let valid = self.volume.settings.valid();
+        let list = move |view: &mut View, reply: &mut ReplyDirectoryPlus| {
+            view.list((ino.0, handle.0), offset, true, &mut |Line { offset, name, stat }| {
+                reply.add(stat.ino, offset, OsStr::from_bytes(name), &valid, &stat, Generation(0))
+            })
+        };
+        answer!(self, reply, |volume| volume.with(|view| list(view, &mut reply)), |()| reply.ok());
+    }
+
+    fn releasedir(&self, _: &Request, _: INodeNo, handle: FileHandle, _: OpenFlags, reply: ReplyEmpty) {
+        self.volume.view().end_listing(handle.0);
+        reply.ok();
+    }
+
+    fn statfs(&self, _: &Request, _: INodeNo, reply: ReplyStatfs) {
+        let (total, free, files) = self.volume.totals();
+        let (total, free) = (total.div_ceil(BLOCK.into()), free / u64::from(BLOCK));
+        // The number of files has no limit of its own.
+        reply.statfs(total, free, free, files.saturating_add(free), free, BLOCK, NAME_MAX as u32, BLOCK);
+    }
+
+    fn getxattr(&self, _: &Request, ino: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
+        let name = owned(name);
+        answer!(self, reply, |volume| volume.with(|view| view.xattr(ino.0, &name)), |got| send_xattr(
+            reply, size, &got
+        ));
+    }
+
+    fn listxattr(&self, _: &Request, ino: INodeNo, size: u32, reply: ReplyXattr) {
+        answer!(self, reply, |volume| volume.with(|view| view.xattr_names(ino.0)), |got| send_xattr(reply, size, &got));
+    }
+
+    fn setxattr(&self, _: &Request, ino: INodeNo, name: &OsStr, value: &[u8], flags: i32, _: u32, reply: ReplyEmpty) {
+        let (name, value, flags) =
+            (owned(name), Bytes::copy_from_slice(value), XattrFlags::from_bits_retain(flags as _));
+        self.change(reply, move |view| view.set_xattr(ino.0, &name, Some(&value), flags));
+    }
+
+    fn removexattr(&self, _: &Request, ino: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        let name = owned(name);
+        self.change(reply, move |view| view.set_xattr(ino.0, &name, None, XattrFlags::REPLACE));
     }
 }

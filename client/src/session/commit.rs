@@ -366,6 +366,7 @@ impl Writer {
         self.base.files = self.base.root.as_ref().map_or(0, |root| root.count);
         self.base.bytes = self.base.root.as_ref().map_or(0, |root| root.size);
         self.base.heads = 1;
+        self.base.sweep = Some(self.joined.sweep.1);
         self.base.rollback = None;
         self.base.overlay = std::sync::Arc::default();
         Ok(())

@@ -51,6 +51,15 @@ impl Session {
         self.inner.cluster.used(self.vault_id()).await
     }
 
+    /// Like [`room_on_nodes`], but by the members' records alone. It asks nobody.
+    #[must_use]
+    pub fn room_by_records(&self) -> u64 {
+        let table = self.inner.cluster.members().view().table;
+        let staying = table.members().filter(|record| !record.leaving);
+        let rooms = staying.map(|record| usable(record.weight()).saturating_sub(record.used()));
+        room_when_spread(rooms.collect(), self.scheme())
+    }
+
     /// Whether the cluster has set a quota for the vault.
     #[must_use]
     pub fn has_quota(&self) -> bool {

@@ -10,7 +10,7 @@ use super::{Inner, Session, SessionError, State};
 use crate::vault::entry::Entry;
 use crate::vault::path;
 use crate::vault::pointer::PendingPointer;
-use crate::vault::tree::{self, Listed, Root};
+use crate::vault::tree::{self, Absent, Listed, Loaded, Root};
 use crate::vault::{NodeStore, StoredObject, VaultError};
 
 /// A state opened for reading. Cheap to clone.
@@ -47,18 +47,14 @@ impl NodeStore for Reader {
 }
 
 impl Reader {
-    /// Reopens the same tree at its current location, since a prune may have moved it. `None` if neither the current
-    /// files nor any snapshot match this tree any more.
-    pub async fn renewed(&self) -> Result<Option<Self>, SessionError> {
-        let session = Session { inner: self.inner.clone() };
-        let is_same = |root: &Root| root.as_ref().map(|root| &root.id) == self.root.as_ref().map(|root| &root.id);
-        let state = session.state().await?;
-        if is_same(&state.root) {
-            return Ok(Some(session.reader(&state)));
-        }
-        let mut kept = session.snapshots(&state).await?.into_iter();
-        let same = kept.find(|kept| is_same(&kept.snapshot.files));
-        Ok(same.map(|kept| session.reader(&state.at(&kept.snapshot))))
+    /// See [`Loaded::seek`]. The `root` is this state's, or that of one of its snapshots.
+    pub fn seek(&self, loaded: &mut Loaded, root: &Root, key: &[u8]) -> Result<Option<(Bytes, Entry)>, Box<Absent>> {
+        loaded.seek(self.inner.fetcher.node_cache(), root, key)
+    }
+
+    /// Loads a node that [`Reader::seek`] has asked for.
+    pub async fn load_node(&self, loaded: &mut Loaded, node: &Absent) -> Result<(), SessionError> {
+        Ok(loaded.load(self, &self.inner.keys, node).await?)
     }
 
     /// Resolves a path to a file or, failing that, a directory, and returns its key and entry. A directory's key ends
@@ -77,12 +73,6 @@ impl Reader {
     pub fn list(&self, dir: impl AsRef<[u8]>) -> Result<Listing<'_>, SessionError> {
         let dir = path::dir(dir)?;
         Ok(Listing { reader: self, listing: tree::Listing::new(&self.inner.keys, &self.root, dir) })
-    }
-
-    /// Lists a directory starting at the key `from`, for paging.
-    pub fn list_from(&self, dir: impl AsRef<[u8]>, from: Bytes) -> Result<Listing<'_>, SessionError> {
-        let dir = path::dir(dir)?;
-        Ok(Listing { reader: self, listing: tree::Listing::starting_at(&self.inner.keys, &self.root, dir, from) })
     }
 
     /// All entries whose keys begin with `prefix`, in order; everything for the empty one.

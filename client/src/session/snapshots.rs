@@ -42,6 +42,12 @@ pub struct Unlisted {
     pub unreadable: Vec<Bytes>,
 }
 
+/// The newest snapshot, preferring a trusted device, then a time that is not in the future, then a complete backup.
+#[must_use]
+pub fn latest(kept: &[Kept], is_trusted: impl Fn(&Kept) -> bool, now_ms: u64) -> Option<&Kept> {
+    kept.iter().max_by_key(|kept| (is_trusted(kept), !kept.snapshot.is_ahead(now_ms), kept.snapshot.complete))
+}
+
 impl State {
     /// This state with a snapshot's files as its current files.
     #[must_use]

@@ -58,6 +58,8 @@ pub struct State {
     pub heads: usize,
     /// Paths that two devices changed, and where the other version was saved.
     pub conflicts: Vec<Conflict>,
+    /// The sweep that all its parts follow, if there is one. A later state with the same sweep may use its chunks.
+    pub sweep: Option<Digest>,
     pub(super) vector: VersionVector,
     /// Tree nodes from an in-memory merge, which are stored nowhere else.
     pub(super) overlay: Arc<HashMap<Digest, Bytes>>,
@@ -117,6 +119,18 @@ impl Session {
     pub async fn state(&self) -> Result<State, SessionError> {
         let heads = self.read_heads().await?;
         self.readable(&heads).await
+    }
+
+    /// Like [`Session::state`], but fails without a quorum, or if this device has seen a newer state.
+    pub async fn state_onwards(&self) -> Result<State, SessionError> {
+        let heads = self.read_heads().await?;
+        match (&heads.stale, &heads.rollback) {
+            (Some(stale @ Stale::TooFew { .. }), _) | (Some(stale), Some(_)) => {
+                Err(SessionError::NoQuorum(stale.clone()))
+            }
+            (None, Some(rollback)) => Err(SessionError::RolledBack { seen_ms: rollback.seen_ms }),
+            _ => self.readable(&heads).await,
+        }
     }
 
     /// Loads the state of these heads and records it as seen. Fails if there is neither a head nor a quorum.
@@ -186,6 +200,7 @@ impl Session {
             behind: heads.behind,
             heads: heads.heads.len(),
             conflicts: joined.conflicts,
+            sweep: (!joined.mixed).then_some(joined.sweep.1),
             vector: joined.vector,
             overlay: Arc::new(scratch.overlay),
         })

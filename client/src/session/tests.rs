@@ -32,15 +32,15 @@ mod records;
 mod together;
 
 /// Three nodes, of which two are a quorum, and a device.
-struct Setup {
-    world: World,
+pub(crate) struct Setup {
+    pub(crate) world: World,
     nodes: Vec<NodeId>,
-    device: Session,
+    pub(crate) device: Session,
     _home: TempDir,
 }
 
 impl Setup {
-    async fn new() -> Self {
+    pub(crate) async fn new() -> Self {
         let vault = VaultSecret::from_bytes([7; 32]);
         let world = World::with_vault(3, vault.signing());
         let nodes = world.nodes.keys().copied().collect();
@@ -49,7 +49,7 @@ impl Setup {
     }
 
     /// A device of the vault's owner, with a key of its own.
-    async fn device(world: &World, key: u8) -> (Session, TempDir) {
+    pub(crate) async fn device(world: &World, key: u8) -> (Session, TempDir) {
         Self::device_with(world, key, Rights::ALL).await
     }
 
@@ -86,7 +86,7 @@ impl Setup {
         (device, home)
     }
 
-    fn set(&self, faults: [Fault; 3]) {
+    pub(crate) fn set(&self, faults: [Fault; 3]) {
         self.nodes.iter().zip(faults).for_each(|(node, fault)| self.world.set(*node, fault));
     }
 
@@ -117,7 +117,7 @@ impl Setup {
     }
 
     /// Runs the first prune and returns its sweep. The last two replicas must be up.
-    async fn prune(&self) -> Result<(u64, Digest), SessionError> {
+    pub(crate) async fn prune(&self) -> Result<(u64, Digest), SessionError> {
         let writer = self.device.writer_within(PATIENCE).await?;
         let plan = self.device.plan_prune(writer.base(), 1.0).await?;
         let pruned = writer.prune(&plan, &Progress::default()).await?;

@@ -344,27 +344,40 @@ impl Upload {
         old: Option<&Entry>,
         progress: &Progress,
     ) -> Result<(Entry, Stored), SessionError> {
+        if let Prepared::Inline(entry) = source {
+            if old.is_none_or(|old| old.content != entry.content) {
+                self.make_room(entry.size).await?;
+            }
+            Progress::add(&progress.bytes_read, entry.size);
+            Progress::add(&progress.bytes_new, entry.size);
+            let stored = Stored { size: entry.size, chunks: 0, new_bytes: entry.size };
+            return Ok((entry, stored));
+        }
+        if let Some(old) = old {
+            self.recognise(old).await?;
+        }
+        let mut file = ContentBuilder::new();
+        let stored = self.append(source, &mut file, progress).await?;
+        let (size, content) = file.finish(self).await?;
+        Ok((Entry { size, content, ..Entry::inline(Kind::File, Bytes::new()) }, Stored { size, ..stored }))
+    }
+
+    /// Uploads a source as the next chunks of a file.
+    pub(super) async fn append<R: Read + Send + 'static>(
+        &mut self,
+        source: Prepared<R>,
+        file: &mut ContentBuilder,
+        progress: &Progress,
+    ) -> Result<Stored, SessionError> {
         let head = match &source {
             Prepared::Inline(entry) => entry.size as usize,
             Prepared::Single(_, length) => *length,
             Prepared::Longer(intake) => intake.ahead(),
         };
         Progress::add(&progress.bytes_read, head as u64);
-        if let (Some(old), false) = (old, matches!(source, Prepared::Inline(_))) {
-            self.recognise(old).await?;
-        }
-        let mut file = ContentBuilder::new();
-        let mut stored = Stored { size: 0, chunks: 0, new_bytes: 0 };
-        let mut sealing: VecDeque<Sealing> = VecDeque::new();
+        let (mut stored, mut sealing) = (Stored::default(), VecDeque::new());
         match source {
-            Prepared::Inline(entry) => {
-                if old.is_none_or(|old| old.content != entry.content) {
-                    self.make_room(entry.size).await?;
-                }
-                (stored.size, stored.new_bytes) = (entry.size, entry.size);
-                Progress::add(&progress.bytes_new, entry.size);
-                return Ok((entry, stored));
-            }
+            Prepared::Inline(_) => return Err(SessionError::Internal("a part of a file was made inline".into())),
             Prepared::Single(chunk, _) => {
                 let chunk = self.pack_new(chunk, &mut stored, progress).await?;
                 file.push_ref(self, chunk).await?;
@@ -381,7 +394,7 @@ impl Upload {
                 Progress::add(&progress.bytes_read, part.read as u64);
                 sealing.push_back(self.begin_sealing(part.chunks));
                 while sealing.len() >= SEALING {
-                    self.pack_next(&mut sealing, &mut file, &mut stored, progress).await?;
+                    self.pack_next(&mut sealing, file, &mut stored, progress).await?;
                 }
                 if part.last {
                     break;
@@ -389,11 +402,9 @@ impl Upload {
             },
         }
         while !sealing.is_empty() {
-            self.pack_next(&mut sealing, &mut file, &mut stored, progress).await?;
+            self.pack_next(&mut sealing, file, &mut stored, progress).await?;
         }
-        let (size, content) = file.finish(self).await?;
-        stored.size = size;
-        Ok((Entry { size, content, ..Entry::inline(Kind::File, Bytes::new()) }, stored))
+        Ok(stored)
     }
 
     /// Remembers the chunks of an older version.
@@ -416,6 +427,14 @@ impl Upload {
             }
         }
         Ok(())
+    }
+
+    /// Uploads a few bytes as one chunk.
+    pub(super) async fn chunk(&mut self, plain: Bytes, progress: &Progress) -> Result<ChunkRef, SessionError> {
+        Progress::add(&progress.bytes_read, plain.len() as u64);
+        let named = Named { id: seal::chunk_id(&self.inner.keys, &plain), plain };
+        let sealed = self.sealers.seal_one(&mut self.sealer, named).map_err(VaultError::from)?;
+        self.pack_new(sealed, &mut Stored::default(), progress).await
     }
 
     /// Starts sealing chunks on another thread.

@@ -306,6 +306,11 @@ impl Writer {
         self.change(key, Some(entry)).await
     }
 
+    /// Removes the entry at exactly this key. A directory's contents stay.
+    pub async fn remove_entry(&mut self, key: Bytes) -> Result<(), SessionError> {
+        self.change(key, None).await
+    }
+
     /// Like [`Writer::place_for`], but rejects a directory's key.
     async fn place_for_file(&self, key: &Bytes) -> Result<Option<Entry>, SessionError> {
         path::check_key(key)?;

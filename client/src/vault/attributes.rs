@@ -16,6 +16,7 @@ const TAG_XATTRS: u64 = 13;
 const TAG_SPARSE: u64 = 14;
 const TAG_LACKING: u64 = 15;
 const TAG_ABOVE: u64 = 19;
+const TAG_ATIME: u64 = 20;
 
 /// Longest name of an extended attribute on Linux, in bytes.
 const XATTR_NAME_LIMIT: usize = 255;
@@ -43,6 +44,8 @@ pub struct Attributes {
     pub lacks_xattrs: bool,
     /// The folder is only an ancestor of the backed-up paths.
     pub above: bool,
+    /// The access time in nanoseconds since 1970, if a program has set one through a mount.
+    pub atime_ns: Option<i64>,
 }
 
 impl Attributes {
@@ -70,6 +73,7 @@ impl Attributes {
                 TAG_SPARSE => attributes.sparse = true,
                 TAG_LACKING => attributes.lacks_xattrs = true,
                 TAG_ABOVE => attributes.above = true,
+                TAG_ATIME => attributes.atime_ns = Some(i64::from_le_bytes(decoder.array("atime")?)),
                 _ => continue,
             }
             decoder.finish()?;
@@ -79,7 +83,7 @@ impl Attributes {
 
     /// Replaces an entry's attributes with these.
     pub fn give(&self, entry: &mut Entry) {
-        entry.other.retain(|(tag, _)| !matches!(*tag, TAG_OWNER..=TAG_LACKING | TAG_ABOVE));
+        entry.other.retain(|(tag, _)| !matches!(*tag, TAG_OWNER..=TAG_LACKING | TAG_ABOVE | TAG_ATIME));
         let mut put = |tag: u64, write: &dyn Fn(&mut Encoder)| {
             let mut encoder = Encoder::new();
             write(&mut encoder);
@@ -90,6 +94,9 @@ impl Attributes {
         }
         if self.ctime_ns != 0 {
             put(TAG_CTIME, &|value| _ = value.raw(&self.ctime_ns.to_le_bytes()));
+        }
+        if let Some(atime_ns) = self.atime_ns {
+            put(TAG_ATIME, &|value| _ = value.raw(&atime_ns.to_le_bytes()));
         }
         if self.inode != 0 {
             put(TAG_INODE, &|value| _ = value.varint(self.inode));
@@ -132,6 +139,7 @@ mod tests {
             sparse: true,
             lacks_xattrs: true,
             above: true,
+            atime_ns: None,
         }
     }
 

@@ -89,7 +89,6 @@ impl StoredObject for List {
 pub struct ContentBuilder {
     /// Index 0: chunks; index d: lists of depth d.
     levels: Vec<Vec<ChunkRef>>,
-    chunks: usize,
     size: u64,
 }
 
@@ -102,23 +101,44 @@ impl ContentBuilder {
 
     /// Adds the next chunk, and stores any list that becomes full.
     pub async fn push_ref<S: NodeStore>(&mut self, store: &mut S, chunk: ChunkRef) -> Result<(), VaultError> {
-        self.size += chunk.size;
-        self.chunks += 1;
-        self.add(0, chunk);
-        let mut depth = 0;
-        while self.levels[depth].len() == LIST_LEN {
-            self.flush(store, depth).await?;
-            depth += 1;
+        self.push_at(store, chunk, 0).await
+    }
+
+    /// Adds a stored list of this depth with all its chunks, or a chunk at depth 0.
+    pub async fn push_at<S: NodeStore>(&mut self, store: &mut S, item: ChunkRef, depth: u8) -> Result<(), VaultError> {
+        let depth = usize::from(depth);
+        // Earlier chunks and lower lists must come before it.
+        for level in 0..depth {
+            if self.levels.get(level).is_some_and(|items| !items.is_empty()) {
+                self.flush(store, level).await?;
+            }
+        }
+        self.flush_full(store, depth).await?;
+        self.size += item.size;
+        self.add(depth, item);
+        self.flush_full(store, depth).await
+    }
+
+    async fn flush_full<S: NodeStore>(&mut self, store: &mut S, mut level: usize) -> Result<(), VaultError> {
+        while self.levels.get(level).is_some_and(|items| items.len() == LIST_LEN) {
+            self.flush(store, level).await?;
+            level += 1;
         }
         Ok(())
     }
 
+    /// Whether nothing has been added.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.levels.is_empty()
+    }
+
     /// The file's content and its size in bytes.
     pub async fn finish<S: NodeStore>(mut self, store: &mut S) -> Result<(u64, Content), VaultError> {
-        if self.chunks == 0 {
+        if self.is_empty() {
             return Ok((0, Content::Inline(Bytes::new())));
         }
-        if self.chunks <= DIRECT_LIMIT {
+        if matches!(&self.levels[..], [chunks] if chunks.len() <= DIRECT_LIMIT) {
             return Ok((self.size, Content::Chunks(std::mem::take(&mut self.levels[0]))));
         }
         let mut depth = 0;
@@ -137,7 +157,7 @@ impl ContentBuilder {
     }
 
     fn add(&mut self, level: usize, item: ChunkRef) {
-        if self.levels.len() == level {
+        while self.levels.len() <= level {
             self.levels.push(Vec::new());
         }
         self.levels[level].push(item);
@@ -233,6 +253,25 @@ impl Pieces {
                     return Err(VaultError::WrongId("a chunk longer than memory"));
                 };
                 return Ok(Some(Piece::Chunk { chunk: item, from, to }));
+            }
+            let list = List::load(store, keys, &item, depth).await?;
+            self.stack.pop();
+            self.push_all(&list.refs, depth - 1, start);
+        }
+        Ok(None)
+    }
+
+    /// Takes the next list with its depth, unread, if it lies wholly in the range. The range's last list is never
+    /// taken, so that appended chunks join it.
+    pub async fn next_list<S: NodeStore>(
+        &mut self,
+        store: &S,
+        keys: &VaultKeys,
+    ) -> Result<Option<(ChunkRef, u8)>, VaultError> {
+        while let Some((item, depth @ 1.., start)) = self.stack.last().cloned() {
+            if start >= self.range.start && start.saturating_add(item.size) < self.range.end {
+                self.stack.pop();
+                return Ok(Some((item, depth)));
             }
             let list = List::load(store, keys, &item, depth).await?;
             self.stack.pop();
@@ -378,6 +417,37 @@ mod tests {
         assert_eq!(bytes, [&[1, 0, 1, 1][..], &id, &[0xac, 2], &pointer].concat());
         let keys = VaultSecret::from_bytes([3; 32]).keys();
         assert_eq!(list.id(&keys), List::decode(&bytes, StripeRef::Open(0)).unwrap().id(&keys));
+    }
+
+    #[test]
+    fn a_chunk_is_inserted_anywhere_without_reading_the_other_lists() {
+        let keys = VaultSecret::from_bytes([3; 32]).keys();
+        let mut store = MemoryStore::new(&keys);
+        let old = build(&mut store, 20_000, 1);
+        for at in [0, 999, 1000, 7500, 20_000] {
+            store.take_counts();
+            let mut file = ContentBuilder::new();
+            for (range, new) in [(0..at, Some(chunk(u64::MAX, 1))), (at..old.size, None)] {
+                let mut pieces = Pieces::new(&old, range);
+                loop {
+                    while let Some((list, depth)) = now(pieces.next_list(&store, &keys)).unwrap() {
+                        now(file.push_at(&mut store, list, depth)).unwrap();
+                    }
+                    let Some(Piece::Chunk { chunk, .. }) = now(pieces.next(&store, &keys)).unwrap() else { break };
+                    now(file.push_ref(&mut store, chunk)).unwrap();
+                }
+                new.into_iter().for_each(|new| now(file.push_ref(&mut store, new)).unwrap());
+            }
+            let (size, content) = now(file.finish(&mut store)).unwrap();
+            let counts = store.take_counts();
+            assert!(counts.0.max(counts.1) <= 5, "{counts:?} of 21 lists");
+            let mut pieces = Pieces::whole(&Entry { size, content, ..old.clone() });
+            for number in (0..at).chain([u64::MAX]).chain(at..old.size) {
+                let piece = now(pieces.next(&store, &keys)).unwrap();
+                assert!(matches!(piece, Some(Piece::Chunk { chunk: found, .. }) if found.id == chunk(number, 1).id));
+            }
+            assert_eq!(size, old.size + 1);
+        }
     }
 
     #[test]

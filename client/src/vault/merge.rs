@@ -172,7 +172,7 @@ async fn free_name<S: NodeStore>(
 }
 
 /// `dir/name (conflict DEVICE DATE).ext`, numbered from the second copy on.
-fn copy_name(path: &[u8], entry: &Entry, side: &Side, number: u64) -> Bytes {
+pub(crate) fn copy_name(path: &[u8], entry: &Entry, side: &Side, number: u64) -> Bytes {
     let (dir, slash) = (path::parent(path), if path.ends_with(b"/") { &b"/"[..] } else { b"" });
     let name = path::name(path);
     // A leading dot does not start an extension, and a very long suffix is not one either.

@@ -11,6 +11,7 @@ mod missing;
 mod node;
 mod relocate;
 mod scan;
+mod seek;
 
 pub use self::apply::{Change, apply};
 pub use self::cache::NodeCache;
@@ -19,6 +20,7 @@ pub use self::missing::{Missing, without};
 pub use self::node::{HEIGHT_LIMIT, NODE_VERSION, Subtree};
 pub use self::relocate::{Relocated, relocate};
 pub use self::scan::{Listed, Listing, Part, Scan, Skipped, Walk};
+pub use self::seek::{Absent, Loaded};
 
 use bytes::Bytes;
 

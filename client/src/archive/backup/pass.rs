@@ -351,6 +351,7 @@ impl<'a> Pass<'a> {
             sparse: metadata.is_file() && allocated_len(metadata) < metadata.len(),
             lacks_xattrs,
             above: found.above,
+            atime_ns: None,
         };
         attributes.give(&mut entry);
         Ok(entry)

@@ -27,7 +27,12 @@ impl Default for NodeCache {
     }
 }
 
-impl NodeCache {}
+impl NodeCache {
+    pub(super) fn get(&self, subtree: &Subtree) -> Option<Arc<Node>> {
+        let StripeRef::Sealed(stripe) = subtree.pointer.stripe else { return None };
+        self.0.lock().get(&(subtree.id, subtree.pointer.hash, stripe)).cloned()
+    }
+}
 
 /// Loads a subtree's node through the store's cache, if it has one.
 pub(super) async fn load<S: NodeStore>(
@@ -39,8 +44,8 @@ pub(super) async fn load<S: NodeStore>(
         return Ok(Arc::new(Node::load(store, keys, subtree).await?));
     };
     let key = (subtree.id, subtree.pointer.hash, stripe);
-    if let Some(node) = cache.0.lock().get(&key) {
-        return Ok(node.clone());
+    if let Some(node) = cache.get(subtree) {
+        return Ok(node);
     }
     let node = Arc::new(Node::load(store, keys, subtree).await?);
     cache.0.lock().insert(key, node.clone(), node.items.len());

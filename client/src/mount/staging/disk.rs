@@ -1,0 +1,115 @@
+//! The few things that the staging needs of a disk. Tests put a disk here that can lose power.
+
+use std::fs::{self, File, TryLockError};
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+
+use potluck_proto::durable;
+
+/// One folder.
+pub(super) trait Disk: Send + Sync {
+    fn names(&self) -> io::Result<Vec<String>>;
+    /// Opens or creates a file, and tells its length.
+    fn open(&self, name: &str) -> io::Result<(Box<dyn DiskFile>, u64)>;
+    fn remove(&self, name: &str) -> io::Result<()>;
+    /// Gives a file a second name that ends in `.kept`.
+    fn keep(&self, name: &str) -> io::Result<()>;
+    /// Makes the names of new files durable.
+    fn sync(&self) -> io::Result<()>;
+    fn read(&self, name: &str) -> io::Result<Option<Vec<u8>>>;
+    /// Replaces a small file atomically and durably.
+    fn replace(&self, name: &str, contents: &[u8]) -> io::Result<()>;
+    /// Bytes that the file system has left.
+    fn free(&self) -> io::Result<u64>;
+}
+
+/// A file that only grows.
+pub(super) trait DiskFile: Send + Sync {
+    fn read(&self, buffer: &mut [u8], offset: u64) -> io::Result<()>;
+    /// Writes both parts at the file's `end`.
+    fn append(&self, end: u64, head: &[u8], data: &[u8]) -> io::Result<()>;
+    fn sync(&self) -> io::Result<()>;
+}
+
+/// A real folder that no other process uses.
+pub(super) struct Locked {
+    path: PathBuf,
+    lock: File,
+}
+
+impl Locked {
+    /// Makes and locks the folder; `None` if another process has it.
+    pub(super) fn take(path: &Path) -> io::Result<Option<Self>> {
+        if !path.exists() {
+            durable::make_folder(path)?;
+            // Its parent may be new too.
+            std::path::absolute(path)?.ancestors().skip(1).take(2).try_for_each(durable::sync_folder)?;
+        }
+        let lock = durable::open(&path.join("lock"))?;
+        match lock.try_lock() {
+            Ok(()) => durable::remove_drafts(path),
+            Err(TryLockError::WouldBlock) => return Ok(None),
+            Err(TryLockError::Error(error)) => return Err(error),
+        }
+        Ok(Some(Self { path: path.into(), lock }))
+    }
+}
+
+impl Disk for Locked {
+    fn names(&self) -> io::Result<Vec<String>> {
+        fs::read_dir(&self.path)?.map(|item| Ok(item?.file_name().to_string_lossy().into_owned())).collect()
+    }
+
+    fn open(&self, name: &str) -> io::Result<(Box<dyn DiskFile>, u64)> {
+        let file = durable::open(&self.path.join(name))?;
+        let len = file.metadata()?.len();
+        Ok((Box::new(file), len))
+    }
+
+    fn remove(&self, name: &str) -> io::Result<()> {
+        match fs::remove_file(self.path.join(name)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            removed => removed,
+        }
+    }
+
+    fn keep(&self, name: &str) -> io::Result<()> {
+        let (file, kept) = (self.path.join(name), self.path.join(name).with_extension("kept"));
+        if kept.exists() { Ok(()) } else { fs::hard_link(&file, &kept).or_else(|_| fs::copy(&file, &kept).map(drop)) }
+    }
+
+    fn sync(&self) -> io::Result<()> {
+        durable::sync_folder(&self.path)
+    }
+
+    fn read(&self, name: &str) -> io::Result<Option<Vec<u8>>> {
+        durable::read(&self.path.join(name))
+    }
+
+    fn replace(&self, name: &str, contents: &[u8]) -> io::Result<()> {
+        durable::replace(&self.path.join(name), contents)
+    }
+
+    fn free(&self) -> io::Result<u64> {
+        let about = rustix::fs::fstatvfs(&self.lock)?;
+        // Some file systems report no size at all.
+        Ok(if about.f_blocks == 0 { u64::MAX } else { about.f_bavail.saturating_mul(about.f_frsize) })
+    }
+}
+
+impl DiskFile for File {
+    fn read(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
+        self.read_exact_at(buffer, offset)
+    }
+
+    fn append(&self, end: u64, head: &[u8], data: &[u8]) -> io::Result<()> {
+        let written = self.write_all_at(head, end).and_then(|()| self.write_all_at(data, end + head.len() as u64));
+        // If this fails too, the half frame stays, and its checksum gives it away.
+        written.inspect_err(|_| _ = self.set_len(end))
+    }
+
+    fn sync(&self) -> io::Result<()> {
+        self.sync_data()
+    }
+}

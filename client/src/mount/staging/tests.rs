@@ -1,0 +1,310 @@
+//! The staging on a disk that fails and loses power, against a plain map of files.
+
+use std::io::Read;
+use std::sync::{Mutex, MutexGuard};
+
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+
+use super::disk::DiskFile;
+use super::*;
+use crate::session::Span;
+use crate::vault::entry::{Content, Entry, Kind};
+
+/// A file's bytes, and how many of them are synced.
+type Stored = (Vec<u8>, usize);
+
+#[derive(Default)]
+struct Platter {
+    files: Vec<Stored>,
+    names: BTreeMap<String, usize>,
+    synced_names: BTreeMap<String, usize>,
+    /// After so many more writing calls, all fail.
+    calls_left: Option<usize>,
+}
+
+#[derive(Default, Clone)]
+struct Fragile(Arc<Mutex<Platter>>);
+
+impl Fragile {
+    fn platter(&self) -> MutexGuard<'_, Platter> {
+        self.0.lock().unwrap()
+    }
+
+    fn working(&self) -> io::Result<MutexGuard<'_, Platter>> {
+        let mut platter = self.platter();
+        if let Some(left) = &mut platter.calls_left {
+            *left = left.checked_sub(1).ok_or(io::Error::other("no power"))?;
+        }
+        Ok(platter)
+    }
+
+    /// Each name and each byte that was not synced may or may not survive.
+    fn cut_power(&self, rng: &mut StdRng) {
+        let Platter { files, names, synced_names, .. } = &mut *self.platter();
+        names.retain(|_, _| rng.random());
+        synced_names.iter().for_each(|(name, file)| _ = names.entry(name.clone()).or_insert(*file));
+        synced_names.clone_from(names);
+        for (bytes, synced) in files.iter_mut().filter(|(bytes, synced)| *synced < bytes.len()) {
+            let at = rng.random_range(*synced..bytes.len());
+            match rng.random_range(0..3) {
+                0 => bytes.truncate(at),
+                1 => bytes[at] ^= 0xff,
+                _ => {}
+            }
+            *synced = bytes.len();
+        }
+    }
+
+    fn staging(&self) -> Result<Staging, StagingError> {
+        let mut staging = Staging::recover(Arc::new(self.clone()), Path::new("staging"))?;
+        staging.limit_to(SEGMENTS * 400);
+        Ok(staging)
+    }
+}
+
+impl Disk for Fragile {
+    fn names(&self) -> io::Result<Vec<String>> {
+        Ok(self.platter().names.keys().cloned().collect())
+    }
+
+    fn open(&self, name: &str) -> io::Result<(Box<dyn DiskFile>, u64)> {
+        let Platter { files, names, .. } = &mut *self.platter();
+        let file = *names.entry(name.into()).or_insert(files.len());
+        files.push(Stored::default());
+        Ok((Box::new((self.clone(), file)), files[file].0.len() as u64))
+    }
+
+    fn remove(&self, name: &str) -> io::Result<()> {
+        let mut platter = self.working()?;
+        // Every other removal reaches the disk at once.
+        if platter.names.remove(name).is_some_and(|file| file % 2 == 0) {
+            platter.synced_names.remove(name);
+        }
+        Ok(())
+    }
+
+    fn keep(&self, name: &str) -> io::Result<()> {
+        self.replace(&name.replace("log", "kept"), &self.read(name)?.unwrap())
+    }
+
+    fn sync(&self) -> io::Result<()> {
+        self.working().map(|mut platter| platter.synced_names = platter.names.clone())
+    }
+
+    fn read(&self, name: &str) -> io::Result<Option<Vec<u8>>> {
+        let platter = self.platter();
+        Ok(platter.names.get(name).map(|file| platter.files[*file].0.clone()))
+    }
+
+    fn replace(&self, name: &str, contents: &[u8]) -> io::Result<()> {
+        {
+            let Platter { files, names, .. } = &mut *self.working()?;
+            names.insert(name.into(), files.len());
+            files.push((contents.into(), contents.len()));
+        }
+        self.sync()
+    }
+
+    fn free(&self) -> io::Result<u64> {
+        Ok(u64::MAX)
+    }
+}
+
+impl DiskFile for (Fragile, usize) {
+    fn read(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
+        (&self.0.platter().files[self.1].0[offset as usize..]).read_exact(buffer)
+    }
+
+    fn append(&self, end: u64, head: &[u8], data: &[u8]) -> io::Result<()> {
+        let bytes = &mut self.0.working()?.files[self.1].0;
+        assert_eq!(end, bytes.len() as u64);
+        bytes.extend([head, data].concat());
+        Ok(())
+    }
+
+    fn sync(&self) -> io::Result<()> {
+        let (bytes, synced) = &mut self.0.working()?.files[self.1];
+        *synced = bytes.len();
+        Ok(())
+    }
+}
+
+type Files = BTreeMap<Bytes, Vec<u8>>;
+
+fn bytes_of(draft: &Draft) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    for span in draft.spans(0..10_000) {
+        match (span, &draft.origin.entry.content) {
+            (Span::Stored(range), Content::Inline(all)) => bytes.extend(&all[range.start as usize..range.end as usize]),
+            (Span::Stored(_), _) => panic!("only inline files are staged here"),
+            (Span::Zeros(len), _) => bytes.resize(bytes.len() + len as usize, 0),
+            (Span::Local(data, len), _) => _ = data.take(len).read_to_end(&mut bytes).unwrap(),
+        }
+    }
+    bytes
+}
+
+fn files_of(staging: &Staging) -> Files {
+    let drafts = staging.changes().iter().filter_map(|(key, change)| Some((key, change.draft.as_ref()?)));
+    drafts.map(|(key, draft)| (key.clone(), bytes_of(draft))).collect()
+}
+
+fn draft_at(staging: &Staging, key: &[u8]) -> Arc<Draft> {
+    let staged = staging.changes().get(key).and_then(|change| change.draft.clone());
+    staged.unwrap_or_else(|| Arc::new(Draft::new(Entry::inline(Kind::File, "stored"))))
+}
+
+fn write(staging: &mut Staging, key: &Bytes, start: u64, bytes: &[u8]) -> io::Result<()> {
+    let (draft, range) = (draft_at(staging, key), start..start + bytes.len() as u64);
+    let fill = Fill { size: draft.size.max(range.end), range, now_ns: 1 };
+    staging.edit(key.clone(), draft, Edit::Write(fill, bytes), 2)
+}
+
+/// One random operation on both. Returns whether all is durable afterwards.
+fn step(staging: &mut Staging, files: &mut Files, rng: &mut StdRng) -> io::Result<bool> {
+    let [key, other] = [(); 2].map(|()| Bytes::from(vec![rng.random_range(b'a'..b'e')]));
+    let (mut file, at) = (files.get(&key).cloned().unwrap_or(b"stored".into()), rng.random_range(0..200));
+    match rng.random_range(0..12) {
+        0 => return staging.sync()().map(|()| true),
+        1 => {
+            // An operation comes between the checkpoint's start and its end.
+            let job = staging.checkpoint();
+            staging.put(Vec::new(), 2)?;
+            staging.release(job()?);
+            return Ok(true);
+        }
+        2 | 3 => {
+            let moved = Put { key: other.clone(), shown: None, draft: Some(draft_at(staging, &key)) };
+            staging.put(vec![Put { key: key.clone(), shown: None, draft: None }, moved], 2)?;
+            files.remove(&key);
+            files.insert(other, file);
+            return Ok(false);
+        }
+        4 | 5 => {
+            let fill = Fill { range: at as u64..u64::MAX, size: at as u64, now_ns: 1 };
+            staging.edit(key.clone(), draft_at(staging, &key), Edit::Zero(fill), 2)?;
+            file.resize(at, 0);
+        }
+        _ => {
+            let bytes: Vec<u8> = (0..rng.random_range(1..100)).map(|_| rng.random()).collect();
+            write(staging, &key, at as u64, &bytes)?;
+            file.resize(file.len().max(at + bytes.len()), 0);
+            file[at..at + bytes.len()].copy_from_slice(&bytes);
+        }
+    }
+    files.insert(key, file);
+    Ok(false)
+}
+
+#[test]
+fn a_power_cut_leaves_one_moment_since_the_last_sync_and_a_kill_the_last() {
+    let mut rolled_back = 0;
+    for seed in 0..200 {
+        let (disk, rng, mut moments) = (Fragile::default(), &mut StdRng::seed_from_u64(seed), vec![Files::new()]);
+        let mut had_power = true;
+        for _ in 0..10 {
+            disk.platter().calls_left = Some(rng.random_range(0..60));
+            match disk.staging() {
+                Ok(mut staging) => {
+                    let mut files = files_of(&staging);
+                    let is_last = moments.last() == Some(&files);
+                    assert!(moments.contains(&files) && (is_last || !had_power), "seed {seed}");
+                    rolled_back += usize::from(!is_last);
+                    (moments, had_power) = (vec![files.clone()], true);
+                    while let Ok(is_durable) = step(&mut staging, &mut files, rng) {
+                        moments.retain(|_| !is_durable);
+                        moments.push(files.clone());
+                    }
+                    assert_eq!(files_of(&staging), files, "seed {seed}: a failed operation changes nothing");
+                }
+                Err(error) => assert!(matches!(error, StagingError::Io { .. }), "seed {seed}: {error}"),
+            }
+            if rng.random_bool(0.7) {
+                disk.cut_power(rng);
+                had_power = false;
+            }
+        }
+    }
+    assert!(rolled_back > 100, "only {rolled_back} cuts took anything");
+}
+
+#[test]
+fn what_follows_a_damaged_frame_is_kept_and_its_commit_is_not_overwritten() {
+    let (disk, key, sent) = (Fragile::default(), Bytes::from("a"), Version(7));
+    let mut staging = disk.staging().unwrap();
+    write(&mut staging, &key, 0, b"first").and_then(|()| write(&mut staging, &key, 0, b"later")).unwrap();
+    let frozen = staging.freeze(0);
+    staging.announce(&frozen, vec![(key.clone(), sent)])().unwrap();
+    assert!(staging.freeze(0).has_sent(&key, sent));
+
+    let mut bytes = disk.read(&journal::name(1)).unwrap().unwrap();
+    bytes[20] ^= 1;
+    disk.replace(&journal::name(1), &bytes).unwrap();
+    assert_eq!(disk.staging().unwrap().torn(), bytes.len() as u64);
+    assert!(!disk.staging().unwrap().freeze(0).has_sent(&key, sent));
+    assert_eq!(disk.read("0000000000000001.kept").unwrap(), Some(bytes));
+}
+
+#[test]
+fn a_removed_file_that_is_still_written_keeps_no_segment() {
+    let (mut staging, mut draft) = (Fragile::default().staging().unwrap(), Draft::new(Entry::inline(Kind::File, "")));
+    for (at, byte) in [(0, b"x"), (1, b"y")] {
+        staging.edit_unnamed(&mut draft, Edit::Write(Fill { range: at..at + 1, size: 2, now_ns: 0 }, byte)).unwrap();
+    }
+    assert_eq!((bytes_of(&draft), staging.usage().unwrap().0), (b"xy".into(), 0));
+}
+
+#[test]
+fn a_failed_sync_never_succeeds_later() {
+    let disk = Fragile::default();
+    let mut staging = disk.staging().unwrap();
+    write(&mut staging, &"a".into(), 0, b"x").unwrap();
+    for calls_left in [Some(1), None] {
+        disk.platter().calls_left = calls_left;
+        assert!(staging.sync()().is_err());
+    }
+}
+
+#[test]
+fn a_damaged_state_is_refused_and_deletes_nothing() {
+    let disk = Fragile::default();
+    write(&mut disk.staging().unwrap(), &"a".into(), 3, b"xyz").unwrap();
+    let journal = disk.staging().unwrap().journal;
+    let (state, names) = (disk.read(STATE).unwrap().unwrap(), disk.names().unwrap());
+    for (at, flipped) in (0..state.len()).flat_map(|at| [1, 0x40, 0x80].map(|bit| (at, bit))) {
+        let mut wrong = state.clone();
+        wrong[at] ^= flipped;
+        disk.replace(STATE, &wrong).unwrap();
+        assert!(matches!(disk.staging(), Err(StagingError::Damaged { .. })));
+        assert_eq!(disk.names().unwrap(), names);
+        // With a fitting checksum, it still names no bytes that the journal lacks.
+        if let Ok((_, changes)) =
+            format::state(&format::sealed(|out| _ = out.raw(&wrong[2..state.len() - 4])), &journal)
+        {
+            changes.by_key.values().flat_map(|change| &change.draft).for_each(|draft| _ = bytes_of(draft));
+        }
+    }
+}
+
+/// Golden: FORMAT.md, "Staging".
+#[test]
+fn a_frame_and_a_state_are_as_documented() {
+    let disk = Fragile::default();
+    write(&mut disk.staging().unwrap(), &"a".into(), 3, b"xy").unwrap();
+    let entry = Entry::inline(Kind::File, "stored").identity();
+    let version = blake3::hash(&entry).as_bytes()[..8].to_vec();
+    let set = [&[1, b'a', 1, 2, 1, 1][..], &version, &[1, 0, 0, entry.len() as u8], &entry, &[1, 6, 0]].concat();
+    let records = [&set[..], &[1, b'a', 3, 3, 5, 6], &1u64.to_le_bytes()].concat();
+    let lengths = [records.len() as u8, 0, 0, 0, 2, 0, 0, 0];
+    let sum = crc32fast::hash(&[&1u64.to_le_bytes()[..], &lengths, &records, b"xy"].concat()).to_le_bytes();
+    assert_eq!(disk.read("0000000000000001.log").unwrap(), Some([&lengths[..], &sum, &records, b"xy"].concat()));
+    assert_eq!(disk.read(STATE).unwrap(), Some([&[1, 0, 1][..], &crc32fast::hash(&[1, 0, 1]).to_le_bytes()].concat()));
+}
+
+#[test]
+fn one_process_at_a_time_has_a_staging() {
+    let folder = tempfile::tempdir().unwrap();
+    let _first = Staging::open(&folder.path().join("new")).unwrap();
+    assert!(matches!(Staging::open(&folder.path().join("new")), Err(StagingError::Busy(_))));
+}

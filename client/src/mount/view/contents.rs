@@ -1,0 +1,120 @@
+//! Opens files, writes to them, and says where their bytes are.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use fuser::Errno;
+use rustix::fs::FallocateFlags;
+
+use super::base::{SNAPSHOTS, Stop};
+use super::inodes::{Link, ROOT};
+use super::{Held, View};
+use crate::mount::staging::{Data, Draft, Edit, Fill, Origin};
+use crate::session::Span;
+
+/// Longest file, in bytes, as on ext4. Even a hole costs a reference for every 2 MiB.
+const SIZE_LIMIT: u64 = 16 << 40;
+
+fn range(offset: u64, len: u64) -> Result<Range<u64>, Errno> {
+    Ok(offset..offset.checked_add(len).filter(|end| *end <= SIZE_LIMIT).ok_or(Errno::EFBIG)?)
+}
+
+impl View {
+    /// Holds a file's content until [`View::close`], whatever other devices do.
+    pub(in crate::mount) fn open(&mut self, ino: u64, writes: bool) -> Result<(), Stop> {
+        let (key, draft) = self.resolve(ino)?;
+        let is_past = self.is_past(ino, key.as_deref());
+        if writes && (is_past || self.staging.is_none()) {
+            return Err(Errno::EROFS.into());
+        }
+        // A second reference to a staged draft would make the next write copy it.
+        let draft = Some(draft).filter(|draft| draft.id == 0);
+        self.held.entry(ino).or_insert(Held { draft, handles: 0, is_past }).handles += 1;
+        Ok(())
+    }
+
+    pub(in crate::mount) fn close(&mut self, ino: u64) {
+        let Some(held) = self.held.get_mut(&ino) else { return };
+        held.handles = held.handles.saturating_sub(1);
+        if held.handles == 0 && self.inodes.get(ino).is_none_or(|inode| inode.link != Link::Removed) {
+            self.held.remove(&ino);
+        }
+    }
+
+    /// Whether an inode with this key is in the folder of snapshots.
+    pub(super) fn is_past(&self, ino: u64, key: Option<&[u8]>) -> bool {
+        key.map_or_else(|| self.held.get(&ino).is_some_and(|held| held.is_past), |key| key.starts_with(SNAPSHOTS))
+    }
+
+    /// Where a range's bytes are, and the entry that has the stored ones.
+    pub(in crate::mount) fn spans(
+        &mut self,
+        ino: u64,
+        range: Range<u64>,
+    ) -> Result<(Vec<Span<Data>>, Arc<Origin>), Stop> {
+        let (_, draft) = self.resolve(ino)?;
+        Ok((draft.spans(range), draft.origin.clone()))
+    }
+
+    /// Applies the edit that `make` derives from an inode's draft, if there is one.
+    pub(super) fn edit<'a>(
+        &mut self,
+        ino: u64,
+        make: impl FnOnce(&Self, &Draft) -> Result<Option<Edit<'a>>, Errno>,
+    ) -> Result<(), Stop> {
+        let (mut key, draft) = self.resolve(ino)?;
+        if self.staging.is_none() || self.is_past(ino, key.as_deref()) {
+            return Err(Errno::EROFS.into());
+        }
+        let Some(edit) = make(self, &draft)? else { return Ok(()) };
+        let is_content = !matches!(edit, Edit::Describe(_));
+        if key.is_none() && is_content && self.inodes.get(ino).is_some_and(|inode| inode.link != Link::Removed) {
+            key = Some(self.rescue(ino, draft.clone())?);
+        }
+        let now_ms = self.now_ms();
+        let staging = self.staging.as_mut().ok_or(Errno::EROFS)?;
+        match (key, edit) {
+            (_, Edit::Describe(metadata)) if ino == ROOT => Arc::make_mut(&mut self.top).metadata = metadata,
+            (Some(key), edit) => {
+                staging.edit(key, draft, edit, now_ms)?;
+                self.held.entry(ino).and_modify(|held| held.draft = None);
+            }
+            (None, edit) => {
+                drop(draft);
+                let held = self.held.get_mut(&ino).and_then(|held| held.draft.as_mut()).ok_or(Errno::ESTALE)?;
+                staging.edit_unnamed(Arc::make_mut(held), edit)?;
+            }
+        }
+        Ok(())
+    }
+
+    pub(in crate::mount) fn write(&mut self, ino: u64, offset: u64, bytes: &[u8]) -> Result<(), Stop> {
+        let (range, now_ns) = (range(offset, bytes.len() as u64)?, self.now_ns);
+        self.edit(ino, |_, draft| Ok(Some(Edit::Write(Fill { size: draft.size.max(range.end), range, now_ns }, bytes))))
+    }
+
+    pub(super) fn truncate(&mut self, ino: u64, size: u64) -> Result<(), Stop> {
+        let (size, now_ns) = (range(0, size)?.end, self.now_ns);
+        self.edit(ino, |_, _| Ok(Some(Edit::Zero(Fill { range: size..u64::MAX, size, now_ns }))))
+    }
+
+    /// Extends a file or zeroes a range. It reserves no space.
+    pub(in crate::mount) fn allocate(
+        &mut self,
+        ino: u64,
+        offset: u64,
+        len: u64,
+        mode: FallocateFlags,
+    ) -> Result<(), Stop> {
+        let zeroing = FallocateFlags::PUNCH_HOLE | FallocateFlags::ZERO_RANGE;
+        if !(zeroing | FallocateFlags::KEEP_SIZE).contains(mode) {
+            return Err(Errno::EOPNOTSUPP.into());
+        }
+        let (range, now_ns) = (range(offset, len)?, self.now_ns);
+        self.edit(ino, |_, draft| {
+            let size = if mode.contains(FallocateFlags::KEEP_SIZE) { draft.size } else { draft.size.max(range.end) };
+            let range = if mode.intersects(zeroing) { range } else { 0..0 };
+            Ok((size != draft.size || !range.is_empty()).then_some(Edit::Zero(Fill { range, size, now_ns })))
+        })
+    }
+}

@@ -1,0 +1,159 @@
+//! The inodes that the kernel remembers, each with its name in its parent. It does no I/O.
+//!
+//! A number is a hash of parent and name, so it is the same in every mount and needs no second table. Only inodes that
+//! were renamed, or whose number was taken, are listed by name.
+
+use std::collections::BTreeMap;
+use std::hash::{DefaultHasher, Hash, Hasher};
+
+use bytes::Bytes;
+
+use crate::mount::staging::Version;
+use crate::vault::path::PATH_LIMIT;
+
+pub(super) const ROOT: u64 = 1;
+
+/// Whether an inode's name still leads to it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Link {
+    Named,
+    /// It was removed through this mount.
+    Removed,
+    /// Another device has changed or removed the file.
+    Superseded,
+}
+
+pub(super) struct Inode {
+    pub(super) parent: u64,
+    pub(super) name: Box<[u8]>,
+    /// The content that the kernel's pages belong to. Other content gets another inode.
+    pub(super) version: Version,
+    pub(super) link: Link,
+    lookups: u64,
+}
+
+#[derive(Default)]
+pub(super) struct Inodes {
+    by_number: BTreeMap<u64, Inode>,
+    displaced: BTreeMap<(u64, Box<[u8]>), u64>,
+}
+
+/// The number that a name gets unless it is taken.
+pub(super) fn usual_number(parent: u64, name: &[u8]) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    (parent, name).hash(&mut hasher);
+    // Some programs keep inode numbers in floating point.
+    (hasher.finish() >> 12) + ROOT + 1
+}
+
+impl Inodes {
+    pub(super) fn get(&mut self, number: u64) -> Option<&mut Inode> {
+        self.by_number.get_mut(&number)
+    }
+
+    /// The inode that a name leads to.
+    pub(super) fn named(&self, parent: u64, name: &[u8]) -> Option<u64> {
+        let usual = usual_number(parent, name);
+        match self.by_number.get(&usual) {
+            Some(inode) if inode.link == Link::Named && inode.parent == parent && *inode.name == *name => Some(usual),
+            _ => self.displaced.get(&(parent, name.into())).copied(),
+        }
+    }
+
+    /// The inode that a key leads to.
+    pub(super) fn at(&self, key: &[u8]) -> Option<u64> {
+        let mut names = key.split(|byte| *byte == b'/').filter(|name| !name.is_empty());
+        names.try_fold(ROOT, |parent, name| self.named(parent, name))
+    }
+
+    /// An inode's key below the `top` one; `None` if it or a folder above it has lost its name.
+    pub(super) fn key(&self, top: &[u8], mut number: u64) -> Option<Bytes> {
+        let mut parts: Vec<&[u8]> = Vec::new();
+        while number != ROOT {
+            let inode = self.by_number.get(&number)?;
+            if inode.link != Link::Named || parts.len() > 2 * PATH_LIMIT {
+                return None;
+            }
+            parts.extend([if inode.version == Version::FOLDER { &b"/"[..] } else { b"" }, &inode.name]);
+            number = inode.parent;
+        }
+        parts.push(top);
+        parts.reverse();
+        Some(parts.concat().into())
+    }
+
+    /// Counts one lookup of a name that has this version, and returns its number.
+    pub(super) fn remember(&mut self, parent: u64, name: &[u8], version: Version) -> u64 {
+        if let Some(number) = self.named(parent, name)
+            && let Some(inode) = self.get(number)
+        {
+            if inode.version == version {
+                inode.lookups += 1;
+                return number;
+            }
+            self.unname(number, Link::Superseded);
+        }
+        let mut number = usual_number(parent, name);
+        while self.by_number.contains_key(&number) {
+            number += 1;
+        }
+        self.by_number.insert(number, Inode { parent, name: Box::default(), version, link: Link::Removed, lookups: 1 });
+        self.rename(number, parent, name);
+        number
+    }
+
+    /// Gives an inode a name. An inode that had this name counts as superseded.
+    pub(super) fn rename(&mut self, number: u64, parent: u64, name: &[u8]) {
+        for old in self.named(parent, name).into_iter().chain([number]) {
+            self.unname(old, Link::Superseded);
+        }
+        let Some(inode) = self.get(number) else { return };
+        (inode.parent, inode.name, inode.link) = (parent, name.into(), Link::Named);
+        if number != usual_number(parent, name) {
+            self.displaced.insert((parent, name.into()), number);
+        }
+    }
+
+    pub(super) fn unname(&mut self, number: u64, why: Link) {
+        if let Some(inode) = self.by_number.get_mut(&number).filter(|inode| inode.link == Link::Named) {
+            inode.link = why;
+            self.displaced.remove(&(inode.parent, inode.name.clone()));
+        }
+    }
+
+    /// Takes back lookups. Returns whether the inode is gone.
+    pub(super) fn forget(&mut self, number: u64, times: u64) -> bool {
+        let Some(inode) = self.get(number) else { return false };
+        inode.lookups = inode.lookups.saturating_sub(times);
+        if inode.lookups > 0 {
+            return false;
+        }
+        self.unname(number, Link::Removed);
+        self.by_number.remove(&number).is_some()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::vault::entry::Entry;
+
+    #[test]
+    fn a_number_follows_its_file_and_other_content_gets_another() {
+        let (mut inodes, [old, new]) = (Inodes::default(), ["old", "new"].map(|to| Version::of(&Entry::symlink(to))));
+        let folder = inodes.remember(ROOT, b"a", Version::FOLDER);
+        let file = inodes.remember(folder, b"f", old);
+        inodes.rename(folder, ROOT, b"b");
+        assert_eq!(
+            (inodes.key(b"", file), inodes.at(b"b/f"), inodes.at(b"a/")),
+            (Some("b/f".into()), Some(file), None)
+        );
+        assert_ne!(inodes.remember(ROOT, b"a", Version::FOLDER), folder);
+
+        assert_eq!(inodes.remember(folder, b"f", old), file);
+        let other = inodes.remember(folder, b"f", new);
+        assert_eq!((inodes.key(b"", file), inodes.at(b"b/f")), (None, Some(other)));
+        assert_eq!([inodes.forget(file, 1), inodes.forget(file, 1), inodes.forget(other, 1)], [false, true, true]);
+        assert_eq!(inodes.remember(folder, b"f", new), file, "a free number comes back");
+    }
+}

@@ -1,0 +1,212 @@
+//! A volume is a mount without the kernel. It runs the view's operations, fetches what they lack, uploads what they
+//! stage, and follows other devices' commits. It prints nothing.
+
+mod commit;
+mod reading;
+mod room;
+mod uploads;
+
+use std::collections::HashMap;
+use std::io;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, SystemTime};
+
+use fuser::Errno;
+use tokio::sync::{Notify, mpsc};
+
+pub use self::commit::UploadError;
+use self::reading::Reading;
+use self::room::Space;
+use self::uploads::Uploads;
+use super::settings::{Settings, Shows};
+use super::staging::Staging;
+use super::view::{Base, Nodes, Stop, View, nanoseconds};
+use crate::session::{Session, SessionError, State, is_loss};
+use crate::vault::merge::Conflict;
+
+/// Most changed entries that are read before a new state is shown.
+const WARMED: usize = 1000;
+
+/// Timeout of a fetch, sized for the slowest link. A fetch fails much sooner if no node answers.
+const DEADLINE: Duration = Duration::from_secs(5 * 60);
+
+/// What the user should hear. Events are dropped while their channel is full.
+#[derive(Debug)]
+pub enum Event {
+    /// A program got an error, for this reason.
+    Failed(String),
+    /// An upload failed for this reason, and will be tried again.
+    UploadFailed(String),
+    /// An upload has succeeded after a failure.
+    Uploaded,
+    /// Another device changed the same file, and both versions stay.
+    Conflict(Conflict),
+}
+
+/// One vault as a folder.
+pub struct Volume {
+    session: Session,
+    pub(super) settings: Settings,
+    view: Arc<Mutex<View>>,
+    /// By file handle.
+    readings: Mutex<HashMap<u64, Reading>>,
+    space: Mutex<Space>,
+    uploads: Mutex<Uploads>,
+    /// One upload runs at a time. The value is the journal's position up to which all is committed.
+    committed: tokio::sync::Mutex<u64>,
+    /// One job at a time replaces the staging's small files.
+    recording: Arc<tokio::sync::Mutex<()>>,
+    /// Writers are short of room.
+    pressed: Notify,
+    events: mpsc::Sender<Event>,
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+async fn off_thread<T: Send + 'static>(job: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
+    tokio::task::spawn_blocking(job).await.map_err(io::Error::other)?
+}
+
+impl Volume {
+    /// Opens a state with a staging's changes on top. Without a staging, the volume is read-only.
+    pub async fn open(
+        session: &Session,
+        state: &State,
+        settings: Settings,
+        mut staging: Option<Staging>,
+        events: mpsc::Sender<Event>,
+    ) -> Arc<Self> {
+        if let Some(staging) = &mut staging {
+            staging.limit_to(settings.staging_limit);
+        }
+        let (base, space) = tokio::join!(Base::of(session, state.clone(), None), Space::of(session));
+        Arc::new(Self {
+            session: session.clone(),
+            view: Arc::new(Mutex::new(View::new(base, staging, settings.clone(), session.host().into()))),
+            settings,
+            readings: Mutex::default(),
+            space: Mutex::new(space.unwrap_or_else(|| Space::without_quota(session))),
+            uploads: Mutex::default(),
+            committed: tokio::sync::Mutex::default(),
+            recording: Arc::default(),
+            pressed: Notify::new(),
+            events,
+        })
+    }
+
+    /// Uploads changes and follows other devices, until it is dropped.
+    pub async fn run(&self) {
+        let follow = async {
+            loop {
+                tokio::time::sleep(self.settings.poll()).await;
+                if let Err(error) = self.refresh().await {
+                    tracing::debug!(%error, "the mount keeps the state that it has");
+                }
+            }
+        };
+        tokio::join!(self.keep_uploading(), self.watch_space(), follow);
+    }
+
+    pub(super) fn view(&self) -> MutexGuard<'_, View> {
+        lock(&self.view)
+    }
+
+    fn base(&self) -> Arc<Base> {
+        self.view().base.clone()
+    }
+
+    /// Shows the vault's newest state.
+    async fn refresh(&self) -> Result<(), SessionError> {
+        let before = self.base();
+        let base = self.base_after(&before).await?;
+        let mut view = self.view();
+        // An upload that has ended meanwhile knows better.
+        if Arc::ptr_eq(&view.base, &before) {
+            view.base = Arc::new(base);
+        }
+        Ok(())
+    }
+
+    async fn base_after(&self, before: &Base) -> Result<Base, SessionError> {
+        let mut base = Base::of(&self.session, self.session.state_onwards().await?, Some(before)).await;
+        if self.settings.shows != Shows::Files {
+            base.keep_files_of(before);
+            return Ok(base);
+        }
+        // This caches the new tree nodes, so that folders which were in use stay usable if the cluster goes away.
+        let mut differences = before.reader.differences(&base.reader);
+        for _ in 0..WARMED {
+            let Ok(Some(_)) = differences.next().await else { break };
+        }
+        Ok(base)
+    }
+
+    /// Runs an operation once, with the tree nodes at hand.
+    pub(super) fn attempt<T>(
+        &self,
+        nodes: &mut Nodes,
+        operation: impl FnOnce(&mut View) -> Result<T, Stop>,
+    ) -> Result<T, (Stop, Arc<Base>)> {
+        let mut view = self.view();
+        (view.nodes, view.now_ns) = (std::mem::take(nodes), nanoseconds(SystemTime::now()));
+        let done = operation(&mut view);
+        *nodes = std::mem::take(&mut view.nodes);
+        view.conflicts.drain(..).for_each(|conflict| self.tell(Event::Conflict(conflict)));
+        done.map_err(|stop| (stop, view.base.clone()))
+    }
+
+    /// Runs an operation, and again after each tree node that it lacks.
+    pub(super) async fn with<T>(&self, mut operation: impl FnMut(&mut View) -> Result<T, Stop>) -> Result<T, Errno> {
+        let mut nodes = Nodes::default();
+        loop {
+            match self.attempt(&mut nodes, &mut operation) {
+                Ok(done) => return Ok(done),
+                Err((Stop::Refused(errno), _)) => return Err(errno),
+                Err((stop, base)) => Box::pin(self.in_time(self.clear(stop, &base, &mut nodes))).await?,
+            }
+        }
+    }
+
+    /// Removes the cause of a stop, or turns it into an error.
+    async fn clear(&self, stop: Stop, base: &Base, nodes: &mut Nodes) -> Result<(), Errno> {
+        let loaded = match stop {
+            Stop::Refused(errno) => return Err(errno),
+            Stop::Disk(error) => return Err(self.disk_failed(&error)),
+            Stop::Lost(_) => return Err(Errno::EIO),
+            Stop::Needs(node) => base.load(nodes, *node).await,
+            Stop::NeedsMany { from, entries } => base.load_many(nodes, from, entries).await,
+        };
+        let Err(error) = loaded else { return Ok(()) };
+        let errno = self.fail(&error);
+        // The operation may do without a lost node.
+        if is_loss(&error) { Ok(()) } else { Err(errno) }
+    }
+
+    async fn in_time<T>(&self, fetch: impl Future<Output = Result<T, Errno>>) -> Result<T, Errno> {
+        let late = |_| Err(self.fail(format!("a read took longer than {} minutes", DEADLINE.as_secs() / 60)));
+        tokio::time::timeout(DEADLINE, fetch).await.unwrap_or_else(late)
+    }
+
+    fn tell(&self, event: Event) {
+        let _ = self.events.try_send(event);
+    }
+
+    /// Tells the user why a program gets an error.
+    fn fail(&self, why: impl ToString) -> Errno {
+        let why = why.to_string();
+        tracing::warn!(why, "a request of the mount failed");
+        self.tell(Event::Failed(why));
+        Errno::EIO
+    }
+
+    fn disk_failed(&self, error: &io::Error) -> Errno {
+        let errno = self.fail(format!("the staging on this machine's disk: {error}"));
+        let is_full = matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded);
+        if is_full { Errno::ENOSPC } else { errno }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,81 @@
+//! Reads files: staged ranges from the journal, the others from the cluster.
+
+use std::io::Read;
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use fuser::Errno;
+
+use super::{Volume, lock};
+use crate::mount::staging::{Origin, Version};
+use crate::session::{FileReader, Span, is_loss};
+use crate::vault::entry::Entry;
+
+/// A handle's reader, and the origin that it reads.
+pub(super) struct Reading {
+    origin: Arc<Origin>,
+    reader: Arc<FileReader>,
+}
+
+impl Volume {
+    /// Reads a range of a file or of a link's target, up to its end.
+    pub(in crate::mount) async fn read(
+        &self,
+        ino: u64,
+        handle: Option<u64>,
+        range: Range<u64>,
+    ) -> Result<Bytes, Errno> {
+        let (spans, origin) = self.with(|view| view.spans(ino, range.clone())).await?;
+        if let [Span::Stored(range)] = &spans[..] {
+            return self.in_time(self.fetch(handle, &origin, range)).await;
+        }
+        let mut bytes = Vec::new();
+        for span in spans {
+            let start = bytes.len();
+            match span {
+                Span::Stored(range) => {
+                    bytes.extend_from_slice(&self.in_time(self.fetch(handle, &origin, &range)).await?)
+                }
+                Span::Zeros(len) => bytes.resize(start + len as usize, 0),
+                Span::Local(mut data, len) => {
+                    bytes.resize(start + len as usize, 0);
+                    data.read_exact(&mut bytes[start..]).map_err(|error| self.disk_failed(&error))?;
+                }
+            }
+        }
+        Ok(bytes.into())
+    }
+
+    async fn fetch(&self, handle: Option<u64>, origin: &Arc<Origin>, range: &Range<u64>) -> Result<Bytes, Errno> {
+        let (offset, len) = (range.start, (range.end - range.start) as usize);
+        let known = handle.and_then(|handle| {
+            let is_same = |reading: &&Reading| reading.origin.entry.content == origin.entry.content;
+            lock(&self.readings).get(&handle).filter(is_same).map(|reading| reading.reader.clone())
+        });
+        let reader = known.unwrap_or_else(|| self.begin_reading(handle, origin, origin.entry.clone()));
+        let mut read = reader.read_at(offset, len).await;
+        // A prune may have moved the chunks since the file was opened.
+        if read.as_ref().is_err_and(is_loss)
+            && let Ok(Some(now)) = self.with(|view| view.stored(&origin.key)).await
+            && now.entry.content != origin.entry.content
+            && Version::of(&now.entry) == Version::of(&origin.entry)
+        {
+            read = self.begin_reading(handle, origin, now.entry).read_at(offset, len).await;
+        }
+        read.map_err(|error| self.fail(error))
+    }
+
+    fn begin_reading(&self, handle: Option<u64>, origin: &Arc<Origin>, entry: Entry) -> Arc<FileReader> {
+        let reader = Arc::new(self.base().reader.open(entry));
+        if let Some(handle) = handle {
+            lock(&self.readings).insert(handle, Reading { origin: origin.clone(), reader: reader.clone() });
+        }
+        reader
+    }
+
+    pub(in crate::mount) fn close(&self, ino: u64, handle: u64) {
+        lock(&self.readings).remove(&handle);
+        self.view().close(ino);
+    }
+}

@@ -1,0 +1,229 @@
+//! Volumes on in-memory nodes, with uploads that are paused and cut off at chosen points.
+
+use std::collections::BTreeMap;
+use std::future::poll_fn;
+use std::path::Path;
+use std::pin::pin;
+use std::task::Poll;
+
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+
+use super::*;
+use crate::cluster::tests::fake::Fault;
+use crate::mount::view::{Caller, New, SetStat};
+use crate::session::tests::{Setup, losses};
+use crate::vault::entry::{Content, Entry, Kind};
+
+const TOP: u64 = 1;
+
+type Files = BTreeMap<String, Vec<u8>>;
+
+async fn volume(session: &Session, staging: &Path) -> Arc<Volume> {
+    let (state, staging) = (session.state().await.unwrap(), Staging::open(staging).unwrap());
+    Volume::open(session, &state, Settings::default(), Some(staging), mpsc::channel(1).0).await
+}
+
+async fn volume_of(session: &Session) -> Arc<Volume> {
+    volume(session, &session.folder().path().join("staged")).await
+}
+
+fn noise(seed: u64, len: usize) -> Vec<u8> {
+    let mut bytes = vec![0; len];
+    blake3::Hasher::new().update(&seed.to_le_bytes()).finalize_xof().fill(&mut bytes);
+    bytes
+}
+
+/// The vault's files, read without a mount.
+async fn stored(session: &Session) -> Files {
+    let (reader, mut files) = (session.reader(&session.state().await.unwrap()), Files::new());
+    let mut scan = reader.scan("".into());
+    while let Some((key, entry)) = scan.next().await.unwrap() {
+        let (mut stream, mut bytes) = (reader.open(entry).stream(0..u64::MAX), Vec::new());
+        while let Some(part) = stream.next().await {
+            bytes.extend_from_slice(&part.unwrap());
+        }
+        files.insert(String::from_utf8_lossy(&key).into(), bytes);
+    }
+    files
+}
+
+impl Volume {
+    async fn find(&self, parent: u64, name: &str) -> Result<u64, Errno> {
+        Ok(self.with(|view| view.lookup(parent, name.as_bytes())).await?.ino.0)
+    }
+
+    /// Opens a file at the top, and creates it if need be.
+    async fn file(&self, name: &str) -> u64 {
+        let new =
+            New { parent: TOP, name: name.into(), entry: Entry::inline(Kind::File, ""), caller: Caller::default() };
+        let ino = match self.find(TOP, name).await {
+            Ok(ino) => ino,
+            Err(_) => self.with(|view| view.create(&new)).await.unwrap().ino.0,
+        };
+        self.with(|view| view.open(ino, true)).await.map(|()| ino).unwrap()
+    }
+
+    async fn write(&self, name: &str, offset: usize, bytes: &[u8]) {
+        let ino = self.file(name).await;
+        self.with(|view| view.write(ino, offset as u64, bytes)).await.unwrap();
+    }
+
+    async fn step(&self, files: &mut Files, rng: &mut StdRng) {
+        let [name, other] = [(); 2].map(|()| rng.random_range('a'..'d').to_string());
+        let [at, len] = [(); 2].map(|()| rng.random_range(1..1_500_000) >> (5 * rng.random_range(0..3)));
+        let (ino, mut file) = (self.file(&name).await, files.remove(&name).unwrap_or_default());
+        assert!(self.read(ino, None, 0..u64::MAX).await.unwrap() == file);
+        match rng.random_range(0..10) {
+            0 => return self.with(|view| view.remove(TOP, name.as_bytes(), false)).await.unwrap(),
+            1 | 2 => {
+                self.with(|view| view.rename((TOP, name.as_bytes()), (TOP, other.as_bytes()), true)).await.unwrap();
+                return drop(files.insert(other, file));
+            }
+            3 => {
+                let set = SetStat { size: Some(at as u64), ..SetStat::default() };
+                self.with(|view| view.set_stat(ino, set, Caller::default())).await.unwrap();
+                file.resize(at, 0);
+            }
+            _ => {
+                let bytes = noise(rng.random(), len);
+                self.write(&name, at, &bytes).await;
+                file.extend_from_slice(&vec![0; (at + len).saturating_sub(file.len())]);
+                file[at..at + len].copy_from_slice(&bytes);
+            }
+        }
+        files.insert(name, file);
+    }
+}
+
+#[tokio::test]
+async fn writes_during_uploads_and_crashes_at_any_point_lose_nothing_and_make_no_conflict() {
+    let seed = std::env::var("POTLUCK_SIM_SEED").map_or(1, |seed| seed.parse().unwrap());
+    println!("seed {seed}");
+    let (setup, rng, mut files) = (Setup::new().await, &mut StdRng::seed_from_u64(seed), Files::new());
+    let mut folder = tempfile::tempdir().unwrap();
+    let mut mount = volume(&setup.device, folder.path()).await;
+    for _ in 0..20 {
+        mount.step(&mut files, rng).await;
+        let (mut moments, mut image) = (vec![files.clone()], None);
+        {
+            let mut flush = pin!(mount.flush());
+            loop {
+                let mut polls = 0..rng.random_range(1..12);
+                let some = poll_fn(|context| match polls.next() {
+                    Some(_) => flush.as_mut().poll(context).map(Some),
+                    None => Poll::Ready(None),
+                });
+                if let Some(done) = some.await {
+                    break done.unwrap();
+                }
+                mount.step(&mut files, rng).await;
+                moments.push(files.clone());
+                // What a kill would leave now, while the commit may still reach the nodes.
+                if let Ok(_no_job) = mount.recording.try_lock()
+                    && folder.path().join("sent").exists()
+                {
+                    let copy = tempfile::tempdir().unwrap();
+                    for file in std::fs::read_dir(folder.path()).unwrap().map(Result::unwrap) {
+                        std::fs::copy(file.path(), copy.path().join(file.file_name())).unwrap();
+                    }
+                    image = Some((copy, files.clone()));
+                }
+            }
+        }
+        assert!(moments.contains(&stored(&setup.device).await), "a commit shows one moment");
+        if let Some(killed) = image.filter(|_| rng.random()) {
+            (folder, files) = killed;
+            mount = volume(&setup.device, folder.path()).await;
+        }
+    }
+    mount.flush().await.unwrap();
+    assert!(stored(&setup.device).await == files && mount.waiting().changes == 0);
+}
+
+#[tokio::test]
+async fn appending_and_renaming_fetch_no_data_and_a_log_gets_few_chunks() {
+    let setup = Setup::new().await;
+    let (first, mut expected) = (volume_of(&setup.device).await, noise(1, 1 << 20));
+    first.write("old", 0, &expected).await;
+    first.flush().await.unwrap();
+    let (second, _home) = Setup::device(&setup.world, 9).await;
+    let mount = volume_of(&second).await;
+    let chunks = async |key: &[u8]| match mount.base().reader.get(key).await.unwrap().unwrap().content {
+        Content::Chunks(chunks) => chunks,
+        other => panic!("{other:?}"),
+    };
+    let before = chunks(b"old").await;
+    let data = before[0].pointer.sealed().unwrap().stripe;
+    let nodes = || setup.world.nodes.values().map(|(_, node)| node.state());
+    let hidden: Vec<Vec<_>> =
+        nodes().map(|mut node| node.shards.extract_if(.., |at, _| at.0 == data).collect()).collect();
+
+    mount.with(|view| view.rename((TOP, b"old"), (TOP, b"log"), false)).await.unwrap();
+    for _ in 0..3 {
+        mount.write("log", expected.len(), b"a line\n").await;
+        expected.extend(b"a line\n");
+        mount.flush().await.unwrap();
+    }
+    assert_eq!(chunks(b"log").await.split_last().unwrap().1, before);
+    nodes().zip(hidden).for_each(|(mut node, shards)| node.shards.extend(shards));
+    assert!(stored(&setup.device).await == Files::from([("log".into(), expected)]));
+}
+
+#[tokio::test]
+async fn a_change_to_a_file_that_was_removed_and_pruned_names_no_condemned_chunk() {
+    let setup = Setup::new().await;
+    let (mount, mut expected) = (volume_of(&setup.device).await, noise(2, 1 << 20));
+    mount.write("file", 0, &expected).await;
+    mount.flush().await.unwrap();
+    let nodes = || setup.world.nodes.values().map(|(_, node)| node.state());
+    let old: Vec<_> = nodes().flat_map(|node| node.shards.keys().copied().collect::<Vec<_>>()).collect();
+    mount.write("file", expected.len(), b"!").await;
+    expected.push(b'!');
+
+    let mut writer = setup.device.writer().await.unwrap();
+    writer.remove("file", false).await.unwrap();
+    writer.commit().await.unwrap();
+    setup.prune().await.unwrap();
+    mount.flush().await.unwrap();
+    nodes().for_each(|mut node| node.shards.retain(|at, _| !old.contains(at)));
+    let (other, _home) = Setup::device(&setup.world, 9).await;
+    assert!(stored(&other).await == Files::from([("file".into(), expected)]));
+}
+
+#[tokio::test]
+async fn a_failed_upload_is_shown_and_keeps_its_changes() {
+    let setup = Setup::new().await;
+    let mount = volume_of(&setup.device).await;
+    mount.write("file", 0, b"kept").await;
+    setup.set([Fault::HeadsRefused; 3]);
+    let why = mount.flush().await.unwrap_err().to_string();
+    assert_eq!((mount.waiting().bytes, mount.waiting().why), (4, Some(why)));
+    setup.set([Fault::None; 3]);
+    mount.flush().await.unwrap();
+    assert_eq!((mount.waiting(), &stored(&setup.device).await["file"][..]), (Default::default(), &b"kept"[..]));
+}
+
+#[tokio::test]
+async fn only_what_is_lost_of_a_folder_gives_an_error() {
+    let (session, _nodes) = losses::with_lost_leaves("photos/").await;
+    let mount = volume_of(&session).await;
+    let folder = mount.find(TOP, "photos").await.unwrap();
+    assert_eq!(mount.read(mount.find(folder, "150").await.unwrap(), None, 0..9).await.unwrap(), "new");
+    assert_eq!(mount.find(folder, "000").await, Err(Errno::EIO));
+
+    let mut names = Vec::new();
+    loop {
+        let offset = names.len();
+        let list = |view: &mut View| {
+            view.list((folder, 1), offset as u64, false, &mut |line| {
+                names.push(line.name.to_vec());
+                false
+            })
+        };
+        let Ok(()) = mount.with(list).await else { break };
+        assert!(names.len() > offset, "the listing ends as if it were whole");
+    }
+    assert!(names.contains(&"150".into()), "{names:?}");
+    assert_eq!(mount.with(|view| view.rename((TOP, b"photos"), (TOP, b"moved"), true)).await, Err(Errno::EIO));
+}
