@@ -11,7 +11,6 @@ mod backup;
 mod error;
 mod filter;
 mod local;
-mod mounts;
 pub(crate) mod paths;
 mod patterns;
 mod put;

@@ -7,5 +7,6 @@ pub mod dates;
 mod human;
 mod lru;
 pub mod mount;
+mod mount_table;
 pub mod session;
 pub mod vault;

@@ -8,9 +8,9 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use super::filter::{Filter, has_store, is_of_store};
-use super::mounts;
 use super::paths::{composed, join};
 use super::vanished::{Origin, Vanished};
+use crate::mount_table;
 
 #[derive(Debug)]
 pub(crate) struct Found {
@@ -121,7 +121,7 @@ impl<'a> Walk<'a> {
     /// Whether an excluded file system is mounted here. It may be dead, or another user's and closed even to root.
     fn is_unwanted_mount(&self, next: &Next) -> bool {
         let excludes_all = matches!(self.rules, Rules::Backup(filter) if filter.excludes.other_file_systems);
-        next.origin.is_some() && mounts::at(&next.path).is_some_and(|mount| mount.is_vault || excludes_all)
+        next.origin.is_some() && mount_table::at(&next.path).is_some_and(|mount| mount.is_vault || excludes_all)
     }
 
     fn visit(&mut self, next: &Next) -> io::Result<Metadata> {
