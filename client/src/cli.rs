@@ -136,8 +136,11 @@ enum Command {
     Mv(change::Mv),
     /// Remove from the vault
     Rm(change::Rm),
-    /// Mount the vault's current state as a read-only folder
+    /// Mount the vault as a folder
     Mount(mount::Mount),
+    /// Unmount a vault, and wait until the cluster has its changes
+    #[command(alias = "unmount")]
+    Umount(mount::Umount),
     /// Inspect the cluster
     #[command(subcommand)]
     Cluster(cluster::ClusterCommand),
@@ -188,6 +191,7 @@ impl Command {
             Self::Mv(command) => &command.options,
             Self::Rm(command) => &command.options,
             Self::Mount(command) => &command.options,
+            Self::Umount(command) => &command.options,
             Self::Cluster(command) => command.options(),
             #[cfg(feature = "embedded")]
             Self::Node(_) | Self::Demo(_) => return root.clone(),
@@ -199,11 +203,13 @@ impl Command {
     /// What to tell the user after Ctrl-C. `None` if the command handles signals itself, or never waits.
     fn after_interrupt(&self) -> Option<&'static str> {
         Some(match self {
-            Self::Backup(_) | Self::Run(_) | Self::Mount(_) | Self::Schedule(_) | Self::Completions { .. } => {
+            Self::Backup(_) | Self::Run(_) | Self::Schedule(_) | Self::Completions { .. } => {
                 return None;
             }
             #[cfg(feature = "embedded")]
             Self::Node(_) | Self::Demo(_) => return None,
+            Self::Mount(command) if command.mounts() => return None,
+            Self::Mount(_) | Self::Umount(_) => "No change is lost: 'potluck mount --status' shows what still waits.",
             Self::Vault(_) => "The work so far is kept: run the same command again to resume.",
             Self::Restore(_) => "Finished files are kept: run the same command again to resume.",
             Self::Prune(_) => "Nothing is lost: run the same command again to resume.",
@@ -310,7 +316,8 @@ async fn run(command: Command, root: Options, screen: &Screen) -> anyhow::Result
             Command::Cp(args) => change::cp(&brief()?, args).await,
             Command::Mv(args) => change::mv(&brief()?, args).await,
             Command::Rm(args) => change::rm(&brief()?, args).await,
-            Command::Mount(args) => mount::mount(&context()?, args).await,
+            Command::Mount(args) => mount::mount(args, &options, screen).await,
+            Command::Umount(args) => mount::umount(&context()?, args).await,
             Command::Cluster(args) => cluster::run(&context()?, args).await,
             Command::Ls(args) => list::ls(&if args.recursive { context() } else { brief() }?, args).await,
             Command::Stats(_) => prune::stats(&context()?).await,

@@ -1,214 +1,208 @@
-//! `potluck mount`: a state of a vault as a read-only folder.
+//! `potluck mount`: a vault as a folder.
 //!
-//! The mount shows the state at the time of mounting and ignores later commits. It prints nothing and never changes the
-//! vault.
+//! This file holds the life of one mount, from its checks to its last upload. The `volume` does the work on files, and
+//! keeps changes in a `staging` folder until the cluster has them. A `keeper` answers other processes meanwhile.
+//! Nothing here prints, and no way of ending drops a change.
 
+mod control;
+mod error;
 mod filesystem;
+mod keeper;
+mod kernel;
+mod leftovers;
+mod news;
+mod place;
 mod settings;
+mod signals;
 mod staging;
 mod view;
 mod volume;
 
-use std::fs;
-use std::io;
-use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::path::Path;
 use std::time::{Duration, Instant};
 
-use fuser::{Config, MountOption};
 use tokio::runtime::Handle;
-use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{mpsc, oneshot};
+use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
 
-use self::filesystem::Mounted;
+pub use self::control::{Report, Request};
+pub use self::error::MountError;
+pub use self::kernel::{Flags, Mountpoint, Occupant};
+pub use self::leftovers::upload;
+pub use self::news::News;
+pub(crate) use self::news::amount;
+pub use self::place::{Claim, Place};
 pub use self::settings::{Settings, Shows};
 pub use self::staging::{Staging, StagingError, Waiting, WaitingPath};
 pub use self::volume::{Event, UploadError, Volume};
+
+use self::filesystem::Mounted;
+use self::keeper::Keeper;
+use self::kernel::Attachment;
+use self::news::EVENTS_LIMIT;
+use self::signals::{Signal, Signals};
 use crate::session::{Session, State};
-
-const DEVICE: &str = "/dev/fuse";
-
-/// The program that mounts and unmounts for users other than root.
-const HELPER: &str = "fusermount3";
 
 /// Interval between attempts to unmount a busy mount.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// Shortest interval between reports of read errors.
+/// Shortest interval between reports of failed reads and writes.
 const SAID_AGAIN: Duration = Duration::from_secs(60);
 
-/// Why mounting failed or the mount ended.
-#[derive(Debug, thiserror::Error)]
-pub enum MountError {
-    /// The mountpoint is unusable.
-    #[error("{}: {why}. Nothing was mounted: name an empty folder", path.display())]
-    Mountpoint {
-        /// The folder that was named.
-        path: PathBuf,
-        /// The reason.
-        why: String,
-    },
-    /// This machine has no FUSE.
-    #[error("{0} is missing, and mounting needs it. Nothing was mounted: install the package fuse3")]
-    NoFuse(&'static str),
-    /// The system refused the mount.
-    #[error("{} cannot be mounted: {error}. Nothing was mounted", path.display())]
-    Refused {
-        /// The folder that was named.
-        path: PathBuf,
-        /// The system's error.
-        error: io::Error,
-    },
-    /// A signal handler or thread could not be set up, or the mount ended abnormally.
-    #[error("the mount ended with an error: {0}")]
-    System(io::Error),
-}
+/// How long the last upload may take after SIGTERM or SIGHUP. Container runtimes kill after ten seconds.
+const GRACE: Duration = Duration::from_secs(5);
 
-/// Events to report to the user.
-#[derive(Debug)]
-pub enum News {
-    /// The mount is ready.
-    Mounted,
-    /// A read failed for this reason.
-    Failed(String),
-    /// Unmounting must wait, because programs still use the mount.
-    Busy,
-}
-
-/// Mounts a state on an empty folder and returns once it is unmounted. Ctrl-C unmounts as soon as the mount is idle. A
-/// second Ctrl-C, SIGTERM or SIGHUP unmounts at once.
+/// Mounts a state on an empty folder. Returns once it is unmounted, and succeeds only if the cluster has every change.
+///
+/// Ctrl-C unmounts as soon as the mount is idle, and a second one stops at once. SIGTERM and SIGHUP unmount at once and
+/// leave the last upload a few seconds.
 pub async fn run(
     session: &Session,
     state: &State,
     mountpoint: &Path,
+    (settings, flags): (Settings, Flags),
     mut tell: impl FnMut(News),
 ) -> Result<(), MountError> {
-    let owner = check(mountpoint)?;
-    let mut interrupt = signal(SignalKind::interrupt()).map_err(MountError::System)?;
-    let mut terminate = signal(SignalKind::terminate()).map_err(MountError::System)?;
-    let outlives_terminal = ignores_hang_up();
-    let mut hang_up = signal(SignalKind::hangup()).map_err(MountError::System)?;
-
-    let (failures, mut failed) = mpsc::channel(1);
-    let volume =
-        Volume::open(session, state, Settings { owner, shows: Shows::Snapshot, ..Settings::default() }, None, failures)
-            .await;
-    let (ended, mut end) = oneshot::channel();
-    let mounted = Mounted::new(volume, Handle::current(), ended);
-    let (path, settings) = (mountpoint.to_path_buf(), settings());
-    let background = off_thread(move || fuser::spawn_mount(mounted, path, &settings)).await;
-    let background = background.map_err(|error| MountError::Refused { path: mountpoint.to_path_buf(), error })?;
+    let mountpoint = Mountpoint::named(mountpoint)?;
+    let settings = Settings { owner: mountpoint.prepare(session.folder(), &mut tell).await?, ..settings };
+    let place = (!flags.read_only).then(|| Place::of(session.folder(), mountpoint.path()));
+    let (sender, events) = mpsc::channel(EVENTS_LIMIT);
+    let (volume, keeper) = match &place {
+        Some(place) => {
+            let staging = place.take_over(session.vault_id()).await?;
+            let keeper = Keeper::start((session, state), settings, place, staging, sender, &mut tell).await?;
+            (keeper.volume(), Some(keeper))
+        }
+        None => (Volume::open(session, state, settings, None, sender).await, None),
+    };
+    let signals = Signals::catch().map_err(MountError::System)?;
+    let (ended, end) = oneshot::channel();
+    let attachment =
+        Attachment::new(Mounted::new(volume.clone(), Handle::current(), ended), &mountpoint, flags).await?;
+    if let Some(keeper) = &keeper {
+        keeper.attached(attachment.clone());
+    }
     tell(News::Mounted);
 
-    let mut said: Option<Instant> = None;
-    let mut retry = tokio::time::interval(RETRY);
-    retry.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut ending = false;
-    loop {
-        tokio::select! {
-            // Nothing is ever sent: the other end is dropped.
-            _ = &mut end => break,
-            Some(Event::Failed(why)) = failed.recv() => {
-                if said.is_none_or(|said| said.elapsed() >= SAID_AGAIN) {
-                    said = Some(Instant::now());
-                    tell(News::Failed(why));
-                }
-            }
-            _ = interrupt.recv() => {
-                if ending {
-                    return detach(mountpoint).await;
-                }
-                ending = true;
-                if unmount(mountpoint, false).await? {
-                    break;
-                }
-                tell(News::Busy);
-            }
-            _ = retry.tick(), if ending => {
-                if unmount(mountpoint, false).await? {
-                    break;
-                }
-            }
-            _ = terminate.recv() => return detach(mountpoint).await,
-            _ = hang_up.recv(), if !outlives_terminal => return detach(mountpoint).await,
+    let (sender, others) = mpsc::channel(EVENTS_LIMIT);
+    let mut tasks = JoinSet::new();
+    tasks.spawn(async move { volume.run().await });
+    tasks.spawn(leftovers::upload_all(session.clone(), sender));
+    let mut life = Life { tell, signals, events, others, haste: Haste::None };
+    let served = life.serve(&attachment, end, keeper.as_ref()).await;
+    let uploaded = match &keeper {
+        Some(keeper) => life.upload_rest(keeper).await,
+        None => Ok(()),
+    };
+    tasks.shutdown().await;
+    match keeper {
+        Some(keeper) => keeper.finish(uploaded).await.and(served),
+        None => served,
+    }
+}
+
+/// How urgently the mount has been told to end.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Haste {
+    None,
+    /// There was one Ctrl-C.
+    Asked,
+    /// There was SIGTERM or SIGHUP.
+    Until(tokio::time::Instant),
+    AtOnce,
+}
+
+impl Haste {
+    fn after(self, signal: Signal) -> Self {
+        match (self, signal) {
+            (Self::None, Signal::Interrupt) => Self::Asked,
+            (_, Signal::Interrupt) => Self::AtOnce,
+            (Self::None | Self::Asked, Signal::Terminate) => Self::Until(tokio::time::Instant::now() + GRACE),
+            (_, Signal::Terminate) => self,
         }
     }
-    off_thread(move || match background.umount_and_join() {
-        // It is unmounted already, which fuser does not notice.
-        Err(error) if error.kind() == io::ErrorKind::InvalidInput => Ok(()),
-        done => done,
-    })
-    .await
-    .map_err(MountError::System)
 }
 
-/// Whether the process was started with SIGHUP ignored, as by `nohup`.
-fn ignores_hang_up() -> bool {
-    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-    // The lowest bit is signal 1.
-    ignored.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).is_some_and(|mask| mask & 1 == 1)
+/// What a running mount listens to.
+struct Life<T> {
+    tell: T,
+    signals: Signals,
+    events: mpsc::Receiver<Event>,
+    /// News of what other mounts have left.
+    others: mpsc::Receiver<News>,
+    haste: Haste,
 }
 
-fn settings() -> Config {
-    let mut config = Config::default();
-    config.mount_options = vec![
-        MountOption::RO,
-        MountOption::NoSuid,
-        MountOption::NoDev,
-        MountOption::NoAtime,
-        MountOption::FSName("potluck".into()),
-        MountOption::Subtype("potluck".into()),
-    ];
-    config
-}
-
-/// Checks the prerequisites and returns the mountpoint's owner.
-fn check(mountpoint: &Path) -> Result<(u32, u32), MountError> {
-    let wrong = |why: String| MountError::Mountpoint { path: mountpoint.to_path_buf(), why };
-    let unreadable = |error: io::Error| match error.kind() {
-        io::ErrorKind::NotConnected => wrong(format!("an earlier mount has died there: run {HELPER} -u on it")),
-        _ => wrong(error.to_string()),
-    };
-    let found = fs::metadata(mountpoint).map_err(unreadable)?;
-    if !found.is_dir() {
-        return Err(wrong("it is not a folder".into()));
+impl<T: FnMut(News)> Life<T> {
+    /// Returns once the folder is unmounted.
+    async fn serve(
+        &mut self,
+        attachment: &Attachment,
+        mut end: oneshot::Receiver<()>,
+        keeper: Option<&Keeper>,
+    ) -> Result<(), MountError> {
+        let mut said: Option<Instant> = None;
+        let mut retry = tokio::time::interval(RETRY);
+        retry.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            tokio::select! {
+                // Nothing is ever sent: the other end is dropped.
+                _ = &mut end => return attachment.after_end().await,
+                Some(()) = async { keeper?.unmounted().await; Some(()) } => return Ok(()),
+                Some(news) = self.others.recv() => (self.tell)(news),
+                Some(event) = self.events.recv() => {
+                    if matches!(event, Event::Failed(_)) {
+                        if said.is_some_and(|said| said.elapsed() < SAID_AGAIN) {
+                            continue;
+                        }
+                        said = Some(Instant::now());
+                    }
+                    (self.tell)(News::Event(event));
+                }
+                signal = self.signals.next() => {
+                    self.haste = self.haste.after(signal);
+                    if self.haste != Haste::Asked {
+                        return attachment.unmount(true).await;
+                    }
+                    if attachment.unmount(false).await.is_ok() {
+                        return Ok(());
+                    }
+                    (self.tell)(News::Busy);
+                }
+                _ = retry.tick(), if self.haste == Haste::Asked => {
+                    if attachment.unmount(false).await.is_ok() {
+                        return Ok(());
+                    }
+                }
+            }
+        }
     }
-    if fs::read_dir(mountpoint).map_err(unreadable)?.next().is_some() {
-        return Err(wrong("the folder is not empty".into()));
-    }
-    if !Path::new(DEVICE).exists() {
-        return Err(MountError::NoFuse(DEVICE));
-    }
-    let folders = std::env::var_os("PATH").unwrap_or_default();
-    if !std::env::split_paths(&folders).any(|folder| folder.join(HELPER).is_file()) {
-        return Err(MountError::NoFuse(HELPER));
-    }
-    Ok((found.uid(), found.gid()))
-}
 
-async fn off_thread<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
-    tokio::task::spawn_blocking(work).await.unwrap_or_else(|error| Err(io::Error::other(error)))
-}
-
-/// Returns whether the unmount succeeded. A busy mount stays, unless `at_once` detaches it.
-async fn unmount(mountpoint: &Path, at_once: bool) -> Result<bool, MountError> {
-    let path = mountpoint.to_path_buf();
-    let done = off_thread(move || {
-        let mut helper = Command::new(HELPER);
-        helper.args(["-u", "-q"]).args(at_once.then_some("-z")).arg("--").arg(&path);
-        Ok(helper.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).status()?.success())
-    });
-    done.await.map_err(MountError::System)
-}
-
-/// Detaches the mount without waiting. Programs that use it lose access when this process exits.
-async fn detach(mountpoint: &Path) -> Result<(), MountError> {
-    if unmount(mountpoint, true).await? {
-        Ok(())
-    } else {
-        Err(MountError::System(io::Error::other(format!("{HELPER} -u -z failed"))))
+    /// Uploads what is staged, for as long as the signals allow.
+    async fn upload_rest(&mut self, keeper: &Keeper) -> Result<(), MountError> {
+        let waiting = keeper.volume().waiting();
+        if waiting.changes > 0 && self.haste != Haste::AtOnce {
+            (self.tell)(News::Ending(waiting));
+            // The folder is gone, so the next Ctrl-C can only mean the upload.
+            self.haste = if self.haste == Haste::None { Haste::Asked } else { self.haste };
+        }
+        let Self { tell, signals, events, haste, .. } = self;
+        let stopped = async {
+            loop {
+                let signal = match *haste {
+                    Haste::AtOnce => return MountError::Interrupted,
+                    Haste::Until(end) => tokio::time::timeout_at(end, signals.next()).await.ok(),
+                    Haste::None | Haste::Asked => Some(signals.next().await),
+                };
+                let Some(signal) = signal else { return MountError::Terminated };
+                *haste = haste.after(signal);
+            }
+        };
+        tokio::select! {
+            biased;
+            why = stopped => Err(why),
+            done = keeper.drain(events, tell) => done,
+        }
     }
 }

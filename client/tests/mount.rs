@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use potluck::mount::{self, MountError, News};
+use potluck::mount::{self, Flags, MountError, News, Settings};
 use potluck::session::{Session, State};
 use potluck::vault::entry::Entry;
 use potluck::vault::path;
@@ -43,6 +43,10 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) 
     timeout(PATIENCE, tokio::task::spawn_blocking(work)).await.unwrap().unwrap()
 }
 
+fn read_only() -> (Settings, Flags) {
+    (Settings::default(), Flags { read_only: true, ..Flags::default() })
+}
+
 async fn mounted(session: &Session, state: &State, at: &Path) -> JoinHandle<Result<(), MountError>> {
     let (ready, is_ready) = oneshot::channel();
     let (session, state, at, mut ready) = (session.clone(), state.clone(), at.to_path_buf(), Some(ready));
@@ -50,7 +54,7 @@ async fn mounted(session: &Session, state: &State, at: &Path) -> JoinHandle<Resu
         News::Mounted => ready.take().unwrap().send(()).unwrap(),
         other => panic!("{other:?}"),
     };
-    let run = tokio::spawn(async move { mount::run(&session, &state, &at, tell).await });
+    let run = tokio::spawn(async move { mount::run(&session, &state, &at, read_only(), tell).await });
     match timeout(PATIENCE, is_ready).await.unwrap() {
         Ok(()) => run,
         Err(_) => panic!("not mounted: {:?}", run.await.unwrap()),
@@ -135,7 +139,7 @@ async fn a_vault_is_read_as_a_folder() {
 
     let folder = tempfile::tempdir().unwrap();
     let root = folder.path().join("mounted");
-    let missing = mount::run(&session, &state, &root, |_| panic!("mounted")).await.unwrap_err();
+    let missing = mount::run(&session, &state, &root, read_only(), |_| panic!("mounted")).await.unwrap_err();
     assert!(matches!(missing, MountError::Mountpoint { .. }), "{missing}");
     fs::create_dir(&root).unwrap();
 

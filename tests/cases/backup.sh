@@ -270,8 +270,10 @@ case_a_mount_that_died() {
     done
     potluck backup f
     potluck put -r f f
-    ends 2 potluck mount f/seen
-    says 'earlier mount has died'
+    potluck mount f/seen/ >again 2>&1 &
+    eventually grep -q 'mounted at' again
+    grep 'earlier mount had died' again
+    cmp f/a f/seen/f/a
 }
 
 case_another_users_mount_is_left_out_with_other_file_systems() {

@@ -11,6 +11,7 @@ use super::filter::{Filter, has_store, is_of_store};
 use super::paths::{composed, join};
 use super::vanished::{Origin, Vanished};
 use crate::mount_table;
+use crate::session::home::{OF_MOUNTS, is_vault_folder};
 
 #[derive(Debug)]
 pub(crate) struct Found {
@@ -170,6 +171,10 @@ impl<'a> Walk<'a> {
                     self.stores.push(folder.path.clone());
                     // The store's folder may be a whole disk that holds the user's files too.
                     names.retain(|(name, _)| !is_of_store(name));
+                }
+                // A restored staging folder would make its old changes once more.
+                if is_vault_folder(|wanted| names.iter().any(|(name, _)| name == wanted)) {
+                    names.retain(|(name, _)| !OF_MOUNTS.iter().any(|own| name == own));
                 }
                 if let Some(mark) = filter.mark(&folder.path, names) {
                     names.retain(|(name, _)| *name == mark);

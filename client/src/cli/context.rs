@@ -3,6 +3,7 @@
 use std::ffi::OsString;
 
 use potluck_proto::clocks;
+use zeroize::Zeroizing;
 
 use super::failure::NotCertain;
 use super::meter::waiting;
@@ -51,11 +52,17 @@ impl<'a> Context<'a> {
 
     /// Opens the selected vault, asking for its passphrase if it has one.
     pub(super) async fn open(&self) -> anyhow::Result<Session> {
+        self.open_with(self.passphrase()?).await
+    }
+
+    /// Asks for the selected vault's passphrase, if it has one.
+    pub(super) fn passphrase(&self) -> anyhow::Result<Option<Zeroizing<String>>> {
         let folder = self.folder()?;
-        let passphrase = match folder.needs_passphrase()? {
-            Some(true) => Some(passphrase::ask(&self.options, folder.name())?),
-            Some(false) | None => None,
-        };
+        (folder.needs_passphrase()? == Some(true)).then(|| passphrase::ask(&self.options, folder.name())).transpose()
+    }
+
+    pub(super) async fn open_with(&self, passphrase: Option<Zeroizing<String>>) -> anyhow::Result<Session> {
+        let folder = self.folder()?;
         let passphrase = passphrase.as_ref().map(|text| text.as_str());
         let open = Session::open(&self.environment, folder, passphrase);
         let session = waiting(self.screen, "any node of the cluster to answer", open).await?;
@@ -115,11 +122,7 @@ impl<'a> Context<'a> {
     /// Names the files that two devices changed at once, and their copies.
     pub(super) fn tell_conflicts(&self, conflicts: &[Conflict]) {
         for conflict in conflicts {
-            self.screen.warn(format!(
-                "two devices changed {}: the earlier version is kept as {}",
-                human::name(&conflict.path),
-                human::name(&conflict.copy)
-            ));
+            self.screen.warn(conflict_words(conflict));
         }
     }
 
@@ -168,6 +171,11 @@ impl<'a> Context<'a> {
             }
         }
     }
+}
+
+pub(super) fn conflict_words(conflict: &Conflict) -> String {
+    let (path, copy) = (human::name(&conflict.path), human::name(&conflict.copy));
+    format!("two devices changed {path}: the earlier version is kept as {copy}")
 }
 
 /// The reasons why a state may not be the newest, as messages.

@@ -3,6 +3,7 @@
 use std::io::ErrorKind;
 
 use crate::archive::PatternError;
+use crate::mount::MountError;
 use crate::session::SessionError;
 use crate::vault::VaultError;
 
@@ -48,6 +49,9 @@ impl Failure {
                 return Self { code: 2, silent: false };
             }
             if let Some(error) = cause.downcast_ref::<SessionError>() {
+                return Self { code: error.exit_code(), silent: false };
+            }
+            if let Some(error) = cause.downcast_ref::<MountError>() {
                 return Self { code: error.exit_code(), silent: false };
             }
             if cause.is::<Usage>() || cause.is::<PatternError>() {

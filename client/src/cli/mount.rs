@@ -1,60 +1,126 @@
-//! `potluck mount`: the vault as a read-only folder.
+//! `potluck mount` and `umount`: the vault as a folder.
 
-use std::path::PathBuf;
+mod daemon;
+mod flush;
+mod manner;
+pub(super) mod staged;
+mod teller;
+
+use std::path::{Path, PathBuf};
 
 use clap::Args;
 use serde_json::json;
 
+pub(super) use self::flush::{Umount, umount};
+use self::manner::Manner;
+use self::teller::Teller;
 use super::context::Context;
-use super::failure::Usage;
-use super::options::{Options, Which};
-use crate::mount::{self, MountError, News};
+use super::failure::{self, Usage};
+use super::options::Options;
+use super::screen::Screen;
+use crate::mount::{self, MountError, News, Shows};
+use crate::session::Session;
 
 #[derive(Debug, Args)]
 #[command(
-    after_help = "The folder shows the vault as it was when it was mounted: mount it again to see later changes. All \
-files appear as yours: their owners, extended attributes and hard links come back with 'potluck restore'.\n\
-It ends at Ctrl-C, SIGTERM, or with fusermount3 -u MOUNTPOINT. Needs the package fuse3."
+    after_help = "Changes are saved on this machine first, and uploaded seconds later. Snapshots are in the folder \
+.snapshots, which opens by name.\n\
+Ctrl-C and 'potluck umount' unmount and wait until the cluster has everything. After any other end, the next mount, \
+'potluck mount --flush' or 'potluck run' uploads what is left. Needs the package fuse3."
 )]
 pub(super) struct Mount {
     /// Empty folder to mount the vault on
-    #[arg(value_name = "MOUNTPOINT")]
-    mountpoint: PathBuf,
+    #[arg(value_name = "MOUNTPOINT", required_unless_present_any = ["status", "flush"])]
+    mountpoint: Option<PathBuf>,
+    /// Do not mount: list the changes that the cluster lacks, of one mount or of all
+    #[arg(long, conflicts_with = "flush")]
+    status: bool,
+    /// Do not mount: wait until the cluster has the changes, of one mount or of all
+    #[arg(long)]
+    flush: bool,
+    /// Options as in fstab, e.g. ro,allow_other,uid=1000,vault=NAME
+    #[arg(short = 'o', value_name = "LIST")]
+    listed: Vec<String>,
     #[command(flatten)]
-    which: Which,
+    manner: Manner,
     #[command(flatten)]
     pub(super) options: Options,
 }
 
-pub(super) async fn mount(context: &Context<'_>, mount: Mount) -> anyhow::Result<u8> {
-    let session = context.open().await?;
-    let state = context.view(&session, &mount.which).await?;
-    if state.files == 0 && state.snapshots.is_some() {
-        context.screen.warn("the vault has only snapshots: 'potluck mount --snapshot latest' shows the newest");
+impl Mount {
+    /// Whether the command mounts, and so handles signals itself.
+    pub(super) fn mounts(&self) -> bool {
+        !self.status && !self.flush
     }
-    let mut told = Ok(());
-    let path = mount.mountpoint.display();
+}
+
+pub(super) async fn mount(args: Mount, options: &Options, screen: &Screen) -> anyhow::Result<u8> {
+    let (manner, options) = args.manner.clone().with_list(&args.listed, options)?;
+    let context = Context::new(options, screen)?;
+    match args.mountpoint.as_deref() {
+        Some(path) if args.mounts() && daemon::is_this() => {
+            let (context, path, session) = daemon::settle(context, path).await?;
+            serve(&context, session, &path, &manner).await
+        }
+        Some(path) if args.mounts() && manner.daemon => daemon::start(&context, |ready| announce(screen, path, ready)),
+        Some(path) if args.mounts() => serve(&context, context.open().await?, path, &manner).await,
+        _ if manner != Manner::default() => {
+            Err(Usage("--status and --flush mount nothing: leave out the options for mounting".into()).into())
+        }
+        path if args.status => staged::status(&context, path).await,
+        path => flush::flush(&context, path).await,
+    }
+}
+
+async fn serve(context: &Context<'_>, session: Session, path: &Path, manner: &Manner) -> anyhow::Result<u8> {
+    let (screen, state) = (context.screen, context.view(&session, &manner.which).await?);
+    let (settings, mut flags) = (manner.settings(), manner.flags());
+    let reason = session.ended().map(|_| "the vault has ended");
+    let reason = reason.or(session.may_change().err().map(|_| "this device may not change the present files"));
+    if let Some(reason) = reason.filter(|_| !flags.read_only) {
+        screen.warn(format!("{reason}, so the mount is read-only"));
+        flags.read_only = true;
+    }
+    if matches!(settings.shows, Shows::Files) && state.files == 0 && state.snapshots.is_some() {
+        // The tree of snapshots holds other records too.
+        if session.snapshots(&state).await.is_ok_and(|kept| !kept.is_empty()) {
+            let newest = path.join(".snapshots/latest");
+            screen.warn(format!("the vault has only snapshots: {} shows the newest", newest.display()));
+        }
+    }
+    let ready = daemon::Ready { files: state.files, read_only: flags.read_only, pid: std::process::id(), log: None };
+    let (mut teller, mut told) = (Teller::new(screen, path), Ok(()));
     let tell = |news| match news {
-        News::Mounted if context.screen.json => {
-            let mounted = json!({ "mounted": mount.mountpoint.to_string_lossy(), "files": state.files });
-            told = context.screen.object(&mounted);
-        }
-        News::Mounted => {
-            let text = format!("mounted at {path}, read-only; Ctrl-C or fusermount3 -u {path} ends it");
-            told = context.screen.remark(text);
-        }
-        News::Failed(why) => context.screen.warn(format!("a program could not read from {path}: {why}")),
-        News::Busy => context.screen.warn(format!(
-            "programs still use {path}: it is unmounted when they finish, or at once with another Ctrl-C"
-        )),
+        News::Mounted if daemon::is_this() => teller.log = Some(daemon::detach(session.folder(), path, &ready)),
+        News::Mounted => told = announce(screen, path, &ready),
+        news => teller.tell(news),
     };
-    let done = mount::run(&session, &state, &mount.mountpoint, tell).await;
-    session.close().await;
-    match done {
-        Ok(()) => {}
-        Err(error @ MountError::Mountpoint { .. }) => return Err(Usage(error.to_string()).into()),
-        Err(error) => return Err(error.into()),
+    let done = match mount::run(&session, &state, path, (settings, flags), tell).await {
+        Err(MountError::Yielded) => {
+            teller.note("a new mount at the same place uploads the rest");
+            Ok(())
+        }
+        done => done.inspect(|()| teller.finish()).map_err(anyhow::Error::from),
+    };
+    if let Some(log) = &teller.log {
+        log.write(&done.as_ref().map_or_else(failure::text, |()| "ended".into()));
     }
+    session.close().await;
+    done?;
     told?;
     Ok(0)
+}
+
+fn announce(screen: &Screen, path: &Path, ready: &daemon::Ready) -> std::io::Result<()> {
+    if screen.json {
+        let mut object = json!(ready);
+        object["mounted"] = path.to_string_lossy().into();
+        return screen.object(&object);
+    }
+    let (path, kind) = (path.display(), if ready.read_only { ", read-only" } else { "" });
+    screen.remark(match &ready.log {
+        Some(log) => format!("mounted at {path}{kind}; potluck umount {path} ends it. Warnings go to {log}"),
+        None if ready.read_only => format!("mounted at {path}{kind}; Ctrl-C or fusermount3 -u {path} ends it"),
+        None => format!("mounted at {path}; Ctrl-C or potluck umount {path} ends it"),
+    })
 }

@@ -46,7 +46,7 @@ pub(crate) struct Options {
 }
 
 /// Which state of the vault a command reads.
-#[derive(Debug, Clone, Args)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Args)]
 pub(super) struct Which {
     /// Read a snapshot instead of the present files: the first digits of its id, or 'latest'
     #[arg(long, value_name = "ID")]

@@ -15,13 +15,13 @@ use crate::session::home::expanded;
 use crate::vault::keyfile::spelling;
 
 /// Environment variable that holds the passphrase.
-const VARIABLE: &str = "POTLUCK_PASSPHRASE";
+pub(super) const VARIABLE: &str = "POTLUCK_PASSPHRASE";
 
 /// How a passphrase is given without a terminal.
 const USUAL_WAYS: &str = "--passphrase-file, --passphrase-command or POTLUCK_PASSPHRASE";
 
 /// Longest passphrase, in bytes.
-const LIMIT: usize = 1024;
+pub(super) const LIMIT: usize = 1024;
 
 /// Longest file in UTF-16, in bytes: it is decoded as a whole.
 const UTF16_LIMIT: u64 = 64 << 10;

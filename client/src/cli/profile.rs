@@ -2,6 +2,7 @@
 //!
 //! A profile's sections are commands and their keys are the commands' options, so it can do all that they can.
 
+mod leftovers;
 mod metrics;
 mod reading;
 
@@ -201,7 +202,7 @@ pub(super) async fn run_profile(args: Run, options: &Options, screen: &Screen) -
     }
     let mut done: Vec<Done> = Vec::new();
     let mut budget = args.retry.0;
-    for step in &profile.steps {
+    for step in leftovers::steps(&profile.steps, options, screen).await.iter().chain(&profile.steps) {
         let command = step.command;
         // After a failed backup, the old snapshots may be the only copy.
         if command != "backup" && done.iter().any(|done| !done.kept && done.command == "backup") {

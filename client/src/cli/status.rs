@@ -51,7 +51,7 @@ pub(super) async fn status(context: &Context<'_>, args: &StatusOptions) -> anyho
     let asked = if let Some(data) = args.node_folder(context)? {
         Reports::through_node(screen, &data).await.map(|reports| status.reports = Some(reports))
     } else {
-        status.vault = Some(context.folder()?);
+        status.waits = super::mount::staged::waits(screen, status.vault.insert(context.folder()?)).await;
         status.ask_as_vault(context).await
     };
     status.waits.extend(waits::of_room(status.reports.as_ref().map(room), status.room_by_quota()));
@@ -145,7 +145,16 @@ impl Status {
         if let Some(ms) = self.changed_ms().filter(|_| self.last_backup().is_none()) {
             table.fact("last change", format!("{}, as far as this device has seen", backups::when(ms, now_ms)));
         }
-        let Some(reports) = &self.reports else { return table };
+        if let Some(reports) = &self.reports {
+            self.add_cluster(&mut table, reports);
+        }
+        for wait in &self.waits {
+            table.fact("waiting", human::name(wait.as_bytes()));
+        }
+        table
+    }
+
+    fn add_cluster(&self, table: &mut Table, reports: &Reports) {
         let states = machines(reports).filter(|(_, count)| *count > 0).map(|(state, count)| format!("{count} {state}"));
         table.fact(
             "machines",
@@ -156,10 +165,6 @@ impl Status {
             "room for files",
             format!("about {} on the cluster{}", human::size(room(reports)), by_quota.unwrap_or_default()),
         );
-        for wait in &self.waits {
-            table.fact("waiting", human::name(wait.as_bytes()));
-        }
-        table
     }
 
     fn last_backup(&self) -> Option<&Kept> {

@@ -346,6 +346,7 @@ async fn recover(context: &Context<'_>, recover: Recover) -> anyhow::Result<u8> 
     let passphrase = choose(context, &recover.keeping)?;
     let found = Session::recover(&context.environment, folder, &sheet, protection(&passphrase));
     let (session, recovered) = waiting(context.screen, "all nodes to tell what they know of the vault", found).await?;
+    super::mount::staged::warn_of_stranded(context, &session).await;
     show_found(context, &session, &recovered.state).await?;
     session.close().await;
     Ok(0)

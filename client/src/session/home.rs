@@ -41,6 +41,12 @@ const SEEN_LOCK: &str = "seen.lock";
 const CHUNKS: &str = "chunks";
 const LOCK: &str = "lock";
 
+/// The folder of the changes that mounts have not uploaded yet.
+pub(crate) const STAGING: &str = "staging";
+
+/// The folders that mounts fill with data of the vault itself.
+pub(crate) const OF_MOUNTS: [&str; 2] = [STAGING, "cache"];
+
 /// Longest profile, in bytes.
 const PROFILE_LIMIT: u64 = 1 << 20;
 
@@ -188,6 +194,11 @@ impl Home {
             (None, _) => Err(HomeError::Several(there)),
         }
     }
+}
+
+/// Whether a folder is a vault's, judged by the names that it has.
+pub(crate) fn is_vault_folder(has: impl Fn(&str) -> bool) -> bool {
+    [VAULT_CERT, DEVICE_CERT, PROFILE].into_iter().all(has)
 }
 
 pub(super) fn valid_name(name: &str) -> bool {

@@ -45,7 +45,7 @@ pub(super) struct Profile {
 #[derive(Debug)]
 pub(super) struct Step {
     pub(super) command: &'static str,
-    words: Vec<OsString>,
+    pub(super) words: Vec<OsString>,
 }
 
 /// A key, spelled as its flag is, with its value.

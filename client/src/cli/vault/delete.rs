@@ -8,6 +8,7 @@ use crate::cli::context::Context;
 use crate::cli::options::Options;
 use crate::cli::prune;
 use crate::human;
+use crate::mount::{Place, Staging, amount};
 use crate::session::{Device, Session, SessionError};
 
 #[derive(Debug, Args)]
@@ -34,6 +35,7 @@ pub(super) async fn delete(context: &Context<'_>, delete: Delete) -> anyhow::Res
     if !session.is_owner() {
         return Err(SessionError::NotOwner.into());
     }
+    let staged = hold_staged(context, &session).await?;
     let state = context.state(&session, false).await?;
     let snapshots = session.snapshots(&state).await?.len() as u64;
     let (devices, unlisted) = session.devices_that_are_listed(&state).await?;
@@ -59,6 +61,9 @@ pub(super) async fn delete(context: &Context<'_>, delete: Delete) -> anyhow::Res
         session.revoke_device(device).await?;
     }
     empty(context, &session).await?;
+    for (place, staging) in staged {
+        place.discard(staging).await?;
+    }
     if screen.json {
         screen.object(&json!({ "name": name, "files": state.files, "snapshots": snapshots, "devices": devices }))?;
     } else {
@@ -72,6 +77,20 @@ pub(super) async fn delete(context: &Context<'_>, delete: Delete) -> anyhow::Res
     ))?;
     session.close().await;
     Ok(code)
+}
+
+/// Locks the staging folders, whose changes would fill the vault again. Fails while a mount writes to one.
+async fn hold_staged(context: &Context<'_>, session: &Session) -> anyhow::Result<Vec<(Place, Staging)>> {
+    let mut held = Vec::new();
+    for place in Place::all(session.folder())?.into_iter().filter(|place| place.is_for(session.vault_id())) {
+        let staging = place.take().await?;
+        let (waiting, path) = (staging.waiting(), human::path(place.mountpoint()));
+        if waiting.changes > 0 {
+            context.screen.warn(format!("this also deletes {} made in {path} and never uploaded", amount(&waiting)));
+        }
+        held.push((place, staging));
+    }
+    Ok(held)
 }
 
 async fn empty(context: &Context<'_>, session: &Session) -> anyhow::Result<()> {

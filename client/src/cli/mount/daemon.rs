@@ -1,0 +1,113 @@
+//! `--daemon`: runs the same command line again as a process that outlives this one.
+//!
+//! The starter asks for the passphrase and sends it through a pipe. It shows the daemon's messages until the folder is
+//! mounted. From then on the daemon writes them to a log in the vault's folder.
+
+use std::fs::{self, File};
+use std::io::{self, BufRead, BufReader, Read, Write};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use anyhow::Context as _;
+use potluck_proto::durable;
+use serde::{Deserialize, Serialize};
+use zeroize::Zeroizing;
+
+use crate::cli::context::Context;
+use crate::cli::passphrase;
+use crate::human;
+use crate::mount::Mountpoint;
+use crate::session::{Home, Session, VaultFolder};
+
+/// The environment variable that tells a process that it is the daemon.
+const VARIABLE: &str = "POTLUCK_IS_DAEMON";
+
+/// The daemon's last line to its starter begins with this byte, which no message has.
+const READY: u8 = 0;
+
+/// Bytes after which the log starts anew. One older log is kept.
+const LOG_LIMIT: u64 = 1 << 20;
+
+/// The facts about a new mount.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Ready {
+    pub(super) files: u64,
+    pub(super) read_only: bool,
+    pub(super) pid: u32,
+    pub(super) log: Option<String>,
+}
+
+pub(super) fn is_this() -> bool {
+    std::env::var_os(VARIABLE).is_some_and(|value| !value.is_empty())
+}
+
+/// Starts the daemon and waits until it has mounted. If it fails, this returns its exit code.
+pub(super) fn start(context: &Context<'_>, announce: impl FnOnce(&Ready) -> io::Result<()>) -> anyhow::Result<u8> {
+    let passphrase = context.passphrase()?;
+    let mut command = Command::new(std::env::current_exe().context("cannot find the path of this program")?);
+    command.args(std::env::args_os().skip(1)).env(VARIABLE, "1").env_remove(passphrase::VARIABLE);
+    // Tracing writes to standard error, which nobody reads later.
+    command.env_remove("RUST_LOG").stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
+    let mut daemon = command.spawn().context("cannot start the process for the mount")?;
+    if let (Some(mut input), Some(passphrase)) = (daemon.stdin.take(), passphrase) {
+        // A daemon that has ended says why.
+        let _ = input.write_all(passphrase.as_bytes());
+    }
+    for line in daemon.stderr.take().into_iter().flat_map(|messages| BufReader::new(messages).split(b'\n')) {
+        match &line?[..] {
+            [READY, ready @ ..] => return Ok(announce(&serde_json::from_slice(ready)?).map(|()| 0)?),
+            message => _ = io::stderr().write_all(&[message, b"\n"].concat()),
+        }
+    }
+    let end = daemon.wait()?;
+    let code = end.code().and_then(|code| u8::try_from(code).ok()).filter(|code| *code > 0);
+    code.with_context(|| format!("the process for the mount has ended early ({end})"))
+}
+
+/// Opens the vault in the daemon. The daemon leaves its working folder, so that it keeps no disk busy.
+pub(super) async fn settle<'a>(context: Context<'a>, path: &Path) -> anyhow::Result<(Context<'a>, PathBuf, Session)> {
+    let context = Context { home: Home::at(context.home.path().canonicalize()?), ..context };
+    let path = Mountpoint::named(path)?.path().into();
+    std::env::set_current_dir("/")?;
+    let mut passphrase = Zeroizing::new(String::with_capacity(passphrase::LIMIT));
+    // `Stdin` would keep a copy in its buffer.
+    File::from(rustix::io::dup(io::stdin())?).read_to_string(&mut passphrase)?;
+    let session = context.open_with(Some(passphrase).filter(|text| !text.is_empty())).await?;
+    Ok((context, path, session))
+}
+
+/// Leaves the terminal and lets the starter end. Until now, Ctrl-C has reached both.
+pub(super) fn detach(vault: &VaultFolder, mountpoint: &Path, ready: &Ready) -> Log {
+    // This fails only for the leader of a process group, which a new child is not.
+    let _ = rustix::process::setsid();
+    let log = Log { path: vault.path().join("mount.log"), mountpoint: human::path(mountpoint) };
+    log.write(&format!("mounted by process {}", ready.pid));
+    let of_panics = log.clone();
+    std::panic::set_hook(Box::new(move |panic| of_panics.write(&panic.to_string())));
+    let ready = serde_json::json!(Ready { log: Some(log.path.display().to_string()), ..*ready });
+    // The mount is of use even if its starter is gone.
+    let _ = writeln!(io::stderr(), "{}{ready}", char::from(READY));
+    log
+}
+
+/// The messages of all daemons of a vault.
+#[derive(Clone)]
+pub(super) struct Log {
+    path: PathBuf,
+    mountpoint: String,
+}
+
+impl Log {
+    pub(super) fn write(&self, text: &str) {
+        let line = format!("{:.0} {}: {}\n", jiff::Timestamp::now(), self.mountpoint, human::name(text.as_bytes()));
+        let append = || {
+            if fs::metadata(&self.path).is_ok_and(|log| log.len() > LOG_LIMIT) {
+                fs::rename(&self.path, self.path.with_extension("log.old"))?;
+            }
+            durable::open(&self.path)?;
+            File::options().append(true).open(&self.path)?.write_all(line.as_bytes())
+        };
+        // There is nobody left to tell. `--status` still shows a failed upload.
+        let _ = append();
+    }
+}

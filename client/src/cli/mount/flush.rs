@@ -1,0 +1,155 @@
+//! `potluck mount --flush` and `potluck umount`. Both succeed only when the cluster has every change.
+//!
+//! A running mount does the upload itself. The vault is opened here only for what an ended mount has left.
+
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use anyhow::Context as _;
+use clap::Args;
+use serde_json::json;
+
+use super::staged;
+use super::teller::Teller;
+use crate::cli::context::Context;
+use crate::cli::failure::{self, Failure, Missing};
+use crate::cli::options::Options;
+use crate::human;
+use crate::mount::{self, Claim, MountError, Mountpoint, News, Occupant, Place, Request, amount};
+use crate::session::{Session, VaultFolder};
+
+/// How long `umount` waits for the mount's process to exit, and how often it looks.
+const EXIT_DEADLINE: Duration = Duration::from_secs(5);
+const POLL: Duration = Duration::from_millis(5);
+
+/// How long an upload that has given way leaves the staging folder alone.
+const HANDOVER: Duration = Duration::from_secs(1);
+
+#[derive(Debug, Args)]
+#[command(
+    after_help = "If the cluster cannot take the changes, the folder is unmounted all the same. The changes then stay \
+on this machine, and the exit code is not 0. A folder that programs still use stays mounted."
+)]
+pub(in crate::cli) struct Umount {
+    /// Folder that the vault is mounted on
+    #[arg(value_name = "MOUNTPOINT")]
+    mountpoint: PathBuf,
+    #[command(flatten)]
+    pub(in crate::cli) options: Options,
+}
+
+pub(super) async fn flush(context: &Context<'_>, path: Option<&Path>) -> anyhow::Result<u8> {
+    let places = match path {
+        Some(path) => staged::at(context, &Mountpoint::named(path)?).await?,
+        None => staged::all(context)?,
+    };
+    let code = upload_each(context, &places, Request::Flush).await;
+    if code == 0 && context.screen.json {
+        let paths: Vec<_> = places.iter().map(|(_, place)| place.mountpoint().to_string_lossy()).collect();
+        context.screen.object(&json!({ "flushed": paths }))?;
+    } else if code == 0 {
+        context.screen.remark("the cluster has everything")?;
+    }
+    Ok(code)
+}
+
+pub(in crate::cli) async fn umount(context: &Context<'_>, args: Umount) -> anyhow::Result<u8> {
+    let (mountpoint, path) = (Mountpoint::named(&args.mountpoint)?, human::path(&args.mountpoint));
+    let places = staged::at(context, &mountpoint).await?;
+    match mountpoint.occupant().await {
+        None if places.is_empty() => return Err(Missing(format!("no vault is mounted at {path}")).into()),
+        None | Some(Occupant::Writable) => {}
+        Some(occupant) => mountpoint.unmount(occupant != Occupant::ReadOnly).await?,
+    }
+    let code = upload_each(context, &places, Request::Unmount).await;
+    // The mount's process may have died before it could unmount.
+    if let Some(Occupant::Dead { .. }) = mountpoint.occupant().await {
+        mountpoint.unmount(true).await?;
+    }
+    if code == 0 && context.screen.json {
+        context.screen.object(&json!({ "unmounted": args.mountpoint.to_string_lossy() }))?;
+    } else if code == 0 {
+        context.screen.remark(format!("{path} is unmounted, and the cluster has everything"))?;
+    }
+    Ok(code)
+}
+
+/// One failure stops no other upload. Returns the worst exit code.
+async fn upload_each(context: &Context<'_>, places: &[(VaultFolder, Place)], request: Request) -> u8 {
+    let mut worst = 0;
+    for of_vault in places.chunk_by(|left, right| left.0 == right.0) {
+        let mut session = None;
+        for (vault, place) in of_vault {
+            if let Err(error) = upload(context, (vault, &mut session), place, request).await {
+                let code = Failure::of(&error).code.max(1);
+                context.screen.error(&failure::text(&error), code);
+                worst = worst.max(code);
+            }
+        }
+        if let Some(session) = session {
+            session.close().await;
+        }
+    }
+    worst
+}
+
+async fn upload(
+    context: &Context<'_>,
+    (vault, session): (&VaultFolder, &mut Option<Session>),
+    place: &Place,
+    request: Request,
+) -> anyhow::Result<()> {
+    let mut teller = Teller::new(context.screen, place.mountpoint());
+    if request == Request::Unmount {
+        let serving = place.ask(Request::Status, |_| {}).await?.filter(|report| report.mounted.is_some());
+        // Only this call unmounts: a later holder of the folder may be a new mount.
+        let mut stays = false;
+        let asked = place.ask(request, |report| {
+            stays = report.mounted.is_some();
+            teller.progress(&report.waiting);
+        });
+        let asked = asked.await;
+        if let Some(pid) = serving.and_then(|report| report.pid).filter(|_| !stays) {
+            exit_of(pid).await;
+        }
+        if asked?.is_some() {
+            return Ok(());
+        }
+    }
+    loop {
+        let claim = place.claim(Request::Flush, |report| teller.progress(&report.waiting)).await?;
+        let Claim::Held(staging) = claim else { return Ok(()) };
+        let waiting = staging.waiting();
+        if session.is_none() || waiting.changes == 0 {
+            teller.tell(News::Torn(place.mountpoint().into(), staging.torn()));
+        }
+        match session {
+            _ if waiting.changes == 0 => return Ok(()),
+            Some(session) => match mount::upload(session, place, *staging, |news| teller.tell(news)).await {
+                // The new mount gets time to take the lock, and is asked next.
+                Err(MountError::Yielded) => tokio::time::sleep(HANDOVER).await,
+                done => return Ok(done?),
+            },
+            None => {
+                // The folder is not locked while a person types.
+                drop(staging);
+                let left =
+                    || format!("this machine keeps {} made in {}", amount(&waiting), human::path(place.mountpoint()));
+                *session = Some(open(context, vault).await.with_context(left)?);
+            }
+        }
+    }
+}
+
+async fn open(context: &Context<'_>, vault: &VaultFolder) -> anyhow::Result<Session> {
+    let options = Options { vault: Some(vault.name().into()), ..context.options.clone() };
+    Context::new(options, context.screen)?.open().await
+}
+
+/// Waits until a process has closed its files. A script may unmount the disk of the staging folder next.
+async fn exit_of(pid: u32) {
+    let begun = Instant::now();
+    while std::fs::read_link(format!("/proc/{pid}/cwd")).is_ok() && begun.elapsed() < EXIT_DEADLINE {
+        tokio::time::sleep(POLL).await;
+    }
+}

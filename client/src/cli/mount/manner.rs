@@ -1,0 +1,209 @@
+//! How a vault is mounted: the flags, and the same as a list from fstab.
+
+use std::time::Duration;
+
+use clap::error::ErrorKind;
+use clap::{Args, Parser, ValueEnum};
+use potluck_proto::human::{ByteSize, Span};
+use potluck_proto::text::excerpt;
+
+use crate::cli::failure::Usage;
+use crate::cli::options::{Options, Which};
+use crate::mount::{Flags, Settings, Shows};
+
+/// A smaller staging folder would hold only a few of the kernel's largest writes.
+const CACHE_SIZE_MIN: ByteSize = ByteSize(16_000_000);
+
+/// Each refresh asks several nodes. A mount that rests for longer than a day may show data that a prune has freed.
+const REFRESH_MIN: Span = Span(Duration::from_millis(100));
+const REFRESH_MAX: Span = Span(Duration::from_secs(86_400));
+
+/// Options that are meant for mount(8) or systemd, or that hold for every mount anyway.
+const PASSED_OVER: &str = "defaults auto noauto user users nouser owner group nofail _netdev comment nosuid nodev \
+                           noatime nodiratime relatime async default_permissions";
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Args)]
+pub(super) struct Manner {
+    /// Refuse all changes
+    #[arg(long)]
+    read_only: bool,
+    /// Go into the background once the folder is mounted
+    #[arg(long)]
+    pub(super) daemon: bool,
+    /// Let other users in, as far as the files' modes allow
+    #[arg(long)]
+    allow_other: bool,
+    /// Show this user as the owner of all files
+    #[arg(long, value_name = "NUMBER", value_parser = id)]
+    uid: Option<u32>,
+    /// Show this group as the group of all files
+    #[arg(long, value_name = "NUMBER", value_parser = id)]
+    gid: Option<u32>,
+    /// Hide these permission bits of all files, e.g. 027
+    #[arg(long, value_name = "OCTAL", value_parser = umask)]
+    umask: Option<u32>,
+    /// What fsync waits for [default: local]
+    #[arg(long, value_name = "WHERE", ignore_case = true)]
+    sync: Option<Durability>,
+    /// How often to look for the changes of other devices [default: 5s]
+    #[arg(long, value_name = "TIME", value_parser = refresh)]
+    refresh: Option<Duration>,
+    /// Disk space for changes that wait, and as much again for data that was read [default: 10GB]
+    #[arg(long, value_name = "SIZE", value_parser = cache_size)]
+    cache_size: Option<u64>,
+    /// Show all snapshots instead of the present files
+    #[arg(long)]
+    snapshots: bool,
+    #[arg(skip)]
+    no_exec: bool,
+    #[command(flatten)]
+    pub(super) which: Which,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Durability {
+    Local,
+    Cluster,
+}
+
+/// A list from `-o`, spelled as flags.
+#[derive(Parser)]
+#[command(no_binary_name = true, disable_help_flag = true, args_override_self = true)]
+struct Listed {
+    #[command(flatten)]
+    manner: Manner,
+    #[command(flatten)]
+    options: Options,
+}
+
+impl Listed {
+    fn read(lists: &[String]) -> Result<Self, Usage> {
+        let (mut flags, mut read_only, mut no_exec) = (Vec::new(), false, false);
+        for item in lists.iter().flat_map(|list| list.split(',')).map(str::trim).filter(|item| !item.is_empty()) {
+            let wrong = |why: &str| Usage(format!("-o {}: {why}", excerpt(item)));
+            let unknown = || wrong("there is no such option. 'potluck mount --help' lists them");
+            let (name, value) = item.split_at(item.find('=').unwrap_or(item.len()));
+            match item {
+                "ro" | "rw" => read_only = item == "ro",
+                "noexec" | "exec" => no_exec = item == "noexec",
+                "suid" | "dev" => return Err(wrong("a vault is always mounted with nosuid and nodev")),
+                "json" | "quiet" => return Err(unknown()),
+                _ if PASSED_OVER.split(' ').any(|known| known == name) || name.to_lowercase().starts_with("x-") => {}
+                _ => {
+                    flags.push(format!("--{}{value}", name.replace('_', "-")));
+                    Self::try_parse_from(&flags).map_err(|error| match error.kind() {
+                        ErrorKind::UnknownArgument => unknown(),
+                        _ => wrong(error.to_string().lines().next().unwrap_or_default().trim_start_matches("error: ")),
+                    })?;
+                }
+            }
+        }
+        let mut listed = Self::try_parse_from(flags).map_err(|error| Usage(error.to_string()))?;
+        listed.manner.read_only |= read_only;
+        listed.manner.no_exec = no_exec;
+        Ok(listed)
+    }
+}
+
+impl Manner {
+    /// Adds the lists of `-o`. A flag wins over a list, and a later item over an earlier one.
+    pub(super) fn with_list(self, lists: &[String], options: &Options) -> Result<(Self, Options), Usage> {
+        let Listed { manner: listed, options: listed_options } = Listed::read(lists)?;
+        let manner = Self {
+            read_only: self.read_only || listed.read_only,
+            daemon: self.daemon || listed.daemon,
+            allow_other: self.allow_other || listed.allow_other,
+            uid: self.uid.or(listed.uid),
+            gid: self.gid.or(listed.gid),
+            umask: self.umask.or(listed.umask),
+            sync: self.sync.or(listed.sync),
+            refresh: self.refresh.or(listed.refresh),
+            cache_size: self.cache_size.or(listed.cache_size),
+            snapshots: self.snapshots || listed.snapshots,
+            no_exec: listed.no_exec,
+            which: Which {
+                snapshot: self.which.snapshot.or(listed.which.snapshot),
+                certain: self.which.certain || listed.which.certain,
+            },
+        };
+        if manner.snapshots && manner.which.snapshot.is_some() {
+            return Err(Usage("--snapshot shows one snapshot and --snapshots all: choose one of them".into()));
+        }
+        Ok((manner, options.over(&listed_options)))
+    }
+
+    pub(super) fn settings(&self) -> Settings {
+        let usual = Settings::default();
+        Settings {
+            shows: match self.which.snapshot {
+                Some(_) => Shows::Snapshot,
+                None if self.snapshots => Shows::Snapshots,
+                None => Shows::Files,
+            },
+            sync_cluster: self.sync == Some(Durability::Cluster),
+            refresh: self.refresh.unwrap_or(usual.refresh),
+            staging_limit: self.cache_size.unwrap_or(usual.staging_limit),
+            uid: self.uid,
+            gid: self.gid,
+            umask: self.umask,
+            ..usual
+        }
+    }
+
+    pub(super) fn flags(&self) -> Flags {
+        let read_only = self.read_only || self.snapshots || self.which.snapshot.is_some();
+        Flags { read_only, allow_other: self.allow_other, no_exec: self.no_exec }
+    }
+}
+
+fn id(text: &str) -> Result<u32, &'static str> {
+    // The kernel takes the highest number for "nobody".
+    text.trim().parse().ok().filter(|id| *id != u32::MAX).ok_or("give the number that 'id NAME' shows")
+}
+
+fn umask(text: &str) -> Result<u32, &'static str> {
+    u32::from_str_radix(text.trim(), 8).ok().filter(|mask| *mask <= 0o777).ok_or("give octal digits from 000 to 777")
+}
+
+fn refresh(text: &str) -> Result<Duration, String> {
+    let span = text.parse::<Span>().map_err(|error| error.to_string())?;
+    let fits = (REFRESH_MIN..=REFRESH_MAX).contains(&span);
+    fits.then_some(span.0).ok_or_else(|| format!("give a time from {REFRESH_MIN} to {REFRESH_MAX}"))
+}
+
+fn cache_size(text: &str) -> Result<u64, String> {
+    let size = text.parse::<ByteSize>().map_err(|error| error.to_string())?;
+    (size >= CACHE_SIZE_MIN).then_some(size.0).ok_or_else(|| format!("a mount needs at least {CACHE_SIZE_MIN}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn read(flags: &str, list: &str) -> Result<(Manner, Options), Usage> {
+        let Listed { manner, options } = Listed::try_parse_from(flags.split_whitespace()).unwrap();
+        manner.with_list(&[list.into()], &options)
+    }
+
+    #[test]
+    fn a_list_says_what_flags_say() {
+        let flags = "--read-only --allow-other --uid 7 --gid 8 --umask 027 --sync cluster --refresh 1min --daemon \
+                     --cache-size 1GB --snapshot latest --certain --vault a_b --passphrase-file /a=b";
+        let list = "rw,ro,allow_other,uid=1,uid=7,gid=8,umask=0027,sync=cluster,refresh=60s,daemon,cache_size=1GB,\
+                    snapshot=latest,certain,vault=a_b,passphrase-file=/a=b,,_netdev,user=ann,x-systemd.automount";
+        assert_eq!(read("", list).unwrap(), read(flags, "").unwrap());
+        assert_eq!(read(flags, "rw,uid=9,vault=c").unwrap(), read(flags, "").unwrap());
+        assert_eq!(read("", "ro,rw,noexec").unwrap().0.flags(), Flags { no_exec: true, ..Flags::default() });
+    }
+
+    #[test]
+    fn a_wrong_item_is_named() {
+        let wrong =
+            "alow_other help = ro=1 suid sync uid=ann uid=4294967295 umask=8 umask=1000 refresh=0s cache_size=1MB";
+        for item in wrong.split(' ') {
+            let Usage(why) = read("", &format!("rw,{item},gid=1")).unwrap_err();
+            assert!(why.starts_with(&format!("-o {item}: ")), "{why}");
+        }
+        assert!(read("--snapshots", "snapshot=latest").is_err());
+    }
+}

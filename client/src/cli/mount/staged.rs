@@ -1,0 +1,201 @@
+//! Finds the changes that mounts have staged on this machine, for `mount --status` and for other commands.
+
+use std::path::Path;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use serde_json::json;
+
+use super::teller::Teller;
+use crate::cli::context::Context;
+use crate::cli::failure::Missing;
+use crate::cli::screen::Screen;
+use crate::human;
+use crate::mount::{MountError, Mountpoint, News, Occupant, Place, Report, Request, amount};
+use crate::session::home::STAGING;
+use crate::session::{Session, SessionError, VaultFolder};
+
+/// How long a command waits for a staging folder that is not its subject.
+const GLANCE: Duration = Duration::from_secs(5);
+
+/// The staging folders of the named vault, or of all vaults.
+pub(super) fn all(context: &Context<'_>) -> anyhow::Result<Vec<(VaultFolder, Place)>> {
+    let mut names = context.home.vaults().map_err(SessionError::from)?;
+    if context.vault_name().is_some() || names.is_empty() {
+        names = vec![context.folder()?.name().into()];
+    }
+    let mut places = Vec::new();
+    for name in names {
+        let vault = context.home.vault(&name)?;
+        places.extend(Place::all(&vault)?.into_iter().map(|place| (vault.clone(), place)));
+    }
+    Ok(places)
+}
+
+/// The staging folders of one mountpoint. It is an error if the folder of a writable mount is not among them, because
+/// nothing could be said about its changes.
+pub(super) async fn at(context: &Context<'_>, mountpoint: &Mountpoint) -> anyhow::Result<Vec<(VaultFolder, Place)>> {
+    let (path, occupant) = (mountpoint.path(), mountpoint.occupant().await);
+    let (mut places, others): (Vec<_>, Vec<_>) =
+        all(context)?.into_iter().partition(|(_, place)| place.mountpoint() == path);
+    let serves = async |place: &Place| {
+        let report = place.ask(Request::Status, |_| {}).await?;
+        Ok::<_, MountError>(report.and_then(|report| report.mounted).is_some_and(|mounted| mounted == path))
+    };
+    if occupant == Some(Occupant::Writable) {
+        for (_, place) in &places {
+            if serves(place).await? {
+                return Ok(places);
+            }
+        }
+        // A folder above the mount may have been renamed.
+        for other in others {
+            if serves(&other.1).await? {
+                places.push(other);
+                return Ok(places);
+            }
+        }
+    }
+    let shown = human::path(path);
+    match (occupant, places.is_empty()) {
+        (Some(Occupant::Writable), _) | (Some(Occupant::Dead { read_only: false }), true) => Err(Missing(format!(
+            "the mount at {shown} is not known in {}: give the --home and --vault that it was mounted with",
+            human::path(context.home.path())
+        )))?,
+        (None, true) if !path.is_dir() => Err(Missing(format!("no vault is mounted at {shown}, and it is no folder")))?,
+        _ => Ok(places),
+    }
+}
+
+/// `potluck mount --status`.
+pub(super) async fn status(context: &Context<'_>, path: Option<&Path>) -> anyhow::Result<u8> {
+    let mountpoint = path.map(Mountpoint::named).transpose()?;
+    let places = match &mountpoint {
+        Some(mountpoint) => at(context, mountpoint).await?,
+        None => all(context)?,
+    };
+    let (mut code, mut any) = (0, false);
+    for (vault, place) in &places {
+        match look(context.screen, place).await {
+            Ok(report) if report.pid.is_none() && report.waiting.changes == 0 => continue,
+            Ok(report) => show(context, place.mountpoint(), Some((vault, place)), &report)?,
+            Err(error) => {
+                context.screen.error(&error.to_string(), error.exit_code());
+                code = code.max(error.exit_code());
+            }
+        }
+        any = true;
+    }
+    match mountpoint {
+        _ if any => {}
+        Some(mountpoint) => {
+            let mounted = (mountpoint.occupant().await == Some(Occupant::ReadOnly)).then(|| mountpoint.path().into());
+            show(context, mountpoint.path(), None, &Report { mounted, ..Report::default() })?;
+        }
+        None => context.screen.remark("no vault is mounted for writing, and nothing waits")?,
+    }
+    Ok(code)
+}
+
+fn show(
+    context: &Context<'_>,
+    path: &Path,
+    staged: Option<(&VaultFolder, &Place)>,
+    report: &Report,
+) -> std::io::Result<()> {
+    let (screen, Report { pid, mounted, waiting, .. }) = (context.screen, report);
+    let path = mounted.as_ref().map_or(path, Path::new);
+    if screen.json {
+        let mut object = json!(waiting);
+        object["mountpoint"] = path.to_string_lossy().into();
+        object["mounted"] = mounted.is_some().into();
+        object["pid"] = json!(pid);
+        object["vault"] = staged.map(|(vault, _)| vault.name()).into();
+        object["staging"] = staged.map(|(_, place)| place.folder().to_string_lossy()).into();
+        return screen.object(&object);
+    }
+    let state = match (mounted, pid) {
+        (Some(_), Some(pid)) => format!("mounted by process {pid}"),
+        (Some(_), None) => "mounted read-only".into(),
+        (None, _) => "not mounted".into(),
+    };
+    if waiting.changes == 0 {
+        return screen.line(format!("{}: {state}; nothing waits", human::path(path)));
+    }
+    screen.line(format!("{}: {state}; the cluster lacks {}", human::path(path), words(report)))?;
+    for change in &waiting.paths {
+        let size = if change.removed { "removed".into() } else { human::size(change.bytes) };
+        screen.line(format!("  {}  {size:>9}  {}", human::date(change.since_ms), change.path))?;
+    }
+    match waiting.changes.saturating_sub(waiting.paths.len() as u64) {
+        0 => Ok(()),
+        more => screen.line(format!("  and {more} more")),
+    }
+}
+
+/// How much waits, since when, and why.
+fn words(Report { pid, waiting, .. }: &Report) -> String {
+    let why = match (&waiting.why, pid) {
+        (_, None) => "The mount has ended: run 'potluck mount --flush'".into(),
+        (Some(why), _) => format!("The upload has failed, and is tried again: {}", human::name(why.as_bytes())),
+        (None, _) if waiting.uploading => {
+            format!("The upload is under way, with {} done", human::size(waiting.uploaded))
+        }
+        (None, _) => "The upload begins when writing pauses".into(),
+    };
+    let since = waiting.since_ms.map(|ms| format!(" since {}", human::date(ms))).unwrap_or_default();
+    format!("{}{since}. {why}", amount(waiting))
+}
+
+/// One line for each mount whose changes the cluster lacks, or may lack.
+pub(in crate::cli) async fn waits(screen: &Screen, vault: &VaultFolder) -> Vec<String> {
+    let line = async |place: Place| {
+        let what = match tokio::time::timeout(GLANCE, look(screen, &place)).await {
+            Ok(Ok(report)) if report.waiting.changes == 0 => return None,
+            Ok(Ok(report)) => words(&report),
+            Ok(Err(error)) => error.to_string(),
+            Err(_) => "changes may wait: ask 'potluck mount --status'".into(),
+        };
+        Some(format!("in {}: {what}", human::path(place.mountpoint())))
+    };
+    match Place::all(vault) {
+        Ok(places) => join_all(places.into_iter().map(line)).await.into_iter().flatten().collect(),
+        Err(error) => vec![format!("the changes of mounts cannot be listed: {error}")],
+    }
+}
+
+/// Whether an ended mount has left changes, or may have.
+pub(in crate::cli) async fn has_leftovers(screen: &Screen, vault: &VaultFolder) -> bool {
+    let Ok(places) = Place::all(vault) else { return true };
+    join_all(places.iter().map(|place| is_left_over(screen, place))).await.contains(&true)
+}
+
+async fn is_left_over(screen: &Screen, place: &Place) -> bool {
+    !look(screen, place).await.is_ok_and(|report| report.pid.is_some() || report.waiting.changes == 0)
+}
+
+/// Only the first look after a crash finds what the crash has cut off, so each look tells of it.
+async fn look(screen: &Screen, place: &Place) -> Result<Report, MountError> {
+    let tell = |report: &Report| {
+        Teller::new(screen, place.mountpoint()).tell(News::Torn(place.mountpoint().into(), report.torn))
+    };
+    place.report().await.inspect(tell)
+}
+
+/// Warns if another folder of a recovered vault holds staged changes. The user may be about to remove that folder.
+pub(in crate::cli) async fn warn_of_stranded(context: &Context<'_>, session: &Session) {
+    // A damaged folder may not count as a vault any more.
+    let entries = std::fs::read_dir(context.home.path()).into_iter().flatten().flatten();
+    let others = entries.filter_map(|entry| context.home.vault(entry.file_name().to_str()?).ok());
+    let places = others.filter(|other| other != session.folder()).filter_map(|other| Place::all(&other).ok()).flatten();
+    let new = session.folder().path().join(STAGING);
+    for place in places.filter(|place| place.is_for(session.vault_id())) {
+        if is_left_over(context.screen, &place).await {
+            context.screen.warn(format!(
+                "the cluster lacks changes made in {}. Move them here, then run 'potluck mount --flush':\n  mkdir -p {new:?} && mv {:?} {new:?}",
+                human::path(place.mountpoint()),
+                place.folder()
+            ));
+        }
+    }
+}

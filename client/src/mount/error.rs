@@ -1,0 +1,121 @@
+//! Why a mount, or a command on one, failed.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use super::staging::StagingError;
+use super::volume::UploadError;
+use crate::human;
+use crate::session::SessionError;
+
+/// Why a mount, or a command on one, failed. Staged changes are kept in every case.
+#[derive(Debug, thiserror::Error)]
+pub enum MountError {
+    /// The mountpoint is unusable.
+    #[error("{}: {why}. Nothing was mounted: name an empty folder", path.display())]
+    Mountpoint {
+        /// The folder that was named.
+        path: PathBuf,
+        /// The reason.
+        why: String,
+    },
+    /// This machine has no FUSE.
+    #[error("{0} is missing, and mounting needs it. Nothing was mounted: install the package fuse3")]
+    NoFuse(&'static str),
+    /// The system refused the mount.
+    #[error("{} cannot be mounted: {error}. Nothing was mounted", path.display())]
+    Refused {
+        /// The folder that was named.
+        path: PathBuf,
+        /// The system's error.
+        error: io::Error,
+    },
+    /// A signal handler or thread could not be set up, or the mount ended abnormally.
+    #[error("the mount ended with an error: {0}")]
+    System(io::Error),
+    /// The folder stays mounted, for this reason.
+    #[error("{} stays mounted: {}", human::path(.0), .1)]
+    Stays(PathBuf, String),
+    /// The process with this id still serves the mountpoint.
+    #[error("process {} still serves a mount at {}: end it with 'potluck umount'", .1, human::path(.0))]
+    Served(PathBuf, u32),
+    /// A process holds the staging folder of this mountpoint and does not answer.
+    #[error("the process that has the changes made in {} does not answer: is it suspended?", human::path(.0))]
+    Silent(PathBuf),
+    /// This staging folder was moved here from another vault.
+    #[error("{} holds changes to another vault: move it into that vault's folder", human::path(.0))]
+    Foreign(PathBuf),
+    /// A file beside the staged changes cannot be used.
+    #[error("{}: {}", human::path(.0), .1)]
+    Io(PathBuf, io::Error),
+    /// The staged changes cannot be used.
+    #[error(transparent)]
+    Staging(#[from] StagingError),
+    /// The vault cannot be read.
+    #[error(transparent)]
+    Session(#[from] SessionError),
+    /// An upload failed.
+    #[error(transparent)]
+    Upload(#[from] UploadError),
+    /// Ctrl-C stopped the upload.
+    #[error("interrupted")]
+    Interrupted,
+    /// The upload did not finish soon after SIGTERM or SIGHUP.
+    #[error("the mount had to end before its upload")]
+    Terminated,
+    /// A new mount at the same place continues the upload.
+    #[error("a new mount has taken over")]
+    Yielded,
+    /// The cluster lacks some changes.
+    #[error(
+        "{why}. This machine keeps {what} made in {}: 'potluck mount --flush' uploads what is left, and so does any mount",
+        human::path(path)
+    )]
+    Left {
+        /// The mountpoint.
+        path: PathBuf,
+        /// How much is left, in words.
+        what: String,
+        /// What stopped the upload.
+        why: Box<Self>,
+    },
+    /// The process of a mount has answered with this message and exit code.
+    #[error("{0}")]
+    Told(String, u8),
+}
+
+impl MountError {
+    /// The exit code of a command that fails for this reason.
+    #[must_use]
+    pub fn exit_code(&self) -> u8 {
+        match self {
+            Self::Mountpoint { .. } => 2,
+            Self::Terminated => 5,
+            Self::Foreign(_) | Self::Staging(StagingError::Damaged { .. }) => 6,
+            Self::Served(..) | Self::Silent(_) | Self::Yielded | Self::Staging(StagingError::Busy(_)) => 7,
+            Self::Interrupted => 130,
+            Self::Session(error) => error.exit_code(),
+            Self::Upload(UploadError::Session(source) | UploadError::Unreadable { source, .. }) => source.exit_code(),
+            Self::Left { why, .. } => why.exit_code(),
+            Self::Told(_, code) => *code,
+            Self::NoFuse(_)
+            | Self::Refused { .. }
+            | Self::System(_)
+            | Self::Stays(..)
+            | Self::Io(..)
+            | Self::Staging(_)
+            | Self::Upload(_) => 1,
+        }
+    }
+
+    pub(super) fn at(path: &Path) -> impl FnOnce(io::Error) -> Self + '_ {
+        move |error| Self::Io(path.into(), error)
+    }
+}
+
+/// Runs work that may block for long. It gets a thread of its own, as the runtime has few and the files need them.
+pub(super) async fn off_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, MountError> {
+    let (done, result) = tokio::sync::oneshot::channel();
+    std::thread::Builder::new().spawn(move || _ = done.send(work())).map_err(MountError::System)?;
+    result.await.map_err(|_| MountError::System(io::Error::other("a thread has panicked")))
+}

@@ -1,0 +1,227 @@
+//! Checks a mountpoint, and has the kernel mount and unmount there.
+//!
+//! A process never looks into its own mount. If it exited meanwhile, it would wait for itself for ever.
+
+use std::os::unix::fs::MetadataExt;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::Duration;
+use std::{fs, io};
+
+use fuser::{Config, Filesystem, MountOption, SessionACL};
+use rustix::io::Errno;
+use tokio::sync::watch;
+use tokio::time::timeout;
+
+use super::error::{MountError, off_thread};
+use super::news::News;
+use crate::mount_table;
+use crate::session::VaultFolder;
+use crate::session::home::OF_MOUNTS;
+
+const DEVICE: &str = "/dev/fuse";
+
+/// The program that mounts and unmounts for users other than root.
+const HELPER: &str = "fusermount3";
+
+/// How long the helper may take to unmount.
+const HELPER_DEADLINE: Duration = Duration::from_secs(30);
+
+/// The kernel answers for a dead mount at once. A mount that is silent for this long has a process.
+const PROBE_DEADLINE: Duration = Duration::from_secs(2);
+
+/// What the kernel enforces on a mount.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Flags {
+    /// Nothing can be changed. Snapshots must be mounted this way.
+    pub read_only: bool,
+    /// Other users get in, as far as the modes of the files allow.
+    pub allow_other: bool,
+    /// No program can be started from the mount.
+    pub no_exec: bool,
+}
+
+impl Flags {
+    fn config(self) -> Config {
+        let mut config = Config::default();
+        config.mount_options = vec![
+            if self.read_only { MountOption::RO } else { MountOption::RW },
+            MountOption::NoSuid,
+            MountOption::NoDev,
+            MountOption::NoAtime,
+            MountOption::FSName("potluck".into()),
+            MountOption::Subtype("potluck".into()),
+        ];
+        config.mount_options.extend(self.no_exec.then_some(MountOption::NoExec));
+        // A private view of a backup shows every file, whoever owned it.
+        config.mount_options.extend((self.allow_other || !self.read_only).then_some(MountOption::DefaultPermissions));
+        config.acl = if self.allow_other { SessionACL::All } else { SessionACL::Owner };
+        config
+    }
+}
+
+/// The kind of a vault's mount.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Occupant {
+    /// Its process is gone.
+    Dead {
+        /// It has left no changes.
+        read_only: bool,
+    },
+    /// It has no staging folder.
+    ReadOnly,
+    /// Its process holds a staging folder.
+    Writable,
+}
+
+/// A folder for a mount. It need not exist.
+#[derive(Debug, Clone)]
+pub struct Mountpoint {
+    named: PathBuf,
+    path: PathBuf,
+}
+
+impl Mountpoint {
+    /// Resolves the path that a person gave.
+    pub fn named(named: &Path) -> Result<Self, MountError> {
+        let whole = std::path::absolute(named);
+        let whole = whole.map_err(|error| MountError::Mountpoint { path: named.into(), why: error.to_string() })?;
+        // A slash at the end would make the system look into a dead mount.
+        let whole: PathBuf = whole.components().collect();
+        let by_parent = || Some(whole.parent()?.canonicalize().ok()?.join(whole.file_name()?));
+        let path = whole.canonicalize().ok().or_else(by_parent).unwrap_or(whole);
+        Ok(Self { named: named.into(), path })
+    }
+
+    /// The absolute path, without links.
+    #[must_use]
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// The mount of a vault that is there, if any.
+    pub async fn occupant(&self) -> Option<Occupant> {
+        let mount = mount_table::at(&self.path).filter(|mount| mount.is_vault)?;
+        // The kernel may answer `stat` from its cache, but never this.
+        let probe = off_thread(move || rustix::fs::statfs(mount.path).err());
+        Some(match timeout(PROBE_DEADLINE, probe).await {
+            Ok(Ok(Some(Errno::NOTCONN | Errno::CONNABORTED))) => Occupant::Dead { read_only: mount.read_only },
+            _ if mount.read_only => Occupant::ReadOnly,
+            _ => Occupant::Writable,
+        })
+    }
+
+    /// Unmounts. A mount in use stays, unless `at_once` detaches it: its users then lose it when its process exits.
+    pub async fn unmount(&self, at_once: bool) -> Result<(), MountError> {
+        let mut helper = Command::new(HELPER);
+        helper.arg("-u").args(at_once.then_some("-z")).arg("--").arg(&self.path);
+        // A second Ctrl-C must not hit the helper.
+        helper.stdin(Stdio::null()).env("LC_ALL", "C").process_group(0);
+        let stays = |why: String| MountError::Stays(self.named.clone(), why);
+        let done = timeout(HELPER_DEADLINE, off_thread(move || helper.output())).await;
+        let done = done.map_err(|_| stays(format!("{HELPER} hangs")))??;
+        let done = done.map_err(|error| stays(format!("{HELPER} cannot be run: {error}")))?;
+        match String::from_utf8_lossy(&done.stderr).trim() {
+            _ if done.status.success() => Ok(()),
+            said if said.ends_with("busy") => Err(stays("programs still use it ('fuser -vm' on it names them)".into())),
+            said => Err(stays(said.into())),
+        }
+    }
+
+    /// Clears dead mounts away and checks that `vault` can be mounted here. Returns the folder's user and group.
+    pub(super) async fn prepare(
+        &self,
+        vault: &VaultFolder,
+        tell: &mut impl FnMut(News),
+    ) -> Result<(u32, u32), MountError> {
+        let wrong = |why: &str| MountError::Mountpoint { path: self.named.clone(), why: why.into() };
+        // The staging folder may be a link to a larger disk.
+        let own = OF_MOUNTS.map(|name| vault.path().join(name)).into_iter().chain([vault.path().into()]);
+        let mut own = own.filter_map(|folder| folder.canonicalize().ok());
+        if own.any(|own| own.starts_with(&self.path) || self.path.starts_with(own)) {
+            return Err(wrong("a mount there would cover the vault's keys or its staging folder"));
+        }
+        while let Some(occupant) = self.occupant().await {
+            if !matches!(occupant, Occupant::Dead { .. }) {
+                return Err(wrong("a vault is mounted there already"));
+            }
+            self.unmount(true).await?;
+            tell(News::Cleared);
+        }
+        let unreadable = |error: io::Error| match error.kind() {
+            io::ErrorKind::NotConnected => wrong(&format!("an earlier mount has died there: run {HELPER} -u on it")),
+            _ => wrong(&error.to_string()),
+        };
+        let found = fs::metadata(&self.path).map_err(unreadable)?;
+        if !found.is_dir() {
+            return Err(wrong("it is not a folder"));
+        }
+        if fs::read_dir(&self.path).map_err(unreadable)?.next().is_some() {
+            return Err(wrong("the folder is not empty"));
+        }
+        if !Path::new(DEVICE).exists() {
+            return Err(MountError::NoFuse(DEVICE));
+        }
+        let folders = std::env::var_os("PATH").unwrap_or_default();
+        if !std::env::split_paths(&folders).any(|folder| folder.join(HELPER).is_file()) {
+            return Err(MountError::NoFuse(HELPER));
+        }
+        Ok((found.uid(), found.gid()))
+    }
+}
+
+/// A mount that this process serves.
+#[derive(Clone)]
+pub(super) struct Attachment {
+    identity: Vec<u8>,
+    /// How the loop that serves the kernel has ended.
+    end: watch::Receiver<Option<Result<(), String>>>,
+}
+
+impl Attachment {
+    pub(super) async fn new(files: impl Filesystem, at: &Mountpoint, flags: Flags) -> Result<Self, MountError> {
+        let path = at.path.clone();
+        let mount = move || {
+            let session = fuser::Session::new(files, &path, &flags.config())?;
+            let mount = mount_table::at(&path).ok_or_else(|| io::Error::other("/proc does not list the mount"))?;
+            let (ended, end) = watch::channel(None);
+            let mut background = session.spawn()?;
+            let serving = std::mem::replace(&mut background.guard, std::thread::Builder::new().spawn(|| Ok(()))?);
+            std::thread::Builder::new().spawn(move || {
+                let done = serving.join().unwrap_or_else(|_| Err(io::Error::other("its thread has panicked")));
+                ended.send_replace(Some(done.map_err(|error| error.to_string())));
+            })?;
+            // fuser 0.18 unmounts the path when this is dropped, even if a newer mount is there by then.
+            std::mem::forget(background);
+            Ok(Self { identity: mount.identity, end })
+        };
+        off_thread(mount).await?.map_err(|error| MountError::Refused { path: at.named.clone(), error })
+    }
+
+    /// Where the mount is now; `None` once it is unmounted.
+    pub(super) fn path(&self) -> Option<PathBuf> {
+        let mount = mount_table::all().into_iter().find(|mount| mount.identity == self.identity)?;
+        // The kernel gives the numbers of an ended mount to the next one.
+        (*self.end.borrow() != Some(Ok(()))).then_some(mount.path)
+    }
+
+    /// As [`Mountpoint::unmount`], but it never hits another mount.
+    pub(super) async fn unmount(&self, at_once: bool) -> Result<(), MountError> {
+        let Some(path) = self.path() else { return Ok(()) };
+        if mount_table::at(&path).is_some_and(|top| top.identity != self.identity) {
+            return Err(MountError::Stays(path, "another mount covers it".into()));
+        }
+        let done = Mountpoint { named: path.clone(), path }.unmount(at_once).await;
+        // Somebody else may have been faster.
+        done.or_else(|error| self.path().map_or(Ok(()), |_| Err(error)))
+    }
+
+    /// Returns when the kernel is no longer served. After a fault, it takes the useless mount away.
+    pub(super) async fn after_end(&self) -> Result<(), MountError> {
+        let end = self.end.clone().wait_for(Option::is_some).await.ok().and_then(|end| end.clone());
+        let Some(Err(why)) = end else { return Ok(()) };
+        self.unmount(true).await?;
+        Err(MountError::System(io::Error::other(why)))
+    }
+}

@@ -1,0 +1,67 @@
+//! Uploads the changes that an ended mount has left in its staging folder.
+
+use std::time::Duration;
+
+use tokio::sync::mpsc;
+
+use super::control::Request;
+use super::error::MountError;
+use super::keeper::Keeper;
+use super::news::{EVENTS_LIMIT, News};
+use super::place::{Claim, Place};
+use super::settings::Settings;
+use super::staging::Staging;
+use crate::mount_table;
+use crate::session::Session;
+
+/// The first and the longest pause between attempts in the background.
+const FIRST_PAUSE: Duration = Duration::from_secs(10);
+const LONGEST_PAUSE: Duration = Duration::from_secs(3600);
+
+/// Makes one attempt to upload all that is staged. It gives way to a new mount ([`MountError::Yielded`]).
+pub async fn upload(
+    session: &Session,
+    place: &Place,
+    staging: Staging,
+    mut tell: impl FnMut(News),
+) -> Result<(), MountError> {
+    let (state, (sender, mut events)) = (session.state().await?, mpsc::channel(EVENTS_LIMIT));
+    let keeper = Keeper::start((session, &state), Settings::default(), place, staging, sender, &mut tell).await?;
+    let uploaded = keeper.drain(&mut events, &mut tell).await;
+    keeper.finish(uploaded).await
+}
+
+/// Uploads every staging folder that has no process, and removes the empty ones. Tries until all are done.
+pub(super) async fn upload_all(session: Session, news: mpsc::Sender<News>) {
+    let mut pause = FIRST_PAUSE;
+    loop {
+        let tell = |told| match told {
+            News::Progress(_) => {}
+            News::Resumed(..) if pause > FIRST_PAUSE => {}
+            // The queue is full only if nobody reads the mount's output.
+            told => _ = news.try_send(told),
+        };
+        let mut failures = Vec::new();
+        let places = Place::all(session.folder()).map_err(|error| failures.push(error)).unwrap_or_default();
+        for place in places {
+            let done = match place.claim(Request::Status, |_| {}).await {
+                Ok(Claim::Held(staging)) if staging.waiting().changes == 0 => {
+                    // `potluck umount` looks for the folder of a dead mount.
+                    if mount_table::all().iter().any(|mount| mount.path == place.mountpoint()) {
+                        continue;
+                    }
+                    place.discard(*staging).await
+                }
+                Ok(Claim::Held(staging)) => upload(&session, &place, *staging, tell).await,
+                other => other.map(drop),
+            };
+            failures.extend(done.err().filter(|error| !matches!(error, MountError::Yielded)));
+        }
+        if failures.is_empty() {
+            return;
+        }
+        failures.iter().for_each(|error| tell(News::Stuck(error.to_string())));
+        session.cluster().pause(pause).await;
+        pause = LONGEST_PAUSE.min(pause * 2);
+    }
+}
