@@ -107,6 +107,8 @@ async fn writes_during_uploads_and_crashes_at_any_point_lose_nothing_and_make_no
         mount.step(&mut files, rng).await;
         let (mut moments, mut image) = (vec![files.clone()], None);
         {
+            let sent = || std::fs::read(folder.path().join("sent")).ok();
+            let earlier = sent();
             let mut flush = pin!(mount.flush());
             loop {
                 let mut polls = 0..rng.random_range(1..12);
@@ -119,9 +121,9 @@ async fn writes_during_uploads_and_crashes_at_any_point_lose_nothing_and_make_no
                 }
                 mount.step(&mut files, rng).await;
                 moments.push(files.clone());
-                // What a kill would leave now, while the commit may still reach the nodes.
+                // What a kill would leave now that the commit is announced, and may still reach the nodes.
                 if let Ok(_no_job) = mount.recording.try_lock()
-                    && folder.path().join("sent").exists()
+                    && sent().is_some_and(|sent| Some(sent) != earlier)
                 {
                     let copy = tempfile::tempdir().unwrap();
                     for file in std::fs::read_dir(folder.path()).unwrap().map(Result::unwrap) {
