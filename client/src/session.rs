@@ -3,6 +3,7 @@
 //! A [`Session`] reads the newest [`State`] through a [`Reader`] and commits changes through a [`Writer`]. It decides
 //! nothing about placement or quorums. It never prints or prompts: front ends do that.
 
+mod ancestry;
 mod checking;
 mod commit;
 mod dedup;

@@ -13,20 +13,16 @@ use potluck_proto::wire;
 
 use super::error::is_loss;
 use super::traversal::Traversal;
-use super::{Session, SessionError};
+use super::{Session, SessionError, ancestry};
 use crate::cluster::ReadError;
 use crate::vault::commit::{Commit, Parent, RootPointer};
 use crate::vault::entry::{Entry, Kind};
 use crate::vault::keys::VaultKeys;
-use crate::vault::merge::{self, Conflict, Side};
+use crate::vault::merge::{self, Base, Conflict, Side};
 use crate::vault::pointer::PendingPointer;
 use crate::vault::snapshot::{NEVER, Snapshot};
 use crate::vault::tree::{self, Root};
 use crate::vault::{NodeStore, VaultError};
-
-/// Most commits searched for a common ancestor. If it is older or pruned, the states are merged without one: differing
-/// paths become conflict copies, and nothing is lost.
-pub(super) const ANCESTORS: usize = 256;
 
 /// How long a pruned commit may stay readable, in milliseconds: the nodes' default trash time plus a day.
 pub(super) const FORGOTTEN_MS: u64 = 8 * 86_400_000;
@@ -384,17 +380,17 @@ impl Joined {
         } else {
             // An ancestor that was pruned may be half deleted.
             let swept = self.sweep.0 > 0;
-            let (files, snapshots) =
-                unless_gone(ancestor(store, keys, &self.vector, &commit).await, swept)?.unwrap_or_default();
+            let [files, snapshots] = unless_gone(ancestry::bases(&*store, keys, &self.vector, &commit).await, swept)?
+                .unwrap_or(ancestry::NONE);
             let conflicts = &mut self.conflicts;
             let ours = (&self.files, &*self.host, self.time_ms);
             self.files =
-                three_way(store, keys, (&files, swept), ours, (&commit.files, &commit.host, commit.time_ms), conflicts)
+                three_way(store, keys, (files, swept), ours, (&commit.files, &commit.host, commit.time_ms), conflicts)
                     .await?;
             let ours = (&self.snapshots, &*self.host, self.time_ms);
             let theirs = (&commit.snapshots, &*commit.host, commit.time_ms);
             // Snapshot keys are unique. If two collide, both are kept and no conflict is reported.
-            self.snapshots = three_way(store, keys, (&snapshots, swept), ours, theirs, &mut Vec::new()).await?;
+            self.snapshots = three_way(store, keys, (snapshots, swept), ours, theirs, &mut Vec::new()).await?;
         }
         self.vector.join(&commit.vector);
         self.mixed |= !self.parents.is_empty() && self.sweep != sweep;
@@ -413,7 +409,7 @@ type Version<'a> = (&'a Root, &'a str, u64);
 async fn three_way<S: NodeStore + Send>(
     store: &mut S,
     keys: &VaultKeys,
-    (base, swept): (&Root, bool),
+    (base, swept): (Base, bool),
     ours: Version<'_>,
     theirs: Version<'_>,
     conflicts: &mut Vec<Conflict>,
@@ -435,40 +431,6 @@ fn unless_gone<T>(found: Result<T, SessionError>, swept: bool) -> Result<Option<
         Err(SessionError::Read(ReadError::Unreadable { .. })) if swept => Ok(None),
         found => found.map(Some),
     }
-}
-
-/// The trees of the newest commit, going back from `theirs`, that our state includes; empty trees if there is none.
-async fn ancestor<S: NodeStore>(
-    store: &S,
-    keys: &VaultKeys,
-    ours: &VersionVector,
-    theirs: &Commit,
-) -> Result<(Root, Root), SessionError> {
-    let included = |commit: &Commit| matches!(commit.vector.compare(ours), Causality::Before | Causality::Equal);
-    if included(theirs) && theirs.vector != *ours {
-        return Ok((theirs.files.clone(), theirs.snapshots.clone()));
-    }
-    // Order commits by how many they include, so that children come before parents.
-    let weight = |vector: &VersionVector| vector.entries().map(|(_, counter)| u128::from(counter)).sum::<u128>();
-    let mut queue: BTreeMap<(u128, ChunkId), Commit> = BTreeMap::new();
-    let mut met: BTreeSet<ChunkId> = BTreeSet::new();
-    let mut next = Some(theirs.clone());
-    while let Some(commit) = next {
-        for parent in &commit.parents {
-            if met.len() >= ANCESTORS || !met.insert(parent.commit.id) {
-                continue;
-            }
-            let loaded = Commit::load(store, keys, &parent.commit).await?;
-            queue.insert((weight(&loaded.vector), parent.commit.id), loaded);
-        }
-        next = queue.pop_last().map(|(_, commit)| commit);
-        if let Some(commit) = &next
-            && included(commit)
-        {
-            return Ok((commit.files.clone(), commit.snapshots.clone()));
-        }
-    }
-    Ok((None, None))
 }
 
 #[cfg(test)]

@@ -12,7 +12,8 @@ use potluck_proto::id::{Digest, NodeId, StripeId};
 use potluck_proto::sweep::Sweep;
 use potluck_proto::wire;
 
-use super::merging::{ANCESTORS, FORGOTTEN_MS};
+use super::ancestry::ANCESTORS;
+use super::merging::FORGOTTEN_MS;
 use super::outcome::Committed;
 use super::quota::{Sparse, worth_moving};
 use super::traversal::{Traversal, Visit};

@@ -11,6 +11,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 
 use super::entry::Entry;
 use super::keys::VaultKeys;
@@ -34,6 +35,45 @@ pub struct Side {
     pub device: String,
     /// When it was committed, milliseconds since 1970.
     pub time_ms: u64,
+}
+
+/// What both sides descend from.
+#[derive(Debug, Clone)]
+pub enum Base {
+    /// One commit's tree. The empty tree stands for no common ancestor.
+    Tree(Root),
+    /// Two common ancestors of which neither includes the other, and last their own base. Both sides have merged them,
+    /// so either one alone would make the other's changes look new.
+    Merged(Box<[Base; 3]>),
+}
+
+impl From<&Root> for Base {
+    fn from(root: &Root) -> Self {
+        Self::Tree(root.clone())
+    }
+}
+
+impl Base {
+    /// The entry at a key. Only the keys that a merge asks for are merged, and without conflict copies.
+    fn get<'a, S: NodeStore>(
+        &'a self,
+        store: &'a S,
+        keys: &'a VaultKeys,
+        key: &'a [u8],
+    ) -> BoxFuture<'a, Result<Option<Entry>, VaultError>> {
+        Box::pin(async move {
+            let [left, right, base] = match self {
+                Self::Tree(root) => return get(store, keys, root, key).await,
+                Self::Merged(parts) => &**parts,
+            };
+            let (left, right) = (left.get(store, keys, key).await?, right.get(store, keys, key).await?);
+            if left == right {
+                return Ok(left);
+            }
+            let old = base.get(store, keys, key).await?;
+            Ok(if decide(keys, old.as_ref(), (left.as_ref(), 0), (right.as_ref(), 0)).is_ours() { left } else { right })
+        })
+    }
 }
 
 /// A path that both sides changed.
@@ -65,10 +105,11 @@ pub struct Merged {
 pub async fn merge<S: NodeStore>(
     store: &S,
     keys: &VaultKeys,
-    base: &Root,
+    base: impl Into<Base>,
     ours: &Side,
     theirs: &Side,
 ) -> Result<Merged, VaultError> {
+    let base = base.into();
     let mut copies: Vec<(Bytes, Entry, &Side)> = Vec::new();
     let mut changes: Vec<Change> = Vec::new();
     // Result files whose keys are prefixes of the current key, shortest first. Neither side has a file and a directory
@@ -78,9 +119,9 @@ pub async fn merge<S: NodeStore>(
     let mut diff = Diff::new(keys, &ours.files, &theirs.files);
     while let Some(difference) = diff.next(store).await? {
         let (key, our, their) = (difference.key, difference.left, difference.right);
-        let old = get(store, keys, base, &key).await?;
-        let verdict = decide(keys, old.as_ref(), (our.as_ref(), ours), (their.as_ref(), theirs));
-        let ours_stays = matches!(verdict, Verdict::Ours | Verdict::Both { ours_first: true });
+        let old = base.get(store, keys, &key).await?;
+        let verdict = decide(keys, old.as_ref(), (our.as_ref(), ours.time_ms), (their.as_ref(), theirs.time_ms));
+        let ours_stays = verdict.is_ours();
         let (kept, lost) = if ours_stays { ((our, ours), (their, theirs)) } else { ((their, theirs), (our, ours)) };
         if let Verdict::Both { .. } = verdict {
             // In a conflict, both entries exist.
@@ -120,12 +161,18 @@ enum Verdict {
     Both { ours_first: bool },
 }
 
-/// Chooses between two differing entries for a path.
+impl Verdict {
+    fn is_ours(&self) -> bool {
+        matches!(self, Self::Ours | Self::Both { ours_first: true })
+    }
+}
+
+/// Chooses between two differing entries for a path, each with the time of its commit.
 fn decide(
     keys: &VaultKeys,
     old: Option<&Entry>,
-    (our, ours): (Option<&Entry>, &Side),
-    (their, theirs): (Option<&Entry>, &Side),
+    (our, ours): (Option<&Entry>, u64),
+    (their, theirs): (Option<&Entry>, u64),
 ) -> Verdict {
     let same = |a: Option<&Entry>, b: Option<&Entry>| a.map(Entry::identity) == b.map(Entry::identity);
     let (our_entry, their_entry) = match (our, their) {
@@ -136,7 +183,7 @@ fn decide(
         (Some(our), Some(their)) => (our, their),
     };
     let (our_content, their_content) = (our_entry.content_id(keys), their_entry.content_id(keys));
-    let rank = |entry: &Entry, content, side: &Side| (entry.mtime_ns, side.time_ms, content, entry.identity());
+    let rank = |entry: &Entry, content, time_ms| (entry.mtime_ns, time_ms, content, entry.identity());
     let ours_first = rank(our_entry, our_content, ours) > rank(their_entry, their_content, theirs);
     match (our_content == their_content, ours_first) {
         // Equal bytes: only times or permissions differ, and a copy would save nothing.

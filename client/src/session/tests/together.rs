@@ -69,3 +69,40 @@ async fn two_machines_with_one_guests_key_lose_no_snapshot() {
     let kept = setup.device.snapshots(&setup.device.state().await.unwrap()).await.unwrap();
     assert_eq!(kept.into_iter().map(|kept| kept.snapshot.host).collect::<BTreeSet<_>>(), expected);
 }
+
+/// Each round leaves heads that have all merged the heads of the round before.
+#[tokio::test]
+async fn devices_that_always_commit_at_once_revive_nothing_and_do_not_conflict_with_themselves() {
+    for count in [2, 3] {
+        let (setup, mut devices, progress) = (Setup::new().await, Vec::new(), Progress::default());
+        for key in 0..count {
+            devices.push(Setup::device(&setup.world, 9 + key).await);
+            // The devices share a seed, and would draw the same number if they began at once.
+            devices[usize::from(key)].0.writer().await.unwrap().begin().await.unwrap();
+        }
+        for round in 1..10 {
+            let (mut writers, mut expected) = (Vec::new(), Vec::new());
+            for (number, (device, _)) in devices.iter().enumerate() {
+                let mut writer = device.writer().await.unwrap();
+                writer.remove_entry(format!("{number}/{}", round - 1).into()).await.unwrap();
+                for name in [format!("{number}/{round}"), format!("{number}/log")] {
+                    let (meta, text) = (Meta { mode: 0, mtime_ns: round }, round.to_string());
+                    writer.put_file(name.clone().into(), meta, Cursor::new(text.clone()), &progress).await.unwrap();
+                    expected.push((name.into(), Content::Inline(text.into())));
+                }
+                writers.push(writer);
+            }
+            for mut writer in writers {
+                writer.heard = Some(Instant::now());
+                writer.commit().await.unwrap();
+            }
+            let state = setup.device.state().await.unwrap();
+            let (reader, mut found) = (setup.device.reader(&state), Vec::new());
+            let mut scan = reader.scan(Bytes::new());
+            while let Some((key, entry)) = scan.next().await.unwrap() {
+                found.push((key, entry.content));
+            }
+            assert_eq!((state.heads, found), (count.into(), expected), "round {round}");
+        }
+    }
+}
