@@ -22,6 +22,9 @@ pub(super) const POSITION_LIMIT: u64 = 1 << 62;
 /// The name that a scratch file has for a moment.
 const SCRATCH: &str = "scratch";
 
+/// A scratch file ends at this many bytes. Each takes a file descriptor, and is freed only as a whole.
+const SCRATCH_LEN: u64 = 256 << 20;
+
 /// One file of the journal.
 pub(super) struct Segment {
     start: u64,
@@ -181,7 +184,7 @@ impl Journal {
 
     /// Stores bytes that need not survive a crash. They lie in a nameless file, so that they keep no segment alive.
     pub(super) fn scratch(&mut self, data: &[u8]) -> io::Result<Data> {
-        let segment = match self.scratch.upgrade().filter(|segment| segment.len() < self.segment_len) {
+        let segment = match self.scratch.upgrade().filter(|segment| segment.len() < SCRATCH_LEN) {
             Some(segment) => segment,
             None => Segment::open(&*self.disk, SCRATCH, 0).and_then(|new| self.disk.remove(SCRATCH).map(|()| new))?,
         };
