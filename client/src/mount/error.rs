@@ -95,7 +95,9 @@ impl MountError {
             Self::Served(..) | Self::Silent(_) | Self::Yielded | Self::Staging(StagingError::Busy(_)) => 7,
             Self::Interrupted => 130,
             Self::Session(error) => error.exit_code(),
-            Self::Upload(UploadError::Session(source) | UploadError::Unreadable { source, .. }) => source.exit_code(),
+            Self::Upload(
+                UploadError::Session(source) | UploadError::OverQuota(source) | UploadError::Unreadable { source, .. },
+            ) => source.exit_code(),
             Self::Left { why, .. } => why.exit_code(),
             Self::Told(_, code) => *code,
             Self::NoFuse(_)

@@ -39,7 +39,7 @@ pub enum UploadError {
         "the vault's quota has no room for the mount's changes, and its removals wait with them: ask for more space, \
          move new files out of the mount, or make room with 'potluck rm' or 'potluck forget', and 'potluck prune'"
     )]
-    OverQuota,
+    OverQuota(SessionError),
     /// The local disk failed.
     #[error("the staging on this machine's disk: {0}")]
     Disk(#[from] io::Error),
@@ -131,7 +131,7 @@ impl Preparing<'_> {
         let entry = match old {
             Some(old) if self.frozen.has_sent_all(key, change, Version::of(&old)) => draft.metadata.onto(old),
             _ => self.entry(key, draft, old.as_ref()).await.map_err(|source| match source {
-                SessionError::OverQuota(_) => UploadError::OverQuota,
+                SessionError::OverQuota(_) => UploadError::OverQuota(source),
                 _ if is_loss(&source) => UploadError::Unreadable { path: human::name(key), source },
                 _ => source.into(),
             })?,

@@ -21,8 +21,11 @@ const PACED: Duration = Duration::from_secs(60);
 /// Uploads may fail for this long before a write into a full staging does.
 const GRACE: Duration = Duration::from_secs(10);
 
-/// One part in so many of the quota's room is left for names and encryption, so that what is staged can be stored.
-const OVERHEAD: u64 = 64;
+/// Padding and encryption add at most one part in so many to staged bytes.
+const OVERHEAD: u64 = 8;
+
+/// Bytes of the quota that a staged entry is expected to take, with the spine's parity.
+const ENTRY_COST: u64 = 512;
 
 /// The room for files, without parity.
 #[derive(Debug, Clone, Copy)]
@@ -45,9 +48,15 @@ impl Space {
         Self { quota: None, room: session.room_by_records() }
     }
 
-    fn free(self, staged: u64) -> u64 {
-        (self.room - self.room / OVERHEAD).saturating_sub(staged)
+    /// The room that is left once the staged changes are stored. It errs low, so that they can be.
+    fn free(self, staging: Option<&Staging>) -> u64 {
+        let cost = |staging: &Staging| padded(staging.bytes()) + staging.changes().len() as u64 * ENTRY_COST;
+        self.room.saturating_sub(staging.map_or(0, cost))
     }
+}
+
+fn padded(bytes: u64) -> u64 {
+    bytes + bytes / OVERHEAD
 }
 
 #[derive(PartialEq, Eq)]
@@ -75,14 +84,14 @@ impl Volume {
     pub(in crate::mount) fn totals(&self) -> (u64, u64, u64) {
         let space = *lock(&self.space);
         let view = self.view();
-        let (state, staged) = (&view.base.state, view.staging.as_ref().map_or(0, Staging::bytes));
-        let total = space.quota.unwrap_or(state.bytes.saturating_add(space.free(0)));
-        (total, space.free(staged), state.files)
+        let state = &view.base.state;
+        let total = space.quota.unwrap_or(state.bytes.saturating_add(space.room));
+        (total, space.free(view.staging.as_ref()), state.files)
     }
 
     fn exceeds_quota(&self, len: u64) -> bool {
         let has_quota = lock(&self.space).quota.is_some();
-        has_quota && len > self.totals().1
+        has_quota && padded(len) >= self.totals().1
     }
 
     fn fit(&self, len: u64) -> Result<Fit, Errno> {
