@@ -84,7 +84,7 @@ pub struct Waiting {
     pub paths: Vec<WaitingPath>,
     /// An upload is running.
     pub uploading: bool,
-    /// Bytes that this upload has read.
+    /// About how many of the bytes this upload has sent.
     pub uploaded: u64,
     /// Why the last upload failed.
     pub why: Option<String>,

@@ -11,6 +11,8 @@ pub struct Progress {
     pub bytes_read: AtomicU64,
     /// Bytes of plaintext that the vault did not have yet, as far as this upload knows.
     pub bytes_new: AtomicU64,
+    /// The same bytes after compression and encryption.
+    pub bytes_stored: AtomicU64,
     /// Bytes of shards that nodes have on disk.
     pub bytes_sent: AtomicU64,
     /// Shard bytes of data that is packed but not stored yet.

@@ -497,6 +497,7 @@ impl Upload {
         self.make_room(new.stored_len() as u64).await?;
         stored.new_bytes += u64::from(new.plain_len);
         Progress::add(&progress.bytes_new, new.plain_len.into());
+        Progress::add(&progress.bytes_stored, new.stored_len() as u64);
         self.pack(&new).await
     }
 

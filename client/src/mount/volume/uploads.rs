@@ -16,7 +16,7 @@ use super::commit::{Commit, UploadError};
 use super::room::Space;
 use super::{Event, Volume, lock, off_thread};
 use crate::mount::staging::{Staging, Waiting};
-use crate::session::Progress;
+use crate::session::{Progress, Session};
 
 /// Interval between two looks at the staging.
 const TICK: Duration = Duration::from_millis(500);
@@ -37,6 +37,8 @@ const INDEXED: u64 = 1 << 20;
 pub(super) struct Uploads {
     /// Lives as long as the running upload.
     running: Weak<Progress>,
+    /// The session's traffic in bytes when it began.
+    traffic: u64,
     /// Why the last upload failed, and since when uploads have been failing.
     pub(super) failure: Option<(String, Instant)>,
 }
@@ -46,6 +48,16 @@ impl Uploads {
     pub(super) fn read(&self) -> Option<u64> {
         self.running.upgrade().map(|progress| progress.bytes_read.load(Ordering::Relaxed))
     }
+
+    /// About how many of those have left this machine. On a slow link, reading is minutes ahead.
+    fn sent(&self, session: &Session) -> Option<u64> {
+        let (progress, scheme) = (self.running.upgrade()?, session.scheme());
+        let due = progress.bytes_stored.load(Ordering::Relaxed) as f64 * scheme.n() as f64 / scheme.k() as f64;
+        // Nodes confirm in large steps. The traffic is finer, but forgets closed connections.
+        let sent = session.traffic().saturating_sub(self.traffic).max(progress.bytes_sent.load(Ordering::Relaxed));
+        let share = sent as f64 / due.max(1.0);
+        Some((self.read()? as f64 * share.min(1.0)) as u64)
+    }
 }
 
 impl Volume {
@@ -54,7 +66,8 @@ impl Volume {
     pub fn waiting(&self) -> Waiting {
         let staged = self.view().staging.as_ref().map(Staging::waiting).unwrap_or_default();
         let uploads = lock(&self.uploads);
-        let (uploading, uploaded) = (uploads.read().is_some(), uploads.read().unwrap_or(0).min(staged.bytes));
+        let sent = uploads.sent(&self.session);
+        let (uploading, uploaded) = (sent.is_some(), sent.unwrap_or(0).min(staged.bytes));
         Waiting { uploading, uploaded, why: uploads.failure.clone().map(|(why, _)| why), ..staged }
     }
 
@@ -75,6 +88,7 @@ impl Volume {
         let mut committed = self.committed.lock().await;
         let Some(position) = self.position().filter(|_| *committed < wanted) else { return Ok(()) };
         let progress = Arc::new(Progress::default());
+        lock(&self.uploads).traffic = self.session.traffic();
         lock(&self.uploads).running = Arc::downgrade(&progress);
         let done = self.upload(&progress).await;
         let mut uploads = lock(&self.uploads);
