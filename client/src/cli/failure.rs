@@ -32,6 +32,11 @@ pub(super) struct Missing(pub(super) String);
 #[error("{0}")]
 pub(super) struct NotCertain(pub(super) String);
 
+/// The user pressed Ctrl-C at a prompt.
+#[derive(Debug, thiserror::Error)]
+#[error("interrupted")]
+pub(super) struct Interrupted;
+
 /// How the program ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Failure {
@@ -59,6 +64,9 @@ impl Failure {
             }
             if cause.is::<NoPassphrase>() || cause.is::<NoKey>() {
                 return Self { code: 4, silent: false };
+            }
+            if cause.is::<Interrupted>() {
+                return Self { code: super::INTERRUPTED, silent: false };
             }
             if cause.is::<Missing>() {
                 return Self { code: 3, silent: false };

@@ -9,7 +9,7 @@ use anyhow::{Context, bail};
 use potluck_proto::text::{Text, TextError, excerpt};
 use zeroize::Zeroizing;
 
-use super::failure::NoPassphrase;
+use super::failure::{Interrupted, NoPassphrase};
 use super::options::Options;
 use crate::session::home::expanded;
 use crate::vault::keyfile::spelling;
@@ -101,7 +101,11 @@ fn at_terminal(prompt: &str, other_ways: &str) -> anyhow::Result<Zeroizing<Strin
         return Err(missing(other_ways));
     }
     // This reads from the terminal itself, because standard input may be a file to store.
-    rpassword::prompt_password(prompt).map(Zeroizing::new).map_err(|_| missing(other_ways))
+    rpassword::prompt_password(prompt).map(Zeroizing::new).map_err(|error| match error.kind() {
+        // A command that catches signals survives Ctrl-C at the prompt.
+        std::io::ErrorKind::Interrupted => Interrupted.into(),
+        _ => missing(other_ways),
+    })
 }
 
 fn missing(other_ways: &str) -> anyhow::Error {
