@@ -66,7 +66,10 @@ pub async fn run(
 ) -> Result<(), MountError> {
     let mountpoint = Mountpoint::named(mountpoint)?;
     let settings = Settings { owner: mountpoint.prepare(session.folder(), &mut tell).await?, ..settings };
-    let place = (!flags.read_only).then(|| Place::of(session.folder(), mountpoint.path()));
+    // An ended vault takes no upload. Its mount shows the staged changes, so that they can be copied out.
+    let rescues = session.ended().is_some() && settings.shows == Shows::Files;
+    let place = Some(Place::of(session.folder(), mountpoint.path()));
+    let place = place.filter(|place| !flags.read_only || (rescues && place.folder().exists()));
     let (sender, events) = mpsc::channel(EVENTS_LIMIT);
     let (volume, keeper) = match &place {
         Some(place) => {
