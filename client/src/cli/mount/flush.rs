@@ -69,7 +69,7 @@ pub(in crate::cli) async fn umount(context: &Context<'_>, args: Umount) -> anyho
     if code == 0 && context.screen.json {
         context.screen.object(&json!({ "unmounted": args.mountpoint.to_string_lossy() }))?;
     } else if code == 0 {
-        context.screen.remark(format!("{path} is unmounted, and the cluster has everything"))?;
+        context.screen.remark(format!("{path} is unmounted, and the cluster has all its changes"))?;
     }
     Ok(code)
 }

@@ -35,14 +35,14 @@ pub(super) fn all(context: &Context<'_>) -> anyhow::Result<Vec<(VaultFolder, Pla
 /// The staging folders of one mountpoint. It is an error if the folder of a writable mount is not among them, because
 /// nothing could be said about its changes.
 pub(super) async fn at(context: &Context<'_>, mountpoint: &Mountpoint) -> anyhow::Result<Vec<(VaultFolder, Place)>> {
-    let (path, occupant) = (mountpoint.path(), mountpoint.occupant().await);
+    let path = mountpoint.path();
     let (mut places, others): (Vec<_>, Vec<_>) =
         all(context)?.into_iter().partition(|(_, place)| place.mountpoint() == path);
     let serves = async |place: &Place| {
         let report = place.ask(Request::Status, |_| {}).await?;
         Ok::<_, MountError>(report.and_then(|report| report.mounted).is_some_and(|mounted| mounted == path))
     };
-    if occupant == Some(Occupant::Writable) {
+    if mountpoint.occupant().await == Some(Occupant::Writable) {
         for (_, place) in &places {
             if serves(place).await? {
                 return Ok(places);
@@ -57,7 +57,8 @@ pub(super) async fn at(context: &Context<'_>, mountpoint: &Mountpoint) -> anyhow
         }
     }
     let shown = human::path(path);
-    match (occupant, places.is_empty()) {
+    // The mount may have ended since the first look.
+    match (mountpoint.occupant().await, places.is_empty()) {
         (Some(Occupant::Writable), _) | (Some(Occupant::Dead { read_only: false }), true) => Err(Missing(format!(
             "the mount at {shown} is not known in {}: give the --home and --vault that it was mounted with",
             human::path(context.home.path())
