@@ -254,3 +254,23 @@ case_fstab_mounts_with_its_options() {
     ends 32 mount -t potluck potluck m -o "setuid=nobody,home=$here/keys"
     says 'keys: Permission denied'
 }
+
+case_what_follows_damage_in_a_journal_is_kept_and_named() {
+    mountable
+    crash m one
+    fusermount3 -u m
+    printf damage | dd of="$(echo keys/default/staging/*/*.log)" conv=notrunc
+    # Folders are looked at in the order of their mountpoints.
+    mkdir n other
+    mv keys/default/staging damaged
+    crash n two
+    mv damaged/* keys/default/staging
+    serve other --read-only
+    eventually arrived two
+    ls keys/default/staging/*/*.kept
+    grep -F '*.kept' told
+    ends 0 potluck mount --status
+    says '\*\.kept'
+    ends 2 potluck vault delete --yes
+    ls keys/default/staging/*/*.kept
+}

@@ -66,9 +66,7 @@ impl Keeper {
         if !place.is_for(session.vault_id()) {
             return Err(MountError::Foreign(place.folder().into()));
         }
-        if staging.torn() > 0 {
-            tell(News::Torn(place.mountpoint().into(), staging.torn()));
-        }
+        tell(News::Torn(place.clone(), staging.torn()));
         let waiting = staging.waiting();
         if waiting.changes > 0 {
             tell(News::Resumed(place.mountpoint().into(), waiting));

@@ -46,8 +46,10 @@ pub(super) async fn upload_all(session: Session, news: mpsc::Sender<News>) {
         for place in places {
             let done = match place.claim(Request::Status, |_| {}).await {
                 Ok(Claim::Held(staging)) if staging.waiting().changes == 0 => {
+                    tell(News::Torn(place.clone(), staging.torn()));
                     // `potluck umount` looks for the folder of a dead mount.
-                    if mount_table::all().iter().any(|mount| mount.path == place.mountpoint()) {
+                    let is_mounted = mount_table::all().iter().any(|mount| mount.path == place.mountpoint());
+                    if is_mounted || place.remains().is_some() {
                         continue;
                     }
                     place.discard(*staging).await

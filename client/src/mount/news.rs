@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use super::place::Place;
 use super::staging::Waiting;
 use super::volume::Event;
 use crate::human;
@@ -16,8 +17,8 @@ pub enum News {
     Cleared,
     /// An earlier mount at this path has left changes, which are uploaded now.
     Resumed(PathBuf, Waiting),
-    /// A crash has cut off the last writes of the mount at this path. So many bytes of them were of no use.
-    Torn(PathBuf, u64),
+    /// A staging folder was looked at. So many bytes at the end of its journal were of no use, usually none.
+    Torn(Place, u64),
     /// The changes of another mount cannot be uploaded yet, for this reason.
     Stuck(String),
     /// The mount is ready.

@@ -19,6 +19,7 @@ use tokio::time::{Instant, sleep};
 use super::control::{self, Line, Reply, Report, Request, SOCKET};
 use super::error::{MountError, off_thread};
 use super::staging::{Staging, StagingError};
+use crate::human;
 use crate::session::VaultFolder;
 use crate::session::home::STAGING;
 
@@ -92,6 +93,18 @@ impl Place {
     #[must_use]
     pub fn is_for(&self, vault: VaultId) -> bool {
         label(&self.folder).is_none_or(|(named, _)| named == vault)
+    }
+
+    /// A warning if the folder has the remains of a damaged journal. Only a person may remove them.
+    #[must_use]
+    pub fn remains(&self) -> Option<String> {
+        let mut entries = fs::read_dir(&self.folder).ok()?.flatten();
+        entries.any(|entry| entry.file_name().as_bytes().ends_with(b".kept")).then(|| {
+            format!(
+                "some writes to {} were lost to a crash or a damaged disk. Their raw data is in {}/*.kept: search those \
+                 files if you miss something, then remove them",
+                human::path(&self.mountpoint), human::path(&self.folder))
+        })
     }
 
     /// What waits here.

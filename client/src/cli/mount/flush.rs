@@ -121,7 +121,7 @@ async fn upload(
         let Claim::Held(staging) = claim else { return Ok(()) };
         let waiting = staging.waiting();
         if session.is_none() || waiting.changes == 0 {
-            teller.tell(News::Torn(place.mountpoint().into(), staging.torn()));
+            teller.tell(News::Torn(place.clone(), staging.torn()));
         }
         match session {
             _ if waiting.changes == 0 => return Ok(()),

@@ -177,9 +177,7 @@ async fn is_left_over(screen: &Screen, place: &Place) -> bool {
 
 /// Only the first look after a crash finds what the crash has cut off, so each look tells of it.
 async fn look(screen: &Screen, place: &Place) -> Result<Report, MountError> {
-    let tell = |report: &Report| {
-        Teller::new(screen, place.mountpoint()).tell(News::Torn(place.mountpoint().into(), report.torn))
-    };
+    let tell = |report: &Report| Teller::new(screen, place.mountpoint()).tell(News::Torn(place.clone(), report.torn));
     place.report().await.inspect(tell)
 }
 

@@ -29,16 +29,20 @@ impl<'a> Teller<'a> {
     pub(super) fn tell(&mut self, news: News) {
         let path = &self.path;
         match news {
-            News::Mounted | News::Torn(_, 0) => {}
+            News::Mounted => {}
             News::Cleared => self.note(&format!("an earlier mount had died at {path}, and is cleared away")),
             News::Resumed(at, waiting) => {
                 self.note(&format!("uploading {} that a mount at {} has left", amount(&waiting), human::path(&at)));
             }
-            News::Torn(at, bytes) => self.warn(&format!(
-                "a crash has cut off the last writes to {} before they were synced: {} are dropped",
-                human::path(&at),
-                human::size(bytes)
-            )),
+            News::Torn(place, bytes) => match place.remains() {
+                Some(remains) => self.warn(&remains),
+                None if bytes == 0 => {}
+                None => self.warn(&format!(
+                    "a crash has cut off the last write to {}: {} are dropped",
+                    human::path(place.mountpoint()),
+                    human::size(bytes)
+                )),
+            },
             News::Stuck(why) => self.warn(&format!("the changes of an earlier mount still wait: {why}")),
             News::Event(Event::Failed(why)) => {
                 self.warn(&format!("a program could not read from {path} or write to it: {why}"))

@@ -5,6 +5,7 @@ use serde_json::json;
 
 use super::agree;
 use crate::cli::context::Context;
+use crate::cli::failure::Usage;
 use crate::cli::options::Options;
 use crate::cli::prune;
 use crate::human;
@@ -84,6 +85,9 @@ async fn hold_staged(context: &Context<'_>, session: &Session) -> anyhow::Result
     let mut held = Vec::new();
     for place in Place::all(session.folder())?.into_iter().filter(|place| place.is_for(session.vault_id())) {
         let staging = place.take().await?;
+        if let Some(remains) = place.remains() {
+            return Err(Usage(format!("nothing was deleted, because {remains}")).into());
+        }
         let (waiting, path) = (staging.waiting(), human::path(place.mountpoint()));
         if waiting.changes > 0 {
             context.screen.warn(format!("this also deletes {} made in {path} and never uploaded", amount(&waiting)));
