@@ -8,6 +8,7 @@ mod checking;
 mod commit;
 mod dedup;
 mod devices;
+mod disk_cache;
 mod ending;
 pub mod error;
 mod fetch;
@@ -17,6 +18,7 @@ mod holes;
 pub mod home;
 mod index;
 mod intake;
+mod lists;
 mod losses;
 mod merging;
 mod outage;
@@ -24,6 +26,7 @@ mod outcome;
 pub mod progress;
 mod pruning;
 mod quota;
+mod read_ahead;
 pub mod reader;
 mod recoding;
 mod repack;
@@ -66,6 +69,7 @@ pub use self::outcome::{Committed, Meta, Stored};
 pub use self::progress::Progress;
 pub use self::pruning::{Plan, Pruned};
 pub use self::quota::{Quota, room_on_nodes};
+pub use self::read_ahead::ReadAhead;
 pub use self::reader::{Differences, Listing, Reader, Scan};
 pub use self::recoding::Weak;
 pub use self::repack::Moved;
@@ -174,6 +178,8 @@ struct Inner {
     keys: VaultKeys,
     cert: DeviceCert,
     fetcher: Fetcher,
+    lists: lists::Lists,
+    ahead: read_ahead::Budget,
     outage: Arc<Outage>,
     host: String,
     profile: Mutex<home::Profile>,
@@ -219,6 +225,12 @@ impl Session {
     #[must_use]
     pub fn folder(&self) -> &VaultFolder {
         &self.inner.folder
+    }
+
+    /// Keeps up to `bytes` of what is read in `cache/` of the vault's folder, encrypted. Several sessions may share it.
+    /// Only the first call counts, and 0 does nothing. After an error, reads work without the cache.
+    pub fn cache_on_disk(&self, bytes: u64) -> std::io::Result<()> {
+        self.inner.fetcher.cache_on_disk(&self.inner.folder.path().join("cache"), bytes)
     }
 
     /// This device's id.
@@ -384,6 +396,7 @@ impl Session {
     pub async fn close(self) {
         self.keep_members();
         self.inner.cluster.settle().await;
+        self.inner.fetcher.settle().await;
         // Do not wait for calls still in flight.
         self.inner.endpoint.close(Duration::ZERO).await;
     }

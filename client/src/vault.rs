@@ -17,6 +17,7 @@ pub mod keys;
 pub(crate) mod memory;
 pub mod merge;
 pub mod pack;
+pub(crate) mod pages;
 pub mod path;
 pub mod pointer;
 pub mod seal;

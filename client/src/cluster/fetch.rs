@@ -492,6 +492,12 @@ fn assemble(pieces: &Pieces, parts: &[(usize, Range<u64>)]) -> Option<StripeByte
 #[derive(Debug, Clone, Default)]
 pub struct StripeBytes(Vec<Bytes>);
 
+impl From<Bytes> for StripeBytes {
+    fn from(bytes: Bytes) -> Self {
+        Self(vec![bytes])
+    }
+}
+
 impl StripeBytes {
     /// A subrange, copied only if it spans pieces; `None` if it extends past the end.
     #[must_use]

@@ -1,23 +1,35 @@
 //! Fetches and opens stored chunks. Every chunk that a session reads passes through here.
 //!
 //! A bounded cache holds opened chunks under the keyed hash from their pointers: equal hashes mean equal plaintexts,
-//! wherever they are stored. Decryption and verification run on the executor.
+//! wherever they are stored. Decryption and verification run on the executor. A session may add a cache on disk.
 
+mod neighbours;
+mod slots;
+
+use std::io;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::path::Path;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use potluck_proto::id::{ChunkId, Digest, StripeId};
 use potluck_proto::transport::Executor;
 use tokio::time::Instant;
 
+use self::neighbours::Neighbours;
+pub(super) use self::slots::Slot;
+use self::slots::Slots;
 use super::SessionError;
+use super::disk_cache::{DiskCache, WHOLE};
+use super::holes::{ZEROS, ZerosId};
 use super::outage::{Outage, Until};
 use crate::cluster::{Cluster, Proof, ReadError, StripeBytes};
 use crate::lru::Lru;
 use crate::vault::entry::ChunkRef;
 use crate::vault::keys::VaultKeys;
+use crate::vault::pages::Pages;
 use crate::vault::pointer::Pointer;
 use crate::vault::seal::{OpenError, Opener};
 use crate::vault::tree::NodeCache;
@@ -38,12 +50,19 @@ const HOPELESS: Duration = Duration::from_secs(3);
 /// Most unreadable stripes remembered.
 const HOPELESS_STRIPES: usize = 1024;
 
+/// A plaintext, with the chunk id that it was verified against.
+type Plaintext = (Bytes, Option<ChunkId>);
+
 pub(super) struct Fetcher {
     cluster: Cluster,
     executor: Executor,
     openers: Arc<Openers>,
     /// Plaintexts by hash.
-    kept: Mutex<Lru<Digest, Bytes>>,
+    kept: Mutex<Lru<Digest, Plaintext>>,
+    slots: Slots,
+    disk: OnceLock<DiskCache>,
+    neighbours: Neighbours,
+    zeros: ZerosId,
     /// Recent read failures, with their times.
     hopeless: Mutex<Lru<StripeId, (ReadError, Instant)>>,
     node_cache: NodeCache,
@@ -76,10 +95,38 @@ impl Fetcher {
     pub(super) fn new(cluster: Cluster, executor: Executor, keys: VaultKeys, outage: Arc<Outage>) -> Self {
         let openers = Arc::new(Openers { keys, idle: Mutex::new(Vec::new()) });
         let (kept, hopeless) = (Mutex::new(Lru::new(CACHE_BYTES)), Mutex::new(Lru::new(HOPELESS_STRIPES)));
-        Self { cluster, executor, openers, kept, hopeless, node_cache: NodeCache::default(), outage }
+        Self {
+            cluster,
+            executor,
+            openers,
+            kept,
+            slots: Slots::default(),
+            disk: OnceLock::new(),
+            neighbours: Neighbours::new(),
+            zeros: ZerosId::default(),
+            hopeless,
+            node_cache: NodeCache::default(),
+            outage,
+        }
     }
 
-    fn plaintexts(&self) -> MutexGuard<'_, Lru<Digest, Bytes>> {
+    /// See [`super::Session::cache_on_disk`].
+    pub(super) fn cache_on_disk(&self, folder: &Path, bytes: u64) -> io::Result<()> {
+        if bytes > 0 && self.disk.get().is_none() {
+            let opened = DiskCache::open(folder, bytes)?;
+            self.disk.get_or_init(|| opened);
+        }
+        Ok(())
+    }
+
+    /// Waits briefly for writes to the disk cache.
+    pub(super) async fn settle(&self) {
+        if let Some(disk) = self.disk.get() {
+            disk.settle().await;
+        }
+    }
+
+    fn plaintexts(&self) -> MutexGuard<'_, Lru<Digest, Plaintext>> {
         self.kept.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -89,13 +136,24 @@ impl Fetcher {
 
     /// Caches a plaintext that is likely to be read again soon.
     pub(super) fn keep(&self, hash: Digest, plain: Bytes) {
+        self.keep_as(hash, plain, None);
+    }
+
+    fn keep_as(&self, hash: Digest, plain: Bytes, id: Option<ChunkId>) {
         let cost = plain.len() + ENTRY_COST;
-        self.plaintexts().insert(hash, plain, cost);
+        self.plaintexts().insert(hash, (plain, id), cost);
+    }
+
+    /// Offers the disk cache a chunk that was verified against `id`.
+    pub(super) fn keep_on_disk(&self, id: &ChunkId, plain: &Bytes) {
+        if let Some(disk) = self.disk.get() {
+            disk.keep(Pages::of_chunk(&self.openers.keys, id), plain);
+        }
     }
 
     /// The cached plaintext with this hash.
     pub(super) fn kept(&self, hash: &Digest) -> Option<Bytes> {
-        self.plaintexts().get(hash).map(|plain| plain.clone())
+        self.plaintexts().get(hash).map(|(plain, _)| plain.clone())
     }
 
     /// Whether a stripe is best read whole: see [`Cluster::lacks_data`].
@@ -108,12 +166,20 @@ impl Fetcher {
         if let Some(plain) = self.kept(&pointer.hash) {
             return Ok(plain);
         }
-        let start = u64::from(pointer.offset);
-        let range = start..start + u64::from(pointer.len);
-        let stored = self.read(pointer.stripe, range, Proof::Now).await.map_err(SessionError::from)?.join();
-        let plain = self.open(pointer.hash, stored).await?;
+        let plain = self.load(pointer).await?;
         self.keep(pointer.hash, plain.clone());
         Ok(plain)
+    }
+
+    /// An object from the disk cache or from the cluster.
+    fn load<'a>(&'a self, pointer: &'a Pointer) -> BoxFuture<'a, Result<Bytes, VaultError>> {
+        let fetch = Box::pin(async move {
+            let stored = self.read(pointer.stripe, pointer.range(), Proof::Now).await.map_err(SessionError::from)?;
+            self.open(pointer.hash, stored.join()).await
+        });
+        let Some(disk) = self.disk.get() else { return fetch };
+        let pages = Pages::of_object(&self.openers.keys, &pointer.hash);
+        Box::pin(disk.read_or(pages.clone(), WHOLE, async { fetch.await.inspect(|plain| disk.keep(pages, plain)) }))
     }
 
     /// Reads from the cluster, retrying after an outage. Fails at once for a stripe that has just failed.
@@ -124,6 +190,11 @@ impl Fetcher {
             && since.elapsed() < HOPELESS
         {
             return Err(why);
+        }
+        if self.disk.get().is_some()
+            && let Some(bytes) = self.neighbours.read(&self.cluster, stripe, &range).await
+        {
+            return Ok(bytes.into());
         }
         let mut until = Until::default();
         loop {
@@ -146,22 +217,72 @@ impl Fetcher {
         Ok(opened.map_err(SessionError::from)??)
     }
 
-    /// The plaintext of a data chunk, verified against its id and cached.
-    pub(super) async fn chunk(&self, chunk: &ChunkRef) -> Result<Bytes, SessionError> {
-        let pointer = chunk.pointer.sealed().map_err(VaultError::from)?;
-        if let Some(plain) = self.kept(&pointer.hash) {
-            // Equal hashes mean equal plaintexts, but the reference's id may still be wrong.
-            let (keys, id) = (self.openers.clone(), chunk.id);
-            let check = plain.clone();
-            let right = self.executor.run_on(plain.len(), move || seal::chunk_id(&keys.keys, &check) == id).await?;
-            return if right { Ok(plain) } else { Err(SessionError::Vault(OpenError::Id.into())) };
+    /// A range of a data chunk from the nearest place that has it. Holes are not fetched.
+    pub(super) async fn part(&self, chunk: &ChunkRef, range: Range<usize>) -> Result<Bytes, SessionError> {
+        let Range { start, end } = range;
+        if let Some(plain) = self.in_memory(chunk) {
+            return cut(&plain, start, end);
         }
-        let start = u64::from(pointer.offset);
-        let range = start..start + u64::from(pointer.len);
-        let mut opened = self.chunks(pointer.stripe, range, vec![(chunk.id, pointer)]).await?;
-        let plain = opened.pop().ok_or_else(|| SessionError::Internal("no chunk was opened".into()))?;
-        self.keep(pointer.hash, plain.clone());
-        Ok(plain)
+        let fetch = async { cut(&self.chunk(chunk).await?, start, end) };
+        match self.disk.get() {
+            Some(disk) if !self.slots.is_held(&chunk.id) => {
+                let part = disk.read_or(Pages::of_chunk(&self.openers.keys, &chunk.id), range, fetch).await?;
+                cut(&part, 0, end - start)
+            }
+            _ => fetch.await,
+        }
+    }
+
+    fn in_memory(&self, chunk: &ChunkRef) -> Option<Bytes> {
+        let is_hole = chunk.size == ZEROS.len() as u64 && chunk.id == self.zeros.get(&self.openers.keys);
+        if is_hole { Some(ZEROS.clone()) } else { self.verified(chunk) }
+    }
+
+    fn verified(&self, chunk: &ChunkRef) -> Option<Bytes> {
+        let mut plaintexts = self.plaintexts();
+        let (plain, id) = plaintexts.get(&chunk.pointer.hash)?;
+        (*id == Some(chunk.id)).then(|| plain.clone())
+    }
+
+    /// Whether [`Fetcher::part`] will probably not need the cluster.
+    pub(super) async fn is_at_hand(&self, chunk: &ChunkRef) -> bool {
+        match (self.in_memory(chunk), self.disk.get()) {
+            (None, Some(disk)) => disk.has(Pages::of_chunk(&self.openers.keys, &chunk.id)).await,
+            (found, _) => found.is_some(),
+        }
+    }
+
+    /// The slot in which readers look for this chunk while it is held.
+    pub(super) fn slot(&self, id: ChunkId) -> Arc<Slot> {
+        self.slots.hold(id)
+    }
+
+    /// The plaintext of a data chunk, verified against its id and cached. Concurrent callers share one fetch. The disk
+    /// cache is not read.
+    pub(super) async fn chunk(&self, chunk: &ChunkRef) -> Result<Bytes, SessionError> {
+        let slot = self.slot(chunk.id);
+        let mut slot = slot.lock().await;
+        if let Some(plain) = slot.clone().or_else(|| self.verified(chunk)) {
+            return Ok(plain);
+        }
+        let plain = self.obtain(chunk).await?;
+        self.keep_as(chunk.pointer.hash, plain.clone(), Some(chunk.id));
+        self.keep_on_disk(&chunk.id, &plain);
+        Ok(slot.insert(plain).clone())
+    }
+
+    fn obtain<'a>(&'a self, chunk: &'a ChunkRef) -> BoxFuture<'a, Result<Bytes, SessionError>> {
+        Box::pin(async move {
+            let pointer = chunk.pointer.sealed().map_err(VaultError::from)?;
+            if let Some(plain) = self.kept(&pointer.hash) {
+                // Equal hashes mean equal plaintexts, but the reference's id may still be wrong.
+                let (openers, check) = (self.openers.clone(), plain.clone());
+                let id = self.executor.run_on(plain.len(), move || seal::chunk_id(&openers.keys, &check)).await?;
+                return if id == chunk.id { Ok(plain) } else { Err(SessionError::Vault(OpenError::Id.into())) };
+            }
+            let mut opened = self.chunks(pointer.stripe, pointer.range(), vec![(chunk.id, pointer)]).await?;
+            opened.pop().ok_or_else(|| SessionError::Internal("no chunk was opened".into()))
+        })
     }
 
     /// The plaintexts of data chunks within `range` of one stripe, fetched in one read and not cached.
@@ -205,4 +326,12 @@ impl Fetcher {
         };
         Ok(self.executor.run_on(len, open).await?)
     }
+}
+
+/// Slices a verified chunk.
+pub(super) fn cut(plain: &Bytes, from: usize, to: usize) -> Result<Bytes, SessionError> {
+    if from > to || to > plain.len() {
+        return Err(SessionError::Vault(VaultError::WrongId("a chunk shorter than its reference says")));
+    }
+    Ok(plain.slice(from..to))
 }

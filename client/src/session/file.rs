@@ -9,15 +9,16 @@ use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use potluck_proto::stripe::DATA_LIMIT;
 use tokio::task::JoinHandle;
 
-use super::SessionError;
+use super::fetch::cut;
 use super::holes::{ZEROS, ZerosId};
 use super::reader::Reader;
+use super::{Inner, SessionError};
 use crate::vault::content::{Piece, Pieces};
-use crate::vault::entry::{ChunkRef, Entry};
+use crate::vault::entry::{ChunkRef, Content, Entry};
 use crate::vault::pointer::Pointer;
 use crate::vault::seal;
 
@@ -25,7 +26,7 @@ use crate::vault::seal;
 const WINDOW: usize = 48 << 20;
 
 /// Most stored bytes that are read from a stripe at once.
-const GROUP_LIMIT: u64 = 4 << 20;
+pub(super) const GROUP_LIMIT: u64 = 4 << 20;
 
 /// Head start for the first chunk, so that other fetches do not delay it. If it takes longer, its node is far away and
 /// the rest should not wait.
@@ -47,26 +48,28 @@ impl FileReader {
 
     /// Reads `len` bytes at `offset`, or fewer at the end of the file. Recently read chunks are cached.
     pub async fn read_at(&self, offset: u64, len: usize) -> Result<Bytes, SessionError> {
-        let inner = &self.reader.inner;
-        let mut pieces = Pieces::new(&self.entry, offset..offset.saturating_add(len as u64));
-        let (mut first, mut rest) = (None, BytesMut::new());
-        while let Some(piece) = pieces.next(&self.reader, &inner.keys).await? {
-            let bytes = match piece {
-                Piece::Inline(bytes) => bytes,
-                Piece::Chunk { chunk, from, to } => cut(&inner.fetcher.chunk(&chunk).await?, from, to)?,
-            };
-            // Most reads fall within one chunk and need no copy.
-            match first {
-                None => first = Some(bytes),
-                Some(ref first) => {
-                    if rest.is_empty() {
-                        rest.extend_from_slice(first);
-                    }
-                    rest.extend_from_slice(&bytes);
-                }
-            }
+        let (mut at, end) = (offset.min(self.size()), offset.saturating_add(len as u64).min(self.size()));
+        if let Content::Inline(bytes) = &self.entry.content {
+            return cut(bytes, at as usize, end as usize);
         }
-        Ok(if rest.is_empty() { first.unwrap_or_default() } else { rest.freeze() })
+        let mut parts = Vec::new();
+        while at < end {
+            let (start, chunk) = self.chunk_at(at).await?;
+            let to = chunk.size.min(end - start);
+            parts.push(self.inner().fetcher.part(&chunk, (at - start) as usize..to as usize).await?);
+            at = start + to;
+        }
+        // Most reads fall within one chunk and need no copy.
+        Ok(if parts.len() == 1 { parts.remove(0) } else { parts.concat().into() })
+    }
+
+    /// The chunk that holds the byte at `offset`, and the offset at which it starts.
+    pub(super) async fn chunk_at(&self, offset: u64) -> Result<(u64, ChunkRef), SessionError> {
+        Ok(self.inner().lists.chunk_at(&self.reader, &self.inner().keys, &self.entry.content, offset).await?)
+    }
+
+    pub(super) fn inner(&self) -> &Arc<Inner> {
+        &self.reader.inner
     }
 
     /// Streams a range, clipped to the end of the file.
@@ -95,14 +98,6 @@ impl Reader {
     pub fn stream_all(&self, files: impl IntoIterator<Item = Entry>) -> FileStream {
         FileStream::new(self, Pieces::new(&Entry::dir(), 0..0), files.into_iter().collect())
     }
-}
-
-/// Slices a verified chunk.
-fn cut(plain: &Bytes, from: usize, to: usize) -> Result<Bytes, SessionError> {
-    if from > to || to > plain.len() {
-        return Err(SessionError::Vault(crate::vault::VaultError::WrongId("a chunk shorter than its reference says")));
-    }
-    Ok(plain.slice(from..to))
 }
 
 /// Adjacent chunks of one stripe.
@@ -279,8 +274,7 @@ impl FileStream {
     /// This chunk and those that follow it both in the file and in its stripe.
     async fn group(&mut self, chunk: ChunkRef, from: usize, to: usize) -> Result<Group, SessionError> {
         let pointer = chunk.pointer.sealed().map_err(crate::vault::VaultError::from)?;
-        let start = u64::from(pointer.offset);
-        let end = start + u64::from(pointer.len);
+        let Range { start, end } = pointer.range();
         let (stripe, plain) = (pointer.stripe, to - from);
         let reach = match self.reach {
             0 => 0,

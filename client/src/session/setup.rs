@@ -478,6 +478,8 @@ pub(super) fn assemble(
         keys,
         cert,
         fetcher,
+        lists: Default::default(),
+        ahead: Default::default(),
         outage,
         host: super::host_name(),
         profile: Mutex::new(profile),

@@ -28,6 +28,7 @@ use crate::vault::snapshot::Snapshot;
 use crate::vault::tree;
 
 pub(crate) mod losses;
+mod reading;
 mod records;
 mod together;
 

@@ -294,6 +294,16 @@ impl Pieces {
     }
 }
 
+/// The verified references in a list of this depth.
+pub(crate) async fn list_items<S: NodeStore>(
+    store: &S,
+    keys: &VaultKeys,
+    list: &ChunkRef,
+    depth: u8,
+) -> Result<Vec<ChunkRef>, VaultError> {
+    Ok(List::load(store, keys, list, depth).await?.refs)
+}
+
 /// All lists and chunks of a file, in pre-order.
 #[derive(Debug, Clone)]
 pub struct References(Vec<(ChunkRef, u8)>);

@@ -4,6 +4,8 @@
 //! own stripe", because a stripe's id depends on its contents and so cannot appear in them. Layout: FORMAT.md,
 //! "Pointer".
 
+use std::ops::Range;
+
 use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
 use potluck_proto::id::{Digest, StripeId};
 
@@ -27,6 +29,13 @@ pub struct Pointer {
     pub len: u32,
     /// Keyed BLAKE3 of the bytes that were encrypted.
     pub hash: Digest,
+}
+
+impl Pointer {
+    /// The chunk's bytes in the stripe's data.
+    pub(crate) fn range(&self) -> Range<u64> {
+        u64::from(self.offset)..u64::from(self.offset) + u64::from(self.len)
+    }
 }
 
 /// A chunk's location in a stripe that may still be open.

@@ -56,6 +56,8 @@ pub(crate) struct State {
     pub(crate) replicas: BTreeMap<VaultId, Replica>,
     pub(crate) fault: Fault,
     pub(crate) checks: usize,
+    /// Requests for shards.
+    pub(crate) gets: usize,
     /// Shards refused temporarily.
     pub(crate) put_off: usize,
     /// The newest sweep that it says it follows, and the stripe with its list.
@@ -108,7 +110,10 @@ impl Fake {
                 state.shards.insert((header.id(), index), (header, payload));
                 Ok(Answer::of(reply::Kind::PutShard(wire::PutShardReply { already: false })))
             }
-            request::Kind::GetShard(call) => self.get(&call),
+            request::Kind::GetShard(call) => {
+                self.state().gets += 1;
+                self.get(&call)
+            }
             request::Kind::HaveShards(call) => {
                 let state = self.state();
                 let holding = |stripe: &Bytes| {

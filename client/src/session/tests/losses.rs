@@ -32,7 +32,7 @@ fn stripes(world: &World) -> BTreeSet<StripeId> {
     world.nodes.values().flat_map(|(_, fake)| held(fake)).collect()
 }
 
-fn noise(seed: u8, len: usize) -> Vec<u8> {
+pub(super) fn noise(seed: u8, len: usize) -> Vec<u8> {
     let mut bytes = vec![0; len];
     blake3::Hasher::new().update(&[seed]).finalize_xof().fill(&mut bytes);
     bytes

@@ -1,0 +1,145 @@
+//! The two files of the disk cache: `data` is written in a circle, and `index` is a hash table of places in it.
+//!
+//! Nothing here is trusted, synced or kept in memory. A place may be overwritten or torn at any time, and the reader
+//! notices because its pages do not open. So only writers take a lock. Layout: FORMAT.md, "Disk cache".
+
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+
+use potluck_proto::durable;
+
+/// Tells backup programs to skip the folder.
+const TAG: &str = "Signature: 8a477f597d28d172789f06886806bc55\n# Potluck's read cache. It can be deleted.\n";
+
+/// Bytes in a slot of the index, and in a bucket of slots.
+const SLOT: usize = 16;
+const BUCKET: usize = 16 * SLOT;
+
+/// The index has a bucket for this many bytes of cache, which is a slot for each 4 KiB.
+const BYTES_PER_BUCKET: u64 = 64 << 10;
+
+/// Most buckets: an index of 256 MiB, with room for the chunks of several TiB.
+const BUCKETS_LIMIT: u64 = 1 << 20;
+
+/// An index stays in use until the cache's size has changed by more than this factor.
+const RESIZE: u64 = 8;
+
+/// The cache leaves a tenth of its disk free, or this many bytes if that is less.
+const SPARED: u64 = 4 << 30;
+
+/// Whether a read may wait for the disk.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Wait {
+    Yes,
+    /// The read fails unless the kernel has the bytes in memory.
+    No,
+}
+
+pub(super) struct Files {
+    index: File,
+    data: File,
+    buckets: u64,
+    /// Most bytes in `data`.
+    limit: u64,
+}
+
+impl Files {
+    /// Opens or makes the files, for at most `bytes` in both together.
+    pub(super) fn open(folder: &Path, bytes: u64) -> io::Result<Self> {
+        durable::make_folder(folder)?;
+        let tag = folder.join("CACHEDIR.TAG");
+        if !fs::read(&tag).is_ok_and(|found| found == TAG.as_bytes()) {
+            fs::write(tag, TAG)?;
+        }
+        let (index, data) = (durable::open(&folder.join("index"))?, durable::open(&folder.join("data"))?);
+        let wanted = (bytes.min(space(&data)?.0) / BYTES_PER_BUCKET).clamp(1, BUCKETS_LIMIT);
+        let mut buckets = (index.metadata()?.len() / BUCKET as u64).saturating_sub(1);
+        if !(wanted.div_ceil(RESIZE)..=wanted * RESIZE).contains(&buckets) {
+            buckets = wanted;
+            data.set_len(0)?;
+            index.set_len(0)?;
+            index.set_len((buckets + 1) * BUCKET as u64)?;
+        }
+        let files = Self { index, data, buckets, limit: bytes.saturating_sub((buckets + 1) * BUCKET as u64) };
+        files.fit()?;
+        Ok(files)
+    }
+
+    /// The offset of a label's bucket, and the mark of its slot.
+    fn bucket_of(&self, label: u64) -> (u64, [u8; 4]) {
+        ((1 + (label >> 32) % self.buckets) * BUCKET as u64, (label as u32).to_le_bytes())
+    }
+
+    /// The offset and the length that were last added with this label.
+    pub(super) fn find(&self, label: u64, wait: Wait) -> io::Result<Option<(u64, usize)>> {
+        let ((at, mark), mut bucket) = (self.bucket_of(label), [0; BUCKET]);
+        read(&self.index, &mut bucket, at, wait)?;
+        let slot = bucket.as_chunks::<SLOT>().0.iter().find(|slot| slot.starts_with(&mark));
+        Ok(slot.map(|slot| u128::from_le_bytes(*slot)).map(|slot| ((slot >> 64) as u64, (slot >> 32) as u32 as usize)))
+    }
+
+    pub(super) fn read(&self, into: &mut [u8], offset: u64, wait: Wait) -> io::Result<()> {
+        read(&self.data, into, offset, wait)
+    }
+
+    /// Writes the pages of a plaintext of `len` bytes over the oldest ones, if they fit at all.
+    pub(super) fn add(&self, label: u64, len: u32, sealed: &[u8]) -> io::Result<()> {
+        self.index.lock()?;
+        let added = self.add_locked(label, len, sealed);
+        self.index.unlock().and(added)
+    }
+
+    fn add_locked(&self, label: u64, len: u32, sealed: &[u8]) -> io::Result<()> {
+        let (filled, room) = self.fit()?;
+        let Some(last) = room.checked_sub(sealed.len() as u64) else { return Ok(()) };
+        let mut next = [0; 8];
+        self.index.read_exact_at(&mut next, 0)?;
+        let offset = Some(u64::from_le_bytes(next).min(filled)).filter(|next| *next <= last).unwrap_or(0);
+        self.data.write_all_at(sealed, offset)?;
+        self.index.write_all_at(&(offset + sealed.len() as u64).to_le_bytes(), 0)?;
+
+        let ((at, mark), mut bucket) = (self.bucket_of(label), [0; BUCKET]);
+        self.index.read_exact_at(&mut bucket, at)?;
+        let same = bucket.chunks(SLOT).position(|slot| slot.starts_with(&mark));
+        bucket.copy_within(..same.map_or(BUCKET - SLOT, |slot| slot * SLOT), SLOT);
+        bucket[..SLOT].copy_from_slice(&[&mark[..], &len.to_le_bytes(), &offset.to_le_bytes()].concat());
+        self.index.write_all_at(&bucket, at)
+    }
+
+    /// Shortens `data` if the limit or the disk demands it. Returns its length, and the length that it may reach.
+    pub(super) fn fit(&self) -> io::Result<(u64, u64)> {
+        let (filled, (size, free)) = (self.data.metadata()?.len(), space(&self.data)?);
+        let room = self.limit.min(room_on_disk(filled, size, free));
+        if filled > room {
+            self.data.set_len(room)?;
+        }
+        Ok((filled.min(room), room))
+    }
+}
+
+/// The size of a file's disk and its free bytes.
+fn space(file: &File) -> io::Result<(u64, u64)> {
+    let disk = rustix::fs::fstatvfs(file)?;
+    Ok((disk.f_blocks.saturating_mul(disk.f_frsize), disk.f_bavail.saturating_mul(disk.f_frsize)))
+}
+
+/// The bytes that a cache may take of a disk, if it takes `filled` now.
+pub(super) fn room_on_disk(filled: u64, size: u64, free: u64) -> u64 {
+    filled.saturating_add(free).saturating_sub(SPARED.min(size / 10))
+}
+
+fn read(file: &File, into: &mut [u8], offset: u64, wait: Wait) -> io::Result<()> {
+    if wait == Wait::Yes {
+        return file.read_exact_at(into, offset);
+    }
+    #[cfg(target_os = "linux")]
+    {
+        let (len, flags) = (into.len(), rustix::io::ReadWriteFlags::NOWAIT);
+        if rustix::io::preadv2(file, &mut [io::IoSliceMut::new(into)], offset, flags)? == len {
+            return Ok(());
+        }
+    }
+    Err(io::ErrorKind::WouldBlock.into())
+}

@@ -1,0 +1,121 @@
+//! The disk cache alone: its bounds, its sharing, and disks that damage bytes or hang.
+
+use std::fs::{self, File};
+use std::future::{pending, ready};
+
+use potluck_proto::id::ChunkId;
+use tokio::time::Instant;
+
+use super::*;
+use crate::vault::keys::VaultSecret;
+
+const MIB: u64 = 1 << 20;
+
+fn pages(number: u8) -> Pages {
+    Pages::of_chunk(&VaultSecret::from_bytes([7; 32]).keys(), &ChunkId([number; 32]))
+}
+
+fn plain(number: u8) -> Bytes {
+    vec![number; 100_000].into()
+}
+
+async fn fill(cache: &DiskCache, numbers: Range<u8>) {
+    numbers.for_each(|number| cache.keep(pages(number), &plain(number)));
+    drop(timeout(Duration::from_secs(60), cache.room.acquire_many(QUEUE_BYTES)).await.unwrap());
+}
+
+/// The plaintexts that can be read. Wrong bytes fail the test.
+async fn held(cache: &DiskCache) -> Vec<u8> {
+    let mut held = Vec::new();
+    for number in 0..40 {
+        if let Ok(bytes) = cache.read_or(pages(number), WHOLE, ready(Err(()))).await {
+            assert!(bytes == plain(number));
+            held.push(number);
+        }
+    }
+    held
+}
+
+#[tokio::test]
+async fn the_newest_stay_within_the_size_and_over_restarts() {
+    let folder = tempfile::tempdir().unwrap();
+    let open = |bytes| DiskCache::open(folder.path(), bytes).unwrap();
+    let file = |name| fs::read(folder.path().join(name)).unwrap();
+    let size = || (file("index").len() + file("data").len()) as u64;
+    fill(&open(MIB), 0..13).await;
+    fill(&open(MIB), 13..25).await;
+    assert_eq!(held(&open(2 * MIB)).await, Vec::from_iter(15..25));
+    assert!(size() <= MIB);
+    assert!(!file("data").chunks(16).any(|bytes| bytes == [24; 16]), "plaintext on the disk");
+    assert!(file("CACHEDIR.TAG").starts_with(b"Signature: 8a477f597d28d172789f06886806bc55"));
+    assert_eq!(held(&open(MIB / 2)).await, Vec::from_iter(20..25));
+    assert!(size() <= MIB / 2);
+    fill(&open(1000), 0..1).await;
+    assert!(size() <= 1000);
+}
+
+#[tokio::test]
+async fn two_caches_write_one_folder_at_once() {
+    let folder = tempfile::tempdir().unwrap();
+    let [one, other] = [8 * MIB, 16 * MIB].map(|bytes| DiskCache::open(folder.path(), bytes).unwrap());
+    tokio::join!(fill(&one, 0..20), fill(&other, 20..40));
+    assert_eq!((held(&one).await.len(), held(&other).await.len()), (40, 40));
+}
+
+#[tokio::test]
+async fn damage_is_a_miss_until_the_next_write() {
+    let damages: [fn(&mut Vec<u8>); 4] = [
+        |bytes| bytes.fill(0xff),
+        |bytes| bytes.truncate(10),
+        |bytes| bytes.iter_mut().skip(5).step_by(16).for_each(|byte| *byte ^= 0x80),
+        |bytes| bytes.iter_mut().skip(15).step_by(16).for_each(|byte| *byte ^= 0xff),
+    ];
+    for (name, damage) in ["index", "data"].into_iter().flat_map(|name| damages.map(|damage| (name, damage))) {
+        let folder = tempfile::tempdir().unwrap();
+        fill(&DiskCache::open(folder.path(), MIB).unwrap(), 0..2).await;
+        let mut bytes = fs::read(folder.path().join(name)).unwrap();
+        damage(&mut bytes);
+        fs::write(folder.path().join(name), bytes).unwrap();
+        let cache = DiskCache::open(folder.path(), MIB).unwrap();
+        assert!(held(&cache).await.is_empty());
+        fill(&cache, 0..2).await;
+        assert_eq!(held(&cache).await, [0, 1]);
+    }
+}
+
+#[tokio::test]
+async fn a_writer_that_hangs_holds_up_no_read() {
+    let folder = tempfile::tempdir().unwrap();
+    let cache = DiskCache::open(folder.path(), MIB).unwrap();
+    fill(&cache, 0..1).await;
+    let other = File::open(folder.path().join("index")).unwrap();
+    other.lock().unwrap();
+    let (key, bytes) = (pages(1), plain(1));
+    (0..QUEUE_BYTES as usize / bytes.len()).for_each(|_| cache.keep(key.clone(), &bytes));
+    cache.keep(pages(2), &plain(2));
+    assert_eq!(held(&cache).await, [0]);
+    other.unlock().unwrap();
+    fill(&cache, 0..0).await;
+    assert_eq!(held(&cache).await, [1], "the full queue took no more");
+}
+
+#[test]
+fn a_filling_disk_gets_its_space_back() {
+    assert_eq!([500, 100, 60, 0].map(|free| files::room_on_disk(50, 1000, free)), [450, 50, 10, 0]);
+    assert_eq!(files::room_on_disk(0, 1 << 40, 5 << 30), 1 << 30);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_disk_costs_one_head_start_and_still_serves_without_the_cluster() {
+    let (stuck, began) = (AtomicBool::new(false), Instant::now());
+    for _ in 0..3 {
+        assert_eq!(race(&stuck, pending(), ready(Ok::<_, ()>("far".into()))).await.unwrap(), "far");
+    }
+    assert_eq!(began.elapsed(), HEAD_START);
+    let slow = async {
+        tokio::time::sleep(LAST_RESORT / 2).await;
+        Some("near".into())
+    };
+    assert_eq!(race(&stuck, slow, ready(Err(()))).await.unwrap(), "near");
+    assert_eq!(race(&stuck, pending(), ready(Err(()))).await, Err(()));
+}

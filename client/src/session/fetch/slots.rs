@@ -1,0 +1,41 @@
+//! Lets all readers of a chunk share one fetch.
+//!
+//! The holder of an empty slot's lock fetches the chunk. If it fails or is dropped, the next reader tries. A slot lives
+//! only while a reader or the read-ahead holds it.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+
+use bytes::Bytes;
+use potluck_proto::id::ChunkId;
+
+/// The place of a verified chunk.
+pub(in crate::session) type Slot = tokio::sync::Mutex<Option<Bytes>>;
+
+#[derive(Default)]
+pub(super) struct Slots(Mutex<HashMap<ChunkId, Weak<Slot>>>);
+
+impl Slots {
+    fn table(&self) -> MutexGuard<'_, HashMap<ChunkId, Weak<Slot>>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn is_held(&self, id: &ChunkId) -> bool {
+        self.table().get(id).is_some_and(|slot| slot.strong_count() > 0)
+    }
+
+    /// The chunk's slot, which is new unless somebody holds it.
+    pub(super) fn hold(&self, id: ChunkId) -> Arc<Slot> {
+        let mut table = self.table();
+        if let Some(slot) = table.get(&id).and_then(Weak::upgrade) {
+            return slot;
+        }
+        // The table grows only for slots that are held.
+        if table.len() == table.capacity() {
+            table.retain(|_, slot| slot.strong_count() > 0);
+        }
+        let slot = Arc::default();
+        table.insert(id, Arc::downgrade(&slot));
+        slot
+    }
+}

@@ -1,0 +1,65 @@
+//! Decides whether reads are sequential, and how far to fetch ahead of them. Fetches nothing.
+
+use std::ops::Range;
+
+/// The kernel sends several requests at once, so a read may be this many of its own lengths out of order.
+const DISORDER: u64 = 16;
+
+/// A read never continues a run from further away than this many bytes.
+pub(super) const SLACK: u64 = 2 << 20;
+
+/// A run of up to this many bytes gets no read-ahead. Many programs look only at the start of a file.
+const GLANCE: u64 = 256 << 10;
+
+/// Most bytes fetched ahead of a run. They fill 1 Gbit/s at a round trip of 130 ms.
+const WINDOW_LIMIT: u64 = 16 << 20;
+
+/// Reads that follow each other.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Run {
+    start: u64,
+    /// The end of the furthest read.
+    pub(super) end: u64,
+    /// The sum of all reads' lengths.
+    read: u64,
+}
+
+impl Run {
+    pub(super) fn new(read: &Range<u64>) -> Self {
+        Self { start: read.start, end: read.end, read: read.end - read.start }
+    }
+
+    /// The run with one more read; `None` if that read lies elsewhere.
+    pub(super) fn with(self, read: &Range<u64>) -> Option<Self> {
+        let len = read.end - read.start;
+        let is_near = read.start.abs_diff(self.end) <= SLACK.min(len.saturating_mul(DISORDER));
+        is_near.then(|| Self { end: self.end.max(read.end), read: self.read.saturating_add(len), ..self })
+    }
+
+    /// Bytes to fetch beyond the end: twice the run's length. Skipped and repeated bytes do not count.
+    pub(super) fn window(self) -> u64 {
+        let len = self.read.min(self.end - self.start);
+        if len <= GLANCE { 0 } else { len.saturating_mul(2).min(WINDOW_LIMIT) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn window(len: u64, numbers: impl IntoIterator<Item = u64>) -> Option<u64> {
+        let mut reads = numbers.into_iter().map(|number| number * len..(number + 1) * len);
+        let first = Run::new(&reads.next()?);
+        reads.try_fold(first, |run, read| run.with(&read)).map(Run::window)
+    }
+
+    #[test]
+    fn the_window_grows_only_while_reads_advance() {
+        let windows = [2, 4, 16, 1000].map(|count| window(128 << 10, 0..count).unwrap());
+        assert_eq!(windows, [0, 1 << 20, 4 << 20, WINDOW_LIMIT]);
+        assert_eq!(window(128 << 10, [0, 3, 1, 2, 7, 6, 5, 4]), Some(2 << 20));
+        assert_eq!(window(128 << 10, [5; 100]), Some(0));
+        assert_eq!(window(128 << 10, (0..10).rev()), Some(0));
+        assert_eq!(window(4096, [0, 1, 100]), None);
+    }
+}
