@@ -9,6 +9,7 @@ mod growth;
 mod inventory;
 mod load;
 mod memory;
+mod mount;
 mod putget;
 pub mod quic;
 mod repair;
@@ -38,6 +39,7 @@ const BENCHES: &[Bench] = &[
     ("growth", growth::run),
     ("inventory", inventory::run),
     ("backup", backup::run),
+    ("mount", mount::run),
 ];
 
 /// How much work to put into a measurement.

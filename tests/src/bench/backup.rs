@@ -9,18 +9,16 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use rand::rngs::StdRng;
-use rand::{Rng, RngExt, SeedableRng};
 
-use super::load::{FOLDER, PATIENCE, bounded, cluster, make, make_folders, mebibytes, nodes_used, plain, scheme};
+use super::load::{
+    FOLDER, PATIENCE, bounded, cluster, forget_cached, make, make_folders, make_small, mebibytes, nodes_used, plain,
+    scheme,
+};
 use super::store::median;
 use super::{Effort, Figure, Goal};
 use crate::process::{Client, Done, Processes, cpu_time};
 
 const NODES: usize = 8;
-
-/// Bytes of a small file, 1 to 64 KiB.
-const SMALL: std::ops::Range<usize> = 1 << 10..64 << 10;
 
 /// Large files.
 const LARGE: usize = 20;
@@ -144,39 +142,6 @@ fn restored(cluster: &Processes, client: &Client, restic: Option<&Restic>, case:
         std::fs::remove_dir_all(&target)?;
     }
     Ok(figure)
-}
-
-/// Evicts a folder's files from the page cache.
-fn forget_cached(folder: &Path) -> Result<()> {
-    for entry in std::fs::read_dir(folder)? {
-        let entry = entry?;
-        let (kind, path) = (entry.file_type()?, entry.path());
-        if kind.is_dir() {
-            forget_cached(&path)?;
-        } else if kind.is_file() {
-            let file = std::fs::File::open(path)?;
-            // Only clean pages can be evicted.
-            file.sync_all()?;
-            rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed)?;
-        }
-    }
-    Ok(())
-}
-
-/// Makes incompressible files and returns their total size.
-fn make_small(folder: &Path, count: usize) -> Result<u64> {
-    let (mut rng, mut bytes, mut sum) = (StdRng::seed_from_u64(4), vec![0; SMALL.end], 0);
-    for number in 0..count {
-        let within = folder.join(format!("{:04}", number / FOLDER));
-        if number % FOLDER == 0 {
-            std::fs::create_dir_all(&within)?;
-        }
-        let length = rng.random_range(SMALL);
-        rng.fill_bytes(&mut bytes[..length]);
-        std::fs::write(within.join(format!("file-{number}")), &bytes[..length])?;
-        sum += length as u64;
-    }
-    Ok(sum)
 }
 
 /// What a run of restic took.

@@ -8,6 +8,8 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use potluck_node::config::Settings;
 use potluck_proto::stripe::Scheme;
+use rand::rngs::StdRng;
+use rand::{Rng, RngExt, SeedableRng};
 
 use super::{Figure, Goal};
 use crate::process::{Client, Done, Processes, Used};
@@ -68,6 +70,42 @@ pub(super) fn make_folders(path: &Path, count: usize) -> Result<PathBuf> {
         std::fs::write(within.join(format!("file-{number:07}")), format!("{count} {number} ").repeat(40))?;
     }
     Ok(within)
+}
+
+/// Bytes of a small file, 1 to 64 KiB.
+const SMALL: std::ops::Range<usize> = 1 << 10..64 << 10;
+
+/// Evicts a folder's files from the page cache.
+pub(super) fn forget_cached(folder: &Path) -> Result<()> {
+    for entry in std::fs::read_dir(folder)? {
+        let entry = entry?;
+        let (kind, path) = (entry.file_type()?, entry.path());
+        if kind.is_dir() {
+            forget_cached(&path)?;
+        } else if kind.is_file() {
+            let file = File::open(path)?;
+            // Only clean pages can be evicted.
+            file.sync_all()?;
+            rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed)?;
+        }
+    }
+    Ok(())
+}
+
+/// Makes incompressible files and returns their total size.
+pub(super) fn make_small(folder: &Path, count: usize) -> Result<u64> {
+    let (mut rng, mut bytes, mut sum) = (StdRng::seed_from_u64(4), vec![0; SMALL.end], 0);
+    for number in 0..count {
+        let within = folder.join(format!("{:04}", number / FOLDER));
+        if number % FOLDER == 0 {
+            std::fs::create_dir_all(&within)?;
+        }
+        let length = rng.random_range(SMALL);
+        rng.fill_bytes(&mut bytes[..length]);
+        std::fs::write(within.join(format!("file-{number}")), &bytes[..length])?;
+        sum += length as u64;
+    }
+    Ok(sum)
 }
 
 /// The hash of a file.

@@ -89,6 +89,11 @@ pub(super) fn run(effort: Effort) -> Result<Vec<Figure>> {
     Ok(figures)
 }
 
+/// The floor of a get of `size` bytes, in MB/s.
+pub(super) fn get_floor(size: u64) -> Result<f64> {
+    Ok(Floors::measure(size)?.get())
+}
+
 /// Tracks the resource use of commands and nodes.
 struct Meter {
     before: Used,
