@@ -21,6 +21,8 @@ pub enum News {
     Torn(Place, u64),
     /// The changes of another mount cannot be uploaded yet, for this reason.
     Stuck(String),
+    /// The read cache cannot be opened, for this reason. The mount works without it.
+    Uncached(String),
     /// The mount is ready.
     Mounted,
     /// Something happened to a file or an upload.

@@ -22,7 +22,7 @@ pub struct Settings {
     pub sync_cluster: bool,
     /// Changes of other devices appear within this time.
     pub refresh: Duration,
-    /// Most bytes in the staging.
+    /// Most bytes in the staging. The read cache may take as many again.
     pub staging_limit: u64,
     /// The user and group of snapshots' files, and of entries that name none.
     pub owner: (u32, u32),

@@ -43,6 +43,9 @@ impl<'a> Teller<'a> {
                     human::size(bytes)
                 )),
             },
+            News::Uncached(why) => {
+                self.warn(&format!("reads are not cached, as 'cache' in the vault's folder cannot be used: {why}"))
+            }
             News::Stuck(why) => self.warn(&format!("the changes of an earlier mount still wait: {why}")),
             News::Event(Event::Failed(why)) => {
                 self.warn(&format!("a program could not read from {path} or write to it: {why}"))

@@ -9,13 +9,13 @@ use fuser::Errno;
 
 use super::{Volume, lock};
 use crate::mount::staging::{Origin, Version};
-use crate::session::{FileReader, Span, is_loss};
+use crate::session::{ReadAhead, Span, is_loss};
 use crate::vault::entry::Entry;
 
 /// A handle's reader, and the origin that it reads.
 pub(super) struct Reading {
     origin: Arc<Origin>,
-    reader: Arc<FileReader>,
+    reader: Arc<ReadAhead>,
 }
 
 impl Volume {
@@ -66,8 +66,8 @@ impl Volume {
         read.map_err(|error| self.fail(error))
     }
 
-    fn begin_reading(&self, handle: Option<u64>, origin: &Arc<Origin>, entry: Entry) -> Arc<FileReader> {
-        let reader = Arc::new(self.base().reader.open(entry));
+    fn begin_reading(&self, handle: Option<u64>, origin: &Arc<Origin>, entry: Entry) -> Arc<ReadAhead> {
+        let reader = Arc::new(ReadAhead::new(self.base().reader.open(entry)));
         if let Some(handle) = handle {
             lock(&self.readings).insert(handle, Reading { origin: origin.clone(), reader: reader.clone() });
         }
