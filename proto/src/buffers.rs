@@ -19,12 +19,17 @@ pub const PAGE: usize = 4096;
 /// Lengths are rounded up to a multiple of this many bytes, so that buffers can be reused.
 const STEP: usize = 64 << 10;
 
+/// Bytes in a huge page. The kernel aligns a mapping to it if the length is a multiple of it.
+const HUGE_PAGE: usize = 2 << 20;
+
 /// Reusable buffers. Clones share them.
 #[derive(Clone)]
 pub struct Pool(Arc<Kept>);
 
 struct Kept {
     limit: usize,
+    /// Buffers of at least this many bytes ask for huge pages.
+    huge_from: usize,
     /// In the order in which they came back.
     buffers: Mutex<Vec<MmapMut>>,
 }
@@ -33,7 +38,13 @@ impl Pool {
     /// A pool that keeps up to `limit` bytes of idle buffers.
     #[must_use]
     pub fn new(limit: usize) -> Self {
-        Self(Arc::new(Kept { limit, buffers: Mutex::default() }))
+        Self(Arc::new(Kept { limit, huge_from: usize::MAX, buffers: Mutex::default() }))
+    }
+
+    /// Like [`Pool::new`], with huge pages for large buffers. Direct I/O pins each page and names it to the disk.
+    #[must_use]
+    pub fn for_disk(limit: usize) -> Self {
+        Self(Arc::new(Kept { limit, huge_from: HUGE_PAGE / 2, buffers: Mutex::default() }))
     }
 
     /// Frees all idle buffers. Call it when buffers of another size will be needed.
@@ -49,12 +60,21 @@ impl Pool {
         let fits = fitting.min_by_key(|(_, memory)| memory.len()).map(|(place, _)| place);
         let memory = fits.map(|place| kept.remove(place));
         drop(kept);
-        let memory = memory.unwrap_or_else(|| fresh(len.max(1).next_multiple_of(STEP)));
+        let memory = memory.unwrap_or_else(|| if len < self.0.huge_from { fresh(len, STEP) } else { huge(len) });
         Buffer { memory: Some(memory), len, home: self.0.clone() }
     }
 }
 
-fn fresh(len: usize) -> MmapMut {
+fn huge(len: usize) -> MmapMut {
+    let memory = fresh(len, HUGE_PAGE);
+    // Small pages work too.
+    #[cfg(target_os = "linux")]
+    let _ = memory.advise(memmap2::Advice::HugePage);
+    memory
+}
+
+fn fresh(len: usize, step: usize) -> MmapMut {
+    let len = len.max(1).next_multiple_of(step);
     // Running out of memory aborts, as with any other allocation.
     MmapMut::map_anon(len).unwrap_or_else(|_| handle_alloc_error(Layout::new::<[u8; STEP]>()))
 }

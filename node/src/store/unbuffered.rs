@@ -32,7 +32,7 @@ pub(in crate::store) struct Disk {
 impl Disk {
     /// Probes for direct I/O with a temporary file in `folder`.
     pub(in crate::store) fn new(folder: &Path) -> io::Result<Self> {
-        let disk = Self { direct: true, pool: Pool::new(KEPT) };
+        let disk = Self { direct: true, pool: Pool::for_disk(KEPT) };
         let probe = folder.join("probe");
         let remove = || match std::fs::remove_file(&probe) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
@@ -58,7 +58,7 @@ impl Disk {
 
     /// Probes for direct I/O without writing, by reading the file `sample` if there is one.
     pub(in crate::store) fn to_read(sample: Option<&Path>) -> Self {
-        let disk = Self { direct: true, pool: Pool::new(KEPT) };
+        let disk = Self { direct: true, pool: Pool::for_disk(KEPT) };
         let direct = sample.is_none_or(|path| disk.open(path).and_then(|file| disk.read(&file, 0..1)).is_ok());
         Self { direct, ..disk }
     }
