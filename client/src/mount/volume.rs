@@ -58,6 +58,8 @@ pub struct Volume {
     recording: Arc<tokio::sync::Mutex<()>>,
     /// Writers are short of room.
     pressed: Notify,
+    /// A write is about to be staged.
+    growing: Notify,
     events: mpsc::Sender<Event>,
 }
 
@@ -92,6 +94,7 @@ impl Volume {
             committed: tokio::sync::Mutex::default(),
             recording: Arc::default(),
             pressed: Notify::new(),
+            growing: Notify::new(),
             events,
         })
     }
@@ -106,7 +109,7 @@ impl Volume {
                 }
             }
         };
-        tokio::join!(self.keep_uploading(), self.watch_space(), follow);
+        tokio::join!(self.keep_uploading(), self.write_behind(), self.watch_space(), follow);
     }
 
     pub(super) fn view(&self) -> MutexGuard<'_, View> {

@@ -100,6 +100,7 @@ impl Volume {
         if self.exceeds_quota(len) {
             return Ok(Fit::OverQuota);
         }
+        self.growing.notify_one();
         if used + len <= most / 2 {
             return Ok(Fit::Now);
         }

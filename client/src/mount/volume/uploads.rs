@@ -33,6 +33,10 @@ const RETRY_LIMIT: Duration = Duration::from_secs(60);
 /// From this many staged bytes on, an upload uses the chunk index, so that a retry does not send them again.
 const INDEXED: u64 = 1 << 20;
 
+/// The journal is synced unasked once it has grown by this many bytes. It is looked at this long after a write.
+const BEHIND: u64 = 32 << 20;
+const BEHIND_PAUSE: Duration = Duration::from_millis(20);
+
 #[derive(Default)]
 pub(super) struct Uploads {
     /// Lives as long as the running upload.
@@ -110,6 +114,20 @@ impl Volume {
 
     pub(super) fn has_garbage(&self) -> bool {
         self.view().staging.as_ref().is_some_and(Staging::has_garbage)
+    }
+
+    /// Lets the disk work during a large copy. A commit needs the journal synced, and would wait for all of it.
+    pub(super) async fn write_behind(&self) {
+        let mut synced = self.view().staging.as_ref().map_or(0, Staging::position);
+        loop {
+            self.growing.notified().await;
+            tokio::time::sleep(BEHIND_PAUSE).await;
+            let Some(position) = self.position().filter(|position| *position >= synced + BEHIND) else { continue };
+            synced = position;
+            if let Err(error) = self.sync().await {
+                self.disk_failed(&error);
+            }
+        }
     }
 
     pub(super) async fn keep_uploading(&self) {
