@@ -274,3 +274,17 @@ case_what_follows_damage_in_a_journal_is_kept_and_named() {
     ends 2 potluck vault delete --yes
     ls keys/default/staging/*/*.kept
 }
+
+case_a_save_without_room_leaves_the_file_whole() {
+    mountable
+    potluck put f/a a
+    mkdir keys/default/staging
+    mount -t tmpfs -o size=8m small keys/default/staging
+    serve m
+    ends 1 tee m/a <<<edited
+    says 'No space left'
+    eventually grep 'needs 40 MiB free' told
+    cmp f/a m/a
+    rm m/a
+    potluck umount m
+}

@@ -15,9 +15,10 @@ use std::time::SystemTime;
 
 use bytes::Bytes;
 use fuser::{
-    BsdFileFlags, Errno, FileHandle, Filesystem, FopenFlags, Generation, INodeNo, InitFlags, KernelConfig, LockOwner,
-    OpenAccMode, OpenFlags, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus,
-    ReplyEmpty, ReplyEntry, ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr, Request, TimeOrNow, WriteFlags,
+    BsdFileFlags, Errno, FileAttr, FileHandle, Filesystem, FopenFlags, Generation, INodeNo, InitFlags, KernelConfig,
+    LockOwner, OpenAccMode, OpenFlags, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory,
+    ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr, Request, TimeOrNow,
+    WriteFlags,
 };
 use rustix::fs::{FallocateFlags, FileType, XattrFlags};
 use tokio::runtime::Handle;
@@ -86,6 +87,13 @@ async fn growing<T>(
 async fn changing<T>(volume: &Volume, operation: impl FnMut(&mut View) -> Result<T, Stop>) -> Result<T, Errno> {
     volume.make_memory().await?;
     volume.with(operation).await
+}
+
+async fn set_stat(volume: &Volume, ino: u64, set: SetStat, caller: Caller) -> Result<FileAttr, Errno> {
+    if set.size == Some(0) {
+        volume.make_room_to_save(ino).await?;
+    }
+    changing(volume, |view| view.set_stat(ino, set, caller)).await
 }
 
 /// A program first asks for the length, with a `size` of 0.
@@ -185,7 +193,7 @@ impl Filesystem for Mounted {
         reply: ReplyAttr,
     ) {
         let (set, caller) = (SetStat { mode, uid, gid, size, atime, mtime }, caller(request));
-        answer!(self, reply, |volume| changing(&volume, |view| view.set_stat(ino.0, set, caller)), |stat| {
+        answer!(self, reply, |volume| set_stat(&volume, ino.0, set, caller), |stat| {
             reply.attr(&volume.settings.valid(), &stat)
         });
     }

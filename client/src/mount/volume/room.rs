@@ -27,6 +27,9 @@ const OVERHEAD: u64 = 8;
 /// Bytes of the quota that a staged entry is expected to take, with the spine's parity.
 const ENTRY_COST: u64 = 512;
 
+/// A file is emptied only if its size, or this many bytes, can be written again.
+const SAVED: u64 = 4 << 20;
+
 /// The room for files, without parity.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Space {
@@ -135,6 +138,9 @@ impl Volume {
                 Fit::Full if is_stuck && self.has_garbage() => {
                     self.checkpoint().await.map_err(|error| self.disk_failed(&error))?;
                 }
+                Fit::Full if is_stuck && self.view().changes().is_empty() => {
+                    break "the disk of the staging, in the vault's folder, is full: writing needs 40 MiB free there";
+                }
                 Fit::Full if is_stuck => {
                     break "the staging or this machine's disk is full: 'potluck mount --status' tells what waits";
                 }
@@ -143,6 +149,15 @@ impl Volume {
         };
         self.fail(why);
         Err(Errno::ENOSPC)
+    }
+
+    /// Waits for room before a program empties a file to save it anew. On a disk, the old content makes room for the
+    /// new. Here it does not, and a save that fails would leave an empty file.
+    pub(in crate::mount) async fn make_room_to_save(&self, ino: u64) -> Result<(), Errno> {
+        match self.with(|view| view.stat(ino)).await?.size {
+            0 => Ok(()),
+            size => self.make_room(size.min(SAVED)).await,
+        }
     }
 
     /// Waits until there is memory for another change. Changes without data go on in a full staging.
