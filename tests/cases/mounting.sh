@@ -288,3 +288,13 @@ case_a_save_without_room_leaves_the_file_whole() {
     rm m/a
     potluck umount m
 }
+
+case_files_in_a_bare_mountpoint_do_not_pass_for_uploaded() {
+    mountable
+    serve m
+    potluck umount m
+    cp f/a m
+    ends 3 potluck mount --flush m
+    says 'only on this machine'
+    ends 3 potluck umount m
+}

@@ -44,6 +44,9 @@ pub(super) async fn flush(context: &Context<'_>, path: Option<&Path>) -> anyhow:
         None => staged::all(context)?,
     };
     let code = upload_each(context, &places, Request::Flush).await;
+    if let Some(path) = path {
+        holds_no_local_files(path).await?;
+    }
     if code == 0 && context.screen.json {
         let paths: Vec<_> = places.iter().map(|(_, place)| place.mountpoint().to_string_lossy()).collect();
         context.screen.object(&json!({ "flushed": paths }))?;
@@ -66,12 +69,25 @@ pub(in crate::cli) async fn umount(context: &Context<'_>, args: Umount) -> anyho
     if let Some(Occupant::Dead { .. }) = mountpoint.occupant().await {
         mountpoint.unmount(true).await?;
     }
+    holds_no_local_files(&args.mountpoint).await?;
     if code == 0 && context.screen.json {
         context.screen.object(&json!({ "unmounted": args.mountpoint.to_string_lossy() }))?;
     } else if code == 0 {
         context.screen.remark(format!("{path} is unmounted, and the cluster has all its changes"))?;
+    } else if mountpoint.occupant().await.is_none() {
+        context.screen.note(format!("{path} is unmounted"));
     }
     Ok(code)
+}
+
+/// Fails if files were copied into a mountpoint while nothing was mounted. A script may remove their originals next.
+async fn holds_no_local_files(path: &Path) -> anyhow::Result<()> {
+    let is_bare = Mountpoint::named(path)?.occupant().await.is_none();
+    if is_bare && std::fs::read_dir(path).is_ok_and(|mut names| names.next().is_some()) {
+        let path = human::path(path);
+        Err(Missing(format!("no vault is mounted at {path}: the files in that folder are only on this machine")))?;
+    }
+    Ok(())
 }
 
 /// One failure stops no other upload. Returns the worst exit code.
