@@ -162,7 +162,7 @@ fn the_verdict_names_a_wiped_disk_and_each_side_of_a_split_tells_what_it_sees() 
         tokio::time::sleep(seconds(120)).await;
         let ips: Vec<_> = (0..5).map(|number| cluster.ip(number)).collect();
         cluster.network.partition(&ips[..4], &ips[4..]);
-        assert_eq!(says(&cluster, 4, "Not known: more machines have just gone", &["yes"]).await["majority"], false);
+        assert_eq!(says(&cluster, 4, "Not known: so many machines have just gone", &["yes"]).await["majority"], false);
         // A lone node's gossip gives up its peers one by one. Only then does it know what cannot be read.
         cluster
             .until("it is alone", seconds(60), |it| it.node(4).unwrap().core().status().members_up == 1)

@@ -175,7 +175,7 @@ impl<'a> Context<'a> {
 
 pub(super) fn conflict_words(conflict: &Conflict) -> String {
     let (path, copy) = (human::name(&conflict.path), human::name(&conflict.copy));
-    format!("two devices changed {path}: the earlier version is kept as {copy}")
+    format!("two devices changed {path}: both versions stay, one of them as {copy}")
 }
 
 /// The reasons why a state may not be the newest, as messages.

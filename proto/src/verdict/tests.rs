@@ -144,7 +144,7 @@ fn each_situation_has_its_sentence() {
             "No: 12 MiB of one vault cannot be read until at least one of these machines is back: B, C and D.",
         ),
         (one(&[1, 2, 3], &[]), counting),
-        (one(&[], &[1, 2, 3]), "Not known: more machines have just gone"),
+        (one(&[], &[1, 2, 3]), "Not known: so many machines have just gone"),
         (one(&[], &[0, 1, 2, 3]), "Not known: some data may lie only on machines that do not answer: A, B, C and D."),
         (one(&[], &[7]).change([0], |status| margin(status).doubtful = true), "Not known: some data cannot be read"),
         (one(&[], &[]).change(0..3, |status| margin(status).partial = true), "Yes."),

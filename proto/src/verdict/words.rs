@@ -31,7 +31,9 @@ pub(super) fn verdict(found: &Evidence, stripes: &Stripes, labels: &BTreeMap<Nod
     }
     match found.spare {
         _ if stripes.silent == stripes.members => unknown("no machine answers", BRING_BACK),
-        Some(..0) => unknown("more machines have just gone or restarted than some data may bear", BRING_BACK),
+        Some(..0) => {
+            unknown("so many machines have just gone or restarted that some data may be unreadable", BRING_BACK)
+        }
         _ if found.doubtful => unknown(
             "some data cannot be read: its upload was interrupted, or it lies on machines that are away",
             "Bring machines back to know. 'potluck check' tells whether files are affected.",

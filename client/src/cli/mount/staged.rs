@@ -137,7 +137,7 @@ fn show(
 /// How much waits, since when, and why.
 fn words(Report { pid, waiting, .. }: &Report) -> String {
     let why = match (&waiting.why, pid) {
-        (_, None) => "The mount has ended: run 'potluck mount --flush'".into(),
+        (_, None) => "The mount has ended: mount it again, or run 'potluck mount --flush'".into(),
         (Some(why), _) => format!("The upload has failed, and is tried again: {}", human::name(why.as_bytes())),
         (None, _) if waiting.uploading => {
             format!("The upload is under way, with {} done", human::size(waiting.uploaded))
