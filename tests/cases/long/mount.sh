@@ -1,0 +1,121 @@
+# The cases about a mount that take long. `tests/soak mount` runs them, and installs the two public suites.
+source "$cases/sharing.sh"
+
+seeds() { seq "${MOUNT_SEED:-1}" $((${MOUNT_SEED:-1} + ${MOUNT_ROUNDS:-1} - 1)); }
+
+case_many_random_operations() {
+    vault
+    for seed in $(seeds); do
+        trial watched "$seed" 1000
+        trial cold "$seed" 1000
+    done
+}
+
+case_many_kills() {
+    vault
+    for seed in $(seeds); do trial killed "$seed" 1000; done
+}
+
+case_many_commits_of_four_writers() {
+    vault
+    two_mounts
+    mounted o
+    mounted p
+    own_files 200 m n o p
+}
+
+# suite MAY_REMOUNT [WORD]: runs pjdfstest in the mount.
+suite() {
+    cat >suite.toml <<TOML
+[features]
+posix_fallocate = {}
+rename_ctime = {}
+utime_now = {}
+utimensat = {}
+[settings]
+naptime = 0.01
+allow_remount = $1
+[dummy_auth]
+entries = [["nobody", "$(id -gn nobody)"], ["daemon", "$(id -gn daemon)"]]
+TOML
+    NO_COLOR=1 RUST_BACKTRACE=0 pjdfstest -c suite.toml -p "$here/m" -s "$here/f" "${@:2}"
+}
+
+case_pjdfstest_passes() {
+    needs root pjdfstest
+    vault
+    mounted m --allow-other
+    ends 1 suite false
+    # Exactly the cases that the page excludes do not pass.
+    sed -nE '/^## pjdfstest/,/^## / s/^\| `([^`]+)` .*/^\1 /p' "$cases/../../client/SEMANTICS.md" |
+        sed 's/\*/[^ ]*/g' >excluded
+    diff <(grep -f excluded "$here.said") <(grep -E ' (FAILED|skipped)$' "$here.said" | grep -v ::erofs)
+    says '^Summary: .* 276 passed, .* 398 total'
+    # The cases that remount read-only run apart, because others leave files open. Without -i, `mount` would try to
+    # start the program again.
+    printf '#!/bin/sh\nexec %s -i "$@"\n' "$(command -v mount)" | install -D /dev/stdin bin/mount
+    PATH=$here/bin:$PATH ends 0 suite true ::erofs
+    says '^Summary: .* 13 passed, .* 13 total'
+    unmounted m
+}
+
+case_fsx_passes_beside_commits() {
+    needs fsx
+    vault
+    mounted m
+    {
+        printf 'flen = 6000000\n[opsize]\nmax = 200000\n[weights]\n'
+        printf '%s = 10\n' read write mapread mapwrite posix_fadvise
+        printf '%s = 1\n' close_open invalidate truncate fsync fdatasync posix_fallocate punch_hole
+        printf '%s = 1\n' sendfile copy_file_range
+    } >fsx.toml
+    (set +x && until [ -e enough ]; do potluck mount --flush m -q && sleep 0.2 || exit; done) &
+    for seed in $(seeds); do
+        fsx -f fsx.toml -N 2000 -S "$seed" -P f m/a
+        potluck mount --flush m
+        potluck cat a | cmp - m/a
+    done
+    touch enough
+    wait $!
+}
+
+case_a_file_that_never_rests_is_uploaded() {
+    vault
+    mounted m
+    busy m
+    eventually potluck stat busy
+    rested
+}
+
+case_calls_that_need_the_cluster_fail_until_it_is_back() {
+    vault
+    noise 3M >f/a
+    potluck put f/a a
+    mounted m --sync cluster
+    echo 1 >m/b
+    killed node1
+    echo 2 >m/b
+    for command in "cat m/a" "sync m/b"; do
+        ends 1 timeout 60 $command
+        says 'Input/output error'
+    done
+    start 1
+    eventually cmp f/a m/a
+    eventually stored b 2
+}
+
+trash_is_empty() { [[ $(potluck node status --data node1 --json) == *'"trash_bytes": 0'* ]]; }
+
+# Only an empty trash shows whether anything still points to pruned data.
+case_open_and_staged_files_outlast_the_trash() {
+    case_a_prune_spares_staged_changes
+    eventually eval '! trash_is_empty'
+    stop 1
+    start 1 --trash-time 1s
+    eventually trash_is_empty
+    cmp - f/open <&3
+    ends 1 wc -l <&4
+    says 'Input/output error'
+    other potluck check --read-data
+    diff -r f m/d
+}

@@ -1,0 +1,274 @@
+# The way from a mount to the cluster: commits, kills, absent nodes and lack of room.
+source "$cases/mount.bash"
+
+case_a_killed_mount_loses_no_finished_call() {
+    vault
+    trial killed 3 600
+}
+
+case_the_staging_is_private_but_not_encrypted() {
+    vault
+    mounted m
+    busy m
+    echo 'open sesame' >m/a
+    journal=$(grep -rl 'open sesame' keys/*/staging)
+    same "$(stat -c %a "$(dirname "$journal")")" 700
+    rested
+    unmounted m
+    ends 1 grep -r 'open sesame' keys
+}
+
+case_each_commit_shows_one_moment() {
+    vault
+    mounted m
+    mkdir m/token0
+    touch m/token0/{1,2,3} m/a m/z
+    # At any moment `a` is at most one step ahead of `z`, and the token lies between them.
+    calls <<'PYTHON' &
+first, middle, last = (os.open("m/" + name, os.O_WRONLY | os.O_CREAT) for name in "amz")
+step = 0
+while not os.path.exists("enough"):
+    os.write(first, b"x")
+    os.rename(f"m/token{step}", f"m/token{step + 1}")
+    os.pwrite(middle, os.urandom(10_000), step % 300 * 10_000)
+    os.write(last, b"x")
+    step += 1
+PYTHON
+    z=0
+    for round in $(seq 8); do
+        eventually test -s m/z
+        potluck mount --flush m
+        potluck get -qr / "copy$round"
+        before=$z a=$(wc -c <"copy$round/a") z=$(wc -c <"copy$round/z")
+        ((z > before && (a == z || a == z + 1)))
+        [[ $(cd "copy$round" && echo token* token*/*) =~ ^token($a|$z)(\ token[0-9]+/[123]){3}$ ]]
+    done
+    touch enough
+    wait $!
+}
+
+case_an_open_file_is_uploaded_seconds_after_its_last_write() {
+    vault
+    mounted m
+    exec 3>m/a
+    echo 1 >&3
+    SECONDS=0
+    eventually stored a 1
+    [ $SECONDS -lt 15 ]
+}
+
+# The bytes that the node has read from its disk and written to it.
+moved() { awk '/^[rw]char/ { sum += $2 } END { printf "%d", sum }' "/proc/$(<node1.pid)/io"; }
+
+case_appending_and_renaming_move_no_stored_data() {
+    vault
+    noise 40M >f/a
+    potluck put -r f d
+    mounted m
+    before=$(moved)
+    echo line | tee -a f/a >>m/d/a
+    potluck mount --flush m
+    mv m/d m/e
+    unmounted m
+    (($(moved) - before < 1000000))
+    potluck cat e/a | cmp - f/a
+    (($(moved) - before > 40000000))
+}
+
+case_sync_cluster_makes_fsync_wait_for_the_cluster() {
+    vault
+    noise 3M >f/a
+    for sync in cluster local; do
+        mounted $sync --sync $sync
+        busy $sync
+        dd if=f/a of=$sync/$sync bs=1M conv=fsync
+        rested
+        killed $sync
+    done
+    killed node1
+    start 1
+    eventually sees 1 1
+    potluck cat cluster | cmp - f/a
+    ends 3 potluck stat local
+}
+
+case_more_than_the_cache_size_goes_through() {
+    vault
+    noise 150M >f/a
+    mounted m --cache-size 32MiB
+    for part in $(seq 0 14); do
+        dd if=f/a bs=10M skip="$part" count=1 status=none
+        [ "$(du -sm keys/*/staging | cut -f 1)" -le 34 ]
+    done >m/a
+    cmp f/a m/a
+    unmounted m
+    potluck cat a | cmp - f/a
+}
+
+# small_disk SIZE: a vault whose local folder has a disk of that size.
+small_disk() {
+    needs mounts
+    mkdir keys
+    mount -t tmpfs -o "size=$1,mode=700" small keys
+    vault
+}
+
+case_a_removed_open_file_must_fit_on_the_local_disk() {
+    small_disk 100M
+    mounted m --cache-size 32MiB
+    exec 3>m/a
+    rm m/a
+    noise 40M >&3
+    ends 1 sh -c 'head -c 60M /dev/urandom >&3'
+    says 'No space left'
+    exec 3>&-
+    eventually dd if=/dev/urandom of=m/b bs=1M count=10
+}
+
+quota() { potluck node quota --data node1 "$(potluck vault status | awk '$1 == "id" { print $2 }')" "$1"; }
+
+# mebibytes size|avail: what `df` tells of the mount.
+mebibytes() { df -BM --output="$1" m | tail -n 1 | tr -dc 0-9; }
+
+case_df_and_writes_follow_the_quota() {
+    vault 2 --scheme 1+1
+    quota 80MiB
+    noise 10M | potluck put - old
+    mounted m
+    free=$(mebibytes avail)
+    # Padding takes up to an eighth more.
+    (($(mebibytes size) == 40 && free >= 29 && free <= 30))
+    noise 10M >m/staged
+    used=$((free - $(mebibytes avail)))
+    ((used >= 10 && used <= 12))
+    noise 30M >f/a
+    ends 1 cp f/a m/a
+    says 'No space left'
+    taken=$(wc -c <m/a)
+    ((taken > 15 << 20 && taken <= 20 << 20))
+    potluck mount --flush m
+    potluck cat a | cmp -n "$taken" - f/a
+    mv m/a m/b
+    rm m/old
+    unmounted m
+    same "$(potluck ls | xargs)" "b staged"
+}
+
+case_a_large_file_that_fills_the_quota_is_stored() {
+    vault
+    quota 100MiB
+    mounted m --cache-size 32MiB
+    ends 1 dd if=/dev/urandom of=m/a bs=64k count=2000
+    says 'No space left'
+    unmounted m
+    (($(potluck cat a | wc -c) > 80 << 20))
+}
+
+case_small_files_that_fill_the_quota_are_stored() {
+    vault
+    quota 4MiB
+    mounted m
+    noise 5M >f/a
+    ends 1 split -a 4 -b 1000 f/a m/
+    says 'No space left'
+    unmounted m
+    (($(potluck ls | wc -l) > 2000))
+}
+
+case_scattered_writes_can_outgrow_the_quota() {
+    vault
+    quota 14MiB
+    noise 10M >f/a
+    potluck put f/a a
+    mounted m
+    busy m
+    for place in $(seq 39); do
+        for file in f/a m/a; do dd of=$file bs=256k seek="$place" conv=notrunc status=none <<<x; done
+    done
+    rested
+    ends 1 potluck mount --flush m
+    says 'quota has no room'
+    quota 40MiB
+    eventually potluck mount --flush m
+    potluck cat a | cmp - f/a
+}
+
+case_nodes_die_under_a_reader_and_a_writer() {
+    vault 5 --scheme 2+2
+    noise 60M >f/a
+    mounted m --cache-size 32MiB
+    { head -c 25M && killed node5 && cat; } <f/a >m/a
+    unmounted m
+    rm -rf keys/*/cache
+    mounted m
+    { head -c 1M && killed node4 && cat; } <m/a >copy
+    cmp f/a copy
+}
+
+case_writes_are_staged_while_the_cluster_is_away() {
+    vault
+    noise 40M >f/a
+    mounted m --cache-size 32MiB
+    mkdir m/d
+    potluck mount --flush m
+    killed node1
+    echo 1 >m/d/small
+    sync m/d/small
+    ends 1 cp f/a m/d/a
+    says 'No space left'
+    taken=$(wc -c <m/d/a)
+    ((taken > 30 << 20 && taken <= 32 << 20))
+    cmp -n "$taken" f/a m/d/a
+    waiting m '"path":"d/a"'
+    waiting m '"why":"[^"]*node'
+    start 1
+    eventually waiting m '"changes":0'
+    tail -c "+$((taken + 1))" f/a >>m/d/a
+    unmounted m
+    potluck cat d/a | cmp - f/a
+    stored d/small 1
+}
+
+case_a_small_local_disk_only_slows_writes() {
+    small_disk 64M
+    noise 100M >f/a
+    mounted m
+    cp f/a m/a
+    cmp f/a m/a
+    noise 1M | tee -a f/a >>m/a
+    unmounted m
+    potluck cat a | cmp - f/a
+}
+
+# damaged: stores the file `a`, and overwrites its middle on the only node.
+damaged() {
+    noise 12M >f/a
+    potluck put f/a a
+    dd if=/dev/urandom of="$(find node1 -type f -size +11M)" bs=1M seek=3 count=6 conv=notrunc
+}
+
+case_a_change_to_a_damaged_file_holds_back_the_others() {
+    vault
+    damaged
+    mounted m
+    echo 1 | dd of=m/a bs=1M seek=6 conv=notrunc
+    echo 1 >m/b
+    ends 5 potluck mount --flush m
+    says 'parts of a cannot be read'
+    ends 3 potluck stat b
+    rm m/a
+    potluck mount --flush m
+    stored b 1
+}
+
+case_a_good_copy_does_not_mend_a_damaged_file() {
+    vault
+    damaged
+    mounted m
+    cp f/a m/a
+    remounted m --refresh 1s
+    ends 2 cmp f/a m/a
+    says 'Input/output error'
+    potluck put --reread f/a a
+    eventually cmp f/a m/a
+}
