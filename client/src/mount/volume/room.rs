@@ -75,6 +75,8 @@ impl Volume {
     pub(super) async fn watch_space(&self) {
         loop {
             tokio::time::sleep(ASKED_AGAIN).await;
+            // A mount lives for weeks, while members and quotas change.
+            self.session.cluster().try_refresh().await;
             // During an upload, the same bytes would count as stored and as staged.
             let _idle = self.committed.lock().await;
             if let Some(space) = Space::of(&self.session).await {

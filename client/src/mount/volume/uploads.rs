@@ -184,10 +184,14 @@ impl Volume {
 
     fn upload<'a>(&'a self, progress: &'a Progress) -> BoxFuture<'a, Result<(), UploadError>> {
         Box::pin(async move {
+            let is_retry = lock(&self.uploads).failure.is_some();
+            if is_retry {
+                self.session.cluster().try_refresh().await;
+            }
             let mut writer = self.session.writer().await?;
             let freeze = |staging: &mut Staging| (staging.freeze(self.session.now_ms()), staging.bytes());
             let Some((frozen, bytes)) = self.view().staging.as_mut().map(freeze) else { return Ok(()) };
-            if bytes >= INDEXED || lock(&self.uploads).failure.is_some() {
+            if bytes >= INDEXED || is_retry {
                 writer.know_chunks(false).await?;
             }
             // The vault must never be ahead of the journal: after a power cut, older changes would undo the commit.
