@@ -8,10 +8,11 @@ mod uploads;
 
 use std::collections::HashMap;
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 use std::time::{Duration, SystemTime};
 
 use fuser::Errno;
+use potluck_proto::sync::Mutex;
 use tokio::sync::{Notify, mpsc};
 
 pub use self::commit::UploadError;
@@ -63,10 +64,6 @@ pub struct Volume {
     events: mpsc::Sender<Event>,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 async fn off_thread<T: Send + 'static>(job: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
     tokio::task::spawn_blocking(job).await.map_err(io::Error::other)?
 }
@@ -113,7 +110,7 @@ impl Volume {
     }
 
     pub(super) fn view(&self) -> MutexGuard<'_, View> {
-        lock(&self.view)
+        self.view.lock()
     }
 
     fn base(&self) -> Arc<Base> {

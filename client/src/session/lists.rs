@@ -1,8 +1,9 @@
 //! Finds the chunk at an offset of a file. Chunk lists stay decoded, so a random read costs one search per level.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use potluck_proto::id::ChunkId;
+use potluck_proto::sync::Mutex;
 
 use crate::lru::Lru;
 use crate::vault::content::list_items;
@@ -42,7 +43,7 @@ impl Lists {
             Content::Chunks(chunks) => return pick(&placed(chunks), offset),
             Content::List { list, depth } => ((0, list.clone()), *depth),
         };
-        let lists = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let lists = || self.0.lock();
         for depth in (1..=depth).rev() {
             let key = (item.id, item.size, item.pointer, depth);
             let known = lists().get(&key).cloned();

@@ -7,9 +7,9 @@ mod run;
 mod scout;
 
 use std::ops::Range;
-use std::sync::{Mutex, PoisonError};
 
 use bytes::Bytes;
+use potluck_proto::sync::Mutex;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
@@ -62,7 +62,7 @@ impl ReadAhead {
     }
 
     fn note(&self, read: &Range<u64>) {
-        let mut runs = self.runs.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut runs = self.runs.lock();
         let continued = runs.iter().enumerate().find_map(|(place, (run, _))| Some((place, run.with(read)?)));
         let latest = match continued {
             Some((place, run)) => (run, self.lead(run, runs.remove(place).1)),

@@ -6,7 +6,9 @@
 use std::collections::BTreeMap;
 use std::io::{self, Read};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
+
+use potluck_proto::sync::Mutex;
 
 use super::disk::{Disk, DiskFile};
 
@@ -50,7 +52,7 @@ impl Segment {
 
     pub(super) fn sync(&self, disk: &dyn Disk) -> io::Result<()> {
         let len = self.len();
-        let mut synced = self.synced.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut synced = self.synced.lock();
         let before = synced.ok_or_else(|| io::Error::other("an earlier write was not stored: mount again"))?;
         if before < len {
             if before == 0 {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use fuser::Errno;
 
-use super::{Volume, lock};
+use super::Volume;
 use crate::mount::staging::{Origin, Version};
 use crate::session::{ReadAhead, Span, is_loss};
 use crate::vault::entry::Entry;
@@ -51,7 +51,7 @@ impl Volume {
         let (offset, len) = (range.start, (range.end - range.start) as usize);
         let known = handle.and_then(|handle| {
             let is_same = |reading: &&Reading| reading.origin.entry.content == origin.entry.content;
-            lock(&self.readings).get(&handle).filter(is_same).map(|reading| reading.reader.clone())
+            self.readings.lock().get(&handle).filter(is_same).map(|reading| reading.reader.clone())
         });
         let reader = known.unwrap_or_else(|| self.begin_reading(handle, origin, origin.entry.clone()));
         let mut read = reader.read_at(offset, len).await;
@@ -69,13 +69,13 @@ impl Volume {
     fn begin_reading(&self, handle: Option<u64>, origin: &Arc<Origin>, entry: Entry) -> Arc<ReadAhead> {
         let reader = Arc::new(ReadAhead::new(self.base().reader.open(entry)));
         if let Some(handle) = handle {
-            lock(&self.readings).insert(handle, Reading { origin: origin.clone(), reader: reader.clone() });
+            self.readings.lock().insert(handle, Reading { origin: origin.clone(), reader: reader.clone() });
         }
         reader
     }
 
     pub(in crate::mount) fn close(&self, ino: u64, handle: u64) {
-        lock(&self.readings).remove(&handle);
+        self.readings.lock().remove(&handle);
         self.view().close(ino);
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use fuser::Errno;
 use tokio::time::Instant;
 
-use super::{Volume, lock};
+use super::Volume;
 use crate::mount::staging::Staging;
 use crate::session::{Quota, Session};
 
@@ -80,14 +80,14 @@ impl Volume {
             // During an upload, the same bytes would count as stored and as staged.
             let _idle = self.committed.lock().await;
             if let Some(space) = Space::of(&self.session).await {
-                *lock(&self.space) = space;
+                *self.space.lock() = space;
             }
         }
     }
 
     /// What `df` tells: bytes in all, free bytes, and entries.
     pub(in crate::mount) fn totals(&self) -> (u64, u64, u64) {
-        let space = *lock(&self.space);
+        let space = *self.space.lock();
         let view = self.view();
         let state = &view.base.state;
         let total = space.quota.unwrap_or(state.bytes.saturating_add(space.room));
@@ -95,7 +95,7 @@ impl Volume {
     }
 
     fn exceeds_quota(&self, len: u64) -> bool {
-        let has_quota = lock(&self.space).quota.is_some();
+        let has_quota = self.space.lock().quota.is_some();
         has_quota && padded(len) >= self.totals().1
     }
 
@@ -111,7 +111,7 @@ impl Volume {
         }
         // The first half is uploaded while the second fills at the same pace. So no write waits for a whole upload.
         self.pressed.notify_waiters();
-        let uploads = lock(&self.uploads);
+        let uploads = self.uploads.lock();
         Ok(match uploads.read() {
             _ if used + len > most => Fit::Full,
             Some(read) if read > 0 && used + len > most / 2 + read => Fit::Ahead,
@@ -171,7 +171,7 @@ impl Volume {
     /// Whether no upload is about to make room.
     fn is_stuck(&self) -> bool {
         let is_empty = self.view().changes().is_empty();
-        let uploads = lock(&self.uploads);
+        let uploads = self.uploads.lock();
         let fails = uploads.failure.as_ref().is_some_and(|(_, since)| since.elapsed() >= GRACE);
         uploads.read().map_or(fails || is_empty, |read| fails && read == 0)
     }

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 use super::commit::{Commit, UploadError};
 use super::room::Space;
-use super::{Event, Volume, lock, off_thread};
+use super::{Event, Volume, off_thread};
 use crate::mount::staging::{Staging, Waiting};
 use crate::session::{Progress, Session};
 
@@ -69,7 +69,7 @@ impl Volume {
     #[must_use]
     pub fn waiting(&self) -> Waiting {
         let staged = self.view().staging.as_ref().map(Staging::waiting).unwrap_or_default();
-        let uploads = lock(&self.uploads);
+        let uploads = self.uploads.lock();
         let sent = uploads.sent(&self.session);
         let (uploading, uploaded) = (sent.is_some(), sent.unwrap_or(0).min(staged.bytes));
         Waiting { uploading, uploaded, why: uploads.failure.clone().map(|(why, _)| why), ..staged }
@@ -92,10 +92,10 @@ impl Volume {
         let mut committed = self.committed.lock().await;
         let Some(position) = self.position().filter(|_| *committed < wanted) else { return Ok(()) };
         let progress = Arc::new(Progress::default());
-        lock(&self.uploads).traffic = self.session.traffic();
-        lock(&self.uploads).running = Arc::downgrade(&progress);
+        self.uploads.lock().traffic = self.session.traffic();
+        self.uploads.lock().running = Arc::downgrade(&progress);
         let done = self.upload(&progress).await;
-        let mut uploads = lock(&self.uploads);
+        let mut uploads = self.uploads.lock();
         match (&done, uploads.failure.take()) {
             (Err(error), before) => {
                 uploads.failure = Some((error.to_string(), before.map_or_else(Instant::now, |(_, since)| since)));
@@ -174,9 +174,9 @@ impl Volume {
         let (turn, view) = (self.recording.clone().lock_owned().await, self.view.clone());
         off_thread(move || {
             let _turn = turn;
-            let Some(job) = lock(&view).staging.as_mut().map(Staging::checkpoint) else { return Ok(()) };
+            let Some(job) = view.lock().staging.as_mut().map(Staging::checkpoint) else { return Ok(()) };
             let freed = job()?;
-            let _closed_without_the_lock = lock(&view).staging.as_mut().map(|staging| staging.release(freed));
+            let _closed_without_the_lock = view.lock().staging.as_mut().map(|staging| staging.release(freed));
             Ok(())
         })
         .await
@@ -184,7 +184,7 @@ impl Volume {
 
     fn upload<'a>(&'a self, progress: &'a Progress) -> BoxFuture<'a, Result<(), UploadError>> {
         Box::pin(async move {
-            let is_retry = lock(&self.uploads).failure.is_some();
+            let is_retry = self.uploads.lock().failure.is_some();
             if is_retry {
                 self.session.cluster().try_refresh().await;
             }
@@ -210,7 +210,7 @@ impl Volume {
             let base = self.base_after(&self.base()).await?;
             let landed = commit.landed(&frozen, &base).await?;
             self.view().settle(frozen, &landed, base);
-            match (space, &mut *lock(&self.space)) {
+            match (space, &mut *self.space.lock()) {
                 (Some(space), known) => *known = space,
                 (None, known) => known.room = known.room.saturating_sub(bytes),
             }

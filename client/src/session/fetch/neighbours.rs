@@ -4,10 +4,11 @@
 //! does not pay for them.
 
 use std::ops::Range;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use potluck_proto::id::StripeId;
+use potluck_proto::sync::Mutex;
 use tokio::sync::OnceCell;
 
 use crate::cluster::Cluster;
@@ -55,7 +56,7 @@ impl Neighbours {
     }
 
     fn count(&self, stripe: StripeId, start: u64) -> Area {
-        let mut areas = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut areas = self.0.lock();
         let mut area = areas.get(&(stripe, start)).cloned().unwrap_or_default();
         area.reads = READS.min(area.reads + 1);
         areas.insert((stripe, start), area.clone(), 1);

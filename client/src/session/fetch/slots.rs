@@ -4,10 +4,11 @@
 //! only while a reader or the read-ahead holds it.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, MutexGuard, Weak};
 
 use bytes::Bytes;
 use potluck_proto::id::ChunkId;
+use potluck_proto::sync::Mutex;
 
 /// The place of a verified chunk.
 pub(in crate::session) type Slot = tokio::sync::Mutex<Option<Bytes>>;
@@ -17,7 +18,7 @@ pub(super) struct Slots(Mutex<HashMap<ChunkId, Weak<Slot>>>);
 
 impl Slots {
     fn table(&self) -> MutexGuard<'_, HashMap<ChunkId, Weak<Slot>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     pub(super) fn is_held(&self, id: &ChunkId) -> bool {
