@@ -37,13 +37,15 @@ struct Watch {
     cluster: String,
 }
 
-/// Repeats `check` until it passes, and prints the time `since` the event.
+/// Repeats `check` until it passes, and prints when that attempt began and ended, `since` the event.
 fn until(what: &str, since: Instant, check: impl Fn() -> Result<()>) {
+    let mut asked = since.elapsed();
     while let Err(error) = check() {
         assert!(since.elapsed() < PATIENCE, "{what}: {error:#}");
         std::thread::sleep(POLL);
+        asked = since.elapsed();
     }
-    println!("{:6.1} s  {what}", since.elapsed().as_secs_f64());
+    println!("{:6.1} to {:4.1} s  {what}", asked.as_secs_f64(), since.elapsed().as_secs_f64());
 }
 
 fn json(address: SocketAddr, path: &str) -> Result<Value> {
