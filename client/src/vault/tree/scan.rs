@@ -151,13 +151,7 @@ impl<'k> Scan<'k> {
     /// All entries under `prefix`. The empty prefix matches everything.
     #[must_use]
     pub fn new(keys: &'k VaultKeys, root: &Root, prefix: Bytes) -> Self {
-        Self::starting_at(keys, root, prefix.clone(), prefix)
-    }
-
-    /// The entries under `prefix`, starting at the key `from`.
-    #[must_use]
-    pub fn starting_at(keys: &'k VaultKeys, root: &Root, prefix: Bytes, from: Bytes) -> Self {
-        Self { walker: Walker::new(keys, root, from.max(prefix.clone())), prefix }
+        Self { walker: Walker::new(keys, root, prefix.clone()), prefix }
     }
 
     /// The next entry; `None` at the end. May be retried after an error.
@@ -201,12 +195,6 @@ impl<'k> Listing<'k> {
     #[must_use]
     pub fn new(keys: &'k VaultKeys, root: &Root, dir: Bytes) -> Self {
         Self(Scan::new(keys, root, dir))
-    }
-
-    /// The children starting at the key `from`.
-    #[must_use]
-    pub fn starting_at(keys: &'k VaultKeys, root: &Root, dir: Bytes, from: Bytes) -> Self {
-        Self(Scan::starting_at(keys, root, dir, from))
     }
 
     /// See [`Scan::skip`].
