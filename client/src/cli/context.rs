@@ -10,11 +10,11 @@ use super::meter::waiting;
 use super::options::{Options, VAULT_VARIABLE, Which};
 use super::passphrase;
 use super::screen::Screen;
-use super::selection::{keep_those_of, latest, pick, short};
+use super::selection::{keep_those_of, pick, short};
 use crate::archive::readable_snapshots;
 use crate::human;
 use crate::session::{
-    Committed, Environment, Freshness, Home, Kept, Session, SessionError, Speed, State, VaultFolder, Writer,
+    Committed, Environment, Freshness, Home, Kept, Session, SessionError, Speed, State, VaultFolder, Writer, latest,
 };
 use crate::vault::merge::Conflict;
 

@@ -12,8 +12,7 @@ use super::screen::Screen;
 use super::typed;
 use crate::archive::paths::{absolute, composed};
 use crate::human;
-pub(super) use crate::session::latest;
-use crate::session::{Kept, Session};
+use crate::session::{Kept, Session, latest};
 use crate::vault::snapshot::Snapshot;
 
 /// Digits of an id that are shown.

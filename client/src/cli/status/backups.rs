@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::cli::selection::{latest, short};
+use crate::cli::selection::short;
 use crate::cli::table::Table;
 use crate::human;
-use crate::session::Kept;
+use crate::session::{Kept, latest};
 
 /// Most other machines on the screen.
 const SHOWN: usize = 4;

@@ -5,7 +5,7 @@ use serde_json::Value;
 use crate::cli::context::Context;
 use crate::cli::{selection, snapshots};
 use crate::human;
-use crate::session::{Kept, Session, SessionError, State};
+use crate::session::{Kept, Session, SessionError, State, latest};
 
 /// The snapshots and the present files of a state.
 pub(super) struct Holds<'s> {
@@ -18,7 +18,7 @@ pub(super) struct Holds<'s> {
 impl<'s> Holds<'s> {
     pub(super) async fn of(context: &Context<'_>, session: &Session, state: &'s State) -> Result<Self, SessionError> {
         let kept = context.snapshots(session, state).await?;
-        let latest = selection::latest(&kept, |kept| session.trusts(kept), session.now_ms()).cloned();
+        let latest = latest(&kept, |kept| session.trusts(kept), session.now_ms()).cloned();
         Ok(Self { state, kept, latest })
     }
 
