@@ -116,7 +116,7 @@ impl MountError {
 }
 
 /// Runs work that may block for long. It gets a thread of its own, as the runtime has few and the files need them.
-pub(super) async fn off_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, MountError> {
+pub(super) async fn own_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, MountError> {
     let (done, result) = tokio::sync::oneshot::channel();
     std::thread::Builder::new().spawn(move || _ = done.send(work())).map_err(MountError::System)?;
     result.await.map_err(|_| MountError::System(io::Error::other("a thread has panicked")))

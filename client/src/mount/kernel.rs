@@ -14,7 +14,7 @@ use rustix::io::Errno;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use super::error::{MountError, off_thread};
+use super::error::{MountError, own_thread};
 use super::news::News;
 use crate::mount_table;
 use crate::session::VaultFolder;
@@ -104,7 +104,7 @@ impl Mountpoint {
     pub async fn occupant(&self) -> Option<Occupant> {
         let mount = mount_table::at(&self.path).filter(|mount| mount.is_vault)?;
         // The kernel may answer `stat` from its cache, but never this.
-        let probe = off_thread(move || rustix::fs::statfs(mount.path).err());
+        let probe = own_thread(move || rustix::fs::statfs(mount.path).err());
         Some(match timeout(PROBE_DEADLINE, probe).await {
             Ok(Ok(Some(Errno::NOTCONN | Errno::CONNABORTED))) => Occupant::Dead { read_only: mount.read_only },
             _ if mount.read_only => Occupant::ReadOnly,
@@ -119,7 +119,7 @@ impl Mountpoint {
         // A second Ctrl-C must not hit the helper.
         helper.stdin(Stdio::null()).env("LC_ALL", "C").process_group(0);
         let stays = |why: String| MountError::Stays(self.named.clone(), why);
-        let done = timeout(HELPER_DEADLINE, off_thread(move || helper.output())).await;
+        let done = timeout(HELPER_DEADLINE, own_thread(move || helper.output())).await;
         let done = done.map_err(|_| stays(format!("{HELPER} hangs")))??;
         let done = done.map_err(|error| stays(format!("{HELPER} cannot be run: {error}")))?;
         match String::from_utf8_lossy(&done.stderr).trim() {
@@ -196,7 +196,7 @@ impl Attachment {
             std::mem::forget(background);
             Ok(Self { identity: mount.identity, end })
         };
-        off_thread(mount).await?.map_err(|error| MountError::Refused { path: at.named.clone(), error })
+        own_thread(mount).await?.map_err(|error| MountError::Refused { path: at.named.clone(), error })
     }
 
     /// Where the mount is now; `None` once it is unmounted.

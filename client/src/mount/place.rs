@@ -17,7 +17,7 @@ use tokio::net::UnixListener;
 use tokio::time::{Instant, sleep};
 
 use super::control::{self, Line, Reply, Report, Request, SOCKET};
-use super::error::{MountError, off_thread};
+use super::error::{MountError, own_thread};
 use super::staging::{Staging, StagingError};
 use crate::human;
 use crate::session::VaultFolder;
@@ -124,7 +124,7 @@ impl Place {
                 return Ok(Claim::Answered(report));
             }
             let place = self.clone();
-            match off_thread(move || place.open()).await? {
+            match own_thread(move || place.open()).await? {
                 Err(MountError::Staging(StagingError::Busy(_))) => sleep(POLL).await,
                 opened => return opened.map(|staging| Claim::Held(Box::new(staging))),
             }
