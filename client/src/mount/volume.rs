@@ -57,7 +57,7 @@ pub struct Volume {
     committed: tokio::sync::Mutex<u64>,
     /// One job at a time replaces the staging's small files.
     recording: Arc<tokio::sync::Mutex<()>>,
-    /// Writers are short of room.
+    /// An upload should begin now: writers are short of room, or have staged plenty.
     pressed: Notify,
     /// A write is about to be staged.
     growing: Notify,

@@ -12,8 +12,8 @@ use crate::mount::settings::Shows;
 use crate::mount::staging::{Draft, Edit, Metadata};
 use crate::vault::entry::{ENTRY_LIMIT, Kind, TARGET_LIMIT};
 
-/// Preferred size of reads and writes, in bytes.
-const IO_SIZE: u32 = 128 << 10;
+/// Preferred size of reads and writes, in bytes: the most that the kernel sends in one request.
+const IO_SIZE: u32 = 1 << 20;
 
 /// Bytes in a block, as `stat` counts them.
 const BLOCK: u64 = 512;

@@ -194,6 +194,16 @@ async fn a_change_to_a_file_that_was_removed_and_pruned_names_no_condemned_chunk
 }
 
 #[tokio::test]
+async fn a_large_copy_is_uploaded_while_it_runs() {
+    let setup = Setup::new().await;
+    let (mount, half) = (volume_of(&setup.device).await, vec![7; uploads::PLENTY as usize / 2]);
+    for (offset, is_due) in [(0, false), (0, false), (half.len(), true)] {
+        mount.write("film", offset, &half).await;
+        assert_eq!(futures_util::poll!(pin!(mount.until_due())).is_ready(), is_due, "at {offset}");
+    }
+}
+
+#[tokio::test]
 async fn a_failed_upload_is_shown_and_keeps_its_changes() {
     let setup = Setup::new().await;
     let mount = volume_of(&setup.device).await;

@@ -27,6 +27,9 @@ const QUIET: Duration = Duration::from_secs(2);
 /// An upload begins at most this long after the first change, because logs and databases never rest.
 const OLDEST: Duration = Duration::from_secs(30);
 
+/// An upload begins at once when this many bytes wait, so that it runs beside a large copy and not after it.
+pub(super) const PLENTY: u64 = 32 << 20;
+
 /// Longest pause after a failed upload. The first is [`QUIET`], and each is about twice the last.
 const RETRY_LIMIT: Duration = Duration::from_secs(60);
 
@@ -112,6 +115,10 @@ impl Volume {
         self.view().staging.as_ref().filter(|staging| !staging.changes().is_empty()).map(Staging::position)
     }
 
+    fn has_plenty(&self) -> bool {
+        self.view().staging.as_ref().is_some_and(|staging| staging.bytes() >= PLENTY)
+    }
+
     pub(super) fn has_garbage(&self) -> bool {
         self.view().staging.as_ref().is_some_and(Staging::has_garbage)
     }
@@ -124,6 +131,9 @@ impl Volume {
             tokio::time::sleep(BEHIND_PAUSE).await;
             let Some(position) = self.position().filter(|position| *position >= synced + BEHIND) else { continue };
             synced = position;
+            if self.has_plenty() {
+                self.pressed.notify_waiters();
+            }
             if let Err(error) = self.sync().await {
                 self.disk_failed(&error);
             }
@@ -143,9 +153,9 @@ impl Volume {
         }
     }
 
-    async fn until_due(&self) {
+    pub(super) async fn until_due(&self) {
         let (mut seen, mut first, mut last) = (None, Instant::now(), Instant::now());
-        loop {
+        while !self.has_plenty() {
             let is_pressed = tokio::time::timeout(TICK, self.pressed.notified()).await.is_ok();
             let (position, now) = (self.position(), Instant::now());
             if std::mem::replace(&mut seen, position) != position {
