@@ -17,7 +17,7 @@ use super::load::{PATIENCE, bounded, get, hash, make, make_folders, make_small, 
 use super::store::median;
 use super::{Effort, Figure, Goal, putget};
 
-/// How often a read is measured; the median counts.
+/// How often a read or a write is measured; the median counts.
 const ROUNDS: usize = 3;
 
 /// One random read is made for this many bytes of file. More cold reads would mostly find their chunk cached.
@@ -71,6 +71,16 @@ fn reads(vault: &Vault, rclone: Option<&Rclone>, local: &Path, size: u64) -> Res
     };
     let bare = typical(|| stream(local))?;
     let passed = mounts::is_installed("bindfs").then(|| typical(|| Mount::passing(local)?.run(stream))).transpose()?;
+    // The work that any cold read has: a get, FUSE's copies, and a copy into a cache.
+    let least = |folder: &Path| {
+        let (began, copy) = (Instant::now(), vault.path("copy"));
+        let getting = client.start_discarding(["cat", "file"])?;
+        work::tool("cp", [&folder.join("file"), &copy])?;
+        getting.wait(PATIENCE)?.ok()?;
+        let speed = rate(size, began.elapsed());
+        Ok(fs::remove_file(copy).map(|()| speed)?)
+    };
+    let least = passed.map(|_| typical(|| Mount::passing(local)?.run(least))).transpose()?;
     let [cold, warm, random_warm, random_cold] = cases(&|cache| vault.mount(cache))?;
     let rival = rclone.map(|rclone| cases(&|cache| rclone.mount(cache))).transpose()?;
     let [its_cold, its_warm, its_random_warm, its_random_cold] = rival.map_or([None; 4], |rival| rival.map(Some));
@@ -78,6 +88,7 @@ fn reads(vault: &Vault, rclone: Option<&Rclone>, local: &Path, size: u64) -> Res
         beside("get, output discarded, beside its floor", cat, "MB/s", Some(putget::get_floor(size)?), 0.6),
         beside("sequential read, cold, beside that get", cold, "MB/s", Some(cat), 0.8),
         Figure { floor: Some(got), ..plain("the same, beside a get into a file", cold, "MB/s") },
+        Figure { floor: least, ..plain("the same, beside a get with a copy out of bindfs", cold, "MB/s") },
         Figure { floor: its_cold, ..plain("the same, beside rclone", cold, "MB/s") },
         beside("sequential read, warm, beside bindfs", warm, "MB/s", passed, 0.5),
         Figure { floor: its_warm, ..plain("the same, beside rclone", warm, "MB/s") },
@@ -88,7 +99,16 @@ fn reads(vault: &Vault, rclone: Option<&Rclone>, local: &Path, size: u64) -> Res
 }
 
 fn write(vault: &Vault, size: u64) -> Result<Figure> {
-    let (one, other) = (vault.path("put"), vault.path("written"));
+    let mut rounds = (0..ROUNDS).map(|round| write_once(vault, size, round)).collect::<Result<Vec<_>>>()?;
+    rounds.sort_by(|one, other| (one.0 / one.1).total_cmp(&(other.0 / other.1)));
+    let (written, put) = rounds[ROUNDS / 2];
+    Ok(beside("write and unmount, beside put", written, "MB/s", Some(put), 0.7))
+}
+
+/// The speeds of a write and of a put, each with bytes that the vault lacks.
+fn write_once(vault: &Vault, size: u64, round: usize) -> Result<(f64, f64)> {
+    let name = format!("written{round}");
+    let (one, other) = (vault.path(&format!("put{round}")), vault.path(&name));
     make(&one, size)?;
     let putting = put(&vault.client, &one, "put")?.time;
     fs::remove_file(one)?;
@@ -100,8 +120,8 @@ fn write(vault: &Vault, size: u64) -> Result<Figure> {
         Ok(began.elapsed())
     })?;
     fs::remove_file(other)?;
-    get(&vault.client, "written", &vault.path("got"), expected)?;
-    Ok(beside("write and unmount, beside put", rate(size, time), "MB/s", Some(rate(size, putting)), 0.7))
+    get(&vault.client, &name, &vault.path("got"), expected)?;
+    Ok((rate(size, time), rate(size, putting)))
 }
 
 fn untar(vault: &Vault, rclone: Option<&Rclone>, count: usize) -> Result<Vec<Figure>> {
