@@ -5,9 +5,11 @@ macro_rules! say {
     ($($text:tt)*) => { $crate::cli::print(&format!("{}\n", format_args!($($text)*)))? };
 }
 
+mod about;
 mod consent;
 mod doctor;
 mod fsck;
+mod invite;
 mod keep;
 mod key;
 mod leave;
@@ -29,11 +31,11 @@ use futures_util::future::LocalBoxFuture;
 use potluck_proto::clocks;
 use potluck_proto::durable;
 use potluck_proto::id::{ClusterId, NodeId};
-use potluck_proto::invite::InviteToken;
+use potluck_proto::invite::Invitation;
 use potluck_proto::member::MemberTable;
 use potluck_proto::name::NodeName;
 use potluck_proto::short::excess_told;
-use potluck_proto::text::bare;
+use potluck_proto::text::Text;
 use potluck_proto::transport::{CallError, Endpoint, Limits, Peer};
 use potluck_proto::wire::{self, admin, reply, request};
 use rand::SeedableRng;
@@ -41,18 +43,22 @@ use rand::SeedableRng;
 use crate::config::{Config, ConfigArgs, path, variable};
 use crate::core::{Ended, LISTENING};
 use crate::gate::OperatorGate;
-use crate::join::{Wish, find_again, join, why};
+use crate::join::{find_again, join, why};
 use crate::node::Node;
 use crate::page::status_json;
 use crate::parts::{Parts, bind_udp, system_clock};
 use crate::store::segments::disk::STORE_FOLDER;
 use crate::{identity, log, owner, reach, zone};
-use potluck_proto::human::{ByteSize, Span, many, rough};
+pub use about::About;
+use potluck_proto::human::{Span, many, rough};
 pub use reports::reports;
 use which::Which;
 
 /// Timeout of a call to the running node.
 const DEADLINE: Duration = Duration::from_secs(10);
+
+/// Longest input accepted, in bytes.
+const INPUT_LIMIT: u64 = 64 << 10;
 
 /// A smaller capacity hardly holds one shard. Earlier versions saved `--capacity 500` as `500B`.
 const USELESS_CAPACITY: u64 = 1_000_000;
@@ -75,12 +81,19 @@ pub fn connection_threads() -> usize {
 pub enum NodeCommand {
     /// Create a new cluster with this node as its first member
     Init(Start),
-    /// Create an invite token for a node or a vault (on the founding node, while it runs)
-    Invite(InviteArgs),
+    /// Create an invite token for a node or a vault (on the founding node or a delegate, while it runs)
+    Invite(invite::InviteArgs),
+    /// Let another member invite too, or take that right back (on the founding node)
+    Delegate(invite::DelegateArgs),
     /// Join a cluster with an invite token. A member that has lost contact can join again to find the others
     Join(JoinArgs),
     /// Run the node until it is stopped. Exit code 10: an older instance of it is running elsewhere
     Run(ConfigArgs),
+    /// Change settings in the node's node.toml. They take effect when it is restarted
+    Set(ConfigArgs),
+    /// Print what 'potluck join' needs to know of a data folder, as JSON
+    #[command(hide = true)]
+    About(about::AboutArgs),
     /// Show the status of the running node
     Status(StatusArgs),
     /// Test how others can reach the running node, and suggest fixes. Exit code 5: it is unreachable
@@ -95,6 +108,8 @@ pub enum NodeCommand {
     Vaults(vaults::VaultsArgs),
     /// Change how much a vault may store (on the founding node)
     Quota(vaults::QuotaArgs),
+    /// Show the 24 words of the cluster key (on the founding node)
+    ShowKey(Own),
     /// Restore the cluster key from its 24 words, so that this node can invite. The node must be stopped
     RestoreKey(RestoreArgs),
     /// Check every byte in the store of a stopped node. Changes nothing without --repair
@@ -125,7 +140,7 @@ pub struct Start {
 /// Options of `join`.
 #[derive(Debug, Args)]
 pub struct JoinArgs {
-    /// The invite token (potnode1...)
+    /// The invite token (potluck1... or potnode1...); - reads it from standard input
     token: String,
     #[command(flatten)]
     start: Start,
@@ -137,33 +152,6 @@ pub struct Own {
     /// The node's data folder
     #[arg(long, env = variable("POTLUCK_DATA"), value_name = "DIR", value_parser = path())]
     data: PathBuf,
-}
-
-/// Options of `invite`.
-#[derive(Debug, Args)]
-pub struct InviteArgs {
-    #[command(flatten)]
-    own: Own,
-    /// Invite a vault, not a node
-    #[arg(long)]
-    vault: bool,
-    /// Zone of the new node; nodes that may fail together share one. Default: its choice, or a zone of its own
-    #[arg(long, value_name = "NAME", conflicts_with = "vault")]
-    zone: Option<String>,
-    /// Limit on the capacity that the new node may offer. Default: four times the cluster's median, and at least 4 TiB
-    /// with fewer than 15 nodes. To raise it later, stop the node and join again with a new invite
-    #[arg(long, value_name = "SIZE", value_parser = ByteSize::space, conflicts_with = "vault")]
-    capacity: Option<ByteSize>,
-    /// The vault's quota, in bytes of shards across all nodes: with 4+4 shards a file takes twice its size. Change it
-    /// later with 'potluck node quota'
-    #[arg(long, value_name = "SIZE", value_parser = ByteSize::space, requires = "vault")]
-    quota: Option<ByteSize>,
-    /// How long the token can be redeemed
-    #[arg(long, value_name = "TIME", default_value = "7d")]
-    valid_for: Span,
-    /// Print the token as JSON
-    #[arg(long)]
-    json: bool,
 }
 
 /// Options of `status`.
@@ -184,6 +172,9 @@ pub struct LeaveArgs {
     /// Do not wait until the node is empty
     #[arg(long)]
     no_wait: bool,
+    /// Only test whether the other nodes can take the shards
+    #[arg(long, conflicts_with = "no_wait")]
+    dry_run: bool,
 }
 
 /// Options of `evict` and `lost`.
@@ -225,7 +216,11 @@ fn said_once(error: &anyhow::Error) -> String {
 async fn carry_out(command: NodeCommand) -> anyhow::Result<u8> {
     match command {
         NodeCommand::Init(start) => init(start).await,
-        NodeCommand::Invite(args) => invite(args).await,
+        NodeCommand::Invite(args) => invite::invite(args).await,
+        NodeCommand::Delegate(args) => invite::delegate(args).await,
+        NodeCommand::Set(args) => set(&args),
+        NodeCommand::About(args) => about::about(args).await,
+        NodeCommand::ShowKey(own) => key::show(&identity::cluster_key(&own.data)?).map(|()| DONE),
         NodeCommand::Join(args) => join_cluster(args).await,
         NodeCommand::Run(args) => {
             let ran = async { run_node(args.load()?).await };
@@ -281,7 +276,7 @@ async fn init(mut start: Start) -> anyhow::Result<u8> {
     let kept = change.map_or(Ok(()), keep::Change::write);
     say!("Cluster {} is founded.\n", cert.cluster());
     say!(
-        "These 24 words are its key. Anyone with them can admit nodes and vaults. Write them down: they are not shown again.\n\
+        "These 24 words are its key. Anyone with them can admit nodes and vaults. Write them down.\n\
          If this node is lost, 'potluck node restore-key' uses them to let another node invite.\n"
     );
     key::show(&cluster_key)?;
@@ -295,16 +290,19 @@ async fn init(mut start: Start) -> anyhow::Result<u8> {
 }
 
 async fn join_cluster(mut args: JoinArgs) -> anyhow::Result<u8> {
-    let token: InviteToken = args.token.parse()?;
+    let token: Invitation = match args.token.as_str() {
+        "-" => Text::read(io::stdin().lock(), INPUT_LIMIT).context("the token cannot be read")?.lossy().parse()?,
+        text => text.parse()?,
+    };
     let config = consent::load(&mut args.start.config).await?;
     let change = keep::Change::plan(&config, &args.start.config)?;
     let bind = bind_udp((Ipv6Addr::UNSPECIFIED, 0).into());
-    let wish = Wish { zone: config.zone.clone().unwrap_or_default(), capacity: config.capacity.unwrap_or(0) };
-    let is_member = identity::exists(&config.data)?.is_some_and(|cert| cert.cluster() == token.cluster);
+    let zone = config.zone.as_deref().unwrap_or_default();
+    let is_member = identity::exists(&config.data)?.is_some_and(|cert| cert.cluster() == token.cluster());
     let (cert, has) = if is_member {
-        (find_again(&config.data, &token, &bind).await?, "was a member already, and has updated its addresses for")
+        (find_again(&config.data, token, &bind).await?, "was a member already, and has updated its addresses for")
     } else {
-        (join(&config.data, &token, wish, &bind, &mut rng()?).await?, "has joined")
+        (join(&config.data, token, zone, &bind, &mut rng()?).await?, "has joined")
     };
     change.map_or(Ok(()), keep::Change::write)?;
     say!("Node {} {has} cluster {} in zone {:?}.", cert.node().short(), cert.cluster().short(), cert.zone());
@@ -322,6 +320,21 @@ async fn join_cluster(mut args: JoinArgs) -> anyhow::Result<u8> {
         return run_node(config).await;
     }
     say!("Next: potluck node run --data {}", config.data.display());
+    Ok(DONE)
+}
+
+fn set(args: &ConfigArgs) -> anyhow::Result<u8> {
+    let config = args.load()?;
+    let (_, cert) = identity::operator(&config.data)?;
+    let is_moved = args.settings.zone.is_some() && config.zone.as_deref() != Some(cert.zone());
+    anyhow::ensure!(!is_moved, "a node cannot change its zone: let it leave, and join again");
+    match keep::Change::plan(&config, args)? {
+        Some(change) => {
+            change.write()?;
+            say!("The settings are kept. Restart the node to use them.");
+        }
+        None => say!("Nothing has changed."),
+    }
     Ok(DONE)
 }
 
@@ -451,42 +464,6 @@ impl Operator {
             _ => bail!("the node sent an unexpected reply"),
         }
     }
-}
-
-async fn invite(args: InviteArgs) -> anyhow::Result<u8> {
-    let operator = Operator::connect(&args.own.data)?;
-    let zone = args.zone.as_deref().filter(|zone| !bare(zone).is_empty()).map(zone::name).transpose();
-    let invite = admin::Invite {
-        vault: args.vault,
-        zone: zone.map_err(|why| anyhow::anyhow!("the zone's name {why}"))?.unwrap_or_default(),
-        capacity: args.capacity.map_or(0, |size| size.0),
-        quota: args.quota.map_or(0, |size| size.0),
-        valid_for_s: args.valid_for.0.as_secs(),
-    };
-    let reply = operator.admin(admin::Kind::Invite(invite)).await?;
-    if args.json {
-        say!("{}", serde_json::json!({ "token": reply.token }));
-    } else {
-        say!("{}", reply.token);
-        if io::stdout().is_terminal() {
-            let next = if args.vault { "potluck vault create" } else { "potluck node join" };
-            eprintln!("\nIt can be redeemed once, within {}: {next} TOKEN", args.valid_for);
-        }
-    }
-    // The invite exists now, so later errors must not fail the command.
-    let status = operator.status().await.unwrap_or_default();
-    operator.close().await;
-    if status.reach.is_some_and(|reach| reach.way().is_hidden()) {
-        eprintln!(
-            "warning: a newcomer has to dial this node, which works only from its own network: see 'potluck node doctor'"
-        );
-    }
-    if let Some(off) = clocks::wrong(status.clock_ahead_ms) {
-        eprintln!(
-            "warning: this machine's clock is {off} of the other nodes' clocks, and it decides when the invite expires: correct it, then make a new invite"
-        );
-    }
-    Ok(DONE)
 }
 
 async fn status(args: StatusArgs) -> anyhow::Result<u8> {

@@ -34,6 +34,7 @@ use crate::membership::{Membership, View};
 use crate::metrics::Metrics;
 use crate::metrics::label::FoundBy;
 use crate::overview::Latest;
+use crate::parcels::Parcels;
 use crate::quota::Quotas;
 use crate::repair::budget::background_cost;
 use crate::repair::counts::Counts;
@@ -164,6 +165,8 @@ pub struct Core {
     pub endings: Endings,
     /// Invites made here.
     pub invites: Invites,
+    /// The sealed keys that wait for new devices.
+    pub parcels: Parcels,
     /// What this node did and saw lately.
     pub(crate) activity: Activity,
     /// All metrics.
@@ -238,6 +241,7 @@ impl Core {
             quotas: Quotas::open(&folder)?,
             endings: Endings::open(&folder)?,
             invites: Invites::open(&folder)?,
+            parcels: Parcels::open(&folder)?,
             identity,
             budget: Rate::new(config.background_budget),
             mapping: Mapping::new(&config, endpoint.local_address()),

@@ -1,7 +1,7 @@
 //! Decides which peers may connect, and in which role.
 //!
 //! The transport authenticates keys. This file checks that certificates belong to this cluster and are neither revoked
-//! nor evicted. Strangers may connect too, but `service` allows them only two calls.
+//! nor evicted. Strangers may connect too, but `service` allows them only to ask for admission.
 
 use std::sync::Arc;
 
@@ -45,12 +45,25 @@ impl MemberGate {
                 "the device certificate is not this key's or not this vault's",
             ));
         }
+        let table = self.membership.view().table.clone();
+        if table.upholds(vault.mandate()) {
+            self.judge_certificate(&cert)?;
+            self.membership.learn_vault(vault);
+        } else if table.vault(&vault.vault()).is_none() {
+            return Err(dismissed());
+        }
         self.judge_device(&cert)?;
-        self.membership.learn_vault(vault);
         Ok(Role::Device(cert))
     }
 
     fn judge_device(&self, cert: &DeviceCert) -> Result<(), wire::Error> {
+        if self.membership.view().table.voids_vault(&cert.vault()) {
+            return Err(dismissed());
+        }
+        self.judge_certificate(cert)
+    }
+
+    fn judge_certificate(&self, cert: &DeviceCert) -> Result<(), wire::Error> {
         if self.membership.view().table.revoked(cert) {
             return Err(wire::Error::new(Code::Revoked, "this device's certificate was revoked by its vault"));
         }
@@ -59,6 +72,10 @@ impl MemberGate {
         }
         Ok(())
     }
+}
+
+fn dismissed() -> wire::Error {
+    wire::Error::new(Code::Revoked, "the member that sent the invite has lost the right to: ask for a new invite")
 }
 
 fn foreign(theirs: ClusterId) -> wire::Error {
@@ -93,6 +110,7 @@ impl Gate for MemberGate {
             Role::Node(cert) if self.membership.view().table.standing(&cert.node()) == Some(Standing::Evicted) => {
                 Err(wire::Error::new(Code::Revoked, "this node was evicted from the cluster"))
             }
+            Role::Node(cert) if self.membership.view().table.voids(cert) => Err(dismissed()),
             Role::Device(cert) => self.judge_device(cert),
             _ => Ok(()),
         }
@@ -234,6 +252,26 @@ mod tests {
         assert_eq!(gate.membership.merge(&table).news, 1);
         assert_eq!(code(gate.still_admitted(&caller)), Code::Revoked);
         assert_eq!(code(admit(6, &device_hello(&key(1), 0))), Code::Revoked);
+    }
+
+    #[test]
+    fn a_dismissed_delegate_lets_nobody_else_in() {
+        let (gate, delegate) = (gate(), key(7));
+        let table = || gate.membership.view().table.clone();
+        gate.membership.merge(&table().delegation(&key(1), delegate.public().into()));
+        let mandate = table().mandate(&delegate.public().into()).cloned();
+        let issuer = potluck_proto::cert::Issuer { key: &delegate, mandate: mandate.as_ref() };
+        let device = |vault: u8| {
+            let vault_cert = VaultCert::issue(issuer, key(vault).public().into(), 0, 0).as_bytes().clone();
+            let cert = DeviceCert::issue(&key(vault), key(6).public().into(), Rights::ALL, 0, 0);
+            let hello = wire::Hello { device_cert: cert.as_bytes().clone(), vault_cert, ..Default::default() };
+            gate.admit(key(6).public(), &hello)
+        };
+        let node = caller(&key(3), Role::Node(MemberCert::issue(issuer, key(3).public().into(), "", 0, 0)));
+        assert!(device(4).is_ok() && gate.still_admitted(&node).is_ok());
+        gate.membership.merge(&table().dismissal(&key(1), delegate.public().into()));
+        assert!(device(4).is_ok(), "the founder knew this vault");
+        assert_eq!([code(device(5)), code(gate.still_admitted(&node))], [Code::Revoked; 2]);
     }
 
     #[test]

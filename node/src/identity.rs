@@ -20,6 +20,13 @@ const LOCK: &str = "lock";
 /// The file with the member table as of joining or the last clean shutdown. It locates peers if the log is lost.
 pub(crate) const TABLE: &str = "table";
 
+/// All that a node makes in its folder, but for the cluster's key. The certificate makes it a node, so it comes last.
+#[rustfmt::skip]
+const FILES: [&str; 17] = [
+    "store", TABLE, "invites", "parcels", "running", "capacity", "peers", "http.token", "listening", "reserves",
+    "endings", "activity", "scrub", "node.toml", NODE_KEY, MEMBER_CERT, LOCK,
+];
+
 /// Why the data folder cannot be used. Nothing in it was changed.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
@@ -61,6 +68,9 @@ pub enum IdentityError {
         /// The underlying error.
         source: io::Error,
     },
+    /// The node does not have the cluster's key.
+    #[error("the node in {} does not have the cluster's key: only the founding node has", .0.display())]
+    NoClusterKey(PathBuf),
     /// The key belongs to another cluster.
     #[error("these words belong to another cluster; this node is in {}", .0.short())]
     OtherCluster(ClusterId),
@@ -118,6 +128,24 @@ pub fn governs(folder: &Path) -> bool {
     folder.join(CLUSTER_KEY).exists()
 }
 
+/// Reads the cluster's key without locking.
+pub fn cluster_key(folder: &Path) -> Result<SecretKey, IdentityError> {
+    operator(folder)?;
+    read_key(&folder.join(CLUSTER_KEY))?.ok_or_else(|| IdentityError::NoClusterKey(folder.into()))
+}
+
+/// Deletes a stopped node that has left its cluster, so that the folder can take a new one. Other files stay.
+pub fn erase(folder: &Path) -> Result<(), IdentityError> {
+    let _lock = lock(folder)?;
+    for path in FILES.map(|name| folder.join(name)) {
+        match fs::remove_file(&path).or_else(|_| fs::remove_dir_all(&path)) {
+            Err(source) if source.kind() != io::ErrorKind::NotFound => return Err(IdentityError::Io { path, source }),
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
 /// Reads the node's key and certificate without locking, so that its operator can call the running node.
 pub fn operator(folder: &Path) -> Result<(SecretKey, MemberCert), IdentityError> {
     let cert = exists(folder)?.ok_or_else(|| IdentityError::Empty(folder.into()))?;
@@ -165,7 +193,7 @@ pub fn admit(folder: &Path, cert: &MemberCert) -> Result<(), IdentityError> {
     write(&folder.join(MEMBER_CERT), cert.as_bytes())
 }
 
-/// Founds a cluster: makes its key and this node's, and admits the node. Returns the cluster's key, to be shown once.
+/// Founds a cluster: makes its key and this node's, and admits the node. Returns the cluster's key, to be shown.
 pub fn found(
     folder: &Path,
     zone: Option<&str>,

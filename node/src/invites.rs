@@ -1,6 +1,6 @@
 //! The invites that this node issued. Each can be redeemed by only one key.
 //!
-//! They are kept in a synced file, so a crash loses no token or certificate. Only the hashes of secrets are stored.
+//! They are kept in a synced file, so a crash loses no token or certificate. Only their [`Mark`]s are stored.
 //!
 //! A node's capacity decides how often it is a head replica, and nobody can verify that claim. So each node is admitted
 //! with a limit, and any capacity beyond it does not count.
@@ -12,7 +12,7 @@ use potluck_proto::cert::{CERT_LIMIT, MemberCert};
 use potluck_proto::durable;
 use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
 use potluck_proto::id::Digest;
-use potluck_proto::invite::{InviteKind, SECRET_LEN};
+use potluck_proto::invite::InviteKind;
 use potluck_proto::key::PublicKey;
 use potluck_proto::quorum::HEAD_REPLICAS_LIMIT;
 use potluck_proto::sync::Mutex;
@@ -41,11 +41,28 @@ pub fn usual_limit(offered: impl IntoIterator<Item = u64>) -> u64 {
     if offered.len() < HEAD_REPLICAS_LIMIT { usual.max(SMALL_CLUSTER_LIMIT) } else { usual }
 }
 
+/// What an invite is known by.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Mark(Digest);
+
+impl Mark {
+    /// Of a token whose secret is sent.
+    #[must_use]
+    pub fn of_secret(secret: &[u8]) -> Self {
+        Self(Digest::of(secret))
+    }
+
+    /// Of a short token. Members that forward claims see its name, so that must not pass for a secret.
+    #[must_use]
+    pub fn of_name(name: PublicKey) -> Self {
+        Self(Digest(blake3::derive_key("potluck 2026 token 1 mark", &name.0)))
+    }
+}
+
 /// One invite.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Invite {
-    /// BLAKE3 of the secret.
-    secret: Digest,
+    mark: Mark,
     /// What it admits.
     pub kind: InviteKind,
     /// The node's zone. If empty, the new node chooses.
@@ -59,6 +76,12 @@ pub struct Invite {
 }
 
 impl Invite {
+    /// An invite that nobody has redeemed.
+    #[must_use]
+    pub fn new(mark: Mark, kind: InviteKind, zone: &str, bytes: u64, expires_s: u64) -> Self {
+        Self { mark, kind, zone: zone.into(), bytes, expires_s, redeemed: None }
+    }
+
     /// The zone of the node that has redeemed it. The member table knows a node only once it has run.
     pub(crate) fn zone_given(&self) -> Option<String> {
         Some(MemberCert::decode(&self.redeemed.as_ref()?.1).ok()?.zone().into())
@@ -84,42 +107,32 @@ impl Invites {
         Ok(Self { path, invites: Mutex::new(invites) })
     }
 
-    /// Stores a new invite; durable on return.
-    pub fn add(
-        &self,
-        secret: &[u8; SECRET_LEN],
-        kind: InviteKind,
-        zone: &str,
-        bytes: u64,
-        expires_s: u64,
-        now_s: u64,
-    ) -> io::Result<()> {
+    /// Stores new invites; durable on return.
+    pub fn add(&self, new: &[Invite], now_s: u64) -> io::Result<()> {
         let mut invites = self.invites.lock();
-        if invites.len() >= LIMIT {
+        if invites.len() + new.len() > LIMIT {
             invites.retain(|invite| invite.expires_s > now_s);
         }
-        if invites.len() >= LIMIT {
+        if invites.len() + new.len() > LIMIT {
             return Err(io::Error::other(format!("more than {LIMIT} invites that can still be redeemed")));
         }
-        let secret = Digest::of(secret);
-        invites.push(Invite { secret, kind, zone: zone.into(), bytes, expires_s, redeemed: None });
+        invites.extend_from_slice(new);
         durable::replace(&self.path, &encode(&invites))
     }
 
-    /// Redeems a secret for `key`. `issue` makes the certificate from the matching invite and the list of all invites.
+    /// Redeems an invite for `key`. `issue` makes the certificate from the matching invite and the list of all invites.
     /// The certificate is durable on return.
     pub fn redeem(
         &self,
-        secret: &[u8],
+        mark: Mark,
         kind: InviteKind,
         key: PublicKey,
         now_s: u64,
         issue: impl FnOnce(&Invite, &[Invite]) -> Vec<u8>,
     ) -> Result<Vec<u8>, wire::Error> {
-        let hash = Digest::of(secret);
         let mut invites = self.invites.lock();
         let unknown = || wire::Error::new(Code::InviteUnknown, "no such invite: ask for a new one");
-        let position = invites.iter().position(|invite| invite.secret == hash && invite.kind == kind);
+        let position = invites.iter().position(|invite| invite.mark == mark && invite.kind == kind);
         let position = position.ok_or_else(unknown)?;
         let invite = &invites[position];
         match &invite.redeemed {
@@ -150,7 +163,7 @@ fn encode(invites: &[Invite]) -> Vec<u8> {
     encoder.u16(VERSION).varint(invites.len() as u64);
     for invite in invites {
         encoder
-            .raw(invite.secret.as_bytes())
+            .raw(invite.mark.0.as_bytes())
             .u8(u8::from(invite.kind == InviteKind::Vault))
             .bytes(invite.zone.as_bytes())
             .u64(invite.bytes)
@@ -168,7 +181,7 @@ fn decode(bytes: &[u8]) -> Result<Vec<Invite>, DecodeError> {
     decoder.version("invites", VERSION)?;
     let mut invites = Vec::new();
     for _ in 0..decoder.count("invites", LIMIT)? {
-        let secret = decoder.id("secret")?;
+        let mark = Mark(decoder.id("mark")?);
         let kind = if decoder.u8("kind")? == 1 { InviteKind::Vault } else { InviteKind::Node };
         let zone = decoder.text("zone", potluck_proto::cert::ZONE_LIMIT)?.to_string();
         let (bytes, expires_s) = (decoder.u64("bytes")?, decoder.u64("expiry")?);
@@ -176,7 +189,7 @@ fn decode(bytes: &[u8]) -> Result<Vec<Invite>, DecodeError> {
             0 => None,
             _ => Some((decoder.id("key")?, decoder.bytes("certificate", CERT_LIMIT)?.to_vec())),
         };
-        invites.push(Invite { secret, kind, zone, bytes, expires_s, redeemed });
+        invites.push(Invite { mark, kind, zone, bytes, expires_s, redeemed });
     }
     decoder.finish()?;
     Ok(invites)
@@ -184,6 +197,8 @@ fn decode(bytes: &[u8]) -> Result<Vec<Invite>, DecodeError> {
 
 #[cfg(test)]
 mod tests {
+    use potluck_proto::invite::SECRET_LEN;
+
     use super::*;
 
     #[test]
@@ -191,9 +206,9 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let secret = [7; SECRET_LEN];
         let invites = Invites::open(folder.path()).unwrap();
-        invites.add(&secret, InviteKind::Node, "attic", 5, 100, 0).unwrap();
+        invites.add(&[Invite::new(Mark::of_secret(&secret), InviteKind::Node, "attic", 5, 100)], 0).unwrap();
         let redeem = |invites: &Invites, key: u8, now, cert: u8| {
-            invites.redeem(&secret, InviteKind::Node, PublicKey([key; 32]), now, |_, _| vec![cert])
+            invites.redeem(Mark::of_secret(&secret), InviteKind::Node, PublicKey([key; 32]), now, |_, _| vec![cert])
         };
         let code = |result: Result<Vec<u8>, wire::Error>| result.unwrap_err().code();
         assert_eq!(code(redeem(&invites, 1, 100, 1)), Code::InviteExpired);
@@ -202,9 +217,11 @@ mod tests {
         // The same key gets the same certificate, even after expiry. Other keys get nothing.
         assert_eq!(redeem(&invites, 1, 1_000, 2), Ok(vec![1]));
         assert_eq!(code(redeem(&invites, 2, 99, 2)), Code::InviteUsed);
-        let wrong_kind = invites.redeem(&secret, InviteKind::Vault, PublicKey([1; 32]), 99, |_, _| vec![]);
+        let wrong_kind =
+            invites.redeem(Mark::of_secret(&secret), InviteKind::Vault, PublicKey([1; 32]), 99, |_, _| vec![]);
         assert_eq!(code(wrong_kind), Code::InviteUnknown);
-        let unknown = invites.redeem(&[8; SECRET_LEN], InviteKind::Node, PublicKey([1; 32]), 99, |_, _| vec![]);
+        let unknown =
+            invites.redeem(Mark::of_secret(&[8; SECRET_LEN]), InviteKind::Node, PublicKey([1; 32]), 99, |_, _| vec![]);
         assert_eq!(code(unknown), Code::InviteUnknown);
     }
 
@@ -225,10 +242,10 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("invites");
         let invites = Invites::open(folder.path()).unwrap();
-        invites.add(&[1; SECRET_LEN], InviteKind::Node, "attic", 7, 99, 0).unwrap();
-        invites.add(&[2; SECRET_LEN], InviteKind::Vault, "", 0, 100, 0).unwrap();
+        invites.add(&[Invite::new(Mark::of_secret(&[1; SECRET_LEN]), InviteKind::Node, "attic", 7, 99)], 0).unwrap();
+        invites.add(&[Invite::new(Mark::of_secret(&[2; SECRET_LEN]), InviteKind::Vault, "", 0, 100)], 0).unwrap();
         let key = PublicKey([3; 32]);
-        invites.redeem(&[2; SECRET_LEN], InviteKind::Vault, key, 5, |_, _| b"cert".to_vec()).unwrap();
+        invites.redeem(Mark::of_secret(&[2; SECRET_LEN]), InviteKind::Vault, key, 5, |_, _| b"cert".to_vec()).unwrap();
         let hash = |byte: u8| *blake3::hash(&[byte; SECRET_LEN]).as_bytes();
         let first = [&hash(1)[..], &[0, 5], b"attic", &7u64.to_le_bytes(), &99u64.to_le_bytes(), &[0]].concat();
         let second =

@@ -1,4 +1,4 @@
-//! Joining a cluster: trades an invite's secret for a certificate for this node's key.
+//! Joining a cluster: trades an invite for a certificate for this node's key.
 //!
 //! An interrupted join can be run again. The key is saved first, and redeeming an invite again with the same key gives
 //! the same certificate.
@@ -7,15 +7,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use potluck_proto::cert::MemberCert;
 use potluck_proto::durable;
 use potluck_proto::id::NodeId;
-use potluck_proto::invite::{InviteKind, InviteToken};
+use potluck_proto::invite::{Claimed, Invitation, InviteKind, InviteToken};
 use potluck_proto::key::SecretKey;
 use potluck_proto::member::{MemberTable, Standing};
-use potluck_proto::transport::{CallError, Endpoint, Limits, Peer};
-use potluck_proto::wire::{self, Code, reply, request};
+use potluck_proto::transport::{CallError, Endpoint, Limits};
+use potluck_proto::wire::{self, Code, reply};
 use prost::Message;
 
 use crate::gate::StrangerGate;
@@ -74,28 +73,19 @@ pub(crate) fn why(error: &CallError) -> String {
     }
 }
 
-/// A new node's requested zone and capacity. The invite overrides them.
-#[derive(Debug, Clone, Default)]
-pub struct Wish {
-    /// Its zone. If empty, it gets a zone of its own.
-    pub zone: String,
-    /// Bytes that it offers.
-    pub capacity: u64,
-}
-
-/// Redeems a token for the node in `folder`, and puts its certificate and the member table there.
+/// Redeems a token for the node in `folder`, and puts its certificate and the member table there. The node gets `zone`
+/// unless the invite names one; if both are empty, it gets a zone of its own.
 pub async fn join(
     folder: &Path,
-    token: &InviteToken,
-    wish: Wish,
+    token: impl Into<Invitation>,
+    zone: &str,
     bind: &Bind,
     rng: &mut impl rand::Rng,
 ) -> Result<MemberCert, JoinError> {
-    if token.kind != InviteKind::Node {
-        return Err(JoinError::VaultToken);
-    }
+    let token = &token.into();
+    check_kind(token)?;
     let key = identity::prepare(folder, rng)?;
-    let (cert, table) = fetch(&key, token, wish, bind).await?;
+    let (cert, table) = fetch(&key, token, zone, bind).await?;
     // There is no log yet. The node imports this file when it starts.
     durable::replace(&folder.join(TABLE), &table.encode_to_vec())?;
     identity::admit(folder, &cert)?;
@@ -103,28 +93,34 @@ pub async fn join(
 }
 
 /// Refreshes the member table of a stopped member whose peers may all have changed address. The node keeps its identity
-/// and data. It takes the new certificate if the invite raises its capacity limit.
-pub async fn find_again(folder: &Path, token: &InviteToken, bind: &Bind) -> Result<MemberCert, JoinError> {
-    if token.kind != InviteKind::Node {
-        return Err(JoinError::VaultToken);
-    }
+/// and data. It takes the new certificate if the invite raises its capacity limit, or the old one is void.
+pub async fn find_again(folder: &Path, token: impl Into<Invitation>, bind: &Bind) -> Result<MemberCert, JoinError> {
+    let token = &token.into();
+    check_kind(token)?;
     let (Identity { key, mut cert, .. }, _lock) = Identity::open(folder)?;
-    if cert.cluster() != token.cluster {
+    if cert.cluster() != token.cluster() {
         return Err(IdentityError::Taken { folder: folder.into(), cluster: cert.cluster() }.into());
     }
-    let wish = Wish { zone: cert.zone().into(), capacity: 0 };
-    let (renewed, table) = fetch(&key, token, wish, bind).await?;
-    let mut members = MemberTable::new(token.cluster);
+    let (renewed, table) = fetch(&key, token, cert.zone(), bind).await?;
+    let mut members = MemberTable::new(token.cluster());
     members.merge(&table);
-    if let Some(Standing::Left | Standing::Evicted) = members.standing(&cert.node()) {
+    let is_void = members.voids(&cert);
+    if !is_void && matches!(members.standing(&cert.node()), Some(Standing::Left | Standing::Evicted)) {
         return Err(JoinError::Gone { folder: folder.into() });
     }
     durable::replace(&folder.join(TABLE), &table.encode_to_vec())?;
-    if allows_more(&renewed, &cert) {
+    if is_void || allows_more(&renewed, &cert) {
         identity::admit(folder, &renewed)?;
         cert = renewed;
     }
     Ok(cert)
+}
+
+fn check_kind(token: &Invitation) -> Result<(), JoinError> {
+    match token {
+        Invitation::Single(InviteToken { kind: InviteKind::Vault, .. }) => Err(JoinError::VaultToken),
+        _ => Ok(()),
+    }
 }
 
 /// Whether `renewed` raises the capacity limit and keeps the zone. A new zone would move all the node's shards.
@@ -136,13 +132,13 @@ fn allows_more(renewed: &MemberCert, old: &MemberCert) -> bool {
 /// Redeems a token for a key: its certificate, and the member table.
 async fn fetch(
     key: &SecretKey,
-    token: &InviteToken,
-    wish: Wish,
+    token: &Invitation,
+    zone: &str,
     bind: &Bind,
 ) -> Result<(MemberCert, wire::Table), JoinError> {
-    let gate = Arc::new(StrangerGate { cluster: token.cluster });
+    let gate = Arc::new(StrangerGate { cluster: token.cluster() });
     let endpoint = bind(key, gate, Limits::client())?;
-    let redeemed = redeem(&endpoint, token, wish).await;
+    let redeemed = redeem(&endpoint, token, zone).await;
     endpoint.close(Duration::from_secs(1)).await;
     let redeemed = redeemed?;
     let bad = |error: potluck_proto::encoding::DecodeError| JoinError::BadAnswer(error.to_string());
@@ -151,8 +147,8 @@ async fn fetch(
     Ok((cert, redeemed.table.unwrap_or_default()))
 }
 
-fn check(cert: &MemberCert, token: &InviteToken, key: &SecretKey) -> Result<(), JoinError> {
-    if cert.cluster() != token.cluster {
+fn check(cert: &MemberCert, token: &Invitation, key: &SecretKey) -> Result<(), JoinError> {
+    if cert.cluster() != token.cluster() {
         return Err(JoinError::BadAnswer("its cluster differs from the token's".into()));
     }
     if cert.node() != key.public().into() {
@@ -161,19 +157,9 @@ fn check(cert: &MemberCert, token: &InviteToken, key: &SecretKey) -> Result<(), 
     Ok(())
 }
 
-async fn redeem(endpoint: &Endpoint, token: &InviteToken, wish: Wish) -> Result<wire::Redeemed, JoinError> {
-    let inviter = Peer { key: token.inviter.into(), addresses: token.addresses.clone() };
-    let call = request::Kind::Redeem(wire::Redeem {
-        secret: Bytes::copy_from_slice(&token.secret),
-        cluster: Bytes::copy_from_slice(token.cluster.as_bytes()),
-        vault: false,
-        zone: wish.zone,
-        capacity: wish.capacity,
-        inviter: Bytes::copy_from_slice(token.inviter.as_bytes()),
-        for_key: Bytes::new(),
-    });
-    match endpoint.call(&inviter, call, Vec::new(), DEADLINE).await {
-        Ok((reply::Kind::Redeemed(redeemed), _)) => Ok(redeemed),
+async fn redeem(endpoint: &Endpoint, token: &Invitation, zone: &str) -> Result<wire::Redeemed, JoinError> {
+    match endpoint.redeem(token, Claimed::Node, zone, DEADLINE).await {
+        Ok(reply::Kind::Redeemed(redeemed)) => Ok(redeemed),
         Ok(_) => Err(JoinError::BadAnswer("an unexpected reply".into())),
         Err(CallError::Refused(error)) if error.code() == Code::InviteExpired => {
             Err(JoinError::Expired(token.run_out(system_clock()() / 1000)))

@@ -24,6 +24,7 @@ pub mod node;
 pub mod overview;
 mod owner;
 pub mod page;
+pub mod parcels;
 pub mod parts;
 pub mod quota;
 pub mod reach;

@@ -166,7 +166,8 @@ fn tell(core: &Core) {
         return;
     }
     let facts = facts(core, &view);
-    let said = Whereabouts { way: facts.way(), relays: core.config.relay_budget > 0, names, name };
+    let relays = core.config.relay_budget > 0;
+    let said = Whereabouts { way: facts.way(), relays, reads_mandates: true, names, name };
     if core.membership.tell(said) && facts.way() != Way::Unknown {
         tracing::info!(way = facts.way().name(), "published how this node is reached");
     }

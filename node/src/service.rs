@@ -1,5 +1,6 @@
 //! Serves calls: dispatches each one, checks the caller's rights, and records its cost.
 
+mod admission;
 mod operator;
 mod report;
 mod shards;
@@ -81,14 +82,22 @@ async fn answer(
 ) -> Result<Answer, wire::Error> {
     use request::Kind;
     // A node that was off for months must first learn of evictions, revoked devices and new head replicas.
-    let needs_no_news =
-        matches!(request, Kind::Members(_) | Kind::Redeem(_) | Kind::FetchVault(_) | Kind::Status(_) | Kind::Admin(_));
+    let needs_no_news = matches!(
+        request,
+        Kind::Members(_) | Kind::Redeem(_) | Kind::Claim(_) | Kind::FetchVault(_) | Kind::Status(_) | Kind::Admin(_)
+    );
     if !needs_no_news && core.membership.informed().await {
         core.gate().still_admitted(caller)?;
     }
     let reply = match request {
-        Kind::Redeem(call) => reply::Kind::Redeemed(operator::redeem(core, caller, call).await?),
-        Kind::FetchVault(call) => reply::Kind::FetchVault(operator::fetch_vault(core, caller, &call)?),
+        Kind::Redeem(call) => admission::redeem(core, caller, call).await?,
+        Kind::Claim(call) => admission::claim(core, caller, call).await?,
+        Kind::Parcel(call) => {
+            let owner = device_of(caller, Rights::ALL)?;
+            let owner = owner.ok_or_else(|| wire::Error::new(Code::Forbidden, "this call is for devices"))?;
+            reply::Kind::Parcel(admission::parcel(core, owner.vault(), call).await?)
+        }
+        Kind::FetchVault(call) => reply::Kind::FetchVault(admission::fetch_vault(core, caller, &call)?),
         Kind::Members(call) => {
             let node = match &caller.role {
                 Role::Node(cert) => Some(cert.node()),

@@ -10,11 +10,11 @@ use bytes::Bytes;
 
 use crate::encoding::{DecodeError, Decoder, Encoder};
 use crate::id::{ClusterId, DeviceId, NodeId, VaultId};
-use crate::key::{Context, PublicKey, SIGNATURE_LEN, SecretKey};
+use crate::key::{Context, PublicKey, SecretKey};
+use crate::mandate::{Mandate, Says};
+pub use crate::signed::CERT_LIMIT;
+use crate::signed::{check, seal, signed_part};
 use crate::text::clip;
-
-/// Longest certificate, in bytes.
-pub const CERT_LIMIT: usize = 1024;
 
 /// Longest zone name, in bytes.
 pub const ZONE_LIMIT: usize = 64;
@@ -22,66 +22,86 @@ pub const ZONE_LIMIT: usize = 64;
 /// Newest format version of every kind of certificate here.
 pub const CERT_VERSION: u16 = 1;
 
-/// Appends `signer`'s signature over all that `encoder` holds.
-pub(crate) fn seal(mut encoder: Encoder, context: Context, signer: &SecretKey) -> Bytes {
-    let signature = signer.sign(context, encoder.as_slice());
-    encoder.raw(&signature);
-    encoder.into_bytes().into()
+/// The key that admits a node or a vault: the cluster's, or a delegate's with its mandate.
+#[derive(Debug, Clone, Copy)]
+pub struct Issuer<'a> {
+    /// The key that signs.
+    pub key: &'a SecretKey,
+    /// `None` for the cluster's key.
+    pub mandate: Option<&'a Mandate>,
 }
 
-/// Verifies that `bytes` end with `signer`'s signature over the rest.
-pub(crate) fn check(bytes: &[u8], context: Context, signer: PublicKey, what: &'static str) -> Result<(), DecodeError> {
-    let split = bytes.len().checked_sub(SIGNATURE_LEN).ok_or(DecodeError::Truncated {
-        field: "signature",
-        needed: SIGNATURE_LEN,
-        left: bytes.len(),
-    })?;
-    signer.verify(context, &bytes[..split], &bytes[split..]).map_err(|_| DecodeError::Signature(what))
-}
-
-/// The signed part of signed bytes.
-pub(crate) fn signed_part<'a>(bytes: &'a [u8], what: &'static str) -> Result<Decoder<'a>, DecodeError> {
-    if bytes.len() > CERT_LIMIT {
-        return Err(DecodeError::Invalid { field: what, why: "longer than its limit" });
+impl<'a> From<&'a SecretKey> for Issuer<'a> {
+    fn from(key: &'a SecretKey) -> Self {
+        Self { key, mandate: None }
     }
-    let split = bytes.len().checked_sub(SIGNATURE_LEN).ok_or(DecodeError::Truncated {
-        field: what,
-        needed: SIGNATURE_LEN,
-        left: bytes.len(),
-    })?;
-    Ok(Decoder::new(&bytes[..split]))
 }
 
-/// The cluster key admits a node.
+impl Issuer<'_> {
+    fn cluster(self) -> ClusterId {
+        self.mandate.map_or_else(|| self.key.public().into(), Mandate::cluster)
+    }
+
+    /// Ends a certificate with the chain of delegates and the signature.
+    fn seal(self, mut encoder: Encoder, context: Context) -> Bytes {
+        encoder.varint(self.mandate.is_some().into());
+        if let Some(mandate) = self.mandate {
+            encoder.bytes(mandate.as_bytes());
+        }
+        seal(encoder, context, self.key)
+    }
+}
+
+/// Reads the end of a certificate: its mandate, if it has one, and the key that must have signed it.
+fn chain(mut decoder: Decoder<'_>, cluster: ClusterId) -> Result<(Option<Arc<Mandate>>, PublicKey), DecodeError> {
+    if decoder.count("delegates", 1)? == 0 {
+        return decoder.finish().map(|()| (None, cluster.into()));
+    }
+    let mandate = Mandate::decode(decoder.bytes("mandate", CERT_LIMIT)?)?;
+    decoder.finish()?;
+    if mandate.cluster() != cluster || mandate.says() != Says::Invites {
+        return Err(DecodeError::Invalid { field: "mandate", why: "no right to invite into this cluster" });
+    }
+    let signer = mandate.node().into();
+    Ok((Some(Arc::new(mandate)), signer))
+}
+
+/// The cluster key, or a delegate, admits a node.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct MemberCert {
     cluster: ClusterId,
     node: NodeId,
     zone: Arc<str>,
     capacity_limit: u64,
+    mandate: Option<Arc<Mandate>>,
     bytes: Bytes,
 }
 
 impl MemberCert {
     /// Admits `node` in `zone`, to offer at most `capacity_limit` bytes (0: no limit).
     #[must_use]
-    pub fn issue(cluster: &SecretKey, node: NodeId, zone: &str, capacity_limit: u64, issued_ms: u64) -> Self {
-        let zone: Arc<str> = clip(zone, ZONE_LIMIT).into();
-        let cluster_id = ClusterId::from(cluster.public());
+    pub fn issue<'a>(
+        issuer: impl Into<Issuer<'a>>,
+        node: NodeId,
+        zone: &str,
+        capacity_limit: u64,
+        issued_ms: u64,
+    ) -> Self {
+        let (issuer, zone): (Issuer<'_>, Arc<str>) = (issuer.into(), clip(zone, ZONE_LIMIT).into());
+        let cluster = issuer.cluster();
         let mut encoder = Encoder::new();
         encoder
             .u16(CERT_VERSION)
-            .raw(cluster_id.as_bytes())
+            .raw(cluster.as_bytes())
             .raw(node.as_bytes())
             .bytes(zone.as_bytes())
             .u64(capacity_limit)
-            .u64(issued_ms)
-            .varint(0);
-        let bytes = seal(encoder, Context::MemberCert, cluster);
-        Self { cluster: cluster_id, node, zone, capacity_limit, bytes }
+            .u64(issued_ms);
+        let (mandate, bytes) = (issuer.mandate.cloned().map(Arc::new), issuer.seal(encoder, Context::MemberCert));
+        Self { cluster, node, zone, capacity_limit, mandate, bytes }
     }
 
-    /// Reads a certificate and checks its signature by the cluster key that it names.
+    /// Reads a certificate and checks that its signatures lead to the cluster key that it names.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let mut decoder = signed_part(bytes, "member certificate")?;
         decoder.version("member certificate", CERT_VERSION)?;
@@ -90,11 +110,15 @@ impl MemberCert {
         let zone = decoder.text("zone", ZONE_LIMIT)?.into();
         let capacity_limit = decoder.u64("capacity limit")?;
         decoder.u64("issued")?;
-        // Room for a chain of delegates, which this version does not issue.
-        decoder.count("delegates", 0)?;
-        decoder.finish()?;
-        check(bytes, Context::MemberCert, cluster.into(), "member certificate")?;
-        Ok(Self { cluster, node, zone, capacity_limit, bytes: Bytes::copy_from_slice(bytes) })
+        let (mandate, signer) = chain(decoder, cluster)?;
+        check(bytes, Context::MemberCert, signer, "member certificate")?;
+        Ok(Self { cluster, node, zone, capacity_limit, mandate, bytes: Bytes::copy_from_slice(bytes) })
+    }
+
+    /// The mandate of the delegate that has signed it. The member table knows whether that still holds.
+    #[must_use]
+    pub fn mandate(&self) -> Option<&Mandate> {
+        self.mandate.as_deref()
     }
 
     /// The issuing cluster.
@@ -128,28 +152,29 @@ impl MemberCert {
     }
 }
 
-/// The cluster key gives a vault a quota.
+/// The cluster key, or a delegate, gives a vault a quota.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct VaultCert {
     cluster: ClusterId,
     vault: VaultId,
     quota: u64,
     issued_ms: u64,
+    mandate: Option<Arc<Mandate>>,
     bytes: Bytes,
 }
 
 impl VaultCert {
     /// Admits `vault` with `quota` bytes of shards (0: no limit).
     #[must_use]
-    pub fn issue(cluster: &SecretKey, vault: VaultId, quota: u64, issued_ms: u64) -> Self {
-        let cluster_id = ClusterId::from(cluster.public());
-        let mut encoder = Encoder::new();
-        encoder.u16(CERT_VERSION).raw(cluster_id.as_bytes()).raw(vault.as_bytes()).u64(quota).u64(issued_ms).varint(0);
-        let bytes = seal(encoder, Context::VaultCert, cluster);
-        Self { cluster: cluster_id, vault, quota, issued_ms, bytes }
+    pub fn issue<'a>(issuer: impl Into<Issuer<'a>>, vault: VaultId, quota: u64, issued_ms: u64) -> Self {
+        let (issuer, mut encoder): (Issuer<'_>, _) = (issuer.into(), Encoder::new());
+        let cluster = issuer.cluster();
+        encoder.u16(CERT_VERSION).raw(cluster.as_bytes()).raw(vault.as_bytes()).u64(quota).u64(issued_ms);
+        let (mandate, bytes) = (issuer.mandate.cloned().map(Arc::new), issuer.seal(encoder, Context::VaultCert));
+        Self { cluster, vault, quota, issued_ms, mandate, bytes }
     }
 
-    /// Reads a certificate and checks its signature by the cluster key that it names.
+    /// Reads a certificate and checks that its signatures lead to the cluster key that it names.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let mut decoder = signed_part(bytes, "vault certificate")?;
         decoder.version("vault certificate", CERT_VERSION)?;
@@ -157,10 +182,15 @@ impl VaultCert {
         let vault = decoder.id("vault")?;
         let quota = decoder.u64("quota")?;
         let issued_ms = decoder.u64("issued")?;
-        decoder.count("delegates", 0)?;
-        decoder.finish()?;
-        check(bytes, Context::VaultCert, cluster.into(), "vault certificate")?;
-        Ok(Self { cluster, vault, quota, issued_ms, bytes: Bytes::copy_from_slice(bytes) })
+        let (mandate, signer) = chain(decoder, cluster)?;
+        check(bytes, Context::VaultCert, signer, "vault certificate")?;
+        Ok(Self { cluster, vault, quota, issued_ms, mandate, bytes: Bytes::copy_from_slice(bytes) })
+    }
+
+    /// See [`MemberCert::mandate`].
+    #[must_use]
+    pub fn mandate(&self) -> Option<&Mandate> {
+        self.mandate.as_deref()
     }
 
     /// The issuing cluster.
@@ -419,6 +449,26 @@ mod tests {
             assert!(MemberCert::decode(&bytes).is_err(), "byte {position}");
         }
         assert!(MemberCert::decode(&cert.as_bytes()[1..]).is_err());
+    }
+
+    #[test]
+    fn a_delegate_signs_only_with_its_own_mandate_to_invite() {
+        let signed = |by: u8, says| {
+            let (key, mandate) = (key(by), Mandate::issue(&key(1), key(3).public().into(), 1, says));
+            let issuer = Issuer { key: &key, mandate: Some(&mandate) };
+            let member = MemberCert::issue(issuer, NodeId([2; 32]), "attic", 5, 6);
+            let vault = VaultCert::issue(issuer, VaultId([2; 32]), 5, 6);
+            [MemberCert::decode(member.as_bytes()) == Ok(member), VaultCert::decode(vault.as_bytes()) == Ok(vault)]
+        };
+        assert_eq!(signed(3, Says::Invites), [true; 2]);
+        for (by, says) in [(4, Says::Invites), (1, Says::Invites), (3, Says::Dismissed), (3, Says::Endorsed)] {
+            assert_eq!(signed(by, says), [false; 2], "{by} {says:?}");
+        }
+        let foreign = Mandate::issue(&key(9), key(3).public().into(), 1, Says::Invites);
+        let mut encoder = Encoder::new();
+        encoder.u16(CERT_VERSION).raw(&key(1).public().0).raw(&[2; 32]).u64(5).u64(6);
+        let forged = Issuer { key: &key(3), mandate: Some(&foreign) }.seal(encoder, Context::VaultCert);
+        assert!(VaultCert::decode(&forged).is_err(), "a mandate of another cluster");
     }
 
     #[test]

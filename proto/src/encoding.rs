@@ -3,6 +3,8 @@
 //! Each value has exactly one encoding, so that hashes and signatures are stable. Decoding never panics, never
 //! allocates more than the input's length, and refuses trailing bytes.
 
+use std::net::{IpAddr, SocketAddr};
+
 use crate::id::ID_LEN;
 
 /// Why bytes could not be decoded.
@@ -237,6 +239,25 @@ impl<'a> Decoder<'a> {
 
 /// The bytes of any kind of id.
 pub type RawId = [u8; ID_LEN];
+
+/// Writes an address: 4 or 6, the address, the port.
+pub fn encode_address(encoder: &mut Encoder, address: SocketAddr) {
+    match address.ip() {
+        IpAddr::V4(ip) => encoder.u8(4).raw(&ip.octets()),
+        IpAddr::V6(ip) => encoder.u8(6).raw(&ip.octets()),
+    };
+    encoder.u16(address.port());
+}
+
+/// Reads what [`encode_address`] wrote.
+pub fn decode_address(decoder: &mut Decoder<'_>) -> Result<SocketAddr, DecodeError> {
+    let ip: IpAddr = match decoder.u8("address family")? {
+        4 => decoder.array::<4>("address")?.into(),
+        6 => decoder.array::<16>("address")?.into(),
+        _ => return Err(DecodeError::Invalid { field: "address family", why: "neither 4 nor 6" }),
+    };
+    Ok(SocketAddr::new(ip, decoder.u16("port")?))
+}
 
 #[cfg(test)]
 mod tests {

@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::cert::{check, seal, signed_part};
 use crate::encoding::{DecodeError, Encoder};
 use crate::id::{ClusterId, VaultId};
 use crate::key::{Context, SecretKey};
+use crate::signed::{check, seal, signed_part};
 
 /// Newest format version of such a statement.
 pub const ENDING_VERSION: u16 = 1;

@@ -3,13 +3,15 @@
 use std::net::Ipv6Addr;
 
 use crate::blocks::hash_shard;
-use crate::cert::{DeviceCert, MemberCert, Revocation, Rights, VaultCert};
+use crate::cert::{DeviceCert, Issuer, MemberCert, Revocation, Rights, VaultCert};
 use crate::codec::{Codec, CodecError};
 use crate::ending::Ending;
 use crate::head::{Head, SignedHead, VersionVector};
+use crate::human::Address;
 use crate::id::{ClusterId, DeviceId, Digest, NodeId, StripeId, VaultId};
-use crate::invite::{InviteKind, InviteToken};
+use crate::invite::{Claimed, InviteKind, InviteToken, Opens, ShortToken};
 use crate::key::SecretKey;
+use crate::mandate::{Mandate, Says};
 use crate::member::{MemberRecord, SignedRecord, Statement, Verdict};
 use crate::ring::{Ring, RingEntry, positions};
 use crate::stripe::{Scheme, SchemeError, SignedHeader, StripeHeader};
@@ -50,6 +52,24 @@ fn certificates() {
     assert_vector("vault certificate", VaultCert::issue(&key(1), VaultId([2; 32]), 5, 6).as_bytes());
     assert_vector("device certificate", device_cert().as_bytes());
     assert_vector("revocation", Revocation::issue(&key(1), DeviceId([2; 32]), 6).as_bytes());
+}
+
+#[test]
+fn mandates() {
+    let mandate = Mandate::issue(&key(1), key(2).public().into(), 7, Says::Invites);
+    assert_vector("mandate", mandate.as_bytes());
+    let issuer = Issuer { key: &key(2), mandate: Some(&mandate) };
+    assert_vector("delegated certificate", VaultCert::issue(issuer, VaultId([3; 32]), 5, 6).as_bytes());
+}
+
+#[test]
+fn short_tokens() {
+    let doors = vec![Address::Numeric(([127, 0, 0, 1], 4701).into()), Address::Named("nas".into(), 4701)];
+    let opens = Opens::Cluster { inviter: [2; 8] };
+    let token = ShortToken { opens, cluster: ClusterId([1; 32]), secret: [3; 16], doors };
+    assert_vector("short token", token.to_string().as_bytes());
+    assert_vector("claim", &token.claim(Claimed::Node, NodeId([4; 32]).into(), "attic").claim);
+    assert_vector("sealing key", &*token.sealing_key());
 }
 
 fn member_record() -> SignedRecord {

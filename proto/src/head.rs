@@ -171,7 +171,7 @@ impl Head {
         encoder.u16(HEAD_VERSION).raw(self.cluster.as_bytes()).bytes(self.device.as_bytes());
         self.vector.encode(&mut encoder);
         encoder.u64(self.sweep).raw(self.sweep_hash.as_bytes()).u64(self.created_ms).bytes(&self.root);
-        let bytes = crate::cert::seal(encoder, Context::Head, device);
+        let bytes = crate::signed::seal(encoder, Context::Head, device);
         let id = HeadId(*blake3::hash(&bytes).as_bytes());
         SignedHead { head: self, bytes, id }
     }
@@ -210,7 +210,7 @@ impl SignedHead {
         {
             return Err(DecodeError::Invalid { field: "version vector", why: "a guest names another device's number" });
         }
-        crate::cert::check(&bytes, Context::Head, device.device().into(), "head")?;
+        crate::signed::check(&bytes, Context::Head, device.device().into(), "head")?;
         let id = HeadId(*blake3::hash(&bytes).as_bytes());
         // Copy the bytes: a head lives long, and the buffer that it came in may be far larger.
         let bytes = bytes::Bytes::copy_from_slice(&bytes);

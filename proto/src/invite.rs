@@ -2,6 +2,11 @@
 //!
 //! A token is bech32m text, which detects typos, with the prefix `potnode` or `potvault`. Its holder can redeem it
 //! once. It names the cluster, so that a newcomer can verify its peer. Layout: FORMAT.md, "Invite tokens".
+//!
+//! A [`ShortToken`] admits both at once, through any member, and its secret is never sent.
+
+mod claim;
+mod short;
 
 use std::fmt;
 use std::iter::repeat;
@@ -12,10 +17,11 @@ use std::time::Duration;
 use bech32::primitives::decode::CheckedHrpstring;
 use bech32::{Bech32m, Hrp};
 
+pub use self::claim::{Claim, Claimed};
+pub use self::short::{DOORS, HOST_LIMIT, INVITER_LEN, Opens, ShortToken};
 use crate::clocks::{TOLERANCE, rough};
-use crate::encoding::{DecodeError, Decoder, Encoder};
+use crate::encoding::{DecodeError, Decoder, Encoder, decode_address, encode_address};
 use crate::id::{ClusterId, NodeId};
-use crate::member::{decode_address, encode_address};
 use crate::text::{plain, tokens};
 
 /// Newest format version of a token.
@@ -26,6 +32,8 @@ pub const TOKEN_ADDRESS_LIMIT: usize = 4;
 
 /// Length of a token's secret, in bytes.
 pub const SECRET_LEN: usize = 16;
+
+const RUN_OUT: &str = "this invite has run out: ask for a new one";
 
 /// What a token admits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -53,14 +61,66 @@ pub struct InviteToken {
     pub addresses: Vec<SocketAddr>,
 }
 
+/// An invite in either form.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Invitation {
+    /// For a node or for a vault. Its secret goes to the inviter, which must be dialled.
+    Single(InviteToken),
+    /// For both.
+    Short(ShortToken),
+}
+
+impl Invitation {
+    /// The cluster to join.
+    #[must_use]
+    pub fn cluster(&self) -> ClusterId {
+        match self {
+            Self::Single(token) => token.cluster,
+            Self::Short(token) => token.cluster,
+        }
+    }
+
+    /// See [`InviteToken::run_out`]. A short token does not say when it expires.
+    #[must_use]
+    pub fn run_out(&self, now_s: u64) -> String {
+        match self {
+            Self::Single(token) => token.run_out(now_s),
+            Self::Short(_) => RUN_OUT.into(),
+        }
+    }
+}
+
+impl From<&InviteToken> for Invitation {
+    fn from(token: &InviteToken) -> Self {
+        Self::Single(token.clone())
+    }
+}
+
+impl FromStr for Invitation {
+    type Err = TokenError;
+
+    fn from_str(text: &str) -> Result<Self, TokenError> {
+        match (text.parse(), text.parse::<ShortToken>()) {
+            (Ok(_), Ok(_)) => Err(TokenError::Several),
+            (Ok(token), _) => Ok(Self::Single(token)),
+            (_, Ok(token)) if token.opens == Opens::Device => Err(TokenError::Device),
+            (_, Ok(token)) => Ok(Self::Short(token)),
+            (Err(TokenError::Prefix), Err(error)) | (Err(error), Err(_)) => Err(error),
+        }
+    }
+}
+
 /// Why a text is not a token.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
     /// The text has no token prefix.
     #[error(
-        "an invite token starts with potnode1 or potvault1; one that starts with potdevice1 is for 'potluck vault join'"
+        "an invite token starts with potluck1, potnode1 or potvault1; one that starts with potdevice1 is for 'potluck vault join'"
     )]
     Prefix,
+    /// It is a device's short token.
+    #[error("this token adds a device to a vault: give it to 'potluck vault join'")]
+    Device,
     /// Characters are missing or wrong.
     #[error("the invite token is damaged: copy it again, as a whole")]
     Checksum,
@@ -79,7 +139,7 @@ impl InviteToken {
     pub fn run_out(&self, now_s: u64) -> String {
         let left = Duration::from_secs(self.expires_s.saturating_sub(now_s));
         if left <= TOLERANCE {
-            return "this invite has run out: ask for a new one".into();
+            return RUN_OUT.into();
         }
         format!(
             "this invite has run out by the clock of the node that made it, and is good for {} more by this \

@@ -49,6 +49,10 @@ pub enum Context {
     Ending,
     /// A node's `Whereabouts`.
     Whereabouts,
+    /// A `Mandate`.
+    Mandate,
+    /// A `Claim` to a short token.
+    Claim,
 }
 
 impl Context {
@@ -65,6 +69,8 @@ impl Context {
             Context::Head => b"potluck 1 head\0",
             Context::Ending => b"potluck 1 ending\0",
             Context::Whereabouts => b"potluck 1 whereabouts\0",
+            Context::Mandate => b"potluck 1 mandate\0",
+            Context::Claim => b"potluck 1 claim\0",
         }
     }
 

@@ -3,22 +3,25 @@
 //! Every entry is signed, and merging is commutative, associative and idempotent. Anyone may therefore exchange tables
 //! in any order, any number of times. The table does not say which nodes are *up*: each node observes that itself.
 
+mod delegates;
 mod directions;
 mod labels;
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::fmt;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::cert::{DeviceCert, MemberCert, Revocation, VaultCert, check, seal, signed_part};
-use crate::encoding::{DecodeError, Decoder, Encoder};
+use crate::cert::{DeviceCert, MemberCert, Revocation, VaultCert};
+use crate::encoding::{DecodeError, Encoder, decode_address, encode_address};
 use crate::ending::Ending;
 use crate::id::{ClusterId, DeviceId, Digest, NodeId, VaultId};
 use crate::key::{Context, SecretKey};
+use crate::mandate::Mandate;
 use crate::ring::{Ring, RingEntry};
+use crate::signed::{check, seal, signed_part};
 use crate::vote::{Vote, witnesses};
 use crate::whereabouts::SignedWhereabouts;
 use crate::wire;
@@ -68,25 +71,6 @@ pub struct MemberRecord {
 pub struct SignedRecord {
     record: MemberRecord,
     bytes: Bytes,
-}
-
-/// Writes an address: 4 or 6, the address, the port.
-pub fn encode_address(encoder: &mut Encoder, address: SocketAddr) {
-    match address.ip() {
-        IpAddr::V4(ip) => encoder.u8(4).raw(&ip.octets()),
-        IpAddr::V6(ip) => encoder.u8(6).raw(&ip.octets()),
-    };
-    encoder.u16(address.port());
-}
-
-/// Reads what [`encode_address`] wrote.
-pub fn decode_address(decoder: &mut Decoder<'_>) -> Result<SocketAddr, DecodeError> {
-    let ip: IpAddr = match decoder.u8("address family")? {
-        4 => decoder.array::<4>("address")?.into(),
-        6 => decoder.array::<16>("address")?.into(),
-        _ => return Err(DecodeError::Invalid { field: "address family", why: "neither 4 nor 6" }),
-    };
-    Ok(SocketAddr::new(ip, decoder.u16("port")?))
 }
 
 impl MemberRecord {
@@ -284,6 +268,8 @@ pub struct MemberTable {
     /// Each vault's newest ending statement.
     endings: BTreeMap<VaultId, Ending>,
     whereabouts: BTreeMap<NodeId, Arc<SignedWhereabouts>>,
+    /// By node, and by whether the mandate is an endorsement.
+    mandates: BTreeMap<(NodeId, bool), Mandate>,
 }
 
 /// An entry with a bad signature counts as this many useless entries. An honest table has none.
@@ -312,6 +298,7 @@ impl MemberTable {
             revocations: BTreeMap::new(),
             endings: BTreeMap::new(),
             whereabouts: BTreeMap::new(),
+            mandates: BTreeMap::new(),
         }
     }
 
@@ -422,7 +409,10 @@ impl MemberTable {
         if cert.cluster() != self.cluster {
             return false;
         }
-        let rank = |cert: &VaultCert| (cert.issued_ms(), cert.as_bytes().to_vec());
+        // No delegate overrules the cluster's key, and no dismissed one overrules anybody.
+        let rank = |cert: &VaultCert| {
+            (cert.mandate().is_none(), self.upholds(cert.mandate()), cert.issued_ms(), cert.as_bytes().to_vec())
+        };
         match self.vaults.get(&cert.vault()) {
             Some(old) if rank(old) >= rank(&cert) => false,
             _ => {
@@ -499,8 +489,17 @@ impl MemberTable {
         // Most entries are known already: equal bytes need no signature check.
         let own = self.to_wire();
         let known: BTreeSet<&[u8]> = parts(&own).into_iter().flatten().map(|entry| &entry[..]).collect();
-        let [mut records, mut statements, mut vaults, mut revocations, mut votes, mut endings, mut whereabouts] =
-            parts(table).map(|part| part.iter().filter(|entry| !known.contains(&entry[..])));
+        let [
+            mut records,
+            mut statements,
+            mut vaults,
+            mut revocations,
+            mut votes,
+            mut endings,
+            mut whereabouts,
+            mut mandates,
+        ] = parts(table).map(|part| part.iter().filter(|entry| !known.contains(&entry[..])));
+        let _ = mandates.all(|bytes| goes_on(Mandate::decode(bytes).map(|mandate| self.take_mandate(mandate))));
         let _ = vaults.all(|bytes| goes_on(VaultCert::decode(bytes).map(|cert| self.add_vault(cert))));
         let _ = records.all(|bytes| goes_on(SignedRecord::decode(bytes).map(|record| self.take_record(record))));
         let _ = statements.all(|bytes| goes_on(Statement::decode(bytes).map(|said| self.take_statement(said))));
@@ -539,6 +538,7 @@ impl MemberTable {
             votes: self.votes.values().filter_map(|vote| take(vote.as_bytes())).collect(),
             endings: self.endings.values().filter_map(|ending| take(ending.as_bytes())).collect(),
             whereabouts: self.whereabouts.values().filter_map(|signed| take(&signed.bytes)).collect(),
+            mandates: self.mandates.values().filter_map(|mandate| take(mandate.as_bytes())).collect(),
         }
     }
 
@@ -554,9 +554,10 @@ impl MemberTable {
     pub fn digest(&self) -> Digest {
         let mut hasher = blake3::Hasher::new();
         let table = self.to_wire();
-        let [known @ .., endings, whereabouts] = parts(&table);
-        // Empty endings and whereabouts are skipped, so that versions without them get the same digest.
-        for part in known.into_iter().chain([endings, whereabouts].into_iter().filter(|part| !part.is_empty())) {
+        let [known @ .., endings, whereabouts, mandates] = parts(&table);
+        // The newer parts are skipped if they are empty, so that versions without them get the same digest.
+        let newer = [endings, whereabouts, mandates].into_iter().filter(|part| !part.is_empty());
+        for part in known.into_iter().chain(newer) {
             hasher.update(&(part.len() as u64).to_le_bytes());
             for bytes in part {
                 hasher.update(blake3::hash(bytes).as_bytes());
@@ -598,6 +599,7 @@ impl MemberTable {
         let node = record.node();
         match self.statements.get(&node).map(|statement| statement.verdict) {
             Some(Verdict::Evicted) => Standing::Evicted,
+            _ if self.voids(&record.cert) => Standing::Evicted,
             Some(Verdict::Lost { generation }) if record.generation <= generation => Standing::Lost,
             _ if record.left => Standing::Left,
             _ if votes && self.voted_lost.contains(&node) => Standing::Lost,
@@ -630,15 +632,15 @@ impl MemberTable {
         })
     }
 
-    /// A vault's certificate.
+    /// A vault's certificate, unless a dismissed delegate has signed it.
     #[must_use]
     pub fn vault(&self, vault: &VaultId) -> Option<&VaultCert> {
-        self.vaults.get(vault)
+        self.vaults.get(vault).filter(|cert| self.upholds(cert.mandate()))
     }
 
     /// All vaults.
     pub fn vaults(&self) -> impl Iterator<Item = &VaultCert> {
-        self.vaults.values()
+        self.vaults.values().filter(|cert| self.upholds(cert.mandate()))
     }
 
     /// A vault's newest ending statement.
@@ -661,12 +663,18 @@ impl MemberTable {
     /// Whether the vault has revoked the device's certificate.
     #[must_use]
     pub fn revoked(&self, device: &DeviceCert) -> bool {
-        self.revocations.contains_key(&(device.vault(), device.device()))
+        self.has_revoked(device.vault(), device.device())
+    }
+
+    /// The same by ids.
+    #[must_use]
+    pub fn has_revoked(&self, vault: VaultId, device: DeviceId) -> bool {
+        self.revocations.contains_key(&(vault, device))
     }
 }
 
 /// The entries of a table by kind, in the order in which its digest takes them.
-fn parts(table: &wire::Table) -> [&Vec<Bytes>; 7] {
+fn parts(table: &wire::Table) -> [&Vec<Bytes>; 8] {
     [
         &table.records,
         &table.statements,
@@ -675,6 +683,7 @@ fn parts(table: &wire::Table) -> [&Vec<Bytes>; 7] {
         &table.votes,
         &table.endings,
         &table.whereabouts,
+        &table.mandates,
     ]
 }
 

@@ -170,7 +170,7 @@ impl StripeHeader {
     /// Signs the header with the device key that its certificate names.
     #[must_use]
     pub fn sign(self, device: &SecretKey) -> SignedHeader {
-        let bytes = crate::cert::seal(self.encode_unsigned(), Context::StripeHeader, device);
+        let bytes = crate::signed::seal(self.encode_unsigned(), Context::StripeHeader, device);
         let id = StripeId(*blake3::hash(&bytes).as_bytes());
         SignedHeader { header: self, bytes, id }
     }
@@ -188,7 +188,7 @@ impl SignedHeader {
     /// certificate by its vault, its right to write, and the signature.
     pub fn decode(bytes: bytes::Bytes) -> Result<Self, DecodeError> {
         let header = StripeHeader::read(&bytes, DeviceCert::decode)?;
-        crate::cert::check(&bytes, Context::StripeHeader, header.device.device().into(), "stripe header")?;
+        crate::signed::check(&bytes, Context::StripeHeader, header.device.device().into(), "stripe header")?;
         let id = StripeId(*blake3::hash(&bytes).as_bytes());
         Ok(Self { header, bytes, id })
     }

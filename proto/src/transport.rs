@@ -34,6 +34,7 @@ mod link;
 mod pool;
 mod quic;
 mod rate;
+mod redeem;
 mod relay;
 mod routes;
 mod serve;

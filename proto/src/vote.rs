@@ -6,10 +6,10 @@
 
 use bytes::Bytes;
 
-use crate::cert::{check, seal, signed_part};
 use crate::encoding::{DecodeError, Encoder};
 use crate::id::{ClusterId, NodeId};
 use crate::key::{Context, SecretKey};
+use crate::signed::{check, seal, signed_part};
 
 /// Newest format version of a vote.
 pub const VOTE_VERSION: u16 = 1;

@@ -7,11 +7,11 @@ use std::net::IpAddr;
 
 use bytes::Bytes;
 
-use crate::cert::{check, seal, signed_part};
 use crate::encoding::{DecodeError, Encoder};
 use crate::id::{ClusterId, NodeId};
 use crate::key::{Context, SecretKey};
 use crate::name::NodeName;
+use crate::signed::{check, seal, signed_part};
 pub use crate::wire::reach::Way;
 
 /// Newest format version.
@@ -33,6 +33,8 @@ pub struct Whereabouts {
     pub way: Way,
     /// It relays packets for others.
     pub relays: bool,
+    /// It accepts delegates' certificates, and takes short tokens.
+    pub reads_mandates: bool,
     /// Its host names, each with a port.
     pub names: Vec<(String, u16)>,
     /// What people call it.
@@ -57,7 +59,8 @@ impl Whereabouts {
     pub fn sign(self, cluster: ClusterId, number: u64, key: &SecretKey) -> SignedWhereabouts {
         let (mut encoder, node) = (Encoder::new(), NodeId::from(key.public()));
         encoder.u16(WHEREABOUTS_VERSION).raw(cluster.as_bytes()).raw(node.as_bytes()).u64(number);
-        encoder.u8(self.way as u8).u8(self.relays.into()).varint(self.names.len() as u64);
+        let flags = u8::from(self.relays) | u8::from(self.reads_mandates) << 1;
+        encoder.u8(self.way as u8).u8(flags).varint(self.names.len() as u64);
         self.names.iter().for_each(|(name, port)| _ = encoder.bytes(name.as_bytes()).u16(*port));
         if let Some(name) = &self.name {
             encoder.bytes(name.as_str().as_bytes());
@@ -78,7 +81,8 @@ impl SignedWhereabouts {
         let (cluster, node): (_, NodeId) = (decoder.id("cluster")?, decoder.id("node")?);
         let number = decoder.u64("number")?;
         let way = Way::try_from(i32::from(decoder.u8("way")?)).unwrap_or_default();
-        let relays = decoder.u8("flags")? & 1 != 0;
+        let flags = decoder.u8("flags")?;
+        let (relays, reads_mandates) = (flags & 1 != 0, flags & 2 != 0);
         let names = (0..decoder.count("names", NAMES_LIMIT)?)
             .map(|_| Ok((decoder.text("name", NAME_LIMIT)?.into(), decoder.u16("port")?)))
             .collect::<Result<_, DecodeError>>()?;
@@ -86,7 +90,7 @@ impl SignedWhereabouts {
         let name = decoder.text("name", LIMIT).ok().and_then(|name| NodeName::new(name).ok());
         check(bytes, Context::Whereabouts, node.into(), "whereabouts")?;
         Ok(Self {
-            said: Whereabouts { way, relays, names, name },
+            said: Whereabouts { way, relays, reads_mandates, names, name },
             number,
             cluster,
             node,
@@ -162,11 +166,12 @@ mod tests {
         let said = Whereabouts {
             way: Way::Punched,
             relays: true,
+            reads_mandates: true,
             names: vec![("nas".into(), 0x1234)],
             name: "pi".parse().ok(),
         };
         let signed = said.sign(ClusterId([1; 32]), 7, &key);
-        let tail = [3, 1, 1, 3, b'n', b'a', b's', 0x34, 0x12, 2, b'p', b'i'];
+        let tail = [3, 3, 1, 3, b'n', b'a', b's', 0x34, 0x12, 2, b'p', b'i'];
         let expected = [&[1, 0][..], &[1; 32], &key.public().0, &7u64.to_le_bytes(), &tail].concat();
         assert_eq!(signed.bytes[..signed.bytes.len() - 64], expected);
         assert_eq!(SignedWhereabouts::decode(&signed.bytes).as_ref(), Ok(&signed));

@@ -9,12 +9,12 @@ use crate::encoding::DecodeError;
 mod messages;
 
 pub use messages::{
-    Admin, AdminReply, Alert, AlertReply, CheckShard, CheckShardReply, Code, Error, ExchangeHeads, FetchVault,
+    Admin, AdminReply, Alert, AlertReply, CheckShard, CheckShardReply, Claim, Code, Error, ExchangeHeads, FetchVault,
     FetchVaultReply, FollowSweep, FollowSweepReply, GetShard, GetShardReply, HaveShards, HaveShardsReply, HeadsReply,
-    Hello, Holding, Introduce, Introduced, Knock, Knocked, Margin, Members, MembersReply, Memory, Moved, ProveShard,
-    ProveShardReply, PutShard, PutShardReply, Reach, ReadHeads, Redeem, Redeemed, ReplicaList, Reply, Request, Share,
-    Short, Status, StatusReply, Steps, StoreStatus, Summon, Summoned, Table, VaultBytes, VaultUse, VaultUseReply,
-    WriteHead, admin, reach, reply, request, short,
+    Hello, Holding, Introduce, Introduced, Knock, Knocked, Margin, Members, MembersReply, Memory, Moved, Parcel,
+    ProveShard, ProveShardReply, PutShard, PutShardReply, Reach, ReadHeads, Redeem, Redeemed, ReplicaList, Reply,
+    Request, Share, Short, Status, StatusReply, Steps, StoreStatus, Summon, Summoned, Table, VaultBytes, VaultUse,
+    VaultUseReply, WriteHead, admin, reach, reply, request, short,
 };
 
 /// The protocol versions that this program speaks, oldest and newest.

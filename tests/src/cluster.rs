@@ -13,7 +13,7 @@ use potluck_node::config::{Config, HttpAddress, Settings};
 use potluck_node::core::{RUNNING, running_ms};
 use potluck_node::gate::OperatorGate;
 use potluck_node::identity;
-use potluck_node::join::{Wish, find_again, join};
+use potluck_node::join::{find_again, join};
 use potluck_node::node::Node;
 use potluck_node::parts::{Bind, OpenStore, Parts};
 use potluck_node::store::ShardKey;
@@ -171,9 +171,9 @@ impl SimCluster {
                 self.put_behind_router(ip, ports);
             }
             let bind = self.bind(ip);
-            let wish = Wish { zone: format!("zone-{}", number % zones), capacity: CAPACITY };
+            let zone = &format!("zone-{}", number % zones);
             let mut rng = self.rng(number as u64 + 1);
-            let cert = join(&data, &token, wish, &bind, &mut rng).await?;
+            let cert = join(&data, &token, zone, &bind, &mut rng).await?;
             let disk = self.new_disk();
             self.slots.push(Slot::new(data, ip, disk, cert.node())?);
             self.start(number).await?;

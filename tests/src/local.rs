@@ -8,7 +8,8 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use potluck_node::config::Settings;
 use potluck_node::identity;
-use potluck_node::join::{Wish, join};
+use potluck_node::invites::{Invite, Mark};
+use potluck_node::join::join;
 use potluck_node::node::Node;
 use potluck_node::parts::{Parts, bind_udp, system_clock};
 use potluck_proto::human::{ByteSize, Span};
@@ -57,7 +58,7 @@ impl LocalCluster {
             } else {
                 let token = cluster.invite(InviteKind::Node)?;
                 let bind = bind_udp(SocketAddr::from(([127, 0, 0, 1], 0)));
-                join(&data, &token, Wish::default(), &bind, &mut cluster.rng).await?;
+                join(&data, &token, "", &bind, &mut cluster.rng).await?;
             }
             let config = settings.clone().finish(data)?;
             let parts = Parts::real(&config);
@@ -81,7 +82,7 @@ impl LocalCluster {
         self.rng.fill_bytes(&mut secret);
         let core = self.nodes[0].as_ref().context("the founder does not run")?.core();
         let now_s = system_clock()() / 1000;
-        core.invites.add(&secret, kind, "", 0, now_s + VALID_S, now_s)?;
+        core.invites.add(&[Invite::new(Mark::of_secret(&secret), kind, "", 0, now_s + VALID_S)], now_s)?;
         Ok(InviteToken {
             kind,
             cluster: core.identity.cert.cluster(),

@@ -2,6 +2,8 @@
 //!
 //! A token holds a device's key, its certificate and the content keys, but not the vault's secret. Its holder can
 //! neither admit other devices nor change its own rights. Layout: FORMAT.md, "Device token".
+//!
+//! A *parcel* is a token sealed for a [`ShortToken`], which then stands in for it.
 
 use std::fmt;
 use std::str::FromStr;
@@ -9,13 +11,15 @@ use std::str::FromStr;
 use bech32::primitives::decode::CheckedHrpstring;
 use bech32::{Hrp, NoChecksum};
 use potluck_proto::cert::{CERT_LIMIT, DeviceCert, VaultCert};
-use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
+use potluck_proto::encoding::{DecodeError, Decoder, Encoder, decode_address, encode_address};
+use potluck_proto::human::Address;
 use potluck_proto::id::{ClusterId, DeviceId};
+use potluck_proto::invite::{Opens, SECRET_LEN, ShortToken};
 use potluck_proto::key::SecretKey;
-use potluck_proto::member::{decode_address, encode_address};
 use potluck_proto::text::{plain, tokens};
 use zeroize::Zeroizing;
 
+use super::cipher::{self, NONCE_LEN};
 use super::keys::VaultKeys;
 use super::sheet::{ADDRESSES_LIMIT, NODES_LIMIT, SheetNode};
 
@@ -46,7 +50,9 @@ pub struct DeviceToken {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DeviceTokenError {
     /// It does not start like one.
-    #[error("a device token starts with {PREFIX}1; one that starts with potvault1 is for 'potluck vault create'")]
+    #[error(
+        "a device token starts with potluck1 or {PREFIX}1; one that starts with potvault1 is for 'potluck vault create'"
+    )]
     Prefix,
     /// The text contains several tokens.
     #[error("there are several device tokens: give only this machine's")]
@@ -64,6 +70,34 @@ impl DeviceToken {
     #[must_use]
     pub fn cluster(&self) -> ClusterId {
         self.vault_cert.cluster()
+    }
+
+    /// The short token that opens this one's parcel. A device always has the same secret.
+    #[must_use]
+    pub fn short(&self, doors: Vec<Address>) -> ShortToken {
+        let secret = Zeroizing::new(blake3::derive_key("potluck 2026 token 1 device secret", &*self.device.seed()));
+        ShortToken {
+            opens: Opens::Device,
+            cluster: self.cluster(),
+            secret: secret.as_chunks::<SECRET_LEN>().0[0],
+            doors,
+        }
+    }
+
+    /// Seals it into a parcel. `nonce` must be random. `None` if the cipher fails.
+    #[must_use]
+    pub fn seal(&self, nonce: [u8; NONCE_LEN]) -> Option<Vec<u8>> {
+        let mut text = Zeroizing::new(self.to_string().into_bytes());
+        let tag = cipher::encrypt(&self.short(Vec::new()).sealing_key(), nonce, &[], &mut text).ok()?;
+        Some([&nonce[..], &text, &tag].concat())
+    }
+
+    /// Opens a parcel; `None` if it was not sealed for this short token.
+    #[must_use]
+    pub fn unseal(short: &ShortToken, parcel: &[u8]) -> Option<Self> {
+        let (nonce, sealed) = parcel.split_first_chunk()?;
+        let text = Zeroizing::new(cipher::decrypt(&short.sealing_key(), *nonce, &[], sealed).ok()?);
+        str::from_utf8(&text).ok()?.parse().ok()
     }
 }
 
@@ -198,6 +232,19 @@ mod tests {
         assert_eq!(text[..text.len() - 8].parse::<DeviceToken>().unwrap_err(), DeviceTokenError::Checksum);
         assert_eq!("potvault1qq".parse::<DeviceToken>().unwrap_err(), DeviceTokenError::Prefix);
         assert_eq!("potdevice1".parse::<DeviceToken>().unwrap_err(), DeviceTokenError::Checksum);
+    }
+
+    #[test]
+    fn a_parcel_opens_only_whole_and_with_its_own_short_token() {
+        let (token, doors) = (token(), Vec::new);
+        let (short, parcel) = (token.short(doors()), token.seal([1; NONCE_LEN]).unwrap());
+        assert_eq!(DeviceToken::unseal(&short, &parcel).unwrap().to_string(), token.to_string());
+        assert!(!parcel.windows(PREFIX.len()).any(|bytes| bytes == PREFIX.as_bytes()));
+        let other = DeviceToken { device: SecretKey::from_seed(&[6; 32]), ..token }.short(doors());
+        assert!(DeviceToken::unseal(&other, &parcel).is_none());
+        for len in [0, NONCE_LEN, parcel.len() - 1] {
+            assert!(DeviceToken::unseal(&short, &parcel[..len]).is_none());
+        }
     }
 
     /// Golden: FORMAT.md, "Device token".

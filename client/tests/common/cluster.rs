@@ -12,7 +12,8 @@ use potluck::vault::path;
 use potluck::vault::sheet::RecoverySheet;
 use potluck_node::config::{HttpAddress, Settings};
 use potluck_node::identity;
-use potluck_node::join::{Wish, join};
+use potluck_node::invites::{Invite, Mark};
+use potluck_node::join::join;
 use potluck_node::membership::View;
 use potluck_node::node::Node;
 use potluck_node::parts::{Parts, bind_udp, system_clock};
@@ -56,7 +57,7 @@ impl Cluster {
             } else {
                 let token = cluster.invite(InviteKind::Node, index as u64);
                 let mut rng = rng(100 + index as u64);
-                join(&data, &token, Wish::default(), &bind_udp(local), &mut rng).await.unwrap();
+                join(&data, &token, "", &bind_udp(local), &mut rng).await.unwrap();
             }
             let settings = Settings {
                 listen: Some(local),
@@ -105,7 +106,7 @@ impl Cluster {
         let mut secret = [0; 16];
         rng(1000 + seed).fill_bytes(&mut secret);
         let now_s = system_clock()() / 1000;
-        core.invites.add(&secret, kind, "", 0, now_s + 3600, now_s).unwrap();
+        core.invites.add(&[Invite::new(Mark::of_secret(&secret), kind, "", 0, now_s + 3600)], now_s).unwrap();
         InviteToken {
             kind,
             cluster: core.identity.cert.cluster(),

@@ -1,4 +1,4 @@
-//! The cluster key as 24 words (BIP-39). `init` shows them, and `restore-key` reads them.
+//! The cluster key as 24 words (BIP-39). `init` and `show-key` show them, and `restore-key` reads them.
 
 use std::io::{self, IsTerminal, Write};
 use std::path::Path;
@@ -7,11 +7,8 @@ use anyhow::Context;
 use potluck_proto::key::SecretKey;
 use potluck_proto::text::{Text, phrase};
 
-use super::DONE;
+use super::{DONE, INPUT_LIMIT};
 use crate::identity;
-
-/// Longest input accepted, in bytes.
-const INPUT_LIMIT: u64 = 64 << 10;
 
 /// Prints the words, numbered.
 pub(super) fn show(key: &SecretKey) -> anyhow::Result<()> {
@@ -22,12 +19,10 @@ pub(super) fn show(key: &SecretKey) -> anyhow::Result<()> {
         let numbered = line.iter().enumerate().map(|(column, word)| format!("{:>2} {word:<10}", row * 6 + column + 1));
         text.push_str(&format!("  {}\n", numbered.collect::<Vec<_>>().join(" ").trim_end()));
     }
-    // A closed pipe is an error here, because the words are shown only once.
+    // A closed pipe is an error here, because nothing else asks for the words to be written down.
     let mut out = io::stdout().lock();
     let shown = out.write_all(text.as_bytes()).and_then(|()| out.flush());
-    shown.context(
-        "the words of the cluster's key could not be shown: remove the data folder and create the cluster again",
-    )
+    shown.context("the words of the cluster's key could not be shown: 'potluck node show-key' shows them")
 }
 
 /// Reads the words and gives the node the key.

@@ -17,6 +17,12 @@ const STALL: Duration = Duration::from_secs(60);
 
 pub(super) async fn leave(args: LeaveArgs) -> anyhow::Result<u8> {
     let operator = Operator::connect(&args.own.data)?;
+    if args.dry_run {
+        let why = operator.admin(admin::Kind::Weigh(admin::Leave {})).await?.text;
+        anyhow::ensure!(why.is_empty(), why);
+        say!("Enough other nodes remain for the shards of this one.");
+        return Ok(DONE);
+    }
     let reply = operator.admin(admin::Kind::Leave(admin::Leave {})).await?;
     if !reply.text.is_empty() {
         eprintln!("{}.", reply.text);

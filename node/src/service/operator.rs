@@ -1,4 +1,4 @@
-//! Calls about membership: invites and their redemption, vault recovery, and the operator's commands.
+//! The operator's commands.
 //!
 //! Holding the node's key makes a caller the operator: the command line connects to the node as that same node.
 
@@ -6,32 +6,22 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt};
-use potluck_proto::cert::{MemberCert, VaultCert};
+use potluck_proto::cert::VaultCert;
 use potluck_proto::ending::Ending;
 use potluck_proto::human::rough;
-use potluck_proto::id::{ClusterId, NodeId, VaultId};
-use potluck_proto::invite::{InviteKind, InviteToken, SECRET_LEN};
-use potluck_proto::key::{PublicKey, SecretKey};
-use potluck_proto::member::{Statement, Verdict};
-use potluck_proto::transport::{Caller, Role};
+use potluck_proto::id::{NodeId, VaultId};
+use potluck_proto::key::SecretKey;
+use potluck_proto::member::{SignedRecord, Standing, Statement, Verdict};
+use potluck_proto::transport::Caller;
 use potluck_proto::wire::{self, Code, admin, reply, request};
-use rand::Rng;
 
+use super::admission;
 use crate::core::Core;
-use crate::identity;
-use crate::invites::usual_limit;
-use crate::join::why;
-use crate::{reach, zone};
-
-/// Timeout for forwarding an invite to the inviter.
-const FORWARD_DEADLINE: std::time::Duration = std::time::Duration::from_secs(10);
+use crate::reach;
 
 /// Timeout for asking a node for a vault's usage, and how many nodes are asked at once.
 const USE_DEADLINE: std::time::Duration = std::time::Duration::from_secs(2);
 const ASKED_AT_ONCE: usize = 64;
-
-/// Longest validity of an invite.
-const VALID_LIMIT_S: u64 = 366 * 86_400;
 
 /// Most stripes checked when a node begins to leave, so that its operator gets an answer in seconds.
 const LEAVE_SCAN: usize = 100_000;
@@ -39,108 +29,11 @@ const LEAVE_SCAN: usize = 100_000;
 /// Stripes per batch of that check.
 const LEAVE_PAGE: usize = 1024;
 
-fn foreign(cluster: ClusterId) -> wire::Error {
-    let message = format!("this node belongs to cluster {}, the token to another", cluster.short());
-    wire::Error::new(Code::ForeignCluster, message)
-}
-
-fn check_cluster(core: &Core, cluster: &Bytes) -> Result<(), wire::Error> {
-    let own = core.membership.view().table.cluster();
-    if own.as_bytes()[..] == cluster[..] { Ok(()) } else { Err(foreign(own)) }
-}
-
 fn cluster_key(core: &Core) -> Result<&SecretKey, wire::Error> {
     core.identity.cluster_key.as_ref().ok_or_else(|| {
         let message = "only the node that founded the cluster has its key: run this there";
         wire::Error::new(Code::Forbidden, message)
     })
-}
-
-pub(super) async fn redeem(
-    core: &Arc<Core>,
-    caller: &Caller,
-    call: wire::Redeem,
-) -> Result<wire::Redeemed, wire::Error> {
-    check_cluster(core, &call.cluster)?;
-    let inviter: NodeId = wire::id("inviter", &call.inviter)?;
-    let key: PublicKey = match (&caller.role, call.for_key.is_empty()) {
-        (_, true) => caller.key,
-        (Role::Node(_), false) => wire::id("key", &call.for_key)?,
-        (_, false) => return Err(wire::Error::new(Code::Forbidden, "only members forward invites")),
-    };
-    if inviter != core.identity.node() {
-        return forward(core, inviter, wire::Redeem { for_key: Bytes::copy_from_slice(&key.0), ..call }).await;
-    }
-    let cluster_key = cluster_key(core)?.clone();
-    let now_ms = (core.clock)();
-    let kind = if call.vault { InviteKind::Vault } else { InviteKind::Node };
-    let shared = core.clone();
-    let redeemed = core.executor.run(move || {
-        let cert = shared.invites.redeem(&call.secret, kind, key, now_ms / 1000, |invite, all| match kind {
-            InviteKind::Node => {
-                let node = NodeId::from(key);
-                let zone = match (invite.zone.as_str(), call.zone.as_str()) {
-                    ("", "") => identity::default_zone(node),
-                    ("", named) | (named, _) => {
-                        let view = shared.membership.view();
-                        let known = view.table.members().map(|record| record.cert.zone().into());
-                        let given = all.iter().filter_map(|other| other.zone_given());
-                        zone::spelling(named, &known.chain(given).collect::<Vec<_>>())
-                    }
-                };
-                let offered =
-                    || shared.membership.view().table.members().map(|record| record.weight()).collect::<Vec<_>>();
-                let limit = if invite.bytes > 0 { invite.bytes } else { usual_limit(offered()) };
-                MemberCert::issue(&cluster_key, node, &zone, limit, now_ms).as_bytes().to_vec()
-            }
-            InviteKind::Vault => {
-                VaultCert::issue(&cluster_key, VaultId::from(key), invite.bytes, now_ms).as_bytes().to_vec()
-            }
-        })?;
-        if kind == InviteKind::Vault {
-            shared.membership.learn_vault(VaultCert::decode(&cert)?);
-            if let Err(error) = shared.membership.persist() {
-                tracing::error!(%error, "the member table cannot be written to disk");
-                return Err(wire::Error::new(Code::Internal, "the inviting node cannot write to its disk"));
-            }
-        }
-        Ok(cert)
-    });
-    let cert = redeemed.await.map_err(|error| wire::Error::new(Code::Internal, error.to_string()))??;
-    tracing::info!(key = %NodeId::from(key).short(), ?kind, "an invite was redeemed");
-    Ok(wire::Redeemed { cert: cert.into(), table: Some(core.membership.view().table.to_wire()) })
-}
-
-/// Forwards an invite to the member that made it.
-async fn forward(core: &Core, inviter: NodeId, call: wire::Redeem) -> Result<wire::Redeemed, wire::Error> {
-    let peer = core.membership.view().peer(&inviter).ok_or_else(|| {
-        wire::Error::new(Code::InviteUnknown, "the node that made this invite is not known here: ask for a new one")
-    })?;
-    match core.endpoint.call(&peer, request::Kind::Redeem(call), Vec::new(), FORWARD_DEADLINE).await {
-        Ok((reply::Kind::Redeemed(redeemed), _)) => Ok(redeemed),
-        Ok(_) => Err(wire::Error::new(Code::Internal, "the inviter sent an unexpected reply")),
-        Err(potluck_proto::transport::CallError::Refused(error)) => Err(error),
-        Err(error) => {
-            let message =
-                format!("the node that made this invite is not reachable now ({}): try again later", why(&error));
-            Err(wire::Error::new(Code::Overloaded, message))
-        }
-    }
-}
-
-/// Gives a stranger that connects with a vault's key the certificate and table that recovery needs.
-pub(super) fn fetch_vault(
-    core: &Core,
-    caller: &Caller,
-    call: &wire::FetchVault,
-) -> Result<wire::FetchVaultReply, wire::Error> {
-    check_cluster(core, &call.cluster)?;
-    let view = core.membership.view();
-    let vault = VaultId::from(caller.key);
-    let cert = view.table.vault(&vault).ok_or_else(|| {
-        wire::Error::new(Code::NotFound, "this cluster does not know a vault with this key: are the words right?")
-    })?;
-    Ok(wire::FetchVaultReply { vault_cert: cert.as_bytes().clone(), table: Some(view.table.to_wire()) })
 }
 
 pub(super) async fn admin(
@@ -152,7 +45,10 @@ pub(super) async fn admin(
         return Err(wire::Error::new(Code::Forbidden, "only the node's own operator may do that"));
     }
     match call.kind {
-        Some(admin::Kind::Invite(invite)) => make_invite(core, invite).await,
+        Some(admin::Kind::Invite(invite)) => admission::invite(core, invite).await,
+        Some(admin::Kind::Delegate(state)) => delegate(core, wire::id("node", &state.node)?).await,
+        Some(admin::Kind::Dismiss(state)) => dismiss(core, wire::id("node", &state.node)?).await,
+        Some(admin::Kind::Weigh(_)) => Ok(weigh(core).await),
         Some(admin::Kind::Leave(_)) => leave(core).await,
         Some(admin::Kind::Lost(state)) => declare(core, &state, true).await,
         Some(admin::Kind::Evict(state)) => declare(core, &state, false).await,
@@ -168,53 +64,29 @@ pub(super) async fn admin(
     }
 }
 
-async fn make_invite(core: &Arc<Core>, invite: admin::Invite) -> Result<wire::AdminReply, wire::Error> {
-    cluster_key(core)?;
-    let kind = if invite.vault { InviteKind::Vault } else { InviteKind::Node };
-    let bytes = if invite.vault { invite.quota } else { invite.capacity };
-    if invite.zone.len() > potluck_proto::cert::ZONE_LIMIT {
-        return Err(wire::Error::new(Code::BadRequest, "the zone's name is too long"));
-    }
-    let mut secret = [0; SECRET_LEN];
-    core.rng().fill_bytes(&mut secret);
-    let now_s = (core.clock)() / 1000;
-    let expires_s = now_s + invite.valid_for_s.clamp(1, VALID_LIMIT_S);
-    let view = core.membership.view();
-    let addresses = view.table.record(&view.me).map(|record| record.addresses.clone()).unwrap_or_default();
-    let token = InviteToken {
-        kind,
-        cluster: view.table.cluster(),
-        inviter: view.me,
-        secret,
-        expires_s,
-        addresses: addresses.into_iter().take(potluck_proto::invite::TOKEN_ADDRESS_LIMIT).collect(),
-    };
-    let shared = core.clone();
-    let added = core.executor.run(move || shared.invites.add(&secret, kind, &invite.zone, bytes, expires_s, now_s));
-    match added.await {
-        Ok(Ok(())) => Ok(wire::AdminReply { token: token.to_string(), ..Default::default() }),
-        Ok(Err(error)) => Err(wire::Error::new(Code::Internal, error.to_string())),
-        Err(error) => Err(wire::Error::new(Code::Internal, error.to_string())),
-    }
-}
-
 /// Starts leaving. The reply's text warns of anything that will keep the node from becoming empty.
 async fn leave(core: &Arc<Core>) -> Result<wire::AdminReply, wire::Error> {
     core.leave().await.map_err(|error| {
         let message = format!("this node cannot write to its disk that it is leaving, so it stays ({error})");
         wire::Error::new(Code::Internal, message)
     })?;
+    Ok(weigh(core).await)
+}
+
+/// The reply's text names anything that would keep this node from becoming empty.
+async fn weigh(core: &Arc<Core>) -> wire::AdminReply {
     let shared = core.clone();
     let text = match core.executor.run(move || too_wide(&shared)).await {
         Ok(text) => text.unwrap_or_default(),
         Err(error) => format!("cannot check whether all shards have somewhere to go: {error}"),
     };
-    Ok(wire::AdminReply { text, ..Default::default() })
+    wire::AdminReply { text, ..Default::default() }
 }
 
 /// A warning about stripes with more shards than there are nodes left; `None` if the first [`LEAVE_SCAN`] have none.
 fn too_wide(core: &Core) -> Option<String> {
-    let left = core.membership.view().ring.len();
+    let view = core.membership.view();
+    let left = view.ring.len() - usize::from(view.ring.contains(&view.me));
     let (mut after, mut seen, mut wide, mut widest) = (None, 0, 0_usize, 0);
     while seen < LEAVE_SCAN {
         let page = core.store.stripes(after, LEAVE_PAGE);
@@ -259,9 +131,44 @@ async fn declare(core: &Arc<Core>, state: &admin::State, lost: bool) -> Result<w
     } else {
         Verdict::Evicted
     };
+    if !lost {
+        core.membership.merge(&view.table.dismissal(cluster_key(core)?, node));
+    }
     core.membership.state(Statement::issue(cluster_key(core)?, node, verdict, (core.clock)()));
     keep_table(core).await?;
     Ok(wire::AdminReply { text: if lost { "lost".into() } else { "evicted".into() }, ..Default::default() })
+}
+
+/// Lets a member invite, once every member can read its certificates.
+async fn delegate(core: &Arc<Core>, node: NodeId) -> Result<wire::AdminReply, wire::Error> {
+    let (key, view) = (cluster_key(core)?, core.membership.view());
+    if view.table.standing(&node) != Some(Standing::Member) {
+        return Err(wire::Error::new(Code::NotFound, "that node is no member of this cluster"));
+    }
+    let labels = view.table.labels();
+    let is_old = |other: &NodeId| *other != view.me && !view.table.reads_mandates(other);
+    let old = view.table.members().map(SignedRecord::node).filter(is_old);
+    let old: Vec<&str> = old.filter_map(|other| labels.get(&other)).map(String::as_str).collect();
+    if !old.is_empty() {
+        let message = format!(
+            "nothing was changed, because these nodes would refuse its guests: {}. Upgrade and restart them first",
+            old.join(", ")
+        );
+        return Err(wire::Error::new(Code::UnsupportedVersion, message));
+    }
+    core.membership.merge(&view.table.delegation(key, node));
+    keep_table(core).await.map(|()| wire::AdminReply::default())
+}
+
+/// Takes the right to invite back. The nodes and vaults that this node knows of stay.
+async fn dismiss(core: &Arc<Core>, node: NodeId) -> Result<wire::AdminReply, wire::Error> {
+    core.membership.informed().await;
+    let (key, view) = (cluster_key(core)?, core.membership.view());
+    if view.table.mandate(&node).is_none() {
+        return Err(wire::Error::new(Code::BadRequest, "that node has no right to invite"));
+    }
+    core.membership.merge(&view.table.dismissal(key, node));
+    keep_table(core).await.map(|()| wire::AdminReply::default())
 }
 
 /// Changes a vault's quota by issuing a new certificate, which replaces the old one on every node.

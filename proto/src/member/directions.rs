@@ -1,10 +1,12 @@
 //! How to reach a member, derived from the table's records and whereabouts. Nothing here dials.
 
 use super::{MemberTable, SignedRecord};
+use crate::human::Address;
 use crate::id::NodeId;
+use crate::invite::{DOORS, HOST_LIMIT};
 use crate::transport::{Directions, Peer};
 use crate::vote::witnesses;
-use crate::whereabouts::{GO_BETWEENS, SignedWhereabouts, Way, is_global_ipv4};
+use crate::whereabouts::{GO_BETWEENS, SignedWhereabouts, Way, is_global, is_global_ipv4};
 
 impl MemberTable {
     /// How a node says that it is reached.
@@ -37,6 +39,38 @@ impl MemberTable {
         };
         open.sort_by_cached_key(|other| (!is_up(other), !has_ipv4(other), !self.relays(other)));
         open
+    }
+
+    /// The addresses for a short token. Its holder has no go-between yet, so open members come first, and `own` before
+    /// others. If only one member is open, the second address is for a newcomer in the same house.
+    #[must_use]
+    pub fn doors(&self, own: Option<NodeId>, is_up: impl Fn(&NodeId) -> bool) -> Vec<(NodeId, Address)> {
+        let serves = |node: &NodeId| Some(*node) == own || (is_up(node) && self.reads_mandates(node));
+        let mut nodes: Vec<NodeId> = self.members().map(SignedRecord::node).filter(serves).collect();
+        nodes.sort_by_key(|node| (!self.way(node).is_open(), Some(*node) != own));
+        let Some(first) = nodes.first().copied() else { return Vec::new() };
+        let is_local = |(_, at): &(NodeId, Address)| matches!(at, Address::Numeric(at) if !is_global(at.ip()));
+        let best = |node: &NodeId| self.places(*node).into_iter().next();
+        let open = nodes.iter().skip(1).filter(|node| self.way(node).is_open()).filter_map(best);
+        let house = self.places(own.unwrap_or(first)).into_iter().filter(is_local);
+        let mut doors = Vec::new();
+        let rest = self.places(first).into_iter().chain(nodes.iter().filter_map(best));
+        for door in best(&first).into_iter().chain(open).chain(house).chain(rest) {
+            if doors.len() < DOORS && !doors.contains(&door) {
+                doors.push(door);
+            }
+        }
+        doors
+    }
+
+    /// A node's short names, which outlast addresses, then its addresses by how many can use them.
+    fn places(&self, node: NodeId) -> Vec<(NodeId, Address)> {
+        let mut addresses = self.peer(&node).map(|peer| peer.addresses).unwrap_or_default();
+        addresses.sort_by_key(|at| (!is_global_ipv4(at.ip()), !is_global(at.ip())));
+        let names = self.whereabouts(&node).into_iter().flat_map(|signed| &signed.said.names);
+        let names = names.filter(|(host, _)| host.len() <= HOST_LIMIT);
+        let names = names.filter_map(|(host, port)| Address::read(host, *port).ok());
+        names.chain(addresses.into_iter().map(Address::Numeric)).map(|place| (node, place)).collect()
     }
 
     /// What the transport has to know to reach a node. A released node has no whereabouts, and is only dialled.

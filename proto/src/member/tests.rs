@@ -245,3 +245,69 @@ fn tables_agree_on_a_device_that_was_revoked_twice() {
     assert_ne!(digest(&[5]), digest(&[6]));
     assert_eq!(digest(&[5, 6]), digest(&[6, 5]));
 }
+
+/// What the delegate with key 2 signs under this mandate: node `number`, and a vault with the same id.
+fn admitted_by(mandate: &Mandate, number: u8, quota: u64) -> wire::Table {
+    let (delegate, key) = (node(2), node(number));
+    let issuer = crate::cert::Issuer { key: &delegate, mandate: Some(mandate) };
+    let cert = MemberCert::issue(issuer, key.public().into(), "attic", 0, 0);
+    let record = MemberRecord { cert, ..(*record(number, 1)).clone() }.sign(&key);
+    let vault = VaultCert::issue(issuer, key.public().into(), quota, quota);
+    wire::Table { records: vec![record.bytes], vaults: vec![vault.as_bytes().clone()], ..Default::default() }
+}
+
+#[test]
+fn a_dismissed_delegate_keeps_its_guests_and_gets_no_more_in() {
+    let (mut founder, delegate) = (empty(), NodeId::from(node(2).public()));
+    let delegation = founder.delegation(&cluster(), delegate);
+    founder.merge(&delegation);
+    let mandate = founder.mandate(&delegate).unwrap().clone();
+    let before = admitted_by(&mandate, 3, 10);
+    founder.merge(&before);
+    let dismissal = founder.dismissal(&cluster(), delegate);
+    let (after, meddling) = (admitted_by(&mandate, 4, 10), admitted_by(&mandate, 3, 99));
+    let meddling = wire::Table { records: Vec::new(), ..meddling };
+    let mut news = [delegation, before, dismissal, after, meddling];
+    let mut digests = BTreeSet::new();
+    for turn in 0..2 * news.len() {
+        if turn == news.len() {
+            news.reverse()
+        } else {
+            news.rotate_left(1)
+        }
+        let mut table = empty();
+        news.iter().for_each(|part| _ = table.merge(part));
+        digests.insert(table.digest());
+        // A new mandate does not revive what was signed under the old one.
+        for _ in 0..2 {
+            let seen = [3, 4]
+                .map(|number| node(number).public())
+                .map(|key| (table.standing(&key.into()).unwrap(), table.vault(&key.into()).map(VaultCert::quota)));
+            assert_eq!(seen, [(Standing::Member, Some(10)), (Standing::Evicted, None)], "order {turn}");
+            table.merge(&table.delegation(&cluster(), delegate));
+        }
+    }
+    assert_eq!(digests.len(), 1);
+}
+
+#[test]
+fn a_token_names_doors_that_a_stranger_can_open() {
+    use crate::whereabouts::{Way, Whereabouts};
+    let doors = |members: &[(Way, bool, &[&str])]| {
+        let mut table = empty();
+        for (number, (way, reads_mandates, addresses)) in (2..).zip(members) {
+            let addresses = addresses.iter().map(|address| address.parse().unwrap()).collect();
+            table.add_record(MemberRecord { addresses, ..(*record(number, 1)).clone() }.sign(&node(number)));
+            let said = Whereabouts { way: *way, reads_mandates: *reads_mandates, ..Default::default() };
+            table.add_whereabouts(said.sign(table.cluster(), 1, &node(number)));
+        }
+        let doors = table.doors(Some(node(2).public().into()), |_| true);
+        doors.iter().map(|(_, address)| address.to_string()).collect::<Vec<_>>()
+    };
+    let home: &[&str] = &["192.168.0.2:1", "[2001:db8::2]:1", "203.0.113.2:1"];
+    let other: &[&str] = &["203.0.113.3:1"];
+    assert_eq!(doors(&[(Way::Direct, true, home)]), ["203.0.113.2:1", "192.168.0.2:1"]);
+    assert_eq!(doors(&[(Way::Direct, true, home), (Way::Direct, true, other)]), ["203.0.113.2:1", "203.0.113.3:1"]);
+    assert_eq!(doors(&[(Way::Punched, true, home), (Way::Direct, true, other)]), ["203.0.113.3:1", "192.168.0.2:1"]);
+    assert_eq!(doors(&[(Way::Nobody, true, home), (Way::Direct, false, other)]), ["203.0.113.2:1", "192.168.0.2:1"]);
+}

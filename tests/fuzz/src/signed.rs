@@ -6,7 +6,8 @@ use potluck_proto::cert::{DeviceCert, MemberCert, Revocation, VaultCert};
 use potluck_proto::ending::Ending;
 use potluck_proto::head::SignedHead;
 use potluck_proto::id::StripeId;
-use potluck_proto::invite::InviteToken;
+use potluck_proto::invite::{Claim, Invitation};
+use potluck_proto::mandate::Mandate;
 use potluck_proto::member::{SignedRecord, Statement};
 use potluck_proto::replica::Replica;
 use potluck_proto::stripe::SignedHeader;
@@ -28,6 +29,8 @@ pub fn run(data: &[u8]) {
     let _ = Revocation::decode(data);
     let _ = SignedRecord::decode(data);
     let _ = Statement::decode(data);
+    let _ = Mandate::decode(data);
+    let _ = Claim::decode(data);
     let _ = Vote::decode(data);
     let _ = Ending::decode(data);
     let _ = SignedWhereabouts::decode(data);
@@ -40,6 +43,6 @@ pub fn run(data: &[u8]) {
     }
     let _ = BlockTree::from_bytes(data, data.len() as u64);
     if let Ok(text) = std::str::from_utf8(data) {
-        let _ = text.parse::<InviteToken>();
+        let _ = text.parse::<Invitation>();
     }
 }

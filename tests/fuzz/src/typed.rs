@@ -10,7 +10,7 @@ use potluck::vault::token::DeviceToken;
 use potluck_node::config::Settings;
 use potluck_node::simulate::Trace;
 use potluck_proto::human::{Address, ByteSize, NODE_PORT, Percent, Span};
-use potluck_proto::invite::InviteToken;
+use potluck_proto::invite::{InviteToken, ShortToken};
 use potluck_proto::text::{self, Text};
 
 /// Most characters of a message, however long the input is.
@@ -28,6 +28,9 @@ pub fn run(data: &[u8]) {
     taken(whole.parse::<RecoverySheet>());
     taken(whole.parse::<DeviceToken>());
     reads_back::<InviteToken>(&whole);
+    if let Some(token) = taken(whole.parse::<ShortToken>()) {
+        assert_eq!(token.to_string().parse::<ShortToken>().map(|again| again.secret), Ok(token.secret));
+    }
     if let Some(settings) = taken(whole.parse::<Settings>()) {
         taken(settings.finish("data".into()));
     }

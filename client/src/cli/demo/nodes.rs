@@ -9,7 +9,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, bail};
 use potluck_node::config::{Config, HttpAddress, Settings};
 use potluck_node::identity;
-use potluck_node::join::{Wish, join};
+use potluck_node::invites::{Invite, Mark};
+use potluck_node::join::join;
 use potluck_node::node::Node;
 use potluck_node::parts::{Parts, TRACES, bind_udp, system_clock};
 use potluck_node::store::segments::disk::STORE_FOLDER;
@@ -124,9 +125,8 @@ impl Nodes {
                 identity::found(&data, Some(zone), system_clock()(), &mut self.rng)?.1
             } else {
                 let token = self.invite(InviteKind::Node)?;
-                let wish = Wish { zone: zone.into(), capacity: 0 };
                 let bind = bind_udp(SocketAddr::from(([127, 0, 0, 1], 0)));
-                join(&data, &token, wish, &bind, &mut self.rng).await?
+                join(&data, &token, zone, &bind, &mut self.rng).await?
             };
             let mut config = self.settings().finish(data)?;
             config.name = Some(NodeName::new(name)?);
@@ -170,7 +170,7 @@ impl Nodes {
         let founder = self.members.first().and_then(|member| member.node.as_ref());
         let core = founder.context("the founder is down")?.core();
         let now_s = system_clock()() / 1000;
-        core.invites.add(&secret, kind, "", 0, now_s + INVITE_S, now_s)?;
+        core.invites.add(&[Invite::new(Mark::of_secret(&secret), kind, "", 0, now_s + INVITE_S)], now_s)?;
         Ok(InviteToken {
             kind,
             cluster: core.identity.cert.cluster(),

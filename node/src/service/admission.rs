@@ -1,0 +1,218 @@
+//! The calls that let a stranger in: invites, claims, parcels and recovery.
+//!
+//! Only the node that made an invite redeems it. Other members forward to that node.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use potluck_proto::cert::{Issuer, MemberCert, VaultCert, ZONE_LIMIT};
+use potluck_proto::id::{NodeId, VaultId};
+use potluck_proto::invite::{
+    Claim, Claimed, INVITER_LEN, InviteKind, InviteToken, Opens, SECRET_LEN, ShortToken, TOKEN_ADDRESS_LIMIT,
+};
+use potluck_proto::key::PublicKey;
+use potluck_proto::member::{MemberTable, SignedRecord};
+use potluck_proto::transport::{CallError, Caller, Role};
+use potluck_proto::wire::{self, Code, admin, reply, request};
+use rand::Rng;
+
+use crate::core::Core;
+use crate::invites::{Invite, Mark, usual_limit};
+use crate::join::why;
+use crate::{identity, zone};
+
+/// Timeout for forwarding an invite to the inviter.
+const FORWARD_DEADLINE: Duration = Duration::from_secs(10);
+
+/// Longest validity of an invite.
+const VALID_LIMIT_S: u64 = 366 * 86_400;
+
+fn check_cluster(core: &Core, cluster: &[u8]) -> Result<(), wire::Error> {
+    let own = core.membership.view().table.cluster();
+    let message = || format!("this node belongs to cluster {}, the token to another", own.short());
+    if own.as_bytes() == cluster { Ok(()) } else { Err(wire::Error::new(Code::ForeignCluster, message())) }
+}
+
+fn internal(error: impl ToString) -> wire::Error {
+    wire::Error::new(Code::Internal, error.to_string())
+}
+
+/// The key with which this node admits others, if it may.
+fn issuer<'a>(core: &'a Core, table: &'a MemberTable) -> Result<Issuer<'a>, wire::Error> {
+    let node = core.identity.node();
+    match (&core.identity.cluster_key, table.mandate(&node)) {
+        (Some(key), _) => Ok(key.into()),
+        (None, mandate @ Some(_)) => Ok(Issuer { key: &core.identity.key, mandate }),
+        (None, None) => {
+            let message = format!(
+                "node {0} has no right to invite: the node that founded the cluster has, and gives it with \
+                 'potluck node delegate {0}'",
+                node.short()
+            );
+            Err(wire::Error::new(Code::Forbidden, message))
+        }
+    }
+}
+
+/// Makes an invite for the operator.
+pub(super) async fn invite(core: &Arc<Core>, call: admin::Invite) -> Result<wire::AdminReply, wire::Error> {
+    let view = core.membership.view();
+    issuer(core, &view.table)?;
+    if call.zone.len() > ZONE_LIMIT {
+        return Err(wire::Error::new(Code::BadRequest, "the zone's name is too long"));
+    }
+    let mut secret = [0; SECRET_LEN];
+    core.rng().fill_bytes(&mut secret);
+    let (cluster, now_s) = (view.table.cluster(), (core.clock)() / 1000);
+    let expires_s = now_s + call.valid_for_s.clamp(1, VALID_LIMIT_S);
+    let part = |mark, kind| match kind {
+        InviteKind::Node => Invite::new(mark, kind, &call.zone, call.capacity, expires_s),
+        InviteKind::Vault => Invite::new(mark, kind, "", call.quota, expires_s),
+    };
+    let (token, invites) = if call.both {
+        let opens = Opens::Cluster { inviter: view.me.0.as_chunks::<INVITER_LEN>().0[0] };
+        let doors = view.table.doors(Some(view.me), |node| view.is_up(node));
+        let token = ShortToken { opens, cluster, secret, doors: doors.into_iter().map(|(_, door)| door).collect() };
+        let mark = Mark::of_name(token.name());
+        (token.to_string(), vec![part(mark, InviteKind::Node), part(mark, InviteKind::Vault)])
+    } else {
+        let kind = if call.vault { InviteKind::Vault } else { InviteKind::Node };
+        let mut addresses = view.peer(&view.me).map(|peer| peer.addresses).unwrap_or_default();
+        addresses.truncate(TOKEN_ADDRESS_LIMIT);
+        let token = InviteToken { kind, cluster, inviter: view.me, secret, expires_s, addresses };
+        (token.to_string(), vec![part(Mark::of_secret(&secret), kind)])
+    };
+    core.blocking(move |core| core.invites.add(&invites, now_s)).await.map_err(internal)?.map_err(internal)?;
+    Ok(wire::AdminReply { token, ..Default::default() })
+}
+
+/// Redeems a token whose secret is sent.
+pub(super) async fn redeem(core: &Arc<Core>, caller: &Caller, call: wire::Redeem) -> Result<reply::Kind, wire::Error> {
+    check_cluster(core, &call.cluster)?;
+    let inviter: NodeId = wire::id("inviter", &call.inviter)?;
+    let key: PublicKey = match (&caller.role, call.for_key.is_empty()) {
+        (_, true) => caller.key,
+        (Role::Node(_), false) => wire::id("key", &call.for_key)?,
+        (_, false) => return Err(wire::Error::new(Code::Forbidden, "only members forward invites")),
+    };
+    if inviter != core.identity.node() {
+        let call = wire::Redeem { for_key: Bytes::copy_from_slice(&key.0), ..call };
+        return forward(core, Some(inviter), request::Kind::Redeem(call)).await;
+    }
+    if !call.reads_mandates && core.membership.view().table.has_mandates() {
+        let message =
+            "this cluster has members that an old Potluck would refuse: upgrade it, and use this invite again";
+        return Err(wire::Error::new(Code::UnsupportedVersion, message));
+    }
+    let kind = if call.vault { InviteKind::Vault } else { InviteKind::Node };
+    admit(core, Mark::of_secret(&call.secret), kind, key, call.zone).await
+}
+
+/// Redeems a short token.
+pub(super) async fn claim(core: &Arc<Core>, caller: &Caller, call: wire::Claim) -> Result<reply::Kind, wire::Error> {
+    let Claim { cluster, token, claimed, key, zone } = Claim::decode(&call.claim)?;
+    check_cluster(core, cluster.as_bytes())?;
+    let is_forwarded = matches!(caller.role, Role::Node(_)) && claimed != Claimed::Device;
+    if key != caller.key && !is_forwarded {
+        return Err(wire::Error::new(Code::Forbidden, "the claim is for another key"));
+    }
+    let kind = match claimed {
+        Claimed::Node => InviteKind::Node,
+        Claimed::Vault => InviteKind::Vault,
+        Claimed::Device => {
+            let sealed = core.blocking(move |core| core.parcels.get(token)).await.map_err(internal)?;
+            let sealed = sealed.ok_or_else(|| wire::Error::new(Code::InviteUnknown, "no such token"))?;
+            return Ok(reply::Kind::Parcel(wire::Parcel { name: Bytes::new(), sealed }));
+        }
+    };
+    let view = core.membership.view();
+    if view.me.0.starts_with(&call.inviter) {
+        return admit(core, Mark::of_name(token), kind, key, zone).await;
+    }
+    let inviter = view.table.members().map(SignedRecord::node).find(|node| node.0.starts_with(&call.inviter));
+    forward(core, inviter, request::Kind::Claim(wire::Claim { inviter: Bytes::new(), ..call })).await
+}
+
+/// Issues the certificate for an invite of this node.
+async fn admit(
+    core: &Arc<Core>,
+    mark: Mark,
+    kind: InviteKind,
+    key: PublicKey,
+    wished: String,
+) -> Result<reply::Kind, wire::Error> {
+    if core.identity.cluster_key.is_none() {
+        // A delegate that was off may have been dismissed meanwhile.
+        core.membership.informed().await;
+    }
+    let redeemed = core.blocking(move |core| {
+        let (view, now_ms) = (core.membership.view(), (core.clock)());
+        let issuer = issuer(core, &view.table)?;
+        let cert = core.invites.redeem(mark, kind, key, now_ms / 1000, |invite, all| match kind {
+            InviteKind::Node => {
+                let zone = match (invite.zone.as_str(), wished.as_str()) {
+                    ("", "") => identity::default_zone(key.into()),
+                    ("", named) | (named, _) => {
+                        let known = view.table.members().map(|record| record.cert.zone().into());
+                        let given = all.iter().filter_map(Invite::zone_given);
+                        zone::spelling(named, &known.chain(given).collect::<Vec<_>>())
+                    }
+                };
+                let usual = || usual_limit(view.table.members().map(|record| record.weight()));
+                let limit = if invite.bytes > 0 { invite.bytes } else { usual() };
+                MemberCert::issue(issuer, key.into(), &zone, limit, now_ms).as_bytes().to_vec()
+            }
+            InviteKind::Vault => VaultCert::issue(issuer, key.into(), invite.bytes, now_ms).as_bytes().to_vec(),
+        })?;
+        if kind == InviteKind::Vault {
+            core.membership.learn_vault(VaultCert::decode(&cert)?);
+            if let Err(error) = core.membership.persist() {
+                tracing::error!(%error, "the member table cannot be written to disk");
+                return Err(internal("the inviting node cannot write to its disk"));
+            }
+        }
+        Ok(cert)
+    });
+    let cert = redeemed.await.map_err(internal)??;
+    tracing::info!(key = %NodeId::from(key).short(), ?kind, "an invite was redeemed");
+    Ok(reply::Kind::Redeemed(wire::Redeemed { cert: cert.into(), table: Some(core.membership.view().table.to_wire()) }))
+}
+
+/// Passes a request on to the member that made its invite.
+async fn forward(core: &Core, inviter: Option<NodeId>, call: request::Kind) -> Result<reply::Kind, wire::Error> {
+    let peer = inviter.and_then(|inviter| core.membership.view().peer(&inviter)).ok_or_else(|| {
+        wire::Error::new(Code::InviteUnknown, "the node that made this invite is not known here: ask for a new one")
+    })?;
+    match core.endpoint.call(&peer, call, Vec::new(), FORWARD_DEADLINE).await {
+        Ok((redeemed @ reply::Kind::Redeemed(_), _)) => Ok(redeemed),
+        Ok(_) => Err(internal("the inviter sent an unexpected reply")),
+        Err(CallError::Refused(error)) => Err(error),
+        Err(error) => {
+            let message =
+                format!("the node that made this invite is not reachable now ({}): try again later", why(&error));
+            Err(wire::Error::new(Code::Overloaded, message))
+        }
+    }
+}
+
+/// Keeps a parcel for a new device of `vault`.
+pub(super) async fn parcel(core: &Arc<Core>, vault: VaultId, call: wire::Parcel) -> Result<wire::Parcel, wire::Error> {
+    let name = wire::id("name", &call.name)?;
+    core.blocking(move |core| core.parcels.leave(vault, name, &call.sealed)).await.map_err(internal)??;
+    Ok(wire::Parcel::default())
+}
+
+/// Gives a stranger that connects with a vault's key the certificate and table that recovery needs.
+pub(super) fn fetch_vault(
+    core: &Core,
+    caller: &Caller,
+    call: &wire::FetchVault,
+) -> Result<wire::FetchVaultReply, wire::Error> {
+    check_cluster(core, &call.cluster)?;
+    let view = core.membership.view();
+    let cert = view.table.vault(&VaultId::from(caller.key)).ok_or_else(|| {
+        wire::Error::new(Code::NotFound, "this cluster does not know a vault with this key: are the words right?")
+    })?;
+    Ok(wire::FetchVaultReply { vault_cert: cert.as_bytes().clone(), table: Some(view.table.to_wire()) })
+}

@@ -1,0 +1,202 @@
+//! Short tokens: at most 200 letters, with a secret, the cluster and two addresses.
+//!
+//! The secret never leaves its holder. It signs a [`Claim`], and opens the keys that were sealed for it. Layout:
+//! FORMAT.md, "Short tokens".
+
+use std::fmt;
+use std::str::FromStr;
+
+use bech32::primitives::decode::CheckedHrpstring;
+use bech32::{Bech32m, Hrp};
+use bytes::Bytes;
+use zeroize::Zeroizing;
+
+use super::claim::{Claim, Claimed};
+use super::{SECRET_LEN, TokenError};
+use crate::encoding::{DecodeError, Decoder, Encoder, decode_address, encode_address};
+use crate::human::Address;
+use crate::id::ClusterId;
+use crate::key::{PublicKey, SecretKey};
+use crate::text::{plain, tokens};
+use crate::wire;
+
+const PREFIX: &str = "potluck";
+
+/// Most addresses in a token.
+pub const DOORS: usize = 2;
+
+/// Longest host name in a token, in bytes. It leaves room for an IPv6 address.
+pub const HOST_LIMIT: usize = 35;
+
+/// Most bytes of addresses, so that a token has at most 200 letters.
+const DOORS_LEN: usize = 58;
+
+/// Bytes of the inviter's id in a token.
+pub const INVITER_LEN: usize = 8;
+
+/// What a short token opens.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Opens {
+    /// The cluster, for one node and one vault.
+    Cluster {
+        /// The first bytes of the id of the node that keeps the invite.
+        inviter: [u8; INVITER_LEN],
+    },
+    /// A vault, for a further device.
+    Device,
+}
+
+/// A short token.
+#[derive(Clone, PartialEq, Eq)]
+pub struct ShortToken {
+    /// What it opens.
+    pub opens: Opens,
+    /// The cluster.
+    pub cluster: ClusterId,
+    /// The secret.
+    pub secret: [u8; SECRET_LEN],
+    /// Where members can be reached. At most [`DOORS`] are written, as far as they fit.
+    pub doors: Vec<Address>,
+}
+
+impl ShortToken {
+    fn key(&self) -> SecretKey {
+        SecretKey::from_seed(&Zeroizing::new(blake3::derive_key("potluck 2026 token 1 signing key", &self.secret)))
+    }
+
+    /// The public key by which nodes know the token.
+    #[must_use]
+    pub fn name(&self) -> PublicKey {
+        self.key().public()
+    }
+
+    /// The key that seals a device's parcel.
+    #[must_use]
+    pub fn sealing_key(&self) -> Zeroizing<[u8; 32]> {
+        Zeroizing::new(blake3::derive_key("potluck 2026 token 1 sealing key", &self.secret))
+    }
+
+    /// The request that claims something for `key`.
+    #[must_use]
+    pub fn claim(&self, claimed: Claimed, key: PublicKey, zone: &str) -> wire::Claim {
+        let claim = Claim { cluster: self.cluster, token: self.name(), claimed, key, zone: zone.into() };
+        let inviter = match &self.opens {
+            Opens::Cluster { inviter } => Bytes::copy_from_slice(inviter),
+            Opens::Device => Bytes::new(),
+        };
+        wire::Claim { claim: claim.sign(&self.key()), inviter }
+    }
+
+    fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
+        let mut decoder = Decoder::new(bytes);
+        let opens = match decoder.u8("kind")? {
+            1 => Opens::Cluster { inviter: decoder.array("inviter")? },
+            2 => Opens::Device,
+            found => return Err(DecodeError::Version { what: "token", found: found.into(), known: 2 }),
+        };
+        let (cluster, secret) = (decoder.id("cluster")?, decoder.array("secret")?);
+        let doors = (0..decoder.count("addresses", DOORS)?).map(|_| door(&mut decoder)).collect::<Result<_, _>>()?;
+        decoder.finish()?;
+        Ok(Self { opens, cluster, secret, doors })
+    }
+}
+
+fn door(decoder: &mut Decoder<'_>) -> Result<Address, DecodeError> {
+    match decoder.text("host", HOST_LIMIT)? {
+        "" => decode_address(decoder).map(Address::Numeric),
+        host => {
+            let door = Address::read(host, decoder.u16("port")?).ok();
+            let door = door.filter(|door| matches!(door, Address::Named(name, _) if name == host));
+            door.ok_or(DecodeError::Invalid { field: "host", why: "not a name" })
+        }
+    }
+}
+
+impl fmt::Display for ShortToken {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut encoder = Encoder::new();
+        match &self.opens {
+            Opens::Cluster { inviter } => encoder.u8(1).raw(inviter),
+            Opens::Device => encoder.u8(2),
+        };
+        let (mut count, mut doors) = (0, Encoder::new());
+        for door in &self.doors {
+            let mut one = Encoder::new();
+            match door {
+                Address::Numeric(address) => encode_address(one.bytes(b""), *address),
+                Address::Named(host, _) if host.len() > HOST_LIMIT => continue,
+                Address::Named(host, port) => _ = one.bytes(host.as_bytes()).u16(*port),
+            }
+            if count < DOORS && doors.as_slice().len() + one.as_slice().len() <= DOORS_LEN {
+                count += 1;
+                doors.raw(one.as_slice());
+            }
+        }
+        encoder.raw(self.cluster.as_bytes()).raw(&self.secret).varint(count as u64).raw(doors.as_slice());
+        let bytes = Zeroizing::new(encoder.into_bytes());
+        bech32::encode_to_fmt::<Bech32m, _>(f, Hrp::parse_unchecked(PREFIX), &bytes).map_err(|_| fmt::Error)
+    }
+}
+
+impl fmt::Debug for ShortToken {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "ShortToken({:?} of {:?})", self.opens, self.cluster)
+    }
+}
+
+impl FromStr for ShortToken {
+    type Err = TokenError;
+
+    fn from_str(text: &str) -> Result<Self, TokenError> {
+        let prefix = format!("{PREFIX}1");
+        let token = match &tokens(text, &prefix, |token| CheckedHrpstring::new::<Bech32m>(token).is_ok())[..] {
+            [only] => only.clone(),
+            [] if plain(text).contains(&prefix) => return Err(TokenError::Checksum),
+            [] => return Err(TokenError::Prefix),
+            _ => return Err(TokenError::Several),
+        };
+        let checked = CheckedHrpstring::new::<Bech32m>(&token).map_err(|_| TokenError::Checksum)?;
+        Ok(Self::decode(&Zeroizing::new(checked.byte_iter().collect::<Vec<u8>>()))?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::invite::Invitation;
+
+    fn token(doors: [&str; 2]) -> ShortToken {
+        let doors = doors.iter().map(|door| Address::read(door, 4701).unwrap()).collect();
+        ShortToken { opens: Opens::Cluster { inviter: [2; 8] }, cluster: ClusterId([1; 32]), secret: [3; 16], doors }
+    }
+
+    #[test]
+    fn the_longest_token_has_200_letters_at_most_and_is_found_in_a_mail() {
+        let name = "n".repeat(HOST_LIMIT);
+        assert_eq!(token([&name, &name]).to_string().parse::<ShortToken>().unwrap().doors.len(), 1);
+        for token in [[&name, "2001:db8::1"], ["nas.example.org", "192.0.2.1:9"]].map(token) {
+            let text = token.to_string();
+            assert!(text.len() <= 200, "{}", text.len());
+            let mail = format!("Run potluck join “{}\r\n> {}”.", &text[..70], text[70..].to_uppercase());
+            assert_eq!(mail.parse(), Ok(Invitation::Short(token)));
+            assert_eq!(text[..text.len() - 1].parse::<Invitation>(), Err(TokenError::Checksum));
+        }
+        let device = ShortToken { opens: Opens::Device, ..token(["a.example", "b.example"]) };
+        assert_eq!(device.to_string().parse::<Invitation>(), Err(TokenError::Device));
+        assert_eq!(device.to_string().parse(), Ok(device));
+    }
+
+    #[test]
+    fn a_claim_hides_the_secret_and_cannot_be_turned_to_another_key() {
+        let token = token(["192.0.2.1", "192.0.2.2"]);
+        let sent = token.claim(Claimed::Node, PublicKey([7; 32]), "attic").claim;
+        assert!(!sent.windows(SECRET_LEN).any(|bytes| bytes == token.secret));
+        let claim = Claim::decode(&sent).unwrap();
+        assert_eq!((claim.token, claim.key, &claim.zone[..]), (token.name(), PublicKey([7; 32]), "attic"));
+        for at in 0..sent.len() {
+            let mut changed = sent.to_vec();
+            changed[at] ^= 3;
+            assert!(Claim::decode(&changed).is_err(), "byte {at}");
+        }
+    }
+}

@@ -1,0 +1,88 @@
+//! Which members may invite, and which of their certificates still hold.
+
+use super::{MemberTable, SignedRecord};
+use crate::cert::{MemberCert, VaultCert};
+use crate::id::{NodeId, VaultId};
+use crate::key::SecretKey;
+use crate::mandate::{Mandate, Says};
+use crate::wire;
+
+impl MemberTable {
+    pub(super) fn take_mandate(&mut self, mandate: Mandate) -> bool {
+        let key = (mandate.node(), mandate.says() == Says::Endorsed);
+        let is_news =
+            mandate.cluster() == self.cluster && self.mandates.get(&key).is_none_or(|old| old.rank() < mandate.rank());
+        self.mandates.extend(is_news.then_some((key, mandate)));
+        is_news
+    }
+
+    fn newest_mandate(&self, node: &NodeId) -> Option<&Mandate> {
+        self.mandates.get(&(*node, false))
+    }
+
+    /// The mandate by which a node may invite now.
+    #[must_use]
+    pub fn mandate(&self, node: &NodeId) -> Option<&Mandate> {
+        self.newest_mandate(node).filter(|mandate| mandate.says() == Says::Invites)
+    }
+
+    /// Whether a certificate with this mandate holds. One of the cluster's own key has none, and always does.
+    #[must_use]
+    pub fn upholds(&self, mandate: Option<&Mandate>) -> bool {
+        mandate
+            .is_none_or(|shown| self.newest_mandate(&shown.node()).is_none_or(|newest| newest.rank() <= shown.rank()))
+    }
+
+    /// Whether a dismissed delegate has admitted this node, and the cluster's key has not endorsed it.
+    #[must_use]
+    pub fn voids(&self, cert: &MemberCert) -> bool {
+        !self.upholds(cert.mandate()) && !self.mandates.contains_key(&(cert.node(), true))
+    }
+
+    /// Whether the only certificate known of this vault is a dismissed delegate's.
+    #[must_use]
+    pub fn voids_vault(&self, vault: &VaultId) -> bool {
+        self.vaults.get(vault).is_some_and(|cert| !self.upholds(cert.mandate()))
+    }
+
+    /// Whether the cluster has had a delegate. A version that reads no mandates would then see another ring.
+    #[must_use]
+    pub fn has_mandates(&self) -> bool {
+        !self.mandates.is_empty()
+    }
+
+    /// Whether a node says that it accepts delegates' certificates and takes short tokens.
+    #[must_use]
+    pub fn reads_mandates(&self, node: &NodeId) -> bool {
+        self.whereabouts(node).is_some_and(|signed| signed.said.reads_mandates)
+    }
+
+    fn next_mandate(&self, cluster: &SecretKey, node: NodeId, says: Says) -> Mandate {
+        let number = self.newest_mandate(&node).map_or(1, |old| old.number().saturating_add(1));
+        Mandate::issue(cluster, node, number, says)
+    }
+
+    /// The entry that lets a node invite; none if it may already.
+    #[must_use]
+    pub fn delegation(&self, cluster: &SecretKey, node: NodeId) -> wire::Table {
+        let mandate = self.mandate(&node).is_none().then(|| self.next_mandate(cluster, node, Says::Invites));
+        wire::Table { mandates: mandate.iter().map(|new| new.as_bytes().clone()).collect(), ..Default::default() }
+    }
+
+    /// The entries that dismiss a delegate, and keep all nodes and vaults in this table that it has admitted. There are
+    /// none if the node is no delegate.
+    #[must_use]
+    pub fn dismissal(&self, cluster: &SecretKey, node: NodeId) -> wire::Table {
+        let Some(held) = self.mandate(&node) else { return wire::Table::default() };
+        let admitted = self.records().filter(|record| record.cert.mandate() == Some(held)).map(SignedRecord::node);
+        let endorsed = admitted.map(|member| Mandate::issue(cluster, member, 0, Says::Endorsed));
+        let mandates = endorsed.chain([self.next_mandate(cluster, node, Says::Dismissed)]);
+        let renewed = |cert: &VaultCert| VaultCert::issue(cluster, cert.vault(), cert.quota(), cert.issued_ms());
+        let vaults = self.vaults().filter(|cert| cert.mandate() == Some(held)).map(renewed);
+        wire::Table {
+            mandates: mandates.map(|mandate| mandate.as_bytes().clone()).collect(),
+            vaults: vaults.map(|cert| cert.as_bytes().clone()).collect(),
+            ..Default::default()
+        }
+    }
+}

@@ -1,0 +1,106 @@
+//! A stranger's first call, which redeems a token. Nodes and clients make it alike.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use tokio::time::timeout;
+
+use super::endpoint::Endpoint;
+use super::{CallError, Peer};
+use crate::human::Address;
+use crate::invite::{Claimed, Invitation};
+use crate::key::PublicKey;
+use crate::wire::{self, reply, request};
+
+/// How long a name's lookup may take.
+const LOOKUP: Duration = Duration::from_secs(5);
+
+/// Most addresses of one name that are tried.
+const ADDRESSES: usize = 4;
+
+fn unreachable(reason: String) -> CallError {
+    CallError::Unreachable { peer: PublicKey([0; 32]), reason }
+}
+
+async fn look_up(door: &Address) -> Vec<Result<SocketAddr, CallError>> {
+    match door {
+        Address::Numeric(address) => vec![Ok(*address)],
+        Address::Named(host, port) => match timeout(LOOKUP, tokio::net::lookup_host((&host[..], *port))).await {
+            Ok(Ok(found)) => found.take(ADDRESSES).map(Ok).collect(),
+            _ => vec![Err(unreachable(format!("{host} cannot be looked up")))],
+        },
+    }
+}
+
+impl Endpoint {
+    /// Redeems a token for this endpoint's key. A node may ask for a `zone`. Repeating it gives the same answer.
+    pub fn redeem<'a>(
+        &'a self,
+        token: &'a Invitation,
+        claimed: Claimed,
+        zone: &'a str,
+        deadline: Duration,
+    ) -> BoxFuture<'a, Result<reply::Kind, CallError>> {
+        Box::pin(async move {
+            match token {
+                Invitation::Single(token) => {
+                    let inviter = Peer { key: token.inviter.into(), addresses: token.addresses.clone() };
+                    let call = wire::Redeem {
+                        secret: Bytes::copy_from_slice(&token.secret),
+                        cluster: Bytes::copy_from_slice(token.cluster.as_bytes()),
+                        vault: claimed == Claimed::Vault,
+                        zone: zone.into(),
+                        inviter: Bytes::copy_from_slice(token.inviter.as_bytes()),
+                        reads_mandates: true,
+                        ..wire::Redeem::default()
+                    };
+                    Ok(self.call(&inviter, request::Kind::Redeem(call), Vec::new(), deadline).await?.0)
+                }
+                Invitation::Short(token) => {
+                    let call = request::Kind::Claim(token.claim(claimed, self.public_key(), zone));
+                    self.call_anyone(&token.doors, &call, deadline).await
+                }
+            }
+        })
+    }
+
+    /// Sends a request to all `doors` at once, and returns the first reply. Only the gate checks the peers. A member's
+    /// refusal is preferred to silence as the error.
+    async fn call_anyone(
+        &self,
+        doors: &[Address],
+        request: &request::Kind,
+        deadline: Duration,
+    ) -> Result<reply::Kind, CallError> {
+        let mut lookups: FuturesUnordered<_> = doors.iter().map(look_up).collect();
+        let (mut calls, mut failure) = (FuturesUnordered::new(), unreachable("no address is known".into()));
+        loop {
+            tokio::select! {
+                biased;
+                Some(answer) = calls.next() => match answer {
+                    Ok(reply) => return Ok(reply),
+                    Err(error) if failure.code().is_none() => failure = error,
+                    Err(_) => {}
+                },
+                Some(found) = lookups.next() => {
+                    found.into_iter().for_each(|address| calls.push(self.call_at(address, request, deadline)));
+                }
+                else => return Err(failure),
+            }
+        }
+    }
+
+    async fn call_at(
+        &self,
+        address: Result<SocketAddr, CallError>,
+        request: &request::Kind,
+        deadline: Duration,
+    ) -> Result<reply::Kind, CallError> {
+        let address = address?;
+        let peer = Peer { key: self.meet(address).await?, addresses: vec![address] };
+        Ok(self.call(&peer, request.clone(), Vec::new(), deadline).await?.0)
+    }
+}
