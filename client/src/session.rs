@@ -42,7 +42,7 @@ pub mod writer;
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::num::NonZero;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use potluck_proto::cert::{DeviceCert, Rights};
@@ -182,6 +182,7 @@ struct Inner {
     ahead: read_ahead::Budget,
     outage: Arc<Outage>,
     host: String,
+    nightlies: OnceLock<Vec<DeviceId>>,
     profile: Mutex<home::Profile>,
     rng: Mutex<StdRng>,
 }

@@ -6,6 +6,8 @@
 mod archive;
 #[path = "common/cluster.rs"]
 mod cluster;
+#[path = "session/recovery.rs"]
+mod recovery;
 
 use std::collections::BTreeMap;
 use std::io::{Cursor, Write};

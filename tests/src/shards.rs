@@ -48,7 +48,7 @@ impl Writer {
         let ip = sim.new_ip();
         let gate = std::sync::Arc::new(ClientGate::stranger(token.cluster));
         let endpoint = (sim.bind(ip))(&vault_key, gate, Limits::client())?;
-        let (cert, table) = join::redeem_vault(&endpoint, &token, (sim.clock())()).await?;
+        let (cert, table) = join::redeem_vault(&endpoint, &(&token).into(), (sim.clock())()).await?;
         endpoint.close(Duration::from_secs(1)).await;
         let device_key = SecretKey::generate(&mut rng);
         let device = DeviceCert::issue(&vault_key, device_key.public().into(), Rights::ALL, 0, 0);

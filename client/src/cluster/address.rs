@@ -47,6 +47,12 @@ impl From<Address> for NodeAddress {
 }
 
 impl NodeAddress {
+    /// The same places, for whichever member is there.
+    #[must_use]
+    pub fn keyless(self) -> Self {
+        Self { key: None, ..self }
+    }
+
     /// Resolves the address. Names are not cached, because home connections change their addresses.
     pub async fn look_up(&self) -> Result<Vec<SocketAddr>, String> {
         let (mut found, mut failure) = (Vec::new(), String::new());

@@ -1,5 +1,7 @@
 //! A client's side of the handshake: it presents its certificates and accepts only nodes of its cluster.
 
+use std::sync::OnceLock;
+
 use potluck_proto::cert::{DeviceCert, MemberCert, VaultCert};
 use potluck_proto::id::{ClusterId, NodeId};
 use potluck_proto::key::PublicKey;
@@ -9,7 +11,8 @@ use potluck_proto::wire::{self, Code};
 /// A client's gate.
 #[derive(Debug, Clone)]
 pub struct ClientGate {
-    cluster: ClusterId,
+    /// If it is not given, the first member that answers decides.
+    cluster: OnceLock<ClusterId>,
     certs: Option<(DeviceCert, VaultCert)>,
 }
 
@@ -17,19 +20,32 @@ impl ClientGate {
     /// The gate of a vault's device, which presents both certificates.
     #[must_use]
     pub fn device(cluster: ClusterId, device: DeviceCert, vault: VaultCert) -> Self {
-        Self { cluster, certs: Some((device, vault)) }
+        Self { cluster: cluster.into(), certs: Some((device, vault)) }
     }
 
     /// The gate of a client with no certificate yet, for redeeming an invite or recovering.
     #[must_use]
     pub fn stranger(cluster: ClusterId) -> Self {
-        Self { cluster, certs: None }
+        Self { cluster: cluster.into(), certs: None }
+    }
+
+    /// The gate of a client that does not know its cluster. It must trust nothing that it hears through this.
+    #[must_use]
+    pub fn lost() -> Self {
+        Self { cluster: OnceLock::new(), certs: None }
+    }
+
+    /// The cluster whose members it accepts.
+    #[must_use]
+    pub fn cluster(&self) -> Option<ClusterId> {
+        self.cluster.get().copied()
     }
 }
 
 impl Gate for ClientGate {
     fn hello(&self) -> wire::Hello {
-        let cluster = bytes::Bytes::copy_from_slice(self.cluster.as_bytes());
+        let cluster =
+            self.cluster().map(|cluster| bytes::Bytes::copy_from_slice(cluster.as_bytes())).unwrap_or_default();
         let mut hello = wire::Hello { cluster, ..wire::Hello::default() };
         if let Some((device, vault)) = &self.certs {
             hello.device_cert = device.as_bytes().clone();
@@ -43,10 +59,11 @@ impl Gate for ClientGate {
             return Err(wire::Error::new(Code::NotAdmitted, "not a node: it shows no member certificate"));
         }
         let cert = MemberCert::decode(&hello.member_cert)?;
-        if cert.cluster() != self.cluster {
+        let own = *self.cluster.get_or_init(|| cert.cluster());
+        if cert.cluster() != own {
             return Err(wire::Error::new(
                 Code::ForeignCluster,
-                format!("a node of cluster {}, not of {}", cert.cluster().short(), self.cluster.short()),
+                format!("a node of cluster {}, not of {}", cert.cluster().short(), own.short()),
             ));
         }
         if cert.node() != NodeId::from(key) {

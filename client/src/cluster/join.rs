@@ -11,7 +11,7 @@ use bytes::Bytes;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use potluck_proto::cert::VaultCert;
 use potluck_proto::id::{ClusterId, NodeId, VaultId};
-use potluck_proto::invite::{InviteKind, InviteToken};
+use potluck_proto::invite::{Claimed, Invitation, InviteKind, InviteToken, ShortToken};
 use potluck_proto::member::MemberTable;
 use potluck_proto::transport::{CallError, Endpoint, Peer};
 use potluck_proto::wire::{self, Code, reply, request};
@@ -48,8 +48,14 @@ pub enum JoinError {
     #[error("the nodes at these addresses belong to another cluster")]
     ForeignCluster,
     /// The cluster has no such vault.
-    #[error("this cluster does not know the vault: check the words and the cluster id")]
+    #[error("this cluster does not know the vault: check the words, and that it is the right cluster")]
     UnknownVault,
+    /// The node at a bare address names a cluster, and no head of the vault confirms it.
+    #[error(
+        "the node at that address shows nothing that the vault's own devices have signed, so it is not believed: try \
+         another member, or again when more nodes are up"
+    )]
+    Unconfirmed,
     /// The device's certificate was revoked or has expired.
     #[error("this device may not use the vault any more: ask its owner for a new device token")]
     Revoked,
@@ -77,29 +83,32 @@ pub enum JoinError {
 /// Repeating it with the same key returns the same certificate. `now_ms` is local time in milliseconds since 1970.
 pub async fn redeem_vault(
     endpoint: &Endpoint,
-    token: &InviteToken,
+    token: &Invitation,
     now_ms: u64,
 ) -> Result<(VaultCert, wire::Table), JoinError> {
-    if token.kind != InviteKind::Vault {
-        return Err(JoinError::NodeInvite);
-    }
-    let peer = Peer { key: token.inviter.into(), addresses: token.addresses.clone() };
-    let call = request::Kind::Redeem(wire::Redeem {
-        secret: Bytes::copy_from_slice(&token.secret),
-        cluster: Bytes::copy_from_slice(token.cluster.as_bytes()),
-        vault: true,
-        inviter: Bytes::copy_from_slice(token.inviter.as_bytes()),
-        ..wire::Redeem::default()
-    });
-    match endpoint.call(&peer, call, Vec::new(), DEADLINE).await {
-        Ok((reply::Kind::Redeemed(reply), _)) => {
-            genuine(endpoint, token.cluster, &reply.cert, reply.table.unwrap_or_default())
+    let tried = match token {
+        Invitation::Single(InviteToken { kind: InviteKind::Node, .. }) => return Err(JoinError::NodeInvite),
+        Invitation::Single(token) => token.addresses.len(),
+        Invitation::Short(token) => token.doors.len(),
+    };
+    match endpoint.redeem(token, Claimed::Vault, "", DEADLINE).await {
+        Ok(reply::Kind::Redeemed(reply)) => {
+            genuine(endpoint, token.cluster(), &reply.cert, reply.table.unwrap_or_default())
         }
         Ok(_) => Err(JoinError::BadAnswer("not an answer to an invite".into())),
         Err(error) if error.code() == Some(Code::InviteExpired) => {
             Err(JoinError::ExpiredInvite(token.run_out(now_ms / 1000)))
         }
-        Err(error) => Err(explain(&error, token.addresses.len())),
+        Err(error) => Err(explain(&error, tried)),
+    }
+}
+
+/// Fetches the sealed keys that were left for a device's short token.
+pub async fn fetch_parcel(endpoint: &Endpoint, token: &ShortToken) -> Result<Bytes, JoinError> {
+    match endpoint.redeem(&Invitation::Short(token.clone()), Claimed::Device, "", DEADLINE).await {
+        Ok(reply::Kind::Parcel(parcel)) => Ok(parcel.sealed),
+        Ok(_) => Err(JoinError::BadAnswer("not an answer to a device's token".into())),
+        Err(error) => Err(explain(&error, token.doors.len())),
     }
 }
 
@@ -249,6 +258,7 @@ fn explain(error: &CallError, tried: usize) -> JoinError {
         Some(Code::ForeignCluster) => JoinError::ForeignCluster,
         Some(Code::NotFound) => JoinError::UnknownVault,
         Some(Code::Revoked) => JoinError::Revoked,
+        Some(Code::Overloaded) => JoinError::Unreachable { tried, last: error.to_string() },
         Some(_) => JoinError::Refused(error.to_string()),
         None => match error {
             CallError::BadReply(why) => JoinError::BadAnswer(why.clone()),

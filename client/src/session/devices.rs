@@ -8,16 +8,29 @@ use std::time::Duration;
 use bytes::Bytes;
 use potluck_proto::cert::{DeviceCert, Revocation, Rights};
 use potluck_proto::id::DeviceId;
+use potluck_proto::invite::ShortToken;
 use potluck_proto::wire;
+use rand::RngExt;
 
 use super::home::valid_name;
-use super::{Session, SessionError, State, Unlisted};
+use super::{Kept, Session, SessionError, State, Unlisted};
 use crate::vault::entry::{Content, Entry, Kind};
 use crate::vault::token::DeviceToken;
 use crate::vault::unwritable;
 
 /// Key prefix of devices in the snapshot tree.
 const FOLDER: &str = "device/";
+
+/// Most nightly devices that a vault can ever have.
+const NIGHTLIES: usize = 256;
+
+/// How long a node may take to keep a parcel.
+const PARCEL_DEADLINE: Duration = Duration::from_secs(10);
+
+/// The name of a nightly device. No other device can have a colon in its name.
+fn nightly(number: usize) -> String {
+    format!("nightly:{}", number + 1)
+}
 
 /// A device that the vault's owner has admitted.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -67,11 +80,61 @@ impl Session {
 
     /// Admits a device until `expires_ms` (0: forever) and returns its token. Repeating the call returns it again.
     pub async fn add_device(&self, name: &str, rights: Rights, expires_ms: u64) -> Result<DeviceToken, SessionError> {
+        if !valid_name(name) {
+            let why = "use letters, digits, '-', '_' and '.', but no leading '.'";
+            return Err(SessionError::DeviceName { name: name.into(), why });
+        }
+        self.admit_device(name, rights, expires_ms).await
+    }
+
+    /// Admits a new device for the nightly backups of one of the owner's machines. It cannot delete.
+    pub async fn add_nightly(&self) -> Result<DeviceToken, SessionError> {
+        let (known, table) = (self.devices(&self.state().await?).await?, self.inner.cluster.members().view().table);
+        let is_free = |(_, id): &(usize, &DeviceId)| {
+            !known.iter().any(|device| device.cert.device() == **id) && !table.has_revoked(self.vault_id(), **id)
+        };
+        self.secret()?;
+        let all_taken = SessionError::DeviceName { name: nightly(NIGHTLIES), why: "this vault has no number left" };
+        let (number, _) = self.nightlies().iter().enumerate().find(is_free).ok_or(all_taken)?;
+        self.admit_device(&nightly(number), Rights::READ.and(Rights::WRITE), 0).await
+    }
+
+    /// The ids that nightly devices can have. Only the owner's devices know them.
+    fn nightlies(&self) -> &[DeviceId] {
+        self.inner.nightlies.get_or_init(|| {
+            let Ok(secret) = self.secret() else { return Vec::new() };
+            (0..NIGHTLIES).map(|number| secret.device(&nightly(number)).public().into()).collect()
+        })
+    }
+
+    /// Whether a snapshot counts as this user's own when `latest` is chosen: it is [trusted](Session::trusts), or a
+    /// nightly device has made it that is not revoked.
+    #[must_use]
+    pub fn owns(&self, kept: &Kept) -> bool {
+        let is_revoked = |by| self.inner.cluster.members().view().table.has_revoked(self.vault_id(), by);
+        self.trusts(kept) || kept.by.is_some_and(|by| self.nightlies().contains(&by) && !is_revoked(by))
+    }
+
+    /// Leaves a token sealed with up to two members, and returns the short token that fetches it. `None` if no member
+    /// takes it.
+    pub async fn shorten(&self, token: &DeviceToken) -> Option<ShortToken> {
+        let view = self.inner.cluster.members().view();
+        let sealed = token.seal(self.inner.with_rng(|rng| rng.random()))?.into();
+        let parcel = wire::Parcel { name: token.short(Vec::new()).name().0.to_vec().into(), sealed };
+        let mut doors = Vec::new();
+        for (node, door) in view.table.doors(None, |node| view.up.contains(node)) {
+            let (peer, call) = (view.table.peer(&node)?, wire::request::Kind::Parcel(parcel.clone()));
+            match self.inner.endpoint.call(&peer, call, Vec::new(), PARCEL_DEADLINE).await {
+                Ok(_) => doors.push(door),
+                Err(error) => tracing::debug!(node = %node.short(), %error, "a node does not take the parcel"),
+            }
+        }
+        (!doors.is_empty()).then(|| token.short(doors))
+    }
+
+    async fn admit_device(&self, name: &str, rights: Rights, expires_ms: u64) -> Result<DeviceToken, SessionError> {
         let secret = self.secret()?;
         let refused = |why| SessionError::DeviceName { name: name.into(), why };
-        if !valid_name(name) {
-            return Err(refused("use letters, digits, '-', '_' and '.', but no leading '.'"));
-        }
         let device = secret.device(name);
         let cert = DeviceCert::issue(
             &secret.signing(),

@@ -64,8 +64,8 @@ pub enum HomeError {
     Name(String),
     /// This machine has no vault.
     #[error(
-        "there is no vault on this machine yet (in {}): make one with 'potluck vault create', use one with 'potluck vault join', or \
-         recover one from its sheet", .0.display()
+        "there is no vault on this machine yet (in {}): make one with 'potluck join' or 'potluck vault create', \
+         use one with 'potluck vault join', or get yours back with 'potluck vault recover'", .0.display()
     )]
     NoVault(PathBuf),
     /// No vault has this name.

@@ -9,8 +9,9 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use potluck_proto::cert::{DeviceCert, Rights, VaultCert};
 use potluck_proto::head::SignedHead;
+use potluck_proto::human::Address;
 use potluck_proto::id::{ClusterId, DeviceId};
-use potluck_proto::invite::InviteToken;
+use potluck_proto::invite::{Invitation, ShortToken};
 use potluck_proto::key::SecretKey;
 use potluck_proto::scheme::{self, ASSUMED_UPTIME};
 use potluck_proto::stripe::Scheme;
@@ -26,6 +27,7 @@ use super::home::Profile;
 use super::outage::Outage;
 use super::state::Heads;
 use super::{CLOSE_DEADLINE, Environment, Fetcher, HomeError, Inner, Session, SessionError, State, VaultFolder};
+use crate::cluster::address::NodeAddress;
 use crate::cluster::gate::ClientGate;
 use crate::cluster::join::{self, JoinError};
 use crate::cluster::{self, Cluster, Members};
@@ -101,22 +103,22 @@ impl Session {
     pub fn create<'a>(
         env: &'a Environment,
         folder: VaultFolder,
-        token: &'a InviteToken,
+        token: impl Into<Invitation>,
         protection: Protection<'a>,
         scheme: Option<Scheme>,
     ) -> BoxFuture<'a, Result<(Session, RecoverySheet), SessionError>> {
-        Box::pin(Self::make(env, folder, token, protection, scheme))
+        Box::pin(Self::make(env, folder, token.into(), protection, scheme))
     }
 
     async fn make(
         env: &Environment,
         folder: VaultFolder,
-        token: &InviteToken,
+        token: Invitation,
         protection: Protection<'_>,
         scheme: Option<Scheme>,
     ) -> Result<(Session, RecoverySheet), SessionError> {
         let (secrets, vault) = prepare_owner(env, &folder, protection, None).await?;
-        let endpoint = stranger(env, &vault, token.cluster)?;
+        let endpoint = stranger(env, &vault, token.cluster())?;
         let redeemed = join::redeem_vault(&endpoint, &placed(env, token).await, (env.clock)()).await;
         endpoint.close(CLOSE_DEADLINE).await;
         let (vault_cert, table) = redeemed?;
@@ -144,6 +146,40 @@ impl Session {
         sheet: &RecoverySheet,
         protection: Protection<'_>,
     ) -> Result<(Session, Recovered), SessionError> {
+        let (session, heads) = Self::find_vault(env, folder, sheet, protection).await?;
+        session.found(heads).await
+    }
+
+    /// Like [`Session::recover`], from the words and the node that `env` names. That node says which cluster it is in,
+    /// and is believed only if one of the vault's own devices has signed a head for that cluster.
+    pub async fn recover_at(
+        env: &Environment,
+        folder: VaultFolder,
+        secret: VaultSecret,
+        protection: Protection<'_>,
+    ) -> Result<(Session, Recovered), SessionError> {
+        let gate = Arc::new(ClientGate::lost());
+        let endpoint = (env.bind)(&SecretKey::generate(&mut env.rng()?), gate.clone(), env.endpoint_limits())?;
+        // With a key, the node would not be met.
+        let keyless = env.node.clone().map(NodeAddress::keyless);
+        let nodes = contacts(&Environment { node: keyless, ..env.clone() }, &endpoint, &[]).await;
+        endpoint.close(CLOSE_DEADLINE).await;
+        let sheet = RecoverySheet { secret, nodes: nodes?, cluster: gate.cluster().ok_or(JoinError::Unconfirmed)? };
+        let (session, heads) = Self::find_vault(env, folder, &sheet, protection).await?;
+        if heads.heads.iter().all(|head| head.is_guests()) {
+            session.close().await;
+            return Err(JoinError::Unconfirmed.into());
+        }
+        session.found(heads).await
+    }
+
+    /// Connects as a new device of the sheet's vault, and returns the heads that name the sheet's cluster.
+    async fn find_vault(
+        env: &Environment,
+        folder: VaultFolder,
+        sheet: &RecoverySheet,
+        protection: Protection<'_>,
+    ) -> Result<(Session, Heads), SessionError> {
         let (secrets, vault) = prepare_owner(env, &folder, protection, Some(&sheet.secret)).await?;
         let endpoint = stranger(env, &vault, sheet.cluster)?;
         let fetched = match contacts(env, &endpoint, &sheet.nodes).await {
@@ -155,7 +191,17 @@ impl Session {
         let cert = owner_cert(env, &folder, &secrets, &vault);
         let session = admitted(env, folder, secrets, (cert, vault_cert), &table, None).await?;
         let heads = session.read_heads_of_all().await?;
-        session.found(heads).await
+        Ok((session, heads))
+    }
+
+    /// Fetches and opens the device token for which a short one stands.
+    pub async fn lengthen(env: &Environment, short: ShortToken) -> Result<DeviceToken, SessionError> {
+        let (short, gate) = (with_door(env, short.clone()).await, Arc::new(ClientGate::stranger(short.cluster)));
+        let endpoint = (env.bind)(&SecretKey::generate(&mut env.rng()?), gate, env.endpoint_limits())?;
+        let parcel = join::fetch_parcel(&endpoint, &short).await;
+        endpoint.close(CLOSE_DEADLINE).await;
+        let unsealed = DeviceToken::unseal(&short, &parcel?);
+        Ok(unsealed.ok_or_else(|| JoinError::BadAnswer("the keys that it keeps are not this token's".into()))?)
     }
 
     /// Sets this machine up as the device in a token, with the rights that the owner granted. Several machines may
@@ -395,11 +441,22 @@ async fn contacts(env: &Environment, endpoint: &Endpoint, given: &[SheetNode]) -
     }
 }
 
-/// Adds the user's node address to an invite, unless it names a key other than the inviter's.
-async fn placed(env: &Environment, token: &InviteToken) -> InviteToken {
-    let mut token = token.clone();
-    if let Some(named) = env.node.as_ref().filter(|named| named.key.is_none_or(|key| key == token.inviter)) {
-        token.addresses.splice(..0, named.look_up().await.unwrap_or_default());
+/// Adds the user's node address to an invite. One whose secret is sent only takes an address of the inviter.
+async fn placed(env: &Environment, token: Invitation) -> Invitation {
+    match token {
+        Invitation::Short(token) => Invitation::Short(with_door(env, token).await),
+        Invitation::Single(mut token) => {
+            if let Some(named) = env.node.as_ref().filter(|named| named.key.is_none_or(|key| key == token.inviter)) {
+                token.addresses.splice(..0, named.look_up().await.unwrap_or_default());
+            }
+            Invitation::Single(token)
+        }
+    }
+}
+
+async fn with_door(env: &Environment, mut token: ShortToken) -> ShortToken {
+    if let Some(named) = &env.node {
+        token.doors.extend(named.look_up().await.unwrap_or_default().into_iter().map(Address::Numeric));
     }
     token
 }
@@ -482,6 +539,7 @@ pub(super) fn assemble(
         ahead: Default::default(),
         outage,
         host: super::host_name(),
+        nightlies: Default::default(),
         profile: Mutex::new(profile),
         rng: Mutex::new(rng),
     };

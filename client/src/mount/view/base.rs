@@ -181,7 +181,7 @@ fn folders(session: &Session, kept: &[Kept]) -> BTreeMap<Bytes, (Root, u64)> {
         add(kept, &[dated.clone(), format!("{dated}_{short}")]);
         add(kept, &[format!("ids/{short}"), format!("ids/{}", kept.id)]);
     }
-    if let Some(newest) = latest(kept, |kept| session.trusts(kept), session.now_ms()) {
+    if let Some(newest) = latest(kept, |kept| session.owns(kept), session.now_ms()) {
         add(newest, &["latest".into()]);
     }
     folders
