@@ -10,11 +10,14 @@ mod context;
 #[cfg(feature = "embedded")]
 mod demo;
 mod device;
+mod drill;
 mod dump;
 mod failure;
 mod find;
 mod get;
+mod help;
 mod input;
+mod job;
 mod list;
 mod lookup;
 mod meter;
@@ -23,14 +26,19 @@ mod options;
 mod passphrase;
 mod plan;
 mod profile;
+mod prompt;
 mod prune;
 mod put;
+mod qr;
 mod recode;
 mod reports;
 mod restore;
 mod retention;
 mod screen;
 mod selection;
+#[cfg(feature = "embedded")]
+mod setup;
+mod sheet;
 #[cfg(feature = "embedded")]
 mod simulate;
 mod snapshots;
@@ -42,9 +50,10 @@ mod vault;
 mod verdict;
 
 use std::future::Future;
+use std::path::PathBuf;
 use std::process::ExitCode;
 
-use clap::{CommandFactory, Parser, Subcommand};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use clap_complete::Shell;
 use futures_util::future::LocalBoxFuture;
 use tokio::signal::unix::{SignalKind, signal};
@@ -57,24 +66,9 @@ use self::screen::Screen;
 /// The exit code after an interrupt, as in shells.
 const INTERRUPTED: u8 = 130;
 
-const EXIT_CODES: &str = "Exit codes:
-  0    success
-  1    a fault of this machine or program
-  2    wrong arguments
-  3    something named is not there, or some files were left out
-  4    a key, passphrase, invite or admission is wrong
-  5    not enough nodes can be reached: trying again later helps
-  6    damaged data, or a state older than one seen before
-  7    another process is writing to the vault
-  8    status: careful, somebody should act
-  9    status: some data cannot be read
-  130  interrupted
-
-Paths in the vault are written like photos/2026/cat.jpg, with or without a slash in front.";
-
 /// Backups on machines that nobody fully trusts: encrypted, spread over a cluster of nodes, self-repairing
 #[derive(Debug, Parser)]
-#[command(name = "potluck", version, after_help = EXIT_CODES, arg_required_else_help = true)]
+#[command(name = "potluck", version, arg_required_else_help = true)]
 struct Arguments {
     #[command(subcommand)]
     command: Command,
@@ -84,6 +78,18 @@ struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum Command {
+    /// Join a cluster with a token: a node, a vault and a nightly backup. Run it again to change them
+    #[cfg(feature = "embedded")]
+    Join(setup::Join),
+    /// Start a new cluster, and set this machine up as 'join' does
+    #[cfg(feature = "embedded")]
+    Found(setup::Setup),
+    /// Print a token with which a friend joins
+    #[cfg(feature = "embedded")]
+    Invite(setup::Invite),
+    /// Undo 'join': end the nightly backup, empty the node, and remove its service
+    #[cfg(feature = "embedded")]
+    Leave(setup::Leave),
     /// Show whether the data is safe, the last backup, the room left, and what waits
     Status(reports::StatusOptions),
     /// Create, open, recover or inspect a vault
@@ -120,6 +126,8 @@ enum Command {
     Diff(snapshots::Diff),
     /// Verify that all data in the vault is present and intact
     Check(check::Check),
+    /// Restore some random files as a test, and say how long it took
+    Drill(drill::Drill),
     /// Store files or folders in the vault
     Put(put::Put),
     /// Fetch files or folders from the vault
@@ -156,6 +164,16 @@ enum Command {
         /// The shell
         shell: Shell,
     },
+    /// Write the manual pages into a folder
+    #[command(hide = true)]
+    Manpages {
+        /// The folder
+        folder: PathBuf,
+    },
+    /// The steps of 'join' and 'leave' that need root
+    #[cfg(feature = "embedded")]
+    #[command(hide = true, subcommand)]
+    Service(setup::Service),
 }
 
 /// Threads for a client command's disk and CPU work. Neither needs more at once.
@@ -165,7 +183,14 @@ impl Command {
     /// Merges the command's options with `root`, those before its name. The command's own win.
     fn options_over(&self, root: &Options) -> Options {
         let own = match self {
+            #[cfg(feature = "embedded")]
+            Self::Join(setup::Join { setup, .. }) | Self::Found(setup) => &setup.options,
+            #[cfg(feature = "embedded")]
+            Self::Invite(command) => &command.options,
+            #[cfg(feature = "embedded")]
+            Self::Leave(command) => &command.options,
             Self::Status(command) => &command.options,
+            Self::Drill(command) => &command.options,
             Self::Vault(command) => command.options(),
             Self::Device(command) => command.options(),
             Self::Backup(command) => &command.options,
@@ -194,8 +219,8 @@ impl Command {
             Self::Umount(command) => &command.options,
             Self::Cluster(command) => command.options(),
             #[cfg(feature = "embedded")]
-            Self::Node(_) | Self::Demo(_) => return root.clone(),
-            Self::Completions { .. } => return root.clone(),
+            Self::Node(_) | Self::Demo(_) | Self::Service(_) => return root.clone(),
+            Self::Completions { .. } | Self::Manpages { .. } => return root.clone(),
         };
         own.over(root)
     }
@@ -208,6 +233,9 @@ impl Command {
             }
             #[cfg(feature = "embedded")]
             Self::Node(_) | Self::Demo(_) => return None,
+            // These ask questions and wait for other programs, so the signal itself must end them.
+            #[cfg(feature = "embedded")]
+            Self::Join(_) | Self::Found(_) | Self::Invite(_) | Self::Leave(_) | Self::Service(_) => return None,
             Self::Mount(command) if command.mounts() => return None,
             Self::Mount(_) | Self::Umount(_) => "No change is lost: 'potluck mount --status' shows what still waits.",
             Self::Vault(_) => "The work so far is kept: run the same command again to resume.",
@@ -253,7 +281,13 @@ impl Command {
 /// Runs the program.
 #[must_use]
 pub fn main() -> ExitCode {
-    let arguments = Arguments::parse();
+    if help::wants_all(&std::env::args_os().skip(1).collect::<Vec<_>>()) {
+        // A closed pipe is no fault.
+        let _ = help::whole(Arguments::command()).print_help();
+        return ExitCode::SUCCESS;
+    }
+    let matches = help::brief(Arguments::command()).get_matches();
+    let arguments = Arguments::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     let root = arguments.options.clone();
     let screen = Screen::real(arguments.all_options());
     if screen.logs_wanted() && !arguments.command.logs_itself() {
@@ -295,6 +329,18 @@ async fn run(command: Command, root: Options, screen: &Screen) -> anyhow::Result
     let remains = command.after_interrupt();
     let work = async {
         match command {
+            #[cfg(feature = "embedded")]
+            Command::Join(args) => setup::join(&context()?, args).await,
+            #[cfg(feature = "embedded")]
+            Command::Found(args) => setup::found(&context()?, args).await,
+            #[cfg(feature = "embedded")]
+            Command::Invite(args) => setup::invite(&context()?, &args),
+            #[cfg(feature = "embedded")]
+            Command::Leave(args) => setup::leave(&context()?, args).await,
+            #[cfg(feature = "embedded")]
+            Command::Service(step) => step.run().map(|()| 0),
+            Command::Drill(args) => drill::drill(&context()?, args).await,
+            Command::Manpages { folder } => help::write_pages(Arguments::command(), &folder).map(|()| 0),
             Command::Status(args) => status::status(&brief()?, &args).await,
             Command::Vault(args) => vault::run(&context()?, args).await,
             Command::Device(args) => device::run(&context()?, args).await,
@@ -385,6 +431,18 @@ mod tests {
         }
         Arguments::command().debug_assert();
         each_once(&Arguments::command());
+    }
+
+    #[test]
+    fn the_help_fits_on_one_screen_and_the_common_options_stand_once() {
+        let mut command = help::brief(Arguments::command());
+        let page = command.render_help().to_string();
+        assert!(page.lines().count() <= 23 && page.lines().all(|line| line.chars().count() <= 80), "{page}");
+        let backup = command.find_subcommand_mut("backup").unwrap().render_long_help().to_string();
+        let all = help::whole(Arguments::command()).render_help().to_string();
+        let has_common = [&page, &backup, &all].map(|text| text.contains("--passphrase-file"));
+        assert_eq!(has_common, [false, false, true]);
+        assert!(backup.contains("--exclude") && all.contains("undelete") && all.contains("Exit codes"));
     }
 
     fn parsed(line: &str) -> Arguments {

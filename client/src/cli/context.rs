@@ -12,6 +12,7 @@ use super::passphrase;
 use super::screen::Screen;
 use super::selection::{keep_those_of, pick, short};
 use crate::archive::readable_snapshots;
+use crate::cluster::address::NodeAddress;
 use crate::human;
 use crate::session::{
     Committed, Environment, Freshness, Home, Kept, Session, SessionError, Speed, State, VaultFolder, Writer, latest,
@@ -37,6 +38,12 @@ impl<'a> Context<'a> {
     /// Tunes the context for a command that moves few bytes.
     pub(super) fn brief(self) -> Self {
         Self { environment: Environment { brief: true, ..self.environment }, ..self }
+    }
+
+    /// The same context, asking this node first if one is given.
+    pub(super) fn at(&self, node: Option<NodeAddress>) -> Self {
+        let environment = Environment { node: node.or(self.environment.node.clone()), ..self.environment.clone() };
+        Self { options: self.options.clone(), screen: self.screen, home: self.home.clone(), environment }
     }
 
     /// The name that the user gave, if any.
@@ -142,7 +149,7 @@ impl<'a> Context<'a> {
             return Ok(());
         }
         let kept = self.snapshots(session, state).await?;
-        if let Some(newest) = latest(&kept, |kept| session.trusts(kept), session.now_ms()) {
+        if let Some(newest) = latest(&kept, |kept| session.owns(kept), session.now_ms()) {
             self.screen.note(format!(
                 "the vault's files are in {}; the newest is {} of {}. 'potluck ls --snapshot latest' lists it, \
                  'potluck restore latest --target FOLDER' brings it back",

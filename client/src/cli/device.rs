@@ -38,6 +38,12 @@ pub(super) struct Add {
     /// When access ends (default: never): 2026-12-19 (inclusive), '2026-12-19 10:30' or 2026-12-19T10:30:00Z
     #[arg(long, value_name = "TIME", value_parser = dates::parse_end)]
     until: Option<u64>,
+    /// Print the short token, whose keys wait sealed on two nodes. Default at a terminal
+    #[arg(long)]
+    short: bool,
+    /// Print the long token, which holds the keys itself. Potluck 0.1.0 takes only this. Default in scripts
+    #[arg(long, conflicts_with = "short")]
+    long: bool,
     #[command(flatten)]
     options: Options,
 }
@@ -111,12 +117,19 @@ async fn add(context: &Context<'_>, add: Add) -> anyhow::Result<u8> {
     let session = context.open().await?;
     let token = session.add_device(&add.name, add.may.rights(), add.until.unwrap_or(0)).await?;
     let screen = context.screen;
+    let wants_short = add.short || (screen.is_watched() && !add.long);
+    let short = if wants_short { session.shorten(&token).await } else { None };
+    if wants_short && short.is_none() {
+        screen.warn("no node keeps the keys for a short token, as they are old or away: this is the long one");
+    }
+    let text = short.as_ref().map_or_else(|| token.to_string(), ToString::to_string);
     if screen.json {
         let mut value = object(&Device { name: add.name, cert: token.cert.clone(), revoked: false }, session.now_ms());
-        value["token"] = token.to_string().into();
+        value["token"] = text.into();
         screen.object(&value)?;
     } else {
-        screen.line(token.to_string())?;
+        short.map_or(Ok(()), |_| screen.code(&text))?;
+        screen.line(text)?;
         screen.remark("")?;
         screen.remark("On the other machine: potluck vault join -, and paste the token there.")?;
         screen.remark(format!(

@@ -14,7 +14,7 @@ pub(super) const VAULT_VARIABLE: &str = "POTLUCK_VAULT";
 
 /// Selects the vault and the form of the output.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Args)]
-#[command(next_help_heading = "Options of all commands")]
+#[command(next_help_heading = super::help::COMMON)]
 pub(crate) struct Options {
     /// Vault to use, if this machine has several (or POTLUCK_VAULT)
     #[arg(long, value_name = "NAME")]

@@ -62,6 +62,32 @@ pub(super) fn choose(options: &Options) -> anyhow::Result<Zeroizing<String>> {
     Ok(text)
 }
 
+/// Like [`choose`], but the default is none. A terminal's user is `asked`, and may correct a slip.
+#[cfg(feature = "embedded")]
+pub(super) fn offer(options: &Options, asked: bool) -> anyhow::Result<Option<Zeroizing<String>>> {
+    if let Some(text) = given(options)? {
+        return Ok(long_enough(&text).map(|()| Some(text))?);
+    }
+    if !asked {
+        return Ok(None);
+    }
+    loop {
+        let text = at_terminal(
+            "A passphrase, so that a thief of this machine cannot delete your backups [none]: ",
+            USUAL_WAYS,
+        )?;
+        if text.is_empty() {
+            return Ok(None);
+        } else if long_enough(&text).is_err() {
+            eprintln!("It needs at least {SHORTEST} characters.");
+        } else if spelling(&at_terminal("Repeat the passphrase: ", USUAL_WAYS)?) == spelling(&text) {
+            return Ok(Some(text));
+        } else {
+            eprintln!("The two differ.");
+        }
+    }
+}
+
 /// A replacement passphrase. The options and the environment still hold the old one.
 pub(super) fn choose_another(file: Option<&Path>) -> anyhow::Result<Zeroizing<String>> {
     let text = match file {

@@ -18,6 +18,7 @@ use potluck_proto::human::Span;
 
 use super::context::Context;
 use super::failure::{self, Failure};
+use super::job::{Job, program};
 use super::options::Options;
 use super::screen::Screen;
 use super::{Command, INTERRUPTED, run, signalled};
@@ -39,9 +40,6 @@ const NODES_AWAY: u8 = 5;
 /// The first and the longest delay before a retry.
 const FIRST_PAUSE: Duration = Duration::from_secs(30);
 const LONGEST_PAUSE: Duration = Duration::from_secs(15 * 60);
-
-/// How long a scheduled run keeps retrying.
-const PATIENCE: &str = "2h";
 
 const EXAMPLE: &str = r#"# What 'potluck run' does, in this order. Each section is a command, each key one of its options:
 # see 'potluck backup --help'.
@@ -125,6 +123,20 @@ fn file(named: Option<PathBuf>, options: &Options) -> anyhow::Result<PathBuf> {
         None => Home::find(options.home.clone())?.path().join(FILE),
     };
     std::path::absolute(&path).with_context(|| path.display().to_string())
+}
+
+impl Run {
+    /// A plain run of one profile.
+    #[cfg(feature = "embedded")]
+    pub(super) fn of(file: PathBuf) -> Self {
+        Self {
+            file: Some(file),
+            example: false,
+            on_mains: false,
+            retry: Span(Duration::ZERO),
+            options: Options::default(),
+        }
+    }
 }
 
 /// How a step went.
@@ -293,7 +305,7 @@ fn hook(command: &str, code: u8) -> anyhow::Result<std::process::ExitStatus> {
 }
 
 pub(super) fn schedule(args: Schedule, options: &Options, screen: &Screen) -> anyhow::Result<u8> {
-    let (path, (hour, minute)) = (file(args.file, options)?, args.at);
+    let path = file(args.file, options)?;
     let program = program().context("cannot find the path of this program")?;
     // The scheduled run inherits neither this command's options nor its environment.
     let lasting = options.lasting()?;
@@ -305,71 +317,32 @@ pub(super) fn schedule(args: Schedule, options: &Options, screen: &Screen) -> an
         }
         Ok(_) => {}
     }
-    let name = job(&path, &lasting);
-    let words = [program.display().to_string(), "run".into(), path.display().to_string()].into_iter();
-    let words = words.chain(["--retry".into(), PATIENCE.into()]);
-    let words = words.chain(lasting.into_iter().flat_map(|(name, value)| [format!("--{name}"), value]));
-    let on_mains = args.on_mains.then(|| "--on-mains".to_string());
+    let job = Job { name: job(&path, &lasting), program, profile: path, lasting, at: args.at, on_mains: args.on_mains };
+    let name = &job.name;
     if args.launchd {
-        let home = std::env::var("HOME").context("HOME is not set")?;
-        screen.line(property_list(&name, words.chain(on_mains), args.at, &home))?;
+        screen.line(job.property_list()?)?;
         screen.remark(format!(
             "<!-- To begin: save it as ~/Library/LaunchAgents/{name}.plist, then launchctl load that file -->"
         ))?;
         return Ok(0);
     }
     if args.cron {
-        let line: Vec<String> = words.chain(on_mains).map(|word| for_cron(&word)).collect();
-        screen.line(format!("{minute} {hour} * * * {} --quiet", line.join(" ")))?;
+        screen.line(job.cron_line())?;
         return Ok(0);
     }
-    let line = words.map(|word| for_systemd(&word)).collect::<Vec<_>>().join(" ");
-    let service = format!(
-        "[Unit]\nDescription=Potluck: backup as {} says\n{}\n[Service]\nType=oneshot\nExecStart={line}\nNice=10\nIOSchedulingClass=idle\n",
-        path.display().to_string().replace('%', "%%"),
-        if args.on_mains { "ConditionACPower=true\n" } else { "" },
-    );
-    let timer = format!(
-        "[Unit]\nDescription=Potluck: daily backup\n\n[Timer]\nOnCalendar=*-*-* {hour:02}:{minute:02}:00\nRandomizedDelaySec=15min\nPersistent=true\n\n\
-         [Install]\nWantedBy=timers.target\n"
-    );
-    let folder = match std::env::var_os("XDG_CONFIG_HOME").filter(|config| !config.is_empty()) {
-        Some(config) => PathBuf::from(config),
-        None => PathBuf::from(std::env::var_os("HOME").context("HOME is not set")?).join(".config"),
-    };
-    let folder = folder.join("systemd/user");
-    let units = [(format!("{name}.service"), service), (format!("{name}.timer"), timer)];
-    for (file, unit) in &units {
-        let place = folder.join(file);
-        if args.install {
-            std::fs::create_dir_all(&folder).with_context(|| format!("cannot make {}", folder.display()))?;
-            std::fs::write(&place, unit).with_context(|| format!("cannot write {}", place.display()))?;
-            screen.remark(format!("wrote {}", place.display()))?;
-        } else {
-            screen.line(format!("# {}\n{unit}", place.display()))?;
+    if args.install {
+        job.install()?;
+    }
+    for (place, unit) in job.units()? {
+        match args.install {
+            true => screen.remark(format!("wrote {}", place.display()))?,
+            false => screen.line(format!("# {}\n{unit}", place.display()))?,
         }
     }
     screen
         .remark(format!("# To begin: systemctl --user daemon-reload && systemctl --user enable --now {name}.timer"))?;
     screen.remark("# To run it even while you are not logged in: loginctl enable-linger")?;
     Ok(0)
-}
-
-/// The path that this program was called by. Links stay unresolved, because an upgrade points them at the new version
-/// and removes the running file.
-fn program() -> std::io::Result<PathBuf> {
-    let variable = |name| std::env::var_os(name).unwrap_or_default();
-    let running = std::env::current_exe()?.canonicalize()?;
-    let called = PathBuf::from(std::env::args_os().next().unwrap_or_default());
-    let places = match called.components().count() {
-        1 => std::env::split_paths(&variable("PATH")).map(|folder| folder.join(&called)).collect(),
-        _ => vec![called],
-    };
-    // Only the shell knows which links led to the working folder.
-    let here = PathBuf::from(variable("PWD"));
-    let mut places = places.into_iter().flat_map(|place| [here.join(&place), place]);
-    let found = places.find(|place| place.canonicalize().is_ok_and(|real| real == running));
-    found.map_or(Ok(running), std::path::absolute)
 }
 
 /// A job name that is unique per profile and vault.
@@ -385,17 +358,6 @@ fn job(profile: &Path, lasting: &[(&str, String)]) -> String {
     format!("{name}-{}", &blake3::hash(all.as_bytes()).to_hex()[..6])
 }
 
-/// Quotes an argument for systemd.
-fn for_systemd(word: &str) -> String {
-    let word = word.replace('\\', "\\\\").replace('"', "\\\"").replace('%', "%%").replace('$', "$$");
-    format!("\"{word}\"")
-}
-
-/// Quotes an argument for cron and its shell.
-fn for_cron(word: &str) -> String {
-    format!("'{}'", word.replace('\'', "'\\''").replace('%', "\\%"))
-}
-
 /// Whether the profile would stop at a passphrase prompt. False if there is no vault yet.
 fn asks_for_passphrase(profile: &Profile, options: &Options, screen: &Screen) -> bool {
     let is_given = |options: &Options| options.passphrase_file.is_some() || options.passphrase_command.is_some();
@@ -403,22 +365,6 @@ fn asks_for_passphrase(profile: &Profile, options: &Options, screen: &Screen) ->
     let is_wanted = folder.and_then(|folder| folder.needs_passphrase()).is_ok_and(|needed| needed == Some(true));
     let asks = |step: &Step| step.arguments().is_ok_and(|arguments| !is_given(&arguments.all_options()));
     is_wanted && !is_given(options) && profile.steps.iter().any(asks)
-}
-
-/// A launchd job that runs this command line daily and logs to a file below `home`.
-fn property_list(name: &str, words: impl Iterator<Item = String>, (hour, minute): (u8, u8), home: &str) -> String {
-    let escaped = |word: String| word.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
-    let words: String = words.map(|word| format!("    <string>{}</string>\n", escaped(word))).collect();
-    let log = escaped(format!("{home}/Library/Logs/{name}.log"));
-    format!(
-        "<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n\
-         <!DOCTYPE plist PUBLIC \"-//Apple//DTD PLIST 1.0//EN\" \"http://www.apple.com/DTDs/PropertyList-1.0.dtd\">\n\
-         <plist version=\"1.0\">\n<dict>\n  <key>Label</key>\n  <string>{name}</string>\n  <key>ProgramArguments</key>\n  <array>\n{words}  \
-         </array>\n  <key>StartCalendarInterval</key>\n  <dict>\n    <key>Hour</key>\n    <integer>{hour}</integer>\n    \
-         <key>Minute</key>\n    <integer>{minute}</integer>\n  </dict>\n  <key>Nice</key>\n  <integer>10</integer>\n  \
-         <key>LowPriorityIO</key>\n  <true/>\n  <key>StandardOutPath</key>\n  <string>{log}</string>\n  \
-         <key>StandardErrorPath</key>\n  <string>{log}</string>\n</dict>\n</plist>"
-    )
 }
 
 #[cfg(test)]
@@ -443,13 +389,6 @@ mod tests {
         assert!(supply("BAT0", &[("status", "Discharging")]));
         assert!(supply("AC", &[("type", "Mains"), ("online", "0")]));
         assert!(!supply("AC", &[("online", "1")]));
-    }
-
-    #[test]
-    fn words_reach_the_program_as_they_are() {
-        let word = r#"lookup "my vault" 100% $HOME \ it's"#;
-        assert_eq!(for_systemd(word), r#""lookup \"my vault\" 100%% $$HOME \\ it's""#);
-        assert_eq!(for_cron(word), r#"'lookup "my vault" 100\% $HOME \ it'\''s'"#);
     }
 
     #[test]

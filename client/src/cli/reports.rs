@@ -26,7 +26,7 @@ use crate::session::{HomeError, Session, SessionError};
 mod node;
 
 /// The data folder of the systemd service.
-const SERVICE_DATA: &str = "/var/lib/potluck";
+pub(super) const SERVICE_DATA: &str = "/var/lib/potluck";
 
 #[derive(Debug, Args)]
 #[command(after_help = verdict::EXIT_CODES)]

@@ -6,6 +6,7 @@ use std::io::{self, IsTerminal, Write};
 use owo_colors::{OwoColorize, Style};
 
 use super::options::Options;
+use super::qr;
 use crate::human;
 
 /// Most columns of a warning or an error, however long the input that it quotes.
@@ -82,6 +83,17 @@ impl Screen {
     /// Like `line`, but silent with `--quiet` or `--json`.
     pub(crate) fn remark(&self, text: impl Display) -> io::Result<()> {
         if self.json || self.quiet { Ok(()) } else { self.line(text) }
+    }
+
+    /// Whether a person reads standard output, and wants more than the bare result.
+    pub(crate) fn is_watched(&self) -> bool {
+        io::stdout().is_terminal() && !self.json && !self.quiet
+    }
+
+    /// Draws a QR code, black on white, if a person is watching.
+    pub(crate) fn code(&self, text: &str) -> io::Result<()> {
+        let lines = if self.is_watched() { qr::lines(text) } else { Vec::new() };
+        lines.iter().try_for_each(|line| self.line(self.paint(line, Style::new().black().on_bright_white())))
     }
 
     /// Prints JSON on standard output.

@@ -110,7 +110,7 @@ pub(super) fn pick<'k>(screen: &Screen, session: &Session, kept: &'k [Kept], nam
     let picked = match name {
         "latest" => {
             let none = || Missing("there is no such snapshot yet: 'potluck backup FOLDER' makes one".into());
-            latest(kept, |kept| session.trusts(kept), session.now_ms()).ok_or_else(none)?
+            latest(kept, |kept| session.owns(kept), session.now_ms()).ok_or_else(none)?
         }
         name => named(kept, name)?,
     };
@@ -127,7 +127,7 @@ pub(super) fn pick<'k>(screen: &Screen, session: &Session, kept: &'k [Kept], nam
             short(&picked.id)
         ));
     }
-    if name == "latest" && picked.by.is_some() && !session.trusts(picked) {
+    if name == "latest" && picked.by.is_some() && !session.owns(picked) {
         screen.warn(format!("snapshot {id} was made by a device that was let in, not by one of the owner's"));
     }
     Ok(picked)
@@ -136,7 +136,7 @@ pub(super) fn pick<'k>(screen: &Screen, session: &Session, kept: &'k [Kept], nam
 /// Whether only its time keeps a snapshot from being the latest.
 fn is_passed_over(session: &Session, kept: &Kept, latest: &Kept) -> bool {
     let now_ms = session.now_ms();
-    session.trusts(kept) && kept.snapshot.is_ahead(now_ms) && !latest.snapshot.is_ahead(now_ms)
+    session.owns(kept) && kept.snapshot.is_ahead(now_ms) && !latest.snapshot.is_ahead(now_ms)
 }
 
 /// The one snapshot whose id begins with `name`.

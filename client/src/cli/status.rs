@@ -105,8 +105,9 @@ impl Status {
             none if none.is_empty() => session.snapshots(&state).await?,
             kept => kept,
         };
-        let backups = Backups::among(&kept, |kept| session.trusts(kept), session.now_ms());
+        let backups = Backups::among(&kept, |kept| session.owns(kept), session.now_ms());
         self.waits.extend(backups.unfinished());
+        self.waits.extend(backups::time_to_prune(&kept).filter(|_| session.may_remove().is_ok()));
         self.backups = Some(backups);
         Ok(())
     }

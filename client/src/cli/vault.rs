@@ -1,22 +1,18 @@
 //! `potluck vault`: creates, opens, recovers, joins and inspects vaults.
 
-mod delete;
+pub(super) mod delete;
 mod holds;
 
 use std::fmt::Display;
-use std::io::{BufRead, IsTerminal, Read, Write};
-use std::os::unix::fs::OpenOptionsExt;
-use std::path::{Path, PathBuf};
-use std::str::FromStr;
+use std::path::PathBuf;
 
 use anyhow::Context as _;
 use clap::{Args, Subcommand};
 use owo_colors::Style;
 use potluck_proto::cert::Rights;
-use potluck_proto::invite::InviteToken;
+use potluck_proto::invite::{Invitation, Opens, ShortToken, TokenError};
 use potluck_proto::scheme::{ASSUMED_UPTIME, file_readability, readability, stripes_of_file};
 use potluck_proto::stripe::Scheme;
-use potluck_proto::text::Text;
 use serde_json::json;
 use zeroize::Zeroizing;
 
@@ -25,23 +21,21 @@ use super::context::{Context, doubts};
 use super::failure::{NoKey, NotCertain, Usage};
 use super::meter::waiting;
 use super::options::Options;
+use super::prompt::{self, agree};
 use super::recode::{self, Recode};
 use super::screen::Screen;
+use super::sheet::{self, NewSheet, Paper};
 use super::table::{Cell, Table};
 use super::{device, passphrase};
+use crate::cluster::address::NodeAddress;
 use crate::human;
 use crate::session::home::DEFAULT_VAULT;
 use crate::session::{Freshness, HomeError, Session, SessionError, State, VaultFolder};
 use crate::vault::keyfile::{Cost, Protection};
-use crate::vault::keys::WORD_COUNT;
-use crate::vault::sheet::RecoverySheet;
-use crate::vault::token::DeviceToken;
+use crate::vault::token::{DeviceToken, DeviceTokenError};
 
 /// The file size, in bytes, for which readability is shown.
 const SAMPLE_FILE: u64 = 1 << 30;
-
-/// Longest recovery sheet that is read, in bytes.
-const SHEET_LIMIT: u64 = 64 << 10;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum VaultCommand {
@@ -49,7 +43,7 @@ pub(super) enum VaultCommand {
     Create(Create),
     /// Check the passphrase and that the vault can be reached
     Open(Plain),
-    /// Recover a vault on this machine from its recovery sheet alone
+    /// Recover a vault on this machine from its recovery sheet, or from its words and an address
     Recover(Recover),
     /// Use a vault with the device token that its owner made with 'potluck device add'
     Join(Join),
@@ -91,8 +85,8 @@ struct Keeping {
 #[derive(Debug, Args)]
 #[group(required = true, multiple = false)]
 struct Token {
-    /// Invite token for a vault (potvault1...) or device token (potdevice1...); - reads it from standard input, which
-    /// hides it from other users of this machine
+    /// The token (potluck1..., potvault1... or potdevice1...); - reads it from standard input, which hides it from
+    /// other users of this machine
     #[arg(value_name = "TOKEN")]
     bare: Option<String>,
     /// The same token, given as an option
@@ -121,6 +115,9 @@ pub(super) struct Recover {
     /// File with the recovery sheet; omit it or give - to type or paste the sheet
     #[arg(long, value_name = "FILE")]
     sheet: Option<PathBuf>,
+    /// The present address or name of any member. With it, the sheet's 24 words are enough
+    #[arg(long, value_name = "ADDRESS")]
+    at: Option<NodeAddress>,
     #[command(flatten)]
     keeping: Keeping,
     #[command(flatten)]
@@ -197,7 +194,7 @@ pub(super) async fn run(context: &Context<'_>, command: VaultCommand) -> anyhow:
     match command {
         VaultCommand::Create(create) => self::create(context, create).await,
         VaultCommand::Open(_) => open(context).await,
-        VaultCommand::Recover(recover) => self::recover(context, recover).await,
+        VaultCommand::Recover(recover) => self::recover(&context.at(recover.at.clone()), recover).await,
         VaultCommand::Join(join) => self::join(context, join).await,
         VaultCommand::Passphrase(args) => change_passphrase(context, args).await,
         VaultCommand::Status(_) => status(context).await,
@@ -224,7 +221,7 @@ fn choose(context: &Context<'_>, keeping: &Keeping) -> anyhow::Result<Option<Zer
     if keeping.no_passphrase { Ok(None) } else { passphrase::choose(&context.options).map(Some) }
 }
 
-fn protection(passphrase: &Option<Zeroizing<String>>) -> Protection<'_> {
+pub(super) fn protection(passphrase: &Option<Zeroizing<String>>) -> Protection<'_> {
     match passphrase {
         Some(text) => Protection::Passphrase(text, Cost::DEFAULT),
         None => Protection::Bare,
@@ -236,11 +233,11 @@ async fn create(context: &Context<'_>, create: Create) -> anyhow::Result<u8> {
     let place = || create.sheet.as_deref().map(NewSheet::at).transpose();
     // Only test that the file can be created: Ctrl-C at the prompt would leave it behind.
     drop(place()?);
-    let token: InviteToken = create.token.read()?;
+    let token: Invitation = create.token.text()?.parse().map_err(garbled)?;
     let passphrase = choose(context, &create.keeping)?;
     let file = place()?;
     let name = folder.name().to_string();
-    let made = Session::create(&context.environment, folder, &token, protection(&passphrase), create.scheme);
+    let made = Session::create(&context.environment, folder, token, protection(&passphrase), create.scheme);
     let made = waiting(context.screen, "nodes to admit the vault and to take its first state", made).await?;
     let (session, sheet) = made;
     let scheme = session.scheme();
@@ -263,7 +260,7 @@ async fn create(context: &Context<'_>, create: Create) -> anyhow::Result<u8> {
         screen.object(&value)?;
     } else {
         if !written {
-            screen.line(sheet.to_string().trim_end())?;
+            sheet::show(screen, &sheet)?;
             screen.remark("")?;
         }
         screen.remark(format!(
@@ -276,8 +273,7 @@ async fn create(context: &Context<'_>, create: Create) -> anyhow::Result<u8> {
             screen.remark(format!("The recovery sheet is in {}: print it, and delete the file.", path.display()))?;
         }
         if !written {
-            // The choice of word need not be secret.
-            ask_for_a_word(screen, &sheet, session.now_ms() as usize % WORD_COUNT)?;
+            sheet::ask_for_a_word(screen, &sheet)?;
         }
         screen.remark("Next: potluck backup FOLDER, or potluck put -r FOLDER NAME")?;
     }
@@ -286,66 +282,21 @@ async fn create(context: &Context<'_>, create: Create) -> anyhow::Result<u8> {
     Ok(0)
 }
 
-/// Asks the user to type one of the words back. Nothing reminds them later to write the words down.
-fn ask_for_a_word(screen: &Screen, sheet: &RecoverySheet, index: usize) -> anyhow::Result<()> {
-    if !std::io::stdin().is_terminal() || !std::io::stdout().is_terminal() {
-        return Ok(());
+impl Token {
+    fn text(&self) -> anyhow::Result<Zeroizing<String>> {
+        prompt::token(self.bare.as_deref().or(self.token.as_deref()).unwrap_or("-"))
     }
-    eprintln!("\nWrite the words down now: without them nobody gets your files back when this machine is gone.");
-    for _ in 0..3 {
-        eprint!("Then type word {} from your paper, or press Enter to do it later: ", index + 1);
-        let mut answer = Zeroizing::new(String::new());
-        std::io::stdin().lock().take(SHEET_LIMIT).read_line(&mut answer).context("the answer cannot be read")?;
-        match answer.trim() {
-            "" => break,
-            word if word.eq_ignore_ascii_case(sheet.secret.words()[index]) => return Ok(screen.remark("Correct.")?),
-            _ => eprintln!("That is not the right word."),
-        }
-    }
-    screen.warn("'potluck vault sheet' shows the words again, but only while you have this machine");
-    Ok(())
 }
 
-impl Token {
-    /// Parses the token from the argument or from standard input.
-    fn read<T: FromStr<Err: Display>>(&self) -> anyhow::Result<T> {
-        let text = match self.bare.as_deref().or(self.token.as_deref()) {
-            Some("-") | None => {
-                if std::io::stdin().is_terminal() {
-                    eprintln!("Paste the token, then press Ctrl-D on a line of its own:");
-                }
-                read_bounded(std::io::stdin().lock())?
-            }
-            Some(text) => Zeroizing::new(text.to_string()),
-        };
-        Ok(text.trim().parse().map_err(|error| NoKey(format!("{error}")))?)
-    }
+fn garbled(error: impl Display) -> NoKey {
+    NoKey(error.to_string())
 }
 
 async fn recover(context: &Context<'_>, recover: Recover) -> anyhow::Result<u8> {
     let folder = new_folder(context, &recover.keeping)?;
-    let text = match recover.sheet.as_deref() {
-        Some(path) if path != Path::new("-") => {
-            let file = std::fs::File::open(path).with_context(|| format!("cannot read {}", path.display()))?;
-            read_bounded(file)?
-        }
-        _ => {
-            if std::io::stdin().is_terminal() {
-                eprintln!("Type or paste the recovery sheet, then press Ctrl-D on a line of its own:");
-            }
-            read_bounded(std::io::stdin().lock())?
-        }
-    };
-    let sheet: RecoverySheet =
-        text.parse().map_err(|error| NoKey(format!("the recovery sheet cannot be read: {error}")))?;
-    if sheet.nodes.is_empty() && context.environment.node.is_none() {
-        let why = "the recovery sheet names no nodes, so the cluster cannot be found: give any node's address with \
-                   --node ADDRESS";
-        return Err(Usage(why.into()).into());
-    }
+    let paper = Paper::read(context, recover.sheet.as_deref())?;
     let passphrase = choose(context, &recover.keeping)?;
-    let found = Session::recover(&context.environment, folder, &sheet, protection(&passphrase));
-    let (session, recovered) = waiting(context.screen, "all nodes to tell what they know of the vault", found).await?;
+    let (session, recovered) = paper.recover(context, folder, protection(&passphrase)).await?;
     super::mount::staged::warn_of_stranded(context, &session).await;
     show_found(context, &session, &recovered.state).await?;
     session.close().await;
@@ -354,8 +305,21 @@ async fn recover(context: &Context<'_>, recover: Recover) -> anyhow::Result<u8> 
 
 async fn join(context: &Context<'_>, join: Join) -> anyhow::Result<u8> {
     let folder = new_folder(context, &join.keeping)?;
-    let token: DeviceToken = join.token.read()?;
+    let text = join.token.text()?;
+    let given = match (text.parse::<DeviceToken>(), text.parse::<ShortToken>()) {
+        (Ok(long), _) => Ok(long),
+        (_, Ok(short)) if short.opens == Opens::Device => Err(short),
+        (_, Ok(_)) => return Err(garbled("this token is an invite: give it to 'potluck join'").into()),
+        (Err(DeviceTokenError::Prefix), Err(error)) if error != TokenError::Prefix => return Err(garbled(error).into()),
+        (Err(error), _) => return Err(garbled(error).into()),
+    };
     let passphrase = choose(context, &join.keeping)?;
+    let token = match given {
+        Ok(long) => long,
+        Err(short) => {
+            waiting(context.screen, "the device's keys", Session::lengthen(&context.environment, short)).await?
+        }
+    };
     let found = Session::join_vault(&context.environment, folder, &token, protection(&passphrase));
     let (session, joined) = waiting(context.screen, "a node to show the vault", found).await?;
     show_found(context, &session, &joined.state).await?;
@@ -513,7 +477,7 @@ async fn sheet(context: &Context<'_>, sheet: Sheet) -> anyhow::Result<u8> {
             context.screen.remark(format!("The recovery sheet is in {path}: print it, and delete the file."))?;
         }
         None if context.screen.json => context.screen.object(&json!({ "recovery_sheet": text.to_string() }))?,
-        None => context.screen.line(text.to_string().trim_end())?,
+        None => sheet::show(context.screen, &text)?,
     }
     session.close().await;
     Ok(0)
@@ -588,20 +552,6 @@ async fn accept_rollback(context: &Context<'_>, accept: AcceptRollback) -> anyho
     Ok(0)
 }
 
-/// Asks at the terminal, and returns only if the answer is yes.
-fn agree(question: &str) -> anyhow::Result<()> {
-    if !std::io::stdin().is_terminal() {
-        return Err(
-            Usage("this needs confirmation and there is no terminal: add --yes. Nothing was changed".into()).into()
-        );
-    }
-    eprint!("{question}Type yes to continue: ");
-    let mut answer = String::new();
-    std::io::stdin().lock().take(SHEET_LIMIT).read_line(&mut answer).context("the answer cannot be read")?;
-    anyhow::ensure!(answer.trim().eq_ignore_ascii_case("yes"), "the answer was not yes: nothing was changed");
-    Ok(())
-}
-
 /// When the state was committed and by whom.
 fn committed_text(state: &State) -> String {
     match (state.committed_ms, &state.host[..]) {
@@ -638,7 +588,7 @@ fn scheme_object(scheme: Scheme, nodes: usize) -> serde_json::Value {
     })
 }
 
-fn warn_of_no_parity(screen: &Screen, scheme: Scheme) {
+pub(super) fn warn_of_no_parity(screen: &Screen, scheme: Scheme) {
     if scheme.m() == 0 {
         screen.warn(format!(
             "{scheme} has no parity: files cannot be read while any node is away, and are lost if any node is lost. \
@@ -671,58 +621,8 @@ fn scheme_text(scheme: Scheme, nodes: usize) -> String {
     format!("New data is coded {scheme}: it survives {bears} and stores {stores}.\nReadable: {readable}.")
 }
 
-fn read_bounded(source: impl Read) -> anyhow::Result<Zeroizing<String>> {
-    Ok(Text::read(source, SHEET_LIMIT).context("standard input or the file cannot be read as text")?.lossy())
-}
-
-/// A new file for a recovery sheet, readable only by its owner. It is removed on drop unless it was written.
-///
-/// It is created before the vault, so that an unwritable path does not waste an invite.
-#[derive(Debug)]
-struct NewSheet {
-    path: PathBuf,
-    file: std::fs::File,
-    written: bool,
-}
-
-impl NewSheet {
-    fn at(path: &Path) -> anyhow::Result<Self> {
-        let made = std::fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(path);
-        match made {
-            Ok(file) => Ok(Self { path: path.into(), file, written: false }),
-            Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => {
-                let why = format!("{} exists already: name a new file for the recovery sheet", path.display());
-                Err(Usage(why).into())
-            }
-            Err(error) => {
-                Err(error).with_context(|| format!("the recovery sheet cannot be written to {}", path.display()))
-            }
-        }
-    }
-
-    fn write(mut self, sheet: &RecoverySheet) -> anyhow::Result<()> {
-        let written = self.file.write_all(sheet.to_string().as_bytes()).and_then(|()| self.file.sync_all());
-        written.with_context(|| {
-            let path = self.path.display();
-            format!("the recovery sheet cannot be written to {path}: show it with 'potluck vault sheet'")
-        })?;
-        self.written = true;
-        Ok(())
-    }
-}
-
-impl Drop for NewSheet {
-    fn drop(&mut self) {
-        if !self.written {
-            // Remove the empty or partial file, so that the next attempt can create it.
-            let _ = std::fs::remove_file(&self.path);
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use super::super::failure::Failure;
     use super::*;
 
     #[test]
@@ -732,25 +632,5 @@ mod tests {
         assert!(text.contains("a small file 94.3 %") && text.contains("a file of 1 GiB 94.3 %"), "{text}");
         let object = scheme_object("4+4".parse().unwrap(), 8);
         assert_eq!((object["losses_survived"].as_u64(), object["overhead"].as_f64()), (Some(4), Some(2.0)));
-    }
-
-    #[test]
-    fn a_sheet_is_never_written_over_and_only_its_owner_reads_it() {
-        use std::os::unix::fs::PermissionsExt;
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("sheet");
-        let sheet = RecoverySheet {
-            secret: crate::vault::keys::VaultSecret::from_bytes([2; 32]),
-            cluster: potluck_proto::id::ClusterId([1; 32]),
-            nodes: Vec::new(),
-        };
-        drop(NewSheet::at(&path).unwrap());
-        assert!(!path.exists(), "nothing is left where no vault was made");
-        NewSheet::at(&path).unwrap().write(&sheet).unwrap();
-        assert_eq!(Failure::of(&NewSheet::at(&path).unwrap_err()).code, 2);
-        assert_eq!(Failure::of(&NewSheet::at(&path.join("below")).unwrap_err()).code, 1);
-        assert_eq!(Failure::of(&NewSheet::at(&folder.path().join("none/sheet")).unwrap_err()).code, 3);
-        assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
-        assert_eq!(std::fs::read_to_string(&path).unwrap().parse(), Ok(sheet));
     }
 }

@@ -11,6 +11,21 @@ use crate::session::{Kept, latest};
 /// Most other machines on the screen.
 const SHOWN: usize = 4;
 
+/// The rule that `status` proposes, and the number of one device's snapshots from which it does. The rule keeps 23.
+const THINNING: &str = "potluck forget --keep-daily 7 --keep-weekly 4 --keep-monthly 12 --prune";
+const PILE: usize = 60;
+
+/// Advice if the snapshots of a device that cannot delete have piled up.
+pub(super) fn time_to_prune(kept: &[Kept]) -> Option<String> {
+    let mut piles = BTreeMap::<_, usize>::new();
+    for kept in kept.iter().filter(|kept| kept.by.is_some()) {
+        *piles.entry((kept.by, &kept.snapshot.host, &kept.snapshot.paths)).or_default() += 1;
+    }
+    let ((_, host, _), count) =
+        piles.into_iter().max_by_key(|(_, count)| *count).filter(|(_, count)| *count >= PILE)?;
+    Some(format!("it is time to prune: {host:?} has {count} snapshots and may not delete any. Run '{THINNING}'"))
+}
+
 pub(super) struct Backups {
     /// The snapshot that 'latest' names.
     pub(super) last: Option<Kept>,
@@ -79,6 +94,16 @@ pub(super) fn when(ms: u64, now_ms: u64) -> String {
 mod tests {
     use super::*;
     use crate::vault::snapshot::Snapshot;
+
+    #[test]
+    fn it_is_time_to_prune_when_one_guest_has_a_pile() {
+        let by = |by: Option<u8>, count| {
+            let by = by.map(|byte| potluck_proto::id::DeviceId([byte; 32]));
+            vec![Kept { id: String::new(), key: bytes::Bytes::new(), snapshot: Snapshot::default(), by }; count]
+        };
+        assert_eq!(time_to_prune(&[by(None, PILE), by(Some(1), PILE - 1), by(Some(2), PILE - 1)].concat()), None);
+        assert!(time_to_prune(&by(Some(1), PILE)).unwrap().contains("60 snapshots"));
+    }
 
     #[test]
     fn an_interrupted_backup_hides_no_age() {

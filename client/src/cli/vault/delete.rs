@@ -3,10 +3,10 @@
 use clap::Args;
 use serde_json::json;
 
-use super::agree;
 use crate::cli::context::Context;
 use crate::cli::failure::Usage;
 use crate::cli::options::Options;
+use crate::cli::prompt::agree;
 use crate::cli::prune;
 use crate::human;
 use crate::mount::{Place, Staging, amount};
@@ -32,7 +32,12 @@ fn let_in(devices: Vec<Device>) -> impl Iterator<Item = String> {
 }
 
 pub(super) async fn delete(context: &Context<'_>, delete: Delete) -> anyhow::Result<u8> {
-    let (session, screen) = (context.open().await?, context.screen);
+    delete_all(context, context.open().await?, delete.yes).await
+}
+
+/// Empties the vault, after asking unless the user has `agreed`.
+pub(in crate::cli) async fn delete_all(context: &Context<'_>, session: Session, agreed: bool) -> anyhow::Result<u8> {
+    let screen = context.screen;
     if !session.is_owner() {
         return Err(SessionError::NotOwner.into());
     }
@@ -48,7 +53,7 @@ pub(super) async fn delete(context: &Context<'_>, delete: Delete) -> anyhow::Res
         human::size(state.bytes),
         human::count(snapshots, "snapshot")
     );
-    if !delete.yes {
+    if !agreed {
         let sent_away = match &devices[..] {
             [] => String::new(),
             devices => format!("Devices to be revoked permanently: {}.\n", devices.join(", ")),

@@ -1,0 +1,84 @@
+//! The help: one screen for everyday commands, `--help all` for the rest, and the manual pages.
+
+use std::ffi::OsString;
+use std::fmt::Write as _;
+use std::path::Path;
+
+use anyhow::Context as _;
+use clap::Command;
+
+/// The first screen's commands, with words for a newcomer.
+const EVERYDAY: [(&str, &str); 13] = [
+    ("join", "Join a friend's cluster: give space, and back up every night"),
+    ("found", "Start a new cluster on this machine"),
+    ("invite", "Print a token for a friend"),
+    ("status", "Is the data safe? When was the last backup?"),
+    ("backup", "Back up folders now"),
+    ("snapshots", "List the backups"),
+    ("find", "Search all backups for a file"),
+    ("restore", "Get files back"),
+    ("mount", "Use the vault and its backups as a folder"),
+    ("forget", "Thin out old backups, and with --prune free their space"),
+    ("drill", "Prove that files come back"),
+    ("leave", "Take this machine out of its cluster"),
+    ("demo", "See it work, on this machine alone"),
+];
+
+/// The heading of the options that [`super::options::Options`] gives to every command.
+pub(super) const COMMON: &str = "Options of all commands";
+
+const SEE_COMMON: &str = "'potluck --help all' lists the options that all commands take.";
+
+const EXIT_CODES: &str = "Exit codes:
+  0    success
+  1    a fault of this machine or program
+  2    wrong arguments
+  3    something named is not there, or some files were left out
+  4    a key, passphrase, invite or admission is wrong
+  5    not enough nodes can be reached: trying again later helps
+  6    damaged data, or a state older than one seen before
+  7    another process is writing to the vault
+  8    status: careful, somebody should act
+  9    status: some data cannot be read
+  130  interrupted
+
+Paths in the vault are written like photos/2026/cat.jpg, with or without a slash in front.";
+
+/// The command line with everything on its first page.
+pub(super) fn whole(command: Command) -> Command {
+    command.after_help(EXIT_CODES).mut_subcommands(without_common)
+}
+
+/// The command line as it is parsed.
+pub(super) fn brief(command: Command) -> Command {
+    let mut page = "Potluck: backups on your friends' machines, encrypted and self-repairing\n\n".to_string();
+    page.push_str("Usage: potluck [OPTIONS] <COMMAND>\n\n");
+    for (name, what) in EVERYDAY.iter().filter(|(name, _)| command.find_subcommand(name).is_some()) {
+        // Writing to a String cannot fail.
+        let _ = writeln!(page, "  {name:<11}{what}");
+    }
+    page.push_str("\nLost your machine? 'potluck vault recover' needs 24 words and an address.\n");
+    page.push_str("'potluck COMMAND --help' explains a command.\n");
+    page.push_str("'potluck --help all' lists all commands, their common options and exit codes.");
+    whole(command).override_help(page)
+}
+
+fn without_common(command: Command) -> Command {
+    let is_common = |argument: &clap::Arg| argument.get_help_heading() == Some(COMMON);
+    if !command.get_arguments().any(is_common) {
+        return command.mut_subcommands(without_common);
+    }
+    let after = command.get_after_help().map_or(SEE_COMMON.into(), |own| format!("{own}\n\n{SEE_COMMON}"));
+    command.mut_args(|argument| if is_common(&argument) { argument.hide(true) } else { argument }).after_help(after)
+}
+
+/// Whether these arguments, without the program's name, ask for the whole help.
+pub(super) fn wants_all(arguments: &[OsString]) -> bool {
+    matches!(arguments, [help, all] if ["--help", "-h", "help"].iter().any(|word| help == word) && all == "all")
+}
+
+/// Writes a manual page for each command.
+pub(super) fn write_pages(command: Command, folder: &Path) -> anyhow::Result<()> {
+    let written = std::fs::create_dir_all(folder).and_then(|()| clap_mangen::generate_to(whole(command), folder));
+    written.with_context(|| format!("cannot write the manual pages into {}", folder.display()))
+}

@@ -1,0 +1,128 @@
+//! A daily run of a profile, in the words of systemd, cron or launchd. It starts nothing.
+
+use std::path::PathBuf;
+
+use anyhow::Context as _;
+
+/// How long a scheduled run keeps retrying.
+const PATIENCE: &str = "2h";
+
+pub(super) struct Job {
+    pub(super) name: String,
+    pub(super) program: PathBuf,
+    pub(super) profile: PathBuf,
+    /// Further options of the run.
+    pub(super) lasting: Vec<(&'static str, String)>,
+    /// Hour and minute.
+    pub(super) at: (u8, u8),
+    pub(super) on_mains: bool,
+}
+
+impl Job {
+    fn words(&self) -> impl Iterator<Item = String> {
+        let (program, profile) = (self.program.display().to_string(), self.profile.display().to_string());
+        let lasting = self.lasting.iter().flat_map(|(name, value)| [format!("--{name}"), value.clone()]);
+        [program, "run".into(), profile, "--retry".into(), PATIENCE.into()].into_iter().chain(lasting)
+    }
+
+    /// For schedulers that know nothing of batteries.
+    fn careful_words(&self) -> impl Iterator<Item = String> {
+        self.words().chain(self.on_mains.then(|| "--on-mains".into()))
+    }
+
+    pub(super) fn cron_line(&self) -> String {
+        let line: Vec<String> = self.careful_words().map(|word| for_cron(&word)).collect();
+        format!("{} {} * * * {} --quiet", self.at.1, self.at.0, line.join(" "))
+    }
+
+    pub(super) fn property_list(&self) -> anyhow::Result<String> {
+        let home = std::env::var("HOME").context("HOME is not set")?;
+        Ok(property_list(&self.name, self.careful_words(), self.at, &home))
+    }
+
+    /// The user's service and timer, each with its path.
+    pub(super) fn units(&self) -> anyhow::Result<[(PathBuf, String); 2]> {
+        let (line, (hour, minute)) =
+            (self.words().map(|word| for_systemd(&word)).collect::<Vec<_>>().join(" "), self.at);
+        let service = format!(
+            "[Unit]\nDescription=Potluck: backup as {} says\n{}\n[Service]\nType=oneshot\nExecStart={line}\nNice=10\nIOSchedulingClass=idle\n",
+            self.profile.display().to_string().replace('%', "%%"),
+            if self.on_mains { "ConditionACPower=true\n" } else { "" },
+        );
+        let timer = format!(
+            "[Unit]\nDescription=Potluck: daily backup\n\n[Timer]\nOnCalendar=*-*-* {hour:02}:{minute:02}:00\nRandomizedDelaySec=15min\nPersistent=true\n\n\
+             [Install]\nWantedBy=timers.target\n"
+        );
+        let folder = match std::env::var_os("XDG_CONFIG_HOME").filter(|config| !config.is_empty()) {
+            Some(config) => PathBuf::from(config),
+            None => PathBuf::from(std::env::var_os("HOME").context("HOME is not set")?).join(".config"),
+        };
+        let place = |kind| folder.join(format!("systemd/user/{}.{kind}", self.name));
+        Ok([(place("service"), service), (place("timer"), timer)])
+    }
+
+    /// Writes the units.
+    pub(super) fn install(&self) -> anyhow::Result<()> {
+        for (place, unit) in self.units()? {
+            let written = std::fs::create_dir_all(place.with_file_name("")).and_then(|()| std::fs::write(&place, unit));
+            written.with_context(|| format!("cannot write {}", place.display()))?;
+        }
+        Ok(())
+    }
+}
+
+/// The path that this program was called by. Links stay unresolved, because an upgrade points them at the new version
+/// and removes the running file.
+pub(super) fn program() -> std::io::Result<PathBuf> {
+    let variable = |name| std::env::var_os(name).unwrap_or_default();
+    let running = std::env::current_exe()?.canonicalize()?;
+    let called = PathBuf::from(std::env::args_os().next().unwrap_or_default());
+    let places = match called.components().count() {
+        1 => std::env::split_paths(&variable("PATH")).map(|folder| folder.join(&called)).collect(),
+        _ => vec![called],
+    };
+    // Only the shell knows which links led to the working folder.
+    let here = PathBuf::from(variable("PWD"));
+    let mut places = places.into_iter().flat_map(|place| [here.join(&place), place]);
+    let found = places.find(|place| place.canonicalize().is_ok_and(|real| real == running));
+    found.map_or(Ok(running), std::path::absolute)
+}
+
+/// Quotes an argument for systemd.
+fn for_systemd(word: &str) -> String {
+    let word = word.replace('\\', "\\\\").replace('"', "\\\"").replace('%', "%%").replace('$', "$$");
+    format!("\"{word}\"")
+}
+
+/// Quotes an argument for cron and its shell.
+fn for_cron(word: &str) -> String {
+    format!("'{}'", word.replace('\'', "'\\''").replace('%', "\\%"))
+}
+
+/// A launchd job that runs this command line daily and logs to a file below `home`.
+fn property_list(name: &str, words: impl Iterator<Item = String>, (hour, minute): (u8, u8), home: &str) -> String {
+    let escaped = |word: String| word.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
+    let words: String = words.map(|word| format!("    <string>{}</string>\n", escaped(word))).collect();
+    let log = escaped(format!("{home}/Library/Logs/{name}.log"));
+    format!(
+        "<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n\
+         <!DOCTYPE plist PUBLIC \"-//Apple//DTD PLIST 1.0//EN\" \"http://www.apple.com/DTDs/PropertyList-1.0.dtd\">\n\
+         <plist version=\"1.0\">\n<dict>\n  <key>Label</key>\n  <string>{name}</string>\n  <key>ProgramArguments</key>\n  <array>\n{words}  \
+         </array>\n  <key>StartCalendarInterval</key>\n  <dict>\n    <key>Hour</key>\n    <integer>{hour}</integer>\n    \
+         <key>Minute</key>\n    <integer>{minute}</integer>\n  </dict>\n  <key>Nice</key>\n  <integer>10</integer>\n  \
+         <key>LowPriorityIO</key>\n  <true/>\n  <key>StandardOutPath</key>\n  <string>{log}</string>\n  \
+         <key>StandardErrorPath</key>\n  <string>{log}</string>\n</dict>\n</plist>"
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn words_reach_the_program_as_they_are() {
+        let word = r#"lookup "my vault" 100% $HOME \ it's"#;
+        assert_eq!(for_systemd(word), r#""lookup \"my vault\" 100%% $$HOME \\ it's""#);
+        assert_eq!(for_cron(word), r#"'lookup "my vault" 100\% $HOME \ it'\''s'"#);
+    }
+}

@@ -1,0 +1,59 @@
+//! `potluck invite`: one short token that admits a friend's node and vault.
+
+use std::path::PathBuf;
+
+use clap::Args;
+use potluck_proto::human::{ByteSize, Span};
+use serde_json::json;
+
+use super::machine::Machine;
+use crate::cli::context::Context;
+use crate::cli::failure::Missing;
+use crate::cli::options::Options;
+use crate::human;
+
+#[derive(Debug, Args)]
+pub(in crate::cli) struct Invite {
+    /// Whom you invite. Machines under one name are taken to fail together, so data is not left to them alone
+    #[arg(value_name = "NAME")]
+    name: Option<String>,
+    /// How much the friend may store, parity included. Default: no limit
+    #[arg(long, value_name = "SIZE", value_parser = ByteSize::space)]
+    quota: Option<ByteSize>,
+    /// How long the token can be used
+    #[arg(long, value_name = "TIME", default_value = "7d")]
+    valid_for: Span,
+    /// The node's folder, if 'potluck join' or 'found' did not set it up
+    #[arg(long, value_name = "DIR", env = "POTLUCK_DATA")]
+    data: Option<PathBuf>,
+    #[command(flatten)]
+    pub(in crate::cli) options: Options,
+}
+
+pub(in crate::cli) fn invite(context: &Context<'_>, args: &Invite) -> anyhow::Result<u8> {
+    let (screen, machine) = (context.screen, Machine::find(context, args.data.clone())?);
+    match machine.about()? {
+        None => return Err(Missing("this machine has no node: 'potluck found' starts a cluster".into()).into()),
+        Some(about) if about.members.is_none() => anyhow::bail!("the node does not run: 'potluck join' starts it"),
+        Some(_) => {}
+    }
+    let mut flags = vec!["--both".into(), format!("--valid-for={}", args.valid_for)];
+    flags.extend(args.name.iter().map(|name| format!("--zone={name}")));
+    flags.extend(args.quota.map(|quota| format!("--quota={quota}")));
+    let token = machine.node("invite", &flags, "")?;
+    let token = token.trim();
+    if screen.json {
+        screen.object(&json!({ "token": token }))?;
+    } else if screen.is_watched() {
+        let whom = args.name.as_ref().map_or("your friend".into(), |name| human::name(name.as_bytes()));
+        screen.code(token)?;
+        screen.line(format!(
+            "\nSend this command to {whom} alone. It works once, within {}, while this machine is on:",
+            args.valid_for
+        ))?;
+        screen.line(format!("\npotluck join {token}"))?;
+    } else {
+        screen.line(token)?;
+    }
+    Ok(0)
+}

@@ -1,0 +1,222 @@
+//! The nightly backup: a profile, a timer, and a device of its own.
+//!
+//! Nobody types a passphrase at night, so that device has none. In return it can add and read, but not delete.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::Context as _;
+use potluck_proto::durable;
+use potluck_proto::text::{Text, complaint};
+use serde::Deserialize;
+use toml::{Spanned, Value};
+
+use super::machine::Machine;
+use super::{service, usage};
+use crate::cli::context::Context;
+use crate::cli::job::Job;
+use crate::cli::meter::waiting;
+use crate::cli::screen::Screen;
+use crate::dates::time_of_day;
+use crate::human;
+use crate::session::home::{DEFAULT_VAULT, expanded};
+use crate::session::{Home, Session, SessionError, VaultFolder};
+use crate::vault::keyfile::Protection;
+
+const USUAL_TIME: (u8, u8) = (3, 0);
+
+/// Longest profile that is read, in bytes.
+const PROFILE_LIMIT: u64 = 2 << 20;
+
+const PREFACE: &str = "# The nightly backup. 'potluck join' changes its paths, and keeps what else you write here: each key \
+under\n# [backup] is an option of 'potluck backup'. Its device may not delete, so [forget] and [prune] do not work.\n";
+
+pub(super) struct Nightly {
+    /// The folder of all vaults, whose keys are not backed up.
+    keys: PathBuf,
+    /// The vault's folder.
+    folder: PathBuf,
+    /// The job's name.
+    name: String,
+    device: VaultFolder,
+}
+
+/// The part of the profile that `join` looks after.
+#[derive(Deserialize)]
+struct Written {
+    backup: Lists,
+}
+
+#[derive(Deserialize)]
+struct Lists {
+    paths: Spanned<Vec<String>>,
+    exclude: Option<Spanned<Vec<String>>>,
+}
+
+fn systemctl(words: &[&str]) -> anyhow::Result<()> {
+    let mut command = Command::new("systemctl");
+    // After `su` or over some SSH setups, nothing points to the user's manager.
+    if std::env::var_os("XDG_RUNTIME_DIR").is_none() {
+        command.env("XDG_RUNTIME_DIR", format!("/run/user/{}", rustix::process::getuid().as_raw()));
+    }
+    service::run(command.arg("--user").args(words), "")
+}
+
+impl Nightly {
+    pub(super) fn of(home: &Home, vault: &VaultFolder) -> anyhow::Result<Self> {
+        let (keys, folder) = (std::path::absolute(home.path())?, std::path::absolute(vault.path())?);
+        let device = Home::at(folder.join("nightly")).vault(DEFAULT_VAULT)?;
+        let name = match vault.name() {
+            DEFAULT_VAULT => "potluck-nightly".into(),
+            other => format!("potluck-nightly-{other}"),
+        };
+        Ok(Self { keys, folder, name, device })
+    }
+
+    pub(super) fn profile(&self) -> PathBuf {
+        self.folder.join("nightly.toml")
+    }
+
+    pub(super) fn has_device(&self) -> bool {
+        self.device.is_set_up()
+    }
+
+    /// The profile's text and lists; `None` if there is none.
+    fn read(&self) -> anyhow::Result<Option<(String, Lists)>> {
+        let path = self.profile();
+        if !path.exists() {
+            return Ok(None);
+        }
+        let text = Text::read(fs::File::open(&path)?, PROFILE_LIMIT).with_context(|| human::path(&path))?;
+        let text = text.as_str().with_context(|| human::path(&path))?;
+        match toml::from_str(text) {
+            Ok(Written { backup }) => Ok(Some((text.into(), backup))),
+            Err(error) => {
+                let why = complaint(text, error.span().map(|span| span.start), error.message());
+                usage(format!("{}: {why}. Correct that file or remove it", human::path(&path)))
+            }
+        }
+    }
+
+    /// The folders that are kept now; `None` if that was never asked.
+    pub(super) fn folders(&self) -> anyhow::Result<Option<Vec<PathBuf>>> {
+        Ok(self
+            .read()?
+            .map(|(_, lists)| lists.paths.into_inner().into_iter().map(|path| expanded(path.into())).collect()))
+    }
+
+    /// Sets the nightly device up, with the `owner`'s leave.
+    pub(super) async fn add_device(&self, context: &Context<'_>, owner: &Session) -> anyhow::Result<()> {
+        let added = Box::pin(async {
+            // An interrupted run has left the keys of a device that was never used.
+            let _ = fs::remove_dir_all(self.device.path());
+            let token = owner.add_nightly().await?;
+            let (session, _) =
+                Session::join_vault(&context.environment, self.device.clone(), &token, Protection::Bare).await?;
+            session.close().await;
+            Ok::<_, SessionError>(())
+        });
+        waiting(context.screen, "the nightly backup's device", added)
+            .await
+            .context("the nightly backup is not set up yet")
+    }
+
+    /// The profile's text with these folders. Caches and keys inside them are left out.
+    fn text(&self, folders: &[PathBuf]) -> anyhow::Result<String> {
+        let shown = |path: &Path| path.to_string_lossy().into_owned();
+        let own: Vec<PathBuf> =
+            std::env::home_dir().map(|home| home.join(".cache")).into_iter().chain([self.keys.clone()]).collect();
+        let is_inside =
+            |path: &&PathBuf| path.exists() && folders.iter().any(|folder| *path != folder && path.starts_with(folder));
+        let mut exclude: Vec<String> = own.iter().filter(is_inside).map(|path| shown(path)).collect();
+        let paths = Value::from(folders.iter().map(|path| shown(path)).collect::<Vec<_>>());
+        let Some((mut text, lists)) = self.read()? else {
+            let (home, exclude) = (Value::from(shown(&self.folder.join("nightly"))), Value::from(exclude));
+            return Ok(format!(
+                "{PREFACE}home = {home}\nvault = \"{DEFAULT_VAULT}\"\n\n[backup]\npaths = {paths}\nexclude = {exclude}\nexclude-caches = true\n"
+            ));
+        };
+        let mut edits = Vec::new();
+        if !lists.paths.get_ref().iter().map(|path| expanded(path.into())).eq(folders.iter().cloned()) {
+            edits.push((lists.paths.span(), paths.to_string()));
+            match &lists.exclude {
+                Some(old) => {
+                    exclude
+                        .extend(old.get_ref().iter().filter(|old| !own.iter().any(|own| shown(own) == **old)).cloned());
+                    edits.push((old.span(), Value::from(exclude).to_string()));
+                }
+                None => edits[0].1.push_str(&format!("\nexclude = {}", Value::from(exclude))),
+            }
+        }
+        edits.sort_by_key(|(span, _)| std::cmp::Reverse(span.start));
+        edits.into_iter().for_each(|(span, value)| text.replace_range(span, &value));
+        Ok(text)
+    }
+
+    fn job(&self, program: PathBuf, at: (u8, u8)) -> Job {
+        Job { name: self.name.clone(), program, profile: self.profile(), lasting: Vec::new(), at, on_mains: false }
+    }
+
+    /// The time of the timer that is installed.
+    fn time(&self) -> Option<(u8, u8)> {
+        let [_, (timer, _)] = self.job(PathBuf::new(), USUAL_TIME).units().ok()?;
+        let text = fs::read_to_string(timer).ok()?;
+        time_of_day(text.lines().find_map(|line| line.strip_prefix("OnCalendar=*-*-* "))?).ok()
+    }
+
+    /// Writes the profile and starts the timer. Returns its time, or `None` if the user has to schedule the job.
+    pub(super) fn schedule(
+        &self,
+        screen: &Screen,
+        machine: &Machine,
+        folders: &[PathBuf],
+        at: Option<(u8, u8)>,
+    ) -> anyhow::Result<Option<(u8, u8)>> {
+        let (path, text) = (self.profile(), self.text(folders)?);
+        durable::replace(&path, text.as_bytes()).with_context(|| format!("cannot write {}", human::path(&path)))?;
+        if folders.is_empty() {
+            return self.remove().map(|()| None);
+        }
+        let job = self.job(machine.program()?, at.or_else(|| self.time()).unwrap_or(USUAL_TIME));
+        let timer = format!("{}.timer", self.name);
+        let why = if machine.is_service() {
+            job.install()?;
+            let steps: [&[&str]; 3] = [&["daemon-reload"], &["enable", &timer], &["restart", &timer]];
+            let Err(error) = steps.into_iter().try_for_each(systemctl) else { return Ok(Some(job.at)) };
+            error.to_string()
+        } else {
+            "no service is installed, so after each boot the node also needs 'potluck join --yes'".into()
+        };
+        screen.warn(match cfg!(target_os = "macos") {
+            true => format!(
+                "nothing runs at night yet: {why}. Save this as ~/Library/LaunchAgents/{}.plist, and load it with \
+                 launchctl:\n{}",
+                self.name,
+                job.property_list()?
+            ),
+            false => format!("nothing runs at night yet: {why}. Add this line with 'crontab -e':\n{}", job.cron_line()),
+        });
+        Ok(None)
+    }
+
+    /// Removes the timer, if there is one.
+    fn stop(&self) -> anyhow::Result<()> {
+        let units = self.job(PathBuf::new(), USUAL_TIME).units()?.map(|(path, _)| path);
+        if units.iter().any(|path| path.exists()) {
+            // Without a manager nothing runs, and without its files the timer cannot start again.
+            let _ = systemctl(&["disable", "--now", &format!("{}.timer", self.name)]);
+            let _ = systemctl(&["stop", &format!("{}.service", self.name)]);
+            units.iter().filter(|path| path.exists()).try_for_each(fs::remove_file)?;
+            let _ = systemctl(&["daemon-reload"]);
+        }
+        Ok(())
+    }
+
+    /// Removes the timer and the device's keys. The profile stays as the default of a later `join`.
+    pub(super) fn remove(&self) -> anyhow::Result<()> {
+        self.stop().context("cannot remove the nightly timer")?;
+        let keys = self.folder.join("nightly");
+        if keys.exists() { fs::remove_dir_all(&keys).with_context(|| human::path(&keys)) } else { Ok(()) }
+    }
+}

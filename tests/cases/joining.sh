@@ -1,0 +1,334 @@
+# The way in and out: found, invite, join, leave, short tokens, delegates, and recovery from the words.
+
+# as NAME COMMAND...: that person runs it, in a home of their own.
+as() {
+    mkdir -p "$here/$1"
+    HOME=$here/$1 POTLUCK_HOME=$here/$1/keys "${@:2}"
+}
+data() { echo "$here/$1/keys/.node"; }
+id_of() { potluck node status --data "$(data "$1")" | awk '$1 == "node" { print $2 }'; }
+counts() { [[ $(potluck node status --data "$(data "$1")") == *" $2 up of $2"* ]]; }
+at_terminal() { NO_COLOR=1 python3 "$cases/terminal.py" "$@"; }
+
+# These nodes leave the case's process group.
+trap 'kill -9 $(awk 1 "$here"/*/keys/.node.pid 2>/dev/null) 2>/dev/null || true' EXIT
+
+# enters NAME PORT found|join [WORD...]: sets that person up, with one photo.
+enters() {
+    mkdir -p "$1/Photos"
+    echo "$1's cat" >"$1/Photos/cat.jpg"
+    as "$1" potluck "${@:3}" --yes --no-service --listen "$loopback:$2" --http off --space 2GB --name "$1" \
+        --sheet "$1.txt" --folder Photos
+}
+founds() { enters "$1" 4811 found; }
+joins() { enters "$1" "$2" join "$(as "${3:-ann}" potluck invite "$1")"; }
+words() { grep -oE '[0-9]+\. [a-z]+' "$1.txt" | sort -n | cut -d' ' -f2 | xargs; }
+
+case_two_commands_at_a_terminal_make_the_first_snapshot() {
+    needs python3
+    founds ann
+    mkdir -p bob/Photos
+    head -c 100M /dev/urandom >bob/Photos/film
+    local began=$SECONDS
+    as ann at_terminal -- potluck invite bob >invite.txt
+    grep -q █ invite.txt
+    token=$(sed -n 's/^potluck join //p' invite.txt)
+    [ "${#token}" -le 200 ]
+    as bob at_terminal 'How much space' lots 'How much space' 1GB 'Which folders' Fotos 'Which folders' '~/Photos' \
+        'A passphrase' 'correct horse' 'Repeat' 'correct horse' 'type word ([0-9]+) ' WORD \
+        -- potluck join "$token" --no-service --listen "$loopback:4812" --http "$loopback:4822" >join.txt
+    [ $((SECONDS - began)) -le 120 ]
+    grep -q 'Correct' join.txt
+    grep -q "page  *http://$loopback:4822/" join.txt
+    grep -q 'NOT scheduled' join.txt
+    ends 4 as bob potluck snapshots
+    export POTLUCK_PASSPHRASE='correct horse'
+    ends 0 as bob potluck restore --target out
+    never_says warning
+    cmp bob/Photos/film "out$here/bob/Photos/film"
+    ends 0 as bob potluck drill --json
+    says '"compared":1,"different":0'
+}
+
+case_the_night_adds_and_cannot_delete() {
+    POTLUCK_PASSPHRASE='correct horse' founds ann
+    ends 0 as ann potluck run ann/keys/default/nightly.toml
+    night=(--home "$here/ann/keys/default/nightly")
+    ends 4 potluck forget --keep-last 1 "${night[@]}"
+    ends 4 potluck vault sheet "${night[@]}"
+    export POTLUCK_PASSPHRASE='correct horse'
+    as ann potluck backup ann/Photos
+    echo newer >ann/Photos/cat.jpg
+    as ann potluck run ann/keys/default/nightly.toml
+    latest() { as ann potluck dump latest "$here/ann/Photos/cat.jpg"; }
+    same "$(latest)" newer
+    # After a theft, the night's snapshots no longer count as the latest.
+    as ann potluck device revoke nightly:1
+    same "$(latest)" "ann's cat"
+}
+
+case_a_second_run_changes_only_what_it_is_asked_to() {
+    founds ann
+    node=$(id_of ann) profile=ann/keys/default/nightly.toml
+    echo 'tag = "mine" # my own line' >>$profile
+    ends 0 as ann potluck join --yes --space 3GB --no-backup --json
+    says '"folders":\["[^"]*/ann/Photos"\]'
+    potluck node status --data "$(data ann)" --json | grep '"capacity_bytes": 3000000000'
+    ends 0 as ann potluck found --yes --folder "$here/ann" --json
+    says '"space":3000000000'
+    same "$(id_of ann)" "$node"
+    grep -q 'my own line' $profile
+    ends 0 as ann potluck ls -R --snapshot latest
+    says cat.jpg
+    never_says 'device.key|cluster.key'
+    same "$(as ann potluck device list --json | wc -l)" 1
+    # After a reboot, the same command starts the node.
+    kill -9 "$(<ann/keys/.node.pid)"
+    ends 0 as ann potluck join --yes --no-backup
+    counts ann 1
+    as ann potluck join --yes --no-folders
+    [ ! -e ann/keys/default/nightly ]
+}
+
+case_a_founders_first_backup_gets_safe_when_friends_come() {
+    founds ann
+    joins bob 4812
+    eventually counts ann 2
+    ends 8 as ann potluck status
+    says 'vault recode'
+    as ann potluck vault recode
+    as ann potluck prune
+    as ann potluck run ann/keys/default/nightly.toml
+    kill -9 "$(<ann/keys/.node.pid)"
+    same "$(as ann potluck dump latest "$here/ann/Photos/cat.jpg")" "ann's cat"
+}
+
+case_what_is_wrong_is_said_before_anything_changes() {
+    founds ann
+    token=$(as ann potluck invite)
+    bob() { as bob potluck join --no-service --listen "$loopback:4812" --http off "$@"; }
+    ends 2 bob "$token"
+    says 'no terminal'
+    ends 2 bob "$token" --yes
+    says 'needs --sheet'
+    ends 2 bob "$token" --yes --sheet ann.txt
+    ends 2 bob "$token" --yes --sheet bob.txt --folder nowhere
+    ends 2 bob --yes --sheet bob.txt
+    ends 4 bob "${token%?}" --yes --sheet bob.txt
+    says damaged
+    ends 4 bob "$(potluck node invite --data "$(data ann)")" --yes --sheet bob.txt
+    ends 4 bob "$(as ann potluck device add nas --short -q)" --yes --sheet bob.txt
+    says 'vault join'
+    ends 3 as bob potluck leave --yes --data "$here/nothing"
+    [ ! -e bob/keys ] && [ ! -e bob.txt ]
+    enters bob 4812 join "$token"
+    ends 1 enters eve 4813 join "$token"
+    says 'already used'
+    ends 4 as eve potluck vault create "$token" --no-passphrase
+    ends 1 enters cat 4811 found
+    says 'Address already in use'
+    enters cat 4814 found
+    ends 2 enters cat 4814 join "$(as ann potluck invite)"
+    says 'another cluster'
+    ends 2 enters bob 4812 found
+}
+
+case_an_interrupted_join_goes_on() {
+    needs python3
+    founds ann
+    mkdir -p bob/Photos
+    join=(potluck join "$(as ann potluck invite)" --no-service --listen "$loopback:4812" --http off --space 1GB
+        --folder Photos --no-passphrase)
+    ends 130 as bob at_terminal 'type word' $'\003' -- "${join[@]}"
+    # The words were not confirmed, so they are shown again.
+    as bob at_terminal 'type word ([0-9]+) ' WORD -- "${join[@]}" | grep Correct
+    same "$(as bob potluck snapshots --json | wc -l)" 1
+    counts ann 2
+}
+
+case_the_words_and_an_address_are_enough() {
+    founds ann
+    joins bob 4812
+    recover() { as new potluck vault recover --no-passphrase "$@"; }
+    words bob >words.txt
+    ends 4 recover --sheet words.txt
+    says '--at ADDRESS'
+    enters eve 4813 found
+    ends 4 recover --sheet words.txt --at "$loopback:4813"
+    says 'does not know the vault'
+    ends 0 potluck drill --sheet words.txt --at "$loopback:4811"
+    recover --at "$loopback:4811" <words.txt
+    same "$(as new potluck dump latest "$here/bob/Photos/cat.jpg")" "bob's cat"
+    # The file with its QR code is still a sheet.
+    grep -q █ bob.txt
+    ends 0 potluck drill --sheet bob.txt
+    says 'with the sheet alone'
+}
+
+case_a_drill_finds_a_file_that_differs() {
+    founds ann
+    touch -r ann/Photos/cat.jpg time
+    echo "ann's dog" >ann/Photos/cat.jpg
+    ends 0 as ann potluck drill
+    says '0 of them could be compared'
+    touch -r time ann/Photos/cat.jpg
+    mkdir scratch
+    TMPDIR=$here/scratch ends 6 as ann potluck drill
+    says 'cat.jpg differs'
+    rmdir scratch
+}
+
+case_a_short_token_adds_a_device() {
+    founds ann
+    joins bob 4812
+    eventually counts ann 2
+    short=$(as ann potluck device add nas --may read --short -q)
+    [ "${#short}" -le 200 ]
+    [[ $(as ann potluck device add nas --may read -q) == potdevice1* ]]
+    ends 1 grep -rq potdevice "$(data ann)/parcels" "$(data bob)/parcels"
+    for machine in one two; do
+        as $machine potluck vault join "$short" --no-passphrase
+        same "$(as $machine potluck dump latest "$here/ann/Photos/cat.jpg")" "ann's cat"
+    done
+    as ann potluck device revoke nas
+    refused() { ! as three potluck vault join "$short" --no-passphrase; }
+    eventually refused
+}
+
+case_a_delegate_invites_without_the_founder_until_it_is_dismissed() {
+    founds ann
+    joins bob 4812
+    joins cat 4813
+    ends 1 as bob potluck invite
+    says 'potluck node delegate'
+    eventually potluck node delegate "$(id_of bob)" --data "$(data ann)"
+    eventually as bob potluck invite
+    ends 1 potluck node delegate "$(id_of cat)" --data "$(data bob)"
+    kill "$(<ann/keys/.node.pid)"
+    joins dan 4814 bob
+    late=$(as bob potluck invite)
+    as ann potluck join --yes --no-backup
+    eventually counts ann 4
+    potluck node delegate "$(id_of bob)" --revoke --data "$(data ann)"
+    cannot() { ! as bob potluck invite; }
+    eventually cannot
+    ends 1 enters eve 4815 join "$late"
+    says 'no right to invite'
+    as dan potluck backup dan/Photos
+    counts ann 4
+}
+
+case_delegation_waits_for_released_nodes() {
+    [ -n "${RELEASED:-}" ] || skip "needs RELEASED, the path of a released program"
+    founds ann
+    joins bob 4812
+    old() { "$RELEASED" node join "$(potluck node invite --data "$(data ann)")" --data "node$1" --http off "${@:2}"; }
+    old 3 --listen "$loopback:4813"
+    "$RELEASED" node run --data node3 2>node3.log &
+    echo $! >node3.pid
+    eventually counts ann 3
+    delegate=(potluck node delegate "$(id_of bob)" --data "$(data ann)")
+    ends 1 "${delegate[@]}"
+    says 'Upgrade and restart'
+    # Short tokens work meanwhile.
+    joins cat 4814
+    stop 3
+    start 3
+    eventually "${delegate[@]}"
+    ends 1 old 5
+    says 'upgrade it'
+}
+
+case_an_inviter_behind_a_router_is_reached_through_a_member() {
+    source "$cases/lab.bash"
+    lab
+    host open
+    behind home keeps
+    behind friend random
+    found_on open
+    join_on home
+    is() { node_on "$1" status | grep -E "^reached +$2"; }
+    eventually is open directly
+    eventually is home punched
+    eventually node_on open delegate "$(node_on home status | awk '$1 == "node" { print $2 }')"
+    eventually node_on home invite --both
+    ends 0 node_on home invite --both
+    never_says warning
+    token=$(<"$here.said")
+    node_on friend join "$token"
+    on friend potluck vault create "$token" --no-passphrase --sheet sheet.txt
+}
+
+case_leaving_hands_the_data_over_first() {
+    export POTLUCK_SURVEY_INTERVAL=1s
+    founds ann
+    ends 5 as ann potluck leave --yes
+    says 'only machine'
+    joins bob 4812
+    ends 5 as bob potluck leave --yes
+    says 'no other place.*Nothing was changed'
+    [ -e bob/keys/default/nightly ]
+    potluck node join "$(as ann potluck invite)" --data node3 --listen "$loopback:4813" --http off --capacity 2GB
+    start 3
+    eventually counts bob 3
+    ends 2 as bob potluck leave
+    ends 0 as bob potluck leave --yes
+    [ ! -e "$(data bob)" ] && [ ! -e bob/keys/default/nightly ]
+    same "$(as bob potluck dump latest "$here/bob/Photos/cat.jpg")" "bob's cat"
+    ends 0 as ann potluck leave --yes --force --end-vault
+    [ -e "$(data ann)/cluster.key" ]
+    ends 1 potluck node status --data "$(data ann)"
+    as ann potluck join --yes --no-backup
+    same "$(as ann potluck snapshots --json)" ""
+}
+
+# Stand-ins for systemd, over private copies of the system's folders. `tests/packages` tries the real one.
+fake_systemd() {
+    needs root mounts
+    for folder in /etc /var/lib /usr/local/bin; do
+        mkdir -p "layers$folder/"{upper,own}
+        mount -t overlay overlay -o "lowerdir=$folder,upperdir=$here/layers$folder/upper,workdir=$here/layers$folder/own" \
+            $folder || skip "needs overlay mounts"
+    done
+    [ ! -e /var/lib/potluck ] && [ ! -e /lib/systemd/system/potluck-node.service ] || skip "needs a machine without a node"
+    mount -t tmpfs run /run
+    mkdir -p /run/systemd/system bin
+    cat >bin/systemctl <<SCRIPT
+#!/usr/bin/env bash
+echo "\${0##*/} \$*" >>"$here/calls"
+case "\${0##*/} \$*" in
+systemd-sysusers*) echo 'potluck:x:4701:4701::/:/bin/false' >>/etc/passwd && echo 'potluck:x:4701:' >>/etc/group ;;
+'systemctl restart potluck-node.service')
+    source <(sed -n 's/^Environment=/export /p; s/^ExecStart=\(.*\)/line="\1"/p' /etc/systemd/system/potluck-node.service)
+    setpriv --reuid=4701 --regid=4701 --clear-groups \$line </dev/null >"$here/node.log" 2>&1 &
+    echo \$! >"$here/node.pid" ;;
+'systemctl disable --now potluck-node.service') kill "\$(<"$here/node.pid")" && flock /var/lib/potluck/lock true ;;
+esac
+SCRIPT
+    chmod +x bin/systemctl
+    for name in systemd-sysusers loginctl sysctl; do ln -s systemctl "bin/$name"; done
+    export PATH=$here/bin:$PATH
+    unset SUDO_USER
+}
+
+case_the_node_becomes_a_service_and_the_night_a_timer() {
+    fake_systemd
+    mkdir -p ann/Photos
+    SUDO_USER=ann ends 2 as ann potluck found --yes --sheet ann.txt
+    says 'without sudo'
+    ends 0 as ann potluck found --yes --sheet ann.txt --listen "$loopback:4811" --http off --folder Photos --time 4:30
+    says 'starts with the machine'
+    says 'every night at 04:30'
+    same "$(find /var/lib/potluck ! -uid 4701)" ""
+    grep -x 'systemctl enable potluck-node.service' calls
+    grep -x 'systemctl --user enable potluck-nightly.timer' calls
+    units=ann/.config/systemd/user
+    eval "$(sed -n 's/^ExecStart=//p' $units/potluck-nightly.service)"
+    same "$(as ann potluck snapshots --json | wc -l)" 2
+    ends 0 as ann potluck join --yes --no-backup
+    says 'every night at 04:30'
+    same "$(grep -c '^systemctl restart' calls)" 1
+    as ann potluck leave --yes --force
+    same "$(find $units /etc/systemd/system /etc/sysctl.d -name '*potluck*')" ""
+    [ -e /var/lib/potluck/cluster.key ]
+}
