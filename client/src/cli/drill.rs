@@ -94,7 +94,7 @@ pub(super) async fn drill(context: &Context<'_>, args: Drill) -> anyhow::Result<
     let tally = restore(context, &session, &reader, sample, &scratch.path().join("file")).await?;
     let (time, scale) = (begun.elapsed(), state.bytes as f64 / tally.bytes.max(1) as f64);
     let whole = Duration::try_from_secs_f64(tally.fetching.as_secs_f64() * scale).ok();
-    let whole = whole.filter(|_| tally.bytes >= TELLING.min(state.bytes));
+    let whole = whole.filter(|_| tally.bytes >= TELLING);
     if screen.json {
         screen.object(&json!({
             "snapshot": kept.id, "files": tally.files, "bytes": tally.bytes, "compared": tally.compared,
