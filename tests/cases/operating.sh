@@ -243,8 +243,6 @@ case_moving_a_node_and_the_fire_drill() {
     holds 4 "$shards"
     node 4 invite
 
-    # The first command after a move still dials the old address, and `check` would count the node as away.
-    at laptop potluck snapshots
     machine friend
     section "A yearly fire drill"
     on laptop 1 <sheet.txt

@@ -30,7 +30,12 @@ pub(super) async fn connect(shared: &Arc<Shared>, peer: &Peer, end: Instant) -> 
     let mut dial = match next {
         Next::Use(link) => return Ok((link, true)),
         Next::Fail(error) => return Err(error),
-        Next::Wait(dial) => dial,
+        Next::Wait(dial) => {
+            if shared.pool().take_move(peer) {
+                tokio::spawn(follow(shared.clone(), peer.clone()));
+            }
+            dial
+        }
         Next::Dial(dial) => {
             start(shared, peer.clone());
             dial
@@ -83,6 +88,12 @@ fn start_with(shared: Arc<Shared>, peer: Peer, directions: Directions) {
         let result = dial(&shared, &peer, &directions, true).await;
         told.result = Some(result);
     });
+}
+
+/// Tries a peer's new addresses while a dial to its old ones runs. A link goes to those who wait for that dial.
+async fn follow(shared: Arc<Shared>, peer: Peer) {
+    let dialled = dial(&shared, &peer, &Directions::default(), false).await;
+    tracing::debug!(peer = ?peer.key, found = dialled.is_ok(), "tried a peer's new addresses");
 }
 
 /// Tries a direct connection to a relayed peer. New calls use it; running calls finish over the relay.

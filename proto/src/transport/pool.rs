@@ -41,6 +41,8 @@ struct Dial {
     begun: Instant,
     /// The peer is up, and needs a go-between.
     is_detour: bool,
+    /// The addresses that it tries; `None` once a second dial tries others.
+    addresses: Option<Vec<SocketAddr>>,
     told: watch::Sender<DialResult>,
 }
 
@@ -77,8 +79,16 @@ impl Pool {
             return Next::Fail(unreachable("it has no known address and has made no connection"));
         }
         let (told, receiver) = watch::channel(None);
-        self.peers.entry(peer.key).or_default().dial = Some(Dial { begun: now, is_detour: false, told });
+        let addresses = Some(peer.addresses.clone());
+        self.peers.entry(peer.key).or_default().dial = Some(Dial { begun: now, is_detour: false, addresses, told });
         Next::Dial(receiver)
+    }
+
+    /// Whether the running dial lacks an address of `peer`. That is said once for each dial.
+    pub(super) fn take_move(&mut self, peer: &Peer) -> bool {
+        let dial = self.peers.get_mut(&peer.key).and_then(|entry| entry.dial.as_mut());
+        let lacks = |tried: &mut Vec<SocketAddr>| peer.addresses.iter().any(|address| !tried.contains(address));
+        dial.and_then(|dial| dial.addresses.take_if(lacks)).is_some()
     }
 
     /// The connection in use for `key`.

@@ -56,6 +56,14 @@ async fn a_call_to_nobody_known_is_unreachable() {
 }
 
 #[tokio::test]
+async fn a_peer_that_has_moved_is_reached_while_its_old_address_is_dialled() {
+    let (a, b) = (Rig::node(1), Rig::node(2));
+    let silent = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+    a.endpoint.approach(&Peer { key: b.endpoint.public_key(), addresses: vec![silent.local_addr().unwrap()] });
+    a.call(&b, get(1), Vec::new()).await.unwrap();
+}
+
+#[tokio::test]
 async fn two_hundred_calls_at_once_stay_within_the_bounds() {
     let limits = Limits { requests: 10, requests_per_connection: 50, request_budget: 3 << 20, ..Limits::node() };
     let (a, b) = (Rig::node(1), Rig::with(2, TestGate::node(2), limits));
