@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use potluck_proto::cert::{DeviceCert, MemberCert, VaultCert};
-use potluck_proto::id::{ClusterId, DeviceId, NodeId};
+use potluck_proto::id::{ClusterId, DeviceId, NodeId, VaultId};
 use potluck_proto::key::PublicKey;
 use potluck_proto::member::Standing;
 use potluck_proto::transport::{Caller, Gate, Role};
@@ -50,15 +50,15 @@ impl MemberGate {
             self.judge_certificate(&cert)?;
             self.membership.learn_vault(vault);
         } else if table.vault(&vault.vault()).is_none() {
-            return Err(dismissed());
+            return Err(shut_out(vault.vault()));
         }
         self.judge_device(&cert)?;
         Ok(Role::Device(cert))
     }
 
     fn judge_device(&self, cert: &DeviceCert) -> Result<(), wire::Error> {
-        if self.membership.view().table.voids_vault(&cert.vault()) {
-            return Err(dismissed());
+        if self.membership.view().table.void_vault(&cert.vault()).is_some() {
+            return Err(shut_out(cert.vault()));
         }
         self.judge_certificate(cert)
     }
@@ -74,8 +74,13 @@ impl MemberGate {
     }
 }
 
-fn dismissed() -> wire::Error {
-    wire::Error::new(Code::Revoked, "the member that sent the invite has lost the right to: ask for a new invite")
+/// The refusal for a vault whose certificate is void.
+pub(crate) fn shut_out(vault: VaultId) -> wire::Error {
+    let message = format!(
+        "this vault's inviter has lost the right to invite: the founder lets it in again with 'potluck node quota {} SIZE'",
+        vault.short()
+    );
+    wire::Error::new(Code::Forbidden, message)
 }
 
 fn foreign(theirs: ClusterId) -> wire::Error {
@@ -110,7 +115,9 @@ impl Gate for MemberGate {
             Role::Node(cert) if self.membership.view().table.standing(&cert.node()) == Some(Standing::Evicted) => {
                 Err(wire::Error::new(Code::Revoked, "this node was evicted from the cluster"))
             }
-            Role::Node(cert) if self.membership.view().table.voids(cert) => Err(dismissed()),
+            Role::Node(cert) if self.membership.view().table.voids(cert) => {
+                Err(wire::Error::new(Code::Revoked, "this node's inviter has lost the right to invite: join again"))
+            }
             Role::Device(cert) => self.judge_device(cert),
             _ => Ok(()),
         }
@@ -166,7 +173,6 @@ mod tests {
     use crate::store::segments::SegmentStore;
     use crate::store::segments::disk::faults::{Faults, FaultyDisk};
     use potluck_proto::cert::{Revocation, Rights};
-    use potluck_proto::id::VaultId;
     use potluck_proto::key::SecretKey;
     use potluck_proto::member::{MemberTable, Statement, Verdict};
 
@@ -271,7 +277,7 @@ mod tests {
         assert!(device(4).is_ok() && gate.still_admitted(&node).is_ok());
         gate.membership.merge(&table().dismissal(&key(1), delegate.public().into()));
         assert!(device(4).is_ok(), "the founder knew this vault");
-        assert_eq!([code(device(5)), code(gate.still_admitted(&node))], [Code::Revoked; 2]);
+        assert_eq!([code(device(5)), code(gate.still_admitted(&node))], [Code::Forbidden, Code::Revoked]);
     }
 
     #[test]

@@ -98,6 +98,9 @@ async fn list(data: &Path, json: bool) -> anyhow::Result<u8> {
             _ => bail!("the node sent an unexpected reply"),
         }
     }
+    for cert in table.void_vaults() {
+        eprintln!("warning: vault {} is shut out with its inviter: a new quota lets it in again", cert.vault().short());
+    }
     if json {
         let vault = |row: &Row| {
             serde_json::json!({
@@ -169,7 +172,8 @@ async fn state_end(args: EndArgs, ends: bool) -> anyhow::Result<u8> {
 
 /// Resolves a unique id prefix to a vault.
 fn find(table: &MemberTable, digits: &str) -> anyhow::Result<VaultId> {
-    let mut found = table.vaults().map(|cert| cert.vault()).filter(|vault| vault.to_string().starts_with(digits));
+    let all = table.vaults().chain(table.void_vaults());
+    let mut found = all.map(|cert| cert.vault()).filter(|vault| vault.to_string().starts_with(digits));
     match (found.next(), found.next()) {
         (Some(vault), None) if !digits.is_empty() => Ok(vault),
         (Some(_), Some(_)) => bail!("several vaults have an id that begins with {digits:?}: give more digits"),

@@ -18,6 +18,7 @@ use potluck_proto::wire::{self, Code, admin, reply, request};
 use rand::Rng;
 
 use crate::core::Core;
+use crate::gate::shut_out;
 use crate::invites::{Invite, Mark, usual_limit};
 use crate::join::why;
 use crate::{identity, zone};
@@ -211,7 +212,11 @@ pub(super) fn fetch_vault(
 ) -> Result<wire::FetchVaultReply, wire::Error> {
     check_cluster(core, &call.cluster)?;
     let view = core.membership.view();
-    let cert = view.table.vault(&VaultId::from(caller.key)).ok_or_else(|| {
+    let vault = VaultId::from(caller.key);
+    if view.table.void_vault(&vault).is_some() {
+        return Err(shut_out(vault));
+    }
+    let cert = view.table.vault(&vault).ok_or_else(|| {
         wire::Error::new(Code::NotFound, "this cluster does not know a vault with this key: are the words right?")
     })?;
     Ok(wire::FetchVaultReply { vault_cert: cert.as_bytes().clone(), table: Some(view.table.to_wire()) })

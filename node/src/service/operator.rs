@@ -48,7 +48,7 @@ pub(super) async fn admin(
         Some(admin::Kind::Invite(invite)) => admission::invite(core, invite).await,
         Some(admin::Kind::Delegate(state)) => delegate(core, wire::id("node", &state.node)?).await,
         Some(admin::Kind::Dismiss(state)) => dismiss(core, wire::id("node", &state.node)?).await,
-        Some(admin::Kind::Weigh(_)) => Ok(weigh(core).await),
+        Some(admin::Kind::Weigh(_)) => Ok(weigh(core, true).await),
         Some(admin::Kind::Leave(_)) => leave(core).await,
         Some(admin::Kind::Lost(state)) => declare(core, &state, true).await,
         Some(admin::Kind::Evict(state)) => declare(core, &state, false).await,
@@ -70,13 +70,13 @@ async fn leave(core: &Arc<Core>) -> Result<wire::AdminReply, wire::Error> {
         let message = format!("this node cannot write to its disk that it is leaving, so it stays ({error})");
         wire::Error::new(Code::Internal, message)
     })?;
-    Ok(weigh(core).await)
+    Ok(weigh(core, false).await)
 }
 
-/// The reply's text names anything that would keep this node from becoming empty.
-async fn weigh(core: &Arc<Core>) -> wire::AdminReply {
+/// The reply's text names anything that would keep this node from becoming empty: at all, or `now`.
+async fn weigh(core: &Arc<Core>, now: bool) -> wire::AdminReply {
     let shared = core.clone();
-    let text = match core.executor.run(move || too_wide(&shared)).await {
+    let text = match core.executor.run(move || too_wide(&shared, now)).await {
         Ok(text) => text.unwrap_or_default(),
         Err(error) => format!("cannot check whether all shards have somewhere to go: {error}"),
     };
@@ -84,9 +84,10 @@ async fn weigh(core: &Arc<Core>) -> wire::AdminReply {
 }
 
 /// A warning about stripes with more shards than there are nodes left; `None` if the first [`LEAVE_SCAN`] have none.
-fn too_wide(core: &Core) -> Option<String> {
+fn too_wide(core: &Core, now: bool) -> Option<String> {
     let view = core.membership.view();
-    let left = view.ring.len() - usize::from(view.ring.contains(&view.me));
+    let helps = |node: &&NodeId| **node != view.me && (!now || (view.is_up(node) && view.table.takes_shards(node)));
+    let (left, how) = (view.ring.nodes().iter().filter(helps).count(), if now { " up and with room" } else { "" });
     let (mut after, mut seen, mut wide, mut widest) = (None, 0, 0_usize, 0);
     while seen < LEAVE_SCAN {
         let page = core.store.stripes(after, LEAVE_PAGE);
@@ -100,7 +101,7 @@ fn too_wide(core: &Core) -> Option<String> {
     }
     (wide > 0).then(|| {
         format!(
-            "Without this node {left} remain, but {wide} of the stripes here are spread over as many as {widest} nodes: \
+            "Without this node {left} remain{how}, but {wide} of the stripes here are spread over as many as {widest} nodes: \
              some of their shards have no other place, and this node cannot become empty before enough other nodes join"
         )
     })
@@ -131,8 +132,8 @@ async fn declare(core: &Arc<Core>, state: &admin::State, lost: bool) -> Result<w
     } else {
         Verdict::Evicted
     };
-    if !lost {
-        core.membership.merge(&view.table.dismissal(cluster_key(core)?, node));
+    if !lost && view.table.mandate(&node).is_some() {
+        dismiss(core, node).await?;
     }
     core.membership.state(Statement::issue(cluster_key(core)?, node, verdict, (core.clock)()));
     keep_table(core).await?;
@@ -167,16 +168,22 @@ async fn dismiss(core: &Arc<Core>, node: NodeId) -> Result<wire::AdminReply, wir
     if view.table.mandate(&node).is_none() {
         return Err(wire::Error::new(Code::BadRequest, "that node has no right to invite"));
     }
+    if !view.majority() {
+        let message = "nothing was changed: this node reaches at most half of the members, so it may not know all whom \
+                       that delegate has admitted, and would shut them out. Wait for more, or declare the dead ones lost";
+        return Err(wire::Error::new(Code::Overloaded, message));
+    }
     core.membership.merge(&view.table.dismissal(key, node));
     keep_table(core).await.map(|()| wire::AdminReply::default())
 }
 
-/// Changes a vault's quota by issuing a new certificate, which replaces the old one on every node.
+/// Changes a vault's quota by issuing a new certificate, which replaces the old one on every node. That also
+/// readmits a vault whose certificate is void.
 async fn set_quota(core: &Arc<Core>, call: &admin::Quota) -> Result<wire::AdminReply, wire::Error> {
     let key = cluster_key(core)?;
     let vault: VaultId = wire::id("vault", &call.vault)?;
     let view = core.membership.view();
-    let Some(old) = view.table.vault(&vault) else {
+    let Some(old) = view.table.vault(&vault).or_else(|| view.table.void_vault(&vault)) else {
         return Err(wire::Error::new(Code::NotFound, "no such vault in this cluster"));
     };
     // The newer certificate wins, so this one must be newer even if a clock was wrong.

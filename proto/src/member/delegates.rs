@@ -39,10 +39,15 @@ impl MemberTable {
         !self.upholds(cert.mandate()) && !self.mandates.contains_key(&(cert.node(), true))
     }
 
-    /// Whether the only certificate known of this vault is a dismissed delegate's.
+    /// The certificate of a vault that has only a dismissed delegate's.
     #[must_use]
-    pub fn voids_vault(&self, vault: &VaultId) -> bool {
-        self.vaults.get(vault).is_some_and(|cert| !self.upholds(cert.mandate()))
+    pub fn void_vault(&self, vault: &VaultId) -> Option<&VaultCert> {
+        self.vaults.get(vault).filter(|cert| !self.upholds(cert.mandate()))
+    }
+
+    /// All such vaults.
+    pub fn void_vaults(&self) -> impl Iterator<Item = &VaultCert> {
+        self.vaults.values().filter(|cert| !self.upholds(cert.mandate()))
     }
 
     /// Whether the cluster has had a delegate. A version that reads no mandates would then see another ring.
