@@ -67,6 +67,33 @@ case_the_night_adds_and_cannot_delete() {
     same "$(latest)" "ann's cat"
 }
 
+case_the_night_stores_no_secret() {
+    mkdir ann
+    echo 'correct horse' >ann/passphrase
+    echo 1 >ann/letter
+    ln -s ann link
+    as ann potluck found --yes --no-service --listen "$loopback:4811" --http off --sheet link/sheet.txt \
+        --passphrase-file ann/passphrase --data ann/node
+    ends 0 potluck ls -R --snapshot latest --home ann/keys/default/nightly
+    says letter
+    never_says 'sheet.txt|passphrase|[.]key'
+}
+
+case_a_founder_still_finds_the_cluster_after_leaving() {
+    export POTLUCK_SURVEY_INTERVAL=1s
+    founds ann
+    potluck node join "$(as ann potluck invite)" --data node2 --listen "$loopback:4812" --http off --capacity 2GB
+    start 2
+    eventually counts ann 2
+    ends 3 as ann potluck leave --yes --vault typo
+    ends 0 as ann potluck leave --yes
+    says "add the address $loopback:4812"
+    same "$(as ann potluck dump latest "$here/ann/Photos/cat.jpg")" "ann's cat"
+    ends 0 as ann potluck leave --yes
+    ends 1 as ann potluck join --yes
+    says 'has left'
+}
+
 case_a_second_run_changes_only_what_it_is_asked_to() {
     founds ann
     node=$(id_of ann) profile=ann/keys/default/nightly.toml
@@ -207,9 +234,16 @@ case_a_delegate_invites_without_the_founder_until_it_is_dismissed() {
     kill "$(<ann/keys/.node.pid)"
     joins dan 4814 bob
     late=$(as bob potluck invite)
-    as ann potluck join --yes --no-backup
+    # A founder that has not heard of the newcomer must not shut it out.
+    others=$(awk 1 {bob,cat,dan}/keys/.node.pid) bob=$(id_of bob)
+    kill -STOP $others
+    potluck node run --data "$(data ann)" 2>ann.log &
+    eventually potluck node status --data "$(data ann)"
+    ends 1 potluck node delegate "$bob" --revoke --data "$(data ann)"
+    says 'at most half'
+    kill -CONT $others
     eventually counts ann 4
-    potluck node delegate "$(id_of bob)" --revoke --data "$(data ann)"
+    potluck node delegate "$bob" --revoke --data "$(data ann)"
     cannot() { ! as bob potluck invite; }
     eventually cannot
     ends 1 enters eve 4815 join "$late"

@@ -39,7 +39,7 @@ use super::vault::{protection, warn_of_no_parity};
 use super::{passphrase, prompt};
 use crate::dates::time_of_day;
 use crate::human;
-use crate::session::home::DEFAULT_VAULT;
+use crate::session::home::{DEFAULT_VAULT, expanded};
 use crate::session::{HomeError, Session, SessionError, VaultFolder};
 use crate::vault::sheet::RecoverySheet;
 
@@ -151,7 +151,7 @@ async fn set_up(context: &Context<'_>, args: Setup, way: Way) -> anyhow::Result<
     let machine = Machine::choose(context, args.data.clone(), args.no_service)?;
     let (about, vault) = (machine.about()?, vault_folder(context)?);
     check_cluster(&way, about.as_ref(), &vault)?;
-    let nightly = Nightly::of(&context.home, &vault)?;
+    let nightly = Nightly::of(&vault)?;
     let answers = args.ask(context, &machine, about.as_ref(), &vault, &nightly)?;
 
     let settings = args.settings(answers.space);
@@ -184,6 +184,9 @@ async fn set_up(context: &Context<'_>, args: Setup, way: Way) -> anyhow::Result<
             );
             eprintln!("{}", machine.node("show-key", &[], "")?);
             prompt::ask("Press Enter when you have them: ")?;
+        } else if is_first && about.governs {
+            let (sudo, data) = (if machine.is_service() { "sudo " } else { "" }, human::path(machine.data()));
+            screen.remark(format!("Write the cluster's key down too: {sudo}potluck node show-key --data {data}"))?;
         }
         warn_of_no_parity(screen, session.scheme());
         if !answers.folders.is_empty() && !nightly.has_device() {
@@ -191,7 +194,10 @@ async fn set_up(context: &Context<'_>, args: Setup, way: Way) -> anyhow::Result<
         }
         session.close().await;
     }
-    let night = nightly.schedule(screen, &machine, &answers.folders, args.time)?;
+    let files = [args.sheet.clone(), context.options.passphrase_file.clone().map(expanded)];
+    let secrets: Vec<_> =
+        files.into_iter().flatten().chain([context.home.path(), machine.data()].map(Into::into)).collect();
+    let night = nightly.schedule(screen, &machine, &answers.folders, &secrets, args.time)?;
     let mut code = 0;
     if !answers.folders.is_empty() && !args.no_backup {
         screen.remark("\nBacking up now. If you stop it with Ctrl-C, the next night goes on from there.")?;

@@ -474,7 +474,9 @@ async fn sheet(context: &Context<'_>, sheet: Sheet) -> anyhow::Result<u8> {
         Some(file) => {
             let path = file.path.display().to_string();
             file.write(&text)?;
-            context.screen.remark(format!("The recovery sheet is in {path}: print it, and delete the file."))?;
+            context.screen.remark(format!(
+                "The recovery sheet is in {path}: print it, and delete the file before a backup finds it."
+            ))?;
         }
         None if context.screen.json => context.screen.object(&json!({ "recovery_sheet": text.to_string() }))?,
         None => sheet::show(context.screen, &text)?,

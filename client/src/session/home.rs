@@ -437,6 +437,23 @@ impl VaultFolder {
         self.replace(VAULT_CERT, vault.as_bytes())
     }
 
+    /// The home of the device that makes this vault's nightly backups.
+    #[must_use]
+    pub fn nightly_home(&self) -> Home {
+        Home(self.path.join("nightly"))
+    }
+
+    /// The cached member table, followed by the nightly device's. An owner's may be years old.
+    pub(super) fn all_members(&self) -> Result<Option<Vec<u8>>, HomeError> {
+        let nights = self.nightly_home().vault(DEFAULT_VAULT)?.members().ok().flatten();
+        Ok(self.members()?.into_iter().chain(nights).reduce(|own, more| [own, more].concat()))
+    }
+
+    /// Adds an encoded member table to the cached one. Protobuf merges messages that follow each other.
+    pub fn add_members(&self, table: &[u8]) -> Result<(), HomeError> {
+        self.replace(MEMBERS, &[&self.all_members()?.unwrap_or_default(), table].concat())
+    }
+
     /// The cached member table, still encoded; `None` if there is none.
     pub(super) fn members(&self) -> Result<Option<Vec<u8>>, HomeError> {
         self.read(MEMBERS)

@@ -257,7 +257,7 @@ impl Session {
         let passphrase = passphrase.map(|passphrase| Zeroizing::new(passphrase.to_string()));
         let secrets = unwrap(env, keyfile, passphrase).await?;
         let certs = folder.certs()?;
-        let table = folder.members()?.and_then(|bytes| Members::decode_table(&bytes)).unwrap_or_default();
+        let table = folder.all_members()?.and_then(|bytes| Members::decode_table(&bytes)).unwrap_or_default();
         let session = assemble(env, folder, secrets, certs, &table, profile)?;
         let mut named = Ok(());
         if env.node.is_some() {

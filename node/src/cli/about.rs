@@ -5,13 +5,16 @@ use std::path::Path;
 use std::time::Duration;
 
 use clap::Args;
-use potluck_proto::wire::StatusReply;
+use potluck_proto::durable;
+use potluck_proto::member::MemberTable;
+use potluck_proto::wire::{self, StatusReply};
+use prost::Message;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
 use super::{DONE, Operator, Own};
 use crate::config::ConfigArgs;
-use crate::identity::{self, Identity, IdentityError};
+use crate::identity::{self, Identity, IdentityError, TABLE};
 
 /// How long a node that has started may take to find another member.
 const START: Duration = Duration::from_secs(20);
@@ -33,6 +36,8 @@ pub struct AboutArgs {
 pub struct About {
     /// Its cluster's id.
     pub cluster: String,
+    /// Its own id.
+    pub node: String,
     /// It has the cluster's key.
     pub governs: bool,
     /// The bytes that its settings offer.
@@ -41,15 +46,17 @@ pub struct About {
     pub http: Option<SocketAddr>,
     /// The members that it reaches, and all members; `None` if it does not answer.
     pub members: Option<(u64, u64)>,
-    /// It answers that it is leaving, or has left.
+    /// It has left, or it runs and is leaving.
     pub leaves: bool,
+    /// Its member table, as the protobuf message `Table`. A stopped node's is that of its last clean shutdown.
+    pub table: Vec<u8>,
 }
 
-async fn status(data: &Path) -> Option<StatusReply> {
+async fn ask(data: &Path) -> Option<(StatusReply, MemberTable)> {
     let operator = Operator::connect(data).ok()?;
-    let status = operator.status().await.ok();
+    let answers = async { Some((operator.status().await.ok()?, operator.members().await.ok()?)) }.await;
     operator.close().await;
-    status
+    answers
 }
 
 /// Prints an [`About`], or `null` if the folder holds no node.
@@ -59,19 +66,35 @@ pub(super) async fn about(AboutArgs { own: Own { data }, wait }: AboutArgs) -> a
         return Ok(DONE);
     };
     let config = ConfigArgs { data: Some(data.clone()), ..ConfigArgs::default() }.load()?;
-    let (over, mut members, mut leaves) = (Instant::now() + START, None, false);
+    let (over, mut members, mut table) = (Instant::now() + START, None, MemberTable::new(cert.cluster()));
+    let saved = durable::read(&data.join(TABLE))?.and_then(|bytes| wire::Table::decode(&bytes[..]).ok());
+    table.merge(&saved.unwrap_or_default());
+    let leaves = |table: &MemberTable, runs: bool| {
+        table.record(&cert.node()).is_some_and(|record| record.left || (record.leaving && runs))
+    };
     // With `wait` the lock is not tried, as that could disturb a node that is starting.
     while wait || matches!(Identity::open(&data), Err(IdentityError::Locked(_))) {
-        let status = status(&data).await;
-        leaves = status.as_ref().is_some_and(|status| status.leaving || status.left);
-        members = status.map(|status| (status.members_up, status.members));
-        if !wait || leaves || members.is_some_and(|(up, all)| up >= all.min(2)) || Instant::now() >= over {
+        if let Some((status, present)) = ask(&data).await {
+            (members, table) = (Some((status.members_up, status.members)), present);
+        }
+        let is_ready = members.is_some_and(|(up, all)| up >= all.min(2) || leaves(&table, true));
+        if !wait || is_ready || Instant::now() >= over {
             break;
         }
         sleep(PAUSE).await;
     }
+    let (leaves, table) = (leaves(&table, members.is_some()), table.to_wire().encode_to_vec());
     let (cluster, governs) = (cert.cluster().to_string(), identity::governs(&data));
-    let about = About { cluster, governs, capacity: config.capacity, http: config.http, members, leaves };
+    let about = About {
+        cluster,
+        node: cert.node().to_string(),
+        governs,
+        capacity: config.capacity,
+        http: config.http,
+        members,
+        leaves,
+        table,
+    };
     say!("{}", serde_json::to_string(&about)?);
     Ok(DONE)
 }

@@ -8,17 +8,21 @@ use std::path::PathBuf;
 use anyhow::ensure;
 use clap::Args;
 use potluck_node::cli::About;
+use potluck_proto::human::Address;
+use potluck_proto::member::MemberTable;
 use serde_json::json;
 
 use super::machine::Machine;
 use super::nightly::Nightly;
-use super::{refuse_sudo, vault_folder};
+use super::refuse_sudo;
 use crate::cli::context::Context;
 use crate::cli::failure::{Interrupted, Missing, NotCertain};
 use crate::cli::options::Options;
 use crate::cli::prompt;
 use crate::cli::vault::delete::delete_all;
+use crate::cluster::Members;
 use crate::human;
+use crate::session::{SessionError, VaultFolder};
 
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Leave {
@@ -31,7 +35,7 @@ pub(in crate::cli) struct Leave {
     /// Do not ask for confirmation
     #[arg(long, short)]
     yes: bool,
-    /// The node's folder, if 'potluck join' or 'found' did not set it up
+    /// The node's folder (a service has /var/lib/potluck), if 'potluck join' or 'found' did not set it up
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
     #[command(flatten)]
@@ -40,62 +44,96 @@ pub(in crate::cli) struct Leave {
 
 pub(in crate::cli) async fn leave(context: &Context<'_>, args: Leave) -> anyhow::Result<u8> {
     refuse_sudo()?;
-    let (screen, machine, vault) = (context.screen, Machine::find(context, args.data)?, vault_folder(context)?);
-    let about = machine.about()?;
-    if about.is_none() && !vault.is_set_up() && !machine.data().exists() {
-        return Err(Missing("this machine is in no cluster".into()).into());
+    let (screen, machine) = (context.screen, Machine::find(context, args.data)?);
+    let about = if machine.is_meant { machine.about()? } else { None };
+    let (vaults, folder) = (vaults(context, about.as_ref())?, human::path(machine.data()));
+    if about.is_none() && vaults.is_empty() && !(machine.is_meant && machine.data().exists()) {
+        return Err(Missing("'potluck join' has set up nothing here: --data names another node".into()).into());
     }
     let empties = about.as_ref().filter(|_| !args.force).map(|about| check(&machine, about)).transpose()?.is_some();
-    let mut ends_vault = args.end_vault && vault.is_set_up();
+    let may_end = context.folder().is_ok_and(|vault| vaults.contains(&vault));
+    ensure!(may_end || !args.end_vault, Missing("no vault of this cluster is chosen: name it with --vault".into()));
+    let mut ends_vault = args.end_vault;
     if !args.yes {
-        if vault.is_set_up() && !ends_vault && std::io::stdin().is_terminal() {
+        if may_end && !ends_vault && std::io::stdin().is_terminal() {
             let answer = prompt::ask("Do your backups stay in the cluster? Type delete to end them [stay]: ")?;
             ends_vault = answer.ok_or(Interrupted)?.eq_ignore_ascii_case("delete");
         }
-        let node = if empties { "hands its data to the others and is removed" } else { "is stopped for good" };
+        let node = match about {
+            None => String::new(),
+            Some(_) if empties => format!("The node in {folder} hands its data to the others, and is removed.\n"),
+            Some(_) => format!("The node in {folder} is stopped for good.\n"),
+        };
         let backups = if ends_vault { "are DELETED, with all files of the vault" } else { "stay" };
-        prompt::agree(&format!("The nightly backup ends, and the node {node}. Your backups {backups}.\n"))?;
+        prompt::agree(&format!("{node}The nightly backup ends. Your backups {backups}.\n"))?;
     }
     let session = if ends_vault { Some(context.open().await?) } else { None };
-    Nightly::of(&context.home, &vault)?.remove()?;
+    for vault in &vaults {
+        // The vault may know no node but this one.
+        vault.add_members(about.as_ref().map_or(&[], |about| &about.table)).map_err(SessionError::from)?;
+        Nightly::of(vault)?.remove()?;
+    }
     if let Some(session) = session {
         let code = Box::pin(delete_all(context, session, true)).await?;
         ensure!(code == 0, "the vault is not wholly deleted, so the node stays: run this again");
     }
-    if empties {
+    if empties && about.as_ref().is_some_and(|about| about.members.is_some()) {
         machine.empty()?;
     }
-    let governs = about.as_ref().is_some_and(|about| about.governs);
-    let erases = empties && !governs;
-    if machine.data().exists() {
+    let erases = empties && !about.as_ref().is_some_and(|about| about.governs);
+    if machine.is_meant && machine.data().exists() {
         machine.remove(erases)?;
     }
     if screen.json {
         screen.object(&json!({ "emptied": empties, "erased": erases, "vault_ended": ends_vault }))?;
     }
-    let folder = human::path(machine.data());
     screen.remark(match about {
-        None => "The nightly backup has ended. This machine has no node.".into(),
+        None => "The nightly backup has ended. No node was touched.".into(),
         Some(_) if erases => "This machine has left the cluster.".into(),
         Some(_) if empties => format!("This machine has left the cluster. {folder} stays, as it has the cluster's key."),
         Some(_) => format!("The node is stopped, and the others will miss it. Its data stays in {folder}: 'potluck join' starts it again."),
     })?;
-    if vault.is_set_up() && !ends_vault {
+    if !vaults.is_empty() && !ends_vault {
         screen.remark("Your backups are kept, and so are their keys on this machine.")?;
+        if let Some(door) = about.as_ref().and_then(other_member) {
+            screen.remark(format!("Your recovery sheet may name only this machine: add the address {door} to it."))?;
+        }
     }
     Ok(0)
+}
+
+/// The vaults in the node's cluster. Without a node it is the chosen vault, if there is one.
+fn vaults(context: &Context<'_>, about: Option<&About>) -> Result<Vec<VaultFolder>, SessionError> {
+    // A misspelt name must not pass unnoticed.
+    let chosen = if context.vault_name().is_some() { Some(context.folder()?) } else { context.folder().ok() };
+    let Some(about) = about else { return Ok(chosen.into_iter().collect()) };
+    let mut vaults = Vec::new();
+    for name in context.home.vaults()? {
+        let vault = context.home.vault(&name)?;
+        if vault.profile()?.cluster.to_string() == about.cluster {
+            vaults.push(vault);
+        }
+    }
+    Ok(vaults)
+}
+
+/// The best address of a member that stays.
+fn other_member(about: &About) -> Option<Address> {
+    let mut table = MemberTable::new(about.cluster.parse().ok()?);
+    table.merge(&Members::decode_table(&about.table)?);
+    table.doors(None, |node| node.to_string() != about.node).into_iter().next().map(|(_, door)| door)
 }
 
 /// Fails unless the node can become empty. Leaving cannot be taken back, so this comes first.
 fn check(machine: &Machine, about: &About) -> anyhow::Result<()> {
     let why = match about.members {
         _ if about.leaves => return Ok(()),
-        None => "the node does not run, so it cannot hand its data over: 'potluck join' starts it".into(),
+        None => "the node does not run, so it cannot hand its data over: start it first".into(),
         Some((_, ..=1)) => "this is the only machine of its cluster".into(),
         Some((1, _)) => "the node reaches no other machine".into(),
         Some(_) => match machine.node("leave", &["--dry-run".into()], "") {
             Ok(_) => return Ok(()),
-            Err(error) => error.to_string(),
+            Err(error) => format!("{error}: wait for those that are away, or have another machine invited"),
         },
     };
     Err(NotCertain(format!("{why}. Nothing was changed. --force stops the node all the same, and keeps its data"))

@@ -23,10 +23,10 @@ use crate::cli::reports::SERVICE_DATA;
 use crate::human;
 use crate::session::home::expanded;
 
-/// In the folder of the vaults: the folder of a node that is no service, or a link to it.
+/// In the folder of the vaults: the folder of the node that `join` has set up, or a link to it.
 const OWN: &str = ".node";
 
-/// Beside it: that node's log, and its process id.
+/// Beside it: the log and the process id of a node that is no service.
 const LOG: &str = ".node.log";
 const PID: &str = ".node.pid";
 
@@ -38,6 +38,8 @@ pub(super) struct Machine {
     data: PathBuf,
     /// The folder of the vaults.
     home: PathBuf,
+    /// The folder was named, or `join` has set it up. Otherwise a node in it may be somebody else's.
+    pub(super) is_meant: bool,
 }
 
 fn has_systemd() -> bool {
@@ -45,23 +47,27 @@ fn has_systemd() -> bool {
 }
 
 impl Machine {
-    /// The node in the `named` folder, or the one that `join` has set up.
+    /// The node in the `named` folder, or the one that `join` has set up, or the service.
     pub(super) fn find(context: &Context<'_>, named: Option<PathBuf>) -> anyhow::Result<Self> {
         let home = std::path::absolute(context.home.path())?;
         let own = Some(home.join(OWN)).filter(|own| own.symlink_metadata().is_ok());
         let data = named.map(expanded).or(own.map(|own| own.read_link().unwrap_or(own)));
-        Ok(Self { data: std::path::absolute(data.unwrap_or_else(|| SERVICE_DATA.into()))?, home })
+        Ok(Self {
+            is_meant: data.is_some(),
+            data: std::path::absolute(data.unwrap_or_else(|| SERVICE_DATA.into()))?,
+            home,
+        })
     }
 
     /// Like [`Machine::find`], but a new node is a service only if that is wanted and possible.
     pub(super) fn choose(context: &Context<'_>, named: Option<PathBuf>, no_service: bool) -> anyhow::Result<Self> {
         let (known, found) = (Self::find(context, None)?, Self::find(context, named)?);
         ensure!(
-            known.is_service() || known.data == found.data,
+            !known.is_meant || known.data == found.data,
             "this machine's node is in {}: run 'potluck leave' before you make another",
             human::path(&known.data)
         );
-        if found.is_service() && (no_service || !has_systemd()) {
+        if !found.is_meant && (no_service || !has_systemd()) {
             return Ok(Self { data: found.home.join(OWN), ..found });
         }
         if found.is_service() && !geteuid().is_root() {
@@ -128,10 +134,11 @@ impl Machine {
     /// Makes the node's folder, and all that the service needs.
     pub(super) fn prepare(&self) -> anyhow::Result<()> {
         if self.is_service() {
-            return Self::service(&["prepare"]);
+            Self::service(&["prepare"])?;
         }
         let own = self.home.join(OWN);
-        let made = durable::make_folder(&self.home).and_then(|()| durable::make_folder(&self.data));
+        let mut missing = [&self.home, &self.data].into_iter().filter(|folder| !folder.exists());
+        let made = missing.try_for_each(|folder| durable::make_folder(folder));
         let linked = || if own.exists() { Ok(()) } else { std::os::unix::fs::symlink(&self.data, &own) };
         made.and_then(|()| linked()).with_context(|| format!("cannot make {}", human::path(&self.data)))
     }
@@ -218,14 +225,19 @@ impl Machine {
 
     /// Stops the node for good, and with `erase` deletes it.
     pub(super) fn remove(&self, erase: bool) -> anyhow::Result<()> {
+        let own = self.home.join(OWN);
+        let is_linked = self.data == own || own.read_link().is_ok_and(|data| data == self.data);
         if self.is_service() {
-            return Self::service(if erase { &["remove", "--erase"] } else { &["remove"] });
+            Self::service(if erase { &["remove", "--erase"] } else { &["remove"] })?;
+        } else {
+            self.stop_own()?;
+            if erase {
+                identity::erase(&self.data)?;
+                // It stays if it holds anything else.
+                let _ = fs::remove_dir(&self.data);
+            }
         }
-        self.stop_own()?;
-        if erase {
-            identity::erase(&self.data)?;
-            // These stay if they hold anything else.
-            let _ = fs::remove_dir(&self.data);
+        if erase && is_linked {
             [OWN, LOG, PID].iter().for_each(|name| _ = fs::remove_file(self.home.join(name)));
         }
         Ok(())

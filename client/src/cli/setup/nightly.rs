@@ -2,6 +2,7 @@
 //!
 //! Nobody types a passphrase at night, so that device has none. In return it can add and read, but not delete.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -21,7 +22,7 @@ use crate::cli::screen::Screen;
 use crate::dates::time_of_day;
 use crate::human;
 use crate::session::home::{DEFAULT_VAULT, expanded};
-use crate::session::{Home, Session, SessionError, VaultFolder};
+use crate::session::{Session, SessionError, VaultFolder};
 use crate::vault::keyfile::Protection;
 
 const USUAL_TIME: (u8, u8) = (3, 0);
@@ -33,10 +34,10 @@ const PREFACE: &str = "# The nightly backup. 'potluck join' changes its paths, a
 under\n# [backup] is an option of 'potluck backup'. Its device may not delete, so [forget] and [prune] do not work.\n";
 
 pub(super) struct Nightly {
-    /// The folder of all vaults, whose keys are not backed up.
-    keys: PathBuf,
     /// The vault's folder.
     folder: PathBuf,
+    /// The home of the nightly device.
+    home: PathBuf,
     /// The job's name.
     name: String,
     device: VaultFolder,
@@ -54,6 +55,18 @@ struct Lists {
     exclude: Option<Spanned<Vec<String>>>,
 }
 
+/// The `paths` that lie inside one of the `folders` and in no other of them, spelled as a backup meets them.
+fn outermost(paths: &[PathBuf], folders: &[PathBuf]) -> BTreeSet<PathBuf> {
+    let real: Vec<PathBuf> = paths.iter().filter_map(|path| path.canonicalize().ok()).collect();
+    let within = |path: &PathBuf, folder: &PathBuf| {
+        let below = path.strip_prefix(folder.canonicalize().ok()?).ok()?;
+        (below != Path::new("")).then(|| folder.join(below))
+    };
+    let all: BTreeSet<PathBuf> =
+        real.iter().flat_map(|path| folders.iter().filter_map(|folder| within(path, folder))).collect();
+    all.iter().filter(|path| !all.iter().any(|other| other != *path && path.starts_with(other))).cloned().collect()
+}
+
 fn systemctl(words: &[&str]) -> anyhow::Result<()> {
     let mut command = Command::new("systemctl");
     // After `su` or over some SSH setups, nothing points to the user's manager.
@@ -64,14 +77,14 @@ fn systemctl(words: &[&str]) -> anyhow::Result<()> {
 }
 
 impl Nightly {
-    pub(super) fn of(home: &Home, vault: &VaultFolder) -> anyhow::Result<Self> {
-        let (keys, folder) = (std::path::absolute(home.path())?, std::path::absolute(vault.path())?);
-        let device = Home::at(folder.join("nightly")).vault(DEFAULT_VAULT)?;
+    pub(super) fn of(vault: &VaultFolder) -> anyhow::Result<Self> {
+        let (home, folder) = (std::path::absolute(vault.nightly_home().path())?, std::path::absolute(vault.path())?);
+        let device = vault.nightly_home().vault(DEFAULT_VAULT)?;
         let name = match vault.name() {
             DEFAULT_VAULT => "potluck-nightly".into(),
             other => format!("potluck-nightly-{other}"),
         };
-        Ok(Self { keys, folder, name, device })
+        Ok(Self { home, folder, name, device })
     }
 
     pub(super) fn profile(&self) -> PathBuf {
@@ -122,32 +135,37 @@ impl Nightly {
             .context("the nightly backup is not set up yet")
     }
 
-    /// The profile's text with these folders. Caches and keys inside them are left out.
-    fn text(&self, folders: &[PathBuf]) -> anyhow::Result<String> {
+    /// The profile's text with these folders. The cache and the `secrets` inside them are left out, because this
+    /// device reads its snapshots without a passphrase.
+    fn text(&self, folders: &[PathBuf], secrets: &[PathBuf]) -> anyhow::Result<String> {
         let shown = |path: &Path| path.to_string_lossy().into_owned();
         let own: Vec<PathBuf> =
-            std::env::home_dir().map(|home| home.join(".cache")).into_iter().chain([self.keys.clone()]).collect();
-        let is_inside =
-            |path: &&PathBuf| path.exists() && folders.iter().any(|folder| *path != folder && path.starts_with(folder));
-        let mut exclude: Vec<String> = own.iter().filter(is_inside).map(|path| shown(path)).collect();
+            std::env::home_dir().map(|home| home.join(".cache")).into_iter().chain(secrets.to_vec()).collect();
+        let mut exclude: Vec<String> = outermost(&own, folders).iter().map(|path| shown(path)).collect();
         let paths = Value::from(folders.iter().map(|path| shown(path)).collect::<Vec<_>>());
         let Some((mut text, lists)) = self.read()? else {
-            let (home, exclude) = (Value::from(shown(&self.folder.join("nightly"))), Value::from(exclude));
+            let (home, exclude) = (Value::from(shown(&self.home)), Value::from(exclude));
             return Ok(format!(
                 "{PREFACE}home = {home}\nvault = \"{DEFAULT_VAULT}\"\n\n[backup]\npaths = {paths}\nexclude = {exclude}\nexclude-caches = true\n"
             ));
         };
+        let old = lists.exclude.as_ref().map_or(&[][..], |old| old.get_ref());
+        exclude.extend(
+            old.iter()
+                .filter(|old| !own.iter().any(|own| shown(own) == **old) && !exclude.contains(old))
+                .cloned()
+                .collect::<Vec<_>>(),
+        );
         let mut edits = Vec::new();
         if !lists.paths.get_ref().iter().map(|path| expanded(path.into())).eq(folders.iter().cloned()) {
             edits.push((lists.paths.span(), paths.to_string()));
-            match &lists.exclude {
-                Some(old) => {
-                    exclude
-                        .extend(old.get_ref().iter().filter(|old| !own.iter().any(|own| shown(own) == **old)).cloned());
-                    edits.push((old.span(), Value::from(exclude).to_string()));
-                }
-                None => edits[0].1.push_str(&format!("\nexclude = {}", Value::from(exclude))),
-            }
+        }
+        if BTreeSet::from_iter(&exclude) != BTreeSet::from_iter(old) {
+            let (end, exclude) = (lists.paths.span().end, Value::from(exclude));
+            edits.push(match &lists.exclude {
+                Some(old) => (old.span(), exclude.to_string()),
+                None => (end..end, format!("\nexclude = {exclude}")),
+            });
         }
         edits.sort_by_key(|(span, _)| std::cmp::Reverse(span.start));
         edits.into_iter().for_each(|(span, value)| text.replace_range(span, &value));
@@ -171,9 +189,10 @@ impl Nightly {
         screen: &Screen,
         machine: &Machine,
         folders: &[PathBuf],
+        secrets: &[PathBuf],
         at: Option<(u8, u8)>,
     ) -> anyhow::Result<Option<(u8, u8)>> {
-        let (path, text) = (self.profile(), self.text(folders)?);
+        let (path, text) = (self.profile(), self.text(folders, secrets)?);
         durable::replace(&path, text.as_bytes()).with_context(|| format!("cannot write {}", human::path(&path)))?;
         if folders.is_empty() {
             return self.remove().map(|()| None);
@@ -216,7 +235,10 @@ impl Nightly {
     /// Removes the timer and the device's keys. The profile stays as the default of a later `join`.
     pub(super) fn remove(&self) -> anyhow::Result<()> {
         self.stop().context("cannot remove the nightly timer")?;
-        let keys = self.folder.join("nightly");
-        if keys.exists() { fs::remove_dir_all(&keys).with_context(|| human::path(&keys)) } else { Ok(()) }
+        if self.home.exists() {
+            fs::remove_dir_all(&self.home).with_context(|| human::path(&self.home))
+        } else {
+            Ok(())
+        }
     }
 }

@@ -103,6 +103,9 @@ fn prepare() -> anyhow::Result<()> {
     } else if is_ours(OUR_UNIT) || !Path::new(OUR_UNIT).exists() {
         let program = fs::read(std::env::current_exe()?).context("cannot read this program")?;
         if !fs::read(PROGRAM).is_ok_and(|installed| installed == program) {
+            if Path::new(PROGRAM).exists() {
+                eprintln!("note: this program, version {}, replaces the one in {PROGRAM}", env!("CARGO_PKG_VERSION"));
+            }
             write(PROGRAM, &program, 0o755)?;
             // There is nothing to restart the first time.
             let _ = call("systemctl", &["try-restart", UNIT]);
