@@ -161,10 +161,8 @@ impl Environment {
 }
 
 fn host_name() -> String {
-    let read = |path| std::fs::read_to_string(path).ok().map(|name| name.trim().to_string());
-    let named = read("/proc/sys/kernel/hostname").or_else(|| read("/etc/hostname"));
-    let named = named.or_else(|| std::env::var("HOSTNAME").ok()).filter(|name| !name.is_empty());
-    named.unwrap_or_else(|| "unnamed".into())
+    let name = rustix::system::uname().nodename().to_string_lossy().trim().to_string();
+    if name.is_empty() { "unnamed".into() } else { name }
 }
 
 /// State shared by all parts of a session.

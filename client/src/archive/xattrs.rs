@@ -13,6 +13,12 @@ const LENGTHS: usize = 4;
 /// Linux's limit for the list of names, in bytes.
 const XATTR_NAMES: usize = 64 << 10;
 
+/// The error for an attribute that a file lacks.
+#[cfg(target_os = "linux")]
+const ABSENT: Errno = Errno::NODATA;
+#[cfg(not(target_os = "linux"))]
+const ABSENT: Errno = Errno::NOATTR;
+
 #[derive(Debug, Default)]
 pub(super) struct Xattrs {
     /// Names and values, sorted.
@@ -47,7 +53,7 @@ fn gather<'a>(
         match read(&name, &mut value) {
             Ok(len) => all.push((name, Bytes::copy_from_slice(&value[..len]))),
             // It was removed meanwhile, or the file system lists attributes that it lacks.
-            Err(Errno::NODATA | Errno::NOTSUP) => {}
+            Err(ABSENT | Errno::NOTSUP) => {}
             Err(Errno::RANGE) => xattrs.lacking.push((name, too_long())),
             Err(error) => xattrs.lacking.push((name, error.into())),
         }
@@ -76,7 +82,7 @@ mod tests {
         let names = ["user.closed", "user.large", "user.small", "user.gone", "system.posix_acl_access"];
         let Xattrs { kept, lacking } = gather(names.iter().map(|name| name.as_bytes()), |name, _| match name {
             b"user.closed" => Err(Errno::ACCESS),
-            b"user.gone" => Err(Errno::NODATA),
+            b"user.gone" => Err(ABSENT),
             b"user.small" => Ok(5),
             _ => Ok(XATTRS * 2 / 3),
         });

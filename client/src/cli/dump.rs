@@ -286,8 +286,9 @@ impl Archive for Tar {
         header.set_uid(user.into());
         header.set_gid(group.into());
         if matches!(entry.kind, Kind::CharDevice | Kind::BlockDevice) {
-            header.set_device_major(rustix::fs::major(attributes.device))?;
-            header.set_device_minor(rustix::fs::minor(attributes.device))?;
+            let device = attributes.device as rustix::fs::Dev;
+            header.set_device_major(rustix::fs::major(device))?;
+            header.set_device_minor(rustix::fs::minor(device))?;
         }
         // PAX extensions carry the fields that the old header lacks.
         let sign = if seconds < 0 { "-" } else { "" };

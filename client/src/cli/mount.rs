@@ -55,6 +55,9 @@ impl Mount {
 }
 
 pub(super) async fn mount(args: Mount, options: &Options, screen: &Screen) -> anyhow::Result<u8> {
+    if args.mounts() && !cfg!(target_os = "linux") {
+        return Err(Usage("a vault can be mounted only on Linux: use 'potluck get' or 'potluck restore'".into()).into());
+    }
     let (manner, options) = args.manner.clone().with_list(&args.listed, options)?;
     let context = Context::new(options, screen)?;
     match args.mountpoint.as_deref() {

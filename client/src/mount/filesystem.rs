@@ -20,7 +20,7 @@ use fuser::{
     ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr, Request, TimeOrNow,
     WriteFlags,
 };
-use rustix::fs::{FallocateFlags, FileType, XattrFlags};
+use rustix::fs::{FileType, RawMode, XattrFlags};
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, oneshot};
 
@@ -203,7 +203,7 @@ impl Filesystem for Mounted {
     }
 
     fn mknod(&self, request: &Request, parent: INodeNo, name: &OsStr, mode: u32, _: u32, _: u32, reply: ReplyEntry) {
-        let kind = match FileType::from_raw_mode(mode) {
+        let kind = match FileType::from_raw_mode(mode as RawMode) {
             FileType::RegularFile => Kind::File,
             FileType::Fifo => Kind::Fifo,
             FileType::Socket => Kind::Socket,
@@ -254,6 +254,7 @@ impl Filesystem for Mounted {
         how: RenameFlags,
         reply: ReplyEmpty,
     ) {
+        #[cfg(target_os = "linux")]
         if !RenameFlags::RENAME_NOREPLACE.contains(how) {
             return reply.error(Errno::EINVAL);
         }
@@ -314,8 +315,9 @@ impl Filesystem for Mounted {
             .written(len as u32));
     }
 
+    #[cfg(target_os = "linux")]
     fn fallocate(&self, _: &Request, ino: INodeNo, _: FileHandle, offset: u64, len: u64, mode: i32, reply: ReplyEmpty) {
-        let mode = FallocateFlags::from_bits_retain(mode as u32);
+        let mode = rustix::fs::FallocateFlags::from_bits_retain(mode as u32);
         self.change(reply, move |view| view.allocate(ino.0, offset, len, mode));
     }
 

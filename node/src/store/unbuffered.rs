@@ -23,6 +23,12 @@ const PIECE: usize = 1 << 20;
 /// Bytes of buffers kept for reuse.
 const KEPT: usize = 24 << 20;
 
+/// The flag that opens a file for direct I/O. macOS has none.
+#[cfg(target_os = "linux")]
+const DIRECT: OFlags = OFlags::DIRECT;
+#[cfg(not(target_os = "linux"))]
+const DIRECT: OFlags = OFlags::empty();
+
 /// How files below one folder are written and read.
 pub(in crate::store) struct Disk {
     direct: bool,
@@ -32,7 +38,7 @@ pub(in crate::store) struct Disk {
 impl Disk {
     /// Probes for direct I/O with a temporary file in `folder`.
     pub(in crate::store) fn new(folder: &Path) -> io::Result<Self> {
-        let disk = Self { direct: true, pool: Pool::for_disk(KEPT) };
+        let disk = Self { direct: !DIRECT.is_empty(), pool: Pool::for_disk(KEPT) };
         let probe = folder.join("probe");
         let remove = || match std::fs::remove_file(&probe) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
@@ -58,14 +64,14 @@ impl Disk {
 
     /// Probes for direct I/O without writing, by reading the file `sample` if there is one.
     pub(in crate::store) fn to_read(sample: Option<&Path>) -> Self {
-        let disk = Self { direct: true, pool: Pool::for_disk(KEPT) };
-        let direct = sample.is_none_or(|path| disk.open(path).and_then(|file| disk.read(&file, 0..1)).is_ok());
-        Self { direct, ..disk }
+        let disk = Self { direct: !DIRECT.is_empty(), pool: Pool::for_disk(KEPT) };
+        let reads = sample.is_none_or(|path| disk.open(path).and_then(|file| disk.read(&file, 0..1)).is_ok());
+        Self { direct: disk.direct && reads, ..disk }
     }
 
     /// Opens a file for [`Disk::read`].
     pub(in crate::store) fn open(&self, path: &Path) -> io::Result<File> {
-        let flags = if self.direct { OFlags::DIRECT } else { OFlags::empty() };
+        let flags = if self.direct { DIRECT } else { OFlags::empty() };
         OpenOptions::new().read(true).custom_flags(flags.bits() as i32).open(path)
     }
 
@@ -103,7 +109,7 @@ impl Disk {
 
     /// Creates a file for [`Disk::write_at`] and preallocates `room` bytes. Syncs nothing.
     pub(in crate::store) fn create(&self, path: &Path, room: u64) -> io::Result<File> {
-        let flags = if self.direct { OFlags::DIRECT } else { OFlags::empty() };
+        let flags = if self.direct { DIRECT } else { OFlags::empty() };
         let file =
             OpenOptions::new().read(true).write(true).create_new(true).custom_flags(flags.bits() as i32).open(path)?;
         match hold_room(&file, room) {

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use bytes::Bytes;
+#[cfg(target_os = "linux")]
 use rustix::fs::{CWD, FileType, Mode};
 
 use super::sparse::SparseWriter;
@@ -263,6 +264,7 @@ impl<'a> Files<'a> {
     }
 
     /// A pipe, a socket or a device.
+    #[cfg(target_os = "linux")]
     fn special(&mut self, entry: &Entry, place: &Path) -> Result<(), FileError> {
         let kind = match entry.kind {
             Kind::Fifo => FileType::Fifo,
@@ -279,6 +281,11 @@ impl<'a> Files<'a> {
         self.set_metadata(place, entry);
         self.stats.files += 1;
         Ok(())
+    }
+
+    #[cfg(not(target_os = "linux"))]
+    fn special(&mut self, _: &Entry, _: &Path) -> Result<(), FileError> {
+        Err(FileError::Unsupported("pipes, sockets and devices can be restored only on Linux".into()))
     }
 
     pub(super) fn attributes(&self, entry: &Entry) -> Result<Attributes, FileError> {

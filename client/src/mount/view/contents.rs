@@ -4,6 +4,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use fuser::Errno;
+#[cfg(target_os = "linux")]
 use rustix::fs::FallocateFlags;
 
 use super::base::{SNAPSHOTS, Stop};
@@ -99,6 +100,7 @@ impl View {
     }
 
     /// Extends a file or zeroes a range. It reserves no space.
+    #[cfg(target_os = "linux")]
     pub(in crate::mount) fn allocate(
         &mut self,
         ino: u64,
