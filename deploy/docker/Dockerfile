@@ -4,16 +4,22 @@
 #
 # Network buffers are set on the host: copy deploy/sysctl/potluck.conf into its /etc/sysctl.d.
 
-FROM rust:1-bookworm AS build
+FROM rust:1.94.0-bookworm AS build
+ARG TARGETARCH
 WORKDIR /src
 COPY . .
-RUN cargo build --locked --release
+# The caches outlive a build, so a change of the source compiles no dependency again. The profile strips the program.
+RUN --mount=type=cache,target=/usr/local/cargo/registry,sharing=locked \
+    --mount=type=cache,target=/src/target,id=potluck-$TARGETARCH,sharing=locked \
+    cargo build --locked --profile dist && cp target/dist/potluck /potluck
 
 FROM debian:bookworm-slim
-RUN useradd --system --uid 4701 --home-dir /data --shell /usr/sbin/nologin potluck \
+RUN groupadd --system --gid 4701 potluck \
+    && useradd --system --uid 4701 --gid potluck --home-dir /data --shell /usr/sbin/nologin potluck \
     && install -d -o potluck -g potluck -m 0700 /data
-COPY --from=build /src/target/release/potluck /usr/local/bin/potluck
-USER potluck
+COPY --from=build /potluck /usr/local/bin/potluck
+# Numbers let Kubernetes verify that this is not root.
+USER 4701:4701
 VOLUME /data
 # HTTP listens on all addresses so that Prometheus can scrape it. Do not expose 4702 to anything else.
 ENV POTLUCK_DATA=/data/node \

@@ -48,7 +48,7 @@ services:
     networks: {potluck: {ipv4_address: 172.30.47.15}}
 
   prometheus:
-    image: prom/prometheus
+    image: prom/prometheus:v3.5.0
     restart: unless-stopped
     volumes:
       - ./prometheus.yml:/etc/prometheus/prometheus.yml:ro
@@ -59,7 +59,7 @@ services:
     networks: [potluck]
 
   grafana:
-    image: grafana/grafana
+    image: grafana/grafana:12.1.1
     restart: unless-stopped
     environment:
       GF_AUTH_ANONYMOUS_ENABLED: "true"
