@@ -339,7 +339,7 @@ fn set(args: &ConfigArgs) -> anyhow::Result<u8> {
 }
 
 fn host_name() -> Option<NodeName> {
-    NodeName::of_host(std::fs::read_to_string("/proc/sys/kernel/hostname").ok()?.trim())
+    NodeName::of_host(rustix::system::uname().nodename().to_str().ok()?.trim())
 }
 
 async fn run_node(mut config: Config) -> anyhow::Result<u8> {
