@@ -164,11 +164,14 @@ case_an_interrupted_join_goes_on() {
     needs python3
     founds ann
     mkdir -p bob/Photos
-    join=(potluck join "$(as ann potluck invite)" --no-service --listen "$loopback:4812" --http off --space 1GB
-        --folder Photos --no-passphrase)
-    ends 130 as bob at_terminal 'type word' $'\003' -- "${join[@]}"
-    # The words were not confirmed, so they are shown again.
-    as bob at_terminal 'type word ([0-9]+) ' WORD -- "${join[@]}" | grep Correct
+    token=$(as ann potluck invite)
+    join=(potluck join "${token::50}" "${token:50}" --no-service --listen "$loopback:4812" --http off --space 1GB
+        --no-passphrase)
+    ends 130 as bob at_terminal 'Which folders' Photos 'type word' $'\003' -- "${join[@]}"
+    # The folders are remembered. The words were not confirmed, so they are shown again.
+    as bob at_terminal 'Which folders.*Photos\]' '' 'type word ([0-9]+) ' WORD -- "${join[@]}" | grep Correct
+    ends 2 as bob potluck backup
+    says "potluck run $here/bob/keys/default/nightly.toml"
     same "$(as bob potluck snapshots --json | wc -l)" 1
     counts ann 2
 }
@@ -301,6 +304,7 @@ case_leaving_hands_the_data_over_first() {
     joins bob 4812
     ends 5 as bob potluck leave --yes
     says 'no other place.*Nothing was changed'
+    never_says 'that are away'
     [ -e bob/keys/default/nightly ]
     potluck node join "$(as ann potluck invite)" --data node3 --listen "$loopback:4813" --http off --capacity 2GB
     start 3
@@ -310,6 +314,7 @@ case_leaving_hands_the_data_over_first() {
     [ ! -e "$(data bob)" ] && [ ! -e bob/keys/default/nightly ]
     same "$(as bob potluck dump latest "$here/bob/Photos/cat.jpg")" "bob's cat"
     ends 0 as ann potluck leave --yes --force --end-vault
+    says 'potluck node lost [0-9a-f]'
     [ -e "$(data ann)/cluster.key" ]
     ends 1 potluck node status --data "$(data ann)"
     as ann potluck join --yes --no-backup

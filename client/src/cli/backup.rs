@@ -23,6 +23,7 @@ use super::options::Options;
 use super::{INTERRUPTED, signalled, typed};
 use crate::archive::{self, BackupOptions, Event, OpenStream, Pattern, Reporter, Source};
 use crate::dates;
+use crate::human;
 use crate::vault::commit::HOST_LIMIT;
 use crate::vault::seal::ZSTD_LEVEL;
 
@@ -136,7 +137,7 @@ impl Excludes {
 }
 
 impl Backup {
-    fn source<'a>(&self, stdin: OpenStream<'a>) -> anyhow::Result<Source<'a>> {
+    fn source<'a>(&self, context: &Context<'_>, stdin: OpenStream<'a>) -> anyhow::Result<Source<'a>> {
         let mut paths: Vec<PathBuf> = self.paths.iter().map(|path| lists::spelled(path)).collect();
         for file in &self.files_from {
             paths.extend(lists::lines(file)?);
@@ -148,7 +149,12 @@ impl Backup {
             paths.push("-".into());
         }
         match &paths[..] {
-            [] => Err(Usage("name the files or folders to back up".into()).into()),
+            [] => {
+                let nightly = context.folder().ok().map(|vault| vault.nightly_profile()).filter(|path| path.exists());
+                let hint = nightly
+                    .map(|path| format!(", or start the nightly backup now: potluck run {}", human::path(&path)));
+                Err(Usage(format!("name the files or folders to back up{}", hint.unwrap_or_default())).into())
+            }
             [only] if only == Path::new("-") => Ok(Source::stream(self.stdin_name.as_bytes(), stdin)?),
             all if all.iter().any(|path| path == Path::new("-")) => {
                 Err(Usage("standard input is a backup of its own: leave out the other paths".into()).into())
@@ -179,7 +185,7 @@ pub(super) async fn backup(context: &Context<'_>, args: Backup) -> anyhow::Resul
         compression: args.compression,
     };
     let stdin = || args.piped.open();
-    let source = args.source(&stdin)?;
+    let source = args.source(context, &stdin)?;
     let source = args.excludes.apply(source)?;
     let session = context.open().await?;
     let backup = archive::Backup::new(&session, &source, options);

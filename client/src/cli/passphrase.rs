@@ -71,11 +71,9 @@ pub(super) fn offer(options: &Options, asked: bool) -> anyhow::Result<Option<Zer
     if !asked {
         return Ok(None);
     }
+    eprintln!("With a passphrase, a thief of this machine cannot delete your backups. Most commands then ask for it.");
     loop {
-        let text = at_terminal(
-            "A passphrase, so that a thief of this machine cannot delete your backups [none]: ",
-            USUAL_WAYS,
-        )?;
+        let text = at_terminal(&format!("A passphrase of at least {SHORTEST} characters [none]: "), USUAL_WAYS)?;
         if text.is_empty() {
             return Ok(None);
         } else if long_enough(&text).is_err() {

@@ -35,7 +35,7 @@ use super::options::Options;
 use super::profile::{Run, run_profile};
 use super::sheet::{self, NewSheet};
 use super::table::Table;
-use super::vault::{protection, warn_of_no_parity};
+use super::vault::protection;
 use super::{passphrase, prompt};
 use crate::dates::time_of_day;
 use crate::human;
@@ -46,7 +46,7 @@ use crate::vault::sheet::RecoverySheet;
 #[derive(Debug, Args)]
 pub(super) struct Join {
     /// The token from 'potluck invite'; - reads it from standard input. A machine that has joined needs none
-    token: Option<String>,
+    token: Vec<String>,
     #[command(flatten)]
     pub(super) setup: Setup,
 }
@@ -125,6 +125,8 @@ fn usage<T>(why: impl Into<String>) -> anyhow::Result<T> {
 }
 
 pub(super) async fn join(context: &Context<'_>, Join { token, setup }: Join) -> anyhow::Result<u8> {
+    // A mail program may have broken the token in two.
+    let token = (!token.is_empty()).then(|| token.concat());
     let way = match token.as_deref().map(prompt::token).transpose()?.map(|text| text.parse()) {
         None => Way::Known,
         Some(Ok(Invitation::Short(token))) => Way::Invited(token),
@@ -176,11 +178,13 @@ async fn set_up(context: &Context<'_>, args: Setup, way: Way) -> anyhow::Result<
         let session = open_vault(context, &machine, way, &vault, &answers).await?;
         let is_first = is_new || !nightly.profile().exists();
         if is_first {
+            nightly.remember(&answers.folders)?;
             args.hand_over_sheet(context, &session)?;
         }
         if is_first && about.governs && !args.yes {
             eprintln!(
-                "\nThese other 24 words are the cluster's key, in case this machine is lost. Write them down too."
+                "\nThese other 24 words are the cluster's key. They bring back no files, but the right to invite. \
+                 Write them down too."
             );
             eprintln!("{}", machine.node("show-key", &[], "")?);
             prompt::ask("Press Enter when you have them: ")?;
@@ -188,7 +192,12 @@ async fn set_up(context: &Context<'_>, args: Setup, way: Way) -> anyhow::Result<
             let (sudo, data) = (if machine.is_service() { "sudo " } else { "" }, human::path(machine.data()));
             screen.remark(format!("Write the cluster's key down too: {sudo}potluck node show-key --data {data}"))?;
         }
-        warn_of_no_parity(screen, session.scheme());
+        if session.scheme().m() == 0 {
+            screen.warn(
+                "your backups have no spare copy yet. Once friends have joined, run 'potluck vault recode' and then \
+                 'potluck prune': that spreads them",
+            );
+        }
         if !answers.folders.is_empty() && !nightly.has_device() {
             nightly.add_device(context, &session).await?;
         }

@@ -299,6 +299,9 @@ async fn recover(context: &Context<'_>, recover: Recover) -> anyhow::Result<u8> 
     let (session, recovered) = paper.recover(context, folder, protection(&passphrase)).await?;
     super::mount::staged::warn_of_stranded(context, &session).await;
     show_found(context, &session, &recovered.state).await?;
+    if cfg!(feature = "embedded") && !context.screen.json {
+        context.screen.remark("For a node and a nightly backup here, get a new token and run 'potluck join TOKEN'.")?;
+    }
     session.close().await;
     Ok(0)
 }
@@ -590,7 +593,7 @@ fn scheme_object(scheme: Scheme, nodes: usize) -> serde_json::Value {
     })
 }
 
-pub(super) fn warn_of_no_parity(screen: &Screen, scheme: Scheme) {
+fn warn_of_no_parity(screen: &Screen, scheme: Scheme) {
     if scheme.m() == 0 {
         screen.warn(format!(
             "{scheme} has no parity: files cannot be read while any node is away, and are lost if any node is lost. \

@@ -64,8 +64,9 @@ pub enum HomeError {
     Name(String),
     /// This machine has no vault.
     #[error(
-        "there is no vault on this machine yet (in {}): make one with 'potluck join' or 'potluck vault create', \
-         use one with 'potluck vault join', or get yours back with 'potluck vault recover'", .0.display()
+        "there is no vault on this machine yet (in {}): make one with 'potluck join', 'potluck found' or \
+         'potluck vault create', use one with 'potluck vault join', or get yours back with \
+         'potluck vault recover'", .0.display()
     )]
     NoVault(PathBuf),
     /// No vault has this name.
@@ -441,6 +442,12 @@ impl VaultFolder {
     #[must_use]
     pub fn nightly_home(&self) -> Home {
         Home(self.path.join("nightly"))
+    }
+
+    /// The profile of those backups.
+    #[must_use]
+    pub fn nightly_profile(&self) -> PathBuf {
+        self.path.join("nightly.toml")
     }
 
     /// The cached member table, followed by the nightly device's. An owner's may be years old.

@@ -33,7 +33,11 @@ pub(in crate::cli) struct Invite {
 pub(in crate::cli) fn invite(context: &Context<'_>, args: &Invite) -> anyhow::Result<u8> {
     let (screen, machine) = (context.screen, Machine::find(context, args.data.clone())?);
     match machine.about()? {
-        None => return Err(Missing("this machine has no node: 'potluck found' starts a cluster".into()).into()),
+        None => return Err(Missing(
+            "this machine has no node: 'potluck found' starts a cluster, and 'potluck join TOKEN' enters a friend's"
+                .into(),
+        )
+        .into()),
         Some(about) if about.members.is_none() => anyhow::bail!("the node does not run: 'potluck join' starts it"),
         Some(_) => {}
     }

@@ -61,8 +61,8 @@ pub(in crate::cli) async fn leave(context: &Context<'_>, args: Leave) -> anyhow:
         }
         let node = match about {
             None => String::new(),
-            Some(_) if empties => format!("The node in {folder} hands its data to the others, and is removed.\n"),
-            Some(_) => format!("The node in {folder} is stopped for good.\n"),
+            Some(_) if empties => format!("The node in {folder} will hand its data to the others, and be removed.\n"),
+            Some(_) => format!("The node in {folder} will be stopped, with the others' data on it.\n"),
         };
         let backups = if ends_vault { "are DELETED, with all files of the vault" } else { "stay" };
         prompt::agree(&format!("{node}The nightly backup ends. Your backups {backups}.\n"))?;
@@ -90,8 +90,14 @@ pub(in crate::cli) async fn leave(context: &Context<'_>, args: Leave) -> anyhow:
     screen.remark(match about {
         None => "The nightly backup has ended. No node was touched.".into(),
         Some(_) if erases => "This machine has left the cluster.".into(),
-        Some(_) if empties => format!("This machine has left the cluster. {folder} stays, as it has the cluster's key."),
-        Some(_) => format!("The node is stopped, and the others will miss it. Its data stays in {folder}: 'potluck join' starts it again."),
+        Some(_) if empties => {
+            format!("This machine has left the cluster. {folder} stays, as it has the cluster's key.")
+        }
+        Some(ref about) => format!(
+            "The node is stopped, and the others will wait for it. If it is not to come back, ask the founder to run \
+             'potluck node lost {}'. Its data stays in {folder}, and 'potluck join' would start it again.",
+            about.node
+        ),
     })?;
     if !vaults.is_empty() && !ends_vault {
         screen.remark("Your backups are kept, and so are their keys on this machine.")?;
@@ -133,7 +139,14 @@ fn check(machine: &Machine, about: &About) -> anyhow::Result<()> {
         Some((1, _)) => "the node reaches no other machine".into(),
         Some(_) => match machine.node("leave", &["--dry-run".into()], "") {
             Ok(_) => return Ok(()),
-            Err(error) => format!("{error}: wait for those that are away, or have another machine invited"),
+            Err(error) => {
+                let is_whole = about.members.is_some_and(|(up, all)| up == all);
+                let wait = if is_whole { "" } else { "wait for the machines that are away, or " };
+                format!(
+                    "the others' data would be less safe without this machine. {error}. To leave safely, \
+                     {wait}have another machine invited"
+                )
+            }
         },
     };
     Err(NotCertain(format!("{why}. Nothing was changed. --force stops the node all the same, and keeps its data"))

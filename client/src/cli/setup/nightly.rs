@@ -34,8 +34,7 @@ const PREFACE: &str = "# The nightly backup. 'potluck join' changes its paths, a
 under\n# [backup] is an option of 'potluck backup'. Its device may not delete, so [forget] and [prune] do not work.\n";
 
 pub(super) struct Nightly {
-    /// The vault's folder.
-    folder: PathBuf,
+    profile: PathBuf,
     /// The home of the nightly device.
     home: PathBuf,
     /// The job's name.
@@ -78,17 +77,29 @@ fn systemctl(words: &[&str]) -> anyhow::Result<()> {
 
 impl Nightly {
     pub(super) fn of(vault: &VaultFolder) -> anyhow::Result<Self> {
-        let (home, folder) = (std::path::absolute(vault.nightly_home().path())?, std::path::absolute(vault.path())?);
+        let home = std::path::absolute(vault.nightly_home().path())?;
+        let profile = std::path::absolute(vault.nightly_profile())?;
         let device = vault.nightly_home().vault(DEFAULT_VAULT)?;
         let name = match vault.name() {
             DEFAULT_VAULT => "potluck-nightly".into(),
             other => format!("potluck-nightly-{other}"),
         };
-        Ok(Self { home, folder, name, device })
+        Ok(Self { profile, home, name, device })
     }
 
     pub(super) fn profile(&self) -> PathBuf {
-        self.folder.join("nightly.toml")
+        self.profile.clone()
+    }
+
+    /// Holds the folders between the questions and the profile, which is written last.
+    fn draft(&self) -> PathBuf {
+        self.profile.with_extension("draft")
+    }
+
+    /// Keeps the folders as the default of the next run, in case this one is stopped.
+    pub(super) fn remember(&self, folders: &[PathBuf]) -> anyhow::Result<()> {
+        let (path, list) = (self.draft(), serde_json::to_vec(folders)?);
+        durable::replace(&path, &list).with_context(|| format!("cannot write {}", human::path(&path)))
     }
 
     pub(super) fn has_device(&self) -> bool {
@@ -114,9 +125,10 @@ impl Nightly {
 
     /// The folders that are kept now; `None` if that was never asked.
     pub(super) fn folders(&self) -> anyhow::Result<Option<Vec<PathBuf>>> {
-        Ok(self
-            .read()?
-            .map(|(_, lists)| lists.paths.into_inner().into_iter().map(|path| expanded(path.into())).collect()))
+        let Some((_, lists)) = self.read()? else {
+            return Ok(fs::read(self.draft()).ok().and_then(|list| serde_json::from_slice(&list).ok()));
+        };
+        Ok(Some(lists.paths.into_inner().into_iter().map(|path| expanded(path.into())).collect()))
     }
 
     /// Sets the nightly device up, with the `owner`'s leave.
@@ -194,6 +206,8 @@ impl Nightly {
     ) -> anyhow::Result<Option<(u8, u8)>> {
         let (path, text) = (self.profile(), self.text(folders, secrets)?);
         durable::replace(&path, text.as_bytes()).with_context(|| format!("cannot write {}", human::path(&path)))?;
+        // It is not read once there is a profile.
+        let _ = fs::remove_file(self.draft());
         if folders.is_empty() {
             return self.remove().map(|()| None);
         }
