@@ -64,6 +64,14 @@ pub(crate) fn losses(number: usize) -> String {
     }
 }
 
+/// What becomes of new data that survives this number of losses.
+pub(crate) fn survival(number: usize) -> String {
+    match number {
+        0 => "is gone if one of its nodes is lost".into(),
+        number => format!("survives the loss of {}", losses(number)),
+    }
+}
+
 /// Formats milliseconds since 1970 in local time.
 pub(crate) fn date(ms: u64) -> String {
     dates::shown(i64::try_from(ms).unwrap_or(i64::MAX))

@@ -384,8 +384,8 @@ impl Session {
         let old = !named.is_empty() && (there.len() < NODES_LIMIT.min(ring.len()) || found < 2.min(ring.len()));
         old.then(|| {
             format!(
-                "the recovery sheet names {found} of the cluster's {} nodes at their current addresses, and works only while one of them is up: \
-                 print a new one with 'potluck vault sheet'",
+                "the recovery sheet names {found} of the cluster's {} nodes at their current addresses. If none of \
+                 them is up, you must know another's address: print a new one with 'potluck vault sheet'",
                 ring.len()
             )
         })

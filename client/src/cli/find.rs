@@ -181,7 +181,7 @@ fn tell(context: &Context<'_>, found: &[Found<'_>]) -> anyhow::Result<()> {
         return Ok(());
     }
     if found.is_empty() {
-        return Ok(screen.remark("no matches")?);
+        return Ok(screen.remark("no matches: a pattern must fit a whole name, so write '*word*' for a part of one")?);
     }
     let mut table = Table::new(0, &[1, 3]);
     table.head(&["SNAPSHOT", "", "CHANGED", "SIZE", "PATH"]);

@@ -171,11 +171,11 @@ fn tell(
         screen.remark(format!("{files}: the vault is unchanged"))?;
     } else {
         screen.remark(format!(
-            "{files}, {} ({} new) in {}; {} may be lost",
+            "{files}, {} ({} new) in {}; the new data {}",
             human::size(stats.bytes),
             human::size(new),
             human::pace(stats.bytes, time),
-            human::losses(committed.losses_survived),
+            human::survival(committed.losses_survived),
         ))?;
     }
     if let Some(why) = &committed.degraded {

@@ -130,7 +130,8 @@ pub(super) async fn restore(context: &Context<'_>, args: RestoreSnapshot) -> any
             true => format!("would restore {files}{asides}, {}; nothing was written", human::size(stats.bytes)),
             false => {
                 let pace = human::pace(stats.bytes, begun.elapsed());
-                format!("restored {files}{asides}, {} in {pace}", human::size(stats.bytes))
+                let (size, target) = (human::size(stats.bytes), human::path(&target));
+                format!("restored {files}{asides}, {size} in {pace}, with their whole paths below {target}")
             }
         })?;
     }

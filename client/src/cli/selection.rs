@@ -142,7 +142,10 @@ fn is_passed_over(session: &Session, kept: &Kept, latest: &Kept) -> bool {
 /// The one snapshot whose id begins with `name`.
 pub(super) fn named<'k>(kept: &'k [Kept], name: &str) -> anyhow::Result<&'k Kept> {
     if name.len() < FEWEST || !name.bytes().all(|digit| digit.is_ascii_hexdigit()) {
-        let what = format!("{name:?} does not name a snapshot: give at least {FEWEST} digits of its id, or 'latest'");
+        let what = format!(
+            "{name:?} does not name a snapshot: give at least {FEWEST} digits of its id, or 'latest'. \
+             Paths come after that"
+        );
         return Err(Usage(what).into());
     }
     let found = || kept.iter().filter(|kept| kept.id.starts_with(&name.to_lowercase()));

@@ -48,7 +48,10 @@ pub enum JoinError {
     #[error("the nodes at these addresses belong to another cluster")]
     ForeignCluster,
     /// The cluster has no such vault.
-    #[error("this cluster does not know the vault: check the words, and that it is the right cluster")]
+    #[error(
+        "this cluster does not know the vault: check that the words are the recovery sheet's and not those of \
+         the cluster's key, and that it is the right cluster"
+    )]
     UnknownVault,
     /// The node at a bare address names a cluster, and no head of the vault confirms it.
     #[error(

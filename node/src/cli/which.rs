@@ -20,7 +20,8 @@ pub(super) struct Which(String);
 /// Why a prefix does not identify a node.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(super) enum WhichError {
-    #[error("a node is named by {LEAST} to {} hexadecimal digits, the first of its id", 2 * ID_LEN)]
+    #[error("a node is named by {LEAST} to {} hexadecimal digits, the first of its id: \
+             see 'potluck cluster status'", 2 * ID_LEN)]
     Digits,
     #[error("no node of this cluster has an id that begins with {0}: 'potluck cluster status' lists them all")]
     Unknown(Which),

@@ -42,7 +42,10 @@ pub enum PhraseError {
         word: String,
     },
     /// Each word is in the list, but the checksum is wrong.
-    #[error("all words are in the word list, but their checksum is wrong: a word is wrong, or two are swapped")]
+    #[error(
+        "all words are in the word list, but their checksum is wrong: a word is wrong, or two are swapped. \
+         On a sheet they run down the columns"
+    )]
     Checksum,
     /// The words of a second key begin in this line.
     #[error("line {0}: the words of another key begin here: give one key at a time")]

@@ -93,7 +93,9 @@ impl Case<'_> {
             (None, None) if self.stripes.queued > 0 || !self.found.replaced.is_empty() => {
                 "Keep the machines on, so that repair can begin.".into()
             }
-            (None, None) => "Add machines, run 'potluck vault recode', and then 'potluck prune'.".into(),
+            (None, None) => "The data's owner should run 'potluck vault recode', and then 'potluck prune'. If that \
+                             changes nothing, add machines first."
+                .into(),
         };
         let away = self.away().map(|away| format!(" {away}.")).unwrap_or_default();
         said(Answer::Careful, format!("Careful: {risk}.{away}{}", self.caveat()), Some(&advice), Some(spare))

@@ -84,14 +84,14 @@ pub(super) fn print_summary(
         return Ok(());
     }
     // Only `check` knows how many losses the older data survives.
-    let which = if done.new_bytes < done.bytes { "for the new data, " } else { "" };
+    let which = if done.new_bytes < done.bytes { "the new data" } else { "it" };
     screen.remark(format!(
-        "snapshot {id}: {}; {} read ({} new) in {}; {which}{} may be lost",
+        "snapshot {id}: {}; {} read ({} new) in {}; {which} {}",
         counted(stats),
         human::size(stats.bytes),
         human::size(done.new_bytes),
         human::pace(stats.bytes, time),
-        human::losses(committed.losses_survived),
+        human::survival(committed.losses_survived),
     ))?;
     Ok(())
 }
