@@ -145,7 +145,8 @@ case_df_and_writes_follow_the_quota() {
     ends 1 cp f/a m/a
     says 'No space left'
     taken=$(wc -c <m/a)
-    ((taken > 15 << 20 && taken <= 20 << 20))
+    # cp writes 1 MiB at a time, and the last write is refused whole.
+    ((taken >= 15 << 20 && taken <= 20 << 20))
     potluck mount --flush m
     potluck cat a | cmp -n "$taken" - f/a
     mv m/a m/b
