@@ -26,8 +26,9 @@ const BUCKETS_LIMIT: u64 = 1 << 20;
 /// An index stays in use until the cache's size has changed by more than this factor.
 const RESIZE: u64 = 8;
 
-/// The cache leaves a tenth of its disk free, or this many bytes if that is less.
-const SPARED: u64 = 4 << 30;
+/// The cache leaves a tenth of its disk free, but at least and at most so many bytes. A mount's staging needs the
+/// least to take any write.
+const SPARED: (u64, u64) = (128 << 20, 4 << 30);
 
 /// Whether a read may wait for the disk.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -127,7 +128,7 @@ fn space(file: &File) -> io::Result<(u64, u64)> {
 
 /// The bytes that a cache may take of a disk, if it takes `filled` now.
 pub(super) fn room_on_disk(filled: u64, size: u64, free: u64) -> u64 {
-    filled.saturating_add(free).saturating_sub(SPARED.min(size / 10))
+    filled.saturating_add(free).saturating_sub((size / 10).clamp(SPARED.0, SPARED.1))
 }
 
 fn read(file: &File, into: &mut [u8], offset: u64, wait: Wait) -> io::Result<()> {

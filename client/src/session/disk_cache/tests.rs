@@ -101,7 +101,9 @@ async fn a_writer_that_hangs_holds_up_no_read() {
 
 #[test]
 fn a_filling_disk_gets_its_space_back() {
-    assert_eq!([500, 100, 60, 0].map(|free| files::room_on_disk(50, 1000, free)), [450, 50, 10, 0]);
+    let in_mib = |size: u64, free: u64| files::room_on_disk(500 << 20, size << 20, free << 20) >> 20;
+    assert_eq!([5000, 1000, 600, 0].map(|free| in_mib(10_000, free)), [4500, 500, 100, 0]);
+    assert_eq!(in_mib(600, 100), 472);
     assert_eq!(files::room_on_disk(0, 1 << 40, 5 << 30), 1 << 30);
 }
 
