@@ -149,6 +149,28 @@ for offset in 4090, 2_000_000, 4094:
 PYTHON
 }
 
+case_a_stream_sees_and_shows_mapped_pages() {
+    vault
+    mounted m
+    calls <<'PYTHON'
+filler = os.open("m/a", os.O_WRONLY | os.O_CREAT)
+os.write(filler, b"first")
+os.ftruncate(filler, 100 << 20)
+pages = mmap.mmap(os.open("m/a", os.O_RDONLY), 0, prot=mmap.PROT_READ)
+assert pages[:10] == b"first\0\0\0\0\0"
+os.write(filler, b"later")
+assert pages[:10] == b"firstlater"
+PYTHON
+    remounted m
+    calls <<'PYTHON'
+reader = os.open("m/a", os.O_RDONLY)
+pages = mmap.mmap(os.open("m/a", os.O_RDWR), 0)
+pages[:5] = b"other"
+assert os.read(reader, 10) == b"otherlater"
+assert mmap.mmap(reader, 0, prot=mmap.PROT_READ)[:10] == b"otherlater"
+PYTHON
+}
+
 case_locks_hold_within_one_mount_only() {
     vault
     mounted m --refresh 1s

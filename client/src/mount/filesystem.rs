@@ -20,11 +20,11 @@ use fuser::{
     ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr, Request, TimeOrNow,
     WriteFlags,
 };
-use rustix::fs::{FileType, RawMode, XattrFlags};
+use rustix::fs::{FileType, OFlags, RawMode, XattrFlags};
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, oneshot};
 
-use super::view::{Caller, Line, NAME_MAX, New, Nodes, SetStat, Stop, View};
+use super::view::{Access, Caller, Line, Listing, NAME_MAX, New, Nodes, SetStat, Stop, View};
 use super::volume::Volume;
 use crate::vault::entry::{Entry, Kind, TARGET_LIMIT};
 
@@ -37,12 +37,19 @@ const BLOCK: u32 = 4096;
 /// The kernel keeps a file's pages, because other content always has another inode.
 const OPENED: FopenFlags = FopenFlags::FOPEN_KEEP_CACHE;
 
+/// From this version on, Linux drops the pages that a reader has cached during a write past the cache.
+const COHERENT_LINUX: [u32; 2] = [6, 19];
+
 /// A volume as the kernel sees it.
 pub(super) struct Mounted {
     volume: Arc<Volume>,
     runtime: Handle,
     permits: Arc<Semaphore>,
     handles: AtomicU64,
+    /// The flags of a stream. It goes past the kernel's cache, if the kernel can still map such a file.
+    streamed: FopenFlags,
+    /// Whether a writer may be a stream.
+    streams_writes: bool,
     /// Dropped at the end of the mount.
     ended: Option<oneshot::Sender<()>>,
 }
@@ -59,6 +66,12 @@ macro_rules! answer {
             }
         })
     }};
+}
+
+/// The first two numbers of a kernel's release.
+fn version(release: &str) -> [u32; 2] {
+    let mut numbers = release.split(|letter: char| !letter.is_ascii_digit()).map(|part| part.parse().unwrap_or(0));
+    [(); 2].map(|()| numbers.next().unwrap_or(0))
 }
 
 fn caller(request: &Request) -> Caller {
@@ -108,7 +121,9 @@ fn send_xattr(reply: ReplyXattr, size: u32, bytes: &[u8]) {
 impl Mounted {
     /// `ended` is dropped when the file system is no longer mounted.
     pub(super) fn new(volume: Arc<Volume>, runtime: Handle, ended: oneshot::Sender<()>) -> Self {
-        Self { volume, runtime, permits: Arc::new(Semaphore::new(AT_ONCE)), handles: 1.into(), ended: Some(ended) }
+        let (permits, ended) = (Arc::new(Semaphore::new(AT_ONCE)), Some(ended));
+        let streams_writes = version(&rustix::system::uname().release().to_string_lossy()) >= COHERENT_LINUX;
+        Self { volume, runtime, permits, handles: 1.into(), streamed: OPENED, streams_writes, ended }
     }
 
     /// Runs a request until it must wait, and the rest in a task. Blocks while too many requests wait.
@@ -150,6 +165,9 @@ impl Filesystem for Mounted {
             InitFlags::FUSE_HANDLE_KILLPRIV_V2,
         ] {
             let _ = config.add_capabilities(wish);
+        }
+        if config.add_capabilities(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP).is_ok() {
+            self.streamed |= FopenFlags::FOPEN_DIRECT_IO;
         }
         Ok(())
     }
@@ -220,12 +238,26 @@ impl Filesystem for Mounted {
         self.make(new(request, parent, name, Entry::symlink(owned(target.as_os_str())), 0o777), reply);
     }
 
-    fn create(&self, request: &Request, parent: INodeNo, name: &OsStr, mode: u32, _: u32, _: i32, reply: ReplyCreate) {
+    fn create(
+        &self,
+        request: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        mode: u32,
+        _: u32,
+        how: i32,
+        reply: ReplyCreate,
+    ) {
         let (new, handle) = (new(request, parent, name, Entry::inline(Kind::File, ""), mode), self.handle());
+        // A log has readers while it grows.
+        let fills = self.streams_writes
+            && OFlags::from_bits_retain(how as _) & (OFlags::RWMODE | OFlags::APPEND) == OFlags::WRONLY;
+        let (access, streamed) = (if fills { Access::Fills } else { Access::Writes }, self.streamed);
         let create =
-            move |view: &mut View| view.create(&new).and_then(|stat| view.open(stat.ino.0, true).map(|()| stat));
-        answer!(self, reply, |volume| growing(&volume, 0, create), |stat| {
-            reply.created(&volume.settings.valid(), &stat, Generation(0), handle, OPENED)
+            move |view: &mut View| view.create(&new).and_then(|stat| Ok((stat, view.open(stat.ino.0, access)?)));
+        answer!(self, reply, |volume| growing(&volume, 0, create), |(stat, is_stream)| {
+            let flags = if is_stream { streamed } else { OPENED };
+            reply.created(&volume.settings.valid(), &stat, Generation(0), handle, flags)
         });
     }
 
@@ -268,8 +300,11 @@ impl Filesystem for Mounted {
     }
 
     fn open(&self, _: &Request, ino: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
-        let (writes, handle) = (flags.acc_mode() != OpenAccMode::O_RDONLY, self.handle());
-        answer!(self, reply, |volume| volume.with(|view| view.open(ino.0, writes)), |()| reply.opened(handle, OPENED));
+        let access = if flags.acc_mode() == OpenAccMode::O_RDONLY { Access::Reads } else { Access::Writes };
+        let (handle, streamed) = (self.handle(), self.streamed);
+        answer!(self, reply, |volume| volume.with(|view| view.open(ino.0, access)), |is_stream| {
+            reply.opened(handle, if is_stream { streamed } else { OPENED })
+        });
     }
 
     fn read(
@@ -353,22 +388,19 @@ impl Filesystem for Mounted {
     }
 
     fn readdir(&self, _: &Request, ino: INodeNo, handle: FileHandle, offset: u64, mut reply: ReplyDirectory) {
-        let list = move |view: &mut View, reply: &mut ReplyDirectory| {
-            view.list((ino.0, handle.0), offset, false, &mut |Line { offset, name, stat }| {
-                reply.add(stat.ino, offset, stat.kind, OsStr::from_bytes(name))
-            })
+        let listing = Listing::new(ino.0, handle.0, offset, false);
+        let add = |reply: &mut ReplyDirectory, Line { offset, name, stat }: Line<'_>| {
+            reply.add(stat.ino, offset, stat.kind, OsStr::from_bytes(name))
         };
-        answer!(self, reply, |volume| volume.with(|view| list(view, &mut reply)), |()| reply.ok());
+        answer!(self, reply, |volume| volume.list(listing, |line| add(&mut reply, line)), |()| reply.ok());
     }
 
     fn readdirplus(&self, _: &Request, ino: INodeNo, handle: FileHandle, offset: u64, mut reply: ReplyDirectoryPlus) {
-        let valid = self.volume.settings.valid();
-        let list = move |view: &mut View, reply: &mut ReplyDirectoryPlus| {
-            view.list((ino.0, handle.0), offset, true, &mut |Line { offset, name, stat }| {
-                reply.add(stat.ino, offset, OsStr::from_bytes(name), &valid, &stat, Generation(0))
-            })
+        let (listing, valid) = (Listing::new(ino.0, handle.0, offset, true), self.volume.settings.valid());
+        let add = move |reply: &mut ReplyDirectoryPlus, Line { offset, name, stat }: Line<'_>| {
+            reply.add(stat.ino, offset, OsStr::from_bytes(name), &valid, &stat, Generation(0))
         };
-        answer!(self, reply, |volume| volume.with(|view| list(view, &mut reply)), |()| reply.ok());
+        answer!(self, reply, |volume| volume.list(listing, |line| add(&mut reply, line)), |()| reply.ok());
     }
 
     fn releasedir(&self, _: &Request, _: INodeNo, handle: FileHandle, _: OpenFlags, reply: ReplyEmpty) {
@@ -403,5 +435,15 @@ impl Filesystem for Mounted {
     fn removexattr(&self, _: &Request, ino: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let name = owned(name);
         self.change(reply, move |view| view.set_xattr(ino.0, &name, None, XattrFlags::REPLACE));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn releases_are_compared_by_their_numbers() {
+        assert_eq!(["6.8.0-45-generic", "6.19-rc1", "10", ""].map(version), [[6, 8], [6, 19], [10, 0], [0, 0]]);
     }
 }

@@ -19,14 +19,15 @@ use fuser::{Errno, FileAttr};
 
 pub(super) use self::base::{Base, Nodes, Stop};
 use self::base::{SNAPSHOTS, after};
+pub(super) use self::contents::Access;
 use self::inodes::{Inodes, Link, ROOT};
-use self::listing::Cursor;
-pub(super) use self::listing::Line;
+use self::listing::{Cursor, WATCHED_FOLDERS};
+pub(super) use self::listing::{Line, Listing};
 pub(super) use self::names::New;
 pub(super) use self::stat::{Caller, SetStat, nanoseconds};
 use super::settings::{Settings, Shows};
 use super::staging::{Change, Draft, Frozen, Landed, Origin, Staging, Version};
-use crate::vault::entry::Entry;
+use crate::vault::entry::{Entry, Kind};
 use crate::vault::merge::Conflict;
 use crate::vault::path;
 
@@ -39,6 +40,29 @@ const SNAPSHOTS_NAME: &[u8] = b".snapshots";
 /// A draft with its key.
 type Found = (Bytes, Arc<Draft>);
 
+/// What a scan meets. A listing of names needs no draft of a stored entry, which is most of its cost.
+#[expect(clippy::large_enum_variant, reason = "it is never stored, and a box would cost what it saves")]
+enum Met {
+    Staged(Arc<Draft>),
+    Stored(Origin),
+}
+
+impl Met {
+    fn kind(&self) -> Kind {
+        match self {
+            Self::Staged(draft) => draft.kind(),
+            Self::Stored(origin) => origin.entry.kind,
+        }
+    }
+
+    fn draft(self) -> Arc<Draft> {
+        match self {
+            Self::Staged(draft) => draft,
+            Self::Stored(origin) => Arc::new(Draft::of(origin)),
+        }
+    }
+}
+
 /// The draft of an inode that is open or was removed.
 struct Held {
     /// It counts only while nothing is staged under the inode's name, and may be `None` otherwise.
@@ -46,6 +70,8 @@ struct Held {
     handles: u64,
     /// It belongs to a snapshot.
     is_past: bool,
+    /// A stream has created it, so the kernel should cache none of it until it is closed.
+    is_filled: bool,
 }
 
 pub(super) struct View {
@@ -63,6 +89,8 @@ pub(super) struct View {
     inodes: Inodes,
     held: HashMap<u64, Held>,
     cursors: HashMap<u64, Cursor>,
+    /// What is left of [`WATCHED_FOLDERS`].
+    watched: u8,
     /// The top folder. The vault has no entry for it, so its metadata lasts as long as the mount.
     top: Arc<Draft>,
 }
@@ -81,6 +109,7 @@ impl View {
             inodes: Inodes::default(),
             held: HashMap::new(),
             cursors: HashMap::new(),
+            watched: 0,
             top: Arc::new(Draft::new(Entry { mtime_ns, ..Entry::dir() })),
         }
     }
@@ -99,24 +128,28 @@ impl View {
     }
 
     /// The first draft below a folder whose key is at least `from`.
-    fn first(&mut self, folder: &[u8], mut from: Bytes) -> Result<Option<Found>, Stop> {
+    fn first(&mut self, folder: &[u8], from: Bytes) -> Result<Option<Found>, Stop> {
+        Ok(self.meet(folder, from)?.map(|(key, met)| (key, met.draft())))
+    }
+
+    fn meet(&mut self, folder: &[u8], mut from: Bytes) -> Result<Option<(Bytes, Met)>, Stop> {
         let mut removed = 0;
         loop {
             let staged = self.changes().range::<[u8], _>((Included(&from[..]), Unbounded)).next();
-            let staged = staged.map(|(key, change)| (key.clone(), change.draft.clone()));
+            let staged = staged.map(|(key, change)| (key.clone(), change.draft.clone().map(Met::Staged)));
             let stored = match &staged {
                 Some((key, _)) if *key == from => None,
                 _ => self.base.seek(&mut self.nodes, &from).map_err(|stop| stop.in_scan(&from, removed))?,
             };
-            let (key, draft) = match (stored, staged) {
+            let (key, met) = match (stored, staged) {
                 (Some(stored), Some(staged)) if staged.0 <= stored.key => staged,
-                (Some(stored), _) => (stored.key.clone(), Some(Arc::new(Draft::of(stored)))),
+                (Some(stored), _) => (stored.key.clone(), Some(Met::Stored(stored))),
                 (None, Some(staged)) => staged,
                 (None, None) => return Ok(None),
             };
-            match draft {
+            match met {
                 _ if !key.starts_with(folder) => return Ok(None),
-                Some(draft) => return Ok(Some((key, draft))),
+                Some(met) => return Ok(Some((key, met))),
                 None => (from, removed) = (after(&key), removed + 1),
             }
         }
@@ -202,6 +235,9 @@ impl View {
         let folder = self.key(parent).ok_or(Errno::ENOENT)?;
         let missing = if name.len() > NAME_MAX { Errno::ENAMETOOLONG } else { Errno::ENOENT };
         let found = self.find(&folder, name)?.ok_or(missing)?;
+        if found.1.version != Version::FOLDER {
+            self.watched = WATCHED_FOLDERS;
+        }
         Ok(self.remember(parent, found))
     }
 

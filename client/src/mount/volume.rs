@@ -21,7 +21,7 @@ use self::room::Space;
 use self::uploads::Uploads;
 use super::settings::{Settings, Shows};
 use super::staging::Staging;
-use super::view::{Base, Nodes, Stop, View, nanoseconds};
+use super::view::{Base, Line, Listing, Nodes, Stop, View, nanoseconds};
 use crate::session::{Session, SessionError, State, is_loss};
 use crate::vault::merge::Conflict;
 
@@ -167,6 +167,13 @@ impl Volume {
                 Err((stop, base)) => Box::pin(self.in_time(self.clear(stop, &base, &mut nodes))).await?,
             }
         }
+    }
+
+    /// Fills one reply with names. A reply for each tree node would take ten times as many requests.
+    pub(super) async fn list(&self, mut listing: Listing, mut add: impl FnMut(Line<'_>) -> bool) -> Result<(), Errno> {
+        let ended = self.with(|view| view.list(&mut listing, &mut add)).await;
+        // Names that were given must reach the kernel. The next request meets the obstacle again.
+        if listing.has_names() { Ok(()) } else { ended }
     }
 
     /// Removes the cause of a stop, or turns it into an error.

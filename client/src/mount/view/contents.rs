@@ -16,22 +16,40 @@ use crate::session::Span;
 /// Longest file, in bytes, as on ext4. Even a hole costs a reference for every 2 MiB.
 const SIZE_LIMIT: u64 = 16 << 40;
 
+/// The first reader of a file with this many bytes most likely copies or plays it.
+const STREAMED_FROM: u64 = 64 << 20;
+
+/// What a program may do with an open file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::mount) enum Access {
+    Reads,
+    Writes,
+    /// It has created the file, and can only write.
+    Fills,
+}
+
 fn range(offset: u64, len: u64) -> Result<Range<u64>, Errno> {
     Ok(offset..offset.checked_add(len).filter(|end| *end <= SIZE_LIMIT).ok_or(Errno::EFBIG)?)
 }
 
 impl View {
     /// Holds a file's content until [`View::close`], whatever other devices do.
-    pub(in crate::mount) fn open(&mut self, ino: u64, writes: bool) -> Result<(), Stop> {
+    ///
+    /// Returns whether the handle is a *stream*: its bytes pass only once, so the kernel would cache them in vain.
+    pub(in crate::mount) fn open(&mut self, ino: u64, access: Access) -> Result<bool, Stop> {
         let (key, draft) = self.resolve(ino)?;
         let is_past = self.is_past(ino, key.as_deref());
-        if writes && (is_past || self.staging.is_none()) {
+        if access != Access::Reads && (is_past || self.staging.is_none()) {
             return Err(Errno::EROFS.into());
         }
+        let is_first = self.inodes.get(ino).is_some_and(|inode| !std::mem::replace(&mut inode.was_opened, true));
+        let is_copied = is_first && access == Access::Reads && draft.size >= STREAMED_FROM;
         // A second reference to a staged draft would make the next write copy it.
         let draft = Some(draft).filter(|draft| draft.id == 0);
-        self.held.entry(ino).or_insert(Held { draft, handles: 0, is_past }).handles += 1;
-        Ok(())
+        let held =
+            self.held.entry(ino).or_insert(Held { draft, handles: 0, is_past, is_filled: access == Access::Fills });
+        held.handles += 1;
+        Ok(is_copied || held.is_filled)
     }
 
     pub(in crate::mount) fn close(&mut self, ino: u64) {

@@ -29,6 +29,7 @@ pub(super) struct Inode {
     /// The content that the kernel's pages belong to. Other content gets another inode.
     pub(super) version: Version,
     pub(super) link: Link,
+    pub(super) was_opened: bool,
     lookups: u64,
 }
 
@@ -97,7 +98,8 @@ impl Inodes {
         while self.by_number.contains_key(&number) {
             number += 1;
         }
-        self.by_number.insert(number, Inode { parent, name: Box::default(), version, link: Link::Removed, lookups: 1 });
+        let inode = Inode { parent, name: Box::default(), version, link: Link::Removed, was_opened: false, lookups: 1 };
+        self.by_number.insert(number, inode);
         self.rename(number, parent, name);
         number
     }

@@ -112,7 +112,7 @@ impl View {
         if self.inodes.get(ino).is_some_and(|inode| inode.version == draft.version) {
             Arc::make_mut(&mut draft).metadata.attributes.ctime_ns = self.now_ns;
             let handles = self.held.get(&ino).map_or(0, |held| held.handles);
-            self.held.insert(ino, Held { draft: Some(draft), handles, is_past: false });
+            self.held.insert(ino, Held { draft: Some(draft), handles, is_past: false, is_filled: false });
         }
     }
 

@@ -11,7 +11,7 @@ use rand::{RngExt, SeedableRng};
 
 use super::*;
 use crate::cluster::tests::fake::Fault;
-use crate::mount::view::{Caller, New, SetStat};
+use crate::mount::view::{Access, Caller, New, SetStat};
 use crate::session::tests::{Setup, losses};
 use crate::vault::entry::{Content, Entry, Kind};
 
@@ -61,7 +61,7 @@ impl Volume {
             Ok(ino) => ino,
             Err(_) => self.with(|view| view.create(&new)).await.unwrap().ino.0,
         };
-        self.with(|view| view.open(ino, true)).await.map(|()| ino).unwrap()
+        self.with(|view| view.open(ino, Access::Writes)).await.map(|_| ino).unwrap()
     }
 
     async fn write(&self, name: &str, offset: usize, bytes: &[u8]) {
@@ -217,6 +217,22 @@ async fn a_failed_upload_is_shown_and_keeps_its_changes() {
 }
 
 #[tokio::test]
+async fn only_bytes_that_pass_once_are_a_stream() {
+    let setup = Setup::new().await;
+    let mount = volume_of(&setup.device).await;
+    let (ino, view) = (mount.file("film").await, || mount.view());
+    let opens = |access| view().open(ino, access).unwrap();
+    assert!(!opens(Access::Reads));
+    (0..2).for_each(|_| view().close(ino));
+    assert!(opens(Access::Fills) && opens(Access::Reads), "nobody caches a file while it is filled");
+    (0..2).for_each(|_| view().close(ino));
+    view().set_stat(ino, SetStat { size: Some(1 << 30), ..SetStat::default() }, Caller::default()).unwrap();
+    view().forget(ino, 1);
+    let ino = mount.find(TOP, "film").await.unwrap();
+    assert_eq!([(); 2].map(|()| view().open(ino, Access::Reads).unwrap()), [true, false]);
+}
+
+#[tokio::test]
 async fn only_what_is_lost_of_a_folder_gives_an_error() {
     let (session, _nodes) = losses::with_lost_leaves("photos/").await;
     let mount = volume_of(&session).await;
@@ -227,14 +243,13 @@ async fn only_what_is_lost_of_a_folder_gives_an_error() {
     let mut names = Vec::new();
     loop {
         let offset = names.len();
-        let list = |view: &mut View| {
-            view.list((folder, 1), offset as u64, false, &mut |line| {
-                names.push(line.name.to_vec());
-                false
-            })
+        let add = |line: Line<'_>| {
+            names.push(line.name.to_vec());
+            false
         };
-        let Ok(()) = mount.with(list).await else { break };
+        let Ok(()) = mount.list(Listing::new(folder, 1, offset as u64, false), add).await else { break };
         assert!(names.len() > offset, "the listing ends as if it were whole");
+        assert_eq!(offset, 0, "one reply has room for all names, whichever nodes it must fetch");
     }
     assert!(names.contains(&"150".into()), "{names:?}");
     assert_eq!(mount.with(|view| view.rename((TOP, b"photos"), (TOP, b"moved"), true)).await, Err(Errno::EIO));

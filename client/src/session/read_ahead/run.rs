@@ -11,8 +11,8 @@ pub(super) const SLACK: u64 = 2 << 20;
 /// A run of up to this many bytes gets no read-ahead. Many programs look only at the start of a file.
 const GLANCE: u64 = 256 << 10;
 
-/// Most bytes fetched ahead of a run. They fill 1 Gbit/s at a round trip of 130 ms.
-const WINDOW_LIMIT: u64 = 16 << 20;
+/// Most bytes fetched ahead of a run. They fill 1 Gbit/s at a round trip of 260 ms.
+const WINDOW_LIMIT: u64 = 32 << 20;
 
 /// Reads that follow each other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
