@@ -15,8 +15,11 @@ use potluck_proto::durable;
 use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
 use potluck_proto::head::VersionVector;
 use potluck_proto::id::{ClusterId, VaultId};
+use potluck_proto::member::MemberTable;
 use potluck_proto::stripe::Scheme;
 use potluck_proto::text::{Text, TextError, bare, complaint, excerpt, in_home, same_name};
+use potluck_proto::wire;
+use prost::Message;
 use serde::{Deserialize, Serialize};
 
 use crate::vault::sheet::SheetNode;
@@ -450,15 +453,30 @@ impl VaultFolder {
         self.path.join("nightly.toml")
     }
 
-    /// The cached member table, followed by the nightly device's. An owner's may be years old.
-    pub(super) fn all_members(&self) -> Result<Option<Vec<u8>>, HomeError> {
-        let nights = self.nightly_home().vault(DEFAULT_VAULT)?.members().ok().flatten();
-        Ok(self.members()?.into_iter().chain(nights).reduce(|own, more| [own, more].concat()))
+    /// The cached member table with the nightly device's, as an owner's may be years old. Damaged ones are left out.
+    pub(super) fn all_members(&self) -> Result<wire::Table, HomeError> {
+        let (nights, mut all) = (self.nightly_home().vault(DEFAULT_VAULT)?.members(), wire::Table::default());
+        for bytes in self.members()?.into_iter().chain(nights.ok().flatten()) {
+            let mut more = all.clone();
+            if more.merge(&bytes[..]).is_ok() {
+                all = more;
+            }
+        }
+        Ok(all)
     }
 
-    /// Adds an encoded member table to the cached one. Protobuf merges messages that follow each other.
-    pub fn add_members(&self, table: &[u8]) -> Result<(), HomeError> {
-        self.replace(MEMBERS, &[&self.all_members()?.unwrap_or_default(), table].concat())
+    /// The members that this machine has heard of, verified.
+    pub fn known_members(&self) -> Result<MemberTable, HomeError> {
+        let mut table = MemberTable::new(self.profile()?.cluster);
+        table.merge(&self.all_members()?);
+        Ok(table)
+    }
+
+    /// Adds the genuine records of a table to the cached one.
+    pub fn add_members(&self, more: &wire::Table) -> Result<(), HomeError> {
+        let mut table = self.known_members()?;
+        table.merge(more);
+        self.replace(MEMBERS, &table.to_wire().encode_to_vec())
     }
 
     /// The cached member table, still encoded; `None` if there is none.

@@ -30,7 +30,7 @@ use super::{CLOSE_DEADLINE, Environment, Fetcher, HomeError, Inner, Session, Ses
 use crate::cluster::address::NodeAddress;
 use crate::cluster::gate::ClientGate;
 use crate::cluster::join::{self, JoinError};
-use crate::cluster::{self, Cluster, Members};
+use crate::cluster::{self, Cluster};
 use crate::vault::commit::RootPointer;
 use crate::vault::keyfile::{self, Access, Cost, DeviceSecrets, Protection};
 use crate::vault::keys::VaultSecret;
@@ -90,6 +90,12 @@ impl VaultFolder {
     pub fn needs_passphrase(&self) -> Result<Option<bool>, SessionError> {
         let Some(keyfile) = self.keyfile()? else { return Ok(None) };
         Ok(Some(keyfile::needs_passphrase(&keyfile)?))
+    }
+
+    /// Whether the key file is intact and has another passphrase. It takes as long as opening the file.
+    pub fn refuses(&self, passphrase: &str) -> Result<bool, SessionError> {
+        let opened = self.keyfile()?.map(|keyfile| keyfile::read(&keyfile, Some(passphrase)));
+        Ok(matches!(opened, Some(Err(keyfile::KeyfileError::WrongPassphrase))))
     }
 }
 
@@ -257,7 +263,7 @@ impl Session {
         let passphrase = passphrase.map(|passphrase| Zeroizing::new(passphrase.to_string()));
         let secrets = unwrap(env, keyfile, passphrase).await?;
         let certs = folder.certs()?;
-        let table = folder.all_members()?.and_then(|bytes| Members::decode_table(&bytes)).unwrap_or_default();
+        let table = folder.all_members()?;
         let session = assemble(env, folder, secrets, certs, &table, profile)?;
         let mut named = Ok(());
         if env.node.is_some() {

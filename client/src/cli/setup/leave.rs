@@ -68,9 +68,10 @@ pub(in crate::cli) async fn leave(context: &Context<'_>, args: Leave) -> anyhow:
         prompt::agree(&format!("{node}The nightly backup ends. Your backups {backups}.\n"))?;
     }
     let session = if ends_vault { Some(context.open().await?) } else { None };
+    let members = about.as_ref().and_then(|about| Members::decode_table(&about.table)).unwrap_or_default();
     for vault in &vaults {
         // The vault may know no node but this one.
-        vault.add_members(about.as_ref().map_or(&[], |about| &about.table)).map_err(SessionError::from)?;
+        vault.add_members(&members).map_err(SessionError::from)?;
         Nightly::of(vault)?.remove()?;
     }
     if let Some(session) = session {
