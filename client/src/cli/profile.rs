@@ -5,6 +5,7 @@
 mod leftovers;
 mod metrics;
 mod reading;
+mod spreading;
 
 use std::path::{Path, PathBuf};
 use std::process::Command as Process;
@@ -222,43 +223,16 @@ pub(super) async fn run_profile(args: Run, options: &Options, screen: &Screen) -
             break;
         }
         let number = 1 + done.iter().filter(|done| done.command == command).count();
-        // Carry on even if standard output is closed.
-        let _ = screen.remark(format!("== {}", name(command, number)));
-        let begun = Instant::now();
-        let mut pause = FIRST_PAUSE;
-        let (lacks_root, left_out) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
-        let (code, kept) = loop {
-            let mut line = step.arguments()?;
-            if let Command::Backup(backup) = &mut line.command {
-                (backup.lacks_root, backup.left_out) = (lacks_root.clone(), left_out.clone());
-            }
-            let ended = Box::pin(run(line.command, options.clone(), screen)).await;
-            let kept = ended.as_ref().is_ok_and(|code| matches!(*code, 0 | LEFT_OUT));
-            let code = ended.unwrap_or_else(|error| {
-                let failure = Failure::of(&error);
-                if !failure.silent {
-                    screen.error(&failure::text(&error), failure.code);
-                }
-                failure.code
-            });
-            if code != NODES_AWAY || pause > budget {
-                break (code, kept);
-            }
-            screen.warn(format!("trying again in {}", human::span(pause)));
-            tokio::select! {
-                () = tokio::time::sleep(pause) => {}
-                () = signalled() => break (INTERRUPTED, false),
-            }
-            // Add jitter, because other clients wait for the same nodes.
-            let longer = pause.mul_f64(rand::random_range(1.5..2.0)).min(LONGEST_PAUSE);
-            (budget, pause) = (budget.saturating_sub(pause), longer);
-        };
-        // Some file is always locked or unreadable. A disk that is not mounted night after night needs a person.
-        let went_well = code == 0 || (kept && command == "backup" && !lacks_root.load(Ordering::Relaxed));
-        let left_out = left_out.load(Ordering::Relaxed);
-        done.push(Done { command, number, code, kept, went_well, left_out, took: begun.elapsed() });
-        if code == INTERRUPTED {
+        done.push(run_step(step, number, &mut budget, options, screen).await?);
+        if done.last().is_some_and(|done| done.code == INTERRUPTED) {
             break;
+        }
+    }
+    if let Some(like) = profile.steps.first().filter(|_| done.iter().all(|done| done.kept)) {
+        match spreading::step(&path, like) {
+            Ok(Some(step)) => done.push(run_step(&step, 1, &mut budget, options, screen).await?),
+            Ok(None) => {}
+            Err(error) => screen.warn(format!("cannot tell whether older data has a spare copy: {error}")),
         }
     }
     let worst = done.iter().map(|done| done.code).max().unwrap_or(0);
@@ -271,6 +245,52 @@ pub(super) async fn run_profile(args: Run, options: &Options, screen: &Screen) -
     let words: Vec<String> = done.iter().map(Done::words).collect();
     let _ = screen.remark(format!("== {}", words.join(", ")));
     Ok(worst)
+}
+
+/// Runs a step, and again while too few nodes answer and the `budget` lasts.
+async fn run_step(
+    step: &Step,
+    number: usize,
+    budget: &mut Duration,
+    options: &Options,
+    screen: &Screen,
+) -> anyhow::Result<Done> {
+    let command = step.command;
+    // Carry on even if standard output is closed.
+    let _ = screen.remark(format!("== {}", name(command, number)));
+    let begun = Instant::now();
+    let mut pause = FIRST_PAUSE;
+    let (lacks_root, left_out) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
+    let (code, kept) = loop {
+        let mut line = step.arguments()?;
+        if let Command::Backup(backup) = &mut line.command {
+            (backup.lacks_root, backup.left_out) = (lacks_root.clone(), left_out.clone());
+        }
+        let ended = Box::pin(run(line.command, options.clone(), screen)).await;
+        let kept = ended.as_ref().is_ok_and(|code| matches!(*code, 0 | LEFT_OUT));
+        let code = ended.unwrap_or_else(|error| {
+            let failure = Failure::of(&error);
+            if !failure.silent {
+                screen.error(&failure::text(&error), failure.code);
+            }
+            failure.code
+        });
+        if code != NODES_AWAY || pause > *budget {
+            break (code, kept);
+        }
+        screen.warn(format!("trying again in {}", human::span(pause)));
+        tokio::select! {
+            () = tokio::time::sleep(pause) => {}
+            () = signalled() => break (INTERRUPTED, false),
+        }
+        // Add jitter, because other clients wait for the same nodes.
+        let longer = pause.mul_f64(rand::random_range(1.5..2.0)).min(LONGEST_PAUSE);
+        (*budget, pause) = (budget.saturating_sub(pause), longer);
+    };
+    // Some file is always locked or unreadable. A disk that is not mounted night after night needs a person.
+    let went_well = code == 0 || (kept && command == "backup" && !lacks_root.load(Ordering::Relaxed));
+    let left_out = left_out.load(Ordering::Relaxed);
+    Ok(Done { command, number, code, kept, went_well, left_out, took: begun.elapsed() })
 }
 
 /// Whether the machine is known to run on battery.

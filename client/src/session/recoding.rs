@@ -76,18 +76,19 @@ impl Session {
         Ok(Weak { bytes, stripes, unread: broken.len() as u64 })
     }
 
-    /// A warning with advice, if this device knows that older data has a weaker scheme.
+    /// A warning with advice, if this device knows that older data has a weaker scheme, and may mend that.
     #[must_use]
     pub fn coding_doubt(&self) -> Option<String> {
         let (coded, scheme) = (self.inner.profile().coded?, self.scheme());
-        (coded.m() < scheme.m()).then(|| {
+        (coded.m() < scheme.m() && self.may_remove().is_ok()).then(|| {
             let bears = match coded.m() {
                 0 => "is lost with any node that holds a part of it".to_string(),
                 1 => "survives the loss of only one node".to_string(),
                 losses => format!("survives the loss of only {losses} nodes"),
             };
             format!(
-                "some older data is coded {coded} and {bears}: 'potluck vault recode' converts it to {scheme}, like new data"
+                "some older data is coded {coded} and {bears}: 'potluck vault recode --prune' converts it to \
+                 {scheme}, like new data"
             )
         })
     }

@@ -20,8 +20,8 @@ pub(super) async fn steps(steps: &[Step], options: &Options, screen: &Screen) ->
         let Some(vault) = own.and_then(|own| Context::new(own, screen).ok()?.folder().ok()) else { continue };
         if !seen.contains(&vault) && has_leftovers(screen, &vault).await {
             let is_common = |flag: &str| flag != "--vault" && common.iter().any(|common| common == flag);
-            let flags = step.words.iter().take_while(|word| *word != "--");
-            let flags = flags.filter(|word| word.to_string_lossy().split('=').next().is_some_and(is_common)).cloned();
+            let flags =
+                step.flags().filter(|word| word.to_string_lossy().split('=').next().is_some_and(is_common)).cloned();
             let words = flags.chain(["--flush".into(), format!("--vault={}", vault.name()).into()]).collect();
             flushes.push(Step { command: "mount", words });
         }

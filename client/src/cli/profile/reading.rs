@@ -140,8 +140,13 @@ impl Step {
     }
 
     pub(super) fn arguments(&self) -> Result<Arguments, clap::Error> {
-        let line = [OsString::from("potluck"), self.command.into()].into_iter().chain(self.words.iter().cloned());
-        Arguments::try_parse_from(line)
+        let command = ["potluck"].into_iter().chain(self.command.split(' ')).map(OsString::from);
+        Arguments::try_parse_from(command.chain(self.words.iter().cloned()))
+    }
+
+    /// The words before the paths.
+    pub(super) fn flags(&self) -> impl Iterator<Item = &OsString> {
+        self.words.iter().take_while(|word| *word != "--")
     }
 }
 
