@@ -11,6 +11,7 @@ import select
 import sys
 
 PATIENCE_S = 90
+CTRL_D = b"\x04"
 
 split = sys.argv.index("--")
 talk, command = sys.argv[1:split], sys.argv[split + 1 :]
@@ -33,6 +34,6 @@ while select.select([terminal], [], [], PATIENCE_S)[0]:
         answer = talk[1].encode()
         if answer == b"WORD":
             answer = re.search(rb" %s\. ([a-z]+)" % asked[1], shown)[1]
-        os.write(terminal, answer + b"\n")
+        os.write(terminal, answer if answer.endswith(CTRL_D) else answer + b"\n")
         talk, seen = talk[2:], asked.end()
 sys.exit(f"nothing happens after: {shown[-500:]}")

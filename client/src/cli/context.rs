@@ -65,7 +65,7 @@ impl<'a> Context<'a> {
     /// Asks for the selected vault's passphrase, if it has one.
     pub(super) fn passphrase(&self) -> anyhow::Result<Option<Zeroizing<String>>> {
         let folder = self.folder()?;
-        (folder.needs_passphrase()? == Some(true)).then(|| passphrase::ask(&self.options, folder.name())).transpose()
+        (folder.needs_passphrase()? == Some(true)).then(|| passphrase::ask(&self.options, &folder)).transpose()
     }
 
     pub(super) async fn open_with(&self, passphrase: Option<Zeroizing<String>>) -> anyhow::Result<Session> {

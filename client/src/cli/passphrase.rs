@@ -11,6 +11,7 @@ use zeroize::Zeroizing;
 
 use super::failure::{Interrupted, NoPassphrase};
 use super::options::Options;
+use crate::session::VaultFolder;
 use crate::session::home::expanded;
 use crate::vault::keyfile::spelling;
 
@@ -29,6 +30,9 @@ const UTF16_LIMIT: u64 = 64 << 10;
 /// Shortest new passphrase, in characters. A thief with the key file could try all shorter ones.
 const SHORTEST: usize = 8;
 
+/// How often a person is asked for a passphrase.
+const TRIES: usize = 3;
+
 /// The passphrase from the options or the environment, if any.
 fn given(options: &Options) -> anyhow::Result<Option<Zeroizing<String>>> {
     if let Some(command) = &options.passphrase_command {
@@ -44,12 +48,20 @@ fn given(options: &Options) -> anyhow::Result<Option<Zeroizing<String>>> {
     }
 }
 
-/// The passphrase of an existing vault.
-pub(super) fn ask(options: &Options, vault: &str) -> anyhow::Result<Zeroizing<String>> {
+/// The passphrase of an existing vault. A person may correct a slip; opening the vault reports the last one.
+pub(super) fn ask(options: &Options, vault: &VaultFolder) -> anyhow::Result<Zeroizing<String>> {
     if let Some(text) = given(options)? {
         return Ok(text);
     }
-    at_terminal(&format!("Passphrase of vault {vault}: "), USUAL_WAYS)
+    let typed = || at_terminal(&format!("Passphrase of vault {}: ", vault.name()), USUAL_WAYS);
+    for _ in 1..TRIES {
+        let text = typed()?;
+        if !vault.refuses(&text)? {
+            return Ok(text);
+        }
+        eprintln!("That is not the passphrase.");
+    }
+    typed()
 }
 
 /// A passphrase for a new key file; at a terminal it is asked for twice.
@@ -187,8 +199,8 @@ mod tests {
     #[test]
     fn commands_give_passphrases_and_failures_are_told() {
         let options = |command: &str| Options { passphrase_command: Some(command.into()), ..Options::default() };
-        assert_eq!(*ask(&options("echo correct horse"), "v").unwrap(), "correct horse");
-        assert!(ask(&options("echo x; exit 3"), "v").is_err());
+        assert_eq!(*given(&options("echo correct horse")).unwrap().unwrap(), "correct horse");
+        assert!(given(&options("echo x; exit 3")).is_err());
         assert!(choose(&options("echo short")).unwrap_err().to_string().contains("at least 8"));
     }
 }

@@ -296,7 +296,7 @@ impl Setup {
         };
         let passphrase = match vault.needs_passphrase()? {
             _ if !needs_vault(vault, nightly, &folders) => None,
-            Some(true) => Some(passphrase::ask(&context.options, vault.name())?),
+            Some(true) => Some(passphrase::ask(&context.options, vault)?),
             _ if vault.is_set_up() || self.no_passphrase => None,
             _ => passphrase::offer(&context.options, !self.yes)?,
         };

@@ -1,10 +1,12 @@
 //! The recovery sheet on the screen and in a file, and the way back from one.
 
 use std::io::{IsTerminal, Write};
+use std::ops::Range;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
+use potluck_proto::text::phrase::PhraseError;
 use zeroize::Zeroizing;
 
 use super::context::Context;
@@ -49,6 +51,27 @@ pub(super) fn ask_for_a_word(screen: &Screen, sheet: &RecoverySheet) -> anyhow::
     Ok(())
 }
 
+/// Lets a terminal's user type each misspelt word again, in place of all of them.
+fn corrected(mut text: Zeroizing<String>) -> anyhow::Result<Zeroizing<String>> {
+    while std::io::stdin().is_terminal()
+        && let Err(PhraseError::Unknown { line, position, word }) = VaultSecret::from_words(&text)
+        && let Some(place) = place_of(&text, line, &word)
+    {
+        let question = format!("Word {position}, \"{word}\", is not in the word list. Type it again: ");
+        let Some(right) = prompt::ask(&question)?.filter(|answer| !answer.is_empty()) else { break };
+        text = Zeroizing::new([&text[..place.start], &right, &text[place.end..]].concat());
+    }
+    Ok(text)
+}
+
+/// Where a whole word stands in a line, which counts from 1.
+fn place_of(text: &str, line: usize, word: &str) -> Option<Range<usize>> {
+    let line = text.lines().nth(line.checked_sub(1)?)?;
+    let found = line.split(|letter: char| !letter.is_alphabetic()).find(|other| other.to_lowercase() == word)?;
+    let start = found.as_ptr().addr() - text.as_ptr().addr();
+    Some(start..start + found.len())
+}
+
 /// What a person has of a sheet.
 pub(super) enum Paper {
     Whole(RecoverySheet),
@@ -64,7 +87,7 @@ impl Paper {
             Some(path) => prompt::read_bounded(
                 std::fs::File::open(path).with_context(|| format!("cannot read {}", path.display()))?,
             )?,
-            None => prompt::paste(if has_address { "the 24 words" } else { "the recovery sheet" })?,
+            None => corrected(prompt::paste(if has_address { "the 24 words" } else { "the recovery sheet" })?)?,
         };
         let (words, advice) = (VaultSecret::from_words(&text), "give the address of any member with --at ADDRESS");
         match (text.parse::<RecoverySheet>(), words) {
