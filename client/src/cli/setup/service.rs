@@ -26,6 +26,8 @@ const PROGRAM: &str = "/usr/local/bin/potluck";
 /// The first line of the files that may be replaced and removed.
 const MARK: &str = "# Written by 'potluck join', and removed by 'potluck leave'.\n";
 
+const VERSION: &str = env!("CARGO_PKG_VERSION");
+
 #[derive(Debug, Subcommand)]
 pub(in crate::cli) enum Service {
     /// Make the node's user, folder and unit
@@ -94,6 +96,15 @@ fn remove_ours() -> anyhow::Result<()> {
     ours.try_for_each(|path| fs::remove_file(path).with_context(|| format!("cannot remove {path}")))
 }
 
+/// Whether that program has a later version than this one. An older program may not read a newer one's data.
+fn is_newer(program: &str) -> bool {
+    let numbers = |text: &str| -> Vec<u32> {
+        text.split(|letter: char| !letter.is_ascii_digit()).filter_map(|part| part.parse().ok()).take(3).collect()
+    };
+    let said = Command::new(program).arg("--version").output();
+    said.is_ok_and(|said| numbers(&String::from_utf8_lossy(&said.stdout)) > numbers(VERSION))
+}
+
 fn prepare() -> anyhow::Result<()> {
     run(Command::new("systemd-sysusers").arg("-"), include_str!("service/user"))?;
     call("install", &["-d", "-o", "potluck", "-g", "potluck", "-m", "0700", SERVICE_DATA])?;
@@ -102,9 +113,13 @@ fn prepare() -> anyhow::Result<()> {
         remove_ours()?;
     } else if is_ours(OUR_UNIT) || !Path::new(OUR_UNIT).exists() {
         let program = fs::read(std::env::current_exe()?).context("cannot read this program")?;
+        if Path::new(OUR_UNIT).exists() && is_newer(PROGRAM) {
+            eprintln!("note: the service keeps {PROGRAM}, which is newer than this program, version {VERSION}");
+            return Ok(());
+        }
         if !fs::read(PROGRAM).is_ok_and(|installed| installed == program) {
             if Path::new(PROGRAM).exists() {
-                eprintln!("note: this program, version {}, replaces the one in {PROGRAM}", env!("CARGO_PKG_VERSION"));
+                eprintln!("note: this program, version {VERSION}, replaces the one in {PROGRAM}");
             }
             write(PROGRAM, &program, 0o755)?;
             // There is nothing to restart the first time.
