@@ -56,6 +56,7 @@ pub(super) async fn status(context: &Context<'_>, args: &StatusOptions) -> anyho
     };
     status.waits.extend(waits::of_room(status.reports.as_ref().map(room), status.room_by_quota()));
     status.waits.extend(status.reports.iter().flat_map(|reports| waits::of_cluster(&reports.overview.stripes)));
+    status.waits.extend(status.reports.as_ref().and_then(|reports| waits::of_absence(&reports.overview)));
     let (verdict, error) = (status.verdict(), asked.as_ref().err().map(failure::text));
     if screen.json {
         screen.object(&status.object(error.as_deref()))?;

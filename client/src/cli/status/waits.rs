@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use potluck_proto::short::Reason;
-use potluck_proto::verdict::Stripes;
+use potluck_proto::verdict::{Answer, Overview, State, Stripes};
 
 use crate::human;
 
@@ -12,6 +12,18 @@ pub(super) fn of_room(on_cluster: Option<u64>, by_quota: Option<u64>) -> impl It
     let rooms = [(on_cluster, "too few machines have room"), (by_quota, "the quota is used up")];
     let used_up = rooms.into_iter().filter(|(room, _)| *room == Some(0));
     used_up.map(|(_, why)| format!("{why}: ask for more space, or run 'potluck forget' and 'potluck prune'"))
+}
+
+/// How to end the wait for absent machines, if they make the data unsafe.
+pub(super) fn of_absence(overview: &Overview) -> Option<String> {
+    let away: Vec<_> = overview.members.iter().filter(|member| member.state == State::Away).collect();
+    let (which, id) = match &away[..] {
+        _ if overview.verdict.answer == Answer::Yes || overview.verdict.counting => return None,
+        [] => return None,
+        [only] => (only.label.as_str(), only.id.short()),
+        _ => ("a machine", "ID".into()),
+    };
+    Some(format!("if {which} is gone for good, the founder says so with 'potluck node lost {id}'"))
 }
 
 /// The cluster's unfinished work, for all vaults.
