@@ -286,7 +286,10 @@ pub fn main() -> ExitCode {
         let _ = help::whole(Arguments::command()).print_help();
         return ExitCode::SUCCESS;
     }
-    let matches = help::brief(Arguments::command()).get_matches();
+    let command = help::brief(Arguments::command());
+    #[cfg(feature = "embedded")]
+    let command = setup::with_own_node(command);
+    let matches = command.get_matches();
     let arguments = Arguments::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     let root = arguments.options.clone();
     let screen = Screen::real(arguments.all_options());

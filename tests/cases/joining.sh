@@ -53,9 +53,9 @@ case_two_commands_at_a_terminal_make_the_first_snapshot() {
 case_the_night_adds_and_cannot_delete() {
     POTLUCK_PASSPHRASE='correct horse' founds ann
     ends 0 as ann potluck run ann/keys/default/nightly.toml
-    night=(--home "$here/ann/keys/default/nightly")
-    ends 4 potluck forget --keep-last 1 "${night[@]}"
-    ends 4 potluck vault sheet "${night[@]}"
+    device=(--home "$here/ann/keys/default/nightly")
+    ends 4 potluck forget --keep-last 1 "${device[@]}"
+    ends 4 potluck vault sheet "${device[@]}"
     export POTLUCK_PASSPHRASE='correct horse'
     as ann potluck backup ann/Photos
     echo newer >ann/Photos/cat.jpg
@@ -117,17 +117,72 @@ case_a_second_run_changes_only_what_it_is_asked_to() {
     [ ! -e ann/keys/default/nightly ]
 }
 
-case_a_founders_first_backup_gets_safe_when_friends_come() {
-    founds ann
+night() { as ann potluck run ann/keys/default/nightly.toml; }
+
+# The founder's machine burns, and its sheet and a friend's address bring the photo back.
+outlives_the_founder() {
+    ends 0 night
+    never_says 'warning|recode'
+    eventually as bob potluck status
+    kill -9 "$(<ann/keys/.node.pid)"
+    as new potluck vault recover --sheet ann.txt --at "$loopback:4812" --no-passphrase
+    same "$(as new potluck dump latest "$here/ann/Photos/cat.jpg")" "ann's cat"
+}
+
+case_the_night_spreads_a_founders_first_backup_when_a_friend_has_come() {
+    export POTLUCK_SURVEY_INTERVAL=1s
+    ends 0 founds ann
+    says 'first nightly backup after a friend'
+    ends 0 night
+    never_says recode
     joins bob 4812
     eventually counts ann 2
-    ends 8 as ann potluck status
-    says 'vault recode'
-    as ann potluck vault recode
-    as ann potluck prune
-    as ann potluck run ann/keys/default/nightly.toml
-    kill -9 "$(<ann/keys/.node.pid)"
-    same "$(as ann potluck dump latest "$here/ann/Photos/cat.jpg")" "ann's cat"
+    eventually eval 'ends 8 as bob potluck status'
+    ends 0 night
+    says '== backup .*, vault recode'
+    outlives_the_founder
+    ends 8 as bob potluck status
+    says "if \"ann\" is gone for good, .* 'potluck node lost [0-9a-f]{8}'"
+}
+
+case_a_founder_with_a_passphrase_is_told_to_spread_the_first_backup() {
+    export POTLUCK_SURVEY_INTERVAL=1s
+    knowing() { POTLUCK_PASSPHRASE='correct horse' "$@"; }
+    ends 0 knowing founds ann
+    says 'vault recode --prune'
+    joins bob 4812
+    eventually counts ann 2
+    ends 0 night
+    never_says '== vault'
+    eventually eval 'ends 8 knowing as ann potluck status'
+    says 'vault recode --prune'
+    knowing as ann potluck vault recode --prune
+    outlives_the_founder
+}
+
+case_a_slip_at_the_terminal_can_be_corrected() {
+    needs python3
+    POTLUCK_PASSPHRASE='correct horse' founds ann
+    as ann at_terminal Passphrase wrong 'not the passphrase.*\nPassphrase' 'correct horse' -- potluck snapshots
+    ends 4 as ann at_terminal Passphrase one Passphrase two Passphrase three -- potluck snapshots
+    read -ra all <<<"$(words ann)"
+    as new at_terminal Ctrl-D "${all[*]::6} Potluck ${all[*]:7}"$'\n\004' 'Word 7, "potluck"' "${all[6]}" \
+        -- potluck vault recover --at "$loopback:4811" --no-passphrase
+    same "$(as new potluck dump latest "$here/ann/Photos/cat.jpg")" "ann's cat"
+}
+
+case_node_commands_find_the_node_that_has_joined() {
+    founds ann
+    joins bob 4812
+    bob=$(as bob potluck node status | awk '$1 == "node" { print $2 }')
+    same "$bob" "$(id_of bob)"
+    POTLUCK_DATA=$(data bob) as ann potluck node status | grep "$bob"
+    as bob potluck leave --yes --force
+    size=$(stat -c %s bob/keys/default/members*)
+    as bob potluck leave --yes --force
+    same "$(stat -c %s bob/keys/default/members*)" "$size"
+    as ann potluck node lost "${bob::8}"
+    eventually eval 'as ann potluck status | grep "1 lost"'
 }
 
 case_what_is_wrong_is_said_before_anything_changes() {
@@ -367,6 +422,12 @@ case_the_node_becomes_a_service_and_the_night_a_timer() {
     ends 0 as ann potluck join --yes --no-backup
     says 'every night at 04:30'
     same "$(grep -c '^systemctl restart' calls)" 1
+    # An older program must not take the place of a newer one.
+    rm /usr/local/bin/potluck
+    printf '#!/bin/sh\necho potluck 10.0.0\n' | install /dev/stdin /usr/local/bin/potluck
+    ends 0 as ann potluck join --yes --no-backup
+    says 'is newer'
+    grep -q 10.0.0 /usr/local/bin/potluck
     as ann potluck leave --yes --force
     same "$(find $units /etc/systemd/system /etc/sysctl.d -name '*potluck*')" ""
     [ -e /var/lib/potluck/cluster.key ]

@@ -18,6 +18,7 @@ use std::process::{Command, Stdio};
 use anyhow::{Context as _, ensure};
 use clap::Args;
 use potluck_node::cli::About;
+use potluck_proto::durable;
 use potluck_proto::human::ByteSize;
 use potluck_proto::invite::{Invitation, ShortToken};
 use serde_json::json;
@@ -26,6 +27,7 @@ use zeroize::Zeroizing;
 pub(super) use self::invite::{Invite, invite};
 pub(super) use self::leave::{Leave, leave};
 use self::machine::Machine;
+pub(super) use self::machine::with_own_node;
 use self::nightly::Nightly;
 pub(super) use self::service::Service;
 use super::context::Context;
@@ -172,41 +174,47 @@ async fn set_up(context: &Context<'_>, args: Setup, way: Way) -> anyhow::Result<
     let is_new = !vault.is_set_up();
     let about = machine.start(is_changed)?;
     if about.members.is_some_and(|(up, all)| up == 1 && all > 1) {
-        screen.warn("the node reaches no other member yet: 'potluck node doctor' finds out why");
+        screen.warn(format!("the node reaches no other member yet: '{}' finds out why", machine.typed("doctor")));
     }
-    if needs_vault(&vault, &nightly, &answers.folders) {
-        let session = open_vault(context, &machine, way, &vault, &answers).await?;
-        let is_first = is_new || !nightly.profile().exists();
-        if is_first {
-            nightly.remember(&answers.folders)?;
+    let session = match needs_vault(&vault, &nightly, &answers.folders) {
+        true => Some(open_vault(context, &machine, way, &vault, &answers).await?),
+        false => None,
+    };
+    let files = [args.sheet.clone(), context.options.passphrase_file.clone().map(expanded)];
+    let secrets: Vec<_> =
+        files.into_iter().flatten().chain([context.home.path(), machine.data()].map(Into::into)).collect();
+    // The answers outlast a Ctrl-C at the sheet.
+    nightly.keep(&answers.folders, &secrets)?;
+    if let Some(session) = session {
+        if is_new || !shown(&vault).exists() {
+            if !is_new && !args.yes {
+                screen.remark("\nThe vault's words are the same as before. If you have them, compare your paper.")?;
+            }
             args.hand_over_sheet(context, &session)?;
-        }
-        if is_first && about.governs && !args.yes {
-            eprintln!(
-                "\nThese other 24 words are the cluster's key. They bring back no files, but the right to invite. \
-                 Write them down too."
-            );
-            eprintln!("{}", machine.node("show-key", &[], "")?);
-            prompt::ask("Press Enter when you have them: ")?;
-        } else if is_first && about.governs {
-            let (sudo, data) = (if machine.is_service() { "sudo " } else { "" }, human::path(machine.data()));
-            screen.remark(format!("Write the cluster's key down too: {sudo}potluck node show-key --data {data}"))?;
+            if about.governs {
+                args.hand_over_key(context, &machine)?;
+            }
+            let marker = shown(&vault);
+            durable::replace(&marker, b"").with_context(|| format!("cannot write {}", human::path(&marker)))?;
         }
         if session.scheme().m() == 0 {
-            screen.warn(
-                "your backups have no spare copy yet. Once friends have joined, run 'potluck vault recode' and then \
-                 'potluck prune': that spreads them",
-            );
+            let cure = match answers.passphrase.is_none() && !answers.folders.is_empty() {
+                true => "The first nightly backup after a friend has joined spreads them",
+                false => "Once a friend has joined, run 'potluck vault recode --prune': that spreads them",
+            };
+            screen.warn(format!("your backups have no spare copy yet. {cure}"));
         }
         if !answers.folders.is_empty() && !nightly.has_device() {
             nightly.add_device(context, &session).await?;
         }
         session.close().await;
     }
-    let files = [args.sheet.clone(), context.options.passphrase_file.clone().map(expanded)];
-    let secrets: Vec<_> =
-        files.into_iter().flatten().chain([context.home.path(), machine.data()].map(Into::into)).collect();
-    let night = nightly.schedule(screen, &machine, &answers.folders, &secrets, args.time)?;
+    // Only now does the sheet's file exist, to be left out.
+    nightly.keep(&answers.folders, &secrets)?;
+    let night = match answers.folders.is_empty() {
+        true => nightly.remove().map(|()| None)?,
+        false => nightly.schedule(screen, &machine, args.time)?,
+    };
     let mut code = 0;
     if !answers.folders.is_empty() && !args.no_backup {
         screen.remark("\nBacking up now. If you stop it with Ctrl-C, the next night goes on from there.")?;
@@ -265,9 +273,14 @@ fn check_cluster(way: &Way, about: Option<&About>, vault: &VaultFolder) -> anyho
     Ok(())
 }
 
-/// Whether the vault has to be made or opened. The profile is written last, so without it the sheet may be unseen.
+/// An empty file that is there once the owner has been given the recovery sheet.
+fn shown(vault: &VaultFolder) -> PathBuf {
+    vault.path().join("sheet.shown")
+}
+
+/// Whether the vault has to be made or opened.
 fn needs_vault(vault: &VaultFolder, nightly: &Nightly, folders: &[PathBuf]) -> bool {
-    !vault.is_set_up() || !nightly.profile().exists() || (!nightly.has_device() && !folders.is_empty())
+    !vault.is_set_up() || !shown(vault).exists() || (!nightly.has_device() && !folders.is_empty())
 }
 
 impl Setup {
@@ -334,6 +347,20 @@ impl Setup {
             }
         }
         Ok(())
+    }
+
+    /// Shows a founder the cluster's key, or says how to see it.
+    fn hand_over_key(&self, context: &Context<'_>, machine: &Machine) -> anyhow::Result<()> {
+        if self.yes {
+            let command = machine.typed("show-key");
+            return Ok(context.screen.remark(format!("Write the cluster's key down too: {command}"))?);
+        }
+        eprintln!(
+            "\nThese other 24 words are the cluster's key. They bring back no files, but the right to invite. Write \
+             them down too."
+        );
+        eprintln!("{}", machine.node("show-key", &[], "")?);
+        prompt::ask("Press Enter when you have them: ").map(drop)
     }
 }
 

@@ -3,6 +3,7 @@
 //! The service has a user of its own, so that the program which faces the network cannot read the vault's keys. So all
 //! work on a node is done by `potluck node` in another process, through sudo where the folder demands it.
 
+use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io::Write;
 use std::os::unix::process::CommandExt;
@@ -21,6 +22,7 @@ use crate::cli::context::Context;
 use crate::cli::job::program;
 use crate::cli::reports::SERVICE_DATA;
 use crate::human;
+use crate::session::Home;
 use crate::session::home::expanded;
 
 /// In the folder of the vaults: the folder of the node that `join` has set up, or a link to it.
@@ -46,12 +48,35 @@ fn has_systemd() -> bool {
     Path::new("/run/systemd/system").is_dir()
 }
 
+/// The folder of the node that `join` has set up for the vaults in `home`.
+fn own_node(home: &Path) -> Option<PathBuf> {
+    let own = Some(home.join(OWN)).filter(|own| own.symlink_metadata().is_ok())?;
+    Some(own.read_link().unwrap_or(own))
+}
+
+/// Makes this machine's node the default of all `potluck node` commands that demand `--data`.
+pub(in crate::cli) fn with_own_node(command: clap::Command) -> clap::Command {
+    fn with(command: clap::Command, data: &'static OsStr) -> clap::Command {
+        let is_demanded = |argument: &clap::Arg| argument.get_long() == Some("data") && argument.is_required_set();
+        let command = command.mut_subcommands(|inner| with(inner, data));
+        command.mut_args(|argument| match is_demanded(&argument) {
+            true => argument.required(false).default_value(data),
+            false => argument,
+        })
+    }
+    let service = || Some(PathBuf::from(SERVICE_DATA)).filter(|data| data.is_dir());
+    match Home::find(None).ok().and_then(|home| own_node(home.path())).or_else(service) {
+        // clap keeps its defaults for the life of the process.
+        Some(data) => command.mut_subcommand("node", |node| with(node, Box::leak(data.into_boxed_path()).as_os_str())),
+        None => command,
+    }
+}
+
 impl Machine {
     /// The node in the `named` folder, or the one that `join` has set up, or the service.
     pub(super) fn find(context: &Context<'_>, named: Option<PathBuf>) -> anyhow::Result<Self> {
         let home = std::path::absolute(context.home.path())?;
-        let own = Some(home.join(OWN)).filter(|own| own.symlink_metadata().is_ok());
-        let data = named.map(expanded).or(own.map(|own| own.read_link().unwrap_or(own)));
+        let data = named.map(expanded).or_else(|| own_node(&home));
         Ok(Self {
             is_meant: data.is_some(),
             data: std::path::absolute(data.unwrap_or_else(|| SERVICE_DATA.into()))?,
@@ -82,6 +107,12 @@ impl Machine {
 
     pub(super) fn data(&self) -> &Path {
         &self.data
+    }
+
+    /// What this user types for `potluck node VERB`.
+    pub(super) fn typed(&self, verb: &str) -> String {
+        let sudo = if self.is_service() && !geteuid().is_root() { "sudo " } else { "" };
+        format!("{sudo}potluck node {verb} --data {}", human::path(&self.data))
     }
 
     /// The program that a timer should call. The service's copy stays when a download is deleted.

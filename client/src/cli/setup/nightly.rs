@@ -91,17 +91,6 @@ impl Nightly {
         self.profile.clone()
     }
 
-    /// Holds the folders between the questions and the profile, which is written last.
-    fn draft(&self) -> PathBuf {
-        self.profile.with_extension("draft")
-    }
-
-    /// Keeps the folders as the default of the next run, in case this one is stopped.
-    pub(super) fn remember(&self, folders: &[PathBuf]) -> anyhow::Result<()> {
-        let (path, list) = (self.draft(), serde_json::to_vec(folders)?);
-        durable::replace(&path, &list).with_context(|| format!("cannot write {}", human::path(&path)))
-    }
-
     pub(super) fn has_device(&self) -> bool {
         self.device.is_set_up()
     }
@@ -125,10 +114,8 @@ impl Nightly {
 
     /// The folders that are kept now; `None` if that was never asked.
     pub(super) fn folders(&self) -> anyhow::Result<Option<Vec<PathBuf>>> {
-        let Some((_, lists)) = self.read()? else {
-            return Ok(fs::read(self.draft()).ok().and_then(|list| serde_json::from_slice(&list).ok()));
-        };
-        Ok(Some(lists.paths.into_inner().into_iter().map(|path| expanded(path.into())).collect()))
+        let paths = self.read()?.map(|(_, lists)| lists.paths.into_inner());
+        Ok(paths.map(|paths| paths.into_iter().map(|path| expanded(path.into())).collect()))
     }
 
     /// Sets the nightly device up, with the `owner`'s leave.
@@ -195,22 +182,19 @@ impl Nightly {
         time_of_day(text.lines().find_map(|line| line.strip_prefix("OnCalendar=*-*-* "))?).ok()
     }
 
-    /// Writes the profile and starts the timer. Returns its time, or `None` if the user has to schedule the job.
+    /// Writes the profile. Its folders are also the default of the next `join`.
+    pub(super) fn keep(&self, folders: &[PathBuf], secrets: &[PathBuf]) -> anyhow::Result<()> {
+        let (path, text) = (self.profile(), self.text(folders, secrets)?);
+        durable::replace(&path, text.as_bytes()).with_context(|| format!("cannot write {}", human::path(&path)))
+    }
+
+    /// Starts the timer. Returns its time, or `None` if the user has to schedule the job.
     pub(super) fn schedule(
         &self,
         screen: &Screen,
         machine: &Machine,
-        folders: &[PathBuf],
-        secrets: &[PathBuf],
         at: Option<(u8, u8)>,
     ) -> anyhow::Result<Option<(u8, u8)>> {
-        let (path, text) = (self.profile(), self.text(folders, secrets)?);
-        durable::replace(&path, text.as_bytes()).with_context(|| format!("cannot write {}", human::path(&path)))?;
-        // It is not read once there is a profile.
-        let _ = fs::remove_file(self.draft());
-        if folders.is_empty() {
-            return self.remove().map(|()| None);
-        }
         let job = self.job(machine.program()?, at.or_else(|| self.time()).unwrap_or(USUAL_TIME));
         let timer = format!("{}.timer", self.name);
         let why = if machine.is_service() {
