@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
+use std::ops::Deref;
 
 use bytes::Bytes;
 
@@ -23,14 +24,45 @@ pub(super) enum Link {
     Superseded,
 }
 
+/// Most bytes of a name that need no allocation. It then takes as much room as a long one.
+const SHORT: usize = 22;
+
+/// A name. A mount may remember millions, and most are short.
+#[derive(Clone)]
+pub(super) enum Name {
+    Short(u8, [u8; SHORT]),
+    Long(Box<[u8]>),
+}
+
+impl From<&[u8]> for Name {
+    fn from(name: &[u8]) -> Self {
+        let mut short = [0; SHORT];
+        let Some(place) = short.get_mut(..name.len()) else { return Self::Long(name.into()) };
+        place.copy_from_slice(name);
+        Self::Short(name.len() as u8, short)
+    }
+}
+
+impl Deref for Name {
+    type Target = [u8];
+
+    fn deref(&self) -> &[u8] {
+        match self {
+            Self::Short(len, bytes) => &bytes[..usize::from(*len)],
+            Self::Long(bytes) => bytes,
+        }
+    }
+}
+
 pub(super) struct Inode {
     pub(super) parent: u64,
-    pub(super) name: Box<[u8]>,
+    pub(super) name: Name,
     /// The content that the kernel's pages belong to. Other content gets another inode.
     pub(super) version: Version,
     pub(super) link: Link,
     pub(super) was_opened: bool,
-    lookups: u64,
+    /// At its maximum it counts no more, and the inode stays.
+    lookups: u32,
 }
 
 #[derive(Default)]
@@ -57,6 +89,7 @@ impl Inodes {
         let usual = usual_number(parent, name);
         match self.by_number.get(&usual) {
             Some(inode) if inode.link == Link::Named && inode.parent == parent && *inode.name == *name => Some(usual),
+            _ if self.displaced.is_empty() => None,
             _ => self.displaced.get(&(parent, name.into())).copied(),
         }
     }
@@ -89,7 +122,7 @@ impl Inodes {
             && let Some(inode) = self.get(number)
         {
             if inode.version == version {
-                inode.lookups += 1;
+                inode.lookups = inode.lookups.saturating_add(1);
                 return number;
             }
             self.unname(number, Link::Superseded);
@@ -98,7 +131,7 @@ impl Inodes {
         while self.by_number.contains_key(&number) {
             number += 1;
         }
-        let inode = Inode { parent, name: Box::default(), version, link: Link::Removed, was_opened: false, lookups: 1 };
+        let inode = Inode { parent, name: name.into(), version, link: Link::Removed, was_opened: false, lookups: 1 };
         self.by_number.insert(number, inode);
         self.rename(number, parent, name);
         number
@@ -119,14 +152,14 @@ impl Inodes {
     pub(super) fn unname(&mut self, number: u64, why: Link) {
         if let Some(inode) = self.by_number.get_mut(&number).filter(|inode| inode.link == Link::Named) {
             inode.link = why;
-            self.displaced.remove(&(inode.parent, inode.name.clone()));
+            self.displaced.remove(&(inode.parent, inode.name[..].into()));
         }
     }
 
     /// Takes back lookups. Returns whether the inode is gone.
     pub(super) fn forget(&mut self, number: u64, times: u64) -> bool {
-        let Some(inode) = self.get(number) else { return false };
-        inode.lookups = inode.lookups.saturating_sub(times);
+        let Some(inode) = self.get(number).filter(|inode| inode.lookups < u32::MAX) else { return false };
+        inode.lookups = inode.lookups.saturating_sub(times.try_into().unwrap_or(u32::MAX));
         if inode.lookups > 0 {
             return false;
         }
@@ -139,6 +172,12 @@ impl Inodes {
 mod tests {
     use super::*;
     use crate::vault::entry::Entry;
+
+    #[test]
+    fn names_of_any_length_are_kept_in_little_room() {
+        assert!(size_of::<Inode>() <= 48);
+        (0..300).map(|len| vec![b'x'; len]).for_each(|name| assert_eq!(*Name::from(&name[..]), name));
+    }
 
     #[test]
     fn a_number_follows_its_file_and_other_content_gets_another() {
