@@ -24,6 +24,9 @@ use crate::cluster::Members;
 use crate::human;
 use crate::session::{SessionError, VaultFolder};
 
+/// In a smaller cluster the default scheme uses every machine, and so would a newcomer's vault.
+const SPARING: u64 = 5;
+
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Leave {
     /// Also delete all files and snapshots of the vault. Default: they stay in the cluster
@@ -143,13 +146,29 @@ fn check(machine: &Machine, about: &About) -> anyhow::Result<()> {
             Err(error) => {
                 let is_whole = about.members.is_some_and(|(up, all)| up == all);
                 let wait = if is_whole { "" } else { "wait for the machines that are away, or " };
+                let more = match about.members.is_some_and(|(_, all)| all + 1 < SPARING) {
+                    true => format!("machines invited until there are {SPARING}"),
+                    false => "another machine invited".into(),
+                };
                 format!(
                     "the others' data would be less safe without this machine. {error}. To leave safely, \
-                     {wait}have another machine invited"
+                     {wait}have {more}"
                 )
             }
         },
     };
     Err(NotCertain(format!("{why}. Nothing was changed. --force stops the node all the same, and keeps its data"))
         .into())
+}
+
+#[cfg(test)]
+mod tests {
+    use potluck_proto::scheme::{ASSUMED_UPTIME, default_scheme};
+
+    use super::SPARING;
+
+    #[test]
+    fn a_machine_is_to_spare_from_the_size_that_is_advised() {
+        assert!((1..100).all(|nodes| (default_scheme(nodes, ASSUMED_UPTIME).n() < nodes) == (nodes as u64 >= SPARING)));
+    }
 }
