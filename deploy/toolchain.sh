@@ -10,7 +10,7 @@ TOOLS=$PWD/target/package-tools
 # Installs the compilers once, and makes cargo use them.
 use_toolchain() {
     local wanted=(
-        "rust=$RUST" "rust-std-aarch64-unknown-linux-gnu=$RUST" "rust-std-aarch64-apple-darwin=$RUST"
+        "rust=$RUST" "rust-std-aarch64-unknown-linux-gnu=$RUST"
         gcc_impl_linux-64=14 "sysroot_linux-64=$GLIBC" gcc_impl_linux-aarch64=14 "sysroot_linux-aarch64=$GLIBC"
     )
     if [ "$(uname -sm)" != "Linux x86_64" ]; then
