@@ -182,7 +182,7 @@ case_node_commands_find_the_node_that_has_joined() {
     as bob potluck leave --yes --force
     same "$(stat -c %s bob/keys/default/members*)" "$size"
     as ann potluck node lost "${bob::8}"
-    eventually eval 'as ann potluck status | grep "1 lost"'
+    eventually eval 'ends 8 as ann potluck status && says "1 lost"'
 }
 
 case_what_is_wrong_is_said_before_anything_changes() {
