@@ -40,7 +40,7 @@ const SNAPSHOTS_NAME: &[u8] = b".snapshots";
 /// A draft with its key.
 type Found = (Bytes, Arc<Draft>);
 
-/// What a scan meets. A listing of names needs no draft of a stored entry, which is most of its cost.
+/// What a scan meets. A listing of names needs no draft of a stored entry, so it is made only on demand.
 #[expect(clippy::large_enum_variant, reason = "it is never stored, and a box would cost what it saves")]
 enum Met {
     Staged(Arc<Draft>),

@@ -169,7 +169,7 @@ impl Volume {
         }
     }
 
-    /// Fills one reply with names. A reply for each tree node would take ten times as many requests.
+    /// Fills one reply with names, however many tree nodes that takes.
     pub(super) async fn list(&self, mut listing: Listing, mut add: impl FnMut(Line<'_>) -> bool) -> Result<(), Errno> {
         let ended = self.with(|view| view.list(&mut listing, &mut add)).await;
         // Names that were given must reach the kernel. The next request meets the obstacle again.

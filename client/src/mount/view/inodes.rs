@@ -131,7 +131,8 @@ impl Inodes {
         while self.by_number.contains_key(&number) {
             number += 1;
         }
-        let inode = Inode { parent, name: name.into(), version, link: Link::Removed, was_opened: false, lookups: 1 };
+        let none = Name::Short(0, [0; SHORT]);
+        let inode = Inode { parent, name: none, version, link: Link::Removed, was_opened: false, lookups: 1 };
         self.by_number.insert(number, inode);
         self.rename(number, parent, name);
         number
