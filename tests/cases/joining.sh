@@ -177,6 +177,8 @@ case_node_commands_find_the_node_that_has_joined() {
     bob=$(as bob potluck node status | awk '$1 == "node" { print $2 }')
     same "$bob" "$(id_of bob)"
     POTLUCK_DATA=$(data bob) as ann potluck node status | grep "$bob"
+    ends 2 as bob potluck node leave --no-wait
+    says '--data'
     as bob potluck leave --yes --force
     size=$(stat -c %s bob/keys/default/members*)
     as bob potluck leave --yes --force

@@ -54,9 +54,13 @@ fn own_node(home: &Path) -> Option<PathBuf> {
     Some(own.read_link().unwrap_or(own))
 }
 
-/// Makes this machine's node the default of all `potluck node` commands that demand `--data`.
+/// Makes this machine's node the default of all `potluck node` commands that demand `--data`. Only `leave` goes on
+/// demanding it: that ends the very node, for good and without asking.
 pub(in crate::cli) fn with_own_node(command: clap::Command) -> clap::Command {
     fn with(command: clap::Command, data: &'static OsStr) -> clap::Command {
+        if command.get_name() == "leave" {
+            return command;
+        }
         let is_demanded = |argument: &clap::Arg| argument.get_long() == Some("data") && argument.is_required_set();
         let command = command.mut_subcommands(|inner| with(inner, data));
         command.mut_args(|argument| match is_demanded(&argument) {
