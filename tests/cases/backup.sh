@@ -108,6 +108,15 @@ case_a_pattern_that_fits_nothing_says_so() {
     says 'fits nothing'
 }
 
+case_an_excluded_path_is_no_pattern_and_may_be_missing() {
+    vault
+    touch f/{'*',b,'c\d',e,'[e]'}
+    ends 0 potluck backup f --exclude-path 'f/*' --exclude-path '~/f/c\d' --exclude-path 'f/[e]' --exclude-path 'f/b ' \
+        --exclude-path f/gone --exclude-path ./f/a --exclude '!a'
+    never_says warning
+    same "$(stored f)" 'b|e'
+}
+
 case_exclude_files_have_a_limit() {
     vault
     head -c 3000000 /dev/zero | tr '\0' x >list

@@ -72,11 +72,19 @@ case_the_night_stores_no_secret() {
     echo 'correct horse' >ann/passphrase
     echo 1 >ann/letter
     ln -s ann link
-    as ann potluck found --yes --no-service --listen "$loopback:4811" --http off --sheet link/sheet.txt \
+    sheet='sheet\[1].txt'
+    as ann potluck found --yes --no-service --listen "$loopback:4811" --http off --sheet "link/$sheet" \
         --passphrase-file ann/passphrase --data ann/node
     ends 0 potluck ls -R --snapshot latest --home ann/keys/default/nightly
     says letter
-    never_says 'sheet.txt|passphrase|[.]key'
+    never_says 'sheet|passphrase|[.]key'
+    # The sheet is deleted as advised, and a cache appears.
+    rm "ann/$sheet"
+    mkdir ann/.cache
+    ends 0 night
+    never_says warning
+    ends 0 potluck ls -R --snapshot latest --home ann/keys/default/nightly
+    never_says '[.]cache'
 }
 
 case_a_founder_still_finds_the_cluster_after_leaving() {

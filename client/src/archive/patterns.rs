@@ -14,7 +14,7 @@ use bytes::Bytes;
 use globset::{Glob, GlobSet, GlobSetBuilder};
 use potluck_proto::text;
 
-use self::readings::{Reading, readings};
+use self::readings::{Reading, literal, readings};
 use super::paths;
 use crate::vault::path::{self, PATH_LIMIT};
 
@@ -34,12 +34,19 @@ pub struct Pattern {
     pub text: String,
     /// The file and line number that it comes from, if any.
     pub line: Option<(String, usize)>,
+    /// It stands for one path, which need not exist: it has one reading, and is no mistake if it matches nothing.
+    pub is_path: bool,
 }
 
 impl Pattern {
     /// Patterns that come from no file.
     pub fn arguments(all: &[String]) -> Vec<Self> {
-        all.iter().map(|text| Self { text: text.clone(), line: None }).collect()
+        all.iter().map(|text| Self { text: text.clone(), line: None, is_path: false }).collect()
+    }
+
+    /// The pattern for exactly this absolute path.
+    pub fn path(path: &str) -> Self {
+        Self { text: literal(path), line: None, is_path: true }
     }
 
     /// The pattern in quotes, with its origin, for messages.
@@ -81,9 +88,9 @@ impl Patterns {
                 return Err(PatternError(format!("the pattern {} is longer than any path", one.shown())));
             }
             let all = readings(&one.text, one.line.is_some(), folders, any_case);
-            for (reading, its) in
-                all.map_err(|why| PatternError(format!("{} is not a valid pattern: {}", one.shown(), why.kind())))?
-            {
+            let all =
+                all.map_err(|why| PatternError(format!("{} is not a valid pattern: {}", one.shown(), why.kind())))?;
+            for (reading, its) in all.into_iter().take(if one.is_path { 1 } else { usize::MAX }) {
                 let too_many =
                     || PatternError(format!("the patterns are too many from {} on: name whole folders", one.shown()));
                 room = room.checked_sub(its.iter().map(memory).sum()).ok_or_else(too_many)?;
@@ -160,7 +167,7 @@ impl Patterns {
 
     /// The patterns that have matched nothing so far, or perhaps not what was meant.
     pub fn warnings(&self) -> PatternWarnings<'_> {
-        let mut idle: Vec<Option<&Pattern>> = self.patterns.iter().map(Some).collect();
+        let mut idle: Vec<Option<&Pattern>> = self.patterns.iter().map(|one| (!one.is_path).then_some(one)).collect();
         let mut brackets_as_class = Vec::new();
         for rule in self.rules.iter().filter(|rule| rule.counts && rule.has_matched.load(Ordering::Relaxed)) {
             idle[rule.pattern] = None;
@@ -197,7 +204,8 @@ mod tests {
 
     /// The keys that match these lines of a pattern file.
     fn fitting<'k>(lines: &[&str], keys: &[&'k str]) -> Vec<&'k str> {
-        let patterns = lines.iter().map(|text| Pattern { text: (*text).into(), line: Some(("list".into(), 1)) });
+        let patterns =
+            lines.iter().map(|text| Pattern { text: (*text).into(), line: Some(("list".into(), 1)), is_path: false });
         let mut patterns = Patterns::new(patterns.collect(), &["/srv/[a]".into()], false).unwrap();
         if patterns.are_ambiguous() {
             keys.iter().for_each(|key| _ = patterns.matches(key.as_bytes()));

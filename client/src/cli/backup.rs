@@ -24,6 +24,7 @@ use super::{INTERRUPTED, signalled, typed};
 use crate::archive::{self, BackupOptions, Event, OpenStream, Pattern, Reporter, Source};
 use crate::dates;
 use crate::human;
+use crate::session::home::expanded;
 use crate::vault::commit::HOST_LIMIT;
 use crate::vault::seal::ZSTD_LEVEL;
 
@@ -102,6 +103,9 @@ struct Excludes {
     /// Read exclude patterns from a file, one per line; may be repeated
     #[arg(long, value_name = "FILE")]
     exclude_file: Vec<PathBuf>,
+    /// Exclude this file or folder, whether or not it exists; it is no pattern; may be repeated
+    #[arg(long, value_name = "PATH")]
+    exclude_path: Vec<PathBuf>,
     /// Exclude the contents of folders marked by a CACHEDIR.TAG file
     #[arg(long)]
     exclude_caches: bool,
@@ -124,6 +128,12 @@ impl Excludes {
         let mut patterns = Pattern::arguments(&self.exclude);
         for file in &self.exclude_file {
             patterns.extend(typed::patterns_in(file)?);
+        }
+        // These come last, so that no exception brings them back.
+        for path in self.exclude_path {
+            let path = std::path::absolute(expanded(path))?;
+            let not_text = || Usage(format!("the name {} is not UTF-8: exclude it by a pattern", human::path(&path)));
+            patterns.push(Pattern::path(path.to_str().ok_or_else(not_text)?));
         }
         let excludes = archive::Excludes {
             caches: self.exclude_caches,

@@ -209,8 +209,6 @@ async fn set_up(context: &Context<'_>, args: Setup, way: Way) -> anyhow::Result<
         }
         session.close().await;
     }
-    // Only now does the sheet's file exist, to be left out.
-    nightly.keep(&answers.folders, &secrets)?;
     let night = match answers.folders.is_empty() {
         true => nightly.remove().map(|()| None)?,
         false => nightly.schedule(screen, &machine, args.time)?,

@@ -51,7 +51,11 @@ pub(super) fn patterns_in(file: &Path) -> anyhow::Result<Vec<Pattern>> {
         let list = list(file, FILE_LIMIT)?;
         let lines = list.lines().map(|line| {
             line.as_str()?;
-            Ok(Pattern { text: String::from_utf8_lossy(line.raw).into(), line: Some((human::path(file), line.number)) })
+            Ok(Pattern {
+                text: String::from_utf8_lossy(line.raw).into(),
+                line: Some((human::path(file), line.number)),
+                is_path: false,
+            })
         });
         lines.collect::<Result<_, _>>()
     };

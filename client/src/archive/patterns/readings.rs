@@ -77,6 +77,11 @@ fn escaped(pattern: &str, signs: &str) -> String {
     text
 }
 
+/// The pattern that matches only `text`.
+pub(super) fn literal(text: &str) -> String {
+    escaped(text, "*?[]{}\\")
+}
+
 /// Whether bracketed text is a word (`old`, `2021-22`, `1`) rather than a class (`Cc`, `0-9`, `abc`).
 fn is_word(inside: &str) -> bool {
     let letters: Vec<char> = inside.chars().collect();
@@ -132,7 +137,6 @@ fn anchored(pattern: &str, folders: &[Bytes]) -> Vec<String> {
     }
     starts.sort();
     starts.dedup();
-    let glob =
-        |start: &str| format!("{}/{rest}", escaped(&text::composed(start), "*?[]{}\\")).trim_matches('/').to_string();
+    let glob = |start: &str| format!("{}/{rest}", literal(&text::composed(start))).trim_matches('/').to_string();
     starts.iter().filter_map(|start| start.to_str()).map(glob).collect()
 }

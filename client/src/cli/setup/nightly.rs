@@ -51,12 +51,19 @@ struct Written {
 #[derive(Deserialize)]
 struct Lists {
     paths: Spanned<Vec<String>>,
+    #[serde(rename = "exclude-path")]
     exclude: Option<Spanned<Vec<String>>>,
+}
+
+/// The path without links. Its last parts need not exist yet.
+fn real(path: &Path) -> Option<PathBuf> {
+    let path = std::path::absolute(path).ok()?;
+    path.canonicalize().ok().or_else(|| Some(real(path.parent()?)?.join(path.file_name()?)))
 }
 
 /// The `paths` that lie inside one of the `folders` and in no other of them, spelled as a backup meets them.
 fn outermost(paths: &[PathBuf], folders: &[PathBuf]) -> BTreeSet<PathBuf> {
-    let real: Vec<PathBuf> = paths.iter().filter_map(|path| path.canonicalize().ok()).collect();
+    let real: Vec<PathBuf> = paths.iter().filter_map(|path| real(path)).collect();
     let within = |path: &PathBuf, folder: &PathBuf| {
         let below = path.strip_prefix(folder.canonicalize().ok()?).ok()?;
         (below != Path::new("")).then(|| folder.join(below))
@@ -145,7 +152,7 @@ impl Nightly {
         let Some((mut text, lists)) = self.read()? else {
             let (home, exclude) = (Value::from(shown(&self.home)), Value::from(exclude));
             return Ok(format!(
-                "{PREFACE}home = {home}\nvault = \"{DEFAULT_VAULT}\"\n\n[backup]\npaths = {paths}\nexclude = {exclude}\nexclude-caches = true\n"
+                "{PREFACE}home = {home}\nvault = \"{DEFAULT_VAULT}\"\n\n[backup]\npaths = {paths}\nexclude-path = {exclude}\nexclude-caches = true\n"
             ));
         };
         let old = lists.exclude.as_ref().map_or(&[][..], |old| old.get_ref());
@@ -163,7 +170,7 @@ impl Nightly {
             let (end, exclude) = (lists.paths.span().end, Value::from(exclude));
             edits.push(match &lists.exclude {
                 Some(old) => (old.span(), exclude.to_string()),
-                None => (end..end, format!("\nexclude = {exclude}")),
+                None => (end..end, format!("\nexclude-path = {exclude}")),
             });
         }
         edits.sort_by_key(|(span, _)| std::cmp::Reverse(span.start));
