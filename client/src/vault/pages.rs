@@ -10,11 +10,11 @@ use bytes::Bytes;
 use potluck_proto::id::{ChunkId, Digest};
 use zeroize::Zeroizing;
 
-use super::cipher::{self, NONCE_LEN, TAG_LEN};
+use super::cipher::{Cipher, NONCE_LEN, TAG_LEN};
 use super::keys::{KEY_LEN, VaultKeys};
 
-/// Bytes of plaintext in a page. Opening them costs about as much as the system call that reads them.
-const PAGE: usize = 16 << 10;
+/// Bytes of plaintext in a page: the kernel's smallest read.
+const PAGE: usize = 4 << 10;
 
 const SEALED_PAGE: usize = PAGE + TAG_LEN;
 
@@ -53,10 +53,10 @@ impl Pages {
     pub(crate) fn seal<'b>(&self, plain: &[u8], buffer: &'b mut Vec<u8>) -> Option<&'b [u8]> {
         let span = Self::span(plain.len(), &(0..plain.len()));
         buffer.resize(buffer.len().max(span.end), 0);
-        let sealed = &mut buffer[span];
+        let (sealed, cipher) = (&mut buffer[span], Cipher::new(&self.key).ok()?);
         for (number, (page, place)) in plain.chunks(PAGE).zip(sealed.chunks_mut(SEALED_PAGE)).enumerate() {
             let (last, most) = page.split_last()?;
-            cipher::encrypt_into(&self.key, nonce(plain.len(), number), most, *last, place).ok()?;
+            cipher.encrypt_into(nonce(plain.len(), number), most, *last, place).ok()?;
         }
         Some(sealed)
     }
@@ -67,9 +67,9 @@ impl Pages {
             return None;
         }
         let mut plain = vec![0; sealed.len() - sealed.len().div_ceil(SEALED_PAGE) * TAG_LEN];
-        let pages = sealed.chunks(SEALED_PAGE).zip(plain.chunks_mut(PAGE));
+        let (pages, cipher) = (sealed.chunks(SEALED_PAGE).zip(plain.chunks_mut(PAGE)), Cipher::new(&self.key).ok()?);
         for (number, (page, place)) in (range.start / PAGE..).zip(pages) {
-            cipher::decrypt_into(&self.key, nonce(len, number), &[], page, place).ok()?;
+            cipher.decrypt_into(nonce(len, number), &[], page, place).ok()?;
         }
         let from = range.start % PAGE;
         Some(Bytes::from(plain).slice(from..from + range.len()))
@@ -94,7 +94,7 @@ mod tests {
         let (pages, len, mut buffer) = (Pages::of_chunk(&keys, &ChunkId([1; 32])), 2 * PAGE + 1, Vec::new());
         let plain: Vec<u8> = (0..len).map(|at| (at % 251) as u8).collect();
         let sealed = pages.seal(&plain, &mut buffer).unwrap();
-        assert_eq!(sealed.len(), 2 * 16_400 + 17);
+        assert_eq!(sealed.len(), 2 * 4112 + 17);
         for range in [0..1, 0..len, PAGE - 1..PAGE + 1, PAGE..2 * PAGE, len - 1..len] {
             assert_eq!(pages.open(len, &range, &sealed[Pages::span(len, &range)]).unwrap(), plain[range]);
         }

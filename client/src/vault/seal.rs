@@ -14,7 +14,7 @@ use potluck_proto::buffers::Pool;
 use potluck_proto::id::{ChunkId, Digest};
 use zeroize::Zeroizing;
 
-use super::cipher::{self, NONCE_LEN, TAG_LEN};
+use super::cipher::{self, Cipher, NONCE_LEN, TAG_LEN};
 use super::keys::{KEY_LEN, VaultKeys};
 
 /// Longest plaintext of a chunk, in bytes. Data chunks stay below 2 MiB; a tree node of very long paths may be larger.
@@ -111,7 +111,8 @@ impl ReadyChunk {
 
     /// Writes ciphertext and tag into `place`, which must fit them exactly.
     pub fn write(&self, place: &mut [u8]) -> Result<(), SealError> {
-        cipher::encrypt_into(&self.key, self.nonce, &self.body, self.form, place)
+        Cipher::new(&self.key)
+            .and_then(|cipher| cipher.encrypt_into(self.nonce, &self.body, self.form, place))
             .map_err(|_| SealError::Library("cipher"))
     }
 
@@ -277,7 +278,9 @@ impl Opener {
             cipher::decrypt(&key, nonce, &[], stored).map_err(|_| OpenError::Tag)?.into()
         } else {
             let mut message = POOL.take(stored.len() - TAG_LEN);
-            cipher::decrypt_into(&key, nonce, &[], stored, &mut message).map_err(|_| OpenError::Tag)?;
+            Cipher::new(&key)
+                .and_then(|cipher| cipher.decrypt_into(nonce, &[], stored, &mut message))
+                .map_err(|_| OpenError::Tag)?;
             message.freeze()
         };
         let form = *message.last().ok_or(OpenError::Hash)?;
