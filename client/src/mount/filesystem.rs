@@ -1,6 +1,6 @@
 //! Translates the kernel's requests for the volume, and decides nothing.
 //!
-//! A request that can be answered at once is answered on the FUSE thread. One that must wait becomes a task.
+//! A request that can be answered at once is answered on its FUSE thread. One that must wait becomes a task.
 //! Locks are left to the kernel, which keeps them within one mount.
 
 use std::ffi::OsStr;

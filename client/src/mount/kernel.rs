@@ -31,6 +31,9 @@ const HELPER_DEADLINE: Duration = Duration::from_secs(30);
 /// The kernel answers for a dead mount at once. A mount that is silent for this long has a process.
 const PROBE_DEADLINE: Duration = Duration::from_secs(2);
 
+/// Threads that take the kernel's requests. One alone is the limit for cached reads; fuser has more only on Linux.
+const LOOPS: usize = if cfg!(target_os = "linux") { 2 } else { 1 };
+
 /// What the kernel enforces on a mount.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Flags {
@@ -56,6 +59,7 @@ impl Flags {
         config.mount_options.extend(self.no_exec.then_some(MountOption::NoExec));
         // A private view of a backup shows every file, whoever owned it.
         config.mount_options.extend((self.allow_other || !self.read_only).then_some(MountOption::DefaultPermissions));
+        config.n_threads = Some(LOOPS);
         config.acl = if self.allow_other { SessionACL::All } else { SessionACL::Owner };
         config
     }
