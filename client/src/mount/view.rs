@@ -30,6 +30,7 @@ use super::staging::{Change, Draft, Frozen, Landed, Origin, Staging, Version};
 use crate::vault::entry::{Entry, Kind};
 use crate::vault::merge::Conflict;
 use crate::vault::path;
+use crate::vault::tree::Detail;
 
 /// Longest name of a new file, in bytes.
 pub(super) const NAME_MAX: usize = 255;
@@ -129,17 +130,17 @@ impl View {
 
     /// The first draft below a folder whose key is at least `from`.
     fn first(&mut self, folder: &[u8], from: Bytes) -> Result<Option<Found>, Stop> {
-        Ok(self.meet(folder, from)?.map(|(key, met)| (key, met.draft())))
+        Ok(self.meet(folder, from, Detail::Whole)?.map(|(key, met)| (key, met.draft())))
     }
 
-    fn meet(&mut self, folder: &[u8], mut from: Bytes) -> Result<Option<(Bytes, Met)>, Stop> {
+    fn meet(&mut self, folder: &[u8], mut from: Bytes, detail: Detail) -> Result<Option<(Bytes, Met)>, Stop> {
         let mut removed = 0;
         loop {
             let staged = self.changes().range::<[u8], _>((Included(&from[..]), Unbounded)).next();
             let staged = staged.map(|(key, change)| (key.clone(), change.draft.clone().map(Met::Staged)));
             let stored = match &staged {
                 Some((key, _)) if *key == from => None,
-                _ => self.base.seek(&mut self.nodes, &from).map_err(|stop| stop.in_scan(&from, removed))?,
+                _ => self.base.seek(&mut self.nodes, &from, detail).map_err(|stop| stop.in_scan(&from, removed))?,
             };
             let (key, met) = match (stored, staged) {
                 (Some(stored), Some(staged)) if staged.0 <= stored.key => staged,
@@ -157,7 +158,7 @@ impl View {
 
     /// The base's entry at exactly this key.
     pub(super) fn stored(&mut self, key: &[u8]) -> Result<Option<Origin>, Stop> {
-        Ok(self.base.seek(&mut self.nodes, key)?.filter(|origin| origin.key == key))
+        Ok(self.base.seek(&mut self.nodes, key, Detail::Whole)?.filter(|origin| origin.key == key))
     }
 
     /// The draft at a key. A folder exists if it has an entry, or anything readable in it.

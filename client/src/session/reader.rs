@@ -10,7 +10,7 @@ use super::{Inner, Session, SessionError, State};
 use crate::vault::entry::Entry;
 use crate::vault::path;
 use crate::vault::pointer::PendingPointer;
-use crate::vault::tree::{self, Absent, Listed, Loaded, Root};
+use crate::vault::tree::{self, Absent, Detail, Listed, Loaded, Root};
 use crate::vault::{NodeStore, StoredObject, VaultError};
 
 /// A state opened for reading. Cheap to clone.
@@ -48,8 +48,14 @@ impl NodeStore for Reader {
 
 impl Reader {
     /// See [`Loaded::seek`]. The `root` is this state's, or that of one of its snapshots.
-    pub fn seek(&self, loaded: &mut Loaded, root: &Root, key: &[u8]) -> Result<Option<(Bytes, Entry)>, Box<Absent>> {
-        loaded.seek(self.inner.fetcher.node_cache(), root, key)
+    pub fn seek(
+        &self,
+        loaded: &mut Loaded,
+        root: &Root,
+        key: &[u8],
+        detail: Detail,
+    ) -> Result<Option<(Bytes, Entry)>, Box<Absent>> {
+        loaded.seek(self.inner.fetcher.node_cache(), root, key, detail)
     }
 
     /// Loads a node that [`Reader::seek`] has asked for.

@@ -9,6 +9,7 @@ mod cache;
 mod diff;
 mod missing;
 mod node;
+mod outline;
 mod relocate;
 mod scan;
 mod seek;
@@ -20,7 +21,7 @@ pub use self::missing::{Missing, without};
 pub use self::node::{HEIGHT_LIMIT, NODE_VERSION, Subtree};
 pub use self::relocate::{Relocated, relocate};
 pub use self::scan::{Listed, Listing, Part, Scan, Skipped, Walk};
-pub use self::seek::{Absent, Loaded};
+pub use self::seek::{Absent, Detail, Loaded};
 
 use bytes::Bytes;
 

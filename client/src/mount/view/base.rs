@@ -14,7 +14,7 @@ use crate::dates;
 use crate::mount::staging::Origin;
 use crate::session::{Kept, Reader, Session, SessionError, State, is_loss, latest};
 use crate::vault::entry::Entry;
-use crate::vault::tree::{Absent, Loaded, Root};
+use crate::vault::tree::{Absent, Detail, Loaded, Root};
 
 /// The key of the folder of snapshots. No file can have it.
 pub(super) const SNAPSHOTS: &[u8] = b"\0/";
@@ -120,7 +120,7 @@ impl Base {
 
     /// The first entry whose key is at least `from`, in the tree that `from` belongs to. The snapshots' folders,
     /// without their contents, count as one tree.
-    pub(super) fn seek(&self, nodes: &mut Nodes, from: &[u8]) -> Result<Option<Origin>, Stop> {
+    pub(super) fn seek(&self, nodes: &mut Nodes, from: &[u8], detail: Detail) -> Result<Option<Origin>, Stop> {
         let origin = |key, entry| Origin { key, sweep: self.state.sweep, entry };
         let around = || self.snapshots.range::<[u8], _>((Unbounded, Included(from))).next_back();
         let (folder, root) = match from.starts_with(SNAPSHOTS).then(around) {
@@ -133,7 +133,7 @@ impl Base {
             }
         };
         let whole = |key: Bytes| if folder.is_empty() { key } else { [folder, &key].concat().into() };
-        match self.reader.seek(&mut nodes.loaded, root, &from[folder.len()..]) {
+        match self.reader.seek(&mut nodes.loaded, root, &from[folder.len()..], detail) {
             Ok(found) => Ok(found.map(|(key, entry)| origin(whole(key), entry))),
             Err(node) if nodes.lost.contains(&node) => Err(Stop::Lost(node.last.map(|last| after(&whole(last))))),
             Err(node) => Err(Stop::Needs(node)),
@@ -155,7 +155,7 @@ impl Base {
         mut entries: usize,
     ) -> Result<(), SessionError> {
         while entries > 0 {
-            match self.seek(nodes, &from) {
+            match self.seek(nodes, &from, Detail::Whole) {
                 Ok(Some(found)) => (from, entries) = (after(&found.key), entries - 1),
                 Err(Stop::Needs(node)) => self.load(nodes, *node).await?,
                 _ => break,

@@ -8,6 +8,7 @@ use super::inodes::{ROOT, usual_number};
 use super::stat::file_type;
 use super::{Met, SNAPSHOTS_NAME, View, implied};
 use crate::vault::path;
+use crate::vault::tree::Detail;
 
 /// The offset after `.` and `..`.
 const DOTS: u64 = 2;
@@ -93,13 +94,14 @@ impl View {
             self.watched = self.watched.saturating_sub(1);
         }
         let most = if counts && start == 0 && self.watched == 0 { GLIMPSE } else { PAGE };
+        let detail = if counts { Detail::Whole } else { Detail::Kind };
         let ended = loop {
             if at <= start {
                 cursor.told.clear();
             }
             cursor.told.pop_if(|(last, _)| *last == at);
             cursor.told.push((at, from.clone()));
-            let (key, met) = match self.child(&folder, &mut from, &mut cursor.lacks) {
+            let (key, met) = match self.child(&folder, &mut from, &mut cursor.lacks, detail) {
                 Ok(Some(found)) => found,
                 Ok(None) if at == DOTS && folder.is_empty() && self.base.has_snapshots() => {
                     (SNAPSHOTS.into(), Met::Staged(implied()))
@@ -130,9 +132,15 @@ impl View {
     }
 
     /// The next child that can be shown, from the place `from` within the folder, which moves past it.
-    fn child(&mut self, folder: &[u8], from: &mut Bytes, lacks: &mut bool) -> Result<Option<(Bytes, Met)>, Stop> {
+    fn child(
+        &mut self,
+        folder: &[u8],
+        from: &mut Bytes,
+        lacks: &mut bool,
+        detail: Detail,
+    ) -> Result<Option<(Bytes, Met)>, Stop> {
         loop {
-            let (key, met) = match self.meet(folder, [folder, from].concat().into()) {
+            let (key, met) = match self.meet(folder, [folder, from].concat().into(), detail) {
                 Ok(Some(found)) => found,
                 Err(Stop::Lost(next)) => {
                     *lacks = true;

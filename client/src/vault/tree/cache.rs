@@ -6,6 +6,7 @@ use potluck_proto::id::{ChunkId, Digest, StripeId};
 use potluck_proto::sync::Mutex;
 
 use super::node::{Node, Subtree};
+use super::outline::Outline;
 use crate::lru::Lru;
 use crate::vault::keys::VaultKeys;
 use crate::vault::pointer::StripeRef;
@@ -14,23 +15,40 @@ use crate::vault::{NodeStore, VaultError};
 /// Most items in all cached nodes. Each takes about half a KiB.
 const ITEMS: usize = 32 << 10;
 
+/// Most bytes in all cached outlines: those of 100,000 usual paths.
+const OUTLINE_BYTES: usize = 8 << 20;
+
 /// A node's id, its hash and its stripe. The stripe matters because pointers into it omit its id.
 type Key = (ChunkId, Digest, StripeId);
 
 /// Recently used tree nodes.
 #[derive(Debug)]
-pub struct NodeCache(Mutex<Lru<Key, Arc<Node>>>);
+pub struct NodeCache {
+    nodes: Mutex<Lru<Key, Arc<Node>>>,
+    /// By the id of their leaf, as they hold no pointers.
+    outlines: Mutex<Lru<ChunkId, Arc<Outline>>>,
+}
 
 impl Default for NodeCache {
     fn default() -> Self {
-        Self(Mutex::new(Lru::new(ITEMS)))
+        Self { nodes: Mutex::new(Lru::new(ITEMS)), outlines: Mutex::new(Lru::new(OUTLINE_BYTES)) }
     }
 }
 
 impl NodeCache {
     pub(super) fn get(&self, subtree: &Subtree) -> Option<Arc<Node>> {
         let StripeRef::Sealed(stripe) = subtree.pointer.stripe else { return None };
-        self.0.lock().get(&(subtree.id, subtree.pointer.hash, stripe)).cloned()
+        self.nodes.lock().get(&(subtree.id, subtree.pointer.hash, stripe)).cloned()
+    }
+
+    pub(super) fn outline(&self, leaf: &ChunkId) -> Option<Arc<Outline>> {
+        self.outlines.lock().get(leaf).cloned()
+    }
+
+    pub(super) fn keep_outline(&self, leaf: ChunkId, outline: Outline) -> Arc<Outline> {
+        let outline = Arc::new(outline);
+        self.outlines.lock().insert(leaf, outline.clone(), outline.memory());
+        outline
     }
 }
 
@@ -48,6 +66,6 @@ pub(super) async fn load<S: NodeStore>(
         return Ok(node);
     }
     let node = Arc::new(Node::load(store, keys, subtree).await?);
-    cache.0.lock().insert(key, node.clone(), node.items.len());
+    cache.nodes.lock().insert(key, node.clone(), node.items.len());
     Ok(node)
 }

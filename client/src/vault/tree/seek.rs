@@ -12,6 +12,7 @@ use potluck_proto::id::ChunkId;
 use super::Root;
 use super::cache::{self, NodeCache};
 use super::node::{Items, Node, Subtree};
+use super::outline::Outline;
 use crate::vault::entry::Entry;
 use crate::vault::keys::VaultKeys;
 use crate::vault::pointer::PendingPointer;
@@ -25,31 +26,67 @@ pub struct Absent {
     pub last: Option<Bytes>,
 }
 
+/// How much of an entry a search needs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Detail {
+    /// All of it.
+    Whole,
+    /// Only its kind; the rest is blank. The cache has room for many more such entries.
+    Kind,
+}
+
 /// The nodes that one task has met. They stay whatever the cache evicts, so a repeated search always gets further.
 #[derive(Debug, Default)]
-pub struct Loaded(BTreeMap<(ChunkId, PendingPointer), Arc<Node>>);
+pub struct Loaded {
+    nodes: BTreeMap<(ChunkId, PendingPointer), Arc<Node>>,
+    /// The leaf of the last search for a kind, with the id of its tree. The next search mostly ends there too.
+    latest: Option<(ChunkId, Arc<Outline>)>,
+}
 
 impl Loaded {
     /// The first entry whose key is at least `key`.
-    pub fn seek(&mut self, cache: &NodeCache, root: &Root, key: &[u8]) -> Result<Option<(Bytes, Entry)>, Box<Absent>> {
-        let mut next = root.clone().map(|root| (None, root));
-        while let Some((last, subtree)) = next {
-            let node = match self.0.entry((subtree.id, subtree.pointer)) {
+    pub fn seek(
+        &mut self,
+        cache: &NodeCache,
+        root: &Root,
+        key: &[u8],
+        detail: Detail,
+    ) -> Result<Option<(Bytes, Entry)>, Box<Absent>> {
+        let Some(root) = root else { return Ok(None) };
+        if let (Detail::Kind, Some((tree, outline))) = (detail, &self.latest)
+            && *tree == root.id
+            && outline.spans(key)
+        {
+            return Ok(outline.first_from(key));
+        }
+        let (mut last, mut subtree) = (None, root.clone());
+        let outline = loop {
+            if detail == Detail::Kind
+                && let Some(outline) = cache.outline(&subtree.id)
+            {
+                break outline;
+            }
+            let id = subtree.id;
+            let node = match self.nodes.entry((id, subtree.pointer)) {
                 Occupied(met) => met.into_mut(),
                 Vacant(place) => place.insert(cache.get(&subtree).ok_or(Absent { subtree, last })?),
             };
             match &node.items {
-                Items::Entries(entries) => return Ok(first_from(entries, key)),
-                Items::Children(children) => next = first_from(children, key).map(|(last, child)| (Some(last), child)),
+                Items::Entries(entries) if detail == Detail::Whole => return Ok(first_from(entries, key)),
+                Items::Entries(entries) => break cache.keep_outline(id, Outline::of(entries)),
+                Items::Children(children) => match first_from(children, key) {
+                    Some((key, child)) => (last, subtree) = (Some(key), child),
+                    None => return Ok(None),
+                },
             }
-        }
-        Ok(None)
+        };
+        Ok(self.latest.insert((root.id, outline)).1.first_from(key))
     }
 
     /// Loads a node that a search has asked for.
     pub async fn load<S: NodeStore>(&mut self, store: &S, keys: &VaultKeys, node: &Absent) -> Result<(), VaultError> {
         let subtree = &node.subtree;
-        self.0.insert((subtree.id, subtree.pointer), cache::load(store, keys, subtree).await?);
+        self.nodes.insert((subtree.id, subtree.pointer), cache::load(store, keys, subtree).await?);
         Ok(())
     }
 }

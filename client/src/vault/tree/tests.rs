@@ -6,7 +6,7 @@ use bytes::Bytes;
 use potluck_proto::id::ChunkId;
 use proptest::prelude::{ProptestConfig, Strategy, any, prop, prop_assert, prop_assert_eq, proptest};
 
-use super::{Change, Diff, Listed, Listing, Root, Scan, apply, get, lookup};
+use super::{Change, Detail, Diff, Listed, Listing, Loaded, NodeCache, Root, Scan, apply, get, lookup};
 use crate::vault::entry::{Entry, Kind};
 use crate::vault::keys::{VaultKeys, VaultSecret};
 use crate::vault::memory::{MemoryStore, now};
@@ -93,6 +93,45 @@ fn a_tree_without_lost_nodes_is_as_if_they_had_never_been() {
         let fresh = now(apply(&mut store, &keys, &None, insertions(&left))).unwrap();
         assert_eq!(rest.map(|root| root.id), fresh.map(|root| root.id), "{turn}");
     }
+}
+
+/// Searches as a mount does: it loads what the search lacks, and tries again.
+fn seek(
+    store: &MemoryStore,
+    loaded: &mut Loaded,
+    cache: &NodeCache,
+    root: &Root,
+    from: &[u8],
+) -> Option<(Bytes, Kind)> {
+    loop {
+        match loaded.seek(cache, root, from, Detail::Kind) {
+            Ok(found) => return found.map(|(key, entry)| (key, entry.kind)),
+            Err(node) => now(loaded.load(store, &keys(), &node)).unwrap(),
+        }
+    }
+}
+
+#[test]
+fn names_are_found_again_without_their_leaves_and_only_in_their_own_tree() {
+    let (keys, cache) = (keys(), NodeCache::default());
+    let (mut store, older) = (MemoryStore::new(&keys), many(1500));
+    let mut newer = older.clone();
+    (0..1500).step_by(200).for_each(|number| _ = newer.remove(&key(number)));
+    newer.extend([7, 700, 1700].map(|number| (key(number), Entry::symlink("target"))));
+    let trees = [older, newer].map(|model| (now(apply(&mut store, &keys, &None, insertions(&model))).unwrap(), model));
+    let places = trees[0].1.keys().flat_map(|key| [key.clone(), [key, &b"\0"[..]].concat().into()]);
+    let places: Vec<Bytes> = [Bytes::new()].into_iter().chain(places).collect();
+    let [first, second] = [(); 2].map(|()| {
+        let mut loaded = Loaded::default();
+        store.take_counts();
+        for (from, (root, model)) in places.iter().flat_map(|from| trees.iter().map(move |tree| (from, tree))) {
+            let expected = model.range(from.clone()..).next().map(|(key, entry)| (key.clone(), entry.kind));
+            assert_eq!(seek(&store, &mut loaded, &cache, root, from), expected);
+            assert_eq!(seek(&store, &mut loaded, &cache, root, from), expected, "from the latest leaf");
+        }
+        store.take_counts().1
+    });
+    assert!(second * 8 < first, "{first} nodes were loaded, and then {second}");
 }
 
 fn model_and_steps() -> impl Strategy<Value = Vec<BTreeMap<u32, Option<u32>>>> {
