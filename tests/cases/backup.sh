@@ -266,6 +266,19 @@ case_an_attribute_that_is_too_long_is_told_each_time() {
     potluck backup f --exclude-xattr trusted.long
 }
 
+case_a_full_disk_under_the_keys_says_what_to_do() {
+    needs root mounts
+    vault
+    mkdir small
+    mount -t tmpfs -o size=1m none small
+    cp -a "$POTLUCK_HOME/." small
+    ends 1 cp /dev/zero small/filler
+    ends 1 potluck backup f --home small
+    says "make room on this machine's disk"
+    rm small/filler
+    potluck backup f --home small
+}
+
 case_a_mount_that_died() {
     needs root mounts fusermount3
     vault

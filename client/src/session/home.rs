@@ -98,13 +98,22 @@ pub enum HomeError {
         why: String,
     },
     /// The operating system failed.
-    #[error("{}: {source}{}", path.display(), left_by_root(path, source))]
+    #[error("{}: {source}{}", path.display(), advice(path, source))]
     Io {
         /// The file or folder.
         path: PathBuf,
         /// The system's error.
         source: io::Error,
     },
+}
+
+fn advice(path: &Path, source: &io::Error) -> String {
+    match source.kind() {
+        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
+            ": make room on this machine's disk and try again. What the cluster has stored is not affected".into()
+        }
+        _ => left_by_root(path, source),
+    }
 }
 
 /// Advice for when an earlier version, run as root, left a file in the user's folder.
