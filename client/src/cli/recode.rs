@@ -61,7 +61,10 @@ async fn look(context: &Context<'_>, session: &Session, state: &State) -> anyhow
 }
 
 fn bears(session: &Session) -> String {
-    format!("survives the loss of {}", human::losses(session.scheme().m()))
+    match session.scheme().m() {
+        0 => "is as safe as one machine can make it".into(),
+        losses => human::survival(losses),
+    }
 }
 
 fn describe(context: &Context<'_>, session: &Session, weak: &Weak) -> std::io::Result<()> {

@@ -93,8 +93,8 @@ impl Case<'_> {
             (None, None) if self.stripes.queued > 0 || !self.found.replaced.is_empty() => {
                 "Keep the machines on, so that repair can begin.".into()
             }
-            (None, None) => "The data's owner should run 'potluck vault recode', and then 'potluck prune'. If that \
-                             changes nothing, add machines first."
+            (None, None) => "It may be another member's data. Its owner should run 'potluck vault recode --prune'. If \
+                             that changes nothing, add machines first."
                 .into(),
         };
         let away = self.away().map(|away| format!(" {away}.")).unwrap_or_default();
