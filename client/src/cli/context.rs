@@ -40,9 +40,9 @@ impl<'a> Context<'a> {
         Self { environment: Environment { brief: true, ..self.environment }, ..self }
     }
 
-    /// The same context, asking this node first if one is given.
+    /// The same context, asking this node first if one is given, and `--node` names none.
     pub(super) fn at(&self, node: Option<NodeAddress>) -> Self {
-        let environment = Environment { node: node.or(self.environment.node.clone()), ..self.environment.clone() };
+        let environment = Environment { node: self.environment.node.clone().or(node), ..self.environment.clone() };
         Self { options: self.options.clone(), screen: self.screen, home: self.home.clone(), environment }
     }
 

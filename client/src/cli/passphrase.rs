@@ -75,7 +75,6 @@ pub(super) fn choose(options: &Options) -> anyhow::Result<Zeroizing<String>> {
 }
 
 /// Like [`choose`], but the default is none. A terminal's user is `asked`, and may correct a slip.
-#[cfg(feature = "embedded")]
 pub(super) fn offer(options: &Options, asked: bool) -> anyhow::Result<Option<Zeroizing<String>>> {
     if let Some(text) = given(options)? {
         return Ok(long_enough(&text).map(|()| Some(text))?);

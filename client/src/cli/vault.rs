@@ -295,12 +295,15 @@ fn garbled(error: impl Display) -> NoKey {
 async fn recover(context: &Context<'_>, recover: Recover) -> anyhow::Result<u8> {
     let folder = new_folder(context, &recover.keeping)?;
     let paper = Paper::read(context, recover.sheet.as_deref())?;
-    let passphrase = choose(context, &recover.keeping)?;
+    // A slip here must not cost the 24 words that were just typed.
+    let passphrase = if recover.keeping.no_passphrase { None } else { passphrase::offer(&context.options, true)? };
     let (session, recovered) = paper.recover(context, folder, protection(&passphrase)).await?;
     super::mount::staged::warn_of_stranded(context, &session).await;
     show_found(context, &session, &recovered.state).await?;
     if cfg!(feature = "embedded") && !context.screen.json {
-        context.screen.remark("For a node and a nightly backup here, get a new token and run 'potluck join TOKEN'.")?;
+        context.screen.remark(
+            "Restore first. For a node and a nightly backup here, then get a new token and run 'potluck join TOKEN'.",
+        )?;
     }
     session.close().await;
     Ok(0)

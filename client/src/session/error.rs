@@ -170,7 +170,7 @@ pub enum SessionError {
     },
     /// The vault's local files and keys do not match.
     #[error(
-        "the files of this vault on this machine do not belong together ({0}): recover the vault into another folder"
+        "the files of this vault on this machine do not belong together ({0}): recover the vault under another --name"
     )]
     Mismatch(&'static str),
     /// The source file could not be read.

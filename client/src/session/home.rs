@@ -90,7 +90,7 @@ pub enum HomeError {
     #[error("another process is writing to vault {0:?}: wait for it to end")]
     Busy(String),
     /// A file is damaged.
-    #[error("{} is damaged ({why}): recover the vault into another folder from its recovery sheet", path.display())]
+    #[error("{} is damaged ({why}): recover the vault from its recovery sheet, under another --name", path.display())]
     Damaged {
         /// The file.
         path: PathBuf,

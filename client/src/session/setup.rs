@@ -1,7 +1,8 @@
 //! Starts a session: creates a vault, opens one, recovers one from its sheet, or joins one with a device token.
 //!
 //! Setup can be interrupted and run again. The key file is written first and reused. Redeeming an invite again with the
-//! same key returns the same certificate. The profile, which completes the folder, is written last.
+//! same key returns the same certificate. The profile, which completes the folder, is written last. Keys from a sheet
+//! or a token are written only once the cluster knows them, so that wrong ones do not stand in the way of the right.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -186,14 +187,14 @@ impl Session {
         sheet: &RecoverySheet,
         protection: Protection<'_>,
     ) -> Result<(Session, Heads), SessionError> {
-        let (secrets, vault) = prepare_owner(env, &folder, protection, Some(&sheet.secret)).await?;
-        let endpoint = stranger(env, &vault, sheet.cluster)?;
+        let endpoint = stranger(env, &sheet.secret, sheet.cluster)?;
         let fetched = match contacts(env, &endpoint, &sheet.nodes).await {
             Ok(contacts) => join::fetch_vault(&endpoint, sheet.cluster, &contacts).await,
             Err(error) => Err(error),
         };
         endpoint.close(CLOSE_DEADLINE).await;
         let (vault_cert, table) = fetched?;
+        let (secrets, vault) = prepare_owner(env, &folder, protection, Some(&sheet.secret)).await?;
         let cert = owner_cert(env, &folder, &secrets, &vault);
         let session = admitted(env, folder, secrets, (cert, vault_cert), &table, None).await?;
         let heads = session.read_heads_of_all().await?;
@@ -218,18 +219,19 @@ impl Session {
         token: &DeviceToken,
         protection: Protection<'_>,
     ) -> Result<(Session, Recovered), SessionError> {
-        let secrets = DeviceSecrets { device: token.device.clone(), vault: Access::Keys(Box::new(token.keys.clone())) };
-        let same = |kept: &DeviceSecrets| kept.device.public() == token.device.public();
-        let secrets = prepare(env, &folder, protection, same, |_| secrets).await?;
         let certs = (token.cert.clone(), token.vault_cert.clone());
         let gate = Arc::new(ClientGate::device(token.cluster(), certs.0.clone(), certs.1.clone()));
-        let endpoint = (env.bind)(&secrets.device, gate, env.endpoint_limits())?;
+        let endpoint = (env.bind)(&token.device, gate, env.endpoint_limits())?;
         let table = match contacts(env, &endpoint, &token.nodes).await {
             Ok(contacts) => join::fetch_members(&endpoint, token.cluster(), &contacts).await,
             Err(error) => Err(error),
         };
         endpoint.close(CLOSE_DEADLINE).await;
-        let session = admitted(env, folder, secrets, certs, &table?, None).await?;
+        let table = table?;
+        let secrets = DeviceSecrets { device: token.device.clone(), vault: Access::Keys(Box::new(token.keys.clone())) };
+        let same = |kept: &DeviceSecrets| kept.device.public() == token.device.public();
+        let secrets = prepare(env, &folder, protection, same, |_| secrets).await?;
+        let session = admitted(env, folder, secrets, certs, &table, None).await?;
         let heads = session.read_heads().await?;
         let used = session.inner.cert.guest_number().filter(|_| session.rights().contains(Rights::WRITE));
         if let Some(number) = used
