@@ -8,7 +8,6 @@ use std::path::PathBuf;
 use anyhow::ensure;
 use clap::Args;
 use potluck_node::cli::About;
-use potluck_proto::human::Address;
 use potluck_proto::member::MemberTable;
 use serde_json::json;
 
@@ -105,8 +104,8 @@ pub(in crate::cli) async fn leave(context: &Context<'_>, args: Leave) -> anyhow:
     })?;
     if !vaults.is_empty() && !ends_vault {
         screen.remark("Your backups are kept, and so are their keys on this machine.")?;
-        if let Some(door) = about.as_ref().and_then(other_member) {
-            screen.remark(format!("Your recovery sheet may name only this machine: add the address {door} to it."))?;
+        if let Some(doors) = about.as_ref().and_then(other_members) {
+            screen.remark(format!("Your recovery sheet may name only this machine: add {doors} to it."))?;
         }
     }
     Ok(0)
@@ -127,11 +126,12 @@ fn vaults(context: &Context<'_>, about: Option<&About>) -> Result<Vec<VaultFolde
     Ok(vaults)
 }
 
-/// The best address of a member that stays.
-fn other_member(about: &About) -> Option<Address> {
+/// The best addresses of members that stay. Any one of them may be away.
+fn other_members(about: &About) -> Option<String> {
     let mut table = MemberTable::new(about.cluster.parse().ok()?);
     table.merge(&Members::decode_table(&about.table)?);
-    table.doors(None, |node| node.to_string() != about.node).into_iter().next().map(|(_, door)| door)
+    let doors = table.doors(None, |node| node.to_string() != about.node);
+    doors.iter().map(|(_, door)| format!("the address {door}")).reduce(|one, other| format!("{one} and {other}"))
 }
 
 /// Fails unless the node can become empty. Leaving cannot be taken back, so this comes first.
