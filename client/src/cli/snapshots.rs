@@ -2,6 +2,7 @@
 
 mod forget;
 
+use std::collections::HashSet;
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
@@ -63,17 +64,26 @@ pub(super) struct Diff {
     pub(super) options: Options,
 }
 
+fn bytes(snapshot: &Snapshot) -> u64 {
+    snapshot.files.as_ref().map_or(0, |root| root.size)
+}
+
 /// Names the newest snapshots of other folders and machines, because the user may think that 'latest' is everything.
+/// A new machine may have the name and the folders of a lost one, so another device's far larger snapshot counts too.
 /// Says nothing if the user `asked` for paths that lie wholly in the `picked` one.
 pub(super) fn tell_of_others(context: &Context<'_>, kept: &[Kept], picked: &Kept, asked: &[OsString]) {
     const NAMED: usize = 5;
     if !asked.is_empty() && asked.iter().all(|path| forms(path).iter().any(|path| covers(&picked.snapshot, path))) {
         return;
     }
-    let mut told = vec![picked];
+    let (mut told, mut met) = (vec![picked], HashSet::from([(picked.snapshot.device, &picked.snapshot.paths)]));
     for other in kept.iter().rev().filter(|other| other.snapshot.complete) {
+        let is_newest = met.insert((other.snapshot.device, &other.snapshot.paths));
+        let is_dwarfed = |told: &Snapshot| {
+            is_newest && told.device != other.snapshot.device && bytes(told) < bytes(&other.snapshot) / 2
+        };
         let is_told = |path: &[u8]| {
-            told.iter().any(|told| {
+            told.iter().filter(|told| !is_dwarfed(&told.snapshot)).any(|told| {
                 told.snapshot.host == other.snapshot.host && covers(&told.snapshot, Path::new(OsStr::from_bytes(path)))
             })
         };
@@ -83,10 +93,11 @@ pub(super) fn tell_of_others(context: &Context<'_>, kept: &[Kept], picked: &Kept
     }
     let shown = |kept: &&Kept| {
         format!(
-            "{} ({} on {})",
+            "{} ({} on {}, {})",
             short(&kept.id),
             human::key(paths(&kept.snapshot).as_bytes()),
-            text::excerpt(&kept.snapshot.host)
+            text::excerpt(&kept.snapshot.host),
+            human::size(bytes(&kept.snapshot))
         )
     };
     if let [picked, others @ ..] = &told.iter().map(shown).collect::<Vec<_>>()[..]
@@ -133,12 +144,11 @@ pub(super) fn object(kept: &Kept) -> Value {
 
 pub(super) fn row(kept: &Kept, last: impl Into<Cell>) -> [Cell; 7] {
     let snapshot = &kept.snapshot;
-    let bytes = snapshot.files.as_ref().map_or(0, |root| root.size);
     [
         Cell::styled(short(&kept.id), Style::new().bold()),
         human::date(snapshot.time_ms).into(),
         Cell::yielding(human::name(snapshot.host.as_bytes())),
-        human::size(bytes).into(),
+        human::size(bytes(snapshot)).into(),
         Cell::yielding(tags(snapshot)),
         Cell::yielding(paths(snapshot)),
         last.into(),
