@@ -260,6 +260,43 @@ case_the_words_and_an_address_are_enough() {
     says 'with the sheet alone'
 }
 
+case_wrong_words_and_a_dead_address_do_not_stand_in_the_way() {
+    needs python3
+    founds ann
+    potluck node show-key --data "$(data ann)" >wrong.txt
+    ends 4 as new potluck vault recover --sheet wrong.txt --at "$loopback:4811" --no-passphrase
+    says 'does not know the vault'
+    as new at_terminal Ctrl-D "$(words ann)"$'\n\004' 'A passphrase' short 'A passphrase' '' \
+        -- potluck vault recover --at "$loopback:4819" --node "$loopback:4811"
+    same "$(as new potluck dump latest "$here/ann/Photos/cat.jpg")" "ann's cat"
+}
+
+case_a_new_machines_empty_backup_does_not_hide_the_old_one() {
+    founds ann
+    joins cat 4814
+    joins bob 4812
+    old=$(as bob potluck snapshots --json | grep -oP '"id":"\K.{8}') node=$(id_of bob)
+    kill -9 "$(<bob/keys/.node.pid)"
+    eventually eval '! as bob potluck status >status.txt && grep "own node does not run" status.txt'
+    ends 1 grep 'node lost' status.txt
+    eventually as ann potluck node lost "$node"
+    rm -r bob
+    as bob potluck vault recover --sheet bob.txt --no-passphrase
+    mkdir bob/Photos
+    ends 0 as bob potluck join "$(as ann potluck invite)" --yes --no-service --listen "$loopback:4813" --http off \
+        --space 1GB --folder Photos
+    says "potluck restore $old"
+    ends 0 as bob potluck restore --target out
+    says "also has $old"
+    as bob potluck restore "$old" --target out
+    cp "out$here/bob/Photos/cat.jpg" bob/Photos
+    as bob potluck run bob/keys/default/nightly.toml
+    ends 0 as bob potluck restore --target out
+    never_says warning
+    ends 0 as bob potluck leave --yes --force
+    says "add the address $loopback:481[14] and the address $loopback:481[14] to"
+}
+
 case_a_drill_finds_a_file_that_differs() {
     founds ann
     touch -r ann/Photos/cat.jpg time

@@ -35,6 +35,7 @@ use super::failure::{NoKey, Usage};
 use super::meter::waiting;
 use super::options::Options;
 use super::profile::{Run, run_profile};
+use super::selection::short;
 use super::sheet::{self, NewSheet};
 use super::table::Table;
 use super::vault::protection;
@@ -42,7 +43,7 @@ use super::{passphrase, prompt};
 use crate::dates::time_of_day;
 use crate::human;
 use crate::session::home::{DEFAULT_VAULT, expanded};
-use crate::session::{HomeError, Session, SessionError, VaultFolder};
+use crate::session::{HomeError, Session, SessionError, VaultFolder, latest};
 use crate::vault::sheet::RecoverySheet;
 
 #[derive(Debug, Args)]
@@ -183,6 +184,10 @@ async fn set_up(context: &Context<'_>, args: Setup, way: Way) -> anyhow::Result<
     let files = [args.sheet.clone(), context.options.passphrase_file.clone().map(expanded)];
     let secrets: Vec<_> =
         files.into_iter().flatten().chain([context.home.path(), machine.data()].map(Into::into)).collect();
+    let earlier = match &session {
+        Some(session) if !is_new && !nightly.has_device() => latest_id(context, session).await?,
+        _ => None,
+    };
     // The answers outlast a Ctrl-C at the sheet.
     nightly.keep(&answers.folders, &secrets)?;
     if let Some(session) = session {
@@ -219,6 +224,12 @@ async fn set_up(context: &Context<'_>, args: Setup, way: Way) -> anyhow::Result<
         code = Box::pin(run_profile(Run::of(nightly.profile()), &Options::default(), screen)).await?;
     }
     sum_up(context, &machine, &about, &vault, &answers, night)?;
+    if let Some(id) = earlier.filter(|_| !answers.folders.is_empty()) {
+        screen.warn(format!(
+            "'latest' now means this machine's backups. To get the files from before back: potluck restore {id} \
+             --target restored"
+        ));
+    }
     if let Some(page) = page(&about).filter(|_| !args.yes) {
         open(&page);
     }
@@ -388,6 +399,18 @@ async fn open_vault(
     let made = Session::create(&context.environment, vault.clone(), token, protection(&answers.passphrase), None);
     let made = waiting(context.screen, "nodes to admit the vault and to take its first state", made).await;
     Ok(made.context("the node runs, but the vault is not made yet")?.0)
+}
+
+/// The snapshot that 'latest' means, by the first digits of its id.
+async fn latest_id(context: &Context<'_>, session: &Session) -> anyhow::Result<Option<String>> {
+    let kept = context.snapshots(session, &session.state().await?).await?;
+    Ok(latest(&kept, |kept| session.owns(kept), session.now_ms()).map(|kept| short(&kept.id).into()))
+}
+
+/// Advice if the node that `join` has set up here does not run.
+pub(super) fn node_doubt(context: &Context<'_>) -> Option<String> {
+    let is_stopped = Machine::find(context, None).is_ok_and(|machine| machine.is_stopped());
+    is_stopped.then(|| "this machine's own node does not run: 'potluck join --yes' starts it".into())
 }
 
 fn page(about: &About) -> Option<String> {

@@ -56,7 +56,10 @@ pub(super) async fn status(context: &Context<'_>, args: &StatusOptions) -> anyho
     };
     status.waits.extend(waits::of_room(status.reports.as_ref().map(room), status.room_by_quota()));
     status.waits.extend(status.reports.iter().flat_map(|reports| waits::of_cluster(&reports.overview.stripes)));
-    status.waits.extend(status.reports.as_ref().and_then(|reports| waits::of_absence(&reports.overview)));
+    let absence = status.reports.as_ref().and_then(|reports| waits::of_absence(&reports.overview));
+    #[cfg(feature = "embedded")]
+    let absence = status.may_miss_a_node().then(|| super::setup::node_doubt(context)).flatten().or(absence);
+    status.waits.extend(absence);
     let (verdict, error) = (status.verdict(), asked.as_ref().err().map(failure::text));
     if screen.json {
         screen.object(&status.object(error.as_deref()))?;
@@ -125,6 +128,12 @@ impl Status {
         };
         let text = format!("Not known: {why}.");
         Verdict { answer: Answer::Unknown, text, advice: None, may_fail: None, counting: false }
+    }
+
+    #[cfg(feature = "embedded")]
+    fn may_miss_a_node(&self) -> bool {
+        let is_away = |reports: &Reports| reports.overview.members.iter().any(|member| member.state == State::Away);
+        self.reports.as_ref().is_none_or(|reports| reports.overview.stripes.silent > 0 || is_away(reports))
     }
 
     fn room_by_quota(&self) -> Option<u64> {

@@ -162,6 +162,12 @@ impl Machine {
         Ok(serde_json::from_str(&self.node("about", &[], "")?)?)
     }
 
+    /// Whether the node is set up but does not run. It never calls sudo.
+    pub(super) fn is_stopped(&self) -> bool {
+        let runs = || if self.is_service() { service::is_active() } else { self.node("status", &[], "").is_ok() };
+        self.is_meant && self.data.exists() && !runs()
+    }
+
     fn service(step: &[&str]) -> anyhow::Result<()> {
         output(Self::own_command(true)?.arg("service").args(step), "").map(drop)
     }
