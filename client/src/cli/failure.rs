@@ -100,10 +100,10 @@ mod tests {
 
     #[test]
     fn each_cause_is_told_once() {
-        let full = || std::io::Error::from(ErrorKind::StorageFull);
-        let home = crate::session::HomeError::Io { path: "/x/seen".into(), source: full() };
+        let cause = || std::io::Error::from(ErrorKind::IsADirectory);
+        let home = crate::session::HomeError::Io { path: "/x/seen".into(), source: cause() };
         let text = text(&anyhow::Error::from(SessionError::from(home)).context("while putting"));
-        assert_eq!(text, format!("while putting: /x/seen: {}", full()));
+        assert_eq!(text, format!("while putting: /x/seen: {}", cause()));
     }
 
     #[test]
