@@ -53,6 +53,9 @@ const COUNT_DEADLINE: Duration = Duration::from_secs(5);
 /// How long an invite is good for, in seconds.
 const INVITE_S: u64 = 7 * 86_400;
 
+/// How often a folder is emptied while new files appear in it.
+const WIPE_TRIES: usize = 10;
+
 struct Member {
     id: NodeId,
     config: Config,
@@ -75,13 +78,19 @@ struct Folder(PathBuf);
 
 impl Drop for Folder {
     fn drop(&mut self) {
-        // A thread may be writing its last file.
-        for _ in 0..10 {
-            match std::fs::remove_dir_all(&self.0) {
-                Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty => {}
-                _ => return,
-            }
-        }
+        let _ = wipe(&self.0);
+    }
+}
+
+/// Removes a folder of stopped nodes, if it is there.
+fn wipe(folder: &Path) -> io::Result<()> {
+    // A thread may be writing its last file.
+    let is_refilled =
+        |done: &io::Result<()>| done.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::DirectoryNotEmpty);
+    let mut tries = std::iter::repeat_with(|| std::fs::remove_dir_all(folder)).take(WIPE_TRIES);
+    match tries.find(|done| !is_refilled(done)) {
+        Some(Err(error)) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        done => done.unwrap_or_else(|| Err(io::ErrorKind::DirectoryNotEmpty.into())),
     }
 }
 
@@ -240,12 +249,7 @@ impl Nodes {
                 node.kill().await;
             }
             let path = member.config.data.join(STORE_FOLDER);
-            match std::fs::remove_dir_all(&path) {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                    return Err(error).with_context(|| format!("cannot wipe {}", path.display()));
-                }
-                _ => {}
-            }
+            wipe(&path).with_context(|| format!("cannot wipe {}", path.display()))?;
             // A node that knows it has run before would wait for its old disk.
             TRACES.iter().for_each(|trace| _ = std::fs::remove_file(member.config.data.join(trace)));
         }
