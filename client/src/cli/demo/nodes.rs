@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, bail};
 use potluck_node::config::{Config, HttpAddress, Settings};
 use potluck_node::identity;
+use potluck_node::identity::{Identity, IdentityError};
 use potluck_node::invites::{Invite, Mark};
 use potluck_node::join::join;
 use potluck_node::node::Node;
@@ -91,6 +92,22 @@ fn wipe(folder: &Path) -> io::Result<()> {
     match tries.find(|done| !is_refilled(done)) {
         Some(Err(error)) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         done => done.unwrap_or_else(|| Err(io::ErrorKind::DirectoryNotEmpty.into())),
+    }
+}
+
+/// Removes a node's store, and the signs that it had one. With those, it would wait for its old disk.
+fn lose_disk(data: &Path) -> anyhow::Result<()> {
+    let store = data.join(STORE_FOLDER);
+    wipe(&store).with_context(|| format!("cannot wipe {}", store.display()))?;
+    TRACES.iter().for_each(|trace| _ = std::fs::remove_file(data.join(trace)));
+    Ok(())
+}
+
+/// Waits until the last job of a killed node has ended. Such a job keeps the folder locked, and may write to it.
+async fn until_quiet(data: &Path) {
+    let begun = Instant::now();
+    while matches!(Identity::open(data), Err(IdentityError::Locked(_))) && begun.elapsed() < MEET_DEADLINE {
+        tokio::time::sleep(MEET_LOOK).await;
     }
 }
 
@@ -248,10 +265,7 @@ impl Nodes {
             if let Some(node) = member.node.take() {
                 node.kill().await;
             }
-            let path = member.config.data.join(STORE_FOLDER);
-            wipe(&path).with_context(|| format!("cannot wipe {}", path.display()))?;
-            // A node that knows it has run before would wait for its old disk.
-            TRACES.iter().for_each(|trace| _ = std::fs::remove_file(member.config.data.join(trace)));
+            lose_disk(&member.config.data)?;
         }
         Ok(())
     }
@@ -261,6 +275,8 @@ impl Nodes {
         for index in 0..self.members.len() {
             if self.members[index].node.is_none() {
                 let config = self.members[index].config.clone();
+                until_quiet(&config.data).await;
+                lose_disk(&config.data)?;
                 self.members[index].node = Some(self.start(&config).await?);
             }
         }
