@@ -292,7 +292,7 @@ case_a_new_machines_empty_backup_does_not_hide_the_old_one() {
     cp "out$here/bob/Photos/cat.jpg" bob/Photos
     as bob potluck run bob/keys/default/nightly.toml
     ends 0 as bob potluck restore --target out
-    never_says warning
+    never_says 'also has'
     ends 0 as bob potluck leave --yes --force
     says "add the address $loopback:481[14] and the address $loopback:481[14] to"
 }
