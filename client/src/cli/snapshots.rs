@@ -64,10 +64,6 @@ pub(super) struct Diff {
     pub(super) options: Options,
 }
 
-fn bytes(snapshot: &Snapshot) -> u64 {
-    snapshot.files.as_ref().map_or(0, |root| root.size)
-}
-
 /// Names the newest snapshots of other folders and machines, because the user may think that 'latest' is everything.
 /// A new machine may have the name and the folders of a lost one, so another device's far larger snapshot counts too.
 /// Says nothing if the user `asked` for paths that lie wholly in the `picked` one.
@@ -80,7 +76,7 @@ pub(super) fn tell_of_others(context: &Context<'_>, kept: &[Kept], picked: &Kept
     for other in kept.iter().rev().filter(|other| other.snapshot.complete) {
         let is_newest = met.insert((other.snapshot.device, &other.snapshot.paths));
         let is_dwarfed = |told: &Snapshot| {
-            is_newest && told.device != other.snapshot.device && bytes(told) < bytes(&other.snapshot) / 2
+            is_newest && told.device != other.snapshot.device && told.size() < other.snapshot.size() / 2
         };
         let is_told = |path: &[u8]| {
             told.iter().filter(|told| !is_dwarfed(&told.snapshot)).any(|told| {
@@ -97,7 +93,7 @@ pub(super) fn tell_of_others(context: &Context<'_>, kept: &[Kept], picked: &Kept
             short(&kept.id),
             human::key(paths(&kept.snapshot).as_bytes()),
             text::excerpt(&kept.snapshot.host),
-            human::size(bytes(&kept.snapshot))
+            human::size(kept.snapshot.size())
         )
     };
     if let [picked, others @ ..] = &told.iter().map(shown).collect::<Vec<_>>()[..]
@@ -148,7 +144,7 @@ pub(super) fn row(kept: &Kept, last: impl Into<Cell>) -> [Cell; 7] {
         Cell::styled(short(&kept.id), Style::new().bold()),
         human::date(snapshot.time_ms).into(),
         Cell::yielding(human::name(snapshot.host.as_bytes())),
-        human::size(bytes(snapshot)).into(),
+        human::size(snapshot.size()).into(),
         Cell::yielding(tags(snapshot)),
         Cell::yielding(paths(snapshot)),
         last.into(),

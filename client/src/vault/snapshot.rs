@@ -63,6 +63,12 @@ pub struct Snapshot {
 }
 
 impl Snapshot {
+    /// Bytes of content in its files.
+    #[must_use]
+    pub fn size(&self) -> u64 {
+        self.files.as_ref().map_or(0, |root| root.size)
+    }
+
     /// Its entry; [`Entry::check`] refuses one with too many paths.
     #[must_use]
     pub fn entry(&self) -> Entry {
@@ -79,7 +85,7 @@ impl Snapshot {
             None => Content::Inline(Bytes::new()),
             Some(_) => Content::Chunks(root.collect()),
         };
-        let size = self.files.as_ref().map_or(0, |root| root.size);
+        let size = self.size();
         let mut other = vec![(TAG_SNAPSHOT, about.into_bytes().into())];
         other.extend(self.device.map(|device| (TAG_DEVICE, Bytes::copy_from_slice(device.as_bytes()))));
         other.extend((self.after_ms > 0).then(|| (TAG_AFTER, Bytes::copy_from_slice(&self.after_ms.to_le_bytes()))));

@@ -8,8 +8,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
 use potluck_node::config::{Config, HttpAddress, Settings};
-use potluck_node::identity;
-use potluck_node::identity::{Identity, IdentityError};
+use potluck_node::identity::{self, Identity, IdentityError};
 use potluck_node::invites::{Invite, Mark};
 use potluck_node::join::join;
 use potluck_node::node::Node;
@@ -85,14 +84,15 @@ impl Drop for Folder {
 
 /// Removes a folder of stopped nodes, if it is there.
 fn wipe(folder: &Path) -> io::Result<()> {
-    // A thread may be writing its last file.
-    let is_refilled =
-        |done: &io::Result<()>| done.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::DirectoryNotEmpty);
-    let mut tries = std::iter::repeat_with(|| std::fs::remove_dir_all(folder)).take(WIPE_TRIES);
-    match tries.find(|done| !is_refilled(done)) {
-        Some(Err(error)) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        done => done.unwrap_or_else(|| Err(io::ErrorKind::DirectoryNotEmpty.into())),
+    for _ in 0..WIPE_TRIES {
+        match std::fs::remove_dir_all(folder) {
+            // A thread may be writing its last file.
+            Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty => {}
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+            done => return done,
+        }
     }
+    Err(io::ErrorKind::DirectoryNotEmpty.into())
 }
 
 /// Removes a node's store, and the signs that it had one. With those, it would wait for its old disk.

@@ -76,7 +76,7 @@ fn told(Kept { id, snapshot, .. }: &Kept, now_ms: u64) -> String {
         0 => String::new(),
         files => format!(", {} left out", human::count(files, "file")),
     };
-    let size = human::size(snapshot.files.as_ref().map_or(0, |root| root.size));
+    let size = human::size(snapshot.size());
     format!("{} by {:?}: {}, {size}{flaw}", when(snapshot.time_ms, now_ms), snapshot.host, short(id))
 }
 

@@ -40,7 +40,7 @@ impl<'s> Holds<'s> {
             selection::short(id),
             human::date(snapshot.time_ms),
             human::name(snapshot.host.as_bytes()),
-            human::size(snapshot.files.as_ref().map_or(0, |root| root.size)),
+            human::size(snapshot.size()),
             if snapshot.complete { "" } else { ", incomplete" }
         ))
     }
