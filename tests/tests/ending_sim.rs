@@ -88,7 +88,7 @@ fn an_ended_vault_is_read_only_for_90_days_of_each_nodes_running_time() {
         heard(&cluster, vault, true).await;
         // Old clients do not know about endings, so the nodes must refuse.
         assert!(try_store(&session, &new).await.is_err(), "seed {}", seed());
-        session.cluster().refresh().await.unwrap();
+        session.cluster().connect().await.unwrap();
         assert!(session.ended().is_some());
         assert!(matches!(try_store(&session, &new).await, Err(SessionError::Ended(_))));
         compare(&session, &files).await;
@@ -96,8 +96,9 @@ fn an_ended_vault_is_read_only_for_90_days_of_each_nodes_running_time() {
         // A clock that is years ahead ends nothing, and repair goes on.
         cluster.set_clock(1, 10 * 365 * 86_400_000);
         cluster.age(&[0, 1, 2, 3, 4], 80 * DAY).await.unwrap();
-        cluster.destroy(4).await;
-        let left = [0, 1, 2, 3];
+        // A stripe lies on four of the five nodes.
+        let (lost, left) = if owned(&cluster, vault)[4] > 0 { (4, [0, 1, 2, 3]) } else { (3, [0, 1, 2, 4]) };
+        cluster.destroy(lost).await;
         let before: u64 = owned(&cluster, vault).iter().sum();
         let repaired = |cluster: &SimCluster| {
             let whole =
@@ -110,7 +111,7 @@ fn an_ended_vault_is_read_only_for_90_days_of_each_nodes_running_time() {
         // After a withdrawal the vault accepts files again, and the next end restarts the count.
         cluster.end_vault(vault, false).await.unwrap();
         heard(&cluster, vault, false).await;
-        session.cluster().refresh().await.unwrap();
+        session.cluster().connect().await.unwrap();
         store(&session, &new).await;
         cluster.end_vault(vault, true).await.unwrap();
         heard(&cluster, vault, true).await;
