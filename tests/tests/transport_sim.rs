@@ -104,6 +104,22 @@ fn large_payloads_arrive_whole_in_spite_of_loss() {
     });
 }
 
+#[test]
+fn the_first_answer_in_large_packets_waits_for_no_late_acknowledgement() {
+    for len in [7_000, 15_000, 41_000] {
+        sim::run(SEED, NetConfig::perfect(), seconds(60), |network| async move {
+            let (a, b) = (start(&network, 1), start(&network, 2));
+            call(&a, 2, get(1)).await.unwrap();
+            while b.mtu(a.public_key()) < Some(6000) {
+                sleep(Duration::from_millis(100)).await;
+            }
+            let begun = Instant::now();
+            call(&a, 2, get(len)).await.unwrap();
+            assert!(begun.elapsed() < Duration::from_millis(20), "{len} bytes took {:?}", begun.elapsed());
+        });
+    }
+}
+
 /// A home's uplink in bytes per second, and its queue: a fifth of a second.
 const UPLINK: u64 = 2_500_000;
 const QUEUE: u64 = UPLINK / 5;

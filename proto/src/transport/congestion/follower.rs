@@ -15,8 +15,11 @@ const SHARE: u64 = 16 << 10;
 const LEFT: f64 = 0.8;
 const LEFT_OF_STEEP: f64 = 0.5;
 
-/// Smallest window, in packets.
-const LEAST: u64 = 2;
+/// The smallest window, which lets two packets of this size fly. A peer acknowledges a single packet only after 25 ms,
+/// and quinn sends no packet that would fill the window exactly.
+fn least(packet: u16) -> u64 {
+    2 * u64::from(packet) + 1
+}
 
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Follower {
@@ -29,7 +32,7 @@ pub(super) struct Follower {
 
 impl Follower {
     pub(super) fn new(now: Instant, window: u64, packet: u16) -> Self {
-        Self { window, least: LEAST * u64::from(packet), steep: true, way: Way::new(now) }
+        Self { window, least: least(packet), steep: true, way: Way::new(now) }
     }
 
     pub(super) fn window(&self) -> u64 {
@@ -41,7 +44,7 @@ impl Follower {
     }
 
     pub(super) fn packets_of(&mut self, bytes: u16) {
-        self.least = LEAST * u64::from(bytes);
+        self.least = least(bytes);
         self.window = self.window.max(self.least);
     }
 

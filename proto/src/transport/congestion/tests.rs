@@ -99,7 +99,7 @@ fn it_comes_back_from_the_least_that_it_can_be() {
             now += ms(WAY);
             follower.lost(now, sent, 100 * PACKET, persistent);
         }
-        assert_eq!(follower.window(), 2 * PACKET);
+        assert_eq!(follower.window(), 2 * PACKET + 1);
         let rounds = if persistent { 10 } else { 60 };
         let back = follow(follower, &mut now, rounds, 0).window() as f64 / FULL;
         assert!(back > 0.9, "{back} of what the link carries, {rounds} round trips later");
