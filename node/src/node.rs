@@ -224,13 +224,17 @@ impl Node {
         tracing::info!("the node has stopped");
     }
 
-    /// Stops without a goodbye, as in a power cut: nothing more is sent or written.
+    /// Stops without a goodbye, as in a power cut: nothing more is sent. It waits for the jobs that have begun, and
+    /// closes its executor. Only the store still writes, until it is closed or dropped.
     pub async fn kill(self) {
         self.core.endpoint.abort();
         let _ = self.stop.send(true);
         let mut tasks = self.tasks.lock().await;
         tasks.abort_all();
         while tasks.join_next().await.is_some() {}
+        if !self.core.executor.close(STOP_DEADLINE).await {
+            tracing::warn!("some jobs did not end in time");
+        }
     }
 }
 

@@ -77,12 +77,12 @@ pub(super) async fn run(demo: Demo, screen: &Screen) -> anyhow::Result<u8> {
         }
         Ok(0)
     });
-    let code = code.await?;
-    if demo.keep && code == 0 {
+    let code = code.await;
+    if demo.keep && matches!(code, Ok(0)) {
         crate::cli::signalled().await;
     }
     nodes.end().await;
-    Ok(code)
+    code
 }
 
 /// The client that reads last.

@@ -20,8 +20,8 @@ pub struct Executor(Way);
 
 #[derive(Clone, Debug)]
 enum Way {
-    /// On other threads, as many as there are permits.
-    Threads(Arc<Semaphore>),
+    /// On other threads, with one of so many permits each.
+    Threads(Arc<Semaphore>, u16),
     /// In the calling task.
     Here,
     /// In the calling task, after this many milliseconds.
@@ -34,7 +34,7 @@ pub enum ExecutorError {
     /// The work panicked, with this message.
     #[error("the work panicked: {0}")]
     Panicked(String),
-    /// The runtime is being shut down: the work was not begun.
+    /// The runtime or the executor is being shut down: the work was not begun.
     #[error("the runtime is being shut down")]
     ShuttingDown,
 }
@@ -43,7 +43,8 @@ impl Executor {
     /// Work runs on tokio's blocking threads, at most `limit` (at least one) at a time; more waits.
     #[must_use]
     pub fn threads(limit: usize) -> Self {
-        Self(Way::Threads(Arc::new(Semaphore::new(limit.clamp(1, Semaphore::MAX_PERMITS)))))
+        let limit = u16::try_from(limit.max(1)).unwrap_or(u16::MAX);
+        Self(Way::Threads(Arc::new(Semaphore::new(limit.into())), limit))
     }
 
     /// Work runs at once in the calling task. Without threads a simulation is deterministic.
@@ -61,7 +62,7 @@ impl Executor {
     /// Runs `work` and gives its result. Work that has begun runs to its end even if this future is dropped.
     pub async fn run<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Result<T, ExecutorError> {
         let slots = match &self.0 {
-            Way::Threads(slots) => slots,
+            Way::Threads(slots, _) => slots,
             Way::Here => return here(work),
             Way::Later(by_ms) => {
                 let by = Duration::from_millis(by_ms.load(Ordering::Relaxed));
@@ -85,6 +86,14 @@ impl Executor {
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, ExecutorError> {
         if bytes <= IN_PLACE { Self::inline().run(work).await } else { self.run(work).await }
+    }
+
+    /// Waits for the work on other threads, and tells whether it ended in time. Afterwards no clone begins any there.
+    pub async fn close(&self, deadline: Duration) -> bool {
+        let Way::Threads(slots, limit) = &self.0 else { return true };
+        let all = tokio::time::timeout(deadline, slots.acquire_many((*limit).into())).await;
+        slots.close();
+        all.is_ok()
     }
 }
 
@@ -130,6 +139,7 @@ pub(super) fn message(panic: &(dyn Any + Send)) -> String {
 mod tests {
     use super::*;
     use std::sync::atomic::AtomicUsize;
+    use std::sync::mpsc;
 
     #[tokio::test]
     async fn a_panic_is_an_error_and_the_executor_goes_on() {
@@ -143,7 +153,7 @@ mod tests {
     #[tokio::test]
     async fn an_unpolled_caller_keeps_no_slot() {
         let executor = Executor::threads(1);
-        let (end, ended) = std::sync::mpsc::channel();
+        let (end, ended) = mpsc::channel();
         let first = tokio::spawn({
             let executor = executor.clone();
             async move { executor.run(move || ended.recv()).await }
@@ -158,6 +168,20 @@ mod tests {
         let next = tokio::time::timeout(Duration::from_secs(30), executor.run(|| 1)).await;
         assert_eq!(next.expect("the slot is free"), Ok(1));
         assert_eq!(idle.await, Ok(()));
+    }
+
+    #[tokio::test]
+    async fn closing_waits_for_work_whose_caller_is_gone() {
+        let (executor, (begin, begun), (end, ended)) = (Executor::threads(2), oneshot::channel(), mpsc::channel());
+        tokio::select! {
+            _ = executor.run(move || begin.send(()).map(|()| ended.recv())) => panic!("the work has ended"),
+            _ = begun => {}
+        }
+        let mut closing = std::pin::pin!(executor.close(Duration::from_secs(30)));
+        assert!(futures_util::poll!(&mut closing).is_pending());
+        end.send(()).unwrap();
+        assert!(closing.await);
+        assert_eq!(executor.run(|| ()).await, Err(ExecutorError::ShuttingDown));
     }
 
     #[tokio::test]

@@ -1,14 +1,13 @@
 //! The demo's cluster: real nodes in this process, each with its own identity, data folder and QUIC port.
 
 use std::collections::BTreeMap;
-use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
 use potluck_node::config::{Config, HttpAddress, Settings};
-use potluck_node::identity::{self, Identity, IdentityError};
+use potluck_node::identity;
 use potluck_node::invites::{Invite, Mark};
 use potluck_node::join::join;
 use potluck_node::node::Node;
@@ -18,16 +17,12 @@ use potluck_proto::human::{ByteSize, Span};
 use potluck_proto::id::NodeId;
 use potluck_proto::invite::{InviteKind, InviteToken, SECRET_LEN};
 use potluck_proto::name::NodeName;
-use potluck_proto::transport::Executor;
 use potluck_proto::verdict::{Overview, Verdict};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 use super::{NAMES, ZONES};
 use crate::cli::meter::Meter;
-
-/// Threads for disk and CPU work, shared by all nodes.
-const WORKERS: usize = 8;
 
 /// What each node offers, in bytes; equal weights make equal shares.
 const CAPACITY: u64 = 1 << 40;
@@ -53,9 +48,6 @@ const COUNT_DEADLINE: Duration = Duration::from_secs(5);
 /// How long an invite is good for, in seconds.
 const INVITE_S: u64 = 7 * 86_400;
 
-/// How often a folder is emptied while new files appear in it.
-const WIPE_TRIES: usize = 10;
-
 struct Member {
     id: NodeId,
     config: Config,
@@ -66,7 +58,6 @@ struct Member {
 /// The cluster. Field order matters: the nodes must stop before their folder is removed.
 pub(super) struct Nodes {
     members: Vec<Member>,
-    executor: Executor,
     rng: StdRng,
     /// Whether each serves a page with metrics.
     pages: bool,
@@ -78,37 +69,27 @@ struct Folder(PathBuf);
 
 impl Drop for Folder {
     fn drop(&mut self) {
-        let _ = wipe(&self.0);
+        let _ = std::fs::remove_dir_all(&self.0);
     }
 }
 
-/// Removes a folder of stopped nodes, if it is there.
-fn wipe(folder: &Path) -> io::Result<()> {
-    for _ in 0..WIPE_TRIES {
-        match std::fs::remove_dir_all(folder) {
-            // A thread may be writing its last file.
-            Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty => {}
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-            done => return done,
+impl Member {
+    /// Kills the node, and returns once it writes no more.
+    async fn kill(&mut self) {
+        if let Some(node) = self.node.take() {
+            let store = node.core().store.clone();
+            node.kill().await;
+            store.close();
         }
     }
-    Err(io::ErrorKind::DirectoryNotEmpty.into())
 }
 
 /// Removes a node's store, and the signs that it had one. With those, it would wait for its old disk.
 fn lose_disk(data: &Path) -> anyhow::Result<()> {
     let store = data.join(STORE_FOLDER);
-    wipe(&store).with_context(|| format!("cannot wipe {}", store.display()))?;
+    std::fs::remove_dir_all(&store).with_context(|| format!("cannot wipe {}", store.display()))?;
     TRACES.iter().for_each(|trace| _ = std::fs::remove_file(data.join(trace)));
     Ok(())
-}
-
-/// Waits until the last job of a killed node has ended. Such a job keeps the folder locked, and may write to it.
-async fn until_quiet(data: &Path) {
-    let begun = Instant::now();
-    while matches!(Identity::open(data), Err(IdentityError::Locked(_))) && begun.elapsed() < MEET_DEADLINE {
-        tokio::time::sleep(MEET_LOOK).await;
-    }
 }
 
 impl Nodes {
@@ -116,7 +97,7 @@ impl Nodes {
         let mut rng = StdRng::try_from_rng(&mut rand::rngs::SysRng).context("the system gives no randomness")?;
         let folder = std::env::temp_dir().join(format!("potluck-demo-{:08x}", rng.next_u32()));
         std::fs::create_dir(&folder).with_context(|| format!("cannot make the folder {}", folder.display()))?;
-        Ok(Self { members: Vec::new(), executor: Executor::threads(WORKERS), rng, pages, folder: Folder(folder) })
+        Ok(Self { members: Vec::new(), rng, pages, folder: Folder(folder) })
     }
 
     /// The folder that holds all of the demo's data.
@@ -137,11 +118,6 @@ impl Nodes {
         }
     }
 
-    async fn start(&self, config: &Config) -> anyhow::Result<Node> {
-        let parts = Parts { executor: self.executor.clone(), ..Parts::real(config) };
-        Ok(Node::start(config.clone(), parts).await?)
-    }
-
     /// Founds the cluster with the first node; the others join with an invite each.
     pub(super) async fn found_and_join(&mut self, meter: &Meter) -> anyhow::Result<()> {
         for (index, name) in NAMES.into_iter().enumerate() {
@@ -156,7 +132,7 @@ impl Nodes {
             };
             let mut config = self.settings().finish(data)?;
             config.name = Some(NodeName::new(name)?);
-            let node = self.start(&config).await?;
+            let node = Node::start(config.clone(), Parts::real(&config)).await?;
             // Keep the port, so that the others find this node even if it has forgotten them.
             config.listen = node.core().endpoint.local_address();
             self.members.push(Member { id: cert.node(), config, node: Some(node) });
@@ -262,9 +238,7 @@ impl Nodes {
     /// Kills nodes as a power cut would, and wipes their stores.
     pub(super) async fn kill(&mut self, which: &[NodeId]) -> anyhow::Result<()> {
         for member in self.members.iter_mut().filter(|member| which.contains(&member.id)) {
-            if let Some(node) = member.node.take() {
-                node.kill().await;
-            }
+            member.kill().await;
             lose_disk(&member.config.data)?;
         }
         Ok(())
@@ -275,9 +249,7 @@ impl Nodes {
         for index in 0..self.members.len() {
             if self.members[index].node.is_none() {
                 let config = self.members[index].config.clone();
-                until_quiet(&config.data).await;
-                lose_disk(&config.data)?;
-                self.members[index].node = Some(self.start(&config).await?);
+                self.members[index].node = Some(Node::start(config.clone(), Parts::real(&config)).await?);
             }
         }
         self.meet().await
@@ -286,9 +258,7 @@ impl Nodes {
     /// Stops all nodes and removes the folder.
     pub(super) async fn end(mut self) {
         for member in &mut self.members {
-            if let Some(node) = member.node.take() {
-                node.kill().await;
-            }
+            member.kill().await;
         }
     }
 }
