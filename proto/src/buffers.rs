@@ -10,11 +10,19 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use memmap2::MmapMut;
+use rustix::fs::OFlags;
 
 use crate::sync::Mutex;
 
 /// Alignment of a buffer, in bytes.
 pub const PAGE: usize = 4096;
+
+/// The flag that opens a file for direct I/O.
+#[cfg(target_os = "linux")]
+pub const DIRECT: OFlags = OFlags::DIRECT;
+/// The flag that opens a file for direct I/O. macOS has none.
+#[cfg(not(target_os = "linux"))]
+pub const DIRECT: OFlags = OFlags::empty();
 
 /// Lengths are rounded up to a multiple of this many bytes, so that buffers can be reused.
 const STEP: usize = 64 << 10;

@@ -6,6 +6,7 @@
 mod files;
 
 use std::io;
+use std::mem::take;
 use std::ops::Range;
 use std::path::Path;
 use std::pin::pin;
@@ -15,11 +16,13 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use potluck_proto::buffers::{PAGE, Pool};
 use potluck_proto::transport::Executor;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
-use self::files::{Files, Wait};
+pub(super) use self::files::Route;
+use self::files::{Files, Item, Wait};
 use crate::vault::pages::Pages;
 use crate::vault::seal::PLAIN_LIMIT;
 
@@ -30,7 +33,7 @@ pub(super) const WHOLE: Range<usize> = 0..PLAIN_LIMIT;
 const QUEUE_BYTES: u32 = 48 << 20;
 
 /// A waiting plaintext counts this many bytes more than its length.
-const QUEUE_COST: u32 = 256;
+const QUEUE_COST: usize = 256;
 
 /// Most threads that wait for reads. A disk that hangs must leave the runtime some.
 const READERS: usize = 2;
@@ -47,7 +50,14 @@ const SETTLE: Duration = Duration::from_secs(2);
 /// How often an idle cache looks whether other programs need its space.
 const FIT_INTERVAL: Duration = Duration::from_secs(10);
 
-type Queued = (Pages, Bytes, OwnedSemaphorePermit);
+/// Most bytes of plaintext in one write. The smallest cache holds several writes.
+const BATCH: usize = 6 << 20;
+
+struct Queued {
+    plains: Vec<(Pages, Bytes)>,
+    route: Route,
+    _share: OwnedSemaphorePermit,
+}
 
 pub(super) struct DiskCache {
     files: Arc<Files>,
@@ -68,11 +78,26 @@ impl DiskCache {
         Ok(Self { files, readers: Executor::threads(READERS), stuck: Arc::default(), queue, room })
     }
 
-    /// Queues a verified plaintext, unless the disk is too far behind.
-    pub(super) fn keep(&self, pages: Pages, plain: &Bytes) {
-        if let Ok(share) = self.room.clone().try_acquire_many_owned(plain.len() as u32 + QUEUE_COST) {
+    /// Queues verified plaintexts, unless the disk is too far behind.
+    pub(super) fn keep(&self, plains: impl IntoIterator<Item = (Pages, Bytes)>, route: Route) {
+        let (mut batch, mut bytes) = (Vec::new(), 0);
+        for (pages, plain) in plains {
+            let cost = plain.len() + QUEUE_COST;
+            if bytes > 0 && bytes + cost > BATCH {
+                self.enqueue(take(&mut batch), take(&mut bytes), route);
+            }
+            batch.push((pages, plain));
+            bytes += cost;
+        }
+        if bytes > 0 {
+            self.enqueue(batch, bytes, route);
+        }
+    }
+
+    fn enqueue(&self, plains: Vec<(Pages, Bytes)>, cost: usize, route: Route) {
+        if let Ok(share) = self.room.clone().try_acquire_many_owned(cost as u32) {
             // The writer lives as long as the queue.
-            let _ = self.queue.send((pages, plain.clone(), share));
+            let _ = self.queue.send(Queued { plains, route, _share: share });
         }
     }
 
@@ -81,9 +106,10 @@ impl DiskCache {
         let _ = timeout(SETTLE, self.room.acquire_many(QUEUE_BYTES)).await;
     }
 
-    /// Whether the plaintext is probably here. Its first page is the first to be overwritten.
-    pub(super) async fn has(&self, pages: Pages) -> bool {
-        let found = self.read_or(pages, 0..1, async { Ok::<_, ()>(Bytes::new()) }).await;
+    /// Whether the plaintext is probably here. Its first page is the first to be overwritten. If that page is not in
+    /// memory, the kernel begins to load all pages.
+    pub(super) async fn prefetch(&self, pages: Pages) -> bool {
+        let found = self.read_waiting(pages, 0..1, Wait::AndPrefetch, async { Ok::<_, ()>(Bytes::new()) }).await;
         found.is_ok_and(|bytes| !bytes.is_empty())
     }
 
@@ -95,13 +121,23 @@ impl DiskCache {
         range: Range<usize>,
         fetch: impl Future<Output = Result<Bytes, E>>,
     ) -> Result<Bytes, E> {
+        self.read_waiting(pages, range, Wait::Yes, fetch).await
+    }
+
+    async fn read_waiting<E>(
+        &self,
+        pages: Pages,
+        range: Range<usize>,
+        wait: Wait,
+        fetch: impl Future<Output = Result<Bytes, E>>,
+    ) -> Result<Bytes, E> {
         match read(&self.files, &pages, &range, Wait::No) {
             Ok(Some(bytes)) => Ok(bytes),
             Ok(None) => fetch.await,
             Err(_) => {
                 let (files, stuck) = (self.files.clone(), self.stuck.clone());
                 let reading = self.readers.run(move || {
-                    let found = read(&files, &pages, &range, Wait::Yes);
+                    let found = read(&files, &pages, &range, wait);
                     stuck.store(false, Ordering::Relaxed);
                     found
                 });
@@ -145,18 +181,20 @@ fn read(files: &Files, pages: &Pages, range: &Range<usize>, wait: Wait) -> io::R
     let span = Pages::span(len, &range);
     let mut sealed = vec![0; span.len()];
     files.read(&mut sealed, offset.saturating_add(span.start as u64), wait)?;
-    Ok(pages.open(len, &range, &sealed))
+    let opened = pages.open(len, &range, &sealed);
+    // The index still names plaintexts that others have replaced.
+    if opened.is_some() && wait == Wait::AndPrefetch {
+        files.prefetch(offset, Pages::sealed_len(len));
+    }
+    Ok(opened)
 }
 
 /// Writes the queue until the cache is dropped.
 fn write(files: &Files, queue: &mpsc::Receiver<Queued>) {
-    let (mut buffer, mut failing) = (Vec::new(), false);
+    let (buffers, mut failing) = (Pool::for_disk(2 * BATCH), false);
     loop {
         let done = match queue.recv_timeout(FIT_INTERVAL) {
-            Ok((pages, plain, _share)) => match pages.seal(&plain, &mut buffer) {
-                Some(sealed) => files.add(pages.label, plain.len() as u32, sealed),
-                None => Err(io::Error::other("the cipher failed")),
-            },
+            Ok(queued) => write_batch(files, &buffers, queued),
             Err(RecvTimeoutError::Timeout) => files.fit().map(drop),
             Err(RecvTimeoutError::Disconnected) => return,
         };
@@ -165,6 +203,18 @@ fn write(files: &Files, queue: &mpsc::Receiver<Queued>) {
         }
         failing = done.is_err();
     }
+}
+
+fn write_batch(files: &Files, buffers: &Pool, queued: Queued) -> io::Result<()> {
+    let len: usize = queued.plains.iter().map(|(_, plain)| Pages::sealed_len(plain.len())).sum();
+    let mut sealed = buffers.take(if queued.route == Route::Direct { len.next_multiple_of(PAGE) } else { len });
+    let (mut items, mut at) = (Vec::new(), 0);
+    for (pages, plain) in queued.plains {
+        items.push(Item { label: pages.label, len: plain.len() as u32, at });
+        at += pages.seal(&plain, &mut sealed[at..]).ok_or_else(|| io::Error::other("the cipher failed"))?.len();
+    }
+    sealed[at..].fill(0);
+    files.add(&items, &sealed, queued.route)
 }
 
 #[cfg(test)]

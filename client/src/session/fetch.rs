@@ -22,7 +22,7 @@ use self::neighbours::Neighbours;
 pub(super) use self::slots::Slot;
 use self::slots::Slots;
 use super::SessionError;
-use super::disk_cache::{DiskCache, WHOLE};
+use super::disk_cache::{DiskCache, Route, WHOLE};
 use super::holes::{ZEROS, ZerosId};
 use super::outage::{Outage, Until};
 use crate::cluster::{Cluster, Proof, ReadError, StripeBytes};
@@ -144,10 +144,11 @@ impl Fetcher {
         self.plaintexts().insert(hash, (plain, id), cost);
     }
 
-    /// Offers the disk cache a chunk that was verified against `id`.
-    pub(super) fn keep_on_disk(&self, id: &ChunkId, plain: &Bytes) {
+    /// Offers the disk cache chunks that were verified against these ids.
+    pub(super) fn keep_on_disk<'a>(&self, chunks: impl IntoIterator<Item = (&'a ChunkId, &'a Bytes)>, route: Route) {
         if let Some(disk) = self.disk.get() {
-            disk.keep(Pages::of_chunk(&self.openers.keys, id), plain);
+            let keys = &self.openers.keys;
+            disk.keep(chunks.into_iter().map(|(id, plain)| (Pages::of_chunk(keys, id), plain.clone())), route);
         }
     }
 
@@ -179,7 +180,9 @@ impl Fetcher {
         });
         let Some(disk) = self.disk.get() else { return fetch };
         let pages = Pages::of_object(&self.openers.keys, &pointer.hash);
-        Box::pin(disk.read_or(pages.clone(), WHOLE, async { fetch.await.inspect(|plain| disk.keep(pages, plain)) }))
+        Box::pin(disk.read_or(pages.clone(), WHOLE, async {
+            fetch.await.inspect(|plain| disk.keep([(pages, plain.clone())], Route::Buffered))
+        }))
     }
 
     /// Reads from the cluster, retrying after an outage. Fails at once for a stripe that has just failed.
@@ -244,10 +247,10 @@ impl Fetcher {
         (*id == Some(chunk.id)).then(|| plain.clone())
     }
 
-    /// Whether [`Fetcher::part`] will probably not need the cluster.
+    /// Whether [`Fetcher::part`] will probably not need the cluster. The disk then gets ready for it.
     pub(super) async fn is_at_hand(&self, chunk: &ChunkRef) -> bool {
         match (self.in_memory(chunk), self.disk.get()) {
-            (None, Some(disk)) => disk.has(Pages::of_chunk(&self.openers.keys, &chunk.id)).await,
+            (None, Some(disk)) => disk.prefetch(Pages::of_chunk(&self.openers.keys, &chunk.id)).await,
             (found, _) => found.is_some(),
         }
     }
@@ -267,7 +270,7 @@ impl Fetcher {
         }
         let plain = self.obtain(chunk).await?;
         self.keep_as(chunk.pointer.hash, plain.clone(), Some(chunk.id));
-        self.keep_on_disk(&chunk.id, &plain);
+        self.keep_on_disk([(&chunk.id, &plain)], Route::Buffered);
         Ok(slot.insert(plain).clone())
     }
 

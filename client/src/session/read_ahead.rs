@@ -1,7 +1,7 @@
 //! Reads a file for a program that does not say what it will need next.
 //!
-//! Reads that follow each other form a *run*. A long run gets a *scout*, which fetches ahead of it. Other reads fetch
-//! only their own chunks. A read never waits for the scouts' memory.
+//! Reads that follow each other form a *run*. After its first reads it gets a *scout*, which fetches ahead of it. Other
+//! reads fetch only their own chunks. A read never waits for the scouts' memory.
 
 mod run;
 mod scout;

@@ -43,17 +43,20 @@ impl Pages {
         Self { key, label: u64::from_le_bytes(label) }
     }
 
-    /// The sealed bytes that hold `range` of a plaintext of `len` bytes.
-    pub(crate) fn span(len: usize, range: &Range<usize>) -> Range<usize> {
-        let sealed_len = len + len.div_ceil(PAGE) * TAG_LEN;
-        range.start / PAGE * SEALED_PAGE..sealed_len.min(range.end.div_ceil(PAGE) * SEALED_PAGE)
+    /// Bytes in all pages of a plaintext of `len` bytes.
+    pub(crate) fn sealed_len(len: usize) -> usize {
+        len + len.div_ceil(PAGE) * TAG_LEN
     }
 
-    /// Seals `plain` into `buffer`. It must have the key's hash: other bytes would use the same nonces again.
-    pub(crate) fn seal<'b>(&self, plain: &[u8], buffer: &'b mut Vec<u8>) -> Option<&'b [u8]> {
-        let span = Self::span(plain.len(), &(0..plain.len()));
-        buffer.resize(buffer.len().max(span.end), 0);
-        let (sealed, cipher) = (&mut buffer[span], Cipher::new(&self.key).ok()?);
+    /// The sealed bytes that hold `range` of a plaintext of `len` bytes.
+    pub(crate) fn span(len: usize, range: &Range<usize>) -> Range<usize> {
+        range.start / PAGE * SEALED_PAGE..Self::sealed_len(len).min(range.end.div_ceil(PAGE) * SEALED_PAGE)
+    }
+
+    /// Seals `plain` into the start of `buffer`, if it fits. It must have the key's hash: other bytes would use the
+    /// same nonces again.
+    pub(crate) fn seal<'b>(&self, plain: &[u8], buffer: &'b mut [u8]) -> Option<&'b [u8]> {
+        let (sealed, cipher) = (buffer.get_mut(..Self::sealed_len(plain.len()))?, Cipher::new(&self.key).ok()?);
         for (number, (page, place)) in plain.chunks(PAGE).zip(sealed.chunks_mut(SEALED_PAGE)).enumerate() {
             let (last, most) = page.split_last()?;
             cipher.encrypt_into(nonce(plain.len(), number), most, *last, place).ok()?;
@@ -91,7 +94,7 @@ mod tests {
     #[test]
     fn a_page_opens_alone_and_only_in_its_place() {
         let keys = VaultSecret::from_bytes([7; 32]).keys();
-        let (pages, len, mut buffer) = (Pages::of_chunk(&keys, &ChunkId([1; 32])), 2 * PAGE + 1, Vec::new());
+        let (pages, len, mut buffer) = (Pages::of_chunk(&keys, &ChunkId([1; 32])), 2 * PAGE + 1, [0; 3 * PAGE]);
         let plain: Vec<u8> = (0..len).map(|at| (at % 251) as u8).collect();
         let sealed = pages.seal(&plain, &mut buffer).unwrap();
         assert_eq!(sealed.len(), 2 * 4112 + 17);

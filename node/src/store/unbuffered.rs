@@ -11,7 +11,7 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 
 use bytes::Bytes;
-use potluck_proto::buffers::{PAGE, Pool};
+use potluck_proto::buffers::{DIRECT, PAGE, Pool};
 use rustix::fs::{FallocateFlags, OFlags, fallocate};
 
 /// Alignment of addresses, offsets and lengths, in bytes. No disk has larger blocks.
@@ -22,12 +22,6 @@ const PIECE: usize = 1 << 20;
 
 /// Bytes of buffers kept for reuse.
 const KEPT: usize = 24 << 20;
-
-/// The flag that opens a file for direct I/O. macOS has none.
-#[cfg(target_os = "linux")]
-const DIRECT: OFlags = OFlags::DIRECT;
-#[cfg(not(target_os = "linux"))]
-const DIRECT: OFlags = OFlags::empty();
 
 /// How files below one folder are written and read.
 pub(in crate::store) struct Disk {

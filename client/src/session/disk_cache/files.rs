@@ -5,9 +5,10 @@
 
 use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 
+use potluck_proto::buffers::{DIRECT, PAGE};
 use potluck_proto::durable;
 
 /// Tells backup programs to skip the folder.
@@ -34,13 +35,35 @@ const SPARED: (u64, u64) = (128 << 20, 4 << 30);
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Wait {
     Yes,
+    /// It waits, and the rest of its plaintext is loaded too.
+    AndPrefetch,
     /// The read fails unless the kernel has the bytes in memory.
     No,
+}
+
+/// How written bytes reach the disk.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::session) enum Route {
+    /// Through the kernel's cache, where the next read finds them.
+    Buffered,
+    /// Past that cache, if the file system can. It saves a copy, and leaves the memory to other programs.
+    Direct,
+}
+
+/// A plaintext among the bytes of one write.
+pub(super) struct Item {
+    pub(super) label: u64,
+    /// Bytes of plaintext.
+    pub(super) len: u32,
+    /// Where its pages start.
+    pub(super) at: usize,
 }
 
 pub(super) struct Files {
     index: File,
     data: File,
+    /// `data` again, opened for direct I/O.
+    direct: Option<File>,
     buckets: u64,
     /// Most bytes in `data`.
     limit: u64,
@@ -63,7 +86,13 @@ impl Files {
             index.set_len(0)?;
             index.set_len((buckets + 1) * BUCKET as u64)?;
         }
-        let files = Self { index, data, buckets, limit: bytes.saturating_sub((buckets + 1) * BUCKET as u64) };
+        let files = Self {
+            index,
+            data,
+            direct: open_direct(&folder.join("data")),
+            buckets,
+            limit: bytes.saturating_sub((buckets + 1) * BUCKET as u64),
+        };
         files.fit()?;
         Ok(files)
     }
@@ -85,22 +114,42 @@ impl Files {
         read(&self.data, into, offset, wait)
     }
 
-    /// Writes the pages of a plaintext of `len` bytes over the oldest ones, if they fit at all.
-    pub(super) fn add(&self, label: u64, len: u32, sealed: &[u8]) -> io::Result<()> {
+    /// Asks the kernel to load these bytes of `data`. It need not.
+    pub(super) fn prefetch(&self, offset: u64, len: usize) {
+        #[cfg(target_os = "linux")]
+        let _ = rustix::fs::fadvise(&self.data, offset, (len as u64).try_into().ok(), rustix::fs::Advice::WillNeed);
+        #[cfg(not(target_os = "linux"))]
+        let _ = (offset, len);
+    }
+
+    /// Writes the pages of `items` over the oldest ones, if they fit at all. For [`Route::Direct`], the address and the
+    /// length of `sealed` must be multiples of [`PAGE`].
+    pub(super) fn add(&self, items: &[Item], sealed: &[u8], route: Route) -> io::Result<()> {
         self.index.lock()?;
-        let added = self.add_locked(label, len, sealed);
+        let added = self.add_locked(items, sealed, route);
         self.index.unlock().and(added)
     }
 
-    fn add_locked(&self, label: u64, len: u32, sealed: &[u8]) -> io::Result<()> {
+    fn add_locked(&self, items: &[Item], sealed: &[u8], route: Route) -> io::Result<()> {
         let (filled, room) = self.fit()?;
         let Some(last) = room.checked_sub(sealed.len() as u64) else { return Ok(()) };
+        let direct = self.direct.as_ref().filter(|_| route == Route::Direct);
         let mut next = [0; 8];
         self.index.read_exact_at(&mut next, 0)?;
-        let offset = Some(u64::from_le_bytes(next).min(filled)).filter(|next| *next <= last).unwrap_or(0);
-        self.data.write_all_at(sealed, offset)?;
+        let next = u64::from_le_bytes(next).min(filled).next_multiple_of(direct.map_or(1, |_| PAGE as u64));
+        let offset = if next <= last { next } else { 0 };
+        match direct.map(|file| file.write_all_at(sealed, offset)) {
+            Some(Err(error)) if error.kind() != io::ErrorKind::InvalidInput => return Err(error),
+            Some(Ok(())) => {}
+            // Some disks demand a larger alignment.
+            Some(Err(_)) | None => self.data.write_all_at(sealed, offset)?,
+        }
         self.index.write_all_at(&(offset + sealed.len() as u64).to_le_bytes(), 0)?;
+        items.iter().try_for_each(|item| self.enter(item.label, item.len, offset + item.at as u64))
+    }
 
+    /// Makes this the first slot of its bucket.
+    fn enter(&self, label: u64, len: u32, offset: u64) -> io::Result<()> {
         let ((at, mark), mut bucket) = (self.bucket_of(label), [0; BUCKET]);
         self.index.read_exact_at(&mut bucket, at)?;
         let same = bucket.chunks(SLOT).position(|slot| slot.starts_with(&mark));
@@ -120,6 +169,12 @@ impl Files {
     }
 }
 
+/// `None` where there is no direct I/O.
+fn open_direct(path: &Path) -> Option<File> {
+    let flags = DIRECT.bits() as i32;
+    File::options().write(true).custom_flags(flags).open(path).ok().filter(|_| flags != 0)
+}
+
 /// The size of a file's disk and its free bytes.
 fn space(file: &File) -> io::Result<(u64, u64)> {
     let disk = rustix::fs::fstatvfs(file)?;
@@ -132,7 +187,7 @@ pub(super) fn room_on_disk(filled: u64, size: u64, free: u64) -> u64 {
 }
 
 fn read(file: &File, into: &mut [u8], offset: u64, wait: Wait) -> io::Result<()> {
-    if wait == Wait::Yes {
+    if wait != Wait::No {
         return file.read_exact_at(into, offset);
     }
     #[cfg(target_os = "linux")]

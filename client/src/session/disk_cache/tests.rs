@@ -20,7 +20,11 @@ fn plain(number: u8) -> Bytes {
 }
 
 async fn fill(cache: &DiskCache, numbers: Range<u8>) {
-    numbers.for_each(|number| cache.keep(pages(number), &plain(number)));
+    numbers.for_each(|number| cache.keep([(pages(number), plain(number))], Route::Buffered));
+    until_written(cache).await;
+}
+
+async fn until_written(cache: &DiskCache) {
     drop(timeout(Duration::from_secs(60), cache.room.acquire_many(QUEUE_BYTES)).await.unwrap());
 }
 
@@ -63,6 +67,28 @@ async fn two_caches_write_one_folder_at_once() {
 }
 
 #[tokio::test]
+async fn direct_and_buffered_writes_replace_each_other() {
+    let folder = tempfile::tempdir().unwrap();
+    let cache = DiskCache::open(folder.path(), MIB).unwrap();
+    for first in (0..40).step_by(4) {
+        cache.keep((first..first + 3).map(|number| (pages(number), plain(number))), Route::Direct);
+        fill(&cache, first + 3..first + 4).await;
+        // Reading brings pages into the kernel's cache, where a later write must not leave them.
+        assert!(held(&cache).await.ends_with(&Vec::from_iter(first.saturating_sub(4)..first + 4)), "{first}");
+        assert!(fs::metadata(folder.path().join("data")).unwrap().len() <= MIB);
+    }
+}
+
+#[tokio::test]
+async fn more_than_a_batch_leaves_its_end_in_a_small_cache() {
+    let folder = tempfile::tempdir().unwrap();
+    let cache = DiskCache::open(folder.path(), 16 * MIB).unwrap();
+    cache.keep((0..200).rev().map(|number| (pages(number), plain(number))), Route::Direct);
+    until_written(&cache).await;
+    assert_eq!(held(&cache).await.len(), 40);
+}
+
+#[tokio::test]
 async fn damage_is_a_miss_until_the_next_write() {
     let damages: [fn(&mut Vec<u8>); 4] = [
         |bytes| bytes.fill(0xff),
@@ -91,8 +117,8 @@ async fn a_writer_that_hangs_holds_up_no_read() {
     let other = File::open(folder.path().join("index")).unwrap();
     other.lock().unwrap();
     let (key, bytes) = (pages(1), plain(1));
-    (0..QUEUE_BYTES as usize / bytes.len()).for_each(|_| cache.keep(key.clone(), &bytes));
-    cache.keep(pages(2), &plain(2));
+    (0..QUEUE_BYTES as usize / bytes.len()).for_each(|_| cache.keep([(key.clone(), bytes.clone())], Route::Buffered));
+    cache.keep([(pages(2), plain(2))], Route::Buffered);
     assert_eq!(held(&cache).await, [0]);
     other.unlock().unwrap();
     fill(&cache, 0..0).await;

@@ -14,6 +14,9 @@ const GLANCE: u64 = 256 << 10;
 /// Most bytes fetched ahead of a run. They fill 1 Gbit/s at a round trip of 260 ms.
 const WINDOW_LIMIT: u64 = 32 << 20;
 
+/// A run of this many bytes is long.
+const LONG: u64 = 16 << 20;
+
 /// Reads that follow each other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Run {
@@ -38,8 +41,16 @@ impl Run {
 
     /// Bytes to fetch beyond the end: twice the run's length. Skipped and repeated bytes do not count.
     pub(super) fn window(self) -> u64 {
-        let len = self.read.min(self.end - self.start);
-        if len <= GLANCE { 0 } else { len.saturating_mul(2).min(WINDOW_LIMIT) }
+        if self.len() <= GLANCE { 0 } else { self.len().saturating_mul(2).min(WINDOW_LIMIT) }
+    }
+
+    /// Whether the run is so long that its bytes will hardly be read again soon.
+    pub(super) fn is_long(self) -> bool {
+        self.len() >= LONG
+    }
+
+    fn len(self) -> u64 {
+        self.read.min(self.end - self.start)
     }
 }
 
@@ -61,5 +72,10 @@ mod tests {
         assert_eq!(window(128 << 10, [5; 100]), Some(0));
         assert_eq!(window(128 << 10, (0..10).rev()), Some(0));
         assert_eq!(window(4096, [0, 1, 100]), None);
+    }
+
+    #[test]
+    fn a_run_is_long_by_its_length_and_not_by_its_place() {
+        assert_eq!([LONG - 1, LONG].map(|len| Run::new(&(LONG..LONG + len)).is_long()), [false, true]);
     }
 }

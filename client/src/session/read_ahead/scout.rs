@@ -12,6 +12,7 @@ use tokio::sync::{OwnedMutexGuard, OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::JoinSet;
 
 use super::run::{Run, SLACK};
+use crate::session::disk_cache::Route;
 use crate::session::fetch::Slot;
 use crate::session::file::{FileReader, GROUP_LIMIT};
 use crate::vault::pointer::Pointer;
@@ -97,7 +98,7 @@ impl Scout {
         while self.next < self.file.size().min(run.end.saturating_add(window)) {
             let mut group = Vec::new();
             let goes_on = self.claim(&mut group, window).await.is_some();
-            self.fetch(group);
+            self.fetch(group, if run.is_long() { Route::Direct } else { Route::Buffered });
             if !goes_on {
                 return;
             }
@@ -135,15 +136,15 @@ impl Scout {
         Some(())
     }
 
-    fn fetch(&mut self, group: Vec<Claim>) {
+    fn fetch(&mut self, group: Vec<Claim>, route: Route) {
         let (Some(first), Some(last)) = (group.first(), group.last()) else { return };
         let (stripe, range) = (first.pointer.stripe, first.pointer.range().start..last.pointer.range().end);
         let inner = self.file.inner().clone();
         self.fetches.spawn(async move {
             let wanted = group.iter().map(|claim| (claim.id, claim.pointer)).collect();
             let opened = inner.fetcher.chunks(stripe, range, wanted).await.unwrap_or_default();
+            inner.fetcher.keep_on_disk(group.iter().map(|claim| &claim.id).zip(&opened), route);
             for (mut claim, plain) in group.into_iter().zip(opened) {
-                inner.fetcher.keep_on_disk(&claim.id, &plain);
                 *claim.slot = Some(plain);
             }
         });

@@ -114,6 +114,22 @@ async fn the_next_session_reads_from_the_disk_and_fetches_only_damage() {
 }
 
 #[tokio::test]
+async fn what_a_long_run_has_fetched_is_on_the_disk_too() {
+    let (bytes, folder) = (noise(4, 24 * MIB), tempfile::tempdir().unwrap());
+    let mut setup = Setup::holding([("file".into(), bytes.clone())]).await;
+    for fault in [Fault::None, Fault::NotFound] {
+        setup.set([fault; 3]);
+        setup.device.inner.fetcher.cache_on_disk(folder.path(), 64 << 20).unwrap();
+        let file = ReadAhead::new(setup.file().await);
+        for (number, expected) in bytes.chunks(16 * MIB).enumerate() {
+            assert!(file.read_at((number * 16 * MIB) as u64, 16 * MIB).await.unwrap() == expected);
+        }
+        drop(file);
+        setup.restart().await;
+    }
+}
+
+#[tokio::test]
 async fn a_walk_fetches_neighbouring_nodes_together() {
     let bytes = noise(4, 3 * MIB);
     let files = bytes.chunks(256).enumerate().map(|(number, bytes)| (format!("{number:05}"), bytes.to_vec()));
