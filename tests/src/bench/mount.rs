@@ -1,11 +1,15 @@
 //! The mount of a vault on 8 node processes, beside `rclone mount`, a pass-through FUSE (bindfs) and the bare disk.
 //!
 //! Each case gets a new mount, so the kernel has none of its pages. A *cold* mount has an empty cache folder, and its
-//! source is not in memory. A *warm* one has read the file before. A rival that is not installed gives no floor.
+//! source is not in memory. A *warm* one finds the file in its cache folder, and that folder in memory. A rival that is
+//! not installed gives no floor.
+//!
+//! Unless a case names a size, files are read as by `cat`: 1 MiB at once in a vault, and 128 KiB in the rivals.
 
 mod mounts;
 mod work;
 
+use std::cell::Cell;
 use std::fs;
 use std::path::Path;
 use std::time::Instant;
@@ -13,12 +17,16 @@ use std::time::Instant;
 use anyhow::{Result, ensure};
 
 use self::mounts::{Cache, Mount, Rclone, Vault};
-use super::load::{PATIENCE, bounded, get, hash, make, make_folders, make_small, plain, put, rate};
+use self::work::Reads;
+use super::load::{PATIENCE, bounded, forget_cached, get, hash, make, make_folders, make_small, plain, put, rate};
 use super::store::median;
 use super::{Effort, Figure, Goal, putget};
 
 /// How often a read or a write is measured; the median counts.
 const ROUNDS: usize = 3;
+
+/// How often a get is measured in turns with its floor, and with a cold read.
+const PAIRS: usize = 7;
 
 /// One random read is made for this many bytes of file. More cold reads would mostly find their chunk cached.
 const COLD_SPACING: u64 = 1 << 20;
@@ -31,7 +39,7 @@ pub(super) fn run(effort: Effort) -> Result<Vec<Figure>> {
     let local = vault.path("local");
     fs::create_dir(&local)?;
     let rclone = Rclone::serve(&local)?;
-    let mut figures = reads(&vault, rclone.as_ref(), &local, size)?;
+    let mut figures = reads(&vault, rclone.as_ref(), &local, size, if effort == Effort::Quick { 1 } else { PAIRS })?;
     figures.push(write(&vault, size)?);
     figures.extend(untar(&vault, rclone.as_ref(), 10_000 / fewer)?);
     drop((rclone, vault));
@@ -48,60 +56,81 @@ fn typical(measure: impl Fn() -> Result<f64>) -> Result<f64> {
     Ok(median((0..ROUNDS).map(|_| measure()).collect::<Result<_>>()?))
 }
 
-fn reads(vault: &Vault, rclone: Option<&Rclone>, local: &Path, size: u64) -> Result<Vec<Figure>> {
+/// Measures a value and its floor in turns, because a machine's speed drifts. Returns the pair with the median ratio.
+fn paired(rounds: usize, measure: impl Fn(usize) -> Result<(f64, f64)>) -> Result<(f64, f64)> {
+    let mut pairs = (0..rounds).map(measure).collect::<Result<Vec<_>>>()?;
+    pairs.sort_by(|one, other| (one.0 / one.1).total_cmp(&(other.0 / other.1)));
+    Ok(pairs[rounds / 2])
+}
+
+fn without_goal(case: &str, speed: f64, floor: Option<f64>) -> Figure {
+    Figure { floor, ..plain(case, speed, "MB/s") }
+}
+
+fn reads(vault: &Vault, rclone: Option<&Rclone>, local: &Path, size: u64, pairs: usize) -> Result<Vec<Figure>> {
     let (file, client) = (local.join("file"), &vault.client);
     let expected = make(&file, size)?;
     put(client, &file, "file")?;
-    let cat = typical(|| Ok(rate(size, client.start_discarding(["cat", "file"])?.wait(PATIENCE)?.ok()?.time)))?;
+    let discard = || anyhow::Ok(rate(size, client.start_discarding(["cat", "file"])?.wait(PATIENCE)?.ok()?.time));
+    let (discarded, floor) = paired(pairs, |_| Ok((discard()?, putget::get_floor(size)?)))?;
     let got = typical(|| Ok(rate(size, get(client, "file", &vault.path("got"), expected)?.time)))?;
 
-    let stream = |folder: &Path| {
-        let time = work::read(&folder.join("file"))?;
+    let stream_in = |folder: &Path, reads| {
+        let time = work::read(&folder.join("file"), reads)?;
         ensure!(hash(&folder.join("file"))? == expected, "what was read is not what was put");
         Ok(rate(size, time))
     };
+    let stream = |folder: &Path| stream_in(folder, Reads::Preferred);
+    let ours = |cache, reads| vault.mount(cache)?.run(|folder| stream_in(folder, reads));
+    // A mount that caches less is faster.
+    let least_cached = Cell::new(size);
+    let cold_and_get = |reads| {
+        let time = vault.mount(Cache::Cold)?.run(|folder| work::read(&folder.join("file"), reads))?;
+        least_cached.set(least_cached.get().min(vault.cache()?.join("data").metadata()?.len()));
+        vault.mount(Cache::Warm)?.run(stream)?;
+        Ok((rate(size, time), discard()?))
+    };
+    let (cold, cold_get) = paired(pairs, |_| cold_and_get(Reads::Preferred))?;
+    let (short, short_get) = paired(pairs, |_| cold_and_get(Reads::Short))?;
+    let on_disk = typical(|| ours(Cache::OnDisk, Reads::Preferred))?;
+    let warm_short = typical(|| ours(Cache::Warm, Reads::Short))?;
+
+    let bare = typical(|| stream(local))?;
+    let passing = || Mount::passing(local)?.run(stream);
+    let passed = mounts::is_installed("bindfs").then(|| typical(passing)).transpose()?;
+    let passed_from_disk = passed.map(|_| typical(|| forget_cached(local).and_then(|()| passing()))).transpose()?;
+
     let scatter = |folder: &Path, spacing| work::read_at_random(&folder.join("file"), &file, size / spacing);
     let cases = |mount: &dyn Fn(Cache) -> Result<Mount>| {
         anyhow::Ok([
-            typical(|| mount(Cache::Cold)?.run(stream))?,
             typical(|| mount(Cache::Warm)?.run(stream))?,
             typical(|| mount(Cache::Warm)?.run(|folder| scatter(folder, WARM_SPACING)))?,
             typical(|| mount(Cache::Cold)?.run(|folder| scatter(folder, COLD_SPACING)))?,
         ])
     };
-    let bare = typical(|| stream(local))?;
-    let passed = mounts::is_installed("bindfs").then(|| typical(|| Mount::passing(local)?.run(stream))).transpose()?;
-    // The work that any cold read has: a get, FUSE's copies, and a copy into a cache.
-    let least = |folder: &Path| {
-        let (began, copy) = (Instant::now(), vault.path("copy"));
-        let getting = client.start_discarding(["cat", "file"])?;
-        work::tool("cp", [&folder.join("file"), &copy])?;
-        getting.wait(PATIENCE)?.ok()?;
-        let speed = rate(size, began.elapsed());
-        Ok(fs::remove_file(copy).map(|()| speed)?)
-    };
-    let least = passed.map(|_| typical(|| Mount::passing(local)?.run(least))).transpose()?;
-    let [cold, warm, random_warm, random_cold] = cases(&|cache| vault.mount(cache))?;
+    let [warm, random_warm, random_cold] = cases(&|cache| vault.mount(cache))?;
+    let its_cold = rclone.map(|rclone| typical(|| rclone.mount(Cache::Cold)?.run(stream))).transpose()?;
     let rival = rclone.map(|rclone| cases(&|cache| rclone.mount(cache))).transpose()?;
-    let [its_cold, its_warm, its_random_warm, its_random_cold] = rival.map_or([None; 4], |rival| rival.map(Some));
+    let [its_warm, its_random_warm, its_random_cold] = rival.map_or([None; 3], |rival| rival.map(Some));
     Ok(vec![
-        beside("get, output discarded, beside its floor", cat, "MB/s", Some(putget::get_floor(size)?), 0.6),
-        beside("sequential read, cold, beside that get", cold, "MB/s", Some(cat), 0.8),
-        Figure { floor: Some(got), ..plain("the same, beside a get into a file", cold, "MB/s") },
-        Figure { floor: least, ..plain("the same, beside a get with a copy out of bindfs", cold, "MB/s") },
-        Figure { floor: its_cold, ..plain("the same, beside rclone", cold, "MB/s") },
-        beside("sequential read, warm, beside bindfs", warm, "MB/s", passed, 0.5),
-        Figure { floor: its_warm, ..plain("the same, beside rclone", warm, "MB/s") },
-        Figure { floor: Some(bare), ..plain("the same, beside no FUSE", warm, "MB/s") },
+        beside("get, output discarded, beside its floor", discarded, "MB/s", Some(floor), 0.6),
+        beside("read as by cat, cold, beside such a get", cold, "MB/s", Some(cold_get), 0.8),
+        without_goal("the same, beside a get into a file", cold, Some(got)),
+        without_goal("the same, beside rclone", cold, its_cold),
+        without_goal("cold, in reads of 128 KiB, beside a get", short, Some(short_get)),
+        plain("least share that a cold read has cached", least_cached.get() as f64 / size as f64, ""),
+        beside("read as by cat, warm, beside bindfs", warm, "MB/s", passed, 0.5),
+        without_goal("the same, beside rclone", warm, its_warm),
+        without_goal("the same, beside no FUSE", warm, Some(bare)),
+        without_goal("warm, in reads of 128 KiB, beside bindfs", warm_short, passed),
+        without_goal("warm, but not in memory, beside bindfs", on_disk, passed_from_disk),
         beside("random reads of 4 KiB, warm, beside rclone", random_warm, "/s", its_random_warm, 2.0),
         beside("random reads of 4 KiB, cold, beside rclone", random_cold, "/s", its_random_cold, 1.0),
     ])
 }
 
 fn write(vault: &Vault, size: u64) -> Result<Figure> {
-    let mut rounds = (0..ROUNDS).map(|round| write_once(vault, size, round)).collect::<Result<Vec<_>>>()?;
-    rounds.sort_by(|one, other| (one.0 / one.1).total_cmp(&(other.0 / other.1)));
-    let (written, put) = rounds[ROUNDS / 2];
+    let (written, put) = paired(ROUNDS, |round| write_once(vault, size, round))?;
     Ok(beside("write and unmount, beside put", written, "MB/s", Some(put), 0.7))
 }
 

@@ -58,7 +58,7 @@ pub(super) fn run(effort: Effort) -> Result<Vec<Figure>> {
     let degraded = cat(&client)?;
     drop(cluster);
 
-    let floors = Floors::measure(size)?;
+    let floors = Floors::measure(size, ROUNDS)?;
     let speed = |case: &str, time: Duration, floor: f64, goal: Option<f64>| Figure {
         case: case.into(),
         value: rate(size, time),
@@ -89,9 +89,9 @@ pub(super) fn run(effort: Effort) -> Result<Vec<Figure>> {
     Ok(figures)
 }
 
-/// The floor of a get of `size` bytes, in MB/s.
+/// The floor of a get of `size` bytes, in MB/s. It is measured once.
 pub(super) fn get_floor(size: u64) -> Result<f64> {
-    Ok(Floors::measure(size)?.get())
+    Ok(Floors::measure(size, 1)?.get())
 }
 
 /// Tracks the resource use of commands and nodes.
@@ -134,14 +134,14 @@ impl Floors {
         self.quic_get.min(self.disk_get)
     }
 
-    fn measure(size: u64) -> Result<Self> {
+    fn measure(size: u64, rounds: usize) -> Result<Self> {
         let scheme = scheme()?;
         let stripes = size.div_ceil(DATA_LIMIT as u64) as usize;
         let shard = shard_len(DATA_LIMIT, scheme.k());
         let (written, read) = (stripes * scheme.n() * shard, stripes * scheme.k() * shard);
         let mut times: [Vec<f64>; 4] = Default::default();
         let mut cpu = Vec::new();
-        for _ in 0..ROUNDS {
+        for _ in 0..rounds {
             let folder = tempfile::Builder::new().prefix("potluck-floor-").tempdir()?;
             let raw = folder.path().join("raw");
             let Moved { time, cpu: used } = quic::measure(Direction::Put, written as u64)?;

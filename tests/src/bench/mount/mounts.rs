@@ -23,6 +23,8 @@ const POLL: Duration = Duration::from_millis(20);
 pub(super) enum Cache {
     Cold,
     Warm,
+    /// It finds the folder, but none of it in memory.
+    OnDisk,
 }
 
 impl Cache {
@@ -31,6 +33,9 @@ impl Cache {
             fs::remove_dir_all(folder)?;
         }
         ensure!(self == Self::Cold || folder.exists(), "the last mount left no cache");
+        if self == Self::OnDisk {
+            forget_cached(folder)?;
+        }
         // Earlier cases must not be written back during this one.
         tool("sync", ["-f".as_ref(), &folder.with_file_name("")]).map(drop)
     }
@@ -124,10 +129,14 @@ impl Vault {
         self.client.start(words.iter().map(Path::new).chain([path]))?.wait(PATIENCE)?.ok().map(drop)
     }
 
+    /// The folder of the read cache.
+    pub(super) fn cache(&self) -> Result<PathBuf> {
+        Ok(potluck::session::Home::at(self.client.home().into()).only_or_default(None)?.path().join("cache"))
+    }
+
     /// Nodes read past the page cache, so they are always cold.
     pub(super) fn mount(&self, cache: Cache) -> Result<Mount> {
-        let folder = potluck::session::Home::at(self.client.home().into()).only_or_default(None)?;
-        cache.prepare(&folder.path().join("cache"))?;
+        cache.prepare(&self.cache()?)?;
         Mount::start(self.client.command(["mount"]), self.path("mounted"))
     }
 }

@@ -2,7 +2,7 @@
 
 use std::fs::File;
 use std::io::Read;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -15,8 +15,8 @@ use rustix::fs::{Advice, fadvise};
 use crate::bench::load::PATIENCE;
 use crate::process::{Done, Running};
 
-/// Bytes in a sequential read, as `cat` makes them.
-const REQUEST: usize = 128 << 10;
+/// Bytes in a short sequential read. `cat` and `cp` make none shorter.
+const SHORT: u64 = 128 << 10;
 
 /// Bytes in a random read.
 const PAGE: usize = 4096;
@@ -31,10 +31,24 @@ pub(super) fn tool<const N: usize>(program: &str, words: [&Path; N]) -> Result<D
     Running::capture(command)?.wait(PATIENCE)?.ok()
 }
 
+/// How much a sequential reader asks for at once.
+#[derive(Clone, Copy)]
+pub(super) enum Reads {
+    /// The size that the file system prefers, as `cat` and `cp` do.
+    Preferred,
+    /// Always 128 KiB.
+    Short,
+}
+
 /// Reads a file from start to end.
-pub(super) fn read(path: &Path) -> Result<Duration> {
+pub(super) fn read(path: &Path, reads: Reads) -> Result<Duration> {
     let began = Instant::now();
-    let (mut file, mut buffer) = (File::open(path)?, vec![0; REQUEST]);
+    let mut file = File::open(path)?;
+    let len = match reads {
+        Reads::Preferred => file.metadata()?.blksize().max(SHORT),
+        Reads::Short => SHORT,
+    };
+    let mut buffer = vec![0; len as usize];
     while file.read(&mut buffer)? > 0 {}
     Ok(began.elapsed())
 }
