@@ -38,7 +38,7 @@ case_git_clones_commits_and_checks() {
     git -C m/clone mv cases moved
     git -C m/clone commit -qam second
     remounted m
-    same "$(git -C m/clone status --porcelain)" ""
+    silent git -C m/clone status --porcelain
     git -C m/clone gc -q
     git -C m/clone checkout -q HEAD~
     remounted m

@@ -212,7 +212,8 @@ case_what_is_wrong_is_said_before_anything_changes() {
     ends 4 bob "$(as ann potluck device add nas --short -q)" --yes --sheet bob.txt
     says 'vault join'
     ends 3 as bob potluck leave --yes --data "$here/nothing"
-    [ ! -e bob/keys ] && [ ! -e bob.txt ]
+    [ ! -e bob/keys ]
+    [ ! -e bob.txt ]
     enters bob 4812 join "$token"
     ends 1 enters eve 4813 join "$token"
     says 'already used'
@@ -413,14 +414,15 @@ case_leaving_hands_the_data_over_first() {
     eventually counts bob 3
     ends 2 as bob potluck leave
     ends 0 as bob potluck leave --yes
-    [ ! -e "$(data bob)" ] && [ ! -e bob/keys/default/nightly ]
+    [ ! -e "$(data bob)" ]
+    [ ! -e bob/keys/default/nightly ]
     same "$(as bob potluck dump latest "$here/bob/Photos/cat.jpg")" "bob's cat"
     ends 0 as ann potluck leave --yes --force --end-vault
     says 'potluck node lost [0-9a-f]'
     [ -e "$(data ann)/cluster.key" ]
     ends 1 potluck node status --data "$(data ann)"
     as ann potluck join --yes --no-backup
-    same "$(as ann potluck snapshots --json)" ""
+    silent as ann potluck snapshots --json
 }
 
 # Stand-ins for systemd, over private copies of the system's folders. `tests/packages` tries the real one.
@@ -460,7 +462,7 @@ case_the_node_becomes_a_service_and_the_night_a_timer() {
     ends 0 as ann potluck found --yes --sheet ann.txt --listen "$loopback:4811" --http off --folder Photos --time 4:30
     says 'starts with the machine'
     says 'every night at 04:30'
-    same "$(find /var/lib/potluck ! -uid 4701)" ""
+    silent find /var/lib/potluck ! -uid 4701
     grep -x 'systemctl enable potluck-node.service' calls
     grep -x 'systemctl --user enable potluck-nightly.timer' calls
     units=ann/.config/systemd/user
@@ -476,6 +478,6 @@ case_the_node_becomes_a_service_and_the_night_a_timer() {
     says 'is newer'
     grep -q 10.0.0 /usr/local/bin/potluck
     as ann potluck leave --yes --force
-    same "$(find $units /etc/systemd/system /etc/sysctl.d -name '*potluck*')" ""
+    silent find $units /etc/systemd/system /etc/sysctl.d -name '*potluck*'
     [ -e /var/lib/potluck/cluster.key ]
 }

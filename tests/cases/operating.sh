@@ -13,9 +13,11 @@ sudo() {
     if [ "$1" != -u ]; then
         "${@/#potluck:potluck/$owner}"
     elif [ "$(id -u)" = 0 ]; then
-        same "$2" potluck && as_user "${@:3}"
+        same "$2" potluck || return
+        as_user "${@:3}"
     else
-        same "$2" potluck && "${@:3}"
+        same "$2" potluck || return
+        "${@:3}"
     fi
 }
 
@@ -238,7 +240,7 @@ case_moving_a_node_and_the_fire_drill() {
     all_up 2 3 4
     is_safe 2
     on 1 3
-    same "$(ls -A "$(data 1)")" ""
+    silent ls -A "$(data 1)"
     same "$(id_of 4)" "$id"
     holds 4 "$shards"
     node 4 invite

@@ -114,9 +114,10 @@ case_trace_of_machines_that_sleep() {
 case_trace_from_a_spreadsheet() {
     printf '%s,0,90000\n' ann bob eve ann >plain.csv
     notepad <plain.csv >marked.csv
-    { echo 'Node;Begin;End' && tr , ';' <plain.csv && echo ';;'; } >german.csv
+    { echo 'Node;Begin;End'; tr , ';' <plain.csv; echo ';;'; } >german.csv
+    plain=$(simulate --json --trace plain.csv)
     for file in marked german; do
-        same "$(simulate --json --trace $file.csv)" "$(simulate --json --trace plain.csv)"
+        same "$(simulate --json --trace $file.csv)" "$plain"
     done
 }
 
@@ -185,7 +186,7 @@ case_sheet_copied_by_hand() {
 
 case_sheet_with_a_slip_names_its_line() {
     vault
-    { sheet_words && sheet_rest; } >copy
+    { sheet_words; sheet_rest; } >copy
     for line in 5 26 30; do
         sed -E "${line}s/\w/qx/" copy | ends 4 potluck vault recover --no-passphrase --name again --sheet -
         says "line $line:"
