@@ -141,7 +141,8 @@ pub struct Start {
 #[derive(Debug, Args)]
 pub struct JoinArgs {
     /// The invite token (potluck1... or potnode1...); - reads it from standard input
-    token: String,
+    #[arg(required = true)]
+    token: Vec<String>,
     #[command(flatten)]
     start: Start,
 }
@@ -290,7 +291,8 @@ async fn init(mut start: Start) -> anyhow::Result<u8> {
 }
 
 async fn join_cluster(mut args: JoinArgs) -> anyhow::Result<u8> {
-    let token: Invitation = match args.token.as_str() {
+    // A token that is wrapped or written in groups arrives as several words.
+    let token: Invitation = match args.token.join(" ").as_str() {
         "-" => Text::read(io::stdin().lock(), INPUT_LIMIT).context("the token cannot be read")?.lossy().parse()?,
         text => text.parse()?,
     };

@@ -22,7 +22,7 @@ pub use self::short::{DOORS, HOST_LIMIT, INVITER_LEN, Opens, ShortToken};
 use crate::clocks::{TOLERANCE, rough};
 use crate::encoding::{DecodeError, Decoder, Encoder, decode_address, encode_address};
 use crate::id::{ClusterId, NodeId};
-use crate::text::{plain, tokens};
+use crate::text::{has_token_prefix, tokens};
 
 /// Newest format version of a token.
 const TOKEN_VERSION: u8 = 1;
@@ -194,7 +194,7 @@ impl FromStr for InviteToken {
         let (kind, token) = match (found.next(), found.next()) {
             (Some(only), None) => only,
             (Some(_), Some(_)) => return Err(TokenError::Several),
-            _ if kinds.iter().any(|(_, prefix)| plain(text).contains(prefix)) => return Err(TokenError::Checksum),
+            _ if kinds.iter().any(|(_, prefix)| has_token_prefix(text, prefix)) => return Err(TokenError::Checksum),
             _ => return Err(TokenError::Prefix),
         };
         let checked = CheckedHrpstring::new::<Bech32m>(&token).map_err(|_| TokenError::Checksum)?;
@@ -251,6 +251,16 @@ mod tests {
         assert_eq!(format!("{mail} {text}").parse(), Ok(token()));
         let other = InviteToken { kind: InviteKind::Node, ..token() };
         assert_eq!(format!("{mail} {other}").parse::<InviteToken>(), Err(TokenError::Several));
+    }
+
+    #[test]
+    fn groups_may_split_the_prefix_too() {
+        let letters: Vec<char> = token().to_string().chars().collect();
+        for (size, between) in [(1, " "), (4, " "), (5, "-"), (8, "\r\n> ")] {
+            let text = letters.chunks(size).map(String::from_iter).collect::<Vec<_>>().join(between);
+            assert_eq!(format!("Type this: {text} Love").parse(), Ok(token()), "{text}");
+            assert_eq!(text[..60].parse::<InviteToken>(), Err(TokenError::Checksum), "{text}");
+        }
     }
 
     #[test]

@@ -239,10 +239,11 @@ pub fn in_home(path: &Path, home: Option<&Path>) -> PathBuf {
 
 /// The distinct tokens in a pasted text that begin with `prefix` and that `is_whole` accepts, in lower case.
 ///
-/// Mail wraps and quotes a token, and surrounds it with words. Only the checksum tells where it ends.
+/// Mail wraps and quotes a token, and surrounds it with words. People write it in groups, which split the prefix too.
+/// Only the checksum tells where it ends.
 pub fn tokens(text: &str, prefix: &str, is_whole: impl Fn(&str) -> bool) -> Vec<Zeroizing<String>> {
     let (text, mut found) = (plain(text), Vec::new());
-    for (begin, _) in text.match_indices(prefix).take(TOKENS_LIMIT) {
+    for begin in token_starts(&text, prefix).take(TOKENS_LIMIT) {
         let mut token = Zeroizing::new(String::with_capacity(TOKEN_LIMIT));
         for piece in text[begin..].split(|letter: char| !letter.is_alphanumeric()).filter(|piece| !piece.is_empty()) {
             if token.len() + piece.len() > TOKEN_LIMIT {
@@ -258,6 +259,19 @@ pub fn tokens(text: &str, prefix: &str, is_whole: impl Fn(&str) -> bool) -> Vec<
         }
     }
     found
+}
+
+/// Whether a pasted text has the `prefix` of a token, which may be damaged.
+#[must_use]
+pub fn has_token_prefix(text: &str, prefix: &str) -> bool {
+    token_starts(&plain(text), prefix).next().is_some()
+}
+
+/// Where `prefix` begins in a plain text, with or without separators between its letters.
+fn token_starts<'a>(text: &'a str, prefix: &'a str) -> impl Iterator<Item = usize> + 'a {
+    let letters = |at: usize| text[at..].chars().filter(|letter| letter.is_alphanumeric());
+    let firsts = text.match_indices(|letter| prefix.starts_with(letter)).map(|(at, _)| at);
+    firsts.filter(move |at| letters(*at).take(prefix.len()).eq(prefix.chars()))
 }
 
 /// Rounds a size for messages: `17 B`, `1.5 KiB`, `256 MiB`.

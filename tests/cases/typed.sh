@@ -206,3 +206,17 @@ case_tokens_from_a_mail() {
     ends 0 potluck node join "$(potluck node invite --data node1 | mail)" --data node2
     potluck device add nas | mail | notepad | ends 0 potluck vault join - --no-passphrase --home nas
 }
+
+case_tokens_in_groups_and_without_quotes() {
+    vault
+    groups() { grep -o 'pot[a-z]*1\w*' | fold -w "$1" | xargs; }
+    invite() { potluck node invite --data node1 "${@:2}" | groups "$1"; }
+    ends 0 potluck node join $(invite 4) --data node2
+    ends 0 potluck node join "$(invite 4 --both)" --data node3
+    ends 0 potluck vault create $(invite 60 --vault) --no-passphrase --home one --sheet one.txt
+    ends 0 potluck vault create --token $(invite 5 --both) --no-passphrase --home two --sheet two.txt
+    ends 0 potluck vault join $(potluck device add nas | groups 4) --no-passphrase --home nas
+    ends 0 potluck vault join --token $(potluck device add pi --short | groups 4) --no-passphrase --home pi
+    ends 4 potluck vault join $(potluck device add tv | groups 4 | cut -c -99) --no-passphrase --home tv
+    says damaged
+}

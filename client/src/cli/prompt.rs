@@ -40,9 +40,9 @@ pub(super) fn paste(what: &str) -> anyhow::Result<Zeroizing<String>> {
     read_bounded(std::io::stdin().lock())
 }
 
-/// The text of a token argument, where `-` means standard input.
-pub(super) fn token(argument: &str) -> anyhow::Result<Zeroizing<String>> {
-    if argument == "-" { paste("the token") } else { Ok(Zeroizing::new(argument.into())) }
+/// The text of a token, where `-` means standard input. One that is wrapped or written in groups is several `words`.
+pub(super) fn token(words: &[String]) -> anyhow::Result<Zeroizing<String>> {
+    if words == ["-"] { paste("the token") } else { Ok(Zeroizing::new(words.join(" "))) }
 }
 
 pub(super) fn read_bounded(source: impl Read) -> anyhow::Result<Zeroizing<String>> {

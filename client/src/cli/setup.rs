@@ -128,9 +128,8 @@ fn usage<T>(why: impl Into<String>) -> anyhow::Result<T> {
 }
 
 pub(super) async fn join(context: &Context<'_>, Join { token, setup }: Join) -> anyhow::Result<u8> {
-    // A mail program may have broken the token in two.
-    let token = (!token.is_empty()).then(|| token.concat());
-    let way = match token.as_deref().map(prompt::token).transpose()?.map(|text| text.parse()) {
+    let token = (!token.is_empty()).then(|| prompt::token(&token)).transpose()?;
+    let way = match token.map(|text| text.parse()) {
         None => Way::Known,
         Some(Ok(Invitation::Short(token))) => Way::Invited(token),
         Some(Ok(Invitation::Single(_))) => {

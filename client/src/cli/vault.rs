@@ -88,10 +88,10 @@ struct Token {
     /// The token (potluck1..., potvault1... or potdevice1...); - reads it from standard input, which hides it from
     /// other users of this machine
     #[arg(value_name = "TOKEN")]
-    bare: Option<String>,
+    bare: Vec<String>,
     /// The same token, given as an option
-    #[arg(long, value_name = "TOKEN")]
-    token: Option<String>,
+    #[arg(long, value_name = "TOKEN", num_args = 1.., action = clap::ArgAction::Set)]
+    token: Vec<String>,
 }
 
 #[derive(Debug, Args)]
@@ -284,7 +284,7 @@ async fn create(context: &Context<'_>, create: Create) -> anyhow::Result<u8> {
 
 impl Token {
     fn text(&self) -> anyhow::Result<Zeroizing<String>> {
-        prompt::token(self.bare.as_deref().or(self.token.as_deref()).unwrap_or("-"))
+        prompt::token(if self.bare.is_empty() { &self.token } else { &self.bare })
     }
 }
 

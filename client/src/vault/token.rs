@@ -16,7 +16,7 @@ use potluck_proto::human::Address;
 use potluck_proto::id::{ClusterId, DeviceId};
 use potluck_proto::invite::{Opens, SECRET_LEN, ShortToken};
 use potluck_proto::key::SecretKey;
-use potluck_proto::text::{plain, tokens};
+use potluck_proto::text::{has_token_prefix, tokens};
 use zeroize::Zeroizing;
 
 use super::cipher::{self, NONCE_LEN};
@@ -139,7 +139,7 @@ impl FromStr for DeviceToken {
     fn from_str(text: &str) -> Result<Self, DeviceTokenError> {
         let prefix = format!("{PREFIX}1");
         let body = match &tokens(text, &prefix, |token| body(token).is_some())[..] {
-            [] if !plain(text).contains(&prefix) => return Err(DeviceTokenError::Prefix),
+            [] if !has_token_prefix(text, &prefix) => return Err(DeviceTokenError::Prefix),
             [_, _, ..] => return Err(DeviceTokenError::Several),
             found => found.first().and_then(|token| body(token)).ok_or(DeviceTokenError::Checksum)?,
         };

@@ -17,7 +17,7 @@ use crate::encoding::{DecodeError, Decoder, Encoder, decode_address, encode_addr
 use crate::human::Address;
 use crate::id::ClusterId;
 use crate::key::{PublicKey, SecretKey};
-use crate::text::{plain, tokens};
+use crate::text::{has_token_prefix, tokens};
 use crate::wire;
 
 const PREFIX: &str = "potluck";
@@ -151,7 +151,7 @@ impl FromStr for ShortToken {
         let prefix = format!("{PREFIX}1");
         let token = match &tokens(text, &prefix, |token| CheckedHrpstring::new::<Bech32m>(token).is_ok())[..] {
             [only] => only.clone(),
-            [] if plain(text).contains(&prefix) => return Err(TokenError::Checksum),
+            [] if has_token_prefix(text, &prefix) => return Err(TokenError::Checksum),
             [] => return Err(TokenError::Prefix),
             _ => return Err(TokenError::Several),
         };
