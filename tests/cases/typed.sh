@@ -220,3 +220,17 @@ case_tokens_in_groups_and_without_quotes() {
     ends 4 potluck vault join $(potluck device add tv | groups 4 | cut -c -99) --no-passphrase --home tv
     says damaged
 }
+
+case_a_backslash_in_an_excluded_path() {
+    vault
+    mkdir 'f/AC\DC' f/ACDC
+    touch 'f/AC\DC/secret' f/ACDC/song
+    printf '%s\r\n' "$here/f/AC\\DC" >list
+    for how in "--exclude=$here/f/AC\\DC" '--exclude=AC\DC' '--exclude-path=f/AC\DC' --exclude-file=list; do
+        ends 0 potluck backup f "$how"
+        never_says warning
+        ends 0 potluck ls -R --snapshot latest
+        says song
+        never_says secret
+    done
+}

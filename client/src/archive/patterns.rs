@@ -87,7 +87,7 @@ impl Patterns {
             if one.text.len() > PATH_LIMIT {
                 return Err(PatternError(format!("the pattern {} is longer than any path", one.shown())));
             }
-            let all = readings(&one.text, one.line.is_some(), folders, any_case);
+            let all = readings(one, folders, any_case);
             let all =
                 all.map_err(|why| PatternError(format!("{} is not a valid pattern: {}", one.shown(), why.kind())))?;
             for (reading, its) in all.into_iter().take(if one.is_path { 1 } else { usize::MAX }) {
@@ -255,6 +255,24 @@ mod tests {
         for line in ["Büro", "Bu\u{308}ro"] {
             assert_eq!(fitting(&[line], &["Büro", "Bu\u{308}ro", "Buro"]).len(), 2);
         }
+    }
+
+    #[test]
+    fn a_backslash_is_part_of_a_name_that_is_there() {
+        for (line, key, other) in [
+            (r"/srv/my\x2ddisk", r"srv/my\x2ddisk", "srv/myx2ddisk"),
+            (r"./AC\DC/[live]/", r"srv/[a]/AC\DC/[live]/", "srv/[a]/ACDC/l/"),
+            (r"a\b", r"srv/a\b", "srv/a/b"),
+            (r"a\\b", r"a\\b", r"a\b"),
+            (r"end\", r"end\", "end"),
+            (r"AC\DC/*.mp3", r"AC\DC/1.mp3", "ACDC/1.mp3"),
+        ] {
+            assert_eq!(fitting(&[line], &[other, key]), [key], "{line}");
+        }
+        assert_eq!(fitting(&[r"Photos\2019\"], &["srv/Photos/2019/", "srv/Photos/"]), ["srv/Photos/2019/"]);
+        assert_eq!(fitting(&[r"a\\b", r"*\*"], &[r"a\b", "c/d"]), [r"a\b"]);
+        let path = Patterns::new(vec![Pattern::path(r"/a\b")], &[], false).unwrap();
+        assert_eq!([r"a\b", r"a\\b", "ab"].map(|key| path.matches(key.as_bytes())), [true, false, false]);
     }
 
     proptest! {

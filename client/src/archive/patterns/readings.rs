@@ -8,6 +8,7 @@ use bytes::Bytes;
 use globset::{Error, Glob, GlobBuilder};
 use potluck_proto::text;
 
+use super::Pattern;
 use crate::archive::paths;
 
 /// This many letters in brackets look more like a word than a character class.
@@ -25,17 +26,18 @@ pub(super) struct Reading {
 
 /// The readings of a pattern, the most literal first. Fails if there are none.
 pub(super) fn readings(
-    written: &str,
-    is_line: bool,
+    written: &Pattern,
     folders: &[Bytes],
     any_case: bool,
 ) -> Result<Vec<(Reading, Vec<Glob>)>, Error> {
-    let written = text::composed(written);
+    let (is_line, is_path, written) = (written.line.is_some(), written.is_path, text::composed(&written.text));
     let mut texts =
         vec![&written[..], text::trimmed(&written), text::bare(if is_line { uncommented(&written) } else { &written })];
     texts.dedup();
     let (mut all, mut refusal) = (Vec::new(), None);
-    for text in texts {
+    // The text of a path is escaped already.
+    for text in texts.into_iter().flat_map(|text| if is_path { vec![text.into()] } else { backslashes(text) }) {
+        let text = text.as_str();
         // As in a shell, braces without a comma are literal.
         let mut patterns = vec![escaped(text, "[]{}"), escaped(text, if text.contains(',') { "" } else { "{}" })];
         patterns.dedup();
@@ -56,6 +58,18 @@ pub(super) fn readings(
         }
     }
     refusal.filter(|_| all.is_empty()).map_or(Ok(all), Err)
+}
+
+/// What a text's backslashes may mean: themselves, as in `mnt-my\x2ddisk`; slashes, as in a list from Windows; or
+/// escapes. They are never slashes beside a true slash, nor before a sign that somebody might escape.
+fn backslashes(text: &str) -> Vec<String> {
+    let begins_name = |part: &str| part.starts_with(|first: char| first.is_alphanumeric() || first == '_');
+    let may_separate = !text.contains('/') && text.trim_end_matches('\\').split('\\').skip(1).all(begins_name);
+    let mut all = vec![text.replace('\\', r"\\")];
+    all.extend(may_separate.then(|| text.replace('\\', "/")));
+    all.push(text.into());
+    all.dedup();
+    all
 }
 
 /// Strips a trailing comment, which starts at a `#` between blanks. `Take #1` has none.
