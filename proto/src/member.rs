@@ -311,12 +311,13 @@ impl MemberTable {
     /// Adds a record; true if the table changed.
     pub fn add_record(&mut self, record: SignedRecord) -> bool {
         let news = self.take_record(record);
+        self.trim_void();
         self.count_votes();
         news
     }
 
     fn take_record(&mut self, record: SignedRecord) -> bool {
-        if record.cert.cluster() != self.cluster {
+        if record.cert.cluster() != self.cluster || self.is_surplus_node(&record.cert) {
             return false;
         }
         match self.records.get(&record.node()) {
@@ -406,7 +407,15 @@ impl MemberTable {
 
     /// Adds a vault's certificate; true if the table changed.
     pub fn add_vault(&mut self, cert: VaultCert) -> bool {
-        if cert.cluster() != self.cluster {
+        let news = self.take_vault(cert);
+        if news {
+            self.trim_void();
+        }
+        news
+    }
+
+    fn take_vault(&mut self, cert: VaultCert) -> bool {
+        if cert.cluster() != self.cluster || self.is_surplus_vault(&cert) {
             return false;
         }
         // No delegate overrules the cluster's key, and no dismissed one overrules anybody.
@@ -500,7 +509,7 @@ impl MemberTable {
             mut mandates,
         ] = parts(table).map(|part| part.iter().filter(|entry| !known.contains(&entry[..])));
         let _ = mandates.all(|bytes| goes_on(Mandate::decode(bytes).map(|mandate| self.take_mandate(mandate))));
-        let _ = vaults.all(|bytes| goes_on(VaultCert::decode(bytes).map(|cert| self.add_vault(cert))));
+        let _ = vaults.all(|bytes| goes_on(VaultCert::decode(bytes).map(|cert| self.take_vault(cert))));
         let _ = records.all(|bytes| goes_on(SignedRecord::decode(bytes).map(|record| self.take_record(record))));
         let _ = statements.all(|bytes| goes_on(Statement::decode(bytes).map(|said| self.take_statement(said))));
         // Votes need the records, so they come after them.
@@ -510,6 +519,8 @@ impl MemberTable {
         let _ =
             whereabouts.all(|bytes| goes_on(SignedWhereabouts::decode(bytes).map(|said| self.add_whereabouts(said))));
         if merged.news > 0 {
+            // Only now, as the certificates that a dismissal renews come after it.
+            self.trim_void();
             self.count_votes();
         }
         merged

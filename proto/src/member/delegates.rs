@@ -1,11 +1,25 @@
 //! Which members may invite, and which of their certificates still hold.
 
+use std::collections::BTreeSet;
+
 use super::{MemberTable, SignedRecord};
 use crate::cert::{MemberCert, VaultCert};
 use crate::id::{NodeId, VaultId};
 use crate::key::SecretKey;
 use crate::mandate::{Mandate, Says};
 use crate::wire;
+
+/// Most void nodes, and most void vaults, that are kept for one delegate. A dismissed delegate can sign any number.
+///
+/// A few are kept because honest newcomers may have come in while the dismissal was on its way. The cluster's key can
+/// readmit their vaults, and repair can read their shards. Those with the lowest ids stay, so that all tables agree.
+const VOID_LIMIT: usize = 16;
+
+/// Whether the `void` certificates, given by their mandates, use up the limit of the delegate with this `mandate`.
+fn fill_limit<'a>(void: impl Iterator<Item = Option<&'a Mandate>>, mandate: Option<&Mandate>) -> bool {
+    let delegate = mandate.map(Mandate::node);
+    void.filter(|other| other.map(Mandate::node) == delegate).nth(VOID_LIMIT - 1).is_some()
+}
 
 impl MemberTable {
     pub(super) fn take_mandate(&mut self, mandate: Mandate) -> bool {
@@ -48,6 +62,43 @@ impl MemberTable {
     /// All such vaults.
     pub fn void_vaults(&self) -> impl Iterator<Item = &VaultCert> {
         self.vaults.values().filter(|cert| !self.upholds(cert.mandate()))
+    }
+
+    /// Whether the certificate is void, and beyond [`VOID_LIMIT`].
+    pub(super) fn is_surplus_node(&self, cert: &MemberCert) -> bool {
+        let lower = self.records.range(..cert.node()).map(|(_, record)| &record.cert);
+        self.voids(cert) && fill_limit(lower.filter(|other| self.voids(other)).map(MemberCert::mandate), cert.mandate())
+    }
+
+    /// The same for a vault.
+    pub(super) fn is_surplus_vault(&self, cert: &VaultCert) -> bool {
+        let lower = self.vaults.range(..cert.vault()).map(|(_, other)| other.mandate());
+        !self.upholds(cert.mandate()) && fill_limit(lower.filter(|other| !self.upholds(*other)), cert.mandate())
+    }
+
+    /// Drops the void nodes and vaults beyond [`VOID_LIMIT`], and the entries that need them.
+    pub(super) fn trim_void(&mut self) {
+        let nodes = self.records().filter(|record| self.is_surplus_node(&record.cert));
+        let nodes: BTreeSet<NodeId> = nodes.map(SignedRecord::node).collect();
+        if !nodes.is_empty() {
+            self.records.retain(|node, _| !nodes.contains(node));
+            self.whereabouts.retain(|node, _| !nodes.contains(node));
+            self.votes.retain(|(about, by), _| !nodes.contains(about) && !nodes.contains(by));
+        }
+        let vaults = self.vaults.values().filter(|cert| self.is_surplus_vault(cert));
+        let vaults: BTreeSet<VaultId> = vaults.map(VaultCert::vault).collect();
+        if !vaults.is_empty() {
+            self.vaults.retain(|vault, _| !vaults.contains(vault));
+            self.endings.retain(|vault, _| !vaults.contains(vault));
+            self.revocations.retain(|(vault, _), _| !vaults.contains(vault));
+        }
+    }
+
+    /// The delegates that have left, are evicted, or that the cluster's key has declared lost. A delegate that is lost
+    /// only by votes is not among them: a long holiday is enough for that.
+    pub fn departed_delegates(&self) -> impl Iterator<Item = NodeId> + '_ {
+        let delegates = self.mandates.values().filter(|mandate| mandate.says() == Says::Invites).map(Mandate::node);
+        delegates.filter(|node| self.record(node).is_some() && !self.electors().any(|elector| elector == *node))
     }
 
     /// Whether the cluster has had a delegate. A version that reads no mandates would then see another ring.

@@ -291,6 +291,39 @@ fn a_dismissed_delegate_keeps_its_guests_and_gets_no_more_in() {
 }
 
 #[test]
+fn void_certificates_do_not_grow_the_table() {
+    let (mut founder, delegate) = (empty(), NodeId::from(node(2).public()));
+    founder.merge(&founder.delegation(&cluster(), delegate));
+    let mandate = founder.mandate(&delegate).unwrap().clone();
+    let with_extras = |number| {
+        let (key, mut table) = (node(number), admitted_by(&mandate, number, 0));
+        let said = crate::whereabouts::Whereabouts::default().sign(cluster().public().into(), 1, &key);
+        table.whereabouts.push(said.bytes);
+        table.votes.push(Vote::cast(cluster().public().into(), key.public().into(), 1, &key, 0).as_bytes().clone());
+        table.revocations.push(Revocation::issue(&key, DeviceId([3; 32]), 0).as_bytes().clone());
+        table
+    };
+    // More honest guests than the limit: all of them stay.
+    (10..30).for_each(|number| _ = founder.merge(&with_extras(number)));
+    let dismissal = founder.dismissal(&cluster(), delegate);
+    let mut deceived = founder.clone();
+    founder.merge(&dismissal);
+    let flood: Vec<wire::Table> = (30..100).map(with_extras).collect();
+    flood.iter().for_each(|part| _ = founder.merge(part));
+    flood.iter().rev().for_each(|part| _ = deceived.merge(part));
+    let flooded = deceived.to_wire();
+    deceived.merge(&dismissal);
+    for table in [&founder, &deceived] {
+        assert_eq!((table.members().count(), table.vaults().count()), (20, 20));
+        let wire = table.to_wire();
+        let sizes = [&wire.records, &wire.vaults, &wire.whereabouts, &wire.votes, &wire.revocations].map(Vec::len);
+        assert_eq!(sizes, [20 + 16; 5]);
+    }
+    assert_eq!(founder.digest(), deceived.digest());
+    assert_eq!(founder.merge(&flooded).news, 0, "what was dropped is no news, or nodes would pass it on for ever");
+}
+
+#[test]
 fn a_token_names_doors_that_a_stranger_can_open() {
     use crate::whereabouts::{Way, Whereabouts};
     let doors = |members: &[(Way, bool, &[&str])]| {
