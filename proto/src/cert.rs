@@ -357,17 +357,34 @@ impl DeviceCert {
 pub struct Revocation {
     vault: VaultId,
     device: DeviceId,
+    is_retirement: bool,
     bytes: Bytes,
 }
 
 impl Revocation {
+    /// Stands for the time in a retirement. Its bytes sort last, so a member table prefers any other revocation.
+    const RETIRED: u64 = u64::MAX;
+
+    /// Revokes a `device` that is no longer needed, and was in the right hands to the end.
+    #[must_use]
+    pub fn retire(vault: &SecretKey, device: DeviceId) -> Self {
+        Self::issue(vault, device, Self::RETIRED)
+    }
+
+    /// Whether [`Revocation::retire`] has made it.
+    #[must_use]
+    pub fn is_retirement(&self) -> bool {
+        self.is_retirement
+    }
+
     /// Revokes `device`.
     #[must_use]
     pub fn issue(vault: &SecretKey, device: DeviceId, issued_ms: u64) -> Self {
         let vault_id = VaultId::from(vault.public());
         let mut encoder = Encoder::new();
         encoder.u16(CERT_VERSION).raw(vault_id.as_bytes()).raw(device.as_bytes()).u64(issued_ms);
-        Self { vault: vault_id, device, bytes: seal(encoder, Context::Revocation, vault) }
+        let is_retirement = issued_ms == Self::RETIRED;
+        Self { vault: vault_id, device, is_retirement, bytes: seal(encoder, Context::Revocation, vault) }
     }
 
     /// Reads a revocation and checks its signature by the vault key that it names.
@@ -376,10 +393,10 @@ impl Revocation {
         decoder.version("revocation", CERT_VERSION)?;
         let vault: VaultId = decoder.id("vault")?;
         let device = decoder.id("device")?;
-        decoder.u64("issued")?;
+        let is_retirement = decoder.u64("issued")? == Self::RETIRED;
         decoder.finish()?;
         check(bytes, Context::Revocation, vault.into(), "revocation")?;
-        Ok(Self { vault, device, bytes: Bytes::copy_from_slice(bytes) })
+        Ok(Self { vault, device, is_retirement, bytes: Bytes::copy_from_slice(bytes) })
     }
 
     /// The vault.

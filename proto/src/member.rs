@@ -682,6 +682,12 @@ impl MemberTable {
     pub fn has_revoked(&self, vault: VaultId, device: DeviceId) -> bool {
         self.revocations.contains_key(&(vault, device))
     }
+
+    /// Whether the vault has revoked the device, and not merely [retired](Revocation::retire) it.
+    #[must_use]
+    pub fn distrusts(&self, vault: VaultId, device: DeviceId) -> bool {
+        self.revocations.get(&(vault, device)).is_some_and(|revocation| !revocation.is_retirement())
+    }
 }
 
 /// The entries of a table by kind, in the order in which its digest takes them.

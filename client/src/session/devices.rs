@@ -13,7 +13,7 @@ use potluck_proto::wire;
 use rand::RngExt;
 
 use super::home::valid_name;
-use super::{Kept, Session, SessionError, State, Unlisted};
+use super::{Kept, Session, SessionError, State, Unlisted, VaultFolder};
 use crate::vault::entry::{Content, Entry, Kind};
 use crate::vault::token::DeviceToken;
 use crate::vault::unwritable;
@@ -55,6 +55,13 @@ impl Unlisted {
     /// The names of the devices whose entries cannot be read.
     pub fn devices(&self) -> impl Iterator<Item = String> {
         self.unreadable.iter().map(|key| name_of(key))
+    }
+}
+
+impl VaultFolder {
+    /// The id of the device that is set up in this folder.
+    pub fn device(&self) -> Result<DeviceId, SessionError> {
+        Ok(self.certs()?.0.device())
     }
 }
 
@@ -108,10 +115,10 @@ impl Session {
     }
 
     /// Whether a snapshot counts as this user's own when `latest` is chosen: it is [trusted](Session::trusts), or a
-    /// nightly device has made it that is not revoked.
+    /// nightly device has made it that is not revoked. One that is merely [retired](Session::retire_device) counts.
     #[must_use]
     pub fn owns(&self, kept: &Kept) -> bool {
-        let is_revoked = |by| self.inner.cluster.members().view().table.has_revoked(self.vault_id(), by);
+        let is_revoked = |by| self.inner.cluster.members().view().table.distrusts(self.vault_id(), by);
         self.trusts(kept) || kept.by.is_some_and(|by| self.nightlies().contains(&by) && !is_revoked(by))
     }
 
@@ -179,7 +186,21 @@ impl Session {
             }
         }
         let device = DeviceId::from(secret.device(name).public());
-        let revocation = Revocation::issue(&secret.signing(), device, (self.inner.clock)());
+        self.publish(&Revocation::issue(&secret.signing(), device, (self.inner.clock)())).await
+    }
+
+    /// Revokes a device that is no longer needed. Unlike a stolen one, it keeps its snapshots' claim to be the latest,
+    /// and there is no hurry: if its last writes cannot be merged now, nothing is revoked and the result is false.
+    pub async fn retire_device(&self, device: DeviceId) -> Result<bool, SessionError> {
+        let secret = self.secret()?;
+        self.writer().await?.begin().await?;
+        if self.read_heads().await?.heads.iter().any(|head| head.device.device() == device) {
+            return Ok(false);
+        }
+        self.publish(&Revocation::retire(&secret.signing(), device)).await.map(|()| true)
+    }
+
+    async fn publish(&self, revocation: &Revocation) -> Result<(), SessionError> {
         let revocations = vec![revocation.as_bytes().clone()];
         let members = self.inner.cluster.members();
         members.merge(&wire::Table { revocations, ..wire::Table::default() });

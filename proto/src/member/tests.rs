@@ -324,6 +324,21 @@ fn void_certificates_do_not_grow_the_table() {
 }
 
 #[test]
+fn a_retired_device_is_revoked_and_trusted_until_it_is_revoked_in_earnest() {
+    let (vault, device) = (node(2), DeviceId([3; 32]));
+    let seen = |revocations: &[&Revocation]| {
+        let mut table = empty();
+        table.add_vault(VaultCert::issue(&cluster(), vault.public().into(), 0, 0));
+        let revocations = revocations.iter().map(|revocation| revocation.as_bytes().clone()).collect();
+        table.merge(&wire::Table { revocations, ..Default::default() });
+        (table.has_revoked(vault.public().into(), device), table.distrusts(vault.public().into(), device))
+    };
+    let (retired, stolen) = (Revocation::retire(&vault, device), Revocation::issue(&vault, device, 0xffff_ffff_ffff));
+    assert_eq!([seen(&[]), seen(&[&retired])], [(false, false), (true, false)]);
+    assert_eq!([seen(&[&retired, &stolen]), seen(&[&stolen, &retired])], [(true, true); 2]);
+}
+
+#[test]
 fn a_token_names_doors_that_a_stranger_can_open() {
     use crate::whereabouts::{Way, Whereabouts};
     let doors = |members: &[(Way, bool, &[&str])]| {
