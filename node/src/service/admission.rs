@@ -12,7 +12,7 @@ use potluck_proto::invite::{
     Claim, Claimed, INVITER_LEN, InviteKind, InviteToken, Opens, SECRET_LEN, ShortToken, TOKEN_ADDRESS_LIMIT,
 };
 use potluck_proto::key::PublicKey;
-use potluck_proto::member::{MemberTable, SignedRecord};
+use potluck_proto::member::{MemberTable, SignedRecord, Standing};
 use potluck_proto::transport::{CallError, Caller, Role};
 use potluck_proto::wire::{self, Code, admin, reply, request};
 use rand::Rng;
@@ -44,6 +44,13 @@ fn issuer<'a>(core: &'a Core, table: &'a MemberTable) -> Result<Issuer<'a>, wire
     let node = core.identity.node();
     match (&core.identity.cluster_key, table.mandate(&node)) {
         (Some(key), _) => Ok(key.into()),
+        (None, _) if table.standing(&node) != Some(Standing::Member) => {
+            let message = format!(
+                "node {} has no right to invite, as it has left the cluster or counts as lost: ask another member",
+                node.short()
+            );
+            Err(wire::Error::new(Code::Forbidden, message))
+        }
         (None, mandate @ Some(_)) => Ok(Issuer { key: &core.identity.key, mandate }),
         (None, None) => {
             let message = format!(
