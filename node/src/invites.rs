@@ -24,6 +24,9 @@ const VERSION: u16 = 1;
 /// Most invites kept. At the limit, expired ones are dropped.
 const LIMIT: usize = 10_000;
 
+/// Stands for the redeemer of an invite that its holder has given up.
+const NOBODY: PublicKey = PublicKey([0; 32]);
+
 /// The default limit, as a multiple of the median capacity. More would help little, as a node holds one shard per
 /// stripe. At this size, a dozen liars among a thousand nodes hardly ever exceed a head quorum's tolerance.
 const USUAL_TIMES: u64 = 4;
@@ -136,7 +139,7 @@ impl Invites {
         let position = position.ok_or_else(unknown)?;
         let invite = &invites[position];
         match &invite.redeemed {
-            Some((by, cert)) if *by == key => return Ok(cert.clone()),
+            Some((by, cert)) if *by == key && key != NOBODY => return Ok(cert.clone()),
             Some(_) => {
                 let message = "this invite was already used by someone else: ask for a new one";
                 return Err(wire::Error::new(Code::InviteUsed, message));
@@ -149,12 +152,31 @@ impl Invites {
         let cert = issue(invite, &invites);
         let mut changed = invites.clone();
         changed[position].redeemed = Some((key, cert.clone()));
-        durable::replace(&self.path, &encode(&changed)).map_err(|error| {
-            tracing::error!(%error, "the invites cannot be written to disk");
-            wire::Error::new(Code::Internal, "the inviting node cannot write to its disk")
-        })?;
+        self.write(&changed)?;
         *invites = changed;
         Ok(cert)
+    }
+
+    /// Voids all parts of an invite that nobody has redeemed; durable on return. The other parts still give their
+    /// redeemers the same certificates.
+    pub(crate) fn use_up(&self, mark: Mark) -> Result<(), wire::Error> {
+        let mut invites = self.invites.lock();
+        let mut changed = invites.clone();
+        for invite in changed.iter_mut().filter(|invite| invite.mark == mark) {
+            invite.redeemed.get_or_insert((NOBODY, Vec::new()));
+        }
+        if changed != *invites {
+            self.write(&changed)?;
+            *invites = changed;
+        }
+        Ok(())
+    }
+
+    fn write(&self, invites: &[Invite]) -> Result<(), wire::Error> {
+        durable::replace(&self.path, &encode(invites)).map_err(|error| {
+            tracing::error!(%error, "the invites cannot be written to disk");
+            wire::Error::new(Code::Internal, "the inviting node cannot write to its disk")
+        })
     }
 }
 
@@ -223,6 +245,26 @@ mod tests {
         let unknown =
             invites.redeem(Mark::of_secret(&[8; SECRET_LEN]), InviteKind::Node, PublicKey([1; 32]), 99, |_, _| vec![]);
         assert_eq!(code(unknown), Code::InviteUnknown);
+    }
+
+    #[test]
+    fn using_a_token_up_voids_only_its_open_half() {
+        let folder = tempfile::tempdir().unwrap();
+        let [mark, other] = [1, 2].map(|name| Mark::of_name(PublicKey([name; 32])));
+        let halves = |mark| [InviteKind::Node, InviteKind::Vault].map(|kind| Invite::new(mark, kind, "", 0, 100));
+        let redeem = |invites: &Invites, mark, kind, key| {
+            invites.redeem(mark, kind, key, 0, |_, _| vec![7]).map_err(|error| error.code())
+        };
+        let (invites, key) = (Invites::open(folder.path()).unwrap(), PublicKey([3; 32]));
+        invites.add(&[halves(mark), halves(other)].concat(), 0).unwrap();
+        redeem(&invites, mark, InviteKind::Node, key).unwrap();
+        invites.use_up(mark).unwrap();
+        let invites = Invites::open(folder.path()).unwrap();
+        assert_eq!(redeem(&invites, mark, InviteKind::Node, key), Ok(vec![7]));
+        for key in [key, NOBODY] {
+            assert_eq!(redeem(&invites, mark, InviteKind::Vault, key), Err(Code::InviteUsed));
+        }
+        assert_eq!(redeem(&invites, other, InviteKind::Vault, key), Ok(vec![7]));
     }
 
     /// A thousand nodes of 500 GB, and a dozen that claim a huge capacity.

@@ -226,6 +226,26 @@ case_what_is_wrong_is_said_before_anything_changes() {
     ends 2 enters bob 4812 found
 }
 
+case_join_leaves_no_half_of_its_token_for_somebody_else() {
+    founds ann
+    # Bob has a vault already, and Cat a node.
+    as bob potluck vault create "$(potluck node invite --vault --data "$(data ann)")" --sheet bob.txt --no-passphrase
+    token=$(as ann potluck invite bob)
+    ends 0 enters bob 4812 join "$token" --no-backup
+    never_says 'somebody else'
+    ends 4 as eve potluck vault create "$token" --no-passphrase
+    says 'already used'
+    mkdir -p cat/keys
+    potluck node join "$(potluck node invite --data "$(data ann)")" --data "$(data cat)"
+    token=$(as ann potluck invite cat)
+    enters cat 4813 join "$token" --no-backup
+    ends 1 potluck node join "$token" --data node4
+    says 'already used'
+    # Its holder may still run the same command again.
+    ends 0 enters cat 4813 join "$token" --no-backup
+    never_says 'somebody else'
+}
+
 case_an_interrupted_join_goes_on() {
     needs python3
     founds ann

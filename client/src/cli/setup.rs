@@ -171,15 +171,21 @@ async fn set_up(context: &Context<'_>, args: Setup, way: Way) -> anyhow::Result<
         }
         (None, _) => machine.node("init", &settings, "").map(|_| true)?,
     };
-    let is_new = !vault.is_set_up();
+    let (is_new, had_node) = (!vault.is_set_up(), about.is_some());
+    if !is_new {
+        use_up(context, &way).await;
+    }
     let about = machine.start(is_changed)?;
     if about.members.is_some_and(|(up, all)| up == 1 && all > 1) {
         screen.warn(format!("the node reaches no other member yet: '{}' finds out why", machine.typed("doctor")));
     }
     let session = match needs_vault(&vault, &nightly, &answers.folders) {
-        true => Some(open_vault(context, &machine, way, &vault, &answers).await?),
+        true => Some(open_vault(context, &machine, &way, &vault, &answers).await?),
         false => None,
     };
+    if is_new && had_node {
+        use_up(context, &way).await;
+    }
     let files = [args.sheet.clone(), context.options.passphrase_file.clone().map(expanded)];
     let secrets: Vec<_> =
         files.into_iter().flatten().chain([context.home.path(), machine.data()].map(Into::into)).collect();
@@ -233,6 +239,17 @@ async fn set_up(context: &Context<'_>, args: Setup, way: Way) -> anyhow::Result<
         open(&page);
     }
     Ok(code)
+}
+
+/// Voids the half of the token that this machine does not need. It would admit anybody who finds the token.
+async fn use_up(context: &Context<'_>, way: &Way) {
+    let Way::Invited(token) = way else { return };
+    let used = Box::pin(Session::use_up(&context.environment, token.clone()));
+    if let Err(error) = waiting(context.screen, "the inviter to strike the token off", used).await {
+        context.screen.warn(format!(
+            "the token may still admit somebody else until it runs out ({error}): keep it secret, or run this again later"
+        ));
+    }
 }
 
 /// Under sudo the vault would become root's.
@@ -382,7 +399,7 @@ fn holds(file: &Path, sheet: &RecoverySheet) -> bool {
 async fn open_vault(
     context: &Context<'_>,
     machine: &Machine,
-    way: Way,
+    way: &Way,
     vault: &VaultFolder,
     answers: &Answers,
 ) -> anyhow::Result<Session> {
@@ -392,7 +409,7 @@ async fn open_vault(
         return Ok(session);
     }
     let token = match way {
-        Way::Invited(token) => Invitation::Short(token),
+        Way::Invited(token) => Invitation::Short(token.clone()),
         _ => machine.node("invite", &["--vault".into()], "")?.parse()?,
     };
     let made = Session::create(&context.environment, vault.clone(), token, protection(&answers.passphrase), None);

@@ -106,6 +106,18 @@ pub async fn redeem_vault(
     }
 }
 
+/// Voids what nobody has redeemed of a short token.
+pub async fn use_up(endpoint: &Endpoint, token: &ShortToken) -> Result<(), JoinError> {
+    match endpoint.redeem(&Invitation::Short(token.clone()), Claimed::Nothing, "", DEADLINE).await {
+        Ok(_) => Ok(()),
+        // Version 0.2.0 cannot decode this claim.
+        Err(error) if error.code() == Some(Code::BadRequest) => {
+            Err(JoinError::Refused("its Potluck is too old for this".into()))
+        }
+        Err(error) => Err(explain(&error, token.doors.len())),
+    }
+}
+
 /// Fetches the sealed keys that were left for a device's short token.
 pub async fn fetch_parcel(endpoint: &Endpoint, token: &ShortToken) -> Result<Bytes, JoinError> {
     match endpoint.redeem(&Invitation::Short(token.clone()), Claimed::Device, "", DEADLINE).await {

@@ -203,12 +203,19 @@ impl Session {
 
     /// Fetches and opens the device token for which a short one stands.
     pub async fn lengthen(env: &Environment, short: ShortToken) -> Result<DeviceToken, SessionError> {
-        let (short, gate) = (with_door(env, short.clone()).await, Arc::new(ClientGate::stranger(short.cluster)));
-        let endpoint = (env.bind)(&SecretKey::generate(&mut env.rng()?), gate, env.endpoint_limits())?;
+        let (endpoint, short) = (passer_by(env, short.cluster)?, with_door(env, short).await);
         let parcel = join::fetch_parcel(&endpoint, &short).await;
         endpoint.close(CLOSE_DEADLINE).await;
         let unsealed = DeviceToken::unseal(&short, &parcel?);
         Ok(unsealed.ok_or_else(|| JoinError::BadAnswer("the keys that it keeps are not this token's".into()))?)
+    }
+
+    /// Voids the half of an invite that nobody has redeemed, so that nobody else can.
+    pub async fn use_up(env: &Environment, invite: ShortToken) -> Result<(), SessionError> {
+        let (endpoint, invite) = (passer_by(env, invite.cluster)?, with_door(env, invite).await);
+        let used = join::use_up(&endpoint, &invite).await;
+        endpoint.close(CLOSE_DEADLINE).await;
+        Ok(used?)
     }
 
     /// Sets this machine up as the device in a token, with the rights that the owner granted. Several machines may
@@ -467,6 +474,12 @@ async fn with_door(env: &Environment, mut token: ShortToken) -> ShortToken {
         token.doors.extend(named.look_up().await.unwrap_or_default().into_iter().map(Address::Numeric));
     }
     token
+}
+
+/// An endpoint with a key that is used only once.
+fn passer_by(env: &Environment, cluster: ClusterId) -> Result<Endpoint, SessionError> {
+    let gate = Arc::new(ClientGate::stranger(cluster));
+    Ok((env.bind)(&SecretKey::generate(&mut env.rng()?), gate, env.endpoint_limits())?)
 }
 
 /// An endpoint that authenticates with the vault's own key.

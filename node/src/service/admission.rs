@@ -126,8 +126,9 @@ pub(super) async fn claim(core: &Arc<Core>, caller: &Caller, call: wire::Claim) 
         return Err(wire::Error::new(Code::Forbidden, "the claim is for another key"));
     }
     let kind = match claimed {
-        Claimed::Node => InviteKind::Node,
-        Claimed::Vault => InviteKind::Vault,
+        Claimed::Node => Some(InviteKind::Node),
+        Claimed::Vault => Some(InviteKind::Vault),
+        Claimed::Nothing => None,
         Claimed::Device => {
             let sealed = core.blocking(move |core| core.parcels.get(token)).await.map_err(internal)?;
             let sealed = sealed.ok_or_else(|| wire::Error::new(Code::InviteUnknown, "no such token"))?;
@@ -136,7 +137,12 @@ pub(super) async fn claim(core: &Arc<Core>, caller: &Caller, call: wire::Claim) 
     };
     let view = core.membership.view();
     if view.me.0.starts_with(&call.inviter) {
-        return admit(core, Mark::of_name(token), kind, key, zone).await;
+        let mark = Mark::of_name(token);
+        if let Some(kind) = kind {
+            return admit(core, mark, kind, key, zone).await;
+        }
+        core.blocking(move |core| core.invites.use_up(mark)).await.map_err(internal)??;
+        return Ok(reply::Kind::Redeemed(wire::Redeemed::default()));
     }
     let inviter = view.table.members().map(SignedRecord::node).find(|node| node.0.starts_with(&call.inviter));
     forward(core, inviter, request::Kind::Claim(wire::Claim { inviter: Bytes::new(), ..call })).await

@@ -23,6 +23,8 @@ pub enum Claimed {
     Vault = 2,
     /// A device's sealed keys.
     Device = 3,
+    /// Nothing: the parts of the invite that nobody has redeemed become void.
+    Nothing = 4,
 }
 
 /// A claim whose signature was checked.
@@ -57,6 +59,7 @@ impl Claim {
             1 => Claimed::Node,
             2 => Claimed::Vault,
             3 => Claimed::Device,
+            4 => Claimed::Nothing,
             _ => return Err(DecodeError::Invalid { field: "kind", why: "not that of a claim" }),
         };
         let (key, zone) = (decoder.id("key")?, decoder.text("zone", ZONE_LIMIT)?.into());
