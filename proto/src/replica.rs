@@ -12,6 +12,9 @@
 //!   is *behind*, unless more than `f` others in its list have heard their past lists and are not behind. Those know
 //!   every head acknowledged before their list. So if nodes leave one by one and their successors settle in time, a
 //!   replica that was offline meanwhile has lost nothing.
+//! - A replica keeps [`PAST_LIMIT`] past lists, and merges the oldest beyond that. A quorum of the merged list need not
+//!   share a node with a quorum of its parts, so it must hear all of its nodes. Others that have heard their own past
+//!   lists stand in for those nodes, as they do for a lost list.
 //! - If more than `f` of the replicas that answer are behind, this one is behind too, because it knows no more than
 //!   they do. A loss is therefore remembered after the nodes that found it have gone.
 //! - Only answers from nodes that already have the same list count. Such a node refuses writes under any other list.
@@ -123,6 +126,33 @@ impl ReplicaList {
 
     fn heard(&self, by: &BTreeSet<NodeId>) -> usize {
         self.0.intersection(by).count()
+    }
+}
+
+/// A list that must be heard.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Owed<'a> {
+    /// Its nodes.
+    pub list: &'a ReplicaList,
+    /// It may be the union of several lists.
+    is_merged: bool,
+}
+
+impl<'a> Owed<'a> {
+    /// What a replica with these past lists must hear. Every version merges lists only into the first of a full past.
+    pub fn all(past: &'a [ReplicaList]) -> impl Iterator<Item = Self> {
+        let lists = past.iter().enumerate().filter(|(_, list)| !list.is_empty());
+        lists.map(|(index, list)| Self { list, is_merged: index == 0 && past.len() >= PAST_LIMIT })
+    }
+
+    /// Fewest nodes of the list that include a quorum of each list that it stands for.
+    #[must_use]
+    pub fn quorum(&self) -> usize {
+        if self.is_merged { self.list.len() } else { self.list.quorum() }
+    }
+
+    fn witnesses(&self) -> usize {
+        if self.is_merged { self.list.len() } else { self.list.witnesses() }
     }
 }
 
@@ -272,7 +302,7 @@ impl Replica {
             self.past.push(past.clone());
         }
         if self.past.len() > PAST_LIMIT {
-            // After this many changes without settling, merge the two oldest lists and require a quorum of their union.
+            // After this many changes without settling, merge the two oldest lists: see `Owed`.
             let second = self.past.remove(1);
             self.past[0].0.extend(second.0);
         }
@@ -357,28 +387,6 @@ impl Replica {
         };
         let remember: BTreeSet<NodeId> = heard.iter().filter(|node| !has_forgotten(node)).copied().collect();
         let liars = head_faults(self.list.len());
-        // Whether each list certainly existed: it is known here, or more than `f` replicas name it.
-        let mut required: BTreeMap<&ReplicaList, bool> = BTreeMap::new();
-        for (list, named_by) in Self::named(&heard, answers) {
-            required.insert(list, named_by.intersection(&self.list.0).count() > liars);
-        }
-        required.extend(self.past.iter().chain([&self.list]).map(|list| (list, true)));
-        let (mut is_past_lost, mut is_lost) = (false, false);
-        for (list, certain) in required {
-            let count = list.heard(&heard);
-            let is_heard = count >= list.quorum() && list.heard(&remember) >= list.witnesses();
-            if is_heard || (!certain && unheard <= liars) {
-                continue;
-            }
-            let left = list.members().filter(|node| !gone(node)).count();
-            if certain && count == left && unheard == 0 {
-                // Hearing earlier lists does not reveal the heads that the current list acknowledged.
-                let is_ruling = *list == self.list;
-                (is_lost, is_past_lost) = (is_lost || is_ruling, is_past_lost || !is_ruling);
-            } else {
-                return Settling::Missing { list: list.clone(), heard: count };
-            }
-        }
         let accepted = self.heads.losses();
         let replicas = answers.iter().filter(|(node, answer)| answer.list == list_id && self.list.contains(node));
         let (behind, others): (Vec<&Heard>, _) =
@@ -386,6 +394,28 @@ impl Replica {
         // A replica that has settled under this list, even before its last start, has no past lists.
         let knows = (self.past.is_empty() && !self.behind && !self.forgotten)
             || others.iter().filter(|answer| answer.past.is_empty() && !answer.forgotten).count() > liars;
+        // Whether each list certainly existed: it is known here, or more than `f` replicas name it.
+        let mut required: BTreeMap<Owed<'_>, bool> = BTreeMap::new();
+        for (owed, named_by) in Self::named(&heard, answers) {
+            required.insert(owed, named_by.intersection(&self.list.0).count() > liars);
+        }
+        let ruling = Owed { list: &self.list, is_merged: false };
+        required.extend(Owed::all(&self.past).chain([ruling]).map(|owed| (owed, true)));
+        let (mut is_past_lost, mut is_lost) = (false, false);
+        for (owed, certain) in required {
+            let (list, count) = (owed.list, owed.list.heard(&heard));
+            let is_heard = count >= owed.quorum() && list.heard(&remember) >= owed.witnesses();
+            if is_heard || (!certain && unheard <= liars) || (owed.is_merged && knows) {
+                continue;
+            }
+            let left = list.members().filter(|node| !gone(node)).count();
+            if certain && count == left && unheard == 0 {
+                // Hearing earlier lists does not reveal the heads that the current list acknowledged.
+                (is_lost, is_past_lost) = (is_lost || owed == ruling, is_past_lost || owed != ruling);
+            } else {
+                return Settling::Missing { list: list.clone(), heard: count };
+            }
+        }
         if is_lost || behind.len() > liars || (is_past_lost && !knows) { Settling::Behind } else { Settling::Done }
     }
 
@@ -393,11 +423,11 @@ impl Replica {
     fn named<'a>(
         heard: &BTreeSet<NodeId>,
         answers: &'a BTreeMap<NodeId, Heard>,
-    ) -> BTreeMap<&'a ReplicaList, BTreeSet<NodeId>> {
-        let mut named: BTreeMap<&ReplicaList, BTreeSet<NodeId>> = BTreeMap::new();
+    ) -> BTreeMap<Owed<'a>, BTreeSet<NodeId>> {
+        let mut named: BTreeMap<Owed<'_>, BTreeSet<NodeId>> = BTreeMap::new();
         for (node, answer) in answers.iter().filter(|(node, answer)| heard.contains(*node) && !answer.settled) {
-            for list in answer.past.iter().filter(|past| !past.is_empty()) {
-                named.entry(list).or_default().insert(*node);
+            for owed in Owed::all(&answer.past) {
+                named.entry(owed).or_default().insert(*node);
             }
         }
         named

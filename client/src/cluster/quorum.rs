@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use potluck_proto::head::{Causality, HeadSet, SignedHead};
 use potluck_proto::id::{HeadId, NodeId};
 use potluck_proto::quorum::head_faults;
-use potluck_proto::replica::{Heard, ReplicaList};
+use potluck_proto::replica::{Heard, Owed, ReplicaList};
 use potluck_proto::wire::{self, Code};
 
 /// One replica's answer.
@@ -166,14 +166,14 @@ impl Tally {
     }
 
     /// Earlier lists that also need a quorum, because an accepting replica has not caught up with them yet.
-    fn past_lists(&self) -> BTreeSet<&ReplicaList> {
+    fn past_lists(&self) -> BTreeSet<Owed<'_>> {
         let unsettled = self.told().filter(|(_, heard, _, accepted)| *accepted && !heard.settled);
-        unsettled.flat_map(|(_, heard, ..)| &heard.past).filter(|list| !list.is_empty()).collect()
+        unsettled.flat_map(|(_, heard, ..)| Owed::all(&heard.past)).collect()
     }
 
     /// Nodes of earlier lists that were not asked yet.
     pub(super) fn more_to_ask(&self) -> BTreeSet<NodeId> {
-        let past = self.past_lists().into_iter().flat_map(ReplicaList::members);
+        let past = self.past_lists().into_iter().flat_map(|owed| owed.list.members());
         past.filter(|node| !self.list.contains(node) && !self.answers.contains_key(node)).collect()
     }
 
@@ -181,13 +181,13 @@ impl Tally {
     pub(super) fn written(&self, head: &SignedHead) -> WriteVerdict {
         let takers = self.takers();
         let has_quorum =
-            |list: &ReplicaList| list.members().filter(|node| takers.contains(node)).count() >= list.quorum();
+            |owed: Owed<'_>| owed.list.members().filter(|node| takers.contains(node)).count() >= owed.quorum();
         let id = self.list.id();
         let settled = |(node, heard, _, accepted): &(NodeId, &Heard, &[SignedHead], bool)| {
             *accepted && heard.settled && heard.list == id && self.list.contains(node)
         };
         let settled = self.told().filter(settled).count() >= self.list.quorum();
-        if has_quorum(&self.list) && (settled || self.past_lists().into_iter().all(has_quorum)) {
+        if self.accepted() >= self.list.quorum() && (settled || self.past_lists().into_iter().all(has_quorum)) {
             return WriteVerdict::Acknowledged { replicas: self.accepted(), settled };
         }
         let newer = |other: &SignedHead| head.compare(other) == Causality::Before;
@@ -317,6 +317,18 @@ mod tests {
         assert!(matches!(tally.written(&head(1)), WriteVerdict::Acknowledged { replicas: 3, settled: false }));
         tally.take(node(2), told(&five(), true, true, &[head(1)]));
         assert!(matches!(tally.written(&head(1)), WriteVerdict::Acknowledged { replicas: 4, settled: true }));
+    }
+
+    #[test]
+    fn a_write_needs_all_nodes_of_a_merged_list() {
+        let mut tally = Tally::new(five());
+        let past = vec![five(); potluck_proto::replica::PAST_LIMIT];
+        for number in 0..5 {
+            assert!(matches!(tally.written(&head(1)), WriteVerdict::Missing), "after {number} answers");
+            let heard = Heard { list: five().id(), settled: false, past: past.clone(), loss: 0, forgotten: false };
+            tally.take(node(number), Answer::Told { heard, heads: vec![head(1)], revoked: Vec::new(), accepted: true });
+        }
+        assert!(matches!(tally.written(&head(1)), WriteVerdict::Acknowledged { replicas: 5, settled: false }));
     }
 
     #[test]

@@ -334,6 +334,24 @@ fn a_change_of_list_unsettles_and_settling_clears_the_past() {
     assert!(replica.past().is_empty());
 }
 
+/// The first list was 1 to 3. Nodes 1 and 2 are away, and may have acknowledged a head alone.
+#[test]
+fn merged_lists_are_heard_whole_or_through_a_replica_that_has_settled() {
+    let now = list(1..=7);
+    let mut replica = entrant(&now, &list(1..=3));
+    for passing in 0..PAST_LIMIT as u8 {
+        replica.follow(&list((3..=7).chain([100 + passing])), None);
+    }
+    replica.follow(&now, None);
+    assert_eq!(replica.past().len(), PAST_LIMIT);
+    let answers = |past: &[ReplicaList]| (4..=7).map(|number| (node(number), answer(&now, false, past))).collect();
+    let settling = |answers| replica.settling(node(3), &answers, |_| false, 0);
+    assert!(matches!(settling(answers(replica.past())), Settling::Missing { heard: 5, .. }));
+    assert_eq!(settling(answers(&[])), Settling::Done);
+    let is_gone = |id: &NodeId| !(3..=7).contains(&id.0[0]);
+    assert_eq!(replica.settling(node(3), &answers(replica.past()), is_gone, 0), Settling::Behind);
+}
+
 #[test]
 fn writes_are_refused_once_dominated() {
     let mut replica = entrant(&list([1]), &list([]));

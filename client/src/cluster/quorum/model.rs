@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{LazyLock, Mutex, MutexGuard};
 
-use potluck_proto::replica::{Replica, Settling};
+use potluck_proto::replica::{PAST_LIMIT, Replica, Settling};
 use stateright::{Checker, Model, Property};
 
 use super::tests::{head, node};
@@ -36,6 +36,9 @@ const TWO_ARE_LOST: Story = Story { lists: &[&[0, 1, 2], &[2, 3, 4]], leave: fal
 
 /// Two nodes leave in order and are replaced.
 const TWO_LEAVE: Story = Story { lists: &[&[0, 1, 2, 3], &[1, 3, 4, 5]], leave: true };
+
+/// Three nodes join at once.
+const THREE_JOIN: Story = Story { lists: &[&[0, 1, 2], &[0, 1, 2, 3, 4, 5]], leave: false };
 
 impl Story {
     /// The first list that a node knows of; `None` if it is not in the story.
@@ -163,6 +166,8 @@ impl Facts {
 #[derive(Debug, Default)]
 struct Met {
     lists: Vec<ReplicaList>,
+    /// Lists that the founders see after the first one. They pass too fast for any replica to settle.
+    churn: Vec<ReplicaList>,
     /// The replica that a founder has a copy of.
     copy: u16,
     replicas: Vec<Replica>,
@@ -214,6 +219,9 @@ impl Met {
             // A node follows the ring before it does anything else.
             Change::Follow { me, view } => {
                 let list = self.list(view);
+                if view > 0 && *replica.list() == self.lists[0] {
+                    self.churn.iter().for_each(|passing| _ = replica.follow(passing, None));
+                }
                 let before = ReplicaList::new(list.members().filter(|member| *member != node(me as u8)));
                 let before = replica.list().is_empty().then_some(&before);
                 replica.follow(&list, before);
@@ -595,6 +603,20 @@ fn no_order_of_events_hides_a_head_from_which_a_node_was_set_back() {
     }
     let unaware = Replicas { bounds, written: true, unaware: true, ..Replicas::of(ALL_STAY) };
     unaware.checker().spawn_bfs().join().assert_any_discovery(REMEMBERED);
+}
+
+/// The founders see more lists than they can keep. Each of those has a quorum without the two nodes that hold the head.
+#[test]
+fn no_order_of_events_hides_a_head_behind_more_lists_than_a_replica_keeps() {
+    let subset = |bits: u8| ReplicaList::new((0..NODES as u8).filter(|number| bits >> number & 1 == 1).map(node));
+    let is_blind = |bits: &u8| (bits >> 2).count_ones() as usize >= subset(*bits).quorum();
+    let model =
+        Replicas { bounds: Bounds { falls: 2, ..Bounds::default() }, written: true, ..Replicas::of(THREE_JOIN) };
+    model.met().churn = (1..63).rev().filter(is_blind).take(PAST_LIMIT).map(subset).collect();
+    assert_eq!(model.met().churn.len(), PAST_LIMIT);
+    let all = model.checker().spawn_bfs().join();
+    println!("{} states", all.unique_state_count());
+    all.assert_properties();
 }
 
 #[test]
