@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use potluck_proto::head::{Head, LOSSES, SignedHead, VersionVector};
+use potluck_proto::head::{Causality, Head, LOSSES, SignedHead, VersionVector};
 use potluck_proto::id::VaultId;
 use rand::{Rng, RngExt};
 use tokio::time::Instant;
@@ -20,7 +20,7 @@ use super::writer::Writer;
 use super::{Progress, SessionError};
 use crate::cluster::{Stale, WriteHeadError};
 use crate::vault::commit::{Commit, PARENTS_LIMIT, RootPointer};
-use crate::vault::tree::{Root, Subtree};
+use crate::vault::tree::{self, Root, Subtree};
 use crate::vault::{NodeStore, unwritable};
 
 /// Most attempts at a commit that keeps losing to other writers.
@@ -187,13 +187,14 @@ impl Writer {
         let session = self.session.clone();
         if session.is_guest() {
             session.follow_owners(&mut self.joined, &newest.heads).await;
+            self.drop_adopted(newest).await?;
         }
         let mut news = session.own_lane(&newest.heads);
         news.retain(|head| !self.joined.includes(head));
         if news.is_empty() {
             return Ok(());
         }
-        if news.iter().any(|head| head.is_guests()) {
+        if !session.is_guest() && news.iter().any(|head| head.is_guests()) {
             // Once our head includes a guest's current head, replicas drop its former ones.
             let mut former = session.former(&newest.heads).await;
             former.retain(|head| !self.joined.includes(head));
@@ -207,6 +208,18 @@ impl Writer {
             || newest.stale.is_some()
             || self.joined.parents.len() > 1
             || ids(&self.joined.files, &self.joined.snapshots) != theirs;
+        Ok(())
+    }
+
+    /// Starts a guest's tree anew once an owner's head includes its last head. The owner may have forgotten and pruned
+    /// those snapshots since.
+    async fn drop_adopted(&mut self, newest: &Heads) -> Result<(), SessionError> {
+        let own = &self.joined.vector;
+        let includes = |head: &SignedHead| !head.is_guests() && head.vector.compare(own) == Causality::After;
+        if newest.stale.is_none() && *own != VersionVector::default() && newest.heads.iter().any(includes) {
+            let (keys, changes) = (self.session.inner.keys.clone(), self.uncommitted.clone());
+            self.joined.snapshots = tree::apply(&mut self.upload, &keys, &None, changes).await?;
+        }
         Ok(())
     }
 
@@ -355,13 +368,15 @@ impl Writer {
         (self.joined.time_ms, self.joined.host) = (commit.time_ms, commit.host.clone());
         (self.dirty, self.moved, self.unacknowledged) = (false, false, false);
         if self.session.is_guest() {
+            self.uncommitted.clear();
             // The rest of the vault is unchanged.
             return Ok(());
         }
         self.scheme_is_noted();
         self.base.root = self.joined.files.clone();
         self.base.snapshots = self.joined.snapshots.clone();
-        self.base.freshness = Freshness::Current;
+        self.base.freshness = self.joined.lack().map_or(Freshness::Current, Freshness::PossiblyStale);
+        (self.base.unread, self.base.unheard) = (false, self.joined.unheard.clone());
         (self.base.committed_ms, self.base.host) = (commit.time_ms, commit.host);
         self.base.files = self.base.root.as_ref().map_or(0, |root| root.count);
         self.base.bytes = self.base.root.as_ref().map_or(0, |root| root.size);

@@ -100,11 +100,14 @@ pub enum SessionError {
         away: usize,
     },
     /// Another device's backup is unreadable, so the stripes that it needs are unknown.
-    #[error(
-        "a backup of another device cannot be read now ({0}), so a prune might delete its data. Nothing was pruned: try again when more nodes are \
-         up, or revoke the device"
-    )]
+    #[error("{0}. A prune might delete their data, so nothing was pruned: 'potluck check' tells whether they are lost")]
     Unheard(String),
+    /// A backup-only device has added as many snapshots as it may before the owner's next commit.
+    #[error(
+        "this device has made 10,000 snapshots since the vault's owner last wrote to it, and may make no more. They are \
+         safe. Run 'potluck forget' with a rule, or any other command that writes, on one of the owner's machines"
+    )]
+    TooManySnapshots,
     /// The data exceeds the vault's quota.
     #[error(
         "the vault's quota is used up: {} of {} are stored. Earlier commits are safe; the rest was not stored. Make room with \
@@ -224,6 +227,7 @@ impl SessionError {
             | Self::Randomness(_)
             | Self::OverQuota(_)
             | Self::TooManyStripes
+            | Self::TooManySnapshots
             | Self::Internal(_) => 1,
         }
     }

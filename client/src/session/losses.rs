@@ -11,6 +11,7 @@ use potluck_proto::id::{NodeId, StripeId};
 use potluck_proto::member::Standing;
 
 use super::error::is_loss;
+use super::merging::{Cause, Unheard};
 use super::traversal::{Broken, Traversal, Visit, Whose};
 use super::writer::Writer;
 use super::{Kept, Progress, Session, SessionError, State};
@@ -39,6 +40,21 @@ pub struct Loss {
     pub why: String,
     missing: Missing,
     kept: Option<Kept>,
+    /// The guest's commit, if the entries belong to the list of snapshots but never got into it.
+    commit: Option<Unheard>,
+}
+
+impl Loss {
+    /// Whether it is a commit of a backup-only device, rather than a part of one of the vault's trees.
+    #[must_use]
+    pub fn is_commit(&self) -> bool {
+        self.commit.is_some()
+    }
+
+    fn of_commit(unheard: &Unheard) -> Self {
+        let (entries, why, commit) = (unheard.entries, unheard.to_string(), Some(unheard.clone()));
+        Self { whose: Whose::Snapshots, entries, bytes: 0, why, missing: Missing::default(), kept: None, commit }
+    }
 }
 
 /// The unreadable entries of a state.
@@ -61,18 +77,33 @@ impl Losses {
 }
 
 impl Session {
-    /// Works out the losses that these broken parts cause. Ignores errors that are not losses.
+    /// The commits of backup-only devices that a state lacks ([`State::lacks_commits`]). Reads no trees.
+    pub async fn lost_commits(&self, state: &State) -> Result<Losses, SessionError> {
+        self.losses(state, &[]).await
+    }
+
+    /// Works out the losses that these broken parts cause, and adds the guests' commits that the state lacks. Ignores
+    /// errors that are not losses.
     pub(super) async fn losses(&self, state: &State, broken: &[Broken]) -> Result<Losses, SessionError> {
         // In the snapshot list, even a single entry leads to a whole tree.
         let leads_on = |part: &&Broken| part.object.is_some() || part.whose == Whose::Snapshots;
-        let lost: Vec<&Broken> = broken.iter().filter(leads_on).filter(|part| is_loss(&part.why)).collect();
-        let Some(why) = lost.first().map(|part| reason(&part.why)) else { return Ok(Losses::default()) };
-        let lost: HashMap<PendingPointer, &SessionError> =
-            lost.iter().filter_map(|part| Some((part.object?, &part.why))).collect();
-        let (reader, keys) = (self.reader(state), &self.inner.keys);
+        let parts: Vec<&Broken> = broken.iter().filter(leads_on).filter(|part| is_loss(&part.why)).collect();
+        let all: Vec<Loss> = state.unheard.iter().filter(|unheard| unheard.is_loss()).map(Loss::of_commit).collect();
+        if parts.is_empty() && all.is_empty() {
+            return Ok(Losses::default());
+        }
+        let is_unreachable = |part: &Broken| matches!(part.why, SessionError::Read(_));
+        let mut lost: HashMap<PendingPointer, bool> =
+            parts.iter().filter_map(|part| Some((part.object?, is_unreachable(part)))).collect();
         let (objects, mut sound) = (lost.keys().copied().collect::<HashSet<_>>(), HashSet::new());
+        lost.extend(state.unheard.iter().filter_map(|unheard| match unheard.cause {
+            Cause::Unreachable(object, _) => Some((object, true)),
+            _ => None,
+        }));
         let (away, passing) = self.who_may_have(&lost).await;
-        let mut losses = Losses { all: Vec::new(), away, passing };
+        let mut losses = Losses { all, away, passing };
+        let Some(why) = parts.first().map(|part| reason(&part.why)) else { return Ok(losses) };
+        let (reader, keys) = (self.reader(state), &self.inner.keys);
         let trees = [(Whose::Files, state.root.clone(), None), (Whose::Snapshots, state.snapshots.clone(), None)];
         let kept = self.snapshots_that_are_listed(state).await?.0.into_iter().map(|kept| {
             let (id, root) = (Whose::Snapshot(kept.id.clone().into()), kept.snapshot.files.clone());
@@ -82,14 +113,15 @@ impl Session {
             let missing = Missing::of(&reader, keys, &root, &objects, &mut sound).await?;
             if !missing.is_empty() {
                 let (entries, bytes, why) = (missing.entries, missing.bytes, why.clone());
-                losses.all.push(Loss { whose, entries, bytes, why, missing, kept });
+                losses.all.push(Loss { whose, entries, bytes, why, missing, kept, commit: None });
             }
         }
         Ok(losses)
     }
 
     /// Returns how many silent nodes may hold the lost objects, and whether any of the objects is available again.
-    async fn who_may_have(&self, lost: &HashMap<PendingPointer, &SessionError>) -> (usize, bool) {
+    /// Each object comes with whether it was out of reach, rather than damaged.
+    async fn who_may_have(&self, lost: &HashMap<PendingPointer, bool>) -> (usize, bool) {
         let stripe = |object: &PendingPointer| object.sealed().ok().map(|object| object.stripe);
         let stripes: BTreeSet<StripeId> = lost.keys().filter_map(stripe).collect();
         let (stripes, mut silent) = (stripes.into_iter().collect::<Vec<_>>(), BTreeSet::new());
@@ -99,7 +131,7 @@ impl Session {
             proved.is_some_and(|proved| proved.scheme.is_some_and(|scheme| proved.shards.len() >= scheme.k()))
         };
         // Only a read error can be temporary. A damaged object is available but stays damaged.
-        let passing = lost.iter().any(|(object, why)| matches!(why, SessionError::Read(_)) && is_there(object));
+        let passing = lost.iter().any(|(object, was_unreachable)| *was_unreachable && is_there(object));
         (self.with_those_called_lost(silent).len(), passing)
     }
 
@@ -138,7 +170,7 @@ impl Writer {
         self.session.may_remove()?;
         self.fold().await?;
         let keys = self.session.inner.keys.clone();
-        for Loss { whose, entries, missing, kept, .. } in &losses.all {
+        for Loss { whose, entries, missing, kept, .. } in losses.all.iter().filter(|loss| !loss.is_commit()) {
             match (whose, kept) {
                 (Whose::Files, _) => {
                     self.joined.files = without(&mut self.upload, &keys, &self.joined.files, missing).await?;
@@ -153,6 +185,9 @@ impl Writer {
                 }
             }
         }
+        let commits: Vec<&Unheard> = losses.all.iter().filter_map(|loss| loss.commit.as_ref()).collect();
+        let changes = self.joined.give_up(&commits);
+        self.change_snapshots(changes).await?;
         (self.dirty, self.moved) = (true, true);
         Ok(())
     }

@@ -2,8 +2,12 @@
 //!
 //! The store decides where the result goes: into memory for a reader, into stripes for a writer.
 
+mod guests;
+mod offer;
+pub(super) mod tombstones;
+
 use std::cmp::{Ordering, Reverse};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -11,16 +15,16 @@ use potluck_proto::head::{Causality, SignedHead, VersionVector};
 use potluck_proto::id::{ChunkId, DeviceId, Digest, HeadId};
 use potluck_proto::wire;
 
+pub(super) use self::guests::refuse_newer;
+pub(super) use self::offer::{Cause, GUEST_LIMIT, Link, Unheard};
 use super::error::is_loss;
 use super::traversal::Traversal;
 use super::{Session, SessionError, ancestry};
 use crate::cluster::ReadError;
 use crate::vault::commit::{Commit, Parent, RootPointer};
-use crate::vault::entry::{Entry, Kind};
 use crate::vault::keys::VaultKeys;
 use crate::vault::merge::{self, Base, Conflict, Side};
 use crate::vault::pointer::PendingPointer;
-use crate::vault::snapshot::{NEVER, Snapshot};
 use crate::vault::tree::{self, Root};
 use crate::vault::{NodeStore, VaultError};
 
@@ -28,9 +32,6 @@ use crate::vault::{NodeStore, VaultError};
 pub(super) const FORGOTTEN_MS: u64 = 8 * 86_400_000;
 /// Key prefix of guests' snapshots in the snapshot tree.
 const GUESTS: &str = "by/";
-
-/// Most snapshots accepted from one guest head.
-const GUEST_LIMIT: usize = 10_000;
 
 /// The merged state of several heads. The default is an empty vault.
 #[derive(Debug, Clone, Default)]
@@ -50,8 +51,10 @@ pub(super) struct Joined {
     pub(super) is_base: bool,
     /// Heads that were skipped because too little of their data is left.
     pub(super) left_out: BTreeSet<HeadId>,
-    /// Why a head could not be merged: a guest's head or, for readers, any head.
-    pub(super) unheard: Option<String>,
+    /// Why a reader could not merge the head of an owner's device.
+    pub(super) unread: Option<String>,
+    /// The commits of guests that could not be merged.
+    pub(super) unheard: Vec<Unheard>,
     pub(super) conflicts: Vec<Conflict>,
 }
 
@@ -82,7 +85,7 @@ impl Session {
     ) -> Result<Trees, SessionError> {
         let (mut guests, mut heads): (Vec<_>, Vec<_>) = heads.iter().partition(|head| head.is_guests());
         // Keep each guest's heads in the order written.
-        guests.sort_by_key(|head| (head.vector.clone(), head.id()));
+        guests.sort_by_key(|head| (head.device.device(), head.vector.clone(), head.id()));
         heads.sort_by_key(|head| (Reverse(head.sweep), head.id()));
         let mut states: Vec<Swept<'_>> = heads.iter().map(|head| Swept::of(head)).collect();
         if joined.sweep.0 > 0 || !joined.parents.is_empty() {
@@ -113,80 +116,12 @@ impl Session {
             last = self.include_late(store, joined, head, newest).await?.unwrap_or(last);
         }
         joined.sweep = newest;
-        joined.unheard = unread.map(|error| error.to_string());
-        let mut unheard = BTreeSet::new();
-        for head in guests {
-            // Skip the guest's later heads too: to replicas, they include the unreadable one.
-            if !unheard.contains(&head.device.device()) && !self.welcome(store, joined, head).await? {
-                unheard.insert(head.device.device());
-            }
+        joined.unread = unread.map(|error| error.to_string());
+        joined.unheard.clear();
+        for heads in guests.chunk_by(|left, right| left.device.device() == right.device.device()) {
+            self.welcome(store, joined, heads).await?;
         }
         Ok(last)
-    }
-
-    /// Merges a guest's new snapshots and ignores the rest of its state. A guest may only add snapshots or replace its
-    /// own incomplete ones. Returns `false` if the head is unreadable for now.
-    async fn welcome<S: NodeStore + Send>(
-        &self,
-        store: &mut S,
-        joined: &mut Joined,
-        head: &SignedHead,
-    ) -> Result<bool, SessionError> {
-        let (keys, device) = (&self.inner.keys, head.device.device());
-        // A clock that is behind the last commit is wrong.
-        let times = (joined.time_ms, joined.time_ms.max(self.now_ms()));
-        let added = match added(store, keys, head, times).await {
-            Ok(added) => added,
-            // The head is malformed or revoked, so let the next commit supersede it.
-            Err(error)
-                if matches!(error, SessionError::Vault(_))
-                    || self.inner.cluster.members().view().table.revoked(&head.device) =>
-            {
-                tracing::warn!(device = %device.short(), %error, "skipping a device's unreadable snapshots");
-                joined.vector.join(&head.vector);
-                return Ok(true);
-            }
-            Err(error) => {
-                tracing::warn!(device = %device.short(), %error, "a device's new snapshots cannot be read now");
-                joined.unheard = Some(error.to_string());
-                return Ok(false);
-            }
-        };
-        let mut changes = Vec::new();
-        let mut known = tree::Scan::new(keys, &joined.snapshots, guest_folder(&device));
-        while let Some((key, entry)) = known.next(&*store).await? {
-            let goes_on = |old: &Snapshot| {
-                let mut newer = added.values().filter_map(|entry| Snapshot::of(entry).ok());
-                newer.any(|newer| newer.host == old.host && newer.paths == old.paths)
-            };
-            if !added.contains_key(&key) && Snapshot::of(&entry).is_ok_and(|old| !old.complete && goes_on(&old)) {
-                changes.push((key, None));
-            }
-        }
-        drop(known);
-        for (key, entry) in added {
-            if tree::get(&*store, keys, &joined.snapshots, &key).await?.is_none() {
-                changes.push((key, Some(entry)));
-            }
-        }
-        changes.sort_by(|left, right| left.0.cmp(&right.0));
-        joined.snapshots = tree::apply(store, keys, &joined.snapshots, changes).await?;
-        joined.vector.join(&head.vector);
-        joined.mixed |= head.sweep < joined.sweep.0;
-        Ok(true)
-    }
-
-    /// Guests' former heads that no owner's head includes yet. A stolen guest may have dropped snapshots since. The
-    /// owner's next commit merges them all.
-    pub(super) async fn former(&self, heads: &[SignedHead]) -> Vec<SignedHead> {
-        if self.is_guest() || !heads.iter().any(|head| head.is_guests()) {
-            return Vec::new();
-        }
-        let mut former = self.inner.cluster.former_heads(self.vault_id()).await;
-        let is_known =
-            |head: &SignedHead| heads.iter().any(|other| !other.is_guests() && other.compare(head) == Causality::After);
-        former.retain(|head| !is_known(head));
-        former
     }
 
     /// The heads that this device's next head supersedes. A guest supersedes only its own.
@@ -316,36 +251,19 @@ pub(super) fn guest_of(key: &[u8]) -> Option<DeviceId> {
     std::str::from_utf8(rest.split(|&byte| byte == b'/').next()?).ok()?.parse().ok()
 }
 
-/// The first [`GUEST_LIMIT`] readable snapshots in a guest's own folder. They are known to have appeared between
-/// `after_ms` and `now_ms`.
-async fn added<S: NodeStore>(
-    store: &S,
-    keys: &VaultKeys,
-    head: &SignedHead,
-    (after_ms, now_ms): (u64, u64),
-) -> Result<BTreeMap<Bytes, Entry>, SessionError> {
-    let commit = Commit::load(store, keys, &RootPointer::open(keys, &head.root)?).await?;
-    let mut scan = tree::Scan::new(keys, &commit.snapshots, guest_folder(&head.device.device()));
-    let mut added = BTreeMap::new();
-    while added.len() < GUEST_LIMIT
-        && let Some((key, entry)) = scan.next(store).await?
-    {
-        if entry.kind == Kind::Snapshot
-            && let Ok(snapshot) = Snapshot::of(&entry)
-        {
-            // Never trust a future date: in time it would turn valid, as would many more forged today.
-            let after_ms = if snapshot.is_ahead(now_ms) { NEVER } else { after_ms.max(snapshot.after_ms.min(now_ms)) };
-            let entry = Snapshot { after_ms, ..snapshot.clipped() }.entry();
-            // An oversized entry would fail every commit and lock everyone out of the vault.
-            if entry.check().is_ok() {
-                added.insert(key, entry);
-            }
-        }
-    }
-    Ok(added)
-}
-
 impl Joined {
+    /// Says which acknowledged commits this state lacks, and what to do about that.
+    pub(super) fn lack(&self) -> Option<String> {
+        if let Some(why) = &self.unread {
+            return Some(format!("another device's last commit cannot be read: {why}"));
+        }
+        let first = self.unheard.first()?;
+        Some(match first.cause {
+            Cause::Newer(_) => first.to_string(),
+            _ => format!("{first}; 'potluck check' tells whether they are lost"),
+        })
+    }
+
     /// Whether this state was made from the head, or from one that includes it.
     pub(super) fn includes(&self, head: &SignedHead) -> bool {
         if head.is_guests() {
@@ -390,7 +308,8 @@ impl Joined {
             let ours = (&self.snapshots, &*self.host, self.time_ms);
             let theirs = (&commit.snapshots, &*commit.host, commit.time_ms);
             // Snapshot keys are unique. If two collide, both are kept and no conflict is reported.
-            self.snapshots = three_way(store, keys, (snapshots, swept), ours, theirs, &mut Vec::new()).await?;
+            let merged = three_way(store, keys, (snapshots, swept), ours, theirs, &mut Vec::new()).await?;
+            self.snapshots = tombstones::enforce(store, keys, [ours.0, theirs.0], &merged).await?;
         }
         self.vector.join(&commit.vector);
         self.mixed |= !self.parents.is_empty() && self.sweep != sweep;

@@ -13,7 +13,7 @@ use potluck_proto::sweep::Sweep;
 use potluck_proto::wire;
 
 use super::ancestry::ANCESTORS;
-use super::merging::FORGOTTEN_MS;
+use super::merging::{Cause, FORGOTTEN_MS, refuse_newer};
 use super::outcome::Committed;
 use super::quota::{Sparse, worth_moving};
 use super::traversal::{Traversal, Visit};
@@ -171,8 +171,13 @@ impl Session {
         let mut known: BTreeSet<_> = self.snapshots_that_are_listed(state).await?.0.iter().map(same).collect();
         let mut commits: VecDeque<Commit> = VecDeque::new();
         for head in self.read_heads().await?.heads {
-            let root = RootPointer::open(keys, &head.root)?;
-            commits.push_back(Commit::load(&reader, keys, &root).await?);
+            let commit = async { Commit::load(&reader, keys, &RootPointer::open(keys, &head.root)?).await };
+            match commit.await {
+                Ok(commit) => commits.push_back(commit),
+                // The state names that loss.
+                Err(_) if head.is_guests() => {}
+                Err(error) => return Err(error.into()),
+            }
         }
         let (mut met, mut trees, mut forgotten) = (BTreeSet::new(), BTreeSet::new(), Vec::new());
         let since = self.now_ms().saturating_sub(FORGOTTEN_MS);
@@ -210,8 +215,14 @@ impl Writer {
     /// ([`Session::forgotten`]). Fails on any unreadable part that has not been dropped.
     pub async fn prune(mut self, plan: &Plan, progress: &Progress) -> Result<Pruned, SessionError> {
         self.session.may_remove()?;
-        if let Some(why) = self.joined.unheard.take() {
-            return Err(SessionError::Unheard(why));
+        refuse_newer(&self.joined.unheard, "a backup of another device")?;
+        if self.joined.unheard.iter().any(|unheard| unheard.cause == Cause::Blocked) {
+            // The part of the list that was in their way may have been dropped since.
+            self.heard = None;
+            self.checkpoint(progress).await?;
+        }
+        if let Some(unheard) = self.joined.unheard.first() {
+            return Err(SessionError::Unheard(unheard.to_string()));
         }
         self.upload.name_sweep(self.joined.sweep.0 + 1);
         let moved = self.vacate(&plan.sparse, &plan.lost, progress).await?;

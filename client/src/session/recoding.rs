@@ -64,6 +64,7 @@ impl Session {
 
     /// Finds the weak data of a state and its snapshots. Reads all their trees.
     pub async fn weak(&self, state: &State) -> Result<Weak, SessionError> {
+        self.follow_scheme(state).await?;
         let ((needed, broken), goal) = (self.needed(state).await?, self.scheme());
         let (mut headers, mut stripes) = (self.headers(needed.keys().copied().collect()), HashSet::new());
         while let Some((stripe, header)) = headers.next().await {

@@ -1,4 +1,4 @@
-//! Records the chosen scheme in the vault, so that a recovered device keeps using it.
+//! Records the chosen scheme in the vault, so that every device that writes uses it.
 //!
 //! The record is a name in the snapshot tree, which older programs ignore. They adopt the scheme of the newest commit's
 //! stripe instead, which has as many shards but more parity and takes more space. A newer program on the same device
@@ -43,7 +43,39 @@ fn is_from_a_commit(taken: Scheme, chosen: Option<Scheme>, nodes: usize) -> bool
     }
 }
 
+/// The scheme with which a device goes on after it has read the vault's record; `None` if its profile stays as it is.
+///
+/// An owner's device keeps a choice that it has yet to record. A guest cannot record one, so its own choice lasts until
+/// the record changes.
+fn followed(profile: &home::Profile, recorded: Option<Scheme>, is_guest: bool, nodes: usize) -> Option<Option<Scheme>> {
+    let keeps = match profile.noted.as_deref() {
+        Some("") if is_guest => return Some(profile.scheme.or(recorded)),
+        Some(noted) if is_guest => noted == name_of(recorded),
+        Some(noted) => noted != name_of(profile.scheme),
+        None => !is_guest && profile.scheme.is_some_and(|own| !is_from_a_commit(own, recorded, nodes)),
+    };
+    (!keeps).then_some(recorded)
+}
+
 impl Session {
+    /// Takes over the choice that another device has recorded in this state. Every writer does this when it begins.
+    pub async fn follow_scheme(&self, state: &State) -> Result<(), SessionError> {
+        let Some(Some(recorded)) = unless_lost(self.noted_scheme(state).await)? else { return Ok(()) };
+        let nodes = self.inner.cluster.members().ring().len();
+        let Some(scheme) = followed(&self.inner.profile(), recorded, self.is_guest(), nodes) else { return Ok(()) };
+        if let Some(Err(error)) = scheme.map(|scheme| scheme::fits(scheme, nodes)) {
+            tracing::warn!(%error, "the scheme that the vault records needs more nodes: keeping this device's");
+            return Ok(());
+        }
+        self.change_profile(|profile| home::Profile { scheme, noted: Some(name_of(recorded)), ..profile })
+    }
+
+    /// Records the choice of [`Session::set_scheme`] in the vault now, rather than with this device's next commit.
+    pub async fn record_scheme(&self) -> Result<(), SessionError> {
+        self.may_change()?;
+        self.writer().await?.begin().await.map(drop)
+    }
+
     /// Adopts the choice recorded in the vault.
     pub(super) fn adopt_choice(&self, scheme: Option<Scheme>) -> Result<(), SessionError> {
         self.change_profile(|profile| home::Profile { scheme, noted: Some(name_of(scheme)), ..profile })
@@ -119,6 +151,31 @@ impl Writer {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_record_wins_over_all_but_a_newer_choice() {
+        use potluck_proto::id::{ClusterId, VaultId};
+        let scheme = |text: &str| text.parse::<Scheme>().ok();
+        for (own, noted, is_guest, then) in [
+            ("1+1", Some("1+1"), false, Some("4+4")),
+            ("auto", None, false, Some("4+4")),
+            // An older program took this from a commit.
+            ("2+6", None, false, Some("4+4")),
+            // These were chosen here, by a command, by an older program and in the profile's file.
+            ("1+1", Some(""), false, None),
+            ("1+1", None, false, None),
+            ("1+1", Some("auto"), false, None),
+            ("1+1", Some(""), true, Some("1+1")),
+            ("auto", Some(""), true, Some("4+4")),
+            ("1+1", Some("4+4"), true, None),
+            ("1+1", Some("auto"), true, Some("4+4")),
+            ("1+1", None, true, Some("4+4")),
+        ] {
+            let (cluster, vault, noted) = (ClusterId([1; 32]), VaultId([2; 32]), noted.map(String::from));
+            let profile = home::Profile { cluster, vault, scheme: scheme(own), noted, coded: None, sheet: Vec::new() };
+            assert_eq!(followed(&profile, scheme("4+4"), is_guest, 12), then.map(scheme), "{profile:?} {is_guest}");
+        }
+    }
 
     #[test]
     fn what_an_older_program_took_from_a_commit_was_not_chosen() {

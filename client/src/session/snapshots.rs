@@ -9,7 +9,7 @@ use potluck_proto::encoding::DecodeError;
 use potluck_proto::id::DeviceId;
 
 use super::holes::{Holes, ZerosId};
-use super::merging::{guest_folder, guest_of};
+use super::merging::{guest_folder, guest_of, tombstones};
 use super::outcome::Stored;
 use super::writer::{HELD_BACK, Preparing, Writer};
 use super::{Progress, Reader, Session, SessionError, State};
@@ -96,10 +96,12 @@ impl Session {
         skip: bool,
         read: impl Fn(&Bytes, &Entry) -> Result<Option<T>, DecodeError>,
     ) -> Result<(Vec<T>, Unlisted), SessionError> {
-        let reader = self.reader(&State { root: state.snapshots.clone(), ..state.clone() });
-        let (mut scan, mut records, mut unlisted) = (reader.scan(prefix.into()), Vec::new(), Unlisted::default());
+        let reader = self.reader(state);
+        let mut scan = tree::Scan::new(&self.inner.keys, &state.snapshots, prefix.into());
+        let (mut records, mut unlisted) = (Vec::new(), Unlisted::default());
         loop {
-            match scan.next().await {
+            match scan.next(&reader).await.map_err(SessionError::from) {
+                Ok(Some((key, _))) if tombstones::is_one(&key) => scan.seek(tombstones::END.into()),
                 Ok(Some((key, entry))) => match read(&key, &entry) {
                     Ok(record) => records.extend(record),
                     Err(_) => unlisted.unreadable.push(key),
@@ -247,6 +249,10 @@ impl Writer {
     }
 
     pub(super) async fn change_snapshots(&mut self, mut changes: Vec<Change>) -> Result<(), SessionError> {
+        let (keys, is_guest) = (self.session.inner.keys.clone(), self.session.is_guest());
+        if !is_guest {
+            changes.extend(tombstones::following(&self.upload, &keys, &self.joined.snapshots, &changes).await?);
+        }
         changes.sort_by(|left, right| left.0.cmp(&right.0));
         changes.dedup_by(|left, right| left.0 == right.0);
         for (_, entry) in &changes {
@@ -254,8 +260,10 @@ impl Writer {
                 return Err(VaultError::Entry { path: "a snapshot".into(), source }.into());
             }
         }
-        let keys = self.session.inner.keys.clone();
-        let root = tree::apply(&mut self.upload, &keys, &self.joined.snapshots, changes).await?;
+        let root = tree::apply(&mut self.upload, &keys, &self.joined.snapshots, changes.clone()).await?;
+        if is_guest {
+            self.uncommitted.extend(changes);
+        }
         let id = |root: &Root| root.as_ref().map(|root| root.id);
         self.dirty |= id(&root) != id(&self.joined.snapshots);
         self.joined.snapshots = root;

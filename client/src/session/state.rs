@@ -9,7 +9,7 @@ use potluck_proto::head::{Causality, SignedHead, VersionVector};
 use potluck_proto::id::{ChunkId, Digest};
 
 use super::home::Seen;
-use super::merging::Joined;
+use super::merging::{Joined, Unheard};
 use super::{Inner, Session, SessionError};
 use crate::cluster::{HeadsRead, Stale};
 use crate::vault::merge::Conflict;
@@ -61,8 +61,20 @@ pub struct State {
     /// The sweep that all its parts follow, if there is one. A later state with the same sweep may use its chunks.
     pub sweep: Option<Digest>,
     pub(super) vector: VersionVector,
+    /// The head of an owner's device could not be merged.
+    pub(super) unread: bool,
+    /// The commits of guests that could not be merged.
+    pub(super) unheard: Vec<Unheard>,
     /// Tree nodes from an in-memory merge, which are stored nowhere else.
     pub(super) overlay: Arc<HashMap<Digest, Bytes>>,
+}
+
+impl State {
+    /// Whether it lacks acknowledged commits that cannot be read. [`State::freshness`] then says why.
+    #[must_use]
+    pub fn lacks_commits(&self) -> bool {
+        self.unread || !self.unheard.is_empty()
+    }
 }
 
 /// The replicas' heads, checked against the newest state that this device has seen.
@@ -171,6 +183,7 @@ impl Session {
         Heads { heads, stale, behind, rollback }
     }
 
+    /// Merges these heads in memory, with the guests' former heads.
     pub(super) fn state_of<'a>(&'a self, heads: &'a Heads) -> BoxFuture<'a, Result<State, SessionError>> {
         Box::pin(self.read_state(heads))
     }
@@ -178,11 +191,12 @@ impl Session {
     async fn read_state(&self, heads: &Heads) -> Result<State, SessionError> {
         let mut scratch = Scratch { inner: self.inner.clone(), overlay: HashMap::new() };
         let mut joined = Joined::default();
-        self.join(&mut scratch, &mut joined, &heads.heads).await?;
+        // Without a quorum the state is doubtful anyway, and a second question would wait as long as the first.
+        let is_answered = !matches!(heads.stale, Some(Stale::TooFew { .. }));
+        let former = if is_answered { self.former(&heads.heads).await } else { Vec::new() };
+        self.join(&mut scratch, &mut joined, &[&former[..], &heads.heads].concat()).await?;
         let freshness = match (&heads.stale, &heads.rollback) {
-            (None, _) => joined.unheard.take().map_or(Freshness::Current, |why| {
-                Freshness::PossiblyStale(format!("another device's last commit cannot be read: {why}"))
-            }),
+            (None, _) => joined.lack().map_or(Freshness::Current, Freshness::PossiblyStale),
             (Some(stale), None) => Freshness::PossiblyStale(stale.to_string()),
             (Some(stale), Some(_)) => Freshness::PossiblyStale(format!("{stale}; this device has seen a newer state")),
         };
@@ -202,6 +216,8 @@ impl Session {
             conflicts: joined.conflicts,
             sweep: (!joined.mixed).then_some(joined.sweep.1),
             vector: joined.vector,
+            unread: joined.unread.is_some(),
+            unheard: joined.unheard,
             overlay: Arc::new(scratch.overlay),
         })
     }

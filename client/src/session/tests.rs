@@ -27,6 +27,7 @@ use crate::vault::keys::VaultSecret;
 use crate::vault::snapshot::Snapshot;
 use crate::vault::tree;
 
+mod guests;
 pub(crate) mod losses;
 mod reading;
 mod records;
@@ -609,7 +610,7 @@ async fn a_guest_adds_snapshots_and_changes_nothing_else() {
 
 /// No owner's device saw the guest's snapshots before the theft.
 #[tokio::test]
-async fn what_a_stolen_guest_had_added_comes_back_with_the_owners_next_commit() {
+async fn a_stolen_guest_hides_nothing_that_it_had_added() {
     let setup = Setup::new().await;
     let (nas, _home) = Setup::device_with(&setup.world, 9, Rights::READ.and(Rights::WRITE)).await;
     let change = async |changes: Vec<tree::Change>| {
@@ -630,7 +631,7 @@ async fn what_a_stolen_guest_had_added_comes_back_with_the_owners_next_commit() 
         let kept = setup.device.snapshots(&setup.device.state().await.unwrap()).await.unwrap();
         kept.into_iter().map(|kept| kept.snapshot.host).collect::<BTreeSet<_>>()
     };
-    assert_eq!(hosts().await, BTreeSet::new());
+    assert_eq!(hosts().await, BTreeSet::from(["monday".into(), "tuesday".into()]));
     setup.put("more").await;
     assert_eq!(hosts().await, BTreeSet::from(["monday".into(), "tuesday".into()]));
     assert_eq!(setup.device.inner.cluster.former_heads(setup.device.vault_id()).await, []);

@@ -16,7 +16,7 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use super::home::{Counter, SEATS, Seat};
-use super::merging::Joined;
+use super::merging::{GUEST_LIMIT, Joined, Link};
 use super::outcome::{Committed, Meta, Stored};
 use super::state::Heads;
 use super::upload::{Prepared, Preparer, Upload};
@@ -35,6 +35,9 @@ const FIRST_SEAT_WAIT: Duration = Duration::from_secs(1);
 
 /// How long a writer waits for a read quorum.
 const QUORUM_WAIT: Duration = Duration::from_secs(30);
+
+/// How long a writer that cannot store with its scheme looks for a newer choice in the vault.
+const SCHEME_WAIT: Duration = Duration::from_secs(2);
 
 /// Interval between the checkpoints of a long upload.
 pub const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(600);
@@ -76,6 +79,8 @@ pub struct Writer {
     pub(super) draws: bool,
     /// Changes not in the tree yet.
     pub(super) changes: BTreeMap<Bytes, Option<Entry>>,
+    /// A guest's changes to its snapshots since its last commit.
+    pub(super) uncommitted: BTreeMap<Bytes, Option<Entry>>,
     /// The directory of the last put. Neither it nor any ancestor is a file.
     pub(super) open_dir: Bytes,
     /// The totals of the checkpoints so far.
@@ -120,23 +125,40 @@ impl Session {
             return Err(SessionError::RolledBack { seen_ms: rollback.seen_ms });
         }
         self.remember(&heads)?;
-        let scheme = self.scheme();
         self.takes_changes()?;
+        self.can_store_as_recorded(&heads).await?;
+        // A guest supersedes only its own head, so only its readers need the former ones.
+        let former = if self.is_guest() { Vec::new() } else { self.former(&heads.heads).await };
+        let mut base = self.state_of(&heads).await?;
+        self.follow_scheme(&base).await?;
+        let scheme = self.scheme();
         self.can_store(scheme).await?;
         // Only the owner's heads decide the sweep. New stripes survive all sweeps up to this one.
         let owners = heads.heads.iter().filter(|head| !head.is_guests());
         let sweep = owners.map(|head| head.sweep).max().unwrap_or(0);
         let mut upload = Upload::new(self.inner.clone(), scheme, sweep)?;
         let mut own = self.own_lane(&heads.heads);
-        own.splice(..0, self.former(&heads.heads).await);
+        own.splice(..0, former);
         let (mut joined, dirty) = (Joined { is_base: true, ..Joined::default() }, !self.is_guest() && own.len() != 1);
         self.join(&mut upload, &mut joined, &own).await?;
         if self.is_guest() {
             self.follow_owners(&mut joined, &heads.heads).await;
+            // Earlier nights have outlived their sweep already. Only a newer one makes it necessary to read them all.
+            joined.mixed = base.sweep != Some(joined.sweep.1)
+                || own.iter().any(|head| (head.sweep, head.sweep_hash) != joined.sweep);
+            if joined.snapshots.as_ref().is_some_and(|root| root.count >= GUEST_LIMIT) {
+                return Err(SessionError::TooManySnapshots);
+            }
+            // The chunks of the last backup may be gone with its commit.
+            if own.iter().any(|head| joined.unheard.iter().any(|unheard| unheard.link == Link::to(head))) {
+                seat.forget_chunks()?;
+            }
         }
-        // The base must not contain heads that the next commit leaves out.
-        heads.heads.retain(|head| !joined.left_out.contains(&head.id()));
-        let base = self.state_of(&heads).await?;
+        if !joined.left_out.is_empty() {
+            // The base must not contain heads that the next commit leaves out.
+            heads.heads.retain(|head| !joined.left_out.contains(&head.id()));
+            base = self.state_of(&heads).await?;
+        }
         if self.holds_nothing(&base).await? {
             self.set_coded(scheme)?;
         }
@@ -150,6 +172,7 @@ impl Session {
             moved: false,
             draws: false,
             changes: BTreeMap::new(),
+            uncommitted: BTreeMap::new(),
             open_dir: Bytes::new(),
             before: None,
             refused: None,
@@ -162,6 +185,17 @@ impl Session {
             checked: Instant::now(),
             upload,
         })
+    }
+
+    /// Fails early if nothing can be stored with this device's scheme, unless the vault records another by now.
+    async fn can_store_as_recorded(&self, heads: &Heads) -> Result<(), SessionError> {
+        let scheme = self.scheme();
+        let Err(refusal) = self.can_store(scheme).await else { return Ok(()) };
+        let follow = async { self.follow_scheme(&self.state_of(heads).await?).await };
+        match tokio::time::timeout(SCHEME_WAIT, follow).await {
+            Ok(Ok(())) if self.scheme() != scheme => Ok(()),
+            _ => Err(refusal),
+        }
     }
 
     /// Fails if the cluster is too small for the scheme, or too many nodes are known to be down.

@@ -184,11 +184,12 @@ impl RootPointer {
         let wrong = unreadable("a head's root pointer");
         let mut decoder = Decoder::new(sealed);
         let version = decoder.u8("version").map_err(&wrong)?;
+        // Every version has a nonce, so anything shorter is malformed rather than new.
+        let nonce = decoder.array("nonce").map_err(&wrong)?;
         if version != ROOT_VERSION {
             let (what, found, known) = ("root pointer", version.into(), ROOT_VERSION.into());
             return Err(wrong(DecodeError::Version { what, found, known }));
         }
-        let nonce = decoder.array("nonce").map_err(&wrong)?;
         let rest = decoder.raw("root pointer", decoder.left()).map_err(&wrong)?;
         let plain = cipher::decrypt(&root_key(keys, &nonce), nonce, &[ROOT_VERSION], rest)
             .map_err(|_| VaultError::Open(super::seal::OpenError::Tag))?;

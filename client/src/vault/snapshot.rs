@@ -92,6 +92,13 @@ impl Snapshot {
         Entry { size, content, other, ..Entry::inline(Kind::Snapshot, Bytes::new()) }
     }
 
+    /// Its entry, with those attributes of `old` that this version does not know.
+    pub(crate) fn entry_like(&self, old: &Entry) -> Entry {
+        let mut entry = self.entry();
+        entry.other.extend(old.other.iter().filter(|(tag, _)| *tag > TAG_AFTER).cloned());
+        entry
+    }
+
     /// Fails unless every version can decode its entry.
     pub fn check(&self) -> Result<(), DecodeError> {
         let too_long = |field| Err(DecodeError::Invalid { field, why: "longer than its limit" });

@@ -11,7 +11,7 @@ use potluck_proto::text;
 use serde_json::json;
 
 use super::{object, paths, row};
-use crate::cli::context::Context;
+use crate::cli::context::{Context, doubts};
 use crate::cli::failure::{Missing, Usage};
 use crate::cli::options::Options;
 use crate::cli::prune;
@@ -131,6 +131,12 @@ pub(in crate::cli) async fn forget(context: &Context<'_>, forget: Forget) -> any
         session.may_remove()?;
     }
     let mut writer = context.writer(&session).await?;
+    if !forget.dry_run {
+        // 'undelete' finds only snapshots that one of the owner's commits has listed.
+        writer.settle().await?;
+    }
+    // A prune names these doubts itself.
+    doubts(writer.base()).into_iter().filter(|_| !forget.prune).for_each(|doubt| context.screen.warn(doubt));
     let all = context.snapshots(&session, writer.base()).await?;
     let (chosen, code) = match forget.filter.among(&all) {
         Ok(chosen) => (chosen, 0),

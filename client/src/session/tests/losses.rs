@@ -27,7 +27,7 @@ fn coded(world: &World, known: &mut BTreeSet<StripeId>) -> Vec<String> {
     schemes
 }
 
-fn stripes(world: &World) -> BTreeSet<StripeId> {
+pub(super) fn stripes(world: &World) -> BTreeSet<StripeId> {
     let held = |fake: &Fake| fake.state().shards.keys().map(|(stripe, _)| *stripe).collect::<Vec<_>>();
     world.nodes.values().flat_map(|(_, fake)| held(fake)).collect()
 }

@@ -1,0 +1,185 @@
+//! Adopts the snapshots that guests offer. A guest may only add snapshots or replace its own incomplete ones.
+//!
+//! Adopting a snapshot twice changes nothing, and a forgotten one is never adopted again ([`super::tombstones`]). So
+//! a state takes all that can be read, but includes a guest's head only once nothing that it leads to is missing. Until
+//! then replicas keep the head, and refuse every prune. Layout: FORMAT.md, "Guests".
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use potluck_proto::head::{Causality, SignedHead};
+use potluck_proto::id::DeviceId;
+
+use super::offer::{Cause, Link, Offer, Offered, Unheard};
+use super::{Joined, guest_folder, tombstones};
+use crate::session::error::is_loss;
+use crate::session::{Session, SessionError};
+use crate::vault::entry::{Entry, Kind};
+use crate::vault::keys::VaultKeys;
+use crate::vault::snapshot::{NEVER, Snapshot};
+use crate::vault::tree::{self, Change, Root};
+use crate::vault::{NodeStore, unreadable};
+
+/// Key prefix of the records that say since when a guest's snapshots have been missing.
+const WAITING: &str = "waiting/";
+
+const NS_PER_MS: u64 = 1_000_000;
+
+type Changes = BTreeMap<Bytes, Option<Entry>>;
+
+fn waiting_key(device: &DeviceId) -> Bytes {
+    format!("{WAITING}{device}").into()
+}
+
+impl Session {
+    /// Merges the heads of one guest, given oldest first.
+    pub(super) async fn welcome<S: NodeStore + Send>(
+        &self,
+        store: &mut S,
+        joined: &mut Joined,
+        heads: &[&SignedHead],
+    ) -> Result<(), SessionError> {
+        let (keys, Some(newest)) = (&self.inner.keys, heads.last()) else { return Ok(()) };
+        let (device, is_own) = (newest.device.device(), joined.is_base && self.is_guest());
+        let heard = newest.device.guest_number().filter(|_| !is_own).map_or(0, |number| joined.vector.get(number));
+        let mut offer = Offer::read(&*store, keys, heads, heard).await;
+        if is_own {
+            joined.snapshots = carry_on(store, keys, &joined.snapshots, device, &offer).await?;
+        } else {
+            offer.unheard.retain(|unheard| !self.is_given_up(newest, &unheard.cause));
+            match self.adopt(store, joined, device, &offer).await {
+                Ok(snapshots) => joined.snapshots = snapshots,
+                Err(error) if is_loss(&error) => {
+                    let (entries, cause) = (offer.snapshots.len() as u64, Cause::Blocked);
+                    offer.unheard.push(Unheard::new(newest, Link::to(heads[0]), entries, cause));
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        // To replicas, a later head includes the one that is missing. The guest's own next head has a link instead.
+        let missing = offer.unheard.iter().map(|unheard| unheard.link.counter).min().filter(|_| !is_own);
+        for head in heads {
+            if missing.is_none_or(|missing| Link::to(head).counter < missing) {
+                joined.vector.join(&head.vector);
+            }
+            joined.mixed |= head.sweep < joined.sweep.0;
+        }
+        joined.unheard.append(&mut offer.unheard);
+        Ok(())
+    }
+
+    /// Revoking a device gives up its commits that cannot be read, unless an absent node may have them.
+    fn is_given_up(&self, head: &SignedHead, cause: &Cause) -> bool {
+        let members = self.inner.cluster.members();
+        let view = members.view();
+        let may_return =
+            matches!(cause, Cause::Unreachable(..)) && view.holders().iter().any(|node| !members.is_up(node));
+        view.table.revoked(&head.device) && !may_return
+    }
+
+    /// The state's tree of snapshots with the offered ones that it has never had.
+    async fn adopt<S: NodeStore + Send>(
+        &self,
+        store: &mut S,
+        joined: &Joined,
+        device: DeviceId,
+        offer: &Offer,
+    ) -> Result<Root, SessionError> {
+        let (keys, root) = (&self.inner.keys, &joined.snapshots);
+        let waiting = tree::get(&*store, keys, root, &waiting_key(&device)).await?;
+        // A commit that could not read the guest's snapshots says nothing about when they were made.
+        let after_ms = waiting.as_ref().map_or(joined.time_ms, |entry| entry.mtime_ns.unsigned_abs() / NS_PER_MS);
+        // A clock that is behind the last commit is wrong.
+        let now_ms = joined.time_ms.max(self.now_ms());
+        let (new, mut changes) = compare(&*store, keys, root, device, offer).await?;
+        for (key, offered) in new {
+            if tombstones::covers(&*store, keys, root, key).await? {
+                continue;
+            }
+            // Never trust a future date: in time it would turn valid, as would many more forged today.
+            let snapshot = &offered.snapshot;
+            let after_ms = if snapshot.is_ahead(now_ms) { NEVER } else { after_ms.max(snapshot.after_ms.min(now_ms)) };
+            let entry = Snapshot { after_ms, ..snapshot.clone().clipped() }.entry_like(&offered.entry);
+            // An oversized entry would fail every commit and lock everyone out of the vault.
+            if entry.check().is_ok() {
+                changes.insert(key.clone(), Some(entry));
+            }
+        }
+        if joined.is_base && waiting.is_some() == offer.unheard.is_empty() {
+            let mtime_ns = i64::try_from(after_ms.saturating_mul(NS_PER_MS)).unwrap_or(i64::MAX);
+            let since = Entry { mtime_ns, ..Entry::inline(Kind::File, Bytes::new()) };
+            changes.insert(waiting_key(&device), waiting.is_none().then_some(since));
+        }
+        Ok(tree::apply(store, keys, root, changes).await?)
+    }
+
+    /// Guests' former heads that no owner's head includes yet. A guest's newest head may lack their snapshots: it was
+    /// stolen, or runs an older program that could not read them.
+    pub(in crate::session) async fn former(&self, heads: &[SignedHead]) -> Vec<SignedHead> {
+        if !heads.iter().any(|head| head.is_guests()) {
+            return Vec::new();
+        }
+        let mut former = self.inner.cluster.former_heads(self.vault_id()).await;
+        let is_known =
+            |head: &SignedHead| heads.iter().any(|other| !other.is_guests() && other.compare(head) == Causality::After);
+        former.retain(|head| !is_known(head));
+        former
+    }
+}
+
+/// The offered snapshots that a tree lacks, and the removals of its incomplete ones that they replace.
+async fn compare<'o, S: NodeStore>(
+    store: &S,
+    keys: &VaultKeys,
+    root: &Root,
+    device: DeviceId,
+    offer: &'o Offer,
+) -> Result<(Vec<(&'o Bytes, &'o Offered)>, Changes), SessionError> {
+    let (mut scan, mut known, mut changes) =
+        (tree::Scan::new(keys, root, guest_folder(&device)), BTreeSet::new(), Changes::new());
+    while let Some((key, entry)) = scan.next(store).await? {
+        if offer.snapshots.contains_key(&key) {
+            known.insert(key);
+        } else if Snapshot::of(&entry).is_ok_and(|old| offer.replaces(&old)) {
+            changes.insert(key, None);
+        }
+    }
+    Ok((offer.snapshots.iter().filter(|(key, _)| !known.contains(*key)).collect(), changes))
+}
+
+/// The tree for a guest's next commit. It shares the nodes of the last one, and links to what cannot be read now.
+async fn carry_on<S: NodeStore + Send>(
+    store: &mut S,
+    keys: &VaultKeys,
+    ours: &Root,
+    device: DeviceId,
+    offer: &Offer,
+) -> Result<Root, SessionError> {
+    refuse_newer(&offer.unheard, "this device's last backup")?;
+    let root = if ours.is_some() { ours } else { &offer.tree };
+    let (new, mut changes) = compare(&*store, keys, root, device, offer).await?;
+    changes.extend(new.into_iter().map(|(key, offered)| (key.clone(), Some(offered.entry.clone()))));
+    changes.extend(offer.links.iter().map(|link| (link.key(), None)));
+    changes.extend(offer.unheard.iter().map(|Unheard { link, .. }| (link.key(), Some(link.entry()))));
+    Ok(tree::apply(store, keys, root, changes).await?)
+}
+
+/// Fails if a newer program wrote one of these commits.
+pub(in crate::session) fn refuse_newer(unheard: &[Unheard], what: &'static str) -> Result<(), SessionError> {
+    unheard.iter().try_for_each(|unheard| match &unheard.cause {
+        Cause::Newer(why) => Err(unreadable(what)(why.clone()).into()),
+        _ => Ok(()),
+    })
+}
+
+impl Joined {
+    /// Gives up these commits of guests, and returns the changes that go with that. A guest's heads stay if another
+    /// commit of it is missing.
+    pub(in crate::session) fn give_up(&mut self, lost: &[&Unheard]) -> Vec<Change> {
+        let is_lost = |own: &mut Unheard| own.is_loss() && lost.iter().any(|lost| lost.link == own.link);
+        let mut given_up: Vec<Unheard> = self.unheard.extract_if(.., is_lost).collect();
+        given_up.retain(|gone| self.unheard.iter().all(|other| other.device != gone.device));
+        given_up.iter().for_each(|gone| self.vector.join(&gone.newest));
+        given_up.iter().map(|gone| (waiting_key(&gone.device), None)).collect()
+    }
+}

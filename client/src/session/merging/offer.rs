@@ -1,0 +1,286 @@
+//! Reads the snapshots that a guest's heads offer, and names the commits that cannot be read. Changes nothing.
+//!
+//! A guest's new head replaces its last one. If the guest cannot read that head's commit, its new commit carries a
+//! *link* to it, and readers follow the link. Layout: FORMAT.md, "Guests".
+
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::fmt;
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use potluck_proto::encoding::DecodeError;
+use potluck_proto::head::{SignedHead, VersionVector};
+use potluck_proto::id::{ChunkId, DeviceId, Digest};
+
+use super::guest_folder;
+use crate::session::error::SessionError;
+use crate::vault::commit::{Commit, RootPointer};
+use crate::vault::entry::{Content, Entry, Kind};
+use crate::vault::keys::VaultKeys;
+use crate::vault::pointer::PendingPointer;
+use crate::vault::snapshot::Snapshot;
+use crate::vault::tree::{Part, Root, Walk};
+use crate::vault::{NodeStore, VaultError};
+
+/// Most entries that a guest puts into its commit. Version 0.2.0 ignores any further ones.
+pub(in crate::session) const GUEST_LIMIT: u64 = 10_000;
+
+/// Most entries read from one commit, and most snapshots gathered from all commits of one guest.
+const ENTRIES_LIMIT: usize = 2 * GUEST_LIMIT as usize;
+
+/// Most commits read for one guest. Each of its former heads and links counts.
+const COMMITS_LIMIT: usize = 1024;
+
+/// Commits that are read at once.
+const AT_ONCE: usize = 8;
+
+/// Key prefix of links in a guest's tree of snapshots.
+const LINKS: &str = "earlier/";
+
+/// A reference to one of a guest's commits.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(in crate::session) struct Link {
+    /// The guest's counter in the head that named the commit.
+    pub(super) counter: u64,
+    /// That head's root.
+    root: Bytes,
+}
+
+impl Link {
+    pub(in crate::session) fn to(head: &SignedHead) -> Self {
+        let counter = head.device.guest_number().map_or(0, |number| head.vector.get(number));
+        Self { counter, root: Bytes::copy_from_slice(&head.root) }
+    }
+
+    fn of(key: &[u8], entry: &Entry) -> Option<Self> {
+        let digits = std::str::from_utf8(key.strip_prefix(LINKS.as_bytes())?.get(..16)?).ok()?;
+        let Content::Inline(root) = &entry.content else { return None };
+        Some(Self { counter: u64::from_str_radix(digits, 16).ok()?, root: root.clone() })
+    }
+
+    pub(super) fn key(&self) -> Bytes {
+        format!("{LINKS}{:016x}-{}", self.counter, Digest::of(&self.root)).into()
+    }
+
+    pub(super) fn entry(&self) -> Entry {
+        Entry::inline(Kind::File, self.root.clone())
+    }
+}
+
+/// A guest's commit whose snapshots are missing from a state, or some of them.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(in crate::session) struct Unheard {
+    pub(super) device: DeviceId,
+    /// The vector of the guest's newest head.
+    pub(super) newest: VersionVector,
+    pub(in crate::session) link: Link,
+    /// The entries that are missing; 1 if not even their number is known.
+    pub(in crate::session) entries: u64,
+    pub(in crate::session) cause: Cause,
+}
+
+impl Unheard {
+    pub(super) fn new(newest: &SignedHead, link: Link, entries: u64, cause: Cause) -> Self {
+        Self { device: newest.device.device(), newest: newest.vector.clone(), link, entries, cause }
+    }
+
+    /// Whether the owner may give the commit up. The other causes pass with an upgrade, or with another loss.
+    pub(in crate::session) fn is_loss(&self) -> bool {
+        matches!(self.cause, Cause::Unreachable(..) | Cause::Damaged(_))
+    }
+}
+
+/// Why a guest's snapshots are missing.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(in crate::session) enum Cause {
+    /// Too few pieces of this object can be reached.
+    Unreachable(PendingPointer, String),
+    /// The bytes are there, but make no sense.
+    Damaged(String),
+    /// A newer program wrote them.
+    Newer(DecodeError),
+    /// They can be read, but the part of the owner's list where they belong cannot.
+    Blocked,
+}
+
+impl Cause {
+    fn of(error: VaultError, object: PendingPointer) -> Self {
+        match SessionError::from(error) {
+            SessionError::Read(why) => Self::Unreachable(object, why.to_string()),
+            SessionError::Vault(VaultError::Decode { source, .. }) if is_newer(&source) => Self::Newer(source),
+            other => Self::Damaged(other.to_string()),
+        }
+    }
+}
+
+fn is_newer(error: &DecodeError) -> bool {
+    matches!(error, DecodeError::Version { found, known, .. } if found > known)
+}
+
+impl fmt::Display for Unheard {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "backups of device {} are missing, as ", self.device.short())?;
+        match &self.cause {
+            Cause::Unreachable(_, why) | Cause::Damaged(why) => f.write_str(why),
+            Cause::Blocked => f.write_str("a part of the vault's list of snapshots cannot be read"),
+            Cause::Newer(why) => write!(f, "its {why}"),
+        }
+    }
+}
+
+/// A snapshot as its guest wrote it.
+pub(super) struct Offered {
+    pub(super) snapshot: Snapshot,
+    pub(super) entry: Entry,
+}
+
+/// All that one guest's heads lead to.
+#[derive(Default)]
+pub(super) struct Offer {
+    /// The newest head's tree of snapshots, if all of it can be read.
+    pub(super) tree: Root,
+    pub(super) snapshots: BTreeMap<Bytes, Offered>,
+    /// The links that were met.
+    pub(super) links: BTreeSet<Link>,
+    pub(super) unheard: Vec<Unheard>,
+}
+
+/// The readable part of one commit.
+#[derive(Default)]
+struct List {
+    tree: Root,
+    nodes: HashSet<ChunkId>,
+    snapshots: Vec<(Bytes, Offered)>,
+    links: Vec<Link>,
+    /// The entries that are missing, and the cause that matters most.
+    missing: Option<(u64, Cause)>,
+}
+
+impl Offer {
+    /// Reads a guest's heads, given oldest first. Ignores links to commits with counters up to `heard`.
+    pub(super) async fn read<S: NodeStore>(store: &S, keys: &VaultKeys, heads: &[&SignedHead], heard: u64) -> Self {
+        let Some(newest) = heads.last() else { return Self::default() };
+        let device = newest.device.device();
+        let mut list = List::read(store, keys, device, &Link::to(newest), &HashSet::new()).await;
+        let (mut offer, mut known) = (Self::default(), HashSet::new());
+        if list.missing.is_none() {
+            // Earlier commits share most of these nodes.
+            (offer.tree, known) = (list.tree.take(), std::mem::take(&mut list.nodes));
+        }
+        offer.add(newest, Link::to(newest), list);
+        let mut done = BTreeSet::from([Link::to(newest)]);
+        let former: BTreeSet<Link> = heads.iter().map(|head| Link::to(head)).collect();
+        loop {
+            let wanted = offer.links.union(&former).filter(|link| link.counter > heard && !done.contains(link));
+            let mut wanted: Vec<Link> = wanted.cloned().collect();
+            let next: Vec<Link> = wanted.drain(wanted.len().saturating_sub(AT_ONCE)..).rev().collect();
+            let Some(oldest) = wanted.first().or(next.last()) else { return offer };
+            if done.len() >= COMMITS_LIMIT || offer.snapshots.len() >= ENTRIES_LIMIT {
+                offer.unheard.push(Unheard::new(newest, oldest.clone(), 1, too_many()));
+                return offer;
+            }
+            let lists = join_all(next.iter().map(|link| List::read(store, keys, device, link, &known))).await;
+            for (link, list) in next.into_iter().zip(lists) {
+                done.insert(link.clone());
+                offer.add(newest, link, list);
+            }
+        }
+    }
+
+    /// Adds a commit that is older than those added so far.
+    fn add(&mut self, newest: &SignedHead, link: Link, mut list: List) {
+        list.snapshots.retain(|(key, old)| !self.snapshots.contains_key(key) && !self.replaces(&old.snapshot));
+        self.snapshots.extend(list.snapshots);
+        self.links.extend(list.links);
+        self.unheard.extend(list.missing.map(|(entries, cause)| Unheard::new(newest, link, entries, cause)));
+    }
+
+    /// Whether `old` is incomplete, and one of these snapshots goes on with its backup.
+    pub(super) fn replaces(&self, old: &Snapshot) -> bool {
+        let goes_on = |Offered { snapshot, .. }: &Offered| snapshot.host == old.host && snapshot.paths == old.paths;
+        !old.complete && self.snapshots.values().any(goes_on)
+    }
+}
+
+fn too_many() -> Cause {
+    Cause::Damaged("the device has listed more than a device may".into())
+}
+
+impl List {
+    /// Reads a commit's entries, apart from those below the `known` nodes.
+    async fn read<S: NodeStore>(
+        store: &S,
+        keys: &VaultKeys,
+        device: DeviceId,
+        link: &Link,
+        known: &HashSet<ChunkId>,
+    ) -> Self {
+        let mut list = Self::default();
+        let root = match RootPointer::open(keys, &link.root) {
+            Ok(root) => root,
+            Err(VaultError::Decode { source, .. }) if is_newer(&source) => {
+                list.lacks(1, Cause::Newer(source));
+                return list;
+            }
+            // No program writes such a root, and it leads to nothing that could be lost.
+            Err(error) => {
+                tracing::warn!(device = %device.short(), %error, "skipping a device's malformed head");
+                return list;
+            }
+        };
+        match Commit::load(store, keys, &root).await {
+            Ok(commit) => list.tree = commit.snapshots,
+            Err(error) => list.lacks(1, Cause::of(error, root.pointer.into())),
+        }
+        let (mut walk, folder, mut entries) = (Walk::new(keys, &list.tree), guest_folder(&device), 0);
+        while entries < ENTRIES_LIMIT {
+            entries += 1;
+            match walk.next_new(store, |node| known.contains(&node.id)).await {
+                Ok(None) => return list,
+                Ok(Some(Part::Subtree(_, node))) => _ = list.nodes.insert(node.id),
+                Ok(Some(Part::Entry(key, entry))) if key.starts_with(&folder) => list.take(key, entry),
+                Ok(Some(Part::Entry(key, entry))) => list.links.extend(Link::of(&key, &entry)),
+                Err(error) => {
+                    let skipped = walk.skip().map(|part| (part.entries, part.pointer));
+                    let (entries, object) = skipped.unwrap_or((1, root.pointer.into()));
+                    list.lacks(entries, Cause::of(error, object));
+                }
+            }
+        }
+        list.lacks(1, too_many());
+        list
+    }
+
+    fn take(&mut self, key: Bytes, entry: Entry) {
+        match (entry.kind == Kind::Snapshot).then(|| Snapshot::of(&entry)) {
+            Some(Ok(snapshot)) => self.snapshots.push((key, Offered { snapshot, entry })),
+            Some(Err(error)) => self.lacks(1, Cause::Damaged(format!("a snapshot cannot be decoded ({error})"))),
+            None => {}
+        }
+    }
+
+    fn lacks(&mut self, entries: u64, cause: Cause) {
+        let (all, first) = self.missing.get_or_insert((0, cause.clone()));
+        *all = all.saturating_add(entries);
+        if matches!(cause, Cause::Newer(_)) {
+            *first = cause;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Golden: FORMAT.md, "Guests".
+    #[test]
+    fn a_link_is_as_documented() {
+        let link = Link { counter: 258, root: Bytes::from_static(b"root") };
+        assert_eq!(link.key(), format!("earlier/0000000000000102-{}", blake3::hash(b"root")));
+        assert_eq!(link.entry(), Entry::inline(Kind::File, "root"));
+        assert_eq!(Link::of(&link.key(), &link.entry()), Some(link.clone()));
+        for key in ["earlier/", "earlier/0102", "earlier/000000000000010é", "later/0000000000000102"] {
+            assert_eq!(Link::of(key.as_bytes(), &link.entry()), None, "{key}");
+        }
+    }
+}

@@ -1,0 +1,114 @@
+//! Remembers which snapshots of guests the owner has removed.
+//!
+//! A snapshot can be offered again after it was forgotten: by a guest whose backup was running meanwhile, or by another
+//! device of the owner that adopted it at the same time. Its *tombstone* keeps it out. Layout: FORMAT.md, "Guests".
+
+use std::collections::{BTreeSet, VecDeque};
+
+use bytes::Bytes;
+
+use super::offer::GUEST_LIMIT;
+use super::{GUESTS, guest_folder, guest_of};
+use crate::vault::entry::{Entry, Kind};
+use crate::vault::keys::VaultKeys;
+use crate::vault::path::check_key;
+use crate::vault::tree::{self, Change, Diff, Root, Scan};
+use crate::vault::{NodeStore, VaultError};
+
+/// Key prefix of tombstones in the snapshot tree.
+const FOLDER: &str = "gone/";
+
+/// The first key after all tombstones.
+pub(in crate::session) const END: &str = "gone0";
+
+fn key_of(snapshot: &[u8]) -> Bytes {
+    [FOLDER.as_bytes(), snapshot].concat().into()
+}
+
+/// Whether this key is a tombstone's.
+pub(in crate::session) fn is_one(key: &[u8]) -> bool {
+    key.starts_with(FOLDER.as_bytes())
+}
+
+/// Whether the snapshot with this key was removed.
+pub(super) async fn covers<S: NodeStore>(
+    store: &S,
+    keys: &VaultKeys,
+    root: &Root,
+    snapshot: &[u8],
+) -> Result<bool, VaultError> {
+    Ok(tree::get(store, keys, root, &key_of(snapshot)).await?.is_some())
+}
+
+/// The changes of tombstones that go with an owner's `changes`. A guest's commit holds at most [`GUEST_LIMIT`]
+/// snapshots, so that many earlier tombstones of each guest stay.
+pub(in crate::session) async fn following<S: NodeStore>(
+    store: &S,
+    keys: &VaultKeys,
+    root: &Root,
+    changes: &[Change],
+) -> Result<Vec<Change>, VaultError> {
+    let (mut following, mut guests) = (Vec::new(), BTreeSet::new());
+    for (key, entry) in changes {
+        if let Some(guest) = guest_of(key).filter(|_| check_key(&key_of(key)).is_ok()) {
+            following.push((key_of(key), entry.is_none().then(|| Entry::inline(Kind::File, Bytes::new()))));
+            guests.insert(guest);
+        }
+    }
+    for guest in guests.iter().filter(|_| root.as_ref().is_some_and(|root| root.count > GUEST_LIMIT)) {
+        let (mut scan, mut newest) = (Scan::new(keys, root, key_of(&guest_folder(guest))), VecDeque::new());
+        while let Some((key, _)) = scan.next(store).await? {
+            newest.push_back(key);
+            if newest.len() as u64 > GUEST_LIMIT {
+                following.extend(newest.pop_front().map(|oldest| (oldest, None)));
+            }
+        }
+    }
+    Ok(following)
+}
+
+/// Removes from the merge of two trees the snapshots that one side has adopted while the other has forgotten them.
+///
+/// A tombstone that both sides have removes nothing: version 0.2.0 leaves it when it brings a snapshot back.
+pub(super) async fn enforce<S: NodeStore + Send>(
+    store: &mut S,
+    keys: &VaultKeys,
+    [ours, theirs]: [&Root; 2],
+    merged: &Root,
+) -> Result<Root, VaultError> {
+    let (mut diff, mut gone) = (Diff::new(keys, ours, theirs), Vec::new());
+    while let Some(difference) = diff.next(&*store).await? {
+        if let Some(key) = difference.key.strip_prefix(FOLDER.as_bytes())
+            && key.starts_with(GUESTS.as_bytes())
+            && covers(&*store, keys, merged, key).await?
+        {
+            gone.push((Bytes::copy_from_slice(key), None));
+        }
+    }
+    tree::apply(store, keys, merged, gone).await
+}
+
+#[cfg(test)]
+mod tests {
+    use potluck_proto::id::DeviceId;
+
+    use super::*;
+    use crate::vault::keys::VaultSecret;
+    use crate::vault::memory::{MemoryStore, now};
+
+    /// Golden: FORMAT.md, "Guests".
+    #[test]
+    fn tombstones_are_as_documented_and_the_oldest_go() {
+        let keys = VaultSecret::from_bytes([3; 32]).keys();
+        let (mut store, device) = (MemoryStore::new(&keys), DeviceId([4; 32]));
+        let forget = |number: u64| (Bytes::from(format!("by/{device}/{number:05}")), None);
+        let tombstone = |number: u64| Bytes::from(format!("gone/by/{device}/{number:05}"));
+        let all: Vec<Change> = (0..GUEST_LIMIT + 2).map(forget).chain([("the owner's".into(), None)]).collect();
+        let all = now(following(&store, &keys, &None, &all)).unwrap();
+        assert_eq!(all.len() as u64, GUEST_LIMIT + 2);
+        assert_eq!(all[7], (tombstone(7), Some(Entry::inline(Kind::File, ""))));
+        let root = now(tree::apply(&mut store, &keys, &None, all)).unwrap();
+        let next = now(following(&store, &keys, &root, &[forget(20_000)])).unwrap();
+        assert_eq!(next[1..], [(tombstone(0), None), (tombstone(1), None)]);
+    }
+}
