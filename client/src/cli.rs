@@ -16,6 +16,7 @@ mod failure;
 mod find;
 mod get;
 mod help;
+mod hosted;
 mod input;
 mod job;
 mod list;
@@ -25,6 +26,7 @@ mod mount;
 mod options;
 mod passphrase;
 mod plan;
+mod process;
 mod profile;
 mod prompt;
 mod prune;
@@ -60,7 +62,9 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use self::context::Context;
 use self::failure::Failure;
+pub use self::hosted::Exit;
 use self::options::Options;
+pub use self::process::Hosted;
 use self::screen::Screen;
 
 /// The exit code after an interrupt, as in shells.
@@ -307,16 +311,21 @@ pub fn main() -> ExitCode {
             return ExitCode::FAILURE;
         }
     };
-    let code = runtime.block_on(run(arguments.command, root, &screen)).unwrap_or_else(|error| {
+    let code = exit_code(runtime.block_on(run(arguments.command, root, &screen)), &screen);
+    // Do not wait for threads that are blocked on a disk or a terminal.
+    runtime.shutdown_background();
+    ExitCode::from(code)
+}
+
+/// A command's exit code. Prints its error, if it has one.
+fn exit_code(ended: anyhow::Result<u8>, screen: &Screen) -> u8 {
+    ended.unwrap_or_else(|error| {
         let failure = Failure::of(&error);
         if !failure.silent {
             screen.error(&failure::text(&error), failure.code);
         }
         failure.code
-    });
-    // Do not wait for threads that are blocked on a disk or a terminal.
-    runtime.shutdown_background();
-    ExitCode::from(code)
+    })
 }
 
 impl Arguments {
@@ -411,6 +420,9 @@ async fn unless_interrupted<'a>(
 
 /// Returns at Ctrl-C or SIGTERM.
 async fn signalled() {
+    if let Some(hosted) = Hosted::current() {
+        return hosted.interrupted().await;
+    }
     let Ok(mut terminate) = signal(SignalKind::terminate()) else { return std::future::pending().await };
     tokio::select! {
         _ = terminate.recv() => {}

@@ -9,4 +9,5 @@ mod lru;
 pub mod mount;
 mod mount_table;
 pub mod session;
+pub mod simulated;
 pub mod vault;

@@ -161,7 +161,8 @@ impl Environment {
 }
 
 fn host_name() -> String {
-    let name = rustix::system::uname().nodename().to_string_lossy().trim().to_string();
+    let real = || rustix::system::uname().nodename().to_string_lossy().trim().to_string();
+    let name = crate::simulated::host().unwrap_or_else(real);
     if name.is_empty() { "unnamed".into() } else { name }
 }
 

@@ -13,7 +13,8 @@ mod stat;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::time::Instant;
+
+use tokio::time::Instant;
 
 use self::lock::Lock;
 use self::parent::find_parent;

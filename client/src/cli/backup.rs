@@ -20,7 +20,7 @@ use super::context::Context;
 use super::failure::Usage;
 use super::input::Piped;
 use super::options::Options;
-use super::{INTERRUPTED, signalled, typed};
+use super::{INTERRUPTED, process, signalled, typed};
 use crate::archive::{self, BackupOptions, Event, OpenStream, Pattern, Reporter, Source};
 use crate::dates;
 use crate::human;
@@ -214,7 +214,7 @@ pub(super) async fn backup(context: &Context<'_>, args: Backup) -> anyhow::Resul
         return Ok(if stats.left_out > 0 { 3 } else { 0 });
     };
     let reporter = |event: Event<'_>| match event {
-        Event::Stoppable => drop(tokio::spawn(stop_on_signal(backup.stop.clone(), console.meter.warner(screen)))),
+        Event::Stoppable => process::spawn(stop_on_signal(backup.stop.clone(), console.meter.warner(screen))),
         event => console.report(event),
     };
     let done = backup.run(&started, context.writer(&session).await?, &reporter).await?;

@@ -9,6 +9,7 @@ use super::failure::NotCertain;
 use super::meter::waiting;
 use super::options::{Options, VAULT_VARIABLE, Which};
 use super::passphrase;
+use super::process::Hosted;
 use super::screen::Screen;
 use super::selection::{keep_those_of, pick, short};
 use crate::archive::readable_snapshots;
@@ -30,8 +31,8 @@ impl<'a> Context<'a> {
     pub(super) fn new(options: Options, screen: &'a Screen) -> Result<Self, SessionError> {
         let home = Home::find(options.home.clone())?;
         let [upload, download] = [options.limit_upload, options.limit_download].map(|limit| limit.map(|size| size.0));
-        let environment =
-            Environment { speed: Speed { upload, download }, node: options.node.clone(), ..Environment::real()? };
+        let outside = Hosted::current().map_or_else(Environment::real, |hosted| Ok(hosted.environment()))?;
+        let environment = Environment { speed: Speed { upload, download }, node: options.node.clone(), ..outside };
         Ok(Self { options, screen, home, environment })
     }
 

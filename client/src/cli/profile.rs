@@ -18,11 +18,11 @@ use clap::Args;
 use potluck_proto::human::Span;
 
 use super::context::Context;
-use super::failure::{self, Failure};
+use super::failure;
 use super::job::{Job, program};
 use super::options::Options;
 use super::screen::Screen;
-use super::{Command, INTERRUPTED, run, signalled};
+use super::{Command, INTERRUPTED, exit_code, run, signalled};
 use crate::dates::time_of_day;
 use crate::human;
 use crate::session::Home;
@@ -268,13 +268,7 @@ async fn run_step(
         }
         let ended = Box::pin(run(line.command, options.clone(), screen)).await;
         let kept = ended.as_ref().is_ok_and(|code| matches!(*code, 0 | LEFT_OUT));
-        let code = ended.unwrap_or_else(|error| {
-            let failure = Failure::of(&error);
-            if !failure.silent {
-                screen.error(&failure::text(&error), failure.code);
-            }
-            failure.code
-        });
+        let code = exit_code(ended, screen);
         if code != NODES_AWAY || pause > *budget {
             break (code, kept);
         }

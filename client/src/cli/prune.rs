@@ -1,11 +1,12 @@
 //! `potluck prune`, `undelete` and `stats`: free unused space, bring back forgotten snapshots, and show usage.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use clap::Args;
 use owo_colors::Style;
 use serde_json::json;
+use tokio::time::Instant;
 
 use super::context::Context;
 use super::failure::{Missing, NotCertain, Usage};

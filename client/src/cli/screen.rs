@@ -1,12 +1,12 @@
 //! Output: results go to standard output, everything else to standard error. Only terminals get colours.
 
 use std::fmt::Display;
-use std::io::{self, IsTerminal, Write};
+use std::io::{self, IsTerminal};
 
 use owo_colors::{OwoColorize, Style};
 
 use super::options::Options;
-use super::qr;
+use super::{process, qr};
 use crate::human;
 
 /// Most columns of a warning or an error, however long the input that it quotes.
@@ -44,6 +44,12 @@ impl Screen {
         }
     }
 
+    /// A screen that is no terminal.
+    pub(super) fn plain(options: &Options) -> Self {
+        let Options { json, quiet, .. } = *options;
+        Self { json, quiet, columns: None, out_colour: false, err_colour: false, err_terminal: false }
+    }
+
     /// Whether the user asked for the log.
     pub(super) fn logs_wanted(&self) -> bool {
         std::env::var_os("RUST_LOG").is_some_and(|filter| !filter.is_empty())
@@ -66,8 +72,7 @@ impl Screen {
 
     /// Prints JSON on standard error.
     pub(crate) fn side_object(&self, value: &serde_json::Value) {
-        // There is nobody left to tell if standard error is closed.
-        let _ = writeln!(io::stderr().lock(), "{value}");
+        process::err(value);
     }
 
     /// `text` in a style, for standard output.
@@ -77,7 +82,7 @@ impl Screen {
 
     /// Prints a line on standard output.
     pub(crate) fn line(&self, text: impl Display) -> io::Result<()> {
-        writeln!(io::stdout().lock(), "{text}")
+        process::out(|out| writeln!(out, "{text}"))
     }
 
     /// Like `line`, but silent with `--quiet` or `--json`.
@@ -103,9 +108,7 @@ impl Screen {
 
     /// Writes bytes to standard output and flushes it.
     pub(crate) fn raw(&self, bytes: &[u8]) -> io::Result<()> {
-        let mut out = io::stdout().lock();
-        out.write_all(bytes)?;
-        out.flush()
+        process::out(|out| out.write_all(bytes).and_then(|()| out.flush()))
     }
 
     /// Prints a warning on standard error, even with `--quiet`.
@@ -115,15 +118,13 @@ impl Screen {
             return self.side_object(&serde_json::json!({ "warning": text }));
         }
         let label = if self.err_colour { "warning:".yellow().bold().to_string() } else { "warning:".into() };
-        // There is nobody left to tell if standard error is closed.
-        let _ = writeln!(io::stderr().lock(), "{label} {text}");
+        process::err(format_args!("{label} {text}"));
     }
 
     /// Prints a hint on standard error, except with `--quiet` or `--json`.
     pub(crate) fn note(&self, text: impl Display) {
         if !self.json && !self.quiet {
-            // There is nobody left to tell if standard error is closed.
-            let _ = writeln!(io::stderr().lock(), "note: {}", message(&text.to_string()));
+            process::err(format_args!("note: {}", message(&text.to_string())));
         }
     }
 
@@ -133,12 +134,8 @@ impl Screen {
         if self.json {
             return self.side_object(&serde_json::json!({ "error": text, "code": code }));
         }
-        let mut err = io::stderr().lock();
-        let _ = if self.err_colour {
-            writeln!(err, "{} {text}", "potluck:".red().bold())
-        } else {
-            writeln!(err, "potluck: {text}")
-        };
+        let label = if self.err_colour { "potluck:".red().bold().to_string() } else { "potluck:".into() };
+        process::err(format_args!("{label} {text}"));
     }
 }
 

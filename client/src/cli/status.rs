@@ -5,10 +5,11 @@
 mod backups;
 mod waits;
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use potluck_proto::verdict::{Answer, Overview, State, Verdict};
 use serde_json::{Value, json};
+use tokio::time::Instant;
 
 use self::backups::Backups;
 use super::context::{Context, doubts};

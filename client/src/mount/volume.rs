@@ -2,6 +2,7 @@
 //! stage, and follows other devices' commits. It prints nothing.
 
 mod commit;
+mod paths;
 mod reading;
 mod room;
 mod uploads;
@@ -23,6 +24,7 @@ use super::settings::{Settings, Shows};
 use super::staging::Staging;
 use super::view::{Base, Line, Listing, Nodes, Stop, View, nanoseconds};
 use crate::session::{Session, SessionError, State, is_loss};
+use crate::simulated;
 use crate::vault::merge::Conflict;
 
 /// Most changed entries that are read before a new state is shown.
@@ -65,6 +67,9 @@ pub struct Volume {
 }
 
 async fn off_thread<T: Send + 'static>(job: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
+    if simulated::is_on() {
+        return job();
+    }
     tokio::task::spawn_blocking(job).await.map_err(io::Error::other)?
 }
 
@@ -150,7 +155,9 @@ impl Volume {
         operation: impl FnOnce(&mut View) -> Result<T, Stop>,
     ) -> Result<T, (Stop, Arc<Base>)> {
         let mut view = self.view();
-        (view.nodes, view.now_ns) = (std::mem::take(nodes), nanoseconds(SystemTime::now()));
+        let simulated = simulated::is_on().then(|| self.session.now_ms() as i64 * 1_000_000);
+        (view.nodes, view.now_ns) =
+            (std::mem::take(nodes), simulated.unwrap_or_else(|| nanoseconds(SystemTime::now())));
         let done = operation(&mut view);
         *nodes = std::mem::take(&mut view.nodes);
         view.conflicts.drain(..).for_each(|conflict| self.tell(Event::Conflict(conflict)));

@@ -8,13 +8,13 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Instant;
 
 use bytes::Bytes;
+use tokio::time::Instant;
 
 use super::parent::{ParentScan, Unread};
 use super::related::Related;
-use super::stat::{if_unchanged, is_unmodified, kind};
+use super::stat::{if_unchanged, is_unmodified, kind, stamp};
 use super::{Backup, BackupStats};
 use crate::archive::error::{FileError, StoreError};
 use crate::archive::local::{Bounded, allocated_len, is_empty_folder, nanoseconds, open};
@@ -24,6 +24,7 @@ use crate::archive::vanished::Vanished;
 use crate::archive::walk::{Found, Unreadable, Walk};
 use crate::archive::xattrs::{Xattrs, xattrs};
 use crate::session::{CHECKPOINT_INTERVAL, Draft, Holes, Kept, Preparing, Progress, Reader, SessionError, Writer};
+use crate::simulated;
 use crate::vault::attributes::Attributes;
 use crate::vault::entry::{Entry, Kind};
 use crate::vault::path::check_key;
@@ -319,6 +320,11 @@ impl<'a> Pass<'a> {
             Kind::Symlink => Entry::symlink(std::fs::read_link(&found.path)?.into_os_string().into_vec()),
             kind => Entry::inline(kind, Bytes::new()),
         };
+        if found.above && simulated::is_on() {
+            // These folders belong to the real machine.
+            Attributes { above: true, ..Attributes::default() }.give(&mut entry);
+            return Ok(entry);
+        }
         entry.mode = metadata.mode() & 0o7777;
         entry.mtime_ns = nanoseconds(metadata.mtime(), metadata.mtime_nsec());
         let linked = (metadata.nlink() > 1 && !metadata.is_dir()).then(|| self.file_system(metadata.dev()));
@@ -338,10 +344,11 @@ impl<'a> Pass<'a> {
         if let Some(reason) = lacking {
             self.leave_out(&found.path, reason);
         }
+        let (ctime_ns, inode) = stamp(metadata);
         let attributes = Attributes {
-            owner: Some((metadata.uid(), metadata.gid())),
-            ctime_ns: nanoseconds(metadata.ctime(), metadata.ctime_nsec()),
-            inode: metadata.ino(),
+            owner: (!simulated::is_on()).then(|| (metadata.uid(), metadata.gid())),
+            ctime_ns,
+            inode,
             linked,
             device: match kind {
                 Kind::CharDevice | Kind::BlockDevice => metadata.rdev(),

@@ -6,6 +6,7 @@ use std::path::Path;
 
 use crate::archive::local::nanoseconds;
 use crate::archive::walk::Found;
+use crate::simulated;
 use crate::vault::attributes::Attributes;
 use crate::vault::entry::{Entry, Kind};
 
@@ -31,6 +32,14 @@ pub(super) fn is_unmodified(path: &Path, before: &Metadata) -> bool {
     !std::fs::symlink_metadata(path).is_ok_and(|now| now.ino() == before.ino() && what(&now) != what(before))
 }
 
+/// A file's change time and inode, which no program can set.
+pub(super) fn stamp(metadata: &Metadata) -> (i64, u64) {
+    match simulated::is_on() {
+        true => (0, 0),
+        false => (nanoseconds(metadata.ctime(), metadata.ctime_nsec()), metadata.ino()),
+    }
+}
+
 /// The attributes of `old`, if the file's metadata shows no change since.
 pub(super) fn if_unchanged(old: &Entry, found: &Found) -> Option<Attributes> {
     let (attributes, metadata) = (Attributes::of(old).ok()?, &found.metadata);
@@ -38,11 +47,12 @@ pub(super) fn if_unchanged(old: &Entry, found: &Found) -> Option<Attributes> {
         let place = found.path.parent().filter(|_| metadata.is_symlink()).unwrap_or(&found.path);
         rustix::fs::statfs(place).is_ok_and(|statfs| RENUMBERING.contains(&(statfs.f_type as u32)))
     };
+    let (ctime_ns, inode) = stamp(metadata);
     let is_untouched = kind(metadata) == old.kind
         && (!metadata.is_file() || old.size == metadata.len())
         && old.mtime_ns == nanoseconds(metadata.mtime(), metadata.mtime_nsec())
-        && attributes.ctime_ns == nanoseconds(metadata.ctime(), metadata.ctime_nsec())
-        && (attributes.inode == metadata.ino() || is_renumbered())
+        && attributes.ctime_ns == ctime_ns
+        && (attributes.inode == inode || is_renumbered())
         && (!metadata.is_dir() || attributes.device == u64::from(found.mounted));
     is_untouched.then_some(attributes)
 }

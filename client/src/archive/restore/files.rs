@@ -18,6 +18,7 @@ use crate::archive::local::{Bounded, is_empty_folder};
 use crate::archive::report::{Event, Reporter};
 use crate::archive::temporary;
 use crate::session::{Reader, SessionError};
+use crate::simulated;
 use crate::vault::attributes::Attributes;
 use crate::vault::entry::{Entry, Kind, TARGET_LIMIT};
 
@@ -228,7 +229,7 @@ impl<'a> Files<'a> {
             match stream.next().await {
                 None => return self.finish(writer, entry, place),
                 Some(Ok(bytes)) => {
-                    tokio::task::block_in_place(|| writer.write(&bytes)).map_err(at(place))?;
+                    simulated::block_in_place(|| writer.write(&bytes)).map_err(at(place))?;
                     self.advance(bytes.len() as u64);
                 }
                 Some(Err(error)) => {

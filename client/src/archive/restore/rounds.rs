@@ -4,10 +4,11 @@ use std::collections::{HashSet, VecDeque};
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use potluck_proto::id::NodeId;
+use tokio::time::Instant;
 
 use super::files::Files;
 use super::places::{Change, Places};
@@ -16,6 +17,7 @@ use crate::archive::error::{FileError, RestoreError, wants_nodes};
 use crate::archive::report::{Event, Phase, Reporter, leave_out};
 use crate::archive::unlisted::Unlisted;
 use crate::session::{FileStream, Reader, Session, SessionError};
+use crate::simulated;
 use crate::vault::entry::{Entry, Kind};
 
 /// How many bytes and small files may be fetched ahead.
@@ -301,7 +303,7 @@ impl<'a> Rounds<'a> {
         let begun = Instant::now();
         self.reporter.report(Event::Phase(Phase::Waiting));
         loop {
-            let pause = POLL_INTERVAL.mul_f64(rand::random_range(0.8..1.2));
+            let pause = POLL_INTERVAL.mul_f64(simulated::jitter(0.8..1.2));
             tokio::time::sleep(pause.min(longest.saturating_sub(begun.elapsed()))).await;
             let still = self.session.nodes_away().await;
             if still.is_empty() || away.iter().any(|node| !still.contains(node)) || begun.elapsed() >= longest {

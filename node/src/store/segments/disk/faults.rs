@@ -152,6 +152,11 @@ impl FaultyDisk {
         state.capacity = state.used();
     }
 
+    /// Sets the capacity, in bytes.
+    pub fn resize(&self, capacity: u64) {
+        self.state.lock().capacity = capacity;
+    }
+
     /// Sets the fault probabilities.
     pub fn set_faults(&self, faults: Faults) {
         self.state.lock().faults = faults;

@@ -1,0 +1,39 @@
+//! Runs a command inside another program, which supplies what a process would: surroundings, output and signals.
+//!
+//! A simulation uses this to run the very code that people run. Commands that prompt, start other programs or write
+//! file contents to standard output still use the real process.
+
+use std::ffi::OsString;
+use std::sync::Arc;
+
+use clap::Parser;
+
+use super::process::{CURRENT, Hosted};
+use super::screen::Screen;
+use super::{Arguments, exit_code, run};
+
+/// How a command has ended.
+#[derive(Debug, Clone)]
+pub struct Exit {
+    /// The exit code.
+    pub code: u8,
+    /// What it wrote to standard output.
+    pub out: String,
+    /// What it wrote to standard error.
+    pub err: String,
+}
+
+impl Hosted {
+    /// Runs a command line, given without the program's name.
+    pub async fn run(self: Arc<Self>, words: Vec<OsString>) -> Exit {
+        let arguments = match Arguments::try_parse_from(["potluck".into()].into_iter().chain(words)) {
+            Ok(arguments) => arguments,
+            Err(error) => return Exit { code: 2, out: String::new(), err: error.to_string() },
+        };
+        let screen = Screen::plain(&arguments.all_options());
+        let work = async { exit_code(Box::pin(run(arguments.command, arguments.options, &screen)).await, &screen) };
+        let code = CURRENT.scope(Some(self.clone()), work).await;
+        let [out, err] = [&self.out, &self.err].map(|text| String::from_utf8_lossy(&text.lock()).into_owned());
+        Exit { code, out, err }
+    }
+}
