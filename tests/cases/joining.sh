@@ -246,6 +246,39 @@ case_join_leaves_no_half_of_its_token_for_somebody_else() {
     never_says 'somebody else'
 }
 
+case_the_nights_device_ends_with_the_night_and_its_last_backup_stays_the_latest() {
+    knowing() { POTLUCK_PASSPHRASE='correct horse' as ann "$@"; }
+    copy_is_refused() { ends 4 potluck snapshots --home copy; }
+    POTLUCK_PASSPHRASE='correct horse' founds ann
+    knowing potluck backup ann/Photos
+    echo newer >ann/Photos/cat.jpg
+    night
+    cp -r ann/keys/default/nightly copy
+    # Without the passphrase the night ends all the same, and the next run revokes.
+    ends 0 as ann setsid potluck join --yes --no-folders
+    says "not revoked yet.*'potluck join --no-folders"
+    potluck snapshots --home copy
+    ends 0 knowing potluck join --yes --no-folders
+    never_says revoked
+    copy_is_refused
+    same "$(knowing potluck dump latest "$here/ann/Photos/cat.jpg")" newer
+    knowing potluck join --yes --folder Photos
+    rm -r copy
+    cp -r ann/keys/default/nightly copy
+    potluck snapshots --home copy
+    ends 0 knowing potluck leave --yes --force
+    never_says revoked
+    knowing potluck join --yes --folder Photos --no-backup
+    copy_is_refused
+    # A device that is left over is also revoked when the next one is set up.
+    rm -r copy
+    cp -r ann/keys/default/nightly copy
+    as ann setsid potluck join --yes --no-folders
+    potluck snapshots --home copy
+    knowing potluck join --yes --folder Photos
+    copy_is_refused
+}
+
 case_an_interrupted_join_goes_on() {
     needs python3
     founds ann

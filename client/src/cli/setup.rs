@@ -8,6 +8,7 @@ mod leave;
 mod machine;
 mod nightly;
 mod questions;
+mod retiring;
 mod service;
 
 use std::io::IsTerminal;
@@ -220,9 +221,12 @@ async fn set_up(context: &Context<'_>, args: Setup, way: Way) -> anyhow::Result<
         session.close().await;
     }
     let night = match answers.folders.is_empty() {
-        true => nightly.remove().map(|()| None)?,
+        true => nightly.remove(screen).map(|()| None)?,
         false => nightly.schedule(screen, &machine, args.time)?,
     };
+    // A leave that was called off may also have left a device to revoke.
+    let again = if answers.folders.is_empty() { "potluck join --no-folders" } else { "potluck join" };
+    nightly.retiring.revoke(context, answers.passphrase.as_ref(), again).await;
     let mut code = 0;
     if !answers.folders.is_empty() && !args.no_backup {
         screen.remark("\nBacking up now. If you stop it with Ctrl-C, the next night goes on from there.")?;
@@ -332,7 +336,9 @@ impl Setup {
             [] => questions::folders(nightly.folders()?, !self.yes)?,
             named => named.iter().map(|path| questions::folder(path)).collect::<Result<_, _>>().or_else(usage)?,
         };
+        let retires = folders.is_empty() || nightly.retiring.is_any();
         let passphrase = match vault.needs_passphrase()? {
+            _ if !needs_vault(vault, nightly, &folders) && retires => nightly.passphrase_to_end(context)?,
             _ if !needs_vault(vault, nightly, &folders) => None,
             Some(true) => Some(passphrase::ask(&context.options, vault)?),
             _ if vault.is_set_up() || self.no_passphrase => None,

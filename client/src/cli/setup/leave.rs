@@ -14,6 +14,7 @@ use serde_json::json;
 use super::machine::Machine;
 use super::nightly::Nightly;
 use super::refuse_sudo;
+use super::retiring::Retiring;
 use crate::cli::context::Context;
 use crate::cli::failure::{Interrupted, Missing, NotCertain};
 use crate::cli::options::Options;
@@ -70,18 +71,32 @@ pub(in crate::cli) async fn leave(context: &Context<'_>, args: Leave) -> anyhow:
         prompt::agree(&format!("{node}The nightly backup ends. Your backups {backups}.\n"))?;
     }
     let session = if ends_vault { Some(context.open().await?) } else { None };
-    let members = about.as_ref().and_then(|about| Members::decode_table(&about.table)).unwrap_or_default();
+    let mut nightlies = Vec::new();
     for vault in &vaults {
+        // Deleting a vault revokes all its devices.
+        let is_ended = session.as_ref().is_some_and(|session| session.folder() == vault);
+        let nightly = Nightly::of(vault)?;
+        let passphrase = if is_ended { None } else { nightly.passphrase_to_end(context)? };
+        nightlies.push((nightly, passphrase));
+    }
+    let members = about.as_ref().and_then(|about| Members::decode_table(&about.table)).unwrap_or_default();
+    for (vault, (nightly, _)) in vaults.iter().zip(&nightlies) {
         // The vault may know no node but this one.
         vault.add_members(&members).map_err(SessionError::from)?;
-        Nightly::of(vault)?.remove()?;
+        nightly.remove(screen)?;
     }
     if let Some(session) = session {
+        let retiring = Retiring::of(session.folder());
         let code = Box::pin(delete_all(context, session, true)).await?;
+        retiring.clear()?;
         ensure!(code == 0, "the vault is not wholly deleted, so the node stays: run this again");
     }
     if empties && about.as_ref().is_some_and(|about| about.members.is_some()) {
         machine.empty()?;
+    }
+    // This writes to the vault. Any sooner, that data might be spread too widely for the node to become empty.
+    for (nightly, passphrase) in &nightlies {
+        nightly.retiring.revoke(context, passphrase.as_ref(), "potluck leave").await;
     }
     let erases = empties && !about.as_ref().is_some_and(|about| about.governs);
     if machine.is_meant && machine.data().exists() {

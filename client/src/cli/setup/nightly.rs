@@ -12,8 +12,10 @@ use potluck_proto::durable;
 use potluck_proto::text::{Text, complaint};
 use serde::Deserialize;
 use toml::{Spanned, Value};
+use zeroize::Zeroizing;
 
 use super::machine::Machine;
+use super::retiring::Retiring;
 use super::{service, usage};
 use crate::cli::context::Context;
 use crate::cli::job::Job;
@@ -40,6 +42,8 @@ pub(super) struct Nightly {
     /// The job's name.
     name: String,
     device: VaultFolder,
+    /// Its former devices that are not revoked yet.
+    pub(super) retiring: Retiring,
 }
 
 /// The part of the profile that `join` looks after.
@@ -91,7 +95,7 @@ impl Nightly {
             DEFAULT_VAULT => "potluck-nightly".into(),
             other => format!("potluck-nightly-{other}"),
         };
-        Ok(Self { profile, home, name, device })
+        Ok(Self { profile, home, name, device, retiring: Retiring::of(vault) })
     }
 
     pub(super) fn profile(&self) -> PathBuf {
@@ -237,9 +241,23 @@ impl Nightly {
         Ok(())
     }
 
-    /// Removes the timer and the device's keys. The profile stays as the default of a later `join`.
-    pub(super) fn remove(&self) -> anyhow::Result<()> {
+    /// Asks for the vault's passphrase, if ending the nightly backup means revoking a device.
+    pub(super) fn passphrase_to_end(&self, context: &Context<'_>) -> anyhow::Result<Option<Zeroizing<String>>> {
+        if self.has_device() || self.retiring.is_any() { self.retiring.passphrase(context) } else { Ok(None) }
+    }
+
+    /// Removes the timer and the device's keys, and notes that the device is to be revoked. The profile stays as the
+    /// default of a later `join`.
+    pub(super) fn remove(&self, screen: &Screen) -> anyhow::Result<()> {
         self.stop().context("cannot remove the nightly timer")?;
+        // The keys go even if the folder is too damaged to name its device.
+        match self.has_device().then(|| self.device.device()) {
+            Some(Ok(device)) => self.retiring.add(device)?,
+            Some(Err(error)) => screen.warn(format!(
+                "the nightly device cannot be revoked ({error}): see 'potluck device list' and 'potluck device revoke'"
+            )),
+            None => {}
+        }
         if self.home.exists() {
             fs::remove_dir_all(&self.home).with_context(|| human::path(&self.home))
         } else {
