@@ -173,7 +173,7 @@ pub struct LeaveArgs {
     /// Do not wait until the node is empty
     #[arg(long)]
     no_wait: bool,
-    /// Only test whether the other nodes can take the shards
+    /// Only test whether the other nodes are enough for the shards, and have room for them
     #[arg(long, conflicts_with = "no_wait")]
     dry_run: bool,
 }

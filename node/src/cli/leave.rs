@@ -20,7 +20,7 @@ pub(super) async fn leave(args: LeaveArgs) -> anyhow::Result<u8> {
     if args.dry_run {
         let why = operator.admin(admin::Kind::Weigh(admin::Leave {})).await?.text;
         anyhow::ensure!(why.is_empty(), why);
-        say!("Enough other nodes remain for the shards of this one.");
+        say!("Enough other nodes remain for the shards of this one, and they have room.");
         return Ok(DONE);
     }
     let reply = operator.admin(admin::Kind::Leave(admin::Leave {})).await?;

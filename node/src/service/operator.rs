@@ -2,6 +2,8 @@
 //!
 //! Holding the node's key makes a caller the operator: the command line connects to the node as that same node.
 
+mod leaving;
+
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -23,12 +25,6 @@ use crate::reach;
 const USE_DEADLINE: std::time::Duration = std::time::Duration::from_secs(2);
 const ASKED_AT_ONCE: usize = 64;
 
-/// Most stripes checked when a node begins to leave, so that its operator gets an answer in seconds.
-const LEAVE_SCAN: usize = 100_000;
-
-/// Stripes per batch of that check.
-const LEAVE_PAGE: usize = 1024;
-
 fn cluster_key(core: &Core) -> Result<&SecretKey, wire::Error> {
     core.identity.cluster_key.as_ref().ok_or_else(|| {
         let message = "only the node that founded the cluster has its key: run this there";
@@ -48,8 +44,8 @@ pub(super) async fn admin(
         Some(admin::Kind::Invite(invite)) => admission::invite(core, invite).await,
         Some(admin::Kind::Delegate(state)) => delegate(core, wire::id("node", &state.node)?).await,
         Some(admin::Kind::Dismiss(state)) => dismiss(core, wire::id("node", &state.node)?).await,
-        Some(admin::Kind::Weigh(_)) => Ok(weigh(core, true).await),
-        Some(admin::Kind::Leave(_)) => leave(core).await,
+        Some(admin::Kind::Weigh(_)) => Ok(leaving::weigh(core, true).await),
+        Some(admin::Kind::Leave(_)) => leaving::leave(core).await,
         Some(admin::Kind::Lost(state)) => declare(core, &state, true).await,
         Some(admin::Kind::Evict(state)) => declare(core, &state, false).await,
         Some(admin::Kind::Quota(quota)) => set_quota(core, &quota).await,
@@ -62,49 +58,6 @@ pub(super) async fn admin(
         }
         None => Err(wire::Error::new(Code::BadRequest, "an operator's call that this version does not know")),
     }
-}
-
-/// Starts leaving. The reply's text warns of anything that will keep the node from becoming empty.
-async fn leave(core: &Arc<Core>) -> Result<wire::AdminReply, wire::Error> {
-    core.leave().await.map_err(|error| {
-        let message = format!("this node cannot write to its disk that it is leaving, so it stays ({error})");
-        wire::Error::new(Code::Internal, message)
-    })?;
-    Ok(weigh(core, false).await)
-}
-
-/// The reply's text names anything that would keep this node from becoming empty: at all, or `now`.
-async fn weigh(core: &Arc<Core>, now: bool) -> wire::AdminReply {
-    let shared = core.clone();
-    let text = match core.executor.run(move || too_wide(&shared, now)).await {
-        Ok(text) => text.unwrap_or_default(),
-        Err(error) => format!("cannot check whether all shards have somewhere to go: {error}"),
-    };
-    wire::AdminReply { text, ..Default::default() }
-}
-
-/// A warning about stripes with more shards than there are nodes left; `None` if the first [`LEAVE_SCAN`] have none.
-fn too_wide(core: &Core, now: bool) -> Option<String> {
-    let view = core.membership.view();
-    let helps = |node: &&NodeId| **node != view.me && (!now || (view.is_up(node) && view.table.takes_shards(node)));
-    let (left, how) = (view.ring.nodes().iter().filter(helps).count(), if now { " up and with room" } else { "" });
-    let (mut after, mut seen, mut wide, mut widest) = (None, 0, 0_usize, 0);
-    while seen < LEAVE_SCAN {
-        let page = core.store.stripes(after, LEAVE_PAGE);
-        let Some(last) = page.last() else { break };
-        (after, seen) = (Some(*last), seen + page.len());
-        for stripe in &page {
-            let n = core.store.held(stripe).first().map_or(0, |held| held.scheme.n());
-            wide += usize::from(n > left);
-            widest = widest.max(n);
-        }
-    }
-    (wide > 0).then(|| {
-        format!(
-            "Without this node {left} remain{how}, but {wide} of the stripes here are spread over as many as {widest} nodes: \
-             some of their shards have no other place, and this node cannot become empty before enough other nodes join"
-        )
-    })
 }
 
 async fn declare(core: &Arc<Core>, state: &admin::State, lost: bool) -> Result<wire::AdminReply, wire::Error> {
