@@ -16,7 +16,9 @@ use potluck_tests::shards::{Writer, whole};
 use potluck_tests::sim::{self, NetConfig, Network, Ports};
 use tokio::time::{Instant, sleep};
 
-const SEED: u64 = 11;
+fn seed() -> u64 {
+    sim::seed(11)
+}
 const MINUTE: Duration = Duration::from_secs(60);
 const MEMORY: Duration = Duration::from_secs(30);
 
@@ -36,13 +38,13 @@ fn peer(number: u8) -> Peer {
 
 /// Runs a scenario with a round trip of 50 ms between all hosts.
 fn run<F: Future>(scenario: impl FnOnce(Network) -> F) -> F::Output {
-    sim::run(SEED, NetConfig { latency: Duration::from_millis(25), ..NetConfig::perfect() }, 120 * MINUTE, scenario)
+    sim::run(seed(), NetConfig { latency: Duration::from_millis(25), ..NetConfig::perfect() }, 120 * MINUTE, scenario)
 }
 
 fn start(network: &Network, number: u8, router: Option<Ports>, limits: Limits) -> Endpoint {
     router.inspect(|ports| network.put_behind_router(ip(number), *ports, MEMORY));
     network.limit_packets(1472);
-    let ((socket, runtime), seed) = (network.host(ip(number)), Some(sim::seed_of(SEED, number.into())));
+    let ((socket, runtime), seed) = (network.host(ip(number)), Some(sim::seed_of(seed(), number.into())));
     let endpoint =
         Endpoint::with_socket(socket, runtime, seed, &key(number), Arc::new(Open(key(number).public())), limits)
             .unwrap();
@@ -283,7 +285,7 @@ fn three_of_twelve_are_lost(seed: u64, routers: bool) -> Duration {
 
 #[test]
 fn a_cluster_of_homes_repairs_about_as_fast_as_an_open_one() {
-    let first = sim::seed(SEED);
+    let first = seed();
     let [open, homes] = [false, true]
         .map(|routers| (first..first + 3).map(|seed| three_of_twelve_are_lost(seed, routers)).sum::<Duration>());
     println!("three repairs took {open:?} without routers, {homes:?} with");

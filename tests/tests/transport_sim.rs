@@ -13,7 +13,9 @@ use potluck_tests::peers::{Obliging, Open, get, key, put};
 use potluck_tests::sim::{self, NetConfig, NetStats, Network};
 use tokio::time::{Instant, sleep};
 
-const SEED: u64 = 7;
+fn seed() -> u64 {
+    sim::seed(7)
+}
 
 fn ip(number: u8) -> IpAddr {
     Ipv4Addr::new(10, 0, 0, number).into()
@@ -30,7 +32,7 @@ fn start(network: &Network, number: u8) -> Endpoint {
 #[expect(clippy::unwrap_used, reason = "without an endpoint the test has failed")]
 fn start_at(network: &Network, number: u8, address: SocketAddr, limits: Limits) -> Endpoint {
     let (socket, runtime) = network.host_at(address);
-    let seed = Some(sim::seed_of(SEED, number.into()));
+    let seed = Some(sim::seed_of(seed(), number.into()));
     let gate = Arc::new(Open(key(number).public()));
     let endpoint = Endpoint::with_socket(socket, runtime, seed, &key(number), gate, limits).unwrap();
     endpoint.serve(Arc::new(Obliging));
@@ -84,16 +86,16 @@ async fn eventful(network: Network) -> (Digest, NetStats) {
 #[test]
 fn the_same_seed_gives_the_same_run() {
     let run = |seed| sim::run(seed, NetConfig::homes(), seconds(3600), eventful);
-    let (trace, stats) = run(SEED);
-    assert_eq!(run(SEED), (trace, stats));
+    let (trace, stats) = run(seed());
+    assert_eq!(run(seed()), (trace, stats));
     // The check can fail: another seed gives another run. Every kind of fault occurred too.
-    assert_ne!(run(SEED + 1).0, trace);
+    assert_ne!(run(seed() + 1).0, trace);
     assert!(stats.lost > 0 && stats.cut > 0 && stats.duplicated > 0 && stats.dropped > 0, "{stats:?}");
 }
 
 #[test]
 fn large_payloads_arrive_whole_in_spite_of_loss() {
-    sim::run(SEED, NetConfig { loss: 0.01, ..NetConfig::homes() }, seconds(3600), |network| async move {
+    sim::run(seed(), NetConfig { loss: 0.01, ..NetConfig::homes() }, seconds(3600), |network| async move {
         let (a, _b) = (start(&network, 1), start(&network, 2));
         let data = Bytes::from(vec![5; 4 << 20]);
         let (peer, deadline) = (peer(2), seconds(600));
@@ -107,7 +109,7 @@ fn large_payloads_arrive_whole_in_spite_of_loss() {
 #[test]
 fn the_first_answer_in_large_packets_waits_for_no_late_acknowledgement() {
     for len in [7_000, 15_000, 41_000] {
-        sim::run(SEED, NetConfig::perfect(), seconds(60), |network| async move {
+        sim::run(seed(), NetConfig::perfect(), seconds(60), |network| async move {
             let (a, b) = (start(&network, 1), start(&network, 2));
             call(&a, 2, get(1)).await.unwrap();
             while b.mtu(a.public_key()) < Some(6000) {
@@ -128,7 +130,7 @@ const QUEUE: u64 = UPLINK / 5;
 fn a_line_that_loses_packets_is_used_all_the_same_and_not_clogged() {
     let latency = Duration::from_millis(40);
     let config = NetConfig { latency, loss: 0.01, ..NetConfig::perfect() };
-    sim::run(SEED, config, seconds(3600), |network| async move {
+    sim::run(seed(), config, seconds(3600), |network| async move {
         network.limit_packets(1472);
         let (a, _b) = (start(&network, 1), start(&network, 2));
         network.limit_uplink(ip(1), UPLINK, QUEUE);
@@ -149,7 +151,7 @@ fn a_line_that_loses_packets_is_used_all_the_same_and_not_clogged() {
 fn a_line_that_fell_silent_is_soon_used_again() {
     // 50 Mbit/s with a queue of half a second. Without the outage each run takes about 9 s.
     let (uplink, latency, silence) = (6_250_000, Duration::from_millis(40), Duration::from_millis(600));
-    for seed in 1..=5 {
+    for seed in (sim::seed(1)..).take(5) {
         let config = NetConfig { latency, loss: 0.01, ..NetConfig::perfect() };
         let used = sim::run(seed, config, seconds(3600), |network| async move {
             network.limit_packets(1472);
@@ -174,7 +176,7 @@ fn a_line_that_fell_silent_is_soon_used_again() {
 
 #[test]
 fn a_limit_on_what_is_sent_holds_and_all_get_their_part_of_it() {
-    sim::run(SEED, NetConfig::perfect(), seconds(3600), |network| async move {
+    sim::run(seed(), NetConfig::perfect(), seconds(3600), |network| async move {
         network.limit_packets(1472);
         let limit = 200_000;
         let limits = Limits { upload: Some(limit), ..Limits::client() };
@@ -196,7 +198,7 @@ fn a_limit_on_what_is_sent_holds_and_all_get_their_part_of_it() {
 
 #[test]
 fn slow_is_late_and_silent_is_unreachable() {
-    sim::run(SEED, NetConfig::homes(), seconds(3600), |network| async move {
+    sim::run(seed(), NetConfig::homes(), seconds(3600), |network| async move {
         let (a, b) = (start(&network, 1), start(&network, 2));
         let error = call(&a, 2, put(60)).await.unwrap_err();
         assert!(matches!(error, CallError::Deadline), "{error}");
@@ -222,7 +224,7 @@ fn slow_is_late_and_silent_is_unreachable() {
 
 #[test]
 fn a_restarted_host_is_found_without_an_error() {
-    sim::run(SEED, NetConfig::perfect(), seconds(3600), |network| async move {
+    sim::run(seed(), NetConfig::perfect(), seconds(3600), |network| async move {
         let (a, b) = (start(&network, 1), start(&network, 2));
         call(&a, 2, get(1)).await.unwrap();
         network.kill(address(2));
@@ -236,7 +238,7 @@ fn a_restarted_host_is_found_without_an_error() {
 
 #[test]
 fn quiet_connections_stay_until_the_other_side_dies() {
-    sim::run(SEED, NetConfig::perfect(), seconds(3600), |network| async move {
+    sim::run(seed(), NetConfig::perfect(), seconds(3600), |network| async move {
         let (a, b) = (start(&network, 1), start(&network, 2));
         call(&a, 2, get(1)).await.unwrap();
         sleep(seconds(60)).await;
@@ -249,7 +251,7 @@ fn quiet_connections_stay_until_the_other_side_dies() {
 
 #[test]
 fn a_simultaneous_dial_settles_on_one_connection() {
-    sim::run(SEED, NetConfig::homes(), seconds(3600), |network| async move {
+    sim::run(seed(), NetConfig::homes(), seconds(3600), |network| async move {
         let (a, b) = (start(&network, 1), start(&network, 2));
         let (one, other) = tokio::join!(call(&a, 2, get(1)), call(&b, 1, get(1)));
         assert!(one.is_ok() && other.is_ok(), "{one:?} {other:?}");
@@ -266,7 +268,7 @@ fn a_simultaneous_dial_settles_on_one_connection() {
 
 #[test]
 fn calls_to_a_dead_host_dial_less_and_less_often() {
-    sim::run(SEED, NetConfig::perfect(), seconds(36_000), |network| async move {
+    sim::run(seed(), NetConfig::perfect(), seconds(36_000), |network| async move {
         let a = start(&network, 1);
         let begun = Instant::now();
         while begun.elapsed() < seconds(600) {
@@ -284,7 +286,7 @@ fn calls_to_a_dead_host_dial_less_and_less_often() {
 
 #[test]
 fn a_dead_peer_is_told_from_a_distant_one_and_does_not_delay_closing() {
-    sim::run(SEED, NetConfig::perfect(), seconds(3600), |network| async move {
+    sim::run(seed(), NetConfig::perfect(), seconds(3600), |network| async move {
         let (a, _near, _far) = (start(&network, 1), start(&network, 2), start(&network, 3));
         let far = NetConfig { latency: Duration::from_millis(150), ..NetConfig::perfect() };
         network.set_way(ip(1), ip(3), far);
@@ -319,7 +321,7 @@ fn a_dead_peer_is_told_from_a_distant_one_and_does_not_delay_closing() {
 
 #[test]
 fn what_is_given_up_takes_the_line_no_longer() {
-    sim::run(SEED, NetConfig::perfect(), seconds(3600), |network| async move {
+    sim::run(seed(), NetConfig::perfect(), seconds(3600), |network| async move {
         let (a, _b) = (start(&network, 1), start(&network, 2));
         network.limit_packets(1472);
         network.limit_uplink(ip(1), UPLINK / 20, QUEUE / 20);
@@ -334,7 +336,7 @@ fn what_is_given_up_takes_the_line_no_longer() {
 
 #[test]
 fn one_address_gets_so_many_connections_and_no_more() {
-    sim::run(SEED, NetConfig::perfect(), seconds(3600), |network| async move {
+    sim::run(seed(), NetConfig::perfect(), seconds(3600), |network| async move {
         let limits = Limits { connections_per_ip: 2, ..Limits::node() };
         let target = start_at(&network, 1, address(1), limits);
         let crowd = [2, 3, 4].map(|number| {
@@ -356,7 +358,7 @@ fn one_address_gets_so_many_connections_and_no_more() {
 
 #[test]
 fn a_caller_that_is_gone_without_a_goodbye_holds_no_stop_up() {
-    sim::run(SEED, NetConfig::perfect(), seconds(60), async |network| {
+    sim::run(seed(), NetConfig::perfect(), seconds(60), async |network| {
         let (caller, node) = (start(&network, 1), start(&network, 2));
         let vanish = async {
             sleep(seconds(1)).await;
