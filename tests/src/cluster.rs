@@ -164,21 +164,26 @@ impl SimCluster {
     pub async fn grow(&mut self, count: usize, zones: usize) -> anyhow::Result<()> {
         while self.slots.len() < count {
             let number = self.slots.len();
-            let token = self.invite(false).await?;
-            let data = self.new_folder()?;
-            let ip = self.new_ip();
-            if let Some(ports) = (self.routers)(number) {
-                self.put_behind_router(ip, ports);
-            }
-            let bind = self.bind(ip);
-            let zone = &format!("zone-{}", number % zones);
-            let mut rng = self.rng(number as u64 + 1);
-            let cert = join(&data, &token, zone, &bind, &mut rng).await?;
-            let disk = self.new_disk();
-            self.slots.push(Slot::new(data, ip, disk, cert.node())?);
+            self.admit(number % zones, (self.routers)(number)).await?;
             self.start(number).await?;
         }
         Ok(())
+    }
+
+    /// Adds a node, which does not run yet. Returns its number.
+    pub async fn admit(&mut self, zone: usize, router: Option<Ports>) -> anyhow::Result<usize> {
+        let number = self.slots.len();
+        let token = self.invite(false).await?;
+        let data = self.new_folder()?;
+        let ip = self.new_ip();
+        if let Some(ports) = router {
+            self.put_behind_router(ip, ports);
+        }
+        let mut rng = self.rng(number as u64 + 1);
+        let cert = join(&data, &token, &format!("zone-{zone}"), &self.bind(ip), &mut rng).await?;
+        let disk = self.new_disk();
+        self.slots.push(Slot::new(data, ip, disk, cert.node())?);
+        Ok(number)
     }
 
     /// Puts a host behind a new router whose mappings expire soon after a missed keep-alive: 30 s by default.
@@ -276,7 +281,8 @@ impl SimCluster {
     /// Replaces a stopped node's folder and disk with a copy.
     pub fn restore(&mut self, number: usize, copy: Copied) -> anyhow::Result<()> {
         let slot = &mut self.slots[number];
-        *slot = Slot::new(copy.folder, slot.ip, copy.disk, slot.id)?;
+        (slot.folder, slot.disk) = (copy.folder, copy.disk);
+        slot.store = Some(open(&slot.disk, slot.capacity)?);
         Ok(())
     }
 
@@ -360,6 +366,12 @@ impl SimCluster {
     #[expect(clippy::expect_used, reason = "a test harness")]
     pub fn store(&self, number: usize) -> &Arc<SegmentStore> {
         self.slots[number].store.as_ref().expect("an open store")
+    }
+
+    /// A node's disk.
+    #[must_use]
+    pub fn disk(&self, number: usize) -> &FaultyDisk {
+        &self.slots[number].disk
     }
 
     /// Changes a byte of a shard on a node's disk. False if it is not there.

@@ -4,6 +4,7 @@ pub mod bench;
 pub mod churn;
 pub mod cluster;
 pub mod dashboard;
+pub mod life;
 pub mod local;
 pub mod mount;
 pub mod peers;

@@ -244,6 +244,13 @@ impl Network {
         self.state().cut.extend(from.iter().flat_map(|from| to.iter().map(|to| (*from, *to))));
     }
 
+    /// Loses every packet that is on its way, or waits at its host.
+    pub fn lose_all(&self) {
+        let mut state = self.state();
+        state.under_way.clear();
+        state.hosts.values_mut().for_each(|host| (host.inbox, host.inbox_bytes) = Default::default());
+    }
+
     /// Ends all partitions.
     pub fn heal(&self) {
         self.state().cut.clear();

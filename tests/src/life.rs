@@ -1,0 +1,314 @@
+//! A member's life under an oracle: the real nodes and the real commands, for weeks of virtual time, from a seed.
+//!
+//! A `script` says what happens. `machines` suffer it, `members` do their `acts` in `processes`, and an `audit` asks
+//! what people would ask. The `oracle` reads the disks and objects. `tests/README.md` states its five checks, and what
+//! a life leaves out.
+
+mod acts;
+mod audit;
+mod machines;
+mod members;
+mod oracle;
+mod processes;
+mod report;
+pub mod script;
+mod shrink;
+
+use std::cell::Cell;
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::path::PathBuf;
+use std::sync::Once;
+use std::time::Duration;
+use std::{panic, thread};
+
+use anyhow::Context;
+use potluck::cli::Exit;
+use rand::SeedableRng;
+use rand::rngs::StdRng;
+use rand::seq::SliceRandom;
+use tokio::task::{Id, LocalSet};
+use tokio::time::{Instant, sleep_until};
+
+use self::acts::Deed;
+use self::machines::Machines;
+use self::members::Member;
+use self::oracle::{Answer, Asker, Oracle};
+use self::processes::{Device, Processes, field};
+pub use self::report::{Fault, Report, Tally};
+use self::script::{Blow, Event, Script, Whom};
+pub use self::shrink::shrink;
+use crate::sim::{self, NetConfig, Network, seed_of};
+
+/// The time without an event after which answers must be exact.
+const CALM: Duration = Duration::from_secs(60);
+
+/// How long a script waits for commands. A person then ends them: a backup would wait for a quarter of an hour.
+const PATIENCE: Duration = Duration::from_secs(150);
+
+/// How often services and operators look at their nodes.
+const TENDING: Duration = Duration::from_secs(5);
+
+/// A member whose nightly backup has not run for so long hears no Yes.
+const OVERDUE: Duration = Duration::from_secs(3 * 86_400);
+
+/// No life takes longer, in virtual time.
+const LONGEST: Duration = Duration::from_secs(365 * 86_400);
+
+/// Bytes of a life's stack. Unoptimised commands need more than a test's thread has.
+const STACK: usize = 64 << 20;
+
+thread_local! {
+    static PANICS: Cell<usize> = const { Cell::new(0) };
+}
+
+/// Words that blame absent machines.
+const BLAME: [&str; 7] =
+    ["are down", "is down", "are away", "to come back", "too few nodes answer", "Bring machines back", "do not answer"];
+
+/// Why a process runs.
+enum Purpose {
+    Deed(Deed),
+    Ask(Asker),
+    /// Its caller waits for it.
+    Awaited,
+}
+
+impl Purpose {
+    fn deed(&self) -> Option<&Deed> {
+        if let Self::Deed(deed) = self { Some(deed) } else { None }
+    }
+}
+
+struct Life {
+    /// The folder of the members' local files.
+    files: PathBuf,
+    machines: Machines,
+    members: Vec<Member>,
+    processes: Processes<Purpose>,
+    /// The results of processes that ended during this step.
+    exits: BTreeMap<Id, Exit>,
+    oracle: Oracle,
+    /// The last change to a machine.
+    stirred: Instant,
+}
+
+/// Lives a script. The same script gives the same report.
+///
+/// # Errors
+///
+/// If the folder for the members' files cannot be made.
+pub fn live(script: &Script) -> std::io::Result<Report> {
+    // Snapshots record this path, so it must be the same in every run.
+    let files = PathBuf::from(format!("/tmp/potluck-life-{}", script.seed));
+    fs::create_dir_all(&files)?;
+    let turn = File::open(&files)?;
+    turn.lock()?;
+    fs::read_dir(&files)?.try_for_each(|left| fs::remove_dir_all(left?.path()))?;
+    count_panics();
+    let life = |network| async { LocalSet::new().run_until(Life::live(network, script, files.clone())).await };
+    let run = || (sim::run(script.seed, NetConfig::homes(), LONGEST, life), PANICS.get());
+    let lived =
+        thread::scope(|scope| thread::Builder::new().stack_size(STACK).spawn_scoped(scope, run).map(|it| it.join()))?;
+    fs::remove_dir_all(&files)?;
+    let (mut report, panics) = lived.unwrap_or((Report::default(), 1));
+    report.faults.extend((panics > 0).then(|| Fault { kind: "a panic", step: 0, text: "see its message".into() }));
+    Ok(report)
+}
+
+/// The runtime swallows the panics of tasks that nobody joins.
+fn count_panics() {
+    static HOOKED: Once = Once::new();
+    HOOKED.call_once(|| {
+        let usual = panic::take_hook();
+        panic::set_hook(Box::new(move |info| {
+            PANICS.set(PANICS.get() + 1);
+            usual(info);
+        }));
+    });
+}
+
+impl Life {
+    async fn live(network: Network, script: &Script, files: PathBuf) -> Report {
+        let mut oracle = Oracle::new();
+        match Machines::found(network.clone(), script).await {
+            Ok(machines) => {
+                let (processes, exits, stirred) = (Processes::new(script.seed), BTreeMap::new(), Instant::now());
+                let mut life = Self { files, machines, members: Vec::new(), processes, exits, oracle, stirred };
+                if let Err(error) = life.follow(script).await {
+                    life.oracle.fault("the life cannot go on", format!("{error:#}"));
+                }
+                oracle = life.oracle;
+            }
+            Err(error) => oracle.fault("the life cannot go on", format!("{error:#}")),
+        }
+        Report { faults: oracle.faults, tally: oracle.tally, trace: network.trace() }
+    }
+
+    async fn follow(&mut self, script: &Script) -> anyhow::Result<()> {
+        let rng = |number: usize| StdRng::from_seed(seed_of(script.seed, 4_000_000 + number as u64));
+        for step in &script.steps {
+            if step.when_idle {
+                self.until_idle().await?;
+            }
+            self.until(Instant::now() + step.pause).await?;
+            tracing::info!(step.number, "{:?}", step.event);
+            self.exits.clear();
+            self.oracle.step = step.number;
+            self.happen(step.event, &mut rng(step.number)).await?;
+        }
+        self.oracle.step = 1000;
+        self.end(&mut rng(1000)).await
+    }
+
+    async fn happen(&mut self, event: Event, rng: &mut StdRng) -> anyhow::Result<()> {
+        match event {
+            Event::Join(newcomer) if self.machines.can_invite() => {
+                let joined = self.machines.join(newcomer).await;
+                self.stir();
+                joined.or_else(|error| if self.machines.are_all_up() { Err(error.context("joining")) } else { Ok(()) })
+            }
+            Event::Enrol if self.machines.can_invite() && self.machines.are_all_up() => self.enrol().await,
+            Event::Member(number, act) if !self.members.is_empty() => {
+                self.act(number % self.members.len(), act, rng).await.map(drop)
+            }
+            Event::Join(_) | Event::Enrol | Event::Member(..) => Ok(()),
+            Event::Machines(whom, blow) => self.strike(whom, blow, rng).await,
+            Event::Morning => self.morning().await,
+            Event::Ask => {
+                self.ask(rng);
+                Ok(())
+            }
+            Event::Calm => self.calm(rng).await,
+            Event::Leap(time) => {
+                self.until_idle().await?;
+                // A packet that arrived afterwards would count as a round trip of a day.
+                self.machines.cluster.network.lose_all();
+                tokio::time::advance(time).await;
+                self.stir();
+                Ok(())
+            }
+        }
+    }
+
+    async fn strike(&mut self, whom: Whom, blow: Blow, rng: &mut StdRng) -> anyhow::Result<()> {
+        self.oracle.look(&self.machines);
+        let (mut victims, count) = match whom {
+            Whom::Any(count) => (self.machines.those(|number, _| self.machines.runs(number)), count),
+            Whom::Holders(count) => (self.oracle.recent_holders(rng), count),
+            Whom::Zone => (self.machines.those(|_, machine| machine.zone == 0), usize::MAX),
+        };
+        victims.shuffle(rng);
+        victims.truncate(count);
+        for number in victims.iter().copied() {
+            self.processes.kill(|purpose| matches!(purpose, Purpose::Ask(Asker::Page(page)) if *page == number));
+            if self.machines.hit(number, blow).await? {
+                tracing::info!(number, node = %self.machines.cluster.id(number).short(), "{blow:?}");
+                self.oracle.suffer(&self.machines, number, blow, rng);
+                if matches!(blow, Blow::Reboot | Blow::Wipe | Blow::Revert) {
+                    self.machines.start(number).await?;
+                }
+            }
+        }
+        self.stir();
+        Ok(())
+    }
+
+    async fn morning(&mut self) -> anyhow::Result<()> {
+        if !self.machines.are_all_up() || self.machines.all.iter().any(|machine| machine.is_full) {
+            self.machines.morning().await?;
+            self.stir();
+        }
+        Ok(())
+    }
+
+    fn stir(&mut self) {
+        self.stirred = Instant::now();
+        self.oracle.look(&self.machines);
+    }
+
+    /// Whether all machines have been up, with room, for a minute.
+    fn is_calm(&self) -> bool {
+        self.was_calm_at(Instant::now())
+    }
+
+    fn was_calm_at(&self, at: Instant) -> bool {
+        at >= self.stirred + CALM
+            && self.machines.are_all_up()
+            && self.machines.all.iter().all(|one| !one.is_full || !one.exists())
+    }
+
+    fn now_ms(&self) -> u64 {
+        (self.machines.cluster.clock())()
+    }
+
+    /// Lets time pass until a process ends, or until `deadline`.
+    async fn tick(&mut self, deadline: Instant) -> anyhow::Result<()> {
+        tokio::select! {
+            biased;
+            Some((id, began, purpose, exit)) = self.processes.ended() => {
+                self.ended(began, purpose, &exit);
+                self.exits.insert(id, exit);
+            }
+            () = sleep_until(deadline.min(Instant::now() + TENDING)) => if self.machines.tend().await? {
+                self.stir();
+            },
+        }
+        Ok(())
+    }
+
+    fn ended(&mut self, began: Instant, purpose: Purpose, exit: &Exit) {
+        self.oracle.look(&self.machines);
+
+        let mut said = exit.err.clone();
+        match purpose {
+            Purpose::Deed(deed) => self.conclude(deed, exit),
+            Purpose::Ask(asker) => {
+                if let Some(answer) = Answer::of(&field(exit, "safety")) {
+                    self.oracle.hear(&self.machines, asker, began, &answer);
+                    if let Asker::Member(member) = asker
+                        && answer.is_yes()
+                        && began > self.members[member].last_night + OVERDUE
+                    {
+                        self.oracle.fault("yes without backups", format!("member {member} hears {:?}", answer.text));
+                    }
+                    said += &format!("{} {}", answer.text, field(exit, "waiting"));
+                }
+            }
+            Purpose::Awaited => {}
+        }
+        // Check 5. A command that began before the calm may rightly have warned then.
+        if self.was_calm_at(began) && BLAME.iter().any(|words| said.contains(words)) {
+            self.oracle.fault("absent machines are blamed", said);
+        }
+    }
+
+    async fn until(&mut self, deadline: Instant) -> anyhow::Result<()> {
+        while Instant::now() < deadline {
+            self.tick(deadline).await?;
+        }
+        Ok(())
+    }
+
+    async fn until_idle(&mut self) -> anyhow::Result<()> {
+        let deadline = Instant::now() + PATIENCE;
+        while !self.processes.is_idle() {
+            if Instant::now() >= deadline {
+                self.processes.kill(|_| true);
+            }
+            self.tick(deadline.max(Instant::now() + Duration::from_millis(1))).await?;
+        }
+        Ok(())
+    }
+
+    async fn until_ended(&mut self, process: Id) -> anyhow::Result<Exit> {
+        self.until_idle().await?;
+        self.exits.remove(&process).context("a process has no result")
+    }
+
+    /// Runs a command to its end.
+    async fn run(&mut self, device: &Device, words: &[&str]) -> anyhow::Result<Exit> {
+        let process = self.processes.command(&self.machines.cluster, device, words, Purpose::Awaited);
+        self.until_ended(process).await
+    }
+}

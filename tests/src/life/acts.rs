@@ -1,0 +1,332 @@
+//! What members do, and what each result obliges the vault to.
+
+use std::fs;
+
+use potluck::cli::Exit;
+use potluck::mount::{Settings, Staging, Volume};
+use potluck::session::{Home, Session};
+use potluck_proto::stripe::Scheme;
+use rand::RngExt;
+use rand::rngs::StdRng;
+use rand::seq::IndexedRandom;
+use serde_json::json;
+use tokio::task::Id;
+use tokio::time::Instant;
+
+use super::members::{Present, text};
+use super::oracle::{Attempt, Item, State};
+use super::processes::{field, objects};
+use super::script::{Act, Role};
+use super::{Life, Purpose};
+
+/// Most files in a folder that is backed up.
+const FOLDER_FILES: usize = 4;
+
+/// An act that has begun.
+pub(super) struct Deed {
+    pub(super) member: usize,
+    pub(super) role: Role,
+    /// When it began, also by the time of day.
+    began: (Instant, u64),
+    pub(super) what: What,
+}
+
+/// What the oracle must know when an act ends. Files are named by their place in the member's list.
+pub(super) enum What {
+    /// The attempt with this number.
+    Backup(usize),
+    Put {
+        name: String,
+        size: u64,
+    },
+    Rename {
+        file: usize,
+        name: String,
+    },
+    Remove {
+        file: usize,
+    },
+    Forget {
+        keep: usize,
+    },
+    Choose(Option<Scheme>),
+    Edit(bytes::Bytes),
+    Flush,
+    /// It changes nothing that is owed.
+    Other,
+}
+
+impl What {
+    fn removes(&self) -> bool {
+        matches!(self, Self::Remove { .. } | Self::Forget { .. })
+    }
+}
+
+impl Life {
+    /// Begins an act, unless its device is missing or busy. Returns its process.
+    pub(super) async fn act(&mut self, member: usize, act: Act, rng: &mut StdRng) -> anyhow::Result<Option<Id>> {
+        let role = match act {
+            Act::Backup(role, _) => role,
+            Act::LeaveSheet => Role::Nightly,
+            Act::Edit | Act::Flush | Act::CloseLid => Role::Laptop,
+            Act::Interrupt | Act::Kill => {
+                let is_deed = |purpose: &Purpose| purpose.deed().is_some_and(|deed| deed.role != Role::Laptop);
+                if matches!(act, Act::Kill) {
+                    self.processes.kill(is_deed)
+                } else {
+                    self.processes.interrupt(is_deed)
+                }
+                return Ok(None);
+            }
+            _ => Role::Owner,
+        };
+        let is_busy =
+            self.processes.purposes().flat_map(Purpose::deed).any(|deed| (deed.member, deed.role) == (member, role));
+        let Some(device) = self.members[member].devices.get(&role).cloned().filter(|_| !is_busy) else {
+            return Ok(None);
+        };
+        let Some((what, words)) = self.prepare(member, act, rng).await? else { return Ok(None) };
+        self.oracle.vaults[member].removing += usize::from(what.removes());
+        let deed = Deed { member, role, began: (Instant::now(), self.now_ms()), what };
+        if role == Role::Laptop {
+            return Ok(Some(self.use_mount(deed, words.concat())));
+        }
+        // The night's profile lies in the owner's folder, and names the nightly device's.
+        let device = if role == Role::Nightly { &self.members[member].devices[&Role::Owner] } else { &device };
+        let words: Vec<&str> = words.iter().map(String::as_str).collect();
+        Ok(Some(self.processes.command(&self.machines.cluster, device, &words, Purpose::Deed(deed))))
+    }
+
+    /// Does an act's local part. Returns its command, if it has one.
+    async fn prepare(
+        &mut self,
+        member: usize,
+        act: Act,
+        rng: &mut StdRng,
+    ) -> anyhow::Result<Option<(What, Vec<String>)>> {
+        let line = |what, line: &str| Ok(Some((what, line.split(' ').map(String::from).collect())));
+        let fresh_name = format!("file-{}", self.oracle.step);
+        let named =
+            self.members[member].files.iter().enumerate().filter_map(|(at, file)| Some((at, file.name.clone()?)));
+        let some_file = Vec::from_iter(named).choose(rng).cloned();
+        match (act, some_file) {
+            (Act::Backup(role, is_slow), _) => self.prepare_backup(member, role, is_slow, rng).map(Some),
+            (Act::Put, _) => {
+                let path = self.files.join("put").join(&fresh_name);
+                let size = self.write_file(member, &path, rng)?;
+                let words = vec!["put".into(), text(&path), fresh_name.clone()];
+                Ok(Some((What::Put { name: fresh_name, size }, words)))
+            }
+            (Act::Rename, Some((file, old))) => {
+                line(What::Rename { file, name: fresh_name.clone() }, &format!("mv {old} {fresh_name}"))
+            }
+            (Act::Remove, Some((file, name))) => {
+                self.members[member].files[file].is_removed = true;
+                line(What::Remove { file }, &format!("rm {name}"))
+            }
+            (Act::Forget(keep, prune), _) => line(
+                What::Forget { keep },
+                &format!("forget --keep-last {keep}{}", if prune { " --prune" } else { "" }),
+            ),
+            (Act::Prune, _) => line(What::Other, "prune"),
+            (Act::Recode, _) => line(What::Other, "vault recode --prune"),
+            (Act::Check, _) => line(What::Other, "check --read-data"),
+            (Act::Choose(scheme), _) => {
+                self.members[member].scheme = (None, None);
+                line(
+                    What::Choose(scheme),
+                    &format!("vault scheme {}", scheme.map_or("auto".into(), |it| it.to_string())),
+                )
+            }
+            (Act::Add(role), _) if !self.members[member].devices.contains_key(&role) => {
+                self.add_device(member, role).await.map(|()| None)
+            }
+            (Act::Revoke(role), _) if self.members[member].devices.contains_key(&role) => {
+                self.members[member].revoked.insert(role);
+                line(What::Other, &format!("device revoke {role:?}-{member}"))
+            }
+            (Act::LeaveSheet, _) if self.folder(member, Role::Nightly).exists() => {
+                let copy = self.folder(member, Role::Nightly).join("to print.txt");
+                fs::copy(&self.members[member].sheet, &copy)?;
+                Ok(self.settle(&copy).map(|()| None)?)
+            }
+            (Act::Edit, file) => {
+                let name = file.filter(|_| rng.random_bool(0.7)).map_or(fresh_name, |(_, name)| name);
+                line(What::Edit(self.fresh_bytes(member, rng)), &name)
+            }
+            (Act::Flush, _) => line(What::Flush, ""),
+            (Act::CloseLid, _) => {
+                let mount = &mut self.members[member].mount;
+                mount.volume.take();
+                mount.sockets.take().iter().for_each(|sockets| sockets.close());
+                Ok(None)
+            }
+            _ => Ok(None),
+        }
+    }
+
+    fn prepare_backup(
+        &mut self,
+        member: usize,
+        role: Role,
+        is_slow: bool,
+        rng: &mut StdRng,
+    ) -> anyhow::Result<(What, Vec<String>)> {
+        let (folder, name) = (self.folder(member, role), format!("photo-{}", rng.random_range(0..FOLDER_FILES)));
+        let size = self.write_file(member, &folder.join(&name), rng)?;
+        let files = self.members[member].folders.entry(role).or_default();
+        files.insert(name, size);
+        let attempts = &mut self.oracle.vaults[member].attempts;
+        attempts.push(Attempt { role, files: files.clone(), id: None });
+        let mut words = match role {
+            Role::Nightly => {
+                self.members[member].last_night = Instant::now();
+                let vault = Home::at(self.members[member].devices[&Role::Owner].home.clone()).vault("default")?;
+                vec!["run".into(), text(&vault.nightly_profile())]
+            }
+            _ => vec!["backup".into(), text(&folder)],
+        };
+        words.extend(is_slow.then(|| "--limit-upload=20kB".into()));
+        Ok((What::Backup(attempts.len() - 1), words))
+    }
+
+    /// Edits or flushes the laptop's volume, and mounts it first if need be.
+    fn use_mount(&mut self, deed: Deed, name: String) -> Id {
+        let member = &mut self.members[deed.member];
+        let (device, mounted) = (member.devices[&Role::Laptop].clone(), member.mount.volume.clone());
+        let (environment, sockets) = self.processes.environments(&self.machines.cluster, device.ip);
+        if mounted.borrow().is_none() {
+            member.mount.sockets.replace(sockets).iter().for_each(|sockets| sockets.close());
+        }
+        let appended = if let What::Edit(bytes) = &deed.what { Some(bytes.clone()) } else { None };
+        let work = async move {
+            let running = mounted.borrow().clone();
+            let volume = match running {
+                Some(volume) => volume,
+                None => {
+                    let session =
+                        Session::open(&environment(), Home::at(device.home.clone()).vault("default")?, None).await?;
+                    let (state, staging) =
+                        (session.state().await?, Staging::open(&session.folder().path().join("staged"))?);
+                    let settings = Settings { owner: (0, 0), ..Settings::default() };
+                    Volume::open(&session, &state, settings, Some(staging), tokio::sync::mpsc::channel(1).0).await
+                }
+            };
+            mounted.replace(Some(volume.clone()));
+            anyhow::Ok(match appended {
+                Some(bytes) => json!({ "former": volume.append(&name, &bytes).await? }),
+                None => volume.flush().await.map(|()| json!({}))?,
+            })
+        };
+        let work = async {
+            match work.await {
+                Ok(out) => Exit { code: 0, out: out.to_string(), err: String::new() },
+                Err(error) => Exit { code: 1, out: String::new(), err: format!("the mount: {error:#}") },
+            }
+        };
+        self.processes.spawn("laptop", work, Purpose::Deed(deed))
+    }
+
+    /// Enters an act's result into the model.
+    pub(super) fn conclude(&mut self, deed: Deed, exit: &Exit) {
+        let (member, vault) = (&mut self.members[deed.member], &mut self.oracle.vaults[deed.member]);
+        vault.removing -= usize::from(deed.what.removes());
+        match &deed.what {
+            What::Backup(attempt) => {
+                if let (Some(id), Some(true)) = (field(exit, "snapshot").as_str(), field(exit, "complete").as_bool()) {
+                    vault.attempts[*attempt].id = Some(id.into());
+                    self.acknowledged(&deed, Item::Snapshot(id.into()), exit);
+                }
+            }
+            What::Put { name, size } if exit.code == 0 => {
+                member.files.push(Present { name: Some(name.clone()), versions: vec![*size], ..Present::default() });
+                self.acknowledged(&deed, Item::File(*size), exit);
+                self.members[deed.member].scheme.1.get_or_insert_with(Instant::now);
+            }
+            What::Rename { file, name } => member.files[*file].name = (exit.code == 0).then(|| name.clone()),
+            What::Remove { file } => {
+                let file = &mut member.files[*file];
+                let is_certain = exit.code == 0 && file.versions.len() == 1;
+                let state = if is_certain { State::Removed } else { State::Doubtful };
+                file.name = None;
+                file.versions.iter().for_each(|size| vault.set(&Item::File(*size), state));
+            }
+            What::Forget { keep } => self.forgotten(deed.member, *keep, exit),
+            What::Choose(scheme) if exit.code == 0 => member.scheme = (*scheme, None),
+            What::Edit(bytes) => {
+                if let Some(former) = field(exit, "former").as_u64() {
+                    self.staged(deed.member, former, bytes);
+                }
+            }
+            What::Flush if exit.code == 0 => self.uploaded(deed.member),
+            _ => {}
+        }
+        self.oracle.weigh(deed.member);
+    }
+
+    /// Check 2: what a command says of its new data is true, and that data follows the vault's scheme.
+    fn acknowledged(&mut self, deed: &Deed, item: Item, exit: &Exit) {
+        let (chosen, recorded) = self.members[deed.member].scheme;
+        let chosen = chosen.filter(|_| recorded.is_some_and(|at| at < deed.began.0));
+        let said = field(exit, "losses_survived").as_i64().unwrap_or(0);
+        for (scheme, spare) in self.oracle.written(deed.member, &item, deed.began) {
+            if let Some(chosen) = chosen.filter(|chosen| chosen.n() != scheme.n()) {
+                self.oracle.fault("the scheme is ignored", format!("{:?} writes {scheme}, not {chosen}", deed.role));
+            }
+            if said > spare {
+                self.oracle
+                    .fault("a write overstates", format!("{item:?} is said to survive {said} losses, not {spare}"));
+            }
+        }
+        self.oracle.tally.acknowledged += 1;
+        self.oracle.vaults[deed.member].acknowledge(item);
+    }
+
+    /// Check 2: a rule forgets only snapshots that have enough newer ones.
+    fn forgotten(&mut self, member: usize, keep: usize, exit: &Exit) {
+        let (vault, rows) = (&mut self.oracle.vaults[member], objects(exit));
+        let is_removed = |id: &String| vault.state(&Item::Snapshot(id.clone())) == Some(State::Removed);
+        let newer = |at: usize| {
+            let later = vault.attempts[at + 1..].iter().filter(|later| later.role == vault.attempts[at].role);
+            later.filter(|later| !later.id.as_ref().is_some_and(is_removed)).count()
+        };
+        let ids = vault.attempts.iter().enumerate().filter_map(|(at, attempt)| Some((attempt.id.clone()?, newer(at))));
+        let mut wrong = None;
+        for (id, newer) in Vec::from_iter(ids) {
+            let row = rows.iter().find(|row| row["id"] == id[..]);
+            if row.is_some_and(|row| row["forgotten"] == true) {
+                wrong =
+                    wrong.or((newer < keep).then(|| format!("{id} has {newer} newer ones, and {keep} were to stay")));
+                vault.set(&Item::Snapshot(id), State::Removed);
+            } else if rows.is_empty() && exit.code != 0 && newer >= keep {
+                vault.set(&Item::Snapshot(id), State::Doubtful);
+            }
+        }
+        wrong.into_iter().for_each(|text| self.oracle.fault("the wrong snapshot is forgotten", text));
+    }
+
+    /// The mount has appended `bytes` to the version whose size is `former`.
+    fn staged(&mut self, member: usize, former: u64, bytes: &[u8]) {
+        let (files, vault) = (&mut self.members[member].files, &mut self.oracle.vaults[member]);
+        let content = [vault.contents.get(&former).map_or(&[][..], |old| old), bytes].concat();
+        let size = content.len() as u64;
+        vault.contents.insert(size, content.into());
+        vault.set(&Item::File(former), State::Doubtful);
+        let at = files.iter().position(|file| file.versions.contains(&former)).unwrap_or_else(|| {
+            files.push(Present::default());
+            files.len() - 1
+        });
+        files[at].versions.push(size);
+        files[at].staged = Some(size);
+    }
+
+    /// The vault has all that the mount has staged, apart from changes to files that were removed.
+    pub(super) fn uploaded(&mut self, member: usize) {
+        for file in self.members[member].files.iter_mut().filter(|file| !file.is_removed) {
+            if let Some(size) = file.staged.take() {
+                self.oracle.tally.acknowledged += 1;
+                self.oracle.vaults[member].acknowledge(Item::File(size));
+            }
+        }
+    }
+}

@@ -1,0 +1,263 @@
+//! Asks what a member would ask, and holds the results against the model: after a calm minute, and at a life's end.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::path::Path;
+use std::time::Duration;
+
+use potluck::cli::Exit;
+use rand::rngs::StdRng;
+use rand::seq::IndexedRandom;
+use serde_json::json;
+use tokio::task::Id;
+use tokio::time::Instant;
+
+use super::machines::Fate;
+use super::members::text;
+use super::oracle::{Answer, Asker, Item, State};
+use super::processes::{Device, field, objects};
+use super::script::{Act, Role};
+use super::{CALM, Life, Purpose};
+
+/// How long repair may take once all machines are back.
+const HEALING: Duration = Duration::from_secs(20 * 60);
+
+impl Life {
+    /// Somebody runs `potluck status`, and somebody looks at a node's page.
+    pub(super) fn ask(&mut self, rng: &mut StdRng) -> Vec<(Asker, Id)> {
+        let mut asked = Vec::new();
+        if let Some(&member) = Vec::from_iter(0..self.members.len()).choose(rng) {
+            let (asker, owner) = (Asker::Member(member), &self.members[member].devices[&Role::Owner]);
+            asked
+                .push((asker, self.processes.command(&self.machines.cluster, owner, &["status"], Purpose::Ask(asker))));
+        }
+        let running = self.machines.those(|number, _| self.machines.runs(number));
+        if let Some((number, node)) = running.choose(rng).and_then(|at| Some((*at, self.machines.cluster.node(*at)?))) {
+            let (asker, core) = (Asker::Page(number), node.core().clone());
+            let look = async move {
+                core.await_overview().await;
+                Exit { code: 0, out: json!({ "safety": core.verdict_json() }).to_string(), err: String::new() }
+            };
+            asked.push((asker, self.processes.spawn("browser", look, Purpose::Ask(asker))));
+        }
+        asked
+    }
+
+    /// Waits for a calm minute, and then asks. Returns the answers that are not exact.
+    async fn sample(&mut self, rng: &mut StdRng, is_tallied: bool) -> anyhow::Result<Vec<String>> {
+        self.until_idle().await?;
+        while self.stirred.elapsed() < CALM {
+            self.until(self.stirred + CALM).await?;
+        }
+        self.oracle.look(&self.machines);
+        let (mut inexact, asked) = (Vec::new(), Instant::now());
+        for (asker, process) in self.ask(rng) {
+            let exit = self.until_ended(process).await?;
+            let Some(answer) = Answer::of(&field(&exit, "safety")) else { continue };
+            // A vault that has lost its newest state can only say so.
+            if matches!(asker, Asker::Member(member) if self.oracle.vaults[member].is_scarred) {
+                continue;
+            }
+            let why = self.oracle.is_exact(&self.machines, asked, &answer).err();
+            self.oracle.tally.calm += u64::from(is_tallied);
+            self.oracle.tally.exact += u64::from(is_tallied && why.is_none());
+            inexact.extend(why.map(|why| format!("{asker:?} hears {why}")));
+        }
+        inexact.iter().for_each(|why| tracing::warn!(why, "an answer is not exact"));
+        Ok(inexact)
+    }
+
+    pub(super) async fn calm(&mut self, rng: &mut StdRng) -> anyhow::Result<()> {
+        self.sample(rng, true).await?;
+        for member in 0..self.members.len() {
+            let owner = self.members[member].devices[&Role::Owner].clone();
+            self.list(member, &owner).await?;
+        }
+        if self.is_calm() {
+            self.oracle.heal();
+        }
+        Ok(())
+    }
+
+    /// A command had to work, unless the vault has lost more than it was promised to survive.
+    fn must_work(&mut self, member: usize, what: &str, exit: &Exit) -> bool {
+        if exit.code != 0 && self.is_calm() && !self.oracle.vaults[member].is_scarred {
+            let text = format!("{what} ends with {} while all machines are up: {}", exit.code, exit.err);
+            self.oracle.fault("a command fails without a reason", text);
+        }
+        exit.code == 0
+    }
+
+    /// Checks 1 and 2: a list without a warning has all that is owed, in order, and nothing that was removed.
+    async fn list(&mut self, member: usize, device: &Device) -> anyhow::Result<()> {
+        let snapshots = self.run(device, &["snapshots"]).await?;
+        let files = self.run(device, &["ls", "-R"]).await?;
+        let lists = [("snapshots", &snapshots), ("ls", &files)];
+        if !lists
+            .map(|(what, exit)| self.must_work(member, what, exit) && (exit.err.is_empty() || self.is_calm()))
+            .iter()
+            .all(|is| *is)
+        {
+            return Ok(());
+        }
+        let ids: Vec<String> = objects(&snapshots).iter().filter_map(|row| Some(row["id"].as_str()?.into())).collect();
+        let sizes = objects(&files).into_iter().filter_map(|row| Some(Item::File(row["size"].as_u64()?)));
+        let listed: BTreeSet<Item> = ids.iter().cloned().map(Item::Snapshot).chain(sizes).collect();
+        let (vault, warnings) = (&self.oracle.vaults[member], format!("{}{}", snapshots.err, files.err));
+        let missing = vault.those(State::Owed).into_iter().find(|item| !listed.contains(item));
+        let back = vault.those(State::Removed).into_iter().find(|item| listed.contains(item) && !vault.is_scarred);
+        let order: Vec<_> =
+            ids.iter().filter_map(|id| vault.attempts.iter().position(|it| it.id.as_ref() == Some(id))).collect();
+        let is_before = |at: usize, later: &usize| {
+            *later < order[at] && vault.attempts[*later].role == vault.attempts[order[at]].role
+        };
+        let is_disordered = (0..order.len()).any(|at| order[at + 1..].iter().any(|later| is_before(at, later)));
+        if let Some(item) = missing {
+            self.oracle
+                .fault("something acknowledged is not listed", format!("{item:?} of member {member}. {warnings}"));
+        }
+        if let Some(item) = back {
+            self.oracle.fault("something removed is back", format!("{item:?} of member {member}. {warnings}"));
+        }
+        if is_disordered {
+            self.oracle
+                .fault("snapshots are out of order", format!("the backups of member {member} are listed as {order:?}"));
+        }
+        Ok(())
+    }
+
+    /// Checks 1, 4 and 5: all machines come back. Then everything heals, works, and returns from the sheet alone.
+    pub(super) async fn end(&mut self, rng: &mut StdRng) -> anyhow::Result<()> {
+        for _ in 0..3 {
+            self.until_idle().await?;
+            self.morning().await?;
+            self.until(self.stirred + CALM).await?;
+        }
+        if !self.machines.are_all_up() {
+            self.oracle.fault("a dead machine cannot be declared lost", "the founder refuses it for minutes".into());
+        }
+        self.heal(rng).await?;
+        for member in 0..self.members.len() {
+            if self.oracle.vaults[member].is_scarred {
+                self.accept_loss(member).await?;
+            }
+            self.work(member, rng).await?;
+            match self.recover(member).await? {
+                Ok(device) => self.read_back(member, &device).await?,
+                Err(why) => _ = self.must_work(member, "recover", &Exit { code: 1, out: String::new(), err: why }),
+            }
+        }
+        Ok(())
+    }
+
+    async fn heal(&mut self, rng: &mut StdRng) -> anyhow::Result<()> {
+        let (deadline, mut is_first) = (Instant::now() + HEALING, true);
+        loop {
+            let inexact = self.sample(rng, std::mem::take(&mut is_first)).await?;
+            let members = self.machines.those(|_, machine| machine.fate == Fate::Member).len();
+            let unhealed = self.oracle.unhealed(members);
+            if (inexact.is_empty() && unhealed.is_none()) || Instant::now() >= deadline {
+                inexact.into_iter().for_each(|why| self.oracle.fault("an answer stays inexact", why));
+                unhealed.into_iter().for_each(|stripe| self.oracle.fault("data does not heal", stripe));
+                return Ok(());
+            }
+
+            self.until(Instant::now() + 2 * CALM).await?;
+        }
+    }
+
+    /// Check 5: an owner who does what the messages say can prune again.
+    async fn accept_loss(&mut self, member: usize) -> anyhow::Result<()> {
+        let (owner, vault) = (self.members[member].devices[&Role::Owner].clone(), &mut self.oracle.vaults[member]);
+        vault.those(State::Forfeit).iter().for_each(|item| vault.set(item, State::Doubtful));
+        self.run(&owner, &["vault", "accept-rollback", "--yes"]).await?;
+        self.run(&owner, &["vault", "scheme", "auto"]).await?;
+        self.members[member].scheme = (None, None);
+        let (mut accepted, mut said) = (String::from("commits"), String::new());
+        for _ in 0..3 {
+            let exit = self.run(&owner, &["prune", "--accept-loss", &accepted]).await?;
+            if exit.code == 0 {
+                return Ok(());
+            }
+            let advised = exit.err.rsplit_once("--accept-loss ").and_then(|(_, rest)| rest.split_once('\''));
+            accepted.extend(advised.map(|(names, _)| format!(",{names}")));
+            said = exit.err;
+        }
+        self.oracle.fault("a loss cannot be accepted", said);
+        Ok(())
+    }
+
+    /// A member's commands all work again.
+    async fn work(&mut self, member: usize, rng: &mut StdRng) -> anyhow::Result<()> {
+        self.oracle.step += 1;
+        for act in [Act::Choose(None), Act::Put, Act::Backup(Role::Nightly, false), Act::Prune, Act::Flush] {
+            let Some(process) = self.act(member, act, rng).await? else { continue };
+            let exit = self.until_ended(process).await?;
+            let it = &self.members[member];
+            match act {
+                Act::Flush if it.revoked.contains(&Role::Laptop) => {}
+                // One file never holds back the others.
+                Act::Flush if it.files.iter().any(|file| file.is_removed && file.staged.is_some()) => {
+                    self.uploaded(member)
+                }
+                _ => _ = self.must_work(member, &format!("{act:?}"), &exit),
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks 1 and 2: everything that is owed comes back whole, and `latest` is the night's newest snapshot.
+    async fn read_back(&mut self, member: usize, device: &Device) -> anyhow::Result<()> {
+        self.list(member, device).await?;
+        let vault = &self.oracle.vaults[member];
+        let owed = vault
+            .attempts
+            .iter()
+            .filter(|it| it.id.clone().and_then(|id| vault.state(&Item::Snapshot(id))) == Some(State::Owed));
+        let mut restores: Vec<_> = owed.filter_map(|it| Some((it.id.clone()?, it.role, it.files.clone()))).collect();
+        if let Some(last) =
+            restores.last().filter(|last| vault.attempts.last().is_some_and(|it| it.id.as_ref() == Some(&last.0)))
+        {
+            restores.push(("latest".into(), last.1, last.2.clone()));
+        }
+        for (id, role, files) in restores {
+            let target = self.machines.cluster.new_folder()?;
+            let exit = self.run(device, &["restore", &id, "--target", &text(&target), "--wait", "0s"]).await?;
+            let found = self.sizes(member, &target.join(self.folder(member, role).strip_prefix("/")?))?;
+            if self.must_work(member, "restore", &exit) && found != files {
+                self.oracle.fault("a restore brings other files", format!("{id} has {found:?}, not {files:?}"));
+            }
+            self.oracle.tally.compared += 1;
+        }
+        let owed = self.oracle.vaults[member].those(State::Owed).into_iter();
+        let owed: Vec<u64> =
+            owed.filter_map(|item| if let Item::File(size) = item { Some(size) } else { None }).collect();
+        if !owed.is_empty() {
+            let target = self.machines.cluster.new_folder()?;
+            let exit = self.run(device, &["get", "-r", "/", &text(&target)]).await?;
+            let found: BTreeSet<u64> = self.sizes(member, &target)?.into_values().collect();
+            if let Some(size) = owed.iter().find(|size| !found.contains(size)) {
+                self.oracle.fault("a file does not come back", format!("that of {size} bytes. {}", exit.err));
+            }
+            self.oracle.tally.compared += owed.len() as u64;
+        }
+        Ok(())
+    }
+
+    /// The sizes of a folder's files, by name. Each must have the one content of that size.
+    fn sizes(&mut self, member: usize, folder: &Path) -> anyhow::Result<BTreeMap<String, u64>> {
+        let mut sizes = BTreeMap::new();
+        for file in fs::read_dir(folder).into_iter().flatten() {
+            let (name, bytes) = file.and_then(|file| Ok((text(file.file_name().as_ref()), fs::read(file.path())?)))?;
+            if bytes == fs::read(&self.members[member].sheet)? {
+                self.oracle.fault("the recovery sheet is in a snapshot", name);
+                continue;
+            }
+            if self.oracle.vaults[member].contents.get(&(bytes.len() as u64)).is_none_or(|known| *known != bytes) {
+                self.oracle.fault("wrong bytes", format!("{name} has {} bytes that nobody wrote", bytes.len()));
+            }
+            sizes.insert(name, bytes.len() as u64);
+        }
+        Ok(sizes)
+    }
+}

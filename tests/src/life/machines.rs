@@ -1,0 +1,183 @@
+//! The machines of a life, and what can happen to them.
+
+use futures_util::FutureExt;
+use potluck_node::config::{HttpAddress, Settings};
+use potluck_node::store::segments::disk::Disk;
+use potluck_node::store::segments::log::segment_number;
+use potluck_proto::human::ByteSize;
+use potluck_proto::transport::Limits;
+
+use super::script::{Blow, Newcomer, Script};
+use crate::cluster::{Copied, SimCluster};
+use crate::sim::{NetConfig, Network};
+
+/// The founder's machine. It has an open port and the cluster's key, and it stays.
+const FOUNDER: usize = 0;
+
+/// Bytes of a disk that is not full.
+const DISK: u64 = 1 << 40;
+
+/// What has become of a machine, apart from whether it runs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Fate {
+    Member,
+    Leaving,
+    /// It is gone, and the founder has not said so yet.
+    Dead,
+    /// It has left, or was declared lost.
+    Gone,
+}
+
+pub(super) struct Machine {
+    pub(super) zone: usize,
+    pub(super) is_open: bool,
+    pub(super) fate: Fate,
+    pub(super) is_full: bool,
+    image: Option<Copied>,
+}
+
+impl Machine {
+    fn new(zone: usize, is_open: bool) -> Self {
+        Self { zone, is_open, fate: Fate::Member, is_full: false, image: None }
+    }
+
+    pub(super) fn exists(&self) -> bool {
+        matches!(self.fate, Fate::Member | Fate::Leaving)
+    }
+}
+
+pub(super) struct Machines {
+    pub(super) cluster: SimCluster,
+    pub(super) all: Vec<Machine>,
+}
+
+impl Machines {
+    /// Founds a cluster with the default settings.
+    pub(super) async fn found(network: Network, script: &Script) -> anyhow::Result<Self> {
+        let settings = Settings {
+            http: Some(HttpAddress::Off),
+            background_budget: script.slow_repair.then_some(ByteSize(100_000)),
+            ..Settings::default()
+        };
+        // The search for larger packets would take most of a life's processor time.
+        let limits = Limits { largest_packet: 1200, ..Limits::node() };
+        let mut cluster = SimCluster::found_within(network, script.seed, settings, limits).await?;
+        cluster.stop(FOUNDER).await;
+        cluster.offer(FOUNDER, 500_000_000);
+        cluster.start(FOUNDER).await?;
+        Ok(Self { cluster, all: vec![Machine::new(0, true)] })
+    }
+
+    pub(super) fn runs(&self, number: usize) -> bool {
+        self.cluster.node(number).is_some()
+    }
+
+    pub(super) fn can_invite(&self) -> bool {
+        self.runs(FOUNDER) && !self.all[FOUNDER].is_full
+    }
+
+    /// The numbers of the machines that `fit`.
+    pub(super) fn those(&self, fit: impl Fn(usize, &Machine) -> bool) -> Vec<usize> {
+        (0..self.all.len()).filter(|number| fit(*number, &self.all[*number])).collect()
+    }
+
+    /// Whether every machine runs that the cluster counts on.
+    pub(super) fn are_all_up(&self) -> bool {
+        self.those(|number, machine| machine.fate != Fate::Gone && !self.runs(number)).is_empty()
+    }
+
+    pub(super) async fn join(&mut self, newcomer: Newcomer) -> anyhow::Result<()> {
+        let zone = if newcomer.shares_zone { 0 } else { self.all.len() };
+        let number = self.cluster.admit(zone, newcomer.router).await?;
+        self.all.push(Machine::new(zone, newcomer.router.is_none()));
+        if newcomer.shares_zone {
+            self.cluster.network.set_way(self.cluster.ip(number), self.cluster.ip(FOUNDER), NetConfig::perfect());
+        }
+        self.cluster.offer(number, newcomer.capacity);
+        self.cluster.start(number).await
+    }
+
+    /// Lets a blow hit a running machine. Returns whether it did. The oracle causes rot, as it must know the shard.
+    pub(super) async fn hit(&mut self, number: usize, blow: Blow) -> anyhow::Result<bool> {
+        let (cluster, machine) = (&mut self.cluster, &mut self.all[number]);
+        let Some(core) = cluster.node(number).map(|node| node.core().clone()) else { return Ok(false) };
+        match blow {
+            Blow::Leave | Blow::Die if number == FOUNDER => return Ok(false),
+            Blow::Sleep => cluster.stop(number).await,
+            Blow::Kill | Blow::Reboot => cluster.kill(number).await,
+            Blow::Wipe => cluster.destroy(number).await,
+            Blow::Image => machine.image = Some(cluster.copy_of(number)?),
+            Blow::Revert => {
+                let Some(image) = machine.image.take() else { return Ok(false) };
+                cluster.kill(number).await;
+                cluster.restore(number, image)?;
+            }
+            Blow::DeleteSegments => {
+                let disk = cluster.disk(number);
+                disk.list()?
+                    .iter()
+                    .filter(|name| segment_number(name).is_some())
+                    .try_for_each(|name| disk.unlink(name))?;
+                disk.sync_folder()?;
+            }
+            Blow::Rot => {}
+            Blow::Fill => {
+                cluster.fill(number);
+                machine.is_full = true;
+            }
+            Blow::Leave if core.leave().await.is_err() => return Ok(false),
+            Blow::Leave => machine.fate = Fate::Leaving,
+            Blow::Die => {
+                cluster.kill(number).await;
+                machine.fate = Fate::Dead;
+            }
+        }
+        Ok(true)
+    }
+
+    /// Starts a machine that has stopped. A node whose files have gone under it ends by itself, and its service starts
+    /// it again.
+    pub(super) async fn start(&mut self, number: usize) -> anyhow::Result<()> {
+        if self.all[number].exists() && !self.runs(number) {
+            self.cluster.disk(number).resize(DISK);
+            self.all[number].is_full = false;
+            self.cluster.start(number).await?;
+        }
+        Ok(())
+    }
+
+    /// Wakes all machines, makes room on their disks, and declares the dead ones lost.
+    pub(super) async fn morning(&mut self) -> anyhow::Result<()> {
+        for number in 0..self.all.len() {
+            self.cluster.disk(number).resize(DISK);
+            self.all[number].is_full = false;
+            self.start(number).await?;
+        }
+        for number in self.those(|_, machine| machine.fate == Fate::Dead) {
+            // The founder refuses while it still takes the node for up.
+            if self.cluster.declare_lost(number).await.is_ok() {
+                self.all[number].fate = Fate::Gone;
+            }
+        }
+        Ok(())
+    }
+
+    /// Does what services and operators do: restarts nodes that have ended, and switches off those that have left.
+    /// Returns whether there was any.
+    pub(super) async fn tend(&mut self) -> anyhow::Result<bool> {
+        let mut changed = false;
+        for number in 0..self.all.len() {
+            let Some(node) = self.cluster.node(number) else { continue };
+            let has_left = node.core().left();
+            if has_left || node.failed().now_or_never().is_some() {
+                self.cluster.stop(number).await;
+                if has_left {
+                    self.all[number].fate = Fate::Gone;
+                }
+                self.start(number).await?;
+                changed = true;
+            }
+        }
+        Ok(changed)
+    }
+}

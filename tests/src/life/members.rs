@@ -1,0 +1,181 @@
+//! A member's devices and local files, set up as `potluck join` and the manual do it.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File, Permissions};
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::{Duration, UNIX_EPOCH};
+
+use anyhow::{Context, ensure};
+use bytes::Bytes;
+use potluck::mount::Volume;
+use potluck::session::{Home, Session};
+use potluck::simulated;
+use potluck::vault::keyfile::Protection;
+use potluck::vault::sheet::RecoverySheet;
+use potluck_proto::stripe::Scheme;
+use rand::rngs::StdRng;
+use rand::{Rng, RngExt};
+use tokio::time::Instant;
+
+use super::Life;
+use super::oracle::Vault;
+use super::processes::{Device, Sockets, field};
+use super::script::Role;
+use crate::sim::Ports;
+
+/// How long a guest's access lasts, in days.
+const GUEST_DAYS: i64 = 6;
+
+pub(super) struct Member {
+    pub(super) devices: BTreeMap<Role, Device>,
+    /// Devices that were, or may have been, shut out. The guest's access ends at `guest_ends_ms`.
+    pub(super) revoked: BTreeSet<Role>,
+    pub(super) guest_ends_ms: u64,
+    pub(super) sheet: PathBuf,
+    /// When the nightly backup was set up, or last began.
+    pub(super) last_night: Instant,
+    /// The sizes of the files in each device's folder, by name.
+    pub(super) folders: BTreeMap<Role, BTreeMap<String, u64>>,
+    /// The present files, with all their versions.
+    pub(super) files: Vec<Present>,
+    /// The owner's choice, and since when the vault has it on record.
+    pub(super) scheme: (Option<Scheme>, Option<Instant>),
+    pub(super) mount: Mount,
+}
+
+/// A present file.
+#[derive(Default)]
+pub(super) struct Present {
+    /// The name by which the owner knows it, if that is certain.
+    pub(super) name: Option<String>,
+    /// The sizes of its versions, oldest first.
+    pub(super) versions: Vec<u64>,
+    /// The newest version that the mount has staged and not yet uploaded.
+    pub(super) staged: Option<u64>,
+    /// The owner has removed it, or tried to. Its staged changes may then lack the rest of the file.
+    pub(super) is_removed: bool,
+}
+
+/// The laptop's mount, if it runs.
+#[derive(Default)]
+pub(super) struct Mount {
+    pub(super) volume: Rc<RefCell<Option<Arc<Volume>>>>,
+    pub(super) sockets: Option<Sockets>,
+}
+
+impl Life {
+    fn new_device(&mut self, host: String) -> anyhow::Result<Device> {
+        let cluster = &mut self.machines.cluster;
+        let (ip, home) = (cluster.new_ip(), cluster.new_folder()?);
+        if self.machines.all.iter().any(|machine| !machine.is_open) {
+            cluster.put_behind_router(ip, Ports::Kept);
+        }
+        Ok(Device { host, ip, home })
+    }
+
+    /// Makes a vault, its nightly device and the profile for the night.
+    pub(super) async fn enrol(&mut self) -> anyhow::Result<()> {
+        let (member, token) = (self.members.len(), self.machines.cluster.invite(true).await?.to_string());
+        let owner = self.new_device(format!("desk-{member}"))?;
+        let sheet = self.machines.cluster.new_folder()?.join("sheet.txt");
+        let made = self.run(&owner, &["vault", "create", &token, "--no-passphrase", "--sheet", &text(&sheet)]).await?;
+        ensure!(made.code == 0, "no vault: {}", made.err);
+
+        let vault = Home::at(owner.home.clone()).vault("default")?;
+        let nightly = Device { home: vault.nightly_home().path().into(), ..owner.clone() };
+        let (environment, sockets) = self.processes.environments(&self.machines.cluster, owner.ip);
+        let added = simulated::on(owner.host.clone(), async {
+            let session = Session::open(&environment(), vault.clone(), None).await?;
+            let (token, folder) = (session.add_nightly().await?, vault.nightly_home().vault("default")?);
+            Session::join_vault(&environment(), folder, &token, Protection::Bare).await?.0.close().await;
+            session.close().await;
+            anyhow::Ok(())
+        });
+        added.await?;
+        sockets.close();
+        let (home, folder) = (text(&nightly.home), text(&self.folder(member, Role::Nightly)));
+        let profile = format!("home = {home:?}\nvault = \"default\"\n\n[backup]\npaths = [{folder:?}]\n");
+        fs::write(vault.nightly_profile(), profile)?;
+
+        self.oracle.vaults.push(Vault::new(fs::read_to_string(&sheet)?.parse::<RecoverySheet>()?.secret.keys()));
+        self.members.push(Member {
+            devices: BTreeMap::from([(Role::Owner, owner), (Role::Nightly, nightly)]),
+            revoked: BTreeSet::new(),
+            guest_ends_ms: u64::MAX,
+            sheet,
+            last_night: Instant::now(),
+            folders: BTreeMap::new(),
+            files: Vec::new(),
+            scheme: (None, None),
+            mount: Mount::default(),
+        });
+        Ok(())
+    }
+
+    /// Lets the laptop or the guest in, if the cluster allows it now.
+    pub(super) async fn add_device(&mut self, member: usize, role: Role) -> anyhow::Result<()> {
+        let (name, owner) = (format!("{role:?}-{member}"), self.members[member].devices[&Role::Owner].clone());
+        let ends = jiff::Timestamp::from_second(self.now_ms() as i64 / 1000 + GUEST_DAYS * 86_400)?;
+        let terms = if role == Role::Guest { ["--until", &ends.to_string()] } else { ["--may", "everything"] };
+        let added = self.run(&owner, &[&["device", "add", &name, "--long"], &terms[..]].concat()).await?;
+        self.oracle.weigh(member);
+        let token = field(&added, "token");
+        let Some(token) = token.as_str() else { return Ok(()) };
+        let device = self.new_device(name)?;
+        if self.run(&device, &["vault", "join", token, "--no-passphrase"]).await?.code == 0 {
+            self.members[member].devices.insert(role, device);
+            if role == Role::Guest {
+                self.members[member].guest_ends_ms = ends.as_millisecond() as u64;
+            }
+        }
+        Ok(())
+    }
+
+    /// A new machine that has only the recovery sheet, and the present address of the founder's node.
+    pub(super) async fn recover(&mut self, member: usize) -> anyhow::Result<Result<Device, String>> {
+        let (device, sheet) = (self.new_device("new".into())?, text(&self.members[member].sheet));
+        let recovered = self.run(&device, &["vault", "recover", "--sheet", &sheet, "--no-passphrase"]).await?;
+        Ok(if recovered.code == 0 { Ok(device) } else { Err(recovered.err) })
+    }
+
+    /// The folder that a device backs up.
+    pub(super) fn folder(&self, member: usize, role: Role) -> PathBuf {
+        self.files.join(format!("{role:?}-{member}"))
+    }
+
+    /// Random bytes, so many that no content has the size that they give any other by being appended to it.
+    pub(super) fn fresh_bytes(&self, member: usize, rng: &mut StdRng) -> Bytes {
+        let contents = &self.oracle.vaults[member].contents;
+        let is_new = |len: &u64| contents.keys().chain([&0]).all(|old| !contents.contains_key(&(old + len)));
+        let mut bytes = vec![0; (rng.random_range(5_000..60_000)..u64::MAX).find(is_new).unwrap_or(0) as usize];
+        rng.fill_bytes(&mut bytes);
+        bytes.into()
+    }
+
+    /// Writes a file with a new content, and returns its size.
+    pub(super) fn write_file(&mut self, member: usize, path: &Path, rng: &mut StdRng) -> anyhow::Result<u64> {
+        let bytes = self.fresh_bytes(member, rng);
+        fs::create_dir_all(path.parent().context("a file has a folder")?)?;
+        fs::write(path, &bytes)?;
+        self.settle(path)?;
+        let size = bytes.len() as u64;
+        self.oracle.vaults[member].contents.insert(size, bytes);
+        Ok(size)
+    }
+
+    /// Gives a file and its folder the simulated time, and modes that no umask changes.
+    pub(super) fn settle(&self, path: &Path) -> std::io::Result<()> {
+        path.ancestors().take(2).try_for_each(|path| {
+            fs::set_permissions(path, Permissions::from_mode(0o700))?;
+            File::open(path)?.set_modified(UNIX_EPOCH + Duration::from_millis(self.now_ms()))
+        })
+    }
+}
+
+pub(super) fn text(path: &Path) -> String {
+    path.to_string_lossy().into()
+}

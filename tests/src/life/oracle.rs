@@ -1,0 +1,118 @@
+//! The oracle knows the truth of a life: what lies on each disk, and what each device was told.
+//!
+//! It reads the nodes' stores directly, and decodes vaults with the formats' own code. It shares no code with the
+//! verdict or with repair, and never asks a node anything.
+
+mod disks;
+mod model;
+mod needs;
+mod verdicts;
+
+use potluck_node::store::ShardKey;
+use potluck_proto::stripe::Scheme;
+use rand::rngs::StdRng;
+use rand::seq::IndexedRandom;
+use tokio::time::Instant;
+
+use self::disks::{Count, Disks};
+pub(super) use self::model::{Attempt, State, Vault};
+pub(super) use self::needs::Item;
+pub(super) use self::verdicts::{Answer, Asker};
+use super::machines::Machines;
+use super::report::{Fault, Tally};
+use super::script::Blow;
+
+/// A stripe is recent if it is among so many newest ones.
+const RECENT: usize = 3;
+
+pub(super) struct Oracle {
+    disks: Disks,
+    /// By member.
+    pub(super) vaults: Vec<Vault>,
+    /// The first fault of each kind.
+    pub(super) faults: Vec<Fault>,
+    pub(super) tally: Tally,
+    /// The number of the step that runs.
+    pub(super) step: usize,
+    last_blow: Option<(Blow, Instant)>,
+    /// The last look at which a node with an open port ran.
+    open_seen: Instant,
+}
+
+impl Oracle {
+    pub(super) fn new() -> Self {
+        let (disks, tally, open_seen) = (Disks::default(), Tally::default(), Instant::now());
+        Self { disks, vaults: Vec::new(), faults: Vec::new(), tally, step: 0, last_blow: None, open_seen }
+    }
+
+    pub(super) fn fault(&mut self, kind: &'static str, text: String) {
+        tracing::error!(kind, text, "the oracle objects");
+        if self.faults.iter().all(|fault| fault.kind != kind) {
+            self.faults.push(Fault { kind, step: self.step, text });
+        }
+    }
+
+    /// Reads all disks. Call it before and after everything that changes a machine.
+    pub(super) fn look(&mut self, machines: &Machines) {
+        self.disks.look(machines);
+        self.vaults.iter_mut().for_each(|vault| vault.follow(&self.disks));
+        if !machines.those(|number, machine| machine.is_open && machines.runs(number)).is_empty() {
+            self.open_seen = Instant::now();
+        }
+    }
+
+    /// Call when a member's command has ended, in whatever way.
+    pub(super) fn weigh(&mut self, member: usize) {
+        self.vaults[member].weigh(&self.disks);
+    }
+
+    /// Call when all machines have been up for a calm minute.
+    pub(super) fn heal(&mut self) {
+        self.vaults.iter_mut().for_each(|vault| vault.heal(&self.disks));
+    }
+
+    /// Notes a blow that has hit a machine.
+    pub(super) fn suffer(&mut self, machines: &Machines, number: usize, blow: Blow, rng: &mut StdRng) {
+        if blow == Blow::Rot && self.rot(machines, number, rng).is_none() {
+            return;
+        }
+        *self.tally.blows.entry(blow).or_default() += 1;
+        if !matches!(blow, Blow::Image | Blow::Fill | Blow::Leave | Blow::Rot) {
+            self.last_blow = Some((blow, Instant::now()));
+        }
+        if matches!(blow, Blow::Wipe | Blow::Revert | Blow::DeleteSegments | Blow::Rot | Blow::Die) {
+            self.vaults.iter_mut().for_each(|vault| vault.strike(number));
+        }
+        self.look(machines);
+    }
+
+    fn rot(&mut self, machines: &Machines, number: usize, rng: &mut StdRng) -> Option<()> {
+        let sound = self.disks.stripes.iter().flat_map(|(id, stripe)| {
+            let here =
+                stripe.holdings.iter().filter(|(at, held)| at.0 == number && held.is_kept && held.rotten.is_none());
+            here.map(|(at, _)| ShardKey { stripe: *id, index: at.1 })
+        });
+        let key = *Vec::from_iter(sound).choose(rng)?;
+        let place = machines.cluster.store(number).with_table(|table| table.entry(&key))?.place;
+        self.disks.stripes.get_mut(&key.stripe)?.holdings.get_mut(&(number, key.index))?.rotten = Some(place);
+        machines.cluster.damage(number, key).then_some(())
+    }
+
+    /// The machines that hold one of the newest stripes.
+    pub(super) fn recent_holders(&self, rng: &mut StdRng) -> Vec<usize> {
+        let mut stripes: Vec<_> = self.disks.stripes.values().collect();
+        stripes.sort_by_key(|stripe| std::cmp::Reverse(stripe.header.created_ms));
+        stripes.truncate(RECENT);
+        stripes.choose(rng).map_or_else(Vec::new, |stripe| stripe.holders(Count::Kept).into_keys().collect())
+    }
+
+    /// The scheme and the spare machines of each stripe that an item needs, and that was made since `since_ms`.
+    /// A machine counts if it has held its shard at any time since `since`.
+    pub(super) fn written(&self, member: usize, item: &Item, (since, since_ms): (Instant, u64)) -> Vec<(Scheme, i64)> {
+        let ways = self.vaults[member].ways(&self.disks, item, since);
+        let [way] = ways[..] else { return Vec::new() };
+        let new =
+            way.iter().filter_map(|id| self.disks.stripes.get(id)).filter(|new| new.header.created_ms >= since_ms);
+        new.map(|stripe| (stripe.header.scheme, stripe.spare(Count::AtBest(since)))).collect()
+    }
+}

@@ -1,0 +1,207 @@
+//! What lies on the nodes' disks, read directly from their stores. Looking changes nothing there.
+
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use potluck_node::store::segments::SegmentStore;
+use potluck_node::store::segments::format::Kind;
+use potluck_node::store::segments::log::segment_name;
+use potluck_node::store::segments::table::Place;
+use potluck_node::store::{Check, ShardKey, ShardState};
+use potluck_proto::codec::Codec;
+use potluck_proto::head::SignedHead;
+use potluck_proto::id::{HeadId, StripeId, VaultId};
+use potluck_proto::replica::Replica;
+use potluck_proto::stripe::SignedHeader;
+use tokio::time::Instant;
+
+use crate::life::machines::{Fate, Machines};
+
+/// One shard on one machine.
+#[derive(Debug)]
+pub(super) struct Holding {
+    /// Since when it is served without a break, and when that ended.
+    pub(super) since: Instant,
+    pub(super) until: Option<Instant>,
+    /// It is on the disk of a machine that exists, even if that sleeps.
+    pub(super) is_kept: bool,
+    pub(super) is_trash: bool,
+    /// Where it lay when it rotted. Its node has not noticed yet.
+    pub(super) rotten: Option<Place>,
+}
+
+pub(super) struct Stripe {
+    pub(super) header: SignedHeader,
+    /// By machine and index.
+    pub(super) holdings: BTreeMap<(usize, usize), Holding>,
+    /// Its data, from when k shards were first seen. It outlasts the shards.
+    pub(super) data: Option<Bytes>,
+    shards: BTreeMap<usize, Bytes>,
+}
+
+/// A head that some replica has held.
+pub(super) struct Head {
+    pub(super) signed: SignedHead,
+    /// The last look at which one did.
+    pub(super) seen: Instant,
+}
+
+/// Which holdings count.
+#[derive(Clone, Copy)]
+pub(super) enum Count<'a> {
+    /// All that were served at any time since then. Rot counts until its node notices it.
+    AtBest(Instant),
+    /// The sound, live ones that members have served ever since then.
+    AtWorst(Instant, &'a Machines),
+    /// The sound, live ones, also on sleeping machines.
+    Kept,
+}
+
+#[derive(Default)]
+pub(super) struct Disks {
+    pub(super) stripes: BTreeMap<StripeId, Stripe>,
+    pub(super) heads: BTreeMap<HeadId, Head>,
+    /// Each machine's replica of a vault at the last look, and its heads.
+    replicas: BTreeMap<(usize, VaultId), (Bytes, Vec<HeadId>)>,
+}
+
+impl Disks {
+    pub(super) fn look(&mut self, machines: &Machines) {
+        let (now, mut found) = (Instant::now(), BTreeSet::new());
+        for number in machines.those(|_, machine| machine.exists()) {
+            let (store, disk) = (machines.cluster.store(number), machines.cluster.disk(number));
+            let is_linked = |place: Place| disk.has(&segment_name(place.segment));
+            for held in store.stripes(None, usize::MAX).into_iter().flat_map(|id| keys(store, id)) {
+                let Some(entry) = store.with_table(|table| table.entry(&held)).filter(|entry| !entry.unreadable) else {
+                    continue;
+                };
+                let Some(stripe) = self.stripe(store, held.stripe) else { continue };
+                let (is_kept, is_trash) = (is_linked(entry.place), entry.held.state != ShardState::Live);
+                let new = Holding { since: now, until: Some(now), is_kept, is_trash, rotten: None };
+                let holding = stripe.holdings.entry((number, held.index)).or_insert(new);
+                (holding.is_kept, holding.is_trash) = (is_kept, is_trash);
+                holding.rotten.take_if(|place| *place != entry.place);
+                holding.serve(is_kept && machines.runs(number), now);
+                if holding.rotten.is_none() {
+                    stripe.learn(store, held);
+                }
+                found.insert((held, number));
+            }
+            self.look_at_heads(number, store, now);
+        }
+        for (id, stripe) in &mut self.stripes {
+            for ((number, index), holding) in &mut stripe.holdings {
+                if !found.contains(&(ShardKey { stripe: *id, index: *index }, *number)) {
+                    (holding.is_kept, holding.rotten) = (false, None);
+                    holding.serve(false, now);
+                }
+            }
+        }
+    }
+
+    fn stripe(&mut self, store: &SegmentStore, id: StripeId) -> Option<&mut Stripe> {
+        Some(match self.stripes.entry(id) {
+            Entry::Occupied(known) => known.into_mut(),
+            Entry::Vacant(new) => {
+                let header = store.header(&id).ok()?;
+                new.insert(Stripe { header, holdings: BTreeMap::new(), data: None, shards: BTreeMap::new() })
+            }
+        })
+    }
+
+    fn look_at_heads(&mut self, number: usize, store: &SegmentStore, now: Instant) {
+        for vault in store.kept_keys(Kind::Head) {
+            let Ok(bytes) = store.kept(Kind::Head, vault) else { continue };
+            let (known, ids) = self.replicas.entry((number, VaultId(vault))).or_default();
+            if *known != bytes {
+                // A node keeps one record of this kind that is no replica.
+                let replica = Replica::decode(&bytes).unwrap_or_default();
+                (*known, *ids) = (bytes, replica.heads().iter().map(SignedHead::id).collect());
+                for signed in replica.heads().iter() {
+                    self.heads.insert(signed.id(), Head { signed: signed.clone(), seen: now });
+                }
+            }
+            ids.iter().for_each(|id| _ = self.heads.entry(*id).and_modify(|head| head.seen = now));
+        }
+    }
+}
+
+fn keys(store: &SegmentStore, stripe: StripeId) -> impl Iterator<Item = ShardKey> {
+    store.held(&stripe).into_iter().map(move |held| ShardKey { stripe, index: held.index })
+}
+
+impl Holding {
+    fn serve(&mut self, is_served: bool, now: Instant) {
+        match (is_served, self.until) {
+            (true, Some(_)) => (self.since, self.until) = (now, None),
+            (false, None) => self.until = Some(now),
+            _ => {}
+        }
+    }
+
+    fn counts(&self, machine: usize, count: Count<'_>) -> bool {
+        let is_sound = self.is_kept && !self.is_trash && self.rotten.is_none();
+        match count {
+            Count::AtBest(from) => self.until.is_none_or(|until| until > from),
+            Count::AtWorst(from, machines) => {
+                is_sound && self.until.is_none() && self.since <= from && machines.all[machine].fate == Fate::Member
+            }
+            Count::Kept => is_sound,
+        }
+    }
+}
+
+impl Stripe {
+    fn learn(&mut self, store: &SegmentStore, key: ShardKey) {
+        if self.data.is_some() || self.shards.contains_key(&key.index) {
+            return;
+        }
+        self.shards.extend(store.peek(key, 0..0, Check::Here).map(|read| (key.index, read.data)));
+        let scheme = self.header.scheme;
+        if self.shards.len() == scheme.k() {
+            let shards = std::mem::take(&mut self.shards);
+            let present: Vec<_> = shards.iter().map(|(index, bytes)| (*index, &bytes[..])).collect();
+            let data = Codec::new(scheme).rebuild(&present, &Vec::from_iter(0..scheme.k()));
+            self.data = data.ok().map(|parts| parts.concat().into());
+        }
+    }
+
+    /// The indices that each machine holds, as bits.
+    pub(super) fn holders(&self, count: Count<'_>) -> BTreeMap<usize, u128> {
+        let mut holders = BTreeMap::new();
+        for ((machine, index), _) in self.holdings.iter().filter(|(at, holding)| holding.counts(at.0, count)) {
+            *holders.entry(*machine).or_default() |= 1 << index;
+        }
+        holders
+    }
+
+    /// How many machines may fail, whichever they are. -1 if the stripe cannot be read.
+    pub(super) fn spare(&self, count: Count<'_>) -> i64 {
+        spare(&Vec::from_iter(self.holders(count).into_values()), self.header.scheme.k())
+    }
+}
+
+/// Tries every set of survivors: the largest that lacks k indices gives the fewest failures that are too many.
+pub(super) fn spare(holders: &[u128], k: usize) -> i64 {
+    fn most_in_vain(holders: &[u128], have: u128, k: usize) -> i64 {
+        let Some((first, rest)) = holders.split_first() else { return 0 };
+        let with = ((have | first).count_ones() < k as u32).then(|| 1 + most_in_vain(rest, have | first, k));
+        most_in_vain(rest, have, k).max(with.unwrap_or(0))
+    }
+    holders.len() as i64 - most_in_vain(holders, 0, k) - 1
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_different_shards_on_different_machines_are_spare() {
+        assert_eq!(spare(&[1, 2, 4, 8], 2), 2);
+        assert_eq!(spare(&[1, 2], 2), 0);
+        assert_eq!([spare(&[1], 2), spare(&[], 1), spare(&[1, 1, 1], 2)], [-1; 3]);
+        assert_eq!(spare(&[1, 1, 1, 2], 2), 0, "copies of one shard");
+        assert_eq!(spare(&[7, 8], 2), 0, "three shards on one machine");
+    }
+}

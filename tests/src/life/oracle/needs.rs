@@ -1,0 +1,102 @@
+//! The stripes that each snapshot and file of a head needs, found by walking the vault in the oracle's own copy.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use futures_util::FutureExt;
+use potluck::vault::commit::{Commit, RootPointer};
+use potluck::vault::content::References;
+use potluck::vault::entry::{Entry, Kind};
+use potluck::vault::keys::VaultKeys;
+use potluck::vault::pointer::PendingPointer;
+use potluck::vault::seal::Opener;
+use potluck::vault::snapshot::Snapshot;
+use potluck::vault::tree::{Root, Scan};
+use potluck::vault::{NodeStore, StoredObject, VaultError};
+use potluck_proto::head::SignedHead;
+use potluck_proto::id::{ChunkId, StripeId};
+use potluck_proto::sync::Mutex;
+
+use super::disks::Disks;
+
+/// Something that a vault keeps.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(in crate::life) enum Item {
+    /// By its id.
+    Snapshot(String),
+    /// One version of a present file, by its size. No two contents in a life have the same size, so an item stays the
+    /// same under any name.
+    File(u64),
+}
+
+pub(super) type Needs = BTreeMap<Item, BTreeSet<StripeId>>;
+
+/// Reads a vault from the stripes that the oracle has seen, and notes which it touches.
+struct Reader<'a> {
+    disks: &'a Disks,
+    keys: &'a VaultKeys,
+    opener: Mutex<Opener>,
+    touched: Mutex<BTreeSet<StripeId>>,
+}
+
+/// What a head's snapshots and files need. `None` if the oracle has never seen some of its stripes whole.
+pub(super) fn of(disks: &Disks, keys: &VaultKeys, head: &SignedHead) -> Option<Needs> {
+    let reader = Reader { disks, keys, opener: Mutex::new(Opener::new(keys).ok()?), touched: Mutex::default() };
+    reader.needs(head).now_or_never()?.ok()
+}
+
+impl Reader<'_> {
+    async fn needs(&self, head: &SignedHead) -> Result<Needs, VaultError> {
+        let commit = Commit::load(self, self.keys, &RootPointer::open(self.keys, &head.root)?).await?;
+        let (of_commit, mut needs) = (self.take(), Needs::new());
+        let files = self.entries(&commit.files).await?;
+        let of_list = &of_commit | &self.take();
+        for file in files.iter().filter(|entry| entry.kind == Kind::File) {
+            self.touch(file).await?;
+            needs.insert(Item::File(file.size), &of_list | &self.take());
+        }
+        let records = self.entries(&commit.snapshots).await?;
+        let of_list = &of_commit | &self.take();
+        for snapshot in records.iter().filter(|entry| entry.kind == Kind::Snapshot).flat_map(Snapshot::of) {
+            for file in self.entries(&snapshot.files).await? {
+                self.touch(&file).await?;
+            }
+            needs.insert(Item::Snapshot(snapshot.id(self.keys)), &of_list | &self.take());
+        }
+        Ok(needs)
+    }
+
+    async fn entries(&self, root: &Root) -> Result<Vec<Entry>, VaultError> {
+        let (mut scan, mut entries) = (Scan::new(self.keys, root, Bytes::new()), Vec::new());
+        while let Some((_, entry)) = scan.next(self).await? {
+            entries.push(entry);
+        }
+        Ok(entries)
+    }
+
+    async fn touch(&self, file: &Entry) -> Result<(), VaultError> {
+        let mut references = References::of(file);
+        while let Some((chunk, _)) = references.next_new(self, self.keys, |_, _| false).await? {
+            self.touched.lock().insert(chunk.pointer.sealed()?.stripe);
+        }
+        Ok(())
+    }
+
+    fn take(&self) -> BTreeSet<StripeId> {
+        std::mem::take(&mut self.touched.lock())
+    }
+}
+
+impl NodeStore for Reader<'_> {
+    async fn load(&self, pointer: &PendingPointer) -> Result<Bytes, VaultError> {
+        let at = pointer.sealed()?;
+        let data = self.disks.stripes.get(&at.stripe).and_then(|stripe| stripe.data.as_ref());
+        let stored = data.and_then(|data| data.get(at.offset as usize..)?.get(..at.len as usize));
+        self.touched.lock().insert(at.stripe);
+        Ok(self.opener.lock().open(&at.hash, stored.ok_or_else(|| VaultError::Store("never seen".into()))?)?)
+    }
+
+    async fn store(&mut self, _: &dyn StoredObject) -> Result<(ChunkId, PendingPointer), VaultError> {
+        Err(VaultError::Store("the oracle only reads".into()))
+    }
+}

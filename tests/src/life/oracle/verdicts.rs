@@ -1,0 +1,163 @@
+//! Holds each answer to "is the data safe?" against the disks.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use potluck_proto::id::StripeId;
+use serde_json::Value;
+use tokio::time::Instant;
+
+use super::Oracle;
+use super::disks::{Count, Stripe, spare};
+use crate::life::machines::Machines;
+
+/// How long an answer may still count a shard that has gone. `proto/src/verdict/README.md` states this and `CACHED`.
+const UNSEEN: Duration = Duration::from_secs(15 + 7);
+
+/// How long a node's page may show an answer from before a put.
+const CACHED: Duration = Duration::from_secs(7);
+
+/// Who has asked.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::life) enum Asker {
+    /// `potluck status` of the member with this number.
+    Member(usize),
+    /// The page of the node with this number.
+    Page(usize),
+}
+
+/// A verdict, as its JSON gives it.
+pub(in crate::life) struct Answer {
+    word: String,
+    may_fail: Option<i64>,
+    pub(in crate::life) text: String,
+}
+
+impl Answer {
+    pub(in crate::life) fn of(verdict: &Value) -> Option<Self> {
+        let text = format!("{} {}", verdict["text"].as_str()?, verdict["advice"].as_str().unwrap_or_default());
+        Some(Self { word: verdict["answer"].as_str()?.into(), may_fail: verdict["may_fail"].as_i64(), text })
+    }
+
+    pub(in crate::life) fn is_yes(&self) -> bool {
+        self.word == "yes"
+    }
+
+    /// The fewest spare machines that it claims; -1 if it claims nothing.
+    fn claim(&self) -> i64 {
+        match &self.word[..] {
+            "yes" => self.may_fail.unwrap_or(i64::MAX).max(1),
+            "careful" => self.may_fail.unwrap_or(0),
+            _ => -1,
+        }
+    }
+}
+
+impl Oracle {
+    /// The weakest item that was acknowledged `by` then, each by its best way to be read, with a stripe of that.
+    fn at_best(&self, by: Instant, from: Instant, weigh: impl Fn(&Stripe) -> i64) -> Option<(i64, StripeId)> {
+        let mut known = BTreeMap::new();
+        let mut of =
+            |id: &StripeId| (*known.entry(*id).or_insert_with(|| self.disks.stripes.get(id).map_or(-1, &weigh)), *id);
+        let ways =
+            self.vaults.iter().flat_map(|vault| vault.wanted(by).map(|item| vault.ways(&self.disks, item, from)));
+        ways.filter_map(|ways| ways.into_iter().filter_map(|way| way.iter().map(&mut of).min()).max()).min()
+    }
+
+    /// Check 3: an answer that was asked for at `asked` is not better than the truth.
+    pub(in crate::life) fn hear(&mut self, machines: &Machines, asker: Asker, asked: Instant, answer: &Answer) {
+        self.look(machines);
+        self.tally.answers += 1;
+        let by = if matches!(asker, Asker::Page(_)) { asked - CACHED } else { asked };
+        let truth = |from| self.at_best(by, from, |stripe| stripe.spare(Count::AtBest(from)));
+        let (strict, allowed) = (truth(asked), truth(asked - UNSEEN));
+        let said = format!("{asker:?} hears {:?} (may fail: {:?})", answer.text, answer.may_fail);
+        if let Some((spare, id)) = allowed.filter(|(spare, _)| answer.claim() > *spare) {
+            let kind = match self.disks.stripes.get(&id).map(|stripe| stripe.holders(Count::Kept).len()) {
+                _ if spare >= 0 => "too many may fail",
+                Some(1..) => "unreadable data is not noticed",
+                _ => "a total loss is not noticed",
+            };
+            return self.fault(kind, format!("{said}, while {} has {spare} to spare", self.describe(&id)));
+        }
+        if let Some((blow, at)) = self.last_blow.filter(|_| strict.is_some_and(|(spare, _)| answer.claim() > spare)) {
+            let longest = self.tally.too_good.entry(blow).or_default();
+            *longest = asked.saturating_duration_since(at).max(*longest);
+        }
+        if answer.is_yes() {
+            self.hear_yes(machines, (by, asked - UNSEEN), answer, &said);
+        }
+    }
+
+    fn hear_yes(&mut self, machines: &Machines, (by, from): (Instant, Instant), answer: &Answer, said: &str) {
+        let is_behind_router = |number: usize| !machines.all[number].is_open;
+        if self.open_seen < from
+            && !machines.those(|number, _| machines.runs(number) && is_behind_router(number)).is_empty()
+        {
+            self.fault("yes without an open node", format!("{said}, while nobody can reach the cluster"));
+        }
+        let without_zone = |stripe: &Stripe| {
+            let mut holders = stripe.holders(Count::AtBest(from));
+            holders.retain(|number, _| machines.all[*number].zone != 0);
+            spare(&Vec::from_iter(holders.into_values()), stripe.header.scheme.k())
+        };
+        let zones: BTreeSet<usize> = machines.all.iter().filter(|one| one.exists()).map(|one| one.zone).collect();
+        if let Some((..0, id)) = self.at_best(by, from, without_zone)
+            && zones.len() > 1
+            && !answer.text.contains("zone")
+        {
+            self.fault("a zone's loss is not named", format!("{said}, while one zone has {}", self.describe(&id)));
+        }
+    }
+
+    /// Check 4: whether an answer after a calm minute is as good as the truth. A verdict may count stripes that nobody
+    /// needs any more, but not what a refused put has left.
+    pub(in crate::life) fn is_exact(&self, machines: &Machines, asked: Instant, answer: &Answer) -> Result<(), String> {
+        let needed: BTreeSet<&StripeId> = self.vaults.iter().flat_map(|vault| vault.ever_needed()).collect();
+        let counts = |(id, stripe): &(&StripeId, &Stripe)| {
+            let is_condemned = stripe.holdings.values().any(|holding| holding.is_trash)
+                && stripe.holders(Count::AtWorst(Instant::now(), machines)).is_empty();
+            let is_gone = stripe.holders(Count::Kept).is_empty();
+            !is_condemned && !is_gone && (needed.contains(id) || stripe.data.is_some())
+        };
+        let worst = |stripe: &Stripe| stripe.spare(Count::AtWorst(asked - UNSEEN, machines));
+        let held = self.disks.stripes.iter().filter(counts).map(|(id, stripe)| (worst(stripe), *id)).min();
+        let Some((truth, id)) = held.into_iter().chain(self.at_best(asked, asked, worst)).min() else { return Ok(()) };
+        match &answer.word[..] {
+            // A loss beyond the promise is reported until the vault's owner accepts it.
+            "no" if truth < 0 || self.vaults.iter().any(|vault| vault.is_scarred) => Ok(()),
+            "yes" | "careful" if answer.claim() >= truth => Ok(()),
+            _ => Err(format!(
+                "{:?} (may fail: {:?}), while {} has {truth} to spare",
+                answer.text,
+                answer.may_fail,
+                self.describe(&id)
+            )),
+        }
+    }
+
+    /// A stripe that can be read, and has fewer holders than the cluster could give it.
+    pub(in crate::life) fn unhealed(&self, members: usize) -> Option<String> {
+        let now = Instant::now();
+        let lacking = |stripe: &Stripe| {
+            let (scheme, spare) = (stripe.header.scheme, stripe.spare(Count::AtBest(now)));
+            if spare < 0 { 0 } else { spare - (scheme.n().min(members) as i64 - scheme.k() as i64) }
+        };
+        self.at_best(now, now, lacking).filter(|(lacking, _)| *lacking < 0).map(|(_, id)| self.describe(&id))
+    }
+
+    fn describe(&self, id: &StripeId) -> String {
+        let Some(stripe) = self.disks.stripes.get(id) else { return format!("stripe {}", id.short()) };
+        let shards = stripe.holdings.iter().map(|((machine, index), holding)| {
+            let state = match holding {
+                _ if !holding.is_kept => " gone",
+                _ if holding.until.is_some() => " asleep",
+                _ if holding.rotten.is_some() => " rotten",
+                _ if holding.is_trash => " in the trash",
+                _ => "",
+            };
+            format!("#{index} on {machine}{state}")
+        });
+        format!("stripe {} ({}: {})", id.short(), stripe.header.scheme, Vec::from_iter(shards).join(", "))
+    }
+}

@@ -1,0 +1,165 @@
+//! The programs that run on the members' devices. Each is the real command, with sockets of its own.
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use potluck::cli::{Exit, Hosted};
+use potluck::session::{Bind, Environment};
+use potluck::simulated;
+use potluck_proto::sync::Mutex;
+use potluck_proto::transport::{Endpoint, Executor, Limits};
+use serde_json::Value;
+use tokio::task::{AbortHandle, Id, JoinSet};
+use tokio::time::Instant;
+
+use crate::cluster::SimCluster;
+use crate::sim::{Network, seed_of};
+
+/// The exit code of a killed process.
+const KILLED: u8 = 137;
+
+/// One installation of the program.
+#[derive(Clone)]
+pub(super) struct Device {
+    pub(super) host: String,
+    pub(super) ip: IpAddr,
+    /// The folder of its vaults.
+    pub(super) home: PathBuf,
+}
+
+/// The sockets that a process has opened.
+#[derive(Clone)]
+pub(super) struct Sockets(Network, Arc<Mutex<Vec<SocketAddr>>>);
+
+impl Sockets {
+    pub(super) fn close(&self) {
+        self.1.lock().drain(..).for_each(|address| self.0.kill(address));
+    }
+}
+
+struct Process<T> {
+    purpose: T,
+    began: Instant,
+    abort: AbortHandle,
+    command: Option<(Arc<Hosted>, Sockets)>,
+    is_interrupted: bool,
+}
+
+/// The running processes, each with its purpose.
+pub(super) struct Processes<T> {
+    seed: u64,
+    /// Counts sessions and sockets. Each needs its own seed and port.
+    counter: Arc<AtomicU64>,
+    tasks: JoinSet<Exit>,
+    running: BTreeMap<Id, Process<T>>,
+}
+
+impl<T: 'static> Processes<T> {
+    pub(super) fn new(seed: u64) -> Self {
+        Self { seed, counter: Arc::default(), tasks: JoinSet::new(), running: BTreeMap::new() }
+    }
+
+    /// Makes the environments of one process on a device.
+    pub(super) fn environments(
+        &self,
+        cluster: &SimCluster,
+        ip: IpAddr,
+    ) -> (impl Fn() -> Environment + use<T>, Sockets) {
+        let (seed, counter, clock) = (self.seed, self.counter.clone(), cluster.clock());
+        let sockets = Sockets(cluster.network.clone(), Arc::default());
+        let next = move || 3_000_000 + counter.fetch_add(1, Ordering::Relaxed);
+        let bind: Bind = Arc::new({
+            let (Sockets(network, opened), next) = (sockets.clone(), next.clone());
+            move |key, gate, limits| {
+                let number = next();
+                let address = SocketAddr::new(ip, 1024 + (number % 60_000) as u16);
+                let (socket, runtime) = network.host_at(address);
+                opened.lock().push(address);
+                let limits = Limits { largest_packet: 1200, ..limits };
+                Endpoint::with_socket(socket, runtime, Some(seed_of(seed, number)), key, gate, limits)
+                    .inspect(|endpoint| endpoint.knock_with(network.side_door(ip)))
+            }
+        });
+        let environment = move || Environment {
+            bind: bind.clone(),
+            executor: Executor::inline(),
+            clock: clock.clone(),
+            seed: Some(seed << 24 ^ next()),
+            speed: Default::default(),
+            node: None,
+            brief: false,
+        };
+        (environment, sockets)
+    }
+
+    /// Starts `potluck WORDS` on a device, with its results as JSON.
+    pub(super) fn command(&mut self, cluster: &SimCluster, device: &Device, words: &[&str], purpose: T) -> Id {
+        tracing::info!(device.host, "potluck {}", words.join(" "));
+        let (environments, sockets) = self.environments(cluster, device.ip);
+        let hosted = Hosted::new(environments);
+        let mut line: Vec<OsString> = ["--json", "--quiet", "--home"].map(Into::into).into();
+        line.push(device.home.clone().into());
+        line.extend(words.iter().map(Into::into));
+        let id = self.spawn(&device.host, hosted.clone().run(line), purpose);
+        self.running.entry(id).and_modify(|process| process.command = Some((hosted, sockets)));
+        id
+    }
+
+    /// Starts work that is no command.
+    pub(super) fn spawn(&mut self, host: &str, work: impl Future<Output = Exit> + 'static, purpose: T) -> Id {
+        let abort = self.tasks.spawn_local(simulated::on(host.into(), work));
+        let id = abort.id();
+        self.running
+            .insert(id, Process { purpose, began: Instant::now(), abort, command: None, is_interrupted: false });
+        id
+    }
+
+    pub(super) fn purposes(&self) -> impl Iterator<Item = &T> {
+        self.running.values().map(|process| &process.purpose)
+    }
+
+    pub(super) fn is_idle(&self) -> bool {
+        self.running.is_empty()
+    }
+
+    pub(super) fn interrupt(&mut self, fits: impl Fn(&T) -> bool) {
+        for process in self.running.values_mut().filter(|process| fits(&process.purpose) && !process.is_interrupted) {
+            process.is_interrupted = true;
+            process.command.iter().for_each(|(hosted, _)| hosted.interrupt());
+        }
+    }
+
+    pub(super) fn kill(&mut self, fits: impl Fn(&T) -> bool) {
+        for process in self.running.values().filter(|process| fits(&process.purpose)) {
+            process.command.iter().for_each(|(_, sockets)| sockets.close());
+            process.abort.abort();
+        }
+    }
+
+    /// Waits for a process to end, and tells when it began; `None` if there is none. Cancel safe.
+    pub(super) async fn ended(&mut self) -> Option<(Id, Instant, T, Exit)> {
+        let (id, exit) =
+            self.tasks.join_next_with_id().await?.unwrap_or_else(|error| {
+                (error.id(), Exit { code: KILLED, out: String::new(), err: error.to_string() })
+            });
+        let Process { purpose, began, command, .. } = self.running.remove(&id)?;
+        command.iter().for_each(|(_, sockets)| sockets.close());
+        tracing::info!(exit.code, exit.err, "a process has ended");
+        tracing::debug!(exit.out);
+        Some((id, began, purpose, exit))
+    }
+}
+
+/// The objects that a command has printed.
+pub(super) fn objects(exit: &Exit) -> Vec<Value> {
+    exit.out.lines().flat_map(serde_json::from_str).collect()
+}
+
+/// The first object with this field, or null.
+pub(super) fn field(exit: &Exit, name: &str) -> Value {
+    objects(exit).into_iter().find_map(|mut object| object.get_mut(name).map(Value::take)).unwrap_or_default()
+}

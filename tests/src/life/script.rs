@@ -1,0 +1,283 @@
+//! What happens in one life, drawn from a seed before it begins.
+//!
+//! An event names machines and files by numbers that fit any state, and is skipped where it makes no sense. So every
+//! part of a script is a script, and a failure can be shrunk.
+
+use std::time::Duration;
+
+use potluck_proto::stripe::Scheme;
+use rand::rngs::StdRng;
+use rand::seq::IndexedRandom;
+use rand::{RngExt, SeedableRng};
+
+use crate::sim::{Ports, seed_of};
+
+const DAY: Duration = Duration::from_secs(86_400);
+
+/// One life.
+#[derive(Debug, Clone)]
+pub struct Script {
+    /// Seeds the network, the keys and the contents of files.
+    pub seed: u64,
+    /// Nodes have so little background budget that repair takes minutes.
+    pub slow_repair: bool,
+    /// What happens, in order.
+    pub steps: Vec<Step>,
+}
+
+/// An event, and when it happens.
+#[derive(Debug, Clone)]
+pub struct Step {
+    /// Its place in the script as that was drawn. It seeds the event's own choices.
+    pub number: usize,
+    /// The event waits until no command runs.
+    pub when_idle: bool,
+    /// The pause before the event.
+    pub pause: Duration,
+    /// What happens.
+    pub event: Event,
+}
+
+/// Something that happens.
+#[derive(Debug, Clone, Copy)]
+pub enum Event {
+    /// A machine joins.
+    Join(Newcomer),
+    /// A member gets a vault and a nightly device.
+    Enrol,
+    /// The member with this number, modulo their count, does something.
+    Member(usize, Act),
+    /// Something happens to machines.
+    Machines(Whom, Blow),
+    /// Sleeping machines wake, and full disks get room.
+    Morning,
+    /// Somebody asks whether the data is safe.
+    Ask,
+    /// Nothing happens for a minute. Then the answers must be exact, and the vaults' lists right.
+    Calm,
+    /// Time passes without being simulated, as if all machines were paused. Connections time out, and timers fire.
+    Leap(Duration),
+}
+
+/// A machine that joins.
+#[derive(Debug, Clone, Copy)]
+pub struct Newcomer {
+    /// Bytes that it offers.
+    pub capacity: u64,
+    /// It stands in the founder's house.
+    pub shares_zone: bool,
+    /// Its router, if it has no open port.
+    pub router: Option<Ports>,
+}
+
+/// A member's devices.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Role {
+    /// It holds the vault's secret.
+    Owner,
+    /// It runs the profile that `join` writes.
+    Nightly,
+    /// It may do everything, and mounts the vault.
+    Laptop,
+    /// It may only back up, and runs out after some days.
+    Guest,
+}
+
+/// What a member does.
+#[derive(Debug, Clone, Copy)]
+pub enum Act {
+    /// Changes a device's folder and backs it up. `true` limits the upload, so that it takes many seconds.
+    Backup(Role, bool),
+    /// Stores a new file.
+    Put,
+    /// Renames a file.
+    Rename,
+    /// Removes a file.
+    Remove,
+    /// Keeps the last so many snapshots of each device. `true` also prunes.
+    Forget(usize, bool),
+    /// Prunes.
+    Prune,
+    /// Stores weak data again.
+    Recode,
+    /// Checks the vault.
+    Check,
+    /// Chooses a scheme, or lets the cluster's size decide.
+    Choose(Option<Scheme>),
+    /// Lets another device in.
+    Add(Role),
+    /// Shuts a device out.
+    Revoke(Role),
+    /// Leaves the recovery sheet in the folder that the night backs up.
+    LeaveSheet,
+    /// Appends to a file in the mount, or creates one. The change stays staged.
+    Edit,
+    /// Uploads the mount's changes.
+    Flush,
+    /// Ends the mount without an upload.
+    CloseLid,
+    /// Sends Ctrl-C to the running commands.
+    Interrupt,
+    /// Kills the running commands.
+    Kill,
+}
+
+/// The machines that an event hits.
+#[derive(Debug, Clone, Copy)]
+pub enum Whom {
+    /// Any so many.
+    Any(usize),
+    /// So many holders of a stripe that was written lately.
+    Holders(usize),
+    /// The founder's house.
+    Zone,
+}
+
+/// What happens to a machine.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Blow {
+    /// It shuts down, until the morning.
+    Sleep,
+    /// It loses power, until the morning.
+    Kill,
+    /// It loses power and starts again.
+    Reboot,
+    /// It starts again with an empty disk.
+    Wipe,
+    /// Somebody takes an image of it.
+    Image,
+    /// It starts again from that image.
+    Revert,
+    /// Somebody deletes its segment files while it runs.
+    DeleteSegments,
+    /// A shard rots on its disk.
+    Rot,
+    /// Another program fills its disk, until the morning.
+    Fill,
+    /// Its operator lets it leave.
+    Leave,
+    /// It never returns. The founder declares it lost some morning.
+    Die,
+}
+
+/// The kinds of trouble that one life has. A life with few kinds has each often enough for them to meet.
+struct Draw {
+    rng: StdRng,
+    steps: Vec<Step>,
+    blows: Vec<Blow>,
+    acts: Vec<Act>,
+    /// Most machines that one event hits.
+    reach: usize,
+    /// The chances that a newcomer is behind a router, and in the founder's house.
+    routers: f64,
+    neighbours: f64,
+}
+
+impl Script {
+    /// A life of two to three weeks.
+    #[must_use]
+    pub fn draw(seed: u64) -> Self {
+        let mut draw = Draw::new(seed);
+        let slow_repair = draw.rng.random_bool(0.3);
+        let machines = *[1, 2, 3, 3, 4, 4, 5, 5, 5, 6, 6, 7, 8, 10, 12].choose(&mut draw.rng).unwrap_or(&1);
+        let early = if draw.rng.random_bool(0.6) { machines } else { draw.rng.random_range(1..=machines) };
+        (1..early).for_each(|_| draw.join());
+        draw.idle(5.0, Event::Enrol);
+        let mut late = machines - early;
+        for day in 0..draw.rng.random_range(14..=21) {
+            while late > 0 && draw.rng.random_bool(0.4) {
+                draw.join();
+                late -= 1;
+            }
+            if day == 2 && draw.rng.random_bool(0.3) {
+                draw.idle(5.0, Event::Enrol);
+            }
+            draw.day();
+        }
+        Self { seed, slow_repair, steps: draw.steps }
+    }
+}
+
+impl Draw {
+    fn new(seed: u64) -> Self {
+        use Blow::{DeleteSegments, Die, Fill, Kill, Leave, Reboot, Revert, Rot, Sleep, Wipe};
+        let mut rng = StdRng::from_seed(seed_of(seed, 2_000_000));
+        let mut blows = vec![Kill, Reboot, Wipe, Revert, DeleteSegments, Rot, Fill, Leave, Die];
+        blows.retain(|_| rng.random_bool(0.3));
+        blows.push(Sleep);
+        let scheme = Scheme::new(rng.random_range(1..=3), rng.random_range(0..=3)).ok();
+        let habits: [&[Act]; 8] = [
+            &[Act::Forget(1, true), Act::Forget(3, false), Act::Forget(2, true)],
+            &[Act::Put, Act::Put, Act::Rename, Act::Remove, Act::Prune],
+            &[Act::Add(Role::Laptop), Act::Put, Act::Edit, Act::Edit, Act::Flush, Act::CloseLid, Act::Rename],
+            &[Act::Choose(scheme), Act::Choose(scheme), Act::Put, Act::Choose(None), Act::Recode],
+            &[Act::Add(Role::Guest), Act::Backup(Role::Guest, false), Act::Backup(Role::Owner, false)],
+            &[Act::Interrupt, Act::Kill],
+            &[Act::Check, Act::Recode, Act::Prune],
+            &[Act::Revoke(Role::Guest), Act::Revoke(Role::Laptop), Act::LeaveSheet],
+        ];
+        let acts = habits.into_iter().filter(|_| rng.random_bool(0.4)).flatten().copied().collect();
+        let reach = *[1, 1, 2, 2, 3, 4].choose(&mut rng).unwrap_or(&1);
+        let [routers, neighbours] =
+            [(0.5, 0.9), (0.25, 0.6)].map(|(often, share)| f64::from(rng.random_bool(often)) * share);
+        Self { rng, steps: Vec::new(), blows, acts, reach, routers, neighbours }
+    }
+
+    /// Adds an event that comes within `seconds` of the last one. Short pauses are the most likely.
+    fn within(&mut self, seconds: f64, when_idle: bool, event: Event) {
+        let pause = Duration::from_millis((1000.0 * seconds * self.rng.random::<f64>().powi(3)) as u64);
+        self.steps.push(Step { number: self.steps.len(), when_idle, pause, event });
+    }
+
+    fn idle(&mut self, seconds: f64, event: Event) {
+        self.within(seconds, true, event);
+    }
+
+    fn join(&mut self) {
+        let capacity = (20e6 * 100_f64.powf(self.rng.random())) as u64;
+        let ports = if self.rng.random_bool(0.8) { Ports::Kept } else { Ports::Changed };
+        let router = self.rng.random_bool(self.routers).then_some(ports);
+        let shares_zone = self.rng.random_bool(self.neighbours);
+        self.idle(2.0, Event::Join(Newcomer { capacity, shares_zone, router }));
+    }
+
+    fn day(&mut self) {
+        if self.blows.contains(&Blow::Revert) && self.rng.random_bool(0.3) {
+            self.idle(1.0, Event::Machines(Whom::Any(12), Blow::Image));
+        }
+        let (member, is_slow) = (self.rng.random_range(0..3), self.rng.random_bool(0.4));
+        self.within(20.0, false, Event::Member(member, Act::Backup(Role::Nightly, is_slow)));
+        for _ in 0..self.rng.random_range(0..6) {
+            let (event, when_idle) = (self.trouble(member), self.rng.random_bool(0.6));
+            self.within(10.0, when_idle, event);
+            if self.rng.random_bool(0.3) {
+                self.within(40.0, false, Event::Ask);
+            }
+        }
+        if self.rng.random_bool(0.3) {
+            self.idle(0.0, Event::Calm);
+        }
+        if self.rng.random_bool(0.6) {
+            self.idle(5.0, Event::Morning);
+        }
+        let days = if self.rng.random_bool(0.05) { 9 } else { 1 };
+        self.idle(10.0, Event::Leap(DAY * days));
+        if days > 1 {
+            self.idle(0.0, Event::Calm);
+        }
+    }
+
+    fn trouble(&mut self, member: usize) -> Event {
+        let act = self.acts.choose(&mut self.rng).copied().filter(|_| self.rng.random_bool(0.7));
+        if let Some(act) = act {
+            return Event::Member(member, act);
+        }
+        let count = self.rng.random_range(1..=self.reach);
+        let whom = match self.rng.random_range(0..10) {
+            0 => Whom::Zone,
+            1..5 => Whom::Holders(count),
+            _ => Whom::Any(count),
+        };
+        Event::Machines(whom, *self.blows.choose(&mut self.rng).unwrap_or(&Blow::Sleep))
+    }
+}

@@ -1,0 +1,93 @@
+//! Members' lives under an oracle: "Yes" is true, and what was acknowledged stays. See tests/README.md.
+
+#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Instant;
+
+use potluck_proto::sync::Mutex;
+use potluck_tests::life::script::Script;
+use potluck_tests::life::{self, Report, Tally};
+use potluck_tests::sim;
+
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
+fn given(name: &str) -> Option<u64> {
+    std::env::var(name).ok().map(|text| text.parse().unwrap())
+}
+
+/// A seed's script, or the steps of it that `POTLUCK_LIFE_STEPS` lists.
+fn script(seed: u64) -> Script {
+    let mut script = Script::draw(seed);
+    if let Ok(list) = std::env::var("POTLUCK_LIFE_STEPS") {
+        let kept: Vec<usize> = list.split(',').map(|number| number.parse().unwrap()).collect();
+        script.steps.retain(|step| kept.contains(&step.number));
+    }
+    script
+}
+
+/// Prints the shortest list of events that shows a fault of this kind, and how to run it.
+fn shrink(seed: u64, kind: &str, tries: usize) {
+    let fault = |script: &Script| life::live(script).unwrap().faults.into_iter().find(|fault| fault.kind == kind);
+    let short = life::shrink(script(seed), tries, |script| fault(script).is_some());
+    let numbers: Vec<String> = short.steps.iter().map(|step| step.number.to_string()).collect();
+    println!("\nPOTLUCK_SIM_SEED={seed} POTLUCK_LIFE_STEPS={} tests/soak life 1", numbers.join(","));
+    for step in &short.steps {
+        let after = if step.when_idle { "all commands end" } else { "the last event" };
+        println!("  {:3}  {:6.1?} after {after}: {:?}", step.number, step.pause, step.event);
+    }
+    println!("  {}", fault(&short).unwrap());
+}
+
+/// Lives `POTLUCK_LIVES` seeds from `POTLUCK_SIM_SEED` on, and shrinks the first failure of each kind.
+#[test]
+#[ignore = "tests/soak life runs it"]
+fn fresh_lives() {
+    let first = sim::seed(1);
+    let (next, end) = (AtomicU64::new(first), first + given("POTLUCK_LIVES").unwrap_or(1));
+    let reports: Mutex<BTreeMap<u64, Report>> = Mutex::default();
+    let threads =
+        given("POTLUCK_LIFE_THREADS").unwrap_or_else(|| std::thread::available_parallelism().unwrap().get() as u64);
+    std::thread::scope(|scope| {
+        for _ in 0..threads {
+            scope.spawn(|| {
+                for seed in
+                    std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed)).take_while(|seed| *seed < end)
+                {
+                    let (began, report) = (Instant::now(), life::live(&script(seed)).unwrap());
+                    let faults: String = report.faults.iter().map(|fault| format!("\n  {fault}")).collect();
+                    println!(
+                        "seed {seed}: {:.1?}, {} of {} exact{faults}",
+                        began.elapsed(),
+                        report.tally.exact,
+                        report.tally.calm
+                    );
+                    reports.lock().insert(seed, report);
+                }
+            });
+        }
+    });
+    let (mut tally, mut kinds) = (Tally::default(), BTreeMap::<_, Vec<u64>>::new());
+    for (seed, report) in reports.lock().iter() {
+        tally.add(&report.tally);
+        report.faults.iter().for_each(|fault| kinds.entry(fault.kind).or_default().push(*seed));
+    }
+    let failed = reports.lock().values().filter(|report| !report.faults.is_empty()).count();
+    println!("\n{} lives, {failed} failed\n{tally}", end - first);
+    kinds.iter().for_each(|(kind, seeds)| println!("{kind}: seeds {seeds:?}"));
+    let tries = given("POTLUCK_LIFE_TRIES").unwrap_or(300) as usize;
+    kinds.iter().filter(|_| tries > 0).for_each(|(kind, seeds)| shrink(seeds[0], kind, tries));
+    assert_eq!(failed, 0);
+}
+
+/// Without this, a failure could be neither repeated nor shrunk.
+#[test]
+#[cfg(tokio_unstable)]
+fn the_same_seed_gives_the_same_life() {
+    let mut script = Script::draw(sim::seed(1));
+    script.steps.truncate(40);
+    let [first, second] = [(); 2].map(|()| life::live(&script).unwrap());
+    assert_eq!(first, second);
+}
