@@ -60,7 +60,7 @@ pub enum SessionError {
     #[error("{}", not_stored(.0))]
     Put(PutError),
     /// Data is currently unavailable.
-    #[error("{0}: try again when more nodes are up")]
+    #[error("{0}: start any node that is off. If there is none, 'potluck check' tells what is lost")]
     Read(ReadError),
     /// Stored bytes are damaged or of another version, or changes break a limit.
     #[error(transparent)]
@@ -131,8 +131,8 @@ pub enum SessionError {
     /// The cluster returned an older state than this device has seen.
     #[error(
         "the cluster answers with an older state of the vault than this device has seen: nodes have lost or hide the \
-         newest state. Reading shows the older one; nothing was written. Bring back the nodes that are away, or, if the \
-         newest state is lost for good, continue from the older one with 'potluck vault accept-rollback'"
+         newest state. Reading shows the older one; nothing was written. Start any node that is off. If there is none, \
+         or it is lost for good, continue from the older state with 'potluck vault accept-rollback'"
     )]
     RolledBack {
         /// When the newer state was committed, milliseconds since 1970; 0 if not known.

@@ -34,6 +34,10 @@ pub(super) fn of_cluster(stripes: &Stripes) -> Vec<String> {
             Reason::Repairing if stripes.repairing_ms == 0 => "is being planned",
             Reason::Repairing => "is under way",
             Reason::Away => &format!("begins in {}, unless the machines come back", span(short.wait_ms)),
+            Reason::TooFewShards if stripes.silent == 0 => {
+                "lacks pieces that are lost: 'potluck check' names the files"
+            }
+            Reason::CutOff if stripes.silent == 0 => "waits until the machines reach each other",
             Reason::TooFewShards | Reason::CutOff => "needs machines that are away",
             Reason::TooFewNodes => "needs more machines",
             Reason::Full => "needs room",
@@ -62,6 +66,7 @@ mod tests {
             let short = vec![Short { reason: reason.into(), stripes: 2, bytes: 0, wait_ms: u64::MAX }];
             let told = of_cluster(&Stripes { short, repairing_ms: 1, ..Stripes::default() }).concat();
             assert_eq!(told.starts_with("the repair of 2 blocks is under way"), reason == Reason::Repairing, "{told}");
+            assert!(!told.contains("are away"), "all machines answer: {told}");
         }
     }
 }
