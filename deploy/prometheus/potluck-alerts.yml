@@ -23,8 +23,12 @@ groups:
           (potluck_cluster_verdict == 1 and on (job, instance) potluck:witness)
           * on (job, instance) group_left (text, advice) potluck_cluster_verdict_info
 
+      # Older targets lack the label `machine`.
       - record: potluck:member
         expr: >-
+          group by (cluster, id, name, machine, state)
+          (potluck_cluster_member_info{machine!=""} and on (job, instance) potluck:witness == 1)
+          or on (cluster, id, state)
           group by (cluster, id, name, state) (potluck_cluster_member_info and on (job, instance) potluck:witness == 1)
 
       # Older nodes report a risk without its size. That counts as one byte.
@@ -121,8 +125,13 @@ groups:
           runbook_url: "{{ $externalLabels.potluck_docs }}RUNBOOK.md#potluckmalformedstripes"
 
       - alert: PotluckNodeDown
-        # Targets from /sd carry cluster and id, so a machine that merely sleeps is left out.
-        expr: up{job="potluck"} == 0 unless on (cluster, id) potluck:member{state=~"away|lost"}
+        # Targets from /sd carry cluster and id, so a machine that merely sleeps is left out, also where no target
+        # reaches a majority. A dark cluster has an alert of its own.
+        expr: >-
+          up{job="potluck"} == 0
+          unless on (cluster, id)
+          (potluck_cluster_member_info{state=~"away|lost"} and on (job, instance) potluck:witness)
+          unless on (cluster) (potluck:target unless on (cluster) potluck:witness)
         for: 10m
         labels:
           severity: look
@@ -218,7 +227,7 @@ groups:
           runbook_url: "{{ $externalLabels.potluck_docs }}RUNBOOK.md#potluckfewzones"
 
       - alert: PotluckCorruptShards
-        expr: sum by (cluster, name, instance, found_by) (increase(potluck_corrupt_shards_total[1d])) > 0
+        expr: sum by (cluster, name, machine, instance, found_by) (increase(potluck_corrupt_shards_total[1d])) > 0
         labels:
           severity: look
         annotations:

@@ -85,6 +85,45 @@ tests:
               description: "The alerts about its disk and its clock cannot fire."
               runbook_url: RUNBOOK.md#potlucknodedown
 
+  - name: so many members sleep that no target reaches a majority, and then the last target goes
+    interval: 1h
+    input_series:
+      - { series: 'up{instance="a",job="potluck-cluster-1"}', values: 1x30 0x30 }
+      - { series: 'potluck_cluster_majority{cluster="home",instance="a",job="potluck-cluster-1"}', values: 0x30 }
+      - { series: 'potluck_cluster_age_seconds{cluster="home",instance="a",job="potluck-cluster-1"}', values: 2x30 }
+      - series: 'potluck_cluster_member_info{cluster="home",instance="a",job="potluck-cluster-1",id="b1",state="away"}'
+        values: 1x30
+      - series: 'potluck_cluster_member_info{cluster="home",instance="a",job="potluck-cluster-1",id="c1",state="up"}'
+        values: 1x30
+      - { series: 'up{instance="b",job="potluck",cluster="home",id="b1"}', values: 0x60 }
+      - { series: 'up{instance="c",job="potluck",cluster="home",id="c1"}', values: 0x60 }
+    alert_rule_test:
+      - alertname: PotluckNodeDown
+        eval_time: 30h
+        exp_alerts:
+          - exp_labels: { severity: look, cluster: home, id: c1, instance: c, job: potluck }
+            exp_annotations:
+              summary: "c is not scraped"
+              description: "The alerts about its disk and its clock cannot fire."
+              runbook_url: RUNBOOK.md#potlucknodedown
+      - { alertname: PotluckNodeDown, eval_time: 40h, exp_alerts: [] }
+
+  - name: a member has its plain name, and counts once while an older target does not give that
+    interval: 1h
+    input_series:
+      - { series: 'potluck_cluster_majority{cluster="home",instance="a"}', values: 1x2 }
+      - { series: 'potluck_cluster_age_seconds{cluster="home",instance="a"}', values: 2x2 }
+      - series: 'potluck_cluster_member_info{cluster="home",instance="a",id="b1",name="\"vm\"",machine="vm",state="up"}'
+        values: 1x2
+      - { series: 'potluck_cluster_majority{cluster="home",instance="b"}', values: 1x2 }
+      - { series: 'potluck_cluster_age_seconds{cluster="home",instance="b"}', values: 2x2 }
+      - series: 'potluck_cluster_member_info{cluster="home",instance="b",id="b1",name="\"vm\"",state="up"}'
+        values: 1x2
+    promql_expr_test:
+      - expr: count by (machine) (potluck:member)
+        eval_time: 2h
+        exp_samples: [{ labels: '{machine="vm"}', value: 1 }]
+
   - name: two targets report the same member once
     interval: 1h
     input_series:

@@ -98,7 +98,7 @@ pub fn expand(expr: &str, cluster: &str) -> String {
 const RUN: [&str; 2] = ["potluck_run_success_time_seconds", "potluck_run_end_time_seconds"];
 
 /// Labels that Prometheus and `/sd` give to a target.
-const TARGET: [&str; 4] = ["instance", "job", "cluster", "name"];
+const TARGET: [&str; 5] = ["instance", "job", "cluster", "name", "machine"];
 
 /// Checks `query` against a node's metrics and returns the faults.
 pub fn faults(query: &Query, known: &[Description]) -> Vec<String> {
@@ -119,12 +119,13 @@ pub fn faults(query: &Query, known: &[Description]) -> Vec<String> {
         }
         let Some(matchers) = rest.strip_prefix('{').and_then(|rest| rest.split_once('}')) else { continue };
         for (label, value) in matchers.0.split("\",").filter_map(|matcher| matcher.split_once(['=', '!'])) {
-            let label = label.trim();
+            // `label!=""` asks only whether the label is there.
+            let (label, is_any) = (label.trim(), value.trim_end_matches('"') == "=");
             let value = value.trim_start_matches(['=', '~', '"']).trim_end_matches('"');
             match metric.labels.get(label) {
                 None if TARGET.contains(&label) => {}
                 None => faults.push(format!("{name} has no label {label}")),
-                Some(closed) if closed.is_empty() => {}
+                Some(closed) if closed.is_empty() || is_any => {}
                 Some(closed) => faults.extend(
                     value
                         .split('|')
@@ -201,6 +202,8 @@ mod tests {
             [] as [&str; 0]
         );
         assert_eq!(check("up{job=\"potluck\"} == 0", &[]), [] as [&str; 0]);
+        assert_eq!(check("potluck_stripes{state!=\"\"}", &[]), [] as [&str; 0]);
+        assert_eq!(check("potluck_stripes{state=\"\"}", &[]).len(), 1);
         assert_eq!(check("potluck_dishes", &[]), ["there is no metric potluck_dishes"]);
         assert_eq!(check("potluck_request_duration_seconds", &[]).len(), 1);
         assert_eq!(check("potluck_stripes{state=\"lost\"}", &[]).len(), 1);

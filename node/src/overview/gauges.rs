@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use potluck_proto::id::ClusterId;
 use potluck_proto::short::Reason;
-use potluck_proto::verdict::{Answer, Overview};
+use potluck_proto::verdict::{Answer, Member, Overview};
 
 use crate::core::Core;
 
@@ -42,6 +42,11 @@ fn label(name: &str, value: &str) -> String {
     format!(",{name}=\"{}\"", value.replace('\\', "\\\\").replace('"', "\\\"").replace(char::is_control, " "))
 }
 
+/// The label `machine`, which a selector can name. The label `name` is for sentences, and has quotes.
+pub(super) fn plain_name(member: &Member) -> String {
+    member.name.clone().unwrap_or_else(|| member.id.short())
+}
+
 fn text(cluster: ClusterId, overview: &Overview, age: Duration) -> String {
     let Overview { verdict, stripes, vaults, members, .. } = overview;
     let mut gauges = Gauges { cluster: cluster.short(), text: String::new() };
@@ -58,7 +63,11 @@ fn text(cluster: ClusterId, overview: &Overview, age: Duration) -> String {
     gauges.one("at_risk_bytes", help, overview.at_risk_bytes);
     gauges.one("unreadable_bytes", "Data that cannot be read now.", overview.unreadable_bytes);
     let conditions = stripes.conditions().map(|(name, count)| (label("condition", name), count));
-    gauges.add("stripes", "Stripes by condition.", conditions);
+    gauges.add(
+        "stripes",
+        "Stripes by condition; at_risk ones are repaired first, and may still bear a failure.",
+        conditions,
+    );
     gauges.one("repair_left_seconds", "Due repairs of the busiest node.", stripes.repairing_ms.div_ceil(1000));
 
     let short = Reason::ALL.map(|reason| {
@@ -78,7 +87,8 @@ fn text(cluster: ClusterId, overview: &Overview, age: Duration) -> String {
     let infos = members().map(|(id, member)| {
         let (name, zone) = (label("name", &member.label), label("zone", &member.zone));
         let reached = label("reached", member.reached.as_deref().unwrap_or_default());
-        ([id, name, zone, label("state", member.state.name()), reached].concat(), 1)
+        let machine = label("machine", &plain_name(member));
+        ([id, name, machine, zone, label("state", member.state.name()), reached].concat(), 1)
     });
     gauges.add("member_info", "A member and its state.", infos);
     let used = members().map(|(id, member)| (id, member.used_bytes));
@@ -92,7 +102,7 @@ fn text(cluster: ClusterId, overview: &Overview, age: Duration) -> String {
 mod tests {
     use potluck_proto::id::{Digest, NodeId, VaultId};
     use potluck_proto::member::MemberTable;
-    use potluck_proto::verdict::{Member, State, VaultUse};
+    use potluck_proto::verdict::{State, VaultUse};
 
     use super::*;
 

@@ -6,6 +6,7 @@ use potluck_proto::verdict::State;
 use potluck_proto::whereabouts::is_global;
 use serde_json::{Value, json};
 
+use super::gauges::plain_name;
 use crate::core::Core;
 
 impl Core {
@@ -69,7 +70,8 @@ impl Core {
         let groups = members.filter_map(|member| {
             let target = target(*last.pages.get(&member.id)?, &ips(&member.id), &own, is_local)?;
             let (cluster, id) = (table.cluster().short(), member.id.short());
-            let labels = json!({ "cluster": cluster, "id": id, "name": member.label, "zone": member.zone });
+            let (name, machine) = (&member.label, plain_name(member));
+            let labels = json!({ "cluster": cluster, "id": id, "name": name, "machine": machine, "zone": member.zone });
             Some(json!({ "targets": [target.to_string()], "labels": labels }))
         });
         groups.collect()
