@@ -125,7 +125,7 @@ impl Watch {
                 agrees(page.contains(&format!("answer=\"{answer}\"}} 1\n")), &page.replace("\\\"", "\""))
             }),
             ("dashboard", &|| {
-                let shown = self.panel("Is my data safe?")?;
+                let shown = self.panel("Is the stored data safe?")?;
                 assert_eq!(shown.len(), 1, "{shown:?}");
                 let rank: usize = text(&shown[0]["value"][1]).parse()?;
                 agrees(RANKS[rank] == answer, &text(&shown[0]["metric"]["text"]))
@@ -156,7 +156,9 @@ impl Watch {
         for query in dashboard()?.iter().filter(|query| query.expr.contains("potluck_cluster_")) {
             self.prometheus.wait_for(&expand(&query.expr, &self.cluster), PATIENCE, |shown| !shown.is_empty())?;
         }
-        let discovered = "potluck_build_info and on (cluster, id, name) potluck:member";
+        let named = r#"potluck:member{machine="attic",name="\"attic\""}"#;
+        self.prometheus.wait_for(named, PATIENCE, |members| members.len() == 1)?;
+        let discovered = "potluck_build_info and on (cluster, id, name, machine) potluck:member";
         self.prometheus.wait_for(discovered, PATIENCE, |nodes| nodes.len() == 7).map(drop)
     }
 }
@@ -212,7 +214,7 @@ fn every_place_gives_the_same_true_answer() -> Result<()> {
 
     nodes.up().into_iter().try_for_each(|number| nodes.kill(number))?;
     until("all dark: dashboard and alerts", Instant::now(), || {
-        let shown = watch.panel("Is my data safe?")?;
+        let shown = watch.panel("Is the stored data safe?")?;
         ensure!(text(&shown[0]["metric"]["text"]).starts_with("Cannot see"), "{shown:?}");
         watch.pages(&["PotluckClusterDark"]).map(drop)
     });
