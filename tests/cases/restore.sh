@@ -88,7 +88,7 @@ case_folders_above_keep_their_present_mode() {
 case_old_keys_do_not_take_the_place_of_new_ones() {
     vault
     echo '# a profile' >keys/potluck.toml
-    potluck backup keys f
+    potluck backup keys keys/default/device.key f
     rm -r keys f
     potluck vault recover --sheet sheet.txt --no-passphrase
     cp keys/default/device.key new.key

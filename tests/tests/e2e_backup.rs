@@ -406,13 +406,15 @@ fn a_mounted_vault_shows_its_files_and_is_not_backed_up() {
     backup();
     let place = disk.path().to_owned();
     drop(disk);
+    let words = ["backup", "--json", source.to_str().unwrap()];
     for _ in 0..2 {
-        let done = client.run(["backup", "--json", source.to_str().unwrap()]).unwrap();
+        let done = client.run(words).unwrap();
         assert!(done.code == Some(3) && done.err.contains("is its disk not mounted"), "{done}");
         assert_eq!(objects(&done)[0]["gone"], 0, "{done}");
+        fs::write(place.join("other"), "").unwrap();
     }
-    fs::write(place.join("other"), "").unwrap();
-    assert_eq!(backup()["gone"], 1);
+    let done = client.run(words.into_iter().chain(["--disk-gone", place.to_str().unwrap()])).unwrap().ok().unwrap();
+    assert_eq!(objects(&done)[0]["gone"], 1);
 }
 
 /// Devices and foreign owners are covered only when the test runs as root.

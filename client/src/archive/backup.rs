@@ -8,6 +8,7 @@ mod lock;
 mod parent;
 mod pass;
 mod related;
+mod screened;
 mod source;
 mod stat;
 
@@ -20,6 +21,7 @@ use self::lock::Lock;
 use self::parent::find_parent;
 use self::pass::{Pass, Work};
 use self::related::Related;
+use self::screened::is_screened;
 pub use self::source::Source;
 use super::error::StoreError;
 use super::report::{Event, Phase, Reporter};
@@ -128,6 +130,7 @@ impl<'a> Backup<'a> {
         let kept = readable_snapshots(session, state, reporter).await?;
         let parent = find_parent(session, &kept, &header).map(|parent| parent.snapshot).unwrap_or_default();
         pass.related = Related::of(session, state, &kept, &header);
+        pass.is_parent_screened = is_screened(session, &parent);
         pass.dry_run(&session.reader(&state.at(&parent))).await?;
         check_quota(session, pass.stats.allocated, reporter).await;
         Ok(pass.stats)
@@ -141,6 +144,7 @@ impl<'a> Backup<'a> {
             Some(_) => None,
         };
         self.session.outlast(OUTAGE);
+        screened::begin(self.session, self.source);
         Ok(Started { _lock: lock, begun: Instant::now(), header: self.header() })
     }
 
@@ -182,6 +186,7 @@ impl<'a> Backup<'a> {
         }
         let replaces = parent.as_ref().filter(|parent| !parent.snapshot.complete).map(|parent| parent.key.clone());
         let parent = parent.map(|parent| parent.snapshot).unwrap_or_default();
+        pass.is_parent_screened = is_screened(session, &parent);
         reporter.report(Event::Stoppable);
         let mut work = Work { draft: Draft::after(Some(&parent)), header, begun: started.begun, replaces };
         let reader = session.reader(&writer.base().at(&parent));

@@ -61,10 +61,7 @@ pub enum FileError {
     #[error("{0}")]
     Read(#[source] io::Error),
     /// The folder looks like the mount point of an absent disk. The snapshot keeps its parent's files there.
-    #[error(
-        "it is empty but had files in the last snapshot, which are kept: is its disk not mounted? If it should be \
-         empty, put any file into it"
-    )]
+    #[error("is its disk not mounted? Its files stay as they were in the last snapshot, and nothing in it is read")]
     Unmounted,
     /// It was stored without the named extended attribute, and without this many more.
     #[error("stored without its extended attribute {}{}: {}", human::name(.0), and_more(*.1), .2)]

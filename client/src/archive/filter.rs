@@ -1,11 +1,13 @@
 //! What a backup excludes.
 
+use std::collections::HashSet;
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use super::local::begins;
 use super::patterns::Patterns;
+use crate::mount_table;
 
 /// The first bytes of the file that marks a folder as a cache (bford.info/cachedir).
 pub(super) const CACHE_MARK: &[u8] = b"Signature: 8a477f597d28d172789f06886806bc55";
@@ -15,6 +17,9 @@ const CACHE_FILE: &str = "CACHEDIR.TAG";
 /// The name and first bytes of the file that marks a node's store: node/FORMAT.md, "Segments".
 const STORE_FILE: &str = "store";
 const STORE_MARK: &[u8] = b"potsegmt";
+
+/// The folder at the top of a mount that shows the snapshots: SEMANTICS.md, "Snapshots".
+const SNAPSHOTS_FOLDER: &str = ".snapshots";
 
 /// Rules that exclude files from a backup, in addition to patterns.
 #[derive(Debug, Clone, Default)]
@@ -35,6 +40,8 @@ pub struct Excludes {
 pub(super) struct Filter {
     pub(super) patterns: Patterns,
     pub(super) excludes: Excludes,
+    /// The named paths that lie inside other named paths.
+    pub(super) nested: HashSet<PathBuf>,
 }
 
 impl Filter {
@@ -51,6 +58,12 @@ impl Filter {
 /// Whether a folder with these entries holds a node's store.
 pub(super) fn has_store(folder: &Path, names: &[(OsString, bool)]) -> bool {
     names.iter().any(|(name, _)| name == STORE_FILE) && begins(&folder.join(STORE_FILE), STORE_MARK)
+}
+
+/// The folder of snapshots, if this is a mount that lists it. A mount does so only while it has no other name to list.
+pub(super) fn mounted_snapshots(folder: &Path, names: &[(OsString, bool)]) -> Option<PathBuf> {
+    let is_vault = || folder.canonicalize().ok().and_then(|top| mount_table::at(&top)).is_some_and(|at| at.is_vault);
+    (matches!(names, [(only, true)] if only == SNAPSHOTS_FOLDER) && is_vault()).then(|| folder.join(SNAPSHOTS_FOLDER))
 }
 
 /// Whether this name in a store's folder belongs to the store.

@@ -2,12 +2,14 @@
 
 use std::fs::{self, File, Metadata};
 use std::io::{self, Read, Seek};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::Path;
 
 use rustix::fs::{OFlags, SeekFrom};
 use rustix::io::Errno;
+use zeroize::Zeroizing;
 
+use super::secrets::{HEAD_LEN, SEARCHED, Secret, Secrets, may_hold_one};
 use crate::session::Holes;
 
 /// The unit of `st_blocks`, in bytes.
@@ -24,16 +26,40 @@ pub(super) struct Bounded {
     position: u64,
     length: u64,
     is_sparse: bool,
+    /// What to search for before the first read.
+    secrets: Option<Secrets>,
 }
 
 impl Bounded {
     pub(super) fn new(file: File, metadata: &Metadata) -> Self {
-        Self { file, position: 0, length: metadata.len(), is_sparse: allocated_len(metadata) < metadata.len() }
+        let is_sparse = allocated_len(metadata) < metadata.len();
+        Self { file, position: 0, length: metadata.len(), is_sparse, secrets: None }
+    }
+
+    /// Makes the first read fail if the file holds one of these: see [`Secret::behind`]. The search then runs on the
+    /// reading thread, beside those of other files.
+    pub(super) fn screened(self, secrets: Option<Secrets>) -> Self {
+        Self { secrets, ..self }
+    }
+
+    /// The secret that the file holds. A file that cannot be read has none.
+    pub(super) fn secret(&self, secrets: Secrets) -> Option<Secret> {
+        let length = SEARCHED.contains(&self.length).then_some(self.length as usize)?;
+        let mut head = Zeroizing::new([0; HEAD_LEN]);
+        if length > HEAD_LEN && !(self.file.read_exact_at(&mut *head, 0).is_ok() && may_hold_one(&*head)) {
+            return None;
+        }
+        let mut bytes = Zeroizing::new(vec![0; length]);
+        self.file.read_exact_at(&mut bytes, 0).ok()?;
+        secrets.find(&bytes)
     }
 }
 
 impl Read for Bounded {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        if let Some(secret) = self.secrets.take().and_then(|secrets| self.secret(secrets)) {
+            return Err(io::Error::other(secret));
+        }
         let mut read = self.file.read(buffer)?;
         let left = self.length.saturating_sub(self.position);
         // Files in /proc hold more than their length without having grown.
@@ -87,6 +113,12 @@ pub(super) fn begins(path: &Path, with: &[u8]) -> bool {
 
 pub(super) fn is_empty_folder(path: &Path) -> bool {
     fs::read_dir(path).is_ok_and(|mut entries| entries.next().is_none())
+}
+
+/// Whether a folder is on another file system than the folder above it. Looking inside wakes an automounter.
+pub(super) fn is_mount_point(folder: &Path) -> bool {
+    let device = |path: &Path| fs::metadata(path).ok().map(|metadata| metadata.dev());
+    device(&folder.join(".")).zip(folder.parent().and_then(device)).is_some_and(|(own, above)| own != above)
 }
 
 pub(super) fn nanoseconds(seconds: i64, rest: i64) -> i64 {

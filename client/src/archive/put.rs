@@ -18,6 +18,7 @@ use super::error::{FileError, StoreError};
 use super::local::{Bounded, allocated_len, nanoseconds};
 use super::paths::join;
 use super::report::{Event, Phase, Reporter, leave_out};
+use super::secrets::{Secret, Secrets};
 use super::upload::{OpenStream, checkpoint};
 use super::vanished::Vanished;
 use super::walk::{Found, Walk};
@@ -84,6 +85,7 @@ impl Put<'_> {
         let mut upload = Upload {
             put: self,
             reporter,
+            secrets: Secrets::of(writer.session()),
             stats: PutStats::default(),
             reading: VecDeque::new(),
             vanished: Vanished::default(),
@@ -117,6 +119,7 @@ struct Reading {
 struct Upload<'a> {
     put: &'a Put<'a>,
     reporter: &'a dyn Reporter,
+    secrets: Secrets,
     stats: PutStats,
     /// Files that are being read, in order.
     reading: VecDeque<Reading>,
@@ -143,6 +146,7 @@ impl Upload<'_> {
             }
             checkpoint(writer, &self.put.progress, self.reporter).await?;
         }
+        walk.snapshots.iter().for_each(|folder| self.reporter.report(Event::MountedSnapshots(folder)));
         self.unmatched.retain(|name| walk.unmatched.contains(name));
         while !self.reading.is_empty() {
             self.store_next(writer).await?;
@@ -159,7 +163,9 @@ impl Upload<'_> {
                 Ok(())
             }
             Err(SessionError::Source(error)) => {
-                self.leave_out(path, FileError::Read(error));
+                let why = |secret| format!("it holds {secret}, which all devices could then read: name it to store it");
+                let reason = Secret::behind(&error).map(why).map_or(FileError::Read(error), FileError::Unsupported);
+                self.leave_out(path, reason);
                 Ok(())
             }
             other => other,
@@ -214,6 +220,7 @@ impl Upload<'_> {
         }
         match File::open(&found.path).and_then(|file| file.metadata().map(|metadata| Bounded::new(file, &metadata))) {
             Ok(file) => {
+                let file = file.screened((!found.named).then_some(self.secrets));
                 let (inside, source) = (!found.key.is_empty(), writer.prepare_sparse(file));
                 self.reading.push_back(Reading { key, meta, path: found.path, inside, source });
             }

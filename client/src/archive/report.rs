@@ -8,6 +8,7 @@ use potluck_proto::id::NodeId;
 
 use super::error::FileError;
 use super::patterns::PatternWarnings;
+use super::secrets::Secret;
 use super::unlisted::Unlisted;
 use crate::session::SessionError;
 
@@ -69,6 +70,10 @@ pub enum Event<'a> {
     ChangedWhileRead(&'a Path),
     /// The backup skipped a node's store in this folder.
     NodeStore(&'a Path),
+    /// The job skipped this folder, in which a mount shows its vault's snapshots.
+    MountedSnapshots(&'a Path),
+    /// The backup skipped the file at `path`, as it holds a `secret`. It `was_stored` if the parent has the path.
+    Secret { path: &'a Path, secret: Secret, was_stored: bool },
     /// The backup has tried its patterns on all paths, with this result.
     Patterns(PatternWarnings<'a>),
     /// A restore starts a pass over all files, and its progress returns to zero.

@@ -7,7 +7,8 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use super::filter::{Filter, has_store, is_of_store};
+use super::filter::{Filter, has_store, is_of_store, mounted_snapshots};
+use super::local::is_mount_point;
 use super::paths::{composed, join};
 use super::vanished::{Origin, Vanished};
 use crate::mount_table;
@@ -22,6 +23,8 @@ pub(crate) struct Found {
     pub(crate) metadata: Metadata,
     /// It is a mount point.
     pub(super) mounted: bool,
+    /// The user has named this very path.
+    pub(super) named: bool,
     /// It is only an ancestor of a named path.
     pub(super) above: bool,
     pub(super) origin: Option<Origin>,
@@ -70,6 +73,8 @@ pub(crate) struct Walk<'a> {
     vanished: Vanished,
     /// The node stores that a backup skipped. A vault that held its own shards would grow every night.
     pub(super) stores: Vec<PathBuf>,
+    /// The mounts' folders of snapshots that were skipped. Each snapshot of one would hold all earlier ones.
+    pub(super) snapshots: Vec<PathBuf>,
     /// The excluded names that a copy has not met yet.
     pub(super) unmatched: Vec<&'a OsString>,
 }
@@ -79,6 +84,11 @@ pub(super) fn key_of(path: &Path, is_dir: bool) -> Vec<u8> {
     let path = path.as_os_str().as_bytes();
     let path = path.strip_prefix(b"/").unwrap_or(path);
     [path, if is_dir && !path.is_empty() { b"/" } else { b"" }].concat()
+}
+
+/// Whether a folder has a device number of its own without being mounted, as on btrfs. Deleting it loses no disk.
+fn is_subvolume(folder: &Path) -> bool {
+    mount_table::at(folder).is_none() && !mount_table::all().is_empty()
 }
 
 impl<'a> Walk<'a> {
@@ -108,8 +118,13 @@ impl<'a> Walk<'a> {
     }
 
     fn new(rules: Rules<'a>, stack: Vec<Next>) -> Self {
-        let (stores, unmatched) = (Vec::new(), Vec::new());
-        Self { rules, stack, only_folders: false, vanished: Vanished::default(), stores, unmatched }
+        let (stores, snapshots, unmatched) = (Vec::new(), Vec::new(), Vec::new());
+        Self { rules, stack, only_folders: false, vanished: Vanished::default(), stores, snapshots, unmatched }
+    }
+
+    /// Whether the user has named a path that the walk finds in a folder.
+    fn is_named_too(&self, path: &Path) -> bool {
+        matches!(self.rules, Rules::Backup(filter) if filter.nested.contains(path))
     }
 
     /// Whether to descend into a folder. A mounted vault is not backed up into itself.
@@ -165,6 +180,10 @@ impl<'a> Walk<'a> {
     }
 
     fn exclude_by_name(&mut self, folder: &Next, names: &mut Vec<(OsString, bool)>) {
+        if let Some(snapshots) = mounted_snapshots(&folder.path, names).filter(|path| !self.is_named_too(path)) {
+            self.snapshots.push(snapshots);
+            names.clear();
+        }
         match self.rules {
             Rules::Backup(filter) => {
                 if folder.origin.is_some() && has_store(&folder.path, names) {
@@ -213,9 +232,12 @@ impl Iterator for Walk<'_> {
                     continue;
                 }
             }
-            let mounted = next.origin.is_some_and(|origin| origin.device != metadata.dev()) && metadata.is_dir();
             let Next { path, key, origin, inside } = next;
-            return Some(Ok(Found { path, key, metadata, mounted, above: !inside, origin }));
+            let mounted = metadata.is_dir()
+                && origin.map_or_else(|| is_mount_point(&path), |origin| origin.device != metadata.dev())
+                && !is_subvolume(&path);
+            let named = inside && (origin.is_none() || self.is_named_too(&path));
+            return Some(Ok(Found { path, key, metadata, mounted, named, above: !inside, origin }));
         }
     }
 }
@@ -256,7 +278,7 @@ mod tests {
         };
         let patterns = Patterns::new(Pattern::arguments(&["*.o".into(), "y".into()]), &[], false).unwrap();
         let left = ["", "a.b", "a/", "a/deep/", "cache/", "cache/CACHEDIR.TAG", "no/", "no/.skip"];
-        assert_eq!(names(&root, &Filter { patterns, excludes }), left);
+        assert_eq!(names(&root, &Filter { patterns, excludes, ..Filter::default() }), left);
     }
 
     #[test]

@@ -41,7 +41,7 @@ const SIGNAL_DEBOUNCE: Duration = Duration::from_millis(250);
 #[command(
     after_help = "Files that cannot be read keep their version from the last snapshot of the same paths, and the exit \
 code is 3.\n\
-Mounted vaults and the stores of nodes are left out.\n\
+Mounted vaults, the stores of nodes, and files with this vault's words or keys are left out unless you name them.\n\
 If the network goes down, the command waits for up to 15 minutes.\n\
 Ctrl-C keeps the files that were stored so far: run the same command again to resume. Ctrl-C twice quits at once."
 )]
@@ -74,6 +74,9 @@ pub(super) struct Backup {
     /// Read unchanged files too, and store again any data that the vault has lost
     #[arg(long)]
     reread: bool,
+    /// The disk that was mounted here is gone for good: stop keeping its files; may be repeated
+    #[arg(long, value_name = "PATH")]
+    disk_gone: Vec<PathBuf>,
     /// Number of files to read at once: fewer for a slow disk, more for a network folder
     #[arg(long, value_name = "N", default_value_t = BackupOptions::default().read_concurrency as u64)]
     #[arg(value_parser = clap::value_parser!(u64).range(1..=CONCURRENCY_LIMIT))]
@@ -169,7 +172,7 @@ impl Backup {
             all if all.iter().any(|path| path == Path::new("-")) => {
                 Err(Usage("standard input is a backup of its own: leave out the other paths".into()).into())
             }
-            all => Ok(Source::files(all)?),
+            all => Ok(Source::files(all)?.without_disks(&self.disk_gone)),
         }
     }
 }

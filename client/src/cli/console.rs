@@ -11,7 +11,7 @@ use super::failure;
 use super::meter::Meter;
 use super::screen::Screen;
 use super::selection::short;
-use crate::archive::{Event, FileError, PatternWarnings, Phase, Reporter, Unlisted};
+use crate::archive::{Event, FileError, PatternWarnings, Phase, Reporter, Secret, Unlisted};
 use crate::human;
 use crate::session::OUTAGE;
 
@@ -57,6 +57,9 @@ impl<'a> Console<'a> {
         let what = match reason {
             FileError::XattrsDropped(..) => format!("{path} is {reason}; --exclude-xattr NAME ends this warning"),
             FileError::XattrsUnreadable(_) => format!("{path} is {reason}"),
+            FileError::Unmounted => {
+                format!("{path}: {reason}. If the disk is gone for good, run this once with --disk-gone {path}")
+            }
             reason => format!("{path}: {}", failure::text(&reason.into())),
         };
         self.warn(nth, format!("{label}: {what}"));
@@ -148,6 +151,9 @@ impl Reporter for Screen {
                 "{} is a node's store and is left out: the cluster repairs what it holds",
                 human::path(path)
             )),
+            Event::MountedSnapshots(path) => self
+                .note(format!("{} shows a vault's snapshots, and is left out unless you name it", human::path(path))),
+            Event::Secret { path, secret, was_stored } => warn_of_secret(self, path, secret, was_stored),
             Event::Patterns(warnings) => warn_of_patterns(self, &warnings),
             Event::WaitingForNodes { files, first, away, timeout } => self.warn(format!(
                 "all readable files are restored. For {}{}, {}. Waiting up to {}; Ctrl-C keeps the restored files",
@@ -177,6 +183,19 @@ impl Reporter for Screen {
             | Event::XattrsMissing { .. }
             | Event::Protected(_) => {}
         }
+    }
+}
+
+fn warn_of_secret(screen: &Screen, path: &Path, secret: Secret, was_stored: bool) {
+    let what = format!(
+        "{} holds {secret}, and is left out unless you name it: every device of the vault could read it there",
+        human::path(path)
+    );
+    match secret {
+        _ if was_stored => screen.warn(format!("{what}. Earlier snapshots have this file: consider forgetting them")),
+        Secret::Words => screen.warn(format!("{what}. Keep the words on paper")),
+        // These files belong on the machine, so there is nothing to do.
+        Secret::DeviceKey | Secret::ClusterKey => screen.note(what),
     }
 }
 

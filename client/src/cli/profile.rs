@@ -90,6 +90,9 @@ pub(super) struct Run {
     /// How long to retry if too few nodes can be reached, as after waking from sleep, e.g. 2h
     #[arg(long, value_name = "TIME", default_value = "0s")]
     retry: Span,
+    /// The disk that was mounted here is gone for good: the backups stop keeping its files; may be repeated
+    #[arg(long, value_name = "PATH")]
+    disk_gone: Vec<PathBuf>,
     #[command(flatten)]
     pub(super) options: Options,
 }
@@ -135,6 +138,7 @@ impl Run {
             example: false,
             on_mains: false,
             retry: Span(Duration::ZERO),
+            disk_gone: Vec::new(),
             options: Options::default(),
         }
     }
@@ -187,7 +191,10 @@ pub(super) async fn run_profile(args: Run, options: &Options, screen: &Screen) -
         return Ok(0);
     }
     let path = file(args.file, options)?;
-    let profile = Profile::load(&path)?;
+    let mut profile = Profile::load(&path)?;
+    for backup in profile.steps.iter_mut().filter(|step| step.command == "backup") {
+        backup.words.splice(..0, args.disk_gone.iter().flat_map(|place| ["--disk-gone".into(), place.into()]));
+    }
     let keep_metrics = |done: &[Done]| {
         let stem = path.file_stem().unwrap_or_default().to_string_lossy();
         let now_s = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();

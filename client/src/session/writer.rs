@@ -254,6 +254,11 @@ struct Named {
 }
 
 impl Writer {
+    /// The session that it writes for.
+    pub(crate) fn session(&self) -> &Session {
+        &self.session
+    }
+
     /// The state that this writer began with, or that it committed last.
     #[must_use]
     pub fn base(&self) -> &State {

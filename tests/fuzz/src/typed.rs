@@ -3,6 +3,7 @@
 use std::fmt::{Debug, Display};
 use std::str::FromStr;
 
+use potluck::archive::Secrets;
 use potluck::cluster::address::NodeAddress;
 use potluck::dates::{self, Within};
 use potluck::vault::sheet::RecoverySheet;
@@ -10,6 +11,7 @@ use potluck::vault::token::DeviceToken;
 use potluck_node::config::Settings;
 use potluck_node::simulate::Trace;
 use potluck_proto::human::{Address, ByteSize, NODE_PORT, Percent, Span};
+use potluck_proto::id::{ClusterId, VaultId};
 use potluck_proto::invite::{InviteToken, ShortToken};
 use potluck_proto::text::{self, Text};
 
@@ -21,6 +23,8 @@ const VALUES_LIMIT: usize = 32;
 
 /// Takes any bytes.
 pub fn run(data: &[u8]) {
+    // No key has these ids.
+    assert_eq!(Secrets { vault: VaultId([0; 32]), cluster: ClusterId([0; 32]) }.find(data), None);
     let Some(file) = taken(Text::read(data, 1 << 16)) else { return };
     let whole = file.lossy();
     assert!(!whole.contains(['\r', '\0']) && !whole.starts_with('\u{feff}'));

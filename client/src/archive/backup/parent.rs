@@ -1,14 +1,19 @@
 //! The parent snapshot, and which of its files are kept because they cannot be read now.
 
 use std::collections::BTreeSet;
+use std::ffi::OsStr;
 use std::ops::Bound;
 use std::os::unix::ffi::OsStrExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 
+use super::Source;
+use crate::archive::local::is_mount_point;
+use crate::archive::walk::Found;
 use crate::session::{Kept, Reader, Scan, Session, SessionError};
-use crate::vault::entry::Entry;
+use crate::vault::attributes::Attributes;
+use crate::vault::entry::{Entry, Kind};
 use crate::vault::snapshot::Snapshot;
 
 /// The last snapshot of the same paths on the same machine, by a device that is trusted.
@@ -41,25 +46,96 @@ impl Unread {
     }
 }
 
+fn was_mounted(entry: &Entry) -> bool {
+    entry.kind == Kind::Dir && Attributes::of(entry).is_ok_and(|had| had.device != 0)
+}
+
+/// The local path of a folder's key.
+fn place_of(key: &[u8]) -> PathBuf {
+    Path::new("/").join(OsStr::from_bytes(key.strip_suffix(b"/").unwrap_or(key)))
+}
+
 /// Scans the parent's entries in step with the walk.
 pub(super) struct ParentScan<'r> {
+    reader: &'r Reader,
     scan: Scan<'r>,
     pub(super) next: Option<(Bytes, Entry)>,
     /// Unreadable paths found since the last key.
     pub(super) unread: Unread,
-    /// Named paths that are missing altogether.
+    /// Named paths that are missing altogether, and the places of absent disks.
     missing: Unread,
+    source: &'r Source<'r>,
+    /// The places of the absent disks that were found since this was last emptied.
+    pub(super) absent: Vec<PathBuf>,
 }
 
 impl<'r> ParentScan<'r> {
-    pub(super) async fn new(reader: &'r Reader, missing: Unread) -> Result<Self, SessionError> {
+    pub(super) async fn new(reader: &'r Reader, source: &'r Source<'r>, missing: Unread) -> Result<Self, SessionError> {
         let mut scan = reader.scan(Bytes::new());
-        Ok(Self { next: scan.next().await?, scan, unread: Unread::default(), missing })
+        Ok(Self {
+            next: scan.next().await?,
+            reader,
+            scan,
+            unread: Unread::default(),
+            missing,
+            source,
+            absent: Vec::new(),
+        })
+    }
+
+    /// Whether a path is the mount point of an absent disk, or lies inside one. The parent's entries then stay as they
+    /// are: a program may have made a new, empty file under the name of a precious one. `old` is the parent's entry.
+    pub(super) async fn lacks_disk(&mut self, found: &Found, old: Option<&Entry>) -> Result<bool, SessionError> {
+        if !found.metadata.is_dir() && self.hides_disk(&found.key).await? {
+            return Ok(true);
+        }
+        if !found.mounted && old.is_some_and(|old| self.had_disk(&found.key, old)) && !is_mount_point(&found.path) {
+            self.await_disk(found.path.clone());
+        }
+        Ok(self.missing.has(&found.key))
+    }
+
+    /// Whether a file or link has taken the name of a folder in which an absent disk was mounted.
+    async fn hides_disk(&mut self, key: &[u8]) -> Result<bool, SessionError> {
+        // All keys between a file's and its folder's begin alike.
+        if !self.next.as_ref().is_some_and(|(next, _)| next.starts_with(key)) {
+            return Ok(false);
+        }
+        let (reader, folder) = (self.reader, Bytes::from([key, b"/"].concat()));
+        let (mut scan, mut mount_point) = (reader.scan(folder.clone()), None::<Bytes>);
+        while let Some((inside, entry)) = scan.next().await? {
+            if let Some(above) = mount_point.filter(|above| inside.starts_with(above)) {
+                self.await_disk(place_of(&above));
+            }
+            mount_point = was_mounted(&entry).then_some(inside);
+        }
+        Ok(self.missing.has(&folder) || self.missing.is_below(&folder))
+    }
+
+    /// Whether the entry that was scanned last is a mount point with files.
+    fn had_disk(&self, key: &[u8], entry: &Entry) -> bool {
+        was_mounted(entry) && self.next.as_ref().is_some_and(|(next, _)| next.starts_with(key))
+    }
+
+    fn await_disk(&mut self, place: PathBuf) {
+        if self.source.awaits_disk(&place) && !self.missing.has(&place.as_os_str().as_bytes()[1..]) {
+            self.missing.add(&place);
+            self.absent.push(place);
+        }
+    }
+
+    /// A desktop removes a mount point together with its disk. An excluded one is not in the walk either.
+    fn look_for_disk(&mut self, key: &Bytes, gone: &[Bytes]) {
+        let place = place_of(key);
+        let mut folders = gone.iter().filter(|above| above.ends_with(b"/") && key.starts_with(above)).chain([key]);
+        if place.symlink_metadata().is_err() && !folders.any(|folder| self.source.filter.patterns.matches(folder)) {
+            self.await_disk(place);
+        }
     }
 
     /// Advances to `key`, or to the end. Returns the entry at `key`, and the keys before it that are gone.
     pub(super) async fn until(&mut self, key: Option<&Bytes>) -> Result<(Option<Entry>, Vec<Bytes>), SessionError> {
-        let (mut gone, unread) = (Vec::new(), std::mem::take(&mut self.unread));
+        let (mut found, mut gone, unread) = (None, Vec::new(), std::mem::take(&mut self.unread));
         while let Some((old, entry)) = self.next.take() {
             if key.is_some_and(|key| old > *key) {
                 self.next = Some((old, entry));
@@ -67,13 +143,18 @@ impl<'r> ParentScan<'r> {
             }
             self.next = self.scan.next().await?;
             if key == Some(&old) {
-                return Ok((Some(entry), gone));
+                found = Some(entry);
+                break;
             }
-            if !unread.has(&old) && !self.missing.has(&old) && !self.missing.is_below(&old) {
-                gone.push(old);
+            if !unread.has(&old) {
+                if self.had_disk(&old, &entry) && !self.missing.is_below(&old) {
+                    self.look_for_disk(&old, &gone);
+                }
+                gone.extend((!self.missing.has(&old)).then_some(old));
             }
         }
-        Ok((None, gone))
+        gone.retain(|old| !self.missing.is_below(old));
+        Ok((found, gone))
     }
 }
 

@@ -19,6 +19,7 @@ use super::{Backup, BackupStats};
 use crate::archive::error::{FileError, StoreError};
 use crate::archive::local::{Bounded, allocated_len, is_empty_folder, nanoseconds, open};
 use crate::archive::report::{Event, Reporter, leave_out};
+use crate::archive::secrets::{SEARCHED, Secret, Secrets};
 use crate::archive::upload::{OpenStream, check_quota, checkpoint};
 use crate::archive::vanished::Vanished;
 use crate::archive::walk::{Found, Unreadable, Walk};
@@ -71,6 +72,8 @@ pub(super) struct Pass<'a> {
     backup: &'a Backup<'a>,
     reporter: &'a dyn Reporter,
     pub(super) related: Related,
+    /// The parent's files are known to hold no secret.
+    pub(super) is_parent_screened: bool,
     vanished: Vanished,
     missing: Unread,
     /// Device numbers in order of first appearance.
@@ -98,6 +101,7 @@ impl<'a> Pass<'a> {
             backup,
             reporter,
             related: Related::default(),
+            is_parent_screened: false,
             vanished: Vanished::default(),
             missing: Unread::default(),
             file_systems: Vec::new(),
@@ -149,6 +153,7 @@ impl<'a> Pass<'a> {
 
     fn report_walk(&self, walk: &Walk<'_>) {
         walk.stores.iter().for_each(|store| self.reporter.report(Event::NodeStore(store)));
+        walk.snapshots.iter().for_each(|folder| self.reporter.report(Event::MountedSnapshots(folder)));
         self.reporter.report(Event::Patterns(self.backup.source.filter.patterns.warnings()));
     }
 
@@ -156,7 +161,7 @@ impl<'a> Pass<'a> {
     async fn keep_unmounted_roots(&mut self, reader: &Reader) -> Result<(), SessionError> {
         for root in &self.backup.source.roots {
             let Ok(mut listing) = reader.list(root.as_os_str().as_bytes()) else { continue };
-            if is_empty_folder(root) && listing.next().await?.is_some() {
+            if is_empty_folder(root) && self.backup.source.awaits_disk(root) && listing.next().await?.is_some() {
                 self.missing.add(root);
                 self.lacks_disk(root);
             }
@@ -169,22 +174,29 @@ impl<'a> Pass<'a> {
         self.leave_out(place, FileError::Unmounted);
     }
 
-    /// The same check for a folder that was a mount point in the parent.
-    fn is_unmounted(&mut self, parent: &mut ParentScan<'_>, old: Option<&Entry>, found: &Found) -> bool {
-        let was_mounted = |old: &Entry| old.kind == Kind::Dir && Attributes::of(old).is_ok_and(|had| had.device != 0);
-        let had_files = parent.next.as_ref().is_some_and(|(next, _)| next.starts_with(&found.key));
-        if found.mounted || !had_files || !old.is_some_and(was_mounted) || !is_empty_folder(&found.path) {
-            return false;
-        }
-        parent.unread.add(&found.path);
-        self.lacks_disk(&found.path);
+    /// Reports the absent disks that the scan of the parent has met.
+    fn report_disks(&mut self, parent: &mut ParentScan<'_>) {
+        parent.absent.drain(..).for_each(|place| self.lacks_disk(&place));
+    }
+
+    /// The secrets that a file must not hold. A file that the user has named may hold any.
+    fn secrets(&self, found: &Found) -> Option<Secrets> {
+        let is_searched = found.metadata.is_file() && SEARCHED.contains(&found.metadata.len()) && !found.named;
+        is_searched.then(|| Secrets::of(self.backup.session))
+    }
+
+    /// Searches a file that is not going to be read, unless it `is_same` as in a parent that was searched.
+    fn holds_secret(&self, found: &Found, old: Option<&Entry>, is_same: bool) -> bool {
+        let secrets = self.secrets(found).filter(|_| !(is_same && self.is_parent_screened));
+        let Some(secret) = secrets.and_then(|secrets| open(&found.path).ok()?.secret(secrets)) else { return false };
+        self.reporter.report(Event::Secret { path: &found.path, secret, was_stored: old.is_some() });
         true
     }
 
     /// Counts what would be stored.
     pub(super) async fn dry_run(&mut self, reader: &Reader) -> Result<(), SessionError> {
         self.keep_unmounted_roots(reader).await?;
-        let mut parent = ParentScan::new(reader, self.missing.clone()).await?;
+        let mut parent = ParentScan::new(reader, self.backup.source, self.missing.clone()).await?;
         let mut walk = self.backup.source.walk();
         for found in &mut walk {
             match found {
@@ -192,7 +204,12 @@ impl<'a> Pass<'a> {
                     let bytes = found.size();
                     let (old, gone) = parent.until(Some(&found.key.clone().into())).await?;
                     self.stats.gone += gone.len() as u64;
-                    if self.is_unmounted(&mut parent, old.as_ref(), &found) {
+                    if parent.lacks_disk(&found, old.as_ref()).await? {
+                        continue;
+                    }
+                    let is_same = old.as_ref().is_some_and(|old| self.is_same(old, &found));
+                    if self.holds_secret(&found, old.as_ref(), is_same) {
+                        self.stats.gone += u64::from(old.is_some());
                         continue;
                     }
                     let same = self.known(old.as_ref(), &found).await.is_some();
@@ -208,13 +225,14 @@ impl<'a> Pass<'a> {
             }
         }
         self.stats.gone += parent.until(None).await?.1.len() as u64;
+        self.report_disks(&mut parent);
         self.report_walk(&walk);
         Ok(())
     }
 
     /// Allocated bytes of the new and changed files.
     async fn bytes_to_read(&mut self, reader: &Reader) -> Result<u64, SessionError> {
-        let (mut parent, mut bytes) = (ParentScan::new(reader, Unread::default()).await?, 0);
+        let (mut parent, mut bytes) = (ParentScan::new(reader, self.backup.source, Unread::default()).await?, 0);
         for found in self.backup.source.walk().flatten() {
             let (old, _) = parent.until(Some(&found.key.clone().into())).await?;
             if found.metadata.is_file() && self.known(old.as_ref(), &found).await.is_none() {
@@ -239,7 +257,7 @@ impl<'a> Pass<'a> {
     }
 
     async fn store(&mut self, writer: &mut Writer, work: &mut Work, reader: &Reader) -> Result<(), SessionError> {
-        let mut parent = ParentScan::new(reader, self.missing.clone()).await?;
+        let mut parent = ParentScan::new(reader, self.backup.source, self.missing.clone()).await?;
         let mut walk = self.backup.source.walk();
         let named: HashSet<&PathBuf> = self.backup.source.roots.iter().collect();
         for found in &mut walk {
@@ -254,11 +272,13 @@ impl<'a> Pass<'a> {
                     self.leave_out(&unreadable.path, FileError::Read(unreadable.error));
                 }
             }
+            self.report_disks(&mut parent);
             self.drain(writer, work, self.backup.options.read_concurrency).await?;
             self.checkpoint(writer, work).await?;
         }
         if !self.stopped() {
             self.gone(parent.until(None).await?.1);
+            self.report_disks(&mut parent);
             self.report_walk(&walk);
         }
         self.drain(writer, work, 0).await
@@ -277,17 +297,22 @@ impl<'a> Pass<'a> {
         }
         let (old, gone) = parent.until(Some(&key)).await?;
         self.gone(gone);
-        if old.as_ref().is_some_and(|old| self.is_same(old, &found)) {
+        if parent.lacks_disk(&found, old.as_ref()).await? {
+            return Ok(());
+        }
+        let is_same = old.as_ref().is_some_and(|old| self.is_same(old, &found));
+        let known = if is_same { None } else { self.known(old.as_ref(), &found).await };
+        let is_to_read = !is_same && known.is_none() && found.metadata.is_file();
+        if !is_to_read && self.holds_secret(&found, old.as_ref(), is_same) {
+            self.gone(Vec::from_iter(old.map(|_| key)));
+            return Ok(());
+        }
+        if is_same {
             self.count(true, true, 0);
             Progress::add(&self.backup.progress.bytes_read, found.size());
             return Ok(());
         }
-        if self.is_unmounted(parent, old.as_ref(), &found) {
-            return Ok(());
-        }
-        let known = self.known(old.as_ref(), &found).await;
-        let is_to_read = known.is_none() && found.metadata.is_file();
-        let file = is_to_read.then(|| open(&found.path)).transpose();
+        let file = is_to_read.then(|| open(&found.path).map(|file| file.screened(self.secrets(&found)))).transpose();
         match file.and_then(|file| Ok((self.entry(&found)?, file))) {
             Ok((entry, Some(file))) => {
                 let source = writer.prepare_sparse(Stoppable { file, stop: self.backup.stop.clone() });
@@ -397,8 +422,13 @@ impl<'a> Pass<'a> {
         let content = match writer.take(source, old.as_ref(), &self.backup.progress).await {
             Ok((content, _)) => content,
             Err(SessionError::Source(error)) => {
-                self.leave_out(&path, FileError::Read(error));
-                return Ok(());
+                let Some(secret) = Secret::behind(&error) else {
+                    self.leave_out(&path, FileError::Read(error));
+                    return Ok(());
+                };
+                self.reporter.report(Event::Secret { path: &path, secret, was_stored: old.is_some() });
+                self.stats.gone += u64::from(old.is_some());
+                return if old.is_some() { writer.draw(&mut work.draft, key, None).await } else { Ok(()) };
             }
             Err(error) => return Err(error),
         };

@@ -2,6 +2,7 @@
 
 use std::collections::HashSet;
 use std::fs;
+use std::io::ErrorKind;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
@@ -9,6 +10,7 @@ use bytes::Bytes;
 
 use crate::archive::error::StoreError;
 use crate::archive::filter::{Excludes, Filter};
+use crate::archive::paths::absolute;
 use crate::archive::patterns::{Pattern, PatternError, Patterns};
 use crate::archive::upload::OpenStream;
 use crate::archive::walk::{Unreadable, Walk, key_of};
@@ -29,15 +31,17 @@ pub struct Source<'a> {
     /// The paths that the snapshot records.
     pub(super) paths: Vec<Bytes>,
     pub(super) filter: Filter,
+    /// The places of disks that will not come back.
+    gone_disks: Vec<PathBuf>,
 }
 
 impl<'a> Source<'a> {
     /// Local files and folders. Fails if none of them can be read.
     pub fn files(paths: &[PathBuf]) -> Result<Self, StoreError> {
-        let (roots, missing) = roots(paths)?;
+        let Named { roots, nested, missing } = roots(paths)?;
         let all = roots.iter().chain(missing.iter().map(|missing| &missing.path));
         let paths = summary(all.map(PathBuf::as_path).collect());
-        Ok(Self { roots, missing, paths, ..Self::default() })
+        Ok(Self { roots, missing, paths, filter: Filter { nested, ..Filter::default() }, ..Self::default() })
     }
 
     /// A stream, stored as the file `name`. Fails if that is not a valid path.
@@ -47,7 +51,7 @@ impl<'a> Source<'a> {
 
     /// Sets what to exclude. If a pattern is ambiguous, this walks the folders to resolve it.
     pub fn excluding(mut self, patterns: Vec<Pattern>, excludes: Excludes) -> Result<Self, PatternError> {
-        self.filter = Filter { patterns: Patterns::new(patterns, &self.paths, false)?, excludes };
+        (self.filter.patterns, self.filter.excludes) = (Patterns::new(patterns, &self.paths, false)?, excludes);
         if self.filter.patterns.are_ambiguous() {
             let mut trial = self.walk();
             trial.only_folders = true;
@@ -56,6 +60,22 @@ impl<'a> Source<'a> {
             self.filter.patterns.drop_unlikely();
         }
         Ok(self)
+    }
+
+    /// Says that the disks at or below these places are gone for good. The new snapshot does not keep their files.
+    #[must_use]
+    pub fn without_disks(mut self, places: &[PathBuf]) -> Self {
+        self.gone_disks = places.iter().flat_map(|place| absolute(place)).collect();
+        self.missing = std::mem::take(&mut self.missing)
+            .into_iter()
+            .filter(|missing| missing.error.kind() != ErrorKind::NotFound || self.awaits_disk(&missing.path))
+            .collect();
+        self
+    }
+
+    /// Whether a disk that is missing at this place may come back.
+    pub(super) fn awaits_disk(&self, place: &Path) -> bool {
+        !self.gone_disks.iter().any(|gone| place.starts_with(gone))
     }
 
     /// Walks the files and returns their total size in bytes. A stream counts as 0.
@@ -68,9 +88,16 @@ impl<'a> Source<'a> {
     }
 }
 
-/// Makes the named paths absolute, sorts them and drops nested ones. A named link also brings in its target. Returns
-/// the unreadable paths separately, and fails if there are no others.
-fn roots(paths: &[PathBuf]) -> Result<(Vec<PathBuf>, Vec<Unreadable>), StoreError> {
+/// The named paths, made absolute.
+struct Named {
+    /// The outermost ones, sorted.
+    roots: Vec<PathBuf>,
+    nested: HashSet<PathBuf>,
+    missing: Vec<Unreadable>,
+}
+
+/// Sorts the named paths out. A named link also brings in its target. Fails if none can be read.
+fn roots(paths: &[PathBuf]) -> Result<Named, StoreError> {
     let (mut keyed, mut missing) = (Vec::new(), Vec::new());
     for path in paths {
         if let Err(error) = add_root(path, &mut keyed) {
@@ -83,13 +110,15 @@ fn roots(paths: &[PathBuf]) -> Result<(Vec<PathBuf>, Vec<Unreadable>), StoreErro
         return Err(StoreError::Unreadable(first.path, first.error));
     }
     keyed.sort();
-    let mut roots: Vec<(Vec<u8>, PathBuf)> = Vec::new();
+    let (mut roots, mut nested) = (Vec::<(Vec<u8>, PathBuf)>::new(), HashSet::new());
     for (key, path) in keyed {
         let within = |(other, _): &(Vec<u8>, PathBuf)| {
             *other == key || other.is_empty() || (other.ends_with(b"/") && key.starts_with(other))
         };
         // A folder's contents sort right after it.
-        if !roots.last().is_some_and(within) {
+        if roots.last().is_some_and(within) {
+            nested.insert(path);
+        } else {
             roots.push((key, path));
         }
     }
@@ -98,7 +127,7 @@ fn roots(paths: &[PathBuf]) -> Result<(Vec<PathBuf>, Vec<Unreadable>), StoreErro
     missing.retain(|missing| !missing.path.ancestors().any(|above| named.contains(above)));
     missing.sort_by(|left, right| left.path.cmp(&right.path));
     missing.dedup_by(|left, right| left.path == right.path);
-    Ok((roots.into_iter().map(|(_, path)| path).collect(), missing))
+    Ok(Named { roots: roots.into_iter().map(|(_, path)| path).collect(), nested, missing })
 }
 
 fn add_root(path: &Path, keyed: &mut Vec<(Vec<u8>, PathBuf)>) -> Result<(), Unreadable> {
@@ -177,11 +206,11 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let root = folder.path().canonicalize().unwrap();
         std::os::unix::fs::symlink("disk/photos", root.join("photos")).unwrap();
-        let (found, missing) = roots(&[root.join("photos")]).unwrap();
+        let Named { roots: found, missing, .. } = roots(&[root.join("photos")]).unwrap();
         assert_eq!((found, missing.len()), (vec![root.join("photos")], 1));
         assert_eq!(missing[0].path, root.join("disk/photos"));
         fs::create_dir_all(root.join("disk/photos")).unwrap();
-        assert_eq!(roots(&[root.join("photos")]).unwrap().0, [root.join("disk/photos"), root.join("photos")]);
+        assert_eq!(roots(&[root.join("photos")]).unwrap().roots, [root.join("disk/photos"), root.join("photos")]);
     }
 
     #[test]
@@ -192,8 +221,8 @@ mod tests {
         fs::write(root.join("a.c"), "x").unwrap();
         std::os::unix::fs::symlink("a/b", root.join("link")).unwrap();
         let named = [root.join("a/b"), root.join("a"), root.join("a/../a.c"), root.join("link")];
-        let (found, missing) = roots(&named).unwrap();
-        assert!(missing.is_empty());
+        let Named { roots: found, nested, missing } = roots(&named).unwrap();
+        assert!(missing.is_empty() && nested.contains(&root.join("a/b")));
         assert_eq!(found, [root.join("a.c"), root.join("a"), root.join("link")]);
         let filter = Filter::default();
         let paths: Vec<PathBuf> = Walk::for_backup(&found, &filter).map(|found| found.unwrap().path).collect();
@@ -202,7 +231,7 @@ mod tests {
         assert_eq!(paths.iter().filter(|path| **path == root).count(), 1);
         assert!(roots(&[root.join("missing")]).is_err());
         let named = [root.join("missing"), root.join("missing"), root.join("a"), root.join("a/missing")];
-        let (found, missing) = roots(&named).unwrap();
+        let Named { roots: found, missing, .. } = roots(&named).unwrap();
         let missing: Vec<PathBuf> = missing.into_iter().map(|missing| missing.path).collect();
         assert_eq!((found, missing), (vec![root.join("a")], vec![root.join("missing")]));
     }

@@ -1,0 +1,214 @@
+//! Recognises the files that would give a vault's readers more than they have: its words and keys, and its cluster's.
+//!
+//! Every device of a vault reads every snapshot, and the nightly device has no passphrase. A recovery sheet in a
+//! snapshot would make that device the vault's owner. Other vaults' secrets are files like any other.
+
+use std::io;
+use std::ops::RangeInclusive;
+
+use bip39::{Language, Mnemonic};
+use potluck_proto::id::{ClusterId, VaultId};
+use potluck_proto::key::SecretKey;
+use zeroize::Zeroizing;
+
+use crate::session::Session;
+use crate::vault::keyfile;
+use crate::vault::keys::{KEY_LEN, VaultSecret, WORD_COUNT};
+use crate::vault::token::DeviceToken;
+
+/// The lengths of the files that are searched, in bytes. A sheet with its QR code has about 4 KiB.
+pub(super) const SEARCHED: RangeInclusive<u64> = KEY_LEN as u64..=64 << 10;
+
+/// The first bytes of a file that tell whether it is worth searching.
+pub(super) const HEAD_LEN: usize = 256;
+
+/// The lengths of the words of BIP-39's English list.
+const WORD_LEN: RangeInclusive<usize> = 3..=8;
+
+/// The numbers of columns in which the words may stand, to be read downwards. A printed sheet has 4.
+const COLUMNS: [usize; 7] = [1, 2, 3, 4, 6, 8, 12];
+
+/// How a long device token begins.
+const TOKEN_START: &[u8] = b"potdevice1";
+
+/// What a file holds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum Secret {
+    /// The vault's 24 words, as on its recovery sheet.
+    #[error("this vault's 24 words")]
+    Words,
+    /// A key file without a passphrase, or a long token, of one of the vault's devices.
+    #[error("a key of this vault without a passphrase")]
+    DeviceKey,
+    /// The cluster's key, as its file or its 24 words.
+    #[error("the cluster's key")]
+    ClusterKey,
+}
+
+impl Secret {
+    /// The secret that has ended a read of a screened file.
+    pub(super) fn behind(error: &io::Error) -> Option<Self> {
+        error.get_ref()?.downcast_ref().copied()
+    }
+}
+
+/// Finds the secrets of one vault and its cluster. It needs only their public ids, so a guest can search too.
+#[derive(Debug, Clone, Copy)]
+pub struct Secrets {
+    /// The vault.
+    pub vault: VaultId,
+    /// The cluster that stores it.
+    pub cluster: ClusterId,
+}
+
+impl Secrets {
+    pub(super) fn of(session: &Session) -> Self {
+        Self { vault: session.vault_id(), cluster: session.cluster_id() }
+    }
+
+    /// The first secret in a file's bytes. Words count if only numbers and punctuation stand between them.
+    #[must_use]
+    pub fn find(&self, bytes: &[u8]) -> Option<Secret> {
+        if let Ok(seed) = bytes.try_into() {
+            return self.is_cluster_key(seed).then_some(Secret::ClusterKey);
+        }
+        if !may_hold_one(&bytes[..bytes.len().min(HEAD_LEN)]) {
+            return None;
+        }
+        if self.is_key_file(bytes) || self.has_token(bytes) {
+            return Some(Secret::DeviceKey);
+        }
+        // In UTF-16, every other byte of these letters is 0.
+        let narrow =
+            is_wide(bytes).then(|| Zeroizing::new(Vec::from_iter(bytes.iter().copied().filter(|byte| *byte != 0))));
+        self.in_words(narrow.as_ref().map_or(bytes, |narrow| narrow))
+    }
+
+    fn is_cluster_key(&self, seed: &[u8; KEY_LEN]) -> bool {
+        ClusterId::from(SecretKey::from_seed(seed).public()) == self.cluster
+    }
+
+    fn is_key_file(&self, bytes: &[u8]) -> bool {
+        keyfile::read(bytes, None).is_ok_and(|secrets| secrets.vault.keys().vault() == self.vault)
+    }
+
+    fn has_token(&self, bytes: &[u8]) -> bool {
+        let Some(start) = bytes.windows(TOKEN_START.len()).position(|start| start == TOKEN_START) else { return false };
+        let text = Zeroizing::new(String::from_utf8_lossy(&bytes[start..]).into_owned());
+        text.parse::<DeviceToken>().is_ok_and(|token| token.keys.vault() == self.vault)
+    }
+
+    /// Lengths alone rule out nearly all text, so that few words are looked up.
+    fn in_words(&self, bytes: &[u8]) -> Option<Secret> {
+        let words = bytes.split(|byte| !byte.is_ascii_alphabetic()).filter(|word| !word.is_empty());
+        let mut row: Vec<&[u8]> = Vec::new();
+        for word in words.chain([&[][..]]) {
+            if WORD_LEN.contains(&word.len()) {
+                row.push(word);
+                continue;
+            }
+            if row.len() >= WORD_COUNT
+                && let Some(secret) = self.in_row(&row)
+            {
+                return Some(secret);
+            }
+            row.clear();
+        }
+        None
+    }
+
+    fn in_row(&self, row: &[&[u8]]) -> Option<Secret> {
+        let listed: Vec<Option<&str>> = row.iter().map(|word| listed(word)).collect();
+        let windows = listed.split(Option::is_none).flat_map(|run| run.windows(WORD_COUNT));
+        windows.flat_map(|words| COLUMNS.into_iter().filter_map(move |columns| seed(words, columns))).find_map(|seed| {
+            match VaultId::from(VaultSecret::from_bytes(*seed).signing().public()) == self.vault {
+                true => Some(Secret::Words),
+                false => self.is_cluster_key(&seed).then_some(Secret::ClusterKey),
+            }
+        })
+    }
+}
+
+/// Whether a file that begins so is text or a key file. This spares the search of photos and other binary data.
+pub(super) fn may_hold_one(head: &[u8]) -> bool {
+    // A terminal's log has bells, backspaces and escapes.
+    let is_binary = |byte: &u8| matches!(byte, 0..=6 | 14..=26);
+    head.starts_with(&keyfile::MAGIC) || is_wide(head) || !head.iter().any(is_binary)
+}
+
+/// Whether it begins with the byte order mark of UTF-16.
+fn is_wide(bytes: &[u8]) -> bool {
+    bytes.starts_with(&[0xff, 0xfe]) || bytes.starts_with(&[0xfe, 0xff])
+}
+
+/// The word of the list, whatever the case of its letters.
+fn listed(word: &[u8]) -> Option<&'static str> {
+    let list = Language::English.word_list();
+    let place = list.binary_search_by(|listed| listed.bytes().cmp(word.iter().map(u8::to_ascii_lowercase)));
+    place.ok().map(|place| list[place])
+}
+
+/// The key of 24 words that are read down their columns; `None` if their checksum is wrong.
+fn seed(words: &[Option<&str>], columns: usize) -> Option<Zeroizing<[u8; KEY_LEN]>> {
+    let down = (0..columns).flat_map(|column| words[column..].iter().step_by(columns));
+    let phrase = Zeroizing::new(down.flatten().copied().collect::<Vec<_>>().join(" "));
+    let entropy = Zeroizing::new(Mnemonic::parse_in_normalized(Language::English, &phrase).ok()?.to_entropy_array().0);
+    entropy.first_chunk().copied().map(Zeroizing::new)
+}
+
+#[cfg(test)]
+mod tests {
+    use rand::SeedableRng;
+
+    use super::*;
+    use crate::vault::keyfile::{Access, Cost, DeviceSecrets, Protection};
+    use crate::vault::sheet::RecoverySheet;
+
+    const CLUSTER_SEED: [u8; KEY_LEN] = [9; KEY_LEN];
+
+    fn vault(number: u8) -> (VaultSecret, Secrets) {
+        let secret = VaultSecret::from_bytes(*blake3::hash(&[number]).as_bytes());
+        let cluster = SecretKey::from_seed(&CLUSTER_SEED).public().into();
+        let secrets = Secrets { vault: secret.keys().vault(), cluster };
+        (secret, secrets)
+    }
+
+    #[test]
+    fn the_words_are_found_as_printed_and_as_typed_but_only_by_their_vault() {
+        for number in 0..20 {
+            let ((secret, own), (other_secret, other)) = (vault(number), vault(number + 100));
+            let line = secret.words().join(" ");
+            let sheet = RecoverySheet { secret, cluster: own.cluster, nodes: Vec::new() }.to_string();
+            let wide = [0xfeff].into_iter().chain(sheet.encode_utf16()).flat_map(u16::to_le_bytes).collect();
+            let in_notes = format!("bank: 1234\npotluck key: {}, keep safe", line.to_uppercase());
+            for bytes in [sheet.into_bytes(), wide, in_notes.into_bytes()] {
+                assert_eq!((own.find(&bytes), other.find(&bytes)), (Some(Secret::Words), None));
+            }
+            let both = format!("{}\n{line}", other_secret.words().join(" "));
+            assert_eq!([own, other].map(|secrets| secrets.find(both.as_bytes())), [Some(Secret::Words); 2]);
+        }
+    }
+
+    #[test]
+    fn a_key_file_counts_unless_it_has_a_passphrase() {
+        let ((secret, own), (_, other)) = (vault(1), vault(2));
+        let mut rng = rand::rngs::StdRng::seed_from_u64(1);
+        for vault in [Access::Keys(Box::new(secret.keys())), Access::Owner(secret)] {
+            let keys = DeviceSecrets { device: SecretKey::from_seed(&[1; KEY_LEN]), vault };
+            let bare = keyfile::write(&keys, &Protection::Bare, &mut rng).unwrap();
+            assert_eq!((own.find(&bare), other.find(&bare)), (Some(Secret::DeviceKey), None));
+            let protection = Protection::Passphrase("open sesame", Cost::new(8, 1, 1).unwrap());
+            assert_eq!(own.find(&keyfile::write(&keys, &protection, &mut rng).unwrap()), None);
+        }
+    }
+
+    #[test]
+    fn the_clusters_key_is_found_as_a_file_and_as_words() {
+        let (_, secrets) = vault(1);
+        let words = VaultSecret::from_bytes(CLUSTER_SEED).words().join("\n");
+        assert_eq!(secrets.find(&CLUSTER_SEED), Some(Secret::ClusterKey));
+        assert_eq!(secrets.find(words.as_bytes()), Some(Secret::ClusterKey));
+        assert_eq!(secrets.find(&[8; KEY_LEN]), None);
+        assert_eq!(secrets.find(Language::English.word_list().join("\n").as_bytes()), None);
+    }
+}
