@@ -191,7 +191,7 @@ pub(super) async fn backup(context: &Context<'_>, args: Backup) -> anyhow::Resul
     let screen = context.screen;
     let options = BackupOptions {
         tags: typed::tags(typed::each_tag(&args.tag))?,
-        host: args.host.clone(),
+        host: args.host.clone().filter(|host| !host.is_empty()),
         time_ms: args.time,
         reread: args.reread,
         read_concurrency: args.read_concurrency as usize,
