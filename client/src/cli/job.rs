@@ -1,6 +1,7 @@
 //! A daily run of a profile, in the words of systemd, cron or launchd. It starts nothing.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use anyhow::Context as _;
 
@@ -53,11 +54,8 @@ impl Job {
             "[Unit]\nDescription=Potluck: daily backup\n\n[Timer]\nOnCalendar=*-*-* {hour:02}:{minute:02}:00\nRandomizedDelaySec=15min\nPersistent=true\n\n\
              [Install]\nWantedBy=timers.target\n"
         );
-        let folder = match std::env::var_os("XDG_CONFIG_HOME").filter(|config| !config.is_empty()) {
-            Some(config) => PathBuf::from(config),
-            None => PathBuf::from(std::env::var_os("HOME").context("HOME is not set")?).join(".config"),
-        };
-        let place = |kind| folder.join(format!("systemd/user/{}.{kind}", self.name));
+        let folder = units_folder()?;
+        let place = |kind| folder.join(format!("{}.{kind}", self.name));
         Ok([(place("service"), service), (place("timer"), timer)])
     }
 
@@ -69,6 +67,37 @@ impl Job {
         }
         Ok(())
     }
+}
+
+fn units_folder() -> anyhow::Result<PathBuf> {
+    let config = match std::env::var_os("XDG_CONFIG_HOME").filter(|config| !config.is_empty()) {
+        Some(config) => PathBuf::from(config),
+        None => PathBuf::from(std::env::var_os("HOME").context("HOME is not set")?).join(".config"),
+    };
+    Ok(config.join("systemd/user"))
+}
+
+/// The name of the user's timer that runs this profile, if one is installed.
+pub(super) fn installed_timer(profile: &Path) -> Option<String> {
+    let words = format!("{} {}", for_systemd("run"), for_systemd(&profile.display().to_string()));
+    let runs_it = |timer: &Path| {
+        std::fs::read_to_string(timer.with_extension("service")).is_ok_and(|service| service.contains(&words))
+    };
+    std::fs::read_dir(units_folder().ok()?).ok()?.flatten().find_map(|unit| {
+        let name = unit.file_name().into_string().ok()?;
+        (name.starts_with("potluck") && name.ends_with(".timer") && runs_it(&unit.path())).then_some(name)
+    })
+}
+
+/// The beginning of a command to the user's own systemd.
+pub(super) fn systemctl() -> Command {
+    let mut command = Command::new("systemctl");
+    // After `su` or over some SSH setups, nothing points to the user's manager.
+    if std::env::var_os("XDG_RUNTIME_DIR").is_none() {
+        command.env("XDG_RUNTIME_DIR", format!("/run/user/{}", rustix::process::getuid().as_raw()));
+    }
+    command.arg("--user");
+    command
 }
 
 /// The path that this program was called by. Links stay unresolved, because an upgrade points them at the new version

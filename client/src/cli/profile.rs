@@ -5,6 +5,7 @@
 mod leftovers;
 mod metrics;
 mod reading;
+mod record;
 mod spreading;
 
 use std::path::{Path, PathBuf};
@@ -28,6 +29,8 @@ use crate::human;
 use crate::session::Home;
 use crate::session::home::expanded;
 use reading::{Profile, Step};
+use record::News;
+pub(super) use record::Record;
 
 /// The default profile.
 const FILE: &str = "potluck.toml";
@@ -195,7 +198,10 @@ pub(super) async fn run_profile(args: Run, options: &Options, screen: &Screen) -
     for backup in profile.steps.iter_mut().filter(|step| step.command == "backup") {
         backup.words.splice(..0, args.disk_gone.iter().flat_map(|place| ["--disk-gone".into(), place.into()]));
     }
-    let keep_metrics = |done: &[Done]| {
+    // Every job that `schedule` and `join` print retries.
+    let is_scheduled = !args.retry.0.is_zero() || spreading::vault_of(&path).is_some();
+    let keep_results = |done: &[Done]| {
+        record::keep(&path, &profile.steps, News::Ran { done, is_scheduled }, options, screen);
         let stem = path.file_stem().unwrap_or_default().to_string_lossy();
         let now_s = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
         if let Some(metrics) = &profile.metrics
@@ -208,7 +214,7 @@ pub(super) async fn run_profile(args: Run, options: &Options, screen: &Screen) -
         let begun = Instant::now();
         let ended = hook(before, 0)?;
         if !ended.success() {
-            keep_metrics(&[Done {
+            keep_results(&[Done {
                 command: "before",
                 number: 1,
                 code: 1,
@@ -243,7 +249,7 @@ pub(super) async fn run_profile(args: Run, options: &Options, screen: &Screen) -
         }
     }
     let worst = done.iter().map(|done| done.code).max().unwrap_or(0);
-    keep_metrics(&done);
+    keep_results(&done);
     if let Some(after) = &profile.after
         && let Err(error) = hook(after, worst)
     {
@@ -292,6 +298,11 @@ async fn run_step(
     let went_well = code == 0 || (kept && command == "backup" && !lacks_root.load(Ordering::Relaxed));
     let left_out = left_out.load(Ordering::Relaxed);
     Ok(Done { command, number, code, kept, went_well, left_out, took: begun.elapsed() })
+}
+
+/// Why a profile cannot be run, if it cannot.
+pub(super) fn flaw(profile: &Path) -> Option<String> {
+    Profile::load(profile).err().map(|error| failure::text(&error))
 }
 
 /// Whether the machine is known to run on battery.
@@ -353,6 +364,9 @@ pub(super) fn schedule(args: Schedule, options: &Options, screen: &Screen) -> an
     }
     if args.install {
         job.install()?;
+        if let Ok(profile) = Profile::load(&job.profile) {
+            record::keep(&job.profile, &profile.steps, News::Installed, options, screen);
+        }
     }
     for (place, unit) in job.units()? {
         match args.install {

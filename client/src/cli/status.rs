@@ -1,17 +1,23 @@
 //! `potluck status`: the verdict, the last backup, the room left and what waits, on one screen.
 //!
+//! The nodes judge what is stored, and `concerns` adds what they cannot know about this person's files.
+//!
 //! A part that cannot be found out hides no other. The command prints what it knows, and then the error.
 
 mod backups;
+mod concerns;
+mod jobs;
 mod waits;
 
 use std::time::Duration;
 
+use potluck_proto::id::Digest;
 use potluck_proto::verdict::{Answer, Overview, State, Verdict};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use self::backups::Backups;
+use self::concerns::{Concern, Nightly};
 use super::context::{Context, doubts};
 use super::failure::{self, Failure, NotCertain};
 use super::meter::waiting;
@@ -19,7 +25,7 @@ use super::reports::{Reports, StatusOptions};
 use super::table::Table;
 use super::{snapshots, verdict};
 use crate::human;
-use crate::session::{Kept, Quota, Session, VaultFolder, room_on_nodes};
+use crate::session::{self, Kept, Quota, Session, VaultFolder, room_on_nodes};
 
 /// How long the vault's state and its list of snapshots may take.
 const READ_DEADLINE: Duration = Duration::from_secs(30);
@@ -29,11 +35,17 @@ const READ_DEADLINE: Duration = Duration::from_secs(30);
 const RISK_READ_DEADLINE: Duration = Duration::from_secs(4);
 const OUTAGE_READ_DEADLINE: Duration = Duration::from_secs(2);
 
+/// How long the search for forgotten snapshots may take. It reads a week's commits one after the other.
+const DELETIONS_DEADLINE: Duration = Duration::from_secs(3);
+
 /// After a longer read the nodes are asked again, as their verdict may have changed.
 const REPORTS_LAST: Duration = Duration::from_secs(2);
 
 /// The exit code for a state older than one seen before.
 const ROLLED_BACK: u8 = 6;
+
+/// The exit code of Careful.
+const CAREFUL: u8 = 8;
 
 /// What was found out.
 #[derive(Default)]
@@ -42,6 +54,10 @@ struct Status {
     reports: Option<Reports>,
     quota: Option<Quota>,
     backups: Option<Backups>,
+    nightlies: Vec<Nightly>,
+    /// The number of snapshots that were forgotten recently.
+    forgotten: Option<u64>,
+    concerns: Vec<Concern>,
     /// What waits, for a person or for the cluster.
     waits: Vec<String>,
     rolled_back: bool,
@@ -55,6 +71,11 @@ pub(super) async fn status(context: &Context<'_>, args: &StatusOptions) -> anyho
         status.waits = super::mount::staged::waits(screen, status.vault.insert(context.folder()?)).await;
         status.ask_as_vault(context).await
     };
+    if let Some(vault) = &status.vault {
+        let jobs = jobs::of(vault, &context.environment, &mut status.waits).await;
+        status.concerns.extend(concerns::of_backups(&status.nightlies, &jobs, (context.environment.clock)()));
+        status.concerns.sort_by_key(|concern| concern.kind);
+    }
     status.waits.extend(waits::of_room(status.reports.as_ref().map(room), status.room_by_quota()));
     status.waits.extend(status.reports.iter().flat_map(|reports| waits::of_cluster(&reports.overview.stripes)));
     let absence = status.reports.as_ref().and_then(|reports| waits::of_absence(&reports.overview));
@@ -70,6 +91,7 @@ pub(super) async fn status(context: &Context<'_>, args: &StatusOptions) -> anyho
     let code = match (verdict.answer, &asked) {
         (Answer::Unknown, Err(error)) => Failure::of(error).code,
         (Answer::Unknown, Ok(())) if status.rolled_back => ROLLED_BACK,
+        (Answer::Unknown, Ok(())) if verdict.counting && !status.concerns.is_empty() => CAREFUL,
         _ => verdict::exit_code(&verdict),
     };
     if let Some(error) = error {
@@ -81,6 +103,7 @@ pub(super) async fn status(context: &Context<'_>, args: &StatusOptions) -> anyho
 impl Status {
     async fn ask_as_vault(&mut self, context: &Context<'_>) -> anyhow::Result<()> {
         let session = context.open().await?;
+        self.concerns.extend(session.ended().as_ref().map(concerns::of_end));
         let (reports, quota) = tokio::join!(Reports::through_vault(context.screen, &session), session.quota());
         self.quota = quota;
         let Overview { verdict, stripes, .. } = &self.reports.insert(reports?).overview;
@@ -92,19 +115,25 @@ impl Status {
         let begun = Instant::now();
         let read = tokio::time::timeout(deadline, self.read_vault(context, &session));
         let read = waiting(context.screen, "the vault's newest state", read).await;
+        if let Ok(Ok(state)) = &read {
+            self.find_deletions(&session, state).await;
+        }
         if begun.elapsed() >= REPORTS_LAST {
             self.reports = Reports::through_vault(context.screen, &session).await.ok();
         }
         self.waits.extend(session.coding_doubt().into_iter().chain(session.sheet_doubt()));
         session.close().await;
         let late = format!("the vault was not read within {}: 'potluck snapshots' waits longer", human::span(deadline));
-        read.map_err(|_| NotCertain(late))?
+        read.map_err(|_| NotCertain(late))?.map(drop)
     }
 
-    async fn read_vault(&mut self, context: &Context<'_>, session: &Session) -> anyhow::Result<()> {
+    async fn read_vault(&mut self, context: &Context<'_>, session: &Session) -> anyhow::Result<session::State> {
         let state = session.state().await?;
         self.rolled_back = state.rollback.is_some();
         self.waits.extend(doubts(&state));
+        if state.lacks_commits() {
+            self.concerns.push(concerns::of_commits(session.lost_commits(&state).await?.are_final()));
+        }
         let kept = match context.snapshots(session, &state).await? {
             // The strict listing fails if the snapshots are only out of reach.
             none if none.is_empty() => session.snapshots(&state).await?,
@@ -113,11 +142,28 @@ impl Status {
         let backups = Backups::among(&kept, |kept| session.owns(kept), session.now_ms());
         self.waits.extend(backups.unfinished());
         self.waits.extend(backups::time_to_prune(&kept).filter(|_| session.may_remove().is_ok()));
+        self.nightlies = Nightly::among(session.devices(&state).await?, &kept, session.now_ms());
         self.backups = Some(backups);
-        Ok(())
+        Ok(state)
+    }
+
+    async fn find_deletions(&mut self, session: &Session, state: &session::State) {
+        if let Ok(Ok(forgotten)) = tokio::time::timeout(DELETIONS_DEADLINE, session.forgotten_recently(state)).await {
+            // A backup replaces its own incomplete snapshots.
+            self.forgotten = Some(forgotten.iter().filter(|kept| kept.snapshot.complete).count() as u64);
+        }
+        // A new vault is empty too, but has never been pruned.
+        let had_data = self.forgotten > Some(0) || state.sweep != Some(Digest::default());
+        if had_data && state.files == 0 && !state.lacks_commits() && self.last_backup().is_none() {
+            self.concerns.push(concerns::of_deletion(self.forgotten != Some(0)));
+        }
     }
 
     fn verdict(&self) -> Verdict {
+        concerns::verdict(self.verdict_on_stored(), &self.concerns)
+    }
+
+    fn verdict_on_stored(&self) -> Verdict {
         let is_unread = self.vault.is_some() && (self.backups.is_none() || self.rolled_back);
         let why = match self.reports.as_ref().map(|reports| &reports.overview.verdict) {
             None => "the cluster cannot be asked from here",
@@ -157,6 +203,7 @@ impl Status {
         if let Some(ms) = self.changed_ms().filter(|_| self.last_backup().is_none()) {
             table.fact("last change", format!("{}, as far as this device has seen", backups::when(ms, now_ms)));
         }
+        self.add_concerns(&mut table);
         if let Some(reports) = &self.reports {
             self.add_cluster(&mut table, reports);
         }
@@ -164,6 +211,26 @@ impl Status {
             table.fact("waiting", human::name(wait.as_bytes()));
         }
         table
+    }
+
+    fn add_concerns(&self, table: &mut Table) {
+        match self.forgotten {
+            Some(0) => {}
+            Some(count) => {
+                let snapshots = human::count(count, "snapshot");
+                table.fact("deleted", format!("{snapshots} in the last days: 'potluck undelete' may bring them back"));
+            }
+            None if self.backups.is_some() => table.fact("deleted", "not known: 'potluck undelete' searches longer"),
+            None => {}
+        }
+        let stored = self.verdict_on_stored();
+        let is_in_verdict = self.verdict() != stored;
+        for Concern { text, advice, .. } in self.concerns.iter().skip(is_in_verdict.into()) {
+            table.fact("careful", human::name(format!("{text}. {advice}").as_bytes()));
+        }
+        if is_in_verdict {
+            table.fact("stored data", stored.text.strip_prefix("Yes. ").unwrap_or(&stored.text));
+        }
     }
 
     fn add_cluster(&self, table: &mut Table, reports: &Reports) {
@@ -187,6 +254,8 @@ impl Status {
         let (reports, backups) = (self.reports.as_ref(), self.backups.as_ref());
         json!({
             "safety": self.verdict(),
+            "concerns": self.concerns,
+            "deleted_snapshots": self.forgotten,
             "name": self.vault.as_ref().map(VaultFolder::name),
             "cluster": reports.map(|reports| reports.cluster.to_string()),
             "last_backup": self.last_backup().map(snapshots::object),

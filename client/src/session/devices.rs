@@ -43,6 +43,14 @@ pub struct Device {
     pub revoked: bool,
 }
 
+impl Device {
+    /// Whether it was made for the nightly backups of one of the owner's machines.
+    #[must_use]
+    pub fn is_nightly(&self) -> bool {
+        (0..NIGHTLIES).any(|number| nightly(number) == self.name)
+    }
+}
+
 fn key(name: &str) -> Bytes {
     [FOLDER, name].concat().into()
 }

@@ -163,6 +163,15 @@ impl Session {
     /// Forgotten snapshots that a recent commit still lists, oldest first. Their data may be gone: see
     /// [`Writer::bring_back`].
     pub async fn forgotten(&self, state: &State) -> Result<Vec<Kept>, SessionError> {
+        self.search_forgotten(state, true).await
+    }
+
+    /// Those that were forgotten within the usual trash time. This reads far fewer commits.
+    pub async fn forgotten_recently(&self, state: &State) -> Result<Vec<Kept>, SessionError> {
+        self.search_forgotten(state, false).await
+    }
+
+    async fn search_forgotten(&self, state: &State, is_thorough: bool) -> Result<Vec<Kept>, SessionError> {
         let (reader, keys) = (self.reader(state), &self.inner.keys);
         let same = |kept: &Kept| {
             let files = kept.snapshot.files.as_ref().map(|root| root.id);
@@ -181,6 +190,8 @@ impl Session {
         }
         let (mut met, mut trees, mut forgotten) = (BTreeSet::new(), BTreeSet::new(), Vec::new());
         let since = self.now_ms().saturating_sub(FORGOTTEN_MS);
+        // The head of a device that has long been silent lists what was forgotten long ago.
+        commits.retain(|head| is_thorough || head.time_ms >= since);
         while let Some(commit) = commits.pop_front() {
             let tree = commit.snapshots.as_ref().map(|root| root.id);
             if trees.insert(tree)
@@ -190,7 +201,10 @@ impl Session {
             }
             for parent in &commit.parents {
                 // Commits older than the trash time are gone.
-                let near = met.len() < ANCESTORS || (met.len() < FORGOTTEN && commit.time_ms >= since);
+                let near = match is_thorough {
+                    true => met.len() < ANCESTORS || (met.len() < FORGOTTEN && commit.time_ms >= since),
+                    false => met.len() < ANCESTORS && commit.time_ms >= since,
+                };
                 if near
                     && met.insert(parent.commit.id)
                     && let Ok(older) = Commit::load(&reader, keys, &parent.commit).await

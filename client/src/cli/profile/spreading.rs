@@ -21,7 +21,7 @@ pub(super) fn step(profile: &Path, like: &Step) -> Result<Option<Step>, SessionE
 }
 
 /// The vault whose nightly profile this is.
-fn vault_of(profile: &Path) -> Option<(Home, VaultFolder)> {
+pub(super) fn vault_of(profile: &Path) -> Option<(Home, VaultFolder)> {
     let folder = profile.parent()?;
     let home = Home::at(folder.parent()?.into());
     let vault = home.vault(folder.file_name()?.to_str()?).ok()?;

@@ -5,7 +5,6 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 use anyhow::Context as _;
 use potluck_proto::durable;
@@ -18,7 +17,7 @@ use super::machine::Machine;
 use super::retiring::Retiring;
 use super::{service, usage};
 use crate::cli::context::Context;
-use crate::cli::job::Job;
+use crate::cli::job::{self, Job};
 use crate::cli::meter::waiting;
 use crate::cli::screen::Screen;
 use crate::dates::time_of_day;
@@ -78,12 +77,7 @@ fn outermost(paths: &[PathBuf], folders: &[PathBuf]) -> BTreeSet<PathBuf> {
 }
 
 fn systemctl(words: &[&str]) -> anyhow::Result<()> {
-    let mut command = Command::new("systemctl");
-    // After `su` or over some SSH setups, nothing points to the user's manager.
-    if std::env::var_os("XDG_RUNTIME_DIR").is_none() {
-        command.env("XDG_RUNTIME_DIR", format!("/run/user/{}", rustix::process::getuid().as_raw()));
-    }
-    service::run(command.arg("--user").args(words), "")
+    service::run(job::systemctl().args(words), "")
 }
 
 impl Nightly {

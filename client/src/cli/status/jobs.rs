@@ -1,0 +1,72 @@
+//! Finds the scheduled backups of this machine, and asks systemd about their timers. It judges nothing.
+
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::time::Duration;
+
+use potluck_proto::id::DeviceId;
+
+use crate::cli::profile::{Record, flaw};
+use crate::cli::{failure, job};
+use crate::session::home::DEFAULT_VAULT;
+use crate::session::{Environment, VaultFolder};
+
+/// How long systemd may take to answer.
+const SYSTEMD_DEADLINE: Duration = Duration::from_secs(3);
+
+/// A profile that is to run every day.
+#[derive(Debug, Default)]
+pub(super) struct Job {
+    pub(super) profile: PathBuf,
+    /// The device that it backs up with.
+    pub(super) device: Option<DeviceId>,
+    /// `None` until it has run.
+    pub(super) record: Option<Record>,
+    /// Why the profile cannot be run.
+    pub(super) flaw: Option<String>,
+    /// The name of its timer, if that is installed and does not run.
+    pub(super) dead_timer: Option<String>,
+}
+
+/// The jobs that back up into a vault. What cannot be found out is added to `doubts`.
+pub(super) async fn of(vault: &VaultFolder, environment: &Environment, doubts: &mut Vec<String>) -> Vec<Job> {
+    let nightly = vault.nightly_home().vault(DEFAULT_VAULT).ok().filter(VaultFolder::is_set_up);
+    let mut jobs = Vec::new();
+    for folder in [vault].into_iter().chain(&nightly) {
+        for record in Record::all(folder) {
+            match record {
+                Ok(record) => jobs.push((record.profile.clone(), folder.device().ok(), Some(record))),
+                Err(error) => doubts.push(format!("how a backup has fared is not known: {}", failure::text(&error))),
+            }
+        }
+    }
+    if let (Some(nightly), Ok(profile)) = (nightly, std::path::absolute(vault.nightly_profile()))
+        && !jobs.iter().any(|(known, ..)| known.canonicalize().ok() == profile.canonicalize().ok())
+    {
+        jobs.push((profile, nightly.device().ok(), None));
+    }
+    let mut found = Vec::new();
+    // Removing a profile is the way to say that its job has ended.
+    for (profile, device, record) in jobs.into_iter().filter(|(profile, ..)| profile.exists()) {
+        let dead_timer = dead_timer(&profile, environment).await.unwrap_or_else(|doubt| {
+            doubts.push(doubt);
+            None
+        });
+        found.push(Job { flaw: flaw(&profile), profile, device, record, dead_timer });
+    }
+    found
+}
+
+/// Systemd is asked only where a timer was installed for this very profile.
+async fn dead_timer(profile: &Path, environment: &Environment) -> Result<Option<String>, String> {
+    let Some(timer) = job::installed_timer(profile) else { return Ok(None) };
+    let mut command = job::systemctl();
+    command.args(["is-active", &timer]).stdin(Stdio::null());
+    let asked = environment.executor.run(move || command.output());
+    match tokio::time::timeout(SYSTEMD_DEADLINE, asked).await {
+        Ok(Ok(Ok(told))) if told.status.success() => Ok(None),
+        // Without a manager to ask, it names no state.
+        Ok(Ok(Ok(told))) if !told.stdout.is_empty() => Ok(Some(timer)),
+        _ => Err(format!("systemd does not say whether {timer} runs: try 'systemctl --user status {timer}'")),
+    }
+}
