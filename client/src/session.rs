@@ -178,6 +178,7 @@ struct Inner {
     cert: DeviceCert,
     fetcher: Fetcher,
     lists: lists::Lists,
+    former: potluck_proto::sync::Mutex<Option<merging::FormerHeads>>,
     ahead: read_ahead::Budget,
     outage: Arc<Outage>,
     host: String,

@@ -15,7 +15,7 @@ use potluck_proto::head::{Causality, SignedHead, VersionVector};
 use potluck_proto::id::{ChunkId, DeviceId, Digest, HeadId};
 use potluck_proto::wire;
 
-pub(super) use self::guests::refuse_newer;
+pub(super) use self::guests::{FormerHeads, refuse_newer};
 pub(super) use self::offer::{Cause, GUEST_LIMIT, Link, Unheard};
 use super::error::is_loss;
 use super::traversal::Traversal;

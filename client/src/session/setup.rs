@@ -557,6 +557,7 @@ pub(super) fn assemble(
         cert,
         fetcher,
         lists: Default::default(),
+        former: Default::default(),
         ahead: Default::default(),
         outage,
         host: super::host_name(),

@@ -193,7 +193,7 @@ impl Session {
         let mut joined = Joined::default();
         // Without a quorum the state is doubtful anyway, and a second question would wait as long as the first.
         let is_answered = !matches!(heads.stale, Some(Stale::TooFew { .. }));
-        let former = if is_answered { self.former(&heads.heads).await } else { Vec::new() };
+        let former = if is_answered { self.former_as_last_heard(&heads.heads).await } else { Vec::new() };
         self.join(&mut scratch, &mut joined, &[&former[..], &heads.heads].concat()).await?;
         let freshness = match (&heads.stale, &heads.rollback) {
             (None, _) => joined.lack().map_or(Freshness::Current, Freshness::PossiblyStale),

@@ -5,10 +5,12 @@
 //! then replicas keep the head, and refuse every prune. Layout: FORMAT.md, "Guests".
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use bytes::Bytes;
 use potluck_proto::head::{Causality, SignedHead};
 use potluck_proto::id::DeviceId;
+use tokio::time::Instant;
 
 use super::offer::{Cause, Link, Offer, Offered, Unheard};
 use super::{Joined, guest_folder, tombstones};
@@ -23,9 +25,20 @@ use crate::vault::{NodeStore, unreadable};
 /// Key prefix of the records that say since when a guest's snapshots have been missing.
 const WAITING: &str = "waiting/";
 
+/// How long a reader keeps the guests' former heads while no head changes. A mount reads the state every few seconds.
+const FORMER_LASTS: Duration = Duration::from_secs(600);
+
 const NS_PER_MS: u64 = 1_000_000;
 
 type Changes = BTreeMap<Bytes, Option<Entry>>;
+
+/// The replicas' last answer about former heads.
+pub(in crate::session) struct FormerHeads {
+    /// The current heads at that time.
+    heads: Vec<SignedHead>,
+    former: Vec<SignedHead>,
+    asked: Instant,
+}
 
 fn waiting_key(device: &DeviceId) -> Bytes {
     format!("{WAITING}{device}").into()
@@ -113,6 +126,16 @@ impl Session {
         Ok(tree::apply(store, keys, root, changes).await?)
     }
 
+    /// Like [`Session::former`], but reuses the last answer for a while if the heads are the same.
+    pub(in crate::session) async fn former_as_last_heard(&self, heads: &[SignedHead]) -> Vec<SignedHead> {
+        let is_good = |last: &&FormerHeads| last.heads == heads && last.asked.elapsed() < FORMER_LASTS;
+        let last = self.inner.former.lock().as_ref().filter(is_good).map(|last| last.former.clone());
+        match last {
+            Some(former) => former,
+            None => self.former(heads).await,
+        }
+    }
+
     /// Guests' former heads that no owner's head includes yet. A guest's newest head may lack their snapshots: it was
     /// stolen, or runs an older program that could not read them.
     pub(in crate::session) async fn former(&self, heads: &[SignedHead]) -> Vec<SignedHead> {
@@ -123,6 +146,8 @@ impl Session {
         let is_known =
             |head: &SignedHead| heads.iter().any(|other| !other.is_guests() && other.compare(head) == Causality::After);
         former.retain(|head| !is_known(head));
+        let answer = FormerHeads { heads: heads.to_vec(), former: former.clone(), asked: Instant::now() };
+        *self.inner.former.lock() = Some(answer);
         former
     }
 }
