@@ -407,6 +407,7 @@ async fn open(context: &Context<'_>) -> anyhow::Result<u8> {
 async fn status(context: &Context<'_>) -> anyhow::Result<u8> {
     let session = context.open().await?;
     let state = waiting(context.screen, "the vault's newest state", session.state()).await?;
+    session.follow_scheme(&state).await?;
     let (screen, scheme) = (context.screen, session.scheme());
     let view = session.cluster().members().view();
     let (up, admitted, quota) = (view.up.len(), view.ring.len(), session.quota().await);
@@ -501,6 +502,19 @@ async fn scheme(context: &Context<'_>, chosen: SchemeOptions) -> anyhow::Result<
     if let Some(wanted) = wanted {
         session.set_scheme(wanted)?;
     }
+    if wanted.is_some() && session.may_change().is_ok() {
+        if let Err(error) = waiting(context.screen, "nodes to record the choice", session.record_scheme()).await {
+            context.screen.warn(format!("other devices learn of the choice only when this one next writes: {error}"));
+        }
+    } else {
+        let follow = async { session.follow_scheme(&session.state().await?).await };
+        if let Err(error) = waiting(context.screen, "the vault's newest state", follow).await {
+            context.screen.warn(format!("another device may have chosen another scheme since: {error}"));
+        }
+        if wanted.flatten().is_some() {
+            context.screen.note("this holds only for this device, until the vault's owner chooses anew");
+        }
+    }
     let scheme = session.scheme();
     if context.screen.json {
         context.screen.object(&scheme_object(scheme, nodes_of(&session)))?;
@@ -516,7 +530,8 @@ async fn accept_rollback(context: &Context<'_>, accept: AcceptRollback) -> anyho
     let session = context.open().await?;
     let state = waiting(context.screen, "the vault's newest state from enough nodes", session.state()).await?;
     let screen = context.screen;
-    if let Freshness::PossiblyStale(why) = &state.freshness {
+    // A rollback is certain even if some commit cannot be read.
+    if let (Freshness::PossiblyStale(why), None) = (&state.freshness, &state.rollback) {
         let why = format!(
             "cannot tell now whether the newest state of the vault is lost ({why}). Nothing was changed: try again \
              when more nodes are up"
