@@ -166,6 +166,7 @@ fn severity(checked: &Checked) -> u8 {
             DAMAGED
         }
         () if matches!(spare, Some(None | Some(0))) || !checked.wrong.is_empty() => AWAY,
+        () if !checked.losses.all.is_empty() => AWAY,
         () => 0,
     }
 }

@@ -256,12 +256,18 @@ async fn execute(screen: &Screen, session: &Session, writer: Writer, plan: &Plan
 
 /// Warns about the unreadable parts of files and snapshots.
 pub(super) fn tell_losses(screen: &Screen, losses: &Losses) {
-    for Loss { whose, entries, bytes, why, .. } in &losses.all {
+    let (commits, parts): (Vec<&Loss>, Vec<&Loss>) = losses.all.iter().partition(|loss| loss.is_commit());
+    commits.iter().for_each(|loss| screen.warn(&loss.why));
+    for Loss { whose, entries, bytes, why, .. } in parts {
         let what = if *entries == 1 { "1 entry".into() } else { format!("{entries} entries") };
         screen.warn(format!("{whose}: {what} ({}) cannot be read: {why}", human::size(*bytes)));
     }
     if losses.are_final() {
         screen.warn("all nodes answer: that is lost, unless a disk comes back. Everything else can be restored");
+    }
+    if !commits.is_empty() && !losses.passing {
+        let unless = if losses.away > 0 { "unless a node that is away brings those backups back, " } else { "" };
+        screen.warn(format!("{unless}'potluck prune --accept-loss snapshots' ends the warnings about that device"));
     }
 }
 
@@ -277,7 +283,11 @@ fn may_go_on(losses: &Losses, accepted: &[String]) -> Result<(), NotCertain> {
             "some of that can be read by now: nothing was pruned, run the same command again".into(),
         ));
     }
-    if losses.all.iter().all(|loss| accepted.iter().any(|name| loss.whose.is_named(name))) {
+    // A script may always pass the bare flag, so it gives up no backup that an absent node may have.
+    let means = |name: &str, loss: &Loss| {
+        loss.whose.is_named(name) || (name == COMMITS && loss.is_commit() && losses.away == 0)
+    };
+    if losses.all.iter().all(|loss| accepted.iter().any(|name| means(name, loss))) {
         return Ok(());
     }
     let advice = match losses.away {
@@ -285,7 +295,8 @@ fn may_go_on(losses: &Losses, accepted: &[String]) -> Result<(), NotCertain> {
         1 => "A node is away and may have that: bring it back".into(),
         away => format!("{away} nodes are away and may have that: bring them back"),
     };
-    let names: Vec<&str> = losses.all.iter().map(|loss| loss.whose.name()).collect();
+    let mut names: Vec<&str> = losses.all.iter().map(|loss| loss.whose.name()).collect();
+    names.dedup();
     Err(NotCertain(format!(
         "nothing was pruned. {advice}. If it is gone for good, continue without these files with 'potluck prune \
          --accept-loss {}'",

@@ -1,0 +1,85 @@
+# A backup-only device beside an owner who rarely writes.
+
+# guest [PROGRAM]: sets up a backup-only device in the folder `night`.
+guest() { "${1:-potluck}" vault join "$(potluck device add night -q)" --home night --no-passphrase; }
+
+# tags: the tags of all snapshots, oldest first, on one line.
+tags() { potluck snapshots --json | grep -o '"tags":\["[^"]*' | cut -d '"' -f 4 | xargs; }
+
+shards() { potluck node status --data "node$1" | awk '$1 == "shards" { print $2 }'; }
+
+# forget_during_a_backup PROGRAM: that program runs on the device.
+forget_during_a_backup() {
+    vault
+    guest "$1"
+    for tag in v1 v2 v3; do "$1" backup f -q --home night --tag $tag; done
+    "$1" backup -q --home night --tag v4 --stdin-name dump \
+        --stdin-command 'touch begun; until [ -e go ]; do sleep 0.1; done; echo dump' &
+    local backup=$!
+    eventually test -e begun
+    potluck forget --keep-last 1 --prune
+    touch go
+    wait $backup
+    same "$(tags)" 'v3 v4'
+    "$1" backup f -q --home night --tag v5
+    potluck forget --keep-last 2
+    same "$(tags)" 'v3 v4 v5'
+    potluck check --read-data
+}
+
+case_what_is_forgotten_during_a_backup_stays_forgotten() {
+    forget_during_a_backup potluck
+}
+
+case_what_is_forgotten_during_a_backup_by_a_released_program_stays_forgotten() {
+    [ -n "${RELEASED_0_2:-}" ] || skip "needs RELEASED_0_2, the path of version 0.2.0"
+    forget_during_a_backup "$RELEASED_0_2"
+}
+
+case_a_night_that_the_owner_has_only_forgotten_is_brought_back() {
+    vault
+    guest
+    for tag in v1 v2; do potluck backup f -q --home night --tag $tag; done
+    potluck forget --keep-last 1
+    potluck undelete latest
+    same "$(tags)" 'v1 v2'
+}
+
+case_a_lost_night_is_named_until_the_loss_is_accepted() {
+    vault 3
+    guest
+    potluck vault scheme 1+0 --home night
+    for n in 1 2 3; do shards $n >"before$n"; done
+    potluck backup f -q --home night --tag v1
+    for n in 1 2 3; do same "$(shards $n)" "$(<"before$n")" || holder=$n; done
+    stop "$holder"
+    rm -r "node$holder/store"
+    potluck node fsck --new-store "node$holder" </dev/null
+    start "$holder"
+    for n in 1 2 3; do eventually sees $n 3; done
+    potluck vault scheme auto --home night
+    for tag in v2 v3; do potluck backup f -q --home night --tag $tag; done
+    ends 0 potluck forget --keep-last 1
+    says 'forgot 1 snapshot'
+    says 'backups of device .* are missing'
+    same "$(tags)" v3
+    ends 6 potluck check
+    ends 9 potluck status
+    ends 6 potluck prune
+    says 'accept-loss snapshots'
+    potluck prune --accept-loss
+    ends 0 potluck check
+    never_says missing
+    same "$(tags)" v3
+}
+
+case_the_night_follows_the_scheme_that_the_owner_chooses_later() {
+    vault 3
+    guest
+    potluck vault scheme 2+1
+    potluck backup f -q --home night
+    grep -r '^scheme = "2+1"' night
+    potluck vault scheme 1+1
+    ends 0 potluck vault scheme --home night
+    says 'coded 1\+1'
+}
