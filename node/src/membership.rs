@@ -4,6 +4,7 @@
 //! gossip confirmed by probes. Every change makes a new immutable [`View`]. No other module holds membership state.
 
 pub mod clocks;
+pub(crate) mod dismissals;
 pub mod exchange;
 pub mod handle;
 pub mod outside;

@@ -24,7 +24,7 @@ use crate::gate::MemberGate;
 use crate::heads::Heads;
 use crate::identity::{self, FolderLock, Identity, IdentityError};
 use crate::membership::swim::Swim;
-use crate::membership::{Membership, View, exchange, handle};
+use crate::membership::{Membership, View, dismissals, exchange, handle};
 use crate::page::NodePage;
 use crate::parts::Parts;
 use crate::repair::{absence, audit, survey};
@@ -152,6 +152,7 @@ impl Node {
         tasks.spawn(exchange::run(parts(), stopping.clone()));
         tasks.spawn(exchange::search(parts(), stopping.clone()));
         tasks.spawn(absence::run(core.clone(), stopping.clone()));
+        tasks.spawn(dismissals::run(core.membership.clone(), core.identity.cluster_key.clone(), stopping.clone()));
         tasks.spawn(reach::run(core.clone(), stopping.clone()));
         tasks.spawn(rival::run(core.clone(), stopping.clone()));
         tasks.spawn(core.heads.clone().run(core.endpoint.clone(), stopping.clone()));
