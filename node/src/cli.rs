@@ -176,6 +176,9 @@ pub struct LeaveArgs {
     /// Only test whether the other nodes are enough for the shards, and have room for them
     #[arg(long, conflicts_with = "no_wait")]
     dry_run: bool,
+    /// Call off a leave that has not ended yet: the node stays, and gets its shards back
+    #[arg(long, conflicts_with_all = ["no_wait", "dry_run"])]
+    cancel: bool,
 }
 
 /// Options of `evict` and `lost`.
@@ -553,7 +556,7 @@ async fn status(args: StatusArgs) -> anyhow::Result<u8> {
     if status.left {
         row("leaving", "done: it has left, others know, and it may be switched off".into());
     } else if status.leaving {
-        row("leaving", format!("{} shards still here", status.shards));
+        row("leaving", format!("{} shards still here; {}", status.shards, leave::CANCEL));
     }
     row("http", if status.http.is_empty() { "off".into() } else { format!("http://{}/metrics", status.http) });
     print(&rows)?;

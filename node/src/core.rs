@@ -77,8 +77,10 @@ pub enum Renewal {
     Change,
     /// Peers know a record or a life of this node that this process did not make.
     Outdo,
-    /// It is empty and has left for good.
+    /// It is empty and has left for good, unless its leave was called off meanwhile.
     Left,
+    /// Its leave is called off, unless it has left meanwhile.
+    Stay,
 }
 
 /// Stripes that need a look out of turn.
@@ -385,9 +387,20 @@ impl Core {
     /// Starts leaving: the node goes off the ring, so all its shards become surplus and move away.
     pub async fn leave(self: &Arc<Self>) -> std::io::Result<()> {
         self.leaving.store(true, Ordering::Relaxed);
-        let core = self.clone();
-        let renewed = self.executor.run(move || core.renew_record(Renewal::Change));
-        renewed.await.map_err(std::io::Error::other)?
+        self.renew_course(Renewal::Change).await
+    }
+
+    /// Calls the leave off: the node goes back on the ring. Returns false if it has left already.
+    pub async fn stay(self: &Arc<Self>) -> std::io::Result<bool> {
+        self.renew_course(Renewal::Stay).await.map(|()| !self.leaving())
+    }
+
+    /// Publishes whether this node is leaving. After an error it goes on as its record says.
+    async fn renew_course(self: &Arc<Self>, why: Renewal) -> std::io::Result<()> {
+        self.blocking(move |core| core.renew_record(why)).await.flatten().inspect_err(|_| {
+            let view = self.membership.view();
+            self.leaving.store(view.table.record(&view.me).is_some_and(|record| record.leaving), Ordering::Relaxed);
+        })
     }
 
     /// Signs a new record of this node. After an error the old one stays in force. Blocks on the disk.
@@ -396,17 +409,24 @@ impl Core {
         let capacity = self.capacity()?;
         // Another process's record has its own life, which the new record must exceed.
         let new_life = matches!(why, Renewal::Start | Renewal::Outdo) || self.membership.rival().is_some();
-        self.membership.renew(|old| MemberRecord {
-            cert: self.identity.cert.clone(),
-            generation: 0,
-            life: old.map_or(0, |old| old.life) + u64::from(new_life),
-            addresses: self.mapping.added_to(addresses),
-            capacity,
-            left: why == Renewal::Left || old.is_some_and(|old| old.left),
-            leaving: self.leaving(),
-            full: self.store.full(),
-            fill: self.fill(old.map(|old| old.fill), capacity),
-            software: SOFTWARE.into(),
+        self.membership.renew(|old| {
+            // Renewals take turns, so only one of `Left` and `Stay` takes effect.
+            let left = (why == Renewal::Left && self.leaving()) || old.is_some_and(|old| old.left);
+            if why == Renewal::Stay && !left {
+                self.leaving.store(false, Ordering::Relaxed);
+            }
+            MemberRecord {
+                cert: self.identity.cert.clone(),
+                generation: 0,
+                life: old.map_or(0, |old| old.life) + u64::from(new_life),
+                addresses: self.mapping.added_to(addresses),
+                capacity,
+                left,
+                leaving: self.leaving(),
+                full: self.store.full(),
+                fill: self.fill(old.map(|old| old.fill), capacity),
+                software: SOFTWARE.into(),
+            }
         })
     }
 

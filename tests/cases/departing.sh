@@ -47,3 +47,36 @@ case_a_delegate_survives_a_holiday_but_not_being_declared_lost() {
     eventually ends 1 invites 3
     admits_nobody 3
 }
+
+case_a_leave_without_room_is_foreseen_and_can_be_called_off() {
+    export POTLUCK_SURVEY_INTERVAL=1s
+    vault 2 --scheme 1+1
+    head -c 20M /dev/urandom >f/a
+    potluck put f/a a
+    # The first node has plenty of room, but it has a shard of every stripe already.
+    potluck node join "$(invites 1)" --data node3 --listen "$loopback:4813" --http off --capacity 10MB
+    start 3
+    eventually sees 2 3
+    ends 1 potluck node leave --dry-run --data node2
+    says 'lack room for about'
+    potluck node leave --data node2 2>leave.log &
+    watcher=$!
+    eventually grep 'still here' leave.log
+    grep -e 'lack room.*--cancel' leave.log
+    potluck node leave --cancel --data node2
+    ends 1 wait "$watcher"
+    grep 'called off' leave.log
+    stop 2
+    start 2
+    eventually sees 2 3
+    ends 0 potluck node status --data node2
+    never_says leaving
+    stop 3
+    start 3 --capacity 1GB
+    eventually potluck node leave --dry-run --data node2
+    potluck node leave --data node2
+    ends 1 potluck node leave --cancel --data node2
+    says 'has left already'
+    stop 2
+    potluck cat a | cmp - f/a
+}

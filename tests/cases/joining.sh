@@ -462,6 +462,13 @@ case_leaving_hands_the_data_over_first() {
     says 'no other place.*until there are 5. Nothing was changed'
     never_says 'that are away'
     [ -e bob/keys/default/nightly ]
+    # A leave that cannot end is called off.
+    potluck node leave --no-wait --data "$(data bob)"
+    ends 1 as bob potluck join --yes --no-backup
+    says 'potluck leave --cancel'
+    ends 0 as bob potluck leave --cancel
+    says 'stays in the cluster'
+    as bob potluck join --yes --no-backup
     potluck node join "$(as ann potluck invite)" --data node3 --listen "$loopback:4813" --http off --capacity 2GB
     start 3
     eventually counts bob 3

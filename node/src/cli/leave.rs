@@ -15,8 +15,15 @@ const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 /// Time without progress between two warnings.
 const STALL: Duration = Duration::from_secs(60);
 
+pub(super) const CANCEL: &str = "'potluck node leave --cancel' calls the leave off";
+
 pub(super) async fn leave(args: LeaveArgs) -> anyhow::Result<u8> {
     let operator = Operator::connect(&args.own.data)?;
+    if args.cancel {
+        operator.admin(admin::Kind::Stay(admin::Leave {})).await.context("the leave is not called off")?;
+        say!("The node stays in the cluster, and gets back the shards that it has given away.");
+        return Ok(DONE);
+    }
     if args.dry_run {
         let why = operator.admin(admin::Kind::Weigh(admin::Leave {})).await?.text;
         anyhow::ensure!(why.is_empty(), why);
@@ -25,7 +32,7 @@ pub(super) async fn leave(args: LeaveArgs) -> anyhow::Result<u8> {
     }
     let reply = operator.admin(admin::Kind::Leave(admin::Leave {})).await?;
     if !reply.text.is_empty() {
-        eprintln!("{}.", reply.text);
+        eprintln!("{}. {CANCEL}.", reply.text);
     }
     if identity::governs(&args.own.data) {
         eprintln!(
@@ -49,6 +56,7 @@ pub(super) async fn leave(args: LeaveArgs) -> anyhow::Result<u8> {
             say!("The node is empty and has left, and others know: it may be switched off.");
             return Ok(DONE);
         }
+        anyhow::ensure!(status.leaving, "the leave was called off: the node stays in the cluster");
         if shown != Some(status.shards) {
             (shown, moved) = (Some(status.shards), Instant::now());
             eprintln!("{}", progress(&status));
@@ -77,7 +85,7 @@ fn stalled(status: &wire::StatusReply) -> String {
         (0, _) => "Too few other nodes have confirmed the departure yet. Keep the node running.".into(),
         (shards, _) => format!(
             "Nothing has moved for {minutes} min: {shards} shards still need a place. {reached} other nodes are reachable; \
-             they may be full, away, or too few to hold each shard of a stripe on a node of its own"
+             they may be full, away, or too few to hold each shard of a stripe on a node of its own. {CANCEL}"
         ),
     }
 }

@@ -37,13 +37,14 @@ impl Told {
 /// Gives this node's shards of the stripes to others. Returns the nodes whose holdings changed.
 pub(super) async fn hand_on(core: &Arc<Core>, ledger: &mut Ledger, found: &Assessed) -> NodesByStripe {
     let (view, mut told, mut moved) = (&found.view, Told::default(), NodesByStripe::new());
-    for &stripe in found.stripes.keys() {
+    // A leave can be called off at any moment.
+    for &stripe in found.stripes.keys().take_while(|_| core.leaving()) {
         let (changed, mut taken) = (moved.entry(stripe).or_default(), BTreeSet::new());
         for (index, handoff) in found.placement(&core.situation(), &stripe).departure() {
             match handoff {
                 Handoff::Drop { keeper, is_home } => {
                     let keeps = is_home || told.tell(core, keeper).await;
-                    if keeps && rebuild::hand_over(core, view, stripe, index, keeper).await {
+                    if keeps && core.leaving() && rebuild::hand_over(core, view, stripe, index, keeper).await {
                         changed.extend([view.me, keeper]);
                     }
                 }
@@ -88,6 +89,7 @@ pub(super) async fn finish(core: &Arc<Core>) {
         return;
     }
     match core.blocking(move |core| core.renew_record(Renewal::Left)).await.flatten() {
+        Ok(()) if !core.leaving() => {}
         Ok(()) => {
             tracing::info!("this node holds nothing any more and has left the cluster: it may be switched off")
         }

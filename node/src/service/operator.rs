@@ -46,6 +46,7 @@ pub(super) async fn admin(
         Some(admin::Kind::Dismiss(state)) => dismiss(core, wire::id("node", &state.node)?).await,
         Some(admin::Kind::Weigh(_)) => Ok(leaving::weigh(core, true).await),
         Some(admin::Kind::Leave(_)) => leaving::leave(core).await,
+        Some(admin::Kind::Stay(_)) => leaving::stay(core).await,
         Some(admin::Kind::Lost(state)) => declare(core, &state, true).await,
         Some(admin::Kind::Evict(state)) => declare(core, &state, false).await,
         Some(admin::Kind::Quota(quota)) => set_quota(core, &quota).await,

@@ -35,6 +35,9 @@ pub(in crate::cli) struct Leave {
     /// Stop the node without handing its data to the others. Its folder is kept
     #[arg(long)]
     force: bool,
+    /// Call off a leave that has not ended yet: the node stays, and gets the others' data back
+    #[arg(long, conflicts_with_all = ["end_vault", "force"])]
+    cancel: bool,
     /// Do not ask for confirmation
     #[arg(long, short)]
     yes: bool,
@@ -52,6 +55,9 @@ pub(in crate::cli) async fn leave(context: &Context<'_>, args: Leave) -> anyhow:
     let (vaults, folder) = (vaults(context, about.as_ref())?, human::path(machine.data()));
     if about.is_none() && vaults.is_empty() && !(machine.is_meant && machine.data().exists()) {
         return Err(Missing("'potluck join' has set up nothing here: --data names another node".into()).into());
+    }
+    if args.cancel {
+        return cancel(context, &machine, about.as_ref());
     }
     let empties = about.as_ref().filter(|_| !args.force).map(|about| check(&machine, about)).transpose()?.is_some();
     let may_end = context.folder().is_ok_and(|vault| vaults.contains(&vault));
@@ -126,6 +132,20 @@ pub(in crate::cli) async fn leave(context: &Context<'_>, args: Leave) -> anyhow:
     Ok(0)
 }
 
+fn cancel(context: &Context<'_>, machine: &Machine, about: Option<&About>) -> anyhow::Result<u8> {
+    let about =
+        about.ok_or_else(|| Missing("this machine has no node: 'potluck join TOKEN' makes a new one".into()))?;
+    machine.node("leave", &["--cancel".into()], "")?;
+    if context.screen.json {
+        context.screen.object(&json!({ "cancelled": about.leaves }))?;
+    }
+    context.screen.remark(match about.leaves {
+        true => "This machine stays in the cluster. Its nightly backup has ended: 'potluck join' sets it up again.",
+        false => "This machine was not leaving.",
+    })?;
+    Ok(0)
+}
+
 /// The vaults in the node's cluster. Without a node it is the chosen vault, if there is one.
 fn vaults(context: &Context<'_>, about: Option<&About>) -> Result<Vec<VaultFolder>, SessionError> {
     // A misspelt name must not pass unnoticed.
@@ -149,7 +169,7 @@ fn other_members(about: &About) -> Option<String> {
     doors.iter().map(|(_, door)| format!("the address {door}")).reduce(|one, other| format!("{one} and {other}"))
 }
 
-/// Fails unless the node can become empty. Leaving cannot be taken back, so this comes first.
+/// Fails unless the node can become empty. A leave that stalls weakens the others' data, so this comes first.
 fn check(machine: &Machine, about: &About) -> anyhow::Result<()> {
     let why = match about.members {
         _ if about.leaves => return Ok(()),

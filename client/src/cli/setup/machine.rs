@@ -203,8 +203,8 @@ impl Machine {
         let about: About = serde_json::from_str(&self.node("about", &["--wait".into()], "")?)?;
         ensure!(
             !about.leaves,
-            "the node in {} is leaving its cluster, or has left, and cannot come back: finish that with 'potluck leave', \
-             remove the folder if it is still there, and join with a new token",
+            "the node in {} is leaving its cluster, or has left. Until it has left, 'potluck leave --cancel' keeps it. \
+             Otherwise finish with 'potluck leave', remove the folder if it is still there, and join with a new token",
             human::path(&self.data)
         );
         Ok(about)
@@ -260,7 +260,7 @@ impl Machine {
     /// Hands all shards to other nodes, with progress on the terminal.
     pub(super) fn empty(&self) -> anyhow::Result<()> {
         let ended = self.command("leave")?.stdout(Stdio::null()).status().context("cannot start a process")?;
-        ensure!(ended.success(), "the node has not left yet: keep it running, and run 'potluck leave' again");
+        ensure!(ended.success(), "the node has not left: to go on, keep it running and run 'potluck leave' again");
         Ok(())
     }
 

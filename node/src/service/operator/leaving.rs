@@ -39,6 +39,21 @@ pub(super) async fn leave(core: &Arc<Core>) -> Result<wire::AdminReply, wire::Er
     Ok(weigh(core, false).await)
 }
 
+/// Calls a leave off. It does no harm to a node that is not leaving.
+pub(super) async fn stay(core: &Arc<Core>) -> Result<wire::AdminReply, wire::Error> {
+    match core.stay().await {
+        Ok(true) => Ok(wire::AdminReply::default()),
+        Ok(false) => {
+            let message = "this node has left already, and cannot come back: join with a new invite and a new folder";
+            Err(wire::Error::new(Code::BadRequest, message))
+        }
+        Err(error) => {
+            let message = format!("this node cannot write to its disk that it stays, so nothing has changed ({error})");
+            Err(wire::Error::new(Code::Internal, message))
+        }
+    }
+}
+
 /// The reply's text names anything that would keep this node from becoming empty. With `now`, nodes that are away or
 /// full count as missing. Room is always counted on the nodes that answer.
 pub(super) async fn weigh(core: &Arc<Core>, now: bool) -> wire::AdminReply {
