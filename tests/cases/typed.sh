@@ -234,3 +234,14 @@ case_a_backslash_in_an_excluded_path() {
         never_says secret
     done
 }
+
+case_an_empty_host_counts_as_not_given() {
+    vault
+    potluck backup f
+    potluck backup f --host ''
+    potluck backup f --host ' '
+    hosts=$(potluck snapshots --json --host '' | grep -o '"host":"[^"]*"' | uniq -c | xargs)
+    same "$hosts" "3 host:$(uname -n)"
+    ends 0 potluck forget --keep-last 1 --host ''
+    same "$(potluck snapshots --json | wc -l)" 1
+}

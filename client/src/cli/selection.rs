@@ -35,15 +35,20 @@ pub(super) struct SnapshotFilter {
 }
 
 impl SnapshotFilter {
+    /// An empty name, as from a script's unset variable, counts as none.
+    fn host(&self) -> Option<&str> {
+        self.host.as_deref().filter(|host| !text::trimmed(host).is_empty())
+    }
+
     /// Whether every snapshot passes.
     pub(super) fn is_any(&self) -> bool {
-        self.host.is_none() && self.tag.is_empty() && self.path.is_empty()
+        self.host().is_none() && self.tag.is_empty() && self.path.is_empty()
     }
 
     /// The matching snapshots. If there are snapshots but none matches, the error repeats the criteria.
     pub(super) fn among(&self, all: &[Kept]) -> Result<Vec<Kept>, Missing> {
         let (mut kept, mut asked) = (all.to_vec(), Vec::new());
-        if let Some(host) = &self.host {
+        if let Some(host) = self.host() {
             kept.retain(called(all, host, |snapshot| vec![&snapshot.host]));
             asked.push(format!("the host \"{}\"", text::excerpt(host)));
         }
@@ -179,6 +184,7 @@ mod tests {
         let count = |filter: SnapshotFilter| filter.among(&all).map_or(0, |kept| kept.len());
         let host = |host: &str| count(SnapshotFilter { host: Some(host.into()), ..SnapshotFilter::default() });
         assert_eq!(["nas", "Nas", "Büro ", "attic"].map(host), [1, 2, 1, 0]);
+        assert_eq!(["", " "].map(host), [3, 3]);
         let tag = |tag: &str| count(SnapshotFilter { tag: vec![tag.into()], ..SnapshotFilter::default() });
         assert_eq!(["final", "FINAL", "2026, final", "final,x", ""].map(tag), [1, 2, 1, 0, 0]);
     }
