@@ -23,7 +23,7 @@ use super::{Session, SessionError, ancestry};
 use crate::cluster::ReadError;
 use crate::vault::commit::{Commit, Parent, RootPointer};
 use crate::vault::keys::VaultKeys;
-use crate::vault::merge::{self, Base, Conflict, Side};
+use crate::vault::merge::{self, Base, Conflict, History, Side};
 use crate::vault::pointer::PendingPointer;
 use crate::vault::tree::{self, Root};
 use crate::vault::{NodeStore, VaultError};
@@ -99,7 +99,7 @@ impl Session {
         let mut unread = None;
         for head in timely {
             let before = (!joined.is_base).then(|| joined.clone());
-            match (joined.include(store, &self.inner.keys, head).await, before) {
+            match (joined.include(store, self, head).await, before) {
                 (Ok(trees), _) => last = trees,
                 // A reader continues with the other heads.
                 (Err(error), Some(before)) if is_loss(&error) => {
@@ -168,7 +168,7 @@ impl Session {
                 let sweep = self.sweep_of(newest).await?;
                 self.hold(needed.into_keys().filter(|stripe| !sweep.lists(stripe)), newest.0).await?;
             }
-            joined.include(store, keys, head).await
+            joined.include(store, self, head).await
         };
         match included.await {
             Ok(trees) => Ok(Some(trees)),
@@ -283,9 +283,10 @@ impl Joined {
     async fn include<S: NodeStore + Send>(
         &mut self,
         store: &mut S,
-        keys: &VaultKeys,
+        session: &Session,
         head: &SignedHead,
     ) -> Result<Trees, SessionError> {
+        let keys = &session.inner.keys;
         let (root, sweep) = (RootPointer::open(keys, &head.root)?, (head.sweep, head.sweep_hash));
         let commit = Commit::load(store, keys, &root).await?;
         if commit.vector != head.vector {
@@ -300,7 +301,9 @@ impl Joined {
             let swept = self.sweep.0 > 0;
             let [files, snapshots] = unless_gone(ancestry::bases(&*store, keys, &self.vector, &commit).await, swept)?
                 .unwrap_or(ancestry::NONE);
-            let conflicts = &mut self.conflicts;
+            let tips = self.parents.iter().map(|(parent, _)| parent.commit).chain([root]).collect();
+            let history = History { tips, own: self.is_base.then(|| session.host()) };
+            let conflicts = Some((&history, &mut self.conflicts));
             let ours = (&self.files, &*self.host, self.time_ms);
             self.files =
                 three_way(store, keys, (files, swept), ours, (&commit.files, &commit.host, commit.time_ms), conflicts)
@@ -308,7 +311,7 @@ impl Joined {
             let ours = (&self.snapshots, &*self.host, self.time_ms);
             let theirs = (&commit.snapshots, &*commit.host, commit.time_ms);
             // Snapshot keys are unique. If two collide, both are kept and no conflict is reported.
-            let merged = three_way(store, keys, (snapshots, swept), ours, theirs, &mut Vec::new()).await?;
+            let merged = three_way(store, keys, (snapshots, swept), ours, theirs, None).await?;
             self.snapshots = tombstones::enforce(store, keys, [ours.0, theirs.0], &merged).await?;
         }
         self.vector.join(&commit.vector);
@@ -331,15 +334,18 @@ async fn three_way<S: NodeStore + Send>(
     (base, swept): (Base, bool),
     ours: Version<'_>,
     theirs: Version<'_>,
-    conflicts: &mut Vec<Conflict>,
+    conflicts: Option<(&History<'_>, &mut Vec<Conflict>)>,
 ) -> Result<Root, SessionError> {
     let side = |(files, device, time_ms): Version<'_>| Side { files: files.clone(), device: device.into(), time_ms };
-    let merged = merge::merge(&*store, keys, base, &side(ours), &side(theirs)).await.map_err(SessionError::from);
+    let ((history, conflicts), sides) = (conflicts.unzip(), [&side(ours), &side(theirs)]);
+    let merged = merge::merge_by(&*store, keys, base, sides, history).await.map_err(SessionError::from);
     let merged = match unless_gone(merged, swept)? {
         Some(merged) => merged,
-        None => merge::merge(&*store, keys, &None, &side(ours), &side(theirs)).await?,
+        None => merge::merge_by(&*store, keys, Base::Tree(None), sides, history).await?,
     };
-    conflicts.extend(merged.conflicts);
+    if let Some(conflicts) = conflicts {
+        conflicts.extend(merged.conflicts);
+    }
     Ok(tree::apply(store, keys, ours.0, merged.changes).await?)
 }
 

@@ -2,17 +2,21 @@
 //!
 //! A change on one side applies, and a change beats a deletion. If both sides changed a path, the later version stays
 //! and the other becomes a conflict copy. Without a common ancestor, everything counts as changed. If a file collides
-//! with a directory, the file becomes a conflict copy. Nothing that either side wrote is lost.
+//! with a directory, the file becomes a conflict copy. A removed directory stays, with its mode, if the other side has
+//! changed something in it. Nothing that either side wrote is lost.
 //!
 //! The result does not depend on which side is ours. Without conflicts it does not depend on the order of merges
 //! either; with conflicts, the names may differ. Merging a state with itself, or with its own ancestor as both side and
 //! base, changes nothing.
+
+mod history;
 
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 
+pub(crate) use self::history::History;
 use super::entry::Entry;
 use super::keys::VaultKeys;
 use super::path::{self, PATH_LIMIT};
@@ -25,6 +29,9 @@ const NAME_LIMIT: usize = 255;
 
 /// Longest device label in the name of a conflict copy, in bytes.
 const LABEL_LIMIT: usize = 64;
+
+/// What follows the stem in the name of a conflict copy.
+const MARK: &str = " (conflict ";
 
 /// One of the two states.
 #[derive(Debug, Clone)]
@@ -109,13 +116,25 @@ pub async fn merge<S: NodeStore>(
     ours: &Side,
     theirs: &Side,
 ) -> Result<Merged, VaultError> {
-    let base = base.into();
+    merge_by(store, keys, base.into(), [ours, theirs], None).await
+}
+
+/// Like [`merge`]. With the sides' commits, a conflict copy is named after its writer, and not after its side.
+pub(crate) async fn merge_by<S: NodeStore>(
+    store: &S,
+    keys: &VaultKeys,
+    base: Base,
+    [ours, theirs]: [&Side; 2],
+    history: Option<&History<'_>>,
+) -> Result<Merged, VaultError> {
     let mut copies: Vec<(Bytes, Entry, &Side)> = Vec::new();
     let mut changes: Vec<Change> = Vec::new();
     // Result files whose keys are prefixes of the current key, shortest first. Neither side has a file and a directory
     // of one name, so both halves of such a clash appear in the diff.
     let mut files: Vec<File<'_>> = Vec::new();
     let mut displaced: BTreeSet<Bytes> = BTreeSet::new();
+    // Directories above the current key that one side has removed, each with the side that still has it.
+    let mut emptied: Vec<File<'_>> = Vec::new();
     let mut diff = Diff::new(keys, &ours.files, &theirs.files);
     while let Some(difference) = diff.next(store).await? {
         let (key, our, their) = (difference.key, difference.left, difference.right);
@@ -125,12 +144,22 @@ pub async fn merge<S: NodeStore>(
         let (kept, lost) = if ours_stays { ((our, ours), (their, theirs)) } else { ((their, theirs), (our, ours)) };
         if let Verdict::Both { .. } = verdict {
             // In a conflict, both entries exist.
-            copies.extend(lost.0.map(|entry| (key.clone(), entry, lost.1)));
+            copies.extend(lost.0.clone().map(|entry| (key.clone(), entry, lost.1)));
+        }
+        emptied.retain(|dir| key.starts_with(&dir.key));
+        if let (None, (Some(entry), side), true) = (&kept.0, lost, key.ends_with(b"/")) {
+            emptied.push(File { key: key.clone(), entry, side });
         }
         if !ours_stays {
             changes.push((key.clone(), kept.0.clone()));
         }
         let (Some(entry), side) = kept else { continue };
+        for dir in emptied.extract_if(.., |dir| std::ptr::eq(dir.side, side)) {
+            match changes.iter().rposition(|(key, _)| *key == dir.key) {
+                Some(removal) => _ = changes.remove(removal),
+                None => changes.push((dir.key, Some(dir.entry))),
+            }
+        }
         files.retain(|file| key.starts_with(&file.key));
         for file in files.extract_if(.., |file| key.get(file.key.len()) == Some(&b'/')) {
             displaced.insert(file.key.clone());
@@ -145,7 +174,11 @@ pub async fn merge<S: NodeStore>(
     copies.sort_by(|a, b| a.0.cmp(&b.0));
     let (mut conflicts, mut taken) = (Vec::new(), BTreeSet::new());
     for (path, entry, side) in copies {
-        let copy = free_name(store, keys, &path, &entry, side, [&ours.files, &theirs.files], &taken).await?;
+        let mut side = side.clone();
+        if let Some(history) = history {
+            side.device = history.writer_of(store, keys, &path, &entry).await;
+        }
+        let copy = free_name(store, keys, &path, &entry, &side, [&ours.files, &theirs.files], &taken).await?;
         taken.insert(copy.clone());
         changes.push((copy.clone(), Some(entry)));
         conflicts.push(Conflict { path, copy });
@@ -227,12 +260,23 @@ pub(crate) fn copy_name(path: &[u8], entry: &Entry, side: &Side, number: u64) ->
     let (stem, extension) = name.split_at(dot.unwrap_or(name.len()));
     let changed_ms = if entry.mtime_ns > 0 { entry.mtime_ns as u64 / 1_000_000 } else { side.time_ms };
     let count = if number > 1 { format!(" {number}") } else { String::new() };
-    let mark = format!(" (conflict {} {}{count})", label(&side.device), utc(changed_ms).date());
+    let mark = format!("{MARK}{} {}{count})", label(&side.device), utc(changed_ms).date());
     let room = NAME_LIMIT.saturating_sub(mark.len() + extension.len());
     let file = [clip(stem, room), mark.as_bytes(), extension, slash].concat();
     // If the path is still too long, put the copy in the root.
     let dir = if dir.len() + file.len() > PATH_LIMIT { b"" } else { dir };
     [dir, &file].concat().into()
+}
+
+/// The path of which a key is a conflict copy, as far as its name tells.
+pub(crate) fn original_of(copy: &[u8]) -> Option<Bytes> {
+    let (dir, name) = (path::parent(copy), path::name(copy));
+    let start = name.windows(MARK.len()).rposition(|part| part == MARK.as_bytes())?;
+    let end = start + name[start..].iter().rposition(|&byte| byte == b')')?;
+    let is_dated = name[start..end]
+        .split(|&byte| byte == b' ')
+        .any(|word| word.len() == "2000-01-01".len() && word.iter().all(|byte| byte.is_ascii_digit() || *byte == b'-'));
+    is_dated.then(|| [dir, &name[..start], &name[end + 1..]].concat().into())
 }
 
 /// The longest prefix of `bytes` within `limit` that does not split a UTF-8 character.

@@ -3,9 +3,12 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use potluck_proto::id::HeadId;
 use proptest::prelude::{ProptestConfig, Strategy, any, prop, prop_assert, prop_assert_eq, proptest};
 
-use super::{Merged, Side, copy_name, merge};
+use super::{History, Merged, Side, copy_name, merge, merge_by, original_of};
+use crate::vault::NodeStore;
+use crate::vault::commit::{Commit, Parent, RootPointer};
 use crate::vault::entry::{Entry, Kind};
 use crate::vault::keys::{VaultKeys, VaultSecret};
 use crate::vault::memory::{MemoryStore, now};
@@ -201,6 +204,55 @@ fn conflict_copies_have_clear_names() {
     assert_eq!(name("b", 2), "b (conflict anna's-laptop 2026-11-21 2)");
     assert_eq!(name("a/.profile", 1), "a/.profile (conflict anna's-laptop 2026-11-21)");
     assert_eq!(name(&format!("a/{}.txt", "é".repeat(120)), 1).len(), 2 + 254);
+    for (path, number) in [("a/b.tar", 1), ("b", 2), ("a (conflict x 2026-01-01)/.profile", 1)] {
+        assert_eq!(
+            (original_of(name(path, number).as_bytes()), original_of(path.as_bytes())),
+            (Some(path.into()), None)
+        );
+    }
+    assert_eq!(original_of(b"essay (conflict and peace).txt"), None);
     let deep = format!("{}/b", "d".repeat(4090));
     assert_eq!(name(&deep, 1), "b (conflict anna's-laptop 2026-11-21)");
+}
+
+#[test]
+fn a_removed_directory_that_the_other_side_has_written_into_keeps_its_mode() {
+    let mut world = World::new();
+    let (dir, file) = (Entry { mode: 0o700, ..Entry::dir() }, |text| Entry::inline(Kind::File, text));
+    let mut tree = |entries: &[(&'static str, &Entry)]| {
+        let changes = entries.iter().map(|(key, entry)| (Bytes::from(*key), Some((*entry).clone())));
+        now(apply(&mut world.store, &world.keys, &None, changes)).unwrap()
+    };
+    let [base, written] =
+        ["old", "new"].map(|text| tree(&[("a/", &dir), ("a/b/", &dir), ("a/b/f", &file(text)), ("a/c/", &dir)]));
+    let (removed, written) = (side(None, "left", 1), side(written, "right", 2));
+    for (ours, theirs) in [(&removed, &written), (&written, &removed)] {
+        let merged = world.merge(&base, ours, theirs).0;
+        let modes: Vec<_> = world.all(&merged.files).into_iter().map(|(key, entry)| (key, entry.mode)).collect();
+        assert_eq!(modes, [("a/".into(), 0o700), ("a/b/".into(), 0o700), ("a/b/f".into(), 0)]);
+    }
+}
+
+#[test]
+fn a_conflict_copy_is_named_after_its_writer_and_not_after_the_last_commit() {
+    let mut world = World::new();
+    let base = world.edit(&None, &[(b'1', Some((0, 1)))].into());
+    let [by_desk, by_laptop] = [1, 2].map(|version| world.edit(&base, &[(b'1', Some((version, version)))].into()));
+    let by_nas = world.edit(&by_desk, &[(b'2', Some((0, 1)))].into());
+    let mut tips: Vec<RootPointer> = Vec::new();
+    for (files, host) in [(&base, "first"), (&by_desk, "desk"), (&by_nas, "nas")] {
+        let parents = tips.iter().map(|commit| Parent { head: HeadId([0; 32]), commit: *commit }).collect();
+        let (files, vector) = (files.clone(), Default::default());
+        let commit = Commit { files, snapshots: None, parents, vector, time_ms: 0, host: host.into() };
+        let (id, pointer) = now(world.store.store(&commit)).unwrap();
+        world.store.finish_stripe().unwrap();
+        tips = vec![RootPointer { id, pointer: world.store.resolve(&pointer).unwrap() }];
+    }
+    let history = History { tips, own: Some("laptop") };
+    let copy = |uncommitted: Root| {
+        let sides = [&side(uncommitted, "first", 0), &side(by_nas.clone(), "nas", 0)];
+        let merged = now(merge_by(&world.store, &world.keys, (&base).into(), sides, Some(&history)));
+        merged.unwrap().conflicts.remove(0).copy
+    };
+    assert_eq!(copy(by_laptop), "f1 (conflict desk 1970-01-01)");
 }
