@@ -1,11 +1,14 @@
 //! Read-only lookups, listings and diffs of one state of a vault.
 
+mod finding;
+
 use std::collections::HashMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use potluck_proto::id::{ChunkId, Digest};
 
+pub use self::finding::{Found, Salvage};
 use super::{Inner, Session, SessionError, State};
 use crate::vault::entry::Entry;
 use crate::vault::path;

@@ -9,9 +9,9 @@ use std::ops::Range;
 use bytes::Bytes;
 
 use super::holes::Holes;
+use super::reader::Salvage;
 use super::writer::Writer;
-use super::{Progress, SessionError};
-use crate::vault::VaultError;
+use super::{Progress, SessionError, is_loss};
 use crate::vault::content::{ContentBuilder, Piece, Pieces};
 use crate::vault::entry::{ChunkRef, Content, Entry};
 
@@ -82,11 +82,12 @@ impl Holes for Run {
 }
 
 /// A file that is being built.
-struct Splice<'a> {
+struct Splice<'a, 'b> {
     writer: &'a mut Writer,
     file: ContentBuilder,
     run: Run,
     progress: &'a Progress,
+    salvage: &'a mut Salvage<'b>,
 }
 
 impl Writer {
@@ -99,7 +100,19 @@ impl Writer {
         replaces: Option<&Entry>,
         progress: &Progress,
     ) -> Result<(u64, Content), SessionError> {
-        let mut splice = Splice { writer: self, file: ContentBuilder::new(), run: Run::default(), progress };
+        self.splice_with(&mut Salvage::default(), former, spans, replaces, progress).await
+    }
+
+    /// Like [`Writer::splice`], for a stored version that may have been moved or lost in part.
+    pub async fn splice_with<R: Read + Send + 'static>(
+        &mut self,
+        salvage: &mut Salvage<'_>,
+        former: Former<'_>,
+        spans: Vec<Span<R>>,
+        replaces: Option<&Entry>,
+        progress: &Progress,
+    ) -> Result<(u64, Content), SessionError> {
+        let mut splice = Splice { writer: self, file: ContentBuilder::new(), run: Run::default(), progress, salvage };
         for span in spans {
             match span {
                 Span::Stored(range) => splice.keep(former, range).await?,
@@ -117,36 +130,72 @@ impl Writer {
     }
 }
 
-impl Splice<'_> {
+impl Splice<'_, '_> {
     async fn keep(&mut self, former: Former<'_>, range: Range<u64>) -> Result<(), SessionError> {
         let inner = self.writer.session.inner.clone();
         let (mut pieces, mut left) = (Pieces::new(former.entry, range.clone()), range.end - range.start);
-        loop {
-            while former.is_alive
-                && let Some((list, depth)) = pieces.next_list(&self.writer.upload, &inner.keys).await?
-            {
-                left -= list.size;
-                self.reuse(list, depth).await?;
-            }
-            let Some(piece) = pieces.next(&self.writer.upload, &inner.keys).await? else { return Ok(()) };
-            left -= piece.size() as u64;
+        while left > 0 {
+            let list =
+                if former.is_alive { pieces.next_list(&self.writer.upload, &inner.keys).await } else { Ok(None) };
+            let piece = match list {
+                Ok(Some((list, depth))) => {
+                    left -= list.size;
+                    self.reuse(list, depth).await?;
+                    continue;
+                }
+                Ok(None) => pieces.next(&self.writer.upload, &inner.keys).await,
+                Err(error) => Err(error),
+            };
             match piece {
-                Piece::Inline(bytes) => self.run.push_bytes(&bytes),
-                Piece::Chunk { chunk, from, to } => {
-                    let grows = left == 0 && chunk.size < SHORT && inner.fetcher.kept(&chunk.pointer.hash).is_some();
-                    if former.is_alive && (to - from) as u64 == chunk.size && !grows {
-                        self.reuse(chunk, 0).await?;
-                        continue;
-                    }
-                    if self.run.fetched >= FETCHED_LIMIT {
-                        self.end_run().await?;
-                    }
-                    let plain = inner.fetcher.chunk(&chunk).await?;
-                    let short = VaultError::WrongId("a chunk shorter than its reference says");
-                    self.run.push_bytes(plain.get(from..to).ok_or(short)?);
+                Ok(None) => break,
+                Ok(Some(piece)) => {
+                    left -= piece.size() as u64;
+                    self.keep_piece(piece, former.is_alive, left == 0).await?;
+                }
+                Err(error) => {
+                    let len = pieces.skip();
+                    left -= len;
+                    self.give_up(error.into(), former.is_alive, len)?;
                 }
             }
         }
+        Ok(())
+    }
+
+    async fn keep_piece(&mut self, piece: Piece, is_alive: bool, is_last: bool) -> Result<(), SessionError> {
+        let (chunk, from, to) = match piece {
+            Piece::Chunk { chunk, from, to } => (chunk, from, to),
+            Piece::Inline(bytes) => {
+                self.run.push_bytes(&bytes);
+                return Ok(());
+            }
+        };
+        let moved = self.salvage.found.filter(|_| !is_alive).and_then(|found| found.chunk(&chunk)).cloned();
+        let (is_alive, chunk) = (is_alive || moved.is_some(), moved.unwrap_or(chunk));
+        let inner = self.writer.session.inner.clone();
+        let grows = is_last && chunk.size < SHORT && inner.fetcher.kept(&chunk.pointer.hash).is_some();
+        if is_alive && (to - from) as u64 == chunk.size && !grows {
+            return self.reuse(chunk, 0).await;
+        }
+        if self.run.fetched >= FETCHED_LIMIT {
+            self.end_run().await?;
+        }
+        match inner.fetcher.part(&chunk, from..to).await {
+            Ok(plain) => self.run.push_bytes(&plain),
+            Err(error) => self.give_up(error, is_alive, (to - from) as u64)?,
+        }
+        Ok(())
+    }
+
+    /// Puts zeros in the place of bytes that cannot be read, or fails.
+    fn give_up(&mut self, why: SessionError, is_alive: bool, len: u64) -> Result<(), SessionError> {
+        let may_return = is_alive && !self.writer.session.cluster().silent().is_empty();
+        if !self.salvage.accepts_loss || !is_loss(&why) || may_return {
+            return Err(why);
+        }
+        self.salvage.lost += len;
+        self.run.parts.push_back((None, len));
+        Ok(())
     }
 
     async fn reuse(&mut self, item: ChunkRef, depth: u8) -> Result<(), SessionError> {

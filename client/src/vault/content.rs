@@ -261,6 +261,12 @@ impl Pieces {
         Ok(None)
     }
 
+    /// After an error, skips the unreadable list. Returns how many bytes of the range it covers.
+    pub(crate) fn skip(&mut self) -> u64 {
+        let Some((list, _, start)) = self.stack.pop() else { return 0 };
+        start.saturating_add(list.size).min(self.range.end) - start.max(self.range.start)
+    }
+
     /// Takes the next list with its depth, unread, if it lies wholly in the range. The range's last list is never
     /// taken, so that appended chunks join it.
     pub async fn next_list<S: NodeStore>(
