@@ -68,7 +68,8 @@ impl Disconnected {
         let Self { known, tried, last, revoked } = self;
         if *revoked {
             return format!(
-                "this device may not use the vault any more: ask its owner for a new device token ({last})"
+                "this device may not use the vault any more ({last}): ask its owner for a new device token, and give \
+                 it to 'potluck vault join'"
             );
         }
         let all = format!("the cluster's {known} known nodes");
@@ -126,6 +127,8 @@ struct State {
     heard: Option<Instant>,
     /// No node answered the last exchange.
     alone: bool,
+    /// Why the last exchange failed, or that a node has refused this device since.
+    cut_off: Option<Disconnected>,
 }
 
 /// Tracks the cluster's members.
@@ -153,6 +156,7 @@ impl Members {
                 away: BTreeMap::new(),
                 heard: None,
                 alone: false,
+                cut_off: None,
             })),
             clocks: Clocks::default(),
         }
@@ -202,6 +206,12 @@ impl Members {
         state.alone || (!state.said_up.is_empty() && !state.said_up.contains(node))
     }
 
+    /// Why this device has no cluster, if no exchange of members has succeeded since that was found.
+    #[must_use]
+    pub fn cut_off(&self) -> Option<Disconnected> {
+        self.state.lock().cut_off.clone()
+    }
+
     /// Whether the last call to a node failed, however long ago.
     pub(super) fn is_silent(&self, node: &NodeId) -> bool {
         self.state.lock().away.contains_key(node)
@@ -244,7 +254,7 @@ impl Members {
             up.iter().filter_map(|id| NodeId::from_slice(id)).filter(|id| state.table.record(id).is_some()).collect();
         state.said_up.extend(known);
         state.said_up.insert(from);
-        (state.heard, state.alone) = (Some(Instant::now()), false);
+        (state.heard, state.alone, state.cut_off) = (Some(Instant::now()), false, None);
     }
 
     pub(super) fn answered(&self, node: NodeId) {
@@ -332,9 +342,14 @@ impl Cluster {
                     let (least, most) = OTHERS_WAIT;
                     patience.get_or_insert_with(|| Instant::now() + begun.elapsed().clamp(least, most));
                 }
+                // An absent node must neither hide a refusal nor delay the news of it.
+                Err(_) if revoked => {}
                 Err(error) => {
-                    revoked |= error.code() == Some(Code::Revoked);
-                    last = error.to_string();
+                    (last, revoked) = (error.to_string(), error.code() == Some(Code::Revoked));
+                    if revoked && answers.is_empty() {
+                        let why = Disconnected { known, tried, last: last.clone(), revoked };
+                        self.members().state.lock().cut_off = Some(why);
+                    }
                 }
             }
             if answers.is_empty() && Instant::now() < stop {
@@ -350,8 +365,9 @@ impl Cluster {
             tried += exchanges.len() - before;
         }
         if answers.is_empty() {
-            self.members().state.lock().alone = true;
-            return Err(Disconnected { known, tried, last, revoked });
+            let (why, mut state) = (Disconnected { known, tried, last, revoked }, self.members().state.lock());
+            (state.alone, state.cut_off) = (true, Some(why.clone()));
+            return Err(why);
         }
         for (turn, (node, up)) in answers.iter().enumerate() {
             self.members().hear(up, *node, turn == 0);

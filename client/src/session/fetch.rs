@@ -119,6 +119,10 @@ impl Fetcher {
         Ok(())
     }
 
+    pub(super) fn has_disk(&self) -> bool {
+        self.disk.get().is_some()
+    }
+
     /// Waits briefly for writes to the disk cache.
     pub(super) async fn settle(&self) {
         if let Some(disk) = self.disk.get() {

@@ -6,7 +6,7 @@
 
 use std::fs::{self, File, TryLockError};
 use std::io;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
@@ -108,12 +108,15 @@ pub enum HomeError {
 }
 
 fn advice(path: &Path, source: &io::Error) -> String {
-    match source.kind() {
-        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
-            ": make room on this machine's disk and try again. What the cluster has stored is not affected".into()
-        }
-        _ => left_by_root(path, source),
+    match is_full(source) {
+        true => ": make room on this machine's disk and try again. What the cluster has stored is not affected".into(),
+        false => left_by_root(path, source),
     }
+}
+
+/// Whether an error only says that the disk has no room.
+pub(crate) fn is_full(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
 /// Advice for when an earlier version, run as root, left a file in the user's folder.
@@ -189,7 +192,7 @@ impl Home {
         if !valid_name(name) {
             return Err(HomeError::Name(excerpt(name)));
         }
-        Ok(VaultFolder { name: name.into(), path: self.0.join(name) })
+        Ok(VaultFolder { name: name.into(), path: self.0.join(name), frugal: false })
     }
 
     /// The folder of the named vault, which must be set up. Without a name, picks the only vault or [`DEFAULT_VAULT`].
@@ -323,6 +326,8 @@ pub struct Seen {
 pub struct VaultFolder {
     name: String,
     path: PathBuf,
+    /// Commits go on while the disk is full.
+    frugal: bool,
 }
 
 /// Most concurrent writers per vault on this machine. Each acts like a separate device.
@@ -346,7 +351,19 @@ impl Seat {
     pub(super) fn set_counter(&self, counter: &Counter) -> Result<(), HomeError> {
         let mut encoder = Encoder::new();
         encoder.u16(STATE_VERSION).u64(counter.number).u64(counter.counter).u8(counter.clean.into());
-        self.folder.replace(&of_seat(COUNTER, self.number), &with_sum(encoder))
+        let (file, bytes) = (of_seat(COUNTER, self.number), with_sum(encoder));
+        match self.folder.replace(&file, &bytes) {
+            Err(error) if self.folder.does_without(&error) => {
+                // The file keeps its length. If it is torn or missing, the next writer picks a new number.
+                let path = self.folder.path.join(file);
+                match File::options().write(true).open(&path) {
+                    Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+                    old => old.and_then(|old| old.write_all_at(&bytes, 0).and_then(|()| old.sync_data())),
+                }
+                .map_err(io_at(&path))
+            }
+            replaced => replaced,
+        }
     }
 
     /// The path of the chunk index, which is a cache.
@@ -388,6 +405,15 @@ impl VaultFolder {
     #[must_use]
     pub fn is_set_up(&self) -> bool {
         self.path.join(PROFILE).is_file()
+    }
+
+    /// The same folder, for a session that must commit even if the disk is full, because only that makes room.
+    pub(crate) fn frugal(self) -> Self {
+        Self { frugal: true, ..self }
+    }
+
+    fn does_without(&self, error: &HomeError) -> bool {
+        self.frugal && matches!(error, HomeError::Io { source, .. } if is_full(source))
     }
 
     pub(super) fn make(&self) -> Result<(), HomeError> {
@@ -448,6 +474,21 @@ impl VaultFolder {
     pub(super) fn set_certs(&self, device: &DeviceCert, vault: &VaultCert) -> Result<(), HomeError> {
         self.replace(DEVICE_CERT, device.as_bytes())?;
         self.replace(VAULT_CERT, vault.as_bytes())
+    }
+
+    /// Takes the keys and certificates of another folder of the same vault, and removes that folder. If this is
+    /// interrupted, the old certificate stays, and it can be done again.
+    pub(super) fn take_device(&self, other: &Self) -> Result<(), HomeError> {
+        for file in
+            (0..SEATS).map(|number| of_seat(COUNTER, number)).chain([KEYFILE, VAULT_CERT, DEVICE_CERT].map(Into::into))
+        {
+            match (other.read(&file)?, self.path.join(&file)) {
+                (Some(bytes), _) => self.replace(&file, &bytes)?,
+                (None, path) if path.exists() => fs::remove_file(&path).map_err(io_at(&path))?,
+                (None, _) => {}
+            }
+        }
+        fs::remove_dir_all(&other.path).map_err(io_at(&other.path))
     }
 
     /// The home of the device that makes this vault's nightly backups.
@@ -532,7 +573,9 @@ impl VaultFolder {
         let mut encoder = Encoder::new();
         encoder.u16(STATE_VERSION).u64(seen.committed_ms);
         seen.vector.encode(&mut encoder);
+        // At worst a rollback is noticed later.
         self.replace(SEEN, &with_sum(encoder))
+            .or_else(|error| if self.does_without(&error) { Ok(()) } else { Err(error) })
     }
 
     /// Takes the first free seat out of `seats`, or fails with [`HomeError::Busy`].

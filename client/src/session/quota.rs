@@ -54,10 +54,18 @@ impl Session {
     /// Like [`room_on_nodes`], but by the members' records alone. It asks nobody.
     #[must_use]
     pub fn room_by_records(&self) -> u64 {
+        room_when_spread(self.rooms_by_records(), self.scheme())
+    }
+
+    /// File bytes that the nodes take before they refuse a put. Without `nodes`, the members' records decide.
+    pub(crate) fn room_for_puts(&self, nodes: Option<&[NodeStatus]>) -> u64 {
+        room_for_puts(nodes.map_or_else(|| self.rooms_by_records(), rooms), self.scheme())
+    }
+
+    fn rooms_by_records(&self) -> Vec<u64> {
         let table = self.inner.cluster.members().view().table;
         let staying = table.members().filter(|record| !record.leaving);
-        let rooms = staying.map(|record| usable(record.weight()).saturating_sub(record.used()));
-        room_when_spread(rooms.collect(), self.scheme())
+        staying.map(|record| usable(record.weight()).saturating_sub(record.used())).collect()
     }
 
     /// Whether the cluster has set a quota for the vault.
@@ -112,20 +120,34 @@ fn usable(offered: u64) -> u64 {
 /// File bytes that still fit on the members with all their parity. A member that is away counts by its last record.
 #[must_use]
 pub fn room_on_nodes(nodes: &[NodeStatus], scheme: Scheme) -> u64 {
+    room_when_spread(rooms(nodes), scheme)
+}
+
+fn rooms(nodes: &[NodeStatus]) -> Vec<u64> {
     let rooms = nodes.iter().filter(|node| !node.record.leaving).filter_map(|node| {
         let by_record = usable(node.record.weight()).saturating_sub(node.record.used());
         Some(if node.answer.as_ref()?.is_ok() { free(node)?.min(by_record) } else { by_record })
     });
-    room_when_spread(rooms.collect(), scheme)
+    rooms.collect()
+}
+
+/// File bytes that puts can store. Once the small nodes are full, a put goes on with less parity.
+fn room_for_puts(free: Vec<u64>, scheme: Scheme) -> u64 {
+    let whole = room_when_spread(free.clone(), scheme);
+    let left = free.into_iter().map(|free| free.saturating_sub(whole / scheme.k() as u64));
+    whole.saturating_add(room_for_shards(left.collect(), scheme.k(), scheme.degraded_minimum()))
 }
 
 /// File bytes that fit into the nodes' `free` space. No node takes more than one shard of each stripe.
-fn room_when_spread(mut free: Vec<u64>, scheme: Scheme) -> u64 {
+fn room_when_spread(free: Vec<u64>, scheme: Scheme) -> u64 {
+    room_for_shards(free, scheme.k(), scheme.n())
+}
+
+fn room_for_shards(mut free: Vec<u64>, k: usize, n: usize) -> u64 {
     free.sort_unstable_by(|left, right| right.cmp(left));
     // However large the largest nodes are, the others must take the remaining shards.
-    let bounds = (0..scheme.n())
-        .map(|large| free.iter().skip(large).copied().fold(0, u64::saturating_add) / (scheme.n() - large) as u64);
-    bounds.min().unwrap_or(0).saturating_mul(scheme.k() as u64)
+    let bounds = (0..n).map(|large| free.iter().skip(large).copied().fold(0, u64::saturating_add) / (n - large) as u64);
+    bounds.min().unwrap_or(0).saturating_mul(k as u64)
 }
 
 /// File bytes that fit into half of the nodes' `free` space. Each shard of a stripe needs its own node.
@@ -193,6 +215,13 @@ mod tests {
         assert_eq!([room(&[100; 6]), room(&[100, 9000, 100, 100]), room(&[9000, 90, 90, 90, 90])], [300, 200, 240]);
         assert_eq!([room(&[]), room(&[9000; 3])], [0, 0]);
         assert!(room(&[u64::MAX; 9]) > 1 << 62);
+    }
+
+    #[test]
+    fn one_full_node_does_not_end_the_room_for_puts() {
+        let room = |free: &[u64]| room_for_puts(free.to_vec(), Scheme::new(2, 2).unwrap());
+        assert_eq!([room(&[100; 6]), room(&[10, 100, 100, 100]), room(&[0, 100, 100, 100])], [300, 200, 200]);
+        assert_eq!(room(&[0, 0, 100, 100]), 0);
     }
 
     #[test]

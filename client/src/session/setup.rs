@@ -4,6 +4,9 @@
 //! same key returns the same certificate. The profile, which completes the folder, is written last. Keys from a sheet
 //! or a token are written only once the cluster knows them, so that wrong ones do not stand in the way of the right.
 
+mod offline;
+mod succession;
+
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -227,14 +230,7 @@ impl Session {
         protection: Protection<'_>,
     ) -> Result<(Session, Recovered), SessionError> {
         let certs = (token.cert.clone(), token.vault_cert.clone());
-        let gate = Arc::new(ClientGate::device(token.cluster(), certs.0.clone(), certs.1.clone()));
-        let endpoint = (env.bind)(&token.device, gate, env.endpoint_limits())?;
-        let table = match contacts(env, &endpoint, &token.nodes).await {
-            Ok(contacts) => join::fetch_members(&endpoint, token.cluster(), &contacts).await,
-            Err(error) => Err(error),
-        };
-        endpoint.close(CLOSE_DEADLINE).await;
-        let table = table?;
+        let table = members_for(env, token).await?;
         let secrets = DeviceSecrets { device: token.device.clone(), vault: Access::Keys(Box::new(token.keys.clone())) };
         let same = |kept: &DeviceSecrets| kept.device.public() == token.device.public();
         let secrets = prepare(env, &folder, protection, same, |_| secrets).await?;
@@ -267,6 +263,17 @@ impl Session {
         folder: VaultFolder,
         passphrase: Option<&str>,
     ) -> Result<Session, SessionError> {
+        let (session, cut_off) = Self::open_anyway(env, folder, passphrase).await?;
+        cut_off.map_or(Ok(session), Err)
+    }
+
+    /// Like [`Session::open`], but if no node answers or admits this device, returns the session with that error. It
+    /// then reads only what is on this machine, until the cluster is back.
+    pub async fn open_anyway(
+        env: &Environment,
+        folder: VaultFolder,
+        passphrase: Option<&str>,
+    ) -> Result<(Session, Option<SessionError>), SessionError> {
         let profile = folder.profile()?;
         let keyfile = folder.keyfile()?.ok_or(SessionError::Mismatch("the key file is missing"))?;
         let passphrase = passphrase.map(|passphrase| Zeroizing::new(passphrase.to_string()));
@@ -282,11 +289,10 @@ impl Session {
         }
         if let Err(error) = session.inner.cluster.connect().await {
             // The named node's error is more useful than a report of outdated addresses.
-            named?;
-            return Err(error.into());
+            return Ok((session, Some(named.map_or_else(Into::into, |()| error.into()))));
         }
         session.keep_members();
-        Ok(session)
+        Ok((session, None))
     }
 
     /// Rewrites the key file with new protection. Copies of the old file still open with the old passphrase.
@@ -372,6 +378,18 @@ impl Session {
         }
         Ok(())
     }
+}
+
+/// Fetches the members as the device in a token.
+async fn members_for(env: &Environment, token: &DeviceToken) -> Result<wire::Table, SessionError> {
+    let gate = Arc::new(ClientGate::device(token.cluster(), token.cert.clone(), token.vault_cert.clone()));
+    let endpoint = (env.bind)(&token.device, gate, env.endpoint_limits())?;
+    let table = match contacts(env, &endpoint, &token.nodes).await {
+        Ok(contacts) => join::fetch_members(&endpoint, token.cluster(), &contacts).await,
+        Err(error) => Err(error),
+    };
+    endpoint.close(CLOSE_DEADLINE).await;
+    Ok(table?)
 }
 
 /// Like [`prepare`], for an owner's device. Also returns the vault's secret, which is generated if none is given.

@@ -153,6 +153,7 @@ impl Session {
             return Err(SessionError::NoQuorum(stale.clone()));
         }
         let state = self.state_of(heads).await?;
+        self.keep_heads(heads);
         if let Err(error) = self.remember(heads) {
             // Keep reading, even on a full disk. At worst a rollback is noticed later.
             tracing::warn!(%error, "cannot save the newest state seen");
