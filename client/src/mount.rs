@@ -4,6 +4,8 @@
 //! keeps changes in a `staging` folder until the cluster has them. A `keeper` answers other processes meanwhile.
 //! Nothing here prints, and no way of ending drops a change.
 
+mod anchor;
+mod conflicts;
 mod control;
 mod error;
 mod filesystem;
@@ -12,11 +14,13 @@ mod kernel;
 mod leftovers;
 mod news;
 mod place;
+mod search;
 mod settings;
 mod signals;
 mod staging;
 mod view;
 mod volume;
+mod waiter;
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -26,10 +30,11 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
 
+pub(crate) use self::conflicts::new_conflicts;
 pub use self::control::{Report, Request};
 pub use self::error::MountError;
 pub use self::kernel::{Flags, Mountpoint, Occupant};
-pub use self::leftovers::upload;
+pub use self::leftovers::{upload, upload_accepting_loss};
 pub use self::news::News;
 pub(crate) use self::news::amount;
 pub use self::place::{Claim, Place};
@@ -42,6 +47,7 @@ use self::keeper::Keeper;
 use self::kernel::Attachment;
 use self::news::EVENTS_LIMIT;
 use self::signals::{Signal, Signals};
+use self::staging::Scope;
 use crate::session::{Session, State};
 
 /// Interval between attempts to unmount a busy mount.
@@ -66,8 +72,9 @@ pub async fn run(
 ) -> Result<(), MountError> {
     let mountpoint = Mountpoint::named(mountpoint)?;
     let settings = Settings { owner: mountpoint.prepare(session.folder(), &mut tell).await?, ..settings };
-    // An ended vault takes no upload. Its mount shows the staged changes, so that they can be copied out.
-    let rescues = session.ended().is_some() && settings.shows == Shows::Files;
+    // If no upload is possible, even a read-only mount shows the staged changes, so that they can be copied out.
+    let is_stranded = session.ended().is_some() || session.may_change().is_err() || state.is_recalled();
+    let rescues = is_stranded && settings.shows == Shows::Files;
     let place = Some(Place::of(session.folder(), mountpoint.path()));
     let place = place.filter(|place| !flags.read_only || (rescues && place.folder().exists()));
     if let Err(error) = session.cache_on_disk(settings.staging_limit) {
@@ -208,7 +215,7 @@ impl<T: FnMut(News)> Life<T> {
         tokio::select! {
             biased;
             why = stopped => Err(why),
-            done = keeper.drain(events, tell) => done,
+            done = keeper.drain(Scope::All, events, tell) => done,
         }
     }
 }

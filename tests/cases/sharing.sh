@@ -75,6 +75,25 @@ case_both_versions_of_a_file_stay() {
     grep 'new (conflict' m.log
 }
 
+case_a_conflict_copy_names_its_writer_and_both_are_told() {
+    needs root
+    vault
+    second_device
+    mkdir n
+    other unshare --uts sh -c 'hostname desk && exec potluck mount n --refresh 1s' >n.log 2>&1 &
+    eventually mountpoint n
+    mounted m --refresh 1s
+    busy m
+    echo ours >m/plan
+    echo theirs >n/plan
+    other potluck mount --flush n
+    potluck put f/a between
+    theirs_first
+    holds m/plan\ \(conflict\ desk\ * theirs
+    for log in m.log n.log; do eventually grep 'two devices changed plan' $log; done
+    same "$(grep -c 'two devices' m.log)" 1
+}
+
 case_a_change_beats_a_removal_and_a_new_mode() {
     vault
     mkdir f/d

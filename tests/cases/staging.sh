@@ -198,11 +198,11 @@ case_nodes_die_under_a_reader_and_a_writer() {
     vault 5 --scheme 2+2
     noise 60M >f/a
     mounted m --cache-size 32MiB
-    { head -c 25M && killed node5 && cat; } <f/a >m/a
+    { head -c 25M; killed node5; cat; } <f/a >m/a
     unmounted m
     rm -rf keys/*/cache
     mounted m
-    { head -c 1M && killed node4 && cat; } <m/a >copy
+    { head -c 1M; killed node4; cat; } <m/a >copy
     cmp f/a copy
 }
 
@@ -248,18 +248,25 @@ damaged() {
     dd if=/dev/urandom of="$(find node1 -type f -size +11M)" bs=1M seek=3 count=6 conv=notrunc
 }
 
-case_a_change_to_a_damaged_file_holds_back_the_others() {
+case_a_change_to_a_damaged_file_holds_back_no_other() {
     vault
     damaged
-    mounted m
+    mounted m --sync cluster
     echo 1 | dd of=m/a bs=1M seek=6 conv=notrunc
-    echo 1 >m/b
+    echo 1 | dd of=m/b conv=fsync
+    stored b 1
     ends 5 potluck mount --flush m
     says 'parts of a cannot be read'
-    ends 3 potluck stat b
-    rm m/a
-    potluck mount --flush m
-    stored b 1
+    ends 1 sync m/a
+    echo 2 >m/c
+    eventually stored c 2
+    ends 5 potluck umount m
+    waiting m '"changes":1,.*"path":"a"'
+    ends 0 potluck mount --flush --accept-loss
+    says 'a is uploaded with zeros'
+    potluck get a copy
+    cmp -n 2 copy <(echo 1) $((6 << 20))
+    same "$(wc -c <copy)" $((12 << 20))
 }
 
 case_a_good_copy_does_not_mend_a_damaged_file() {
@@ -272,4 +279,137 @@ case_a_good_copy_does_not_mend_a_damaged_file() {
     says 'Input/output error'
     potluck put --reread f/a a
     eventually cmp f/a m/a
+}
+
+offers() {
+    stop 1
+    start 1 --capacity "$1"
+    eventually sees 1 1
+}
+
+case_a_full_cluster_refuses_writes_and_takes_removals() {
+    vault
+    noise 10M | potluck put - old
+    mounted m --limit-upload 50kB
+    noise 8M >m/a
+    rm m/old
+    killed m
+    # The room is gone by the time of the upload.
+    offers 18MB
+    ends 5 potluck mount --flush m
+    says 'disks have no room'
+    ends 3 potluck stat old
+    waiting m '"changes":1,.*"path":"a"'
+
+    offers 40MB
+    potluck mount --flush m
+    mounted m
+    ends 1 dd if=/dev/urandom of=m/b bs=1M count=40
+    says 'No space left'
+    eventually grep 'disks are full' m.log
+    rm m/a
+    unmounted m
+    same "$(potluck ls | xargs)" b
+}
+
+case_a_full_local_disk_keeps_nothing_from_being_listed_and_uploaded() {
+    small_disk 64M
+    noise 5M >f/a
+    mounted m --limit-upload 50kB
+    cp f/a m/a
+    killed m
+    ends 1 cp /dev/zero keys/filler
+    waiting m '"path":"a"'
+    mounted m --limit-upload 50kB
+    cmp f/a m/a
+    killed m
+    potluck mount --flush
+    potluck cat a | cmp - f/a
+    noise 4M >keys/room
+    waiting m '"changes":0'
+}
+
+case_a_staging_whose_disk_is_absent_is_an_error() {
+    vault
+    needs mounts
+    mkdir -p usb/below place
+    # Without the disk, the first link leads to a bare mountpoint, and the second nowhere.
+    for target in place place/below; do
+        mount --bind usb place
+        ln -sfn "$here/$target" keys/default/staging
+        mounted m --limit-upload 50kB
+        noise 3M | tee f/a >m/a
+        killed m
+        umount place
+        for command in --status --flush m; do
+            ends 3 potluck mount $command
+            says "a link to $here/$target, is not there"
+        done
+        mount --bind usb place
+        potluck mount --flush
+        potluck cat a | cmp - f/a
+        umount place
+        rm keys/default/staging
+        potluck mount --flush
+    done
+}
+
+case_a_mount_starts_without_the_cluster() {
+    vault
+    noise 1M >f/read
+    potluck put -qr f d
+    mounted m --refresh 1s
+    cmp f/read m/d/read
+    echo uploaded >m/d/old
+    potluck mount --flush m
+    stop 1
+    echo unsent >m/d/new
+    ends 5 potluck umount m
+    mounted m --refresh 1s
+    grep 'offline, and shows the vault as of' m.log
+    same "$(cd m/d && echo * && cat old new)" $'a new old read\nuploaded\nunsent'
+    cmp f/read m/d/read
+    echo later >>m/d/new
+    waiting m '"offline":"none of'
+    start 1
+    eventually stored d/new $'unsent\nlater'
+    eventually waiting m '"offline":null'
+}
+
+case_a_revoked_device_is_told_so_and_a_new_token_takes_its_changes_over() {
+    vault
+    second_device
+    other mounted m
+    ends 2 other potluck vault join "$(potluck device add next --may everything -q | tee token)" --no-passphrase
+    potluck device revoke other
+    echo work >m/a
+    ends 4 other potluck umount m
+    says 'was revoked.*vault join'
+    never_says 'down|more nodes'
+    # Even without its cache, the device gives the work back.
+    rm -r other/default/cache
+    other mounted m
+    holds m/a work
+    ends 1 touch m/b
+    ends 4 other potluck umount m
+    ends 2 other potluck vault join "$(potluck device add weak -q)" --no-passphrase
+    says 'may not upload them'
+    ends 0 other potluck vault join - --no-passphrase <token
+    says 'the cluster lacks 1 change'
+    other potluck mount --flush
+    stored a work
+}
+
+case_a_program_that_waits_ends_with_a_signal() {
+    vault
+    mounted m --sync cluster --limit-upload 50kB
+    for signal in KILL TERM; do
+        dd if=/dev/urandom of=m/$signal bs=1M count=5 conv=fsync &
+        eventually waiting m "5242880,\"path\":\"$signal\""
+        eventually grep -q request_wait_answer /proc/$!/wchan
+        kill -$signal $!
+        SECONDS=0
+        wait $! || true
+        [ $SECONDS -le 2 ]
+    done
 }

@@ -93,7 +93,7 @@ impl<'a> Context<'a> {
     }
 
     /// Warns if this machine's clock disagrees with the nodes' clocks.
-    fn tell_of_clock(&self, session: &Session) {
+    pub(super) fn tell_of_clock(&self, session: &Session) {
         if let Some(off) = clocks::wrong(session.cluster().clock_ahead_ms(session.now_ms())) {
             self.screen.warn(format!(
                 "this machine's clock is {off} of the nodes' clocks: correct it. Until then, new snapshots and \

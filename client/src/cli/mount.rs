@@ -4,6 +4,7 @@ mod daemon;
 mod flush;
 mod manner;
 pub(super) mod staged;
+mod start;
 mod teller;
 
 use std::path::{Path, PathBuf};
@@ -13,13 +14,13 @@ use serde_json::json;
 
 pub(super) use self::flush::{Umount, umount};
 use self::manner::Manner;
+use self::start::Opened;
 use self::teller::Teller;
 use super::context::Context;
 use super::failure::{self, Usage};
 use super::options::Options;
 use super::screen::Screen;
 use crate::mount::{self, MountError, News, Shows};
-use crate::session::Session;
 
 #[derive(Debug, Args)]
 #[command(
@@ -38,6 +39,9 @@ pub(super) struct Mount {
     /// Do not mount: wait until the cluster has the changes, of one mount or of all
     #[arg(long)]
     flush: bool,
+    /// With --flush: if the unchanged parts of a changed file are lost, upload it with zeros in their place
+    #[arg(long, requires = "flush")]
+    accept_loss: bool,
     /// Options as in fstab, e.g. ro,allow_other,uid=1000,vault=NAME
     #[arg(short = 'o', value_name = "LIST")]
     listed: Vec<String>,
@@ -62,23 +66,25 @@ pub(super) async fn mount(args: Mount, options: &Options, screen: &Screen) -> an
     let context = Context::new(options, screen)?;
     match args.mountpoint.as_deref() {
         Some(path) if args.mounts() && daemon::is_this() => {
-            let (context, path, session) = daemon::settle(context, path).await?;
-            serve(&context, session, &path, &manner).await
+            let (context, path, opened) = daemon::settle(context, path).await?;
+            serve(&context, opened, &path, &manner).await
         }
         Some(path) if args.mounts() && manner.daemon => daemon::start(&context, |ready| announce(screen, path, ready)),
-        Some(path) if args.mounts() => serve(&context, context.open().await?, path, &manner).await,
+        Some(path) if args.mounts() => {
+            serve(&context, start::open(&context, context.passphrase()?).await?, path, &manner).await
+        }
         _ if manner != Manner::default() => {
             Err(Usage("--status and --flush mount nothing: leave out the options for mounting".into()).into())
         }
         path if args.status => staged::status(&context, path).await,
-        path => flush::flush(&context, path).await,
+        path => flush::flush(&context, path, args.accept_loss).await,
     }
 }
 
-async fn serve(context: &Context<'_>, session: Session, path: &Path, manner: &Manner) -> anyhow::Result<u8> {
-    let (screen, state) = (context.screen, context.view(&session, &manner.which).await?);
-    let (settings, mut flags) = (manner.settings(), manner.flags());
-    let reason = session.ended().map(|_| "the vault has ended");
+async fn serve(context: &Context<'_>, (session, cut_off): Opened, path: &Path, manner: &Manner) -> anyhow::Result<u8> {
+    let (screen, settings, mut flags) = (context.screen, manner.settings(), manner.flags());
+    let (state, reason) = start::state(context, (&session, cut_off), path, (&settings, &manner.which)).await?;
+    let reason = reason.or(session.ended().map(|_| "the vault has ended"));
     let reason = reason.or(session.may_change().err().map(|_| "this device may not change the present files"));
     if let Some(reason) = reason.filter(|_| !flags.read_only) {
         screen.warn(format!("{reason}, so the mount is read-only"));
@@ -91,7 +97,13 @@ async fn serve(context: &Context<'_>, session: Session, path: &Path, manner: &Ma
             screen.warn(format!("the vault has only snapshots: {} shows the newest", newest.display()));
         }
     }
-    let ready = daemon::Ready { files: state.files, read_only: flags.read_only, pid: std::process::id(), log: None };
+    let ready = daemon::Ready {
+        files: state.files,
+        read_only: flags.read_only,
+        offline: state.is_recalled(),
+        pid: std::process::id(),
+        log: None,
+    };
     let (mut teller, mut told) = (Teller::new(screen, path), Ok(()));
     let tell = |news| match news {
         News::Mounted if daemon::is_this() => teller.log = Some(daemon::detach(session.folder(), path, &ready)),

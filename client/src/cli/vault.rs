@@ -46,6 +46,9 @@ pub(super) enum VaultCommand {
     /// Recover a vault on this machine from its recovery sheet, or from its words and an address
     Recover(Recover),
     /// Use a vault with the device token that its owner made with 'potluck device add'
+    ///
+    /// If this machine has the vault already, and its device was revoked or has run out, the new device takes over the
+    /// vault's folder, with the changes that wait there.
     Join(Join),
     /// Change or remove this device's passphrase
     Passphrase(Passphrase),
@@ -208,12 +211,16 @@ pub(super) async fn run(context: &Context<'_>, command: VaultCommand) -> anyhow:
 
 /// The folder of a vault to be set up.
 fn new_folder(context: &Context<'_>, keeping: &Keeping) -> anyhow::Result<VaultFolder> {
-    let name = keeping.name.clone().or_else(|| context.vault_name()).unwrap_or_else(|| DEFAULT_VAULT.into());
-    let folder = context.home.vault(&name).map_err(SessionError::from)?;
+    let folder = named_folder(context, keeping)?;
     if folder.is_set_up() {
-        return Err(SessionError::from(HomeError::Taken(name)).into());
+        return Err(SessionError::from(HomeError::Taken(folder.name().into())).into());
     }
     Ok(folder)
+}
+
+fn named_folder(context: &Context<'_>, keeping: &Keeping) -> Result<VaultFolder, SessionError> {
+    let name = keeping.name.clone().or_else(|| context.vault_name()).unwrap_or_else(|| DEFAULT_VAULT.into());
+    Ok(context.home.vault(&name)?)
 }
 
 /// The passphrase for a new key file, unless `--no-passphrase` is given.
@@ -310,7 +317,7 @@ async fn recover(context: &Context<'_>, recover: Recover) -> anyhow::Result<u8> 
 }
 
 async fn join(context: &Context<'_>, join: Join) -> anyhow::Result<u8> {
-    let folder = new_folder(context, &join.keeping)?;
+    let folder = named_folder(context, &join.keeping)?;
     let text = join.token.text()?;
     let given = match (text.parse::<DeviceToken>(), text.parse::<ShortToken>()) {
         (Ok(long), _) => Ok(long),
@@ -326,8 +333,22 @@ async fn join(context: &Context<'_>, join: Join) -> anyhow::Result<u8> {
             waiting(context.screen, "the device's keys", Session::lengthen(&context.environment, short)).await?
         }
     };
-    let found = Session::join_vault(&context.environment, folder, &token, protection(&passphrase));
+    let is_guest = token.cert.guest_number().is_some();
+    if is_guest && folder.is_set_up() && !super::mount::staged::waits(context.screen, &folder).await.is_empty() {
+        let why = "changes of a mount wait in this vault's folder, and this token may not upload them: ask for one with \
+                   '--may everything', or choose another --name. Nothing was changed";
+        return Err(Usage(why.into()).into());
+    }
+    let (env, protection, succeeds) = (&context.environment, protection(&passphrase), folder.is_set_up());
+    let found = async {
+        match succeeds {
+            true => Box::pin(Session::succeed(env, folder, &token, protection)).await,
+            false => Session::join_vault(env, folder, &token, protection).await,
+        }
+    };
     let (session, joined) = waiting(context.screen, "a node to show the vault", found).await?;
+    super::mount::staged::tell_of_inherited(context.screen, session.folder()).await;
+    super::mount::staged::warn_of_stranded(context, &session).await;
     show_found(context, &session, &joined.state).await?;
     session.close().await;
     Ok(0)

@@ -41,6 +41,8 @@ pub enum Request {
     Unmount,
     /// Let go of the staging folder, unless a mount still needs it.
     Yield,
+    /// Like `Flush`, with zeros in the place of stored parts that are lost.
+    AcceptLoss,
 }
 
 /// The state of a staging folder.
@@ -54,6 +56,9 @@ pub struct Report {
     pub waiting: Waiting,
     /// Bytes that were dropped just now, because a crash had left them incomplete.
     pub torn: u64,
+    /// Why the process has no cluster.
+    #[serde(default)]
+    pub offline: Option<String>,
 }
 
 #[derive(Serialize, Deserialize)]

@@ -45,6 +45,22 @@ pub enum MountError {
     /// This staging folder was moved here from another vault.
     #[error("{} holds changes to another vault: move it into that vault's folder", human::path(.0))]
     Foreign(PathBuf),
+    /// The folder of all stagings is on a disk that is not there.
+    #[error(
+        "the staging folder {}{} is not there, and may hold changes that the cluster lacks: connect and mount its \
+         disk. If the disk is gone for good, remove {}",
+        human::path(folder),
+        target.as_ref().map(|target| format!(", a link to {},", human::path(target))).unwrap_or_default(),
+        human::path(remove)
+    )]
+    Absent {
+        /// Its name in the vault's folder.
+        folder: PathBuf,
+        /// Where it leads, if it is a link.
+        target: Option<PathBuf>,
+        /// What a person removes to go on without it.
+        remove: PathBuf,
+    },
     /// A file beside the staged changes cannot be used.
     #[error("{}: {}", human::path(.0), .1)]
     Io(PathBuf, io::Error),
@@ -90,13 +106,18 @@ impl MountError {
     pub fn exit_code(&self) -> u8 {
         match self {
             Self::Mountpoint { .. } => 2,
+            Self::Absent { .. } => 3,
             Self::Terminated => 5,
+            Self::Upload(UploadError::Pruned { .. } | UploadError::Damaged { .. }) => 6,
             Self::Foreign(_) | Self::Staging(StagingError::Damaged { .. }) => 6,
             Self::Served(..) | Self::Silent(_) | Self::Yielded | Self::Staging(StagingError::Busy(_)) => 7,
             Self::Interrupted => 130,
             Self::Session(error) => error.exit_code(),
             Self::Upload(
-                UploadError::Session(source) | UploadError::OverQuota(source) | UploadError::Unreadable { source, .. },
+                UploadError::Session(source)
+                | UploadError::OverQuota(source)
+                | UploadError::Full(source)
+                | UploadError::Unreadable { source, .. },
             ) => source.exit_code(),
             Self::Left { why, .. } => why.exit_code(),
             Self::Told(_, code) => *code,

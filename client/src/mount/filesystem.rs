@@ -26,6 +26,7 @@ use tokio::sync::{Semaphore, oneshot};
 
 use super::view::{Access, Caller, Line, Listing, NAME_MAX, New, Nodes, SetStat, Stop, View};
 use super::volume::Volume;
+use super::waiter::Waiter;
 use crate::vault::entry::{Entry, Kind, TARGET_LIMIT};
 
 /// Most requests that wait at once.
@@ -54,12 +55,12 @@ pub(super) struct Mounted {
     ended: Option<oneshot::Sender<()>>,
 }
 
-/// Runs `$work` with `$volume`. Sends its error to `$reply`, or evaluates `$send` with its value.
+/// Runs `$work` with `$volume` while `$waiter` waits. Sends its error to `$reply`, or evaluates `$send` with its value.
 macro_rules! answer {
-    ($mounted:ident, $reply:ident, |$volume:ident| $work:expr, |$value:pat_param| $send:expr) => {{
-        let $volume = $mounted.volume.clone();
+    ($mounted:ident, $waiter:expr, $reply:ident, |$volume:ident| $work:expr, |$value:pat_param| $send:expr) => {{
+        let ($volume, waiter) = ($mounted.volume.clone(), Waiter::from($waiter));
         $mounted.begin(async move {
-            let done = $work.await;
+            let done = waiter.unless_stopped($work).await;
             match done {
                 Ok($value) => $send,
                 Err(errno) => $reply.error(errno),
@@ -145,14 +146,19 @@ impl Mounted {
         FileHandle(self.handles.fetch_add(1, Ordering::Relaxed))
     }
 
-    fn make(&self, new: New, reply: ReplyEntry) {
-        answer!(self, reply, |volume| growing(&volume, 0, |view| view.create(&new)), |stat| {
+    fn make(&self, request: &Request, new: New, reply: ReplyEntry) {
+        answer!(self, request, reply, |volume| growing(&volume, 0, |view| view.create(&new)), |stat| {
             reply.entry(&volume.settings.valid(), &stat, Generation(0))
         });
     }
 
-    fn change(&self, reply: ReplyEmpty, operation: impl FnMut(&mut View) -> Result<(), Stop> + Send + 'static) {
-        answer!(self, reply, |volume| changing(&volume, operation), |()| reply.ok());
+    fn change(
+        &self,
+        request: &Request,
+        reply: ReplyEmpty,
+        operation: impl FnMut(&mut View) -> Result<(), Stop> + Send + 'static,
+    ) {
+        answer!(self, request, reply, |volume| changing(&volume, operation), |()| reply.ok());
     }
 }
 
@@ -176,9 +182,9 @@ impl Filesystem for Mounted {
         self.ended = None;
     }
 
-    fn lookup(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
+    fn lookup(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         let name = owned(name);
-        answer!(self, reply, |volume| volume.with(|view| view.lookup(parent.0, &name)), |stat| {
+        answer!(self, request, reply, |volume| volume.with(|view| view.lookup(parent.0, &name)), |stat| {
             reply.entry(&volume.settings.valid(), &stat, Generation(0))
         });
     }
@@ -187,9 +193,9 @@ impl Filesystem for Mounted {
         self.volume.view().forget(ino.0, times);
     }
 
-    fn getattr(&self, _: &Request, ino: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
+    fn getattr(&self, request: &Request, ino: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
         let valid = self.volume.settings.valid();
-        answer!(self, reply, |volume| volume.with(|view| view.stat(ino.0)), |stat| reply.attr(&valid, &stat));
+        answer!(self, request, reply, |volume| volume.with(|view| view.stat(ino.0)), |stat| reply.attr(&valid, &stat));
     }
 
     fn setattr(
@@ -211,13 +217,14 @@ impl Filesystem for Mounted {
         reply: ReplyAttr,
     ) {
         let (set, caller) = (SetStat { mode, uid, gid, size, atime, mtime }, caller(request));
-        answer!(self, reply, |volume| set_stat(&volume, ino.0, set, caller), |stat| {
+        answer!(self, request, reply, |volume| set_stat(&volume, ino.0, set, caller), |stat| {
             reply.attr(&volume.settings.valid(), &stat)
         });
     }
 
-    fn readlink(&self, _: &Request, ino: INodeNo, reply: ReplyData) {
-        answer!(self, reply, |volume| volume.read(ino.0, None, 0..TARGET_LIMIT as u64), |target| reply.data(&target));
+    fn readlink(&self, request: &Request, ino: INodeNo, reply: ReplyData) {
+        answer!(self, request, reply, |volume| volume.read(ino.0, None, 0..TARGET_LIMIT as u64), |target| reply
+            .data(&target));
     }
 
     fn mknod(&self, request: &Request, parent: INodeNo, name: &OsStr, mode: u32, _: u32, _: u32, reply: ReplyEntry) {
@@ -227,15 +234,15 @@ impl Filesystem for Mounted {
             FileType::Socket => Kind::Socket,
             _ => return reply.error(Errno::EPERM),
         };
-        self.make(new(request, parent, name, Entry::inline(kind, ""), mode), reply);
+        self.make(request, new(request, parent, name, Entry::inline(kind, ""), mode), reply);
     }
 
     fn mkdir(&self, request: &Request, parent: INodeNo, name: &OsStr, mode: u32, _: u32, reply: ReplyEntry) {
-        self.make(new(request, parent, name, Entry::dir(), mode), reply);
+        self.make(request, new(request, parent, name, Entry::dir(), mode), reply);
     }
 
     fn symlink(&self, request: &Request, parent: INodeNo, name: &OsStr, target: &Path, reply: ReplyEntry) {
-        self.make(new(request, parent, name, Entry::symlink(owned(target.as_os_str())), 0o777), reply);
+        self.make(request, new(request, parent, name, Entry::symlink(owned(target.as_os_str())), 0o777), reply);
     }
 
     fn create(
@@ -255,30 +262,30 @@ impl Filesystem for Mounted {
         let (access, streamed) = (if fills { Access::Fills } else { Access::Writes }, self.streamed);
         let create =
             move |view: &mut View| view.create(&new).and_then(|stat| Ok((stat, view.open(stat.ino.0, access)?)));
-        answer!(self, reply, |volume| growing(&volume, 0, create), |(stat, is_stream)| {
+        answer!(self, request, reply, |volume| growing(&volume, 0, create), |(stat, is_stream)| {
             let flags = if is_stream { streamed } else { OPENED };
             reply.created(&volume.settings.valid(), &stat, Generation(0), handle, flags)
         });
     }
 
-    fn unlink(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+    fn unlink(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let name = owned(name);
         // Removing a file may be the only way to make room, so it waits for memory but never fails for it.
         let remove = move |volume: Arc<Volume>| async move {
             let _ = volume.make_memory().await;
             volume.with(|view| view.remove(parent.0, &name, false)).await
         };
-        answer!(self, reply, |volume| remove(volume), |()| reply.ok());
+        answer!(self, request, reply, |volume| remove(volume), |()| reply.ok());
     }
 
-    fn rmdir(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+    fn rmdir(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let name = owned(name);
-        self.change(reply, move |view| view.remove(parent.0, &name, true));
+        self.change(request, reply, move |view| view.remove(parent.0, &name, true));
     }
 
     fn rename(
         &self,
-        _: &Request,
+        request: &Request,
         from: INodeNo,
         old: &OsStr,
         to: INodeNo,
@@ -291,7 +298,7 @@ impl Filesystem for Mounted {
             return reply.error(Errno::EINVAL);
         }
         let (old, new) = (owned(old), owned(new));
-        self.change(reply, move |view| view.rename((from.0, &old), (to.0, &new), how.is_empty()));
+        self.change(request, reply, move |view| view.rename((from.0, &old), (to.0, &new), how.is_empty()));
     }
 
     // As on FAT: a write would have to search the vault for the file's other names.
@@ -299,17 +306,17 @@ impl Filesystem for Mounted {
         reply.error(Errno::EPERM);
     }
 
-    fn open(&self, _: &Request, ino: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
+    fn open(&self, request: &Request, ino: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
         let access = if flags.acc_mode() == OpenAccMode::O_RDONLY { Access::Reads } else { Access::Writes };
         let (handle, streamed) = (self.handle(), self.streamed);
-        answer!(self, reply, |volume| volume.with(|view| view.open(ino.0, access)), |is_stream| {
+        answer!(self, request, reply, |volume| volume.with(|view| view.open(ino.0, access)), |is_stream| {
             reply.opened(handle, if is_stream { streamed } else { OPENED })
         });
     }
 
     fn read(
         &self,
-        _: &Request,
+        request: &Request,
         ino: INodeNo,
         handle: FileHandle,
         offset: u64,
@@ -319,12 +326,14 @@ impl Filesystem for Mounted {
         reply: ReplyData,
     ) {
         let range = offset..offset.saturating_add(size.into());
-        answer!(self, reply, |volume| volume.read(ino.0, Some(handle.0), range), |bytes| reply.data(&bytes));
+        answer!(self, Waiter::of_read(request), reply, |volume| volume.read(ino.0, Some(handle.0), range), |bytes| {
+            reply.data(&bytes)
+        });
     }
 
     fn write(
         &self,
-        _: &Request,
+        request: &Request,
         ino: INodeNo,
         _: FileHandle,
         offset: u64,
@@ -346,14 +355,23 @@ impl Filesystem for Mounted {
             return reply.written(len as u32);
         }
         let bytes = bytes.to_vec();
-        answer!(self, reply, |volume| growing(&volume, len, |view| write(view, &bytes)), |()| reply
+        answer!(self, request, reply, |volume| growing(&volume, len, |view| write(view, &bytes)), |()| reply
             .written(len as u32));
     }
 
     #[cfg(target_os = "linux")]
-    fn fallocate(&self, _: &Request, ino: INodeNo, _: FileHandle, offset: u64, len: u64, mode: i32, reply: ReplyEmpty) {
+    fn fallocate(
+        &self,
+        request: &Request,
+        ino: INodeNo,
+        _: FileHandle,
+        offset: u64,
+        len: u64,
+        mode: i32,
+        reply: ReplyEmpty,
+    ) {
         let mode = rustix::fs::FallocateFlags::from_bits_retain(mode as u32);
-        self.change(reply, move |view| view.allocate(ino.0, offset, len, mode));
+        self.change(request, reply, move |view| view.allocate(ino.0, offset, len, mode));
     }
 
     // Every write is in the journal already, so `close` has nothing to do. After ENOSYS the kernel stops asking.
@@ -375,8 +393,8 @@ impl Filesystem for Mounted {
         reply.ok();
     }
 
-    fn fsync(&self, _: &Request, _: INodeNo, _: FileHandle, _: bool, reply: ReplyEmpty) {
-        answer!(self, reply, |volume| volume.fsync(), |()| reply.ok());
+    fn fsync(&self, request: &Request, ino: INodeNo, _: FileHandle, _: bool, reply: ReplyEmpty) {
+        answer!(self, request, reply, |volume| volume.fsync(ino.0), |()| reply.ok());
     }
 
     fn fsyncdir(&self, request: &Request, ino: INodeNo, handle: FileHandle, only_data: bool, reply: ReplyEmpty) {
@@ -387,20 +405,27 @@ impl Filesystem for Mounted {
         reply.opened(self.handle(), FopenFlags::empty());
     }
 
-    fn readdir(&self, _: &Request, ino: INodeNo, handle: FileHandle, offset: u64, mut reply: ReplyDirectory) {
+    fn readdir(&self, request: &Request, ino: INodeNo, handle: FileHandle, offset: u64, mut reply: ReplyDirectory) {
         let listing = Listing::new(ino.0, handle.0, offset, false);
         let add = |reply: &mut ReplyDirectory, Line { offset, name, stat }: Line<'_>| {
             reply.add(stat.ino, offset, stat.kind, OsStr::from_bytes(name))
         };
-        answer!(self, reply, |volume| volume.list(listing, |line| add(&mut reply, line)), |()| reply.ok());
+        answer!(self, request, reply, |volume| volume.list(listing, |line| add(&mut reply, line)), |()| reply.ok());
     }
 
-    fn readdirplus(&self, _: &Request, ino: INodeNo, handle: FileHandle, offset: u64, mut reply: ReplyDirectoryPlus) {
+    fn readdirplus(
+        &self,
+        request: &Request,
+        ino: INodeNo,
+        handle: FileHandle,
+        offset: u64,
+        mut reply: ReplyDirectoryPlus,
+    ) {
         let (listing, valid) = (Listing::new(ino.0, handle.0, offset, true), self.volume.settings.valid());
         let add = move |reply: &mut ReplyDirectoryPlus, Line { offset, name, stat }: Line<'_>| {
             reply.add(stat.ino, offset, OsStr::from_bytes(name), &valid, &stat, Generation(0))
         };
-        answer!(self, reply, |volume| volume.list(listing, |line| add(&mut reply, line)), |()| reply.ok());
+        answer!(self, request, reply, |volume| volume.list(listing, |line| add(&mut reply, line)), |()| reply.ok());
     }
 
     fn releasedir(&self, _: &Request, _: INodeNo, handle: FileHandle, _: OpenFlags, reply: ReplyEmpty) {
@@ -415,26 +440,37 @@ impl Filesystem for Mounted {
         reply.statfs(total, free, free, files.saturating_add(free), free, BLOCK, NAME_MAX as u32, BLOCK);
     }
 
-    fn getxattr(&self, _: &Request, ino: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
+    fn getxattr(&self, request: &Request, ino: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
         let name = owned(name);
-        answer!(self, reply, |volume| volume.with(|view| view.xattr(ino.0, &name)), |got| send_xattr(
+        answer!(self, request, reply, |volume| volume.with(|view| view.xattr(ino.0, &name)), |got| send_xattr(
             reply, size, &got
         ));
     }
 
-    fn listxattr(&self, _: &Request, ino: INodeNo, size: u32, reply: ReplyXattr) {
-        answer!(self, reply, |volume| volume.with(|view| view.xattr_names(ino.0)), |got| send_xattr(reply, size, &got));
+    fn listxattr(&self, request: &Request, ino: INodeNo, size: u32, reply: ReplyXattr) {
+        answer!(self, request, reply, |volume| volume.with(|view| view.xattr_names(ino.0)), |got| send_xattr(
+            reply, size, &got
+        ));
     }
 
-    fn setxattr(&self, _: &Request, ino: INodeNo, name: &OsStr, value: &[u8], flags: i32, _: u32, reply: ReplyEmpty) {
+    fn setxattr(
+        &self,
+        request: &Request,
+        ino: INodeNo,
+        name: &OsStr,
+        value: &[u8],
+        flags: i32,
+        _: u32,
+        reply: ReplyEmpty,
+    ) {
         let (name, value, flags) =
             (owned(name), Bytes::copy_from_slice(value), XattrFlags::from_bits_retain(flags as _));
-        self.change(reply, move |view| view.set_xattr(ino.0, &name, Some(&value), flags));
+        self.change(request, reply, move |view| view.set_xattr(ino.0, &name, Some(&value), flags));
     }
 
-    fn removexattr(&self, _: &Request, ino: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+    fn removexattr(&self, request: &Request, ino: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let name = owned(name);
-        self.change(reply, move |view| view.set_xattr(ino.0, &name, None, XattrFlags::REPLACE));
+        self.change(request, reply, move |view| view.set_xattr(ino.0, &name, None, XattrFlags::REPLACE));
     }
 }
 

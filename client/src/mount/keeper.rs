@@ -15,7 +15,7 @@ use super::kernel::Attachment;
 use super::news::{News, amount};
 use super::place::Place;
 use super::settings::Settings;
-use super::staging::Staging;
+use super::staging::{Scope, Staging};
 use super::volume::{Event, Volume};
 use crate::session::{Session, State};
 
@@ -95,6 +95,7 @@ impl Keeper {
     /// Uploads until nothing is staged, an attempt fails, or a new mount wants the folder.
     pub(super) async fn drain(
         &self,
+        scope: Scope,
         events: &mut mpsc::Receiver<Event>,
         tell: &mut impl FnMut(News),
     ) -> Result<(), MountError> {
@@ -105,12 +106,12 @@ impl Keeper {
             let _ = volume.sync().await;
             // Programs can still write to the open files of a detached mount.
             while volume.waiting().changes > 0 {
-                volume.flush().await?;
+                volume.flush_as(scope).await?;
             }
             Ok(())
         });
         // The result tells how the upload went.
-        let news = |event| matches!(event, Event::Conflict(_)).then_some(News::Event(event));
+        let news = |event| matches!(event, Event::Conflict(_) | Event::Zeroed(..)).then_some(News::Event(event));
         let done = loop {
             tokio::select! {
                 done = &mut upload => break done,
@@ -210,16 +211,22 @@ impl Shared {
 
     fn report(&self) -> Reply {
         let mounted = self.attachment().and_then(|attachment| attachment.path()).map(Into::into);
-        Reply::Report(Report { pid: Some(std::process::id()), mounted, waiting: self.volume.waiting(), torn: 0 })
+        let (waiting, offline) = (self.volume.waiting(), self.volume.offline());
+        Reply::Report(Report { pid: Some(std::process::id()), mounted, waiting, torn: 0, offline })
+    }
+
+    async fn flush(&self, scope: Scope) -> Answer {
+        tokio::select! {
+            done = self.volume.flush_as(scope) => answer(&done.map_err(|why| self.left(why.into()))),
+            answer = self.over() => answer,
+        }
     }
 
     async fn carry_out(&self, request: Request) -> Answer {
         match (request, self.attachment()) {
             (Request::Status, _) => Some(Ok(())),
-            (Request::Flush, Some(_)) => tokio::select! {
-                done = self.volume.flush() => answer(&done.map_err(|why| self.left(why.into()))),
-                answer = self.over() => answer,
-            },
+            (Request::Flush, Some(_)) => self.flush(Scope::All).await,
+            (Request::AcceptLoss, _) => self.flush(Scope::AcceptLoss).await,
             (Request::Unmount, Some(attachment)) => {
                 if let failed @ Err(_) = attachment.unmount(false).await {
                     return answer(&failed);

@@ -10,7 +10,7 @@ use super::keeper::Keeper;
 use super::news::{EVENTS_LIMIT, News};
 use super::place::{Claim, Place};
 use super::settings::Settings;
-use super::staging::Staging;
+use super::staging::{Scope, Staging};
 use crate::mount_table;
 use crate::session::Session;
 
@@ -23,11 +23,30 @@ pub async fn upload(
     session: &Session,
     place: &Place,
     staging: Staging,
+    tell: impl FnMut(News),
+) -> Result<(), MountError> {
+    upload_as(Scope::All, session, (place, staging), tell).await
+}
+
+/// Like [`upload`], with zeros in the place of the stored parts that are lost.
+pub async fn upload_accepting_loss(
+    session: &Session,
+    place: &Place,
+    staging: Staging,
+    tell: impl FnMut(News),
+) -> Result<(), MountError> {
+    upload_as(Scope::AcceptLoss, session, (place, staging), tell).await
+}
+
+async fn upload_as(
+    scope: Scope,
+    session: &Session,
+    (place, staging): (&Place, Staging),
     mut tell: impl FnMut(News),
 ) -> Result<(), MountError> {
     let (state, (sender, mut events)) = (session.state().await?, mpsc::channel(EVENTS_LIMIT));
     let keeper = Keeper::start((session, &state), Settings::default(), place, staging, sender, &mut tell).await?;
-    let uploaded = keeper.drain(&mut events, &mut tell).await;
+    let uploaded = keeper.drain(scope, &mut events, &mut tell).await;
     keeper.finish(uploaded).await
 }
 

@@ -16,6 +16,7 @@ use potluck_proto::id::VaultId;
 use tokio::net::UnixListener;
 use tokio::time::{Instant, sleep};
 
+use super::anchor;
 use super::control::{self, Line, Reply, Report, Request, SOCKET};
 use super::error::{MountError, own_thread};
 use super::staging::{Staging, StagingError};
@@ -63,7 +64,7 @@ impl Place {
 
     /// The places that exist, sorted by mountpoint.
     pub fn all(vault: &VaultFolder) -> Result<Vec<Self>, MountError> {
-        let above = vault.path().join(STAGING);
+        let above = anchor::present(vault.path())?;
         let entries = match fs::read_dir(&above).and_then(Iterator::collect::<io::Result<Vec<_>>>) {
             Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
             entries => entries.map_err(MountError::at(&above))?,
@@ -168,7 +169,8 @@ impl Place {
     /// Takes the folder for a new mount, and labels it.
     pub(super) async fn take_over(&self, vault: VaultId) -> Result<Staging, MountError> {
         let staging = self.take().await?;
-        if staging.waiting().changes == 0 || label(&self.folder).is_none() {
+        // A full disk must not keep a mount from starting.
+        if label(&self.folder).is_none_or(|(named, _)| named != vault && staging.waiting().changes == 0) {
             let text = [format!("{vault}\n").as_bytes(), self.mountpoint.as_os_str().as_bytes()].concat();
             durable::replace(&self.folder.join(LABEL), &text).map_err(MountError::at(&self.folder))?;
         }
@@ -176,7 +178,8 @@ impl Place {
     }
 
     fn open(&self) -> Result<Staging, MountError> {
-        let above = self.folder.with_file_name("");
+        let vault = self.folder.ancestors().nth(2).unwrap_or(&self.folder);
+        let above = anchor::present(vault)?;
         let make = |folder: &Path| {
             if !folder.exists() {
                 durable::make_folder(folder)?;
@@ -185,7 +188,7 @@ impl Place {
             }
             File::open(folder)
         };
-        let turn = make(&above).map_err(MountError::at(&above))?;
+        let turn = make(&above).and_then(|turn| anchor::cast(vault).map(|()| turn)).map_err(MountError::at(&above))?;
         // No folder is removed while somebody is about to lock it.
         if let Err(fs::TryLockError::WouldBlock) = turn.try_lock_shared() {
             return Err(StagingError::Busy(self.folder.clone()).into());

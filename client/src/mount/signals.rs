@@ -4,6 +4,8 @@ use std::{fs, io};
 
 use tokio::signal::unix::{self, SignalKind, signal};
 
+use super::waiter::signals;
+
 #[derive(Clone, Copy)]
 pub(super) enum Signal {
     /// Ctrl-C.
@@ -41,7 +43,5 @@ impl Signals {
 /// Whether the process was started with SIGHUP ignored, as by `nohup`.
 fn ignores_hang_up() -> bool {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-    // The lowest bit is signal 1.
-    ignored.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).is_some_and(|mask| mask & 1 == 1)
+    signals(&status, "SigIgn:") & 1 == 1
 }

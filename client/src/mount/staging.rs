@@ -10,10 +10,11 @@ mod draft;
 mod format;
 mod journal;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use potluck_proto::encoding::DecodeError;
@@ -25,11 +26,15 @@ use self::disk::{Disk, Locked};
 pub(super) use self::draft::{Draft, Fill, Metadata, Origin, Version};
 use self::format::Sent;
 pub(super) use self::journal::Data;
-use self::journal::Journal;
+use self::journal::{Journal, POSITION_LIMIT};
 use crate::human;
+use crate::session::home::is_full;
 
 const STATE: &str = "state";
 const SENT: &str = "sent";
+
+/// An empty file with this ending stands in for a `state` without changes, for which the disk had no room.
+const DONE: &str = ".done";
 
 /// Segments in a full staging. Each is an open file, and space is freed a segment at a time.
 const SEGMENTS: u64 = 64;
@@ -148,6 +153,16 @@ impl Frozen {
     }
 }
 
+/// Which changes a commit takes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Scope {
+    All,
+    /// Also the files whose stored parts are lost, with zeros in their place.
+    AcceptLoss,
+    /// Only those that store no data, such as removals.
+    NoData,
+}
+
 /// What a commit made of frozen changes.
 #[derive(Default)]
 pub(super) struct Landed {
@@ -155,6 +170,8 @@ pub(super) struct Landed {
     pub(super) versions: HashMap<Bytes, Option<Version>>,
     /// The drafts as the vault has them now, by the ids that they had.
     pub(super) drafts: HashMap<u64, Arc<Draft>>,
+    /// The keys whose changes the commit has left out.
+    pub(super) held: BTreeSet<Bytes>,
 }
 
 /// One locked staging folder.
@@ -164,6 +181,15 @@ pub struct Staging {
     sent: Sent,
     limit: u64,
     torn: u64,
+    /// The disk was too full to record the recovery. The replay would not reach a new frame, so none is written yet.
+    is_unrecorded: Arc<AtomicBool>,
+}
+
+/// The files that end in [`DONE`], by their positions.
+fn done_files(disk: &dyn Disk) -> io::Result<BTreeMap<u64, String>> {
+    let position =
+        |name: &str| u64::from_str_radix(name.strip_suffix(DONE)?, 16).ok().filter(|at| *at < POSITION_LIMIT);
+    Ok(disk.names()?.into_iter().filter_map(|name| Some((position(&name)?, name))).collect())
 }
 
 impl Staging {
@@ -177,10 +203,14 @@ impl Staging {
         let failed = |error| StagingError::Io { path: path.into(), error };
         let damaged = |why| StagingError::Damaged { path: path.into(), why };
         let mut journal = Journal::open(disk.clone(), u64::MAX).map_err(failed)?;
-        let (mut position, mut changes) = match disk.read(STATE).map_err(failed)? {
-            Some(bytes) => format::state(&bytes, &journal).map_err(damaged)?,
-            None if journal.bytes == 0 => (0, Changes::default()),
-            None => return Err(damaged(DecodeError::Invalid { field: "the file 'state'", why: "missing" })),
+        let state = disk.read(STATE).map_err(failed)?;
+        let stated = state.as_deref().map(format::position_of_state).transpose().map_err(damaged)?;
+        let done = done_files(&*disk).map_err(failed)?.into_keys().next_back().filter(|done| Some(*done) >= stated);
+        let (mut position, mut changes) = match (done, state) {
+            (Some(done), _) => (done, Changes::default()),
+            (None, Some(bytes)) => format::state(&bytes, &journal).map_err(damaged)?,
+            (None, None) if journal.bytes == 0 => (0, Changes::default()),
+            (None, None) => return Err(damaged(DecodeError::Invalid { field: "the file 'state'", why: "missing" })),
         };
         while let Some(frame) = journal.frame(position).map_err(failed)? {
             format::replay(&frame, position, &journal, &mut changes).map_err(damaged)?;
@@ -193,13 +223,20 @@ impl Staging {
         journal.resume_after(sent.values().copied().fold(position, u64::max));
         // If damage has cut the journal short, later versions are unknown to it and must not be overwritten.
         sent.retain(|_, frozen| *frozen <= position);
-        if torn > 0 {
-            disk.replace(SENT, &format::put_sent(&sent)).map_err(failed)?;
+        let mut staging = Self { journal, changes, sent, limit: u64::MAX, torn, is_unrecorded: Arc::new(true.into()) };
+        match staging.record() {
+            Err(error) if !is_full(&error) => Err(failed(error)),
+            _ => Ok(staging),
         }
-        let mut staging = Self { journal, changes, sent, limit: u64::MAX, torn };
-        let freed = staging.checkpoint()().map_err(failed)?;
-        staging.release(freed);
-        Ok(staging)
+    }
+
+    /// Writes the first checkpoint after a recovery, unless that is done.
+    fn record(&mut self) -> io::Result<()> {
+        if self.is_unrecorded.load(Ordering::Acquire) {
+            let freed = self.checkpoint()()?;
+            self.release(freed);
+        }
+        Ok(())
     }
 
     /// Bytes at the journal's end that a crash left incomplete, and that were not replayed.
@@ -297,6 +334,7 @@ impl Staging {
     }
 
     fn append(&mut self, records: Vec<(Bytes, Record)>, bytes: &[u8]) -> io::Result<()> {
+        self.record()?;
         let made = self.journal.end;
         let data = self.journal.append(&format::put_records(&records), bytes)?;
         let applied = records.into_iter().try_for_each(|(key, record)| self.changes.apply(key, record, made, &data));
@@ -320,6 +358,8 @@ impl Staging {
     }
 
     /// A job that records the versions about to be committed. After a crash they do not count as another device's.
+    ///
+    /// A full disk does not stop the commit. A crash right after it may then make needless conflict copies.
     pub(super) fn announce(
         &mut self,
         frozen: &Frozen,
@@ -329,13 +369,17 @@ impl Staging {
             self.sent.entry(what).or_insert(frozen.position);
         }
         let (disk, bytes) = (self.journal.disk.clone(), format::put_sent(&self.sent));
-        move || disk.replace(SENT, &bytes)
+        move || disk.replace(SENT, &bytes).or_else(|error| if is_full(&error) { Ok(()) } else { Err(error) })
     }
 
     /// Drops what was committed, and bases later changes on it. Returns the changes that are done.
     pub(super) fn settle(&mut self, frozen: Frozen, landed: &Landed) -> Vec<(Bytes, Change)> {
         let mut done = Vec::new();
         for (key, mut change) in std::mem::take(&mut self.changes).by_key {
+            if landed.held.contains(&key) {
+                self.changes.insert(key, change);
+                continue;
+            }
             if change.made < frozen.position {
                 done.push((key, change));
                 continue;
@@ -349,7 +393,7 @@ impl Staging {
             }
             self.changes.insert(key, change);
         }
-        self.sent.clear();
+        self.sent.retain(|(key, _), _| landed.held.contains(key));
         done
     }
 
@@ -359,11 +403,27 @@ impl Staging {
         let unused = self.journal.retire();
         let (sync, state) = (self.sync_without(&unused), format::put_state(self.journal.end, &self.changes));
         let (disk, is_settled) = (self.journal.disk.clone(), self.sent.is_empty());
+        let done = self.changes().is_empty().then(|| format!("{:016x}{DONE}", self.journal.end));
+        let (is_unrecorded, sent) = (self.is_unrecorded.clone(), format::put_sent(&self.sent));
+        let was_cut = self.torn > 0;
         move || {
             sync()?;
-            disk.replace(STATE, &state)?;
-            let mut names = unused.iter().copied().map(journal::name).chain(is_settled.then(|| SENT.into()));
-            names.try_for_each(|name| disk.remove(&name))?;
+            if was_cut && is_unrecorded.load(Ordering::Acquire) {
+                // The file may name versions that the journal has lost.
+                if is_settled { disk.remove(SENT).and_then(|()| disk.sync()) } else { disk.replace(SENT, &sent) }?;
+            }
+            let mut obsolete: Vec<String> = done_files(&*disk)?.into_values().collect();
+            match (disk.replace(STATE, &state), done) {
+                // Only deleting the segments makes room, and an empty file needs none.
+                (Err(error), Some(done)) if is_full(&error) => {
+                    disk.replace(&done, &[])?;
+                    obsolete.retain(|name| *name < done);
+                }
+                (replaced, _) => replaced?,
+            }
+            is_unrecorded.store(false, Ordering::Release);
+            obsolete.extend(unused.iter().copied().map(journal::name).chain(is_settled.then(|| SENT.into())));
+            obsolete.iter().try_for_each(|name| disk.remove(name))?;
             Ok(unused)
         }
     }

@@ -25,6 +25,7 @@ use self::listing::{Cursor, WATCHED_FOLDERS};
 pub(super) use self::listing::{Line, Listing};
 pub(super) use self::names::New;
 pub(super) use self::stat::{Caller, SetStat, nanoseconds};
+use super::search::Search;
 use super::settings::{Settings, Shows};
 use super::staging::{Change, Draft, Frozen, Landed, Origin, Staging, Version};
 use crate::vault::entry::{Entry, Kind};
@@ -85,6 +86,9 @@ pub(super) struct View {
     pub(super) now_ns: i64,
     /// Conflict copies that the running operation has made.
     pub(super) conflicts: Vec<Conflict>,
+    /// The last searches for moved chunks. Reads and uploads look for different files.
+    pub(super) read_search: Arc<Search>,
+    pub(super) upload_search: Arc<Search>,
     settings: Settings,
     host: String,
     inodes: Inodes,
@@ -105,6 +109,8 @@ impl View {
             nodes: Nodes::default(),
             now_ns: 0,
             conflicts: Vec::new(),
+            read_search: Arc::default(),
+            upload_search: Arc::default(),
             settings,
             host,
             inodes: Inodes::default(),
@@ -124,7 +130,7 @@ impl View {
         self.now_ns.max(0) as u64 / 1_000_000
     }
 
-    fn key(&self, ino: u64) -> Option<Bytes> {
+    pub(super) fn key(&self, ino: u64) -> Option<Bytes> {
         self.inodes.key(if self.settings.shows == Shows::Snapshots { SNAPSHOTS } else { b"" }, ino)
     }
 

@@ -12,6 +12,7 @@ use std::io;
 use std::sync::{Arc, MutexGuard};
 use std::time::{Duration, SystemTime};
 
+use bytes::Bytes;
 use fuser::Errno;
 use potluck_proto::sync::Mutex;
 use tokio::sync::{Notify, mpsc};
@@ -20,15 +21,18 @@ pub use self::commit::UploadError;
 use self::reading::Reading;
 use self::room::Space;
 use self::uploads::Uploads;
+use super::conflicts::new_conflicts;
 use super::settings::{Settings, Shows};
 use super::staging::Staging;
 use super::view::{Base, Line, Listing, Nodes, Stop, View, nanoseconds};
+use crate::lru::Lru;
+use crate::session::home::is_full;
 use crate::session::{Session, SessionError, State, is_loss};
 use crate::simulated;
 use crate::vault::merge::Conflict;
 
-/// Most changed entries that are read before a new state is shown.
-const WARMED: usize = 1000;
+/// Most conflict copies that are remembered, so that each is told once.
+const TOLD: usize = 10_000;
 
 /// Timeout of a fetch, sized for the slowest link. A fetch fails much sooner if no node answers.
 const DEADLINE: Duration = Duration::from_secs(5 * 60);
@@ -44,6 +48,12 @@ pub enum Event {
     Uploaded,
     /// Another device changed the same file, and both versions stay.
     Conflict(Conflict),
+    /// This file was uploaded with zeros in the place of so many lost bytes, as the user has asked.
+    Zeroed(String, u64),
+    /// No node answers, or none admits this device, for this reason.
+    Offline(String),
+    /// The cluster is back.
+    Online,
 }
 
 /// One vault as a folder.
@@ -53,6 +63,8 @@ pub struct Volume {
     view: Arc<Mutex<View>>,
     /// By file handle.
     readings: Mutex<HashMap<u64, Reading>>,
+    /// The names of the conflict copies that the user has heard of.
+    told: Mutex<Lru<Bytes, ()>>,
     space: Mutex<Space>,
     uploads: Mutex<Uploads>,
     /// One upload runs at a time. The value is the journal's position up to which all is committed.
@@ -85,13 +97,14 @@ impl Volume {
         if let Some(staging) = &mut staging {
             staging.limit_to(settings.staging_limit);
         }
-        let (base, space) = tokio::join!(Base::of(session, state.clone(), None), Space::of(session));
+        let (base, space) = tokio::join!(Base::of(session, state.clone(), None), Space::first(session));
         Arc::new(Self {
             session: session.clone(),
             view: Arc::new(Mutex::new(View::new(base, staging, settings.clone(), session.host().into()))),
             settings,
             readings: Mutex::default(),
-            space: Mutex::new(space.unwrap_or_else(|| Space::without_quota(session))),
+            told: Mutex::new(Lru::new(TOLD)),
+            space: Mutex::new(space),
             uploads: Mutex::default(),
             committed: tokio::sync::Mutex::default(),
             recording: Arc::default(),
@@ -103,15 +116,26 @@ impl Volume {
 
     /// Uploads changes and follows other devices, until it is dropped.
     pub async fn run(&self) {
-        let follow = async {
-            loop {
-                tokio::time::sleep(self.settings.poll()).await;
-                if let Err(error) = self.refresh().await {
-                    tracing::debug!(%error, "the mount keeps the state that it has");
-                }
+        tokio::join!(self.keep_uploading(), self.write_behind(), self.watch_space(), self.follow());
+    }
+
+    async fn follow(&self) {
+        let cut_off = || self.session.cluster().members().cut_off();
+        let mut was = cut_off().map(|why| why.revoked);
+        loop {
+            tokio::time::sleep(self.settings.poll()).await;
+            let refreshed = self.refresh().await;
+            if let Err(error) = &refreshed {
+                tracing::debug!(%error, "the mount keeps the state that it has");
             }
-        };
-        tokio::join!(self.keep_uploading(), self.write_behind(), self.watch_space(), follow);
+            if refreshed.is_err() || cut_off().is_some() {
+                self.session.cluster().try_refresh().await;
+            }
+            let now = cut_off();
+            if std::mem::replace(&mut was, now.as_ref().map(|why| why.revoked)) != was {
+                self.tell(now.map_or(Event::Online, |why| Event::Offline(why.to_string())));
+            }
+        }
     }
 
     pub(super) fn view(&self) -> MutexGuard<'_, View> {
@@ -140,10 +164,12 @@ impl Volume {
             base.keep_files_of(before);
             return Ok(base);
         }
-        // This caches the new tree nodes, so that folders which were in use stay usable if the cluster goes away.
-        let mut differences = before.reader.differences(&base.reader);
-        for _ in 0..WARMED {
-            let Ok(Some(_)) = differences.next().await else { break };
+        // A blank state lacks even the oldest copies.
+        if before.state.heads > 0 {
+            let mut new = new_conflicts(&before.reader, &base.reader).await;
+            // A person may have renamed or copied one in this mount.
+            new.retain(|conflict| !self.view().changes().contains_key(&conflict.copy));
+            new.into_iter().for_each(|conflict| self.tell_conflict(conflict));
         }
         Ok(base)
     }
@@ -160,7 +186,7 @@ impl Volume {
             (std::mem::take(nodes), simulated.unwrap_or_else(|| nanoseconds(SystemTime::now())));
         let done = operation(&mut view);
         *nodes = std::mem::take(&mut view.nodes);
-        view.conflicts.drain(..).for_each(|conflict| self.tell(Event::Conflict(conflict)));
+        view.conflicts.drain(..).for_each(|conflict| self.tell_conflict(conflict));
         done.map_err(|stop| (stop, view.base.clone()))
     }
 
@@ -193,9 +219,9 @@ impl Volume {
             Stop::NeedsMany { from, entries } => base.load_many(nodes, from, entries).await,
         };
         let Err(error) = loaded else { return Ok(()) };
-        let errno = self.fail(&error);
         // The operation may do without a lost node.
-        if is_loss(&error) { Ok(()) } else { Err(errno) }
+        let (is_lost, errno) = (is_loss(&error), self.fail(self.cause(error)));
+        if is_lost { Ok(()) } else { Err(errno) }
     }
 
     async fn in_time<T>(&self, fetch: impl Future<Output = Result<T, Errno>>) -> Result<T, Errno> {
@@ -205,6 +231,14 @@ impl Volume {
 
     fn tell(&self, event: Event) {
         let _ = self.events.try_send(event);
+    }
+
+    fn tell_conflict(&self, conflict: Conflict) {
+        let mut told = self.told.lock();
+        if told.get(&conflict.copy).is_none() {
+            told.insert(conflict.copy.clone(), (), 1);
+            self.tell(Event::Conflict(conflict));
+        }
     }
 
     /// Tells the user why a program gets an error.
@@ -217,8 +251,7 @@ impl Volume {
 
     fn disk_failed(&self, error: &io::Error) -> Errno {
         let errno = self.fail(format!("the staging on this machine's disk: {error}"));
-        let is_full = matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded);
-        if is_full { Errno::ENOSPC } else { errno }
+        if is_full(error) { Errno::ENOSPC } else { errno }
     }
 }
 

@@ -9,7 +9,7 @@ use std::ops::Range;
 use bytes::Bytes;
 
 use super::holes::Holes;
-use super::reader::Salvage;
+use super::reader::{Found, Salvage};
 use super::writer::Writer;
 use super::{Progress, SessionError, is_loss};
 use crate::vault::content::{ContentBuilder, Piece, Pieces};
@@ -189,7 +189,8 @@ impl Splice<'_, '_> {
 
     /// Puts zeros in the place of bytes that cannot be read, or fails.
     fn give_up(&mut self, why: SessionError, is_alive: bool, len: u64) -> Result<(), SessionError> {
-        let may_return = is_alive && !self.writer.session.cluster().silent().is_empty();
+        let is_dropped = !is_alive && self.salvage.found.is_some_and(Found::is_complete);
+        let may_return = !is_dropped && !self.writer.session.cluster().silent().is_empty();
         if !self.salvage.accepts_loss || !is_loss(&why) || may_return {
             return Err(why);
         }

@@ -13,11 +13,12 @@ use potluck_proto::durable;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
+use super::start::{self, Opened};
 use crate::cli::context::Context;
 use crate::cli::passphrase;
 use crate::human;
 use crate::mount::Mountpoint;
-use crate::session::{Home, Session, VaultFolder};
+use crate::session::{Home, VaultFolder};
 
 /// The environment variable that tells a process that it is the daemon.
 const VARIABLE: &str = "POTLUCK_IS_DAEMON";
@@ -33,6 +34,7 @@ const LOG_LIMIT: u64 = 1 << 20;
 pub(super) struct Ready {
     pub(super) files: u64,
     pub(super) read_only: bool,
+    pub(super) offline: bool,
     pub(super) pid: u32,
     pub(super) log: Option<String>,
 }
@@ -65,15 +67,15 @@ pub(super) fn start(context: &Context<'_>, announce: impl FnOnce(&Ready) -> io::
 }
 
 /// Opens the vault in the daemon. The daemon leaves its working folder, so that it keeps no disk busy.
-pub(super) async fn settle<'a>(context: Context<'a>, path: &Path) -> anyhow::Result<(Context<'a>, PathBuf, Session)> {
+pub(super) async fn settle<'a>(context: Context<'a>, path: &Path) -> anyhow::Result<(Context<'a>, PathBuf, Opened)> {
     let context = Context { home: Home::at(context.home.path().canonicalize()?), ..context };
     let path = Mountpoint::named(path)?.path().into();
     std::env::set_current_dir("/")?;
     let mut passphrase = Zeroizing::new(String::with_capacity(passphrase::LIMIT));
     // `Stdin` would keep a copy in its buffer.
     File::from(rustix::io::dup(io::stdin())?).read_to_string(&mut passphrase)?;
-    let session = context.open_with(Some(passphrase).filter(|text| !text.is_empty())).await?;
-    Ok((context, path, session))
+    let opened = start::open(&context, Some(passphrase).filter(|text| !text.is_empty())).await?;
+    Ok((context, path, opened))
 }
 
 /// Leaves the terminal and lets the starter end. Until now, Ctrl-C has reached both.

@@ -9,8 +9,8 @@ use anyhow::Context as _;
 use clap::Args;
 use serde_json::json;
 
-use super::staged;
 use super::teller::Teller;
+use super::{staged, start};
 use crate::cli::context::Context;
 use crate::cli::failure::{self, Failure, Missing};
 use crate::cli::options::Options;
@@ -38,12 +38,12 @@ pub(in crate::cli) struct Umount {
     pub(in crate::cli) options: Options,
 }
 
-pub(super) async fn flush(context: &Context<'_>, path: Option<&Path>) -> anyhow::Result<u8> {
+pub(super) async fn flush(context: &Context<'_>, path: Option<&Path>, accept_loss: bool) -> anyhow::Result<u8> {
     let places = match path {
         Some(path) => staged::at(context, &Mountpoint::named(path)?).await?,
         None => staged::all(context)?,
     };
-    let code = upload_each(context, &places, Request::Flush).await;
+    let code = upload_each(context, &places, if accept_loss { Request::AcceptLoss } else { Request::Flush }).await;
     if let Some(path) = path {
         holds_no_local_files(path).await?;
     }
@@ -132,8 +132,9 @@ async fn upload(
             return Ok(());
         }
     }
+    let flush = if request == Request::Unmount { Request::Flush } else { request };
     loop {
-        let claim = place.claim(Request::Flush, |report| teller.progress(&report.waiting)).await?;
+        let claim = place.claim(flush, |report| teller.progress(&report.waiting)).await?;
         let Claim::Held(staging) = claim else { return Ok(()) };
         let waiting = staging.waiting();
         if session.is_none() || waiting.changes == 0 {
@@ -141,11 +142,18 @@ async fn upload(
         }
         match session {
             _ if waiting.changes == 0 => return Ok(()),
-            Some(session) => match mount::upload(session, place, *staging, |news| teller.tell(news)).await {
-                // The new mount gets time to take the lock, and is asked next.
-                Err(MountError::Yielded) => tokio::time::sleep(HANDOVER).await,
-                done => return Ok(done?),
-            },
+            Some(session) => {
+                let tell = |news| teller.tell(news);
+                let done = match flush {
+                    Request::AcceptLoss => mount::upload_accepting_loss(session, place, *staging, tell).await,
+                    _ => mount::upload(session, place, *staging, tell).await,
+                };
+                match done {
+                    // The new mount gets time to take the lock, and is asked next.
+                    Err(MountError::Yielded) => tokio::time::sleep(HANDOVER).await,
+                    done => return Ok(done?),
+                }
+            }
             None => {
                 // The folder is not locked while a person types.
                 drop(staging);
@@ -159,7 +167,9 @@ async fn upload(
 
 async fn open(context: &Context<'_>, vault: &VaultFolder) -> anyhow::Result<Session> {
     let options = Options { vault: Some(vault.name().into()), ..context.options.clone() };
-    Context::new(options, context.screen)?.open().await
+    let context = Context::new(options, context.screen)?;
+    let (session, cut_off) = start::open(&context, context.passphrase()?).await?;
+    cut_off.map_or(Ok(session), |why| Err(why.into()))
 }
 
 /// Waits until a process has closed its files. A script may unmount the disk of the staging folder next.

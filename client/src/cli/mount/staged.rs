@@ -104,12 +104,13 @@ fn show(
     staged: Option<(&VaultFolder, &Place)>,
     report: &Report,
 ) -> std::io::Result<()> {
-    let (screen, Report { pid, mounted, waiting, .. }) = (context.screen, report);
+    let (screen, Report { pid, mounted, waiting, offline, .. }) = (context.screen, report);
     let path = mounted.as_ref().map_or(path, Path::new);
     if screen.json {
         let mut object = json!(waiting);
         object["mountpoint"] = path.to_string_lossy().into();
         object["mounted"] = mounted.is_some().into();
+        object["offline"] = json!(offline);
         object["pid"] = json!(pid);
         object["vault"] = staged.map(|(vault, _)| vault.name()).into();
         object["staging"] = staged.map(|(_, place)| place.folder().to_string_lossy()).into();
@@ -120,8 +121,10 @@ fn show(
         (Some(_), None) => "mounted read-only".into(),
         (None, _) => "not mounted".into(),
     };
+    let state = if offline.is_some() { format!("{state}, offline") } else { state };
     if waiting.changes == 0 {
-        return screen.line(format!("{}: {state}; nothing waits", human::path(path)));
+        let why = offline.as_ref().map(|why| format!(". It has no cluster: {}", human::name(why.as_bytes())));
+        return screen.line(format!("{}: {state}; nothing waits{}", human::path(path), why.unwrap_or_default()));
     }
     screen.line(format!("{}: {state}; the cluster lacks {}", human::path(path), words(report)))?;
     for change in &waiting.paths {
@@ -179,6 +182,24 @@ async fn is_left_over(screen: &Screen, place: &Place) -> bool {
 async fn look(screen: &Screen, place: &Place) -> Result<Report, MountError> {
     let tell = |report: &Report| Teller::new(screen, place.mountpoint()).tell(News::Torn(place.clone(), report.torn));
     place.report().await.inspect(tell)
+}
+
+/// Says what becomes of the mounts of a device whose folder a new one has taken over.
+pub(in crate::cli) async fn tell_of_inherited(screen: &Screen, vault: &VaultFolder) {
+    for place in Place::all(vault).unwrap_or_default() {
+        let path = human::path(place.mountpoint());
+        match look(screen, &place).await {
+            Ok(Report { pid: Some(_), .. }) => screen.warn(format!(
+                "the mount at {path} still has the old key: unmount it and mount it again. Its changes are kept"
+            )),
+            Ok(Report { waiting, .. }) if waiting.changes > 0 => screen.warn(format!(
+                "the cluster lacks {} made in {path}: mount it again, or run 'potluck mount --flush'",
+                amount(&waiting)
+            )),
+            Ok(_) => {}
+            Err(error) => screen.warn(error.to_string()),
+        }
+    }
 }
 
 /// Warns if another folder of a recovered vault holds staged changes. The user may be about to remove that folder.

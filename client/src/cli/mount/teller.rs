@@ -55,6 +55,16 @@ impl<'a> Teller<'a> {
             }
             News::Event(Event::Uploaded) => self.note(&format!("the changes in {path} reach the cluster again")),
             News::Event(Event::Conflict(conflict)) => self.warn(&conflict_words(&conflict)),
+            News::Event(Event::Zeroed(file, bytes)) => {
+                self.warn(&format!(
+                    "{file} is uploaded with zeros in the place of {} that are lost",
+                    human::size(bytes)
+                ));
+            }
+            News::Event(Event::Offline(why)) => {
+                self.warn(&format!("{path} is offline, and has only what is on this machine: {why}"));
+            }
+            News::Event(Event::Online) => self.note(&format!("{path} reaches the cluster again")),
             News::Busy => self.warn(&format!(
                 "programs still use {path}: it is unmounted when they finish, or at once with another Ctrl-C"
             )),

@@ -27,7 +27,7 @@ pub(in crate::mount) struct Change {
 }
 
 impl Change {
-    pub(super) fn bytes(&self) -> u64 {
+    pub(in crate::mount) fn bytes(&self) -> u64 {
         self.draft.as_ref().map_or(0, |draft| draft.staged)
     }
 

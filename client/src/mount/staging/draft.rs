@@ -123,6 +123,11 @@ impl Draft {
         self.extents.is_empty() && self.size == self.origin.entry.size
     }
 
+    /// Whether any of its bytes are those of its origin.
+    pub(in crate::mount) fn needs_origin(&self) -> bool {
+        self.spans(0..self.size).iter().any(|span| matches!(span, Span::Stored(_)))
+    }
+
     /// Applies a fill from the frame at `made`.
     pub(super) fn fill(&mut self, fill: &Fill, made: u64, data: Option<Data>) {
         self.cover(fill.range.start, Extent { end: fill.range.end, made, data });

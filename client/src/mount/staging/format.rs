@@ -82,6 +82,10 @@ pub(super) fn state(bytes: &[u8], journal: &Journal) -> Decoded<(u64, Changes)> 
     Ok((position, changes))
 }
 
+pub(super) fn position_of_state(bytes: &[u8]) -> Decoded<u64> {
+    position(&mut opened(bytes)?)
+}
+
 pub(super) fn put_sent(sent: &Sent) -> Vec<u8> {
     sealed(|out| {
         for ((key, version), frozen) in sent {

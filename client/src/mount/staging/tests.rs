@@ -21,6 +21,8 @@ struct Platter {
     synced_names: BTreeMap<String, usize>,
     /// After so many more writing calls, all fail.
     calls_left: Option<usize>,
+    /// No byte can be written.
+    is_full: bool,
 }
 
 #[derive(Default, Clone)]
@@ -37,6 +39,11 @@ impl Fragile {
             *left = left.checked_sub(1).ok_or(io::Error::other("no power"))?;
         }
         Ok(platter)
+    }
+
+    fn with_room(&self, bytes: usize) -> io::Result<MutexGuard<'_, Platter>> {
+        let platter = self.working()?;
+        if platter.is_full && bytes > 0 { Err(io::ErrorKind::StorageFull.into()) } else { Ok(platter) }
     }
 
     /// Each name and each byte that was not synced may or may not survive.
@@ -99,7 +106,7 @@ impl Disk for Fragile {
 
     fn replace(&self, name: &str, contents: &[u8]) -> io::Result<()> {
         {
-            let Platter { files, names, .. } = &mut *self.working()?;
+            let Platter { files, names, .. } = &mut *self.with_room(contents.len())?;
             names.insert(name.into(), files.len());
             files.push((contents.into(), contents.len()));
         }
@@ -117,7 +124,7 @@ impl DiskFile for (Fragile, usize) {
     }
 
     fn append(&self, end: u64, head: &[u8], data: &[u8]) -> io::Result<()> {
-        let bytes = &mut self.0.working()?.files[self.1].0;
+        let bytes = &mut self.0.with_room(head.len() + data.len())?.files[self.1].0;
         assert_eq!(end, bytes.len() as u64);
         bytes.extend([head, data].concat());
         Ok(())
@@ -244,6 +251,38 @@ fn what_follows_a_damaged_frame_is_kept_and_its_commit_is_not_overwritten() {
     assert_eq!(disk.staging().unwrap().torn(), bytes.len() as u64);
     assert!(!disk.staging().unwrap().freeze(0).has_sent(&key, sent));
     assert_eq!(disk.read("0000000000000001.kept").unwrap(), Some(bytes));
+}
+
+#[test]
+fn a_full_disk_lists_commits_and_frees_its_changes_and_loses_no_later_one() {
+    let (disk, key, rng) = (Fragile::default(), Bytes::from("a"), &mut StdRng::seed_from_u64(1));
+    let mut staging = disk.staging().unwrap();
+    write(&mut staging, &key, 0, b"staged").and_then(|()| staging.sync()()).unwrap();
+    disk.platter().is_full = true;
+    let mut staging = disk.staging().unwrap();
+    assert_eq!(staging.waiting().bytes, 6);
+    assert!(is_full(&write(&mut staging, &key, 6, b"!").unwrap_err()));
+    disk.platter().is_full = false;
+    write(&mut staging, &key, 6, b" later").and_then(|()| staging.sync()()).unwrap();
+
+    disk.platter().is_full = true;
+    let mut staging = disk.staging().unwrap();
+    assert_eq!(files_of(&staging)[&key], b"staged later");
+    let frozen = staging.freeze(0);
+    staging.announce(&frozen, vec![(key.clone(), Version(7))])().unwrap();
+    drop(staging.settle(frozen, &Landed::default()));
+    staging.checkpoint()().unwrap();
+    assert!(!disk.names().unwrap().iter().any(|name| name.ends_with(".log")));
+    disk.cut_power(rng);
+    let mut staging = disk.staging().unwrap();
+    assert_eq!((staging.waiting().changes, staging.torn()), (0, 0));
+
+    disk.platter().is_full = false;
+    write(&mut staging, &key, 0, b"afresh").unwrap();
+    for _ in 0..2 {
+        assert_eq!(files_of(&disk.staging().unwrap())[&key], b"afresh");
+    }
+    assert!(done_files(&disk).unwrap().is_empty());
 }
 
 #[test]

@@ -3,47 +3,30 @@
 //! If the vault has another version than a change was based on, that version becomes a conflict copy. The mount's
 //! version keeps the name, since a program may still be writing to it. Another device's change beats a removal and a
 //! mere change of metadata. If a file collides with a folder, the file becomes the conflict copy.
+//!
+//! A change that cannot be stored is *held*: it stays staged, and the others go without it. So does the change at the
+//! name from which its file was renamed, or the vault would have neither, and any put that needs such a name.
 
-use std::collections::HashMap;
-use std::io;
+mod error;
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
 
+pub use self::error::UploadError;
+use crate::cluster::ReadError;
 use crate::human;
-use crate::mount::staging::{Change, Draft, Frozen, Landed, Origin, Version};
+use crate::mount::search::Search;
+use crate::mount::staging::{Change, Draft, Frozen, Landed, Origin, Scope, Version};
 use crate::mount::view::Base;
+use crate::session::reader::{Found, Salvage};
 use crate::session::{Former, Progress, Reader, Session, SessionError, Writer, is_loss};
 use crate::vault::entry::{Content, Entry, Kind};
 use crate::vault::merge::{Conflict, Side, copy_name};
 
-/// Why an upload failed. Its changes stay staged.
-#[derive(Debug, thiserror::Error)]
-pub enum UploadError {
-    /// The cluster did not take it.
-    #[error("{0}")]
-    Session(#[from] SessionError),
-    /// A changed file needs parts of its stored version, and they cannot be read.
-    #[error(
-        "the unchanged parts of {path} cannot be read: {source}. If they are gone for good, remove that file in the \
-         mount, and the other changes are uploaded. 'potluck put --reread' stores a good copy of it"
-    )]
-    Unreadable {
-        /// The file.
-        path: String,
-        /// The cause.
-        source: SessionError,
-    },
-    /// The quota has no room for the changes.
-    #[error(
-        "the vault's quota has no room for the mount's changes, and its removals wait with them: ask for more space, \
-         move new files out of the mount, or make room with 'potluck rm' or 'potluck forget', and 'potluck prune'"
-    )]
-    OverQuota(SessionError),
-    /// The local disk failed.
-    #[error("the staging on this machine's disk: {0}")]
-    Disk(#[from] io::Error),
-}
+/// The mode of a folder that comes back, if its own is not known any more. It must not show what was private.
+const PRIVATE: u32 = 0o700;
 
 /// What a writer is about to commit.
 #[derive(Default)]
@@ -52,6 +35,26 @@ pub(super) struct Commit {
     /// The versions that the vault does not have at their keys yet.
     pub(super) news: Vec<(Bytes, Version)>,
     pub(super) conflicts: Vec<Conflict>,
+    /// The keys whose changes are left out.
+    pub(super) held: BTreeSet<Bytes>,
+    /// Why the first of them is, unless the scope is the reason.
+    pub(super) why: Option<UploadError>,
+    /// Files with so many bytes of zeros in the place of lost ones.
+    pub(super) zeroed: Vec<(Bytes, u64)>,
+}
+
+/// What a change does to the vault.
+enum Step {
+    /// Another device's version stays.
+    Yield,
+    Remove,
+    Put {
+        entry: Entry,
+        /// The vault has another version at this key, or none.
+        is_new: bool,
+        /// Another device's version, which must be put aside.
+        foreign: Option<Box<Entry>>,
+    },
 }
 
 struct Preparing<'a> {
@@ -61,29 +64,24 @@ struct Preparing<'a> {
     /// The writer's base, without its changes.
     before: Reader,
     frozen: &'a Frozen,
+    scope: Scope,
+    /// Where the origins are that a prune may have moved.
+    found: Arc<Found>,
     progress: &'a Progress,
 }
 
 impl Commit {
     pub(super) async fn prepare(
-        session: &Session,
+        (session, search): (&Session, &Search),
         writer: &mut Writer,
-        frozen: &Frozen,
+        (frozen, scope): (&Frozen, Scope),
         progress: &Progress,
     ) -> Result<Self, UploadError> {
-        let before = session.reader(writer.base());
-        let mut work = Preparing { commit: Self::default(), session, writer, before, frozen, progress };
-        // Removals come first, because a file may take the name of a folder.
-        for (key, change) in &frozen.changes {
-            if change.draft.is_none() {
-                work.remove(key, change).await?;
-            }
-        }
-        for (key, change) in &frozen.changes {
-            if let Some(draft) = &change.draft {
-                work.put(key, change, draft).await?;
-            }
-        }
+        let (commit, before, found) = (Self::default(), session.reader(writer.base()), Arc::default());
+        let mut work = Preparing { commit, session, writer, before, frozen, scope, found, progress };
+        work.find_origins(search).await?;
+        let steps = work.steps().await?;
+        work.apply(steps).await?;
         Ok(work.commit)
     }
 
@@ -99,8 +97,18 @@ impl Commit {
                 drafts.insert(draft.id, Arc::new(Draft::of(origin)));
             }
         }
-        Ok(Landed { versions: self.versions, drafts })
+        Ok(Landed { versions: self.versions, drafts, held: self.held })
     }
+}
+
+/// The puts that cannot be made while the vault has an entry at this key: a file in the place of a folder above it, and
+/// all within a folder in its own place.
+fn clashing<'f>(frozen: &'f Frozen, key: &Bytes) -> Vec<&'f Bytes> {
+    let above =
+        (0..key.len()).filter(|end| key[*end] == b'/').filter_map(|end| frozen.changes.get_key_value(&key[..end]));
+    let folder = Bytes::from([&key[..], b"/"].concat());
+    let below = frozen.changes.range(folder.clone()..).take_while(|(other, _)| other.starts_with(&folder));
+    above.chain(below).filter(|(_, change)| change.draft.is_some()).map(|(key, _)| key).collect()
 }
 
 impl Preparing<'_> {
@@ -110,55 +118,173 @@ impl Preparing<'_> {
         entry.kind != Kind::Dir && Some(version) != change.based && !self.frozen.has_sent(key, version)
     }
 
-    async fn remove(&mut self, key: &Bytes, change: &Change) -> Result<(), SessionError> {
-        if let Some(old) = self.before.get(key).await?
-            && !self.is_foreign(key, change, &old)
-        {
-            self.writer.remove_entry(key.clone()).await?;
+    /// Searches the vault once, for all origins that are not where they were.
+    async fn find_origins(&mut self, search: &Search) -> Result<(), SessionError> {
+        let mut moved = Vec::new();
+        for (key, change) in &self.frozen.changes {
+            // The step meets an error again.
+            if let Some(draft) = &change.draft
+                && let Ok(None) = self.alive(key, &draft.origin).await
+                && draft.needs_origin()
+            {
+                moved.push(&draft.origin.entry);
+            }
         }
-        self.commit.versions.insert(key.clone(), None);
+        if !moved.is_empty() {
+            self.found = search.find(self.session, self.writer.base(), &moved).await?;
+        }
         Ok(())
     }
 
-    async fn put(&mut self, key: &Bytes, change: &Change, draft: &Draft) -> Result<(), UploadError> {
-        let old = self.before.get(key).await?;
-        let was = old.as_ref().map(Version::of);
-        let foreign = old.clone().filter(|old| self.is_foreign(key, change, old));
-        let is_untouched = || draft.is_unwritten() && change.based == Some(Version::of(&draft.origin.entry));
-        if foreign.is_some() && is_untouched() {
-            return Ok(());
-        }
-        let entry = match old {
-            Some(old) if self.frozen.has_sent_all(key, change, Version::of(&old)) => draft.metadata.onto(old),
-            _ => self.entry(key, draft, old.as_ref()).await.map_err(|source| match source {
-                SessionError::OverQuota(_) => UploadError::OverQuota(source),
-                _ if is_loss(&source) => UploadError::Unreadable { path: human::name(key), source },
-                _ => source.into(),
-            })?,
-        };
-        let version = Version::of(&entry);
-        if was != Some(version) {
-            self.commit.news.push((key.clone(), version));
-            if let Some(theirs) = foreign {
-                self.put_aside(key, theirs, self.writer.base().host.clone()).await?;
+    /// Uploads the data, and returns the steps of the changes that are not held.
+    async fn steps(&mut self) -> Result<BTreeMap<Bytes, Step>, UploadError> {
+        let (mut steps, mut held, frozen) = (BTreeMap::new(), Vec::new(), self.frozen);
+        for (key, change) in &frozen.changes {
+            match self.step(key, change).await {
+                Ok(Some(step)) => _ = steps.insert(key.clone(), step),
+                Ok(None) => held.push(key),
+                Err(error) if is_loss(&error) || matches!(error, SessionError::Source(_)) => {
+                    if self.commit.why.is_none() {
+                        self.commit.why = Some(self.explain(key, change, error).await);
+                    }
+                    held.push(key);
+                }
+                Err(error) => return Err(error.into()),
             }
         }
-        self.commit.versions.insert(key.clone(), Some(version));
-        match self.writer.put_entry(key.clone(), entry.clone()).await {
-            Err(SessionError::WrongKind { .. }) => Ok(self.put_colliding(key, entry).await?),
-            put => Ok(put?),
+        while let Some(key) = held.pop() {
+            steps.remove(key);
+            if !self.commit.held.insert(key.clone()) {
+                continue;
+            }
+            held.extend(clashing(frozen, key));
+            if let Some(Draft { origin, .. }) = frozen.changes[key].draft.as_deref()
+                && let Some((source, change)) = frozen.changes.get_key_value(&origin.key)
+                && change.based == Some(Version::of(&origin.entry))
+            {
+                held.push(source);
+            }
+        }
+        self.commit.zeroed.retain(|(key, _)| steps.contains_key(key));
+        Ok(steps)
+    }
+
+    async fn explain(&self, key: &Bytes, change: &Change, source: SessionError) -> UploadError {
+        let is_pruned = match &change.draft {
+            Some(draft) => matches!(self.alive(key, &draft.origin).await, Ok(None)),
+            None => false,
+        };
+        let is_nowhere = self.found.is_complete() && matches!(source, SessionError::Read(ReadError::NotFound { .. }));
+        match (human::name(key), source) {
+            (path, SessionError::Source(source)) => UploadError::Damaged { path, source },
+            (path, _) if is_pruned && (is_nowhere || self.session.cluster().silent().is_empty()) => {
+                UploadError::Pruned { path }
+            }
+            (path, source) => UploadError::Unreadable { path, source },
         }
     }
 
-    /// Uploads a draft's new bytes and returns its entry.
-    async fn entry(&mut self, key: &[u8], draft: &Draft, old: Option<&Entry>) -> Result<Entry, SessionError> {
-        let alive = self.alive(key, &draft.origin).await?;
-        let former = Former { entry: alive.as_ref().unwrap_or(&draft.origin.entry), is_alive: alive.is_some() };
-        if former.is_alive && draft.is_unwritten() {
-            return Ok(draft.metadata.onto(former.entry.clone()));
+    /// `None` if the change is out of the scope.
+    async fn step(&mut self, key: &Bytes, change: &Change) -> Result<Option<Step>, SessionError> {
+        let old = self.before.get(key).await?;
+        let was = old.as_ref().map(Version::of);
+        let foreign = old.clone().filter(|old| self.is_foreign(key, change, old)).map(Box::new);
+        let Some(draft) = &change.draft else {
+            return Ok(Some(if old.is_some() && foreign.is_none() { Step::Remove } else { Step::Yield }));
+        };
+        if foreign.is_some() && draft.is_unwritten() && change.based == Some(Version::of(&draft.origin.entry)) {
+            return Ok(Some(Step::Yield));
         }
-        let (size, content) = self.writer.splice(former, draft.spans(0..draft.size), old, self.progress).await?;
-        Ok(draft.metadata.onto(Entry { size, content, ..former.entry.clone() }))
+        let entry = match old {
+            Some(old) if self.frozen.has_sent_all(key, change, Version::of(&old)) => Some(old),
+            _ => self.entry(key, draft, old.as_ref()).await?,
+        };
+        Ok(entry.map(|entry| {
+            let is_new = was != Some(Version::of(&entry));
+            Step::Put { entry: draft.metadata.onto(entry), is_new, foreign: foreign.filter(|_| is_new) }
+        }))
+    }
+
+    /// Uploads a draft's new bytes and returns an entry with its content; `None` if that is out of the scope.
+    async fn entry(&mut self, key: &Bytes, draft: &Draft, old: Option<&Entry>) -> Result<Option<Entry>, SessionError> {
+        let alive = self.alive(key, &draft.origin).await?;
+        if alive.is_some() && draft.is_unwritten() {
+            return Ok(alive);
+        }
+        if self.scope == Scope::NoData {
+            return Ok(None);
+        }
+        let former = Former { entry: alive.as_ref().unwrap_or(&draft.origin.entry), is_alive: alive.is_some() };
+        let mut salvage = Salvage { found: Some(&self.found), accepts_loss: self.scope == Scope::AcceptLoss, lost: 0 };
+        let spans = draft.spans(0..draft.size);
+        let (size, content) = self.writer.splice_with(&mut salvage, former, spans, old, self.progress).await?;
+        self.commit.zeroed.extend((salvage.lost > 0).then(|| (key.clone(), salvage.lost)));
+        Ok(Some(Entry { size, content, ..former.entry.clone() }))
+    }
+
+    async fn apply(&mut self, steps: BTreeMap<Bytes, Step>) -> Result<(), SessionError> {
+        // Removals come first, because a file may take the name of a folder. A folder comes after its contents.
+        let (mut removed, frozen) = (HashSet::new(), self.frozen);
+        for (key, step) in steps.iter().rev().filter(|(key, _)| frozen.changes[*key].draft.is_none()) {
+            let is_folder = key.ends_with(b"/");
+            if is_folder && self.commit.held.range(key.clone()..).next().is_some_and(|held| held.starts_with(key)) {
+                self.commit.held.insert(key.clone());
+                continue;
+            }
+            if matches!(step, Step::Remove) && (!is_folder || self.is_emptied(key, &removed).await?) {
+                self.writer.remove_entry(key.clone()).await?;
+                removed.insert(key.clone());
+            }
+            self.commit.versions.insert(key.clone(), None);
+        }
+        let mut folders = HashSet::new();
+        for (key, step) in steps {
+            let Step::Put { entry, is_new, foreign } = step else { continue };
+            self.commit.versions.insert(key.clone(), Some(Version::of(&entry)));
+            if is_new {
+                self.commit.news.push((key.clone(), Version::of(&entry)));
+                self.revive_folders(&key, &mut folders).await?;
+            }
+            if let Some(theirs) = foreign {
+                let writer = self.writer.writer_of(&key, &theirs).await;
+                self.put_aside(&key, *theirs, writer).await?;
+            }
+            self.put(&key, entry).await?;
+        }
+        Ok(())
+    }
+
+    /// Whether nothing stays in a folder. Otherwise it keeps its entry, and with that its mode.
+    async fn is_emptied(&self, folder: &Bytes, removed: &HashSet<Bytes>) -> Result<bool, SessionError> {
+        let mut below = self.before.scan(folder.clone());
+        loop {
+            match below.next().await {
+                Ok(Some((key, _))) if key == folder || removed.contains(&key) => {}
+                Err(error) if !is_loss(&error) => return Err(error),
+                next => return Ok(matches!(next, Ok(None))),
+            }
+        }
+    }
+
+    /// Brings back the folders above a key that another device has removed, as they were.
+    async fn revive_folders(&mut self, key: &Bytes, seen: &mut HashSet<Bytes>) -> Result<(), SessionError> {
+        for folder in (1..key.len()).filter(|end| key[end - 1] == b'/').map(|end| key.slice(..end)) {
+            if !self.frozen.changes.contains_key(&folder)
+                && seen.insert(folder.clone())
+                && matches!(self.before.lookup(&folder).await, Ok(None))
+            {
+                let former = self.writer.former_folder(&folder).await;
+                self.put(&folder, former.unwrap_or_else(|| Entry { mode: PRIVATE, ..Entry::dir() })).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn put(&mut self, key: &Bytes, entry: Entry) -> Result<(), SessionError> {
+        match self.writer.put_entry(key.clone(), entry.clone()).await {
+            Err(SessionError::WrongKind { .. }) => self.put_colliding(key, entry).await,
+            put => put,
+        }
     }
 
     /// An origin's entry with chunks that no prune has condemned; `None` if there is no such entry.
@@ -173,7 +299,8 @@ impl Preparing<'_> {
                 return Ok(Some(entry));
             }
         }
-        Ok((origin.sweep.is_some() && origin.sweep == self.writer.base().sweep).then(|| origin.entry.clone()))
+        let is_unpruned = origin.sweep.is_some() && origin.sweep == self.writer.base().sweep;
+        Ok(if is_unpruned { Some(origin.entry.clone()) } else { self.found.entry(&origin.entry) })
     }
 
     /// Puts an entry that has a file above it, or a folder in its place.
@@ -183,7 +310,8 @@ impl Preparing<'_> {
                 && let Some(file) = self.writer.get(&key[..end]).await?
             {
                 self.writer.remove_entry(key.slice(..end)).await?;
-                self.put_aside(&key.slice(..end), file, self.writer.base().host.clone()).await?;
+                let writer = self.writer.writer_of(&key[..end], &file).await;
+                self.put_aside(&key.slice(..end), file, writer).await?;
                 return self.writer.put_entry(key.clone(), entry).await;
             }
         }

@@ -9,7 +9,7 @@ use fuser::Errno;
 
 use super::Volume;
 use crate::mount::staging::{Origin, Version};
-use crate::session::{ReadAhead, Span, is_loss};
+use crate::session::{ReadAhead, SessionError, Span, is_loss};
 use crate::vault::entry::Entry;
 
 /// A handle's reader, and the origin that it reads.
@@ -54,16 +54,41 @@ impl Volume {
             self.readings.lock().get(&handle).filter(is_same).map(|reading| reading.reader.clone())
         });
         let reader = known.unwrap_or_else(|| self.begin_reading(handle, origin, origin.entry.clone()));
-        let mut read = reader.read_at(offset, len).await;
-        // A prune may have moved the chunks since the file was opened.
-        if read.as_ref().is_err_and(is_loss)
-            && let Ok(Some(now)) = self.with(|view| view.stored(&origin.key)).await
-            && now.entry.content != origin.entry.content
-            && Version::of(&now.entry) == Version::of(&origin.entry)
-        {
-            read = self.begin_reading(handle, origin, now.entry).read_at(offset, len).await;
+        let read = match reader.read_at(offset, len).await {
+            Err(why) if is_loss(&why) => {
+                Box::pin(self.fetch_moved(handle, origin, offset, len)).await.unwrap_or(Err(why))
+            }
+            read => read,
+        };
+        read.map_err(|error| self.fail(self.cause(error)))
+    }
+
+    /// Reads from where a prune has moved the chunks since the file was opened; `None` if none can have.
+    async fn fetch_moved(
+        &self,
+        handle: Option<u64>,
+        origin: &Arc<Origin>,
+        offset: u64,
+        len: usize,
+    ) -> Option<Result<Bytes, SessionError>> {
+        let base = self.base();
+        let now = self.with(|view| view.stored(&origin.key)).await.ok().flatten().map(|now| now.entry);
+        let entry = match now.filter(|now| Version::of(now) == Version::of(&origin.entry)) {
+            Some(entry) => entry,
+            None if origin.sweep.is_some() && origin.sweep == base.state.sweep => return None,
+            None => {
+                let search = self.view().read_search.clone();
+                let found = search.find(&self.session, &base.state, &[&origin.entry]).await.ok()?;
+                let Some(entry) = found.entry(&origin.entry) else {
+                    return Some(found.read(&base.reader, &origin.entry, offset, len).await);
+                };
+                entry
+            }
+        };
+        if entry.content == origin.entry.content {
+            return None;
         }
-        read.map_err(|error| self.fail(error))
+        Some(self.begin_reading(handle, origin, entry).read_at(offset, len).await)
     }
 
     fn begin_reading(&self, handle: Option<u64>, origin: &Arc<Origin>, entry: Entry) -> Arc<ReadAhead> {

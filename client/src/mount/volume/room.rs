@@ -1,4 +1,4 @@
-//! Decides whether a write fits into the quota and the staging, and slows writers to the pace of the upload.
+//! Decides whether a write fits into the vault and the staging, and slows writers to the pace of the upload.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use super::Volume;
 use crate::mount::staging::Staging;
 use crate::session::{Quota, Session};
 
-/// Interval between two questions about the quota.
+/// Interval between two questions about the room.
 const ASKED_AGAIN: Duration = Duration::from_secs(30);
 
 /// Interval at which a waiting write looks for room.
@@ -33,28 +33,42 @@ const SAVED: u64 = 4 << 20;
 /// The room for files, without parity.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Space {
-    quota: Option<u64>,
-    pub(super) room: u64,
+    /// The quota in all, and what is left of it.
+    quota: Option<(u64, u64)>,
+    /// What the nodes' disks still take.
+    on_nodes: u64,
 }
 
 impl Space {
-    /// `None` if the vault has a quota and no node tells how much of it is used.
-    pub(super) async fn of(session: &Session) -> Option<Self> {
-        if !session.has_quota() {
-            return Some(Self::without_quota(session));
-        }
-        let (quota, scheme) = (session.quota().await?, session.scheme());
-        Some(Self { quota: Some(Quota { used: 0, ..quota }.room(scheme)), room: quota.room(scheme) })
+    /// The first estimate. It asks only about the quota, because a mount waits for it.
+    pub(super) async fn first(session: &Session) -> Self {
+        Self { quota: None, on_nodes: session.room_for_puts(None) }.after(session, 0).await
     }
 
-    pub(super) fn without_quota(session: &Session) -> Self {
-        Self { quota: None, room: session.room_by_records() }
+    /// The space after an upload of so many bytes of shards.
+    pub(super) async fn after(self, session: &Session, stored: u64) -> Self {
+        let scheme = session.scheme();
+        let taken = stored / scheme.n() as u64 * scheme.k() as u64;
+        let quota = match session.quota().await {
+            Some(quota) => Some((Quota { used: 0, ..quota }.room(scheme), quota.room(scheme))),
+            // No node tells how much is used.
+            None => self.quota.filter(|_| session.has_quota()).map(|(all, left)| (all, left.saturating_sub(taken))),
+        };
+        Self { quota, on_nodes: self.on_nodes.saturating_sub(taken) }
+    }
+
+    fn is_bound_by_quota(self) -> bool {
+        self.quota.is_some_and(|(_, left)| left <= self.on_nodes)
+    }
+
+    fn room(self) -> u64 {
+        self.quota.map_or(self.on_nodes, |(_, left)| left.min(self.on_nodes))
     }
 
     /// The room that is left once the staged changes are stored. It errs low, so that they can be.
     fn free(self, staging: Option<&Staging>) -> u64 {
         let cost = |staging: &Staging| padded(staging.bytes()) + staging.changes().len() as u64 * ENTRY_COST;
-        self.room.saturating_sub(staging.map_or(0, cost))
+        self.room().saturating_sub(staging.map_or(0, cost))
     }
 }
 
@@ -68,42 +82,46 @@ enum Fit {
     /// It fits, but the writer is ahead of the upload.
     Ahead,
     Full,
-    OverQuota,
+    /// The quota or the nodes have no room.
+    Refused,
 }
 
 impl Volume {
     pub(super) async fn watch_space(&self) {
         loop {
+            self.ask_space().await;
             tokio::time::sleep(ASKED_AGAIN).await;
             // A mount lives for weeks, while members and quotas change.
             self.session.cluster().try_refresh().await;
-            // During an upload, the same bytes would count as stored and as staged.
-            let _idle = self.committed.lock().await;
-            if let Some(space) = Space::of(&self.session).await {
-                *self.space.lock() = space;
-            }
         }
+    }
+
+    async fn ask_space(&self) {
+        if self.session.cluster().members().cut_off().is_some() {
+            return;
+        }
+        // During an upload, the same bytes would count as stored and as staged.
+        let _idle = self.committed.lock().await;
+        // The members' records are too coarse to show that a large disk is full.
+        let known = *self.space.lock();
+        let (nodes, space) = tokio::join!(self.session.cluster().status(), known.after(&self.session, 0));
+        *self.space.lock() = Space { on_nodes: self.session.room_for_puts(Some(&nodes)), ..space };
     }
 
     /// What `df` tells: bytes in all, free bytes, and entries.
     pub(in crate::mount) fn totals(&self) -> (u64, u64, u64) {
-        let space = *self.space.lock();
+        let (space, lacks_room) = (*self.space.lock(), self.uploads.lock().lacks_room);
         let view = self.view();
         let state = &view.base.state;
-        let total = space.quota.unwrap_or(state.bytes.saturating_add(space.room));
-        (total, space.free(view.staging.as_ref()), state.files)
-    }
-
-    fn exceeds_quota(&self, len: u64) -> bool {
-        let has_quota = self.space.lock().quota.is_some();
-        has_quota && padded(len) >= self.totals().1
+        let total = space.quota.map_or(state.bytes.saturating_add(space.on_nodes), |(all, _)| all);
+        (total, if lacks_room { 0 } else { space.free(view.staging.as_ref()) }, state.files)
     }
 
     fn fit(&self, len: u64) -> Result<Fit, Errno> {
         let usage = self.view().staging.as_ref().ok_or(Errno::EROFS)?.usage();
         let (used, most) = usage.map_err(|error| self.disk_failed(&error))?;
-        if self.exceeds_quota(len) {
-            return Ok(Fit::OverQuota);
+        if padded(len) >= self.totals().1 {
+            return Ok(Fit::Refused);
         }
         self.growing.notify_one();
         if used + len <= most / 2 {
@@ -134,8 +152,11 @@ impl Volume {
             match self.fit(len)? {
                 Fit::Now => return Ok(()),
                 Fit::Ahead if began.elapsed() >= PACED => return Ok(()),
-                Fit::OverQuota => {
+                Fit::Refused if self.space.lock().is_bound_by_quota() => {
                     break "the vault's quota is used up: remove files and run 'potluck prune', or ask for more";
+                }
+                Fit::Refused => {
+                    break "your friends' disks are full: remove files and run 'potluck prune', or ask for more space";
                 }
                 Fit::Full if is_stuck && self.has_garbage() => {
                     self.checkpoint().await.map_err(|error| self.disk_failed(&error))?;
@@ -170,9 +191,10 @@ impl Volume {
 
     /// Whether no upload is about to make room.
     fn is_stuck(&self) -> bool {
-        let is_empty = self.view().changes().is_empty();
+        let is_empty = self.news().is_none();
         let uploads = self.uploads.lock();
-        let fails = uploads.failure.as_ref().is_some_and(|(_, since)| since.elapsed() >= GRACE);
+        let failure = uploads.failure.as_ref().filter(|_| uploads.held.is_none());
+        let fails = failure.is_some_and(|(_, since)| since.elapsed() >= GRACE);
         uploads.read().map_or(fails || is_empty, |read| fails && read == 0)
     }
 }

@@ -15,6 +15,8 @@ use crate::mount::view::{Access, Caller, New, SetStat};
 use crate::session::tests::{Setup, losses};
 use crate::vault::entry::{Content, Entry, Kind};
 
+mod elsewhere;
+
 const TOP: u64 = 1;
 
 type Files = BTreeMap<String, Vec<u8>>;

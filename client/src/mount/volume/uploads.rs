@@ -3,20 +3,22 @@
 //! The order is: freeze, upload and sync, record the versions, commit, show the new state, write a checkpoint.
 //! After a failure or a crash at any point, the changes are still staged, and the next attempt knows its own work.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use bytes::Bytes;
 use fuser::Errno;
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
 use super::commit::{Commit, UploadError};
-use super::room::Space;
 use super::{Event, Volume, off_thread};
-use crate::mount::staging::{Staging, Waiting};
-use crate::session::{Progress, Session};
+use crate::human;
+use crate::mount::staging::{Change, Scope, Staging, Waiting};
+use crate::session::{Progress, Session, SessionError};
 
 /// Interval between two looks at the staging.
 const TICK: Duration = Duration::from_millis(500);
@@ -33,6 +35,12 @@ pub(super) const PLENTY: u64 = 32 << 20;
 /// Longest pause after a failed upload. The first is [`QUIET`], and each is about twice the last.
 const RETRY_LIMIT: Duration = Duration::from_secs(60);
 
+/// The exit code of the errors that absent nodes cause.
+const AWAY: u8 = 5;
+
+/// How long a failed upload waits to hear whether the nodes refuse this device.
+const ASKING: Duration = Duration::from_secs(1);
+
 /// From this many staged bytes on, an upload uses the chunk index, so that a retry does not send them again.
 const INDEXED: u64 = 1 << 20;
 
@@ -48,7 +56,23 @@ pub(super) struct Uploads {
     traffic: u64,
     /// Why the last upload failed, and since when uploads have been failing.
     pub(super) failure: Option<(String, Instant)>,
+    /// What the last upload has left out, if it has stored the rest.
+    pub(super) held: Option<Held>,
+    /// The last upload has found no room for its data.
+    pub(super) lacks_room: bool,
 }
+
+/// Changes that a commit has left out. They make no upload due before their time.
+pub(super) struct Held {
+    keys: BTreeSet<Bytes>,
+    bytes: u64,
+    /// The journal's position at that commit.
+    position: u64,
+    retry: Instant,
+}
+
+/// The changes that a commit has left out, and why the first of them.
+type Left = (BTreeSet<Bytes>, Option<UploadError>);
 
 impl Uploads {
     /// Bytes that the running upload has read.
@@ -78,36 +102,98 @@ impl Volume {
         Waiting { uploading, uploaded, why: uploads.failure.clone().map(|(why, _)| why), ..staged }
     }
 
+    /// Why the volume has no cluster, if it has none.
+    #[must_use]
+    pub fn offline(&self) -> Option<String> {
+        self.session.cluster().members().cut_off().map(|why| why.to_string())
+    }
+
+    /// To a device that they refuse, the nodes look absent. This gives the refusal in the place of such an error.
+    pub(super) fn cause(&self, error: SessionError) -> SessionError {
+        let refusal = self.session.cluster().members().cut_off().filter(|why| why.revoked && error.exit_code() == AWAY);
+        refusal.map_or(error, Into::into)
+    }
+
     /// Makes all changes so far durable on the local disk.
     pub async fn sync(&self) -> io::Result<()> {
         let Some(job) = self.view().staging.as_ref().map(Staging::sync) else { return Ok(()) };
         off_thread(job).await
     }
 
-    pub(in crate::mount) async fn fsync(&self) -> Result<(), Errno> {
+    pub(in crate::mount) async fn fsync(&self, ino: u64) -> Result<(), Errno> {
         self.sync().await.map_err(|error| self.disk_failed(&error))?;
-        if self.settings.sync_cluster { self.flush().await.map_err(|error| self.fail(error)) } else { Ok(()) }
+        match if self.settings.sync_cluster { self.flush().await } else { Ok(()) } {
+            Err(error) if !self.has_stored(ino) => Err(self.fail(error)),
+            _ => Ok(()),
+        }
     }
 
-    /// Makes one attempt to commit all changes so far. After an error, or if it is dropped, they stay staged.
+    /// Whether an upload that has left some changes out has stored those of a file, or all within a folder.
+    fn has_stored(&self, ino: u64) -> bool {
+        let Some(key) = self.view().key(ino) else { return false };
+        let is_within =
+            |held: &Bytes| *held == key || ((key.is_empty() || key.ends_with(b"/")) && held.starts_with(&key));
+        self.uploads
+            .lock()
+            .held
+            .as_ref()
+            .is_some_and(|held| !held.keys.range(key.clone()..).next().is_some_and(is_within))
+    }
+
+    /// Makes one attempt to commit all changes so far. After an error, or if it is dropped, they stay staged. If the
+    /// error is about one file or about room, the changes that it does not concern are committed.
     pub async fn flush(&self) -> Result<(), UploadError> {
+        self.flush_as(Scope::All).await
+    }
+
+    pub(in crate::mount) async fn flush_as(&self, scope: Scope) -> Result<(), UploadError> {
         let Some(wanted) = self.position() else { return Ok(()) };
         let mut committed = self.committed.lock().await;
         let Some(position) = self.position().filter(|_| *committed < wanted) else { return Ok(()) };
         let progress = Arc::new(Progress::default());
         self.uploads.lock().traffic = self.session.traffic();
         self.uploads.lock().running = Arc::downgrade(&progress);
-        let done = self.upload(&progress).await;
-        let mut uploads = self.uploads.lock();
-        match (&done, uploads.failure.take()) {
-            (Err(error), before) => {
-                uploads.failure = Some((error.to_string(), before.map_or_else(Instant::now, |(_, since)| since)));
-                self.tell(Event::UploadFailed(error.to_string()));
+        let (keys, why) = match self.upload(scope, &progress).await {
+            Ok(left) => left,
+            // Only removals can make room.
+            Err(why) if why.is_for_room() => match self.upload(Scope::NoData, &progress).await {
+                Ok((keys, _)) if keys.is_empty() => (keys, None),
+                again => (again.unwrap_or_default().0, Some(why)),
+            },
+            Err(UploadError::Session(why)) => {
+                if why.exit_code() == AWAY && self.session.cluster().members().cut_off().is_none() {
+                    let _ = tokio::time::timeout(ASKING, self.session.cluster().connect()).await;
+                }
+                (BTreeSet::new(), Some(self.cause(why).into()))
             }
-            (Ok(()), Some(_)) => self.tell(Event::Uploaded),
-            (Ok(()), None) => {}
+            Err(why) => (BTreeSet::new(), Some(why)),
+        };
+        self.note_end(position, keys, why.as_ref());
+        why.map_or(Ok(()), Err).map(|()| *committed = position)
+    }
+
+    fn note_end(&self, position: u64, keys: BTreeSet<Bytes>, why: Option<&UploadError>) {
+        let bytes = {
+            let view = self.view();
+            keys.iter().filter_map(|key| view.changes().get(key)).map(Change::bytes).sum()
+        };
+        let mut uploads = self.uploads.lock();
+        let (before, now) = (uploads.failure.take(), Instant::now());
+        let since = before.as_ref().map_or(now, |(_, since)| *since);
+        match (why.map(ToString::to_string), before) {
+            (Some(why), before) => {
+                // A held file fails with each upload of the others.
+                if keys.is_empty() || before.is_none_or(|(told, _)| told != why) {
+                    self.tell(Event::UploadFailed(why.clone()));
+                }
+                uploads.failure = Some((why, since));
+            }
+            (None, Some(_)) => self.tell(Event::Uploaded),
+            (None, None) => {}
         }
-        done.map(|()| *committed = position)
+        let retry = now + (now - since).clamp(QUIET, RETRY_LIMIT);
+        uploads.held = (!keys.is_empty()).then_some(Held { keys, bytes, position, retry });
+        uploads.lacks_room = why.is_some_and(UploadError::is_for_room);
     }
 
     /// The journal's position, if any change waits.
@@ -115,8 +201,15 @@ impl Volume {
         self.view().staging.as_ref().filter(|staging| !staging.changes().is_empty()).map(Staging::position)
     }
 
+    /// The same, unless only held changes wait.
+    pub(super) fn news(&self) -> Option<u64> {
+        let held = self.uploads.lock().held.as_ref().map(|held| held.position);
+        self.position().filter(|position| Some(*position) != held)
+    }
+
     fn has_plenty(&self) -> bool {
-        self.view().staging.as_ref().is_some_and(|staging| staging.bytes() >= PLENTY)
+        let held = self.uploads.lock().held.as_ref().map_or(0, |held| held.bytes);
+        self.view().staging.as_ref().is_some_and(|staging| staging.bytes() >= held + PLENTY)
     }
 
     pub(super) fn has_garbage(&self) -> bool {
@@ -144,7 +237,7 @@ impl Volume {
         let mut pause = QUIET;
         loop {
             self.until_due().await;
-            while self.flush().await.is_err() {
+            while self.flush().await.is_err() && self.uploads.lock().held.is_none() {
                 self.tidy().await;
                 tokio::time::sleep(pause.mul_f64(rand::random_range(0.5..1.0))).await;
                 pause = RETRY_LIMIT.min(pause * 2);
@@ -157,7 +250,10 @@ impl Volume {
         let (mut seen, mut first, mut last) = (None, Instant::now(), Instant::now());
         while !self.has_plenty() {
             let is_pressed = tokio::time::timeout(TICK, self.pressed.notified()).await.is_ok();
-            let (position, now) = (self.position(), Instant::now());
+            let (position, now) = (self.news(), Instant::now());
+            if self.uploads.lock().held.as_ref().is_some_and(|held| now >= held.retry) {
+                return;
+            }
             if std::mem::replace(&mut seen, position) != position {
                 last = now;
             }
@@ -192,7 +288,7 @@ impl Volume {
         .await
     }
 
-    fn upload<'a>(&'a self, progress: &'a Progress) -> BoxFuture<'a, Result<(), UploadError>> {
+    fn upload<'a>(&'a self, scope: Scope, progress: &'a Progress) -> BoxFuture<'a, Result<Left, UploadError>> {
         Box::pin(async move {
             let is_retry = self.uploads.lock().failure.is_some();
             if is_retry {
@@ -200,13 +296,14 @@ impl Volume {
             }
             let mut writer = self.session.writer().await?;
             let freeze = |staging: &mut Staging| (staging.freeze(self.session.now_ms()), staging.bytes());
-            let Some((frozen, bytes)) = self.view().staging.as_mut().map(freeze) else { return Ok(()) };
+            let Some((frozen, bytes)) = self.view().staging.as_mut().map(freeze) else { return Ok(Left::default()) };
             if bytes >= INDEXED || is_retry {
                 writer.know_chunks(false).await?;
             }
             // The vault must never be ahead of the journal: after a power cut, older changes would undo the commit.
-            let (commit, synced) =
-                tokio::join!(Commit::prepare(&self.session, &mut writer, &frozen, progress), self.sync());
+            let search = self.view().upload_search.clone();
+            let commit = Commit::prepare((&self.session, &search), &mut writer, (&frozen, scope), progress);
+            let (commit, synced) = tokio::join!(commit, self.sync());
             synced?;
             let mut commit = commit?;
 
@@ -214,21 +311,22 @@ impl Volume {
             let announce = self.view().staging.as_mut().map(|staging| staging.announce(&frozen, news));
             off_thread(move || announce.map_or(Ok(()), |job| job()).map(|()| drop(turn))).await?;
             let committed = writer.commit().await?;
-            commit.conflicts.drain(..).chain(committed.conflicts).for_each(|both| self.tell(Event::Conflict(both)));
+            commit.conflicts.drain(..).chain(committed.conflicts).for_each(|both| self.tell_conflict(both));
+            for (key, bytes) in commit.zeroed.drain(..) {
+                self.tell(Event::Zeroed(human::name(&key), bytes));
+            }
 
-            let space = Space::of(&self.session).await;
-            let base = self.base_after(&self.base()).await?;
+            let space = *self.space.lock();
+            let space = space.after(&self.session, committed.bytes_stored).await;
+            let (base, why) = (self.base_after(&self.base()).await?, commit.why.take());
             let landed = commit.landed(&frozen, &base).await?;
             self.view().settle(frozen, &landed, base);
-            match (space, &mut *self.space.lock()) {
-                (Some(space), known) => *known = space,
-                (None, known) => known.room = known.room.saturating_sub(bytes),
-            }
+            *self.space.lock() = space;
             // The cluster has the changes, so the upload counts even if the local disk fails now.
             if let Err(error) = self.checkpoint().await {
                 self.disk_failed(&error);
             }
-            Ok(())
+            Ok((landed.held, why))
         })
     }
 }

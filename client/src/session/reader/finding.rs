@@ -33,7 +33,7 @@ pub struct Found {
 pub struct Salvage<'a> {
     /// Their new places.
     pub found: Option<&'a Found>,
-    /// Zeros stand in for lost chunks. A chunk that the vault still refers to counts as lost only if all nodes answer.
+    /// Zeros stand in for lost chunks. One that the vault may still refer to counts as lost only if all nodes answer.
     pub accepts_loss: bool,
     /// Bytes that zeros have replaced.
     pub lost: u64,
@@ -54,6 +54,12 @@ impl Found {
     pub fn covers(&self, state: &State, entries: &[&Entry]) -> bool {
         let mut wanted = entries.iter().flat_map(|entry| outermost(entry));
         self.sweep.is_some() && self.sweep == state.sweep && wanted.all(|item| self.sought.contains(&item.id))
+    }
+
+    /// Whether the search has left no part of the vault out.
+    #[must_use]
+    pub fn is_complete(&self) -> bool {
+        self.sweep.is_some()
     }
 
     pub(in crate::session) fn chunk(&self, old: &ChunkRef) -> Option<&ChunkRef> {

@@ -1,0 +1,26 @@
+//! Remembers the last search for chunks that a prune has moved, because a search reads the vault's trees.
+
+use std::sync::Arc;
+
+use crate::session::reader::Found;
+use crate::session::{Session, SessionError, State};
+use crate::vault::entry::Entry;
+
+/// One search runs at a time, and the callers that wait for it share its result.
+#[derive(Default)]
+pub(super) struct Search(tokio::sync::Mutex<Arc<Found>>);
+
+impl Search {
+    pub(super) async fn find(
+        &self,
+        session: &Session,
+        state: &State,
+        entries: &[&Entry],
+    ) -> Result<Arc<Found>, SessionError> {
+        let mut last = self.0.lock().await;
+        if !last.covers(state, entries) {
+            *last = Arc::new(Box::pin(session.find_chunks(state, entries)).await?);
+        }
+        Ok(last.clone())
+    }
+}

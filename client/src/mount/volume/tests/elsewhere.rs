@@ -1,0 +1,162 @@
+//! Volumes whose files another device renames, changes, removes and prunes.
+
+use std::collections::BTreeSet;
+use std::io::Cursor;
+
+use potluck_proto::id::StripeId;
+
+use super::*;
+use crate::cluster::tests::fake::Fake;
+use crate::mount::staging::Scope;
+use crate::session::{Meta, Progress, Writer};
+
+async fn change(session: &Session, change: impl AsyncFnOnce(&mut Writer)) {
+    let mut writer = session.writer().await.unwrap();
+    change(&mut writer).await;
+    writer.commit().await.unwrap();
+}
+
+async fn put(writer: &mut Writer, key: &'static str, bytes: &[u8]) {
+    writer.put_file(key.into(), Meta::default(), Cursor::new(bytes.to_vec()), &Progress::default()).await.unwrap();
+}
+
+fn stripes(setup: &Setup) -> BTreeSet<StripeId> {
+    let of_node = |(_, node): &(_, Arc<Fake>)| node.state().shards.keys().map(|at| at.0).collect::<Vec<_>>();
+    setup.world.nodes.values().flat_map(of_node).collect()
+}
+
+fn delete(setup: &Setup, stripes: &BTreeSet<StripeId>) {
+    setup.world.nodes.values().for_each(|(_, node)| node.state().shards.retain(|at, _| !stripes.contains(&at.0)));
+}
+
+/// A vault with `file`, which shares its stripe with enough junk for a prune to move it, and another device's mount.
+async fn shared(bytes: &[u8]) -> (Setup, Arc<Volume>, tempfile::TempDir) {
+    let setup = Setup::new().await;
+    change(&setup.device, async |writer| {
+        put(writer, "file", bytes).await;
+        put(writer, "junk", &noise(9, bytes.len())).await;
+    })
+    .await;
+    let (other, home) = Setup::device(&setup.world, 9).await;
+    (setup, volume_of(&other).await, home)
+}
+
+/// Removes the junk, prunes, and empties the trash.
+async fn prune(setup: &Setup) {
+    change(&setup.device, async |writer| _ = writer.remove("junk", false).await.unwrap()).await;
+    let writer = setup.device.writer().await.unwrap();
+    let plan = setup.device.plan_prune(writer.base(), 0.0).await.unwrap();
+    writer.prune(&plan, &Progress::default()).await.unwrap();
+}
+
+async fn stored_afresh(setup: &Setup) -> Files {
+    stored(&Setup::device(&setup.world, 10).await.0).await
+}
+
+#[tokio::test]
+async fn a_file_that_was_renamed_and_pruned_elsewhere_is_read_and_uploaded() {
+    // The first has its chunks in its entry, and the second in a list.
+    for (len, grows) in [(1 << 20, false), (1 << 20, true), (7 << 20, false)] {
+        let old = noise(1, len);
+        let (setup, mount, _home) = shared(&old).await;
+        let (first, ino) = (stripes(&setup), mount.file("file").await);
+        mount.write("file", len, b"ours").await;
+        change(&setup.device, async |writer| _ = writer.rename("file", "moved").await.unwrap()).await;
+        let mut theirs = old.clone();
+        if grows {
+            let elsewhere = volume_of(&setup.device).await;
+            theirs.extend(noise(2, 8 << 20));
+            elsewhere.write("moved", len, &theirs[len..]).await;
+            elsewhere.flush().await.unwrap();
+        }
+        prune(&setup).await;
+        delete(&setup, &first);
+
+        mount.refresh().await.unwrap();
+        let ours = [&old[..], b"ours"].concat();
+        assert!(mount.read(ino, Some(1), 0..u64::MAX).await.unwrap() == ours);
+        mount.flush().await.unwrap();
+        assert!(stored_afresh(&setup).await == Files::from([("file".into(), ours), ("moved".into(), theirs)]));
+    }
+}
+
+#[tokio::test]
+async fn a_change_that_cannot_be_completed_is_kept_and_named_and_holds_back_no_other() {
+    let len = 1 << 20;
+    let (setup, mount, _home) = shared(&noise(1, len)).await;
+    let first = stripes(&setup);
+    mount.write("file", len, b"ours").await;
+    change(&setup.device, async |writer| _ = writer.remove("file", false).await.unwrap()).await;
+    change(&setup.device, async |writer| put(writer, "a", b"theirs").await).await;
+    prune(&setup).await;
+    delete(&setup, &first);
+    mount.refresh().await.unwrap();
+
+    let mut expected = Files::from([("a".into(), b"theirs".into())]);
+    for name in ["b", "z"] {
+        mount.write(name, 0, b"work").await;
+        expected.insert(name.into(), b"work".into());
+        let why = mount.flush().await.unwrap_err();
+        assert!(matches!(&why, UploadError::Pruned { path } if path == "file"), "{why}");
+        assert_eq!((stored(&setup.device).await, mount.waiting().changes), (expected.clone(), 1));
+        assert_eq!(mount.news(), None);
+    }
+    mount.flush_as(Scope::AcceptLoss).await.unwrap();
+    expected.insert("file".into(), [&vec![0; len][..], b"ours"].concat());
+    assert!(stored_afresh(&setup).await == expected && mount.waiting() == Default::default());
+}
+
+#[tokio::test]
+async fn a_renamed_file_keeps_its_old_name_in_the_vault_while_its_change_is_held() {
+    let mut bytes = noise(1, 1 << 20);
+    let (setup, mount, _home) = shared(&bytes).await;
+    let Content::Chunks(chunks) = mount.base().reader.get(b"file").await.unwrap().unwrap().content else { panic!() };
+    let data = chunks[0].pointer.sealed().unwrap().stripe;
+    mount.with(|view| view.rename((TOP, b"file"), (TOP, b"moved"), false)).await.unwrap();
+    mount.write("moved", 5, b"!").await;
+    mount.write("other", 0, b"work").await;
+    let folder = New { parent: TOP, name: "file".into(), entry: Entry::dir(), caller: Caller::default() };
+    mount.with(|view| view.create(&folder)).await.unwrap();
+    bytes[5] = b'!';
+
+    let nodes = || setup.world.nodes.values().map(|(_, node)| node.state());
+    let hidden: Vec<Vec<_>> =
+        nodes().map(|mut node| node.shards.extract_if(.., |at, _| at.0 == data).collect()).collect();
+    let why = mount.flush().await.unwrap_err();
+    assert!(matches!(why, UploadError::Unreadable { .. }) && !why.to_string().contains("more nodes"), "{why}");
+    nodes().zip(hidden).for_each(|(mut node, shards)| node.shards.extend(shards));
+    assert!(stored(&setup.device).await.keys().eq(["file", "junk", "other"]));
+
+    // A new session has not just seen that stripe fail.
+    let staged = mount.session.folder().path().join("staged");
+    drop(mount);
+    volume(&setup.device, &staged).await.flush().await.unwrap();
+    let files = stored(&setup.device).await;
+    assert!(files.keys().eq(["file/", "junk", "moved", "other"]) && files["moved"] == bytes);
+}
+
+#[tokio::test]
+async fn folders_that_one_device_removes_while_another_writes_there_keep_their_modes() {
+    for mount_removes in [false, true] {
+        let setup = Setup::new().await;
+        change(&setup.device, async |writer| {
+            writer.put_entry("a/".into(), Entry { mode: 0o750, ..Entry::dir() }).await.unwrap();
+            put(writer, "a/f", b"old").await;
+        })
+        .await;
+        let mount = volume_of(&setup.device).await;
+        let folder = mount.find(TOP, "a").await.unwrap();
+        if mount_removes {
+            mount.with(|view| view.remove(folder, b"f", false)).await.unwrap();
+            mount.with(|view| view.remove(TOP, b"a", true)).await.unwrap();
+            change(&setup.device, async |writer| put(writer, "a/f", b"new").await).await;
+        } else {
+            let file = mount.find(folder, "f").await.unwrap();
+            mount.with(|view| view.write(file, 0, b"new")).await.unwrap();
+            change(&setup.device, async |writer| _ = writer.remove("a", true).await.unwrap()).await;
+        }
+        mount.flush().await.unwrap();
+        assert_eq!(mount.base().reader.get(b"a/").await.unwrap().map(|folder| folder.mode), Some(0o750));
+        assert_eq!(stored(&setup.device).await["a/f"], b"new");
+    }
+}

@@ -1,0 +1,83 @@
+//! Ends a request once the program that waits for it is to end.
+//!
+//! The kernel holds even a killed program until its request is answered. It offers to say when a signal comes, but
+//! fuser declines that. So a request that must wait looks at the signals that are pending for its thread.
+
+use std::time::Duration;
+
+use fuser::{Errno, Request};
+use rustix::process::Signal;
+
+/// Interval between two looks.
+const LOOK: Duration = Duration::from_millis(200);
+
+/// The thread that has made a request.
+#[derive(Clone, Copy)]
+pub(super) struct Waiter {
+    /// 0 for the kernel itself, and for a thread that this process cannot see.
+    thread: u32,
+    /// A request to stop also counts if the program has a handler for it.
+    heeds_handled: bool,
+}
+
+impl From<&Request> for Waiter {
+    fn from(request: &Request) -> Self {
+        Self { thread: request.pid(), heeds_handled: true }
+    }
+}
+
+impl Waiter {
+    /// A read may fill a mapped page, and its failure would then kill a program that meant to handle the signal.
+    pub(super) fn of_read(request: &Request) -> Self {
+        Self { heeds_handled: false, ..request.into() }
+    }
+
+    /// The result of the work, or `EINTR`. Work that is ready at once costs no look.
+    pub(super) async fn unless_stopped<T>(self, work: impl Future<Output = Result<T, Errno>>) -> Result<T, Errno> {
+        let stopped = async {
+            loop {
+                tokio::time::sleep(LOOK).await;
+                let status = std::fs::read(format!("/proc/{}/status", self.thread)).unwrap_or_default();
+                if self.is_stopped(&String::from_utf8_lossy(&status)) {
+                    return Err(Errno::EINTR);
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            done = work => done,
+            stopped = stopped => stopped,
+        }
+    }
+
+    /// Timers and ended children do not count: few programs expect `EINTR` from a file.
+    fn is_stopped(self, status: &str) -> bool {
+        let mask = |name| signals(status, name);
+        let bit = |signal: Signal| 1 << (signal.as_raw() - 1);
+        let stops: u64 = [Signal::INT, Signal::QUIT, Signal::KILL, Signal::TERM].map(bit).iter().sum();
+        let handled = if self.heeds_handled { 0 } else { mask("SigCgt:") };
+        // The kernel turns other fatal signals into SIGKILL, for each thread.
+        (mask("SigPnd:") | mask("ShdPnd:")) & !mask("SigBlk:") & !handled & stops != 0
+    }
+}
+
+/// A set of signals from a status file of /proc. The lowest bit is signal 1.
+pub(super) fn signals(status: &str, name: &str) -> u64 {
+    let mask = status.lines().find_map(|line| line.strip_prefix(name));
+    mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).unwrap_or(0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_signal_to_stop_ends_a_wait() {
+        let stops = |status| [true, false].map(|heeds_handled| Waiter { thread: 1, heeds_handled }.is_stopped(status));
+        assert_eq!(stops("SigPnd:\t0000000000000100\n"), [true, true], "SIGKILL");
+        assert_eq!(stops("ShdPnd:\t0000000000000002\nSigCgt:\t0000000000000002\n"), [true, false], "a handled Ctrl-C");
+        assert_eq!(stops("ShdPnd:\t0000000000004000\nSigBlk:\t0000000000004000\n"), [false, false], "blocked");
+        assert_eq!(stops("ShdPnd:\t0000000000012000\n"), [false, false], "SIGALRM and SIGCHLD");
+        assert_eq!(stops(""), [false, false]);
+    }
+}
