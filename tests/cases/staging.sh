@@ -258,6 +258,8 @@ case_a_change_to_a_damaged_file_holds_back_no_other() {
     ends 5 potluck mount --flush m
     says 'parts of a cannot be read'
     ends 1 sync m/a
+    potluck status >"$here.said" || true
+    says 'changes made in a mount do not reach'
     echo 2 >m/c
     eventually stored c 2
     ends 5 potluck umount m

@@ -68,7 +68,9 @@ pub(super) async fn status(context: &Context<'_>, args: &StatusOptions) -> anyho
     let asked = if let Some(data) = args.node_folder(context)? {
         Reports::through_node(screen, &data).await.map(|reports| status.reports = Some(reports))
     } else {
-        status.waits = super::mount::staged::waits(screen, status.vault.insert(context.folder()?)).await;
+        let staged = super::mount::staged::waits(screen, status.vault.insert(context.folder()?)).await;
+        status.concerns.extend(staged.iter().any(|(_, is_stuck)| *is_stuck).then(concerns::of_staging));
+        status.waits = staged.into_iter().map(|(line, _)| line).collect();
         status.ask_as_vault(context).await
     };
     if let Some(vault) = &status.vault {

@@ -151,20 +151,21 @@ fn words(Report { pid, waiting, .. }: &Report) -> String {
     format!("{}{since}. {why}", amount(waiting))
 }
 
-/// One line for each mount whose changes the cluster lacks, or may lack.
-pub(in crate::cli) async fn waits(screen: &Screen, vault: &VaultFolder) -> Vec<String> {
+/// One line for each mount whose changes the cluster lacks, or may lack, and whether they are stuck: their upload has
+/// failed, their mount has ended, or they cannot be listed.
+pub(in crate::cli) async fn waits(screen: &Screen, vault: &VaultFolder) -> Vec<(String, bool)> {
     let line = async |place: Place| {
-        let what = match tokio::time::timeout(GLANCE, look(screen, &place)).await {
+        let (what, is_stuck) = match tokio::time::timeout(GLANCE, look(screen, &place)).await {
             Ok(Ok(report)) if report.waiting.changes == 0 => return None,
-            Ok(Ok(report)) => words(&report),
-            Ok(Err(error)) => error.to_string(),
-            Err(_) => "changes may wait: ask 'potluck mount --status'".into(),
+            Ok(Ok(report)) => (words(&report), report.pid.is_none() || report.waiting.why.is_some()),
+            Ok(Err(error)) => (error.to_string(), true),
+            Err(_) => ("changes may wait: ask 'potluck mount --status'".into(), false),
         };
-        Some(format!("in {}: {what}", human::path(place.mountpoint())))
+        Some((format!("in {}: {what}", human::path(place.mountpoint())), is_stuck))
     };
     match Place::all(vault) {
         Ok(places) => join_all(places.into_iter().map(line)).await.into_iter().flatten().collect(),
-        Err(error) => vec![format!("the changes of mounts cannot be listed: {error}")],
+        Err(error) => vec![(format!("the changes of mounts cannot be listed: {error}"), true)],
     }
 }
 

@@ -27,6 +27,7 @@ pub(super) enum Kind {
     Deleted,
     Overdue,
     Failed,
+    Staged,
     Timer,
 }
 
@@ -133,6 +134,12 @@ pub(super) fn of_commits(are_lost: bool) -> Concern {
         false => (Kind::Unread, "some changes of this vault cannot be read now", "'potluck check' says why."),
     };
     Concern { kind, text: text.into(), advice: advice.into() }
+}
+
+/// The concern about a mount's changes that are not on their way to the cluster.
+pub(super) fn of_staging() -> Concern {
+    let (text, advice) = ("changes made in a mount do not reach the cluster", "'potluck mount --status' says why.");
+    Concern { kind: Kind::Staged, text: text.into(), advice: advice.into() }
 }
 
 /// The concern about a vault that had something and has nothing. It `has_trash` if snapshots were forgotten recently.
