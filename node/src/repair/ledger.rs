@@ -236,6 +236,7 @@ impl Ledger {
             (self.ring, self.arrivals) = (Some(self.view.ring.clone()), BTreeSet::new());
         }
         self.shortages.retain(|stripe, _| held(stripe));
+        self.malformed.retain(&held);
         if self.locations.len() > self.pass.held + self.pass.held / 8 + BATCH {
             self.locations.retain(held);
         }

@@ -219,3 +219,14 @@ fn the_agenda_gives_what_is_due_by_cause_and_keeps_the_rest() {
     assert_eq!(taken, [(Cause::Loss, vec![numbered(2)]), (Cause::Verify, vec![numbered(1)])]);
     assert_eq!(agenda.next(), Some(time(9)));
 }
+
+#[test]
+fn a_malformed_stripe_is_forgotten_with_its_shard() {
+    let (mut world, mut ledger) = World::settled(8, 0);
+    world.held.remove(&4);
+    world.look(&mut ledger, Cause::Loss);
+    ledger.repaired(&world.at(), STRIPE, Outcome::Malformed, false);
+    assert_eq!(world.pass(&mut ledger).malformed, 1);
+    ledger.begin_pass(&world.at());
+    assert_eq!(ledger.end_pass(|_| false).malformed, 0);
+}
