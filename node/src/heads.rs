@@ -351,6 +351,8 @@ impl Heads {
             tracing::warn!(
                 "peers remember a later state of this node: its folder is an older copy, so it fetches all heads again"
             );
+            // The shards of the forgotten time are gone too.
+            self.store.renew_lineage(next.0.to_wire().now);
             self.have_forgotten().await;
             self.keep_steps(next).await;
         }

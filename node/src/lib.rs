@@ -17,6 +17,7 @@ pub mod import;
 pub mod invites;
 pub mod join;
 pub mod log;
+mod losses;
 pub mod mapping;
 pub mod membership;
 pub mod metrics;

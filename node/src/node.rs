@@ -30,7 +30,7 @@ use crate::parts::Parts;
 use crate::repair::{absence, audit, survey};
 use crate::service::NodeService;
 use crate::store::StoreError;
-use crate::{activity, beacon, endings, http, import, mapping, reach, rival, sweeps, trash, upkeep};
+use crate::{activity, beacon, endings, http, import, losses, mapping, reach, rival, sweeps, trash, upkeep};
 
 /// How long a graceful stop waits for running calls.
 const STOP_DEADLINE: Duration = Duration::from_secs(10);
@@ -163,6 +163,7 @@ impl Node {
         tasks.spawn(endings::follow::run(core.clone(), stopping.clone()));
         tasks.spawn(activity::follow::run(core.clone(), stopping.clone()));
         tasks.spawn(upkeep::scrub(core.clone(), stopping.clone()));
+        tasks.spawn(losses::run(core.clone(), stopping.clone()));
         tasks.spawn(trash::run(core.clone(), stopping.clone()));
         tasks.spawn(upkeep::compact(core.clone(), stopping.clone()));
         tasks.spawn(mapping::renew::run(core.clone(), stopping.clone()));

@@ -99,22 +99,22 @@ async fn take_in_scrubbed(core: &Arc<Core>, found: Scrubbed) {
     for (kind, key) in found.facts {
         tracing::warn!(?kind, "rewriting a record that scrub found damaged");
         core.metrics.store_mended.inc();
-        let written = match kind {
-            Kind::Head => core.heads.rewrite(VaultId(key)).await.map_err(|error| error.message),
-            Kind::Sweep => {
-                let shared = core.clone();
-                let written = core.executor.run(move || shared.sweeps.write(VaultId(key))).await;
-                written.map_err(|error| error.to_string()).and_then(|done| done.map_err(|error| error.to_string()))
-            }
-            _ => {
-                let shared = core.clone();
-                let written = core.executor.run(move || shared.membership.rewrite()).await;
-                written.map_err(|error| error.to_string()).and_then(|done| done.map_err(|error| error.to_string()))
-            }
-        };
-        if let Err(error) = written {
-            tracing::error!(?kind, error, "a damaged record could not be rewritten");
+        rewrite(core, kind, key).await;
+    }
+}
+
+/// Stores a head, member record or sweep again, from memory.
+pub(crate) async fn rewrite(core: &Arc<Core>, kind: Kind, key: [u8; 32]) {
+    let written = match kind {
+        Kind::Head => core.heads.rewrite(VaultId(key)).await.map_err(|error| error.message),
+        Kind::Sweep => {
+            let written = core.blocking(move |core| core.sweeps.write(VaultId(key))).await;
+            written.map_err(|error| error.to_string()).and_then(|done| done.map_err(|error| error.to_string()))
         }
+        _ => core.blocking(|core| core.membership.rewrite()).await.flatten().map_err(|error| error.to_string()),
+    };
+    if let Err(error) = written {
+        tracing::error!(?kind, error, "a damaged record could not be rewritten");
     }
 }
 
@@ -173,7 +173,6 @@ pub async fn compact(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
                 return;
             }
         }
-        core.store.take_lost().into_iter().for_each(|stripe| core.alerts.add(stripe));
         let shared = core.clone();
         if let Err(error) = core.executor.run(move || shared.store.index_segments(INDEXED_AT_ONCE)).await {
             tracing::error!(%error, "the index cannot be kept up to date");

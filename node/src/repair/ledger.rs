@@ -94,12 +94,13 @@ impl Ledger {
         self.up.iter().any(|node| !view.is_up(node))
     }
 
-    /// Whether a change from the view `before` calls for a pass at once. A departure does. An arrival waits for the
-    /// interval, unless this node is still finding the others or has a stripe in danger.
+    /// Whether a change from the view `before` calls for a pass at once. A departure or a restart does. An arrival
+    /// waits for the interval, unless this node is still finding the others or has a stripe in danger.
     #[must_use]
     pub fn is_pressing(&self, at: &Situation<'_>, before: &View) -> bool {
         before.up.iter().any(|(node, since)| at.view.up.get(node) != Some(since))
             || before.ring.nodes().iter().any(|node| !at.view.ring.contains(node))
+            || restarted(before, &at.view).next().is_some()
             || at.uptime < at.config.survey_interval
             || self.shortages.values().any(Shortage::is_dangerous)
     }
@@ -120,6 +121,20 @@ impl Ledger {
         self.shortages.values().filter(|shortage| shortage.judgement.first == self.view.me).count()
     }
 
+    /// Whether a stripe lacked shards at the last look.
+    #[must_use]
+    pub fn is_short(&self, stripe: &StripeId) -> bool {
+        self.shortages.contains_key(stripe)
+    }
+
+    /// Whether a look at a stripe may change the margin: it is new, or holders that count for nothing may have shards.
+    #[must_use]
+    pub fn is_unsettled(&self, view: &View, stripe: &StripeId) -> bool {
+        let Some(doubted) = self.locations.doubted(stripe) else { return true };
+        let is_up = |node: NodeId| view.is_up(&node);
+        self.locations.unheard(stripe).any(is_up) || (self.is_short(stripe) && doubted.into_iter().any(is_up))
+    }
+
     /// Takes in which nodes are up, and which are said to hold other shards than before. Returns the nodes that are
     /// back. They count as away until they are [heard](Self::heard).
     pub fn follow(&mut self, at: &Situation<'_>, moved: NodesByStripe) -> Vec<NodeId> {
@@ -128,16 +143,25 @@ impl Ledger {
             self.shortages.entry(stripe).and_modify(|shortage| shortage.recheck = at.now);
         }
         let before = std::mem::replace(&mut self.followed, at.view.clone());
-        restarted(&before, &at.view).for_each(|node| self.locations.restarted(&node, at.now));
+        for node in restarted(&before, &at.view) {
+            self.locations.restarted(&node, at.now);
+            let its = self.shortages.iter_mut().filter(|(stripe, _)| self.locations.holds(&node, stripe));
+            its.for_each(|(_, shortage)| shortage.recheck = at.now);
+        }
         let excluded = at.scores.excluded();
         self.locations.follow(&at.view.up, |node| at.view.gone(node) || excluded.contains(node), at.now)
     }
 
     /// Takes in a node's lineage. A new one means that the node has lost its shards.
     pub fn heard(&mut self, at: &Situation<'_>, node: NodeId, lineage: &Bytes) {
+        // A renewal leaves the first half as it is. It ends with the node's run, so one loss would count twice.
+        let disk = &lineage[..lineage.len().div_ceil(2)];
+        let is_same_disk = self.locations.lineage(&node).is_some_and(|before| before.starts_with(disk));
         if at.view.up.get(&node).is_some_and(|since| self.locations.heard(node, *since, lineage)) {
             tracing::info!(node = %node.short(), "a node has lost what it had: its stripes are asked about");
-            at.scores.lost(node);
+            if !is_same_disk {
+                at.scores.lost(node);
+            }
         }
     }
 

@@ -2,9 +2,10 @@
 //! are on briefly absent nodes.
 //!
 //! Holders change in few ways. A node goes, which every peer sees. A shard is found damaged, and its holder sends an
-//! alert. A disk is lost or replaced, and the node reports a new *lineage*. So a known stripe is asked about only if a
-//! holder has long been away, if too few are left to wait, or in the periodic refresh, which finds unreported changes.
-//! If it is known which nodes may have changed, only those are asked.
+//! alert. A disk is lost or replaced, and the node reports a new *lineage*. A node restarts, perhaps without some of
+//! its files, which it cannot know. So a known stripe is asked about only then, if a holder has long been away, if too
+//! few are left to wait, or in the periodic refresh, which finds unreported changes. If it is known which nodes may
+//! have changed, only those are asked.
 //!
 //! This module uses no clock or network.
 
@@ -74,6 +75,8 @@ const GONE: u16 = u16::MAX - 1;
 struct Place {
     holder: u16,
     index: u8,
+    /// The holder has restarted since it last named the shard.
+    is_stale: bool,
 }
 
 /// A remembered stripe, with its places in walk order.
@@ -153,12 +156,22 @@ impl Locations {
         back
     }
 
-    /// Takes in that a node has started anew. It counts as away until it reports its lineage again.
+    /// Takes in that a node has started anew. It counts as away until it reports its lineage again, and each of its
+    /// shards until it names that shard again.
     pub fn restarted(&mut self, node: &NodeId, now: Instant) {
-        let holder = self.numbers.get(node).map(|number| &mut self.holders[usize::from(*number)]);
-        if let Some(holder) = holder.filter(|holder| holder.standing == Standing::There) {
+        let Some(number) = self.numbers.get(node).copied() else { return };
+        let holder = &mut self.holders[usize::from(number)];
+        if holder.standing == Standing::There {
             holder.standing = Standing::Away(now);
         }
+        let places = self.stripes.values_mut().flat_map(|known| known.places.iter_mut());
+        places.filter(|place| place.holder == number).for_each(|place| place.is_stale = true);
+    }
+
+    /// The lineage that a node reported last.
+    #[must_use]
+    pub fn lineage(&self, node: &NodeId) -> Option<&Bytes> {
+        self.holders[usize::from(*self.numbers.get(node)?)].lineage.as_ref()
     }
 
     /// Records a node's lineage. Returns whether the node has lost its shards.
@@ -198,23 +211,23 @@ impl Locations {
         position: impl Fn(&NodeId) -> usize,
     ) {
         let before = self.stripes.remove(&stripe);
-        let holder = |index: usize| {
+        let place = |index: usize| {
+            // A scheme has at most 128 shards.
+            let at = |holder| Place { holder, index: index as u8, is_stale: false };
             let now = holders.iter().find(|(_, held)| *held == index).and_then(|(node, _)| self.numbers.get(node));
             if let Some(now) = now {
-                return *now;
+                return at(*now);
             }
-            let mut places = before.iter().flat_map(|before| before.places.iter());
-            let number = places.find(|place| usize::from(place.index) == index).map_or(UNKNOWN, |place| place.holder);
-            match self.holders.get(usize::from(number)) {
-                Some(holder) if holder.standing == Standing::Lost => GONE,
-                Some(holder) if holder.lineage.is_none() => UNKNOWN,
-                Some(holder) if answered.contains(&holder.node) => GONE,
-                _ => number,
+            let mut places = before.iter().flat_map(|before| before.places.iter().copied());
+            let last = places.find(|place| usize::from(place.index) == index).unwrap_or(at(UNKNOWN));
+            match self.holder_at(&last) {
+                Some(holder) if holder.standing == Standing::Lost => at(GONE),
+                Some(holder) if holder.lineage.is_none() => at(UNKNOWN),
+                Some(holder) if answered.contains(&holder.node) => at(GONE),
+                _ => last,
             }
         };
-        // A scheme has at most 128 shards.
-        let mut places: SmallVec<[Place; 16]> =
-            (0..scheme.n()).map(|index| Place { holder: holder(index), index: index as u8 }).collect();
+        let mut places: SmallVec<[Place; 16]> = (0..scheme.n()).map(place).collect();
         places.sort_by_key(|place| {
             self.holders.get(usize::from(place.holder)).map_or(usize::MAX, |holder| position(&holder.node))
         });
@@ -273,10 +286,18 @@ impl Locations {
     /// that have lost data, since those may still have this shard.
     #[must_use]
     pub fn doubted(&self, stripe: &StripeId) -> Option<BTreeSet<NodeId>> {
-        let unheard =
-            self.holders_of(stripe).filter(|(_, holder)| matches!(holder.standing, Standing::Lost | Standing::Unheard));
         let doubted = || self.doubts.get(stripe).into_iter().flatten().copied();
-        self.stripes.contains_key(stripe).then(|| doubted().chain(unheard.map(|(_, holder)| holder.node)).collect())
+        self.stripes.contains_key(stripe).then(|| doubted().chain(self.unheard(stripe)).collect())
+    }
+
+    /// The holders of a stripe that have lost data, restarted or returned, and have not been asked about it since.
+    pub fn unheard(&self, stripe: &StripeId) -> impl Iterator<Item = NodeId> {
+        let unheard = self.places_of(stripe).filter(|(place, holder)| match holder.standing {
+            Standing::Lost | Standing::Unheard => true,
+            Standing::There => place.is_stale,
+            Standing::Away(_) => false,
+        });
+        unheard.map(|(_, holder)| holder.node)
     }
 
     /// Notes that all shards of a stripe were accounted for, so its upload is over.
@@ -290,9 +311,13 @@ impl Locations {
         self.stripes.get(stripe).is_some_and(|known| known.was_whole)
     }
 
-    /// The holders of a stripe that went away and have not been heard since.
+    /// The holders of a stripe that went away or restarted, and have not been heard since.
     pub fn away(&self, stripe: &StripeId) -> impl Iterator<Item = NodeId> {
-        let away = self.holders_of(stripe).filter(|(_, holder)| matches!(holder.standing, Standing::Away(_)));
+        let away = self.places_of(stripe).filter(|(place, holder)| match holder.standing {
+            Standing::Away(_) => true,
+            Standing::There => place.is_stale,
+            Standing::Lost | Standing::Unheard => false,
+        });
         away.map(|(_, holder)| holder.node)
     }
 
@@ -323,8 +348,12 @@ impl Locations {
     }
 
     fn holders_of(&self, stripe: &StripeId) -> impl Iterator<Item = (usize, &Holder)> {
+        self.places_of(stripe).map(|(place, holder)| (usize::from(place.index), holder))
+    }
+
+    fn places_of(&self, stripe: &StripeId) -> impl Iterator<Item = (&Place, &Holder)> {
         let places = self.stripes.get(stripe).into_iter().flat_map(|known| known.places.iter());
-        places.filter_map(|place| Some((usize::from(place.index), self.holder_at(place)?)))
+        places.filter_map(|place| Some((place, self.holder_at(place)?)))
     }
 
     /// `None` if the place has no known holder.
@@ -340,8 +369,9 @@ impl Locations {
 
     /// A stripe's indices on nodes that are up, with those nodes.
     pub fn there(&self, stripe: &StripeId) -> impl Iterator<Item = (usize, NodeId)> {
-        let there = self.holders_of(stripe).filter(|(_, holder)| holder.standing == Standing::There);
-        there.map(|(index, holder)| (index, holder.node))
+        let there =
+            self.places_of(stripe).filter(|(place, holder)| holder.standing == Standing::There && !place.is_stale);
+        there.map(|(place, holder)| (usize::from(place.index), holder.node))
     }
 
     /// A stripe's indices on nodes that have been away for less than `nap`, with those nodes.
@@ -375,8 +405,8 @@ impl Locations {
         let known = self.stripes.get(stripe).filter(|_| !self.doubts.contains_key(stripe))?;
         // Every pass judges every stripe, so this makes do with one lookup.
         let (mut first, mut there, mut asleep) = (None, 0, 0);
-        for holder in known.places.iter().filter_map(|place| self.holder_at(place)) {
-            if holder.standing == Standing::There {
+        for (place, holder) in known.places.iter().filter_map(|place| Some((place, self.holder_at(place)?))) {
+            if holder.standing == Standing::There && !place.is_stale {
                 first.get_or_insert(holder.node);
                 there += 1;
             } else if holder.naps(nap, now) {

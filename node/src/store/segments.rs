@@ -21,6 +21,7 @@ pub mod recovery;
 pub mod scrub;
 pub mod space;
 pub mod table;
+pub mod vanished;
 
 use std::collections::BTreeSet;
 use std::io;
@@ -140,6 +141,8 @@ pub struct SegmentStore {
     lost: AtomicU64,
     /// Their stripes, until `take_lost` collects them.
     lost_of: Mutex<BTreeSet<StripeId>>,
+    /// See [`SegmentStore::renew_lineage`].
+    renewals: AtomicU64,
 }
 
 impl SegmentStore {
@@ -204,6 +207,7 @@ impl SegmentStore {
             turn: AtomicU64::new(0),
             lost: AtomicU64::new(0),
             lost_of: Mutex::default(),
+            renewals: AtomicU64::new(0),
         };
         // Footers needed larger buffers than later reads will.
         store.disk.pool().clear();
@@ -221,14 +225,22 @@ impl SegmentStore {
         &self.found
     }
 
-    /// Identifies this store's contents. It changes with a new disk and after a loss whose stripes are unknown. Peers
-    /// must then ask again which shards this node holds.
+    /// Identifies this store's contents. Peers must ask again which shards this node holds when it changes. The first
+    /// half changes with a new or damaged disk, the second with each [renewal](Self::renew_lineage).
     #[must_use]
     pub fn lineage(&self) -> Bytes {
         let mut hasher = blake3::Hasher::new();
         hasher.update(&self.store.0).update(&self.found.lacks().to_le_bytes());
         hasher.update(&(self.lost() / LOST_STRIPES as u64).to_le_bytes());
-        Bytes::copy_from_slice(&hasher.finalize().as_bytes()[..LINEAGE_LEN])
+        let mut lineage = hasher.finalize().as_bytes()[..LINEAGE_LEN].to_vec();
+        let renewals = self.renewals.load(Ordering::Relaxed).to_le_bytes();
+        lineage[LINEAGE_LEN / 2..].iter_mut().zip(renewals).for_each(|(byte, renewal)| *byte ^= renewal);
+        lineage.into()
+    }
+
+    /// Begins a new lineage, as shards may be gone. `loss` is not 0, and tells this loss from those of earlier runs.
+    pub fn renew_lineage(&self, loss: u64) {
+        self.renewals.fetch_add(loss, Ordering::Relaxed);
     }
 
     /// Shards found damaged or unreadable since the start.

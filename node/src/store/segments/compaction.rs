@@ -53,7 +53,7 @@ pub struct Compacted {
 
 /// A segment that is being emptied.
 pub(super) struct Emptying {
-    segment: u64,
+    pub(super) segment: u64,
     /// Names still to process.
     names: VecDeque<Name>,
     /// All shards that may have a record in it.
@@ -115,7 +115,7 @@ impl SegmentStore {
         Ok(Step::Copied(copied))
     }
 
-    fn begin_emptying(&self, segment: u64) -> Emptying {
+    pub(super) fn begin_emptying(&self, segment: u64) -> Emptying {
         let file = self.files.get(&*self.disk, segment);
         let listed = file.ok().and_then(|file| recovery::read_segment(&*file, self.store, segment).ok());
         let mut names = BTreeSet::new();
@@ -150,6 +150,13 @@ impl SegmentStore {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error.into()),
             _ => {}
         }
+        self.forget_segment(&emptying)?;
+        Ok(Compacted { segment, bytes, copied: emptying.copied })
+    }
+
+    /// Forgets an emptied segment whose file is gone.
+    pub(super) fn forget_segment(&self, emptying: &Emptying) -> io::Result<()> {
+        let segment = emptying.segment;
         self.files.forget(segment);
         if let Some(index) = &self.index {
             index.remove(segment);
@@ -161,11 +168,11 @@ impl SegmentStore {
             lock(&self.table).forget_dead(segment, keys);
         }
         lock(&self.table).remove_segment(segment);
-        Ok(Compacted { segment, bytes, copied: emptying.copied })
+        Ok(())
     }
 
     /// Copies the live records of the next few names out of the segment. Returns the bytes written.
-    fn move_out(&self, segment: u64, names: &mut VecDeque<Name>) -> Result<u64, CompactError> {
+    pub(super) fn move_out(&self, segment: u64, names: &mut VecDeque<Name>) -> Result<u64, CompactError> {
         // Several locks are held at once. Blocking only on the first prevents deadlock.
         let (mut claims, mut moves, mut bytes) = (Vec::new(), Vec::new(), 0);
         while let Some(name) = names.front().copied().filter(|_| bytes < COPY_BYTES) {

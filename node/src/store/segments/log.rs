@@ -264,6 +264,14 @@ impl Log {
         }
     }
 
+    /// Stops writing to this segment, if it is the active one, and returns its file.
+    pub(super) fn abandon(&self, segment: u64) -> Option<Arc<dyn DiskFile>> {
+        let mut writer = self.queue.writer();
+        let active = writer.active.take_if(|active| active.segment == segment)?;
+        self.show(None);
+        Some(active.file)
+    }
+
     /// Appends a record and returns its header. On return it is durable and in the table.
     pub fn append(&self, job: Job<'_>) -> Outcome {
         let write = |writer: &mut Writer, batch: &mut Batch| self.write(writer, batch);

@@ -48,6 +48,12 @@ impl Files {
         Ok(file)
     }
 
+    /// Takes over a file that cannot be opened again.
+    pub(super) fn keep(&self, segment: u64, file: Arc<dyn DiskFile>) {
+        self.forget(segment);
+        lock(&self.0).push((segment, file));
+    }
+
     pub(super) fn forget(&self, segment: u64) {
         lock(&self.0).retain(|(number, _)| *number != segment);
     }

@@ -1,0 +1,56 @@
+//! Notices what a running node loses without a failed read, and tells its peers.
+//!
+//! Peers remember which shards a node holds, and ask again only when it begins a new life. So a new lineage of the
+//! store is announced as a new life, which gossip carries to all.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::watch;
+
+use crate::core::{Core, Renewal};
+use crate::upkeep::{rest, rewrite};
+
+/// Time between two looks at the store's folder and lineage. The system answers from its cache, so no disk spins up.
+const INTERVAL: Duration = Duration::from_secs(5);
+
+/// Watches the store until `stop` is set.
+pub(crate) async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
+    let (mut announced, mut reported) = (core.store.lineage(), BTreeSet::new());
+    while rest(&mut stop, INTERVAL).await {
+        if let Err(error) = salvage(&core, &mut reported).await {
+            tracing::warn!(%error, "the store's folder cannot be listed: deleted segments would go unnoticed");
+        }
+        core.store.take_lost().into_iter().for_each(|stripe| core.alerts.add(stripe));
+        let lineage = core.store.lineage();
+        if lineage != announced {
+            match core.blocking(|core| core.renew_record(Renewal::Outdo)).await.flatten() {
+                Ok(()) => announced = lineage,
+                Err(error) => tracing::error!(%error, "the others cannot be told that this node has lost shards"),
+            }
+        }
+    }
+}
+
+/// Saves what is left of deleted segments. Each is `reported` once, although a failing disk makes it come up again.
+async fn salvage(core: &Arc<Core>, reported: &mut BTreeSet<u64>) -> std::io::Result<()> {
+    let vanished = core.blocking(|core| core.store.vanished()).await??;
+    reported.retain(|segment| vanished.contains(segment));
+    for segment in vanished {
+        let salvaged = core.blocking(move |core| core.store.salvage(segment)).await?;
+        if reported.insert(segment) {
+            tracing::error!(
+                segment,
+                saved_bytes = salvaged.copied,
+                lost_shards = salvaged.lost,
+                "a file of the store was deleted: what could still be read is stored again, and other nodes rebuild \
+                 the rest. To free space, lower this node's capacity"
+            );
+        }
+        for (kind, key) in salvaged.facts {
+            rewrite(core, kind, key).await;
+        }
+    }
+    Ok(())
+}

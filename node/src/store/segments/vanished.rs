@@ -1,0 +1,150 @@
+//! Segment files that were deleted while the store was open, as by somebody who wanted to free space.
+//!
+//! A deleted file stays readable while it is open, so the store would go on serving it until the next start. Its
+//! records are copied to a new segment instead. The shards of a file that was not open are lost.
+//!
+//! If the whole folder is gone, its disk may only be away. Then nothing is copied or forgotten, and all shards count
+//! as unreadable. This file never unlinks anything.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::io;
+
+use potluck_proto::id::StripeId;
+
+use super::SegmentStore;
+use super::compaction::CompactError;
+use super::format::Kind;
+use super::locks::Name;
+use super::log::{lock, segment_name, segment_number};
+use super::recovery::STORE_NAME;
+use crate::store::ShardKey;
+
+/// Stripes or records that are taken up together.
+const AT_ONCE: usize = 1024;
+
+/// What became of a deleted segment.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Salvaged {
+    /// Bytes that were copied out of it.
+    pub copied: u64,
+    /// Shards that went with it.
+    pub lost: u64,
+    /// The heads, member records and sweeps that went with it. The caller has them in memory, and stores them again.
+    pub facts: BTreeSet<(Kind, [u8; 32])>,
+}
+
+impl SegmentStore {
+    /// The segments that the store counts on, and that its folder no longer has. If the folder itself is gone, their
+    /// shards are set aside, and none is returned.
+    pub fn vanished(&self) -> io::Result<Vec<u64>> {
+        // Compaction unlinks a segment before the table forgets it. The log creates one before the table lists it.
+        let _compacting = lock(&self.compacting);
+        let mut segments: Vec<u64> = lock(&self.table).segments().keys().copied().collect();
+        let names = match self.disk.list() {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+            names => names?,
+        };
+        let listed: BTreeSet<u64> = names.iter().filter_map(|name| segment_number(name)).collect();
+        segments.retain(|segment| !listed.contains(segment));
+        // Copies must not go into a deleted segment.
+        if let Some(active) = self.log.active().filter(|active| segments.contains(active))
+            && let Some(file) = self.log.abandon(active)
+        {
+            self.files.keep(active, file);
+        }
+        if !segments.is_empty() && !names.iter().any(|name| name == STORE_NAME) {
+            self.set_aside(&std::mem::take(&mut segments));
+        }
+        Ok(segments)
+    }
+
+    /// Counts the shards of these `segments`, which are in order, as unreadable until their files are back.
+    fn set_aside(&self, segments: &[u64]) {
+        segments.iter().for_each(|segment| self.files.forget(*segment));
+        let (before, mut after) = (self.lost(), None);
+        while let stripes = self.stripes(after, AT_ONCE)
+            && let Some(last) = stripes.last()
+        {
+            after = Some(*last);
+            for stripe in stripes.iter().copied() {
+                for key in self.held(&stripe).iter().map(|held| ShardKey { stripe, index: held.index }) {
+                    let place = self.entry(&key).map(|entry| entry.place);
+                    let place = place.filter(|place| segments.binary_search(&place.segment).is_ok());
+                    if place.is_some_and(|place| lock(&self.table).set_unreadable(key, place, true)) {
+                        self.count_lost(key);
+                    }
+                }
+            }
+        }
+        if self.lost() > before {
+            tracing::error!("the store's folder is gone or empty: its shards count as missing until it is back");
+            self.renew_lineage(self.lost());
+        }
+    }
+
+    /// Copies what can still be read of a [vanished](Self::vanished) segment, and gives up the other shards. The
+    /// segment counts as vanished until all its other records have been stored again.
+    pub fn salvage(&self, segment: u64) -> Salvaged {
+        let mut compacting = lock(&self.compacting);
+        compacting.take_if(|emptying| emptying.segment == segment);
+        let names = || lock(&self.table).names_in(segment);
+        let mut salvaged = Salvaged::default();
+        if !self.disk.open(&segment_name(segment)).is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
+            return salvaged;
+        }
+        // On a full disk the shards are served from the open file, and the next call tries again.
+        if self.files.get(&*self.disk, segment).is_ok() && !self.move_all(segment, names().into(), &mut salvaged) {
+            return salvaged;
+        }
+        let mut states = VecDeque::new();
+        for name @ (kind, key, index) in names() {
+            let shard = ShardKey { stripe: StripeId(key), index };
+            let place = lock(&self.table).entry(&shard).map(|entry| entry.place);
+            if kind.is_fact() {
+                salvaged.facts.insert((kind, key));
+            } else if let Some(place) = place.filter(|place| place.segment == segment) {
+                let _claim = self.locks.claim(name);
+                lock(&self.table).forget(shard, place);
+                self.count_lost(shard);
+                salvaged.lost += 1;
+            } else {
+                states.push_back(name);
+            }
+        }
+        // The table has all that state records and tombstones say.
+        self.move_all(segment, states, &mut salvaged);
+        if salvaged.lost > 0 {
+            self.renew_lineage(self.lost());
+        }
+        if names().is_empty()
+            && let Err(error) = self.forget_segment(&self.begin_emptying(segment))
+        {
+            tracing::debug!(segment, %error, "a deleted segment cannot be forgotten yet");
+        }
+        salvaged
+    }
+
+    /// Copies those of these records out of a segment that can be read. Returns false if a write has failed.
+    fn move_all(&self, segment: u64, mut names: VecDeque<Name>, salvaged: &mut Salvaged) -> bool {
+        let mut at_once = AT_ONCE;
+        while !names.is_empty() {
+            let mut some: VecDeque<Name> = names.iter().take(at_once).copied().collect();
+            let count = some.len();
+            match self.move_out(segment, &mut some) {
+                Ok(bytes) => salvaged.copied += bytes,
+                Err(CompactError::Append(_)) => return false,
+                // One record has spoiled its batch, so the rest goes one by one.
+                Err(_) if at_once > 1 => {
+                    at_once = 1;
+                    continue;
+                }
+                Err(_) => some.clear(),
+            }
+            names.drain(..count - some.len());
+        }
+        true
+    }
+}
+
+#[cfg(test)]
+mod tests;

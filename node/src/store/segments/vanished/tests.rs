@@ -1,0 +1,77 @@
+//! Files are deleted under an open store.
+
+use std::sync::Arc;
+
+use super::*;
+use crate::store::ShardState;
+use crate::store::segments::disk::Disk;
+use crate::store::segments::disk::faults::{Faults, FaultyDisk};
+use crate::store::segments::tests::{key, options, put, stripe};
+
+#[test]
+fn open_files_are_saved_and_the_shards_of_the_others_are_given_up() {
+    let disk = FaultyDisk::new(1, 1 << 30, Faults::default());
+    let open = || SegmentStore::open(Arc::new(disk.clone()), options(300 << 10)).unwrap();
+    let store = open();
+    store.keep(Kind::Head, [1; 32], b"a head").unwrap();
+    let stripes: Vec<_> = (0..20).map(|salt| stripe(salt, 80_000)).collect();
+    stripes.iter().for_each(|stripe| assert!(put(&store, stripe, 0).unwrap()));
+    let keys: Vec<ShardKey> = stripes.iter().map(|stripe| key(stripe, 0)).collect();
+    store.trash(keys[10], 7).unwrap();
+    let segment_of = |key: &ShardKey| store.with_table(|table| table.entry(key).unwrap().place.segment);
+    let (closed, read, active) = (segment_of(&keys[0]), segment_of(&keys[10]), segment_of(&keys[19]));
+    assert!(closed < read && read < active);
+    let (lost, saved): (Vec<ShardKey>, Vec<ShardKey>) = keys.iter().partition(|key| segment_of(key) == closed);
+    store.verify(keys[10]).unwrap();
+    assert!(store.vanished().unwrap().is_empty());
+
+    let lineage = store.lineage();
+    [closed, read, active].iter().for_each(|segment| disk.unlink(&segment_name(*segment)).unwrap());
+    assert_eq!(store.vanished().unwrap(), [closed, read, active]);
+    assert_eq!([read, active].map(|segment| store.salvage(segment).lost), [0, 0]);
+    assert_eq!(store.lineage(), lineage, "nothing is lost yet");
+    let facts = [(Kind::Head, [1; 32])].into();
+    assert_eq!(store.salvage(closed), Salvaged { copied: 0, lost: lost.len() as u64, facts });
+    assert_ne!(store.lineage(), lineage);
+    assert_eq!(store.take_lost(), lost.iter().map(|key| key.stripe).collect());
+    assert_eq!(store.vanished().unwrap(), [closed], "the head is not stored again yet");
+    store.keep(Kind::Head, [1; 32], b"a head").unwrap();
+    assert_eq!(store.salvage(closed), Salvaged::default());
+    assert!(store.vanished().unwrap().is_empty());
+    store.with_table(|table| table.check());
+
+    drop(store);
+    let store = open();
+    assert!(saved.iter().all(|key| store.verify(*key).is_ok()));
+    assert!(lost.iter().all(|key| store.held(&key.stripe).is_empty()));
+    assert_eq!(store.held(&keys[10].stripe)[0].state, ShardState::Trash { since_ms: 7 });
+}
+
+#[test]
+fn a_folder_that_is_away_for_a_while_loses_nothing() {
+    let disk = FaultyDisk::new(1, 1 << 30, Faults::default());
+    let store = SegmentStore::open(Arc::new(disk.clone()), options(300 << 10)).unwrap();
+    let stripes: Vec<_> = (0..9).map(|salt| stripe(salt, 80_000)).collect();
+    stripes.iter().for_each(|stripe| assert!(put(&store, stripe, 0).unwrap()));
+    let (names, lineage) = (disk.list().unwrap(), store.lineage());
+    names.iter().for_each(|name| disk.rename(name, &format!("away-{name}")).unwrap());
+    assert!(store.vanished().unwrap().is_empty());
+    assert!(store.usage().shards == 0 && store.lineage() != lineage && store.retry_unreadable().is_empty());
+    names.iter().for_each(|name| disk.rename(&format!("away-{name}"), name).unwrap());
+    assert_eq!(store.salvage(1), Salvaged::default());
+    assert_eq!((store.retry_unreadable().len(), disk.list().unwrap()), (9, names));
+}
+
+#[test]
+fn one_unreadable_shard_costs_a_deleted_file_no_other() {
+    let disk = FaultyDisk::new(1, 1 << 30, Faults::default());
+    let store = SegmentStore::open(Arc::new(disk.clone()), options(1 << 20)).unwrap();
+    let stripes: Vec<_> = (0..9).map(|salt| stripe(salt, 80_000)).collect();
+    stripes.iter().for_each(|stripe| assert!(put(&store, stripe, 0).unwrap()));
+    let bad = key(&stripes[4], 0);
+    let place = store.with_table(|table| table.entry(&bad).unwrap().place);
+    assert!(lock(&store.table).set_unreadable(bad, place, true));
+    disk.unlink(&segment_name(place.segment)).unwrap();
+    assert_eq!(store.vanished().unwrap(), [place.segment]);
+    assert_eq!((store.salvage(place.segment).lost, store.usage().shards), (1, 8));
+}
