@@ -8,6 +8,7 @@ pub mod address;
 mod cache;
 mod calls;
 mod clocks;
+mod enrolling;
 mod error;
 mod fetch;
 pub mod gate;
@@ -26,7 +27,7 @@ mod sweeping;
 mod uplink;
 mod verify;
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use potluck_proto::id::{ClusterId, NodeId};
@@ -36,6 +37,7 @@ use rand::rngs::StdRng;
 
 use cache::Cache;
 use calls::Calls;
+use enrolling::Unnamed;
 pub use error::ReadError;
 pub use fetch::{Proof, StripeBytes};
 pub use heads::{HeadsRead, Stale, WriteHeadError, Written};
@@ -75,6 +77,9 @@ pub struct Cluster {
     calls: Arc<Calls>,
     executor: Executor,
     cache: Arc<Cache>,
+    unnamed: Arc<Unnamed>,
+    /// See [`Cluster::vital_zone`].
+    vital_zone: Arc<OnceLock<String>>,
 }
 
 impl Cluster {
@@ -85,7 +90,13 @@ impl Cluster {
         members.guide(&parts.endpoint);
         let calls = Calls::new(parts.endpoint, members, parts.rng, parts.download);
         let cache = Cache::new(CACHE_STRIPES, CACHE_BYTES);
-        Self { calls: Arc::new(calls), executor: parts.executor, cache: Arc::new(cache) }
+        Self {
+            calls: Arc::new(calls),
+            executor: parts.executor,
+            cache: Arc::new(cache),
+            unnamed: Arc::default(),
+            vital_zone: Arc::default(),
+        }
     }
 
     /// The known members.

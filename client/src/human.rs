@@ -72,6 +72,12 @@ pub(crate) fn survival(number: usize) -> String {
     }
 }
 
+/// As [`survival`], for data that has too many pieces in a `vital` zone, if any.
+pub(crate) fn survival_in_zones(number: usize, vital: Option<&str>) -> String {
+    let but = vital.filter(|_| number > 0).map(|zone| format!(", but not of the whole zone '{}'", zone.escape_debug()));
+    survival(number) + &but.unwrap_or_default()
+}
+
 /// Formats milliseconds since 1970 in local time.
 pub(crate) fn date(ms: u64) -> String {
     dates::shown(i64::try_from(ms).unwrap_or(i64::MAX))

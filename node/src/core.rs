@@ -42,6 +42,8 @@ use crate::repair::failed_audits::FailedAudits;
 use crate::repair::refusals::Refusals;
 use crate::repair::scores::Scores;
 use crate::repair::situation::Situation;
+use crate::roll::Rolls;
+use crate::store::Held;
 use crate::store::segments::SegmentStore;
 use crate::store::segments::disk::STORE_FOLDER;
 use crate::store::segments::table::Table;
@@ -75,7 +77,7 @@ pub enum Renewal {
     Start,
     /// Something in the record has changed.
     Change,
-    /// Peers know a record or a life of this node that this process did not make.
+    /// Peers know a record or a life of this node that this process did not make, or shards that it has lost.
     Outdo,
     /// It is empty and has left for good, unless its leave was called off meanwhile.
     Left,
@@ -161,6 +163,8 @@ pub struct Core {
     pub heads: Arc<Heads>,
     /// The vaults' sweeps.
     pub sweeps: Sweeps,
+    /// The vaults' acknowledged stripes.
+    pub(crate) rolls: Rolls,
     /// The reserves of vaults that have reached their quota.
     pub quotas: Quotas,
     /// Ended vaults, and how much longer they are kept.
@@ -240,6 +244,7 @@ impl Core {
         let was_leaving = membership.view().table.record(&identity.node()).is_some_and(|record| record.leaving);
         Ok(Self {
             activity: Activity::open(&folder),
+            rolls: Rolls::open(&folder),
             quotas: Quotas::open(&folder)?,
             endings: Endings::open(&folder)?,
             invites: Invites::open(&folder)?,
@@ -304,6 +309,13 @@ impl Core {
             uptime: self.uptime(),
             now: Instant::now(),
         }
+    }
+
+    /// The local shards of a stripe. They count as complete if the stripe is on its vault's roll.
+    pub(crate) fn held(&self, stripe: &StripeId) -> Vec<Held> {
+        let mut held = self.store.held(stripe);
+        held.iter_mut().for_each(|held| held.complete = held.complete || self.rolls.has(held.vault, stripe));
+        held
     }
 
     /// Time since this start.

@@ -31,6 +31,7 @@ pub mod quota;
 pub mod reach;
 pub mod repair;
 mod rival;
+mod roll;
 pub mod route;
 pub mod service;
 pub mod simulate;

@@ -30,7 +30,7 @@ use crate::parts::Parts;
 use crate::repair::{absence, audit, survey};
 use crate::service::NodeService;
 use crate::store::StoreError;
-use crate::{activity, beacon, endings, http, import, losses, mapping, reach, rival, sweeps, trash, upkeep};
+use crate::{activity, beacon, endings, http, import, losses, mapping, reach, rival, roll, sweeps, trash, upkeep};
 
 /// How long a graceful stop waits for running calls.
 const STOP_DEADLINE: Duration = Duration::from_secs(10);
@@ -158,6 +158,7 @@ impl Node {
         tasks.spawn(core.heads.clone().run(core.endpoint.clone(), stopping.clone()));
         tasks.spawn(survey::run(core.clone(), stopping.clone()));
         tasks.spawn(crate::overview::gather::run(core.clone(), stopping.clone()));
+        tasks.spawn(roll::follow::run(core.clone(), stopping.clone()));
         tasks.spawn(audit::run(core.clone(), stopping.clone()));
         tasks.spawn(sweeps::follow::run(core.clone(), stopping.clone()));
         tasks.spawn(endings::follow::run(core.clone(), stopping.clone()));

@@ -3,6 +3,7 @@
 //! Members are asked only when somebody looks, so an idle cluster sends nothing for this. `gather` asks them, and
 //! `json` and `gauges` show the result.
 
+pub(crate) mod arrivals;
 pub mod gather;
 mod gauges;
 mod json;
@@ -17,6 +18,7 @@ use potluck_proto::verdict::Overview;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
+use self::arrivals::Arrivals;
 use crate::membership::View;
 use crate::repair::ledger::{Margin, restarted};
 
@@ -25,6 +27,7 @@ use crate::repair::ledger::{Margin, restarted};
 pub(crate) struct Latest {
     pub counted: watch::Sender<Option<Arc<Counted>>>,
     pub count_wanted: Notify,
+    pub arrivals: Arrivals,
     gathered: watch::Sender<Option<Arc<Gathered>>>,
     gather_wanted: Notify,
 }

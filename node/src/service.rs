@@ -21,6 +21,9 @@ use tokio::time::Instant;
 use crate::core::Core;
 use crate::membership::exchange;
 use crate::metrics::label::{Call, Direction};
+use crate::roll::{Enrolled, share};
+use crate::store::VaultTag;
+use crate::sweeps::follow::check_named;
 
 /// Answers calls for one node. The reference is weak because the node's own endpoint holds the service.
 pub struct NodeService(pub Weak<Core>);
@@ -120,7 +123,12 @@ async fn answer(
         Kind::WriteHead(call) => {
             // Readers also write heads back to replicas that lack them. The head's signer needs the right to write.
             may_use_vault(caller, &call.vault, Rights::READ)?;
-            reply::Kind::Heads(core.heads.write(&call).await?)
+            reply::Kind::Heads(write_head(core, caller, &call).await?)
+        }
+        Kind::Enroll(call) => {
+            may_use_vault(caller, &call.vault, Rights::WRITE)?;
+            check_stripes(core, caller, &call.stripes).await?;
+            reply::Kind::Enroll(share::answer(core, call).await?)
         }
         Kind::ExchangeHeads(call) => reply::Kind::Heads(core.heads.exchange(node_of(caller)?, &call).await?),
         Kind::FollowSweep(call) => {
@@ -148,6 +156,34 @@ async fn answer(
         }
     };
     Ok(Answer::of(reply))
+}
+
+/// Takes a head, and puts the stripes that come with it on the vault's roll.
+async fn write_head(
+    core: &Arc<Core>,
+    caller: &Caller,
+    call: &wire::WriteHead,
+) -> Result<wire::HeadsReply, wire::Error> {
+    let (vault, stripes) = (wire::id("vault", &call.vault)?, Enrolled::read(&call.stripes)?);
+    check_stripes(core, caller, &call.stripes).await?;
+    let is_known = core.membership.view().table.vault(&vault).is_some();
+    // The puts were acknowledged, whatever becomes of the head.
+    let (enrolled, reply) =
+        tokio::join!(share::enroll(core, vault, if is_known { stripes } else { Vec::new() }), core.heads.write(call));
+    if is_known && !call.enrolls {
+        core.rolls.note_unnamed(VaultTag::from(&vault));
+    }
+    enrolled.and(reply)
+}
+
+/// Only a device that may write can name stripes, and only with a sweep that its vault has reached. No prune would
+/// take a stripe with a later one off the roll.
+async fn check_stripes(core: &Arc<Core>, caller: &Caller, stripes: &[wire::Enrolled]) -> Result<(), wire::Error> {
+    let Some(newest) = stripes.iter().map(|stripe| stripe.sweep).max() else { return Ok(()) };
+    match device_of(caller, Rights::WRITE)? {
+        Some(cert) => check_named(core, cert.vault(), newest).await,
+        None => Ok(()),
+    }
 }
 
 fn not_admitted() -> wire::Error {

@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::join;
 use potluck_proto::id::NodeId;
 use potluck_proto::short::Reason;
 use potluck_proto::verdict::{VAULTS_LIMIT, long_mark, mark};
@@ -14,10 +15,12 @@ use tokio::time::Instant;
 
 use crate::core::{Core, SOFTWARE};
 use crate::overview::Counted;
+use crate::overview::arrivals::Bound;
 use crate::reach;
 use crate::repair::counts::Counts;
 use crate::repair::ledger::Share;
 use crate::repair::scores::Trust;
+use crate::roll::call::basis;
 
 /// How long a node waits for a new count. After that it gets the old one, which still gives a bound.
 const COUNT_WAIT: Duration = Duration::from_millis(1200);
@@ -32,12 +35,21 @@ const COUNT_LASTS: Duration = Duration::from_secs(300);
 impl Core {
     /// The status for a caller, after a new count if the last is outdated. Only a node learns what each vault uses.
     pub(crate) async fn report(&self, call: wire::Status, is_node: bool) -> wire::StatusReply {
-        let mut counts = self.overview.counted.subscribe();
-        let last = counts.borrow().clone();
-        if last.is_none_or(|last| self.is_outdated(&last)) {
-            self.overview.count_wanted.notify_one();
-            let _ = tokio::time::timeout(if is_node { COUNT_WAIT } else { COMMAND_WAIT }, counts.changed()).await;
-        }
+        let (mut counts, mut calls) = (self.overview.counted.subscribe(), self.rolls.called.subscribe());
+        let (last_count, last_call) = (counts.borrow().clone(), calls.borrow().clone());
+        let count = async {
+            if last_count.is_none_or(|last| self.is_outdated(&last)) {
+                self.overview.count_wanted.notify_one();
+                let _ = counts.changed().await;
+            }
+        };
+        let roll_call = async {
+            if last_call.is_none_or(|last| !last.basis.is_as(&basis(self))) {
+                self.rolls.wake.notify_one();
+                let _ = calls.changed().await;
+            }
+        };
+        let _ = tokio::time::timeout(if is_node { COUNT_WAIT } else { COMMAND_WAIT }, join(count, roll_call)).await;
         let mut status = self.status();
         if call.brief {
             status.up.clear();
@@ -53,6 +65,8 @@ impl Core {
         last.predates(&self.membership.view())
             || self.surveyed().as_ref().is_none_or(|survey| !survey.up.iter().eq(last.view.up.keys()))
             || last.shards != self.store.usage().shards
+            || !self.overview.arrivals.is_empty()
+            || self.alerts.is_any()
             || last.has_lost_since.load(Ordering::Relaxed)
             || last.at.elapsed() >= if is_changing { CHANGING_COUNT_LASTS } else { COUNT_LASTS }
     }
@@ -83,7 +97,9 @@ impl Core {
             }
             None => (Counts { unknown: usage.shards, ..Counts::default() }, u64::MAX, true),
         };
-        let counted = self.overview.counted.borrow().clone();
+        let arrived = self.overview.arrivals.bound(&view);
+        let (counted, called) = (self.overview.counted.borrow().clone(), self.rolls.called.borrow().clone());
+        let uncalled = || wire::RollCall { age_ms: u64::MAX, ..wire::RollCall::default() };
         let budget = self.config.background_budget;
         let repair_bytes = counted.as_ref().map_or(0, |counted| counted.repair_bytes);
         let record = view.table.record(&view.me);
@@ -132,7 +148,8 @@ impl Core {
             excluded: self.doubted(Trust::Excluded),
             clock_ahead_ms: self.membership.clocks.ahead_ms(self.membership.now()),
             key_also_at: self.membership.key_also_at().iter().map(ToString::to_string).collect(),
-            margin: Some(margin_on_wire(counted.as_deref(), usage.shards, counts.unknown > 0, budget)),
+            margin: Some(margin_on_wire(counted.as_deref(), usage.shards, &arrived, budget)),
+            roll_call: Some(called.map_or_else(uncalled, |called| called.to_wire(&basis(self)))),
             vaults: Vec::new(),
             reach: Some(reach::status(self)),
             store: Some(wire::StoreStatus {
@@ -148,26 +165,32 @@ impl Core {
     }
 }
 
-/// The margin of a node that now holds so many `shards`, and whose survey `is_behind`. The `budget` is in bytes/s.
-fn margin_on_wire(counted: Option<&Counted>, shards: u64, is_behind: bool, budget: u64) -> wire::Margin {
+/// The margin of a node that now holds so many `shards`, some of which have just `arrived`. The `budget` is in
+/// bytes/s.
+fn margin_on_wire(counted: Option<&Counted>, shards: u64, arrived: &Bound, budget: u64) -> wire::Margin {
     let Some(counted @ Counted { margin, view, .. }) = counted else {
         return wire::Margin { age_ms: u64::MAX, partial: true, ..wire::Margin::default() };
     };
     let marks = |nodes: &BTreeSet<NodeId>| nodes.iter().map(|node| mark(&node.0)).collect();
     let share = |share: &Share| wire::Share { bytes: share.bytes, vaults: share.vaults.iter().copied().collect() };
     let up: BTreeSet<NodeId> = view.table.members().map(|it| it.node()).filter(|node| view.is_up(node)).collect();
-    // A stripe that was not counted may lie on any node that was up.
+    // A shard that another node has sent since may share its stripe with any node that was up.
     let has_uncounted = margin.has_unseen || shards > counted.shards;
+    let possible = &(if has_uncounted { &up } else { &margin.possible } | &arrived.possible);
+    let counted_spare = margin.spare.map(|spare| spare as u32);
+    let spare = counted_spare.into_iter().chain(arrived.spare).min();
+    let narrowest = margin.narrowest.into_iter().chain(arrived.narrowest).min_by_key(|scheme| scheme.n());
     wire::Margin {
         age_ms: counted.at.elapsed().as_millis() as u64,
-        partial: has_uncounted && (margin.spare.is_none() || (margin.has_unseen && is_behind)),
+        partial: margin.has_unseen || arrived.is_open || (has_uncounted && spare.is_none()),
         reached: up.len() as u32,
         holders: marks(&margin.holders),
-        possible: marks(&(if has_uncounted { &up } else { &margin.possible } - &margin.holders)),
-        narrowest: margin.narrowest.map(|scheme| scheme.n() as u32),
-        narrowest_k: margin.narrowest.map_or(0, |scheme| scheme.k() as u32),
-        spare: margin.spare.map(|spare| spare as u32),
-        weakest: Some(share(&margin.weakest)),
+        possible: marks(&(possible - &margin.holders)),
+        narrowest: narrowest.map(|scheme| scheme.n() as u32),
+        narrowest_k: narrowest.map_or(0, |scheme| scheme.k() as u32),
+        spare,
+        weakest: (spare == counted_spare).then(|| share(&margin.weakest)),
+        vital: marks(&margin.vital),
         unreadable: margin.unreadable.as_ref().map(share),
         needed: margin.needed as u32,
         awaited: marks(&margin.awaited),

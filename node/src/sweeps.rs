@@ -100,6 +100,13 @@ impl Sweeps {
         self.condemns(header, self.touched(&header.id()))
     }
 
+    /// Whether a vault no longer needs a stripe that it needed at `sweep`.
+    pub(crate) fn has_dropped(&self, vault: &VaultId, stripe: &StripeId, sweep: u64) -> bool {
+        let state = self.state.lock();
+        state.ended.contains(vault)
+            || state.followed.get(vault).is_some_and(|it| it.sweep.condemns(stripe, sweep, sweep))
+    }
+
     /// Reads a local shard. That revives a trashed one, unless a sweep condemns it: then only a hold revives it.
     pub(crate) fn read(&self, key: ShardKey, range: Range<u64>, check: Check) -> Result<ShardRead, StoreError> {
         let is_condemned = self.store.with_table(|table| table.in_trash(&key)).is_some()

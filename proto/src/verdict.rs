@@ -3,6 +3,7 @@
 //! Commands, the page and the metrics all show [`Overview::of`]. `evidence` works out what the reports prove, and
 //! `words` says it. A report is a claim: it can make the answer worse than other holders do, but never better.
 
+mod entrances;
 mod evidence;
 mod members;
 mod stripes;

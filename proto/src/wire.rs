@@ -9,12 +9,12 @@ use crate::encoding::DecodeError;
 mod messages;
 
 pub use messages::{
-    Admin, AdminReply, Alert, AlertReply, CheckShard, CheckShardReply, Claim, Code, Error, ExchangeHeads, FetchVault,
-    FetchVaultReply, FollowSweep, FollowSweepReply, GetShard, GetShardReply, HaveShards, HaveShardsReply, HeadsReply,
-    Hello, Holding, Introduce, Introduced, Knock, Knocked, Margin, Members, MembersReply, Memory, Moved, Parcel,
-    ProveShard, ProveShardReply, PutShard, PutShardReply, Reach, ReadHeads, Redeem, Redeemed, ReplicaList, Reply,
-    Request, Share, Short, Status, StatusReply, Steps, StoreStatus, Summon, Summoned, Table, VaultBytes, VaultUse,
-    VaultUseReply, WriteHead, admin, reach, reply, request, short,
+    Admin, AdminReply, Alert, AlertReply, CheckShard, CheckShardReply, Claim, Code, Enroll, EnrollReply, Enrolled,
+    Error, ExchangeHeads, FetchVault, FetchVaultReply, FollowSweep, FollowSweepReply, GetShard, GetShardReply,
+    HaveShards, HaveShardsReply, HeadsReply, Hello, Holding, Introduce, Introduced, Knock, Knocked, Margin, Members,
+    MembersReply, Memory, Moved, Parcel, ProveShard, ProveShardReply, PutShard, PutShardReply, Reach, ReadHeads,
+    Redeem, Redeemed, ReplicaList, Reply, Request, RollCall, Share, Short, Status, StatusReply, Steps, StoreStatus,
+    Summon, Summoned, Table, VaultBytes, VaultUse, VaultUseReply, WriteHead, admin, reach, reply, request, short,
 };
 
 /// The protocol versions that this program speaks, oldest and newest.
@@ -28,6 +28,9 @@ pub const PAYLOAD_LIMIT: usize = crate::stripe::DATA_LIMIT;
 
 /// Most stripes asked for in one `HaveShards`.
 pub const HAVE_LIMIT: usize = 4096;
+
+/// Most stripes in one `Enroll` or `WriteHead`.
+pub const ENROLL_LIMIT: usize = 16_384;
 
 /// The id in a message's field of 32 bytes.
 pub fn id<T: From<crate::encoding::RawId>>(field: &'static str, bytes: &[u8]) -> Result<T, DecodeError> {

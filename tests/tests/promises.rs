@@ -211,7 +211,7 @@ async fn lie_to(cluster: &SimCluster, number: usize, session: &Session) {
 
     let key = shards_on(cluster, 0)[0];
     let shard = cluster.store(0).read(key, 0..0, Check::Here).unwrap();
-    let put = wire::PutShard { header: shard.header, index: key.index as u32, sweep: 0 };
+    let put = wire::PutShard { header: shard.header, index: key.index as u32, ..Default::default() };
     let answer = call(request::Kind::PutShard(put), vec![noise(2, shard.data.len()).into()]).await;
     assert!(matches!(answer, Err(CallError::Refused(_))), "{answer:?}");
 
@@ -219,7 +219,8 @@ async fn lie_to(cluster: &SimCluster, number: usize, session: &Session) {
     let read = request::Kind::ReadHeads(wire::ReadHeads { vault: vault.clone(), ..Default::default() });
     let Ok(reply::Kind::Heads(held)) = call(read, Vec::new()).await else { panic!("node {number} has no heads") };
     let write = |head: &Bytes| {
-        let write = wire::WriteHead { vault: vault.clone(), list: held.list.clone(), head: head.clone() };
+        let write =
+            wire::WriteHead { vault: vault.clone(), list: held.list.clone(), head: head.clone(), ..Default::default() };
         call(request::Kind::WriteHead(write), Vec::new())
     };
     // The genuine head passes, so the others are refused for their signatures alone.

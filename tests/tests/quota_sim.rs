@@ -83,7 +83,7 @@ fn no_quota_stops_repair_or_leaving_and_no_node_stores_its_own_past_it() {
         let before = sim.store(4).owned(&vault);
         let refused = loop {
             let (header, shards, _) = writer.stripe(scheme, LEN).unwrap();
-            let call = wire::PutShard { header: header.bytes().clone(), index: 0, sweep: 0 };
+            let call = wire::PutShard { header: header.bytes().clone(), ..Default::default() };
             if let Err(code) = bring(&sim, 1, 4, (&call, &shards[0])).await {
                 break code;
             }
@@ -98,7 +98,7 @@ fn no_quota_stops_repair_or_leaving_and_no_node_stores_its_own_past_it() {
         let key = ShardKey { stripe: known, index };
         let shard = store.read(key, 0..0, Check::Here).unwrap().data;
         store.trash(key, 0).unwrap();
-        let call = wire::PutShard { header: header.bytes().clone(), index: index as u32, sweep: 0 };
+        let call = wire::PutShard { header: header.bytes().clone(), index: index as u32, ..Default::default() };
         assert_eq!(bring(&sim, 1, 4, (&call, &shard)).await, Ok(()));
     });
 }

@@ -3,6 +3,9 @@
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+#[path = "short_sim/truth.rs"]
+mod truth;
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 

@@ -175,7 +175,7 @@ fn tell(
             human::size(stats.bytes),
             human::size(new),
             human::pace(stats.bytes, time),
-            human::survival(committed.losses_survived),
+            human::survival_in_zones(committed.losses_survived, session.cluster().vital_zone()),
         ))?;
     }
     if let Some(why) = &committed.degraded {

@@ -231,7 +231,7 @@ impl Cluster {
         let known: BTreeSet<HeadId> = read.heads.iter().map(SignedHead::id).collect();
         let news: Vec<SignedHead> = heads.iter().filter(|head| !known.contains(&head.id())).cloned().collect();
         for head in &news {
-            if let Err(error) = self.offer(head, Instant::now() + WRITE_BACK).await {
+            if let Err(error) = self.offer(head, &[], Instant::now() + WRITE_BACK).await {
                 tracing::debug!(%error, "a head cannot be brought back to a quorum");
                 read.stale.get_or_insert(Stale::NotWrittenBack);
             }
@@ -245,7 +245,7 @@ impl Cluster {
     async fn write_back(&self, tally: &Tally, heads: &mut HeadSet, until: Instant) -> Result<(), WriteHeadError> {
         let scarce: Vec<SignedHead> = heads.iter().filter(|head| !tally.quorum_holds(&head.id())).cloned().collect();
         for head in scarce {
-            match self.offer(&head, until.max(Instant::now() + WRITE_BACK)).await {
+            match self.offer(&head, &[], until.max(Instant::now() + WRITE_BACK)).await {
                 Ok(_) => {}
                 // A newer head turned up. The next poll shows which replicas hold it.
                 Err(WriteHeadError::Dominated(newer)) => {
@@ -261,17 +261,25 @@ impl Cluster {
         Ok(())
     }
 
-    /// Writes a head to a quorum. Waits and retries up to a minute.
+    /// Writes a head to a quorum, with the stripes that were put since the last one. Waits and retries up to a minute.
     pub async fn write_head(&self, head: &SignedHead) -> Result<Written, WriteHeadError> {
-        self.offer(head, Instant::now() + WRITE_TOTAL).await
+        let stripes = self.unnamed.all();
+        let written = self.offer(head, &stripes, Instant::now() + WRITE_TOTAL).await?;
+        self.unnamed.named(&stripes);
+        Ok(written)
     }
 
-    async fn offer(&self, head: &SignedHead, until: Instant) -> Result<Written, WriteHeadError> {
+    async fn offer(
+        &self,
+        head: &SignedHead,
+        stripes: &[wire::Enrolled],
+        until: Instant,
+    ) -> Result<Written, WriteHeadError> {
         let (vault, begun) = (head.vault(), Instant::now());
         loop {
             let list = self.members().view().head_list(&vault);
             let mut tally = Tally::new(list);
-            self.poll(vault, &mut tally, Question::Write(head), until).await;
+            self.poll(vault, &mut tally, Question::Write(head, stripes), until).await;
             let mut heads = HeadSet::default();
             tally.heads_into(&mut heads);
             match tally.written(head) {
@@ -310,7 +318,7 @@ impl Cluster {
             let wait = if only_down { patience.min(down_until) } else { patience };
             let Ok(Some((node, answer))) = tokio::time::timeout_at(wait, calls.next()).await else { break };
             tally.take(node, answer);
-            if let Question::Write(_) = question {
+            if let Question::Write(..) = question {
                 for node in tally.more_to_ask() {
                     // Enter a placeholder, so that the node is asked only once.
                     tally.take(node, Answer::Away);
@@ -323,7 +331,7 @@ impl Cluster {
             match question {
                 Question::Read if tally.is_agreed() => break,
                 // The remaining replicas seem to be away. They will catch up from the others.
-                Question::Write(_)
+                Question::Write(..)
                     if !tally.list().members().any(|node| tally.is_awaited(&node) && self.answers(&node)) =>
                 {
                     break;
@@ -331,7 +339,7 @@ impl Cluster {
                 _ => {}
             }
             // Finish the remaining writes in the background.
-            if let Some(turn) = matches!(question, Question::Write(_)).then(|| self.calls.straggler()).flatten() {
+            if let Some(turn) = matches!(question, Question::Write(..)).then(|| self.calls.straggler()).flatten() {
                 tokio::spawn(async move {
                     while calls.next().await.is_some() {}
                     drop(turn);
@@ -415,7 +423,7 @@ impl Cluster {
 #[derive(Debug, Clone, Copy)]
 enum Question<'a> {
     Read,
-    Write(&'a SignedHead),
+    Write(&'a SignedHead, &'a [wire::Enrolled]),
 }
 
 impl Question<'_> {
@@ -425,14 +433,17 @@ impl Question<'_> {
         let list = list.map_or_else(Bytes::new, |list| Bytes::copy_from_slice(list.as_bytes()));
         match self {
             Self::Read => request::Kind::ReadHeads(wire::ReadHeads { vault, list, former: false }),
-            Self::Write(head) => request::Kind::WriteHead(wire::WriteHead { vault, list, head: head.bytes().clone() }),
+            Self::Write(head, stripes) => {
+                let (head, stripes) = (head.bytes().clone(), stripes.to_vec());
+                request::Kind::WriteHead(wire::WriteHead { vault, list, head, enrolls: true, stripes })
+            }
         }
     }
 
     fn answered(self, tally: &Tally) -> bool {
         match self {
             Question::Read => tally.has_quorum(),
-            Question::Write(head) => !matches!(tally.written(head), WriteVerdict::Missing),
+            Question::Write(head, _) => !matches!(tally.written(head), WriteVerdict::Missing),
         }
     }
 }

@@ -116,8 +116,25 @@ impl Cluster {
         self.calls.puts.is_used()
     }
 
+    /// A zone whose machines hold so much of a stripe that was put that they must not fail together, if there is one.
+    pub(crate) fn vital_zone(&self) -> Option<&str> {
+        self.vital_zone.get().map(String::as_str)
+    }
+
     /// Puts a stripe's n shards on n different nodes. `sweep` is the newest sweep that the writer knows.
     pub async fn put_stripe(&self, header: &SignedHeader, shards: Vec<Bytes>, sweep: u64) -> Result<Placed, PutError> {
+        self.put(header, shards, sweep, false).await
+    }
+
+    /// As [`Cluster::put_stripe`]. A writer that `enrolls` commits through this cluster, so nodes need not count the
+    /// stripe until its next head names it.
+    pub(crate) async fn put(
+        &self,
+        header: &SignedHeader,
+        shards: Vec<Bytes>,
+        sweep: u64,
+        enrolls: bool,
+    ) -> Result<Placed, PutError> {
         let scheme = header.scheme;
         check(header, &shards)?;
         let bytes: usize = shards.iter().map(Bytes::len).sum();
@@ -136,7 +153,8 @@ impl Cluster {
         let usual = HEDGE + Duration::from_secs(u64::from(header.shard_len) / HEDGE_RATE);
         let verdict = loop {
             while let Some((index, node)) = placing.next(Instant::now()) {
-                sends.push(self.put_shard(node, header, index, &shards[index], sweep, &moved));
+                let call = wire::PutShard { header: header.bytes().clone(), index: index as u32, sweep, enrolls };
+                sends.push(self.put_shard(node, call, &shards[index], &moved));
             }
             if let Some(verdict) = placing.verdict() {
                 break verdict;
@@ -185,6 +203,10 @@ impl Cluster {
         match verdict {
             Verdict::Whole | Verdict::Degraded => {
                 let losses_survived = nodes.len() - scheme.k();
+                if let Some(zone) = vital_zone(&view, &nodes, losses_survived) {
+                    self.vital_zone.get_or_init(|| zone.into());
+                }
+                self.acknowledged(header, sweep, losses_survived).await;
                 Ok(Placed { nodes, losses_survived, degraded: verdict == Verdict::Degraded })
             }
             Verdict::TooFew => Err(PutError::TooFew {
@@ -223,13 +245,10 @@ impl Cluster {
     async fn put_shard(
         &self,
         node: NodeId,
-        header: &SignedHeader,
-        index: usize,
+        call: wire::PutShard,
         shard: &Bytes,
-        sweep: u64,
         moved: &Mutex<Instant>,
     ) -> (NodeId, Result<(), CallError>) {
-        let call = wire::PutShard { header: header.bytes().clone(), index: index as u32, sweep };
         let deadline = DEADLINE + frame_time(shard.len());
         let answer = loop {
             let place = self.calls.uplink.turn(shard.len() as u64, || note(moved)).await;
@@ -239,7 +258,7 @@ impl Cluster {
                 biased;
                 answer = self.calls.call(node, request, shard.clone(), deadline) => break answer,
                 () = place.crowded(|| self.calls.delivered()) => {
-                    tracing::debug!(node = %node.short(), index, "the uplink is too slow for all shards at once");
+                    tracing::debug!(node = %node.short(), index = call.index, "the uplink is too slow for all shards at once");
                 }
             }
         };
@@ -250,6 +269,12 @@ impl Cluster {
         };
         (node, answer)
     }
+}
+
+/// A zone with more of these holders than their stripe can `spare`. With nothing to spare, any one node is worse.
+fn vital_zone<'a>(view: &'a View, nodes: &[(usize, NodeId)], spare: usize) -> Option<&'a str> {
+    let zones = || nodes.iter().filter_map(|(_, node)| view.table.record(node)).map(|record| record.cert.zone());
+    zones().find(|zone| spare > 0 && !zone.is_empty() && zones().filter(|other| other == zone).count() > spare)
 }
 
 fn note(moved: &Mutex<Instant>) {

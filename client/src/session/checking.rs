@@ -166,8 +166,20 @@ impl Session {
                 }
             }
         }
+        self.report_lacking(state, &checked.lacking).await;
         checked.away = self.with_those_called_lost(silent).len();
         Ok(checked)
+    }
+
+    /// Tells the nodes which stripes of a state lack shards, so that repair and the verdict take them up.
+    async fn report_lacking(&self, state: &State, lacking: &[Lacking]) {
+        if lacking.is_empty() {
+            return;
+        }
+        // If the state's sweep is not known, nodes take only the stripes that no sweep condemns.
+        let heads = self.read_heads().await.map(|heads| heads.heads).unwrap_or_default();
+        let sweep = heads.iter().find(|head| Some(head.sweep_hash) == state.sweep).map_or(0, |head| head.sweep);
+        self.inner.cluster.enroll_lacking(self.vault_id(), lacking.iter().map(|it| it.stripe), sweep).await;
     }
 }
 

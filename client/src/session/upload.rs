@@ -639,7 +639,7 @@ impl Upload {
         let sweep = writer.born;
         let coded = self.inner.executor.run(move || pack::plain_stripe(scheme, &data, &writer, now)).await?;
         let (header, shards) = coded.map_err(|error| SessionError::Internal(error.to_string()))?;
-        self.inner.cluster.put_stripe(&header, shards, sweep).await.map_err(SessionError::Put)?;
+        self.inner.cluster.put(&header, shards, sweep, true).await.map_err(SessionError::Put)?;
         Ok(header.id())
     }
 
@@ -689,7 +689,7 @@ async fn place(
     let shard = coded.shards.first().map_or(0, Bytes::len) as u64;
     let mut until = Until::default();
     let Placed { nodes, losses_survived, degraded } = loop {
-        match inner.cluster.put_stripe(&coded.header, coded.shards.clone(), sweep).await {
+        match inner.cluster.put(&coded.header, coded.shards.clone(), sweep, true).await {
             // A router restart or a change of network must not end a long backup.
             Err(error @ PutError::TooFew { needed, reachable, away, .. })
                 if reachable + away >= needed && inner.outage.has_time(&mut until) =>

@@ -157,6 +157,8 @@ labels! {
         WriteHead = "write_head",
         /// Replicas exchange heads.
         ExchangeHeads = "exchange_heads",
+        /// Stripes are listed as acknowledged.
+        Enroll = "enroll",
         /// A newer sweep is announced.
         FollowSweep = "follow_sweep",
         /// How much of a vault is here.
@@ -202,6 +204,7 @@ impl Call {
             Some(Kind::CheckShard(_)) => Self::CheckShard,
             Some(Kind::ReadHeads(_)) => Self::ReadHeads,
             Some(Kind::WriteHead(_)) => Self::WriteHead,
+            Some(Kind::Enroll(_)) => Self::Enroll,
             Some(Kind::ExchangeHeads(_)) => Self::ExchangeHeads,
             Some(Kind::FollowSweep(_)) => Self::FollowSweep,
             Some(Kind::VaultUse(_)) => Self::VaultUse,

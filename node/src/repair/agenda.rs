@@ -50,6 +50,11 @@ impl Agenda {
     /// Takes a batch of the due stripes with the most pressing cause, oldest first.
     pub fn take(&mut self, now: Instant) -> Option<(Cause, Vec<StripeId>)> {
         let cause = self.0.keys().take_while(|(time, _)| *time <= now).map(|(_, cause)| *cause).min()?;
+        Some((cause, self.take_for(cause, now)))
+    }
+
+    /// Takes a batch of the due stripes with this cause, oldest first.
+    pub fn take_for(&mut self, cause: Cause, now: Instant) -> Vec<StripeId> {
         let mut batch = BTreeSet::new();
         self.0.retain(|(time, other), stripes| {
             if *time <= now && *other == cause {
@@ -57,6 +62,6 @@ impl Agenda {
             }
             !stripes.is_empty()
         });
-        Some((cause, batch.into_iter().collect()))
+        batch.into_iter().collect()
     }
 }

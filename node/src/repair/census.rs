@@ -46,6 +46,17 @@ impl Answers {
     }
 }
 
+/// What is known of a head that needs a stripe which is not complete.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Claim {
+    /// There is none yet: the stripe's writer has promised to name it, and has not.
+    Pending,
+    /// This node keeps the vault's roll, and has heard of none.
+    Unheard,
+    /// This node would not hear of one.
+    Unknown,
+}
+
 /// Which node claims which shards of one stripe.
 #[derive(Debug, Clone)]
 pub struct Census {
@@ -55,8 +66,9 @@ pub struct Census {
     pub(crate) vault: VaultTag,
     /// The cluster's key has ended the vault.
     pub(crate) is_ending: bool,
-    /// Some holder has once seen k shards proved.
+    /// Some holder has once seen k shards proved, or has the stripe on its roll.
     pub(crate) complete: bool,
+    pub(crate) claim: Claim,
     pub(crate) live: Indices,
     pub(crate) trash: Indices,
     /// Claims of evicted or distrusted nodes. They do not count, but repair may read from them.
@@ -77,7 +89,8 @@ impl Census {
             place.entry(me).or_default().insert(shard.index);
         }
         let complete = held.iter().any(|shard| shard.complete);
-        Some(Self { scheme, len, vault, is_ending, complete, live, trash, evicted, asleep, homes: BTreeSet::new() })
+        let (claim, homes) = (Claim::Unknown, BTreeSet::new());
+        Some(Self { scheme, len, vault, is_ending, complete, claim, live, trash, evicted, asleep, homes })
     }
 
     /// Adds a peer's answer, without the indices that the scheme does not have.

@@ -10,7 +10,6 @@ use std::sync::Arc;
 use potluck_proto::id::{NodeId, StripeId};
 
 use super::census::NodesByStripe;
-use super::ledger::Ledger;
 use super::moves::{Assessed, Handoff, TRIES};
 use super::rebuild::{self, Sent};
 use crate::core::{Core, Renewal};
@@ -35,7 +34,7 @@ impl Told {
 }
 
 /// Gives this node's shards of the stripes to others. Returns the nodes whose holdings changed.
-pub(super) async fn hand_on(core: &Arc<Core>, ledger: &mut Ledger, found: &Assessed) -> NodesByStripe {
+pub(super) async fn hand_on(core: &Arc<Core>, found: &Assessed) -> NodesByStripe {
     let (view, mut told, mut moved) = (&found.view, Told::default(), NodesByStripe::new());
     // A leave can be called off at any moment.
     for &stripe in found.stripes.keys().take_while(|_| core.leaving()) {
@@ -50,7 +49,7 @@ pub(super) async fn hand_on(core: &Arc<Core>, ledger: &mut Ledger, found: &Asses
                 }
                 Handoff::Send(mut targets) => {
                     targets.retain(|node| !taken.contains(node));
-                    taken.extend(offer(core, ledger, view, stripe, index, targets).await);
+                    taken.extend(offer(core, view, stripe, index, targets).await);
                 }
             }
         }
@@ -62,7 +61,6 @@ pub(super) async fn hand_on(core: &Arc<Core>, ledger: &mut Ledger, found: &Asses
 /// Sends a shard to the first of `targets` that takes it, and returns that node.
 pub(super) async fn offer(
     core: &Arc<Core>,
-    ledger: &mut Ledger,
     view: &View,
     stripe: StripeId,
     index: usize,
@@ -72,7 +70,7 @@ pub(super) async fn offer(
         match rebuild::send(core, view, stripe, index, target).await {
             Sent::Taken => return Some(target),
             // It may have the shard although its answer was lost.
-            Sent::Unheard => ledger.locations.doubt(stripe, [target]),
+            Sent::Unheard => core.alerts.add_moved(stripe, [target].into()),
             Sent::Refused => {}
         }
     }

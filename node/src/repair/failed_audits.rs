@@ -48,7 +48,7 @@ mod tests {
 
     use super::super::plan::{Step, StripeFacts, plan};
     use super::*;
-    use crate::repair::census::Census;
+    use crate::repair::census::{Census, Claim};
     use crate::store::VaultTag;
 
     #[test]
@@ -60,6 +60,7 @@ mod tests {
             len: 1,
             vault: VaultTag::default(),
             complete: true,
+            claim: Claim::Unknown,
             is_ending: false,
             live: (0..3).map(|index| (nodes[index], held(index))).collect(),
             trash: BTreeMap::from([(nodes[3], held(3))]),

@@ -10,15 +10,16 @@ use potluck_proto::stripe::Scheme;
 use potluck_proto::transport::{Endpoint, Peer};
 use potluck_proto::wire::{self, reply, request};
 
-use super::census::{Answers, Census};
+use super::census::{Answers, Census, Claim};
 use crate::core::Core;
 use crate::membership::View;
+use crate::store::VaultTag;
 use crate::store::segments::LINEAGE_LEN;
 
-pub(super) const ASKED_AT_ONCE: usize = 16;
+pub(crate) const ASKED_AT_ONCE: usize = 16;
 
 /// How long one node may take to answer a batch.
-pub(super) const ASK_DEADLINE: Duration = Duration::from_secs(10);
+pub(crate) const ASK_DEADLINE: Duration = Duration::from_secs(10);
 
 /// Asks about each of `stripes` that is held here. `whom` names the nodes to ask.
 pub(crate) async fn ask(
@@ -30,8 +31,11 @@ pub(crate) async fn ask(
     let mut answers = Answers { lineages: [(view.me, Some(core.store.lineage()))].into(), ..Answers::default() };
     let mut questions: BTreeMap<NodeId, Vec<StripeId>> = BTreeMap::new();
     for stripe in stripes {
-        let held = core.store.held(stripe);
-        let Some(census) = Census::new(view.me, &held, core.endings.is_ending(&held)) else { continue };
+        let held = core.held(stripe);
+        let Some(mut census) = Census::new(view.me, &held, core.endings.is_ending(&held)) else { continue };
+        if !census.complete {
+            census.claim = claim(core, view, stripe, census.vault);
+        }
         let nodes = whom(stripe, census.scheme);
         nodes.iter().for_each(|node| questions.entry(*node).or_default().push(*stripe));
         answers.asked.insert(*stripe, nodes);
@@ -39,6 +43,16 @@ pub(crate) async fn ask(
     }
     gather(core, view, &mut answers, view.others_up().filter_map(|node| questions.remove_entry(&node))).await;
     answers
+}
+
+/// What this node knows of the claim to a stripe that is not on its vault's roll.
+fn claim(core: &Core, view: &View, stripe: &StripeId, vault: VaultTag) -> Claim {
+    let mut vaults = view.table.vaults().map(|cert| cert.vault());
+    match vaults.find(|id| VaultTag::from(id) == vault) {
+        _ if core.rolls.is_unclaimed(stripe) => Claim::Pending,
+        Some(vault) if view.head_list(&vault).contains(&view.me) => Claim::Unheard,
+        _ => Claim::Unknown,
+    }
 }
 
 /// Asks all remaining nodes about the `short` stripes among the `answers`.

@@ -8,6 +8,7 @@ use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::OptionFuture;
 use futures_util::stream::{self, FuturesUnordered, StreamExt};
 use potluck_proto::blocks::{self, BlockTree};
 use potluck_proto::buffers::{Buffer, Pool};
@@ -99,7 +100,7 @@ impl Round<'_> {
         let (core, view, began) = (self.core, self.view, Instant::now());
         let mut outcome = Outcome::Whole;
         let mut to_rebuild = Vec::new();
-        let urgent = plan.condition >= Condition::AtRisk;
+        let urgent = matches!(plan.condition, Condition::AtRisk | Condition::Unreadable);
         for step in plan.steps {
             match step {
                 Step::Revive { node, index } => {
@@ -138,7 +139,9 @@ impl Round<'_> {
         drop(turn);
         // The rebuilt shards match the header, which proves their k sources.
         let place = self.place_all(&header, shards, to_rebuild, urgent, began, changed);
-        match tokio::join!(place, mark_complete(core, stripe)).0 {
+        // They do not prove that its put was acknowledged.
+        let mark = OptionFuture::from((plan.condition != Condition::Unconfirmed).then(|| mark_complete(core, stripe)));
+        match tokio::join!(place, mark).0 {
             Outcome::Whole => outcome,
             placed => placed,
         }
@@ -386,7 +389,12 @@ async fn place(core: &Arc<Core>, view: &View, slow: &Slow, piece: Piece<'_>, tar
         };
     }
     let Some(peer) = view.peer(&target) else { return false };
-    let call = request::Kind::PutShard(wire::PutShard { header: header.bytes().clone(), index: index as u32, sweep });
+    let call = request::Kind::PutShard(wire::PutShard {
+        header: header.bytes().clone(),
+        index: index as u32,
+        sweep,
+        enrolls: false,
+    });
     match core.endpoint.call(&peer, call, vec![shard.clone()], deadline(shard.len())).await {
         Ok((reply::Kind::PutShard(_), _)) => {
             core.refusals.remove(target, &header.vault);

@@ -37,6 +37,7 @@ const LOOPS: [Loop; 3] = [Loop::Survey, Loop::Repair, Loop::Rebalance];
 
 enum Work {
     Pass,
+    Count,
     Agenda,
     Repair,
 }
@@ -47,14 +48,23 @@ struct Survey<'a> {
     shedding: Shedding,
     /// When the last repair step ended.
     repaired: Instant,
-    /// No count is tried during a pass before this time.
+    /// No count is made out of turn before this time.
     next_count: Instant,
+    /// A caller or an alert has asked for a count during other work.
+    is_count_wanted: bool,
 }
 
 /// Surveys and repairs until `stop` is set.
 pub async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
     let (ledger, now) = (Ledger::new(core.membership.view()), Instant::now());
-    let mut survey = Survey { core: &core, ledger, shedding: Shedding::default(), repaired: now, next_count: now };
+    let mut survey = Survey {
+        core: &core,
+        ledger,
+        shedding: Shedding::default(),
+        repaired: now,
+        next_count: now,
+        is_count_wanted: false,
+    };
     tokio::select! {
         biased;
         _ = stop.wait_for(|stop| *stop) => {}
@@ -62,14 +72,17 @@ pub async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
     }
 }
 
-impl Survey<'_> {
+impl<'a> Survey<'a> {
     async fn run(&mut self) {
         let core = self.core;
         LOOPS.into_iter().for_each(|which| core.metrics.loop_started(which, core.uptime()));
         let (mut views, mut view) = (core.membership.watch(), core.membership.view());
         let mut next_pass = Instant::now() + GATHER;
-        let mut soonest_pass = next_pass;
+        let (mut soonest_pass, mut count_due) = (next_pass, None);
         loop {
+            if std::mem::take(&mut self.is_count_wanted) {
+                count_due = Some(self.next_count);
+            }
             let work = tokio::select! {
                 biased;
                 () = sleep_until(next_pass) => Work::Pass,
@@ -77,6 +90,8 @@ impl Survey<'_> {
                     let at = core.situation();
                     if self.ledger.is_pressing(&at, &view) {
                         next_pass = next_pass.min(at.now + GATHER);
+                    } else if view.up != at.view.up {
+                        count_due = count_due.or(Some(self.next_count.max(at.now + GATHER)));
                     }
                     view = at.view;
                     continue;
@@ -85,6 +100,7 @@ impl Survey<'_> {
                     next_pass = next_pass.min(soonest_pass);
                     continue;
                 }
+                () = sleep_until(count_due.unwrap_or(next_pass)) => Work::Count,
                 () = sleep_until(self.ledger.agenda.next().unwrap_or(next_pass)) => Work::Agenda,
                 () = core.alerts.wait() => Work::Agenda,
                 () = std::future::ready(()), if !self.ledger.queue.is_empty() => Work::Repair,
@@ -92,11 +108,15 @@ impl Survey<'_> {
             let began = Instant::now();
             match work {
                 Work::Pass => {
-                    view = core.membership.view();
+                    (view, count_due) = (core.membership.view(), None);
                     self.pass().await;
                     core.metrics.surveyed(core.uptime());
                     soonest_pass = Instant::now() + self.pause();
                     next_pass = Instant::now() + core.config.survey_interval;
+                }
+                Work::Count => {
+                    count_due = None;
+                    self.catch_up().await;
                 }
                 Work::Agenda => self.work_agenda().await,
                 Work::Repair => self.repair().await,
@@ -107,13 +127,9 @@ impl Survey<'_> {
 
     /// Visits every stripe held here, and publishes how they stand.
     async fn pass(&mut self) {
+        let at = self.follow().await;
         let (core, ledger) = (self.core, &mut self.ledger);
-        let (at, resume) = (core.situation(), ledger.resume());
-        let back = ledger.follow(&at, core.alerts.take_moved());
-        let mut replies = poll::ask_each(core, &at.view, back.into_iter().map(|node| (node, Vec::new())));
-        while let Some((node, _, reply)) = replies.next().await {
-            reply.iter().for_each(|reply| ledger.heard(&at, node, &reply.lineage));
-        }
+        let resume = ledger.resume();
         if ledger.begin_pass(&at) {
             self.shedding.retry_now();
         }
@@ -130,6 +146,7 @@ impl Survey<'_> {
             }
         }
         self.work_agenda().await;
+        self.look_at_acknowledged().await;
         let counts =
             self.ledger.end_pass(|stripe| !core.store.held(stripe).is_empty() && !core.sweeps.has_condemned(stripe));
         core.metrics.repair_queue.set(self.ledger.backlog() as i64);
@@ -137,6 +154,19 @@ impl Survey<'_> {
         self.recount().await;
         self.shed().await;
         departure::finish(core).await;
+    }
+
+    /// Tells the ledger which nodes are up and which shards have moved, and asks returned nodes for their lineage.
+    async fn follow(&mut self) -> Situation<'a> {
+        let (core, at) = (self.core, self.core.situation());
+        let back = self.ledger.follow(&at, core.alerts.take_moved());
+        self.ledger.heard(&at, at.view.me, &core.store.lineage());
+        let mut replies = poll::ask_each(core, &at.view, back.into_iter().map(|node| (node, Vec::new())));
+        while let Some((node, _, reply)) = replies.next().await {
+            reply.iter().for_each(|reply| self.ledger.heard(&at, node, &reply.lineage));
+        }
+        drop(replies);
+        at
     }
 
     /// Looks at all stripes that are due, with a repair step and the moves after each batch.
@@ -198,7 +228,7 @@ impl Survey<'_> {
             for waited in found.plans.iter().filter_map(|(stripe, _)| self.ledger.short_for(stripe, Instant::now())) {
                 core.metrics.repair_wait_seconds.observe(waited.as_secs_f64());
             }
-            for (stripe, outcome, changed) in rebuild::carry_out(core, &found).await {
+            for (stripe, outcome, changed) in self.counting(rebuild::carry_out(core, &found)).await {
                 if let (Outcome::Whole, Some(took)) = (outcome, self.ledger.short_for(&stripe, Instant::now())) {
                     core.metrics.repair_seconds.observe(took.as_secs_f64());
                 }

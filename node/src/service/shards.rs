@@ -17,7 +17,7 @@ use crate::core::Core;
 use crate::metrics::label::FoundBy;
 use crate::quota::admit;
 use crate::repair::census::live_indices;
-use crate::store::{Check, Held, ShardKey, ShardRead, ShardState, StoreError};
+use crate::store::{Check, Held, ShardKey, ShardRead, ShardState, StoreError, VaultTag};
 use crate::{sweeps, trash};
 
 pub(super) fn refuse(error: StoreError) -> wire::Error {
@@ -104,12 +104,25 @@ pub(super) async fn put(
         if stored {
             admit::stored(core, &header, room);
         }
+        if stored && writer.is_some() {
+            note_arrival(core, &header, call.enrolls);
+        }
         if !core.sweeps.condemns_held(&header) {
             core.sweeps.forget(&header.id());
         }
         Ok(stored)
     });
     Ok(wire::PutShardReply { already: !stored.await? })
+}
+
+/// Notes a device's put for the margin. Only a head replica hears whether the device, if it `enrolls`, has succeeded.
+fn note_arrival(core: &Core, header: &SignedHeader, enrolls: bool) {
+    let (view, vault, stripe) = (core.membership.view(), VaultTag::from(&header.vault), header.id());
+    let will_claim = enrolls && !core.rolls.has(vault, &stripe) && view.head_list(&header.vault).contains(&view.me);
+    if will_claim {
+        core.rolls.await_claim(vault, stripe);
+    }
+    core.overview.arrivals.put(stripe, header.scheme, will_claim, &view);
 }
 
 /// Decodes and checks the header of a put. `writer` is `None` for a node.
@@ -223,7 +236,7 @@ pub(super) async fn have(
         // Peers must not rely on shards that this node is about to hand on.
         let offers_enough = core.excess() == 0;
         let holding = |stripe: &StripeId| {
-            let mut held = core.store.held(stripe);
+            let mut held = core.held(stripe);
             if !held.is_empty() && foreign(core, stripe, asks)? {
                 held.clear();
             }
@@ -231,7 +244,7 @@ pub(super) async fn have(
                 match core.sweeps.hold(stripe, sweep) {
                     // A damaged shard is reported as missing below.
                     Err(error) if !error.lost() => return Err(refuse(error)),
-                    _ => held = core.store.held(stripe),
+                    _ => held = core.held(stripe),
                 }
             }
             let of = |live: bool| held.iter().filter(move |held| (held.state == ShardState::Live) == live);

@@ -270,7 +270,7 @@ async fn a_device_names_no_sweep_that_its_vault_has_not_come_to() {
     let put = async |caller: &Caller, born, sweep| {
         let data = Bytes::from(vec![sweep as u8; 1024]);
         let header = StripeHeader { born, ..(*stripe(&key(3), &data)).clone() }.sign(&key(9));
-        let call = wire::PutShard { header: header.bytes().clone(), index: 1, sweep };
+        let call = wire::PutShard { header: header.bytes().clone(), index: 1, sweep, ..Default::default() };
         answer(core, caller, request::Kind::PutShard(call), data)
             .await
             .map(|_| header.id())

@@ -140,7 +140,7 @@ async fn carry_out(core: &Arc<Core>) -> Result<(), StoreError> {
 }
 
 /// Follows a vault's newer sweep, if it has one. Returns `None` if that cannot be determined now.
-async fn look(core: &Arc<Core>, view: &View, vault: VaultId) -> Option<()> {
+pub(crate) async fn look(core: &Arc<Core>, view: &View, vault: VaultId) -> Option<()> {
     let (number, list) = agreed(core, view, vault).await?;
     if !core.sweeps.is_news(&vault, (number, list)) {
         return Some(());

@@ -6,6 +6,7 @@
 
 use std::collections::BTreeSet;
 
+use super::entrances::Entrances;
 use super::stripes::COUNT_OLD_MS;
 use super::unseen::{Chance, Unseen};
 use super::{Heard, Member, SPARES, State, Stripes, VAULTS_LIMIT, mark};
@@ -13,13 +14,16 @@ use crate::id::NodeId;
 use crate::member::{MemberTable, Standing};
 use crate::scheme::{ASSUMED_UPTIME, default_scheme};
 use crate::short::Reason;
-use crate::wire::{Margin, Share, StatusReply};
+use crate::wire::{Margin, RollCall, Share, StatusReply};
 
 /// A node finds its peers within this time after its start.
 const SETTLING_MS: u64 = 30_000;
 
 /// No scheme has more shards.
 const MOST_SHARDS: u32 = 128;
+
+/// All nodes of the table, each with its report if it has answered.
+type Nodes<'a> = [(NodeId, Option<&'a StatusReply>)];
 
 /// Some data.
 #[derive(Debug, Default)]
@@ -63,6 +67,10 @@ pub(super) struct Evidence {
     pub counting: bool,
     /// The amounts lack the shares of some nodes.
     pub understated: bool,
+    /// The zones that have several holders of some stripe, and without which it is unreadable.
+    pub vital: BTreeSet<String>,
+    /// Who can be dialled from outside.
+    pub entrances: Entrances,
 }
 
 /// The smallest n of any stripe. If nobody knows one, it is that of the default scheme.
@@ -80,6 +88,7 @@ impl Evidence {
             majority: 2 * ring().filter(|record| heard.contains_key(&record.node())).count() > ring().count(),
             away: members.iter().filter(|member| member.state == State::Away).map(|member| member.id).collect(),
             stuck: sum.short.iter().map(|short| short.reason()).find(needs_a_person),
+            entrances: Entrances::of(table, heard),
             ..Self::default()
         };
         let nodes: Vec<_> = table.records().map(|record| (record.node(), heard.get(&record.node()).copied())).collect();
@@ -96,6 +105,8 @@ impl Evidence {
                 }
                 Some(margin) => {
                     found.add(margin, member.capacity_bytes, &nodes);
+                    let vital = named(&nodes, &margin.vital).filter_map(|(node, _)| table.record(node));
+                    found.vital.extend(vital.map(|record| record.cert.zone().to_string()));
                     status.shards == 0 || (!margin.partial && margin.age_ms <= COUNT_OLD_MS)
                 }
                 // An older node counts only the stripes that it is first for. That suffices if all counts are current.
@@ -107,11 +118,17 @@ impl Evidence {
             found.understated |= !is_witness;
             no_witnesses.extend((!is_witness || member.state == State::Excluded).then_some(member.id));
         }
+        let vouching = found.add_roll_calls(members, heard, &nodes);
+        // Every commit has reached a majority, so one of these nodes has any given stripe on its roll.
+        let is_vouched = 2 * ring().filter(|record| vouching.contains(&record.node())).count() > ring().count();
+        if is_vouched && no_witnesses.len() == absent.len() {
+            no_witnesses.clear();
+        }
         let unseen = Unseen::new(table, heard, &absent, n, sum.total());
         let may_hide = |nodes: &[NodeId]| unseen.on(nodes) == Chance::Real;
         found.unproven = unseen.on(&no_witnesses) == Chance::Small;
         found.understated |= found.unproven;
-        if table.vaults().next().is_some() && (sum.shards == 0 || may_hide(&absent)) {
+        if table.vaults().next().is_some() && (sum.shards == 0 || (!is_vouched && may_hide(&absent))) {
             (found.understated, found.hiding) = (true, absent);
         }
         found.counting |= sum.shards > 0 && (found.spare.is_none() || may_hide(&no_witnesses));
@@ -129,12 +146,8 @@ impl Evidence {
         self.spare.is_some_and(|spare| spare <= i64::from(self.stuck.is_some()))
     }
 
-    fn add(&mut self, margin: &Margin, capacity: u64, nodes: &[(NodeId, Option<&StatusReply>)]) {
-        // If two nodes have the same mark, both are meant. That can only lower the bound.
-        let named = |marks: &[u32]| {
-            let marks: BTreeSet<u32> = marks.iter().copied().collect();
-            nodes.iter().filter(move |(node, _)| marks.contains(&mark(&node.0)))
-        };
+    fn add(&mut self, margin: &Margin, capacity: u64, nodes: &Nodes<'_>) {
+        let named = |marks| named(nodes, marks);
         // A node that has started since the count may have another disk.
         let has_stayed = |status: &StatusReply| status.uptime_ms >= margin.age_ms;
         let still_holds = |status: &StatusReply| has_stayed(status) && status.shards > 0;
@@ -145,19 +158,52 @@ impl Evidence {
             self.lower(i64::from(spare.min(MOST_SHARDS)) - gone as i64, margin.weakest.as_ref(), capacity);
         }
         if let Some(share) = &margin.unreadable {
-            let back = named(&margin.awaited).filter(|(_, status)| status.is_some()).count() as u32;
-            match margin.needed.clamp(1, MOST_SHARDS).saturating_sub(back) {
-                0 => self.counting = true,
-                needed => {
-                    self.unreadable.get_or_insert_default().add(share, capacity.saturating_mul(MOST_SHARDS.into()));
-                    self.needed = self.needed.max(needed);
-                    let awaited = named(&margin.awaited).filter(|(_, status)| status.is_none());
-                    self.awaited.extend(awaited.map(|(node, _)| node));
-                }
-            }
+            self.counting |= !self.add_unreadable(share, margin.needed, &margin.awaited, capacity, nodes);
         }
         self.replaced.extend(named(&margin.replaced).map(|(node, _)| node));
         self.doubtful |= margin.doubtful;
+    }
+
+    /// Adds data that lacks `needed` of the `awaited` nodes. Returns false if so many of them answer now.
+    fn add_unreadable(
+        &mut self,
+        share: &Share,
+        needed: u32,
+        awaited: &[u32],
+        capacity: u64,
+        nodes: &Nodes<'_>,
+    ) -> bool {
+        let back = named(nodes, awaited).filter(|(_, status)| status.is_some()).count() as u32;
+        let needed = needed.clamp(1, MOST_SHARDS).saturating_sub(back);
+        if needed > 0 {
+            self.unreadable.get_or_insert_default().add(share, capacity.saturating_mul(MOST_SHARDS.into()));
+            self.needed = self.needed.max(needed);
+            self.awaited.extend(named(nodes, awaited).filter(|(_, status)| status.is_none()).map(|(node, _)| node));
+        }
+        needed > 0
+    }
+
+    /// Adds the stripes that no holder reports. Returns the nodes that vouch for a holder of every other stripe.
+    fn add_roll_calls(&mut self, members: &[Member], heard: &Heard<'_>, nodes: &Nodes<'_>) -> BTreeSet<NodeId> {
+        let (mut vouching, mut is_any_valid, mut is_any_void) = (BTreeSet::new(), false, false);
+        for member in members {
+            let Some(call) = heard.get(&member.id).and_then(|status| status.roll_call.as_ref()) else { continue };
+            let RollCall { age_ms, keepers, missing, awaited, covers_all } = call;
+            let is_alarm_void = missing
+                .as_ref()
+                .is_some_and(|share| !self.add_unreadable(share, 1, awaited, member.capacity_bytes, nodes));
+            // A keeper that has started since the call may have another disk.
+            let has_restarted =
+                named(nodes, keepers).any(|(_, status)| status.is_some_and(|it| it.uptime_ms < *age_ms));
+            let is_void = is_alarm_void || has_restarted || *age_ms == u64::MAX;
+            is_any_void |= is_void;
+            is_any_valid |= !is_void;
+            if *covers_all && !is_void && named(nodes, keepers).all(|(_, status)| status.is_some()) {
+                vouching.insert(member.id);
+            }
+        }
+        self.counting |= is_any_void && !is_any_valid;
+        vouching
     }
 
     fn add_older(&mut self, status: &StatusReply) {
@@ -184,6 +230,15 @@ impl Evidence {
             self.weakest.add(share, capacity);
         }
     }
+}
+
+/// The nodes with these marks. If two nodes have the same mark, both are meant. That can only lower a bound.
+fn named<'a>(
+    nodes: &'a Nodes<'a>,
+    marks: &[u32],
+) -> impl Iterator<Item = &'a (NodeId, Option<&'a StatusReply>)> + use<'a> {
+    let marks: BTreeSet<u32> = marks.iter().copied().collect();
+    nodes.iter().filter(move |(node, _)| marks.contains(&mark(&node.0)))
 }
 
 /// Whether a node raises an alarm while it misses members that do answer, as it has just started or is cut off.

@@ -10,7 +10,7 @@ use crate::cert::{MemberCert, VaultCert};
 use crate::key::SecretKey;
 use crate::member::{MemberRecord, Statement};
 use crate::short::Reason;
-use crate::wire::{Margin, Share, Short, VaultBytes};
+use crate::wire::{Margin, RollCall, Share, Short, VaultBytes};
 
 const VAULT: VaultId = VaultId([7; 32]);
 const OFFER: u64 = 1 << 40;
@@ -160,6 +160,36 @@ fn each_situation_has_its_sentence() {
         let said = world.said();
         assert!(said.starts_with(expected), "{said}\ninstead of: {expected}");
         assert!(!said.contains("stripe") && !said.contains("shard"), "{said}");
+    }
+}
+
+#[test]
+fn roll_calls_tell_what_no_holder_can() {
+    let called = |world: World, call: RollCall| {
+        let all: Vec<usize> = world.replies.keys().copied().collect();
+        world.change(all, |status| status.roll_call = Some(call.clone()))
+    };
+    let found = RollCall { age_ms: 5000, keepers: EIGHT.marks(&[0]), covers_all: true, ..RollCall::default() };
+    let missing = |awaited| {
+        let missing = Some(Share { bytes: 1 << 20, vaults: vec![mark(&VAULT.0)] });
+        RollCall { missing, awaited: EIGHT.marks(awaited), ..found.clone() }
+    };
+    let narrow = |now| EIGHT.with(&[vec![0, 1], vec![2, 3]], &[], now);
+    let (counting, hiding) = ("Not known yet", "Not known: some data may lie only");
+    let cases = [
+        (called(one(&[], &[]), missing(&[])), "No: 8 MiB of one vault cannot be read, as too many"),
+        (called(one(&[], &[7]), missing(&[7])), "No: 7 MiB of one vault cannot be read until H is back."),
+        (called(one(&[], &[]), missing(&[7])), counting),
+        (called(one(&[], &[]), found.clone()).change([7], |it| it.roll_call = Some(missing(&[0]))), "Yes."),
+        (called(one(&[], &[]), found.clone()).change([0], |status| status.uptime_ms = 100), counting),
+        (called(narrow(&[6, 7]), found.clone()), "Yes. The machines G and H are away; one more may fail."),
+        (called(narrow(&[6, 7]), found.clone()).change([0, 1], |status| status.roll_call = None), hiding),
+        (called(narrow(&[6, 7]), RollCall { covers_all: false, ..found.clone() }), hiding),
+        (called(narrow(&[0, 1]), found.clone()), hiding),
+    ];
+    for (world, expected) in cases {
+        let said = world.said();
+        assert!(said.starts_with(expected), "{said}\ninstead of: {expected}");
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use super::entrances::Entrances;
 use super::evidence::{Amount, Evidence};
 use super::{Answer, Stripes, Verdict};
 use crate::human::{many, rough};
@@ -12,6 +13,8 @@ use crate::short::Reason;
 const NAMED: usize = 6;
 
 const BRING_BACK: &str = "Bring machines back, or check the network.";
+
+const SHUT: &str = "no machine that is up can be reached from outside its home, so backups and restores may fail";
 
 const UNPROVEN: &str = "With so many machines away, this is likely but not proven: 'potluck check' tests a vault.";
 
@@ -25,7 +28,8 @@ struct Case<'a> {
 pub(super) fn verdict(found: &Evidence, stripes: &Stripes, labels: &BTreeMap<NodeId, String>) -> Verdict {
     let case = Case { found, stripes, labels };
     let unknown = |why: &str, advice| said(Answer::Unknown, format!("Not known: {why}."), Some(advice), None);
-    let careful = |why: &str, advice, spare| said(Answer::Careful, format!("Careful: {why}."), Some(advice), spare);
+    let careful =
+        |why: &str, advice: &str, spare| said(Answer::Careful, format!("Careful: {why}."), Some(advice), spare);
     if let Some(amount) = &found.unreadable {
         return case.unreadable(amount);
     }
@@ -49,6 +53,7 @@ pub(super) fn verdict(found: &Evidence, stripes: &Stripes, labels: &BTreeMap<Nod
         ),
         _ if found.counting => Verdict::pending("the machines are still counting what they hold"),
         Some(1) if found.is_thin() => case.thin(1),
+        spare if case.is_shut() => careful(&case.shut(), &case.how_to_open(), spare),
         spare if !found.majority => careful(&format!("{}, so backups may fail", case.minority()), BRING_BACK, spare),
         _ if stripes.malformed > 0 => careful("some data cannot be repaired", remedy(Reason::Malformed), None),
         Some(spare) => case.safe(spare),
@@ -87,6 +92,7 @@ impl Case<'_> {
             _ => format!("one more machine may fail, after that {amount} cannot be read"),
         };
         let advice = match (self.found.stuck, self.repair()) {
+            _ if self.is_shut() => self.how_to_open(),
             (Some(reason), _) => remedy(reason).into(),
             (None, Some(repair)) => format!("Keep the machines on while {repair}."),
             (None, None) if !self.found.away.is_empty() => BRING_BACK.into(),
@@ -98,7 +104,8 @@ impl Case<'_> {
                 .into(),
         };
         let away = self.away().map(|away| format!(" {away}.")).unwrap_or_default();
-        said(Answer::Careful, format!("Careful: {risk}.{away}{}", self.caveat()), Some(&advice), Some(spare))
+        let shut = if self.is_shut() { format!(" Also, {SHUT}.") } else { String::new() };
+        said(Answer::Careful, format!("Careful: {risk}.{away}{shut}{}", self.caveat()), Some(&advice), Some(spare))
     }
 
     fn safe(&self, spare: i64) -> Verdict {
@@ -111,7 +118,47 @@ impl Case<'_> {
             Some(away) => format!("{yes}. {away}; {} more may fail.", number(spare as usize)),
             None => format!("{yes}. Any {} may fail.", counted(spare as usize, "machine")),
         };
-        said(Answer::Yes, text, self.found.stuck.map(remedy).or(self.found.unproven.then_some(UNPROVEN)), Some(spare))
+        let advice = self.found.stuck.map(remedy).or(self.found.unproven.then_some(UNPROVEN)).map(String::from);
+        let advice = advice.or_else(|| self.one_entrance());
+        said(Answer::Yes, text + &self.zones(), advice.as_deref(), Some(spare))
+    }
+
+    /// A sentence about the zones that must not fail as a whole, if there are any.
+    fn zones(&self) -> String {
+        let zones = self.found.vital.iter().map(|zone| format!("'{}'", zone.escape_debug()));
+        let which = match self.found.vital.len() {
+            0 => return String::new(),
+            1 => "the zone",
+            _ => "one of the zones",
+        };
+        format!(" But if all machines of {which} {} fail together, some data cannot be read.", list(zones.collect()))
+    }
+
+    fn is_shut(&self) -> bool {
+        matches!(self.found.entrances, Entrances::Shut(_))
+    }
+
+    fn shut(&self) -> String {
+        let away = self.away().map(|away| format!(". {away}")).unwrap_or_default();
+        format!("{SHUT}{away}")
+    }
+
+    fn how_to_open(&self) -> String {
+        let open = "open a port for another machine: 'potluck node doctor' says how.";
+        match &self.found.entrances {
+            Entrances::Shut(absent) if !absent.is_empty() => format!("Bring {} back, or {open}", self.names(absent)),
+            _ => "Open a port for a machine: 'potluck node doctor' says how.".into(),
+        }
+    }
+
+    /// A warning if one machine's failure would keep everybody out.
+    fn one_entrance(&self) -> Option<String> {
+        let Entrances::One(node) = self.found.entrances else { return None };
+        Some(format!(
+            "Only {} can be reached from outside: while it is away, nobody can back up or restore. Open a port for a \
+             second machine: 'potluck node doctor' says how.",
+            self.names(&[node])
+        ))
     }
 
     fn repair(&self) -> Option<String> {
@@ -167,13 +214,17 @@ impl Case<'_> {
 
     fn names(&self, nodes: &[NodeId]) -> String {
         let label = |node: &NodeId| self.labels.get(node).cloned().unwrap_or_else(|| node.short());
-        let mut names: Vec<String> = nodes.iter().map(label).collect();
-        names.sort();
-        names.truncate(NAMED);
-        names.extend((nodes.len() > NAMED).then(|| format!("{} more", nodes.len() - NAMED)));
-        let last = names.pop().unwrap_or_default();
-        if names.is_empty() { last } else { format!("{} and {last}", names.join(", ")) }
+        list(nodes.iter().map(label).collect())
     }
+}
+
+fn list(mut names: Vec<String>) -> String {
+    let count = names.len();
+    names.sort();
+    names.truncate(NAMED);
+    names.extend((count > NAMED).then(|| format!("{} more", count - NAMED)));
+    let last = names.pop().unwrap_or_default();
+    if names.is_empty() { last } else { format!("{} and {last}", names.join(", ")) }
 }
 
 fn remedy(reason: Reason) -> &'static str {

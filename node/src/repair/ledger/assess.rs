@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use super::Ledger;
 use crate::repair::agenda::Cause;
 use crate::repair::budget::shard_cost;
-use crate::repair::census::{Answers, Census, has, shards};
+use crate::repair::census::{Answers, Census, Claim, has, shards};
 use crate::repair::grace::{self, Seen, Urgency};
 use crate::repair::locations::Judgement;
 use crate::repair::moves::Assessed;
@@ -30,6 +30,8 @@ pub(super) struct Shortage {
     pub(super) judgement: Judgement,
     /// Reachable shards that share a node with another.
     pub(super) doubled: usize,
+    /// Its put was not acknowledged, so nobody would miss it.
+    pub(super) is_left_over: bool,
     pub(super) asked: Instant,
     /// The first pass after this time asks about the stripe again.
     pub(super) recheck: Instant,
@@ -118,6 +120,7 @@ struct Case<'a> {
     turn: Option<usize>,
     /// The stripe was never seen whole, so its upload may still be running.
     may_be_uploading: bool,
+    is_left_over: bool,
     is_over_quota: bool,
 }
 
@@ -160,7 +163,7 @@ impl Ledger {
         stand_ins.sort_by_key(|node| look.doubted.contains_key(node));
         let complete = census.complete || self.locations.was_whole(&stripe);
         let facts = StripeFacts { stand_ins: &stand_ins, complete, ..census.facts(&walk, &look.up) };
-        let plan = plan(&facts);
+        let mut plan = plan(&facts);
         // Other nodes have run longer since the vault ended, and have deleted their shards.
         if plan.condition == Condition::Unreadable && census.is_ending {
             self.close(&stripe);
@@ -174,6 +177,11 @@ impl Ledger {
             return None;
         }
         self.learn(look, stripe, census.len, &facts);
+        let is_left_over = !complete && self.is_left_over(at, &stripe, census, plan.reachable);
+        if is_left_over {
+            // Repair may still complete it, but nothing is at risk.
+            plan.condition = Condition::Unconfirmed;
+        }
         let turn = plan.leaders.iter().position(|node| *node == at.view.me);
         let first = plan.leaders.first().copied().unwrap_or(at.view.me);
         let judgement =
@@ -193,8 +201,19 @@ impl Ledger {
             judgement,
             turn,
             may_be_uploading: !complete,
+            is_left_over,
             is_over_quota: refusing.over_quota,
         })
+    }
+
+    /// Whether a stripe that is not complete is what a refused or interrupted put has left.
+    fn is_left_over(&self, at: &Situation<'_>, stripe: &StripeId, census: &Census, reachable: usize) -> bool {
+        let acknowledged = census.scheme.degraded_minimum();
+        match census.claim {
+            Claim::Pending => reachable < acknowledged,
+            Claim::Unheard => reachable + self.may_have_been(at, stripe, census.scheme) < acknowledged,
+            Claim::Unknown => false,
+        }
     }
 
     fn learn(&mut self, look: &Look<'_>, stripe: StripeId, len: u32, facts: &StripeFacts<'_>) {
@@ -242,6 +261,7 @@ impl Ledger {
             ready: before.and_then(|before| before.ready).filter(|_| !plan.steps.is_empty()),
             judgement,
             doubled: (plan.reachable + plan.missing).saturating_sub(census.scheme.n()),
+            is_left_over: case.is_left_over,
             asked: now,
             recheck: planned.unwrap_or(now + grace::recheck(now - since, config.survey_interval)),
             bytes: if is_first && !plan.steps.is_empty() { case.cost() } else { 0 },

@@ -1,13 +1,15 @@
 //! Finds the weakest of all stripes that a node holds, from memory alone. The cluster's verdict rests on this.
 
 use std::cmp::{Reverse, min_by_key};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use potluck_proto::id::{NodeId, StripeId};
 use potluck_proto::stripe::Scheme;
 use potluck_proto::verdict::{VAULTS_LIMIT, mark};
+use smallvec::SmallVec;
 
 use super::Ledger;
+use crate::membership::View;
 use crate::repair::plan::Condition;
 use crate::repair::situation::Situation;
 use crate::store::Held;
@@ -41,6 +43,30 @@ pub struct Margin {
     pub is_changing: bool,
     /// The part of [`Ledger::repair_bytes`] that waits for nothing.
     pub repairing_bytes: u64,
+    /// One node of each zone that has several holders of a stripe, and without which that stripe is unreadable.
+    pub vital: BTreeSet<NodeId>,
+    /// For each member that shares its zone, the zone's first member.
+    zones: BTreeMap<NodeId, NodeId>,
+}
+
+impl Margin {
+    /// The margin of no stripes in this cluster.
+    #[must_use]
+    pub fn new(view: &View) -> Self {
+        let mut by_zone: BTreeMap<&str, Vec<NodeId>> = BTreeMap::new();
+        view.table.members().for_each(|record| by_zone.entry(record.cert.zone()).or_default().push(record.node()));
+        let shared = by_zone.iter().filter(|(zone, nodes)| !zone.is_empty() && nodes.len() > 1);
+        let zones = shared.flat_map(|(_, nodes)| nodes.iter().map(|node| (*node, nodes[0]))).collect();
+        Self { zones, ..Self::default() }
+    }
+
+    /// Notes the zones that have more of a stripe's `holders` than it can `spare`.
+    fn weigh_zones(&mut self, holders: impl Iterator<Item = NodeId>, spare: usize) {
+        let mut zones: SmallVec<[NodeId; 16]> = holders.filter_map(|node| self.zones.get(&node).copied()).collect();
+        zones.sort_unstable();
+        let vital = zones.chunk_by(PartialEq::eq).filter(|same| same.len() > spare.max(1));
+        self.vital.extend(vital.map(|same| same[0]));
+    }
 }
 
 /// This node's share of some stripes. The shares of all holders add up to the stripes' data.
@@ -68,10 +94,15 @@ impl Ledger {
         margin.narrowest = Some(min_by_key(margin.narrowest.unwrap_or(scheme), scheme, |it| (it.n(), Reverse(it.k()))));
         let mut there = locations.there(stripe).map(|(_, node)| margin.holders.insert(node)).count();
         if there == 0 {
-            margin.has_unseen = true;
+            margin.has_unseen |= !is_ending;
             return;
         }
-        margin.is_changing |= shortage.is_some();
+        if !held.complete && shortage.is_some_and(|shortage| shortage.is_left_over) {
+            return;
+        }
+        // After a repair or a new lineage, memory lacks shards that the next look will find.
+        let is_doubted = || locations.doubted(stripe).is_some_and(|nodes| !nodes.is_empty());
+        margin.is_changing |= shortage.is_some() || (there < scheme.n() && is_doubted());
         let due = shortage.filter(|shortage| shortage.is_due() && !self.malformed.contains(stripe));
         margin.repairing_bytes += due.map_or(0, |shortage| shortage.bytes);
         let given_up = || locations.given_up(stripe, at.config.repair_lazy_after, at.now);
@@ -79,7 +110,7 @@ impl Ledger {
             let by_others = shortage.is_some_and(|shortage| shortage.judgement.condition == Condition::Unreadable);
             held.complete || by_others || locations.was_whole(stripe)
         };
-        let (k, acknowledged) = (scheme.k(), scheme.k() + scheme.m().div_ceil(2));
+        let (k, acknowledged) = (scheme.k(), scheme.degraded_minimum());
         let reachable = there + shortage.map_or(0, |shortage| shortage.doubled);
         if reachable >= k {
             if there < acknowledged && shortage.is_some_and(|shortage| shortage.is_new()) && !is_confirmed() {
@@ -92,6 +123,9 @@ impl Ledger {
                 margin.replaced.extend(given_up());
             }
             let spare = there.saturating_sub(k);
+            if !margin.zones.is_empty() {
+                margin.weigh_zones(locations.there(stripe).map(|(_, node)| node), spare);
+            }
             if margin.spare.is_none_or(|fewest| spare < fewest) {
                 (margin.spare, margin.weakest) = (Some(spare), Share::default());
             }
@@ -101,12 +135,19 @@ impl Ledger {
         } else if !is_ending && is_confirmed() {
             margin.unreadable.get_or_insert_default().add(held, there);
             margin.needed = margin.needed.max(k - reachable);
-            margin.awaited.extend(locations.away(stripe));
+            // A holder with a new lineage may still have this shard.
+            let unheard = locations.unheard(stripe).filter(|node| at.view.is_up(node));
+            margin.awaited.extend(locations.away(stripe).chain(unheard));
         } else if !is_ending {
-            let silent = locations.doubted(stripe).into_iter().flatten().filter(|node| at.view.is_up(node)).count();
-            let absent = candidates(at, stripe, scheme).1.max(locations.away(stripe).count());
-            margin.doubtful |= there + silent + absent + locations.gone(stripe) >= acknowledged;
+            margin.doubtful |= there + self.may_have_been(at, stripe, scheme) >= acknowledged;
         }
+    }
+
+    /// How many shards a put may have placed besides those that are there: on silent or absent nodes, or since gone.
+    pub(super) fn may_have_been(&self, at: &Situation<'_>, stripe: &StripeId, scheme: Scheme) -> usize {
+        let silent = self.locations.doubted(stripe).into_iter().flatten().filter(|node| at.view.is_up(node)).count();
+        let absent = candidates(at, stripe, scheme).1.max(self.locations.away(stripe).count());
+        silent + absent + self.locations.gone(stripe)
     }
 
     /// The cost of the repairs that this node is first for, in bytes of the background budget.

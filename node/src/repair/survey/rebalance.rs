@@ -19,7 +19,7 @@ impl Survey<'_> {
             return;
         }
         let moved = if core.leaving() {
-            departure::hand_on(core, &mut self.ledger, found).await
+            self.counting(departure::hand_on(core, found)).await
         } else {
             let moves = self.ledger.moves(&core.situation(), found, cause, core.store.full());
             self.move_all(found, moves).await
@@ -42,7 +42,8 @@ impl Survey<'_> {
                 // A home that once failed an audit may have the shard by now.
                 let claims_it = has(&found.stripes[&stripe].evicted, &home, index);
                 let has_it = claims_it && challenge::is_safe_with(core, view, stripe, home, index).await;
-                match if has_it { Sent::Taken } else { rebuild::send(core, view, stripe, index, home).await } {
+                let send = rebuild::send(core, view, stripe, index, home);
+                match if has_it { Sent::Taken } else { self.counting(send).await } {
                     Sent::Taken => _ = moved.entry(stripe).or_default().insert(home),
                     Sent::Unheard => {
                         self.ledger.locations.doubt(stripe, [home]);
@@ -50,7 +51,7 @@ impl Survey<'_> {
                     }
                     Sent::Refused => {}
                 }
-            } else if rebuild::hand_over(core, view, stripe, index, home).await {
+            } else if self.counting(rebuild::hand_over(core, view, stripe, index, home)).await {
                 moved.entry(stripe).or_default().extend([view.me, home]);
             } else {
                 skipped.insert(home);

@@ -1,0 +1,283 @@
+//! Losses that no holder reports by itself. The verdict must fall, and repair must put back what it can.
+
+use potluck::session::{Progress, Session};
+use potluck_node::store::segments::disk::Disk;
+use potluck_node::store::segments::log::segment_number;
+use potluck_proto::verdict::Overview;
+use potluck_tests::sim::Ports;
+use potluck_tests::vaults::{self, noise};
+use tokio::time::sleep;
+
+use super::*;
+
+const SAFE: &str = "Yes. Any two machines may fail.";
+const LOST: &str = "cannot be read, as too many of its pieces are lost.";
+
+/// `count` nodes with a vault of this scheme.
+async fn with_vault(network: Network, count: usize, scheme: &str) -> (SimCluster, Session) {
+    let (mut cluster, _) = ready(network, count).await;
+    let session = vaults::create(&mut cluster, scheme.parse().unwrap()).await.unwrap();
+    (cluster, session)
+}
+
+/// Commits a file, and returns the holders of the stripe with its contents.
+async fn commit(cluster: &SimCluster, session: &Session, name: &str) -> Vec<usize> {
+    let large = |number: usize| {
+        let store = cluster.store(number);
+        store.stripes(None, 999).iter().filter(|stripe| store.held(stripe)[0].len >= 200_000).count()
+    };
+    let before: Vec<usize> = (0..cluster.len()).map(large).collect();
+    vaults::store(session, &[(name, noise(before.iter().sum::<usize>() as u64, 600_000))].into()).await;
+    (0..cluster.len()).filter(|number| large(*number) > before[*number]).collect()
+}
+
+/// Wipes the disks of these nodes at once, and starts them again.
+async fn wipe(cluster: &mut SimCluster, numbers: &[usize]) {
+    for number in numbers {
+        cluster.destroy(*number).await;
+    }
+    for number in numbers {
+        cluster.start(*number).await.unwrap();
+    }
+}
+
+/// After a calm minute, every node gives a verdict with these words at once.
+async fn all_say(cluster: &SimCluster, words: &str) {
+    sleep(seconds(60)).await;
+    for number in (0..cluster.len()).filter(|number| cluster.node(*number).is_some()) {
+        let verdict = &overview(cluster, number).await["verdict"];
+        assert!(verdict.to_string().contains(words), "seed {}: node {number} says {verdict}, not: {words}", seed());
+    }
+}
+
+/// Waits until each stripe that the first node holds is whole, by the stores themselves.
+async fn heals(cluster: &SimCluster) {
+    let store = cluster.store(0);
+    let is_whole = |it: &SimCluster| store.stripes(None, 999).iter().all(|id| whole(it, id, store.held(id)[0].scheme));
+    cluster.until("all is whole", seconds(180), is_whole).await.unwrap();
+}
+
+#[test]
+fn what_an_older_image_lacks_is_rebuilt() {
+    // After a restart the image signs the very record that its peers know already.
+    for restarts in [false, true] {
+        sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
+            let (mut cluster, session) = with_vault(network, 4, "2+2").await;
+            commit(&cluster, &session, "old").await;
+            all_say(&cluster, SAFE).await;
+            if restarts {
+                cluster.stop(2).await;
+            }
+            let image = cluster.copy_of(2).unwrap();
+            if restarts {
+                cluster.start(2).await.unwrap();
+                cluster.settled(seconds(60)).await.unwrap();
+            }
+            commit(&cluster, &session, "new").await;
+            all_say(&cluster, SAFE).await;
+            let shards = cluster.store(2).usage().shards;
+            cluster.kill(2).await;
+            cluster.restore(2, image).unwrap();
+            assert!(cluster.store(2).usage().shards < shards);
+            cluster.start(2).await.unwrap();
+            heals(&cluster).await;
+            all_say(&cluster, SAFE).await;
+        });
+    }
+}
+
+#[test]
+fn segments_that_are_deleted_are_saved_or_rebuilt() {
+    for is_running in [false, true] {
+        sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
+            let (mut cluster, mut writer) = ready(network, 4).await;
+            store(&mut writer, 80).await;
+            all_say(&cluster, SAFE).await;
+            let disk = cluster.disk(2).clone();
+            let mut segments = disk.list().unwrap();
+            segments.retain(|name| segment_number(name).is_some());
+            if !is_running {
+                // The newest segment has the node's steps, so the node itself notices nothing.
+                cluster.stop(2).await;
+                segments.truncate(1);
+            }
+            segments.iter().for_each(|name| disk.unlink(name).unwrap());
+            disk.sync_folder().unwrap();
+            if is_running {
+                sleep(seconds(10)).await;
+                assert!(cluster.store(2).vanished().unwrap().len() <= 1, "only its steps may wait for a rewrite");
+                heals(&cluster).await;
+                cluster.stop(2).await;
+            }
+            // This opens the store again.
+            cluster.offer(2, cluster.store(2).capacity());
+            assert_eq!(cluster.store(2).usage().shards == 80, is_running);
+            cluster.start(2).await.unwrap();
+            heals(&cluster).await;
+        });
+    }
+}
+
+#[test]
+fn holders_that_are_wiped_right_after_a_commit_are_missed() {
+    for wiped in [3, 4] {
+        sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
+            let (mut cluster, session) = with_vault(network, 9, "2+2").await;
+            commit(&cluster, &session, "old").await;
+            all_say(&cluster, SAFE).await;
+            let holders = commit(&cluster, &session, "new").await;
+            wipe(&mut cluster, &holders[..wiped]).await;
+            sleep(seconds(15)).await;
+            let other = (0..9).find(|number| !holders.contains(number)).unwrap();
+            says(&cluster, other, LOST, &["yes", "careful"]).await;
+            all_say(&cluster, LOST).await;
+        });
+    }
+}
+
+#[test]
+fn a_stripe_without_holders_is_missed_by_later_members_and_after_a_check_until_it_is_pruned() {
+    sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
+        let (mut cluster, session) = with_vault(network, 9, "2+2").await;
+        let holders = commit(&cluster, &session, "lost").await;
+        wipe(&mut cluster, &holders).await;
+        cluster.grow(10, 10).await.unwrap();
+        all_say(&cluster, LOST).await;
+        let newcomer = cluster.node(9).unwrap().core().status().roll_call.unwrap();
+        assert!(newcomer.missing.is_some(), "{newcomer:?}");
+
+        // As if an older program had stored and lost the data.
+        for number in 0..10 {
+            let folder = cluster.node(number).unwrap().core().identity.folder.clone();
+            cluster.stop(number).await;
+            std::fs::remove_file(folder.join("rolls")).unwrap();
+        }
+        for number in 0..10 {
+            cluster.start(number).await.unwrap();
+        }
+        all_say(&cluster, "Yes").await;
+        session.cluster().refresh().await.unwrap();
+        let checked = session.check(&session.state().await.unwrap(), None, &Progress::default()).await.unwrap();
+        assert!(checked.lacking.iter().any(|stripe| stripe.proved == 0));
+        says(&cluster, 0, LOST, &[]).await;
+
+        vaults::remove(&session, "lost").await;
+        vaults::swept(&session, vaults::prune(&session).await, 10).await;
+        all_say(&cluster, "Yes").await;
+    });
+}
+
+#[test]
+fn as_many_sleepers_as_a_stripe_has_holders_leave_no_doubt() {
+    sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
+        let (mut cluster, session) = with_vault(network, 9, "1+1").await;
+        let holders = commit(&cluster, &session, "file").await;
+        all_say(&cluster, "Yes. Any one machine may fail.").await;
+        let idle: Vec<usize> = (0..9).filter(|number| cluster.store(*number).usage().shards == 0).take(2).collect();
+        for (asleep, words) in [(idle, "are away; one more may fail."), (holders, "cannot be read until at least")] {
+            for number in &asleep {
+                cluster.kill(*number).await;
+            }
+            all_say(&cluster, words).await;
+            for number in &asleep {
+                cluster.start(*number).await.unwrap();
+            }
+            cluster.settled(seconds(60)).await.unwrap();
+        }
+    });
+}
+
+#[test]
+fn what_a_refused_put_leaves_is_not_at_risk() {
+    sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
+        let (mut cluster, session) = with_vault(network, 4, "2+2").await;
+        commit(&cluster, &session, "kept").await;
+        for number in [2, 3] {
+            cluster.stop(number).await;
+            cluster.offer(number, 2 << 20);
+            cluster.start(number).await.unwrap();
+        }
+        all_say(&cluster, SAFE).await;
+        let shards = cluster.store(0).usage().shards;
+        vaults::try_store(&session, &[("refused", noise(9, 5_000_000))].into()).await.unwrap_err();
+        assert!(cluster.store(0).usage().shards > shards);
+        for _ in 0..3 {
+            all_say(&cluster, SAFE).await;
+        }
+        // A restart forgets which puts were never claimed.
+        cluster.stop(0).await;
+        cluster.start(0).await.unwrap();
+        all_say(&cluster, SAFE).await;
+        assert!(cluster.running().all(|node| node.core().status().stripes_at_risk == 0));
+    });
+}
+
+#[test]
+fn a_put_bounds_the_margin_before_any_count() {
+    sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
+        let (mut cluster, session) = with_vault(network, 8, "5+3").await;
+        vaults::store(&session, &[("small", vec![1])].into()).await;
+        all_say(&cluster, "Yes. Any five machines may fail.").await;
+        vaults::store(&session, &[("large", noise(1, 2_000_000))].into()).await;
+        session.cluster().settle().await;
+        cluster.kill(7).await;
+        let view = cluster.node(0).unwrap().core().membership.view();
+        let replies: Vec<_> = cluster.running().map(|node| (node.id(), node.core().status())).collect();
+        let verdict = Overview::of(&view.table, replies.iter().map(|(node, reply)| (*node, reply)), None).verdict;
+        assert!(matches!(verdict.may_fail, None | Some(1 | 2)), "{verdict:?}");
+        says(&cluster, 0, "is away; two more may fail.", &["no", "careful"]).await;
+    });
+}
+
+#[test]
+fn the_count_goes_on_while_one_repair_takes_minutes() {
+    sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
+        let (mut cluster, mut writer) = ready_within(network, 5, 64 << 10).await;
+        for _ in 0..12 {
+            writer.put(Scheme::new(2, 3).unwrap(), 2_000_000).await.unwrap();
+        }
+        sleep(seconds(120)).await;
+        wipe(&mut cluster, &[4]).await;
+        all_say(&cluster, "Yes, and repair puts back").await;
+        for (m, words) in [(1, "\"may_fail\":1"), (0, "Careful: if one more machine fails")] {
+            writer.put(Scheme::new(1, m).unwrap(), 70_000).await.unwrap();
+            sleep(seconds(7)).await;
+            assert!(overview(&cluster, 0).await["verdict"].to_string().contains(words), "seed {}", seed());
+        }
+        assert!(overview(&cluster, 0).await["repair"]["left_ms"].as_u64() > Some(0), "repair is still busy");
+    });
+}
+
+#[test]
+fn a_zone_that_must_not_fail_is_named() {
+    sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
+        let mut cluster = SimCluster::found(network, seed(), quick()).await.unwrap();
+        cluster.grow(4, 1).await.unwrap();
+        cluster.grow(5, 5).await.unwrap();
+        cluster.settled(seconds(60)).await.unwrap();
+        store(&mut Writer::admitted(&mut cluster, seed()).await.unwrap(), 3).await;
+        let but = "But if all machines of the zone 'zone-0' fail together, some data cannot be read.";
+        all_say(&cluster, &format!("{SAFE} {but}")).await;
+        // With two zones of two holders, either may fail.
+        cluster.grow(8, 2).await.unwrap();
+        sleep(seconds(900)).await;
+        all_say(&cluster, &format!("{SAFE}\"")).await;
+    });
+}
+
+#[test]
+fn the_only_open_node_is_named_before_and_after_it_dies() {
+    sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
+        let mut cluster = SimCluster::found(network, seed(), quick()).await.unwrap();
+        cluster.routers = |_| Some(Ports::Kept);
+        cluster.grow(4, 4).await.unwrap();
+        cluster.settled(seconds(60)).await.unwrap();
+        store(&mut Writer::admitted(&mut cluster, seed()).await.unwrap(), 3).await;
+        let open = label(&cluster, 0);
+        all_say(&cluster, &format!("Only {open} can be reached from outside")).await;
+        cluster.kill(0).await;
+        all_say(&cluster, "\"careful\"").await;
+        all_say(&cluster, "no machine that is up can be reached from outside").await;
+        all_say(&cluster, &format!("Bring {open} back")).await;
+    });
+}
