@@ -59,7 +59,14 @@ impl Session {
         if is_own {
             joined.snapshots = carry_on(store, keys, &joined.snapshots, device, &offer).await?;
         } else {
-            offer.unheard.retain(|unheard| !self.is_given_up(newest, &unheard.cause));
+            // A thief can claim a format that no upgrade reads. Revoking the device lets the owner give that up.
+            if self.inner.cluster.members().view().table.revoked(&newest.device) {
+                for unheard in &mut offer.unheard {
+                    if let Cause::Newer(why) = &unheard.cause {
+                        unheard.cause = Cause::Damaged(format!("its {why}"));
+                    }
+                }
+            }
             match self.adopt(store, joined, device, &offer).await {
                 Ok(snapshots) => joined.snapshots = snapshots,
                 Err(error) if is_loss(&error) => {
@@ -79,15 +86,6 @@ impl Session {
         }
         joined.unheard.append(&mut offer.unheard);
         Ok(())
-    }
-
-    /// Revoking a device gives up its commits that cannot be read, unless an absent node may have them.
-    fn is_given_up(&self, head: &SignedHead, cause: &Cause) -> bool {
-        let members = self.inner.cluster.members();
-        let view = members.view();
-        let may_return =
-            matches!(cause, Cause::Unreachable(..)) && view.holders().iter().any(|node| !members.is_up(node));
-        view.table.revoked(&head.device) && !may_return
     }
 
     /// The state's tree of snapshots with the offered ones that it has never had.

@@ -28,10 +28,10 @@ pub(in crate::session) const GUEST_LIMIT: u64 = 10_000;
 /// Most entries read from one commit, and most snapshots gathered from all commits of one guest.
 const ENTRIES_LIMIT: usize = 2 * GUEST_LIMIT as usize;
 
-/// Most commits read for one guest. Each of its former heads and links counts.
-const COMMITS_LIMIT: usize = 1024;
+/// Most links followed for one guest.
+const LINKS_LIMIT: usize = 1024;
 
-/// Commits that are read at once.
+/// Commits that are fetched at once.
 const AT_ONCE: usize = 8;
 
 /// Key prefix of links in a guest's tree of snapshots.
@@ -137,7 +137,7 @@ pub(super) struct Offered {
 /// All that one guest's heads lead to.
 #[derive(Default)]
 pub(super) struct Offer {
-    /// The newest head's tree of snapshots, if all of it can be read.
+    /// The tree of snapshots of the only head, if all of it can be read.
     pub(super) tree: Root,
     pub(super) snapshots: BTreeMap<Bytes, Offered>,
     /// The links that were met.
@@ -158,41 +158,69 @@ struct List {
 
 impl Offer {
     /// Reads a guest's heads, given oldest first. Ignores links to commits with counters up to `heard`.
+    ///
+    /// A thief's commits come after the guest's. So the first entry for a key stays, and the limits are spent in order.
     pub(super) async fn read<S: NodeStore>(store: &S, keys: &VaultKeys, heads: &[&SignedHead], heard: u64) -> Self {
         let Some(newest) = heads.last() else { return Self::default() };
-        let device = newest.device.device();
-        let mut list = List::read(store, keys, device, &Link::to(newest), &HashSet::new()).await;
-        let (mut offer, mut known) = (Self::default(), HashSet::new());
-        if list.missing.is_none() {
-            // Earlier commits share most of these nodes.
-            (offer.tree, known) = (list.tree.take(), std::mem::take(&mut list.nodes));
+        for some in heads.chunks(AT_ONCE).filter(|_| heads.len() > 1) {
+            join_all(some.iter().map(|head| prefetch(store, keys, head))).await;
         }
-        offer.add(newest, Link::to(newest), list);
-        let mut done = BTreeSet::from([Link::to(newest)]);
-        let former: BTreeSet<Link> = heads.iter().map(|head| Link::to(head)).collect();
-        loop {
-            let wanted = offer.links.union(&former).filter(|link| link.counter > heard && !done.contains(link));
-            let mut wanted: Vec<Link> = wanted.cloned().collect();
-            let next: Vec<Link> = wanted.drain(wanted.len().saturating_sub(AT_ONCE)..).rev().collect();
-            let Some(oldest) = wanted.first().or(next.last()) else { return offer };
-            if done.len() >= COMMITS_LIMIT || offer.snapshots.len() >= ENTRIES_LIMIT {
-                offer.unheard.push(Unheard::new(newest, oldest.clone(), 1, too_many()));
-                return offer;
+        let (mut offer, mut known, mut done) = (Self::default(), HashSet::new(), BTreeSet::new());
+        for head in heads {
+            let mut wanted = vec![Link::to(head)];
+            while let Some(link) = wanted.pop() {
+                if !done.insert(link.clone()) {
+                    continue;
+                }
+                let mut list = List::read(store, keys, newest.device.device(), &link, &known).await;
+                for earlier in std::mem::take(&mut list.links) {
+                    if earlier.counter <= heard || earlier.counter >= link.counter {
+                        continue;
+                    }
+                    if offer.links.len() >= LINKS_LIMIT && !offer.links.contains(&earlier) {
+                        list.lacks(1, too_many());
+                    } else if offer.links.insert(earlier.clone()) {
+                        wanted.push(earlier);
+                    }
+                }
+                offer.take(&mut list);
+                if let Some((entries, cause)) = list.missing {
+                    offer.unheard.push(Unheard::new(newest, link, entries, cause));
+                    continue;
+                }
+                // Later commits share most of these nodes.
+                known.extend(list.nodes);
+                if heads.len() == 1 && link == Link::to(head) {
+                    offer.tree = list.tree;
+                }
             }
-            let lists = join_all(next.iter().map(|link| List::read(store, keys, device, link, &known))).await;
-            for (link, list) in next.into_iter().zip(lists) {
-                done.insert(link.clone());
-                offer.add(newest, link, list);
+        }
+        offer.drop_replaced();
+        offer
+    }
+
+    /// Takes the snapshots with new keys from a list.
+    fn take(&mut self, list: &mut List) {
+        for (key, offered) in std::mem::take(&mut list.snapshots) {
+            if self.snapshots.len() < ENTRIES_LIMIT {
+                self.snapshots.entry(key).or_insert(offered);
+            } else if !self.snapshots.contains_key(&key) {
+                list.lacks(1, too_many());
             }
         }
     }
 
-    /// Adds a commit that is older than those added so far.
-    fn add(&mut self, newest: &SignedHead, link: Link, mut list: List) {
-        list.snapshots.retain(|(key, old)| !self.snapshots.contains_key(key) && !self.replaces(&old.snapshot));
-        self.snapshots.extend(list.snapshots);
-        self.links.extend(list.links);
-        self.unheard.extend(list.missing.map(|(entries, cause)| Unheard::new(newest, link, entries, cause)));
+    /// Drops the incomplete snapshots that a later one of the same host and paths goes on with.
+    fn drop_replaced(&mut self) {
+        let rank = |of: &Snapshot| (of.time_ms.max(of.after_ms), of.complete, of.took_ms);
+        let source = |of: &Snapshot| (of.host.clone(), of.paths.clone());
+        let mut latest = BTreeMap::new();
+        for Offered { snapshot, .. } in self.snapshots.values() {
+            let best = latest.entry(source(snapshot)).or_insert(rank(snapshot));
+            *best = rank(snapshot).max(*best);
+        }
+        let is_latest = |of: &Snapshot| latest.get(&source(of)) == Some(&rank(of));
+        self.snapshots.retain(|_, Offered { snapshot, .. }| snapshot.complete || is_latest(snapshot));
     }
 
     /// Whether `old` is incomplete, and one of these snapshots goes on with its backup.
@@ -200,6 +228,12 @@ impl Offer {
         let goes_on = |Offered { snapshot, .. }: &Offered| snapshot.host == old.host && snapshot.paths == old.paths;
         !old.complete && self.snapshots.values().any(goes_on)
     }
+}
+
+/// Brings a head's commit and the root of its tree into the cache. Errors show again when the commit is read.
+async fn prefetch<S: NodeStore>(store: &S, keys: &VaultKeys, head: &SignedHead) -> Option<Bytes> {
+    let commit = Commit::load(store, keys, &RootPointer::open(keys, &head.root).ok()?).await.ok()?;
+    store.load(&commit.snapshots?.pointer).await.ok()
 }
 
 fn too_many() -> Cause {

@@ -211,6 +211,25 @@ async fn a_guest_that_cannot_read_its_last_commit_keeps_it() {
 }
 
 #[tokio::test]
+async fn later_commits_neither_replace_nor_crowd_out_a_snapshot() {
+    let nights = Nights::new().await;
+    nights.night(1).await;
+    let (guest, _home) = nights.guest().await;
+    let mut writer = guest.writer().await.unwrap();
+    let first = guest.snapshots(writer.base()).await.unwrap().remove(0);
+    let link =
+        |number| (format!("earlier/{:016x}-{number}", 1).into(), Some(Entry::inline(Kind::File, format!("{number}"))));
+    let emptied = (first.key.clone(), Some(about(1).entry()));
+    writer.change_snapshots((0..1100).map(link).chain([emptied]).collect()).await.unwrap();
+    commit(writer).await;
+    assert!(matches!(nights.prune(false).await, Err(SessionError::Unheard(_))));
+    nights.prune(true).await.unwrap();
+    let (owner, _own) = nights.owner().await;
+    let kept = owner.snapshots(&owner.state().await.unwrap()).await.unwrap();
+    assert_eq!(kept.iter().map(|kept| &kept.id).collect::<Vec<_>>(), [&first.id]);
+}
+
+#[tokio::test]
 async fn snapshots_that_are_adopted_late_keep_their_times() {
     let nights = Nights::new().await;
     let away = nights.take(&nights.night(1).await);
