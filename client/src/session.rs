@@ -14,6 +14,7 @@ pub mod error;
 mod fetch;
 pub mod file;
 mod group;
+mod history;
 mod holes;
 pub mod home;
 mod index;

@@ -9,12 +9,10 @@ use futures_util::future::BoxFuture;
 use potluck_proto::head::{Causality, VersionVector};
 
 use super::error::{SessionError, is_loss, unless_lost};
-use super::writer::Writer;
 use crate::vault::NodeStore;
 use crate::vault::commit::Commit;
-use crate::vault::entry::Entry;
 use crate::vault::keys::VaultKeys;
-use crate::vault::merge::{Base, History};
+use crate::vault::merge::Base;
 
 /// Most commits searched for a common ancestor. If it is older or pruned, the states are merged without one: differing
 /// paths become conflict copies, and nothing is lost.
@@ -95,24 +93,5 @@ async fn newest_common<S: NodeStore>(
         } else if !common.iter().any(|newer| includes(&newer.vector, &commit)) {
             common.push(commit);
         }
-    }
-}
-
-impl Writer {
-    fn history(&self) -> History<'_> {
-        History {
-            tips: self.joined.parents.iter().map(|(parent, _)| parent.commit).collect(),
-            own: Some(self.session.host()),
-        }
-    }
-
-    /// The host that gave a file of this writer's base its content, as far as earlier commits tell.
-    pub(crate) async fn writer_of(&self, key: &[u8], file: &Entry) -> String {
-        Box::pin(self.history().writer_of(&self.upload, &self.session.inner.keys, key, file)).await
-    }
-
-    /// The last entry of a folder that is gone, if an earlier commit can be read that has it.
-    pub(crate) async fn former_folder(&self, key: &[u8]) -> Option<Entry> {
-        Box::pin(self.history().folder(&self.upload, &self.session.inner.keys, key)).await
     }
 }
