@@ -19,6 +19,8 @@ use potluck_proto::stripe::Scheme;
 use potluck_proto::transport::CallError;
 use potluck_proto::wire::{self, reply, request};
 use potluck_tests::cluster::{SimCluster, quick};
+use potluck_tests::life::script::Script;
+use potluck_tests::life::{self, Tally};
 use potluck_tests::process::run_script;
 use potluck_tests::shards::{ready, whole};
 use potluck_tests::sim::{self, NetConfig, Network};
@@ -357,6 +359,19 @@ fn upgrades_break_nothing() {
         "set -e; for archive in {folder:?}/*.tar.gz; do (cd $(mktemp -dp .); {folder:?}/open \"$archive\"); done"
     );
     run_script(&script, seconds(240)).unwrap().ok().unwrap();
+}
+
+/// Some members' lives under the oracle that README.md in this crate describes. `tests/soak life` lives fresh ones.
+#[test]
+fn a_yes_is_true() {
+    let mut tally = Tally::default();
+    for seed in [0, 3, 4, 8].map(|more| sim::seed(1) + more) {
+        let report = life::live(&Script::draw(seed)).unwrap();
+        let faults: Vec<String> = report.faults.iter().map(ToString::to_string).collect();
+        assert!(faults.is_empty(), "POTLUCK_SIM_SEED={seed} tests/soak life 1\n{}", faults.join("\n"));
+        tally.add(&report.tally);
+    }
+    assert!(tally.compared > 10 && tally.exact > 20 && tally.blows.len() > 2, "too little has happened: {tally}");
 }
 
 mod readme {
