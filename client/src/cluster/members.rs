@@ -356,9 +356,10 @@ impl Cluster {
                 ask(AT_ONCE.saturating_sub(exchanges.len()), &mut exchanges, &mut pending);
             } else if !answers.is_empty() {
                 ask(ASKED.saturating_sub(answers.len() + exchanges.len()), &mut exchanges, &mut pending);
-                // Do not wait for nodes that the others report down.
+                // Do not wait for nodes that the others report down, unless those may be the ones that are cut off.
+                let sees_most = answers.iter().any(|(_, up)| 2 * up.len() > known);
                 let is_up = |node: &NodeId| answers.iter().any(|(_, up)| up.iter().any(|up| up[..] == node.0));
-                if answers.len() >= ASKED || !pending.iter().any(is_up) {
+                if answers.len() >= ASKED || (sees_most && !pending.iter().any(is_up)) {
                     break;
                 }
             }
