@@ -84,6 +84,11 @@ case_status_gives_no_yes_when_every_disk_was_wiped() {
         potluck node fsck --new-store node$n
         start $n
     done
+    all_tell 9 'No: .* too many of its pieces are lost'
+    # Without their rolls the nodes miss nothing, and only the vault's device knows.
+    for n in 1 2; do stop $n; done
+    rm node{1,2}/rolls
+    for n in 1 2; do start $n; done
     eventually tells 0 'Yes. Nothing' status --data node1
     potluck status >"$here.said" && false
     says 'safe\? Not known: the machines miss nothing'
