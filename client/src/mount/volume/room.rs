@@ -30,6 +30,9 @@ const ENTRY_COST: u64 = 512;
 /// A file is emptied only if its size, or this many bytes, can be written again.
 const SAVED: u64 = 4 << 20;
 
+/// So many bytes are staged on the first estimate of the room. More wait for the nodes' answer, for at most so long.
+const ON_ESTIMATE: (u64, Duration) = (4 << 20, Duration::from_secs(5));
+
 /// The room for files, without parity.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Space {
@@ -37,12 +40,15 @@ pub(super) struct Space {
     quota: Option<(u64, u64)>,
     /// What the nodes' disks still take.
     on_nodes: u64,
+    /// When that was estimated from the members' records, which lag. `None` once the nodes were asked.
+    estimated: Option<Instant>,
 }
 
 impl Space {
     /// The first estimate. It asks only about the quota, because a mount waits for it.
     pub(super) async fn first(session: &Session) -> Self {
-        Self { quota: None, on_nodes: session.room_for_puts(None) }.after(session, 0).await
+        let space = Self { quota: None, on_nodes: session.room_for_puts(None), estimated: None };
+        Self { estimated: Some(Instant::now()), ..space.after(session, 0).await }
     }
 
     /// The space after an upload of so many bytes of shards.
@@ -54,11 +60,16 @@ impl Space {
             // No node tells how much is used.
             None => self.quota.filter(|_| session.has_quota()).map(|(all, left)| (all, left.saturating_sub(taken))),
         };
-        Self { quota, on_nodes: self.on_nodes.saturating_sub(taken) }
+        Self { quota, on_nodes: self.on_nodes.saturating_sub(taken), ..self }
     }
 
     fn is_bound_by_quota(self) -> bool {
         self.quota.is_some_and(|(_, left)| left <= self.on_nodes)
+    }
+
+    /// Whether so many staged bytes should wait for a better figure.
+    fn is_too_rough_for(self, staged: u64) -> bool {
+        staged > ON_ESTIMATE.0 && self.estimated.is_some_and(|at| at.elapsed() < ON_ESTIMATE.1)
     }
 
     fn room(self) -> u64 {
@@ -98,6 +109,7 @@ impl Volume {
 
     async fn ask_space(&self) {
         if self.session.cluster().members().cut_off().is_some() {
+            self.space.lock().estimated = None;
             return;
         }
         // During an upload, the same bytes would count as stored and as staged.
@@ -105,7 +117,7 @@ impl Volume {
         // The members' records are too coarse to show that a large disk is full.
         let known = *self.space.lock();
         let (nodes, space) = tokio::join!(self.session.cluster().status(), known.after(&self.session, 0));
-        *self.space.lock() = Space { on_nodes: self.session.room_for_puts(Some(&nodes)), ..space };
+        *self.space.lock() = Space { on_nodes: self.session.room_for_puts(Some(&nodes)), estimated: None, ..space };
     }
 
     /// What `df` tells: bytes in all, free bytes, and entries.
@@ -122,6 +134,9 @@ impl Volume {
         let (used, most) = usage.map_err(|error| self.disk_failed(&error))?;
         if padded(len) >= self.totals().1 {
             return Ok(Fit::Refused);
+        }
+        if used + len <= most && self.space.lock().is_too_rough_for(used + len) {
+            return Ok(Fit::Ahead);
         }
         self.growing.notify_one();
         if used + len <= most / 2 {
