@@ -17,6 +17,7 @@ use crate::core::Core;
 use crate::metrics::label::FoundBy;
 use crate::quota::admit;
 use crate::repair::census::live_indices;
+use crate::store::segments::format::shard_extent;
 use crate::store::{Check, Held, ShardKey, ShardRead, ShardState, StoreError, VaultTag};
 use crate::{sweeps, trash};
 
@@ -35,8 +36,8 @@ pub(super) fn refuse(error: StoreError) -> wire::Error {
 }
 
 /// As [`refuse`], but tells the sender to retry if space can be reclaimed.
-fn refuse_put(core: &Core, error: StoreError, bytes: u32) -> wire::Error {
-    if !matches!(error, StoreError::Full) || !core.store.will_take(bytes.into()) {
+fn refuse_put(core: &Core, error: StoreError, bytes: u64) -> wire::Error {
+    if !matches!(error, StoreError::Full) || !core.store.will_take(bytes) {
         return refuse(error);
     }
     core.space_wanted.notify_one();
@@ -80,7 +81,8 @@ pub(super) async fn put(
         }
         _ => None,
     };
-    trash::wait_for_room(core, payload.len() as u64).await;
+    let extent = shard_extent(call.header.len(), payload.len());
+    trash::wait_for_room(core, extent).await;
     let stored = work(core, move |core| {
         let header = known.map_or_else(|| read_header(core, call.header, writer), Ok)?;
         let index = call.index as usize;
@@ -100,7 +102,7 @@ pub(super) async fn put(
             return Err(condemned());
         }
         let stored = core.store.put(&header, index, &payload, &tree, call.sweep);
-        let stored = stored.map_err(|error| refuse_put(core, error, header.shard_len))?;
+        let stored = stored.map_err(|error| refuse_put(core, error, extent))?;
         if stored {
             admit::stored(core, &header, room);
         }

@@ -334,6 +334,13 @@ pub(super) const COMPLETE: u8 = 1;
 pub(super) const TRASHED: u8 = 2;
 pub(super) const DAMAGED: u8 = 4;
 
+/// Bytes that the record of a shard takes in a segment, given the bytes of its stripe's header and of the shard.
+pub(crate) fn shard_extent(header_len: usize, shard_len: usize) -> u64 {
+    let tree_len = block_count(shard_len as u64) * VALUE_LEN as u64;
+    let [header_len, tree_len, payload_len] = [header_len as u32, tree_len as u32, shard_len as u32];
+    RecordHeader { header_len, tree_len, payload_len, ..RecordHeader::bare(Kind::Shard, [0; 32], 0) }.extent()
+}
+
 impl RecordHeader {
     /// The header of a record without a body. The writer fills in its location.
     #[must_use]
