@@ -152,7 +152,7 @@ impl Cluster {
     /// Reads a vault's maximal heads. Waits some seconds for a quorum, unless too many replicas are known to be down.
     /// Without a quorum, the result says why it may be stale.
     pub async fn read_heads(&self, vault: VaultId) -> HeadsRead {
-        let until = Instant::now() + READ_TOTAL;
+        let (mut until, mut has_moved) = (Instant::now() + READ_TOTAL, false);
         let (mut heads, mut swept) = (HeadSet::default(), false);
         loop {
             let list = self.members().view().head_list(&vault);
@@ -166,6 +166,12 @@ impl Cluster {
                 (unwritten.map(|_| Stale::NotWrittenBack), was_swept && swept)
             } else {
                 let stale = self.why_stale(&tally, until).await;
+                // A session that has been idle for long may have asked nodes that are no replicas any more.
+                if self.members().view().head_list(&vault) != *tally.list() && !std::mem::replace(&mut has_moved, true)
+                {
+                    until = Instant::now() + READ_TOTAL;
+                    continue;
+                }
                 let hopeless = stale.is_hopeless();
                 (Some(stale), hopeless)
             };
