@@ -21,6 +21,7 @@ mod index;
 mod intake;
 mod lists;
 mod losses;
+mod lost_state;
 mod merging;
 mod outage;
 mod outcome;
@@ -65,6 +66,7 @@ pub use self::group::{Group, GroupError};
 pub use self::holes::{Holes, is_zeros};
 pub use self::home::{Home, HomeError, VaultFolder};
 pub use self::losses::{Loss, Losses};
+pub use self::lost_state::LostState;
 pub use self::outage::OUTAGE;
 pub use self::outcome::{Committed, Meta, Stored};
 pub use self::progress::Progress;
@@ -329,11 +331,12 @@ impl Session {
             records.swap(0, named);
         }
         let mut zones = BTreeSet::new();
-        // A new machine has no go-between yet.
+        // A new machine has no go-between yet. A node that has just joined does not know whether it is hidden.
         records.sort_by_cached_key(|record| {
             (
                 view.table.way(&record.node()).is_hidden(),
                 !view.up.contains(&record.node()),
+                !view.table.way(&record.node()).is_open(),
                 !zones.insert(record.cert.zone()),
             )
         });
