@@ -269,6 +269,10 @@ impl Ledger {
             failures: before.map_or(0, |before| before.failures),
             retry: before.and_then(|before| before.retry).filter(|until| now < *until),
         };
+        // The pause grows with a shortage's age. A holder that is up and has missed one question must not wait so long.
+        if look.unanswered.iter().any(|node| look.answers.was_asked(node, &stripe)) {
+            shortage.recheck = shortage.recheck.min(now + grace::SILENCE_PATIENCE);
+        }
         let malformed = self.malformed.contains(&stripe);
         let turn = case.turn.filter(|_| !plan.steps.is_empty() && !malformed);
         let until = match (turn, shortage.retry) {
