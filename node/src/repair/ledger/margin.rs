@@ -97,6 +97,11 @@ impl Ledger {
             margin.has_unseen |= !is_ending;
             return;
         }
+        // Memory has one holder for each shard, and that may be an absent home that this node has sent it to.
+        if locations.there(stripe).all(|(index, node)| index != held.index && node != at.view.me) {
+            margin.holders.insert(at.view.me);
+            there += 1;
+        }
         if !held.complete && shortage.is_some_and(|shortage| shortage.is_left_over) {
             return;
         }
