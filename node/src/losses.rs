@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::sync::watch;
@@ -52,5 +53,7 @@ async fn salvage(core: &Arc<Core>, reported: &mut BTreeSet<u64>) -> std::io::Res
             rewrite(core, kind, key).await;
         }
     }
+    let left = if reported.is_empty() { 0 } else { core.blocking(|core| core.store.vanished()).await??.len() };
+    core.overview.deleted.store(left as u64, Ordering::Relaxed);
     Ok(())
 }

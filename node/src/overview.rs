@@ -11,7 +11,7 @@ mod json;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use potluck_proto::id::NodeId;
 use potluck_proto::verdict::Overview;
@@ -28,6 +28,8 @@ pub(crate) struct Latest {
     pub counted: watch::Sender<Option<Arc<Counted>>>,
     pub count_wanted: Notify,
     pub arrivals: Arrivals,
+    /// Deleted segments that are only open files, since the disk has no room for copies.
+    pub deleted: AtomicU64,
     gathered: watch::Sender<Option<Arc<Gathered>>>,
     gather_wanted: Notify,
 }

@@ -17,7 +17,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use potluck_proto::encoding::DecodeError;
-use potluck_proto::id::StripeId;
+use potluck_proto::id::{NodeId, StripeId};
 use potluck_proto::sync::Mutex;
 use potluck_proto::wire;
 use tokio::sync::{Notify, watch};
@@ -47,6 +47,8 @@ struct Entry {
     /// Bytes of its data; 0 if that is not known.
     bytes: u32,
     found: Found,
+    /// Its n, as the last call heard it; 0 if that is not known.
+    width: u8,
 }
 
 /// Where the last call found a stripe.
@@ -96,6 +98,12 @@ struct State {
     unnamed: BTreeSet<VaultTag>,
     /// Counts the changes that call for a new round.
     version: u64,
+    /// The replicas that have had the same roll as this node, at some time since its start.
+    agreed: BTreeSet<(VaultTag, NodeId)>,
+    /// Those among them that knew their rolls to be whole.
+    whole: BTreeSet<(VaultTag, NodeId)>,
+    /// The vaults that there were when this node first saw most members up. It has missed nothing of later ones.
+    older: Option<BTreeSet<VaultTag>>,
 }
 
 /// The rolls of the vaults whose heads this node replicates.
@@ -166,7 +174,7 @@ impl Rolls {
                 continue;
             }
             let (sweep, bytes) = before.map_or((sweep, bytes), |it| (it.sweep.max(sweep), it.bytes.max(bytes)));
-            let entry = Entry { sweep, bytes, found: before.map_or(Found::Unasked, |it| it.found) };
+            let entry = before.map_or(Entry::new(sweep, bytes), |it| Entry { sweep, bytes, ..it });
             state.entries.insert(key, entry);
             written.extend((before != Some(entry)).then_some((key, entry)));
         }
@@ -192,6 +200,19 @@ impl Rolls {
 
     fn set_found(&self, key: &Key, found: Found) {
         self.state.lock().entries.entry(*key).and_modify(|entry| entry.found = found);
+    }
+
+    fn set_width(&self, key: &Key, width: u8) {
+        self.state.lock().entries.entry(*key).and_modify(|entry| entry.width = entry.width.max(width));
+    }
+
+    /// Notes that another replica has the same roll of a vault, and whether it knows that to be whole.
+    fn agree(&self, vault: VaultTag, node: NodeId, is_whole: bool) {
+        let mut state = self.state.lock();
+        state.agreed.insert((vault, node));
+        if is_whole && state.whole.insert((vault, node)) {
+            self.wake.notify_one();
+        }
     }
 
     /// Takes stripes off the rolls. Blocks on the disk.
@@ -227,6 +248,10 @@ impl Rolls {
 }
 
 impl Entry {
+    fn new(sweep: u64, bytes: u32) -> Self {
+        Self { sweep, bytes, found: Found::Unasked, width: 0 }
+    }
+
     fn to_wire(self, stripe: &StripeId) -> wire::Enrolled {
         let stripe = Bytes::copy_from_slice(stripe.as_bytes());
         wire::Enrolled { stripe, sweep: self.sweep, bytes: self.bytes, spare: None }

@@ -128,7 +128,7 @@ async fn answer(
         Kind::Enroll(call) => {
             may_use_vault(caller, &call.vault, Rights::WRITE)?;
             check_stripes(core, caller, &call.stripes).await?;
-            reply::Kind::Enroll(share::answer(core, call).await?)
+            reply::Kind::Enroll(share::answer(core, node_of(caller).ok(), call).await?)
         }
         Kind::ExchangeHeads(call) => reply::Kind::Heads(core.heads.exchange(node_of(caller)?, &call).await?),
         Kind::FollowSweep(call) => {

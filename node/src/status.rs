@@ -21,6 +21,7 @@ use crate::repair::counts::Counts;
 use crate::repair::ledger::Share;
 use crate::repair::scores::Trust;
 use crate::roll::call::basis;
+use crate::roll::follow;
 
 /// How long a node waits for a new count. After that it gets the old one, which still gives a bound.
 const COUNT_WAIT: Duration = Duration::from_millis(1200);
@@ -99,7 +100,8 @@ impl Core {
         };
         let arrived = self.overview.arrivals.bound(&view);
         let (counted, called) = (self.overview.counted.borrow().clone(), self.rolls.called.borrow().clone());
-        let uncalled = || wire::RollCall { age_ms: u64::MAX, ..wire::RollCall::default() };
+        let lags = follow::lags(self, &view);
+        let uncalled = || wire::RollCall { age_ms: u64::MAX, lags, ..wire::RollCall::default() };
         let budget = self.config.background_budget;
         let repair_bytes = counted.as_ref().map_or(0, |counted| counted.repair_bytes);
         let record = view.table.record(&view.me);
@@ -149,7 +151,7 @@ impl Core {
             clock_ahead_ms: self.membership.clocks.ahead_ms(self.membership.now()),
             key_also_at: self.membership.key_also_at().iter().map(ToString::to_string).collect(),
             margin: Some(margin_on_wire(counted.as_deref(), usage.shards, &arrived, budget)),
-            roll_call: Some(called.map_or_else(uncalled, |called| called.to_wire(&basis(self)))),
+            roll_call: Some(called.map_or_else(uncalled, |called| called.to_wire(&basis(self), lags))),
             vaults: Vec::new(),
             reach: Some(reach::status(self)),
             store: Some(wire::StoreStatus {
@@ -160,6 +162,7 @@ impl Core {
                 gaps: stats.gaps,
                 unusable: stats.unusable,
                 failures: stats.failures,
+                deleted: self.overview.deleted.load(Ordering::Relaxed),
             }),
         }
     }

@@ -68,8 +68,7 @@ mod tests {
 
     #[test]
     fn fields_that_are_not_known_are_passed_over() {
-        let holding =
-            Holding { live: vec![1, 7], trash: vec![3], condemned: false, home: true, complete: true, needed: 4 };
+        let holding = Holding { live: vec![1, 7], trash: vec![3], home: true, needed: 4, ..Holding::default() };
         let known = holding.encode_to_vec();
         assert_eq!(Holding::decode(&known[..]).as_ref(), Ok(&holding));
         // Unknown fields from a newer program: a varint, a string, a fixed64 and a fixed32.

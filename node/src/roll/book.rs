@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use potluck_proto::durable;
 use potluck_proto::encoding::{Decoder, Encoder};
 
-use super::{Entry, Found, Key, STRIPES_LIMIT};
+use super::{Entry, Key, STRIPES_LIMIT};
 use crate::store::VaultTag;
 
 /// Its name in the data folder.
@@ -93,6 +93,6 @@ fn decode(line: &[u8]) -> Option<(Key, Entry)> {
     let (fields, checksum) = line.split_at(LINE - CHECKSUM);
     let mut decoder = Decoder::new(fields);
     let key = (VaultTag(decoder.array("vault").ok()?), decoder.id("stripe").ok()?);
-    let entry = Entry { sweep: decoder.u64("sweep").ok()?, bytes: decoder.u32("bytes").ok()?, found: Found::Unasked };
+    let entry = Entry::new(decoder.u64("sweep").ok()?, decoder.u32("bytes").ok()?);
     blake3::hash(fields).as_bytes().starts_with(checksum).then_some((key, entry))
 }

@@ -62,6 +62,7 @@ pub(super) async fn run(core: &Arc<Core>, vaults: &[VaultId], last: Option<&Call
             keepers,
             missing,
             silent,
+            narrowest: None,
             is_unconfirmed: false,
             is_sure,
             has_all_vaults,
@@ -103,8 +104,11 @@ impl Call<'_> {
             let open = page.iter().filter(|(_, entry)| self.is_open(entry)).map(|(stripe, _)| *stripe);
             let answers = self.find(open.collect()).await;
             for (stripe, entry) in page {
-                let answer = answers.get(&stripe).copied();
+                let (answer, width) = answers.get(&stripe).copied().unzip();
                 answer.inspect(|found| core.rolls.set_found(&(tag, stripe), *found));
+                width.inspect(|width| core.rolls.set_width(&(tag, stripe), *width));
+                let width = Some(width.unwrap_or(0).max(entry.width)).filter(|width| *width > 0);
+                self.called.narrowest = self.called.narrowest.into_iter().chain(width).min();
                 is_news |= answer == Some(Found::Missing);
                 match answer.unwrap_or(entry.found) {
                     Found::AtHome(node) | Found::Elsewhere(node) => _ = self.called.keepers.insert(node),
@@ -138,7 +142,8 @@ impl Call<'_> {
     }
 
     /// Asks the first node on each stripe's walk, and then all nodes about the stripes that are still not found.
-    async fn find(&mut self, stripes: Vec<StripeId>) -> BTreeMap<StripeId, Found> {
+    /// Each result comes with the stripe's width.
+    async fn find(&mut self, stripes: Vec<StripeId>) -> BTreeMap<StripeId, (Found, u8)> {
         let (core, view) = (self.core, self.view);
         let mut searches: BTreeMap<StripeId, Search> = stripes.iter().map(|id| (*id, Search::default())).collect();
         let mut questions: BTreeMap<NodeId, Vec<StripeId>> = BTreeMap::new();
@@ -158,7 +163,7 @@ impl Call<'_> {
                 search.indices.insert(held.index as u32);
                 search.needed = held.scheme.k() as u32;
             }
-            (stripe, search.found())
+            (stripe, (search.found(), search.width))
         };
         searches.into_iter().map(found).collect()
     }
@@ -182,6 +187,7 @@ pub(super) struct Search {
     keeper: Option<Found>,
     indices: BTreeSet<u32>,
     needed: u32,
+    width: u8,
 }
 
 impl Search {
@@ -192,6 +198,7 @@ impl Search {
         }
         self.indices.extend(holding.live.iter().chain(&holding.trash).take(potluck_proto::stripe::SHARDS_LIMIT));
         self.needed = self.needed.max(holding.needed);
+        self.width = self.width.max(holding.width.try_into().unwrap_or(u8::MAX));
     }
 
     pub(super) fn found(&self) -> Found {

@@ -18,6 +18,8 @@ pub(crate) struct Called {
     pub(super) missing: BTreeMap<VaultId, u64>,
     /// Nodes that count as up, and did not answer.
     pub(super) silent: BTreeSet<NodeId>,
+    /// The smallest n of the stripes that other nodes report.
+    pub(super) narrowest: Option<u8>,
     /// It is not certain that the missing stripes are still needed.
     pub(super) is_unconfirmed: bool,
     /// Holders knew no acknowledged stripes of these vaults that the rolls lacked.
@@ -49,7 +51,7 @@ impl Called {
         self.is_unconfirmed || (!self.missing.is_empty() && !self.silent.is_empty())
     }
 
-    pub(crate) fn to_wire(&self, now: &Basis) -> wire::RollCall {
+    pub(crate) fn to_wire(&self, now: &Basis, lags: bool) -> wire::RollCall {
         let view = &self.basis.view;
         let missing = (!self.missing.is_empty()).then(|| wire::Share {
             bytes: self.missing.values().sum(),
@@ -62,6 +64,8 @@ impl Called {
             awaited: absent.filter(|_| missing.is_some()).map(|node| mark(&node.0)).collect(),
             missing,
             covers_all: self.is_sure && self.has_all_vaults && self.basis.figures[0] == now.figures[0],
+            narrowest: self.narrowest.map(u32::from),
+            lags,
         }
     }
 }

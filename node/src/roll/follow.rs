@@ -48,25 +48,59 @@ fn replicated(view: &View) -> Vec<VaultId> {
     vaults.filter(|vault| view.head_list(vault).contains(&view.me)).collect()
 }
 
+/// Whether this node may lack stripes that were acknowledged before its start. Each is on the rolls of most replicas.
+/// A leaving node hears of no new ones.
+pub(crate) fn lags(core: &Core, view: &View) -> bool {
+    let (vaults, state) = (replicated(view), core.rolls.state.lock());
+    let is_behind = |vault: &VaultId| {
+        let (list, tag) = (view.head_list(vault), VaultTag::from(vault));
+        let agreed = list.members().filter(|node| *node == view.me || state.agreed.contains(&(tag, *node)));
+        2 * agreed.count() < list.len() && state.older.as_ref().is_none_or(|older| older.contains(&tag))
+    };
+    core.leaving() || (vaults.is_empty() && state.older.is_none()) || vaults.iter().any(is_behind)
+}
+
+/// Whether a node that started with empty rolls has no holder to wait for: all others are up and there is no vault yet,
+/// or half of the replicas have filled its rolls and know their own to be whole.
+fn is_filled(core: &Core, view: &View, is_all_up: bool) -> bool {
+    if view.table.vaults().next().is_none() {
+        return is_all_up && view.others_up().next().is_some();
+    }
+    let (vaults, state) = (replicated(view), core.rolls.state.lock());
+    let is_whole = |vault: &VaultId| {
+        let list = view.head_list(vault);
+        2 * list.members().filter(|node| state.whole.contains(&(vault.into(), *node))).count() >= list.len()
+    };
+    !vaults.is_empty() && vaults.iter().all(is_whole)
+}
+
 async fn keep_calling(core: &Arc<Core>) {
     let mut views = core.membership.watch();
     // Since when holders may know stripes that are on no roll, and since when all members are up.
     let (mut unsure, mut all_up) = ((core.rolls.len() == 0).then(Instant::now), None);
+    let mut has_met_older = false;
     loop {
         let (view, now) = (core.membership.view(), Instant::now());
         let unnamed = std::mem::take(&mut core.rolls.state.lock().unnamed);
+        if view.majority() && view.others_up().next().is_some() {
+            let vaults = view.table.vaults().map(|cert| VaultTag::from(&cert.vault()));
+            core.rolls.state.lock().older.get_or_insert_with(|| vaults.collect());
+        }
         let is_older = |software: &str| WITHOUT_ROLLS.iter().any(|older| software.starts_with(older));
         if !unnamed.is_empty() || view.table.members().any(|record| is_older(&record.software)) {
-            unsure = Some(now);
+            (unsure, has_met_older) = (Some(now), true);
         }
         all_up = view.table.members().all(|record| view.is_up(&record.node())).then(|| all_up.unwrap_or(now));
         unsure.take_if(|since| all_up.is_some_and(|up| now - up.max(*since) >= CATCH_UP));
+        unsure.take_if(|_| !has_met_older && is_filled(core, &view, all_up.is_some()));
         let last = core.rolls.called.borrow().clone();
         let is_sure = unsure.is_none() && core.rolls.len() < CROWDED;
         let is_current = last.as_ref().is_some_and(|last| !last.is_open() && last.basis.is_as(&call::basis(core)));
         if !is_current || !unnamed.is_empty() || last.as_ref().is_some_and(|last| last.is_sure != is_sure) {
             let vaults = replicated(&view);
             adopt(core, &vaults, &unnamed, last.is_none()).await;
+            // A leaving node is no replica any more, but its rolls still tell what is missing.
+            let vaults = if core.leaving() { view.table.vaults().map(|cert| cert.vault()).collect() } else { vaults };
             let called = call::run(core, &vaults, last.as_deref(), is_sure).await;
             core.rolls.called.send_replace(Some(Arc::new(called)));
             sleep(SHORTEST_PAUSE.max(PAUSE_A_STRIPE * core.rolls.len() as u32)).await;
@@ -142,7 +176,7 @@ async fn keep_sharing(core: &Arc<Core>) {
         for vault in replicated(&view) {
             let sums = core.rolls.sums(VaultTag::from(&vault));
             let all = sums.iter().fold(0, |all, sum| all ^ sum);
-            for node in view.head_list(&vault).members().filter(|node| *node != view.me && all != 0) {
+            for node in view.head_list(&vault).members().filter(|node| *node != view.me) {
                 let Some((since, record)) = view.up.get(&node).zip(view.table.record(&node)) else { continue };
                 let state = (all, *since, record.life);
                 due.extend((told.get(&(node, vault)) != Some(&state)).then(|| ((node, vault), state, sums.clone())));

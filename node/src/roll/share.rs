@@ -32,7 +32,11 @@ pub(crate) async fn enroll(core: &Arc<Core>, vault: VaultId, mut stripes: Vec<En
 }
 
 /// Answers another replica, or a device.
-pub(crate) async fn answer(core: &Arc<Core>, call: wire::Enroll) -> Result<wire::EnrollReply, wire::Error> {
+pub(crate) async fn answer(
+    core: &Arc<Core>,
+    replica: Option<NodeId>,
+    call: wire::Enroll,
+) -> Result<wire::EnrollReply, wire::Error> {
     let (vault, stripes) = (wire::id("vault", &call.vault)?, Enrolled::read(&call.stripes)?);
     if core.membership.view().table.vault(&vault).is_none() {
         return Err(wire::Error::new(Code::NotFound, format!("vault {} is not known here", vault.short())));
@@ -46,7 +50,11 @@ pub(crate) async fn answer(core: &Arc<Core>, call: wire::Enroll) -> Result<wire:
     }
     let own = if call.sums.is_empty() { Vec::new() } else { core.rolls.sums(tag) };
     let differing = (0..).zip(own.iter().zip(&call.sums)).filter(|(_, (own, theirs))| own != theirs);
-    Ok(wire::EnrollReply { differing: differing.map(|(first, _)| first).collect() })
+    if let Some(replica) = replica.filter(|_| !own.is_empty() && own == call.sums) {
+        core.rolls.agree(tag, replica, false);
+    }
+    let is_whole = core.rolls.called.borrow().as_ref().is_some_and(|called| called.is_sure);
+    Ok(wire::EnrollReply { differing: differing.map(|(first, _)| first).collect(), is_whole })
 }
 
 /// Sends a node those parts of a vault's roll in which its own differs from these `sums`. `None` if it is silent.
@@ -56,12 +64,15 @@ pub(super) async fn tell(core: &Core, view: &View, node: NodeId, vault: VaultId,
         let call = wire::Enroll { vault: Bytes::copy_from_slice(vault.as_bytes()), stripes, sums, lacking: false };
         core.endpoint.call(&peer, request::Kind::Enroll(call), Vec::new(), ASK_DEADLINE)
     };
-    let differing = match send(Vec::new(), sums).await {
-        Ok((reply::Kind::Enroll(reply), _)) => reply.differing,
+    let wire::EnrollReply { differing, is_whole } = match send(Vec::new(), sums).await {
+        Ok((reply::Kind::Enroll(reply), _)) => reply,
         // An older node keeps no rolls.
-        Err(error) if error.code() == Some(Code::BadRequest) => return Some(()),
+        Err(error) if error.code() == Some(Code::BadRequest) => wire::EnrollReply::default(),
         _ => return None,
     };
+    if differing.is_empty() {
+        core.rolls.agree(VaultTag::from(&vault), node, is_whole);
+    }
     let mut differs = [false; 256];
     differing.into_iter().filter_map(|first| u8::try_from(first).ok()).for_each(|it| differs[usize::from(it)] = true);
     let mut after = None;

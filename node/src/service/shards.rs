@@ -260,6 +260,7 @@ pub(super) async fn have(
                 condemned: core.sweeps.has_condemned(stripe),
                 complete: held.iter().any(|held| held.complete),
                 needed: held.first().map_or(0, |held| held.scheme.k() as u32),
+                width: held.first().map_or(0, |held| held.scheme.n() as u32),
                 home,
             })
         };

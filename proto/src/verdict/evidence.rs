@@ -75,7 +75,9 @@ pub(super) struct Evidence {
 
 /// The smallest n of any stripe. If nobody knows one, it is that of the default scheme.
 pub(super) fn narrowest(heard: &Heard<'_>, known: Option<usize>, members: usize) -> usize {
-    let reported = heard.values().filter_map(|status| Some(status.margin.as_ref()?.narrowest? as usize));
+    let held = heard.values().filter_map(|status| status.margin.as_ref()?.narrowest);
+    let called = heard.values().filter_map(|status| status.roll_call.as_ref()?.narrowest);
+    let reported = held.chain(called).map(|n| n as usize);
     let fewest = reported.chain(known).min().unwrap_or_else(|| default_scheme(members.max(1), ASSUMED_UPTIME).n());
     fewest.clamp(1, MOST_SHARDS as usize)
 }
@@ -119,8 +121,15 @@ impl Evidence {
             no_witnesses.extend((!is_witness || member.state == State::Excluded).then_some(member.id));
         }
         let vouching = found.add_roll_calls(members, heard, &nodes);
-        // Every commit has reached a majority, so one of these nodes has any given stripe on its roll.
-        let is_vouched = 2 * ring().filter(|record| vouching.contains(&record.node())).count() > ring().count();
+        // Every commit has reached a majority, so any half of the ring has each stripe on some roll.
+        let is_vouched = 2 * ring().filter(|record| vouching.contains(&record.node())).count() >= ring().count().max(1);
+        // A node that has started among absent peers may have slept through anything, and a silent keeper may have had
+        // the last shard of a stripe.
+        let is_in_doubt =
+            |call: &RollCall| call.lags || named(&nodes, &call.keepers).any(|(_, status)| status.is_none());
+        let is_blind = heard.values().all(|status| status.roll_call.as_ref().is_some_and(is_in_doubt))
+            && (2 * ring().filter(|record| heard.contains_key(&record.node())).count() < ring().count()
+                || (!found.majority && sum.shards == 0));
         if is_vouched && no_witnesses.len() == absent.len() {
             no_witnesses.clear();
         }
@@ -128,7 +137,7 @@ impl Evidence {
         let may_hide = |nodes: &[NodeId]| unseen.on(nodes) == Chance::Real;
         found.unproven = unseen.on(&no_witnesses) == Chance::Small;
         found.understated |= found.unproven;
-        if table.vaults().next().is_some() && (sum.shards == 0 || (!is_vouched && may_hide(&absent))) {
+        if is_blind || (table.vaults().next().is_some() && (sum.shards == 0 || (!is_vouched && may_hide(&absent)))) {
             (found.understated, found.hiding) = (true, absent);
         }
         found.counting |= sum.shards > 0 && (found.spare.is_none() || may_hide(&no_witnesses));
@@ -138,6 +147,7 @@ impl Evidence {
         for amount in found.unreadable.iter_mut().chain([&mut found.weakest]) {
             amount.vaults.retain(|vault| vaults.contains(vault));
         }
+        tracing::trace!(?found, ?heard, "the evidence for a verdict");
         found
     }
 
@@ -150,7 +160,8 @@ impl Evidence {
         let named = |marks| named(nodes, marks);
         // A node that has started since the count may have another disk.
         let has_stayed = |status: &StatusReply| status.uptime_ms >= margin.age_ms;
-        let still_holds = |status: &StatusReply| has_stayed(status) && status.shards > 0;
+        let is_lasting = |status: &StatusReply| status.store.as_ref().is_none_or(|store| store.deleted == 0);
+        let still_holds = |status: &StatusReply| has_stayed(status) && status.shards > 0 && is_lasting(status);
         let gone = named(&margin.holders).filter(|(_, status)| !status.is_some_and(still_holds)).count()
             + named(&margin.possible).filter(|(_, status)| !status.is_some_and(has_stayed)).count();
         self.understated |= gone > 0;
@@ -188,7 +199,7 @@ impl Evidence {
         let (mut vouching, mut is_any_valid, mut is_any_void) = (BTreeSet::new(), false, false);
         for member in members {
             let Some(call) = heard.get(&member.id).and_then(|status| status.roll_call.as_ref()) else { continue };
-            let RollCall { age_ms, keepers, missing, awaited, covers_all } = call;
+            let RollCall { age_ms, keepers, missing, awaited, covers_all, lags, .. } = call;
             let is_alarm_void = missing
                 .as_ref()
                 .is_some_and(|share| !self.add_unreadable(share, 1, awaited, member.capacity_bytes, nodes));
@@ -198,7 +209,7 @@ impl Evidence {
             let is_void = is_alarm_void || has_restarted || *age_ms == u64::MAX;
             is_any_void |= is_void;
             is_any_valid |= !is_void;
-            if *covers_all && !is_void && named(nodes, keepers).all(|(_, status)| status.is_some()) {
+            if *covers_all && !lags && !is_void && named(nodes, keepers).all(|(_, status)| status.is_some()) {
                 vouching.insert(member.id);
             }
         }

@@ -122,6 +122,7 @@ fn each_situation_has_its_sentence() {
         (one(&[3], &[3]).change([0], short(Reason::Away)), "Yes. The machine D is away; one more may fail."),
         (one(&[], &[]).change([3], |status| status.uptime_ms = 100), "Yes. Any one machine may fail."),
         (one(&[], &[]).change([3], |status| status.shards = 0), "Yes. Any one machine may fail."),
+        (one(&[], &[]).change([3], |status| status.store.get_or_insert_default().deleted = 1), "Yes. Any one"),
         (
             one(&[], &[7]).change([0], |status| margin(status).possible = EIGHT.marks(&[6, 7])),
             "Yes. The machine H is away; one",
@@ -175,6 +176,9 @@ fn roll_calls_tell_what_no_holder_can() {
         RollCall { missing, awaited: EIGHT.marks(awaited), ..found.clone() }
     };
     let narrow = |now| EIGHT.with(&[vec![0, 1], vec![2, 3]], &[], now);
+    let wide = || EIGHT.with(&[(0..6).collect()], &[], &[3, 4, 5, 6, 7]);
+    let alone_on_h = RollCall { keepers: EIGHT.marks(&[7]), narrowest: Some(1), ..found.clone() };
+    let caught_up = |status: &mut StatusReply| status.roll_call = Some(found.clone());
     let (counting, hiding) = ("Not known yet", "Not known: some data may lie only");
     let cases = [
         (called(one(&[], &[]), missing(&[])), "No: 8 MiB of one vault cannot be read, as too many"),
@@ -183,9 +187,18 @@ fn roll_calls_tell_what_no_holder_can() {
         (called(one(&[], &[]), found.clone()).change([7], |it| it.roll_call = Some(missing(&[0]))), "Yes."),
         (called(one(&[], &[]), found.clone()).change([0], |status| status.uptime_ms = 100), counting),
         (called(narrow(&[6, 7]), found.clone()), "Yes. The machines G and H are away; one more may fail."),
-        (called(narrow(&[6, 7]), found.clone()).change([0, 1], |status| status.roll_call = None), hiding),
+        (called(narrow(&[6, 7]), found.clone()).change([0, 1], |status| status.roll_call = None), "Yes."),
+        (called(narrow(&[6, 7]), found.clone()).change([0, 1, 2], |status| status.roll_call = None), hiding),
         (called(narrow(&[6, 7]), RollCall { covers_all: false, ..found.clone() }), hiding),
         (called(narrow(&[0, 1]), found.clone()), hiding),
+        (called(narrow(&[1, 5, 6, 7]), found.clone()), "Careful: if one more machine fails"),
+        (called(narrow(&[1, 5, 6, 7]), RollCall { lags: true, ..found.clone() }), hiding),
+        (called(one(&[], &[7]), alone_on_h.clone()), hiding),
+        (called(one(&[2, 7], &[2, 3, 7]), alone_on_h), hiding),
+        (called(wide(), found.clone()), "Careful: if one more machine fails"),
+        (called(wide(), RollCall { lags: true, ..found.clone() }), hiding),
+        (called(wide(), RollCall { keepers: EIGHT.marks(&[7]), ..found.clone() }), hiding),
+        (called(wide(), RollCall { lags: true, ..found.clone() }).change([0], caught_up), "Careful"),
     ];
     for (world, expected) in cases {
         let said = world.said();

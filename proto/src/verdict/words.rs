@@ -42,11 +42,11 @@ pub(super) fn verdict(found: &Evidence, stripes: &Stripes, labels: &BTreeMap<Nod
             "some data cannot be read: its upload was interrupted, or it lies on machines that are away",
             "Bring machines back to know. 'potluck check' tells whether files are affected.",
         ),
-        Some(0) => case.thin(0),
         _ if !found.hiding.is_empty() => unknown(
             &format!("some data may lie only on machines that do not answer: {}", case.names(&found.hiding)),
             "Bring them back. If they are gone for good, run 'potluck node lost', and 'potluck check' for each vault.",
         ),
+        Some(0) => case.thin(0),
         _ if found.emptied => unknown(
             "the remaining machines hold nothing, and data may have gone with the lost ones",
             "'potluck check' tells whether files are affected.",
@@ -93,7 +93,7 @@ impl Case<'_> {
         };
         let advice = match (self.found.stuck, self.repair()) {
             _ if self.is_shut() => self.how_to_open(),
-            (Some(reason), _) => remedy(reason).into(),
+            (Some(reason), _) => self.remedy(reason).into(),
             (None, Some(repair)) => format!("Keep the machines on while {repair}."),
             (None, None) if !self.found.away.is_empty() => BRING_BACK.into(),
             (None, None) if self.stripes.queued > 0 || !self.found.replaced.is_empty() => {
@@ -118,9 +118,22 @@ impl Case<'_> {
             Some(away) => format!("{yes}. {away}; {} more may fail.", number(spare as usize)),
             None => format!("{yes}. Any {} may fail.", counted(spare as usize, "machine")),
         };
-        let advice = self.found.stuck.map(remedy).or(self.found.unproven.then_some(UNPROVEN)).map(String::from);
+        let advice = self
+            .found
+            .stuck
+            .map(|reason| self.remedy(reason))
+            .or(self.found.unproven.then_some(UNPROVEN))
+            .map(String::from);
         let advice = advice.or_else(|| self.one_entrance());
         said(Answer::Yes, text + &self.zones(), advice.as_deref(), Some(spare))
+    }
+
+    /// What helps repair. While every machine is up, none can be brought back.
+    fn remedy(&self, reason: Reason) -> &'static str {
+        match reason {
+            Reason::TooFewShards if self.found.away.is_empty() => "'potluck check' tells whether files are affected.",
+            _ => remedy(reason),
+        }
     }
 
     /// A sentence about the zones that must not fail as a whole, if there are any.
