@@ -136,7 +136,13 @@ impl Setup {
             held.flatten().map(|(stripe, _)| stripe).collect()
         };
         let heads = || self.replica(0).heads().iter().map(SignedHead::id).collect::<Vec<_>>();
-        let (before, held, over) = (stripes(), heads(), Instant::now() + PATIENCE);
+        let over = Instant::now() + PATIENCE;
+        // The last head may still be on its way to one replica.
+        while (1..3).any(|index| self.replica(index).heads().iter().map(SignedHead::id).ne(heads())) {
+            assert!(Instant::now() < over, "the replicas do not agree");
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        let (before, held) = (stripes(), heads());
         self.set([Fault::None, Fault::HeadsRefused, Fault::HeadsRefused]);
         let error = commit().await;
         assert!(matches!(error, SessionError::Head(WriteHeadError::Refused(_))), "{error}");
