@@ -45,18 +45,68 @@ case_a_night_that_the_owner_has_only_forgotten_is_brought_back() {
     same "$(tags)" 'v1 v2'
 }
 
-case_a_lost_night_is_named_until_the_loss_is_accepted() {
-    vault 3
-    guest
-    potluck vault scheme 1+0 --home night
+# lose COMMAND...: it stores one block without parity on three nodes, and the holder gets a new disk.
+lose() {
+    local n holder
     for n in 1 2 3; do shards $n >"before$n"; done
-    potluck backup f -q --home night --tag v1
+    "$@"
     for n in 1 2 3; do same "$(shards $n)" "$(<"before$n")" || holder=$n; done
     stop "$holder"
     rm -r "node$holder/store"
     potluck node fsck --new-store "node$holder" </dev/null
     start "$holder"
     for n in 1 2 3; do eventually sees $n 3; done
+}
+
+case_a_vault_goes_on_after_its_newest_state_is_lost() {
+    vault 3
+    guest
+    potluck vault scheme 1+0
+    lose potluck put f/a a
+    ends 5 potluck check
+    says 'accept-loss state'
+    ends 5 potluck prune --accept-loss files,snapshots,commits
+    says 'nothing was pruned.*accept-loss state'
+    eventually potluck prune --accept-loss state
+    silent potluck ls
+    potluck vault scheme auto
+    potluck put f/a b
+    potluck backup f -q --home night --tag v1
+    same "$(potluck ls | xargs) $(tags)" 'b v1'
+    potluck check --read-data
+}
+
+case_the_owner_notices_and_accepts_a_rollback_that_only_the_night_has_seen() {
+    local night=keys/default/nightly
+    vault
+    potluck vault join "$(potluck device add night -q)" --home $night --no-passphrase
+    head -c 3M /dev/urandom >f/b
+    stop 1
+    cp -a node1 image
+    start 1
+    eventually sees 1 1
+    potluck backup f -q --home $night --tag v1
+    stop 1
+    rm -r node1
+    mv image node1
+    start 1
+    eventually sees 1 1
+    ends 6 potluck backup f -q --home $night --tag v2
+    says 'potluck vault accept-rollback'
+    ends 8 potluck status
+    says 'older state'
+    potluck vault accept-rollback --yes
+    potluck backup f -q --home $night --tag v3
+    same "$(tags)" v3
+    potluck restore latest --target back
+    cmp f/b "back$PWD/f/b"
+}
+
+case_a_lost_night_is_named_until_the_loss_is_accepted() {
+    vault 3
+    guest
+    potluck vault scheme 1+0 --home night
+    lose potluck backup f -q --home night --tag v1
     potluck vault scheme auto --home night
     for tag in v2 v3; do potluck backup f -q --home night --tag $tag; done
     ends 0 potluck forget --keep-last 1

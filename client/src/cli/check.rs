@@ -12,10 +12,10 @@ use super::context::Context;
 use super::list::set_path;
 use super::meter::Meter;
 use super::options::Options;
-use super::prune::{loss, tell_losses};
+use super::prune::{Absent, loss, lost_state, tell_losses};
 use super::table::{Cell, Table};
 use crate::human;
-use crate::session::{Broken, Checked, Lacking, Portion, Progress, SessionError};
+use crate::session::{Broken, Checked, Lacking, Portion, Progress, SessionError, State};
 
 /// Most faults that are named one by one.
 const NAMED: usize = 20;
@@ -62,7 +62,13 @@ fn portion(text: &str) -> Result<Part, String> {
 
 pub(super) async fn check(context: &Context<'_>, check: Check) -> anyhow::Result<u8> {
     let session = context.open().await?;
-    let state = context.state(&session, false).await?;
+    let state = context.state(&session, false).await;
+    if state.as_ref().map_or(true, State::lacks_commits)
+        && let Ok(Some(lost)) = session.lost_state().await
+    {
+        context.screen.warn(lost_state(&session, &lost));
+    }
+    let state = state?;
     let portion = match check.read_data_subset {
         _ if check.read_data => Some(Portion::all()),
         None => None,
@@ -121,11 +127,13 @@ pub(super) async fn check(context: &Context<'_>, check: Check) -> anyhow::Result
             ));
         }
         if lacking(None) > 0 {
-            let why = if checked.away > 0 {
-                "cannot be read until more of the nodes that hold them are back"
-            } else {
-                "cannot be read, and no absent node can have the rest: data that is damaged or was on lost nodes is \
-                 lost"
+            let why = match Absent::of(&session, checked.away) {
+                Absent::Silent(_) => "cannot be read until more of the nodes that hold them are back",
+                Absent::Lost(_) => "cannot be read, although all members answer: only lost nodes may have the rest",
+                Absent::Nobody => {
+                    "cannot be read, and no absent node can have the rest: data that is damaged or was on lost nodes \
+                     is lost"
+                }
             };
             screen.warn(format!("{} {why}", human::count(lacking(None), "block")));
         }

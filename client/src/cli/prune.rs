@@ -17,7 +17,7 @@ use super::selection::{named, short};
 use super::snapshots::{object, row};
 use super::table::{Cell, Table};
 use crate::human;
-use crate::session::{Kept, Loss, Losses, Plan, Progress, Session, SessionError, Writer};
+use crate::session::{Kept, Loss, Losses, LostState, Plan, Progress, Session, SessionError, Writer};
 
 /// The default limit for the unused part of a stripe, in percent.
 const DEAD: u8 = 30;
@@ -27,6 +27,9 @@ const DAMAGED: u8 = 6;
 
 /// What `--accept-loss` means without a name: commits that may come back.
 pub(super) const COMMITS: &str = "commits";
+
+/// What `--accept-loss` calls a newest state that cannot be read at all.
+const STATE: &str = "state";
 
 /// How long to wait for the nodes after a prune, and how often to poll them.
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -44,7 +47,8 @@ pub(super) struct Prune {
     #[arg(long, value_name = "PERCENT", default_value_t = DEAD, value_parser = potluck_proto::human::Percent::whole)]
     max_unused: u8,
     /// Prune even if too many nodes were lost at once and unknown commits may come back; this also ends the warnings
-    /// about that loss. With a snapshot's ID, 'files' or 'snapshots': give up the unreadable parts of that
+    /// about that loss. With a snapshot's ID, 'files' or 'snapshots': give up the unreadable parts of that. With
+    /// 'state': give up ALL files and snapshots, if the newest state cannot be read at all
     #[arg(long, value_name = "ID", num_args = 0..=1, default_missing_value = COMMITS, value_delimiter = ',')]
     accept_loss: Vec<String>,
     /// Only show what would be done
@@ -126,21 +130,19 @@ pub(super) async fn prune(context: &Context<'_>, prune: Prune) -> anyhow::Result
 /// Prunes the vault, also for `forget --prune`.
 pub(super) async fn run(context: &Context<'_>, session: &Session, prune: &Prune) -> anyhow::Result<u8> {
     let screen = context.screen;
-    let mut writer = match prune.dry_run {
-        true => None,
-        false => {
-            session.may_remove()?;
-            Some(context.writer(session).await?)
-        }
+    let (mut writer, is_anew) = match prune.dry_run {
+        true => (None, false),
+        false => begin(context, session, prune).await.map(|(writer, is_anew)| (Some(writer), is_anew))?,
     };
     let state = match &mut writer {
+        Some(writer) if is_anew => writer.base().clone(),
         Some(writer) => writer.settle().await?.clone(),
         None => context.state(session, false).await?,
     };
     if state.behind
         && let Some(writer) = &mut writer
     {
-        if !prune.accept_loss.iter().any(|name| name == COMMITS) {
+        if !is_anew && !prune.accept_loss.iter().any(|name| name == COMMITS) {
             let what = "too many nodes were lost at once, and commits that this device does not know may come back: \
                         nothing was pruned. If the nodes are gone for good, add --accept-loss";
             return Err(Usage(what.into()).into());
@@ -153,7 +155,7 @@ pub(super) async fn run(context: &Context<'_>, session: &Session, prune: &Prune)
     if let Some(writer) = &mut writer
         && !plan.losses.all.is_empty()
     {
-        match may_go_on(&plan.losses, &prune.accept_loss) {
+        match may_go_on(&plan.losses, &prune.accept_loss, Absent::of(session, plan.losses.away)) {
             Err(why) if plan.losses.are_final() => {
                 screen.warn(why.to_string());
                 return Ok(DAMAGED);
@@ -173,7 +175,7 @@ pub(super) async fn run(context: &Context<'_>, session: &Session, prune: &Prune)
         moves => format!("; {} of them move, which frees {}", human::size(moves), human::size(plan.freed)),
     };
     let needed = format!("files and snapshots need {}{moves}", human::size(plan.needed));
-    let Some(writer) = writer else {
+    let Some(mut writer) = writer else {
         let unneeded = session.on_nodes().await.map(|bytes| bytes.saturating_sub(plan.on_nodes));
         if screen.json {
             screen.object(&json!({
@@ -195,7 +197,75 @@ pub(super) async fn run(context: &Context<'_>, session: &Session, prune: &Prune)
         return Ok(0);
     };
     screen.remark(&needed)?;
+    if is_anew {
+        writer.hold_all().await?;
+    }
     execute(screen, session, writer, &plan).await
+}
+
+/// The writer of a prune, and whether it gives up a lost state.
+async fn begin(context: &Context<'_>, session: &Session, prune: &Prune) -> anyhow::Result<(Writer, bool)> {
+    session.may_remove()?;
+    let error = match context.writer(session).await {
+        Err(error @ (SessionError::Read(_) | SessionError::RolledBack { .. })) => error,
+        writer => return Ok((writer?, false)),
+    };
+    let Some(lost) = session.lost_state().await? else { return Err(error.into()) };
+    let may_return = matches!(Absent::of(session, lost.away), Absent::Silent(_));
+    if may_return || !prune.accept_loss.iter().any(|name| name == STATE) {
+        return Err(NotCertain(format!("nothing was pruned: {}", lost_state(session, &lost))).into());
+    }
+    Ok((waiting(context.screen, "the vault's other states", session.writer_without(&lost)).await?, true))
+}
+
+/// Says what a lost state means, and how to go on.
+pub(super) fn lost_state(session: &Session, lost: &LostState) -> String {
+    let absent = Absent::of(session, lost.away);
+    let way = match absent {
+        Absent::Silent(_) => "If that cannot be, run 'potluck node lost' first".into(),
+        _ => format!(
+            "If it is gone for good, give up ALL files and snapshots, also the older ones, and use the vault anew with \
+             'potluck prune --accept-loss {STATE}'"
+        ),
+    };
+    let when = human::date(lost.committed_ms);
+    format!("the vault's newest state, of {when}, cannot be read. {}. {way}", absent.advice())
+}
+
+/// Who may have unreadable data.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Absent {
+    Nobody,
+    /// So many nodes do not answer.
+    Silent(usize),
+    /// All members answer, and so many other nodes were declared lost.
+    Lost(usize),
+}
+
+impl Absent {
+    /// Tells apart the nodes that a check has counted as `away`.
+    pub(super) fn of(session: &Session, away: usize) -> Self {
+        match away.saturating_sub(session.called_lost()) {
+            _ if away == 0 => Self::Nobody,
+            0 => Self::Lost(away),
+            silent => Self::Silent(silent),
+        }
+    }
+
+    fn advice(self) -> String {
+        match self {
+            Self::Nobody => {
+                "Check that the disks of all nodes work, and that this program is not older than on other devices"
+                    .into()
+            }
+            Self::Silent(1) => "A node is away and may have that: bring it back".into(),
+            Self::Silent(away) => format!("{away} nodes are away and may have that: bring them back"),
+            Self::Lost(1) => "All members answer. Only the node that was declared lost may still have that".into(),
+            Self::Lost(lost) => {
+                format!("All members answer. Only the {lost} nodes that were declared lost may have that")
+            }
+        }
+    }
 }
 
 /// Carries out the plan and waits for the nodes to follow the sweep.
@@ -266,7 +336,7 @@ pub(super) fn tell_losses(screen: &Screen, losses: &Losses) {
         screen.warn("all nodes answer: that is lost, unless a disk comes back. Everything else can be restored");
     }
     if !commits.is_empty() && !losses.passing {
-        let unless = if losses.away > 0 { "unless a node that is away brings those backups back, " } else { "" };
+        let unless = if losses.away > 0 { "unless an absent or lost node brings those backups back, " } else { "" };
         screen.warn(format!("{unless}'potluck prune --accept-loss snapshots' ends the warnings about that device"));
     }
 }
@@ -277,7 +347,7 @@ pub(super) fn loss(loss: &Loss) -> serde_json::Value {
 }
 
 /// Fails unless every loss was `accepted`.
-fn may_go_on(losses: &Losses, accepted: &[String]) -> Result<(), NotCertain> {
+fn may_go_on(losses: &Losses, accepted: &[String], absent: Absent) -> Result<(), NotCertain> {
     if losses.passing {
         return Err(NotCertain(
             "some of that can be read by now: nothing was pruned, run the same command again".into(),
@@ -290,11 +360,7 @@ fn may_go_on(losses: &Losses, accepted: &[String]) -> Result<(), NotCertain> {
     if losses.all.iter().all(|loss| accepted.iter().any(|name| means(name, loss))) {
         return Ok(());
     }
-    let advice = match losses.away {
-        0 => "Check that the disks of all nodes work, and that this program is not older than on other devices".into(),
-        1 => "A node is away and may have that: bring it back".into(),
-        away => format!("{away} nodes are away and may have that: bring them back"),
-    };
+    let advice = absent.advice();
     let mut names: Vec<&str> = losses.all.iter().map(|loss| loss.whose.name()).collect();
     names.dedup();
     Err(NotCertain(format!(
@@ -380,8 +446,8 @@ mod tests {
         let losses = session.plan_prune(&session.state().await.unwrap(), 1.0).await.unwrap().losses;
         assert!(losses.are_final());
         let names: Vec<String> = losses.all.iter().map(|loss| loss.whose.name().into()).collect();
-        let refused = may_go_on(&losses, &names[1..]).unwrap_err().to_string();
+        let refused = may_go_on(&losses, &names[1..], Absent::Nobody).unwrap_err().to_string();
         assert!(refused.contains(&format!("--accept-loss {}'", names.join(","))), "{refused}");
-        may_go_on(&losses, &names).unwrap();
+        may_go_on(&losses, &names, Absent::Nobody).unwrap();
     }
 }

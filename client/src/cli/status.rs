@@ -130,7 +130,9 @@ impl Status {
     }
 
     async fn read_vault(&mut self, context: &Context<'_>, session: &Session) -> anyhow::Result<session::State> {
-        let state = session.state().await?;
+        let (state, of_night) = tokio::join!(session.state(), session.nightly_rollback());
+        let mut state = state?;
+        state.rollback = state.rollback.or(of_night);
         self.rolled_back = state.rollback.is_some();
         self.waits.extend(doubts(&state));
         if state.lacks_commits() {

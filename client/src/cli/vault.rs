@@ -551,15 +551,16 @@ async fn accept_rollback(context: &Context<'_>, accept: AcceptRollback) -> anyho
     let session = context.open().await?;
     let state = waiting(context.screen, "the vault's newest state from enough nodes", session.state()).await?;
     let screen = context.screen;
+    let of_night = waiting(screen, "the vault's newest state from enough nodes", session.nightly_rollback()).await;
     // A rollback is certain even if some commit cannot be read.
-    if let (Freshness::PossiblyStale(why), None) = (&state.freshness, &state.rollback) {
+    if let (Freshness::PossiblyStale(why), None, None) = (&state.freshness, &state.rollback, &of_night) {
         let why = format!(
             "cannot tell now whether the newest state of the vault is lost ({why}). Nothing was changed: try again \
              when more nodes are up"
         );
         return Err(NotCertain(why).into());
     }
-    let Some(rollback) = state.rollback.clone() else {
+    let Some(rollback) = state.rollback.iter().chain(&of_night).max_by_key(|rollback| rollback.seen_ms) else {
         if screen.json {
             screen.object(&json!({ "accepted": false, "shown_ms": state.committed_ms }))?;
         } else {
@@ -587,6 +588,9 @@ async fn accept_rollback(context: &Context<'_>, accept: AcceptRollback) -> anyho
         ))?;
     }
     session.accept_rollback(&state)?;
+    if of_night.is_some() {
+        session.accept_nightly_rollback(&state)?;
+    }
     if screen.json {
         screen.object(&json!({ "accepted": true, "shown_ms": state.committed_ms, "seen_ms": rollback.seen_ms }))?;
     } else {

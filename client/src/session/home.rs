@@ -373,13 +373,7 @@ impl Seat {
 
     /// Removes the chunk indexes of all seats. A writer that has one open keeps using it.
     pub(super) fn forget_chunks(&self) -> Result<(), HomeError> {
-        for path in (0..SEATS).map(|number| self.folder.path.join(of_seat(CHUNKS, number))) {
-            match fs::remove_file(&path) {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(io_at(&path)(error)),
-                _ => {}
-            }
-        }
-        Ok(())
+        self.folder.forget_chunks()
     }
 }
 
@@ -567,6 +561,17 @@ impl VaultFolder {
     pub(crate) fn seen(&self) -> Result<Seen, HomeError> {
         let Some(bytes) = self.read(SEEN)? else { return Ok(Seen::default()) };
         checked(&bytes, decode_seen).map_err(|error| self.damaged(SEEN, error))
+    }
+
+    /// Deletes the chunk indexes of all seats.
+    pub(super) fn forget_chunks(&self) -> Result<(), HomeError> {
+        for path in (0..SEATS).map(|number| self.path.join(of_seat(CHUNKS, number))) {
+            match fs::remove_file(&path) {
+                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(io_at(&path)(error)),
+                _ => {}
+            }
+        }
+        Ok(())
     }
 
     pub(super) fn set_seen(&self, seen: &Seen) -> Result<(), HomeError> {

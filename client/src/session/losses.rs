@@ -121,7 +121,7 @@ impl Session {
 
     /// Returns how many silent nodes may hold the lost objects, and whether any of the objects is available again.
     /// Each object comes with whether it was out of reach, rather than damaged.
-    async fn who_may_have(&self, lost: &HashMap<PendingPointer, bool>) -> (usize, bool) {
+    pub(super) async fn who_may_have(&self, lost: &HashMap<PendingPointer, bool>) -> (usize, bool) {
         let stripe = |object: &PendingPointer| object.sealed().ok().map(|object| object.stripe);
         let stripes: BTreeSet<StripeId> = lost.keys().filter_map(stripe).collect();
         let (stripes, mut silent) = (stripes.into_iter().collect::<Vec<_>>(), BTreeSet::new());
@@ -133,6 +133,11 @@ impl Session {
         // Only a read error can be temporary. A damaged object is available but stays damaged.
         let passing = lost.iter().any(|(object, was_unreachable)| *was_unreachable && is_there(object));
         (self.with_those_called_lost(silent).len(), passing)
+    }
+
+    /// How many nodes were declared lost. [`Losses::away`] includes them.
+    pub(crate) fn called_lost(&self) -> usize {
+        self.with_those_called_lost(BTreeSet::new()).len()
     }
 
     /// Adds the nodes that were declared lost, since they may come back.

@@ -269,7 +269,7 @@ impl Joined {
         if head.is_guests() {
             return matches!(head.vector.compare(&self.vector), Causality::Before | Causality::Equal);
         }
-        if self.parents.iter().any(|(parent, _)| parent.head == head.id()) {
+        if self.left_out.contains(&head.id()) || self.parents.iter().any(|(parent, _)| parent.head == head.id()) {
             return true;
         }
         // A different head with a parent's vector comes from another machine with the same number: it is concurrent.

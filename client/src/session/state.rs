@@ -8,7 +8,7 @@ use futures_util::future::BoxFuture;
 use potluck_proto::head::{Causality, SignedHead, VersionVector};
 use potluck_proto::id::{ChunkId, Digest};
 
-use super::home::Seen;
+use super::home::{DEFAULT_VAULT, Seen, VaultFolder};
 use super::merging::{Joined, Unheard};
 use super::{Inner, Session, SessionError};
 use crate::cluster::{HeadsRead, Stale};
@@ -86,7 +86,7 @@ pub(super) struct Heads {
 }
 
 /// A store for in-memory merges. It reads committed objects from the cluster and keeps new ones in memory.
-struct Scratch {
+pub(super) struct Scratch {
     inner: Arc<Inner>,
     overlay: HashMap<Digest, Bytes>,
 }
@@ -189,8 +189,12 @@ impl Session {
         Box::pin(self.read_state(heads))
     }
 
+    pub(super) fn scratch(&self) -> Scratch {
+        Scratch { inner: self.inner.clone(), overlay: HashMap::new() }
+    }
+
     async fn read_state(&self, heads: &Heads) -> Result<State, SessionError> {
-        let mut scratch = Scratch { inner: self.inner.clone(), overlay: HashMap::new() };
+        let mut scratch = self.scratch();
         let mut joined = Joined::default();
         // Without a quorum the state is doubtful anyway, and a second question would wait as long as the first.
         let is_answered = !matches!(heads.stale, Some(Stale::TooFew { .. }));
@@ -244,16 +248,41 @@ impl Session {
         Ok(())
     }
 
+    /// Like [`State::rollback`], for the device that makes this machine's nightly backups. It keeps its own record.
+    /// If that is damaged, the device's own next run says so.
+    pub async fn nightly_rollback(&self) -> Option<Rollback> {
+        let seen = self.inner.folder.nightly_home().vault(DEFAULT_VAULT).and_then(|folder| folder.seen());
+        let seen = seen.ok().filter(|seen| seen.vector != VersionVector::default())?;
+        let heads = self.checked(self.inner.cluster.read_heads(self.vault_id()).await, &seen);
+        heads.rollback.filter(|_| heads.stale.is_none())
+    }
+
     /// Accepts `shown` as the true state although this device has seen a newer one. Warn the user first. Does nothing
     /// unless [`State::rollback`] is set. If the newer state reappears, the two are merged.
     pub fn accept_rollback(&self, shown: &State) -> Result<(), SessionError> {
-        if shown.rollback.is_none() {
-            return Ok(());
+        match shown.rollback {
+            Some(_) => go_back(&self.inner.folder, &shown.vector, shown.committed_ms),
+            None => Ok(()),
         }
-        let _turn = self.inner.folder.seen_turn()?;
-        let seen = Seen { vector: shown.vector.clone(), committed_ms: shown.committed_ms };
-        Ok(self.inner.folder.set_seen(&seen)?)
     }
+
+    /// The same for the nightly device, after [`Session::nightly_rollback`] has found one.
+    pub fn accept_nightly_rollback(&self, shown: &State) -> Result<(), SessionError> {
+        go_back(&self.inner.folder.nightly_home().vault(DEFAULT_VAULT)?, &shown.vector, shown.committed_ms)
+    }
+
+    /// Accepts these heads as the true state, whatever this device has seen.
+    pub(super) fn go_back_to(&self, heads: &Heads) -> Result<(), SessionError> {
+        let committed_ms = heads.heads.iter().map(|head| head.created_ms).max().unwrap_or(0);
+        go_back(&self.inner.folder, &joined(&heads.heads), committed_ms)
+    }
+}
+
+fn go_back(folder: &VaultFolder, vector: &VersionVector, committed_ms: u64) -> Result<(), SessionError> {
+    // The data of the newer state may be gone with it, so no later upload may count on that.
+    folder.forget_chunks()?;
+    let _turn = folder.seen_turn()?;
+    Ok(folder.set_seen(&Seen { vector: vector.clone(), committed_ms })?)
 }
 
 fn joined(heads: &[SignedHead]) -> VersionVector {

@@ -20,7 +20,7 @@ use super::merging::{GUEST_LIMIT, Joined, Link};
 use super::outcome::{Committed, Meta, Stored};
 use super::state::Heads;
 use super::upload::{Prepared, Preparer, Upload};
-use super::{Holes, HomeError, Progress, Session, SessionError, State};
+use super::{Holes, HomeError, LostState, Progress, Session, SessionError, State};
 use crate::cluster::Stale;
 use crate::vault::entry::Entry;
 use crate::vault::path;
@@ -112,19 +112,33 @@ impl Session {
 
     /// Like [`Session::writer`], with a different quorum timeout.
     pub(super) fn writer_within(&self, patience: Duration) -> BoxFuture<'_, Result<Writer, SessionError>> {
-        Box::pin(self.begin_writer(patience))
+        Box::pin(self.begin_writer(patience, None))
     }
 
-    async fn begin_writer(&self, patience: Duration) -> Result<Writer, SessionError> {
+    /// A writer whose commit gives up a lost state, and any newer one that only this device remembers. Warn the user
+    /// first. Go on with [`Writer::hold_all`] and [`Writer::prune`]: the list of the last sweep may be lost too.
+    pub fn writer_without<'a>(&'a self, lost: &'a LostState) -> BoxFuture<'a, Result<Writer, SessionError>> {
+        Box::pin(async {
+            self.may_remove()?;
+            self.begin_writer(QUORUM_WAIT, Some(lost)).await
+        })
+    }
+
+    async fn begin_writer(&self, patience: Duration, lost: Option<&LostState>) -> Result<Writer, SessionError> {
         if !self.rights().contains(Rights::WRITE) {
             return Err(SessionError::NoRight("store anything"));
         }
         let seat = self.seat().await?;
         let mut heads = self.quorum(patience).await?;
-        if let Some(rollback) = &heads.rollback {
-            return Err(SessionError::RolledBack { seen_ms: rollback.seen_ms });
+        match (heads.rollback.take(), lost) {
+            (Some(rollback), None) => return Err(SessionError::RolledBack { seen_ms: rollback.seen_ms }),
+            (Some(_), Some(_)) => self.go_back_to(&heads)?,
+            (None, _) => self.remember(&heads)?,
         }
-        self.remember(&heads)?;
+        // Only the owner's heads decide the sweep. New stripes survive all sweeps up to this one.
+        let owners = heads.heads.iter().filter(|head| !head.is_guests());
+        let sweep = owners.map(|head| head.sweep).max().unwrap_or(0);
+        lost.inspect(|lost| lost.leave_out(&mut heads));
         self.takes_changes()?;
         self.can_store_as_recorded(&heads).await?;
         // A guest supersedes only its own head, so only its readers need the former ones.
@@ -133,9 +147,6 @@ impl Session {
         self.follow_scheme(&base).await?;
         let scheme = self.scheme();
         self.can_store(scheme).await?;
-        // Only the owner's heads decide the sweep. New stripes survive all sweeps up to this one.
-        let owners = heads.heads.iter().filter(|head| !head.is_guests());
-        let sweep = owners.map(|head| head.sweep).max().unwrap_or(0);
         let mut upload = Upload::new(self.inner.clone(), scheme, sweep)?;
         let mut own = self.own_lane(&heads.heads);
         own.splice(..0, former);
@@ -159,6 +170,10 @@ impl Session {
             heads.heads.retain(|head| !joined.left_out.contains(&head.id()));
             base = self.state_of(&heads).await?;
         }
+        if let Some(lost) = lost {
+            lost.supersede(&mut joined);
+            seat.forget_chunks()?;
+        }
         if self.holds_nothing(&base).await? {
             self.set_coded(scheme)?;
         }
@@ -167,9 +182,9 @@ impl Session {
             seat,
             base,
             joined,
-            dirty,
+            dirty: dirty || lost.is_some(),
             unacknowledged: false,
-            moved: false,
+            moved: lost.is_some(),
             draws: false,
             changes: BTreeMap::new(),
             uncommitted: BTreeMap::new(),
