@@ -58,6 +58,11 @@ impl Life {
             if matches!(asker, Asker::Member(member) if self.oracle.vaults[member].is_scarred) {
                 continue;
             }
+            // Nobody can be asked from outside while every open machine is off.
+            if matches!(asker, Asker::Member(_)) && answer.is_unknown() && !self.machines.has_entrance() {
+                self.oracle.tally.shut_out += u64::from(is_tallied);
+                continue;
+            }
             let why = self.oracle.is_exact(&self.machines, asked, &answer).err();
             self.oracle.tally.calm += u64::from(is_tallied);
             self.oracle.tally.exact += u64::from(is_tallied && why.is_none());
@@ -166,7 +171,7 @@ impl Life {
         }
     }
 
-    /// Check 5: an owner who does what the messages say can prune again.
+    /// Check 5: an owner who does what the messages say can prune and back up again.
     async fn accept_loss(&mut self, member: usize) -> anyhow::Result<()> {
         let (owner, vault) = (self.members[member].devices[&Role::Owner].clone(), &mut self.oracle.vaults[member]);
         vault.those(State::Forfeit).iter().for_each(|item| vault.set(item, State::Doubtful));
@@ -174,9 +179,11 @@ impl Life {
         self.run(&owner, &["vault", "scheme", "auto"]).await?;
         self.members[member].scheme = (None, None);
         let (mut accepted, mut said) = (String::from("commits"), String::new());
-        for _ in 0..3 {
+        for _ in 0..4 {
             let exit = self.run(&owner, &["prune", "--accept-loss", &accepted]).await?;
             if exit.code == 0 {
+                self.run(&owner, &["vault", "accept-rollback", "--yes"]).await?;
+                self.members[member].has_accepted = true;
                 return Ok(());
             }
             let advised = exit.err.rsplit_once("--accept-loss ").and_then(|(_, rest)| rest.split_once('\''));
@@ -193,12 +200,21 @@ impl Life {
         for act in [Act::Choose(None), Act::Put, Act::Backup(Role::Nightly, false), Act::Prune, Act::Flush] {
             let Some(process) = self.act(member, act, rng).await? else { continue };
             let exit = self.until_ended(process).await?;
-            let it = &self.members[member];
+            let (it, is_stored) = (&self.members[member], exit.code == 0 || field(&exit, "complete") == true);
             match act {
                 Act::Flush if it.revoked.contains(&Role::Laptop) => {}
                 // One file never holds back the others.
                 Act::Flush if it.files.iter().any(|file| file.is_removed && file.staged.is_some()) => {
                     self.uploaded(member)
+                }
+                // Lost replicas may have had commits, although all data has survived.
+                Act::Prune if exit.err.contains("too many nodes were lost at once") && self.oracle.has_lost_disks() => {
+                    let owner = it.devices[&Role::Owner].clone();
+                    let exit = self.run(&owner, &["prune", "--accept-loss"]).await?;
+                    self.must_work(member, "prune --accept-loss", &exit);
+                }
+                Act::Put | Act::Backup(..) if it.has_accepted && !is_stored && self.is_calm() => {
+                    self.oracle.fault("a vault stays unusable after a loss", format!("{act:?}: {}", exit.err));
                 }
                 _ => _ = self.must_work(member, &format!("{act:?}"), &exit),
             }

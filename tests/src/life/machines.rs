@@ -76,6 +76,11 @@ impl Machines {
         self.runs(FOUNDER) && !self.all[FOUNDER].is_full
     }
 
+    /// Whether a machine with an open port runs.
+    pub(super) fn has_entrance(&self) -> bool {
+        !self.those(|number, machine| machine.is_open && self.runs(number)).is_empty()
+    }
+
     /// The numbers of the machines that `fit`.
     pub(super) fn those(&self, fit: impl Fn(usize, &Machine) -> bool) -> Vec<usize> {
         (0..self.all.len()).filter(|number| fit(*number, &self.all[*number])).collect()
@@ -127,6 +132,10 @@ impl Machines {
             }
             Blow::Leave if core.leave().await.is_err() => return Ok(false),
             Blow::Leave => machine.fate = Fate::Leaving,
+            Blow::Stay if machine.fate == Fate::Leaving && core.stay().await.is_ok_and(|stays| stays) => {
+                machine.fate = Fate::Member;
+            }
+            Blow::Stay => return Ok(false),
             Blow::Die => {
                 cluster.kill(number).await;
                 machine.fate = Fate::Dead;

@@ -45,6 +45,8 @@ pub(super) struct Member {
     /// The owner's choice, and since when the vault has it on record.
     pub(super) scheme: (Option<Scheme>, Option<Instant>),
     pub(super) mount: Mount,
+    /// The owner has given up what was lost beyond the promise.
+    pub(super) has_accepted: bool,
 }
 
 /// A present file.
@@ -112,6 +114,7 @@ impl Life {
             files: Vec::new(),
             scheme: (None, None),
             mount: Mount::default(),
+            has_accepted: false,
         });
         Ok(())
     }

@@ -35,6 +35,8 @@ pub(super) struct Oracle {
     /// The number of the step that runs.
     pub(super) step: usize,
     last_blow: Option<(Blow, Instant)>,
+    /// When a disk was last wiped.
+    wiped: Option<Instant>,
     /// The last look at which a node with an open port ran.
     open_seen: Instant,
 }
@@ -42,7 +44,7 @@ pub(super) struct Oracle {
 impl Oracle {
     pub(super) fn new() -> Self {
         let (disks, tally, open_seen) = (Disks::default(), Tally::default(), Instant::now());
-        Self { disks, vaults: Vec::new(), faults: Vec::new(), tally, step: 0, last_blow: None, open_seen }
+        Self { disks, vaults: Vec::new(), faults: Vec::new(), tally, step: 0, last_blow: None, wiped: None, open_seen }
     }
 
     pub(super) fn fault(&mut self, kind: &'static str, text: String) {
@@ -56,7 +58,7 @@ impl Oracle {
     pub(super) fn look(&mut self, machines: &Machines) {
         self.disks.look(machines);
         self.vaults.iter_mut().for_each(|vault| vault.follow(&self.disks));
-        if !machines.those(|number, machine| machine.is_open && machines.runs(number)).is_empty() {
+        if machines.has_entrance() {
             self.open_seen = Instant::now();
         }
     }
@@ -77,13 +79,21 @@ impl Oracle {
             return;
         }
         *self.tally.blows.entry(blow).or_default() += 1;
-        if !matches!(blow, Blow::Image | Blow::Fill | Blow::Leave | Blow::Rot) {
+        if blow == Blow::Wipe {
+            self.wiped = Some(Instant::now());
+        }
+        if !matches!(blow, Blow::Image | Blow::Fill | Blow::Leave | Blow::Stay | Blow::Rot) {
             self.last_blow = Some((blow, Instant::now()));
         }
         if matches!(blow, Blow::Wipe | Blow::Revert | Blow::DeleteSegments | Blow::Rot | Blow::Die) {
             self.vaults.iter_mut().for_each(|vault| vault.strike(number));
         }
         self.look(machines);
+    }
+
+    /// Whether any machine has lost all that it had.
+    pub(super) fn has_lost_disks(&self) -> bool {
+        self.tally.blows.keys().any(|blow| matches!(blow, Blow::Wipe | Blow::Revert | Blow::Die))
     }
 
     fn rot(&mut self, machines: &Machines, number: usize, rng: &mut StdRng) -> Option<()> {

@@ -32,6 +32,8 @@ pub struct Tally {
     pub calm: u64,
     /// See `calm`.
     pub exact: u64,
+    /// Further questions after a calm minute, from a device that could reach no machine.
+    pub shut_out: u64,
     /// Machines that were hit.
     pub blows: BTreeMap<Blow, u64>,
     /// The longest time after a blow at which an answer was too good, within its allowance.
@@ -57,6 +59,7 @@ impl Tally {
         self.answers += other.answers;
         self.calm += other.calm;
         self.exact += other.exact;
+        self.shut_out += other.shut_out;
         other.blows.iter().for_each(|(blow, count)| *self.blows.entry(*blow).or_default() += count);
         for (blow, time) in &other.too_good {
             let longest = self.too_good.entry(*blow).or_default();
@@ -73,11 +76,11 @@ impl fmt::Display for Fault {
 
 impl fmt::Display for Tally {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { acknowledged, compared, answers, calm, exact, blows, too_good } = self;
+        let Self { acknowledged, compared, answers, calm, exact, shut_out, blows, too_good } = self;
         writeln!(f, "{acknowledged} snapshots and files acknowledged, {compared} compared; {answers} answers heard")?;
         writeln!(
             f,
-            "exact after a calm minute: {exact} of {calm} ({:.1} %)",
+            "exact after a calm minute: {exact} of {calm} ({:.1} %); {shut_out} more askers could reach no machine",
             100.0 * *exact as f64 / *calm.max(&1) as f64
         )?;
         write!(f, "blows: {blows:?}\nlongest time for which an answer was too good: {too_good:.1?}")

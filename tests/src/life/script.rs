@@ -156,6 +156,8 @@ pub enum Blow {
     Fill,
     /// Its operator lets it leave.
     Leave,
+    /// Its operator calls the leave off, if it is still under way.
+    Stay,
     /// It never returns. The founder declares it lost some morning.
     Die,
 }
@@ -250,6 +252,9 @@ impl Draw {
         for _ in 0..self.rng.random_range(0..6) {
             let (event, when_idle) = (self.trouble(member), self.rng.random_bool(0.6));
             self.within(10.0, when_idle, event);
+            if matches!(event, Event::Machines(_, Blow::Leave)) && self.rng.random_bool(0.4) {
+                self.within(10.0, false, Event::Machines(Whom::Any(12), Blow::Stay));
+            }
             if self.rng.random_bool(0.3) {
                 self.within(40.0, false, Event::Ask);
             }

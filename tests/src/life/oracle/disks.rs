@@ -45,6 +45,8 @@ pub(super) struct Head {
     pub(super) signed: SignedHead,
     /// The last look at which one did.
     pub(super) seen: Instant,
+    /// A running replica did at the last look.
+    pub(super) is_served: bool,
 }
 
 /// Which holdings count.
@@ -69,6 +71,7 @@ pub(super) struct Disks {
 impl Disks {
     pub(super) fn look(&mut self, machines: &Machines) {
         let (now, mut found) = (Instant::now(), BTreeSet::new());
+        self.heads.values_mut().for_each(|head| head.is_served = false);
         for number in machines.those(|_, machine| machine.exists()) {
             let (store, disk) = (machines.cluster.store(number), machines.cluster.disk(number));
             let is_linked = |place: Place| disk.has(&segment_name(place.segment));
@@ -88,7 +91,7 @@ impl Disks {
                 }
                 found.insert((held, number));
             }
-            self.look_at_heads(number, store, now);
+            self.look_at_heads(number, store, machines.runs(number), now);
         }
         for (id, stripe) in &mut self.stripes {
             for ((number, index), holding) in &mut stripe.holdings {
@@ -110,7 +113,7 @@ impl Disks {
         })
     }
 
-    fn look_at_heads(&mut self, number: usize, store: &SegmentStore, now: Instant) {
+    fn look_at_heads(&mut self, number: usize, store: &SegmentStore, runs: bool, now: Instant) {
         for vault in store.kept_keys(Kind::Head) {
             let Ok(bytes) = store.kept(Kind::Head, vault) else { continue };
             let (known, ids) = self.replicas.entry((number, VaultId(vault))).or_default();
@@ -119,10 +122,16 @@ impl Disks {
                 let replica = Replica::decode(&bytes).unwrap_or_default();
                 (*known, *ids) = (bytes, replica.heads().iter().map(SignedHead::id).collect());
                 for signed in replica.heads().iter() {
-                    self.heads.insert(signed.id(), Head { signed: signed.clone(), seen: now });
+                    self.heads.entry(signed.id()).or_insert_with(|| Head {
+                        signed: signed.clone(),
+                        seen: now,
+                        is_served: runs,
+                    });
                 }
             }
-            ids.iter().for_each(|id| _ = self.heads.entry(*id).and_modify(|head| head.seen = now));
+            for id in ids {
+                self.heads.entry(*id).and_modify(|head| (head.seen, head.is_served) = (now, head.is_served || runs));
+            }
         }
     }
 }

@@ -98,10 +98,16 @@ impl Vault {
         held.filter_map(|(_, needs)| needs.get(item)).collect()
     }
 
-    /// The items that a verdict answers for, if they were acknowledged by then.
-    pub(super) fn wanted(&self, by: Instant) -> impl Iterator<Item = &Item> {
+    /// The items that a verdict answers for, if they were acknowledged by then. A loss beyond the promise may have
+    /// erased an item from every running machine, and then none of them can miss it.
+    pub(super) fn wanted<'a>(&'a self, disks: &'a Disks, by: Instant) -> impl Iterator<Item = &'a Item> {
+        let is_served = |id: &HeadId| disks.heads.get(id).is_some_and(|head| head.is_served);
+        let is_known = move |item: &&Item| {
+            !self.is_scarred || self.needs.iter().any(|(id, needs)| is_served(id) && needs.contains_key(*item))
+        };
         let counts = move |(state, at): &(State, Instant)| matches!(state, State::Owed | State::Forfeit) && *at <= by;
-        self.items.iter().filter(move |(_, record)| self.removing == 0 && counts(record)).map(|(item, _)| item)
+        let items = self.items.iter().filter(move |(_, record)| self.removing == 0 && counts(record));
+        items.map(|(item, _)| item).filter(is_known)
     }
 
     /// Every stripe that any head has ever needed.

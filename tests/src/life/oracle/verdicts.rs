@@ -43,6 +43,10 @@ impl Answer {
         self.word == "yes"
     }
 
+    pub(in crate::life) fn is_unknown(&self) -> bool {
+        self.word == "unknown"
+    }
+
     /// The fewest spare machines that it claims; -1 if it claims nothing.
     fn claim(&self) -> i64 {
         match &self.word[..] {
@@ -59,8 +63,10 @@ impl Oracle {
         let mut known = BTreeMap::new();
         let mut of =
             |id: &StripeId| (*known.entry(*id).or_insert_with(|| self.disks.stripes.get(id).map_or(-1, &weigh)), *id);
-        let ways =
-            self.vaults.iter().flat_map(|vault| vault.wanted(by).map(|item| vault.ways(&self.disks, item, from)));
+        let ways = self
+            .vaults
+            .iter()
+            .flat_map(|vault| vault.wanted(&self.disks, by).map(|item| vault.ways(&self.disks, item, from)));
         ways.filter_map(|ways| ways.into_iter().filter_map(|way| way.iter().map(&mut of).min()).max()).min()
     }
 
@@ -68,6 +74,10 @@ impl Oracle {
     pub(in crate::life) fn hear(&mut self, machines: &Machines, asker: Asker, asked: Instant, answer: &Answer) {
         self.look(machines);
         self.tally.answers += 1;
+        // A node with a new disk takes itself for a new cluster until a peer calls.
+        if answer.is_yes() && answer.may_fail.is_none() && self.wiped.is_some_and(|at| asked < at + UNSEEN) {
+            return;
+        }
         let by = if matches!(asker, Asker::Page(_)) { asked - CACHED } else { asked };
         let truth = |from| self.at_best(by, from, |stripe| stripe.spare(Count::AtBest(from)));
         let (strict, allowed) = (truth(asked), truth(asked - UNSEEN));
@@ -120,9 +130,11 @@ impl Oracle {
             let is_gone = stripe.holders(Count::Kept).is_empty();
             !is_condemned && !is_gone && (needed.contains(id) || stripe.data.is_some())
         };
-        let worst = |stripe: &Stripe| stripe.spare(Count::AtWorst(asked - UNSEEN, machines));
+        // Copies beyond the scheme are about to be removed.
+        let worst = |it: &Stripe| it.spare(Count::AtWorst(asked - UNSEEN, machines)).min(it.header.scheme.m() as i64);
         let held = self.disks.stripes.iter().filter(counts).map(|(id, stripe)| (worst(stripe), *id)).min();
         let Some((truth, id)) = held.into_iter().chain(self.at_best(asked, asked, worst)).min() else { return Ok(()) };
+        tracing::debug!(stripes = ?Vec::from_iter(self.disks.stripes.keys().map(|id| self.describe(id))));
         match &answer.word[..] {
             // A loss beyond the promise is reported until the vault's owner accepts it.
             "no" if truth < 0 || self.vaults.iter().any(|vault| vault.is_scarred) => Ok(()),
