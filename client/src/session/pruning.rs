@@ -305,8 +305,8 @@ impl Writer {
         Err(too_late(gone.iter().map(|(bytes, _)| bytes).sum(), example, lost.silent.len()))
     }
 
-    /// Places a hold on all that is left of the next commit's stripes. A state that follows a lost one cannot tell which
-    /// of them the last sweep has put into the trash.
+    /// Places a hold on all that is left of the next commit's stripes. A state that follows a lost one cannot tell
+    /// which of them the last sweep has put into the trash.
     pub async fn hold_all(&mut self) -> Result<(), SessionError> {
         let needed = self.needed(&Progress::default()).await?;
         self.session.hold_what_is_left(needed.into_iter(), self.joined.sweep.0).await.map(drop)
