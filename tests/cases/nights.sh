@@ -76,21 +76,45 @@ case_a_vault_goes_on_after_its_newest_state_is_lost() {
     potluck check --read-data
 }
 
-case_the_owner_notices_and_accepts_a_rollback_that_only_the_night_has_seen() {
-    local night=keys/default/nightly
-    vault
-    potluck vault join "$(potluck device add night -q)" --home $night --no-passphrase
-    head -c 3M /dev/urandom >f/b
+# reverted COMMAND...: the only node then goes back to an image from before the command.
+reverted() {
     stop 1
     cp -a node1 image
     start 1
     eventually sees 1 1
-    potluck backup f -q --home $night --tag v1
+    "$@"
     stop 1
     rm -r node1
     mv image node1
     start 1
     eventually sees 1 1
+}
+
+killed_backup() {
+    potluck backup -q --home night --stdin-name dump --stdin-command 'cat dump; until [ -e go ]; do sleep 0.1; done' &
+    local backup=$!
+    # The index of chunks then has more than its header.
+    eventually eval '[ "$(stat -c %s night/default/chunks)" -gt 116 ]'
+    kill -9 $backup
+    ends 137 wait $backup
+    touch go
+}
+
+case_a_backup_does_not_count_on_what_a_killed_one_stored_and_the_nodes_have_lost() {
+    vault
+    guest
+    head -c 60M /dev/urandom >dump
+    reverted killed_backup
+    potluck backup -q --home night --stdin-name dump --stdin-command 'cat dump'
+    potluck check --read-data
+}
+
+case_the_owner_notices_and_accepts_a_rollback_that_only_the_night_has_seen() {
+    local night=keys/default/nightly
+    vault
+    potluck vault join "$(potluck device add night -q)" --home $night --no-passphrase
+    head -c 3M /dev/urandom >f/b
+    reverted potluck backup f -q --home $night --tag v1
     ends 6 potluck backup f -q --home $night --tag v2
     says 'potluck vault accept-rollback'
     ends 8 potluck status

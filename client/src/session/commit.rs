@@ -89,7 +89,7 @@ impl Writer {
     }
 
     fn commit_so_far<'a>(&'a mut self, progress: &'a Progress) -> BoxFuture<'a, Result<Committed, SessionError>> {
-        Box::pin(self.fold_and_commit(progress))
+        Box::pin(async { self.fold_and_commit(progress).await.inspect(|_| self.chunks_are_committed()) })
     }
 
     async fn fold_and_commit(&mut self, progress: &Progress) -> Result<Committed, SessionError> {

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use potluck_proto::id::StripeId;
+
 use super::SessionError;
 use super::index::{About, Index};
 use super::traversal::{Traversal, Visit};
@@ -25,6 +27,7 @@ impl Writer {
             None => return Ok(()),
             Some(whole) => whole,
         };
+        self.prove_uncommitted().await;
         if whole || !everything { Ok(()) } else { self.learn_all().await }
     }
 
@@ -40,12 +43,35 @@ impl Writer {
         self.forget_chunks();
         self.know_chunks(true).await?;
         let Some(index) = self.upload.index() else { return Ok(()) };
-        for some in index.stripes().chunks(ASKED_AT_ONCE) {
-            let proved = self.session.cluster().prove(some, &mut BTreeSet::new()).await;
-            let is_there = |proved: &Proved| proved.scheme.is_some_and(|scheme| proved.shards.len() >= scheme.k());
-            index.distrust(proved.iter().filter(|(_, proved)| !is_there(proved)).map(|(stripe, _)| *stripe));
-        }
+        index.distrust(self.unreadable(&index.stripes()).await.into_iter());
         Ok(())
+    }
+
+    /// Stops counting on what an interrupted upload has stored, and nodes cannot prove. No verdict covers that.
+    async fn prove_uncommitted(&self) {
+        let Some(index) = self.upload.index() else { return };
+        let lost = self.unreadable(&Vec::from_iter(index.uncommitted())).await;
+        if let Err(error) = index.erase(&lost) {
+            tracing::warn!(%error, "the index of chunks cannot be written");
+            self.forget_chunks();
+        }
+    }
+
+    async fn unreadable(&self, stripes: &[StripeId]) -> BTreeSet<StripeId> {
+        let is_there = |proved: &Proved| proved.scheme.is_some_and(|scheme| proved.shards.len() >= scheme.k());
+        let mut lost = BTreeSet::new();
+        for some in stripes.chunks(ASKED_AT_ONCE) {
+            let proved = self.session.cluster().prove(some, &mut BTreeSet::new()).await;
+            lost.extend(proved.iter().filter(|(_, proved)| !is_there(proved)).map(|(stripe, _)| *stripe));
+        }
+        lost
+    }
+
+    /// Notes that a commit has followed all indexed chunks. After an error the next writer has them proved.
+    pub(super) fn chunks_are_committed(&self) {
+        if let Some(Err(error)) = self.upload.index().map(Index::set_committed) {
+            tracing::debug!(%error, "the index of chunks cannot be written");
+        }
     }
 
     /// Indexes every chunk that the vault's trees reference.

@@ -3,7 +3,7 @@
 //! The index is a cache of fixed-length records and may be deleted at any time. A keyed checksum in each record detects
 //! damage. Each local writer has its own index. Layout: FORMAT.md, "Chunk index".
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::fs::File;
 use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::os::unix::fs::FileExt;
@@ -54,6 +54,8 @@ struct Places {
     /// Stripes that hold the chunks. `lost` has the ones that are currently unreadable.
     stripes: HashSet<StripeId>,
     lost: HashSet<StripeId>,
+    /// So many records were there at the last commit.
+    committed: u32,
 }
 
 fn key_of(keys: &VaultKeys) -> [u8; 32] {
@@ -78,21 +80,23 @@ fn opened<'a>(key: &[u8; 32], bytes: &'a [u8]) -> Option<&'a [u8]> {
 }
 
 impl About {
-    fn encode(&self, key: &[u8; 32]) -> Vec<u8> {
+    fn encode(&self, key: &[u8; 32], committed: u32) -> Vec<u8> {
         let mut encoder = Encoder::new();
         encoder.raw(MAGIC).u16(VERSION).u64(self.sweep.0).raw(self.sweep.1.as_bytes()).u8(self.whole.into());
+        encoder.u32(committed);
         let rest = RECORD - SUM - encoder.as_slice().len();
         encoder.raw(&vec![0; rest]);
         sealed(key, encoder)
     }
 
-    fn decode(key: &[u8; 32], bytes: &[u8]) -> Option<Self> {
+    /// Also returns the number of committed records.
+    fn decode(key: &[u8; 32], bytes: &[u8]) -> Option<(Self, u32)> {
         let mut decoder = Decoder::new(opened(key, bytes)?);
         if decoder.raw("magic", MAGIC.len()).ok()? != MAGIC || decoder.u16("version").ok()? != VERSION {
             return None;
         }
         let sweep = (decoder.u64("sweep").ok()?, decoder.id("list").ok()?);
-        Some(Self { sweep, whole: decoder.u8("whole").ok()? == 1 })
+        Some((Self { sweep, whole: decoder.u8("whole").ok()? == 1 }, decoder.u32("committed").ok()?))
     }
 }
 
@@ -119,14 +123,14 @@ impl Index {
     pub(super) fn about(path: &Path, keys: &VaultKeys) -> Option<About> {
         let mut header = [0; RECORD];
         File::open(path).ok()?.read_exact(&mut header).ok()?;
-        About::decode(&key_of(keys), &header)
+        About::decode(&key_of(keys), &header).map(|(about, _)| about)
     }
 
     /// Creates an empty index, replacing any existing one.
     pub(super) fn begin(path: &Path, keys: &VaultKeys, about: About) -> io::Result<Self> {
         let key = key_of(keys);
         let mut file = durable::open_empty(path)?;
-        file.write_all(&about.encode(&key))?;
+        file.write_all(&about.encode(&key, 0))?;
         Ok(Self { file, key, places: Mutex::default() })
     }
 
@@ -141,7 +145,8 @@ impl Index {
             let mut new = BufWriter::new(durable::open_empty(new_path.as_ref())?);
             let mut record = [0; RECORD];
             old.read_exact(&mut record)?;
-            new.write_all(&about.encode(&key))?;
+            // A sweep lists only stripes that commits need.
+            new.write_all(&about.encode(&key, u32::MAX))?;
             while old.read_exact(&mut record).is_ok() {
                 if decode(&key, &record).is_some_and(|(_, stripe)| sweep.lists(&stripe)) {
                     new.write_all(&record)?;
@@ -154,6 +159,7 @@ impl Index {
         let (mut reader, mut places, mut record) =
             (BufReader::with_capacity(1 << 20, &file), Places::default(), [0; RECORD]);
         reader.read_exact(&mut record)?;
+        places.committed = About::decode(&key, &record).map_or(0, |(_, committed)| committed);
         while places.records < MOST as u32 && reader.read_exact(&mut record).is_ok() {
             let [a, b, c, d, e, f, g, h, ..] = record;
             places.by_id.insert(u64::from_le_bytes([a, b, c, d, e, f, g, h]), places.records);
@@ -162,7 +168,47 @@ impl Index {
         }
         // Drop a record torn by a crash, which would shift all later ones.
         file.set_len((u64::from(places.records) + 1) * RECORD as u64)?;
-        Ok(Self { file, key, places: Mutex::new(places) })
+        let is_shorter = places.committed > places.records;
+        let index = Self { file, key, places: Mutex::new(places) };
+        if is_shorter {
+            index.set_committed()?;
+        }
+        Ok(index)
+    }
+
+    /// The stripes that were recorded after the last commit. Nobody would have missed them.
+    pub(super) fn uncommitted(&self) -> BTreeSet<StripeId> {
+        self.newest().map(|(_, stripe)| stripe).collect()
+    }
+
+    /// Erases the records of these uncommitted stripes.
+    pub(super) fn erase(&self, stripes: &BTreeSet<StripeId>) -> io::Result<()> {
+        self.distrust(stripes.iter().copied());
+        let mut theirs = self.newest().filter(|(_, stripe)| stripes.contains(stripe));
+        theirs.try_for_each(|(offset, _)| self.file.write_all_at(&[0; RECORD], offset))
+    }
+
+    /// The offset and the stripe of each sound record after the last commit.
+    fn newest(&self) -> impl Iterator<Item = (u64, StripeId)> {
+        let &Places { committed, records, .. } = &*self.places.lock();
+        (committed..records).filter_map(|record| {
+            let (offset, mut bytes) = ((u64::from(record) + 1) * RECORD as u64, [0; RECORD]);
+            self.file.read_exact_at(&mut bytes, offset).ok()?;
+            Some((offset, decode(&self.key, &bytes)?.1))
+        })
+    }
+
+    /// Notes that a commit has followed all records.
+    pub(super) fn set_committed(&self) -> io::Result<()> {
+        let (mut places, mut header) = (self.places.lock(), [0; RECORD]);
+        if places.committed == places.records {
+            return Ok(());
+        }
+        self.file.read_exact_at(&mut header, 0)?;
+        let (about, _) = About::decode(&self.key, &header).ok_or(io::ErrorKind::InvalidData)?;
+        self.file.write_all_at(&about.encode(&self.key, places.records), 0)?;
+        places.committed = places.records;
+        Ok(())
     }
 
     pub(super) fn find(&self, id: &ChunkId) -> Option<ChunkRef> {
@@ -208,7 +254,7 @@ impl Index {
 
     /// Marks the index as covering the whole vault.
     pub(super) fn set_whole(&self, sweep: (u64, Digest)) -> io::Result<()> {
-        self.file.write_all_at(&About { sweep, whole: true }.encode(&self.key), 0)
+        self.file.write_all_at(&About { sweep, whole: true }.encode(&self.key, self.places.lock().committed), 0)
     }
 }
 
@@ -220,6 +266,26 @@ mod tests {
     fn chunk(number: u8, stripe: u8) -> (ChunkRef, Pointer) {
         let at = Pointer { stripe: StripeId([stripe; 32]), offset: number.into(), len: 9, hash: Digest([number; 32]) };
         (ChunkRef { id: ChunkId([number; 32]), size: 70_000, pointer: at.into() }, at)
+    }
+
+    #[test]
+    fn what_no_commit_has_followed_is_told_apart_and_can_be_erased() {
+        let (folder, keys) = (tempfile::tempdir().unwrap(), VaultSecret::from_bytes([3; 32]).keys());
+        let (path, stripe) = (folder.path().join("chunks"), |number| StripeId([number; 32]));
+        let about = About { sweep: (0, Digest([0; 32])), whole: false };
+        let index = Index::begin(&path, &keys, about).unwrap();
+        index.add([chunk(1, 7)].into_iter()).unwrap();
+        index.set_committed().unwrap();
+        index.add([chunk(2, 8), chunk(3, 9)].into_iter()).unwrap();
+        index.set_whole(about.sweep).unwrap();
+        let index = Index::open(&path, &keys, None).unwrap();
+        assert_eq!(index.uncommitted(), [stripe(8), stripe(9)].into());
+        index.erase(&[stripe(8)].into()).unwrap();
+        let index = Index::open(&path, &keys, None).unwrap();
+        assert_eq!([1, 2, 3].map(|number| index.find(&ChunkId([number; 32])).is_some()), [true, false, true]);
+        let newer = (About { sweep: (1, Digest([1; 32])), whole: true }, Sweep::new(1, &[stripe(9)]));
+        Index::open(&path, &keys, Some(newer)).unwrap().add([chunk(4, 6)].into_iter()).unwrap();
+        assert_eq!(Index::open(&path, &keys, None).unwrap().uncommitted(), [stripe(6)].into());
     }
 
     #[test]
