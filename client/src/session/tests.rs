@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use potluck_proto::cert::{DeviceCert, Rights};
-use potluck_proto::head::{Head, SignedHead};
+use potluck_proto::head::{Causality, Head, SignedHead};
 use potluck_proto::id::{DeviceId, Digest, NodeId, StripeId};
 use potluck_proto::key::SecretKey;
 use potluck_proto::replica::Replica;
@@ -137,9 +137,11 @@ impl Setup {
         };
         let heads = || self.replica(0).heads().iter().map(SignedHead::id).collect::<Vec<_>>();
         let over = Instant::now() + PATIENCE;
-        // The last head may still be on its way to one replica.
-        while (1..3).any(|index| self.replica(index).heads().iter().map(SignedHead::id).ne(heads())) {
-            assert!(Instant::now() < over, "the replicas do not agree");
+        let is_news =
+            |head: &SignedHead| self.replica(0).heads().iter().all(|own| own.compare(head) == Causality::Before);
+        // The last head may still be on its way to the first replica.
+        while self.replica(1).heads().iter().any(is_news) {
+            assert!(Instant::now() < over, "the first replica lags");
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         let (before, held) = (stripes(), heads());
