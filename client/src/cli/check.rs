@@ -15,7 +15,7 @@ use super::options::Options;
 use super::prune::{Absent, loss, lost_state, tell_losses};
 use super::table::{Cell, Table};
 use crate::human;
-use crate::session::{Broken, Checked, Lacking, Portion, Progress, SessionError, State};
+use crate::session::{Broken, Checked, Lacking, Portion, Progress, Session, SessionError, State};
 
 /// Most faults that are named one by one.
 const NAMED: usize = 20;
@@ -62,13 +62,7 @@ fn portion(text: &str) -> Result<Part, String> {
 
 pub(super) async fn check(context: &Context<'_>, check: Check) -> anyhow::Result<u8> {
     let session = context.open().await?;
-    let state = context.state(&session, false).await;
-    if state.as_ref().map_or(true, State::lacks_commits)
-        && let Ok(Some(lost)) = session.lost_state().await
-    {
-        context.screen.warn(lost_state(&session, &lost));
-    }
-    let state = state?;
+    let state = state(context, &session).await?;
     let portion = match check.read_data_subset {
         _ if check.read_data => Some(Portion::all()),
         None => None,
@@ -127,14 +121,7 @@ pub(super) async fn check(context: &Context<'_>, check: Check) -> anyhow::Result
             ));
         }
         if lacking(None) > 0 {
-            let why = match Absent::of(&session, checked.away) {
-                Absent::Silent(_) => "cannot be read until more of the nodes that hold them are back",
-                Absent::Lost(_) => "cannot be read, although all members answer: only lost nodes may have the rest",
-                Absent::Nobody => {
-                    "cannot be read, and no absent node can have the rest: data that is damaged or was on lost nodes \
-                     is lost"
-                }
-            };
+            let why = unreadable(Absent::of(&session, checked.away));
             screen.warn(format!("{} {why}", human::count(lacking(None), "block")));
         }
         tell_losses(screen, &checked.losses);
@@ -160,6 +147,28 @@ pub(super) async fn check(context: &Context<'_>, check: Check) -> anyhow::Result
     }
     session.close().await;
     Ok(severity(&checked))
+}
+
+/// The newest state. If it is lost, a warning says how to go on.
+async fn state(context: &Context<'_>, session: &Session) -> anyhow::Result<State> {
+    let state = context.state(session, false).await;
+    if state.as_ref().map_or(true, State::lacks_commits)
+        && let Ok(Some(lost)) = session.lost_state().await
+    {
+        context.screen.warn(lost_state(session, &lost));
+    }
+    state
+}
+
+/// What is said of blocks that lack too many pieces.
+fn unreadable(absent: Absent) -> &'static str {
+    match absent {
+        Absent::Silent(_) => "cannot be read until more of the nodes that hold them are back",
+        Absent::Lost(_) => "cannot be read, although all members answer: only lost nodes may have the rest",
+        Absent::Nobody => {
+            "cannot be read, and no absent node can have the rest: data that is damaged or was on lost nodes is lost"
+        }
+    }
 }
 
 /// The exit code. Absent nodes explain unreadable data, but data that is present and wrong is damage.
