@@ -90,11 +90,13 @@ reverted() {
     eventually sees 1 1
 }
 
+# The night's index of chunks has more than its header.
+has_indexed() { [ "$(stat -c %s night/default/chunks)" -gt 116 ]; }
+
 killed_backup() {
     potluck backup -q --home night --stdin-name dump --stdin-command 'cat dump; until [ -e go ]; do sleep 0.1; done' &
     local backup=$!
-    # The index of chunks then has more than its header.
-    eventually eval '[ "$(stat -c %s night/default/chunks)" -gt 116 ]'
+    eventually has_indexed
     kill -9 $backup
     ends 137 wait $backup
     touch go
