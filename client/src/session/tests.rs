@@ -173,6 +173,8 @@ impl Setup {
         for (_, fake) in self.world.nodes.values() {
             fake.state().shards.retain(|(stripe, _), _| !gone.contains(stripe));
         }
+        // A read ends with the first two answers that agree, so only a head on two replicas is certain to be seen.
+        self.set_replica(1, self.replica(0));
         // A new device has nothing cached.
         let (device, _home) = Self::device(&self.world, 9).await;
         self.device = device;
