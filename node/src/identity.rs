@@ -17,7 +17,7 @@ const CLUSTER_KEY: &str = "cluster.key";
 const MEMBER_CERT: &str = "member.cert";
 const LOCK: &str = "lock";
 
-/// The file with the member table as of joining or the last clean shutdown. It locates peers if the log is lost.
+/// The file with a recent copy of the member table. It locates peers if the log is lost.
 pub(crate) const TABLE: &str = "table";
 
 /// All that a node makes in its folder, but for the cluster's key. The certificate makes it a node, so it comes last.

@@ -1,4 +1,4 @@
-//! Imports the member table file, which is written at joining and at a clean shutdown, into the log.
+//! Imports the member table file, which is written at joining and after changes, into the log.
 //!
 //! The file is never removed: a node that has lost its log needs it to find the others.
 

@@ -44,6 +44,9 @@ const TELL_INTERVAL: Duration = Duration::from_secs(2);
 /// Time between two writes of the running time to disk.
 const RUNNING_INTERVAL: Duration = Duration::from_secs(60);
 
+/// The pause after a copy of the member table, for each node in it. A large table is long, and changes often.
+const CONTACTS_PAUSE: Duration = Duration::from_millis(200);
+
 /// Why a node failed to start. Nothing in its folder was changed.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
@@ -169,6 +172,7 @@ impl Node {
         tasks.spawn(upkeep::compact(core.clone(), stopping.clone()));
         tasks.spawn(mapping::renew::run(core.clone(), stopping.clone()));
         tasks.spawn(beacon::run(core.clone(), stopping.clone()));
+        tasks.spawn(keep_contacts(core.clone(), stopping.clone()));
         tasks.spawn(keep_time(core.clone(), stopping.clone()));
         tasks.spawn(tell_of_leaving(core.clone(), stopping));
         page.runs(core.clone());
@@ -277,6 +281,26 @@ async fn keep_time(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
             Ok(Err(error)) => tracing::error!(%error, "the node's state cannot be written to disk"),
             Err(error) => tracing::error!(%error, "the node's state cannot be written to disk"),
         }
+    }
+}
+
+/// Keeps the copy of the member table outside the log current. With an old one, a node that loses its log would forget
+/// vaults and members, and could take itself for an empty cluster.
+async fn keep_contacts(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
+    let (mut changes, mut written) = (core.membership.watch(), None);
+    let keep = async {
+        while let Ok(digest) = changes.wait_for(|view| Some(view.digest) != written).await.map(|view| view.digest) {
+            written = Some(digest);
+            if let Err(error) = core.blocking(|core| core.write_contacts()).await.flatten() {
+                tracing::warn!(%error, "the copy of the member table cannot be written");
+            }
+            tokio::time::sleep(CONTACTS_PAUSE * core.membership.view().table.records().count() as u32).await;
+        }
+    };
+    tokio::select! {
+        biased;
+        _ = stop.wait_for(|stop| *stop) => {}
+        () = keep => {}
     }
 }
 

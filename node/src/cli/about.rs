@@ -48,7 +48,7 @@ pub struct About {
     pub members: Option<(u64, u64)>,
     /// It has left, or it runs and is leaving.
     pub leaves: bool,
-    /// Its member table, as the protobuf message `Table`. A stopped node's is that of its last clean shutdown.
+    /// Its member table, as the protobuf message `Table`. A stopped node's is the copy in its folder.
     pub table: Vec<u8>,
 }
 

@@ -281,3 +281,16 @@ fn the_only_open_node_is_named_before_and_after_it_dies() {
         all_say(&cluster, &format!("Bring {open} back")).await;
     });
 }
+
+#[test]
+fn a_wiped_founder_does_not_take_itself_for_an_empty_cluster() {
+    sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
+        let (mut cluster, session) = with_vault(network, 3, "1+2").await;
+        commit(&cluster, &session, "file").await;
+        all_say(&cluster, SAFE).await;
+        cluster.kill(1).await;
+        cluster.kill(2).await;
+        wipe(&mut cluster, &[0]).await;
+        says(&cluster, 0, "cannot be read until", &["yes", "careful"]).await;
+    });
+}
