@@ -425,6 +425,9 @@ impl Core {
             // Renewals take turns, so only one of `Left` and `Stay` takes effect.
             let left = (why == Renewal::Left && self.leaving()) || old.is_some_and(|old| old.left);
             if why == Renewal::Stay && !left {
+                if self.leaving() {
+                    self.rolls.note_return();
+                }
                 self.leaving.store(false, Ordering::Relaxed);
             }
             MemberRecord {

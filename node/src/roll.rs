@@ -1,8 +1,10 @@
 //! The rolls: for each vault, the stripes whose put was acknowledged. README.md in this module's folder tells why.
 //!
 //! This file keeps the rolls in memory, and `book` on disk. `call` finds out whether each stripe still has a holder,
-//! `share` passes stripes on to the vault's other head replicas, and `follow` is the loop that runs both.
+//! `share` passes stripes on to the vault's other head replicas, and `follow` is the loop that runs both. `assurance`
+//! knows whether the rolls are whole.
 
+mod assurance;
 mod book;
 pub(crate) mod call;
 mod called;
@@ -21,7 +23,9 @@ use potluck_proto::id::{NodeId, StripeId};
 use potluck_proto::sync::Mutex;
 use potluck_proto::wire;
 use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
 
+use self::assurance::Assurance;
 use self::book::Book;
 use self::called::Called;
 use crate::store::VaultTag;
@@ -98,12 +102,7 @@ struct State {
     unnamed: BTreeSet<VaultTag>,
     /// Counts the changes that call for a new round.
     version: u64,
-    /// The replicas that have had the same roll as this node, at some time since its start.
-    agreed: BTreeSet<(VaultTag, NodeId)>,
-    /// Those among them that knew their rolls to be whole.
-    whole: BTreeSet<(VaultTag, NodeId)>,
-    /// The vaults that there were when this node first saw most members up. It has missed nothing of later ones.
-    older: Option<BTreeSet<VaultTag>>,
+    assurance: Assurance,
 }
 
 /// The rolls of the vaults whose heads this node replicates.
@@ -120,8 +119,11 @@ impl Rolls {
     /// Reads the rolls from a node's data folder.
     pub(crate) fn open(folder: &Path) -> Self {
         let (book, entries) = Book::open(folder);
-        let state = Mutex::new(State { entries, ..State::default() });
-        Self { state, book: Mutex::new(book), called: watch::Sender::new(None), wake: Notify::new() }
+        let mut state = State { entries, ..State::default() };
+        if state.entries.is_empty() {
+            state.assurance = Assurance::of_nothing(Instant::now());
+        }
+        Self { state: Mutex::new(state), book: Mutex::new(book), called: watch::Sender::new(None), wake: Notify::new() }
     }
 
     /// Whether a stripe's put is known to have been acknowledged.
@@ -145,6 +147,12 @@ impl Rolls {
     /// Notes a head of an older program, which may need any stripe of its vault that was put lately.
     pub(crate) fn note_unnamed(&self, vault: VaultTag) {
         self.state.lock().unnamed.insert(vault);
+        self.stir();
+    }
+
+    /// Notes that this node is a replica again after a leave, in which it has heard of no commits.
+    pub(crate) fn note_return(&self) {
+        self.state.lock().assurance.note_return(Instant::now());
         self.stir();
     }
 
@@ -208,9 +216,7 @@ impl Rolls {
 
     /// Notes that another replica has the same roll of a vault, and whether it knows that to be whole.
     fn agree(&self, vault: VaultTag, node: NodeId, is_whole: bool) {
-        let mut state = self.state.lock();
-        state.agreed.insert((vault, node));
-        if is_whole && state.whole.insert((vault, node)) {
+        if self.state.lock().assurance.agree(vault, node, is_whole) {
             self.wake.notify_one();
         }
     }

@@ -9,6 +9,7 @@ use potluck_proto::id::{NodeId, StripeId, VaultId};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
+use super::assurance::replicated;
 use super::{CROWDED, Enrolled, call, share};
 use crate::core::Core;
 use crate::membership::View;
@@ -26,12 +27,6 @@ const SHORTEST_PAUSE: Duration = Duration::from_millis(200);
 /// The shortest time between two comparisons with the other replicas. A mount commits every few seconds.
 const SHARE_PAUSE: Duration = Duration::from_secs(5);
 
-/// All holders have passed on what only they knew, once all members have been up for this long.
-const CATCH_UP: Duration = Duration::from_secs(30);
-
-/// The released programs that keep no rolls, and so pass nothing on.
-const WITHOUT_ROLLS: [&str; 2] = ["potluck 0.1.", "potluck 0.2."];
-
 /// Runs rounds until `stop` is set.
 pub(crate) async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
     tokio::select! {
@@ -42,59 +37,28 @@ pub(crate) async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
     }
 }
 
-/// The vaults whose heads this node replicates.
-fn replicated(view: &View) -> Vec<VaultId> {
-    let vaults = view.table.vaults().map(|cert| cert.vault());
-    vaults.filter(|vault| view.head_list(vault).contains(&view.me)).collect()
-}
-
-/// Whether this node may lack stripes that were acknowledged before its start. Each is on the rolls of most replicas.
-/// A leaving node hears of no new ones.
+/// Whether this node may lack acknowledged stripes. A leaving node hears of no new ones.
 pub(crate) fn lags(core: &Core, view: &View) -> bool {
-    let (vaults, state) = (replicated(view), core.rolls.state.lock());
-    let is_behind = |vault: &VaultId| {
-        let (list, tag) = (view.head_list(vault), VaultTag::from(vault));
-        let agreed = list.members().filter(|node| *node == view.me || state.agreed.contains(&(tag, *node)));
-        2 * agreed.count() < list.len() && state.older.as_ref().is_none_or(|older| older.contains(&tag))
-    };
-    core.leaving() || (vaults.is_empty() && state.older.is_none()) || vaults.iter().any(is_behind)
+    notice_waking(core);
+    core.leaving() || core.rolls.state.lock().assurance.lags(view)
 }
 
-/// Whether a node that started with empty rolls has no holder to wait for: all others are up and there is no vault yet,
-/// or half of the replicas have filled its rolls and know their own to be whole.
-fn is_filled(core: &Core, view: &View, is_all_up: bool) -> bool {
-    if view.table.vaults().next().is_none() {
-        return is_all_up && view.others_up().next().is_some();
+fn notice_waking(core: &Core) {
+    let start_ms = (core.clock)().saturating_sub(core.uptime().as_millis() as u64);
+    if core.rolls.state.lock().assurance.wakes(start_ms) {
+        core.rolls.stir();
     }
-    let (vaults, state) = (replicated(view), core.rolls.state.lock());
-    let is_whole = |vault: &VaultId| {
-        let list = view.head_list(vault);
-        2 * list.members().filter(|node| state.whole.contains(&(vault.into(), *node))).count() >= list.len()
-    };
-    !vaults.is_empty() && vaults.iter().all(is_whole)
 }
 
 async fn keep_calling(core: &Arc<Core>) {
     let mut views = core.membership.watch();
-    // Since when holders may know stripes that are on no roll, and since when all members are up.
-    let (mut unsure, mut all_up) = ((core.rolls.len() == 0).then(Instant::now), None);
-    let mut has_met_older = false;
     loop {
-        let (view, now) = (core.membership.view(), Instant::now());
+        notice_waking(core);
+        let view = core.membership.view();
         let unnamed = std::mem::take(&mut core.rolls.state.lock().unnamed);
-        if view.majority() && view.others_up().next().is_some() {
-            let vaults = view.table.vaults().map(|cert| VaultTag::from(&cert.vault()));
-            core.rolls.state.lock().older.get_or_insert_with(|| vaults.collect());
-        }
-        let is_older = |software: &str| WITHOUT_ROLLS.iter().any(|older| software.starts_with(older));
-        if !unnamed.is_empty() || view.table.members().any(|record| is_older(&record.software)) {
-            (unsure, has_met_older) = (Some(now), true);
-        }
-        all_up = view.table.members().all(|record| view.is_up(&record.node())).then(|| all_up.unwrap_or(now));
-        unsure.take_if(|since| all_up.is_some_and(|up| now - up.max(*since) >= CATCH_UP));
-        unsure.take_if(|_| !has_met_older && is_filled(core, &view, all_up.is_some()));
+        let is_whole = core.rolls.state.lock().assurance.follow(&view, !unnamed.is_empty(), Instant::now());
+        let is_sure = is_whole && core.rolls.len() < CROWDED;
         let last = core.rolls.called.borrow().clone();
-        let is_sure = unsure.is_none() && core.rolls.len() < CROWDED;
         let is_current = last.as_ref().is_some_and(|last| !last.is_open() && last.basis.is_as(&call::basis(core)));
         if !is_current || !unnamed.is_empty() || last.as_ref().is_some_and(|last| last.is_sure != is_sure) {
             let vaults = replicated(&view);
@@ -167,18 +131,20 @@ async fn tag_of(core: &Arc<Core>, stripe: StripeId) -> VaultTag {
 /// Compares a roll with another replica's whenever the roll has changed, or that replica has returned or restarted.
 async fn keep_sharing(core: &Arc<Core>) {
     let mut calls = core.rolls.called.subscribe();
-    // For each replica and vault: the roll's fingerprint, and the replica's uptime and life, when it was last told.
-    let mut told: BTreeMap<(NodeId, VaultId), (u64, Instant, u64)> = BTreeMap::new();
+    // For each replica and vault: the roll's fingerprint and epoch, and the replica's uptime and life, when it was last
+    // told.
+    let mut told: BTreeMap<(NodeId, VaultId), (u64, u64, Instant, u64)> = BTreeMap::new();
     loop {
         calls.mark_unchanged();
         let (view, mut due) = (core.membership.view(), Vec::new());
+        let epoch = core.rolls.state.lock().assurance.epoch;
         told.retain(|(node, _), _| view.is_up(node));
         for vault in replicated(&view) {
             let sums = core.rolls.sums(VaultTag::from(&vault));
             let all = sums.iter().fold(0, |all, sum| all ^ sum);
             for node in view.head_list(&vault).members().filter(|node| *node != view.me) {
                 let Some((since, record)) = view.up.get(&node).zip(view.table.record(&node)) else { continue };
-                let state = (all, *since, record.life);
+                let state = (all, epoch, *since, record.life);
                 due.extend((told.get(&(node, vault)) != Some(&state)).then(|| ((node, vault), state, sums.clone())));
             }
         }

@@ -294,3 +294,32 @@ fn a_wiped_founder_does_not_take_itself_for_an_empty_cluster() {
         says(&cluster, 0, "cannot be read until", &["yes", "careful"]).await;
     });
 }
+
+#[test]
+fn a_node_that_may_have_missed_commits_vouches_only_after_it_has_met_the_others() {
+    for was_leaving in [false, true] {
+        sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
+            let (mut cluster, session) = with_vault(network, 3, "1+2").await;
+            commit(&cluster, &session, "file").await;
+            all_say(&cluster, SAFE).await;
+            cluster.kill(0).await;
+            cluster.kill(1).await;
+            all_say(&cluster, "Careful: if one more machine fails").await;
+            if was_leaving {
+                let core = cluster.node(2).unwrap().core();
+                core.leave().await.unwrap();
+                assert!(core.stay().await.unwrap());
+            } else {
+                // The time of day leaps like this when a laptop wakes.
+                cluster.set_clock(2, 60_000);
+            }
+            all_say(&cluster, "Not known: some data may lie only").await;
+            cluster.start(0).await.unwrap();
+            cluster.start(1).await.unwrap();
+            all_say(&cluster, SAFE).await;
+            cluster.kill(0).await;
+            cluster.kill(1).await;
+            all_say(&cluster, "Careful: if one more machine fails").await;
+        });
+    }
+}
