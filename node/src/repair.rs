@@ -27,7 +27,7 @@ pub(crate) mod challenge;
 mod departure;
 mod notify;
 pub(crate) mod poll;
-mod rebuild;
+pub(crate) mod rebuild;
 pub mod survey;
 
 #[cfg(test)]

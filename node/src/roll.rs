@@ -66,7 +66,7 @@ enum Found {
     Elsewhere(u32),
     /// Enough shards to read it exist, although no holder reports it.
     Scattered,
-    /// It cannot be read, and no node that answered reports that.
+    /// It cannot be read, or only from the trash, and no node that answered reports that.
     Missing,
 }
 

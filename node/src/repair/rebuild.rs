@@ -417,6 +417,18 @@ async fn place(core: &Arc<Core>, view: &View, slow: &Slow, piece: Piece<'_>, tar
 }
 
 async fn revive(core: &Arc<Core>, view: &View, stripe: StripeId, node: NodeId, index: usize) -> bool {
+    take_from_trash(core, view, stripe, node, index).await
+        && (node == view.me || challenge(core, view, stripe, node, index).await == AuditResult::Passed)
+}
+
+/// Has a node take a shard out of its trash. Returns whether it says that it has.
+pub(crate) async fn take_from_trash(
+    core: &Arc<Core>,
+    view: &View,
+    stripe: StripeId,
+    node: NodeId,
+    index: usize,
+) -> bool {
     if node == view.me {
         let shared = core.clone();
         let revived = core.executor.run(move || {
@@ -438,7 +450,7 @@ async fn revive(core: &Arc<Core>, view: &View, stripe: StripeId, node: NodeId, i
         core.failed_audits.add(stripe, node, index);
         return false;
     }
-    challenge(core, view, stripe, node, index).await == AuditResult::Passed
+    true
 }
 
 /// The result of sending a shard.

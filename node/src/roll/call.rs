@@ -18,9 +18,10 @@ use crate::core::Core;
 use crate::membership::View;
 use crate::repair::agenda::BATCH;
 use crate::repair::census::live_indices;
+use crate::repair::grace::SILENCE_PATIENCE;
 use crate::repair::ledger::restarted;
-use crate::repair::poll;
-use crate::store::VaultTag;
+use crate::repair::{poll, rebuild};
+use crate::store::{ShardState, VaultTag};
 use crate::sweeps;
 
 /// The state of things now.
@@ -158,14 +159,36 @@ impl Call<'_> {
         rest.retain(|stripe| searches[stripe].keeper.is_none());
         let others = view.others_up().filter(|_| !rest.is_empty());
         self.ask(others.map(|node| (node, rest.clone())).collect(), &mut searches).await;
-        let found = |(stripe, mut search): (StripeId, Search)| {
+        let mut found = BTreeMap::new();
+        for (stripe, mut search) in searches {
             for held in core.store.held(&stripe) {
                 search.indices.insert(held.index as u32);
                 search.needed = held.scheme.k() as u32;
+                search.trashed.extend((held.state != ShardState::Live).then_some((view.me, held.index)));
             }
-            (stripe, (search.found(), search.width))
-        };
-        searches.into_iter().map(found).collect()
+            let is_back = search.is_in_trash() && self.revive(stripe, &search).await;
+            found.insert(stripe, (if is_back { Found::Unasked } else { search.found() }, search.width));
+        }
+        found
+    }
+
+    /// Takes a shard of a stripe that nobody reports out of the trash. Its holder then counts and repairs the stripe.
+    async fn revive(&mut self, stripe: StripeId, search: &Search) -> bool {
+        // A node that is cut off, or has just started, would take back all that it has handed on.
+        if !self.view.majority() {
+            return false;
+        }
+        if self.core.uptime() < SILENCE_PATIENCE || !self.called.silent.is_empty() {
+            self.called.is_unconfirmed = true;
+            return false;
+        }
+        for (node, index) in &search.trashed {
+            if rebuild::take_from_trash(self.core, self.view, stripe, *node, *index).await {
+                self.core.rolls.stir();
+                return true;
+            }
+        }
+        false
     }
 
     async fn ask(&mut self, mut questions: BTreeMap<NodeId, Vec<StripeId>>, searches: &mut BTreeMap<StripeId, Search>) {
@@ -186,6 +209,10 @@ impl Call<'_> {
 pub(super) struct Search {
     keeper: Option<Found>,
     indices: BTreeSet<u32>,
+    has_live: bool,
+    is_condemned: bool,
+    /// One shard of each node that has some in its trash.
+    trashed: BTreeMap<NodeId, usize>,
     needed: u32,
     width: u8,
 }
@@ -197,12 +224,23 @@ impl Search {
             self.keeper = Some(if holding.home { Found::AtHome } else { Found::Elsewhere }(mark(&node.0)));
         }
         self.indices.extend(holding.live.iter().chain(&holding.trash).take(potluck_proto::stripe::SHARDS_LIMIT));
+        self.has_live |= !holding.live.is_empty();
+        self.is_condemned |= holding.condemned;
+        self.trashed.extend(holding.trash.first().map(|index| (node, *index as usize)));
         self.needed = self.needed.max(holding.needed);
         self.width = self.width.max(holding.width.try_into().unwrap_or(u8::MAX));
     }
 
+    fn is_readable(&self) -> bool {
+        self.indices.len() >= self.needed.max(1) as usize
+    }
+
+    /// Whether a stripe that is still needed can be read from the trash alone. No margin covers it then.
+    fn is_in_trash(&self) -> bool {
+        self.is_readable() && !self.has_live && !self.is_condemned
+    }
+
     pub(super) fn found(&self) -> Found {
-        let is_readable = self.indices.len() >= self.needed.max(1) as usize;
-        self.keeper.unwrap_or(if is_readable { Found::Scattered } else { Found::Missing })
+        self.keeper.unwrap_or(if self.is_readable() && !self.is_in_trash() { Found::Scattered } else { Found::Missing })
     }
 }

@@ -20,7 +20,7 @@ pub(crate) struct Called {
     pub(super) silent: BTreeSet<NodeId>,
     /// The smallest n of the stripes that other nodes report.
     pub(super) narrowest: Option<u8>,
-    /// It is not certain that the missing stripes are still needed.
+    /// It is not certain that the missing stripes are still needed, or some wait to be revived.
     pub(super) is_unconfirmed: bool,
     /// Holders knew no acknowledged stripes of these vaults that the rolls lacked.
     pub(super) is_sure: bool,

@@ -66,6 +66,8 @@ fn a_stripe_is_missing_unless_a_holder_reports_it_or_it_can_be_read() {
     assert_eq!(found(&[wire::Holding::default()]), Found::Missing);
     assert_eq!(found(&[live(0), live(0)]), Found::Missing);
     assert_eq!(found(std::slice::from_ref(&trashed)), Found::Missing);
+    let both = |condemned| wire::Holding { trash: vec![0, 1], condemned, ..trashed.clone() };
+    assert_eq!([found(&[both(false)]), found(&[both(true)])], [Found::Missing, Found::Scattered]);
     assert_eq!(found(&[live(0), trashed]), Found::Scattered);
     assert_eq!(found(&[reports(false)]), Found::Elsewhere(0x0101_0101));
     assert_eq!(found(&[reports(true), reports(false)]), Found::AtHome(0x0101_0101));

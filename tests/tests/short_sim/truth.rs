@@ -1,8 +1,10 @@
 //! Losses that no holder reports by itself. The verdict must fall, and repair must put back what it can.
 
 use potluck::session::{Progress, Session};
+use potluck_node::node::Node;
 use potluck_node::store::segments::disk::Disk;
 use potluck_node::store::segments::log::segment_number;
+use potluck_node::store::{ShardKey, ShardState};
 use potluck_proto::verdict::Overview;
 use potluck_tests::sim::Ports;
 use potluck_tests::vaults::{self, noise};
@@ -292,6 +294,21 @@ fn a_wiped_founder_does_not_take_itself_for_an_empty_cluster() {
         cluster.kill(2).await;
         wipe(&mut cluster, &[0]).await;
         says(&cluster, 0, "cannot be read until", &["yes", "careful"]).await;
+    });
+}
+
+#[test]
+fn a_last_copy_in_the_trash_is_brought_back() {
+    sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
+        let (mut cluster, session) = with_vault(network, 5, "1+1").await;
+        let [keeper, sleeper] = commit(&cluster, &session, "file").await[..] else { panic!("not two holders") };
+        all_say(&cluster, "Yes. Any one machine may fail.").await;
+        let store = cluster.store(keeper).clone();
+        let stripe = store.stripes(None, 999).into_iter().find(|id| store.held(id)[0].len >= 200_000).unwrap();
+        store.trash(ShardKey { stripe, index: store.held(&stripe)[0].index }, 0).unwrap();
+        cluster.kill(sleeper).await;
+        let has_it = |node: &&Node| node.core().store.held(&stripe).iter().any(|it| it.state == ShardState::Live);
+        cluster.until("it is repaired", seconds(180), |it| it.running().filter(has_it).count() == 2).await.unwrap();
     });
 }
 
