@@ -183,6 +183,8 @@ fn margin_on_wire(counted: Option<&Counted>, shards: u64, arrived: &Bound, budge
     let counted_spare = margin.spare.map(|spare| spare as u32);
     let spare = counted_spare.into_iter().chain(arrived.spare).min();
     let narrowest = margin.narrowest.into_iter().chain(arrived.narrowest).min_by_key(|scheme| scheme.n());
+    let uncounted = arrived.spare.map(|spare| margin.vital_among(arrived.possible.iter().copied(), spare as usize));
+    let vital = margin.vital.iter().copied().chain(uncounted.into_iter().flatten()).collect();
     wire::Margin {
         age_ms: counted.at.elapsed().as_millis() as u64,
         partial: margin.has_unseen || arrived.is_open || (has_uncounted && spare.is_none()),
@@ -193,7 +195,7 @@ fn margin_on_wire(counted: Option<&Counted>, shards: u64, arrived: &Bound, budge
         narrowest_k: narrowest.map_or(0, |scheme| scheme.k() as u32),
         spare,
         weakest: (spare == counted_spare).then(|| share(&margin.weakest)),
-        vital: marks(&margin.vital),
+        vital: marks(&vital),
         unreadable: margin.unreadable.as_ref().map(share),
         needed: margin.needed as u32,
         awaited: marks(&margin.awaited),

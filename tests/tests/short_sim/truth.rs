@@ -313,6 +313,23 @@ fn a_last_copy_in_the_trash_is_brought_back() {
 }
 
 #[test]
+fn a_zone_is_named_before_any_count() {
+    sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
+        let mut cluster = SimCluster::found(network, seed(), quick()).await.unwrap();
+        cluster.grow(3, 1).await.unwrap();
+        cluster.grow(4, 4).await.unwrap();
+        cluster.settled(seconds(60)).await.unwrap();
+        let session = vaults::create(&mut cluster, scheme()).await.unwrap();
+        all_say(&cluster, "Yes.").await;
+        commit(&cluster, &session, "file").await;
+        let view = cluster.node(0).unwrap().core().membership.view();
+        let replies: Vec<_> = cluster.running().map(|node| (node.id(), node.core().status())).collect();
+        let verdict = Overview::of(&view.table, replies.iter().map(|(node, reply)| (*node, reply)), None).verdict;
+        assert!(verdict.text.contains("the zone 'zone-0'"), "{verdict:?}");
+    });
+}
+
+#[test]
 fn a_node_that_may_have_missed_commits_vouches_only_after_it_has_met_the_others() {
     for was_leaving in [false, true] {
         sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {

@@ -60,12 +60,11 @@ impl Margin {
         Self { zones, ..Self::default() }
     }
 
-    /// Notes the zones that have more of a stripe's `holders` than it can `spare`.
-    fn weigh_zones(&mut self, holders: impl Iterator<Item = NodeId>, spare: usize) {
+    /// One node of each zone that has more of a stripe's `holders` than it can `spare`.
+    pub(crate) fn vital_among(&self, holders: impl Iterator<Item = NodeId>, spare: usize) -> SmallVec<[NodeId; 16]> {
         let mut zones: SmallVec<[NodeId; 16]> = holders.filter_map(|node| self.zones.get(&node).copied()).collect();
         zones.sort_unstable();
-        let vital = zones.chunk_by(PartialEq::eq).filter(|same| same.len() > spare.max(1));
-        self.vital.extend(vital.map(|same| same[0]));
+        zones.chunk_by(PartialEq::eq).filter(|same| same.len() > spare.max(1)).map(|same| same[0]).collect()
     }
 }
 
@@ -129,7 +128,7 @@ impl Ledger {
             }
             let spare = there.saturating_sub(k);
             if !margin.zones.is_empty() {
-                margin.weigh_zones(locations.there(stripe).map(|(_, node)| node), spare);
+                margin.vital.extend(margin.vital_among(locations.there(stripe).map(|(_, node)| node), spare));
             }
             if margin.spare.is_none_or(|fewest| spare < fewest) {
                 (margin.spare, margin.weakest) = (Some(spare), Share::default());
