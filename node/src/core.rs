@@ -91,6 +91,8 @@ pub struct Alerts {
     stripes: Mutex<BTreeSet<StripeId>>,
     moved: Mutex<BTreeMap<StripeId, BTreeSet<NodeId>>>,
     wake: Notify,
+    /// Notified when a move is reported.
+    pub(crate) move_reported: Notify,
 }
 
 impl Alerts {
@@ -114,8 +116,8 @@ impl Alerts {
         std::mem::take(&mut self.stripes.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Reports that `nodes` hold different shards of a stripe than before. It does not wake the survey. Reports over
-    /// the limits are dropped, and the periodic refresh finds those moves.
+    /// Reports that `nodes` hold different shards of a stripe than before. Reports over the limits are dropped, and
+    /// the periodic refresh finds those moves.
     pub fn add_moved(&self, stripe: StripeId, nodes: BTreeSet<NodeId>) {
         let mut moved = self.moved.lock().unwrap_or_else(PoisonError::into_inner);
         if moved.len() < ALERTS || moved.contains_key(&stripe) {
@@ -123,6 +125,7 @@ impl Alerts {
             let room = MOVED_TO.saturating_sub(known.len());
             known.extend(nodes.into_iter().take(room));
         }
+        self.move_reported.notify_one();
     }
 
     /// Whether any move is pending.

@@ -40,6 +40,8 @@ pub(crate) struct Counted {
     pub repair_bytes: u64,
     /// A holder has reported a lost shard since.
     pub has_lost_since: AtomicBool,
+    /// It was made in the middle of a pass, so the next one knows more.
+    pub is_interim: bool,
     /// The live shards, the view and the time at its beginning.
     pub shards: u64,
     pub view: Arc<View>,

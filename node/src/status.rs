@@ -41,7 +41,7 @@ impl Core {
         let count = async {
             if last_count.is_none_or(|last| self.is_outdated(&last)) {
                 self.overview.count_wanted.notify_one();
-                let _ = counts.changed().await;
+                while counts.changed().await.is_ok() && counts.borrow().as_ref().is_some_and(|it| it.is_interim) {}
             }
         };
         let roll_call = async {
@@ -63,7 +63,8 @@ impl Core {
 
     fn is_outdated(&self, last: &Counted) -> bool {
         let is_changing = last.margin.is_changing || last.margin.has_unseen || self.alerts.has_moved();
-        last.predates(&self.membership.view())
+        last.is_interim
+            || last.predates(&self.membership.view())
             || self.surveyed().as_ref().is_none_or(|survey| !survey.up.iter().eq(last.view.up.keys()))
             || last.shards != self.store.usage().shards
             || !self.overview.arrivals.is_empty()

@@ -95,14 +95,14 @@ impl Ledger {
     }
 
     /// Whether a change from the view `before` calls for a pass at once. A departure or a restart does. An arrival
-    /// waits for the interval, unless this node is still finding the others or has a stripe in danger.
+    /// waits for the interval, unless this node is still finding the others, or a stripe is in danger or lacks nodes.
     #[must_use]
     pub fn is_pressing(&self, at: &Situation<'_>, before: &View) -> bool {
         before.up.iter().any(|(node, since)| at.view.up.get(node) != Some(since))
             || before.ring.nodes().iter().any(|node| !at.view.ring.contains(node))
             || restarted(before, &at.view).next().is_some()
             || at.uptime < at.config.survey_interval
-            || self.shortages.values().any(Shortage::is_dangerous)
+            || self.shortages.values().any(Shortage::needs_arrivals)
     }
 
     /// Whether all stripes were looked at with this ring, and none waits for repair.
@@ -119,6 +119,12 @@ impl Ledger {
     #[must_use]
     pub fn backlog(&self) -> usize {
         self.shortages.values().filter(|shortage| shortage.judgement.first == self.view.me).count()
+    }
+
+    /// Whether any stripe lacked shards at its last look.
+    #[must_use]
+    pub fn has_short(&self) -> bool {
+        !self.shortages.is_empty()
     }
 
     /// Whether a stripe lacked shards at the last look.
@@ -171,13 +177,15 @@ impl Ledger {
         self.pass.resume
     }
 
-    /// Begins a pass. Returns whether a node has arrived or gained room, which may help where nothing could be done.
+    /// Begins a pass. Returns whether a node has arrived, gained room or gone off the ring. That may help where
+    /// nothing could be done.
     pub fn begin_pass(&mut self, at: &Situation<'_>) -> bool {
         // A node whose exclusion ends counts as an arrival, since its shards were ignored.
         let up = &at.view.up.keys().copied().collect::<BTreeSet<_>>() - &at.scores.excluded();
         let (arrived, gone) = (if self.up.is_empty() { BTreeSet::new() } else { &up - &self.up }, &self.up - &up);
         let has_room = up.iter().any(|node| at.view.table.takes_shards(node) && !self.view.table.takes_shards(node));
-        let may_help = at.refusals.follow(&at.view.table, at.now) || has_room || !arrived.is_empty();
+        let has_shrunk = self.view.ring.nodes().iter().any(|node| !at.view.ring.contains(node));
+        let may_help = at.refusals.follow(&at.view.table, at.now) || has_room || has_shrunk || !arrived.is_empty();
         for (stripe, shortage) in &mut self.shortages {
             shortage.retry.take_if(|_| may_help);
             if may_help || gone.iter().any(|node| self.locations.holds(node, stripe)) {
@@ -289,6 +297,8 @@ impl Ledger {
         if let Some(shortage) = self.shortages.get(stripe) {
             let arrived = at.view.up.iter().filter(|(_, since)| **since > shortage.asked).map(|(node, _)| node);
             nodes.extend(arrived.chain(&self.arrivals));
+            // A put may have reached a node late, or the notice of a repair may be lost.
+            nodes.extend(at.likely(stripe, scheme).into_iter().filter(|node| !self.locations.holds(node, stripe)));
         }
         nodes
     }

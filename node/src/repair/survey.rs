@@ -33,6 +33,9 @@ const REPAIR_STEP: Duration = Duration::from_secs(4);
 /// How long changes of the view are gathered before the pass that they call for.
 const GATHER: Duration = Duration::from_millis(500);
 
+/// How long the notices of others' repairs are gathered before a count takes them in.
+const MOVES_GATHERED: Duration = Duration::from_secs(10);
+
 const LOOPS: [Loop; 3] = [Loop::Survey, Loop::Repair, Loop::Rebalance];
 
 enum Work {
@@ -91,13 +94,17 @@ impl<'a> Survey<'a> {
                     if self.ledger.is_pressing(&at, &view) {
                         next_pass = next_pass.min(at.now + GATHER);
                     } else if view.up != at.view.up {
-                        count_due = count_due.or(Some(self.next_count.max(at.now + GATHER)));
+                        count_due = self.sooner(count_due, GATHER);
                     }
                     view = at.view;
                     continue;
                 }
                 () = core.overview.count_wanted.notified() => {
                     next_pass = next_pass.min(soonest_pass);
+                    continue;
+                }
+                () = core.alerts.move_reported.notified(), if self.ledger.has_short() => {
+                    count_due = self.sooner(count_due, MOVES_GATHERED);
                     continue;
                 }
                 () = sleep_until(count_due.unwrap_or(next_pass)) => Work::Count,
@@ -123,6 +130,11 @@ impl<'a> Survey<'a> {
             }
             LOOPS.into_iter().for_each(|which| core.metrics.loop_ran(which, began.elapsed(), core.uptime()));
         }
+    }
+
+    /// The time of a count that is wanted `within` so long, unless one is `due` earlier.
+    fn sooner(&self, due: Option<Instant>, within: Duration) -> Option<Instant> {
+        due.into_iter().chain([self.next_count.max(Instant::now() + within)]).min()
     }
 
     /// Visits every stripe held here, and publishes how they stand.
@@ -151,7 +163,7 @@ impl<'a> Survey<'a> {
             self.ledger.end_pass(|stripe| !core.store.held(stripe).is_empty() && !core.sweeps.has_condemned(stripe));
         core.metrics.repair_queue.set(self.ledger.backlog() as i64);
         core.set_counts(Counts { is_stuck: self.shedding.is_stuck(), ..counts }, at.view.up.keys().copied().collect());
-        self.recount().await;
+        self.recount(false).await;
         self.shed().await;
         departure::finish(core).await;
     }

@@ -55,8 +55,10 @@ impl Shortage {
         self.ready.is_some() && self.retry.is_none()
     }
 
-    pub(super) fn is_dangerous(&self) -> bool {
+    /// Whether the stripe is in danger, or its repair is stuck for lack of nodes.
+    pub(super) fn needs_arrivals(&self) -> bool {
         matches!(self.judgement.condition, Condition::AtRisk | Condition::Unreadable)
+            || self.lack.is_some_and(|lack| matches!(lack.reason, Reason::CutOff | Reason::TooFewNodes))
     }
 }
 

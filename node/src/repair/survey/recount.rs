@@ -40,11 +40,11 @@ impl Survey<'_> {
     /// Counts between two pieces of work, if the last count is old or nodes have come or gone. After a `loss` the
     /// next caller gets a new count.
     pub(super) async fn recount_if_due(&mut self, loss: bool) {
-        let Some(last) = self.core.overview.counted.borrow().clone() else { return self.recount().await };
+        let Some(last) = self.core.overview.counted.borrow().clone() else { return self.recount(true).await };
         last.has_lost_since.fetch_or(loss, Ordering::Relaxed);
         let is_outdated = last.predates(&self.core.membership.view()) && Instant::now() >= self.next_count;
         if is_outdated || last.at.elapsed() >= RECOUNT.max(self.pause()) {
-            self.recount().await;
+            self.recount(true).await;
         }
     }
 
@@ -103,7 +103,7 @@ impl Survey<'_> {
             unsettled.retain(|stripe| self.ledger.locations.scheme(stripe).is_none());
             self.glance(&unsettled, Cause::Search).await;
             self.look_at_acknowledged().await;
-            self.recount().await;
+            self.recount(false).await;
         })
     }
 
@@ -123,7 +123,8 @@ impl Survey<'_> {
         }
     }
 
-    pub(super) async fn recount(&mut self) {
+    /// Publishes a count from memory. One that `is_interim` comes before looks that are due.
+    pub(super) async fn recount(&mut self, is_interim: bool) {
         let core = self.core;
         let (at, shards) = (core.situation(), core.store.usage().shards);
         let mut margin = Margin::new(&at.view);
@@ -149,7 +150,7 @@ impl Survey<'_> {
             tokio::task::yield_now().await;
         }
         let (repair_bytes, has_lost_since) = (self.ledger.repair_bytes(), false.into());
-        let counted = Counted { margin, repair_bytes, has_lost_since, shards, view: at.view, at: at.now };
+        let counted = Counted { margin, repair_bytes, has_lost_since, is_interim, shards, view: at.view, at: at.now };
         // A reader takes the arrivals first, so it finds each stripe in one of the two.
         core.overview.counted.send_modify(|last| {
             core.overview.arrivals.counted(&covered);

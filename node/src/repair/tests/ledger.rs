@@ -1,5 +1,6 @@
 //! Whom the ledger asks, and when it repairs.
 
+use potluck_proto::member::{Statement, Verdict};
 use potluck_proto::short::Reason;
 
 use super::*;
@@ -192,6 +193,35 @@ fn departures_start_a_pass_and_arrivals_only_for_a_stripe_in_danger() {
 }
 
 #[test]
+fn an_arrival_starts_a_pass_for_a_repair_that_lacks_nodes() {
+    let (mut world, mut ledger) = World::settled(7, 0);
+    world.held.remove(&5);
+    world.set_up(&[5, 6], false);
+    world.now += 2 * world.config.repair_lazy_after;
+    world.pass(&mut ledger);
+    world.now += 2 * world.config.repair_lazy_after;
+    assert_eq!(reasons(&world.pass(&mut ledger)), [Reason::TooFewNodes]);
+    let before = world.view.clone();
+    world.set_up(&[6], true);
+    assert!(ledger.is_pressing(&world.at(), &before));
+}
+
+#[test]
+fn a_node_is_no_longer_cut_off_once_the_absent_are_declared_lost() {
+    let (mut world, mut ledger) = World::settled(8, 0);
+    world.set_up(&[4, 5, 6, 7], false);
+    for _ in 0..2 {
+        world.now += 2 * world.config.repair_lazy_after;
+        world.pass(&mut ledger);
+    }
+    assert_eq!(reasons(&world.pass(&mut ledger)), [Reason::CutOff]);
+    let (mut table, lost) = ((*world.view.table).clone(), Verdict::Lost { generation: 1 });
+    assert!(table.add_statement(Statement::issue(&SecretKey::from_seed(&[0; 32]), world.walk[7], lost, 0)));
+    world.view = Arc::new(View::new(world.view.me, &table, Arc::new(table.ring()), world.view.up.clone()));
+    assert_eq!(reasons(&world.pass(&mut ledger)), [Reason::TooFewNodes]);
+}
+
+#[test]
 fn a_pass_asks_about_a_bounded_number_of_stripes() {
     let (world, mut ledger) = World::new(6, 0);
     ledger.begin_pass(&world.at());
@@ -229,4 +259,16 @@ fn a_malformed_stripe_is_forgotten_with_its_shard() {
     assert_eq!(world.pass(&mut ledger).malformed, 1);
     ledger.begin_pass(&world.at());
     assert_eq!(ledger.end_pass(|_| false).malformed, 0);
+}
+
+#[test]
+fn a_shard_that_arrives_without_a_notice_is_found_by_the_next_look() {
+    let (mut world, mut ledger) = World::settled(12, 3);
+    world.held.remove(&4);
+    world.look(&mut ledger, Cause::Loss);
+    assert!(ledger.has_short());
+    world.held.insert(4, 4);
+    world.now += world.config.survey_interval;
+    world.pass(&mut ledger);
+    assert_eq!((ledger.has_short(), world.looks), (false, vec![(Cause::Change, vec![4])]));
 }
