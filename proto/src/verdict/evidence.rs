@@ -121,15 +121,15 @@ impl Evidence {
             no_witnesses.extend((!is_witness || member.state == State::Excluded).then_some(member.id));
         }
         let vouching = found.add_roll_calls(members, heard, &nodes);
-        // Every commit has reached a majority, so any half of the ring has each stripe on some roll.
-        let is_vouched = 2 * ring().filter(|record| vouching.contains(&record.node())).count() >= ring().count().max(1);
+        // Every commit has reached a majority, so any half of the ring has each stripe on some roll. Less than that
+        // gets no yes. It answers for what was stored while one of its nodes was in touch.
+        let vouchers = ring().filter(|record| vouching.contains(&record.node())).count();
+        let is_vouched = 2 * vouchers >= ring().count().max(1) || (!found.majority && vouchers > 0);
         // A node that has started among absent peers may have slept through anything, and a silent keeper may have had
         // the last shard of a stripe.
         let is_in_doubt =
             |call: &RollCall| call.lags || named(&nodes, &call.keepers).any(|(_, status)| status.is_none());
-        let is_blind = heard.values().all(|status| status.roll_call.as_ref().is_some_and(is_in_doubt))
-            && (2 * ring().filter(|record| heard.contains_key(&record.node())).count() < ring().count()
-                || (!found.majority && sum.shards == 0));
+        let is_blind = !found.majority && heard.values().all(|it| it.roll_call.as_ref().is_some_and(is_in_doubt));
         if is_vouched && no_witnesses.len() == absent.len() {
             no_witnesses.clear();
         }

@@ -137,6 +137,10 @@ fn each_situation_has_its_sentence() {
             "Careful: one more machine may fail, after that 12 MiB of one vault cannot be read. The machine D is \
              away. Repair needs room: ask for more space.",
         ),
+        (
+            one(&[], &[]).change([0], short(Reason::CutOff)),
+            "Yes, but repair cannot go on. Any two machines may fail. Some machines miss each other",
+        ),
         (one(&[2, 3], &[2, 3]), "Careful: if one more machine fails, 12 MiB of one vault cannot be read."),
         (one(&[], &[]).change([0], |status| status.stripes_malformed = 1), "Careful: some data cannot be repaired."),
         (EIGHT.with(&[(0..6).collect()], &[], &[4, 5, 6, 7]), "Careful: only 4 of 8 machines can be reached"),
@@ -178,6 +182,7 @@ fn roll_calls_tell_what_no_holder_can() {
     let narrow = |now| EIGHT.with(&[vec![0, 1], vec![2, 3]], &[], now);
     let wide = || EIGHT.with(&[(0..6).collect()], &[], &[3, 4, 5, 6, 7]);
     let alone_on_h = RollCall { keepers: EIGHT.marks(&[7]), narrowest: Some(1), ..found.clone() };
+    let lagging = RollCall { lags: true, ..found.clone() };
     let caught_up = |status: &mut StatusReply| status.roll_call = Some(found.clone());
     let (counting, hiding) = ("Not known yet", "Not known: some data may lie only");
     let cases = [
@@ -197,6 +202,8 @@ fn roll_calls_tell_what_no_holder_can() {
         (called(one(&[2, 7], &[2, 3, 7]), alone_on_h), hiding),
         (called(wide(), found.clone()), "Careful: if one more machine fails"),
         (called(wide(), RollCall { lags: true, ..found.clone() }), hiding),
+        (called(narrow(&[1, 4, 5, 6, 7]), found.clone()), "Careful: if one more machine fails"),
+        (called(EIGHT.with(&[(0..6).collect()], &[], &[4, 5, 6, 7]), lagging), hiding),
         (called(wide(), RollCall { keepers: EIGHT.marks(&[7]), ..found.clone() }), hiding),
         (called(wide(), RollCall { lags: true, ..found.clone() }).change([0], caught_up), "Careful"),
     ];

@@ -132,6 +132,7 @@ impl Case<'_> {
     fn remedy(&self, reason: Reason) -> &'static str {
         match reason {
             Reason::TooFewShards if self.found.away.is_empty() => "'potluck check' tells whether files are affected.",
+            Reason::CutOff if self.found.away.is_empty() => "Some machines miss each other: check the network.",
             _ => remedy(reason),
         }
     }
