@@ -24,7 +24,7 @@ fn seed() -> u64 {
 const LIMIT: Duration = Duration::from_secs(3600);
 
 /// Each command opens the vault, does one thing, and exits.
-const COMMANDS: [&str; 4] = ["put", "backup", "ls", "cluster status"];
+const COMMANDS: [&str; 4] = ["put", "backup", "ls", "room"];
 
 /// Runs of each command, with different homes each time. More would give the nodes time to notice the death.
 const ROUNDS: u64 = 2;
@@ -117,10 +117,21 @@ fn commands_around_a_death(seed: u64) {
         }
         assert!(unnoticed, "the others have noticed too early for this test");
         for (number, command) in COMMANDS.iter().enumerate() {
-            // The status asks each node, and waits for it a little longer.
-            let more = if *command == "cluster status" { 1100 } else { 300 };
+            // This asks each node, and waits for it a little longer.
+            let more = if *command == "room" { 1100 } else { 300 };
             assert!(unknown[number] < up[number] + Duration::from_millis(more), "{command}");
             assert!(known[number] < up[number] + Duration::from_millis(300), "{command}");
+        }
+        // A verdict waits longer, but only for a node that the others still see.
+        let session = open(&device).await;
+        for (killed, most) in [(None, 500), (Some(4), 2700)] {
+            session.cluster().refresh().await.unwrap();
+            if let Some(number) = killed {
+                cluster.kill(number).await;
+            }
+            let begun = Instant::now();
+            session.cluster().status_for_verdict().await;
+            assert!(begun.elapsed() < Duration::from_millis(most), "{:?}", begun.elapsed());
         }
     });
 }

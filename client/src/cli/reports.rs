@@ -89,7 +89,7 @@ impl Reports {
 
     pub(super) async fn through_vault(screen: &Screen, session: &Session) -> Result<Self, SessionError> {
         let view = session.cluster().refresh().await?;
-        let nodes = waiting(screen, "the nodes' reports", session.cluster().status()).await;
+        let nodes = waiting(screen, "the nodes' reports", session.cluster().status_for_verdict()).await;
         Ok(Self::new(&view.table, &view.ring, nodes, session.scheme(), Some(session.fewest_shards())))
     }
 

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt};
 use potluck_proto::id::{NodeId, VaultId};
 use potluck_proto::member::{MemberRecord, Standing};
@@ -15,6 +16,11 @@ use super::headers::SEARCHES;
 
 /// How long a node may take.
 const DEADLINE: Duration = Duration::from_secs(5);
+
+/// How much longer a silent node gets if the others see it up. A packet is then sent four times.
+const SECOND_CHANCE: Duration = Duration::from_millis(1500);
+
+const STATUS: request::Kind = request::Kind::Status(wire::Status { brief: false });
 
 /// How many nodes are asked at once.
 const AT_ONCE: usize = 64;
@@ -43,6 +49,15 @@ impl NodeStatus {
 impl Cluster {
     /// Asks every member for its status. Gives up on a silent node after a second, or sooner if it is reported down.
     pub async fn status(&self) -> Vec<NodeStatus> {
+        self.gather_status(false).await
+    }
+
+    /// The same for a verdict, which calls silent nodes away. So one that all others see up gets more time.
+    pub async fn status_for_verdict(&self) -> Vec<NodeStatus> {
+        self.gather_status(true).await
+    }
+
+    async fn gather_status(&self, is_patient: bool) -> Vec<NodeStatus> {
         let view = self.members().view();
         let known: Vec<(NodeId, MemberRecord, Standing)> = (view.table.records())
             .filter_map(|record| Some((record.node(), (**record).clone(), view.table.standing(&record.node())?)))
@@ -55,7 +70,7 @@ impl Cluster {
         let mut all: Vec<NodeStatus> = stream::iter(known)
             .map(|(node, record, standing)| async move {
                 let answer = match standing {
-                    Standing::Member => Some(self.status_of(node).await),
+                    Standing::Member => Some(self.calls.ask(node, STATUS, DEADLINE).await.and_then(status_in)),
                     Standing::Left | Standing::Lost | Standing::Evicted => None,
                 };
                 NodeStatus { node, record, standing, answer }
@@ -63,11 +78,29 @@ impl Cluster {
             .buffered(AT_ONCE)
             .collect()
             .await;
+        if is_patient {
+            self.ask_again(&mut all).await;
+        }
         // A node that has left may still be running, but does not count as up.
         for answer in all.iter_mut().filter_map(|node| node.answer.as_mut()?.as_mut().ok()) {
             answer.up.retain(|node| members.contains(node));
         }
         all
+    }
+
+    /// A few lost packets silence a node for a second, and so does the way around a router.
+    async fn ask_again(&self, all: &mut [NodeStatus]) {
+        let is_seen_up = |node: &NodeStatus| {
+            let mut sightings =
+                all.iter().filter_map(NodeStatus::reply).map(|it| it.up.iter().any(|up| **up == node.node.0));
+            matches!(node.answer, Some(Err(_))) && sightings.next() == Some(true) && sightings.all(|is_up| is_up)
+        };
+        let silent: BTreeSet<NodeId> = all.iter().filter(|node| is_seen_up(node)).map(|node| node.node).collect();
+        let asked = all.iter_mut().filter(|node| silent.contains(&node.node)).take(AT_ONCE).map(|node| async move {
+            let call = self.calls.call(node.node, STATUS, Bytes::new(), SECOND_CHANCE);
+            node.answer = Some(call.await.and_then(status_in));
+        });
+        join_all(asked).await;
     }
 
     /// Sends a request to all reachable nodes that may hold shards, and returns the replies.
@@ -96,12 +129,12 @@ impl Cluster {
         });
         sum_of(&answers.collect::<Vec<_>>())
     }
+}
 
-    async fn status_of(&self, node: NodeId) -> Result<wire::StatusReply, CallError> {
-        match self.calls.ask(node, request::Kind::Status(wire::Status::default()), DEADLINE).await? {
-            (reply::Kind::Status(status), _) => Ok(status),
-            _ => Err(CallError::BadReply("not an answer to a status request".into())),
-        }
+fn status_in((reply, _): (reply::Kind, Bytes)) -> Result<wire::StatusReply, CallError> {
+    match reply {
+        reply::Kind::Status(status) => Ok(status),
+        _ => Err(CallError::BadReply("not an answer to a status request".into())),
     }
 }
 

@@ -1,6 +1,7 @@
 //! Losses that no holder reports by itself. The verdict must fall, and repair must put back what it can.
 
 use potluck::session::{Progress, Session};
+use potluck::vault::keyfile::Protection;
 use potluck_node::node::Node;
 use potluck_node::store::segments::disk::Disk;
 use potluck_node::store::segments::log::segment_number;
@@ -356,4 +357,23 @@ fn a_node_that_may_have_missed_commits_vouches_only_after_it_has_met_the_others(
             all_say(&cluster, "Careful: if one more machine fails").await;
         });
     }
+}
+
+#[test]
+fn a_node_that_its_peers_see_is_not_away_for_a_second_of_silence() {
+    sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
+        let (mut cluster, _) = ready(network.clone(), 3).await;
+        let (token, device) = (cluster.invite(true).await.unwrap(), cluster.device(1).unwrap());
+        let (session, _) =
+            Session::create(&device.environment, device.folder, &token, Protection::Bare, None).await.unwrap();
+        sleep(seconds(10)).await;
+        session.cluster().refresh().await.unwrap();
+        network.partition(&device.ips, &[cluster.ip(2)]);
+        let mend = async {
+            sleep(Duration::from_millis(1300)).await;
+            network.heal();
+        };
+        let (nodes, ()) = tokio::join!(session.cluster().status_for_verdict(), mend);
+        assert!(nodes.iter().all(|node| node.reply().is_some()), "{nodes:?}");
+    });
 }
