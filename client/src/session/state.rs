@@ -145,7 +145,7 @@ impl Session {
         }
     }
 
-    /// Loads the state of these heads and records it as seen. Fails if there is neither a head nor a quorum.
+    /// Loads the state of these heads, and records it as seen if a quorum has it. Fails without a head or a quorum.
     pub(super) async fn readable(&self, heads: &Heads) -> Result<State, SessionError> {
         if heads.heads.is_empty()
             && let Some(stale) = &heads.stale
@@ -154,7 +154,10 @@ impl Session {
         }
         let state = self.state_of(heads).await?;
         self.keep_heads(heads);
-        if let Err(error) = self.remember(heads) {
+        // Without a quorum, a head may never have been acknowledged. Later reads need not show it then.
+        if heads.stale.is_none()
+            && let Err(error) = self.remember(heads)
+        {
             // Keep reading, even on a full disk. At worst a rollback is noticed later.
             tracing::warn!(%error, "cannot save the newest state seen");
         }

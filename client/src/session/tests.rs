@@ -231,6 +231,17 @@ async fn what_too_few_replicas_took_is_never_an_ancestor_of_a_state_without_it()
 }
 
 #[tokio::test]
+async fn what_too_few_replicas_took_is_not_missed_after_a_read_without_a_quorum() {
+    let setup = Setup::new().await;
+    setup.put("a").await;
+    setup.stripes_of(async || setup.try_put("b").await.unwrap_err()).await;
+    setup.set([Fault::None, Fault::HeadsAway, Fault::HeadsAway]);
+    assert_eq!(setup.names().await, ["a", "b"]);
+    setup.set([Fault::HeadsAway, Fault::None, Fault::None]);
+    assert_eq!(setup.device.state().await.unwrap().rollback, None);
+}
+
+#[tokio::test]
 async fn what_too_few_replicas_took_is_not_said_to_be_stored_when_it_is_committed_again() {
     let setup = Setup::new().await;
     setup.put("a").await;
