@@ -390,8 +390,10 @@ impl Heads {
             Self::follow(view, &vault, &mut replica);
             (replica.settled(), replica.list().contains(&view.me))
         };
-        // Any request creates a replica, but only nodes on the list need to keep theirs fresh.
-        if !settled || (refresh && is_mine) {
+        // Any request creates a replica, but only nodes on the list need to keep theirs fresh. So does a leaving node:
+        // its shards count as spare, and are worth nothing without a head.
+        let is_leaving = view.table.record(&view.me).is_some_and(|record| record.leaving && !record.left);
+        if !settled || (refresh && (is_mine || is_leaving)) {
             self.settle(endpoint, view, vault, &slot).await;
         }
         let replica = slot.lock().await;

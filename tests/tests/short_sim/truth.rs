@@ -377,3 +377,23 @@ fn a_node_that_its_peers_see_is_not_away_for_a_second_of_silence() {
         assert!(nodes.iter().all(|node| node.reply().is_some()), "{nodes:?}");
     });
 }
+
+#[test]
+fn nodes_that_cannot_finish_their_leave_keep_the_newest_head() {
+    sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
+        let (mut cluster, session) = with_vault(network, 3, "1+2").await;
+        commit(&cluster, &session, "old").await;
+        for number in [1, 2] {
+            cluster.node(number).unwrap().core().leave().await.unwrap();
+        }
+        sleep(seconds(60)).await;
+        session.cluster().refresh().await.unwrap();
+        session.set_scheme(None).unwrap();
+        vaults::store(&session, &[("new", vec![1])].into()).await;
+        sleep(seconds(70)).await;
+        wipe(&mut cluster, &[0]).await;
+        sleep(seconds(60)).await;
+        let heads = session.cluster().read_heads(session.vault_id()).await.heads;
+        assert!(heads.iter().any(|head| head.created_ms + 150_000 > session.now_ms()), "{heads:?}");
+    });
+}
