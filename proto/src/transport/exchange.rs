@@ -9,7 +9,7 @@ use quinn::WriteError;
 use tokio::time::{Instant, timeout_at};
 
 use super::frame::{self, FrameError, FrameLimit, Head};
-use super::limits::{DEAD_AFTER, LISTEN_INTERVAL, UNREACHABLE_AFTER};
+use super::limits::{DEAD_AFTER, LISTEN_INTERVAL, SPOILED_RTT, UNREACHABLE_AFTER};
 use super::link::Link;
 use super::shared::Shared;
 use super::{CallError, close_code};
@@ -57,6 +57,10 @@ pub(super) async fn exchange(
         let look = end.min(Instant::now() + LISTEN_INTERVAL);
         if let Ok(result) = timeout_at(look, &mut talk).await {
             return result;
+        }
+        if link.connection.rtt() >= SPOILED_RTT {
+            link.connection.close(close_code::UNUSED, b"paused");
+            return Err(CallError::Closed("its connection has outlasted a pause".into()));
         }
         let silence = link.silence();
         let late = Instant::now() >= end;

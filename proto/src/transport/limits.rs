@@ -193,6 +193,10 @@ pub(super) const UNREACHABLE_AFTER: Duration = Duration::from_secs(1);
 /// that is merely starved on a busy machine.
 pub(super) const DEAD_AFTER: Duration = Duration::from_secs(3);
 
+/// A longer round trip was measured across a pause of the machine. QUIC would then resend nothing for as long, and its
+/// idle timeout grows with it.
+pub(super) const SPOILED_RTT: Duration = Duration::from_secs(20);
+
 /// Round trips allowed for the answer to a ping.
 pub(super) const LIFE_ROUND_TRIPS: u32 = 8;
 
