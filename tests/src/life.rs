@@ -301,6 +301,15 @@ impl Life {
         Ok(())
     }
 
+    /// Waits until no command runs, and no machine has changed for a minute.
+    async fn until_calm(&mut self) -> anyhow::Result<()> {
+        self.until_idle().await?;
+        while self.stirred.elapsed() < CALM {
+            self.until(self.stirred + CALM).await?;
+        }
+        Ok(())
+    }
+
     async fn until_ended(&mut self, process: Id) -> anyhow::Result<Exit> {
         self.until_idle().await?;
         self.exits.remove(&process).context("a process has no result")

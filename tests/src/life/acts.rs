@@ -2,6 +2,7 @@
 
 use std::fs;
 
+use anyhow::Context as _;
 use potluck::cli::Exit;
 use potluck::mount::{Settings, Staging, Volume};
 use potluck::session::{Home, Session};
@@ -156,9 +157,17 @@ impl Life {
             }
             (Act::Flush, _) => line(What::Flush, ""),
             (Act::CloseLid, _) => {
-                let mount = &mut self.members[member].mount;
-                mount.volume.take();
-                mount.sockets.take().iter().for_each(|sockets| sockets.close());
+                self.members[member].mount.end();
+                Ok(None)
+            }
+            (Act::RenewNightly, _) => {
+                self.until_calm().await?;
+                if self.is_calm() && !self.oracle.vaults[member].is_scarred {
+                    let owner = self.members[member].devices[&Role::Owner].clone();
+                    self.renew_nightly(&owner).await.context("renewing the nightly device")?;
+                    self.oracle.look(&self.machines);
+                    self.oracle.weigh(member);
+                }
                 Ok(None)
             }
             _ => Ok(None),
@@ -267,7 +276,9 @@ impl Life {
     /// Check 2: what a command says of its new data is true, and that data follows the vault's scheme.
     fn acknowledged(&mut self, deed: &Deed, item: Item, exit: &Exit) {
         let (chosen, recorded) = self.members[deed.member].scheme;
-        let chosen = chosen.filter(|_| recorded.is_some_and(|at| at < deed.began.0));
+        // A loss beyond the promise may have taken the record.
+        let is_kept = !self.oracle.vaults[deed.member].is_scarred;
+        let chosen = chosen.filter(|_| is_kept && recorded.is_some_and(|at| at < deed.began.0));
         let said = field(exit, "losses_survived").as_i64().unwrap_or(0);
         for (scheme, spare) in self.oracle.written(deed.member, &item, deed.began) {
             if let Some(chosen) = chosen.filter(|chosen| chosen.n() != scheme.n()) {

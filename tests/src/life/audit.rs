@@ -45,10 +45,7 @@ impl Life {
 
     /// Waits for a calm minute, and then asks. Returns the answers that are not exact.
     async fn sample(&mut self, rng: &mut StdRng, is_tallied: bool) -> anyhow::Result<Vec<String>> {
-        self.until_idle().await?;
-        while self.stirred.elapsed() < CALM {
-            self.until(self.stirred + CALM).await?;
-        }
+        self.until_calm().await?;
         self.oracle.look(&self.machines);
         let (mut inexact, asked) = (Vec::new(), Instant::now());
         for (asker, process) in self.ask(rng) {
@@ -181,7 +178,8 @@ impl Life {
         let (mut accepted, mut said) = (String::from("commits"), String::new());
         for _ in 0..4 {
             let exit = self.run(&owner, &["prune", "--accept-loss", &accepted]).await?;
-            if exit.code == 0 {
+            // A prune that has swept still ends with 5 while a file that it keeps lacks chunks.
+            if exit.code == 0 || field(&exit, "done") == true {
                 self.run(&owner, &["vault", "accept-rollback", "--yes"]).await?;
                 self.members[member].has_accepted = true;
                 return Ok(());
@@ -197,6 +195,12 @@ impl Life {
     /// A member's commands all work again.
     async fn work(&mut self, member: usize, rng: &mut StdRng) -> anyhow::Result<()> {
         self.oracle.step += 1;
+        if self.members[member].revoked.contains(&Role::Laptop) {
+            let exit = self.take_over(member).await?;
+            if self.must_work(member, "vault join with a new token", &exit) {
+                self.members[member].revoked.remove(&Role::Laptop);
+            }
+        }
         for act in [Act::Choose(None), Act::Put, Act::Backup(Role::Nightly, false), Act::Prune, Act::Flush] {
             let Some(process) = self.act(member, act, rng).await? else { continue };
             let exit = self.until_ended(process).await?;

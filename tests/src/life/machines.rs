@@ -5,6 +5,7 @@ use potluck_node::config::{HttpAddress, Settings};
 use potluck_node::store::segments::disk::Disk;
 use potluck_node::store::segments::log::segment_number;
 use potluck_proto::human::ByteSize;
+use potluck_proto::member::Standing;
 use potluck_proto::transport::Limits;
 
 use super::script::{Blow, Newcomer, Script};
@@ -12,7 +13,7 @@ use crate::cluster::{Copied, SimCluster};
 use crate::sim::{NetConfig, Network};
 
 /// The founder's machine. It has an open port and the cluster's key, and it stays.
-const FOUNDER: usize = 0;
+pub(super) const FOUNDER: usize = 0;
 
 /// Bytes of a disk that is not full.
 const DISK: u64 = 1 << 40;
@@ -88,7 +89,16 @@ impl Machines {
 
     /// Whether every machine runs that the cluster counts on.
     pub(super) fn are_all_up(&self) -> bool {
-        self.those(|number, machine| machine.fate != Fate::Gone && !self.runs(number)).is_empty()
+        let is_awaited = |number, machine: &Machine| machine.fate != Fate::Gone || self.is_end_forgotten(number);
+        self.those(|number, machine| !self.runs(number) && is_awaited(number, machine)).is_empty()
+    }
+
+    /// Whether all nodes that knew of a machine's end have gone back to older images.
+    fn is_end_forgotten(&self, number: usize) -> bool {
+        let nodes = (0..self.all.len()).filter_map(|other| self.cluster.node(other));
+        let known: Vec<_> =
+            nodes.filter_map(|node| node.core().membership.view().table.standing(&self.cluster.id(number))).collect();
+        !known.is_empty() && known.iter().all(|standing| *standing == Standing::Member)
     }
 
     pub(super) async fn join(&mut self, newcomer: Newcomer) -> anyhow::Result<()> {
@@ -151,6 +161,10 @@ impl Machines {
             self.cluster.disk(number).resize(DISK);
             self.all[number].is_full = false;
             self.cluster.start(number).await?;
+            // An image from the time of a leave takes that up again.
+            if self.cluster.node(number).is_some_and(|node| node.core().leaving()) {
+                self.all[number].fate = Fate::Leaving;
+            }
         }
         Ok(())
     }
@@ -162,9 +176,12 @@ impl Machines {
             self.all[number].is_full = false;
             self.start(number).await?;
         }
-        for number in self.those(|_, machine| machine.fate == Fate::Dead) {
-            // The founder refuses while it still takes the node for up.
-            if self.cluster.declare_lost(number).await.is_ok() {
+        let is_counted = |number, machine: &Machine| machine.fate == Fate::Dead || self.is_end_forgotten(number);
+        for number in self.those(|number, machine| !machine.exists() && is_counted(number, machine)) {
+            // The founder refuses while it still takes the node for up. After an older image it may not know the node.
+            let (declared, id) = (self.cluster.declare_lost(number).await, self.cluster.id(number));
+            let founder = self.cluster.node(FOUNDER).map(|node| node.core().membership.view());
+            if declared.is_ok() || founder.is_some_and(|view| view.table.standing(&id).is_none()) {
                 self.all[number].fate = Fate::Gone;
             }
         }

@@ -11,6 +11,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Context, ensure};
 use bytes::Bytes;
+use potluck::cli::Exit;
 use potluck::mount::Volume;
 use potluck::session::{Home, Session};
 use potluck::simulated;
@@ -22,6 +23,7 @@ use rand::{Rng, RngExt};
 use tokio::time::Instant;
 
 use super::Life;
+use super::machines::FOUNDER;
 use super::oracle::Vault;
 use super::processes::{Device, Sockets, field};
 use super::script::Role;
@@ -32,9 +34,8 @@ const GUEST_DAYS: i64 = 6;
 
 pub(super) struct Member {
     pub(super) devices: BTreeMap<Role, Device>,
-    /// Devices that were, or may have been, shut out. The guest's access ends at `guest_ends_ms`.
+    /// Devices that were, or may have been, shut out.
     pub(super) revoked: BTreeSet<Role>,
-    pub(super) guest_ends_ms: u64,
     pub(super) sheet: PathBuf,
     /// When the nightly backup was set up, or last began.
     pub(super) last_night: Instant,
@@ -69,6 +70,14 @@ pub(super) struct Mount {
     pub(super) sockets: Option<Sockets>,
 }
 
+impl Mount {
+    /// Ends it without an upload.
+    pub(super) fn end(&mut self) {
+        self.volume.take();
+        self.sockets.take().iter().for_each(Sockets::close);
+    }
+}
+
 impl Life {
     fn new_device(&mut self, host: String) -> anyhow::Result<Device> {
         let cluster = &mut self.machines.cluster;
@@ -89,16 +98,7 @@ impl Life {
 
         let vault = Home::at(owner.home.clone()).vault("default")?;
         let nightly = Device { home: vault.nightly_home().path().into(), ..owner.clone() };
-        let (environment, sockets) = self.processes.environments(&self.machines.cluster, owner.ip);
-        let added = simulated::on(owner.host.clone(), async {
-            let session = Session::open(&environment(), vault.clone(), None).await?;
-            let (token, folder) = (session.add_nightly().await?, vault.nightly_home().vault("default")?);
-            Session::join_vault(&environment(), folder, &token, Protection::Bare).await?.0.close().await;
-            session.close().await;
-            anyhow::Ok(())
-        });
-        added.await?;
-        sockets.close();
+        self.renew_nightly(&owner).await?;
         let (home, folder) = (text(&nightly.home), text(&self.folder(member, Role::Nightly)));
         let profile = format!("home = {home:?}\nvault = \"default\"\n\n[backup]\npaths = [{folder:?}]\n");
         fs::write(vault.nightly_profile(), profile)?;
@@ -107,7 +107,6 @@ impl Life {
         self.members.push(Member {
             devices: BTreeMap::from([(Role::Owner, owner), (Role::Nightly, nightly)]),
             revoked: BTreeSet::new(),
-            guest_ends_ms: u64::MAX,
             sheet,
             last_night: Instant::now(),
             folders: BTreeMap::new(),
@@ -117,6 +116,43 @@ impl Life {
             has_accepted: false,
         });
         Ok(())
+    }
+
+    /// Gives a machine a nightly device, and retires the one that it has: `join` does so after `--no-folders`.
+    pub(super) async fn renew_nightly(&mut self, owner: &Device) -> anyhow::Result<()> {
+        let vault = Home::at(owner.home.clone()).vault("default")?;
+        let (environment, sockets) = self.processes.environments(&self.machines.cluster, owner.ip);
+        let renewed = simulated::on(owner.host.clone(), async {
+            let session = Session::open(&environment(), vault.clone(), None).await?;
+            let (token, folder) = (session.add_nightly().await?, vault.nightly_home().vault("default")?);
+            let mut former = None;
+            if folder.path().exists() {
+                let night = Session::open(&environment(), folder.clone(), None).await?;
+                former = Some(night.device());
+                night.close().await;
+                fs::remove_dir_all(folder.path())?;
+            }
+            Session::join_vault(&environment(), folder, &token, Protection::Bare).await?.0.close().await;
+            if let Some(former) = former {
+                ensure!(session.retire_device(former).await?, "the last night cannot be merged");
+            }
+            session.close().await;
+            anyhow::Ok(())
+        });
+        let renewed = renewed.await;
+        sockets.close();
+        renewed
+    }
+
+    /// A laptop that was shut out gets a new token for its folder, with all that is staged there.
+    pub(super) async fn take_over(&mut self, member: usize) -> anyhow::Result<Exit> {
+        let [owner, laptop] = [Role::Owner, Role::Laptop].map(|role| self.members[member].devices[&role].clone());
+        self.members[member].mount.end();
+        self.run(&owner, &["device", "revoke", &laptop.host]).await?;
+        let added = self.run(&owner, &["device", "add", "successor", "--long", "--may", "everything"]).await?;
+        let token = field(&added, "token");
+        let Some(token) = token.as_str() else { return Ok(added) };
+        self.run(&laptop, &["vault", "join", token, "--no-passphrase"]).await
     }
 
     /// Lets the laptop or the guest in, if the cluster allows it now.
@@ -131,17 +167,22 @@ impl Life {
         let device = self.new_device(name)?;
         if self.run(&device, &["vault", "join", token, "--no-passphrase"]).await?.code == 0 {
             self.members[member].devices.insert(role, device);
-            if role == Role::Guest {
-                self.members[member].guest_ends_ms = ends.as_millisecond() as u64;
-            }
         }
         Ok(())
     }
 
-    /// A new machine that has only the recovery sheet, and the present address of the founder's node.
+    /// A new machine that has only the recovery sheet. If the open machines that this names have all gone since, it is
+    /// also told the founder's address, as the command then advises.
     pub(super) async fn recover(&mut self, member: usize) -> anyhow::Result<Result<Device, String>> {
         let (device, sheet) = (self.new_device("new".into())?, text(&self.members[member].sheet));
-        let recovered = self.run(&device, &["vault", "recover", "--sheet", &sheet, "--no-passphrase"]).await?;
+        let (named, cluster) = (fs::read_to_string(&sheet)?.parse::<RecoverySheet>()?.nodes, &self.machines.cluster);
+        let is_named = |number| named.iter().any(|named| named.node == cluster.id(number));
+        let open = self.machines.those(|number, machine| machine.is_open && is_named(number));
+        let is_outdated = !open.is_empty() && open.iter().all(|number| !self.machines.all[*number].exists());
+        let founder = format!("--node={}", cluster.ip(FOUNDER));
+        let mut words = vec!["vault", "recover", "--sheet", &sheet, "--no-passphrase"];
+        words.extend(is_outdated.then_some(&founder[..]));
+        let recovered = self.run(&device, &words).await?;
         Ok(if recovered.code == 0 { Ok(device) } else { Err(recovered.err) })
     }
 

@@ -8,6 +8,9 @@ mod model;
 mod needs;
 mod verdicts;
 
+use std::collections::BTreeMap;
+use std::ops::Range;
+
 use potluck_node::store::ShardKey;
 use potluck_proto::stripe::Scheme;
 use rand::rngs::StdRng;
@@ -17,8 +20,9 @@ use tokio::time::Instant;
 use self::disks::{Count, Disks};
 pub(super) use self::model::{Attempt, State, Vault};
 pub(super) use self::needs::Item;
+use self::verdicts::UNSEEN;
 pub(super) use self::verdicts::{Answer, Asker};
-use super::machines::Machines;
+use super::machines::{Fate, Machines};
 use super::report::{Fault, Tally};
 use super::script::Blow;
 
@@ -35,16 +39,19 @@ pub(super) struct Oracle {
     /// The number of the step that runs.
     pub(super) step: usize,
     last_blow: Option<(Blow, Instant)>,
-    /// When a disk was last wiped.
-    wiped: Option<Instant>,
+    /// When segments were last deleted.
+    deleted: Option<Instant>,
+    /// When each machine's image was taken, and the time that its last return to an image has undone.
+    images: BTreeMap<usize, Instant>,
+    undone: BTreeMap<usize, Range<Instant>>,
     /// The last look at which a node with an open port ran.
     open_seen: Instant,
 }
 
 impl Oracle {
     pub(super) fn new() -> Self {
-        let (disks, tally, open_seen) = (Disks::default(), Tally::default(), Instant::now());
-        Self { disks, vaults: Vec::new(), faults: Vec::new(), tally, step: 0, last_blow: None, wiped: None, open_seen }
+        let (disks, vaults, faults, tally, last_blow, deleted, images, undone) = Default::default();
+        Self { disks, vaults, faults, tally, step: 0, last_blow, deleted, images, undone, open_seen: Instant::now() }
     }
 
     pub(super) fn fault(&mut self, kind: &'static str, text: String) {
@@ -79,8 +86,11 @@ impl Oracle {
             return;
         }
         *self.tally.blows.entry(blow).or_default() += 1;
-        if blow == Blow::Wipe {
-            self.wiped = Some(Instant::now());
+        match blow {
+            Blow::Image => _ = self.images.insert(number, Instant::now()),
+            Blow::DeleteSegments => self.deleted = Some(Instant::now()),
+            Blow::Revert => self.note_revert(machines, number),
+            _ => {}
         }
         if !matches!(blow, Blow::Image | Blow::Fill | Blow::Leave | Blow::Stay | Blow::Rot) {
             self.last_blow = Some((blow, Instant::now()));
@@ -89,6 +99,15 @@ impl Oracle {
             self.vaults.iter_mut().for_each(|vault| vault.strike(number));
         }
         self.look(machines);
+    }
+
+    /// Finds the time that all members have forgotten, if this one is the last to go back to an image.
+    fn note_revert(&mut self, machines: &Machines, number: usize) {
+        self.undone.extend(self.images.get(&number).map(|taken| (number, *taken..Instant::now())));
+        let members = machines.those(|_, machine| machine.fate == Fate::Member);
+        let all: Option<Vec<_>> = members.iter().map(|number| self.undone.get(number).cloned()).collect();
+        let common = all.into_iter().flatten().reduce(|one, other| one.start.max(other.start)..one.end.min(other.end));
+        self.disks.forgotten.extend(common);
     }
 
     /// Whether any machine has lost all that it had.
@@ -120,7 +139,9 @@ impl Oracle {
     /// A machine counts if it has held its shard at any time since `since`.
     pub(super) fn written(&self, member: usize, item: &Item, (since, since_ms): (Instant, u64)) -> Vec<(Scheme, i64)> {
         let ways = self.vaults[member].ways(&self.disks, item, since);
-        let [way] = ways[..] else { return Vec::new() };
+        // A node stores into a deleted segment until it notices.
+        let is_unseen = self.deleted.is_some_and(|at| at + UNSEEN > since);
+        let (&[way], false) = (&ways[..], is_unseen) else { return Vec::new() };
         let new =
             way.iter().filter_map(|id| self.disks.stripes.get(id)).filter(|new| new.header.created_ms >= since_ms);
         new.map(|stripe| (stripe.header.scheme, stripe.spare(Count::AtBest(since)))).collect()

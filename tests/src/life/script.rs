@@ -108,6 +108,8 @@ pub enum Act {
     Add(Role),
     /// Shuts a device out.
     Revoke(Role),
+    /// Replaces the nightly device, if all machines are up.
+    RenewNightly,
     /// Leaves the recovery sheet in the folder that the night backs up.
     LeaveSheet,
     /// Appends to a file in the mount, or creates one. The change stays staged.
@@ -216,7 +218,7 @@ impl Draw {
             &[Act::Add(Role::Guest), Act::Backup(Role::Guest, false), Act::Backup(Role::Owner, false)],
             &[Act::Interrupt, Act::Kill],
             &[Act::Check, Act::Recode, Act::Prune],
-            &[Act::Revoke(Role::Guest), Act::Revoke(Role::Laptop), Act::LeaveSheet],
+            &[Act::Revoke(Role::Guest), Act::Revoke(Role::Laptop), Act::LeaveSheet, Act::RenewNightly],
         ];
         let acts = habits.into_iter().filter(|_| rng.random_bool(0.4)).flatten().copied().collect();
         let reach = *[1, 1, 2, 2, 3, 4].choose(&mut rng).unwrap_or(&1);

@@ -2,6 +2,7 @@
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use bytes::Bytes;
 use potluck_node::store::segments::SegmentStore;
@@ -64,6 +65,8 @@ pub(super) enum Count<'a> {
 pub(super) struct Disks {
     pub(super) stripes: BTreeMap<StripeId, Stripe>,
     pub(super) heads: BTreeMap<HeadId, Head>,
+    /// The times that all members have forgotten, by going back to images.
+    pub(super) forgotten: Vec<Range<Instant>>,
     /// Each machine's replica of a vault at the last look, and its heads.
     replicas: BTreeMap<(usize, VaultId), (Bytes, Vec<HeadId>)>,
 }
@@ -84,7 +87,9 @@ impl Disks {
                 let new = Holding { since: now, until: Some(now), is_kept, is_trash, rotten: None };
                 let holding = stripe.holdings.entry((number, held.index)).or_insert(new);
                 (holding.is_kept, holding.is_trash) = (is_kept, is_trash);
-                holding.rotten.take_if(|place| *place != entry.place);
+                if holding.rotten.take_if(|place| *place != entry.place).is_some() {
+                    holding.since = now;
+                }
                 holding.serve(is_kept && machines.runs(number), now);
                 if holding.rotten.is_none() {
                     stripe.learn(store, held);

@@ -106,7 +106,9 @@ impl Vault {
             !self.is_scarred || self.needs.iter().any(|(id, needs)| is_served(id) && needs.contains_key(*item))
         };
         let counts = move |(state, at): &(State, Instant)| matches!(state, State::Owed | State::Forfeit) && *at <= by;
-        let items = self.items.iter().filter(move |(_, record)| self.removing == 0 && counts(record));
+        // A leaving node may bring a head back, but has no roll of its stripes.
+        let is_undone = |at| self.is_scarred && disks.forgotten.iter().any(|time| time.contains(at));
+        let items = self.items.iter().filter(move |(_, it)| self.removing == 0 && counts(it) && !is_undone(&it.1));
         items.map(|(item, _)| item).filter(is_known)
     }
 

@@ -12,7 +12,7 @@ use super::disks::{Count, Stripe, spare};
 use crate::life::machines::Machines;
 
 /// How long an answer may still count a shard that has gone. `proto/src/verdict/README.md` states this and `CACHED`.
-const UNSEEN: Duration = Duration::from_secs(15 + 7);
+pub(super) const UNSEEN: Duration = Duration::from_secs(15 + 7);
 
 /// How long a node's page may show an answer from before a put.
 const CACHED: Duration = Duration::from_secs(7);
@@ -74,10 +74,6 @@ impl Oracle {
     pub(in crate::life) fn hear(&mut self, machines: &Machines, asker: Asker, asked: Instant, answer: &Answer) {
         self.look(machines);
         self.tally.answers += 1;
-        // A node with a new disk takes itself for a new cluster until a peer calls.
-        if answer.is_yes() && answer.may_fail.is_none() && self.wiped.is_some_and(|at| asked < at + UNSEEN) {
-            return;
-        }
         let by = if matches!(asker, Asker::Page(_)) { asked - CACHED } else { asked };
         let truth = |from| self.at_best(by, from, |stripe| stripe.spare(Count::AtBest(from)));
         let (strict, allowed) = (truth(asked), truth(asked - UNSEEN));
