@@ -6,6 +6,7 @@ use std::path::Path;
 use std::pin::pin;
 use std::task::Poll;
 
+use futures_util::future::maybe_done;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
@@ -111,17 +112,27 @@ async fn writes_during_uploads_and_crashes_at_any_point_lose_nothing_and_make_no
         {
             let sent = || std::fs::read(folder.path().join("sent")).ok();
             let earlier = sent();
-            let mut flush = pin!(mount.flush());
+            let mut flush = pin!(maybe_done(mount.flush()));
             loop {
                 let mut polls = 0..rng.random_range(1..12);
                 let some = poll_fn(|context| match polls.next() {
                     Some(_) => flush.as_mut().poll(context).map(Some),
                     None => Poll::Ready(None),
                 });
-                if let Some(done) = some.await {
-                    break done.unwrap();
+                if some.await.is_some() {
+                    break flush.take_output().unwrap().unwrap();
                 }
-                mount.step(&mut files, rng).await;
+                // A read may wait for a chunk that the upload has begun to fetch.
+                let helping = async {
+                    tokio::time::sleep(Duration::from_secs(3)).await;
+                    flush.as_mut().await;
+                    std::future::pending().await
+                };
+                tokio::select! {
+                    biased;
+                    () = mount.step(&mut files, rng) => {}
+                    () = helping => {}
+                }
                 moments.push(files.clone());
                 // What a kill would leave now that the commit is announced, and may still reach the nodes.
                 if let Ok(_no_job) = mount.recording.try_lock()
