@@ -65,6 +65,8 @@ pub(super) struct Evidence {
     pub emptied: bool,
     /// The counts do not cover all stripes yet.
     pub counting: bool,
+    /// A node has missed data while it missed nodes that answer now. They may not have it either.
+    pub alarmed: bool,
     /// The amounts lack the shares of some nodes.
     pub understated: bool,
     /// The zones that have several holders of some stripe, and without which it is unreadable.
@@ -102,7 +104,7 @@ impl Evidence {
                 Some(margin) if is_ill_informed(status, margin, heard.len()) => {
                     // It may be the last holder. So its alarm is void only if the nodes that it misses do answer.
                     let back = heard.keys().filter(|node| margin.awaited.contains(&mark(&node.0))).count();
-                    found.counting |= margin.unreadable.is_some() && back < margin.needed as usize;
+                    found.alarmed |= margin.unreadable.is_some() && back < margin.needed as usize;
                     false
                 }
                 Some(margin) => {
@@ -140,7 +142,7 @@ impl Evidence {
         if is_blind || (table.vaults().next().is_some() && (sum.shards == 0 || (!is_vouched && may_hide(&absent)))) {
             (found.understated, found.hiding) = (true, absent);
         }
-        found.counting |= sum.shards > 0 && (found.spare.is_none() || may_hide(&no_witnesses));
+        found.counting |= found.alarmed || (sum.shards > 0 && (found.spare.is_none() || may_hide(&no_witnesses)));
         let vaults: BTreeSet<u32> = table.vaults().map(|cert| mark(&cert.vault().0)).collect();
         let was_dropped = |node| matches!(table.standing(node), Some(Standing::Lost | Standing::Evicted));
         found.emptied = sum.shards == 0 && !vaults.is_empty() && nodes.iter().any(|(node, _)| was_dropped(node));
@@ -169,7 +171,7 @@ impl Evidence {
             self.lower(i64::from(spare.min(MOST_SHARDS)) - gone as i64, margin.weakest.as_ref(), capacity);
         }
         if let Some(share) = &margin.unreadable {
-            self.counting |= !self.add_unreadable(share, margin.needed, &margin.awaited, capacity, nodes);
+            self.alarmed |= !self.add_unreadable(share, margin.needed, &margin.awaited, capacity, nodes);
         }
         self.replaced.extend(named(&margin.replaced).map(|(node, _)| node));
         self.doubtful |= margin.doubtful;
@@ -196,7 +198,8 @@ impl Evidence {
 
     /// Adds the stripes that no holder reports. Returns the nodes that vouch for a holder of every other stripe.
     fn add_roll_calls(&mut self, members: &[Member], heard: &Heard<'_>, nodes: &Nodes<'_>) -> BTreeSet<NodeId> {
-        let (mut vouching, mut is_any_valid, mut is_any_void) = (BTreeSet::new(), false, false);
+        let (mut vouching, mut is_any_valid, mut is_any_void, mut is_any_missing) =
+            (BTreeSet::new(), false, false, false);
         for member in members {
             let Some(call) = heard.get(&member.id).and_then(|status| status.roll_call.as_ref()) else { continue };
             let RollCall { age_ms, keepers, missing, awaited, covers_all, lags, .. } = call;
@@ -208,12 +211,14 @@ impl Evidence {
                 named(nodes, keepers).any(|(_, status)| status.is_some_and(|it| it.uptime_ms < *age_ms));
             let is_void = is_alarm_void || has_restarted || *age_ms == u64::MAX;
             is_any_void |= is_void;
+            is_any_missing |= is_alarm_void;
             is_any_valid |= !is_void;
             if *covers_all && !lags && !is_void && named(nodes, keepers).all(|(_, status)| status.is_some()) {
                 vouching.insert(member.id);
             }
         }
         self.counting |= is_any_void && !is_any_valid;
+        self.alarmed |= is_any_missing && !is_any_valid;
         vouching
     }
 

@@ -189,6 +189,7 @@ fn roll_calls_tell_what_no_holder_can() {
         (called(one(&[], &[]), missing(&[])), "No: 8 MiB of one vault cannot be read, as too many"),
         (called(one(&[], &[7]), missing(&[7])), "No: 7 MiB of one vault cannot be read until H is back."),
         (called(one(&[], &[]), missing(&[7])), counting),
+        (called(one(&[2, 3], &[2, 3]), missing(&[7])), "Not known: machines have just found each other"),
         (called(one(&[], &[]), found.clone()).change([7], |it| it.roll_call = Some(missing(&[0]))), "Yes."),
         (called(one(&[], &[]), found.clone()).change([0], |status| status.uptime_ms = 100), counting),
         (called(narrow(&[6, 7]), found.clone()), "Yes. The machines G and H are away; one more may fail."),

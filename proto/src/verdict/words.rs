@@ -46,6 +46,10 @@ pub(super) fn verdict(found: &Evidence, stripes: &Stripes, labels: &BTreeMap<Nod
             &format!("some data may lie only on machines that do not answer: {}", case.names(&found.hiding)),
             "Bring them back. If they are gone for good, run 'potluck node lost', and 'potluck check' for each vault.",
         ),
+        // "Not known yet" would end with code 0, and so be better than Careful.
+        Some(0) if found.alarmed => {
+            unknown("machines have just found each other, and some data may be unreadable", "Ask again in a moment.")
+        }
         Some(0) => case.thin(0),
         _ if found.emptied => unknown(
             "the remaining machines hold nothing, and data may have gone with the lost ones",
