@@ -144,6 +144,9 @@ impl Oracle {
         let (&[way], false) = (&ways[..], is_unseen) else { return Vec::new() };
         let new =
             way.iter().filter_map(|id| self.disks.stripes.get(id)).filter(|new| new.header.created_ms >= since_ms);
-        new.map(|stripe| (stripe.header.scheme, stripe.spare(Count::AtBest(since)))).collect()
+        // A recode may have moved chunks meanwhile. The commit is the writer's last stripe.
+        let writer = new.clone().max_by_key(|new| new.header.created_ms).map(|last| last.header.device.device());
+        let own = new.filter(|new| Some(new.header.device.device()) == writer);
+        own.map(|stripe| (stripe.header.scheme, stripe.spare(Count::AtBest(since)))).collect()
     }
 }
