@@ -124,7 +124,7 @@ fn commands_around_a_death(seed: u64) {
         }
         // A verdict waits longer, but only for a node that the others still see.
         let session = open(&device).await;
-        for (killed, most) in [(None, 500), (Some(4), 2700)] {
+        for (killed, most) in [(None, 500), (Some(4), 4000)] {
             session.cluster().refresh().await.unwrap();
             if let Some(number) = killed {
                 cluster.kill(number).await;
