@@ -222,10 +222,11 @@ impl Ledger {
         let (at, locations, n) = (look.at, &mut self.locations, facts.scheme.n());
         let position = |node: &NodeId| facts.walk.iter().position(|other| other == node).unwrap_or(usize::MAX);
         locations.learn(stripe, (facts.scheme, len), &holders(facts), &look.answered, position);
-        // A silent holder is asked again. Otherwise the next pass would count its shard from memory.
+        // A silent holder is asked again. Otherwise the next pass would count its shard from memory. While some shard's
+        // holder is unknown, any silent node may be that.
         let silent = look.unanswered.iter().filter(|node| look.answers.was_asked(node, &stripe));
-        let again: Vec<NodeId> =
-            silent.filter(|node| position(node) < n || locations.holds(node, &stripe)).copied().collect();
+        let may_hold = |node| position(node) < n || locations.holds(node, &stripe) || locations.is_unsure(&stripe);
+        let again: Vec<NodeId> = silent.filter(|node| may_hold(node)).copied().collect();
         locations.doubt(stripe, again);
         if look.cause == Cause::Loss {
             locations.lacks(&stripe);

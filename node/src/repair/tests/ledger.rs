@@ -272,3 +272,17 @@ fn a_shard_that_arrives_without_a_notice_is_found_by_the_next_look() {
     world.pass(&mut ledger);
     assert_eq!((ledger.has_short(), world.looks), (false, vec![(Cause::Change, vec![4])]));
 }
+
+#[test]
+fn a_stand_in_that_misses_the_first_search_is_asked_again() {
+    let (mut world, mut ledger) = World::new(20, 3);
+    world.held.remove(&4);
+    world.held.insert(9, 4);
+    world.silent.insert(9);
+    world.pass(&mut ledger);
+    assert!(ledger.has_short());
+    world.silent.clear();
+    world.now += world.config.survey_interval;
+    world.pass(&mut ledger);
+    assert!(!ledger.has_short(), "it has asked {:?}", world.looks);
+}
