@@ -47,6 +47,9 @@ const RUNNING_INTERVAL: Duration = Duration::from_secs(60);
 /// The pause after a copy of the member table, for each node in it. A large table is long, and changes often.
 const CONTACTS_PAUSE: Duration = Duration::from_millis(200);
 
+/// The pause after a copy that has failed, as on a full disk.
+const CONTACTS_RETRY: Duration = Duration::from_secs(60);
+
 /// Why a node failed to start. Nothing in its folder was changed.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
@@ -290,9 +293,12 @@ async fn keep_contacts(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
     let (mut changes, mut written) = (core.membership.watch(), None);
     let keep = async {
         while let Ok(digest) = changes.wait_for(|view| Some(view.digest) != written).await.map(|view| view.digest) {
-            written = Some(digest);
-            if let Err(error) = core.blocking(|core| core.write_contacts()).await.flatten() {
-                tracing::warn!(%error, "the copy of the member table cannot be written");
+            match core.blocking(|core| core.write_contacts()).await.flatten() {
+                Ok(()) => written = Some(digest),
+                Err(error) => {
+                    tracing::warn!(%error, "the copy of the member table cannot be written");
+                    tokio::time::sleep(CONTACTS_RETRY).await;
+                }
             }
             tokio::time::sleep(CONTACTS_PAUSE * core.membership.view().table.records().count() as u32).await;
         }
