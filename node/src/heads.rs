@@ -8,6 +8,7 @@ mod steps;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -73,6 +74,10 @@ pub struct Heads {
     slots: Mutex<BTreeMap<VaultId, Slot>>,
     counts: Mutex<HeadCounts>,
     memory: Mutex<Memory>,
+    /// The nodes that were asked since the start.
+    met: Mutex<BTreeSet<NodeId>>,
+    /// See [`Heads::take_rollback`].
+    is_rolled_back: AtomicBool,
 }
 
 impl Heads {
@@ -118,7 +123,8 @@ impl Heads {
         let memory = Mutex::new(remember(&store, me, leap)?);
         let slots = slots.into_iter().map(|(vault, replica)| (vault, Arc::new(tokio::sync::Mutex::new(replica))));
         let slots = Mutex::new(slots.collect());
-        Ok(Self { store, executor, membership, clock, slots, counts: Mutex::default(), memory })
+        let (counts, met, is_rolled_back) = Default::default();
+        Ok(Self { store, executor, membership, clock, slots, counts, memory, met, is_rolled_back })
     }
 
     /// Persists the steps. Only then may peers hear of them.
@@ -324,6 +330,7 @@ impl Heads {
 
     /// Notes that this node may lack heads that it acknowledged. Its replicas must hear the others before they count.
     pub async fn have_forgotten(&self) {
+        self.is_rolled_back.store(true, Ordering::Relaxed);
         let view = self.membership.view();
         let vaults = view.table.vaults().map(|cert| cert.vault());
         // An older copy of the folder may lack some vaults entirely.
@@ -342,6 +349,11 @@ impl Heads {
             }
             *replica = changed;
         }
+    }
+
+    /// Whether this node has learned since the last call that its folder is an older copy.
+    pub(crate) fn take_rollback(&self) -> bool {
+        self.is_rolled_back.swap(false, Ordering::Relaxed)
     }
 
     /// Runs one round over all vaults. Settled replicas exchange heads only if `refresh` is set.
@@ -385,15 +397,18 @@ impl Heads {
             return None;
         }
         let slot = self.slot(view, &vault).ok()?;
-        let (settled, is_mine) = {
+        let (settled, list) = {
             let mut replica = slot.lock().await;
             Self::follow(view, &vault, &mut replica);
-            (replica.settled(), replica.list().contains(&view.me))
+            (replica.settled(), replica.list().clone())
         };
+        // The quorum that has settled this replica may lack the only node that knows its folder to be an older copy.
+        let is_unmet = |node: NodeId| node != view.me && view.is_up(&node) && !self.met.lock().contains(&node);
+        let is_due = refresh || list.members().any(is_unmet);
         // Any request creates a replica, but only nodes on the list need to keep theirs fresh. So does a leaving node:
         // its shards count as spare, and are worth nothing without a head.
         let is_leaving = view.table.record(&view.me).is_some_and(|record| record.leaving && !record.left);
-        if !settled || (refresh && (is_mine || is_leaving)) {
+        if !settled || (is_due && (list.contains(&view.me) || is_leaving)) {
             self.settle(endpoint, view, vault, &slot).await;
         }
         let replica = slot.lock().await;
@@ -503,6 +518,7 @@ impl Heads {
             .filter(|node| view.is_up(node))
             .filter_map(|node| Some((node, view.peer(&node)?)))
             .map(|(node, peer)| {
+                self.met.lock().insert(node);
                 let call = request::Kind::ExchangeHeads(wire::ExchangeHeads {
                     vault: Bytes::copy_from_slice(vault.as_bytes()),
                     heads: replica.heads().iter().map(|head| head.bytes().clone()).collect(),

@@ -150,7 +150,7 @@ impl Rolls {
         self.stir();
     }
 
-    /// Notes that this node is a replica again after a leave, in which it has heard of no commits.
+    /// Notes that this node is back from a leave or from an older image, and may lack any commit of that time.
     pub(crate) fn note_return(&self) {
         self.state.lock().assurance.note_return(Instant::now());
         self.stir();

@@ -35,7 +35,7 @@ pub(super) struct Assurance {
     /// Since when all members are up.
     all_up: Option<Instant>,
     has_met_older: bool,
-    /// It has called a leave off, and has been unsure ever since.
+    /// It has called a leave off or has found its folder to be an older copy, and has been unsure ever since.
     has_returned: bool,
     /// The time of day less the running time, at the last look.
     start_ms: Option<u64>,
@@ -53,8 +53,8 @@ impl Assurance {
         Self { unsure: Some(now), ..Self::default() }
     }
 
-    /// Notes that this node is back from a leave. Commits have reached their quorums without counting it, so it proves
-    /// nothing that others of its kind agree with it.
+    /// Notes that this node is back from a leave or an older image. It shares no node with the quorums of that time, so
+    /// it proves nothing that others of its kind agree with it.
     pub(super) fn note_return(&mut self, now: Instant) {
         self.forget();
         (self.unsure, self.has_returned) = (Some(now), true);

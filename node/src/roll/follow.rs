@@ -37,13 +37,17 @@ pub(crate) async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
     }
 }
 
-/// Whether this node may lack acknowledged stripes. A leaving node hears of no new ones.
+/// Whether this node may lack acknowledged stripes. No commit waits for a leaving node.
 pub(crate) fn lags(core: &Core, view: &View) -> bool {
-    notice_waking(core);
+    notice_gaps(core);
     core.leaving() || core.rolls.state.lock().assurance.lags(view)
 }
 
-fn notice_waking(core: &Core) {
+/// Notices a return from an older image, or from a suspension.
+fn notice_gaps(core: &Core) {
+    if core.heads.take_rollback() {
+        core.rolls.note_return();
+    }
     let start_ms = (core.clock)().saturating_sub(core.uptime().as_millis() as u64);
     if core.rolls.state.lock().assurance.wakes(start_ms) {
         core.rolls.stir();
@@ -53,7 +57,7 @@ fn notice_waking(core: &Core) {
 async fn keep_calling(core: &Arc<Core>) {
     let mut views = core.membership.watch();
     loop {
-        notice_waking(core);
+        notice_gaps(core);
         let view = core.membership.view();
         let unnamed = std::mem::take(&mut core.rolls.state.lock().unnamed);
         let is_whole = core.rolls.state.lock().assurance.follow(&view, !unnamed.is_empty(), Instant::now());
@@ -139,10 +143,12 @@ async fn keep_sharing(core: &Arc<Core>) {
         let (view, mut due) = (core.membership.view(), Vec::new());
         let epoch = core.rolls.state.lock().assurance.epoch;
         told.retain(|(node, _), _| view.is_up(node));
+        // A leave can last for days, and the leaving nodes may be the only ones that are up.
+        let leaving: Vec<NodeId> = view.table.members().filter(|it| it.leaving).map(|it| it.node()).collect();
         for vault in replicated(&view) {
             let sums = core.rolls.sums(VaultTag::from(&vault));
             let all = sums.iter().fold(0, |all, sum| all ^ sum);
-            for node in view.head_list(&vault).members().filter(|node| *node != view.me) {
+            for node in view.head_list(&vault).members().chain(leaving.clone()).filter(|node| *node != view.me) {
                 let Some((since, record)) = view.up.get(&node).zip(view.table.record(&node)) else { continue };
                 let state = (all, epoch, *since, record.life);
                 due.extend((told.get(&(node, vault)) != Some(&state)).then(|| ((node, vault), state, sums.clone())));

@@ -397,3 +397,66 @@ fn nodes_that_cannot_finish_their_leave_keep_the_newest_head() {
         assert!(heads.iter().any(|head| head.created_ms + 150_000 > session.now_ms()), "{heads:?}");
     });
 }
+
+#[test]
+fn a_copy_of_the_member_table_that_has_failed_is_made_later() {
+    sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
+        let (mut cluster, _) = ready(network, 3).await;
+        let copy = cluster.node(1).unwrap().core().identity.folder.join("table");
+        std::fs::remove_file(&copy).unwrap();
+        std::fs::create_dir(&copy).unwrap();
+        vaults::create(&mut cluster, "1+2".parse().unwrap()).await.unwrap();
+        all_say(&cluster, "Yes.").await;
+        std::fs::remove_dir(&copy).unwrap();
+        cluster.until("the table is copied", seconds(90), |_| copy.is_file()).await.unwrap();
+    });
+}
+
+#[test]
+fn two_older_images_that_meet_first_are_found_out_by_the_third_node() {
+    sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
+        let (mut cluster, session) = with_vault(network, 3, "1+2").await;
+        commit(&cluster, &session, "old").await;
+        all_say(&cluster, SAFE).await;
+        // After a restart an image signs the very record that its peers know already.
+        let mut images = Vec::new();
+        for number in [0, 1] {
+            cluster.stop(number).await;
+            images.push(cluster.copy_of(number).unwrap());
+            cluster.start(number).await.unwrap();
+            cluster.settled(seconds(60)).await.unwrap();
+        }
+        commit(&cluster, &session, "new").await;
+        all_say(&cluster, SAFE).await;
+        cluster.network.partition(&[cluster.ip(0), cluster.ip(1)], &[cluster.ip(2)]);
+        for (number, image) in images.into_iter().enumerate() {
+            cluster.kill(number).await;
+            cluster.restore(number, image).unwrap();
+        }
+        let lineages = |it: &SimCluster| [0, 1].map(|number| it.store(number).lineage());
+        let before = lineages(&cluster);
+        for number in [0, 1] {
+            cluster.start(number).await.unwrap();
+        }
+        sleep(seconds(1)).await;
+        cluster.network.heal();
+        let have_noticed = |it: &SimCluster| lineages(it).iter().zip(&before).all(|(now, before)| now != before);
+        cluster.until("both know that they have lost shards", seconds(15), have_noticed).await.unwrap();
+    });
+}
+
+#[test]
+fn leaving_nodes_miss_what_was_put_after_their_leave() {
+    sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
+        let (mut cluster, session) = with_vault(network, 2, "1+1").await;
+        commit(&cluster, &session, "old").await;
+        cluster.node(1).unwrap().core().leave().await.unwrap();
+        sleep(seconds(60)).await;
+        session.cluster().refresh().await.unwrap();
+        session.set_scheme(None).unwrap();
+        assert_eq!(commit(&cluster, &session, "new").await, [0]);
+        sleep(seconds(10)).await;
+        cluster.stop(0).await;
+        all_say(&cluster, "cannot be read until").await;
+    });
+}
