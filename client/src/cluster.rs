@@ -18,6 +18,7 @@ pub mod heads;
 pub mod join;
 mod latency;
 pub mod members;
+pub(crate) mod missing;
 mod placing;
 mod proving;
 mod quorum;

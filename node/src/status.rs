@@ -35,7 +35,11 @@ const COUNT_LASTS: Duration = Duration::from_secs(300);
 
 impl Core {
     /// The status for a caller, after a new count if the last is outdated. Only a node learns what each vault uses.
+    /// A device that asks briefly is about to write, and gets the last count at once.
     pub(crate) async fn report(&self, call: wire::Status, is_node: bool) -> wire::StatusReply {
+        if call.brief && !is_node {
+            return wire::StatusReply { up: Vec::new(), ..self.status() };
+        }
         let (mut counts, mut calls) = (self.overview.counted.subscribe(), self.rolls.called.subscribe());
         let (last_count, last_call) = (counts.borrow().clone(), calls.borrow().clone());
         let count = async {

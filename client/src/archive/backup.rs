@@ -187,6 +187,9 @@ impl<'a> Backup<'a> {
         let replaces = parent.as_ref().filter(|parent| !parent.snapshot.complete).map(|parent| parent.key.clone());
         let parent = parent.map(|parent| parent.snapshot).unwrap_or_default();
         pass.is_parent_screened = is_screened(session, &parent);
+        if !self.options.reread {
+            writer.avoid_lost(pass.related.trees().chain([parent.files.clone()]).collect()).await;
+        }
         reporter.report(Event::Stoppable);
         let mut work = Work { draft: Draft::after(Some(&parent)), header, begun: started.begun, replaces };
         let reader = session.reader(&writer.base().at(&parent));

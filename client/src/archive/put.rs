@@ -80,7 +80,10 @@ impl Put<'_> {
         // Chunks that an interrupted put has sent are not sent again.
         match self.reread {
             true => writer.prove_chunks().await?,
-            false => writer.know_chunks(false).await?,
+            false => {
+                writer.know_chunks(false).await?;
+                writer.avoid_lost(vec![writer.base().root.clone()]).await;
+            }
         }
         let mut upload = Upload {
             put: self,
@@ -88,6 +91,7 @@ impl Put<'_> {
             secrets: Secrets::of(writer.session()),
             stats: PutStats::default(),
             reading: VecDeque::new(),
+            lost: 0,
             vanished: Vanished::default(),
             unmatched: self.exclude.iter().collect(),
         };
@@ -123,6 +127,8 @@ struct Upload<'a> {
     stats: PutStats,
     /// Files that are being read, in order.
     reading: VecDeque<Reading>,
+    /// Unchanged files whose data the cluster has lost.
+    lost: u64,
     vanished: Vanished,
     /// Excluded names that have matched nothing so far.
     unmatched: Vec<&'a OsString>,
@@ -213,10 +219,15 @@ impl Upload<'_> {
             self.leave_out(&found.path, FileError::Unsupported("not a file, folder or link".into()));
             return Ok(());
         }
-        if !self.put.reread && same(writer.get(&key).await?.as_ref(), &found.metadata) {
-            self.stats.unchanged += 1;
-            self.put.progress.bytes_read.fetch_add(found.metadata.len(), Ordering::Relaxed);
-            return Ok(());
+        let old = if self.put.reread { None } else { writer.get(&key).await? };
+        if let Some(old) = old.filter(|old| same(Some(old), &found.metadata)) {
+            if !writer.has_lost(&old).await {
+                self.stats.unchanged += 1;
+                self.put.progress.bytes_read.fetch_add(found.metadata.len(), Ordering::Relaxed);
+                return Ok(());
+            }
+            self.lost += 1;
+            self.reporter.report(Event::Lost { path: &found.path, nth: self.lost });
         }
         match File::open(&found.path).and_then(|file| file.metadata().map(|metadata| Bounded::new(file, &metadata))) {
             Ok(file) => {

@@ -66,6 +66,8 @@ pub enum Event<'a> {
     ParentUnreadable { id: &'a str, error: SessionError },
     /// The parent snapshot has lost this many `files`. A second pass stores them again.
     ParentDamaged { files: u64 },
+    /// This file is unchanged, but the cluster has lost some of its data. The job reads it again.
+    Lost { path: &'a Path, nth: u64 },
     /// This file changed while it was read. It was stored as read.
     ChangedWhileRead(&'a Path),
     /// The backup skipped a node's store in this folder.

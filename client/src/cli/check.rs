@@ -29,7 +29,7 @@ const DAMAGED: u8 = 6;
     after_help = "Data is kept in blocks, each in pieces on several nodes. The nodes have to prove every piece.\n\
 The others rebuild any piece that a node cannot prove. File contents are read only with --read-data.\n\
 The exit code is 5 if some files cannot be read now or would not survive the loss of one more node, and 6 if \
-something is damaged or lacks too many pieces while no node is away."
+something is damaged or lacks too many pieces while no node is away or declared lost."
 )]
 pub(super) struct Check {
     /// Read and compare the bytes of all files too

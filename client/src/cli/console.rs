@@ -80,6 +80,11 @@ impl Reporter for Console<'_> {
             Event::PassStarted => meter.set(0),
             Event::Advanced(bytes) => meter.add(bytes),
             Event::LeftOut { path, reason, nth } => self.left_out(path, reason, nth),
+            Event::Lost { nth, .. } if nth == NAMED + 1 => {
+                self.warn(1, "more files are stored anew, not named here".into())
+            }
+            Event::Lost { path, nth } => self
+                .warn(nth, format!("{}: the cluster has lost a part of it, which is stored anew", human::path(path))),
             Event::Replaced { path, .. } if self.job == (Job::Restore { dry_run: true }) => {
                 // If standard output is closed, printing the summary fails too and ends the command.
                 let _ = meter
@@ -178,6 +183,7 @@ impl Reporter for Screen {
             | Event::PassStarted
             | Event::Advanced(_)
             | Event::LeftOut { .. }
+            | Event::Lost { .. }
             | Event::Replaced { .. }
             | Event::Renamed { .. }
             | Event::XattrsMissing { .. }

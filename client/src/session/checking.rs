@@ -1,7 +1,7 @@
 //! Checks a vault: its trees must lead to all files, and nodes must prove that they hold the shards. On request, file
 //! contents are read and verified too.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use potluck_proto::id::StripeId;
@@ -9,6 +9,7 @@ use potluck_proto::stripe::Scheme;
 
 use super::traversal::{Traversal, Visit};
 use super::{Broken, Losses, Progress, Session, SessionError, State};
+use crate::cluster::ReadError;
 use crate::vault::pointer::StripeRef;
 
 /// Most concurrent chunk reads.
@@ -168,7 +169,30 @@ impl Session {
         }
         self.report_lacking(state, &checked.lacking).await;
         checked.away = self.with_those_called_lost(silent).len();
+        self.name_unreadable(state, read, &mut checked).await;
         Ok(checked)
+    }
+
+    /// Adds the files that need an unreadable stripe, unless the portion that was `read` has it.
+    async fn name_unreadable(&self, state: &State, read: Option<Portion>, checked: &mut Checked) {
+        let is_open = |it: &&Lacking| it.spare().is_none() && !read.is_some_and(|portion| portion.has(&it.stripe));
+        let open: BTreeMap<_, _> = checked.lacking.iter().filter(is_open).map(|it| (it.stripe, *it)).collect();
+        if open.is_empty() {
+            return;
+        }
+        let (reader, asked) = (self.reader(state), self.inner.cluster.members().view().holders().len());
+        let mut traversal = Traversal::of(&self.inner.keys, state.root.clone(), state.snapshots.clone());
+        while let Some(met) = traversal.next(&reader).await {
+            let Visit::Chunk(near, chunk) = met else { continue };
+            let lacking = chunk.pointer.sealed().ok().and_then(|at| open.get(&at.stripe));
+            let is_named = checked.wrong.last().is_some_and(|last| last.near == near);
+            let (Some(&Lacking { stripe, proved, scheme }), false) = (lacking, is_named) else { continue };
+            let why = SessionError::Read(match scheme {
+                Some(scheme) => ReadError::Unreadable { stripe, needed: scheme.k(), reachable: proved },
+                None => ReadError::NotFound { stripe, asked },
+            });
+            checked.wrong.push(Broken { whose: traversal.whose().clone(), near, object: None, entries: 1, why });
+        }
     }
 
     /// Tells the nodes which stripes of a state lack shards, so that repair and the verdict take them up.

@@ -9,7 +9,11 @@ use super::index::{About, Index};
 use super::traversal::{Traversal, Visit};
 use super::writer::Writer;
 use crate::cluster::Proved;
+use crate::cluster::missing::Missing;
 use crate::vault::VaultError;
+use crate::vault::content::References;
+use crate::vault::entry::Entry;
+use crate::vault::tree::Root;
 
 /// Chunks per write to the index.
 const AT_ONCE: usize = 10_000;
@@ -43,14 +47,53 @@ impl Writer {
         self.forget_chunks();
         self.know_chunks(true).await?;
         let Some(index) = self.upload.index() else { return Ok(()) };
-        index.distrust(self.unreadable(&index.stripes()).await.into_iter());
+        self.upload.lost().extend(self.unreadable(&index.stripes()).await);
         Ok(())
+    }
+
+    /// Stops counting on lost data in the index and in these `trees`, if nodes report any. Call it after
+    /// [`Writer::know_chunks`].
+    ///
+    /// Data that sleeping nodes may have is not lost. Uploading it again would waste the line on many a night.
+    pub(crate) async fn avoid_lost(&self, trees: Vec<Root>) {
+        let session = &self.session;
+        if !session.cluster().misses_data(session.vault_id()).await {
+            return;
+        }
+        let mut known: BTreeSet<StripeId> = self.upload.index().iter().flat_map(|index| index.stripes()).collect();
+        let reader = session.reader(&self.base);
+        for tree in trees {
+            let mut all = Traversal::of(&session.inner.keys, tree, None);
+            while let Some(met) = all.next(&reader).await {
+                known.extend(met.pointer().and_then(|pointer| pointer.sealed().ok()).map(|at| at.stripe));
+            }
+        }
+        let Missing { stripes, silent } = session.cluster().missing_among(&Vec::from_iter(known)).await;
+        // Each silent node may have one shard. A stripe that nobody knows is taken to have the present scheme.
+        let lost =
+            stripes.into_iter().filter(|(_, lacking)| lacking.unwrap_or(self.upload.scheme().k()) > silent.len());
+        self.upload.lost().extend(lost.map(|(stripe, _)| stripe));
+    }
+
+    /// Whether a stored file needs data that was found to be lost. It must then be read again, changed or not.
+    pub(crate) async fn has_lost(&self, file: &Entry) -> bool {
+        if self.upload.lost().is_empty() {
+            return false;
+        }
+        let (keys, mut references) = (&self.session.inner.keys, References::of(file));
+        while let Ok(Some((chunk, _))) = references.next_new(&self.upload, keys, |_, _| false).await {
+            if self.upload.lost().has(&chunk) {
+                return true;
+            }
+        }
+        false
     }
 
     /// Stops counting on what an interrupted upload has stored, and nodes cannot prove. No verdict covers that.
     async fn prove_uncommitted(&self) {
         let Some(index) = self.upload.index() else { return };
         let lost = self.unreadable(&Vec::from_iter(index.uncommitted())).await;
+        self.upload.lost().extend(lost.iter().copied());
         if let Err(error) = index.erase(&lost) {
             tracing::warn!(%error, "the index of chunks cannot be written");
             self.forget_chunks();

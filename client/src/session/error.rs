@@ -285,7 +285,7 @@ fn too_late(snapshot: &str, bytes: u64, example: Option<&str>, away: usize) -> S
     };
     let nodes = human::many(away as u64, "node does not answer", "nodes do not answer");
     let why = match away {
-        0 => "the nodes have deleted it, after its time in their trash or because they needed the space".into(),
+        0 => "the nodes have deleted it from their trash, or have lost it".into(),
         _ => format!("{nodes}, and may have it: try again when more are up"),
     };
     format!("snapshot {id} cannot be brought back: {what} cannot be read any more, as {why}. Nothing was changed")

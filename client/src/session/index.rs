@@ -51,11 +51,28 @@ struct Places {
     /// Record numbers by chunk id prefix.
     by_id: HashMap<u64, u32>,
     records: u32,
-    /// Stripes that hold the chunks. `lost` has the ones that are currently unreadable.
+    /// Stripes that hold the chunks.
     stripes: HashSet<StripeId>,
-    lost: HashSet<StripeId>,
     /// So many records were there at the last commit.
     committed: u32,
+}
+
+/// Stripes that cannot be read. A writer stores their chunks again, even if the index or an older version has them.
+#[derive(Default)]
+pub(super) struct LostStripes(Mutex<HashSet<StripeId>>);
+
+impl LostStripes {
+    pub(super) fn extend(&self, stripes: impl IntoIterator<Item = StripeId>) {
+        self.0.lock().extend(stripes);
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.lock().is_empty()
+    }
+
+    pub(super) fn has(&self, chunk: &ChunkRef) -> bool {
+        matches!(&chunk.pointer.stripe, StripeRef::Sealed(stripe) if self.0.lock().contains(stripe))
+    }
 }
 
 fn key_of(keys: &VaultKeys) -> [u8; 32] {
@@ -183,7 +200,6 @@ impl Index {
 
     /// Erases the records of these uncommitted stripes.
     pub(super) fn erase(&self, stripes: &BTreeSet<StripeId>) -> io::Result<()> {
-        self.distrust(stripes.iter().copied());
         let mut theirs = self.newest().filter(|(_, stripe)| stripes.contains(stripe));
         theirs.try_for_each(|(offset, _)| self.file.write_all_at(&[0; RECORD], offset))
     }
@@ -215,22 +231,11 @@ impl Index {
         let record = *self.places.lock().by_id.get(&prefix(id))?;
         let mut bytes = [0; RECORD];
         self.file.read_exact_at(&mut bytes, (u64::from(record) + 1) * RECORD as u64).ok()?;
-        let (chunk, stripe) = decode(&self.key, &bytes)?;
-        (chunk.id == *id && !self.places.lock().lost.contains(&stripe)).then_some(chunk)
+        decode(&self.key, &bytes).map(|(chunk, _)| chunk).filter(|chunk| chunk.id == *id)
     }
 
     pub(super) fn stripes(&self) -> Vec<StripeId> {
         self.places.lock().stripes.iter().copied().collect()
-    }
-
-    /// Stops deduplicating against these stripes.
-    pub(super) fn distrust(&self, stripes: impl Iterator<Item = StripeId>) {
-        self.places.lock().lost.extend(stripes);
-    }
-
-    /// Whether the pointer leads into a distrusted stripe.
-    pub(super) fn is_lost(&self, pointer: &PendingPointer) -> bool {
-        matches!(&pointer.stripe, StripeRef::Sealed(stripe) if self.places.lock().lost.contains(stripe))
     }
 
     /// Records chunks that nodes have stored.

@@ -294,8 +294,12 @@ impl Writer {
             *example = example.take().or(path);
         }
         let sweep = self.session.sweep_of(self.joined.sweep).await?;
-        let unlisted = needed.keys().copied().filter(|stripe| !sweep.lists(stripe));
-        let lost = self.session.hold_what_is_left(unlisted, number).await?;
+        let unlisted: Vec<StripeId> = needed.keys().copied().filter(|stripe| !sweep.lists(stripe)).collect();
+        // A hold takes shards out of the trash. If too few are left, every member would hear that data is lost.
+        let lost = match self.session.cluster().missing_among(&unlisted).await {
+            none if none.stripes.is_empty() => self.session.hold_what_is_left(unlisted.into_iter(), number).await?,
+            some => Lost { stripes: some.stripes.into_keys().collect(), silent: some.silent },
+        };
         let gone: Vec<_> = lost.stripes.iter().filter_map(|stripe| needed.get(stripe)).collect();
         if gone.is_empty() {
             return Ok(());

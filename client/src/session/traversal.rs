@@ -97,6 +97,17 @@ pub(super) enum Visit {
     Wrong(Broken),
 }
 
+impl Visit {
+    /// Where it lies, if it is stored by itself.
+    pub(super) fn pointer(&self) -> Option<PendingPointer> {
+        match self {
+            Self::Object(pointer) | Self::Chunk(_, ChunkRef { pointer, .. }) => Some(*pointer),
+            Self::Entry => None,
+            Self::Wrong(part) => part.object,
+        }
+    }
+}
+
 /// The fingerprint of a reference to a tree node.
 fn mark_node(node: &Subtree) -> u128 {
     mark(0x80 | node.height, &node.id, 0, &node.pointer)

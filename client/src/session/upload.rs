@@ -19,7 +19,7 @@ use potluck_proto::transport::Executor;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::task::{JoinHandle, JoinSet};
 
-use super::index::Index;
+use super::index::{Index, LostStripes};
 use super::intake::{self, Begun, Intake, Named};
 use super::outage::Until;
 use super::outcome::Stored;
@@ -123,6 +123,7 @@ struct Sealers {
     known: Mutex<HashMap<ChunkId, (PendingPointer, u64)>>,
     /// The vault's other chunks, if the caller enabled the index.
     index: OnceLock<Index>,
+    lost: LostStripes,
     /// The zstd level, if it is not the default.
     level: OnceLock<i32>,
 }
@@ -139,16 +140,13 @@ impl Sealers {
         let known = self.known.lock().get(id).copied();
         match known {
             Some((pointer, size)) => Some(ChunkRef { id: *id, size, pointer }),
-            None => self.index.get()?.find(id),
+            None => self.index.get()?.find(id).filter(|chunk| !self.lost.has(chunk)),
         }
     }
 
     fn remember(&self, chunk: &ChunkRef) {
-        if self.index.get().is_some_and(|index| index.is_lost(&chunk.pointer)) {
-            return;
-        }
         let mut known = self.known.lock();
-        if known.len() < KNOWN {
+        if known.len() < KNOWN && !self.lost.has(chunk) {
             known.insert(chunk.id, (chunk.pointer, chunk.size));
         }
     }
@@ -302,6 +300,7 @@ impl Upload {
                 idle: Mutex::default(),
                 known: Mutex::default(),
                 index: OnceLock::new(),
+                lost: LostStripes::default(),
                 level: OnceLock::new(),
             }),
             board: Arc::default(),
@@ -331,6 +330,10 @@ impl Upload {
 
     pub(super) fn index(&self) -> Option<&Index> {
         self.sealers.index.get()
+    }
+
+    pub(super) fn lost(&self) -> &LostStripes {
+        &self.sealers.lost
     }
 
     pub(super) fn preparer(&self) -> Preparer {

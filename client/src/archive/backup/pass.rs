@@ -80,6 +80,8 @@ pub(super) struct Pass<'a> {
     file_systems: Vec<u64>,
     steps: VecDeque<Step>,
     reading: usize,
+    /// Unchanged files whose data the cluster has lost.
+    lost: u64,
     /// A stream cannot be read twice, so such a pass must not be repeated.
     pub(super) has_opened_stream: bool,
     pub(super) stats: BackupStats,
@@ -107,6 +109,7 @@ impl<'a> Pass<'a> {
             file_systems: Vec::new(),
             steps: VecDeque::new(),
             reading: 0,
+            lost: 0,
             has_opened_stream: false,
             stats: BackupStats::default(),
         };
@@ -300,8 +303,15 @@ impl<'a> Pass<'a> {
         if parent.lacks_disk(&found, old.as_ref()).await? {
             return Ok(());
         }
-        let is_same = old.as_ref().is_some_and(|old| self.is_same(old, &found));
-        let known = if is_same { None } else { self.known(old.as_ref(), &found).await };
+        let mut is_same = old.as_ref().is_some_and(|old| self.is_same(old, &found));
+        let mut known = if is_same { None } else { self.known(old.as_ref(), &found).await };
+        if let Some(stored) = if is_same { &old } else { &known }
+            && writer.has_lost(stored).await
+        {
+            self.lost += 1;
+            self.reporter.report(Event::Lost { path: &found.path, nth: self.lost });
+            (is_same, known) = (false, None);
+        }
         let is_to_read = !is_same && known.is_none() && found.metadata.is_file();
         if !is_to_read && self.holds_secret(&found, old.as_ref(), is_same) {
             self.gone(Vec::from_iter(old.map(|_| key)));

@@ -14,13 +14,14 @@ use crate::archive::walk::Found;
 use crate::session::{Kept, Reader, Session, State};
 use crate::vault::entry::Entry;
 use crate::vault::snapshot::Snapshot;
+use crate::vault::tree::Root;
 
 /// Most snapshots in which a file is looked up.
 const MOST: usize = 8;
 
 /// Newest first.
 #[derive(Default)]
-pub(super) struct Related(Vec<Reader>);
+pub(super) struct Related(Vec<(Root, Reader)>);
 
 impl Related {
     /// Picks the newest snapshot per list of paths, among those made since this backup last completed.
@@ -42,12 +43,16 @@ impl Related {
                 !is_alike(other) && other.device.map_or(other.host == header.host, |device| device == session.device())
             })
             .filter(|other| lists.insert((&other.paths, other.complete)) && other.paths.iter().any(overlaps));
-        Self(related.take(MOST).map(|other| session.reader(&state.at(other))).collect())
+        Self(related.take(MOST).map(|other| (other.files.clone(), session.reader(&state.at(other)))).collect())
+    }
+
+    pub(super) fn trees(&self) -> impl Iterator<Item = Root> {
+        self.0.iter().map(|(tree, _)| tree.clone())
     }
 
     /// Finds an entry that has the file's current content.
     pub(super) async fn entry(&mut self, found: &Found) -> Option<Entry> {
-        for (number, reader) in self.0.iter().enumerate() {
+        for (number, (_, reader)) in self.0.iter().enumerate() {
             match reader.get(&found.key).await {
                 Ok(Some(entry)) if if_unchanged(&entry, found).is_some() => return Some(entry),
                 Ok(_) => {}

@@ -1,0 +1,63 @@
+//! Finds out cheaply whether a vault lacks stripes, and which. Nothing is proved: this believes what nodes say.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use futures_util::future::join_all;
+use futures_util::stream::{self, StreamExt};
+use potluck_proto::id::{NodeId, StripeId, VaultId};
+use potluck_proto::stripe::SHARDS_LIMIT;
+use potluck_proto::verdict::{VAULTS_LIMIT, mark};
+use potluck_proto::wire::{self, reply, request};
+
+use super::Cluster;
+use super::headers::{HAVE_DEADLINE, SEARCHES};
+
+/// Stripes per request. The node looks up each stripe's owner on disk.
+const ASKED_AT_ONCE: usize = 128;
+
+/// The stripes that the answering nodes cannot restore, even from their trash.
+#[derive(Debug, Default)]
+pub(crate) struct Missing {
+    /// How many shards each lacks; `None` if no node knows its scheme.
+    pub(crate) stripes: BTreeMap<StripeId, Option<usize>>,
+    /// The members that did not answer.
+    pub(crate) silent: BTreeSet<NodeId>,
+}
+
+impl Cluster {
+    /// Whether a vault's head replicas or the leaving nodes report data of it as unreadable. Up to 15 nodes, these are
+    /// all.
+    pub(crate) async fn misses_data(&self, vault: VaultId) -> bool {
+        let (view, call) = (self.members().view(), request::Kind::Status(wire::Status { brief: true }));
+        let (replicas, mut nodes) = (view.head_list(&vault), view.holders());
+        nodes.retain(|node| view.up.contains(node) && (replicas.contains(node) || !view.ring.contains(node)));
+        let answers = join_all(nodes.into_iter().map(|node| self.calls.ask(node, call.clone(), HAVE_DEADLINE))).await;
+        let names_it = |it: wire::Share| it.vaults.contains(&mark(&vault.0)) || it.vaults.len() >= VAULTS_LIMIT;
+        answers.into_iter().any(|answer| {
+            let Ok((reply::Kind::Status(status), _)) = answer else { return false };
+            status.margin.and_then(|it| it.unreadable).is_some_and(names_it)
+                || status.roll_call.and_then(|it| it.missing).is_some_and(names_it)
+        })
+    }
+
+    /// Asks all members about these stripes. Unlike a hold, this takes nothing out of the trash.
+    pub(crate) async fn missing_among(&self, stripes: &[StripeId]) -> Missing {
+        let (members, mut missing) = (self.members().view().holders(), Missing::default());
+        for some in stripes.chunks(ASKED_AT_ONCE) {
+            // A node that has timed out is not waited for again.
+            let nodes: Vec<NodeId> = members.iter().copied().filter(|node| !missing.silent.contains(node)).collect();
+            let asked = stream::iter(nodes).map(|node| async move { (node, self.holdings_of(node, some, None).await) });
+            let mut found = vec![(BTreeSet::new(), 0); some.len()];
+            for (node, holdings) in asked.buffer_unordered(SEARCHES).collect::<Vec<_>>().await {
+                missing.silent.extend(holdings.is_none().then_some(node));
+                for ((shards, needed), holding) in found.iter_mut().zip(holdings.unwrap_or_default()) {
+                    shards.extend(holding.live.into_iter().chain(holding.trash).take(SHARDS_LIMIT));
+                    *needed = (holding.needed as usize).max(*needed);
+                }
+            }
+            let short = some.iter().zip(found).filter(|(_, (shards, needed))| shards.len() < (*needed).max(1));
+            missing.stripes.extend(short.map(|(id, (shards, k))| (*id, (k > 0).then(|| k - shards.len()))));
+        }
+        missing
+    }
+}

@@ -1,0 +1,69 @@
+# Life after a loss that the scheme does not survive.
+# shellcheck shell=bash disable=SC2154 # `run` sets $here.
+
+# Two nodes, on which large files need both, while the lists of files need either.
+fragile_vault() {
+    export POTLUCK_SURVEY_INTERVAL=1s
+    vault 2 --scheme 2+0
+    head -c 3M /dev/urandom >f/photo
+}
+
+wipe() {
+    stop "$1"
+    rm -r "node$1/store"
+    potluck node fsck --new-store "node$1" </dev/null
+    start "$1"
+}
+
+shards() { potluck node status --data "node$1" | awk '$1 == "shards" { print $2 }'; }
+
+answers() { eventually ends "$1" potluck status; }
+
+case_the_next_backup_stores_anew_what_is_lost() {
+    fragile_vault
+    potluck vault join "$(potluck device add night -q)" --home night --no-passphrase
+    potluck backup f --home night
+    potluck put f/photo photo
+    wipe 2
+    answers 9
+    ends 6 potluck check
+    says 'f/photo \(in snapshot'
+    says 'photo \(in the present files'
+
+    ends 0 potluck backup f --home night
+    says 'f/photo: .* lost'
+    never_says 'f/a: '
+    potluck restore latest --target back --home night --wait 0s
+    cmp f/photo "back$PWD/f/photo"
+    ends 0 potluck backup f --home night
+    says ' 0 B read'
+    # The index of chunks still has the lost ones.
+    potluck put f/photo copy
+    potluck put f/photo photo
+    for name in copy photo; do potluck cat $name | cmp - f/photo; done
+}
+
+case_what_a_sleeping_node_has_is_not_stored_anew() {
+    export POTLUCK_SURVEY_INTERVAL=1s
+    vault 3 --scheme 3+0
+    head -c 3M /dev/urandom >f/photo
+    potluck backup f
+    potluck vault scheme 1+1
+    stop 3
+    answers 9
+    ends 0 potluck backup f
+    says ' 0 B read'
+}
+
+case_an_undelete_that_comes_too_late_alarms_nobody() {
+    fragile_vault
+    potluck backup f
+    potluck forget latest --prune
+    potluck put f/a a
+    wipe 2
+    answers 0
+    shards 1 >before
+    ends 5 potluck undelete latest
+    says 'cannot be brought back'
+    shards 1 | cmp - before
+}
