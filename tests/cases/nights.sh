@@ -65,6 +65,14 @@ case_a_vault_goes_on_after_its_newest_state_is_lost() {
     lose potluck put f/a a
     ends 5 potluck check
     says 'accept-loss state'
+    # The nodes forget which blocks were acknowledged, and hear of this one from the device.
+    for n in 1 2 3; do stop $n; done
+    rm node{1,2,3}/rolls
+    for n in 1 2 3; do start $n; done
+    for n in 1 2 3; do eventually sees $n 3; done
+    ends 9 potluck status
+    says 'newest state is lost'
+    eventually ends 9 potluck status --data node1
     ends 5 potluck prune --accept-loss files,snapshots,commits
     says 'nothing was pruned.*accept-loss state'
     eventually potluck prune --accept-loss state

@@ -114,3 +114,16 @@ case_deletions_are_named_and_a_deleted_vault_is_no_yes() {
     potluck node vaults end --data node1 "$(potluck vault status | awk '$1 == "id" { print $2 }')"
     tells 8 "Careful: the cluster's operator has ended this vault"
 }
+
+case_a_full_disk_that_stops_the_night_is_no_yes() {
+    needs root mounts
+    mkdir keys
+    mount -t tmpfs -o size=1m none keys
+    safe_vault
+    potluck run p.toml --retry 2h
+    tells 0 Yes
+    ends 1 cp /dev/zero keys/filler
+    tells 8 'Careful: a scheduled backup cannot start: there is no room'
+    rm keys/filler
+    tells 0 Yes
+}

@@ -25,7 +25,7 @@ use super::reports::{Reports, StatusOptions};
 use super::table::Table;
 use super::{snapshots, verdict};
 use crate::human;
-use crate::session::{self, Kept, Quota, Session, VaultFolder, room_on_nodes};
+use crate::session::{self, Kept, Quota, Session, SessionError, VaultFolder, room_on_nodes};
 
 /// How long the vault's state and its list of snapshots may take.
 const READ_DEADLINE: Duration = Duration::from_secs(30);
@@ -131,6 +131,10 @@ impl Status {
 
     async fn read_vault(&mut self, context: &Context<'_>, session: &Session) -> anyhow::Result<session::State> {
         let (state, of_night) = tokio::join!(session.state(), session.nightly_rollback());
+        let all_answer = self.reports.as_ref().is_some_and(|reports| reports.overview.stripes.silent == 0);
+        if all_answer && matches!(state, Err(SessionError::Read(_))) {
+            self.concerns.extend(session.lost_state().await?.filter(|it| it.away == 0).map(|_| concerns::of_state()));
+        }
         let mut state = state?;
         state.rollback = state.rollback.or(of_night);
         self.rolled_back = state.rollback.is_some();

@@ -36,6 +36,8 @@ impl Session {
             let root = RootPointer::open(keys, &head.root)?;
             match Commit::load(&store, keys, &root).await.map_err(SessionError::from) {
                 Err(SessionError::Read(ReadError::NotFound { .. } | ReadError::Unreadable { .. })) => {
+                    // If all replicas have gone back to older images, no roll has this stripe.
+                    self.cluster().enroll_lacking(self.vault_id(), [root.pointer.stripe].into_iter(), head.sweep).await;
                     commits.insert(root.pointer.into(), true);
                     heads.push(head);
                 }

@@ -136,6 +136,12 @@ pub(super) fn of_commits(are_lost: bool) -> Concern {
     Concern { kind, text: text.into(), advice: advice.into() }
 }
 
+/// The concern about a newest state that no member has.
+pub(super) fn of_state() -> Concern {
+    let (text, advice) = ("this vault's newest state is lost", "'potluck check' says how to go on.");
+    Concern { kind: Kind::Lost, text: text.into(), advice: advice.into() }
+}
+
 /// The concern about a mount's changes that are not on their way to the cluster.
 pub(super) fn of_staging() -> Concern {
     let (text, advice) = ("changes made in a mount do not reach the cluster", "'potluck mount --status' says why.");

@@ -1,5 +1,6 @@
 //! Finds the scheduled backups of this machine, and asks systemd about their timers. It judges nothing.
 
+use std::io::{ErrorKind, Write};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
@@ -8,6 +9,7 @@ use potluck_proto::id::DeviceId;
 
 use crate::cli::profile::{Record, flaw};
 use crate::cli::{failure, job};
+use crate::human;
 use crate::session::home::DEFAULT_VAULT;
 use crate::session::{Environment, VaultFolder};
 
@@ -52,9 +54,22 @@ pub(super) async fn of(vault: &VaultFolder, environment: &Environment, doubts: &
             doubts.push(doubt);
             None
         });
-        found.push(Job { flaw: flaw(&profile), profile, device, record, dead_timer });
+        found.push(Job {
+            flaw: flaw(&profile).or_else(|| lack_of_room(vault.path())),
+            profile,
+            device,
+            record,
+            dead_timer,
+        });
     }
     found
+}
+
+/// A run that fails on a full disk cannot even record that.
+fn lack_of_room(folder: &Path) -> Option<String> {
+    let error = tempfile::tempfile_in(folder).and_then(|mut file| file.write_all(&[1; 4096])).err()?;
+    let is_full = matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded);
+    is_full.then(|| format!("there is no room in {}", human::path(folder)))
 }
 
 /// Systemd is asked only where a timer was installed for this very profile.

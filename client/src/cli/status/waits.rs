@@ -33,6 +33,7 @@ pub(super) fn of_cluster(stripes: &Stripes) -> Vec<String> {
         let how = match short.reason() {
             Reason::Repairing if stripes.repairing_ms == 0 => "is being planned",
             Reason::Repairing => "is under way",
+            Reason::Away if stripes.silent == 0 => &format!("begins in {} at the latest", span(short.wait_ms)),
             Reason::Away => &format!("begins in {}, unless the machines come back", span(short.wait_ms)),
             Reason::TooFewShards if stripes.silent == 0 => {
                 "lacks pieces that are lost: 'potluck check' names the files"
@@ -66,7 +67,7 @@ mod tests {
             let short = vec![Short { reason: reason.into(), stripes: 2, bytes: 0, wait_ms: u64::MAX }];
             let told = of_cluster(&Stripes { short, repairing_ms: 1, ..Stripes::default() }).concat();
             assert_eq!(told.starts_with("the repair of 2 blocks is under way"), reason == Reason::Repairing, "{told}");
-            assert!(!told.contains("are away"), "all machines answer: {told}");
+            assert!(!told.contains("are away") && !told.contains("come back"), "all machines answer: {told}");
         }
     }
 }
