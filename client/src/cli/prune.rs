@@ -361,7 +361,9 @@ fn may_go_on(losses: &Losses, accepted: &[String], absent: Absent) -> Result<(),
         return Ok(());
     }
     let advice = absent.advice();
-    let mut names: Vec<&str> = losses.all.iter().map(|loss| loss.whose.name()).collect();
+    // The next run needs these again, or it would end with the advice to give them.
+    let given = accepted.iter().map(String::as_str).filter(|name| [STATE, COMMITS].contains(name));
+    let mut names: Vec<&str> = given.chain(losses.all.iter().map(|loss| loss.whose.name())).collect();
     names.dedup();
     Err(NotCertain(format!(
         "nothing was pruned. {advice}. If it is gone for good, continue without these files with 'potluck prune \
@@ -449,5 +451,7 @@ mod tests {
         let refused = may_go_on(&losses, &names[1..], Absent::Nobody).unwrap_err().to_string();
         assert!(refused.contains(&format!("--accept-loss {}'", names.join(","))), "{refused}");
         may_go_on(&losses, &names, Absent::Nobody).unwrap();
+        let refused = may_go_on(&losses, &[STATE.into()], Absent::Nobody).unwrap_err().to_string();
+        assert!(refused.contains(&format!("--accept-loss state,{}'", names.join(","))), "{refused}");
     }
 }
