@@ -243,6 +243,9 @@ impl Nightly {
     /// Removes the timer and the device's keys, and notes that the device is to be revoked. The profile stays as the
     /// default of a later `join`.
     pub(super) fn remove(&self, screen: &Screen) -> anyhow::Result<()> {
+        if self.has_device() && self.time().is_none() {
+            screen.warn("if you have given the nightly backup to cron or launchd, remove that job");
+        }
         self.stop().context("cannot remove the nightly timer")?;
         // The keys go even if the folder is too damaged to name its device.
         match self.has_device().then(|| self.device.device()) {
