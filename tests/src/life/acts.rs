@@ -14,6 +14,7 @@ use serde_json::json;
 use tokio::task::Id;
 use tokio::time::Instant;
 
+use super::machines::Fate;
 use super::members::{Present, text};
 use super::oracle::{Attempt, Item, State};
 use super::processes::{field, objects};
@@ -279,6 +280,9 @@ impl Life {
         // A loss beyond the promise may have taken the record.
         let is_kept = !self.oracle.vaults[deed.member].is_scarred;
         let chosen = chosen.filter(|_| is_kept && recorded.is_some_and(|at| at < deed.began.0));
+        // A device keeps its former scheme while the ring is too small for the chosen one.
+        let ring = self.machines.those(|_, machine| matches!(machine.fate, Fate::Member | Fate::Dead)).len();
+        let chosen = chosen.filter(|chosen| chosen.n() <= ring);
         let said = field(exit, "losses_survived").as_i64().unwrap_or(0);
         for (scheme, spare) in self.oracle.written(deed.member, &item, deed.began) {
             if let Some(chosen) = chosen.filter(|chosen| chosen.n() != scheme.n()) {

@@ -181,6 +181,9 @@ impl Life {
             // A prune that has swept still ends with 5 while a file that it keeps lacks chunks.
             if exit.code == 0 || field(&exit, "done") == true {
                 self.run(&owner, &["vault", "accept-rollback", "--yes"]).await?;
+                // Nobody knows of rot before a read.
+                self.run(&owner, &["check", "--read-data"]).await?;
+                self.until(Instant::now() + CALM).await?;
                 self.members[member].has_accepted = true;
                 return Ok(());
             }
@@ -220,6 +223,11 @@ impl Life {
                 Act::Put | Act::Backup(..) if it.has_accepted && !is_stored && self.is_calm() => {
                     self.oracle.fault("a vault stays unusable after a loss", format!("{act:?}: {}", exit.err));
                 }
+                // What is backed up after a loss is owed again.
+                Act::Backup(..) if it.has_accepted && is_stored && self.is_calm() => {
+                    let id = field(&exit, "snapshot").as_str().unwrap_or_default().into();
+                    self.oracle.vaults[member].set(&Item::Snapshot(id), State::Owed);
+                }
                 _ => _ = self.must_work(member, &format!("{act:?}"), &exit),
             }
         }
@@ -244,8 +252,9 @@ impl Life {
             let target = self.machines.cluster.new_folder()?;
             let exit = self.run(device, &["restore", &id, "--target", &text(&target), "--wait", "0s"]).await?;
             let found = self.sizes(member, &target.join(self.folder(member, role).strip_prefix("/")?))?;
-            if self.must_work(member, "restore", &exit) && found != files {
-                self.oracle.fault("a restore brings other files", format!("{id} has {found:?}, not {files:?}"));
+            if (self.must_work(member, "restore", &exit) || self.is_calm()) && found != files {
+                let text = format!("{id} has {found:?}, not {files:?}. {}", exit.err);
+                self.oracle.fault("a restore brings other files", text);
             }
             self.oracle.tally.compared += 1;
         }

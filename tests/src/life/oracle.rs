@@ -38,7 +38,8 @@ pub(super) struct Oracle {
     pub(super) tally: Tally,
     /// The number of the step that runs.
     pub(super) step: usize,
-    last_blow: Option<(Blow, Instant)>,
+    /// By machine, the last blow that can take a shard away.
+    last_blows: BTreeMap<usize, Blow>,
     /// When segments were last deleted.
     deleted: Option<Instant>,
     /// When each machine's image was taken, and the time that its last return to an image has undone.
@@ -46,12 +47,15 @@ pub(super) struct Oracle {
     undone: BTreeMap<usize, Range<Instant>>,
     /// The last look at which a node with an open port ran.
     open_seen: Instant,
+    /// The others have given a machine up, although it may only have slept.
+    has_given_up: bool,
 }
 
 impl Oracle {
     pub(super) fn new() -> Self {
-        let (disks, vaults, faults, tally, last_blow, deleted, images, undone) = Default::default();
-        Self { disks, vaults, faults, tally, step: 0, last_blow, deleted, images, undone, open_seen: Instant::now() }
+        let (disks, vaults, faults, tally, last_blows, deleted, images, undone) = Default::default();
+        let (step, open_seen, has_given_up) = (0, Instant::now(), false);
+        Self { disks, vaults, faults, tally, step, last_blows, deleted, images, undone, open_seen, has_given_up }
     }
 
     pub(super) fn fault(&mut self, kind: &'static str, text: String) {
@@ -68,6 +72,7 @@ impl Oracle {
         if machines.has_entrance() {
             self.open_seen = Instant::now();
         }
+        self.has_given_up = self.has_given_up || machines.is_any_lost();
     }
 
     /// Call when a member's command has ended, in whatever way.
@@ -92,8 +97,8 @@ impl Oracle {
             Blow::Revert => self.note_revert(machines, number),
             _ => {}
         }
-        if !matches!(blow, Blow::Image | Blow::Fill | Blow::Leave | Blow::Stay | Blow::Rot) {
-            self.last_blow = Some((blow, Instant::now()));
+        if !matches!(blow, Blow::Image | Blow::Fill | Blow::Stay) {
+            self.last_blows.insert(number, blow);
         }
         if matches!(blow, Blow::Wipe | Blow::Revert | Blow::DeleteSegments | Blow::Rot | Blow::Die) {
             self.vaults.iter_mut().for_each(|vault| vault.strike(number));
@@ -110,9 +115,9 @@ impl Oracle {
         self.disks.forgotten.extend(common);
     }
 
-    /// Whether any machine has lost all that it had.
+    /// Whether any machine has lost all that it had, or was taken to have.
     pub(super) fn has_lost_disks(&self) -> bool {
-        self.tally.blows.keys().any(|blow| matches!(blow, Blow::Wipe | Blow::Revert | Blow::Die))
+        self.has_given_up || self.tally.blows.keys().any(|blow| matches!(blow, Blow::Wipe | Blow::Revert | Blow::Die))
     }
 
     fn rot(&mut self, machines: &Machines, number: usize, rng: &mut StdRng) -> Option<()> {

@@ -36,8 +36,8 @@ pub struct Tally {
     pub shut_out: u64,
     /// Machines that were hit.
     pub blows: BTreeMap<Blow, u64>,
-    /// The longest time after a blow at which an answer was too good, within its allowance.
-    pub too_good: BTreeMap<Blow, Duration>,
+    /// By cause, the longest time after which an answer was too good, within its allowance.
+    pub too_good: BTreeMap<String, Duration>,
 }
 
 /// The result of a life.
@@ -61,8 +61,8 @@ impl Tally {
         self.exact += other.exact;
         self.shut_out += other.shut_out;
         other.blows.iter().for_each(|(blow, count)| *self.blows.entry(*blow).or_default() += count);
-        for (blow, time) in &other.too_good {
-            let longest = self.too_good.entry(*blow).or_default();
+        for (cause, time) in &other.too_good {
+            let longest = self.too_good.entry(cause.clone()).or_default();
             *longest = *time.max(longest);
         }
     }

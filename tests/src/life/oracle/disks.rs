@@ -44,7 +44,8 @@ pub(super) struct Stripe {
 /// A head that some replica has held.
 pub(super) struct Head {
     pub(super) signed: SignedHead,
-    /// The last look at which one did.
+    /// The first and the last look at which one did.
+    pub(super) born: Instant,
     pub(super) seen: Instant,
     /// A running replica did at the last look.
     pub(super) is_served: bool,
@@ -129,6 +130,7 @@ impl Disks {
                 for signed in replica.heads().iter() {
                     self.heads.entry(signed.id()).or_insert_with(|| Head {
                         signed: signed.clone(),
+                        born: now,
                         seen: now,
                         is_served: runs,
                     });

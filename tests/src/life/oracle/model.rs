@@ -7,7 +7,7 @@ use potluck::vault::keys::VaultKeys;
 use potluck_proto::id::{HeadId, StripeId};
 use tokio::time::Instant;
 
-use super::disks::{Count, Disks};
+use super::disks::{Count, Disks, Head};
 use super::needs::{self, Item, Needs};
 use crate::life::script::Role;
 
@@ -101,13 +101,14 @@ impl Vault {
     /// The items that a verdict answers for, if they were acknowledged by then. A loss beyond the promise may have
     /// erased an item from every running machine, and then none of them can miss it.
     pub(super) fn wanted<'a>(&'a self, disks: &'a Disks, by: Instant) -> impl Iterator<Item = &'a Item> {
-        let is_served = |id: &HeadId| disks.heads.get(id).is_some_and(|head| head.is_served);
+        // A head may come back from a leaving node, or pass between two returns to images, without its stripes' roll.
+        let is_undone = |at| self.is_scarred && disks.forgotten.iter().any(|time| time.contains(at));
+        let is_served =
+            move |id| disks.heads.get(id).is_some_and(|head: &Head| head.is_served && !is_undone(&head.born));
         let is_known = move |item: &&Item| {
             !self.is_scarred || self.needs.iter().any(|(id, needs)| is_served(id) && needs.contains_key(*item))
         };
         let counts = move |(state, at): &(State, Instant)| matches!(state, State::Owed | State::Forfeit) && *at <= by;
-        // A leaving node may bring a head back, but has no roll of its stripes.
-        let is_undone = |at| self.is_scarred && disks.forgotten.iter().any(|time| time.contains(at));
         let items = self.items.iter().filter(move |(_, it)| self.removing == 0 && counts(it) && !is_undone(&it.1));
         items.map(|(item, _)| item).filter(is_known)
     }

@@ -1,6 +1,7 @@
 //! Holds each answer to "is the data safe?" against the disks.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::time::Duration;
 
 use potluck_proto::id::StripeId;
@@ -86,13 +87,26 @@ impl Oracle {
             };
             return self.fault(kind, format!("{said}, while {} has {spare} to spare", self.describe(&id)));
         }
-        if let Some((blow, at)) = self.last_blow.filter(|_| strict.is_some_and(|(spare, _)| answer.claim() > spare)) {
-            let longest = self.tally.too_good.entry(blow).or_default();
+        if let Some((_, id)) = strict.filter(|(spare, _)| answer.claim() > *spare) {
+            let (cause, at) = self.weakened(&id, asked - UNSEEN..asked);
+            let longest = self.tally.too_good.entry(cause).or_default();
             *longest = asked.saturating_duration_since(at).max(*longest);
         }
         if answer.is_yes() {
             self.hear_yes(machines, (by, asked - UNSEEN), answer, &said);
         }
+    }
+
+    /// What first took a shard of this stripe within `time`, and when. If nothing did, a commit has replaced a head
+    /// whose stripes were stronger.
+    fn weakened(&self, id: &StripeId, time: Range<Instant>) -> (String, Instant) {
+        let holdings = self.disks.stripes.get(id).into_iter().flat_map(|stripe| &stripe.holdings);
+        let ends = holdings.filter_map(|((machine, _), holding)| Some((holding.until?, machine)));
+        if let Some((at, machine)) = ends.filter(|(at, _)| (time.start..=time.end).contains(at)).min() {
+            return (self.last_blows.get(machine).map_or("a move".into(), |blow| format!("{blow:?}")), at);
+        }
+        let replaced = self.disks.heads.values().map(|head| head.seen).filter(|at| time.contains(at));
+        ("a commit".into(), replaced.max().unwrap_or(time.start))
     }
 
     fn hear_yes(&mut self, machines: &Machines, (by, from): (Instant, Instant), answer: &Answer, said: &str) {
