@@ -13,11 +13,11 @@ use super::Cluster;
 use super::headers::{HAVE_DEADLINE, SEARCHES};
 
 /// Stripes per request. The node looks up each stripe's owner on disk.
-const ASKED_AT_ONCE: usize = 128;
+pub(crate) const ASKED_AT_ONCE: usize = 128;
 
 /// The stripes that the answering nodes cannot restore, even from their trash.
 #[derive(Debug, Default)]
-pub(crate) struct Missing {
+pub(crate) struct MissingStripes {
     /// How many shards each lacks; `None` if no node knows its scheme.
     pub(crate) stripes: BTreeMap<StripeId, Option<usize>>,
     /// The members that did not answer.
@@ -41,8 +41,8 @@ impl Cluster {
     }
 
     /// Asks all members about these stripes. Unlike a hold, this takes nothing out of the trash.
-    pub(crate) async fn missing_among(&self, stripes: &[StripeId]) -> Missing {
-        let (members, mut missing) = (self.members().view().holders(), Missing::default());
+    pub(crate) async fn missing_among(&self, stripes: &[StripeId]) -> MissingStripes {
+        let (members, mut missing) = (self.members().view().holders(), MissingStripes::default());
         for some in stripes.chunks(ASKED_AT_ONCE) {
             // A node that has timed out is not waited for again.
             let nodes: Vec<NodeId> = members.iter().copied().filter(|node| !missing.silent.contains(node)).collect();

@@ -9,7 +9,7 @@ use super::index::{About, Index};
 use super::traversal::{Traversal, Visit};
 use super::writer::Writer;
 use crate::cluster::Proved;
-use crate::cluster::missing::Missing;
+use crate::cluster::missing::{ASKED_AT_ONCE, MissingStripes};
 use crate::vault::VaultError;
 use crate::vault::content::References;
 use crate::vault::entry::Entry;
@@ -17,9 +17,6 @@ use crate::vault::tree::Root;
 
 /// Chunks per write to the index.
 const AT_ONCE: usize = 10_000;
-
-/// Stripes per request. The node looks up each stripe's owner on disk.
-const ASKED_AT_ONCE: usize = 128;
 
 impl Writer {
     /// Deduplicates against the whole vault, including uploads that were never committed. With `everything`, reads the
@@ -68,7 +65,7 @@ impl Writer {
                 known.extend(met.pointer().and_then(|pointer| pointer.sealed().ok()).map(|at| at.stripe));
             }
         }
-        let Missing { stripes, silent } = session.cluster().missing_among(&Vec::from_iter(known)).await;
+        let MissingStripes { stripes, silent } = session.cluster().missing_among(&Vec::from_iter(known)).await;
         // Each silent node may have one shard. A stripe that nobody knows is taken to have the present scheme.
         let lost =
             stripes.into_iter().filter(|(_, lacking)| lacking.unwrap_or(self.upload.scheme().k()) > silent.len());
