@@ -123,6 +123,11 @@ impl Cluster {
         self.silent()
     }
 
+    /// How many connections have been made so far.
+    pub(crate) fn dialled(&self) -> u64 {
+        self.calls.dialled()
+    }
+
     /// How many nodes of the ring can be reached, as far as is known.
     pub(crate) fn count_reached(&self) -> usize {
         let members = self.members();

@@ -13,6 +13,7 @@ mod ending;
 pub mod error;
 mod fetch;
 pub mod file;
+mod footing;
 mod group;
 mod history;
 mod holes;

@@ -203,6 +203,11 @@ impl Calls {
         self.endpoint.delivered()
     }
 
+    /// How many connections have been made so far.
+    pub(super) fn dialled(&self) -> u64 {
+        self.endpoint.stats().dialled
+    }
+
     pub(super) fn is_connected(&self, node: &NodeId) -> bool {
         self.endpoint.is_connected((*node).into())
     }

@@ -34,7 +34,7 @@ const REMEMBER_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long a writer assumes that no other device has committed. The next read or commit merges any write in that
 /// window, like any other concurrent write.
-const FRESH: Duration = Duration::from_secs(1);
+pub(super) const FRESH: Duration = Duration::from_secs(1);
 
 impl Writer {
     /// Commits, making all changes visible to everyone. Returns the totals of this writer, including its checkpoints.
@@ -97,7 +97,7 @@ impl Writer {
         // Flush the data first, before racing other writers.
         self.upload.flush_most(progress).await?;
         let heard = self.heard.take().is_some_and(|heard| heard.elapsed() < FRESH);
-        let mut newest = if heard { None } else { Some(self.session.read_heads().await?) };
+        let mut newest = if heard { None } else { Some(self.footing.read_heads(&self.session).await?) };
         // The number of heads concurrent with our last acknowledged one.
         let mut acknowledged = None;
         for attempt in 1..=ATTEMPTS {
@@ -132,7 +132,7 @@ impl Writer {
                     let most = PAUSE * attempt;
                     let pause = self.session.inner.with_rng(|rng| rng.random_range(Duration::ZERO..most));
                     tokio::time::sleep(pause).await;
-                    let mut heads = self.session.read_heads().await?;
+                    let mut heads = self.footing.read_heads(&self.session).await?;
                     for head in theirs {
                         if !heads.heads.iter().any(|have| have.id() == head.id()) && self.ours(&head) {
                             heads.heads.push(head);
@@ -253,6 +253,7 @@ impl Writer {
         };
         let (id, pending) = self.upload.store(&commit).await?;
         self.upload.flush(progress).await?;
+        self.footing.confirm(&self.session).await?;
         let root = RootPointer { id, pointer: self.upload.resolve(&pending).map_err(crate::vault::VaultError::from)? };
         self.settle_roots()?;
         let sealed = root.seal(&inner.keys).map_err(crate::vault::VaultError::from)?;
@@ -356,6 +357,7 @@ impl Writer {
         commit: Commit,
     ) -> Result<(), SessionError> {
         self.seen = Some((vector.clone(), commit.time_ms));
+        self.footing.raise(&vector, commit.time_ms);
         if self.remembered.is_none_or(|at| at.elapsed() >= REMEMBER_INTERVAL) {
             self.remember()?;
         }

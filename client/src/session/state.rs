@@ -85,6 +85,13 @@ pub(super) struct Heads {
     pub(super) rollback: Option<Rollback>,
 }
 
+impl Heads {
+    /// Whether a commit of that state is missing from these heads.
+    pub(super) fn lack(&self, state: &Seen) -> bool {
+        matches!(joined(&self.heads).compare(&state.vector), Causality::Before | Causality::Concurrent)
+    }
+}
+
 /// A store for in-memory merges. It reads committed objects from the cluster and keeps new ones in memory.
 pub(super) struct Scratch {
     inner: Arc<Inner>,
@@ -182,9 +189,8 @@ impl Session {
         let HeadsRead { mut heads, stale, behind } = read;
         let cluster = self.cluster_id();
         heads.retain(|head| head.vault() == self.vault_id() && head.cluster == cluster);
-        let older = matches!(joined(&heads).compare(&seen.vector), Causality::Before | Causality::Concurrent);
-        let rollback = older.then_some(Rollback { seen_ms: seen.committed_ms });
-        Heads { heads, stale, behind, rollback }
+        let heads = Heads { heads, stale, behind, rollback: None };
+        Heads { rollback: heads.lack(seen).then_some(Rollback { seen_ms: seen.committed_ms }), ..heads }
     }
 
     /// Merges these heads in memory, with the guests' former heads.
@@ -288,7 +294,7 @@ fn go_back(folder: &VaultFolder, vector: &VersionVector, committed_ms: u64) -> R
     Ok(folder.set_seen(&Seen { vector: vector.clone(), committed_ms })?)
 }
 
-fn joined(heads: &[SignedHead]) -> VersionVector {
+pub(super) fn joined(heads: &[SignedHead]) -> VersionVector {
     let mut vector = VersionVector::default();
     heads.iter().for_each(|head| vector.join(&head.vector));
     vector

@@ -15,6 +15,7 @@ use potluck_proto::stripe::Scheme;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
+use super::footing::Footing;
 use super::home::{Counter, SEATS, Seat};
 use super::merging::{GUEST_LIMIT, Joined, Link};
 use super::outcome::{Committed, Meta, Stored};
@@ -34,7 +35,7 @@ const SEAT_WAIT: Duration = Duration::from_secs(5);
 const FIRST_SEAT_WAIT: Duration = Duration::from_secs(1);
 
 /// How long a writer waits for a read quorum.
-const QUORUM_WAIT: Duration = Duration::from_secs(30);
+pub(super) const QUORUM_WAIT: Duration = Duration::from_secs(30);
 
 /// How long a writer that cannot store with its scheme looks for a newer choice in the vault.
 const SCHEME_WAIT: Duration = Duration::from_secs(2);
@@ -67,6 +68,7 @@ pub struct Writer {
     pub(super) seat: Seat,
     /// The state that changes are made to.
     pub(super) base: State,
+    pub(super) footing: Footing,
     /// The base with the applied changes, and its parents.
     pub(super) joined: Joined,
     /// There are applied but uncommitted changes.
@@ -135,6 +137,7 @@ impl Session {
             (Some(_), Some(_)) => self.go_back_to(&heads)?,
             (None, _) => self.remember(&heads)?,
         }
+        let footing = Footing::on(self, &heads);
         // Only the owner's heads decide the sweep. New stripes survive all sweeps up to this one.
         let owners = heads.heads.iter().filter(|head| !head.is_guests());
         let sweep = owners.map(|head| head.sweep).max().unwrap_or(0);
@@ -181,6 +184,7 @@ impl Session {
             session: self.clone(),
             seat,
             base,
+            footing,
             joined,
             dirty: dirty || lost.is_some(),
             unacknowledged: false,
@@ -242,7 +246,7 @@ impl Session {
 
     /// Reads heads from a quorum. An unsettled quorum will do if it is not behind the state that this device has seen.
     /// Any heads that it misses are merged later.
-    async fn quorum(&self, patience: Duration) -> Result<Heads, SessionError> {
+    pub(super) async fn quorum(&self, patience: Duration) -> Result<Heads, SessionError> {
         let over = Instant::now() + patience;
         loop {
             let heads = self.read_heads().await?;

@@ -1,6 +1,6 @@
 //! Losses that no holder reports by itself. The verdict must fall, and repair must put back what it can.
 
-use potluck::session::{Progress, Session};
+use potluck::session::{Progress, Session, SessionError};
 use potluck::vault::keyfile::Protection;
 use potluck_node::node::Node;
 use potluck_node::store::segments::disk::Disk;
@@ -443,6 +443,42 @@ fn two_older_images_that_meet_first_are_found_out_by_the_third_node() {
         let have_noticed = |it: &SimCluster| lineages(it).iter().zip(&before).all(|(now, before)| now != before);
         cluster.until("both know that they have lost shards", seconds(15), have_noticed).await.unwrap();
     });
+}
+
+#[test]
+fn a_running_writer_does_not_commit_on_a_state_that_all_replicas_have_lost() {
+    // The nodes go back before the commit reads the heads, or while it stores its last stripe.
+    for is_committing in [false, true] {
+        sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
+            let (mut cluster, session) = with_vault(network, 2, "1+1").await;
+            let images = [0, 1].map(|number| cluster.copy_of(number).unwrap());
+            commit(&cluster, &session, "lost").await;
+            let mut writer = session.writer().await.unwrap();
+            vaults::put(&mut writer, &[("new", noise(9, 1_000))].into()).await;
+            if !is_committing {
+                sleep(seconds(2)).await;
+            }
+            let go_back = async {
+                for (number, image) in images.into_iter().enumerate() {
+                    cluster.kill(number).await;
+                    cluster.restore(number, image).unwrap();
+                }
+                sleep(seconds(2)).await;
+                for number in [0, 1] {
+                    cluster.start(number).await.unwrap();
+                }
+            };
+            let committed = if is_committing {
+                tokio::join!(biased; go_back, writer.commit()).1
+            } else {
+                go_back.await;
+                cluster.settled(seconds(60)).await.unwrap();
+                writer.commit().await
+            };
+            assert!(matches!(committed, Err(SessionError::RolledBack { .. })), "{is_committing}: {committed:?}");
+            assert!(session.state().await.unwrap().rollback.is_some(), "no head was written");
+        });
+    }
 }
 
 #[test]
