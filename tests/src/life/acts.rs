@@ -5,7 +5,7 @@ use std::fs;
 use anyhow::Context as _;
 use potluck::cli::Exit;
 use potluck::mount::{Settings, Staging, Volume};
-use potluck::session::{Home, Session};
+use potluck::session::{Home, Session, SessionError};
 use potluck_proto::stripe::Scheme;
 use rand::RngExt;
 use rand::rngs::StdRng;
@@ -165,7 +165,10 @@ impl Life {
                 self.until_calm().await?;
                 if self.is_calm() && !self.oracle.vaults[member].is_scarred {
                     let owner = self.members[member].devices[&Role::Owner].clone();
-                    self.renew_nightly(&owner).await.context("renewing the nightly device")?;
+                    match self.renew_nightly(&owner).await {
+                        Err(error) if self.is_truly_too_small(&error) => {}
+                        other => other.context("renewing the nightly device")?,
+                    }
                     self.oracle.look(&self.machines);
                     self.oracle.weigh(member);
                 }
@@ -173,6 +176,16 @@ impl Life {
             }
             _ => Ok(None),
         }
+    }
+
+    /// Whether this is the refusal of a scheme with more shards than the ring has machines, and the ring is that small.
+    fn is_truly_too_small(&self, error: &anyhow::Error) -> bool {
+        matches!(error.downcast_ref(), Some(SessionError::TooSmall(refusal)) if refusal.scheme.n() > self.ring())
+    }
+
+    /// The number of machines on the ring.
+    fn ring(&self) -> usize {
+        self.machines.those(|_, machine| matches!(machine.fate, Fate::Member | Fate::Dead)).len()
     }
 
     fn prepare_backup(
@@ -281,8 +294,7 @@ impl Life {
         let is_kept = !self.oracle.vaults[deed.member].is_scarred;
         let chosen = chosen.filter(|_| is_kept && recorded.is_some_and(|at| at < deed.began.0));
         // A device keeps its former scheme while the ring is too small for the chosen one.
-        let ring = self.machines.those(|_, machine| matches!(machine.fate, Fate::Member | Fate::Dead)).len();
-        let chosen = chosen.filter(|chosen| chosen.n() <= ring);
+        let chosen = chosen.filter(|chosen| chosen.n() <= self.ring());
         let said = field(exit, "losses_survived").as_i64().unwrap_or(0);
         for (scheme, spare) in self.oracle.written(deed.member, &item, deed.began) {
             if let Some(chosen) = chosen.filter(|chosen| chosen.n() != scheme.n()) {

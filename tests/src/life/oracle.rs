@@ -68,6 +68,7 @@ impl Oracle {
     /// Reads all disks. Call it before and after everything that changes a machine.
     pub(super) fn look(&mut self, machines: &Machines) {
         self.disks.look(machines);
+        self.disks.forgotten_by_running = self.undone_by_all(&machines.those(|number, _| machines.runs(number)));
         self.vaults.iter_mut().for_each(|vault| vault.follow(&self.disks));
         if machines.has_entrance() {
             self.open_seen = Instant::now();
@@ -110,9 +111,12 @@ impl Oracle {
     fn note_revert(&mut self, machines: &Machines, number: usize) {
         self.undone.extend(self.images.get(&number).map(|taken| (number, *taken..Instant::now())));
         let members = machines.those(|_, machine| machine.fate == Fate::Member);
-        let all: Option<Vec<_>> = members.iter().map(|number| self.undone.get(number).cloned()).collect();
-        let common = all.into_iter().flatten().reduce(|one, other| one.start.max(other.start)..one.end.min(other.end));
-        self.disks.forgotten.extend(common);
+        self.disks.forgotten.extend(self.undone_by_all(&members));
+    }
+
+    fn undone_by_all(&self, numbers: &[usize]) -> Option<Range<Instant>> {
+        let all: Vec<_> = numbers.iter().map(|number| self.undone.get(number).cloned()).collect::<Option<_>>()?;
+        all.into_iter().reduce(|one, other| one.start.max(other.start)..one.end.min(other.end))
     }
 
     /// Whether any machine has lost all that it had, or was taken to have.

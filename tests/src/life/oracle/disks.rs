@@ -68,6 +68,8 @@ pub(super) struct Disks {
     pub(super) heads: BTreeMap<HeadId, Head>,
     /// The times that all members have forgotten, by going back to images.
     pub(super) forgotten: Vec<Range<Instant>>,
+    /// The time that all running machines have forgotten. Only sleepers may know it.
+    pub(super) forgotten_by_running: Option<Range<Instant>>,
     /// Each machine's replica of a vault at the last look, and its heads.
     replicas: BTreeMap<(usize, VaultId), (Bytes, Vec<HeadId>)>,
 }

@@ -98,19 +98,21 @@ impl Vault {
         held.filter_map(|(_, needs)| needs.get(item)).collect()
     }
 
-    /// The items that a verdict answers for, if they were acknowledged by then. A loss beyond the promise may have
-    /// erased an item from every running machine, and then none of them can miss it.
+    /// The items that a verdict answers for, if they were acknowledged by then. A loss beyond the promise, or older
+    /// images of all that run, may have erased an item from every running machine. Then none of them can miss it.
     pub(super) fn wanted<'a>(&'a self, disks: &'a Disks, by: Instant) -> impl Iterator<Item = &'a Item> {
         // A head may come back from a leaving node, or pass between two returns to images, without its stripes' roll.
         let is_undone = |at| self.is_scarred && disks.forgotten.iter().any(|time| time.contains(at));
         let is_served =
             move |id| disks.heads.get(id).is_some_and(|head: &Head| head.is_served && !is_undone(&head.born));
-        let is_known = move |item: &&Item| {
-            !self.is_scarred || self.needs.iter().any(|(id, needs)| is_served(id) && needs.contains_key(*item))
+        let may_be_unknown =
+            move |at| self.is_scarred || disks.forgotten_by_running.iter().any(|time| time.contains(at));
+        let is_known = move |(item, (_, at)): &(&Item, &'a (State, Instant))| {
+            !may_be_unknown(at) || self.needs.iter().any(|(id, needs)| is_served(id) && needs.contains_key(*item))
         };
         let counts = move |(state, at): &(State, Instant)| matches!(state, State::Owed | State::Forfeit) && *at <= by;
         let items = self.items.iter().filter(move |(_, it)| self.removing == 0 && counts(it) && !is_undone(&it.1));
-        items.map(|(item, _)| item).filter(is_known)
+        items.filter(is_known).map(|(item, _)| item)
     }
 
     /// Every stripe that any head has ever needed.
