@@ -1,11 +1,14 @@
 //! One QUIC endpoint per process: calls and datagrams between peers that are known by their Ed25519 keys.
 //!
-//! A process holds an [`Endpoint`]. Its `pool` picks one connection per peer, and `dial` makes one when there is none.
-//! A connection that has passed the `hello` is a `link`. Either side may `call` over it: each `exchange` takes one
-//! stream, and the other side answers in `serve`.
+//! A process holds an [`Endpoint`].
 //!
-//! A peer behind a router needs a detour. A go-between (`between`) has it punch a hole, and as a last resort forwards
-//! the packets (`relay`). The `switch` below QUIC separates such packets and knocks from QUIC's own.
+//! - `connection`: the `pool` picks one connection per peer, and `dial` makes one when there is none. A connection
+//!   that has passed the `hello` is a `link`.
+//! - `calls`: either side may `call` over a link. Each `exchange` takes one stream, and the other side answers in
+//!   `serve`.
+//! - `detour`: a go-between (`between`) has a peer behind a router punch a hole, and as a last resort forwards the
+//!   packets (`relay`). The `switch` below QUIC separates such packets and knocks from QUIC's own.
+//! - `line`: the socket, the upload limit and congestion control.
 //!
 //! The transport only moves messages: the [`Gate`] admits peers, and the [`Service`] answers them. Every queue, buffer
 //! and wait has a limit, in [`Limits`] or as a constant in `limits`.
@@ -13,37 +16,16 @@
 //! A request whose connection breaks is retried over another, so every request must be idempotent. The transport never
 //! retries a request that was answered, even with an error.
 
-mod accept;
-mod allowance;
-mod backoff;
-mod between;
-mod budget;
-mod call;
-mod close_code;
-mod congestion;
+mod calls;
+mod connection;
 mod counters;
-mod dial;
+mod detour;
 mod endpoint;
 mod error;
-mod exchange;
 mod executor;
-mod frame;
-mod hello;
 mod limits;
-mod link;
-mod pool;
-mod quic;
-mod rate;
-mod redeem;
-mod relay;
-mod routes;
-mod serve;
+mod line;
 mod shared;
-mod silent;
-mod socket;
-mod switch;
-mod throttle;
-mod tls;
 
 #[cfg(test)]
 mod tests;
@@ -58,14 +40,14 @@ use crate::cert::{DeviceCert, MemberCert};
 use crate::key::PublicKey;
 use crate::wire;
 
-pub use between::Witness;
-pub use counters::Stats;
-pub use endpoint::Endpoint;
-pub use error::{BindError, CallError};
-pub use executor::{Executor, ExecutorError};
-pub use limits::{LARGEST_PACKET, Limits, SMALLEST_PACKET, SPEED_MIN, frame_time};
-pub use rate::Rate;
-pub use tls::provider;
+pub use self::connection::tls::provider;
+pub use self::counters::Stats;
+pub use self::detour::between::Witness;
+pub use self::endpoint::Endpoint;
+pub use self::error::{BindError, CallError};
+pub use self::executor::{Executor, ExecutorError};
+pub use self::limits::{LARGEST_PACKET, Limits, SMALLEST_PACKET, SPEED_MIN, frame_time};
+pub use self::line::rate::Rate;
 
 /// Largest datagram that always fits into one packet, in bytes.
 pub const DATAGRAM_LIMIT: usize = 1162;
@@ -120,7 +102,7 @@ impl Caller {
     /// Whether its packets come through a relay. Its address then means nothing outside this process.
     #[must_use]
     pub fn is_relayed(&self) -> bool {
-        routes::is_virtual(self.address)
+        detour::routes::is_virtual(self.address)
     }
 }
 

@@ -8,16 +8,17 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use tokio::time::{Instant, sleep};
 
+use super::calls::{call, serve};
+use super::connection::pool::Next;
+use super::connection::quic::Quic;
+use super::connection::{accept, close_code, dial};
+use super::detour::between;
+use super::detour::switch::Switch;
 use super::limits::SWEEP_INTERVAL;
-use super::pool::Next;
-use super::quic::Quic;
+use super::line::socket;
+use super::line::throttle::Throttle;
 use super::shared::{Shared, State};
-use super::switch::Switch;
-use super::throttle::Throttle;
-use super::{
-    BindError, CallError, Directions, Gate, Limits, Peer, Service, Stats, Witness, accept, between, call, close_code,
-    dial, serve, socket,
-};
+use super::{BindError, CallError, Directions, Gate, Limits, Peer, Service, Stats, Witness};
 use crate::key::{PublicKey, SecretKey};
 use crate::wire;
 
@@ -333,7 +334,7 @@ async fn send_when_connected(shared: &Arc<Shared>, peer: &Peer, data: Bytes) {
     }
 }
 
-fn send(shared: &Shared, link: &super::link::Link, data: Bytes) {
+fn send(shared: &Shared, link: &super::connection::link::Link, data: Bytes) {
     link.touch();
     match link.connection.send_datagram(data) {
         Ok(()) => shared.stats.lock().datagrams_out += 1,

@@ -10,14 +10,15 @@ use rand::{RngExt, SeedableRng};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::allowance::Allowance;
-use super::budget::{Budget, Shares};
+use super::calls::budget::{Budget, Shares};
+use super::connection::link::{Link, Place};
+use super::connection::pool::Pool;
+use super::connection::{backoff, quic};
 use super::counters::Stats;
+use super::detour::switch::Switch;
 use super::limits::{GOODBYE_POLL, GOODBYE_TIME, STRANGERS_ONE_IN, WAITING_DATAGRAMS};
-use super::link::{Link, Place};
-use super::pool::Pool;
-use super::switch::Switch;
-use super::{CallError, Caller, Directions, Gate, Limits, Service, backoff, quic};
+use super::line::allowance::Allowance;
+use super::{CallError, Caller, Directions, Gate, Limits, Service};
 use crate::key::PublicKey;
 use crate::sync::Mutex;
 
@@ -176,7 +177,7 @@ impl Shared {
         for link in relayed {
             let route = self.switch.routes.lock().behind(link.caller.address);
             if route.is_some_and(|(relay, _)| relay.address == gone) {
-                link.connection.close(super::close_code::UNUSED, b"its relay has stopped");
+                link.connection.close(super::connection::close_code::UNUSED, b"its relay has stopped");
             }
         }
     }
@@ -255,7 +256,7 @@ impl Shared {
         let Ok(address) = self.quinn.local_addr() else { return };
         // quinn keeps the previous socket until a packet arrives, so only the second rebind drops the real one.
         for _ in 0..2 {
-            if let Err(error) = self.quinn.rebind_abstract(Arc::new(super::silent::Silent(address))) {
+            if let Err(error) = self.quinn.rebind_abstract(Arc::new(super::line::silent::Silent(address))) {
                 tracing::debug!(%error, "the socket stays open until its connections have ended");
             }
         }

@@ -7,9 +7,10 @@ use prost::Message;
 use quinn::{ClientConfig, Connection};
 
 use super::rig::{Rig, TestGate, bytes_of, get, patience, secret, until};
-use crate::transport::frame::{self, FrameLimit};
-use crate::transport::tls::{Tls, server_name};
-use crate::transport::{CallError, Gate, Limits, Peer, quic};
+use crate::transport::calls::frame::{self, FrameLimit};
+use crate::transport::connection::quic;
+use crate::transport::connection::tls::{Tls, server_name};
+use crate::transport::{CallError, Gate, Limits, Peer};
 use crate::wire::{self, Code, PROTOCOL_VERSIONS, reply, request};
 
 /// A raw connection to `rig` with a valid key. The returned endpoint keeps it alive.

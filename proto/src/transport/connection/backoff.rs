@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::CallError;
+use crate::transport::CallError;
 
 /// A peer that could not be reached.
 #[derive(Debug, Clone)]
@@ -22,7 +22,7 @@ pub(super) struct Backoff {
 
 /// The wait after `failures` consecutive failures. It doubles from `shortest` to `longest`. `jitter` (0 to 1) picks a
 /// point in its upper half, so that callers that lost the same peer do not all retry at once.
-pub(super) fn wait(failures: u32, (shortest, longest): (Duration, Duration), jitter: f64) -> Duration {
+pub(in crate::transport) fn wait(failures: u32, (shortest, longest): (Duration, Duration), jitter: f64) -> Duration {
     let doublings = failures.saturating_sub(1).min(31);
     let whole = shortest.saturating_mul(1 << doublings).min(longest);
     whole.mul_f64(0.5 + 0.5 * jitter.clamp(0.0, 1.0))

@@ -6,16 +6,17 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use super::dial::connect;
 use super::exchange::{exchange, reply_limit};
-use super::limits::{LINKS_PER_PEER, LONGEST_DEADLINE};
-use super::link::Link;
-use super::shared::Shared;
-use super::{CallError, Peer, frame};
+use super::frame;
+use crate::transport::connection::dial::connect;
+use crate::transport::connection::link::Link;
+use crate::transport::limits::{LINKS_PER_PEER, LONGEST_DEADLINE};
+use crate::transport::shared::Shared;
+use crate::transport::{CallError, Peer};
 use crate::wire::{self, reply, request};
 
 /// Sends `request` to `peer` and waits for the reply.
-pub(super) async fn call(
+pub(in crate::transport) async fn call(
     shared: &Arc<Shared>,
     peer: &Peer,
     request: request::Kind,

@@ -16,17 +16,17 @@ const ROUTES: usize = 16_384;
 const ROUTES_PER_RELAY: usize = 2048;
 
 /// Virtual addresses lie in 0.0.0.0/8, which no network routes (RFC 1122).
-pub(super) fn is_virtual(address: SocketAddr) -> bool {
+pub(in crate::transport) fn is_virtual(address: SocketAddr) -> bool {
     matches!(address.ip().to_canonical(), IpAddr::V4(ip) if ip.octets()[0] == 0)
 }
 
 /// Converts an IPv4-mapped address from a dual-stack socket to plain IPv4.
-pub(super) fn canonical(address: SocketAddr) -> SocketAddr {
+pub(in crate::transport) fn canonical(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(address.ip().to_canonical(), address.port())
 }
 
 /// Parses an address reported by a peer; `None` unless it is a unicast address that packets can reach.
-pub(super) fn parse_address(told: &str) -> Option<SocketAddr> {
+pub(in crate::transport) fn parse_address(told: &str) -> Option<SocketAddr> {
     let is_host = |address: &SocketAddr| {
         !(is_virtual(*address) || address.ip().is_unspecified() || address.ip().is_multicast() || address.port() == 0)
     };
@@ -34,16 +34,16 @@ pub(super) fn parse_address(told: &str) -> Option<SocketAddr> {
 }
 
 /// Whether a peer at `teller` may direct packets to `named`. No outsider may point into this network or machine.
-pub(super) fn may_name(teller: SocketAddr, named: SocketAddr) -> bool {
+pub(in crate::transport) fn may_name(teller: SocketAddr, named: SocketAddr) -> bool {
     let nearness = |address: SocketAddr| (!is_global(address.ip()), address.ip().is_loopback());
     nearness(named) <= nearness(teller)
 }
 
 /// The next machine on a packet's path, and the local address by which that machine knows this one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Hop {
-    pub(super) address: SocketAddr,
-    pub(super) local: Option<IpAddr>,
+pub(in crate::transport) struct Hop {
+    pub(in crate::transport) address: SocketAddr,
+    pub(in crate::transport) local: Option<IpAddr>,
 }
 
 #[derive(Debug)]
@@ -55,7 +55,7 @@ struct Route {
 
 /// The circuits that end here.
 #[derive(Debug, Default)]
-pub(super) struct Routes {
+pub(in crate::transport) struct Routes {
     by_address: BTreeMap<SocketAddr, Route>,
     by_circuit: BTreeMap<(SocketAddr, u64), SocketAddr>,
     made: u64,
@@ -63,7 +63,7 @@ pub(super) struct Routes {
 
 impl Routes {
     /// Returns a circuit's virtual address, assigning one if needed; `None` if there are too many circuits.
-    pub(super) fn add(&mut self, relay: Hop, circuit: u64, now: Instant) -> Option<SocketAddr> {
+    pub(in crate::transport) fn add(&mut self, relay: Hop, circuit: u64, now: Instant) -> Option<SocketAddr> {
         if let Some(known) = self.heard(relay.address, circuit, now) {
             return Some(known);
         }
@@ -88,12 +88,12 @@ impl Routes {
     }
 
     /// The relay and the circuit behind an address.
-    pub(super) fn behind(&self, address: SocketAddr) -> Option<(Hop, u64)> {
+    pub(in crate::transport) fn behind(&self, address: SocketAddr) -> Option<(Hop, u64)> {
         self.by_address.get(&address).map(|route| (route.relay, route.circuit))
     }
 
     /// Removes circuits that have been silent for `silence`.
-    pub(super) fn sweep(&mut self, silence: Duration, now: Instant) {
+    pub(in crate::transport) fn sweep(&mut self, silence: Duration, now: Instant) {
         self.by_address.retain(|_, route| now < route.heard + silence);
         self.by_circuit.retain(|_, address| self.by_address.contains_key(address));
     }

@@ -6,13 +6,13 @@ use std::sync::{Arc, Weak};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
-use super::limits::ADMISSION_TIME;
-use super::{Caller, Role};
 use crate::sync::Mutex;
+use crate::transport::limits::ADMISSION_TIME;
+use crate::transport::{Caller, Role};
 
 /// A limit on work in flight. Each key has one share across all its connections. A vault's devices also have a common
 /// share, because the owner can create any number of them.
-pub(super) struct Budget {
+pub(in crate::transport) struct Budget {
     size: usize,
     /// The share sizes of a key and of a vault.
     parts: [usize; 2],
@@ -21,16 +21,16 @@ pub(super) struct Budget {
 }
 
 /// The shares that limit a caller: the size and the free permits of each.
-pub(super) type Shares = Vec<(usize, Arc<Semaphore>)>;
+pub(in crate::transport) type Shares = Vec<(usize, Arc<Semaphore>)>;
 
 impl Budget {
     /// Each key may use a third, each vault two thirds.
-    pub(super) fn in_thirds(size: usize) -> Self {
+    pub(in crate::transport) fn in_thirds(size: usize) -> Self {
         Self::new(size, [size / 3, 2 * (size / 3)])
     }
 
     /// Each key and each vault may use three quarters: few callers fetch at once, and their answers are large.
-    pub(super) fn in_quarters(size: usize) -> Self {
+    pub(in crate::transport) fn in_quarters(size: usize) -> Self {
         Self::new(size, [3 * (size / 4); 2])
     }
 
@@ -39,7 +39,7 @@ impl Budget {
         Self { size, parts: parts.map(whole), free: Arc::new(Semaphore::new(size)), shares: Mutex::default() }
     }
 
-    pub(super) fn shares_of(&self, caller: &Caller) -> Shares {
+    pub(in crate::transport) fn shares_of(&self, caller: &Caller) -> Shares {
         let vault = match &caller.role {
             Role::Device(cert) => Some(cert.vault().0),
             Role::Node(_) | Role::Stranger => None,
@@ -65,7 +65,7 @@ impl Budget {
 
     /// Takes `count` from the caller's shares and then from the budget, always in this order. An oversized request
     /// takes everything. Returns `None` after waiting for [`ADMISSION_TIME`].
-    pub(super) async fn take(&self, shares: &Shares, count: usize) -> Option<Vec<OwnedSemaphorePermit>> {
+    pub(in crate::transport) async fn take(&self, shares: &Shares, count: usize) -> Option<Vec<OwnedSemaphorePermit>> {
         let taking = async {
             let mut taken = Vec::with_capacity(shares.len() + 1);
             for (part, share) in shares {
@@ -84,7 +84,11 @@ fn whole(size: usize) -> usize {
 }
 
 /// Takes `count` permits, capped at `all`. `None` means a closed semaphore, which never happens.
-pub(super) async fn take(free: &Arc<Semaphore>, count: usize, all: usize) -> Option<OwnedSemaphorePermit> {
+pub(in crate::transport) async fn take(
+    free: &Arc<Semaphore>,
+    count: usize,
+    all: usize,
+) -> Option<OwnedSemaphorePermit> {
     let permits = u32::try_from(count.min(all)).unwrap_or(u32::MAX);
     free.clone().acquire_many_owned(permits).await.ok()
 }

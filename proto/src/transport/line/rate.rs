@@ -34,12 +34,12 @@ impl Rate {
     }
 
     /// When the next bytes may pass; `None` if they may pass now.
-    pub(super) fn busy_until(&self, now: Instant) -> Option<Instant> {
+    pub(in crate::transport) fn busy_until(&self, now: Instant) -> Option<Instant> {
         self.free.lock().filter(|free| *free > now)
     }
 
     /// Bytes that pass in `time`.
-    pub(super) fn in_time(&self, time: Duration) -> u64 {
+    pub(in crate::transport) fn in_time(&self, time: Duration) -> u64 {
         (self.per_second as f64 * time.as_secs_f64()) as u64
     }
 }

@@ -14,10 +14,11 @@ use super::{Made, approach_go_between, attempt, connect};
 use crate::id::NodeId;
 use crate::key::PublicKey;
 use crate::text::excerpt;
+use crate::transport::calls::exchange;
+use crate::transport::detour::routes::{may_name, parse_address};
 use crate::transport::limits::{ADDRESSES, STAGGER};
-use crate::transport::routes::{may_name, parse_address};
 use crate::transport::shared::Shared;
-use crate::transport::{CallError, Directions, Peer, exchange};
+use crate::transport::{CallError, Directions, Peer};
 use crate::wire::{self, reply, request};
 
 /// Time for a publicly reachable peer to answer before go-betweens are asked. Its address may have changed, or its

@@ -9,13 +9,15 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout};
 
-use super::allowance::Allowance;
-use super::link::Link;
 use super::relay::party;
 use super::routes::{Hop, may_name, parse_address};
-use super::shared::Shared;
 use super::switch;
-use super::{CallError, Peer, Role, dial, exchange};
+use crate::transport::calls::exchange;
+use crate::transport::connection::dial;
+use crate::transport::connection::link::Link;
+use crate::transport::line::allowance::Allowance;
+use crate::transport::shared::Shared;
+use crate::transport::{CallError, Peer, Role};
 use crate::wire::{self, Code, reply, request};
 
 /// The allowance of one node or vault: per second, and burst.
@@ -60,7 +62,7 @@ fn grant(shared: &Shared, link: &Link, cost: usize, to_devices: bool) -> Result<
     }
 }
 
-pub(super) async fn introduce(
+pub(in crate::transport) async fn introduce(
     shared: &Arc<Shared>,
     link: &Link,
     wish: wire::Introduce,
@@ -81,7 +83,11 @@ pub(super) async fn introduce(
 }
 
 /// Punches a hole in this side's router for a dialler. If the knock arrives, it also shows the port to dial.
-pub(super) fn summon(shared: &Arc<Shared>, link: &Link, summon: &wire::Summon) -> Result<reply::Kind, wire::Error> {
+pub(in crate::transport) fn summon(
+    shared: &Arc<Shared>,
+    link: &Link,
+    summon: &wire::Summon,
+) -> Result<reply::Kind, wire::Error> {
     grant(shared, link, SUMMONS, false)?;
     let address =
         parse_address(&summon.address).ok_or_else(|| wire::Error::new(Code::BadRequest, "that is no address"))?;
@@ -96,7 +102,11 @@ pub(super) fn summon(shared: &Arc<Shared>, link: &Link, summon: &wire::Summon) -
     Ok(reply::Kind::Summoned(wire::Summoned {}))
 }
 
-pub(super) fn knock(shared: &Arc<Shared>, link: &Link, wish: &wire::Knock) -> Result<reply::Kind, wire::Error> {
+pub(in crate::transport) fn knock(
+    shared: &Arc<Shared>,
+    link: &Link,
+    wish: &wire::Knock,
+) -> Result<reply::Kind, wire::Error> {
     grant(shared, link, KNOCKING, false)?;
     let side =
         shared.side_door.get().ok_or_else(|| wire::Error::new(Code::Forbidden, "this process has no second port"))?;
@@ -119,7 +129,11 @@ fn thrice(send: impl Fn() + Send + 'static) {
 }
 
 /// Has a member knock at these ports of this process's outside address.
-pub(super) async fn witness(shared: &Arc<Shared>, peer: &Peer, ports: &[u16]) -> Result<Witness, CallError> {
+pub(in crate::transport) async fn witness(
+    shared: &Arc<Shared>,
+    peer: &Peer,
+    ports: &[u16],
+) -> Result<Witness, CallError> {
     let (link, _) = dial::connect(shared, peer, Instant::now() + DEADLINE).await?;
     let (token, at) = (shared.token(), link.hop().address);
     let knock = shared.switch.listen(token);

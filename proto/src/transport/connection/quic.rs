@@ -22,11 +22,11 @@ use std::time::Duration;
 use quinn::{ClientConfig, EndpointConfig, IdleTimeout, MtuDiscoveryConfig, ServerConfig, TransportConfig, VarInt};
 use quinn_proto::HashedConnectionIdGenerator;
 
-use super::congestion::Pair;
-use super::limits::{CONNECTION_WINDOW, EARLY_WINDOW, SEND_WINDOW, SMALLEST_PACKET, STRANGER_REQUESTS};
 use super::tls::{ResetKey, Tls};
-use super::{BindError, Limits};
 use crate::key::SecretKey;
+use crate::transport::limits::{CONNECTION_WINDOW, EARLY_WINDOW, SEND_WINDOW, SMALLEST_PACKET, STRANGER_REQUESTS};
+use crate::transport::line::congestion::Pair;
+use crate::transport::{BindError, Limits};
 
 /// Precision of path MTU discovery, in bytes: on Ethernet it stops at 1448 of 1472. Each probe costs both sides a full
 /// packet on every new connection.
@@ -45,14 +45,18 @@ const INITIAL_RTT: Duration = Duration::from_millis(100);
 const WAITING_INCOMING: (usize, u64, u64) = (256, 64 << 10, 4 << 20);
 
 /// The configurations of one endpoint.
-pub(super) struct Quic {
-    pub(super) endpoint: EndpointConfig,
-    pub(super) client: ClientConfig,
-    pub(super) server: ServerConfig,
+pub(in crate::transport) struct Quic {
+    pub(in crate::transport) endpoint: EndpointConfig,
+    pub(in crate::transport) client: ClientConfig,
+    pub(in crate::transport) server: ServerConfig,
 }
 
 impl Quic {
-    pub(super) fn new(identity: &SecretKey, limits: &Limits, rng_seed: Option<[u8; 32]>) -> Result<Self, BindError> {
+    pub(in crate::transport) fn new(
+        identity: &SecretKey,
+        limits: &Limits,
+        rng_seed: Option<[u8; 32]>,
+    ) -> Result<Self, BindError> {
         let unusable = |error: &dyn std::fmt::Display| BindError::Tls(error.to_string());
         let tls = Tls::new(identity).map_err(|error| unusable(&error))?;
         let reset_key = ResetKey::new(identity);
@@ -102,12 +106,12 @@ fn transport(limits: &Limits, idle: IdleTimeout, streams: u32) -> TransportConfi
 }
 
 /// Raises the narrow initial limits once the peer is admitted.
-pub(super) fn widen(connection: &quinn::Connection, streams: u32) {
+pub(in crate::transport) fn widen(connection: &quinn::Connection, streams: u32) {
     connection.set_receive_window(VarInt::from_u32(CONNECTION_WINDOW));
     connection.set_max_concurrent_bi_streams(VarInt::from_u32(streams));
 }
 
 /// Allows a stranger a few short requests at a time.
-pub(super) fn widen_for_stranger(connection: &quinn::Connection) {
+pub(in crate::transport) fn widen_for_stranger(connection: &quinn::Connection) {
     connection.set_max_concurrent_bi_streams(VarInt::from_u32(STRANGER_REQUESTS));
 }

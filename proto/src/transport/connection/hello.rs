@@ -5,10 +5,11 @@
 use quinn::Connection;
 use tokio::time::timeout;
 
-use super::frame::{self, FrameError, FrameLimit};
-use super::limits::{GOODBYE_TIME, STRANGER_MESSAGE_LIMIT};
-use super::{CallError, Gate, Role, close_code};
+use super::close_code;
 use crate::key::PublicKey;
+use crate::transport::calls::frame::{self, FrameError, FrameLimit};
+use crate::transport::limits::{GOODBYE_TIME, STRANGER_MESSAGE_LIMIT};
+use crate::transport::{CallError, Gate, Role};
 use crate::wire::{self, PROTOCOL_VERSIONS, reply, request};
 
 const SOFTWARE: &str = concat!("potluck ", env!("CARGO_PKG_VERSION"));

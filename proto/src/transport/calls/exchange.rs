@@ -9,15 +9,16 @@ use quinn::WriteError;
 use tokio::time::{Instant, timeout_at};
 
 use super::frame::{self, FrameError, FrameLimit, Head};
-use super::limits::{DEAD_AFTER, LISTEN_INTERVAL, SPOILED_RTT, UNREACHABLE_AFTER};
-use super::link::Link;
-use super::shared::Shared;
-use super::{CallError, close_code};
 use crate::blocks::BLOCK_LEN;
+use crate::transport::CallError;
+use crate::transport::connection::close_code;
+use crate::transport::connection::link::Link;
+use crate::transport::limits::{DEAD_AFTER, LISTEN_INTERVAL, SPOILED_RTT, UNREACHABLE_AFTER};
+use crate::transport::shared::Shared;
 use crate::wire::{self, reply, request};
 
 /// Sends a request without a payload over the given link.
-pub(super) async fn over(
+pub(in crate::transport) async fn over(
     shared: &Shared,
     link: Arc<Link>,
     request: request::Kind,

@@ -3,10 +3,10 @@
 use quinn::VarInt;
 
 /// The connection is not needed.
-pub(super) const UNUSED: VarInt = VarInt::from_u32(0);
+pub(in crate::transport) const UNUSED: VarInt = VarInt::from_u32(0);
 /// The process is stopping.
-pub(super) const STOPPING: VarInt = VarInt::from_u32(1);
+pub(in crate::transport) const STOPPING: VarInt = VarInt::from_u32(1);
 /// The other side was refused; the reason is the name of the error's code.
 pub(super) const REFUSED: VarInt = VarInt::from_u32(2);
 /// For streams: the sender will not finish, or the receiver does not want the rest.
-pub(super) const GIVEN_UP: VarInt = VarInt::from_u32(3);
+pub(in crate::transport) const GIVEN_UP: VarInt = VarInt::from_u32(3);

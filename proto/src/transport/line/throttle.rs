@@ -16,7 +16,7 @@ use quinn::{AsyncUdpSocket, UdpPoller};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep_until};
 
-use super::Rate;
+use crate::transport::Rate;
 
 /// Longest time that one batch of packets may take, so that other traffic can interleave.
 const LONGEST_BURST: Duration = Duration::from_millis(5);
@@ -25,7 +25,7 @@ const LONGEST_BURST: Duration = Duration::from_millis(5);
 const PACKET: u64 = 1500;
 
 #[derive(Debug)]
-pub(super) struct Throttle {
+pub(in crate::transport) struct Throttle {
     socket: Arc<dyn AsyncUdpSocket>,
     rate: Rate,
     /// The holder waits for the rate. The other connections queue behind it in order.
@@ -34,7 +34,7 @@ pub(super) struct Throttle {
 
 impl Throttle {
     /// Sends over `socket` at most `per_second` bytes a second, headers of IP and UDP counted.
-    pub(super) fn new(socket: Arc<dyn AsyncUdpSocket>, per_second: u64) -> Self {
+    pub(in crate::transport) fn new(socket: Arc<dyn AsyncUdpSocket>, per_second: u64) -> Self {
         Self { socket, rate: Rate::new(per_second), queue: Mutex::default() }
     }
 }

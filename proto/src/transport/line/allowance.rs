@@ -4,7 +4,7 @@ use tokio::time::Instant;
 
 /// A token bucket. It begins full.
 #[derive(Debug)]
-pub(super) struct Allowance {
+pub(in crate::transport) struct Allowance {
     per_second: f64,
     most: f64,
     left: f64,
@@ -12,12 +12,12 @@ pub(super) struct Allowance {
 }
 
 impl Allowance {
-    pub(super) fn new((per_second, most): (u32, u32), now: Instant) -> Self {
+    pub(in crate::transport) fn new((per_second, most): (u32, u32), now: Instant) -> Self {
         Self { per_second: per_second.into(), most: most.into(), left: most.into(), counted: now }
     }
 
     /// Takes `amount` tokens, if they are available.
-    pub(super) fn take(&mut self, amount: usize, now: Instant) -> bool {
+    pub(in crate::transport) fn take(&mut self, amount: usize, now: Instant) -> bool {
         let left = self.left_at(now) - amount as f64;
         if left >= 0.0 {
             (self.left, self.counted) = (left, now);
@@ -25,7 +25,7 @@ impl Allowance {
         left >= 0.0
     }
 
-    pub(super) fn is_full(&self, now: Instant) -> bool {
+    pub(in crate::transport) fn is_full(&self, now: Instant) -> bool {
         self.left_at(now) >= self.most
     }
 

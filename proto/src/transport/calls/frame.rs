@@ -29,14 +29,14 @@ static POOL: LazyLock<Pool> = LazyLock::new(|| Pool::new(POOL_LIMIT));
 
 /// The most that a frame may hold, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct FrameLimit {
-    pub(super) message: usize,
-    pub(super) payload: usize,
+pub(in crate::transport) struct FrameLimit {
+    pub(in crate::transport) message: usize,
+    pub(in crate::transport) payload: usize,
 }
 
 /// A frame's lengths, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Head {
+pub(in crate::transport) struct Head {
     pub(super) message: usize,
     pub(super) payload: usize,
 }
@@ -63,7 +63,7 @@ impl Head {
 
 /// Why no frame could be read.
 #[derive(Debug)]
-pub(super) enum FrameError {
+pub(in crate::transport) enum FrameError {
     /// It exceeds a limit, has the wrong length, or cannot be decoded.
     Bad(String),
     /// The sender cancelled it or the connection is gone, so nobody waits for an answer.
@@ -78,7 +78,7 @@ impl From<ReadError> for FrameError {
 
 /// A frame ready to be sent: the lengths and the message in one piece, then the payload as it was given.
 /// Refused if it is longer than the protocol allows.
-pub(super) fn encode(message: &impl Message, payload: Vec<Bytes>) -> Result<(Head, Vec<Bytes>), String> {
+pub(in crate::transport) fn encode(message: &impl Message, payload: Vec<Bytes>) -> Result<(Head, Vec<Bytes>), String> {
     let head = Head { message: message.encoded_len(), payload: payload.iter().map(Bytes::len).sum() };
     if head.message > wire::MESSAGE_LIMIT || head.payload > wire::PAYLOAD_LIMIT {
         return Err(format!(
@@ -98,7 +98,7 @@ pub(super) fn encode(message: &impl Message, payload: Vec<Bytes>) -> Result<(Hea
 }
 
 /// Sends a frame and ends the stream.
-pub(super) async fn write(send: &mut SendStream, mut frame: Vec<Bytes>) -> Result<(), WriteError> {
+pub(in crate::transport) async fn write(send: &mut SendStream, mut frame: Vec<Bytes>) -> Result<(), WriteError> {
     send.write_all_chunks(&mut frame).await?;
     // This fails only on a finished or reset stream, and nothing has finished or reset it yet.
     let _ = send.finish();
@@ -106,14 +106,14 @@ pub(super) async fn write(send: &mut SendStream, mut frame: Vec<Bytes>) -> Resul
 }
 
 /// Reads a frame's lengths and checks them against `limit`.
-pub(super) async fn read_head(recv: &mut RecvStream, limit: FrameLimit) -> Result<Head, FrameError> {
+pub(in crate::transport) async fn read_head(recv: &mut RecvStream, limit: FrameLimit) -> Result<Head, FrameError> {
     let mut bytes = [0; HEAD_LEN];
     read_exact(recv, &mut bytes).await?;
     Head::decode(bytes, limit)
 }
 
 /// Reads the rest of the frame whose lengths are `head`.
-pub(super) async fn read_body<M: Message + Default>(
+pub(in crate::transport) async fn read_body<M: Message + Default>(
     recv: &mut RecvStream,
     head: Head,
 ) -> Result<(M, Bytes), FrameError> {

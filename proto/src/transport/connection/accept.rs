@@ -7,13 +7,15 @@ use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
-use super::limits::HANDSHAKES;
-use super::shared::{Shared, State};
-use super::{Caller, Gate, Limits, close_code, hello, link, routes, tls};
+use super::{close_code, hello, link, tls};
 use crate::sync::Mutex;
+use crate::transport::detour::routes;
+use crate::transport::limits::HANDSHAKES;
+use crate::transport::shared::{Shared, State};
+use crate::transport::{Caller, Gate, Limits};
 
 /// Accepts connections until the endpoint ends, and marks it as failed unless it was closed.
-pub(super) async fn run(shared: Arc<Shared>) {
+pub(in crate::transport) async fn run(shared: Arc<Shared>) {
     let door = Door {
         handshakes: Arc::new(Semaphore::new(HANDSHAKES)),
         connections: Arc::new(Semaphore::new(shared.limits.connections.clamp(1, Semaphore::MAX_PERMITS))),

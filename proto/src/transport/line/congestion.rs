@@ -29,7 +29,7 @@ const LONG_QUEUE: Duration = Duration::from_millis(100);
 
 /// Creates each connection's controller.
 #[derive(Debug, Default)]
-pub(super) struct Pair(Arc<CubicConfig>);
+pub(in crate::transport) struct Pair(Arc<CubicConfig>);
 
 impl ControllerFactory for Pair {
     fn build(self: Arc<Self>, now: Instant, current_mtu: u16) -> Box<dyn Controller> {

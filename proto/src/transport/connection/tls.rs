@@ -31,13 +31,13 @@ const ALPN: &[u8] = b"potluck";
 const SPKI_PREFIX: [u8; 12] = [0x30, 0x2a, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x03, 0x21, 0x00];
 
 /// The TLS half of an endpoint.
-pub(super) struct Tls {
-    pub(super) client: Arc<QuicClientConfig>,
+pub(in crate::transport) struct Tls {
+    pub(in crate::transport) client: Arc<QuicClientConfig>,
     pub(super) server: Arc<QuicServerConfig>,
 }
 
 impl Tls {
-    pub(super) fn new(identity: &SecretKey) -> Result<Self, rustls::Error> {
+    pub(in crate::transport) fn new(identity: &SecretKey) -> Result<Self, rustls::Error> {
         let provider = Arc::new(provider());
         let verifier = Arc::new(Verifier(provider.signature_verification_algorithms));
         let pkcs8 = identity.to_pkcs8();
@@ -114,7 +114,7 @@ fn key_in(spki: &[u8]) -> Option<PublicKey> {
 pub(super) const ANYONE: &str = "anyone.potluck";
 
 /// The `ServerName` that stands for `key`: a label has at most 63 characters, so the key takes two.
-pub(super) fn server_name(key: PublicKey) -> String {
+pub(in crate::transport) fn server_name(key: PublicKey) -> String {
     let digits = crate::id::NodeId::from(key).to_string();
     let (first, second) = digits.split_at(digits.len() / 2);
     format!("{first}.{second}.potluck")

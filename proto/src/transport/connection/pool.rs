@@ -9,16 +9,17 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::backoff::Backoff;
-use super::limits::{DETOUR_TIME, DIAL_ROUND_TRIPS, LINKS_PER_PEER, SIMULTANEOUS, SPARE_TIME};
+use super::close_code;
 use super::link::Link;
-use super::{CallError, Limits, Peer, close_code};
 use crate::key::PublicKey;
+use crate::transport::limits::{DETOUR_TIME, DIAL_ROUND_TRIPS, LINKS_PER_PEER, SIMULTANEOUS, SPARE_TIME};
+use crate::transport::{CallError, Limits, Peer};
 
 /// A dial's result, shared by all its waiters.
 pub(super) type DialResult = Option<Result<Arc<Link>, CallError>>;
 
 /// What a caller should do.
-pub(super) enum Next {
+pub(in crate::transport) enum Next {
     /// There is a connection.
     Use(Arc<Link>),
     /// There is no connection, and no dial should start now.
@@ -47,18 +48,18 @@ struct Dial {
 }
 
 /// The connections, dials and back-offs of all peers.
-pub(super) struct Pool {
+pub(in crate::transport) struct Pool {
     own: PublicKey,
     peers: BTreeMap<PublicKey, Entry>,
 }
 
 impl Pool {
-    pub(super) fn new(own: PublicKey) -> Self {
+    pub(in crate::transport) fn new(own: PublicKey) -> Self {
         Self { own, peers: BTreeMap::new() }
     }
 
     /// What to do for a call to `peer`.
-    pub(super) fn next(&mut self, peer: &Peer, now: Instant) -> Next {
+    pub(in crate::transport) fn next(&mut self, peer: &Peer, now: Instant) -> Next {
         let unreachable = |reason: &str| CallError::Unreachable { peer: peer.key, reason: reason.into() };
         let own = self.own;
         if let Some(entry) = self.peers.get(&peer.key) {
@@ -92,12 +93,12 @@ impl Pool {
     }
 
     /// The connection in use for `key`.
-    pub(super) fn used(&self, key: PublicKey) -> Option<Arc<Link>> {
+    pub(in crate::transport) fn used(&self, key: PublicKey) -> Option<Arc<Link>> {
         best(self.own, &self.peers.get(&key)?.links).cloned()
     }
 
     /// The same, unless it is relayed.
-    pub(super) fn direct(&self, key: PublicKey) -> Option<Arc<Link>> {
+    pub(in crate::transport) fn direct(&self, key: PublicKey) -> Option<Arc<Link>> {
         self.used(key).filter(|link| !link.caller.is_relayed())
     }
 
@@ -109,14 +110,14 @@ impl Pool {
     }
 
     /// The relayed peers that are due for an attempt at a direct connection.
-    pub(super) fn to_improve(&self, now: Instant) -> Vec<PublicKey> {
+    pub(in crate::transport) fn to_improve(&self, now: Instant) -> Vec<PublicKey> {
         let used = self.peers.values().filter_map(|entry| best(self.own, &entry.links));
         used.filter(|link| link.take_turn_to_improve(now)).map(|link| link.caller.key).collect()
     }
 
     /// How long `key` has left a dial or call unanswered, beyond normal round trips. It is zero while no peer is
     /// connected: the fault may be local, and there is no round-trip time to compare with.
-    pub(super) fn silence(&self, key: PublicKey, now: Instant) -> Duration {
+    pub(in crate::transport) fn silence(&self, key: PublicKey, now: Instant) -> Duration {
         if let Some(link) = self.used(key) {
             return link.silence();
         }
@@ -159,7 +160,7 @@ impl Pool {
     }
 
     /// Adds a new link and hands it to the callers that wait for one.
-    pub(super) fn add(&mut self, link: &Arc<Link>) {
+    pub(in crate::transport) fn add(&mut self, link: &Arc<Link>) {
         let own = self.own;
         let entry = self.peers.entry(link.caller.key).or_default();
         entry.backoff = None;
@@ -178,25 +179,25 @@ impl Pool {
     }
 
     /// Forgets a connection that has ended.
-    pub(super) fn remove(&mut self, link: &Arc<Link>) {
+    pub(in crate::transport) fn remove(&mut self, link: &Arc<Link>) {
         if let Some(entry) = self.peers.get_mut(&link.caller.key) {
             entry.links.retain(|other| !Arc::ptr_eq(other, link));
         }
     }
 
     /// Removes and returns all links to `key`, and clears its back-off.
-    pub(super) fn forget(&mut self, key: PublicKey) -> Vec<Arc<Link>> {
+    pub(in crate::transport) fn forget(&mut self, key: PublicKey) -> Vec<Arc<Link>> {
         let Some(entry) = self.peers.get_mut(&key) else { return Vec::new() };
         entry.backoff = None;
         std::mem::take(&mut entry.links)
     }
 
-    pub(super) fn open(&self) -> impl Iterator<Item = &Arc<Link>> {
+    pub(in crate::transport) fn open(&self) -> impl Iterator<Item = &Arc<Link>> {
         self.peers.values().flat_map(|entry| &entry.links).filter(|link| link.is_open())
     }
 
     /// Closes idle and spare connections that this side dialled, and drops peers with no state left.
-    pub(super) fn sweep(&mut self, limits: &Limits, now: Instant) {
+    pub(in crate::transport) fn sweep(&mut self, limits: &Limits, now: Instant) {
         let own = self.own;
         self.peers.retain(|_, entry| {
             entry.links.retain(|link| link.is_open());
@@ -214,7 +215,7 @@ impl Pool {
     }
 
     /// Closes the outgoing connection that has been idle longest, to make room for another.
-    pub(super) fn close_unused(&mut self, now: Instant) {
+    pub(in crate::transport) fn close_unused(&mut self, now: Instant) {
         let links = self.peers.values().flat_map(|entry| &entry.links);
         let unused = links.filter(|link| link.dialled && link.is_open()).max_by_key(|link| link.unused(now));
         if let Some(link) = unused.filter(|link| !link.unused(now).is_zero()) {

@@ -10,10 +10,10 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::allowance::Allowance;
-use super::limits::LARGEST_PACKET;
 use super::routes::Hop;
-use super::{Caller, Rate, Role};
+use crate::transport::limits::LARGEST_PACKET;
+use crate::transport::line::allowance::Allowance;
+use crate::transport::{Caller, Rate, Role};
 use crate::wire::{self, Code};
 
 /// Most circuits in total, and most opened by one node or vault.
@@ -67,7 +67,7 @@ struct Circuit {
 
 /// The circuits through this process.
 #[derive(Debug)]
-pub(super) struct Relay {
+pub(in crate::transport) struct Relay {
     budget: Option<Rate>,
     free: Allowance,
     circuits: BTreeMap<u64, Circuit>,
@@ -75,8 +75,8 @@ pub(super) struct Relay {
     turns: VecDeque<(u64, usize)>,
     waiting: usize,
     /// Bytes forwarded, and packets dropped.
-    pub(super) bytes: u64,
-    pub(super) drops: u64,
+    pub(in crate::transport) bytes: u64,
+    pub(in crate::transport) drops: u64,
 }
 
 impl Relay {
@@ -173,7 +173,7 @@ impl Relay {
             let (number, side) = self.turns.pop_front()?;
             let lane = &mut self.circuits.get_mut(&number)?.lanes[side];
             if lane.credit < lane.queue.front()?.len() {
-                lane.credit += usize::from(super::SMALLEST_PACKET);
+                lane.credit += usize::from(crate::transport::SMALLEST_PACKET);
                 self.turns.push_back((number, side));
                 continue;
             }
@@ -191,7 +191,12 @@ impl Relay {
     }
 
     /// Removes idle circuits, and those with an end that is no longer admitted.
-    pub(super) fn sweep(&mut self, unused: Duration, is_admitted: impl Fn(&Caller) -> bool, now: Instant) {
+    pub(in crate::transport) fn sweep(
+        &mut self,
+        unused: Duration,
+        is_admitted: impl Fn(&Caller) -> bool,
+        now: Instant,
+    ) {
         let lasts = |circuit: &Circuit| circuit.used + if circuit.is_needed { unused } else { OFFERED };
         self.circuits
             .retain(|_, circuit| now < lasts(circuit) && circuit.lanes.iter().all(|lane| is_admitted(&lane.end)));

@@ -5,15 +5,13 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Once;
 
 use crate::human::ByteSize;
+use crate::os::BUFFER_FACTOR;
 
 /// Kernel buffer requested in each direction, in bytes. It absorbs a window's burst while the process is descheduled.
 const BUFFER: usize = 4 << 20;
 
-/// Linux doubles the requested size for its own bookkeeping, and reports the doubled value.
-const COUNTED: usize = if cfg!(any(target_os = "linux", target_os = "android")) { 2 } else { 1 };
-
 /// Binds a UDP socket, with large buffers if the system allows them. An IPv6 socket is dual-stack.
-pub(super) fn bind(address: SocketAddr) -> io::Result<std::net::UdpSocket> {
+pub(in crate::transport) fn bind(address: SocketAddr) -> io::Result<std::net::UdpSocket> {
     let socket = socket2::Socket::new(
         socket2::Domain::for_address(address),
         socket2::Type::DGRAM,
@@ -41,7 +39,7 @@ pub(super) fn bind(address: SocketAddr) -> io::Result<std::net::UdpSocket> {
 }
 
 /// Sends one packet from a temporary port on the IP address of `own`.
-pub(super) fn send_aside(own: SocketAddr, to: SocketAddr, packet: &[u8]) {
+pub(in crate::transport) fn send_aside(own: SocketAddr, to: SocketAddr, packet: &[u8]) {
     let any = if to.is_ipv4() { IpAddr::from([0u8; 4]) } else { IpAddr::from([0u8; 16]) };
     let send = || {
         let socket = std::net::UdpSocket::bind((if own.ip().is_unspecified() { any } else { own.ip() }, 0))?;
@@ -55,7 +53,7 @@ pub(super) fn send_aside(own: SocketAddr, to: SocketAddr, packet: &[u8]) {
 
 /// The sizes of the receive and send buffers, in bytes. The kernel may silently grant less than requested.
 fn buffers(socket: &socket2::Socket) -> io::Result<(usize, usize)> {
-    Ok((socket.recv_buffer_size()? / COUNTED, socket.send_buffer_size()? / COUNTED))
+    Ok((socket.recv_buffer_size()? / BUFFER_FACTOR, socket.send_buffer_size()? / BUFFER_FACTOR))
 }
 
 /// A warning, if the buffers are too small.
@@ -102,7 +100,7 @@ mod tests {
 
     #[test]
     fn the_file_for_administrators_asks_for_as_much() {
-        let file = include_str!("../../../deploy/sysctl/potluck.conf");
+        let file = include_str!("../../../../deploy/sysctl/potluck.conf");
         for name in ["net.core.rmem_max", "net.core.wmem_max"] {
             assert!(file.lines().any(|line| line == format!("{name} = {BUFFER}")), "{name} is missing");
         }

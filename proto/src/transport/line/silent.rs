@@ -11,7 +11,7 @@ use quinn::{AsyncUdpSocket, UdpPoller};
 
 /// Stands for a socket on this address.
 #[derive(Debug)]
-pub(super) struct Silent(pub(super) SocketAddr);
+pub(in crate::transport) struct Silent(pub(in crate::transport) SocketAddr);
 
 impl AsyncUdpSocket for Silent {
     fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {

@@ -9,18 +9,20 @@ use quinn::{RecvStream, SendStream};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{sleep, timeout};
 
-use super::executor::message;
 use super::frame::{self, FrameError, FrameLimit, HEAD_LEN};
-use super::limits::{
+use crate::transport::Answer;
+use crate::transport::connection::close_code;
+use crate::transport::connection::link::Link;
+use crate::transport::detour::between;
+use crate::transport::executor::message;
+use crate::transport::limits::{
     DECODED_FACTOR, FRAME_TIME, LISTEN_INTERVAL, SMALL_REQUEST, STRANGER_MESSAGE_LIMIT, UNREACHABLE_AFTER, frame_time,
 };
-use super::link::Link;
-use super::shared::{Running, Shared, State};
-use super::{Answer, between, close_code};
+use crate::transport::shared::{Running, Shared, State};
 use crate::wire::{self, Code, reply, request};
 
 /// Begins to serve `link`, until it ends.
-pub(super) fn start(shared: &Arc<Shared>, link: &Arc<Link>) {
+pub(in crate::transport) fn start(shared: &Arc<Shared>, link: &Arc<Link>) {
     tokio::spawn(requests(shared.clone(), link.clone()));
     tokio::spawn(datagrams(shared.clone(), link.clone()));
 }

@@ -11,13 +11,14 @@ use futures_util::{FutureExt, StreamExt};
 use quinn::{ConnectError, Connection, ConnectionError};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::limits::{ADDRESSES, STAGGER};
-use super::link::Link;
+use super::link::{self, Link};
 use super::pool::Next;
-use super::shared::{Shared, State};
-use super::{CallError, Caller, Directions, Gate, Peer, close_code, hello, link, tls};
+use super::{close_code, hello, tls};
 use crate::id::ID_LEN;
 use crate::key::PublicKey;
+use crate::transport::limits::{ADDRESSES, STAGGER};
+use crate::transport::shared::{Shared, State};
+use crate::transport::{CallError, Caller, Directions, Gate, Peer};
 
 /// Placeholder in errors for a peer whose key is unknown.
 const NOBODY: PublicKey = PublicKey([0; ID_LEN]);
@@ -25,7 +26,11 @@ const NOBODY: PublicKey = PublicKey([0; ID_LEN]);
 type Made = Result<(Connection, Caller), CallError>;
 
 /// Returns a link to `peer`, and whether it already existed.
-pub(super) async fn connect(shared: &Arc<Shared>, peer: &Peer, end: Instant) -> Result<(Arc<Link>, bool), CallError> {
+pub(in crate::transport) async fn connect(
+    shared: &Arc<Shared>,
+    peer: &Peer,
+    end: Instant,
+) -> Result<(Arc<Link>, bool), CallError> {
     let next = shared.pool().next(peer, Instant::now());
     let mut dial = match next {
         Next::Use(link) => return Ok((link, true)),
@@ -64,7 +69,7 @@ pub(super) async fn connect(shared: &Arc<Shared>, peer: &Peer, end: Instant) -> 
 }
 
 /// Dials in the background and reports the result to the pool.
-pub(super) fn start(shared: &Arc<Shared>, peer: Peer) {
+pub(in crate::transport) fn start(shared: &Arc<Shared>, peer: Peer) {
     let directions = shared.directions(peer.key);
     start_with(shared.clone(), peer, directions);
 }
@@ -97,7 +102,7 @@ async fn follow(shared: Arc<Shared>, peer: Peer) {
 }
 
 /// Tries a direct connection to a relayed peer. New calls use it; running calls finish over the relay.
-pub(super) async fn improve(shared: Arc<Shared>, key: PublicKey) {
+pub(in crate::transport) async fn improve(shared: Arc<Shared>, key: PublicKey) {
     let directions = shared.directions(key);
     let dialled = dial(&shared, &Peer { key, addresses: directions.addresses.clone() }, &directions, false).await;
     tracing::debug!(peer = ?key, direct = dialled.is_ok(), "tried a direct connection");
@@ -158,7 +163,7 @@ async fn race(shared: &Arc<Shared>, peer: &Peer, directions: &Directions, may_re
 }
 
 /// Connects to any peer at `address` that the gate admits, whatever its key.
-pub(super) async fn meet(shared: &Arc<Shared>, address: SocketAddr) -> Result<Arc<Link>, CallError> {
+pub(in crate::transport) async fn meet(shared: &Arc<Shared>, address: SocketAddr) -> Result<Arc<Link>, CallError> {
     let met = async {
         timeout(shared.limits.dial_timeout, attempt(shared, None, address)).await.unwrap_or_else(|_| {
             let reason = format!("no answer from {address} within {:?}", shared.limits.dial_timeout);

@@ -8,11 +8,11 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::time::timeout;
 
-use super::endpoint::Endpoint;
-use super::{CallError, Peer};
 use crate::human::Address;
 use crate::invite::{Claimed, Invitation};
 use crate::key::PublicKey;
+use crate::transport::endpoint::Endpoint;
+use crate::transport::{CallError, Peer};
 use crate::wire::{self, reply, request};
 
 /// How long a name's lookup may take.

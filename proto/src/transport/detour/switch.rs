@@ -48,11 +48,11 @@ fn read_head(packet: &[u8]) -> Option<(u8, u64)> {
 
 /// What the endpoint's tasks share with its socket. It does not keep the socket open.
 #[derive(Debug)]
-pub(super) struct Switch {
+pub(in crate::transport) struct Switch {
     socket: Weak<dyn AsyncUdpSocket>,
     is_ipv6: bool,
-    pub(super) routes: Mutex<Routes>,
-    pub(super) relay: Mutex<Relay>,
+    pub(in crate::transport) routes: Mutex<Routes>,
+    pub(in crate::transport) relay: Mutex<Relay>,
     /// Signals that the relay has queued packets.
     queued: Notify,
     /// Tasks that wait for a knock, by its token.
@@ -61,7 +61,7 @@ pub(super) struct Switch {
 
 impl Switch {
     /// Returns a switch that relays `relay` bytes per second, and the socket for QUIC to use.
-    pub(super) fn new(
+    pub(in crate::transport) fn new(
         socket: Arc<dyn AsyncUdpSocket>,
         local: SocketAddr,
         relay: u64,
@@ -78,7 +78,7 @@ impl Switch {
     }
 
     /// Reports the sender of the first knock with this token.
-    pub(super) fn listen(&self, token: u64) -> oneshot::Receiver<SocketAddr> {
+    pub(in crate::transport) fn listen(&self, token: u64) -> oneshot::Receiver<SocketAddr> {
         let (mut listeners, (tell, told)) = (self.listeners.lock(), oneshot::channel());
         listeners.retain(|_, listener| !listener.is_closed());
         listeners.insert(token, tell);
@@ -111,7 +111,7 @@ impl Switch {
     }
 
     /// Sends the relay's queued packets when they are due. It never returns.
-    pub(super) async fn pump(&self) {
+    pub(in crate::transport) async fn pump(&self) {
         loop {
             let next = || self.relay.lock().next(Instant::now());
             while let Some((to, packet)) = next() {
@@ -255,7 +255,7 @@ mod tests {
 
     use super::*;
     use crate::key::PublicKey;
-    use crate::transport::silent::Silent;
+    use crate::transport::line::silent::Silent;
     use crate::transport::{Caller, Role};
 
     /// Random packets and their stride. Most begin with one of a few heads, so that all kinds meet in one batch.

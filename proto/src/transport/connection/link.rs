@@ -7,26 +7,26 @@ use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
-use super::budget::{self, Shares};
-use super::limits::{CONNECTION_WINDOW, LIFE_ROUND_TRIPS, PING_AFTER, RETRY_DIRECT};
-use super::routes::{Hop, canonical};
-use super::{Caller, Role};
 use crate::key::PublicKey;
 use crate::sync::Mutex;
+use crate::transport::calls::budget::{self, Shares};
+use crate::transport::detour::routes::{Hop, canonical};
+use crate::transport::limits::{CONNECTION_WINDOW, LIFE_ROUND_TRIPS, PING_AFTER, RETRY_DIRECT};
+use crate::transport::{Caller, Role};
 
 /// One connection that passed its Hello. Either side may call over it.
-pub(super) struct Link {
-    pub(super) connection: quinn::Connection,
-    pub(super) caller: Caller,
+pub(in crate::transport) struct Link {
+    pub(in crate::transport) connection: quinn::Connection,
+    pub(in crate::transport) caller: Caller,
     /// Whether this side made it.
     pub(super) dialled: bool,
     pub(super) made: Instant,
     /// Limits the bytes of unanswered requests to the peer's receive window.
     pub(super) unanswered: Arc<Semaphore>,
     /// The peer's shares of the request slots, request bytes and answer bytes, common to all its connections.
-    pub(super) slot_shares: Shares,
-    pub(super) request_shares: Shares,
-    pub(super) answer_shares: Shares,
+    pub(in crate::transport) slot_shares: Shares,
+    pub(in crate::transport) request_shares: Shares,
+    pub(in crate::transport) answer_shares: Shares,
     life: Mutex<Life>,
     used: Mutex<Instant>,
     /// When a direct connection was last tried in its place.
@@ -37,10 +37,10 @@ pub(super) struct Link {
 }
 
 /// Permits that a connection holds for its lifetime.
-pub(super) type Place = Box<dyn Send + Sync>;
+pub(in crate::transport) type Place = Box<dyn Send + Sync>;
 
 impl Link {
-    pub(super) fn new(
+    pub(in crate::transport) fn new(
         connection: quinn::Connection,
         caller: Caller,
         dialled: bool,
@@ -66,7 +66,7 @@ impl Link {
     }
 
     /// Whether the other side has shown no certificate.
-    pub(super) fn is_stranger(&self) -> bool {
+    pub(in crate::transport) fn is_stranger(&self) -> bool {
         self.caller.role == Role::Stranger
     }
 
@@ -75,33 +75,33 @@ impl Link {
     }
 
     /// Whether this side closed it, rather than the peer or a timeout.
-    pub(super) fn closed_here(&self) -> bool {
+    pub(in crate::transport) fn closed_here(&self) -> bool {
         self.connection.close_reason() == Some(quinn::ConnectionError::LocallyClosed)
     }
 
-    pub(super) fn datagrams_sent(&self) -> u64 {
+    pub(in crate::transport) fn datagrams_sent(&self) -> u64 {
         self.connection.stats().udp_tx.datagrams
     }
 
     /// Packet bytes sent and received.
-    pub(super) fn traffic(&self) -> u64 {
+    pub(in crate::transport) fn traffic(&self) -> u64 {
         let stats = self.connection.stats();
         stats.udp_tx.bytes + stats.udp_rx.bytes
     }
 
     /// Packet bytes sent, minus those lost.
-    pub(super) fn delivered(&self) -> u64 {
+    pub(in crate::transport) fn delivered(&self) -> u64 {
         let stats = self.connection.stats();
         stats.udp_tx.bytes.saturating_sub(stats.path.lost_bytes)
     }
 
     /// The caller, with the address that it has now.
-    pub(super) fn caller(&self) -> Caller {
+    pub(in crate::transport) fn caller(&self) -> Caller {
         Caller { address: address_of(&self.connection), ..self.caller.clone() }
     }
 
     /// Where to send non-QUIC packets for the peer.
-    pub(super) fn hop(&self) -> Hop {
+    pub(in crate::transport) fn hop(&self) -> Hop {
         Hop { address: address_of(&self.connection), local: self.connection.local_ip() }
     }
 
@@ -127,7 +127,7 @@ impl Link {
 
     /// Pings the peer if it has been quiet for a while. Returns how long the ping has gone unanswered beyond normal
     /// round trips, or zero if the peer seems healthy.
-    pub(super) fn silence(&self) -> Duration {
+    pub(in crate::transport) fn silence(&self) -> Duration {
         let (received, now) = (self.connection.stats().udp_rx.datagrams, Instant::now());
         let mut life = self.life.lock();
         if life.received != received {
@@ -147,7 +147,7 @@ impl Link {
     }
 
     /// Restarts the silence timer at the start of a call, unless a ping is outstanding.
-    pub(super) fn listen(&self) {
+    pub(in crate::transport) fn listen(&self) {
         let mut life = self.life.lock();
         if life.pinged.is_none() {
             life.heard = Instant::now();
@@ -155,12 +155,12 @@ impl Link {
     }
 
     /// Marks it as used now.
-    pub(super) fn touch(&self) {
+    pub(in crate::transport) fn touch(&self) {
         *self.used.lock() = Instant::now();
     }
 
     /// Marks it as in use until the guard is dropped.
-    pub(super) fn busy(self: &Arc<Self>) -> Busy {
+    pub(in crate::transport) fn busy(self: &Arc<Self>) -> Busy {
         self.busy.fetch_add(1, Ordering::Relaxed);
         self.touch();
         Busy(self.clone())
@@ -175,7 +175,7 @@ impl Link {
     }
 
     /// Reserves `bytes` of the window for unanswered requests. A larger request takes the whole window.
-    pub(super) async fn unanswered(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
+    pub(in crate::transport) async fn unanswered(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
         budget::take(&self.unanswered, bytes, CONNECTION_WINDOW as usize).await
     }
 }
@@ -207,7 +207,7 @@ struct Life {
 }
 
 /// A link is in use while this lives.
-pub(super) struct Busy(Arc<Link>);
+pub(in crate::transport) struct Busy(Arc<Link>);
 
 impl Drop for Busy {
     fn drop(&mut self) {
