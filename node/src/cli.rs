@@ -9,7 +9,7 @@ mod about;
 mod consent;
 mod doctor;
 mod fsck;
-mod invite;
+pub(crate) mod invite;
 mod keep;
 mod key;
 mod leave;
@@ -42,17 +42,22 @@ use rand::SeedableRng;
 
 use crate::config::{Config, ConfigArgs, path, variable};
 use crate::core::{Ended, LISTENING};
-use crate::gate::OperatorGate;
-use crate::join::{find_again, join, why};
+use crate::membership::gate::OperatorGate;
+use crate::membership::join::{find_again, join, why};
+use crate::membership::zone;
+use crate::monitoring::page::status_json;
+use crate::network::reach;
 use crate::node::Node;
-use crate::page::status_json;
 use crate::parts::{Parts, bind_udp, system_clock};
 use crate::store::segments::disk::STORE_FOLDER;
-use crate::{identity, log, owner, reach, zone};
+use crate::{identity, log, owner};
 pub use about::About;
 use potluck_proto::human::{Span, many, rough};
 pub use reports::reports;
 use which::Which;
+
+#[doc(hidden)]
+pub use crate::released::cli::*;
 
 /// Timeout of a call to the running node.
 const DEADLINE: Duration = Duration::from_secs(10);
@@ -82,7 +87,7 @@ pub enum NodeCommand {
     /// Create a new cluster with this node as its first member
     Init(Start),
     /// Create an invite token for a node or a vault (on the founding node or a delegate, while it runs)
-    Invite(invite::InviteArgs),
+    Invite(InviteArgs),
     /// Let another member invite too, or take that right back (on the founding node)
     Delegate(invite::DelegateArgs),
     /// Join a cluster with an invite token. A member that has lost contact can join again to find the others

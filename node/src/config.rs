@@ -21,9 +21,13 @@ use potluck_proto::transport::{Limits, SPEED_MIN};
 use potluck_proto::whereabouts::NAMES_LIMIT;
 use serde::{Deserialize, Serialize};
 
-use crate::log::{self, LogFormat};
-use crate::zone;
+use crate::log;
+use crate::membership::zone;
 pub(crate) use values::{path, variable};
+
+// At its released path too.
+#[doc(hidden)]
+pub use crate::log::LogFormat;
 
 /// The configuration file's name in the data folder.
 pub const FILE_NAME: &str = "node.toml";

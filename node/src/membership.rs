@@ -6,10 +6,17 @@
 pub mod clocks;
 pub(crate) mod dismissals;
 pub mod exchange;
+pub mod gate;
 pub mod handle;
+pub mod import;
+pub mod invites;
+pub mod join;
 pub mod outside;
 pub(crate) mod pace;
+#[doc(hidden)]
+pub mod rival;
 pub mod swim;
+pub(crate) mod zone;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -41,6 +48,9 @@ use crate::WallClock;
 use crate::store::StoreError;
 use crate::store::segments::SegmentStore;
 use crate::store::segments::format::Kind;
+
+#[doc(hidden)]
+pub use crate::released::membership::*;
 
 /// How long the status shows a rival after it was last seen.
 const RIVAL_SHOWN: Duration = Duration::from_secs(3600);

@@ -19,18 +19,26 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::config::Config;
-use crate::core::{Core, Ended, LISTENING, Opened, Renewal, is_lost};
-use crate::gate::MemberGate;
-use crate::heads::Heads;
+use crate::core::{Opened, is_lost};
 use crate::identity::{self, FolderLock, Identity, IdentityError};
+use crate::membership::gate::MemberGate;
 use crate::membership::swim::Swim;
-use crate::membership::{Membership, View, dismissals, exchange, handle};
-use crate::page::NodePage;
-use crate::parts::Parts;
-use crate::repair::{absence, audit, survey};
+use crate::membership::{Membership, View, dismissals, exchange, handle, import, rival};
+use crate::monitoring::page::NodePage;
+use crate::monitoring::{activity, http};
+use crate::network::{beacon, mapping, reach};
+use crate::repair::act::{absence, audit, survey};
 use crate::service::NodeService;
 use crate::store::StoreError;
-use crate::{activity, beacon, endings, http, import, losses, mapping, reach, rival, roll, sweeps, trash, upkeep};
+use crate::upkeep::{self, losses, trash};
+use crate::vaults::heads::Heads;
+use crate::vaults::{endings, roll, sweeps};
+
+// At their released paths too.
+#[doc(hidden)]
+pub use crate::core::{Alerts, Core, Ended, LISTENING, Renewal, SOFTWARE};
+#[doc(hidden)]
+pub use crate::parts::{Bind, OpenStore, Parts, bind_udp, log_store, system_clock};
 
 /// How long a graceful stop waits for running calls.
 const STOP_DEADLINE: Duration = Duration::from_secs(10);
@@ -99,7 +107,7 @@ impl Node {
     async fn begin(config: Config, parts: Parts) -> Result<Self, StartError> {
         let (identity, lock) = Identity::open(&config.data)?;
         if let Some(zone) = &config.zone
-            && !crate::zone::same(zone, identity.cert.zone())
+            && !crate::membership::zone::same(zone, identity.cert.zone())
         {
             // Only a warning: a container's disk may move to another machine.
             let joined = identity.cert.zone();
@@ -163,7 +171,7 @@ impl Node {
         tasks.spawn(rival::run(core.clone(), stopping.clone()));
         tasks.spawn(core.heads.clone().run(core.endpoint.clone(), stopping.clone()));
         tasks.spawn(survey::run(core.clone(), stopping.clone()));
-        tasks.spawn(crate::overview::gather::run(core.clone(), stopping.clone()));
+        tasks.spawn(crate::monitoring::overview::gather::run(core.clone(), stopping.clone()));
         tasks.spawn(roll::follow::run(core.clone(), stopping.clone()));
         tasks.spawn(audit::run(core.clone(), stopping.clone()));
         tasks.spawn(sweeps::follow::run(core.clone(), stopping.clone()));

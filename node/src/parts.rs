@@ -11,7 +11,7 @@ use rand::TryRng;
 use crate::WallClock;
 use crate::config::Config;
 use crate::core::{LISTENING, RUNNING};
-use crate::route::bindable;
+use crate::network::route::bindable;
 use crate::store::StoreError;
 use crate::store::segments::disk::{Disk, FolderDisk, INDEX_FOLDER, STORE_FOLDER};
 use crate::store::segments::format::StoreId;

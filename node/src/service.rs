@@ -20,10 +20,10 @@ use tokio::time::Instant;
 
 use crate::core::Core;
 use crate::membership::exchange;
-use crate::metrics::label::{Call, Direction};
-use crate::roll::{Enrolled, share};
+use crate::monitoring::metrics::label::{Call, Direction};
 use crate::store::VaultTag;
-use crate::sweeps::follow::check_named;
+use crate::vaults::roll::{Enrolled, share};
+use crate::vaults::sweeps::follow::check_named;
 
 /// Answers calls for one node. The reference is weak because the node's own endpoint holds the service.
 pub struct NodeService(pub Weak<Core>);

@@ -1,4 +1,10 @@
 //! Two paced background loops: scrub re-reads the log, and compaction reclaims space. Also updates the metrics.
+//!
+//! The modules below look after the rest of the disk: its `capacity`, its `trash`, and the `losses` of files.
+
+pub mod capacity;
+pub(crate) mod losses;
+pub mod trash;
 
 use std::path::Path;
 use std::sync::Arc;
@@ -13,11 +19,14 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::core::Core;
-use crate::metrics::label::{Direction, FoundBy, HeadState, Loop, PeerTrust, StoreBytes, StripeState};
+use crate::monitoring::metrics::label::{Direction, FoundBy, HeadState, Loop, PeerTrust, StoreBytes, StripeState};
 use crate::store::segments::compaction::Step;
 use crate::store::segments::format::Kind;
 use crate::store::segments::scrub::{Cursor, Scrubbed};
 use crate::store::segments::space::Need;
+
+#[doc(hidden)]
+pub use crate::released::upkeep::*;
 
 /// Longest pause between two scrub steps, so that a nearly empty node still notices new shards.
 const SCRUB_REST: Duration = Duration::from_secs(60);

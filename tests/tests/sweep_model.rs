@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::hash::{Hash, Hasher};
 use std::sync::{LazyLock, Mutex};
 
-use potluck_node::sweeps::agreed_on;
+use potluck_node::vaults::sweeps::agreed_on;
 use potluck_proto::cert::{DeviceCert, Rights};
 use potluck_proto::head::{Causality, Head, SignedHead, VersionVector};
 use potluck_proto::id::{ClusterId, Digest, StripeId};

@@ -5,7 +5,7 @@ use potluck_proto::whereabouts::Way;
 use potluck_proto::wire::admin;
 
 use super::{DONE, Operator, StatusArgs};
-use crate::reach;
+use crate::network::reach;
 
 /// The exit code if the node is unreachable.
 const NO_WAY: u8 = 5;

@@ -11,7 +11,7 @@ use potluck_proto::text::bare;
 use potluck_proto::wire::admin;
 
 use super::{DONE, Operator, Own, StateArgs};
-use crate::zone;
+use crate::membership::zone;
 
 /// Options of `invite`.
 #[derive(Debug, Args)]

@@ -14,7 +14,7 @@ use potluck_proto::wire::{self, admin, reply, request};
 
 use super::{DONE, Operator, Own};
 use crate::core::running_ms;
-use crate::endings::Endings;
+use crate::vaults::endings::Endings;
 
 /// Options of `vaults`.
 #[derive(Debug, Args)]

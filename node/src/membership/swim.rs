@@ -22,9 +22,13 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::Instant;
 
-use super::handle::{Input, SwimHandle, SwimQueue};
+use super::handle::Input;
 use super::pace::Pace;
 use super::{Membership, View, exchange};
+
+// At their released paths too.
+#[doc(hidden)]
+pub use super::handle::{SwimHandle, SwimQueue, queue};
 
 /// Largest gossip datagram.
 const PACKET_LIMIT: NonZeroUsize = NonZeroUsize::new(DATAGRAM_LIMIT).unwrap();
@@ -642,7 +646,7 @@ async fn reaches(endpoint: &Endpoint, view: &View, node: &NodeId) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::repair::grace::SILENCE_PATIENCE;
+    use crate::repair::decide::grace::SILENCE_PATIENCE;
 
     #[test]
     fn a_death_is_noticed_before_what_it_took_is_repaired_in_haste() {

@@ -18,10 +18,11 @@ use potluck_proto::wire::{self, Code, admin, reply, request};
 use rand::Rng;
 
 use crate::core::Core;
-use crate::gate::shut_out;
-use crate::invites::{Invite, Mark, usual_limit};
-use crate::join::why;
-use crate::{identity, zone};
+use crate::identity;
+use crate::membership::gate::shut_out;
+use crate::membership::invites::{Invite, Mark, usual_limit};
+use crate::membership::join::why;
+use crate::membership::zone;
 
 /// Timeout for forwarding an invite to the inviter.
 const FORWARD_DEADLINE: Duration = Duration::from_secs(10);

@@ -19,7 +19,7 @@ use potluck_proto::wire::{self, Code, admin, reply, request};
 
 use super::admission;
 use crate::core::Core;
-use crate::reach;
+use crate::network::reach;
 
 /// Timeout for asking a node for a vault's usage, and how many nodes are asked at once.
 const USE_DEADLINE: std::time::Duration = std::time::Duration::from_secs(2);

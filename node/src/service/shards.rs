@@ -14,12 +14,13 @@ use potluck_proto::wire::{self, Code, reply};
 
 use super::device_of;
 use crate::core::Core;
-use crate::metrics::label::FoundBy;
-use crate::quota::admit;
-use crate::repair::census::live_indices;
+use crate::monitoring::metrics::label::FoundBy;
+use crate::repair::decide::census::live_indices;
 use crate::store::segments::format::shard_extent;
 use crate::store::{Check, Held, ShardKey, ShardRead, ShardState, StoreError, VaultTag};
-use crate::{sweeps, trash};
+use crate::upkeep::trash;
+use crate::vaults::quota::admit;
+use crate::vaults::sweeps;
 
 pub(super) fn refuse(error: StoreError) -> wire::Error {
     let code = match &error {

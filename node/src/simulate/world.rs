@@ -15,8 +15,8 @@ use rand::{RngExt, SeedableRng};
 
 use super::report::{Day, Report};
 use super::{Churn, Model};
-use crate::repair::grace::{self, Seen};
-use crate::repair::plan::{Condition, Plan, Step, StripeFacts, Surplus, assignment, plan, surplus_by};
+use crate::repair::decide::grace::{self, Seen};
+use crate::repair::decide::plan::{Condition, Plan, Step, StripeFacts, Surplus, assignment, plan, surplus_by};
 
 const DAY: u64 = 86_400;
 

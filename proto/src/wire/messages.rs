@@ -605,7 +605,7 @@ pub struct Enrolled {
     #[prost(uint32, optional, tag = "4")]
     pub spare: ::core::option::Option<u32>,
 }
-/// Adds stripes to a vault's roll, which its head replicas keep (node/src/roll/README.md).
+/// Adds stripes to a vault's roll, which its head replicas keep (node/src/vaults/roll/README.md).
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Enroll {
     #[prost(bytes = "bytes", tag = "1")]
@@ -638,7 +638,7 @@ pub struct ExchangeHeads {
     /// NodeIds
     #[prost(bytes = "bytes", repeated, tag = "3")]
     pub list: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
-    /// the caller's progress: node/src/heads/steps.rs
+    /// the caller's progress: node/src/vaults/heads/steps.rs
     #[prost(message, optional, tag = "4")]
     pub steps: ::core::option::Option<Steps>,
 }

@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use potluck_node::mapping::{parse_pcp, parse_upnp};
+use potluck_node::network::mapping::{parse_pcp, parse_upnp};
 
 /// Takes any bytes.
 pub fn run(data: &[u8]) {

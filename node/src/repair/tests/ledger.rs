@@ -4,11 +4,11 @@ use potluck_proto::member::{Statement, Verdict};
 use potluck_proto::short::Reason;
 
 use super::*;
-use crate::repair::agenda::{Agenda, BATCH};
-use crate::repair::grace::UPLOAD_PATIENCE;
-use crate::repair::ledger::{ASKED_A_PASS, Outcome};
-use crate::repair::plan::Step;
-use crate::repair::refusals::Refused;
+use crate::repair::decide::agenda::{Agenda, BATCH};
+use crate::repair::decide::grace::UPLOAD_PATIENCE;
+use crate::repair::decide::ledger::{ASKED_A_PASS, Outcome};
+use crate::repair::decide::plan::Step;
+use crate::repair::decide::refusals::Refused;
 
 const THREE_DAYS: u64 = 3 * 24 * 60;
 

@@ -1,9 +1,9 @@
 //! Where shards come from and go to.
 
 use super::*;
-use crate::repair::moves::{Handoff, STEADY_AFTER};
-use crate::repair::plan::Surplus;
-use crate::repair::refusals::Refused;
+use crate::repair::decide::moves::{Handoff, STEADY_AFTER};
+use crate::repair::decide::plan::Surplus;
+use crate::repair::decide::refusals::Refused;
 
 /// This node, the ninth of the walk, stands in for the home of shard 4.
 fn stand_in() -> (World, Ledger) {

@@ -13,8 +13,8 @@ use potluck_proto::wire::{self, Code, StatusReply};
 
 use crate::core::Core;
 use crate::membership::View;
-use crate::repair::census::Census;
-use crate::repair::poll;
+use crate::repair::act::poll;
+use crate::repair::decide::census::Census;
 use crate::service::report;
 
 /// Most stripes whose width is checked, so that the operator gets an answer in seconds.

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use super::{Churn, Event, World};
-use crate::repair::rota::{CYCLE, DOUBTED, INTERVAL};
-use crate::repair::scores::{Scores, Trust};
+use crate::repair::decide::rota::{CYCLE, DOUBTED, INTERVAL};
+use crate::repair::decide::scores::{Scores, Trust};
 
 /// Audits that a node passed before: more than its peers remember.
 const PASSED: usize = 60;

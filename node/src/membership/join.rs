@@ -1,0 +1,187 @@
+//! Joining a cluster: trades an invite for a certificate for this node's key.
+//!
+//! An interrupted join can be run again. The key is saved first, and redeeming an invite again with the same key gives
+//! the same certificate.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use potluck_proto::cert::MemberCert;
+use potluck_proto::durable;
+use potluck_proto::id::NodeId;
+use potluck_proto::invite::{Claimed, Invitation, InviteKind, InviteToken};
+use potluck_proto::key::SecretKey;
+use potluck_proto::member::{MemberTable, Standing};
+use potluck_proto::transport::{CallError, Endpoint, Limits};
+use potluck_proto::wire::{self, Code, reply};
+use prost::Message;
+
+use super::gate::StrangerGate;
+use crate::identity::{self, Identity, IdentityError, TABLE};
+use crate::parts::{Bind, system_clock};
+
+/// Timeout of the call to the inviter.
+const DEADLINE: Duration = Duration::from_secs(20);
+
+/// Why joining failed. Running the same command again resumes it.
+#[derive(Debug, thiserror::Error)]
+pub enum JoinError {
+    /// The token invites a vault.
+    #[error("this token invites a vault, not a node: use it with 'potluck vault create'")]
+    VaultToken,
+    /// The invite has expired by the inviter's clock.
+    #[error("{0}")]
+    Expired(String),
+    /// The inviter said no.
+    #[error("the invite was refused: {}", .0.message)]
+    Refused(wire::Error),
+    /// The inviter cannot be reached.
+    #[error(
+        "the inviting node cannot be reached ({}): is it running, and are its address and port open? Then run this again",
+        why(.0)
+    )]
+    Unreachable(CallError),
+    /// The node in the folder has left or was evicted.
+    #[error("the node in {} has left this cluster, or was thrown out: join with another folder", folder.display())]
+    Gone {
+        /// The folder.
+        folder: PathBuf,
+    },
+    /// The answer is not a certificate for this node.
+    #[error("the inviting node gave no valid certificate: {0}")]
+    BadAnswer(String),
+    /// The data folder cannot be used.
+    #[error(transparent)]
+    Identity(#[from] IdentityError),
+    /// The socket cannot be bound.
+    #[error(transparent)]
+    Bind(#[from] potluck_proto::transport::BindError),
+    /// The member table cannot be written.
+    #[error("{0}")]
+    Io(#[from] std::io::Error),
+}
+
+/// Explains a failed call to a user who already knows which node was called.
+pub(crate) fn why(error: &CallError) -> String {
+    match error {
+        CallError::Unreachable { reason, .. } => reason.clone(),
+        CallError::WrongPeer { expected } => {
+            format!("a node other than {} answers at its address", NodeId::from(*expected).short())
+        }
+        other => other.to_string(),
+    }
+}
+
+/// Redeems a token for the node in `folder`, and puts its certificate and the member table there. The node gets `zone`
+/// unless the invite names one; if both are empty, it gets a zone of its own.
+pub async fn join(
+    folder: &Path,
+    token: impl Into<Invitation>,
+    zone: &str,
+    bind: &Bind,
+    rng: &mut impl rand::Rng,
+) -> Result<MemberCert, JoinError> {
+    let token = &token.into();
+    check_kind(token)?;
+    let key = identity::prepare(folder, rng)?;
+    let (cert, table) = fetch(&key, token, zone, bind).await?;
+    // There is no log yet. The node imports this file when it starts.
+    durable::replace(&folder.join(TABLE), &table.encode_to_vec())?;
+    identity::admit(folder, &cert)?;
+    Ok(cert)
+}
+
+/// Refreshes the member table of a stopped member whose peers may all have changed address. The node keeps its identity
+/// and data. It takes the new certificate if the invite raises its capacity limit, or the old one is void.
+pub async fn find_again(folder: &Path, token: impl Into<Invitation>, bind: &Bind) -> Result<MemberCert, JoinError> {
+    let token = &token.into();
+    check_kind(token)?;
+    let (Identity { key, mut cert, .. }, _lock) = Identity::open(folder)?;
+    if cert.cluster() != token.cluster() {
+        return Err(IdentityError::Taken { folder: folder.into(), cluster: cert.cluster() }.into());
+    }
+    let (renewed, table) = fetch(&key, token, cert.zone(), bind).await?;
+    let mut members = MemberTable::new(token.cluster());
+    members.merge(&table);
+    let is_void = members.voids(&cert);
+    if !is_void && matches!(members.standing(&cert.node()), Some(Standing::Left | Standing::Evicted)) {
+        return Err(JoinError::Gone { folder: folder.into() });
+    }
+    durable::replace(&folder.join(TABLE), &table.encode_to_vec())?;
+    if is_void || allows_more(&renewed, &cert) {
+        identity::admit(folder, &renewed)?;
+        cert = renewed;
+    }
+    Ok(cert)
+}
+
+fn check_kind(token: &Invitation) -> Result<(), JoinError> {
+    match token {
+        Invitation::Single(InviteToken { kind: InviteKind::Vault, .. }) => Err(JoinError::VaultToken),
+        _ => Ok(()),
+    }
+}
+
+/// Whether `renewed` raises the capacity limit and keeps the zone. A new zone would move all the node's shards.
+fn allows_more(renewed: &MemberCert, old: &MemberCert) -> bool {
+    let limit = |cert: &MemberCert| if cert.capacity_limit() == 0 { u64::MAX } else { cert.capacity_limit() };
+    renewed.zone() == old.zone() && limit(renewed) > limit(old)
+}
+
+/// Redeems a token for a key: its certificate, and the member table.
+async fn fetch(
+    key: &SecretKey,
+    token: &Invitation,
+    zone: &str,
+    bind: &Bind,
+) -> Result<(MemberCert, wire::Table), JoinError> {
+    let gate = Arc::new(StrangerGate { cluster: token.cluster() });
+    let endpoint = bind(key, gate, Limits::client())?;
+    let redeemed = redeem(&endpoint, token, zone).await;
+    endpoint.close(Duration::from_secs(1)).await;
+    let redeemed = redeemed?;
+    let bad = |error: potluck_proto::encoding::DecodeError| JoinError::BadAnswer(error.to_string());
+    let cert = MemberCert::decode(&redeemed.cert).map_err(bad)?;
+    check(&cert, token, key)?;
+    Ok((cert, redeemed.table.unwrap_or_default()))
+}
+
+fn check(cert: &MemberCert, token: &Invitation, key: &SecretKey) -> Result<(), JoinError> {
+    if cert.cluster() != token.cluster() {
+        return Err(JoinError::BadAnswer("its cluster differs from the token's".into()));
+    }
+    if cert.node() != key.public().into() {
+        return Err(JoinError::BadAnswer("it is for another node".into()));
+    }
+    Ok(())
+}
+
+async fn redeem(endpoint: &Endpoint, token: &Invitation, zone: &str) -> Result<wire::Redeemed, JoinError> {
+    match endpoint.redeem(token, Claimed::Node, zone, DEADLINE).await {
+        Ok(reply::Kind::Redeemed(redeemed)) => Ok(redeemed),
+        Ok(_) => Err(JoinError::BadAnswer("an unexpected reply".into())),
+        Err(CallError::Refused(error)) if error.code() == Code::InviteExpired => {
+            Err(JoinError::Expired(token.run_out(system_clock()() / 1000)))
+        }
+        Err(CallError::Refused(error) | CallError::Unaccepted(error)) => Err(JoinError::Refused(error)),
+        Err(error) => Err(JoinError::Unreachable(error)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn another_invite_raises_a_limit_and_changes_nothing_else() {
+        let (cluster, node) = (SecretKey::from_seed(&[1; 32]), NodeId([2; 32]));
+        let cert = |zone, limit| MemberCert::issue(&cluster, node, zone, limit, 0);
+        for (limit, old, more) in
+            [(2, 1, true), (1, 1, false), (1, 2, false), (0, 9, true), (9, 0, false), (0, 0, false)]
+        {
+            assert_eq!(allows_more(&cert("attic", limit), &cert("attic", old)), more, "{limit} after {old}");
+            assert!(!allows_more(&cert("cellar", limit), &cert("attic", old)));
+        }
+    }
+}

@@ -1,0 +1,8 @@
+//! What a node tells people and Prometheus about itself and the cluster. Nothing here changes stored data.
+
+pub(crate) mod activity;
+pub mod http;
+pub mod metrics;
+pub mod overview;
+pub mod page;
+pub(crate) mod status;

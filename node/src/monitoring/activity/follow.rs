@@ -1,0 +1,149 @@
+//! The loop that looks at the node every few seconds, and writes what has changed to the history and the log.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use potluck_proto::human::{many, rough};
+use potluck_proto::member::Standing;
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use super::changes::{Presence, State};
+use super::history::{Event, Hour, Level};
+use crate::core::Core;
+use crate::monitoring::metrics::label::AuditResult;
+use crate::upkeep::rest;
+
+/// Time between two looks. A shorter change may go untold.
+const TICK: Duration = Duration::from_secs(5);
+
+/// Time that the other nodes get to answer after a start.
+const STARTING: Duration = Duration::from_secs(30);
+
+/// Time between two lines about repair.
+const REPAIR_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Longest time between two saves. An event that is not routine is saved at once.
+const SAVE_INTERVAL: Duration = Duration::from_secs(600);
+
+/// Keeps the history until `stop` is set.
+pub(crate) async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
+    let (mut state, mut counted, mut repair) = (look(&core).at_start(), Hour::default(), Repair::default());
+    let (mut saved, mut summed, mut could_save) = (Instant::now(), Instant::now(), true);
+    note(&core, Event::routine("This node has started."));
+    count(&core, &mut counted);
+    while rest(&mut stop, TICK).await {
+        let next = state.next(look(&core), core.uptime() < STARTING);
+        let events = if next == state { vec![] } else { next.events(&state, &core.membership.view().table.labels()) };
+        let matters = events.iter().any(|event| !event.routine);
+        events.into_iter().for_each(|event| note(&core, event));
+        state = next;
+        count(&core, &mut counted);
+        if summed.elapsed() >= REPAIR_INTERVAL {
+            summed = Instant::now();
+            if !repair.log(&core) {
+                repair.note(&core);
+            }
+        }
+        if matters || saved.elapsed() >= SAVE_INTERVAL {
+            (could_save, saved) = (save(&core, could_save).await, Instant::now());
+        }
+    }
+    count(&core, &mut counted);
+    repair.log(&core);
+    repair.note(&core);
+    note(&core, Event::routine("This node has stopped."));
+    save(&core, could_save).await;
+}
+
+fn look(core: &Core) -> State {
+    let view = core.membership.view();
+    let others = view.table.records().map(|record| record.node()).filter(|node| *node != view.me);
+    let presence = |node| match view.table.standing(&node) {
+        Some(Standing::Member) if view.is_up(&node) => Presence::Up,
+        Some(Standing::Member) => Presence::Away,
+        Some(Standing::Lost) => Presence::Lost,
+        _ => Presence::Gone,
+    };
+    let unreadable = core.surveyed().as_ref().map_or(0, |survey| survey.counts.unreadable);
+    State {
+        is_full: core.store.full(),
+        is_cut_off: !view.majority() && !core.left(),
+        unreadable,
+        damaged: core.store.lost(),
+        others: others.map(|node| (node, presence(node))).collect(),
+    }
+}
+
+/// Adds the work since the counters were last read to the present hour.
+fn count(core: &Core, counted: &mut Hour) {
+    let traffic = core.endpoint.stats();
+    let results = [AuditResult::Passed, AuditResult::Failed, AuditResult::Unanswered];
+    let now = Hour {
+        start_ms: (core.clock)(),
+        in_bytes: traffic.bytes_in,
+        out_bytes: traffic.bytes_out,
+        scrubbed_bytes: core.metrics.scrubbed_bytes.get(),
+        audits: results.into_iter().map(|result| core.metrics.audits.with(result).get()).sum(),
+        used_bytes: core.store.usage().live,
+    };
+    core.activity.history().count(std::mem::replace(counted, now), now);
+}
+
+fn note(core: &Core, event: Event) {
+    match event.level {
+        _ if event.routine => {}
+        Level::Info => tracing::info!("{}", event.text),
+        Level::Warn => tracing::warn!("{}", event.text),
+        Level::Error => tracing::error!("{}", event.text),
+    }
+    core.activity.history().note((core.clock)(), event);
+}
+
+/// Returns whether it worked. Only the first of several failures in a row is logged.
+async fn save(core: &Arc<Core>, worked_before: bool) -> bool {
+    let shared = core.clone();
+    let written = core.executor.run(move || shared.activity.write(&shared.identity.folder)).await;
+    let Err(error) = written.map_err(std::io::Error::other).flatten() else { return true };
+    if worked_before {
+        tracing::warn!(%error, "the history of this node's activity cannot be saved: a restart will lose it");
+    }
+    false
+}
+
+/// Repair's counters as they were last told: shards rebuilt, their bytes, and shards moved.
+#[derive(Default)]
+struct Repair {
+    logged: [u64; 3],
+    noted: [u64; 3],
+}
+
+impl Repair {
+    /// Logs the work since the last line. Returns whether there was any.
+    fn log(&mut self, core: &Core) -> bool {
+        let [rebuilt, rebuilt_bytes, moved] = Self::news(core, &mut self.logged);
+        if rebuilt + moved > 0 {
+            let queued = core.metrics.repair_queue.get();
+            tracing::info!(rebuilt, rebuilt_bytes, moved, queued, "shards that repair handled in the last minute");
+        }
+        rebuilt + moved > 0
+    }
+
+    /// Sums up a whole spell of work in the history.
+    fn note(&mut self, core: &Core) {
+        let [rebuilt, bytes, moved] = Self::news(core, &mut self.noted);
+        let pieces = |count| many(count, "piece of data", "pieces of data");
+        if rebuilt > 0 {
+            note(core, Event::routine(format!("This node has rebuilt {} ({}).", pieces(rebuilt), rough(bytes))));
+        }
+        if moved > 0 {
+            note(core, Event::routine(format!("This node has moved {} to other machines.", pieces(moved))));
+        }
+    }
+
+    fn news(Core { metrics, .. }: &Core, told: &mut [u64; 3]) -> [u64; 3] {
+        let now = [metrics.repaired_shards.get(), metrics.repaired_bytes.get(), metrics.rebalanced_shards.get()];
+        let before = std::mem::replace(told, now);
+        std::array::from_fn(|at| now[at] - before[at])
+    }
+}

@@ -1,0 +1,206 @@
+//! The contents of a node's HTTP page: progress while it starts, then its metrics, health, status and reports.
+//!
+//! `page/` holds the files that a browser loads.
+
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use potluck_proto::id::NodeId;
+use potluck_proto::verdict::Verdict;
+use potluck_proto::wire;
+
+use super::http::{Page, Report};
+use crate::core::Core;
+use crate::network::reach;
+use crate::store::segments::recovery::Progress;
+use crate::upkeep;
+
+#[derive(Default)]
+pub(crate) struct NodePage {
+    /// Progress of opening the store.
+    pub(crate) opening: Arc<Progress>,
+    /// The node, once it runs.
+    running: OnceLock<Arc<Core>>,
+}
+
+impl NodePage {
+    /// Switches from showing progress to showing the running node.
+    pub(crate) fn runs(&self, core: Arc<Core>) {
+        let _ = self.running.set(core);
+    }
+
+    /// The running node, or a sentence about its start. The page's script knows that sentence by its first words.
+    fn core(&self) -> Result<&Arc<Core>, String> {
+        self.running.get().ok_or_else(|| {
+            let (read, segments) = self.opening.now();
+            format!("the node is starting: {read} of the log's {segments} segments are read")
+        })
+    }
+}
+
+impl Page for NodePage {
+    fn metrics(&self) -> String {
+        // An empty scrape is valid.
+        let Some(core) = self.running.get() else { return "# the node is starting\n".into() };
+        let status = core.status();
+        let metrics = &core.metrics;
+        let gauge = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
+        metrics.capacity_bytes.set(gauge(status.capacity));
+        metrics.used_bytes.set(gauge(status.used));
+        metrics.trash_bytes.set(gauge(status.trash));
+        metrics.trash_ready_bytes.set(gauge(status.trash_ready));
+        metrics.full.set(i64::from(status.full));
+        metrics.shards.set(gauge(status.shards));
+        metrics.members.set(gauge(status.members));
+        metrics.members_up.set(gauge(status.members_up));
+        metrics.clock_offset_seconds.set(status.clock_ahead_ms.map_or(0.0, |ahead_ms| ahead_ms as f64 / 1000.0));
+        upkeep::show(core, &status);
+        metrics.text(core.uptime(), Duration::from_millis((core.clock)()))
+    }
+
+    fn health(&self) -> Result<(), String> {
+        let core = self.core()?;
+        if core.store.is_closed() {
+            return Err("nothing can be stored here any more: the log says why; a restart may help".into());
+        }
+        let view = core.membership.view();
+        if view.majority() {
+            Ok(())
+        } else {
+            let up = view.ring.nodes().iter().filter(|node| view.is_up(node)).count();
+            Err(format!("reaches only {up} of the {} nodes of the ring", view.ring.len()))
+        }
+    }
+
+    fn status(&self) -> serde_json::Value {
+        match self.running.get() {
+            Some(core) => {
+                let mut status = status_json(&core.status());
+                status["verdict"] = core.verdict_json();
+                status
+            }
+            None => {
+                let (read, segments) = self.opening.now();
+                let verdict = Verdict::pending("the node is starting");
+                serde_json::json!({ "starting": { "segments_read": read, "segments": segments }, "verdict": verdict })
+            }
+        }
+    }
+
+    fn report(&self, report: Report) -> Result<String, String> {
+        let core = self.core()?;
+        Ok(match report {
+            Report::Cluster => core.cluster_json().to_string(),
+            Report::Activity => core.activity_json().to_string(),
+            Report::ClusterMetrics => core.cluster_metrics(),
+            Report::Discovery => core.discovery_json().to_string(),
+        })
+    }
+
+    fn freshen(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async {
+            if let Some(core) = self.running.get() {
+                core.await_overview().await;
+            }
+        })
+    }
+}
+
+/// A node's status as JSON, in the wire schema's terms.
+#[must_use]
+pub fn status_json(status: &wire::StatusReply) -> serde_json::Value {
+    let id = |bytes: &Bytes| NodeId::from_slice(bytes).map(|node| node.to_string());
+    serde_json::json!({
+        "node": id(&status.node),
+        "software": status.software,
+        "zone": status.zone,
+        "uptime_ms": status.uptime_ms,
+        "capacity_bytes": status.capacity,
+        "used_bytes": status.used,
+        "trash_bytes": status.trash,
+        "trash_ready_bytes": status.trash_ready,
+        "shards": status.shards,
+        "stripes": {
+            "whole": status.stripes_whole,
+            "waiting": status.stripes_waiting,
+            "degraded": status.stripes_degraded,
+            "at_risk": status.stripes_at_risk,
+            "unreadable": status.stripes_unreadable,
+            "unconfirmed": status.stripes_unconfirmed,
+            "malformed": status.stripes_malformed,
+            "unknown": status.stripes_unknown,
+            "by_spare_shards": status.stripes_by_spare,
+        },
+        "short_stripes": short_json(&status.short),
+        "repair_queue": status.repair_queue,
+        "repair_left_ms": status.repair_left_ms,
+        "suspect": status.suspect.iter().filter_map(id).collect::<Vec<_>>(),
+        "excluded": status.excluded.iter().filter_map(id).collect::<Vec<_>>(),
+        "repaired_shards": status.repaired_shards,
+        "repaired_bytes": status.repaired_bytes,
+        "rebalanced_shards": status.rebalanced_shards,
+        "moving_shards": status.moving_shards,
+        "corrupt_shards": status.corrupt_shards,
+        "members": status.members,
+        "members_up": status.members_up,
+        "store": status.store.map(|store| serde_json::json!({
+            "segments": store.segments,
+            "bytes": store.bytes,
+            "live_bytes": store.live,
+            "indexed_segments": store.indexed,
+            "gaps": store.gaps,
+            "unusable_segments": store.unusable,
+            "failures": store.failures,
+        })),
+        "full": status.full,
+        "excess_bytes": status.excess,
+        "excess_left_ms": (status.excess_left_ms != u64::MAX).then_some(status.excess_left_ms),
+        "leaving": status.leaving,
+        "left": status.left,
+        "survey_age_ms": (status.survey_age_ms != u64::MAX).then_some(status.survey_age_ms),
+        "survey_outdated": status.survey_outdated,
+        "http": status.http,
+        "reach": status.reach.as_ref().map(reach::json),
+        "key_also_at": status.key_also_at,
+        "clock_ahead_ms": status.clock_ahead_ms,
+        "up": status.up.iter().filter_map(id).collect::<Vec<_>>(),
+    })
+}
+
+/// The short stripes, keyed by reason.
+fn short_json(short: &[wire::Short]) -> serde_json::Value {
+    let parts = short.iter().map(|part| {
+        let told = serde_json::json!({ "stripes": part.stripes, "bytes": part.bytes, "wait_ms": part.wait_ms });
+        (part.reason().name().to_string(), told)
+    });
+    parts.collect::<serde_json::Map<_, _>>().into()
+}
+
+#[cfg(test)]
+mod tests {
+    use potluck_proto::short::Reason;
+
+    use super::*;
+
+    #[test]
+    fn a_status_says_why_stripes_lack_shards() {
+        let short = vec![wire::Short { reason: Reason::Full.into(), stripes: 3, bytes: 70, wait_ms: 0 }];
+        let status = status_json(&wire::StatusReply { short, ..wire::StatusReply::default() });
+        let expected = serde_json::json!({ "full": { "stripes": 3, "bytes": 70, "wait_ms": 0 } });
+        assert_eq!(status["short_stripes"], expected);
+    }
+
+    #[test]
+    fn a_node_that_starts_says_how_far_it_is() {
+        let page = NodePage::default();
+        page.opening.begin(64);
+        (0..12).for_each(|_| _ = page.opening.step());
+        assert_eq!(page.health().unwrap_err(), "the node is starting: 12 of the log's 64 segments are read");
+        assert_eq!(page.status()["starting"], serde_json::json!({ "segments_read": 12, "segments": 64 }));
+        assert_eq!(page.status()["verdict"]["answer"], "unknown");
+        assert_eq!(page.report(Report::Cluster).err(), page.health().err());
+        assert!(page.metrics().starts_with('#'));
+    }
+}

@@ -1,0 +1,6 @@
+//! How other machines find and reach this one: its addresses, its router's port, and the beacon in its own network.
+
+pub(crate) mod beacon;
+pub mod mapping;
+pub mod reach;
+pub mod route;

@@ -1,0 +1,143 @@
+//! The beacon: members in one local network find each other by mDNS, even after their addresses change.
+//!
+//! Nothing is sent unless `beacon` is on and the node listens on all addresses. A beacon shows a rotating tag, never a
+//! key or the machine's name. A tag only makes an address worth trying: the certificate there decides.
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use mdns_sd::{IfKind, ScopedIp, ServiceDaemon, ServiceEvent, ServiceInfo};
+use potluck_proto::id::{ClusterId, NodeId};
+use potluck_proto::member::ADDRESS_LIMIT;
+use rand::Rng as _;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+use super::route::{Family, own_address, same_network};
+use crate::core::Core;
+use crate::membership::exchange;
+
+const SERVICE: &str = "_potluck._udp.local.";
+
+/// How long one tag is shown. The beacons heard are then forgotten, so they get retried.
+const TAG_TIME: Duration = Duration::from_secs(900);
+
+/// Minimum pause between following two beacons, since anybody in the network can replay a tag.
+const FOLLOW_PAUSE: Duration = Duration::from_secs(1);
+
+/// Shows the beacon and follows those of other members until `stop` is set.
+pub(crate) async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
+    if !core.config.beacon || !core.endpoint.local_address().ip().is_unspecified() {
+        return;
+    }
+    loop {
+        let shown = async {
+            if let Err(error) = show(&core).await {
+                tracing::warn!(%error, "the beacon cannot be shown in the local network");
+            }
+            std::future::pending::<()>().await;
+        };
+        tokio::select! {
+            biased;
+            _ = stop.wait_for(|stop| *stop) => return,
+            _ = timeout(TAG_TIME, shown) => {}
+        }
+    }
+}
+
+/// The mDNS thread. Dropping this stops it.
+struct Responder(ServiceDaemon);
+
+impl Drop for Responder {
+    fn drop(&mut self) {
+        if let Err(error) = self.0.shutdown() {
+            tracing::debug!(%error, "the beacon did not stop cleanly");
+        }
+    }
+}
+
+async fn show(core: &Core) -> Result<(), mdns_sd::Error> {
+    let (cluster, listening) = (core.identity.cert.cluster(), core.endpoint.local_address());
+    let own = tag(cluster, core.rng().next_u64());
+    let responder = Responder(ServiceDaemon::new()?);
+    responder.0.disable_interface(vec![IfKind::LoopbackV4, IfKind::LoopbackV6])?;
+    if listening.is_ipv4() {
+        responder.0.disable_interface(IfKind::IPv6)?;
+    }
+    let service = ServiceInfo::new(SERVICE, &own, &format!("{own}.local."), (), listening.port(), None)?;
+    responder.0.register(service.enable_addr_auto())?;
+    let events = responder.0.browse(SERVICE)?;
+    while let Ok(event) = events.recv_async().await {
+        if let ServiceEvent::ServiceResolved(other) = event
+            && !other.fullname.starts_with(&own)
+            && is_tagged(cluster, &other.fullname)
+        {
+            let own_ipv6 = own_address(Family::V6);
+            let near = other.addresses.iter().map(ScopedIp::to_ip_addr).filter(|ip| is_near(*ip, own_ipv6));
+            follow(core, near.take(ADDRESS_LIMIT).map(|ip| (ip, other.port).into()).collect()).await;
+        }
+    }
+    Ok(())
+}
+
+/// Exchanges member tables with the node at these addresses, unless it is known to be up there.
+async fn follow(core: &Core, addresses: Vec<SocketAddr>) {
+    let view = core.membership.view();
+    let mut known = view.others_up().filter_map(|node| view.peer(&node)).flat_map(|peer| peer.addresses);
+    if addresses.is_empty() || known.any(|address| addresses.contains(&address)) {
+        return;
+    }
+    let found = async {
+        let (key, _) = futures_util::future::select_ok(addresses.iter().map(|at| core.endpoint.meet(*at))).await?;
+        let node = NodeId::from(key);
+        exchange::with(&core.membership, &core.swim, &core.endpoint, node, None).await.map(|()| node)
+    };
+    match found.await {
+        Ok(node) => tracing::info!(node = %node.short(), "found by its beacon"),
+        Err(error) => tracing::debug!(?addresses, %error, "no member answers at a beacon"),
+    }
+    sleep(FOLLOW_PAUSE).await;
+}
+
+/// 16 digits of salt, and 16 of its hash under the cluster's id. No clock is needed to check it.
+fn tag(cluster: ClusterId, salt: u64) -> String {
+    let key = blake3::derive_key("potluck 2026 beacon tag", cluster.as_bytes());
+    format!("{salt:016x}{}", &blake3::keyed_hash(&key, &salt.to_le_bytes()).to_hex()[..16])
+}
+
+fn is_tagged(cluster: ClusterId, name: &str) -> bool {
+    let salt = name.get(..16).and_then(|digits| u64::from_str_radix(digits, 16).ok());
+    salt.is_some_and(|salt| name.starts_with(&tag(cluster, salt)))
+}
+
+/// Whether an address may be local. A beacon must not direct this node's packets at the internet.
+fn is_near(ip: IpAddr, own_ipv6: Option<IpAddr>) -> bool {
+    match (ip, own_ipv6) {
+        (IpAddr::V4(ip), _) => ip.is_private(),
+        (IpAddr::V6(ip), Some(IpAddr::V6(own))) if same_network(ip, own) => true,
+        (IpAddr::V6(ip), _) => ip.is_unique_local(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_its_cluster_knows_a_tag() {
+        let (ours, theirs) = (ClusterId([1; 32]), ClusterId([2; 32]));
+        assert!(is_tagged(ours, &format!("{}.{SERVICE}", tag(ours, 7))));
+        assert_ne!(tag(ours, 7)[16..], tag(ours, 8)[16..]);
+        for name in [&tag(theirs, 7), &tag(ours, 7)[..31], "", "000000000000000ü"] {
+            assert!(!is_tagged(ours, name), "{name}");
+        }
+    }
+
+    #[test]
+    fn a_beacon_leads_to_nobody_outside_the_house() {
+        let is_followed = |ip: &str| is_near(ip.parse().unwrap(), "2001:db8:1::2".parse().ok());
+        assert!(["192.168.1.7", "2001:db8:1::7", "fd00::7"].into_iter().all(is_followed));
+        assert!(!["203.0.113.7", "127.0.0.1", "2001:db8:2::7", "ff02::1"].into_iter().any(is_followed));
+    }
+}

@@ -1,0 +1,246 @@
+//! UPnP-IGD: an SSDP search finds the router's description, which lists the services to call by SOAP.
+//!
+//! Any machine on the local network may answer the search. So a URL in an answer supplies only the port and path, and
+//! the connection always goes to the router.
+
+mod http;
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::time::Duration;
+
+use tokio::net::UdpSocket;
+use tokio::time::{Instant, timeout_at};
+
+use self::http::Url;
+use super::request::{Grant, LEASE_S};
+use super::{Failure, Protocol};
+use crate::network::route::Route;
+
+const SEARCH_PORT: u16 = 1900;
+const GROUP_V4: Ipv4Addr = Ipv4Addr::new(239, 255, 255, 250);
+const GROUP_V6: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 0xc);
+const GATEWAY: &str = "urn:schemas-upnp-org:device:InternetGatewayDevice:";
+
+/// The number of searches and the timeout of each. The router is asked to answer within a second.
+const SEARCHES: usize = 2;
+const SEARCH_TIME: Duration = Duration::from_millis(1250);
+
+/// Most descriptions read, and most services tried per description.
+const FOUND_LIMIT: usize = 4;
+
+/// Consecutive external ports to try. Other nodes behind the router may hold the first ones.
+const PORTS: usize = 16;
+
+/// The services that forward an IPv4 port, and the one that opens a pinhole for IPv6.
+const SERVICE: &str = "urn:schemas-upnp-org:service:";
+const FORWARDERS: [&str; 3] = ["WANIPConnection:2", "WANIPConnection:1", "WANPPPConnection:1"];
+const FIREWALLS: [&str; 1] = ["WANIPv6FirewallControl:1"];
+
+/// Error codes that have a remedy.
+const PORT_TAKEN: u16 = 718;
+const ONLY_PERMANENT: u16 = 725;
+
+const GARBLED: Failure = Failure::Garbled(Protocol::Upnp);
+
+/// A service of the router that opens ports.
+#[derive(Clone)]
+pub(super) struct Service {
+    route: Route,
+    kind: &'static str,
+    control: Url,
+    /// The router's number for the pinhole that was opened here.
+    pinhole: Option<u16>,
+}
+
+impl Service {
+    /// Opens or renews the mapping to the node's `port`.
+    pub(super) async fn open(&mut self, port: u16, outside_port: u16) -> Result<Grant, Failure> {
+        let outside = match self.route.own {
+            IpAddr::V4(_) => self.forward(port, outside_port).await?,
+            IpAddr::V6(_) => self.pierce(port).await?,
+        };
+        Ok(Grant { outside, seconds: LEASE_S })
+    }
+
+    pub(super) async fn close(&self, outside_port: u16) -> Result<(), Failure> {
+        match self.pinhole {
+            Some(id) => self.call("DeletePinhole", &[tag("UniqueID", id)]).await.map(drop),
+            None => self.call("DeletePortMapping", &[outer_end(outside_port)]).await.map(drop),
+        }
+    }
+
+    async fn forward(&self, port: u16, mut outside_port: u16) -> Result<SocketAddr, Failure> {
+        let answer = self.call("GetExternalIPAddress", &[]).await?;
+        let ip: Ipv4Addr = value(&answer, "NewExternalIPAddress").ok_or(Failure::Offline)?;
+        let mut seconds = LEASE_S;
+        for _ in 0..PORTS {
+            let arguments = [
+                outer_end(outside_port),
+                tag("NewInternalPort", port),
+                tag("NewInternalClient", self.route.own),
+                tag("NewEnabled", 1),
+                tag("NewPortMappingDescription", "Potluck"),
+                tag("NewLeaseDuration", seconds),
+            ];
+            match self.call("AddPortMapping", &arguments).await {
+                Err(Failure::Refused(_, PORT_TAKEN)) if outside_port < u16::MAX => outside_port += 1,
+                Err(Failure::Refused(_, ONLY_PERMANENT)) if seconds > 0 => seconds = 0,
+                answer => return answer.map(|_| (ip, outside_port).into()),
+            }
+        }
+        Err(Failure::Refused(Protocol::Upnp, PORT_TAKEN))
+    }
+
+    async fn pierce(&mut self, port: u16) -> Result<SocketAddr, Failure> {
+        if let Some(id) = self.pinhole {
+            self.call("UpdatePinhole", &[tag("UniqueID", id), tag("NewLeaseTime", LEASE_S)]).await?;
+        } else {
+            let arguments = [
+                tag("RemoteHost", ""),
+                tag("RemotePort", 0),
+                tag("InternalClient", self.route.own),
+                tag("InternalPort", port),
+                tag("Protocol", libc::IPPROTO_UDP),
+                tag("LeaseTime", LEASE_S),
+            ];
+            self.pinhole = Some(value(&self.call("AddPinhole", &arguments).await?, "UniqueID").ok_or(GARBLED)?);
+        }
+        Ok((self.route.own, port).into())
+    }
+
+    async fn call(&self, action: &str, arguments: &[String]) -> Result<String, Failure> {
+        let (kind, arguments) = (self.kind, arguments.concat());
+        let body = format!(
+            "<?xml version=\"1.0\"?>\r\n<s:Envelope xmlns:s=\"http://schemas.xmlsoap.org/soap/envelope/\" \
+             s:encodingStyle=\"http://schemas.xmlsoap.org/soap/encoding/\"><s:Body>\
+             <u:{action} xmlns:u=\"{SERVICE}{kind}\">{arguments}</u:{action}></s:Body></s:Envelope>\r\n"
+        );
+        let answer = self.control.post(self.route, &format!("{SERVICE}{kind}#{action}"), &body).await?;
+        match (answer.status, value(&answer.body, "errorCode")) {
+            (200, None) => Ok(answer.body),
+            (status, code) => Err(Failure::Refused(Protocol::Upnp, code.unwrap_or(status))),
+        }
+    }
+}
+
+/// The router's services for this route's version of IP.
+pub(super) async fn services(route: Route) -> Vec<Service> {
+    search(route).await.inspect_err(|error| tracing::debug!(%error, "the UPnP search failed")).unwrap_or_default()
+}
+
+async fn search(route: Route) -> std::io::Result<Vec<Service>> {
+    let socket = UdpSocket::bind((route.own, 0)).await?;
+    let group: IpAddr = if route.own.is_ipv4() { GROUP_V4.into() } else { GROUP_V6.into() };
+    let (mut read, mut answer) = (Vec::new(), vec![0; 2048]);
+    for _ in 0..SEARCHES {
+        // This machine's firewall lets the answer in only if the router itself was asked too.
+        for (to, version) in [(route.router, 1), (group, 2), (group, 1)] {
+            let host = SocketAddr::new(to, SEARCH_PORT);
+            let question = format!(
+                "M-SEARCH * HTTP/1.1\r\nHOST: {host}\r\nST: {GATEWAY}{version}\r\n\
+                 MAN: \"ssdp:discover\"\r\nMX: 1\r\n\r\n"
+            );
+            socket.send_to(question.as_bytes(), route.on_link(to, SEARCH_PORT)).await?;
+        }
+        let end = Instant::now() + SEARCH_TIME;
+        while Instant::now() < end
+            && read.len() < FOUND_LIMIT
+            && let Ok(received) = timeout_at(end, socket.recv_from(&mut answer)).await
+        {
+            let (length, from) = received?;
+            // Over IPv6 a router may answer from any of its addresses.
+            if (from.is_ipv6() || from.ip() == route.router)
+                && let Some(url) = location(&String::from_utf8_lossy(&answer[..length]))
+                && !read.contains(&url)
+            {
+                let found = url.get(route).await.map(|page| described(route, &url, &page.body)).unwrap_or_default();
+                if !found.is_empty() {
+                    return Ok(found);
+                }
+                read.push(url);
+            }
+        }
+    }
+    Ok(Vec::new())
+}
+
+/// The URL of the description, if the answer comes from a gateway.
+fn location(answer: &str) -> Option<Url> {
+    let mut headers = answer.lines().filter_map(|line| line.split_once(':'));
+    let (_, url) = headers.find(|(name, _)| name.eq_ignore_ascii_case("location"))?;
+    Url::parse(url.trim()).filter(|_| answer.contains(GATEWAY))
+}
+
+fn described(route: Route, location: &Url, description: &str) -> Vec<Service> {
+    let kinds: &[&str] = if route.own.is_ipv4() { &FORWARDERS } else { &FIREWALLS };
+    let base = text(description, "URLBase").and_then(Url::parse).unwrap_or_else(|| location.clone());
+    let services = description.split("service>").filter_map(|part| {
+        let named = text(part, "serviceType")?.strip_prefix(SERVICE)?;
+        let kind = kinds.iter().find(|kind| **kind == named)?;
+        let control = base.join(&text(part, "controlURL")?.replace("&amp;", "&"))?;
+        Some(Service { route, kind, control, pinhole: None })
+    });
+    services.take(FOUND_LIMIT).collect()
+}
+
+/// The arguments that identify a port mapping.
+fn outer_end(port: u16) -> String {
+    [tag("NewRemoteHost", ""), tag("NewExternalPort", port), tag("NewProtocol", "UDP")].concat()
+}
+
+fn tag(name: &str, value: impl std::fmt::Display) -> String {
+    format!("<{name}>{value}</{name}>")
+}
+
+/// The text of the first element called `name`, in any namespace. The XML is not validated.
+fn text<'a>(xml: &'a str, name: &str) -> Option<&'a str> {
+    xml.split('<').find_map(|part| {
+        let (tag, text) = part.split_once('>')?;
+        (tag.split_whitespace().next()?.rsplit(':').next()? == name).then(|| text.trim())
+    })
+}
+
+fn value<T: std::str::FromStr>(xml: &str, name: &str) -> Option<T> {
+    text(xml, name)?.parse().ok()
+}
+
+/// For fuzzing: parses `answer` as an SSDP answer, a description and a SOAP answer. Returns the heads of the requests
+/// that would follow, and whether it holds a SOAP value.
+#[cfg(feature = "testing")]
+#[must_use]
+pub fn parse_upnp(own: IpAddr, answer: &[u8]) -> (Vec<String>, bool) {
+    let route = Route { own, router: own, interface: 0 };
+    let body = http::whole(answer, true).map(|answer| answer.body).unwrap_or_default();
+    let services = Url::parse("http://router/").map(|base| described(route, &base, &body)).unwrap_or_default();
+    let urls = services.into_iter().map(|service| service.control).chain(location(&String::from_utf8_lossy(answer)));
+    let has_value = value::<Ipv4Addr>(&body, "NewExternalIPAddress").is_some()
+        | ["UniqueID", "errorCode"].iter().any(|name| value::<u16>(&body, name).is_some());
+    (urls.map(|url| url.head("GET")).collect(), has_value)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn values_are_found_whatever_their_prefix_and_attributes() {
+        for (xml, id) in [("<a><m:Id dt='ui2'>\n 7 </m:Id></a>", Some(7)), ("<Id/>", None), ("<NoId>7<Id", None)] {
+            assert_eq!(value::<u16>(xml, "Id"), id, "{xml}");
+        }
+    }
+
+    #[test]
+    fn a_description_gives_the_services_of_one_family() {
+        let service =
+            |kind, url| tag("service", tag("controlURL", url) + &tag("serviceType", format!("{SERVICE}{kind}")));
+        let description = [
+            tag("URLBase", "http://10.0.0.1:81"),
+            service("WANIPv6FirewallControl:1", "/six"),
+            service("WANPPPConnection:1", "ppp?a&amp;b"),
+        ];
+        let route = Route { own: [10, 0, 0, 2].into(), router: [10, 0, 0, 1].into(), interface: 0 };
+        let url = location(&format!("HTTP/1.1 200 OK\r\nST: {GATEWAY}1\r\nLocation:http://10.0.0.1/a\r\n")).unwrap();
+        let found: Vec<Url> = described(route, &url, &description.concat()).into_iter().map(|s| s.control).collect();
+        assert_eq!(found, [Url::parse("http://10.0.0.1:81/ppp?a&b").unwrap()]);
+    }
+}

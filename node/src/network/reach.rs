@@ -1,0 +1,204 @@
+//! Finds out how peers reach this node. It asks members to knock (dial it afresh), publishes the result, and keeps the
+//! connections to its go-betweens open. `verdict` interprets the findings.
+
+mod verdict;
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use potluck_proto::id::NodeId;
+use potluck_proto::transport::Peer;
+use potluck_proto::whereabouts::{GO_BETWEENS, Way, Whereabouts, is_global};
+use potluck_proto::wire;
+use rand::seq::SliceRandom;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+
+use self::verdict::Facts;
+pub(crate) use self::verdict::{json, told};
+use super::route::Family;
+use crate::core::Core;
+use crate::membership::View;
+use crate::membership::outside::routers_address;
+
+/// Time between two checks of the kept connections.
+const TICK: Duration = Duration::from_secs(1);
+
+/// The first and the longest pause between two examinations. It doubles while nothing changes.
+const PAUSE: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(1800));
+
+/// Members that are asked to knock.
+const WITNESSES: usize = 4;
+
+/// Lets this node's endpoint find the members behind routers.
+pub(crate) fn guide(core: &Core) {
+    let views = core.membership.watch();
+    core.endpoint.guide(move |key| {
+        let view = views.borrow().clone();
+        view.table.directions(&key.into(), |node| view.is_up(node))
+    });
+}
+
+/// Keeps the node reachable until `stop` is set.
+pub(crate) async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
+    tokio::select! {
+        biased;
+        _ = stop.wait_for(|stop| *stop) => {}
+        () = keep(&core) => {}
+        () = examine_now_and_then(&core) => {}
+    }
+}
+
+async fn keep(core: &Core) {
+    let (mut views, mut kept) = (core.membership.watch(), Vec::new());
+    views.mark_changed();
+    loop {
+        if views.has_changed().unwrap_or(false) {
+            let view = views.borrow_and_update().clone();
+            kept = to_keep(core, &view);
+            tell(core);
+        }
+        kept.iter().for_each(|peer| core.endpoint.hold(peer));
+        let (stats, metrics) = (core.endpoint.stats(), &core.metrics);
+        metrics.relayed_bytes.inc_by(stats.relayed_bytes - metrics.relayed_bytes.get());
+        metrics.relay_drops.inc_by(stats.relay_drops - metrics.relay_drops.get());
+        sleep(TICK).await;
+    }
+}
+
+/// The peers to stay connected to: go-betweens and, behind a router, 0.1.0 nodes, which know no other way in.
+fn to_keep(core: &Core, view: &View) -> Vec<Peer> {
+    let may_be_hidden =
+        !is_local(core) && (!view.table.way(&view.me).is_open() || routers_address(&addresses(view)).is_some());
+    let released = view.others_up().filter(|node| may_be_hidden && view.table.whereabouts(node).is_none());
+    go_betweens(view).chain(released).filter_map(|node| view.peer(&node)).collect()
+}
+
+fn go_betweens(view: &View) -> impl Iterator<Item = NodeId> {
+    let all = view.table.go_betweens(&view.me, |node| view.is_up(node));
+    // With no go-between up, a hidden node keeps trying those that are down. They cannot dial it when they return.
+    let is_stranded = view.table.way(&view.me).is_hidden() && !all.iter().any(|node| view.is_up(node));
+    all.into_iter().filter(move |node| is_stranded || view.is_up(node)).take(GO_BETWEENS)
+}
+
+async fn examine_now_and_then(core: &Arc<Core>) {
+    let (mut before, mut pause, mut next) = (None, PAUSE.0, Instant::now());
+    loop {
+        // New addresses or more witnesses may change the verdict. A changed verdict is rechecked soon.
+        let view = core.membership.view();
+        let outside = view
+            .others_up()
+            .filter(|node| core.endpoint.direct_address((*node).into()).is_some_and(|at| is_global(at.ip())));
+        let now = Some((
+            addresses(&view),
+            core.mapping.state_for(Family::V4),
+            view.table.way(&view.me),
+            view.up.len().min(WITNESSES + 1),
+            outside.take(2).count(),
+        ));
+        if before != now {
+            (before, pause, next) = (now, PAUSE.0, Instant::now());
+        }
+        if Instant::now() >= next {
+            examine(core).await;
+            (next, pause) = (Instant::now() + pause, (2 * pause).min(PAUSE.1));
+        }
+        sleep(TICK).await;
+    }
+}
+
+/// Asks some members to knock, and publishes the way if it changed. If none answers, the last verdict stays.
+pub(crate) async fn examine(core: &Arc<Core>) {
+    if is_local(core) {
+        return;
+    }
+    let view = core.membership.view();
+    let mut linked: Vec<_> =
+        view.others_up().filter_map(|node| Some((node, core.endpoint.direct_address(node.into())?))).collect();
+    linked.shuffle(&mut core.rng());
+    // 0.1.0 nodes do not knock, nodes in the same network always get in, and not every node has IPv6.
+    linked.sort_by_key(|(node, at)| (view.table.whereabouts(node).is_none(), !is_global(at.ip()), at.is_ipv6()));
+    let asked: Vec<(NodeId, Peer)> =
+        linked.iter().take(WITNESSES).filter_map(|(node, _)| Some((*node, view.peer(node)?))).collect();
+    let named = core.config.names.iter().map(|(_, port)| *port);
+    let mut ports: Vec<u16> = addresses(&view).iter().map(SocketAddr::port).chain(named).collect();
+    // Only two ports are tried, so explicitly chosen ones go first.
+    ports.sort_unstable_by_key(|port| (*port == core.endpoint.local_address().port(), *port));
+    ports.dedup();
+    let answers = join_all(asked.iter().map(|(_, peer)| core.endpoint.witness(peer, &ports))).await;
+    let mut witnesses = Vec::new();
+    for ((node, _), answer) in asked.iter().zip(answers) {
+        match answer {
+            Ok(witness) => {
+                core.membership.outside.heard(*node, witness.sees.ip());
+                witnesses.push(witness);
+            }
+            Err(error) => tracing::debug!(node = %node.short(), %error, "a witness did not knock"),
+        }
+    }
+    if !witnesses.is_empty() {
+        if witnesses.iter().any(|witness| addresses(&view).iter().all(|known| known.ip() != witness.sees.ip())) {
+            tell_addresses(core).await;
+        }
+        *core.witnesses() = witnesses;
+        tell(core);
+    }
+}
+
+/// Puts new addresses into the node's record at once.
+pub(crate) async fn tell_addresses(core: &Arc<Core>) {
+    let shared = core.clone();
+    let written = core.executor.run(move || shared.refresh_record()).await;
+    if let Err(error) = written.map_err(std::io::Error::other).flatten() {
+        tracing::error!(%error, "this node's record cannot be written to disk");
+    }
+}
+
+fn tell(core: &Core) {
+    let view = core.membership.view();
+    let (name, names) = (core.config.name.clone(), core.config.names.clone());
+    let has_nothing_to_say =
+        is_local(core) && name.is_none() && names.is_empty() && view.table.whereabouts(&view.me).is_none();
+    // Two processes with one key would supersede each other forever.
+    if has_nothing_to_say || core.membership.rival().is_some() {
+        return;
+    }
+    let facts = facts(core, &view);
+    let relays = core.config.relay_budget > 0;
+    let said = Whereabouts { way: facts.way(), relays, reads_mandates: true, names, name };
+    if core.membership.tell(said) && facts.way() != Way::Unknown {
+        tracing::info!(way = facts.way().name(), "published how this node is reached");
+    }
+}
+
+/// How this node is reached now, with the reason.
+pub(crate) fn status(core: &Core) -> wire::Reach {
+    facts(core, &core.membership.view()).status()
+}
+
+fn facts(core: &Core, view: &View) -> Facts {
+    let linked: Vec<NodeId> = go_betweens(view)
+        .filter(|node| view.is_up(node) && core.endpoint.direct_address((*node).into()).is_some())
+        .collect();
+    Facts {
+        listening: core.endpoint.local_address(),
+        addresses: addresses(view),
+        is_advertised: !core.config.advertise.is_empty(),
+        has_names: !core.config.names.is_empty(),
+        mapping: [Family::V4, Family::V6].map(|family| core.mapping.state_for(family)),
+        witnesses: core.witnesses().clone(),
+        before: view.table.way(&view.me),
+        go_betweens: linked.len() as u64,
+        relays: linked.iter().filter(|node| view.table.relays(node)).count() as u64,
+    }
+}
+
+fn addresses(view: &View) -> Vec<SocketAddr> {
+    view.peer(&view.me).map(|own| own.addresses).unwrap_or_default()
+}
+
+fn is_local(core: &Core) -> bool {
+    core.endpoint.local_address().ip().is_loopback()
+}

@@ -1,0 +1,163 @@
+//! Audits: challenges the holders of a stripe's other shards to prove a random kibibyte.
+//!
+//! Each shard is due twice a week, at a time derived from its stripe's id. The other holders take turns to challenge
+//! it. So the cost grows with the data, not with the number of nodes, and is the same at every hour.
+//!
+//! One holder proves a new stripe and marks it complete. The others copy the mark.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use potluck_proto::id::{NodeId, StripeId};
+use potluck_proto::stripe::Scheme;
+use rand::RngExt;
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use super::{challenge, poll};
+use crate::core::Core;
+use crate::membership::View;
+use crate::monitoring::metrics::label::{AuditResult, Loop};
+use crate::repair::decide::census::shards;
+use crate::repair::decide::rota::{DOUBTED, cycle, place_of, places, turn};
+
+// At their released paths too.
+#[doc(hidden)]
+pub use crate::repair::decide::rota::{CYCLE, INTERVAL};
+
+/// Most stripes due in one round. A node with tens of millions audits each less often.
+const DUE: usize = 1024;
+
+/// New stripes proved in one round.
+const PROVED: usize = 16;
+
+/// Stripes scanned for each one proved.
+const LOOKED_AT: usize = 16;
+
+/// About this many nodes send extra challenges to a failing peer per round. Its disk can take no more.
+const DOUBTERS: usize = 32;
+
+/// Time between two writes of the scores to disk.
+const WRITE_INTERVAL: Duration = Duration::from_secs(3600);
+
+/// In one of this many rounds, a node proves a new stripe itself instead of relying on the first holder.
+const DISTRUST: u32 = 16;
+
+/// Challenges co-holders until `stop` is set.
+pub async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
+    core.metrics.loop_started(Loop::Audit, core.uptime());
+    let mut rng = core.rng();
+    let (mut last_ms, mut written) = ((core.clock)(), Instant::now());
+    loop {
+        tokio::select! {
+            biased;
+            _ = stop.wait_for(|stop| *stop) => return,
+            () = tokio::time::sleep(INTERVAL) => {}
+        }
+        let (began, now_ms) = (Instant::now(), (core.clock)());
+        let due = due(&core, std::mem::replace(&mut last_ms, now_ms), now_ms);
+        let new = new_stripes(&core, StripeId(rng.random()));
+        let view = core.membership.view();
+        let members = view.table.members().map(|record| record.node()).filter(|node| *node != view.me);
+        core.scores.saw(members.map(|node| (node, view.is_up(&node))), core.running_ms());
+        let (doubted, mut failing) = (core.scores.doubted(), core.scores.failing());
+        let (others, mut left) = (view.others_up().count().max(1), DOUBTED);
+        if !rng.random_bool(f64::min(DOUBTERS as f64 / others as f64, 1.0)) {
+            failing.clear();
+        }
+        let from_doubted = if failing.is_empty() { 0 } else { LOOKED_AT * DOUBTED };
+        let sample = some_stripes(&core, StripeId(rng.random()), from_doubted);
+        let stripes: BTreeSet<StripeId> = due.iter().chain(&new).copied().chain(sample).collect();
+        let stripes: Vec<StripeId> = stripes.into_iter().collect();
+        for stripes in stripes.chunks(DUE) {
+            let at = core.situation();
+            let whom = |stripe: &StripeId, scheme: Scheme| match new.contains(stripe) || due.contains(stripe) {
+                true => &at.along_walk(stripe, scheme, scheme.n(), |node| !doubted.contains_key(node)) | &failing,
+                // The sample only serves to find shards of the failing peers.
+                false => failing.clone(),
+            };
+            for (stripe, census) in poll::ask(&core, &view, stripes, whom).await.stripes {
+                let others: Vec<_> = shards(&census.live).filter(|(node, _)| *node != view.me).collect();
+                if let Some((node, index)) = others.iter().find(|(node, _)| failing.contains(node))
+                    && left > 0
+                {
+                    left -= 1;
+                    challenge::challenge(&core, &view, stripe, *node, *index).await;
+                }
+                if new.contains(&stripe) {
+                    let first = census.live.keys().next() == Some(&view.me);
+                    // No put with fewer shards is acknowledged.
+                    let is_enough = census.live.len() >= census.scheme.degraded_minimum();
+                    // The roll tells of an acknowledgement, which is no proof.
+                    if census.complete && !(first && is_enough && core.rolls.has(census.vault, &stripe)) {
+                        challenge::mark_complete(&core, stripe).await;
+                    } else if is_enough && (first || rng.random_ratio(1, DISTRUST)) {
+                        let mine = census.live.get(&view.me).cloned().unwrap_or_default();
+                        prove(&core, &view, stripe, census.scheme.k(), mine, &others).await;
+                    }
+                } else if let (true, Some((node, index))) =
+                    (due.contains(&stripe), turn(&census.live, view.me, cycle(now_ms)))
+                {
+                    challenge::challenge(&core, &view, stripe, node, index).await;
+                }
+            }
+        }
+        if written.elapsed() >= WRITE_INTERVAL {
+            written = Instant::now();
+            if let Err(error) = core.blocking(move |core| core.scores.write(&core.identity.folder)).await.flatten() {
+                tracing::error!(%error, "the peers' scores cannot be written to disk");
+            }
+        }
+        core.metrics.loop_ran(Loop::Audit, began.elapsed(), core.uptime());
+    }
+}
+
+/// Challenges holders until k shards are proved, then marks the stripe complete.
+async fn prove(
+    core: &Arc<Core>,
+    view: &View,
+    stripe: StripeId,
+    k: usize,
+    mut proved: BTreeSet<usize>,
+    others: &[(NodeId, usize)],
+) {
+    for (node, index) in others {
+        if proved.len() >= k {
+            break;
+        }
+        if !proved.contains(index)
+            && challenge::challenge(core, view, stripe, *node, *index).await == AuditResult::Passed
+        {
+            proved.insert(*index);
+        }
+    }
+    if proved.len() >= k {
+        challenge::mark_complete(core, stripe).await;
+    }
+}
+
+/// Up to `count` local stripes after `after`, wrapping around at the end.
+fn some_stripes(core: &Core, after: StripeId, count: usize) -> BTreeSet<StripeId> {
+    let mut stripes = core.store.stripes(Some(after), count);
+    stripes.extend(core.store.stripes(None, count - stripes.len()));
+    stripes.into_iter().collect()
+}
+
+/// Some stripes after `from` that are not marked complete.
+fn new_stripes(core: &Core, from: StripeId) -> BTreeSet<StripeId> {
+    let stripes = some_stripes(core, from, PROVED * LOOKED_AT).into_iter();
+    stripes.filter(|stripe| !core.store.held(stripe).iter().any(|held| held.complete)).take(PROVED).collect()
+}
+
+/// The stripes that fell due between two wall-clock times.
+fn due(core: &Core, last_ms: u64, now_ms: u64) -> BTreeSet<StripeId> {
+    let mut due = BTreeSet::new();
+    for places in places(last_ms, now_ms).into_iter().filter(|places| !places.is_empty()) {
+        let mut from = [0; 32];
+        from[..8].copy_from_slice(&places.start.to_be_bytes());
+        let stripes = core.store.stripes(Some(StripeId(from)), DUE).into_iter();
+        due.extend(stripes.take_while(|stripe| place_of(stripe) < places.end));
+    }
+    due
+}

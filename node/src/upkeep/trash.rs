@@ -1,0 +1,249 @@
+//! Empties the trash. Shards are deleted when their time is up, and condemned ones earlier if space is short.
+//!
+//! A condemned shard always stays for a day of running time, long enough to notice that the wrong snapshot was
+//! forgotten. After that its space is reclaimable, and a node with such space accepts new shards. A surplus copy stays
+//! for the whole trash time, and is deleted only after another node proves that it holds the shard.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use potluck_proto::id::StripeId;
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use crate::core::Core;
+use crate::monitoring::metrics::label::Loop;
+use crate::repair::act::{challenge, poll};
+use crate::store::{ShardKey, StoreError};
+
+/// Time between two rounds.
+const INTERVAL: Duration = Duration::from_secs(60);
+
+/// Delay of the first round. By then the node mostly knows which stripes are condemned and which peers are up.
+const START: Duration = Duration::from_secs(30);
+
+/// Minimum time between two rounds while puts wait for space.
+const PAUSE: Duration = Duration::from_secs(5);
+
+/// How long a put waits for reclaimable space. Deletion and compaction take seconds, and clients wait for 30.
+const PATIENCE: Duration = Duration::from_secs(20);
+
+/// How often a waiting put checks for space.
+const LOOK: Duration = Duration::from_millis(500);
+
+/// Most expired shards deleted in one round.
+const AT_ONCE: usize = 1024;
+
+/// Most shards picked at once for early deletion.
+const EARLY_AT_ONCE: usize = 8192;
+
+/// Shards scanned per batch.
+const BATCH: usize = 4096;
+
+/// Running time for which a condemned shard stays, however short space is.
+const LEAST: Duration = Duration::from_secs(86_400);
+
+/// The latest running time at which a shard was trashed if it has been there for `time`; `None` if none can have.
+fn gone_by(running_ms: u64, time: Duration) -> Option<u64> {
+    running_ms.checked_sub(time.as_millis() as u64)
+}
+
+/// Condemned shards that may go as soon as their space is needed.
+#[derive(Debug, Default)]
+struct Ready {
+    /// Their total size.
+    bytes: u64,
+    /// The oldest ones by the time when they were trashed, with their bytes.
+    oldest: BTreeMap<(u64, ShardKey), u64>,
+}
+
+impl Ready {
+    fn add(&mut self, since_ms: u64, key: ShardKey, bytes: u64) {
+        self.bytes += bytes;
+        self.oldest.insert((since_ms, key), bytes);
+        if self.oldest.len() > EARLY_AT_ONCE {
+            self.oldest.pop_last();
+        }
+    }
+
+    /// The shards to delete to free `lacking` bytes, oldest first.
+    fn first(&self, lacking: u64) -> impl Iterator<Item = (ShardKey, u64)> {
+        let found = self.oldest.iter().scan(0, move |freed, ((_, key), bytes)| {
+            let goes = (*freed < lacking).then_some((*key, *bytes));
+            *freed += bytes;
+            goes
+        });
+        found.fuse()
+    }
+}
+
+/// Empties the trash and retries unreadable shards, until `stop` is set.
+pub async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
+    core.metrics.loop_started(Loop::Trash, core.uptime());
+    let (mut after, mut earliest, mut next) = (None, Instant::now() + PAUSE, Instant::now() + START);
+    loop {
+        let wanted = async {
+            tokio::time::sleep_until(earliest).await;
+            core.space_wanted.notified().await;
+        };
+        tokio::select! {
+            biased;
+            _ = stop.wait_for(|stop| *stop) => return,
+            () = tokio::time::sleep_until(next) => {}
+            () = wanted => {}
+        }
+        let began = Instant::now();
+        (earliest, next) = (began + PAUSE, began + INTERVAL);
+        if let Ok(back) = core.blocking(move |core| core.store.retry_unreadable()).await {
+            back.iter().for_each(|key| core.alerts.add(key.stripe));
+        }
+        after = match empty(&core, after, &stop).await {
+            Ok(after) => after,
+            Err(error) => {
+                tracing::error!(%error, "the trash cannot be emptied");
+                None
+            }
+        };
+        core.metrics.loop_ran(Loop::Trash, began.elapsed(), core.uptime());
+    }
+}
+
+/// Waits, for a limited time, while a put of `bytes` needs space that is still to be reclaimed.
+pub async fn wait_for_room(core: &Core, bytes: u64) {
+    let end = Instant::now() + PATIENCE;
+    while core.store.must_wait(bytes) && Instant::now() < end {
+        core.space_wanted.notify_one();
+        tokio::time::sleep(LOOK).await;
+    }
+}
+
+/// One round. Returns where the next one resumes.
+async fn empty(
+    core: &Arc<Core>,
+    after: Option<ShardKey>,
+    stop: &watch::Receiver<bool>,
+) -> Result<Option<ShardKey>, StoreError> {
+    // A node that reaches no more than half of the ring deletes nothing.
+    if !core.membership.view().majority() {
+        core.store.set_ready(0);
+        return Ok(after);
+    }
+    let after = delete_expired(core, after).await?;
+    while !*stop.borrow() && make_room(core).await? {}
+    Ok(after)
+}
+
+/// Deletes a batch of expired shards after `after`, and returns where to resume. A shard must be condemned, or another
+/// node must have just proved that it holds it. Any other may be the last copy of its index, and stays.
+async fn delete_expired(core: &Arc<Core>, after: Option<ShardKey>) -> Result<Option<ShardKey>, StoreError> {
+    let Some(since_ms) = gone_by(core.running_ms(), core.config.trash_time) else { return Ok(None) };
+    let expired = core.blocking(move |core| core.store.trashed_by(since_ms, after, AT_ONCE)).await?;
+    let needed = expired.iter().map(|key| key.stripe).filter(|stripe| !core.sweeps.has_condemned(stripe));
+    let stripes: BTreeSet<StripeId> = needed.collect();
+    let (at, stripes) = (core.situation(), Vec::from_iter(stripes));
+    let mut answers = poll::ask(core, &at.view, &stripes, |stripe, scheme| at.nearby(stripe, scheme)).await;
+    let is_last = |key: &&ShardKey| {
+        answers
+            .stripes
+            .get(&key.stripe)
+            .is_some_and(|census| census.live.values().all(|held| !held.contains(&key.index)))
+    };
+    let unfound: Vec<StripeId> = expired.iter().filter(is_last).map(|key| key.stripe).collect();
+    poll::ask_everybody(core, &at.view, &mut answers, &unfound).await;
+    let view = at.view;
+    let mut deleted = 0;
+    for key in &expired {
+        let live = answers.stripes.get(&key.stripe).into_iter().flat_map(|census| &census.live);
+        let mut others = live.filter(|(node, held)| **node != view.me && held.contains(&key.index));
+        let mut may_go = core.sweeps.has_condemned(&key.stripe);
+        while let (false, Some((node, _))) = (may_go, others.next()) {
+            may_go = challenge::is_safe_with(core, &view, key.stripe, *node, key.index).await;
+        }
+        deleted += u64::from(may_go && delete(core, *key, since_ms).await?);
+    }
+    if deleted > 0 {
+        tracing::info!(shards = deleted, "deleted from the trash");
+    }
+    Ok(expired.last().copied().filter(|_| expired.len() == AT_ONCE))
+}
+
+/// Deletes the oldest condemned shards if space is short, and tells the store how much more is reclaimable. Returns
+/// whether there may be more to do.
+async fn make_room(core: &Arc<Core>) -> Result<bool, StoreError> {
+    let Some(since_ms) = gone_by(core.running_ms(), LEAST.min(core.config.trash_time)) else { return Ok(false) };
+    let (ready, lacking) = core.blocking(move |core| (find_ready(core, since_ms), core.store.lacking())).await?;
+    let (mut left, mut deleted) = (ready.bytes, 0);
+    core.store.set_ready(left);
+    for (key, bytes) in ready.first(lacking) {
+        // A newer sweep may list it by now.
+        if core.sweeps.has_condemned(&key.stripe) && delete(core, key, since_ms).await? {
+            deleted += 1;
+        }
+        left -= bytes;
+        core.store.set_ready(left);
+    }
+    if deleted > 0 {
+        tracing::info!(shards = deleted, "deleted from the trash early to free space");
+    }
+    Ok(deleted > 0)
+}
+
+/// The condemned shards that were trashed at running time `since_ms` or earlier.
+fn find_ready(core: &Core, since_ms: u64) -> Ready {
+    let (mut ready, mut after) = (Ready::default(), None);
+    loop {
+        let keys = core.store.trashed_by(since_ms, after, BATCH);
+        let Some(last) = keys.last() else { return ready };
+        after = Some(*last);
+        for key in keys.into_iter().filter(|key| core.sweeps.has_condemned(&key.stripe)) {
+            if let Some((since_ms, bytes)) = core.store.with_table(|table| table.in_trash(&key)) {
+                ready.add(since_ms, key, bytes);
+            }
+        }
+    }
+}
+
+/// Deletes a shard if it is still in the trash, and has been since `since_ms` or earlier.
+async fn delete(core: &Arc<Core>, key: ShardKey, since_ms: u64) -> Result<bool, StoreError> {
+    let gone = core.blocking(move |core| core.store.delete(key, since_ms)).await??;
+    if core.store.held(&key.stripe).is_empty() {
+        core.sweeps.forget(&key.stripe);
+    }
+    Ok(gone)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn key(number: u8) -> ShardKey {
+        ShardKey { stripe: StripeId([number; 32]), index: 0 }
+    }
+
+    #[test]
+    fn the_oldest_go_first_and_no_more_than_are_needed() {
+        let mut ready = Ready::default();
+        [(30, 1), (10, 2), (20, 3), (40, 4)].into_iter().for_each(|(since, number)| ready.add(since, key(number), 100));
+        let first = |lacking| ready.first(lacking).map(|(key, _)| key.stripe.0[0]).collect::<Vec<u8>>();
+        assert_eq!(ready.bytes, 400);
+        assert_eq!([0, 1, 100, 101, 999].map(first), [vec![], vec![2], vec![2], vec![2, 3], vec![2, 3, 1, 4]]);
+    }
+
+    #[test]
+    fn of_very_many_the_oldest_are_picked_and_all_are_counted() {
+        let mut ready = Ready::default();
+        let many = 2 * EARLY_AT_ONCE as u64;
+        (0..many).rev().for_each(|since| ready.add(since, key(since as u8), 7));
+        assert_eq!((ready.bytes, ready.oldest.len()), (7 * many, EARLY_AT_ONCE));
+        assert_eq!(ready.oldest.keys().next_back().map(|(since, _)| *since), Some(EARLY_AT_ONCE as u64 - 1));
+    }
+
+    #[test]
+    fn a_new_setting_counts_for_what_is_there_already() {
+        let day = LEAST.as_millis() as u64;
+        assert_eq!(gone_by(3 * day, 2 * LEAST), Some(day));
+        assert_eq!(gone_by(3 * day, LEAST), Some(2 * day));
+        assert_eq!(gone_by(day, 2 * LEAST), None, "it has not run for so long");
+    }
+}

@@ -1,0 +1,8 @@
+//! What a node knows of each vault besides its shards. It can read none of a vault's contents.
+
+pub mod endings;
+pub mod heads;
+pub mod parcels;
+pub mod quota;
+pub(crate) mod roll;
+pub mod sweeps;

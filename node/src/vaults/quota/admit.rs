@@ -1,0 +1,124 @@
+//! Applies a vault's quota to one put.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use potluck_proto::cert::VaultCert;
+use potluck_proto::id::NodeId;
+use potluck_proto::stripe::SignedHeader;
+use potluck_proto::wire::{self, Code};
+
+use super::{Account, is_stored, part_of};
+use crate::core::Core;
+use crate::repair::act::poll;
+use crate::repair::decide::scores::Trust;
+use crate::store::ShardState;
+
+/// Most nodes asked about a stripe.
+const ASKED: usize = 64;
+
+/// Timeout for all of them together. The shard's sender waits ten seconds.
+const ASK_TIME: Duration = Duration::from_secs(5);
+
+/// The grounds on which a put is admitted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Room {
+    /// The quota has room for it.
+    Within,
+    /// It uses the reserve.
+    Reserve,
+    /// It is a repair, which no quota binds.
+    Repair,
+}
+
+fn account(core: &Core, header: &SignedHeader) -> Option<Account> {
+    let view = core.membership.view();
+    let quota = view.table.vault(&header.vault).map_or(0, VaultCert::quota);
+    (quota > 0).then(|| Account {
+        part: part_of(quota, view.ring.share(&view.me), header.scheme),
+        owned: core.store.owned(&header.vault),
+        ground: core.quotas.grounds.lock().now.get(&header.vault).copied(),
+    })
+}
+
+/// Checks a shard against its vault's quota. `by_node` means that a node sent it, not a device. May block on the disk.
+pub(crate) fn check(core: &Core, header: &SignedHeader, index: usize, by_node: bool) -> Result<Room, wire::Error> {
+    let Some(account) = account(core, header) else { return Ok(Room::Within) };
+    let (vault, bytes) = (header.vault, u64::from(header.shard_len));
+    if account.is_within(bytes) {
+        if account.ground.is_some() {
+            core.quotas.set_ground(vault, None);
+        }
+        return Ok(Room::Within);
+    }
+    let held = core.store.held(&header.id());
+    if held.iter().any(|held| held.index == index && held.state == ShardState::Live) {
+        return Ok(Room::Within);
+    }
+    if by_node && core.quotas.recall(&header.id()) == Some(true) {
+        return Ok(Room::Repair);
+    }
+    if account.takes(bytes, header.born > core.sweeps.number(&vault)) {
+        core.quotas.set_ground(vault, Some(account.ground()));
+        return Ok(Room::Reserve);
+    }
+    Err(wire::Error::new(Code::Quota, "the vault's quota is used up on this node"))
+}
+
+/// Accounts for a stored shard, so that a repair uses none of the reserve. Blocks on the disk.
+pub(crate) fn stored(core: &Core, header: &SignedHeader, room: Room) {
+    let ground = core.quotas.grounds.lock().now.get(&header.vault).copied();
+    if let (Room::Repair, Some(ground)) = (room, ground) {
+        core.quotas.set_ground(header.vault, Some(ground + u64::from(header.shard_len)));
+    }
+}
+
+/// If a shard sent by `by` exceeds the quota, finds out whether its stripe was stored before, and caches that for
+/// [`check`]. It asks other nodes, since the sender's word does not count.
+pub(crate) async fn look_for_others(core: &Arc<Core>, header: &SignedHeader, by: NodeId) -> Result<(), wire::Error> {
+    let stripe = header.id();
+    let needs_it = account(core, header).is_some_and(|account| !account.is_within(u64::from(header.shard_len)));
+    if !needs_it || core.quotas.recall(&stripe).is_some() {
+        return Ok(());
+    }
+    let k = header.scheme.k();
+    let found = tokio::time::timeout(ASK_TIME, async {
+        let _turn = core.quotas.asking.acquire().await.ok()?;
+        let view = core.membership.view();
+        let mut others: BTreeSet<usize> = core.store.held(&stripe).iter().map(|held| held.index).collect();
+        let walk: Vec<NodeId> = view.ring.walk_stripe(&stripe, header.scheme).iter().collect();
+        let leaving = view.others_up().filter(|node| !walk.contains(node));
+        let asked: Vec<NodeId> = walk
+            .iter()
+            .copied()
+            .filter(|node| view.is_up(node) && *node != view.me)
+            .chain(leaving)
+            .filter(|node| *node != by && core.scores.trust(node) != Trust::Excluded)
+            .take(ASKED)
+            .collect();
+        let mut answers = poll::ask_each(core, &view, asked.into_iter().map(|node| (node, vec![stripe])));
+        while !is_stored(k, &others) {
+            let Some((_, _, answer)) = answers.next().await else { return Some(false) };
+            let holding = answer.and_then(|answer| answer.holdings.into_iter().next()).unwrap_or_default();
+            // A condemned stripe needs no repair.
+            if !holding.condemned {
+                let indices = holding.live.iter().chain(&holding.trash).map(|index| *index as usize);
+                others.extend(indices.filter(|index| *index < header.scheme.n()));
+            }
+        }
+        Some(true)
+    });
+    match found.await {
+        Ok(Some(found)) => {
+            core.quotas.remember(stripe, found);
+            Ok(())
+        }
+        // Not a quota error, which would stop the sender from retrying.
+        _ => Err(wire::Error::new(
+            Code::Overloaded,
+            "the stripe's other holders did not answer in time: try again later",
+        )),
+    }
+}

@@ -1,0 +1,354 @@
+//! Tracks each vault's current sweep, and the local stripes that it condemns.
+//!
+//! A node follows a sweep only after hearing it directly from a quorum of the vault's settled head replicas. They
+//! accepted it only with a head that includes all the heads they held. So the sweep lists everything acknowledged
+//! earlier, and every later writer knows it. Condemned shards go to the trash and expire there, unless a caller revives
+//! them by naming a newer sweep.
+
+mod claims;
+pub(crate) mod follow;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use potluck_proto::id::{Digest, ID_LEN, StripeId, VaultId};
+use potluck_proto::stripe::SignedHeader;
+use potluck_proto::sweep::Sweep;
+use potluck_proto::sync::Mutex;
+use potluck_proto::wire::{self};
+use tokio::sync::Notify;
+
+use self::claims::Claims;
+use crate::store::segments::SegmentStore;
+use crate::store::segments::format::Kind;
+use crate::store::segments::table::Table;
+use crate::store::{Check, ShardKey, ShardRead, ShardState, StoreError, VaultTag};
+
+#[doc(hidden)]
+pub use crate::released::sweeps::*;
+
+/// The sweep number of an ended vault. No number named for a stripe exceeds it.
+const ENDED: u64 = u64::MAX;
+
+#[derive(Clone)]
+struct Followed {
+    /// The stripe that contains its list.
+    list: StripeId,
+    sweep: Arc<Sweep>,
+    /// All local shards that it condemns are in the trash.
+    done: bool,
+}
+
+#[derive(Default)]
+struct State {
+    followed: BTreeMap<VaultId, Followed>,
+    /// The stripes that a sweep has trashed, with their vaults.
+    condemned: BTreeMap<StripeId, VaultId>,
+    /// Vaults that are reported to have a newer sweep.
+    told: BTreeSet<VaultId>,
+    /// Vaults whose stripes are all condemned, whatever their sweeps list ([`super::endings`]).
+    ended: BTreeSet<VaultId>,
+}
+
+impl State {
+    /// See [`Sweeps::condemns`].
+    fn condemns(&self, header: &SignedHeader, touched: u64) -> bool {
+        let followed = self.followed.get(&header.vault);
+        self.ended.contains(&header.vault)
+            || followed.is_some_and(|followed| followed.sweep.condemns(&header.id(), header.born, touched))
+    }
+}
+
+/// The sweeps that this node follows.
+pub struct Sweeps {
+    store: Arc<SegmentStore>,
+    state: Mutex<State>,
+    claims: Claims,
+    wake: Notify,
+}
+
+impl Sweeps {
+    /// Reads the followed sweeps from the store. A damaged list is fetched again.
+    #[must_use]
+    pub fn open(store: Arc<SegmentStore>) -> Self {
+        let mut state = State::default();
+        // A crash may have brought trashed shards back to life. In that case all sweeps are applied again.
+        let done = !store.with_table(Table::doubts);
+        for vault in store.kept_keys(Kind::Sweep).into_iter().map(VaultId) {
+            match store.kept(Kind::Sweep, vault.0).map_err(|error| error.to_string()).and_then(|kept| read(&kept)) {
+                Ok(followed) => _ = state.followed.insert(vault, Followed { done, ..followed }),
+                Err(error) => tracing::warn!(%vault, error, "a sweep on disk cannot be read: fetching it again"),
+            }
+        }
+        Self { store, state: Mutex::new(state), claims: Claims::default(), wake: Notify::new() }
+    }
+
+    /// Whether a stripe's shards here are in the trash because of a sweep.
+    #[must_use]
+    pub fn has_condemned(&self, stripe: &StripeId) -> bool {
+        self.state.lock().condemned.contains_key(stripe)
+    }
+
+    /// Whether the followed sweep condemns a stripe. `touched` is the newest sweep named for the stripe.
+    #[must_use]
+    pub fn condemns(&self, header: &SignedHeader, touched: u64) -> bool {
+        self.state.lock().condemns(header, touched)
+    }
+
+    /// As [`Sweeps::condemns`], with the sweep recorded for the local shards.
+    #[must_use]
+    pub fn condemns_held(&self, header: &SignedHeader) -> bool {
+        self.condemns(header, self.touched(&header.id()))
+    }
+
+    /// Whether a vault no longer needs a stripe that it needed at `sweep`.
+    pub(crate) fn has_dropped(&self, vault: &VaultId, stripe: &StripeId, sweep: u64) -> bool {
+        let state = self.state.lock();
+        state.ended.contains(vault)
+            || state.followed.get(vault).is_some_and(|it| it.sweep.condemns(stripe, sweep, sweep))
+    }
+
+    /// Reads a local shard. That revives a trashed one, unless a sweep condemns it: then only a hold revives it.
+    pub(crate) fn read(&self, key: ShardKey, range: Range<u64>, check: Check) -> Result<ShardRead, StoreError> {
+        let is_condemned = self.store.with_table(|table| table.in_trash(&key)).is_some()
+            && self.store.header(&key.stripe).is_ok_and(|header| self.condemns_held(&header));
+        if is_condemned { self.store.peek(key, range, check) } else { self.store.read(key, range, check) }
+    }
+
+    /// The number of the followed sweep; 0 if there is none.
+    #[must_use]
+    pub fn number(&self, vault: &VaultId) -> u64 {
+        self.state.lock().followed.get(vault).map_or(0, |followed| followed.sweep.number())
+    }
+
+    /// Takes a hint that a sweep with this number exists.
+    pub fn tell(&self, vault: VaultId, number: u64) {
+        let mut state = self.state.lock();
+        if state.followed.get(&vault).is_none_or(|followed| followed.sweep.number() < number) {
+            state.told.insert(vault);
+            self.wake.notify_one();
+        }
+    }
+
+    /// This node's progress with a vault's sweep.
+    #[must_use]
+    pub fn progress(&self, vault: &VaultId) -> wire::FollowSweepReply {
+        let (followed, condemned) = {
+            let state = self.state.lock();
+            let condemned = state.condemned.iter().filter(|(_, owner)| *owner == vault).map(|(stripe, _)| *stripe);
+            (state.followed.get(vault).cloned(), condemned.collect::<Vec<_>>())
+        };
+        let held = condemned.iter().flat_map(|stripe| self.store.held(stripe));
+        let (shards, bytes) = held.fold((0, 0), |(shards, bytes), held| (shards + 1, bytes + u64::from(held.len)));
+        let Some(Followed { sweep, done, list }) = followed else {
+            return wire::FollowSweepReply { shards, bytes, ..wire::FollowSweepReply::default() };
+        };
+        let list = Bytes::copy_from_slice(list.as_bytes());
+        wire::FollowSweepReply { sweep: sweep.number(), done, shards, bytes, list }
+    }
+
+    /// Replaces the set of ended vaults, whose stripes are all condemned.
+    pub fn set_ended(&self, vaults: BTreeSet<VaultId>) {
+        let mut state = self.state.lock();
+        let before = std::mem::replace(&mut state.ended, vaults);
+        for vault in before.difference(&state.ended.clone()) {
+            state.condemned.retain(|_, owner| owner != vault);
+            // Apply its own sweep again.
+            if let Some(followed) = state.followed.get_mut(vault) {
+                followed.done = false;
+            }
+        }
+    }
+
+    /// Whether a vault has ended, so that none of its shards are needed.
+    #[must_use]
+    pub fn has_ended(&self, vault: &VaultId) -> bool {
+        self.state.lock().ended.contains(vault)
+    }
+
+    /// Revives a stripe for a caller that names sweep `number`, unless it is still condemned. Blocks on the disk.
+    pub fn hold(&self, stripe: &StripeId, number: u64) -> Result<(), StoreError> {
+        let touched = self.touched(stripe).max(number);
+        if self.condemns(&self.store.header(stripe)?, touched) {
+            return Ok(());
+        }
+        for held in self.store.held(stripe) {
+            self.store.hold(ShardKey { stripe: *stripe, index: held.index }, touched)?;
+        }
+        self.state.lock().condemned.remove(stripe);
+        Ok(())
+    }
+
+    /// The newest sweep named for any local shard of a stripe.
+    #[must_use]
+    pub fn touched(&self, stripe: &StripeId) -> u64 {
+        self.store.held(stripe).iter().map(|held| held.touched).max().unwrap_or(0)
+    }
+
+    /// Forgets that a stripe is condemned, as when its last local shard is deleted.
+    pub fn forget(&self, stripe: &StripeId) {
+        self.state.lock().condemned.remove(stripe);
+    }
+
+    /// Trashes those of `stripes` that these vaults' sweeps condemn. Blocks on the disk.
+    fn sort_out(
+        &self,
+        vaults: &BTreeSet<VaultId>,
+        stripes: &[StripeId],
+        running_ms: u64,
+    ) -> Result<SortedOut, StoreError> {
+        let lists = self.lists(vaults);
+        let mut sorted = SortedOut::default();
+        for stripe in stripes {
+            let held = self.store.held(stripe);
+            let header = match by_lists(&lists, stripe, held.iter().map(|held| held.vault)) {
+                ByLists::Foreign => continue,
+                ByLists::Needed => None,
+                ByLists::Unlisted => {
+                    sorted.read += 1;
+                    match self.store.header(stripe) {
+                        Ok(header) if !vaults.contains(&header.vault) => continue,
+                        Ok(header) => Some(header),
+                        // A stripe with a damaged header is left to repair.
+                        Err(error) if error.lost() || matches!(error, StoreError::NotFound) => None,
+                        Err(error) => return Err(error),
+                    }
+                }
+            };
+            let Some(header) = header.filter(|header| self.condemns_held(header)) else {
+                self.forget(stripe);
+                continue;
+            };
+            let number = if self.has_ended(&header.vault) { ENDED } else { self.number(&header.vault) };
+            for held in held.iter().filter(|held| held.state == ShardState::Live) {
+                let key = ShardKey { stripe: *stripe, index: held.index };
+                sorted.gone += u64::from(self.store.condemn(key, number, running_ms)?);
+            }
+            // Check again, since a hold may have come meanwhile. A later hold removes the entry itself.
+            let mut state = self.state.lock();
+            if state.condemns(&header, self.touched(stripe)) {
+                state.condemned.insert(*stripe, header.vault);
+            }
+        }
+        Ok(sorted)
+    }
+
+    /// Trashes those of `stripes` that belong to these ended vaults. Returns the number of shards. Blocks on the disk.
+    pub fn give_up(
+        &self,
+        vaults: &BTreeSet<VaultId>,
+        stripes: &[StripeId],
+        running_ms: u64,
+    ) -> Result<u64, StoreError> {
+        Ok(self.sort_out(vaults, stripes, running_ms)?.gone)
+    }
+
+    /// The followed sweeps of these vaults. An ended vault gets an empty list.
+    fn lists(&self, vaults: &BTreeSet<VaultId>) -> Lists {
+        let state = self.state.lock();
+        let sweep = |vault: &VaultId| match state.ended.contains(vault) {
+            true => Some(Arc::new(Sweep::new(ENDED, &[]))),
+            false => state.followed.get(vault).map(|followed| followed.sweep.clone()),
+        };
+        vaults.iter().filter_map(|vault| Some((VaultTag::from(vault), sweep(vault)?))).collect()
+    }
+
+    /// The number of each vault's followed sweep. With `undone`, only the sweeps still to be applied.
+    fn following(&self, undone: bool) -> BTreeMap<VaultId, u64> {
+        let state = self.state.lock();
+        let some = state.followed.iter().filter(|(_, followed)| !undone || !followed.done);
+        some.map(|(vault, followed)| (*vault, followed.sweep.number())).collect()
+    }
+
+    /// Saves a vault's followed sweep. Blocks on the disk.
+    pub fn write(&self, vault: VaultId) -> Result<(), StoreError> {
+        let Some(followed) = self.state.lock().followed.get(&vault).cloned() else { return Ok(()) };
+        self.store.keep(Kind::Sweep, vault.0, &[&followed.list.0[..], &followed.sweep.encode()].concat())
+    }
+
+    /// Whether a sweep differs from the followed one and is not older. Two devices may make sweeps with the same number
+    /// at once. The replicas then agree on the one whose writer has merged the other.
+    fn is_news(&self, vault: &VaultId, (number, list): (u64, StripeId)) -> bool {
+        let state = self.state.lock();
+        state.followed.get(vault).map_or(number > 0, |followed| {
+            let known = followed.sweep.number();
+            number > known || (number == known && list != followed.list)
+        })
+    }
+
+    /// Starts to follow a sweep, if it is new.
+    fn follow(&self, vault: VaultId, list: StripeId, sweep: Sweep) {
+        let is_news = self.is_news(&vault, (sweep.number(), list));
+        let mut state = self.state.lock();
+        if is_news {
+            tracing::info!(vault = %vault.short(), sweep = sweep.number(), "following a newer sweep");
+            // The stripes that it lists are needed again, so deleting them takes a proof from another node.
+            state.condemned.retain(|stripe, owner| *owner != vault || !sweep.lists(stripe));
+            state.followed.insert(vault, Followed { list, sweep: Arc::new(sweep), done: false });
+        }
+    }
+}
+
+#[derive(Debug, Default, PartialEq, Eq)]
+struct SortedOut {
+    /// Shards that went to the trash.
+    gone: u64,
+    /// Headers read.
+    read: u64,
+}
+
+/// Sweeps by vault.
+type Lists = BTreeMap<VaultTag, Arc<Sweep>>;
+
+/// A stripe's status, judged by the lists alone.
+#[derive(Debug, PartialEq, Eq)]
+enum ByLists {
+    /// It belongs to none of their vaults.
+    Foreign,
+    Needed,
+    /// No list has it. Its header must tell when it was written, and its vault if the store has no tag.
+    Unlisted,
+}
+
+/// Judges a stripe by the lists and its shards' vault tags. Reading all headers would take a disk hours.
+fn by_lists(lists: &Lists, stripe: &StripeId, mut noted: impl Iterator<Item = VaultTag>) -> ByLists {
+    let needed = match noted.find(|vault| *vault != VaultTag::default()) {
+        Some(vault) => match lists.get(&vault) {
+            Some(sweep) => sweep.lists(stripe),
+            None => return ByLists::Foreign,
+        },
+        // Records of earlier versions have no tag.
+        None => lists.values().any(|sweep| sweep.lists(stripe)),
+    };
+    if needed { ByLists::Needed } else { ByLists::Unlisted }
+}
+
+/// Decodes the record that [`Sweeps::write`] saves once a sweep has been applied.
+fn read(kept: &[u8]) -> Result<Followed, String> {
+    let (list, sweep) = kept.split_at_checked(ID_LEN).ok_or("cut short")?;
+    let list = StripeId::from_slice(list).ok_or("cut short")?;
+    let sweep = Sweep::decode(sweep).map_err(|error| error.to_string())?;
+    Ok(Followed { list, sweep: Arc::new(sweep), done: true })
+}
+
+/// The sweep that a quorum agrees on, and the stripe with its list, given the sweeps in each settled replica's heads.
+///
+/// A replica whose heads name different sweeps has no vote: one head may have been acknowledged earlier and need
+/// stripes that the list lacks. Once all its heads follow a sweep, a replica never accepts a head with an older one. So
+/// when a quorum has got there, the list covers everything acknowledged, and every later writer knows it.
+pub fn agreed_on(
+    replicas: impl IntoIterator<Item = BTreeSet<(u64, Digest)>>,
+    quorum: usize,
+) -> Option<(u64, StripeId)> {
+    let mut votes: BTreeMap<(u64, Digest), usize> = BTreeMap::new();
+    for mut named in replicas.into_iter().filter(|named| named.len() < 2) {
+        *votes.entry(named.pop_first().unwrap_or((0, Digest([0; ID_LEN])))).or_default() += 1;
+    }
+    let ((number, list), _) = votes.into_iter().find(|(_, votes)| *votes >= quorum)?;
+    Some((number, StripeId(list.0)))
+}
+
+#[cfg(test)]
+mod tests;
