@@ -48,9 +48,10 @@ use crate::membership::zone;
 use crate::monitoring::page::status_json;
 use crate::network::reach;
 use crate::node::Node;
+use crate::os::{self, owner};
 use crate::parts::{Parts, bind_udp, system_clock};
 use crate::store::segments::disk::STORE_FOLDER;
-use crate::{identity, log, owner};
+use crate::{identity, log};
 pub use about::About;
 use potluck_proto::human::{Span, many, rough};
 pub use reports::reports;
@@ -269,7 +270,7 @@ async fn carry_out(command: NodeCommand) -> anyhow::Result<u8> {
 fn with_advice(error: anyhow::Error, data: Option<&Path>) -> anyhow::Error {
     let said = said_once(&error);
     // The index passes on the system's error only as text.
-    let is_denied = said.contains(&rustix::io::Errno::ACCESS.to_string());
+    let is_denied = said.contains(&os::denied_text());
     data.filter(|_| is_denied).and_then(owner::advice).map_or(error, |advice| anyhow::anyhow!("{said}. {advice}"))
 }
 
@@ -349,7 +350,7 @@ fn set(args: &ConfigArgs) -> anyhow::Result<u8> {
 }
 
 fn host_name() -> Option<NodeName> {
-    NodeName::of_host(rustix::system::uname().nodename().to_str().ok()?.trim())
+    NodeName::of_host(potluck_proto::os::host_name().to_str()?)
 }
 
 async fn run_node(mut config: Config) -> anyhow::Result<u8> {
@@ -370,7 +371,7 @@ async fn run_node(mut config: Config) -> anyhow::Result<u8> {
 
 /// Waits for a signal or a failure, then stops the node. `text` says that the log is in text format.
 async fn run_until_stopped(node: Node, text: bool) -> anyhow::Result<u8> {
-    let mut terminate = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate())?;
+    let mut terminate = os::termination()?;
     let ended = tokio::select! {
         _ = terminate.recv() => Ok(DONE),
         interrupted = tokio::signal::ctrl_c() => interrupted.map(|()| DONE).context("cannot listen for signals"),

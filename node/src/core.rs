@@ -9,10 +9,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use potluck_proto::durable;
 use potluck_proto::id::{NodeId, StripeId};
 use potluck_proto::member::{MemberRecord, Standing};
 use potluck_proto::transport::{Endpoint, Executor, Rate, Witness};
+use potluck_proto::{durable, os};
 use prost::Message;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -456,9 +456,9 @@ impl Core {
         let mut announced = self.announced.lock().unwrap_or_else(PoisonError::into_inner);
         // The store may be on a separate disk.
         let store = self.identity.folder.join(STORE_FOLDER);
-        let disk = rustix::fs::statvfs(if store.is_dir() { &store } else { &self.identity.folder })?;
+        let disk = os::disk_space(if store.is_dir() { &store } else { &self.identity.folder })?;
         let usage = self.store.usage();
-        let measured = self.config.capacity_on(disk.f_bavail * disk.f_frsize, usage.live + usage.trash);
+        let measured = self.config.capacity_on(disk.free, usage.live + usage.trash);
         let next = Announced::next(*announced, measured, self.running_ms());
         if *announced != Some(next) {
             next.write(&self.identity.folder)?;

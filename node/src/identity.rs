@@ -252,7 +252,7 @@ fn lock(folder: &Path) -> Result<FolderLock, IdentityError> {
     let path = folder.join(LOCK);
     let failed = |source| IdentityError::Io { path: path.clone(), source };
     let file = File::options().create(true).truncate(false).write(true).open(&path).map_err(failed)?;
-    crate::owner::hand_over(&path);
+    crate::os::owner::hand_over(&path);
     match file.try_lock() {
         Ok(()) => Ok(FolderLock(file)),
         Err(TryLockError::WouldBlock) => Err(IdentityError::Locked(folder.into())),

@@ -11,7 +11,7 @@ pub mod membership;
 pub mod monitoring;
 pub mod network;
 pub mod node;
-mod owner;
+mod os;
 pub mod parts;
 mod released;
 pub mod repair;

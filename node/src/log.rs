@@ -48,7 +48,7 @@ pub fn start(format: LogFormat, filter: &str) -> Result<(), LogError> {
     let no_color = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
     let outlet = match io::stderr().is_terminal() && !no_color {
         true => Outlet::Coloured,
-        false if journal::is_stderr() => Outlet::Journal,
+        false if crate::os::is_stderr_the_journal() => Outlet::Journal,
         false => Outlet::Plain,
     };
     tracing::subscriber::set_global_default(subscriber(format, filter, outlet, io::stderr)?)?;

@@ -10,19 +10,15 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use memmap2::MmapMut;
-use rustix::fs::OFlags;
 
+use crate::os;
 use crate::sync::Mutex;
+
+#[doc(hidden)]
+pub use crate::released::buffers::*;
 
 /// Alignment of a buffer, in bytes.
 pub const PAGE: usize = 4096;
-
-/// The flag that opens a file for direct I/O.
-#[cfg(target_os = "linux")]
-pub const DIRECT: OFlags = OFlags::DIRECT;
-/// The flag that opens a file for direct I/O. macOS has none.
-#[cfg(not(target_os = "linux"))]
-pub const DIRECT: OFlags = OFlags::empty();
 
 /// Lengths are rounded up to a multiple of this many bytes, so that buffers can be reused.
 const STEP: usize = 64 << 10;
@@ -75,9 +71,7 @@ impl Pool {
 
 fn huge(len: usize) -> MmapMut {
     let memory = fresh(len, HUGE_PAGE);
-    // Small pages work too.
-    #[cfg(target_os = "linux")]
-    let _ = memory.advise(memmap2::Advice::HugePage);
+    os::prefer_huge_pages(&memory);
     memory
 }
 

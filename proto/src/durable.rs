@@ -3,13 +3,12 @@
 //! A reader finds the old contents or the new ones, never a mixture. Among several writers the last rename wins. A file
 //! that root makes in a user's folder goes to that user, so one command with `sudo` locks nobody out.
 
-use std::fs::{self, File, OpenOptions, Permissions};
+use std::fs::{self, File};
 use std::hash::{BuildHasher, Hasher, RandomState};
 use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
 use std::path::Path;
 
-use rustix::fs::{Mode, OFlags};
+use crate::os;
 
 /// Replaces the contents of `path` durably. Only the file's owner can read it.
 ///
@@ -22,8 +21,7 @@ pub fn replace(path: &Path, contents: &[u8]) -> io::Result<()> {
 /// As [`replace`], but every user can read the file, whatever the umask is.
 pub fn publish(path: &Path, contents: &[u8]) -> io::Result<()> {
     replace_with(path, |file| {
-        // Some file systems have no modes.
-        let _ = file.set_permissions(Permissions::from_mode(0o644));
+        os::make_public(file);
         file.write_all(contents)
     })
 }
@@ -67,7 +65,7 @@ pub fn read(path: &Path) -> io::Result<Option<Vec<u8>>> {
 pub fn open(path: &Path) -> io::Result<File> {
     match create(path) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
-            File::options().create(true).truncate(false).mode(0o600).read(true).write(true).open(path)
+            os::private_file().create(true).truncate(false).read(true).write(true).open(path)
         }
         made => made,
     }
@@ -79,32 +77,19 @@ pub fn open_empty(path: &Path) -> io::Result<File> {
 }
 
 fn create(path: &Path) -> io::Result<File> {
-    let made = OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(path);
-    made.inspect(|file| hand_over(file, path))
-}
-
-/// Gives a file that root has just created to the owner of its folder, who could not use it otherwise.
-fn hand_over(made: &File, path: &Path) {
-    if rustix::process::geteuid().is_root()
-        && let Ok(around) = fs::metadata(path.with_file_name("."))
-        && around.uid() != 0
-    {
-        // Some file systems have no owners, and there nobody is locked out.
-        let _ = fchown(made, Some(around.uid()), Some(around.gid()));
-    }
+    let made = os::private_file().read(true).write(true).create_new(true).open(path);
+    made.inspect(|file| os::hand_over(file, path))
 }
 
 /// Creates a vault's folder and its missing parents, open to their owner only. A vault that root sets up belongs to
 /// root, so that nobody else gets its keys. The new parents go to the user, who needs them too.
 pub fn make_folder(folder: &Path) -> io::Result<()> {
-    let make = |folder| fs::DirBuilder::new().recursive(true).mode(0o700).create(folder);
     let is_missing = |above: &&Path| above.file_name().is_some() && !above.exists();
     for above in folder.ancestors().skip(1).take_while(is_missing).collect::<Vec<_>>().into_iter().rev() {
-        make(above)?;
-        let made = rustix::fs::open(above, OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty())?;
-        hand_over(&made.into(), above);
+        os::make_private_folder(above)?;
+        os::hand_over(&os::open_folder(above)?, above);
     }
-    make(folder)
+    os::make_private_folder(folder)
 }
 
 /// Makes a folder's entries (creations, renames, removals) durable.

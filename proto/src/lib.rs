@@ -1,7 +1,7 @@
 //! What Potluck's nodes and clients share.
 //!
 //! Everything here is pure, a function of its arguments without clock, disk or socket, except [`transport`], the QUIC
-//! endpoint, and [`durable`], which writes small files. Nothing here depends on the node or on the client.
+//! endpoint, [`durable`], which writes small files, and [`os`]. Nothing here depends on the node or on the client.
 
 pub mod assignment;
 pub mod blocks;
@@ -20,8 +20,10 @@ pub mod key;
 pub mod mandate;
 pub mod member;
 pub mod name;
+pub mod os;
 pub mod proof;
 pub mod quorum;
+mod released;
 pub mod replica;
 pub mod ring;
 pub mod scheme;

@@ -5,7 +5,6 @@ mod anew;
 mod words;
 
 use std::io::IsTerminal;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -111,8 +110,8 @@ fn mend(disk: &Arc<dyn Disk>, folder: &Path, report: &Report) -> anyhow::Result<
 
 /// Requires the folder's owner, because the node could not use files that another user creates.
 fn refuse_strangers(folder: &Path) -> anyhow::Result<()> {
-    let owner = std::fs::metadata(folder).with_context(|| format!("cannot look into {}", folder.display()))?.uid();
-    if owner != rustix::process::geteuid().as_raw() {
+    let found = std::fs::metadata(folder).with_context(|| format!("cannot look into {}", folder.display()))?;
+    if let Some(owner) = crate::os::other_owner(&found) {
         bail!("{} belongs to user id {owner}: run the repair as that user", folder.display());
     }
     Ok(())

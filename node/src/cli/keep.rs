@@ -3,17 +3,16 @@
 //! In an existing file only the values of the given flags change. Comments and all other settings stay.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File, Metadata};
-use std::os::unix::fs::{MetadataExt, fchown};
+use std::fs::{self, Metadata};
 use std::path::PathBuf;
 
 use anyhow::{Context, ensure};
 use potluck_proto::durable;
 use potluck_proto::human::Address;
-use rustix::fs::{Access, Mode, OFlags};
 use toml::{Spanned, Table, Value};
 
 use crate::config::{self, Config, ConfigArgs, FILE_NAME, Settings};
+use crate::os;
 
 /// A change of the file. It is planned before the node is made, so that a refusal uses up no invite.
 pub(super) struct Change {
@@ -45,9 +44,7 @@ impl Change {
             return Ok(None);
         }
         let (flags, file) = (given.keys().map(|key| flag(key)).collect::<Vec<_>>().join(", "), path.display());
-        let may_change = |old: &Metadata| {
-            old.is_file() && !old.permissions().readonly() && rustix::fs::access(&path, Access::WRITE_OK).is_ok()
-        };
+        let may_change = |old: &Metadata| old.is_file() && !old.permissions().readonly() && os::may_write(&path);
         ensure!(
             old.as_ref().is_none_or(may_change),
             "{flags} cannot be kept, as {file} is read-only or a link: put the settings there yourself, then try again"
@@ -67,11 +64,8 @@ impl Change {
         durable::replace(&path, text.as_bytes()).with_context(|| {
             format!("the node is set up, but you must put {flags} into {} yourself", path.display())
         })?;
-        let new = rustix::fs::open(&path, OFlags::NOFOLLOW | OFlags::NONBLOCK, Mode::empty()).map(File::from);
-        if let (Some(old), Ok(new)) = (old, new) {
-            // Only root may give a file away, and some file systems have no modes.
-            let _ = fchown(&new, Some(old.uid()), Some(old.gid()));
-            let _ = new.set_permissions(old.permissions());
+        if let Some(old) = old {
+            os::inherit(&path, &old);
         }
         Ok(())
     }

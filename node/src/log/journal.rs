@@ -7,12 +7,6 @@ use tracing_subscriber::fmt::format::{Format, Writer};
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
 use tracing_subscriber::registry::LookupSpan;
 
-/// Whether standard error leads to the journal. The variable alone does not tell, as redirected children inherit it.
-pub(super) fn is_stderr() -> bool {
-    let own = rustix::fs::fstat(std::io::stderr()).map(|stream| format!("{}:{}", stream.st_dev, stream.st_ino));
-    own.is_ok_and(|own| std::env::var("JOURNAL_STREAM") == Ok(own))
-}
-
 /// The text format with priorities. The journal adds the time itself.
 pub(super) struct Journal;
 

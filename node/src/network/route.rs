@@ -3,6 +3,8 @@
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6, UdpSocket};
 
+use crate::os::network_table;
+
 /// Flags of IPv6 addresses that should not be advertised: temporary, duplicate, deprecated, tentative (`IFA_F_*`).
 const FLEETING: u32 = 0x01 | 0x08 | 0x20 | 0x40;
 
@@ -34,8 +36,8 @@ impl Route {
     pub(crate) fn find(family: Family) -> Option<Self> {
         let own = own_address(family)?;
         let (router, interface) = match own {
-            IpAddr::V4(_) => (ipv4_router(&table("route"))?, 0),
-            IpAddr::V6(own) => ipv6_router(own, &table("if_inet6"), &table("ipv6_route"))?,
+            IpAddr::V4(_) => (ipv4_router(&network_table("route"))?, 0),
+            IpAddr::V6(own) => ipv6_router(own, &network_table("if_inet6"), &network_table("ipv6_route"))?,
         };
         // If a tunnel carries all traffic, the source address is the tunnel's, which the router cannot reach.
         (family == Family::V6 || source(router) == Some(own)).then_some(Self { own, router, interface })
@@ -71,7 +73,7 @@ pub fn own_address(family: Family) -> Option<IpAddr> {
     match source(far)? {
         ip if ip.is_unspecified() => None,
         IpAddr::V6(ip) if ip.is_unicast_link_local() || ip.is_loopback() => None,
-        IpAddr::V6(ip) => Some(lasting(ip, &table("if_inet6")).into()),
+        IpAddr::V6(ip) => Some(lasting(ip, &network_table("if_inet6")).into()),
         ip => Some(ip),
     }
 }
@@ -86,11 +88,6 @@ fn source(towards: IpAddr) -> Option<IpAddr> {
 /// Whether two IPv6 addresses have their first 64 bits in common.
 pub(crate) fn same_network(one: Ipv6Addr, other: Ipv6Addr) -> bool {
     one.segments()[..4] == other.segments()[..4]
-}
-
-/// Reads a Linux network table; empty elsewhere. Avoids `/proc/net`, which systemd's `ProcSubset=pid` hides.
-fn table(name: &str) -> String {
-    std::fs::read_to_string(format!("/proc/self/net/{name}")).unwrap_or_default()
 }
 
 /// The first `N` columns of each row that has as many.

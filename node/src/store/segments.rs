@@ -14,7 +14,6 @@ pub mod format;
 pub mod index;
 mod locks;
 pub mod log;
-mod memory;
 pub mod pages;
 mod reading;
 pub mod recovery;

@@ -16,6 +16,9 @@ use super::request::{Grant, LEASE_S};
 use super::{Failure, Protocol};
 use crate::network::route::Route;
 
+/// The number of UDP among the protocols of IP.
+const UDP: u8 = 17;
+
 const SEARCH_PORT: u16 = 1900;
 const GROUP_V4: Ipv4Addr = Ipv4Addr::new(239, 255, 255, 250);
 const GROUP_V6: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 0xc);
@@ -100,7 +103,7 @@ impl Service {
                 tag("RemotePort", 0),
                 tag("InternalClient", self.route.own),
                 tag("InternalPort", port),
-                tag("Protocol", libc::IPPROTO_UDP),
+                tag("Protocol", UDP),
                 tag("LeaseTime", LEASE_S),
             ];
             self.pinhole = Some(value(&self.call("AddPinhole", &arguments).await?, "UniqueID").ok_or(GARBLED)?);

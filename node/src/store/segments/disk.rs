@@ -17,7 +17,7 @@ use bytes::Bytes;
 use potluck_proto::buffers::Pool;
 use potluck_proto::durable;
 
-use crate::store::unbuffered;
+use crate::os::unbuffered;
 
 /// The folder of the store in a node's data folder.
 pub const STORE_FOLDER: &str = "store";
@@ -187,8 +187,8 @@ impl Disk for FolderDisk {
     }
 
     fn space(&self) -> io::Result<Space> {
-        let disk = rustix::fs::statvfs(&self.folder)?;
-        Ok(Space { free: disk.f_bavail * disk.f_frsize, total: disk.f_blocks * disk.f_frsize })
+        let disk = potluck_proto::os::disk_space(&self.folder)?;
+        Ok(Space { free: disk.free, total: disk.total })
     }
 
     fn pool(&self) -> &Pool {

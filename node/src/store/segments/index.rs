@@ -18,7 +18,7 @@ use potluck_proto::id::Digest;
 
 use super::format::{BLOCK, COMPLETE, DAMAGED, Kind, RecordHeader, Seal, StoreId, TRASHED, Trashed};
 use super::log::lock;
-use super::memory;
+use crate::os::memory;
 use crate::store::VaultTag;
 
 /// Size of sled's page cache in bytes. The index is read only once, at startup.

@@ -273,7 +273,6 @@ pub(super) fn describe(why: &FormatError) -> &'static str {
 
 /// Whether the error is a temporary lack of resources, which says nothing about the shard.
 pub(super) fn is_shortage(error: &io::Error) -> bool {
-    let files = [rustix::io::Errno::MFILE, rustix::io::Errno::NFILE].map(|errno| Some(errno.raw_os_error()));
     matches!(error.kind(), io::ErrorKind::OutOfMemory | io::ErrorKind::Interrupted | io::ErrorKind::WouldBlock)
-        || files.contains(&error.raw_os_error())
+        || crate::os::is_out_of_files(error)
 }

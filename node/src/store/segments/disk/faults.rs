@@ -96,7 +96,7 @@ struct FaultyFile {
 }
 
 fn failed() -> io::Error {
-    io::Error::from_raw_os_error(rustix::io::Errno::IO.raw_os_error())
+    crate::os::disk_error()
 }
 
 fn full() -> io::Error {

@@ -11,7 +11,8 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 
 use bytes::Bytes;
-use potluck_proto::buffers::{DIRECT, PAGE, Pool};
+use potluck_proto::buffers::{PAGE, Pool};
+use potluck_proto::os::DIRECT;
 use rustix::fs::{FallocateFlags, OFlags, fallocate};
 
 /// Alignment of addresses, offsets and lengths, in bytes. No disk has larger blocks.
@@ -24,14 +25,14 @@ const PIECE: usize = 1 << 20;
 const KEPT: usize = 24 << 20;
 
 /// How files below one folder are written and read.
-pub(in crate::store) struct Disk {
+pub(crate) struct Disk {
     direct: bool,
     pool: Pool,
 }
 
 impl Disk {
     /// Probes for direct I/O with a temporary file in `folder`.
-    pub(in crate::store) fn new(folder: &Path) -> io::Result<Self> {
+    pub(crate) fn new(folder: &Path) -> io::Result<Self> {
         let disk = Self { direct: !DIRECT.is_empty(), pool: Pool::for_disk(KEPT) };
         let probe = folder.join("probe");
         let remove = || match std::fs::remove_file(&probe) {
@@ -57,20 +58,20 @@ impl Disk {
     }
 
     /// Probes for direct I/O without writing, by reading the file `sample` if there is one.
-    pub(in crate::store) fn to_read(sample: Option<&Path>) -> Self {
+    pub(crate) fn to_read(sample: Option<&Path>) -> Self {
         let disk = Self { direct: !DIRECT.is_empty(), pool: Pool::for_disk(KEPT) };
         let reads = sample.is_none_or(|path| disk.open(path).and_then(|file| disk.read(&file, 0..1)).is_ok());
         Self { direct: disk.direct && reads, ..disk }
     }
 
     /// Opens a file for [`Disk::read`].
-    pub(in crate::store) fn open(&self, path: &Path) -> io::Result<File> {
+    pub(crate) fn open(&self, path: &Path) -> io::Result<File> {
         let flags = if self.direct { DIRECT } else { OFlags::empty() };
         OpenOptions::new().read(true).custom_flags(flags.bits() as i32).open(path)
     }
 
     /// Reads a range. The result is shorter at the end of the file.
-    pub(in crate::store) fn read(&self, file: &File, range: Range<u64>) -> io::Result<Bytes> {
+    pub(crate) fn read(&self, file: &File, range: Range<u64>) -> io::Result<Bytes> {
         let block = BLOCK as u64;
         let from = range.start / block * block;
         let room = (range.end.next_multiple_of(block) - from) as usize;
@@ -93,16 +94,16 @@ impl Disk {
         Ok(buffer.freeze().slice(skipped..end))
     }
 
-    pub(in crate::store) fn is_direct(&self) -> bool {
+    pub(crate) fn is_direct(&self) -> bool {
         self.direct
     }
 
-    pub(in crate::store) fn pool(&self) -> &Pool {
+    pub(crate) fn pool(&self) -> &Pool {
         &self.pool
     }
 
     /// Creates a file for [`Disk::write_at`] and preallocates `room` bytes. Syncs nothing.
-    pub(in crate::store) fn create(&self, path: &Path, room: u64) -> io::Result<File> {
+    pub(crate) fn create(&self, path: &Path, room: u64) -> io::Result<File> {
         let flags = if self.direct { DIRECT } else { OFlags::empty() };
         let file =
             OpenOptions::new().read(true).write(true).create_new(true).custom_flags(flags.bits() as i32).open(path)?;
@@ -117,7 +118,7 @@ impl Disk {
     }
 
     /// Writes whole blocks at an aligned offset. It moves the file's cursor, so only one thread may write at a time.
-    pub(in crate::store) fn write_at(&self, mut file: &File, at: u64, parts: &[&[u8]]) -> io::Result<()> {
+    pub(crate) fn write_at(&self, mut file: &File, at: u64, parts: &[&[u8]]) -> io::Result<()> {
         file.seek(SeekFrom::Start(at))?;
         if !self.direct || parts.iter().all(|part| is_aligned(part) && part.len() % BLOCK == 0) {
             let mut slices: Vec<IoSlice<'_>> = parts.iter().map(|part| IoSlice::new(part)).collect();
