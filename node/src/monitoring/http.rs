@@ -6,11 +6,6 @@
 //! Slow clients cannot block `/healthz`. The request has a short timeout and the response a longer one. At the
 //! connection limit, a new connection evicts the oldest idle one.
 
-mod access;
-mod files;
-mod listener;
-mod stream;
-
 use std::{io, sync::Arc, time::Duration};
 
 use axum::{
@@ -21,10 +16,10 @@ use axum::{
     routing::get,
 };
 use futures_util::future::BoxFuture;
+use potluck_web::{Bounded, Limits, Line, Refusal};
 use tokio::net::TcpListener;
 
-use self::listener::{Bounded, Line};
-pub use self::{access::Access, files::FileError};
+pub use potluck_web::{Access, FileError};
 
 /// Most connections at once: a few scrapers, supervisors and people, and as many slow clients. Each holds a file
 /// descriptor, which the store needs too.
@@ -38,13 +33,6 @@ pub const CONNECTION_TIME: Duration = Duration::from_secs(10);
 
 /// Longest wait of `/api/v1/status` for a current verdict. It outlasts one call to a silent member.
 const STATUS_WAIT: Duration = Duration::from_secs(4);
-
-#[derive(Clone, Copy)]
-struct Limits {
-    connections: usize,
-    request_time: Duration,
-    connection_time: Duration,
-}
 
 const LIMITS: Limits =
     Limits { connections: CONNECTION_LIMIT, request_time: REQUEST_TIME, connection_time: CONNECTION_TIME };
@@ -161,7 +149,7 @@ async fn serve_within(
         let (page, access) = (page.clone(), access.clone());
         let answer = move |ConnectInfo(line): ConnectInfo<Line>, headers: HeaderMap| async move {
             if let Err(refusal) = access.admit(&line.caller(), &headers) {
-                return refusal.into_response();
+                return refusal.response(format!("{}\n", why(refusal)));
             }
             if report != Report::Activity {
                 line.hold();
@@ -200,10 +188,24 @@ async fn status(
     let _ = tokio::time::timeout(STATUS_WAIT, page.freshen()).await;
     let mut status = page.status();
     if let (Err(refusal), Some(verdict)) = (access.admit(&line.caller(), &headers), status.get_mut("verdict")) {
-        verdict["text"] = format!("The reason is not shown: {refusal}.").into();
+        verdict["text"] = format!("The reason is not shown: {}.", why(refusal)).into();
         verdict["advice"].take();
     }
     Json(status)
+}
+
+fn why(refusal: Refusal) -> &'static str {
+    match refusal {
+        Refusal::Origin => "pages of other sites may not read this",
+        Refusal::Unencrypted => "this node has a certificate: use https://",
+        Refusal::NoToken => {
+            "this node has no token, so it answers only as localhost: put one into the file http.token in its data \
+             folder, and restart it"
+        }
+        Refusal::Token => {
+            "send the header 'Authorization: Bearer TOKEN', with the token from http.token in the node's data folder"
+        }
+    }
 }
 
 async fn add_headers(mut response: Response) -> Response {

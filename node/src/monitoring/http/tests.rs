@@ -3,6 +3,7 @@
 use std::{collections::VecDeque, fs, net::SocketAddr};
 
 use axum::serve::Listener;
+use potluck_web::Caller;
 use rustls::{ServerConfig, crypto::aws_lc_rs, server::ResolvesServerCertUsingSni};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -12,7 +13,6 @@ use tokio::{
     time::timeout,
 };
 
-use super::access::{Caller, Refusal};
 use super::*;
 
 /// Longer than anything here takes, even on a busy machine.

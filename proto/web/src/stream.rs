@@ -23,27 +23,27 @@ use tokio_rustls::TlsAcceptor;
 /// The first byte of a TLS handshake. No HTTP request begins with it.
 const HANDSHAKE: u8 = 0x16;
 
-pub(super) trait Duplex: AsyncRead + AsyncWrite + Send {}
+pub(crate) trait Duplex: AsyncRead + AsyncWrite + Send {}
 
 impl<T: AsyncRead + AsyncWrite + Send> Duplex for T {}
 
 type Opened = Pin<Box<dyn Duplex>>;
 
-pub(super) struct Stream {
+pub(crate) struct Stream {
     opening: BoxFuture<'static, io::Result<Opened>>,
     opened: Option<io::Result<Opened>>,
     /// Set once a handshake has succeeded.
-    pub(super) encrypted: Arc<AtomicBool>,
+    pub(crate) encrypted: Arc<AtomicBool>,
 }
 
 impl Stream {
-    pub(super) fn new(tcp: TcpStream, tls: Option<TlsAcceptor>) -> Self {
+    pub(crate) fn new(tcp: TcpStream, tls: Option<TlsAcceptor>) -> Self {
         let encrypted = Arc::new(AtomicBool::new(false));
         Self { opening: Box::pin(open(tcp, tls, encrypted.clone())), opened: None, encrypted }
     }
 
     /// Finishes the handshake, if there is one, and then polls `operation`.
-    pub(super) fn poll<T>(
+    pub(crate) fn poll<T>(
         &mut self,
         cx: &mut Context<'_>,
         operation: impl FnOnce(Pin<&mut dyn Duplex>, &mut Context<'_>) -> Poll<io::Result<T>>,

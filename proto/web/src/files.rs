@@ -40,7 +40,7 @@ fn fault(path: &Path, why: impl ToString) -> FileError {
 }
 
 /// The hash of the token, if there is one.
-pub(super) fn token(folder: &Path) -> Result<Option<blake3::Hash>, FileError> {
+pub(crate) fn token(folder: &Path) -> Result<Option<blake3::Hash>, FileError> {
     let path = &folder.join(TOKEN);
     let Some(text) = read(path, "text in UTF-8")? else { return Ok(None) };
     let [line] = text.lines().collect::<Vec<_>>()[..] else {
@@ -56,7 +56,7 @@ pub(super) fn token(folder: &Path) -> Result<Option<blake3::Hash>, FileError> {
 }
 
 /// Saves a new token, and returns its hash. A failure is only logged: a node with an unwritable disk still serves.
-pub(super) fn make_token(folder: &Path) -> Option<blake3::Hash> {
+pub(crate) fn make_token(folder: &Path) -> Option<blake3::Hash> {
     let (path, mut random) = (folder.join(TOKEN), [0; 16]);
     let drawn = rand::rngs::SysRng.try_fill_bytes(&mut random).map_err(io::Error::other);
     let token = format!("{:032x}", u128::from_le_bytes(random));
@@ -69,7 +69,7 @@ pub(super) fn make_token(folder: &Path) -> Option<blake3::Hash> {
 }
 
 /// The settings for TLS, if the folder has a certificate.
-pub(super) fn tls(folder: &Path) -> Result<Option<ServerConfig>, FileError> {
+pub(crate) fn tls(folder: &Path) -> Result<Option<ServerConfig>, FileError> {
     let (chain_path, key_path) = (&folder.join(CERTIFICATE), &folder.join(KEY));
     let missing = |path| fault(path, format!("it is missing: TLS needs both {CERTIFICATE} and {KEY}"));
     let (chain, key) = match (read(chain_path, "PEM")?, read(key_path, "PEM")?) {

@@ -10,6 +10,7 @@ use std::{
         atomic::{AtomicBool, Ordering},
     },
     task::{Context, Poll, ready},
+    time::Duration,
 };
 
 use axum::{
@@ -24,10 +25,21 @@ use tokio::{
 };
 use tokio_rustls::TlsAcceptor;
 
-use super::{Limits, access::Caller, stream::Stream};
+use crate::{access::Caller, stream::Stream};
+
+/// How many connections a server keeps, and for how long.
+#[derive(Debug, Clone, Copy)]
+pub struct Limits {
+    /// Most connections at once.
+    pub connections: usize,
+    /// From accepting a connection to receiving its request.
+    pub request_time: Duration,
+    /// From accepting a connection to sending the last byte of the response.
+    pub connection_time: Duration,
+}
 
 /// A listener that always accepts, and evicts an old connection at the limit.
-pub(super) struct Bounded {
+pub struct Bounded {
     listener: TcpListener,
     tls: Option<TlsAcceptor>,
     limits: Limits,
@@ -43,7 +55,9 @@ struct Open {
 }
 
 impl Bounded {
-    pub(super) fn new(listener: TcpListener, tls: Option<TlsAcceptor>, limits: Limits) -> Self {
+    /// With `tls`, the port serves both plain and encrypted callers.
+    #[must_use]
+    pub fn new(listener: TcpListener, tls: Option<TlsAcceptor>, limits: Limits) -> Self {
         Self { listener, tls, limits, open: VecDeque::new() }
     }
 
@@ -78,7 +92,7 @@ impl Listener for Bounded {
 }
 
 /// A connection whose reads and writes fail after its deadline, and once the listener has dropped its end.
-pub(super) struct Connection {
+pub struct Connection {
     stream: Stream,
     /// The request's deadline at first, then the whole connection's.
     deadline: Pin<Box<Sleep>>,
@@ -130,19 +144,21 @@ impl AsyncWrite for Connection {
 
 /// A request's view of its connection.
 #[derive(Clone)]
-pub(super) struct Line {
+pub struct Line {
     address: SocketAddr,
     encrypted: Arc<AtomicBool>,
     answered: Arc<AtomicBool>,
 }
 
 impl Line {
-    pub(super) fn caller(&self) -> Caller {
+    /// The other end.
+    #[must_use]
+    pub fn caller(&self) -> Caller {
         Caller { address: self.address.ip(), encrypted: self.encrypted.load(Ordering::Relaxed) }
     }
 
     /// Ends the request's short timeout. An answer that waits for other nodes needs the connection's longer one.
-    pub(super) fn hold(&self) {
+    pub fn hold(&self) {
         self.answered.store(true, Ordering::Relaxed);
     }
 }

@@ -1,4 +1,4 @@
-//! Decides which callers may read the reports: this machine freely, all others with the token.
+//! Decides which callers may read a guarded answer: this machine freely, all others with the token.
 //!
 //! A loopback address alone does not prove that a request is this machine's. A web site can point its own name at
 //! 127.0.0.1, and a proxy passes on the requests of strangers. The headers give both away.
@@ -11,7 +11,7 @@ use axum::{
 };
 use tokio_rustls::TlsAcceptor;
 
-use super::files::{self, FileError};
+use crate::files::{self, FileError};
 
 /// Headers that proxies add.
 const PROXIED: [&str; 6] =
@@ -22,30 +22,40 @@ const PROXIED: [&str; 6] =
 pub struct Access {
     /// The token's hash. This type compares in constant time, and hides the token's length.
     token: Option<blake3::Hash>,
-    pub(super) tls: Option<TlsAcceptor>,
+    /// Serves the callers that begin with a TLS handshake.
+    pub tls: Option<TlsAcceptor>,
 }
 
 /// The other end of a connection.
-pub(super) struct Caller {
-    pub(super) address: IpAddr,
+pub struct Caller {
+    /// Where it calls from.
+    pub address: IpAddr,
     /// Whether it speaks TLS.
-    pub(super) encrypted: bool,
+    pub encrypted: bool,
 }
 
-/// Why a caller gets no report.
-#[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub(super) enum Refusal {
-    #[error("pages of other sites may not read this")]
+/// Why a caller is not admitted. The server words it, since only the server knows where its files are.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Refusal {
+    /// A page of another site has sent the request.
     Origin,
-    #[error("this node has a certificate: use https://")]
+    /// There is a certificate, and the caller does not use TLS.
     Unencrypted,
-    #[error(
-        "this node has no token, so it answers only as localhost: put one into the file http.token in its data \
-         folder, and restart it"
-    )]
+    /// There is no token, so only this machine is admitted.
     NoToken,
-    #[error("send the header 'Authorization: Bearer TOKEN', with the token from http.token in the node's data folder")]
+    /// The request lacks the right token.
     Token,
+}
+
+impl Refusal {
+    /// The response, with `text` as its body.
+    #[must_use]
+    pub fn response(self, text: String) -> Response {
+        match self {
+            Self::Token => (StatusCode::UNAUTHORIZED, [(header::WWW_AUTHENTICATE, "Bearer")], text).into_response(),
+            _ => (StatusCode::FORBIDDEN, text).into_response(),
+        }
+    }
 }
 
 impl Access {
@@ -62,7 +72,8 @@ impl Access {
         Ok(Self { token, tls })
     }
 
-    pub(super) fn admit(&self, caller: &Caller, headers: &HeaderMap) -> Result<(), Refusal> {
+    /// Whether this caller may have an answer to a request with these headers.
+    pub fn admit(&self, caller: &Caller, headers: &HeaderMap) -> Result<(), Refusal> {
         let text = |name| headers.get(name).map(|value| value.to_str().unwrap_or_default());
         let host = text(header::HOST).unwrap_or_default();
         let is_ours = |origin: &str| origin.split_once("://").is_some_and(|(_, site)| site.eq_ignore_ascii_case(host));
@@ -81,16 +92,6 @@ impl Access {
         let (scheme, shown) = text(header::AUTHORIZATION).and_then(|value| value.split_once(' ')).unwrap_or_default();
         let is_right = scheme.eq_ignore_ascii_case("bearer") && blake3::hash(shown.trim().as_bytes()) == token;
         is_right.then_some(()).ok_or(Refusal::Token)
-    }
-}
-
-impl IntoResponse for Refusal {
-    fn into_response(self) -> Response {
-        let text = format!("{self}\n");
-        match self {
-            Self::Token => (StatusCode::UNAUTHORIZED, [(header::WWW_AUTHENTICATE, "Bearer")], text).into_response(),
-            _ => (StatusCode::FORBIDDEN, text).into_response(),
-        }
     }
 }
 
