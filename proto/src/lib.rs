@@ -23,7 +23,6 @@ pub mod name;
 pub mod os;
 pub mod proof;
 pub mod quorum;
-mod released;
 pub mod replica;
 pub mod ring;
 pub mod scheme;

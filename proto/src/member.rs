@@ -15,7 +15,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::cert::{DeviceCert, MemberCert, Revocation, VaultCert};
-use crate::encoding::{DecodeError, Encoder, decode_address, encode_address};
+use crate::encoding::{DecodeError, Encoder};
 use crate::ending::Ending;
 use crate::id::{ClusterId, DeviceId, Digest, NodeId, VaultId};
 use crate::key::{Context, SecretKey};
@@ -25,6 +25,10 @@ use crate::signed::{check, seal, signed_part};
 use crate::vote::{Vote, witnesses};
 use crate::whereabouts::SignedWhereabouts;
 use crate::wire;
+
+// At their released paths too.
+#[doc(hidden)]
+pub use crate::encoding::{decode_address, encode_address};
 
 /// Newest format version of a member record and of a statement.
 pub const MEMBER_VERSION: u16 = 1;
