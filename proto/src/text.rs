@@ -4,6 +4,7 @@
 //! Unicode forms. This module removes them. It opens no file and does not interpret lines.
 
 pub mod phrase;
+pub mod toml;
 
 use std::borrow::Cow;
 use std::fmt;

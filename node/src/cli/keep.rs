@@ -2,14 +2,13 @@
 //!
 //! In an existing file only the values of the given flags change. Comments and all other settings stay.
 
-use std::collections::BTreeMap;
 use std::fs::{self, Metadata};
 use std::path::PathBuf;
 
 use anyhow::{Context, ensure};
-use potluck_proto::durable;
 use potluck_proto::human::Address;
-use toml::{Spanned, Table, Value};
+use potluck_proto::{durable, text};
+use toml::Table;
 
 use crate::config::{self, Config, ConfigArgs, FILE_NAME, Settings};
 use crate::os;
@@ -53,7 +52,7 @@ impl Change {
             eprintln!("warning: {file} keeps {flags}, but a node that runs with --config does not read that file");
         }
         for (key, value) in &given {
-            set(&mut text, key, value)?;
+            text = text::toml::set(&text, None, key, &value.to_string())?;
         }
         Ok(Some(Self { path, text, old, flags }))
     }
@@ -78,37 +77,4 @@ fn flag(key: &str) -> String {
 /// Whether the command line has this flag. The parsed settings do not tell it from its variable.
 fn is_typed(flag: &str) -> bool {
     std::env::args_os().any(|word| word.to_string_lossy().split('=').next() == Some(flag))
-}
-
-/// Replaces a key's value in its place, or adds a line. The file has no sections.
-fn set(text: &mut String, key: &str, value: &Value) -> Result<(), toml::de::Error> {
-    let filed: BTreeMap<String, Spanned<Value>> = toml::from_str(text)?;
-    if let Some((_, old)) = filed.iter().find(|(spelled, _)| spelled.replace('-', "_") == key) {
-        // A list may have comments between its addresses. They move above it.
-        let list = if old.get_ref().is_array() { &text[old.span()] } else { "" };
-        let comments: String = list.split_inclusive('\n').filter_map(|line| line.get(line.find('#')?..)).collect();
-        text.replace_range(old.span(), &value.to_string());
-        if comments.ends_with('\n') {
-            text.insert_str(text[..old.span().start].rfind('\n').map_or(0, |end| end + 1), &comments);
-        }
-    } else {
-        let gap = if text.is_empty() || text.ends_with('\n') { "" } else { "\n" };
-        text.push_str(&format!("{gap}{key} = {value}\n"));
-    }
-    Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_values_change() {
-        let mut text = "# Büro\n'trash-time'='1d' # short\nadvertise = [\n 'a', # home\n]\n# name = 'x'".to_string();
-        for key in ["trash_time", "advertise", "name"] {
-            set(&mut text, key, &"2d".into()).unwrap();
-        }
-        let expected = "# Büro\n'trash-time'=\"2d\" # short\n# home\nadvertise = \"2d\"\n# name = 'x'\nname = \"2d\"\n";
-        assert_eq!(text, expected);
-    }
 }

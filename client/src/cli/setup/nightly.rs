@@ -8,9 +8,10 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use potluck_proto::durable;
+use potluck_proto::text::toml::set;
 use potluck_proto::text::{Text, complaint};
 use serde::Deserialize;
-use toml::{Spanned, Value};
+use toml::Value;
 use zeroize::Zeroizing;
 
 use super::machine::Machine;
@@ -53,9 +54,9 @@ struct Written {
 
 #[derive(Deserialize)]
 struct Lists {
-    paths: Spanned<Vec<String>>,
+    paths: Vec<String>,
     #[serde(rename = "exclude-path")]
-    exclude: Option<Spanned<Vec<String>>>,
+    exclude: Option<Vec<String>>,
 }
 
 /// The path without links. Its last parts need not exist yet.
@@ -119,7 +120,7 @@ impl Nightly {
 
     /// The folders that are kept now; `None` if that was never asked.
     pub(super) fn folders(&self) -> anyhow::Result<Option<Vec<PathBuf>>> {
-        let paths = self.read()?.map(|(_, lists)| lists.paths.into_inner());
+        let paths = self.read()?.map(|(_, lists)| lists.paths);
         Ok(paths.map(|paths| paths.into_iter().map(|path| expanded(path.into())).collect()))
     }
 
@@ -153,26 +154,19 @@ impl Nightly {
                 "{PREFACE}home = {home}\nvault = \"{DEFAULT_VAULT}\"\n\n[backup]\npaths = {paths}\nexclude-path = {exclude}\nexclude-caches = true\n"
             ));
         };
-        let old = lists.exclude.as_ref().map_or(&[][..], |old| old.get_ref());
+        let old = lists.exclude.unwrap_or_default();
         exclude.extend(
             old.iter()
                 .filter(|old| !own.iter().any(|own| shown(own) == **old) && !exclude.contains(old))
                 .cloned()
                 .collect::<Vec<_>>(),
         );
-        let mut edits = Vec::new();
-        if !lists.paths.get_ref().iter().map(|path| expanded(path.into())).eq(folders.iter().cloned()) {
-            edits.push((lists.paths.span(), paths.to_string()));
+        if !lists.paths.iter().map(|path| expanded(path.into())).eq(folders.iter().cloned()) {
+            text = set(&text, Some("backup"), "paths", &paths.to_string())?;
         }
-        if BTreeSet::from_iter(&exclude) != BTreeSet::from_iter(old) {
-            let (end, exclude) = (lists.paths.span().end, Value::from(exclude));
-            edits.push(match &lists.exclude {
-                Some(old) => (old.span(), exclude.to_string()),
-                None => (end..end, format!("\nexclude-path = {exclude}")),
-            });
+        if BTreeSet::from_iter(&exclude) != BTreeSet::from_iter(&old) {
+            text = set(&text, Some("backup"), "exclude-path", &Value::from(exclude).to_string())?;
         }
-        edits.sort_by_key(|(span, _)| std::cmp::Reverse(span.start));
-        edits.into_iter().for_each(|(span, value)| text.replace_range(span, &value));
         Ok(text)
     }
 
