@@ -3,6 +3,7 @@
 //! Editors, spreadsheets and mail add invisible differences: byte order marks, line ends, surrounding blanks and
 //! Unicode forms. This module removes them. It opens no file and does not interpret lines.
 
+pub mod gauges;
 pub mod phrase;
 pub mod toml;
 

@@ -2,14 +2,15 @@
 //!
 //! The collector merges all files of a machine, so every series carries the name of its profile.
 
-use std::fmt::Write as _;
 use std::path::Path;
 
 use potluck_proto::durable;
+use potluck_proto::text::gauges::{Gauges, Labels, label};
 
 use super::Done;
 
-const SUCCESS: &str = "potluck_run_success_time_seconds";
+const PREFIX: &str = "potluck_run_";
+const SUCCESS: &str = "success_time_seconds";
 
 /// Replaces the file at `path`, and preserves the time of the last success. `now_s` counts from 1970.
 pub(super) fn write(path: &Path, profile: &str, done: &[Done], now_s: u64) -> std::io::Result<()> {
@@ -19,30 +20,21 @@ pub(super) fn write(path: &Path, profile: &str, done: &[Done], now_s: u64) -> st
 }
 
 fn text(before: &str, profile: &str, done: &[Done], now_s: u64) -> String {
-    let profile = format!("profile=\"{}\"", profile.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n"));
+    let mut gauges = Gauges::new(PREFIX, label("profile", profile));
     // Older versions wrote no label. Another profile's success does not count.
-    let own = [format!("{SUCCESS}{{{profile}}} "), format!("{SUCCESS} ")];
+    let own = [gauges.series(SUCCESS, &Labels::default()) + " ", format!("{PREFIX}{SUCCESS} ")];
     let before = before.lines().find_map(|line| own.iter().find_map(|start| line.strip_prefix(start)?.parse().ok()));
     let success = if done.iter().all(|done| done.went_well) { Some(now_s) } else { before };
-    let mut text = String::new();
-    let mut gauge = |name: &str, help: &str, values: Vec<(String, String)>| {
-        // Writing to a string cannot fail.
-        let _ = writeln!(text, "# HELP {name} {help}\n# TYPE {name} gauge");
-        values.iter().for_each(|(labels, value)| _ = writeln!(text, "{name}{{{profile}{labels}}} {value}"));
-    };
-    let of_run = |value: Option<u64>| Vec::from_iter(value.map(|value| (String::new(), value.to_string())));
-    let of_steps = |value: fn(&Done) -> String| {
-        Vec::from_iter(done.iter().map(|done| (format!(",step=\"{}\"", done.name()), value(done))))
-    };
-    gauge("potluck_run_end_time_seconds", "When the last run ended, in seconds since 1970", of_run(Some(now_s)));
-    gauge(SUCCESS, "When a run last succeeded, in seconds since 1970", of_run(success));
-    let left_out = of_run(Some(done.iter().map(|done| done.left_out).sum()));
-    gauge("potluck_run_unreadable_paths", "Paths that the last run's backups could not read completely", left_out);
-    let codes = of_steps(|done| done.code.to_string());
-    gauge("potluck_run_step_exit_code", "Exit code of each step of the last run; 0 is success", codes);
-    let times = of_steps(|done| done.took.as_secs_f64().to_string());
-    gauge("potluck_run_step_duration_seconds", "How long each step took", times);
-    text
+    gauges.one("end_time_seconds", "When the last run ended, in seconds since 1970", now_s);
+    gauges.one(SUCCESS, "When a run last succeeded, in seconds since 1970", success);
+    let left_out: u64 = done.iter().map(|done| done.left_out).sum();
+    gauges.one("unreadable_paths", "Paths that the last run's backups could not read completely", left_out);
+    let steps = || done.iter().map(|done| (label("step", &done.name()), done));
+    let codes = steps().map(|(step, done)| (step, done.code));
+    gauges.add("step_exit_code", "Exit code of each step of the last run; 0 is success", codes);
+    let times = steps().map(|(step, done)| (step, done.took.as_secs_f64()));
+    gauges.add("step_duration_seconds", "How long each step took", times);
+    gauges.into_text()
 }
 
 #[cfg(test)]

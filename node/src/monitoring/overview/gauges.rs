@@ -1,10 +1,10 @@
 //! The overview in Prometheus' text format.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use potluck_proto::id::ClusterId;
 use potluck_proto::short::Reason;
+use potluck_proto::text::gauges::{Gauges, label};
 use potluck_proto::verdict::{Answer, Member, Overview};
 
 use crate::core::Core;
@@ -18,30 +18,6 @@ impl Core {
     }
 }
 
-struct Gauges {
-    cluster: String,
-    text: String,
-}
-
-impl Gauges {
-    /// Adds a gauge with a series for each row: its labels and its value. Short ids may collide; the first one counts.
-    fn add(&mut self, name: &str, help: &str, rows: impl IntoIterator<Item = (String, u64)>) {
-        let (name, mut seen) = (format!("potluck_cluster_{name}"), BTreeSet::new());
-        self.text += &format!("# HELP {name} {help}\n# TYPE {name} gauge\n");
-        for (labels, value) in rows.into_iter().filter(|(labels, _)| seen.insert(labels.clone())) {
-            self.text += &format!("{name}{{cluster=\"{}\"{labels}}} {value}\n", self.cluster);
-        }
-    }
-
-    fn one(&mut self, name: &str, help: &str, value: impl Into<Option<u64>>) {
-        self.add(name, help, value.into().map(|value| (String::new(), value)));
-    }
-}
-
-fn label(name: &str, value: &str) -> String {
-    format!(",{name}=\"{}\"", value.replace('\\', "\\\\").replace('"', "\\\"").replace(char::is_control, " "))
-}
-
 /// The label `machine`, which a selector can name. The label `name` is for sentences, and has quotes.
 pub(super) fn plain_name(member: &Member) -> String {
     member.name.clone().unwrap_or_else(|| member.id.short())
@@ -49,10 +25,11 @@ pub(super) fn plain_name(member: &Member) -> String {
 
 fn text(cluster: ClusterId, overview: &Overview, age: Duration) -> String {
     let Overview { verdict, stripes, vaults, members, .. } = overview;
-    let mut gauges = Gauges { cluster: cluster.short(), text: String::new() };
+    let mut gauges = Gauges::new("potluck_cluster_", label("cluster", &cluster.short()));
+    let line = |text: &str| text.replace(char::is_control, " ");
     let answers = Answer::ALL.map(|answer| (label("answer", answer.name()), u64::from(answer == verdict.answer)));
     gauges.add("verdict", "Whether the data is safe: 1 for the answer that holds.", answers);
-    let words = label("text", &verdict.text) + &label("advice", verdict.advice.as_deref().unwrap_or_default());
+    let words = label("text", &line(&verdict.text)).and("advice", &line(verdict.advice.as_deref().unwrap_or_default()));
     gauges.add("verdict_info", "The verdict in words, and what to do.", [(words, 1)]);
     gauges.one("spare_shards_min", "Shards that the weakest stripe may still lose.", verdict.may_fail);
     gauges.one("majority", "1 if more than half of the ring answers.", u64::from(overview.majority));
@@ -85,17 +62,16 @@ fn text(cluster: ClusterId, overview: &Overview, age: Duration) -> String {
 
     let members = || members.iter().map(|member| (label("id", &member.id.short()), member));
     let infos = members().map(|(id, member)| {
-        let (name, zone) = (label("name", &member.label), label("zone", &member.zone));
-        let reached = label("reached", member.reached.as_deref().unwrap_or_default());
-        let machine = label("machine", &plain_name(member));
-        ([id, name, machine, zone, label("state", member.state.name()), reached].concat(), 1)
+        let named = id.and("name", &line(&member.label)).and("machine", &line(&plain_name(member)));
+        let placed = named.and("zone", &line(&member.zone)).and("state", member.state.name());
+        (placed.and("reached", &line(member.reached.as_deref().unwrap_or_default())), 1)
     });
     gauges.add("member_info", "A member and its state.", infos);
     let used = members().map(|(id, member)| (id, member.used_bytes));
     gauges.add("member_used_bytes", "Space that a member's shards take.", used);
     let offered = members().map(|(id, member)| (id, member.capacity_bytes));
     gauges.add("member_capacity_bytes", "Space that a member offers.", offered);
-    gauges.text
+    gauges.into_text()
 }
 
 #[cfg(test)]

@@ -1,0 +1,65 @@
+//! Writes gauges in Prometheus' text format, for values that are computed at once and live in no registry.
+
+use std::collections::BTreeSet;
+use std::fmt::Display;
+
+/// A page of gauges, whose series all have one label in common.
+#[derive(Debug)]
+pub struct Gauges {
+    prefix: &'static str,
+    common: Labels,
+    text: String,
+}
+
+/// The labels of one series, in the order in which they were added.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Labels(Vec<String>);
+
+/// One label. The value may be any text.
+#[must_use]
+pub fn label(name: &str, value: &str) -> Labels {
+    Labels::default().and(name, value)
+}
+
+impl Labels {
+    /// Adds a label. The value may be any text.
+    #[must_use]
+    pub fn and(mut self, name: &str, value: &str) -> Self {
+        self.0.push(format!("{name}=\"{}\"", value.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n")));
+        self
+    }
+}
+
+impl Gauges {
+    /// An empty page. Every name will begin with `prefix`.
+    #[must_use]
+    pub fn new(prefix: &'static str, common: Labels) -> Self {
+        Self { prefix, common, text: String::new() }
+    }
+
+    /// Adds a gauge with a series for each row. If two rows have the same labels, the first counts.
+    pub fn add<V: Display>(&mut self, name: &str, help: &str, rows: impl IntoIterator<Item = (Labels, V)>) {
+        let (prefix, mut seen) = (self.prefix, BTreeSet::new());
+        self.text += &format!("# HELP {prefix}{name} {help}\n# TYPE {prefix}{name} gauge\n");
+        for (labels, value) in rows.into_iter().filter(|(labels, _)| seen.insert(labels.clone())) {
+            self.text += &format!("{} {value}\n", self.series(name, &labels));
+        }
+    }
+
+    /// Adds a gauge with one series, or with none.
+    pub fn one(&mut self, name: &str, help: &str, value: impl Into<Option<u64>>) {
+        self.add(name, help, value.into().map(|value| (Labels::default(), value)));
+    }
+
+    /// What stands before a value on its line.
+    #[must_use]
+    pub fn series(&self, name: &str, labels: &Labels) -> String {
+        format!("{}{name}{{{}}}", self.prefix, [&self.common.0[..], &labels.0].concat().join(","))
+    }
+
+    /// The page.
+    #[must_use]
+    pub fn into_text(self) -> String {
+        self.text
+    }
+}
