@@ -22,7 +22,6 @@ mod unlisted;
 mod upload;
 mod vanished;
 pub(crate) mod walk;
-mod xattrs;
 
 pub use self::backup::{BackedUp, Backup, BackupOptions, BackupStats, Source, Started, readable_snapshots};
 pub use self::error::{FileError, RestoreError, StoreError};

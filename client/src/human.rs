@@ -1,7 +1,6 @@
 //! Numbers, times and names as people read them.
 
 use std::borrow::Cow;
-use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::time::Duration;
 
@@ -9,6 +8,7 @@ pub(crate) use potluck_proto::human::rough as size;
 use unicode_width::{UnicodeWidthChar, UnicodeWidthStr};
 
 use crate::dates;
+use crate::os::NameBytes;
 
 /// Most columns of a path in a message.
 const PATH_COLUMNS: usize = 240;

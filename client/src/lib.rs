@@ -7,7 +7,6 @@ pub mod dates;
 mod human;
 mod lru;
 pub mod mount;
-mod mount_table;
+pub mod os;
 pub mod session;
-pub mod simulated;
 pub mod vault;

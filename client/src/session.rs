@@ -165,8 +165,8 @@ impl Environment {
 }
 
 fn host_name() -> String {
-    let real = || rustix::system::uname().nodename().to_string_lossy().trim().to_string();
-    let name = crate::simulated::host().unwrap_or_else(real);
+    let real = || potluck_proto::os::host_name().to_string_lossy().into_owned();
+    let name = crate::os::simulated::host().unwrap_or_else(real);
     if name.is_empty() { "unnamed".into() } else { name }
 }
 

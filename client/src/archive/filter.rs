@@ -2,12 +2,12 @@
 
 use std::collections::HashSet;
 use std::ffi::{OsStr, OsString};
-use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use super::local::begins;
 use super::patterns::Patterns;
-use crate::mount_table;
+use crate::os::NameBytes;
+use crate::os::mount_table;
 
 /// The first bytes of the file that marks a folder as a cache (bford.info/cachedir).
 pub(super) const CACHE_MARK: &[u8] = b"Signature: 8a477f597d28d172789f06886806bc55";

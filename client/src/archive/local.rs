@@ -2,14 +2,13 @@
 
 use std::fs::{self, File, Metadata};
 use std::io::{self, Read, Seek};
-use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::Path;
 
-use rustix::fs::{OFlags, SeekFrom};
-use rustix::io::Errno;
 use zeroize::Zeroizing;
 
 use super::secrets::{HEAD_LEN, SEARCHED, Secret, Secrets, may_hold_one};
+use crate::os::files::{hole_end, open_unfollowed};
+use crate::os::{FileAt, FileMetadata};
 use crate::session::Holes;
 
 /// The unit of `st_blocks`, in bytes.
@@ -76,12 +75,8 @@ impl Holes for Bounded {
         if !self.is_sparse {
             return Ok(0);
         }
-        let data = match rustix::fs::seek(&self.file, SeekFrom::Data(self.position)) {
-            Ok(data) => data,
-            Err(Errno::NXIO) => self.file.metadata()?.len(),
-            // This file system cannot report holes, so they are read.
-            Err(_) => return Ok(0),
-        };
+        // Holes that the file system cannot report are read.
+        let Some(data) = hole_end(&self.file, self.position)? else { return Ok(0) };
         let count = (data.min(self.length).saturating_sub(self.position) / block as u64).min(most as u64);
         self.position += count * block as u64;
         self.file.seek(io::SeekFrom::Start(self.position))?;
@@ -91,12 +86,7 @@ impl Holes for Bounded {
 
 /// Opens a regular file, and refuses anything that has replaced it: a pipe would block.
 pub(super) fn open(path: &Path) -> io::Result<Bounded> {
-    let with = |flags: OFlags| File::options().read(true).custom_flags(flags.bits() as i32).open(path);
-    let file = match with(OFlags::NONBLOCK | OFlags::NOFOLLOW) {
-        // Only regular files have leases. A blocking open asks the holder to release it.
-        Err(error) if error.kind() == io::ErrorKind::WouldBlock => with(OFlags::NOFOLLOW)?,
-        file => file?,
-    };
+    let file = open_unfollowed(path)?;
     let metadata = file.metadata()?;
     if metadata.is_file() {
         Ok(Bounded::new(file, &metadata))
@@ -119,10 +109,6 @@ pub(super) fn is_empty_folder(path: &Path) -> bool {
 pub(super) fn is_mount_point(folder: &Path) -> bool {
     let device = |path: &Path| fs::metadata(path).ok().map(|metadata| metadata.dev());
     device(&folder.join(".")).zip(folder.parent().and_then(device)).is_some_and(|(own, above)| own != above)
-}
-
-pub(super) fn nanoseconds(seconds: i64, rest: i64) -> i64 {
-    seconds.saturating_mul(1_000_000_000).saturating_add(rest)
 }
 
 #[cfg(test)]

@@ -7,7 +7,6 @@
 mod readings;
 
 use std::ffi::OsStr;
-use std::os::unix::ffi::OsStrExt;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
@@ -16,6 +15,7 @@ use potluck_proto::text;
 
 use self::readings::{Reading, literal, readings};
 use super::paths;
+use crate::os::NameBytes;
 use crate::vault::path::{self, PATH_LIMIT};
 
 /// Approximate memory limit for all globs, in bytes: some 100,000 paths, or 15,000 patterns with wildcards.

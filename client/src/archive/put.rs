@@ -6,8 +6,6 @@
 use std::collections::VecDeque;
 use std::ffi::OsString;
 use std::fs::{File, Metadata};
-use std::os::unix::ffi::OsStringExt;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -15,13 +13,14 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 
 use super::error::{FileError, StoreError};
-use super::local::{Bounded, allocated_len, nanoseconds};
+use super::local::{Bounded, allocated_len};
 use super::paths::join;
 use super::report::{Event, Phase, Reporter, leave_out};
 use super::secrets::{Secret, Secrets};
 use super::upload::{OpenStream, checkpoint};
 use super::vanished::Vanished;
 use super::walk::{Found, Walk};
+use crate::os::{FileMetadata, OwnedNameBytes};
 use crate::session::{Committed, Meta, Preparing, Progress, SessionError, Stored, Writer};
 use crate::vault::entry::{Entry, Kind};
 use crate::vault::path;
@@ -252,7 +251,7 @@ impl Upload<'_> {
 }
 
 fn meta(metadata: &Metadata) -> Meta {
-    Meta { mode: metadata.mode() & 0o7777, mtime_ns: nanoseconds(metadata.mtime(), metadata.mtime_nsec()) }
+    Meta { mode: metadata.mode() & 0o7777, mtime_ns: metadata.mtime_ns() }
 }
 
 /// Whether size, time and mode match the vault's entry.

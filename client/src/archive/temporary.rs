@@ -1,16 +1,14 @@
 //! Temporary files, written next to their final path and then renamed.
 
 use std::ffi::{OsStr, OsString};
-use std::fs::{self, OpenOptions};
+use std::fs::{self};
 use std::io;
-use std::os::fd::AsRawFd;
-use std::os::unix::ffi::{OsStrExt, OsStringExt};
-use std::os::unix::fs::DirBuilderExt;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-use rustix::process::{Pid, test_kill_process};
+use potluck_proto::os::private_file;
 
+use crate::os::{NameBytes, OwnedNameBytes};
+use crate::os::{files, process};
 use crate::vault::path::PATH_LIMIT;
 
 /// Precedes the process id at the end of a temporary name.
@@ -34,9 +32,9 @@ impl TempFile {
         let mut path = place.with_file_name(&name);
         let folder = place.parent().filter(|_| path.as_os_str().len() >= PATH_LIMIT).map(fs::File::open).transpose()?;
         if let Some(folder) = &folder {
-            path = Path::new("/proc/self/fd").join(folder.as_raw_fd().to_string()).join(name);
+            path = files::path_through(folder, &name);
         }
-        let open = || OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(&path);
+        let open = || private_file().read(true).write(true).create_new(true).open(&path);
         let file = open().or_else(|error| {
             // An earlier process with the same id left this file.
             if error.kind() == io::ErrorKind::AlreadyExists {
@@ -67,7 +65,7 @@ fn prefix(place: &Path) -> Vec<u8> {
 /// Tests whether a folder treats `name` as one of the `others`, as case-insensitive ones do.
 pub(super) fn collides(folder: &Path, name: &OsStr, others: &[OsString]) -> io::Result<bool> {
     let trial = folder.join(format!(".names{MARKER}{}", std::process::id()));
-    fs::DirBuilder::new().mode(0o700).create(&trial)?;
+    files::make_folder(&trial, 0o700)?;
     let made = fs::File::create_new(trial.join(name));
     let collides = made.map(|_| others.iter().any(|other| trial.join(other).exists()));
     fs::remove_dir_all(&trial)?;
@@ -100,8 +98,7 @@ fn is_stale(name: &OsStr) -> bool {
     let name = name.as_bytes();
     let number = name.rsplit(|byte| *byte == b'-').next().and_then(|digits| std::str::from_utf8(digits).ok());
     let is_ours = |number: &&str| name.starts_with(b".") && name.ends_with(format!("{MARKER}{number}").as_bytes());
-    let process = number.filter(is_ours).and_then(|number| Pid::from_raw(number.parse().ok()?));
-    process.is_some_and(|process| test_kill_process(process) == Err(rustix::io::Errno::SRCH))
+    number.filter(is_ours).and_then(|number| number.parse().ok()).is_some_and(process::has_ended)
 }
 
 impl Drop for TempFile {

@@ -5,11 +5,11 @@
 
 use std::collections::HashSet;
 use std::ffi::OsString;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use rustix::io::Errno;
+use crate::os::FileMetadata;
+use crate::os::files::is_gone;
 
 /// Most fruitless listings of one folder. A share may list thousands of names that it cannot open.
 const RELIST_LIMIT: u32 = 16;
@@ -42,8 +42,7 @@ pub(super) struct Vanished {
 impl Vanished {
     /// Whether `error` means that `path` was deleted.
     pub(super) fn has(&mut self, path: &Path, origin: Option<Origin>, error: &io::Error) -> bool {
-        let is_missing = matches!(Errno::from_io_error(error), Some(Errno::NOENT | Errno::STALE));
-        let Some(origin) = origin.filter(|_| is_missing) else { return false };
+        let Some(origin) = origin.filter(|_| is_gone(error)) else { return false };
         let mut upwards = path.ancestors().take(origin.depth).filter_map(|path| path.parent().zip(path.file_name()));
         let nearest = upwards.find_map(|(folder, name)| Some((folder, name, fs::metadata(folder).ok()?.dev())));
         let Some((folder, name, _)) = nearest.filter(|(.., device)| *device == origin.device) else { return false };
@@ -60,6 +59,8 @@ impl Vanished {
 
 #[cfg(test)]
 mod tests {
+    use rustix::io::Errno;
+
     use super::*;
 
     #[test]

@@ -3,15 +3,14 @@
 use std::ffi::OsString;
 use std::fs::{self, Metadata};
 use std::io::{self};
-use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use super::filter::{Filter, has_store, is_of_store, mounted_snapshots};
 use super::local::is_mount_point;
 use super::paths::{composed, join};
 use super::vanished::{Origin, Vanished};
-use crate::mount_table;
+use crate::os::mount_table;
+use crate::os::{FileMetadata, NameBytes};
 use crate::session::home::{OF_MOUNTS, is_vault_folder};
 
 #[derive(Debug)]

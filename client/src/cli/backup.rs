@@ -4,7 +4,6 @@ mod lists;
 mod summary;
 
 use std::ffi::OsString;
-use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -24,6 +23,7 @@ use super::{INTERRUPTED, process, signalled, typed};
 use crate::archive::{self, BackupOptions, Event, OpenStream, Pattern, Reporter, Source};
 use crate::dates;
 use crate::human;
+use crate::os::NameBytes;
 use crate::session::home::expanded;
 use crate::vault::commit::HOST_LIMIT;
 use crate::vault::seal::ZSTD_LEVEL;

@@ -1,7 +1,6 @@
 //! `potluck cp`, `mv` and `rm`: changes inside the vault, each one commit.
 
 use std::ffi::{OsStr, OsString};
-use std::os::unix::ffi::OsStrExt;
 
 use clap::Args;
 
@@ -11,6 +10,7 @@ use super::lookup::find;
 use super::options::Options;
 use crate::archive::paths::join;
 use crate::human;
+use crate::os::NameBytes;
 use crate::session::{Reader, Session, SessionError, Writer};
 use crate::vault::entry::Kind;
 use crate::vault::path;

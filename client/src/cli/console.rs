@@ -1,7 +1,6 @@
 //! Turns the events of a backup, put, restore or get into messages and a progress bar.
 
 use std::collections::HashSet;
-use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
 use potluck_proto::id::NodeId;
@@ -13,6 +12,7 @@ use super::screen::Screen;
 use super::selection::short;
 use crate::archive::{Event, FileError, PatternWarnings, Phase, Reporter, Secret, Unlisted};
 use crate::human;
+use crate::os::NameBytes;
 use crate::session::OUTAGE;
 
 /// Most files named for the same reason, and most nodes named in one message.

@@ -4,7 +4,6 @@
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
-use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -26,6 +25,7 @@ use super::sheet::Paper;
 use crate::archive::{Restore, RestoreOptions};
 use crate::cluster::address::NodeAddress;
 use crate::human;
+use crate::os::NameBytes;
 use crate::session::home::DEFAULT_VAULT;
 use crate::session::{Home, Reader, Session};
 use crate::vault::entry::{Entry, Kind};

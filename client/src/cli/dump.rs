@@ -4,7 +4,6 @@ use std::collections::HashMap;
 use std::ffi::{OsStr, OsString};
 use std::fs;
 use std::io::{self, BufWriter, IsTerminal, Read, Write};
-use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 
 use anyhow::Context as _;
@@ -26,6 +25,7 @@ use super::snapshots::tell_of_others;
 use crate::archive::temporary::TempFile;
 use crate::archive::{Unlisted, size_of};
 use crate::human;
+use crate::os::NameBytes;
 use crate::session::home::expanded;
 use crate::session::{FileStream, Reader, SessionError};
 use crate::vault::attributes::Attributes;

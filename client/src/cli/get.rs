@@ -2,7 +2,6 @@
 
 use std::ffi::{OsStr, OsString};
 use std::io::{self, Write};
-use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
@@ -17,6 +16,7 @@ use super::restore::{asides, conclude, explain};
 use super::target::{self, Source};
 use crate::archive::{Restore, RestoreOptions, size_of};
 use crate::human;
+use crate::os::{NameBytes, OwnedNameBytes};
 use crate::session::{Reader, SessionError};
 use crate::vault::entry::Kind;
 use crate::vault::path;

@@ -2,7 +2,6 @@
 
 use std::ffi::OsString;
 use std::fmt::{Display, Write};
-use std::os::unix::ffi::OsStrExt;
 
 use clap::Args;
 use owo_colors::Style;
@@ -16,6 +15,7 @@ use super::table::{Cell, Table};
 use crate::archive::Unlisted;
 use crate::dates;
 use crate::human;
+use crate::os::NameBytes;
 use crate::session::Reader;
 use crate::vault::entry::{Content, Entry, Kind, TARGET_LIMIT};
 

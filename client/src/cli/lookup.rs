@@ -1,13 +1,13 @@
 //! Finds the entry that a typed path refers to.
 
 use std::ffi::OsStr;
-use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
 use bytes::Bytes;
 
 use crate::archive::paths;
 use crate::human;
+use crate::os::NameBytes;
 use crate::session::{Reader, SessionError};
 use crate::vault::entry::Entry;
 use crate::vault::path;

@@ -1,7 +1,6 @@
 //! `potluck put`: stores files, folders and standard input in the vault.
 
 use std::ffi::{OsStr, OsString};
-use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -20,6 +19,7 @@ use super::screen::Screen;
 use super::target::{self, Source};
 use crate::archive::{self, Input, OpenStream, PutStats, check_quota};
 use crate::human;
+use crate::os::NameBytes;
 use crate::session::{Committed, OUTAGE, Progress, Reader, Session, SessionError};
 use crate::vault::path;
 

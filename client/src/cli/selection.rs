@@ -1,7 +1,6 @@
 //! Selects snapshots by id, as 'latest', or by `--host`, `--tag` and `--path`.
 
 use std::ffi::{OsStr, OsString};
-use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
@@ -12,6 +11,7 @@ use super::screen::Screen;
 use super::typed;
 use crate::archive::paths::{absolute, composed};
 use crate::human;
+use crate::os::NameBytes;
 use crate::session::{Kept, Session, latest};
 use crate::vault::snapshot::Snapshot;
 

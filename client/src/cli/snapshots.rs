@@ -4,7 +4,6 @@ mod forget;
 
 use std::collections::HashSet;
 use std::ffi::{OsStr, OsString};
-use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
 use clap::Args;
@@ -24,6 +23,7 @@ use super::table::{Cell, Table};
 use super::typed;
 use crate::archive::Unlisted;
 use crate::human;
+use crate::os::NameBytes;
 use crate::session::Kept;
 use crate::vault::snapshot::Snapshot;
 

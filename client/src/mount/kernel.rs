@@ -16,7 +16,7 @@ use tokio::time::timeout;
 
 use super::error::{MountError, own_thread};
 use super::news::News;
-use crate::mount_table;
+use crate::os::mount_table;
 use crate::session::VaultFolder;
 use crate::session::home::OF_MOUNTS;
 

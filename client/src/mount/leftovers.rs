@@ -11,7 +11,7 @@ use super::news::{EVENTS_LIMIT, News};
 use super::place::{Claim, Place};
 use super::settings::Settings;
 use super::staging::{Scope, Staging};
-use crate::mount_table;
+use crate::os::mount_table;
 use crate::session::Session;
 
 /// The first and the longest pause between attempts in the background.

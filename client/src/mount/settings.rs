@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use crate::os::process;
+
 /// What the top of a mount holds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Shows {
@@ -41,7 +43,7 @@ impl Default for Settings {
             sync_cluster: false,
             refresh: Duration::from_secs(5),
             staging_limit: 10_000_000_000,
-            owner: (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw()),
+            owner: (process::user(), process::group()),
             uid: None,
             gid: None,
             umask: None,

@@ -26,9 +26,9 @@ use super::settings::{Settings, Shows};
 use super::staging::Staging;
 use super::view::{Base, Line, Listing, Nodes, Stop, View, nanoseconds};
 use crate::lru::Lru;
+use crate::os::simulated;
 use crate::session::home::is_full;
 use crate::session::{Session, SessionError, State, is_loss};
-use crate::simulated;
 use crate::vault::merge::Conflict;
 
 /// Most conflict copies that are remembered, so that each is told once.

@@ -5,7 +5,6 @@
 use std::collections::VecDeque;
 use std::fs::File;
 use std::ops::Range;
-use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,6 +16,7 @@ use super::fetch::cut;
 use super::holes::{ZEROS, ZerosId};
 use super::reader::Reader;
 use super::{Inner, SessionError};
+use crate::os::FileAt;
 use crate::vault::content::{Piece, Pieces};
 use crate::vault::entry::{ChunkRef, Content, Entry};
 use crate::vault::pointer::Pointer;

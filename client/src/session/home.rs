@@ -6,7 +6,6 @@
 
 use std::fs::{self, File, TryLockError};
 use std::io;
-use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
@@ -22,6 +21,7 @@ use potluck_proto::wire;
 use prost::Message;
 use serde::{Deserialize, Serialize};
 
+use crate::os::{FileAt, FileMetadata};
 use crate::vault::sheet::SheetNode;
 
 /// Environment variable that names the home folder.
@@ -121,7 +121,7 @@ pub(crate) fn is_full(error: &io::Error) -> bool {
 
 /// Advice for when an earlier version, run as root, left a file in the user's folder.
 fn left_by_root(path: &Path, error: &io::Error) -> String {
-    let (folder, user) = (path.parent().unwrap_or(path), rustix::process::geteuid().as_raw());
+    let (folder, user) = (path.parent().unwrap_or(path), crate::os::process::user());
     let owners = [path, folder].map(|path| fs::metadata(path).ok().map(|found| found.uid()));
     if error.kind() != io::ErrorKind::PermissionDenied || user == 0 || owners != [Some(0), Some(user)] {
         return String::new();

@@ -6,7 +6,6 @@
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::fs::File;
 use std::io::{self, BufReader, BufWriter, Read, Write};
-use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use potluck_proto::durable;
@@ -15,6 +14,7 @@ use potluck_proto::id::{ChunkId, Digest, ID_LEN, StripeId};
 use potluck_proto::sweep::Sweep;
 use potluck_proto::sync::Mutex;
 
+use crate::os::FileAt;
 use crate::vault::entry::ChunkRef;
 use crate::vault::keys::VaultKeys;
 use crate::vault::pointer::{PendingPointer, Pointer, StripeRef};

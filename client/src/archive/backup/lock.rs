@@ -1,8 +1,7 @@
 //! Allows one backup of the same paths at a time. Two would each send all new data, at twice the speed limit.
 
-use std::fs::{self, File, Permissions, TryLockError};
+use std::fs::{self, File, TryLockError};
 use std::io;
-use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -11,6 +10,8 @@ use tokio::time::Instant;
 
 use crate::archive::error::StoreError;
 use crate::archive::report::{Event, Reporter};
+use crate::os::FileMetadata;
+use crate::os::metadata::permissions;
 use crate::session::{HomeError, VaultFolder};
 
 /// How long a backup waits for the lock.
@@ -57,7 +58,7 @@ impl Drop for Lock {
 /// Locks the file. Returns `None` if another process holds it.
 fn lock(path: &Path) -> io::Result<Option<File>> {
     // Read access is enough to lock, so a file of root's shuts no user out. Some file systems have no modes.
-    let made = File::create_new(path).inspect(|file| _ = file.set_permissions(Permissions::from_mode(0o644)));
+    let made = File::create_new(path).inspect(|file| _ = file.set_permissions(permissions(0o644)));
     let file = match made {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
             match File::options().write(true).open(path).or_else(|_| File::open(path)) {

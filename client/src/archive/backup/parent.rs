@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::ops::Bound;
-use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
@@ -11,6 +10,7 @@ use bytes::Bytes;
 use super::Source;
 use crate::archive::local::is_mount_point;
 use crate::archive::walk::Found;
+use crate::os::NameBytes;
 use crate::session::{Kept, Reader, Scan, Session, SessionError};
 use crate::vault::attributes::Attributes;
 use crate::vault::entry::{Entry, Kind};

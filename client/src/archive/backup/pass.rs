@@ -3,8 +3,6 @@
 use std::collections::{HashSet, VecDeque};
 use std::fs::Metadata;
 use std::io::{self, Read};
-use std::os::unix::ffi::{OsStrExt, OsStringExt};
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,18 +12,20 @@ use tokio::time::Instant;
 
 use super::parent::{ParentScan, Unread};
 use super::related::Related;
-use super::stat::{if_unchanged, is_unmodified, kind, stamp};
+use super::stat::{if_unchanged, is_unmodified, stamp};
 use super::{Backup, BackupStats};
 use crate::archive::error::{FileError, StoreError};
-use crate::archive::local::{Bounded, allocated_len, is_empty_folder, nanoseconds, open};
+use crate::archive::local::{Bounded, allocated_len, is_empty_folder, open};
 use crate::archive::report::{Event, Reporter, leave_out};
 use crate::archive::secrets::{SEARCHED, Secret, Secrets};
 use crate::archive::upload::{OpenStream, check_quota, checkpoint};
 use crate::archive::vanished::Vanished;
 use crate::archive::walk::{Found, Unreadable, Walk};
-use crate::archive::xattrs::{Xattrs, xattrs};
+use crate::os::metadata::kind;
+use crate::os::simulated;
+use crate::os::xattrs::{Xattrs, xattrs};
+use crate::os::{FileMetadata, NameBytes, OwnedNameBytes};
 use crate::session::{CHECKPOINT_INTERVAL, Draft, Holes, Kept, Preparing, Progress, Reader, SessionError, Writer};
-use crate::simulated;
 use crate::vault::attributes::Attributes;
 use crate::vault::entry::{Entry, Kind};
 use crate::vault::path::check_key;
@@ -361,7 +361,7 @@ impl<'a> Pass<'a> {
             return Ok(entry);
         }
         entry.mode = metadata.mode() & 0o7777;
-        entry.mtime_ns = nanoseconds(metadata.mtime(), metadata.mtime_nsec());
+        entry.mtime_ns = metadata.mtime_ns();
         let linked = (metadata.nlink() > 1 && !metadata.is_dir()).then(|| self.file_system(metadata.dev()));
         let (xattrs, lacking) = match xattrs(&found.path, &self.backup.source.filter.excludes.xattrs) {
             Ok(Xattrs { kept, lacking }) => {

@@ -4,13 +4,13 @@
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
-use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
 use bytes::Bytes;
 
 use super::stat::if_unchanged;
 use crate::archive::walk::Found;
+use crate::os::NameBytes;
 use crate::session::{Kept, Reader, Session, State};
 use crate::vault::entry::Entry;
 use crate::vault::snapshot::Snapshot;

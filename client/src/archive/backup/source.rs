@@ -3,7 +3,6 @@
 use std::collections::HashSet;
 use std::fs;
 use std::io::ErrorKind;
-use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
@@ -14,6 +13,7 @@ use crate::archive::paths::absolute;
 use crate::archive::patterns::{Pattern, PatternError, Patterns};
 use crate::archive::upload::OpenStream;
 use crate::archive::walk::{Unreadable, Walk, key_of};
+use crate::os::NameBytes;
 use crate::session::SessionError;
 use crate::vault::path::{self, PATH_LIMIT};
 

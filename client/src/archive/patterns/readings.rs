@@ -1,7 +1,6 @@
 //! Turns one pattern into its possible readings, as globs over keys.
 
 use std::ffi::OsStr;
-use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
@@ -10,6 +9,7 @@ use potluck_proto::text;
 
 use super::Pattern;
 use crate::archive::paths;
+use crate::os::NameBytes;
 
 /// This many letters in brackets look more like a word than a character class.
 const WORD: usize = 3;

@@ -2,14 +2,10 @@
 
 use std::collections::HashMap;
 use std::ffi::OsString;
-use std::os::unix::ffi::{OsStrExt, OsStringExt};
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use bytes::Bytes;
-#[cfg(target_os = "linux")]
-use rustix::fs::{CWD, FileType, Mode};
 
 use super::sparse::SparseWriter;
 use super::{RestoreOptions, RestoreStats};
@@ -17,8 +13,10 @@ use crate::archive::error::{FileError, at};
 use crate::archive::local::{Bounded, is_empty_folder};
 use crate::archive::report::{Event, Reporter};
 use crate::archive::temporary;
+use crate::os::files::{MAKES_SPECIAL, make_link, make_special};
+use crate::os::simulated;
+use crate::os::{FileMetadata, NameBytes, OwnedNameBytes};
 use crate::session::{Reader, SessionError};
-use crate::simulated;
 use crate::vault::attributes::Attributes;
 use crate::vault::entry::{Entry, Kind, TARGET_LIMIT};
 
@@ -256,7 +254,7 @@ impl<'a> Files<'a> {
         if fs::symlink_metadata(place).is_ok() {
             fs::remove_file(place).map_err(at(place))?;
         }
-        std::os::unix::fs::symlink(target, place).map_err(at(place))?;
+        make_link(&target, place).map_err(at(place))?;
         if self.options.preserve_all {
             self.set_metadata(place, entry);
         }
@@ -265,28 +263,18 @@ impl<'a> Files<'a> {
     }
 
     /// A pipe, a socket or a device.
-    #[cfg(target_os = "linux")]
     fn special(&mut self, entry: &Entry, place: &Path) -> Result<(), FileError> {
-        let kind = match entry.kind {
-            Kind::Fifo => FileType::Fifo,
-            Kind::Socket => FileType::Socket,
-            Kind::CharDevice => FileType::CharacterDevice,
-            _ => FileType::BlockDevice,
-        };
+        if !MAKES_SPECIAL {
+            return Err(FileError::Unsupported("pipes, sockets and devices can be restored only on Linux".into()));
+        }
         let device = self.attributes(entry)?.device;
         if fs::symlink_metadata(place).is_ok() {
             fs::remove_file(place).map_err(at(place))?;
         }
-        let made = rustix::fs::mknodat(CWD, place, kind, Mode::RUSR | Mode::WUSR, device);
-        made.map_err(|error| at(place)(error.into()))?;
+        make_special(place, entry.kind, device).map_err(at(place))?;
         self.set_metadata(place, entry);
         self.stats.files += 1;
         Ok(())
-    }
-
-    #[cfg(not(target_os = "linux"))]
-    fn special(&mut self, _: &Entry, _: &Path) -> Result<(), FileError> {
-        Err(FileError::Unsupported("pipes, sockets and devices can be restored only on Linux".into()))
     }
 
     pub(super) fn attributes(&self, entry: &Entry) -> Result<Attributes, FileError> {

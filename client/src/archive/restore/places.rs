@@ -5,10 +5,8 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::ffi::{OsStr, OsString};
-use std::fs::{self, Metadata, Permissions};
+use std::fs::{self, Metadata};
 use std::io;
-use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
@@ -19,6 +17,9 @@ use super::metadata::MetadataErrors;
 use crate::archive::error::{FileError, at};
 use crate::archive::temporary;
 use crate::human;
+use crate::os::metadata::set_mode;
+use crate::os::{FileMetadata, NameBytes};
+use crate::os::{files, process};
 use crate::vault::entry::Entry;
 use crate::vault::path;
 
@@ -268,7 +269,7 @@ impl Folder {
     fn make(&mut self, place: &Path, preserve_all: bool) -> io::Result<Metadata> {
         // Keep the folder private until it gets its final mode.
         let gets_mode = preserve_all && self.entry.as_ref().is_some_and(|entry| entry.modified_ns().is_some());
-        fs::DirBuilder::new().mode(if gets_mode { OPEN } else { 0o777 }).create(place)?;
+        files::make_folder(place, if gets_mode { OPEN } else { 0o777 })?;
         self.is_made = true;
         if !self.is_wanted {
             // A resumed restore would take this for the user's own folder and leave it unchanged.
@@ -286,19 +287,16 @@ impl Folder {
 
     /// Makes a read-only folder writable for now. If that fails, each file in it reports its own error.
     fn enter(&mut self, place: &Path, there: &Metadata) {
-        let (mode, user) = (there.mode() & 0o7777, rustix::process::geteuid());
-        let is_read_only =
-            self.entry.is_some() && mode & OPEN != OPEN && !user.is_root() && there.uid() == user.as_raw();
-        if is_read_only && fs::set_permissions(place, Permissions::from_mode(mode | OPEN)).is_ok() {
+        let (mode, user) = (there.mode() & 0o7777, process::user());
+        let is_read_only = self.entry.is_some() && mode & OPEN != OPEN && user != process::ROOT && there.uid() == user;
+        if is_read_only && set_mode(place, mode | OPEN).is_ok() {
             self.original_mode = Some(mode);
         }
         self.place = Some(place.into());
     }
 
     fn close(&self, place: &Path) {
-        if let Some(Err(error)) =
-            self.original_mode.map(|mode| fs::set_permissions(place, Permissions::from_mode(mode)))
-        {
+        if let Some(Err(error)) = self.original_mode.map(|mode| set_mode(place, mode)) {
             tracing::warn!(folder = %place.display(), %error, "the folder cannot be made read-only again");
         }
     }

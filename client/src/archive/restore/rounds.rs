@@ -2,7 +2,6 @@
 
 use std::collections::{HashSet, VecDeque};
 use std::ffi::OsStr;
-use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -16,8 +15,9 @@ use super::{Restore, RestoreOptions, RestoreStats};
 use crate::archive::error::{FileError, RestoreError, wants_nodes};
 use crate::archive::report::{Event, Phase, Reporter, leave_out};
 use crate::archive::unlisted::Unlisted;
+use crate::os::NameBytes;
+use crate::os::simulated;
 use crate::session::{FileStream, Reader, Session, SessionError};
-use crate::simulated;
 use crate::vault::entry::{Entry, Kind};
 
 /// How many bytes and small files may be fetched ahead.

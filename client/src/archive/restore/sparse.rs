@@ -2,10 +2,10 @@
 
 use std::fs::File;
 use std::io;
-use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use crate::archive::temporary::TempFile;
+use crate::os::FileAt;
 use crate::session::is_zeros;
 use crate::vault::attributes::Attributes;
 use crate::vault::entry::Entry;

@@ -3,7 +3,6 @@
 use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{self, Read};
-use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use potluck_proto::text::{self, Line, Text, TextError};
@@ -11,6 +10,7 @@ use potluck_proto::text::{self, Line, Text, TextError};
 use crate::cli::failure::Usage;
 use crate::cli::typed;
 use crate::human;
+use crate::os::NameBytes;
 use crate::session::home::expanded;
 
 /// Longest list, in bytes: some millions of paths.

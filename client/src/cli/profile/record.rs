@@ -5,7 +5,6 @@
 
 use std::fs::{self, File};
 use std::io::ErrorKind;
-use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
@@ -20,6 +19,7 @@ use crate::cli::failure;
 use crate::cli::options::Options;
 use crate::cli::screen::Screen;
 use crate::human;
+use crate::os::NameBytes;
 use crate::session::VaultFolder;
 
 const PREFIX: &str = "run-";

@@ -2,10 +2,11 @@
 
 use std::fs::{self, File, TryLockError};
 use std::io;
-use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use potluck_proto::durable;
+
+use crate::os::FileAt;
 
 /// One folder.
 pub(super) trait Disk: Send + Sync {
@@ -92,9 +93,9 @@ impl Disk for Locked {
     }
 
     fn free(&self) -> io::Result<u64> {
-        let about = rustix::fs::fstatvfs(&self.lock)?;
+        let (size, free) = crate::os::files::space(&self.lock)?;
         // Some file systems report no size at all.
-        Ok(if about.f_blocks == 0 { u64::MAX } else { about.f_bavail.saturating_mul(about.f_frsize) })
+        Ok(if size == 0 { u64::MAX } else { free })
     }
 }
 

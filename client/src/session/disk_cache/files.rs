@@ -5,11 +5,13 @@
 
 use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 
-use potluck_proto::buffers::{DIRECT, PAGE};
+use potluck_proto::buffers::PAGE;
 use potluck_proto::durable;
+
+use crate::os::FileAt;
+use crate::os::files::{open_direct, prefetch, read_cached, space};
 
 /// Tells backup programs to skip the folder.
 const TAG: &str = "Signature: 8a477f597d28d172789f06886806bc55\n# Potluck's read cache. It can be deleted.\n";
@@ -116,10 +118,7 @@ impl Files {
 
     /// Asks the kernel to load these bytes of `data`. It need not.
     pub(super) fn prefetch(&self, offset: u64, len: usize) {
-        #[cfg(target_os = "linux")]
-        let _ = rustix::fs::fadvise(&self.data, offset, (len as u64).try_into().ok(), rustix::fs::Advice::WillNeed);
-        #[cfg(not(target_os = "linux"))]
-        let _ = (offset, len);
+        prefetch(&self.data, offset, len);
     }
 
     /// Writes the pages of `items` over the oldest ones, if they fit at all. For [`Route::Direct`], the address and the
@@ -169,33 +168,11 @@ impl Files {
     }
 }
 
-/// `None` where there is no direct I/O.
-fn open_direct(path: &Path) -> Option<File> {
-    let flags = DIRECT.bits() as i32;
-    File::options().write(true).custom_flags(flags).open(path).ok().filter(|_| flags != 0)
-}
-
-/// The size of a file's disk and its free bytes.
-fn space(file: &File) -> io::Result<(u64, u64)> {
-    let disk = rustix::fs::fstatvfs(file)?;
-    Ok((disk.f_blocks.saturating_mul(disk.f_frsize), disk.f_bavail.saturating_mul(disk.f_frsize)))
-}
-
 /// The bytes that a cache may take of a disk, if it takes `filled` now.
 pub(super) fn room_on_disk(filled: u64, size: u64, free: u64) -> u64 {
     filled.saturating_add(free).saturating_sub((size / 10).clamp(SPARED.0, SPARED.1))
 }
 
 fn read(file: &File, into: &mut [u8], offset: u64, wait: Wait) -> io::Result<()> {
-    if wait != Wait::No {
-        return file.read_exact_at(into, offset);
-    }
-    #[cfg(target_os = "linux")]
-    {
-        let (len, flags) = (into.len(), rustix::io::ReadWriteFlags::NOWAIT);
-        if rustix::io::preadv2(file, &mut [io::IoSliceMut::new(into)], offset, flags)? == len {
-            return Ok(());
-        }
-    }
-    Err(io::ErrorKind::WouldBlock.into())
+    if wait == Wait::No { read_cached(file, into, offset) } else { file.read_exact_at(into, offset) }
 }

@@ -4,7 +4,10 @@ use std::io;
 use std::path::Path;
 
 use bytes::Bytes;
+use rustix::fs::XattrFlags;
 use rustix::io::Errno;
+
+use crate::vault::attributes::Attributes;
 
 /// Most bytes of extended attributes kept per file, and the overhead of each attribute in an entry.
 const XATTRS: usize = 8 << 10;
@@ -20,15 +23,15 @@ const ABSENT: Errno = Errno::NODATA;
 const ABSENT: Errno = Errno::NOATTR;
 
 #[derive(Debug, Default)]
-pub(super) struct Xattrs {
+pub(crate) struct Xattrs {
     /// Names and values, sorted.
-    pub(super) kept: Vec<(Bytes, Bytes)>,
+    pub(crate) kept: Vec<(Bytes, Bytes)>,
     /// The names that were not kept, each with the reason.
-    pub(super) lacking: Vec<(Bytes, io::Error)>,
+    pub(crate) lacking: Vec<(Bytes, io::Error)>,
 }
 
 /// Reads all but the `unwanted` attributes, without following a link. Fails if they cannot be listed.
-pub(super) fn xattrs(path: &Path, unwanted: &[String]) -> io::Result<Xattrs> {
+pub(crate) fn xattrs(path: &Path, unwanted: &[String]) -> io::Result<Xattrs> {
     let mut names = vec![0; 1024];
     let mut listed = rustix::fs::llistxattr(path, &mut names[..]);
     if listed == Err(Errno::RANGE) {
@@ -71,6 +74,29 @@ fn gather<'a>(
     }
     xattrs.kept.sort();
     xattrs
+}
+
+/// Sets as many extended attributes as possible, and returns the first error.
+///
+/// Removes those that the snapshot lacks, including inherited ACLs, so that nobody gains access. Attributes that the
+/// system manages stay, and so do those that the snapshot could not hold.
+pub(crate) fn set_xattrs(path: &Path, attributes: &Attributes) -> io::Result<()> {
+    let there = xattrs(path, &[]).unwrap_or_default().kept;
+    let had = |name: &[u8]| attributes.xattrs.iter().any(|(known, _)| known == name);
+    let given = |name: &[u8]| {
+        (name.starts_with(b"user.") && !attributes.lacks_xattrs)
+            || name.starts_with(b"system.posix_acl_")
+            || name == b"security.capability"
+    };
+    let mut result = Ok(());
+    for (name, _) in there.iter().filter(|(name, _)| given(name) && !had(name)) {
+        result = result.and(rustix::fs::lremovexattr(path, &name[..]));
+    }
+    // ACLs come last, because they may forbid setting the others.
+    for (name, value) in attributes.xattrs.iter().rev().filter(|xattr| !there.contains(xattr)) {
+        result = result.and(rustix::fs::lsetxattr(path, &name[..], value, XattrFlags::empty()));
+    }
+    Ok(result?)
 }
 
 #[cfg(test)]

@@ -1,0 +1,119 @@
+//! Reads and sets what a file system knows of a file besides its contents.
+
+use std::fs::{self, Metadata, Permissions};
+use std::io;
+use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt};
+use std::path::Path;
+
+use rustix::fs::{AtFlags, CWD, Timespec, Timestamps};
+
+use crate::vault::entry::Kind;
+
+const SECOND_NS: i64 = 1_000_000_000;
+
+/// The `statfs` types that may renumber inodes at each mount: FAT, exFAT, FUSE, CIFS and SMB2.
+const RENUMBERING: [u32; 5] = [0x4d44, 0x2011_bab0, 0x6573_5546, 0xff53_4d42, 0xfe53_4d42];
+
+/// The fields of `stat` that the standard library has only for some systems.
+pub(crate) trait FileMetadata {
+    fn dev(&self) -> u64;
+    fn ino(&self) -> u64;
+    fn nlink(&self) -> u64;
+    fn rdev(&self) -> u64;
+    fn blocks(&self) -> u64;
+    fn mode(&self) -> u32;
+    fn uid(&self) -> u32;
+    fn gid(&self) -> u32;
+    /// When its contents last changed, in nanoseconds since 1970.
+    fn mtime_ns(&self) -> i64;
+    /// When its contents or its metadata last changed.
+    fn ctime_ns(&self) -> i64;
+}
+
+impl FileMetadata for Metadata {
+    fn dev(&self) -> u64 {
+        MetadataExt::dev(self)
+    }
+
+    fn ino(&self) -> u64 {
+        MetadataExt::ino(self)
+    }
+
+    fn nlink(&self) -> u64 {
+        MetadataExt::nlink(self)
+    }
+
+    fn rdev(&self) -> u64 {
+        MetadataExt::rdev(self)
+    }
+
+    fn blocks(&self) -> u64 {
+        MetadataExt::blocks(self)
+    }
+
+    fn mode(&self) -> u32 {
+        MetadataExt::mode(self)
+    }
+
+    fn uid(&self) -> u32 {
+        MetadataExt::uid(self)
+    }
+
+    fn gid(&self) -> u32 {
+        MetadataExt::gid(self)
+    }
+
+    fn mtime_ns(&self) -> i64 {
+        self.mtime().saturating_mul(SECOND_NS).saturating_add(self.mtime_nsec())
+    }
+
+    fn ctime_ns(&self) -> i64 {
+        self.ctime().saturating_mul(SECOND_NS).saturating_add(self.ctime_nsec())
+    }
+}
+
+pub(crate) fn kind(metadata: &Metadata) -> Kind {
+    let kind = metadata.file_type();
+    match () {
+        () if kind.is_dir() => Kind::Dir,
+        () if kind.is_symlink() => Kind::Symlink,
+        () if kind.is_fifo() => Kind::Fifo,
+        () if kind.is_socket() => Kind::Socket,
+        () if kind.is_char_device() => Kind::CharDevice,
+        () if kind.is_block_device() => Kind::BlockDevice,
+        () => Kind::File,
+    }
+}
+
+/// Whether the file system at `place` may give its files other inode numbers at each mount.
+pub(crate) fn renumbers(place: &Path) -> bool {
+    rustix::fs::statfs(place).is_ok_and(|statfs| RENUMBERING.contains(&(statfs.f_type as u32)))
+}
+
+/// The major and the minor number of a device.
+pub(crate) fn device_numbers(device: u64) -> (u32, u32) {
+    let device = device as rustix::fs::Dev;
+    (rustix::fs::major(device), rustix::fs::minor(device))
+}
+
+pub(crate) fn permissions(mode: u32) -> Permissions {
+    Permissions::from_mode(mode)
+}
+
+pub(crate) fn set_mode(path: &Path, mode: u32) -> io::Result<()> {
+    fs::set_permissions(path, permissions(mode))
+}
+
+/// Follows no link.
+pub(crate) fn set_owner(path: &Path, user: u32, group: u32) -> io::Result<()> {
+    std::os::unix::fs::lchown(path, Some(user), Some(group))
+}
+
+/// Follows no link, and leaves the time of the last access alone.
+pub(crate) fn set_mtime(path: &Path, ns: i64) -> io::Result<()> {
+    let times = Timestamps {
+        last_access: Timespec { tv_sec: 0, tv_nsec: rustix::fs::UTIME_OMIT },
+        last_modification: Timespec { tv_sec: ns.div_euclid(SECOND_NS), tv_nsec: ns.rem_euclid(SECOND_NS) },
+    };
+    Ok(rustix::fs::utimensat(CWD, path, &times, AtFlags::SYMLINK_NOFOLLOW)?)
+}

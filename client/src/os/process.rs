@@ -1,0 +1,20 @@
+//! This process's user, and other processes.
+
+use rustix::io::Errno;
+use rustix::process::{Pid, getegid, geteuid, test_kill_process};
+
+/// The id of the user who may do everything.
+pub(crate) const ROOT: u32 = 0;
+
+pub(crate) fn user() -> u32 {
+    geteuid().as_raw()
+}
+
+pub(crate) fn group() -> u32 {
+    getegid().as_raw()
+}
+
+/// Whether it is certain that no process has this id.
+pub(crate) fn has_ended(id: i32) -> bool {
+    Pid::from_raw(id).is_some_and(|process| test_kill_process(process) == Err(Errno::SRCH))
+}
