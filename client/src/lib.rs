@@ -10,3 +10,4 @@ pub mod mount;
 pub mod os;
 pub mod session;
 pub mod vault;
+pub mod volume;

@@ -1,11 +1,10 @@
 //! `potluck mount`: a vault as a folder.
 //!
-//! This file holds the life of one mount, from its checks to its last upload. The `volume` does the work on files, and
-//! keeps changes in a `staging` folder until the cluster has them. A `keeper` answers other processes meanwhile.
+//! This file holds the life of one mount, from its checks to its last upload. A [`Volume`] does the work on files, and
+//! keeps changes in a [`Staging`] until the cluster has them. A `keeper` answers other processes meanwhile.
 //! Nothing here prints, and no way of ending drops a change.
 
 mod anchor;
-mod conflicts;
 mod control;
 mod error;
 mod filesystem;
@@ -14,12 +13,8 @@ mod kernel;
 mod leftovers;
 mod news;
 mod place;
-mod search;
-mod settings;
 mod signals;
-mod staging;
-mod view;
-mod volume;
+mod translate;
 mod waiter;
 
 use std::path::Path;
@@ -30,7 +25,6 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
 
-pub(crate) use self::conflicts::new_conflicts;
 pub use self::control::{Report, Request};
 pub use self::error::MountError;
 pub use self::kernel::{Flags, Mountpoint, Occupant};
@@ -38,17 +32,18 @@ pub use self::leftovers::{upload, upload_accepting_loss};
 pub use self::news::News;
 pub(crate) use self::news::amount;
 pub use self::place::{Claim, Place};
-pub use self::settings::{Settings, Shows};
-pub use self::staging::{Staging, StagingError, Waiting, WaitingPath};
-pub use self::volume::{Event, UploadError, Volume};
+pub(crate) use crate::volume::conflicts::new_conflicts;
+pub use crate::volume::settings::{Settings, Shows};
+pub use crate::volume::staging::{Staging, StagingError, Waiting, WaitingPath};
+pub use crate::volume::{Event, UploadError, Volume};
 
 use self::filesystem::Mounted;
 use self::keeper::Keeper;
 use self::kernel::Attachment;
 use self::news::EVENTS_LIMIT;
 use self::signals::{Signal, Signals};
-use self::staging::Scope;
 use crate::session::{Session, State};
+use crate::volume::staging::Scope;
 
 /// Interval between attempts to unmount a busy mount.
 const RETRY: Duration = Duration::from_secs(1);

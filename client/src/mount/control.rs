@@ -17,7 +17,7 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::time::timeout;
 
-use super::staging::Waiting;
+use crate::volume::staging::Waiting;
 
 pub(super) const SOCKET: &str = "socket";
 

@@ -3,10 +3,10 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use super::staging::StagingError;
-use super::volume::UploadError;
 use crate::human;
 use crate::session::SessionError;
+use crate::volume::UploadError;
+use crate::volume::staging::StagingError;
 
 /// Why a mount, or a command on one, failed. Staged changes are kept in every case.
 #[derive(Debug, thiserror::Error)]

@@ -15,19 +15,19 @@ use std::time::SystemTime;
 
 use bytes::Bytes;
 use fuser::{
-    BsdFileFlags, Errno, FileAttr, FileHandle, Filesystem, FopenFlags, Generation, INodeNo, InitFlags, KernelConfig,
-    LockOwner, OpenAccMode, OpenFlags, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory,
-    ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr, Request, TimeOrNow,
-    WriteFlags,
+    BsdFileFlags, Errno, FileHandle, Filesystem, FopenFlags, Generation, INodeNo, InitFlags, KernelConfig, LockOwner,
+    OpenAccMode, OpenFlags, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus,
+    ReplyEmpty, ReplyEntry, ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr, Request, TimeOrNow, WriteFlags,
 };
 use rustix::fs::{FileType, OFlags, RawMode, XattrFlags};
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, oneshot};
 
-use super::view::{Access, Caller, Line, Listing, NAME_MAX, New, Nodes, SetStat, Stop, View};
-use super::volume::Volume;
+use super::translate::{attributes, file_type, requested};
 use super::waiter::Waiter;
 use crate::vault::entry::{Entry, Kind, TARGET_LIMIT};
+use crate::volume::view::{Access, Caller, Line, Listing, NAME_MAX, New, Nodes, SetStat, Stat, Stop, View, XattrRule};
+use crate::volume::{Volume, VolumeError};
 
 /// Most requests that wait at once.
 const AT_ONCE: usize = 256;
@@ -92,18 +92,18 @@ async fn growing<T>(
     volume: &Volume,
     len: usize,
     operation: impl FnMut(&mut View) -> Result<T, Stop>,
-) -> Result<T, Errno> {
+) -> Result<T, VolumeError> {
     volume.make_room(len as u64).await?;
     volume.with(operation).await
 }
 
 /// Runs an operation that stages no data.
-async fn changing<T>(volume: &Volume, operation: impl FnMut(&mut View) -> Result<T, Stop>) -> Result<T, Errno> {
+async fn changing<T>(volume: &Volume, operation: impl FnMut(&mut View) -> Result<T, Stop>) -> Result<T, VolumeError> {
     volume.make_memory().await?;
     volume.with(operation).await
 }
 
-async fn set_stat(volume: &Volume, ino: u64, set: SetStat, caller: Caller) -> Result<FileAttr, Errno> {
+async fn set_stat(volume: &Volume, ino: u64, set: SetStat, caller: Caller) -> Result<Stat, VolumeError> {
     if set.size == Some(0) {
         volume.make_room_to_save(ino).await?;
     }
@@ -148,7 +148,7 @@ impl Mounted {
 
     fn make(&self, request: &Request, new: New, reply: ReplyEntry) {
         answer!(self, request, reply, |volume| growing(&volume, 0, |view| view.create(&new)), |stat| {
-            reply.entry(&volume.settings.valid(), &stat, Generation(0))
+            reply.entry(&volume.settings.valid(), &attributes(stat), Generation(0))
         });
     }
 
@@ -185,7 +185,7 @@ impl Filesystem for Mounted {
     fn lookup(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         let name = owned(name);
         answer!(self, request, reply, |volume| volume.with(|view| view.lookup(parent.0, &name)), |stat| {
-            reply.entry(&volume.settings.valid(), &stat, Generation(0))
+            reply.entry(&volume.settings.valid(), &attributes(stat), Generation(0))
         });
     }
 
@@ -195,7 +195,8 @@ impl Filesystem for Mounted {
 
     fn getattr(&self, request: &Request, ino: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
         let valid = self.volume.settings.valid();
-        answer!(self, request, reply, |volume| volume.with(|view| view.stat(ino.0)), |stat| reply.attr(&valid, &stat));
+        answer!(self, request, reply, |volume| volume.with(|view| view.stat(ino.0)), |stat| reply
+            .attr(&valid, &attributes(stat)));
     }
 
     fn setattr(
@@ -216,9 +217,10 @@ impl Filesystem for Mounted {
         _: Option<BsdFileFlags>,
         reply: ReplyAttr,
     ) {
+        let [atime, mtime] = [atime, mtime].map(|time| time.map(requested));
         let (set, caller) = (SetStat { mode, uid, gid, size, atime, mtime }, caller(request));
         answer!(self, request, reply, |volume| set_stat(&volume, ino.0, set, caller), |stat| {
-            reply.attr(&volume.settings.valid(), &stat)
+            reply.attr(&volume.settings.valid(), &attributes(stat))
         });
     }
 
@@ -260,11 +262,10 @@ impl Filesystem for Mounted {
         let fills = self.streams_writes
             && OFlags::from_bits_retain(how as _) & (OFlags::RWMODE | OFlags::APPEND) == OFlags::WRONLY;
         let (access, streamed) = (if fills { Access::Fills } else { Access::Writes }, self.streamed);
-        let create =
-            move |view: &mut View| view.create(&new).and_then(|stat| Ok((stat, view.open(stat.ino.0, access)?)));
+        let create = move |view: &mut View| view.create(&new).and_then(|stat| Ok((stat, view.open(stat.ino, access)?)));
         answer!(self, request, reply, |volume| growing(&volume, 0, create), |(stat, is_stream)| {
             let flags = if is_stream { streamed } else { OPENED };
-            reply.created(&volume.settings.valid(), &stat, Generation(0), handle, flags)
+            reply.created(&volume.settings.valid(), &attributes(stat), Generation(0), handle, flags)
         });
     }
 
@@ -370,8 +371,17 @@ impl Filesystem for Mounted {
         mode: i32,
         reply: ReplyEmpty,
     ) {
-        let mode = rustix::fs::FallocateFlags::from_bits_retain(mode as u32);
-        self.change(request, reply, move |view| view.allocate(ino.0, offset, len, mode));
+        use rustix::fs::FallocateFlags;
+
+        use crate::volume::view::Allocation;
+
+        let mode = FallocateFlags::from_bits_retain(mode as u32);
+        let zeroing = FallocateFlags::PUNCH_HOLE | FallocateFlags::ZERO_RANGE;
+        if !(zeroing | FallocateFlags::KEEP_SIZE).contains(mode) {
+            return reply.error(Errno::EOPNOTSUPP);
+        }
+        let how = Allocation { zeroes: mode.intersects(zeroing), keeps_size: mode.contains(FallocateFlags::KEEP_SIZE) };
+        self.change(request, reply, move |view| view.allocate(ino.0, offset, len, how));
     }
 
     // Every write is in the journal already, so `close` has nothing to do. After ENOSYS the kernel stops asking.
@@ -408,7 +418,7 @@ impl Filesystem for Mounted {
     fn readdir(&self, request: &Request, ino: INodeNo, handle: FileHandle, offset: u64, mut reply: ReplyDirectory) {
         let listing = Listing::new(ino.0, handle.0, offset, false);
         let add = |reply: &mut ReplyDirectory, Line { offset, name, stat }: Line<'_>| {
-            reply.add(stat.ino, offset, stat.kind, OsStr::from_bytes(name))
+            reply.add(INodeNo(stat.ino), offset, file_type(stat.kind), OsStr::from_bytes(name))
         };
         answer!(self, request, reply, |volume| volume.list(listing, |line| add(&mut reply, line)), |()| reply.ok());
     }
@@ -423,7 +433,7 @@ impl Filesystem for Mounted {
     ) {
         let (listing, valid) = (Listing::new(ino.0, handle.0, offset, true), self.volume.settings.valid());
         let add = move |reply: &mut ReplyDirectoryPlus, Line { offset, name, stat }: Line<'_>| {
-            reply.add(stat.ino, offset, OsStr::from_bytes(name), &valid, &stat, Generation(0))
+            reply.add(INodeNo(stat.ino), offset, OsStr::from_bytes(name), &valid, &attributes(stat), Generation(0))
         };
         answer!(self, request, reply, |volume| volume.list(listing, |line| add(&mut reply, line)), |()| reply.ok());
     }
@@ -465,12 +475,17 @@ impl Filesystem for Mounted {
     ) {
         let (name, value, flags) =
             (owned(name), Bytes::copy_from_slice(value), XattrFlags::from_bits_retain(flags as _));
-        self.change(request, reply, move |view| view.set_xattr(ino.0, &name, Some(&value), flags));
+        let rule = XattrRule {
+            must_be_new: flags.contains(XattrFlags::CREATE),
+            must_exist: flags.contains(XattrFlags::REPLACE),
+        };
+        self.change(request, reply, move |view| view.set_xattr(ino.0, &name, Some(&value), rule));
     }
 
     fn removexattr(&self, request: &Request, ino: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let name = owned(name);
-        self.change(request, reply, move |view| view.set_xattr(ino.0, &name, None, XattrFlags::REPLACE));
+        let rule = XattrRule { must_be_new: false, must_exist: true };
+        self.change(request, reply, move |view| view.set_xattr(ino.0, &name, None, rule));
     }
 }
 

@@ -14,10 +14,10 @@ use super::error::MountError;
 use super::kernel::Attachment;
 use super::news::{News, amount};
 use super::place::Place;
-use super::settings::Settings;
-use super::staging::{Scope, Staging};
-use super::volume::{Event, Volume};
 use crate::session::{Session, State};
+use crate::volume::settings::Settings;
+use crate::volume::staging::{Scope, Staging};
+use crate::volume::{Event, Volume};
 
 /// Most callers that are served at once. Others wait in the kernel's queue.
 const CALLERS_LIMIT: usize = 64;

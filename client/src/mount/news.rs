@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 
 use super::place::Place;
-use super::staging::Waiting;
-use super::volume::Event;
 use crate::human;
+use crate::volume::Event;
+use crate::volume::staging::Waiting;
 
 /// Most events that wait to be told.
 pub(super) const EVENTS_LIMIT: usize = 256;

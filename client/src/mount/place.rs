@@ -19,10 +19,10 @@ use tokio::time::{Instant, sleep};
 use super::anchor;
 use super::control::{self, Line, Reply, Report, Request, SOCKET};
 use super::error::{MountError, own_thread};
-use super::staging::{Staging, StagingError};
 use crate::human;
 use crate::session::VaultFolder;
 use crate::session::home::STAGING;
+use crate::volume::staging::{Staging, StagingError};
 
 /// The file with the vault's id, a newline, and the path of the mountpoint.
 const LABEL: &str = "mountpoint";

@@ -8,6 +8,9 @@ use std::time::Duration;
 use fuser::{Errno, Request};
 use rustix::process::Signal;
 
+use super::translate::errno;
+use crate::volume::VolumeError;
+
 /// Interval between two looks.
 const LOOK: Duration = Duration::from_millis(200);
 
@@ -33,7 +36,10 @@ impl Waiter {
     }
 
     /// The result of the work, or `EINTR`. Work that is ready at once costs no look.
-    pub(super) async fn unless_stopped<T>(self, work: impl Future<Output = Result<T, Errno>>) -> Result<T, Errno> {
+    pub(super) async fn unless_stopped<T>(
+        self,
+        work: impl Future<Output = Result<T, VolumeError>>,
+    ) -> Result<T, Errno> {
         let stopped = async {
             loop {
                 tokio::time::sleep(LOOK).await;
@@ -45,7 +51,7 @@ impl Waiter {
         };
         tokio::select! {
             biased;
-            done = work => done,
+            done = work => done.map_err(errno),
             stopped = stopped => stopped,
         }
     }

@@ -7,8 +7,8 @@ use potluck_proto::id::StripeId;
 
 use super::*;
 use crate::cluster::tests::fake::Fake;
-use crate::mount::staging::Scope;
 use crate::session::{Meta, Progress, Writer};
+use crate::volume::staging::Scope;
 
 async fn change(session: &Session, change: impl AsyncFnOnce(&mut Writer)) {
     let mut writer = session.writer().await.unwrap();

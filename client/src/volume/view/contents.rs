@@ -3,15 +3,12 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use fuser::Errno;
-#[cfg(target_os = "linux")]
-use rustix::fs::FallocateFlags;
-
 use super::base::{SNAPSHOTS, Stop};
 use super::inodes::{Link, ROOT};
 use super::{Held, View};
-use crate::mount::staging::{Data, Draft, Edit, Fill, Origin};
 use crate::session::Span;
+use crate::volume::VolumeError;
+use crate::volume::staging::{Data, Draft, Edit, Fill, Origin};
 
 /// Longest file, in bytes, as on ext4. Even a hole costs a reference for every 2 MiB.
 const SIZE_LIMIT: u64 = 16 << 40;
@@ -21,26 +18,33 @@ const STREAMED_FROM: u64 = 64 << 20;
 
 /// What a program may do with an open file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::mount) enum Access {
+pub(crate) enum Access {
     Reads,
     Writes,
     /// It has created the file, and can only write.
     Fills,
 }
 
-fn range(offset: u64, len: u64) -> Result<Range<u64>, Errno> {
-    Ok(offset..offset.checked_add(len).filter(|end| *end <= SIZE_LIMIT).ok_or(Errno::EFBIG)?)
+fn range(offset: u64, len: u64) -> Result<Range<u64>, VolumeError> {
+    Ok(offset..offset.checked_add(len).filter(|end| *end <= SIZE_LIMIT).ok_or(VolumeError::TooLarge)?)
+}
+
+/// What [`View::allocate`] does to its range.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Allocation {
+    pub(crate) zeroes: bool,
+    pub(crate) keeps_size: bool,
 }
 
 impl View {
     /// Holds a file's content until [`View::close`], whatever other devices do.
     ///
     /// Returns whether the handle is a *stream*: its bytes pass only once, so the kernel would cache them in vain.
-    pub(in crate::mount) fn open(&mut self, ino: u64, access: Access) -> Result<bool, Stop> {
+    pub(crate) fn open(&mut self, ino: u64, access: Access) -> Result<bool, Stop> {
         let (key, draft) = self.resolve(ino)?;
         let is_past = self.is_past(ino, key.as_deref());
         if access != Access::Reads && (is_past || self.staging.is_none()) {
-            return Err(Errno::EROFS.into());
+            return Err(VolumeError::ReadOnly.into());
         }
         let is_first = self.inodes.get(ino).is_some_and(|inode| !std::mem::replace(&mut inode.was_opened, true));
         let is_copied = is_first && access == Access::Reads && draft.size >= STREAMED_FROM;
@@ -52,7 +56,7 @@ impl View {
         Ok(is_copied || held.is_filled)
     }
 
-    pub(in crate::mount) fn close(&mut self, ino: u64) {
+    pub(in crate::volume) fn close(&mut self, ino: u64) {
         let Some(held) = self.held.get_mut(&ino) else { return };
         held.handles = held.handles.saturating_sub(1);
         if held.handles == 0 && self.inodes.get(ino).is_none_or(|inode| inode.link != Link::Removed) {
@@ -66,7 +70,7 @@ impl View {
     }
 
     /// Where a range's bytes are, and the entry that has the stored ones.
-    pub(in crate::mount) fn spans(
+    pub(in crate::volume) fn spans(
         &mut self,
         ino: u64,
         range: Range<u64>,
@@ -79,11 +83,11 @@ impl View {
     pub(super) fn edit<'a>(
         &mut self,
         ino: u64,
-        make: impl FnOnce(&Self, &Draft) -> Result<Option<Edit<'a>>, Errno>,
+        make: impl FnOnce(&Self, &Draft) -> Result<Option<Edit<'a>>, VolumeError>,
     ) -> Result<(), Stop> {
         let (mut key, draft) = self.resolve(ino)?;
         if self.staging.is_none() || self.is_past(ino, key.as_deref()) {
-            return Err(Errno::EROFS.into());
+            return Err(VolumeError::ReadOnly.into());
         }
         let Some(edit) = make(self, &draft)? else { return Ok(()) };
         let is_content = !matches!(edit, Edit::Describe(_));
@@ -91,7 +95,7 @@ impl View {
             key = Some(self.rescue(ino, draft.clone())?);
         }
         let now_ms = self.now_ms();
-        let staging = self.staging.as_mut().ok_or(Errno::EROFS)?;
+        let staging = self.staging.as_mut().ok_or(VolumeError::ReadOnly)?;
         match (key, edit) {
             (_, Edit::Describe(metadata)) if ino == ROOT => Arc::make_mut(&mut self.top).metadata = metadata,
             (Some(key), edit) => {
@@ -100,14 +104,14 @@ impl View {
             }
             (None, edit) => {
                 drop(draft);
-                let held = self.held.get_mut(&ino).and_then(|held| held.draft.as_mut()).ok_or(Errno::ESTALE)?;
+                let held = self.held.get_mut(&ino).and_then(|held| held.draft.as_mut()).ok_or(VolumeError::Stale)?;
                 staging.edit_unnamed(Arc::make_mut(held), edit)?;
             }
         }
         Ok(())
     }
 
-    pub(in crate::mount) fn write(&mut self, ino: u64, offset: u64, bytes: &[u8]) -> Result<(), Stop> {
+    pub(crate) fn write(&mut self, ino: u64, offset: u64, bytes: &[u8]) -> Result<(), Stop> {
         let (range, now_ns) = (range(offset, bytes.len() as u64)?, self.now_ns);
         self.edit(ino, |_, draft| Ok(Some(Edit::Write(Fill { size: draft.size.max(range.end), range, now_ns }, bytes))))
     }
@@ -118,22 +122,11 @@ impl View {
     }
 
     /// Extends a file or zeroes a range. It reserves no space.
-    #[cfg(target_os = "linux")]
-    pub(in crate::mount) fn allocate(
-        &mut self,
-        ino: u64,
-        offset: u64,
-        len: u64,
-        mode: FallocateFlags,
-    ) -> Result<(), Stop> {
-        let zeroing = FallocateFlags::PUNCH_HOLE | FallocateFlags::ZERO_RANGE;
-        if !(zeroing | FallocateFlags::KEEP_SIZE).contains(mode) {
-            return Err(Errno::EOPNOTSUPP.into());
-        }
+    pub(crate) fn allocate(&mut self, ino: u64, offset: u64, len: u64, how: Allocation) -> Result<(), Stop> {
         let (range, now_ns) = (range(offset, len)?, self.now_ns);
         self.edit(ino, |_, draft| {
-            let size = if mode.contains(FallocateFlags::KEEP_SIZE) { draft.size } else { draft.size.max(range.end) };
-            let range = if mode.intersects(zeroing) { range } else { 0..0 };
+            let size = if how.keeps_size { draft.size } else { draft.size.max(range.end) };
+            let range = if how.zeroes { range } else { 0..0 };
             Ok((size != draft.size || !range.is_empty()).then_some(Edit::Zero(Fill { range, size, now_ns })))
         })
     }

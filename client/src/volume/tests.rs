@@ -10,9 +10,9 @@ use futures_util::future::maybe_done;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
+use super::view::{Access, Caller, New, SetStat};
 use super::*;
 use crate::cluster::tests::fake::Fault;
-use crate::mount::view::{Access, Caller, New, SetStat};
 use crate::session::tests::{Setup, losses};
 use crate::vault::entry::{Content, Entry, Kind};
 
@@ -52,8 +52,8 @@ async fn stored(session: &Session) -> Files {
 }
 
 impl Volume {
-    async fn find(&self, parent: u64, name: &str) -> Result<u64, Errno> {
-        Ok(self.with(|view| view.lookup(parent, name.as_bytes())).await?.ino.0)
+    async fn find(&self, parent: u64, name: &str) -> Result<u64, VolumeError> {
+        Ok(self.with(|view| view.lookup(parent, name.as_bytes())).await?.ino)
     }
 
     /// Opens a file at the top, and creates it if need be.
@@ -62,7 +62,7 @@ impl Volume {
             New { parent: TOP, name: name.into(), entry: Entry::inline(Kind::File, ""), caller: Caller::default() };
         let ino = match self.find(TOP, name).await {
             Ok(ino) => ino,
-            Err(_) => self.with(|view| view.create(&new)).await.unwrap().ino.0,
+            Err(_) => self.with(|view| view.create(&new)).await.unwrap().ino,
         };
         self.with(|view| view.open(ino, Access::Writes)).await.map(|_| ino).unwrap()
     }
@@ -251,7 +251,7 @@ async fn only_what_is_lost_of_a_folder_gives_an_error() {
     let mount = volume_of(&session).await;
     let folder = mount.find(TOP, "photos").await.unwrap();
     assert_eq!(mount.read(mount.find(folder, "150").await.unwrap(), None, 0..9).await.unwrap(), "new");
-    assert_eq!(mount.find(folder, "000").await, Err(Errno::EIO));
+    assert_eq!(mount.find(folder, "000").await, Err(VolumeError::Failed));
 
     let mut names = Vec::new();
     loop {
@@ -265,5 +265,5 @@ async fn only_what_is_lost_of_a_folder_gives_an_error() {
         assert_eq!(offset, 0, "one reply has room for all names, whichever nodes it must fetch");
     }
     assert!(names.contains(&"150".into()), "{names:?}");
-    assert_eq!(mount.with(|view| view.rename((TOP, b"photos"), (TOP, b"moved"), true)).await, Err(Errno::EIO));
+    assert_eq!(mount.with(|view| view.rename((TOP, b"photos"), (TOP, b"moved"), true)).await, Err(VolumeError::Failed));
 }

@@ -16,13 +16,13 @@ use crate::vault::entry::{Entry, Kind};
 
 /// Tells contents apart, whatever their metadata and wherever their chunks are.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(in crate::mount) struct Version(pub(super) u64);
+pub(in crate::volume) struct Version(pub(super) u64);
 
 impl Version {
     /// All folders have the same version, as their entries have no content.
-    pub(in crate::mount) const FOLDER: Self = Self(0);
+    pub(in crate::volume) const FOLDER: Self = Self(0);
 
-    pub(in crate::mount) fn of(entry: &Entry) -> Self {
+    pub(in crate::volume) fn of(entry: &Entry) -> Self {
         if entry.kind == Kind::Dir {
             return Self::FOLDER;
         }
@@ -32,20 +32,20 @@ impl Version {
 }
 
 /// The stored entry that a draft began as.
-pub(in crate::mount) struct Origin {
+pub(in crate::volume) struct Origin {
     /// Where it was found. A prune may move its chunks, and the entry at this key then tells where to.
-    pub(in crate::mount) key: Bytes,
+    pub(in crate::volume) key: Bytes,
     /// The sweep of the state that it was found in.
-    pub(in crate::mount) sweep: Option<Digest>,
-    pub(in crate::mount) entry: Entry,
+    pub(in crate::volume) sweep: Option<Digest>,
+    pub(in crate::volume) entry: Entry,
 }
 
 /// All of an entry but its kind and content.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(in crate::mount) struct Metadata {
-    pub(in crate::mount) mode: u32,
-    pub(in crate::mount) mtime_ns: i64,
-    pub(in crate::mount) attributes: Attributes,
+pub(in crate::volume) struct Metadata {
+    pub(in crate::volume) mode: u32,
+    pub(in crate::volume) mtime_ns: i64,
+    pub(in crate::volume) attributes: Attributes,
 }
 
 impl Metadata {
@@ -55,26 +55,26 @@ impl Metadata {
     }
 
     /// The entry with this metadata.
-    pub(in crate::mount) fn onto(&self, entry: Entry) -> Entry {
+    pub(in crate::volume) fn onto(&self, entry: Entry) -> Entry {
         let mut entry = Entry { mode: self.mode, mtime_ns: self.mtime_ns, ..entry };
         self.attributes.give(&mut entry);
         entry
     }
 
     /// Notes a change of the content.
-    pub(in crate::mount) fn touch(&mut self, now_ns: i64) {
+    pub(in crate::volume) fn touch(&mut self, now_ns: i64) {
         (self.mtime_ns, self.attributes.ctime_ns) = (now_ns, now_ns);
     }
 }
 
 /// A write, a hole or a new size.
 #[derive(Debug, Clone)]
-pub(in crate::mount) struct Fill {
+pub(in crate::volume) struct Fill {
     /// The bytes that change. A truncation zeroes everything from the new size on.
-    pub(in crate::mount) range: Range<u64>,
+    pub(in crate::volume) range: Range<u64>,
     /// The file's size afterwards.
-    pub(in crate::mount) size: u64,
-    pub(in crate::mount) now_ns: i64,
+    pub(in crate::volume) size: u64,
+    pub(in crate::volume) now_ns: i64,
 }
 
 /// A range that was written or zeroed.
@@ -88,14 +88,14 @@ pub(super) struct Extent {
 }
 
 #[derive(Clone)]
-pub(in crate::mount) struct Draft {
+pub(in crate::volume) struct Draft {
     /// Follows the draft through renames; 0 until it is staged.
-    pub(in crate::mount) id: u64,
+    pub(in crate::volume) id: u64,
     /// The version that it began as. Writes do not change this: the kernel has seen them all.
-    pub(in crate::mount) version: Version,
-    pub(in crate::mount) origin: Arc<Origin>,
-    pub(in crate::mount) metadata: Metadata,
-    pub(in crate::mount) size: u64,
+    pub(in crate::volume) version: Version,
+    pub(in crate::volume) origin: Arc<Origin>,
+    pub(in crate::volume) metadata: Metadata,
+    pub(in crate::volume) size: u64,
     /// By their starts. None overlap.
     pub(super) extents: BTreeMap<u64, Extent>,
     /// Bytes in the extents that have data.
@@ -103,28 +103,28 @@ pub(in crate::mount) struct Draft {
 }
 
 impl Draft {
-    pub(in crate::mount) fn of(origin: Origin) -> Self {
+    pub(in crate::volume) fn of(origin: Origin) -> Self {
         let entry = &origin.entry;
         let (version, metadata, size) = (Version::of(entry), Metadata::of(entry), entry.size);
         Self { id: 0, version, origin: Arc::new(origin), metadata, size, extents: BTreeMap::new(), staged: 0 }
     }
 
     /// A draft that the vault does not have.
-    pub(in crate::mount) fn new(entry: Entry) -> Self {
+    pub(in crate::volume) fn new(entry: Entry) -> Self {
         Self::of(Origin { key: Bytes::new(), sweep: None, entry })
     }
 
-    pub(in crate::mount) fn kind(&self) -> Kind {
+    pub(in crate::volume) fn kind(&self) -> Kind {
         self.origin.entry.kind
     }
 
     /// Whether its content is still that of its origin.
-    pub(in crate::mount) fn is_unwritten(&self) -> bool {
+    pub(in crate::volume) fn is_unwritten(&self) -> bool {
         self.extents.is_empty() && self.size == self.origin.entry.size
     }
 
     /// Whether any of its bytes are those of its origin.
-    pub(in crate::mount) fn needs_origin(&self) -> bool {
+    pub(in crate::volume) fn needs_origin(&self) -> bool {
         self.spans(0..self.size).iter().any(|span| matches!(span, Span::Stored(_)))
     }
 
@@ -168,7 +168,7 @@ impl Draft {
     }
 
     /// Where the bytes of a range are, in order, up to the end of the file.
-    pub(in crate::mount) fn spans(&self, range: Range<u64>) -> Vec<Span<Data>> {
+    pub(in crate::volume) fn spans(&self, range: Range<u64>) -> Vec<Span<Data>> {
         let (mut at, end, mut spans) = (range.start, range.end.min(self.size), Vec::new());
         while at < end {
             let over = self.extents.range(..=at).next_back().filter(|(_, extent)| extent.end > at);

@@ -1,11 +1,19 @@
 //! A volume is a mount without the kernel. It runs the view's operations, fetches what they lack, uploads what they
 //! stage, and follows other devices' commits. It prints nothing.
+//!
+//! The `view` lays the changes over the vault's tree, and the `staging` keeps them until the cluster has them.
 
 mod commit;
+pub(crate) mod conflicts;
+mod error;
 mod paths;
 mod reading;
 mod room;
+mod search;
+pub(crate) mod settings;
+pub(crate) mod staging;
 mod uploads;
+pub(crate) mod view;
 
 use std::collections::HashMap;
 use std::io;
@@ -13,18 +21,18 @@ use std::sync::{Arc, MutexGuard};
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use fuser::Errno;
 use potluck_proto::sync::Mutex;
 use tokio::sync::{Notify, mpsc};
 
 pub use self::commit::UploadError;
+use self::conflicts::new_conflicts;
+pub use self::error::VolumeError;
 use self::reading::Reading;
 use self::room::Space;
+pub use self::settings::{Settings, Shows};
+pub use self::staging::{Staging, StagingError, Waiting, WaitingPath};
 use self::uploads::Uploads;
-use super::conflicts::new_conflicts;
-use super::settings::{Settings, Shows};
-use super::staging::Staging;
-use super::view::{Base, Line, Listing, Nodes, Stop, View, nanoseconds};
+use self::view::{Base, Line, Listing, Nodes, Stop, View, nanoseconds};
 use crate::lru::Lru;
 use crate::os::simulated;
 use crate::session::home::is_full;
@@ -59,7 +67,7 @@ pub enum Event {
 /// One vault as a folder.
 pub struct Volume {
     session: Session,
-    pub(super) settings: Settings,
+    pub(crate) settings: Settings,
     view: Arc<Mutex<View>>,
     /// By file handle.
     readings: Mutex<HashMap<u64, Reading>>,
@@ -138,7 +146,7 @@ impl Volume {
         }
     }
 
-    pub(super) fn view(&self) -> MutexGuard<'_, View> {
+    pub(crate) fn view(&self) -> MutexGuard<'_, View> {
         self.view.lock()
     }
 
@@ -175,7 +183,7 @@ impl Volume {
     }
 
     /// Runs an operation once, with the tree nodes at hand.
-    pub(super) fn attempt<T>(
+    pub(crate) fn attempt<T>(
         &self,
         nodes: &mut Nodes,
         operation: impl FnOnce(&mut View) -> Result<T, Stop>,
@@ -191,40 +199,47 @@ impl Volume {
     }
 
     /// Runs an operation, and again after each tree node that it lacks.
-    pub(super) async fn with<T>(&self, mut operation: impl FnMut(&mut View) -> Result<T, Stop>) -> Result<T, Errno> {
+    pub(crate) async fn with<T>(
+        &self,
+        mut operation: impl FnMut(&mut View) -> Result<T, Stop>,
+    ) -> Result<T, VolumeError> {
         let mut nodes = Nodes::default();
         loop {
             match self.attempt(&mut nodes, &mut operation) {
                 Ok(done) => return Ok(done),
-                Err((Stop::Refused(errno), _)) => return Err(errno),
+                Err((Stop::Refused(refusal), _)) => return Err(refusal),
                 Err((stop, base)) => Box::pin(self.in_time(self.clear(stop, &base, &mut nodes))).await?,
             }
         }
     }
 
     /// Fills one reply with names, however many tree nodes that takes.
-    pub(super) async fn list(&self, mut listing: Listing, mut add: impl FnMut(Line<'_>) -> bool) -> Result<(), Errno> {
+    pub(crate) async fn list(
+        &self,
+        mut listing: Listing,
+        mut add: impl FnMut(Line<'_>) -> bool,
+    ) -> Result<(), VolumeError> {
         let ended = self.with(|view| view.list(&mut listing, &mut add)).await;
         // Names that were given must reach the kernel. The next request meets the obstacle again.
         if listing.has_names() { Ok(()) } else { ended }
     }
 
     /// Removes the cause of a stop, or turns it into an error.
-    async fn clear(&self, stop: Stop, base: &Base, nodes: &mut Nodes) -> Result<(), Errno> {
+    async fn clear(&self, stop: Stop, base: &Base, nodes: &mut Nodes) -> Result<(), VolumeError> {
         let loaded = match stop {
-            Stop::Refused(errno) => return Err(errno),
+            Stop::Refused(refusal) => return Err(refusal),
             Stop::Disk(error) => return Err(self.disk_failed(&error)),
-            Stop::Lost(_) => return Err(Errno::EIO),
+            Stop::Lost(_) => return Err(VolumeError::Failed),
             Stop::Needs(node) => base.load(nodes, *node).await,
             Stop::NeedsMany { from, entries } => base.load_many(nodes, from, entries).await,
         };
         let Err(error) = loaded else { return Ok(()) };
         // The operation may do without a lost node.
-        let (is_lost, errno) = (is_loss(&error), self.fail(self.cause(error)));
-        if is_lost { Ok(()) } else { Err(errno) }
+        let (is_lost, refusal) = (is_loss(&error), self.fail(self.cause(error)));
+        if is_lost { Ok(()) } else { Err(refusal) }
     }
 
-    async fn in_time<T>(&self, fetch: impl Future<Output = Result<T, Errno>>) -> Result<T, Errno> {
+    async fn in_time<T>(&self, fetch: impl Future<Output = Result<T, VolumeError>>) -> Result<T, VolumeError> {
         let late = |_| Err(self.fail(format!("a read took longer than {} minutes", DEADLINE.as_secs() / 60)));
         tokio::time::timeout(DEADLINE, fetch).await.unwrap_or_else(late)
     }
@@ -242,16 +257,16 @@ impl Volume {
     }
 
     /// Tells the user why a program gets an error.
-    fn fail(&self, why: impl ToString) -> Errno {
+    fn fail(&self, why: impl ToString) -> VolumeError {
         let why = why.to_string();
         tracing::warn!(why, "a request of the mount failed");
         self.tell(Event::Failed(why));
-        Errno::EIO
+        VolumeError::Failed
     }
 
-    fn disk_failed(&self, error: &io::Error) -> Errno {
-        let errno = self.fail(format!("the staging on this machine's disk: {error}"));
-        if is_full(error) { Errno::ENOSPC } else { errno }
+    fn disk_failed(&self, error: &io::Error) -> VolumeError {
+        let refusal = self.fail(format!("the staging on this machine's disk: {error}"));
+        if is_full(error) { VolumeError::NoSpace } else { refusal }
     }
 }
 

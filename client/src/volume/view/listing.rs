@@ -1,14 +1,16 @@
 //! Lists folders. A listing goes on from a key, so changes meanwhile neither repeat nor hide other names.
 
 use bytes::Bytes;
-use fuser::{Errno, FileAttr, FileType, INodeNo};
 
+use super::Stat;
 use super::base::{SNAPSHOTS, Stop, after};
 use super::inodes::{ROOT, usual_number};
-use super::stat::file_type;
+use super::stat::shown;
 use super::{Met, SNAPSHOTS_NAME, View, implied};
+use crate::vault::entry::Kind;
 use crate::vault::path;
 use crate::vault::tree::Detail;
+use crate::volume::VolumeError;
 
 /// The offset after `.` and `..`.
 const DOTS: u64 = 2;
@@ -37,7 +39,7 @@ pub(super) struct Cursor {
 }
 
 /// One request for names.
-pub(in crate::mount) struct Listing {
+pub(crate) struct Listing {
     ino: u64,
     handle: u64,
     /// It asks for the names after this offset.
@@ -49,28 +51,28 @@ pub(in crate::mount) struct Listing {
 }
 
 impl Listing {
-    pub(in crate::mount) fn new(ino: u64, handle: u64, offset: u64, counts: bool) -> Self {
+    pub(crate) fn new(ino: u64, handle: u64, offset: u64, counts: bool) -> Self {
         Self { ino, handle, start: offset, given: offset, counts }
     }
 
-    pub(in crate::mount) fn has_names(&self) -> bool {
+    pub(in crate::volume) fn has_names(&self) -> bool {
         self.given > self.start
     }
 }
 
 /// One name of a listing.
-pub(in crate::mount) struct Line<'a> {
+pub(crate) struct Line<'a> {
     /// The offset after it.
-    pub(in crate::mount) offset: u64,
-    pub(in crate::mount) name: &'a [u8],
+    pub(crate) offset: u64,
+    pub(crate) name: &'a [u8],
     /// Only its number and kind are true, unless the listing counts lookups.
-    pub(in crate::mount) stat: FileAttr,
+    pub(crate) stat: Stat,
 }
 
 impl View {
     /// Gives names to `add`, until that says that one does not fit. After a stop, the same listing goes on.
     /// If a part is lost, all other names come and then an error, so that no program takes the listing for complete.
-    pub(in crate::mount) fn list(
+    pub(in crate::volume) fn list(
         &mut self,
         listing: &mut Listing,
         add: &mut dyn FnMut(Line<'_>) -> bool,
@@ -80,7 +82,7 @@ impl View {
         let parent = self.inodes.get(ino).map_or(ROOT, |inode| inode.parent);
         let blank = self.stat_of(ino, Some(&folder), &self.top);
         for (at, name, ino) in [(1, ".", ino), (DOTS, "..", parent)] {
-            let stat = FileAttr { ino: INodeNo(ino), ..blank };
+            let stat = Stat { ino, ..blank };
             if at > offset && add(Line { offset: at, name: name.as_bytes(), stat }) {
                 return Ok(());
             }
@@ -106,7 +108,7 @@ impl View {
                 Ok(None) if at == DOTS && folder.is_empty() && self.base.has_snapshots() => {
                     (SNAPSHOTS.into(), Met::Staged(implied()))
                 }
-                Ok(None) if cursor.lacks => break Err(Errno::EIO.into()),
+                Ok(None) if cursor.lacks => break Err(VolumeError::Failed.into()),
                 ended => break ended.map(drop),
             };
             at += 1;
@@ -118,11 +120,11 @@ impl View {
                 self.remember(ino, (key.clone(), met.draft()))
             } else {
                 let number = self.inodes.named(ino, name).unwrap_or_else(|| usual_number(ino, name));
-                FileAttr { ino: INodeNo(number), kind: file_type(met.kind()).unwrap_or(FileType::RegularFile), ..blank }
+                Stat { ino: number, kind: shown(met.kind()).unwrap_or(Kind::File), ..blank }
             };
             let name = if key == SNAPSHOTS { SNAPSHOTS_NAME } else { name };
             if at - start > most || add(Line { offset: at, name, stat }) {
-                self.forget(stat.ino.0, counts.into());
+                self.forget(stat.ino, counts.into());
                 break Ok(());
             }
             listing.given = at;
@@ -157,7 +159,7 @@ impl View {
             *from = slash.and_then(|_| path::after_prefix(within)).unwrap_or_else(|| after(within));
             let name = path::name(within);
             let is_valid = !matches!(name, b"" | b"." | b"..") && name.len() <= NAME_LIMIT && !name.contains(&0);
-            if is_valid && file_type(met.kind()).is_some() && !self.is_hidden(&child) {
+            if is_valid && shown(met.kind()).is_some() && !self.is_hidden(&child) {
                 return Ok(Some((child, met)));
             }
         }
@@ -172,7 +174,7 @@ impl View {
         self.has_staged(&twin)
     }
 
-    pub(in crate::mount) fn end_listing(&mut self, handle: u64) {
+    pub(crate) fn end_listing(&mut self, handle: u64) {
         self.cursors.remove(&handle);
     }
 }

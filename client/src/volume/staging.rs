@@ -155,7 +155,7 @@ impl Frozen {
 
 /// Which changes a commit takes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Scope {
+pub(crate) enum Scope {
     All,
     /// Also the files whose stored parts are lost, with zeros in their place.
     AcceptLoss,

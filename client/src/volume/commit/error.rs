@@ -70,7 +70,7 @@ fn cause(error: &SessionError) -> String {
 }
 
 impl UploadError {
-    pub(in crate::mount) fn is_for_room(&self) -> bool {
+    pub(in crate::volume) fn is_for_room(&self) -> bool {
         matches!(self, Self::OverQuota(_) | Self::Full(_))
     }
 }

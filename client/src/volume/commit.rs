@@ -15,11 +15,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 pub use self::error::UploadError;
+use super::search::Search;
+use super::staging::{Change, Draft, Frozen, Landed, Origin, Scope, Version};
+use super::view::Base;
 use crate::cluster::ReadError;
 use crate::human;
-use crate::mount::search::Search;
-use crate::mount::staging::{Change, Draft, Frozen, Landed, Origin, Scope, Version};
-use crate::mount::view::Base;
 use crate::session::reader::{Found, Salvage};
 use crate::session::{Former, Progress, Reader, Session, SessionError, Writer, is_loss};
 use crate::vault::entry::{Content, Entry, Kind};

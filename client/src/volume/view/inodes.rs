@@ -9,8 +9,8 @@ use std::ops::Deref;
 
 use bytes::Bytes;
 
-use crate::mount::staging::Version;
 use crate::vault::path::PATH_LIMIT;
+use crate::volume::staging::Version;
 
 pub(super) const ROOT: u64 = 1;
 

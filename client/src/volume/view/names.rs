@@ -5,32 +5,33 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use fuser::{Errno, FileAttr};
 
+use super::Stat;
 use super::base::{SNAPSHOTS, Stop, after};
 use super::inodes::{Link, ROOT};
 use super::stat::{Caller, SETGID, permissions, stored_mode};
 use super::{Found, Held, NAME_MAX, View};
-use crate::mount::staging::{Draft, Put};
 use crate::vault::entry::{Entry, Kind};
 use crate::vault::merge::{Conflict, Side, copy_name};
 use crate::vault::path::{self, PATH_LIMIT};
+use crate::volume::VolumeError;
+use crate::volume::staging::{Draft, Put};
 
 /// Most entries that one rename moves. Each takes about a KiB of memory. Beyond that, `EXDEV` makes `mv` copy.
 const MOVED_LIMIT: usize = 500_000;
 
 /// Something to create.
-pub(in crate::mount) struct New {
-    pub(in crate::mount) parent: u64,
-    pub(in crate::mount) name: Vec<u8>,
+pub(crate) struct New {
+    pub(crate) parent: u64,
+    pub(crate) name: Vec<u8>,
     /// Its kind, its permissions, and a link's target.
-    pub(in crate::mount) entry: Entry,
-    pub(in crate::mount) caller: Caller,
+    pub(crate) entry: Entry,
+    pub(crate) caller: Caller,
 }
 
-fn key_for(folder: &[u8], name: &[u8], kind: Kind) -> Result<Bytes, Errno> {
+fn key_for(folder: &[u8], name: &[u8], kind: Kind) -> Result<Bytes, VolumeError> {
     let key = [folder, name, if kind == Kind::Dir { b"/" } else { b"" }].concat();
-    if name.len() > NAME_MAX || key.len() > PATH_LIMIT { Err(Errno::ENAMETOOLONG) } else { Ok(key.into()) }
+    if name.len() > NAME_MAX || key.len() > PATH_LIMIT { Err(VolumeError::NameTooLong) } else { Ok(key.into()) }
 }
 
 fn removal((key, draft): &Found) -> Put {
@@ -41,9 +42,9 @@ impl View {
     /// A folder whose names may change.
     fn parent(&mut self, ino: u64) -> Result<Found, Stop> {
         match self.resolve(ino)? {
-            (Some(key), _) if key.starts_with(SNAPSHOTS) => Err(Errno::EROFS.into()),
+            (Some(key), _) if key.starts_with(SNAPSHOTS) => Err(VolumeError::ReadOnly.into()),
             (Some(key), draft) => Ok((key, draft)),
-            (None, _) => Err(Errno::ENOENT.into()),
+            (None, _) => Err(VolumeError::NotFound.into()),
         }
     }
 
@@ -57,18 +58,18 @@ impl View {
                 false => puts.push(Put { key, shown: Some(draft.version), draft: Some(draft) }),
             }
         }
-        self.staging.as_mut().ok_or(Errno::EROFS)?.put(puts, now_ms)?;
+        self.staging.as_mut().ok_or(VolumeError::ReadOnly)?.put(puts, now_ms)?;
         self.top = top;
         Ok(())
     }
 
     /// Creates a file, folder, link, pipe or socket, and counts a lookup of it.
-    pub(in crate::mount) fn create(&mut self, new: &New) -> Result<FileAttr, Stop> {
+    pub(crate) fn create(&mut self, new: &New) -> Result<Stat, Stop> {
         let (folder, around) = self.parent(new.parent)?;
         let key = key_for(&folder, &new.name, new.entry.kind)?;
         if self.find(&folder, &new.name)?.is_some() {
             // Another device's file has appeared since the kernel looked. It looks again, and opens that one or fails.
-            return Err(Errno::ESTALE.into());
+            return Err(VolumeError::Stale.into());
         }
         let mut draft = Draft::new(new.entry.clone());
         let inherited = permissions(&around) & SETGID;
@@ -85,9 +86,9 @@ impl View {
         Ok(self.remember(new.parent, (key, draft)))
     }
 
-    pub(in crate::mount) fn remove(&mut self, parent: u64, name: &[u8], is_folder: bool) -> Result<(), Stop> {
+    pub(crate) fn remove(&mut self, parent: u64, name: &[u8], is_folder: bool) -> Result<(), Stop> {
         let folder = self.parent(parent)?;
-        let found = self.find(&folder.0, name)?.ok_or(Errno::ENOENT)?;
+        let found = self.find(&folder.0, name)?.ok_or(VolumeError::NotFound)?;
         self.may_go(&found, is_folder)?;
         self.stage(vec![removal(&found)], [folder])?;
         self.orphan(parent, found);
@@ -97,10 +98,10 @@ impl View {
     /// Checks that something is a file, or an empty folder.
     fn may_go(&mut self, (key, _): &Found, is_folder: bool) -> Result<(), Stop> {
         Err(Stop::Refused(match (key.ends_with(b"/"), is_folder) {
-            _ if key == SNAPSHOTS => Errno::EROFS,
-            (true, false) => Errno::EISDIR,
-            (false, true) => Errno::ENOTDIR,
-            (true, true) if self.first(key, after(key))?.is_some() => Errno::ENOTEMPTY,
+            _ if key == SNAPSHOTS => VolumeError::ReadOnly,
+            (true, false) => VolumeError::IsFolder,
+            (false, true) => VolumeError::NotFolder,
+            (true, true) if self.first(key, after(key))?.is_some() => VolumeError::NotEmpty,
             _ => return Ok(()),
         }))
     }
@@ -116,16 +117,16 @@ impl View {
         }
     }
 
-    pub(in crate::mount) fn rename(&mut self, from: (u64, &[u8]), to: (u64, &[u8]), replace: bool) -> Result<(), Stop> {
+    pub(crate) fn rename(&mut self, from: (u64, &[u8]), to: (u64, &[u8]), replace: bool) -> Result<(), Stop> {
         let folders = [self.parent(from.0)?, self.parent(to.0)?];
-        let (source, mut draft) = self.find(&folders[0].0, from.1)?.ok_or(Errno::ENOENT)?;
+        let (source, mut draft) = self.find(&folders[0].0, from.1)?.ok_or(VolumeError::NotFound)?;
         let (target, is_folder) = (key_for(&folders[1].0, to.1, draft.kind())?, source.ends_with(b"/"));
         let replaced = self.find(&folders[1].0, to.1)?;
         match &replaced {
-            _ if source == SNAPSHOTS => return Err(Errno::EROFS.into()),
-            Some(_) if !replace => return Err(Errno::EEXIST.into()),
+            _ if source == SNAPSHOTS => return Err(VolumeError::ReadOnly.into()),
+            Some(_) if !replace => return Err(VolumeError::Exists.into()),
             _ if source == target => return Ok(()),
-            _ if is_folder && target.starts_with(&source) => return Err(Errno::EINVAL.into()),
+            _ if is_folder && target.starts_with(&source) => return Err(VolumeError::Invalid.into()),
             Some(replaced) => self.may_go(replaced, is_folder)?,
             None => {}
         }
@@ -149,10 +150,10 @@ impl View {
         while let Some(found) = self.first(source, from.clone()).map_err(|stop| stop.in_scan(&from, puts.len() / 2))? {
             let key = Bytes::from([target, &found.0[source.len()..]].concat());
             if key.len() > PATH_LIMIT {
-                return Err(Errno::ENAMETOOLONG.into());
+                return Err(VolumeError::NameTooLong.into());
             }
             if puts.len() >= 2 * MOVED_LIMIT {
-                return Err(Errno::EXDEV.into());
+                return Err(VolumeError::NeedsCopy.into());
             }
             from = after(&found.0);
             puts.extend([removal(&found), Put { key, shown: None, draft: Some(found.1) }]);
@@ -162,7 +163,7 @@ impl View {
 
     /// Finds a name for an open file that another device has changed or removed, because a program writes to it.
     pub(super) fn rescue(&mut self, ino: u64, mut draft: Arc<Draft>) -> Result<Bytes, Stop> {
-        let inode = self.inodes.get(ino).ok_or(Errno::ESTALE)?;
+        let inode = self.inodes.get(ino).ok_or(VolumeError::Stale)?;
         let (parent, name) = (inode.parent, inode.name.clone());
         let folder = self.key(parent).filter(|folder| folder.len() + name.len().max(NAME_MAX) <= PATH_LIMIT);
         let (parent, folder) = folder.map_or((ROOT, Bytes::new()), |folder| (parent, folder));

@@ -5,10 +5,10 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use fuser::Errno;
 
 use super::Volume;
-use crate::mount::staging::{Origin, Version};
+use super::VolumeError;
+use super::staging::{Origin, Version};
 use crate::session::{ReadAhead, SessionError, Span, is_loss};
 use crate::vault::entry::Entry;
 
@@ -20,12 +20,7 @@ pub(super) struct Reading {
 
 impl Volume {
     /// Reads a range of a file or of a link's target, up to its end.
-    pub(in crate::mount) async fn read(
-        &self,
-        ino: u64,
-        handle: Option<u64>,
-        range: Range<u64>,
-    ) -> Result<Bytes, Errno> {
+    pub(crate) async fn read(&self, ino: u64, handle: Option<u64>, range: Range<u64>) -> Result<Bytes, VolumeError> {
         let (spans, origin) = self.with(|view| view.spans(ino, range.clone())).await?;
         if let [Span::Stored(range)] = &spans[..] {
             return self.in_time(self.fetch(handle, &origin, range)).await;
@@ -47,7 +42,7 @@ impl Volume {
         Ok(bytes.into())
     }
 
-    async fn fetch(&self, handle: Option<u64>, origin: &Arc<Origin>, range: &Range<u64>) -> Result<Bytes, Errno> {
+    async fn fetch(&self, handle: Option<u64>, origin: &Arc<Origin>, range: &Range<u64>) -> Result<Bytes, VolumeError> {
         let (offset, len) = (range.start, (range.end - range.start) as usize);
         let known = handle.and_then(|handle| {
             let is_same = |reading: &&Reading| reading.origin.entry.content == origin.entry.content;
@@ -99,7 +94,7 @@ impl Volume {
         reader
     }
 
-    pub(in crate::mount) fn close(&self, ino: u64, handle: u64) {
+    pub(crate) fn close(&self, ino: u64, handle: u64) {
         self.readings.lock().remove(&handle);
         self.view().close(ino);
     }

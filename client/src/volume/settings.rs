@@ -53,7 +53,7 @@ impl Default for Settings {
 
 impl Settings {
     /// How long the kernel may trust a name or a `stat`.
-    pub(super) fn valid(&self) -> Duration {
+    pub(crate) fn valid(&self) -> Duration {
         self.refresh / 5
     }
 

@@ -10,14 +10,14 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use fuser::Errno;
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
+use super::VolumeError;
 use super::commit::{Commit, UploadError};
+use super::staging::{Change, Scope, Staging, Waiting};
 use super::{Event, Volume, off_thread};
 use crate::human;
-use crate::mount::staging::{Change, Scope, Staging, Waiting};
 use crate::session::{Progress, Session, SessionError};
 
 /// Interval between two looks at the staging.
@@ -120,7 +120,7 @@ impl Volume {
         off_thread(job).await
     }
 
-    pub(in crate::mount) async fn fsync(&self, ino: u64) -> Result<(), Errno> {
+    pub(crate) async fn fsync(&self, ino: u64) -> Result<(), VolumeError> {
         self.sync().await.map_err(|error| self.disk_failed(&error))?;
         match if self.settings.sync_cluster { self.flush().await } else { Ok(()) } {
             Err(error) if !self.has_stored(ino) => Err(self.fail(error)),
@@ -146,7 +146,7 @@ impl Volume {
         self.flush_as(Scope::All).await
     }
 
-    pub(in crate::mount) async fn flush_as(&self, scope: Scope) -> Result<(), UploadError> {
+    pub(crate) async fn flush_as(&self, scope: Scope) -> Result<(), UploadError> {
         let Some(wanted) = self.position() else { return Ok(()) };
         let mut committed = self.committed.lock().await;
         let Some(position) = self.position().filter(|_| *committed < wanted) else { return Ok(()) };

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use fuser::Errno;
 use tokio::time::Instant;
 
 use super::Volume;
-use crate::mount::staging::Staging;
+use super::VolumeError;
+use super::staging::Staging;
 use crate::session::{Quota, Session};
 
 /// Interval between two questions about the room.
@@ -121,7 +121,7 @@ impl Volume {
     }
 
     /// What `df` tells: bytes in all, free bytes, and entries.
-    pub(in crate::mount) fn totals(&self) -> (u64, u64, u64) {
+    pub(crate) fn totals(&self) -> (u64, u64, u64) {
         let (space, lacks_room) = (*self.space.lock(), self.uploads.lock().lacks_room);
         let view = self.view();
         let state = &view.base.state;
@@ -129,8 +129,8 @@ impl Volume {
         (total, if lacks_room { 0 } else { space.free(view.staging.as_ref()) }, state.files)
     }
 
-    fn fit(&self, len: u64) -> Result<Fit, Errno> {
-        let usage = self.view().staging.as_ref().ok_or(Errno::EROFS)?.usage();
+    fn fit(&self, len: u64) -> Result<Fit, VolumeError> {
+        let usage = self.view().staging.as_ref().ok_or(VolumeError::ReadOnly)?.usage();
         let (used, most) = usage.map_err(|error| self.disk_failed(&error))?;
         if padded(len) >= self.totals().1 {
             return Ok(Fit::Refused);
@@ -153,13 +153,13 @@ impl Volume {
     }
 
     /// Whether [`Volume::make_room`] would succeed at once.
-    pub(in crate::mount) fn has_room(&self, len: u64) -> bool {
+    pub(crate) fn has_room(&self, len: u64) -> bool {
         self.fit(len) == Ok(Fit::Now)
     }
 
     /// Waits until so many bytes can be staged. Gives `ENOSPC` if no upload can help. Each step of an upload has
     /// its own deadline.
-    pub(in crate::mount) async fn make_room(&self, len: u64) -> Result<(), Errno> {
+    pub(crate) async fn make_room(&self, len: u64) -> Result<(), VolumeError> {
         let began = Instant::now();
         let why = loop {
             // Read before the fit, so that an upload which ends in between is not missed.
@@ -186,12 +186,12 @@ impl Volume {
             }
         };
         self.fail(why);
-        Err(Errno::ENOSPC)
+        Err(VolumeError::NoSpace)
     }
 
     /// Waits for room before a program empties a file to save it anew. On a disk, the old content makes room for the
     /// new. Here it does not, and a save that fails would leave an empty file.
-    pub(in crate::mount) async fn make_room_to_save(&self, ino: u64) -> Result<(), Errno> {
+    pub(crate) async fn make_room_to_save(&self, ino: u64) -> Result<(), VolumeError> {
         match self.with(|view| view.stat(ino)).await?.size {
             0 => Ok(()),
             size => self.make_room(size.min(SAVED)).await,
@@ -199,7 +199,7 @@ impl Volume {
     }
 
     /// Waits until there is memory for another change. Changes without data go on in a full staging.
-    pub(in crate::mount) async fn make_memory(&self) -> Result<(), Errno> {
+    pub(crate) async fn make_memory(&self) -> Result<(), VolumeError> {
         let is_crowded = self.view().staging.as_ref().is_some_and(Staging::is_crowded);
         if is_crowded { self.make_room(0).await } else { Ok(()) }
     }

@@ -72,7 +72,7 @@ pub(super) fn name(start: u64) -> String {
 
 /// The bytes from a position on. Their segment stays on disk while this exists.
 #[derive(Clone)]
-pub(in crate::mount) struct Data {
+pub(in crate::volume) struct Data {
     segment: Arc<Segment>,
     pub(super) at: u64,
 }

@@ -1,7 +1,7 @@
 //! The view is the folder that programs see: the staged changes laid over the base, by inode.
 //!
 //! Every operation runs whole under one lock and never waits for the network. One that needs a tree node stops before
-//! it has changed anything, and the volume runs it again. It returns the kernel's codes but never talks to the kernel.
+//! it has changed anything, and the volume runs it again. It never talks to the kernel.
 
 mod base;
 mod contents;
@@ -15,16 +15,16 @@ use std::ops::Bound::{Included, Unbounded};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use fuser::{Errno, FileAttr};
 
-pub(super) use self::base::{Base, Nodes, Stop};
+pub(crate) use self::base::{Base, Nodes, Stop};
 use self::base::{SNAPSHOTS, after};
-pub(super) use self::contents::Access;
+pub(crate) use self::contents::{Access, Allocation};
 use self::inodes::{Inodes, Link, ROOT};
 use self::listing::{Cursor, WATCHED_FOLDERS};
-pub(super) use self::listing::{Line, Listing};
-pub(super) use self::names::New;
-pub(super) use self::stat::{Caller, SetStat, nanoseconds};
+pub(crate) use self::listing::{Line, Listing};
+pub(crate) use self::names::New;
+pub(crate) use self::stat::{Caller, NewTime, SetStat, Stat, XattrRule, nanoseconds};
+use super::VolumeError;
 use super::search::Search;
 use super::settings::{Settings, Shows};
 use super::staging::{Change, Draft, Frozen, Landed, Origin, Staging, Version};
@@ -34,7 +34,7 @@ use crate::vault::path;
 use crate::vault::tree::Detail;
 
 /// Longest name of a new file, in bytes.
-pub(super) const NAME_MAX: usize = 255;
+pub(crate) const NAME_MAX: usize = 255;
 
 /// The name of the folder of snapshots. A file of the vault with this name hides that folder.
 const SNAPSHOTS_NAME: &[u8] = b".snapshots";
@@ -76,7 +76,7 @@ struct Held {
     is_filled: bool,
 }
 
-pub(super) struct View {
+pub(crate) struct View {
     pub(super) base: Arc<Base>,
     /// `None` in a read-only mount.
     pub(super) staging: Option<Staging>,
@@ -205,7 +205,7 @@ impl View {
         let mut lost = None;
         for key in keys {
             match self.at(&key) {
-                Ok(Some(draft)) if stat::file_type(draft.kind()).is_some() => return Ok(Some((key, draft))),
+                Ok(Some(draft)) if stat::shown(draft.kind()).is_some() => return Ok(Some((key, draft))),
                 Ok(_) => {}
                 Err(stop @ Stop::Lost(_)) => lost = Some(stop),
                 Err(stop) => return Err(stop),
@@ -223,7 +223,7 @@ impl View {
         if ino == ROOT {
             return Ok((key, self.top.clone()));
         }
-        let version = self.inodes.get(ino).ok_or(Errno::ESTALE)?.version;
+        let version = self.inodes.get(ino).ok_or(VolumeError::Stale)?.version;
         let held = self.held.get(&ino).and_then(|held| held.draft.clone());
         if let Some(key) = key {
             let is_kept = held.is_some() && !self.changes().contains_key(&key);
@@ -234,13 +234,13 @@ impl View {
                 _ => self.inodes.unname(ino, Link::Superseded),
             }
         }
-        Ok((None, held.ok_or(Errno::ESTALE)?))
+        Ok((None, held.ok_or(VolumeError::Stale)?))
     }
 
     /// Looks a name up and counts the lookup.
-    pub(super) fn lookup(&mut self, parent: u64, name: &[u8]) -> Result<FileAttr, Stop> {
-        let folder = self.key(parent).ok_or(Errno::ENOENT)?;
-        let missing = if name.len() > NAME_MAX { Errno::ENAMETOOLONG } else { Errno::ENOENT };
+    pub(crate) fn lookup(&mut self, parent: u64, name: &[u8]) -> Result<Stat, Stop> {
+        let folder = self.key(parent).ok_or(VolumeError::NotFound)?;
+        let missing = if name.len() > NAME_MAX { VolumeError::NameTooLong } else { VolumeError::NotFound };
         let found = self.find(&folder, name)?.ok_or(missing)?;
         if found.1.version != Version::FOLDER {
             self.watched = WATCHED_FOLDERS;
@@ -248,7 +248,7 @@ impl View {
         Ok(self.remember(parent, found))
     }
 
-    fn remember(&mut self, parent: u64, (key, draft): Found) -> FileAttr {
+    fn remember(&mut self, parent: u64, (key, draft): Found) -> Stat {
         let ino = self.inodes.remember(parent, path::name(&key), draft.version);
         let stat = self.stat_of(ino, Some(&key), &draft);
         if let Some(held) = self.held.get_mut(&ino).filter(|_| draft.id == 0) {
@@ -258,7 +258,7 @@ impl View {
         stat
     }
 
-    pub(super) fn forget(&mut self, ino: u64, times: u64) {
+    pub(crate) fn forget(&mut self, ino: u64, times: u64) {
         if self.inodes.forget(ino, times) {
             self.held.remove(&ino);
         }

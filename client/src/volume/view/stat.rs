@@ -3,20 +3,13 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
-use fuser::{Errno, FileAttr, FileType, INodeNo, TimeOrNow};
-use rustix::fs::XattrFlags;
 
 use super::View;
 use super::base::Stop;
-use crate::mount::settings::Shows;
-use crate::mount::staging::{Draft, Edit, Metadata};
 use crate::vault::entry::{ENTRY_LIMIT, Kind, TARGET_LIMIT};
-
-/// Preferred size of reads and writes, in bytes: the most that the kernel sends in one request.
-const IO_SIZE: u32 = 1 << 20;
-
-/// Bytes in a block, as `stat` counts them.
-const BLOCK: u64 = 512;
+use crate::volume::VolumeError;
+use crate::volume::settings::Shows;
+use crate::volume::staging::{Draft, Edit, Metadata};
 
 const PERMISSIONS: u32 = 0o7777;
 const SETUID: u32 = 0o4000;
@@ -34,32 +27,58 @@ const XATTR_COST: usize = 4;
 
 /// The user and group of the process behind a request.
 #[derive(Debug, Clone, Copy, Default)]
-pub(in crate::mount) struct Caller {
-    pub(in crate::mount) uid: u32,
-    pub(in crate::mount) gid: u32,
+pub(crate) struct Caller {
+    pub(crate) uid: u32,
+    pub(crate) gid: u32,
+}
+
+/// What a volume shows of a file. Times are nanoseconds since 1970.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Stat {
+    pub(crate) ino: u64,
+    /// A file, a folder, a link, a pipe or a socket.
+    pub(crate) kind: Kind,
+    pub(crate) size: u64,
+    pub(crate) atime_ns: i64,
+    pub(crate) mtime_ns: i64,
+    pub(crate) ctime_ns: i64,
+    /// The permission bits.
+    pub(crate) mode: u32,
+    /// False for a file that was removed while it is open.
+    pub(crate) has_name: bool,
+    pub(crate) uid: u32,
+    pub(crate) gid: u32,
+}
+
+/// A time that a request sets.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum NewTime {
+    Now,
+    /// Nanoseconds since 1970.
+    At(i64),
+}
+
+/// What a change of an extended attribute requires.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct XattrRule {
+    pub(crate) must_be_new: bool,
+    pub(crate) must_exist: bool,
 }
 
 /// The fields that a request sets.
 #[derive(Debug, Clone, Copy, Default)]
-pub(in crate::mount) struct SetStat {
-    pub(in crate::mount) mode: Option<u32>,
-    pub(in crate::mount) uid: Option<u32>,
-    pub(in crate::mount) gid: Option<u32>,
-    pub(in crate::mount) size: Option<u64>,
-    pub(in crate::mount) atime: Option<TimeOrNow>,
-    pub(in crate::mount) mtime: Option<TimeOrNow>,
+pub(crate) struct SetStat {
+    pub(crate) mode: Option<u32>,
+    pub(crate) uid: Option<u32>,
+    pub(crate) gid: Option<u32>,
+    pub(crate) size: Option<u64>,
+    pub(crate) atime: Option<NewTime>,
+    pub(crate) mtime: Option<NewTime>,
 }
 
 /// `None` for a kind that is not shown. A vault must not give access to this machine's devices.
-pub(super) fn file_type(kind: Kind) -> Option<FileType> {
-    match kind {
-        Kind::File => Some(FileType::RegularFile),
-        Kind::Dir => Some(FileType::Directory),
-        Kind::Symlink => Some(FileType::Symlink),
-        Kind::Fifo => Some(FileType::NamedPipe),
-        Kind::Socket => Some(FileType::Socket),
-        Kind::CharDevice | Kind::BlockDevice | Kind::Snapshot | Kind::Other(_) => None,
-    }
+pub(super) fn shown(kind: Kind) -> Option<Kind> {
+    matches!(kind, Kind::File | Kind::Dir | Kind::Symlink | Kind::Fifo | Kind::Socket).then_some(kind)
 }
 
 pub(super) fn permissions(draft: &Draft) -> u32 {
@@ -76,21 +95,9 @@ pub(super) fn stored_mode(mode: u32) -> u32 {
 }
 
 /// Nanoseconds since 1970, saturating in the years 1677 and 2262.
-pub(in crate::mount) fn nanoseconds(time: SystemTime) -> i64 {
+pub(crate) fn nanoseconds(time: SystemTime) -> i64 {
     let count = |span: Duration| i64::try_from(span.as_nanos()).unwrap_or(i64::MAX);
     time.duration_since(UNIX_EPOCH).map_or_else(|before| -count(before.duration()), count)
-}
-
-/// A time from a request. Before 1970, fuser subtracts the kernel's fraction of a second where it should add it.
-fn requested(time: TimeOrNow, now_ns: i64) -> i64 {
-    let TimeOrNow::SpecificTime(time) = time else { return now_ns };
-    let ns = nanoseconds(time);
-    ns - 2 * (ns.min(0) % 1_000_000_000)
-}
-
-fn time(ns: i64) -> SystemTime {
-    let since = Duration::from_nanos(ns.unsigned_abs());
-    if ns < 0 { UNIX_EPOCH - since } else { UNIX_EPOCH + since }
 }
 
 /// Access lists and capabilities are neither shown nor taken, because the mount would not enforce them.
@@ -110,33 +117,27 @@ impl View {
             .filter(|ids| *ids != own)
     }
 
-    pub(super) fn stat_of(&self, ino: u64, key: Option<&[u8]>, draft: &Draft) -> FileAttr {
+    pub(super) fn stat_of(&self, ino: u64, key: Option<&[u8]>, draft: &Draft) -> Stat {
         let Metadata { mtime_ns, attributes, .. } = &draft.metadata;
         let (mut mode, mut owner) = (permissions(draft), self.owner(draft));
         if self.settings.shows == Shows::Snapshot || self.is_past(ino, key) {
             (mode, owner) = (mode & 0o777, self.settings.owner);
         }
-        FileAttr {
-            ino: INodeNo(ino),
+        Stat {
+            ino,
+            kind: shown(draft.kind()).unwrap_or(Kind::File),
             size: draft.size,
-            blocks: draft.size.div_ceil(BLOCK),
-            atime: time(attributes.atime_ns.unwrap_or(*mtime_ns)),
-            mtime: time(*mtime_ns),
-            ctime: time(if attributes.ctime_ns == 0 { *mtime_ns } else { attributes.ctime_ns }),
-            crtime: time(*mtime_ns),
-            kind: file_type(draft.kind()).unwrap_or(FileType::RegularFile),
-            perm: (mode & !self.settings.umask.unwrap_or(0)) as u16,
-            // For a folder, 1 tells `find` that its subfolders are not counted.
-            nlink: key.is_some().into(),
+            atime_ns: attributes.atime_ns.unwrap_or(*mtime_ns),
+            mtime_ns: *mtime_ns,
+            ctime_ns: if attributes.ctime_ns == 0 { *mtime_ns } else { attributes.ctime_ns },
+            mode: mode & !self.settings.umask.unwrap_or(0),
+            has_name: key.is_some(),
             uid: self.settings.uid.unwrap_or(owner.0),
             gid: self.settings.gid.unwrap_or(owner.1),
-            rdev: 0,
-            blksize: IO_SIZE,
-            flags: 0,
         }
     }
 
-    pub(in crate::mount) fn stat(&mut self, ino: u64) -> Result<FileAttr, Stop> {
+    pub(crate) fn stat(&mut self, ino: u64) -> Result<Stat, Stop> {
         let (key, draft) = self.resolve(ino)?;
         Ok(self.stat_of(ino, key.as_deref(), &draft))
     }
@@ -145,7 +146,7 @@ impl View {
     fn describe(
         &mut self,
         ino: u64,
-        change: impl FnOnce(&Self, &Draft, &mut Metadata) -> Result<(), Errno>,
+        change: impl FnOnce(&Self, &Draft, &mut Metadata) -> Result<(), VolumeError>,
     ) -> Result<(), Stop> {
         self.edit(ino, |view, draft| {
             let mut metadata = draft.metadata.clone();
@@ -155,7 +156,7 @@ impl View {
         })
     }
 
-    pub(in crate::mount) fn set_stat(&mut self, ino: u64, set: SetStat, caller: Caller) -> Result<FileAttr, Stop> {
+    pub(crate) fn set_stat(&mut self, ino: u64, set: SetStat, caller: Caller) -> Result<Stat, Stop> {
         let is_chown = set.uid.or(set.gid).is_some();
         if let Some(size) = set.size {
             self.truncate(ino, size)?;
@@ -171,7 +172,10 @@ impl View {
                 let (uid, gid) = view.owner(draft);
                 metadata.attributes.owner = view.stored_owner(set.uid.unwrap_or(uid), set.gid.unwrap_or(gid));
             }
-            let [atime, mtime] = [set.atime, set.mtime].map(|time| Some(requested(time?, view.now_ns)));
+            let [atime, mtime] = [set.atime, set.mtime].map(|time| match time? {
+                NewTime::Now => Some(view.now_ns),
+                NewTime::At(ns) => Some(ns),
+            });
             if atime.or(mtime).is_some() {
                 metadata.attributes.atime_ns = atime.or(metadata.attributes.atime_ns).or(Some(metadata.mtime_ns));
                 metadata.mtime_ns = mtime.unwrap_or(metadata.mtime_ns);
@@ -182,7 +186,7 @@ impl View {
     }
 
     /// Clears a program's setuid and setgid bits, because its content or its owner changes.
-    pub(in crate::mount) fn drop_privileges(&mut self, ino: u64) -> Result<(), Stop> {
+    pub(crate) fn drop_privileges(&mut self, ino: u64) -> Result<(), Stop> {
         self.edit(ino, |_, draft| {
             let mode = permissions(draft);
             let bits = mode & if mode & GROUP_RUNS == 0 { SETUID } else { SETUID | SETGID };
@@ -191,43 +195,43 @@ impl View {
         })
     }
 
-    pub(in crate::mount) fn xattr(&mut self, ino: u64, name: &[u8]) -> Result<Bytes, Stop> {
+    pub(crate) fn xattr(&mut self, ino: u64, name: &[u8]) -> Result<Bytes, Stop> {
         if !is_supported(name) {
-            return Err(Errno::EOPNOTSUPP.into());
+            return Err(VolumeError::Unsupported.into());
         }
         let (_, draft) = self.resolve(ino)?;
         let found = draft.metadata.attributes.xattrs.iter().find(|(have, _)| have == name);
-        Ok(found.ok_or(Errno::NO_XATTR)?.1.clone())
+        Ok(found.ok_or(VolumeError::NoXattr)?.1.clone())
     }
 
     /// The names, each followed by a zero byte.
-    pub(in crate::mount) fn xattr_names(&mut self, ino: u64) -> Result<Bytes, Stop> {
+    pub(crate) fn xattr_names(&mut self, ino: u64) -> Result<Bytes, Stop> {
         let (_, draft) = self.resolve(ino)?;
         let shown = draft.metadata.attributes.xattrs.iter().filter(|(name, _)| is_supported(name));
         Ok(shown.flat_map(|(name, _)| name.iter().copied().chain([0])).collect())
     }
 
     /// Sets an extended attribute, or removes it.
-    pub(in crate::mount) fn set_xattr(
+    pub(crate) fn set_xattr(
         &mut self,
         ino: u64,
         name: &Bytes,
         value: Option<&Bytes>,
-        flags: XattrFlags,
+        rule: XattrRule,
     ) -> Result<(), Stop> {
         self.describe(ino, |_, _, metadata| {
             let all = &mut metadata.attributes.xattrs;
             match all.iter().position(|(have, _)| have == name) {
-                _ if !is_supported(name) => return Err(Errno::EOPNOTSUPP),
-                Some(_) if flags.contains(XattrFlags::CREATE) => return Err(Errno::EEXIST),
-                None if flags.contains(XattrFlags::REPLACE) => return Err(Errno::NO_XATTR),
+                _ if !is_supported(name) => return Err(VolumeError::Unsupported),
+                Some(_) if rule.must_be_new => return Err(VolumeError::Exists),
+                None if rule.must_exist => return Err(VolumeError::NoXattr),
                 Some(old) => _ = all.remove(old),
                 None => {}
             }
             all.extend(value.map(|value| (name.clone(), value.clone())));
             all.sort();
             let len: usize = all.iter().map(|(name, value)| name.len() + value.len() + XATTR_COST).sum();
-            if value.is_some() && len > XATTRS_LIMIT { Err(Errno::ENOSPC) } else { Ok(()) }
+            if value.is_some() && len > XATTRS_LIMIT { Err(VolumeError::NoSpace) } else { Ok(()) }
         })
     }
 }

@@ -2,10 +2,9 @@
 
 use std::io;
 
-use fuser::Errno;
-
 use super::Volume;
-use crate::mount::view::{Access, Caller, New};
+use super::VolumeError;
+use super::view::{Access, Caller, New};
 use crate::vault::entry::{Entry, Kind};
 
 /// The inode of the volume's top folder.
@@ -19,22 +18,22 @@ impl Volume {
             let (mut parent, mut names) = (TOP, path.split('/'));
             let name = names.next_back().unwrap_or_default();
             for folder in names {
-                parent = self.with(|view| view.lookup(parent, folder.as_bytes())).await?.ino.0;
+                parent = self.with(|view| view.lookup(parent, folder.as_bytes())).await?.ino;
             }
             self.make_room(bytes.len() as u64).await?;
             let file = match self.with(|view| view.lookup(parent, name.as_bytes())).await {
-                Err(Errno::ENOENT) => {
+                Err(VolumeError::NotFound) => {
                     let entry = Entry::inline(Kind::File, "");
                     let new = New { parent, name: name.into(), entry, caller: Caller::default() };
                     self.with(|view| view.create(&new)).await?
                 }
                 found => found?,
             };
-            self.with(|view| view.open(file.ino.0, Access::Writes)).await?;
-            let written = self.with(|view| view.write(file.ino.0, file.size, bytes)).await;
-            self.view().close(file.ino.0);
+            self.with(|view| view.open(file.ino, Access::Writes)).await?;
+            let written = self.with(|view| view.write(file.ino, file.size, bytes)).await;
+            self.view().close(file.ino);
             written.map(|()| file.size)
         };
-        appended.await.map_err(|errno: Errno| io::Error::from_raw_os_error(errno.code()))
+        appended.await.map_err(io::Error::other::<VolumeError>)
     }
 }

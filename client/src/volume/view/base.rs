@@ -8,13 +8,13 @@ use std::ops::Bound::{Included, Unbounded};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use fuser::Errno;
 
 use crate::dates;
-use crate::mount::staging::Origin;
 use crate::session::{Kept, Reader, Session, SessionError, State, is_loss, latest};
 use crate::vault::entry::Entry;
 use crate::vault::tree::{Absent, Detail, Loaded, Root};
+use crate::volume::VolumeError;
+use crate::volume::staging::Origin;
 
 /// The key of the folder of snapshots. No file can have it.
 pub(super) const SNAPSHOTS: &[u8] = b"\0/";
@@ -27,8 +27,8 @@ const LONG_SCAN: usize = 64;
 
 /// Why an operation did not finish. It has changed nothing.
 #[derive(Debug)]
-pub(in crate::mount) enum Stop {
-    Refused(Errno),
+pub(crate) enum Stop {
+    Refused(VolumeError),
     /// The staging's disk failed.
     Disk(io::Error),
     /// It needs this tree node.
@@ -53,9 +53,9 @@ impl Stop {
     }
 }
 
-impl From<Errno> for Stop {
-    fn from(errno: Errno) -> Self {
-        Self::Refused(errno)
+impl From<VolumeError> for Stop {
+    fn from(refusal: VolumeError) -> Self {
+        Self::Refused(refusal)
     }
 }
 
@@ -67,14 +67,14 @@ impl From<io::Error> for Stop {
 
 /// The tree nodes of one request.
 #[derive(Default)]
-pub(in crate::mount) struct Nodes {
+pub(crate) struct Nodes {
     loaded: Loaded,
     lost: Vec<Absent>,
 }
 
-pub(in crate::mount) struct Base {
-    pub(in crate::mount) state: State,
-    pub(in crate::mount) reader: Reader,
+pub(crate) struct Base {
+    pub(in crate::volume) state: State,
+    pub(in crate::volume) reader: Reader,
     /// Each snapshot's files and time in milliseconds, by the key of its folder.
     snapshots: Arc<BTreeMap<Bytes, (Root, u64)>>,
     /// The tree that `snapshots` was read from.
@@ -88,7 +88,7 @@ pub(super) fn after(key: &[u8]) -> Bytes {
 
 impl Base {
     /// A state as a base. It takes over the list of snapshots from the base `before`, if that is the same.
-    pub(in crate::mount) async fn of(session: &Session, state: State, before: Option<&Self>) -> Self {
+    pub(in crate::volume) async fn of(session: &Session, state: State, before: Option<&Self>) -> Self {
         let (mut snapshots, mut listed) =
             before.map(|old| (old.snapshots.clone(), old.listed.clone())).unwrap_or_default();
         if listed != state.snapshots
@@ -110,7 +110,7 @@ impl Base {
     }
 
     /// Shows the snapshot that `before` shows, at the place where its tree is now.
-    pub(in crate::mount) fn keep_files_of(&mut self, before: &Self) {
+    pub(in crate::volume) fn keep_files_of(&mut self, before: &Self) {
         let id = |root: &Root| root.as_ref().map(|root| root.id);
         let same = self.snapshots.values().map(|(root, _)| root).find(|root| id(root) == id(&before.state.root));
         let (root, snapshots) = (same.unwrap_or(&before.state.root).clone(), self.state.snapshots.take());
@@ -141,14 +141,14 @@ impl Base {
     }
 
     /// Fetches a node. A node that cannot be read counts as lost for this request.
-    pub(in crate::mount) async fn load(&self, nodes: &mut Nodes, node: Absent) -> Result<(), SessionError> {
+    pub(in crate::volume) async fn load(&self, nodes: &mut Nodes, node: Absent) -> Result<(), SessionError> {
         let loaded = self.reader.load_node(&mut nodes.loaded, &node).await;
         nodes.lost.extend(loaded.as_ref().is_err_and(is_loss).then_some(node));
         loaded
     }
 
     /// Fetches the nodes of so many entries, up to the first lost one.
-    pub(in crate::mount) async fn load_many(
+    pub(in crate::volume) async fn load_many(
         &self,
         nodes: &mut Nodes,
         mut from: Bytes,

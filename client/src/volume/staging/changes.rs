@@ -15,11 +15,11 @@ const EXTENT_COST: usize = 80;
 
 /// What is to become of one key.
 #[derive(Clone)]
-pub(in crate::mount) struct Change {
+pub(in crate::volume) struct Change {
     /// What the vault had there when the change began. Anything else at the commit is another device's work.
-    pub(in crate::mount) based: Option<Version>,
+    pub(in crate::volume) based: Option<Version>,
     /// `None` removes the key.
-    pub(in crate::mount) draft: Option<Arc<Draft>>,
+    pub(in crate::volume) draft: Option<Arc<Draft>>,
     /// When it began to wait, in milliseconds since 1970.
     pub(super) since_ms: u64,
     /// The position of the last frame that touched it.
@@ -27,7 +27,7 @@ pub(in crate::mount) struct Change {
 }
 
 impl Change {
-    pub(in crate::mount) fn bytes(&self) -> u64 {
+    pub(in crate::volume) fn bytes(&self) -> u64 {
         self.draft.as_ref().map_or(0, |draft| draft.staged)
     }
 

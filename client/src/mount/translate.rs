@@ -1,0 +1,78 @@
+//! A volume's errors, attributes and times in the terms of FUSE.
+
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use fuser::{Errno, FileAttr, FileType, INodeNo, TimeOrNow};
+
+use crate::vault::entry::Kind;
+use crate::volume::VolumeError;
+use crate::volume::view::{NewTime, Stat, nanoseconds};
+
+/// Preferred size of reads and writes, in bytes: the most that the kernel sends in one request.
+const IO_SIZE: u32 = 1 << 20;
+
+/// Bytes in a block, as `stat` counts them.
+const BLOCK: u64 = 512;
+
+pub(super) fn errno(error: VolumeError) -> Errno {
+    match error {
+        VolumeError::NotFound => Errno::ENOENT,
+        VolumeError::Exists => Errno::EEXIST,
+        VolumeError::IsFolder => Errno::EISDIR,
+        VolumeError::NotFolder => Errno::ENOTDIR,
+        VolumeError::NotEmpty => Errno::ENOTEMPTY,
+        VolumeError::NameTooLong => Errno::ENAMETOOLONG,
+        VolumeError::TooLarge => Errno::EFBIG,
+        VolumeError::Invalid => Errno::EINVAL,
+        VolumeError::NeedsCopy => Errno::EXDEV,
+        VolumeError::ReadOnly => Errno::EROFS,
+        VolumeError::NoSpace => Errno::ENOSPC,
+        VolumeError::NoXattr => Errno::NO_XATTR,
+        VolumeError::Unsupported => Errno::EOPNOTSUPP,
+        VolumeError::Stale => Errno::ESTALE,
+        VolumeError::Failed => Errno::EIO,
+    }
+}
+
+pub(super) fn file_type(kind: Kind) -> FileType {
+    match kind {
+        Kind::Dir => FileType::Directory,
+        Kind::Symlink => FileType::Symlink,
+        Kind::Fifo => FileType::NamedPipe,
+        Kind::Socket => FileType::Socket,
+        _ => FileType::RegularFile,
+    }
+}
+
+pub(super) fn attributes(stat: Stat) -> FileAttr {
+    FileAttr {
+        ino: INodeNo(stat.ino),
+        size: stat.size,
+        blocks: stat.size.div_ceil(BLOCK),
+        atime: time(stat.atime_ns),
+        mtime: time(stat.mtime_ns),
+        ctime: time(stat.ctime_ns),
+        crtime: time(stat.mtime_ns),
+        kind: file_type(stat.kind),
+        perm: stat.mode as u16,
+        // For a folder, 1 tells `find` that its subfolders are not counted.
+        nlink: stat.has_name.into(),
+        uid: stat.uid,
+        gid: stat.gid,
+        rdev: 0,
+        blksize: IO_SIZE,
+        flags: 0,
+    }
+}
+
+/// A time from a request. Before 1970, fuser subtracts the kernel's fraction of a second where it should add it.
+pub(super) fn requested(time: TimeOrNow) -> NewTime {
+    let TimeOrNow::SpecificTime(time) = time else { return NewTime::Now };
+    let ns = nanoseconds(time);
+    NewTime::At(ns - 2 * (ns.min(0) % 1_000_000_000))
+}
+
+fn time(ns: i64) -> SystemTime {
+    let since = Duration::from_nanos(ns.unsigned_abs());
+    if ns < 0 { UNIX_EPOCH - since } else { UNIX_EPOCH + since }
+}

@@ -1,0 +1,51 @@
+//! Why a volume refuses an operation on a file. Each front end has its own codes for these.
+
+/// Why an operation on a file has failed. It has changed nothing.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum VolumeError {
+    /// No file has this name.
+    #[error("there is no such file")]
+    NotFound,
+    /// The name or the attribute is taken.
+    #[error("it exists already")]
+    Exists,
+    /// The operation needs a file.
+    #[error("it is a folder")]
+    IsFolder,
+    /// The operation needs a folder.
+    #[error("it is not a folder")]
+    NotFolder,
+    /// Only an empty folder can be removed or replaced.
+    #[error("the folder is not empty")]
+    NotEmpty,
+    /// The name, the whole path or a link's target exceeds its limit.
+    #[error("the name is too long")]
+    NameTooLong,
+    /// The range ends beyond the largest size.
+    #[error("the file would be too large")]
+    TooLarge,
+    /// The request makes no sense, such as moving a folder into itself.
+    #[error("that is not possible")]
+    Invalid,
+    /// The caller must copy and remove instead.
+    #[error("it cannot be moved there, only copied")]
+    NeedsCopy,
+    /// This part of the volume, or all of it, takes no changes.
+    #[error("it cannot be changed")]
+    ReadOnly,
+    /// The staging, the quota or the cluster is full.
+    #[error("there is no room")]
+    NoSpace,
+    /// The file lacks this extended attribute.
+    #[error("there is no such attribute")]
+    NoXattr,
+    /// The volume has no such feature.
+    #[error("that is not supported")]
+    Unsupported,
+    /// The inode no longer stands for a file.
+    #[error("the file is gone")]
+    Stale,
+    /// The cluster or the local disk has failed. An event has told why.
+    #[error("it cannot be read or stored now")]
+    Failed,
+}
