@@ -2,45 +2,19 @@
 //!
 //! A [`Session`] reads the newest [`State`] through a [`Reader`] and commits changes through a [`Writer`]. It decides
 //! nothing about placement or quorums. It never prints or prompts: front ends do that.
+//!
+//! Five folders tell the story: `local` is the device's disk, `history` finds the newest state, `read` and `write` work
+//! on files, and `upkeep` on the whole vault.
 
-mod ancestry;
-mod checking;
-mod commit;
-mod dedup;
-mod devices;
-mod disk_cache;
-mod ending;
 pub mod error;
-mod fetch;
-pub mod file;
-mod footing;
-mod group;
 mod history;
-mod holes;
-pub mod home;
-mod index;
-mod intake;
-mod lists;
-mod losses;
-mod lost_state;
-mod merging;
+mod local;
 mod outage;
-mod outcome;
 pub mod progress;
-mod pruning;
-mod quota;
-mod read_ahead;
-pub mod reader;
-mod recoding;
-mod repack;
-mod scheme_choice;
+pub(crate) mod read;
 mod setup;
-mod snapshots;
-mod splice;
-pub mod state;
-mod traversal;
-mod upload;
-pub mod writer;
+mod upkeep;
+mod write;
 
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -59,33 +33,41 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 
-pub use self::checking::{Checked, Lacking, Portion};
-pub use self::devices::Device;
-pub use self::error::{Ended, SessionError, is_loss};
-pub use self::file::{FileReader, FileStream};
-pub use self::group::{Group, GroupError};
-pub use self::holes::{Holes, is_zeros};
-pub use self::home::{Home, HomeError, VaultFolder};
-pub use self::losses::{Loss, Losses};
-pub use self::lost_state::LostState;
-pub use self::outage::OUTAGE;
-pub use self::outcome::{Committed, Meta, Stored};
-pub use self::progress::Progress;
-pub use self::pruning::{Plan, Pruned};
-pub use self::quota::{Quota, room_on_nodes};
-pub use self::read_ahead::ReadAhead;
-pub use self::reader::{Differences, Listing, Reader, Scan};
-pub use self::recoding::Weak;
-pub use self::repack::Moved;
-pub use self::setup::Recovered;
-pub use self::snapshots::{Draft, Kept, Unlisted, latest};
-pub use self::splice::{Former, Span};
-pub use self::state::{Freshness, Rollback, State};
-pub use self::traversal::{Broken, Whose};
-pub use self::writer::{CHECKPOINT_INTERVAL, Preparing, Writer};
+#[doc(hidden)]
+pub use self::{
+    history::state,
+    local::home,
+    read::{file, reader},
+    write::writer,
+};
 
-use self::fetch::Fetcher;
+pub use self::error::{Ended, SessionError, is_loss};
+pub use self::history::state::{Freshness, Rollback, State};
+pub use self::local::home::{Home, HomeError, VaultFolder};
+pub use self::outage::OUTAGE;
+pub use self::progress::Progress;
+pub use self::read::file::{FileReader, FileStream};
+pub use self::read::holes::{Holes, is_zeros};
+pub use self::read::read_ahead::ReadAhead;
+pub use self::read::reader::{Differences, Listing, Reader, Scan};
+pub use self::read::traversal::{Broken, Whose};
+pub use self::setup::Recovered;
+pub use self::upkeep::checking::{Checked, Lacking, Portion};
+pub use self::upkeep::devices::Device;
+pub use self::upkeep::losses::{Loss, Losses};
+pub use self::upkeep::lost_state::LostState;
+pub use self::upkeep::pruning::{Plan, Pruned};
+pub use self::upkeep::recoding::Weak;
+pub use self::upkeep::repack::Moved;
+pub use self::write::group::{Group, GroupError};
+pub use self::write::outcome::{Committed, Meta, Stored};
+pub use self::write::quota::{Quota, room_on_nodes};
+pub use self::write::snapshots::{Draft, Kept, Unlisted, latest};
+pub use self::write::splice::{Former, Span};
+pub use self::write::writer::{CHECKPOINT_INTERVAL, Preparing, Writer};
+
 use self::outage::Outage;
+use self::read::fetch::Fetcher;
 use crate::cluster::address::NodeAddress;
 use crate::cluster::{Cluster, WallClock};
 use crate::vault::keyfile::DeviceSecrets;
@@ -181,9 +163,9 @@ struct Inner {
     keys: VaultKeys,
     cert: DeviceCert,
     fetcher: Fetcher,
-    lists: lists::Lists,
-    former: potluck_proto::sync::Mutex<Option<merging::FormerHeads>>,
-    ahead: read_ahead::Budget,
+    lists: read::lists::Lists,
+    former: potluck_proto::sync::Mutex<Option<history::merging::FormerHeads>>,
+    ahead: read::read_ahead::Budget,
     outage: Arc<Outage>,
     host: String,
     nightlies: OnceLock<Vec<DeviceId>>,

@@ -9,8 +9,7 @@ use super::filter::{Filter, has_store, is_of_store, mounted_snapshots};
 use super::local::is_mount_point;
 use super::paths::{composed, join};
 use super::vanished::{Origin, Vanished};
-use crate::os::mount_table;
-use crate::os::{FileMetadata, NameBytes};
+use crate::os::{FileMetadata, NameBytes, mount_table};
 use crate::session::home::{OF_MOUNTS, is_vault_folder};
 
 #[derive(Debug)]

@@ -21,12 +21,11 @@ use super::input::Piped;
 use super::options::Options;
 use super::{INTERRUPTED, process, signalled, typed};
 use crate::archive::{self, BackupOptions, Event, OpenStream, Pattern, Reporter, Source};
-use crate::dates;
-use crate::human;
 use crate::os::NameBytes;
 use crate::session::home::expanded;
 use crate::vault::commit::HOST_LIMIT;
 use crate::vault::seal::ZSTD_LEVEL;
+use crate::{dates, human};
 
 /// Upper limit of `--read-concurrency`.
 const CONCURRENCY_LIMIT: u64 = 256;

@@ -19,11 +19,10 @@ use clap::Args;
 use potluck_proto::human::Span;
 
 use super::context::Context;
-use super::failure;
 use super::job::{Job, program};
 use super::options::Options;
 use super::screen::Screen;
-use super::{Command, INTERRUPTED, exit_code, run, signalled};
+use super::{Command, INTERRUPTED, exit_code, failure, run, signalled};
 use crate::dates::time_of_day;
 use crate::human;
 use crate::session::Home;

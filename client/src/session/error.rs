@@ -7,7 +7,7 @@ use potluck_proto::stripe::Scheme;
 use potluck_proto::transport::{BindError, ExecutorError};
 
 use super::Quota;
-use super::home::HomeError;
+use super::local::home::HomeError;
 use crate::cluster::join::JoinError;
 use crate::cluster::{Disconnected, PutError, ReadError, Stale, WriteHeadError};
 use crate::vault::VaultError;

@@ -27,9 +27,9 @@ use tokio::time::Instant;
 use zeroize::Zeroizing;
 
 use super::error::unless_lost;
-use super::home::Profile;
+use super::history::state::Heads;
+use super::local::home::Profile;
 use super::outage::Outage;
-use super::state::Heads;
 use super::{CLOSE_DEADLINE, Environment, Fetcher, HomeError, Inner, Session, SessionError, State, VaultFolder};
 use crate::cluster::address::NodeAddress;
 use crate::cluster::gate::ClientGate;

@@ -16,7 +16,7 @@ use potluck_proto::transport::{Endpoint, Executor};
 use tempfile::TempDir;
 use tokio::time::Instant;
 
-use super::home::Profile;
+use super::local::home::Profile;
 use super::*;
 use crate::archive::{Backup, BackupOptions, Event, Phase, Source};
 use crate::cluster::tests::fake::{Fault, World};

@@ -20,7 +20,7 @@ use super::staging::{Change, Draft, Frozen, Landed, Origin, Scope, Version};
 use super::view::Base;
 use crate::cluster::ReadError;
 use crate::human;
-use crate::session::reader::{Found, Salvage};
+use crate::session::read::reader::{Found, Salvage};
 use crate::session::{Former, Progress, Reader, Session, SessionError, Writer, is_loss};
 use crate::vault::entry::{Content, Entry, Kind};
 use crate::vault::merge::{Conflict, Side, copy_name};

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::session::reader::Found;
+use crate::session::read::reader::Found;
 use crate::session::{Session, SessionError, State};
 use crate::vault::entry::Entry;
 

@@ -12,7 +12,7 @@ use potluck_proto::encoding::{Decoder, Encoder};
 use potluck_proto::head::SignedHead;
 
 use crate::cluster::Stale;
-use crate::session::state::Heads;
+use crate::session::history::state::Heads;
 use crate::session::{Freshness, Session, SessionError, State};
 
 /// The reason why a recalled state may be stale.

@@ -1,0 +1,97 @@
+//! Finds what two concurrent states descend from, as the base for their merge.
+//!
+//! Devices that commit at the same moment twice in a row have several newest common ancestors. The base is then their
+//! merge, which has a base of its own.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use futures_util::future::BoxFuture;
+use potluck_proto::head::{Causality, VersionVector};
+
+use crate::session::error::{SessionError, is_loss, unless_lost};
+use crate::vault::NodeStore;
+use crate::vault::commit::Commit;
+use crate::vault::keys::VaultKeys;
+use crate::vault::merge::Base;
+
+/// Most commits searched for a common ancestor. If it is older or pruned, the states are merged without one: differing
+/// paths become conflict copies, and nothing is lost.
+pub(in crate::session) const ANCESTORS: usize = 256;
+
+/// Limits the bases of bases: six levels for two devices, three for four. Below that there is none, and the later
+/// version of a file counts. That matters only for a file which changed at every level.
+const BUDGET: usize = 64;
+
+/// The bases of the files and of the snapshots.
+type Bases = [Base; 2];
+
+pub(super) const NONE: Bases = [Base::Tree(None), Base::Tree(None)];
+
+pub(super) async fn bases<S: NodeStore>(
+    store: &S,
+    keys: &VaultKeys,
+    ours: &VersionVector,
+    theirs: &Commit,
+) -> Result<Bases, SessionError> {
+    bases_within(BUDGET, store, keys, ours, theirs).await
+}
+
+fn bases_within<'a, S: NodeStore>(
+    budget: usize,
+    store: &'a S,
+    keys: &'a VaultKeys,
+    ours: &'a VersionVector,
+    theirs: &'a Commit,
+) -> BoxFuture<'a, Result<Bases, SessionError>> {
+    Box::pin(async move {
+        let common = if budget == 0 { Vec::new() } else { newest_common(store, keys, ours, theirs).await? };
+        let Some((first, others)) = common.split_first() else { return Ok(NONE) };
+        let (mut files, mut snapshots) = (Base::from(&first.files), Base::from(&first.snapshots));
+        let mut vector = first.vector.clone();
+        for other in others {
+            let below = bases_within(budget / common.len(), store, keys, &vector, other).await;
+            let [old_files, old_snapshots] = unless_lost(below)?.unwrap_or(NONE);
+            files = Base::Merged(Box::new([files, (&other.files).into(), old_files]));
+            snapshots = Base::Merged(Box::new([snapshots, (&other.snapshots).into(), old_snapshots]));
+            vector.join(&other.vector);
+        }
+        Ok([files, snapshots])
+    })
+}
+
+fn includes(vector: &VersionVector, commit: &Commit) -> bool {
+    matches!(commit.vector.compare(vector), Causality::Before | Causality::Equal)
+}
+
+/// The commits, going back from `theirs`, that our state includes and that no other such commit includes.
+async fn newest_common<S: NodeStore>(
+    store: &S,
+    keys: &VaultKeys,
+    ours: &VersionVector,
+    theirs: &Commit,
+) -> Result<Vec<Commit>, SessionError> {
+    if includes(ours, theirs) && theirs.vector != *ours {
+        return Ok(vec![theirs.clone()]);
+    }
+    // Order commits by how many they include, so that children come before parents.
+    let weight = |vector: &VersionVector| vector.entries().map(|(_, counter)| u128::from(counter)).sum::<u128>();
+    let (mut queue, mut met, mut common) = (BTreeMap::new(), BTreeSet::new(), Vec::<Commit>::new());
+    let mut parents = theirs.parents.clone();
+    loop {
+        for parent in std::mem::take(&mut parents) {
+            if met.len() < ANCESTORS && met.insert(parent.commit.id) {
+                match Commit::load(store, keys, &parent.commit).await.map_err(SessionError::from) {
+                    Ok(commit) => _ = queue.insert((weight(&commit.vector), parent.commit.id), commit),
+                    Err(error) if is_loss(&error) && !common.is_empty() => {}
+                    Err(error) => return Err(error),
+                }
+            }
+        }
+        let Some((_, commit)) = queue.pop_last() else { return Ok(common) };
+        if !includes(ours, &commit) {
+            parents = commit.parents;
+        } else if !common.iter().any(|newer| includes(&newer.vector, &commit)) {
+            common.push(commit);
+        }
+    }
+}

@@ -1,0 +1,390 @@
+//! Turns heads into one state: loads their commits and merges concurrent ones in a deterministic order.
+//!
+//! The store decides where the result goes: into memory for a reader, into stripes for a writer.
+
+mod guests;
+mod offer;
+pub(in crate::session) mod tombstones;
+
+use std::cmp::{Ordering, Reverse};
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use potluck_proto::head::{Causality, SignedHead, VersionVector};
+use potluck_proto::id::{ChunkId, DeviceId, Digest, HeadId};
+use potluck_proto::wire;
+
+pub(in crate::session) use self::guests::{FormerHeads, refuse_newer};
+pub(in crate::session) use self::offer::{Cause, GUEST_LIMIT, Link, Unheard};
+use super::ancestry;
+use crate::cluster::ReadError;
+use crate::session::error::is_loss;
+use crate::session::read::traversal::Traversal;
+use crate::session::{Session, SessionError};
+use crate::vault::commit::{Commit, Parent, RootPointer};
+use crate::vault::keys::VaultKeys;
+use crate::vault::merge::{self, Base, Conflict, History, Side};
+use crate::vault::pointer::PendingPointer;
+use crate::vault::tree::{self, Root};
+use crate::vault::{NodeStore, VaultError};
+
+/// How long a pruned commit may stay readable, in milliseconds: the nodes' default trash time plus a day.
+pub(in crate::session) const FORGOTTEN_MS: u64 = 8 * 86_400_000;
+/// Key prefix of guests' snapshots in the snapshot tree.
+const GUESTS: &str = "by/";
+
+/// The merged state of several heads. The default is an empty vault.
+#[derive(Debug, Clone, Default)]
+pub(in crate::session) struct Joined {
+    pub(in crate::session) files: Root,
+    pub(in crate::session) snapshots: Root,
+    pub(in crate::session) vector: VersionVector,
+    /// The merged commits, each with its vector.
+    pub(in crate::session) parents: Vec<(Parent, VersionVector)>,
+    pub(in crate::session) time_ms: u64,
+    pub(in crate::session) host: String,
+    /// The sweep that this state follows, and the stripe with its list.
+    pub(in crate::session) sweep: (u64, Digest),
+    /// Some parts come from states that follow another sweep, so `sweep` may not list their stripes.
+    pub(in crate::session) mixed: bool,
+    /// The next commit builds on this state.
+    pub(in crate::session) is_base: bool,
+    /// Heads that were skipped because too little of their data is left.
+    pub(in crate::session) left_out: BTreeSet<HeadId>,
+    /// Why a reader could not merge the head of an owner's device.
+    pub(in crate::session) unread: Option<String>,
+    /// The commits of guests that could not be merged.
+    pub(in crate::session) unheard: Vec<Unheard>,
+    pub(in crate::session) conflicts: Vec<Conflict>,
+}
+
+/// The ids of a commit's two trees.
+pub(super) type Trees = [Option<ChunkId>; 2];
+
+pub(in crate::session) fn ids(files: &Root, snapshots: &Root) -> Trees {
+    [files, snapshots].map(|root| root.as_ref().map(|root| root.id))
+}
+
+impl Session {
+    /// Merges these heads into `joined`: first those that follow the newest sweep, and guests' additions last. Returns
+    /// the trees of the last owner's head.
+    pub(in crate::session) fn join<'a, S: NodeStore + Send>(
+        &'a self,
+        store: &'a mut S,
+        joined: &'a mut Joined,
+        heads: &'a [SignedHead],
+    ) -> BoxFuture<'a, Result<Trees, SessionError>> {
+        Box::pin(self.join_each(store, joined, heads))
+    }
+
+    async fn join_each<S: NodeStore + Send>(
+        &self,
+        store: &mut S,
+        joined: &mut Joined,
+        heads: &[SignedHead],
+    ) -> Result<Trees, SessionError> {
+        let (mut guests, mut heads): (Vec<_>, Vec<_>) = heads.iter().partition(|head| head.is_guests());
+        // Keep each guest's heads in the order written.
+        guests.sort_by_key(|head| (head.device.device(), head.vector.clone(), head.id()));
+        heads.sort_by_key(|head| (Reverse(head.sweep), head.id()));
+        let mut states: Vec<Swept<'_>> = heads.iter().map(|head| Swept::of(head)).collect();
+        if joined.sweep.0 > 0 || !joined.parents.is_empty() {
+            states.push(Swept { sweep: joined.sweep, vector: &joined.vector });
+        }
+        let followed = self.followed(&states).await;
+        let newest = followed.newest(&states).unwrap_or(joined.sweep);
+        let (late, timely): (Vec<_>, Vec<_>) =
+            heads.into_iter().partition(|head| Swept::of(head).is_late(&states, &followed));
+        let mut last = Trees::default();
+        let mut unread = None;
+        for head in timely {
+            let before = (!joined.is_base).then(|| joined.clone());
+            match (joined.include(store, self, head).await, before) {
+                (Ok(trees), _) => last = trees,
+                // A reader continues with the other heads.
+                (Err(error), Some(before)) if is_loss(&error) => {
+                    *joined = before;
+                    unread.get_or_insert(error);
+                }
+                (Err(error), _) => return Err(error),
+            }
+        }
+        if let Some(error) = unread.take_if(|_| joined.parents.is_empty()) {
+            return Err(error);
+        }
+        for head in late {
+            last = self.include_late(store, joined, head, newest).await?.unwrap_or(last);
+        }
+        joined.sweep = newest;
+        joined.unread = unread.map(|error| error.to_string());
+        joined.unheard.clear();
+        for heads in guests.chunk_by(|left, right| left.device.device() == right.device.device()) {
+            self.welcome(store, joined, heads).await?;
+        }
+        Ok(last)
+    }
+
+    /// The heads that this device's next head supersedes. A guest supersedes only its own.
+    pub(in crate::session) fn own_lane(&self, heads: &[SignedHead]) -> Vec<SignedHead> {
+        let own = |head: &&SignedHead| !self.is_guest() || head.device.device() == self.device();
+        heads.iter().filter(own).cloned().collect()
+    }
+
+    /// Moves a guest's state to the owner's newest sweep, which may not list the guest's stripes.
+    pub(in crate::session) async fn follow_owners(&self, joined: &mut Joined, heads: &[SignedHead]) {
+        let owners: Vec<Swept<'_>> = heads.iter().filter(|head| !head.is_guests()).map(Swept::of).collect();
+        let newest = self.followed(&owners).await.newest(&owners).unwrap_or(joined.sweep);
+        if newest != joined.sweep && newest.0 >= joined.sweep.0 {
+            (joined.sweep, joined.mixed) = (newest, true);
+        }
+    }
+
+    /// Asks the nodes which sweeps they follow, unless all these states name the same one.
+    async fn followed(&self, states: &[Swept<'_>]) -> Followed {
+        let named: BTreeSet<(u64, Digest)> = states.iter().map(|state| state.sweep).collect();
+        let Some(newest) = named.last().filter(|_| named.len() > 1) else { return Followed::default() };
+        let replies = self.follow_sweep(newest.0).await;
+        let sweep = |reply: &wire::FollowSweepReply| (reply.sweep, Digest::from_slice(&reply.list).unwrap_or_default());
+        Followed { sweeps: replies.iter().map(sweep).collect(), nodes: self.inner.cluster.members().ring().len() }
+    }
+
+    /// Merges a head that was never acknowledged. Its writer was told that the commit failed, so the head is skipped
+    /// (`None`) if too little of its data is left.
+    async fn include_late<S: NodeStore + Send>(
+        &self,
+        store: &mut S,
+        joined: &mut Joined,
+        head: &SignedHead,
+        newest: (u64, Digest),
+    ) -> Result<Option<Trees>, SessionError> {
+        let keys = &self.inner.keys;
+        let before = joined.clone();
+        let included = async {
+            if joined.is_base {
+                // The next commit must not reference deleted stripes.
+                let commit = Commit::load(store, keys, &RootPointer::open(keys, &head.root)?).await?;
+                let sealed = |pointer: &PendingPointer| Ok(pointer.sealed().ok().map(|pointer| pointer.stripe));
+                let needed = Traversal::of(keys, commit.files, commit.snapshots).stripes(store, sealed).await?;
+                let sweep = self.sweep_of(newest).await?;
+                self.hold(needed.into_keys().filter(|stripe| !sweep.lists(stripe)), newest.0).await?;
+            }
+            joined.include(store, self, head).await
+        };
+        match included.await {
+            Ok(trees) => Ok(Some(trees)),
+            // A head that merged two prunes of one number before nodes followed either also looks late. Its data still
+            // exists, so the error is temporary.
+            Err(error) if head.sweep == newest.0 && self.now_ms() < head.created_ms.saturating_add(FORGOTTEN_MS) => {
+                Err(error)
+            }
+            Err(
+                SessionError::Swept { .. }
+                | SessionError::Read(ReadError::NotFound { .. } | ReadError::Unreadable { .. }),
+            ) => {
+                tracing::warn!(head = %head.id(), "skipping an unacknowledged commit that has been pruned");
+                *joined = before;
+                joined.vector.join(&head.vector);
+                joined.left_out.insert(head.id());
+                Ok(None)
+            }
+            Err(error) => Err(error),
+        }
+    }
+}
+
+/// A state's sweep and version vector.
+struct Swept<'a> {
+    sweep: (u64, Digest),
+    vector: &'a VersionVector,
+}
+
+/// The sweeps that nodes follow, one for each node that has answered.
+#[derive(Default)]
+struct Followed {
+    sweeps: Vec<(u64, Digest)>,
+    /// All nodes of the ring.
+    nodes: usize,
+}
+
+impl Followed {
+    fn by_most(&self, wanted: impl Fn(&(u64, Digest)) -> bool) -> bool {
+        2 * self.sweeps.iter().filter(|sweep| wanted(sweep)).count() > self.nodes
+    }
+
+    /// The sweep for the merge of these states. Between two with the same number, the one that most nodes follow wins.
+    /// Until there is such a majority, the greater hash wins.
+    fn newest(&self, states: &[Swept<'_>]) -> Option<(u64, Digest)> {
+        let timely = states.iter().filter(|state| !state.is_late(states, self)).map(|state| state.sweep);
+        timely.max_by_key(|sweep| (sweep.0, self.by_most(|followed| followed == sweep), sweep.1))
+    }
+}
+
+impl<'a> Swept<'a> {
+    fn of(head: &'a SignedHead) -> Self {
+        Self { sweep: (head.sweep, head.sweep_hash), vector: &head.vector }
+    }
+
+    /// Whether a state was never acknowledged. Most nodes follow a sweep only after a quorum of replicas agrees on it.
+    /// That quorum then refuses heads with an older sweep. It accepts another sweep of the same number only in a head
+    /// that includes all heads with the agreed one.
+    fn is_late(&self, others: &[Swept<'_>], followed: &Followed) -> bool {
+        let (number, list) = self.sweep;
+        others.iter().any(|other| match other.sweep.0.cmp(&number) {
+            Ordering::Less => false,
+            Ordering::Equal => {
+                let includes = matches!(other.vector.compare(self.vector), Causality::Before | Causality::Equal);
+                other.sweep.1 != list && !includes && followed.by_most(|sweep| *sweep == other.sweep)
+            }
+            Ordering::Greater => followed.by_most(|sweep| sweep.0 > number),
+        })
+    }
+}
+
+/// The key prefix of one guest's snapshots.
+pub(in crate::session) fn guest_folder(device: &DeviceId) -> Bytes {
+    format!("{GUESTS}{device}/").into()
+}
+
+/// The guest whose snapshot has this key; `None` for the owner's.
+pub(in crate::session) fn guest_of(key: &[u8]) -> Option<DeviceId> {
+    let rest = key.strip_prefix(GUESTS.as_bytes())?;
+    std::str::from_utf8(rest.split(|&byte| byte == b'/').next()?).ok()?.parse().ok()
+}
+
+impl Joined {
+    /// Says which acknowledged commits this state lacks, and what to do about that.
+    pub(in crate::session) fn lack(&self) -> Option<String> {
+        if let Some(why) = &self.unread {
+            return Some(format!("another device's last commit cannot be read: {why}"));
+        }
+        let first = self.unheard.first()?;
+        Some(match first.cause {
+            Cause::Newer(_) => first.to_string(),
+            _ => format!("{first}; 'potluck check' tells whether they are lost"),
+        })
+    }
+
+    /// Whether this state was made from the head, or from one that includes it.
+    pub(in crate::session) fn includes(&self, head: &SignedHead) -> bool {
+        if head.is_guests() {
+            return matches!(head.vector.compare(&self.vector), Causality::Before | Causality::Equal);
+        }
+        if self.left_out.contains(&head.id()) || self.parents.iter().any(|(parent, _)| parent.head == head.id()) {
+            return true;
+        }
+        // A different head with a parent's vector comes from another machine with the same number: it is concurrent.
+        let twin = self.parents.iter().any(|(_, vector)| *vector == head.vector);
+        !twin
+            && !self.parents.is_empty()
+            && !matches!(head.vector.compare(&self.vector), Causality::After | Causality::Concurrent)
+    }
+
+    /// Merges another head's state and returns its trees.
+    async fn include<S: NodeStore + Send>(
+        &mut self,
+        store: &mut S,
+        session: &Session,
+        head: &SignedHead,
+    ) -> Result<Trees, SessionError> {
+        let keys = &session.inner.keys;
+        let (root, sweep) = (RootPointer::open(keys, &head.root)?, (head.sweep, head.sweep_hash));
+        let commit = Commit::load(store, keys, &root).await?;
+        if commit.vector != head.vector {
+            return Err(SessionError::Vault(VaultError::WrongId("a commit")));
+        }
+        let (parent, trees) = (Parent { head: head.id(), commit: root }, ids(&commit.files, &commit.snapshots));
+        if self.parents.is_empty() && self.files.is_none() && self.snapshots.is_none() {
+            // Nothing of our own yet.
+            (self.files, self.snapshots) = (commit.files, commit.snapshots);
+        } else {
+            // An ancestor that was pruned may be half deleted.
+            let swept = self.sweep.0 > 0;
+            let [files, snapshots] = unless_gone(ancestry::bases(&*store, keys, &self.vector, &commit).await, swept)?
+                .unwrap_or(ancestry::NONE);
+            let tips = self.parents.iter().map(|(parent, _)| parent.commit).chain([root]).collect();
+            let history = History { tips, own: self.is_base.then(|| session.host()) };
+            let conflicts = Some((&history, &mut self.conflicts));
+            let ours = (&self.files, &*self.host, self.time_ms);
+            self.files =
+                three_way(store, keys, (files, swept), ours, (&commit.files, &commit.host, commit.time_ms), conflicts)
+                    .await?;
+            let ours = (&self.snapshots, &*self.host, self.time_ms);
+            let theirs = (&commit.snapshots, &*commit.host, commit.time_ms);
+            // Snapshot keys are unique. If two collide, both are kept and no conflict is reported.
+            let merged = three_way(store, keys, (snapshots, swept), ours, theirs, None).await?;
+            self.snapshots = tombstones::enforce(store, keys, [ours.0, theirs.0], &merged).await?;
+        }
+        self.vector.join(&commit.vector);
+        self.mixed |= !self.parents.is_empty() && self.sweep != sweep;
+        self.parents.retain(|(_, vector)| vector.compare(&commit.vector) != Causality::Before);
+        self.parents.push((parent, commit.vector));
+        self.sweep = self.sweep.max(sweep);
+        if commit.time_ms >= self.time_ms {
+            (self.time_ms, self.host) = (commit.time_ms, commit.host);
+        }
+        Ok(trees)
+    }
+}
+
+type Version<'a> = (&'a Root, &'a str, u64);
+
+async fn three_way<S: NodeStore + Send>(
+    store: &mut S,
+    keys: &VaultKeys,
+    (base, swept): (Base, bool),
+    ours: Version<'_>,
+    theirs: Version<'_>,
+    conflicts: Option<(&History<'_>, &mut Vec<Conflict>)>,
+) -> Result<Root, SessionError> {
+    let side = |(files, device, time_ms): Version<'_>| Side { files: files.clone(), device: device.into(), time_ms };
+    let ((history, conflicts), sides) = (conflicts.unzip(), [&side(ours), &side(theirs)]);
+    let merged = merge::merge_by(&*store, keys, base, sides, history).await.map_err(SessionError::from);
+    let merged = match unless_gone(merged, swept)? {
+        Some(merged) => merged,
+        None => merge::merge_by(&*store, keys, Base::Tree(None), sides, history).await?,
+    };
+    if let Some(conflicts) = conflicts {
+        conflicts.extend(merged.conflicts);
+    }
+    Ok(tree::apply(store, keys, ours.0, merged.changes).await?)
+}
+
+/// Maps a pruned ancestor's read error to `None`. In a `swept` vault, a partly deleted stripe counts as pruned too.
+fn unless_gone<T>(found: Result<T, SessionError>, swept: bool) -> Result<Option<T>, SessionError> {
+    match found {
+        Err(SessionError::Read(ReadError::NotFound { .. })) => Ok(None),
+        Err(SessionError::Read(ReadError::Unreadable { .. })) if swept => Ok(None),
+        found => found.map(Some),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Two prunes of one number: the first was acknowledged, and most nodes follow it.
+    #[test]
+    fn what_includes_the_first_of_two_prunes_may_have_been_acknowledged() {
+        let vector = |entries: &[(u64, u64)]| {
+            let mut vector = VersionVector::default();
+            entries.iter().for_each(|&(number, counter)| vector.set(number, counter));
+            vector
+        };
+        let [first, second, merged] = [&[(1, 1)][..], &[(2, 1)], &[(1, 1), (2, 2)]].map(vector);
+        let (ours, theirs) = ((1, Digest([1; 32])), (1, Digest([2; 32])));
+        let state = |sweep, vector| Swept { sweep, vector };
+        let states = [state(ours, &first), state(theirs, &second)];
+        let followed = Followed { sweeps: vec![ours; 3], nodes: 5 };
+        assert_eq!(states.each_ref().map(|state| state.is_late(&states, &followed)), [false, true]);
+        assert_eq!(followed.newest(&states), Some(ours));
+        let early = Followed { sweeps: vec![ours; 2], nodes: 5 };
+        assert_eq!(states.each_ref().map(|state| state.is_late(&states, &early)), [false, false]);
+        assert_eq!(early.newest(&states), Some(theirs));
+        // A writer that merged them that early follows the other list, and nodes switch to it later.
+        let states = [state(ours, &first), state(theirs, &merged)];
+        assert!(!states[1].is_late(&states, &followed));
+        let older = state((0, Digest([0; 32])), &merged);
+        assert!(older.is_late(&states, &followed), "no replica takes what does not know of the sweep");
+    }
+}

@@ -1,0 +1,305 @@
+//! Reads a vault's newest known state and reports how certain it is.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use potluck_proto::head::{Causality, SignedHead, VersionVector};
+use potluck_proto::id::{ChunkId, Digest};
+
+use super::merging::{Joined, Unheard};
+use crate::cluster::{HeadsRead, Stale};
+use crate::session::local::home::{DEFAULT_VAULT, Seen, VaultFolder};
+use crate::session::{Inner, Session, SessionError};
+use crate::vault::merge::Conflict;
+use crate::vault::pointer::{Location, PendingPointer, Place, StripeRef, Unsealed};
+use crate::vault::tree::Root;
+use crate::vault::{NodeStore, StoredObject, VaultError};
+
+/// Whether a state is certain to hold every acknowledged commit.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Freshness {
+    /// A settled quorum answered.
+    Current,
+    /// It may be older, for this reason.
+    PossiblyStale(String),
+}
+
+/// The cluster returned an older state than this device has seen.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Rollback {
+    /// When the newer state was committed, milliseconds since 1970, by its writer's clock.
+    pub seen_ms: u64,
+}
+
+/// A vault's contents at one moment.
+#[derive(Debug, Clone)]
+pub struct State {
+    /// The current files.
+    pub root: Root,
+    /// Snapshots.
+    pub snapshots: Root,
+    /// How certain it is.
+    pub freshness: Freshness,
+    /// When it was committed, milliseconds since 1970, by its writer's clock; 0 for a vault without any commit.
+    pub committed_ms: u64,
+    /// The host that committed it.
+    pub host: String,
+    /// Files, directories and links.
+    pub files: u64,
+    /// Bytes of all files.
+    pub bytes: u64,
+    /// If set, the cluster hides or has lost a newer state: tell the user.
+    pub rollback: Option<Rollback>,
+    /// A quorum of an earlier replica list is gone: acknowledged commits may be lost for good.
+    pub behind: bool,
+    /// Heads merged into this state. More than 1 means concurrent writes, which the next commit joins.
+    pub heads: usize,
+    /// Paths that two devices changed, and where the other version was saved.
+    pub conflicts: Vec<Conflict>,
+    /// The sweep that all its parts follow, if there is one. A later state with the same sweep may use its chunks.
+    pub sweep: Option<Digest>,
+    pub(in crate::session) vector: VersionVector,
+    /// The head of an owner's device could not be merged.
+    pub(in crate::session) unread: bool,
+    /// The commits of guests that could not be merged.
+    pub(in crate::session) unheard: Vec<Unheard>,
+    /// Tree nodes from an in-memory merge, which are stored nowhere else.
+    pub(in crate::session) overlay: Arc<HashMap<Digest, Bytes>>,
+}
+
+impl State {
+    /// Whether it lacks acknowledged commits that cannot be read. [`State::freshness`] then says why.
+    #[must_use]
+    pub fn lacks_commits(&self) -> bool {
+        self.unread || !self.unheard.is_empty()
+    }
+}
+
+/// The replicas' heads, checked against the newest state that this device has seen.
+pub(in crate::session) struct Heads {
+    pub(in crate::session) heads: Vec<SignedHead>,
+    pub(in crate::session) stale: Option<Stale>,
+    pub(in crate::session) behind: bool,
+    pub(in crate::session) rollback: Option<Rollback>,
+}
+
+impl Heads {
+    /// Whether a commit of that state is missing from these heads.
+    pub(in crate::session) fn lack(&self, state: &Seen) -> bool {
+        matches!(joined(&self.heads).compare(&state.vector), Causality::Before | Causality::Concurrent)
+    }
+}
+
+/// A store for in-memory merges. It reads committed objects from the cluster and keeps new ones in memory.
+pub(in crate::session) struct Scratch {
+    inner: Arc<Inner>,
+    overlay: HashMap<Digest, Bytes>,
+}
+
+/// A placeholder stripe number. In-memory objects are found by hash alone.
+const NOWHERE: u64 = u64::MAX;
+
+/// The place of all in-memory objects. They refer to each other as "own stripe" rather than by a made-up id, which a
+/// traversal would request from nodes.
+struct InMemory;
+
+impl Place for InMemory {
+    fn name(&self, stripe: StripeRef) -> Result<Location, Unsealed> {
+        match stripe {
+            StripeRef::Sealed(id) => Ok(Location::Stripe(id)),
+            StripeRef::Open(_) => Ok(Location::Own),
+        }
+    }
+}
+
+impl NodeStore for Scratch {
+    async fn load(&self, pointer: &PendingPointer) -> Result<Bytes, VaultError> {
+        match self.overlay.get(&pointer.hash) {
+            Some(plain) => Ok(plain.clone()),
+            None => self.inner.fetcher.object(&pointer.sealed()?).await,
+        }
+    }
+
+    async fn store(&mut self, object: &dyn StoredObject) -> Result<(ChunkId, PendingPointer), VaultError> {
+        let plain = Bytes::from(object.encode(&InMemory)?);
+        // This hash is unkeyed, so it cannot collide with the keyed hashes of stored objects.
+        let hash = Digest::of(&plain);
+        let len = plain.len() as u32;
+        self.overlay.insert(hash, plain);
+        Ok((object.id(&self.inner.keys), PendingPointer { stripe: StripeRef::Open(NOWHERE), offset: 0, len, hash }))
+    }
+}
+
+impl Session {
+    /// The newest state, with concurrent heads merged in memory. Without a quorum it is marked possibly stale. Fails
+    /// only if nothing can be read.
+    pub async fn state(&self) -> Result<State, SessionError> {
+        let heads = self.read_heads().await?;
+        self.readable(&heads).await
+    }
+
+    /// Like [`Session::state`], but fails without a quorum, or if this device has seen a newer state.
+    pub async fn state_onwards(&self) -> Result<State, SessionError> {
+        let heads = self.read_heads().await?;
+        match (&heads.stale, &heads.rollback) {
+            (Some(stale @ Stale::TooFew { .. }), _) | (Some(stale), Some(_)) => {
+                Err(SessionError::NoQuorum(stale.clone()))
+            }
+            (None, Some(rollback)) => Err(SessionError::RolledBack { seen_ms: rollback.seen_ms }),
+            _ => self.readable(&heads).await,
+        }
+    }
+
+    /// Loads the state of these heads, and records it as seen if a quorum has it. Fails without a head or a quorum.
+    pub(in crate::session) async fn readable(&self, heads: &Heads) -> Result<State, SessionError> {
+        if heads.heads.is_empty()
+            && let Some(stale) = &heads.stale
+        {
+            return Err(SessionError::NoQuorum(stale.clone()));
+        }
+        let state = self.state_of(heads).await?;
+        self.keep_heads(heads);
+        // Without a quorum, a head may never have been acknowledged. Later reads need not show it then.
+        if heads.stale.is_none()
+            && let Err(error) = self.remember(heads)
+        {
+            // Keep reading, even on a full disk. At worst a rollback is noticed later.
+            tracing::warn!(%error, "cannot save the newest state seen");
+        }
+        Ok(state)
+    }
+
+    pub(in crate::session) async fn read_heads(&self) -> Result<Heads, SessionError> {
+        // Read this first: another local command may see a newer state while we wait for answers.
+        let seen = self.inner.folder.seen()?;
+        let read = self.inner.cluster.read_heads(self.vault_id()).await;
+        Ok(self.checked(read, &seen))
+    }
+
+    /// Like [`Session::read_heads`], but asks every member. For a device with no local state.
+    pub(in crate::session) async fn read_heads_of_all(&self) -> Result<Heads, SessionError> {
+        let seen = self.inner.folder.seen()?;
+        let read = self.inner.cluster.read_heads_of_all(self.vault_id()).await;
+        Ok(self.checked(read, &seen))
+    }
+
+    fn checked(&self, read: HeadsRead, seen: &Seen) -> Heads {
+        let HeadsRead { mut heads, stale, behind } = read;
+        let cluster = self.cluster_id();
+        heads.retain(|head| head.vault() == self.vault_id() && head.cluster == cluster);
+        let heads = Heads { heads, stale, behind, rollback: None };
+        Heads { rollback: heads.lack(seen).then_some(Rollback { seen_ms: seen.committed_ms }), ..heads }
+    }
+
+    /// Merges these heads in memory, with the guests' former heads.
+    pub(in crate::session) fn state_of<'a>(&'a self, heads: &'a Heads) -> BoxFuture<'a, Result<State, SessionError>> {
+        Box::pin(self.read_state(heads))
+    }
+
+    pub(in crate::session) fn scratch(&self) -> Scratch {
+        Scratch { inner: self.inner.clone(), overlay: HashMap::new() }
+    }
+
+    async fn read_state(&self, heads: &Heads) -> Result<State, SessionError> {
+        let mut scratch = self.scratch();
+        let mut joined = Joined::default();
+        // Without a quorum the state is doubtful anyway, and a second question would wait as long as the first.
+        let is_answered = !matches!(heads.stale, Some(Stale::TooFew { .. }));
+        let former = if is_answered { self.former_as_last_heard(&heads.heads).await } else { Vec::new() };
+        self.join(&mut scratch, &mut joined, &[&former[..], &heads.heads].concat()).await?;
+        let freshness = match (&heads.stale, &heads.rollback) {
+            (None, _) => joined.lack().map_or(Freshness::Current, Freshness::PossiblyStale),
+            (Some(stale), None) => Freshness::PossiblyStale(stale.to_string()),
+            (Some(stale), Some(_)) => Freshness::PossiblyStale(format!("{stale}; this device has seen a newer state")),
+        };
+        // Without a quorum, an older answer is expected and is not a rollback.
+        let rollback = heads.rollback.clone().filter(|_| heads.stale.is_none());
+        Ok(State {
+            files: joined.files.as_ref().map_or(0, |root| root.count),
+            bytes: joined.files.as_ref().map_or(0, |root| root.size),
+            root: joined.files,
+            snapshots: joined.snapshots,
+            freshness,
+            committed_ms: joined.time_ms,
+            host: joined.host,
+            rollback,
+            behind: heads.behind,
+            heads: heads.heads.len(),
+            conflicts: joined.conflicts,
+            sweep: (!joined.mixed).then_some(joined.sweep.1),
+            vector: joined.vector,
+            unread: joined.unread.is_some(),
+            unheard: joined.unheard,
+            overlay: Arc::new(scratch.overlay),
+        })
+    }
+
+    /// Records these heads as seen, if they are new.
+    pub(in crate::session) fn remember(&self, heads: &Heads) -> Result<(), SessionError> {
+        let committed_ms = heads.heads.iter().map(|head| head.created_ms).max().unwrap_or(0);
+        self.remember_vector(&joined(&heads.heads), committed_ms)
+    }
+
+    pub(in crate::session) fn remember_vector(
+        &self,
+        vector: &VersionVector,
+        committed_ms: u64,
+    ) -> Result<(), SessionError> {
+        let is_news = |seen: &Seen| matches!(vector.compare(&seen.vector), Causality::After | Causality::Concurrent);
+        if !is_news(&self.inner.folder.seen()?) {
+            return Ok(());
+        }
+        let _turn = self.inner.folder.seen_turn()?;
+        let mut seen = self.inner.folder.seen()?;
+        if is_news(&seen) {
+            seen.vector.join(vector);
+            seen.committed_ms = seen.committed_ms.max(committed_ms);
+            self.inner.folder.set_seen(&seen)?;
+        }
+        Ok(())
+    }
+
+    /// Like [`State::rollback`], for the device that makes this machine's nightly backups. It keeps its own record.
+    /// If that is damaged, the device's own next run says so.
+    pub async fn nightly_rollback(&self) -> Option<Rollback> {
+        let seen = self.inner.folder.nightly_home().vault(DEFAULT_VAULT).and_then(|folder| folder.seen());
+        let seen = seen.ok().filter(|seen| seen.vector != VersionVector::default())?;
+        let heads = self.checked(self.inner.cluster.read_heads(self.vault_id()).await, &seen);
+        heads.rollback.filter(|_| heads.stale.is_none())
+    }
+
+    /// Accepts `shown` as the true state although this device has seen a newer one. Warn the user first. Does nothing
+    /// unless [`State::rollback`] is set. If the newer state reappears, the two are merged.
+    pub fn accept_rollback(&self, shown: &State) -> Result<(), SessionError> {
+        match shown.rollback {
+            Some(_) => go_back(&self.inner.folder, &shown.vector, shown.committed_ms),
+            None => Ok(()),
+        }
+    }
+
+    /// The same for the nightly device, after [`Session::nightly_rollback`] has found one.
+    pub fn accept_nightly_rollback(&self, shown: &State) -> Result<(), SessionError> {
+        go_back(&self.inner.folder.nightly_home().vault(DEFAULT_VAULT)?, &shown.vector, shown.committed_ms)
+    }
+
+    /// Accepts these heads as the true state, whatever this device has seen.
+    pub(in crate::session) fn go_back_to(&self, heads: &Heads) -> Result<(), SessionError> {
+        let committed_ms = heads.heads.iter().map(|head| head.created_ms).max().unwrap_or(0);
+        go_back(&self.inner.folder, &joined(&heads.heads), committed_ms)
+    }
+}
+
+fn go_back(folder: &VaultFolder, vector: &VersionVector, committed_ms: u64) -> Result<(), SessionError> {
+    // The data of the newer state may be gone with it, so no later upload may count on that.
+    folder.forget_chunks()?;
+    let _turn = folder.seen_turn()?;
+    Ok(folder.set_seen(&Seen { vector: vector.clone(), committed_ms })?)
+}
+
+pub(in crate::session) fn joined(heads: &[SignedHead]) -> VersionVector {
+    let mut vector = VersionVector::default();
+    heads.iter().for_each(|head| vector.join(&head.vector));
+    vector
+}

@@ -1,0 +1,221 @@
+//! Keeps chunks and objects that were read on the local disk, encrypted, for this session and for others.
+//!
+//! The cache never fails a read: an absent, damaged or unreadable page is a miss. A read never waits for a write, and
+//! races a slow disk against the cluster.
+
+mod files;
+
+use std::io;
+use std::mem::take;
+use std::ops::Range;
+use std::path::Path;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use potluck_proto::buffers::{PAGE, Pool};
+use potluck_proto::transport::Executor;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::timeout;
+
+pub(in crate::session) use self::files::Route;
+use self::files::{Files, Item, Wait};
+use crate::vault::pages::Pages;
+use crate::vault::seal::PLAIN_LIMIT;
+
+/// The range that stands for a whole plaintext.
+pub(in crate::session) const WHOLE: Range<usize> = 0..PLAIN_LIMIT;
+
+/// Most bytes that wait to be written. Further plaintexts are not cached.
+const QUEUE_BYTES: u32 = 48 << 20;
+
+/// A waiting plaintext counts this many bytes more than its length.
+const QUEUE_COST: usize = 256;
+
+/// Most threads that wait for reads. A disk that hangs must leave the runtime some.
+const READERS: usize = 2;
+
+/// How long the disk may take before the cluster is asked too.
+const HEAD_START: Duration = Duration::from_millis(250);
+
+/// How long the disk may still take after the cluster has failed.
+const LAST_RESORT: Duration = Duration::from_secs(10);
+
+/// How long a closing session waits for the queue.
+const SETTLE: Duration = Duration::from_secs(2);
+
+/// How often an idle cache looks whether other programs need its space.
+const FIT_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Most bytes of plaintext in one write. The smallest cache holds several writes.
+const BATCH: usize = 6 << 20;
+
+struct Queued {
+    plains: Vec<(Pages, Bytes)>,
+    route: Route,
+    _share: OwnedSemaphorePermit,
+}
+
+pub(in crate::session) struct DiskCache {
+    files: Arc<Files>,
+    readers: Executor,
+    /// A read has used up its head start, and no read has ended since.
+    stuck: Arc<AtomicBool>,
+    queue: mpsc::Sender<Queued>,
+    room: Arc<Semaphore>,
+}
+
+impl DiskCache {
+    /// Opens or makes a cache of at most `bytes` in `folder`.
+    pub(in crate::session) fn open(folder: &Path, bytes: u64) -> io::Result<Self> {
+        let (files, (queue, queued)) = (Arc::new(Files::open(folder, bytes)?), mpsc::channel());
+        let written = files.clone();
+        std::thread::Builder::new().name("cache".into()).spawn(move || write(&written, &queued))?;
+        let room = Arc::new(Semaphore::new(QUEUE_BYTES as usize));
+        Ok(Self { files, readers: Executor::threads(READERS), stuck: Arc::default(), queue, room })
+    }
+
+    /// Queues verified plaintexts, unless the disk is too far behind.
+    pub(in crate::session) fn keep(&self, plains: impl IntoIterator<Item = (Pages, Bytes)>, route: Route) {
+        let (mut batch, mut bytes) = (Vec::new(), 0);
+        for (pages, plain) in plains {
+            let cost = plain.len() + QUEUE_COST;
+            if bytes > 0 && bytes + cost > BATCH {
+                self.enqueue(take(&mut batch), take(&mut bytes), route);
+            }
+            batch.push((pages, plain));
+            bytes += cost;
+        }
+        if bytes > 0 {
+            self.enqueue(batch, bytes, route);
+        }
+    }
+
+    fn enqueue(&self, plains: Vec<(Pages, Bytes)>, cost: usize, route: Route) {
+        if let Ok(share) = self.room.clone().try_acquire_many_owned(cost as u32) {
+            // The writer lives as long as the queue.
+            let _ = self.queue.send(Queued { plains, route, _share: share });
+        }
+    }
+
+    /// Waits briefly until the queue is written.
+    pub(in crate::session) async fn settle(&self) {
+        let _ = timeout(SETTLE, self.room.acquire_many(QUEUE_BYTES)).await;
+    }
+
+    /// Whether the plaintext is probably here. Its first page is the first to be overwritten. If that page is not in
+    /// memory, the kernel begins to load all pages.
+    pub(in crate::session) async fn prefetch(&self, pages: Pages) -> bool {
+        let found = self.read_waiting(pages, 0..1, Wait::AndPrefetch, async { Ok::<_, ()>(Bytes::new()) }).await;
+        found.is_ok_and(|bytes| !bytes.is_empty())
+    }
+
+    /// Reads a range of a plaintext, clipped to its end, or gives the result of `fetch`. The first poll suffices if the
+    /// kernel has the pages in memory.
+    pub(in crate::session) async fn read_or<E>(
+        &self,
+        pages: Pages,
+        range: Range<usize>,
+        fetch: impl Future<Output = Result<Bytes, E>>,
+    ) -> Result<Bytes, E> {
+        self.read_waiting(pages, range, Wait::Yes, fetch).await
+    }
+
+    async fn read_waiting<E>(
+        &self,
+        pages: Pages,
+        range: Range<usize>,
+        wait: Wait,
+        fetch: impl Future<Output = Result<Bytes, E>>,
+    ) -> Result<Bytes, E> {
+        match read(&self.files, &pages, &range, Wait::No) {
+            Ok(Some(bytes)) => Ok(bytes),
+            Ok(None) => fetch.await,
+            Err(_) => {
+                let (files, stuck) = (self.files.clone(), self.stuck.clone());
+                let reading = self.readers.run(move || {
+                    let found = read(&files, &pages, &range, wait);
+                    stuck.store(false, Ordering::Relaxed);
+                    found
+                });
+                Box::pin(race(&self.stuck, async { reading.await.ok()?.ok()? }, fetch)).await
+            }
+        }
+    }
+}
+
+/// Gives the first bytes that arrive. The disk has a head start unless it is stuck.
+async fn race<E>(
+    stuck: &AtomicBool,
+    disk: impl Future<Output = Option<Bytes>>,
+    fetch: impl Future<Output = Result<Bytes, E>>,
+) -> Result<Bytes, E> {
+    let (mut disk, mut fetch) = (pin!(disk), pin!(fetch));
+    if !stuck.load(Ordering::Relaxed) {
+        match timeout(HEAD_START, &mut disk).await {
+            Ok(Some(bytes)) => return Ok(bytes),
+            Ok(None) => return fetch.await,
+            Err(_) => stuck.store(true, Ordering::Relaxed),
+        }
+    }
+    tokio::select! {
+        biased;
+        found = &mut disk => match found {
+            Some(bytes) => Ok(bytes),
+            None => fetch.await,
+        },
+        fetched = &mut fetch => match fetched {
+            Ok(bytes) => Ok(bytes),
+            Err(error) => timeout(LAST_RESORT, disk).await.ok().flatten().ok_or(error),
+        },
+    }
+}
+
+fn read(files: &Files, pages: &Pages, range: &Range<usize>, wait: Wait) -> io::Result<Option<Bytes>> {
+    let found = files.find(pages.label, wait)?.filter(|(_, len)| *len <= PLAIN_LIMIT);
+    let Some((offset, len)) = found else { return Ok(None) };
+    let range = range.start..range.end.min(len);
+    let span = Pages::span(len, &range);
+    let mut sealed = vec![0; span.len()];
+    files.read(&mut sealed, offset.saturating_add(span.start as u64), wait)?;
+    let opened = pages.open(len, &range, &sealed);
+    // The index still names plaintexts that others have replaced.
+    if opened.is_some() && wait == Wait::AndPrefetch {
+        files.prefetch(offset, Pages::sealed_len(len));
+    }
+    Ok(opened)
+}
+
+/// Writes the queue until the cache is dropped.
+fn write(files: &Files, queue: &mpsc::Receiver<Queued>) {
+    let (buffers, mut failing) = (Pool::for_disk(2 * BATCH), false);
+    loop {
+        let done = match queue.recv_timeout(FIT_INTERVAL) {
+            Ok(queued) => write_batch(files, &buffers, queued),
+            Err(RecvTimeoutError::Timeout) => files.fit().map(drop),
+            Err(RecvTimeoutError::Disconnected) => return,
+        };
+        if !failing && let Err(error) = &done {
+            tracing::warn!(%error, "the cache on disk cannot be written");
+        }
+        failing = done.is_err();
+    }
+}
+
+fn write_batch(files: &Files, buffers: &Pool, queued: Queued) -> io::Result<()> {
+    let len: usize = queued.plains.iter().map(|(_, plain)| Pages::sealed_len(plain.len())).sum();
+    let mut sealed = buffers.take(if queued.route == Route::Direct { len.next_multiple_of(PAGE) } else { len });
+    let (mut items, mut at) = (Vec::new(), 0);
+    for (pages, plain) in queued.plains {
+        items.push(Item { label: pages.label, len: plain.len() as u32, at });
+        at += pages.seal(&plain, &mut sealed[at..]).ok_or_else(|| io::Error::other("the cipher failed"))?.len();
+    }
+    sealed[at..].fill(0);
+    files.add(&items, &sealed, queued.route)
+}
+
+#[cfg(test)]
+mod tests;

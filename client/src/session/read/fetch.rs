@@ -1,0 +1,344 @@
+//! Fetches and opens stored chunks. Every chunk that a session reads passes through here.
+//!
+//! A bounded cache holds opened chunks under the keyed hash from their pointers: equal hashes mean equal plaintexts,
+//! wherever they are stored. Decryption and verification run on the executor. A session may add a cache on disk.
+
+mod neighbours;
+mod slots;
+
+use std::io;
+use std::ops::Range;
+use std::path::Path;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use potluck_proto::id::{ChunkId, Digest, StripeId};
+use potluck_proto::transport::Executor;
+use tokio::time::Instant;
+
+use self::neighbours::Neighbours;
+pub(super) use self::slots::Slot;
+use self::slots::Slots;
+use super::holes::{ZEROS, ZerosId};
+use crate::cluster::{Cluster, Proof, ReadError, StripeBytes};
+use crate::lru::Lru;
+use crate::session::SessionError;
+use crate::session::local::disk_cache::{DiskCache, Route, WHOLE};
+use crate::session::outage::{Outage, Until};
+use crate::vault::VaultError;
+use crate::vault::entry::ChunkRef;
+use crate::vault::keys::VaultKeys;
+use crate::vault::pages::Pages;
+use crate::vault::pointer::Pointer;
+use crate::vault::seal::{self, OpenError, Opener};
+use crate::vault::tree::NodeCache;
+
+/// Cache size for opened chunks and tree nodes.
+const CACHE_BYTES: usize = 32 << 20;
+
+/// Most idle openers kept for reuse.
+const OPENERS: usize = 8;
+
+/// Overhead per cache entry, in bytes.
+const ENTRY_COST: usize = 128;
+
+/// How long an unreadable stripe is not retried. It may hold many objects, and each would take seconds to fail.
+const HOPELESS: Duration = Duration::from_secs(3);
+
+/// Most unreadable stripes remembered.
+const HOPELESS_STRIPES: usize = 1024;
+
+/// A plaintext, with the chunk id that it was verified against.
+type Plaintext = (Bytes, Option<ChunkId>);
+
+pub(in crate::session) struct Fetcher {
+    cluster: Cluster,
+    executor: Executor,
+    openers: Arc<Openers>,
+    /// Plaintexts by hash.
+    kept: Mutex<Lru<Digest, Plaintext>>,
+    slots: Slots,
+    disk: OnceLock<DiskCache>,
+    neighbours: Neighbours,
+    zeros: ZerosId,
+    /// Recent read failures, with their times.
+    hopeless: Mutex<Lru<StripeId, (ReadError, Instant)>>,
+    node_cache: NodeCache,
+    outage: Arc<Outage>,
+}
+
+/// A pool of idle openers. Each thread needs its own.
+struct Openers {
+    keys: VaultKeys,
+    idle: Mutex<Vec<Opener>>,
+}
+
+impl Openers {
+    fn with<T>(&self, work: impl FnOnce(&mut Opener) -> Result<T, OpenError>) -> Result<T, OpenError> {
+        let idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner).pop();
+        let mut opener = match idle {
+            Some(opener) => opener,
+            None => Opener::new(&self.keys)?,
+        };
+        let result = work(&mut opener);
+        let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
+        if idle.len() < OPENERS {
+            idle.push(opener);
+        }
+        result
+    }
+}
+
+impl Fetcher {
+    pub(in crate::session) fn new(cluster: Cluster, executor: Executor, keys: VaultKeys, outage: Arc<Outage>) -> Self {
+        let openers = Arc::new(Openers { keys, idle: Mutex::new(Vec::new()) });
+        let (kept, hopeless) = (Mutex::new(Lru::new(CACHE_BYTES)), Mutex::new(Lru::new(HOPELESS_STRIPES)));
+        Self {
+            cluster,
+            executor,
+            openers,
+            kept,
+            slots: Slots::default(),
+            disk: OnceLock::new(),
+            neighbours: Neighbours::new(),
+            zeros: ZerosId::default(),
+            hopeless,
+            node_cache: NodeCache::default(),
+            outage,
+        }
+    }
+
+    /// See [`crate::session::Session::cache_on_disk`].
+    pub(in crate::session) fn cache_on_disk(&self, folder: &Path, bytes: u64) -> io::Result<()> {
+        if bytes > 0 && self.disk.get().is_none() {
+            let opened = DiskCache::open(folder, bytes)?;
+            self.disk.get_or_init(|| opened);
+        }
+        Ok(())
+    }
+
+    pub(in crate::session) fn has_disk(&self) -> bool {
+        self.disk.get().is_some()
+    }
+
+    /// Waits briefly for writes to the disk cache.
+    pub(in crate::session) async fn settle(&self) {
+        if let Some(disk) = self.disk.get() {
+            disk.settle().await;
+        }
+    }
+
+    fn plaintexts(&self) -> MutexGuard<'_, Lru<Digest, Plaintext>> {
+        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(in crate::session) fn node_cache(&self) -> &NodeCache {
+        &self.node_cache
+    }
+
+    /// Caches a plaintext that is likely to be read again soon.
+    pub(in crate::session) fn keep(&self, hash: Digest, plain: Bytes) {
+        self.keep_as(hash, plain, None);
+    }
+
+    fn keep_as(&self, hash: Digest, plain: Bytes, id: Option<ChunkId>) {
+        let cost = plain.len() + ENTRY_COST;
+        self.plaintexts().insert(hash, (plain, id), cost);
+    }
+
+    /// Offers the disk cache chunks that were verified against these ids.
+    pub(super) fn keep_on_disk<'a>(&self, chunks: impl IntoIterator<Item = (&'a ChunkId, &'a Bytes)>, route: Route) {
+        if let Some(disk) = self.disk.get() {
+            let keys = &self.openers.keys;
+            disk.keep(chunks.into_iter().map(|(id, plain)| (Pages::of_chunk(keys, id), plain.clone())), route);
+        }
+    }
+
+    /// The cached plaintext with this hash.
+    pub(in crate::session) fn kept(&self, hash: &Digest) -> Option<Bytes> {
+        self.plaintexts().get(hash).map(|(plain, _)| plain.clone())
+    }
+
+    /// Whether a stripe is best read whole: see [`Cluster::lacks_data`].
+    pub(super) fn lacks_data(&self, stripe: &StripeId) -> bool {
+        self.cluster.lacks_data(stripe)
+    }
+
+    /// The plaintext of an object. The caller verifies the object's id.
+    pub(in crate::session) async fn object(&self, pointer: &Pointer) -> Result<Bytes, VaultError> {
+        if let Some(plain) = self.kept(&pointer.hash) {
+            return Ok(plain);
+        }
+        let plain = self.load(pointer).await?;
+        self.keep(pointer.hash, plain.clone());
+        Ok(plain)
+    }
+
+    /// An object from the disk cache or from the cluster.
+    fn load<'a>(&'a self, pointer: &'a Pointer) -> BoxFuture<'a, Result<Bytes, VaultError>> {
+        let fetch = Box::pin(async move {
+            let stored = self.read(pointer.stripe, pointer.range(), Proof::Now).await.map_err(SessionError::from)?;
+            self.open(pointer.hash, stored.join()).await
+        });
+        let Some(disk) = self.disk.get() else { return fetch };
+        let pages = Pages::of_object(&self.openers.keys, &pointer.hash);
+        Box::pin(disk.read_or(pages.clone(), WHOLE, async {
+            fetch.await.inspect(|plain| disk.keep([(pages, plain.clone())], Route::Buffered))
+        }))
+    }
+
+    /// Reads from the cluster, retrying after an outage. Fails at once for a stripe that has just failed.
+    async fn read(&self, stripe: StripeId, range: Range<u64>, proof: Proof) -> Result<StripeBytes, ReadError> {
+        let hopeless = || self.hopeless.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = hopeless().get(&stripe).map(|known| known.clone());
+        if let Some((why, since)) = known
+            && since.elapsed() < HOPELESS
+        {
+            return Err(why);
+        }
+        if self.disk.get().is_some()
+            && let Some(bytes) = self.neighbours.read(&self.cluster, stripe, &range).await
+        {
+            return Ok(bytes.into());
+        }
+        let mut until = Until::default();
+        loop {
+            match self.cluster.read_pieces(stripe, range.clone(), proof).await {
+                Err(why @ (ReadError::Unreadable { .. } | ReadError::NotFound { .. })) => {
+                    if !self.outage.has_passed(&mut until).await {
+                        hopeless().insert(stripe, (why.clone(), Instant::now()), 1);
+                        return Err(why);
+                    }
+                }
+                read => return read,
+            }
+        }
+    }
+
+    /// Opens an object's stored bytes.
+    pub(in crate::session) async fn open(&self, hash: Digest, stored: Bytes) -> Result<Bytes, VaultError> {
+        let (openers, len) = (self.openers.clone(), stored.len());
+        let opened = self.executor.run_on(len, move || openers.with(|opener| opener.open(&hash, &stored))).await;
+        Ok(opened.map_err(SessionError::from)??)
+    }
+
+    /// A range of a data chunk from the nearest place that has it. Holes are not fetched.
+    pub(in crate::session) async fn part(&self, chunk: &ChunkRef, range: Range<usize>) -> Result<Bytes, SessionError> {
+        let Range { start, end } = range;
+        if let Some(plain) = self.in_memory(chunk) {
+            return cut(&plain, start, end);
+        }
+        let fetch = async { cut(&self.chunk(chunk).await?, start, end) };
+        match self.disk.get() {
+            Some(disk) if !self.slots.is_held(&chunk.id) => {
+                let part = disk.read_or(Pages::of_chunk(&self.openers.keys, &chunk.id), range, fetch).await?;
+                cut(&part, 0, end - start)
+            }
+            _ => fetch.await,
+        }
+    }
+
+    fn in_memory(&self, chunk: &ChunkRef) -> Option<Bytes> {
+        let is_hole = chunk.size == ZEROS.len() as u64 && chunk.id == self.zeros.get(&self.openers.keys);
+        if is_hole { Some(ZEROS.clone()) } else { self.verified(chunk) }
+    }
+
+    fn verified(&self, chunk: &ChunkRef) -> Option<Bytes> {
+        let mut plaintexts = self.plaintexts();
+        let (plain, id) = plaintexts.get(&chunk.pointer.hash)?;
+        (*id == Some(chunk.id)).then(|| plain.clone())
+    }
+
+    /// Whether [`Fetcher::part`] will probably not need the cluster. The disk then gets ready for it.
+    pub(super) async fn is_at_hand(&self, chunk: &ChunkRef) -> bool {
+        match (self.in_memory(chunk), self.disk.get()) {
+            (None, Some(disk)) => disk.prefetch(Pages::of_chunk(&self.openers.keys, &chunk.id)).await,
+            (found, _) => found.is_some(),
+        }
+    }
+
+    /// The slot in which readers look for this chunk while it is held.
+    pub(in crate::session) fn slot(&self, id: ChunkId) -> Arc<Slot> {
+        self.slots.hold(id)
+    }
+
+    /// The plaintext of a data chunk, verified against its id and cached. Concurrent callers share one fetch. The disk
+    /// cache is not read.
+    pub(in crate::session) async fn chunk(&self, chunk: &ChunkRef) -> Result<Bytes, SessionError> {
+        let slot = self.slot(chunk.id);
+        let mut slot = slot.lock().await;
+        if let Some(plain) = slot.clone().or_else(|| self.verified(chunk)) {
+            return Ok(plain);
+        }
+        let plain = self.obtain(chunk).await?;
+        self.keep_as(chunk.pointer.hash, plain.clone(), Some(chunk.id));
+        self.keep_on_disk([(&chunk.id, &plain)], Route::Buffered);
+        Ok(slot.insert(plain).clone())
+    }
+
+    fn obtain<'a>(&'a self, chunk: &'a ChunkRef) -> BoxFuture<'a, Result<Bytes, SessionError>> {
+        Box::pin(async move {
+            let pointer = chunk.pointer.sealed().map_err(VaultError::from)?;
+            if let Some(plain) = self.kept(&pointer.hash) {
+                // Equal hashes mean equal plaintexts, but the reference's id may still be wrong.
+                let (openers, check) = (self.openers.clone(), plain.clone());
+                let id = self.executor.run_on(plain.len(), move || seal::chunk_id(&openers.keys, &check)).await?;
+                return if id == chunk.id { Ok(plain) } else { Err(SessionError::Vault(OpenError::Id.into())) };
+            }
+            let mut opened = self.chunks(pointer.stripe, pointer.range(), vec![(chunk.id, pointer)]).await?;
+            opened.pop().ok_or_else(|| SessionError::Internal("no chunk was opened".into()))
+        })
+    }
+
+    /// The plaintexts of data chunks within `range` of one stripe, fetched in one read and not cached.
+    pub(in crate::session) async fn chunks(
+        &self,
+        stripe: StripeId,
+        range: Range<u64>,
+        wanted: Vec<(ChunkId, Pointer)>,
+    ) -> Result<Vec<Bytes>, SessionError> {
+        let start = range.start;
+        let wanted: Arc<[_]> = wanted.into();
+        let stored = self.read(stripe, range.clone(), Proof::Later).await?;
+        // Opening verifies every byte, through the cipher's tag and the chunk's id.
+        if let Ok(opened) = self.open_chunks(start, stored, wanted.clone()).await? {
+            return Ok(opened);
+        }
+        let stored = self.cluster.read_pieces(stripe, range, Proof::Now).await?;
+        Ok(self.open_chunks(start, stored, wanted).await?.map_err(VaultError::from)?)
+    }
+
+    /// Opens data chunks; `stored` begins at `start` of their stripe.
+    async fn open_chunks(
+        &self,
+        start: u64,
+        stored: StripeBytes,
+        wanted: Arc<[(ChunkId, Pointer)]>,
+    ) -> Result<Result<Vec<Bytes>, OpenError>, SessionError> {
+        let openers = self.openers.clone();
+        let len = wanted.iter().map(|(_, pointer)| pointer.len as usize).sum();
+        let open = move || {
+            openers.with(|opener| {
+                let mut opened = Vec::with_capacity(wanted.len());
+                for (id, pointer) in wanted.iter() {
+                    let begin = (u64::from(pointer.offset) - start) as usize;
+                    // The cluster returns the full range. A short one would fail the tag.
+                    let bytes = stored.get(begin..begin + pointer.len as usize).unwrap_or_default();
+                    opened.push(opener.open_chunk(id, &pointer.hash, &bytes)?);
+                }
+                Ok(opened)
+            })
+        };
+        Ok(self.executor.run_on(len, open).await?)
+    }
+}
+
+/// Slices a verified chunk.
+pub(in crate::session) fn cut(plain: &Bytes, from: usize, to: usize) -> Result<Bytes, SessionError> {
+    if from > to || to > plain.len() {
+        return Err(SessionError::Vault(VaultError::WrongId("a chunk shorter than its reference says")));
+    }
+    Ok(plain.slice(from..to))
+}

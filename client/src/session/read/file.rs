@@ -1,0 +1,314 @@
+//! Reads a file by range, or as a stream with read-ahead.
+//!
+//! Adjacent chunks of a stripe are read together. Read-ahead is bounded and delivered in order.
+
+use std::collections::VecDeque;
+use std::fs::File;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use potluck_proto::stripe::DATA_LIMIT;
+use tokio::task::JoinHandle;
+
+use super::fetch::cut;
+use super::holes::{ZEROS, ZerosId};
+use super::reader::Reader;
+use crate::os::FileAt;
+use crate::session::{Inner, SessionError};
+use crate::vault::content::{Piece, Pieces};
+use crate::vault::entry::{ChunkRef, Content, Entry};
+use crate::vault::pointer::Pointer;
+use crate::vault::seal;
+
+/// A stream's read-ahead limit, in bytes of plaintext buffered or in flight.
+const WINDOW: usize = 48 << 20;
+
+/// Most stored bytes that are read from a stripe at once.
+pub(super) const GROUP_LIMIT: u64 = 4 << 20;
+
+/// Head start for the first chunk, so that other fetches do not delay it. If it takes longer, its node is far away and
+/// the rest should not wait.
+const ALONE: Duration = Duration::from_millis(3);
+
+/// An open file.
+#[derive(Clone)]
+pub struct FileReader {
+    reader: Reader,
+    entry: Entry,
+}
+
+impl FileReader {
+    /// Bytes in the file.
+    #[must_use]
+    pub fn size(&self) -> u64 {
+        self.entry.size
+    }
+
+    /// Reads `len` bytes at `offset`, or fewer at the end of the file. Recently read chunks are cached.
+    pub async fn read_at(&self, offset: u64, len: usize) -> Result<Bytes, SessionError> {
+        let (mut at, end) = (offset.min(self.size()), offset.saturating_add(len as u64).min(self.size()));
+        if let Content::Inline(bytes) = &self.entry.content {
+            return cut(bytes, at as usize, end as usize);
+        }
+        let mut parts = Vec::new();
+        while at < end {
+            let (start, chunk) = self.chunk_at(at).await?;
+            let to = chunk.size.min(end - start);
+            parts.push(self.inner().fetcher.part(&chunk, (at - start) as usize..to as usize).await?);
+            at = start + to;
+        }
+        // Most reads fall within one chunk and need no copy.
+        Ok(if parts.len() == 1 { parts.remove(0) } else { parts.concat().into() })
+    }
+
+    /// The chunk that holds the byte at `offset`, and the offset at which it starts.
+    pub(in crate::session) async fn chunk_at(&self, offset: u64) -> Result<(u64, ChunkRef), SessionError> {
+        Ok(self.inner().lists.chunk_at(&self.reader, &self.inner().keys, &self.entry.content, offset).await?)
+    }
+
+    pub(super) fn inner(&self) -> &Arc<Inner> {
+        &self.reader.inner
+    }
+
+    /// Streams a range, clipped to the end of the file.
+    #[must_use]
+    pub fn stream(&self, range: Range<u64>) -> FileStream {
+        FileStream::new(&self.reader, Pieces::new(&self.entry, range), VecDeque::new())
+    }
+
+    /// Streams the whole file. Chunks that the local version `older` has at the same offset are not fetched.
+    #[must_use]
+    pub fn stream_over(&self, older: File) -> FileStream {
+        FileStream { older: Some((Arc::new(older), 0)), ..self.stream(0..u64::MAX) }
+    }
+}
+
+impl Reader {
+    /// Opens a file, or a link's target, for reading.
+    #[must_use]
+    pub fn open(&self, entry: Entry) -> FileReader {
+        FileReader { reader: self.clone(), entry }
+    }
+
+    /// Streams several files in order. Adjacent chunks of a stripe are fetched together, even across files. No item of
+    /// the stream spans two files.
+    #[must_use]
+    pub fn stream_all(&self, files: impl IntoIterator<Item = Entry>) -> FileStream {
+        FileStream::new(self, Pieces::new(&Entry::dir(), 0..0), files.into_iter().collect())
+    }
+}
+
+/// Adjacent chunks of one stripe.
+struct Group {
+    stripe: potluck_proto::id::StripeId,
+    start: u64,
+    end: u64,
+    plain: usize,
+    chunks: Vec<(ChunkRef, Pointer, usize, usize)>,
+}
+
+/// An item of the read-ahead queue.
+enum Ahead {
+    Here(Bytes),
+    Coming { plain: usize, task: Task },
+}
+
+/// A fetch that is aborted on drop.
+struct Task(JoinHandle<Result<Vec<Bytes>, SessionError>>);
+
+impl Drop for Task {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}
+
+/// A file's bytes in order.
+pub struct FileStream {
+    reader: Reader,
+    pieces: Pieces,
+    /// Files that come after this one.
+    files: VecDeque<Entry>,
+    /// A local version of the stream's only file, and the offset of the next piece.
+    older: Option<(Arc<File>, u64)>,
+    zeros: ZerosId,
+    peeked: Option<Piece>,
+    ended: bool,
+    /// Most stored bytes in the next read. Starts at 0, so that the first chunk arrives alone and sooner.
+    reach: u64,
+    ahead: VecDeque<Ahead>,
+    /// Bytes of plaintext in `ahead` and `ready`.
+    window: usize,
+    ready: VecDeque<Bytes>,
+}
+
+impl FileStream {
+    fn new(reader: &Reader, pieces: Pieces, files: VecDeque<Entry>) -> Self {
+        Self {
+            reader: reader.clone(),
+            pieces,
+            files,
+            older: None,
+            zeros: ZerosId::default(),
+            peeked: None,
+            ended: false,
+            reach: 0,
+            ahead: VecDeque::new(),
+            window: 0,
+            ready: VecDeque::new(),
+        }
+    }
+
+    /// Appends a file, even if the stream has already ended.
+    pub fn add(&mut self, file: Entry) {
+        self.files.push_back(file);
+        self.ended = false;
+    }
+
+    /// The next bytes; `None` after the last, and after an error.
+    pub async fn next(&mut self) -> Option<Result<Bytes, SessionError>> {
+        let next = self.step().await;
+        if next.is_err() {
+            *self = Self::new(&self.reader, Pieces::new(&Entry::dir(), 0..0), VecDeque::new());
+            self.ended = true;
+        }
+        next.transpose()
+    }
+
+    async fn step(&mut self) -> Result<Option<Bytes>, SessionError> {
+        if self.reach == 0 && self.window == 0 && !self.ended {
+            self.fetch_next().await?;
+            if let Ok(arrived) = tokio::time::timeout(ALONE, self.arrive()).await {
+                arrived?;
+                if let Some(bytes) = self.take_ready() {
+                    return Ok(Some(bytes));
+                }
+            }
+        }
+        loop {
+            while self.window < WINDOW && !self.ended {
+                self.fetch_next().await?;
+            }
+            if let Some(bytes) = self.take_ready() {
+                return Ok(Some(bytes));
+            }
+            if !self.arrive().await? {
+                return Ok(None);
+            }
+        }
+    }
+
+    /// Waits for the oldest fetch; `false` if there is none. Cancel-safe.
+    async fn arrive(&mut self) -> Result<bool, SessionError> {
+        match self.ahead.front_mut() {
+            None => return Ok(false),
+            Some(Ahead::Here(bytes)) => self.ready.push_back(std::mem::take(bytes)),
+            Some(Ahead::Coming { plain, task }) => {
+                let chunks = (&mut task.0).await.map_err(|error| SessionError::Internal(error.to_string()))??;
+                self.window = self.window - *plain + chunks.iter().map(Bytes::len).sum::<usize>();
+                self.ready.extend(chunks);
+            }
+        }
+        self.ahead.pop_front();
+        Ok(true)
+    }
+
+    fn take_ready(&mut self) -> Option<Bytes> {
+        while let Some(bytes) = self.ready.pop_front() {
+            self.window -= bytes.len();
+            if !bytes.is_empty() {
+                return Some(bytes);
+            }
+        }
+        None
+    }
+
+    async fn fetch_next(&mut self) -> Result<(), SessionError> {
+        match self.piece().await? {
+            None => self.ended = true,
+            Some(Piece::Inline(bytes)) => {
+                self.window += bytes.len();
+                self.ahead.push_back(Ahead::Here(bytes));
+            }
+            Some(Piece::Chunk { chunk, from, to }) => {
+                let group = self.group(chunk, from, to).await?;
+                self.window += group.plain;
+                self.ahead.push_back(self.begin(group));
+            }
+        }
+        Ok(())
+    }
+
+    async fn piece(&mut self) -> Result<Option<Piece>, SessionError> {
+        if let Some(piece) = self.peeked.take() {
+            return Ok(Some(piece));
+        }
+        loop {
+            if let Some(piece) = self.pieces.next(&self.reader, &self.reader.inner.keys).await? {
+                return self.at_hand(piece).await.map(Some);
+            }
+            match self.files.pop_front() {
+                Some(next) => self.pieces = Pieces::whole(&next),
+                None => return Ok(None),
+            }
+        }
+    }
+
+    /// Inlines the piece's bytes if they are zeros or the local version has them.
+    async fn at_hand(&mut self, piece: Piece) -> Result<Piece, SessionError> {
+        let piece = if self.zeros.is(&self.reader.inner.keys, &piece) { Piece::Inline(ZEROS.clone()) } else { piece };
+        let Some((file, place)) = &mut self.older else { return Ok(piece) };
+        let (at, len) = (*place, piece.size());
+        *place += len as u64;
+        let Piece::Chunk { chunk: ChunkRef { id, .. }, .. } = piece else { return Ok(piece) };
+        let (file, inner) = (file.clone(), self.reader.inner.clone());
+        let read = self.reader.inner.executor.run(move || {
+            let mut bytes = vec![0; len];
+            let whole = file.read_exact_at(&mut bytes, at).is_ok() && seal::chunk_id(&inner.keys, &bytes) == id;
+            whole.then(|| Bytes::from(bytes))
+        });
+        Ok(read.await?.map_or(piece, Piece::Inline))
+    }
+
+    /// This chunk and those that follow it both in the file and in its stripe.
+    async fn group(&mut self, chunk: ChunkRef, from: usize, to: usize) -> Result<Group, SessionError> {
+        let pointer = chunk.pointer.sealed().map_err(crate::vault::VaultError::from)?;
+        let Range { start, end } = pointer.range();
+        let (stripe, plain) = (pointer.stripe, to - from);
+        let reach = match self.reach {
+            0 => 0,
+            _ if self.reader.inner.fetcher.lacks_data(&stripe) => DATA_LIMIT as u64,
+            reach => reach,
+        };
+        let mut group = Group { stripe, start, end, plain, chunks: vec![(chunk, pointer, from, to)] };
+        while let Some(next) = self.piece().await? {
+            if let Piece::Chunk { chunk, from, to } = &next
+                && let Ok(pointer) = chunk.pointer.sealed()
+                && pointer.stripe == group.stripe
+                && u64::from(pointer.offset) == group.end
+                && group.end + u64::from(pointer.len) - group.start <= reach
+            {
+                group.end += u64::from(pointer.len);
+                group.plain += to - from;
+                group.chunks.push((chunk.clone(), pointer, *from, *to));
+            } else {
+                self.peeked = Some(next);
+                break;
+            }
+        }
+        self.reach = GROUP_LIMIT;
+        Ok(group)
+    }
+
+    fn begin(&self, group: Group) -> Ahead {
+        let (inner, plain) = (self.reader.inner.clone(), group.plain);
+        let task = tokio::spawn(async move {
+            let wanted = group.chunks.iter().map(|(chunk, pointer, ..)| (chunk.id, *pointer)).collect();
+            let opened = inner.fetcher.chunks(group.stripe, group.start..group.end, wanted).await?;
+            let parts = opened.iter().zip(&group.chunks);
+            parts.map(|(plain, (_, _, from, to))| cut(plain, *from, *to)).collect()
+        });
+        Ahead::Coming { plain, task: Task(task) }
+    }
+}

@@ -1,0 +1,167 @@
+//! Read-only lookups, listings and diffs of one state of a vault.
+
+mod finding;
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use potluck_proto::id::{ChunkId, Digest};
+
+pub use self::finding::{Found, Salvage};
+use crate::session::{Inner, Session, SessionError, State};
+use crate::vault::entry::Entry;
+use crate::vault::pointer::PendingPointer;
+use crate::vault::tree::{self, Absent, Detail, Listed, Loaded, Root};
+use crate::vault::{NodeStore, StoredObject, VaultError, path};
+
+/// A state opened for reading. Cheap to clone.
+#[derive(Clone)]
+pub struct Reader {
+    pub(in crate::session) inner: Arc<Inner>,
+    root: Root,
+    overlay: Arc<HashMap<Digest, Bytes>>,
+}
+
+impl Session {
+    /// Opens a state for reading. Later commits do not affect it.
+    #[must_use]
+    pub fn reader(&self, state: &State) -> Reader {
+        Reader { inner: self.inner.clone(), root: state.root.clone(), overlay: state.overlay.clone() }
+    }
+}
+
+impl NodeStore for Reader {
+    async fn load(&self, pointer: &PendingPointer) -> Result<Bytes, VaultError> {
+        match self.overlay.get(&pointer.hash) {
+            Some(bytes) => Ok(bytes.clone()),
+            None => self.inner.fetcher.object(&pointer.sealed()?).await,
+        }
+    }
+
+    fn node_cache(&self) -> Option<&tree::NodeCache> {
+        Some(self.inner.fetcher.node_cache())
+    }
+
+    async fn store(&mut self, _: &dyn StoredObject) -> Result<(ChunkId, PendingPointer), VaultError> {
+        Err(SessionError::Internal("a reader was asked to write".into()).into())
+    }
+}
+
+impl Reader {
+    /// See [`Loaded::seek`]. The `root` is this state's, or that of one of its snapshots.
+    pub fn seek(
+        &self,
+        loaded: &mut Loaded,
+        root: &Root,
+        key: &[u8],
+        detail: Detail,
+    ) -> Result<Option<(Bytes, Entry)>, Box<Absent>> {
+        loaded.seek(self.inner.fetcher.node_cache(), root, key, detail)
+    }
+
+    /// Loads a node that [`Reader::seek`] has asked for.
+    pub async fn load_node(&self, loaded: &mut Loaded, node: &Absent) -> Result<(), SessionError> {
+        Ok(loaded.load(self, &self.inner.keys, node).await?)
+    }
+
+    /// Resolves a path to a file or, failing that, a directory, and returns its key and entry. A directory's key ends
+    /// in `/`, and the root's is empty. An implicit directory gets a default entry.
+    pub async fn lookup(&self, path: impl AsRef<[u8]>) -> Result<Option<(Bytes, Entry)>, SessionError> {
+        let found = tree::lookup(self, &self.inner.keys, &self.root, path).await?;
+        Ok(found.map(|(key, entry)| (key, entry.unwrap_or_else(Entry::dir))))
+    }
+
+    /// The entry at exactly this key.
+    pub async fn get(&self, key: &[u8]) -> Result<Option<Entry>, SessionError> {
+        Ok(tree::get(self, &self.inner.keys, &self.root, key).await?)
+    }
+
+    /// Lists a directory's children in order. Leading and trailing slashes are optional; the root's path is empty.
+    pub fn list(&self, dir: impl AsRef<[u8]>) -> Result<Listing<'_>, SessionError> {
+        let dir = path::dir(dir)?;
+        Ok(Listing { reader: self, listing: tree::Listing::new(&self.inner.keys, &self.root, dir) })
+    }
+
+    /// All entries whose keys begin with `prefix`, in order; everything for the empty one.
+    #[must_use]
+    pub fn scan(&self, prefix: Bytes) -> Scan<'_> {
+        Scan { reader: self, scan: tree::Scan::new(&self.inner.keys, &self.root, prefix) }
+    }
+
+    /// Reads all names and attributes, and fails if any is unreadable.
+    pub async fn read_tree(&self) -> Result<(), SessionError> {
+        let mut scan = self.scan(Bytes::new());
+        while scan.next().await?.is_some() {}
+        Ok(())
+    }
+
+    /// The differences between this state (left) and another, in key order.
+    #[must_use]
+    pub fn differences(&self, other: &Reader) -> Differences<'_> {
+        let both = Reader { overlay: joined(&self.overlay, &other.overlay), ..self.clone() };
+        Differences { both, diff: tree::Diff::new(&self.inner.keys, &self.root, &other.root) }
+    }
+}
+
+fn joined(left: &Arc<HashMap<Digest, Bytes>>, right: &Arc<HashMap<Digest, Bytes>>) -> Arc<HashMap<Digest, Bytes>> {
+    if right.is_empty() {
+        return left.clone();
+    }
+    let both = left.iter().chain(right.iter()).map(|(hash, bytes)| (*hash, bytes.clone()));
+    Arc::new(both.collect())
+}
+
+/// The contents of a directory.
+pub struct Listing<'r> {
+    reader: &'r Reader,
+    listing: tree::Listing<'r>,
+}
+
+impl Listing<'_> {
+    /// See [`Scan::skip`].
+    pub fn skip(&mut self) -> Option<tree::Skipped> {
+        self.listing.skip()
+    }
+
+    /// The next child; `None` at the end. May be retried after an error.
+    pub async fn next(&mut self) -> Result<Option<Listed>, SessionError> {
+        Ok(self.listing.next(self.reader).await?)
+    }
+}
+
+/// Entries in key order.
+pub struct Scan<'r> {
+    reader: &'r Reader,
+    scan: tree::Scan<'r>,
+}
+
+impl Scan<'_> {
+    /// The next entry; `None` at the end. May be retried after an error.
+    pub async fn next(&mut self) -> Result<Option<(Bytes, Entry)>, SessionError> {
+        Ok(self.scan.next(self.reader).await?)
+    }
+
+    /// After an error, skips the unreadable part and returns its size; `None` if there is nothing to skip.
+    pub fn skip(&mut self) -> Option<tree::Skipped> {
+        self.scan.skip()
+    }
+}
+
+/// The differences between two states.
+pub struct Differences<'r> {
+    both: Reader,
+    diff: tree::Diff<'r>,
+}
+
+impl Differences<'_> {
+    /// See [`Scan::skip`]. The skipped keys are omitted from both states.
+    pub fn skip(&mut self) -> Option<tree::Skipped> {
+        self.diff.skip()
+    }
+
+    /// The next difference; `None` at the end. May be retried after an error.
+    pub async fn next(&mut self) -> Result<Option<tree::Difference>, SessionError> {
+        Ok(self.diff.next(&self.both).await?)
+    }
+}

@@ -1,0 +1,311 @@
+//! Visits every reachable tree node, chunk list and chunk once, however many trees and snapshots share it. Unreadable
+//! parts are reported and skipped.
+
+use std::collections::{BTreeMap, HashSet};
+use std::fmt;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use potluck_proto::id::{ChunkId, StripeId};
+
+use crate::session::error::{SessionError, is_loss};
+use crate::vault::content::References;
+use crate::vault::entry::{ChunkRef, Content, Kind};
+use crate::vault::keys::VaultKeys;
+use crate::vault::pointer::{PendingPointer, StripeRef};
+use crate::vault::snapshot::Snapshot;
+use crate::vault::tree::{Part, Root, Subtree, Walk};
+use crate::vault::{NodeStore, unreadable};
+
+/// Digits of a snapshot's id that are shown.
+const DIGITS: usize = 8;
+
+/// Identifies one of a vault's trees.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Whose {
+    /// The current files.
+    Files,
+    /// The list of snapshots itself.
+    Snapshots,
+    /// The snapshot with this id.
+    Snapshot(Arc<str>),
+}
+
+impl Whose {
+    /// Its name in commands: the first digits of a snapshot's id, or a word.
+    #[must_use]
+    pub fn name(&self) -> &str {
+        match self {
+            Self::Files => "files",
+            Self::Snapshots => "snapshots",
+            Self::Snapshot(id) => id.get(..DIGITS).unwrap_or(id),
+        }
+    }
+
+    /// Whether a name that the user typed refers to this tree.
+    #[must_use]
+    pub fn is_named(&self, name: &str) -> bool {
+        match self {
+            Self::Snapshot(id) => name.len() >= 4 && id.starts_with(&name.to_ascii_lowercase()),
+            other => other.name() == name,
+        }
+    }
+}
+
+impl fmt::Display for Whose {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Files => f.write_str("the present files"),
+            Self::Snapshots => f.write_str("the list of snapshots"),
+            Self::Snapshot(_) => write!(f, "snapshot {}", self.name()),
+        }
+    }
+}
+
+/// A part of a tree that a walk could not read.
+#[derive(Debug)]
+pub struct Broken {
+    /// The tree in which it was found. Other trees may share it.
+    pub whose: Whose,
+    /// The file that it belongs to, or the last one before it.
+    pub near: Bytes,
+    /// The tree node, or the file's topmost list of chunks; `None` if something else is wrong.
+    pub(in crate::session) object: Option<PendingPointer>,
+    /// Files, folders and links below it.
+    pub entries: u64,
+    /// The error.
+    pub why: SessionError,
+}
+
+impl Broken {
+    /// Whether it is a lost tree node or chunk list, and so also counts among the state's losses.
+    #[must_use]
+    pub fn is_node(&self) -> bool {
+        self.object.is_some() && is_loss(&self.why)
+    }
+}
+
+/// An item reached for the first time.
+pub(in crate::session) enum Visit {
+    /// A node of a tree, or a list of chunks.
+    Object(PendingPointer),
+    /// An entry. Its lists and chunks follow.
+    Entry,
+    /// A chunk, with the key of a file that uses it.
+    Chunk(Bytes, ChunkRef),
+    /// An unreadable part. Anything below it is unknown.
+    Wrong(Broken),
+}
+
+impl Visit {
+    /// Where it lies, if it is stored by itself.
+    pub(in crate::session) fn pointer(&self) -> Option<PendingPointer> {
+        match self {
+            Self::Object(pointer) | Self::Chunk(_, ChunkRef { pointer, .. }) => Some(*pointer),
+            Self::Entry => None,
+            Self::Wrong(part) => part.object,
+        }
+    }
+}
+
+/// The fingerprint of a reference to a tree node.
+fn mark_node(node: &Subtree) -> u128 {
+    mark(0x80 | node.height, &node.id, 0, &node.pointer)
+}
+
+/// The fingerprint of a reference to a chunk, or to a list `depth` levels above chunks.
+pub(in crate::session) fn mark_chunk(chunk: &ChunkRef, depth: u8) -> u128 {
+    mark(depth, &chunk.id, chunk.size, &chunk.pointer)
+}
+
+/// Hashes every field of a reference, to only 16 bytes to save memory. A guest could reference another device's node as
+/// a chunk, or with a wrong id or hash. Such a reference must not mark the real one as visited.
+fn mark(level: u8, id: &ChunkId, size: u64, pointer: &PendingPointer) -> u128 {
+    let mut hasher = blake3::Hasher::new();
+    hasher.update(&[level]).update(id.as_bytes()).update(&size.to_le_bytes());
+    hasher.update(&pointer.offset.to_le_bytes()).update(&pointer.len.to_le_bytes()).update(pointer.hash.as_bytes());
+    match pointer.stripe {
+        StripeRef::Sealed(stripe) => hasher.update(stripe.as_bytes()),
+        StripeRef::Open(number) => hasher.update(&number.to_le_bytes()),
+    };
+    let mut first = [0; 16];
+    first.copy_from_slice(&hasher.finalize().as_bytes()[..16]);
+    u128::from_le_bytes(first)
+}
+
+/// A traversal of whole trees, including the trees of the snapshots in them.
+pub(in crate::session) struct Traversal<'k> {
+    keys: &'k VaultKeys,
+    roots: Vec<(Whose, Root)>,
+    walk: Walk<'k>,
+    /// The tree being walked.
+    whose: Whose,
+    /// The current file: its key, its remaining references and its top chunk list.
+    file: Option<(Bytes, References, Option<PendingPointer>)>,
+    last: Bytes,
+    met: HashSet<u128>,
+}
+
+impl<'k> Traversal<'k> {
+    /// Covers the current files, the snapshot list and every snapshot's files.
+    pub(in crate::session) fn of(keys: &'k VaultKeys, files: Root, snapshots: Root) -> Self {
+        let (walk, roots) = (Walk::new(keys, &None), vec![(Whose::Files, files), (Whose::Snapshots, snapshots)]);
+        Self { keys, roots, walk, whose: Whose::Files, file: None, last: Bytes::new(), met: HashSet::new() }
+    }
+
+    pub(in crate::session) fn add(&mut self, snapshot: &Snapshot) {
+        self.roots.push((Whose::Snapshot(snapshot.id(self.keys).into()), snapshot.files.clone()));
+    }
+
+    /// The tree of the last item.
+    pub(in crate::session) fn whose(&self) -> &Whose {
+        &self.whose
+    }
+
+    pub(in crate::session) async fn next<S: NodeStore>(&mut self, store: &S) -> Option<Visit> {
+        let met = &mut self.met;
+        loop {
+            if let Some((key, references, list)) = &mut self.file {
+                match references.next_new(store, self.keys, |item, depth| !met.insert(mark_chunk(item, depth))).await {
+                    Ok(Some((chunk, 0))) => return Some(Visit::Chunk(key.clone(), chunk)),
+                    Ok(Some((list, _))) => return Some(Visit::Object(list.pointer)),
+                    Ok(None) => self.file = None,
+                    Err(error) => {
+                        let (whose, near) = (self.whose.clone(), key.clone());
+                        return Some(Visit::Wrong(Broken {
+                            whose,
+                            near,
+                            object: *list,
+                            entries: 1,
+                            why: error.into(),
+                        }));
+                    }
+                }
+                continue;
+            }
+            match self.walk.next_new(store, |node| !met.insert(mark_node(node))).await {
+                Ok(Some(Part::Subtree(_, node))) => return Some(Visit::Object(node.pointer)),
+                Ok(Some(Part::Entry(key, entry))) if entry.kind == Kind::Snapshot => match Snapshot::of(&entry) {
+                    Ok(snapshot) => {
+                        self.roots.push((Whose::Snapshot(snapshot.id(self.keys).into()), snapshot.files));
+                    }
+                    Err(error) => {
+                        let why = SessionError::from(unreadable("a snapshot")(error));
+                        let whose = self.whose.clone();
+                        return Some(Visit::Wrong(Broken { whose, near: key, object: None, entries: 1, why }));
+                    }
+                },
+                Ok(Some(Part::Entry(key, entry))) => {
+                    self.last.clone_from(&key);
+                    let list = match &entry.content {
+                        Content::List { list, .. } => Some(list.pointer),
+                        _ => None,
+                    };
+                    self.file = Some((key, References::of(&entry), list));
+                    return Some(Visit::Entry);
+                }
+                Ok(None) => {
+                    let (whose, root) = self.roots.pop()?;
+                    (self.whose, self.walk, self.last) = (whose, Walk::new(self.keys, &root), Bytes::new());
+                }
+                Err(error) => {
+                    let skipped = self.walk.skip();
+                    let (object, entries) = skipped.map_or((None, 0), |part| (Some(part.pointer), part.entries));
+                    let (whose, near) = (self.whose.clone(), self.last.clone());
+                    return Some(Visit::Wrong(Broken { whose, near, object, entries, why: error.into() }));
+                }
+            }
+        }
+    }
+
+    /// Counts the live bytes per stripe. `stripe` maps a pointer to its stripe, if it has one. Fails on any unreadable
+    /// part, because the count would miss everything below it.
+    pub(in crate::session) async fn stripes<S: NodeStore>(
+        self,
+        store: &S,
+        stripe: impl Fn(&PendingPointer) -> Result<Option<StripeId>, SessionError>,
+    ) -> Result<BTreeMap<StripeId, u64>, SessionError> {
+        self.stripes_but(store, stripe, |broken| Err(broken.why)).await
+    }
+
+    /// Like [`Self::stripes`], but `broken` decides whether an unreadable part is fatal.
+    pub(in crate::session) async fn stripes_but<S: NodeStore>(
+        mut self,
+        store: &S,
+        stripe: impl Fn(&PendingPointer) -> Result<Option<StripeId>, SessionError>,
+        mut broken: impl FnMut(Broken) -> Result<(), SessionError>,
+    ) -> Result<BTreeMap<StripeId, u64>, SessionError> {
+        let mut needed: BTreeMap<StripeId, u64> = BTreeMap::new();
+        while let Some(met) = self.next(store).await {
+            let pointer = match met {
+                Visit::Object(pointer) | Visit::Chunk(_, ChunkRef { pointer, .. }) => pointer,
+                Visit::Entry => continue,
+                Visit::Wrong(part) => {
+                    broken(part)?;
+                    continue;
+                }
+            };
+            if let Some(stripe) = stripe(&pointer)? {
+                *needed.entry(stripe).or_default() += u64::from(pointer.len);
+            }
+        }
+        Ok(needed)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::vault::entry::{Content, Entry};
+    use crate::vault::keys::VaultSecret;
+    use crate::vault::memory::{MemoryStore, now};
+    use crate::vault::tree;
+
+    /// A guest's tree is walked first, and its file references the owner's root in every wrong way.
+    #[test]
+    fn who_names_anothers_nodes_as_chunks_hides_nothing_below_them() {
+        let keys = VaultSecret::from_bytes([3; 32]).keys();
+        let mut store = MemoryStore::new(&keys);
+        let mut entry = |bytes: &[u8]| {
+            let (chunk, pointer) = store.put(bytes).unwrap();
+            let chunk = ChunkRef { id: chunk.id, size: chunk.plain_len.into(), pointer };
+            (
+                chunk.clone(),
+                Entry {
+                    size: chunk.size,
+                    content: Content::Chunks(vec![chunk]),
+                    ..Entry::inline(Kind::File, &b""[..])
+                },
+            )
+        };
+        let files: Vec<_> = (0..200u32).map(|number| entry(&[number.to_le_bytes(); 300].concat())).collect();
+        let (foreign, own) = entry(b"what the other one has");
+        let changes =
+            files.iter().enumerate().map(|(number, (_, file))| (format!("{number:03}").into(), Some(file.clone())));
+        let root = now(tree::apply(&mut store, &keys, &None, changes)).unwrap();
+        let node = root.clone().unwrap();
+        let first = &files[0].0;
+        let names = [
+            ChunkRef { id: node.id, size: 1, pointer: node.pointer },
+            ChunkRef { pointer: node.pointer, ..foreign.clone() },
+            ChunkRef { pointer: PendingPointer { hash: foreign.pointer.hash, ..first.pointer }, ..first.clone() },
+            ChunkRef { pointer: first.pointer, ..foreign },
+        ];
+        let size = names.iter().map(|chunk| chunk.size).sum();
+        let lies = Entry { size, content: Content::Chunks(names.to_vec()), ..own };
+        let guest = now(tree::apply(&mut store, &keys, &None, [("x".into(), Some(lies))])).unwrap();
+
+        let mut traversal = Traversal::of(&keys, root, guest);
+        let (mut entries, mut chunks) = (0, Vec::new());
+        while let Some(met) = now(traversal.next(&store)) {
+            match met {
+                Visit::Entry => entries += 1,
+                Visit::Chunk(_, chunk) => chunks.push(chunk),
+                Visit::Object(_) => {}
+                Visit::Wrong(part) => panic!("{part:?}"),
+            }
+        }
+        assert_eq!(entries, 201);
+        assert!(files.iter().all(|(chunk, _)| chunks.contains(chunk)));
+    }
+}

@@ -1,0 +1,10 @@
+//! Looks after a vault as a whole: checks, prunes and recodes it, names its losses, and admits its devices.
+
+pub(super) mod checking;
+pub(super) mod devices;
+mod ending;
+pub(super) mod losses;
+pub(super) mod lost_state;
+pub(super) mod pruning;
+pub(super) mod recoding;
+pub(super) mod repack;

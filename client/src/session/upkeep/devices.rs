@@ -1,0 +1,219 @@
+//! Guest devices that a vault's owner admits, such as an append-only laptop or a read-only friend.
+//!
+//! The snapshot tree has one entry per device, holding its certificate. A device's key derives from the vault's secret
+//! and the device's name, so the owner can show a token again.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use potluck_proto::cert::{DeviceCert, Revocation, Rights};
+use potluck_proto::id::DeviceId;
+use potluck_proto::invite::ShortToken;
+use potluck_proto::wire;
+use rand::RngExt;
+
+use crate::session::local::home::valid_name;
+use crate::session::{Kept, Session, SessionError, State, Unlisted, VaultFolder};
+use crate::vault::entry::{Content, Entry, Kind};
+use crate::vault::token::DeviceToken;
+use crate::vault::unwritable;
+
+/// Key prefix of devices in the snapshot tree.
+const FOLDER: &str = "device/";
+
+/// Most nightly devices that a vault can ever have.
+const NIGHTLIES: usize = 256;
+
+/// How long a node may take to keep a parcel.
+const PARCEL_DEADLINE: Duration = Duration::from_secs(10);
+
+/// The name of a nightly device. No other device can have a colon in its name.
+fn nightly(number: usize) -> String {
+    format!("nightly:{}", number + 1)
+}
+
+/// A device that the vault's owner has admitted.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Device {
+    /// The name that the owner gave it.
+    pub name: String,
+    /// Its key, rights and validity period.
+    pub cert: DeviceCert,
+    /// The owner has revoked its certificate.
+    pub revoked: bool,
+}
+
+impl Device {
+    /// Whether it was made for the nightly backups of one of the owner's machines.
+    #[must_use]
+    pub fn is_nightly(&self) -> bool {
+        (0..NIGHTLIES).any(|number| nightly(number) == self.name)
+    }
+}
+
+fn key(name: &str) -> Bytes {
+    [FOLDER, name].concat().into()
+}
+
+fn name_of(key: &[u8]) -> String {
+    String::from_utf8_lossy(key.strip_prefix(FOLDER.as_bytes()).unwrap_or(key)).into_owned()
+}
+
+impl Unlisted {
+    /// The names of the devices whose entries cannot be read.
+    pub fn devices(&self) -> impl Iterator<Item = String> {
+        self.unreadable.iter().map(|key| name_of(key))
+    }
+}
+
+impl VaultFolder {
+    /// The id of the device that is set up in this folder.
+    pub fn device(&self) -> Result<DeviceId, SessionError> {
+        Ok(self.certs()?.0.device())
+    }
+}
+
+/// Timeout for merging a device's last writes before revoking it.
+const BEFORE: Duration = Duration::from_secs(15);
+
+impl Session {
+    /// The devices admitted with tokens, sorted by name. Devices set up with the vault's words are not listed.
+    pub async fn devices(&self, state: &State) -> Result<Vec<Device>, SessionError> {
+        Ok(self.devices_that_are_listed(state).await?.0)
+    }
+
+    /// Like [`Session::devices`], but also reports the unreadable part of the list.
+    pub async fn devices_that_are_listed(&self, state: &State) -> Result<(Vec<Device>, Unlisted), SessionError> {
+        let table = self.inner.cluster.members().view().table;
+        let read = |key: &Bytes, entry: &Entry| {
+            let Content::Inline(cert) = &entry.content else { return Ok(None) };
+            let cert = DeviceCert::decode(cert)?;
+            Ok(Some(Device { name: name_of(key), revoked: table.revoked(&cert), cert }))
+        };
+        self.list_records(state, FOLDER, true, read).await
+    }
+
+    /// Admits a device until `expires_ms` (0: forever) and returns its token. Repeating the call returns it again.
+    pub async fn add_device(&self, name: &str, rights: Rights, expires_ms: u64) -> Result<DeviceToken, SessionError> {
+        if !valid_name(name) {
+            let why = "use letters, digits, '-', '_' and '.', but no leading '.'";
+            return Err(SessionError::DeviceName { name: name.into(), why });
+        }
+        self.admit_device(name, rights, expires_ms).await
+    }
+
+    /// Admits a new device for the nightly backups of one of the owner's machines. It cannot delete.
+    pub async fn add_nightly(&self) -> Result<DeviceToken, SessionError> {
+        let (known, table) = (self.devices(&self.state().await?).await?, self.inner.cluster.members().view().table);
+        let is_free = |(_, id): &(usize, &DeviceId)| {
+            !known.iter().any(|device| device.cert.device() == **id) && !table.has_revoked(self.vault_id(), **id)
+        };
+        self.secret()?;
+        let all_taken = SessionError::DeviceName { name: nightly(NIGHTLIES), why: "this vault has no number left" };
+        let (number, _) = self.nightlies().iter().enumerate().find(is_free).ok_or(all_taken)?;
+        self.admit_device(&nightly(number), Rights::READ.and(Rights::WRITE), 0).await
+    }
+
+    /// The ids that nightly devices can have. Only the owner's devices know them.
+    fn nightlies(&self) -> &[DeviceId] {
+        self.inner.nightlies.get_or_init(|| {
+            let Ok(secret) = self.secret() else { return Vec::new() };
+            (0..NIGHTLIES).map(|number| secret.device(&nightly(number)).public().into()).collect()
+        })
+    }
+
+    /// Whether a snapshot counts as this user's own when `latest` is chosen: it is [trusted](Session::trusts), or a
+    /// nightly device has made it that is not revoked. One that is merely [retired](Session::retire_device) counts.
+    #[must_use]
+    pub fn owns(&self, kept: &Kept) -> bool {
+        let is_revoked = |by| self.inner.cluster.members().view().table.distrusts(self.vault_id(), by);
+        self.trusts(kept) || kept.by.is_some_and(|by| self.nightlies().contains(&by) && !is_revoked(by))
+    }
+
+    /// Leaves a token sealed with up to two members, and returns the short token that fetches it. `None` if no member
+    /// takes it.
+    pub async fn shorten(&self, token: &DeviceToken) -> Option<ShortToken> {
+        let view = self.inner.cluster.members().view();
+        let sealed = token.seal(self.inner.with_rng(|rng| rng.random()))?.into();
+        let parcel = wire::Parcel { name: token.short(Vec::new()).name().0.to_vec().into(), sealed };
+        let mut doors = Vec::new();
+        for (node, door) in view.table.doors(None, |node| view.up.contains(node)) {
+            let (peer, call) = (view.table.peer(&node)?, wire::request::Kind::Parcel(parcel.clone()));
+            match self.inner.endpoint.call(&peer, call, Vec::new(), PARCEL_DEADLINE).await {
+                Ok(_) => doors.push(door),
+                Err(error) => tracing::debug!(node = %node.short(), %error, "a node does not take the parcel"),
+            }
+        }
+        (!doors.is_empty()).then(|| token.short(doors))
+    }
+
+    async fn admit_device(&self, name: &str, rights: Rights, expires_ms: u64) -> Result<DeviceToken, SessionError> {
+        let secret = self.secret()?;
+        let refused = |why| SessionError::DeviceName { name: name.into(), why };
+        let device = secret.device(name);
+        let cert = DeviceCert::issue(
+            &secret.signing(),
+            DeviceId::from(device.public()),
+            rights,
+            (self.inner.clock)(),
+            expires_ms,
+        );
+        if self.inner.cluster.members().view().table.revoked(&cert) {
+            return Err(refused("a device with this name was revoked permanently"));
+        }
+        let mut writer = self.writer().await?;
+        let known = self.devices(writer.base()).await?.into_iter().find(|device| device.name == name);
+        let cert = match known {
+            Some(known) if known.cert.rights() == rights && known.cert.expires_ms() == expires_ms => known.cert,
+            Some(_) => return Err(refused("a device with this name has different rights or a different expiry")),
+            None => {
+                DeviceCert::decode(cert.as_bytes()).map_err(unwritable("the device's certificate"))?;
+                let entry = Entry::inline(Kind::File, cert.as_bytes().clone());
+                writer.change_snapshots(vec![(key(name), Some(entry))]).await?;
+                writer.commit().await?;
+                cert
+            }
+        };
+        let (keys, vault_cert) = (self.inner.keys.clone(), self.inner.folder.certs()?.1);
+        Ok(DeviceToken { device, keys, cert, vault_cert, nodes: self.contacts() })
+    }
+
+    /// Revokes a device for good. Nodes refuse it from its next call on: some are told now and tell the rest.
+    pub async fn revoke_device(&self, name: &str) -> Result<(), SessionError> {
+        let secret = self.secret()?;
+        // Merge the device's writes into our head first, because a revoked device's heads need more witnesses.
+        let committed = async { self.writer().await?.begin().await };
+        // Do not give a thief much time.
+        match tokio::time::timeout(BEFORE, committed).await {
+            Ok(Ok(_)) => {}
+            Ok(Err(error)) => {
+                tracing::warn!(%error, "cannot merge the device's last writes before revoking it")
+            }
+            Err(_) => {
+                tracing::warn!("timed out merging the device's last writes before revoking it")
+            }
+        }
+        let device = DeviceId::from(secret.device(name).public());
+        self.publish(&Revocation::issue(&secret.signing(), device, (self.inner.clock)())).await
+    }
+
+    /// Revokes a device that is no longer needed. Unlike a stolen one, it keeps its snapshots' claim to be the latest,
+    /// and there is no hurry: if its last writes cannot be merged now, nothing is revoked and the result is false.
+    pub async fn retire_device(&self, device: DeviceId) -> Result<bool, SessionError> {
+        let secret = self.secret()?;
+        self.writer().await?.begin().await?;
+        if self.read_heads().await?.heads.iter().any(|head| head.device.device() == device) {
+            return Ok(false);
+        }
+        self.publish(&Revocation::retire(&secret.signing(), device)).await.map(|()| true)
+    }
+
+    async fn publish(&self, revocation: &Revocation) -> Result<(), SessionError> {
+        let revocations = vec![revocation.as_bytes().clone()];
+        let members = self.inner.cluster.members();
+        members.merge(&wire::Table { revocations, ..wire::Table::default() });
+        self.inner.cluster.connect().await?;
+        self.keep_members();
+        Ok(())
+    }
+}

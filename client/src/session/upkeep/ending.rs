@@ -1,0 +1,30 @@
+//! A vault ends when its owner deletes its contents or the cluster's operator ends it.
+
+use potluck_proto::ending::Ending;
+
+use crate::session::{Ended, Session, SessionError, Writer};
+
+impl Session {
+    /// Whether the cluster's operator has ended the vault, which makes it read-only.
+    #[must_use]
+    pub fn ended(&self) -> Option<Ended> {
+        let table = self.inner.cluster.members().view().table;
+        let ending = table.ending(&self.vault_id()).filter(|ending| ending.ends());
+        ending.map(Ending::issued_ms).map(|since_ms| Ended { since_ms })
+    }
+
+    /// Fails if the vault has ended.
+    pub(in crate::session) fn takes_changes(&self) -> Result<(), SessionError> {
+        self.ended().map_or(Ok(()), |ended| Err(SessionError::Ended(ended)))
+    }
+}
+
+impl Writer {
+    /// Removes all files, snapshots and devices in the next commit. A prune then frees their space.
+    pub fn remove_all(&mut self) -> Result<(), SessionError> {
+        self.session.may_remove()?;
+        self.changes.clear();
+        (self.joined.files, self.joined.snapshots, self.dirty) = (None, None, true);
+        Ok(())
+    }
+}

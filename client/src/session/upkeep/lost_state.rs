@@ -1,0 +1,69 @@
+//! Lets a vault go on after the commit of an owner's head is lost.
+//!
+//! Only that commit leads to the files and snapshots of its state, so they go with it. Concurrent states and the
+//! snapshots that backup-only devices still offer are kept.
+
+use std::collections::HashMap;
+
+use potluck_proto::head::SignedHead;
+
+use crate::cluster::{ReadError, Stale};
+use crate::session::history::merging::Joined;
+use crate::session::history::state::Heads;
+use crate::session::{Session, SessionError};
+use crate::vault::commit::{Commit, RootPointer};
+
+/// The newest states of a vault whose commits cannot be read.
+#[derive(Debug, Clone)]
+pub struct LostState {
+    /// When the last of them was committed, milliseconds since 1970, by its writer's clock.
+    pub committed_ms: u64,
+    /// Nodes that may have it: those that do not answer, and those that were declared lost.
+    pub away: usize,
+    heads: Vec<SignedHead>,
+}
+
+impl Session {
+    /// Looks for owners' heads whose commits are out of reach. Without a quorum it finds none. A commit that can be
+    /// fetched but not decoded is no loss: a newer program may have written it.
+    pub async fn lost_state(&self) -> Result<Option<LostState>, SessionError> {
+        let (read, keys) = (self.read_heads().await?, &self.inner.keys);
+        if matches!(read.stale, Some(Stale::TooFew { .. })) {
+            return Ok(None);
+        }
+        let (store, mut heads, mut commits) = (self.scratch(), Vec::new(), HashMap::new());
+        for head in read.heads.into_iter().filter(|head| !head.is_guests()) {
+            let root = RootPointer::open(keys, &head.root)?;
+            match Commit::load(&store, keys, &root).await.map_err(SessionError::from) {
+                Err(SessionError::Read(ReadError::NotFound { .. } | ReadError::Unreadable { .. })) => {
+                    // If all replicas have gone back to older images, no roll has this stripe.
+                    self.cluster().enroll_lacking(self.vault_id(), [root.pointer.stripe].into_iter(), head.sweep).await;
+                    commits.insert(root.pointer.into(), true);
+                    heads.push(head);
+                }
+                other => _ = other?,
+            }
+        }
+        let Some(committed_ms) = heads.iter().map(|head| head.created_ms).max() else { return Ok(None) };
+        let (away, is_passing) = self.who_may_have(&commits).await;
+        Ok((!is_passing).then_some(LostState { committed_ms, away, heads }))
+    }
+}
+
+impl LostState {
+    /// Takes the lost heads out of those to be merged.
+    pub(in crate::session) fn leave_out(&self, read: &mut Heads) {
+        read.heads.retain(|head| self.heads.iter().all(|lost| lost.id() != head.id()));
+    }
+
+    /// Makes the next commit supersede the lost heads. This must follow all merges: a state that includes a head but
+    /// lacks its files looks as if it had removed them.
+    pub(in crate::session) fn supersede(&self, joined: &mut Joined) {
+        for head in &self.heads {
+            joined.vector.join(&head.vector);
+            joined.left_out.insert(head.id());
+            joined.sweep = joined.sweep.max((head.sweep, head.sweep_hash));
+        }
+        joined.mixed = true;
+    }
+}

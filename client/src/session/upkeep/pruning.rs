@@ -1,0 +1,346 @@
+//! Pruning frees the space that no file or snapshot needs. Forgotten snapshots can be restored until it is freed.
+//!
+//! A prune first repacks mostly dead stripes. It then writes a sweep that lists the live stripes, and a head that names
+//! the sweep. Nodes do the rest ([`potluck_proto::sweep`]). Concurrent writers are not blocked: a writer that finds a
+//! newer sweep places a hold on its unlisted stripes before it commits ([`Writer::outlive`]).
+
+use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
+
+use bytes::Bytes;
+use futures_util::StreamExt;
+use potluck_proto::id::{Digest, NodeId, StripeId};
+use potluck_proto::sweep::Sweep;
+use potluck_proto::wire;
+
+use crate::cluster::ReadError;
+use crate::session::history::ancestry::ANCESTORS;
+use crate::session::history::merging::{Cause, FORGOTTEN_MS, refuse_newer};
+use crate::session::read::traversal::{Traversal, Visit};
+use crate::session::write::outcome::Committed;
+use crate::session::write::quota::{Sparse, worth_moving};
+use crate::session::write::writer::Writer;
+use crate::session::{Kept, Losses, Moved, Progress, Session, SessionError, State};
+use crate::vault::commit::{Commit, RootPointer};
+use crate::vault::pointer::PendingPointer;
+use crate::vault::{VaultError, unreadable, unwritable};
+
+/// Most commits searched for forgotten snapshots, within [`FORGOTTEN_MS`]. The last [`ANCESTORS`] always are.
+const FORGOTTEN: usize = 8192;
+
+/// Stripes per hold request.
+const HELD_AT_ONCE: usize = 128;
+
+/// Attempts per hold, since a busy node's proof may be late.
+const HOLD_TRIES: usize = 3;
+
+/// What a prune will do.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Plan {
+    /// Stripes that files and snapshots need.
+    pub stripes: u64,
+    /// Live bytes in them: compressed and deduplicated, before coding.
+    pub needed: u64,
+    /// Bytes of all of their shards, on all nodes together.
+    pub on_nodes: u64,
+    /// Mostly dead stripes to repack.
+    sparse: HashSet<StripeId>,
+    /// Stripes that no node knows. Their tree nodes may still be readable if identical ones are stored elsewhere.
+    lost: HashSet<StripeId>,
+    /// Bytes to move.
+    pub moves: u64,
+    /// Bytes freed by repacking.
+    pub freed: u64,
+    /// Dead bytes left for a later prune, because there is no room to repack their stripes now.
+    pub put_off: u64,
+    /// Unreadable parts of files and snapshots. Their stripes are unknown, so the prune loses them for good: see
+    /// [`Writer::let_go`].
+    pub losses: Losses,
+}
+
+/// The part of a hold that failed.
+#[derive(Default)]
+struct Lost {
+    /// Stripes with too few shards left.
+    stripes: BTreeSet<StripeId>,
+    /// Nodes that did not answer and may hold more shards.
+    silent: BTreeSet<NodeId>,
+}
+
+/// The result of a prune.
+#[derive(Debug)]
+pub struct Pruned {
+    /// The commit.
+    pub committed: Committed,
+    /// What was moved.
+    pub moved: Moved,
+    /// The sweep's number.
+    pub sweep: u64,
+}
+
+impl Session {
+    /// Plans a prune. A stripe is repacked if more than the fraction `dead` (0 to 1) of it is dead.
+    pub async fn plan_prune(&self, state: &State, dead: f64) -> Result<Plan, SessionError> {
+        let (needed, broken) = self.needed(state).await?;
+        let losses = self.losses(state, &broken).await?;
+        let mut sparse = Vec::new();
+        let mut plan = Plan { stripes: needed.len() as u64, needed: needed.values().sum(), losses, ..Plan::default() };
+        let mut headers = self.headers(needed.keys().copied().collect());
+        while let Some((stripe, header)) = headers.next().await {
+            // An unavailable stripe stays where it is.
+            let Ok(header) = header else {
+                plan.lost.insert(stripe);
+                continue;
+            };
+            plan.on_nodes += u64::from(header.shard_len) * header.scheme.n() as u64;
+            let (len, live) = (u64::from(header.data_len), needed.get(&stripe).copied().unwrap_or(0));
+            if (len.saturating_sub(live)) as f64 > dead * len as f64 {
+                sparse.push(Sparse { stripe, live, dead: len.saturating_sub(live) });
+            }
+        }
+        let room = if sparse.is_empty() { 0 } else { self.room_to_move().await };
+        plan.put_off = sparse.iter().map(|sparse| sparse.dead).sum();
+        for Sparse { stripe, live, dead } in worth_moving(sparse, room) {
+            plan.sparse.insert(stripe);
+            plan.moves += live;
+            plan.freed += dead;
+            plan.put_off -= dead;
+        }
+        Ok(plan)
+    }
+
+    /// Announces a sweep to all reachable nodes and returns their progress.
+    pub async fn follow_sweep(&self, sweep: u64) -> Vec<wire::FollowSweepReply> {
+        self.inner.cluster.follow_sweep(self.vault_id(), sweep).await
+    }
+
+    /// Fetches the list of the sweep that a head names.
+    pub(in crate::session) async fn sweep_of(&self, (_, list): (u64, Digest)) -> Result<Sweep, SessionError> {
+        let list = StripeId(list.0);
+        let header = self.inner.cluster.header(list).await?;
+        let data = self.inner.cluster.read(list, 0..u64::from(header.data_len)).await?;
+        Ok(Sweep::decode(&data).map_err(unreadable("the list of the last prune"))?)
+    }
+
+    /// Places a hold on stripes, so that they survive a sweep that does not list them.
+    pub(in crate::session) async fn hold(
+        &self,
+        stripes: impl Iterator<Item = StripeId>,
+        sweep: u64,
+    ) -> Result<(), SessionError> {
+        let lost = self.hold_what_is_left(stripes, sweep).await?;
+        if lost.stripes.is_empty() { Ok(()) } else { Err(SessionError::Swept { stripes: lost.stripes.len() }) }
+    }
+
+    /// Like [`Session::hold`], but returns the stripes with too few shards left. Nodes short of space may be deleting
+    /// them, so a held stripe needs as many shards as a new put.
+    async fn hold_what_is_left(
+        &self,
+        stripes: impl Iterator<Item = StripeId>,
+        sweep: u64,
+    ) -> Result<Lost, SessionError> {
+        let (mut old, mut lost) = (BTreeMap::new(), Lost::default());
+        let mut headers = self.headers(stripes.collect());
+        while let Some((stripe, header)) = headers.next().await {
+            match header {
+                Ok(header) if header.born >= sweep => {}
+                Ok(header) => _ = old.insert(stripe, header.scheme.degraded_minimum()),
+                Err(ReadError::NotFound { .. }) => _ = lost.stripes.insert(stripe),
+                Err(error) => return Err(error.into()),
+            }
+        }
+        let stripes: Vec<StripeId> = old.keys().copied().collect();
+        for some in stripes.chunks(HELD_AT_ONCE) {
+            let mut lacking = some.to_vec();
+            for _ in 0..HOLD_TRIES {
+                lost.silent.clear();
+                let proved = self.inner.cluster.prove_held(&lacking, Some(sweep), &mut lost.silent).await;
+                lacking.retain(|stripe| proved.get(stripe).map_or(0, |proved| proved.shards.len()) < old[stripe]);
+                if lacking.is_empty() {
+                    break;
+                }
+            }
+            lost.stripes.extend(lacking);
+        }
+        Ok(lost)
+    }
+
+    /// Forgotten snapshots that a recent commit still lists, oldest first. Their data may be gone: see
+    /// [`Writer::bring_back`].
+    pub async fn forgotten(&self, state: &State) -> Result<Vec<Kept>, SessionError> {
+        self.search_forgotten(state, true).await
+    }
+
+    /// Those that were forgotten within the usual trash time. This reads far fewer commits.
+    pub async fn forgotten_recently(&self, state: &State) -> Result<Vec<Kept>, SessionError> {
+        self.search_forgotten(state, false).await
+    }
+
+    async fn search_forgotten(&self, state: &State, is_thorough: bool) -> Result<Vec<Kept>, SessionError> {
+        let (reader, keys) = (self.reader(state), &self.inner.keys);
+        let same = |kept: &Kept| {
+            let files = kept.snapshot.files.as_ref().map(|root| root.id);
+            (kept.snapshot.time_ms, kept.snapshot.clone().clipped().host, files)
+        };
+        let mut known: BTreeSet<_> = self.snapshots_that_are_listed(state).await?.0.iter().map(same).collect();
+        let mut commits: VecDeque<Commit> = VecDeque::new();
+        for head in self.read_heads().await?.heads {
+            let commit = async { Commit::load(&reader, keys, &RootPointer::open(keys, &head.root)?).await };
+            match commit.await {
+                Ok(commit) => commits.push_back(commit),
+                // The state names that loss.
+                Err(_) if head.is_guests() => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+        let (mut met, mut trees, mut forgotten) = (BTreeSet::new(), BTreeSet::new(), Vec::new());
+        let since = self.now_ms().saturating_sub(FORGOTTEN_MS);
+        // The head of a device that has long been silent lists what was forgotten long ago.
+        commits.retain(|head| is_thorough || head.time_ms >= since);
+        while let Some(commit) = commits.pop_front() {
+            let tree = commit.snapshots.as_ref().map(|root| root.id);
+            if trees.insert(tree)
+                && let Ok(then) = self.snapshots(&State { snapshots: commit.snapshots, ..state.clone() }).await
+            {
+                forgotten.extend(then.into_iter().filter(|kept| known.insert(same(kept))));
+            }
+            for parent in &commit.parents {
+                // Commits older than the trash time are gone.
+                let near = match is_thorough {
+                    true => met.len() < ANCESTORS || (met.len() < FORGOTTEN && commit.time_ms >= since),
+                    false => met.len() < ANCESTORS && commit.time_ms >= since,
+                };
+                if near
+                    && met.insert(parent.commit.id)
+                    && let Ok(older) = Commit::load(&reader, keys, &parent.commit).await
+                {
+                    commits.push_back(older);
+                }
+            }
+        }
+        forgotten.sort_by(|left, right| left.key.cmp(&right.key));
+        Ok(forgotten)
+    }
+}
+
+impl Writer {
+    /// Commits any pending merge of other devices' states, and returns the state to plan from.
+    pub async fn settle(&mut self) -> Result<&State, SessionError> {
+        self.checkpoint(&Progress::default()).await?;
+        Ok(&self.base)
+    }
+
+    /// Carries out a plan: repacks, commits, and has nodes free the dead stripes. Those stay in the trash for some days
+    /// ([`Session::forgotten`]). Fails on any unreadable part that has not been dropped.
+    pub async fn prune(mut self, plan: &Plan, progress: &Progress) -> Result<Pruned, SessionError> {
+        self.session.may_remove()?;
+        refuse_newer(&self.joined.unheard, "a backup of another device")?;
+        if self.joined.unheard.iter().any(|unheard| unheard.cause == Cause::Blocked) {
+            // The part of the list that was in their way may have been dropped since.
+            self.heard = None;
+            self.checkpoint(progress).await?;
+        }
+        if let Some(unheard) = self.joined.unheard.first() {
+            return Err(SessionError::Unheard(unheard.to_string()));
+        }
+        self.upload.name_sweep(self.joined.sweep.0 + 1);
+        let moved = self.vacate(&plan.sparse, &plan.lost, progress).await?;
+        // Others may have pruned meanwhile. Everything written from now on, including the list, survives this sweep.
+        let number = self.joined.sweep.0 + 1;
+        self.upload.name_sweep(number);
+        let needed = self.needed(progress).await?;
+        let list = Sweep::new(number, &needed).encode();
+        Sweep::decode(&list).map_err(unwritable("the list of live blocks"))?;
+        let list = self.upload.put_plain(list).await?;
+        self.joined.sweep = (number, Digest(list.0));
+        self.dirty = true;
+        self.moved = true;
+        self.checkpoint(progress).await?;
+        let sweep = self.joined.sweep.0;
+        self.forget_chunks();
+        let committed = self.commit().await?;
+        Ok(Pruned { committed, moved, sweep })
+    }
+
+    /// Restores a forgotten snapshot in the next commit, which fails if too little of it is left.
+    /// [`Writer::check_left`] reports the missing data beforehand.
+    pub async fn bring_back(&mut self, forgotten: &Kept) -> Result<Kept, SessionError> {
+        self.joined.mixed = true;
+        self.enter(forgotten.by, None, forgotten.snapshot.clone().clipped()).await
+    }
+
+    /// Fails if part of a forgotten snapshot is gone. Places a hold on the rest.
+    pub async fn check_left(&self, forgotten: &Kept) -> Result<(), SessionError> {
+        let (number, _) = self.joined.sweep;
+        if number == 0 {
+            return Ok(());
+        }
+        let too_late =
+            |bytes, example, away| SessionError::TooLate { snapshot: forgotten.id.clone(), bytes, example, away };
+        let keys = self.session.inner.keys.clone();
+        let mut traversal = Traversal::of(&keys, forgotten.snapshot.files.clone(), None);
+        // Bytes of each stripe, and a file that needs them.
+        let mut needed: BTreeMap<StripeId, (u64, Option<Bytes>)> = BTreeMap::new();
+        while let Some(met) = traversal.next(&self.upload).await {
+            let (pointer, path) = match met {
+                Visit::Entry => continue,
+                Visit::Object(pointer) => (pointer, None),
+                Visit::Chunk(path, chunk) => (chunk.pointer, Some(path)),
+                Visit::Wrong(broken) if broken.is_node() => {
+                    let view = self.session.inner.cluster.members().view();
+                    let away = view.holders().iter().filter(|node| !view.up.contains(*node)).count();
+                    return Err(too_late(0, None, away));
+                }
+                Visit::Wrong(broken) => return Err(broken.why),
+            };
+            let stripe = self.upload.resolve(&pointer).map_err(VaultError::from)?.stripe;
+            let (bytes, example) = needed.entry(stripe).or_default();
+            *bytes += u64::from(pointer.len);
+            *example = example.take().or(path);
+        }
+        let sweep = self.session.sweep_of(self.joined.sweep).await?;
+        let unlisted: Vec<StripeId> = needed.keys().copied().filter(|stripe| !sweep.lists(stripe)).collect();
+        // A hold takes shards out of the trash. If too few are left, every member would hear that data is lost.
+        let lost = match self.session.cluster().missing_among(&unlisted).await {
+            none if none.stripes.is_empty() => self.session.hold_what_is_left(unlisted.into_iter(), number).await?,
+            some => Lost { stripes: some.stripes.into_keys().collect(), silent: some.silent },
+        };
+        let gone: Vec<_> = lost.stripes.iter().filter_map(|stripe| needed.get(stripe)).collect();
+        if gone.is_empty() {
+            return Ok(());
+        }
+        let example = gone.iter().find_map(|(_, path)| path.as_deref());
+        let example = example.map(|path| String::from_utf8_lossy(path).into_owned());
+        Err(too_late(gone.iter().map(|(bytes, _)| bytes).sum(), example, lost.silent.len()))
+    }
+
+    /// Places a hold on all that is left of the next commit's stripes. A state that follows a lost one cannot tell
+    /// which of them the last sweep has put into the trash.
+    pub async fn hold_all(&mut self) -> Result<(), SessionError> {
+        let needed = self.needed(&Progress::default()).await?;
+        self.session.hold_what_is_left(needed.into_iter(), self.joined.sweep.0).await.map(drop)
+    }
+
+    /// Flushes, and returns the stripes that the next commit needs.
+    async fn needed(&mut self, progress: &Progress) -> Result<BTreeSet<StripeId>, SessionError> {
+        self.fold().await?;
+        self.upload.flush(progress).await?;
+        let (keys, upload) = (self.session.inner.keys.clone(), &self.upload);
+        let traversal = Traversal::of(&keys, self.joined.files.clone(), self.joined.snapshots.clone());
+        let stripe = |pointer: &PendingPointer| Ok(Some(upload.resolve(pointer).map_err(VaultError::from)?.stripe));
+        Ok(traversal.stripes(upload, stripe).await?.into_keys().collect())
+    }
+
+    /// Ensures that the next commit's stripes survive the sweep that it names. Some come from a state that did not
+    /// follow that sweep.
+    pub(in crate::session) async fn outlive(&mut self, progress: &Progress) -> Result<(), SessionError> {
+        let (number, _) = self.joined.sweep;
+        if number > 0 {
+            let needed = self.needed(progress).await?;
+            self.upload.name_sweep(number);
+            let sweep = self.session.sweep_of(self.joined.sweep).await?;
+            self.session.hold(needed.into_iter().filter(|stripe| !sweep.lists(stripe)), number).await?;
+        }
+        self.joined.mixed = self.draws;
+        Ok(())
+    }
+}

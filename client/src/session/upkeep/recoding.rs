@@ -1,0 +1,133 @@
+//! Recodes old data with the vault's current scheme. A stripe keeps its original scheme, so data stored in a small
+//! cluster survives few losses however much the cluster has grown.
+
+use std::collections::{BTreeMap, HashSet};
+
+use futures_util::stream::{self, BoxStream, StreamExt};
+use potluck_proto::id::StripeId;
+use potluck_proto::stripe::{Scheme, SignedHeader};
+
+use crate::cluster::ReadError;
+use crate::session::local::home;
+use crate::session::read::traversal::Traversal;
+use crate::session::write::writer::Writer;
+use crate::session::{Broken, Moved, Progress, Session, SessionError, State};
+use crate::vault::pointer::PendingPointer;
+
+/// Most concurrent header lookups.
+const HEADERS: usize = 32;
+
+/// Data that survives fewer losses than new data does.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Weak {
+    stripes: HashSet<StripeId>,
+    /// Live bytes in the weak stripes, compressed and deduplicated.
+    pub bytes: u64,
+    /// Unreadable tree parts. The data below them may be weak too.
+    pub unread: u64,
+}
+
+impl Weak {
+    /// The number of weak stripes.
+    #[must_use]
+    pub fn stripes(&self) -> u64 {
+        self.stripes.len() as u64
+    }
+
+    /// Whether there are none.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.stripes.is_empty()
+    }
+}
+
+impl Session {
+    /// The live bytes per stripe of a state and its snapshots, and the unreadable tree parts.
+    pub(super) async fn needed(&self, state: &State) -> Result<(BTreeMap<StripeId, u64>, Vec<Broken>), SessionError> {
+        let traversal = Traversal::of(&self.inner.keys, state.root.clone(), state.snapshots.clone());
+        let mut broken = Vec::new();
+        // Objects merged in memory are not in any stripe yet.
+        let sealed = |pointer: &PendingPointer| Ok(pointer.sealed().ok().map(|pointer| pointer.stripe));
+        let note = |part| {
+            broken.push(part);
+            Ok(())
+        };
+        let needed = traversal.stripes_but(&self.reader(state), sealed, note).await?;
+        Ok((needed, broken))
+    }
+
+    /// Streams stripe headers, because a large vault's would not all fit in memory.
+    pub(super) fn headers(&self, stripes: Vec<StripeId>) -> BoxStream<'_, (StripeId, Result<SignedHeader, ReadError>)> {
+        let cluster = &self.inner.cluster;
+        let headers = stream::iter(stripes).map(move |stripe| async move { (stripe, cluster.header(stripe).await) });
+        headers.buffer_unordered(HEADERS).boxed()
+    }
+
+    /// Finds the weak data of a state and its snapshots. Reads all their trees.
+    pub async fn weak(&self, state: &State) -> Result<Weak, SessionError> {
+        self.follow_scheme(state).await?;
+        let ((needed, broken), goal) = (self.needed(state).await?, self.scheme());
+        let (mut headers, mut stripes) = (self.headers(needed.keys().copied().collect()), HashSet::new());
+        while let Some((stripe, header)) = headers.next().await {
+            // An unknown stripe counts as weak, so that it is either moved or reported.
+            if !header.is_ok_and(|header| header.scheme.m() >= goal.m()) {
+                stripes.insert(stripe);
+            }
+        }
+        let bytes = stripes.iter().filter_map(|stripe| needed.get(stripe)).sum();
+        Ok(Weak { bytes, stripes, unread: broken.len() as u64 })
+    }
+
+    /// A warning with advice, if this device knows that older data has a weaker scheme, and may mend that.
+    #[must_use]
+    pub fn coding_doubt(&self) -> Option<String> {
+        let (coded, scheme) = (self.inner.profile().coded?, self.scheme());
+        (coded.m() < scheme.m() && self.may_remove().is_ok()).then(|| {
+            let bears = match coded.m() {
+                0 => "is lost with any node that holds a part of it".to_string(),
+                1 => "survives the loss of only one node".to_string(),
+                losses => format!("survives the loss of only {losses} nodes"),
+            };
+            format!(
+                "some older data is coded {coded} and {bears}: 'potluck vault recode --prune' converts it to \
+                 {scheme}, like new data"
+            )
+        })
+    }
+
+    /// The weakest scheme in a state and its snapshots; `None` if no header is found. Reads all their trees.
+    pub(in crate::session) async fn weakest(&self, state: &State) -> Result<Option<Scheme>, SessionError> {
+        let (needed, mut broken) = self.needed(state).await?;
+        if let Some(part) = broken.pop() {
+            return Err(part.why);
+        }
+        let (mut headers, mut weakest) = (self.headers(needed.into_keys().collect()), None);
+        while let Some((_, header)) = headers.next().await {
+            weakest = weakest.into_iter().chain(header.map(|header| header.scheme)).min_by_key(|scheme| scheme.m());
+        }
+        Ok(weakest)
+    }
+
+    /// Fewest shards that a stripe of the vault has, as far as this device knows.
+    #[must_use]
+    pub fn fewest_shards(&self) -> usize {
+        let coded = self.inner.profile().coded.unwrap_or(self.scheme());
+        coded.n().min(self.scheme().n())
+    }
+
+    /// Records that all data in the vault has this scheme or a stronger one.
+    pub fn set_coded(&self, scheme: Scheme) -> Result<(), SessionError> {
+        self.change_profile(|profile| home::Profile { coded: Some(scheme), ..profile })
+    }
+}
+
+impl Writer {
+    /// Moves weak data to the current scheme. Long runs make checkpoints, and [`Writer::commit`] commits the rest.
+    ///
+    /// A concurrent commit may bring old locations back. Check with [`Session::weak`].
+    pub async fn recode(&mut self, weak: &Weak, progress: &Progress) -> Result<Moved, SessionError> {
+        self.session.may_remove()?;
+        self.forget_chunks();
+        self.vacate(&weak.stripes, &HashSet::new(), progress).await
+    }
+}

@@ -1,0 +1,15 @@
+//! Changes a vault: a writer uploads, and its commit makes everything visible at once.
+
+mod commit;
+mod dedup;
+mod earlier;
+mod footing;
+pub(super) mod group;
+mod intake;
+pub(super) mod outcome;
+pub(super) mod quota;
+mod scheme_choice;
+pub(super) mod snapshots;
+pub(super) mod splice;
+pub(super) mod upload;
+pub mod writer;

@@ -1,0 +1,65 @@
+//! Plain values that go into a write and come out of it. They know nothing else of the session.
+
+use crate::vault::merge::Conflict;
+
+/// A file's metadata.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Meta {
+    /// Unix permission bits; 0 where unknown.
+    pub mode: u32,
+    /// Last modification, nanoseconds since 1970; 0 where unknown.
+    pub mtime_ns: i64,
+}
+
+/// A file that was uploaded, to be committed.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Stored {
+    /// Bytes in the file.
+    pub size: u64,
+    /// Its number of chunks; 0 for an inline file.
+    pub chunks: u64,
+    /// Bytes that were not deduplicated.
+    pub new_bytes: u64,
+}
+
+/// An acknowledged commit. A writer's final commit reports the totals of all its commits.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Committed {
+    /// Stripes written, tree nodes included.
+    pub stripes: u64,
+    /// Their shard bytes on all nodes.
+    pub bytes_stored: u64,
+    /// Node losses that the written data survives: the minimum over all stripes.
+    pub losses_survived: usize,
+    /// A warning if that is less than the scheme promises until repair catches up.
+    pub degraded: Option<String>,
+    /// Files, directories and links in the vault now.
+    pub files: u64,
+    /// Bytes of all files in the vault now.
+    pub bytes: u64,
+    /// Concurrent heads of other devices. The next read or commit merges them.
+    pub concurrent: usize,
+    /// Paths that another device had changed too, and where its version was saved.
+    pub conflicts: Vec<Conflict>,
+    /// Another machine wrote with this device's key at the same time. Both writes are kept.
+    pub rival: bool,
+    /// Nothing had changed, so nothing was written.
+    pub unchanged: bool,
+}
+
+impl Committed {
+    /// Adds the totals of the writer's earlier commits.
+    pub(in crate::session) fn after(mut self, before: Option<Committed>) -> Committed {
+        let Some(before) = before else { return self };
+        self.stripes += before.stripes;
+        self.bytes_stored += before.bytes_stored;
+        if before.losses_survived < self.losses_survived {
+            (self.losses_survived, self.degraded) = (before.losses_survived, before.degraded);
+        }
+        self.concurrent = self.concurrent.max(before.concurrent);
+        self.conflicts.splice(..0, before.conflicts);
+        self.rival |= before.rival;
+        self.unchanged &= before.unchanged;
+        self
+    }
+}

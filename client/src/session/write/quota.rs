@@ -1,0 +1,232 @@
+//! A vault's quota and the room left in it.
+
+use potluck_proto::cert::VaultCert;
+use potluck_proto::id::StripeId;
+use potluck_proto::stripe::Scheme;
+
+use crate::cluster::status::NodeStatus;
+use crate::session::{Inner, Session};
+
+/// Bytes per data shard that a prune may move beyond the quota. Nodes allow a small excess, so that a full vault can be
+/// pruned. The next prune moves more.
+const MOVED_ABOVE: u64 = 8 << 20;
+
+/// Most bytes of its capacity that a node reserves for its log, and never more than a tenth.
+const SET_ASIDE: u64 = 512 << 20;
+
+/// A vault's quota and usage.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Quota {
+    /// Most bytes of shards on all nodes together.
+    pub limit: u64,
+    /// Shard bytes stored, as reported by the nodes.
+    pub used: u64,
+}
+
+impl Quota {
+    /// File bytes that still fit with this scheme.
+    #[must_use]
+    pub fn room(&self, scheme: Scheme) -> u64 {
+        let left = self.limit.saturating_sub(self.used);
+        (u128::from(left) * scheme.k() as u128 / scheme.n() as u128) as u64
+    }
+}
+
+impl Inner {
+    /// The quota in the newest known certificate; `None` if there is none, or if no node reports usage.
+    pub(in crate::session) async fn quota(&self) -> Option<Quota> {
+        let limit = self.quota_limit()?;
+        Some(Quota { limit, used: self.cluster.used(self.keys.vault()).await? })
+    }
+
+    fn quota_limit(&self) -> Option<u64> {
+        let table = self.cluster.members().view().table;
+        table.vault(&self.keys.vault()).map(VaultCert::quota).filter(|limit| *limit > 0)
+    }
+}
+
+impl Session {
+    /// The vault's shard bytes on all nodes, estimated from those that answer; `None` if none does.
+    pub async fn on_nodes(&self) -> Option<u64> {
+        self.inner.cluster.used(self.vault_id()).await
+    }
+
+    /// Like [`room_on_nodes`], but by the members' records alone. It asks nobody.
+    #[must_use]
+    pub fn room_by_records(&self) -> u64 {
+        room_when_spread(self.rooms_by_records(), self.scheme())
+    }
+
+    /// File bytes that the nodes take before they refuse a put. Without `nodes`, the members' records decide.
+    pub(crate) fn room_for_puts(&self, nodes: Option<&[NodeStatus]>) -> u64 {
+        room_for_puts(nodes.map_or_else(|| self.rooms_by_records(), rooms), self.scheme())
+    }
+
+    fn rooms_by_records(&self) -> Vec<u64> {
+        let table = self.inner.cluster.members().view().table;
+        let staying = table.members().filter(|record| !record.leaving);
+        staying.map(|record| usable(record.weight()).saturating_sub(record.used())).collect()
+    }
+
+    /// Whether the cluster has set a quota for the vault.
+    #[must_use]
+    pub fn has_quota(&self) -> bool {
+        self.inner.quota_limit().is_some()
+    }
+
+    /// The vault's quota, if the cluster has set one and can say how much of it is used.
+    pub async fn quota(&self) -> Option<Quota> {
+        self.inner.quota().await
+    }
+}
+
+/// A mostly dead stripe.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::session) struct Sparse {
+    pub(in crate::session) stripe: StripeId,
+    /// Bytes to move.
+    pub(in crate::session) live: u64,
+    /// Bytes freed by moving them.
+    pub(in crate::session) dead: u64,
+}
+
+/// Picks the stripes that free the most per byte moved, moving at most `room` bytes in total.
+pub(in crate::session) fn worth_moving(mut stripes: Vec<Sparse>, mut room: u64) -> impl Iterator<Item = Sparse> {
+    stripes.sort_by_key(|stripe| stripe.live.saturating_mul(1 << 20) / stripe.dead.max(1));
+    stripes.into_iter().filter(move |stripe| room.checked_sub(stripe.live).map(|left| room = left).is_some())
+}
+
+impl Session {
+    /// Bytes that a prune can move before it has freed any. A prune that runs out of room frees nothing.
+    pub(in crate::session) async fn room_to_move(&self) -> u64 {
+        let scheme = self.scheme();
+        let (quota, nodes) = tokio::join!(self.quota(), self.inner.cluster.status());
+        let by_quota = quota.map(|quota| quota.room(scheme).saturating_add(MOVED_ABOVE * scheme.k() as u64));
+        room_on_disks(nodes.iter().filter_map(free).collect(), scheme).min(by_quota.unwrap_or(u64::MAX))
+    }
+}
+
+/// A node's free bytes, if it answers and accepts shards.
+fn free(node: &NodeStatus) -> Option<u64> {
+    let status = node.reply().filter(|status| !status.full && !status.leaving)?;
+    let taken = status.used.saturating_add(status.trash.saturating_sub(status.trash_ready));
+    Some(usable(node.record.capacity).saturating_sub(taken))
+}
+
+fn usable(offered: u64) -> u64 {
+    offered - SET_ASIDE.min(offered / 10)
+}
+
+/// File bytes that still fit on the members with all their parity. A member that is away counts by its last record.
+#[must_use]
+pub fn room_on_nodes(nodes: &[NodeStatus], scheme: Scheme) -> u64 {
+    room_when_spread(rooms(nodes), scheme)
+}
+
+fn rooms(nodes: &[NodeStatus]) -> Vec<u64> {
+    let rooms = nodes.iter().filter(|node| !node.record.leaving).filter_map(|node| {
+        let by_record = usable(node.record.weight()).saturating_sub(node.record.used());
+        Some(if node.answer.as_ref()?.is_ok() { free(node)?.min(by_record) } else { by_record })
+    });
+    rooms.collect()
+}
+
+/// File bytes that puts can store. Once the small nodes are full, a put goes on with less parity.
+fn room_for_puts(free: Vec<u64>, scheme: Scheme) -> u64 {
+    let whole = room_when_spread(free.clone(), scheme);
+    let left = free.into_iter().map(|free| free.saturating_sub(whole / scheme.k() as u64));
+    whole.saturating_add(room_for_shards(left.collect(), scheme.k(), scheme.degraded_minimum()))
+}
+
+/// File bytes that fit into the nodes' `free` space. No node takes more than one shard of each stripe.
+fn room_when_spread(free: Vec<u64>, scheme: Scheme) -> u64 {
+    room_for_shards(free, scheme.k(), scheme.n())
+}
+
+fn room_for_shards(mut free: Vec<u64>, k: usize, n: usize) -> u64 {
+    free.sort_unstable_by(|left, right| right.cmp(left));
+    // However large the largest nodes are, the others must take the remaining shards.
+    let bounds = (0..n).map(|large| free.iter().skip(large).copied().fold(0, u64::saturating_add) / (n - large) as u64);
+    bounds.min().unwrap_or(0).saturating_mul(k as u64)
+}
+
+/// File bytes that fit into half of the nodes' `free` space. Each shard of a stripe needs its own node.
+fn room_on_disks(mut free: Vec<u64>, scheme: Scheme) -> u64 {
+    free.sort_unstable();
+    let least = free.rchunks_exact(scheme.degraded_minimum()).map(|nodes| nodes[0] / 2);
+    least.fold(0, u64::saturating_add).saturating_mul(scheme.k() as u64)
+}
+
+/// How much an upload may still store.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Allowance {
+    /// Not asked for yet.
+    Unknown,
+    /// Unlimited.
+    Any,
+    /// File bytes left under this quota.
+    Left(u64, Quota),
+}
+
+impl Allowance {
+    /// Asks the cluster, and subtracts the `open` bytes that are not sent yet.
+    pub(super) async fn ask(inner: &Inner, scheme: Scheme, open: usize) -> Self {
+        match inner.quota().await {
+            Some(quota) => Self::Left(quota.room(scheme).saturating_sub(open as u64), quota),
+            None => Self::Any,
+        }
+    }
+
+    /// Reserves file bytes. Returns `false` if the caller must ask the cluster again.
+    pub(in crate::session) fn take(&mut self, bytes: u64) -> bool {
+        match self {
+            Self::Unknown => false,
+            Self::Any => true,
+            Self::Left(left, _) => left.checked_sub(bytes).map(|less| *left = less).is_some(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_quota_counts_shards_and_its_room_is_for_files() {
+        let scheme = Scheme::new(4, 4).unwrap();
+        assert_eq!(Quota { limit: 1000, used: 200 }.room(scheme), 400);
+        assert_eq!(Quota { limit: 1000, used: 2000 }.room(scheme), 0);
+        assert_eq!(Quota { limit: u64::MAX, used: 0 }.room(scheme), u64::MAX / 2);
+    }
+
+    #[test]
+    fn what_gives_back_most_moves_first_and_no_more_than_there_is_room_for() {
+        let sparse = |number: u8, live, dead| Sparse { stripe: StripeId([number; 32]), live, dead };
+        let all = vec![sparse(1, 60, 40), sparse(2, 10, 90), sparse(3, 50, 50), sparse(4, 0, 100)];
+        let moved = |room| worth_moving(all.clone(), room).map(|stripe| stripe.stripe.0[0]).collect::<Vec<_>>();
+        assert_eq!(moved(u64::MAX), [4, 2, 3, 1]);
+        assert_eq!(moved(60), [4, 2, 3]);
+        assert_eq!(moved(9), [4]);
+    }
+
+    #[test]
+    fn room_leaves_out_parity_and_what_no_other_node_can_match() {
+        let room = |free: &[u64]| room_when_spread(free.to_vec(), Scheme::new(2, 2).unwrap());
+        assert_eq!([room(&[100; 6]), room(&[100, 9000, 100, 100]), room(&[9000, 90, 90, 90, 90])], [300, 200, 240]);
+        assert_eq!([room(&[]), room(&[9000; 3])], [0, 0]);
+        assert!(room(&[u64::MAX; 9]) > 1 << 62);
+    }
+
+    #[test]
+    fn one_full_node_does_not_end_the_room_for_puts() {
+        let room = |free: &[u64]| room_for_puts(free.to_vec(), Scheme::new(2, 2).unwrap());
+        assert_eq!([room(&[100; 6]), room(&[10, 100, 100, 100]), room(&[0, 100, 100, 100])], [300, 200, 200]);
+        assert_eq!(room(&[0, 0, 100, 100]), 0);
+    }
+
+    #[test]
+    fn one_large_disk_among_full_ones_is_no_room() {
+        let room = |free: &[u64]| room_on_disks(free.to_vec(), Scheme::new(2, 2).unwrap());
+        assert_eq!([room(&[100; 6]), room(&[9000, 100, 10, 0]), room(&[9000, 9000])], [200, 10, 0]);
+    }
+}

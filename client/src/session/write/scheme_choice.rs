@@ -1,0 +1,200 @@
+//! Records the chosen scheme in the vault, so that every device that writes uses it.
+//!
+//! The record is a name in the snapshot tree, which older programs ignore. They adopt the scheme of the newest commit's
+//! stripe instead, which has as many shards but more parity and takes more space. A newer program on the same device
+//! undoes that. Layout: FORMAT.md, "Scheme".
+
+use bytes::Bytes;
+use potluck_proto::scheme::{self, ASSUMED_UPTIME};
+use potluck_proto::stripe::Scheme;
+
+use super::writer::Writer;
+use crate::session::error::unless_lost;
+use crate::session::local::home;
+use crate::session::{Session, SessionError, State};
+use crate::vault::entry::{Entry, Kind};
+use crate::vault::pack::spine_scheme;
+use crate::vault::tree::{Root, Scan};
+
+/// Key prefix in the snapshot tree.
+const FOLDER: &str = "scheme/";
+
+/// All clusters larger than this have the same default scheme.
+const DIFFERENT: usize = 2 * scheme::DEFAULT_SHARDS_LIMIT;
+
+/// The name recorded when the cluster's size decides.
+const BY_SIZE: &str = "auto";
+
+fn name_of(chosen: Option<Scheme>) -> String {
+    chosen.map_or_else(|| BY_SIZE.into(), |scheme| scheme.to_string())
+}
+
+/// Parses a recorded choice; `None` if the name is not one.
+fn chosen(name: &[u8]) -> Option<Option<Scheme>> {
+    let name = std::str::from_utf8(name.strip_prefix(FOLDER.as_bytes())?).ok()?;
+    if name == BY_SIZE { Some(None) } else { name.parse().ok().map(Some) }
+}
+
+/// Whether `taken` looks like a scheme that an older program adopted from a commit's stripe, given the real choice.
+fn is_from_a_commit(taken: Scheme, chosen: Option<Scheme>, nodes: usize) -> bool {
+    let suggested = |nodes| scheme::default_scheme(nodes, ASSUMED_UPTIME);
+    match chosen {
+        Some(chosen) => taken != chosen && taken == spine_scheme(chosen),
+        None => (1..=nodes.min(DIFFERENT)).any(|nodes| taken == spine_scheme(suggested(nodes))),
+    }
+}
+
+/// The scheme with which a device goes on after it has read the vault's record; `None` if its profile stays as it is.
+///
+/// An owner's device keeps a choice that it has yet to record. A guest cannot record one, so its own choice lasts until
+/// the record changes.
+fn followed(profile: &home::Profile, recorded: Option<Scheme>, is_guest: bool, nodes: usize) -> Option<Option<Scheme>> {
+    let keeps = match profile.noted.as_deref() {
+        Some("") if is_guest => return Some(profile.scheme.or(recorded)),
+        Some(noted) if is_guest => noted == name_of(recorded),
+        Some(noted) => noted != name_of(profile.scheme),
+        None => !is_guest && profile.scheme.is_some_and(|own| !is_from_a_commit(own, recorded, nodes)),
+    };
+    (!keeps).then_some(recorded)
+}
+
+impl Session {
+    /// Takes over the choice that another device has recorded in this state. Every writer does this when it begins.
+    pub async fn follow_scheme(&self, state: &State) -> Result<(), SessionError> {
+        let Some(Some(recorded)) = unless_lost(self.noted_scheme(state).await)? else { return Ok(()) };
+        let nodes = self.inner.cluster.members().ring().len();
+        let Some(scheme) = followed(&self.inner.profile(), recorded, self.is_guest(), nodes) else { return Ok(()) };
+        if let Some(Err(error)) = scheme.map(|scheme| scheme::fits(scheme, nodes)) {
+            tracing::warn!(%error, "the scheme that the vault records needs more nodes: keeping this device's");
+            return Ok(());
+        }
+        self.change_profile(|profile| home::Profile { scheme, noted: Some(name_of(recorded)), ..profile })
+    }
+
+    /// Records the choice of [`Session::set_scheme`] in the vault now, rather than with this device's next commit.
+    pub async fn record_scheme(&self) -> Result<(), SessionError> {
+        self.may_change()?;
+        self.writer().await?.begin().await.map(drop)
+    }
+
+    /// Adopts the choice recorded in the vault.
+    pub(in crate::session) fn adopt_choice(&self, scheme: Option<Scheme>) -> Result<(), SessionError> {
+        self.change_profile(|profile| home::Profile { scheme, noted: Some(name_of(scheme)), ..profile })
+    }
+
+    /// The choice recorded in the vault. `Some(None)` lets the cluster's size decide; `None` means that only older
+    /// programs have written.
+    pub(in crate::session) async fn noted_scheme(&self, state: &State) -> Result<Option<Option<Scheme>>, SessionError> {
+        let reader = self.reader(&State { root: state.snapshots.clone(), ..state.clone() });
+        let mut scan = reader.scan(FOLDER.into());
+        // Two devices may have recorded a choice concurrently. An explicit scheme sorts first and wins.
+        while let Some((key, _)) = scan.next().await? {
+            if let Some(chosen) = chosen(&key) {
+                return Ok(Some(chosen));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Whether the state is empty, apart from the recorded choice.
+    pub(super) async fn holds_nothing(&self, state: &State) -> Result<bool, SessionError> {
+        Ok(state.root.is_none()
+            && match &state.snapshots {
+                None => true,
+                Some(root) => root.count == 1 && unless_lost(self.noted_scheme(state).await)?.flatten().is_some(),
+            })
+    }
+}
+
+impl Writer {
+    /// Records this device's choice in the next commit, unless it is already recorded.
+    pub(super) async fn note_scheme(&mut self) -> Result<(), SessionError> {
+        let (session, profile) = (self.session.clone(), self.session.inner.profile());
+        if session.is_guest() || profile.noted.as_ref() == Some(&name_of(profile.scheme)) {
+            return Ok(());
+        }
+        let keys = session.inner.keys.clone();
+        let (mut there, snapshots): (Vec<Bytes>, Root) = (Vec::new(), self.joined.snapshots.clone());
+        let mut scan = Scan::new(&keys, &snapshots, FOLDER.into());
+        loop {
+            match unless_lost(scan.next(&self.upload).await.map_err(SessionError::from))? {
+                Some(Some((key, _))) => there.push(key),
+                Some(None) => break,
+                // Do not fail the commit over this: a later one records the choice.
+                None => return Ok(()),
+            }
+        }
+        let said = there.iter().find_map(|key| chosen(key));
+        let nodes = session.inner.cluster.members().ring().len();
+        let is_taken = |own: &Scheme| said.is_some_and(|said| is_from_a_commit(*own, said, nodes));
+        let own = profile.scheme.filter(|own| profile.noted.is_some() || !is_taken(own));
+        // If the user never chose on this device, the choice of other devices stands.
+        if said.is_none() || own.is_some() || profile.noted.is_some() {
+            let key = Bytes::from([FOLDER, &name_of(own)].concat());
+            let others = there.into_iter().filter(|other| *other != key).map(|other| (other, None));
+            let own = (key.clone(), Some(Entry::inline(Kind::File, Bytes::new())));
+            self.change_snapshots(others.chain([own]).collect()).await?;
+        }
+        self.noting = Some(own);
+        Ok(())
+    }
+
+    /// Call once the commit that records the choice has been acknowledged.
+    pub(super) fn scheme_is_noted(&mut self) {
+        let Some(scheme) = self.noting.take() else { return };
+        if let Err(error) = self.session.adopt_choice(scheme) {
+            // The next commit records it again.
+            tracing::warn!(%error, "cannot save the recorded scheme in the profile");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_record_wins_over_all_but_a_newer_choice() {
+        use potluck_proto::id::{ClusterId, VaultId};
+        let scheme = |text: &str| text.parse::<Scheme>().ok();
+        for (own, noted, is_guest, then) in [
+            ("1+1", Some("1+1"), false, Some("4+4")),
+            ("auto", None, false, Some("4+4")),
+            // An older program took this from a commit.
+            ("2+6", None, false, Some("4+4")),
+            // These were chosen here, by a command, by an older program and in the profile's file.
+            ("1+1", Some(""), false, None),
+            ("1+1", None, false, None),
+            ("1+1", Some("auto"), false, None),
+            ("1+1", Some(""), true, Some("1+1")),
+            ("auto", Some(""), true, Some("4+4")),
+            ("1+1", Some("4+4"), true, None),
+            ("1+1", Some("auto"), true, Some("4+4")),
+            ("1+1", None, true, Some("4+4")),
+        ] {
+            let (cluster, vault, noted) = (ClusterId([1; 32]), VaultId([2; 32]), noted.map(String::from));
+            let profile = home::Profile { cluster, vault, scheme: scheme(own), noted, coded: None, sheet: Vec::new() };
+            assert_eq!(followed(&profile, scheme("4+4"), is_guest, 12), then.map(scheme), "{profile:?} {is_guest}");
+        }
+    }
+
+    #[test]
+    fn what_an_older_program_took_from_a_commit_was_not_chosen() {
+        let scheme = |text: &str| text.parse::<Scheme>().unwrap();
+        for (taken, chosen, nodes, is_taken) in [
+            ("2+6", None, 12, true),
+            ("2+6", Some("4+4"), 12, true),
+            ("2+6", Some("2+6"), 12, false),
+            ("3+5", None, 12, false),
+            ("1+3", Some("2+2"), 5, true),
+            ("4+4", None, 12, false),
+        ] {
+            let found = is_from_a_commit(scheme(taken), chosen.map(scheme), nodes);
+            assert_eq!(found, is_taken, "{taken} {chosen:?}");
+        }
+        for choice in [None, Some(scheme("5+3"))] {
+            assert_eq!(chosen([FOLDER, &name_of(choice)].concat().as_bytes()), Some(choice));
+        }
+        assert_eq!(chosen(b"scheme/later"), None);
+    }
+}

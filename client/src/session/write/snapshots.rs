@@ -1,0 +1,272 @@
+//! Lists, creates and forgets snapshots.
+//!
+//! A new snapshot starts as a draft of the previous one's tree, so unchanged files are not read or stored again.
+
+use std::io::Read;
+
+use bytes::Bytes;
+use potluck_proto::encoding::DecodeError;
+use potluck_proto::id::DeviceId;
+
+use super::outcome::Stored;
+use super::writer::{HELD_BACK, Preparing, Writer};
+use crate::session::history::merging::{guest_folder, guest_of, tombstones};
+use crate::session::read::holes::{Holes, ZerosId};
+use crate::session::{Progress, Reader, Session, SessionError, State};
+use crate::vault::attributes::Attributes;
+use crate::vault::content::{Piece, Pieces};
+use crate::vault::entry::{Entry, Kind};
+use crate::vault::snapshot::Snapshot;
+use crate::vault::tree::{self, Change, Root};
+use crate::vault::{VaultError, seal, unwritable};
+
+/// A snapshot of a vault.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Kept {
+    /// Its id: 64 hexadecimal digits.
+    pub id: String,
+    /// Its key in the snapshot tree.
+    pub key: Bytes,
+    /// The snapshot itself.
+    pub snapshot: Snapshot,
+    /// The guest that made it; `None` if one of the owner's devices did.
+    pub by: Option<DeviceId>,
+}
+
+/// Entries missing from a list of snapshots or devices.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Unlisted {
+    /// Entries in parts of the list that cannot be read.
+    pub lost: u64,
+    /// Keys of entries that exist but that this program cannot decode.
+    pub unreadable: Vec<Bytes>,
+}
+
+/// The newest snapshot, preferring a trusted device, then a time that is not in the future, then a complete backup.
+#[must_use]
+pub fn latest(kept: &[Kept], is_trusted: impl Fn(&Kept) -> bool, now_ms: u64) -> Option<&Kept> {
+    kept.iter().max_by_key(|kept| (is_trusted(kept), !kept.snapshot.is_ahead(now_ms), kept.snapshot.complete))
+}
+
+impl State {
+    /// This state with a snapshot's files as its current files.
+    #[must_use]
+    pub fn at(&self, snapshot: &Snapshot) -> Self {
+        let root = snapshot.files.clone();
+        let (files, bytes) = root.as_ref().map_or((0, 0), |root| (root.count, root.size));
+        let host = snapshot.host.clone();
+        Self { root, files, bytes, host, committed_ms: snapshot.time_ms, conflicts: Vec::new(), ..self.clone() }
+    }
+}
+
+impl Session {
+    /// All snapshots that this program can decode, oldest first. Fails if part of the list is lost.
+    pub async fn snapshots(&self, state: &State) -> Result<Vec<Kept>, SessionError> {
+        Ok(self.list_snapshots(state, false).await?.0)
+    }
+
+    /// Like [`Session::snapshots`], but skips and reports unreadable parts of the list.
+    pub async fn snapshots_that_are_listed(&self, state: &State) -> Result<(Vec<Kept>, Unlisted), SessionError> {
+        self.list_snapshots(state, true).await
+    }
+
+    async fn list_snapshots(&self, state: &State, skip: bool) -> Result<(Vec<Kept>, Unlisted), SessionError> {
+        let read = |key: &Bytes, entry: &Entry| {
+            let snapshot = (entry.kind == Kind::Snapshot).then(|| Snapshot::of(entry)).transpose()?;
+            Ok(snapshot.map(|snapshot| Kept {
+                id: snapshot.id(&self.inner.keys),
+                by: guest_of(key),
+                key: key.clone(),
+                snapshot,
+            }))
+        };
+        let (mut kept, unlisted) = self.list_records(state, "", skip, read).await?;
+        // Key order is not time order: guests have their own folders, and a clock may have been set back.
+        let now_ms = self.now_ms();
+        kept.sort_by_key(|kept| kept.snapshot.made_ms(now_ms));
+        Ok((kept, unlisted))
+    }
+
+    /// Decodes the snapshot tree's entries under `prefix` with `read`. Skips the entries that it rejects and, with
+    /// `skip`, unreadable parts of the tree.
+    pub(in crate::session) async fn list_records<T>(
+        &self,
+        state: &State,
+        prefix: &'static str,
+        skip: bool,
+        read: impl Fn(&Bytes, &Entry) -> Result<Option<T>, DecodeError>,
+    ) -> Result<(Vec<T>, Unlisted), SessionError> {
+        let reader = self.reader(state);
+        let mut scan = tree::Scan::new(&self.inner.keys, &state.snapshots, prefix.into());
+        let (mut records, mut unlisted) = (Vec::new(), Unlisted::default());
+        loop {
+            match scan.next(&reader).await.map_err(SessionError::from) {
+                Ok(Some((key, _))) if tombstones::is_one(&key) => scan.seek(tombstones::END.into()),
+                Ok(Some((key, entry))) => match read(&key, &entry) {
+                    Ok(record) => records.extend(record),
+                    Err(_) => unlisted.unreadable.push(key),
+                },
+                Ok(None) => return Ok((records, unlisted)),
+                Err(error) => unlisted.lost += scan.skip().filter(|_| skip).ok_or(error)?.entries,
+            }
+        }
+    }
+
+    /// Whether this device may build on a snapshot. The owner's devices trust each other's snapshots, and a guest
+    /// trusts only its own.
+    #[must_use]
+    pub fn trusts(&self, kept: &Kept) -> bool {
+        kept.by == self.is_guest().then(|| self.device())
+    }
+
+    /// The key of a snapshot made by the guest `by`, or by the owner. A guest always writes to its own folder.
+    pub(in crate::session) fn snapshot_key(&self, snapshot: &Snapshot, by: Option<DeviceId>) -> Bytes {
+        let key = snapshot.key(&self.inner.keys);
+        match if self.is_guest() { Some(self.device()) } else { by } {
+            Some(guest) => [guest_folder(&guest), key].concat().into(),
+            None => key,
+        }
+    }
+}
+
+impl Session {
+    /// Whether two entries have the same kind and bytes, ignoring metadata.
+    #[must_use]
+    pub fn same_content(&self, left: &Entry, right: &Entry) -> bool {
+        left.content_id(&self.inner.keys) == right.content_id(&self.inner.keys)
+    }
+}
+
+impl Reader {
+    /// Whether a local file has exactly an entry's bytes. Compares chunk hashes and fetches no file data.
+    pub async fn matches(&self, entry: &Entry, mut file: impl Holes) -> Result<bool, SessionError> {
+        let keys = &self.inner.keys;
+        let (mut pieces, mut buffer, zeros) = (Pieces::whole(entry), Vec::new(), ZerosId::default());
+        while let Some(piece) = pieces.next(self, keys).await? {
+            if zeros.is(keys, &piece) && file.skip_zeros(piece.size(), 1).map_err(SessionError::Source)? == 1 {
+                continue;
+            }
+            buffer.resize(piece.size(), 0);
+            match file.read_exact(&mut buffer) {
+                Ok(()) => {}
+                Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => return Ok(false),
+                Err(error) => return Err(SessionError::Source(error)),
+            }
+            let same = match piece {
+                Piece::Inline(bytes) => bytes == buffer,
+                Piece::Chunk { chunk, .. } => seal::chunk_id(keys, &buffer) == chunk.id,
+            };
+            if !same {
+                return Ok(false);
+            }
+        }
+        Ok(file.read(&mut [0]).map_err(SessionError::Source)? == 0)
+    }
+}
+
+/// The files of a snapshot that is being made.
+#[derive(Debug, Default)]
+pub struct Draft {
+    files: Root,
+    /// Changes that are not in the tree yet, in order.
+    changes: Vec<Change>,
+}
+
+impl Draft {
+    /// Starts from the files of an earlier snapshot.
+    #[must_use]
+    pub fn after(parent: Option<&Snapshot>) -> Self {
+        Self { files: parent.and_then(|parent| parent.files.clone()), changes: Vec::new() }
+    }
+}
+
+impl Writer {
+    /// Uploads a file from [`Writer::prepare`] and returns its entry without adding it to a tree. Known chunks of the
+    /// `old` version are not uploaded again.
+    pub async fn take<R: Read + Send + 'static>(
+        &mut self,
+        source: Preparing<R>,
+        old: Option<&Entry>,
+        progress: &Progress,
+    ) -> Result<(Entry, Stored), SessionError> {
+        let source = source.ready().await?;
+        self.upload.file(source, old, progress).await
+    }
+
+    /// Sets or removes an entry in a draft. Keys must come in order.
+    pub async fn draw(&mut self, draft: &mut Draft, key: Bytes, entry: Option<Entry>) -> Result<(), SessionError> {
+        if let Some(Err(source)) = entry.as_ref().map(Attributes::of) {
+            return Err(VaultError::Entry { path: String::from_utf8_lossy(&key).into(), source }.into());
+        }
+        draft.changes.push((key, entry));
+        if draft.changes.len() >= HELD_BACK { self.fold_draft(draft).await } else { Ok(()) }
+    }
+
+    async fn fold_draft(&mut self, draft: &mut Draft) -> Result<(), SessionError> {
+        let (keys, changes) = (self.session.inner.keys.clone(), std::mem::take(&mut draft.changes));
+        draft.files = tree::apply(&mut self.upload, &keys, &draft.files, changes).await?;
+        Ok(())
+    }
+
+    /// Saves a draft as a snapshot in the next commit, replacing `former` if given. The draft remains usable.
+    /// The result may point into a stripe that has no id yet: to read its files, list the snapshots after the commit.
+    pub async fn keep(
+        &mut self,
+        draft: &mut Draft,
+        about: Snapshot,
+        former: Option<Bytes>,
+    ) -> Result<Kept, SessionError> {
+        self.fold_draft(draft).await?;
+        self.draws = true;
+        self.enter(None, former, Snapshot { files: draft.files.clone(), ..about }).await
+    }
+
+    /// Replaces the snapshot `former`, keeping its author.
+    pub async fn replace(&mut self, former: &Kept, snapshot: Snapshot) -> Result<Kept, SessionError> {
+        self.session.may_remove()?;
+        self.enter(former.by, Some(former.key.clone()), snapshot.clipped()).await
+    }
+
+    /// Inserts a snapshot, replacing `former` if given. `by` is the guest that made it.
+    pub(in crate::session) async fn enter(
+        &mut self,
+        by: Option<DeviceId>,
+        former: Option<Bytes>,
+        snapshot: Snapshot,
+    ) -> Result<Kept, SessionError> {
+        snapshot.check().map_err(unwritable("the snapshot"))?;
+        let keys = self.session.inner.keys.clone();
+        let (id, key) = (snapshot.id(&keys), self.session.snapshot_key(&snapshot, by));
+        let former = former.filter(|former| *former != key).map(|former| (former, None));
+        self.change_snapshots(former.into_iter().chain([(key.clone(), Some(snapshot.entry()))]).collect()).await?;
+        Ok(Kept { id, by: guest_of(&key), key, snapshot })
+    }
+
+    /// Forgets snapshots. Unknown keys are ignored.
+    pub async fn forget(&mut self, snapshots: impl IntoIterator<Item = Bytes>) -> Result<(), SessionError> {
+        self.session.may_remove()?;
+        self.change_snapshots(snapshots.into_iter().map(|key| (key, None)).collect()).await
+    }
+
+    pub(in crate::session) async fn change_snapshots(&mut self, mut changes: Vec<Change>) -> Result<(), SessionError> {
+        let (keys, is_guest) = (self.session.inner.keys.clone(), self.session.is_guest());
+        if !is_guest {
+            changes.extend(tombstones::following(&self.upload, &keys, &self.joined.snapshots, &changes).await?);
+        }
+        changes.sort_by(|left, right| left.0.cmp(&right.0));
+        changes.dedup_by(|left, right| left.0 == right.0);
+        for (_, entry) in &changes {
+            if let Some(Err(source)) = entry.as_ref().map(Entry::check) {
+                return Err(VaultError::Entry { path: "a snapshot".into(), source }.into());
+            }
+        }
+        let root = tree::apply(&mut self.upload, &keys, &self.joined.snapshots, changes.clone()).await?;
+        if is_guest {
+            self.uncommitted.extend(changes);
+        }
+        let id = |root: &Root| root.as_ref().map(|root| root.id);
+        self.dirty |= id(&root) != id(&self.joined.snapshots);
+        self.joined.snapshots = root;
+        Ok(())
+    }
+}

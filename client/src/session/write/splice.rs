@@ -1,0 +1,225 @@
+//! Builds a file's new content from ranges of its stored version and from local bytes.
+//!
+//! Chunks and chunk lists that did not change are referenced again, unread. A chunk that changed in part is fetched.
+
+use std::collections::VecDeque;
+use std::io::{self, Cursor, Read};
+use std::ops::Range;
+
+use bytes::Bytes;
+
+use super::writer::Writer;
+use crate::session::read::holes::Holes;
+use crate::session::read::reader::{Found, Salvage};
+use crate::session::{Progress, SessionError, is_loss};
+use crate::vault::content::{ContentBuilder, Piece, Pieces};
+use crate::vault::entry::{ChunkRef, Content, Entry};
+
+/// Most fetched bytes that wait in memory.
+const FETCHED_LIMIT: usize = 16 << 20;
+
+/// A shorter chunk is joined with the bytes that follow it, if it is still in memory. A log would otherwise get a tiny
+/// chunk with each commit.
+const SHORT: u64 = 64 << 10;
+
+/// A stretch of a file.
+pub enum Span<R> {
+    /// This range of the stored version.
+    Stored(Range<u64>),
+    /// So many zeros.
+    Zeros(u64),
+    /// So many local bytes.
+    Local(R, u64),
+}
+
+/// The stored version that spans refer to.
+#[derive(Clone, Copy)]
+pub struct Former<'a> {
+    /// Its entry.
+    pub entry: &'a Entry,
+    /// No prune has condemned its chunks. Otherwise they are fetched from the trash and stored again.
+    pub is_alive: bool,
+}
+
+/// The bytes between two unchanged chunks.
+#[derive(Default)]
+struct Run {
+    /// Sources with their remaining lengths. `None` gives zeros.
+    parts: VecDeque<(Option<Box<dyn Read + Send>>, u64)>,
+    fetched: usize,
+}
+
+impl Run {
+    fn push_bytes(&mut self, bytes: &[u8]) {
+        self.fetched += bytes.len();
+        self.parts.push_back((Some(Box::new(Cursor::new(bytes.to_vec()))), bytes.len() as u64));
+    }
+}
+
+impl Read for Run {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        while let Some((_, 0)) = self.parts.front() {
+            self.parts.pop_front();
+        }
+        let Some((source, left)) = self.parts.front_mut() else { return Ok(0) };
+        let len = (*left).min(buffer.len() as u64) as usize;
+        match source {
+            Some(source) => source.read_exact(&mut buffer[..len])?,
+            None => buffer[..len].fill(0),
+        }
+        *left -= len as u64;
+        Ok(len)
+    }
+}
+
+impl Holes for Run {
+    fn skip_zeros(&mut self, block: usize, most: usize) -> io::Result<usize> {
+        let Some((None, left)) = self.parts.front_mut() else { return Ok(0) };
+        let count = (*left / block as u64).min(most as u64);
+        *left -= count * block as u64;
+        Ok(count as usize)
+    }
+}
+
+/// A file that is being built.
+struct Splice<'a, 'b> {
+    writer: &'a mut Writer,
+    file: ContentBuilder,
+    run: Run,
+    progress: &'a Progress,
+    salvage: &'a mut Salvage<'b>,
+}
+
+impl Writer {
+    /// Uploads the spans as one file and returns its size and content, for [`Writer::put_entry`]. A file that is
+    /// written anew skips the chunks of the entry that it `replaces`.
+    pub async fn splice<R: Read + Send + 'static>(
+        &mut self,
+        former: Former<'_>,
+        spans: Vec<Span<R>>,
+        replaces: Option<&Entry>,
+        progress: &Progress,
+    ) -> Result<(u64, Content), SessionError> {
+        self.splice_with(&mut Salvage::default(), former, spans, replaces, progress).await
+    }
+
+    /// Like [`Writer::splice`], for a stored version that may have been moved or lost in part.
+    pub async fn splice_with<R: Read + Send + 'static>(
+        &mut self,
+        salvage: &mut Salvage<'_>,
+        former: Former<'_>,
+        spans: Vec<Span<R>>,
+        replaces: Option<&Entry>,
+        progress: &Progress,
+    ) -> Result<(u64, Content), SessionError> {
+        let mut splice = Splice { writer: self, file: ContentBuilder::new(), run: Run::default(), progress, salvage };
+        for span in spans {
+            match span {
+                Span::Stored(range) => splice.keep(former, range).await?,
+                Span::Zeros(len) => splice.run.parts.push_back((None, len)),
+                Span::Local(source, len) => splice.run.parts.push_back((Some(Box::new(source)), len)),
+            }
+        }
+        if splice.file.is_empty() {
+            let source = splice.writer.prepare_sparse(splice.run).ready().await?;
+            let (entry, _) = self.upload.file(source, replaces, progress).await?;
+            return Ok((entry.size, entry.content));
+        }
+        splice.end_run().await?;
+        Ok(splice.file.finish(&mut splice.writer.upload).await?)
+    }
+}
+
+impl Splice<'_, '_> {
+    async fn keep(&mut self, former: Former<'_>, range: Range<u64>) -> Result<(), SessionError> {
+        let inner = self.writer.session.inner.clone();
+        let (mut pieces, mut left) = (Pieces::new(former.entry, range.clone()), range.end - range.start);
+        while left > 0 {
+            let list =
+                if former.is_alive { pieces.next_list(&self.writer.upload, &inner.keys).await } else { Ok(None) };
+            let piece = match list {
+                Ok(Some((list, depth))) => {
+                    left -= list.size;
+                    self.reuse(list, depth).await?;
+                    continue;
+                }
+                Ok(None) => pieces.next(&self.writer.upload, &inner.keys).await,
+                Err(error) => Err(error),
+            };
+            match piece {
+                Ok(None) => break,
+                Ok(Some(piece)) => {
+                    left -= piece.size() as u64;
+                    self.keep_piece(piece, former.is_alive, left == 0).await?;
+                }
+                Err(error) => {
+                    let len = pieces.skip();
+                    left -= len;
+                    self.give_up(error.into(), former.is_alive, len)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    async fn keep_piece(&mut self, piece: Piece, is_alive: bool, is_last: bool) -> Result<(), SessionError> {
+        let (chunk, from, to) = match piece {
+            Piece::Chunk { chunk, from, to } => (chunk, from, to),
+            Piece::Inline(bytes) => {
+                self.run.push_bytes(&bytes);
+                return Ok(());
+            }
+        };
+        let moved = self.salvage.found.filter(|_| !is_alive).and_then(|found| found.chunk(&chunk)).cloned();
+        let (is_alive, chunk) = (is_alive || moved.is_some(), moved.unwrap_or(chunk));
+        let inner = self.writer.session.inner.clone();
+        let grows = is_last && chunk.size < SHORT && inner.fetcher.kept(&chunk.pointer.hash).is_some();
+        if is_alive && (to - from) as u64 == chunk.size && !grows {
+            return self.reuse(chunk, 0).await;
+        }
+        if self.run.fetched >= FETCHED_LIMIT {
+            self.end_run().await?;
+        }
+        match inner.fetcher.part(&chunk, from..to).await {
+            Ok(plain) => self.run.push_bytes(&plain),
+            Err(error) => self.give_up(error, is_alive, (to - from) as u64)?,
+        }
+        Ok(())
+    }
+
+    /// Puts zeros in the place of bytes that cannot be read, or fails.
+    fn give_up(&mut self, why: SessionError, is_alive: bool, len: u64) -> Result<(), SessionError> {
+        let is_dropped = !is_alive && self.salvage.found.is_some_and(Found::is_complete);
+        let may_return = !is_dropped && !self.writer.session.cluster().silent().is_empty();
+        if !self.salvage.accepts_loss || !is_loss(&why) || may_return {
+            return Err(why);
+        }
+        self.salvage.lost += len;
+        self.run.parts.push_back((None, len));
+        Ok(())
+    }
+
+    async fn reuse(&mut self, item: ChunkRef, depth: u8) -> Result<(), SessionError> {
+        self.end_run().await?;
+        Ok(self.file.push_at(&mut self.writer.upload, item, depth).await?)
+    }
+
+    async fn end_run(&mut self) -> Result<(), SessionError> {
+        let mut run = std::mem::take(&mut self.run);
+        match run.parts.iter().map(|(_, len)| len).sum() {
+            0 => Ok(()),
+            1..SHORT => {
+                let (inner, mut plain) = (self.writer.session.inner.clone(), Vec::new());
+                let read = inner.executor.run(move || run.read_to_end(&mut plain).map(|_| Bytes::from(plain)));
+                let plain = read.await?.map_err(SessionError::Source)?;
+                let chunk = self.writer.upload.chunk(plain.clone(), self.progress).await?;
+                inner.fetcher.keep(chunk.pointer.hash, plain);
+                Ok(self.file.push_ref(&mut self.writer.upload, chunk).await?)
+            }
+            _ => {
+                let source = self.writer.prepare_sparse(run).ready().await?;
+                self.writer.upload.append(source, &mut self.file, self.progress).await.map(drop)
+            }
+        }
+    }
+}

@@ -1,0 +1,798 @@
+//! The upload pipeline: cuts, seals, packs, codes and places data concurrently.
+//!
+//! Data and spine go into separate stripes, because the spine has more parity. Small amounts of data share the spine's
+//! stripe.
+//!
+//! Chunks are sealed in parallel and packed in order. Every stage applies backpressure, so memory is bounded for any
+//! file size and network speed. Nothing here makes data visible.
+
+use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::io::Read;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+
+use bytes::Bytes;
+use potluck_proto::id::{ChunkId, StripeId};
+use potluck_proto::stripe::{DATA_LIMIT, Scheme, padded_len, shard_len};
+use potluck_proto::sync::Mutex;
+use potluck_proto::transport::Executor;
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
+use tokio::task::{JoinHandle, JoinSet};
+
+use super::intake::{self, Begun, Intake, Named};
+use super::outcome::Stored;
+use super::quota::Allowance;
+use crate::cluster::{Placed, PutError};
+use crate::session::local::index::{Index, LostStripes};
+use crate::session::outage::Until;
+use crate::session::{Inner, Progress, SessionError};
+use crate::vault::content::{ContentBuilder, Piece, Pieces, inline_file};
+use crate::vault::entry::{ChunkRef, Content, Entry, Kind};
+use crate::vault::keys::VaultKeys;
+use crate::vault::pack::{self, OpenStripe, Packer, Placed as Packed};
+use crate::vault::pointer::{PendingPointer, Pointer, StripeRef, Unsealed};
+use crate::vault::seal::{self, ReadyChunk, SealError, Sealer};
+use crate::vault::tree::NodeCache;
+use crate::vault::{NodeStore, StoredObject, VaultError};
+
+/// Most batches being sealed or waiting to be packed.
+const SEALING: usize = 3;
+
+/// Most bytes of shards that one stripe may have.
+const CODED_LIMIT: usize = 52 << 20;
+
+/// Most shard bytes being coded and placed. Further stripes wait.
+const UNDER_WAY: usize = 78 << 20;
+
+/// Budgets are counted in units of this many bytes.
+const UNIT: usize = 64 << 10;
+
+/// Most stripes being coded and placed.
+const STRIPES: usize = 3;
+
+/// Most chunks remembered for deduplication: about 10 MiB of memory, covering 32 GiB of files.
+const KNOWN: usize = 1 << 16;
+
+/// Most chunks of a file's previous version loaded for deduplication.
+const KNOWN_OF_OLD: usize = 1 << 13;
+
+/// Up to this many bytes are flushed together with the commit instead of before it.
+const LITTLE: usize = 1 << 20;
+
+/// Up to this many data bytes share a new spine stripe. They take more space there, but a separate stripe costs each
+/// home an extra record and sync.
+const ALONG: usize = 64 << 10;
+
+/// Most idle sealers kept for reuse.
+const SEALERS: usize = 8;
+
+/// The status of the closed stripes.
+#[derive(Default)]
+struct Fates {
+    /// Ids of coded stripes, by sequence number.
+    coded: BTreeMap<u64, StripeId>,
+    /// Stripes closed but not yet placed.
+    pending: usize,
+    /// Data bytes in the pending stripes.
+    under_way: usize,
+    /// The first placement error, which ends the upload.
+    failed: Option<SessionError>,
+    totals: Totals,
+}
+
+#[derive(Default)]
+struct Board {
+    fates: Mutex<Fates>,
+    changed: Notify,
+    sent: AtomicU64,
+}
+
+impl Board {
+    fn change(&self, change: impl FnOnce(&mut Fates)) {
+        change(&mut self.fates.lock());
+        self.changed.notify_waiters();
+    }
+
+    /// Waits until `ready` returns a value or a stripe fails.
+    async fn wait<T>(&self, mut ready: impl FnMut(&mut Fates) -> Option<T>) -> Result<T, SessionError> {
+        loop {
+            let changed = self.changed.notified();
+            tokio::pin!(changed);
+            // Subscribe before checking, so that no change is missed.
+            changed.as_mut().enable();
+            {
+                let mut fates = self.fates.lock();
+                if let Some(error) = fates.failed.take() {
+                    // The first caller gets the real error, and the upload stays failed.
+                    fates.failed = Some(SessionError::Internal("this upload has already failed".into()));
+                    return Err(error);
+                }
+                if let Some(value) = ready(&mut fates) {
+                    return Ok(value);
+                }
+            }
+            changed.await;
+        }
+    }
+}
+
+/// Seals chunks on the executor's threads.
+struct Sealers {
+    keys: VaultKeys,
+    idle: Mutex<Vec<Sealer>>,
+    known: Mutex<HashMap<ChunkId, (PendingPointer, u64)>>,
+    /// The vault's other chunks, if the caller enabled the index.
+    index: OnceLock<Index>,
+    lost: LostStripes,
+    /// The zstd level, if it is not the default.
+    level: OnceLock<i32>,
+}
+
+/// A chunk after sealing.
+pub(in crate::session) enum Sealed {
+    /// A duplicate of an existing chunk.
+    Known(ChunkRef),
+    New(ReadyChunk),
+}
+
+impl Sealers {
+    fn known(&self, id: &ChunkId) -> Option<ChunkRef> {
+        let known = self.known.lock().get(id).copied();
+        match known {
+            Some((pointer, size)) => Some(ChunkRef { id: *id, size, pointer }),
+            None => self.index.get()?.find(id).filter(|chunk| !self.lost.has(chunk)),
+        }
+    }
+
+    fn remember(&self, chunk: &ChunkRef) {
+        let mut known = self.known.lock();
+        if known.len() < KNOWN && !self.lost.has(chunk) {
+            known.insert(chunk.id, (chunk.pointer, chunk.size));
+        }
+    }
+
+    /// Reads a source's beginning, and seals it if it is a single chunk.
+    fn prepare<R: Read>(&self, source: R) -> Result<Prepared<R>, SessionError> {
+        let bytes = match intake::begin(source, &self.keys).map_err(SessionError::Source)? {
+            Begun::More(intake) => return Ok(Prepared::Longer(intake)),
+            Begun::Whole(bytes) => bytes,
+        };
+        if let Some(entry) = inline_file(&bytes) {
+            return Ok(Prepared::Inline(entry));
+        }
+        let (id, length) = (seal::chunk_id(&self.keys, &bytes), bytes.len());
+        let chunk = Named { id, plain: bytes.into() };
+        let sealed = self.with_sealer(|sealer| self.seal_one(sealer, chunk)).map_err(VaultError::from)?;
+        Ok(Prepared::Single(sealed, length))
+    }
+
+    fn seal(&self, chunks: Vec<Named>) -> Result<Vec<Sealed>, SealError> {
+        self.with_sealer(|sealer| chunks.into_iter().map(|chunk| self.seal_one(sealer, chunk)).collect())
+    }
+
+    fn seal_one(&self, sealer: &mut Sealer, Named { id, plain }: Named) -> Result<Sealed, SealError> {
+        match self.known(&id) {
+            Some(known) => Ok(Sealed::Known(known)),
+            None => Ok(Sealed::New(sealer.seal_chunk(id, plain)?)),
+        }
+    }
+
+    /// Indexes the chunks of a stripe that has been stored.
+    fn placed(&self, stripe: StripeId, chunks: Vec<ChunkRef>) {
+        let Some(index) = self.index.get() else { return };
+        let placed = chunks.into_iter().filter_map(|chunk| {
+            let at = chunk.pointer.resolve(|_| Some(stripe)).ok()?;
+            Some((chunk, at))
+        });
+        if let Err(error) = index.add(placed) {
+            tracing::warn!(%error, "the index of chunks cannot be written: some may be uploaded again later");
+        }
+    }
+
+    fn with_sealer<T>(&self, work: impl FnOnce(&mut Sealer) -> Result<T, SealError>) -> Result<T, SealError> {
+        let idle = self.idle.lock().pop();
+        let mut sealer = match idle {
+            Some(sealer) => sealer,
+            None => Sealer::with_level(&self.keys, self.level.get().copied().unwrap_or(seal::ZSTD_LEVEL))?,
+        };
+        let sealed = work(&mut sealer)?;
+        let mut idle = self.idle.lock();
+        if idle.len() < SEALERS {
+            idle.push(sealer);
+        }
+        Ok(sealed)
+    }
+}
+
+/// Totals over an upload's stripes.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct Totals {
+    pub(super) stripes: u64,
+    pub(super) bytes: u64,
+    /// The least number of losses that a stripe survives; `None` if there is no stripe.
+    pub(super) survived: Option<usize>,
+    /// A stripe has fewer shards on disk than its scheme says.
+    pub(super) degraded: bool,
+}
+
+/// Stripes of one scheme, the last of which is open.
+struct Lane {
+    scheme: Scheme,
+    /// A stripe is closed once it has this many bytes of data.
+    full: usize,
+    packer: Packer,
+    /// Chunks of files in the open stripe.
+    packed: Vec<ChunkRef>,
+}
+
+/// Selects a lane.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Kept {
+    Data,
+    Spine,
+}
+
+/// One upload, with its open stripes and those in flight.
+pub(in crate::session) struct Upload {
+    inner: Arc<Inner>,
+    writer: pack::Writer,
+    data: Lane,
+    spine: Lane,
+    /// A newer sweep has appeared since the start, so known chunks may be condemned.
+    swept: bool,
+    /// A known chunk has been reused since that sweep.
+    doubted: bool,
+    sealer: Sealer,
+    sealers: Arc<Sealers>,
+    board: Arc<Board>,
+    budget: Arc<Semaphore>,
+    turns: Arc<Semaphore>,
+    /// Dropping the upload aborts these tasks.
+    tasks: JoinSet<()>,
+    reported: u64,
+    /// Quota left for file contents. Trees are exempt, because removing files writes tree nodes too.
+    allowance: Allowance,
+}
+
+/// A source whose beginning was read.
+pub(in crate::session) enum Prepared<R> {
+    /// Short enough to be stored in its entry.
+    Inline(Entry),
+    /// A source too short to cut, as a single chunk with its length.
+    Single(Sealed, usize),
+    /// There is more.
+    Longer(Box<Intake<R>>),
+}
+
+/// Starts reading files concurrently.
+#[derive(Clone)]
+pub(super) struct Preparer {
+    executor: Executor,
+    sealers: Arc<Sealers>,
+}
+
+impl Preparer {
+    /// Reads a source's beginning on the executor, and seals a source that is a single chunk.
+    pub(in crate::session) async fn prepare<R: Read + Send + 'static>(
+        self,
+        source: R,
+    ) -> Result<Prepared<R>, SessionError> {
+        self.executor.run(move || self.sealers.prepare(source)).await?
+    }
+}
+
+/// A batch of chunks being sealed.
+pub(in crate::session) type Sealing = JoinHandle<Result<Vec<Sealed>, SessionError>>;
+
+impl Upload {
+    pub(super) fn new(inner: Arc<Inner>, scheme: Scheme, sweep: u64) -> Result<Self, SessionError> {
+        let keys = inner.keys.clone();
+        let writer = pack::Writer { cert: inner.cert.clone(), key: inner.secrets.device.clone(), born: sweep };
+        let schemes = [scheme, pack::spine_scheme(scheme)];
+        let [data, spine] = Packer::pair(schemes[0], schemes[1]);
+        let lane = |scheme, packer| Lane { scheme, full: full_at(scheme), packer, packed: Vec::new() };
+        Ok(Self {
+            writer,
+            data: lane(schemes[0], data),
+            spine: lane(schemes[1], spine),
+            swept: false,
+            doubted: false,
+            sealer: Sealer::new(&keys).map_err(VaultError::from)?,
+            sealers: Arc::new(Sealers {
+                keys,
+                idle: Mutex::default(),
+                known: Mutex::default(),
+                index: OnceLock::new(),
+                lost: LostStripes::default(),
+                level: OnceLock::new(),
+            }),
+            board: Arc::default(),
+            budget: Arc::new(Semaphore::new(UNDER_WAY / UNIT)),
+            turns: Arc::new(Semaphore::new(STRIPES)),
+            tasks: JoinSet::new(),
+            reported: 0,
+            allowance: Allowance::Unknown,
+            inner,
+        })
+    }
+
+    /// Looks chunks up in an index, and keeps it up to date.
+    pub(super) fn use_index(&self, index: Index) {
+        let _ = self.sealers.index.set(index);
+    }
+
+    /// Sets the zstd level. Only the first call counts, and only before the first file.
+    pub(super) fn compress(&self, level: i32) {
+        let _ = self.sealers.level.set(level);
+    }
+
+    /// For repacking, which frees the old copy of everything that it stores.
+    pub(in crate::session) fn ignore_quota(&mut self) {
+        self.allowance = Allowance::Any;
+    }
+
+    pub(super) fn index(&self) -> Option<&Index> {
+        self.sealers.index.get()
+    }
+
+    pub(in crate::session) fn lost(&self) -> &LostStripes {
+        &self.sealers.lost
+    }
+
+    pub(super) fn preparer(&self) -> Preparer {
+        Preparer { executor: self.inner.executor.clone(), sealers: self.sealers.clone() }
+    }
+
+    /// Uploads a file, skipping the known chunks of its `old` version.
+    pub(in crate::session) async fn file<R: Read + Send + 'static>(
+        &mut self,
+        source: Prepared<R>,
+        old: Option<&Entry>,
+        progress: &Progress,
+    ) -> Result<(Entry, Stored), SessionError> {
+        if let Prepared::Inline(entry) = source {
+            if old.is_none_or(|old| old.content != entry.content) {
+                self.make_room(entry.size).await?;
+            }
+            Progress::add(&progress.bytes_read, entry.size);
+            Progress::add(&progress.bytes_new, entry.size);
+            let stored = Stored { size: entry.size, chunks: 0, new_bytes: entry.size };
+            return Ok((entry, stored));
+        }
+        if let Some(old) = old {
+            self.recognise(old).await?;
+        }
+        let mut file = ContentBuilder::new();
+        let stored = self.append(source, &mut file, progress).await?;
+        let (size, content) = file.finish(self).await?;
+        Ok((Entry { size, content, ..Entry::inline(Kind::File, Bytes::new()) }, Stored { size, ..stored }))
+    }
+
+    /// Uploads a source as the next chunks of a file.
+    pub(in crate::session) async fn append<R: Read + Send + 'static>(
+        &mut self,
+        source: Prepared<R>,
+        file: &mut ContentBuilder,
+        progress: &Progress,
+    ) -> Result<Stored, SessionError> {
+        let head = match &source {
+            Prepared::Inline(entry) => entry.size as usize,
+            Prepared::Single(_, length) => *length,
+            Prepared::Longer(intake) => intake.ahead(),
+        };
+        Progress::add(&progress.bytes_read, head as u64);
+        let (mut stored, mut sealing) = (Stored::default(), VecDeque::new());
+        match source {
+            Prepared::Inline(_) => return Err(SessionError::Internal("a part of a file was made inline".into())),
+            Prepared::Single(chunk, _) => {
+                let chunk = self.pack_new(chunk, &mut stored, progress).await?;
+                file.push_ref(self, chunk).await?;
+                self.report(progress);
+            }
+            Prepared::Longer(mut intake) => loop {
+                let next = move || {
+                    let part = intake.next();
+                    (intake, part)
+                };
+                let part;
+                (intake, part) = self.inner.executor.run(next).await?;
+                let part = part.map_err(SessionError::Source)?;
+                Progress::add(&progress.bytes_read, part.read as u64);
+                sealing.push_back(self.begin_sealing(part.chunks));
+                while sealing.len() >= SEALING {
+                    self.pack_next(&mut sealing, file, &mut stored, progress).await?;
+                }
+                if part.last {
+                    break;
+                }
+            },
+        }
+        while !sealing.is_empty() {
+            self.pack_next(&mut sealing, file, &mut stored, progress).await?;
+        }
+        Ok(stored)
+    }
+
+    /// Remembers the chunks of an older version.
+    async fn recognise(&mut self, old: &Entry) -> Result<(), SessionError> {
+        if matches!(old.content, Content::Inline(_)) {
+            return Ok(());
+        }
+        let keys = self.inner.keys.clone();
+        let mut pieces = Pieces::whole(old);
+        for _ in 0..KNOWN_OF_OLD {
+            // An unreadable old version must not block the new one.
+            match pieces.next(&*self, &keys).await {
+                Ok(Some(Piece::Chunk { chunk, .. })) => self.sealers.remember(&chunk),
+                Ok(Some(Piece::Inline(_))) => {}
+                Ok(None) => break,
+                Err(error) => {
+                    tracing::debug!(%error, "the older version's chunks are not known");
+                    break;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Uploads a few bytes as one chunk.
+    pub(in crate::session) async fn chunk(
+        &mut self,
+        plain: Bytes,
+        progress: &Progress,
+    ) -> Result<ChunkRef, SessionError> {
+        Progress::add(&progress.bytes_read, plain.len() as u64);
+        let named = Named { id: seal::chunk_id(&self.inner.keys, &plain), plain };
+        let sealed = self.sealers.seal_one(&mut self.sealer, named).map_err(VaultError::from)?;
+        self.pack_new(sealed, &mut Stored::default(), progress).await
+    }
+
+    /// Starts sealing chunks on another thread.
+    fn begin_sealing(&self, chunks: Vec<Named>) -> Sealing {
+        let (executor, sealers) = (self.inner.executor.clone(), self.sealers.clone());
+        tokio::spawn(async move {
+            let sealed = executor.run(move || sealers.seal(chunks)).await?;
+            sealed.map_err(|error| SessionError::Vault(error.into()))
+        })
+    }
+
+    /// Starts fetching a chunk and resealing it for another stripe.
+    pub(in crate::session) fn begin_moving(&self, chunk: ChunkRef) -> Sealing {
+        let (inner, sealers) = (self.inner.clone(), self.sealers.clone());
+        tokio::spawn(async move {
+            let named = Named { id: chunk.id, plain: inner.fetcher.chunk(&chunk).await? };
+            let sealed = inner.executor.run(move || sealers.seal(vec![named])).await?;
+            sealed.map_err(|error| SessionError::Vault(error.into()))
+        })
+    }
+
+    /// Packs the oldest batch.
+    async fn pack_next(
+        &mut self,
+        sealing: &mut VecDeque<Sealing>,
+        file: &mut ContentBuilder,
+        stored: &mut Stored,
+        progress: &Progress,
+    ) -> Result<(), SessionError> {
+        let Some(next) = sealing.pop_front() else { return Ok(()) };
+        let sealed = next.await.map_err(|error| SessionError::Internal(error.to_string()))??;
+        for chunk in sealed {
+            let chunk = self.pack_new(chunk, stored, progress).await?;
+            file.push_ref(self, chunk).await?;
+        }
+        self.report(progress);
+        Ok(())
+    }
+
+    /// Packs a chunk unless it is a duplicate.
+    pub(in crate::session) async fn pack_new(
+        &mut self,
+        chunk: Sealed,
+        stored: &mut Stored,
+        progress: &Progress,
+    ) -> Result<ChunkRef, SessionError> {
+        stored.chunks += 1;
+        let new = match chunk {
+            Sealed::Known(known) => {
+                self.doubted |= self.swept;
+                return Ok(known);
+            }
+            Sealed::New(new) => new,
+        };
+        // An equal chunk may have been packed since this one was sealed.
+        if let Some(known) = self.sealers.known(&new.id) {
+            self.doubted |= self.swept;
+            return Ok(known);
+        }
+        self.make_room(new.stored_len() as u64).await?;
+        stored.new_bytes += u64::from(new.plain_len);
+        Progress::add(&progress.bytes_new, new.plain_len.into());
+        Progress::add(&progress.bytes_stored, new.stored_len() as u64);
+        self.pack(&new).await
+    }
+
+    /// Charges `bytes` to the quota, or fails if they do not fit.
+    async fn make_room(&mut self, bytes: u64) -> Result<(), SessionError> {
+        if self.allowance.take(bytes) {
+            return Ok(());
+        }
+        // Space may have been freed since we last asked. Wait for stripes in flight, which nodes do not count yet.
+        self.board.wait(|fates| (fates.pending == 0).then_some(())).await?;
+        self.allowance = Allowance::ask(&self.inner, self.data.scheme, self.data.packer.open_len()).await;
+        if !self.allowance.take(bytes)
+            && let Allowance::Left(_, quota) = self.allowance
+        {
+            return Err(SessionError::OverQuota(quota));
+        }
+        Ok(())
+    }
+
+    async fn pack(&mut self, chunk: &ReadyChunk) -> Result<ChunkRef, SessionError> {
+        let open = self.data.packer.open_len();
+        if open > 0 && open + chunk.stored_len() > self.data.full {
+            self.close_stripe(Kept::Data).await?;
+        }
+        let pointer = match self.data.packer.append(chunk) {
+            Some(pointer) => pointer,
+            None => {
+                self.close_stripe(Kept::Data).await?;
+                let full = || SessionError::Internal("a chunk is longer than a block".into());
+                self.data.packer.append(chunk).ok_or_else(full)?
+            }
+        };
+        let chunk = ChunkRef { id: chunk.id, size: chunk.plain_len.into(), pointer };
+        self.sealers.remember(&chunk);
+        if self.index().is_some() {
+            self.data.packed.push(chunk.clone());
+        }
+        Ok(chunk)
+    }
+
+    /// Adds the bytes stored since the last call to `progress`.
+    pub(in crate::session) fn report(&mut self, progress: &Progress) {
+        let sent = self.board.sent.load(Ordering::Relaxed);
+        Progress::add(&progress.bytes_sent, sent - self.reported);
+        self.reported = sent;
+        let (waiting, scheme) = (self.board.fates.lock().under_way + self.data.packer.open_len(), self.data.scheme);
+        progress.bytes_waiting.store((waiting / scheme.k() * scheme.n()) as u64, Ordering::Relaxed);
+    }
+
+    fn lane(&mut self, kept: Kept) -> &mut Lane {
+        match kept {
+            Kept::Data => &mut self.data,
+            Kept::Spine => &mut self.spine,
+        }
+    }
+
+    /// Closes a lane's open stripe and starts placing it, once the budget allows.
+    async fn close_stripe(&mut self, kept: Kept) -> Result<(), SessionError> {
+        let lane = self.lane(kept);
+        let (scheme, len) = (lane.scheme, lane.packer.open_len());
+        let coded = shard_len(padded_len(len), scheme.k()) * scheme.n();
+        let units = coded.div_ceil(UNIT).clamp(1, UNDER_WAY / UNIT) as u32;
+        // Stop here if a stripe has failed, rather than wait for budget.
+        self.board.wait(|_| Some(())).await?;
+        let ended = |_| SessionError::Internal("the upload has ended".into());
+        let turn = self.turns.clone().acquire_owned().await.map_err(ended)?;
+        let room = self.budget.clone().acquire_many_owned(units).await.map_err(ended)?;
+        let lane = self.lane(kept);
+        let Some(open) = lane.packer.close() else { return Ok(()) };
+        let packed = std::mem::take(&mut lane.packed);
+        self.board.change(|fates| (fates.pending, fates.under_way) = (fates.pending + 1, fates.under_way + len));
+        // Reap finished tasks.
+        while self.tasks.try_join_next().is_some() {}
+        let (inner, writer, board) = (self.inner.clone(), self.writer.clone(), self.board.clone());
+        let sealers = self.sealers.clone();
+        self.tasks.spawn(async move {
+            let result = place(&inner, writer, (open, len), &board, (turn, room)).await;
+            let result = result.map(|stripe| sealers.placed(stripe, packed));
+            board.change(|fates| {
+                fates.pending -= 1;
+                if let Err(error) = result {
+                    fates.failed.get_or_insert(error);
+                }
+            });
+        });
+        Ok(())
+    }
+
+    /// Closes the open stripes and waits until all stripes are stored.
+    pub(in crate::session) async fn flush(&mut self, progress: &Progress) -> Result<(), SessionError> {
+        self.flush_over(0, progress).await
+    }
+
+    /// Like [`Upload::flush`], but leaves a small remainder to go with the commit, which saves a round trip.
+    pub(super) async fn flush_most(&mut self, progress: &Progress) -> Result<(), SessionError> {
+        let open = self.data.packer.open_len() + self.spine.packer.open_len();
+        if self.board.fates.lock().under_way + open <= LITTLE {
+            Ok(())
+        } else {
+            self.flush_over(LITTLE, progress).await
+        }
+    }
+
+    /// Flushes everything except an open spine stripe of at most `little` bytes.
+    async fn flush_over(&mut self, little: usize, progress: &Progress) -> Result<(), SessionError> {
+        for (kept, least) in [(Kept::Data, 0), (Kept::Spine, little)] {
+            if self.lane(kept).packer.open_len() > least {
+                self.close_stripe(kept).await?;
+            }
+        }
+        let mut left = usize::MAX;
+        loop {
+            left = self.board.wait(|fates| (fates.pending < left).then_some(fates.pending)).await?;
+            self.report(progress);
+            if left == 0 {
+                self.learn();
+                return Ok(());
+            }
+        }
+    }
+
+    /// Stamps all further stripes with this sweep.
+    pub(in crate::session) fn name_sweep(&mut self, sweep: u64) {
+        self.swept |= self.writer.born != sweep;
+        self.writer.born = sweep;
+    }
+
+    /// Whether a chunk that a newer sweep may not list has been reused since the last call.
+    pub(super) fn take_doubt(&mut self) -> bool {
+        std::mem::take(&mut self.doubted)
+    }
+
+    /// Puts an unencrypted stripe, which nodes can read.
+    pub(in crate::session) async fn put_plain(&self, data: Vec<u8>) -> Result<StripeId, SessionError> {
+        // Very long contents fit only in a data stripe.
+        let lane = [&self.spine, &self.data].into_iter().find(|lane| data.len() <= lane.full);
+        let scheme = lane.ok_or(SessionError::TooManyStripes)?.scheme;
+        let (writer, now) = (self.writer.clone(), (self.inner.clock)());
+        let sweep = writer.born;
+        let coded = self.inner.executor.run(move || pack::plain_stripe(scheme, &data, &writer, now)).await?;
+        let (header, shards) = coded.map_err(|error| SessionError::Internal(error.to_string()))?;
+        self.inner.cluster.put(&header, shards, sweep, true).await.map_err(SessionError::Put)?;
+        Ok(header.id())
+    }
+
+    /// The scheme of data stripes.
+    pub(in crate::session) fn scheme(&self) -> Scheme {
+        self.data.scheme
+    }
+
+    /// The totals since the last call.
+    pub(super) fn take_totals(&mut self) -> Totals {
+        std::mem::take(&mut self.board.fates.lock().totals)
+    }
+
+    /// Resolves a pointer into a stripe that has been placed.
+    pub(in crate::session) fn resolve(&self, pointer: &PendingPointer) -> Result<Pointer, Unsealed> {
+        pointer.resolve(|sequence| self.spine.packer.resolve(sequence))
+    }
+
+    /// Tells the packers the ids of stripes that were coded meanwhile.
+    fn learn(&mut self) {
+        for (sequence, id) in std::mem::take(&mut self.board.fates.lock().coded) {
+            self.data.packer.finished(sequence, id);
+            self.spine.packer.finished(sequence, id);
+        }
+    }
+}
+
+/// Data bytes at which a stripe is closed. Schemes with much parity close early to bound memory.
+fn full_at(scheme: Scheme) -> usize {
+    DATA_LIMIT.min(CODED_LIMIT / scheme.n() * scheme.k())
+}
+
+/// Codes a stripe and puts it on the ring.
+async fn place(
+    inner: &Inner,
+    writer: pack::Writer,
+    (open, len): (OpenStripe, usize),
+    board: &Board,
+    _held: (OwnedSemaphorePermit, OwnedSemaphorePermit),
+) -> Result<StripeId, SessionError> {
+    let (now, sweep) = ((inner.clock)(), writer.born);
+    let coded = inner.executor.run(move || open.seal(&writer, now)).await?;
+    let coded = coded.map_err(|error| SessionError::Internal(error.to_string()))?;
+    board.change(|fates| {
+        fates.coded.insert(coded.sequence, coded.header.id());
+    });
+    let shard = coded.shards.first().map_or(0, Bytes::len) as u64;
+    let mut until = Until::default();
+    let Placed { nodes, losses_survived, degraded } = loop {
+        match inner.cluster.put(&coded.header, coded.shards.clone(), sweep, true).await {
+            // A router restart or a change of network must not end a long backup.
+            Err(error @ PutError::TooFew { needed, reachable, away, .. })
+                if reachable + away >= needed && inner.outage.has_time(&mut until) =>
+            {
+                tracing::info!(%error, "too few nodes can be reached: retrying the upload");
+                inner.outage.pause().await;
+            }
+            placed => break placed.map_err(SessionError::Put)?,
+        }
+    };
+    let bytes = shard * nodes.len() as u64;
+    board.sent.fetch_add(bytes, Ordering::Relaxed);
+    board.change(|fates| {
+        fates.under_way -= len;
+        let totals = &mut fates.totals;
+        totals.stripes += 1;
+        totals.bytes += bytes;
+        totals.survived = Some(totals.survived.map_or(losses_survived, |least| least.min(losses_survived)));
+        totals.degraded |= degraded;
+    });
+    Ok(coded.header.id())
+}
+
+impl NodeStore for Upload {
+    async fn load(&self, pointer: &PendingPointer) -> Result<Bytes, VaultError> {
+        let fetcher = &self.inner.fetcher;
+        if let Some(plain) = fetcher.kept(&pointer.hash) {
+            return Ok(plain);
+        }
+        let open = [&self.data, &self.spine].into_iter().find_map(|lane| lane.packer.read_open(pointer));
+        if let Some(chunk) = open {
+            return fetcher.open(pointer.hash, chunk.stored()?.into()).await;
+        }
+        if let StripeRef::Open(sequence) = pointer.stripe
+            && self.spine.packer.resolve(sequence).is_none()
+        {
+            self.board.wait(|fates| fates.coded.contains_key(&sequence).then_some(())).await?;
+        }
+        let coded = |sequence| self.board.fates.lock().coded.get(&sequence).copied();
+        let sealed = pointer.resolve(|sequence| self.spine.packer.resolve(sequence).or_else(|| coded(sequence)))?;
+        if pointer.stripe != StripeRef::Sealed(sealed.stripe) {
+            // The stripe may still be in flight.
+            self.board.wait(|fates| (fates.pending == 0).then_some(())).await?;
+        }
+        fetcher.object(&sealed).await
+    }
+
+    fn node_cache(&self) -> Option<&NodeCache> {
+        Some(self.inner.fetcher.node_cache())
+    }
+
+    async fn store(&mut self, object: &dyn StoredObject) -> Result<(ChunkId, PendingPointer), VaultError> {
+        let id = object.id(self.sealer.keys());
+        let kept = if object.is_spine() { Kept::Spine } else { Kept::Data };
+        if kept == Kept::Spine && self.spine.packer.open_len() == 0 && self.data.packer.open_len() <= ALONG {
+            self.data.packer.swap_open(&mut self.spine.packer);
+            std::mem::swap(&mut self.data.packed, &mut self.spine.packed);
+        }
+        if self.lane(kept).packer.open_len() >= self.lane(kept).full {
+            self.close_stripe(kept).await?;
+        }
+        loop {
+            self.learn();
+            let lane = if kept == Kept::Spine { &mut self.spine } else { &mut self.data };
+            match lane.packer.place(&mut self.sealer, id, object)? {
+                Packed::At(pointer) => return Ok((id, pointer)),
+                Packed::Full => self.close_stripe(kept).await?,
+                Packed::Waits(Unsealed(sequence)) => {
+                    // A stripe gets its id when closed. This adds no round trip, since both are sent concurrently.
+                    for other in [Kept::Data, Kept::Spine] {
+                        if self.lane(other).packer.sequence() == sequence {
+                            self.close_stripe(other).await?;
+                        }
+                    }
+                    self.board.wait(|fates| fates.coded.contains_key(&sequence).then_some(())).await?;
+                }
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_scheme_fills_the_memory() {
+        for (k, m) in [(1, 0), (1, 3), (2, 2), (4, 4), (1, 19), (1, 126), (29, 51), (64, 64)] {
+            let scheme = Scheme::new(k, m).unwrap();
+            let coded = shard_len(padded_len(full_at(scheme)), k) * (k + m);
+            assert!(coded <= CODED_LIMIT + CODED_LIMIT / 4, "{scheme}: {coded}");
+            assert!(full_at(scheme) >= 1 << 18, "{scheme}");
+        }
+        assert_eq!(full_at(Scheme::new(10, 4).unwrap()), DATA_LIMIT);
+    }
+}
