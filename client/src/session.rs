@@ -34,6 +34,8 @@ use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 
 #[doc(hidden)]
+pub use self::write::snapshots::ListedSnapshot as Kept;
+#[doc(hidden)]
 pub use self::{
     history::state,
     local::home,
@@ -62,7 +64,7 @@ pub use self::upkeep::repack::Moved;
 pub use self::write::group::{Group, GroupError};
 pub use self::write::outcome::{Committed, Meta, Stored};
 pub use self::write::quota::{Quota, room_on_nodes};
-pub use self::write::snapshots::{Draft, Kept, Unlisted, latest};
+pub use self::write::snapshots::{Draft, ListedSnapshot, Unlisted, latest};
 pub use self::write::splice::{Former, Span};
 pub use self::write::writer::{CHECKPOINT_INTERVAL, Preparing, Writer};
 
@@ -169,12 +171,12 @@ struct Inner {
     outage: Arc<Outage>,
     host: String,
     nightlies: OnceLock<Vec<DeviceId>>,
-    profile: Mutex<home::Profile>,
+    profile: Mutex<home::VaultSettings>,
     rng: Mutex<StdRng>,
 }
 
 impl Inner {
-    fn profile(&self) -> home::Profile {
+    fn profile(&self) -> home::VaultSettings {
         self.profile.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
@@ -256,10 +258,13 @@ impl Session {
         if let Some(scheme) = scheme {
             scheme::fits(scheme, self.inner.cluster.members().ring().len())?;
         }
-        self.change_profile(|profile| home::Profile { scheme, noted: Some(String::new()), ..profile })
+        self.change_profile(|profile| home::VaultSettings { scheme, noted: Some(String::new()), ..profile })
     }
 
-    fn change_profile(&self, change: impl FnOnce(home::Profile) -> home::Profile) -> Result<(), SessionError> {
+    fn change_profile(
+        &self,
+        change: impl FnOnce(home::VaultSettings) -> home::VaultSettings,
+    ) -> Result<(), SessionError> {
         let mut profile = self.inner.profile.lock().unwrap_or_else(PoisonError::into_inner);
         let changed = change(profile.clone());
         // Setup writes the profile last, because its presence marks the folder as complete.
@@ -354,7 +359,7 @@ impl Session {
 
     fn remember_sheet(&self, nodes: &[SheetNode]) -> Result<(), SessionError> {
         let sheet = nodes.to_vec();
-        self.change_profile(|profile| home::Profile { sheet, ..profile })
+        self.change_profile(|profile| home::VaultSettings { sheet, ..profile })
     }
 
     /// A warning if the recovery sheet that this device last showed is outdated: one of its nodes has left the cluster,

@@ -26,7 +26,9 @@ pub use self::source::Source;
 use super::error::StoreError;
 use super::report::{Event, Phase, Reporter};
 use super::upload::{check_quota, report_stall};
-use crate::session::{Committed, Draft, Kept, OUTAGE, Progress, Session, SessionError, State, Writer, is_loss};
+use crate::session::{
+    Committed, Draft, ListedSnapshot, OUTAGE, Progress, Session, SessionError, State, Writer, is_loss,
+};
 use crate::vault::seal::ZSTD_LEVEL;
 use crate::vault::snapshot::Snapshot;
 
@@ -209,7 +211,7 @@ impl<'a> Backup<'a> {
         let complete = !pass.stopped();
         reporter.report(Event::Phase(Phase::Committing));
         // This copy of the snapshot may point into a stripe that has no id yet, so it is not returned.
-        let Kept { id, snapshot, .. } = pass.keep(&mut writer, &mut work, complete).await?;
+        let ListedSnapshot { id, snapshot, .. } = pass.keep(&mut writer, &mut work, complete).await?;
         let (entries, bytes) = snapshot.files.map_or((0, 0), |root| (root.count, root.size));
         let committed = writer.commit().await?;
         Ok(BackedUp { id, complete, entries, bytes, new_bytes: snapshot.new_bytes, stats: pass.stats, committed })
@@ -234,7 +236,7 @@ pub async fn readable_snapshots(
     session: &Session,
     state: &State,
     reporter: &dyn Reporter,
-) -> Result<Vec<Kept>, SessionError> {
+) -> Result<Vec<ListedSnapshot>, SessionError> {
     let (kept, unlisted) = session.snapshots_that_are_listed(state).await?;
     if !unlisted.unreadable.is_empty() || unlisted.lost > 0 {
         reporter.report(Event::SnapshotsUnreadable { keys: &unlisted.unreadable, lost: unlisted.lost });

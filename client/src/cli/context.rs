@@ -16,7 +16,8 @@ use crate::archive::readable_snapshots;
 use crate::cluster::address::NodeAddress;
 use crate::human;
 use crate::session::{
-    Committed, Environment, Freshness, Home, Kept, Session, SessionError, Speed, State, VaultFolder, Writer, latest,
+    Committed, Environment, Freshness, Home, ListedSnapshot, Session, SessionError, Speed, State, VaultFolder, Writer,
+    latest,
 };
 use crate::vault::merge::Conflict;
 
@@ -135,7 +136,11 @@ impl<'a> Context<'a> {
     }
 
     /// The readable snapshots. Warns about the others.
-    pub(super) async fn snapshots(&self, session: &Session, state: &State) -> Result<Vec<Kept>, SessionError> {
+    pub(super) async fn snapshots(
+        &self,
+        session: &Session,
+        state: &State,
+    ) -> Result<Vec<ListedSnapshot>, SessionError> {
         readable_snapshots(session, state, self.screen).await
     }
 

@@ -17,7 +17,7 @@ use super::selection::{SnapshotFilter, short};
 use super::table::{Cell, Table};
 use crate::archive::{Pattern, Patterns, Unlisted};
 use crate::human;
-use crate::session::{Kept, Session, State};
+use crate::session::{ListedSnapshot, Session, State};
 use crate::vault::entry::{Entry, Kind};
 use crate::vault::snapshot::Snapshot;
 
@@ -49,14 +49,14 @@ struct Found<'k> {
     /// Without its content.
     entry: Entry,
     /// The snapshots that have it, oldest first. Empty for a present file.
-    snapshots: &'k [&'k Kept],
+    snapshots: &'k [&'k ListedSnapshot],
 }
 
 /// States of the same files, in order of time.
 struct Row<'k> {
     states: Vec<State>,
     /// The snapshot of each state. Empty for the present files.
-    snapshots: Vec<&'k Kept>,
+    snapshots: Vec<&'k ListedSnapshot>,
 }
 
 pub(super) async fn find(context: &Context<'_>, find: Find) -> anyhow::Result<u8> {
@@ -121,7 +121,7 @@ async fn search_all<'k>(
 async fn search<'k>(
     session: &Session,
     nothing: &State,
-    (states, snapshots): (&[State], &'k [&'k Kept]),
+    (states, snapshots): (&[State], &'k [&'k ListedSnapshot]),
     patterns: &Patterns,
     found: &mut Vec<Found<'k>>,
     unlisted: &mut Unlisted,

@@ -2,7 +2,7 @@
 
 mod daemon;
 mod flush;
-mod manner;
+mod options;
 pub(super) mod staged;
 mod start;
 mod teller;
@@ -13,7 +13,7 @@ use clap::Args;
 use serde_json::json;
 
 pub(super) use self::flush::{Umount, umount};
-use self::manner::Manner;
+use self::options::MountOptions;
 use self::start::Opened;
 use self::teller::Teller;
 use super::context::Context;
@@ -46,7 +46,7 @@ pub(super) struct Mount {
     #[arg(short = 'o', value_name = "LIST")]
     listed: Vec<String>,
     #[command(flatten)]
-    manner: Manner,
+    mounting: MountOptions,
     #[command(flatten)]
     pub(super) options: Options,
 }
@@ -62,18 +62,20 @@ pub(super) async fn mount(args: Mount, options: &Options, screen: &Screen) -> an
     if args.mounts() && !cfg!(target_os = "linux") {
         return Err(Usage("a vault can be mounted only on Linux: use 'potluck get' or 'potluck restore'".into()).into());
     }
-    let (manner, options) = args.manner.clone().with_list(&args.listed, options)?;
+    let (mounting, options) = args.mounting.clone().with_list(&args.listed, options)?;
     let context = Context::new(options, screen)?;
     match args.mountpoint.as_deref() {
         Some(path) if args.mounts() && daemon::is_this() => {
             let (context, path, opened) = daemon::settle(context, path).await?;
-            serve(&context, opened, &path, &manner).await
+            serve(&context, opened, &path, &mounting).await
         }
-        Some(path) if args.mounts() && manner.daemon => daemon::start(&context, |ready| announce(screen, path, ready)),
+        Some(path) if args.mounts() && mounting.daemon => {
+            daemon::start(&context, |ready| announce(screen, path, ready))
+        }
         Some(path) if args.mounts() => {
-            serve(&context, start::open(&context, context.passphrase()?).await?, path, &manner).await
+            serve(&context, start::open(&context, context.passphrase()?).await?, path, &mounting).await
         }
-        _ if manner != Manner::default() => {
+        _ if mounting != MountOptions::default() => {
             Err(Usage("--status and --flush mount nothing: leave out the options for mounting".into()).into())
         }
         path if args.status => staged::status(&context, path).await,
@@ -81,9 +83,14 @@ pub(super) async fn mount(args: Mount, options: &Options, screen: &Screen) -> an
     }
 }
 
-async fn serve(context: &Context<'_>, (session, cut_off): Opened, path: &Path, manner: &Manner) -> anyhow::Result<u8> {
-    let (screen, settings, mut flags) = (context.screen, manner.settings(), manner.flags());
-    let (state, reason) = start::state(context, (&session, cut_off), path, (&settings, &manner.which)).await?;
+async fn serve(
+    context: &Context<'_>,
+    (session, cut_off): Opened,
+    path: &Path,
+    mounting: &MountOptions,
+) -> anyhow::Result<u8> {
+    let (screen, settings, mut flags) = (context.screen, mounting.settings(), mounting.flags());
+    let (state, reason) = start::state(context, (&session, cut_off), path, (&settings, &mounting.which)).await?;
     let reason = reason.or(session.ended().map(|_| "the vault has ended"));
     let reason = reason.or(session.may_change().err().map(|_| "this device may not change the present files"));
     if let Some(reason) = reason.filter(|_| !flags.read_only) {

@@ -17,7 +17,7 @@ use super::selection::{named, short};
 use super::snapshots::{object, row};
 use super::table::{Cell, Table};
 use crate::human;
-use crate::session::{Kept, Loss, Losses, LostState, Plan, Progress, Session, SessionError, Writer};
+use crate::session::{ListedSnapshot, Loss, Losses, LostState, Plan, Progress, Session, SessionError, Writer};
 
 /// The default limit for the unused part of a stripe, in percent.
 const DEAD: u8 = 30;
@@ -373,12 +373,13 @@ fn may_go_on(losses: &Losses, accepted: &[String], absent: Absent) -> Result<(),
 }
 
 /// Finds a forgotten snapshot by name. 'latest' prefers complete snapshots to checkpoints.
-fn meant<'k>(forgotten: &'k [Kept], name: &str, now_ms: u64) -> anyhow::Result<&'k Kept> {
+fn meant<'k>(forgotten: &'k [ListedSnapshot], name: &str, now_ms: u64) -> anyhow::Result<&'k ListedSnapshot> {
     if name != "latest" {
         return named(forgotten, name);
     }
-    let rank =
-        |Kept { snapshot, .. }: &&Kept| (snapshot.complete, !snapshot.is_ahead(now_ms), snapshot.made_ms(now_ms));
+    let rank = |ListedSnapshot { snapshot, .. }: &&ListedSnapshot| {
+        (snapshot.complete, !snapshot.is_ahead(now_ms), snapshot.made_ms(now_ms))
+    };
     Ok(forgotten.iter().max_by_key(rank).ok_or_else(|| Missing("no snapshot was forgotten recently".into()))?)
 }
 

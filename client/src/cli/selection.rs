@@ -12,7 +12,7 @@ use super::typed;
 use crate::archive::paths::{absolute, composed};
 use crate::human;
 use crate::os::NameBytes;
-use crate::session::{Kept, Session, latest};
+use crate::session::{ListedSnapshot, Session, latest};
 use crate::vault::snapshot::Snapshot;
 
 /// Digits of an id that are shown.
@@ -46,7 +46,7 @@ impl SnapshotFilter {
     }
 
     /// The matching snapshots. If there are snapshots but none matches, the error repeats the criteria.
-    pub(super) fn among(&self, all: &[Kept]) -> Result<Vec<Kept>, Missing> {
+    pub(super) fn among(&self, all: &[ListedSnapshot]) -> Result<Vec<ListedSnapshot>, Missing> {
         let (mut kept, mut asked) = (all.to_vec(), Vec::new());
         if let Some(host) = self.host() {
             kept.retain(called(all, host, |snapshot| vec![&snapshot.host]));
@@ -60,7 +60,8 @@ impl SnapshotFilter {
             let [written, followed] = absolute(path);
             // A backup of standard input has a name instead of a path.
             let forms = [path, &written, &followed].map(|form| composed(form.as_os_str().as_bytes()));
-            let has = |kept: &Kept, form: &[u8]| kept.snapshot.paths.iter().any(|path| composed(path) == form);
+            let has =
+                |kept: &ListedSnapshot, form: &[u8]| kept.snapshot.paths.iter().any(|path| composed(path) == form);
             // Only the most literal form that is known counts: `forget` must not thin out a second group.
             let meant = forms.iter().find(|form| kept.iter().any(|kept| has(kept, form)));
             kept.retain(|kept| meant.is_some_and(|form| has(kept, form)));
@@ -74,10 +75,11 @@ impl SnapshotFilter {
 }
 
 /// A predicate for snapshots with the `wanted` name. Case matters only if some snapshot has that exact name.
-fn called(all: &[Kept], wanted: &str, names: fn(&Snapshot) -> Vec<&str>) -> impl Fn(&Kept) -> bool {
-    let exactly =
-        move |kept: &Kept| names(&kept.snapshot).iter().any(|name| text::composed(name) == text::composed(wanted));
-    let roughly = move |kept: &Kept| names(&kept.snapshot).iter().any(|name| text::same_name(name, wanted));
+fn called(all: &[ListedSnapshot], wanted: &str, names: fn(&Snapshot) -> Vec<&str>) -> impl Fn(&ListedSnapshot) -> bool {
+    let exactly = move |kept: &ListedSnapshot| {
+        names(&kept.snapshot).iter().any(|name| text::composed(name) == text::composed(wanted))
+    };
+    let roughly = move |kept: &ListedSnapshot| names(&kept.snapshot).iter().any(|name| text::same_name(name, wanted));
     let is_known = all.iter().any(exactly);
     move |kept| if is_known { exactly(kept) } else { roughly(kept) }
 }
@@ -94,13 +96,13 @@ pub(super) fn forms(path: &OsString) -> [PathBuf; 2] {
 }
 
 /// Limits 'latest' to the snapshots that overlap each of these paths, if there are any.
-pub(super) fn keep_those_of(kept: &mut Vec<Kept>, name: &str, paths: &[OsString]) {
+pub(super) fn keep_those_of(kept: &mut Vec<ListedSnapshot>, name: &str, paths: &[OsString]) {
     let forms: Vec<_> = paths.iter().map(forms).collect();
     let has = |snapshot: &Snapshot, path: &Path| {
         covers(snapshot, path)
             || snapshot.paths.iter().any(|own| Path::new("/").join(OsStr::from_bytes(own)).starts_with(path))
     };
-    let has_all = |kept: &Kept| forms.iter().all(|forms| forms.iter().any(|path| has(&kept.snapshot, path)));
+    let has_all = |kept: &ListedSnapshot| forms.iter().all(|forms| forms.iter().any(|path| has(&kept.snapshot, path)));
     if name == "latest" && kept.iter().any(has_all) {
         kept.retain(has_all);
     }
@@ -111,7 +113,12 @@ pub(super) fn short(id: &str) -> &str {
 }
 
 /// Finds `name` among snapshots sorted by time, and warns if the result may surprise the user.
-pub(super) fn pick<'k>(screen: &Screen, session: &Session, kept: &'k [Kept], name: &str) -> anyhow::Result<&'k Kept> {
+pub(super) fn pick<'k>(
+    screen: &Screen,
+    session: &Session,
+    kept: &'k [ListedSnapshot],
+    name: &str,
+) -> anyhow::Result<&'k ListedSnapshot> {
     let picked = match name {
         "latest" => {
             let none = || Missing("there is no such snapshot yet: 'potluck backup FOLDER' makes one".into());
@@ -139,13 +146,13 @@ pub(super) fn pick<'k>(screen: &Screen, session: &Session, kept: &'k [Kept], nam
 }
 
 /// Whether only its time keeps a snapshot from being the latest.
-fn is_passed_over(session: &Session, kept: &Kept, latest: &Kept) -> bool {
+fn is_passed_over(session: &Session, kept: &ListedSnapshot, latest: &ListedSnapshot) -> bool {
     let now_ms = session.now_ms();
     session.owns(kept) && kept.snapshot.is_ahead(now_ms) && !latest.snapshot.is_ahead(now_ms)
 }
 
 /// The one snapshot whose id begins with `name`.
-pub(super) fn named<'k>(kept: &'k [Kept], name: &str) -> anyhow::Result<&'k Kept> {
+pub(super) fn named<'k>(kept: &'k [ListedSnapshot], name: &str) -> anyhow::Result<&'k ListedSnapshot> {
     if name.len() < FEWEST || !name.bytes().all(|digit| digit.is_ascii_hexdigit()) {
         let what = format!(
             "{name:?} does not name a snapshot: give at least {FEWEST} digits of its id, or 'latest'. \
@@ -179,7 +186,7 @@ mod tests {
     fn names_are_found_in_other_spellings_unless_those_tell_snapshots_apart() {
         let all = [("nas", "final,2026"), ("NAS", "Final"), ("bu\u{308}ro", "x")].map(|(host, tag)| {
             let snapshot = Snapshot { host: host.into(), tags: vec![tag.into()], ..Snapshot::default() };
-            Kept { id: String::new(), key: Bytes::new(), snapshot, by: None }
+            ListedSnapshot { id: String::new(), key: Bytes::new(), snapshot, by: None }
         });
         let count = |filter: SnapshotFilter| filter.among(&all).map_or(0, |kept| kept.len());
         let host = |host: &str| count(SnapshotFilter { host: Some(host.into()), ..SnapshotFilter::default() });
@@ -189,9 +196,9 @@ mod tests {
         assert_eq!(["final", "FINAL", "2026, final", "final,x", ""].map(tag), [1, 2, 1, 0, 0]);
     }
 
-    fn kept(id: &str, time_ms: u64) -> Kept {
+    fn kept(id: &str, time_ms: u64) -> ListedSnapshot {
         let snapshot = Snapshot { time_ms, complete: true, ..Snapshot::default() };
-        Kept { id: id.into(), key: Bytes::new(), snapshot, by: None }
+        ListedSnapshot { id: id.into(), key: Bytes::new(), snapshot, by: None }
     }
 
     #[test]
@@ -209,7 +216,7 @@ mod tests {
         let mut all = vec![kept("whole", YEAR), kept("cut", YEAR + 1), kept("guest", YEAR + 2)];
         all.push(kept("future", 50 * YEAR));
         (all[1].snapshot.complete, all[2].by) = (false, Some(DeviceId([1; 32])));
-        let latest = |all: &[Kept]| latest(all, |kept| kept.by.is_none(), YEAR).map(|kept| kept.id.clone());
+        let latest = |all: &[ListedSnapshot]| latest(all, |kept| kept.by.is_none(), YEAR).map(|kept| kept.id.clone());
         assert_eq!(latest(&all).as_deref(), Some("whole"));
         assert_eq!(latest(&all[1..]).as_deref(), Some("cut"));
         assert_eq!(latest(&all[2..]).as_deref(), Some("future"));

@@ -24,7 +24,7 @@ use super::typed;
 use crate::archive::Unlisted;
 use crate::human;
 use crate::os::NameBytes;
-use crate::session::Kept;
+use crate::session::ListedSnapshot;
 use crate::vault::snapshot::Snapshot;
 
 #[derive(Debug, Args)]
@@ -67,7 +67,12 @@ pub(super) struct Diff {
 /// Names the newest snapshots of other folders and machines, because the user may think that 'latest' is everything.
 /// A new machine may have the name and the folders of a lost one, so another device's far larger snapshot counts too.
 /// Says nothing if the user `asked` for paths that lie wholly in the `picked` one.
-pub(super) fn tell_of_others(context: &Context<'_>, kept: &[Kept], picked: &Kept, asked: &[OsString]) {
+pub(super) fn tell_of_others(
+    context: &Context<'_>,
+    kept: &[ListedSnapshot],
+    picked: &ListedSnapshot,
+    asked: &[OsString],
+) {
     const NAMED: usize = 5;
     if !asked.is_empty() && asked.iter().all(|path| forms(path).iter().any(|path| covers(&picked.snapshot, path))) {
         return;
@@ -87,7 +92,7 @@ pub(super) fn tell_of_others(context: &Context<'_>, kept: &[Kept], picked: &Kept
             told.push(other);
         }
     }
-    let shown = |kept: &&Kept| {
+    let shown = |kept: &&ListedSnapshot| {
         format!(
             "{} ({} on {}, {})",
             short(&kept.id),
@@ -115,8 +120,8 @@ fn tags(snapshot: &Snapshot) -> String {
     human::name(snapshot.tags.join(",").as_bytes())
 }
 
-pub(super) fn object(kept: &Kept) -> Value {
-    let Kept { id, snapshot, .. } = kept;
+pub(super) fn object(kept: &ListedSnapshot) -> Value {
+    let ListedSnapshot { id, snapshot, .. } = kept;
     let (entries, bytes) = snapshot.files.as_ref().map_or((0, 0), |root| (root.count, root.size));
     let mut value = json!({
         "id": id,
@@ -138,7 +143,7 @@ pub(super) fn object(kept: &Kept) -> Value {
     value
 }
 
-pub(super) fn row(kept: &Kept, last: impl Into<Cell>) -> [Cell; 7] {
+pub(super) fn row(kept: &ListedSnapshot, last: impl Into<Cell>) -> [Cell; 7] {
     let snapshot = &kept.snapshot;
     [
         Cell::styled(short(&kept.id), Style::new().bold()),

@@ -25,7 +25,7 @@ use super::reports::{Reports, StatusOptions};
 use super::table::Table;
 use super::{snapshots, verdict};
 use crate::human;
-use crate::session::{self, Kept, Quota, Session, SessionError, VaultFolder, room_on_nodes};
+use crate::session::{self, ListedSnapshot, Quota, Session, SessionError, VaultFolder, room_on_nodes};
 
 /// How long the vault's state and its list of snapshots may take.
 const READ_DEADLINE: Duration = Duration::from_secs(30);
@@ -254,7 +254,7 @@ impl Status {
         );
     }
 
-    fn last_backup(&self) -> Option<&Kept> {
+    fn last_backup(&self) -> Option<&ListedSnapshot> {
         self.backups.as_ref()?.last.as_ref()
     }
 

@@ -28,7 +28,7 @@ use zeroize::Zeroizing;
 
 use super::error::unless_lost;
 use super::history::state::Heads;
-use super::local::home::Profile;
+use super::local::home::VaultSettings;
 use super::outage::Outage;
 use super::{CLOSE_DEADLINE, Environment, Fetcher, HomeError, Inner, Session, SessionError, State, VaultFolder};
 use crate::cluster::address::NodeAddress;
@@ -319,7 +319,7 @@ impl Session {
             // New data will use the current scheme, so count it too.
             weakest.filter(|weakest| weakest.m() < present.m()).unwrap_or(present)
         });
-        self.change_profile(|profile| Profile { coded, ..profile })
+        self.change_profile(|profile| VaultSettings { coded, ..profile })
     }
 
     /// Older programs store data and commits in the same stripes.
@@ -332,7 +332,7 @@ impl Session {
         let suggested =
             (1..=nodes.min(scheme::COMPUTED_FROM)).any(|nodes| used == scheme::default_scheme(nodes, ASSUMED_UPTIME));
         let scheme = Some(used).filter(|used| !suggested && scheme::fits(*used, nodes).is_ok());
-        self.change_profile(|profile| Profile { scheme, ..profile })
+        self.change_profile(|profile| VaultSettings { scheme, ..profile })
     }
 
     /// Fetches current addresses from the node that the user named.
@@ -525,7 +525,7 @@ async fn admitted(
 ) -> Result<Session, SessionError> {
     folder.set_certs(&certs.0, &certs.1)?;
     let (cluster, vault) = (certs.1.cluster(), certs.1.vault());
-    let profile = Profile { cluster, vault, scheme, noted: None, coded: None, sheet: Vec::new() };
+    let profile = VaultSettings { cluster, vault, scheme, noted: None, coded: None, sheet: Vec::new() };
     let session = assemble(env, folder, secrets, certs, table, profile)?;
     session.inner.cluster.connect().await?;
     session.keep_members();
@@ -539,7 +539,7 @@ pub(super) fn assemble(
     secrets: DeviceSecrets,
     (cert, vault_cert): (DeviceCert, VaultCert),
     table: &wire::Table,
-    profile: Profile,
+    profile: VaultSettings,
 ) -> Result<Session, SessionError> {
     let keys = secrets.vault.keys();
     if keys.vault() != profile.vault || cert.vault() != profile.vault || vault_cert.vault() != profile.vault {

@@ -16,7 +16,7 @@ use potluck_proto::transport::{Endpoint, Executor};
 use tempfile::TempDir;
 use tokio::time::Instant;
 
-use super::local::home::Profile;
+use super::local::home::VaultSettings;
 use super::*;
 use crate::archive::{Backup, BackupOptions, Event, Phase, Source};
 use crate::cluster::tests::fake::{Fault, World};
@@ -74,7 +74,7 @@ impl Setup {
         let secrets = DeviceSecrets { device: SecretKey::from_seed(&[key; 32]), vault: Access::Owner(vault) };
         let device = DeviceId::from(secrets.device.public());
         let cert = DeviceCert::issue(&signing, device, rights, 0, 0);
-        let profile = Profile {
+        let profile = VaultSettings {
             cluster: world.cluster(),
             vault: keys.vault(),
             scheme: None,

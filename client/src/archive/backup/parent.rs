@@ -11,15 +11,15 @@ use super::Source;
 use crate::archive::local::is_mount_point;
 use crate::archive::walk::Found;
 use crate::os::NameBytes;
-use crate::session::{Kept, Reader, Scan, Session, SessionError};
+use crate::session::{ListedSnapshot, Reader, Scan, Session, SessionError};
 use crate::vault::attributes::Attributes;
 use crate::vault::entry::{Entry, Kind};
 use crate::vault::snapshot::Snapshot;
 
 /// The last snapshot of the same paths on the same machine, by a device that is trusted.
-pub(super) fn find_parent(session: &Session, kept: &[Kept], header: &Snapshot) -> Option<Kept> {
+pub(super) fn find_parent(session: &Session, kept: &[ListedSnapshot], header: &Snapshot) -> Option<ListedSnapshot> {
     let of = |snapshot: &Snapshot| (snapshot.host.clone(), snapshot.device, snapshot.paths.clone());
-    let same = |kept: &&Kept| session.trusts(kept) && of(&kept.snapshot) == of(header);
+    let same = |kept: &&ListedSnapshot| session.trusts(kept) && of(&kept.snapshot) == of(header);
     kept.iter().filter(same).max_by_key(|kept| !kept.snapshot.is_ahead(session.now_ms())).cloned()
 }
 

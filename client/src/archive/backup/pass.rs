@@ -25,7 +25,9 @@ use crate::os::metadata::kind;
 use crate::os::simulated;
 use crate::os::xattrs::{Xattrs, xattrs};
 use crate::os::{FileMetadata, NameBytes, OwnedNameBytes};
-use crate::session::{CHECKPOINT_INTERVAL, Draft, Holes, Kept, Preparing, Progress, Reader, SessionError, Writer};
+use crate::session::{
+    CHECKPOINT_INTERVAL, Draft, Holes, ListedSnapshot, Preparing, Progress, Reader, SessionError, Writer,
+};
 use crate::vault::attributes::Attributes;
 use crate::vault::entry::{Entry, Kind};
 use crate::vault::path::check_key;
@@ -481,7 +483,7 @@ impl<'a> Pass<'a> {
         writer: &mut Writer,
         work: &mut Work,
         complete: bool,
-    ) -> Result<Kept, SessionError> {
+    ) -> Result<ListedSnapshot, SessionError> {
         let header = Snapshot {
             complete,
             left_out: self.stats.left_out,

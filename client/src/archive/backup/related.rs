@@ -11,7 +11,7 @@ use bytes::Bytes;
 use super::stat::if_unchanged;
 use crate::archive::walk::Found;
 use crate::os::NameBytes;
-use crate::session::{Kept, Reader, Session, State};
+use crate::session::{ListedSnapshot, Reader, Session, State};
 use crate::vault::entry::Entry;
 use crate::vault::snapshot::Snapshot;
 use crate::vault::tree::Root;
@@ -25,7 +25,7 @@ pub(super) struct Related(Vec<(Root, Reader)>);
 
 impl Related {
     /// Picks the newest snapshot per list of paths, among those made since this backup last completed.
-    pub(super) fn of(session: &Session, state: &State, kept: &[Kept], header: &Snapshot) -> Self {
+    pub(super) fn of(session: &Session, state: &State, kept: &[ListedSnapshot], header: &Snapshot) -> Self {
         let is_within =
             |inner: &Bytes, outer: &Bytes| Path::new(OsStr::from_bytes(inner)).starts_with(OsStr::from_bytes(outer));
         let overlaps = |path: &Bytes| header.paths.iter().any(|own| is_within(own, path) || is_within(path, own));

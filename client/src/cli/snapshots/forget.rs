@@ -19,7 +19,7 @@ use crate::cli::retention::{Dated, Policy, has_tag};
 use crate::cli::selection::{SnapshotFilter, pick, short};
 use crate::cli::table::{Cell, Table};
 use crate::human;
-use crate::session::Kept;
+use crate::session::ListedSnapshot;
 use crate::vault::snapshot::Snapshot;
 
 /// A property that snapshots are grouped by. The rules apply to each group separately.
@@ -71,18 +71,19 @@ pub(in crate::cli) struct Forget {
 type Common<'k> = (Option<DeviceId>, Option<(&'k str, Option<DeviceId>)>, Option<&'k [Bytes]>, Option<&'k [String]>);
 
 /// Snapshots with the reasons to keep them. One without a reason is forgotten.
-type Sorted<'k> = Vec<(&'k Kept, Vec<&'static str>)>;
+type Sorted<'k> = Vec<(&'k ListedSnapshot, Vec<&'static str>)>;
 
 /// Applies the policy to each group, and also returns the number of groups. A snapshot dated in the future would
 /// displace all others, so the rules ignore it and it can be forgotten only by id.
 fn sorted_out<'k>(
-    kept: &[&'k Kept],
+    kept: &[&'k ListedSnapshot],
     policy: &Policy,
     group_by: &[Group],
     now_ms: u64,
 ) -> Result<(Sorted<'k>, usize), Usage> {
-    let mut groups: BTreeMap<Common<'_>, Vec<&'k Kept>> = BTreeMap::new();
-    let (ahead, kept): (Vec<&Kept>, Vec<&Kept>) = kept.iter().partition(|kept| kept.snapshot.is_ahead(now_ms));
+    let mut groups: BTreeMap<Common<'_>, Vec<&'k ListedSnapshot>> = BTreeMap::new();
+    let (ahead, kept): (Vec<&ListedSnapshot>, Vec<&ListedSnapshot>) =
+        kept.iter().partition(|kept| kept.snapshot.is_ahead(now_ms));
     for kept in kept {
         let Snapshot { host, device, paths, tags, .. } = &kept.snapshot;
         let by = |group| group_by.contains(&group);
@@ -97,14 +98,14 @@ fn sorted_out<'k>(
     let mut sorted: Vec<_> = ahead.into_iter().map(|kept| (kept, vec!["of a time to come"])).collect();
     let (count, zone) = (groups.len(), TimeZone::system());
     for mut group in groups.into_values() {
-        let made_ms = |kept: &Kept| kept.snapshot.made_ms(now_ms);
+        let made_ms = |kept: &ListedSnapshot| kept.snapshot.made_ms(now_ms);
         group.sort_by_key(|kept| made_ms(kept));
         // Trust the dates of the owner's devices. After a fast clock, `made_ms` lumps later snapshots together.
-        let time_ms = |kept: &Kept| if kept.by.is_some() { made_ms(kept) } else { kept.snapshot.time_ms };
+        let time_ms = |kept: &ListedSnapshot| if kept.by.is_some() { made_ms(kept) } else { kept.snapshot.time_ms };
         let dated: Vec<Dated<'_>> =
             group.iter().map(|kept| Dated { time_ms: time_ms(kept), tags: &kept.snapshot.tags }).collect();
         let reasons = policy.reasons(&dated, &zone);
-        if let Some(Kept { snapshot, .. }) = group.last().filter(|_| reasons.iter().all(Vec::is_empty)) {
+        if let Some(ListedSnapshot { snapshot, .. }) = group.last().filter(|_| reasons.iter().all(Vec::is_empty)) {
             return Err(Usage(format!(
                 "this rule would keep no snapshot of {} on \"{}\", so nothing was forgotten. Add --keep-last 1, or \
                  name the snapshots by their ids",
@@ -150,7 +151,7 @@ pub(in crate::cli) async fn forget(context: &Context<'_>, forget: Forget) -> any
             context.screen.warn(format!("no snapshot has the tag \"{}\": it keeps nothing", text::excerpt(tag)));
         }
         // Spare incomplete snapshots, so that their backups can resume.
-        let complete: Vec<&Kept> = chosen.iter().filter(|kept| kept.snapshot.complete).collect();
+        let complete: Vec<&ListedSnapshot> = chosen.iter().filter(|kept| kept.snapshot.complete).collect();
         sorted_out(&complete, &forget.policy, &forget.group_by, session.now_ms())?
     } else {
         let mut named = BTreeSet::new();
@@ -158,7 +159,7 @@ pub(in crate::cli) async fn forget(context: &Context<'_>, forget: Forget) -> any
         let picked = picked.collect::<anyhow::Result<Vec<_>>>()?;
         (picked.into_iter().filter(|kept| named.insert(&kept.key)).map(|kept| (kept, Vec::new())).collect(), 1)
     };
-    let gone: Vec<&Kept> = sorted.iter().filter(|(_, why)| why.is_empty()).map(|(kept, _)| *kept).collect();
+    let gone: Vec<&ListedSnapshot> = sorted.iter().filter(|(_, why)| why.is_empty()).map(|(kept, _)| *kept).collect();
     // Commit before reporting anything as forgotten.
     if forget.dry_run {
         drop(writer);
@@ -188,7 +189,7 @@ pub(in crate::cli) async fn forget(context: &Context<'_>, forget: Forget) -> any
         true => screen.remark(format!("{count} would be forgotten"))?,
         false => screen.remark(format!("forgot {count}, kept {}", all.len() - gone.len()))?,
     }
-    let is_last = |one: &&&Kept| {
+    let is_last = |one: &&&ListedSnapshot| {
         !all.iter()
             .any(|other| other.snapshot.paths == one.snapshot.paths && !gone.iter().any(|gone| gone.key == other.key))
     };
@@ -216,24 +217,24 @@ mod tests {
     use super::*;
     use crate::vault::snapshot::Snapshot;
 
-    fn kept(id: &str, time_ms: u64, host: &str) -> Kept {
+    fn kept(id: &str, time_ms: u64, host: &str) -> ListedSnapshot {
         let snapshot = Snapshot { time_ms, host: host.into(), complete: true, ..Snapshot::default() };
-        Kept { id: id.into(), key: Bytes::new(), snapshot, by: None }
+        ListedSnapshot { id: id.into(), key: Bytes::new(), snapshot, by: None }
     }
 
     #[test]
     fn a_rule_counts_for_each_group() {
         let all = [kept("1", 1, "a"), kept("2", 2, "b"), kept("3", 3, "a")];
         let line = <Line as clap::Parser>::try_parse_from(["x", "--keep-last", "1"]).unwrap();
-        let all: Vec<&Kept> = all.iter().collect();
-        let gone = |all: &[&Kept], group_by: &[Group]| -> Vec<String> {
+        let all: Vec<&ListedSnapshot> = all.iter().collect();
+        let gone = |all: &[&ListedSnapshot], group_by: &[Group]| -> Vec<String> {
             let sorted = sorted_out(all, &line.policy, group_by, 3).unwrap().0;
             sorted.into_iter().filter(|(_, why)| why.is_empty()).map(|(kept, _)| kept.id.clone()).collect()
         };
         assert_eq!(gone(&all, &[Group::Host]), ["1"]);
         assert_eq!(gone(&all, &[]), ["1", "2"]);
         let future = kept("4", u64::MAX, "a");
-        let all: Vec<&Kept> = all.into_iter().chain([&future]).collect();
+        let all: Vec<&ListedSnapshot> = all.into_iter().chain([&future]).collect();
         assert_eq!(gone(&all, &[Group::Host]), ["1"], "the newest is not given up for one of a wrong clock");
         // Two machines that happen to share a name do not displace each other's snapshots.
         let [mut left, mut right] = [kept("left", 1, "pc"), kept("right", 2, "pc")];
@@ -247,10 +248,11 @@ mod tests {
     fn backdated_snapshots_do_not_take_the_place_of_true_ones() {
         const DAY: u64 = 86_400_000;
         let line = <Line as clap::Parser>::try_parse_from(["x", "--keep-daily", "30"]).unwrap();
-        let mut all: Vec<Kept> = (1..=5).map(|day| kept(&format!("true {day}"), day * DAY + DAY / 2, "a")).collect();
+        let mut all: Vec<ListedSnapshot> =
+            (1..=5).map(|day| kept(&format!("true {day}"), day * DAY + DAY / 2, "a")).collect();
         all.extend((1..=5).map(|day| kept(&format!("junk {day}"), day * DAY + DAY / 2 + 1, "a")));
         all.iter_mut().for_each(|kept| kept.by = Some(DeviceId([1; 32])));
-        let gone = |all: &[Kept]| -> Vec<String> {
+        let gone = |all: &[ListedSnapshot]| -> Vec<String> {
             let sorted = sorted_out(&all.iter().collect::<Vec<_>>(), &line.policy, &[], 10 * DAY).unwrap().0;
             sorted.into_iter().filter(|(_, why)| why.is_empty()).map(|(kept, _)| kept.id.clone()).collect()
         };
@@ -265,7 +267,7 @@ mod tests {
     fn a_clock_that_was_wrong_once_costs_no_snapshots() {
         const DAY: u64 = 86_400_000;
         let line = |words: &[&str]| <Line as clap::Parser>::try_parse_from([&["x"], words].concat()).unwrap();
-        let mut all: Vec<Kept> = Vec::new();
+        let mut all: Vec<ListedSnapshot> = Vec::new();
         for (id, day) in [("ahead", 9), ("1", 1), ("2", 2), ("3", 3), ("4", 4)] {
             let mut next = kept(id, day * DAY, "a");
             next.snapshot.after(all.iter().map(|kept| &kept.snapshot));

@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::cli::selection::short;
 use crate::cli::table::Table;
 use crate::human;
-use crate::session::{Kept, latest};
+use crate::session::{ListedSnapshot, latest};
 
 /// Most other machines on the screen.
 const SHOWN: usize = 4;
@@ -16,7 +16,7 @@ const THINNING: &str = "potluck forget --keep-daily 7 --keep-weekly 4 --keep-mon
 const PILE: usize = 60;
 
 /// Advice if the snapshots of a device that cannot delete have piled up.
-pub(super) fn time_to_prune(kept: &[Kept]) -> Option<String> {
+pub(super) fn time_to_prune(kept: &[ListedSnapshot]) -> Option<String> {
     let mut piles = BTreeMap::<_, usize>::new();
     for kept in kept.iter().filter(|kept| kept.by.is_some()) {
         *piles.entry((kept.by, &kept.snapshot.host, &kept.snapshot.paths)).or_default() += 1;
@@ -28,24 +28,24 @@ pub(super) fn time_to_prune(kept: &[Kept]) -> Option<String> {
 
 pub(super) struct Backups {
     /// The snapshot that 'latest' names.
-    pub(super) last: Option<Kept>,
+    pub(super) last: Option<ListedSnapshot>,
     /// The last of each other machine. The oldest comes first, as it is the one to worry about.
-    pub(super) others: Vec<Kept>,
+    pub(super) others: Vec<ListedSnapshot>,
     /// The newest trusted snapshot, if its backup did not finish.
-    interrupted: Option<Kept>,
+    interrupted: Option<ListedSnapshot>,
 }
 
 impl Backups {
     /// Picks from snapshots that are sorted by time.
-    pub(super) fn among(kept: &[Kept], is_trusted: impl Fn(&Kept) -> bool, now_ms: u64) -> Self {
+    pub(super) fn among(kept: &[ListedSnapshot], is_trusted: impl Fn(&ListedSnapshot) -> bool, now_ms: u64) -> Self {
         // A guest may give any host's name, so its snapshots never stand in for that host's.
-        let machine = |kept: &Kept| (kept.snapshot.host.clone(), kept.by);
+        let machine = |kept: &ListedSnapshot| (kept.snapshot.host.clone(), kept.by);
         let last = latest(kept, &is_trusted, now_ms).cloned();
-        let mut groups: BTreeMap<_, Vec<Kept>> = BTreeMap::new();
+        let mut groups: BTreeMap<_, Vec<ListedSnapshot>> = BTreeMap::new();
         for other in kept.iter().filter(|kept| Some(machine(kept)) != last.as_ref().map(machine)) {
             groups.entry(machine(other)).or_default().push(other.clone());
         }
-        let mut others: Vec<Kept> =
+        let mut others: Vec<ListedSnapshot> =
             groups.values().filter_map(|all| latest(all, &is_trusted, now_ms).cloned()).collect();
         others.sort_by_key(|kept| kept.snapshot.time_ms);
         let newest = kept.iter().rfind(|kept| is_trusted(kept) && !kept.snapshot.is_ahead(now_ms));
@@ -70,7 +70,7 @@ impl Backups {
     }
 }
 
-fn told(Kept { id, snapshot, .. }: &Kept, now_ms: u64) -> String {
+fn told(ListedSnapshot { id, snapshot, .. }: &ListedSnapshot, now_ms: u64) -> String {
     let flaw = match snapshot.left_out {
         _ if !snapshot.complete => ", incomplete".into(),
         0 => String::new(),
@@ -99,7 +99,10 @@ mod tests {
     fn it_is_time_to_prune_when_one_guest_has_a_pile() {
         let by = |by: Option<u8>, count| {
             let by = by.map(|byte| potluck_proto::id::DeviceId([byte; 32]));
-            vec![Kept { id: String::new(), key: bytes::Bytes::new(), snapshot: Snapshot::default(), by }; count]
+            vec![
+                ListedSnapshot { id: String::new(), key: bytes::Bytes::new(), snapshot: Snapshot::default(), by };
+                count
+            ]
         };
         assert_eq!(time_to_prune(&[by(None, PILE), by(Some(1), PILE - 1), by(Some(2), PILE - 1)].concat()), None);
         assert!(time_to_prune(&by(Some(1), PILE)).unwrap().contains("60 snapshots"));
@@ -110,7 +113,7 @@ mod tests {
         let all = [("nas", 1, true), ("pc", 2, true), ("nas", 3, false), ("pc", 4, false)].map(
             |(host, time_ms, complete)| {
                 let snapshot = Snapshot { host: host.into(), time_ms, complete, ..Snapshot::default() };
-                Kept { id: time_ms.to_string(), key: bytes::Bytes::new(), snapshot, by: None }
+                ListedSnapshot { id: time_ms.to_string(), key: bytes::Bytes::new(), snapshot, by: None }
             },
         );
         let backups = Backups::among(&all, |_| true, 5);

@@ -11,7 +11,7 @@ use serde::Serialize;
 
 use super::jobs::Job;
 use crate::human;
-use crate::session::{Device, Ended, Kept};
+use crate::session::{Device, Ended, ListedSnapshot};
 
 /// A daily backup is overdue after this many milliseconds: a machine may sleep through one night. The alert
 /// `PotluckBackupOverdue` waits as long.
@@ -53,7 +53,7 @@ pub(super) struct Nightly {
 
 impl Nightly {
     /// Those that are not revoked.
-    pub(super) fn among(devices: Vec<Device>, kept: &[Kept], now_ms: u64) -> Vec<Self> {
+    pub(super) fn among(devices: Vec<Device>, kept: &[ListedSnapshot], now_ms: u64) -> Vec<Self> {
         let nightlies = devices.into_iter().filter(|device| device.is_nightly() && !device.revoked);
         let nightly = |Device { name, cert, .. }| {
             let own = kept.iter().filter(|kept| kept.by == Some(cert.device())).map(|kept| &kept.snapshot);
@@ -198,12 +198,17 @@ mod tests {
         Device { name: name.into(), cert, revoked }
     }
 
-    fn kept(by: Option<u8>, day: u64, complete: bool) -> Kept {
+    fn kept(by: Option<u8>, day: u64, complete: bool) -> ListedSnapshot {
         let snapshot = Snapshot { time_ms: day * DAY, host: "pc".into(), complete, ..Snapshot::default() };
-        Kept { id: String::new(), key: bytes::Bytes::new(), snapshot, by: by.map(|number| DeviceId([number; 32])) }
+        ListedSnapshot {
+            id: String::new(),
+            key: bytes::Bytes::new(),
+            snapshot,
+            by: by.map(|number| DeviceId([number; 32])),
+        }
     }
 
-    fn on_day(day: u64, devices: &[Device], kept: &[Kept], jobs: &[Job]) -> Vec<Concern> {
+    fn on_day(day: u64, devices: &[Device], kept: &[ListedSnapshot], jobs: &[Job]) -> Vec<Concern> {
         of_backups(&Nightly::among(devices.to_vec(), kept, day * DAY), jobs, day * DAY)
     }
 

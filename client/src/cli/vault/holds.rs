@@ -5,14 +5,14 @@ use serde_json::Value;
 use crate::cli::context::Context;
 use crate::cli::{selection, snapshots};
 use crate::human;
-use crate::session::{Kept, Session, SessionError, State, latest};
+use crate::session::{ListedSnapshot, Session, SessionError, State, latest};
 
 /// The snapshots and the present files of a state.
 pub(super) struct Holds<'s> {
     state: &'s State,
-    kept: Vec<Kept>,
+    kept: Vec<ListedSnapshot>,
     /// The snapshot that 'latest' names.
-    latest: Option<Kept>,
+    latest: Option<ListedSnapshot>,
 }
 
 impl<'s> Holds<'s> {
@@ -34,7 +34,7 @@ impl<'s> Holds<'s> {
     }
 
     pub(super) fn newest(&self) -> Option<String> {
-        let Kept { id, snapshot, .. } = self.latest.as_ref()?;
+        let ListedSnapshot { id, snapshot, .. } = self.latest.as_ref()?;
         Some(format!(
             "{} of {} by {}, {}{}",
             selection::short(id),

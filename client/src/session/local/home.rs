@@ -24,6 +24,10 @@ use serde::{Deserialize, Serialize};
 use crate::os::{FileAt, FileMetadata};
 use crate::vault::sheet::SheetNode;
 
+// At its released name too.
+#[doc(hidden)]
+pub use self::VaultSettings as Profile;
+
 /// Environment variable that names the home folder.
 pub const HOME_VARIABLE: &str = "POTLUCK_HOME";
 
@@ -224,7 +228,7 @@ pub(in crate::session) fn valid_name(name: &str) -> bool {
 
 /// A vault's local settings. Users may edit all but the ids.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Profile {
+pub struct VaultSettings {
     /// The cluster that stores the vault.
     #[serde(with = "text")]
     pub cluster: ClusterId,
@@ -429,7 +433,7 @@ impl VaultFolder {
     }
 
     /// The profile. [`HomeError::NoVault`] if the vault is not set up.
-    pub fn profile(&self) -> Result<Profile, HomeError> {
+    pub fn profile(&self) -> Result<VaultSettings, HomeError> {
         let path = self.path.join(PROFILE);
         let text = match File::open(&path).map_err(TextError::Read).and_then(|file| Text::read(file, PROFILE_LIMIT)) {
             Err(TextError::Read(error)) if error.kind() == io::ErrorKind::NotFound => {
@@ -443,7 +447,7 @@ impl VaultFolder {
         toml::from_str(text).map_err(|error| self.damaged(PROFILE, why(error)))
     }
 
-    pub(in crate::session) fn set_profile(&self, profile: &Profile) -> Result<(), HomeError> {
+    pub(in crate::session) fn set_profile(&self, profile: &VaultSettings) -> Result<(), HomeError> {
         let text = toml::to_string(profile).map_err(|error| self.damaged(PROFILE, error))?;
         self.replace(PROFILE, text.as_bytes())
     }

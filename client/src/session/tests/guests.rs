@@ -97,7 +97,7 @@ fn about(number: u64) -> Snapshot {
     Snapshot { time_ms: (241 + number) * DAY, host: "night".into(), complete: true, ..Snapshot::default() }
 }
 
-fn number(kept: &Kept) -> u64 {
+fn number(kept: &ListedSnapshot) -> u64 {
     kept.snapshot.time_ms / DAY - 241
 }
 

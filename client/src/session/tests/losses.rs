@@ -97,7 +97,7 @@ async fn a_device_that_is_new_to_a_vault_codes_data_as_was_chosen_last() {
     assert_eq!(chosen, None, "the cluster's size decides");
     // Set the profile as an older program would after one of our commits.
     let taken = other.inner.profile();
-    other.change_profile(|profile| Profile { scheme: "1+3".parse().ok(), noted: None, ..profile }).unwrap();
+    other.change_profile(|profile| VaultSettings { scheme: "1+3".parse().ok(), noted: None, ..profile }).unwrap();
     put(&other, "d").await;
     assert_eq!(other.inner.profile(), taken);
 }

@@ -13,7 +13,7 @@ use potluck_proto::wire;
 use rand::RngExt;
 
 use crate::session::local::home::valid_name;
-use crate::session::{Kept, Session, SessionError, State, Unlisted, VaultFolder};
+use crate::session::{ListedSnapshot, Session, SessionError, State, Unlisted, VaultFolder};
 use crate::vault::entry::{Content, Entry, Kind};
 use crate::vault::token::DeviceToken;
 use crate::vault::unwritable;
@@ -125,7 +125,7 @@ impl Session {
     /// Whether a snapshot counts as this user's own when `latest` is chosen: it is [trusted](Session::trusts), or a
     /// nightly device has made it that is not revoked. One that is merely [retired](Session::retire_device) counts.
     #[must_use]
-    pub fn owns(&self, kept: &Kept) -> bool {
+    pub fn owns(&self, kept: &ListedSnapshot) -> bool {
         let is_revoked = |by| self.inner.cluster.members().view().table.distrusts(self.vault_id(), by);
         self.trusts(kept) || kept.by.is_some_and(|by| self.nightlies().contains(&by) && !is_revoked(by))
     }

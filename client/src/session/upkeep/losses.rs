@@ -14,7 +14,7 @@ use crate::session::error::is_loss;
 use crate::session::history::merging::{Cause, Unheard};
 use crate::session::read::traversal::{Broken, Traversal, Visit, Whose};
 use crate::session::write::writer::Writer;
-use crate::session::{Kept, Progress, Session, SessionError, State};
+use crate::session::{ListedSnapshot, Progress, Session, SessionError, State};
 use crate::vault::pointer::PendingPointer;
 use crate::vault::snapshot::Snapshot;
 use crate::vault::tree::{Missing, without};
@@ -39,7 +39,7 @@ pub struct Loss {
     /// One of the errors.
     pub why: String,
     missing: Missing,
-    kept: Option<Kept>,
+    kept: Option<ListedSnapshot>,
     /// The guest's commit, if the entries belong to the list of snapshots but never got into it.
     commit: Option<Unheard>,
 }

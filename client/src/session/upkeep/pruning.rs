@@ -19,7 +19,7 @@ use crate::session::read::traversal::{Traversal, Visit};
 use crate::session::write::outcome::Committed;
 use crate::session::write::quota::{Sparse, worth_moving};
 use crate::session::write::writer::Writer;
-use crate::session::{Kept, Losses, Moved, Progress, Session, SessionError, State};
+use crate::session::{ListedSnapshot, Losses, Moved, Progress, Session, SessionError, State};
 use crate::vault::commit::{Commit, RootPointer};
 use crate::vault::pointer::PendingPointer;
 use crate::vault::{VaultError, unreadable, unwritable};
@@ -166,18 +166,18 @@ impl Session {
 
     /// Forgotten snapshots that a recent commit still lists, oldest first. Their data may be gone: see
     /// [`Writer::bring_back`].
-    pub async fn forgotten(&self, state: &State) -> Result<Vec<Kept>, SessionError> {
+    pub async fn forgotten(&self, state: &State) -> Result<Vec<ListedSnapshot>, SessionError> {
         self.search_forgotten(state, true).await
     }
 
     /// Those that were forgotten within the usual trash time. This reads far fewer commits.
-    pub async fn forgotten_recently(&self, state: &State) -> Result<Vec<Kept>, SessionError> {
+    pub async fn forgotten_recently(&self, state: &State) -> Result<Vec<ListedSnapshot>, SessionError> {
         self.search_forgotten(state, false).await
     }
 
-    async fn search_forgotten(&self, state: &State, is_thorough: bool) -> Result<Vec<Kept>, SessionError> {
+    async fn search_forgotten(&self, state: &State, is_thorough: bool) -> Result<Vec<ListedSnapshot>, SessionError> {
         let (reader, keys) = (self.reader(state), &self.inner.keys);
-        let same = |kept: &Kept| {
+        let same = |kept: &ListedSnapshot| {
             let files = kept.snapshot.files.as_ref().map(|root| root.id);
             (kept.snapshot.time_ms, kept.snapshot.clone().clipped().host, files)
         };
@@ -263,13 +263,13 @@ impl Writer {
 
     /// Restores a forgotten snapshot in the next commit, which fails if too little of it is left.
     /// [`Writer::check_left`] reports the missing data beforehand.
-    pub async fn bring_back(&mut self, forgotten: &Kept) -> Result<Kept, SessionError> {
+    pub async fn bring_back(&mut self, forgotten: &ListedSnapshot) -> Result<ListedSnapshot, SessionError> {
         self.joined.mixed = true;
         self.enter(forgotten.by, None, forgotten.snapshot.clone().clipped()).await
     }
 
     /// Fails if part of a forgotten snapshot is gone. Places a hold on the rest.
-    pub async fn check_left(&self, forgotten: &Kept) -> Result<(), SessionError> {
+    pub async fn check_left(&self, forgotten: &ListedSnapshot) -> Result<(), SessionError> {
         let (number, _) = self.joined.sweep;
         if number == 0 {
             return Ok(());

@@ -117,7 +117,7 @@ impl Session {
 
     /// Records that all data in the vault has this scheme or a stronger one.
     pub fn set_coded(&self, scheme: Scheme) -> Result<(), SessionError> {
-        self.change_profile(|profile| home::Profile { coded: Some(scheme), ..profile })
+        self.change_profile(|profile| home::VaultSettings { coded: Some(scheme), ..profile })
     }
 }
 

@@ -48,7 +48,12 @@ fn is_from_a_commit(taken: Scheme, chosen: Option<Scheme>, nodes: usize) -> bool
 ///
 /// An owner's device keeps a choice that it has yet to record. A guest cannot record one, so its own choice lasts until
 /// the record changes.
-fn followed(profile: &home::Profile, recorded: Option<Scheme>, is_guest: bool, nodes: usize) -> Option<Option<Scheme>> {
+fn followed(
+    profile: &home::VaultSettings,
+    recorded: Option<Scheme>,
+    is_guest: bool,
+    nodes: usize,
+) -> Option<Option<Scheme>> {
     let keeps = match profile.noted.as_deref() {
         Some("") if is_guest => return Some(profile.scheme.or(recorded)),
         Some(noted) if is_guest => noted == name_of(recorded),
@@ -68,7 +73,7 @@ impl Session {
             tracing::warn!(%error, "the scheme that the vault records needs more nodes: keeping this device's");
             return Ok(());
         }
-        self.change_profile(|profile| home::Profile { scheme, noted: Some(name_of(recorded)), ..profile })
+        self.change_profile(|profile| home::VaultSettings { scheme, noted: Some(name_of(recorded)), ..profile })
     }
 
     /// Records the choice of [`Session::set_scheme`] in the vault now, rather than with this device's next commit.
@@ -79,7 +84,7 @@ impl Session {
 
     /// Adopts the choice recorded in the vault.
     pub(in crate::session) fn adopt_choice(&self, scheme: Option<Scheme>) -> Result<(), SessionError> {
-        self.change_profile(|profile| home::Profile { scheme, noted: Some(name_of(scheme)), ..profile })
+        self.change_profile(|profile| home::VaultSettings { scheme, noted: Some(name_of(scheme)), ..profile })
     }
 
     /// The choice recorded in the vault. `Some(None)` lets the cluster's size decide; `None` means that only older
@@ -173,7 +178,8 @@ mod tests {
             ("1+1", None, true, Some("4+4")),
         ] {
             let (cluster, vault, noted) = (ClusterId([1; 32]), VaultId([2; 32]), noted.map(String::from));
-            let profile = home::Profile { cluster, vault, scheme: scheme(own), noted, coded: None, sheet: Vec::new() };
+            let profile =
+                home::VaultSettings { cluster, vault, scheme: scheme(own), noted, coded: None, sheet: Vec::new() };
             assert_eq!(followed(&profile, scheme("4+4"), is_guest, 12), then.map(scheme), "{profile:?} {is_guest}");
         }
     }

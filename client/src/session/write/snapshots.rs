@@ -22,7 +22,7 @@ use crate::vault::{VaultError, seal, unwritable};
 
 /// A snapshot of a vault.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Kept {
+pub struct ListedSnapshot {
     /// Its id: 64 hexadecimal digits.
     pub id: String,
     /// Its key in the snapshot tree.
@@ -44,7 +44,11 @@ pub struct Unlisted {
 
 /// The newest snapshot, preferring a trusted device, then a time that is not in the future, then a complete backup.
 #[must_use]
-pub fn latest(kept: &[Kept], is_trusted: impl Fn(&Kept) -> bool, now_ms: u64) -> Option<&Kept> {
+pub fn latest(
+    kept: &[ListedSnapshot],
+    is_trusted: impl Fn(&ListedSnapshot) -> bool,
+    now_ms: u64,
+) -> Option<&ListedSnapshot> {
     kept.iter().max_by_key(|kept| (is_trusted(kept), !kept.snapshot.is_ahead(now_ms), kept.snapshot.complete))
 }
 
@@ -61,19 +65,22 @@ impl State {
 
 impl Session {
     /// All snapshots that this program can decode, oldest first. Fails if part of the list is lost.
-    pub async fn snapshots(&self, state: &State) -> Result<Vec<Kept>, SessionError> {
+    pub async fn snapshots(&self, state: &State) -> Result<Vec<ListedSnapshot>, SessionError> {
         Ok(self.list_snapshots(state, false).await?.0)
     }
 
     /// Like [`Session::snapshots`], but skips and reports unreadable parts of the list.
-    pub async fn snapshots_that_are_listed(&self, state: &State) -> Result<(Vec<Kept>, Unlisted), SessionError> {
+    pub async fn snapshots_that_are_listed(
+        &self,
+        state: &State,
+    ) -> Result<(Vec<ListedSnapshot>, Unlisted), SessionError> {
         self.list_snapshots(state, true).await
     }
 
-    async fn list_snapshots(&self, state: &State, skip: bool) -> Result<(Vec<Kept>, Unlisted), SessionError> {
+    async fn list_snapshots(&self, state: &State, skip: bool) -> Result<(Vec<ListedSnapshot>, Unlisted), SessionError> {
         let read = |key: &Bytes, entry: &Entry| {
             let snapshot = (entry.kind == Kind::Snapshot).then(|| Snapshot::of(entry)).transpose()?;
-            Ok(snapshot.map(|snapshot| Kept {
+            Ok(snapshot.map(|snapshot| ListedSnapshot {
                 id: snapshot.id(&self.inner.keys),
                 by: guest_of(key),
                 key: key.clone(),
@@ -115,7 +122,7 @@ impl Session {
     /// Whether this device may build on a snapshot. The owner's devices trust each other's snapshots, and a guest
     /// trusts only its own.
     #[must_use]
-    pub fn trusts(&self, kept: &Kept) -> bool {
+    pub fn trusts(&self, kept: &ListedSnapshot) -> bool {
         kept.by == self.is_guest().then(|| self.device())
     }
 
@@ -215,14 +222,18 @@ impl Writer {
         draft: &mut Draft,
         about: Snapshot,
         former: Option<Bytes>,
-    ) -> Result<Kept, SessionError> {
+    ) -> Result<ListedSnapshot, SessionError> {
         self.fold_draft(draft).await?;
         self.draws = true;
         self.enter(None, former, Snapshot { files: draft.files.clone(), ..about }).await
     }
 
     /// Replaces the snapshot `former`, keeping its author.
-    pub async fn replace(&mut self, former: &Kept, snapshot: Snapshot) -> Result<Kept, SessionError> {
+    pub async fn replace(
+        &mut self,
+        former: &ListedSnapshot,
+        snapshot: Snapshot,
+    ) -> Result<ListedSnapshot, SessionError> {
         self.session.may_remove()?;
         self.enter(former.by, Some(former.key.clone()), snapshot.clipped()).await
     }
@@ -233,13 +244,13 @@ impl Writer {
         by: Option<DeviceId>,
         former: Option<Bytes>,
         snapshot: Snapshot,
-    ) -> Result<Kept, SessionError> {
+    ) -> Result<ListedSnapshot, SessionError> {
         snapshot.check().map_err(unwritable("the snapshot"))?;
         let keys = self.session.inner.keys.clone();
         let (id, key) = (snapshot.id(&keys), self.session.snapshot_key(&snapshot, by));
         let former = former.filter(|former| *former != key).map(|former| (former, None));
         self.change_snapshots(former.into_iter().chain([(key.clone(), Some(snapshot.entry()))]).collect()).await?;
-        Ok(Kept { id, by: guest_of(&key), key, snapshot })
+        Ok(ListedSnapshot { id, by: guest_of(&key), key, snapshot })
     }
 
     /// Forgets snapshots. Unknown keys are ignored.

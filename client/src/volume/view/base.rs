@@ -10,7 +10,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::dates;
-use crate::session::{Kept, Reader, Session, SessionError, State, is_loss, latest};
+use crate::session::{ListedSnapshot, Reader, Session, SessionError, State, is_loss, latest};
 use crate::vault::entry::Entry;
 use crate::vault::tree::{Absent, Detail, Loaded, Root};
 use crate::volume::VolumeError;
@@ -166,9 +166,9 @@ impl Base {
 }
 
 /// Names the snapshots' folders: `HOST/DATE/`, `ids/ID/` and `latest/`.
-fn folders(session: &Session, kept: &[Kept]) -> BTreeMap<Bytes, (Root, u64)> {
+fn folders(session: &Session, kept: &[ListedSnapshot]) -> BTreeMap<Bytes, (Root, u64)> {
     let mut folders = BTreeMap::new();
-    let mut add = |kept: &Kept, names: &[String]| {
+    let mut add = |kept: &ListedSnapshot, names: &[String]| {
         let mut keys = names.iter().map(|name| Bytes::from([SNAPSHOTS, name.as_bytes(), b"/"].concat()));
         if let Some(free) = keys.find(|key| !folders.contains_key(key)) {
             folders.insert(free, (kept.snapshot.files.clone(), kept.snapshot.time_ms));

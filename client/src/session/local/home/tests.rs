@@ -16,7 +16,7 @@ fn names_and_which_vault_is_meant() {
         let vault = home.vault(name).unwrap();
         vault.make().unwrap();
         let scheme = scheme.map(|scheme| scheme.parse().unwrap());
-        let profile = Profile {
+        let profile = VaultSettings {
             cluster: ClusterId([1; 32]),
             vault: VaultId([2; 32]),
             scheme,

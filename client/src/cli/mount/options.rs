@@ -23,7 +23,7 @@ const PASSED_OVER: &str = "defaults auto noauto user users nouser owner group no
                            noatime nodiratime relatime async default_permissions";
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Args)]
-pub(super) struct Manner {
+pub(super) struct MountOptions {
     /// Refuse all changes
     #[arg(long)]
     read_only: bool,
@@ -71,7 +71,7 @@ enum Durability {
 #[command(no_binary_name = true, disable_help_flag = true, args_override_self = true)]
 struct Listed {
     #[command(flatten)]
-    manner: Manner,
+    mounting: MountOptions,
     #[command(flatten)]
     options: Options,
 }
@@ -99,17 +99,17 @@ impl Listed {
             }
         }
         let mut listed = Self::try_parse_from(flags).map_err(|error| Usage(error.to_string()))?;
-        listed.manner.read_only |= read_only;
-        listed.manner.no_exec = no_exec;
+        listed.mounting.read_only |= read_only;
+        listed.mounting.no_exec = no_exec;
         Ok(listed)
     }
 }
 
-impl Manner {
+impl MountOptions {
     /// Adds the lists of `-o`. A flag wins over a list, and a later item over an earlier one.
     pub(super) fn with_list(self, lists: &[String], options: &Options) -> Result<(Self, Options), Usage> {
-        let Listed { manner: listed, options: listed_options } = Listed::read(lists)?;
-        let manner = Self {
+        let Listed { mounting: listed, options: listed_options } = Listed::read(lists)?;
+        let mounting = Self {
             read_only: self.read_only || listed.read_only,
             daemon: self.daemon || listed.daemon,
             allow_other: self.allow_other || listed.allow_other,
@@ -126,10 +126,10 @@ impl Manner {
                 certain: self.which.certain || listed.which.certain,
             },
         };
-        if manner.snapshots && manner.which.snapshot.is_some() {
+        if mounting.snapshots && mounting.which.snapshot.is_some() {
             return Err(Usage("--snapshot shows one snapshot and --snapshots all: choose one of them".into()));
         }
-        Ok((manner, options.over(&listed_options)))
+        Ok((mounting, options.over(&listed_options)))
     }
 
     pub(super) fn settings(&self) -> Settings {
@@ -180,9 +180,9 @@ fn cache_size(text: &str) -> Result<u64, String> {
 mod tests {
     use super::*;
 
-    fn read(flags: &str, list: &str) -> Result<(Manner, Options), Usage> {
-        let Listed { manner, options } = Listed::try_parse_from(flags.split_whitespace()).unwrap();
-        manner.with_list(&[list.into()], &options)
+    fn read(flags: &str, list: &str) -> Result<(MountOptions, Options), Usage> {
+        let Listed { mounting, options } = Listed::try_parse_from(flags.split_whitespace()).unwrap();
+        mounting.with_list(&[list.into()], &options)
     }
 
     #[test]
