@@ -53,7 +53,6 @@ mod verdict;
 
 use std::future::Future;
 use std::path::PathBuf;
-use std::process::ExitCode;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use clap_complete::Shell;
@@ -66,9 +65,7 @@ pub use self::hosted::Exit;
 use self::options::Options;
 pub use self::process::Hosted;
 use self::screen::Screen;
-
-/// The exit code after an interrupt, as in shells.
-const INTERRUPTED: u8 = 130;
+use crate::exit::ExitCode;
 
 /// Backups on machines that nobody fully trusts: encrypted, spread over a cluster of nodes, self-repairing
 #[derive(Debug, Parser)]
@@ -284,11 +281,11 @@ impl Command {
 
 /// Runs the program.
 #[must_use]
-pub fn main() -> ExitCode {
+pub fn main() -> std::process::ExitCode {
     if help::wants_all(&std::env::args_os().skip(1).collect::<Vec<_>>()) {
         // A closed pipe is no fault.
         let _ = help::whole(Arguments::command()).print_help();
-        return ExitCode::SUCCESS;
+        return std::process::ExitCode::SUCCESS;
     }
     let command = help::brief(Arguments::command());
     #[cfg(feature = "embedded")]
@@ -307,18 +304,18 @@ pub fn main() -> ExitCode {
     let runtime = match builder.build() {
         Ok(runtime) => runtime,
         Err(error) => {
-            screen.error(&format!("cannot start threads: {error}"), 1);
-            return ExitCode::FAILURE;
+            screen.error(&format!("cannot start threads: {error}"), ExitCode::Fault);
+            return std::process::ExitCode::FAILURE;
         }
     };
     let code = exit_code(runtime.block_on(run(arguments.command, root, &screen)), &screen);
     // Do not wait for threads that are blocked on a disk or a terminal.
     runtime.shutdown_background();
-    ExitCode::from(code)
+    code.number().into()
 }
 
 /// A command's exit code. Prints its error, if it has one.
-fn exit_code(ended: anyhow::Result<u8>, screen: &Screen) -> u8 {
+fn exit_code(ended: anyhow::Result<ExitCode>, screen: &Screen) -> ExitCode {
     ended.unwrap_or_else(|error| {
         let failure = Failure::of(&error);
         if !failure.silent {
@@ -334,7 +331,7 @@ impl Arguments {
     }
 }
 
-async fn run(command: Command, root: Options, screen: &Screen) -> anyhow::Result<u8> {
+async fn run(command: Command, root: Options, screen: &Screen) -> anyhow::Result<ExitCode> {
     let options = command.options_over(&root);
     let context = || Context::new(options.clone(), screen);
     let brief = || context().map(Context::brief);
@@ -350,9 +347,11 @@ async fn run(command: Command, root: Options, screen: &Screen) -> anyhow::Result
             #[cfg(feature = "embedded")]
             Command::Leave(args) => setup::leave(&context()?, args).await,
             #[cfg(feature = "embedded")]
-            Command::Service(step) => step.run().map(|()| 0),
+            Command::Service(step) => step.run().map(|()| ExitCode::Success),
             Command::Drill(args) => drill::drill(&context()?, args).await,
-            Command::Manpages { folder } => help::write_pages(Arguments::command(), &folder).map(|()| 0),
+            Command::Manpages { folder } => {
+                help::write_pages(Arguments::command(), &folder).map(|()| ExitCode::Success)
+            }
             Command::Status(args) => status::status(&brief()?, &args).await,
             Command::Vault(args) => vault::run(&context()?, args).await,
             Command::Device(args) => device::run(&context()?, args).await,
@@ -382,14 +381,14 @@ async fn run(command: Command, root: Options, screen: &Screen) -> anyhow::Result
             Command::Run(args) => profile::run_profile(args, &options, screen).await,
             Command::Schedule(args) => profile::schedule(args, &options, screen),
             #[cfg(feature = "embedded")]
-            Command::Node(command) => potluck_node::cli::run(command).await,
+            Command::Node(command) => potluck_node::cli::run(command).await.map(ExitCode::of_number),
             #[cfg(feature = "embedded")]
             Command::Demo(demo) => demo::run(demo, screen).await,
             Command::Completions { shell } => {
                 let mut text = Vec::new();
                 clap_complete::generate(shell, &mut Arguments::command(), "potluck", &mut text);
                 screen.raw(&text)?;
-                Ok(0)
+                Ok(ExitCode::Success)
             }
         }
     };
@@ -405,15 +404,15 @@ async fn run(command: Command, root: Options, screen: &Screen) -> anyhow::Result
 async fn unless_interrupted<'a>(
     screen: &Screen,
     remains: &str,
-    work: impl Future<Output = anyhow::Result<u8>> + 'a,
-) -> anyhow::Result<u8> {
+    work: impl Future<Output = anyhow::Result<ExitCode>> + 'a,
+) -> anyhow::Result<ExitCode> {
     let work: LocalBoxFuture<'a, _> = Box::pin(work);
     tokio::select! {
         biased;
         done = work => done,
         () = signalled() => {
-            screen.error(format!("interrupted. {remains}").trim_end(), INTERRUPTED);
-            Ok(INTERRUPTED)
+            screen.error(format!("interrupted. {remains}").trim_end(), ExitCode::Interrupted);
+            Ok(ExitCode::Interrupted)
         }
     }
 }

@@ -4,6 +4,7 @@ pub mod archive;
 pub mod cli;
 pub mod cluster;
 pub mod dates;
+pub mod exit;
 mod human;
 mod lru;
 pub mod mount;

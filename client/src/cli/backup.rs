@@ -19,8 +19,9 @@ use super::context::Context;
 use super::failure::Usage;
 use super::input::Piped;
 use super::options::Options;
-use super::{INTERRUPTED, process, signalled, typed};
+use super::{process, signalled, typed};
 use crate::archive::{self, BackupOptions, Event, OpenStream, Pattern, Reporter, Source};
+use crate::exit::ExitCode;
 use crate::os::NameBytes;
 use crate::session::home::expanded;
 use crate::vault::commit::HOST_LIMIT;
@@ -186,7 +187,7 @@ fn host(typed: &str) -> Result<String, String> {
     }
 }
 
-pub(super) async fn backup(context: &Context<'_>, args: Backup) -> anyhow::Result<u8> {
+pub(super) async fn backup(context: &Context<'_>, args: Backup) -> anyhow::Result<ExitCode> {
     let screen = context.screen;
     let options = BackupOptions {
         tags: typed::tags(typed::each_tag(&args.tag))?,
@@ -213,7 +214,7 @@ pub(super) async fn backup(context: &Context<'_>, args: Backup) -> anyhow::Resul
         args.lacks_root.store(stats.lacks_root, Ordering::Relaxed);
         print_dry_run(context, &stats)?;
         session.close().await;
-        return Ok(if stats.left_out > 0 { 3 } else { 0 });
+        return Ok(ExitCode::of_left_out(stats.left_out));
     };
     let reporter = |event: Event<'_>| match event {
         Event::Stoppable => process::spawn(stop_on_signal(backup.stop.clone(), console.meter.warner(screen))),
@@ -227,9 +228,8 @@ pub(super) async fn backup(context: &Context<'_>, args: Backup) -> anyhow::Resul
     print_summary(context, &session, &done, begun.elapsed())?;
     session.close().await;
     Ok(match done.complete {
-        false => INTERRUPTED,
-        true if done.stats.left_out > 0 => 3,
-        true => 0,
+        false => ExitCode::Interrupted,
+        true => ExitCode::of_left_out(done.stats.left_out),
     })
 }
 
@@ -240,5 +240,5 @@ async fn stop_on_signal(stop: Arc<AtomicBool>, warn: impl Fn(&str)) {
     warn("stopping after the data read so far is stored; the next backup resumes there. Ctrl-C again quits at once");
     tokio::time::sleep(SIGNAL_DEBOUNCE).await;
     signalled().await;
-    std::process::exit(INTERRUPTED.into());
+    std::process::exit(ExitCode::Interrupted.number().into());
 }

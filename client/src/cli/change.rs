@@ -9,6 +9,7 @@ use super::failure::Usage;
 use super::lookup::find;
 use super::options::Options;
 use crate::archive::paths::join;
+use crate::exit::ExitCode;
 use crate::human;
 use crate::os::NameBytes;
 use crate::session::{Reader, Session, SessionError, Writer};
@@ -74,7 +75,13 @@ async fn begin(context: &Context<'_>) -> anyhow::Result<(Session, Writer, Reader
     Ok((session, writer, reader))
 }
 
-async fn end(context: &Context<'_>, session: Session, writer: Writer, verb: &str, entries: u64) -> anyhow::Result<u8> {
+async fn end(
+    context: &Context<'_>,
+    session: Session,
+    writer: Writer,
+    verb: &str,
+    entries: u64,
+) -> anyhow::Result<ExitCode> {
     let committed = context.commit(writer).await?;
     if context.screen.json {
         context
@@ -88,10 +95,10 @@ async fn end(context: &Context<'_>, session: Session, writer: Writer, verb: &str
         context.screen.warn(format!("committed with fewer copies than planned: {why}"));
     }
     session.close().await;
-    Ok(0)
+    Ok(ExitCode::Success)
 }
 
-pub(super) async fn cp(context: &Context<'_>, cp: Cp) -> anyhow::Result<u8> {
+pub(super) async fn cp(context: &Context<'_>, cp: Cp) -> anyhow::Result<ExitCode> {
     let (session, mut writer, reader) = begin(context).await?;
     let (key, entry) = find(&reader, &cp.from).await?;
     if entry.kind == Kind::Dir && !cp.recursive {
@@ -103,7 +110,7 @@ pub(super) async fn cp(context: &Context<'_>, cp: Cp) -> anyhow::Result<u8> {
     end(context, session, writer, "copied", entries).await
 }
 
-pub(super) async fn mv(context: &Context<'_>, mv: Mv) -> anyhow::Result<u8> {
+pub(super) async fn mv(context: &Context<'_>, mv: Mv) -> anyhow::Result<ExitCode> {
     let (session, mut writer, reader) = begin(context).await?;
     let (key, _) = find(&reader, &mv.from).await?;
     let to = place(&reader, &key, &mv.to).await?;
@@ -111,7 +118,7 @@ pub(super) async fn mv(context: &Context<'_>, mv: Mv) -> anyhow::Result<u8> {
     end(context, session, writer, "moved", entries).await
 }
 
-pub(super) async fn rm(context: &Context<'_>, rm: Rm) -> anyhow::Result<u8> {
+pub(super) async fn rm(context: &Context<'_>, rm: Rm) -> anyhow::Result<ExitCode> {
     let (session, mut writer, reader) = begin(context).await?;
     let mut entries = 0;
     for path in &rm.paths {

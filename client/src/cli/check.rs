@@ -14,15 +14,12 @@ use super::meter::Meter;
 use super::options::Options;
 use super::prune::{Absent, loss, lost_state, tell_losses};
 use super::table::{Cell, Table};
+use crate::exit::ExitCode;
 use crate::human;
 use crate::session::{Broken, Checked, Lacking, Portion, Progress, Session, SessionError, State};
 
 /// Most faults that are named one by one.
 const NAMED: usize = 20;
-
-/// The exit codes for data that is unavailable now, and for damaged data.
-const AWAY: u8 = 5;
-const DAMAGED: u8 = 6;
 
 #[derive(Debug, Args)]
 #[command(
@@ -60,7 +57,7 @@ fn portion(text: &str) -> Result<Part, String> {
     if (1..=of).contains(&number) { Ok(Part::Nth(number, of)) } else { Err(wrong()) }
 }
 
-pub(super) async fn check(context: &Context<'_>, check: Check) -> anyhow::Result<u8> {
+pub(super) async fn check(context: &Context<'_>, check: Check) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
     let state = state(context, &session).await?;
     let portion = match check.read_data_subset {
@@ -172,19 +169,19 @@ fn unreadable(absent: Absent) -> &'static str {
 }
 
 /// The exit code. Absent nodes explain unreadable data, but data that is present and wrong is damage.
-fn severity(checked: &Checked) -> u8 {
+fn severity(checked: &Checked) -> ExitCode {
     let spare = checked.lacking.iter().map(Lacking::spare).min();
     let lost = spare == Some(None) && checked.away == 0;
     match () {
         () if lost
             || checked.losses.are_final()
-            || checked.wrong.iter().any(|part| part.why.exit_code() == DAMAGED) =>
+            || checked.wrong.iter().any(|part| part.why.exit() == ExitCode::Damaged) =>
         {
-            DAMAGED
+            ExitCode::Damaged
         }
-        () if matches!(spare, Some(None | Some(0))) || !checked.wrong.is_empty() => AWAY,
-        () if !checked.losses.all.is_empty() => AWAY,
-        () => 0,
+        () if matches!(spare, Some(None | Some(0))) || !checked.wrong.is_empty() => ExitCode::Unavailable,
+        () if !checked.losses.all.is_empty() => ExitCode::Unavailable,
+        () => ExitCode::Success,
     }
 }
 
@@ -230,7 +227,13 @@ mod tests {
     fn what_nobody_can_bring_back_is_damage() {
         let scheme = "4+2".parse().ok();
         let stripe = |proved| Lacking { stripe: StripeId([0; 32]), proved, scheme };
-        for (proved, away, code) in [(5, 1, 0), (4, 1, AWAY), (4, 0, AWAY), (3, 1, AWAY), (3, 0, DAMAGED)] {
+        for (proved, away, code) in [
+            (5, 1, ExitCode::Success),
+            (4, 1, ExitCode::Unavailable),
+            (4, 0, ExitCode::Unavailable),
+            (3, 1, ExitCode::Unavailable),
+            (3, 0, ExitCode::Damaged),
+        ] {
             let checked = Checked { lacking: vec![stripe(5), stripe(proved)], away, ..Checked::default() };
             assert_eq!(severity(&checked), code, "{proved} {away}");
         }

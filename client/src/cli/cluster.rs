@@ -13,6 +13,7 @@ use super::reports::{Reports, StatusOptions};
 #[cfg(feature = "embedded")]
 use super::simulate::{self, Simulate};
 use super::verdict;
+use crate::exit::ExitCode;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum ClusterCommand {
@@ -36,7 +37,7 @@ impl ClusterCommand {
     }
 }
 
-pub(super) async fn run(context: &Context<'_>, command: ClusterCommand) -> anyhow::Result<u8> {
+pub(super) async fn run(context: &Context<'_>, command: ClusterCommand) -> anyhow::Result<ExitCode> {
     match command {
         ClusterCommand::Status(args) => status(context, &args).await,
         ClusterCommand::Plan(plan) => plan::plan(context, plan).await,
@@ -45,7 +46,7 @@ pub(super) async fn run(context: &Context<'_>, command: ClusterCommand) -> anyho
     }
 }
 
-async fn status(context: &Context<'_>, args: &StatusOptions) -> anyhow::Result<u8> {
+async fn status(context: &Context<'_>, args: &StatusOptions) -> anyhow::Result<ExitCode> {
     let screen = context.screen;
     let (reports, coding_doubt) = if let Some(data) = args.node_folder(context)? {
         (Reports::through_node(screen, &data).await?, None)
@@ -58,7 +59,7 @@ async fn status(context: &Context<'_>, args: &StatusOptions) -> anyhow::Result<u
     if screen.json {
         json::objects(&reports).iter().try_for_each(|object| screen.object(object))?;
         // Scripts have always read the verdict from the output, and taken any other code for a failure.
-        return Ok(0);
+        return Ok(ExitCode::Success);
     }
     verdict::print(screen, &reports.overview.verdict, &[tables::nodes(&reports), tables::facts(&reports)])?;
     risks::warnings(&reports).into_iter().chain(coding_doubt).for_each(|warning| screen.warn(warning));

@@ -11,6 +11,7 @@ use super::meter::Meter;
 use super::screen::Screen;
 use super::selection::short;
 use crate::archive::{Event, FileError, PatternWarnings, Phase, Reporter, Secret, Unlisted};
+use crate::exit::ExitCode;
 use crate::human;
 use crate::os::NameBytes;
 use crate::session::OUTAGE;
@@ -214,12 +215,12 @@ fn needed(away: &[NodeId]) -> String {
     }
 }
 
-/// Warns once about all unreadable parts of a tree. Returns the exit code, which is 0 if there were none.
-pub(super) fn warn_of_unlisted(screen: &Screen, unlisted: &Unlisted) -> u8 {
-    let Some(why) = &unlisted.why else { return 0 };
+/// Warns once about all unreadable parts of a tree. Returns the exit code, which is a success if there were none.
+pub(super) fn warn_of_unlisted(screen: &Screen, unlisted: &Unlisted) -> ExitCode {
+    let Some(why) = &unlisted.why else { return ExitCode::Success };
     let (files, bytes) = (human::count(unlisted.files, "file"), human::size(unlisted.bytes));
     screen.warn(format!("{files} ({bytes}) cannot be listed and are left out: {why}"));
-    why.exit_code()
+    why.exit()
 }
 
 pub(super) fn warn_of_patterns(screen: &Screen, warnings: &PatternWarnings<'_>) {

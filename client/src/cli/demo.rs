@@ -26,6 +26,7 @@ use self::nodes::Nodes;
 use self::story::{Summary, Teller};
 use crate::cli::meter::Meter;
 use crate::cli::screen::Screen;
+use crate::exit::ExitCode;
 use crate::human;
 use crate::session::{Environment, Freshness, Home, Progress, Session, State};
 use crate::vault::keyfile::Protection;
@@ -61,7 +62,7 @@ pub(super) struct Demo {
     keep: bool,
 }
 
-pub(super) async fn run(demo: Demo, screen: &Screen) -> anyhow::Result<u8> {
+pub(super) async fn run(demo: Demo, screen: &Screen) -> anyhow::Result<ExitCode> {
     let goods = match &demo.folder {
         Some(folder) => Goods::folder(folder)?,
         None => Goods::default_goods(),
@@ -75,10 +76,10 @@ pub(super) async fn run(demo: Demo, screen: &Screen) -> anyhow::Result<u8> {
             let home = home(&nodes, LAST);
             story::how_to_go_on(screen, &mut nodes, &home)?;
         }
-        Ok(0)
+        Ok(ExitCode::Success)
     });
     let code = code.await;
-    if demo.keep && matches!(code, Ok(0)) {
+    if demo.keep && matches!(code, Ok(ExitCode::Success)) {
         crate::cli::signalled().await;
     }
     nodes.end().await;

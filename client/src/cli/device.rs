@@ -10,6 +10,7 @@ use super::failure::Usage;
 use super::options::Options;
 use super::table::{Cell, Table};
 use crate::dates;
+use crate::exit::ExitCode;
 use crate::human;
 use crate::session::Device;
 
@@ -105,7 +106,7 @@ impl DeviceCommand {
     }
 }
 
-pub(super) async fn run(context: &Context<'_>, command: DeviceCommand) -> anyhow::Result<u8> {
+pub(super) async fn run(context: &Context<'_>, command: DeviceCommand) -> anyhow::Result<ExitCode> {
     match command {
         DeviceCommand::Add(add) => self::add(context, add).await,
         DeviceCommand::List(_) => list(context).await,
@@ -113,7 +114,7 @@ pub(super) async fn run(context: &Context<'_>, command: DeviceCommand) -> anyhow
     }
 }
 
-async fn add(context: &Context<'_>, add: Add) -> anyhow::Result<u8> {
+async fn add(context: &Context<'_>, add: Add) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
     let token = session.add_device(&add.name, add.may.rights(), add.until.unwrap_or(0)).await?;
     let screen = context.screen;
@@ -139,10 +140,10 @@ async fn add(context: &Context<'_>, add: Add) -> anyhow::Result<u8> {
         ))?;
     }
     session.close().await;
-    Ok(0)
+    Ok(ExitCode::Success)
 }
 
-async fn list(context: &Context<'_>) -> anyhow::Result<u8> {
+async fn list(context: &Context<'_>) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
     let state = context.state(&session, false).await?;
     let (devices, unlisted) = session.devices_that_are_listed(&state).await?;
@@ -182,10 +183,10 @@ async fn list(context: &Context<'_>) -> anyhow::Result<u8> {
         screen.remark("Devices set up with the vault's words are not listed.")?;
     }
     session.close().await;
-    Ok(0)
+    Ok(ExitCode::Success)
 }
 
-async fn revoke(context: &Context<'_>, revoke: Revoke) -> anyhow::Result<u8> {
+async fn revoke(context: &Context<'_>, revoke: Revoke) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
     let state = context.state(&session, false).await?;
     let (name, screen) = (&revoke.name, context.screen);
@@ -208,7 +209,7 @@ async fn revoke(context: &Context<'_>, revoke: Revoke) -> anyhow::Result<u8> {
         screen.remark(KEYS_STAY)?;
     }
     session.close().await;
-    Ok(0)
+    Ok(ExitCode::Success)
 }
 
 fn object(device: &Device, now_ms: u64) -> serde_json::Value {

@@ -24,16 +24,13 @@ use super::selection::{pick, short};
 use super::sheet::Paper;
 use crate::archive::{Restore, RestoreOptions};
 use crate::cluster::address::NodeAddress;
+use crate::exit::ExitCode;
 use crate::human;
 use crate::os::NameBytes;
 use crate::session::home::DEFAULT_VAULT;
 use crate::session::{Home, Reader, Session};
 use crate::vault::entry::{Entry, Kind};
 use crate::vault::keyfile::{Cost, Protection};
-
-/// The exit codes for a file that did not come back, and for one that came back different.
-const UNREADABLE: u8 = 5;
-const DIFFERENT: u8 = 6;
 
 /// With fewer bytes, round trips take most of the time, and the speed says nothing about a whole restore.
 const TELLING: u64 = 16 << 20;
@@ -67,7 +64,7 @@ struct Tally {
     fetching: Duration,
 }
 
-pub(super) async fn drill(context: &Context<'_>, args: Drill) -> anyhow::Result<u8> {
+pub(super) async fn drill(context: &Context<'_>, args: Drill) -> anyhow::Result<ExitCode> {
     let (context, screen) = (&context.at(args.at), context.screen);
     let paper = args.sheet.map(|file| Paper::read(context, Some(&file))).transpose()?;
     let passphrase = if paper.is_none() { context.passphrase()? } else { None };
@@ -120,9 +117,9 @@ pub(super) async fn drill(context: &Context<'_>, args: Drill) -> anyhow::Result<
     }
     session.close().await;
     Ok(match (tally.different, tally.unreadable) {
-        (0, 0) => 0,
-        (0, _) => UNREADABLE,
-        _ => DIFFERENT,
+        (0, 0) => ExitCode::Success,
+        (0, _) => ExitCode::Unavailable,
+        _ => ExitCode::Damaged,
     })
 }
 

@@ -24,6 +24,7 @@ use super::selection::{SnapshotFilter, keep_those_of, pick};
 use super::snapshots::tell_of_others;
 use crate::archive::temporary::TempFile;
 use crate::archive::{Unlisted, size_of};
+use crate::exit::ExitCode;
 use crate::human;
 use crate::os::NameBytes;
 use crate::session::home::expanded;
@@ -74,7 +75,7 @@ pub(super) struct Dump {
     pub(super) options: Options,
 }
 
-pub(super) async fn dump(context: &Context<'_>, mut dump: Dump) -> anyhow::Result<u8> {
+pub(super) async fn dump(context: &Context<'_>, mut dump: Dump) -> anyhow::Result<ExitCode> {
     dump.target = dump.target.map(expanded);
     let session = context.open().await?;
     let state = context.state(&session, false).await?;
@@ -119,7 +120,7 @@ pub(super) async fn dump(context: &Context<'_>, mut dump: Dump) -> anyhow::Resul
         temporary.finish(place).with_context(|| cannot(place))?;
     }
     session.close().await;
-    Ok(warn_of_unlisted(context.screen, &unlisted).max(if left_out > 0 { 3 } else { 0 }))
+    Ok(warn_of_unlisted(context.screen, &unlisted).max(ExitCode::of_left_out(left_out)))
 }
 
 type Out = BufWriter<Box<dyn Write + Send>>;

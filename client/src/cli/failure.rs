@@ -3,6 +3,7 @@
 use std::io::ErrorKind;
 
 use crate::archive::PatternError;
+use crate::exit::ExitCode;
 use crate::mount::MountError;
 use crate::session::SessionError;
 use crate::vault::VaultError;
@@ -41,7 +42,7 @@ pub(super) struct Interrupted;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Failure {
     /// The exit code.
-    pub(super) code: u8,
+    pub(super) code: ExitCode,
     /// The reader closed the pipe, as `head` does, so no error is printed.
     pub(super) silent: bool,
 }
@@ -51,36 +52,36 @@ impl Failure {
         for cause in error.chain() {
             // An invalid vault path is a usage error, wherever it was noticed.
             if let Some(SessionError::Vault(VaultError::Path(_))) = cause.downcast_ref::<SessionError>() {
-                return Self { code: 2, silent: false };
+                return Self { code: ExitCode::Usage, silent: false };
             }
             if let Some(error) = cause.downcast_ref::<SessionError>() {
-                return Self { code: error.exit_code(), silent: false };
+                return Self { code: error.exit(), silent: false };
             }
             if let Some(error) = cause.downcast_ref::<MountError>() {
-                return Self { code: error.exit_code(), silent: false };
+                return Self { code: error.exit(), silent: false };
             }
             if cause.is::<Usage>() || cause.is::<PatternError>() {
-                return Self { code: 2, silent: false };
+                return Self { code: ExitCode::Usage, silent: false };
             }
             if cause.is::<NoPassphrase>() || cause.is::<NoKey>() {
-                return Self { code: 4, silent: false };
+                return Self { code: ExitCode::Keys, silent: false };
             }
             if cause.is::<Interrupted>() {
-                return Self { code: super::INTERRUPTED, silent: false };
+                return Self { code: ExitCode::Interrupted, silent: false };
             }
             if cause.is::<Missing>() {
-                return Self { code: 3, silent: false };
+                return Self { code: ExitCode::Missing, silent: false };
             }
             if cause.is::<NotCertain>() {
-                return Self { code: 5, silent: false };
+                return Self { code: ExitCode::Unavailable, silent: false };
             }
             match cause.downcast_ref::<std::io::Error>().map(std::io::Error::kind) {
-                Some(ErrorKind::BrokenPipe) => return Self { code: 0, silent: true },
-                Some(ErrorKind::NotFound) => return Self { code: 3, silent: false },
+                Some(ErrorKind::BrokenPipe) => return Self { code: ExitCode::Success, silent: true },
+                Some(ErrorKind::NotFound) => return Self { code: ExitCode::Missing, silent: false },
                 _ => {}
             }
         }
-        Self { code: 1, silent: false }
+        Self { code: ExitCode::Fault, silent: false }
     }
 }
 
@@ -108,7 +109,7 @@ mod tests {
 
     #[test]
     fn the_cause_decides_the_code() {
-        let code = |error: anyhow::Error| Failure::of(&error).code;
+        let code = |error: anyhow::Error| Failure::of(&error).code.number();
         assert_eq!(code(Usage("no".into()).into()), 2);
         assert_eq!(code(anyhow::anyhow!("no")), 1);
         let missing: Result<(), _> = Err(SessionError::NotFound("x".into()));

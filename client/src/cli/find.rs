@@ -16,6 +16,7 @@ use super::options::Options;
 use super::selection::{SnapshotFilter, short};
 use super::table::{Cell, Table};
 use crate::archive::{Pattern, Patterns, Unlisted};
+use crate::exit::ExitCode;
 use crate::human;
 use crate::session::{ListedSnapshot, Session, State};
 use crate::vault::entry::{Entry, Kind};
@@ -59,7 +60,7 @@ struct Row<'k> {
     snapshots: Vec<&'k ListedSnapshot>,
 }
 
-pub(super) async fn find(context: &Context<'_>, find: Find) -> anyhow::Result<u8> {
+pub(super) async fn find(context: &Context<'_>, find: Find) -> anyhow::Result<ExitCode> {
     let mut patterns = Patterns::new(Pattern::arguments(&find.patterns), &[], find.ignore_case)?;
     let session = context.open().await?;
     let state = context.state(&session, false).await?;
@@ -89,7 +90,11 @@ pub(super) async fn find(context: &Context<'_>, find: Find) -> anyhow::Result<u8
     if found.len() == MOST {
         context.screen.warn(format!("only the first {MOST} are shown: a narrower pattern shows all"));
     }
-    let code = warn_of_unlisted(context.screen, &unlisted).max(if found.is_empty() { 3 } else { 0 });
+    let code = warn_of_unlisted(context.screen, &unlisted).max(if found.is_empty() {
+        ExitCode::Missing
+    } else {
+        ExitCode::Success
+    });
     session.close().await;
     Ok(code)
 }

@@ -15,6 +15,7 @@ use super::options::{Options, Which};
 use super::restore::{asides, conclude, explain};
 use super::target::{self, Source};
 use crate::archive::{Restore, RestoreOptions, size_of};
+use crate::exit::ExitCode;
 use crate::human;
 use crate::os::{NameBytes, OwnedNameBytes};
 use crate::session::{Reader, SessionError};
@@ -47,7 +48,7 @@ pub(super) struct Get {
 /// `cat` has the arguments of `stat`.
 pub(super) type Cat = super::list::Stat;
 
-pub(super) async fn cat(context: &Context<'_>, cat: Cat) -> anyhow::Result<u8> {
+pub(super) async fn cat(context: &Context<'_>, cat: Cat) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
     let state = context.view_of(&session, &cat.which, &cat.paths).await?;
     let reader = session.reader(&state);
@@ -55,7 +56,7 @@ pub(super) async fn cat(context: &Context<'_>, cat: Cat) -> anyhow::Result<u8> {
         write_out(&reader, path).await?;
     }
     session.close().await;
-    Ok(0)
+    Ok(ExitCode::Success)
 }
 
 async fn write_out(reader: &Reader, path: &OsStr) -> anyhow::Result<()> {
@@ -73,7 +74,7 @@ async fn write_out(reader: &Reader, path: &OsStr) -> anyhow::Result<()> {
     Ok(())
 }
 
-pub(super) async fn get(context: &Context<'_>, get: Get) -> anyhow::Result<u8> {
+pub(super) async fn get(context: &Context<'_>, get: Get) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
     let state = context.view_of(&session, &get.which, std::slice::from_ref(&get.source)).await?;
     context.point_to_snapshots(&session, &state, &get.which).await?;
@@ -81,7 +82,7 @@ pub(super) async fn get(context: &Context<'_>, get: Get) -> anyhow::Result<u8> {
     if get.target == Path::new("-") {
         write_out(&reader, &get.source).await?;
         session.close().await;
-        return Ok(0);
+        return Ok(ExitCode::Success);
     }
     let (key, entry) = find(&reader, &get.source).await?;
     let is_dir = entry.kind == Kind::Dir;

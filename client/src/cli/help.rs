@@ -7,6 +7,8 @@ use std::path::Path;
 use anyhow::Context as _;
 use clap::Command;
 
+use crate::exit::ExitCode;
+
 /// The first screen's commands, with words for a newcomer.
 const EVERYDAY: [(&str, &str); 13] = [
     ("join", "Join a friend's cluster: give space, and back up every night"),
@@ -29,24 +31,11 @@ pub(super) const COMMON: &str = "Options of all commands";
 
 const SEE_COMMON: &str = "'potluck --help all' lists the options that all commands take.";
 
-const EXIT_CODES: &str = "Exit codes:
-  0    success
-  1    a fault of this machine or program
-  2    wrong arguments
-  3    something named is not there, or some files were left out
-  4    a key, passphrase, invite or admission is wrong
-  5    not enough nodes can be reached: trying again later helps
-  6    damaged data, or a state older than one seen before
-  7    another process is writing to the vault
-  8    status: careful, somebody should act
-  9    status: some data cannot be read
-  130  interrupted
-
-Paths in the vault are written like photos/2026/cat.jpg, with or without a slash in front.";
+const PATHS: &str = "Paths in the vault are written like photos/2026/cat.jpg, with or without a slash in front.";
 
 /// The command line with everything on its first page.
 pub(super) fn whole(command: Command) -> Command {
-    command.after_help(EXIT_CODES).mut_subcommands(without_common)
+    command.after_help(format!("{}\n\n{PATHS}", ExitCode::help())).mut_subcommands(without_common)
 }
 
 /// The command line as it is parsed.

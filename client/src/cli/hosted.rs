@@ -11,6 +11,7 @@ use clap::Parser;
 use super::process::{CURRENT, Hosted};
 use super::screen::Screen;
 use super::{Arguments, exit_code, run};
+use crate::exit::ExitCode;
 
 /// How a command has ended.
 #[derive(Debug, Clone)]
@@ -28,12 +29,12 @@ impl Hosted {
     pub async fn run(self: Arc<Self>, words: Vec<OsString>) -> Exit {
         let arguments = match Arguments::try_parse_from(["potluck".into()].into_iter().chain(words)) {
             Ok(arguments) => arguments,
-            Err(error) => return Exit { code: 2, out: String::new(), err: error.to_string() },
+            Err(error) => return Exit { code: ExitCode::Usage.number(), out: String::new(), err: error.to_string() },
         };
         let screen = Screen::plain(&arguments.all_options());
         let work = async { exit_code(Box::pin(run(arguments.command, arguments.options, &screen)).await, &screen) };
         let code = CURRENT.scope(Some(self.clone()), work).await;
         let [out, err] = [&self.out, &self.err].map(|text| String::from_utf8_lossy(&text.lock()).into_owned());
-        Exit { code, out, err }
+        Exit { code: code.number(), out, err }
     }
 }

@@ -14,6 +14,7 @@ use super::options::{Options, Which};
 use super::table::{Cell, Table};
 use crate::archive::Unlisted;
 use crate::dates;
+use crate::exit::ExitCode;
 use crate::human;
 use crate::os::NameBytes;
 use crate::session::Reader;
@@ -53,7 +54,7 @@ pub(super) struct Stat {
     pub(super) options: Options,
 }
 
-pub(super) async fn ls(context: &Context<'_>, ls: Ls) -> anyhow::Result<u8> {
+pub(super) async fn ls(context: &Context<'_>, ls: Ls) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
     let state = context.view_of(&session, &ls.which, &ls.paths).await?;
     context.point_to_snapshots(&session, &state, &ls.which).await?;
@@ -216,7 +217,7 @@ impl Rows<'_> {
     }
 }
 
-pub(super) async fn stat(context: &Context<'_>, stat: Stat) -> anyhow::Result<u8> {
+pub(super) async fn stat(context: &Context<'_>, stat: Stat) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
     let state = context.view_of(&session, &stat.which, &stat.paths).await?;
     let reader = session.reader(&state);

@@ -20,6 +20,7 @@ use super::context::Context;
 use super::failure::{self, Usage};
 use super::options::Options;
 use super::screen::Screen;
+use crate::exit::ExitCode;
 use crate::mount::{self, MountError, News, Shows};
 
 #[derive(Debug, Args)]
@@ -58,7 +59,7 @@ impl Mount {
     }
 }
 
-pub(super) async fn mount(args: Mount, options: &Options, screen: &Screen) -> anyhow::Result<u8> {
+pub(super) async fn mount(args: Mount, options: &Options, screen: &Screen) -> anyhow::Result<ExitCode> {
     if args.mounts() && !cfg!(target_os = "linux") {
         return Err(Usage("a vault can be mounted only on Linux: use 'potluck get' or 'potluck restore'".into()).into());
     }
@@ -88,7 +89,7 @@ async fn serve(
     (session, cut_off): Opened,
     path: &Path,
     mounting: &MountOptions,
-) -> anyhow::Result<u8> {
+) -> anyhow::Result<ExitCode> {
     let (screen, settings, mut flags) = (context.screen, mounting.settings(), mounting.flags());
     let (state, reason) = start::state(context, (&session, cut_off), path, (&settings, &mounting.which)).await?;
     let reason = reason.or(session.ended().map(|_| "the vault has ended"));
@@ -130,7 +131,7 @@ async fn serve(
     session.close().await;
     done?;
     told?;
-    Ok(0)
+    Ok(ExitCode::Success)
 }
 
 fn announce(screen: &Screen, path: &Path, ready: &daemon::Ready) -> std::io::Result<()> {

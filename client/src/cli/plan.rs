@@ -14,6 +14,7 @@ use super::context::Context;
 use super::failure::Usage;
 use super::options::Options;
 use super::table::{Cell, Table};
+use crate::exit::ExitCode;
 use crate::human;
 
 #[derive(Debug, Args)]
@@ -52,7 +53,7 @@ pub(super) fn share(text: &str) -> Result<f64, String> {
     }
 }
 
-pub(super) async fn plan(context: &Context<'_>, plan: Plan) -> anyhow::Result<u8> {
+pub(super) async fn plan(context: &Context<'_>, plan: Plan) -> anyhow::Result<ExitCode> {
     let nodes = match plan.nodes {
         Some(nodes) => nodes,
         None => {
@@ -104,7 +105,7 @@ pub(super) async fn plan(context: &Context<'_>, plan: Plan) -> anyhow::Result<u8
                 "default": *scheme == default,
             }))?;
         }
-        return Ok(0);
+        return Ok(ExitCode::Success);
     }
     let blocks = if stripes == 1 { ",".into() } else { format!(", all {stripes} blocks of it,") };
     let mut table = Table::new(0, &[1, 2, 3]);
@@ -122,7 +123,7 @@ pub(super) async fn plan(context: &Context<'_>, plan: Plan) -> anyhow::Result<u8
         "For {counted}, each up {online} of the time: a file of {file}{blocks} readable {goal} of the time or more."
     ))?;
     context.screen.line(table.render(context.screen))?;
-    Ok(0)
+    Ok(ExitCode::Success)
 }
 
 /// Bytes stored per byte of data.

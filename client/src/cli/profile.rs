@@ -22,8 +22,9 @@ use super::context::Context;
 use super::job::{Job, program};
 use super::options::Options;
 use super::screen::Screen;
-use super::{Command, INTERRUPTED, exit_code, failure, run, signalled};
+use super::{Command, exit_code, failure, run, signalled};
 use crate::dates::time_of_day;
+use crate::exit::ExitCode;
 use crate::human;
 use crate::session::Home;
 use crate::session::home::expanded;
@@ -33,12 +34,6 @@ pub(super) use record::Record;
 
 /// The default profile.
 const FILE: &str = "potluck.toml";
-
-/// The exit code of a backup that left files out but made its snapshot.
-const LEFT_OUT: u8 = 3;
-
-/// The exit code when too few nodes answer.
-const NODES_AWAY: u8 = 5;
 
 /// The first and the longest delay before a retry.
 const FIRST_PAUSE: Duration = Duration::from_secs(30);
@@ -151,7 +146,7 @@ struct Done {
     command: &'static str,
     /// Counts the steps with this command, from 1.
     number: usize,
-    code: u8,
+    code: ExitCode,
     /// The step finished, though it may have left files out.
     kept: bool,
     /// It gives no reason to call the backup overdue.
@@ -173,7 +168,7 @@ impl Done {
 
     fn words(&self) -> String {
         match self.code {
-            0 => format!("{} {}", self.name(), human::span(self.took)),
+            ExitCode::Success => format!("{} {}", self.name(), human::span(self.took)),
             _ if self.kept && self.left_out > 0 => {
                 format!("{} done except for {}", self.name(), human::count(self.left_out, "unreadable path"))
             }
@@ -183,14 +178,14 @@ impl Done {
     }
 }
 
-pub(super) async fn run_profile(args: Run, options: &Options, screen: &Screen) -> anyhow::Result<u8> {
+pub(super) async fn run_profile(args: Run, options: &Options, screen: &Screen) -> anyhow::Result<ExitCode> {
     if args.example {
         screen.raw(EXAMPLE.as_bytes())?;
-        return Ok(0);
+        return Ok(ExitCode::Success);
     }
     if args.on_mains && on_battery() {
         screen.remark("nothing done: the machine runs on battery")?;
-        return Ok(0);
+        return Ok(ExitCode::Success);
     }
     let path = file(args.file, options)?;
     let mut profile = Profile::load(&path)?;
@@ -211,12 +206,12 @@ pub(super) async fn run_profile(args: Run, options: &Options, screen: &Screen) -
     };
     if let Some(before) = &profile.before {
         let begun = Instant::now();
-        let ended = hook(before, 0)?;
+        let ended = hook(before, ExitCode::Success)?;
         if !ended.success() {
             keep_results(&[Done {
                 command: "before",
                 number: 1,
-                code: 1,
+                code: ExitCode::Fault,
                 kept: false,
                 went_well: false,
                 left_out: 0,
@@ -236,7 +231,7 @@ pub(super) async fn run_profile(args: Run, options: &Options, screen: &Screen) -
         }
         let number = 1 + done.iter().filter(|done| done.command == command).count();
         done.push(run_step(step, number, &mut budget, options, screen).await?);
-        if done.last().is_some_and(|done| done.code == INTERRUPTED) {
+        if done.last().is_some_and(|done| done.code == ExitCode::Interrupted) {
             break;
         }
     }
@@ -247,7 +242,7 @@ pub(super) async fn run_profile(args: Run, options: &Options, screen: &Screen) -
             Err(error) => screen.warn(format!("cannot tell whether older data has a spare copy: {error}")),
         }
     }
-    let worst = done.iter().map(|done| done.code).max().unwrap_or(0);
+    let worst = done.iter().map(|done| done.code).max().unwrap_or(ExitCode::Success);
     keep_results(&done);
     if let Some(after) = &profile.after
         && let Err(error) = hook(after, worst)
@@ -279,22 +274,22 @@ async fn run_step(
             (backup.lacks_root, backup.left_out) = (lacks_root.clone(), left_out.clone());
         }
         let ended = Box::pin(run(line.command, options.clone(), screen)).await;
-        let kept = ended.as_ref().is_ok_and(|code| matches!(*code, 0 | LEFT_OUT));
+        let kept = ended.as_ref().is_ok_and(|code| matches!(code, ExitCode::Success | ExitCode::LeftOut));
         let code = exit_code(ended, screen);
-        if code != NODES_AWAY || pause > *budget {
+        if code != ExitCode::Unavailable || pause > *budget {
             break (code, kept);
         }
         screen.warn(format!("trying again in {}", human::span(pause)));
         tokio::select! {
             () = tokio::time::sleep(pause) => {}
-            () = signalled() => break (INTERRUPTED, false),
+            () = signalled() => break (ExitCode::Interrupted, false),
         }
         // Add jitter, because other clients wait for the same nodes.
         let longer = pause.mul_f64(rand::random_range(1.5..2.0)).min(LONGEST_PAUSE);
         (*budget, pause) = (budget.saturating_sub(pause), longer);
     };
     // Some file is always locked or unreadable. A disk that is not mounted night after night needs a person.
-    let went_well = code == 0 || (kept && command == "backup" && !lacks_root.load(Ordering::Relaxed));
+    let went_well = code == ExitCode::Success || (kept && command == "backup" && !lacks_root.load(Ordering::Relaxed));
     let left_out = left_out.load(Ordering::Relaxed);
     Ok(Done { command, number, code, kept, went_well, left_out, took: begun.elapsed() })
 }
@@ -329,13 +324,13 @@ fn is_discharging(supplies: &Path) -> bool {
     supplies.iter().any(is_emptied) && !supplies.iter().any(is_plugged_in)
 }
 
-fn hook(command: &str, code: u8) -> anyhow::Result<std::process::ExitStatus> {
+fn hook(command: &str, code: ExitCode) -> anyhow::Result<std::process::ExitStatus> {
     let mut shell = Process::new("sh");
     shell.arg("-c").arg(command).env("POTLUCK_EXIT_CODE", code.to_string());
     tokio::task::block_in_place(|| shell.status()).context("cannot start a shell")
 }
 
-pub(super) fn schedule(args: Schedule, options: &Options, screen: &Screen) -> anyhow::Result<u8> {
+pub(super) fn schedule(args: Schedule, options: &Options, screen: &Screen) -> anyhow::Result<ExitCode> {
     let path = file(args.file, options)?;
     let program = program().context("cannot find the path of this program")?;
     // The scheduled run inherits neither this command's options nor its environment.
@@ -355,11 +350,11 @@ pub(super) fn schedule(args: Schedule, options: &Options, screen: &Screen) -> an
         screen.remark(format!(
             "<!-- To begin: save it as ~/Library/LaunchAgents/{name}.plist, then launchctl load that file -->"
         ))?;
-        return Ok(0);
+        return Ok(ExitCode::Success);
     }
     if args.cron {
         screen.line(job.cron_line())?;
-        return Ok(0);
+        return Ok(ExitCode::Success);
     }
     if args.install {
         job.install()?;
@@ -376,7 +371,7 @@ pub(super) fn schedule(args: Schedule, options: &Options, screen: &Screen) -> an
     screen
         .remark(format!("# To begin: systemctl --user daemon-reload && systemctl --user enable --now {name}.timer"))?;
     screen.remark("# To run it even while you are not logged in: loginctl enable-linger")?;
-    Ok(0)
+    Ok(ExitCode::Success)
 }
 
 /// A job name that is unique per profile and vault.

@@ -16,14 +16,12 @@ use super::screen::Screen;
 use super::selection::{named, short};
 use super::snapshots::{object, row};
 use super::table::{Cell, Table};
+use crate::exit::ExitCode;
 use crate::human;
 use crate::session::{ListedSnapshot, Loss, Losses, LostState, Plan, Progress, Session, SessionError, Writer};
 
 /// The default limit for the unused part of a stripe, in percent.
 const DEAD: u8 = 30;
-
-/// The exit code if data is lost and no absent node can have it.
-const DAMAGED: u8 = 6;
 
 /// What `--accept-loss` means without a name: commits that may come back.
 pub(super) const COMMITS: &str = "commits";
@@ -77,7 +75,7 @@ pub(super) struct Stats {
     pub(super) options: Options,
 }
 
-pub(super) async fn stats(context: &Context<'_>) -> anyhow::Result<u8> {
+pub(super) async fn stats(context: &Context<'_>) -> anyhow::Result<ExitCode> {
     let (session, screen) = (context.open().await?, context.screen);
     let state = context.state(&session, false).await?;
     let kept = context.snapshots(&session, &state).await?;
@@ -105,7 +103,7 @@ pub(super) async fn stats(context: &Context<'_>) -> anyhow::Result<u8> {
         screen.line(table.render(screen))?;
     }
     session.close().await;
-    Ok(0)
+    Ok(ExitCode::Success)
 }
 
 impl Prune {
@@ -120,7 +118,7 @@ impl Prune {
     }
 }
 
-pub(super) async fn prune(context: &Context<'_>, prune: Prune) -> anyhow::Result<u8> {
+pub(super) async fn prune(context: &Context<'_>, prune: Prune) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
     let code = run(context, &session, &prune).await?;
     session.close().await;
@@ -128,7 +126,7 @@ pub(super) async fn prune(context: &Context<'_>, prune: Prune) -> anyhow::Result
 }
 
 /// Prunes the vault, also for `forget --prune`.
-pub(super) async fn run(context: &Context<'_>, session: &Session, prune: &Prune) -> anyhow::Result<u8> {
+pub(super) async fn run(context: &Context<'_>, session: &Session, prune: &Prune) -> anyhow::Result<ExitCode> {
     let screen = context.screen;
     let (mut writer, is_anew) = match prune.dry_run {
         true => (None, false),
@@ -158,7 +156,7 @@ pub(super) async fn run(context: &Context<'_>, session: &Session, prune: &Prune)
         match may_go_on(&plan.losses, &prune.accept_loss, Absent::of(session, plan.losses.away)) {
             Err(why) if plan.losses.are_final() => {
                 screen.warn(why.to_string());
-                return Ok(DAMAGED);
+                return Ok(ExitCode::Damaged);
             }
             verdict => verdict?,
         }
@@ -194,7 +192,7 @@ pub(super) async fn run(context: &Context<'_>, session: &Session, prune: &Prune)
             };
             screen.remark(format!("{needed}. {trash}"))?;
         }
-        return Ok(0);
+        return Ok(ExitCode::Success);
     };
     screen.remark(&needed)?;
     if is_anew {
@@ -269,7 +267,7 @@ impl Absent {
 }
 
 /// Carries out the plan and waits for the nodes to follow the sweep.
-async fn execute(screen: &Screen, session: &Session, writer: Writer, plan: &Plan) -> anyhow::Result<u8> {
+async fn execute(screen: &Screen, session: &Session, writer: Writer, plan: &Plan) -> anyhow::Result<ExitCode> {
     let progress = Arc::new(Progress::default());
     let mut meter = Meter::bytes(screen, "pruning", 0);
     meter.follow(&progress, session);
@@ -318,9 +316,9 @@ async fn execute(screen: &Screen, session: &Session, writer: Writer, plan: &Plan
         Some(why) => {
             let left = human::count(pruned.moved.left, "chunk");
             screen.warn(format!("{left} cannot be read now and did not move: nothing is lost by that ({why})"));
-            Ok(why.exit_code())
+            Ok(why.exit())
         }
-        None => Ok(0),
+        None => Ok(ExitCode::Success),
     }
 }
 
@@ -383,7 +381,7 @@ fn meant<'k>(forgotten: &'k [ListedSnapshot], name: &str, now_ms: u64) -> anyhow
     Ok(forgotten.iter().max_by_key(rank).ok_or_else(|| Missing("no snapshot was forgotten recently".into()))?)
 }
 
-pub(super) async fn undelete(context: &Context<'_>, undelete: Undelete) -> anyhow::Result<u8> {
+pub(super) async fn undelete(context: &Context<'_>, undelete: Undelete) -> anyhow::Result<ExitCode> {
     let (session, screen) = (context.open().await?, context.screen);
     let state = context.state(&session, false).await?;
     let look = session.forgotten(&state);
@@ -400,7 +398,7 @@ pub(super) async fn undelete(context: &Context<'_>, undelete: Undelete) -> anyho
             screen.line(table.render(screen))?;
         }
         session.close().await;
-        return Ok(0);
+        return Ok(ExitCode::Success);
     }
     let mut writer = context.writer(&session).await?;
     let mut back = Vec::new();
@@ -414,7 +412,7 @@ pub(super) async fn undelete(context: &Context<'_>, undelete: Undelete) -> anyho
         screen.remark(format!("snapshot {} is back", short(&kept.id)))?;
     }
     session.close().await;
-    Ok(0)
+    Ok(ExitCode::Success)
 }
 
 #[cfg(test)]

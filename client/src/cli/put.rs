@@ -18,6 +18,7 @@ use super::options::Options;
 use super::screen::Screen;
 use super::target::{self, Source};
 use crate::archive::{self, Input, OpenStream, PutStats, check_quota};
+use crate::exit::ExitCode;
 use crate::human;
 use crate::os::NameBytes;
 use crate::session::{Committed, OUTAGE, Progress, Reader, Session, SessionError};
@@ -60,7 +61,7 @@ impl Put {
     }
 }
 
-pub(super) async fn put(context: &Context<'_>, put: Put) -> anyhow::Result<u8> {
+pub(super) async fn put(context: &Context<'_>, put: Put) -> anyhow::Result<ExitCode> {
     let stdin = Path::new("-");
     if put.sources().is_empty() {
         let what =
@@ -97,7 +98,7 @@ pub(super) async fn put(context: &Context<'_>, put: Put) -> anyhow::Result<u8> {
     context.tell_conflicts(&committed.conflicts);
     tell(context.screen, &session, &stats, &job.progress, &committed, begun.elapsed())?;
     session.close().await;
-    Ok(if stats.left_out > 0 { 3 } else { 0 })
+    Ok(ExitCode::of_left_out(stats.left_out))
 }
 
 /// Pairs each source with its key in the vault.

@@ -9,6 +9,7 @@ use super::context::Context;
 use super::meter::{Meter, waiting};
 use super::options::Options;
 use super::prune::{self, Prune};
+use crate::exit::ExitCode;
 use crate::human;
 use crate::session::{Moved, Progress, Session, State, Weak};
 
@@ -30,7 +31,7 @@ pub(super) struct Recode {
     pub(super) options: Options,
 }
 
-pub(super) async fn recode(context: &Context<'_>, recode: Recode) -> anyhow::Result<u8> {
+pub(super) async fn recode(context: &Context<'_>, recode: Recode) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
     let mut weak = look(context, &session, &context.state(&session, false).await?).await?;
     if weak.unread > 0 {
@@ -39,17 +40,17 @@ pub(super) async fn recode(context: &Context<'_>, recode: Recode) -> anyhow::Res
             "{parts} of the file lists cannot be read: the data in them stays as it is. 'potluck check' says more"
         ));
     }
-    let mut code = 0;
+    let mut code = ExitCode::Success;
     if recode.dry_run || weak.is_empty() {
         describe(context, &session, &weak)?;
     } else {
         (weak, code) = convert(context, &session, &weak).await?;
     }
-    if recode.prune && code == 0 {
+    if recode.prune && code == ExitCode::Success {
         code = Box::pin(prune::run(context, &session, &Prune::usual(Vec::new()))).await?;
     }
     // This comes last, so that a nightly run tries again after any failure.
-    if weak.is_empty() && weak.unread == 0 && code == 0 {
+    if weak.is_empty() && weak.unread == 0 && code == ExitCode::Success {
         session.set_coded(session.scheme())?;
     }
     session.close().await;
@@ -79,7 +80,7 @@ fn describe(context: &Context<'_>, session: &Session, weak: &Weak) -> std::io::R
 }
 
 /// Stores the weak data again. Returns what is weak afterwards, and the exit code.
-async fn convert(context: &Context<'_>, session: &Session, weak: &Weak) -> anyhow::Result<(Weak, u8)> {
+async fn convert(context: &Context<'_>, session: &Session, weak: &Weak) -> anyhow::Result<(Weak, ExitCode)> {
     let (screen, mut writer) = (context.screen, context.writer(session).await?);
     let progress = Arc::new(Progress::default());
     let mut meter = Meter::bytes(screen, "coding", 0);
@@ -113,5 +114,5 @@ async fn convert(context: &Context<'_>, session: &Session, weak: &Weak) -> anyho
     if let Some(why) = &why {
         screen.warn(format!("{} cannot be read now and stay as they were ({why})", human::count(left, "part")));
     }
-    Ok((still, why.map_or(0, |why| why.exit_code())))
+    Ok((still, why.map_or(ExitCode::Success, |why| why.exit())))
 }

@@ -17,6 +17,7 @@ use super::screen::Screen;
 use super::selection::{SnapshotFilter, keep_those_of, pick, short};
 use super::snapshots::tell_of_others;
 use crate::archive::{Pattern, Patterns, Restore, RestoreError, RestoreOptions, RestoreStats, Selection};
+use crate::exit::ExitCode;
 use crate::human;
 use crate::session::home::expanded;
 
@@ -63,7 +64,7 @@ pub(super) struct RestoreSnapshot {
     pub(super) options: Options,
 }
 
-pub(super) async fn restore(context: &Context<'_>, args: RestoreSnapshot) -> anyhow::Result<u8> {
+pub(super) async fn restore(context: &Context<'_>, args: RestoreSnapshot) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
     let state = context.state(&session, false).await?;
     let mut all = args.filter.among(&context.snapshots(&session, &state).await?)?;
@@ -149,7 +150,7 @@ pub(super) fn asides(stats: &RestoreStats) -> String {
 }
 
 /// Warns about everything that was not restored, and returns the exit code.
-pub(super) fn conclude(stats: &RestoreStats, screen: &Screen) -> u8 {
+pub(super) fn conclude(stats: &RestoreStats, screen: &Screen) -> ExitCode {
     for (kind, (count, first, error)) in &stats.metadata_errors.0 {
         let (count, first) = (human::count(*count, "path"), human::path(first));
         screen.warn(format!(
@@ -159,7 +160,7 @@ pub(super) fn conclude(stats: &RestoreStats, screen: &Screen) -> u8 {
     if stats.left_out > 0 {
         screen.warn(format!("{} left out", human::count(stats.left_out, "file")));
     }
-    if stats.left_out + stats.incomplete > 0 { 3 } else { 0 }
+    ExitCode::of_left_out(stats.left_out + stats.incomplete)
 }
 
 /// Adds to an error how far the restore got.

@@ -7,6 +7,7 @@ use owo_colors::{OwoColorize, Style};
 
 use super::options::Options;
 use super::{process, qr};
+use crate::exit::ExitCode;
 use crate::human;
 
 /// Most columns of a warning or an error, however long the input that it quotes.
@@ -129,10 +130,10 @@ impl Screen {
     }
 
     /// Prints the error that ends the command.
-    pub(super) fn error(&self, text: &str, code: u8) {
+    pub(super) fn error(&self, text: &str, code: ExitCode) {
         let text = message(text);
         if self.json {
-            return self.side_object(&serde_json::json!({ "error": text, "code": code }));
+            return self.side_object(&serde_json::json!({ "error": text, "code": code.number() }));
         }
         let label = if self.err_colour { "potluck:".red().bold().to_string() } else { "potluck:".into() };
         process::err(format_args!("{label} {text}"));

@@ -42,6 +42,7 @@ use super::table::Table;
 use super::vault::protection;
 use super::{passphrase, prompt};
 use crate::dates::time_of_day;
+use crate::exit::ExitCode;
 use crate::human;
 use crate::session::home::{DEFAULT_VAULT, expanded};
 use crate::session::{HomeError, Session, SessionError, VaultFolder, latest};
@@ -128,7 +129,7 @@ fn usage<T>(why: impl Into<String>) -> anyhow::Result<T> {
     Err(Usage(why.into()).into())
 }
 
-pub(super) async fn join(context: &Context<'_>, Join { token, setup }: Join) -> anyhow::Result<u8> {
+pub(super) async fn join(context: &Context<'_>, Join { token, setup }: Join) -> anyhow::Result<ExitCode> {
     let token = (!token.is_empty()).then(|| prompt::token(&token)).transpose()?;
     let way = match token.map(|text| text.parse()) {
         None => Way::Known,
@@ -143,11 +144,11 @@ pub(super) async fn join(context: &Context<'_>, Join { token, setup }: Join) -> 
     Box::pin(set_up(context, setup, way)).await
 }
 
-pub(super) async fn found(context: &Context<'_>, setup: Setup) -> anyhow::Result<u8> {
+pub(super) async fn found(context: &Context<'_>, setup: Setup) -> anyhow::Result<ExitCode> {
     Box::pin(set_up(context, setup, Way::Founding)).await
 }
 
-async fn set_up(context: &Context<'_>, args: Setup, way: Way) -> anyhow::Result<u8> {
+async fn set_up(context: &Context<'_>, args: Setup, way: Way) -> anyhow::Result<ExitCode> {
     let screen = context.screen;
     if !args.yes && !std::io::stdin().is_terminal() {
         return usage("there is no terminal for the questions: add --yes and --sheet FILE. Nothing was changed");
@@ -227,7 +228,7 @@ async fn set_up(context: &Context<'_>, args: Setup, way: Way) -> anyhow::Result<
     // A leave that was called off may also have left a device to revoke.
     let again = if answers.folders.is_empty() { "potluck join --no-folders" } else { "potluck join" };
     nightly.retiring.revoke(context, answers.passphrase.as_ref(), again).await;
-    let mut code = 0;
+    let mut code = ExitCode::Success;
     if !answers.folders.is_empty() && !args.no_backup {
         screen.remark("\nBacking up now. If you stop it with Ctrl-C, the next night goes on from there.")?;
         code = Box::pin(run_profile(Run::of(nightly.profile()), &Options::default(), screen)).await?;

@@ -177,6 +177,7 @@ impl Drop for NewSheet {
 mod tests {
     use super::super::failure::Failure;
     use super::*;
+    use crate::exit::ExitCode;
 
     #[test]
     fn a_sheet_is_never_written_over_and_only_its_owner_reads_it() {
@@ -191,9 +192,9 @@ mod tests {
         drop(NewSheet::at(&path).unwrap());
         assert!(!path.exists(), "nothing is left where no vault was made");
         NewSheet::at(&path).unwrap().write(&sheet).unwrap();
-        assert_eq!(Failure::of(&NewSheet::at(&path).unwrap_err()).code, 2);
-        assert_eq!(Failure::of(&NewSheet::at(&path.join("below")).unwrap_err()).code, 1);
-        assert_eq!(Failure::of(&NewSheet::at(&folder.path().join("none/sheet")).unwrap_err()).code, 3);
+        assert_eq!(Failure::of(&NewSheet::at(&path).unwrap_err()).code, ExitCode::Usage);
+        assert_eq!(Failure::of(&NewSheet::at(&path.join("below")).unwrap_err()).code, ExitCode::Fault);
+        assert_eq!(Failure::of(&NewSheet::at(&folder.path().join("none/sheet")).unwrap_err()).code, ExitCode::Missing);
         assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
         assert_eq!(std::fs::read_to_string(&path).unwrap().parse(), Ok(sheet));
     }

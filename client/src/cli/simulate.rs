@@ -24,6 +24,7 @@ use super::meter::Meter;
 use super::options::Options;
 use super::plan::{overhead, share};
 use super::table::Table;
+use crate::exit::ExitCode;
 use crate::human;
 
 /// Seconds in a year, and in a twelfth of it.
@@ -170,7 +171,7 @@ impl Simulate {
     }
 }
 
-pub(super) async fn simulate(context: &Context<'_>, simulate: Simulate) -> anyhow::Result<u8> {
+pub(super) async fn simulate(context: &Context<'_>, simulate: Simulate) -> anyhow::Result<ExitCode> {
     let model = simulate.model()?;
     let (scheme, time, nodes) = (model.scheme, model.time, model.nodes);
     let meter = Meter::things(context.screen, "letting time pass", 0);
@@ -219,7 +220,7 @@ pub(super) async fn simulate(context: &Context<'_>, simulate: Simulate) -> anyho
                 "count": report.times.len(),
             },
         }))?;
-        return Ok(0);
+        return Ok(ExitCode::Success);
     }
     screen.remark(format!(
         "{} of {nodes} nodes, each up {:.0} % of the time; {} gone for good. {scheme} stores {:.2} x.\n",
@@ -229,7 +230,7 @@ pub(super) async fn simulate(context: &Context<'_>, simulate: Simulate) -> anyho
         overhead(scheme),
     ))?;
     screen.line(facts(&report, rare.as_ref(), simulate.file.0).render(screen))?;
-    Ok(0)
+    Ok(ExitCode::Success)
 }
 
 fn facts(report: &Report, rare: Option<&Rare>, file: u64) -> Table {

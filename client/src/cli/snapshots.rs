@@ -22,6 +22,7 @@ use super::selection::{SnapshotFilter, covers, forms, pick, short};
 use super::table::{Cell, Table};
 use super::typed;
 use crate::archive::Unlisted;
+use crate::exit::ExitCode;
 use crate::human;
 use crate::os::NameBytes;
 use crate::session::ListedSnapshot;
@@ -156,7 +157,7 @@ pub(super) fn row(kept: &ListedSnapshot, last: impl Into<Cell>) -> [Cell; 7] {
     ]
 }
 
-pub(super) async fn snapshots(context: &Context<'_>, snapshots: Snapshots) -> anyhow::Result<u8> {
+pub(super) async fn snapshots(context: &Context<'_>, snapshots: Snapshots) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
     let state = context.state(&session, false).await?;
     let (kept, none) = match snapshots.filter.among(&context.snapshots(&session, &state).await?) {
@@ -188,10 +189,10 @@ pub(super) async fn snapshots(context: &Context<'_>, snapshots: Snapshots) -> an
         screen.line(table.render(screen))?;
     }
     session.close().await;
-    Ok(0)
+    Ok(ExitCode::Success)
 }
 
-pub(super) async fn tag(context: &Context<'_>, tag: Tag) -> anyhow::Result<u8> {
+pub(super) async fn tag(context: &Context<'_>, tag: Tag) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
     let mut writer = context.writer(&session).await?;
     let all = context.snapshots(&session, writer.base()).await?;
@@ -216,10 +217,10 @@ pub(super) async fn tag(context: &Context<'_>, tag: Tag) -> anyhow::Result<u8> {
         }
     }
     session.close().await;
-    Ok(0)
+    Ok(ExitCode::Success)
 }
 
-pub(super) async fn diff(context: &Context<'_>, diff: Diff) -> anyhow::Result<u8> {
+pub(super) async fn diff(context: &Context<'_>, diff: Diff) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
     let state = context.state(&session, false).await?;
     let all = context.snapshots(&session, &state).await?;

@@ -24,6 +24,7 @@ use super::meter::waiting;
 use super::reports::{Reports, StatusOptions};
 use super::table::Table;
 use super::{snapshots, verdict};
+use crate::exit::ExitCode;
 use crate::human;
 use crate::session::{self, ListedSnapshot, Quota, Session, SessionError, VaultFolder, room_on_nodes};
 
@@ -41,12 +42,6 @@ const DELETIONS_DEADLINE: Duration = Duration::from_secs(3);
 /// After a longer read the nodes are asked again, as their verdict may have changed.
 const REPORTS_LAST: Duration = Duration::from_secs(2);
 
-/// The exit code for a state older than one seen before.
-const ROLLED_BACK: u8 = 6;
-
-/// The exit code of Careful.
-const CAREFUL: u8 = 8;
-
 /// What was found out.
 #[derive(Default)]
 struct Status {
@@ -63,7 +58,7 @@ struct Status {
     rolled_back: bool,
 }
 
-pub(super) async fn status(context: &Context<'_>, args: &StatusOptions) -> anyhow::Result<u8> {
+pub(super) async fn status(context: &Context<'_>, args: &StatusOptions) -> anyhow::Result<ExitCode> {
     let (screen, mut status) = (context.screen, Status::default());
     let asked = if let Some(data) = args.node_folder(context)? {
         Reports::through_node(screen, &data).await.map(|reports| status.reports = Some(reports))
@@ -92,8 +87,8 @@ pub(super) async fn status(context: &Context<'_>, args: &StatusOptions) -> anyho
     }
     let code = match (verdict.answer, &asked) {
         (Answer::Unknown, Err(error)) => Failure::of(error).code,
-        (Answer::Unknown, Ok(())) if status.rolled_back => ROLLED_BACK,
-        (Answer::Unknown, Ok(())) if verdict.counting && !status.concerns.is_empty() => CAREFUL,
+        (Answer::Unknown, Ok(())) if status.rolled_back => ExitCode::Damaged,
+        (Answer::Unknown, Ok(())) if verdict.counting && !status.concerns.is_empty() => ExitCode::Careful,
         _ => verdict::exit_code(&verdict),
     };
     if let Some(error) = error {

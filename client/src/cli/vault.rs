@@ -28,6 +28,7 @@ use super::sheet::{self, NewSheet, Paper};
 use super::table::{Cell, Table};
 use super::{device, passphrase};
 use crate::cluster::address::NodeAddress;
+use crate::exit::ExitCode;
 use crate::human;
 use crate::session::home::DEFAULT_VAULT;
 use crate::session::{Freshness, HomeError, Session, SessionError, State, VaultFolder};
@@ -193,7 +194,7 @@ impl VaultCommand {
     }
 }
 
-pub(super) async fn run(context: &Context<'_>, command: VaultCommand) -> anyhow::Result<u8> {
+pub(super) async fn run(context: &Context<'_>, command: VaultCommand) -> anyhow::Result<ExitCode> {
     match command {
         VaultCommand::Create(create) => self::create(context, create).await,
         VaultCommand::Open(_) => open(context).await,
@@ -235,7 +236,7 @@ pub(super) fn protection(passphrase: &Option<Zeroizing<String>>) -> Protection<'
     }
 }
 
-async fn create(context: &Context<'_>, create: Create) -> anyhow::Result<u8> {
+async fn create(context: &Context<'_>, create: Create) -> anyhow::Result<ExitCode> {
     let folder = new_folder(context, &create.keeping)?;
     let place = || create.sheet.as_deref().map(NewSheet::at).transpose();
     // Only test that the file can be created: Ctrl-C at the prompt would leave it behind.
@@ -286,7 +287,7 @@ async fn create(context: &Context<'_>, create: Create) -> anyhow::Result<u8> {
     }
     warn_of_no_parity(screen, scheme);
     session.close().await;
-    Ok(0)
+    Ok(ExitCode::Success)
 }
 
 impl Token {
@@ -299,7 +300,7 @@ fn garbled(error: impl Display) -> NoKey {
     NoKey(error.to_string())
 }
 
-async fn recover(context: &Context<'_>, recover: Recover) -> anyhow::Result<u8> {
+async fn recover(context: &Context<'_>, recover: Recover) -> anyhow::Result<ExitCode> {
     let folder = new_folder(context, &recover.keeping)?;
     let paper = Paper::read(context, recover.sheet.as_deref())?;
     // A slip here must not cost the 24 words that were just typed.
@@ -313,10 +314,10 @@ async fn recover(context: &Context<'_>, recover: Recover) -> anyhow::Result<u8> 
         )?;
     }
     session.close().await;
-    Ok(0)
+    Ok(ExitCode::Success)
 }
 
-async fn join(context: &Context<'_>, join: Join) -> anyhow::Result<u8> {
+async fn join(context: &Context<'_>, join: Join) -> anyhow::Result<ExitCode> {
     let folder = named_folder(context, &join.keeping)?;
     let text = join.token.text()?;
     let given = match (text.parse::<DeviceToken>(), text.parse::<ShortToken>()) {
@@ -351,7 +352,7 @@ async fn join(context: &Context<'_>, join: Join) -> anyhow::Result<u8> {
     super::mount::staged::warn_of_stranded(context, &session).await;
     show_found(context, &session, &joined.state).await?;
     session.close().await;
-    Ok(0)
+    Ok(ExitCode::Success)
 }
 
 /// Describes the vault that this device has just recovered or joined.
@@ -390,7 +391,7 @@ async fn show_found(context: &Context<'_>, session: &Session, state: &State) -> 
     Ok(())
 }
 
-async fn change_passphrase(context: &Context<'_>, args: Passphrase) -> anyhow::Result<u8> {
+async fn change_passphrase(context: &Context<'_>, args: Passphrase) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
     let chosen = match args.no_passphrase {
         true => None,
@@ -405,10 +406,10 @@ async fn change_passphrase(context: &Context<'_>, args: Passphrase) -> anyhow::R
         screen.remark(format!("Vault {name} {now}. Older copies of its key file open with the old one."))?;
     }
     session.close().await;
-    Ok(0)
+    Ok(ExitCode::Success)
 }
 
-async fn open(context: &Context<'_>) -> anyhow::Result<u8> {
+async fn open(context: &Context<'_>) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
     let state = context.state(&session, false).await?;
     let (screen, name) = (context.screen, session.folder().name().to_string());
@@ -422,10 +423,10 @@ async fn open(context: &Context<'_>) -> anyhow::Result<u8> {
         ))?;
     }
     session.close().await;
-    Ok(0)
+    Ok(ExitCode::Success)
 }
 
-async fn status(context: &Context<'_>) -> anyhow::Result<u8> {
+async fn status(context: &Context<'_>) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
     let state = waiting(context.screen, "the vault's newest state", session.state()).await?;
     session.follow_scheme(&state).await?;
@@ -445,7 +446,7 @@ async fn status(context: &Context<'_>) -> anyhow::Result<u8> {
         value["quota"] = quota.map(|quota| json!({ "limit": quota.limit, "used": quota.used })).into();
         screen.object(&value)?;
         session.close().await;
-        return Ok(0);
+        return Ok(ExitCode::Success);
     }
     let mut table = Table::new(0, &[]);
     table.fact("vault", Cell::styled(session.folder().name(), Style::new().bold()));
@@ -489,10 +490,10 @@ async fn status(context: &Context<'_>) -> anyhow::Result<u8> {
         screen.warn(doubt);
     }
     session.close().await;
-    Ok(0)
+    Ok(ExitCode::Success)
 }
 
-async fn sheet(context: &Context<'_>, sheet: Sheet) -> anyhow::Result<u8> {
+async fn sheet(context: &Context<'_>, sheet: Sheet) -> anyhow::Result<ExitCode> {
     let place = || sheet.output.as_deref().map(NewSheet::at).transpose();
     drop(place()?);
     let session = context.open().await?;
@@ -510,10 +511,10 @@ async fn sheet(context: &Context<'_>, sheet: Sheet) -> anyhow::Result<u8> {
         None => sheet::show(context.screen, &text)?,
     }
     session.close().await;
-    Ok(0)
+    Ok(ExitCode::Success)
 }
 
-async fn scheme(context: &Context<'_>, chosen: SchemeOptions) -> anyhow::Result<u8> {
+async fn scheme(context: &Context<'_>, chosen: SchemeOptions) -> anyhow::Result<ExitCode> {
     let wanted = match chosen.scheme.as_deref() {
         None => None,
         Some("auto") => Some(None),
@@ -544,10 +545,10 @@ async fn scheme(context: &Context<'_>, chosen: SchemeOptions) -> anyhow::Result<
     }
     warn_of_no_parity(context.screen, scheme);
     session.close().await;
-    Ok(0)
+    Ok(ExitCode::Success)
 }
 
-async fn accept_rollback(context: &Context<'_>, accept: AcceptRollback) -> anyhow::Result<u8> {
+async fn accept_rollback(context: &Context<'_>, accept: AcceptRollback) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
     let state = waiting(context.screen, "the vault's newest state from enough nodes", session.state()).await?;
     let screen = context.screen;
@@ -576,7 +577,7 @@ async fn accept_rollback(context: &Context<'_>, accept: AcceptRollback) -> anyho
             );
         }
         session.close().await;
-        return Ok(0);
+        return Ok(ExitCode::Success);
     };
     let (shown, seen) = (committed_text(&state), human::date(rollback.seen_ms));
     if !accept.yes {
@@ -597,7 +598,7 @@ async fn accept_rollback(context: &Context<'_>, accept: AcceptRollback) -> anyho
         screen.remark(format!("The vault continues from its state of {shown}, not from the newer one of {seen}."))?;
     }
     session.close().await;
-    Ok(0)
+    Ok(ExitCode::Success)
 }
 
 /// When the state was committed and by whom.

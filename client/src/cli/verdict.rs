@@ -7,20 +7,21 @@ use potluck_proto::verdict::{Answer, Verdict};
 
 use super::screen::Screen;
 use super::table::Table;
+use crate::exit::ExitCode;
 
 pub(super) const EXIT_CODES: &str = "Exit codes:
   0  the data is safe, or the nodes are still counting
   5  too few nodes answer to tell
   8  careful: somebody should act
   9  some data cannot be read
-'potluck --help' lists the others.";
+'potluck --help all' lists the others.";
 
-pub(super) fn exit_code(verdict: &Verdict) -> u8 {
+pub(super) fn exit_code(verdict: &Verdict) -> ExitCode {
     match verdict.answer {
-        Answer::Unknown if !verdict.counting => 5,
-        Answer::Yes | Answer::Unknown => 0,
-        Answer::Careful => 8,
-        Answer::No => 9,
+        Answer::Unknown if !verdict.counting => ExitCode::Unavailable,
+        Answer::Yes | Answer::Unknown => ExitCode::Success,
+        Answer::Careful => ExitCode::Careful,
+        Answer::No => ExitCode::Unreadable,
     }
 }
 

@@ -3,6 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use crate::exit::ExitCode;
 use crate::human;
 use crate::session::SessionError;
 use crate::volume::UploadError;
@@ -101,33 +102,39 @@ pub enum MountError {
 }
 
 impl MountError {
-    /// The exit code of a command that fails for this reason.
+    /// The number of [`Self::exit`].
     #[must_use]
     pub fn exit_code(&self) -> u8 {
+        self.exit().number()
+    }
+
+    /// How a command ends that fails for this reason.
+    #[must_use]
+    pub fn exit(&self) -> ExitCode {
         match self {
-            Self::Mountpoint { .. } => 2,
-            Self::Absent { .. } => 3,
-            Self::Terminated => 5,
-            Self::Upload(UploadError::Pruned { .. } | UploadError::Damaged { .. }) => 6,
-            Self::Foreign(_) | Self::Staging(StagingError::Damaged { .. }) => 6,
-            Self::Served(..) | Self::Silent(_) | Self::Yielded | Self::Staging(StagingError::Busy(_)) => 7,
-            Self::Interrupted => 130,
-            Self::Session(error) => error.exit_code(),
+            Self::Mountpoint { .. } => ExitCode::Usage,
+            Self::Absent { .. } => ExitCode::Missing,
+            Self::Terminated => ExitCode::Unavailable,
+            Self::Upload(UploadError::Pruned { .. } | UploadError::Damaged { .. }) => ExitCode::Damaged,
+            Self::Foreign(_) | Self::Staging(StagingError::Damaged { .. }) => ExitCode::Damaged,
+            Self::Served(..) | Self::Silent(_) | Self::Yielded | Self::Staging(StagingError::Busy(_)) => ExitCode::Busy,
+            Self::Interrupted => ExitCode::Interrupted,
+            Self::Session(error) => error.exit(),
             Self::Upload(
                 UploadError::Session(source)
                 | UploadError::OverQuota(source)
                 | UploadError::Full(source)
                 | UploadError::Unreadable { source, .. },
-            ) => source.exit_code(),
-            Self::Left { why, .. } => why.exit_code(),
-            Self::Told(_, code) => *code,
+            ) => source.exit(),
+            Self::Left { why, .. } => why.exit(),
+            Self::Told(_, code) => ExitCode::of_number(*code),
             Self::NoFuse(_)
             | Self::Refused { .. }
             | Self::System(_)
             | Self::Stays(..)
             | Self::Io(..)
             | Self::Staging(_)
-            | Self::Upload(_) => 1,
+            | Self::Upload(_) => ExitCode::Fault,
         }
     }
 

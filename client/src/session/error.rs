@@ -10,6 +10,7 @@ use super::Quota;
 use super::local::home::HomeError;
 use crate::cluster::join::JoinError;
 use crate::cluster::{Disconnected, PutError, ReadError, Stale, WriteHeadError};
+use crate::exit::ExitCode;
 use crate::vault::VaultError;
 use crate::vault::keyfile::KeyfileError;
 use crate::vault::path::PathError;
@@ -188,26 +189,31 @@ pub enum SessionError {
 }
 
 impl SessionError {
-    /// The exit code: 1 general failure, 2 bad argument, 3 not found, 4 keys or admission, 5 nodes unavailable (a retry
-    /// may help), 6 damaged data or a rollback, 7 in use by another process.
+    /// The number of [`Self::exit`].
     #[must_use]
     pub fn exit_code(&self) -> u8 {
+        self.exit().number()
+    }
+
+    /// How work ends that fails for this reason.
+    #[must_use]
+    pub fn exit(&self) -> ExitCode {
         match self {
-            Self::Home(HomeError::Busy(_)) => 7,
-            Self::Home(HomeError::NoVault(_) | HomeError::Unknown { .. }) | Self::NotFound(_) => 3,
+            Self::Home(HomeError::Busy(_)) => ExitCode::Busy,
+            Self::Home(HomeError::NoVault(_) | HomeError::Unknown { .. }) | Self::NotFound(_) => ExitCode::Missing,
             Self::Home(HomeError::Name(_) | HomeError::Several(_) | HomeError::Taken(_))
             | Self::Path(_)
             | Self::TooSmall(_)
             | Self::SchemeRefused(_)
             | Self::DeviceName { .. }
-            | Self::WrongKind { .. } => 2,
+            | Self::WrongKind { .. } => ExitCode::Usage,
             Self::Keyfile(_)
             | Self::Mismatch(_)
             | Self::NotOwner
             | Self::TokenUsed
             | Self::NoRight(_)
-            | Self::Ended(_) => 4,
-            Self::Disconnected(error) if error.revoked => 4,
+            | Self::Ended(_) => ExitCode::Keys,
+            Self::Disconnected(error) if error.revoked => ExitCode::Keys,
             Self::Join(JoinError::Unreachable { .. })
             | Self::Disconnected(_)
             | Self::TooFewUp { .. }
@@ -218,9 +224,9 @@ impl SessionError {
             | Self::Swept { .. }
             | Self::TooLate { .. }
             | Self::Unheard(_)
-            | Self::Contended { .. } => 5,
-            Self::Join(_) => 4,
-            Self::Vault(_) | Self::RolledBack { .. } | Self::Home(HomeError::Damaged { .. }) => 6,
+            | Self::Contended { .. } => ExitCode::Unavailable,
+            Self::Join(_) => ExitCode::Keys,
+            Self::Vault(_) | Self::RolledBack { .. } | Self::Home(HomeError::Damaged { .. }) => ExitCode::Damaged,
             Self::Home(HomeError::Io { .. } | HomeError::NoFolder)
             | Self::Bind(_)
             | Self::Source(_)
@@ -228,7 +234,7 @@ impl SessionError {
             | Self::OverQuota(_)
             | Self::TooManyStripes
             | Self::TooManySnapshots
-            | Self::Internal(_) => 1,
+            | Self::Internal(_) => ExitCode::Fault,
         }
     }
 }

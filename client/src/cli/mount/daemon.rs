@@ -16,6 +16,7 @@ use zeroize::Zeroizing;
 use super::start::{self, Opened};
 use crate::cli::context::Context;
 use crate::cli::passphrase;
+use crate::exit::ExitCode;
 use crate::human;
 use crate::mount::Mountpoint;
 use crate::session::{Home, VaultFolder};
@@ -44,7 +45,10 @@ pub(super) fn is_this() -> bool {
 }
 
 /// Starts the daemon and waits until it has mounted. If it fails, this returns its exit code.
-pub(super) fn start(context: &Context<'_>, announce: impl FnOnce(&Ready) -> io::Result<()>) -> anyhow::Result<u8> {
+pub(super) fn start(
+    context: &Context<'_>,
+    announce: impl FnOnce(&Ready) -> io::Result<()>,
+) -> anyhow::Result<ExitCode> {
     let passphrase = context.passphrase()?;
     let mut command = Command::new(std::env::current_exe().context("cannot find the path of this program")?);
     command.args(std::env::args_os().skip(1)).env(VARIABLE, "1").env_remove(passphrase::VARIABLE);
@@ -57,12 +61,12 @@ pub(super) fn start(context: &Context<'_>, announce: impl FnOnce(&Ready) -> io::
     }
     for line in daemon.stderr.take().into_iter().flat_map(|messages| BufReader::new(messages).split(b'\n')) {
         match &line?[..] {
-            [READY, ready @ ..] => return Ok(announce(&serde_json::from_slice(ready)?).map(|()| 0)?),
+            [READY, ready @ ..] => return Ok(announce(&serde_json::from_slice(ready)?).map(|()| ExitCode::Success)?),
             message => _ = io::stderr().write_all(&[message, b"\n"].concat()),
         }
     }
     let end = daemon.wait()?;
-    let code = end.code().and_then(|code| u8::try_from(code).ok()).filter(|code| *code > 0);
+    let code = end.code().and_then(|code| u8::try_from(code).ok()).filter(|code| *code > 0).map(ExitCode::of_number);
     code.with_context(|| format!("the process for the mount has ended early ({end})"))
 }
 

@@ -14,6 +14,7 @@ use super::{staged, start};
 use crate::cli::context::Context;
 use crate::cli::failure::{self, Failure, Missing};
 use crate::cli::options::Options;
+use crate::exit::ExitCode;
 use crate::human;
 use crate::mount::{self, Claim, MountError, Mountpoint, News, Occupant, Place, Request, amount};
 use crate::session::{Session, VaultFolder};
@@ -38,7 +39,7 @@ pub(in crate::cli) struct Umount {
     pub(in crate::cli) options: Options,
 }
 
-pub(super) async fn flush(context: &Context<'_>, path: Option<&Path>, accept_loss: bool) -> anyhow::Result<u8> {
+pub(super) async fn flush(context: &Context<'_>, path: Option<&Path>, accept_loss: bool) -> anyhow::Result<ExitCode> {
     let places = match path {
         Some(path) => staged::at(context, &Mountpoint::named(path)?).await?,
         None => staged::all(context)?,
@@ -47,16 +48,16 @@ pub(super) async fn flush(context: &Context<'_>, path: Option<&Path>, accept_los
     if let Some(path) = path {
         holds_no_local_files(path).await?;
     }
-    if code == 0 && context.screen.json {
+    if code == ExitCode::Success && context.screen.json {
         let paths: Vec<_> = places.iter().map(|(_, place)| place.mountpoint().to_string_lossy()).collect();
         context.screen.object(&json!({ "flushed": paths }))?;
-    } else if code == 0 {
+    } else if code == ExitCode::Success {
         context.screen.remark("the cluster has everything")?;
     }
     Ok(code)
 }
 
-pub(in crate::cli) async fn umount(context: &Context<'_>, args: Umount) -> anyhow::Result<u8> {
+pub(in crate::cli) async fn umount(context: &Context<'_>, args: Umount) -> anyhow::Result<ExitCode> {
     let (mountpoint, path) = (Mountpoint::named(&args.mountpoint)?, human::path(&args.mountpoint));
     let places = staged::at(context, &mountpoint).await?;
     match mountpoint.occupant().await {
@@ -70,9 +71,9 @@ pub(in crate::cli) async fn umount(context: &Context<'_>, args: Umount) -> anyho
         mountpoint.unmount(true).await?;
     }
     holds_no_local_files(&args.mountpoint).await?;
-    if code == 0 && context.screen.json {
+    if code == ExitCode::Success && context.screen.json {
         context.screen.object(&json!({ "unmounted": args.mountpoint.to_string_lossy() }))?;
-    } else if code == 0 {
+    } else if code == ExitCode::Success {
         context.screen.remark(format!("{path} is unmounted, and the cluster has all its changes"))?;
     } else if mountpoint.occupant().await.is_none() {
         context.screen.note(format!("{path} is unmounted"));
@@ -91,13 +92,13 @@ async fn holds_no_local_files(path: &Path) -> anyhow::Result<()> {
 }
 
 /// One failure stops no other upload. Returns the worst exit code.
-async fn upload_each(context: &Context<'_>, places: &[(VaultFolder, Place)], request: Request) -> u8 {
-    let mut worst = 0;
+async fn upload_each(context: &Context<'_>, places: &[(VaultFolder, Place)], request: Request) -> ExitCode {
+    let mut worst = ExitCode::Success;
     for of_vault in places.chunk_by(|left, right| left.0 == right.0) {
         let mut session = None;
         for (vault, place) in of_vault {
             if let Err(error) = upload(context, (vault, &mut session), place, request).await {
-                let code = Failure::of(&error).code.max(1);
+                let code = Failure::of(&error).code.max(ExitCode::Fault);
                 context.screen.error(&failure::text(&error), code);
                 worst = worst.max(code);
             }

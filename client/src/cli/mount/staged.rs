@@ -10,6 +10,7 @@ use super::teller::Teller;
 use crate::cli::context::Context;
 use crate::cli::failure::Missing;
 use crate::cli::screen::Screen;
+use crate::exit::ExitCode;
 use crate::human;
 use crate::mount::{MountError, Mountpoint, News, Occupant, Place, Report, Request, amount};
 use crate::session::home::STAGING;
@@ -69,20 +70,20 @@ pub(super) async fn at(context: &Context<'_>, mountpoint: &Mountpoint) -> anyhow
 }
 
 /// `potluck mount --status`.
-pub(super) async fn status(context: &Context<'_>, path: Option<&Path>) -> anyhow::Result<u8> {
+pub(super) async fn status(context: &Context<'_>, path: Option<&Path>) -> anyhow::Result<ExitCode> {
     let mountpoint = path.map(Mountpoint::named).transpose()?;
     let places = match &mountpoint {
         Some(mountpoint) => at(context, mountpoint).await?,
         None => all(context)?,
     };
-    let (mut code, mut any) = (0, false);
+    let (mut code, mut any) = (ExitCode::Success, false);
     for (vault, place) in &places {
         match look(context.screen, place).await {
             Ok(report) if report.pid.is_none() && report.waiting.changes == 0 => continue,
             Ok(report) => show(context, place.mountpoint(), Some((vault, place)), &report)?,
             Err(error) => {
-                context.screen.error(&error.to_string(), error.exit_code());
-                code = code.max(error.exit_code());
+                context.screen.error(&error.to_string(), error.exit());
+                code = code.max(error.exit());
             }
         }
         any = true;

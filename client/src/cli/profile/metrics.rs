@@ -42,9 +42,11 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
+    use crate::exit::ExitCode;
 
     fn backup(code: u8) -> [Done; 1] {
-        let (kept, took) = (code == 0, Duration::from_millis(1500));
+        let code = ExitCode::of_number(code);
+        let (kept, took) = (code == ExitCode::Success, Duration::from_millis(1500));
         [Done { command: "backup", number: 1, code, kept, went_well: kept, left_out: 0, took }]
     }
 

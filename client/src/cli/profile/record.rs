@@ -12,12 +12,13 @@ use potluck_proto::durable;
 use potluck_proto::text::Text;
 use serde::{Deserialize, Serialize};
 
+use super::Done;
 use super::reading::Step;
-use super::{Done, INTERRUPTED, NODES_AWAY};
 use crate::cli::context::Context;
 use crate::cli::failure;
 use crate::cli::options::Options;
 use crate::cli::screen::Screen;
+use crate::exit::ExitCode;
 use crate::human;
 use crate::os::NameBytes;
 use crate::session::VaultFolder;
@@ -122,9 +123,9 @@ fn why_not(done: &[Done], number: usize) -> Option<String> {
     Some(match done.iter().find(|done| (done.command, done.number) == ("backup", number)) {
         Some(backup) if backup.went_well => return None,
         Some(backup) if backup.kept => "a folder or a disk was missing".into(),
-        Some(Done { code: NODES_AWAY, .. }) => "too few machines answered".into(),
+        Some(Done { code: ExitCode::Unavailable, .. }) => "too few machines answered".into(),
         None if done.iter().any(|done| done.command == "before") => "the command before it failed".into(),
-        None | Some(Done { code: INTERRUPTED, .. }) => "it was interrupted".into(),
+        None | Some(Done { code: ExitCode::Interrupted, .. }) => "it was interrupted".into(),
         Some(Done { code, .. }) => format!("its exit code was {code}"),
     })
 }

@@ -10,6 +10,7 @@ use super::machine::Machine;
 use crate::cli::context::Context;
 use crate::cli::failure::Missing;
 use crate::cli::options::Options;
+use crate::exit::ExitCode;
 use crate::human;
 
 #[derive(Debug, Args)]
@@ -30,7 +31,7 @@ pub(in crate::cli) struct Invite {
     pub(in crate::cli) options: Options,
 }
 
-pub(in crate::cli) fn invite(context: &Context<'_>, args: &Invite) -> anyhow::Result<u8> {
+pub(in crate::cli) fn invite(context: &Context<'_>, args: &Invite) -> anyhow::Result<ExitCode> {
     let (screen, machine) = (context.screen, Machine::find(context, args.data.clone())?);
     match machine.about()? {
         None => return Err(Missing(
@@ -59,5 +60,5 @@ pub(in crate::cli) fn invite(context: &Context<'_>, args: &Invite) -> anyhow::Re
     } else {
         screen.line(token)?;
     }
-    Ok(0)
+    Ok(ExitCode::Success)
 }

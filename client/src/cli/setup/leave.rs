@@ -21,6 +21,7 @@ use crate::cli::options::Options;
 use crate::cli::prompt;
 use crate::cli::vault::delete::delete_all;
 use crate::cluster::Members;
+use crate::exit::ExitCode;
 use crate::human;
 use crate::session::{SessionError, VaultFolder};
 
@@ -48,7 +49,7 @@ pub(in crate::cli) struct Leave {
     pub(in crate::cli) options: Options,
 }
 
-pub(in crate::cli) async fn leave(context: &Context<'_>, args: Leave) -> anyhow::Result<u8> {
+pub(in crate::cli) async fn leave(context: &Context<'_>, args: Leave) -> anyhow::Result<ExitCode> {
     refuse_sudo()?;
     let (screen, machine) = (context.screen, Machine::find(context, args.data)?);
     let about = if machine.is_meant { machine.about()? } else { None };
@@ -95,7 +96,7 @@ pub(in crate::cli) async fn leave(context: &Context<'_>, args: Leave) -> anyhow:
         let retiring = Retiring::of(session.folder());
         let code = Box::pin(delete_all(context, session, true)).await?;
         retiring.clear()?;
-        ensure!(code == 0, "the vault is not wholly deleted, so the node stays: run this again");
+        ensure!(code == ExitCode::Success, "the vault is not wholly deleted, so the node stays: run this again");
     }
     if empties && about.as_ref().is_some_and(|about| about.members.is_some()) {
         machine.empty()?;
@@ -129,10 +130,10 @@ pub(in crate::cli) async fn leave(context: &Context<'_>, args: Leave) -> anyhow:
             screen.remark(format!("Your recovery sheet may name only this machine: add {doors} to it."))?;
         }
     }
-    Ok(0)
+    Ok(ExitCode::Success)
 }
 
-fn cancel(context: &Context<'_>, machine: &Machine, about: Option<&About>) -> anyhow::Result<u8> {
+fn cancel(context: &Context<'_>, machine: &Machine, about: Option<&About>) -> anyhow::Result<ExitCode> {
     let about =
         about.ok_or_else(|| Missing("this machine has no node: 'potluck join TOKEN' makes a new one".into()))?;
     machine.node("leave", &["--cancel".into()], "")?;
@@ -143,7 +144,7 @@ fn cancel(context: &Context<'_>, machine: &Machine, about: Option<&About>) -> an
         true => "This machine stays in the cluster. Its nightly backup has ended: 'potluck join' sets it up again.",
         false => "This machine was not leaving.",
     })?;
-    Ok(0)
+    Ok(ExitCode::Success)
 }
 
 /// The vaults in the node's cluster. Without a node it is the chosen vault, if there is one.

@@ -18,6 +18,7 @@ use crate::cli::prune;
 use crate::cli::retention::{Dated, Policy, has_tag};
 use crate::cli::selection::{SnapshotFilter, pick, short};
 use crate::cli::table::{Cell, Table};
+use crate::exit::ExitCode;
 use crate::human;
 use crate::session::ListedSnapshot;
 use crate::vault::snapshot::Snapshot;
@@ -118,7 +119,7 @@ fn sorted_out<'k>(
     Ok((sorted, count))
 }
 
-pub(in crate::cli) async fn forget(context: &Context<'_>, forget: Forget) -> anyhow::Result<u8> {
+pub(in crate::cli) async fn forget(context: &Context<'_>, forget: Forget) -> anyhow::Result<ExitCode> {
     if forget.ids.is_empty() == forget.policy.is_empty() {
         let what = if forget.ids.is_empty() {
             "name snapshots, or say which to keep, e.g. --keep-daily 7 --keep-weekly 4"
@@ -140,10 +141,10 @@ pub(in crate::cli) async fn forget(context: &Context<'_>, forget: Forget) -> any
     doubts(writer.base()).into_iter().filter(|_| !forget.prune).for_each(|doubt| context.screen.warn(doubt));
     let all = context.snapshots(&session, writer.base()).await?;
     let (chosen, code) = match forget.filter.among(&all) {
-        Ok(chosen) => (chosen, 0),
+        Ok(chosen) => (chosen, ExitCode::Success),
         Err(Missing(why)) => {
             context.screen.warn(why);
-            (Vec::new(), 3)
+            (Vec::new(), ExitCode::Missing)
         }
     };
     let (sorted, groups) = if forget.ids.is_empty() {
@@ -207,7 +208,7 @@ pub(in crate::cli) async fn forget(context: &Context<'_>, forget: Forget) -> any
         ));
     }
     let prune = prune::Prune::usual(forget.accept_loss);
-    let code = code.max(if forget.prune { prune::run(context, &session, &prune).await? } else { 0 });
+    let code = code.max(if forget.prune { prune::run(context, &session, &prune).await? } else { ExitCode::Success });
     session.close().await;
     Ok(code)
 }

@@ -8,6 +8,7 @@ use crate::cli::failure::Usage;
 use crate::cli::options::Options;
 use crate::cli::prompt::agree;
 use crate::cli::prune;
+use crate::exit::ExitCode;
 use crate::human;
 use crate::mount::{Place, Staging, amount};
 use crate::session::{Device, Session, SessionError};
@@ -31,12 +32,16 @@ fn let_in(devices: Vec<Device>) -> impl Iterator<Item = String> {
     devices.into_iter().filter(|device| !device.revoked).map(|device| device.name)
 }
 
-pub(super) async fn delete(context: &Context<'_>, delete: Delete) -> anyhow::Result<u8> {
+pub(super) async fn delete(context: &Context<'_>, delete: Delete) -> anyhow::Result<ExitCode> {
     delete_all(context, context.open().await?, delete.yes).await
 }
 
 /// Empties the vault, after asking unless the user has `agreed`.
-pub(in crate::cli) async fn delete_all(context: &Context<'_>, session: Session, agreed: bool) -> anyhow::Result<u8> {
+pub(in crate::cli) async fn delete_all(
+    context: &Context<'_>,
+    session: Session,
+    agreed: bool,
+) -> anyhow::Result<ExitCode> {
     let screen = context.screen;
     if !session.is_owner() {
         return Err(SessionError::NotOwner.into());
