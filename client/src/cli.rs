@@ -20,9 +20,9 @@ mod hosted;
 mod input;
 mod job;
 mod list;
-mod lookup;
 mod meter;
 mod mount;
+mod notices;
 mod options;
 mod passphrase;
 mod plan;
@@ -35,7 +35,6 @@ mod qr;
 mod recode;
 mod reports;
 mod restore;
-mod retention;
 mod screen;
 mod selection;
 #[cfg(feature = "embedded")]
@@ -355,7 +354,7 @@ async fn run(command: Command, root: Options, screen: &Screen) -> anyhow::Result
             Command::Status(args) => status::status(&brief()?, &args).await,
             Command::Vault(args) => vault::run(&context()?, args).await,
             Command::Device(args) => device::run(&context()?, args).await,
-            Command::Backup(args) => backup::backup(&context()?, args).await,
+            Command::Backup(args) => backup::backup(&context()?, args).await.map(|ending| ending.code),
             Command::Snapshots(args) => snapshots::snapshots(&brief()?, args).await,
             Command::Restore(args) => restore::restore(&context()?, args).await,
             Command::Dump(args) => dump::dump(&context()?, args).await,

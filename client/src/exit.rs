@@ -4,6 +4,8 @@
 
 use std::fmt;
 
+use potluck_proto::verdict::{Answer, Verdict};
+
 /// How a task or a command has ended. A later variant counts as worse.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
@@ -89,6 +91,17 @@ impl ExitCode {
     #[must_use]
     pub fn of_left_out(files: u64) -> Self {
         if files > 0 { Self::LeftOut } else { Self::Success }
+    }
+
+    /// What a verdict means for a script.
+    #[must_use]
+    pub fn of_verdict(verdict: &Verdict) -> Self {
+        match verdict.answer {
+            Answer::Unknown if !verdict.counting => Self::Unavailable,
+            Answer::Yes | Answer::Unknown => Self::Success,
+            Answer::Careful => Self::Careful,
+            Answer::No => Self::Unreadable,
+        }
     }
 
     /// A table of all numbers and their meanings, for a help page.

@@ -10,6 +10,9 @@ use unicode_width::{UnicodeWidthChar, UnicodeWidthStr};
 use crate::dates;
 use crate::os::NameBytes;
 
+/// Digits of a snapshot's id that are shown.
+const ID_DIGITS: usize = 8;
+
 /// Most columns of a path in a message.
 const PATH_COLUMNS: usize = 240;
 
@@ -48,6 +51,16 @@ pub(crate) fn percent(probability: f64) -> String {
     // A product that should be whole may come out a little below.
     let floored = ((probability * 100.0 * scale) + 1e-6).floor() / scale;
     format!("{floored:.digits$} %")
+}
+
+/// Several paths in one line.
+pub(crate) fn names(paths: &[bytes::Bytes]) -> String {
+    paths.iter().map(|path| name(path)).collect::<Vec<_>>().join(" ")
+}
+
+/// The first digits of a snapshot's id.
+pub(crate) fn short(id: &str) -> &str {
+    id.get(..ID_DIGITS).unwrap_or(id)
 }
 
 /// `1 file`, `3 files`.

@@ -10,5 +10,6 @@ mod lru;
 pub mod mount;
 pub mod os;
 pub mod session;
+pub mod tasks;
 pub mod vault;
 pub mod volume;

@@ -56,7 +56,7 @@ pub use self::read::traversal::{Broken, Whose};
 pub use self::setup::Recovered;
 pub use self::upkeep::checking::{Checked, Lacking, Portion};
 pub use self::upkeep::devices::Device;
-pub use self::upkeep::losses::{Loss, Losses};
+pub use self::upkeep::losses::{Absent, Loss, Losses};
 pub use self::upkeep::lost_state::LostState;
 pub use self::upkeep::pruning::{Plan, Pruned};
 pub use self::upkeep::recoding::Weak;
@@ -294,7 +294,7 @@ impl Session {
     /// Fails unless this device may remove snapshots and prune.
     pub fn may_remove(&self) -> Result<(), SessionError> {
         let may = self.rights().contains(Rights::SWEEP);
-        if may { Ok(()) } else { Err(SessionError::NoRight("change or let go of snapshots, or prune")) }
+        if may { Ok(()) } else { Err(SessionError::NoRight("change or forget snapshots, or prune")) }
     }
 
     /// Whether this device was set up with the vault's words.

@@ -263,7 +263,7 @@ fn a_device_does_what_the_owner_lets_it_do() {
     assert_eq!(tagged["device"], kept[1]["device"]);
     nas.run(["forget", kept[0]["id"].as_str().unwrap()])
         .unwrap()
-        .fails(KEYS, &["may not", "let go of snapshots"])
+        .fails(KEYS, &["may not", "forget snapshots"])
         .unwrap();
 
     owner.run(["device", "revoke", "friend"]).unwrap().ok().unwrap();
@@ -484,7 +484,7 @@ fn a_profile_does_what_it_says_and_lets_go_of_nothing_where_a_backup_fails() {
     let series: Vec<&str> = text.lines().filter_map(|line| Some(line.rsplit_once(' ')?.0)).collect();
     assert_eq!(series.iter().collect::<BTreeSet<_>>().len(), series.len(), "{text}");
     let failed = run(&cluster.path("nowhere"));
-    assert!(failed.code != Some(0) && failed.err.contains("nothing that was kept before is let go of"), "{failed}");
+    assert!(failed.code != Some(0) && failed.err.contains("no snapshot is forgotten or pruned"), "{failed}");
     assert_eq!(kept().len(), 3, "the other backup was done");
 
     // A long list of paths works, and a forgotten snapshot can be brought back.

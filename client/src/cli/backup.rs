@@ -6,7 +6,7 @@ mod summary;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use clap::Args;
@@ -24,6 +24,8 @@ use crate::archive::{self, BackupOptions, Event, OpenStream, Pattern, Reporter, 
 use crate::exit::ExitCode;
 use crate::os::NameBytes;
 use crate::session::home::expanded;
+use crate::tasks::routine::Ending;
+use crate::tasks::tags;
 use crate::vault::commit::HOST_LIMIT;
 use crate::vault::seal::ZSTD_LEVEL;
 use crate::{dates, human};
@@ -37,7 +39,7 @@ const LEVEL_LIMIT: i64 = 19;
 /// Signals within this time count as one: `timeout` sends one to the program and one to its group.
 const SIGNAL_DEBOUNCE: Duration = Duration::from_millis(250);
 
-#[derive(Debug, Args)]
+#[derive(Debug, Clone, Args)]
 #[command(
     after_help = "Files that cannot be read keep their version from the last snapshot of the same paths, and the exit \
 code is 3.\n\
@@ -76,7 +78,7 @@ pub(super) struct Backup {
     reread: bool,
     /// The disk that was mounted here is gone for good: stop keeping its files; may be repeated
     #[arg(long, value_name = "PATH")]
-    disk_gone: Vec<PathBuf>,
+    pub(super) disk_gone: Vec<PathBuf>,
     /// Number of files to read at once: fewer for a slow disk, more for a network folder
     #[arg(long, value_name = "N", default_value_t = BackupOptions::default().read_concurrency as u64)]
     #[arg(value_parser = clap::value_parser!(u64).range(1..=CONCURRENCY_LIMIT))]
@@ -87,18 +89,12 @@ pub(super) struct Backup {
     compression: i32,
     /// Only show what would be stored
     #[arg(long, short = 'n')]
-    dry_run: bool,
-    /// Set if a named path or a whole disk could not be read. The exit code cannot tell that from one locked file.
-    #[arg(skip)]
-    pub(super) lacks_root: Arc<AtomicBool>,
-    /// Set to the number of paths that could not be read.
-    #[arg(skip)]
-    pub(super) left_out: Arc<AtomicU64>,
+    pub(super) dry_run: bool,
     #[command(flatten)]
     pub(super) options: Options,
 }
 
-#[derive(Debug, Args)]
+#[derive(Debug, Clone, Args)]
 struct Excludes {
     /// Exclude paths that match a .gitignore pattern, e.g. '*.o', 'node_modules/' or '/srv/tmp'; may be repeated
     #[arg(long, short = 'e', value_name = "PATTERN")]
@@ -187,10 +183,10 @@ fn host(typed: &str) -> Result<String, String> {
     }
 }
 
-pub(super) async fn backup(context: &Context<'_>, args: Backup) -> anyhow::Result<ExitCode> {
+pub(super) async fn backup(context: &Context<'_>, args: Backup) -> anyhow::Result<Ending> {
     let screen = context.screen;
     let options = BackupOptions {
-        tags: typed::tags(typed::each_tag(&args.tag))?,
+        tags: tags::normalized(tags::each_tag(&args.tag))?,
         host: args.host.clone().filter(|host| !host.is_empty()),
         time_ms: args.time,
         reread: args.reread,
@@ -211,10 +207,11 @@ pub(super) async fn backup(context: &Context<'_>, args: Backup) -> anyhow::Resul
     let Some(started) = started else {
         let stats = backup.dry_run(&context.state(&session, false).await?, &console).await?;
         drop(console);
-        args.lacks_root.store(stats.lacks_root, Ordering::Relaxed);
         print_dry_run(context, &stats)?;
         session.close().await;
-        return Ok(ExitCode::of_left_out(stats.left_out));
+        let mut ending = Ending::of(ExitCode::of_left_out(stats.left_out));
+        ending.lacks_root = stats.lacks_root;
+        return Ok(ending);
     };
     let reporter = |event: Event<'_>| match event {
         Event::Stoppable => process::spawn(stop_on_signal(backup.stop.clone(), console.meter.warner(screen))),
@@ -222,15 +219,13 @@ pub(super) async fn backup(context: &Context<'_>, args: Backup) -> anyhow::Resul
     };
     let done = backup.run(&started, context.writer(&session).await?, &reporter).await?;
     drop(console);
-    args.lacks_root.store(done.stats.lacks_root, Ordering::Relaxed);
-    args.left_out.store(done.stats.left_out, Ordering::Relaxed);
     context.tell_conflicts(&done.committed.conflicts);
     print_summary(context, &session, &done, begun.elapsed())?;
     session.close().await;
-    Ok(match done.complete {
-        false => ExitCode::Interrupted,
-        true => ExitCode::of_left_out(done.stats.left_out),
-    })
+    let mut ending =
+        Ending::of(if done.complete { ExitCode::of_left_out(done.stats.left_out) } else { ExitCode::Interrupted });
+    (ending.lacks_root, ending.left_out) = (done.stats.lacks_root, done.stats.left_out);
+    Ok(ending)
 }
 
 /// The first signal stops the backup and keeps its work. The second ends the process.

@@ -6,13 +6,13 @@ use clap::Args;
 
 use super::context::Context;
 use super::failure::Usage;
-use super::lookup::find;
 use super::options::Options;
 use crate::archive::paths::join;
 use crate::exit::ExitCode;
 use crate::human;
 use crate::os::NameBytes;
 use crate::session::{Reader, Session, SessionError, Writer};
+use crate::tasks::lookup::find;
 use crate::vault::entry::Kind;
 use crate::vault::path;
 

@@ -9,19 +9,20 @@ use clap::Args;
 use serde_json::json;
 
 use super::context::Context;
-use super::list::set_path;
+use super::failure::lost_state_advice;
 use super::meter::Meter;
 use super::options::Options;
-use super::prune::{Absent, loss, lost_state, tell_losses};
+use super::prune::tell_losses;
 use super::table::{Cell, Table};
 use crate::exit::ExitCode;
 use crate::human;
-use crate::session::{Broken, Checked, Lacking, Portion, Progress, Session, SessionError, State};
+use crate::session::{Absent, Broken, Lacking, Portion, Progress, Session, SessionError, State};
+use crate::tasks::check::severity;
 
 /// Most faults that are named one by one.
 const NAMED: usize = 20;
 
-#[derive(Debug, Args)]
+#[derive(Debug, Clone, Args)]
 #[command(
     after_help = "Data is kept in blocks, each in pieces on several nodes. The nodes have to prove every piece.\n\
 The others rebuild any piece that a node cannot prove. File contents are read only with --read-data.\n\
@@ -79,12 +80,12 @@ pub(super) async fn check(context: &Context<'_>, check: Check) -> anyhow::Result
             "entries": checked.entries,
             "stripes": checked.stripes,
             "whole": checked.whole,
-            "lacking": checked.lacking.iter().map(stripe).collect::<Vec<_>>(),
+            "lacking": checked.lacking,
             "unproved": checked.unproved,
             "nodes_away": checked.away,
             "read_bytes": checked.read,
-            "wrong": checked.wrong.iter().map(fault).collect::<Vec<_>>(),
-            "lost": checked.losses.all.iter().map(loss).collect::<Vec<_>>(),
+            "wrong": checked.wrong,
+            "lost": checked.losses.all,
             "seconds": begun.elapsed().as_secs_f64(),
         }))?;
     } else {
@@ -152,7 +153,8 @@ async fn state(context: &Context<'_>, session: &Session) -> anyhow::Result<State
     if state.as_ref().map_or(true, State::lacks_commits)
         && let Ok(Some(lost)) = session.lost_state().await
     {
-        context.screen.warn(lost_state(session, &lost));
+        let (when, advice) = (human::date(lost.committed_ms), lost_state_advice(Absent::of(session, lost.away)));
+        context.screen.warn(format!("the vault's newest state, of {when}, cannot be read. {advice}"));
     }
     state
 }
@@ -162,26 +164,7 @@ fn unreadable(absent: Absent) -> &'static str {
     match absent {
         Absent::Silent(_) => "cannot be read until more of the nodes that hold them are back",
         Absent::Lost(_) => "cannot be read, although all members answer: only lost nodes may have the rest",
-        Absent::Nobody => {
-            "cannot be read, and no absent node can have the rest: data that is damaged or was on lost nodes is lost"
-        }
-    }
-}
-
-/// The exit code. Absent nodes explain unreadable data, but data that is present and wrong is damage.
-fn severity(checked: &Checked) -> ExitCode {
-    let spare = checked.lacking.iter().map(Lacking::spare).min();
-    let lost = spare == Some(None) && checked.away == 0;
-    match () {
-        () if lost
-            || checked.losses.are_final()
-            || checked.wrong.iter().any(|part| part.why.exit() == ExitCode::Damaged) =>
-        {
-            ExitCode::Damaged
-        }
-        () if matches!(spare, Some(None | Some(0))) || !checked.wrong.is_empty() => ExitCode::Unavailable,
-        () if !checked.losses.all.is_empty() => ExitCode::Unavailable,
-        () => ExitCode::Success,
+        _ => "cannot be read, and no absent node can have the rest: data that is damaged or was on lost nodes is lost",
     }
 }
 
@@ -202,42 +185,9 @@ fn in_place(lacking: &[Lacking]) -> Table {
     table
 }
 
-fn fault(part: &Broken) -> serde_json::Value {
-    let mut value = json!({ "why": part.why.to_string(), "of": part.whose.name() });
-    set_path(&mut value, "path", &part.near);
-    value
-}
-
-fn stripe(lacking: &Lacking) -> serde_json::Value {
-    json!({
-        "stripe": lacking.stripe.to_string(),
-        "proved": lacking.proved,
-        "needed": lacking.scheme.map(|scheme| scheme.k()),
-        "shards": lacking.scheme.map(|scheme| scheme.n()),
-    })
-}
-
 #[cfg(test)]
 mod tests {
-    use potluck_proto::id::StripeId;
-
     use super::*;
-
-    #[test]
-    fn what_nobody_can_bring_back_is_damage() {
-        let scheme = "4+2".parse().ok();
-        let stripe = |proved| Lacking { stripe: StripeId([0; 32]), proved, scheme };
-        for (proved, away, code) in [
-            (5, 1, ExitCode::Success),
-            (4, 1, ExitCode::Unavailable),
-            (4, 0, ExitCode::Unavailable),
-            (3, 1, ExitCode::Unavailable),
-            (3, 0, ExitCode::Damaged),
-        ] {
-            let checked = Checked { lacking: vec![stripe(5), stripe(proved)], away, ..Checked::default() };
-            assert_eq!(severity(&checked), code, "{proved} {away}");
-        }
-    }
 
     #[test]
     fn parts_are_read_as_people_write_them() {
@@ -245,15 +195,5 @@ mod tests {
         for wrong in ["", "5", "0%", "101%", "0/3", "4/3", "a/b", "-1%"] {
             assert!(portion(wrong).is_err(), "{wrong}");
         }
-    }
-
-    #[tokio::test]
-    async fn a_name_that_is_no_text_is_given_in_digits_too() {
-        let (session, _nodes) = crate::session::tests::losses::with_lost_leaves("").await;
-        let state = session.state().await.unwrap();
-        let mut part = session.check(&state, None, &Progress::default()).await.unwrap().wrong.remove(0);
-        assert!(fault(&part).get("path_hex").is_none());
-        part.near = Bytes::from_static(b"a\xff");
-        assert_eq!(fault(&part)["path_hex"], "61ff");
     }
 }

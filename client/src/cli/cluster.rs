@@ -9,11 +9,12 @@ use clap::Subcommand;
 use super::context::Context;
 use super::options::Options;
 use super::plan::{self, Plan};
-use super::reports::{Reports, StatusOptions};
+use super::reports::{StatusOptions, through_node};
 #[cfg(feature = "embedded")]
 use super::simulate::{self, Simulate};
 use super::verdict;
 use crate::exit::ExitCode;
+use crate::tasks::status::Reports;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum ClusterCommand {
@@ -49,7 +50,7 @@ pub(super) async fn run(context: &Context<'_>, command: ClusterCommand) -> anyho
 async fn status(context: &Context<'_>, args: &StatusOptions) -> anyhow::Result<ExitCode> {
     let screen = context.screen;
     let (reports, coding_doubt) = if let Some(data) = args.node_folder(context)? {
-        (Reports::through_node(screen, &data).await?, None)
+        (through_node(screen, &data).await?, None)
     } else {
         let session = context.open().await?;
         let found = (Reports::through_vault(screen, &session).await?, session.coding_doubt());
@@ -63,5 +64,5 @@ async fn status(context: &Context<'_>, args: &StatusOptions) -> anyhow::Result<E
     }
     verdict::print(screen, &reports.overview.verdict, &[tables::nodes(&reports), tables::facts(&reports)])?;
     risks::warnings(&reports).into_iter().chain(coding_doubt).for_each(|warning| screen.warn(warning));
-    Ok(verdict::exit_code(&reports.overview.verdict))
+    Ok(ExitCode::of_verdict(&reports.overview.verdict))
 }

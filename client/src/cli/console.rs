@@ -9,12 +9,12 @@ use potluck_proto::sync::Mutex;
 use super::failure;
 use super::meter::Meter;
 use super::screen::Screen;
-use super::selection::short;
 use crate::archive::{Event, FileError, PatternWarnings, Phase, Reporter, Secret, Unlisted};
 use crate::exit::ExitCode;
-use crate::human;
+use crate::human::{self, short};
 use crate::os::NameBytes;
 use crate::session::OUTAGE;
+use crate::tasks::{Notice, Observer};
 
 /// Most files named for the same reason, and most nodes named in one message.
 const NAMED: u64 = 20;
@@ -109,6 +109,12 @@ impl Reporter for Console<'_> {
 }
 
 /// Shows the events that read the same in every job and need no progress bar.
+impl Observer for Console<'_> {
+    fn notice(&self, notice: Notice<'_>) {
+        self.meter.aside(|| self.screen.notice(notice));
+    }
+}
+
 impl Reporter for Screen {
     fn report(&self, event: Event<'_>) {
         match event {

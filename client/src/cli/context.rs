@@ -6,19 +6,19 @@ use potluck_proto::clocks;
 use zeroize::Zeroizing;
 
 use super::failure::NotCertain;
-use super::meter::waiting;
 use super::options::{Options, VAULT_VARIABLE, Which};
 use super::passphrase;
 use super::process::Hosted;
 use super::screen::Screen;
-use super::selection::{keep_those_of, pick, short};
 use crate::archive::readable_snapshots;
 use crate::cluster::address::NodeAddress;
-use crate::human;
+use crate::human::{self, short};
 use crate::session::{
-    Committed, Environment, Freshness, Home, ListedSnapshot, Session, SessionError, Speed, State, VaultFolder, Writer,
-    latest,
+    Committed, Environment, Home, ListedSnapshot, Session, SessionError, Speed, State, VaultFolder, Writer, latest,
 };
+use crate::tasks::selection::{keep_those_of, pick};
+use crate::tasks::status::doubts;
+use crate::tasks::{Notice, Observer, waiting};
 use crate::vault::merge::Conflict;
 
 pub(super) struct Context<'a> {
@@ -130,9 +130,7 @@ impl<'a> Context<'a> {
 
     /// Names the files that two devices changed at once, and their copies.
     pub(super) fn tell_conflicts(&self, conflicts: &[Conflict]) {
-        for conflict in conflicts {
-            self.screen.warn(conflict_words(conflict));
-        }
+        self.screen.notice(Notice::Conflicts(conflicts));
     }
 
     /// The readable snapshots. Warns about the others.
@@ -184,30 +182,4 @@ impl<'a> Context<'a> {
             }
         }
     }
-}
-
-pub(super) fn conflict_words(conflict: &Conflict) -> String {
-    let (path, copy) = (human::name(&conflict.path), human::name(&conflict.copy));
-    format!("two devices changed {path}: both versions stay, one of them as {copy}")
-}
-
-/// The reasons why a state may not be the newest, as messages.
-pub(super) fn doubts(state: &State) -> Vec<String> {
-    let mut doubts = Vec::new();
-    if let Freshness::PossiblyStale(why) = &state.freshness {
-        doubts.push(format!("this may not be the newest state of the vault ({why})"));
-    }
-    if let Some(rollback) = &state.rollback {
-        doubts.push(format!(
-            "the cluster shows an older state than this device has seen (of {}): nodes have lost or hide the newer \
-             one. Nothing can be written until it is back, or until 'potluck vault accept-rollback'",
-            human::date(rollback.seen_ms)
-        ));
-    }
-    if state.behind {
-        let what = "too many nodes were lost at once: commits that were acknowledged may be missing. If the nodes are \
-                    gone for good, 'potluck prune --accept-loss' ends this warning";
-        doubts.push(what.into());
-    }
-    doubts
 }

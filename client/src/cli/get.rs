@@ -10,7 +10,6 @@ use clap::Args;
 use super::console::{Console, Job};
 use super::context::Context;
 use super::failure::Usage;
-use super::lookup::find;
 use super::options::{Options, Which};
 use super::restore::{asides, conclude, explain};
 use super::target::{self, Source};
@@ -19,6 +18,7 @@ use crate::exit::ExitCode;
 use crate::human;
 use crate::os::{NameBytes, OwnedNameBytes};
 use crate::session::{Reader, SessionError};
+use crate::tasks::lookup::find;
 use crate::vault::entry::Kind;
 use crate::vault::path;
 

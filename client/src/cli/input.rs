@@ -7,7 +7,7 @@ use std::process::{Child, Command, Stdio};
 
 use clap::Args;
 
-#[derive(Debug, Args)]
+#[derive(Debug, Clone, Args)]
 pub(super) struct Piped {
     /// Store the output of this shell command instead of standard input. If it fails, nothing is stored
     #[arg(long, value_name = "COMMAND")]

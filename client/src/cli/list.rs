@@ -5,20 +5,19 @@ use std::fmt::{Display, Write};
 
 use clap::Args;
 use owo_colors::Style;
-use serde_json::{Value, json};
 
 use super::console::warn_of_unlisted;
 use super::context::Context;
-use super::lookup::find;
 use super::options::{Options, Which};
 use super::table::{Cell, Table};
 use crate::archive::Unlisted;
-use crate::dates;
 use crate::exit::ExitCode;
-use crate::human;
 use crate::os::NameBytes;
 use crate::session::Reader;
-use crate::vault::entry::{Content, Entry, Kind, TARGET_LIMIT};
+use crate::tasks::json::{entry_object, kind_name};
+use crate::tasks::lookup::{find, link_target};
+use crate::vault::entry::{Content, Entry, Kind};
+use crate::{dates, human};
 
 /// Most rows aligned together, so that memory stays bounded in a folder of any size.
 const BATCH: usize = 1000;
@@ -69,20 +68,6 @@ pub(super) async fn ls(context: &Context<'_>, ls: Ls) -> anyhow::Result<ExitCode
     Ok(code)
 }
 
-fn kind_name(kind: Kind) -> &'static str {
-    match kind {
-        Kind::File => "file",
-        Kind::Dir => "dir",
-        Kind::Symlink => "symlink",
-        Kind::Fifo => "fifo",
-        Kind::Socket => "socket",
-        Kind::CharDevice => "character device",
-        Kind::BlockDevice => "block device",
-        Kind::Snapshot => "snapshot",
-        Kind::Other(_) => "other",
-    }
-}
-
 fn kind_letter(kind: Kind) -> char {
     match kind {
         Kind::File => '-',
@@ -96,39 +81,9 @@ fn kind_letter(kind: Kind) -> char {
     }
 }
 
-/// An entry as JSON.
-pub(super) fn object(key: &[u8], entry: &Entry, target: Option<&[u8]>) -> Value {
-    let mut value = json!({
-        "kind": kind_name(entry.kind),
-        "size": entry.size,
-        "mode": format!("{:04o}", entry.mode),
-        "mtime_ns": entry.mtime_ns,
-    });
-    set_path(&mut value, "path", key);
-    if let Some(target) = target {
-        set_path(&mut value, "target", target);
-    }
-    value
-}
-
-/// Sets a JSON field to a path. A path that is not UTF-8 also appears in hexadecimal, as `FIELD_hex`.
-pub(super) fn set_path(value: &mut Value, field: &str, path: &[u8]) {
-    value[field] = String::from_utf8_lossy(path).into();
-    if str::from_utf8(path).is_err() {
-        value[format!("{field}_hex")] = human::hex(path).into();
-    }
-}
-
 /// The modification date, or an empty string if it is unknown.
 pub(super) fn date_of(entry: &Entry) -> String {
     entry.modified_ns().map(|ns| dates::shown(ns.div_euclid(1_000_000))).unwrap_or_default()
-}
-
-pub(super) async fn link_target(reader: &Reader, entry: &Entry) -> anyhow::Result<Option<bytes::Bytes>> {
-    Ok(match entry.kind {
-        Kind::Symlink => Some(reader.open(entry.clone()).read_at(0, TARGET_LIMIT).await?),
-        _ => None,
-    })
 }
 
 struct Rows<'a> {
@@ -178,7 +133,7 @@ impl Rows<'_> {
         let screen = self.context.screen;
         let target = if self.long || screen.json { link_target(reader, entry).await? } else { None };
         if screen.json {
-            return self.say(object(key, entry, target.as_deref()));
+            return self.say(entry_object(key, entry, target.as_deref()));
         }
         let style = match entry.kind {
             Kind::Dir => Style::new().blue().bold(),
@@ -237,7 +192,7 @@ pub(super) async fn stat(context: &Context<'_>, stat: Stat) -> anyhow::Result<Ex
             }
         }
         if screen.json {
-            let mut value = object(&key, &entry, target.as_deref());
+            let mut value = entry_object(&key, &entry, target.as_deref());
             value["stored"] = stored(&entry).into();
             if entry.kind == Kind::Dir {
                 value["entries"] = entries.into();
@@ -286,10 +241,10 @@ mod tests {
     #[test]
     fn objects_carry_all_and_odd_paths_twice() {
         let entry = Entry { mode: 0o644, mtime_ns: 5, ..Entry::inline(Kind::File, "abc") };
-        let value = object(b"a/b", &entry, None);
+        let value = entry_object(b"a/b", &entry, None);
         assert_eq!((value["size"].as_u64(), value["mode"].as_str()), (Some(3), Some("0644")));
         assert!(value.get("path_hex").is_none());
-        assert_eq!(object(b"a\xff", &entry, None)["path_hex"], "61ff");
-        assert_eq!(object(b"l", &Entry::symlink("x"), Some(b"x"))["target"], "x");
+        assert_eq!(entry_object(b"a\xff", &entry, None)["path_hex"], "61ff");
+        assert_eq!(entry_object(b"l", &Entry::symlink("x"), Some(b"x"))["target"], "x");
     }
 }

@@ -2,8 +2,6 @@
 
 mod backlog;
 
-use std::future::Future;
-use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -18,6 +16,7 @@ use self::backlog::{Backlog, Look};
 use super::screen::Screen;
 use crate::human;
 use crate::session::{Progress, Session};
+use crate::tasks::PATIENCE;
 
 /// How often the counters are sampled.
 const TICK: Duration = Duration::from_millis(100);
@@ -27,24 +26,6 @@ const REPORT: Duration = Duration::from_secs(1);
 
 /// The assumed width of a terminal that reports none.
 const COLUMNS: usize = 80;
-
-/// After waiting this long, say what for.
-const PATIENCE: Duration = Duration::from_secs(3);
-
-/// Waits for `work`. If that takes long, shows a spinner that names `what`.
-pub(crate) async fn waiting<T>(screen: &Screen, what: &str, work: impl Future<Output = T>) -> T {
-    with_patience(PATIENCE, work, || Meter::things(screen, &format!("waiting for {what}"), 0)).await
-}
-
-/// Waits for `work`. After `patience`, calls `notice` and holds its result until the work is done.
-async fn with_patience<T, N>(patience: Duration, work: impl Future<Output = T>, notice: impl FnOnce() -> N) -> T {
-    let mut work = pin!(work);
-    if let Ok(done) = tokio::time::timeout(patience, &mut work).await {
-        return done;
-    }
-    let _notice = notice();
-    work.await
-}
 
 /// Columns of the bar itself.
 const BAR: usize = 8;
@@ -340,8 +321,6 @@ impl Drop for Meter {
 
 #[cfg(test)]
 mod tests {
-    use tokio::sync::oneshot;
-
     use super::*;
 
     #[test]
@@ -384,15 +363,6 @@ mod tests {
             let speed = transfer.rate / 1.6e6;
             assert!(tick < 100 || (0.9..1.1).contains(&speed), "{tick}: {speed}");
         }
-    }
-
-    #[tokio::test]
-    async fn who_waits_for_long_is_told_for_what_and_nobody_else() {
-        let untold = || panic!("told of what was done at once");
-        assert_eq!(with_patience(Duration::MAX, async { 1 }, untold).await, 1);
-        // This work finishes only after the notice.
-        let (tell, told) = oneshot::channel();
-        assert_eq!(with_patience(Duration::ZERO, told, || tell.send(2).unwrap()).await, Ok(2));
     }
 
     #[test]

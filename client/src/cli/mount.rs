@@ -53,6 +53,12 @@ pub(super) struct Mount {
 }
 
 impl Mount {
+    /// `mount --flush`.
+    pub(super) fn flush(options: Options) -> Self {
+        let (listed, mounting) = Default::default();
+        Self { mountpoint: None, status: false, flush: true, accept_loss: false, listed, mounting, options }
+    }
+
     /// Whether the command mounts, and so handles signals itself.
     pub(super) fn mounts(&self) -> bool {
         !self.status && !self.flush

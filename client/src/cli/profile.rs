@@ -6,38 +6,32 @@ mod leftovers;
 mod metrics;
 mod reading;
 mod record;
-mod spreading;
+mod step;
 
 use std::path::{Path, PathBuf};
 use std::process::Command as Process;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::Context as _;
 use clap::Args;
 use potluck_proto::human::Span;
 
+use self::reading::Profile;
+use self::step::Step;
 use super::context::Context;
 use super::job::{Job, program};
 use super::options::Options;
 use super::screen::Screen;
-use super::{Command, exit_code, failure, run, signalled};
+use super::{failure, signalled};
 use crate::dates::time_of_day;
 use crate::exit::ExitCode;
 use crate::human;
-use crate::session::Home;
 use crate::session::home::expanded;
-use reading::{Profile, Step};
-use record::News;
-pub(super) use record::Record;
+use crate::session::{Home, SessionError};
+use crate::tasks::routine::{Done, Ending, Halt, News, Routine, StepId, StepKind, nightly_vault, to_spread};
 
 /// The default profile.
 const FILE: &str = "potluck.toml";
-
-/// The first and the longest delay before a retry.
-const FIRST_PAUSE: Duration = Duration::from_secs(30);
-const LONGEST_PAUSE: Duration = Duration::from_secs(15 * 60);
 
 const EXAMPLE: &str = r#"# What 'potluck run' does, in this order. Each section is a command, each key one of its options:
 # see 'potluck backup --help'.
@@ -141,40 +135,15 @@ impl Run {
     }
 }
 
-/// How a step went.
-struct Done {
-    command: &'static str,
-    /// Counts the steps with this command, from 1.
-    number: usize,
-    code: ExitCode,
-    /// The step finished, though it may have left files out.
-    kept: bool,
-    /// It gives no reason to call the backup overdue.
-    went_well: bool,
-    /// Paths that a backup could not read.
-    left_out: u64,
-    took: Duration,
-}
-
-/// A step's name, numbered if its command has run before.
-fn name(command: &str, number: usize) -> String {
-    if number > 1 { format!("{command} {number}") } else { command.into() }
-}
-
-impl Done {
-    fn name(&self) -> String {
-        name(self.command, self.number)
-    }
-
-    fn words(&self) -> String {
-        match self.code {
-            ExitCode::Success => format!("{} {}", self.name(), human::span(self.took)),
-            _ if self.kept && self.left_out > 0 => {
-                format!("{} done except for {}", self.name(), human::count(self.left_out, "unreadable path"))
-            }
-            _ if self.kept => format!("{} done except for unreadable files", self.name()),
-            code => format!("{} failed with code {code}", self.name()),
+/// How a step went, for the last line.
+fn words(Done { step, ending, took }: &Done) -> String {
+    match ending.code {
+        ExitCode::Success => format!("{step} {}", human::span(*took)),
+        _ if ending.is_finished && ending.left_out > 0 => {
+            format!("{step} done except for {}", human::count(ending.left_out, "unreadable path"))
         }
+        _ if ending.is_finished => format!("{step} done except for unreadable files"),
+        code => format!("{step} failed with code {code}"),
     }
 }
 
@@ -189,11 +158,13 @@ pub(super) async fn run_profile(args: Run, options: &Options, screen: &Screen) -
     }
     let path = file(args.file, options)?;
     let mut profile = Profile::load(&path)?;
-    for backup in profile.steps.iter_mut().filter(|step| step.command == "backup") {
-        backup.words.splice(..0, args.disk_gone.iter().flat_map(|place| ["--disk-gone".into(), place.into()]));
+    for step in &mut profile.steps {
+        if let Step::Backup(backup) = step {
+            backup.disk_gone.extend_from_slice(&args.disk_gone);
+        }
     }
     // Every job that `schedule` and `join` print retries.
-    let is_scheduled = !args.retry.0.is_zero() || spreading::vault_of(&path).is_some();
+    let is_scheduled = !args.retry.0.is_zero() || nightly_vault(&path).is_some();
     let keep_results = |done: &[Done]| {
         record::keep(&path, &profile.steps, News::Ran { done, is_scheduled }, options, screen);
         let stem = path.file_stem().unwrap_or_default().to_string_lossy();
@@ -208,90 +179,62 @@ pub(super) async fn run_profile(args: Run, options: &Options, screen: &Screen) -
         let begun = Instant::now();
         let ended = hook(before, ExitCode::Success)?;
         if !ended.success() {
-            keep_results(&[Done {
-                command: "before",
-                number: 1,
-                code: ExitCode::Fault,
-                kept: false,
-                went_well: false,
-                left_out: 0,
-                took: begun.elapsed(),
-            }]);
+            let step = StepId { kind: StepKind::Before, number: 1 };
+            keep_results(&[Done { step, ending: Ending::of_error(ExitCode::Fault), took: begun.elapsed() }]);
             anyhow::bail!("the command before the run failed ({ended}): nothing was done");
         }
     }
-    let mut done: Vec<Done> = Vec::new();
-    let mut budget = args.retry.0;
+    let mut routine = Routine::new(args.retry.0);
     for step in leftovers::steps(&profile.steps, options, screen).await.iter().chain(&profile.steps) {
-        let command = step.command;
-        // After a failed backup, the old snapshots may be the only copy.
-        if command != "backup" && done.iter().any(|done| !done.kept && done.command == "backup") {
-            screen.warn("a backup failed: nothing that was kept before is let go of");
-            break;
+        let Err(halt) = run_step(step, &mut routine, options, screen).await else { continue };
+        if halt == Halt::BackupFailed {
+            screen.warn("a backup failed, so the other steps are skipped: no snapshot is forgotten or pruned");
         }
-        let number = 1 + done.iter().filter(|done| done.command == command).count();
-        done.push(run_step(step, number, &mut budget, options, screen).await?);
-        if done.last().is_some_and(|done| done.code == ExitCode::Interrupted) {
-            break;
-        }
+        break;
     }
-    if let Some(like) = profile.steps.first().filter(|_| done.iter().all(|done| done.kept)) {
-        match spreading::step(&path, like) {
-            Ok(Some(step)) => done.push(run_step(&step, 1, &mut budget, options, screen).await?),
+    if let Some(like) = profile.steps.first().filter(|_| routine.is_finished()) {
+        match spreading(&path, like.options()) {
+            // Nothing halts a routine whose steps have all finished.
+            Ok(Some(step)) => _ = run_step(&step, &mut routine, options, screen).await,
             Ok(None) => {}
             Err(error) => screen.warn(format!("cannot tell whether older data has a spare copy: {error}")),
         }
     }
-    let worst = done.iter().map(|done| done.code).max().unwrap_or(ExitCode::Success);
-    keep_results(&done);
+    keep_results(routine.done());
     if let Some(after) = &profile.after
-        && let Err(error) = hook(after, worst)
+        && let Err(error) = hook(after, routine.exit())
     {
         screen.warn(format!("the command after the run cannot be started: {error:#}"));
     }
-    let words: Vec<String> = done.iter().map(Done::words).collect();
-    let _ = screen.remark(format!("== {}", words.join(", ")));
-    Ok(worst)
+    let _ = screen.remark(format!("== {}", routine.done().iter().map(words).collect::<Vec<_>>().join(", ")));
+    Ok(routine.exit())
 }
 
-/// Runs a step, and again while too few nodes answer and the `budget` lasts.
-async fn run_step(
-    step: &Step,
-    number: usize,
-    budget: &mut Duration,
-    options: &Options,
-    screen: &Screen,
-) -> anyhow::Result<Done> {
-    let command = step.command;
+/// The step that spreads a founder's first backups, if that is due. It has the speed limits of `like`.
+fn spreading(profile: &Path, like: &Options) -> Result<Option<Step>, SessionError> {
+    let Options { limit_upload, limit_download, .. } = *like;
+    Ok(to_spread(profile)?.map(|(home, vault)| {
+        let (home, vault) = (Some(home.path().into()), Some(vault.name().into()));
+        Step::Recode(Options { home, vault, limit_upload, limit_download, ..Options::default() })
+    }))
+}
+
+/// Runs a step, and again for as long as the routine says.
+async fn run_step(step: &Step, routine: &mut Routine, options: &Options, screen: &Screen) -> Result<(), Halt> {
+    let (id, begun) = (routine.begin(step.kind())?, Instant::now());
     // Carry on even if standard output is closed.
-    let _ = screen.remark(format!("== {}", name(command, number)));
-    let begun = Instant::now();
-    let mut pause = FIRST_PAUSE;
-    let (lacks_root, left_out) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
-    let (code, kept) = loop {
-        let mut line = step.arguments()?;
-        if let Command::Backup(backup) = &mut line.command {
-            (backup.lacks_root, backup.left_out) = (lacks_root.clone(), left_out.clone());
-        }
-        let ended = Box::pin(run(line.command, options.clone(), screen)).await;
-        let kept = ended.as_ref().is_ok_and(|code| matches!(code, ExitCode::Success | ExitCode::LeftOut));
-        let code = exit_code(ended, screen);
-        if code != ExitCode::Unavailable || pause > *budget {
-            break (code, kept);
-        }
+    let _ = screen.remark(format!("== {id}"));
+    let ending = loop {
+        let ending = step.run(options, screen).await;
+        let Some(pause) = routine.retry(&ending) else { break ending };
         screen.warn(format!("trying again in {}", human::span(pause)));
         tokio::select! {
             () = tokio::time::sleep(pause) => {}
-            () = signalled() => break (ExitCode::Interrupted, false),
+            () = signalled() => break Ending::of_error(ExitCode::Interrupted),
         }
-        // Add jitter, because other clients wait for the same nodes.
-        let longer = pause.mul_f64(rand::random_range(1.5..2.0)).min(LONGEST_PAUSE);
-        (*budget, pause) = (budget.saturating_sub(pause), longer);
     };
-    // Some file is always locked or unreadable. A disk that is not mounted night after night needs a person.
-    let went_well = code == ExitCode::Success || (kept && command == "backup" && !lacks_root.load(Ordering::Relaxed));
-    let left_out = left_out.load(Ordering::Relaxed);
-    Ok(Done { command, number, code, kept, went_well, left_out, took: begun.elapsed() })
+    routine.end(Done { step: id, ending, took: begun.elapsed() });
+    Ok(())
 }
 
 /// Why a profile cannot be run, if it cannot.
@@ -392,7 +335,7 @@ fn asks_for_passphrase(profile: &Profile, options: &Options, screen: &Screen) ->
     let is_given = |options: &Options| options.passphrase_file.is_some() || options.passphrase_command.is_some();
     let folder = Context::new(options.clone(), screen).and_then(|context| context.folder());
     let is_wanted = folder.and_then(|folder| folder.needs_passphrase()).is_ok_and(|needed| needed == Some(true));
-    let asks = |step: &Step| step.arguments().is_ok_and(|arguments| !is_given(&arguments.all_options()));
+    let asks = |step: &Step| !is_given(step.options());
     is_wanted && !is_given(options) && profile.steps.iter().any(asks)
 }
 

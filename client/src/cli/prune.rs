@@ -1,39 +1,27 @@
 //! `potluck prune`, `undelete` and `stats`: free unused space, bring back forgotten snapshots, and show usage.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use clap::Args;
 use owo_colors::Style;
 use serde_json::json;
-use tokio::time::Instant;
 
 use super::context::Context;
-use super::failure::{Missing, NotCertain, Usage};
-use super::meter::{Meter, waiting};
+use super::failure;
+use super::meter::Meter;
+use super::notices::Relay;
 use super::options::Options;
 use super::screen::Screen;
-use super::selection::{named, short};
-use super::snapshots::{object, row};
+use super::snapshots::row;
 use super::table::{Cell, Table};
 use crate::exit::ExitCode;
-use crate::human;
-use crate::session::{ListedSnapshot, Loss, Losses, LostState, Plan, Progress, Session, SessionError, Writer};
+use crate::human::{self, short};
+use crate::session::{Absent, Loss, Losses, Plan, Progress, Session};
+use crate::tasks::prune::{self as task, COMMITS, MAX_UNUSED, PruneOptions};
+use crate::tasks::selection::pick_forgotten;
+use crate::tasks::{Notice, Observer, TaskError, waiting};
 
-/// The default limit for the unused part of a stripe, in percent.
-const DEAD: u8 = 30;
-
-/// What `--accept-loss` means without a name: commits that may come back.
-pub(super) const COMMITS: &str = "commits";
-
-/// What `--accept-loss` calls a newest state that cannot be read at all.
-const STATE: &str = "state";
-
-/// How long to wait for the nodes after a prune, and how often to poll them.
-const PATIENCE: Duration = Duration::from_secs(30);
-const PAUSE: Duration = Duration::from_millis(500);
-
-#[derive(Debug, Args)]
+#[derive(Debug, Clone, Args)]
 #[command(after_help = "Data that no file or snapshot needs goes to the nodes' trash. It is deleted after seven days \
 (operators can change that), or after one day if space is short. Until then 'potluck undelete' brings snapshots \
 back.\n\
@@ -42,7 +30,7 @@ If part of a snapshot's file list cannot be read, nothing is pruned. If that par
 '--accept-loss ID': the snapshot keeps all other files.")]
 pub(super) struct Prune {
     /// Repack a block of data if more than this percentage of it is unused
-    #[arg(long, value_name = "PERCENT", default_value_t = DEAD, value_parser = potluck_proto::human::Percent::whole)]
+    #[arg(long, value_name = "PERCENT", default_value_t = MAX_UNUSED, value_parser = potluck_proto::human::Percent::whole)]
     max_unused: u8,
     /// Prune even if too many nodes were lost at once and unknown commits may come back; this also ends the warnings
     /// about that loss. With a snapshot's ID, 'files' or 'snapshots': give up the unreadable parts of that. With
@@ -79,8 +67,7 @@ pub(super) async fn stats(context: &Context<'_>) -> anyhow::Result<ExitCode> {
     let (session, screen) = (context.open().await?, context.screen);
     let state = context.state(&session, false).await?;
     let kept = context.snapshots(&session, &state).await?;
-    let plan = session.plan_prune(&state, f64::from(DEAD) / 100.0);
-    let plan = waiting(screen, "nodes to report the vault's size", plan).await?;
+    let plan = PruneOptions::default().plan(&session, &state, screen).await?;
     tell_losses(screen, &plan.losses);
     let in_snapshots: u64 = kept.iter().filter_map(|kept| Some(kept.snapshot.files.as_ref()?.size)).sum();
     if screen.json {
@@ -92,7 +79,7 @@ pub(super) async fn stats(context: &Context<'_>) -> anyhow::Result<ExitCode> {
             "stored_bytes": plan.needed,
             "stripes": plan.stripes,
             "node_bytes": plan.on_nodes,
-            "lost": plan.losses.all.iter().map(loss).collect::<Vec<_>>(),
+            "lost": plan.losses.all,
         }))?;
     } else {
         let mut table = Table::new(0, &[]);
@@ -109,7 +96,7 @@ pub(super) async fn stats(context: &Context<'_>) -> anyhow::Result<ExitCode> {
 impl Prune {
     /// A prune with default options.
     pub(super) fn usual(accept_loss: Vec<String>) -> Self {
-        Self { max_unused: DEAD, accept_loss, dry_run: false, options: Options::default() }
+        Self { max_unused: MAX_UNUSED, accept_loss, dry_run: false, options: Options::default() }
     }
 
     /// The prune after deleting a vault, when commits that may come back are unwanted too.
@@ -126,42 +113,55 @@ pub(super) async fn prune(context: &Context<'_>, prune: Prune) -> anyhow::Result
 }
 
 /// Prunes the vault, also for `forget --prune`.
-pub(super) async fn run(context: &Context<'_>, session: &Session, prune: &Prune) -> anyhow::Result<ExitCode> {
-    let screen = context.screen;
-    let (mut writer, is_anew) = match prune.dry_run {
-        true => (None, false),
-        false => begin(context, session, prune).await.map(|(writer, is_anew)| (Some(writer), is_anew))?,
-    };
-    let state = match &mut writer {
-        Some(writer) if is_anew => writer.base().clone(),
-        Some(writer) => writer.settle().await?.clone(),
-        None => context.state(session, false).await?,
-    };
-    if state.behind
-        && let Some(writer) = &mut writer
-    {
-        if !is_anew && !prune.accept_loss.iter().any(|name| name == COMMITS) {
-            let what = "too many nodes were lost at once, and commits that this device does not know may come back: \
-                        nothing was pruned. If the nodes are gone for good, add --accept-loss";
-            return Err(Usage(what.into()).into());
-        }
-        writer.accept_loss();
+pub(super) async fn run(context: &Context<'_>, session: &Session, args: &Prune) -> anyhow::Result<ExitCode> {
+    let (screen, mut options) = (context.screen, PruneOptions::default());
+    (options.max_unused, options.accept_loss) = (args.max_unused, args.accept_loss.clone());
+    if args.dry_run {
+        let plan = options.plan(session, &context.state(session, false).await?, screen).await?;
+        return dry_run(screen, session, &plan).await;
     }
-    let plan = session.plan_prune(&state, f64::from(prune.max_unused) / 100.0);
-    let plan = waiting(screen, "nodes to report the vault's size", plan).await?;
-    tell_losses(screen, &plan.losses);
-    if let Some(writer) = &mut writer
-        && !plan.losses.all.is_empty()
-    {
-        match may_go_on(&plan.losses, &prune.accept_loss, Absent::of(session, plan.losses.away)) {
-            Err(why) if plan.losses.are_final() => {
-                screen.warn(why.to_string());
-                return Ok(ExitCode::Damaged);
-            }
-            verdict => verdict?,
+    let prune = task::Prune::plan(session, &options, screen).await?;
+    tell_losses(screen, &prune.planned().losses);
+    let prune = match prune.accept().await {
+        Err(why @ TaskError::Losses { absent: Absent::Nobody, .. }) => {
+            let code = why.exit();
+            screen.warn(failure::text(&why.into()));
+            return Ok(code);
         }
-        writer.let_go(&plan.losses).await?;
+        prune => prune?,
+    };
+    screen.remark(needed(screen, prune.planned()))?;
+    let progress = Arc::new(Progress::default());
+    let mut meter = Meter::bytes(screen, "pruning", 0);
+    meter.follow(&progress, session);
+    let observer = Relay::new(screen, |notice| match notice {
+        Notice::Swept => meter.say("waiting for nodes"),
+        notice => screen.notice(notice),
+    });
+    let pruned = prune.run(&progress, &observer).await?;
+    drop(meter);
+    if screen.json {
+        screen.object(&json!(pruned))?;
+    } else {
+        let so_far = if pruned.done { "" } else { " so far (more will follow)" };
+        screen.remark(format!(
+            "pruned: the nodes have {} of this vault in their trash{so_far}, and delete it when the trash time is \
+             over, or after a day if they need the space",
+            human::size(pruned.trash_bytes)
+        ))?;
     }
+    if let Some(why) = &pruned.degraded {
+        screen.warn(why);
+    }
+    if let Some((left, why)) = &pruned.unmoved {
+        let left = human::count(*left, "chunk");
+        screen.warn(format!("{left} cannot be read now and did not move: nothing is lost by that ({why})"));
+    }
+    Ok(pruned.exit())
+}
+
+/// Says how much stays and moves. Warns of what must wait for the next prune.
+fn needed(screen: &Screen, plan: &Plan) -> String {
     if plan.put_off > 0 {
         screen.warn(format!(
             "{} are left for the next prune: there is not enough space to move the live data stored with them",
@@ -172,154 +172,31 @@ pub(super) async fn run(context: &Context<'_>, session: &Session, prune: &Prune)
         0 => String::new(),
         moves => format!("; {} of them move, which frees {}", human::size(moves), human::size(plan.freed)),
     };
-    let needed = format!("files and snapshots need {}{moves}", human::size(plan.needed));
-    let Some(mut writer) = writer else {
-        let unneeded = session.on_nodes().await.map(|bytes| bytes.saturating_sub(plan.on_nodes));
-        if screen.json {
-            screen.object(&json!({
-                "stripes": plan.stripes,
-                "needed_bytes": plan.needed,
-                "moved_bytes": plan.moves,
-                "freed_by_moving_bytes": plan.freed,
-                "unneeded_on_nodes_bytes": unneeded,
-                "lost": plan.losses.all.iter().map(loss).collect::<Vec<_>>(),
-            }))?;
-        } else {
-            let trash = match unneeded {
-                Some(0) => "Nodes hold nothing else".into(),
-                Some(bytes) => format!("About {} of unused data would go to the nodes' trash", human::size(bytes)),
-                None => "Everything else would go to the nodes' trash".into(),
-            };
-            screen.remark(format!("{needed}. {trash}"))?;
-        }
-        return Ok(ExitCode::Success);
-    };
-    screen.remark(&needed)?;
-    if is_anew {
-        writer.hold_all().await?;
-    }
-    execute(screen, session, writer, &plan).await
+    format!("files and snapshots need {}{moves}", human::size(plan.needed))
 }
 
-/// The writer of a prune, and whether it gives up a lost state.
-async fn begin(context: &Context<'_>, session: &Session, prune: &Prune) -> anyhow::Result<(Writer, bool)> {
-    session.may_remove()?;
-    let error = match context.writer(session).await {
-        Err(error @ (SessionError::Read(_) | SessionError::RolledBack { .. })) => error,
-        writer => return Ok((writer?, false)),
-    };
-    let Some(lost) = session.lost_state().await? else { return Err(error.into()) };
-    let may_return = matches!(Absent::of(session, lost.away), Absent::Silent(_));
-    if may_return || !prune.accept_loss.iter().any(|name| name == STATE) {
-        return Err(NotCertain(format!("nothing was pruned: {}", lost_state(session, &lost))).into());
-    }
-    Ok((waiting(context.screen, "the vault's other states", session.writer_without(&lost)).await?, true))
-}
-
-/// Says what a lost state means, and how to go on.
-pub(super) fn lost_state(session: &Session, lost: &LostState) -> String {
-    let absent = Absent::of(session, lost.away);
-    let way = match absent {
-        Absent::Silent(_) => "If that cannot be, run 'potluck node lost' first".into(),
-        _ => format!(
-            "If it is gone for good, give up ALL files and snapshots, also the older ones, and use the vault anew with \
-             'potluck prune --accept-loss {STATE}'"
-        ),
-    };
-    let when = human::date(lost.committed_ms);
-    format!("the vault's newest state, of {when}, cannot be read. {}. {way}", absent.advice())
-}
-
-/// Who may have unreadable data.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Absent {
-    Nobody,
-    /// So many nodes do not answer.
-    Silent(usize),
-    /// All members answer, and so many other nodes were declared lost.
-    Lost(usize),
-}
-
-impl Absent {
-    /// Tells apart the nodes that a check has counted as `away`.
-    pub(super) fn of(session: &Session, away: usize) -> Self {
-        match away.saturating_sub(session.called_lost()) {
-            _ if away == 0 => Self::Nobody,
-            0 => Self::Lost(away),
-            silent => Self::Silent(silent),
-        }
-    }
-
-    fn advice(self) -> String {
-        match self {
-            Self::Nobody => {
-                "Check that the disks of all nodes work, and that this program is not older than on other devices"
-                    .into()
-            }
-            Self::Silent(1) => "A node is away and may have that: bring it back".into(),
-            Self::Silent(away) => format!("{away} nodes are away and may have that: bring them back"),
-            Self::Lost(1) => "All members answer. Only the node that was declared lost may still have that".into(),
-            Self::Lost(lost) => {
-                format!("All members answer. Only the {lost} nodes that were declared lost may have that")
-            }
-        }
-    }
-}
-
-/// Carries out the plan and waits for the nodes to follow the sweep.
-async fn execute(screen: &Screen, session: &Session, writer: Writer, plan: &Plan) -> anyhow::Result<ExitCode> {
-    let progress = Arc::new(Progress::default());
-    let mut meter = Meter::bytes(screen, "pruning", 0);
-    meter.follow(&progress, session);
-    let pruned = match writer.prune(plan, &progress).await {
-        Err(SessionError::Put(error)) if error.is_for_space() => {
-            let what = "your friends' disks are too full to prune. Nothing is lost. 'potluck prune --max-unused 100' \
-                        needs the least space; if that fails too, ask for a little more";
-            return Err(NotCertain(what.into()).into());
-        }
-        pruned => pruned?,
-    };
-    meter.say("waiting for nodes");
-    let begun = Instant::now();
-    let (shards, bytes, done) = loop {
-        let replies = session.follow_sweep(pruned.sweep).await;
-        let done = replies.iter().all(|reply| reply.sweep >= pruned.sweep && reply.done);
-        if done || begun.elapsed() >= PATIENCE {
-            let sum = |of: fn(&potluck_proto::wire::FollowSweepReply) -> u64| replies.iter().map(of).sum::<u64>();
-            break (sum(|reply| reply.shards), sum(|reply| reply.bytes), done);
-        }
-        tokio::time::sleep(PAUSE).await;
-    };
-    drop(meter);
+async fn dry_run(screen: &Screen, session: &Session, plan: &Plan) -> anyhow::Result<ExitCode> {
+    tell_losses(screen, &plan.losses);
+    let needed = needed(screen, plan);
+    let unneeded = session.on_nodes().await.map(|bytes| bytes.saturating_sub(plan.on_nodes));
     if screen.json {
         screen.object(&json!({
             "stripes": plan.stripes,
             "needed_bytes": plan.needed,
-            "moved_chunks": pruned.moved.chunks,
-            "stored_bytes": pruned.committed.bytes_stored,
-            "trash_shards": shards,
-            "trash_bytes": bytes,
-            "done": done,
+            "moved_bytes": plan.moves,
+            "freed_by_moving_bytes": plan.freed,
+            "unneeded_on_nodes_bytes": unneeded,
+            "lost": plan.losses.all,
         }))?;
     } else {
-        let so_far = if done { "" } else { " so far (more will follow)" };
-        screen.remark(format!(
-            "pruned: the nodes have {} of this vault in their trash{so_far}, and delete it when the trash time is \
-             over, or after a day if they need the space",
-            human::size(bytes)
-        ))?;
+        let trash = match unneeded {
+            Some(0) => "Nodes hold nothing else".into(),
+            Some(bytes) => format!("About {} of unused data would go to the nodes' trash", human::size(bytes)),
+            None => "Everything else would go to the nodes' trash".into(),
+        };
+        screen.remark(format!("{needed}. {trash}"))?;
     }
-    if let Some(why) = &pruned.committed.degraded {
-        screen.warn(why);
-    }
-    match pruned.moved.why {
-        Some(why) => {
-            let left = human::count(pruned.moved.left, "chunk");
-            screen.warn(format!("{left} cannot be read now and did not move: nothing is lost by that ({why})"));
-            Ok(why.exit())
-        }
-        None => Ok(ExitCode::Success),
-    }
+    Ok(ExitCode::Success)
 }
 
 /// Warns about the unreadable parts of files and snapshots.
@@ -339,48 +216,6 @@ pub(super) fn tell_losses(screen: &Screen, losses: &Losses) {
     }
 }
 
-/// One loss as JSON.
-pub(super) fn loss(loss: &Loss) -> serde_json::Value {
-    json!({ "of": loss.whose.name(), "entries": loss.entries, "bytes": loss.bytes, "why": loss.why })
-}
-
-/// Fails unless every loss was `accepted`.
-fn may_go_on(losses: &Losses, accepted: &[String], absent: Absent) -> Result<(), NotCertain> {
-    if losses.passing {
-        return Err(NotCertain(
-            "some of that can be read by now: nothing was pruned, run the same command again".into(),
-        ));
-    }
-    // A script may always pass the bare flag, so it gives up no backup that an absent node may have.
-    let means = |name: &str, loss: &Loss| {
-        loss.whose.is_named(name) || (name == COMMITS && loss.is_commit() && losses.away == 0)
-    };
-    if losses.all.iter().all(|loss| accepted.iter().any(|name| means(name, loss))) {
-        return Ok(());
-    }
-    let advice = absent.advice();
-    // The next run needs these again, or it would end with the advice to give them.
-    let given = accepted.iter().map(String::as_str).filter(|name| [STATE, COMMITS].contains(name));
-    let mut names: Vec<&str> = given.chain(losses.all.iter().map(|loss| loss.whose.name())).collect();
-    names.dedup();
-    Err(NotCertain(format!(
-        "nothing was pruned. {advice}. If it is gone for good, continue without these files with 'potluck prune \
-         --accept-loss {}'",
-        names.join(",")
-    )))
-}
-
-/// Finds a forgotten snapshot by name. 'latest' prefers complete snapshots to checkpoints.
-fn meant<'k>(forgotten: &'k [ListedSnapshot], name: &str, now_ms: u64) -> anyhow::Result<&'k ListedSnapshot> {
-    if name != "latest" {
-        return named(forgotten, name);
-    }
-    let rank = |ListedSnapshot { snapshot, .. }: &&ListedSnapshot| {
-        (snapshot.complete, !snapshot.is_ahead(now_ms), snapshot.made_ms(now_ms))
-    };
-    Ok(forgotten.iter().max_by_key(rank).ok_or_else(|| Missing("no snapshot was forgotten recently".into()))?)
-}
-
 pub(super) async fn undelete(context: &Context<'_>, undelete: Undelete) -> anyhow::Result<ExitCode> {
     let (session, screen) = (context.open().await?, context.screen);
     let state = context.state(&session, false).await?;
@@ -388,7 +223,7 @@ pub(super) async fn undelete(context: &Context<'_>, undelete: Undelete) -> anyho
     let forgotten = waiting(screen, "nodes to tell what the vault was like", look).await?;
     if undelete.ids.is_empty() {
         if screen.json {
-            forgotten.iter().try_for_each(|kept| screen.object(&object(kept)))?;
+            forgotten.iter().try_for_each(|kept| screen.object(&json!(kept)))?;
         } else if forgotten.is_empty() {
             screen.remark("no snapshot was forgotten recently")?;
         } else {
@@ -403,7 +238,7 @@ pub(super) async fn undelete(context: &Context<'_>, undelete: Undelete) -> anyho
     let mut writer = context.writer(&session).await?;
     let mut back = Vec::new();
     for id in &undelete.ids {
-        let one = meant(&forgotten, id, session.now_ms())?;
+        let one = pick_forgotten(&forgotten, id, session.now_ms())?;
         waiting(screen, "nodes to tell what is left of it", writer.check_left(one)).await?;
         back.push(writer.bring_back(one).await?);
     }
@@ -438,19 +273,5 @@ mod tests {
             let read = Words::try_parse_from([&["prune"], words].concat()).map(|words| words.prune.accept_loss);
             assert_eq!(read.unwrap(), accepted);
         }
-    }
-
-    /// A node whose disk is unplugged still answers, and says that it holds nothing.
-    #[tokio::test]
-    async fn nothing_is_let_go_of_unasked_though_all_nodes_answer() {
-        let (session, _nodes) = crate::session::tests::losses::with_lost_leaves("").await;
-        let losses = session.plan_prune(&session.state().await.unwrap(), 1.0).await.unwrap().losses;
-        assert!(losses.are_final());
-        let names: Vec<String> = losses.all.iter().map(|loss| loss.whose.name().into()).collect();
-        let refused = may_go_on(&losses, &names[1..], Absent::Nobody).unwrap_err().to_string();
-        assert!(refused.contains(&format!("--accept-loss {}'", names.join(","))), "{refused}");
-        may_go_on(&losses, &names, Absent::Nobody).unwrap();
-        let refused = may_go_on(&losses, &[STATE.into()], Absent::Nobody).unwrap_err().to_string();
-        assert!(refused.contains(&format!("--accept-loss state,{}'", names.join(","))), "{refused}");
     }
 }

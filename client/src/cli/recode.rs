@@ -6,12 +6,13 @@ use clap::Args;
 use serde_json::json;
 
 use super::context::Context;
-use super::meter::{Meter, waiting};
+use super::meter::Meter;
 use super::options::Options;
 use super::prune::{self, Prune};
 use crate::exit::ExitCode;
 use crate::human;
 use crate::session::{Moved, Progress, Session, State, Weak};
+use crate::tasks::waiting;
 
 #[derive(Debug, Args)]
 #[command(
@@ -29,6 +30,13 @@ pub(super) struct Recode {
     prune: bool,
     #[command(flatten)]
     pub(super) options: Options,
+}
+
+impl Recode {
+    /// `vault recode --prune`.
+    pub(super) fn with_prune(options: Options) -> Self {
+        Self { dry_run: false, prune: true, options }
+    }
 }
 
 pub(super) async fn recode(context: &Context<'_>, recode: Recode) -> anyhow::Result<ExitCode> {

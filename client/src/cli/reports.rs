@@ -1,26 +1,18 @@
-//! Gets the members' reports for the status commands: as a vault's device, or through the node on this machine.
+//! Who asks the members for the status commands: a vault's device, or the node on this machine.
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use potluck_proto::id::{ClusterId, NodeId};
-use potluck_proto::member::MemberTable;
-use potluck_proto::ring::Ring;
-use potluck_proto::stripe::Scheme;
 use potluck_proto::text::bare;
-use potluck_proto::verdict::{Member, Overview};
-use potluck_proto::wire::StatusReply;
 
+#[cfg(feature = "embedded")]
+pub(super) use self::node::through_node;
 use super::context::Context;
 use super::failure::{Missing, Usage};
-use super::meter::waiting;
 use super::options::Options;
-use super::screen::Screen;
 use super::verdict;
-use crate::cluster::NodeStatus;
 use crate::session::home::expanded;
-use crate::session::{HomeError, Session, SessionError};
+use crate::session::{HomeError, SessionError};
 
 #[cfg(feature = "embedded")]
 mod node;
@@ -60,65 +52,10 @@ impl StatusOptions {
     }
 }
 
-/// What the members report, and the verdict on it.
-pub(super) struct Reports {
-    pub(super) cluster: ClusterId,
-    pub(super) overview: Overview,
-    /// Members and former members, by zone and id.
-    pub(super) nodes: Vec<NodeStatus>,
-    /// How new data is coded. Without a vault it is the default for the cluster's size.
-    pub(super) scheme: Scheme,
-    /// One zone may hold more of a stripe than the scheme allows.
-    pub(super) few_zones: bool,
-    labels: BTreeMap<NodeId, String>,
-}
-
-impl Reports {
-    fn new(
-        table: &MemberTable,
-        ring: &Ring,
-        mut nodes: Vec<NodeStatus>,
-        scheme: Scheme,
-        narrowest: Option<usize>,
-    ) -> Self {
-        nodes.sort_by(|left, right| (left.record.cert.zone(), left.node).cmp(&(right.record.cert.zone(), right.node)));
-        let overview = Overview::of(table, replies(&nodes), narrowest);
-        let few_zones = ring.has_few_zones(scheme);
-        Self { cluster: table.cluster(), overview, nodes, scheme, few_zones, labels: table.labels() }
-    }
-
-    pub(super) async fn through_vault(screen: &Screen, session: &Session) -> Result<Self, SessionError> {
-        let view = session.cluster().refresh().await?;
-        let nodes = waiting(screen, "the nodes' reports", session.cluster().status_for_verdict()).await;
-        Ok(Self::new(&view.table, &view.ring, nodes, session.scheme(), Some(session.fewest_shards())))
-    }
-
-    #[cfg(not(feature = "embedded"))]
-    pub(super) fn through_node(_: &Screen, _: &Path) -> impl Future<Output = anyhow::Result<Self>> {
-        std::future::ready(Err(Usage("this program was built without the node, so --data does not work".into()).into()))
-    }
-
-    /// The members that answered.
-    pub(super) fn replies(&self) -> impl Iterator<Item = (NodeId, &StatusReply)> {
-        replies(&self.nodes)
-    }
-
-    /// The sum of one figure over all replies.
-    pub(super) fn sum(&self, figure: fn(&StatusReply) -> u64) -> u64 {
-        self.replies().map(|(_, status)| figure(status)).fold(0, u64::saturating_add)
-    }
-
-    /// The overview's entry for a node, unless it has left or was evicted.
-    pub(super) fn member(&self, node: NodeId) -> Option<&Member> {
-        self.overview.members.iter().find(|member| member.id == node)
-    }
-
-    /// What a sentence calls a node.
-    pub(super) fn label(&self, node: NodeId) -> String {
-        self.labels.get(&node).cloned().unwrap_or_else(|| node.short())
-    }
-}
-
-fn replies(nodes: &[NodeStatus]) -> impl Iterator<Item = (NodeId, &StatusReply)> {
-    nodes.iter().filter_map(|node| Some((node.node, node.reply()?)))
+#[cfg(not(feature = "embedded"))]
+pub(super) fn through_node(
+    _: &super::screen::Screen,
+    _: &Path,
+) -> impl Future<Output = anyhow::Result<crate::tasks::status::Reports>> {
+    std::future::ready(Err(Usage("this program was built without the node, so --data does not work".into()).into()))
 }

@@ -11,15 +11,15 @@ use potluck_proto::human::Span;
 use super::console::{Console, Job, warn_of_patterns};
 use super::context::Context;
 use super::failure::{self, Missing};
-use super::lookup::find_of_machine;
 use super::options::Options;
 use super::screen::Screen;
-use super::selection::{SnapshotFilter, keep_those_of, pick, short};
-use super::snapshots::tell_of_others;
+use super::selection::{FilterFlags, tell_of_others};
 use crate::archive::{Pattern, Patterns, Restore, RestoreError, RestoreOptions, RestoreStats, Selection};
 use crate::exit::ExitCode;
-use crate::human;
+use crate::human::{self, short};
 use crate::session::home::expanded;
+use crate::tasks::lookup::find_of_machine;
+use crate::tasks::selection::{keep_those_of, pick};
 
 #[derive(Debug, Args)]
 #[command(after_help = "Files keep their full paths below the target: '--target /' puts them back where they were. \
@@ -59,7 +59,7 @@ pub(super) struct RestoreSnapshot {
     #[arg(long, short = 'n', conflicts_with = "verify")]
     dry_run: bool,
     #[command(flatten)]
-    filter: SnapshotFilter,
+    filter: FilterFlags,
     #[command(flatten)]
     pub(super) options: Options,
 }
@@ -67,7 +67,7 @@ pub(super) struct RestoreSnapshot {
 pub(super) async fn restore(context: &Context<'_>, args: RestoreSnapshot) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
     let state = context.state(&session, false).await?;
-    let mut all = args.filter.among(&context.snapshots(&session, &state).await?)?;
+    let mut all = args.filter.filter().among(&context.snapshots(&session, &state).await?)?;
     keep_those_of(&mut all, &args.snapshot, &args.paths);
     let kept = pick(context.screen, &session, &all, &args.snapshot)?;
     let reader = session.reader(&state.at(&kept.snapshot));
@@ -99,7 +99,7 @@ pub(super) async fn restore(context: &Context<'_>, args: RestoreSnapshot) -> any
     drop(console);
     warn_of_patterns(context.screen, &selection.patterns().warnings());
     if args.snapshot == "latest" {
-        tell_of_others(context, &all, kept, &args.paths);
+        tell_of_others(context.screen, &all, kept, &args.paths);
     }
     if !stats.any_wanted && stats.left_out == 0 && !selection.patterns().is_empty() {
         let id = short(&kept.id);

@@ -1,28 +1,18 @@
-//! Selects snapshots by id, as 'latest', or by `--host`, `--tag` and `--path`.
+//! The flags that select snapshots, and the warning that 'latest' is not everything.
 
-use std::ffi::{OsStr, OsString};
-use std::path::{Path, PathBuf};
+use std::ffi::OsString;
+use std::path::PathBuf;
 
 use clap::Args;
 use potluck_proto::text;
 
-use super::failure::{Missing, Usage};
 use super::screen::Screen;
-use super::typed;
-use crate::archive::paths::{absolute, composed};
 use crate::human;
-use crate::os::NameBytes;
-use crate::session::{ListedSnapshot, Session, latest};
-use crate::vault::snapshot::Snapshot;
-
-/// Digits of an id that are shown.
-const SHOWN: usize = 8;
-
-/// Fewest digits that name a snapshot.
-const FEWEST: usize = 4;
+use crate::session::ListedSnapshot;
+use crate::tasks::selection::{SnapshotFilter, others};
 
 #[derive(Debug, Clone, Default, Args)]
-pub(super) struct SnapshotFilter {
+pub(super) struct FilterFlags {
     /// Only snapshots of this machine
     #[arg(long, value_name = "NAME")]
     host: Option<String>,
@@ -34,196 +24,26 @@ pub(super) struct SnapshotFilter {
     path: Vec<PathBuf>,
 }
 
-impl SnapshotFilter {
-    /// An empty name, as from a script's unset variable, counts as none.
-    fn host(&self) -> Option<&str> {
-        self.host.as_deref().filter(|host| !text::trimmed(host).is_empty())
-    }
-
-    /// Whether every snapshot passes.
-    pub(super) fn is_any(&self) -> bool {
-        self.host().is_none() && self.tag.is_empty() && self.path.is_empty()
-    }
-
-    /// The matching snapshots. If there are snapshots but none matches, the error repeats the criteria.
-    pub(super) fn among(&self, all: &[ListedSnapshot]) -> Result<Vec<ListedSnapshot>, Missing> {
-        let (mut kept, mut asked) = (all.to_vec(), Vec::new());
-        if let Some(host) = self.host() {
-            kept.retain(called(all, host, |snapshot| vec![&snapshot.host]));
-            asked.push(format!("the host \"{}\"", text::excerpt(host)));
-        }
-        for tag in typed::each_tag(&self.tag) {
-            kept.retain(called(all, tag, |snapshot| typed::each_tag(&snapshot.tags).collect()));
-            asked.push(format!("the tag \"{}\"", text::excerpt(tag)));
-        }
-        for path in &self.path {
-            let [written, followed] = absolute(path);
-            // A backup of standard input has a name instead of a path.
-            let forms = [path, &written, &followed].map(|form| composed(form.as_os_str().as_bytes()));
-            let has =
-                |kept: &ListedSnapshot, form: &[u8]| kept.snapshot.paths.iter().any(|path| composed(path) == form);
-            // Only the most literal form that is known counts: `forget` must not thin out a second group.
-            let meant = forms.iter().find(|form| kept.iter().any(|kept| has(kept, form)));
-            kept.retain(|kept| meant.is_some_and(|form| has(kept, form)));
-            asked.push(format!("the path {}", human::path(&followed)));
-        }
-        if kept.is_empty() && !all.is_empty() {
-            return Err(Missing(format!("no snapshot has {}: 'potluck snapshots' lists all", asked.join(" and "))));
-        }
-        Ok(kept)
+impl FilterFlags {
+    pub(super) fn filter(&self) -> SnapshotFilter {
+        let mut filter = SnapshotFilter::default();
+        Self { host: filter.host, tag: filter.tag, path: filter.path } = self.clone();
+        filter
     }
 }
 
-/// A predicate for snapshots with the `wanted` name. Case matters only if some snapshot has that exact name.
-fn called(all: &[ListedSnapshot], wanted: &str, names: fn(&Snapshot) -> Vec<&str>) -> impl Fn(&ListedSnapshot) -> bool {
-    let exactly = move |kept: &ListedSnapshot| {
-        names(&kept.snapshot).iter().any(|name| text::composed(name) == text::composed(wanted))
+/// Names the snapshots that a user may miss in the `picked` one.
+pub(super) fn tell_of_others(screen: &Screen, all: &[ListedSnapshot], picked: &ListedSnapshot, asked: &[OsString]) {
+    let shown = |ListedSnapshot { id, snapshot, .. }: &ListedSnapshot| {
+        let (paths, host) = (human::key(human::names(&snapshot.paths).as_bytes()), text::excerpt(&snapshot.host));
+        format!("{} ({paths} on {host}, {})", human::short(id), human::size(snapshot.size()))
     };
-    let roughly = move |kept: &ListedSnapshot| names(&kept.snapshot).iter().any(|name| text::same_name(name, wanted));
-    let is_known = all.iter().any(exactly);
-    move |kept| if is_known { exactly(kept) } else { roughly(kept) }
-}
-
-/// Whether `path` is inside one of the snapshot's paths.
-pub(super) fn covers(snapshot: &Snapshot, path: &Path) -> bool {
-    snapshot.paths.iter().any(|own| Path::new("/").join(path).starts_with(Path::new("/").join(OsStr::from_bytes(own))))
-}
-
-/// What a typed path may mean: a path from the root, or one from the working folder.
-pub(super) fn forms(path: &OsString) -> [PathBuf; 2] {
-    let [_, followed] = absolute(Path::new(path));
-    [Path::new("/").join(path), followed]
-}
-
-/// Limits 'latest' to the snapshots that overlap each of these paths, if there are any.
-pub(super) fn keep_those_of(kept: &mut Vec<ListedSnapshot>, name: &str, paths: &[OsString]) {
-    let forms: Vec<_> = paths.iter().map(forms).collect();
-    let has = |snapshot: &Snapshot, path: &Path| {
-        covers(snapshot, path)
-            || snapshot.paths.iter().any(|own| Path::new("/").join(OsStr::from_bytes(own)).starts_with(path))
-    };
-    let has_all = |kept: &ListedSnapshot| forms.iter().all(|forms| forms.iter().any(|path| has(&kept.snapshot, path)));
-    if name == "latest" && kept.iter().any(has_all) {
-        kept.retain(has_all);
-    }
-}
-
-pub(super) fn short(id: &str) -> &str {
-    id.get(..SHOWN).unwrap_or(id)
-}
-
-/// Finds `name` among snapshots sorted by time, and warns if the result may surprise the user.
-pub(super) fn pick<'k>(
-    screen: &Screen,
-    session: &Session,
-    kept: &'k [ListedSnapshot],
-    name: &str,
-) -> anyhow::Result<&'k ListedSnapshot> {
-    let picked = match name {
-        "latest" => {
-            let none = || Missing("there is no such snapshot yet: 'potluck backup FOLDER' makes one".into());
-            latest(kept, |kept| session.owns(kept), session.now_ms()).ok_or_else(none)?
-        }
-        name => named(kept, name)?,
-    };
-    let id = short(&picked.id);
-    if !picked.snapshot.complete {
-        let what = "was interrupted: files that it did not reach are missing, or as in the previous snapshot";
-        screen.warn(format!("the backup of snapshot {id} {what}"));
-    }
-    if let Some(ahead) = kept.iter().filter(|_| name == "latest").find(|kept| is_passed_over(session, kept, picked)) {
-        let (id, time) = (short(&ahead.id), human::date(ahead.snapshot.time_ms));
+    let others: Vec<String> = others(all, picked, asked).into_iter().map(shown).collect();
+    if !others.is_empty() {
         screen.warn(format!(
-            "snapshot {id} of {time} is in the future by this machine's clock, so 'latest' is {}: if the clock is \
-             wrong, give the id",
-            short(&picked.id)
+            "this is only snapshot {}. The vault also has {}: restore each by its id; 'potluck snapshots' lists all",
+            shown(picked),
+            others.join(", ")
         ));
-    }
-    if name == "latest" && picked.by.is_some() && !session.owns(picked) {
-        screen.warn(format!("snapshot {id} was made by a device that was let in, not by one of the owner's"));
-    }
-    Ok(picked)
-}
-
-/// Whether only its time keeps a snapshot from being the latest.
-fn is_passed_over(session: &Session, kept: &ListedSnapshot, latest: &ListedSnapshot) -> bool {
-    let now_ms = session.now_ms();
-    session.owns(kept) && kept.snapshot.is_ahead(now_ms) && !latest.snapshot.is_ahead(now_ms)
-}
-
-/// The one snapshot whose id begins with `name`.
-pub(super) fn named<'k>(kept: &'k [ListedSnapshot], name: &str) -> anyhow::Result<&'k ListedSnapshot> {
-    if name.len() < FEWEST || !name.bytes().all(|digit| digit.is_ascii_hexdigit()) {
-        let what = format!(
-            "{name:?} does not name a snapshot: give at least {FEWEST} digits of its id, or 'latest'. \
-             Paths come after that"
-        );
-        return Err(Usage(what).into());
-    }
-    let found = || kept.iter().filter(|kept| kept.id.starts_with(&name.to_lowercase()));
-    // A guest may have copied one of the owner's snapshots.
-    let Some(first) = found().min_by_key(|kept| kept.by.is_some()) else {
-        return Err(Missing(format!(
-            "no snapshot's id begins with {name}: 'potluck snapshots' lists them, 'potluck undelete' the forgotten \
-             ones"
-        ))
-        .into());
-    };
-    if found().any(|kept| kept.id != first.id) {
-        return Err(Usage(format!("several snapshots begin with {name}: give more digits")).into());
-    }
-    Ok(first)
-}
-
-#[cfg(test)]
-mod tests {
-    use bytes::Bytes;
-    use potluck_proto::id::DeviceId;
-
-    use super::*;
-
-    #[test]
-    fn names_are_found_in_other_spellings_unless_those_tell_snapshots_apart() {
-        let all = [("nas", "final,2026"), ("NAS", "Final"), ("bu\u{308}ro", "x")].map(|(host, tag)| {
-            let snapshot = Snapshot { host: host.into(), tags: vec![tag.into()], ..Snapshot::default() };
-            ListedSnapshot { id: String::new(), key: Bytes::new(), snapshot, by: None }
-        });
-        let count = |filter: SnapshotFilter| filter.among(&all).map_or(0, |kept| kept.len());
-        let host = |host: &str| count(SnapshotFilter { host: Some(host.into()), ..SnapshotFilter::default() });
-        assert_eq!(["nas", "Nas", "Büro ", "attic"].map(host), [1, 2, 1, 0]);
-        assert_eq!(["", " "].map(host), [3, 3]);
-        let tag = |tag: &str| count(SnapshotFilter { tag: vec![tag.into()], ..SnapshotFilter::default() });
-        assert_eq!(["final", "FINAL", "2026, final", "final,x", ""].map(tag), [1, 2, 1, 0, 0]);
-    }
-
-    fn kept(id: &str, time_ms: u64) -> ListedSnapshot {
-        let snapshot = Snapshot { time_ms, complete: true, ..Snapshot::default() };
-        ListedSnapshot { id: id.into(), key: Bytes::new(), snapshot, by: None }
-    }
-
-    #[test]
-    fn a_snapshot_is_named_by_digits_that_only_it_has() {
-        let all = [kept("abcd11", 1), kept("abcd22", 2)];
-        assert_eq!(named(&all, "ABCD1").unwrap().id, "abcd11");
-        for wrong in ["abcd", "abc", "latest2", "abcdef", ""] {
-            assert!(named(&all, wrong).is_err(), "{wrong}");
-        }
-    }
-
-    #[test]
-    fn the_latest_is_whole_of_a_trusted_device_and_of_no_time_to_come() {
-        const YEAR: u64 = 365 * 86_400_000;
-        let mut all = vec![kept("whole", YEAR), kept("cut", YEAR + 1), kept("guest", YEAR + 2)];
-        all.push(kept("future", 50 * YEAR));
-        (all[1].snapshot.complete, all[2].by) = (false, Some(DeviceId([1; 32])));
-        let latest = |all: &[ListedSnapshot]| latest(all, |kept| kept.by.is_none(), YEAR).map(|kept| kept.id.clone());
-        assert_eq!(latest(&all).as_deref(), Some("whole"));
-        assert_eq!(latest(&all[1..]).as_deref(), Some("cut"));
-        assert_eq!(latest(&all[2..]).as_deref(), Some("future"));
-        assert_eq!(latest(&all[2..3]).as_deref(), Some("guest"));
-        assert_eq!(latest(&[]), None);
-        // A clock that is years behind puts all snapshots in the future.
-        let behind = super::latest(&all[..1], |_| true, 0).map(|kept| kept.id.clone());
-        assert_eq!(behind.as_deref(), Some("whole"));
     }
 }

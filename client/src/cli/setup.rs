@@ -33,19 +33,18 @@ use self::nightly::Nightly;
 pub(super) use self::service::Service;
 use super::context::Context;
 use super::failure::{NoKey, Usage};
-use super::meter::waiting;
 use super::options::Options;
 use super::profile::{Run, run_profile};
-use super::selection::short;
 use super::sheet::{self, NewSheet};
 use super::table::Table;
 use super::vault::protection;
 use super::{passphrase, prompt};
 use crate::dates::time_of_day;
 use crate::exit::ExitCode;
-use crate::human;
+use crate::human::{self, short};
 use crate::session::home::{DEFAULT_VAULT, expanded};
 use crate::session::{HomeError, Session, SessionError, VaultFolder, latest};
+use crate::tasks::waiting;
 use crate::vault::sheet::RecoverySheet;
 
 #[derive(Debug, Args)]

@@ -11,10 +11,10 @@ use zeroize::Zeroizing;
 
 use super::context::Context;
 use super::failure::{NoKey, Usage};
-use super::meter::waiting;
 use super::screen::Screen;
 use super::{prompt, qr};
 use crate::session::{Recovered, Session, SessionError, VaultFolder};
+use crate::tasks::waiting;
 use crate::vault::keyfile::Protection;
 use crate::vault::keys::{VaultSecret, WORD_COUNT};
 use crate::vault::sheet::{RecoverySheet, SheetError};

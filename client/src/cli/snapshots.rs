@@ -2,36 +2,31 @@
 
 mod forget;
 
-use std::collections::HashSet;
-use std::ffi::{OsStr, OsString};
-use std::path::Path;
-
 use clap::Args;
 use owo_colors::Style;
 use potluck_proto::text;
-use serde_json::{Value, json};
+use serde_json::json;
 
 pub(super) use self::forget::{Forget, forget};
 use super::console::warn_of_unlisted;
 use super::context::Context;
-use super::failure::Missing;
-use super::list::set_path;
+use super::failure;
 use super::options::Options;
-use super::retention::has_tag;
-use super::selection::{SnapshotFilter, covers, forms, pick, short};
+use super::selection::FilterFlags;
 use super::table::{Cell, Table};
-use super::typed;
 use crate::archive::Unlisted;
 use crate::exit::ExitCode;
-use crate::human;
-use crate::os::NameBytes;
+use crate::human::{self, short};
 use crate::session::ListedSnapshot;
+use crate::tasks::json::set_path;
+use crate::tasks::selection::pick;
+use crate::tasks::tags::{each_tag, has_tag, normalized};
 use crate::vault::snapshot::Snapshot;
 
 #[derive(Debug, Args)]
 pub(super) struct Snapshots {
     #[command(flatten)]
-    filter: SnapshotFilter,
+    filter: FilterFlags,
     #[command(flatten)]
     pub(super) options: Options,
 }
@@ -65,83 +60,8 @@ pub(super) struct Diff {
     pub(super) options: Options,
 }
 
-/// Names the newest snapshots of other folders and machines, because the user may think that 'latest' is everything.
-/// A new machine may have the name and the folders of a lost one, so another device's far larger snapshot counts too.
-/// Says nothing if the user `asked` for paths that lie wholly in the `picked` one.
-pub(super) fn tell_of_others(
-    context: &Context<'_>,
-    kept: &[ListedSnapshot],
-    picked: &ListedSnapshot,
-    asked: &[OsString],
-) {
-    const NAMED: usize = 5;
-    if !asked.is_empty() && asked.iter().all(|path| forms(path).iter().any(|path| covers(&picked.snapshot, path))) {
-        return;
-    }
-    let (mut told, mut met) = (vec![picked], HashSet::from([(picked.snapshot.device, &picked.snapshot.paths)]));
-    for other in kept.iter().rev().filter(|other| other.snapshot.complete) {
-        let is_newest = met.insert((other.snapshot.device, &other.snapshot.paths));
-        let is_dwarfed = |told: &Snapshot| {
-            is_newest && told.device != other.snapshot.device && told.size() < other.snapshot.size() / 2
-        };
-        let is_told = |path: &[u8]| {
-            told.iter().filter(|told| !is_dwarfed(&told.snapshot)).any(|told| {
-                told.snapshot.host == other.snapshot.host && covers(&told.snapshot, Path::new(OsStr::from_bytes(path)))
-            })
-        };
-        if told.len() <= NAMED && !other.snapshot.paths.iter().all(|path| is_told(path)) {
-            told.push(other);
-        }
-    }
-    let shown = |kept: &&ListedSnapshot| {
-        format!(
-            "{} ({} on {}, {})",
-            short(&kept.id),
-            human::key(paths(&kept.snapshot).as_bytes()),
-            text::excerpt(&kept.snapshot.host),
-            human::size(kept.snapshot.size())
-        )
-    };
-    if let [picked, others @ ..] = &told.iter().map(shown).collect::<Vec<_>>()[..]
-        && !others.is_empty()
-    {
-        context.screen.warn(format!(
-            "this is only snapshot {picked}. The vault also has {}: restore each by its id; 'potluck snapshots' lists \
-             all",
-            others.join(", ")
-        ));
-    }
-}
-
-fn paths(snapshot: &Snapshot) -> String {
-    snapshot.paths.iter().map(|path| human::name(path)).collect::<Vec<_>>().join(" ")
-}
-
 fn tags(snapshot: &Snapshot) -> String {
     human::name(snapshot.tags.join(",").as_bytes())
-}
-
-pub(super) fn object(kept: &ListedSnapshot) -> Value {
-    let ListedSnapshot { id, snapshot, .. } = kept;
-    let (entries, bytes) = snapshot.files.as_ref().map_or((0, 0), |root| (root.count, root.size));
-    let mut value = json!({
-        "id": id,
-        "time_ms": snapshot.time_ms,
-        "host": snapshot.host,
-        "paths": snapshot.paths.iter().map(|path| String::from_utf8_lossy(path)).collect::<Vec<_>>(),
-        "tags": snapshot.tags,
-        "complete": snapshot.complete,
-        "entries": entries,
-        "bytes": bytes,
-        "new_bytes": snapshot.new_bytes,
-        "not_read": snapshot.left_out,
-        "seconds": snapshot.took_ms as f64 / 1e3,
-        "device": kept.by.map(|device| device.to_string()),
-    });
-    if snapshot.paths.iter().any(|path| str::from_utf8(path).is_err()) {
-        value["paths_hex"] = snapshot.paths.iter().map(|path| human::hex(path)).collect();
-    }
-    value
 }
 
 pub(super) fn row(kept: &ListedSnapshot, last: impl Into<Cell>) -> [Cell; 7] {
@@ -152,7 +72,7 @@ pub(super) fn row(kept: &ListedSnapshot, last: impl Into<Cell>) -> [Cell; 7] {
         Cell::yielding(human::name(snapshot.host.as_bytes())),
         human::size(snapshot.size()).into(),
         Cell::yielding(tags(snapshot)),
-        Cell::yielding(paths(snapshot)),
+        Cell::yielding(human::names(&snapshot.paths)),
         last.into(),
     ]
 }
@@ -160,13 +80,13 @@ pub(super) fn row(kept: &ListedSnapshot, last: impl Into<Cell>) -> [Cell; 7] {
 pub(super) async fn snapshots(context: &Context<'_>, snapshots: Snapshots) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
     let state = context.state(&session, false).await?;
-    let (kept, none) = match snapshots.filter.among(&context.snapshots(&session, &state).await?) {
+    let (kept, none) = match snapshots.filter.filter().among(&context.snapshots(&session, &state).await?) {
         Ok(kept) => (kept, "no snapshots: 'potluck backup PATH' makes one".into()),
-        Err(Missing(why)) => (Vec::new(), why),
+        Err(why) => (Vec::new(), failure::text(&why.into())),
     };
     let screen = context.screen;
     if screen.json {
-        kept.iter().try_for_each(|kept| screen.object(&object(kept)))?;
+        kept.iter().try_for_each(|kept| screen.object(&json!(kept)))?;
     } else if kept.is_empty() {
         screen.remark(none)?;
     } else {
@@ -199,18 +119,18 @@ pub(super) async fn tag(context: &Context<'_>, tag: Tag) -> anyhow::Result<ExitC
     let mut renamed = Vec::new();
     for id in &tag.ids {
         let kept = pick(context.screen, &session, &all, id)?;
-        let had = || typed::each_tag(&kept.snapshot.tags).filter(|tag| !tag.is_empty());
-        for unknown in typed::each_tag(&tag.remove).filter(|tag| !has_tag(&kept.snapshot.tags, tag)) {
+        let had = || each_tag(&kept.snapshot.tags).filter(|tag| !tag.is_empty());
+        for unknown in each_tag(&tag.remove).filter(|tag| !has_tag(&kept.snapshot.tags, tag)) {
             context.screen.warn(format!("snapshot {} has no tag \"{}\"", short(&kept.id), text::excerpt(unknown)));
         }
-        let tags = typed::tags(had().filter(|one| !has_tag(&tag.remove, one)).chain(typed::each_tag(&tag.add)))?;
+        let tags = normalized(had().filter(|one| !has_tag(&tag.remove, one)).chain(each_tag(&tag.add)))?;
         let changed = Snapshot { tags, ..kept.snapshot.clone() };
         renamed.push((kept, writer.replace(kept, changed).await?));
     }
     context.commit(writer).await?;
     for (old, new) in &renamed {
         if context.screen.json {
-            context.screen.object(&object(new))?;
+            context.screen.object(&json!(new))?;
         } else {
             let tags = if new.snapshot.tags.is_empty() { "no tags".into() } else { tags(&new.snapshot) };
             context.screen.remark(format!("snapshot {} is {} now: {tags}", short(&old.id), short(&new.id)))?;

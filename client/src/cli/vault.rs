@@ -17,9 +17,8 @@ use serde_json::json;
 use zeroize::Zeroizing;
 
 use self::holds::Holds;
-use super::context::{Context, doubts};
+use super::context::Context;
 use super::failure::{NoKey, NotCertain, Usage};
-use super::meter::waiting;
 use super::options::Options;
 use super::prompt::{self, agree};
 use super::recode::{self, Recode};
@@ -32,6 +31,8 @@ use crate::exit::ExitCode;
 use crate::human;
 use crate::session::home::DEFAULT_VAULT;
 use crate::session::{Freshness, HomeError, Session, SessionError, State, VaultFolder};
+use crate::tasks::status::doubts;
+use crate::tasks::waiting;
 use crate::vault::keyfile::{Cost, Protection};
 use crate::vault::token::{DeviceToken, DeviceTokenError};
 

@@ -1,4 +1,4 @@
-//! Shows the verdict, and turns it into an exit code. The judgement itself is [`potluck_proto::verdict`].
+//! Shows the verdict. The judgement itself is [`potluck_proto::verdict`].
 
 use std::io::{self, ErrorKind};
 
@@ -7,7 +7,6 @@ use potluck_proto::verdict::{Answer, Verdict};
 
 use super::screen::Screen;
 use super::table::Table;
-use crate::exit::ExitCode;
 
 pub(super) const EXIT_CODES: &str = "Exit codes:
   0  the data is safe, or the nodes are still counting
@@ -15,15 +14,6 @@ pub(super) const EXIT_CODES: &str = "Exit codes:
   8  careful: somebody should act
   9  some data cannot be read
 'potluck --help all' lists the others.";
-
-pub(super) fn exit_code(verdict: &Verdict) -> ExitCode {
-    match verdict.answer {
-        Answer::Unknown if !verdict.counting => ExitCode::Unavailable,
-        Answer::Yes | Answer::Unknown => ExitCode::Success,
-        Answer::Careful => ExitCode::Careful,
-        Answer::No => ExitCode::Unreadable,
-    }
-}
 
 /// The verdict's text in its colour.
 pub(super) fn painted(screen: &Screen, verdict: &Verdict) -> String {

@@ -4,8 +4,7 @@ use std::time::Duration;
 
 use crate::archive::{BackedUp, BackupStats};
 use crate::cli::context::Context;
-use crate::cli::selection::short;
-use crate::human;
+use crate::human::{self, short};
 use crate::session::Session;
 
 pub(super) fn print_dry_run(context: &Context<'_>, stats: &BackupStats) -> anyhow::Result<()> {

@@ -5,8 +5,8 @@ use potluck_proto::wire::Short;
 use serde_json::{Value, json};
 
 use super::risks::{Doubts, doubts};
-use crate::cli::reports::Reports;
 use crate::cluster::NodeStatus;
+use crate::tasks::status::Reports;
 
 pub(super) fn objects(reports: &Reports) -> Vec<Value> {
     let doubts = doubts(reports);

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use potluck_proto::clocks;
 use potluck_proto::id::NodeId;
 
-use crate::cli::reports::Reports;
 use crate::human;
+use crate::tasks::status::Reports;
 
 pub(super) fn warnings(reports: &Reports) -> Vec<String> {
     let mut warnings = Vec::new();

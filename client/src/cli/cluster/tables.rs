@@ -7,10 +7,10 @@ use potluck_proto::member::{FILL_PARTS, Standing};
 use potluck_proto::short;
 use potluck_proto::verdict::{Member, State};
 
-use crate::cli::reports::Reports;
 use crate::cli::table::{Cell, Table};
 use crate::cluster::NodeStatus;
 use crate::human;
+use crate::tasks::status::Reports;
 
 pub(super) fn nodes(reports: &Reports) -> Table {
     let mut nodes: Vec<&NodeStatus> = reports.nodes.iter().collect();

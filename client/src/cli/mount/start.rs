@@ -6,12 +6,12 @@ use std::time::Duration;
 use zeroize::Zeroizing;
 
 use crate::cli::context::Context;
-use crate::cli::meter::waiting;
 use crate::cli::options::Which;
-use crate::cli::selection::pick;
 use crate::human;
 use crate::mount::{Mountpoint, Place, Settings, Shows, new_conflicts};
 use crate::session::{Session, SessionError, State};
+use crate::tasks::selection::pick;
+use crate::tasks::waiting;
 
 /// How long a mount that has the cluster looks for the conflict copies that were made while it was not running.
 const LOOKING_BACK: Duration = Duration::from_secs(3);

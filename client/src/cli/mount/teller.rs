@@ -4,8 +4,8 @@ use std::path::Path;
 use std::time::Instant;
 
 use super::daemon::Log;
-use crate::cli::context::conflict_words;
 use crate::cli::meter::Meter;
+use crate::cli::notices::conflict_words;
 use crate::cli::screen::Screen;
 use crate::human;
 use crate::mount::{Event, News, Waiting, amount};

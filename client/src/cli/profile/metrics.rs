@@ -7,7 +7,7 @@ use std::path::Path;
 use potluck_proto::durable;
 use potluck_proto::text::gauges::{Gauges, Labels, label};
 
-use super::Done;
+use crate::tasks::routine::Done;
 
 const PREFIX: &str = "potluck_run_";
 const SUCCESS: &str = "success_time_seconds";
@@ -24,13 +24,13 @@ fn text(before: &str, profile: &str, done: &[Done], now_s: u64) -> String {
     // Older versions wrote no label. Another profile's success does not count.
     let own = [gauges.series(SUCCESS, &Labels::default()) + " ", format!("{PREFIX}{SUCCESS} ")];
     let before = before.lines().find_map(|line| own.iter().find_map(|start| line.strip_prefix(start)?.parse().ok()));
-    let success = if done.iter().all(|done| done.went_well) { Some(now_s) } else { before };
+    let success = if done.iter().all(|done| done.ending.went_well()) { Some(now_s) } else { before };
     gauges.one("end_time_seconds", "When the last run ended, in seconds since 1970", now_s);
     gauges.one(SUCCESS, "When a run last succeeded, in seconds since 1970", success);
-    let left_out: u64 = done.iter().map(|done| done.left_out).sum();
+    let left_out: u64 = done.iter().map(|done| done.ending.left_out).sum();
     gauges.one("unreadable_paths", "Paths that the last run's backups could not read completely", left_out);
-    let steps = || done.iter().map(|done| (label("step", &done.name()), done));
-    let codes = steps().map(|(step, done)| (step, done.code));
+    let steps = || done.iter().map(|done| (label("step", &done.step.to_string()), done));
+    let codes = steps().map(|(step, done)| (step, done.ending.code));
     gauges.add("step_exit_code", "Exit code of each step of the last run; 0 is success", codes);
     let times = steps().map(|(step, done)| (step, done.took.as_secs_f64()));
     gauges.add("step_duration_seconds", "How long each step took", times);
@@ -43,11 +43,11 @@ mod tests {
 
     use super::*;
     use crate::exit::ExitCode;
+    use crate::tasks::routine::{Ending, StepId, StepKind};
 
     fn backup(code: u8) -> [Done; 1] {
-        let code = ExitCode::of_number(code);
-        let (kept, took) = (code == ExitCode::Success, Duration::from_millis(1500));
-        [Done { command: "backup", number: 1, code, kept, went_well: kept, left_out: 0, took }]
+        let (step, took) = (StepId { kind: StepKind::Backup, number: 1 }, Duration::from_millis(1500));
+        [Done { step, ending: Ending::of(ExitCode::of_number(code)), took }]
     }
 
     #[test]

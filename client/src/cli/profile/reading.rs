@@ -1,4 +1,4 @@
-//! A profile's text, turned into the command lines that it stands for. Nothing is run here.
+//! A profile's text, turned into the steps that it stands for. Nothing is run here.
 //!
 //! Each command's own parser checks its section, and errors name the line in the profile.
 
@@ -13,6 +13,7 @@ use clap::error::ContextKind;
 use potluck_proto::text::{Text, complaint, excerpt};
 use toml::de::{DeTable, DeValue};
 
+use super::step::Step;
 use crate::cli::Arguments;
 use crate::cli::failure::Usage;
 use crate::session::home::expanded;
@@ -30,7 +31,7 @@ const FILE_LIMIT: u64 = 2 << 20;
 const STEPS_LIMIT: usize = 1000;
 const WORDS_LIMIT: usize = 16 << 20;
 
-/// A profile's command lines, hooks and metrics file.
+/// A profile's steps, hooks and metrics file.
 #[derive(Debug, Default)]
 pub(super) struct Profile {
     pub(super) steps: Vec<Step>,
@@ -39,13 +40,6 @@ pub(super) struct Profile {
     pub(super) metrics: Option<PathBuf>,
     /// Its name in the metrics, if that is not the file's.
     pub(super) name: Option<String>,
-}
-
-/// A command and its arguments.
-#[derive(Debug)]
-pub(super) struct Step {
-    pub(super) command: &'static str,
-    pub(super) words: Vec<OsString>,
 }
 
 /// A key, spelled as its flag is, with its value.
@@ -106,7 +100,7 @@ impl Profile {
                     value.as_table().ok_or_else(|| heading.slip(&format!("is a section: write [{command}]")))?,
                 )?;
                 let common = common.iter().copied().filter(|entry| entry.key != "paths" || command == "backup");
-                profile.steps.push(Step::new(command, &common.chain(&own).collect::<Vec<_>>(), &mut room)?);
+                profile.steps.push(step(command, &common.chain(&own).collect::<Vec<_>>(), &mut room)?);
             }
         }
         if profile.steps.is_empty() {
@@ -116,37 +110,27 @@ impl Profile {
     }
 }
 
-impl Step {
-    /// Builds a step from these entries, and subtracts its size from `room`.
-    fn new(command: &'static str, entries: &[&Entry<'_>], room: &mut usize) -> Result<Self, Slip> {
-        let (mut words, mut paths) = (Vec::new(), vec![OsString::from("--")]);
-        for entry in entries {
-            for value in entry.values() {
-                let Some(word) = entry.word(value)? else { continue };
-                let too_many = || entry.slip("has too many values: put long lists into files-from or exclude-file");
-                *room = room.checked_sub(size_of::<OsString>() + word.len()).ok_or_else(too_many)?;
-                if entry.key == "paths" { paths.push(word) } else { words.push(word) }
-            }
-        }
-        words.append(&mut paths);
-        let step = Self { command, words };
-        let Err(error) = step.arguments() else { return Ok(step) };
-        let flag = error.get(ContextKind::InvalidArg).map(ToString::to_string).unwrap_or_default();
-        let key = flag.trim_start_matches('-').split([' ', '=']).next();
-        match entries.iter().rfind(|entry| Some(entry.key.as_str()) == key) {
-            Some(entry) if AROUND.contains(&entry.key.as_str()) => Err(entry.slip("belongs above the first section")),
-            entry => Err(Slip(entry.map(|entry| entry.offset), format!("in [{command}]: {}", refusal(&error)))),
+/// Builds a step from these entries, and subtracts its size from `room`.
+fn step(command: &'static str, entries: &[&Entry<'_>], room: &mut usize) -> Result<Step, Slip> {
+    let (mut words, mut paths) = (Vec::new(), vec![OsString::from("--")]);
+    for entry in entries {
+        for value in entry.values() {
+            let Some(word) = entry.word(value)? else { continue };
+            let too_many = || entry.slip("has too many values: put long lists into files-from or exclude-file");
+            *room = room.checked_sub(size_of::<OsString>() + word.len()).ok_or_else(too_many)?;
+            if entry.key == "paths" { paths.push(word) } else { words.push(word) }
         }
     }
-
-    pub(super) fn arguments(&self) -> Result<Arguments, clap::Error> {
-        let command = ["potluck"].into_iter().chain(self.command.split(' ')).map(OsString::from);
-        Arguments::try_parse_from(command.chain(self.words.iter().cloned()))
-    }
-
-    /// The words before the paths.
-    pub(super) fn flags(&self) -> impl Iterator<Item = &OsString> {
-        self.words.iter().take_while(|word| *word != "--")
+    words.append(&mut paths);
+    let error = match Arguments::try_parse_from(["potluck", command].map(OsString::from).into_iter().chain(words)) {
+        Ok(line) => return Step::of(line.command).ok_or_else(|| Slip(None, format!("[{command}] is no step"))),
+        Err(error) => error,
+    };
+    let flag = error.get(ContextKind::InvalidArg).map(ToString::to_string).unwrap_or_default();
+    let key = flag.trim_start_matches('-').split([' ', '=']).next();
+    match entries.iter().rfind(|entry| Some(entry.key.as_str()) == key) {
+        Some(entry) if AROUND.contains(&entry.key.as_str()) => Err(entry.slip("belongs above the first section")),
+        entry => Err(Slip(entry.map(|entry| entry.offset), format!("in [{command}]: {}", refusal(&error)))),
     }
 }
 
@@ -220,9 +204,9 @@ mod tests {
     #[test]
     fn the_example_is_a_profile() {
         let profile = Profile::read(EXAMPLE).unwrap();
-        assert_eq!(profile.steps.iter().map(|step| step.command).collect::<Vec<_>>(), STEPS);
+        assert_eq!(profile.steps.iter().map(|step| step.kind().name()).collect::<Vec<_>>(), STEPS);
         assert!(profile.before.is_some() && profile.after.is_some() && profile.metrics.is_some());
-        assert!(profile.steps.iter().all(|step| step.arguments().unwrap().all_options().limit_upload.is_some()));
+        assert!(profile.steps.iter().all(|step| step.options().limit_upload.is_some()));
     }
 
     #[test]
@@ -250,8 +234,9 @@ mod tests {
     fn paths_on_top_are_those_of_the_backup_alone() {
         let profile = Profile::read("paths = [\"~/a\"]\n[Backup]\ndry_run = true\n[forget]\nkeep-last = 1_0").unwrap();
         let path = std::env::home_dir().unwrap().join("a");
-        assert_eq!(profile.steps[0].words, ["--dry-run", "--", path.to_str().unwrap()]);
-        assert_eq!(profile.steps[1].words, ["--keep-last=10", "--"]);
+        let [backup, forget] = [0, 1].map(|number| format!("{:?}", profile.steps[number]));
+        assert!(backup.contains(&format!("paths: [{path:?}]")) && backup.contains("dry_run: true"), "{backup}");
+        assert!(forget.contains("ids: []") && forget.contains("keep_last: Some(10)"), "{forget}");
     }
 
     #[test]

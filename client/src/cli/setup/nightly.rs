@@ -19,12 +19,12 @@ use super::retiring::Retiring;
 use super::{service, usage};
 use crate::cli::context::Context;
 use crate::cli::job::{self, Job};
-use crate::cli::meter::waiting;
 use crate::cli::screen::Screen;
 use crate::dates::time_of_day;
 use crate::human;
 use crate::session::home::{DEFAULT_VAULT, expanded};
 use crate::session::{Session, SessionError, VaultFolder};
+use crate::tasks::waiting;
 use crate::vault::keyfile::Protection;
 
 const USUAL_TIME: (u8, u8) = (3, 0);

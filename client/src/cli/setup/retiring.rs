@@ -12,10 +12,10 @@ use zeroize::Zeroizing;
 
 use crate::cli::context::Context;
 use crate::cli::failure::NoPassphrase;
-use crate::cli::meter::waiting;
 use crate::cli::passphrase;
 use crate::human;
 use crate::session::{Session, VaultFolder};
+use crate::tasks::waiting;
 
 /// The devices of one vault that wait to be revoked.
 pub(super) struct Retiring {

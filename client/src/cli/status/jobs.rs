@@ -1,44 +1,34 @@
 //! Finds the scheduled backups of this machine, and asks systemd about their timers. It judges nothing.
 
 use std::io::{ErrorKind, Write};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
-use potluck_proto::id::DeviceId;
-
-use crate::cli::profile::{Record, flaw};
-use crate::cli::{failure, job};
+use crate::cli::job;
+use crate::cli::profile::flaw;
 use crate::human;
 use crate::session::home::DEFAULT_VAULT;
 use crate::session::{Environment, VaultFolder};
+use crate::tasks::routine::Record;
+use crate::tasks::status::ScheduledBackup;
 
 /// How long systemd may take to answer.
 const SYSTEMD_DEADLINE: Duration = Duration::from_secs(3);
 
-/// A profile that is to run every day.
-#[derive(Debug, Default)]
-pub(super) struct Job {
-    pub(super) profile: PathBuf,
-    /// The device that it backs up with.
-    pub(super) device: Option<DeviceId>,
-    /// `None` until it has run.
-    pub(super) record: Option<Record>,
-    /// Why the profile cannot be run.
-    pub(super) flaw: Option<String>,
-    /// The name of its timer, if that is installed and does not run.
-    pub(super) dead_timer: Option<String>,
-}
-
 /// The jobs that back up into a vault. What cannot be found out is added to `doubts`.
-pub(super) async fn of(vault: &VaultFolder, environment: &Environment, doubts: &mut Vec<String>) -> Vec<Job> {
+pub(super) async fn of(
+    vault: &VaultFolder,
+    environment: &Environment,
+    doubts: &mut Vec<String>,
+) -> Vec<ScheduledBackup> {
     let nightly = vault.nightly_home().vault(DEFAULT_VAULT).ok().filter(VaultFolder::is_set_up);
     let mut jobs = Vec::new();
     for folder in [vault].into_iter().chain(&nightly) {
         for record in Record::all(folder) {
             match record {
                 Ok(record) => jobs.push((record.profile.clone(), folder.device().ok(), Some(record))),
-                Err(error) => doubts.push(format!("how a backup has fared is not known: {}", failure::text(&error))),
+                Err(error) => doubts.push(format!("how a backup has fared is not known: {error}")),
             }
         }
     }
@@ -54,13 +44,10 @@ pub(super) async fn of(vault: &VaultFolder, environment: &Environment, doubts: &
             doubts.push(doubt);
             None
         });
-        found.push(Job {
-            flaw: flaw(&profile).or_else(|| lack_of_room(vault.path())),
-            profile,
-            device,
-            record,
-            dead_timer,
-        });
+        let mut job = ScheduledBackup::default();
+        job.flaw = flaw(&profile).or_else(|| lack_of_room(vault.path()));
+        (job.profile, job.device, job.record, job.dead_timer) = (profile, device, record, dead_timer);
+        found.push(job);
     }
     found
 }

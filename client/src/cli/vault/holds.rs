@@ -3,7 +3,6 @@
 use serde_json::Value;
 
 use crate::cli::context::Context;
-use crate::cli::{selection, snapshots};
 use crate::human;
 use crate::session::{ListedSnapshot, Session, SessionError, State, latest};
 
@@ -37,7 +36,7 @@ impl<'s> Holds<'s> {
         let ListedSnapshot { id, snapshot, .. } = self.latest.as_ref()?;
         Some(format!(
             "{} of {} by {}, {}{}",
-            selection::short(id),
+            human::short(id),
             human::date(snapshot.time_ms),
             human::name(snapshot.host.as_bytes()),
             human::size(snapshot.size()),
@@ -59,7 +58,7 @@ impl<'s> Holds<'s> {
     pub(super) fn object(&self) -> Value {
         let mut value = super::state_object(self.state);
         value["snapshots"] = self.kept.len().into();
-        value["newest_snapshot"] = self.latest.as_ref().map(snapshots::object).into();
+        value["newest_snapshot"] = serde_json::json!(self.latest);
         value
     }
 }

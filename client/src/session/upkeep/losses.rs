@@ -76,6 +76,30 @@ impl Losses {
     }
 }
 
+/// Who may have unreadable data.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Absent {
+    /// All nodes answer.
+    Nobody,
+    /// So many nodes do not answer.
+    Silent(usize),
+    /// All members answer, and so many other nodes were declared lost.
+    Lost(usize),
+}
+
+impl Absent {
+    /// Tells apart the nodes that a check has counted as `away`.
+    #[must_use]
+    pub fn of(session: &Session, away: usize) -> Self {
+        match away.saturating_sub(session.called_lost()) {
+            _ if away == 0 => Self::Nobody,
+            0 => Self::Lost(away),
+            silent => Self::Silent(silent),
+        }
+    }
+}
+
 impl Session {
     /// The commits of backup-only devices that a state lacks ([`State::lacks_commits`]). Reads no trees.
     pub async fn lost_commits(&self, state: &State) -> Result<Losses, SessionError> {

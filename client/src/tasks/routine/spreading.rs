@@ -6,22 +6,17 @@ use std::path::Path;
 
 use potluck_proto::scheme::{ASSUMED_UPTIME, default_scheme};
 
-use super::reading::Step;
 use crate::session::{Home, SessionError, VaultFolder};
 
-/// The step that is due after a run of this profile, with the speed limits of the step `like`.
-pub(super) fn step(profile: &Path, like: &Step) -> Result<Option<Step>, SessionError> {
-    let Some((home, vault)) = vault_of(profile) else { return Ok(None) };
-    if !lacks_spare(&vault)? || vault.needs_passphrase()? != Some(false) {
-        return Ok(None);
-    }
-    let own = ["--prune".into(), "--home".into(), home.path().into(), format!("--vault={}", vault.name()).into()];
-    let limits = like.flags().filter(|flag| flag.to_string_lossy().starts_with("--limit-")).cloned();
-    Ok(Some(Step { command: "vault recode", words: own.into_iter().chain(limits).collect() }))
+/// The vault that is to be recoded and pruned after a run of this profile, if any.
+pub fn to_spread(profile: &Path) -> Result<Option<(Home, VaultFolder)>, SessionError> {
+    let Some((home, vault)) = nightly_vault(profile) else { return Ok(None) };
+    Ok((lacks_spare(&vault)? && vault.needs_passphrase()? == Some(false)).then_some((home, vault)))
 }
 
 /// The vault whose nightly profile this is.
-pub(super) fn vault_of(profile: &Path) -> Option<(Home, VaultFolder)> {
+#[must_use]
+pub fn nightly_vault(profile: &Path) -> Option<(Home, VaultFolder)> {
     let folder = profile.parent()?;
     let home = Home::at(folder.parent()?.into());
     let vault = home.vault(folder.file_name()?.to_str()?).ok()?;

@@ -2,12 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use clap::Args;
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
-use potluck_proto::text;
 
-use super::typed::each_tag;
+use super::tags::{each_tag, has_tag};
 use crate::dates::{Within, utc};
 
 const HOUR_MS: u64 = 3_600_000;
@@ -16,33 +14,26 @@ const DAY_MS: u64 = 24 * HOUR_MS;
 /// A gap this long between two snapshots suggests a wrong clock.
 const LEAP_MS: u64 = 5 * 365 * DAY_MS;
 
-/// The retention rules. Hours, days and so on are in local time, like all dates shown.
-#[derive(Debug, Clone, Default, Args)]
-pub(super) struct Policy {
-    /// Keep the last N snapshots
-    #[arg(long, value_name = "N")]
-    keep_last: Option<u32>,
-    /// Keep the newest snapshot of each of the last N hours that have one
-    #[arg(long, value_name = "N")]
-    keep_hourly: Option<u32>,
-    /// The same for days, in this machine's time zone
-    #[arg(long, value_name = "N")]
-    keep_daily: Option<u32>,
-    /// The same for weeks, which begin on Mondays
-    #[arg(long, value_name = "N")]
-    keep_weekly: Option<u32>,
-    /// The same for months
-    #[arg(long, value_name = "N")]
-    keep_monthly: Option<u32>,
-    /// The same for years
-    #[arg(long, value_name = "N")]
-    keep_yearly: Option<u32>,
-    /// Keep all snapshots within this time of the newest: 30d, or 1y6m for a year and six months
-    #[arg(long, value_name = "TIME")]
-    keep_within: Option<Within>,
-    /// Keep all snapshots with this tag; may be repeated or comma-separated
-    #[arg(long, value_name = "TAG")]
-    keep_tag: Vec<String>,
+/// The retention rules. A snapshot stays if any rule keeps it. Hours, days and so on are in local time.
+#[derive(Debug, Clone, Default)]
+#[non_exhaustive]
+pub struct Policy {
+    /// Keeps so many of the newest snapshots.
+    pub keep_last: Option<u32>,
+    /// Keeps the newest snapshot of each of the last so many hours that have one.
+    pub keep_hourly: Option<u32>,
+    /// The same for days.
+    pub keep_daily: Option<u32>,
+    /// The same for weeks, which begin on Mondays.
+    pub keep_weekly: Option<u32>,
+    /// The same for months.
+    pub keep_monthly: Option<u32>,
+    /// The same for years.
+    pub keep_yearly: Option<u32>,
+    /// Keeps all snapshots within this time of the newest.
+    pub keep_within: Option<Within>,
+    /// Keeps all snapshots with one of these tags.
+    pub keep_tag: Vec<String>,
 }
 
 /// The parts of a snapshot that the rules use.
@@ -58,7 +49,8 @@ type Count = (Option<u32>, &'static str, fn(u64) -> u64);
 
 impl Policy {
     /// Whether the policy keeps nothing.
-    pub(super) fn is_empty(&self) -> bool {
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
         let counts = self.counts().into_iter().all(|(count, ..)| count.unwrap_or(0) == 0);
         counts && self.keep_within.is_none() && self.keep_tag.is_empty()
     }
@@ -117,11 +109,6 @@ impl Policy {
         }
         reasons
     }
-}
-
-/// Whether `tag` is among `tags` in any spelling. When in doubt, a snapshot is kept.
-pub(super) fn has_tag(tags: &[String], tag: &str) -> bool {
-    each_tag(tags).any(|other| text::same_name(other, tag))
 }
 
 /// Converts milliseconds since 1970 from UTC to local time.

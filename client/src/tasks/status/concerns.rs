@@ -2,16 +2,16 @@
 //!
 //! These are pure functions of what `status` has found and of the time. Any concern turns a Yes into Careful.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use potluck_proto::id::DeviceId;
 use potluck_proto::verdict::{Answer, Verdict};
 use serde::Serialize;
 
-use super::jobs::Job;
 use crate::human;
 use crate::session::{Device, Ended, ListedSnapshot};
+use crate::tasks::routine::Record;
 
 /// A daily backup is overdue after this many milliseconds: a machine may sleep through one night. The alert
 /// `PotluckBackupOverdue` waits as long.
@@ -33,12 +33,28 @@ pub(super) enum Kind {
 
 /// A reason to be careful.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub(super) struct Concern {
+pub struct Concern {
     pub(super) kind: Kind,
     /// What is the matter, as a part of a sentence.
-    pub(super) text: String,
+    pub text: String,
     /// What to do, in whole sentences.
-    pub(super) advice: String,
+    pub advice: String,
+}
+
+/// A profile that is to run every day.
+#[derive(Debug, Default)]
+#[non_exhaustive]
+pub struct ScheduledBackup {
+    /// Its file.
+    pub profile: PathBuf,
+    /// The device that it backs up with.
+    pub device: Option<DeviceId>,
+    /// `None` until it has run.
+    pub record: Option<Record>,
+    /// Why the profile cannot be run.
+    pub flaw: Option<String>,
+    /// The name of its timer, if that is installed and does not run.
+    pub dead_timer: Option<String>,
 }
 
 /// A device that backs up every night, as the vault knows it. It may be another machine's.
@@ -64,7 +80,7 @@ impl Nightly {
         nightlies.map(nightly).collect()
     }
 
-    fn overdue(&self, jobs: &[Job], now_ms: u64) -> Option<Concern> {
+    fn overdue(&self, jobs: &[ScheduledBackup], now_ms: u64) -> Option<Concern> {
         let text = match &self.last {
             Some((ms, host)) => format!("the last nightly backup of {host:?} was {} ago", overdue(*ms, now_ms)?),
             None => {
@@ -93,9 +109,9 @@ fn run(profile: &Path) -> String {
 }
 
 /// The backups that are overdue, have failed or cannot start.
-pub(super) fn of_backups(nightlies: &[Nightly], jobs: &[Job], now_ms: u64) -> Vec<Concern> {
+pub(super) fn of_backups(nightlies: &[Nightly], jobs: &[ScheduledBackup], now_ms: u64) -> Vec<Concern> {
     let mut concerns: Vec<Concern> = nightlies.iter().filter_map(|nightly| nightly.overdue(jobs, now_ms)).collect();
-    for Job { profile, device, record, flaw, dead_timer } in jobs {
+    for ScheduledBackup { profile, device, record, flaw, dead_timer } in jobs {
         let (name, run) = (human::path(profile), run(profile));
         let mut add = |kind, text, advice| concerns.push(Concern { kind, text, advice });
         // For a nightly device the vault is the better witness.
@@ -188,7 +204,6 @@ mod tests {
     use potluck_proto::key::SecretKey;
 
     use super::*;
-    use crate::cli::profile::Record;
     use crate::vault::snapshot::Snapshot;
 
     const DAY: u64 = 86_400_000;
@@ -208,7 +223,7 @@ mod tests {
         }
     }
 
-    fn on_day(day: u64, devices: &[Device], kept: &[ListedSnapshot], jobs: &[Job]) -> Vec<Concern> {
+    fn on_day(day: u64, devices: &[Device], kept: &[ListedSnapshot], jobs: &[ScheduledBackup]) -> Vec<Concern> {
         of_backups(&Nightly::among(devices.to_vec(), kept, day * DAY), jobs, day * DAY)
     }
 
@@ -219,7 +234,11 @@ mod tests {
         assert_eq!(on_day(8, &devices, &kept, &[]), []);
         let [late] = &on_day(80, &devices, &kept, &[])[..] else { panic!("one device is late") };
         assert!(late.text.contains("\"pc\" was 74 d") && late.advice.contains("revoke nightly:1"), "{late:?}");
-        let here = Job { profile: "/n.toml".into(), device: Some(DeviceId([1; 32])), ..Job::default() };
+        let here = ScheduledBackup {
+            profile: "/n.toml".into(),
+            device: Some(DeviceId([1; 32])),
+            ..ScheduledBackup::default()
+        };
         assert!(on_day(9, &devices, &kept, &[here])[0].advice.contains("'potluck run /n.toml'"));
         assert_eq!((on_day(3, &devices, &[], &[]).len(), on_day(4, &devices, &[], &[]).len()), (0, 1), "never ran");
     }
@@ -228,7 +247,7 @@ mod tests {
     fn a_profile_is_overdue_two_days_after_its_last_success_and_is_named_once() {
         let job = |succeeded_ms| {
             let record = Record { profile: "/p.toml".into(), since_ms: DAY, succeeded_ms, failure: None };
-            [Job { device: Some(DeviceId([1; 32])), record: Some(record), ..Job::default() }]
+            [ScheduledBackup { device: Some(DeviceId([1; 32])), record: Some(record), ..ScheduledBackup::default() }]
         };
         let late = |day, succeeded_ms| on_day(day, &[], &[], &job(succeeded_ms)).len();
         assert_eq!([late(3, None), late(4, None), late(7, Some(5 * DAY)), late(8, Some(5 * DAY))], [0, 1, 0, 1]);

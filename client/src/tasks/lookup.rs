@@ -9,11 +9,11 @@ use crate::archive::paths;
 use crate::human;
 use crate::os::NameBytes;
 use crate::session::{Reader, SessionError};
-use crate::vault::entry::Entry;
+use crate::vault::entry::{Entry, Kind, TARGET_LIMIT};
 use crate::vault::path;
 
 /// Looks up a path in either Unicode form. A missing path is an error.
-pub(super) async fn find(reader: &Reader, path: &OsStr) -> Result<(Bytes, Entry), SessionError> {
+pub async fn find(reader: &Reader, path: &OsStr) -> Result<(Bytes, Entry), SessionError> {
     let found = match reader.lookup(path.as_bytes()).await? {
         None if !path.is_ascii() => reader.lookup(spelled(reader, path.as_bytes()).await?).await?,
         found => found,
@@ -22,7 +22,7 @@ pub(super) async fn find(reader: &Reader, path: &OsStr) -> Result<(Bytes, Entry)
 }
 
 /// Like [`find`], but also accepts a local path as it was typed for the backup.
-pub(super) async fn find_of_machine(reader: &Reader, path: &OsStr) -> Result<(Bytes, Entry), SessionError> {
+pub async fn find_of_machine(reader: &Reader, path: &OsStr) -> Result<(Bytes, Entry), SessionError> {
     match find(reader, path).await {
         Err(SessionError::NotFound(_) | SessionError::Path(_)) => {
             let [_, followed] = paths::absolute(Path::new(path));
@@ -30,6 +30,14 @@ pub(super) async fn find_of_machine(reader: &Reader, path: &OsStr) -> Result<(By
         }
         found => found,
     }
+}
+
+/// Where an entry leads, if it is a link.
+pub async fn link_target(reader: &Reader, entry: &Entry) -> Result<Option<Bytes>, SessionError> {
+    Ok(match entry.kind {
+        Kind::Symlink => Some(reader.open(entry.clone()).read_at(0, TARGET_LIMIT).await?),
+        _ => None,
+    })
 }
 
 /// Respells each name as the vault has it: `ü` is one character on Linux and two on macOS.

@@ -1,0 +1,169 @@
+//! A vault's entries as members of a tar or a zip archive.
+
+use std::collections::HashMap;
+use std::ffi::OsStr;
+use std::io::{self, BufWriter, Read, Write};
+
+use bytes::Bytes;
+use jiff::tz::TimeZone;
+use zip::write::{SimpleFileOptions, StreamWriter, ZipWriter};
+
+use crate::os::NameBytes;
+use crate::os::metadata::device_numbers;
+use crate::vault::attributes::Attributes;
+use crate::vault::entry::{Entry, Kind};
+
+/// Files from this size on need ZIP64. The margin allows for data that does not compress.
+const ZIP64: u64 = 0xF000_0000;
+
+/// Nanoseconds of a second.
+const NS: i64 = 1_000_000_000;
+
+pub(super) type Out = BufWriter<Box<dyn Write + Send>>;
+
+/// A member of the archive.
+pub(super) struct Thing {
+    pub(super) key: Bytes,
+    pub(super) entry: Entry,
+    pub(super) attributes: Attributes,
+    /// A symbolic link's target, or another name of this file that is already in the archive.
+    pub(super) link: Option<Bytes>,
+}
+
+impl Thing {
+    /// Bytes of content that follow in the archive.
+    pub(super) fn bytes(&self) -> u64 {
+        if self.entry.kind == Kind::File && self.link.is_none() { self.entry.size } else { 0 }
+    }
+}
+
+pub(super) trait Archive {
+    /// An earlier name of this file in the archive, if the format supports hard links.
+    fn first_name(&mut self, _key: &Bytes, _entry: &Entry, _attributes: &Attributes) -> Option<Bytes> {
+        None
+    }
+
+    /// Adds a member with the content `body`. Returns `false` if the format cannot hold it.
+    fn add(&mut self, thing: &Thing, body: &mut impl Read) -> io::Result<bool>;
+
+    fn finish(self) -> io::Result<Out>;
+}
+
+pub(super) struct Tar {
+    builder: tar::Builder<Out>,
+    /// The first name in each group of hard links.
+    linked: HashMap<(u64, u64), (Bytes, Vec<u8>)>,
+}
+
+impl Tar {
+    pub(super) fn new(out: Out) -> Self {
+        Self { builder: tar::Builder::new(out), linked: HashMap::new() }
+    }
+}
+
+impl Archive for Tar {
+    fn first_name(&mut self, key: &Bytes, entry: &Entry, attributes: &Attributes) -> Option<Bytes> {
+        let file_system = attributes.linked.filter(|_| entry.kind == Kind::File)?;
+        let first = self.linked.entry((file_system, attributes.inode));
+        let (first, identity) = first.or_insert_with(|| (key.clone(), entry.identity()));
+        (*first != key && *identity == entry.identity()).then(|| first.clone())
+    }
+
+    fn add(&mut self, thing: &Thing, body: &mut impl Read) -> io::Result<bool> {
+        let Thing { key, entry, attributes, link } = thing;
+        let mut header = tar::Header::new_gnu();
+        header.set_entry_type(match entry.kind {
+            Kind::File if link.is_some() => tar::EntryType::Link,
+            Kind::File => tar::EntryType::Regular,
+            Kind::Dir => tar::EntryType::Directory,
+            Kind::Symlink => tar::EntryType::Symlink,
+            Kind::Fifo => tar::EntryType::Fifo,
+            Kind::CharDevice => tar::EntryType::Char,
+            Kind::BlockDevice => tar::EntryType::Block,
+            Kind::Socket | Kind::Snapshot | Kind::Other(_) => return Ok(false),
+        });
+        header.set_mode(entry.mode);
+        header.set_size(thing.bytes());
+        let (seconds, nanoseconds) = (entry.mtime_ns.div_euclid(NS), entry.mtime_ns.rem_euclid(NS));
+        header.set_mtime(u64::try_from(seconds).unwrap_or(0));
+        let (user, group) = attributes.owner.unwrap_or_default();
+        header.set_uid(user.into());
+        header.set_gid(group.into());
+        if matches!(entry.kind, Kind::CharDevice | Kind::BlockDevice) {
+            let (major, minor) = device_numbers(attributes.device);
+            header.set_device_major(major)?;
+            header.set_device_minor(minor)?;
+        }
+        // PAX extensions carry the fields that the old header lacks.
+        let sign = if seconds < 0 { "-" } else { "" };
+        let time = format!("{sign}{}.{:09}", (entry.mtime_ns / NS).abs(), (entry.mtime_ns % NS).abs());
+        let mut more: Vec<(String, &[u8])> = Vec::new();
+        if seconds < 0 || nanoseconds > 0 {
+            more.push(("mtime".into(), time.as_bytes()));
+        }
+        let named = |(name, value)| Some((format!("SCHILY.xattr.{}", std::str::from_utf8(name).ok()?), value));
+        more.extend(attributes.xattrs.iter().map(|(name, value)| (&name[..], &value[..])).filter_map(named));
+        self.builder.append_pax_extensions(more.iter().map(|(name, value)| (&name[..], *value)))?;
+        let path = OsStr::from_bytes(key);
+        match link {
+            Some(target) => self.builder.append_link(&mut header, path, OsStr::from_bytes(target))?,
+            None => self.builder.append_data(&mut header, path, body)?,
+        }
+        Ok(true)
+    }
+
+    fn finish(self) -> io::Result<Out> {
+        self.builder.into_inner()
+    }
+}
+
+/// Names in a zip file are UTF-8. Other bytes are percent-encoded, so that different names stay different.
+fn zip_name(name: &[u8]) -> String {
+    let mut text = String::new();
+    for chunk in name.utf8_chunks() {
+        text.push_str(chunk.valid());
+        text.extend(chunk.invalid().iter().map(|byte| format!("%{byte:02X}")));
+    }
+    text
+}
+
+pub(super) struct Zip(ZipWriter<StreamWriter<Out>>);
+
+impl Zip {
+    pub(super) fn new(out: Out) -> Self {
+        Self(ZipWriter::new_stream(out))
+    }
+}
+
+impl Archive for Zip {
+    fn add(&mut self, thing: &Thing, body: &mut impl Read) -> io::Result<bool> {
+        let Thing { key, entry, link, .. } = thing;
+        let mut options = SimpleFileOptions::default().large_file(entry.size >= ZIP64);
+        if entry.mode != 0 {
+            options = options.unix_permissions(entry.mode);
+        }
+        // Zip stores local time, from 1980 on.
+        let time = jiff::Timestamp::from_nanosecond(entry.mtime_ns.into()).map_err(io::Error::other)?;
+        if let Ok(time) = TimeZone::system().to_datetime(time).try_into() {
+            options = options.last_modified_time(time);
+        }
+        let name = zip_name(key);
+        match entry.kind {
+            Kind::File => {
+                self.0.start_file(name, options)?;
+                io::copy(body, &mut self.0)?;
+            }
+            Kind::Dir => self.0.add_directory(name, options)?,
+            Kind::Symlink => {
+                let target = zip_name(link.as_deref().unwrap_or_default());
+                self.0.add_symlink(name, target, options)?;
+            }
+            _ => return Ok(false),
+        }
+        Ok(true)
+    }
+
+    fn finish(self) -> io::Result<Out> {
+        Ok(self.0.finish()?.into_inner())
+    }
+}

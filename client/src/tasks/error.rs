@@ -1,0 +1,115 @@
+//! Why a task has refused or failed.
+
+use std::io;
+use std::time::Duration;
+
+use bytes::Bytes;
+use potluck_proto::human::ByteSize;
+use potluck_proto::text::excerpt;
+
+use crate::archive::RestoreError;
+use crate::exit::ExitCode;
+use crate::human;
+use crate::session::{Absent, SessionError};
+use crate::vault::VaultError;
+use crate::vault::snapshot::{TAG_LIMIT, TAGS_LIMIT};
+
+/// Why a task has refused or failed. The message states the fact, and the front end adds what to do.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+#[expect(missing_docs, reason = "each variant describes its fields")]
+pub enum TaskError {
+    /// The vault cannot be read or changed.
+    #[error(transparent)]
+    Session(#[from] SessionError),
+    /// A local file cannot be used.
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    /// There are snapshots, but none has these properties.
+    #[error("no snapshot has {0}")]
+    NoMatch(String),
+    /// "latest" was asked for among no snapshots.
+    #[error("there is no such snapshot yet")]
+    NoSnapshot,
+    /// "latest" was asked for among no forgotten snapshots.
+    #[error("no snapshot was forgotten recently")]
+    NoneForgotten,
+    /// This is neither "latest" nor enough digits of an id.
+    #[error("{0:?} does not name a snapshot")]
+    NotAnId(String),
+    /// No id begins with these digits.
+    #[error("no snapshot's id begins with {0}")]
+    UnknownId(String),
+    /// Several ids begin with these digits.
+    #[error("several snapshots begin with {0}")]
+    AmbiguousId(String),
+    /// The tags are too many, too long or empty.
+    #[error("a snapshot has at most {TAGS_LIMIT} tags of 1 to {TAG_LIMIT} bytes, with commas between them")]
+    Tags,
+    /// The rules would forget every snapshot of these `paths` on this `host`.
+    #[error(
+        "this rule would keep no snapshot of {} on \"{}\", so nothing was forgotten",
+        human::key(human::names(paths).as_bytes()),
+        excerpt(host)
+    )]
+    KeepsNothing { paths: Vec<Bytes>, host: String },
+    /// A prune could free the data of commits that only lost nodes know.
+    #[error(
+        "too many nodes were lost at once, and commits that this device does not know may come back: nothing was pruned"
+    )]
+    Behind,
+    /// The state that was committed at `committed_ms` is out of reach. The `absent` nodes may have it.
+    #[error("nothing was pruned: the vault's newest state, of {}, cannot be read", human::date(*committed_ms))]
+    LostState { committed_ms: u64, absent: Absent },
+    /// Some data was unreadable while the prune was planned, and is back.
+    #[error("some of that can be read by now: nothing was pruned")]
+    LossPassed,
+    /// Parts of the vault are unreadable, and the `absent` nodes may have them. A prune must `accept` these losses.
+    #[error("nothing was pruned")]
+    Losses { accept: Vec<String>, absent: Absent },
+    /// There is no room to move the data that stays.
+    #[error("your friends' disks are too full to prune. Nothing is lost")]
+    TooFullToPrune,
+    /// The `snapshot` has no file for a drill, as all are empty or exceed `largest`.
+    #[error("snapshot {snapshot} has no file of at most {largest}")]
+    NoSample { snapshot: String, largest: ByteSize },
+    /// The local disk is too full for a drill's file.
+    #[error(transparent)]
+    NoScratchRoom(Box<RestoreError>),
+    /// The vault was not read within this time.
+    #[error("the vault was not read within {}", human::span(*.0))]
+    Late(Duration),
+    /// The attributes of this path are malformed.
+    #[error("{}: {}", human::name(.0), .1)]
+    Attributes(Bytes, String),
+    /// The contents of this path cannot be read, so the archive is incomplete.
+    #[error("the archive ends before {}", human::name(.0))]
+    ArchiveCut(Bytes, #[source] SessionError),
+    /// The archive's destination has refused bytes.
+    #[error("cannot write the archive")]
+    ArchiveUnwritten(#[source] io::Error),
+}
+
+impl TaskError {
+    /// How work ends that fails for this reason.
+    #[must_use]
+    pub fn exit(&self) -> ExitCode {
+        match self {
+            // An invalid path is the caller's mistake, wherever it was noticed.
+            Self::Session(SessionError::Vault(VaultError::Path(_))) => ExitCode::Usage,
+            Self::Session(error) | Self::ArchiveCut(_, error) => error.exit(),
+            Self::Io(error) if error.kind() == io::ErrorKind::NotFound => ExitCode::Missing,
+            Self::Io(_) | Self::NoScratchRoom(_) | Self::Attributes(..) | Self::ArchiveUnwritten(_) => ExitCode::Fault,
+            Self::NoMatch(_) | Self::NoSnapshot | Self::NoneForgotten | Self::UnknownId(_) | Self::NoSample { .. } => {
+                ExitCode::Missing
+            }
+            Self::NotAnId(_) | Self::AmbiguousId(_) | Self::Tags | Self::KeepsNothing { .. } | Self::Behind => {
+                ExitCode::Usage
+            }
+            Self::Losses { absent: Absent::Nobody, .. } => ExitCode::Damaged,
+            Self::Losses { .. } | Self::LostState { .. } | Self::LossPassed | Self::TooFullToPrune | Self::Late(_) => {
+                ExitCode::Unavailable
+            }
+        }
+    }
+}

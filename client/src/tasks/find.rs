@@ -1,0 +1,159 @@
+//! Searches the present files and all snapshots for names.
+//!
+//! In a series of snapshots of the same paths, only the first is read whole. The others are read as differences.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use serde::{Serialize, Serializer};
+
+use super::json::entry_object;
+use super::selection::SnapshotFilter;
+use super::{Observer, TaskError};
+use crate::archive::{Patterns, Unlisted, readable_snapshots};
+use crate::session::{Session, SessionError, State};
+use crate::vault::entry::Entry;
+use crate::vault::snapshot::Snapshot;
+
+/// Most versions of files that are found: memory stays bounded whatever the pattern.
+pub const FOUND_LIMIT: usize = 100_000;
+
+/// One version of a matching path.
+#[derive(Debug, Clone)]
+pub struct Found {
+    /// The path.
+    pub key: Bytes,
+    /// Without its content.
+    pub entry: Entry,
+    row: Arc<[String]>,
+    states: Range<usize>,
+}
+
+impl Found {
+    /// The ids of the snapshots that have it, oldest first. There are none for a present file.
+    #[must_use]
+    pub fn snapshots(&self) -> &[String] {
+        self.row.get(self.states.clone()).unwrap_or_default()
+    }
+}
+
+impl Serialize for Found {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut value = entry_object(&self.key, &self.entry, None);
+        value["snapshots"] = self.snapshots().into();
+        value.serialize(serializer)
+    }
+}
+
+/// States of the same files, in order of time.
+struct Row {
+    states: Vec<State>,
+    /// The snapshot of each state. Empty for the present files.
+    ids: Arc<[String]>,
+}
+
+/// The matches by path and time, and the parts that could not be read. The present files count only without a filter.
+pub async fn find(
+    session: &Session,
+    state: &State,
+    patterns: &mut Patterns,
+    filter: &SnapshotFilter,
+    observer: &dyn Observer,
+) -> Result<(Vec<Found>, Unlisted), TaskError> {
+    let listed = filter.among(&readable_snapshots(session, state, observer).await?)?;
+    let mut series: BTreeMap<_, (Vec<State>, Vec<String>)> = BTreeMap::new();
+    for one in &listed {
+        let (states, ids) = series.entry((&one.snapshot.host, &one.snapshot.paths)).or_default();
+        states.push(state.at(&one.snapshot));
+        ids.push(one.id.clone());
+    }
+    let mut rows: Vec<Row> = series.into_values().map(|(states, ids)| Row { states, ids: ids.into() }).collect();
+    if filter.is_any() {
+        rows.push(Row { states: vec![state.clone()], ids: Arc::default() });
+    }
+    let nothing = state.at(&Snapshot::default());
+    if patterns.are_ambiguous() {
+        search_all(session, &nothing, &rows, patterns).await?;
+        patterns.resolve();
+    }
+    let (mut found, unlisted) = search_all(session, &nothing, &rows, patterns).await?;
+    found.sort_by(|left, right| (&left.key, left.entry.mtime_ns).cmp(&(&right.key, right.entry.mtime_ns)));
+    Ok((found, unlisted))
+}
+
+/// The matches in all rows, and the parts that could not be read.
+async fn search_all(
+    session: &Session,
+    nothing: &State,
+    rows: &[Row],
+    patterns: &Patterns,
+) -> Result<(Vec<Found>, Unlisted), SessionError> {
+    let (mut found, mut unlisted) = (Vec::new(), Unlisted::default());
+    for row in rows {
+        let (before, mut gaps) = (found.len(), Unlisted::default());
+        search(session, nothing, (row, 0..row.states.len()), patterns, &mut found, &mut gaps).await?;
+        if gaps.why.is_some() {
+            // A gap in one state hides its neighbours' entries there, so read each state separately.
+            found.truncate(before);
+            for number in 0..row.states.len() {
+                search(session, nothing, (row, number..number + 1), patterns, &mut found, &mut unlisted).await?;
+            }
+        }
+    }
+    Ok((found, unlisted))
+}
+
+/// Adds the matches in a part of one row of states.
+async fn search(
+    session: &Session,
+    nothing: &State,
+    (row, part): (&Row, Range<usize>),
+    patterns: &Patterns,
+    found: &mut Vec<Found>,
+    unlisted: &mut Unlisted,
+) -> Result<(), SessionError> {
+    // The matches in the previous state, each with the first state that had it.
+    let mut there: BTreeMap<Bytes, (Entry, usize)> = BTreeMap::new();
+    let mut add = |key: Bytes, entry: Entry, states: Range<usize>| {
+        if found.len() < FOUND_LIMIT {
+            found.push(Found { key, entry, row: row.ids.clone(), states });
+        }
+    };
+    let mut before = session.reader(nothing);
+    for (number, state) in part.clone().zip(&row.states[part.clone()]) {
+        let reader = session.reader(state);
+        let mut differences = before.differences(&reader);
+        while let Some(difference) = unlisted.difference(&mut differences).await? {
+            if !patterns.matches(&difference.key) {
+                continue;
+            }
+            if let (Some(left), Some(right)) = (&difference.left, &difference.right)
+                && left.mtime_ns == right.mtime_ns
+                && session.same_content(left, right)
+            {
+                continue;
+            }
+            if let Some((entry, since)) = there.remove(&difference.key) {
+                add(difference.key.clone(), entry, since..number);
+            }
+            if let Some(entry) = difference.right.filter(|_| there.len() < FOUND_LIMIT) {
+                // There may be thousands, so keep only the fields that are shown.
+                let shown = Entry {
+                    size: entry.size,
+                    mode: entry.mode,
+                    mtime_ns: entry.mtime_ns,
+                    ..Entry::inline(entry.kind, "")
+                };
+                there.insert(difference.key, (shown, number));
+            }
+        }
+        drop(differences);
+        before = reader;
+    }
+    for (key, (entry, since)) in there {
+        add(key, entry, since..part.end);
+    }
+    Ok(())
+}

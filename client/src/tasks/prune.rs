@@ -1,0 +1,234 @@
+//! Frees the space that no file or snapshot needs. It refuses while unreadable data might still lead to that space.
+//!
+//! [`Prune::plan`], [`Prune::accept`] and [`AcceptedPrune::run`] follow each other, so no guard can be left out.
+
+use std::time::Duration;
+
+use potluck_proto::wire::FollowSweepReply;
+use serde::Serialize;
+use tokio::time::Instant;
+
+use super::{Notice, Observer, TaskError, waiting};
+use crate::exit::ExitCode;
+use crate::session::{Absent, Loss, Losses, Plan, Progress, Session, SessionError, State, Writer};
+
+/// The default of [`PruneOptions::max_unused`].
+pub const MAX_UNUSED: u8 = 30;
+
+/// The name of a loss: commits that only lost nodes know, and that may come back.
+pub const COMMITS: &str = "commits";
+
+/// The name of a loss: a newest state that cannot be read at all, with all files and snapshots.
+pub const STATE: &str = "state";
+
+/// How long to wait for the nodes after a prune, and how often to poll them.
+const PATIENCE: Duration = Duration::from_secs(30);
+const PAUSE: Duration = Duration::from_millis(500);
+
+/// How to prune.
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct PruneOptions {
+    /// A stripe is repacked if more than this percentage of it is unused.
+    pub max_unused: u8,
+    /// The losses that the user gives up: [`COMMITS`], [`STATE`], "files", "snapshots", or a snapshot's id.
+    pub accept_loss: Vec<String>,
+}
+
+impl Default for PruneOptions {
+    fn default() -> Self {
+        Self { max_unused: MAX_UNUSED, accept_loss: Vec::new() }
+    }
+}
+
+impl PruneOptions {
+    fn accepts(&self, loss: &str) -> bool {
+        self.accept_loss.iter().any(|name| name == loss)
+    }
+
+    /// What a prune of this state would do. It changes nothing.
+    pub async fn plan(&self, session: &Session, state: &State, observer: &dyn Observer) -> Result<Plan, SessionError> {
+        let plan = session.plan_prune(state, f64::from(self.max_unused) / 100.0);
+        waiting(observer, "nodes to report the vault's size", plan).await
+    }
+}
+
+/// A prune that is planned.
+pub struct Prune {
+    plan: Plan,
+    writer: Writer,
+    /// It gives up a lost state.
+    is_anew: bool,
+    accept_loss: Vec<String>,
+}
+
+/// A prune whose losses, if it has any, the user has given up.
+pub struct AcceptedPrune(Prune);
+
+/// The outcome of a prune.
+#[derive(Debug, Serialize)]
+#[non_exhaustive]
+pub struct PruneOutcome {
+    /// The stripes that files and snapshots need.
+    pub stripes: u64,
+    /// Their live bytes.
+    pub needed_bytes: u64,
+    /// Chunks that have moved to new stripes.
+    pub moved_chunks: u64,
+    /// What the prune has uploaded.
+    pub stored_bytes: u64,
+    /// The vault's shards in the nodes' trash.
+    pub trash_shards: u64,
+    /// Their size.
+    pub trash_bytes: u64,
+    /// Whether all nodes that answer have finished. If not, more will go to the trash.
+    pub done: bool,
+    /// Why the new data survives fewer losses than its scheme promises, if it does.
+    #[serde(skip)]
+    pub degraded: Option<String>,
+    /// How many chunks could not be read and stay where they were, and why.
+    #[serde(skip)]
+    pub unmoved: Option<(u64, SessionError)>,
+}
+
+impl PruneOutcome {
+    /// How the prune has ended.
+    #[must_use]
+    pub fn exit(&self) -> ExitCode {
+        self.unmoved.as_ref().map_or(ExitCode::Success, |(_, why)| why.exit())
+    }
+}
+
+impl Prune {
+    /// Takes a writer's seat, and plans on the newest state.
+    pub async fn plan(session: &Session, options: &PruneOptions, observer: &dyn Observer) -> Result<Self, TaskError> {
+        let (mut writer, is_anew) = begin(session, options, observer).await?;
+        let state = if is_anew { writer.base().clone() } else { writer.settle().await?.clone() };
+        if state.behind {
+            if !is_anew && !options.accepts(COMMITS) {
+                return Err(TaskError::Behind);
+            }
+            writer.accept_loss();
+        }
+        let plan = options.plan(session, &state, observer).await?;
+        Ok(Self { plan, writer, is_anew, accept_loss: options.accept_loss.clone() })
+    }
+
+    /// What it will do, and the losses that it has found.
+    #[must_use]
+    pub fn planned(&self) -> &Plan {
+        &self.plan
+    }
+
+    /// Gives up the losses that were found. Fails unless the options accept every one.
+    pub async fn accept(mut self) -> Result<AcceptedPrune, TaskError> {
+        let losses = &self.plan.losses;
+        if !losses.all.is_empty() {
+            may_go_on(losses, &self.accept_loss, Absent::of(self.writer.session(), losses.away))?;
+            self.writer.let_go(losses).await?;
+        }
+        Ok(AcceptedPrune(self))
+    }
+}
+
+impl AcceptedPrune {
+    /// What it will do.
+    #[must_use]
+    pub fn planned(&self) -> &Plan {
+        &self.0.plan
+    }
+
+    /// Carries out the plan, and waits up to half a minute for the nodes to follow the sweep.
+    pub async fn run(self, progress: &Progress, observer: &dyn Observer) -> Result<PruneOutcome, TaskError> {
+        let Prune { plan, mut writer, is_anew, .. } = self.0;
+        let session = writer.session().clone();
+        if is_anew {
+            writer.hold_all().await?;
+        }
+        let pruned = match writer.prune(&plan, progress).await {
+            Err(SessionError::Put(error)) if error.is_for_space() => return Err(TaskError::TooFullToPrune),
+            pruned => pruned?,
+        };
+        observer.notice(Notice::Swept);
+        let begun = Instant::now();
+        let (replies, done) = loop {
+            let replies = session.follow_sweep(pruned.sweep).await;
+            let done = replies.iter().all(|reply| reply.sweep >= pruned.sweep && reply.done);
+            if done || begun.elapsed() >= PATIENCE {
+                break (replies, done);
+            }
+            tokio::time::sleep(PAUSE).await;
+        };
+        let sum = |of: fn(&FollowSweepReply) -> u64| replies.iter().map(of).fold(0, u64::saturating_add);
+        Ok(PruneOutcome {
+            stripes: plan.stripes,
+            needed_bytes: plan.needed,
+            moved_chunks: pruned.moved.chunks,
+            stored_bytes: pruned.committed.bytes_stored,
+            trash_shards: sum(|reply| reply.shards),
+            trash_bytes: sum(|reply| reply.bytes),
+            done,
+            degraded: pruned.committed.degraded,
+            unmoved: pruned.moved.why.map(|why| (pruned.moved.left, why)),
+        })
+    }
+}
+
+/// The writer of a prune, and whether it gives up a lost state.
+async fn begin(
+    session: &Session,
+    options: &PruneOptions,
+    observer: &dyn Observer,
+) -> Result<(Writer, bool), TaskError> {
+    session.may_remove()?;
+    let error = match waiting(observer, "the vault's newest state from enough nodes", session.writer()).await {
+        Err(error @ (SessionError::Read(_) | SessionError::RolledBack { .. })) => error,
+        writer => return Ok((writer?, false)),
+    };
+    let Some(lost) = session.lost_state().await? else { return Err(error.into()) };
+    let absent = Absent::of(session, lost.away);
+    if matches!(absent, Absent::Silent(_)) || !options.accepts(STATE) {
+        return Err(TaskError::LostState { committed_ms: lost.committed_ms, absent });
+    }
+    Ok((waiting(observer, "the vault's other states", session.writer_without(&lost)).await?, true))
+}
+
+/// Fails unless every loss was `accepted`.
+fn may_go_on(losses: &Losses, accepted: &[String], absent: Absent) -> Result<(), TaskError> {
+    if losses.passing {
+        return Err(TaskError::LossPassed);
+    }
+    // A script may always pass the bare flag, so it gives up no backup that an absent node may have.
+    let means = |name: &str, loss: &Loss| {
+        loss.whose.is_named(name) || (name == COMMITS && loss.is_commit() && losses.away == 0)
+    };
+    if losses.all.iter().all(|loss| accepted.iter().any(|name| means(name, loss))) {
+        return Ok(());
+    }
+    // The next run needs these again, or it would end with the advice to give them.
+    let given = accepted.iter().map(String::as_str).filter(|name| [STATE, COMMITS].contains(name));
+    let mut names: Vec<&str> = given.chain(losses.all.iter().map(|loss| loss.whose.name())).collect();
+    names.dedup();
+    Err(TaskError::Losses { accept: names.into_iter().map(String::from).collect(), absent })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A node whose disk is unplugged still answers, and says that it holds nothing.
+    #[tokio::test]
+    async fn nothing_is_let_go_of_unasked_though_all_nodes_answer() {
+        let (session, _nodes) = crate::session::tests::losses::with_lost_leaves("").await;
+        let losses = session.plan_prune(&session.state().await.unwrap(), 1.0).await.unwrap().losses;
+        assert!(losses.are_final());
+        let names: Vec<String> = losses.all.iter().map(|loss| loss.whose.name().into()).collect();
+        let wanted = |given: &[String]| match may_go_on(&losses, given, Absent::Nobody) {
+            Err(TaskError::Losses { accept, .. }) => accept,
+            other => panic!("{other:?}"),
+        };
+        assert_eq!(wanted(&names[1..]), names);
+        may_go_on(&losses, &names, Absent::Nobody).unwrap();
+        assert_eq!(wanted(&[STATE.into()]), [&[STATE.into()], &names[..]].concat());
+    }
+}

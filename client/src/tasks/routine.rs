@@ -1,0 +1,225 @@
+//! The rules of a nightly routine: which step may follow which, when a step is tried again, and what counts as success.
+//!
+//! The front end runs the steps, and tells a [`Routine`] how each has ended.
+
+mod record;
+mod spreading;
+
+use std::fmt;
+use std::time::Duration;
+
+pub use self::record::{Failure, News, Record, RecordError};
+pub use self::spreading::{nightly_vault, to_spread};
+use crate::exit::ExitCode;
+
+/// The first and the longest delay before a retry.
+const FIRST_PAUSE: Duration = Duration::from_secs(30);
+const LONGEST_PAUSE: Duration = Duration::from_secs(15 * 60);
+
+/// What a step does.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum StepKind {
+    /// Runs the user's own command before all else.
+    Before,
+    /// Uploads what an ended mount has left.
+    Flush,
+    /// Makes a snapshot.
+    Backup,
+    /// Thins out snapshots.
+    Forget,
+    /// Frees space.
+    Prune,
+    /// Verifies the vault.
+    Check,
+    /// Stores old data with the present scheme.
+    Recode,
+}
+
+impl StepKind {
+    /// Its name in summaries and metrics.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Before => "before",
+            Self::Flush => "mount",
+            Self::Backup => "backup",
+            Self::Forget => "forget",
+            Self::Prune => "prune",
+            Self::Check => "check",
+            Self::Recode => "vault recode",
+        }
+    }
+}
+
+/// One step of a run. It is shown by its name, with its number from the second of its kind on.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct StepId {
+    /// What it does.
+    pub kind: StepKind,
+    /// Counts the steps of this kind, from 1.
+    pub number: usize,
+}
+
+impl fmt::Display for StepId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.kind.name())?;
+        if self.number > 1 { write!(f, " {}", self.number) } else { Ok(()) }
+    }
+}
+
+/// How a step has ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Ending {
+    /// Its code.
+    pub code: ExitCode,
+    /// It has done its work, though it may have left files out.
+    pub is_finished: bool,
+    /// A backup could not read a named path or a whole disk.
+    pub lacks_root: bool,
+    /// Paths that a backup could not read.
+    pub left_out: u64,
+}
+
+impl Ending {
+    /// A step that has come to its end with this code.
+    #[must_use]
+    pub fn of(code: ExitCode) -> Self {
+        Self { is_finished: matches!(code, ExitCode::Success | ExitCode::LeftOut), ..Self::of_error(code) }
+    }
+
+    /// A step that an error has cut short.
+    #[must_use]
+    pub fn of_error(code: ExitCode) -> Self {
+        Self { code, is_finished: false, lacks_root: false, left_out: 0 }
+    }
+
+    /// Whether it gives no reason to call the backup overdue. Some file is always locked or unreadable, but a disk
+    /// that is not mounted night after night needs a person.
+    #[must_use]
+    pub fn went_well(&self) -> bool {
+        self.code == ExitCode::Success || (self.is_finished && !self.lacks_root)
+    }
+}
+
+/// A step that has run.
+#[derive(Debug, Clone, Copy)]
+pub struct Done {
+    /// Which one.
+    pub step: StepId,
+    /// How its last try has ended.
+    pub ending: Ending,
+    /// All its tries together.
+    pub took: Duration,
+}
+
+/// Why no further step may run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Halt {
+    /// After a failed backup, the old snapshots may be the only copy.
+    BackupFailed,
+    /// A signal has stopped the last step.
+    Interrupted,
+}
+
+/// One run of a routine.
+#[derive(Debug)]
+pub struct Routine {
+    done: Vec<Done>,
+    /// What is left of the time that all steps together may wait for nodes.
+    budget: Duration,
+    pause: Duration,
+}
+
+impl Routine {
+    /// A run that may wait for `retry` in all, while too few nodes answer.
+    #[must_use]
+    pub fn new(retry: Duration) -> Self {
+        Self { done: Vec::new(), budget: retry, pause: FIRST_PAUSE }
+    }
+
+    /// Begins a step, if it may run.
+    pub fn begin(&mut self, kind: StepKind) -> Result<StepId, Halt> {
+        if self.done.last().is_some_and(|last| last.ending.code == ExitCode::Interrupted) {
+            return Err(Halt::Interrupted);
+        }
+        let has_failed = |done: &Done| done.step.kind == StepKind::Backup && !done.ending.is_finished;
+        if kind != StepKind::Backup && self.done.iter().any(has_failed) {
+            return Err(Halt::BackupFailed);
+        }
+        self.pause = FIRST_PAUSE;
+        Ok(StepId { kind, number: 1 + self.done.iter().filter(|done| done.step.kind == kind).count() })
+    }
+
+    /// How long to wait before the step is tried again; `None` if this ending stands.
+    pub fn retry(&mut self, ending: &Ending) -> Option<Duration> {
+        let pause = self.pause;
+        self.budget = self.budget.checked_sub(pause).filter(|_| ending.code == ExitCode::Unavailable)?;
+        // Add jitter, because other clients wait for the same nodes.
+        self.pause = pause.mul_f64(rand::random_range(1.5..2.0)).min(LONGEST_PAUSE);
+        Some(pause)
+    }
+
+    /// Ends a step.
+    pub fn end(&mut self, done: Done) {
+        self.done.push(done);
+    }
+
+    /// The steps so far.
+    #[must_use]
+    pub fn done(&self) -> &[Done] {
+        &self.done
+    }
+
+    /// Whether every step has done its work.
+    #[must_use]
+    pub fn is_finished(&self) -> bool {
+        self.done.iter().all(|done| done.ending.is_finished)
+    }
+
+    /// The worst code of any step.
+    #[must_use]
+    pub fn exit(&self) -> ExitCode {
+        self.done.iter().map(|done| done.ending.code).max().unwrap_or(ExitCode::Success)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn after(kind: StepKind, ending: Ending) -> Routine {
+        let mut routine = Routine::new(Duration::from_secs(60));
+        let step = routine.begin(kind).unwrap();
+        routine.end(Done { step, ending, took: Duration::ZERO });
+        routine
+    }
+
+    #[test]
+    fn only_backups_follow_a_failed_backup() {
+        // A closed pipe ends a step early, and its code is still a success.
+        for failed in [Ending::of(ExitCode::Missing), Ending::of_error(ExitCode::Success)] {
+            let mut routine = after(StepKind::Backup, failed);
+            assert_eq!(routine.begin(StepKind::Forget), Err(Halt::BackupFailed));
+            assert_eq!(routine.begin(StepKind::Backup).unwrap().to_string(), "backup 2");
+        }
+        assert!(after(StepKind::Backup, Ending::of(ExitCode::LeftOut)).begin(StepKind::Forget).is_ok());
+        let mut stopped = after(StepKind::Backup, Ending::of(ExitCode::Interrupted));
+        assert_eq!(stopped.begin(StepKind::Backup), Err(Halt::Interrupted));
+    }
+
+    #[test]
+    fn a_host_that_is_not_there_is_no_unreadable_file() {
+        let routine = after(StepKind::Forget, Ending::of(ExitCode::Missing));
+        assert!(!routine.is_finished() && !routine.done()[0].ending.went_well());
+    }
+
+    #[test]
+    fn only_a_lack_of_nodes_is_waited_for_and_only_within_the_budget() {
+        let mut routine = Routine::new(Duration::from_secs(60));
+        let codes = [ExitCode::Fault, ExitCode::Unavailable, ExitCode::Unavailable];
+        assert_eq!(codes.map(|code| routine.retry(&Ending::of_error(code))), [None, Some(FIRST_PAUSE), None]);
+    }
+}

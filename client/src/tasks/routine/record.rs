@@ -1,0 +1,129 @@
+//! How the backups of a scheduled profile have gone, for the status of its vault.
+//!
+//! A run that fails leaves nothing in the vault, so the record lies in the folder of the device that backs up. Layout:
+//! FORMAT.md, "Record of a profile".
+
+use std::fs::{self, File};
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+
+use potluck_proto::durable;
+use potluck_proto::text::Text;
+use serde::{Deserialize, Serialize};
+
+use super::{Done, StepId, StepKind};
+use crate::exit::ExitCode;
+use crate::human;
+use crate::os::NameBytes;
+use crate::session::VaultFolder;
+
+const PREFIX: &str = "run-";
+const SUFFIX: &str = ".toml";
+
+/// Longest record, in bytes.
+const FILE_LIMIT: u64 = 16 << 10;
+
+/// One profile's backups into one vault. Times are milliseconds since 1970.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Record {
+    /// Its file.
+    pub profile: PathBuf,
+    /// When it was first known to be scheduled.
+    pub since_ms: u64,
+    /// When its backups last went well.
+    pub succeeded_ms: Option<u64>,
+    /// The last run, unless it went well.
+    pub failure: Option<Failure>,
+}
+
+/// A run that has not gone well.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Failure {
+    /// When it ended.
+    pub ended_ms: u64,
+    /// The reason, as a part of a sentence.
+    pub why: String,
+}
+
+/// What has happened to a profile.
+#[derive(Clone, Copy)]
+#[non_exhaustive]
+#[expect(missing_docs, reason = "each variant describes its fields")]
+pub enum News<'a> {
+    /// Its timer is installed.
+    Installed,
+    /// It has run. A run that `is_scheduled` begins a record, and any other only continues one.
+    Ran { done: &'a [Done], is_scheduled: bool },
+}
+
+/// A record that cannot be read or written.
+#[derive(Debug, thiserror::Error)]
+#[error("{}: {why}", human::path(path))]
+pub struct RecordError {
+    path: PathBuf,
+    why: String,
+}
+
+fn at<E: ToString>(path: &Path) -> impl FnOnce(E) -> RecordError {
+    move |why| RecordError { path: path.into(), why: why.to_string() }
+}
+
+impl Record {
+    /// The records in a device's folder, each with the error if it cannot be read.
+    pub fn all(folder: &VaultFolder) -> Vec<Result<Self, RecordError>> {
+        let is_record = |name: &[u8]| name.starts_with(PREFIX.as_bytes()) && name.ends_with(SUFFIX.as_bytes());
+        let entries = fs::read_dir(folder.path()).into_iter().flatten().flatten();
+        let mut paths: Vec<PathBuf> =
+            entries.filter(|entry| is_record(entry.file_name().as_bytes())).map(|entry| entry.path()).collect();
+        paths.sort();
+        paths.iter().filter_map(|path| Self::read(path).transpose()).collect()
+    }
+
+    fn read(path: &Path) -> Result<Option<Self>, RecordError> {
+        let text = match File::open(path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+            file => Text::read(file.map_err(at(path))?, FILE_LIMIT).map_err(at(path))?,
+        };
+        toml::from_str(text.as_str().map_err(at(path))?).map(Some).map_err(|error| at(path)(error.message()))
+    }
+
+    /// Brings the record of a profile up to date in a vault, into which its `backups` with these numbers go.
+    pub fn update(
+        vault: &VaultFolder,
+        profile: &Path,
+        news: News<'_>,
+        backups: &[usize],
+        now_ms: u64,
+    ) -> Result<(), RecordError> {
+        let hash = blake3::hash(profile.canonicalize().map_err(at(profile))?.as_os_str().as_bytes());
+        let path = vault.path().join(format!("{PREFIX}{}{SUFFIX}", &hash.to_hex()[..16]));
+        let mut record = match (Self::read(&path), news) {
+            (Ok(Some(record)), _) => record,
+            (Ok(None), News::Ran { is_scheduled: false, .. }) => return Ok(()),
+            _ => Self { profile: profile.into(), since_ms: now_ms, succeeded_ms: None, failure: None },
+        };
+        match news {
+            // The timer is found by this spelling of the path.
+            News::Installed => record.profile = profile.into(),
+            News::Ran { done, .. } => {
+                let why = backups.iter().find_map(|number| why_not(done, *number));
+                record.succeeded_ms = if why.is_none() { Some(now_ms) } else { record.succeeded_ms };
+                record.failure = why.map(|why| Failure { ended_ms: now_ms, why });
+            }
+        }
+        durable::replace(&path, toml::to_string(&record).map_err(at(&path))?.as_bytes()).map_err(at(&path))
+    }
+}
+
+/// Why the backup with this number has not gone well, if it has not.
+fn why_not(done: &[Done], number: usize) -> Option<String> {
+    let backup = done.iter().find(|done| done.step == StepId { kind: StepKind::Backup, number });
+    Some(match backup.map(|done| (done.ending, done.ending.code)) {
+        Some((ending, _)) if ending.went_well() => return None,
+        Some((ending, _)) if ending.is_finished => "a folder or a disk was missing".into(),
+        Some((_, ExitCode::Unavailable)) => "too few machines answered".into(),
+        None if done.iter().any(|done| done.step.kind == StepKind::Before) => "the command before it failed".into(),
+        None | Some((_, ExitCode::Interrupted)) => "it was interrupted".into(),
+        Some((_, code)) => format!("its exit code was {code}"),
+    })
+}

@@ -1,0 +1,243 @@
+//! Selects snapshots by id, as 'latest', or by host, tag and path.
+
+use std::collections::HashSet;
+use std::ffi::{OsStr, OsString};
+use std::path::{Path, PathBuf};
+
+use potluck_proto::text;
+
+use super::tags::each_tag;
+use super::{Notice, Observer, TaskError};
+use crate::archive::paths::{absolute, composed};
+use crate::human;
+use crate::os::NameBytes;
+use crate::session::{ListedSnapshot, Session, latest};
+use crate::vault::snapshot::Snapshot;
+
+/// Fewest digits that name a snapshot.
+pub const FEWEST_DIGITS: usize = 4;
+
+/// Which snapshots count. The default lets all pass.
+#[derive(Debug, Clone, Default)]
+#[non_exhaustive]
+pub struct SnapshotFilter {
+    /// Only those of this machine.
+    pub host: Option<String>,
+    /// Only those with all of these tags.
+    pub tag: Vec<String>,
+    /// Only those of all of these paths.
+    pub path: Vec<PathBuf>,
+}
+
+impl SnapshotFilter {
+    /// An empty name, as from a script's unset variable, counts as none.
+    fn host(&self) -> Option<&str> {
+        self.host.as_deref().filter(|host| !text::trimmed(host).is_empty())
+    }
+
+    /// Whether every snapshot passes.
+    pub(super) fn is_any(&self) -> bool {
+        self.host().is_none() && self.tag.is_empty() && self.path.is_empty()
+    }
+
+    /// The matching snapshots. If there are snapshots but none matches, the error repeats the criteria.
+    pub fn among(&self, all: &[ListedSnapshot]) -> Result<Vec<ListedSnapshot>, TaskError> {
+        let (mut kept, mut asked) = (all.to_vec(), Vec::new());
+        if let Some(host) = self.host() {
+            kept.retain(called(all, host, |snapshot| vec![&snapshot.host]));
+            asked.push(format!("the host \"{}\"", text::excerpt(host)));
+        }
+        for tag in each_tag(&self.tag) {
+            kept.retain(called(all, tag, |snapshot| each_tag(&snapshot.tags).collect()));
+            asked.push(format!("the tag \"{}\"", text::excerpt(tag)));
+        }
+        for path in &self.path {
+            let [written, followed] = absolute(path);
+            // A backup of standard input has a name instead of a path.
+            let forms = [path, &written, &followed].map(|form| composed(form.as_os_str().as_bytes()));
+            let has =
+                |kept: &ListedSnapshot, form: &[u8]| kept.snapshot.paths.iter().any(|path| composed(path) == form);
+            // Only the most literal form that is known counts: `forget` must not thin out a second group.
+            let meant = forms.iter().find(|form| kept.iter().any(|kept| has(kept, form)));
+            kept.retain(|kept| meant.is_some_and(|form| has(kept, form)));
+            asked.push(format!("the path {}", human::path(&followed)));
+        }
+        if kept.is_empty() && !all.is_empty() {
+            return Err(TaskError::NoMatch(asked.join(" and ")));
+        }
+        Ok(kept)
+    }
+}
+
+/// A predicate for snapshots with the `wanted` name. Case matters only if some snapshot has that exact name.
+fn called(all: &[ListedSnapshot], wanted: &str, names: fn(&Snapshot) -> Vec<&str>) -> impl Fn(&ListedSnapshot) -> bool {
+    let exactly = move |kept: &ListedSnapshot| {
+        names(&kept.snapshot).iter().any(|name| text::composed(name) == text::composed(wanted))
+    };
+    let roughly = move |kept: &ListedSnapshot| names(&kept.snapshot).iter().any(|name| text::same_name(name, wanted));
+    let is_known = all.iter().any(exactly);
+    move |kept| if is_known { exactly(kept) } else { roughly(kept) }
+}
+
+/// Whether `path` is inside one of the snapshot's paths.
+fn covers(snapshot: &Snapshot, path: &Path) -> bool {
+    snapshot.paths.iter().any(|own| Path::new("/").join(path).starts_with(Path::new("/").join(OsStr::from_bytes(own))))
+}
+
+/// What a typed path may mean: a path from the root, or one from the working folder.
+fn forms(path: &OsString) -> [PathBuf; 2] {
+    let [_, followed] = absolute(Path::new(path));
+    [Path::new("/").join(path), followed]
+}
+
+/// Limits 'latest' to the snapshots that overlap each of these paths, if there are any.
+pub fn keep_those_of(kept: &mut Vec<ListedSnapshot>, name: &str, paths: &[OsString]) {
+    let forms: Vec<_> = paths.iter().map(forms).collect();
+    let has = |snapshot: &Snapshot, path: &Path| {
+        covers(snapshot, path)
+            || snapshot.paths.iter().any(|own| Path::new("/").join(OsStr::from_bytes(own)).starts_with(path))
+    };
+    let has_all = |kept: &ListedSnapshot| forms.iter().all(|forms| forms.iter().any(|path| has(&kept.snapshot, path)));
+    if name == "latest" && kept.iter().any(has_all) {
+        kept.retain(has_all);
+    }
+}
+
+/// Finds `name` among snapshots sorted by time. It is "latest", or the first digits of an id.
+pub fn pick<'k>(
+    observer: &dyn Observer,
+    session: &Session,
+    kept: &'k [ListedSnapshot],
+    name: &str,
+) -> Result<&'k ListedSnapshot, TaskError> {
+    let picked = match name {
+        "latest" => latest(kept, |kept| session.owns(kept), session.now_ms()).ok_or(TaskError::NoSnapshot)?,
+        name => named(kept, name)?,
+    };
+    if !picked.snapshot.complete {
+        observer.notice(Notice::Incomplete(picked));
+    }
+    if let Some(ahead) = kept.iter().filter(|_| name == "latest").find(|kept| is_passed_over(session, kept, picked)) {
+        observer.notice(Notice::PassedOver { ahead, picked });
+    }
+    if name == "latest" && picked.by.is_some() && !session.owns(picked) {
+        observer.notice(Notice::ByGuest(picked));
+    }
+    Ok(picked)
+}
+
+/// Whether only its time keeps a snapshot from being the latest.
+fn is_passed_over(session: &Session, kept: &ListedSnapshot, latest: &ListedSnapshot) -> bool {
+    let now_ms = session.now_ms();
+    session.owns(kept) && kept.snapshot.is_ahead(now_ms) && !latest.snapshot.is_ahead(now_ms)
+}
+
+/// The one snapshot whose id begins with `name`.
+fn named<'k>(kept: &'k [ListedSnapshot], name: &str) -> Result<&'k ListedSnapshot, TaskError> {
+    if name.len() < FEWEST_DIGITS || !name.bytes().all(|digit| digit.is_ascii_hexdigit()) {
+        return Err(TaskError::NotAnId(name.into()));
+    }
+    let found = || kept.iter().filter(|kept| kept.id.starts_with(&name.to_lowercase()));
+    // A guest may have copied one of the owner's snapshots.
+    let first = found().min_by_key(|kept| kept.by.is_some()).ok_or_else(|| TaskError::UnknownId(name.into()))?;
+    if found().any(|kept| kept.id != first.id) { Err(TaskError::AmbiguousId(name.into())) } else { Ok(first) }
+}
+
+/// Finds a forgotten snapshot by name. 'latest' prefers complete snapshots to checkpoints.
+pub fn pick_forgotten<'k>(
+    forgotten: &'k [ListedSnapshot],
+    name: &str,
+    now_ms: u64,
+) -> Result<&'k ListedSnapshot, TaskError> {
+    if name != "latest" {
+        return named(forgotten, name);
+    }
+    let rank = |ListedSnapshot { snapshot, .. }: &&ListedSnapshot| {
+        (snapshot.complete, !snapshot.is_ahead(now_ms), snapshot.made_ms(now_ms))
+    };
+    forgotten.iter().max_by_key(rank).ok_or(TaskError::NoneForgotten)
+}
+
+/// The newest snapshots of other folders and machines than that of `picked`: a user may think that "latest" is
+/// everything. A new machine may have the name and the folders of a lost one, so another device's far larger snapshot
+/// counts too. There are none if the user `asked` for paths that lie wholly in `picked`.
+#[must_use]
+pub fn others<'k>(
+    kept: &'k [ListedSnapshot],
+    picked: &'k ListedSnapshot,
+    asked: &[OsString],
+) -> Vec<&'k ListedSnapshot> {
+    const NAMED: usize = 5;
+    if !asked.is_empty() && asked.iter().all(|path| forms(path).iter().any(|path| covers(&picked.snapshot, path))) {
+        return Vec::new();
+    }
+    let (mut told, mut met) = (vec![picked], HashSet::from([(picked.snapshot.device, &picked.snapshot.paths)]));
+    for other in kept.iter().rev().filter(|other| other.snapshot.complete) {
+        let is_newest = met.insert((other.snapshot.device, &other.snapshot.paths));
+        let is_dwarfed = |told: &Snapshot| {
+            is_newest && told.device != other.snapshot.device && told.size() < other.snapshot.size() / 2
+        };
+        let is_told = |path: &[u8]| {
+            told.iter().filter(|told| !is_dwarfed(&told.snapshot)).any(|told| {
+                told.snapshot.host == other.snapshot.host && covers(&told.snapshot, Path::new(OsStr::from_bytes(path)))
+            })
+        };
+        if told.len() <= NAMED && !other.snapshot.paths.iter().all(|path| is_told(path)) {
+            told.push(other);
+        }
+    }
+    told.split_off(1)
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use potluck_proto::id::DeviceId;
+
+    use super::*;
+
+    #[test]
+    fn names_are_found_in_other_spellings_unless_those_tell_snapshots_apart() {
+        let all = [("nas", "final,2026"), ("NAS", "Final"), ("bu\u{308}ro", "x")].map(|(host, tag)| {
+            let snapshot = Snapshot { host: host.into(), tags: vec![tag.into()], ..Snapshot::default() };
+            ListedSnapshot { id: String::new(), key: Bytes::new(), snapshot, by: None }
+        });
+        let count = |filter: SnapshotFilter| filter.among(&all).map_or(0, |kept| kept.len());
+        let host = |host: &str| count(SnapshotFilter { host: Some(host.into()), ..SnapshotFilter::default() });
+        assert_eq!(["nas", "Nas", "Büro ", "attic"].map(host), [1, 2, 1, 0]);
+        assert_eq!(["", " "].map(host), [3, 3]);
+        let tag = |tag: &str| count(SnapshotFilter { tag: vec![tag.into()], ..SnapshotFilter::default() });
+        assert_eq!(["final", "FINAL", "2026, final", "final,x", ""].map(tag), [1, 2, 1, 0, 0]);
+    }
+
+    fn kept(id: &str, time_ms: u64) -> ListedSnapshot {
+        let snapshot = Snapshot { time_ms, complete: true, ..Snapshot::default() };
+        ListedSnapshot { id: id.into(), key: Bytes::new(), snapshot, by: None }
+    }
+
+    #[test]
+    fn a_snapshot_is_named_by_digits_that_only_it_has() {
+        let all = [kept("abcd11", 1), kept("abcd22", 2)];
+        assert_eq!(named(&all, "ABCD1").unwrap().id, "abcd11");
+        for wrong in ["abcd", "abc", "latest2", "abcdef", ""] {
+            assert!(named(&all, wrong).is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn the_latest_is_whole_of_a_trusted_device_and_of_no_time_to_come() {
+        const YEAR: u64 = 365 * 86_400_000;
+        let mut all = vec![kept("whole", YEAR), kept("cut", YEAR + 1), kept("guest", YEAR + 2)];
+        all.push(kept("future", 50 * YEAR));
+        (all[1].snapshot.complete, all[2].by) = (false, Some(DeviceId([1; 32])));
+        let latest = |all: &[ListedSnapshot]| latest(all, |kept| kept.by.is_none(), YEAR).map(|kept| kept.id.clone());
+        assert_eq!(latest(&all).as_deref(), Some("whole"));
+        assert_eq!(latest(&all[1..]).as_deref(), Some("cut"));
+        assert_eq!(latest(&all[2..]).as_deref(), Some("future"));
+        assert_eq!(latest(&all[2..3]).as_deref(), Some("guest"));
+        assert_eq!(latest(&[]), None);
+        // A clock that is years behind puts all snapshots in the future.
+        let behind = super::latest(&all[..1], |_| true, 0).map(|kept| kept.id.clone());
+        assert_eq!(behind.as_deref(), Some("whole"));
+    }
+}

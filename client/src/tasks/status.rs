@@ -1,0 +1,255 @@
+//! Whether a person's files are safe: the verdict, the last backup, the room left, and what waits.
+//!
+//! The nodes judge what is stored, and `concerns` adds what they cannot know about these files. A part that cannot be
+//! found out hides no other. The advice names commands, because it is a part of the verdict, as the nodes' advice is.
+
+mod backups;
+mod concerns;
+mod reports;
+mod waits;
+
+use std::time::Duration;
+
+use potluck_proto::id::Digest;
+use potluck_proto::verdict::{Answer, Overview, State, Verdict};
+use serde::{Serialize, Serializer};
+use serde_json::{Value, json};
+use tokio::time::Instant;
+
+pub use self::backups::Backups;
+use self::concerns::Nightly;
+pub use self::concerns::{Concern, ScheduledBackup};
+pub use self::reports::Reports;
+use super::{Observer, TaskError, waiting};
+use crate::archive::readable_snapshots;
+use crate::exit::ExitCode;
+use crate::human;
+use crate::session::{self, Freshness, ListedSnapshot, Quota, Session, SessionError, VaultFolder};
+
+/// How long the vault's state and its list of snapshots may take.
+const READ_DEADLINE: Duration = Duration::from_secs(30);
+
+/// The same while absent machines put data at risk, and while they may make it unreadable. The verdict matters most
+/// then, and a read would wait for them.
+const RISK_READ_DEADLINE: Duration = Duration::from_secs(4);
+const OUTAGE_READ_DEADLINE: Duration = Duration::from_secs(2);
+
+/// How long the search for forgotten snapshots may take. It reads a week's commits one after the other.
+const DELETIONS_DEADLINE: Duration = Duration::from_secs(3);
+
+/// After a longer read the nodes are asked again, as their verdict may have changed.
+const REPORTS_LAST: Duration = Duration::from_secs(2);
+
+/// What was found out. Begin with the default, call [`Status::ask`], and add what only this machine knows.
+#[derive(Default)]
+#[non_exhaustive]
+pub struct Status {
+    /// `None` if a node asks, which has no vault.
+    pub vault: Option<VaultFolder>,
+    /// `None` if the cluster cannot be asked.
+    pub reports: Option<Reports>,
+    /// `None` if the vault cannot be read.
+    pub backups: Option<Backups>,
+    /// The number of snapshots that were forgotten recently, if that is known.
+    pub forgotten: Option<u64>,
+    /// The profiles that this machine is to run every day.
+    pub scheduled: Vec<ScheduledBackup>,
+    /// Changes that were made in a mount do not reach the cluster.
+    pub is_staging_stuck: bool,
+    /// What waits on this machine or in this vault. See [`Status::waiting`].
+    pub waits: Vec<String>,
+    /// Why this machine's own node is away. It takes the place of the general advice on absent machines.
+    pub own_absence: Option<String>,
+    /// The time by which backups are overdue, in milliseconds since 1970.
+    pub now_ms: u64,
+    quota: Option<Quota>,
+    nightlies: Vec<Nightly>,
+    concerns: Vec<Concern>,
+    rolled_back: bool,
+}
+
+impl Status {
+    /// Asks the nodes, and reads the session's vault. After an error, all that was found out before it stays.
+    pub async fn ask(&mut self, session: &Session, observer: &dyn Observer) -> Result<(), TaskError> {
+        (self.vault, self.now_ms) = (Some(session.folder().clone()), session.now_ms());
+        self.concerns.extend(session.ended().as_ref().map(concerns::of_end));
+        let (reports, quota) = tokio::join!(Reports::through_vault(observer, session), session.quota());
+        self.quota = quota;
+        let Overview { verdict, stripes, .. } = &self.reports.insert(reports?).overview;
+        let deadline = match verdict.answer {
+            Answer::Careful if stripes.silent > 0 => RISK_READ_DEADLINE,
+            Answer::No | Answer::Unknown if stripes.silent > 0 && !verdict.counting => OUTAGE_READ_DEADLINE,
+            _ => READ_DEADLINE,
+        };
+        let begun = Instant::now();
+        let read = tokio::time::timeout(deadline, self.read_vault(session, observer));
+        let read = waiting(observer, "the vault's newest state", read).await;
+        if let Ok(Ok(state)) = &read {
+            self.find_deletions(session, state).await;
+        }
+        if begun.elapsed() >= REPORTS_LAST {
+            self.reports = Reports::through_vault(observer, session).await.ok();
+        }
+        self.waits.extend(session.coding_doubt().into_iter().chain(session.sheet_doubt()));
+        Ok(read.map_err(|_| TaskError::Late(deadline))?.map(drop)?)
+    }
+
+    async fn read_vault(&mut self, session: &Session, observer: &dyn Observer) -> Result<session::State, SessionError> {
+        let (state, of_night) = tokio::join!(session.state(), session.nightly_rollback());
+        let all_answer = self.reports.as_ref().is_some_and(|reports| reports.overview.stripes.silent == 0);
+        if all_answer && matches!(state, Err(SessionError::Read(_))) {
+            self.concerns.extend(session.lost_state().await?.filter(|it| it.away == 0).map(|_| concerns::of_state()));
+        }
+        let mut state = state?;
+        state.rollback = state.rollback.or(of_night);
+        self.rolled_back = state.rollback.is_some();
+        self.waits.extend(doubts(&state));
+        if state.lacks_commits() {
+            self.concerns.push(concerns::of_commits(session.lost_commits(&state).await?.are_final()));
+        }
+        let kept = match readable_snapshots(session, &state, observer).await? {
+            // The strict listing fails if the snapshots are only out of reach.
+            none if none.is_empty() => session.snapshots(&state).await?,
+            kept => kept,
+        };
+        let backups = Backups::among(&kept, |kept| session.owns(kept), session.now_ms());
+        self.waits.extend(backups.unfinished());
+        self.waits.extend(backups::time_to_prune(&kept).filter(|_| session.may_remove().is_ok()));
+        self.nightlies = Nightly::among(session.devices(&state).await?, &kept, session.now_ms());
+        self.backups = Some(backups);
+        Ok(state)
+    }
+
+    async fn find_deletions(&mut self, session: &Session, state: &session::State) {
+        if let Ok(Ok(forgotten)) = tokio::time::timeout(DELETIONS_DEADLINE, session.forgotten_recently(state)).await {
+            // A backup replaces its own incomplete snapshots.
+            self.forgotten = Some(forgotten.iter().filter(|kept| kept.snapshot.complete).count() as u64);
+        }
+        // A new vault is empty too, but has never been pruned.
+        let had_data = self.forgotten > Some(0) || state.sweep != Some(Digest::default());
+        if had_data && state.files == 0 && !state.lacks_commits() && self.last_backup().is_none() {
+            self.concerns.push(concerns::of_deletion(self.forgotten != Some(0)));
+        }
+    }
+
+    /// The reasons to be careful that the nodes cannot know, the worst first.
+    #[must_use]
+    pub fn concerns(&self) -> Vec<Concern> {
+        let mut all = self.concerns.clone();
+        all.extend(self.is_staging_stuck.then(concerns::of_staging));
+        all.extend(concerns::of_backups(&self.nightlies, &self.scheduled, self.now_ms));
+        all.sort_by_key(|concern| concern.kind);
+        all
+    }
+
+    /// The answer to "is the data safe?".
+    #[must_use]
+    pub fn verdict(&self) -> Verdict {
+        concerns::verdict(self.verdict_on_stored(), &self.concerns())
+    }
+
+    /// The same without the concerns.
+    #[must_use]
+    pub fn verdict_on_stored(&self) -> Verdict {
+        let is_unread = self.vault.is_some() && (self.backups.is_none() || self.rolled_back);
+        let why = match self.reports.as_ref().map(|reports| &reports.overview.verdict) {
+            None => "the cluster cannot be asked from here",
+            // Nodes do not miss data that all its holders have lost.
+            Some(verdict) if verdict.answer == Answer::Yes && is_unread => {
+                "the machines miss nothing, but this vault's newest state cannot be read"
+            }
+            Some(verdict) => return verdict.clone(),
+        };
+        let text = format!("Not known: {why}.");
+        Verdict { answer: Answer::Unknown, text, advice: None, may_fail: None, counting: false }
+    }
+
+    /// How a command should end. `failure` is the code of the error, if asking has failed.
+    #[must_use]
+    pub fn exit(&self, failure: Option<ExitCode>) -> ExitCode {
+        let verdict = self.verdict();
+        match (verdict.answer, failure) {
+            (Answer::Unknown, Some(code)) => code,
+            (Answer::Unknown, None) if self.rolled_back => ExitCode::Damaged,
+            (Answer::Unknown, None) if verdict.counting && !self.concerns().is_empty() => ExitCode::Careful,
+            _ => ExitCode::of_verdict(&verdict),
+        }
+    }
+
+    /// All that waits, for a person or for the cluster.
+    #[must_use]
+    pub fn waiting(&self) -> Vec<String> {
+        let (mut all, overview) = (self.waits.clone(), self.reports.as_ref().map(|reports| &reports.overview));
+        all.extend(waits::of_room(self.reports.as_ref().map(Reports::room), self.room_by_quota()));
+        all.extend(overview.into_iter().flat_map(|overview| waits::of_cluster(&overview.stripes)));
+        all.extend(self.own_absence.clone().or_else(|| waits::of_absence(overview?)));
+        all
+    }
+
+    /// Whether any node does not answer, or none could be asked.
+    #[must_use]
+    pub fn may_miss_a_node(&self) -> bool {
+        let is_away = |reports: &Reports| reports.overview.members.iter().any(|member| member.state == State::Away);
+        self.reports.as_ref().is_none_or(|reports| reports.overview.stripes.silent > 0 || is_away(reports))
+    }
+
+    /// About how many bytes of files the quota still allows, if there is one.
+    #[must_use]
+    pub fn room_by_quota(&self) -> Option<u64> {
+        Some(self.quota?.room(self.reports.as_ref()?.scheme))
+    }
+
+    /// The time of the newest change that this device has seen. It needs neither a node nor the passphrase.
+    #[must_use]
+    pub fn changed_ms(&self) -> Option<u64> {
+        Some(self.vault.as_ref()?.seen().ok()?.committed_ms).filter(|ms| *ms > 0)
+    }
+
+    /// The snapshot that "latest" names.
+    #[must_use]
+    pub fn last_backup(&self) -> Option<&ListedSnapshot> {
+        self.backups.as_ref()?.last.as_ref()
+    }
+}
+
+impl Serialize for Status {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let reports = self.reports.as_ref();
+        json!({
+            "safety": self.verdict(),
+            "concerns": self.concerns(),
+            "deleted_snapshots": self.forgotten,
+            "name": self.vault.as_ref().map(VaultFolder::name),
+            "cluster": reports.map(|reports| reports.cluster.to_string()),
+            "last_backup": self.last_backup(),
+            "other_backups": self.backups.as_ref().map(|backups| &backups.others),
+            "changed_ms": self.changed_ms(),
+            "machines": reports.map(|reports| reports.machines().collect::<Value>()),
+            "room": { "cluster_bytes": reports.map(Reports::room), "quota_bytes": self.room_by_quota() },
+            "waiting": self.waiting(),
+        })
+        .serialize(serializer)
+    }
+}
+
+/// The reasons why a state may not be the newest, as messages.
+#[must_use]
+pub fn doubts(state: &session::State) -> Vec<String> {
+    let mut doubts = Vec::new();
+    if let Freshness::PossiblyStale(why) = &state.freshness {
+        doubts.push(format!("this may not be the newest state of the vault ({why})"));
+    }
+    if let Some(rollback) = &state.rollback {
+        doubts.push(format!(
+            "the cluster shows an older state than this device has seen (of {}): nodes have lost or hide the newer \
+             one. Nothing can be written until it is back, or until 'potluck vault accept-rollback'",
+            human::date(rollback.seen_ms)
+        ));
+    }
+    if state.behind {
+        let what = "too many nodes were lost at once: commits that were acknowledged may be missing. If the nodes are \
+                    gone for good, 'potluck prune --accept-loss' ends this warning";
+        doubts.push(what.into());
+    }
+    doubts
+}
