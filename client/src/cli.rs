@@ -64,7 +64,7 @@ pub use self::hosted::Exit;
 use self::options::Options;
 pub use self::process::Hosted;
 use self::screen::Screen;
-use crate::exit::ExitCode;
+use crate::ExitCode;
 
 /// Backups on machines that nobody fully trusts: encrypted, spread over a cluster of nodes, self-repairing
 #[derive(Debug, Parser)]

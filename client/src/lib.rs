@@ -1,15 +1,19 @@
-//! The Potluck client: how it reaches its cluster, what a vault is made of, and the ways to use one.
+//! The program `potluck`: its command line and its mount, over the crate [`potluck_engine`].
+//!
+//! **To use a vault from your own program, begin at [`potluck_engine`].** It needs neither a terminal nor FUSE. This
+//! crate passes the engine on, and its `examples` are three whole programs:
+//!
+//! | example | what it does |
+//! |---|---|
+//! | `backup` | backs a folder up, and restores it elsewhere |
+//! | `read` | lists the latest snapshot, or prints one of its files |
+//! | `nodes` | starts three nodes in its own process, and stores a file on them |
 
-pub mod archive;
+#[doc(hidden)]
 pub mod cli;
-pub mod cluster;
-pub mod dates;
-pub mod exit;
-mod human;
-mod lru;
 pub mod mount;
-pub mod os;
-pub mod session;
-pub mod tasks;
-pub mod vault;
-pub mod volume;
+
+pub use potluck_engine::{ExitCode, archive, session, tasks};
+#[doc(hidden)]
+pub use potluck_engine::{cluster, dates, vault};
+use potluck_engine::{human, os, volume};

@@ -37,7 +37,7 @@ case_what_waits_in_vain_is_named() {
     says 'left out: .*f/large'
     says '"files":2,.*"waiting":1'
     # The nodes that are down are asked before the wait, and not again after it.
-    RUST_LOG=potluck::cluster::headers=debug ends 5 potluck restore latest f/large --target out --wait 1s
+    RUST_LOG=potluck_engine::cluster::headers=debug ends 5 potluck restore latest f/large --target out --wait 1s
     same "$(grep -aoE 'did not list|Waiting up to' "$here.said" | uniq | paste -sd '|')" 'did not list|Waiting up to'
 }
 

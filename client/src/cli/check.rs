@@ -14,7 +14,7 @@ use super::meter::Meter;
 use super::options::Options;
 use super::prune::tell_losses;
 use super::table::{Cell, Table};
-use crate::exit::ExitCode;
+use crate::ExitCode;
 use crate::human;
 use crate::session::{Absent, Broken, Lacking, Portion, Progress, Session, SessionError, State};
 use crate::tasks::check::severity;

@@ -13,7 +13,7 @@ use super::reports::{StatusOptions, through_node};
 #[cfg(feature = "embedded")]
 use super::simulate::{self, Simulate};
 use super::verdict;
-use crate::exit::ExitCode;
+use crate::ExitCode;
 use crate::tasks::status::Reports;
 
 #[derive(Debug, Subcommand)]

@@ -9,8 +9,8 @@ use super::context::Context;
 use super::failure::Usage;
 use super::options::Options;
 use super::table::{Cell, Table};
+use crate::ExitCode;
 use crate::dates;
-use crate::exit::ExitCode;
 use crate::human;
 use crate::session::Device;
 

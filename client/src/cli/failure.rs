@@ -2,8 +2,8 @@
 
 use std::io::ErrorKind;
 
+use crate::ExitCode;
 use crate::archive::PatternError;
-use crate::exit::ExitCode;
 use crate::mount::MountError;
 use crate::session::{Absent, SessionError};
 use crate::tasks::TaskError;

@@ -7,7 +7,7 @@ use std::path::Path;
 use anyhow::Context as _;
 use clap::Command;
 
-use crate::exit::ExitCode;
+use crate::ExitCode;
 
 /// The first screen's commands, with words for a newcomer.
 const EVERYDAY: [(&str, &str); 13] = [

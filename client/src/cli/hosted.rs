@@ -11,7 +11,7 @@ use clap::Parser;
 use super::process::{CURRENT, Hosted};
 use super::screen::Screen;
 use super::{Arguments, exit_code, run};
-use crate::exit::ExitCode;
+use crate::ExitCode;
 
 /// How a command has ended.
 #[derive(Debug, Clone)]

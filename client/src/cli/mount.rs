@@ -20,7 +20,7 @@ use super::context::Context;
 use super::failure::{self, Usage};
 use super::options::Options;
 use super::screen::Screen;
-use crate::exit::ExitCode;
+use crate::ExitCode;
 use crate::mount::{self, MountError, News, Shows};
 
 #[derive(Debug, Args)]

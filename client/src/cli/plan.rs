@@ -14,7 +14,7 @@ use super::context::Context;
 use super::failure::Usage;
 use super::options::Options;
 use super::table::{Cell, Table};
-use crate::exit::ExitCode;
+use crate::ExitCode;
 use crate::human;
 
 #[derive(Debug, Args)]

@@ -14,7 +14,7 @@ use super::options::Options;
 use super::screen::Screen;
 use super::snapshots::row;
 use super::table::{Cell, Table};
-use crate::exit::ExitCode;
+use crate::ExitCode;
 use crate::human::{self, short};
 use crate::session::{Absent, Loss, Losses, Plan, Progress, Session};
 use crate::tasks::prune::{self as task, COMMITS, MAX_UNUSED, PruneOptions};

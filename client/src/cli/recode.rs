@@ -9,7 +9,7 @@ use super::context::Context;
 use super::meter::Meter;
 use super::options::Options;
 use super::prune::{self, Prune};
-use crate::exit::ExitCode;
+use crate::ExitCode;
 use crate::human;
 use crate::session::{Moved, Progress, Session, State, Weak};
 use crate::tasks::waiting;

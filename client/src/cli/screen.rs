@@ -7,7 +7,7 @@ use owo_colors::{OwoColorize, Style};
 
 use super::options::Options;
 use super::{process, qr};
-use crate::exit::ExitCode;
+use crate::ExitCode;
 use crate::human;
 
 /// Most columns of a warning or an error, however long the input that it quotes.

@@ -177,7 +177,7 @@ impl Drop for NewSheet {
 mod tests {
     use super::super::failure::Failure;
     use super::*;
-    use crate::exit::ExitCode;
+    use crate::ExitCode;
 
     #[test]
     fn a_sheet_is_never_written_over_and_only_its_owner_reads_it() {

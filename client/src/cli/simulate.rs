@@ -24,7 +24,7 @@ use super::meter::Meter;
 use super::options::Options;
 use super::plan::{overhead, share};
 use super::table::Table;
-use crate::exit::ExitCode;
+use crate::ExitCode;
 use crate::human;
 
 /// Seconds in a year, and in a twelfth of it.

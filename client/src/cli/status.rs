@@ -13,7 +13,7 @@ use super::failure::{self, Failure};
 use super::reports::{StatusOptions, through_node};
 use super::table::Table;
 use super::verdict;
-use crate::exit::ExitCode;
+use crate::ExitCode;
 use crate::human;
 use crate::session::VaultFolder;
 use crate::tasks::status::{Concern, Reports, Status};

@@ -3,7 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::exit::ExitCode;
+use crate::ExitCode;
 use crate::human;
 use crate::session::SessionError;
 use crate::volume::UploadError;

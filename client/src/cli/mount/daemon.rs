@@ -14,9 +14,9 @@ use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
 use super::start::{self, Opened};
+use crate::ExitCode;
 use crate::cli::context::Context;
 use crate::cli::passphrase;
-use crate::exit::ExitCode;
 use crate::human;
 use crate::mount::Mountpoint;
 use crate::session::{Home, VaultFolder};

@@ -11,10 +11,10 @@ use serde_json::json;
 
 use super::teller::Teller;
 use super::{staged, start};
+use crate::ExitCode;
 use crate::cli::context::Context;
 use crate::cli::failure::{self, Failure, Missing};
 use crate::cli::options::Options;
-use crate::exit::ExitCode;
 use crate::human;
 use crate::mount::{self, Claim, MountError, Mountpoint, News, Occupant, Place, Request, amount};
 use crate::session::{Session, VaultFolder};

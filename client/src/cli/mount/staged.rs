@@ -7,10 +7,10 @@ use futures_util::future::join_all;
 use serde_json::json;
 
 use super::teller::Teller;
+use crate::ExitCode;
 use crate::cli::context::Context;
 use crate::cli::failure::Missing;
 use crate::cli::screen::Screen;
-use crate::exit::ExitCode;
 use crate::human;
 use crate::mount::{MountError, Mountpoint, News, Occupant, Place, Report, Request, amount};
 use crate::session::home::STAGING;

@@ -42,7 +42,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::exit::ExitCode;
+    use crate::ExitCode;
     use crate::tasks::routine::{Ending, StepId, StepKind};
 
     fn backup(code: u8) -> [Done; 1] {

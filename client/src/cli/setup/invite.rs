@@ -7,10 +7,10 @@ use potluck_proto::human::{ByteSize, Span};
 use serde_json::json;
 
 use super::machine::Machine;
+use crate::ExitCode;
 use crate::cli::context::Context;
 use crate::cli::failure::Missing;
 use crate::cli::options::Options;
-use crate::exit::ExitCode;
 use crate::human;
 
 #[derive(Debug, Args)]

@@ -15,13 +15,13 @@ use super::machine::Machine;
 use super::nightly::Nightly;
 use super::refuse_sudo;
 use super::retiring::Retiring;
+use crate::ExitCode;
 use crate::cli::context::Context;
 use crate::cli::failure::{Interrupted, Missing, NotCertain};
 use crate::cli::options::Options;
 use crate::cli::prompt;
 use crate::cli::vault::delete::delete_all;
 use crate::cluster::Members;
-use crate::exit::ExitCode;
 use crate::human;
 use crate::session::{SessionError, VaultFolder};
 

@@ -5,6 +5,7 @@ use owo_colors::Style;
 use serde_json::json;
 
 use super::row;
+use crate::ExitCode;
 use crate::cli::context::Context;
 use crate::cli::failure::Usage;
 use crate::cli::notices::Relay;
@@ -14,7 +15,6 @@ use crate::cli::screen::Screen;
 use crate::cli::selection::FilterFlags;
 use crate::cli::table::{Cell, Table};
 use crate::dates::Within;
-use crate::exit::ExitCode;
 use crate::human;
 use crate::tasks::forget::{self as task, Decision, ForgetOptions, Forgotten, GroupBy};
 use crate::tasks::prune::COMMITS;

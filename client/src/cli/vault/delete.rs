@@ -3,12 +3,12 @@
 use clap::Args;
 use serde_json::json;
 
+use crate::ExitCode;
 use crate::cli::context::Context;
 use crate::cli::failure::Usage;
 use crate::cli::options::Options;
 use crate::cli::prompt::agree;
 use crate::cli::prune;
-use crate::exit::ExitCode;
 use crate::human;
 use crate::mount::{Place, Staging, amount};
 use crate::session::{Device, Session, SessionError};

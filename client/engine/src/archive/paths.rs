@@ -1,0 +1,45 @@
+//! Joining, resolving and normalizing paths.
+
+use std::borrow::Cow;
+use std::path::{Component, Path, PathBuf};
+
+use potluck_proto::text;
+
+use crate::session::home::expanded;
+
+/// The two absolute forms of a typed path: as written, and with links among its ancestors resolved, as a backup records
+/// it. The path need not exist.
+pub fn absolute(path: &Path) -> [PathBuf; 2] {
+    let path = expanded(path.into());
+    let path = std::path::absolute(&path).unwrap_or(path);
+    let followed = |above: &Path| Some(above.canonicalize().ok()?.join(path.strip_prefix(above).ok()?));
+    let followed = path.ancestors().skip(1).find_map(followed);
+    [without_dots(&path), without_dots(followed.as_ref().unwrap_or(&path))]
+}
+
+/// Removes `.`, `..` and redundant slashes.
+pub(crate) fn without_dots(path: &Path) -> PathBuf {
+    let mut plain = PathBuf::new();
+    for part in path.components() {
+        match part {
+            Component::ParentDir => _ = plain.pop(),
+            Component::CurDir => {}
+            part => plain.push(part),
+        }
+    }
+    plain
+}
+
+/// A name in Unicode's composed form, in which all encodings of `ü` are equal.
+pub fn composed(name: &[u8]) -> Cow<'_, [u8]> {
+    match str::from_utf8(name).ok().filter(|name| !name.is_ascii()).map(text::composed) {
+        Some(Cow::Owned(composed)) => composed.into_bytes().into(),
+        _ => name.into(),
+    }
+}
+
+/// `folder/name`. Adds a slash only if one is needed between them.
+pub fn join(folder: &[u8], name: &[u8]) -> Vec<u8> {
+    let slash: &[u8] = if folder.is_empty() || folder.ends_with(b"/") || name.is_empty() { b"" } else { b"/" };
+    [folder, slash, name].concat()
+}

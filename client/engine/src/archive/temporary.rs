@@ -1,0 +1,150 @@
+//! Temporary files, written next to their final path and then renamed.
+
+use std::ffi::{OsStr, OsString};
+use std::fs::{self};
+use std::io;
+use std::path::{Path, PathBuf};
+
+use potluck_proto::os::private_file;
+
+use crate::os::{NameBytes, OwnedNameBytes};
+use crate::os::{files, process};
+use crate::vault::path::PATH_LIMIT;
+
+/// Precedes the process id at the end of a temporary name.
+const MARKER: &str = ".potluck-";
+
+/// Most bytes of the final name that a temporary name repeats. Names are limited to 255 bytes.
+const NAME_LIMIT: usize = 200;
+
+/// A temporary file. It is removed on drop unless it was finished.
+pub struct TempFile {
+    pub(super) path: PathBuf,
+    pub file: fs::File,
+    finished: bool,
+    /// The open folder, if `path` goes through its descriptor to stay short enough.
+    _folder: Option<fs::File>,
+}
+
+impl TempFile {
+    pub fn new(place: &Path) -> io::Result<Self> {
+        let name = OsString::from_vec([prefix(place), std::process::id().to_string().into()].concat());
+        let mut path = place.with_file_name(&name);
+        let folder = place.parent().filter(|_| path.as_os_str().len() >= PATH_LIMIT).map(fs::File::open).transpose()?;
+        if let Some(folder) = &folder {
+            path = files::path_through(folder, &name);
+        }
+        let open = || private_file().read(true).write(true).create_new(true).open(&path);
+        let file = open().or_else(|error| {
+            // An earlier process with the same id left this file.
+            if error.kind() == io::ErrorKind::AlreadyExists {
+                fs::remove_file(&path)?;
+            }
+            open()
+        })?;
+        Ok(Self { path, file, finished: false, _folder: folder })
+    }
+
+    /// Renames the file to `place`, replacing any file there.
+    pub fn finish(mut self, place: &Path) -> io::Result<()> {
+        fs::rename(&self.path, place)?;
+        self.finished = true;
+        Ok(())
+    }
+}
+
+/// The temporary name for `place`, without the process id.
+fn prefix(place: &Path) -> Vec<u8> {
+    let own = place.file_name().unwrap_or_default();
+    // Some file systems refuse a partial UTF-8 character.
+    let is_between_letters = |at: &usize| own.to_str().is_none_or(|own| own.is_char_boundary(*at));
+    let kept = (0..=own.len().min(NAME_LIMIT)).rfind(is_between_letters).unwrap_or(0);
+    [b".", &own.as_bytes()[..kept], MARKER.as_bytes()].concat()
+}
+
+/// Tests whether a folder treats `name` as one of the `others`, as case-insensitive ones do.
+pub(super) fn collides(folder: &Path, name: &OsStr, others: &[OsString]) -> io::Result<bool> {
+    let trial = folder.join(format!(".names{MARKER}{}", std::process::id()));
+    files::make_folder(&trial, 0o700)?;
+    let made = fs::File::create_new(trial.join(name));
+    let collides = made.map(|_| others.iter().any(|other| trial.join(other).exists()));
+    fs::remove_dir_all(&trial)?;
+    collides
+}
+
+/// A file to resume from: the temporary file of a killed process, or else the older version at `place`.
+pub(super) fn older(place: &Path) -> Option<fs::File> {
+    let begins = prefix(place);
+    let is_of_it = |name: &OsStr| name.as_bytes().starts_with(&begins) && is_stale(name);
+    let entries = fs::read_dir(place.parent()?).into_iter().flatten().flatten();
+    let left = entries.filter(|entry| is_of_it(&entry.file_name()));
+    let longest = left.max_by_key(|entry| entry.metadata().map_or(0, |metadata| metadata.len()));
+    let path = longest.map_or_else(|| place.to_path_buf(), |entry| entry.path());
+    let is_file = fs::symlink_metadata(&path).is_ok_and(|metadata| metadata.is_file());
+    if is_file { fs::File::open(path).ok() } else { None }
+}
+
+/// Removes the temporary files of killed processes from a folder. Failure does no harm.
+pub(super) fn clear(folder: &Path) {
+    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+    for entry in entries.filter(|entry| is_stale(&entry.file_name())) {
+        let removed = fs::remove_file(entry.path());
+        tracing::debug!(path = %entry.path().display(), ?removed, "left by a process that was killed");
+    }
+}
+
+/// Whether this is a temporary name whose process has ended.
+fn is_stale(name: &OsStr) -> bool {
+    let name = name.as_bytes();
+    let number = name.rsplit(|byte| *byte == b'-').next().and_then(|digits| std::str::from_utf8(digits).ok());
+    let is_ours = |number: &&str| name.starts_with(b".") && name.ends_with(format!("{MARKER}{number}").as_bytes());
+    number.filter(is_ours).and_then(|number| number.parse().ok()).is_some_and(process::has_ended)
+}
+
+impl Drop for TempFile {
+    fn drop(&mut self) {
+        if !self.finished {
+            let _ = fs::remove_file(&self.path);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write;
+
+    use super::*;
+
+    #[test]
+    fn what_a_killed_process_has_left_is_removed_and_nothing_else() {
+        let folder = tempfile::tempdir().unwrap();
+        let own = TempFile::new(&folder.path().join("own")).unwrap();
+        let mut short = std::process::Command::new("true").spawn().unwrap();
+        let ended = short.id();
+        short.wait().unwrap();
+        let (left, others) = (format!(".a.potluck-{ended}"), [format!("a.potluck-{ended}"), ".b.potluck-x".into()]);
+        [&left, &others[0], &others[1]].into_iter().for_each(|name| fs::write(folder.path().join(name), "").unwrap());
+        // A restore can resume from the partial file.
+        fs::write(folder.path().join("a"), "older").unwrap();
+        fs::write(folder.path().join(&left), "half of a newer").unwrap();
+        let length = |place: &str| older(&folder.path().join(place)).map(|file| file.metadata().unwrap().len());
+        assert_eq!((length("a"), length("own"), length("b")), (Some(15), None, None));
+        clear(folder.path());
+        assert_eq!(length("a"), Some(5));
+        assert!(!folder.path().join(left).exists() && own.path.exists());
+        assert!(others.iter().all(|name| folder.path().join(name).exists()));
+    }
+
+    #[test]
+    fn half_a_file_vanishes_and_a_whole_one_stays() {
+        let folder = tempfile::tempdir().unwrap();
+        let place = folder.path().join("x".repeat(255));
+        drop(TempFile::new(&place).unwrap());
+        assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 0);
+        let temporary = TempFile::new(&place).unwrap();
+        (&temporary.file).write_all(b"whole").unwrap();
+        temporary.finish(&place).unwrap();
+        assert_eq!(fs::read(&place).unwrap(), b"whole");
+        assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 1);
+    }
+}

@@ -1,0 +1,302 @@
+//! The walker of local folders. It yields each folder before its contents and holds only one branch in memory.
+
+use std::ffi::OsString;
+use std::fs::{self, Metadata};
+use std::io::{self};
+use std::path::{Path, PathBuf};
+
+use super::filter::{Filter, has_store, is_of_store, mounted_snapshots};
+use super::local::is_mount_point;
+use super::paths::{composed, join};
+use super::vanished::{Origin, Vanished};
+use crate::os::{FileMetadata, NameBytes, mount_table};
+use crate::session::home::{OF_MOUNTS, is_vault_folder};
+
+#[derive(Debug)]
+pub struct Found {
+    pub path: PathBuf,
+    /// In a backup, the path without its leading slash; a folder's ends in one. In a copy, relative to the start.
+    pub key: Vec<u8>,
+    /// A link's metadata describes the link itself.
+    pub metadata: Metadata,
+    /// It is a mount point.
+    pub(super) mounted: bool,
+    /// The user has named this very path.
+    pub(super) named: bool,
+    /// It is only an ancestor of a named path.
+    pub(super) above: bool,
+    pub(super) origin: Option<Origin>,
+}
+
+impl Found {
+    /// The length in bytes of a regular file, and 0 for anything else.
+    pub fn size(&self) -> u64 {
+        if self.metadata.is_file() { self.metadata.len() } else { 0 }
+    }
+}
+
+/// A path still to be visited.
+#[derive(Debug)]
+struct Next {
+    path: PathBuf,
+    key: Vec<u8>,
+    origin: Option<Origin>,
+    /// Whether to visit its contents. False for the ancestors of a named path.
+    inside: bool,
+}
+
+/// Decides what a walk visits and how it forms keys.
+#[derive(Debug, Clone, Copy)]
+enum Rules<'a> {
+    /// Keys are those of a snapshot and come in order. No link is followed.
+    Backup(&'a Filter),
+    /// Keys are relative to the start, which may be a link, and never end in a slash. Only these names are excluded.
+    Copy(&'a [OsString]),
+}
+
+/// A path that cannot be examined or listed.
+#[derive(Debug)]
+pub struct Unreadable {
+    pub(super) path: PathBuf,
+    pub(super) error: io::Error,
+}
+
+#[derive(Debug)]
+pub struct Walk<'a> {
+    rules: Rules<'a>,
+    /// The next path is on top.
+    stack: Vec<Next>,
+    /// Visit only folders. Patterns still see every name.
+    pub(super) only_folders: bool,
+    vanished: Vanished,
+    /// The node stores that a backup skipped. A vault that held its own shards would grow every night.
+    pub(super) stores: Vec<PathBuf>,
+    /// The mounts' folders of snapshots that were skipped. Each snapshot of one would hold all earlier ones.
+    pub(super) snapshots: Vec<PathBuf>,
+    /// The excluded names that a copy has not met yet.
+    pub(super) unmatched: Vec<&'a OsString>,
+}
+
+/// The snapshot key of an absolute path.
+pub(super) fn key_of(path: &Path, is_dir: bool) -> Vec<u8> {
+    let path = path.as_os_str().as_bytes();
+    let path = path.strip_prefix(b"/").unwrap_or(path);
+    [path, if is_dir && !path.is_empty() { b"/" } else { b"" }].concat()
+}
+
+/// Whether a folder has a device number of its own without being mounted, as on btrfs. Deleting it loses no disk.
+fn is_subvolume(folder: &Path) -> bool {
+    mount_table::at(folder).is_none() && !mount_table::all().is_empty()
+}
+
+impl<'a> Walk<'a> {
+    /// Begins a walk over `roots`, which are sorted and not nested, and the folders above them.
+    pub(super) fn for_backup(roots: &[PathBuf], filter: &'a Filter) -> Self {
+        let mut stack: Vec<Next> = Vec::new();
+        let mut last: Vec<u8> = Vec::new();
+        for root in roots {
+            let metadata = fs::symlink_metadata(root).ok();
+            let above = root.ancestors().skip(1).map(|path| (path, key_of(path, true)));
+            let mut above: Vec<_> = above.filter(|(_, key)| !key.is_empty() && !last.starts_with(key)).collect();
+            above.reverse();
+            let outside = |(path, key): (&Path, Vec<u8>)| Next { path: path.into(), key, origin: None, inside: false };
+            stack.extend(above.into_iter().map(outside));
+            let key = key_of(root, metadata.is_some_and(|metadata| metadata.is_dir()));
+            last.clone_from(&key);
+            stack.push(Next { path: root.clone(), key, origin: None, inside: true });
+        }
+        stack.reverse();
+        Self::new(Rules::Backup(filter), stack)
+    }
+
+    /// Walks `start`, skipping the files and folders whose names are in `exclude`.
+    pub fn for_copy(start: &Path, exclude: &'a [OsString]) -> Self {
+        let start = Next { path: start.into(), key: Vec::new(), origin: None, inside: true };
+        Self { unmatched: exclude.iter().collect(), ..Self::new(Rules::Copy(exclude), vec![start]) }
+    }
+
+    fn new(rules: Rules<'a>, stack: Vec<Next>) -> Self {
+        let (stores, snapshots, unmatched) = (Vec::new(), Vec::new(), Vec::new());
+        Self { rules, stack, only_folders: false, vanished: Vanished::default(), stores, snapshots, unmatched }
+    }
+
+    /// Whether the user has named a path that the walk finds in a folder.
+    fn is_named_too(&self, path: &Path) -> bool {
+        matches!(self.rules, Rules::Backup(filter) if filter.nested.contains(path))
+    }
+
+    /// Whether to descend into a folder. A mounted vault is not backed up into itself.
+    fn enters(&self, folder: &Next, device: u64) -> bool {
+        let Rules::Backup(filter) = self.rules else { return true };
+        let crosses = folder.origin.is_some_and(|origin| origin.device != device);
+        folder.inside && !(crosses && (filter.excludes.other_file_systems || self.is_unwanted_mount(folder)))
+    }
+
+    /// Whether an excluded file system is mounted here. It may be dead, or another user's and closed even to root.
+    fn is_unwanted_mount(&self, next: &Next) -> bool {
+        let excludes_all = matches!(self.rules, Rules::Backup(filter) if filter.excludes.other_file_systems);
+        next.origin.is_some() && mount_table::at(&next.path).is_some_and(|mount| mount.is_vault || excludes_all)
+    }
+
+    fn visit(&mut self, next: &Next) -> io::Result<Metadata> {
+        let is_copy = matches!(self.rules, Rules::Copy(_));
+        let metadata =
+            if is_copy && next.origin.is_none() { next.path.metadata() } else { next.path.symlink_metadata() }?;
+        if !is_copy && metadata.is_dir() != (next.key.ends_with(b"/") || next.key.is_empty()) {
+            return Err(io::Error::other("its kind changed during the backup"));
+        }
+        if metadata.is_dir() && self.enters(next, metadata.dev()) {
+            let children = self.children(next, metadata.dev())?;
+            self.stack.extend(children);
+        }
+        Ok(metadata)
+    }
+
+    fn children(&mut self, folder: &Next, device: u64) -> io::Result<Vec<Next>> {
+        let entries = fs::read_dir(&folder.path)?.map(|entry| {
+            let entry = entry?;
+            // An error with one entry shows up when that entry is visited.
+            Ok((entry.file_name(), entry.file_type().is_ok_and(|kind| kind.is_dir())))
+        });
+        let mut names: Vec<(OsString, bool)> = entries.collect::<io::Result<_>>()?;
+        self.exclude_by_name(folder, &mut names);
+        let origin = Some(Origin::inside(folder.origin, device));
+        let next = names.into_iter().filter_map(|(name, is_dir)| {
+            let mut key = join(&folder.key, name.as_bytes());
+            if let Rules::Backup(filter) = self.rules {
+                key.extend(is_dir.then_some(b'/'));
+                if filter.patterns.matches(&key) || (self.only_folders && !is_dir) {
+                    return None;
+                }
+            }
+            Some(Next { path: folder.path.join(&name), key, origin, inside: true })
+        });
+        let mut next: Vec<Next> = next.collect();
+        // The smallest key ends up on top of the stack.
+        next.sort_by(|left, right| right.key.cmp(&left.key));
+        Ok(next)
+    }
+
+    fn exclude_by_name(&mut self, folder: &Next, names: &mut Vec<(OsString, bool)>) {
+        if let Some(snapshots) = mounted_snapshots(&folder.path, names).filter(|path| !self.is_named_too(path)) {
+            self.snapshots.push(snapshots);
+            names.clear();
+        }
+        match self.rules {
+            Rules::Backup(filter) => {
+                if folder.origin.is_some() && has_store(&folder.path, names) {
+                    self.stores.push(folder.path.clone());
+                    // The store's folder may be a whole disk that holds the user's files too.
+                    names.retain(|(name, _)| !is_of_store(name));
+                }
+                // A restored staging folder would make its old changes once more.
+                if is_vault_folder(|wanted| names.iter().any(|(name, _)| name == wanted)) {
+                    names.retain(|(name, _)| !OF_MOUNTS.iter().any(|own| name == own));
+                }
+                if let Some(mark) = filter.mark(&folder.path, names) {
+                    names.retain(|(name, _)| *name == mark);
+                }
+            }
+            Rules::Copy(exclude) => {
+                // A shell completes a folder's name with a slash.
+                let is = |name: &OsString, typed: &OsString| {
+                    composed(name.as_bytes())
+                        == composed(Path::new(typed).components().as_path().as_os_str().as_bytes())
+                };
+                self.unmatched.retain(|typed| !names.iter().any(|(name, _)| is(name, typed)));
+                names.retain(|(name, _)| !exclude.iter().any(|typed| is(name, typed)));
+            }
+        }
+    }
+}
+
+impl Iterator for Walk<'_> {
+    type Item = Result<Found, Unreadable>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        loop {
+            let next = self.stack.pop()?;
+            let metadata = match self.visit(&next) {
+                Ok(metadata) => metadata,
+                Err(error) if self.vanished.has(&next.path, next.origin, &error) || self.is_unwanted_mount(&next) => {
+                    continue;
+                }
+                Err(error) => return Some(Err(Unreadable { path: next.path, error })),
+            };
+            if let Rules::Backup(filter) = self.rules {
+                let too_large = filter.excludes.larger_than.is_some_and(|most| metadata.len() > most);
+                // The root has no entry of its own.
+                if (metadata.is_file() && too_large) || next.key.is_empty() {
+                    continue;
+                }
+            }
+            let Next { path, key, origin, inside } = next;
+            let mounted = metadata.is_dir()
+                && origin.map_or_else(|| is_mount_point(&path), |origin| origin.device != metadata.dev())
+                && !is_subvolume(&path);
+            let named = inside && (origin.is_none() || self.is_named_too(&path));
+            return Some(Ok(Found { path, key, metadata, mounted, named, above: !inside, origin }));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::archive::filter::{CACHE_MARK, Excludes};
+    use crate::archive::patterns::{Pattern, Patterns};
+
+    fn names(root: &Path, filter: &Filter) -> Vec<String> {
+        let begin = key_of(root, true);
+        let walk = Walk::for_backup(&[root.into()], filter);
+        let keys: Vec<Vec<u8>> = walk.map(|found| found.unwrap().key).collect();
+        assert!(keys.is_sorted(), "{keys:?}");
+        keys.iter().filter_map(|key| String::from_utf8(key.strip_prefix(&begin[..])?.to_vec()).ok()).collect()
+    }
+
+    #[test]
+    fn all_comes_in_the_order_of_keys_and_nothing_that_is_left_out() {
+        let folder = tempfile::tempdir().unwrap();
+        let root = folder.path().canonicalize().unwrap();
+        for path in ["a/deep/x.o", "a/y", "a.b", "cache/CACHEDIR.TAG", "cache/data", "no/.skip", "no/data", "large"] {
+            fs::create_dir_all(root.join(path).parent().unwrap()).unwrap();
+            fs::write(root.join(path), "x").unwrap();
+        }
+        fs::write(root.join("cache/CACHEDIR.TAG"), CACHE_MARK).unwrap();
+        fs::write(root.join("large"), "x".repeat(60)).unwrap();
+        let all = ["", "a.b", "a/", "a/deep/", "a/deep/x.o", "a/y", "cache/", "cache/CACHEDIR.TAG", "cache/data"];
+        let all = [&all[..], &["large", "no/", "no/.skip", "no/data"]].concat();
+        assert_eq!(names(&root, &Filter::default()), all);
+        let excludes = Excludes {
+            caches: true,
+            if_present: vec![".skip".into()],
+            larger_than: Some(50),
+            other_file_systems: true,
+            ..Excludes::default()
+        };
+        let patterns = Patterns::new(Pattern::arguments(&["*.o".into(), "y".into()]), &[], false).unwrap();
+        let left = ["", "a.b", "a/", "a/deep/", "cache/", "cache/CACHEDIR.TAG", "no/", "no/.skip"];
+        assert_eq!(names(&root, &Filter { patterns, excludes, ..Filter::default() }), left);
+    }
+
+    #[test]
+    fn folders_come_before_their_contents_and_links_are_not_followed() {
+        let folder = tempfile::tempdir().unwrap();
+        fs::create_dir_all(folder.path().join("a/b")).unwrap();
+        fs::create_dir_all(folder.path().join("target/deep")).unwrap();
+        fs::write(folder.path().join("a/b/file"), "12345").unwrap();
+        fs::write(folder.path().join("z"), "1").unwrap();
+        std::os::unix::fs::symlink("/", folder.path().join("root")).unwrap();
+        let exclude = [OsString::from("target")];
+        let found: Vec<String> = Walk::for_copy(folder.path(), &exclude)
+            .map(|found| String::from_utf8(found.unwrap().key).unwrap())
+            .collect();
+        assert_eq!(found, ["", "a", "a/b", "a/b/file", "root", "z"]);
+    }
+
+    #[test]
+    fn what_cannot_be_read_is_named() {
+        let missing = Path::new("/nonexistent/of/potluck");
+        assert_eq!(Walk::for_copy(missing, &[]).next().unwrap().unwrap_err().path, missing);
+    }
+}

@@ -1,0 +1,152 @@
+//! The client's view of the cluster: its members, and the transfer of stripes and heads.
+//!
+//! Decisions (which node to ask next, when a put is done, which answers form a quorum) are pure functions in their own
+//! files. The async code only makes the calls. Nothing here knows vault keys or plaintext: it moves shards and signed
+//! heads, and verifies every byte that comes back.
+
+pub mod address;
+mod cache;
+mod calls;
+mod clocks;
+mod enrolling;
+mod error;
+mod fetch;
+pub mod gate;
+mod gather;
+mod headers;
+pub mod heads;
+pub mod join;
+mod latency;
+pub mod members;
+pub(crate) mod missing;
+mod placing;
+mod proving;
+mod quorum;
+pub mod status;
+pub mod stripes;
+mod sweeping;
+mod uplink;
+mod verify;
+
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use potluck_proto::id::{ClusterId, NodeId};
+use potluck_proto::transport::{Endpoint, Executor};
+use potluck_proto::wire;
+use rand::rngs::StdRng;
+
+use cache::Cache;
+use calls::Calls;
+use enrolling::Unnamed;
+pub use error::ReadError;
+pub use fetch::{Proof, StripeBytes};
+pub use heads::{HeadsRead, Stale, WriteHeadError, Written};
+pub use members::{Disconnected, Members, View};
+pub use proving::Proved;
+pub use status::NodeStatus;
+pub use stripes::{Placed, PutError};
+
+/// Milliseconds since 1970.
+pub type WallClock = Arc<dyn Fn() -> u64 + Send + Sync>;
+
+/// Most bytes of cached blocks.
+const CACHE_BYTES: usize = 8 << 20;
+
+/// Most stripes whose headers and holders are remembered.
+const CACHE_STRIPES: usize = 1024;
+
+/// The arguments of [`Cluster::new`].
+pub struct Parts {
+    /// Makes the calls; its gate is a [`gate::ClientGate`].
+    pub endpoint: Endpoint,
+    /// Runs hashing and decoding.
+    pub executor: Executor,
+    /// The cluster's id.
+    pub cluster: ClusterId,
+    /// The known members, from disk or from joining. The records are verified.
+    pub table: wire::Table,
+    /// For jitter and for picking the first nodes to ask.
+    pub rng: StdRng,
+    /// Most bytes per second that reads fetch.
+    pub download: Option<u64>,
+}
+
+/// A client of one cluster. Clones share their state.
+#[derive(Clone)]
+pub struct Cluster {
+    calls: Arc<Calls>,
+    executor: Executor,
+    cache: Arc<Cache>,
+    unnamed: Arc<Unnamed>,
+    /// See [`Cluster::vital_zone`].
+    vital_zone: Arc<OnceLock<String>>,
+}
+
+impl Cluster {
+    /// Builds the client without sending anything. Call [`Cluster::connect`] next.
+    #[must_use]
+    pub fn new(parts: Parts) -> Self {
+        let members = Members::new(parts.cluster, &parts.table);
+        members.guide(&parts.endpoint);
+        let calls = Calls::new(parts.endpoint, members, parts.rng, parts.download);
+        let cache = Cache::new(CACHE_STRIPES, CACHE_BYTES);
+        Self {
+            calls: Arc::new(calls),
+            executor: parts.executor,
+            cache: Arc::new(cache),
+            unnamed: Arc::default(),
+            vital_zone: Arc::default(),
+        }
+    }
+
+    /// The known members.
+    #[must_use]
+    pub fn members(&self) -> &Members {
+        self.calls.members()
+    }
+
+    /// Waits briefly for background calls to responsive nodes: head writes beyond the quorum, and missing-shard alerts.
+    pub async fn settle(&self) {
+        self.calls.settle().await;
+    }
+
+    /// Waits for about this long before a retry that needs more nodes.
+    pub async fn pause(&self, about: Duration) {
+        self.calls.stalled.notify_waiters();
+        tokio::time::sleep(self.calls.jitter(about)).await;
+    }
+
+    /// Returns when an operation next waits for more nodes, and names those that do not answer.
+    pub(crate) async fn stalled(&self) -> Vec<NodeId> {
+        self.calls.stalled.notified().await;
+        self.silent()
+    }
+
+    /// How many connections have been made so far.
+    pub(crate) fn dialled(&self) -> u64 {
+        self.calls.dialled()
+    }
+
+    /// How many nodes of the ring can be reached, as far as is known.
+    pub(crate) fn count_reached(&self) -> usize {
+        let members = self.members();
+        let is_reached =
+            |node: &&NodeId| members.is_up(node) && !members.is_down(node) && !self.calls.is_unreached(node);
+        members.ring().nodes().iter().filter(is_reached).count()
+    }
+
+    /// The number of ring nodes that are not [`Self::silent`].
+    pub(crate) fn count_not_silent(&self) -> usize {
+        self.members().ring().len().saturating_sub(self.silent().len())
+    }
+
+    /// The nodes of the ring that are down, or were silent when they were last asked.
+    pub(crate) fn silent(&self) -> Vec<NodeId> {
+        let members = self.members();
+        members.ring().nodes().iter().copied().filter(|node| members.is_down(node) || members.is_silent(node)).collect()
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests;

@@ -1,0 +1,354 @@
+//! Puts a stripe on the ring. The put succeeds once the shards are on the disks of distinct nodes.
+//!
+//! `placing` decides which node gets which shard. This file makes the calls, with deadlines that grow with the shard's
+//! size, and watches for slow or silent nodes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use potluck_proto::human;
+use potluck_proto::id::NodeId;
+use potluck_proto::scheme::{self, TooSmall};
+use potluck_proto::stripe::{Scheme, SignedHeader};
+use potluck_proto::sync::Mutex;
+use potluck_proto::transport::{CallError, frame_time};
+use potluck_proto::wire::{self, Code, reply, request};
+use tokio::time::Instant;
+
+use super::Cluster;
+use super::calls::{LOOK, SILENT};
+use super::members::View;
+use super::placing::{Failure, Placing, Verdict};
+
+/// After this time plus the transfer time, a node counts as slow and another is asked too.
+const HEDGE: Duration = Duration::from_secs(5);
+
+/// Timeout for storing a shard after it has arrived. The node's disk may be spinning up, or its queue full.
+const DEADLINE: Duration = Duration::from_secs(30);
+
+/// Timeout for a whole put, excluding transfer time and waits for the uplink.
+const TOTAL: Duration = Duration::from_secs(120);
+
+/// Average backoff for a failed node. It grows with each attempt.
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
+
+/// If a home is away and the liveness reports are this old, they are refreshed in the background.
+const NEWS_OLD: Duration = Duration::from_secs(30);
+
+/// Below this rate in bytes per second a node counts as slow, unless most others are slow too.
+const HEDGE_RATE: u64 = 1 << 20;
+
+/// The slowest uplink allowed for, in bytes per second.
+const SLOW_RATE: u64 = 128 << 10;
+
+/// Spare nodes beyond n that a put may turn to.
+const SPARES: usize = 16;
+
+/// Holders alerted after a degraded put. The first repairs the stripe, and the second is its fallback.
+const TOLD: usize = 2;
+
+/// A stripe is on disk.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Placed {
+    /// The acknowledged shards and their nodes. Indices and nodes are both distinct.
+    pub nodes: Vec<(usize, NodeId)>,
+    /// How many of these nodes may be lost without losing the stripe, until repair has made it whole.
+    pub losses_survived: usize,
+    /// Fewer than n nodes accepted a shard.
+    pub degraded: bool,
+}
+
+/// Why a stripe was not acknowledged. Some shards may be stored; the same stripe may be put again.
+#[derive(Debug, Clone, thiserror::Error)]
+pub enum PutError {
+    /// The cluster has fewer nodes than the scheme has shards.
+    #[error(transparent)]
+    TooSmall(#[from] TooSmall),
+    /// Too few nodes accepted a shard even for a degraded put.
+    #[error("{}", too_few(*needed, *reachable, *scheme, refusal.as_ref()))]
+    TooFew {
+        /// Nodes that must have a shard on disk.
+        needed: usize,
+        /// Nodes that have one.
+        reachable: usize,
+        /// Nodes that were unreachable or overloaded, and may accept a shard later.
+        away: usize,
+        /// How the stripe is coded.
+        scheme: Scheme,
+        /// The most common refusal.
+        refusal: Option<wire::Error>,
+    },
+    /// The shards' number or length does not match the header. Nothing was sent.
+    #[error("an internal fault in coding data: {0}")]
+    Malformed(String),
+}
+
+impl PutError {
+    /// Whether disks are so full that it would fail with all nodes up.
+    #[must_use]
+    pub fn is_for_space(&self) -> bool {
+        let Self::TooFew { needed, reachable, away, refusal: Some(refusal), .. } = self else { return false };
+        refusal.code() == Code::Full && reachable + away < *needed
+    }
+}
+
+fn too_few(needed: usize, reachable: usize, scheme: Scheme, refusal: Option<&wire::Error>) -> String {
+    let why = refusal.map_or("; try again when more nodes are up".into(), |error| match error.code() {
+        Code::Full => "; others have no space".into(),
+        Code::Overloaded => "; others are busy".into(),
+        // Nodes use operators' terms, so translate them for the user.
+        _ => format!("; others refuse: {}", error.message.replace("stripe", "block").replace("shard", "piece")),
+    });
+    format!("{} took the data, {scheme} needs at least {needed}{why}", human::many(reachable as u64, "node", "nodes"))
+}
+
+enum Event {
+    Answer(NodeId, Result<(), CallError>),
+    Look,
+    Over,
+}
+
+impl Cluster {
+    /// Whether a stripe is being put.
+    pub fn is_putting(&self) -> bool {
+        self.calls.puts.is_used()
+    }
+
+    /// A zone whose machines hold so much of a stripe that was put that they must not fail together, if there is one.
+    pub fn vital_zone(&self) -> Option<&str> {
+        self.vital_zone.get().map(String::as_str)
+    }
+
+    /// Puts a stripe's n shards on n different nodes. `sweep` is the newest sweep that the writer knows.
+    pub async fn put_stripe(&self, header: &SignedHeader, shards: Vec<Bytes>, sweep: u64) -> Result<Placed, PutError> {
+        self.put(header, shards, sweep, false).await
+    }
+
+    /// As [`Cluster::put_stripe`]. A writer that `enrolls` commits through this cluster, so nodes need not count the
+    /// stripe until its next head names it.
+    pub(crate) async fn put(
+        &self,
+        header: &SignedHeader,
+        shards: Vec<Bytes>,
+        sweep: u64,
+        enrolls: bool,
+    ) -> Result<Placed, PutError> {
+        let scheme = header.scheme;
+        check(header, &shards)?;
+        let bytes: usize = shards.iter().map(Bytes::len).sum();
+        let _share = self.calls.puts.take(bytes).await;
+        let mut view = self.members().view();
+        if ready(&view).count() < scheme.n() {
+            // The cluster may have grown, or nodes may have returned, since the last exchange.
+            view = self.refresh().await.unwrap_or(view);
+        }
+        scheme::fits(scheme, view.ring.len())?;
+
+        let mut placing = Placing::new(scheme, candidates(&view, header));
+        let (mut refusals, mut away) = (Refusals::default(), BTreeSet::new());
+        let (moved, longest) = (Mutex::new(Instant::now()), TOTAL + transfer(bytes));
+        let mut sends = FuturesUnordered::new();
+        let usual = HEDGE + Duration::from_secs(u64::from(header.shard_len) / HEDGE_RATE);
+        let verdict = loop {
+            while let Some((index, node)) = placing.next(Instant::now()) {
+                let call = wire::PutShard { header: header.bytes().clone(), index: index as u32, sweep, enrolls };
+                sends.push(self.put_shard(node, call, &shards[index], &moved));
+            }
+            if let Some(verdict) = placing.verdict() {
+                break verdict;
+            }
+            let over = *moved.lock() + longest;
+            // Look again at the very moment when a silent node is due to be replaced.
+            let left = placing.sending().map(|node| SILENT.saturating_sub(self.calls.silence(&node)));
+            let look = left.filter(|left| !left.is_zero()).fold(LOOK, Duration::min);
+            let wake = placing.wake().unwrap_or(over).min(over).min(Instant::now() + look);
+            let event = tokio::select! {
+                biased;
+                Some((node, answer)) = sends.next() => Event::Answer(node, answer),
+                () = tokio::time::sleep_until(wake) => if wake == over { Event::Over } else { Event::Look },
+            };
+            match event {
+                Event::Answer(node, Ok(())) => placing.took(node, Instant::now()),
+                Event::Answer(node, Err(error)) => {
+                    tracing::debug!(stripe = %header.id().short(), node = %node.short(), %error, "a shard was not taken");
+                    let pause = self.calls.jitter(RETRY_PAUSE * placing.tries(node).max(1));
+                    let failure = failure_of(&error);
+                    placing.failed(node, failure, Instant::now() + pause);
+                    if failure != Failure::Refused {
+                        away.insert(node);
+                    }
+                    refusals.count(error);
+                }
+                Event::Look => {}
+                Event::Over => break placing.final_verdict(),
+            }
+            placing.look(Instant::now(), usual, |node| self.calls.silence(node));
+        };
+        drop(sends);
+        // Avoid the silent nodes for a while. Repair will bring them their shards.
+        placing.sending().filter(|node| self.calls.is_unreached(node)).for_each(|node| self.members().failed(node));
+        self.look_around(&view, header);
+        let nodes = placing.taken();
+        if verdict == Verdict::Degraded {
+            self.tell_of_missing(&view, header, &nodes);
+        }
+        self.cache.note(&header.id(), |known| {
+            known.header = Some(header.clone());
+            for (index, node) in &nodes {
+                known.holders.entry(*index).or_default().insert(*node);
+            }
+        });
+        match verdict {
+            Verdict::Whole | Verdict::Degraded => {
+                let losses_survived = nodes.len() - scheme.k();
+                if let Some(zone) = vital_zone(&view, &nodes, losses_survived) {
+                    self.vital_zone.get_or_init(|| zone.into());
+                }
+                self.acknowledged(header, sweep, losses_survived).await;
+                Ok(Placed { nodes, losses_survived, degraded: verdict == Verdict::Degraded })
+            }
+            Verdict::TooFew => Err(PutError::TooFew {
+                needed: scheme.degraded_minimum(),
+                reachable: nodes.len(),
+                away: away.iter().filter(|node| nodes.iter().all(|(_, taker)| taker != *node)).count(),
+                scheme,
+                refusal: refusals.most(),
+            }),
+        }
+    }
+
+    /// Refreshes old liveness reports in the background if a home is away. It may be back, or known to be down.
+    fn look_around(&self, view: &View, header: &SignedHeader) {
+        let homes = view.ring.walk_stripe(&header.id(), header.scheme).take(header.scheme.n());
+        if self.members().heard_within(NEWS_OLD) || homes.iter().all(|node| self.members().is_up(node)) {
+            return;
+        }
+        let cluster = self.clone();
+        tokio::spawn(async move {
+            cluster.try_refresh().await;
+        });
+    }
+
+    /// Tells the first holders, which do the repair, that no absent node has the missing shards.
+    fn tell_of_missing(&self, view: &View, header: &SignedHeader, nodes: &[(usize, NodeId)]) {
+        let stripe = header.id();
+        let walk = view.ring.walk_stripe(&stripe, header.scheme);
+        for node in walk.iter().filter(|node| nodes.iter().any(|(_, taker)| taker == node)).take(TOLD) {
+            let alert = wire::Alert { stripe: Bytes::copy_from_slice(stripe.as_bytes()), moved: Vec::new() };
+            self.calls.report(node, request::Kind::Alert(alert), DEADLINE);
+        }
+    }
+
+    /// Sends a shard to a node. Waiting for the uplink resets `moved`, from which the put's timeout runs.
+    async fn put_shard(
+        &self,
+        node: NodeId,
+        call: wire::PutShard,
+        shard: &Bytes,
+        moved: &Mutex<Instant>,
+    ) -> (NodeId, Result<(), CallError>) {
+        let deadline = DEADLINE + frame_time(shard.len());
+        let answer = loop {
+            let place = self.calls.uplink.turn(shard.len() as u64, || note(moved)).await;
+            note(moved);
+            let request = request::Kind::PutShard(call.clone());
+            tokio::select! {
+                biased;
+                answer = self.calls.call(node, request, shard.clone(), deadline) => break answer,
+                () = place.crowded(|| self.calls.delivered()) => {
+                    tracing::debug!(node = %node.short(), index = call.index, "the uplink is too slow for all shards at once");
+                }
+            }
+        };
+        let answer = match answer {
+            Ok((reply::Kind::PutShard(_), _)) => Ok(()),
+            Ok(_) => Err(CallError::BadReply("not an answer to a put".into())),
+            Err(error) => Err(error),
+        };
+        (node, answer)
+    }
+}
+
+/// A zone with more of these holders than their stripe can `spare`. With nothing to spare, any one node is worse.
+fn vital_zone<'a>(view: &'a View, nodes: &[(usize, NodeId)], spare: usize) -> Option<&'a str> {
+    let zones = || nodes.iter().filter_map(|(_, node)| view.table.record(node)).map(|record| record.cert.zone());
+    zones().find(|zone| spare > 0 && !zone.is_empty() && zones().filter(|other| other == zone).count() > spare)
+}
+
+fn note(moved: &Mutex<Instant>) {
+    *moved.lock() = Instant::now();
+}
+
+fn check(header: &SignedHeader, shards: &[Bytes]) -> Result<(), PutError> {
+    if shards.len() != header.scheme.n() {
+        return Err(PutError::Malformed(format!("{} pieces for scheme {}", shards.len(), header.scheme)));
+    }
+    match shards.iter().find(|shard| shard.len() != header.shard_len as usize) {
+        Some(shard) => Err(PutError::Malformed(format!("{} bytes instead of {}", shard.len(), header.shard_len))),
+        None => Ok(()),
+    }
+}
+
+/// Nodes of the ring that are up and take shards.
+fn ready(view: &View) -> impl Iterator<Item = &NodeId> {
+    view.ring.nodes().iter().filter(|node| is_ready(view, node))
+}
+
+fn is_ready(view: &View, node: &NodeId) -> bool {
+    view.up.contains(node) && view.table.takes_shards(node)
+}
+
+/// The nodes that a put may use: the homes, then the nodes that would be homes without the absent ones. The list is
+/// bounded even on a large ring.
+fn candidates(view: &View, header: &SignedHeader) -> Vec<(NodeId, bool)> {
+    let n = header.scheme.n();
+    let walk = view.ring.walk_stripe(&header.id(), header.scheme);
+    let homes = walk.take(n);
+    let present = view.ring.present(|node| is_ready(view, node));
+    let is_other = |node: &NodeId| !homes.contains(node);
+    let stand_ins = walk.among(&present).iter().filter(is_other).take(n + SPARES);
+    // Absent nodes come last.
+    let away = walk.iter().filter(|node| is_other(node) && !is_ready(view, node)).take(n);
+    let homes = homes.iter().map(|node| (*node, is_ready(view, node)));
+    homes.chain(stand_ins.map(|node| (node, true))).chain(away.map(|node| (node, false))).collect()
+}
+
+fn failure_of(error: &CallError) -> Failure {
+    match error {
+        CallError::Refused(refusal) => match refusal.code() {
+            Code::Overloaded => Failure::Busy,
+            Code::Stopping => Failure::Away,
+            _ => Failure::Refused,
+        },
+        CallError::Unreachable { .. } | CallError::Deadline | CallError::WrongPeer { .. } | CallError::Closed(_) => {
+            Failure::Away
+        }
+        CallError::Unaccepted(_) | CallError::BadReply(_) | CallError::BadRequest(_) | CallError::Stopped(_) => {
+            Failure::Refused
+        }
+    }
+}
+
+/// The transfer time allowed for `bytes`.
+fn transfer(bytes: usize) -> Duration {
+    Duration::from_secs(bytes as u64 / SLOW_RATE)
+}
+
+/// Refusals counted by error code.
+#[derive(Default)]
+struct Refusals(BTreeMap<i32, (usize, wire::Error)>);
+
+impl Refusals {
+    fn count(&mut self, error: CallError) {
+        if let CallError::Refused(refusal) = error {
+            self.0.entry(refusal.code).or_insert_with(|| (0, refusal)).0 += 1;
+        }
+    }
+
+    /// The most common refusal.
+    fn most(self) -> Option<wire::Error> {
+        self.0.into_values().max_by_key(|(count, _)| *count).map(|(_, error)| error)
+    }
+}

@@ -1,0 +1,241 @@
+//! Formats dates in local time, and parses them as people write them.
+//!
+//! A formatted date parses to the same minute on any machine. A date must start with its year, because `01/02/2026`
+//! means different days in America and Europe.
+
+use std::str::FromStr;
+
+use jiff::civil::{DateTime, Time};
+use jiff::fmt::temporal::Pieces;
+use jiff::tz::TimeZone;
+use jiff::{Span, Timestamp, ZonedDateTime};
+use potluck_proto::human::CalendarSpan;
+use potluck_proto::text::{bare, excerpt, is_blank, trimmed};
+
+/// Converts milliseconds since 1970 to UTC, saturating at the end of the year 9999.
+pub(crate) fn utc(ms: u64) -> DateTime {
+    TimeZone::UTC.to_datetime(timestamp(ms))
+}
+
+fn timestamp(ms: u64) -> Timestamp {
+    Timestamp::from_millisecond(i64::try_from(ms).unwrap_or(i64::MAX)).unwrap_or(Timestamp::MAX)
+}
+
+/// Formats milliseconds since 1970 in local time: `2026-12-20 06:43 +01:00`, or `2026-12-20 05:43 UTC`.
+#[must_use]
+pub fn shown(ms: i64) -> String {
+    shown_in(ms, &TimeZone::system())
+}
+
+/// Formats milliseconds since 1970 in local time, as a folder's name: `2026-12-20_06-43-05`.
+pub(crate) fn as_name(ms: u64) -> String {
+    ZonedDateTime::new(timestamp(ms), TimeZone::system()).strftime("%Y-%m-%d_%H-%M-%S").to_string()
+}
+
+fn shown_in(ms: i64, zone: &TimeZone) -> String {
+    let time = Timestamp::from_millisecond(ms).unwrap_or(if ms < 0 { Timestamp::MIN } else { Timestamp::MAX });
+    let form = if zone.to_offset(time).seconds() == 0 { "%Y-%m-%d %H:%M UTC" } else { "%Y-%m-%d %H:%M %:z" };
+    ZonedDateTime::new(time, zone.clone()).strftime(form).to_string()
+}
+
+/// Parses `2026-12-19`, `2026-12-19 9:30`, `2026-12-19 10:30 UTC`, `2026-12-19T10:30:05+01:00` or
+/// `2026-12-19T10:30[Europe/Berlin]` to milliseconds since 1970. The defaults are local time and the day's start.
+pub fn parse(text: &str) -> Result<u64, String> {
+    parse_in(text, &TimeZone::system(), Time::MIN)
+}
+
+/// Like [`parse`], but a day alone means its end: "until the 24th" includes the 24th.
+pub fn parse_end(text: &str) -> Result<u64, String> {
+    parse_in(text, &TimeZone::system(), Time::MAX)
+}
+
+fn parse_in(text: &str, here: &TimeZone, usual: Time) -> Result<u64, String> {
+    let wrong = |why| format!("\"{}\" {why}", excerpt(text));
+    let time = moment(bare(text), here, usual).map_err(wrong)?;
+    u64::try_from(time.as_millisecond()).map_err(|_| wrong("is before 1970"))
+}
+
+fn moment(text: &str, here: &TimeZone, usual: Time) -> Result<Timestamp, &'static str> {
+    const FORM: &str = "is not a date: write year, month and day, for example 2026-12-24 10:30";
+    const ZONE: &str = "has a time zone that is not known here: write for example 2026-12-24 10:30 +01:00";
+    let (standard, abbreviation) = match Pieces::parse(text) {
+        Ok(_) => (text.into(), ""),
+        Err(_) => standard(text, usual).ok_or(FORM)?,
+    };
+    let pieces = Pieces::parse(&standard).map_err(|_| FORM)?;
+    let zone = match pieces.to_numeric_offset() {
+        Some(offset) => TimeZone::fixed(offset),
+        None => pieces.to_time_zone().map_err(|_| ZONE)?.unwrap_or_else(|| here.clone()),
+    };
+    let civil = DateTime::from_parts(pieces.date(), pieces.time().unwrap_or(usual));
+    if abbreviation.is_empty() {
+        return zone.to_timestamp(civil).map_err(|_| FORM);
+    }
+    // Three zones are called CST, so accept only the local zone's abbreviation.
+    let both = [zone.to_ambiguous_timestamp(civil).earlier(), zone.to_ambiguous_timestamp(civil).later()];
+    let is_named = |time: &Timestamp| zone.to_offset_info(*time).abbreviation().eq_ignore_ascii_case(abbreviation);
+    both.into_iter().flatten().find(is_named).ok_or(ZONE)
+}
+
+/// Rewrites a date in RFC 9557 form, and splits off a trailing zone abbreviation.
+fn standard(text: &str, usual: Time) -> Option<(String, &str)> {
+    const BETWEEN: [char; 6] = ['-', '/', '.', '‐', '‑', '–'];
+    let (year, rest) = leading(text, "");
+    let (month, rest) = leading(rest.strip_prefix(BETWEEN)?, "");
+    let (day, rest) = leading(rest.strip_prefix(BETWEEN)?, "");
+    let (clock, rest) = leading(trimmed(rest.strip_prefix(['T', 't', '_', ',']).unwrap_or(rest)), ":.,");
+    let (clock, zone) = if clock.is_empty() { (usual.to_string(), rest) } else { of_24_hours(clock, trimmed(rest))? };
+    let from_utc = ["UTC", "utc", "GMT", "gmt", "Z", "z"].iter().find_map(|name| zone.strip_prefix(name));
+    let (zone, abbreviation) = match trimmed(from_utc.unwrap_or(zone)) {
+        "" if from_utc.is_some() => ("Z".into(), ""),
+        offset if offset.starts_with(['+', '-']) => {
+            let (hours, rest) = leading(&offset[1..], "");
+            // Some programs print the zone's name after its offset.
+            let minutes = rest.trim_end_matches(|letter: char| letter.is_ascii_uppercase() || is_blank(letter));
+            (format!("{}{:0>2}{minutes}", &offset[..1], Some(hours).filter(|hours| !hours.is_empty())?), "")
+        }
+        _ if from_utc.is_some() => return None,
+        name if name.contains(['/', '[']) => (format!("[{}]", name.trim_matches(['[', ']'])), ""),
+        name => (String::new(), name),
+    };
+    (year.len() == 4).then(|| (format!("{year}-{month:0>2}-{day:0>2}T{clock}{zone}"), abbreviation))
+}
+
+/// Parses `03:00`, `3.30`, `3:30 pm` or `3am` to hour and minute. A bare number is ambiguous and refused.
+pub fn time_of_day(text: &str) -> Result<(u8, u8), String> {
+    let read = || {
+        let (clock, half) = leading(bare(text), ":.");
+        let (clock, "") = of_24_hours(clock, trimmed(half))? else { return None };
+        let (hour, minute) = match clock.split([':', '.']).collect::<Vec<_>>()[..] {
+            [hour] if !half.is_empty() => (hour, "0"),
+            [hour, minute] | [hour, minute, "00"] if minute.len() == 2 || clock.contains(':') => (hour, minute),
+            _ => return None,
+        };
+        Some((hour.parse().ok()?, minute.parse().ok()?)).filter(|(hour, minute)| *hour < 24 && *minute < 60)
+    };
+    read().ok_or_else(|| "a time of day is written like 03:00".into())
+}
+
+/// Converts a time to 24-hour form, and returns the text after its `am` or `pm`.
+fn of_24_hours<'a>(clock: &str, rest: &'a str) -> Option<(String, &'a str)> {
+    let (hour, minutes) = leading(clock, "");
+    let (half, behind) = rest.split_once(is_blank).unwrap_or((rest, ""));
+    let (hour, rest) = match (hour.parse::<u8>().ok()?, half.to_lowercase().replace('.', "").as_str()) {
+        (hour @ 1..=12, "am") => (hour % 12, behind),
+        (hour @ 1..=12, "pm") => (hour % 12 + 12, behind),
+        (hour, _) => (hour, rest),
+    };
+    Some((format!("{hour:02}{minutes}"), trimmed(rest)))
+}
+
+/// Splits a text after its leading digits and `others`.
+fn leading<'a>(text: &'a str, others: &str) -> (&'a str, &'a str) {
+    text.split_at(text.find(|letter: char| !letter.is_ascii_digit() && !others.contains(letter)).unwrap_or(text.len()))
+}
+
+/// A calendar duration in restic's syntax, where `m` means months.
+#[derive(Debug, Clone, Copy)]
+pub struct Within(Span);
+
+impl FromStr for Within {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let read = text.parse::<CalendarSpan>().map_err(|error| error.to_string())?;
+        let [months, days, hours] = [read.months, read.days, read.hours].map(i64::from);
+        let span = Span::new().try_months(months).and_then(|span| span.try_days(days)?.try_hours(hours));
+        span.map(Self).map_err(|_| format!("\"{}\" is too large", excerpt(text)))
+    }
+}
+
+impl Within {
+    /// Subtracts the duration from a time in milliseconds since 1970, using the local calendar.
+    #[must_use]
+    pub fn before(self, time_ms: u64) -> u64 {
+        self.before_in(time_ms, TimeZone::system())
+    }
+
+    fn before_in(self, time_ms: u64, zone: TimeZone) -> u64 {
+        let then = ZonedDateTime::new(timestamp(time_ms), zone).checked_sub(self.0);
+        then.map_or(0, |then| u64::try_from(then.timestamp().as_millisecond()).unwrap_or(0))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn days_are_those_of_the_calendar() {
+        for (days, text) in [(0, "1970-01-01"), (59, "1970-03-01"), (11_016, "2000-02-29"), (20_777, "2026-11-20")] {
+            assert_eq!(utc(days * 86_400_000 + 86_399_999).date().to_string(), text);
+        }
+        assert_eq!(utc(u64::MAX).year(), 9999);
+    }
+
+    fn berlin() -> TimeZone {
+        TimeZone::posix("CET-1CEST,M3.5.0,M10.5.0/3").unwrap()
+    }
+
+    fn in_berlin(text: &str) -> Result<u64, String> {
+        parse_in(text, &berlin(), Time::MIN)
+    }
+
+    #[test]
+    fn a_date_is_read_with_and_without_its_zone() {
+        for text in [
+            "2026-12-02 9:30",
+            " 2026/12/2, 9:30 AM ",
+            "20261202T093000",
+            "2026-12-02 08:30 UTC",
+            "2026-12-02 08:30Z",
+            "2026-12-02 10:30:00 +0200",
+            "2026-12-02 10:30:00.000 +0200 EET",
+            "2026-12-02 2:00 pm GMT+5:30",
+            "2026-12-02T03:30:00-05:00",
+            "2026-12-02 09:30 CET",
+        ] {
+            assert_eq!(in_berlin(text).map(|ms| utc(ms).to_string()), Ok("2026-12-02T08:30:00".into()), "{text}");
+        }
+        // The machine may lack a time zone database, but the name must never be ignored.
+        let there = TimeZone::get("America/New_York").ok().and(in_berlin("2026-12-20 15:00Z").ok());
+        assert_eq!(in_berlin("2026-12-20T10:00[America/New_York]").ok(), there);
+        assert_eq!(in_berlin("2026-12-20 10:00 America/New_York").ok(), there);
+        for wrong in
+            ["", "yesterday", "24.12.2026", "12/24/2026", "26-12-24", "2026-02-30", "10:30", "2026-12-02 9:30 CST"]
+        {
+            assert!(in_berlin(wrong).unwrap_err().contains("for example 2026-12-24 10:30"), "{wrong}");
+        }
+        assert!(in_berlin("1969-12-30").unwrap_err().contains("before 1970"));
+    }
+
+    #[test]
+    fn until_a_day_means_its_end() {
+        assert_eq!(parse_end("2027-12-24 ").unwrap() + 1, parse("2027-12-25").unwrap());
+        assert_eq!(parse_end("2027-12-24 UTC").unwrap() + 1, parse("2027-12-25 UTC").unwrap());
+        assert_eq!(parse_end("2027-12-24 0:00"), parse("2027-12-24"));
+    }
+
+    #[test]
+    fn what_is_shown_reads_back_in_the_hour_that_comes_twice() {
+        for (name, text) in [("CEST", "2026-10-25 02:30 +02:00"), ("CET", "2026-10-25 02:30 +01:00")] {
+            let ms = in_berlin(&format!("2026-10-25 02:30 {name}")).unwrap();
+            assert_eq!((shown_in(ms as i64, &berlin()), parse(text)), (text.into(), Ok(ms)));
+            assert_eq!(parse(&shown(ms as i64)), Ok(ms));
+        }
+        assert_eq!(shown_in(-60_000, &TimeZone::UTC), "1969-12-31 23:59 UTC");
+        assert!(shown(i64::MAX).starts_with("9999") && shown(i64::MIN).starts_with("-9999"));
+    }
+
+    #[test]
+    fn a_time_by_the_calendar_keeps_the_time_of_day() {
+        let now = in_berlin("2026-03-30 04:00").unwrap();
+        for (text, then) in
+            [("2m", "2026-01-30 04:00"), ("1y 5m 7d 2h", "2024-10-23 02:00"), ("14 days", "2026-03-16 04:00")]
+        {
+            assert_eq!(Ok(text.parse::<Within>().unwrap().before_in(now, berlin())), in_berlin(then), "{text}");
+        }
+        assert_eq!("100y".parse::<Within>().unwrap().before(now), 0);
+        assert!("99999y".parse::<Within>().is_err());
+    }
+}

@@ -1,0 +1,189 @@
+//! Numbers, times and names as people read them.
+
+use std::borrow::Cow;
+use std::path::Path;
+use std::time::Duration;
+
+pub use potluck_proto::human::rough as size;
+use unicode_width::{UnicodeWidthChar, UnicodeWidthStr};
+
+use crate::dates;
+use crate::os::NameBytes;
+
+/// Digits of a snapshot's id that are shown.
+const ID_DIGITS: usize = 8;
+
+/// Most columns of a path in a message.
+const PATH_COLUMNS: usize = 240;
+
+/// Bytes a second, in powers of 1000 as networks and disks are sold: `120 MB/s`.
+pub fn speed(bytes: u64, time: Duration) -> String {
+    let rate = bytes as f64 / time.as_secs_f64().max(1e-3) / 1e6;
+    if rate < 9.95 { format!("{rate:.1} MB/s") } else { format!("{rate:.0} MB/s") }
+}
+
+/// A duration, with the speed if enough bytes moved: `2.1 s, 120 MB/s`, `0.1 s`.
+pub fn pace(bytes: u64, time: Duration) -> String {
+    if bytes < 1_000_000 { span(time) } else { format!("{}, {}", span(time), speed(bytes, time)) }
+}
+
+/// A span of time: `0.3 s`, `12 s`, `4 min 05 s`, `3 h 10 min`, `5 d 02 h`.
+pub fn span(time: Duration) -> String {
+    let seconds = time.as_secs();
+    match seconds {
+        0..10 => format!("{:.1} s", time.as_secs_f64()),
+        10..60 => format!("{:.0} s", time.as_secs_f64()),
+        60..3600 => format!("{} min {:02} s", seconds / 60, seconds % 60),
+        3600..86_400 => format!("{} h {:02} min", seconds / 3600, seconds % 3600 / 60),
+        _ => format!("{} d {:02} h", seconds / 86_400, seconds % 86_400 / 3600),
+    }
+}
+
+/// A probability as a percentage, never rounded up to certainty: `94.3 %`, `99.87 %`, `99.99957 %`.
+pub fn percent(probability: f64) -> String {
+    let missing = 1.0 - probability;
+    if missing <= 0.0 {
+        return "100 %".into();
+    }
+    // Two digits more than there are nines.
+    let digits = (-missing.log10()).floor().clamp(1.0, 10.0) as usize;
+    let scale = 10f64.powi(digits as i32);
+    // A product that should be whole may come out a little below.
+    let floored = ((probability * 100.0 * scale) + 1e-6).floor() / scale;
+    format!("{floored:.digits$} %")
+}
+
+/// Several paths in one line.
+pub fn names(paths: &[bytes::Bytes]) -> String {
+    paths.iter().map(|path| name(path)).collect::<Vec<_>>().join(" ")
+}
+
+/// The first digits of a snapshot's id.
+pub fn short(id: &str) -> &str {
+    id.get(..ID_DIGITS).unwrap_or(id)
+}
+
+/// `1 file`, `3 files`.
+pub fn count(number: u64, noun: &str) -> String {
+    if number == 1 { format!("1 {noun}") } else { format!("{number} {noun}s") }
+}
+
+/// How many nodes may be lost: `no node`, `any node`, `any 3 nodes`.
+pub fn losses(number: usize) -> String {
+    match number {
+        0 => "no node".into(),
+        1 => "any node".into(),
+        number => format!("any {number} nodes"),
+    }
+}
+
+/// What becomes of new data that survives this number of losses.
+pub fn survival(number: usize) -> String {
+    match number {
+        0 => "is gone if one of its nodes is lost".into(),
+        number => format!("survives the loss of {}", losses(number)),
+    }
+}
+
+/// As [`survival`], for data that has too many pieces in a `vital` zone, if any.
+pub fn survival_in_zones(number: usize, vital: Option<&str>) -> String {
+    let but = vital.filter(|_| number > 0).map(|zone| format!(", but not of the whole zone '{}'", zone.escape_debug()));
+    survival(number) + &but.unwrap_or_default()
+}
+
+/// Formats milliseconds since 1970 in local time.
+pub fn date(ms: u64) -> String {
+    dates::shown(i64::try_from(ms).unwrap_or(i64::MAX))
+}
+
+/// Permission bits with the kind in front, as `ls -l` has them.
+pub fn mode(kind: char, mode: u32) -> String {
+    let mut text = String::from(kind);
+    for shift in [6, 3, 0] {
+        for (bit, letter) in [(4, 'r'), (2, 'w'), (1, 'x')] {
+            text.push(if mode >> shift & bit != 0 { letter } else { '-' });
+        }
+    }
+    text
+}
+
+/// Escapes control characters and invalid UTF-8 in a path, so that no name moves the cursor.
+pub fn name(path: &[u8]) -> String {
+    let mut text = String::new();
+    for chunk in path.utf8_chunks() {
+        for letter in chunk.valid().chars() {
+            if letter.is_control() {
+                text.extend(letter.escape_default());
+            } else {
+                text.push(letter);
+            }
+        }
+        text.extend(chunk.invalid().iter().map(|byte| format!("\\x{byte:02x}")));
+    }
+    text
+}
+
+/// A local path for a message: escaped by [`name`], and shortened in the middle if very long.
+pub fn path(path: &Path) -> String {
+    key(path.as_os_str().as_bytes())
+}
+
+/// The same for a path in the vault.
+pub fn key(key: &[u8]) -> String {
+    within(&name(key), PATH_COLUMNS).into_owned()
+}
+
+/// Bytes as hexadecimal digits, for names that JSON cannot hold.
+pub fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// Fits a text into `columns` terminal columns by replacing its middle with `…`.
+pub fn within(text: &str, columns: usize) -> Cow<'_, str> {
+    fn bytes_in(letters: impl Iterator<Item = char>, columns: usize) -> usize {
+        let fit = letters.scan(columns, |left, letter| {
+            *left = left.checked_sub(letter.width().unwrap_or(1))?;
+            Some(letter.len_utf8())
+        });
+        fit.sum()
+    }
+    if text.width() <= columns {
+        return text.into();
+    }
+    let (head, tail) =
+        (bytes_in(text.chars(), columns.saturating_sub(1) / 2), bytes_in(text.chars().rev(), columns / 2));
+    format!("{}…{}", &text[..head], &text[text.len() - tail..]).into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn times() {
+        assert_eq!(dates::parse(&date(1_795_256_040_000)), Ok(1_795_256_040_000));
+        assert_eq!(span(Duration::from_millis(340)), "0.3 s");
+        assert_eq!(span(Duration::from_secs(245)), "4 min 05 s");
+        assert_eq!(pace(5, Duration::from_millis(100)), "0.1 s");
+        assert_eq!(pace(50_000_000, Duration::from_secs(2)), "2.0 s, 25 MB/s");
+        assert_eq!(span(Duration::from_secs(100_000)), "1 d 03 h");
+    }
+
+    #[test]
+    fn certainty_is_never_rounded_up() {
+        assert_eq!(percent(0.943_7), "94.3 %");
+        assert_eq!(percent(0.998_77), "99.87 %");
+        assert_eq!(percent(0.999_999_96), "99.9999960 %");
+        assert_eq!(percent(0.5), "50.0 %");
+        assert_eq!(percent(1.0), "100 %");
+        assert_eq!(percent(0.0), "0.0 %");
+    }
+
+    #[test]
+    fn names_cannot_play_with_the_terminal() {
+        assert_eq!(name(b"a/\x1b[2Jb\xff\n"), "a/\\u{1b}[2Jb\\xff\\n");
+        assert_eq!(name("größe".as_bytes()), "größe");
+        assert_eq!(mode('-', 0o640), "-rw-r-----");
+        assert_eq!((count(1, "file"), count(2, "file")), ("1 file".into(), "2 files".into()));
+    }
+}

@@ -1,0 +1,66 @@
+//! The engine under every front end of Potluck: the command line, the mount, and your program.
+//!
+//! A [`Session`] is one device at work on a vault. Open it from the folder that `potluck join` has made:
+//!
+//! ```no_run
+//! use potluck_engine::archive::{Backup, BackupOptions, Source};
+//! use potluck_engine::tasks::Unobserved;
+//! use potluck_engine::{Environment, Home, Session};
+//!
+//! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+//! let folder = Home::find(None)?.only_or_default(None)?;
+//! let session = Session::open(&Environment::real()?, folder, None).await?;
+//!
+//! let source = Source::files(&["photos".into()])?;
+//! let backup = Backup::new(&session, &source, BackupOptions::default());
+//! let started = backup.start(&Unobserved).await?;
+//! backup.run(&started, session.writer().await?, &Unobserved).await?;
+//!
+//! for listed in session.snapshots(&session.state().await?).await? {
+//!     println!("{} has {} bytes", listed.id, listed.snapshot.size());
+//! }
+//! session.close().await;
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! | to | use |
+//! |---|---|
+//! | back up and restore | [`archive`] |
+//! | forget, prune, find, dump, drill, or ask whether the data is safe | [`tasks`] |
+//! | read single files | [`Session::state`], then [`Session::reader`] |
+//! | change single files | [`Session::writer`], then [`Writer::commit`] |
+//!
+//! The engine needs Tokio's multi-threaded runtime. It never prints, prompts or handles signals. The crate `potluck`
+//! has whole programs in its `examples`. The modules that this page leaves out are public for Potluck's own front
+//! ends and tests, and for programs that were written against earlier versions.
+
+pub mod archive;
+#[doc(hidden)]
+pub mod cluster;
+#[doc(hidden)]
+pub mod dates;
+mod exit;
+#[doc(hidden)]
+pub mod human;
+mod lru;
+#[doc(hidden)]
+pub mod os;
+mod released;
+pub mod session;
+pub mod tasks;
+#[doc(hidden)]
+pub mod vault;
+#[doc(hidden)]
+pub mod volume;
+
+#[doc(inline)]
+pub use self::dates::Within;
+pub use self::exit::ExitCode;
+pub use self::session::{Environment, Home, ListedSnapshot, Reader, Session, SessionError, State, Writer};
+#[doc(inline)]
+pub use self::vault::{
+    entry::{Entry, Kind},
+    keyfile::Protection,
+    snapshot::Snapshot,
+};

@@ -1,0 +1,67 @@
+//! Reads Linux's mount table. Nothing here touches a mount, because it may be dead.
+
+use std::ffi::OsString;
+use std::os::unix::ffi::OsStringExt;
+use std::path::{Path, PathBuf};
+
+#[derive(Debug, PartialEq, Eq)]
+pub struct Mount {
+    /// The numbers of the mount and of its device. They stay when a folder above it is renamed.
+    pub identity: Vec<u8>,
+    pub path: PathBuf,
+    /// It was mounted by `potluck mount`.
+    pub is_vault: bool,
+    pub read_only: bool,
+}
+
+/// All mounts, the oldest first.
+pub fn all() -> Vec<Mount> {
+    let table = std::fs::read("/proc/self/mountinfo").unwrap_or_default();
+    table.split(|byte| *byte == b'\n').filter_map(parse).collect()
+}
+
+/// The file system mounted at exactly this path, if any.
+pub fn at(path: &Path) -> Option<Mount> {
+    let path = std::path::absolute(path).ok()?;
+    let path = path.parent()?.canonicalize().ok()?.join(path.file_name()?);
+    // The last mount hides earlier ones.
+    all().into_iter().rfind(|mount| mount.path == path)
+}
+
+fn parse(line: &[u8]) -> Option<Mount> {
+    let fields: Vec<&[u8]> = line.split(|byte| *byte == b' ').collect();
+    let [id, _, device, _, path, .., kind, source, options] = fields[..] else { return None };
+    Some(Mount {
+        identity: [id, device].join(&b' '),
+        path: unescaped(path)?,
+        // The type is "fuse" if root has mounted it, and "fuse.potluck" otherwise.
+        is_vault: kind.starts_with(b"fuse") && source == b"potluck",
+        read_only: options.starts_with(b"ro"),
+    })
+}
+
+/// The table writes blanks and backslashes as a backslash and three octal digits.
+fn unescaped(path: &[u8]) -> Option<PathBuf> {
+    let mut parts = path.split(|byte| *byte == b'\\');
+    let mut plain = parts.next()?.to_vec();
+    for part in parts {
+        let (digits, rest) = part.split_at_checked(3)?;
+        plain.push(u8::from_str_radix(str::from_utf8(digits).ok()?, 8).ok()?);
+        plain.extend(rest);
+    }
+    Some(OsString::from_vec(plain).into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_line_of_the_table_is_read() {
+        let line = br"41 29 0:52 / /mnt/my\040a\134b ro,nosuid shared:7 - fuse.potluck potluck ro,user_id=0";
+        let path = r"/mnt/my a\b".into();
+        assert_eq!(parse(line), Some(Mount { identity: b"41 0:52".into(), path, is_vault: true, read_only: true }));
+        let other = parse(b"42 29 0:53 / /mnt rw - tmpfs potluck rw").unwrap();
+        assert!(!other.is_vault && !other.read_only && parse(b"").is_none());
+    }
+}

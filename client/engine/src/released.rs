@@ -1,0 +1,15 @@
+//! The paths that released versions had, for programs that were written against them. Nothing here uses them.
+//!
+//! Each module below lists what the module of that name has lost, and that module passes the list on. `writer` and
+//! `home` still use what they have lost, and re-export it themselves.
+
+pub(crate) mod session {
+    pub use crate::session::ListedSnapshot as Kept;
+    pub use crate::session::history::state;
+    pub use crate::session::read::{file, reader};
+    pub use crate::session::write::writer;
+}
+
+pub(crate) mod tree {
+    pub use crate::vault::tree::NodeCache as Opened;
+}

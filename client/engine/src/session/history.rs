@@ -1,0 +1,5 @@
+//! Turns the heads on the nodes into one state: which is newest, how certain that is, and how others merge into it.
+
+pub(super) mod ancestry;
+pub(super) mod merging;
+pub mod state;

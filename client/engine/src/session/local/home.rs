@@ -1,0 +1,640 @@
+//! The client's folder on this machine: one folder per vault, each with a profile, keys and a little synced state.
+//!
+//! This module handles files and knows nothing of the cluster. Every file is replaced atomically, so a crash leaves the
+//! old or the new contents. `profile.toml` is written last: a folder without it is an interrupted setup, which can be
+//! resumed.
+
+use std::fs::{self, File, TryLockError};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+use potluck_proto::cert::{DeviceCert, VaultCert};
+use potluck_proto::durable;
+use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
+use potluck_proto::head::VersionVector;
+use potluck_proto::id::{ClusterId, VaultId};
+use potluck_proto::member::MemberTable;
+use potluck_proto::stripe::Scheme;
+use potluck_proto::text::{Text, TextError, bare, complaint, excerpt, in_home, same_name};
+use potluck_proto::wire;
+use prost::Message;
+use serde::{Deserialize, Serialize};
+
+use crate::os::{FileAt, FileMetadata};
+use crate::vault::sheet::SheetNode;
+
+// At its released name too.
+#[doc(hidden)]
+pub use self::VaultSettings as Profile;
+
+/// Environment variable that names the home folder.
+pub const HOME_VARIABLE: &str = "POTLUCK_HOME";
+
+/// The vault to use when there are several and none is named.
+pub const DEFAULT_VAULT: &str = "default";
+
+/// Longest name of a vault, in bytes.
+pub const NAME_LIMIT: usize = 64;
+
+const PROFILE: &str = "profile.toml";
+const KEYFILE: &str = "device.key";
+const DEVICE_CERT: &str = "device.cert";
+const VAULT_CERT: &str = "vault.cert";
+const MEMBERS: &str = "members";
+const COUNTER: &str = "counter";
+const SEEN: &str = "seen";
+const SEEN_LOCK: &str = "seen.lock";
+const CHUNKS: &str = "chunks";
+const LOCK: &str = "lock";
+
+/// The folder of the changes that mounts have not uploaded yet.
+pub const STAGING: &str = "staging";
+
+/// The folders that mounts fill with data of the vault itself.
+pub const OF_MOUNTS: [&str; 2] = [STAGING, "cache"];
+
+/// Longest profile, in bytes.
+const PROFILE_LIMIT: u64 = 1 << 20;
+
+/// Newest format version of the small binary files.
+const STATE_VERSION: u16 = 1;
+
+/// Why a local folder cannot be used. Nothing was changed.
+#[derive(Debug, thiserror::Error)]
+pub enum HomeError {
+    /// Neither the environment variable nor the platform names a folder.
+    #[error("this system has no folder for a program's data: set {HOME_VARIABLE}")]
+    NoFolder,
+    /// The name is not a valid folder name.
+    #[error("{0:?} cannot be a vault's name: use letters, digits, '-', '_' and '.', but no leading '.'")]
+    Name(String),
+    /// This machine has no vault.
+    #[error(
+        "there is no vault on this machine yet (in {}): make one with 'potluck join', 'potluck found' or \
+         'potluck vault create', use one with 'potluck vault join', or get yours back with \
+         'potluck vault recover'", .0.display()
+    )]
+    NoVault(PathBuf),
+    /// No vault has this name.
+    #[error("there is no vault {name:?} on this machine (available: {})", there.join(", "))]
+    Unknown {
+        /// The name asked for.
+        name: String,
+        /// The vaults that exist.
+        there: Vec<String>,
+    },
+    /// There are several vaults, and none was named.
+    #[error("there are several vaults on this machine: name one of {}", .0.join(", "))]
+    Several(Vec<String>),
+    /// A vault with this name already exists.
+    #[error("there is a vault {0:?} on this machine already: choose another with --name")]
+    Taken(String),
+    /// All writer seats are taken. A guest has only one.
+    #[error("another process is writing to vault {0:?}: wait for it to end")]
+    Busy(String),
+    /// A file is damaged.
+    #[error("{} is damaged ({why}): recover the vault from its recovery sheet, under another --name", path.display())]
+    Damaged {
+        /// The file.
+        path: PathBuf,
+        /// What is wrong.
+        why: String,
+    },
+    /// The operating system failed.
+    #[error("{}: {source}{}", path.display(), advice(path, source))]
+    Io {
+        /// The file or folder.
+        path: PathBuf,
+        /// The system's error.
+        source: io::Error,
+    },
+}
+
+fn advice(path: &Path, source: &io::Error) -> String {
+    match is_full(source) {
+        true => ": make room on this machine's disk and try again. What the cluster has stored is not affected".into(),
+        false => left_by_root(path, source),
+    }
+}
+
+/// Whether an error only says that the disk has no room.
+pub fn is_full(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+}
+
+/// Advice for when an earlier version, run as root, left a file in the user's folder.
+fn left_by_root(path: &Path, error: &io::Error) -> String {
+    let (folder, user) = (path.parent().unwrap_or(path), crate::os::process::user());
+    let owners = [path, folder].map(|path| fs::metadata(path).ok().map(|found| found.uid()));
+    if error.kind() != io::ErrorKind::PermissionDenied || user == 0 || owners != [Some(0), Some(user)] {
+        return String::new();
+    }
+    format!(". It belongs to root: take it back with: sudo chown -R {user} {folder:?}")
+}
+
+/// Expands a leading `~` or `$HOME`, unless the literal path exists.
+pub fn expanded(path: PathBuf) -> PathBuf {
+    // Earlier versions created a folder named `~` by mistake, and it may hold the keys.
+    if path.exists() && path.components().count() > 1 { path } else { in_home(&path, std::env::home_dir().as_deref()) }
+}
+
+fn io_at(path: &Path) -> impl FnOnce(io::Error) -> HomeError + '_ {
+    move |source| HomeError::Io { path: path.into(), source }
+}
+
+/// The folder of all vaults of this user on this machine.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Home(PathBuf);
+
+impl Home {
+    /// The home in this folder, which need not exist yet.
+    #[must_use]
+    pub fn at(path: PathBuf) -> Self {
+        Self(path)
+    }
+
+    /// Finds the home: `explicit`, then `$POTLUCK_HOME`, then the platform's data folder.
+    pub fn find(explicit: Option<PathBuf>) -> Result<Self, HomeError> {
+        let named =
+            explicit.or_else(|| std::env::var_os(HOME_VARIABLE).filter(|path| !path.is_empty()).map(Into::into));
+        if let Some(path) = named {
+            return Ok(Self(expanded(path)));
+        }
+        use etcetera::BaseStrategy;
+        let base = etcetera::choose_base_strategy().map_err(|_| HomeError::NoFolder)?;
+        Ok(Self(base.data_dir().join("potluck")))
+    }
+
+    /// The folder's path.
+    #[must_use]
+    pub fn path(&self) -> &Path {
+        &self.0
+    }
+
+    /// The names of the vaults that are set up, sorted.
+    pub fn vaults(&self) -> Result<Vec<String>, HomeError> {
+        let folders = match fs::read_dir(&self.0) {
+            Ok(folders) => folders,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+            Err(error) => return Err(io_at(&self.0)(error)),
+        };
+        let mut names = Vec::new();
+        for folder in folders {
+            let folder = folder.map_err(io_at(&self.0))?;
+            let name = folder.file_name().to_string_lossy().into_owned();
+            if valid_name(&name) && folder.path().join(PROFILE).is_file() {
+                names.push(name);
+            }
+        }
+        names.sort();
+        Ok(names)
+    }
+
+    /// The folder of the vault of this name, which need not exist yet.
+    pub fn vault(&self, name: &str) -> Result<VaultFolder, HomeError> {
+        if !valid_name(name) {
+            return Err(HomeError::Name(excerpt(name)));
+        }
+        Ok(VaultFolder { name: name.into(), path: self.0.join(name), frugal: false })
+    }
+
+    /// The folder of the named vault, which must be set up. Without a name, picks the only vault or [`DEFAULT_VAULT`].
+    pub fn only_or_default(&self, name: Option<&str>) -> Result<VaultFolder, HomeError> {
+        let there = self.vaults()?;
+        match (name, &there[..]) {
+            (_, []) => Err(HomeError::NoVault(self.0.clone())),
+            (Some(name), _) if there.iter().any(|have| have == name) => self.vault(name),
+            (Some(name), _) => match there.iter().filter(|have| same_name(have, bare(name))).collect::<Vec<_>>()[..] {
+                [only] => self.vault(only),
+                _ => Err(HomeError::Unknown { name: excerpt(name), there }),
+            },
+            (None, [only]) => self.vault(only),
+            (None, _) if there.iter().any(|have| have == DEFAULT_VAULT) => self.vault(DEFAULT_VAULT),
+            (None, _) => Err(HomeError::Several(there)),
+        }
+    }
+}
+
+/// Whether a folder is a vault's, judged by the names that it has.
+pub(crate) fn is_vault_folder(has: impl Fn(&str) -> bool) -> bool {
+    [VAULT_CERT, DEVICE_CERT, PROFILE].into_iter().all(has)
+}
+
+pub(in crate::session) fn valid_name(name: &str) -> bool {
+    let letters = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
+    letters && (1..=NAME_LIMIT).contains(&name.len()) && !name.starts_with('.')
+}
+
+/// A vault's local settings. Users may edit all but the ids.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VaultSettings {
+    /// The cluster that stores the vault.
+    #[serde(with = "text")]
+    pub cluster: ClusterId,
+    /// The vault.
+    #[serde(with = "text")]
+    pub vault: VaultId,
+    /// The scheme that the user chose for new stripes; `None` lets the cluster's size decide.
+    #[serde(default, with = "text_option", skip_serializing_if = "Option::is_none")]
+    pub scheme: Option<Scheme>,
+    /// The choice that this device last recorded or found in the vault; empty if a new one is not recorded yet.
+    #[serde(rename = "noted_scheme", default, skip_serializing_if = "Option::is_none")]
+    pub noted: Option<String>,
+    /// As far as this device knows, all data in the vault survives at least as many losses as this scheme.
+    #[serde(default, with = "text_option", skip_serializing_if = "Option::is_none")]
+    pub coded: Option<Scheme>,
+    /// The nodes on the recovery sheet that this device last showed.
+    #[serde(rename = "sheet_nodes", default, with = "text_list", skip_serializing_if = "Vec::is_empty")]
+    pub sheet: Vec<SheetNode>,
+}
+
+/// Serializes a value as a string.
+mod text {
+    use std::fmt::Display;
+    use std::str::FromStr;
+
+    use serde::{Deserialize, Deserializer, Serializer, de::Error};
+
+    pub(super) fn serialize<T: Display, S: Serializer>(value: &T, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(value)
+    }
+
+    pub(super) fn deserialize<'de, T: FromStr<Err: Display>, D: Deserializer<'de>>(source: D) -> Result<T, D::Error> {
+        String::deserialize(source)?.parse().map_err(D::Error::custom)
+    }
+}
+
+/// The same for a list.
+mod text_list {
+    use std::fmt::Display;
+    use std::str::FromStr;
+
+    use serde::{Deserialize, Deserializer, Serializer, de::Error};
+
+    pub(super) fn serialize<T: Display, S: Serializer>(values: &[T], serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_seq(values.iter().map(T::to_string))
+    }
+
+    pub(super) fn deserialize<'de, T: FromStr<Err: Display>, D: Deserializer<'de>>(
+        source: D,
+    ) -> Result<Vec<T>, D::Error> {
+        let texts = Vec::<String>::deserialize(source)?;
+        texts.iter().map(|text| text.parse().map_err(D::Error::custom)).collect()
+    }
+}
+
+/// The same for an optional value.
+mod text_option {
+    use std::fmt::Display;
+    use std::str::FromStr;
+
+    use serde::{Deserialize, Deserializer, Serializer, de::Error};
+
+    pub(super) fn serialize<T: Display, S: Serializer>(value: &Option<T>, serializer: S) -> Result<S::Ok, S::Error> {
+        match value {
+            Some(value) => serializer.collect_str(value),
+            None => serializer.serialize_none(),
+        }
+    }
+
+    pub(super) fn deserialize<'de, T: FromStr<Err: Display>, D: Deserializer<'de>>(
+        source: D,
+    ) -> Result<Option<T>, D::Error> {
+        Option::<String>::deserialize(source)?.map(|text| text.parse().map_err(D::Error::custom)).transpose()
+    }
+}
+
+/// A device's entry in version vectors.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Counter {
+    /// The number under which it writes.
+    pub number: u64,
+    /// The last counter that it may have sent.
+    pub counter: u64,
+    /// Every head sent was acknowledged: none is in flight or stranded on too few replicas.
+    pub clean: bool,
+}
+
+/// The newest state that this device has seen.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Seen {
+    /// Its version vector.
+    pub vector: VersionVector,
+    /// When it was committed, milliseconds since 1970, by its writer's clock.
+    pub committed_ms: u64,
+}
+
+/// The folder of one vault.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct VaultFolder {
+    name: String,
+    path: PathBuf,
+    /// Commits go on while the disk is full.
+    frugal: bool,
+}
+
+/// Most concurrent writers per vault on this machine. Each acts like a separate device.
+pub(in crate::session) const SEATS: usize = 8;
+
+/// A writer's exclusive slot, with its own counter and chunk index.
+#[derive(Debug)]
+pub(in crate::session) struct Seat {
+    folder: VaultFolder,
+    number: usize,
+    _lock: File,
+}
+
+impl Seat {
+    /// The saved counter; `None` if it is missing or damaged, in which case the writer picks a new number.
+    pub(in crate::session) fn counter(&self) -> Result<Option<Counter>, HomeError> {
+        Ok(self.folder.read(&of_seat(COUNTER, self.number))?.and_then(|bytes| checked(&bytes, decode_counter).ok()))
+    }
+
+    /// Durable when it returns.
+    pub(in crate::session) fn set_counter(&self, counter: &Counter) -> Result<(), HomeError> {
+        let mut encoder = Encoder::new();
+        encoder.u16(STATE_VERSION).u64(counter.number).u64(counter.counter).u8(counter.clean.into());
+        let (file, bytes) = (of_seat(COUNTER, self.number), with_sum(encoder));
+        match self.folder.replace(&file, &bytes) {
+            Err(error) if self.folder.does_without(&error) => {
+                // The file keeps its length. If it is torn or missing, the next writer picks a new number.
+                let path = self.folder.path.join(file);
+                match File::options().write(true).open(&path) {
+                    Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+                    old => old.and_then(|old| old.write_all_at(&bytes, 0).and_then(|()| old.sync_data())),
+                }
+                .map_err(io_at(&path))
+            }
+            replaced => replaced,
+        }
+    }
+
+    /// The path of the chunk index, which is a cache.
+    pub(in crate::session) fn chunks(&self) -> PathBuf {
+        self.folder.path.join(of_seat(CHUNKS, self.number))
+    }
+
+    /// Removes the chunk indexes of all seats. A writer that has one open keeps using it.
+    pub(in crate::session) fn forget_chunks(&self) -> Result<(), HomeError> {
+        self.folder.forget_chunks()
+    }
+}
+
+/// The name of a per-seat file.
+fn of_seat(file: &str, number: usize) -> String {
+    if number == 0 { file.into() } else { format!("{file}.{number}") }
+}
+
+impl VaultFolder {
+    /// The vault's name on this machine.
+    #[must_use]
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// The folder's path.
+    #[must_use]
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Whether the vault is set up here.
+    #[must_use]
+    pub fn is_set_up(&self) -> bool {
+        self.path.join(PROFILE).is_file()
+    }
+
+    /// The same folder, for a session that must commit even if the disk is full, because only that makes room.
+    pub fn frugal(self) -> Self {
+        Self { frugal: true, ..self }
+    }
+
+    fn does_without(&self, error: &HomeError) -> bool {
+        self.frugal && matches!(error, HomeError::Io { source, .. } if is_full(source))
+    }
+
+    pub(in crate::session) fn make(&self) -> Result<(), HomeError> {
+        durable::make_folder(&self.path).map_err(io_at(&self.path))
+    }
+
+    fn read(&self, file: &str) -> Result<Option<Vec<u8>>, HomeError> {
+        let path = self.path.join(file);
+        durable::read(&path).map_err(io_at(&path))
+    }
+
+    fn replace(&self, file: &str, contents: &[u8]) -> Result<(), HomeError> {
+        let path = self.path.join(file);
+        durable::replace(&path, contents).map_err(io_at(&path))
+    }
+
+    fn damaged(&self, file: &str, why: impl ToString) -> HomeError {
+        HomeError::Damaged { path: self.path.join(file), why: why.to_string() }
+    }
+
+    /// The profile. [`HomeError::NoVault`] if the vault is not set up.
+    pub fn profile(&self) -> Result<VaultSettings, HomeError> {
+        let path = self.path.join(PROFILE);
+        let text = match File::open(&path).map_err(TextError::Read).and_then(|file| Text::read(file, PROFILE_LIMIT)) {
+            Err(TextError::Read(error)) if error.kind() == io::ErrorKind::NotFound => {
+                Err(HomeError::NoVault(self.path.clone()))
+            }
+            Err(TextError::Read(source)) => Err(HomeError::Io { path, source }),
+            read => read.map_err(|error| self.damaged(PROFILE, error)),
+        }?;
+        let text = text.as_str().map_err(|error| self.damaged(PROFILE, error))?;
+        let why = |error: toml::de::Error| complaint(text, error.span().map(|span| span.start), error.message());
+        toml::from_str(text).map_err(|error| self.damaged(PROFILE, why(error)))
+    }
+
+    pub(in crate::session) fn set_profile(&self, profile: &VaultSettings) -> Result<(), HomeError> {
+        let text = toml::to_string(profile).map_err(|error| self.damaged(PROFILE, error))?;
+        self.replace(PROFILE, text.as_bytes())
+    }
+
+    pub(in crate::session) fn keyfile(&self) -> Result<Option<Vec<u8>>, HomeError> {
+        self.read(KEYFILE)
+    }
+
+    pub(in crate::session) fn set_keyfile(&self, bytes: &[u8]) -> Result<(), HomeError> {
+        self.replace(KEYFILE, bytes)
+    }
+
+    pub(in crate::session) fn certs(&self) -> Result<(DeviceCert, VaultCert), HomeError> {
+        let missing = |file| self.damaged(file, "it is missing");
+        let device = self.read(DEVICE_CERT)?.ok_or_else(|| missing(DEVICE_CERT))?;
+        let vault = self.read(VAULT_CERT)?.ok_or_else(|| missing(VAULT_CERT))?;
+        let device = DeviceCert::decode(&device).map_err(|error| self.damaged(DEVICE_CERT, error))?;
+        let vault = VaultCert::decode(&vault).map_err(|error| self.damaged(VAULT_CERT, error))?;
+        Ok((device, vault))
+    }
+
+    pub(in crate::session) fn set_certs(&self, device: &DeviceCert, vault: &VaultCert) -> Result<(), HomeError> {
+        self.replace(DEVICE_CERT, device.as_bytes())?;
+        self.replace(VAULT_CERT, vault.as_bytes())
+    }
+
+    /// Takes the keys and certificates of another folder of the same vault, and removes that folder. If this is
+    /// interrupted, the old certificate stays, and it can be done again.
+    pub(in crate::session) fn take_device(&self, other: &Self) -> Result<(), HomeError> {
+        for file in
+            (0..SEATS).map(|number| of_seat(COUNTER, number)).chain([KEYFILE, VAULT_CERT, DEVICE_CERT].map(Into::into))
+        {
+            match (other.read(&file)?, self.path.join(&file)) {
+                (Some(bytes), _) => self.replace(&file, &bytes)?,
+                (None, path) if path.exists() => fs::remove_file(&path).map_err(io_at(&path))?,
+                (None, _) => {}
+            }
+        }
+        fs::remove_dir_all(&other.path).map_err(io_at(&other.path))
+    }
+
+    /// The home of the device that makes this vault's nightly backups.
+    #[must_use]
+    pub fn nightly_home(&self) -> Home {
+        Home(self.path.join("nightly"))
+    }
+
+    /// The profile of those backups.
+    #[must_use]
+    pub fn nightly_profile(&self) -> PathBuf {
+        self.path.join("nightly.toml")
+    }
+
+    /// The cached member table with the nightly device's, as an owner's may be years old. Damaged ones are left out.
+    pub(in crate::session) fn all_members(&self) -> Result<wire::Table, HomeError> {
+        let (nights, mut all) = (self.nightly_home().vault(DEFAULT_VAULT)?.members(), wire::Table::default());
+        for bytes in self.members()?.into_iter().chain(nights.ok().flatten()) {
+            let mut more = all.clone();
+            if more.merge(&bytes[..]).is_ok() {
+                all = more;
+            }
+        }
+        Ok(all)
+    }
+
+    /// The members that this machine has heard of, verified.
+    pub fn known_members(&self) -> Result<MemberTable, HomeError> {
+        let mut table = MemberTable::new(self.profile()?.cluster);
+        table.merge(&self.all_members()?);
+        Ok(table)
+    }
+
+    /// Adds the genuine records of a table to the cached one.
+    pub fn add_members(&self, more: &wire::Table) -> Result<(), HomeError> {
+        let mut table = self.known_members()?;
+        table.merge(more);
+        self.replace(MEMBERS, &table.to_wire().encode_to_vec())
+    }
+
+    /// The cached member table, still encoded; `None` if there is none.
+    pub(in crate::session) fn members(&self) -> Result<Option<Vec<u8>>, HomeError> {
+        self.read(MEMBERS)
+    }
+
+    pub(in crate::session) fn set_members(&self, bytes: &[u8]) -> Result<(), HomeError> {
+        // Every command saves the table, but it seldom changes. Skip the sync if it is the same.
+        if matches!(self.members(), Ok(Some(kept)) if kept == bytes) {
+            let path = self.path.join(MEMBERS);
+            let kept = File::options().append(true).open(&path);
+            return kept.and_then(|file| file.set_modified(SystemTime::now())).map_err(io_at(&path));
+        }
+        self.replace(MEMBERS, bytes)
+    }
+
+    /// Whether the cached member table was confirmed within `age`.
+    pub(in crate::session) fn knows_members_since(&self, age: Duration) -> bool {
+        let kept = fs::metadata(self.path.join(MEMBERS)).and_then(|kept| kept.modified());
+        kept.is_ok_and(|at| at.elapsed().is_ok_and(|since| since < age))
+    }
+
+    /// Whether this machine has ever written to the vault.
+    pub(in crate::session) fn has_written(&self) -> bool {
+        self.path.join(COUNTER).is_file()
+    }
+
+    /// Locks the seen state against other local processes, which also add to it. Dropping the file unlocks it.
+    pub(in crate::session) fn seen_turn(&self) -> Result<File, HomeError> {
+        let path = self.path.join(SEEN_LOCK);
+        let file = durable::open(&path).map_err(io_at(&path))?;
+        file.lock().map_err(io_at(&path))?;
+        Ok(file)
+    }
+
+    /// The newest state seen. Damage is an error, because it could hide the rollback that this file guards against.
+    pub(crate) fn seen(&self) -> Result<Seen, HomeError> {
+        let Some(bytes) = self.read(SEEN)? else { return Ok(Seen::default()) };
+        checked(&bytes, decode_seen).map_err(|error| self.damaged(SEEN, error))
+    }
+
+    /// Deletes the chunk indexes of all seats.
+    pub(in crate::session) fn forget_chunks(&self) -> Result<(), HomeError> {
+        for path in (0..SEATS).map(|number| self.path.join(of_seat(CHUNKS, number))) {
+            match fs::remove_file(&path) {
+                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(io_at(&path)(error)),
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    pub(in crate::session) fn set_seen(&self, seen: &Seen) -> Result<(), HomeError> {
+        let mut encoder = Encoder::new();
+        encoder.u16(STATE_VERSION).u64(seen.committed_ms);
+        seen.vector.encode(&mut encoder);
+        // At worst a rollback is noticed later.
+        self.replace(SEEN, &with_sum(encoder))
+            .or_else(|error| if self.does_without(&error) { Ok(()) } else { Err(error) })
+    }
+
+    /// Takes the first free seat out of `seats`, or fails with [`HomeError::Busy`].
+    pub(in crate::session) fn seat(&self, seats: usize) -> Result<Seat, HomeError> {
+        for number in 0..seats {
+            let path = self.path.join(of_seat(LOCK, number));
+            let file = durable::open(&path).map_err(io_at(&path))?;
+            match file.try_lock() {
+                Ok(()) => return Ok(Seat { folder: self.clone(), number, _lock: file }),
+                Err(TryLockError::WouldBlock) => {}
+                Err(TryLockError::Error(source)) => return Err(HomeError::Io { path, source }),
+            }
+        }
+        Err(HomeError::Busy(self.name.clone()))
+    }
+}
+
+const SUM_LEN: usize = 16;
+
+/// Appends a truncated BLAKE3 checksum.
+fn with_sum(encoder: Encoder) -> Vec<u8> {
+    let mut bytes = encoder.into_bytes();
+    let sum = blake3::hash(&bytes);
+    bytes.extend_from_slice(&sum.as_bytes()[..SUM_LEN]);
+    bytes
+}
+
+fn checked<T>(bytes: &[u8], read: impl FnOnce(&mut Decoder<'_>) -> Result<T, DecodeError>) -> Result<T, DecodeError> {
+    let damaged = DecodeError::Invalid { field: "checksum", why: "does not match" };
+    let split = bytes.len().checked_sub(SUM_LEN).ok_or_else(|| damaged.clone())?;
+    let (body, sum) = bytes.split_at(split);
+    if blake3::hash(body).as_bytes()[..SUM_LEN] != *sum {
+        return Err(damaged);
+    }
+    let mut decoder = Decoder::new(body);
+    decoder.version("state file", STATE_VERSION)?;
+    let value = read(&mut decoder)?;
+    decoder.finish()?;
+    Ok(value)
+}
+
+fn decode_counter(decoder: &mut Decoder<'_>) -> Result<Counter, DecodeError> {
+    let (number, counter) = (decoder.u64("device number")?, decoder.u64("counter")?);
+    Ok(Counter { number, counter, clean: decoder.u8("clean")? == 1 })
+}
+
+fn decode_seen(decoder: &mut Decoder<'_>) -> Result<Seen, DecodeError> {
+    let committed_ms = decoder.u64("committed")?;
+    Ok(Seen { vector: VersionVector::decode(decoder)?, committed_ms })
+}
+
+#[cfg(test)]
+mod tests;

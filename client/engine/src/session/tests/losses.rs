@@ -1,0 +1,273 @@
+//! A vault's spine survives more losses than its data, and losing part of it costs as little as possible.
+
+use super::*;
+use crate::cluster::tests::fake::Fake;
+
+/// Eight nodes, of which the vault's data needs four.
+async fn eight() -> (World, Session, TempDir) {
+    let world = World::with_vault(8, VaultSecret::from_bytes([7; 32]).signing());
+    let (device, home) = Setup::device(&world, 8).await;
+    device.set_scheme(Some("4+4".parse().unwrap())).unwrap();
+    (world, device, home)
+}
+
+/// The schemes of the stripes added since the last call.
+fn coded(world: &World, known: &mut BTreeSet<StripeId>) -> Vec<String> {
+    let mut new = std::collections::BTreeMap::new();
+    for (_, fake) in world.nodes.values() {
+        for ((stripe, _), (header, _)) in &fake.state().shards {
+            if !known.contains(stripe) {
+                new.insert(*stripe, header.scheme.to_string());
+            }
+        }
+    }
+    known.extend(new.keys());
+    let mut schemes: Vec<String> = new.into_values().collect();
+    schemes.sort();
+    schemes
+}
+
+pub(super) fn stripes(world: &World) -> BTreeSet<StripeId> {
+    let held = |fake: &Fake| fake.state().shards.keys().map(|(stripe, _)| *stripe).collect::<Vec<_>>();
+    world.nodes.values().flat_map(|(_, fake)| held(fake)).collect()
+}
+
+pub(super) fn noise(seed: u8, len: usize) -> Vec<u8> {
+    let mut bytes = vec![0; len];
+    blake3::Hasher::new().update(&[seed]).finalize_xof().fill(&mut bytes);
+    bytes
+}
+
+#[tokio::test]
+async fn what_leads_to_data_bears_more_losses_than_the_data() {
+    let (world, device, _home) = eight().await;
+    let mut known = BTreeSet::new();
+    let mut put = async |name: &'static str, bytes: Vec<u8>| {
+        let mut writer = device.writer_within(PATIENCE).await.unwrap();
+        writer.put_file(name.into(), Meta::default(), Cursor::new(bytes), &Progress::default()).await.unwrap();
+        let committed = writer.commit().await.unwrap();
+        assert_eq!((committed.losses_survived, &committed.degraded), (4, &None));
+        coded(&world, &mut known)
+    };
+    assert_eq!(put("in the tree", noise(0, 100)).await, ["2+6"]);
+    assert_eq!(put("a little", noise(1, 5000)).await, ["2+6"], "it needs no stripe of its own");
+    assert_eq!(put("more", noise(2, 300_000)).await, ["2+6", "4+4"]);
+    assert_eq!(put("much", noise(3, 3 << 20)).await, ["2+6", "4+4"]);
+    let state = device.state().await.unwrap();
+    assert!(device.weak(&state).await.unwrap().is_empty(), "the spine is not taken for what was stored long ago");
+
+    // With five of eight nodes gone, the data is lost but all names survive.
+    for (_, fake) in world.nodes.values().take(5) {
+        fake.state().shards.clear();
+    }
+    let (other, _home) = Setup::device(&world, 9).await;
+    let state = other.state().await.unwrap();
+    let reader = other.reader(&state);
+    reader.read_tree().await.unwrap();
+    let read = async |name: &str| {
+        let entry = reader.get(name.as_bytes()).await.unwrap().unwrap();
+        reader.open(entry).read_at(0, 5 << 20).await
+    };
+    assert!(read("a little").await.unwrap() == noise(1, 5000));
+    assert!(matches!(read("more").await.unwrap_err(), SessionError::Read(_)));
+}
+
+#[tokio::test]
+async fn a_device_that_is_new_to_a_vault_codes_data_as_was_chosen_last() {
+    let (world, device, _home) = eight().await;
+    let put = async |device: &Session, name: &'static str| {
+        let mut writer = device.writer_within(PATIENCE).await.unwrap();
+        writer.put_file(name.into(), Meta::default(), Cursor::new(name), &Progress::default()).await.unwrap();
+        writer.commit().await.unwrap();
+    };
+    let adopted = async |key: u8| {
+        let (other, home) = Setup::device(&world, key).await;
+        let (heads, state) = (other.read_heads().await.unwrap(), other.state().await.unwrap());
+        other.adopt_scheme(&heads.heads, &state).await.unwrap();
+        (other.chosen_scheme().map(|scheme| scheme.to_string()), other, home)
+    };
+    put(&device, "a").await;
+    let (chosen, other, _home) = adopted(9).await;
+    assert_eq!(chosen.as_deref(), Some("4+4"));
+    // An unchanged choice is not written again.
+    put(&other, "b").await;
+    device.set_scheme(None).unwrap();
+    put(&device, "c").await;
+    let (chosen, other, _home) = adopted(10).await;
+    assert_eq!(chosen, None, "the cluster's size decides");
+    // Set the profile as an older program would after one of our commits.
+    let taken = other.inner.profile();
+    other.change_profile(|profile| VaultSettings { scheme: "1+3".parse().ok(), noted: None, ..profile }).unwrap();
+    put(&other, "d").await;
+    assert_eq!(other.inner.profile(), taken);
+}
+
+/// Two snapshots and the current files share all but one leaf, and the shared nodes are lost.
+async fn broken(setup: &Setup, folder: &str) -> (Session, TempDir) {
+    let progress = Progress::default();
+    let (mut draft, mut writer) = (Draft::default(), setup.device.writer_within(PATIENCE).await.unwrap());
+    let name = |number: u32| Bytes::from(format!("{folder}{number:03}"));
+    for number in 0..300 {
+        let source = writer.prepare(Cursor::new(vec![7; 100]));
+        let (entry, _) = writer.take(source, None, &progress).await.unwrap();
+        writer.draw(&mut draft, name(number), Some(entry)).await.unwrap();
+        writer.put_file(name(number), Meta::default(), Cursor::new(vec![7; 100]), &progress).await.unwrap();
+    }
+    let about = |host: &str, time_ms| Snapshot { host: host.into(), time_ms, complete: true, ..Snapshot::default() };
+    writer.keep(&mut draft, about("first", 1), None).await.unwrap();
+    writer.commit().await.unwrap();
+    let lost = stripes(&setup.world);
+    // New nodes from the root to this file, in another stripe. The list of snapshots is new, too.
+    let mut writer = setup.device.writer_within(PATIENCE).await.unwrap();
+    let first = setup.device.snapshots(writer.base()).await.unwrap().remove(0);
+    let mut draft = Draft::after(Some(&first.snapshot));
+    let source = writer.prepare(Cursor::new("new"));
+    let (entry, _) = writer.take(source, None, &progress).await.unwrap();
+    writer.draw(&mut draft, name(150), Some(entry)).await.unwrap();
+    writer.put_file(name(150), Meta::default(), Cursor::new("new"), &progress).await.unwrap();
+    writer.keep(&mut draft, about("second", 2), None).await.unwrap();
+    writer.commit().await.unwrap();
+    for (_, fake) in setup.world.nodes.values() {
+        fake.state().shards.retain(|(stripe, _), _| !lost.contains(stripe));
+    }
+    // A new device has nothing cached.
+    Setup::device(&setup.world, 9).await
+}
+
+/// Returns a vault that has lost a folder's files except those near `150`, and a guard that keeps its nodes running.
+pub(crate) async fn with_lost_leaves(folder: &'static str) -> (Session, impl Sized) {
+    let setup = Setup::new().await;
+    let (device, home) = broken(&setup, folder).await;
+    (device, (setup, home))
+}
+
+#[tokio::test]
+async fn a_lost_list_of_snapshots_keeps_no_new_device_from_the_vault() {
+    let setup = Setup::new().await;
+    setup.put("a").await;
+    let lost = stripes(&setup.world);
+    setup.put("b").await;
+    for (_, fake) in setup.world.nodes.values() {
+        fake.state().shards.retain(|(stripe, _), _| !lost.contains(stripe));
+    }
+    let (device, _home) = Setup::device(&setup.world, 9).await;
+    let (heads, state) = (device.read_heads().await.unwrap(), device.state().await.unwrap());
+    device.snapshots(&state).await.unwrap_err();
+    device.adopt_scheme(&heads.heads, &state).await.unwrap();
+    let mut writer = device.writer_within(PATIENCE).await.unwrap();
+    writer.know_chunks(true).await.unwrap();
+    writer.put_file("c".into(), Meta::default(), Cursor::new("c"), &Progress::default()).await.unwrap();
+    assert_eq!(writer.commit().await.unwrap().files, 3);
+}
+
+#[tokio::test]
+async fn a_lost_part_of_a_tree_stops_neither_reading_nor_a_check_nor_for_ever_a_prune() {
+    let setup = Setup::new().await;
+    let (device, _home) = broken(&setup, "").await;
+    let state = device.state().await.unwrap();
+    let reader = device.reader(&state);
+    let (mut scan, mut found, mut lacking) = (reader.scan(Bytes::new()), 0, 0);
+    loop {
+        match scan.next().await {
+            Ok(Some(_)) => found += 1,
+            Ok(None) => break,
+            Err(error) => {
+                assert!(matches!(error, SessionError::Read(_)), "{error}");
+                lacking += scan.skip().unwrap().entries;
+            }
+        }
+    }
+    assert!(found > 0 && lacking > 0 && found + lacking == 300, "{found} {lacking}");
+
+    // The first snapshot is lost entirely. The other trees keep only their new nodes.
+    let checked = device.check(&state, None, &Progress::default()).await.unwrap();
+    let kept = device.snapshots(&state).await.unwrap();
+    let expected = |host: &str, entries| {
+        let kept = kept.iter().find(|kept| kept.snapshot.host == host).unwrap();
+        (Whose::Snapshot(kept.id.clone().into()), entries)
+    };
+    let lost = |losses: &Losses| losses.all.iter().map(|loss| (loss.whose.clone(), loss.entries)).collect::<Vec<_>>();
+    let all = [(Whose::Files, lacking), expected("first", 300), expected("second", lacking)];
+    assert_eq!(lost(&checked.losses), all);
+    assert!(checked.wrong.iter().all(Broken::is_node));
+
+    // A prune refuses to run while parts are unreadable.
+    let plan = device.plan_prune(&state, 1.0).await.unwrap();
+    assert_eq!((lost(&plan.losses), plan.losses.away, plan.losses.passing), (all.to_vec(), 0, false));
+    let writer = device.writer_within(PATIENCE).await.unwrap();
+    assert!(matches!(writer.prune(&plan, &Progress::default()).await.unwrap_err(), SessionError::Read(_)));
+    let mut writer = device.writer_within(PATIENCE).await.unwrap();
+    writer.let_go(&plan.losses).await.unwrap();
+    writer.prune(&plan, &Progress::default()).await.unwrap();
+    let state = device.state().await.unwrap();
+    let checked = device.check(&state, Some(Portion::all()), &Progress::default()).await.unwrap();
+    assert!(checked.wrong.is_empty() && checked.whole == checked.stripes, "{checked:?}");
+    assert_eq!(state.files, found);
+    let kept = device.snapshots(&state).await.unwrap();
+    let left =
+        kept.iter().map(|kept| (kept.snapshot.files.as_ref().map_or(0, |root| root.count), kept.snapshot.left_out));
+    assert_eq!(left.collect::<Vec<_>>(), [(0, 300), (found, lacking)]);
+}
+
+#[tokio::test]
+async fn differences_go_on_behind_a_lost_part_and_call_nothing_in_it_new_or_gone() {
+    let setup = Setup::new().await;
+    let (device, _home) = broken(&setup, "").await;
+    // The same 300 names with other contents, all of which can be read.
+    let (mut draft, mut writer) = (Draft::default(), device.writer_within(PATIENCE).await.unwrap());
+    for number in 0..300 {
+        let entry = Entry::symlink("other");
+        writer.draw(&mut draft, format!("{number:03}").into(), Some(entry)).await.unwrap();
+    }
+    writer.keep(&mut draft, Snapshot { time_ms: 3, ..Snapshot::default() }, None).await.unwrap();
+    writer.commit().await.unwrap();
+    let state = device.state().await.unwrap();
+    let kept = device.snapshots(&state).await.unwrap();
+    let [lost, partly, whole] = [0, 1, 2].map(|number| device.reader(&state.at(&kept[number].snapshot)));
+    for (left, right, any) in [(&partly, &whole, true), (&whole, &partly, true), (&whole, &lost, false)] {
+        let (mut differences, mut told, mut skipped) = (left.differences(right), 0, 0);
+        while let Some(next) = differences.next().await.transpose() {
+            match next {
+                Ok(difference) => {
+                    assert!(difference.left.is_some() && difference.right.is_some(), "{difference:?}");
+                    told += 1;
+                }
+                Err(_) => skipped += differences.skip().unwrap().entries,
+            }
+        }
+        assert_eq!((told > 0, skipped > 0, told + skipped), (any, true, 300));
+    }
+}
+
+#[tokio::test]
+async fn who_is_away_may_have_what_is_lost() {
+    let setup = Setup::new().await;
+    let (device, _home) = broken(&setup, "").await;
+    setup.world.kill(setup.nodes[2]);
+    device.inner.cluster.refresh().await.unwrap();
+    let state = device.state().await.unwrap();
+    let losses = device.plan_prune(&state, 1.0).await.unwrap().losses;
+    assert_eq!((losses.all.len(), losses.away), (3, 1));
+}
+
+#[tokio::test]
+async fn a_commit_that_is_lost_keeps_nobody_from_reading_what_others_wrote() {
+    let setup = Setup::new().await;
+    setup.put("a").await;
+    let (other, _home) = Setup::device(&setup.world, 9).await;
+    let mut writer = other.writer_within(PATIENCE).await.unwrap();
+    writer.put_file("theirs".into(), Meta::default(), Cursor::new("x"), &Progress::default()).await.unwrap();
+    setup.put("ours").await;
+    let kept = stripes(&setup.world);
+    // This writer has not seen our commit.
+    writer.heard = Some(Instant::now());
+    writer.commit().await.unwrap();
+    for (_, fake) in setup.world.nodes.values() {
+        fake.state().shards.retain(|(stripe, _), _| kept.contains(stripe));
+    }
+    let (third, _home) = Setup::device(&setup.world, 10).await;
+    let state = third.state().await.unwrap();
+    assert_eq!((state.heads, state.files), (2, 2));
+    assert!(matches!(state.freshness, Freshness::PossiblyStale(_)), "{:?}", state.freshness);
+    assert!(third.writer_within(PATIENCE).await.is_err(), "nobody writes as if it had never been");
+}

@@ -1,0 +1,478 @@
+//! A commit atomically makes the uploaded changes the vault's newest state.
+//!
+//! The order is: store the data, store the tree and the commit, sync this device's counter, write the head to a quorum.
+//! Concurrent commits are merged in, so no acknowledged commit is lost.
+
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use potluck_proto::head::{Causality, Head, LOSSES, SignedHead, VersionVector};
+use potluck_proto::id::VaultId;
+use rand::{Rng, RngExt};
+use tokio::time::Instant;
+
+use super::footing::FRESH;
+use super::outcome::Committed;
+use super::writer::Writer;
+use crate::cluster::{Stale, WriteHeadError};
+use crate::session::history::merging::ids;
+use crate::session::history::state::{Freshness, Heads};
+use crate::session::local::home::Counter;
+use crate::session::outage::Until;
+use crate::session::{Progress, SessionError};
+use crate::vault::commit::{Commit, PARENTS_LIMIT, RootPointer};
+use crate::vault::tree::{self, Root, Subtree};
+use crate::vault::{NodeStore, unwritable};
+
+/// Most attempts at a commit that keeps losing to other writers.
+const ATTEMPTS: u32 = 8;
+
+/// Longest backoff before the second attempt. It grows with each attempt.
+const PAUSE: Duration = Duration::from_millis(250);
+
+/// Shortest interval between saves of the newest seen state during a run of commits.
+const REMEMBER_INTERVAL: Duration = Duration::from_secs(1);
+
+impl Writer {
+    /// Commits, making all changes visible to everyone. Returns the totals of this writer, including its checkpoints.
+    ///
+    /// After an error nothing is visible, except that after [`SessionError::Head`] the whole new state may yet appear.
+    pub async fn commit(mut self) -> Result<Committed, SessionError> {
+        let last = self.commit_last().await?;
+        self.write_down()?;
+        Ok(last.after(self.before.take()))
+    }
+
+    /// Commits, and retries until the outage timeout while too few replicas are reachable.
+    async fn commit_last(&mut self) -> Result<Committed, SessionError> {
+        let outage = self.session.inner.outage.clone();
+        let (mut until, mut before) = (Until::default(), None);
+        loop {
+            match self.commit_so_far(&Progress::default()).await {
+                Err(error @ SessionError::Head(WriteHeadError::TooFew { .. })) if outage.has_time(&mut until) => {
+                    tracing::info!(%error, "too few nodes can be reached: retrying the commit");
+                    before = Some(error);
+                    outage.pause().await;
+                }
+                // Prefer the earlier error: it warns that the head may still appear.
+                Err(error) => return Err(before.unwrap_or(error)),
+                Ok(committed) => return Ok(committed),
+            }
+        }
+    }
+
+    /// Commits the changes so far and keeps the writer open. Long uploads do this every ten minutes. It may be retried
+    /// after an error, unless storing data failed.
+    pub async fn checkpoint(&mut self, progress: &Progress) -> Result<Committed, SessionError> {
+        let committed = self.commit_so_far(progress).await?;
+        self.before = Some(committed.clone().after(self.before.take()));
+        Ok(committed)
+    }
+
+    /// Accepts in the next commit that earlier commits may be lost for good ([`crate::State::behind`]). Commands
+    /// stop warning about it until a new loss occurs.
+    pub fn accept_loss(&mut self) {
+        if std::mem::take(&mut self.base.behind) {
+            let accepted = self.joined.vector.get(LOSSES);
+            self.joined.vector.set(LOSSES, accepted + 1);
+            self.dirty = true;
+        }
+    }
+
+    /// Commits even if nothing changed, which makes this device known as a writer.
+    pub(in crate::session) async fn begin(mut self) -> Result<Committed, SessionError> {
+        self.dirty = true;
+        self.commit().await
+    }
+
+    fn commit_so_far<'a>(&'a mut self, progress: &'a Progress) -> BoxFuture<'a, Result<Committed, SessionError>> {
+        Box::pin(async { self.fold_and_commit(progress).await.inspect(|_| self.chunks_are_committed()) })
+    }
+
+    async fn fold_and_commit(&mut self, progress: &Progress) -> Result<Committed, SessionError> {
+        self.fold().await?;
+        // Flush the data first, before racing other writers.
+        self.upload.flush_most(progress).await?;
+        let heard = self.heard.take().is_some_and(|heard| heard.elapsed() < FRESH);
+        let mut newest = if heard { None } else { Some(self.footing.read_heads(&self.session).await?) };
+        // The number of heads concurrent with our last acknowledged one.
+        let mut acknowledged = None;
+        for attempt in 1..=ATTEMPTS {
+            if let Some(newest) = &newest {
+                self.take_in(newest).await?;
+            }
+            if !self.dirty {
+                // An earlier unacknowledged head has reached a quorum since.
+                let unchanged = !std::mem::take(&mut self.unacknowledged);
+                if !unchanged {
+                    self.seen = Some((self.joined.vector.clone(), self.joined.time_ms));
+                }
+                return Ok(self.result(0, unchanged));
+            }
+            if let Some(newest) = &newest {
+                self.include_refused(newest);
+            }
+            // Stays set until `outlive` succeeds, because a failed checkpoint may be retried.
+            self.joined.mixed |= self.upload.take_doubt();
+            if self.joined.mixed {
+                self.outlive(progress).await?;
+            }
+            match self.attempt(progress).await? {
+                Ok(concurrent) => {
+                    self.heard = (concurrent == 0).then(Instant::now);
+                    if !self.take_in_twins().await {
+                        return Ok(self.result(concurrent, false));
+                    }
+                    (acknowledged, newest) = (Some(concurrent), None);
+                }
+                Err(theirs) => {
+                    let most = PAUSE * attempt;
+                    let pause = self.session.inner.with_rng(|rng| rng.random_range(Duration::ZERO..most));
+                    tokio::time::sleep(pause).await;
+                    let mut heads = self.footing.read_heads(&self.session).await?;
+                    for head in theirs {
+                        if !heads.heads.iter().any(|have| have.id() == head.id()) && self.ours(&head) {
+                            heads.heads.push(head);
+                            heads.stale.get_or_insert(Stale::NotWrittenBack);
+                        }
+                    }
+                    newest = Some(heads);
+                }
+            }
+        }
+        match acknowledged {
+            Some(concurrent) => Ok(self.result(concurrent, false)),
+            None => Err(SessionError::Contended { attempts: ATTEMPTS }),
+        }
+    }
+
+    /// Merges the snapshots of another machine that wrote with this guest's key at the same instant. Given two heads
+    /// with equal vectors, replicas keep one as current and the other as former. Returns whether to commit again.
+    async fn take_in_twins(&mut self) -> bool {
+        let Some((own, vector)) = self.joined.parents.first().filter(|_| self.session.is_guest()).cloned() else {
+            return false;
+        };
+        let session = self.session.clone();
+        let mut twins = session.inner.cluster.former_heads(session.vault_id()).await;
+        twins.retain(|head| head.device.device() == session.device() && head.vector == vector);
+        if twins.is_empty() {
+            return false;
+        }
+        self.rival = true;
+        // The replaced head may be ours.
+        if let Ok(newest) = session.read_heads().await {
+            let is_news = |head: &SignedHead| head.vector == vector || !self.joined.includes(head);
+            twins.extend(session.own_lane(&newest.heads).into_iter().filter(is_news));
+        }
+        twins.retain(|head| head.id() != own.head);
+        let before = ids(&self.joined.files, &self.joined.snapshots);
+        if let Err(error) = session.join(&mut self.upload, &mut self.joined, &twins).await {
+            // Ours is still acknowledged, and replicas keep the other for the owner's next commit.
+            tracing::warn!(%error, "cannot merge the commit of another machine with this device's key");
+        }
+        self.dirty |= ids(&self.joined.files, &self.joined.snapshots) != before;
+        self.dirty
+    }
+
+    fn ours(&self, head: &SignedHead) -> bool {
+        let vault: VaultId = self.session.vault_id();
+        head.vault() == vault && head.cluster == self.session.cluster_id()
+    }
+
+    /// Merges commits that other devices have made in the meantime.
+    async fn take_in(&mut self, newest: &Heads) -> Result<(), SessionError> {
+        let session = self.session.clone();
+        if session.is_guest() {
+            session.follow_owners(&mut self.joined, &newest.heads).await;
+            self.drop_adopted(newest).await?;
+        }
+        let mut news = session.own_lane(&newest.heads);
+        news.retain(|head| !self.joined.includes(head));
+        if news.is_empty() {
+            return Ok(());
+        }
+        if !session.is_guest() && news.iter().any(|head| head.is_guests()) {
+            // Once our head includes a guest's current head, replicas drop its former ones.
+            let mut former = session.former(&newest.heads).await;
+            former.retain(|head| !self.joined.includes(head));
+            news.splice(..0, former);
+        }
+        let theirs = session.join(&mut self.upload, &mut self.joined, &news).await?;
+        self.open_dir = bytes::Bytes::new();
+        // If we add nothing to their state, there is nothing to commit, provided that a quorum has it. It may be our
+        // own head, which too few replicas accepted.
+        self.dirty = self.moved
+            || newest.stale.is_some()
+            || self.joined.parents.len() > 1
+            || ids(&self.joined.files, &self.joined.snapshots) != theirs;
+        Ok(())
+    }
+
+    /// Starts a guest's tree anew once an owner's head includes its last head. The owner may have forgotten and pruned
+    /// those snapshots since.
+    async fn drop_adopted(&mut self, newest: &Heads) -> Result<(), SessionError> {
+        let own = &self.joined.vector;
+        let includes = |head: &SignedHead| !head.is_guests() && head.vector.compare(own) == Causality::After;
+        if newest.stale.is_none() && *own != VersionVector::default() && newest.heads.iter().any(includes) {
+            let (keys, changes) = (self.session.inner.keys.clone(), self.uncommitted.clone());
+            self.joined.snapshots = tree::apply(&mut self.upload, &keys, &None, changes).await?;
+        }
+        Ok(())
+    }
+
+    /// Makes the next head supersede one of ours that most replicas refused, since a replica unaware of the prune may
+    /// hold it. If another machine shares our number, its acknowledged heads are merged by now and take precedence.
+    fn include_refused(&mut self, newest: &Heads) {
+        let refused = self.refused.take().filter(|_| newest.stale.is_none());
+        if let Some(Counter { number, counter, .. }) = refused
+            && self.joined.vector.get(number) < counter
+        {
+            self.joined.vector.set(number, counter);
+        }
+    }
+
+    /// Writes tree, commit and head once. The inner `Err` holds the heads that are newer than ours.
+    async fn attempt(&mut self, progress: &Progress) -> Result<Result<usize, Vec<SignedHead>>, SessionError> {
+        let inner = self.session.inner.clone();
+        self.note_scheme().await?;
+        let counter = self.next_counter()?;
+        let mut vector = self.joined.vector.clone();
+        vector.set(counter.number, counter.counter);
+        let now = (inner.clock)();
+        let parents = self.joined.parents.iter().take(PARENTS_LIMIT).map(|(parent, _)| parent.clone()).collect();
+        let commit = Commit {
+            files: self.joined.files.clone(),
+            snapshots: self.joined.snapshots.clone(),
+            parents,
+            vector: vector.clone(),
+            time_ms: now,
+            host: inner.host.clone(),
+        };
+        let (id, pending) = self.upload.store(&commit).await?;
+        self.upload.flush(progress).await?;
+        self.footing.confirm(&self.session).await?;
+        let root = RootPointer { id, pointer: self.upload.resolve(&pending).map_err(crate::vault::VaultError::from)? };
+        self.settle_roots()?;
+        let sealed = root.seal(&inner.keys).map_err(crate::vault::VaultError::from)?;
+        let (sweep, sweep_hash) = self.joined.sweep;
+        let head = Head {
+            cluster: self.session.cluster_id(),
+            device: inner.cert.clone(),
+            vector: vector.clone(),
+            sweep,
+            sweep_hash,
+            created_ms: now,
+            root: sealed,
+        };
+        let head = head.sign(&inner.secrets.device);
+        SignedHead::decode(head.bytes().clone()).map_err(unwritable("the new state"))?;
+        RootPointer::open(&inner.keys, &head.root)?;
+        // The counter is now spent, whatever happens. After a checkpoint the file is already marked unclean. A guest
+        // never changes its number, though, so it must save every count.
+        if self.acknowledged.take().is_none() || self.session.is_guest() {
+            self.seat.set_counter(&Counter { clean: false, ..counter })?;
+        }
+        let mut written = inner.cluster.write_head(&head).await;
+        for _ in 0..ATTEMPTS {
+            // Another writer merged our head before it was acknowledged. Ours counts once a quorum has theirs.
+            let Err(WriteHeadError::Dominated(theirs)) = &written else { break };
+            let Some(merged) = including(theirs, counter) else { break };
+            written = inner.cluster.write_head(merged).await;
+        }
+        let concurrent = match written {
+            Ok(written) => written.concurrent.iter().filter(|other| other.id() != head.id()).count(),
+            Err(WriteHeadError::Dominated(theirs)) => return Ok(Err(theirs)),
+            // Another device has pruned the vault, so merge its state first.
+            Err(WriteHeadError::StaleSweep(_)) => {
+                self.refused = Some(counter);
+                return Ok(Err(Vec::new()));
+            }
+            Err(error) => {
+                self.unacknowledged = true;
+                return Err(SessionError::Head(error));
+            }
+        };
+        // Clean only now: a head that too few replicas accepted may still appear, and others may build on it.
+        self.acknowledged = Some(Counter { clean: true, ..counter });
+        self.committed(&head, root, vector, commit)?;
+        Ok(Ok(concurrent))
+    }
+
+    fn next_counter(&self) -> Result<Counter, SessionError> {
+        let inner = &self.session.inner;
+        let kept = match self.acknowledged {
+            Some(counter) => Some(counter),
+            None => self.seat.counter()?,
+        };
+        if let Some(number) = inner.cert.guest_number() {
+            // A guest never changes its number. The vault may know a higher count than a restored machine does.
+            let sent = kept.filter(|kept| kept.number == number).map_or(0, |kept| kept.counter);
+            let known = self.joined.vector.get(number).max(self.base.vector.get(number));
+            let counter = sent.max(known).saturating_add(1);
+            return Ok(Counter { number, counter, clean: true });
+        }
+        Ok(counter_after(kept, &self.joined.vector, || inner.with_rng(Rng::next_u64)))
+    }
+
+    /// Saves the newest state that this device has seen.
+    fn remember(&mut self) -> Result<(), SessionError> {
+        let Some((vector, time_ms)) = self.seen.take() else { return Ok(()) };
+        self.remembered = Some(Instant::now());
+        self.session.remember_vector(&vector, time_ms)
+    }
+
+    /// Saves the two things that checkpoints defer: the newest seen state, and the counter's clean flag. Without the
+    /// flag, the device picks a new number.
+    fn write_down(&mut self) -> Result<(), SessionError> {
+        self.remember()?;
+        if let Some(counter) = self.acknowledged.take() {
+            self.seat.set_counter(&counter)?;
+        }
+        Ok(())
+    }
+
+    /// Points the tree roots at their stripes' ids, now that the stripes are stored.
+    fn settle_roots(&mut self) -> Result<(), SessionError> {
+        let (files, snapshots) = (self.settled(&self.joined.files)?, self.settled(&self.joined.snapshots)?);
+        (self.joined.files, self.joined.snapshots) = (files, snapshots);
+        Ok(())
+    }
+
+    /// The root with its stripe's id filled in. The stripe must have been stored.
+    pub(in crate::session) fn settled(&self, root: &Root) -> Result<Root, SessionError> {
+        let Some(root) = root else { return Ok(None) };
+        let pointer = self.upload.resolve(&root.pointer).map_err(crate::vault::VaultError::from)?;
+        Ok(Some(Subtree { pointer: pointer.into(), ..root.clone() }))
+    }
+
+    /// Makes the new commit the base for further changes.
+    fn committed(
+        &mut self,
+        head: &SignedHead,
+        root: RootPointer,
+        vector: VersionVector,
+        commit: Commit,
+    ) -> Result<(), SessionError> {
+        self.seen = Some((vector.clone(), commit.time_ms));
+        self.footing.raise(&vector, commit.time_ms);
+        if self.remembered.is_none_or(|at| at.elapsed() >= REMEMBER_INTERVAL) {
+            self.remember()?;
+        }
+        let parent = crate::vault::commit::Parent { head: head.id(), commit: root };
+        self.joined.parents = vec![(parent, vector.clone())];
+        if !self.session.is_guest() {
+            self.base.vector = vector.clone();
+        }
+        self.joined.vector = vector;
+        (self.joined.time_ms, self.joined.host) = (commit.time_ms, commit.host.clone());
+        (self.dirty, self.moved, self.unacknowledged) = (false, false, false);
+        if self.session.is_guest() {
+            self.uncommitted.clear();
+            // The rest of the vault is unchanged.
+            return Ok(());
+        }
+        self.scheme_is_noted();
+        self.base.root = self.joined.files.clone();
+        self.base.snapshots = self.joined.snapshots.clone();
+        self.base.freshness = self.joined.lack().map_or(Freshness::Current, Freshness::PossiblyStale);
+        (self.base.unread, self.base.unheard) = (false, self.joined.unheard.clone());
+        (self.base.committed_ms, self.base.host) = (commit.time_ms, commit.host);
+        self.base.files = self.base.root.as_ref().map_or(0, |root| root.count);
+        self.base.bytes = self.base.root.as_ref().map_or(0, |root| root.size);
+        self.base.heads = 1;
+        self.base.sweep = Some(self.joined.sweep.1);
+        self.base.rollback = None;
+        self.base.overlay = std::sync::Arc::default();
+        Ok(())
+    }
+
+    fn result(&mut self, concurrent: usize, unchanged: bool) -> Committed {
+        let totals = self.upload.take_totals();
+        let scheme = self.upload.scheme();
+        // The spine may survive more losses, but the data does not.
+        let losses_survived = totals.survived.unwrap_or(scheme.m()).min(scheme.m());
+        let degraded = (totals.degraded && losses_survived < scheme.m()).then(|| {
+            let nodes = if losses_survived == 1 { "node" } else { "nodes" };
+            format!(
+                "too few nodes were up for all pieces of {scheme}: until repair has made it whole, no more than \
+                 {losses_survived} {nodes} may be lost, then {}",
+                scheme.m()
+            )
+        });
+        Committed {
+            stripes: totals.stripes,
+            bytes_stored: totals.bytes,
+            losses_survived,
+            degraded,
+            files: self.joined.files.as_ref().map_or(0, |root| root.count),
+            bytes: self.joined.files.as_ref().map_or(0, |root| root.size),
+            concurrent,
+            conflicts: std::mem::take(&mut self.joined.conflicts),
+            rival: self.rival,
+            unchanged,
+        }
+    }
+}
+
+impl Drop for Writer {
+    fn drop(&mut self) {
+        if let Err(error) = self.write_down() {
+            tracing::warn!(%error, "cannot record the last commit on this machine");
+        }
+    }
+}
+
+/// Finds a head that includes the one sent under `counter`. A higher count does not qualify: it comes from a clone of
+/// this machine, whose head need not include ours.
+fn including(heads: &[SignedHead], counter: Counter) -> Option<&SignedHead> {
+    heads.iter().find(|head| !head.is_guests() && head.vector.get(counter.number) == counter.counter)
+}
+
+/// The counter for a head built on `joined`. The saved number continues if `joined` includes exactly the heads sent
+/// under it. Otherwise `draw` supplies a new number.
+///
+/// A counter claims that a head includes all earlier heads of its number. A state can lack one of ours, because too few
+/// replicas accepted it or the user accepted a rollback. If we kept the number and that head reappeared, a merge would
+/// treat it as an ancestor and its files as deleted. A count in `joined` above the saved one means that this machine
+/// was restored from an older image.
+fn counter_after(kept: Option<Counter>, joined: &VersionVector, draw: impl FnMut() -> u64) -> Counter {
+    let kept = kept.filter(|kept| kept.clean && joined.get(kept.number) == kept.counter && kept.counter < u64::MAX);
+    match kept {
+        Some(kept) => Counter { counter: kept.counter + 1, ..kept },
+        None => {
+            let unused = |number: &u64| *number != LOSSES && joined.get(*number) == 0;
+            // A collision of 64 random bits is very unlikely, but free to rule out.
+            let number = std::iter::repeat_with(draw).find(unused).unwrap_or_default();
+            Counter { number, counter: 1, clean: true }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_number_goes_on_only_from_a_state_with_all_that_it_has_sent() {
+        let next = |number: u64, counter, clean, seen| {
+            let mut joined = VersionVector::default();
+            joined.set(5, 1);
+            if seen > 0 {
+                joined.set(number, seen);
+            }
+            let mut drawn = [5, 9].into_iter();
+            let after = counter_after(Some(Counter { number, counter, clean }), &joined, || drawn.next().unwrap());
+            (after.number, after.counter)
+        };
+        assert_eq!(next(7, 3, true, 3), (7, 4));
+        assert_eq!(next(7, 3, true, 2), (9, 1), "the state lacks the last head of this device");
+        assert_eq!(next(7, 3, true, 0), (9, 1));
+        assert_eq!(next(7, 3, true, 4), (9, 1), "another machine uses the number");
+        assert_eq!(next(7, 3, false, 3), (9, 1), "the last head was not acknowledged");
+        assert_eq!(next(7, u64::MAX, true, u64::MAX), (9, 1));
+        assert_eq!(
+            counter_after(None, &VersionVector::default(), || 4),
+            Counter { number: 4, counter: 1, clean: true }
+        );
+    }
+}

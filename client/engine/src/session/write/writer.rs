@@ -1,0 +1,551 @@
+//! A writer changes a vault. It uploads files as they come, and its commit makes them visible atomically.
+//!
+//! A writer dropped before that leaves the vault unchanged, apart from unreferenced stripes.
+
+use std::collections::BTreeMap;
+use std::io::Read;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use potluck_proto::cert::Rights;
+use potluck_proto::head::VersionVector;
+use potluck_proto::scheme;
+use potluck_proto::stripe::Scheme;
+use tokio::task::JoinHandle;
+use tokio::time::Instant;
+
+use super::footing::Footing;
+use super::upload::{Prepared, Preparer, Upload};
+use crate::cluster::Stale;
+use crate::session::history::merging::{GUEST_LIMIT, Joined, Link};
+use crate::session::history::state::Heads;
+use crate::session::local::home::{Counter, SEATS, Seat};
+use crate::session::{Holes, HomeError, LostState, Progress, Session, SessionError, State};
+use crate::vault::entry::Entry;
+use crate::vault::path;
+use crate::vault::tree::{self, Change, Root};
+
+// At their released paths too.
+#[doc(hidden)]
+pub use super::outcome::{Committed, Meta, Stored};
+
+/// Most changes buffered before they are applied to the tree.
+pub(super) const HELD_BACK: usize = 10_000;
+
+/// How long a writer waits for any seat, and for the first seat, whose chunk index is likely to be warm.
+const SEAT_WAIT: Duration = Duration::from_secs(5);
+const FIRST_SEAT_WAIT: Duration = Duration::from_secs(1);
+
+/// How long a writer waits for a read quorum.
+pub(super) const QUORUM_WAIT: Duration = Duration::from_secs(30);
+
+/// How long a writer that cannot store with its scheme looks for a newer choice in the vault.
+const SCHEME_WAIT: Duration = Duration::from_secs(2);
+
+/// Interval between the checkpoints of a long upload.
+pub const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(600);
+
+/// Polling interval for a seat or a quorum.
+const PAUSE: Duration = Duration::from_millis(200);
+
+/// A file that is being read: see [`Writer::prepare`].
+pub struct Preparing<R>(JoinHandle<Result<Prepared<R>, SessionError>>);
+
+impl<R> Preparing<R> {
+    /// Waits until the start of the file has been read.
+    pub(super) async fn ready(self) -> Result<Prepared<R>, SessionError> {
+        self.0.await.map_err(|error| SessionError::Internal(error.to_string()))?
+    }
+}
+
+impl Preparer {
+    pub(in crate::session) fn begin<R: Read + Send + 'static>(&self, source: R) -> Preparing<R> {
+        Preparing(tokio::spawn(self.clone().prepare(source)))
+    }
+}
+
+/// A writer of a vault on this machine.
+pub struct Writer {
+    pub(in crate::session) session: Session,
+    pub(super) seat: Seat,
+    /// The state that changes are made to.
+    pub(in crate::session) base: State,
+    pub(super) footing: Footing,
+    /// The base with the applied changes, and its parents.
+    pub(in crate::session) joined: Joined,
+    /// There are applied but uncommitted changes.
+    pub(in crate::session) dirty: bool,
+    /// A head was sent, but too few replicas acknowledged it.
+    pub(super) unacknowledged: bool,
+    /// Data has moved to other stripes since the last commit, which ids do not show.
+    pub(in crate::session) moved: bool,
+    /// A draft builds on an older snapshot, so any commit may reference old stripes.
+    pub(in crate::session) draws: bool,
+    /// Changes not in the tree yet.
+    pub(in crate::session) changes: BTreeMap<Bytes, Option<Entry>>,
+    /// A guest's changes to its snapshots since its last commit.
+    pub(super) uncommitted: BTreeMap<Bytes, Option<Entry>>,
+    /// The directory of the last put. Neither it nor any ancestor is a file.
+    pub(super) open_dir: Bytes,
+    /// The totals of the checkpoints so far.
+    pub(super) before: Option<Committed>,
+    /// The counter of a head that most replicas refused, as another device had pruned the vault.
+    pub(super) refused: Option<Counter>,
+    /// Another machine was seen to write with this guest's key.
+    pub(super) rival: bool,
+    /// The scheme choice that the pending commit records.
+    pub(super) noting: Option<Option<Scheme>>,
+    /// The last commit's counter, if it is acknowledged but not yet saved as clean.
+    pub(super) acknowledged: Option<Counter>,
+    /// The newest seen state, if unsaved. `remembered` is the time of the last save.
+    pub(super) seen: Option<(VersionVector, u64)>,
+    pub(super) remembered: Option<Instant>,
+    /// When a quorum last answered, if no other device was writing then.
+    pub(in crate::session) heard: Option<Instant>,
+    /// When this writer started or last attempted a checkpoint.
+    checked: Instant,
+    pub(in crate::session) upload: Upload,
+}
+
+impl Session {
+    /// Takes a writer's seat and reads the newest state from a quorum, waiting some seconds for each. Fails at once if
+    /// too many nodes are known to be down.
+    pub async fn writer(&self) -> Result<Writer, SessionError> {
+        self.writer_within(QUORUM_WAIT).await
+    }
+
+    /// Like [`Session::writer`], with a different quorum timeout.
+    pub(in crate::session) fn writer_within(&self, patience: Duration) -> BoxFuture<'_, Result<Writer, SessionError>> {
+        Box::pin(self.begin_writer(patience, None))
+    }
+
+    /// A writer whose commit gives up a lost state, and any newer one that only this device remembers. Warn the user
+    /// first. Go on with [`Writer::hold_all`] and [`Writer::prune`]: the list of the last sweep may be lost too.
+    pub fn writer_without<'a>(&'a self, lost: &'a LostState) -> BoxFuture<'a, Result<Writer, SessionError>> {
+        Box::pin(async {
+            self.may_remove()?;
+            self.begin_writer(QUORUM_WAIT, Some(lost)).await
+        })
+    }
+
+    async fn begin_writer(&self, patience: Duration, lost: Option<&LostState>) -> Result<Writer, SessionError> {
+        if !self.rights().contains(Rights::WRITE) {
+            return Err(SessionError::NoRight("store anything"));
+        }
+        let seat = self.seat().await?;
+        let mut heads = self.quorum(patience).await?;
+        match (heads.rollback.take(), lost) {
+            (Some(rollback), None) => return Err(SessionError::RolledBack { seen_ms: rollback.seen_ms }),
+            (Some(_), Some(_)) => self.go_back_to(&heads)?,
+            (None, _) => self.remember(&heads)?,
+        }
+        let footing = Footing::on(self, &heads);
+        // Only the owner's heads decide the sweep. New stripes survive all sweeps up to this one.
+        let owners = heads.heads.iter().filter(|head| !head.is_guests());
+        let sweep = owners.map(|head| head.sweep).max().unwrap_or(0);
+        lost.inspect(|lost| lost.leave_out(&mut heads));
+        self.takes_changes()?;
+        self.can_store_as_recorded(&heads).await?;
+        // A guest supersedes only its own head, so only its readers need the former ones.
+        let former = if self.is_guest() { Vec::new() } else { self.former(&heads.heads).await };
+        let mut base = self.state_of(&heads).await?;
+        self.follow_scheme(&base).await?;
+        let scheme = self.scheme();
+        self.can_store(scheme).await?;
+        let mut upload = Upload::new(self.inner.clone(), scheme, sweep)?;
+        let mut own = self.own_lane(&heads.heads);
+        own.splice(..0, former);
+        let (mut joined, dirty) = (Joined { is_base: true, ..Joined::default() }, !self.is_guest() && own.len() != 1);
+        self.join(&mut upload, &mut joined, &own).await?;
+        if self.is_guest() {
+            self.follow_owners(&mut joined, &heads.heads).await;
+            // Earlier nights have outlived their sweep already. Only a newer one makes it necessary to read them all.
+            joined.mixed = base.sweep != Some(joined.sweep.1)
+                || own.iter().any(|head| (head.sweep, head.sweep_hash) != joined.sweep);
+            if joined.snapshots.as_ref().is_some_and(|root| root.count >= GUEST_LIMIT) {
+                return Err(SessionError::TooManySnapshots);
+            }
+            // The chunks of the last backup may be gone with its commit.
+            if own.iter().any(|head| joined.unheard.iter().any(|unheard| unheard.link == Link::to(head))) {
+                seat.forget_chunks()?;
+            }
+        }
+        if !joined.left_out.is_empty() {
+            // The base must not contain heads that the next commit leaves out.
+            heads.heads.retain(|head| !joined.left_out.contains(&head.id()));
+            base = self.state_of(&heads).await?;
+        }
+        if let Some(lost) = lost {
+            lost.supersede(&mut joined);
+            seat.forget_chunks()?;
+        }
+        if self.holds_nothing(&base).await? {
+            self.set_coded(scheme)?;
+        }
+        Ok(Writer {
+            session: self.clone(),
+            seat,
+            base,
+            footing,
+            joined,
+            dirty: dirty || lost.is_some(),
+            unacknowledged: false,
+            moved: lost.is_some(),
+            draws: false,
+            changes: BTreeMap::new(),
+            uncommitted: BTreeMap::new(),
+            open_dir: Bytes::new(),
+            before: None,
+            refused: None,
+            rival: false,
+            noting: None,
+            acknowledged: None,
+            seen: None,
+            remembered: None,
+            heard: heads.stale.is_none().then(Instant::now),
+            checked: Instant::now(),
+            upload,
+        })
+    }
+
+    /// Fails early if nothing can be stored with this device's scheme, unless the vault records another by now.
+    async fn can_store_as_recorded(&self, heads: &Heads) -> Result<(), SessionError> {
+        let scheme = self.scheme();
+        let Err(refusal) = self.can_store(scheme).await else { return Ok(()) };
+        let follow = async { self.follow_scheme(&self.state_of(heads).await?).await };
+        match tokio::time::timeout(SCHEME_WAIT, follow).await {
+            Ok(Ok(())) if self.scheme() != scheme => Ok(()),
+            _ => Err(refusal),
+        }
+    }
+
+    /// Fails if the cluster is too small for the scheme, or too many nodes are known to be down.
+    async fn can_store(&self, scheme: Scheme) -> Result<(), SessionError> {
+        let (cluster, needed) = (&self.inner.cluster, scheme.degraded_minimum());
+        let ring = cluster.members().ring();
+        scheme::fits(scheme, ring.len())?;
+        let up = || ring.nodes().iter().filter(|node| !cluster.members().is_down(node)).count();
+        if up() < needed {
+            cluster.refresh().await?;
+        }
+        match up() {
+            up if up < needed => Err(SessionError::TooFewUp { up, admitted: ring.len(), needed, scheme }),
+            _ => Ok(()),
+        }
+    }
+
+    async fn seat(&self) -> Result<Seat, SessionError> {
+        let began = Instant::now();
+        loop {
+            // A guest has one fixed number, and so only one seat.
+            let one = self.is_guest() || began.elapsed() < FIRST_SEAT_WAIT;
+            match self.inner.folder.seat(if one { 1 } else { SEATS }) {
+                Err(HomeError::Busy(_)) if began.elapsed() < SEAT_WAIT => tokio::time::sleep(PAUSE).await,
+                result => return Ok(result?),
+            }
+        }
+    }
+
+    /// Reads heads from a quorum. An unsettled quorum will do if it is not behind the state that this device has seen.
+    /// Any heads that it misses are merged later.
+    pub(in crate::session) async fn quorum(&self, patience: Duration) -> Result<Heads, SessionError> {
+        let over = Instant::now() + patience;
+        loop {
+            let heads = self.read_heads().await?;
+            match &heads.stale {
+                None => return Ok(heads),
+                Some(stale @ Stale::TooFew { .. }) if stale.is_hopeless() || Instant::now() >= over => {
+                    return Err(SessionError::NoQuorum(stale.clone()));
+                }
+                Some(Stale::Unsettled { .. } | Stale::NotWrittenBack) if heads.rollback.is_none() => return Ok(heads),
+                // Not a rollback yet: unsettled replicas may still learn the newer state.
+                Some(stale @ (Stale::Unsettled { .. } | Stale::NotWrittenBack)) if Instant::now() >= over => {
+                    return Err(SessionError::NoQuorum(stale.clone()));
+                }
+                Some(_) => tokio::time::sleep(PAUSE).await,
+            }
+        }
+    }
+}
+
+/// The entries at or below a path.
+struct Named {
+    key: Bytes,
+    entries: BTreeMap<Bytes, Entry>,
+}
+
+impl Writer {
+    /// The session that it writes for.
+    pub(crate) fn session(&self) -> &Session {
+        &self.session
+    }
+
+    /// The state that this writer began with, or that it committed last.
+    #[must_use]
+    pub fn base(&self) -> &State {
+        &self.base
+    }
+
+    /// The entry at exactly this key, including uncommitted changes.
+    pub async fn get(&self, key: &[u8]) -> Result<Option<Entry>, SessionError> {
+        match self.changes.get(key) {
+            Some(change) => Ok(change.clone()),
+            None => Ok(tree::get(&self.upload, &self.session.inner.keys, &self.joined.files, key).await?),
+        }
+    }
+
+    /// Uploads a file to `key` ([`crate::vault::path::file`]), reading it on the executor. Skips chunks that this
+    /// upload or the file's previous version has. Fails with [`SessionError::WrongKind`] before reading if `key` is a
+    /// directory or one of its ancestors is a file.
+    pub async fn put_file(
+        &mut self,
+        key: Bytes,
+        meta: Meta,
+        source: impl Read + Send + 'static,
+        progress: &Progress,
+    ) -> Result<Stored, SessionError> {
+        let old = self.place_for_file(&key).await?;
+        let source = self.upload.preparer().prepare(source).await?;
+        self.put_at(key, meta, old, source, progress).await
+    }
+
+    /// Starts reading a file on the executor, for [`Writer::put_prepared`]. A few dozen files may be prepared at once;
+    /// each holds up to 256 KiB.
+    pub fn prepare<R: Read + Send + 'static>(&self, source: R) -> Preparing<R> {
+        self.preparer().begin(source)
+    }
+
+    /// Like [`Writer::prepare`], but skips the file's holes.
+    pub fn prepare_sparse<R: Holes + Send + 'static>(&self, source: R) -> Preparing<R> {
+        let prepared = self.preparer().prepare(source);
+        Preparing(tokio::spawn(async {
+            let mut prepared = prepared.await?;
+            if let Prepared::Longer(intake) = &mut prepared {
+                intake.skip_holes();
+            }
+            Ok(prepared)
+        }))
+    }
+
+    pub(super) fn preparer(&self) -> Preparer {
+        self.upload.preparer()
+    }
+
+    /// Like [`Writer::put_file`], for a prepared file.
+    pub async fn put_prepared<R: Read + Send + 'static>(
+        &mut self,
+        key: Bytes,
+        meta: Meta,
+        source: Preparing<R>,
+        progress: &Progress,
+    ) -> Result<Stored, SessionError> {
+        let old = self.place_for_file(&key).await?;
+        let source = source.ready().await?;
+        self.put_at(key, meta, old, source, progress).await
+    }
+
+    async fn put_at<R: Read + Send + 'static>(
+        &mut self,
+        key: Bytes,
+        meta: Meta,
+        old: Option<Entry>,
+        source: Prepared<R>,
+        progress: &Progress,
+    ) -> Result<Stored, SessionError> {
+        let (mut entry, stored) = self.upload.file(source, old.as_ref(), progress).await?;
+        (entry.mode, entry.mtime_ns) = (meta.mode, meta.mtime_ns);
+        self.change(key, Some(entry)).await?;
+        Progress::add(&progress.files, 1);
+        Ok(stored)
+    }
+
+    /// Puts an entry at `key`, which ends in `/` for a directory. Checks kinds like [`Writer::put_file`].
+    pub async fn put_entry(&mut self, key: Bytes, entry: Entry) -> Result<(), SessionError> {
+        path::check_key(&key)?;
+        self.place_for(&key).await?;
+        self.change(key, Some(entry)).await
+    }
+
+    /// Removes the entry at exactly this key. A directory's contents stay.
+    pub async fn remove_entry(&mut self, key: Bytes) -> Result<(), SessionError> {
+        self.change(key, None).await
+    }
+
+    /// Like [`Writer::place_for`], but rejects a directory's key.
+    async fn place_for_file(&self, key: &Bytes) -> Result<Option<Entry>, SessionError> {
+        path::check_key(key)?;
+        if key.ends_with(b"/") {
+            return Err(SessionError::WrongKind { path: lossy(key), is: "a directory's name, not a file's" });
+        }
+        self.place_for(key).await
+    }
+
+    /// The existing entry at `key`. Fails if a new entry would make one name both a file and a directory.
+    async fn place_for(&self, key: &Bytes) -> Result<Option<Entry>, SessionError> {
+        let old = self.get(key).await?;
+        if old.is_some() {
+            return Ok(old);
+        }
+        if !key.ends_with(b"/") && self.has_below(&path::dir_of(key)).await? {
+            return Err(SessionError::WrongKind { path: lossy(key), is: "a directory: a file cannot take its place" });
+        }
+        let known = if key.starts_with(&self.open_dir) { self.open_dir.len() } else { 0 };
+        let slashes = key.iter().enumerate().skip(known).filter(|(_, byte)| **byte == b'/').map(|(slash, _)| slash);
+        for above in slashes.map(|slash| &key[..slash]) {
+            if self.get(above).await?.is_some() {
+                return Err(SessionError::WrongKind { path: lossy(above), is: "a file: nothing can be put into it" });
+            }
+        }
+        Ok(None)
+    }
+
+    /// Whether anything is in the directory with this key, itself included.
+    async fn has_below(&self, dir: &Bytes) -> Result<bool, SessionError> {
+        let mut changed = self.changes.range(dir.clone()..).take_while(|(key, _)| key.starts_with(dir));
+        if changed.any(|(_, change)| change.is_some()) {
+            return Ok(true);
+        }
+        let mut scan = tree::Scan::new(&self.session.inner.keys, &self.joined.files, dir.clone());
+        while let Some((key, _)) = scan.next(&self.upload).await? {
+            // Any buffered change in this directory is a removal.
+            if !self.changes.contains_key(&key) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Runs [`Writer::checkpoint`] if `interval` has passed since the start or the last attempt; otherwise returns
+    /// `None`. Call it with [`CHECKPOINT_INTERVAL`] after each file of a long upload.
+    pub async fn checkpoint_if_due(
+        &mut self,
+        interval: Duration,
+        progress: &Progress,
+    ) -> Result<Option<Committed>, SessionError> {
+        if !self.is_checkpoint_due(interval) {
+            return Ok(None);
+        }
+        let committed = self.checkpoint(progress).await;
+        self.checked = Instant::now();
+        committed.map(Some)
+    }
+
+    /// Whether it is time for [`Writer::checkpoint_if_due`].
+    #[must_use]
+    pub fn is_checkpoint_due(&self, interval: Duration) -> bool {
+        self.checked.elapsed() >= interval
+    }
+
+    async fn change(&mut self, key: Bytes, entry: Option<Entry>) -> Result<(), SessionError> {
+        self.session.may_change()?;
+        self.open_dir = if entry.is_some() { key.slice(..path::parent(&key).len()) } else { Bytes::new() };
+        self.changes.insert(key, entry);
+        if self.changes.len() >= HELD_BACK { self.fold().await } else { Ok(()) }
+    }
+
+    /// Applies the buffered changes to the uncommitted tree.
+    pub(in crate::session) async fn fold(&mut self) -> Result<(), SessionError> {
+        if self.changes.is_empty() {
+            return Ok(());
+        }
+        let changes = self.changes.iter().map(|(key, entry)| (key.clone(), entry.clone()));
+        let changes: Vec<Change> = changes.collect();
+        let keys = self.session.inner.keys.clone();
+        let root = tree::apply(&mut self.upload, &keys, &self.joined.files, changes).await?;
+        if root != self.joined.files {
+            // The same files may have new locations, if their old stripes were lost.
+            let id = |root: &Root| root.as_ref().map(|root| root.id);
+            self.moved |= id(&root) == id(&self.joined.files);
+            (self.dirty, self.joined.files) = (true, root);
+        }
+        self.changes.clear();
+        Ok(())
+    }
+
+    /// The file at a path or, failing that, the directory and its contents. Includes uncommitted changes.
+    async fn named(&self, path: &[u8]) -> Result<Named, SessionError> {
+        let dir = path::dir(path)?;
+        if !path.ends_with(b"/") && !dir.is_empty() {
+            let key = path::file(path)?;
+            if let Some(entry) = self.get(&key).await? {
+                return Ok(Named { entries: BTreeMap::from([(key.clone(), entry)]), key });
+            }
+        }
+        let entries = self.below(&dir).await?;
+        if entries.is_empty() && !dir.is_empty() {
+            return Err(SessionError::NotFound(lossy(path)));
+        }
+        Ok(Named { key: dir, entries })
+    }
+
+    async fn below(&self, dir: &Bytes) -> Result<BTreeMap<Bytes, Entry>, SessionError> {
+        let mut scan = tree::Scan::new(&self.session.inner.keys, &self.joined.files, dir.clone());
+        let mut entries = BTreeMap::new();
+        while let Some((key, entry)) = scan.next(&self.upload).await? {
+            entries.insert(key, entry);
+        }
+        for (key, change) in self.changes.range(dir.clone()..).take_while(|(key, _)| key.starts_with(dir)) {
+            match change {
+                Some(entry) => entries.insert(key.clone(), entry.clone()),
+                None => entries.remove(key),
+            };
+        }
+        Ok(entries)
+    }
+
+    /// Removes a file or directory and returns the number of entries. A non-empty directory needs `recursive`.
+    pub async fn remove(&mut self, path: impl AsRef<[u8]>, recursive: bool) -> Result<u64, SessionError> {
+        let named = self.named(path.as_ref()).await?;
+        if !recursive && named.entries.keys().any(|key| *key != named.key) {
+            let is = "a directory that is not empty";
+            return Err(SessionError::WrongKind { path: lossy(path.as_ref()), is });
+        }
+        let count = named.entries.len() as u64;
+        for key in named.entries.into_keys() {
+            self.change(key, None).await?;
+        }
+        Ok(count)
+    }
+
+    /// Renames a file or directory, replacing a file at `to`. Returns the number of entries moved.
+    pub async fn rename(&mut self, from: impl AsRef<[u8]>, to: impl AsRef<[u8]>) -> Result<u64, SessionError> {
+        self.transfer(from.as_ref(), to.as_ref(), true).await
+    }
+
+    /// Copies a file or directory without transferring data. Returns the number of entries copied.
+    pub async fn copy(&mut self, from: impl AsRef<[u8]>, to: impl AsRef<[u8]>) -> Result<u64, SessionError> {
+        self.transfer(from.as_ref(), to.as_ref(), false).await
+    }
+
+    async fn transfer(&mut self, from: &[u8], to: &[u8], away: bool) -> Result<u64, SessionError> {
+        let wrong = |path: &[u8], is| Err(SessionError::WrongKind { path: lossy(path), is });
+        let named = self.named(from).await?;
+        let is_dir = named.key.is_empty() || named.key.ends_with(b"/");
+        let target = if is_dir { path::dir(to)? } else { path::file(to)? };
+        if target == named.key {
+            return Ok(0);
+        }
+        if is_dir && target.starts_with(&named.key) {
+            return wrong(to, "inside the directory itself");
+        }
+        if !self.below(&path::dir(to)?).await?.is_empty() {
+            return wrong(to, "a directory that already exists");
+        }
+        self.place_for(&target).await?;
+        let count = named.entries.len() as u64;
+        for (key, entry) in named.entries {
+            let moved = Bytes::from([&target, &key[named.key.len()..]].concat());
+            path::check_key(&moved)?;
+            self.change(moved, Some(entry)).await?;
+            if away {
+                self.change(key, None).await?;
+            }
+        }
+        Ok(count)
+    }
+}
+
+fn lossy(path: &[u8]) -> String {
+    String::from_utf8_lossy(path).into_owned()
+}

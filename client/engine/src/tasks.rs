@@ -1,0 +1,24 @@
+//! What people do with a vault, together with the rules that guard its data. A front end decides none of this.
+//!
+//! Options go in, and an outcome comes out. An outcome that is `Serialize` is what `--json` prints. Meanwhile an
+//! [`Observer`] hears facts, for which it chooses the words. Errors state facts too, and name no command to type.
+
+pub mod check;
+pub mod drill;
+pub mod dump;
+mod error;
+pub mod find;
+pub mod forget;
+#[doc(hidden)]
+pub mod json;
+pub mod lookup;
+mod observer;
+pub mod prune;
+pub mod retention;
+pub mod routine;
+pub mod selection;
+pub mod status;
+pub mod tags;
+
+pub use self::error::TaskError;
+pub use self::observer::{Notice, Observer, PATIENCE, Unobserved, waiting};

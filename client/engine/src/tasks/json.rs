@@ -1,0 +1,111 @@
+//! Snapshots, entries and losses as JSON. Scripts rely on every field.
+
+use serde::{Serialize, Serializer};
+use serde_json::{Value, json};
+
+use crate::human;
+use crate::session::{Broken, Lacking, ListedSnapshot, Loss};
+use crate::vault::entry::{Entry, Kind};
+
+impl Serialize for ListedSnapshot {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let ListedSnapshot { id, snapshot, .. } = self;
+        let (entries, bytes) = snapshot.files.as_ref().map_or((0, 0), |root| (root.count, root.size));
+        let mut value = json!({
+            "id": id,
+            "time_ms": snapshot.time_ms,
+            "host": snapshot.host,
+            "paths": snapshot.paths.iter().map(|path| String::from_utf8_lossy(path)).collect::<Vec<_>>(),
+            "tags": snapshot.tags,
+            "complete": snapshot.complete,
+            "entries": entries,
+            "bytes": bytes,
+            "new_bytes": snapshot.new_bytes,
+            "not_read": snapshot.left_out,
+            "seconds": snapshot.took_ms as f64 / 1e3,
+            "device": self.by.map(|device| device.to_string()),
+        });
+        if snapshot.paths.iter().any(|path| str::from_utf8(path).is_err()) {
+            value["paths_hex"] = snapshot.paths.iter().map(|path| human::hex(path)).collect();
+        }
+        value.serialize(serializer)
+    }
+}
+
+impl Serialize for Loss {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        json!({ "of": self.whose.name(), "entries": self.entries, "bytes": self.bytes, "why": self.why })
+            .serialize(serializer)
+    }
+}
+
+impl Serialize for Broken {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut value = json!({ "why": self.why.to_string(), "of": self.whose.name() });
+        set_path(&mut value, "path", &self.near);
+        value.serialize(serializer)
+    }
+}
+
+impl Serialize for Lacking {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let (needed, shards) = self.scheme.map(|scheme| (scheme.k(), scheme.n())).unzip();
+        json!({ "stripe": self.stripe.to_string(), "proved": self.proved, "needed": needed, "shards": shards })
+            .serialize(serializer)
+    }
+}
+
+/// An entry as JSON.
+pub fn entry_object(key: &[u8], entry: &Entry, target: Option<&[u8]>) -> Value {
+    let mut value = json!({
+        "kind": kind_name(entry.kind),
+        "size": entry.size,
+        "mode": format!("{:04o}", entry.mode),
+        "mtime_ns": entry.mtime_ns,
+    });
+    set_path(&mut value, "path", key);
+    if let Some(target) = target {
+        set_path(&mut value, "target", target);
+    }
+    value
+}
+
+/// Sets a JSON field to a path. A path that is not UTF-8 also appears in hexadecimal, as `FIELD_hex`.
+pub fn set_path(value: &mut Value, field: &str, path: &[u8]) {
+    value[field] = String::from_utf8_lossy(path).into();
+    if str::from_utf8(path).is_err() {
+        value[format!("{field}_hex")] = human::hex(path).into();
+    }
+}
+
+pub fn kind_name(kind: Kind) -> &'static str {
+    match kind {
+        Kind::File => "file",
+        Kind::Dir => "dir",
+        Kind::Symlink => "symlink",
+        Kind::Fifo => "fifo",
+        Kind::Socket => "socket",
+        Kind::CharDevice => "character device",
+        Kind::BlockDevice => "block device",
+        Kind::Snapshot => "snapshot",
+        Kind::Other(_) => "other",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+
+    use super::*;
+    use crate::session::Progress;
+
+    #[tokio::test]
+    async fn a_name_that_is_no_text_is_given_in_digits_too() {
+        let (session, _nodes) = crate::session::tests::losses::with_lost_leaves("").await;
+        let state = session.state().await.unwrap();
+        let mut part = session.check(&state, None, &Progress::default()).await.unwrap().wrong.remove(0);
+        assert!(json!(part).get("path_hex").is_none());
+        part.near = Bytes::from_static(b"a\xff");
+        assert_eq!(json!(part)["path_hex"], "61ff");
+    }
+}

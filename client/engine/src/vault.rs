@@ -1,0 +1,161 @@
+//! The vault: one user's end-to-end encrypted map from paths to files, as pure computation.
+//!
+//! Bytes become chunks (`chunker`), sealed chunks (`seal`) and stripes (`pack`). Chunks form files (`entry`,
+//! `content`), files form a `tree`, and trees form a `commit` or a `snapshot`. `merge` combines commits. Secrets come
+//! from `keys` and are kept in a `keyfile`, on a paper `sheet` or in a `token`. Nothing here knows the network, disk,
+//! clock or command line: all storage goes through [`NodeStore`].
+
+pub mod attributes;
+pub mod chunker;
+mod cipher;
+pub mod commit;
+pub mod content;
+pub mod entry;
+pub mod keyfile;
+pub mod keys;
+#[cfg(test)]
+pub(crate) mod memory;
+pub mod merge;
+pub mod pack;
+pub mod pages;
+pub mod path;
+pub mod pointer;
+pub mod seal;
+pub mod sheet;
+pub mod snapshot;
+pub mod token;
+pub mod tree;
+
+use std::future::Future;
+
+use bytes::Bytes;
+use potluck_proto::encoding::DecodeError;
+use potluck_proto::id::ChunkId;
+
+use self::entry::ChunkRef;
+use self::keys::VaultKeys;
+use self::pointer::{PendingPointer, Place, StripeRef, Unsealed};
+
+/// Why something in a vault could not be read or written.
+#[derive(Debug, thiserror::Error)]
+pub enum VaultError {
+    /// Stored bytes are malformed. Nothing was changed.
+    #[error("{what} cannot be read: {source}")]
+    Decode {
+        /// The kind of object.
+        what: &'static str,
+        /// What is wrong with it.
+        source: DecodeError,
+    },
+    /// A chunk is damaged or is the wrong one. None of it was used.
+    #[error(transparent)]
+    Open(#[from] seal::OpenError),
+    /// A chunk could not be sealed.
+    #[error(transparent)]
+    Seal(#[from] seal::SealError),
+    /// The object is genuine, but is not the one referenced.
+    #[error("{0} is not the one that its reference names")]
+    WrongId(&'static str),
+    /// A path is not a valid tree key.
+    #[error(transparent)]
+    Path(#[from] path::PathError),
+    /// An entry exceeds a format limit. The tree is unchanged.
+    #[error("the entry of {path:?} cannot be stored: {source}")]
+    Entry {
+        /// Its path, for display.
+        path: String,
+        /// What is wrong with it.
+        source: DecodeError,
+    },
+    /// An object failed its read-back check and was not written.
+    #[error("{what} cannot be stored, because it could not be read back: {source}. Nothing of it was committed")]
+    Unwritable {
+        /// The kind of object.
+        what: &'static str,
+        /// What is wrong with it.
+        source: DecodeError,
+    },
+    /// Changes must be sorted by path, without duplicates. The tree is unchanged.
+    #[error("changes are not sorted by path: {0:?} comes after a path that is not smaller")]
+    Unsorted(String),
+    /// A pointer leads into an open stripe, but only finished ones can be read here.
+    #[error(transparent)]
+    Unsealed(#[from] Unsealed),
+    /// The underlying store failed.
+    #[error("reading or writing the vault's data failed: {0}")]
+    Store(#[source] Box<dyn std::error::Error + Send + Sync>),
+}
+
+/// A structure of references that is stored as one chunk: a tree node, a chunk list or a commit.
+///
+/// Its bytes depend on storage locations, but its id does not.
+pub trait StoredObject: Sync {
+    /// The object's id.
+    fn id(&self, keys: &VaultKeys) -> ChunkId;
+
+    /// Encodes the object for `place`. Fails with [`Unsealed`] if it points into another stripe that has no id yet:
+    /// wait for that stripe and retry.
+    fn encode(&self, place: &dyn Place) -> Result<Vec<u8>, Unsealed>;
+
+    /// Checks that the output of [`StoredObject::encode`] decodes in the stripe `container`.
+    fn read_back(&self, plain: &[u8], container: StripeRef) -> Result<(), VaultError>;
+
+    /// Whether so much depends on the object that it needs more parity than data ([`pack::spine_scheme`]).
+    fn is_spine(&self) -> bool {
+        true
+    }
+}
+
+/// Storage for tree nodes, chunk lists and commits.
+///
+/// The session implements it on top of the cluster. [`pack::Packer::place`] does most of the work of `store`.
+pub trait NodeStore: Sync {
+    /// The plaintext at `pointer`, verified against the pointer's hash. A store that cannot read its own open stripes
+    /// returns [`VaultError::Unsealed`] for them.
+    fn load(&self, pointer: &PendingPointer) -> impl Future<Output = Result<Bytes, VaultError>> + Send;
+
+    /// The store's cache of decoded tree nodes, if it has one.
+    fn node_cache(&self) -> Option<&tree::NodeCache> {
+        None
+    }
+
+    /// Seals and packs `object`, and returns its id and location. The stripe may be open, so nothing is durable yet.
+    fn store(
+        &mut self,
+        object: &dyn StoredObject,
+    ) -> impl Future<Output = Result<(ChunkId, PendingPointer), VaultError>> + Send;
+}
+
+/// A store that moves the contents of some stripes to others: see [`tree::relocate`].
+pub trait Relocate: NodeStore {
+    /// Whether the data chunk at `pointer` must move.
+    fn leaves(&self, pointer: &PendingPointer) -> bool;
+
+    /// Whether the tree node or chunk list that was read from `pointer` must move.
+    fn leaves_object(&self, pointer: &PendingPointer) -> bool {
+        self.leaves(pointer)
+    }
+
+    /// Whether to stop for now and leave the rest in place.
+    fn is_enough(&self) -> bool;
+
+    /// Reports an unreadable tree node or chunk list, which stays in place with everything below it. Returning an error
+    /// aborts the move.
+    fn leave(&mut self, why: VaultError) -> Result<(), VaultError>;
+
+    /// Moves data chunks and returns their new references. Unreadable chunks stay in place.
+    fn relocate(&mut self, chunks: Vec<ChunkRef>) -> impl Future<Output = Result<Vec<ChunkRef>, VaultError>> + Send;
+}
+
+/// Wraps an error from decoding `what`.
+pub fn unreadable(what: &'static str) -> impl Fn(DecodeError) -> VaultError {
+    move |source| VaultError::Decode { what, source }
+}
+
+/// Wraps an error from the read-back check of `what`.
+pub(crate) fn unwritable(what: &'static str) -> impl Fn(DecodeError) -> VaultError {
+    move |source| VaultError::Unwritable { what, source }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,85 @@
+//! The tree: an immutable, encrypted, ordered map from path to entry.
+//!
+//! A keyed hash of each key decides where nodes end. So equal contents give equal trees whatever their history, a
+//! change writes one path of nodes, and a diff costs as much as the difference. A node's id covers its contents but not
+//! their locations. All I/O goes through a [`NodeStore`]. Layout: FORMAT.md, "Tree node".
+
+mod apply;
+mod cache;
+mod diff;
+mod missing;
+mod node;
+mod outline;
+mod relocate;
+mod scan;
+mod seek;
+
+pub use self::apply::{Change, apply};
+pub use self::cache::NodeCache;
+pub use self::diff::{Diff, Difference};
+pub use self::missing::{Missing, without};
+pub use self::node::{HEIGHT_LIMIT, NODE_VERSION, Subtree};
+pub use self::relocate::{Relocated, relocate};
+pub use self::scan::{Listed, Listing, Part, Scan, Skipped, Walk};
+pub use self::seek::{Absent, Detail, Loaded};
+
+use bytes::Bytes;
+
+use self::node::Items;
+use super::entry::Entry;
+use super::keys::VaultKeys;
+use super::{NodeStore, VaultError, path};
+
+#[doc(hidden)]
+pub use crate::released::tree::*;
+
+/// A whole tree; `None` is the empty one.
+pub type Root = Option<Subtree>;
+
+/// The entry at exactly this key.
+pub async fn get<S: NodeStore>(
+    store: &S,
+    keys: &VaultKeys,
+    root: &Root,
+    key: &[u8],
+) -> Result<Option<Entry>, VaultError> {
+    let mut next = root.clone();
+    while let Some(subtree) = next.take() {
+        match &cache::load(store, keys, &subtree).await?.items {
+            Items::Entries(entries) => {
+                let found = entries.binary_search_by(|(have, _)| have[..].cmp(key));
+                return Ok(found.ok().map(|index| entries[index].1.clone()));
+            }
+            Items::Children(children) => {
+                let index = children.partition_point(|(last, _)| last[..] < *key);
+                next = children.get(index).map(|(_, child)| child.clone());
+            }
+        }
+    }
+    Ok(None)
+}
+
+/// Resolves a path to a file or, failing that, a directory, and returns its key and entry. The entry is `None` for a
+/// directory that only its contents imply.
+pub async fn lookup<S: NodeStore>(
+    store: &S,
+    keys: &VaultKeys,
+    root: &Root,
+    path: impl AsRef<[u8]>,
+) -> Result<Option<(Bytes, Option<Entry>)>, VaultError> {
+    let dir = path::dir(&path)?;
+    if dir.is_empty() {
+        return Ok(Some((dir, None)));
+    }
+    if !path.as_ref().ends_with(b"/") {
+        let file = path::file(&path)?;
+        if let Some(entry) = get(store, keys, root, &file).await? {
+            return Ok(Some((file, Some(entry))));
+        }
+    }
+    let first = Scan::new(keys, root, dir.clone()).next(store).await?;
+    Ok(first.map(|(key, entry)| (dir.clone(), (key == dir).then_some(entry))))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,332 @@
+//! Decides when to upload, and keeps the staging in step with each commit.
+//!
+//! The order is: freeze, upload and sync, record the versions, commit, show the new state, write a checkpoint.
+//! After a failure or a crash at any point, the changes are still staged, and the next attempt knows its own work.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use tokio::time::Instant;
+
+use super::VolumeError;
+use super::commit::{Commit, UploadError};
+use super::staging::{Change, Scope, Staging, Waiting};
+use super::{Event, Volume, off_thread};
+use crate::human;
+use crate::session::{Progress, Session, SessionError};
+
+/// Interval between two looks at the staging.
+const TICK: Duration = Duration::from_millis(500);
+
+/// An upload begins this long after the last change.
+const QUIET: Duration = Duration::from_secs(2);
+
+/// An upload begins at most this long after the first change, because logs and databases never rest.
+const OLDEST: Duration = Duration::from_secs(30);
+
+/// An upload begins at once when this many bytes wait, so that it runs beside a large copy and not after it.
+pub(super) const PLENTY: u64 = 32 << 20;
+
+/// Longest pause after a failed upload. The first is [`QUIET`], and each is about twice the last.
+const RETRY_LIMIT: Duration = Duration::from_secs(60);
+
+/// The exit code of the errors that absent nodes cause.
+const AWAY: u8 = 5;
+
+/// How long a failed upload waits to hear whether the nodes refuse this device.
+const ASKING: Duration = Duration::from_secs(1);
+
+/// From this many staged bytes on, an upload uses the chunk index, so that a retry does not send them again.
+const INDEXED: u64 = 1 << 20;
+
+/// The journal is synced unasked once it has grown by this many bytes. It is looked at this long after a write.
+const BEHIND: u64 = 32 << 20;
+const BEHIND_PAUSE: Duration = Duration::from_millis(20);
+
+#[derive(Default)]
+pub(super) struct Uploads {
+    /// Lives as long as the running upload.
+    running: Weak<Progress>,
+    /// The session's traffic in bytes when it began.
+    traffic: u64,
+    /// Why the last upload failed, and since when uploads have been failing.
+    pub(super) failure: Option<(String, Instant)>,
+    /// What the last upload has left out, if it has stored the rest.
+    pub(super) held: Option<Held>,
+    /// The last upload has found no room for its data.
+    pub(super) lacks_room: bool,
+}
+
+/// Changes that a commit has left out. They make no upload due before their time.
+pub(super) struct Held {
+    keys: BTreeSet<Bytes>,
+    bytes: u64,
+    /// The journal's position at that commit.
+    position: u64,
+    retry: Instant,
+}
+
+/// The changes that a commit has left out, and why the first of them.
+type Left = (BTreeSet<Bytes>, Option<UploadError>);
+
+impl Uploads {
+    /// Bytes that the running upload has read.
+    pub(super) fn read(&self) -> Option<u64> {
+        self.running.upgrade().map(|progress| progress.bytes_read.load(Ordering::Relaxed))
+    }
+
+    /// About how many of those have left this machine. On a slow link, reading is minutes ahead.
+    fn sent(&self, session: &Session) -> Option<u64> {
+        let (progress, scheme) = (self.running.upgrade()?, session.scheme());
+        let due = progress.bytes_stored.load(Ordering::Relaxed) as f64 * scheme.n() as f64 / scheme.k() as f64;
+        // Nodes confirm in large steps. The traffic is finer, but forgets closed connections.
+        let sent = session.traffic().saturating_sub(self.traffic).max(progress.bytes_sent.load(Ordering::Relaxed));
+        let share = sent as f64 / due.max(1.0);
+        Some((self.read()? as f64 * share.min(1.0)) as u64)
+    }
+}
+
+impl Volume {
+    /// What the cluster does not have yet.
+    #[must_use]
+    pub fn waiting(&self) -> Waiting {
+        let staged = self.view().staging.as_ref().map(Staging::waiting).unwrap_or_default();
+        let uploads = self.uploads.lock();
+        let sent = uploads.sent(&self.session);
+        let (uploading, uploaded) = (sent.is_some(), sent.unwrap_or(0).min(staged.bytes));
+        Waiting { uploading, uploaded, why: uploads.failure.clone().map(|(why, _)| why), ..staged }
+    }
+
+    /// Why the volume has no cluster, if it has none.
+    #[must_use]
+    pub fn offline(&self) -> Option<String> {
+        self.session.cluster().members().cut_off().map(|why| why.to_string())
+    }
+
+    /// To a device that they refuse, the nodes look absent. This gives the refusal in the place of such an error.
+    pub(super) fn cause(&self, error: SessionError) -> SessionError {
+        let refusal = self.session.cluster().members().cut_off().filter(|why| why.revoked && error.exit_code() == AWAY);
+        refusal.map_or(error, Into::into)
+    }
+
+    /// Makes all changes so far durable on the local disk.
+    pub async fn sync(&self) -> io::Result<()> {
+        let Some(job) = self.view().staging.as_ref().map(Staging::sync) else { return Ok(()) };
+        off_thread(job).await
+    }
+
+    pub async fn fsync(&self, ino: u64) -> Result<(), VolumeError> {
+        self.sync().await.map_err(|error| self.disk_failed(&error))?;
+        match if self.settings.sync_cluster { self.flush().await } else { Ok(()) } {
+            Err(error) if !self.has_stored(ino) => Err(self.fail(error)),
+            _ => Ok(()),
+        }
+    }
+
+    /// Whether an upload that has left some changes out has stored those of a file, or all within a folder.
+    fn has_stored(&self, ino: u64) -> bool {
+        let Some(key) = self.view().key(ino) else { return false };
+        let is_within =
+            |held: &Bytes| *held == key || ((key.is_empty() || key.ends_with(b"/")) && held.starts_with(&key));
+        self.uploads
+            .lock()
+            .held
+            .as_ref()
+            .is_some_and(|held| !held.keys.range(key.clone()..).next().is_some_and(is_within))
+    }
+
+    /// Makes one attempt to commit all changes so far. After an error, or if it is dropped, they stay staged. If the
+    /// error is about one file or about room, the changes that it does not concern are committed.
+    pub async fn flush(&self) -> Result<(), UploadError> {
+        self.flush_as(Scope::All).await
+    }
+
+    pub async fn flush_as(&self, scope: Scope) -> Result<(), UploadError> {
+        let Some(wanted) = self.position() else { return Ok(()) };
+        let mut committed = self.committed.lock().await;
+        let Some(position) = self.position().filter(|_| *committed < wanted) else { return Ok(()) };
+        let progress = Arc::new(Progress::default());
+        self.uploads.lock().traffic = self.session.traffic();
+        self.uploads.lock().running = Arc::downgrade(&progress);
+        let (keys, why) = match self.upload(scope, &progress).await {
+            Ok(left) => left,
+            // Only removals can make room.
+            Err(why) if why.is_for_room() => match self.upload(Scope::NoData, &progress).await {
+                Ok((keys, _)) if keys.is_empty() => (keys, None),
+                again => (again.unwrap_or_default().0, Some(why)),
+            },
+            Err(UploadError::Session(why)) => {
+                if why.exit_code() == AWAY && self.session.cluster().members().cut_off().is_none() {
+                    let _ = tokio::time::timeout(ASKING, self.session.cluster().connect()).await;
+                }
+                (BTreeSet::new(), Some(self.cause(why).into()))
+            }
+            Err(why) => (BTreeSet::new(), Some(why)),
+        };
+        self.note_end(position, keys, why.as_ref());
+        why.map_or(Ok(()), Err).map(|()| *committed = position)
+    }
+
+    fn note_end(&self, position: u64, keys: BTreeSet<Bytes>, why: Option<&UploadError>) {
+        let bytes = {
+            let view = self.view();
+            keys.iter().filter_map(|key| view.changes().get(key)).map(Change::bytes).sum()
+        };
+        let mut uploads = self.uploads.lock();
+        let (before, now) = (uploads.failure.take(), Instant::now());
+        let since = before.as_ref().map_or(now, |(_, since)| *since);
+        match (why.map(ToString::to_string), before) {
+            (Some(why), before) => {
+                // A held file fails with each upload of the others.
+                if keys.is_empty() || before.is_none_or(|(told, _)| told != why) {
+                    self.tell(Event::UploadFailed(why.clone()));
+                }
+                uploads.failure = Some((why, since));
+            }
+            (None, Some(_)) => self.tell(Event::Uploaded),
+            (None, None) => {}
+        }
+        let retry = now + (now - since).clamp(QUIET, RETRY_LIMIT);
+        uploads.held = (!keys.is_empty()).then_some(Held { keys, bytes, position, retry });
+        uploads.lacks_room = why.is_some_and(UploadError::is_for_room);
+    }
+
+    /// The journal's position, if any change waits.
+    fn position(&self) -> Option<u64> {
+        self.view().staging.as_ref().filter(|staging| !staging.changes().is_empty()).map(Staging::position)
+    }
+
+    /// The same, unless only held changes wait.
+    pub(super) fn news(&self) -> Option<u64> {
+        let held = self.uploads.lock().held.as_ref().map(|held| held.position);
+        self.position().filter(|position| Some(*position) != held)
+    }
+
+    fn has_plenty(&self) -> bool {
+        let held = self.uploads.lock().held.as_ref().map_or(0, |held| held.bytes);
+        self.view().staging.as_ref().is_some_and(|staging| staging.bytes() >= held + PLENTY)
+    }
+
+    pub(super) fn has_garbage(&self) -> bool {
+        self.view().staging.as_ref().is_some_and(Staging::has_garbage)
+    }
+
+    /// Lets the disk work during a large copy. A commit needs the journal synced, and would wait for all of it.
+    pub(super) async fn write_behind(&self) {
+        let mut synced = self.view().staging.as_ref().map_or(0, Staging::position);
+        loop {
+            self.growing.notified().await;
+            tokio::time::sleep(BEHIND_PAUSE).await;
+            let Some(position) = self.position().filter(|position| *position >= synced + BEHIND) else { continue };
+            synced = position;
+            if self.has_plenty() {
+                self.pressed.notify_waiters();
+            }
+            if let Err(error) = self.sync().await {
+                self.disk_failed(&error);
+            }
+        }
+    }
+
+    pub(super) async fn keep_uploading(&self) {
+        let mut pause = QUIET;
+        loop {
+            self.until_due().await;
+            while self.flush().await.is_err() && self.uploads.lock().held.is_none() {
+                self.tidy().await;
+                tokio::time::sleep(pause.mul_f64(rand::random_range(0.5..1.0))).await;
+                pause = RETRY_LIMIT.min(pause * 2);
+            }
+            pause = QUIET;
+        }
+    }
+
+    pub(super) async fn until_due(&self) {
+        let (mut seen, mut first, mut last) = (None, Instant::now(), Instant::now());
+        while !self.has_plenty() {
+            let is_pressed = tokio::time::timeout(TICK, self.pressed.notified()).await.is_ok();
+            let (position, now) = (self.news(), Instant::now());
+            if self.uploads.lock().held.as_ref().is_some_and(|held| now >= held.retry) {
+                return;
+            }
+            if std::mem::replace(&mut seen, position) != position {
+                last = now;
+            }
+            if position.is_none() {
+                first = now;
+                self.tidy().await;
+            } else if is_pressed || now >= (last + QUIET).min(first + OLDEST) {
+                return;
+            }
+        }
+    }
+
+    /// Frees what can be freed of the staging. A failure only delays that.
+    async fn tidy(&self) {
+        if self.has_garbage()
+            && let Err(error) = self.checkpoint().await
+        {
+            self.disk_failed(&error);
+        }
+    }
+
+    pub(super) async fn checkpoint(&self) -> io::Result<()> {
+        // The job keeps the turn, because it runs on if this future is dropped.
+        let (turn, view) = (self.recording.clone().lock_owned().await, self.view.clone());
+        off_thread(move || {
+            let _turn = turn;
+            let Some(job) = view.lock().staging.as_mut().map(Staging::checkpoint) else { return Ok(()) };
+            let freed = job()?;
+            let _closed_without_the_lock = view.lock().staging.as_mut().map(|staging| staging.release(freed));
+            Ok(())
+        })
+        .await
+    }
+
+    fn upload<'a>(&'a self, scope: Scope, progress: &'a Progress) -> BoxFuture<'a, Result<Left, UploadError>> {
+        Box::pin(async move {
+            let is_retry = self.uploads.lock().failure.is_some();
+            if is_retry {
+                self.session.cluster().try_refresh().await;
+            }
+            let mut writer = self.session.writer().await?;
+            let freeze = |staging: &mut Staging| (staging.freeze(self.session.now_ms()), staging.bytes());
+            let Some((frozen, bytes)) = self.view().staging.as_mut().map(freeze) else { return Ok(Left::default()) };
+            if bytes >= INDEXED || is_retry {
+                writer.know_chunks(false).await?;
+            }
+            // The vault must never be ahead of the journal: after a power cut, older changes would undo the commit.
+            let search = self.view().upload_search.clone();
+            let commit = Commit::prepare((&self.session, &search), &mut writer, (&frozen, scope), progress);
+            let (commit, synced) = tokio::join!(commit, self.sync());
+            synced?;
+            let mut commit = commit?;
+
+            let (turn, news) = (self.recording.clone().lock_owned().await, std::mem::take(&mut commit.news));
+            let announce = self.view().staging.as_mut().map(|staging| staging.announce(&frozen, news));
+            off_thread(move || announce.map_or(Ok(()), |job| job()).map(|()| drop(turn))).await?;
+            let committed = writer.commit().await?;
+            commit.conflicts.drain(..).chain(committed.conflicts).for_each(|both| self.tell_conflict(both));
+            for (key, bytes) in commit.zeroed.drain(..) {
+                self.tell(Event::Zeroed(human::name(&key), bytes));
+            }
+
+            let space = *self.space.lock();
+            let space = space.after(&self.session, committed.bytes_stored).await;
+            let (base, why) = (self.base_after(&self.base()).await?, commit.why.take());
+            let landed = commit.landed(&frozen, &base).await?;
+            self.view().settle(frozen, &landed, base);
+            *self.space.lock() = space;
+            // The cluster has the changes, so the upload counts even if the local disk fails now.
+            if let Err(error) = self.checkpoint().await {
+                self.disk_failed(&error);
+            }
+            Ok((landed.held, why))
+        })
+    }
+}

@@ -1,0 +1,188 @@
+//! The base is the committed state under a mount's changes: the files, and a folder for each snapshot.
+//!
+//! It is searched without waiting. A search that lacks a tree node stops, and [`Base::load`] fetches the node.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::ops::Bound::{Included, Unbounded};
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use crate::dates;
+use crate::session::{ListedSnapshot, Reader, Session, SessionError, State, is_loss, latest};
+use crate::vault::entry::Entry;
+use crate::vault::tree::{Absent, Detail, Loaded, Root};
+use crate::volume::VolumeError;
+use crate::volume::staging::Origin;
+
+/// The key of the folder of snapshots. No file can have it.
+pub(super) const SNAPSHOTS: &[u8] = b"\0/";
+
+/// Digits of a snapshot's id in its folder's name, as `potluck snapshots` shows them.
+const ID_DIGITS: usize = 8;
+
+/// A scan that has passed this many entries loads ahead.
+const LONG_SCAN: usize = 64;
+
+/// Why an operation did not finish. It has changed nothing.
+#[derive(Debug)]
+pub enum Stop {
+    Refused(VolumeError),
+    /// The staging's disk failed.
+    Disk(io::Error),
+    /// It needs this tree node.
+    Needs(Box<Absent>),
+    /// It is likely to need the nodes of so many entries from this key on.
+    NeedsMany {
+        from: Bytes,
+        entries: usize,
+    },
+    /// A tree node cannot be read. Keys go on here, if at all.
+    Lost(Option<Bytes>),
+}
+
+impl Stop {
+    /// The stop of a scan that has `passed` entries before `from`. The scan will begin again, so it asks for twice as
+    /// many, or it would take quadratic time.
+    pub(super) fn in_scan(self, from: &Bytes, passed: usize) -> Self {
+        match self {
+            Self::Needs(_) if passed >= LONG_SCAN => Self::NeedsMany { from: from.clone(), entries: 2 * passed },
+            stop => stop,
+        }
+    }
+}
+
+impl From<VolumeError> for Stop {
+    fn from(refusal: VolumeError) -> Self {
+        Self::Refused(refusal)
+    }
+}
+
+impl From<io::Error> for Stop {
+    fn from(error: io::Error) -> Self {
+        Self::Disk(error)
+    }
+}
+
+/// The tree nodes of one request.
+#[derive(Default)]
+pub struct Nodes {
+    loaded: Loaded,
+    lost: Vec<Absent>,
+}
+
+pub struct Base {
+    pub(in crate::volume) state: State,
+    pub(in crate::volume) reader: Reader,
+    /// Each snapshot's files and time in milliseconds, by the key of its folder.
+    snapshots: Arc<BTreeMap<Bytes, (Root, u64)>>,
+    /// The tree that `snapshots` was read from.
+    listed: Root,
+}
+
+/// The first key after this one.
+pub(super) fn after(key: &[u8]) -> Bytes {
+    [key, b"\0"].concat().into()
+}
+
+impl Base {
+    /// A state as a base. It takes over the list of snapshots from the base `before`, if that is the same.
+    pub(in crate::volume) async fn of(session: &Session, state: State, before: Option<&Self>) -> Self {
+        let (mut snapshots, mut listed) =
+            before.map(|old| (old.snapshots.clone(), old.listed.clone())).unwrap_or_default();
+        if listed != state.snapshots
+            && let Ok((kept, unlisted)) = session.snapshots_that_are_listed(&state).await
+        {
+            snapshots = Arc::new(folders(session, &kept));
+            listed = state.snapshots.clone().filter(|_| unlisted.lost == 0);
+        }
+        Self { reader: session.reader(&state), state, snapshots, listed }
+    }
+
+    /// Whether some snapshots could not be listed.
+    pub(super) fn lacks_snapshots(&self) -> bool {
+        self.listed != self.state.snapshots
+    }
+
+    pub(super) fn has_snapshots(&self) -> bool {
+        !self.snapshots.is_empty()
+    }
+
+    /// Shows the snapshot that `before` shows, at the place where its tree is now.
+    pub(in crate::volume) fn keep_files_of(&mut self, before: &Self) {
+        let id = |root: &Root| root.as_ref().map(|root| root.id);
+        let same = self.snapshots.values().map(|(root, _)| root).find(|root| id(root) == id(&before.state.root));
+        let (root, snapshots) = (same.unwrap_or(&before.state.root).clone(), self.state.snapshots.take());
+        self.state = before.state.clone();
+        (self.state.root, self.state.snapshots) = (root, snapshots);
+    }
+
+    /// The first entry whose key is at least `from`, in the tree that `from` belongs to. The snapshots' folders,
+    /// without their contents, count as one tree.
+    pub(super) fn seek(&self, nodes: &mut Nodes, from: &[u8], detail: Detail) -> Result<Option<Origin>, Stop> {
+        let origin = |key, entry| Origin { key, sweep: self.state.sweep, entry };
+        let around = || self.snapshots.range::<[u8], _>((Unbounded, Included(from))).next_back();
+        let (folder, root) = match from.starts_with(SNAPSHOTS).then(around) {
+            None => (&b""[..], &self.state.root),
+            Some(Some((folder, (root, _)))) if from.starts_with(folder) && from != folder => (&folder[..], root),
+            Some(_) => {
+                let next = self.snapshots.range::<[u8], _>((Included(from), Unbounded)).next();
+                let made = |ms: u64| Entry { mtime_ns: (ms as i64).saturating_mul(1_000_000), ..Entry::dir() };
+                return Ok(next.map(|(folder, (_, ms))| origin(folder.clone(), made(*ms))));
+            }
+        };
+        let whole = |key: Bytes| if folder.is_empty() { key } else { [folder, &key].concat().into() };
+        match self.reader.seek(&mut nodes.loaded, root, &from[folder.len()..], detail) {
+            Ok(found) => Ok(found.map(|(key, entry)| origin(whole(key), entry))),
+            Err(node) if nodes.lost.contains(&node) => Err(Stop::Lost(node.last.map(|last| after(&whole(last))))),
+            Err(node) => Err(Stop::Needs(node)),
+        }
+    }
+
+    /// Fetches a node. A node that cannot be read counts as lost for this request.
+    pub(in crate::volume) async fn load(&self, nodes: &mut Nodes, node: Absent) -> Result<(), SessionError> {
+        let loaded = self.reader.load_node(&mut nodes.loaded, &node).await;
+        nodes.lost.extend(loaded.as_ref().is_err_and(is_loss).then_some(node));
+        loaded
+    }
+
+    /// Fetches the nodes of so many entries, up to the first lost one.
+    pub(in crate::volume) async fn load_many(
+        &self,
+        nodes: &mut Nodes,
+        mut from: Bytes,
+        mut entries: usize,
+    ) -> Result<(), SessionError> {
+        while entries > 0 {
+            match self.seek(nodes, &from, Detail::Whole) {
+                Ok(Some(found)) => (from, entries) = (after(&found.key), entries - 1),
+                Err(Stop::Needs(node)) => self.load(nodes, *node).await?,
+                _ => break,
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Names the snapshots' folders: `HOST/DATE/`, `ids/ID/` and `latest/`.
+fn folders(session: &Session, kept: &[ListedSnapshot]) -> BTreeMap<Bytes, (Root, u64)> {
+    let mut folders = BTreeMap::new();
+    let mut add = |kept: &ListedSnapshot, names: &[String]| {
+        let mut keys = names.iter().map(|name| Bytes::from([SNAPSHOTS, name.as_bytes(), b"/"].concat()));
+        if let Some(free) = keys.find(|key| !folders.contains_key(key)) {
+            folders.insert(free, (kept.snapshot.files.clone(), kept.snapshot.time_ms));
+        }
+    };
+    for kept in kept {
+        let host = kept.snapshot.host.replace(|letter: char| letter == '/' || letter.is_control(), "-");
+        let mark = if matches!(&*host, "" | "." | ".." | "ids" | "latest") { "_" } else { "" };
+        let (dated, short) = (format!("{mark}{host}/{}", dates::as_name(kept.snapshot.time_ms)), &kept.id[..ID_DIGITS]);
+        add(kept, &[dated.clone(), format!("{dated}_{short}")]);
+        add(kept, &[format!("ids/{short}"), format!("ids/{}", kept.id)]);
+    }
+    if let Some(newest) = latest(kept, |kept| session.owns(kept), session.now_ms()) {
+        add(newest, &["latest".into()]);
+    }
+    folders
+}

@@ -1,0 +1,133 @@
+//! Opens files, writes to them, and says where their bytes are.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use super::base::{SNAPSHOTS, Stop};
+use super::inodes::{Link, ROOT};
+use super::{Held, View};
+use crate::session::Span;
+use crate::volume::VolumeError;
+use crate::volume::staging::{Data, Draft, Edit, Fill, Origin};
+
+/// Longest file, in bytes, as on ext4. Even a hole costs a reference for every 2 MiB.
+const SIZE_LIMIT: u64 = 16 << 40;
+
+/// The first reader of a file with this many bytes most likely copies or plays it.
+const STREAMED_FROM: u64 = 64 << 20;
+
+/// What a program may do with an open file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Access {
+    Reads,
+    Writes,
+    /// It has created the file, and can only write.
+    Fills,
+}
+
+fn range(offset: u64, len: u64) -> Result<Range<u64>, VolumeError> {
+    Ok(offset..offset.checked_add(len).filter(|end| *end <= SIZE_LIMIT).ok_or(VolumeError::TooLarge)?)
+}
+
+/// What [`View::allocate`] does to its range.
+#[derive(Debug, Clone, Copy)]
+pub struct Allocation {
+    pub zeroes: bool,
+    pub keeps_size: bool,
+}
+
+impl View {
+    /// Holds a file's content until [`View::close`], whatever other devices do.
+    ///
+    /// Returns whether the handle is a *stream*: its bytes pass only once, so the kernel would cache them in vain.
+    pub fn open(&mut self, ino: u64, access: Access) -> Result<bool, Stop> {
+        let (key, draft) = self.resolve(ino)?;
+        let is_past = self.is_past(ino, key.as_deref());
+        if access != Access::Reads && (is_past || self.staging.is_none()) {
+            return Err(VolumeError::ReadOnly.into());
+        }
+        let is_first = self.inodes.get(ino).is_some_and(|inode| !std::mem::replace(&mut inode.was_opened, true));
+        let is_copied = is_first && access == Access::Reads && draft.size >= STREAMED_FROM;
+        // A second reference to a staged draft would make the next write copy it.
+        let draft = Some(draft).filter(|draft| draft.id == 0);
+        let held =
+            self.held.entry(ino).or_insert(Held { draft, handles: 0, is_past, is_filled: access == Access::Fills });
+        held.handles += 1;
+        Ok(is_copied || held.is_filled)
+    }
+
+    pub(in crate::volume) fn close(&mut self, ino: u64) {
+        let Some(held) = self.held.get_mut(&ino) else { return };
+        held.handles = held.handles.saturating_sub(1);
+        if held.handles == 0 && self.inodes.get(ino).is_none_or(|inode| inode.link != Link::Removed) {
+            self.held.remove(&ino);
+        }
+    }
+
+    /// Whether an inode with this key is in the folder of snapshots.
+    pub(super) fn is_past(&self, ino: u64, key: Option<&[u8]>) -> bool {
+        key.map_or_else(|| self.held.get(&ino).is_some_and(|held| held.is_past), |key| key.starts_with(SNAPSHOTS))
+    }
+
+    /// Where a range's bytes are, and the entry that has the stored ones.
+    pub(in crate::volume) fn spans(
+        &mut self,
+        ino: u64,
+        range: Range<u64>,
+    ) -> Result<(Vec<Span<Data>>, Arc<Origin>), Stop> {
+        let (_, draft) = self.resolve(ino)?;
+        Ok((draft.spans(range), draft.origin.clone()))
+    }
+
+    /// Applies the edit that `make` derives from an inode's draft, if there is one.
+    pub(super) fn edit<'a>(
+        &mut self,
+        ino: u64,
+        make: impl FnOnce(&Self, &Draft) -> Result<Option<Edit<'a>>, VolumeError>,
+    ) -> Result<(), Stop> {
+        let (mut key, draft) = self.resolve(ino)?;
+        if self.staging.is_none() || self.is_past(ino, key.as_deref()) {
+            return Err(VolumeError::ReadOnly.into());
+        }
+        let Some(edit) = make(self, &draft)? else { return Ok(()) };
+        let is_content = !matches!(edit, Edit::Describe(_));
+        if key.is_none() && is_content && self.inodes.get(ino).is_some_and(|inode| inode.link != Link::Removed) {
+            key = Some(self.rescue(ino, draft.clone())?);
+        }
+        let now_ms = self.now_ms();
+        let staging = self.staging.as_mut().ok_or(VolumeError::ReadOnly)?;
+        match (key, edit) {
+            (_, Edit::Describe(metadata)) if ino == ROOT => Arc::make_mut(&mut self.top).metadata = metadata,
+            (Some(key), edit) => {
+                staging.edit(key, draft, edit, now_ms)?;
+                self.held.entry(ino).and_modify(|held| held.draft = None);
+            }
+            (None, edit) => {
+                drop(draft);
+                let held = self.held.get_mut(&ino).and_then(|held| held.draft.as_mut()).ok_or(VolumeError::Stale)?;
+                staging.edit_unnamed(Arc::make_mut(held), edit)?;
+            }
+        }
+        Ok(())
+    }
+
+    pub fn write(&mut self, ino: u64, offset: u64, bytes: &[u8]) -> Result<(), Stop> {
+        let (range, now_ns) = (range(offset, bytes.len() as u64)?, self.now_ns);
+        self.edit(ino, |_, draft| Ok(Some(Edit::Write(Fill { size: draft.size.max(range.end), range, now_ns }, bytes))))
+    }
+
+    pub(super) fn truncate(&mut self, ino: u64, size: u64) -> Result<(), Stop> {
+        let (size, now_ns) = (range(0, size)?.end, self.now_ns);
+        self.edit(ino, |_, _| Ok(Some(Edit::Zero(Fill { range: size..u64::MAX, size, now_ns }))))
+    }
+
+    /// Extends a file or zeroes a range. It reserves no space.
+    pub fn allocate(&mut self, ino: u64, offset: u64, len: u64, how: Allocation) -> Result<(), Stop> {
+        let (range, now_ns) = (range(offset, len)?, self.now_ns);
+        self.edit(ino, |_, draft| {
+            let size = if how.keeps_size { draft.size } else { draft.size.max(range.end) };
+            let range = if how.zeroes { range } else { 0..0 };
+            Ok((size != draft.size || !range.is_empty()).then_some(Edit::Zero(Fill { range, size, now_ns })))
+        })
+    }
+}

@@ -1,0 +1,183 @@
+//! Creates, removes and renames. Each operation is one frame of the journal, with the new times of its folders.
+//!
+//! The kernel has checked the permissions.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::Stat;
+use super::base::{SNAPSHOTS, Stop, after};
+use super::inodes::{Link, ROOT};
+use super::stat::{Caller, SETGID, permissions, stored_mode};
+use super::{Found, Held, NAME_MAX, View};
+use crate::vault::entry::{Entry, Kind};
+use crate::vault::merge::{Conflict, Side, copy_name};
+use crate::vault::path::{self, PATH_LIMIT};
+use crate::volume::VolumeError;
+use crate::volume::staging::{Draft, Put};
+
+/// Most entries that one rename moves. Each takes about a KiB of memory. Beyond that, `EXDEV` makes `mv` copy.
+const MOVED_LIMIT: usize = 500_000;
+
+/// Something to create.
+pub struct New {
+    pub parent: u64,
+    pub name: Vec<u8>,
+    /// Its kind, its permissions, and a link's target.
+    pub entry: Entry,
+    pub caller: Caller,
+}
+
+fn key_for(folder: &[u8], name: &[u8], kind: Kind) -> Result<Bytes, VolumeError> {
+    let key = [folder, name, if kind == Kind::Dir { b"/" } else { b"" }].concat();
+    if name.len() > NAME_MAX || key.len() > PATH_LIMIT { Err(VolumeError::NameTooLong) } else { Ok(key.into()) }
+}
+
+fn removal((key, draft): &Found) -> Put {
+    Put { key: key.clone(), shown: Some(draft.version), draft: None }
+}
+
+impl View {
+    /// A folder whose names may change.
+    fn parent(&mut self, ino: u64) -> Result<Found, Stop> {
+        match self.resolve(ino)? {
+            (Some(key), _) if key.starts_with(SNAPSHOTS) => Err(VolumeError::ReadOnly.into()),
+            (Some(key), draft) => Ok((key, draft)),
+            (None, _) => Err(VolumeError::NotFound.into()),
+        }
+    }
+
+    /// Stages the puts, and new times for the folders that they change.
+    fn stage(&mut self, mut puts: Vec<Put>, folders: impl IntoIterator<Item = Found>) -> Result<(), Stop> {
+        let (mut top, now_ms) = (self.top.clone(), self.now_ms());
+        for (key, mut draft) in folders {
+            Arc::make_mut(&mut draft).metadata.touch(self.now_ns);
+            match key.is_empty() {
+                true => top = draft,
+                false => puts.push(Put { key, shown: Some(draft.version), draft: Some(draft) }),
+            }
+        }
+        self.staging.as_mut().ok_or(VolumeError::ReadOnly)?.put(puts, now_ms)?;
+        self.top = top;
+        Ok(())
+    }
+
+    /// Creates a file, folder, link, pipe or socket, and counts a lookup of it.
+    pub fn create(&mut self, new: &New) -> Result<Stat, Stop> {
+        let (folder, around) = self.parent(new.parent)?;
+        let key = key_for(&folder, &new.name, new.entry.kind)?;
+        if self.find(&folder, &new.name)?.is_some() {
+            // Another device's file has appeared since the kernel looked. It looks again, and opens that one or fails.
+            return Err(VolumeError::Stale.into());
+        }
+        let mut draft = Draft::new(new.entry.clone());
+        let inherited = permissions(&around) & SETGID;
+        let group = if inherited == 0 { new.caller.gid } else { self.owner(&around).1 };
+        draft.metadata.mode = stored_mode(new.entry.mode | if new.entry.kind == Kind::Dir { inherited } else { 0 });
+        draft.metadata.attributes.owner = self.stored_owner(new.caller.uid, group);
+        draft.metadata.touch(self.now_ns);
+        let draft = Arc::new(draft);
+        self.stage(vec![Put { key: key.clone(), shown: None, draft: Some(draft.clone()) }], [(folder, around)])?;
+        // The kernel may still know a file of this name that another device has removed.
+        if let Some(old) = self.inodes.named(new.parent, &new.name) {
+            self.inodes.unname(old, Link::Superseded);
+        }
+        Ok(self.remember(new.parent, (key, draft)))
+    }
+
+    pub fn remove(&mut self, parent: u64, name: &[u8], is_folder: bool) -> Result<(), Stop> {
+        let folder = self.parent(parent)?;
+        let found = self.find(&folder.0, name)?.ok_or(VolumeError::NotFound)?;
+        self.may_go(&found, is_folder)?;
+        self.stage(vec![removal(&found)], [folder])?;
+        self.orphan(parent, found);
+        Ok(())
+    }
+
+    /// Checks that something is a file, or an empty folder.
+    fn may_go(&mut self, (key, _): &Found, is_folder: bool) -> Result<(), Stop> {
+        Err(Stop::Refused(match (key.ends_with(b"/"), is_folder) {
+            _ if key == SNAPSHOTS => VolumeError::ReadOnly,
+            (true, false) => VolumeError::IsFolder,
+            (false, true) => VolumeError::NotFolder,
+            (true, true) if self.first(key, after(key))?.is_some() => VolumeError::NotEmpty,
+            _ => return Ok(()),
+        }))
+    }
+
+    /// Keeps a removed draft for programs that have it open, until the kernel forgets its inode.
+    fn orphan(&mut self, parent: u64, (key, mut draft): Found) {
+        let Some(ino) = self.inodes.named(parent, path::name(&key)) else { return };
+        self.inodes.unname(ino, Link::Removed);
+        if self.inodes.get(ino).is_some_and(|inode| inode.version == draft.version) {
+            Arc::make_mut(&mut draft).metadata.attributes.ctime_ns = self.now_ns;
+            let handles = self.held.get(&ino).map_or(0, |held| held.handles);
+            self.held.insert(ino, Held { draft: Some(draft), handles, is_past: false, is_filled: false });
+        }
+    }
+
+    pub fn rename(&mut self, from: (u64, &[u8]), to: (u64, &[u8]), replace: bool) -> Result<(), Stop> {
+        let folders = [self.parent(from.0)?, self.parent(to.0)?];
+        let (source, mut draft) = self.find(&folders[0].0, from.1)?.ok_or(VolumeError::NotFound)?;
+        let (target, is_folder) = (key_for(&folders[1].0, to.1, draft.kind())?, source.ends_with(b"/"));
+        let replaced = self.find(&folders[1].0, to.1)?;
+        match &replaced {
+            _ if source == SNAPSHOTS => return Err(VolumeError::ReadOnly.into()),
+            Some(_) if !replace => return Err(VolumeError::Exists.into()),
+            _ if source == target => return Ok(()),
+            _ if is_folder && target.starts_with(&source) => return Err(VolumeError::Invalid.into()),
+            Some(replaced) => self.may_go(replaced, is_folder)?,
+            None => {}
+        }
+        let mut puts = if is_folder { self.moves_below(&source, &target)? } else { Vec::new() };
+        puts.push(removal(&(source, draft.clone())));
+        Arc::make_mut(&mut draft).metadata.attributes.ctime_ns = self.now_ns;
+        puts.push(Put { key: target, shown: replaced.as_ref().map(|(_, old)| old.version), draft: Some(draft) });
+        self.stage(puts, folders.into_iter().skip(usize::from(from.0 == to.0)))?;
+        if let Some(replaced) = replaced {
+            self.orphan(to.0, replaced);
+        }
+        if let Some(ino) = self.inodes.named(from.0, from.1) {
+            self.inodes.rename(ino, to.0, to.1);
+        }
+        Ok(())
+    }
+
+    /// The puts that move a folder's contents. The vault is keyed by path, so every entry moves, but no data does.
+    fn moves_below(&mut self, source: &Bytes, target: &[u8]) -> Result<Vec<Put>, Stop> {
+        let (mut puts, mut from) = (Vec::new(), after(source));
+        while let Some(found) = self.first(source, from.clone()).map_err(|stop| stop.in_scan(&from, puts.len() / 2))? {
+            let key = Bytes::from([target, &found.0[source.len()..]].concat());
+            if key.len() > PATH_LIMIT {
+                return Err(VolumeError::NameTooLong.into());
+            }
+            if puts.len() >= 2 * MOVED_LIMIT {
+                return Err(VolumeError::NeedsCopy.into());
+            }
+            from = after(&found.0);
+            puts.extend([removal(&found), Put { key, shown: None, draft: Some(found.1) }]);
+        }
+        Ok(puts)
+    }
+
+    /// Finds a name for an open file that another device has changed or removed, because a program writes to it.
+    pub(super) fn rescue(&mut self, ino: u64, mut draft: Arc<Draft>) -> Result<Bytes, Stop> {
+        let inode = self.inodes.get(ino).ok_or(VolumeError::Stale)?;
+        let (parent, name) = (inode.parent, inode.name.clone());
+        let folder = self.key(parent).filter(|folder| folder.len() + name.len().max(NAME_MAX) <= PATH_LIMIT);
+        let (parent, folder) = folder.map_or((ROOT, Bytes::new()), |folder| (parent, folder));
+        let ours = Side { files: None, device: self.host.clone(), time_ms: self.now_ms() };
+        let path = Bytes::from([&folder[..], &name].concat());
+        let (mut key, mut number) = (path.clone(), 0);
+        while self.find(&folder, path::name(&key))?.is_some() {
+            number += 1;
+            key = copy_name(&path, &draft.origin.entry, &ours, number);
+        }
+        Arc::make_mut(&mut draft).id = 0;
+        self.stage(vec![Put { key: key.clone(), shown: None, draft: Some(draft) }], [])?;
+        self.inodes.rename(ino, parent, path::name(&key));
+        self.conflicts.extend((key != path).then(|| Conflict { path, copy: key.clone() }));
+        Ok(key)
+    }
+}

@@ -1,0 +1,231 @@
+//! Shows and changes modes, owners, times and extended attributes.
+
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use bytes::Bytes;
+
+use super::View;
+use super::base::Stop;
+use crate::vault::entry::{ENTRY_LIMIT, Kind, TARGET_LIMIT};
+use crate::volume::VolumeError;
+use crate::volume::settings::Shows;
+use crate::volume::staging::{Draft, Edit, Metadata};
+
+const PERMISSIONS: u32 = 0o7777;
+const SETUID: u32 = 0o4000;
+pub(super) const SETGID: u32 = 0o2000;
+const GROUP_RUNS: u32 = 0o010;
+
+/// Stands for no permissions at all, since an entry's mode 0 means "unknown".
+const NO_PERMISSIONS: u32 = 0o10000;
+
+/// Most bytes of a file's extended attributes. The rest of its entry is for the content and the other fields.
+const XATTRS_LIMIT: usize = ENTRY_LIMIT - TARGET_LIMIT - 288;
+
+/// Most bytes that the two lengths of an extended attribute take.
+const XATTR_COST: usize = 4;
+
+/// The user and group of the process behind a request.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Caller {
+    pub uid: u32,
+    pub gid: u32,
+}
+
+/// What a volume shows of a file. Times are nanoseconds since 1970.
+#[derive(Debug, Clone, Copy)]
+pub struct Stat {
+    pub ino: u64,
+    /// A file, a folder, a link, a pipe or a socket.
+    pub kind: Kind,
+    pub size: u64,
+    pub atime_ns: i64,
+    pub mtime_ns: i64,
+    pub ctime_ns: i64,
+    /// The permission bits.
+    pub mode: u32,
+    /// False for a file that was removed while it is open.
+    pub has_name: bool,
+    pub uid: u32,
+    pub gid: u32,
+}
+
+/// A time that a request sets.
+#[derive(Debug, Clone, Copy)]
+pub enum NewTime {
+    Now,
+    /// Nanoseconds since 1970.
+    At(i64),
+}
+
+/// What a change of an extended attribute requires.
+#[derive(Debug, Clone, Copy)]
+pub struct XattrRule {
+    pub must_be_new: bool,
+    pub must_exist: bool,
+}
+
+/// The fields that a request sets.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct SetStat {
+    pub mode: Option<u32>,
+    pub uid: Option<u32>,
+    pub gid: Option<u32>,
+    pub size: Option<u64>,
+    pub atime: Option<NewTime>,
+    pub mtime: Option<NewTime>,
+}
+
+/// `None` for a kind that is not shown. A vault must not give access to this machine's devices.
+pub(super) fn shown(kind: Kind) -> Option<Kind> {
+    matches!(kind, Kind::File | Kind::Dir | Kind::Symlink | Kind::Fifo | Kind::Socket).then_some(kind)
+}
+
+pub(super) fn permissions(draft: &Draft) -> u32 {
+    match (draft.kind(), draft.metadata.mode) {
+        (Kind::Symlink, _) => 0o777,
+        (Kind::Dir, 0) => 0o755,
+        (_, 0) => 0o644,
+        (_, mode) => mode & PERMISSIONS,
+    }
+}
+
+pub(super) fn stored_mode(mode: u32) -> u32 {
+    if mode & PERMISSIONS == 0 { NO_PERMISSIONS } else { mode & PERMISSIONS }
+}
+
+/// Nanoseconds since 1970, saturating in the years 1677 and 2262.
+pub fn nanoseconds(time: SystemTime) -> i64 {
+    let count = |span: Duration| i64::try_from(span.as_nanos()).unwrap_or(i64::MAX);
+    time.duration_since(UNIX_EPOCH).map_or_else(|before| -count(before.duration()), count)
+}
+
+/// Access lists and capabilities are neither shown nor taken, because the mount would not enforce them.
+fn is_supported(xattr: &[u8]) -> bool {
+    xattr.starts_with(b"user.") || xattr.starts_with(b"trusted.")
+}
+
+impl View {
+    pub(super) fn owner(&self, draft: &Draft) -> (u32, u32) {
+        draft.metadata.attributes.owner.unwrap_or(self.settings.owner)
+    }
+
+    /// The mount's own user is not stored, so the files also belong to whoever mounts them on another machine.
+    pub(super) fn stored_owner(&self, uid: u32, gid: u32) -> Option<(u32, u32)> {
+        let own = self.settings.owner;
+        Some((self.settings.uid.map_or(uid, |_| own.0), self.settings.gid.map_or(gid, |_| own.1)))
+            .filter(|ids| *ids != own)
+    }
+
+    pub(super) fn stat_of(&self, ino: u64, key: Option<&[u8]>, draft: &Draft) -> Stat {
+        let Metadata { mtime_ns, attributes, .. } = &draft.metadata;
+        let (mut mode, mut owner) = (permissions(draft), self.owner(draft));
+        if self.settings.shows == Shows::Snapshot || self.is_past(ino, key) {
+            (mode, owner) = (mode & 0o777, self.settings.owner);
+        }
+        Stat {
+            ino,
+            kind: shown(draft.kind()).unwrap_or(Kind::File),
+            size: draft.size,
+            atime_ns: attributes.atime_ns.unwrap_or(*mtime_ns),
+            mtime_ns: *mtime_ns,
+            ctime_ns: if attributes.ctime_ns == 0 { *mtime_ns } else { attributes.ctime_ns },
+            mode: mode & !self.settings.umask.unwrap_or(0),
+            has_name: key.is_some(),
+            uid: self.settings.uid.unwrap_or(owner.0),
+            gid: self.settings.gid.unwrap_or(owner.1),
+        }
+    }
+
+    pub fn stat(&mut self, ino: u64) -> Result<Stat, Stop> {
+        let (key, draft) = self.resolve(ino)?;
+        Ok(self.stat_of(ino, key.as_deref(), &draft))
+    }
+
+    /// Changes an inode's metadata, and its status time with it.
+    fn describe(
+        &mut self,
+        ino: u64,
+        change: impl FnOnce(&Self, &Draft, &mut Metadata) -> Result<(), VolumeError>,
+    ) -> Result<(), Stop> {
+        self.edit(ino, |view, draft| {
+            let mut metadata = draft.metadata.clone();
+            metadata.attributes.ctime_ns = view.now_ns;
+            change(view, draft, &mut metadata)?;
+            Ok((metadata != draft.metadata).then_some(Edit::Describe(metadata)))
+        })
+    }
+
+    pub fn set_stat(&mut self, ino: u64, set: SetStat, caller: Caller) -> Result<Stat, Stop> {
+        let is_chown = set.uid.or(set.gid).is_some();
+        if let Some(size) = set.size {
+            self.truncate(ino, size)?;
+        }
+        // The kernel sets nothing when it only wants the privileges dropped.
+        let is_bare = set.mode.is_none() && set.size.is_none() && set.atime.or(set.mtime).is_none();
+        if is_chown || is_bare || (set.size.is_some() && caller.uid != 0) {
+            self.drop_privileges(ino)?;
+        }
+        self.describe(ino, |view, draft, metadata| {
+            metadata.mode = set.mode.map_or(metadata.mode, stored_mode);
+            if is_chown {
+                let (uid, gid) = view.owner(draft);
+                metadata.attributes.owner = view.stored_owner(set.uid.unwrap_or(uid), set.gid.unwrap_or(gid));
+            }
+            let [atime, mtime] = [set.atime, set.mtime].map(|time| match time? {
+                NewTime::Now => Some(view.now_ns),
+                NewTime::At(ns) => Some(ns),
+            });
+            if atime.or(mtime).is_some() {
+                metadata.attributes.atime_ns = atime.or(metadata.attributes.atime_ns).or(Some(metadata.mtime_ns));
+                metadata.mtime_ns = mtime.unwrap_or(metadata.mtime_ns);
+            }
+            Ok(())
+        })?;
+        self.stat(ino)
+    }
+
+    /// Clears a program's setuid and setgid bits, because its content or its owner changes.
+    pub fn drop_privileges(&mut self, ino: u64) -> Result<(), Stop> {
+        self.edit(ino, |_, draft| {
+            let mode = permissions(draft);
+            let bits = mode & if mode & GROUP_RUNS == 0 { SETUID } else { SETUID | SETGID };
+            let without = || Edit::Describe(Metadata { mode: stored_mode(mode & !bits), ..draft.metadata.clone() });
+            Ok((bits != 0 && draft.kind() != Kind::Dir).then(without))
+        })
+    }
+
+    pub fn xattr(&mut self, ino: u64, name: &[u8]) -> Result<Bytes, Stop> {
+        if !is_supported(name) {
+            return Err(VolumeError::Unsupported.into());
+        }
+        let (_, draft) = self.resolve(ino)?;
+        let found = draft.metadata.attributes.xattrs.iter().find(|(have, _)| have == name);
+        Ok(found.ok_or(VolumeError::NoXattr)?.1.clone())
+    }
+
+    /// The names, each followed by a zero byte.
+    pub fn xattr_names(&mut self, ino: u64) -> Result<Bytes, Stop> {
+        let (_, draft) = self.resolve(ino)?;
+        let shown = draft.metadata.attributes.xattrs.iter().filter(|(name, _)| is_supported(name));
+        Ok(shown.flat_map(|(name, _)| name.iter().copied().chain([0])).collect())
+    }
+
+    /// Sets an extended attribute, or removes it.
+    pub fn set_xattr(&mut self, ino: u64, name: &Bytes, value: Option<&Bytes>, rule: XattrRule) -> Result<(), Stop> {
+        self.describe(ino, |_, _, metadata| {
+            let all = &mut metadata.attributes.xattrs;
+            match all.iter().position(|(have, _)| have == name) {
+                _ if !is_supported(name) => return Err(VolumeError::Unsupported),
+                Some(_) if rule.must_be_new => return Err(VolumeError::Exists),
+                None if rule.must_exist => return Err(VolumeError::NoXattr),
+                Some(old) => _ = all.remove(old),
+                None => {}
+            }
+            all.extend(value.map(|value| (name.clone(), value.clone())));
+            all.sort();
+            let len: usize = all.iter().map(|(name, value)| name.len() + value.len() + XATTR_COST).sum();
+            if value.is_some() && len > XATTRS_LIMIT { Err(VolumeError::NoSpace) } else { Ok(()) }
+        })
+    }
+}
