@@ -1,54 +1,25 @@
 //! The command line. It parses arguments, runs one command against the library, prints the result and sets the exit
 //! code. All decisions about data are left to the library.
 
-mod backup;
-mod change;
-mod check;
+mod backups;
 mod cluster;
-mod console;
 mod context;
 #[cfg(feature = "embedded")]
 mod demo;
-mod device;
-mod drill;
-mod dump;
 mod failure;
-mod find;
-mod get;
+mod files;
 mod help;
 mod hosted;
-mod input;
-mod job;
-mod list;
-mod meter;
 mod mount;
-mod notices;
 mod options;
-mod passphrase;
-mod plan;
 mod process;
 mod profile;
-mod prompt;
-mod prune;
-mod put;
-mod qr;
-mod recode;
-mod reports;
-mod restore;
-mod screen;
-mod selection;
 #[cfg(feature = "embedded")]
 mod setup;
-mod sheet;
-#[cfg(feature = "embedded")]
-mod simulate;
-mod snapshots;
 mod status;
-mod table;
-mod target;
-mod typed;
+mod terminal;
+mod upkeep;
 mod vault;
-mod verdict;
 
 use std::future::Future;
 use std::path::PathBuf;
@@ -63,7 +34,7 @@ use self::failure::Failure;
 pub use self::hosted::Exit;
 use self::options::Options;
 pub use self::process::Hosted;
-use self::screen::Screen;
+use self::terminal::screen::Screen;
 use crate::ExitCode;
 
 /// Backups on machines that nobody fully trusts: encrypted, spread over a cluster of nodes, self-repairing
@@ -91,59 +62,59 @@ enum Command {
     #[cfg(feature = "embedded")]
     Leave(setup::Leave),
     /// Show whether the data is safe, the last backup, the room left, and what waits
-    Status(reports::StatusOptions),
+    Status(cluster::reports::StatusOptions),
     /// Create, open, recover or inspect a vault
     #[command(subcommand)]
     Vault(vault::VaultCommand),
     /// Grant or revoke access to the vault for other machines and people
     #[command(subcommand)]
-    Device(device::DeviceCommand),
+    Device(vault::device::DeviceCommand),
     /// Back up local files and folders as a snapshot
-    Backup(backup::Backup),
+    Backup(backups::backup::Backup),
     /// List snapshots
-    Snapshots(snapshots::Snapshots),
+    Snapshots(backups::snapshots::Snapshots),
     /// Restore files from a snapshot
-    Restore(restore::RestoreSnapshot),
+    Restore(backups::restore::RestoreSnapshot),
     /// Write a file of a snapshot, or a folder as an archive, to standard output
-    Dump(dump::Dump),
+    Dump(backups::dump::Dump),
     /// Search all snapshots for files by name or path
-    Find(find::Find),
+    Find(backups::find::Find),
     /// Forget snapshots, by id or by a retention rule
-    Forget(snapshots::Forget),
+    Forget(backups::snapshots::Forget),
     /// Free the space that no file or snapshot needs any more
-    Prune(prune::Prune),
+    Prune(upkeep::prune::Prune),
     /// List snapshots that were forgotten, or bring them back
-    Undelete(prune::Undelete),
+    Undelete(upkeep::prune::Undelete),
     /// Run a profile: back up, forget old snapshots, prune, check
     Run(profile::Run),
     /// Run a profile every day
     Schedule(profile::Schedule),
     /// Show how much space the vault uses
-    Stats(prune::Stats),
+    Stats(upkeep::prune::Stats),
     /// Add or remove tags of snapshots
-    Tag(snapshots::Tag),
+    Tag(backups::snapshots::Tag),
     /// Show what differs between two snapshots
-    Diff(snapshots::Diff),
+    Diff(backups::snapshots::Diff),
     /// Verify that all data in the vault is present and intact
-    Check(check::Check),
+    Check(upkeep::check::Check),
     /// Restore some random files as a test, and say how long it took
-    Drill(drill::Drill),
+    Drill(backups::drill::Drill),
     /// Store files or folders in the vault
-    Put(put::Put),
+    Put(files::put::Put),
     /// Fetch files or folders from the vault
-    Get(get::Get),
+    Get(files::get::Get),
     /// Write files of the vault to standard output
-    Cat(get::Cat),
+    Cat(files::get::Cat),
     /// List files in the vault
-    Ls(list::Ls),
+    Ls(files::list::Ls),
     /// Show details of paths in the vault
-    Stat(list::Stat),
+    Stat(files::list::Stat),
     /// Copy inside the vault, without moving a byte
-    Cp(change::Cp),
+    Cp(files::change::Cp),
     /// Rename inside the vault
-    Mv(change::Mv),
+    Mv(files::change::Mv),
     /// Remove from the vault
-    Rm(change::Rm),
+    Rm(files::change::Rm),
     /// Mount the vault as a folder
     Mount(mount::Mount),
     /// Unmount a vault, and wait until the cluster has its changes
@@ -347,36 +318,36 @@ async fn run(command: Command, root: Options, screen: &Screen) -> anyhow::Result
             Command::Leave(args) => setup::leave(&context()?, args).await,
             #[cfg(feature = "embedded")]
             Command::Service(step) => step.run().map(|()| ExitCode::Success),
-            Command::Drill(args) => drill::drill(&context()?, args).await,
+            Command::Drill(args) => backups::drill::drill(&context()?, args).await,
             Command::Manpages { folder } => {
                 help::write_pages(Arguments::command(), &folder).map(|()| ExitCode::Success)
             }
             Command::Status(args) => status::status(&brief()?, &args).await,
             Command::Vault(args) => vault::run(&context()?, args).await,
-            Command::Device(args) => device::run(&context()?, args).await,
-            Command::Backup(args) => backup::backup(&context()?, args).await.map(|ending| ending.code),
-            Command::Snapshots(args) => snapshots::snapshots(&brief()?, args).await,
-            Command::Restore(args) => restore::restore(&context()?, args).await,
-            Command::Dump(args) => dump::dump(&context()?, args).await,
-            Command::Find(args) => find::find(&context()?, args).await,
-            Command::Forget(args) => snapshots::forget(&context()?, args).await,
-            Command::Prune(args) => prune::prune(&context()?, args).await,
-            Command::Undelete(args) => prune::undelete(&context()?, args).await,
-            Command::Tag(args) => snapshots::tag(&brief()?, args).await,
-            Command::Diff(args) => snapshots::diff(&context()?, args).await,
-            Command::Check(args) => check::check(&context()?, args).await,
-            Command::Put(args) => put::put(&context()?, args).await,
-            Command::Get(args) => get::get(&context()?, args).await,
-            Command::Cat(args) => get::cat(&context()?, args).await,
-            Command::Stat(args) => list::stat(&context()?, args).await,
-            Command::Cp(args) => change::cp(&brief()?, args).await,
-            Command::Mv(args) => change::mv(&brief()?, args).await,
-            Command::Rm(args) => change::rm(&brief()?, args).await,
+            Command::Device(args) => vault::device::run(&context()?, args).await,
+            Command::Backup(args) => backups::backup::backup(&context()?, args).await.map(|ending| ending.code),
+            Command::Snapshots(args) => backups::snapshots::snapshots(&brief()?, args).await,
+            Command::Restore(args) => backups::restore::restore(&context()?, args).await,
+            Command::Dump(args) => backups::dump::dump(&context()?, args).await,
+            Command::Find(args) => backups::find::find(&context()?, args).await,
+            Command::Forget(args) => backups::snapshots::forget(&context()?, args).await,
+            Command::Prune(args) => upkeep::prune::prune(&context()?, args).await,
+            Command::Undelete(args) => upkeep::prune::undelete(&context()?, args).await,
+            Command::Tag(args) => backups::snapshots::tag(&brief()?, args).await,
+            Command::Diff(args) => backups::snapshots::diff(&context()?, args).await,
+            Command::Check(args) => upkeep::check::check(&context()?, args).await,
+            Command::Put(args) => files::put::put(&context()?, args).await,
+            Command::Get(args) => files::get::get(&context()?, args).await,
+            Command::Cat(args) => files::get::cat(&context()?, args).await,
+            Command::Stat(args) => files::list::stat(&context()?, args).await,
+            Command::Cp(args) => files::change::cp(&brief()?, args).await,
+            Command::Mv(args) => files::change::mv(&brief()?, args).await,
+            Command::Rm(args) => files::change::rm(&brief()?, args).await,
             Command::Mount(args) => mount::mount(args, &options, screen).await,
             Command::Umount(args) => mount::umount(&context()?, args).await,
             Command::Cluster(args) => cluster::run(&context()?, args).await,
-            Command::Ls(args) => list::ls(&if args.recursive { context() } else { brief() }?, args).await,
-            Command::Stats(_) => prune::stats(&context()?).await,
+            Command::Ls(args) => files::list::ls(&if args.recursive { context() } else { brief() }?, args).await,
+            Command::Stats(_) => upkeep::prune::stats(&context()?).await,
             Command::Run(args) => profile::run_profile(args, &options, screen).await,
             Command::Schedule(args) => profile::schedule(args, &options, screen),
             #[cfg(feature = "embedded")]

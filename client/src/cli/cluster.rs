@@ -1,18 +1,22 @@
 //! `potluck cluster`: its commands, and `status`, which shows the verdict and every node.
 
 mod json;
+pub(crate) mod plan;
+pub(crate) mod reports;
 mod risks;
+#[cfg(feature = "embedded")]
+pub(crate) mod simulate;
 mod tables;
+pub(crate) mod verdict;
 
 use clap::Subcommand;
 
+use self::plan::Plan;
+use self::reports::{StatusOptions, through_node};
+#[cfg(feature = "embedded")]
+use self::simulate::Simulate;
 use super::context::Context;
 use super::options::Options;
-use super::plan::{self, Plan};
-use super::reports::{StatusOptions, through_node};
-#[cfg(feature = "embedded")]
-use super::simulate::{self, Simulate};
-use super::verdict;
 use crate::ExitCode;
 use crate::tasks::status::Reports;
 

@@ -7,9 +7,9 @@ use zeroize::Zeroizing;
 
 use super::failure::NotCertain;
 use super::options::{Options, VAULT_VARIABLE, Which};
-use super::passphrase;
 use super::process::Hosted;
-use super::screen::Screen;
+use super::terminal::passphrase;
+use super::terminal::screen::Screen;
 use crate::archive::readable_snapshots;
 use crate::cluster::address::NodeAddress;
 use crate::human::{self, short};

@@ -24,13 +24,12 @@ use self::check::Census;
 use self::goods::{Compared, Goods};
 use self::nodes::Nodes;
 use self::story::{Summary, Teller};
-use crate::ExitCode;
-use crate::cli::meter::Meter;
-use crate::cli::screen::Screen;
-use crate::human;
+use super::terminal::meter::Meter;
+use super::terminal::screen::Screen;
 use crate::session::{Environment, Freshness, Home, Progress, Session, State};
 use crate::vault::keyfile::Protection;
 use crate::vault::sheet::RecoverySheet;
+use crate::{ExitCode, human};
 
 const NODES: usize = 12;
 

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use clap::Parser;
 
 use super::process::{CURRENT, Hosted};
-use super::screen::Screen;
+use super::terminal::screen::Screen;
 use super::{Arguments, exit_code, run};
 use crate::ExitCode;
 

@@ -19,7 +19,7 @@ use self::teller::Teller;
 use super::context::Context;
 use super::failure::{self, Usage};
 use super::options::Options;
-use super::screen::Screen;
+use super::terminal::screen::Screen;
 use crate::ExitCode;
 use crate::mount::{self, MountError, News, Shows};
 

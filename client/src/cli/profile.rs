@@ -2,6 +2,7 @@
 //!
 //! A profile's sections are commands and their keys are the commands' options, so it can do all that they can.
 
+pub(crate) mod job;
 mod leftovers;
 mod metrics;
 mod reading;
@@ -16,19 +17,18 @@ use anyhow::Context as _;
 use clap::Args;
 use potluck_proto::human::Span;
 
+use self::job::{Job, program};
 use self::reading::Profile;
 use self::step::Step;
 use super::context::Context;
-use super::job::{Job, program};
 use super::options::Options;
-use super::screen::Screen;
+use super::terminal::screen::Screen;
 use super::{failure, signalled};
-use crate::ExitCode;
 use crate::dates::time_of_day;
-use crate::human;
 use crate::session::home::expanded;
 use crate::session::{Home, SessionError};
 use crate::tasks::routine::{Done, Ending, Halt, News, Routine, StepId, StepKind, nightly_vault, to_spread};
+use crate::{ExitCode, human};
 
 /// The default profile.
 const FILE: &str = "potluck.toml";

@@ -8,15 +8,14 @@ mod jobs;
 
 use serde_json::json;
 
+use super::cluster::reports::{StatusOptions, through_node};
+use super::cluster::verdict;
 use super::context::Context;
 use super::failure::{self, Failure};
-use super::reports::{StatusOptions, through_node};
-use super::table::Table;
-use super::verdict;
-use crate::ExitCode;
-use crate::human;
+use super::terminal::table::Table;
 use crate::session::VaultFolder;
 use crate::tasks::status::{Concern, Reports, Status};
+use crate::{ExitCode, human};
 
 pub(super) async fn status(context: &Context<'_>, args: &StatusOptions) -> anyhow::Result<ExitCode> {
     let (screen, mut status) = (context.screen, Status::default());

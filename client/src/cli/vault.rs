@@ -1,7 +1,9 @@
 //! `potluck vault`: creates, opens, recovers, joins and inspects vaults.
 
 pub(super) mod delete;
+pub(crate) mod device;
 mod holds;
+pub(crate) mod sheet;
 
 use std::fmt::Display;
 use std::path::PathBuf;
@@ -16,25 +18,25 @@ use potluck_proto::stripe::Scheme;
 use serde_json::json;
 use zeroize::Zeroizing;
 
+use self::device;
 use self::holds::Holds;
+use self::sheet::{self, NewSheet, Paper};
 use super::context::Context;
 use super::failure::{NoKey, NotCertain, Usage};
 use super::options::Options;
-use super::prompt::{self, agree};
-use super::recode::{self, Recode};
-use super::screen::Screen;
-use super::sheet::{self, NewSheet, Paper};
-use super::table::{Cell, Table};
-use super::{device, passphrase};
-use crate::ExitCode;
+use super::terminal::passphrase;
+use super::terminal::prompt::{self, agree};
+use super::terminal::screen::Screen;
+use super::terminal::table::{Cell, Table};
+use super::upkeep::recode::{self, Recode};
 use crate::cluster::address::NodeAddress;
-use crate::human;
 use crate::session::home::DEFAULT_VAULT;
 use crate::session::{Freshness, HomeError, Session, SessionError, State, VaultFolder};
 use crate::tasks::status::doubts;
 use crate::tasks::waiting;
 use crate::vault::keyfile::{Cost, Protection};
 use crate::vault::token::{DeviceToken, DeviceTokenError};
+use crate::{ExitCode, human};
 
 /// The file size, in bytes, for which readability is shown.
 const SAMPLE_FILE: u64 = 1 << 30;

@@ -7,7 +7,7 @@ use potluck_proto::member::{FILL_PARTS, Standing};
 use potluck_proto::short;
 use potluck_proto::verdict::{Member, State};
 
-use crate::cli::table::{Cell, Table};
+use crate::cli::terminal::table::{Cell, Table};
 use crate::cluster::NodeStatus;
 use crate::human;
 use crate::tasks::status::Reports;

@@ -15,7 +15,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use potluck_proto::sync::Mutex;
 
 use crate::archive::walk::Walk;
-use crate::cli::meter::Meter;
+use crate::cli::terminal::meter::Meter;
 use crate::human;
 use crate::os::OwnedNameBytes;
 use crate::session::{Meta, Progress, Reader, Session, SessionError, State};

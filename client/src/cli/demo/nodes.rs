@@ -22,7 +22,7 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 use super::{NAMES, ZONES};
-use crate::cli::meter::Meter;
+use crate::cli::terminal::meter::Meter;
 
 /// What each node offers, in bytes; equal weights make equal shares.
 const CAPACITY: u64 = 1 << 40;

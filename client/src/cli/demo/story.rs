@@ -12,9 +12,9 @@ use potluck_proto::verdict::Verdict;
 use super::check::Census;
 use super::goods::Compared;
 use super::nodes::Nodes;
-use crate::cli::screen::Screen;
-use crate::cli::table::{Cell, Table};
-use crate::cli::verdict::painted;
+use crate::cli::cluster::verdict::painted;
+use crate::cli::terminal::screen::Screen;
+use crate::cli::terminal::table::{Cell, Table};
 use crate::human;
 use crate::session::Home;
 

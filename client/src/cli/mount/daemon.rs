@@ -14,12 +14,11 @@ use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
 use super::start::{self, Opened};
-use crate::ExitCode;
 use crate::cli::context::Context;
-use crate::cli::passphrase;
-use crate::human;
+use crate::cli::terminal::passphrase;
 use crate::mount::Mountpoint;
 use crate::session::{Home, VaultFolder};
+use crate::{ExitCode, human};
 
 /// The environment variable that tells a process that it is the daemon.
 const VARIABLE: &str = "POTLUCK_IS_DAEMON";

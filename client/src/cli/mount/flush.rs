@@ -31,12 +31,12 @@ const HANDOVER: Duration = Duration::from_secs(1);
     after_help = "If the cluster cannot take the changes, the folder is unmounted all the same. The changes then stay \
 on this machine, and the exit code is not 0. A folder that programs still use stays mounted."
 )]
-pub(in crate::cli) struct Umount {
+pub(crate) struct Umount {
     /// Folder that the vault is mounted on
     #[arg(value_name = "MOUNTPOINT")]
     mountpoint: PathBuf,
     #[command(flatten)]
-    pub(in crate::cli) options: Options,
+    pub(crate) options: Options,
 }
 
 pub(super) async fn flush(context: &Context<'_>, path: Option<&Path>, accept_loss: bool) -> anyhow::Result<ExitCode> {
@@ -57,7 +57,7 @@ pub(super) async fn flush(context: &Context<'_>, path: Option<&Path>, accept_los
     Ok(code)
 }
 
-pub(in crate::cli) async fn umount(context: &Context<'_>, args: Umount) -> anyhow::Result<ExitCode> {
+pub(crate) async fn umount(context: &Context<'_>, args: Umount) -> anyhow::Result<ExitCode> {
     let (mountpoint, path) = (Mountpoint::named(&args.mountpoint)?, human::path(&args.mountpoint));
     let places = staged::at(context, &mountpoint).await?;
     match mountpoint.occupant().await {

@@ -7,14 +7,13 @@ use futures_util::future::join_all;
 use serde_json::json;
 
 use super::teller::Teller;
-use crate::ExitCode;
 use crate::cli::context::Context;
 use crate::cli::failure::Missing;
-use crate::cli::screen::Screen;
-use crate::human;
+use crate::cli::terminal::screen::Screen;
 use crate::mount::{MountError, Mountpoint, News, Occupant, Place, Report, Request, amount};
 use crate::session::home::STAGING;
 use crate::session::{Session, SessionError, VaultFolder};
+use crate::{ExitCode, human};
 
 /// How long a command waits for a staging folder that is not its subject.
 const GLANCE: Duration = Duration::from_secs(5);
@@ -154,7 +153,7 @@ fn words(Report { pid, waiting, .. }: &Report) -> String {
 
 /// One line for each mount whose changes the cluster lacks, or may lack, and whether they are stuck: their upload has
 /// failed, their mount has ended, or they cannot be listed.
-pub(in crate::cli) async fn waits(screen: &Screen, vault: &VaultFolder) -> Vec<(String, bool)> {
+pub(crate) async fn waits(screen: &Screen, vault: &VaultFolder) -> Vec<(String, bool)> {
     let line = async |place: Place| {
         let (what, is_stuck) = match tokio::time::timeout(GLANCE, look(screen, &place)).await {
             Ok(Ok(report)) if report.waiting.changes == 0 => return None,
@@ -171,7 +170,7 @@ pub(in crate::cli) async fn waits(screen: &Screen, vault: &VaultFolder) -> Vec<(
 }
 
 /// Whether an ended mount has left changes, or may have.
-pub(in crate::cli) async fn has_leftovers(screen: &Screen, vault: &VaultFolder) -> bool {
+pub(crate) async fn has_leftovers(screen: &Screen, vault: &VaultFolder) -> bool {
     let Ok(places) = Place::all(vault) else { return true };
     join_all(places.iter().map(|place| is_left_over(screen, place))).await.contains(&true)
 }
@@ -187,7 +186,7 @@ async fn look(screen: &Screen, place: &Place) -> Result<Report, MountError> {
 }
 
 /// Says what becomes of the mounts of a device whose folder a new one has taken over.
-pub(in crate::cli) async fn tell_of_inherited(screen: &Screen, vault: &VaultFolder) {
+pub(crate) async fn tell_of_inherited(screen: &Screen, vault: &VaultFolder) {
     for place in Place::all(vault).unwrap_or_default() {
         let path = human::path(place.mountpoint());
         match look(screen, &place).await {
@@ -205,7 +204,7 @@ pub(in crate::cli) async fn tell_of_inherited(screen: &Screen, vault: &VaultFold
 }
 
 /// Warns if another folder of a recovered vault holds staged changes. The user may be about to remove that folder.
-pub(in crate::cli) async fn warn_of_stranded(context: &Context<'_>, session: &Session) {
+pub(crate) async fn warn_of_stranded(context: &Context<'_>, session: &Session) {
     // A damaged folder may not count as a vault any more.
     let entries = std::fs::read_dir(context.home.path()).into_iter().flatten().flatten();
     let others = entries.filter_map(|entry| context.home.vault(entry.file_name().to_str()?).ok());

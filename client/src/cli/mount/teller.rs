@@ -4,9 +4,9 @@ use std::path::Path;
 use std::time::Instant;
 
 use super::daemon::Log;
-use crate::cli::meter::Meter;
-use crate::cli::notices::conflict_words;
-use crate::cli::screen::Screen;
+use crate::cli::terminal::meter::Meter;
+use crate::cli::terminal::notices::conflict_words;
+use crate::cli::terminal::screen::Screen;
 use crate::human;
 use crate::mount::{Event, News, Waiting, amount};
 

@@ -4,7 +4,7 @@ use super::step::Step;
 use crate::cli::context::Context;
 use crate::cli::mount::staged::has_leftovers;
 use crate::cli::options::Options;
-use crate::cli::screen::Screen;
+use crate::cli::terminal::screen::Screen;
 
 /// One flush for each vault that needs it, with the options of the first step on that vault.
 pub(super) async fn steps(steps: &[Step], options: &Options, screen: &Screen) -> Vec<Step> {

@@ -5,7 +5,7 @@ use std::path::Path;
 use super::step::Step;
 use crate::cli::context::Context;
 use crate::cli::options::Options;
-use crate::cli::screen::Screen;
+use crate::cli::terminal::screen::Screen;
 use crate::session::VaultFolder;
 use crate::tasks::routine::{News, Record};
 

@@ -1,14 +1,14 @@
 //! The commands that a run consists of, each with its options.
 
-use crate::cli::backup::{self, Backup};
-use crate::cli::check::Check;
+use crate::cli::backups::backup::{self, Backup};
+use crate::cli::backups::snapshots::Forget;
 use crate::cli::context::Context;
 use crate::cli::mount::Mount;
 use crate::cli::options::Options;
-use crate::cli::prune::Prune;
-use crate::cli::recode::Recode;
-use crate::cli::screen::Screen;
-use crate::cli::snapshots::Forget;
+use crate::cli::terminal::screen::Screen;
+use crate::cli::upkeep::check::Check;
+use crate::cli::upkeep::prune::Prune;
+use crate::cli::upkeep::recode::Recode;
 use crate::cli::vault::VaultCommand;
 use crate::cli::{Command, exit_code, run};
 use crate::tasks::routine::{Ending, StepKind};

@@ -14,7 +14,7 @@ use crate::cli::options::Options;
 use crate::human;
 
 #[derive(Debug, Args)]
-pub(in crate::cli) struct Invite {
+pub(crate) struct Invite {
     /// Whom you invite. Machines under one name are taken to fail together, so data is not left to them alone
     #[arg(value_name = "NAME")]
     name: Option<String>,
@@ -28,10 +28,10 @@ pub(in crate::cli) struct Invite {
     #[arg(long, value_name = "DIR", env = "POTLUCK_DATA")]
     data: Option<PathBuf>,
     #[command(flatten)]
-    pub(in crate::cli) options: Options,
+    pub(crate) options: Options,
 }
 
-pub(in crate::cli) fn invite(context: &Context<'_>, args: &Invite) -> anyhow::Result<ExitCode> {
+pub(crate) fn invite(context: &Context<'_>, args: &Invite) -> anyhow::Result<ExitCode> {
     let (screen, machine) = (context.screen, Machine::find(context, args.data.clone())?);
     match machine.about()? {
         None => return Err(Missing(

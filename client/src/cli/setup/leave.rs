@@ -15,21 +15,20 @@ use super::machine::Machine;
 use super::nightly::Nightly;
 use super::refuse_sudo;
 use super::retiring::Retiring;
-use crate::ExitCode;
 use crate::cli::context::Context;
 use crate::cli::failure::{Interrupted, Missing, NotCertain};
 use crate::cli::options::Options;
-use crate::cli::prompt;
+use crate::cli::terminal::prompt;
 use crate::cli::vault::delete::delete_all;
 use crate::cluster::Members;
-use crate::human;
 use crate::session::{SessionError, VaultFolder};
+use crate::{ExitCode, human};
 
 /// In a smaller cluster the default scheme uses every machine, and so would a newcomer's vault.
 const SPARING: u64 = 5;
 
 #[derive(Debug, Args)]
-pub(in crate::cli) struct Leave {
+pub(crate) struct Leave {
     /// Also delete all files and snapshots of the vault. Default: they stay in the cluster
     #[arg(long)]
     end_vault: bool,
@@ -46,10 +45,10 @@ pub(in crate::cli) struct Leave {
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
     #[command(flatten)]
-    pub(in crate::cli) options: Options,
+    pub(crate) options: Options,
 }
 
-pub(in crate::cli) async fn leave(context: &Context<'_>, args: Leave) -> anyhow::Result<ExitCode> {
+pub(crate) async fn leave(context: &Context<'_>, args: Leave) -> anyhow::Result<ExitCode> {
     refuse_sudo()?;
     let (screen, machine) = (context.screen, Machine::find(context, args.data)?);
     let about = if machine.is_meant { machine.about()? } else { None };

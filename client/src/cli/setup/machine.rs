@@ -18,9 +18,9 @@ use potluck_proto::durable;
 use rustix::process::{Pid, Signal, geteuid, getuid, kill_process};
 
 use super::service;
+use crate::cli::cluster::reports::SERVICE_DATA;
 use crate::cli::context::Context;
-use crate::cli::job::program;
-use crate::cli::reports::SERVICE_DATA;
+use crate::cli::profile::job::program;
 use crate::human;
 use crate::session::Home;
 use crate::session::home::expanded;
@@ -56,7 +56,7 @@ fn own_node(home: &Path) -> Option<PathBuf> {
 
 /// Makes this machine's node the default of all `potluck node` commands that demand `--data`. Only `leave` goes on
 /// demanding it: that ends the very node, for good and without asking.
-pub(in crate::cli) fn with_own_node(command: clap::Command) -> clap::Command {
+pub(crate) fn with_own_node(command: clap::Command) -> clap::Command {
     fn with(command: clap::Command, data: &'static OsStr) -> clap::Command {
         if command.get_name() == "leave" {
             return command;

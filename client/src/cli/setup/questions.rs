@@ -7,7 +7,7 @@ use potluck_proto::text::bare;
 
 use super::usage;
 use crate::cli::failure::Interrupted;
-use crate::cli::prompt;
+use crate::cli::terminal::prompt;
 use crate::human;
 use crate::session::home::expanded;
 

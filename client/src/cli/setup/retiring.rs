@@ -12,7 +12,7 @@ use zeroize::Zeroizing;
 
 use crate::cli::context::Context;
 use crate::cli::failure::NoPassphrase;
-use crate::cli::passphrase;
+use crate::cli::terminal::passphrase;
 use crate::human;
 use crate::session::{Session, VaultFolder};
 use crate::tasks::waiting;

@@ -13,7 +13,7 @@ use clap::Subcommand;
 use potluck_node::identity;
 use potluck_proto::durable;
 
-use crate::cli::reports::SERVICE_DATA;
+use crate::cli::cluster::reports::SERVICE_DATA;
 
 const UNIT: &str = "potluck-node.service";
 const OUR_UNIT: &str = "/etc/systemd/system/potluck-node.service";
@@ -29,7 +29,7 @@ const MARK: &str = "# Written by 'potluck join', and removed by 'potluck leave'.
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 #[derive(Debug, Subcommand)]
-pub(in crate::cli) enum Service {
+pub(crate) enum Service {
     /// Make the node's user, folder and unit
     Prepare,
     /// Start the node, now and at boot
@@ -134,7 +134,7 @@ fn prepare() -> anyhow::Result<()> {
 }
 
 impl Service {
-    pub(in crate::cli) fn run(self) -> anyhow::Result<()> {
+    pub(crate) fn run(self) -> anyhow::Result<()> {
         match self {
             Self::Prepare => prepare(),
             Self::Start { user, anew } => {

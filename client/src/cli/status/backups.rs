@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::cli::table::Table;
+use crate::cli::terminal::table::Table;
 use crate::human::{self, short};
 use crate::session::ListedSnapshot;
 use crate::tasks::status::Backups;

@@ -5,8 +5,7 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
-use crate::cli::job;
-use crate::cli::profile::flaw;
+use crate::cli::profile::{flaw, job};
 use crate::human;
 use crate::session::home::DEFAULT_VAULT;
 use crate::session::{Environment, VaultFolder};

@@ -3,15 +3,14 @@
 use clap::Args;
 use serde_json::json;
 
-use crate::ExitCode;
 use crate::cli::context::Context;
 use crate::cli::failure::Usage;
 use crate::cli::options::Options;
-use crate::cli::prompt::agree;
-use crate::cli::prune;
-use crate::human;
+use crate::cli::terminal::prompt::agree;
+use crate::cli::upkeep::prune;
 use crate::mount::{Place, Staging, amount};
 use crate::session::{Device, Session, SessionError};
+use crate::{ExitCode, human};
 
 #[derive(Debug, Args)]
 #[command(
@@ -19,7 +18,7 @@ use crate::session::{Device, Session, SessionError};
 added devices. The nodes keep the data in their trash for seven days, or whatever their operators chose: until then \
 'potluck undelete' brings snapshots back."
 )]
-pub(in crate::cli) struct Delete {
+pub(crate) struct Delete {
     /// Do not ask for confirmation
     #[arg(long)]
     yes: bool,
@@ -37,11 +36,7 @@ pub(super) async fn delete(context: &Context<'_>, delete: Delete) -> anyhow::Res
 }
 
 /// Empties the vault, after asking unless the user has `agreed`.
-pub(in crate::cli) async fn delete_all(
-    context: &Context<'_>,
-    session: Session,
-    agreed: bool,
-) -> anyhow::Result<ExitCode> {
+pub(crate) async fn delete_all(context: &Context<'_>, session: Session, agreed: bool) -> anyhow::Result<ExitCode> {
     let screen = context.screen;
     if !session.is_owner() {
         return Err(SessionError::NotOwner.into());

@@ -1,0 +1,10 @@
+//! The commands on snapshots: making them, finding files in them, getting those back, and forgetting them.
+
+pub(crate) mod backup;
+pub(crate) mod drill;
+pub(crate) mod dump;
+pub(crate) mod find;
+pub(crate) mod restore;
+pub(crate) mod selection;
+pub(crate) mod snapshots;
+pub(crate) mod typed;

@@ -1,0 +1,239 @@
+//! `potluck backup`: its options, and how it reacts to signals.
+
+mod lists;
+mod summary;
+
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use clap::Args;
+use potluck_proto::human::ByteSize;
+use potluck_proto::text;
+
+use self::summary::{print_dry_run, print_summary};
+use super::typed;
+use crate::archive::{self, BackupOptions, Event, OpenStream, Pattern, Reporter, Source};
+use crate::cli::context::Context;
+use crate::cli::failure::Usage;
+use crate::cli::files::input::Piped;
+use crate::cli::options::Options;
+use crate::cli::terminal::console::{Console, Job};
+use crate::cli::{process, signalled};
+use crate::os::NameBytes;
+use crate::session::home::expanded;
+use crate::tasks::routine::Ending;
+use crate::tasks::tags;
+use crate::vault::commit::HOST_LIMIT;
+use crate::vault::seal::ZSTD_LEVEL;
+use crate::{ExitCode, dates, human};
+
+/// Upper limit of `--read-concurrency`.
+const CONCURRENCY_LIMIT: u64 = 256;
+
+/// The highest zstd level that fits a backup's memory budget.
+const LEVEL_LIMIT: i64 = 19;
+
+/// Signals within this time count as one: `timeout` sends one to the program and one to its group.
+const SIGNAL_DEBOUNCE: Duration = Duration::from_millis(250);
+
+#[derive(Debug, Clone, Args)]
+#[command(
+    after_help = "Files that cannot be read keep their version from the last snapshot of the same paths, and the exit \
+code is 3.\n\
+Mounted vaults, the stores of nodes, and files with this vault's words or keys are left out unless you name them.\n\
+If the network goes down, the command waits for up to 15 minutes.\n\
+Ctrl-C keeps the files that were stored so far: run the same command again to resume. Ctrl-C twice quits at once."
+)]
+pub(crate) struct Backup {
+    /// Local files and folders; - is standard input
+    #[arg(value_name = "PATH")]
+    paths: Vec<PathBuf>,
+    /// Read more paths from a file, one per line; may be repeated; - is standard input
+    #[arg(long, value_name = "FILE")]
+    files_from: Vec<PathBuf>,
+    /// Like --files-from, with a NUL byte after each path, as from 'find -print0'
+    #[arg(long, value_name = "FILE")]
+    files_from_raw: Vec<PathBuf>,
+    /// File name for the data from standard input
+    #[arg(long, value_name = "NAME", default_value = "stdin")]
+    stdin_name: OsString,
+    #[command(flatten)]
+    piped: Piped,
+    #[command(flatten)]
+    excludes: Excludes,
+    /// Tag the snapshot, to find or keep it later; may be repeated or comma-separated
+    #[arg(long, value_name = "TAG")]
+    tag: Vec<String>,
+    /// Host name to record in the snapshot; machines given the same name count as one
+    #[arg(long, value_name = "NAME", value_parser = host)]
+    host: Option<String>,
+    /// Time of the snapshot, if not now: 2026-12-19, '2026-12-19 10:30' or 2026-12-19T10:30:00Z
+    #[arg(long, value_name = "TIME", value_parser = dates::parse)]
+    time: Option<u64>,
+    /// Read unchanged files too, and store again any data that the vault has lost
+    #[arg(long)]
+    reread: bool,
+    /// The disk that was mounted here is gone for good: stop keeping its files; may be repeated
+    #[arg(long, value_name = "PATH")]
+    pub(crate) disk_gone: Vec<PathBuf>,
+    /// Number of files to read at once: fewer for a slow disk, more for a network folder
+    #[arg(long, value_name = "N", default_value_t = BackupOptions::default().read_concurrency as u64)]
+    #[arg(value_parser = clap::value_parser!(u64).range(1..=CONCURRENCY_LIMIT))]
+    read_concurrency: u64,
+    /// Compression level for new data, 1 to 19; data that does not shrink is always stored uncompressed
+    #[arg(long, value_name = "LEVEL", default_value_t = ZSTD_LEVEL)]
+    #[arg(value_parser = clap::value_parser!(i32).range(1..=LEVEL_LIMIT))]
+    compression: i32,
+    /// Only show what would be stored
+    #[arg(long, short = 'n')]
+    pub(crate) dry_run: bool,
+    #[command(flatten)]
+    pub(crate) options: Options,
+}
+
+#[derive(Debug, Clone, Args)]
+struct Excludes {
+    /// Exclude paths that match a .gitignore pattern, e.g. '*.o', 'node_modules/' or '/srv/tmp'; may be repeated
+    #[arg(long, short = 'e', value_name = "PATTERN")]
+    exclude: Vec<String>,
+    /// Read exclude patterns from a file, one per line; may be repeated
+    #[arg(long, value_name = "FILE")]
+    exclude_file: Vec<PathBuf>,
+    /// Exclude this file or folder, whether or not it exists; it is no pattern; may be repeated
+    #[arg(long, value_name = "PATH")]
+    exclude_path: Vec<PathBuf>,
+    /// Exclude the contents of folders marked by a CACHEDIR.TAG file
+    #[arg(long)]
+    exclude_caches: bool,
+    /// Exclude the contents of folders that contain a file with this name; may be repeated
+    #[arg(long, value_name = "NAME")]
+    exclude_if_present: Vec<OsString>,
+    /// Exclude files larger than this
+    #[arg(long, value_name = "SIZE")]
+    exclude_larger_than: Option<ByteSize>,
+    /// Exclude the extended attribute with this name; may be repeated
+    #[arg(long, value_name = "NAME")]
+    exclude_xattr: Vec<String>,
+    /// Do not descend into other file systems
+    #[arg(long, short = 'x')]
+    one_file_system: bool,
+}
+
+impl Excludes {
+    fn apply(self, source: Source<'_>) -> anyhow::Result<Source<'_>> {
+        let mut patterns = Pattern::arguments(&self.exclude);
+        for file in &self.exclude_file {
+            patterns.extend(typed::patterns_in(file)?);
+        }
+        // These come last, so that no exception brings them back.
+        for path in self.exclude_path {
+            let path = std::path::absolute(expanded(path))?;
+            let not_text = || Usage(format!("the name {} is not UTF-8: exclude it by a pattern", human::path(&path)));
+            patterns.push(Pattern::path(path.to_str().ok_or_else(not_text)?));
+        }
+        let excludes = archive::Excludes {
+            caches: self.exclude_caches,
+            if_present: self.exclude_if_present,
+            larger_than: self.exclude_larger_than.map(|size| size.0),
+            xattrs: self.exclude_xattr,
+            other_file_systems: self.one_file_system,
+        };
+        Ok(source.excluding(patterns, excludes)?)
+    }
+}
+
+impl Backup {
+    fn source<'a>(&self, context: &Context<'_>, stdin: OpenStream<'a>) -> anyhow::Result<Source<'a>> {
+        let mut paths: Vec<PathBuf> = self.paths.iter().map(|path| lists::spelled(path)).collect();
+        for file in &self.files_from {
+            paths.extend(lists::lines(file)?);
+        }
+        for file in &self.files_from_raw {
+            paths.extend(lists::raw(file)?);
+        }
+        if self.piped.stdin_command.is_some() && paths != [Path::new("-")] {
+            paths.push("-".into());
+        }
+        match &paths[..] {
+            [] => {
+                let nightly = context.folder().ok().map(|vault| vault.nightly_profile()).filter(|path| path.exists());
+                let hint = nightly
+                    .map(|path| format!(", or start the nightly backup now: potluck run {}", human::path(&path)));
+                Err(Usage(format!("name the files or folders to back up{}", hint.unwrap_or_default())).into())
+            }
+            [only] if only == Path::new("-") => Ok(Source::stream(self.stdin_name.as_bytes(), stdin)?),
+            all if all.iter().any(|path| path == Path::new("-")) => {
+                Err(Usage("standard input is a backup of its own: leave out the other paths".into()).into())
+            }
+            all => Ok(Source::files(all)?.without_disks(&self.disk_gone)),
+        }
+    }
+}
+
+/// Parses a host name that fits into a snapshot.
+fn host(typed: &str) -> Result<String, String> {
+    let name = text::composed(text::trimmed(typed));
+    if name.len() > HOST_LIMIT {
+        Err(format!("a machine's name has at most {HOST_LIMIT} bytes"))
+    } else {
+        Ok(name.into())
+    }
+}
+
+pub(crate) async fn backup(context: &Context<'_>, args: Backup) -> anyhow::Result<Ending> {
+    let screen = context.screen;
+    let options = BackupOptions {
+        tags: tags::normalized(tags::each_tag(&args.tag))?,
+        host: args.host.clone().filter(|host| !host.is_empty()),
+        time_ms: args.time,
+        reread: args.reread,
+        read_concurrency: args.read_concurrency as usize,
+        compression: args.compression,
+    };
+    let stdin = || args.piped.open();
+    let source = args.source(context, &stdin)?;
+    let source = args.excludes.apply(source)?;
+    let session = context.open().await?;
+    let backup = archive::Backup::new(&session, &source, options);
+    let started = if args.dry_run { None } else { Some(backup.start(screen).await?) };
+    let begun = Instant::now();
+    let total = if screen.measures() { source.size() } else { 0 };
+    backup.progress.total.store(total, Ordering::Relaxed);
+    let mut console = Console::new(screen, Job::Backup, total);
+    console.meter.follow(&backup.progress, &session);
+    let Some(started) = started else {
+        let stats = backup.dry_run(&context.state(&session, false).await?, &console).await?;
+        drop(console);
+        print_dry_run(context, &stats)?;
+        session.close().await;
+        let mut ending = Ending::of(ExitCode::of_left_out(stats.left_out));
+        ending.lacks_root = stats.lacks_root;
+        return Ok(ending);
+    };
+    let reporter = |event: Event<'_>| match event {
+        Event::Stoppable => process::spawn(stop_on_signal(backup.stop.clone(), console.meter.warner(screen))),
+        event => console.report(event),
+    };
+    let done = backup.run(&started, context.writer(&session).await?, &reporter).await?;
+    drop(console);
+    context.tell_conflicts(&done.committed.conflicts);
+    print_summary(context, &session, &done, begun.elapsed())?;
+    session.close().await;
+    let mut ending =
+        Ending::of(if done.complete { ExitCode::of_left_out(done.stats.left_out) } else { ExitCode::Interrupted });
+    (ending.lacks_root, ending.left_out) = (done.stats.lacks_root, done.stats.left_out);
+    Ok(ending)
+}
+
+/// The first signal stops the backup and keeps its work. The second ends the process.
+async fn stop_on_signal(stop: Arc<AtomicBool>, warn: impl Fn(&str)) {
+    signalled().await;
+    stop.store(true, Ordering::Relaxed);
+    warn("stopping after the data read so far is stored; the next backup resumes there. Ctrl-C again quits at once");
+    tokio::time::sleep(SIGNAL_DEBOUNCE).await;
+    signalled().await;
+    std::process::exit(ExitCode::Interrupted.number().into());
+}

@@ -1,0 +1,89 @@
+//! `potluck drill`: restores some random files of the latest snapshot, compares them, and says how long that took.
+
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use anyhow::Context as _;
+use clap::Args;
+use potluck_proto::human::ByteSize;
+use serde_json::json;
+use zeroize::Zeroizing;
+
+use super::restore::explain;
+use crate::cli::context::Context;
+use crate::cli::options::Options;
+use crate::cli::terminal::console::{Console, Job};
+use crate::cli::vault::sheet::Paper;
+use crate::cluster::address::NodeAddress;
+use crate::session::Home;
+use crate::session::home::DEFAULT_VAULT;
+use crate::tasks::{TaskError, drill as task};
+use crate::vault::keyfile::{Cost, Protection};
+use crate::{ExitCode, human};
+
+#[derive(Debug, Args)]
+#[command(after_help = "Exit code 5: a file cannot be read now. 6: one differs from its unchanged original.")]
+pub(crate) struct Drill {
+    /// How many files to restore
+    #[arg(long, value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u16).range(1..))]
+    files: u16,
+    /// Leave out files that are larger
+    #[arg(long, value_name = "SIZE", default_value = "250MB", value_parser = ByteSize::space)]
+    largest: ByteSize,
+    /// Use only this recovery sheet, as on a new machine; - lets you type it
+    #[arg(long, value_name = "FILE")]
+    sheet: Option<PathBuf>,
+    /// The present address or name of any member. With it, the sheet's 24 words are enough
+    #[arg(long, value_name = "ADDRESS", requires = "sheet")]
+    at: Option<NodeAddress>,
+    #[command(flatten)]
+    pub(crate) options: Options,
+}
+
+pub(crate) async fn drill(context: &Context<'_>, args: Drill) -> anyhow::Result<ExitCode> {
+    let (context, screen) = (&context.at(args.at), context.screen);
+    let paper = args.sheet.map(|file| Paper::read(context, Some(&file))).transpose()?;
+    let passphrase = if paper.is_none() { context.passphrase()? } else { None };
+    let (begun, by_sheet) = (Instant::now(), paper.is_some());
+    let scratch = tempfile::Builder::new().prefix("potluck-drill-").tempdir().context("no temporary folder")?;
+    let session = match paper {
+        None => context.open_with(passphrase).await?,
+        Some(paper) => {
+            // The key file may outlive a kill, so nobody must know its passphrase.
+            let unknown = Zeroizing::new(human::hex(&rand::random::<[u8; 16]>()));
+            let folder = Home::at(scratch.path().join("keys")).vault(DEFAULT_VAULT)?;
+            paper.recover(context, folder, Protection::Passphrase(&unknown, Cost::DEFAULT)).await?.0
+        }
+    };
+    let state = context.state(&session, false).await?;
+    let drill = task::Drill::draw(&session, &state, args.files.into(), args.largest.0, screen).await?;
+    let console = Console::new(screen, Job::Restore { dry_run: false }, drill.bytes());
+    let tally = match drill.run(&session, &context.home, scratch.path(), begun, &console).await {
+        Err(TaskError::NoScratchRoom(error)) => return Err(explain(*error)),
+        tally => tally?,
+    };
+    drop(console);
+    if screen.json {
+        screen.object(&json!(tally))?;
+    }
+    let (snapshot, span) =
+        (&drill.snapshot.snapshot, |seconds| Duration::try_from_secs_f64(seconds).ok().map(human::span));
+    screen.remark(format!(
+        "{} ({}) of the backup of {} came back{} in {}.\n{} of them could be compared with an unchanged original, and {}.",
+        human::count(tally.files, "file"),
+        human::size(tally.bytes),
+        human::date(snapshot.time_ms),
+        if by_sheet { ", with the sheet alone," } else { "" },
+        span(tally.seconds).unwrap_or_default(),
+        tally.compared,
+        if tally.different == 0 { "none differs".into() } else { format!("{} DIFFER", tally.different) },
+    ))?;
+    if let Some(whole) = tally.seconds_for_all.and_then(span) {
+        screen.remark(format!("At this speed, all {} would take {whole}.", human::size(snapshot.size())))?;
+    }
+    if tally.unreadable > 0 {
+        screen.warn(format!("{} did not come back: run 'potluck check'", human::count(tally.unreadable, "file")));
+    }
+    session.close().await;
+    Ok(tally.exit())
+}

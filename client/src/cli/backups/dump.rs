@@ -1,0 +1,98 @@
+//! `potluck dump`: writes a snapshot's file, or a folder as an archive, to a file or a pipe.
+
+use std::ffi::OsString;
+use std::fs;
+use std::io::{self, IsTerminal, Write};
+use std::path::PathBuf;
+
+use anyhow::Context as _;
+use clap::{Args, ValueEnum};
+
+use super::selection::{FilterFlags, tell_of_others};
+use crate::ExitCode;
+use crate::archive::size_of;
+use crate::archive::temporary::TempFile;
+use crate::cli::context::Context;
+use crate::cli::failure::Usage;
+use crate::cli::options::Options;
+use crate::cli::terminal::console::{Console, Job, warn_of_unlisted};
+use crate::session::home::expanded;
+use crate::tasks::dump::{self as task, ArchiveFormat, Dumped};
+use crate::tasks::lookup::find_of_machine;
+use crate::tasks::selection::{keep_those_of, pick};
+use crate::vault::entry::Kind;
+
+/// How a folder is packed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Format {
+    /// With owners, extended attributes, links and devices
+    Tar,
+    /// Compressed and portable: names, contents, permissions and times. Invalid UTF-8 in a name becomes %XX
+    Zip,
+}
+
+#[derive(Debug, Args)]
+#[command(
+    after_help = "A file is written unchanged, and a folder as an archive with the snapshot's paths: 'potluck dump \
+latest /srv/photos | tar xf - -C /tmp'.\n\
+--host, --tag and --path choose the snapshot that 'latest' means."
+)]
+pub(crate) struct Dump {
+    /// Snapshot, by the first digits of its id or as 'latest'
+    #[arg(value_name = "ID")]
+    snapshot: String,
+    /// File or folder, by its path in the snapshot; / is everything
+    #[arg(value_name = "PATH")]
+    source: OsString,
+    /// Archive format for a folder
+    #[arg(long, short, value_name = "KIND", default_value = "tar")]
+    archive: Format,
+    /// Write into this file, not to standard output
+    #[arg(long, short, value_name = "FILE")]
+    target: Option<PathBuf>,
+    #[command(flatten)]
+    filter: FilterFlags,
+    #[command(flatten)]
+    pub(crate) options: Options,
+}
+
+pub(crate) async fn dump(context: &Context<'_>, mut dump: Dump) -> anyhow::Result<ExitCode> {
+    dump.target = dump.target.map(expanded);
+    let session = context.open().await?;
+    let state = context.state(&session, false).await?;
+    let mut kept = dump.filter.filter().among(&context.snapshots(&session, &state).await?)?;
+    keep_those_of(&mut kept, &dump.snapshot, std::slice::from_ref(&dump.source));
+    let picked = pick(context.screen, &session, &kept, &dump.snapshot)?;
+    let reader = session.reader(&state.at(&picked.snapshot));
+    let (key, entry) = find_of_machine(&reader, &dump.source).await?;
+    if dump.snapshot == "latest" {
+        tell_of_others(context.screen, &kept, picked, std::slice::from_ref(&dump.source));
+    }
+    let is_dir = entry.kind == Kind::Dir;
+    if is_dir && dump.target.is_none() && io::stdout().is_terminal() {
+        let what = "refusing to write an archive to a terminal: name a file with --target, or use a pipe";
+        return Err(Usage(what.into()).into());
+    }
+    let total = if context.screen.measures() { size_of(&reader, &key, &entry).await? } else { 0 };
+    let console = Console::new(context.screen, Job::Restore { dry_run: false }, total);
+    let cannot = |place: &PathBuf| format!("cannot write {}", place.display());
+    // A pipe or a device is written to, not replaced.
+    let is_special = |place: &&PathBuf| fs::metadata(place).is_ok_and(|there| !there.is_file() && !there.is_dir());
+    let temporary = match dump.target.as_ref().filter(|place| !is_special(place)) {
+        Some(place) => Some((TempFile::new(place).with_context(|| cannot(place))?, place)),
+        None => None,
+    };
+    let to: Box<dyn Write + Send> = match (&temporary, &dump.target) {
+        (Some((temporary, _)), _) => Box::new(temporary.file.try_clone()?),
+        (None, Some(place)) => Box::new(fs::OpenOptions::new().write(true).open(place).with_context(|| cannot(place))?),
+        (None, None) => Box::new(io::stdout()),
+    };
+    let format = if dump.archive == Format::Zip { ArchiveFormat::Zip } else { ArchiveFormat::Tar };
+    let Dumped { left_out, unlisted, .. } = task::dump(&reader, (key, entry), format, to, &console).await?;
+    drop(console);
+    if let Some((temporary, place)) = temporary {
+        temporary.finish(place).with_context(|| cannot(place))?;
+    }
+    session.close().await;
+    Ok(warn_of_unlisted(context.screen, &unlisted).max(ExitCode::of_left_out(left_out)))
+}

@@ -1,0 +1,82 @@
+//! `potluck find`: searches the present files and all snapshots.
+
+use clap::Args;
+use owo_colors::Style;
+use serde_json::json;
+
+use super::selection::FilterFlags;
+use crate::ExitCode;
+use crate::archive::{Pattern, Patterns};
+use crate::cli::context::Context;
+use crate::cli::files::list;
+use crate::cli::options::Options;
+use crate::cli::terminal::console::{warn_of_patterns, warn_of_unlisted};
+use crate::cli::terminal::table::{Cell, Table};
+use crate::human::{self, short};
+use crate::tasks::find::{self as task, FOUND_LIMIT, Found};
+use crate::vault::entry::Kind;
+
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Patterns work as in .gitignore files: 'letter*' is a name anywhere, 'photos/*.jpg' the end of a \
+path, '/srv/photos/*.jpg' a whole one, 'photos/' a folder.\n\
+Each version of a file is shown once, with the newest snapshot that has it: 'potluck restore ID PATH' brings it back."
+)]
+pub(crate) struct Find {
+    /// Names or paths, e.g. '*.jpg'
+    #[arg(required = true, value_name = "PATTERN")]
+    patterns: Vec<String>,
+    /// Ignore case
+    #[arg(long, short)]
+    ignore_case: bool,
+    #[command(flatten)]
+    filter: FilterFlags,
+    #[command(flatten)]
+    pub(crate) options: Options,
+}
+
+pub(crate) async fn find(context: &Context<'_>, find: Find) -> anyhow::Result<ExitCode> {
+    let mut patterns = Patterns::new(Pattern::arguments(&find.patterns), &[], find.ignore_case)?;
+    let session = context.open().await?;
+    let state = context.state(&session, false).await?;
+    let (found, unlisted) = task::find(&session, &state, &mut patterns, &find.filter.filter(), context.screen).await?;
+    tell(context, &found)?;
+    if !found.is_empty() {
+        warn_of_patterns(context.screen, &patterns.warnings());
+    }
+    if found.len() == FOUND_LIMIT {
+        context.screen.warn(format!("only the first {FOUND_LIMIT} are shown: a narrower pattern shows all"));
+    }
+    let code = warn_of_unlisted(context.screen, &unlisted).max(if found.is_empty() {
+        ExitCode::Missing
+    } else {
+        ExitCode::Success
+    });
+    session.close().await;
+    Ok(code)
+}
+
+fn tell(context: &Context<'_>, found: &[Found]) -> anyhow::Result<()> {
+    let screen = context.screen;
+    if screen.json {
+        return Ok(found.iter().try_for_each(|one| screen.object(&json!(one)))?);
+    }
+    if found.is_empty() {
+        return Ok(screen.remark("no matches: a pattern must fit a whole name, so write '*word*' for a part of one")?);
+    }
+    let mut table = Table::new(0, &[1, 3]);
+    table.head(&["SNAPSHOT", "", "CHANGED", "SIZE", "PATH"]);
+    for one in found {
+        let (Found { key, entry, .. }, snapshots) = (one, one.snapshots());
+        let newest = snapshots.last().map_or("now", |id| short(id));
+        let others = snapshots.len().saturating_sub(1);
+        table.row([
+            Cell::styled(newest, Style::new().bold()),
+            if others > 0 { format!("+{others}").into() } else { "".into() },
+            list::date_of(entry).into(),
+            if entry.kind == Kind::Dir { "".into() } else { human::size(entry.size).into() },
+            Cell::yielding(human::name(key)),
+        ]);
+    }
+    Ok(screen.line(table.render(screen))?)
+}

@@ -1,0 +1,177 @@
+//! `potluck restore`: its options and its summary, parts of which `get` shares.
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::path::PathBuf;
+use std::time::Instant;
+
+use clap::Args;
+use potluck_proto::human::Span;
+
+use super::selection::{FilterFlags, tell_of_others};
+use crate::ExitCode;
+use crate::archive::{Pattern, Patterns, Restore, RestoreError, RestoreOptions, RestoreStats, Selection};
+use crate::cli::context::Context;
+use crate::cli::failure::{self, Missing};
+use crate::cli::options::Options;
+use crate::cli::terminal::console::{Console, Job, warn_of_patterns};
+use crate::cli::terminal::screen::Screen;
+use crate::human::{self, short};
+use crate::session::home::expanded;
+use crate::tasks::lookup::find_of_machine;
+use crate::tasks::selection::{keep_those_of, pick};
+
+#[derive(Debug, Args)]
+#[command(after_help = "Files keep their full paths below the target: '--target /' puts them back where they were. \
+Identical files are skipped, so an interrupted restore resumes. Files that differ are replaced, unless you give \
+--keep.\n\
+Never touched: files that the snapshot lacks, the folders above the backed-up paths, and the keys that Potluck uses \
+on this machine.\n\
+If nodes are away, the readable files come first. The rest are fetched if the nodes return in time, and listed \
+otherwise.\n\
+--host, --tag, --path and PATH choose the snapshot that 'latest' means.")]
+pub(crate) struct RestoreSnapshot {
+    /// Snapshot, by the first digits of its id or as 'latest'
+    #[arg(value_name = "ID", default_value = "latest")]
+    snapshot: String,
+    /// Only these files and folders, by their paths in the snapshot
+    #[arg(value_name = "PATH")]
+    paths: Vec<OsString>,
+    /// Local folder to restore into
+    #[arg(long, short, value_name = "DIR")]
+    target: PathBuf,
+    /// Restore only paths that match a .gitignore pattern; may be repeated
+    #[arg(long, short, value_name = "PATTERN")]
+    include: Vec<String>,
+    /// Exclude paths that match a pattern; may be repeated
+    #[arg(long, short, value_name = "PATTERN", conflicts_with = "include")]
+    exclude: Vec<String>,
+    /// Keep existing files, even if they differ
+    #[arg(long)]
+    keep: bool,
+    /// Read every restored file again and compare it with what was backed up
+    #[arg(long)]
+    verify: bool,
+    /// How long to wait for absent nodes that have some of the files, e.g. 8h
+    #[arg(long, value_name = "TIME", default_value = "2m")]
+    wait: Span,
+    /// Only show what would be written and replaced
+    #[arg(long, short = 'n', conflicts_with = "verify")]
+    dry_run: bool,
+    #[command(flatten)]
+    filter: FilterFlags,
+    #[command(flatten)]
+    pub(crate) options: Options,
+}
+
+pub(crate) async fn restore(context: &Context<'_>, args: RestoreSnapshot) -> anyhow::Result<ExitCode> {
+    let session = context.open().await?;
+    let state = context.state(&session, false).await?;
+    let mut all = args.filter.filter().among(&context.snapshots(&session, &state).await?)?;
+    keep_those_of(&mut all, &args.snapshot, &args.paths);
+    let kept = pick(context.screen, &session, &all, &args.snapshot)?;
+    let reader = session.reader(&state.at(&kept.snapshot));
+    let root = [OsString::new()];
+    let paths = if args.paths.is_empty() { &root[..] } else { &args.paths };
+    let mut found = Vec::new();
+    for path in paths {
+        found.push(find_of_machine(&reader, path).await?);
+    }
+    let includes = !args.include.is_empty();
+    // The root has no entry that a pattern could match.
+    let rooted = |pattern: String| if pattern == "/" { "/*".into() } else { pattern };
+    let written = Pattern::arguments(&args.include.into_iter().chain(args.exclude).map(rooted).collect::<Vec<_>>());
+    let patterns = Patterns::new(written, &kept.snapshot.paths, false)?;
+    let selection = Selection::new(&kept.snapshot, found).filter(&reader, patterns, includes).await?;
+    let total = if context.screen.measures() { selection.size(&reader).await? } else { 0 };
+    let console = Console::new(context.screen, Job::Restore { dry_run: args.dry_run }, total);
+    let begun = Instant::now();
+    let options = RestoreOptions {
+        preserve_all: true,
+        verify: args.verify,
+        keep: args.keep,
+        dry_run: args.dry_run,
+        wait: args.wait.0,
+    };
+    let target = expanded(args.target);
+    let restore = Restore { session: &session, reader: &reader, home: &context.home, options, reporter: &console };
+    let stats = restore.snapshot(&selection, &target).await.map_err(explain)?;
+    drop(console);
+    warn_of_patterns(context.screen, &selection.patterns().warnings());
+    if args.snapshot == "latest" {
+        tell_of_others(context.screen, &all, kept, &args.paths);
+    }
+    if !stats.any_wanted && stats.left_out == 0 && !selection.patterns().is_empty() {
+        let id = short(&kept.id);
+        return Err(
+            Missing(format!("nothing was restored: 'potluck ls -R --snapshot {id}' shows what there is")).into()
+        );
+    }
+    if context.screen.json {
+        let not_set = stats.metadata_errors.0.iter().map(|(kind, (count, ..))| (kind.replace(' ', "_"), count));
+        context.screen.object(&serde_json::json!({
+            "snapshot": kept.id,
+            "files": stats.files,
+            "bytes": stats.bytes,
+            "as_they_were": stats.same,
+            "replaced": stats.replaced,
+            "kept": stats.kept,
+            "left_out": stats.left_out,
+            "waiting": stats.waiting,
+            "renamed": stats.renamed,
+            "incomplete": stats.incomplete,
+            "not_set": not_set.collect::<BTreeMap<_, _>>(),
+            "seconds": begun.elapsed().as_secs_f64(),
+            "target": target.to_string_lossy(),
+        }))?;
+    } else {
+        let files = human::count(stats.files, "file");
+        let asides = asides(&stats);
+        context.screen.remark(match args.dry_run {
+            true => format!("would restore {files}{asides}, {}; nothing was written", human::size(stats.bytes)),
+            false => {
+                let pace = human::pace(stats.bytes, begun.elapsed());
+                let (size, target) = (human::size(stats.bytes), human::path(&target));
+                format!("restored {files}{asides}, {size} in {pace}, with their whole paths below {target}")
+            }
+        })?;
+    }
+    session.close().await;
+    Ok(conclude(&stats, context.screen))
+}
+
+/// The counts of existing files, in parentheses.
+pub(crate) fn asides(stats: &RestoreStats) -> String {
+    let of = |count: u64, what: &str| (count > 0).then(|| format!("{count} {what}"));
+    let asides =
+        [of(stats.same, "there already"), of(stats.replaced, "replaced"), of(stats.kept, "different but kept")];
+    let asides: Vec<String> = asides.into_iter().flatten().collect();
+    if asides.is_empty() { String::new() } else { format!(" ({})", asides.join(", ")) }
+}
+
+/// Warns about everything that was not restored, and returns the exit code.
+pub(crate) fn conclude(stats: &RestoreStats, screen: &Screen) -> ExitCode {
+    for (kind, (count, first, error)) in &stats.metadata_errors.0 {
+        let (count, first) = (human::count(*count, "path"), human::path(first));
+        screen.warn(format!(
+            "{kind} could not be set for {count}; the contents are restored. The first is {first}: {error}"
+        ));
+    }
+    if stats.left_out > 0 {
+        screen.warn(format!("{} left out", human::count(stats.left_out, "file")));
+    }
+    ExitCode::of_left_out(stats.left_out + stats.incomplete)
+}
+
+/// Adds to an error how far the restore got.
+pub(crate) fn explain(error: RestoreError) -> anyhow::Error {
+    let files = potluck_proto::human::many(error.restored, "file is", "files are");
+    if error.is_disk_full() {
+        let cause = failure::text(&error.into());
+        anyhow::anyhow!("the disk is full. {files} restored; make room and run this again ({cause})")
+    } else if error.restored > 0 {
+        anyhow::Error::new(error).context(format!("{files} restored, and the same command resumes from there"))
+    } else {
+        error.into()
+    }
+}

@@ -1,0 +1,171 @@
+//! `potluck snapshots`, `forget`, `tag` and `diff`: list and manage snapshots.
+
+mod forget;
+
+use clap::Args;
+use owo_colors::Style;
+use potluck_proto::text;
+use serde_json::json;
+
+pub(crate) use self::forget::{Forget, forget};
+use super::selection::FilterFlags;
+use crate::ExitCode;
+use crate::archive::Unlisted;
+use crate::cli::context::Context;
+use crate::cli::failure;
+use crate::cli::options::Options;
+use crate::cli::terminal::console::warn_of_unlisted;
+use crate::cli::terminal::table::{Cell, Table};
+use crate::human::{self, short};
+use crate::session::ListedSnapshot;
+use crate::tasks::json::set_path;
+use crate::tasks::selection::pick;
+use crate::tasks::tags::{each_tag, has_tag, normalized};
+use crate::vault::snapshot::Snapshot;
+
+#[derive(Debug, Args)]
+pub(crate) struct Snapshots {
+    #[command(flatten)]
+    filter: FilterFlags,
+    #[command(flatten)]
+    pub(crate) options: Options,
+}
+
+#[derive(Debug, Args)]
+#[command(after_help = "A snapshot gets a new id with its new tags.")]
+pub(crate) struct Tag {
+    /// Snapshots by the first digits of their ids, or 'latest'
+    #[arg(required = true, value_name = "ID")]
+    ids: Vec<String>,
+    /// Add a tag; may be repeated
+    #[arg(long, value_name = "TAG", required_unless_present = "remove")]
+    add: Vec<String>,
+    /// Remove a tag; may be repeated
+    #[arg(long, value_name = "TAG")]
+    remove: Vec<String>,
+    #[command(flatten)]
+    pub(crate) options: Options,
+}
+
+#[derive(Debug, Args)]
+#[command(after_help = "+ new, - gone, M changed in its contents, m in its permissions, times or other attributes.")]
+pub(crate) struct Diff {
+    /// Snapshot, by the first digits of its id or as 'latest'
+    #[arg(value_name = "OLD")]
+    old: String,
+    /// Snapshot to compare it with
+    #[arg(value_name = "NEW")]
+    new: String,
+    #[command(flatten)]
+    pub(crate) options: Options,
+}
+
+fn tags(snapshot: &Snapshot) -> String {
+    human::name(snapshot.tags.join(",").as_bytes())
+}
+
+pub(crate) fn row(kept: &ListedSnapshot, last: impl Into<Cell>) -> [Cell; 7] {
+    let snapshot = &kept.snapshot;
+    [
+        Cell::styled(short(&kept.id), Style::new().bold()),
+        human::date(snapshot.time_ms).into(),
+        Cell::yielding(human::name(snapshot.host.as_bytes())),
+        human::size(snapshot.size()).into(),
+        Cell::yielding(tags(snapshot)),
+        Cell::yielding(human::names(&snapshot.paths)),
+        last.into(),
+    ]
+}
+
+pub(crate) async fn snapshots(context: &Context<'_>, snapshots: Snapshots) -> anyhow::Result<ExitCode> {
+    let session = context.open().await?;
+    let state = context.state(&session, false).await?;
+    let (kept, none) = match snapshots.filter.filter().among(&context.snapshots(&session, &state).await?) {
+        Ok(kept) => (kept, "no snapshots: 'potluck backup PATH' makes one".into()),
+        Err(why) => (Vec::new(), failure::text(&why.into())),
+    };
+    let screen = context.screen;
+    if screen.json {
+        kept.iter().try_for_each(|kept| screen.object(&json!(kept)))?;
+    } else if kept.is_empty() {
+        screen.remark(none)?;
+    } else {
+        let mut table = Table::new(0, &[3]);
+        table.head(&["ID", "TIME", "HOST", "SIZE", "TAGS", "PATHS", ""]);
+        let guests =
+            if kept.iter().any(|kept| kept.by.is_some()) { session.devices(&state).await? } else { Vec::new() };
+        for kept in &kept {
+            let by = kept.by.map(|device| match guests.iter().find(|guest| guest.cert.device() == device) {
+                Some(guest) => format!("by {}", human::name(guest.name.as_bytes())),
+                None => format!("by device {}", device.short()),
+            });
+            let notes = [
+                by,
+                (!kept.snapshot.complete).then(|| "incomplete".into()),
+                kept.snapshot.is_ahead(session.now_ms()).then(|| "dated in the future".into()),
+            ];
+            table.row(row(kept, notes.into_iter().flatten().collect::<Vec<_>>().join(", ")));
+        }
+        screen.line(table.render(screen))?;
+    }
+    session.close().await;
+    Ok(ExitCode::Success)
+}
+
+pub(crate) async fn tag(context: &Context<'_>, tag: Tag) -> anyhow::Result<ExitCode> {
+    let session = context.open().await?;
+    let mut writer = context.writer(&session).await?;
+    let all = context.snapshots(&session, writer.base()).await?;
+    let mut renamed = Vec::new();
+    for id in &tag.ids {
+        let kept = pick(context.screen, &session, &all, id)?;
+        let had = || each_tag(&kept.snapshot.tags).filter(|tag| !tag.is_empty());
+        for unknown in each_tag(&tag.remove).filter(|tag| !has_tag(&kept.snapshot.tags, tag)) {
+            context.screen.warn(format!("snapshot {} has no tag \"{}\"", short(&kept.id), text::excerpt(unknown)));
+        }
+        let tags = normalized(had().filter(|one| !has_tag(&tag.remove, one)).chain(each_tag(&tag.add)))?;
+        let changed = Snapshot { tags, ..kept.snapshot.clone() };
+        renamed.push((kept, writer.replace(kept, changed).await?));
+    }
+    context.commit(writer).await?;
+    for (old, new) in &renamed {
+        if context.screen.json {
+            context.screen.object(&json!(new))?;
+        } else {
+            let tags = if new.snapshot.tags.is_empty() { "no tags".into() } else { tags(&new.snapshot) };
+            context.screen.remark(format!("snapshot {} is {} now: {tags}", short(&old.id), short(&new.id)))?;
+        }
+    }
+    session.close().await;
+    Ok(ExitCode::Success)
+}
+
+pub(crate) async fn diff(context: &Context<'_>, diff: Diff) -> anyhow::Result<ExitCode> {
+    let session = context.open().await?;
+    let state = context.state(&session, false).await?;
+    let all = context.snapshots(&session, &state).await?;
+    let reader = |name: &str| {
+        let picked = pick(context.screen, &session, &all, name)?;
+        Ok::<_, anyhow::Error>(session.reader(&state.at(&picked.snapshot)))
+    };
+    let (old, new) = (reader(&diff.old)?, reader(&diff.new)?);
+    let (mut differences, screen) = (old.differences(&new), context.screen);
+    let mut unlisted = Unlisted::default();
+    while let Some(difference) = unlisted.difference(&mut differences).await? {
+        let mark = match (&difference.left, &difference.right) {
+            (None, _) => "+",
+            (_, None) => "-",
+            (Some(left), Some(right)) if session.same_content(left, right) => "m",
+            _ => "M",
+        };
+        if screen.json {
+            let mut value = json!({ "change": mark });
+            set_path(&mut value, "path", &difference.key);
+            screen.object(&value)?;
+        } else {
+            screen.line(format!("{mark} {}", human::name(&difference.key)))?;
+        }
+    }
+    session.close().await;
+    Ok(warn_of_unlisted(screen, &unlisted))
+}

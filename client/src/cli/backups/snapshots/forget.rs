@@ -1,0 +1,181 @@
+//! `potluck forget`: its options, and the table of what became of each snapshot.
+
+use clap::{Args, ValueEnum};
+use owo_colors::Style;
+use serde_json::json;
+
+use super::row;
+use crate::cli::backups::selection::FilterFlags;
+use crate::cli::context::Context;
+use crate::cli::failure::Usage;
+use crate::cli::options::Options;
+use crate::cli::terminal::notices::Relay;
+use crate::cli::terminal::screen::Screen;
+use crate::cli::terminal::table::{Cell, Table};
+use crate::cli::upkeep::prune;
+use crate::dates::Within;
+use crate::tasks::forget::{self as task, Decision, ForgetOptions, Forgotten, GroupBy};
+use crate::tasks::prune::COMMITS;
+use crate::tasks::{Notice, Observer};
+use crate::{ExitCode, human};
+
+/// The retention rules. Hours, days and so on are in local time, like all dates shown.
+#[derive(Debug, Clone, Default, Args)]
+struct Rules {
+    /// Keep the last N snapshots
+    #[arg(long, value_name = "N")]
+    keep_last: Option<u32>,
+    /// Keep the newest snapshot of each of the last N hours that have one
+    #[arg(long, value_name = "N")]
+    keep_hourly: Option<u32>,
+    /// The same for days, in this machine's time zone
+    #[arg(long, value_name = "N")]
+    keep_daily: Option<u32>,
+    /// The same for weeks, which begin on Mondays
+    #[arg(long, value_name = "N")]
+    keep_weekly: Option<u32>,
+    /// The same for months
+    #[arg(long, value_name = "N")]
+    keep_monthly: Option<u32>,
+    /// The same for years
+    #[arg(long, value_name = "N")]
+    keep_yearly: Option<u32>,
+    /// Keep all snapshots within this time of the newest: 30d, or 1y6m for a year and six months
+    #[arg(long, value_name = "TIME")]
+    keep_within: Option<Within>,
+    /// Keep all snapshots with this tag; may be repeated or comma-separated
+    #[arg(long, value_name = "TAG")]
+    keep_tag: Vec<String>,
+}
+
+/// A property that snapshots are grouped by. The rules apply to each group separately.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Group {
+    /// The machine
+    Host,
+    /// What was backed up
+    Paths,
+    /// The tags
+    Tags,
+    /// Nothing: all are one group
+    Nothing,
+}
+
+#[derive(Debug, Clone, Args)]
+#[command(
+    after_help = "The files of a forgotten snapshot are not shown any more. Their space is given back by --prune, or \
+by 'potluck prune' at any time; for a week after that, 'potluck undelete' brings them back."
+)]
+pub(crate) struct Forget {
+    /// Snapshots by the first digits of their ids; omit them to apply the rules below
+    #[arg(value_name = "ID", conflicts_with_all = ["host", "tag", "path"])]
+    ids: Vec<String>,
+    #[command(flatten)]
+    policy: Rules,
+    #[command(flatten)]
+    filter: FilterFlags,
+    /// Apply the rules to each group of snapshots that have this in common
+    #[arg(long, value_name = "WHAT", value_delimiter = ',', default_value = "host,paths")]
+    group_by: Vec<Group>,
+    /// Also free the unused space, as 'potluck prune' does
+    #[arg(long, conflicts_with = "dry_run")]
+    prune: bool,
+    /// With --prune: continue despite a loss, as 'potluck prune --accept-loss' does
+    #[arg(
+        long, value_name = "ID", num_args = 0..=1, require_equals = true, default_missing_value = COMMITS, value_delimiter = ',',
+        requires = "prune"
+    )]
+    accept_loss: Vec<String>,
+    /// Only show what would be forgotten
+    #[arg(long, short = 'n')]
+    dry_run: bool,
+    #[command(flatten)]
+    pub(crate) options: Options,
+}
+
+impl Forget {
+    fn task(&self) -> Result<ForgetOptions, Usage> {
+        let mut task = ForgetOptions::default();
+        let policy = &mut task.policy;
+        Rules {
+            keep_last: policy.keep_last,
+            keep_hourly: policy.keep_hourly,
+            keep_daily: policy.keep_daily,
+            keep_weekly: policy.keep_weekly,
+            keep_monthly: policy.keep_monthly,
+            keep_yearly: policy.keep_yearly,
+            keep_within: policy.keep_within,
+            keep_tag: policy.keep_tag,
+        } = self.policy.clone();
+        if self.ids.is_empty() == policy.is_empty() {
+            let what = if self.ids.is_empty() {
+                "name snapshots, or say which to keep, e.g. --keep-daily 7 --keep-weekly 4"
+            } else {
+                "either name snapshots, or say which to keep with --keep-…, not both"
+            };
+            return Err(Usage(format!("{what}: nothing was forgotten")));
+        }
+        let group_by = self.group_by.iter().filter_map(|group| match group {
+            Group::Host => Some(GroupBy::Host),
+            Group::Paths => Some(GroupBy::Paths),
+            Group::Tags => Some(GroupBy::Tags),
+            Group::Nothing => None,
+        });
+        (task.ids, task.filter) = (self.ids.clone(), self.filter.filter());
+        (task.group_by, task.dry_run) = (group_by.collect(), self.dry_run);
+        Ok(task)
+    }
+}
+
+pub(crate) async fn forget(context: &Context<'_>, args: Forget) -> anyhow::Result<ExitCode> {
+    let (screen, options) = (context.screen, args.task()?);
+    let session = context.open().await?;
+    // A prune names the state's doubts itself.
+    let observer = Relay::new(screen, |notice| match notice {
+        Notice::BuildsOn(_) if args.prune => {}
+        notice => screen.notice(notice),
+    });
+    let forgotten = task::forget(&session, &options, &observer).await?;
+    tell(screen, &forgotten, args.dry_run)?;
+    let mut code = forgotten.exit;
+    if args.prune {
+        code = code.max(prune::run(context, &session, &prune::Prune::usual(args.accept_loss.clone())).await?);
+    }
+    session.close().await;
+    Ok(code)
+}
+
+fn tell(screen: &Screen, forgotten: &Forgotten, dry_run: bool) -> std::io::Result<()> {
+    let Forgotten { decisions, gone, left, groups, last_of_paths, .. } = forgotten;
+    if screen.json {
+        decisions.iter().try_for_each(|decision| screen.object(&json!(decision)))?;
+    } else if !screen.quiet && !decisions.is_empty() {
+        let mut table = Table::new(0, &[3]);
+        table.head(&["ID", "TIME", "HOST", "SIZE", "TAGS", "PATHS", "KEPT AS"]);
+        for Decision { snapshot, kept_as: why, .. } in decisions {
+            let last =
+                if why.is_empty() { Cell::styled("forgotten", Style::new().red()) } else { why.join(", ").into() };
+            table.row(row(snapshot, last));
+        }
+        screen.line(table.render(screen))?;
+    }
+    let count = human::count(*gone as u64, "snapshot");
+    match dry_run {
+        true => screen.remark(format!("{count} would be forgotten"))?,
+        false => screen.remark(format!("forgot {count}, kept {left}"))?,
+    }
+    if let Some(last) = last_of_paths {
+        let (paths, id) = (human::key(human::names(&last.snapshot.paths).as_bytes()), human::short(&last.id));
+        screen.warn(format!(
+            "that was the last snapshot of {paths}: for some days 'potluck undelete {id}' brings it back"
+        ));
+    }
+    if *groups > 1 {
+        screen.note(format!(
+            "the rule was applied to each of {groups} groups separately. '--group-by paths' joins those of all \
+             machines (one that was set up again counts as another), '--group-by host' those of all paths, \
+             '--group-by nothing' both"
+        ));
+    }
+    Ok(())
+}

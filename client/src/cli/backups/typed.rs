@@ -1,0 +1,44 @@
+//! Parses the pattern files that people type.
+
+use std::fs::File;
+use std::path::Path;
+
+use potluck_proto::text::{Text, TextError};
+
+use crate::archive::Pattern;
+use crate::cli::failure::Usage;
+use crate::human;
+use crate::session::home::expanded;
+
+/// Reads a list that a person wrote, of at most `limit` bytes.
+fn list(file: &Path, limit: u64) -> Result<Text, TextError> {
+    Text::read(File::open(expanded(file.into()))?, limit)
+}
+
+/// The error for a list that cannot be read.
+pub(crate) fn unreadable(file: &Path, why: TextError) -> anyhow::Error {
+    let cause = match why {
+        TextError::Read(error) => anyhow::Error::new(error),
+        why => Usage(why.to_string()).into(),
+    };
+    cause.context(format!("cannot read {}", human::path(file)))
+}
+
+/// Longest file of patterns, in bytes.
+const FILE_LIMIT: u64 = 4 << 20;
+
+pub(crate) fn patterns_in(file: &Path) -> anyhow::Result<Vec<Pattern>> {
+    let read = || {
+        let list = list(file, FILE_LIMIT)?;
+        let lines = list.lines().map(|line| {
+            line.as_str()?;
+            Ok(Pattern {
+                text: String::from_utf8_lossy(line.raw).into(),
+                line: Some((human::path(file), line.number)),
+                is_path: false,
+            })
+        });
+        lines.collect::<Result<_, _>>()
+    };
+    read().map_err(|why| unreadable(file, why))
+}

@@ -1,0 +1,146 @@
+//! `potluck cluster plan`: computes which schemes keep a whole file readable as often as required.
+//!
+//! It contacts the cluster only if it has to count the nodes.
+
+use clap::Args;
+use owo_colors::Style;
+use potluck_proto::human::{ByteSize, Percent};
+use potluck_proto::scheme::{ASSUMED_UPTIME, default_scheme, file_readability, fits, schemes_for, stripes_of_file};
+use potluck_proto::stripe::Scheme;
+use potluck_proto::text::bare;
+use serde_json::json;
+
+use crate::cli::context::Context;
+use crate::cli::failure::Usage;
+use crate::cli::options::Options;
+use crate::cli::terminal::table::{Cell, Table};
+use crate::{ExitCode, human};
+
+#[derive(Debug, Args)]
+#[command(after_help = "A file is readable when each of its blocks is, so larger files need more redundancy.\n\
+Nodes are assumed to fail independently. Those that share a house or a provider do not, so spread them over zones.\n\
+Repair is ignored here: 'potluck cluster simulate' includes it. Only schemes that also survive disk failures are \
+offered.")]
+pub(crate) struct Plan {
+    /// Number of nodes. Default: the cluster's current size
+    #[arg(long, value_name = "N")]
+    nodes: Option<usize>,
+    /// Share of the time that a node is up
+    #[arg(long, value_name = "PERCENT", value_parser = share, default_value = "80%")]
+    online: f64,
+    /// How often the file must be readable at the first try
+    #[arg(long, value_name = "PERCENT", value_parser = share, default_value = "99.9%")]
+    goal: f64,
+    /// Size of the file
+    #[arg(long, value_name = "SIZE", default_value = "1GiB")]
+    file: ByteSize,
+    /// Evaluate only this scheme, as k+m
+    #[arg(long, value_name = "K+M")]
+    scheme: Option<Scheme>,
+    #[command(flatten)]
+    pub(crate) options: Options,
+}
+
+/// Parses a percentage above 0 and below 100 into a fraction.
+pub(crate) fn share(text: &str) -> Result<f64, String> {
+    match text.parse::<Percent>().map_err(|error| error.to_string())? {
+        _ if bare(text) == "1" => {
+            Err("1 may mean either always or 1%: write it with its sign, for example 99.9%".into())
+        }
+        percent if percent.0 > 0.0 && percent.0 < 100.0 => Ok(percent.part()),
+        _ => Err("it must be above 0% and below 100%: write for example 99.9%".into()),
+    }
+}
+
+pub(crate) async fn plan(context: &Context<'_>, plan: Plan) -> anyhow::Result<ExitCode> {
+    let nodes = match plan.nodes {
+        Some(nodes) => nodes,
+        None => {
+            let session = context.open().await?;
+            let nodes = session.cluster().members().ring().len();
+            session.close().await;
+            nodes
+        }
+    };
+    let stripes = stripes_of_file(plan.file.0);
+    let judged = |scheme: Scheme| (scheme, file_readability(scheme, nodes, plan.online, stripes));
+    // Echo the user's figures without the rounding used for probabilities.
+    let asked = |part: f64| format!("{} %", (part * 1e8).round() / 1e6);
+    let (goal, online) = (asked(plan.goal), asked(plan.online));
+    let file = human::size(plan.file.0);
+    let counted = human::count(nodes as u64, "node");
+    let offers = match plan.scheme {
+        None => schemes_for(nodes, plan.online, stripes, plan.goal).into_iter().map(judged).collect::<Vec<_>>(),
+        Some(scheme) => {
+            fits(scheme, nodes).map_err(|error| Usage(error.to_string()))?;
+            let (_, readable) = judged(scheme);
+            if readable < plan.goal {
+                let readable = human::percent(readable);
+                return Err(Usage(format!(
+                    "{scheme} is not enough: a file of {file} is readable {readable} of the time, not {goal}. Omit \
+                     --scheme to see which schemes are"
+                ))
+                .into());
+            }
+            vec![judged(scheme)]
+        }
+    };
+    if offers.is_empty() {
+        return Err(Usage(format!(
+            "no scheme does that: with {counted}, each up {online} of the time, no file of {file} is readable \
+             {goal} of it. More nodes help, and so does leaving them on"
+        ))
+        .into());
+    }
+    let default = default_scheme(nodes, ASSUMED_UPTIME);
+    if context.screen.json {
+        for (scheme, readable) in &offers {
+            context.screen.object(&json!({
+                "scheme": scheme.to_string(),
+                "nodes": scheme.n(),
+                "losses_survived": scheme.m(),
+                "overhead": overhead(*scheme),
+                "file_readability": readable,
+                "default": *scheme == default,
+            }))?;
+        }
+        return Ok(ExitCode::Success);
+    }
+    let blocks = if stripes == 1 { ",".into() } else { format!(", all {stripes} blocks of it,") };
+    let mut table = Table::new(0, &[1, 2, 3]);
+    table.head(&["scheme", "nodes lost", "stores", "readable", ""]);
+    for (scheme, readable) in offers {
+        table.row([
+            Cell::styled(scheme.to_string(), Style::new().bold()),
+            format!("any {}", scheme.m()).into(),
+            format!("{:.2} x", overhead(scheme)).into(),
+            human::percent(readable).into(),
+            if scheme == default { "the default" } else { "" }.into(),
+        ]);
+    }
+    context.screen.remark(format!(
+        "For {counted}, each up {online} of the time: a file of {file}{blocks} readable {goal} of the time or more."
+    ))?;
+    context.screen.line(table.render(context.screen))?;
+    Ok(ExitCode::Success)
+}
+
+/// Bytes stored per byte of data.
+pub(crate) fn overhead(scheme: Scheme) -> f64 {
+    scheme.n() as f64 / scheme.k() as f64
+}
+
+#[cfg(test)]
+mod tests {
+    use super::share;
+
+    #[test]
+    fn percentages() {
+        assert_eq!(share("99.5%"), Ok(0.995));
+        assert_eq!(share(" 80 % "), Ok(0.8));
+        assert_eq!(share("80"), Ok(0.8));
+        for wrong in ["", "%", "0", "0.8", "1", "100%", "-3", "NaN", "many"] {
+            assert!(share(wrong).is_err(), "{wrong}");
+        }
+    }
+}

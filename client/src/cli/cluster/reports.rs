@@ -1,0 +1,61 @@
+//! Who asks the members for the status commands: a vault's device, or the node on this machine.
+
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use potluck_proto::text::bare;
+
+#[cfg(feature = "embedded")]
+pub(crate) use self::node::through_node;
+use super::verdict;
+use crate::cli::context::Context;
+use crate::cli::failure::{Missing, Usage};
+use crate::cli::options::Options;
+use crate::session::home::expanded;
+use crate::session::{HomeError, SessionError};
+
+#[cfg(feature = "embedded")]
+mod node;
+
+/// The data folder of the systemd service.
+pub(crate) const SERVICE_DATA: &str = "/var/lib/potluck";
+
+#[derive(Debug, Args)]
+#[command(after_help = verdict::EXIT_CODES)]
+pub(crate) struct StatusOptions {
+    /// Ask the running node with this data folder, and use no vault. Default on a machine without a vault:
+    /// POTLUCK_DATA, or /var/lib/potluck
+    #[arg(long, value_name = "DIR")]
+    data: Option<PathBuf>,
+    #[command(flatten)]
+    pub(crate) options: Options,
+}
+
+impl StatusOptions {
+    /// The folder of the node to ask. `None` means that a vault asks.
+    pub(crate) fn node_folder(&self, context: &Context<'_>) -> anyhow::Result<Option<PathBuf>> {
+        let Options { vault, home, node, .. } = &context.options;
+        let means_a_vault = vault.is_some() || home.is_some() || node.is_some();
+        if let Some(data) = &self.data {
+            let clash = "--data asks the node on this machine, and uses no vault: leave out --vault, --home and --node";
+            return if means_a_vault { Err(Usage(clash.into()).into()) } else { Ok(Some(expanded(data.clone()))) };
+        }
+        let Err(none @ SessionError::Home(HomeError::NoVault(_))) = context.folder() else { return Ok(None) };
+        if means_a_vault || context.vault_name().is_some() || !cfg!(feature = "embedded") {
+            return Err(none.into());
+        }
+        match std::env::var_os("POTLUCK_DATA").filter(|data| !bare(&data.to_string_lossy()).is_empty()) {
+            Some(data) => Ok(Some(expanded(data.into()))),
+            None if Path::new(SERVICE_DATA).is_dir() => Ok(Some(SERVICE_DATA.into())),
+            None => Err(Missing(format!("{none}. If a node runs here, name its folder with --data DIR")).into()),
+        }
+    }
+}
+
+#[cfg(not(feature = "embedded"))]
+pub(crate) fn through_node(
+    _: &crate::cli::terminal::screen::Screen,
+    _: &Path,
+) -> impl Future<Output = anyhow::Result<crate::tasks::status::Reports>> {
+    std::future::ready(Err(Usage("this program was built without the node, so --data does not work".into()).into()))
+}

@@ -1,0 +1,37 @@
+//! Gets the members' reports from the node on this machine.
+
+use std::io::ErrorKind;
+use std::path::Path;
+
+use anyhow::bail;
+use potluck_node::identity::{self, IdentityError};
+use potluck_proto::member::Standing;
+use potluck_proto::scheme::{ASSUMED_UPTIME, default_scheme};
+use potluck_proto::transport::CallError;
+
+use crate::cli::failure::{self, Missing, NotCertain};
+use crate::cli::terminal::screen::Screen;
+use crate::cluster::NodeStatus;
+use crate::human;
+use crate::tasks::status::Reports;
+use crate::tasks::waiting;
+
+pub(crate) async fn through_node(screen: &Screen, data: &Path) -> anyhow::Result<Reports> {
+    match identity::operator(data) {
+        Err(none @ IdentityError::Empty(_)) => return Err(Missing(none.to_string()).into()),
+        Err(IdentityError::Io { source, .. }) if source.kind() == ErrorKind::PermissionDenied => bail!(
+            "the node in {} belongs to another user: run this command as that user, e.g. with 'sudo -u potluck'",
+            human::path(data)
+        ),
+        found => drop(found?),
+    }
+    let asked = waiting(screen, "the node on this machine", potluck_node::cli::reports(data)).await;
+    let (table, mut replies) = asked.map_err(|error| NotCertain(failure::text(&error)))?;
+    let nodes = table.records().filter_map(|record| {
+        let (node, standing) = (record.node(), table.standing(&record.node())?);
+        let answer = (standing == Standing::Member).then(|| replies.remove(&node).ok_or(CallError::Deadline));
+        Some(NodeStatus { node, record: (**record).clone(), standing, answer })
+    });
+    let ring = table.ring();
+    Ok(Reports::new(&table, &ring, nodes.collect(), default_scheme(ring.len().max(1), ASSUMED_UPTIME), None))
+}

@@ -1,0 +1,322 @@
+//! `potluck cluster simulate`: runs years of a hypothetical cluster in seconds.
+//!
+//! It contacts no node. The model is in [`potluck_node::simulate`].
+
+mod plot;
+
+use std::fs::File;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::Context as _;
+use clap::Args;
+use potluck_node::config::Settings;
+use potluck_node::simulate::{Churn, Model, ModelError, Rare, Report, Trace};
+use potluck_proto::human::{ByteSize, Percent, Span, decimal};
+use potluck_proto::scheme::{ASSUMED_UPTIME, default_scheme, stripes_of_file};
+use potluck_proto::stripe::Scheme;
+use potluck_proto::text::{Text, TextError};
+use serde_json::json;
+
+use super::plan::{overhead, share};
+use crate::cli::context::Context;
+use crate::cli::failure::Usage;
+use crate::cli::options::Options;
+use crate::cli::terminal::meter::Meter;
+use crate::cli::terminal::table::Table;
+use crate::{ExitCode, human};
+
+/// Seconds in a year, and in a twelfth of it.
+const YEAR: f64 = 31_557_600.0;
+const MONTH: f64 = YEAR / 12.0;
+
+/// Most nodes, years and stripes: more would take days or all memory.
+const NODES_LIMIT: u64 = 100_000;
+const YEARS_LIMIT: f64 = 1000.0;
+const STRIPES_LIMIT: u64 = 10_000_000;
+
+#[derive(Debug, Args)]
+#[command(
+    after_help = "The model uses the nodes' own ring, repair rules and delays; the network is left out. A sample of \
+files stands for all data. Nodes come and go independently, unless a trace says otherwise: one session per line, as \
+NODE BEGIN END in seconds.\n\
+A run without losses does not prove that none can happen: the bounds show how much is known. More --files or --years \
+narrow them, and --rare estimates losses that no sample shows. In a small cluster all stripes share the same nodes, \
+so only more --years or another --seed helps."
+)]
+pub(crate) struct Simulate {
+    /// Nodes in the cluster
+    #[arg(long, value_name = "N", default_value = "30", value_parser = clap::value_parser!(u64).range(1..=NODES_LIMIT))]
+    nodes: u64,
+    /// Number of zones. Default: one per node
+    #[arg(long, value_name = "N", default_value = "0", hide_default_value = true)]
+    zones: usize,
+    /// Coding scheme, as k+m. Default: that of a new vault
+    #[arg(long, value_name = "K+M")]
+    scheme: Option<Scheme>,
+    /// Share of the time that a node is up
+    #[arg(long, value_name = "PERCENT", value_parser = share, default_value = "80%")]
+    online: f64,
+    /// How long a node is away, on average
+    #[arg(long, value_name = "TIME", default_value = "8h")]
+    absence: Span,
+    /// Share of nodes lost with their data each month; new nodes replace them
+    #[arg(long, value_name = "PERCENT", value_parser = loss, default_value = "2%")]
+    monthly_loss: f64,
+    /// Share of nodes that silently lose their data each month, until audits notice
+    #[arg(long, value_name = "PERCENT", value_parser = loss, default_value = "0%", conflicts_with = "rare")]
+    monthly_silent_loss: f64,
+    /// Take nodes and their sessions from this file
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["nodes", "online", "absence", "monthly_loss", "years"])]
+    trace: Option<PathBuf>,
+    /// Years to simulate
+    #[arg(long, value_name = "N", value_parser = years, default_value = "1")]
+    years: f64,
+    /// Files in the sample
+    #[arg(long, value_name = "N", default_value = "8")]
+    files: u64,
+    /// Size of each file
+    #[arg(long, value_name = "SIZE", default_value = "1GiB")]
+    file: ByteSize,
+    /// Bytes that each node holds
+    #[arg(long, value_name = "SIZE", value_parser = ByteSize::space, default_value = "100GB")]
+    stored: ByteSize,
+    /// Bytes a second that each node may move for repair. Default: a node's background_budget
+    #[arg(long, value_name = "SIZE", value_parser = ByteSize::speed)]
+    budget: Option<ByteSize>,
+    /// How long a node may be away before its data is rebuilt elsewhere. Default: a node's repair_lazy_after
+    #[arg(long, value_name = "TIME")]
+    repair_lazy_after: Option<Span>,
+    /// Estimate the chance of losses too rare for the sample to show; takes minutes
+    #[arg(long, conflicts_with = "trace")]
+    rare: bool,
+    /// Random seed; the same seed gives the same result
+    #[arg(long, value_name = "N", default_value = "1")]
+    seed: u64,
+    /// Plot daily repair traffic and repair times into this file (SVG)
+    #[arg(long, value_name = "FILE")]
+    plot: Option<PathBuf>,
+    #[command(flatten)]
+    pub(crate) options: Options,
+}
+
+/// Parses a percentage below 100 into a fraction.
+fn loss(text: &str) -> Result<f64, String> {
+    let percent = text.parse::<Percent>().map_err(|error| error.to_string())?;
+    if percent.0 < 100.0 { Ok(percent.part()) } else { Err("it must be below 100%: write for example 2%".into()) }
+}
+
+/// The mean lifetime at this monthly loss rate. `None` means forever.
+fn lasts(monthly_loss: f64) -> Option<Duration> {
+    (monthly_loss > 0.0).then(|| Duration::from_secs_f64(MONTH / -(-monthly_loss).ln_1p()))
+}
+
+fn years(text: &str) -> Result<f64, String> {
+    let years =
+        text.trim().parse().or_else(|_| decimal(text)).ok().filter(|years| *years > 0.0 && *years <= YEARS_LIMIT);
+    years.ok_or_else(|| format!("{text:?} is no number of years up to {YEARS_LIMIT}"))
+}
+
+fn read_trace(path: &Path) -> anyhow::Result<Trace> {
+    let failed = || format!("cannot read {}", path.display());
+    let text = match Text::read(File::open(path).with_context(failed)?, potluck_node::simulate::TRACE_LIMIT) {
+        Err(TextError::Read(error)) => return Err(error).with_context(failed),
+        read => read.map_err(|error| Usage(format!("{}: {error}", path.display())))?,
+    };
+    Trace::parse(&text).map_err(|error| Usage(format!("{}, {error}", path.display())).into())
+}
+
+impl Simulate {
+    fn model(&self) -> anyhow::Result<Model> {
+        let defaults = Settings::defaults();
+        let (churn, nodes, time) = match &self.trace {
+            Some(path) => {
+                let trace = read_trace(path)?;
+                let (nodes, time) = (trace.nodes(), Duration::from_secs(trace.len()));
+                (Churn::Trace(trace), nodes, time)
+            }
+            None => {
+                let lifetime = lasts(self.monthly_loss);
+                let churn = Churn::Random { away: 1.0 - self.online, absence: self.absence.0, lifetime };
+                (churn, self.nodes as usize, Duration::from_secs_f64(self.years * YEAR))
+            }
+        };
+        let stripes = stripes_of_file(self.file.0);
+        if self.files.saturating_mul(stripes) > STRIPES_LIMIT {
+            return Err(Usage(format!(
+                "{} of {stripes} stripes each are too many: use fewer or smaller files, up to {STRIPES_LIMIT} stripes",
+                human::count(self.files, "file")
+            ))
+            .into());
+        }
+        let span = |own: Option<Span>, default: Option<Span>| own.or(default).map_or(Duration::ZERO, |span| span.0);
+        Ok(Model {
+            nodes,
+            zones: self.zones,
+            scheme: self.scheme.unwrap_or_else(|| default_scheme(nodes, ASSUMED_UPTIME)),
+            files: self.files as usize,
+            stripes: stripes as usize,
+            time,
+            churn,
+            spoils_after: lasts(self.monthly_silent_loss),
+            stored: self.stored.0,
+            budget: self.budget.or(defaults.background_budget).map_or(0, |budget| budget.0),
+            repair_lazy_after: span(self.repair_lazy_after, defaults.repair_lazy_after),
+            lost_after: span(None, defaults.lost_after),
+            steady_after: potluck_node::repair::act::survey::STEADY_AFTER,
+            trash_time: span(None, defaults.trash_time),
+            seed: self.seed,
+        })
+    }
+}
+
+pub(crate) async fn simulate(context: &Context<'_>, simulate: Simulate) -> anyhow::Result<ExitCode> {
+    let model = simulate.model()?;
+    let (scheme, time, nodes) = (model.scheme, model.time, model.nodes);
+    let meter = Meter::things(context.screen, "letting time pass", 0);
+    // Run on another thread, so that Ctrl-C still works.
+    let simulated = tokio::task::spawn_blocking(move || {
+        let report = model.run()?;
+        Ok::<_, ModelError>((report, simulate.rare.then(|| model.rare()).transpose()?))
+    });
+    let simulated = simulated.await?;
+    drop(meter);
+    let (report, rare) = simulated.map_err(|error| Usage(error.to_string()))?;
+    if let Some(path) = &simulate.plot {
+        let picture = plot::draw(&report)?;
+        std::fs::write(path, picture).with_context(|| format!("cannot write {}", path.display()))?;
+    }
+    let screen = context.screen;
+    if screen.json {
+        let loss = |[least, likeliest, greatest]: [f64; 3]| json!({ "least": least, "likeliest": likeliest, "greatest": greatest });
+        screen.object(&json!({
+            "scheme": scheme.to_string(),
+            "nodes": nodes,
+            "seconds": time.as_secs(),
+            "seed": simulate.seed,
+            "away": report.away,
+            "deaths": report.deaths,
+            "silent_losses": {
+                "p50": report.exposures.quantile(0.5),
+                "p99": report.exposures.quantile(0.99),
+                "count": report.exposures.len(),
+            },
+            "stripes": report.stripes,
+            "lost_stripes": report.lost_stripes,
+            "files": report.files,
+            "lost_files": report.lost_files,
+            "yearly_loss": loss(report.yearly_loss()),
+            "rare_yearly_loss": rare.map(|rare| loss(rare.yearly_loss())),
+            "stripe_unreadable": report.stripe_unreadable,
+            "file_unreadable": report.file_unreadable,
+            "repaired_bytes_per_node_day": report.repaired,
+            "rebalanced_bytes_per_node_day": report.rebalanced,
+            "copies": report.copies,
+            "repair_seconds": {
+                "p50": report.times.quantile(0.5),
+                "p90": report.times.quantile(0.9),
+                "p99": report.times.quantile(0.99),
+                "count": report.times.len(),
+            },
+        }))?;
+        return Ok(ExitCode::Success);
+    }
+    screen.remark(format!(
+        "{} of {nodes} nodes, each up {:.0} % of the time; {} gone for good. {scheme} stores {:.2} x.\n",
+        human::span(time),
+        (1.0 - report.away) * 100.0,
+        human::count(report.deaths, "node"),
+        overhead(scheme),
+    ))?;
+    screen.line(facts(&report, rare.as_ref(), simulate.file.0).render(screen))?;
+    Ok(ExitCode::Success)
+}
+
+fn facts(report: &Report, rare: Option<&Rare>, file: u64) -> Table {
+    let [least, _, greatest] = report.yearly_loss();
+    let mut facts = Table::new(0, &[]);
+    let of = |some: u64, all: u64, noun: &str| match some {
+        0 => format!("none of {}", human::count(all, noun)),
+        _ => format!("{some} of {}", human::count(all, noun)),
+    };
+    facts.fact(
+        "lost",
+        format!(
+            "{}, {}",
+            of(report.lost_stripes, report.stripes, "stripe"),
+            of(report.lost_files, report.files, "file")
+        ),
+    );
+    let bounds = if least > 0.0 {
+        format!("{} to {} of stripes last a year", human::percent(1.0 - greatest), human::percent(1.0 - least))
+    } else {
+        format!("{} of stripes or more last a year", human::percent(1.0 - greatest))
+    };
+    facts.fact("durability", format!("{bounds}, as far as this sample shows"));
+    if let Some([least, likeliest, greatest]) = rare.map(Rare::yearly_loss) {
+        let (from, to) = (odds(greatest), odds(least));
+        let estimated = if greatest > 0.0 && greatest < Rare::NEGLIGIBLE {
+            format!("fewer than 1 stripe of {} lost within a year", odds(Rare::NEGLIGIBLE))
+        } else {
+            format!("1 stripe of {} lost within a year; of {from} to {to} in other trials", odds(likeliest))
+        };
+        facts.fact("estimated", estimated);
+    }
+    facts.fact(
+        "readable",
+        format!(
+            "a stripe {} of the time, a file of {} {}",
+            human::percent(1.0 - report.stripe_unreadable),
+            human::size(file),
+            human::percent(1.0 - report.file_unreadable)
+        ),
+    );
+    let moved = |bytes: f64| human::size(bytes as u64);
+    facts.fact(
+        "moved",
+        format!(
+            "{} a node and day for repair, {} to bring shards home",
+            moved(report.repaired),
+            moved(report.rebalanced)
+        ),
+    );
+    for (name, times) in [("repaired", &report.times), ("found out", &report.exposures)] {
+        if !times.is_empty() {
+            let within = |part| human::span(Duration::from_secs_f64(times.quantile(part)));
+            facts.fact(name, format!("half within {}, 99 % within {}", within(0.5), within(0.99)));
+        }
+    }
+    facts.fact("stored", format!("{:.2} copies of each shard on average", report.copies));
+    facts
+}
+
+/// The N in "1 in N", to one significant digit.
+fn odds(part: f64) -> String {
+    if part == 0.0 {
+        return "more than can be told".into();
+    }
+    let of = format!("{:.0e}", 1.0 / part);
+    match of.split_once('e') {
+        Some((digit, zeros)) if zeros.len() > 1 => format!("{digit} x 10^{zeros}"),
+        Some((digit, zeros)) => format!("{digit}{}", "0".repeat(zeros.parse().unwrap_or(0))),
+        None => of,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn odds_are_said_to_one_digit() {
+        assert_eq!((odds(1.0), odds(0.0035), odds(2.0e-11)), ("1".into(), "300".into(), "5 x 10^10".into()));
+        assert_eq!(odds(0.0), "more than can be told");
+    }
+
+    #[test]
+    fn losses_and_years() {
+        assert_eq!((loss("0.0%"), loss("2%")), (Ok(0.0), Ok(0.02)));
+        assert!(loss("100%").is_err() && years("0").is_err() && years("1001").is_err());
+        assert_eq!(years("0.5"), Ok(0.5));
+    }
+}

@@ -1,0 +1,38 @@
+//! Shows the verdict. The judgement itself is [`potluck_proto::verdict`].
+
+use std::io::{self, ErrorKind};
+
+use owo_colors::Style;
+use potluck_proto::verdict::{Answer, Verdict};
+
+use crate::cli::terminal::screen::Screen;
+use crate::cli::terminal::table::Table;
+
+pub(crate) const EXIT_CODES: &str = "Exit codes:
+  0  the data is safe, or the nodes are still counting
+  5  too few nodes answer to tell
+  8  careful: somebody should act
+  9  some data cannot be read
+'potluck --help all' lists the others.";
+
+/// The verdict's text in its colour.
+pub(crate) fn painted(screen: &Screen, verdict: &Verdict) -> String {
+    let style = match verdict.answer {
+        Answer::Yes => Style::new().green(),
+        Answer::Careful | Answer::Unknown => Style::new().yellow(),
+        Answer::No => Style::new().red(),
+    };
+    screen.paint(&verdict.text, style.bold())
+}
+
+/// Prints the verdict, its advice, and then the tables.
+pub(crate) fn print(screen: &Screen, verdict: &Verdict, tables: &[Table]) -> io::Result<()> {
+    let mut lines = vec![format!("Is the data safe? {}", painted(screen, verdict))];
+    lines.extend(verdict.advice.clone());
+    lines.extend(tables.iter().map(|table| format!("\n{}", table.render(screen))));
+    match screen.line(lines.join("\n")) {
+        // A closed pipe, as with `head`, must not turn the verdict's exit code into 0.
+        Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(()),
+        printed => printed,
+    }
+}

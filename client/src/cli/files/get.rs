@@ -1,0 +1,125 @@
+//! `potluck get` and `potluck cat`: fetch files from the vault.
+
+use std::ffi::{OsStr, OsString};
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+use std::time::Instant;
+
+use clap::Args;
+
+use super::target::{self, Source};
+use crate::archive::{Restore, RestoreOptions, size_of};
+use crate::cli::backups::restore::{asides, conclude, explain};
+use crate::cli::context::Context;
+use crate::cli::failure::Usage;
+use crate::cli::options::{Options, Which};
+use crate::cli::terminal::console::{Console, Job};
+use crate::os::{NameBytes, OwnedNameBytes};
+use crate::session::{Reader, SessionError};
+use crate::tasks::lookup::find;
+use crate::vault::entry::Kind;
+use crate::vault::path;
+use crate::{ExitCode, human};
+
+#[derive(Debug, Args)]
+#[command(
+    after_help = "A folder is copied under the target's name. End the target with a slash to copy into it instead."
+)]
+pub(crate) struct Get {
+    /// Path in the vault
+    #[arg(value_name = "SRC")]
+    source: OsString,
+    /// Local path; - is standard output
+    #[arg(value_name = "DST", default_value = ".")]
+    target: PathBuf,
+    /// Get folders with their contents
+    #[arg(long, short)]
+    recursive: bool,
+    /// Keep existing files, even if they differ
+    #[arg(long)]
+    keep: bool,
+    #[command(flatten)]
+    which: Which,
+    #[command(flatten)]
+    pub(crate) options: Options,
+}
+
+/// `cat` has the arguments of `stat`.
+pub(crate) type Cat = super::list::Stat;
+
+pub(crate) async fn cat(context: &Context<'_>, cat: Cat) -> anyhow::Result<ExitCode> {
+    let session = context.open().await?;
+    let state = context.view_of(&session, &cat.which, &cat.paths).await?;
+    let reader = session.reader(&state);
+    for path in &cat.paths {
+        write_out(&reader, path).await?;
+    }
+    session.close().await;
+    Ok(ExitCode::Success)
+}
+
+async fn write_out(reader: &Reader, path: &OsStr) -> anyhow::Result<()> {
+    let (_, entry) = find(reader, path).await?;
+    if entry.kind == Kind::Dir {
+        return Err(SessionError::WrongKind { path: human::name(path.as_bytes()), is: "a folder, not a file" }.into());
+    }
+    let mut stream = reader.open(entry).stream(0..u64::MAX);
+    while let Some(bytes) = stream.next().await {
+        // A pipe's reader may be slow. The network keeps running on other threads meanwhile.
+        let bytes = bytes?;
+        tokio::task::block_in_place(|| io::stdout().lock().write_all(&bytes))?;
+    }
+    io::stdout().lock().flush()?;
+    Ok(())
+}
+
+pub(crate) async fn get(context: &Context<'_>, get: Get) -> anyhow::Result<ExitCode> {
+    let session = context.open().await?;
+    let state = context.view_of(&session, &get.which, std::slice::from_ref(&get.source)).await?;
+    context.point_to_snapshots(&session, &state, &get.which).await?;
+    let reader = session.reader(&state);
+    if get.target == Path::new("-") {
+        write_out(&reader, &get.source).await?;
+        session.close().await;
+        return Ok(ExitCode::Success);
+    }
+    let (key, entry) = find(&reader, &get.source).await?;
+    let is_dir = entry.kind == Kind::Dir;
+    if is_dir && !get.recursive {
+        let path = human::name(get.source.as_bytes());
+        return Err(Usage(format!("{path} is a folder: add -r to get it with its contents")).into());
+    }
+    let name = path::name(&key);
+    let what = if is_dir { Source::Folder(name) } else { Source::File(name) };
+    let place = target::of(what, get.target.as_os_str().as_bytes(), false, get.target.is_dir());
+    let place = PathBuf::from(OsString::from_vec(place.map_err(|why| Usage(why.into()))?));
+    let total = if context.screen.measures() { size_of(&reader, &key, &entry).await? } else { 0 };
+    let console = Console::new(context.screen, Job::Restore { dry_run: false }, total);
+    let begun = Instant::now();
+    let options = RestoreOptions { keep: get.keep, ..RestoreOptions::default() };
+    let restore = Restore { session: &session, reader: &reader, home: &context.home, options, reporter: &console };
+    let stats = restore.get(key, entry, &place).await.map_err(explain)?;
+    drop(console);
+    let time = begun.elapsed();
+    if context.screen.json {
+        context.screen.object(&serde_json::json!({
+            "files": stats.files,
+            "bytes": stats.bytes,
+            "replaced": stats.replaced,
+            "kept": stats.kept,
+            "left_out": stats.left_out,
+            "seconds": time.as_secs_f64(),
+            "target": place.to_string_lossy(),
+        }))?;
+    } else {
+        context.screen.remark(format!(
+            "fetched {}{}, {} in {}",
+            human::count(stats.files, "file"),
+            asides(&stats),
+            human::size(stats.bytes),
+            human::pace(stats.bytes, time)
+        ))?;
+    }
+    session.close().await;
+    Ok(conclude(&stats, context.screen))
+}

@@ -1,0 +1,55 @@
+//! The stream behind the path `-`: standard input, or the output of a command.
+
+use std::fs::File;
+use std::io::{self, Read};
+use std::os::fd::{AsFd, OwnedFd};
+use std::process::{Child, Command, Stdio};
+
+use clap::Args;
+
+#[derive(Debug, Clone, Args)]
+pub(crate) struct Piped {
+    /// Store the output of this shell command instead of standard input. If it fails, nothing is stored
+    #[arg(long, value_name = "COMMAND")]
+    pub(crate) stdin_command: Option<String>,
+    /// Store standard input even if it is empty
+    #[arg(long)]
+    allow_empty: bool,
+}
+
+impl Piped {
+    /// Starts the command, if there is one.
+    pub(crate) fn open(&self) -> io::Result<Box<dyn Read + Send>> {
+        let start = |command| Command::new("sh").arg("-c").arg(command).stdout(Stdio::piped()).spawn();
+        let mut writer = self.stdin_command.as_ref().map(start).transpose()?;
+        let end: OwnedFd = match writer.as_mut().and_then(|writer| writer.stdout.take()) {
+            Some(output) => output.into(),
+            None => io::stdin().as_fd().try_clone_to_owned()?,
+        };
+        Ok(Box::new(Pipe { end: end.into(), writer, may_end: self.allow_empty }))
+    }
+}
+
+/// Another program's output. It ends with an error if that program failed or wrote nothing.
+struct Pipe {
+    end: File,
+    writer: Option<Child>,
+    may_end: bool,
+}
+
+impl Read for Pipe {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let read = self.end.read(buffer)?;
+        self.may_end |= read > 0;
+        if read > 0 || buffer.is_empty() {
+            return Ok(read);
+        }
+        match self.writer.as_mut().map(Child::wait).transpose()? {
+            Some(status) if !status.success() => Err(io::Error::other(format!("its command ended with {status}"))),
+            _ if !self.may_end => {
+                Err(io::Error::other("standard input is empty, as when a dump fails (--allow-empty stores it anyway)"))
+            }
+            _ => Ok(0),
+        }
+    }
+}

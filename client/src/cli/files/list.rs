@@ -1,0 +1,249 @@
+//! `potluck ls` and `potluck stat`: what is in the vault.
+
+use std::ffi::OsString;
+use std::fmt::{Display, Write};
+
+use clap::Args;
+use owo_colors::Style;
+
+use crate::archive::Unlisted;
+use crate::cli::context::Context;
+use crate::cli::options::{Options, Which};
+use crate::cli::terminal::console::warn_of_unlisted;
+use crate::cli::terminal::table::{Cell, Table};
+use crate::os::NameBytes;
+use crate::session::Reader;
+use crate::tasks::json::{entry_object, kind_name};
+use crate::tasks::lookup::{find, link_target};
+use crate::vault::entry::{Content, Entry, Kind};
+use crate::{ExitCode, dates, human};
+
+/// Most rows aligned together, so that memory stays bounded in a folder of any size.
+const BATCH: usize = 1000;
+
+/// Bytes of output buffered, to avoid a system call per row.
+const TOGETHER: usize = 32 << 10;
+
+#[derive(Debug, Args)]
+pub(crate) struct Ls {
+    /// Paths in the vault. Default: its root
+    #[arg(value_name = "PATH")]
+    paths: Vec<OsString>,
+    /// Show permissions, sizes and times
+    #[arg(long, short)]
+    long: bool,
+    /// List subfolders too, with full paths
+    #[arg(long, short = 'R')]
+    pub(crate) recursive: bool,
+    #[command(flatten)]
+    which: Which,
+    #[command(flatten)]
+    pub(crate) options: Options,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Stat {
+    /// Paths in the vault
+    #[arg(required = true, value_name = "PATH")]
+    pub(crate) paths: Vec<OsString>,
+    #[command(flatten)]
+    pub(crate) which: Which,
+    #[command(flatten)]
+    pub(crate) options: Options,
+}
+
+pub(crate) async fn ls(context: &Context<'_>, ls: Ls) -> anyhow::Result<ExitCode> {
+    let session = context.open().await?;
+    let state = context.view_of(&session, &ls.which, &ls.paths).await?;
+    context.point_to_snapshots(&session, &state, &ls.which).await?;
+    let mut rows =
+        Rows { context, long: ls.long, batch: Vec::new(), text: String::new(), lacking: Unlisted::default() };
+    let listed = rows.add_all(&ls, &session.reader(&state)).await;
+    // Print the rows found so far, even after an error.
+    rows.flush()?;
+    let code = warn_of_unlisted(context.screen, &rows.lacking);
+    listed?;
+    session.close().await;
+    Ok(code)
+}
+
+fn kind_letter(kind: Kind) -> char {
+    match kind {
+        Kind::File => '-',
+        Kind::Dir => 'd',
+        Kind::Symlink => 'l',
+        Kind::Fifo => 'p',
+        Kind::Socket => 's',
+        Kind::CharDevice => 'c',
+        Kind::BlockDevice => 'b',
+        Kind::Snapshot | Kind::Other(_) => '?',
+    }
+}
+
+/// The modification date, or an empty string if it is unknown.
+pub(crate) fn date_of(entry: &Entry) -> String {
+    entry.modified_ns().map(|ns| dates::shown(ns.div_euclid(1_000_000))).unwrap_or_default()
+}
+
+struct Rows<'a> {
+    context: &'a Context<'a>,
+    long: bool,
+    batch: Vec<Vec<Cell>>,
+    text: String,
+    lacking: Unlisted,
+}
+
+impl Rows<'_> {
+    async fn add_all(&mut self, ls: &Ls, reader: &Reader) -> anyhow::Result<()> {
+        let root = [OsString::new()];
+        let paths = if ls.paths.is_empty() { &root[..] } else { &ls.paths };
+        for path in paths {
+            let (key, entry) = find(reader, path).await?;
+            if entry.kind != Kind::Dir {
+                self.add(&key, &entry, &key, reader).await?;
+            } else if ls.recursive {
+                let mut scan = reader.scan(key.clone());
+                while let Some((found, entry)) = self.lacking.entry(&mut scan).await? {
+                    if found != key {
+                        self.add(&found, &entry, &found, reader).await?;
+                    }
+                }
+            } else {
+                let mut listing = reader.list(&key)?;
+                loop {
+                    let listed = match listing.next().await {
+                        Ok(Some(listed)) => listed,
+                        Ok(None) => break,
+                        Err(why) => {
+                            self.lacking.add(listing.skip(), why)?;
+                            continue;
+                        }
+                    };
+                    let entry = listed.entry.unwrap_or_else(Entry::dir);
+                    let shown = listed.key.get(key.len()..).unwrap_or_default();
+                    self.add(&listed.key, &entry, shown, reader).await?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    async fn add(&mut self, key: &[u8], entry: &Entry, shown: &[u8], reader: &Reader) -> anyhow::Result<()> {
+        let screen = self.context.screen;
+        let target = if self.long || screen.json { link_target(reader, entry).await? } else { None };
+        if screen.json {
+            return self.say(entry_object(key, entry, target.as_deref()));
+        }
+        let style = match entry.kind {
+            Kind::Dir => Style::new().blue().bold(),
+            Kind::Symlink => Style::new().cyan(),
+            _ => Style::new(),
+        };
+        let name = human::name(shown);
+        if !self.long {
+            return self.say(screen.paint(name, style));
+        }
+        let size = if entry.kind == Kind::Dir { String::new() } else { human::size(entry.size) };
+        let arrow = target.map_or_else(String::new, |target| format!(" -> {}", human::name(&target)));
+        self.batch.push(vec![
+            human::mode(kind_letter(entry.kind), entry.mode).into(),
+            size.into(),
+            Cell::styled(date_of(entry), Style::new().dimmed()),
+            Cell::styled(name + &arrow, style),
+        ]);
+        if self.batch.len() >= BATCH { self.flush() } else { Ok(()) }
+    }
+
+    fn say(&mut self, line: impl Display) -> anyhow::Result<()> {
+        writeln!(self.text, "{line}")?;
+        if self.text.len() >= TOGETHER { self.flush() } else { Ok(()) }
+    }
+
+    fn flush(&mut self) -> anyhow::Result<()> {
+        if !self.batch.is_empty() {
+            let mut table = Table::new(0, &[1]);
+            self.batch.drain(..).for_each(|row| table.row(row));
+            writeln!(self.text, "{}", table.render(self.context.screen))?;
+        }
+        self.context.screen.raw(self.text.as_bytes())?;
+        self.text.clear();
+        Ok(())
+    }
+}
+
+pub(crate) async fn stat(context: &Context<'_>, stat: Stat) -> anyhow::Result<ExitCode> {
+    let session = context.open().await?;
+    let state = context.view_of(&session, &stat.which, &stat.paths).await?;
+    let reader = session.reader(&state);
+    let screen = context.screen;
+    let mut unlisted = Unlisted::default();
+    for (turn, path) in stat.paths.iter().enumerate() {
+        let (key, entry) = find(&reader, path).await?;
+        let target = link_target(&reader, &entry).await?;
+        let (mut entries, mut bytes) = (0, 0);
+        if entry.kind == Kind::Dir {
+            let mut scan = reader.scan(key.clone());
+            while let Some((found, inner)) = unlisted.entry(&mut scan).await? {
+                if found != key {
+                    entries += 1;
+                    bytes += inner.size;
+                }
+            }
+        }
+        if screen.json {
+            let mut value = entry_object(&key, &entry, target.as_deref());
+            value["stored"] = stored(&entry).into();
+            if entry.kind == Kind::Dir {
+                value["entries"] = entries.into();
+                value["bytes"] = bytes.into();
+            }
+            screen.object(&value)?;
+            continue;
+        }
+        if turn > 0 {
+            screen.line("")?;
+        }
+        let mut table = Table::new(0, &[]);
+        let shown = if key.is_empty() { path.as_bytes() } else { &key[..] };
+        table.fact("path", human::name(if shown.is_empty() { b"/" } else { shown }));
+        table.fact("kind", kind_name(entry.kind));
+        if entry.kind == Kind::Dir {
+            table.fact("holds", format!("{entries} entries, {} ({bytes} B)", human::size(bytes)));
+        } else {
+            table.fact("size", format!("{} ({} B)", human::size(entry.size), entry.size));
+            table.fact("stored", stored(&entry));
+        }
+        if let Some(target) = target {
+            table.fact("target", human::name(&target));
+        }
+        table.fact("mode", format!("{:04o}", entry.mode));
+        table.fact("changed", date_of(&entry));
+        screen.line(table.render(screen))?;
+    }
+    session.close().await;
+    Ok(warn_of_unlisted(screen, &unlisted))
+}
+
+/// Where a file's bytes are, in words.
+fn stored(entry: &Entry) -> String {
+    match &entry.content {
+        Content::Inline(_) => "in the tree".into(),
+        Content::Chunks(chunks) => human::count(chunks.len() as u64, "chunk"),
+        Content::List { depth, .. } => format!("in chunks, listed {} deep", depth),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn objects_carry_all_and_odd_paths_twice() {
+        let entry = Entry { mode: 0o644, mtime_ns: 5, ..Entry::inline(Kind::File, "abc") };
+        let value = entry_object(b"a/b", &entry, None);
+        assert_eq!((value["size"].as_u64(), value["mode"].as_str()), (Some(3), Some("0644")));
+        assert!(value.get("path_hex").is_none());
+        assert_eq!(entry_object(b"a\xff", &entry, None)["path_hex"], "61ff");
+        assert_eq!(entry_object(b"l", &Entry::symlink("x"), Some(b"x"))["target"], "x");
+    }
+}

@@ -1,0 +1,198 @@
+//! `potluck put`: stores files, folders and standard input in the vault.
+
+use std::ffi::{OsStr, OsString};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use anyhow::Context as _;
+use bytes::Bytes;
+use clap::Args;
+
+use super::input::Piped;
+use super::target::{self, Source};
+use crate::archive::{self, Input, OpenStream, PutStats, check_quota};
+use crate::cli::context::Context;
+use crate::cli::failure::Usage;
+use crate::cli::options::Options;
+use crate::cli::terminal::console::{Console, Job};
+use crate::cli::terminal::screen::Screen;
+use crate::os::NameBytes;
+use crate::session::{Committed, OUTAGE, Progress, Reader, Session, SessionError};
+use crate::vault::path;
+use crate::{ExitCode, human};
+
+#[derive(Debug, Args)]
+#[command(
+    override_usage = "potluck put [OPTIONS] <SRC>... <DST>",
+    after_help = "A folder is stored under the target's name: 'put -r photos backup' makes backup/cat.jpg, however \
+often it is run.\n\
+End the target with a slash to put into it: 'put -r photos backup/' makes backup/photos/cat.jpg.\n\
+If the network goes down, the command waits for up to 15 minutes."
+)]
+pub(crate) struct Put {
+    /// Local files, or folders with -r (- is standard input), followed by the destination in the vault
+    #[arg(required = true, value_name = "PATH")]
+    paths: Vec<PathBuf>,
+    /// Put folders with their contents
+    #[arg(long, short)]
+    recursive: bool,
+    /// Exclude files and folders with this name; may be repeated
+    #[arg(long, value_name = "NAME")]
+    exclude: Vec<OsString>,
+    /// Also read files whose size and time are unchanged, and store again any data that the vault has lost
+    #[arg(long)]
+    reread: bool,
+    #[command(flatten)]
+    piped: Piped,
+    #[command(flatten)]
+    pub(crate) options: Options,
+}
+
+impl Put {
+    pub(crate) fn sources(&self) -> &[PathBuf] {
+        self.paths.split_last().map_or(&[], |(_, sources)| sources)
+    }
+
+    pub(crate) fn target(&self) -> &OsStr {
+        self.paths.last().map(|last| last.as_os_str()).unwrap_or_default()
+    }
+}
+
+pub(crate) async fn put(context: &Context<'_>, put: Put) -> anyhow::Result<ExitCode> {
+    let stdin = Path::new("-");
+    if put.sources().is_empty() {
+        let what =
+            "<DST> is missing: say where in the vault it goes, as in 'potluck put FILE /' or 'potluck put FILE NAME'";
+        return Err(Usage(what.into()).into());
+    }
+    if put.piped.stdin_command.is_some() && !put.sources().iter().any(|source| source == stdin) {
+        return Err(Usage("--stdin-command replaces standard input: name - as the source".into()).into());
+    }
+    for source in put.sources().iter().filter(|source| **source != stdin) {
+        let metadata = std::fs::metadata(source).with_context(|| format!("cannot read {}", human::path(source)))?;
+        if metadata.is_dir() && !put.recursive {
+            return Err(
+                Usage(format!("{} is a folder: add -r to put it with its contents", human::path(source))).into()
+            );
+        }
+    }
+    let session = context.open().await?;
+    session.may_change()?;
+    session.outlast(OUTAGE);
+    let writer = context.writer(&session).await?;
+    let reader = session.reader(writer.base());
+    let open = || put.piped.open();
+    let inputs = inputs(&put, &reader, &open).await?;
+    let job = archive::Put { inputs, exclude: &put.exclude, reread: put.reread, progress: Arc::default() };
+    let (total, allocated) = if context.screen.measures() || session.has_quota() { job.size() } else { (0, 0) };
+    check_quota(&session, allocated, context.screen).await;
+    job.progress.total.store(total, Ordering::Relaxed);
+    let mut console = Console::new(context.screen, Job::Put, total);
+    console.meter.follow(&job.progress, &session);
+    let begun = Instant::now();
+    let (stats, committed) = archive::report_stall(&session, &console, job.run(writer, &console)).await?;
+    drop(console);
+    context.tell_conflicts(&committed.conflicts);
+    tell(context.screen, &session, &stats, &job.progress, &committed, begun.elapsed())?;
+    session.close().await;
+    Ok(ExitCode::of_left_out(stats.left_out))
+}
+
+/// Pairs each source with its key in the vault.
+async fn inputs<'a>(put: &'a Put, reader: &Reader, stdin: OpenStream<'a>) -> anyhow::Result<Vec<(Input<'a>, Bytes)>> {
+    let target = put.target().as_bytes();
+    let is_folder = match reader.lookup(target).await? {
+        Some((key, _)) => key.is_empty() || key.ends_with(b"/"),
+        None => false,
+    };
+    let several = put.sources().len() > 1;
+    let mut inputs = Vec::new();
+    for source in put.sources() {
+        let (input, own) = match source == Path::new("-") {
+            true => (Input::Stream(stdin), OsString::new()),
+            false => (Input::Path(source), name(source)),
+        };
+        let what = if source.is_dir() { Source::Folder(own.as_bytes()) } else { Source::File(own.as_bytes()) };
+        let place = target::of(what, target, several, is_folder).map_err(|why| Usage(why.into()))?;
+        // A folder's contents may go into the root, but a file needs a name.
+        let root = matches!(what, Source::Folder(_)) && matches!(&place[..], b"" | b"/");
+        let key = if root { Bytes::new() } else { path::file(&place).map_err(SessionError::from)? };
+        inputs.push((input, key));
+    }
+    Ok(inputs)
+}
+
+/// The last component of a path, resolving `.` and `dir/..`. Empty for the root.
+fn name(path: &Path) -> OsString {
+    let own = path.file_name().map(OsStr::to_os_string);
+    own.or_else(|| path.canonicalize().ok()?.file_name().map(OsStr::to_os_string)).unwrap_or_default()
+}
+
+fn tell(
+    screen: &Screen,
+    session: &Session,
+    stats: &PutStats,
+    progress: &Progress,
+    committed: &Committed,
+    time: Duration,
+) -> anyhow::Result<()> {
+    let new = progress.bytes_new.load(Ordering::Relaxed);
+    let scheme = session.scheme();
+    if screen.json {
+        screen.object(&serde_json::json!({
+            "files": stats.files,
+            "unchanged": stats.unchanged,
+            "left_out": stats.left_out,
+            "bytes": stats.bytes,
+            "new_bytes": new,
+            "stored_bytes": committed.bytes_stored,
+            "stripes": committed.stripes,
+            "seconds": time.as_secs_f64(),
+            "scheme": scheme.to_string(),
+            "losses_survived": committed.losses_survived,
+            "degraded": committed.degraded,
+            "committed": !committed.unchanged,
+        }))?;
+        return Ok(());
+    }
+    for doubt in session.sheet_doubt().into_iter().chain(session.coding_doubt()) {
+        screen.warn(doubt);
+    }
+    let files = match (stats.files, stats.unchanged) {
+        // Any files that were read turned out to be unchanged.
+        _ if committed.unchanged => format!("nothing new in {}", human::count(stats.files + stats.unchanged, "file")),
+        (0, unchanged) => format!("nothing new in {}", human::count(unchanged, "file")),
+        (files, 0) => format!("stored {}", human::count(files, "file")),
+        (files, unchanged) => format!("stored {} ({unchanged} unchanged)", human::count(files, "file")),
+    };
+    if committed.unchanged {
+        screen.remark(format!("{files}: the vault is unchanged"))?;
+    } else {
+        screen.remark(format!(
+            "{files}, {} ({} new) in {}; the new data {}",
+            human::size(stats.bytes),
+            human::size(new),
+            human::pace(stats.bytes, time),
+            human::survival_in_zones(committed.losses_survived, session.cluster().vital_zone()),
+        ))?;
+    }
+    if let Some(why) = &committed.degraded {
+        screen.warn(why);
+    }
+    if stats.left_out > 0 {
+        screen.warn(format!("{} left out", human::count(stats.left_out, "file")));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_source_is_named_by_its_last_component() {
+        assert_eq!(["a/b/", "/"].map(|path| name(Path::new(path))), ["b", ""]);
+    }
+}

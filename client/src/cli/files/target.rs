@@ -1,0 +1,76 @@
+//! Where a copy goes: the rules of `put` and `get`, as functions of names.
+//!
+//! A folder copied to a name becomes that name, whether it exists or not, so that a second run does the same as the
+//! first. A trailing slash copies *into* a folder.
+
+use crate::archive::paths::join;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Source<'a> {
+    /// A file's name, which is empty for standard input.
+    File(&'a [u8]),
+    /// A folder's name, which is empty for the root.
+    Folder(&'a [u8]),
+}
+
+/// The path of the copy, or an error message.
+///
+/// `several`: there are more sources than this one. `target_is_folder`: there is a folder at `target`.
+pub(crate) fn of(
+    source: Source<'_>,
+    target: &[u8],
+    several: bool,
+    target_is_folder: bool,
+) -> Result<Vec<u8>, &'static str> {
+    let last = target.rsplit(|&byte| byte == b'/').next().unwrap_or(target);
+    // The last part is empty if the path is empty or ends in a slash.
+    let says_folder = matches!(last, b"" | b"." | b"..");
+    let inside = match source {
+        Source::File(_) => several || says_folder || target_is_folder,
+        Source::Folder(_) => several || says_folder,
+    };
+    if !inside {
+        return Ok(target.to_vec());
+    }
+    match source {
+        Source::File(b"") => Err("standard input has no name: end the target with a file's name"),
+        // The root has no name, so its contents go straight into the target.
+        Source::Folder(b"") => Ok(target.to_vec()),
+        Source::File(name) | Source::Folder(name) => Ok(join(target, name)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Source, of};
+
+    fn text(source: Source<'_>, target: &str, several: bool, exists: bool) -> String {
+        of(source, target.as_bytes(), several, exists)
+            .map_or_else(str::to_string, |path| String::from_utf8(path).unwrap())
+    }
+
+    #[test]
+    fn a_folder_becomes_its_target_every_time() {
+        let photos = Source::Folder(b"photos");
+        assert_eq!(text(photos, "backup", false, false), "backup");
+        assert_eq!(text(photos, "backup", false, true), "backup");
+        assert_eq!(text(photos, "backup/", false, true), "backup/photos");
+        assert_eq!(text(photos, "/", false, true), "/photos");
+        assert_eq!(text(photos, ".", false, true), "./photos");
+        assert_eq!(text(photos, "backup", true, false), "backup/photos");
+        assert_eq!(text(Source::Folder(b""), "restore", false, false), "restore");
+        assert_eq!(text(Source::Folder(b""), ".", false, true), ".");
+    }
+
+    #[test]
+    fn a_file_goes_into_a_folder_or_gets_the_name() {
+        let cat = Source::File(b"cat.jpg");
+        assert_eq!(text(cat, "pets", false, false), "pets");
+        assert_eq!(text(cat, "pets", false, true), "pets/cat.jpg");
+        assert_eq!(text(cat, "pets/", false, false), "pets/cat.jpg");
+        assert_eq!(text(cat, "", false, true), "cat.jpg");
+        assert_eq!(text(cat, "pets", true, false), "pets/cat.jpg");
+        assert!(of(Source::File(b""), b"pets/", false, true).is_err());
+        assert_eq!(text(Source::File(b""), "notes.txt", false, false), "notes.txt");
+    }
+}

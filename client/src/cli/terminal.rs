@@ -1,0 +1,10 @@
+//! What a person sees and types: messages, tables, progress, questions and passphrases.
+
+pub(crate) mod console;
+pub(crate) mod meter;
+pub(crate) mod notices;
+pub(crate) mod passphrase;
+pub(crate) mod prompt;
+pub(crate) mod qr;
+pub(crate) mod screen;
+pub(crate) mod table;

@@ -1,0 +1,254 @@
+//! Turns the events of a backup, put, restore or get into messages and a progress bar.
+
+use std::collections::HashSet;
+use std::path::Path;
+
+use potluck_proto::id::NodeId;
+use potluck_proto::sync::Mutex;
+
+use super::meter::Meter;
+use super::screen::Screen;
+use crate::ExitCode;
+use crate::archive::{Event, FileError, PatternWarnings, Phase, Reporter, Secret, Unlisted};
+use crate::cli::failure;
+use crate::human::{self, short};
+use crate::os::NameBytes;
+use crate::session::OUTAGE;
+use crate::tasks::{Notice, Observer};
+
+/// Most files named for the same reason, and most nodes named in one message.
+const NAMED: u64 = 20;
+
+/// Most patterns named in one warning.
+const NAMED_PATTERNS: usize = 5;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Job {
+    Backup,
+    Put,
+    Restore { dry_run: bool },
+}
+
+/// The reporter of a running job. Its progress bar disappears when it is dropped.
+pub(crate) struct Console<'a> {
+    screen: &'a Screen,
+    job: Job,
+    pub(crate) meter: Meter,
+    /// Warnings that a later pass of a restore must not repeat.
+    shown: Mutex<HashSet<String>>,
+}
+
+impl<'a> Console<'a> {
+    /// Starts a bar for `total` bytes; 0 means unknown.
+    pub(crate) fn new(screen: &'a Screen, job: Job, total: u64) -> Self {
+        let label = if matches!(job, Job::Restore { .. }) { "fetching" } else { "storing" };
+        Self { screen, job, meter: Meter::bytes(screen, label, total), shown: Mutex::default() }
+    }
+
+    /// Shows a warning about a file, which is the `nth` of its kind.
+    fn warn(&self, nth: u64, text: String) {
+        let is_new = || self.shown.lock().insert(text.clone());
+        if nth <= NAMED && (!matches!(self.job, Job::Restore { .. }) || is_new()) {
+            self.meter.aside(|| self.screen.warn(text));
+        }
+    }
+
+    fn left_out(&self, path: &Path, reason: FileError, nth: u64) {
+        let (label, path) = (if self.job == Job::Backup { "not read" } else { "left out" }, human::path(path));
+        let what = match reason {
+            FileError::XattrsDropped(..) => format!("{path} is {reason}; --exclude-xattr NAME ends this warning"),
+            FileError::XattrsUnreadable(_) => format!("{path} is {reason}"),
+            FileError::Unmounted => {
+                format!("{path}: {reason}. If the disk is gone for good, run this once with --disk-gone {path}")
+            }
+            reason => format!("{path}: {}", failure::text(&reason.into())),
+        };
+        self.warn(nth, format!("{label}: {what}"));
+        if nth == NAMED + 1 && !matches!(self.job, Job::Restore { .. }) {
+            self.warn(1, format!("{label}: more, not named here"));
+        }
+    }
+}
+
+impl Reporter for Console<'_> {
+    fn report(&self, event: Event<'_>) {
+        let Self { screen, meter, .. } = self;
+        match event {
+            Event::Phase(Phase::Indexing) => meter.say("looking at what the vault has"),
+            Event::Phase(Phase::Transferring) => meter.say(""),
+            Event::Phase(Phase::Waiting) => meter.say("waiting for nodes"),
+            Event::Phase(Phase::Committing) => meter.say("committing"),
+            Event::PassStarted => meter.set(0),
+            Event::Advanced(bytes) => meter.add(bytes),
+            Event::LeftOut { path, reason, nth } => self.left_out(path, reason, nth),
+            Event::Lost { nth, .. } if nth == NAMED + 1 => {
+                self.warn(1, "more files are stored anew, not named here".into())
+            }
+            Event::Lost { path, nth } => self
+                .warn(nth, format!("{}: the cluster has lost a part of it, which is stored anew", human::path(path))),
+            Event::Replaced { path, .. } if self.job == (Job::Restore { dry_run: true }) => {
+                // If standard output is closed, printing the summary fails too and ends the command.
+                let _ = meter
+                    .aside(|| screen.remark(format!("would replace {}", human::name(path.as_os_str().as_bytes()))));
+            }
+            Event::Replaced { path, nth: ..=NAMED } => {
+                meter.aside(|| screen.note(format!("replaced {}", human::path(path))))
+            }
+            Event::Replaced { .. } => {}
+            Event::Renamed { key, path, nth } => {
+                let (key, path) = (human::key(key), human::path(path));
+                self.warn(nth, format!("{key} is restored as {path}: the target cannot tell its name from another"));
+            }
+            Event::XattrsMissing { key, nth } => {
+                self.warn(nth, format!("{} had extended attributes that the snapshot lacks", human::key(key)))
+            }
+            Event::Protected(why) => self.warn(1, why.to_string()),
+            event => meter.aside(|| screen.report(event)),
+        }
+    }
+}
+
+/// Shows the events that read the same in every job and need no progress bar.
+impl Observer for Console<'_> {
+    fn notice(&self, notice: Notice<'_>) {
+        self.meter.aside(|| self.screen.notice(notice));
+    }
+}
+
+impl Reporter for Screen {
+    fn report(&self, event: Event<'_>) {
+        match event {
+            Event::QuotaShort { new, room } => self.warn(format!(
+                "up to {} are new, and the vault's quota has room for {}: if that is not enough, none of it will be \
+                 kept, and the vault stays as it is",
+                human::size(new),
+                human::size(room)
+            )),
+            Event::CheckpointFailed(error) => {
+                self.warn(format!("the data stored so far is not committed yet: {error}"))
+            }
+            Event::Stalled { away } => {
+                let remedy = if away.is_empty() { "'potluck cluster status' says more".into() } else { needed(away) };
+                self.warn(format!("too few nodes answer: {remedy}. Waiting up to {} minutes", OUTAGE.as_secs() / 60));
+            }
+            Event::UnmatchedName(name) => {
+                self.warn(format!("--exclude '{}' fits nothing: put takes names, not patterns", human::path(name)))
+            }
+            Event::WaitingForLock => self.note("the same backup is already running: waiting up to ten minutes for it"),
+            Event::SnapshotsUnreadable { keys, lost } => {
+                for key in keys {
+                    self.warn(format!(
+                        "the snapshot {} cannot be read and is left out here. A newer version may read it; 'potluck \
+                         prune --accept-loss snapshots' removes it",
+                        human::name(key)
+                    ));
+                }
+                if lost > 0 {
+                    let lost = human::count(lost, "snapshot");
+                    self.warn(format!(
+                        "a part of the list of snapshots cannot be read: up to {lost} may be missing here"
+                    ));
+                }
+            }
+            Event::ParentUnreadable { id, error } => self.warn(format!(
+                "the file list of the last snapshot, {}, is partly unreadable: starting from scratch ({error})",
+                short(id)
+            )),
+            Event::ParentDamaged { files } => self.warn(format!(
+                "{} of the last snapshot cannot be read any more, and are stored anew",
+                human::count(files, "file")
+            )),
+            Event::ChangedWhileRead(path) => self.warn(format!("{}: changed while it was read", human::path(path))),
+            Event::NodeStore(path) => self.note(format!(
+                "{} is a node's store and is left out: the cluster repairs what it holds",
+                human::path(path)
+            )),
+            Event::MountedSnapshots(path) => self
+                .note(format!("{} shows a vault's snapshots, and is left out unless you name it", human::path(path))),
+            Event::Secret { path, secret, was_stored } => warn_of_secret(self, path, secret, was_stored),
+            Event::Patterns(warnings) => warn_of_patterns(self, &warnings),
+            Event::WaitingForNodes { files, first, away, timeout } => self.warn(format!(
+                "all readable files are restored. For {}{}, {}. Waiting up to {}; Ctrl-C keeps the restored files",
+                human::count(files, "more file"),
+                first.map(|key| format!(", first {}", human::key(key))).unwrap_or_default(),
+                needed(away),
+                human::span(timeout)
+            )),
+            Event::Unavailable { files, away: [] } => self.warn(format!(
+                "{} cannot be read though no node is away: 'potluck check' says what is lost",
+                human::count(files, "file")
+            )),
+            Event::Unavailable { files, away } => self.warn(format!(
+                "for {}, {}. Then the same command fetches what is missing",
+                human::count(files, "file"),
+                needed(away)
+            )),
+            Event::Unlisted(unlisted) => _ = warn_of_unlisted(self, unlisted),
+            // Only a running job sends these, and it reports to a `Console`.
+            Event::Phase(_)
+            | Event::Stoppable
+            | Event::PassStarted
+            | Event::Advanced(_)
+            | Event::LeftOut { .. }
+            | Event::Lost { .. }
+            | Event::Replaced { .. }
+            | Event::Renamed { .. }
+            | Event::XattrsMissing { .. }
+            | Event::Protected(_) => {}
+        }
+    }
+}
+
+fn warn_of_secret(screen: &Screen, path: &Path, secret: Secret, was_stored: bool) {
+    let what = format!(
+        "{} holds {secret}, and is left out unless you name it: every device of the vault could read it there",
+        human::path(path)
+    );
+    match secret {
+        _ if was_stored => screen.warn(format!("{what}. Earlier snapshots have this file: consider forgetting them")),
+        Secret::Words => screen.warn(format!("{what}. Keep the words on paper")),
+        // These files belong on the machine, so there is nothing to do.
+        Secret::DeviceKey | Secret::ClusterKey => screen.note(what),
+    }
+}
+
+/// Names the nodes that must come back.
+fn needed(away: &[NodeId]) -> String {
+    let named: Vec<String> = away.iter().take(NAMED as usize).map(|node| node.short().to_string()).collect();
+    match away.len() {
+        1 => format!("the node {} has to come back", named[0]),
+        count => format!("some of the {count} nodes that are away have to come back ({})", named.join(", ")),
+    }
+}
+
+/// Warns once about all unreadable parts of a tree. Returns the exit code, which is a success if there were none.
+pub(crate) fn warn_of_unlisted(screen: &Screen, unlisted: &Unlisted) -> ExitCode {
+    let Some(why) = &unlisted.why else { return ExitCode::Success };
+    let (files, bytes) = (human::count(unlisted.files, "file"), human::size(unlisted.bytes));
+    screen.warn(format!("{files} ({bytes}) cannot be listed and are left out: {why}"));
+    why.exit()
+}
+
+pub(crate) fn warn_of_patterns(screen: &Screen, warnings: &PatternWarnings<'_>) {
+    for pattern in &warnings.brackets_as_class {
+        screen.warn(format!(
+            "nothing has the name {}, so its brackets were read as a character class, which matches other names. \
+             Write \\[ for a literal bracket",
+            pattern.shown()
+        ));
+    }
+    for pattern in &warnings.brackets_as_name {
+        screen.warn(format!(
+            "the pattern {} fits nothing: its brackets are taken as part of a name. Write {{a,b,c}} to match one of \
+             several letters",
+            pattern.shown()
+        ));
+    }
+    let named: Vec<String> = warnings.unmatched.iter().take(NAMED_PATTERNS).map(|pattern| pattern.shown()).collect();
+    match (warnings.unmatched.len(), named.join(", ")) {
+        (0, _) => {}
+        (1, named) => screen.warn(format!("the pattern {named} fits nothing")),
+        (count @ ..=NAMED_PATTERNS, named) => screen.warn(format!("{count} patterns fit nothing: {named}")),
+        (count, named) => screen.warn(format!("{count} patterns fit nothing, among them {named}")),
+    }
+}

@@ -1,0 +1,86 @@
+//! Turns the notices of a task into warnings.
+
+use potluck_proto::text::excerpt;
+
+use super::meter::Meter;
+use super::screen::Screen;
+use crate::archive::{Event, Reporter};
+use crate::cli::failure;
+use crate::human::{self, short};
+use crate::tasks::status::doubts;
+use crate::tasks::{Notice, Observer};
+use crate::vault::merge::Conflict;
+
+impl Observer for Screen {
+    fn notice(&self, notice: Notice<'_>) {
+        match notice {
+            Notice::BuildsOn(state) => doubts(state).into_iter().for_each(|doubt| self.warn(doubt)),
+            Notice::Conflicts(conflicts) => conflicts.iter().for_each(|conflict| self.warn(conflict_words(conflict))),
+            Notice::Incomplete(picked) => self.warn(format!(
+                "the backup of snapshot {} was interrupted: files that it did not reach are missing, or as in the \
+                 previous snapshot",
+                short(&picked.id)
+            )),
+            Notice::PassedOver { ahead, picked } => self.warn(format!(
+                "snapshot {} of {} is in the future by this machine's clock, so 'latest' is {}: if the clock is \
+                 wrong, give the id",
+                short(&ahead.id),
+                human::date(ahead.snapshot.time_ms),
+                short(&picked.id)
+            )),
+            Notice::ByGuest(picked) => self.warn(format!(
+                "snapshot {} was made by a device that was let in, not by one of the owner's",
+                short(&picked.id)
+            )),
+            Notice::NoMatch(why) => self.warn(failure::text(&why.into())),
+            Notice::UnknownTag(tag) => {
+                self.warn(format!("no snapshot has the tag \"{}\": it keeps nothing", excerpt(tag)))
+            }
+            Notice::NotPackable(key) => self.warn(format!("left out: {}: no archive can hold it", human::name(key))),
+            Notice::NotRestored { key, why } => {
+                let why = why.map(|error| format!(": {}", failure::text(&error.into()))).unwrap_or_default();
+                self.warn(format!("/{} did not come back{why}", human::name(key)));
+            }
+            Notice::Differs(key) => self
+                .warn(format!("/{} differs from its backup, though its size and time are the same", human::name(key))),
+            _ => {}
+        }
+    }
+
+    fn waiting_for(&self, what: &str) -> Box<dyn Send> {
+        Box::new(Meter::things(self, &format!("waiting for {what}"), 0))
+    }
+}
+
+/// An observer whose notices go to a command's own function, and everything else to the screen.
+pub(crate) struct Relay<'a, F> {
+    screen: &'a Screen,
+    notice: F,
+}
+
+impl<'a, F: Fn(Notice<'_>) + Sync> Relay<'a, F> {
+    pub(crate) fn new(screen: &'a Screen, notice: F) -> Self {
+        Self { screen, notice }
+    }
+}
+
+impl<F: Sync> Reporter for Relay<'_, F> {
+    fn report(&self, event: Event<'_>) {
+        self.screen.report(event);
+    }
+}
+
+impl<F: Fn(Notice<'_>) + Sync> Observer for Relay<'_, F> {
+    fn notice(&self, notice: Notice<'_>) {
+        (self.notice)(notice);
+    }
+
+    fn waiting_for(&self, what: &str) -> Box<dyn Send> {
+        self.screen.waiting_for(what)
+    }
+}
+
+pub(crate) fn conflict_words(conflict: &Conflict) -> String {
+    let (path, copy) = (human::name(&conflict.path), human::name(&conflict.copy));
+    format!("two devices changed {path}: both versions stay, one of them as {copy}")
+}

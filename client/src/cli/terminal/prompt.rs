@@ -1,0 +1,50 @@
+//! Questions at the terminal, and text from standard input. Passphrases have a file of their own.
+
+use std::io::{BufRead, IsTerminal, Read};
+
+use anyhow::Context as _;
+use potluck_proto::text::Text;
+use zeroize::Zeroizing;
+
+use crate::cli::failure::Usage;
+
+/// Longest answer, token or recovery sheet that is read, in bytes.
+const LIMIT: u64 = 64 << 10;
+
+/// Prints a question and returns the answer without outer blanks; `None` if the input has ended.
+pub(crate) fn ask(question: &str) -> anyhow::Result<Option<Zeroizing<String>>> {
+    eprint!("{question}");
+    let mut answer = Zeroizing::new(String::new());
+    let read = std::io::stdin().lock().take(LIMIT).read_line(&mut answer).context("the answer cannot be read")?;
+    Ok((read > 0).then(|| Zeroizing::new(answer.trim().into())))
+}
+
+/// Asks at the terminal, and returns only if the answer is yes.
+pub(crate) fn agree(question: &str) -> anyhow::Result<()> {
+    if !std::io::stdin().is_terminal() {
+        return Err(
+            Usage("this needs confirmation and there is no terminal: add --yes. Nothing was changed".into()).into()
+        );
+    }
+    let is_yes =
+        ask(&format!("{question}Type yes to continue: "))?.is_some_and(|word| word.eq_ignore_ascii_case("yes"));
+    anyhow::ensure!(is_yes, "the answer was not yes: nothing was changed");
+    Ok(())
+}
+
+/// Reads standard input to its end. A terminal's user is asked for `what`.
+pub(crate) fn paste(what: &str) -> anyhow::Result<Zeroizing<String>> {
+    if std::io::stdin().is_terminal() {
+        eprintln!("Type or paste {what}, then press Ctrl-D on a line of its own:");
+    }
+    read_bounded(std::io::stdin().lock())
+}
+
+/// The text of a token, where `-` means standard input. One that is wrapped or written in groups is several `words`.
+pub(crate) fn token(words: &[String]) -> anyhow::Result<Zeroizing<String>> {
+    if words == ["-"] { paste("the token") } else { Ok(Zeroizing::new(words.join(" "))) }
+}
+
+pub(crate) fn read_bounded(source: impl Read) -> anyhow::Result<Zeroizing<String>> {
+    Ok(Text::read(source, LIMIT).context("standard input or the file cannot be read as text")?.lossy())
+}

@@ -1,0 +1,147 @@
+//! Output: results go to standard output, everything else to standard error. Only terminals get colours.
+
+use std::fmt::Display;
+use std::io::{self, IsTerminal};
+
+use owo_colors::{OwoColorize, Style};
+
+use super::qr;
+use crate::cli::options::Options;
+use crate::cli::process;
+use crate::{ExitCode, human};
+
+/// Most columns of a warning or an error, however long the input that it quotes.
+const MESSAGE_COLUMNS: usize = 2000;
+
+/// How to print.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Screen {
+    /// One JSON object a line instead of text.
+    pub(crate) json: bool,
+    /// Only what was asked for, and errors.
+    pub(crate) quiet: bool,
+    /// How wide standard output is, if it is a terminal.
+    pub(crate) columns: Option<usize>,
+    out_colour: bool,
+    err_colour: bool,
+    err_terminal: bool,
+}
+
+impl Screen {
+    pub(crate) fn real(options: Options) -> Self {
+        let set = |name: &str| std::env::var_os(name).is_some_and(|value| !value.is_empty());
+        let plain = set("NO_COLOR") || std::env::var_os("TERM").is_some_and(|term| term == "dumb");
+        let (out, err) = (io::stdout().is_terminal(), io::stderr().is_terminal());
+        Self {
+            json: options.json,
+            quiet: options.quiet,
+            columns: rustix::termios::tcgetwinsize(io::stdout())
+                .ok()
+                .map(|size| size.ws_col.into())
+                .filter(|columns| *columns > 0),
+            out_colour: out && !plain,
+            err_colour: err && !plain,
+            err_terminal: err,
+        }
+    }
+
+    /// A screen that is no terminal.
+    pub(crate) fn plain(options: &Options) -> Self {
+        let Options { json, quiet, .. } = *options;
+        Self { json, quiet, columns: None, out_colour: false, err_colour: false, err_terminal: false }
+    }
+
+    /// Whether the user asked for the log.
+    pub(crate) fn logs_wanted(&self) -> bool {
+        std::env::var_os("RUST_LOG").is_some_and(|filter| !filter.is_empty())
+    }
+
+    /// Whether progress may be drawn on standard error.
+    pub(crate) fn draws(&self) -> bool {
+        self.err_terminal && !self.json && !self.quiet
+    }
+
+    /// Whether progress is shown at all, as a bar or as JSON.
+    pub(crate) fn measures(&self) -> bool {
+        self.draws() || self.reports()
+    }
+
+    /// Whether progress is shown as JSON on standard error.
+    pub(crate) fn reports(&self) -> bool {
+        self.json && !self.quiet
+    }
+
+    /// Prints JSON on standard error.
+    pub(crate) fn side_object(&self, value: &serde_json::Value) {
+        process::err(value);
+    }
+
+    /// `text` in a style, for standard output.
+    pub(crate) fn paint(&self, text: impl Display, style: Style) -> String {
+        if self.out_colour { text.style(style).to_string() } else { text.to_string() }
+    }
+
+    /// Prints a line on standard output.
+    pub(crate) fn line(&self, text: impl Display) -> io::Result<()> {
+        process::out(|out| writeln!(out, "{text}"))
+    }
+
+    /// Like `line`, but silent with `--quiet` or `--json`.
+    pub(crate) fn remark(&self, text: impl Display) -> io::Result<()> {
+        if self.json || self.quiet { Ok(()) } else { self.line(text) }
+    }
+
+    /// Whether a person reads standard output, and wants more than the bare result.
+    pub(crate) fn is_watched(&self) -> bool {
+        io::stdout().is_terminal() && !self.json && !self.quiet
+    }
+
+    /// Draws a QR code, black on white, if a person is watching.
+    pub(crate) fn code(&self, text: &str) -> io::Result<()> {
+        let lines = if self.is_watched() { qr::lines(text) } else { Vec::new() };
+        lines.iter().try_for_each(|line| self.line(self.paint(line, Style::new().black().on_bright_white())))
+    }
+
+    /// Prints JSON on standard output.
+    pub(crate) fn object(&self, value: &serde_json::Value) -> io::Result<()> {
+        self.line(value)
+    }
+
+    /// Writes bytes to standard output and flushes it.
+    pub(crate) fn raw(&self, bytes: &[u8]) -> io::Result<()> {
+        process::out(|out| out.write_all(bytes).and_then(|()| out.flush()))
+    }
+
+    /// Prints a warning on standard error, even with `--quiet`.
+    pub(crate) fn warn(&self, text: impl Display) {
+        let text = message(&text.to_string());
+        if self.json {
+            return self.side_object(&serde_json::json!({ "warning": text }));
+        }
+        let label = if self.err_colour { "warning:".yellow().bold().to_string() } else { "warning:".into() };
+        process::err(format_args!("{label} {text}"));
+    }
+
+    /// Prints a hint on standard error, except with `--quiet` or `--json`.
+    pub(crate) fn note(&self, text: impl Display) {
+        if !self.json && !self.quiet {
+            process::err(format_args!("note: {}", message(&text.to_string())));
+        }
+    }
+
+    /// Prints the error that ends the command.
+    pub(crate) fn error(&self, text: &str, code: ExitCode) {
+        let text = message(text);
+        if self.json {
+            return self.side_object(&serde_json::json!({ "error": text, "code": code.number() }));
+        }
+        let label = if self.err_colour { "potluck:".red().bold().to_string() } else { "potluck:".into() };
+        process::err(format_args!("{label} {text}"));
+    }
+}
+
+/// Limits a message's length and escapes all control characters except newlines.
+fn message(text: &str) -> String {
+    let lines: Vec<String> = text.split('\n').map(|line| human::name(line.as_bytes())).collect();
+    human::within(&lines.join("\n"), MESSAGE_COLUMNS).into_owned()
+}

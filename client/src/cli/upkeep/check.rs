@@ -1,0 +1,198 @@
+//! `potluck check`: verifies that the vault's data is present and intact.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Instant;
+
+use bytes::Bytes;
+use clap::Args;
+use serde_json::json;
+
+use super::prune::tell_losses;
+use crate::cli::context::Context;
+use crate::cli::failure::lost_state_advice;
+use crate::cli::options::Options;
+use crate::cli::terminal::meter::Meter;
+use crate::cli::terminal::table::{Cell, Table};
+use crate::session::{Absent, Broken, Lacking, Portion, Progress, Session, SessionError, State};
+use crate::tasks::check::severity;
+use crate::{ExitCode, human};
+
+/// Most faults that are named one by one.
+const NAMED: usize = 20;
+
+#[derive(Debug, Clone, Args)]
+#[command(
+    after_help = "Data is kept in blocks, each in pieces on several nodes. The nodes have to prove every piece.\n\
+The others rebuild any piece that a node cannot prove. File contents are read only with --read-data.\n\
+The exit code is 5 if some files cannot be read now or would not survive the loss of one more node, and 6 if \
+something is damaged or lacks too many pieces while no node is away or declared lost."
+)]
+pub(crate) struct Check {
+    /// Read and compare the bytes of all files too
+    #[arg(long)]
+    read_data: bool,
+    /// Read a random part of them, e.g. 5%, or the second of seven parts as 2/7
+    #[arg(long, value_name = "PART", value_parser = portion, conflicts_with = "read_data")]
+    read_data_subset: Option<Part>,
+    #[command(flatten)]
+    pub(crate) options: Options,
+}
+
+/// A part of all data: a random one, or one of several equal ones.
+#[derive(Debug, Clone, Copy, PartialEq)]
+enum Part {
+    Random(f64),
+    Nth(u64, u64),
+}
+
+fn portion(text: &str) -> Result<Part, String> {
+    let wrong = || "a part is written like 5% or 2/7".to_string();
+    if text.contains('%') {
+        let potluck_proto::human::Percent(percent) = text.parse().map_err(|_| wrong())?;
+        return if percent > 0.0 && percent <= 100.0 { Ok(Part::Random(percent / 100.0)) } else { Err(wrong()) };
+    }
+    let (number, of) = text.split_once('/').ok_or_else(wrong)?;
+    let (number, of) = (number.trim().parse().map_err(|_| wrong())?, of.trim().parse().map_err(|_| wrong())?);
+    if (1..=of).contains(&number) { Ok(Part::Nth(number, of)) } else { Err(wrong()) }
+}
+
+pub(crate) async fn check(context: &Context<'_>, check: Check) -> anyhow::Result<ExitCode> {
+    let session = context.open().await?;
+    let state = state(context, &session).await?;
+    let portion = match check.read_data_subset {
+        _ if check.read_data => Some(Portion::all()),
+        None => None,
+        Some(Part::Random(share)) => Some(Portion::random(share, session.now_ms())),
+        Some(Part::Nth(number, of)) => Some(Portion::nth(number, of)),
+    };
+    let progress = Arc::new(Progress::default());
+    let mut meter = Meter::bytes(context.screen, "checking", 0);
+    meter.follow(&progress, &session);
+    let begun = Instant::now();
+    let checked = session.check(&state, portion, &progress).await?;
+    drop(meter);
+    let screen = context.screen;
+    let lacking = |spare| checked.lacking.iter().filter(|stripe| stripe.spare().min(Some(1)) == spare).count() as u64;
+    if screen.json {
+        screen.object(&json!({
+            "entries": checked.entries,
+            "stripes": checked.stripes,
+            "whole": checked.whole,
+            "lacking": checked.lacking,
+            "unproved": checked.unproved,
+            "nodes_away": checked.away,
+            "read_bytes": checked.read,
+            "wrong": checked.wrong,
+            "lost": checked.losses.all,
+            "seconds": begun.elapsed().as_secs_f64(),
+        }))?;
+    } else {
+        screen.remark(format!(
+            "{} entries in {}, {} of them whole{} ({})",
+            checked.entries,
+            human::count(checked.stripes, "block"),
+            checked.whole,
+            if checked.read > 0 { format!("; {} read and verified", human::size(checked.read)) } else { String::new() },
+            human::span(begun.elapsed()),
+        ))?;
+        if checked.unproved > 0 {
+            screen.warn(format!(
+                "{} could not be proved by the nodes that should hold them: they are being rebuilt",
+                human::count(checked.unproved, "piece")
+            ));
+        }
+        if !checked.lacking.is_empty() {
+            screen.remark(in_place(&checked.lacking).render(screen))?;
+        }
+        if lacking(Some(1)) > 0 {
+            screen.warn(
+                "not all pieces are on nodes that can be reached: the cluster rebuilds lost pieces and waits for \
+                 absent nodes",
+            );
+        }
+        if lacking(Some(0)) > 0 {
+            screen.warn(format!(
+                "{} can be read, but not after the loss of one more node: bring nodes back, or add some",
+                human::count(lacking(Some(0)), "block")
+            ));
+        }
+        if lacking(None) > 0 {
+            let why = unreadable(Absent::of(&session, checked.away));
+            screen.warn(format!("{} {why}", human::count(lacking(None), "block")));
+        }
+        tell_losses(screen, &checked.losses);
+        // A file may lack many pieces.
+        let mut wrong: BTreeMap<&Bytes, (&Broken, u64)> = BTreeMap::new();
+        let pieces = checked.wrong.iter().filter(|part| !part.is_node());
+        pieces.for_each(|part| wrong.entry(&part.near).or_insert((part, 0)).1 += 1);
+        for (path, (Broken { whose, why, .. }, pieces)) in wrong.iter().take(NAMED) {
+            let name = format!("{} (in {whose})", human::name(path));
+            let why = match why {
+                SessionError::Read(why) => why.to_string(),
+                why => why.to_string(),
+            };
+            let more = if *pieces > 1 { format!(", in {pieces} places") } else { String::new() };
+            screen.warn(format!("{name}: {why}{more}"));
+        }
+        if wrong.len() > NAMED {
+            screen.warn(format!("{} more files have faults, and are not named here", wrong.len() - NAMED));
+        }
+    }
+    if check.read_data_subset.is_some() && checked.read == 0 && checked.wrong.is_empty() {
+        screen.note("this sample holds no file contents, so none were read: choose a larger part, or --read-data");
+    }
+    session.close().await;
+    Ok(severity(&checked))
+}
+
+/// The newest state. If it is lost, a warning says how to go on.
+async fn state(context: &Context<'_>, session: &Session) -> anyhow::Result<State> {
+    let state = context.state(session, false).await;
+    if state.as_ref().map_or(true, State::lacks_commits)
+        && let Ok(Some(lost)) = session.lost_state().await
+    {
+        let (when, advice) = (human::date(lost.committed_ms), lost_state_advice(Absent::of(session, lost.away)));
+        context.screen.warn(format!("the vault's newest state, of {when}, cannot be read. {advice}"));
+    }
+    state
+}
+
+/// What is said of blocks that lack too many pieces.
+fn unreadable(absent: Absent) -> &'static str {
+    match absent {
+        Absent::Silent(_) => "cannot be read until more of the nodes that hold them are back",
+        Absent::Lost(_) => "cannot be read, although all members answer: only lost nodes may have the rest",
+        _ => "cannot be read, and no absent node can have the rest: data that is damaged or was on lost nodes is lost",
+    }
+}
+
+/// A table of the stripes that lack shards, starting with those that have the fewest to spare.
+fn in_place(lacking: &[Lacking]) -> Table {
+    let mut alike: BTreeMap<_, Vec<&Lacking>> = BTreeMap::new();
+    for stripe in lacking {
+        let scheme = stripe.scheme.map(|scheme| (scheme.k(), scheme.m()));
+        alike.entry((stripe.spare(), scheme, stripe.proved)).or_default().push(stripe);
+    }
+    let mut table = Table::new(0, &[0, 1]);
+    table.head(&["BLOCKS", "PIECES IN PLACE", "SCHEME", "FOR EXAMPLE"]);
+    for ((_, _, proved), stripes) in alike {
+        let scheme = stripes[0].scheme.map_or_else(|| "not known".into(), |scheme| scheme.to_string());
+        let row = [stripes.len().to_string(), proved.to_string(), scheme, stripes[0].stripe.to_string()];
+        table.row(row.map(Cell::from));
+    }
+    table
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parts_are_read_as_people_write_them() {
+        assert_eq!((portion("5%"), portion("2/7")), (Ok(Part::Random(0.05)), Ok(Part::Nth(2, 7))));
+        for wrong in ["", "5", "0%", "101%", "0/3", "4/3", "a/b", "-1%"] {
+            assert!(portion(wrong).is_err(), "{wrong}");
+        }
+    }
+}

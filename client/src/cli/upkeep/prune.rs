@@ -1,0 +1,277 @@
+//! `potluck prune`, `undelete` and `stats`: free unused space, bring back forgotten snapshots, and show usage.
+
+use std::sync::Arc;
+
+use clap::Args;
+use owo_colors::Style;
+use serde_json::json;
+
+use crate::ExitCode;
+use crate::cli::backups::snapshots::row;
+use crate::cli::context::Context;
+use crate::cli::failure;
+use crate::cli::options::Options;
+use crate::cli::terminal::meter::Meter;
+use crate::cli::terminal::notices::Relay;
+use crate::cli::terminal::screen::Screen;
+use crate::cli::terminal::table::{Cell, Table};
+use crate::human::{self, short};
+use crate::session::{Absent, Loss, Losses, Plan, Progress, Session};
+use crate::tasks::prune::{self as task, COMMITS, MAX_UNUSED, PruneOptions};
+use crate::tasks::selection::pick_forgotten;
+use crate::tasks::{Notice, Observer, TaskError, waiting};
+
+#[derive(Debug, Clone, Args)]
+#[command(after_help = "Data that no file or snapshot needs goes to the nodes' trash. It is deleted after seven days \
+(operators can change that), or after one day if space is short. Until then 'potluck undelete' brings snapshots \
+back.\n\
+Other devices may write meanwhile, and a prune can be interrupted and run again at any time.\n\
+If part of a snapshot's file list cannot be read, nothing is pruned. If that part is gone for good, use \
+'--accept-loss ID': the snapshot keeps all other files.")]
+pub(crate) struct Prune {
+    /// Repack a block of data if more than this percentage of it is unused
+    #[arg(long, value_name = "PERCENT", default_value_t = MAX_UNUSED, value_parser = potluck_proto::human::Percent::whole)]
+    max_unused: u8,
+    /// Prune even if too many nodes were lost at once and unknown commits may come back; this also ends the warnings
+    /// about that loss. With a snapshot's ID, 'files' or 'snapshots': give up the unreadable parts of that. With
+    /// 'state': give up ALL files and snapshots, if the newest state cannot be read at all
+    #[arg(long, value_name = "ID", num_args = 0..=1, default_missing_value = COMMITS, value_delimiter = ',')]
+    accept_loss: Vec<String>,
+    /// Only show what would be done
+    #[arg(long, short = 'n')]
+    dry_run: bool,
+    #[command(flatten)]
+    pub(crate) options: Options,
+}
+
+#[derive(Debug, Args)]
+#[command(
+    after_help = "A forgotten snapshot can be brought back for a week after 'potluck prune', or for a day if the \
+nodes need the space. If some of its data is already gone, the command says so and changes nothing."
+)]
+pub(crate) struct Undelete {
+    /// Snapshots by the first digits of their ids, or 'latest'; omit them to list the forgotten snapshots
+    #[arg(value_name = "ID")]
+    ids: Vec<String>,
+    #[command(flatten)]
+    pub(crate) options: Options,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Stats {
+    #[command(flatten)]
+    pub(crate) options: Options,
+}
+
+pub(crate) async fn stats(context: &Context<'_>) -> anyhow::Result<ExitCode> {
+    let (session, screen) = (context.open().await?, context.screen);
+    let state = context.state(&session, false).await?;
+    let kept = context.snapshots(&session, &state).await?;
+    let plan = PruneOptions::default().plan(&session, &state, screen).await?;
+    tell_losses(screen, &plan.losses);
+    let in_snapshots: u64 = kept.iter().filter_map(|kept| Some(kept.snapshot.files.as_ref()?.size)).sum();
+    if screen.json {
+        screen.object(&json!({
+            "files": state.files,
+            "bytes": state.bytes,
+            "snapshots": kept.len(),
+            "snapshot_bytes": in_snapshots,
+            "stored_bytes": plan.needed,
+            "stripes": plan.stripes,
+            "node_bytes": plan.on_nodes,
+            "lost": plan.losses.all,
+        }))?;
+    } else {
+        let mut table = Table::new(0, &[]);
+        table.fact("present files", format!("{}, {}", human::count(state.files, "file"), human::size(state.bytes)));
+        table.fact("snapshots", format!("{}, {} if each were restored", kept.len(), human::size(in_snapshots)));
+        table.fact("stored", format!("{}, compressed; what snapshots share counts once", human::size(plan.needed)));
+        table.fact("on nodes", format!("{}, parity included", human::size(plan.on_nodes)));
+        screen.line(table.render(screen))?;
+    }
+    session.close().await;
+    Ok(ExitCode::Success)
+}
+
+impl Prune {
+    /// A prune with default options.
+    pub(crate) fn usual(accept_loss: Vec<String>) -> Self {
+        Self { max_unused: MAX_UNUSED, accept_loss, dry_run: false, options: Options::default() }
+    }
+
+    /// The prune after deleting a vault, when commits that may come back are unwanted too.
+    pub(crate) fn of_all() -> Self {
+        Self::usual(vec![COMMITS.into()])
+    }
+}
+
+pub(crate) async fn prune(context: &Context<'_>, prune: Prune) -> anyhow::Result<ExitCode> {
+    let session = context.open().await?;
+    let code = run(context, &session, &prune).await?;
+    session.close().await;
+    Ok(code)
+}
+
+/// Prunes the vault, also for `forget --prune`.
+pub(crate) async fn run(context: &Context<'_>, session: &Session, args: &Prune) -> anyhow::Result<ExitCode> {
+    let (screen, mut options) = (context.screen, PruneOptions::default());
+    (options.max_unused, options.accept_loss) = (args.max_unused, args.accept_loss.clone());
+    if args.dry_run {
+        let plan = options.plan(session, &context.state(session, false).await?, screen).await?;
+        return dry_run(screen, session, &plan).await;
+    }
+    let prune = task::Prune::plan(session, &options, screen).await?;
+    tell_losses(screen, &prune.planned().losses);
+    let prune = match prune.accept().await {
+        Err(why @ TaskError::Losses { absent: Absent::Nobody, .. }) => {
+            let code = why.exit();
+            screen.warn(failure::text(&why.into()));
+            return Ok(code);
+        }
+        prune => prune?,
+    };
+    screen.remark(needed(screen, prune.planned()))?;
+    let progress = Arc::new(Progress::default());
+    let mut meter = Meter::bytes(screen, "pruning", 0);
+    meter.follow(&progress, session);
+    let observer = Relay::new(screen, |notice| match notice {
+        Notice::Swept => meter.say("waiting for nodes"),
+        notice => screen.notice(notice),
+    });
+    let pruned = prune.run(&progress, &observer).await?;
+    drop(meter);
+    if screen.json {
+        screen.object(&json!(pruned))?;
+    } else {
+        let so_far = if pruned.done { "" } else { " so far (more will follow)" };
+        screen.remark(format!(
+            "pruned: the nodes have {} of this vault in their trash{so_far}, and delete it when the trash time is \
+             over, or after a day if they need the space",
+            human::size(pruned.trash_bytes)
+        ))?;
+    }
+    if let Some(why) = &pruned.degraded {
+        screen.warn(why);
+    }
+    if let Some((left, why)) = &pruned.unmoved {
+        let left = human::count(*left, "chunk");
+        screen.warn(format!("{left} cannot be read now and did not move: nothing is lost by that ({why})"));
+    }
+    Ok(pruned.exit())
+}
+
+/// Says how much stays and moves. Warns of what must wait for the next prune.
+fn needed(screen: &Screen, plan: &Plan) -> String {
+    if plan.put_off > 0 {
+        screen.warn(format!(
+            "{} are left for the next prune: there is not enough space to move the live data stored with them",
+            human::size(plan.put_off)
+        ));
+    }
+    let moves = match plan.moves {
+        0 => String::new(),
+        moves => format!("; {} of them move, which frees {}", human::size(moves), human::size(plan.freed)),
+    };
+    format!("files and snapshots need {}{moves}", human::size(plan.needed))
+}
+
+async fn dry_run(screen: &Screen, session: &Session, plan: &Plan) -> anyhow::Result<ExitCode> {
+    tell_losses(screen, &plan.losses);
+    let needed = needed(screen, plan);
+    let unneeded = session.on_nodes().await.map(|bytes| bytes.saturating_sub(plan.on_nodes));
+    if screen.json {
+        screen.object(&json!({
+            "stripes": plan.stripes,
+            "needed_bytes": plan.needed,
+            "moved_bytes": plan.moves,
+            "freed_by_moving_bytes": plan.freed,
+            "unneeded_on_nodes_bytes": unneeded,
+            "lost": plan.losses.all,
+        }))?;
+    } else {
+        let trash = match unneeded {
+            Some(0) => "Nodes hold nothing else".into(),
+            Some(bytes) => format!("About {} of unused data would go to the nodes' trash", human::size(bytes)),
+            None => "Everything else would go to the nodes' trash".into(),
+        };
+        screen.remark(format!("{needed}. {trash}"))?;
+    }
+    Ok(ExitCode::Success)
+}
+
+/// Warns about the unreadable parts of files and snapshots.
+pub(crate) fn tell_losses(screen: &Screen, losses: &Losses) {
+    let (commits, parts): (Vec<&Loss>, Vec<&Loss>) = losses.all.iter().partition(|loss| loss.is_commit());
+    commits.iter().for_each(|loss| screen.warn(&loss.why));
+    for Loss { whose, entries, bytes, why, .. } in parts {
+        let what = if *entries == 1 { "1 entry".into() } else { format!("{entries} entries") };
+        screen.warn(format!("{whose}: {what} ({}) cannot be read: {why}", human::size(*bytes)));
+    }
+    if losses.are_final() {
+        screen.warn("all nodes answer: that is lost, unless a disk comes back. Everything else can be restored");
+    }
+    if !commits.is_empty() && !losses.passing {
+        let unless = if losses.away > 0 { "unless an absent or lost node brings those backups back, " } else { "" };
+        screen.warn(format!("{unless}'potluck prune --accept-loss snapshots' ends the warnings about that device"));
+    }
+}
+
+pub(crate) async fn undelete(context: &Context<'_>, undelete: Undelete) -> anyhow::Result<ExitCode> {
+    let (session, screen) = (context.open().await?, context.screen);
+    let state = context.state(&session, false).await?;
+    let look = session.forgotten(&state);
+    let forgotten = waiting(screen, "nodes to tell what the vault was like", look).await?;
+    if undelete.ids.is_empty() {
+        if screen.json {
+            forgotten.iter().try_for_each(|kept| screen.object(&json!(kept)))?;
+        } else if forgotten.is_empty() {
+            screen.remark("no snapshot was forgotten recently")?;
+        } else {
+            let mut table = Table::new(0, &[3]);
+            table.head(&["ID", "TIME", "HOST", "SIZE", "TAGS", "PATHS", ""]);
+            forgotten.iter().for_each(|kept| table.row(row(kept, Cell::styled("forgotten", Style::new().red()))));
+            screen.line(table.render(screen))?;
+        }
+        session.close().await;
+        return Ok(ExitCode::Success);
+    }
+    let mut writer = context.writer(&session).await?;
+    let mut back = Vec::new();
+    for id in &undelete.ids {
+        let one = pick_forgotten(&forgotten, id, session.now_ms())?;
+        waiting(screen, "nodes to tell what is left of it", writer.check_left(one)).await?;
+        back.push(writer.bring_back(one).await?);
+    }
+    context.commit(writer).await?;
+    for kept in &back {
+        screen.remark(format!("snapshot {} is back", short(&kept.id)))?;
+    }
+    session.close().await;
+    Ok(ExitCode::Success)
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    #[derive(Parser)]
+    struct Words {
+        #[command(flatten)]
+        prune: Prune,
+    }
+
+    #[test]
+    fn a_loss_is_accepted_with_and_without_a_name() {
+        for (words, accepted) in [
+            (&["--accept-loss"][..], &[COMMITS][..]),
+            (&["--accept-loss", "--dry-run"], &[COMMITS]),
+            (&["--accept-loss", "3f2a91bc,files", "--accept-loss"], &["3f2a91bc", "files", COMMITS]),
+            (&[], &[]),
+        ] {
+            let read = Words::try_parse_from([&["prune"], words].concat()).map(|words| words.prune.accept_loss);
+            assert_eq!(read.unwrap(), accepted);
+        }
+    }
+}

@@ -1,0 +1,224 @@
+//! `potluck device`: grants and revokes access to the vault for other machines and people.
+
+use clap::{Args, Subcommand, ValueEnum};
+use owo_colors::Style;
+use potluck_proto::cert::Rights;
+use serde_json::json;
+
+use crate::cli::context::Context;
+use crate::cli::failure::Usage;
+use crate::cli::options::Options;
+use crate::cli::terminal::table::{Cell, Table};
+use crate::session::Device;
+use crate::{ExitCode, dates, human};
+
+/// What revoking does not do.
+const KEYS_STAY: &str = "It keeps the vault's keys: anyone who had access and runs a node can still read what is \
+                         stored later. For secrets, make a new vault.";
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum DeviceCommand {
+    /// Add a device, and print its token for 'potluck vault join'
+    Add(Add),
+    /// List the added devices
+    List(List),
+    /// Revoke a device's access permanently
+    Revoke(Revoke),
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Add {
+    /// Name of the device; the same name with the same rights prints the same token again
+    #[arg(value_name = "NAME")]
+    name: String,
+    /// What the device may do
+    #[arg(long, value_enum, default_value_t = Role::Backup)]
+    may: Role,
+    /// When access ends (default: never): 2026-12-19 (inclusive), '2026-12-19 10:30' or 2026-12-19T10:30:00Z
+    #[arg(long, value_name = "TIME", value_parser = dates::parse_end)]
+    until: Option<u64>,
+    /// Print the short token, whose keys wait sealed on two nodes. Default at a terminal
+    #[arg(long)]
+    short: bool,
+    /// Print the long token, which holds the keys itself. Potluck 0.1.0 takes only this. Default in scripts
+    #[arg(long, conflicts_with = "short")]
+    long: bool,
+    #[command(flatten)]
+    options: Options,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct List {
+    #[command(flatten)]
+    options: Options,
+}
+
+#[derive(Debug, Args)]
+#[command(after_help = KEYS_STAY)]
+pub(crate) struct Revoke {
+    /// The name that the device was added with
+    #[arg(value_name = "NAME")]
+    name: String,
+    #[command(flatten)]
+    options: Options,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Role {
+    /// List and restore
+    Read,
+    /// Also add snapshots, but not change or remove anything
+    Backup,
+    /// Everything that the owner may do, except adding and revoking devices
+    Everything,
+}
+
+impl Role {
+    fn rights(self) -> Rights {
+        match self {
+            Self::Read => Rights::READ,
+            Self::Backup => Rights::READ.and(Rights::WRITE),
+            Self::Everything => Rights::ALL,
+        }
+    }
+}
+
+/// What a device may do, in words.
+pub(crate) fn may(rights: Rights) -> &'static str {
+    if rights.contains(Rights::ALL) {
+        "everything"
+    } else if rights.contains(Rights::WRITE) {
+        "backup"
+    } else {
+        "read"
+    }
+}
+
+impl DeviceCommand {
+    pub(crate) fn options(&self) -> &Options {
+        match self {
+            Self::Add(add) => &add.options,
+            Self::List(list) => &list.options,
+            Self::Revoke(revoke) => &revoke.options,
+        }
+    }
+}
+
+pub(crate) async fn run(context: &Context<'_>, command: DeviceCommand) -> anyhow::Result<ExitCode> {
+    match command {
+        DeviceCommand::Add(add) => self::add(context, add).await,
+        DeviceCommand::List(_) => list(context).await,
+        DeviceCommand::Revoke(revoke) => self::revoke(context, revoke).await,
+    }
+}
+
+async fn add(context: &Context<'_>, add: Add) -> anyhow::Result<ExitCode> {
+    let session = context.open().await?;
+    let token = session.add_device(&add.name, add.may.rights(), add.until.unwrap_or(0)).await?;
+    let screen = context.screen;
+    let wants_short = add.short || (screen.is_watched() && !add.long);
+    let short = if wants_short { session.shorten(&token).await } else { None };
+    if wants_short && short.is_none() {
+        screen.warn("no node keeps the keys for a short token, as they are old or away: this is the long one");
+    }
+    let text = short.as_ref().map_or_else(|| token.to_string(), ToString::to_string);
+    if screen.json {
+        let mut value = object(&Device { name: add.name, cert: token.cert.clone(), revoked: false }, session.now_ms());
+        value["token"] = text.into();
+        screen.object(&value)?;
+    } else {
+        short.map_or(Ok(()), |_| screen.code(&text))?;
+        screen.line(text)?;
+        screen.remark("")?;
+        screen.remark("On the other machine: potluck vault join -, and paste the token there.")?;
+        screen.remark(format!(
+            "Anyone with the token can read all files of the vault, until 'potluck device revoke {}'; and after that \
+             too, if they run a node.",
+            add.name
+        ))?;
+    }
+    session.close().await;
+    Ok(ExitCode::Success)
+}
+
+async fn list(context: &Context<'_>) -> anyhow::Result<ExitCode> {
+    let session = context.open().await?;
+    let state = context.state(&session, false).await?;
+    let (devices, unlisted) = session.devices_that_are_listed(&state).await?;
+    let (screen, now_ms) = (context.screen, session.now_ms());
+    if unlisted.lost > 0 {
+        screen.warn("a part of the list of devices cannot be read: some may be missing here");
+    }
+    for name in unlisted.devices() {
+        screen.warn(format!("the entry of {name:?} cannot be read: 'potluck device add' and 'revoke' take its name"));
+    }
+    if screen.json {
+        devices.iter().try_for_each(|device| screen.object(&object(device, now_ms)))?;
+    } else if devices.is_empty() {
+        screen.remark(
+            "No device was let in: 'potluck device add NAME' does that. Devices set up with the vault's words are not \
+             listed.",
+        )?;
+    } else {
+        let mut table = Table::new(0, &[]);
+        table.head(&["device", "may", "since", "until"]);
+        for device in &devices {
+            let until = match (device.revoked, device.cert.expires_ms()) {
+                (true, _) => Cell::styled("revoked", Style::new().yellow()),
+                (_, 0) => "-".into(),
+                (_, ms) if device.cert.expired(now_ms) => Cell::styled(human::date(ms), Style::new().yellow()),
+                (_, ms) => human::date(ms).into(),
+            };
+            let since = human::date(device.cert.issued_ms());
+            table.row([
+                human::name(device.name.as_bytes()).into(),
+                may(device.cert.rights()).into(),
+                since.into(),
+                until,
+            ]);
+        }
+        screen.line(table.render(screen))?;
+        screen.remark("Devices set up with the vault's words are not listed.")?;
+    }
+    session.close().await;
+    Ok(ExitCode::Success)
+}
+
+async fn revoke(context: &Context<'_>, revoke: Revoke) -> anyhow::Result<ExitCode> {
+    let session = context.open().await?;
+    let state = context.state(&session, false).await?;
+    let (name, screen) = (&revoke.name, context.screen);
+    let (devices, unlisted) = session.devices_that_are_listed(&state).await?;
+    let is_known = devices.into_iter().map(|device| device.name).chain(unlisted.devices()).any(|known| known == *name);
+    if !is_known && unlisted.lost > 0 {
+        screen.warn(format!("the list of devices cannot be read: check that {name:?} is spelt as when it was let in"));
+    } else if !is_known {
+        let what = "'potluck device list' shows those that were. One that was set up with the vault's words knows its \
+                    secret, which cannot be taken back: if a thief may know its passphrase, make a new vault";
+        return Err(Usage(format!("no device was let in as {name:?}: {what}")).into());
+    }
+    session.revoke_device(name).await?;
+    if screen.json {
+        screen.object(&json!({ "name": name, "revoked": true }))?;
+    } else {
+        screen.remark(format!(
+            "{name} may not use the vault any more. It may still have the data that it read before."
+        ))?;
+        screen.remark(KEYS_STAY)?;
+    }
+    session.close().await;
+    Ok(ExitCode::Success)
+}
+
+fn object(device: &Device, now_ms: u64) -> serde_json::Value {
+    let expires_ms = device.cert.expires_ms();
+    json!({
+        "name": device.name,
+        "device": device.cert.device().to_string(),
+        "may": may(device.cert.rights()),
+        "since_ms": device.cert.issued_ms(),
+        "until_ms": (expires_ms != 0).then_some(expires_ms),
+        "revoked": device.revoked,
+        "valid": !device.revoked && !device.cert.expired(now_ms),
+    })
+}

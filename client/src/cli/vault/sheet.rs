@@ -1,0 +1,201 @@
+//! The recovery sheet on the screen and in a file, and the way back from one.
+
+use std::io::{IsTerminal, Write};
+use std::ops::Range;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+
+use anyhow::Context as _;
+use potluck_proto::text::phrase::PhraseError;
+use zeroize::Zeroizing;
+
+use crate::cli::context::Context;
+use crate::cli::failure::{NoKey, Usage};
+use crate::cli::terminal::screen::Screen;
+use crate::cli::terminal::{prompt, qr};
+use crate::session::{Recovered, Session, SessionError, VaultFolder};
+use crate::tasks::waiting;
+use crate::vault::keyfile::Protection;
+use crate::vault::keys::{VaultSecret, WORD_COUNT};
+use crate::vault::sheet::{RecoverySheet, SheetError};
+
+/// How often a wrong word may be typed back.
+const TRIES: usize = 3;
+
+fn words(sheet: &RecoverySheet) -> Zeroizing<String> {
+    Zeroizing::new(sheet.secret.words().join(" "))
+}
+
+/// Prints the sheet. Its QR code comes first, so that the words stay on the screen.
+pub(crate) fn show(screen: &Screen, sheet: &RecoverySheet) -> std::io::Result<()> {
+    screen.code(&words(sheet))?;
+    screen.line(sheet.to_string().trim_end())
+}
+
+/// Asks the user to type one of the words back. Nothing reminds them later to write the words down.
+pub(crate) fn ask_for_a_word(screen: &Screen, sheet: &RecoverySheet) -> anyhow::Result<()> {
+    if !std::io::stdin().is_terminal() || !std::io::stdout().is_terminal() {
+        return Ok(());
+    }
+    eprintln!("\nWrite the words down now: without them nobody gets your files back when this machine is gone.");
+    let index = rand::random_range(0..WORD_COUNT);
+    let question = format!("Then type word {} from your paper, or press Enter to do it later: ", index + 1);
+    for _ in 0..TRIES {
+        match prompt::ask(&question)?.unwrap_or_default().as_str() {
+            "" => break,
+            word if word.eq_ignore_ascii_case(sheet.secret.words()[index]) => return Ok(screen.remark("Correct.")?),
+            _ => eprintln!("That is not the right word."),
+        }
+    }
+    screen.warn("'potluck vault sheet' shows the words again, but only while you have this machine");
+    Ok(())
+}
+
+/// Lets a terminal's user type each misspelt word again, in place of all of them.
+fn corrected(mut text: Zeroizing<String>) -> anyhow::Result<Zeroizing<String>> {
+    while std::io::stdin().is_terminal()
+        && let Err(PhraseError::Unknown { line, position, word }) = VaultSecret::from_words(&text)
+        && let Some(place) = place_of(&text, line, &word)
+    {
+        let question = format!("Word {position}, \"{word}\", is not in the word list. Type it again: ");
+        let Some(right) = prompt::ask(&question)?.filter(|answer| !answer.is_empty()) else { break };
+        text = Zeroizing::new([&text[..place.start], &right, &text[place.end..]].concat());
+    }
+    Ok(text)
+}
+
+/// Where a whole word stands in a line, which counts from 1.
+fn place_of(text: &str, line: usize, word: &str) -> Option<Range<usize>> {
+    let line = text.lines().nth(line.checked_sub(1)?)?;
+    let found = line.split(|letter: char| !letter.is_alphabetic()).find(|other| other.to_lowercase() == word)?;
+    let start = found.as_ptr().addr() - text.as_ptr().addr();
+    Some(start..start + found.len())
+}
+
+/// What a person has of a sheet.
+pub(crate) enum Paper {
+    Whole(RecoverySheet),
+    /// They are enough with the address of a member.
+    Words(VaultSecret),
+}
+
+impl Paper {
+    /// Reads a file, or standard input without one or for `-`.
+    pub(crate) fn read(context: &Context<'_>, file: Option<&Path>) -> anyhow::Result<Self> {
+        let has_address = context.environment.node.is_some();
+        let text = match file.filter(|path| *path != Path::new("-")) {
+            Some(path) => prompt::read_bounded(
+                std::fs::File::open(path).with_context(|| format!("cannot read {}", path.display()))?,
+            )?,
+            None => corrected(prompt::paste(if has_address { "the 24 words" } else { "the recovery sheet" })?)?,
+        };
+        let (words, advice) = (VaultSecret::from_words(&text), "give the address of any member with --at ADDRESS");
+        match (text.parse::<RecoverySheet>(), words) {
+            (Ok(sheet), _) if sheet.nodes.is_empty() && !has_address => {
+                Err(Usage(format!("the recovery sheet names no nodes, so the cluster cannot be found: {advice}"))
+                    .into())
+            }
+            (Ok(sheet), _) => Ok(Self::Whole(sheet)),
+            (Err(_), Ok(secret)) if has_address => Ok(Self::Words(secret)),
+            (Err(SheetError::NoCluster), Err(error)) if has_address => {
+                Err(NoKey(format!("the words cannot be read: {error}")).into())
+            }
+            (Err(error @ (SheetError::NoCluster | SheetError::Cluster(_))), Ok(_)) => {
+                Err(NoKey(format!("the recovery sheet cannot be read: {error}. The words are enough if you {advice}"))
+                    .into())
+            }
+            (Err(error), _) => Err(NoKey(format!("the recovery sheet cannot be read: {error}")).into()),
+        }
+    }
+
+    /// Sets a folder up as a new device of the vault.
+    pub(crate) async fn recover(
+        self,
+        context: &Context<'_>,
+        folder: VaultFolder,
+        protection: Protection<'_>,
+    ) -> Result<(Session, Recovered), SessionError> {
+        let found = Box::pin(async {
+            match self {
+                Self::Whole(sheet) => Session::recover(&context.environment, folder, &sheet, protection).await,
+                Self::Words(secret) => Session::recover_at(&context.environment, folder, secret, protection).await,
+            }
+        });
+        waiting(context.screen, "all nodes to tell what they know of the vault", found).await
+    }
+}
+
+/// A new file for a recovery sheet, readable only by its owner. It is removed on drop unless it was written.
+///
+/// It is created before the vault, so that an unwritable path does not waste an invite.
+#[derive(Debug)]
+pub(crate) struct NewSheet {
+    pub(crate) path: PathBuf,
+    file: std::fs::File,
+    written: bool,
+}
+
+impl NewSheet {
+    pub(crate) fn at(path: &Path) -> anyhow::Result<Self> {
+        let made = std::fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(path);
+        match made {
+            Ok(file) => Ok(Self { path: path.into(), file, written: false }),
+            Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => {
+                let why = format!("{} exists already: name a new file for the recovery sheet", path.display());
+                Err(Usage(why).into())
+            }
+            Err(error) => {
+                Err(error).with_context(|| format!("the recovery sheet cannot be written to {}", path.display()))
+            }
+        }
+    }
+
+    pub(crate) fn write(mut self, sheet: &RecoverySheet) -> anyhow::Result<()> {
+        let code: String = qr::lines(&words(sheet)).iter().map(|line| format!("#   {line}\n")).collect();
+        let text =
+            Zeroizing::new(format!("{sheet}\n# The words as a QR code. Print it in a font of fixed width.\n{code}"));
+        let written = self.file.write_all(text.as_bytes()).and_then(|()| self.file.sync_all());
+        written.with_context(|| {
+            let path = self.path.display();
+            format!("the recovery sheet cannot be written to {path}: show it with 'potluck vault sheet'")
+        })?;
+        self.written = true;
+        Ok(())
+    }
+}
+
+impl Drop for NewSheet {
+    fn drop(&mut self) {
+        if !self.written {
+            // Remove the empty or partial file, so that the next attempt can create it.
+            let _ = std::fs::remove_file(&self.path);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ExitCode;
+    use crate::cli::failure::Failure;
+
+    #[test]
+    fn a_sheet_is_never_written_over_and_only_its_owner_reads_it() {
+        use std::os::unix::fs::PermissionsExt;
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("sheet");
+        let sheet = RecoverySheet {
+            secret: VaultSecret::from_bytes([2; 32]),
+            cluster: potluck_proto::id::ClusterId([1; 32]),
+            nodes: Vec::new(),
+        };
+        drop(NewSheet::at(&path).unwrap());
+        assert!(!path.exists(), "nothing is left where no vault was made");
+        NewSheet::at(&path).unwrap().write(&sheet).unwrap();
+        assert_eq!(Failure::of(&NewSheet::at(&path).unwrap_err()).code, ExitCode::Usage);
+        assert_eq!(Failure::of(&NewSheet::at(&path.join("below")).unwrap_err()).code, ExitCode::Fault);
+        assert_eq!(Failure::of(&NewSheet::at(&folder.path().join("none/sheet")).unwrap_err()).code, ExitCode::Missing);
+        assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
+        assert_eq!(std::fs::read_to_string(&path).unwrap().parse(), Ok(sheet));
+    }
+}
