@@ -22,6 +22,7 @@ mod upkeep;
 mod vault;
 
 use std::future::Future;
+use std::io::Write;
 use std::path::PathBuf;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
@@ -254,7 +255,7 @@ impl Command {
 pub fn main() -> std::process::ExitCode {
     if help::wants_all(&std::env::args_os().skip(1).collect::<Vec<_>>()) {
         // A closed pipe is no fault.
-        let _ = help::whole(Arguments::command()).print_help();
+        let _ = std::io::stdout().write_all(help::all(Arguments::command()).as_bytes());
         return std::process::ExitCode::SUCCESS;
     }
     let command = help::brief(Arguments::command());
@@ -423,10 +424,13 @@ mod tests {
         let page = command.render_help().to_string();
         assert!(page.lines().count() <= 23 && page.lines().all(|line| line.chars().count() <= 80), "{page}");
         let backup = command.find_subcommand_mut("backup").unwrap().render_long_help().to_string();
-        let all = help::whole(Arguments::command()).render_help().to_string();
+        let all = help::all(Arguments::command());
         let has_common = [&page, &backup, &all].map(|text| text.contains("--passphrase-file"));
         assert_eq!(has_common, [false, false, true]);
-        assert!(backup.contains("--exclude") && all.contains("undelete") && all.contains("Exit codes"));
+        assert!(backup.contains("--exclude") && all.contains("Exit codes"));
+        for shown in Arguments::command().get_subcommands().filter(|command| !command.is_hide_set()) {
+            assert_eq!(all.matches(&format!("\n  {} ", shown.get_name())).count(), 1, "{}: {all}", shown.get_name());
+        }
     }
 
     fn parsed(line: &str) -> Arguments {

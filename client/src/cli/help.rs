@@ -26,6 +26,17 @@ const EVERYDAY: [(&str, &str); 13] = [
     ("demo", "See it work, on this machine alone"),
 ];
 
+/// All commands by subject, for `--help all`.
+const GROUPS: [(&str, &str); 7] = [
+    ("Setting up", "join found invite leave"),
+    ("Looking", "status stats cluster"),
+    ("Backups", "backup snapshots find diff restore dump drill tag run schedule"),
+    ("Space and health", "forget prune undelete check"),
+    ("Present files", "put get cat ls stat cp mv rm mount umount"),
+    ("Keys and devices", "vault device"),
+    ("Other", "node demo completions"),
+];
+
 /// The heading of the options that [`super::options::Options`] gives to every command.
 pub(super) const COMMON: &str = "Options of all commands";
 
@@ -36,6 +47,21 @@ const PATHS: &str = "Paths in the vault are written like photos/2026/cat.jpg, wi
 /// The command line with everything on its first page.
 pub(super) fn whole(command: Command) -> Command {
     command.after_help(format!("{}\n\n{PATHS}", ExitCode::help())).mut_subcommands(without_common)
+}
+
+/// The page of `--help all`.
+pub(super) fn all(command: Command) -> String {
+    let mut page =
+        format!("{}\n\nUsage: potluck [OPTIONS] <COMMAND>\n\n", command.get_about().cloned().unwrap_or_default());
+    for (heading, names) in GROUPS {
+        let group = Command::new("potluck").disable_help_subcommand(true).help_template("{subcommands}");
+        let members = names.split(' ').filter_map(|name| command.find_subcommand(name).cloned());
+        let mut group = group.subcommands(members.zip(0..).map(|(member, place)| member.display_order(place)));
+        page += &format!("{heading}:\n  {}\n\n", group.render_help().to_string().trim());
+    }
+    let mut rest = whole(command).mut_subcommands(|command| command.hide(true)).disable_help_subcommand(true);
+    rest = rest.help_template("{all-args}{after-help}");
+    page + &rest.render_help().to_string()
 }
 
 /// The command line as it is parsed.

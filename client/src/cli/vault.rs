@@ -18,9 +18,8 @@ use potluck_proto::stripe::Scheme;
 use serde_json::json;
 use zeroize::Zeroizing;
 
-use self::device;
 use self::holds::Holds;
-use self::sheet::{self, NewSheet, Paper};
+use self::sheet::{NewSheet, Paper};
 use super::context::Context;
 use super::failure::{NoKey, NotCertain, Usage};
 use super::options::Options;
@@ -654,7 +653,10 @@ fn readability_facts(scheme: Scheme, nodes: usize) -> [(&'static str, String); 3
     let stripe = human::percent(readability(scheme, ASSUMED_UPTIME));
     let file = human::percent(file_readability(scheme, nodes, ASSUMED_UPTIME, stripes_of_file(SAMPLE_FILE)));
     [
-        ("new files survive", format!("the loss of {}", human::losses(scheme.m()))),
+        match scheme.m() {
+            0 => ("new files", "have no spare copy: they are gone if one of their nodes is lost".into()),
+            losses => ("new files survive", format!("the loss of {}", human::losses(losses))),
+        },
         ("stores", format!("{:.2} bytes for each byte", scheme.n() as f64 / scheme.k() as f64)),
         (
             "readable",
