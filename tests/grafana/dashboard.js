@@ -1,6 +1,6 @@
 // The dashboard as Grafana's own libraries draw it: its colours, units and names. `tests/run grafana` runs this.
 //
-// The queries are left to tests/tests/dashboards.rs and monitoring.rs, which ask a real Prometheus.
+// The queries are left to tests/tests/e2e/dashboards.rs and monitoring.rs, which ask a real Prometheus.
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { createRequire } from "node:module";

@@ -1,6 +1,5 @@
-//! Harnesses for Potluck's whole-system tests, and the benchmarks.
+//! Harnesses for Potluck's whole-system tests and benchmarks.
 
-pub mod bench;
 pub mod churn;
 pub mod cluster;
 pub mod dashboard;

@@ -1,4 +1,4 @@
-//! Writes to a segment store until killed, logging to standard output. Used by `tests/tests/e2e_store.rs`.
+//! Writes to a segment store until killed, logging to standard output. Used by `tests/tests/e2e/store.rs`.
 
 use std::fs::File;
 use std::os::fd::AsFd;

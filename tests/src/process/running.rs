@@ -119,7 +119,7 @@ impl Running {
     }
 
     /// Starts `command` with its standard output and standard error kept for [`Self::wait`].
-    pub(crate) fn capture(mut command: Command) -> Result<Self> {
+    pub fn capture(mut command: Command) -> Result<Self> {
         let (out, err) = (tempfile::tempfile()?, tempfile::tempfile()?);
         command.stdout(out.try_clone()?).stderr(err.try_clone()?);
         Self::spawn(&mut command, Some(out), Some(err))

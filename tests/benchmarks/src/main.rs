@@ -1,0 +1,63 @@
+//! The one command for every benchmark; `tests/bench` builds and runs it.
+
+use std::process::ExitCode;
+
+use clap::Parser;
+use potluck_benchmarks::{self as bench, Effort, quic, store, transport};
+use potluck_proto::human::ByteSize;
+use tracing_subscriber::EnvFilter;
+
+/// Measures one part of Potluck against its floor.
+#[derive(Parser)]
+#[command(name = "tests/bench", after_help = "Set RUST_LOG to log to standard error.")]
+struct Arguments {
+    /// Which benchmark.
+    #[arg(value_parser = bench::names())]
+    name: String,
+    /// Less work and more noise: does it run, and is the order of magnitude right?
+    #[arg(long)]
+    quick: bool,
+    /// File size, for benchmarks that use a file, e.g. 256MiB
+    #[arg(long, conflicts_with = "quick")]
+    size: Option<ByteSize>,
+    /// Print one JSON object per line instead of the table.
+    #[arg(long)]
+    json: bool,
+}
+
+fn main() -> anyhow::Result<ExitCode> {
+    // Some benchmarks start this program again as their peer.
+    let all: Vec<String> = std::env::args().skip(1).collect();
+    match all.first().map(String::as_str) {
+        Some(quic::PEER) => {
+            quic::peer()?;
+            return Ok(ExitCode::SUCCESS);
+        }
+        Some(transport::PEER) => {
+            transport::peer()?;
+            return Ok(ExitCode::SUCCESS);
+        }
+        Some(store::child::CHILD) => {
+            store::child::main(&all[1..])?;
+            return Ok(ExitCode::SUCCESS);
+        }
+        _ => {}
+    }
+    let arguments = Arguments::parse();
+    if let Ok(filter) = EnvFilter::try_from_default_env() {
+        tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).init();
+    }
+    let effort = match arguments.size {
+        Some(size) => Effort::Bytes(size.0),
+        None if arguments.quick => Effort::Quick,
+        None => Effort::Full,
+    };
+    let figures = bench::run(&arguments.name, effort)?;
+    if arguments.json {
+        figures.iter().for_each(|figure| println!("{}", figure.to_json(&arguments.name)));
+    } else {
+        print!("{}", bench::table(&figures));
+    }
+    let missed = figures.iter().any(bench::Figure::missed);
+    Ok(if missed { ExitCode::FAILURE } else { ExitCode::SUCCESS })
+}

@@ -1,0 +1,12 @@
+//! The program as real processes on loopback, with signals, real disks and a real Prometheus.
+
+#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
+
+mod backup;
+mod dashboards;
+mod hostile;
+mod monitoring;
+mod nodes;
+mod store;
+mod tools;
+mod vault;

@@ -1,0 +1,27 @@
+//! Scenarios with the real node and client on a simulated network, in virtual time, and the model of sweeps.
+
+#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
+
+mod churn;
+mod cluster;
+mod ending;
+mod excess;
+mod promises;
+mod prune;
+mod quota;
+mod repair;
+mod routers;
+mod short;
+mod sweep_model;
+mod transport;
+mod vault;
+mod waiting;
+
+use std::time::Duration;
+
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
+fn seconds(seconds: u64) -> Duration {
+    Duration::from_secs(seconds)
+}

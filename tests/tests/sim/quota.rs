@@ -1,0 +1,141 @@
+//! Quotas on the simulated network: they limit devices, never repair, rebalancing or leaving, and lock no vault.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use potluck::session::{Progress, SessionError};
+use potluck_node::node::Node;
+use potluck_node::store::{Check, ShardKey};
+use potluck_proto::cert::{Rights, VaultCert};
+use potluck_proto::id::{StripeId, VaultId};
+use potluck_proto::stripe::Scheme;
+use potluck_proto::transport::CallError;
+use potluck_proto::wire::{self, Code, request};
+use potluck_tests::cluster::{SimCluster, quick};
+use potluck_tests::shards::{Writer, whole};
+use potluck_tests::sim::{self, NetConfig};
+use potluck_tests::vaults::{compare, create, noise, store, try_store};
+
+use crate::seconds;
+
+/// Virtual time after which a scenario has failed.
+const LIMIT: Duration = Duration::from_secs(4 * 3600);
+
+fn seed() -> u64 {
+    sim::seed(67)
+}
+
+/// Waits until all nodes know a vault's quota.
+async fn has_quota(sim: &SimCluster, vault: VaultId, bytes: u64) {
+    let quota = |node: &Node| node.core().membership.view().table.vault(&vault).map(VaultCert::quota);
+    let heard = |sim: &SimCluster| sim.running().all(|node| quota(node) == Some(bytes));
+    sim.until("all know the quota", seconds(300), heard).await.unwrap();
+}
+
+/// Sends a shard from one node to another and returns the answer.
+async fn bring(sim: &SimCluster, from: usize, to: usize, stripe: (&wire::PutShard, &Bytes)) -> Result<(), Code> {
+    let core = sim.node(from).unwrap().core();
+    let peer = core.membership.view().peer(&sim.id(to)).unwrap();
+    let call = request::Kind::PutShard(stripe.0.clone());
+    match core.endpoint.call(&peer, call, vec![stripe.1.clone()], seconds(10)).await {
+        Ok(_) => Ok(()),
+        Err(CallError::Refused(refusal)) => Err(refusal.code()),
+        Err(error) => panic!("seed {}: {error}", seed()),
+    }
+}
+
+#[test]
+fn no_quota_stops_repair_or_leaving_and_no_node_stores_its_own_past_it() {
+    sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
+        const LEN: usize = 12 << 20;
+        let scheme = Scheme::new(2, 2).unwrap();
+        let mut sim = SimCluster::found(network, seed(), quick()).await.unwrap();
+        sim.grow(7, 7).await.unwrap();
+        sim.settled(seconds(60)).await.unwrap();
+        let mut writer = Writer::admitted(&mut sim, seed()).await.unwrap();
+        // About 55 MiB on each node: more than any vault may exceed its quota by.
+        for _ in 0..16 {
+            writer.put(scheme, LEN).await.unwrap();
+        }
+        let vault = writer.device.vault();
+        let told = sim.set_quota(vault, 1 << 20).await.unwrap();
+        assert!(told.contains("stores about") && told.contains("stays"), "{told}");
+        has_quota(&sim, vault, 1 << 20).await;
+
+        for number in [2, 5] {
+            sim.destroy(number).await;
+        }
+        let stripes: Vec<StripeId> = writer.put.keys().copied().collect();
+        let all = |sim: &SimCluster| stripes.iter().all(|stripe| whole(sim, stripe, scheme));
+        sim.until("every stripe is whole", seconds(1800), all).await.unwrap();
+        sim.node(3).unwrap().core().leave().await.unwrap();
+        sim.until("a node has left", seconds(1800), |sim| sim.node(3).unwrap().core().left()).await.unwrap();
+        sim.stop(3).await;
+        sim.until("every stripe is whole without it", seconds(600), all).await.unwrap();
+        writer.read_all().await.unwrap();
+
+        // A node of the vault's owner passes off new stripes as repairs. The vault's reserve limits this.
+        let before = sim.store(4).owned(&vault);
+        let refused = loop {
+            let (header, shards, _) = writer.stripe(scheme, LEN).unwrap();
+            let call = wire::PutShard { header: header.bytes().clone(), ..Default::default() };
+            if let Err(code) = bring(&sim, 1, 4, (&call, &shards[0])).await {
+                break code;
+            }
+            // Node 4 may hand off other shards meanwhile, so check its total.
+            let owned = sim.store(4).owned(&vault);
+            assert!(owned <= before + (32 << 20), "seed {}: {before}, then {owned}", seed());
+        };
+        assert_eq!(refused, Code::Quota);
+        // A shard that was stored before is still accepted.
+        let (known, store) = (stripes[0], sim.store(4));
+        let (header, index) = (store.header(&known).unwrap(), store.held(&known)[0].index);
+        let key = ShardKey { stripe: known, index };
+        let shard = store.read(key, 0..0, Check::Here).unwrap().data;
+        store.trash(key, 0).unwrap();
+        let call = wire::PutShard { header: header.bytes().clone(), index: index as u32, ..Default::default() };
+        assert_eq!(bring(&sim, 1, 4, (&call, &shard)).await, Ok(()));
+    });
+}
+
+#[test]
+fn a_quota_below_what_is_stored_locks_no_vault() {
+    sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
+        let mut sim = SimCluster::found(network, seed(), quick()).await.unwrap();
+        sim.grow(3, 3).await.unwrap();
+        sim.settled(seconds(60)).await.unwrap();
+        let session = create(&mut sim, Scheme::new(1, 2).unwrap()).await.unwrap();
+        // 46 MiB on each node: more than any vault may exceed its quota by.
+        let names = ["a", "b", "c"];
+        let files: BTreeMap<&str, Vec<u8>> =
+            (0..3).map(|number| (names[number], noise(number as u64, 16_000_000))).collect();
+        store(&session, &files).await;
+        let vault = session.vault_id();
+        sim.set_quota(vault, 1 << 20).await.unwrap();
+        has_quota(&sim, vault, 1 << 20).await;
+        session.cluster().refresh().await.unwrap();
+
+        for new in [noise(9, 1_000_000), b"a few bytes".to_vec()] {
+            let refused = try_store(&session, &BTreeMap::from([("new", new)])).await;
+            assert!(matches!(refused, Err(SessionError::OverQuota(_))), "seed {}: {refused:?}", seed());
+        }
+        for round in 0..20 {
+            let mut writer = session.writer().await.unwrap();
+            let (from, to) = if round % 2 == 0 { ("b", "d") } else { ("d", "b") };
+            writer.rename(from, to).await.unwrap();
+            writer.commit().await.unwrap();
+        }
+        session.add_device("nas", Rights::READ, 0).await.unwrap();
+        let mut writer = session.writer().await.unwrap();
+        writer.remove("a", false).await.unwrap();
+        writer.commit().await.unwrap();
+        let writer = session.writer().await.unwrap();
+        let plan = session.plan_prune(writer.base(), 0.3).await.unwrap();
+        let pruned = writer.prune(&plan, &Progress::default()).await.unwrap();
+        session.follow_sweep(pruned.sweep).await;
+        let freed = |sim: &SimCluster| (0..3).all(|number| sim.store(number).owned(&vault) < 40_000_000);
+        sim.until("what was removed is in the trash", seconds(600), freed).await.unwrap();
+        compare(&session, &BTreeMap::from([("b", noise(1, 16_000_000)), ("c", noise(2, 16_000_000))])).await;
+    });
+}

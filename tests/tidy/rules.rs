@@ -1,0 +1,372 @@
+//! The tree keeps its own rules: sizes, heads of files, and who may import whom (ARCHITECTURE.md).
+//!
+//! Each rule is a function of a file's path and text, and each is shown to fail on a sample. Words that the rules look
+//! for are built from pieces, so that this file does not break them itself.
+
+mod imports;
+
+use std::{collections::BTreeSet, fs, io, path::Path};
+
+/// Most lines in a file that people write; a longer one is asking to be two.
+const LINE_LIMIT: usize = 800;
+
+/// Most lines in a function, from its name to its closing brace.
+const FUNCTION_LIMIT: usize = 100;
+
+/// Most modules in one folder.
+const FOLDER_LIMIT: usize = 25;
+
+/// Most columns in a line of a comment or a page.
+const COLUMN_LIMIT: usize = 120;
+
+/// Longest file that is read, in bytes: anything longer was not written by a person.
+const FILE_LIMIT: u64 = 4 << 20;
+
+/// Folders and files that are made by programs.
+const MADE: [&str; 6] = ["target", ".git", "Cargo.lock", "Cargo.toml.orig", "node_modules", "messages.rs"];
+
+/// Endings of the files that are read.
+const READ: [&str; 10] = ["rs", "toml", "md", "proto", "yml", "yaml", "json", "service", "conf", "sh"];
+
+/// The node's modules that run a loop, answer calls or show a page.
+const NODE_ACTORS: [&str; 14] = [
+    "act", "beacon", "exchange", "follow", "gather", "http", "page", "reach", "renew", "rival", "service", "swim",
+    "trash", "losses",
+];
+
+/// A file's text, as its rules see it.
+struct Text<'a> {
+    /// From the workspace's root, with `/` between the parts.
+    path: &'a str,
+    all: &'a str,
+    /// Without comments and inline tests.
+    code: String,
+}
+
+impl<'a> Text<'a> {
+    fn new(path: &'a str, all: &'a str) -> Self {
+        let product = all.split("#[cfg(test)]\nmod tests {").next().unwrap_or(all);
+        let code: Vec<&str> = product.lines().filter(|line| !line.trim_start().starts_with("//")).collect();
+        Self { path, all, code: code.join("\n") }
+    }
+
+    fn is_rust(&self) -> bool {
+        self.path.ends_with(".rs")
+    }
+
+    fn under(&self, folders: &[&str]) -> bool {
+        folders.iter().any(|folder| self.path.starts_with(folder))
+    }
+
+    fn is_test(&self) -> bool {
+        self.path.ends_with("/tests.rs") || self.path.ends_with("/model.rs") || self.path.contains("/tests/")
+    }
+
+    /// Whether the code has a path into this crate that leads through one of `modules`.
+    fn imports(&self, modules: &[&str]) -> bool {
+        let own = imports::module(self.path).unwrap_or_default();
+        let mut outside = imports::named(self).into_iter().filter(|name| !name.starts_with(&own));
+        !self.is_test() && outside.any(|name| name.iter().skip(1).any(|part| modules.contains(part)))
+    }
+
+    /// The length of the longest function, in lines. In formatted code a function ends at its own indentation.
+    fn longest_function(&self) -> usize {
+        let lines: Vec<&str> = self.all.lines().collect();
+        let indentation = |line: &str| line.len() - line.trim_start().len();
+        let begins = |line: &str| {
+            let qualifies = |word: &&str| word.starts_with("pub") || ["const", "async", "unsafe"].contains(word);
+            line.split_whitespace().find(|word| !qualifies(word) && !word.ends_with(')')) == Some("fn")
+        };
+        let lengths = (0..lines.len()).filter(|at| begins(lines[*at])).filter_map(|at| {
+            let ends = |line: &&str| indentation(line) == indentation(lines[at]) && line.ends_with(['}', ';']);
+            lines[at..].iter().position(ends).map(|last| last + 1)
+        });
+        lengths.max().unwrap_or(0)
+    }
+
+    fn names_any(&self, words: &[&str]) -> bool {
+        self.is_rust() && words.iter().any(|word| self.names(word))
+    }
+
+    /// Whether this is a manifest with a line that begins with one of these.
+    fn depends_on(&self, crates: &[&str]) -> bool {
+        self.path.ends_with("Cargo.toml")
+            && self.all.lines().any(|line| crates.iter().any(|name| line.starts_with(name)))
+    }
+
+    /// Whether the code names `word` as a whole: not as a part of a longer name.
+    fn names(&self, word: &str) -> bool {
+        let part = |c: Option<char>| c.is_some_and(|c| c.is_ascii_alphanumeric() || c == '_');
+        self.code.match_indices(word).any(|(at, _)| {
+            let before = self.code[..at].chars().next_back();
+            let behind = self.code[at + word.len()..].chars().next();
+            !part(before) && (word.ends_with(':') || !part(behind))
+        })
+    }
+}
+
+/// A rule, with the places that it holds in. A place is the beginning of a path.
+struct Rule {
+    name: &'static str,
+    within: &'static [&'static str],
+    except: &'static [&'static str],
+    is_broken: fn(&Text<'_>) -> bool,
+}
+
+const fn everywhere(name: &'static str, is_broken: fn(&Text<'_>) -> bool) -> Rule {
+    Rule { name, within: &[""], except: &[], is_broken }
+}
+
+const RULES: [Rule; 20] = [
+    everywhere("a file has at most 800 lines", |text| {
+        !text.path.ends_with(".json") && text.all.lines().count() > LINE_LIMIT
+    }),
+    everywhere("nothing is left to do later", |text| {
+        [concat!("TO", "DO"), concat!("FIX", "ME"), concat!("to", "do!("), concat!("unimpl", "emented!(")]
+            .iter()
+            .any(|word| text.all.contains(word))
+    }),
+    everywhere("imports are named, not globbed", |text| {
+        text.is_rust()
+            && text.code.lines().map(str::trim).any(|line| {
+                let import =
+                    line.starts_with("use ") || line.starts_with("pub use ") || line.starts_with("pub(crate) use ");
+                let is_allowed =
+                    line.starts_with("pub use crate::released::") || (text.is_test() && line == "use super::*;");
+                import && line.contains("::*") && !is_allowed
+            })
+    }),
+    everywhere("foo.rs stands beside foo/", |text| text.path.ends_with("/mod.rs")),
+    everywhere("a file begins by saying what it is for", |text| text.is_rust() && !text.all.starts_with("//! ")),
+    Rule {
+        name: "proto imports none of ours",
+        within: &["proto/"],
+        except: &[],
+        is_broken: |text| text.names_any(&["potluck_node", "potluck_engine", "potluck::", "potluck_tests"]),
+    },
+    Rule {
+        name: "proto is pure but for its transport and files",
+        within: &["proto/src/"],
+        except: &["proto/src/transport", "proto/src/durable.rs", "proto/src/os.rs"],
+        is_broken: |text| {
+            let impure =
+                ["tokio::", "std::fs", "SystemTime::now", "Instant::now", "UdpSocket", "TcpStream", "thread::spawn"];
+            !text.is_test() && text.names_any(&impure)
+        },
+    },
+    Rule {
+        name: "the node never imports the client",
+        within: &["node/"],
+        except: &[],
+        is_broken: |text| {
+            text.names_any(&["potluck::", "potluck_engine"]) || text.depends_on(&["potluck.", "potluck-engine"])
+        },
+    },
+    Rule {
+        name: "only the client's command line imports the node",
+        within: &["client/"],
+        except: &["client/src/cli", "client/tests/", "client/examples/"],
+        is_broken: |text| text.names_any(&["potluck_node"]),
+    },
+    Rule {
+        name: "only the transport knows quinn",
+        within: &["proto/", "node/", "client/"],
+        except: &["proto/src/transport", "proto/Cargo.toml"],
+        is_broken: |text| text.names_any(&["quinn", "quinn_proto"]) || text.depends_on(&["quinn"]),
+    },
+    Rule {
+        name: "only the node's command line names the running node",
+        within: &["node/src/"],
+        except: &["node/src/cli", "node/src/main.rs"],
+        is_broken: |text| text.imports(&["node"]),
+    },
+    Rule {
+        name: "the core names no loop, service or page",
+        within: &["node/src/core.rs"],
+        except: &[],
+        is_broken: |text| text.imports(&NODE_ACTORS),
+    },
+    Rule {
+        name: "repair's decisions need no network and no clock",
+        within: &["node/src/repair/decide"],
+        except: &[],
+        is_broken: |text| {
+            let impure = ["async", "Core", "Endpoint", "wire", "Instant::now", "elapsed"];
+            !text.is_test() && (text.names_any(&impure) || text.imports(&["act"]))
+        },
+    },
+    Rule {
+        name: "the simulation imports only repair's decisions",
+        within: &["node/src/simulate"],
+        except: &[],
+        is_broken: |text| {
+            imports::named(text)
+                .iter()
+                .any(|name| !matches!(name[..], [_, "simulate", ..] | [_, "repair", "decide", ..]))
+        },
+    },
+    Rule {
+        name: "the engine names no front end",
+        within: &["client/engine/"],
+        except: &[],
+        is_broken: |text| {
+            let crates = ["clap", "anyhow", "fuser", "indicatif", "owo_colors", "rpassword"];
+            let terminal = ["potluck::", "print!", "println!", "eprint!", "eprintln!", "stdout", "stderr"];
+            text.depends_on(&crates) || text.names_any(&crates) || (!text.is_test() && text.names_any(&terminal))
+        },
+    },
+    Rule {
+        name: "the command line does not decide what is forgotten, given up or pruned",
+        within: &["client/src/cli"],
+        except: &[],
+        is_broken: |text| {
+            let calls = ["forget", "prune", "plan_prune", "let_go", "accept_loss", "writer_without", "hold_all"];
+            calls.iter().any(|call| text.code.contains(&format!(".{call}(")))
+        },
+    },
+    Rule {
+        name: "only os names the operating system",
+        within: &["proto/src/", "proto/web/", "node/src/", "client/engine/src/"],
+        except: &["proto/src/os.rs", "node/src/os", "client/engine/src/os"],
+        is_broken: |text| !text.is_test() && text.names_any(&["unix::", "os::fd", "rustix", "libc", "target_os"]),
+    },
+    everywhere("a function has at most 100 lines", |text| text.is_rust() && text.longest_function() > FUNCTION_LIMIT),
+    everywhere("a line of a comment or a page has at most 120 columns", |text| {
+        let mut wide = text.all.lines().filter(|line| line.chars().count() > COLUMN_LIMIT).map(str::trim_start);
+        // A row of a table cannot be broken.
+        wide.any(|line| match text.path.ends_with(".md") {
+            true => !line.starts_with('|'),
+            false => line.starts_with("//") || line.starts_with("# "),
+        })
+    }),
+    everywhere("no path of one machine", |text| {
+        let machines = [concat!("/ro", "ot/"), concat!("/ho", "me/"), concat!("/wo", "rk/"), concat!("/Us", "ers/")];
+        machines.iter().any(|path| text.all.contains(path))
+    }),
+];
+
+/// Every file that people write, with its text.
+fn files(folder: &Path, prefix: &str, found: &mut Vec<(String, String)>) -> io::Result<()> {
+    for entry in fs::read_dir(folder)? {
+        let entry = entry?;
+        let name = entry.file_name().to_string_lossy().into_owned();
+        let (kind, path) = (entry.file_type()?, format!("{prefix}{name}"));
+        if MADE.contains(&name.as_str()) {
+            continue;
+        }
+        if kind.is_dir() {
+            files(&entry.path(), &format!("{path}/"), found)?;
+        } else if kind.is_file() && entry.metadata()?.len() <= FILE_LIMIT {
+            let script = ["tests/run", "tests/bench", "tests/soak", ".ci/run", "Dockerfile"]
+                .iter()
+                .any(|end| path.ends_with(end));
+            if script || name.rsplit_once('.').is_some_and(|(_, end)| READ.contains(&end)) {
+                found.push((path, fs::read_to_string(entry.path())?));
+            }
+        }
+    }
+    Ok(())
+}
+
+fn broken(path: &str, text: &str) -> Vec<String> {
+    let text = Text::new(path, text);
+    let rules = RULES.iter().filter(|rule| text.under(rule.within) && !text.under(rule.except));
+    rules.filter(|rule| (rule.is_broken)(&text)).map(|rule| format!("{path}: {}", rule.name)).collect()
+}
+
+/// The places of rules that match none of these paths. After a move, such a rule would guard nothing.
+fn empty_places(paths: &[&str]) -> Vec<&'static str> {
+    let places = RULES.iter().flat_map(|rule| rule.within.iter().chain(rule.except)).copied();
+    places.filter(|place| !paths.iter().any(|path| path.starts_with(place))).collect()
+}
+
+/// The folders with too many modules. Those of `proto/src` would import each other in circles if they were grouped.
+fn wide_folders<'a>(paths: &[&'a str]) -> BTreeSet<&'a str> {
+    let folders: Vec<&str> =
+        paths.iter().filter_map(|path| Some(path.strip_suffix(".rs")?.rsplit_once('/')?.0)).collect();
+    let is_wide = |folder: &&str| folders.iter().filter(|other| *other == folder).count() > FOLDER_LIMIT;
+    folders.iter().copied().filter(|folder| *folder != "proto/src").filter(is_wide).collect()
+}
+
+#[test]
+fn the_tree_is_tidy() {
+    let mut found = Vec::new();
+    files(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../.."), "", &mut found).unwrap();
+    for expected in ["proto/src/lib.rs", "node/src/lib.rs", "client/src/lib.rs", "tests/run", "deploy/CONFIG.md"] {
+        assert!(found.iter().any(|(path, _)| path == expected), "{expected} was not looked at");
+    }
+    let paths: Vec<&str> = found.iter().map(|(path, _)| path.as_str()).collect();
+    assert_eq!(empty_places(&paths), [""; 0], "rules name places that have no file");
+    assert_eq!(wide_folders(&paths), BTreeSet::new(), "folders are too wide");
+    let broken: Vec<String> = found.iter().flat_map(|(path, text)| broken(path, text)).collect();
+    let circles = imports::circles(&found.iter().map(|(path, text)| Text::new(path, text)).collect::<Vec<_>>());
+    assert!(broken.is_empty() && circles.is_empty(), "{broken:#?}\nfiles import each other in circles: {circles:#?}");
+}
+
+#[test]
+fn each_rule_can_fail() {
+    let long = format!("//! Long.\n{}", "\n".repeat(LINE_LIMIT));
+    let later = format!("//! Later.\n// {}: more\n", concat!("TO", "DO"));
+    let place = format!("data = \"{}x\"\n", concat!("/ro", "ot/"));
+    let tall = format!("//! Tall.\npub(crate) async fn tall(\n) {{\n{}}}\n", "    a();\n".repeat(FUNCTION_LIMIT - 2));
+    let wide = format!("//! {}\n", "w".repeat(COLUMN_LIMIT - 3));
+    let samples: [(&str, &str); RULES.len()] = [
+        ("node/src/long.rs", &long),
+        ("node/src/later.rs", &later),
+        ("node/src/glob.rs", "//! Glob.\nuse std::io::*;\n"),
+        ("node/src/store/mod.rs", "//! Store.\n"),
+        ("node/src/bare.rs", "use std::io;\n"),
+        ("proto/src/ring.rs", "//! Ring.\nuse potluck_node::config;\n"),
+        ("proto/src/ring.rs", "//! Ring.\nfn now() { std::time::Instant::now(); }\n"),
+        ("node/src/store.rs", "//! Store.\nuse potluck::vault;\n"),
+        ("client/engine/src/vault.rs", "//! Vault.\nuse potluck_node::config;\n"),
+        ("node/src/store.rs", "//! Store.\nuse quinn::Endpoint;\n"),
+        ("node/src/join.rs", "//! Join.\nuse crate::{log, node::Node};\n"),
+        ("node/src/core.rs", "//! Core.\nuse crate::sweeps::follow;\n"),
+        ("node/src/repair/decide/ledger.rs", "//! Ledger.\nasync fn ask() {}\n"),
+        ("node/src/simulate/world.rs", "//! World.\nuse crate::repair::act::survey;\n"),
+        ("client/engine/src/archive/walk.rs", "//! Walk.\nfn warn() { eprintln!(); }\n"),
+        ("client/src/cli/vault.rs", "//! Vault.\nfn f() { writer.forget(all) }\n"),
+        ("client/engine/src/archive/walk.rs", "//! Walk.\nuse std::os::unix::fs::MetadataExt;\n"),
+        ("node/src/tall.rs", &tall),
+        ("node/src/wide.rs", &wide),
+        ("deploy/sample.toml", &place),
+    ];
+    for (rule, (path, text)) in RULES.iter().zip(samples) {
+        assert_eq!(broken(path, text), [format!("{path}: {}", rule.name)]);
+    }
+    assert!(empty_places(&["node/src/lib.rs"]).contains(&"client/engine/"));
+    assert_eq!(wide_folders(&["node/src/a.rs"; FOLDER_LIMIT + 1]), BTreeSet::from(["node/src"]));
+    assert_eq!(broken("client/engine/Cargo.toml", "clap.workspace = true\n").len(), 1);
+    assert_eq!(broken("node/Cargo.toml", "potluck.workspace = true\n").len(), 1);
+    assert_eq!(broken("client/Cargo.toml", "quinn.workspace = true\n").len(), 1);
+}
+
+#[test]
+fn what_is_allowed_passes() {
+    for (path, text) in [
+        ("client/src/cli/node.rs", "//! Node.\nuse potluck_node::config;\n"),
+        ("proto/src/transport/pool.rs", "//! Pool.\nuse quinn::Connection;\nuse tokio::time;\n"),
+        ("node/src/store.rs", "//! Store. It never sees potluck::vault, nor quinn.\nuse potluck_proto::id;\n"),
+        ("node/src/store.rs", "//! Store.\n#[cfg(test)]\nmod tests {\n    use super::*;\n}\n"),
+        ("node/src/store/tests.rs", "//! Tests.\nuse super::*;\n"),
+        ("proto/src/ring.rs", "//! Ring.\nstruct UdpSocketAddress;\n"),
+    ] {
+        assert_eq!(broken(path, text), [] as [&str; 0]);
+    }
+}
+
+#[test]
+fn a_circle_is_found_also_behind_a_re_export() {
+    let circles = |last| {
+        imports::circles(&[
+            Text::new("node/src/a.rs", "pub use self::b::B;\npub struct A;"),
+            Text::new("node/src/a/b.rs", "use super::{A, c::{self, C as D}};"),
+            Text::new("node/src/a/c.rs", last),
+        ])
+    };
+    let circle = ["node/src/a/b.rs -> node/src/a/c.rs", "node/src/a/c.rs -> node/src/a/b.rs"];
+    assert_eq!(Vec::from_iter(circles("fn f() { crate::a::b::g() }")), [circle]);
+    assert_eq!(Vec::from_iter(circles("use super::B;")), [circle]);
+    assert!(circles("use super::A;").is_empty());
+}
