@@ -15,8 +15,6 @@ use potluck_proto::human::Span;
 use potluck_tests::mount::{Mounted, skipped};
 use potluck_tests::process::{Client, Processes, quick};
 use potluck_tests::vaults::noise;
-use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
 
 /// Longest wait for anything, on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(120);
@@ -342,6 +340,34 @@ trap - EXIT
 kill $demo
 wait $demo
 "#;
+
+/// Runs the library's examples, two of them on the cluster that the demo leaves.
+const EXAMPLES: &str = r#"
+set -eu
+"$examples/nodes" | grep -x 'read 100000 bytes without the founder'
+mkdir goods
+head -c 300000 /dev/urandom >goods/noise
+timeout 110 potluck --json demo --keep goods >told &
+demo=$!
+trap 'kill $demo; wait' EXIT
+until grep -q '"home"' told; do
+    kill -0 $demo
+    sleep 0.1
+done
+export POTLUCK_HOME=$(sed -n 's/.*"home": *"\([^"]*\)".*/\1/p' told)
+"$examples/backup" goods back
+cmp goods/noise "$(find back -name noise)"
+"$examples/read" | grep '300000 .*/goods/noise$'
+"$examples/read" "$(realpath goods/noise)" | cmp - goods/noise
+"#;
+
+/// `cargo test --workspace --no-run` builds them beside this test's folder.
+#[test]
+fn the_examples_work() {
+    let examples = std::env::current_exe().unwrap().parent().unwrap().with_file_name("examples");
+    let script = format!("examples='{}'{EXAMPLES}", examples.display());
+    potluck_tests::process::run_script(&script, PATIENCE).unwrap().ok().unwrap();
+}
 
 #[test]
 fn the_demo_ends_well_and_leaves_a_cluster_that_works() {
