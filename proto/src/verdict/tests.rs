@@ -99,6 +99,15 @@ fn margin(status: &mut StatusReply) -> &mut Margin {
 }
 
 #[test]
+fn a_cluster_of_one_has_no_other_member_to_blame() {
+    let said = |nodes| {
+        World::new(nodes).with(&[vec![0]], &[], &[]).change([0], |status| margin(status).spare = Some(0)).said()
+    };
+    assert!(said(1).contains("One machine cannot keep a spare copy"), "{}", said(1));
+    assert!(said(2).contains("another member's data"), "{}", said(2));
+}
+
+#[test]
 fn each_situation_has_its_sentence() {
     let short = |reason: Reason| {
         move |status: &mut StatusReply| {

@@ -103,6 +103,11 @@ impl Case<'_> {
             (None, None) if self.stripes.queued > 0 || !self.found.replaced.is_empty() => {
                 "Keep the machines on, so that repair can begin.".into()
             }
+            (None, None) if self.stripes.members == 1 => {
+                "One machine cannot keep a spare copy: add machines with 'potluck invite'. Then 'potluck vault recode \
+                 --prune' spreads the older data."
+                    .into()
+            }
             (None, None) => "It may be another member's data. Its owner should run 'potluck vault recode --prune'. If \
                              that changes nothing, add machines first."
                 .into(),
