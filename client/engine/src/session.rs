@@ -3,9 +3,11 @@
 //! A [`Session`] reads the newest [`State`] through a [`Reader`] and commits changes through a [`Writer`]. It decides
 //! nothing about placement or quorums. It never prints or prompts: front ends do that.
 //!
+//! This file lists all that a session can do, and the work is done below it.
 //! Five folders tell the story: `local` is the device's disk, `history` finds the newest state, `read` and `write` work
 //! on files, and `upkeep` on the whole vault.
 
+mod environment;
 pub mod error;
 pub(crate) mod history;
 mod local;
@@ -13,31 +15,30 @@ mod outage;
 pub mod progress;
 pub(crate) mod read;
 mod setup;
+mod sheet;
 mod upkeep;
 pub(crate) mod write;
 
-use std::collections::BTreeSet;
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::num::NonZero;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use potluck_proto::cert::{DeviceCert, Rights};
+use potluck_proto::id::NodeId;
 use potluck_proto::id::{ClusterId, DeviceId, VaultId};
-use potluck_proto::key::SecretKey;
+use potluck_proto::invite::{Invitation, ShortToken};
 use potluck_proto::scheme::{self, ASSUMED_UPTIME};
 use potluck_proto::stripe::Scheme;
-use potluck_proto::transport::{BindError, Endpoint, Executor, Gate, Limits, SMALLEST_PACKET};
-use potluck_proto::whereabouts::is_global;
-use rand::SeedableRng;
+use potluck_proto::transport::{Endpoint, Executor};
+use potluck_proto::wire;
 use rand::rngs::StdRng;
-use rand::seq::SliceRandom;
 
 #[doc(hidden)]
 pub use self::local::home;
 #[doc(hidden)]
 pub use crate::released::session::*;
 
+pub use self::environment::{Bind, Environment, Speed};
 pub use self::error::{Ended, SessionError, is_loss};
 pub use self::history::state::{Freshness, Rollback, State};
 pub use self::local::home::{Home, HomeError, VaultFolder};
@@ -63,91 +64,20 @@ pub use self::write::snapshots::{Draft, ListedSnapshot, Unlisted, latest};
 pub use self::write::splice::{Former, Span};
 pub use self::write::writer::{CHECKPOINT_INTERVAL, Preparing, Writer};
 
+use self::environment::host_name;
 use self::outage::Outage;
 use self::read::fetch::Fetcher;
-use crate::cluster::address::NodeAddress;
+use self::read::reader::finding::Found;
 use crate::cluster::{Cluster, WallClock};
+use crate::vault::entry::Entry;
 use crate::vault::keyfile::DeviceSecrets;
+use crate::vault::keyfile::Protection;
 use crate::vault::keys::{VaultKeys, VaultSecret};
-use crate::vault::sheet::{NODES_LIMIT, RecoverySheet, SheetNode, name_of};
-
-/// Makes an endpoint for a key: a UDP socket, or a simulated one.
-pub type Bind = Arc<dyn Fn(&SecretKey, Arc<dyn Gate>, Limits) -> Result<Endpoint, BindError> + Send + Sync>;
-
-/// A session's rate limits in bytes per second; `None` means unlimited.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Speed {
-    /// Bytes sent, including packet headers.
-    pub upload: Option<u64>,
-    /// Fetched by reads.
-    pub download: Option<u64>,
-}
+use crate::vault::sheet::RecoverySheet;
+use crate::vault::token::DeviceToken;
 
 /// How long closing an endpoint waits for calls in flight.
 const CLOSE_DEADLINE: Duration = Duration::from_secs(1);
-
-/// A session's access to the outside world.
-#[derive(Clone)]
-pub struct Environment {
-    /// Makes the endpoint.
-    pub bind: Bind,
-    /// Runs CPU-heavy work.
-    pub executor: Executor,
-    /// The time of day.
-    pub clock: WallClock,
-    /// Seeds all randomness; `None` uses the system's. Each session needs its own: equal seeds produce equal keys.
-    pub seed: Option<u64>,
-    /// Rate limits.
-    pub speed: Speed,
-    /// A node address from the user, for when the known addresses are missing or outdated.
-    pub node: Option<NodeAddress>,
-    /// The session makes only a few requests. It then skips path MTU discovery, which costs both sides as much as many
-    /// replies.
-    pub brief: bool,
-}
-
-impl Environment {
-    /// Uses any free UDP port, one thread per core (at least two), and the system's clock and randomness.
-    pub fn real() -> Result<Self, SessionError> {
-        let cores = std::thread::available_parallelism().map_or(2, NonZero::get).max(2);
-        Ok(Self {
-            bind: Arc::new(|key, gate, limits| {
-                let bind = |ip: SocketAddr| Endpoint::bind(ip, key, gate.clone(), limits.clone());
-                // The IPv6 wildcard accepts IPv4 too. Fall back to IPv4 if the machine has no IPv6.
-                bind((Ipv6Addr::UNSPECIFIED, 0).into()).or_else(|_| bind((Ipv4Addr::UNSPECIFIED, 0).into()))
-            }),
-            executor: Executor::threads(cores),
-            clock: Arc::new(|| {
-                let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
-                since.map_or(0, |since| since.as_millis() as u64)
-            }),
-            seed: None,
-            speed: Speed::default(),
-            node: None,
-            brief: false,
-        })
-    }
-
-    fn endpoint_limits(&self) -> Limits {
-        let usual = Limits::client();
-        let largest_packet = if self.brief { SMALLEST_PACKET } else { usual.largest_packet };
-        Limits { upload: self.speed.upload, largest_packet, ..usual }
-    }
-
-    fn rng(&self) -> Result<StdRng, SessionError> {
-        match self.seed {
-            Some(seed) => Ok(StdRng::seed_from_u64(seed)),
-            None => StdRng::try_from_rng(&mut rand::rngs::SysRng)
-                .map_err(|error| SessionError::Randomness(error.to_string())),
-        }
-    }
-}
-
-fn host_name() -> String {
-    let real = || potluck_proto::os::host_name().to_string_lossy().into_owned();
-    let name = crate::os::simulated::host().unwrap_or_else(real);
-    if name.is_empty() { "unnamed".into() } else { name }
-}
 
 /// State shared by all parts of a session.
 struct Inner {
@@ -186,6 +116,7 @@ pub struct Session {
     inner: Arc<Inner>,
 }
 
+/// This device and its settings.
 impl Session {
     /// The vault.
     #[must_use]
@@ -303,81 +234,9 @@ impl Session {
         self.inner.secrets.vault.secret().ok_or(SessionError::NotOwner)
     }
 
-    /// Picks bootstrap nodes for another machine, preferably up and in different zones. The pick is random, so an
-    /// operator cannot arrange to own them all. Each node comes with a local and a public address.
-    fn contacts(&self) -> Vec<SheetNode> {
-        let view = self.inner.cluster.members().view();
-        let mut records: Vec<_> = view.table.members().filter(|record| !record.addresses.is_empty()).collect();
-        self.inner.with_rng(|rng| records.shuffle(rng));
-        // Include a node with a DNS name, since names outlast addresses.
-        if let Some(named) = records.iter().position(|record| name_of(&view.table, &record.node()).is_some()) {
-            records.swap(0, named);
-        }
-        let mut zones = BTreeSet::new();
-        // A new machine has no go-between yet. A node that has just joined does not know whether it is hidden.
-        records.sort_by_cached_key(|record| {
-            (
-                view.table.way(&record.node()).is_hidden(),
-                !view.up.contains(&record.node()),
-                !view.table.way(&record.node()).is_open(),
-                !zones.insert(record.cert.zone()),
-            )
-        });
-        let nodes = records.iter().take(NODES_LIMIT).map(|record| {
-            // If all addresses are private, the second is the one that other nodes see.
-            let outside = record.addresses.iter().skip(1).find(|address| is_global(address.ip()));
-            let outside = outside.or(record.addresses.get(1));
-            let outside = outside.filter(|_| !is_global(record.addresses[0].ip()));
-            SheetNode {
-                node: record.node(),
-                addresses: record.addresses.iter().take(1).chain(outside).copied().collect(),
-                name: name_of(&view.table, &record.node()),
-            }
-        });
-        nodes.collect()
-    }
-
     /// Bytes sent and received so far. Shows whether a transfer is making progress.
     pub fn traffic(&self) -> u64 {
         self.inner.endpoint.traffic()
-    }
-
-    /// The recovery sheet. Show it to the vault's owner only.
-    pub fn recovery_sheet(&self) -> Result<RecoverySheet, SessionError> {
-        let (secret, nodes) = (self.secret()?.clone(), self.contacts());
-        if let Err(error) = self.remember_sheet(&nodes) {
-            // Only the later warning about an outdated sheet depends on this.
-            tracing::warn!(%error, "cannot save the recovery sheet's list of nodes");
-        }
-        Ok(RecoverySheet { secret, cluster: self.cluster_id(), nodes })
-    }
-
-    fn remember_sheet(&self, nodes: &[SheetNode]) -> Result<(), SessionError> {
-        let sheet = nodes.to_vec();
-        self.change_profile(|profile| home::VaultSettings { sheet, ..profile })
-    }
-
-    /// A warning if the recovery sheet that this device last showed is outdated: one of its nodes has left the cluster,
-    /// or fewer than two still have the printed address.
-    #[must_use]
-    pub fn sheet_doubt(&self) -> Option<String> {
-        let (named, members) = (self.inner.profile().sheet, self.inner.cluster.members());
-        let (ring, table) = (members.ring(), members.view().table);
-        let there: Vec<&SheetNode> = named.iter().filter(|named| ring.contains(&named.node)).collect();
-        let is_found = |named: &&&SheetNode| {
-            let record = table.record(&named.node);
-            (named.name.is_some() && named.name == name_of(&table, &named.node))
-                || record.is_some_and(|record| named.addresses.iter().any(|address| record.addresses.contains(address)))
-        };
-        let found = there.iter().filter(is_found).count();
-        let old = !named.is_empty() && (there.len() < NODES_LIMIT.min(ring.len()) || found < 2.min(ring.len()));
-        old.then(|| {
-            format!(
-                "the recovery sheet names {found} of the cluster's {} nodes at their current addresses. If none of \
-                 them is up, you must know another's address: print a new one with 'potluck vault sheet'",
-                ring.len()
-            )
-        })
     }
 
     /// Saves the member table for the next session and closes all connections.
@@ -387,6 +246,390 @@ impl Session {
         self.inner.fetcher.settle().await;
         // Do not wait for calls still in flight.
         self.inner.endpoint.close(Duration::ZERO).await;
+    }
+}
+
+/// Opening.
+impl Session {
+    /// Creates a vault: redeems the invite, sets up this device and commits an empty state. An interrupted call resumes
+    /// if repeated with the same protection. Show the sheet to the user: nothing else can recover the vault.
+    ///
+    /// The cluster reveals its size only after the invite is redeemed, so only then is too wide a scheme refused
+    /// ([`SessionError::SchemeRefused`]). The keys stay in the folder and the invite stays valid for them: call again
+    /// with another scheme.
+    pub fn create<'a>(
+        env: &'a Environment,
+        folder: VaultFolder,
+        token: impl Into<Invitation>,
+        protection: Protection<'a>,
+        scheme: Option<Scheme>,
+    ) -> BoxFuture<'a, Result<(Session, RecoverySheet), SessionError>> {
+        setup::create(env, folder, token, protection, scheme)
+    }
+
+    /// Sets this machine up as a new device from the recovery sheet alone. Asks every member for the vault's heads, not
+    /// only the current replicas.
+    ///
+    /// New data uses the vault's last chosen scheme, unless the cluster is now too small for it. If only older programs
+    /// have written, it uses the newest commit's scheme, unless that is the default for this or a smaller cluster.
+    pub async fn recover(
+        env: &Environment,
+        folder: VaultFolder,
+        sheet: &RecoverySheet,
+        protection: Protection<'_>,
+    ) -> Result<(Session, Recovered), SessionError> {
+        setup::recover(env, folder, sheet, protection).await
+    }
+
+    /// Like [`Session::recover`], from the words and the node that `env` names. That node says which cluster it is in,
+    /// and is believed only if one of the vault's own devices has signed a head for that cluster.
+    pub async fn recover_at(
+        env: &Environment,
+        folder: VaultFolder,
+        secret: VaultSecret,
+        protection: Protection<'_>,
+    ) -> Result<(Session, Recovered), SessionError> {
+        setup::recover_at(env, folder, secret, protection).await
+    }
+
+    /// Fetches and opens the device token for which a short one stands.
+    pub async fn lengthen(env: &Environment, short: ShortToken) -> Result<DeviceToken, SessionError> {
+        setup::lengthen(env, short).await
+    }
+
+    /// Voids the half of an invite that nobody has redeemed, so that nobody else can.
+    pub async fn use_up(env: &Environment, invite: ShortToken) -> Result<(), SessionError> {
+        setup::use_up(env, invite).await
+    }
+
+    /// Sets this machine up as the device in a token, with the rights that the owner granted. Several machines may
+    /// share a read-only token. The first machine to use a backup token claims it ([`SessionError::TokenUsed`]).
+    pub async fn join_vault(
+        env: &Environment,
+        folder: VaultFolder,
+        token: &DeviceToken,
+        protection: Protection<'_>,
+    ) -> Result<(Session, Recovered), SessionError> {
+        setup::join_vault(env, folder, token, protection).await
+    }
+
+    /// Opens the vault of a folder and connects to its cluster.
+    pub async fn open(
+        env: &Environment,
+        folder: VaultFolder,
+        passphrase: Option<&str>,
+    ) -> Result<Session, SessionError> {
+        setup::open(env, folder, passphrase).await
+    }
+
+    /// Like [`Session::open`], but if no node answers or admits this device, returns the session with that error. It
+    /// then reads only what is on this machine, until the cluster is back.
+    pub async fn open_anyway(
+        env: &Environment,
+        folder: VaultFolder,
+        passphrase: Option<&str>,
+    ) -> Result<(Session, Option<SessionError>), SessionError> {
+        setup::open_anyway(env, folder, passphrase).await
+    }
+
+    /// Rewrites the key file with new protection. Copies of the old file still open with the old passphrase.
+    pub async fn protect(&self, protection: Protection<'_>) -> Result<(), SessionError> {
+        setup::protect(self, protection).await
+    }
+
+    /// Like [`Session::join_vault`], for a folder that is set up. Fails with [`HomeError::Taken`] if it has another
+    /// vault, or a device that nodes still admit. The old passphrase is not needed.
+    pub async fn succeed(
+        env: &Environment,
+        folder: VaultFolder,
+        token: &DeviceToken,
+        protection: Protection<'_>,
+    ) -> Result<(Session, Recovered), SessionError> {
+        setup::succession::succeed(env, folder, token, protection).await
+    }
+}
+
+/// The newest state.
+impl Session {
+    /// The newest state, with concurrent heads merged in memory. Without a quorum it is marked possibly stale. Fails
+    /// only if nothing can be read.
+    pub async fn state(&self) -> Result<State, SessionError> {
+        state::state(self).await
+    }
+
+    /// Like [`Session::state`], but fails without a quorum, or if this device has seen a newer state.
+    pub async fn state_onwards(&self) -> Result<State, SessionError> {
+        state::state_onwards(self).await
+    }
+
+    /// Like [`State::rollback`], for the device that makes this machine's nightly backups. It keeps its own record.
+    /// If that is damaged, the device's own next run says so.
+    pub async fn nightly_rollback(&self) -> Option<Rollback> {
+        state::nightly_rollback(self).await
+    }
+
+    /// Accepts `shown` as the true state although this device has seen a newer one. Warn the user first. Does nothing
+    /// unless [`State::rollback`] is set. If the newer state reappears, the two are merged.
+    pub fn accept_rollback(&self, shown: &State) -> Result<(), SessionError> {
+        state::accept_rollback(self, shown)
+    }
+
+    /// The same for the nightly device, after [`Session::nightly_rollback`] has found one.
+    pub fn accept_nightly_rollback(&self, shown: &State) -> Result<(), SessionError> {
+        state::accept_nightly_rollback(self, shown)
+    }
+
+    /// The last state that a session with a cache on disk has read; `None` if the cache has lost it.
+    pub async fn last_state(&self) -> Option<State> {
+        setup::offline::last_state(self).await
+    }
+
+    /// A state without files, on which a mount can show its staged changes alone.
+    pub async fn blank_state(&self) -> Result<State, SessionError> {
+        setup::offline::blank_state(self).await
+    }
+}
+
+/// Reading.
+impl Session {
+    /// Opens a state for reading. Later commits do not affect it.
+    #[must_use]
+    pub fn reader(&self, state: &State) -> Reader {
+        reader::reader(self, state)
+    }
+
+    /// Looks for the content of older entries in a state's files, and then in the snapshots that this device trusts.
+    pub async fn find_chunks(&self, state: &State, entries: &[&Entry]) -> Result<Found, SessionError> {
+        reader::finding::find_chunks(self, state, entries).await
+    }
+
+    /// All snapshots that this program can decode, oldest first. Fails if part of the list is lost.
+    pub async fn snapshots(&self, state: &State) -> Result<Vec<ListedSnapshot>, SessionError> {
+        write::snapshots::snapshots(self, state).await
+    }
+
+    /// Like [`Session::snapshots`], but skips and reports unreadable parts of the list.
+    pub async fn snapshots_that_are_listed(
+        &self,
+        state: &State,
+    ) -> Result<(Vec<ListedSnapshot>, Unlisted), SessionError> {
+        write::snapshots::snapshots_that_are_listed(self, state).await
+    }
+
+    /// Whether this device may build on a snapshot. The owner's devices trust each other's snapshots, and a guest
+    /// trusts only its own.
+    #[must_use]
+    pub fn trusts(&self, kept: &ListedSnapshot) -> bool {
+        write::snapshots::trusts(self, kept)
+    }
+
+    /// Whether two entries have the same kind and bytes, ignoring metadata.
+    #[must_use]
+    pub fn same_content(&self, left: &Entry, right: &Entry) -> bool {
+        write::snapshots::same_content(self, left, right)
+    }
+}
+
+/// Writing.
+impl Session {
+    /// Takes a writer's seat and reads the newest state from a quorum, waiting some seconds for each. Fails at once if
+    /// too many nodes are known to be down.
+    pub async fn writer(&self) -> Result<Writer, SessionError> {
+        writer::writer(self).await
+    }
+
+    /// A writer whose commit gives up a lost state, and any newer one that only this device remembers. Warn the user
+    /// first. Go on with [`Writer::hold_all`] and [`Writer::prune`]: the list of the last sweep may be lost too.
+    pub fn writer_without<'a>(&'a self, lost: &'a LostState) -> BoxFuture<'a, Result<Writer, SessionError>> {
+        writer::writer_without(self, lost)
+    }
+
+    /// Starts a group of puts. It holds a writer until it is closed or dropped.
+    pub async fn group(&self) -> Result<Group, SessionError> {
+        write::group::group(self).await
+    }
+
+    /// The vault's shard bytes on all nodes, estimated from those that answer; `None` if none does.
+    pub async fn on_nodes(&self) -> Option<u64> {
+        write::quota::on_nodes(self).await
+    }
+
+    /// Like [`room_on_nodes`], but by the members' records alone. It asks nobody.
+    #[must_use]
+    pub fn room_by_records(&self) -> u64 {
+        write::quota::room_by_records(self)
+    }
+
+    /// Whether the cluster has set a quota for the vault.
+    #[must_use]
+    pub fn has_quota(&self) -> bool {
+        write::quota::has_quota(self)
+    }
+
+    /// The vault's quota, if the cluster has set one and can say how much of it is used.
+    pub async fn quota(&self) -> Option<Quota> {
+        write::quota::quota(self).await
+    }
+
+    /// Takes over the choice that another device has recorded in this state. Every writer does this when it begins.
+    pub async fn follow_scheme(&self, state: &State) -> Result<(), SessionError> {
+        write::scheme_choice::follow_scheme(self, state).await
+    }
+
+    /// Records the choice of [`Session::set_scheme`] in the vault now, rather than with this device's next commit.
+    pub async fn record_scheme(&self) -> Result<(), SessionError> {
+        write::scheme_choice::record_scheme(self).await
+    }
+}
+
+/// Checking, pruning and recoding.
+impl Session {
+    /// Checks a state and all its snapshots, continuing past any damage.
+    pub async fn check(
+        &self,
+        state: &State,
+        read: Option<Portion>,
+        progress: &Progress,
+    ) -> Result<Checked, SessionError> {
+        upkeep::checking::check(self, state, read, progress).await
+    }
+
+    /// The commits of backup-only devices that a state lacks ([`State::lacks_commits`]). Reads no trees.
+    pub async fn lost_commits(&self, state: &State) -> Result<Losses, SessionError> {
+        upkeep::losses::lost_commits(self, state).await
+    }
+
+    /// Looks for owners' heads whose commits are out of reach. Without a quorum it finds none. A commit that can be
+    /// fetched but not decoded is no loss: a newer program may have written it.
+    pub async fn lost_state(&self) -> Result<Option<LostState>, SessionError> {
+        upkeep::lost_state::lost_state(self).await
+    }
+
+    /// Plans a prune. A stripe is repacked if more than the fraction `dead` (0 to 1) of it is dead.
+    pub async fn plan_prune(&self, state: &State, dead: f64) -> Result<Plan, SessionError> {
+        upkeep::pruning::plan_prune(self, state, dead).await
+    }
+
+    /// Announces a sweep to all reachable nodes and returns their progress.
+    pub async fn follow_sweep(&self, sweep: u64) -> Vec<wire::FollowSweepReply> {
+        upkeep::pruning::follow_sweep(self, sweep).await
+    }
+
+    /// Forgotten snapshots that a recent commit still lists, oldest first. Their data may be gone: see
+    /// [`Writer::bring_back`].
+    pub async fn forgotten(&self, state: &State) -> Result<Vec<ListedSnapshot>, SessionError> {
+        upkeep::pruning::forgotten(self, state).await
+    }
+
+    /// Those that were forgotten within the usual trash time. This reads far fewer commits.
+    pub async fn forgotten_recently(&self, state: &State) -> Result<Vec<ListedSnapshot>, SessionError> {
+        upkeep::pruning::forgotten_recently(self, state).await
+    }
+
+    /// Finds the weak data of a state and its snapshots. Reads all their trees.
+    pub async fn weak(&self, state: &State) -> Result<Weak, SessionError> {
+        upkeep::recoding::weak(self, state).await
+    }
+
+    /// A warning with advice, if this device knows that older data has a weaker scheme, and may mend that.
+    #[must_use]
+    pub fn coding_doubt(&self) -> Option<String> {
+        upkeep::recoding::coding_doubt(self)
+    }
+
+    /// Fewest shards that a stripe of the vault has, as far as this device knows.
+    #[must_use]
+    pub fn fewest_shards(&self) -> usize {
+        upkeep::recoding::fewest_shards(self)
+    }
+
+    /// Records that all data in the vault has this scheme or a stronger one.
+    pub fn set_coded(&self, scheme: Scheme) -> Result<(), SessionError> {
+        upkeep::recoding::set_coded(self, scheme)
+    }
+
+    /// Whether the cluster's operator has ended the vault, which makes it read-only.
+    #[must_use]
+    pub fn ended(&self) -> Option<Ended> {
+        upkeep::ending::ended(self)
+    }
+}
+
+/// Devices and the recovery sheet.
+impl Session {
+    /// The devices admitted with tokens, sorted by name. Devices set up with the vault's words are not listed.
+    pub async fn devices(&self, state: &State) -> Result<Vec<Device>, SessionError> {
+        upkeep::devices::devices(self, state).await
+    }
+
+    /// Like [`Session::devices`], but also reports the unreadable part of the list.
+    pub async fn devices_that_are_listed(&self, state: &State) -> Result<(Vec<Device>, Unlisted), SessionError> {
+        upkeep::devices::devices_that_are_listed(self, state).await
+    }
+
+    /// Admits a device until `expires_ms` (0: forever) and returns its token. Repeating the call returns it again.
+    pub async fn add_device(&self, name: &str, rights: Rights, expires_ms: u64) -> Result<DeviceToken, SessionError> {
+        upkeep::devices::add_device(self, name, rights, expires_ms).await
+    }
+
+    /// Admits a new device for the nightly backups of one of the owner's machines. It cannot delete.
+    pub async fn add_nightly(&self) -> Result<DeviceToken, SessionError> {
+        upkeep::devices::add_nightly(self).await
+    }
+
+    /// Whether a snapshot counts as this user's own when `latest` is chosen: it is [trusted](Session::trusts), or a
+    /// nightly device has made it that is not revoked. One that is merely [retired](Session::retire_device) counts.
+    #[must_use]
+    pub fn owns(&self, kept: &ListedSnapshot) -> bool {
+        upkeep::devices::owns(self, kept)
+    }
+
+    /// Leaves a token sealed with up to two members, and returns the short token that fetches it. `None` if no member
+    /// takes it.
+    pub async fn shorten(&self, token: &DeviceToken) -> Option<ShortToken> {
+        upkeep::devices::shorten(self, token).await
+    }
+
+    /// Revokes a device for good. Nodes refuse it from its next call on: some are told now and tell the rest.
+    pub async fn revoke_device(&self, name: &str) -> Result<(), SessionError> {
+        upkeep::devices::revoke_device(self, name).await
+    }
+
+    /// Revokes a device that is no longer needed. Unlike a stolen one, it keeps its snapshots' claim to be the latest,
+    /// and there is no hurry: if its last writes cannot be merged now, nothing is revoked and the result is false.
+    pub async fn retire_device(&self, device: DeviceId) -> Result<bool, SessionError> {
+        upkeep::devices::retire_device(self, device).await
+    }
+
+    /// The recovery sheet. Show it to the vault's owner only.
+    pub fn recovery_sheet(&self) -> Result<RecoverySheet, SessionError> {
+        sheet::recovery_sheet(self)
+    }
+
+    /// A warning if the recovery sheet that this device last showed is outdated: one of its nodes has left the cluster,
+    /// or fewer than two still have the printed address.
+    #[must_use]
+    pub fn sheet_doubt(&self) -> Option<String> {
+        sheet::sheet_doubt(self)
+    }
+}
+
+/// Outages.
+impl Session {
+    /// Retries reads, puts and commits for up to `outage` while too few nodes are reachable to store anything.
+    pub fn outlast(&self, outage: Duration) {
+        outage::outlast(self, outage);
+    }
+
+    /// Like [`Session::outlast`], but waits only while no node is reachable. Even a few nodes may hold other data that
+    /// the caller wants.
+    pub fn outlast_silence(&self, outage: Duration) {
+        outage::outlast_silence(self, outage);
+    }
+
+    /// Refreshes the member table and returns the nodes that are away.
+    pub async fn nodes_away(&self) -> Vec<NodeId> {
+        outage::nodes_away(self).await
     }
 }
 

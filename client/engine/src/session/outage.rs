@@ -96,22 +96,16 @@ impl Outage {
     }
 }
 
-impl Session {
-    /// Retries reads, puts and commits for up to `outage` while too few nodes are reachable to store anything.
-    pub fn outlast(&self, outage: Duration) {
-        let needed = Some(self.scheme().degraded_minimum());
-        *self.inner.outage.patience.lock() = Patience { longest: outage, needed, last: None };
-    }
+pub(super) fn outlast(session: &Session, outage: Duration) {
+    let needed = Some(session.scheme().degraded_minimum());
+    *session.inner.outage.patience.lock() = Patience { longest: outage, needed, last: None };
+}
 
-    /// Like [`Session::outlast`], but waits only while no node is reachable. Even a few nodes may hold other data that
-    /// the caller wants.
-    pub fn outlast_silence(&self, outage: Duration) {
-        *self.inner.outage.patience.lock() = Patience { longest: outage, needed: None, last: None };
-    }
+pub(super) fn outlast_silence(session: &Session, outage: Duration) {
+    *session.inner.outage.patience.lock() = Patience { longest: outage, needed: None, last: None };
+}
 
-    /// Refreshes the member table and returns the nodes that are away.
-    pub async fn nodes_away(&self) -> Vec<NodeId> {
-        self.cluster().try_refresh().await;
-        self.cluster().silent()
-    }
+pub(super) async fn nodes_away(session: &Session) -> Vec<NodeId> {
+    session.cluster().try_refresh().await;
+    session.cluster().silent()
 }

@@ -4,8 +4,8 @@
 //! same key returns the same certificate. The profile, which completes the folder, is written last. Keys from a sheet
 //! or a token are written only once the cluster knows them, so that wrong ones do not stand in the way of the right.
 
-mod offline;
-mod succession;
+pub(super) mod offline;
+pub(super) mod succession;
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -103,23 +103,130 @@ impl VaultFolder {
     }
 }
 
-impl Session {
-    /// Creates a vault: redeems the invite, sets up this device and commits an empty state. An interrupted call resumes
-    /// if repeated with the same protection. Show the sheet to the user: nothing else can recover the vault.
-    ///
-    /// The cluster reveals its size only after the invite is redeemed, so only then is too wide a scheme refused
-    /// ([`SessionError::SchemeRefused`]). The keys stay in the folder and the invite stays valid for them: call again
-    /// with another scheme.
-    pub fn create<'a>(
-        env: &'a Environment,
-        folder: VaultFolder,
-        token: impl Into<Invitation>,
-        protection: Protection<'a>,
-        scheme: Option<Scheme>,
-    ) -> BoxFuture<'a, Result<(Session, RecoverySheet), SessionError>> {
-        Box::pin(Self::make(env, folder, token.into(), protection, scheme))
-    }
+pub(super) fn create<'a>(
+    env: &'a Environment,
+    folder: VaultFolder,
+    token: impl Into<Invitation>,
+    protection: Protection<'a>,
+    scheme: Option<Scheme>,
+) -> BoxFuture<'a, Result<(Session, RecoverySheet), SessionError>> {
+    Box::pin(Session::make(env, folder, token.into(), protection, scheme))
+}
 
+pub(super) async fn recover(
+    env: &Environment,
+    folder: VaultFolder,
+    sheet: &RecoverySheet,
+    protection: Protection<'_>,
+) -> Result<(Session, Recovered), SessionError> {
+    let (session, heads) = Session::find_vault(env, folder, sheet, protection).await?;
+    session.found(heads).await
+}
+
+pub(super) async fn recover_at(
+    env: &Environment,
+    folder: VaultFolder,
+    secret: VaultSecret,
+    protection: Protection<'_>,
+) -> Result<(Session, Recovered), SessionError> {
+    let gate = Arc::new(ClientGate::lost());
+    let endpoint = (env.bind)(&SecretKey::generate(&mut env.rng()?), gate.clone(), env.endpoint_limits())?;
+    // With a key, the node would not be met.
+    let keyless = env.node.clone().map(NodeAddress::keyless);
+    let nodes = contacts(&Environment { node: keyless, ..env.clone() }, &endpoint, &[]).await;
+    endpoint.close(CLOSE_DEADLINE).await;
+    let sheet = RecoverySheet { secret, nodes: nodes?, cluster: gate.cluster().ok_or(JoinError::Unconfirmed)? };
+    let (session, heads) = Session::find_vault(env, folder, &sheet, protection).await?;
+    if heads.heads.iter().all(|head| head.is_guests()) {
+        session.close().await;
+        return Err(JoinError::Unconfirmed.into());
+    }
+    session.found(heads).await
+}
+
+pub(super) async fn lengthen(env: &Environment, short: ShortToken) -> Result<DeviceToken, SessionError> {
+    let (endpoint, short) = (passer_by(env, short.cluster)?, with_door(env, short).await);
+    let parcel = join::fetch_parcel(&endpoint, &short).await;
+    endpoint.close(CLOSE_DEADLINE).await;
+    let unsealed = DeviceToken::unseal(&short, &parcel?);
+    Ok(unsealed.ok_or_else(|| JoinError::BadAnswer("the keys that it keeps are not this token's".into()))?)
+}
+
+pub(super) async fn use_up(env: &Environment, invite: ShortToken) -> Result<(), SessionError> {
+    let (endpoint, invite) = (passer_by(env, invite.cluster)?, with_door(env, invite).await);
+    let used = join::use_up(&endpoint, &invite).await;
+    endpoint.close(CLOSE_DEADLINE).await;
+    Ok(used?)
+}
+
+pub(super) async fn join_vault(
+    env: &Environment,
+    folder: VaultFolder,
+    token: &DeviceToken,
+    protection: Protection<'_>,
+) -> Result<(Session, Recovered), SessionError> {
+    let certs = (token.cert.clone(), token.vault_cert.clone());
+    let table = members_for(env, token).await?;
+    let secrets = DeviceSecrets { device: token.device.clone(), vault: Access::Keys(Box::new(token.keys.clone())) };
+    let same = |kept: &DeviceSecrets| kept.device.public() == token.device.public();
+    let secrets = prepare(env, &folder, protection, same, |_| secrets).await?;
+    let session = admitted(env, folder, secrets, certs, &table, None).await?;
+    let heads = session.read_heads().await?;
+    let used = session.inner.cert.guest_number().filter(|_| session.rights().contains(Rights::WRITE));
+    if let Some(number) = used
+        && !session.inner.folder.has_written()
+    {
+        if heads.heads.iter().any(|head| head.vector.get(number) > 0) {
+            session.close().await;
+            return Err(SessionError::TokenUsed);
+        }
+        session.writer().await?.begin().await?;
+    }
+    session.found(heads).await
+}
+
+pub(super) async fn open(
+    env: &Environment,
+    folder: VaultFolder,
+    passphrase: Option<&str>,
+) -> Result<Session, SessionError> {
+    let (session, cut_off) = Session::open_anyway(env, folder, passphrase).await?;
+    cut_off.map_or(Ok(session), Err)
+}
+
+pub(super) async fn open_anyway(
+    env: &Environment,
+    folder: VaultFolder,
+    passphrase: Option<&str>,
+) -> Result<(Session, Option<SessionError>), SessionError> {
+    let profile = folder.profile()?;
+    let keyfile = folder.keyfile()?.ok_or(SessionError::Mismatch("the key file is missing"))?;
+    let passphrase = passphrase.map(|passphrase| Zeroizing::new(passphrase.to_string()));
+    let secrets = unwrap(env, keyfile, passphrase).await?;
+    let certs = folder.certs()?;
+    let table = folder.all_members()?;
+    let session = assemble(env, folder, secrets, certs, &table, profile)?;
+    let mut named = Ok(());
+    if env.node.is_some() {
+        named = session.ask_named(env).await;
+    } else if session.inner.folder.knows_members_since(YOUNG) {
+        session.inner.cluster.approach(session.vault_id());
+    }
+    if let Err(error) = session.inner.cluster.connect().await {
+        // The named node's error is more useful than a report of outdated addresses.
+        return Ok((session, Some(named.map_or_else(Into::into, |()| error.into()))));
+    }
+    session.keep_members();
+    Ok((session, None))
+}
+
+pub(super) async fn protect(session: &Session, protection: Protection<'_>) -> Result<(), SessionError> {
+    let inner = &session.inner;
+    let rng = StdRng::from_rng(&mut *inner.rng.lock().unwrap_or_else(PoisonError::into_inner));
+    keep(&inner.executor, &inner.folder, &inner.secrets, Wrap::new(&protection), rng).await
+}
+
+impl Session {
     async fn make(
         env: &Environment,
         folder: VaultFolder,
@@ -145,44 +252,6 @@ impl Session {
         Ok((session, sheet))
     }
 
-    /// Sets this machine up as a new device from the recovery sheet alone. Asks every member for the vault's heads, not
-    /// only the current replicas.
-    ///
-    /// New data uses the vault's last chosen scheme, unless the cluster is now too small for it. If only older programs
-    /// have written, it uses the newest commit's scheme, unless that is the default for this or a smaller cluster.
-    pub async fn recover(
-        env: &Environment,
-        folder: VaultFolder,
-        sheet: &RecoverySheet,
-        protection: Protection<'_>,
-    ) -> Result<(Session, Recovered), SessionError> {
-        let (session, heads) = Self::find_vault(env, folder, sheet, protection).await?;
-        session.found(heads).await
-    }
-
-    /// Like [`Session::recover`], from the words and the node that `env` names. That node says which cluster it is in,
-    /// and is believed only if one of the vault's own devices has signed a head for that cluster.
-    pub async fn recover_at(
-        env: &Environment,
-        folder: VaultFolder,
-        secret: VaultSecret,
-        protection: Protection<'_>,
-    ) -> Result<(Session, Recovered), SessionError> {
-        let gate = Arc::new(ClientGate::lost());
-        let endpoint = (env.bind)(&SecretKey::generate(&mut env.rng()?), gate.clone(), env.endpoint_limits())?;
-        // With a key, the node would not be met.
-        let keyless = env.node.clone().map(NodeAddress::keyless);
-        let nodes = contacts(&Environment { node: keyless, ..env.clone() }, &endpoint, &[]).await;
-        endpoint.close(CLOSE_DEADLINE).await;
-        let sheet = RecoverySheet { secret, nodes: nodes?, cluster: gate.cluster().ok_or(JoinError::Unconfirmed)? };
-        let (session, heads) = Self::find_vault(env, folder, &sheet, protection).await?;
-        if heads.heads.iter().all(|head| head.is_guests()) {
-            session.close().await;
-            return Err(JoinError::Unconfirmed.into());
-        }
-        session.found(heads).await
-    }
-
     /// Connects as a new device of the sheet's vault, and returns the heads that name the sheet's cluster.
     async fn find_vault(
         env: &Environment,
@@ -204,102 +273,12 @@ impl Session {
         Ok((session, heads))
     }
 
-    /// Fetches and opens the device token for which a short one stands.
-    pub async fn lengthen(env: &Environment, short: ShortToken) -> Result<DeviceToken, SessionError> {
-        let (endpoint, short) = (passer_by(env, short.cluster)?, with_door(env, short).await);
-        let parcel = join::fetch_parcel(&endpoint, &short).await;
-        endpoint.close(CLOSE_DEADLINE).await;
-        let unsealed = DeviceToken::unseal(&short, &parcel?);
-        Ok(unsealed.ok_or_else(|| JoinError::BadAnswer("the keys that it keeps are not this token's".into()))?)
-    }
-
-    /// Voids the half of an invite that nobody has redeemed, so that nobody else can.
-    pub async fn use_up(env: &Environment, invite: ShortToken) -> Result<(), SessionError> {
-        let (endpoint, invite) = (passer_by(env, invite.cluster)?, with_door(env, invite).await);
-        let used = join::use_up(&endpoint, &invite).await;
-        endpoint.close(CLOSE_DEADLINE).await;
-        Ok(used?)
-    }
-
-    /// Sets this machine up as the device in a token, with the rights that the owner granted. Several machines may
-    /// share a read-only token. The first machine to use a backup token claims it ([`SessionError::TokenUsed`]).
-    pub async fn join_vault(
-        env: &Environment,
-        folder: VaultFolder,
-        token: &DeviceToken,
-        protection: Protection<'_>,
-    ) -> Result<(Session, Recovered), SessionError> {
-        let certs = (token.cert.clone(), token.vault_cert.clone());
-        let table = members_for(env, token).await?;
-        let secrets = DeviceSecrets { device: token.device.clone(), vault: Access::Keys(Box::new(token.keys.clone())) };
-        let same = |kept: &DeviceSecrets| kept.device.public() == token.device.public();
-        let secrets = prepare(env, &folder, protection, same, |_| secrets).await?;
-        let session = admitted(env, folder, secrets, certs, &table, None).await?;
-        let heads = session.read_heads().await?;
-        let used = session.inner.cert.guest_number().filter(|_| session.rights().contains(Rights::WRITE));
-        if let Some(number) = used
-            && !session.inner.folder.has_written()
-        {
-            if heads.heads.iter().any(|head| head.vector.get(number) > 0) {
-                session.close().await;
-                return Err(SessionError::TokenUsed);
-            }
-            session.writer().await?.begin().await?;
-        }
-        session.found(heads).await
-    }
-
     /// Completes a new device's setup from the heads that it found.
     async fn found(self, heads: Heads) -> Result<(Session, Recovered), SessionError> {
         let state = self.readable(&heads).await?;
         self.adopt_scheme(&heads.heads, &state).await?;
         self.inner.folder.set_profile(&self.inner.profile())?;
         Ok((self, Recovered { state }))
-    }
-
-    /// Opens the vault of a folder and connects to its cluster.
-    pub async fn open(
-        env: &Environment,
-        folder: VaultFolder,
-        passphrase: Option<&str>,
-    ) -> Result<Session, SessionError> {
-        let (session, cut_off) = Self::open_anyway(env, folder, passphrase).await?;
-        cut_off.map_or(Ok(session), Err)
-    }
-
-    /// Like [`Session::open`], but if no node answers or admits this device, returns the session with that error. It
-    /// then reads only what is on this machine, until the cluster is back.
-    pub async fn open_anyway(
-        env: &Environment,
-        folder: VaultFolder,
-        passphrase: Option<&str>,
-    ) -> Result<(Session, Option<SessionError>), SessionError> {
-        let profile = folder.profile()?;
-        let keyfile = folder.keyfile()?.ok_or(SessionError::Mismatch("the key file is missing"))?;
-        let passphrase = passphrase.map(|passphrase| Zeroizing::new(passphrase.to_string()));
-        let secrets = unwrap(env, keyfile, passphrase).await?;
-        let certs = folder.certs()?;
-        let table = folder.all_members()?;
-        let session = assemble(env, folder, secrets, certs, &table, profile)?;
-        let mut named = Ok(());
-        if env.node.is_some() {
-            named = session.ask_named(env).await;
-        } else if session.inner.folder.knows_members_since(YOUNG) {
-            session.inner.cluster.approach(session.vault_id());
-        }
-        if let Err(error) = session.inner.cluster.connect().await {
-            // The named node's error is more useful than a report of outdated addresses.
-            return Ok((session, Some(named.map_or_else(Into::into, |()| error.into()))));
-        }
-        session.keep_members();
-        Ok((session, None))
-    }
-
-    /// Rewrites the key file with new protection. Copies of the old file still open with the old passphrase.
-    pub async fn protect(&self, protection: Protection<'_>) -> Result<(), SessionError> {
-        let inner = &self.inner;
-        let rng = StdRng::from_rng(&mut *inner.rng.lock().unwrap_or_else(PoisonError::into_inner));
-        keep(&inner.executor, &inner.folder, &inner.secrets, Wrap::new(&protection), rng).await
     }
 
     /// Adopts the scheme recorded in the vault or, if only older programs have written, that of the newest commit.

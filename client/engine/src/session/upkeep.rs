@@ -2,7 +2,7 @@
 
 pub(super) mod checking;
 pub(super) mod devices;
-mod ending;
+pub(in crate::session) mod ending;
 pub(super) mod losses;
 pub(super) mod lost_state;
 pub(super) mod pruning;

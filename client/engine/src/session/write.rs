@@ -8,7 +8,7 @@ pub(super) mod group;
 mod intake;
 pub(super) mod outcome;
 pub(super) mod quota;
-mod scheme_choice;
+pub(in crate::session) mod scheme_choice;
 pub(super) mod snapshots;
 pub(super) mod splice;
 pub(super) mod upload;

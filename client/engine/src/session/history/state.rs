@@ -132,26 +132,39 @@ impl NodeStore for Scratch {
     }
 }
 
+pub(in crate::session) async fn state(session: &Session) -> Result<State, SessionError> {
+    let heads = session.read_heads().await?;
+    session.readable(&heads).await
+}
+
+pub(in crate::session) async fn state_onwards(session: &Session) -> Result<State, SessionError> {
+    let heads = session.read_heads().await?;
+    match (&heads.stale, &heads.rollback) {
+        (Some(stale @ Stale::TooFew { .. }), _) | (Some(stale), Some(_)) => Err(SessionError::NoQuorum(stale.clone())),
+        (None, Some(rollback)) => Err(SessionError::RolledBack { seen_ms: rollback.seen_ms }),
+        _ => session.readable(&heads).await,
+    }
+}
+
+pub(in crate::session) async fn nightly_rollback(session: &Session) -> Option<Rollback> {
+    let seen = session.inner.folder.nightly_home().vault(DEFAULT_VAULT).and_then(|folder| folder.seen());
+    let seen = seen.ok().filter(|seen| seen.vector != VersionVector::default())?;
+    let heads = session.checked(session.inner.cluster.read_heads(session.vault_id()).await, &seen);
+    heads.rollback.filter(|_| heads.stale.is_none())
+}
+
+pub(in crate::session) fn accept_rollback(session: &Session, shown: &State) -> Result<(), SessionError> {
+    match shown.rollback {
+        Some(_) => go_back(&session.inner.folder, &shown.vector, shown.committed_ms),
+        None => Ok(()),
+    }
+}
+
+pub(in crate::session) fn accept_nightly_rollback(session: &Session, shown: &State) -> Result<(), SessionError> {
+    go_back(&session.inner.folder.nightly_home().vault(DEFAULT_VAULT)?, &shown.vector, shown.committed_ms)
+}
+
 impl Session {
-    /// The newest state, with concurrent heads merged in memory. Without a quorum it is marked possibly stale. Fails
-    /// only if nothing can be read.
-    pub async fn state(&self) -> Result<State, SessionError> {
-        let heads = self.read_heads().await?;
-        self.readable(&heads).await
-    }
-
-    /// Like [`Session::state`], but fails without a quorum, or if this device has seen a newer state.
-    pub async fn state_onwards(&self) -> Result<State, SessionError> {
-        let heads = self.read_heads().await?;
-        match (&heads.stale, &heads.rollback) {
-            (Some(stale @ Stale::TooFew { .. }), _) | (Some(stale), Some(_)) => {
-                Err(SessionError::NoQuorum(stale.clone()))
-            }
-            (None, Some(rollback)) => Err(SessionError::RolledBack { seen_ms: rollback.seen_ms }),
-            _ => self.readable(&heads).await,
-        }
-    }
-
     /// Loads the state of these heads, and records it as seen if a quorum has it. Fails without a head or a quorum.
     pub(in crate::session) async fn readable(&self, heads: &Heads) -> Result<State, SessionError> {
         if heads.heads.is_empty()
@@ -259,29 +272,6 @@ impl Session {
             self.inner.folder.set_seen(&seen)?;
         }
         Ok(())
-    }
-
-    /// Like [`State::rollback`], for the device that makes this machine's nightly backups. It keeps its own record.
-    /// If that is damaged, the device's own next run says so.
-    pub async fn nightly_rollback(&self) -> Option<Rollback> {
-        let seen = self.inner.folder.nightly_home().vault(DEFAULT_VAULT).and_then(|folder| folder.seen());
-        let seen = seen.ok().filter(|seen| seen.vector != VersionVector::default())?;
-        let heads = self.checked(self.inner.cluster.read_heads(self.vault_id()).await, &seen);
-        heads.rollback.filter(|_| heads.stale.is_none())
-    }
-
-    /// Accepts `shown` as the true state although this device has seen a newer one. Warn the user first. Does nothing
-    /// unless [`State::rollback`] is set. If the newer state reappears, the two are merged.
-    pub fn accept_rollback(&self, shown: &State) -> Result<(), SessionError> {
-        match shown.rollback {
-            Some(_) => go_back(&self.inner.folder, &shown.vector, shown.committed_ms),
-            None => Ok(()),
-        }
-    }
-
-    /// The same for the nightly device, after [`Session::nightly_rollback`] has found one.
-    pub fn accept_nightly_rollback(&self, shown: &State) -> Result<(), SessionError> {
-        go_back(&self.inner.folder.nightly_home().vault(DEFAULT_VAULT)?, &shown.vector, shown.committed_ms)
     }
 
     /// Accepts these heads as the true state, whatever this device has seen.

@@ -1,6 +1,6 @@
 //! Read-only lookups, listings and diffs of one state of a vault.
 
-mod finding;
+pub(in crate::session) mod finding;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -23,12 +23,8 @@ pub struct Reader {
     overlay: Arc<HashMap<Digest, Bytes>>,
 }
 
-impl Session {
-    /// Opens a state for reading. Later commits do not affect it.
-    #[must_use]
-    pub fn reader(&self, state: &State) -> Reader {
-        Reader { inner: self.inner.clone(), root: state.root.clone(), overlay: state.overlay.clone() }
-    }
+pub(in crate::session) fn reader(session: &Session, state: &State) -> Reader {
+    Reader { inner: session.inner.clone(), root: state.root.clone(), overlay: state.overlay.clone() }
 }
 
 impl NodeStore for Reader {

@@ -25,6 +25,20 @@ impl State {
     }
 }
 
+pub(in crate::session) async fn last_state(session: &Session) -> Option<State> {
+    let bytes = std::fs::read(session.heads_path()).ok()?;
+    let (mut input, mut heads) = (Decoder::new(&bytes), Vec::new());
+    while input.left() > 0 {
+        let head = SignedHead::decode(Bytes::copy_from_slice(input.bytes("head", bytes.len()).ok()?)).ok()?;
+        heads.push(Some(head).filter(|head| head.vault() == session.vault_id())?);
+    }
+    session.recalled(heads).await.ok().filter(|state| state.heads > 0)
+}
+
+pub(in crate::session) async fn blank_state(session: &Session) -> Result<State, SessionError> {
+    session.recalled(Vec::new()).await
+}
+
 impl Session {
     fn heads_path(&self) -> PathBuf {
         self.inner.folder.path().join("cache/heads")
@@ -48,22 +62,6 @@ impl Session {
         if let Err(error) = written.and_then(|()| std::fs::rename(draft, path)) {
             tracing::debug!(%error, "cannot keep the heads for a start without the cluster");
         }
-    }
-
-    /// The last state that a session with a cache on disk has read; `None` if the cache has lost it.
-    pub async fn last_state(&self) -> Option<State> {
-        let bytes = std::fs::read(self.heads_path()).ok()?;
-        let (mut input, mut heads) = (Decoder::new(&bytes), Vec::new());
-        while input.left() > 0 {
-            let head = SignedHead::decode(Bytes::copy_from_slice(input.bytes("head", bytes.len()).ok()?)).ok()?;
-            heads.push(Some(head).filter(|head| head.vault() == self.vault_id())?);
-        }
-        self.recalled(heads).await.ok().filter(|state| state.heads > 0)
-    }
-
-    /// A state without files, on which a mount can show its staged changes alone.
-    pub async fn blank_state(&self) -> Result<State, SessionError> {
-        self.recalled(Vec::new()).await
     }
 
     async fn recalled(&self, heads: Vec<SignedHead>) -> Result<State, SessionError> {

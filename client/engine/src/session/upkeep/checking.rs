@@ -96,83 +96,82 @@ impl Portion {
     }
 }
 
-impl Session {
-    /// Checks a state and all its snapshots, continuing past any damage.
-    pub async fn check(
-        &self,
-        state: &State,
-        read: Option<Portion>,
-        progress: &Progress,
-    ) -> Result<Checked, SessionError> {
-        let (mut checked, mut stripes, mut reads) = (Checked::default(), BTreeSet::new(), FuturesUnordered::new());
-        let reader = self.reader(state);
-        let mut traversal = Traversal::of(&self.inner.keys, state.root.clone(), state.snapshots.clone());
-        loop {
-            let met = {
-                let mut next = std::pin::pin!(traversal.next(&reader));
-                loop {
-                    // Keep polling the reads: they hold budget that the traversal may need.
-                    tokio::select! {
-                        biased;
-                        Some(done) = reads.next() => note(done, &mut checked, progress),
-                        met = &mut next => break met,
-                    }
+pub(in crate::session) async fn check(
+    session: &Session,
+    state: &State,
+    read: Option<Portion>,
+    progress: &Progress,
+) -> Result<Checked, SessionError> {
+    let (mut checked, mut stripes, mut reads) = (Checked::default(), BTreeSet::new(), FuturesUnordered::new());
+    let reader = session.reader(state);
+    let mut traversal = Traversal::of(&session.inner.keys, state.root.clone(), state.snapshots.clone());
+    loop {
+        let met = {
+            let mut next = std::pin::pin!(traversal.next(&reader));
+            loop {
+                // Keep polling the reads: they hold budget that the traversal may need.
+                tokio::select! {
+                    biased;
+                    Some(done) = reads.next() => note(done, &mut checked, progress),
+                    met = &mut next => break met,
                 }
-            };
-            let Some(met) = met else { break };
-            let (pointer, chunk) = match met {
-                Visit::Object(pointer) => (pointer, None),
-                Visit::Chunk(key, chunk) => (chunk.pointer, Some((traversal.whose().clone(), key, chunk))),
-                Visit::Entry => {
-                    checked.entries += 1;
-                    Progress::add(&progress.files, 1);
-                    continue;
-                }
-                Visit::Wrong(part) => {
-                    checked.wrong.push(part);
-                    continue;
-                }
-            };
-            // Objects merged in memory are not in any stripe yet.
-            let StripeRef::Sealed(stripe) = pointer.stripe else { continue };
-            stripes.insert(stripe);
-            let Some((whose, near, chunk)) = chunk.filter(|_| read.is_some_and(|portion| portion.has(&stripe))) else {
-                continue;
-            };
-            if reads.len() >= READS
-                && let Some(done) = reads.next().await
-            {
-                note(done, &mut checked, progress);
             }
-            reads.push(async move {
-                let read = self.inner.fetcher.chunk(&chunk).await;
-                read.map(|_| chunk.size).map_err(|why| Broken { whose, near, object: None, entries: 1, why })
-            });
-        }
-        while let Some(done) = reads.next().await {
+        };
+        let Some(met) = met else { break };
+        let (pointer, chunk) = match met {
+            Visit::Object(pointer) => (pointer, None),
+            Visit::Chunk(key, chunk) => (chunk.pointer, Some((traversal.whose().clone(), key, chunk))),
+            Visit::Entry => {
+                checked.entries += 1;
+                Progress::add(&progress.files, 1);
+                continue;
+            }
+            Visit::Wrong(part) => {
+                checked.wrong.push(part);
+                continue;
+            }
+        };
+        // Objects merged in memory are not in any stripe yet.
+        let StripeRef::Sealed(stripe) = pointer.stripe else { continue };
+        stripes.insert(stripe);
+        let Some((whose, near, chunk)) = chunk.filter(|_| read.is_some_and(|portion| portion.has(&stripe))) else {
+            continue;
+        };
+        if reads.len() >= READS
+            && let Some(done) = reads.next().await
+        {
             note(done, &mut checked, progress);
         }
-        checked.losses = self.losses(state, &checked.wrong).await?;
-        let stripes: Vec<StripeId> = stripes.into_iter().collect();
-        checked.stripes = stripes.len() as u64;
-        let mut silent = BTreeSet::new();
-        for some in stripes.chunks(STRIPES) {
-            for (stripe, proved) in self.inner.cluster.prove(some, &mut silent).await {
-                checked.unproved += proved.failed.len() as u64;
-                let (scheme, proved) = (proved.scheme, proved.shards.len());
-                if scheme.is_some_and(|scheme| proved == scheme.n()) {
-                    checked.whole += 1;
-                } else {
-                    checked.lacking.push(Lacking { stripe, proved, scheme });
-                }
+        reads.push(async move {
+            let read = session.inner.fetcher.chunk(&chunk).await;
+            read.map(|_| chunk.size).map_err(|why| Broken { whose, near, object: None, entries: 1, why })
+        });
+    }
+    while let Some(done) = reads.next().await {
+        note(done, &mut checked, progress);
+    }
+    checked.losses = session.losses(state, &checked.wrong).await?;
+    let stripes: Vec<StripeId> = stripes.into_iter().collect();
+    checked.stripes = stripes.len() as u64;
+    let mut silent = BTreeSet::new();
+    for some in stripes.chunks(STRIPES) {
+        for (stripe, proved) in session.inner.cluster.prove(some, &mut silent).await {
+            checked.unproved += proved.failed.len() as u64;
+            let (scheme, proved) = (proved.scheme, proved.shards.len());
+            if scheme.is_some_and(|scheme| proved == scheme.n()) {
+                checked.whole += 1;
+            } else {
+                checked.lacking.push(Lacking { stripe, proved, scheme });
             }
         }
-        self.report_lacking(state, &checked.lacking).await;
-        checked.away = self.with_those_called_lost(silent).len();
-        self.name_unreadable(state, read, &mut checked).await;
-        Ok(checked)
     }
+    session.report_lacking(state, &checked.lacking).await;
+    checked.away = session.with_those_called_lost(silent).len();
+    session.name_unreadable(state, read, &mut checked).await;
+    Ok(checked)
+}
 
+impl Session {
     /// Adds the files that need an unreadable stripe, unless the portion that was `read` has it.
     async fn name_unreadable(&self, state: &State, read: Option<Portion>, checked: &mut Checked) {
         let is_open = |it: &&Lacking| it.spare().is_none() && !read.is_some_and(|portion| portion.has(&it.stripe));

@@ -76,75 +76,102 @@ impl VaultFolder {
 /// Timeout for merging a device's last writes before revoking it.
 const BEFORE: Duration = Duration::from_secs(15);
 
-impl Session {
-    /// The devices admitted with tokens, sorted by name. Devices set up with the vault's words are not listed.
-    pub async fn devices(&self, state: &State) -> Result<Vec<Device>, SessionError> {
-        Ok(self.devices_that_are_listed(state).await?.0)
-    }
+pub(in crate::session) async fn devices(session: &Session, state: &State) -> Result<Vec<Device>, SessionError> {
+    Ok(session.devices_that_are_listed(state).await?.0)
+}
 
-    /// Like [`Session::devices`], but also reports the unreadable part of the list.
-    pub async fn devices_that_are_listed(&self, state: &State) -> Result<(Vec<Device>, Unlisted), SessionError> {
-        let table = self.inner.cluster.members().view().table;
-        let read = |key: &Bytes, entry: &Entry| {
-            let Content::Inline(cert) = &entry.content else { return Ok(None) };
-            let cert = DeviceCert::decode(cert)?;
-            Ok(Some(Device { name: name_of(key), revoked: table.revoked(&cert), cert }))
-        };
-        self.list_records(state, FOLDER, true, read).await
-    }
+pub(in crate::session) async fn devices_that_are_listed(
+    session: &Session,
+    state: &State,
+) -> Result<(Vec<Device>, Unlisted), SessionError> {
+    let table = session.inner.cluster.members().view().table;
+    let read = |key: &Bytes, entry: &Entry| {
+        let Content::Inline(cert) = &entry.content else { return Ok(None) };
+        let cert = DeviceCert::decode(cert)?;
+        Ok(Some(Device { name: name_of(key), revoked: table.revoked(&cert), cert }))
+    };
+    session.list_records(state, FOLDER, true, read).await
+}
 
-    /// Admits a device until `expires_ms` (0: forever) and returns its token. Repeating the call returns it again.
-    pub async fn add_device(&self, name: &str, rights: Rights, expires_ms: u64) -> Result<DeviceToken, SessionError> {
-        if !valid_name(name) {
-            let why = "use letters, digits, '-', '_' and '.', but no leading '.'";
-            return Err(SessionError::DeviceName { name: name.into(), why });
+pub(in crate::session) async fn add_device(
+    session: &Session,
+    name: &str,
+    rights: Rights,
+    expires_ms: u64,
+) -> Result<DeviceToken, SessionError> {
+    if !valid_name(name) {
+        let why = "use letters, digits, '-', '_' and '.', but no leading '.'";
+        return Err(SessionError::DeviceName { name: name.into(), why });
+    }
+    session.admit_device(name, rights, expires_ms).await
+}
+
+pub(in crate::session) async fn add_nightly(session: &Session) -> Result<DeviceToken, SessionError> {
+    let (known, table) =
+        (session.devices(&session.state().await?).await?, session.inner.cluster.members().view().table);
+    let is_free = |(_, id): &(usize, &DeviceId)| {
+        !known.iter().any(|device| device.cert.device() == **id) && !table.has_revoked(session.vault_id(), **id)
+    };
+    session.secret()?;
+    let all_taken = SessionError::DeviceName { name: nightly(NIGHTLIES), why: "this vault has no number left" };
+    let (number, _) = session.nightlies().iter().enumerate().find(is_free).ok_or(all_taken)?;
+    session.admit_device(&nightly(number), Rights::READ.and(Rights::WRITE), 0).await
+}
+
+pub(in crate::session) fn owns(session: &Session, kept: &ListedSnapshot) -> bool {
+    let is_revoked = |by| session.inner.cluster.members().view().table.distrusts(session.vault_id(), by);
+    session.trusts(kept) || kept.by.is_some_and(|by| session.nightlies().contains(&by) && !is_revoked(by))
+}
+
+pub(in crate::session) async fn shorten(session: &Session, token: &DeviceToken) -> Option<ShortToken> {
+    let view = session.inner.cluster.members().view();
+    let sealed = token.seal(session.inner.with_rng(|rng| rng.random()))?.into();
+    let parcel = wire::Parcel { name: token.short(Vec::new()).name().0.to_vec().into(), sealed };
+    let mut doors = Vec::new();
+    for (node, door) in view.table.doors(None, |node| view.up.contains(node)) {
+        let (peer, call) = (view.table.peer(&node)?, wire::request::Kind::Parcel(parcel.clone()));
+        match session.inner.endpoint.call(&peer, call, Vec::new(), PARCEL_DEADLINE).await {
+            Ok(_) => doors.push(door),
+            Err(error) => tracing::debug!(node = %node.short(), %error, "a node does not take the parcel"),
         }
-        self.admit_device(name, rights, expires_ms).await
     }
+    (!doors.is_empty()).then(|| token.short(doors))
+}
 
-    /// Admits a new device for the nightly backups of one of the owner's machines. It cannot delete.
-    pub async fn add_nightly(&self) -> Result<DeviceToken, SessionError> {
-        let (known, table) = (self.devices(&self.state().await?).await?, self.inner.cluster.members().view().table);
-        let is_free = |(_, id): &(usize, &DeviceId)| {
-            !known.iter().any(|device| device.cert.device() == **id) && !table.has_revoked(self.vault_id(), **id)
-        };
-        self.secret()?;
-        let all_taken = SessionError::DeviceName { name: nightly(NIGHTLIES), why: "this vault has no number left" };
-        let (number, _) = self.nightlies().iter().enumerate().find(is_free).ok_or(all_taken)?;
-        self.admit_device(&nightly(number), Rights::READ.and(Rights::WRITE), 0).await
+pub(in crate::session) async fn revoke_device(session: &Session, name: &str) -> Result<(), SessionError> {
+    let secret = session.secret()?;
+    // Merge the device's writes into our head first, because a revoked device's heads need more witnesses.
+    let committed = async { session.writer().await?.begin().await };
+    // Do not give a thief much time.
+    match tokio::time::timeout(BEFORE, committed).await {
+        Ok(Ok(_)) => {}
+        Ok(Err(error)) => {
+            tracing::warn!(%error, "cannot merge the device's last writes before revoking it")
+        }
+        Err(_) => {
+            tracing::warn!("timed out merging the device's last writes before revoking it")
+        }
     }
+    let device = DeviceId::from(secret.device(name).public());
+    session.publish(&Revocation::issue(&secret.signing(), device, (session.inner.clock)())).await
+}
 
+pub(in crate::session) async fn retire_device(session: &Session, device: DeviceId) -> Result<bool, SessionError> {
+    let secret = session.secret()?;
+    session.writer().await?.begin().await?;
+    if session.read_heads().await?.heads.iter().any(|head| head.device.device() == device) {
+        return Ok(false);
+    }
+    session.publish(&Revocation::retire(&secret.signing(), device)).await.map(|()| true)
+}
+
+impl Session {
     /// The ids that nightly devices can have. Only the owner's devices know them.
     fn nightlies(&self) -> &[DeviceId] {
         self.inner.nightlies.get_or_init(|| {
             let Ok(secret) = self.secret() else { return Vec::new() };
             (0..NIGHTLIES).map(|number| secret.device(&nightly(number)).public().into()).collect()
         })
-    }
-
-    /// Whether a snapshot counts as this user's own when `latest` is chosen: it is [trusted](Session::trusts), or a
-    /// nightly device has made it that is not revoked. One that is merely [retired](Session::retire_device) counts.
-    #[must_use]
-    pub fn owns(&self, kept: &ListedSnapshot) -> bool {
-        let is_revoked = |by| self.inner.cluster.members().view().table.distrusts(self.vault_id(), by);
-        self.trusts(kept) || kept.by.is_some_and(|by| self.nightlies().contains(&by) && !is_revoked(by))
-    }
-
-    /// Leaves a token sealed with up to two members, and returns the short token that fetches it. `None` if no member
-    /// takes it.
-    pub async fn shorten(&self, token: &DeviceToken) -> Option<ShortToken> {
-        let view = self.inner.cluster.members().view();
-        let sealed = token.seal(self.inner.with_rng(|rng| rng.random()))?.into();
-        let parcel = wire::Parcel { name: token.short(Vec::new()).name().0.to_vec().into(), sealed };
-        let mut doors = Vec::new();
-        for (node, door) in view.table.doors(None, |node| view.up.contains(node)) {
-            let (peer, call) = (view.table.peer(&node)?, wire::request::Kind::Parcel(parcel.clone()));
-            match self.inner.endpoint.call(&peer, call, Vec::new(), PARCEL_DEADLINE).await {
-                Ok(_) => doors.push(door),
-                Err(error) => tracing::debug!(node = %node.short(), %error, "a node does not take the parcel"),
-            }
-        }
-        (!doors.is_empty()).then(|| token.short(doors))
     }
 
     async fn admit_device(&self, name: &str, rights: Rights, expires_ms: u64) -> Result<DeviceToken, SessionError> {
@@ -176,36 +203,6 @@ impl Session {
         };
         let (keys, vault_cert) = (self.inner.keys.clone(), self.inner.folder.certs()?.1);
         Ok(DeviceToken { device, keys, cert, vault_cert, nodes: self.contacts() })
-    }
-
-    /// Revokes a device for good. Nodes refuse it from its next call on: some are told now and tell the rest.
-    pub async fn revoke_device(&self, name: &str) -> Result<(), SessionError> {
-        let secret = self.secret()?;
-        // Merge the device's writes into our head first, because a revoked device's heads need more witnesses.
-        let committed = async { self.writer().await?.begin().await };
-        // Do not give a thief much time.
-        match tokio::time::timeout(BEFORE, committed).await {
-            Ok(Ok(_)) => {}
-            Ok(Err(error)) => {
-                tracing::warn!(%error, "cannot merge the device's last writes before revoking it")
-            }
-            Err(_) => {
-                tracing::warn!("timed out merging the device's last writes before revoking it")
-            }
-        }
-        let device = DeviceId::from(secret.device(name).public());
-        self.publish(&Revocation::issue(&secret.signing(), device, (self.inner.clock)())).await
-    }
-
-    /// Revokes a device that is no longer needed. Unlike a stolen one, it keeps its snapshots' claim to be the latest,
-    /// and there is no hurry: if its last writes cannot be merged now, nothing is revoked and the result is false.
-    pub async fn retire_device(&self, device: DeviceId) -> Result<bool, SessionError> {
-        let secret = self.secret()?;
-        self.writer().await?.begin().await?;
-        if self.read_heads().await?.heads.iter().any(|head| head.device.device() == device) {
-            return Ok(false);
-        }
-        self.publish(&Revocation::retire(&secret.signing(), device)).await.map(|()| true)
     }
 
     async fn publish(&self, revocation: &Revocation) -> Result<(), SessionError> {

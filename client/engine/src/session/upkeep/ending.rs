@@ -4,15 +4,13 @@ use potluck_proto::ending::Ending;
 
 use crate::session::{Ended, Session, SessionError, Writer};
 
-impl Session {
-    /// Whether the cluster's operator has ended the vault, which makes it read-only.
-    #[must_use]
-    pub fn ended(&self) -> Option<Ended> {
-        let table = self.inner.cluster.members().view().table;
-        let ending = table.ending(&self.vault_id()).filter(|ending| ending.ends());
-        ending.map(Ending::issued_ms).map(|since_ms| Ended { since_ms })
-    }
+pub(in crate::session) fn ended(session: &Session) -> Option<Ended> {
+    let table = session.inner.cluster.members().view().table;
+    let ending = table.ending(&session.vault_id()).filter(|ending| ending.ends());
+    ending.map(Ending::issued_ms).map(|since_ms| Ended { since_ms })
+}
 
+impl Session {
     /// Fails if the vault has ended.
     pub(in crate::session) fn takes_changes(&self) -> Result<(), SessionError> {
         self.ended().map_or(Ok(()), |ended| Err(SessionError::Ended(ended)))

@@ -100,12 +100,11 @@ impl Absent {
     }
 }
 
-impl Session {
-    /// The commits of backup-only devices that a state lacks ([`State::lacks_commits`]). Reads no trees.
-    pub async fn lost_commits(&self, state: &State) -> Result<Losses, SessionError> {
-        self.losses(state, &[]).await
-    }
+pub(in crate::session) async fn lost_commits(session: &Session, state: &State) -> Result<Losses, SessionError> {
+    session.losses(state, &[]).await
+}
 
+impl Session {
     /// Works out the losses that these broken parts cause, and adds the guests' commits that the state lacks. Ignores
     /// errors that are not losses.
     pub(in crate::session) async fn losses(&self, state: &State, broken: &[Broken]) -> Result<Losses, SessionError> {

@@ -23,31 +23,30 @@ pub struct LostState {
     heads: Vec<SignedHead>,
 }
 
-impl Session {
-    /// Looks for owners' heads whose commits are out of reach. Without a quorum it finds none. A commit that can be
-    /// fetched but not decoded is no loss: a newer program may have written it.
-    pub async fn lost_state(&self) -> Result<Option<LostState>, SessionError> {
-        let (read, keys) = (self.read_heads().await?, &self.inner.keys);
-        if matches!(read.stale, Some(Stale::TooFew { .. })) {
-            return Ok(None);
-        }
-        let (store, mut heads, mut commits) = (self.scratch(), Vec::new(), HashMap::new());
-        for head in read.heads.into_iter().filter(|head| !head.is_guests()) {
-            let root = RootPointer::open(keys, &head.root)?;
-            match Commit::load(&store, keys, &root).await.map_err(SessionError::from) {
-                Err(SessionError::Read(ReadError::NotFound { .. } | ReadError::Unreadable { .. })) => {
-                    // If all replicas have gone back to older images, no roll has this stripe.
-                    self.cluster().enroll_lacking(self.vault_id(), [root.pointer.stripe].into_iter(), head.sweep).await;
-                    commits.insert(root.pointer.into(), true);
-                    heads.push(head);
-                }
-                other => _ = other?,
-            }
-        }
-        let Some(committed_ms) = heads.iter().map(|head| head.created_ms).max() else { return Ok(None) };
-        let (away, is_passing) = self.who_may_have(&commits).await;
-        Ok((!is_passing).then_some(LostState { committed_ms, away, heads }))
+pub(in crate::session) async fn lost_state(session: &Session) -> Result<Option<LostState>, SessionError> {
+    let (read, keys) = (session.read_heads().await?, &session.inner.keys);
+    if matches!(read.stale, Some(Stale::TooFew { .. })) {
+        return Ok(None);
     }
+    let (store, mut heads, mut commits) = (session.scratch(), Vec::new(), HashMap::new());
+    for head in read.heads.into_iter().filter(|head| !head.is_guests()) {
+        let root = RootPointer::open(keys, &head.root)?;
+        match Commit::load(&store, keys, &root).await.map_err(SessionError::from) {
+            Err(SessionError::Read(ReadError::NotFound { .. } | ReadError::Unreadable { .. })) => {
+                // If all replicas have gone back to older images, no roll has this stripe.
+                session
+                    .cluster()
+                    .enroll_lacking(session.vault_id(), [root.pointer.stripe].into_iter(), head.sweep)
+                    .await;
+                commits.insert(root.pointer.into(), true);
+                heads.push(head);
+            }
+            other => _ = other?,
+        }
+    }
+    let Some(committed_ms) = heads.iter().map(|head| head.created_ms).max() else { return Ok(None) };
+    let (away, is_passing) = session.who_may_have(&commits).await;
+    Ok((!is_passing).then_some(LostState { committed_ms, away, heads }))
 }
 
 impl LostState {

@@ -77,42 +77,54 @@ pub struct Pruned {
     pub sweep: u64,
 }
 
+pub(in crate::session) async fn plan_prune(session: &Session, state: &State, dead: f64) -> Result<Plan, SessionError> {
+    let (needed, broken) = session.needed(state).await?;
+    let losses = session.losses(state, &broken).await?;
+    let mut sparse = Vec::new();
+    let mut plan = Plan { stripes: needed.len() as u64, needed: needed.values().sum(), losses, ..Plan::default() };
+    let mut headers = session.headers(needed.keys().copied().collect());
+    while let Some((stripe, header)) = headers.next().await {
+        // An unavailable stripe stays where it is.
+        let Ok(header) = header else {
+            plan.lost.insert(stripe);
+            continue;
+        };
+        plan.on_nodes += u64::from(header.shard_len) * header.scheme.n() as u64;
+        let (len, live) = (u64::from(header.data_len), needed.get(&stripe).copied().unwrap_or(0));
+        if (len.saturating_sub(live)) as f64 > dead * len as f64 {
+            sparse.push(Sparse { stripe, live, dead: len.saturating_sub(live) });
+        }
+    }
+    let room = if sparse.is_empty() { 0 } else { session.room_to_move().await };
+    plan.put_off = sparse.iter().map(|sparse| sparse.dead).sum();
+    for Sparse { stripe, live, dead } in worth_moving(sparse, room) {
+        plan.sparse.insert(stripe);
+        plan.moves += live;
+        plan.freed += dead;
+        plan.put_off -= dead;
+    }
+    Ok(plan)
+}
+
+pub(in crate::session) async fn follow_sweep(session: &Session, sweep: u64) -> Vec<wire::FollowSweepReply> {
+    session.inner.cluster.follow_sweep(session.vault_id(), sweep).await
+}
+
+pub(in crate::session) async fn forgotten(
+    session: &Session,
+    state: &State,
+) -> Result<Vec<ListedSnapshot>, SessionError> {
+    session.search_forgotten(state, true).await
+}
+
+pub(in crate::session) async fn forgotten_recently(
+    session: &Session,
+    state: &State,
+) -> Result<Vec<ListedSnapshot>, SessionError> {
+    session.search_forgotten(state, false).await
+}
+
 impl Session {
-    /// Plans a prune. A stripe is repacked if more than the fraction `dead` (0 to 1) of it is dead.
-    pub async fn plan_prune(&self, state: &State, dead: f64) -> Result<Plan, SessionError> {
-        let (needed, broken) = self.needed(state).await?;
-        let losses = self.losses(state, &broken).await?;
-        let mut sparse = Vec::new();
-        let mut plan = Plan { stripes: needed.len() as u64, needed: needed.values().sum(), losses, ..Plan::default() };
-        let mut headers = self.headers(needed.keys().copied().collect());
-        while let Some((stripe, header)) = headers.next().await {
-            // An unavailable stripe stays where it is.
-            let Ok(header) = header else {
-                plan.lost.insert(stripe);
-                continue;
-            };
-            plan.on_nodes += u64::from(header.shard_len) * header.scheme.n() as u64;
-            let (len, live) = (u64::from(header.data_len), needed.get(&stripe).copied().unwrap_or(0));
-            if (len.saturating_sub(live)) as f64 > dead * len as f64 {
-                sparse.push(Sparse { stripe, live, dead: len.saturating_sub(live) });
-            }
-        }
-        let room = if sparse.is_empty() { 0 } else { self.room_to_move().await };
-        plan.put_off = sparse.iter().map(|sparse| sparse.dead).sum();
-        for Sparse { stripe, live, dead } in worth_moving(sparse, room) {
-            plan.sparse.insert(stripe);
-            plan.moves += live;
-            plan.freed += dead;
-            plan.put_off -= dead;
-        }
-        Ok(plan)
-    }
-
-    /// Announces a sweep to all reachable nodes and returns their progress.
-    pub async fn follow_sweep(&self, sweep: u64) -> Vec<wire::FollowSweepReply> {
-        self.inner.cluster.follow_sweep(self.vault_id(), sweep).await
-    }
-
     /// Fetches the list of the sweep that a head names.
     pub(in crate::session) async fn sweep_of(&self, (_, list): (u64, Digest)) -> Result<Sweep, SessionError> {
         let list = StripeId(list.0);
@@ -162,17 +174,6 @@ impl Session {
             lost.stripes.extend(lacking);
         }
         Ok(lost)
-    }
-
-    /// Forgotten snapshots that a recent commit still lists, oldest first. Their data may be gone: see
-    /// [`Writer::bring_back`].
-    pub async fn forgotten(&self, state: &State) -> Result<Vec<ListedSnapshot>, SessionError> {
-        self.search_forgotten(state, true).await
-    }
-
-    /// Those that were forgotten within the usual trash time. This reads far fewer commits.
-    pub async fn forgotten_recently(&self, state: &State) -> Result<Vec<ListedSnapshot>, SessionError> {
-        self.search_forgotten(state, false).await
     }
 
     async fn search_forgotten(&self, state: &State, is_thorough: bool) -> Result<Vec<ListedSnapshot>, SessionError> {

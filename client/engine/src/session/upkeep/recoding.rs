@@ -41,6 +41,44 @@ impl Weak {
     }
 }
 
+pub(in crate::session) async fn weak(session: &Session, state: &State) -> Result<Weak, SessionError> {
+    session.follow_scheme(state).await?;
+    let ((needed, broken), goal) = (session.needed(state).await?, session.scheme());
+    let (mut headers, mut stripes) = (session.headers(needed.keys().copied().collect()), HashSet::new());
+    while let Some((stripe, header)) = headers.next().await {
+        // An unknown stripe counts as weak, so that it is either moved or reported.
+        if !header.is_ok_and(|header| header.scheme.m() >= goal.m()) {
+            stripes.insert(stripe);
+        }
+    }
+    let bytes = stripes.iter().filter_map(|stripe| needed.get(stripe)).sum();
+    Ok(Weak { bytes, stripes, unread: broken.len() as u64 })
+}
+
+pub(in crate::session) fn coding_doubt(session: &Session) -> Option<String> {
+    let (coded, scheme) = (session.inner.profile().coded?, session.scheme());
+    (coded.m() < scheme.m() && session.may_remove().is_ok()).then(|| {
+        let bears = match coded.m() {
+            0 => "is lost with any node that holds a part of it".to_string(),
+            1 => "survives the loss of only one node".to_string(),
+            losses => format!("survives the loss of only {losses} nodes"),
+        };
+        format!(
+            "some older data is coded {coded} and {bears}: 'potluck vault recode --prune' converts it to \
+                 {scheme}, like new data"
+        )
+    })
+}
+
+pub(in crate::session) fn fewest_shards(session: &Session) -> usize {
+    let coded = session.inner.profile().coded.unwrap_or(session.scheme());
+    coded.n().min(session.scheme().n())
+}
+
+pub(in crate::session) fn set_coded(session: &Session, scheme: Scheme) -> Result<(), SessionError> {
+    session.change_profile(|profile| home::VaultSettings { coded: Some(scheme), ..profile })
+}
+
 impl Session {
     /// The live bytes per stripe of a state and its snapshots, and the unreadable tree parts.
     pub(super) async fn needed(&self, state: &State) -> Result<(BTreeMap<StripeId, u64>, Vec<Broken>), SessionError> {
@@ -63,38 +101,6 @@ impl Session {
         headers.buffer_unordered(HEADERS).boxed()
     }
 
-    /// Finds the weak data of a state and its snapshots. Reads all their trees.
-    pub async fn weak(&self, state: &State) -> Result<Weak, SessionError> {
-        self.follow_scheme(state).await?;
-        let ((needed, broken), goal) = (self.needed(state).await?, self.scheme());
-        let (mut headers, mut stripes) = (self.headers(needed.keys().copied().collect()), HashSet::new());
-        while let Some((stripe, header)) = headers.next().await {
-            // An unknown stripe counts as weak, so that it is either moved or reported.
-            if !header.is_ok_and(|header| header.scheme.m() >= goal.m()) {
-                stripes.insert(stripe);
-            }
-        }
-        let bytes = stripes.iter().filter_map(|stripe| needed.get(stripe)).sum();
-        Ok(Weak { bytes, stripes, unread: broken.len() as u64 })
-    }
-
-    /// A warning with advice, if this device knows that older data has a weaker scheme, and may mend that.
-    #[must_use]
-    pub fn coding_doubt(&self) -> Option<String> {
-        let (coded, scheme) = (self.inner.profile().coded?, self.scheme());
-        (coded.m() < scheme.m() && self.may_remove().is_ok()).then(|| {
-            let bears = match coded.m() {
-                0 => "is lost with any node that holds a part of it".to_string(),
-                1 => "survives the loss of only one node".to_string(),
-                losses => format!("survives the loss of only {losses} nodes"),
-            };
-            format!(
-                "some older data is coded {coded} and {bears}: 'potluck vault recode --prune' converts it to \
-                 {scheme}, like new data"
-            )
-        })
-    }
-
     /// The weakest scheme in a state and its snapshots; `None` if no header is found. Reads all their trees.
     pub(in crate::session) async fn weakest(&self, state: &State) -> Result<Option<Scheme>, SessionError> {
         let (needed, mut broken) = self.needed(state).await?;
@@ -106,18 +112,6 @@ impl Session {
             weakest = weakest.into_iter().chain(header.map(|header| header.scheme)).min_by_key(|scheme| scheme.m());
         }
         Ok(weakest)
-    }
-
-    /// Fewest shards that a stripe of the vault has, as far as this device knows.
-    #[must_use]
-    pub fn fewest_shards(&self) -> usize {
-        let coded = self.inner.profile().coded.unwrap_or(self.scheme());
-        coded.n().min(self.scheme().n())
-    }
-
-    /// Records that all data in the vault has this scheme or a stronger one.
-    pub fn set_coded(&self, scheme: Scheme) -> Result<(), SessionError> {
-        self.change_profile(|profile| home::VaultSettings { coded: Some(scheme), ..profile })
     }
 }
 

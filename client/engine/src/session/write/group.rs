@@ -52,19 +52,16 @@ pub struct Group {
     task: JoinHandle<Result<Option<Committed>, GroupError>>,
 }
 
-impl Session {
-    /// Starts a group of puts. It holds a writer until it is closed or dropped.
-    pub async fn group(&self) -> Result<Group, SessionError> {
-        let writer = self.writer().await?;
-        let preparer = writer.preparer();
-        let (requests, waiting) = mpsc::channel(TOGETHER);
-        Ok(Group {
-            requests,
-            room: Arc::new(Semaphore::new(WAITING)),
-            preparer,
-            task: tokio::spawn(serve(writer, waiting)),
-        })
-    }
+pub(in crate::session) async fn group(session: &Session) -> Result<Group, SessionError> {
+    let writer = session.writer().await?;
+    let preparer = writer.preparer();
+    let (requests, waiting) = mpsc::channel(TOGETHER);
+    Ok(Group {
+        requests,
+        room: Arc::new(Semaphore::new(WAITING)),
+        preparer,
+        task: tokio::spawn(serve(writer, waiting)),
+    })
 }
 
 impl Group {

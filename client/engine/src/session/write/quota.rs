@@ -45,18 +45,23 @@ impl Inner {
     }
 }
 
+pub(in crate::session) async fn on_nodes(session: &Session) -> Option<u64> {
+    session.inner.cluster.used(session.vault_id()).await
+}
+
+pub(in crate::session) fn room_by_records(session: &Session) -> u64 {
+    room_when_spread(session.rooms_by_records(), session.scheme())
+}
+
+pub(in crate::session) fn has_quota(session: &Session) -> bool {
+    session.inner.quota_limit().is_some()
+}
+
+pub(in crate::session) async fn quota(session: &Session) -> Option<Quota> {
+    session.inner.quota().await
+}
+
 impl Session {
-    /// The vault's shard bytes on all nodes, estimated from those that answer; `None` if none does.
-    pub async fn on_nodes(&self) -> Option<u64> {
-        self.inner.cluster.used(self.vault_id()).await
-    }
-
-    /// Like [`room_on_nodes`], but by the members' records alone. It asks nobody.
-    #[must_use]
-    pub fn room_by_records(&self) -> u64 {
-        room_when_spread(self.rooms_by_records(), self.scheme())
-    }
-
     /// File bytes that the nodes take before they refuse a put. Without `nodes`, the members' records decide.
     pub(crate) fn room_for_puts(&self, nodes: Option<&[NodeStatus]>) -> u64 {
         room_for_puts(nodes.map_or_else(|| self.rooms_by_records(), rooms), self.scheme())
@@ -66,17 +71,6 @@ impl Session {
         let table = self.inner.cluster.members().view().table;
         let staying = table.members().filter(|record| !record.leaving);
         staying.map(|record| usable(record.weight()).saturating_sub(record.used())).collect()
-    }
-
-    /// Whether the cluster has set a quota for the vault.
-    #[must_use]
-    pub fn has_quota(&self) -> bool {
-        self.inner.quota_limit().is_some()
-    }
-
-    /// The vault's quota, if the cluster has set one and can say how much of it is used.
-    pub async fn quota(&self) -> Option<Quota> {
-        self.inner.quota().await
     }
 }
 

@@ -63,25 +63,23 @@ fn followed(
     (!keeps).then_some(recorded)
 }
 
+pub(in crate::session) async fn follow_scheme(session: &Session, state: &State) -> Result<(), SessionError> {
+    let Some(Some(recorded)) = unless_lost(session.noted_scheme(state).await)? else { return Ok(()) };
+    let nodes = session.inner.cluster.members().ring().len();
+    let Some(scheme) = followed(&session.inner.profile(), recorded, session.is_guest(), nodes) else { return Ok(()) };
+    if let Some(Err(error)) = scheme.map(|scheme| scheme::fits(scheme, nodes)) {
+        tracing::warn!(%error, "the scheme that the vault records needs more nodes: keeping this device's");
+        return Ok(());
+    }
+    session.change_profile(|profile| home::VaultSettings { scheme, noted: Some(name_of(recorded)), ..profile })
+}
+
+pub(in crate::session) async fn record_scheme(session: &Session) -> Result<(), SessionError> {
+    session.may_change()?;
+    session.writer().await?.begin().await.map(drop)
+}
+
 impl Session {
-    /// Takes over the choice that another device has recorded in this state. Every writer does this when it begins.
-    pub async fn follow_scheme(&self, state: &State) -> Result<(), SessionError> {
-        let Some(Some(recorded)) = unless_lost(self.noted_scheme(state).await)? else { return Ok(()) };
-        let nodes = self.inner.cluster.members().ring().len();
-        let Some(scheme) = followed(&self.inner.profile(), recorded, self.is_guest(), nodes) else { return Ok(()) };
-        if let Some(Err(error)) = scheme.map(|scheme| scheme::fits(scheme, nodes)) {
-            tracing::warn!(%error, "the scheme that the vault records needs more nodes: keeping this device's");
-            return Ok(());
-        }
-        self.change_profile(|profile| home::VaultSettings { scheme, noted: Some(name_of(recorded)), ..profile })
-    }
-
-    /// Records the choice of [`Session::set_scheme`] in the vault now, rather than with this device's next commit.
-    pub async fn record_scheme(&self) -> Result<(), SessionError> {
-        self.may_change()?;
-        self.writer().await?.begin().await.map(drop)
-    }
-
     /// Adopts the choice recorded in the vault.
     pub(in crate::session) fn adopt_choice(&self, scheme: Option<Scheme>) -> Result<(), SessionError> {
         self.change_profile(|profile| home::VaultSettings { scheme, noted: Some(name_of(scheme)), ..profile })

@@ -63,20 +63,25 @@ impl State {
     }
 }
 
+pub(in crate::session) async fn snapshots(
+    session: &Session,
+    state: &State,
+) -> Result<Vec<ListedSnapshot>, SessionError> {
+    Ok(session.list_snapshots(state, false).await?.0)
+}
+
+pub(in crate::session) async fn snapshots_that_are_listed(
+    session: &Session,
+    state: &State,
+) -> Result<(Vec<ListedSnapshot>, Unlisted), SessionError> {
+    session.list_snapshots(state, true).await
+}
+
+pub(in crate::session) fn trusts(session: &Session, kept: &ListedSnapshot) -> bool {
+    kept.by == session.is_guest().then(|| session.device())
+}
+
 impl Session {
-    /// All snapshots that this program can decode, oldest first. Fails if part of the list is lost.
-    pub async fn snapshots(&self, state: &State) -> Result<Vec<ListedSnapshot>, SessionError> {
-        Ok(self.list_snapshots(state, false).await?.0)
-    }
-
-    /// Like [`Session::snapshots`], but skips and reports unreadable parts of the list.
-    pub async fn snapshots_that_are_listed(
-        &self,
-        state: &State,
-    ) -> Result<(Vec<ListedSnapshot>, Unlisted), SessionError> {
-        self.list_snapshots(state, true).await
-    }
-
     async fn list_snapshots(&self, state: &State, skip: bool) -> Result<(Vec<ListedSnapshot>, Unlisted), SessionError> {
         let read = |key: &Bytes, entry: &Entry| {
             let snapshot = (entry.kind == Kind::Snapshot).then(|| Snapshot::of(entry)).transpose()?;
@@ -119,13 +124,6 @@ impl Session {
         }
     }
 
-    /// Whether this device may build on a snapshot. The owner's devices trust each other's snapshots, and a guest
-    /// trusts only its own.
-    #[must_use]
-    pub fn trusts(&self, kept: &ListedSnapshot) -> bool {
-        kept.by == self.is_guest().then(|| self.device())
-    }
-
     /// The key of a snapshot made by the guest `by`, or by the owner. A guest always writes to its own folder.
     pub(in crate::session) fn snapshot_key(&self, snapshot: &Snapshot, by: Option<DeviceId>) -> Bytes {
         let key = snapshot.key(&self.inner.keys);
@@ -136,12 +134,8 @@ impl Session {
     }
 }
 
-impl Session {
-    /// Whether two entries have the same kind and bytes, ignoring metadata.
-    #[must_use]
-    pub fn same_content(&self, left: &Entry, right: &Entry) -> bool {
-        left.content_id(&self.inner.keys) == right.content_id(&self.inner.keys)
-    }
+pub(in crate::session) fn same_content(session: &Session, left: &Entry, right: &Entry) -> bool {
+    left.content_id(&session.inner.keys) == right.content_id(&session.inner.keys)
 }
 
 impl Reader {

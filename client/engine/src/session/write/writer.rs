@@ -15,7 +15,7 @@ use potluck_proto::stripe::Scheme;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use super::footing::Footing;
+use super::footing::{Footing, QUORUM_WAIT};
 use super::upload::{Prepared, Preparer, Upload};
 use crate::cluster::Stale;
 use crate::session::history::merging::{GUEST_LIMIT, Joined, Link};
@@ -36,9 +36,6 @@ pub(super) const HELD_BACK: usize = 10_000;
 /// How long a writer waits for any seat, and for the first seat, whose chunk index is likely to be warm.
 const SEAT_WAIT: Duration = Duration::from_secs(5);
 const FIRST_SEAT_WAIT: Duration = Duration::from_secs(1);
-
-/// How long a writer waits for a read quorum.
-pub(super) const QUORUM_WAIT: Duration = Duration::from_secs(30);
 
 /// How long a writer that cannot store with its scheme looks for a newer choice in the vault.
 const SCHEME_WAIT: Duration = Duration::from_secs(2);
@@ -108,25 +105,24 @@ pub struct Writer {
     pub(in crate::session) upload: Upload,
 }
 
-impl Session {
-    /// Takes a writer's seat and reads the newest state from a quorum, waiting some seconds for each. Fails at once if
-    /// too many nodes are known to be down.
-    pub async fn writer(&self) -> Result<Writer, SessionError> {
-        self.writer_within(QUORUM_WAIT).await
-    }
+pub(in crate::session) async fn writer(session: &Session) -> Result<Writer, SessionError> {
+    session.writer_within(QUORUM_WAIT).await
+}
 
+pub(in crate::session) fn writer_without<'a>(
+    session: &'a Session,
+    lost: &'a LostState,
+) -> BoxFuture<'a, Result<Writer, SessionError>> {
+    Box::pin(async {
+        session.may_remove()?;
+        session.begin_writer(QUORUM_WAIT, Some(lost)).await
+    })
+}
+
+impl Session {
     /// Like [`Session::writer`], with a different quorum timeout.
     pub(in crate::session) fn writer_within(&self, patience: Duration) -> BoxFuture<'_, Result<Writer, SessionError>> {
         Box::pin(self.begin_writer(patience, None))
-    }
-
-    /// A writer whose commit gives up a lost state, and any newer one that only this device remembers. Warn the user
-    /// first. Go on with [`Writer::hold_all`] and [`Writer::prune`]: the list of the last sweep may be lost too.
-    pub fn writer_without<'a>(&'a self, lost: &'a LostState) -> BoxFuture<'a, Result<Writer, SessionError>> {
-        Box::pin(async {
-            self.may_remove()?;
-            self.begin_writer(QUORUM_WAIT, Some(lost)).await
-        })
     }
 
     async fn begin_writer(&self, patience: Duration, lost: Option<&LostState>) -> Result<Writer, SessionError> {

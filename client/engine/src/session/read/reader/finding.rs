@@ -104,31 +104,32 @@ struct Search<'a> {
     listed: Vec<Entry>,
 }
 
-impl Session {
-    /// Looks for the content of older entries in a state's files, and then in the snapshots that this device trusts.
-    pub async fn find_chunks(&self, state: &State, entries: &[&Entry]) -> Result<Found, SessionError> {
-        let sought: HashSet<ChunkId> = entries.iter().flat_map(|entry| outermost(entry)).map(|item| item.id).collect();
-        let (reader, missing) = (&self.reader(state), sought.clone());
-        let found = Found { sweep: state.sweep, sought, by_id: HashMap::new() };
-        let mut search = Search { reader, found, missing, met: HashSet::new(), listed: Vec::new() };
-        // The old lists of a file that is found whole are of no use, and may take long to fail.
-        search.tree(&state.root).await?;
-        for entry in entries {
-            if search.found.entry(entry).is_none() {
-                let chunks = search.references(entry).await?.0;
-                search.missing.extend(chunks.iter().map(|chunk| chunk.id));
-            }
+pub(in crate::session) async fn find_chunks(
+    session: &Session,
+    state: &State,
+    entries: &[&Entry],
+) -> Result<Found, SessionError> {
+    let sought: HashSet<ChunkId> = entries.iter().flat_map(|entry| outermost(entry)).map(|item| item.id).collect();
+    let (reader, missing) = (&session.reader(state), sought.clone());
+    let found = Found { sweep: state.sweep, sought, by_id: HashMap::new() };
+    let mut search = Search { reader, found, missing, met: HashSet::new(), listed: Vec::new() };
+    // The old lists of a file that is found whole are of no use, and may take long to fail.
+    search.tree(&state.root).await?;
+    for entry in entries {
+        if search.found.entry(entry).is_none() {
+            let chunks = search.references(entry).await?.0;
+            search.missing.extend(chunks.iter().map(|chunk| chunk.id));
         }
-        search.lists().await?;
-        if !search.missing.is_empty() {
-            let (listed, unlisted) = self.snapshots_that_are_listed(state).await?;
-            search.found.sweep.take_if(|_| unlisted.lost > 0);
-            for kept in listed.iter().filter(|kept| kept.by.is_none() || self.trusts(kept)) {
-                search.tree(&kept.snapshot.files).await?;
-            }
-        }
-        Ok(search.found)
     }
+    search.lists().await?;
+    if !search.missing.is_empty() {
+        let (listed, unlisted) = session.snapshots_that_are_listed(state).await?;
+        search.found.sweep.take_if(|_| unlisted.lost > 0);
+        for kept in listed.iter().filter(|kept| kept.by.is_none() || session.trusts(kept)) {
+            search.tree(&kept.snapshot.files).await?;
+        }
+    }
+    Ok(search.found)
 }
 
 impl Search<'_> {

@@ -1,0 +1,79 @@
+//! Picks the nodes that a recovery sheet or a token names, and notices when a printed sheet is out of date.
+
+use std::collections::BTreeSet;
+
+use potluck_proto::whereabouts::is_global;
+use rand::seq::SliceRandom;
+
+use super::{Session, SessionError, home};
+use crate::vault::sheet::{NODES_LIMIT, RecoverySheet, SheetNode, name_of};
+
+pub(super) fn recovery_sheet(session: &Session) -> Result<RecoverySheet, SessionError> {
+    let (secret, nodes) = (session.secret()?.clone(), session.contacts());
+    if let Err(error) = session.remember_sheet(&nodes) {
+        // Only the later warning about an outdated sheet depends on this.
+        tracing::warn!(%error, "cannot save the recovery sheet's list of nodes");
+    }
+    Ok(RecoverySheet { secret, cluster: session.cluster_id(), nodes })
+}
+
+pub(super) fn sheet_doubt(session: &Session) -> Option<String> {
+    let (named, members) = (session.inner.profile().sheet, session.inner.cluster.members());
+    let (ring, table) = (members.ring(), members.view().table);
+    let there: Vec<&SheetNode> = named.iter().filter(|named| ring.contains(&named.node)).collect();
+    let is_found = |named: &&&SheetNode| {
+        let record = table.record(&named.node);
+        (named.name.is_some() && named.name == name_of(&table, &named.node))
+            || record.is_some_and(|record| named.addresses.iter().any(|address| record.addresses.contains(address)))
+    };
+    let found = there.iter().filter(is_found).count();
+    let old = !named.is_empty() && (there.len() < NODES_LIMIT.min(ring.len()) || found < 2.min(ring.len()));
+    old.then(|| {
+        format!(
+            "the recovery sheet names {found} of the cluster's {} nodes at their current addresses. If none of \
+                 them is up, you must know another's address: print a new one with 'potluck vault sheet'",
+            ring.len()
+        )
+    })
+}
+
+impl Session {
+    /// Picks bootstrap nodes for another machine, preferably up and in different zones. The pick is random, so an
+    /// operator cannot arrange to own them all. Each node comes with a local and a public address.
+    pub(super) fn contacts(&self) -> Vec<SheetNode> {
+        let view = self.inner.cluster.members().view();
+        let mut records: Vec<_> = view.table.members().filter(|record| !record.addresses.is_empty()).collect();
+        self.inner.with_rng(|rng| records.shuffle(rng));
+        // Include a node with a DNS name, since names outlast addresses.
+        if let Some(named) = records.iter().position(|record| name_of(&view.table, &record.node()).is_some()) {
+            records.swap(0, named);
+        }
+        let mut zones = BTreeSet::new();
+        // A new machine has no go-between yet. A node that has just joined does not know whether it is hidden.
+        records.sort_by_cached_key(|record| {
+            (
+                view.table.way(&record.node()).is_hidden(),
+                !view.up.contains(&record.node()),
+                !view.table.way(&record.node()).is_open(),
+                !zones.insert(record.cert.zone()),
+            )
+        });
+        let nodes = records.iter().take(NODES_LIMIT).map(|record| {
+            // If all addresses are private, the second is the one that other nodes see.
+            let outside = record.addresses.iter().skip(1).find(|address| is_global(address.ip()));
+            let outside = outside.or(record.addresses.get(1));
+            let outside = outside.filter(|_| !is_global(record.addresses[0].ip()));
+            SheetNode {
+                node: record.node(),
+                addresses: record.addresses.iter().take(1).chain(outside).copied().collect(),
+                name: name_of(&view.table, &record.node()),
+            }
+        });
+        nodes.collect()
+    }
+
+    pub(super) fn remember_sheet(&self, nodes: &[SheetNode]) -> Result<(), SessionError> {
+        let sheet = nodes.to_vec();
+        self.change_profile(|profile| home::VaultSettings { sheet, ..profile })
+    }
+}
