@@ -55,7 +55,7 @@ struct Written {
 #[derive(Deserialize)]
 struct Lists {
     paths: Vec<String>,
-    #[serde(rename = "exclude-path")]
+    #[serde(rename = "exclude-path", alias = "exclude_path")]
     exclude: Option<Vec<String>>,
 }
 
@@ -253,6 +253,20 @@ impl Nightly {
             fs::remove_dir_all(&self.home).with_context(|| human::path(&self.home))
         } else {
             Ok(())
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The list is replaced in either spelling, so an unread one would be lost.
+    #[test]
+    fn exclusions_are_read_in_both_spellings() {
+        for key in ["exclude-path", "exclude_path"] {
+            let Written { backup } = toml::from_str(&format!("[backup]\npaths = []\n{key} = ['/private']")).unwrap();
+            assert_eq!(backup.exclude.unwrap(), ["/private"]);
         }
     }
 }
