@@ -481,6 +481,35 @@ fn a_running_writer_does_not_commit_on_a_state_that_all_replicas_have_lost() {
     }
 }
 
+/// Three of seven nodes can take a stripe, and cannot show that the state is lost.
+#[test]
+fn nor_does_it_while_the_older_images_start_one_by_one() {
+    sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
+        let (mut cluster, session) = with_vault(network, 7, "1+2").await;
+        session.outlast(potluck::session::OUTAGE);
+        let images = Vec::from_iter((0..7).map(|number| cluster.copy_of(number).unwrap()));
+        commit(&cluster, &session, "lost").await;
+        let mut writer = session.writer().await.unwrap();
+        vaults::put(&mut writer, &[("new", noise(9, 1_000))].into()).await;
+        for (number, image) in images.into_iter().enumerate() {
+            cluster.kill(number).await;
+            cluster.restore(number, image).unwrap();
+        }
+        for number in 0..3 {
+            cluster.start(number).await.unwrap();
+        }
+        sleep(seconds(5)).await;
+        let the_rest = async {
+            sleep(seconds(45)).await;
+            for number in 3..7 {
+                cluster.start(number).await.unwrap();
+            }
+        };
+        let ((), committed) = tokio::join!(the_rest, writer.commit());
+        assert!(matches!(committed, Err(SessionError::RolledBack { .. })), "{committed:?}");
+    });
+}
+
 #[test]
 fn leaving_nodes_miss_what_was_put_after_their_leave() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {

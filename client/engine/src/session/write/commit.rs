@@ -54,6 +54,11 @@ impl Writer {
                     before = Some(error);
                     outage.pause().await;
                 }
+                Err(SessionError::NoQuorum(stale)) if outage.has_time(&mut until) => {
+                    tracing::info!(%stale, "the state that the commit builds on is not confirmed: retrying");
+                    outage.pause().await;
+                }
+                Err(error @ SessionError::RolledBack { .. }) => return Err(error),
                 // Prefer the earlier error: it warns that the head may still appear.
                 Err(error) => return Err(before.unwrap_or(error)),
                 Ok(committed) => return Ok(committed),

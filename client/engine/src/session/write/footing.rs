@@ -46,8 +46,8 @@ impl Footing {
     /// Reads the heads, and fails if a quorum has lost the footing.
     pub(in crate::session) async fn read_heads(&mut self, session: &Session) -> Result<Heads, SessionError> {
         let mut heads = session.read_heads().await?;
-        if heads.lack(&self.state) && !matches!(heads.stale, None | Some(Stale::TooFew { .. })) {
-            // Unsettled replicas may still learn it.
+        if heads.lack(&self.state) && !matches!(heads.stale, None | Some(Stale::TooFew { answered: 0, .. })) {
+            // Only a settled quorum can tell a lag from a loss, and the write must not be the one to wait for it.
             heads = session.quorum(QUORUM_WAIT).await?;
         }
         if heads.stale.is_none() {
