@@ -34,6 +34,23 @@ const NODE_ACTORS: [&str; 14] = [
     "trash", "losses",
 ];
 
+/// The methods of a session or a writer that only a task may call, since it has their guards.
+const GUARDED_CALLS: [&str; 13] = [
+    "forget",
+    "prune",
+    "plan_prune",
+    "let_go",
+    "accept_loss",
+    "writer_without",
+    "hold_all",
+    "remove_all",
+    "bring_back",
+    "recode",
+    "set_coded",
+    "accept_rollback",
+    "accept_nightly_rollback",
+];
+
 /// A file's text, as its rules see it.
 struct Text<'a> {
     /// From the workspace's root, with `/` between the parts.
@@ -216,13 +233,10 @@ const RULES: [Rule; 20] = [
         },
     },
     Rule {
-        name: "the command line does not decide what is forgotten, given up or pruned",
+        name: "the front end leaves decisions about data to the tasks",
         within: &["client/src/cli"],
         except: &[],
-        is_broken: |text| {
-            let calls = ["forget", "prune", "plan_prune", "let_go", "accept_loss", "writer_without", "hold_all"];
-            calls.iter().any(|call| text.code.contains(&format!(".{call}(")))
-        },
+        is_broken: |text| GUARDED_CALLS.iter().any(|call| text.code.contains(&format!(".{call}("))),
     },
     Rule {
         name: "only os names the operating system",

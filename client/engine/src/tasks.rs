@@ -4,6 +4,7 @@
 //! [`Observer`] hears facts, for which it chooses the words. Errors state facts too, and name no command to type.
 
 pub mod check;
+pub mod delete;
 pub mod drill;
 pub mod dump;
 mod error;
@@ -14,11 +15,15 @@ pub mod json;
 pub mod lookup;
 mod observer;
 pub mod prune;
+pub mod recode;
+pub mod retag;
 pub mod retention;
+pub mod rollback;
 pub mod routine;
 pub mod selection;
 pub mod status;
 pub mod tags;
+pub mod undelete;
 
 pub use self::error::TaskError;
 pub use self::observer::{Notice, Observer, PATIENCE, Unobserved, waiting};

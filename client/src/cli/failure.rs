@@ -128,6 +128,7 @@ fn advice(error: &TaskError) -> String {
         TaskError::TooFullToPrune => {
             ". 'potluck prune --max-unused 100' needs the least space; if that fails too, ask for a little more".into()
         }
+        TaskError::RollbackUnknown(_) => ": try again when more nodes are up".into(),
         TaskError::Late(_) => ": 'potluck snapshots' waits longer".into(),
         _ => String::new(),
     }

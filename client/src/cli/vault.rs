@@ -21,7 +21,7 @@ use zeroize::Zeroizing;
 use self::holds::Holds;
 use self::sheet::{NewSheet, Paper};
 use super::context::Context;
-use super::failure::{NoKey, NotCertain, Usage};
+use super::failure::{NoKey, Usage};
 use super::options::Options;
 use super::terminal::passphrase;
 use super::terminal::prompt::{self, agree};
@@ -30,7 +30,8 @@ use super::terminal::table::{Cell, Table};
 use super::upkeep::recode::{self, Recode};
 use crate::cluster::address::NodeAddress;
 use crate::session::home::DEFAULT_VAULT;
-use crate::session::{Freshness, HomeError, Session, SessionError, State, VaultFolder};
+use crate::session::{HomeError, Session, SessionError, State, VaultFolder};
+use crate::tasks::rollback::Comparison;
 use crate::tasks::status::doubts;
 use crate::tasks::waiting;
 use crate::vault::keyfile::{Cost, Protection};
@@ -552,24 +553,15 @@ async fn scheme(context: &Context<'_>, chosen: SchemeOptions) -> anyhow::Result<
 
 async fn accept_rollback(context: &Context<'_>, accept: AcceptRollback) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
-    let state = waiting(context.screen, "the vault's newest state from enough nodes", session.state()).await?;
-    let screen = context.screen;
-    let of_night = waiting(screen, "the vault's newest state from enough nodes", session.nightly_rollback()).await;
-    // A rollback is certain even if some commit cannot be read.
-    if let (Freshness::PossiblyStale(why), None, None) = (&state.freshness, &state.rollback, &of_night) {
-        let why = format!(
-            "cannot tell now whether the newest state of the vault is lost ({why}). Nothing was changed: try again \
-             when more nodes are up"
-        );
-        return Err(NotCertain(why).into());
-    }
-    let Some(rollback) = state.rollback.iter().chain(&of_night).max_by_key(|rollback| rollback.seen_ms) else {
+    let (screen, comparison) = (context.screen, Comparison::make(&session, context.screen).await?);
+    let state = comparison.shown();
+    let Some(rollback) = comparison.rollback() else {
         if screen.json {
             screen.object(&json!({ "accepted": false, "shown_ms": state.committed_ms }))?;
         } else {
             screen.remark(format!(
                 "There is nothing to accept: the cluster shows all that this device has seen (the state of {}).",
-                committed_text(&state)
+                committed_text(state)
             ))?;
         }
         if state.behind {
@@ -581,7 +573,7 @@ async fn accept_rollback(context: &Context<'_>, accept: AcceptRollback) -> anyho
         session.close().await;
         return Ok(ExitCode::Success);
     };
-    let (shown, seen) = (committed_text(&state), human::date(rollback.seen_ms));
+    let (shown, seen) = (committed_text(state), human::date(rollback.seen_ms));
     if !accept.yes {
         agree(&format!(
             "The cluster shows the vault's state of {shown}.\nThis device has seen a newer one, of {seen}: nodes have \
@@ -590,10 +582,7 @@ async fn accept_rollback(context: &Context<'_>, accept: AcceptRollback) -> anyho
              first.\n"
         ))?;
     }
-    session.accept_rollback(&state)?;
-    if of_night.is_some() {
-        session.accept_nightly_rollback(&state)?;
-    }
+    comparison.accept()?;
     if screen.json {
         screen.object(&json!({ "accepted": true, "shown_ms": state.committed_ms, "seen_ms": rollback.seen_ms }))?;
     } else {

@@ -67,6 +67,9 @@ pub enum TaskError {
     /// Parts of the vault are unreadable, and the `absent` nodes may have them. A prune must `accept` these losses.
     #[error("nothing was pruned")]
     Losses { accept: Vec<String>, absent: Absent },
+    /// Too few nodes answer to tell whether the vault was rolled back.
+    #[error("cannot tell now whether the newest state of the vault is lost ({0}). Nothing was changed")]
+    RollbackUnknown(String),
     /// There is no room to move the data that stays.
     #[error("your friends' disks are too full to prune. Nothing is lost")]
     TooFullToPrune,
@@ -107,9 +110,12 @@ impl TaskError {
                 ExitCode::Usage
             }
             Self::Losses { absent: Absent::Nobody, .. } => ExitCode::Damaged,
-            Self::Losses { .. } | Self::LostState { .. } | Self::LossPassed | Self::TooFullToPrune | Self::Late(_) => {
-                ExitCode::Unavailable
-            }
+            Self::Losses { .. }
+            | Self::LostState { .. }
+            | Self::LossPassed
+            | Self::TooFullToPrune
+            | Self::RollbackUnknown(_)
+            | Self::Late(_) => ExitCode::Unavailable,
         }
     }
 }

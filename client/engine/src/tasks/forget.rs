@@ -7,6 +7,7 @@ use jiff::tz::TimeZone;
 use potluck_proto::id::DeviceId;
 use serde::Serialize;
 
+use super::observer::NEWEST_STATE;
 use super::retention::{Dated, Policy};
 use super::selection::{SnapshotFilter, pick};
 use super::tags::has_tag;
@@ -92,7 +93,7 @@ pub async fn forget(
     if !dry_run {
         session.may_remove()?;
     }
-    let mut writer = waiting(observer, "the vault's newest state from enough nodes", session.writer()).await?;
+    let mut writer = waiting(observer, NEWEST_STATE, session.writer()).await?;
     if !dry_run {
         // An undelete finds only snapshots that one of the owner's commits has listed.
         writer.settle().await?;

@@ -53,6 +53,10 @@ pub enum Notice<'a> {
     NoMatch(TaskError),
     /// A rule keeps this tag, and no snapshot has it.
     UnknownTag(&'a str),
+    /// This tag was to be removed, and the snapshot does not have it.
+    NotTagged(&'a ListedSnapshot, &'a str),
+    /// A recode has stored its data, and commits now.
+    Committing,
     /// A prune has published its sweep, and waits for the nodes to follow it.
     Swept,
     /// The archive's format cannot hold this path.
@@ -67,6 +71,9 @@ pub enum Notice<'a> {
 pub async fn waiting<T>(observer: &dyn Observer, what: &str, work: impl Future<Output = T>) -> T {
     with_patience(PATIENCE, work, || observer.waiting_for(what)).await
 }
+
+/// What a task waits for before it writes.
+pub(super) const NEWEST_STATE: &str = "the vault's newest state from enough nodes";
 
 /// Waits for `work`. After `patience`, calls `notice` and holds its result until the work is done.
 async fn with_patience<T, N>(patience: Duration, work: impl Future<Output = T>, notice: impl FnOnce() -> N) -> T {

@@ -8,6 +8,7 @@ use potluck_proto::wire::FollowSweepReply;
 use serde::Serialize;
 use tokio::time::Instant;
 
+use super::observer::NEWEST_STATE;
 use super::{Notice, Observer, TaskError, waiting};
 use crate::exit::ExitCode;
 use crate::session::{Absent, Loss, Losses, Plan, Progress, Session, SessionError, State, Writer};
@@ -181,7 +182,7 @@ async fn begin(
     observer: &dyn Observer,
 ) -> Result<(Writer, bool), TaskError> {
     session.may_remove()?;
-    let error = match waiting(observer, "the vault's newest state from enough nodes", session.writer()).await {
+    let error = match waiting(observer, NEWEST_STATE, session.writer()).await {
         Err(error @ (SessionError::Read(_) | SessionError::RolledBack { .. })) => error,
         writer => return Ok((writer?, false)),
     };

@@ -4,7 +4,6 @@ mod forget;
 
 use clap::Args;
 use owo_colors::Style;
-use potluck_proto::text;
 use serde_json::json;
 
 pub(crate) use self::forget::{Forget, forget};
@@ -19,8 +18,8 @@ use crate::cli::terminal::table::{Cell, Table};
 use crate::human::{self, short};
 use crate::session::ListedSnapshot;
 use crate::tasks::json::set_path;
+use crate::tasks::retag::{RetagOptions, Retagged, retag};
 use crate::tasks::selection::pick;
-use crate::tasks::tags::{each_tag, has_tag, normalized};
 use crate::vault::snapshot::Snapshot;
 
 #[derive(Debug, Args)]
@@ -114,21 +113,9 @@ pub(crate) async fn snapshots(context: &Context<'_>, snapshots: Snapshots) -> an
 
 pub(crate) async fn tag(context: &Context<'_>, tag: Tag) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
-    let mut writer = context.writer(&session).await?;
-    let all = context.snapshots(&session, writer.base()).await?;
-    let mut renamed = Vec::new();
-    for id in &tag.ids {
-        let kept = pick(context.screen, &session, &all, id)?;
-        let had = || each_tag(&kept.snapshot.tags).filter(|tag| !tag.is_empty());
-        for unknown in each_tag(&tag.remove).filter(|tag| !has_tag(&kept.snapshot.tags, tag)) {
-            context.screen.warn(format!("snapshot {} has no tag \"{}\"", short(&kept.id), text::excerpt(unknown)));
-        }
-        let tags = normalized(had().filter(|one| !has_tag(&tag.remove, one)).chain(each_tag(&tag.add)))?;
-        let changed = Snapshot { tags, ..kept.snapshot.clone() };
-        renamed.push((kept, writer.replace(kept, changed).await?));
-    }
-    context.commit(writer).await?;
-    for (old, new) in &renamed {
+    let mut options = RetagOptions::default();
+    (options.ids, options.add, options.remove) = (tag.ids, tag.add, tag.remove);
+    for Retagged { old, new, .. } in retag(&session, &options, context.screen).await? {
         if context.screen.json {
             context.screen.object(&json!(new))?;
         } else {

@@ -36,6 +36,9 @@ impl Observer for Screen {
             Notice::UnknownTag(tag) => {
                 self.warn(format!("no snapshot has the tag \"{}\": it keeps nothing", excerpt(tag)))
             }
+            Notice::NotTagged(snapshot, tag) => {
+                self.warn(format!("snapshot {} has no tag \"{}\"", short(&snapshot.id), excerpt(tag)))
+            }
             Notice::NotPackable(key) => self.warn(format!("left out: {}: no archive can hold it", human::name(key))),
             Notice::NotRestored { key, why } => {
                 let why = why.map(|error| format!(": {}", failure::text(&error.into()))).unwrap_or_default();

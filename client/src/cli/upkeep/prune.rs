@@ -18,8 +18,7 @@ use crate::cli::terminal::table::{Cell, Table};
 use crate::human::{self, short};
 use crate::session::{Absent, Loss, Losses, Plan, Progress, Session};
 use crate::tasks::prune::{self as task, COMMITS, MAX_UNUSED, PruneOptions};
-use crate::tasks::selection::pick_forgotten;
-use crate::tasks::{Notice, Observer, TaskError, waiting};
+use crate::tasks::{self, Notice, Observer, TaskError, waiting};
 
 #[derive(Debug, Clone, Args)]
 #[command(after_help = "Data that no file or snapshot needs goes to the nodes' trash. It is deleted after seven days \
@@ -93,34 +92,23 @@ pub(crate) async fn stats(context: &Context<'_>) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::Success)
 }
 
-impl Prune {
-    /// A prune with default options.
-    pub(crate) fn usual(accept_loss: Vec<String>) -> Self {
-        Self { max_unused: MAX_UNUSED, accept_loss, dry_run: false, options: Options::default() }
-    }
-
-    /// The prune after deleting a vault, when commits that may come back are unwanted too.
-    pub(crate) fn of_all() -> Self {
-        Self::usual(vec![COMMITS.into()])
-    }
-}
-
-pub(crate) async fn prune(context: &Context<'_>, prune: Prune) -> anyhow::Result<ExitCode> {
-    let session = context.open().await?;
-    let code = run(context, &session, &prune).await?;
+pub(crate) async fn prune(context: &Context<'_>, args: Prune) -> anyhow::Result<ExitCode> {
+    let (session, mut options) = (context.open().await?, PruneOptions::default());
+    (options.max_unused, options.accept_loss) = (args.max_unused, args.accept_loss);
+    let code = if args.dry_run {
+        let plan = options.plan(&session, &context.state(&session, false).await?, context.screen).await?;
+        dry_run(context.screen, &session, &plan).await?
+    } else {
+        run(context, &session, &options).await?
+    };
     session.close().await;
     Ok(code)
 }
 
-/// Prunes the vault, also for `forget --prune`.
-pub(crate) async fn run(context: &Context<'_>, session: &Session, args: &Prune) -> anyhow::Result<ExitCode> {
-    let (screen, mut options) = (context.screen, PruneOptions::default());
-    (options.max_unused, options.accept_loss) = (args.max_unused, args.accept_loss.clone());
-    if args.dry_run {
-        let plan = options.plan(session, &context.state(session, false).await?, screen).await?;
-        return dry_run(screen, session, &plan).await;
-    }
-    let prune = task::Prune::plan(session, &options, screen).await?;
+/// Prunes the vault, also as the last step of another command.
+pub(crate) async fn run(context: &Context<'_>, session: &Session, options: &PruneOptions) -> anyhow::Result<ExitCode> {
+    let screen = context.screen;
+    let prune = task::Prune::plan(session, options, screen).await?;
     tell_losses(screen, &prune.planned().losses);
     let prune = match prune.accept().await {
         Err(why @ TaskError::Losses { absent: Absent::Nobody, .. }) => {
@@ -235,15 +223,7 @@ pub(crate) async fn undelete(context: &Context<'_>, undelete: Undelete) -> anyho
         session.close().await;
         return Ok(ExitCode::Success);
     }
-    let mut writer = context.writer(&session).await?;
-    let mut back = Vec::new();
-    for id in &undelete.ids {
-        let one = pick_forgotten(&forgotten, id, session.now_ms())?;
-        waiting(screen, "nodes to tell what is left of it", writer.check_left(one)).await?;
-        back.push(writer.bring_back(one).await?);
-    }
-    context.commit(writer).await?;
-    for kept in &back {
+    for kept in tasks::undelete::undelete(&session, &forgotten, &undelete.ids, screen).await? {
         screen.remark(format!("snapshot {} is back", short(&kept.id)))?;
     }
     session.close().await;

@@ -3,14 +3,17 @@
 use std::sync::Arc;
 
 use clap::Args;
+use potluck_proto::sync::Mutex;
 use serde_json::json;
 
-use super::prune::{self, Prune};
+use super::prune;
 use crate::cli::context::Context;
 use crate::cli::options::Options;
 use crate::cli::terminal::meter::Meter;
-use crate::session::{Moved, Progress, Session, State, Weak};
-use crate::tasks::waiting;
+use crate::cli::terminal::notices::Relay;
+use crate::session::{Progress, Session, Weak};
+use crate::tasks::prune::PruneOptions;
+use crate::tasks::{Notice, Observer, recode as task};
 use crate::{ExitCode, human};
 
 #[derive(Debug, Args)]
@@ -40,7 +43,8 @@ impl Recode {
 
 pub(crate) async fn recode(context: &Context<'_>, recode: Recode) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
-    let mut weak = look(context, &session, &context.state(&session, false).await?).await?;
+    let mut planned = task::Recode::plan(&session, &context.state(&session, false).await?, context.screen).await?;
+    let weak = planned.weak();
     if weak.unread > 0 {
         let parts = human::count(weak.unread, "part");
         context.screen.warn(format!(
@@ -49,23 +53,18 @@ pub(crate) async fn recode(context: &Context<'_>, recode: Recode) -> anyhow::Res
     }
     let mut code = ExitCode::Success;
     if recode.dry_run || weak.is_empty() {
-        describe(context, &session, &weak)?;
+        describe(context, &session, weak)?;
     } else {
-        (weak, code) = convert(context, &session, &weak).await?;
+        code = convert(context, &session, &mut planned).await?;
     }
     if recode.prune && code == ExitCode::Success {
-        code = Box::pin(prune::run(context, &session, &Prune::usual(Vec::new()))).await?;
+        code = Box::pin(prune::run(context, &session, &PruneOptions::default())).await?;
     }
-    // This comes last, so that a nightly run tries again after any failure.
-    if weak.is_empty() && weak.unread == 0 && code == ExitCode::Success {
-        session.set_coded(session.scheme())?;
+    if code == ExitCode::Success {
+        planned.finish()?;
     }
     session.close().await;
     Ok(code)
-}
-
-async fn look(context: &Context<'_>, session: &Session, state: &State) -> anyhow::Result<Weak> {
-    Ok(waiting(context.screen, "nodes to tell how everything is coded", session.weak(state)).await?)
 }
 
 fn bears(session: &Session) -> String {
@@ -86,40 +85,33 @@ fn describe(context: &Context<'_>, session: &Session, weak: &Weak) -> std::io::R
     }
 }
 
-/// Stores the weak data again. Returns what is weak afterwards, and the exit code.
-async fn convert(context: &Context<'_>, session: &Session, weak: &Weak) -> anyhow::Result<(Weak, ExitCode)> {
-    let (screen, mut writer) = (context.screen, context.writer(session).await?);
-    let progress = Arc::new(Progress::default());
+async fn convert(context: &Context<'_>, session: &Session, planned: &mut task::Recode<'_>) -> anyhow::Result<ExitCode> {
+    let (screen, writer) = (context.screen, context.writer(session).await?);
+    let (size, progress) = (human::size(planned.weak().bytes), Arc::new(Progress::default()));
     let mut meter = Meter::bytes(screen, "coding", 0);
     meter.follow(&progress, session);
-    let Moved { chunks, left, why } = writer.recode(weak, &progress).await?;
-    meter.say("committing");
-    let committed = writer.commit().await?;
-    drop(meter);
-    context.tell_conflicts(&committed.conflicts);
-    // Another device may have written with the old scheme meanwhile.
-    let still = look(context, session, &session.state().await?).await?;
+    let meter = Mutex::new(Some(meter));
+    let observer = Relay::new(screen, |notice| match notice {
+        Notice::Committing => meter.lock().iter().for_each(|meter| meter.say("committing")),
+        notice => {
+            *meter.lock() = None;
+            screen.notice(notice);
+        }
+    });
+    let recoded = planned.run(writer, &progress, &observer).await?;
     if screen.json {
-        screen.object(&json!({
-            "chunks": chunks,
-            "left": left,
-            "weak": still.stripes(),
-            "stored_bytes": committed.bytes_stored,
-            "scheme": session.scheme().to_string(),
-            "losses_survived": committed.losses_survived,
-        }))?;
+        screen.object(&json!(recoded))?;
     } else {
-        let (size, bears) = (human::size(weak.bytes), bears(session));
-        screen.remark(format!("recoded {size} of files and snapshots: the data now {bears}"))?;
+        screen.remark(format!("recoded {size} of files and snapshots: the data now {}", bears(session)))?;
     }
-    if let Some(why) = &committed.degraded {
+    if let Some(why) = &recoded.degraded {
         screen.warn(why);
     }
-    if !still.is_empty() && left == 0 {
+    if recoded.weak > 0 && recoded.left == 0 {
         screen.warn("another device wrote at the same time, and some data still has the old scheme: run this again");
     }
-    if let Some(why) = &why {
-        screen.warn(format!("{} cannot be read now and stay as they were ({why})", human::count(left, "part")));
+    if let Some(why) = &recoded.why_left {
+        screen.warn(format!("{} cannot be read now and stay as they were ({why})", human::count(recoded.left, "part")));
     }
-    Ok((still, why.map_or(ExitCode::Success, |why| why.exit())))
+    Ok(recoded.exit())
 }

@@ -9,7 +9,8 @@ use crate::cli::options::Options;
 use crate::cli::terminal::prompt::agree;
 use crate::cli::upkeep::prune;
 use crate::mount::{Place, Staging, amount};
-use crate::session::{Device, Session, SessionError};
+use crate::session::Session;
+use crate::tasks::delete::Deletion;
 use crate::{ExitCode, human};
 
 #[derive(Debug, Args)]
@@ -26,11 +27,6 @@ pub(crate) struct Delete {
     pub(super) options: Options,
 }
 
-/// The devices that still have access. That includes readers: once the list is gone, they cannot be revoked.
-fn let_in(devices: Vec<Device>) -> impl Iterator<Item = String> {
-    devices.into_iter().filter(|device| !device.revoked).map(|device| device.name)
-}
-
 pub(super) async fn delete(context: &Context<'_>, delete: Delete) -> anyhow::Result<ExitCode> {
     delete_all(context, context.open().await?, delete.yes).await
 }
@@ -38,20 +34,14 @@ pub(super) async fn delete(context: &Context<'_>, delete: Delete) -> anyhow::Res
 /// Empties the vault, after asking unless the user has `agreed`.
 pub(crate) async fn delete_all(context: &Context<'_>, session: Session, agreed: bool) -> anyhow::Result<ExitCode> {
     let screen = context.screen;
-    if !session.is_owner() {
-        return Err(SessionError::NotOwner.into());
-    }
+    let deletion = Deletion::plan(&session, &context.state(&session, false).await?).await?;
     let staged = hold_staged(context, &session).await?;
-    let state = context.state(&session, false).await?;
-    let snapshots = session.snapshots(&state).await?.len() as u64;
-    let (devices, unlisted) = session.devices_that_are_listed(&state).await?;
-    let devices: Vec<String> = let_in(devices).chain(unlisted.devices()).collect();
-    let name = session.folder().name().to_string();
+    let Deletion { name, devices, .. } = &deletion;
     let what = format!(
         "{} with {} and {}",
-        human::count(state.files, "present file"),
-        human::size(state.bytes),
-        human::count(snapshots, "snapshot")
+        human::count(deletion.files, "present file"),
+        human::size(deletion.bytes),
+        human::count(deletion.snapshots, "snapshot")
     );
     if !agreed {
         let sent_away = match &devices[..] {
@@ -63,19 +53,16 @@ pub(crate) async fn delete_all(context: &Context<'_>, session: Session, agreed: 
              nobody can bring it back.\n"
         ))?;
     }
-    for device in &devices {
-        session.revoke_device(device).await?;
-    }
-    empty(context, &session).await?;
+    let pruning = deletion.run(&session, screen).await?;
     for (place, staging) in staged {
         place.discard(staging).await?;
     }
     if screen.json {
-        screen.object(&json!({ "name": name, "files": state.files, "snapshots": snapshots, "devices": devices }))?;
+        screen.object(&json!(deletion))?;
     } else {
         screen.remark(format!("deleted {what}"))?;
     }
-    let code = prune::run(context, &session, &prune::Prune::of_all()).await?;
+    let code = prune::run(context, &session, &pruning).await?;
     screen.remark(format!(
         "Vault {name} is empty. Its keys stay in {}: with them it can be used again, and until the nodes have emptied \
          their trash 'potluck undelete' brings snapshots back",
@@ -100,11 +87,4 @@ async fn hold_staged(context: &Context<'_>, session: &Session) -> anyhow::Result
         held.push((place, staging));
     }
     Ok(held)
-}
-
-async fn empty(context: &Context<'_>, session: &Session) -> anyhow::Result<()> {
-    let mut writer = context.writer(session).await?;
-    writer.remove_all()?;
-    context.commit(writer).await?;
-    Ok(())
 }

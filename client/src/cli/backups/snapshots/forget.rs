@@ -15,7 +15,7 @@ use crate::cli::terminal::table::{Cell, Table};
 use crate::cli::upkeep::prune;
 use crate::dates::Within;
 use crate::tasks::forget::{self as task, Decision, ForgetOptions, Forgotten, GroupBy};
-use crate::tasks::prune::COMMITS;
+use crate::tasks::prune::{COMMITS, PruneOptions};
 use crate::tasks::{Notice, Observer};
 use crate::{ExitCode, human};
 
@@ -139,7 +139,9 @@ pub(crate) async fn forget(context: &Context<'_>, args: Forget) -> anyhow::Resul
     tell(screen, &forgotten, args.dry_run)?;
     let mut code = forgotten.exit;
     if args.prune {
-        code = code.max(prune::run(context, &session, &prune::Prune::usual(args.accept_loss.clone())).await?);
+        let mut pruning = PruneOptions::default();
+        pruning.accept_loss.clone_from(&args.accept_loss);
+        code = code.max(prune::run(context, &session, &pruning).await?);
     }
     session.close().await;
     Ok(code)

@@ -1,0 +1,92 @@
+//! Stores data again that has a weaker scheme than new data gets. A prune then frees the old copies.
+
+use serde::Serialize;
+
+use super::{Notice, Observer, TaskError, waiting};
+use crate::exit::ExitCode;
+use crate::session::{Moved, Progress, Session, SessionError, State, Weak, Writer};
+
+/// The weak data of a vault, as it was last found.
+pub struct Recode<'a> {
+    session: &'a Session,
+    weak: Weak,
+}
+
+/// The outcome of a recode.
+#[derive(Debug, Serialize)]
+#[non_exhaustive]
+pub struct Recoded {
+    /// Chunks that have moved to new stripes.
+    pub chunks: u64,
+    /// Chunks and parts of trees that could not be read, and stay as they were.
+    pub left: u64,
+    /// The stripes that are still weak.
+    pub weak: u64,
+    /// What the recode has uploaded.
+    pub stored_bytes: u64,
+    /// The scheme of the new stripes, as "k+m".
+    pub scheme: String,
+    /// How many machines the new stripes may lose.
+    pub losses_survived: usize,
+    /// Why that is less than the scheme promises, if it is.
+    #[serde(skip)]
+    pub degraded: Option<String>,
+    /// Why some parts were left.
+    #[serde(skip)]
+    pub why_left: Option<SessionError>,
+}
+
+impl Recoded {
+    /// How the recode has ended.
+    #[must_use]
+    pub fn exit(&self) -> ExitCode {
+        self.why_left.as_ref().map_or(ExitCode::Success, SessionError::exit)
+    }
+}
+
+impl<'a> Recode<'a> {
+    /// Finds the weak data of a state and its snapshots. It changes nothing.
+    pub async fn plan(session: &'a Session, state: &State, observer: &dyn Observer) -> Result<Self, TaskError> {
+        let weak = waiting(observer, "nodes to tell how everything is coded", session.weak(state)).await?;
+        Ok(Self { session, weak })
+    }
+
+    /// What is left to do.
+    #[must_use]
+    pub fn weak(&self) -> &Weak {
+        &self.weak
+    }
+
+    /// Stores the weak data again, in one commit.
+    pub async fn run(
+        &mut self,
+        mut writer: Writer,
+        progress: &Progress,
+        observer: &dyn Observer,
+    ) -> Result<Recoded, TaskError> {
+        let Moved { chunks, left, why } = writer.recode(&self.weak, progress).await?;
+        observer.notice(Notice::Committing);
+        let committed = writer.commit().await?;
+        observer.notice(Notice::Conflicts(&committed.conflicts));
+        // Another device may have written with the old scheme meanwhile.
+        *self = Self::plan(self.session, &self.session.state().await?, observer).await?;
+        Ok(Recoded {
+            chunks,
+            left,
+            weak: self.weak.stripes(),
+            stored_bytes: committed.bytes_stored,
+            scheme: self.session.scheme().to_string(),
+            losses_survived: committed.losses_survived,
+            degraded: committed.degraded,
+            why_left: why,
+        })
+    }
+
+    /// Records that no data is weak, if that is known. Call it after the prune: until then, each night tries again.
+    pub fn finish(self) -> Result<(), TaskError> {
+        if self.weak.is_empty() && self.weak.unread == 0 {
+            self.session.set_coded(self.session.scheme())?;
+        }
+        Ok(())
+    }
+}

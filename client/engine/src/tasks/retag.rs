@@ -1,0 +1,54 @@
+//! Changes the tags of snapshots. A snapshot's id follows from its record, so each gets a new id.
+
+use super::observer::NEWEST_STATE;
+use super::selection::pick;
+use super::tags::{each_tag, has_tag, normalized};
+use super::{Notice, Observer, TaskError, waiting};
+use crate::archive::readable_snapshots;
+use crate::session::{ListedSnapshot, Session};
+use crate::vault::snapshot::Snapshot;
+
+/// Which snapshots gain and lose which tags.
+#[derive(Debug, Clone, Default)]
+#[non_exhaustive]
+pub struct RetagOptions {
+    /// The first digits of each snapshot's id, or "latest".
+    pub ids: Vec<String>,
+    /// The tags to add.
+    pub add: Vec<String>,
+    /// The tags to remove.
+    pub remove: Vec<String>,
+}
+
+/// One snapshot before and after.
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct Retagged {
+    /// As it was. It is no longer listed.
+    pub old: ListedSnapshot,
+    /// As it is now.
+    pub new: ListedSnapshot,
+}
+
+/// Changes all the snapshots in one commit.
+pub async fn retag(
+    session: &Session,
+    RetagOptions { ids, add, remove }: &RetagOptions,
+    observer: &dyn Observer,
+) -> Result<Vec<Retagged>, TaskError> {
+    let mut writer = waiting(observer, NEWEST_STATE, session.writer()).await?;
+    let all = readable_snapshots(session, writer.base(), observer).await?;
+    let mut changed = Vec::new();
+    for id in ids {
+        let old = pick(observer, session, &all, id)?;
+        for unknown in each_tag(remove).filter(|tag| !has_tag(&old.snapshot.tags, tag)) {
+            observer.notice(Notice::NotTagged(old, unknown));
+        }
+        let staying = each_tag(&old.snapshot.tags).filter(|tag| !tag.is_empty() && !has_tag(remove, tag));
+        let tags = normalized(staying.chain(each_tag(add)))?;
+        let new = writer.replace(old, Snapshot { tags, ..old.snapshot.clone() }).await?;
+        changed.push(Retagged { old: old.clone(), new });
+    }
+    observer.notice(Notice::Conflicts(&writer.commit().await?.conflicts));
+    Ok(changed)
+}
