@@ -1,6 +1,7 @@
 //! The command line. It parses arguments, runs one command against the library, prints the result and sets the exit
 //! code. All decisions about data are left to the library.
 
+mod advice;
 mod backups;
 mod cluster;
 mod context;

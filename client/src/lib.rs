@@ -11,6 +11,7 @@
 
 #[doc(hidden)]
 pub mod cli;
+mod machine;
 pub mod mount;
 
 pub use potluck_engine::{ExitCode, archive, session, tasks};

@@ -134,7 +134,7 @@ const fn everywhere(name: &'static str, is_broken: fn(&Text<'_>) -> bool) -> Rul
     Rule { name, within: &[""], except: &[], is_broken }
 }
 
-const RULES: [Rule; 20] = [
+const RULES: [Rule; 21] = [
     everywhere("a file has at most 800 lines", |text| {
         !text.path.ends_with(".json") && text.all.lines().count() > LINE_LIMIT
     }),
@@ -180,9 +180,9 @@ const RULES: [Rule; 20] = [
         },
     },
     Rule {
-        name: "only the client's command line imports the node",
+        name: "of the client, only the command line and the machine's setup import the node",
         within: &["client/"],
-        except: &["client/src/cli", "client/tests/", "client/examples/"],
+        except: &["client/src/cli", "client/src/machine", "client/tests/", "client/examples/"],
         is_broken: |text| text.names_any(&["potluck_node"]),
     },
     Rule {
@@ -233,8 +233,17 @@ const RULES: [Rule; 20] = [
         },
     },
     Rule {
+        name: "the machine's setup and the mount neither ask nor print",
+        within: &["client/src/machine", "client/src/mount"],
+        except: &[],
+        is_broken: |text| {
+            let terminal = ["clap", "anyhow", "io::stdin", "print!", "println!", "eprint!", "eprintln!"];
+            text.imports(&["cli"]) || text.names_any(&terminal)
+        },
+    },
+    Rule {
         name: "the front end leaves decisions about data to the tasks",
-        within: &["client/src/cli"],
+        within: &["client/src/cli", "client/src/machine"],
         except: &[],
         is_broken: |text| GUARDED_CALLS.iter().any(|call| text.code.contains(&format!(".{call}("))),
     },
@@ -340,6 +349,7 @@ fn each_rule_can_fail() {
         ("node/src/repair/decide/ledger.rs", "//! Ledger.\nasync fn ask() {}\n"),
         ("node/src/simulate/world.rs", "//! World.\nuse crate::repair::act::survey;\n"),
         ("client/engine/src/archive/walk.rs", "//! Walk.\nfn warn() { eprintln!(); }\n"),
+        ("client/src/machine/join.rs", "//! Join.\nuse crate::cli::terminal::prompt;\n"),
         ("client/src/cli/vault.rs", "//! Vault.\nfn f() { writer.forget(all) }\n"),
         ("client/engine/src/archive/walk.rs", "//! Walk.\nuse std::os::unix::fs::MetadataExt;\n"),
         ("node/src/tall.rs", &tall),

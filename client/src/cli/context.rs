@@ -26,6 +26,8 @@ pub(super) struct Context<'a> {
     pub(super) screen: &'a Screen,
     pub(super) home: Home,
     pub(super) environment: Environment,
+    /// The vault that the user has named, if any.
+    pub(super) vault: Option<String>,
 }
 
 impl<'a> Context<'a> {
@@ -34,7 +36,8 @@ impl<'a> Context<'a> {
         let [upload, download] = [options.limit_upload, options.limit_download].map(|limit| limit.map(|size| size.0));
         let outside = Hosted::current().map_or_else(Environment::real, |hosted| Ok(hosted.environment()))?;
         let environment = Environment { speed: Speed { upload, download }, node: options.node.clone(), ..outside };
-        Ok(Self { options, screen, home, environment })
+        let from_environment = || std::env::var(VAULT_VARIABLE).ok().filter(|name| !name.is_empty());
+        Ok(Self { vault: options.vault.clone().or_else(from_environment), options, screen, home, environment })
     }
 
     /// Tunes the context for a command that moves few bytes.
@@ -45,18 +48,13 @@ impl<'a> Context<'a> {
     /// The same context, asking this node first if one is given, and `--node` names none.
     pub(super) fn at(&self, node: Option<NodeAddress>) -> Self {
         let environment = Environment { node: self.environment.node.clone().or(node), ..self.environment.clone() };
-        Self { options: self.options.clone(), screen: self.screen, home: self.home.clone(), environment }
-    }
-
-    /// The name that the user gave, if any.
-    pub(super) fn vault_name(&self) -> Option<String> {
-        let from_environment = || std::env::var(VAULT_VARIABLE).ok().filter(|name| !name.is_empty());
-        self.options.vault.clone().or_else(from_environment)
+        let (options, home, vault) = (self.options.clone(), self.home.clone(), self.vault.clone());
+        Self { options, screen: self.screen, home, environment, vault }
     }
 
     /// The folder of the selected vault.
     pub(super) fn folder(&self) -> Result<VaultFolder, SessionError> {
-        Ok(self.home.only_or_default(self.vault_name().as_deref())?)
+        Ok(self.home.only_or_default(self.vault.as_deref())?)
     }
 
     /// Opens the selected vault, asking for its passphrase if it has one.

@@ -1,14 +1,14 @@
-//! Maps errors to exit codes, and adds to the fact that a task states the command to type.
+//! Maps errors to exit codes and messages.
 
 use std::io::ErrorKind;
 
+use super::advice;
 use crate::ExitCode;
 use crate::archive::PatternError;
+use crate::machine::MachineError;
 use crate::mount::MountError;
-use crate::session::{Absent, SessionError};
+use crate::session::SessionError;
 use crate::tasks::TaskError;
-use crate::tasks::prune::STATE;
-use crate::tasks::selection::FEWEST_DIGITS;
 use crate::vault::VaultError;
 
 /// The arguments are invalid.
@@ -72,6 +72,9 @@ impl Failure {
             if let Some(error) = cause.downcast_ref::<MountError>() {
                 return Self { code: error.exit(), silent: false };
             }
+            if let Some(code) = cause.downcast_ref().and_then(MachineError::exit) {
+                return Self { code, silent: false };
+            }
             if cause.is::<Usage>() || cause.is::<PatternError>() {
                 return Self { code: ExitCode::Usage, silent: false };
             }
@@ -103,59 +106,7 @@ pub(super) fn text(error: &anyhow::Error) -> String {
         let cause = cause.to_string();
         if text.contains(&cause) { text } else { format!("{text}: {cause}") }
     });
-    facts + &error.downcast_ref().map(advice).unwrap_or_default()
-}
-
-/// What follows a task's message.
-fn advice(error: &TaskError) -> String {
-    match error {
-        TaskError::NoMatch(_) => ": 'potluck snapshots' lists all".into(),
-        TaskError::NoSnapshot => ": 'potluck backup FOLDER' makes one".into(),
-        TaskError::NotAnId(_) => {
-            format!(": give at least {FEWEST_DIGITS} digits of its id, or 'latest'. Paths come after that")
-        }
-        TaskError::UnknownId(_) => ": 'potluck snapshots' lists them, 'potluck undelete' the forgotten ones".into(),
-        TaskError::AmbiguousId(_) => ": give more digits".into(),
-        TaskError::KeepsNothing { .. } => ". Add --keep-last 1, or name the snapshots by their ids".into(),
-        TaskError::Behind => ". If the nodes are gone for good, add --accept-loss".into(),
-        TaskError::LostState { absent, .. } => format!(". {}", lost_state_advice(*absent)),
-        TaskError::LossPassed => ", run the same command again".into(),
-        TaskError::Losses { accept, absent } => format!(
-            ". {}. If it is gone for good, continue without these files with 'potluck prune --accept-loss {}'",
-            where_to_look(*absent),
-            accept.join(",")
-        ),
-        TaskError::TooFullToPrune => {
-            ". 'potluck prune --max-unused 100' needs the least space; if that fails too, ask for a little more".into()
-        }
-        TaskError::RollbackUnknown(_) => ": try again when more nodes are up".into(),
-        TaskError::Late(_) => ": 'potluck snapshots' waits longer".into(),
-        _ => String::new(),
-    }
-}
-
-/// How to go on when the newest state cannot be read.
-pub(super) fn lost_state_advice(absent: Absent) -> String {
-    let way = match absent {
-        Absent::Silent(_) => "If that cannot be, run 'potluck node lost' first".into(),
-        _ => format!(
-            "If it is gone for good, give up ALL files and snapshots, also the older ones, and use the vault anew with \
-             'potluck prune --accept-loss {STATE}'"
-        ),
-    };
-    format!("{}. {way}", where_to_look(absent))
-}
-
-fn where_to_look(absent: Absent) -> String {
-    match absent {
-        Absent::Silent(1) => "A node is away and may have that: bring it back".into(),
-        Absent::Silent(away) => format!("{away} nodes are away and may have that: bring them back"),
-        Absent::Lost(1) => "All members answer. Only the node that was declared lost may still have that".into(),
-        Absent::Lost(lost) => {
-            format!("All members answer. Only the {lost} nodes that were declared lost may have that")
-        }
-        _ => "Check that the disks of all nodes work, and that this program is not older than on other devices".into(),
-    }
+    facts + &advice::after(error)
 }
 
 #[cfg(test)]

@@ -2,7 +2,6 @@
 //!
 //! A profile's sections are commands and their keys are the commands' options, so it can do all that they can.
 
-pub(crate) mod job;
 mod leftovers;
 mod metrics;
 mod reading;
@@ -17,7 +16,6 @@ use anyhow::Context as _;
 use clap::Args;
 use potluck_proto::human::Span;
 
-use self::job::{Job, program};
 use self::reading::Profile;
 use self::step::Step;
 use super::context::Context;
@@ -25,6 +23,8 @@ use super::options::Options;
 use super::terminal::screen::Screen;
 use super::{failure, signalled};
 use crate::dates::time_of_day;
+use crate::machine::job::{Job, program};
+use crate::machine::power::on_battery;
 use crate::session::home::expanded;
 use crate::session::{Home, SessionError};
 use crate::tasks::routine::{Done, Ending, Halt, News, Routine, StepId, StepKind, nightly_vault, to_spread};
@@ -242,31 +242,6 @@ pub(super) fn flaw(profile: &Path) -> Option<String> {
     Profile::load(profile).err().map(|error| failure::text(&error))
 }
 
-/// Whether the machine is known to run on battery.
-fn on_battery() -> bool {
-    if cfg!(target_os = "macos") {
-        let told = Process::new("pmset").args(["-g", "batt"]).output();
-        return told.is_ok_and(|told| String::from_utf8_lossy(&told.stdout).contains("'Battery Power'"));
-    }
-    is_discharging(Path::new("/sys/class/power_supply"))
-}
-
-/// Whether a battery is discharging and no adapter is plugged in. See the kernel's `sysfs-class-power` documentation.
-fn is_discharging(supplies: &Path) -> bool {
-    let supplies: Vec<PathBuf> =
-        std::fs::read_dir(supplies).into_iter().flatten().flatten().map(|entry| entry.path()).collect();
-    let says = |supply: &Path, file: &str, word: &str| {
-        std::fs::read_to_string(supply.join(file)).is_ok_and(|text| text.trim() == word)
-    };
-    let is_plugged_in = |supply: &PathBuf| {
-        let online = ["1", "2"].iter().any(|online| says(supply, "online", online));
-        online && !says(supply, "type", "Battery")
-    };
-    // A mouse has a battery too.
-    let is_emptied = |supply: &PathBuf| says(supply, "status", "Discharging") && !says(supply, "scope", "Device");
-    supplies.iter().any(is_emptied) && !supplies.iter().any(is_plugged_in)
-}
-
 fn hook(command: &str, code: ExitCode) -> anyhow::Result<std::process::ExitStatus> {
     let mut shell = Process::new("sh");
     shell.arg("-c").arg(command).env("POTLUCK_EXIT_CODE", code.to_string());
@@ -275,7 +250,7 @@ fn hook(command: &str, code: ExitCode) -> anyhow::Result<std::process::ExitStatu
 
 pub(super) fn schedule(args: Schedule, options: &Options, screen: &Screen) -> anyhow::Result<ExitCode> {
     let path = file(args.file, options)?;
-    let program = program().context("cannot find the path of this program")?;
+    let program = program()?;
     // The scheduled run inherits neither this command's options nor its environment.
     let lasting = options.lasting()?;
     match Profile::load(&path) {
@@ -344,24 +319,6 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
-
-    #[test]
-    fn a_laptop_runs_on_battery_unless_it_is_plugged_in() {
-        let folder = tempfile::tempdir().unwrap();
-        let supply = |name: &str, files: &[(&str, &str)]| {
-            std::fs::create_dir_all(folder.path().join(name)).unwrap();
-            files.iter().for_each(|(file, text)| {
-                std::fs::write(folder.path().join(name).join(file), format!("{text}\n")).unwrap();
-            });
-            is_discharging(folder.path())
-        };
-        assert!(!is_discharging(&folder.path().join("none")));
-        assert!(!supply("mouse", &[("type", "Battery"), ("scope", "Device"), ("status", "Discharging")]));
-        assert!(!supply("BAT0", &[("type", "Battery"), ("status", "Full")]));
-        assert!(supply("BAT0", &[("status", "Discharging")]));
-        assert!(supply("AC", &[("type", "Mains"), ("online", "0")]));
-        assert!(!supply("AC", &[("online", "1")]));
-    }
 
     #[test]
     fn no_job_takes_the_place_of_another() {

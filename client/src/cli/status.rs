@@ -4,7 +4,6 @@
 //! and then the error.
 
 mod backups;
-mod jobs;
 
 use serde_json::json;
 
@@ -13,6 +12,7 @@ use super::cluster::verdict;
 use super::context::Context;
 use super::failure::{self, Failure};
 use super::terminal::table::Table;
+use crate::machine::scheduled;
 use crate::session::VaultFolder;
 use crate::tasks::status::{Concern, Reports, Status};
 use crate::{ExitCode, human};
@@ -27,7 +27,7 @@ pub(super) async fn status(context: &Context<'_>, args: &StatusOptions) -> anyho
         status.is_staging_stuck = staged.iter().any(|(_, is_stuck)| *is_stuck);
         status.waits = staged.into_iter().map(|(line, _)| line).collect();
         let asked = ask(context, &mut status).await;
-        status.scheduled = jobs::of(&vault, &context.environment, &mut status.waits).await;
+        status.scheduled = scheduled::of(&vault, &context.environment, super::profile::flaw, &mut status.waits).await;
         asked
     };
     status.now_ms = (context.environment.clock)();

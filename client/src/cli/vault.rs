@@ -223,7 +223,7 @@ fn new_folder(context: &Context<'_>, keeping: &Keeping) -> anyhow::Result<VaultF
 }
 
 fn named_folder(context: &Context<'_>, keeping: &Keeping) -> Result<VaultFolder, SessionError> {
-    let name = keeping.name.clone().or_else(|| context.vault_name()).unwrap_or_else(|| DEFAULT_VAULT.into());
+    let name = keeping.name.clone().or_else(|| context.vault.clone()).unwrap_or_else(|| DEFAULT_VAULT.into());
     Ok(context.home.vault(&name)?)
 }
 

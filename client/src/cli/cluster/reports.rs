@@ -11,14 +11,12 @@ use super::verdict;
 use crate::cli::context::Context;
 use crate::cli::failure::{Missing, Usage};
 use crate::cli::options::Options;
+use crate::machine::SERVICE_DATA;
 use crate::session::home::expanded;
 use crate::session::{HomeError, SessionError};
 
 #[cfg(feature = "embedded")]
 mod node;
-
-/// The data folder of the systemd service.
-pub(crate) const SERVICE_DATA: &str = "/var/lib/potluck";
 
 #[derive(Debug, Args)]
 #[command(after_help = verdict::EXIT_CODES)]
@@ -41,7 +39,7 @@ impl StatusOptions {
             return if means_a_vault { Err(Usage(clash.into()).into()) } else { Ok(Some(expanded(data.clone()))) };
         }
         let Err(none @ SessionError::Home(HomeError::NoVault(_))) = context.folder() else { return Ok(None) };
-        if means_a_vault || context.vault_name().is_some() || !cfg!(feature = "embedded") {
+        if means_a_vault || context.vault.is_some() || !cfg!(feature = "embedded") {
             return Err(none.into());
         }
         match std::env::var_os("POTLUCK_DATA").filter(|data| !bare(&data.to_string_lossy()).is_empty()) {

@@ -21,7 +21,7 @@ const GLANCE: Duration = Duration::from_secs(5);
 /// The staging folders of the named vault, or of all vaults.
 pub(super) fn all(context: &Context<'_>) -> anyhow::Result<Vec<(VaultFolder, Place)>> {
     let mut names = context.home.vaults().map_err(SessionError::from)?;
-    if context.vault_name().is_some() || names.is_empty() {
+    if context.vault.is_some() || names.is_empty() {
         names = vec![context.folder()?.name().into()];
     }
     let mut places = Vec::new();

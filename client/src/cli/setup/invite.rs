@@ -6,12 +6,12 @@ use clap::Args;
 use potluck_proto::human::{ByteSize, Span};
 use serde_json::json;
 
-use super::machine::Machine;
+use super::notices::host;
 use crate::ExitCode;
 use crate::cli::context::Context;
-use crate::cli::failure::Missing;
 use crate::cli::options::Options;
 use crate::human;
+use crate::machine::node::{InviteOptions, OwnNode};
 
 #[derive(Debug, Args)]
 pub(crate) struct Invite {
@@ -32,21 +32,8 @@ pub(crate) struct Invite {
 }
 
 pub(crate) fn invite(context: &Context<'_>, args: &Invite) -> anyhow::Result<ExitCode> {
-    let (screen, machine) = (context.screen, Machine::find(context, args.data.clone())?);
-    match machine.about()? {
-        None => return Err(Missing(
-            "this machine has no node: 'potluck found' starts a cluster, and 'potluck join TOKEN' enters a friend's"
-                .into(),
-        )
-        .into()),
-        Some(about) if about.members.is_none() => anyhow::bail!("the node does not run: 'potluck join' starts it"),
-        Some(_) => {}
-    }
-    let mut flags = vec!["--both".into(), format!("--valid-for={}", args.valid_for)];
-    flags.extend(args.name.iter().map(|name| format!("--zone={name}")));
-    flags.extend(args.quota.map(|quota| format!("--quota={quota}")));
-    let token = machine.node("invite", &flags, "")?;
-    let token = token.trim();
+    let terms = InviteOptions { zone: args.name.as_deref(), quota: args.quota, valid_for: args.valid_for };
+    let (screen, token) = (context.screen, &OwnNode::find(host(context), args.data.clone())?.invite(&terms)?);
     if screen.json {
         screen.object(&json!({ "token": token }))?;
     } else if screen.is_watched() {

@@ -9,6 +9,7 @@ use super::usage;
 use crate::cli::failure::Interrupted;
 use crate::cli::terminal::prompt;
 use crate::human;
+use crate::machine::join::usual_space;
 use crate::session::home::expanded;
 
 const GB: u64 = 1_000_000_000;
@@ -28,7 +29,7 @@ fn ask<T>(question: &str, default: T, read: impl Fn(&str) -> Result<T, String>) 
 
 /// The space to give, on a disk with `free` bytes. The default is the `present` amount, or a quarter of them.
 pub(super) fn space(free: u64, present: Option<u64>, asked: bool) -> anyhow::Result<ByteSize> {
-    let default = ByteSize(present.unwrap_or((free / 4 / GB).max(1) * GB));
+    let default = ByteSize(present.unwrap_or(usual_space(free)));
     if !asked {
         return Ok(default);
     }

@@ -9,8 +9,8 @@ use clap::Args;
 use serde_json::json;
 
 use super::prune::tell_losses;
+use crate::cli::advice::lost_state_advice;
 use crate::cli::context::Context;
-use crate::cli::failure::lost_state_advice;
 use crate::cli::options::Options;
 use crate::cli::terminal::meter::Meter;
 use crate::cli::terminal::table::{Cell, Table};

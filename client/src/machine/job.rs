@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::Context as _;
+use super::error::{MachineError, step, unwritten};
 
 /// How long a scheduled run keeps retrying.
 const PATIENCE: &str = "2h";
@@ -36,13 +36,13 @@ impl Job {
         format!("{} {} * * * {} --quiet", self.at.1, self.at.0, line.join(" "))
     }
 
-    pub(crate) fn property_list(&self) -> anyhow::Result<String> {
-        let home = std::env::var("HOME").context("HOME is not set")?;
+    pub(crate) fn property_list(&self) -> Result<String, MachineError> {
+        let home = std::env::var("HOME").map_err(|_| MachineError::NoHome)?;
         Ok(property_list(&self.name, self.careful_words(), self.at, &home))
     }
 
     /// The user's service and timer, each with its path.
-    pub(crate) fn units(&self) -> anyhow::Result<[(PathBuf, String); 2]> {
+    pub(crate) fn units(&self) -> Result<[(PathBuf, String); 2], MachineError> {
         let (line, (hour, minute)) =
             (self.words().map(|word| for_systemd(&word)).collect::<Vec<_>>().join(" "), self.at);
         let service = format!(
@@ -60,25 +60,25 @@ impl Job {
     }
 
     /// Writes the units.
-    pub(crate) fn install(&self) -> anyhow::Result<()> {
+    pub(crate) fn install(&self) -> Result<(), MachineError> {
         for (place, unit) in self.units()? {
             let written = std::fs::create_dir_all(place.with_file_name("")).and_then(|()| std::fs::write(&place, unit));
-            written.with_context(|| format!("cannot write {}", place.display()))?;
+            written.map_err(unwritten(&place))?;
         }
         Ok(())
     }
 }
 
-fn units_folder() -> anyhow::Result<PathBuf> {
+fn units_folder() -> Result<PathBuf, MachineError> {
     let config = match std::env::var_os("XDG_CONFIG_HOME").filter(|config| !config.is_empty()) {
         Some(config) => PathBuf::from(config),
-        None => PathBuf::from(std::env::var_os("HOME").context("HOME is not set")?).join(".config"),
+        None => PathBuf::from(std::env::var_os("HOME").ok_or(MachineError::NoHome)?).join(".config"),
     };
     Ok(config.join("systemd/user"))
 }
 
 /// The name of the user's timer that runs this profile, if one is installed.
-pub(crate) fn installed_timer(profile: &Path) -> Option<String> {
+pub(super) fn installed_timer(profile: &Path) -> Option<String> {
     let words = format!("{} {}", for_systemd("run"), for_systemd(&profile.display().to_string()));
     let runs_it = |timer: &Path| {
         std::fs::read_to_string(timer.with_extension("service")).is_ok_and(|service| service.contains(&words))
@@ -90,7 +90,7 @@ pub(crate) fn installed_timer(profile: &Path) -> Option<String> {
 }
 
 /// The beginning of a command to the user's own systemd.
-pub(crate) fn systemctl() -> Command {
+pub(super) fn systemctl() -> Command {
     let mut command = Command::new("systemctl");
     // After `su` or over some SSH setups, nothing points to the user's manager.
     if std::env::var_os("XDG_RUNTIME_DIR").is_none() {
@@ -102,7 +102,11 @@ pub(crate) fn systemctl() -> Command {
 
 /// The path that this program was called by. Links stay unresolved, because an upgrade points them at the new version
 /// and removes the running file.
-pub(crate) fn program() -> std::io::Result<PathBuf> {
+pub(crate) fn program() -> Result<PathBuf, MachineError> {
+    called_path().map_err(step("cannot find the path of this program"))
+}
+
+fn called_path() -> std::io::Result<PathBuf> {
     let variable = |name| std::env::var_os(name).unwrap_or_default();
     let running = std::env::current_exe()?.canonicalize()?;
     let called = PathBuf::from(std::env::args_os().next().unwrap_or_default());

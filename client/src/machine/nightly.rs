@@ -6,22 +6,19 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use anyhow::Context as _;
 use potluck_proto::durable;
 use potluck_proto::text::toml::set;
 use potluck_proto::text::{Text, complaint};
 use serde::Deserialize;
 use toml::Value;
-use zeroize::Zeroizing;
 
-use super::machine::Machine;
+use super::error::{MachineError, at, step, unwritten};
+use super::host::{Host, Notice};
+use super::job::{self, Job};
+use super::node::OwnNode;
 use super::retiring::Retiring;
-use super::{service, usage};
-use crate::cli::context::Context;
-use crate::cli::profile::job::{self, Job};
-use crate::cli::terminal::screen::Screen;
+use super::service;
 use crate::dates::time_of_day;
-use crate::human;
 use crate::session::home::{DEFAULT_VAULT, expanded};
 use crate::session::{Session, SessionError, VaultFolder};
 use crate::tasks::waiting;
@@ -77,12 +74,12 @@ fn outermost(paths: &[PathBuf], folders: &[PathBuf]) -> BTreeSet<PathBuf> {
     all.iter().filter(|path| !all.iter().any(|other| other != *path && path.starts_with(other))).cloned().collect()
 }
 
-fn systemctl(words: &[&str]) -> anyhow::Result<()> {
+fn systemctl(words: &[&str]) -> Result<(), MachineError> {
     service::run(job::systemctl().args(words), "")
 }
 
 impl Nightly {
-    pub(super) fn of(vault: &VaultFolder) -> anyhow::Result<Self> {
+    pub(super) fn of(vault: &VaultFolder) -> Result<Self, MachineError> {
         let home = std::path::absolute(vault.nightly_home().path())?;
         let profile = std::path::absolute(vault.nightly_profile())?;
         let device = vault.nightly_home().vault(DEFAULT_VAULT)?;
@@ -102,47 +99,47 @@ impl Nightly {
     }
 
     /// The profile's text and lists; `None` if there is none.
-    fn read(&self) -> anyhow::Result<Option<(String, Lists)>> {
+    fn read(&self) -> Result<Option<(String, Lists)>, MachineError> {
         let path = self.profile();
         if !path.exists() {
             return Ok(None);
         }
-        let text = Text::read(fs::File::open(&path)?, PROFILE_LIMIT).with_context(|| human::path(&path))?;
-        let text = text.as_str().with_context(|| human::path(&path))?;
+        let text = Text::read(fs::File::open(&path)?, PROFILE_LIMIT).map_err(at(&path))?;
+        let text = text.as_str().map_err(at(&path))?;
         match toml::from_str(text) {
             Ok(Written { backup }) => Ok(Some((text.into(), backup))),
             Err(error) => {
                 let why = complaint(text, error.span().map(|span| span.start), error.message());
-                usage(format!("{}: {why}. Correct that file or remove it", human::path(&path)))
+                Err(MachineError::BadProfile(path, why))
             }
         }
     }
 
     /// The folders that are kept now; `None` if that was never asked.
-    pub(super) fn folders(&self) -> anyhow::Result<Option<Vec<PathBuf>>> {
+    pub(super) fn folders(&self) -> Result<Option<Vec<PathBuf>>, MachineError> {
         let paths = self.read()?.map(|(_, lists)| lists.paths);
         Ok(paths.map(|paths| paths.into_iter().map(|path| expanded(path.into())).collect()))
     }
 
     /// Sets the nightly device up, with the `owner`'s leave.
-    pub(super) async fn add_device(&self, context: &Context<'_>, owner: &Session) -> anyhow::Result<()> {
+    pub(super) async fn add_device(&self, host: Host<'_>, owner: &Session) -> Result<(), MachineError> {
         let added = Box::pin(async {
             // An interrupted run has left the keys of a device that was never used.
             let _ = fs::remove_dir_all(self.device.path());
             let token = owner.add_nightly().await?;
             let (session, _) =
-                Session::join_vault(&context.environment, self.device.clone(), &token, Protection::Bare).await?;
+                Session::join_vault(host.environment, self.device.clone(), &token, Protection::Bare).await?;
             session.close().await;
             Ok::<_, SessionError>(())
         });
-        waiting(context.screen, "the nightly backup's device", added)
+        waiting(host.observer, "the nightly backup's device", added)
             .await
-            .context("the nightly backup is not set up yet")
+            .map_err(step("the nightly backup is not set up yet"))
     }
 
     /// The profile's text with these folders. The cache and the `secrets` inside them are left out, because this
     /// device reads its snapshots without a passphrase.
-    fn text(&self, folders: &[PathBuf], secrets: &[PathBuf]) -> anyhow::Result<String> {
+    fn text(&self, folders: &[PathBuf], secrets: &[PathBuf]) -> Result<String, MachineError> {
         let shown = |path: &Path| path.to_string_lossy().into_owned();
         let own: Vec<PathBuf> =
             std::env::home_dir().map(|home| home.join(".cache")).into_iter().chain(secrets.to_vec()).collect();
@@ -162,10 +159,11 @@ impl Nightly {
                 .collect::<Vec<_>>(),
         );
         if !lists.paths.iter().map(|path| expanded(path.into())).eq(folders.iter().cloned()) {
-            text = set(&text, Some("backup"), "paths", &paths.to_string())?;
+            text = set(&text, Some("backup"), "paths", &paths.to_string()).map_err(at(&self.profile))?;
         }
         if BTreeSet::from_iter(&exclude) != BTreeSet::from_iter(&old) {
-            text = set(&text, Some("backup"), "exclude-path", &Value::from(exclude).to_string())?;
+            text = set(&text, Some("backup"), "exclude-path", &Value::from(exclude).to_string())
+                .map_err(at(&self.profile))?;
         }
         Ok(text)
     }
@@ -182,42 +180,34 @@ impl Nightly {
     }
 
     /// Writes the profile. Its folders are also the default of the next `join`.
-    pub(super) fn keep(&self, folders: &[PathBuf], secrets: &[PathBuf]) -> anyhow::Result<()> {
+    pub(super) fn keep(&self, folders: &[PathBuf], secrets: &[PathBuf]) -> Result<(), MachineError> {
         let (path, text) = (self.profile(), self.text(folders, secrets)?);
-        durable::replace(&path, text.as_bytes()).with_context(|| format!("cannot write {}", human::path(&path)))
+        durable::replace(&path, text.as_bytes()).map_err(unwritten(&path))
     }
 
     /// Starts the timer. Returns its time, or `None` if the user has to schedule the job.
     pub(super) fn schedule(
         &self,
-        screen: &Screen,
-        machine: &Machine,
+        host: Host<'_>,
+        node: &OwnNode<'_>,
         at: Option<(u8, u8)>,
-    ) -> anyhow::Result<Option<(u8, u8)>> {
-        let job = self.job(machine.program()?, at.or_else(|| self.time()).unwrap_or(USUAL_TIME));
+    ) -> Result<Option<(u8, u8)>, MachineError> {
+        let job = self.job(node.program()?, at.or_else(|| self.time()).unwrap_or(USUAL_TIME));
         let timer = format!("{}.timer", self.name);
-        let why = if machine.is_service() {
+        let why = if node.is_service() {
             job.install()?;
             let steps: [&[&str]; 3] = [&["daemon-reload"], &["enable", &timer], &["restart", &timer]];
             let Err(error) = steps.into_iter().try_for_each(systemctl) else { return Ok(Some(job.at)) };
-            error.to_string()
+            Some(error)
         } else {
-            "no service is installed, so after each boot the node also needs 'potluck join --yes'".into()
+            None
         };
-        screen.warn(match cfg!(target_os = "macos") {
-            true => format!(
-                "nothing runs at night yet: {why}. Save this as ~/Library/LaunchAgents/{}.plist, and load it with \
-                 launchctl:\n{}",
-                self.name,
-                job.property_list()?
-            ),
-            false => format!("nothing runs at night yet: {why}. Add this line with 'crontab -e':\n{}", job.cron_line()),
-        });
+        host.listener.tell(Notice::Unscheduled { job: &job, why });
         Ok(None)
     }
 
     /// Removes the timer, if there is one.
-    fn stop(&self) -> anyhow::Result<()> {
+    fn stop(&self) -> Result<(), MachineError> {
         let units = self.job(PathBuf::new(), USUAL_TIME).units()?.map(|(path, _)| path);
         if units.iter().any(|path| path.exists()) {
             // Without a manager nothing runs, and without its files the timer cannot start again.
@@ -229,31 +219,25 @@ impl Nightly {
         Ok(())
     }
 
-    /// Asks for the vault's passphrase, if ending the nightly backup means revoking a device.
-    pub(super) fn passphrase_to_end(&self, context: &Context<'_>) -> anyhow::Result<Option<Zeroizing<String>>> {
-        if self.has_device() || self.retiring.is_any() { self.retiring.passphrase(context) } else { Ok(None) }
+    /// Whether ending the nightly backup means revoking a device.
+    pub(super) fn has_device_to_revoke(&self) -> bool {
+        self.has_device() || self.retiring.is_any()
     }
 
     /// Removes the timer and the device's keys, and notes that the device is to be revoked. The profile stays as the
     /// default of a later `join`.
-    pub(super) fn remove(&self, screen: &Screen) -> anyhow::Result<()> {
+    pub(super) fn remove(&self, host: Host<'_>) -> Result<(), MachineError> {
         if self.has_device() && self.time().is_none() {
-            screen.warn("if you have given the nightly backup to cron or launchd, remove that job");
+            host.listener.tell(Notice::ForeignScheduler);
         }
-        self.stop().context("cannot remove the nightly timer")?;
+        self.stop().map_err(step("cannot remove the nightly timer"))?;
         // The keys go even if the folder is too damaged to name its device.
         match self.has_device().then(|| self.device.device()) {
             Some(Ok(device)) => self.retiring.add(device)?,
-            Some(Err(error)) => screen.warn(format!(
-                "the nightly device cannot be revoked ({error}): see 'potluck device list' and 'potluck device revoke'"
-            )),
+            Some(Err(error)) => host.listener.tell(Notice::UnknownDevice(error)),
             None => {}
         }
-        if self.home.exists() {
-            fs::remove_dir_all(&self.home).with_context(|| human::path(&self.home))
-        } else {
-            Ok(())
-        }
+        if self.home.exists() { fs::remove_dir_all(&self.home).map_err(at(&self.home)) } else { Ok(()) }
     }
 }
 

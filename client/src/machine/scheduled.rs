@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
-use crate::cli::profile::{flaw, job};
+use super::job;
 use crate::human;
 use crate::session::home::DEFAULT_VAULT;
 use crate::session::{Environment, VaultFolder};
@@ -15,10 +15,11 @@ use crate::tasks::status::ScheduledBackup;
 /// How long systemd may take to answer.
 const SYSTEMD_DEADLINE: Duration = Duration::from_secs(3);
 
-/// The jobs that back up into a vault. What cannot be found out is added to `doubts`.
-pub(super) async fn of(
+/// The jobs that back up into a vault. `flaw` says why a profile cannot run. What is not known goes to `doubts`.
+pub(crate) async fn of(
     vault: &VaultFolder,
     environment: &Environment,
+    flaw: fn(&Path) -> Option<String>,
     doubts: &mut Vec<String>,
 ) -> Vec<ScheduledBackup> {
     let nightly = vault.nightly_home().vault(DEFAULT_VAULT).ok().filter(VaultFolder::is_set_up);

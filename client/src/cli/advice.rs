@@ -1,0 +1,130 @@
+//! What to type after an error. The library states the fact, and these words follow it.
+
+use crate::machine::{MachineError, Obstacle};
+use crate::session::Absent;
+use crate::tasks::TaskError;
+use crate::tasks::prune::STATE;
+use crate::tasks::selection::FEWEST_DIGITS;
+
+/// In a smaller cluster the default scheme uses every machine, and so would a newcomer's vault.
+const SPARING: u64 = 5;
+
+/// The end of the error's message, with its first punctuation. It may be empty.
+pub(super) fn after(error: &anyhow::Error) -> String {
+    error.downcast_ref().map(after_task).or_else(|| error.downcast_ref().map(after_machine)).unwrap_or_default()
+}
+
+fn after_task(error: &TaskError) -> String {
+    match error {
+        TaskError::NoMatch(_) => ": 'potluck snapshots' lists all".into(),
+        TaskError::NoSnapshot => ": 'potluck backup FOLDER' makes one".into(),
+        TaskError::NotAnId(_) => {
+            format!(": give at least {FEWEST_DIGITS} digits of its id, or 'latest'. Paths come after that")
+        }
+        TaskError::UnknownId(_) => ": 'potluck snapshots' lists them, 'potluck undelete' the forgotten ones".into(),
+        TaskError::AmbiguousId(_) => ": give more digits".into(),
+        TaskError::KeepsNothing { .. } => ". Add --keep-last 1, or name the snapshots by their ids".into(),
+        TaskError::Behind => ". If the nodes are gone for good, add --accept-loss".into(),
+        TaskError::LostState { absent, .. } => format!(". {}", lost_state_advice(*absent)),
+        TaskError::LossPassed => ", run the same command again".into(),
+        TaskError::Losses { accept, absent } => format!(
+            ". {}. If it is gone for good, continue without these files with 'potluck prune --accept-loss {}'",
+            where_to_look(*absent),
+            accept.join(",")
+        ),
+        TaskError::TooFullToPrune => {
+            ". 'potluck prune --max-unused 100' needs the least space; if that fails too, ask for a little more".into()
+        }
+        TaskError::RollbackUnknown(_) => ": try again when more nodes are up".into(),
+        TaskError::Late(_) => ": 'potluck snapshots' waits longer".into(),
+        _ => String::new(),
+    }
+}
+
+/// How to go on when the newest state cannot be read.
+pub(super) fn lost_state_advice(absent: Absent) -> String {
+    let way = match absent {
+        Absent::Silent(_) => "If that cannot be, run 'potluck node lost' first".into(),
+        _ => format!(
+            "If it is gone for good, give up ALL files and snapshots, also the older ones, and use the vault anew with \
+             'potluck prune --accept-loss {STATE}'"
+        ),
+    };
+    format!("{}. {way}", where_to_look(absent))
+}
+
+fn where_to_look(absent: Absent) -> String {
+    match absent {
+        Absent::Silent(1) => "A node is away and may have that: bring it back".into(),
+        Absent::Silent(away) => format!("{away} nodes are away and may have that: bring them back"),
+        Absent::Lost(1) => "All members answer. Only the node that was declared lost may still have that".into(),
+        Absent::Lost(lost) => {
+            format!("All members answer. Only the {lost} nodes that were declared lost may have that")
+        }
+        _ => "Check that the disks of all nodes work, and that this program is not older than on other devices".into(),
+    }
+}
+
+fn after_machine(error: &MachineError) -> String {
+    let advice = match error {
+        MachineError::NoSudo(_) => ": 'potluck join --no-service' does without",
+        MachineError::UnderSudo => {
+            ": run this without sudo, as it calls sudo itself where it must. For a vault of root's, use 'sudo su -' \
+             first. Nothing was changed"
+        }
+        MachineError::BadProfile(..) => ". Correct that file or remove it",
+        MachineError::NodeOfOtherCluster => ": run 'potluck leave' first. Nothing was changed",
+        MachineError::VaultOfOtherCluster(_) => ": name a new one with --vault. Nothing was changed",
+        MachineError::Joined => ": 'potluck join' changes its settings",
+        MachineError::NotInvited => ": give the token that a member has made for you with 'potluck invite'",
+        MachineError::NoVaultYet => ": give the token again, or a new one",
+        MachineError::OtherNode(_) => ": run 'potluck leave' before you make another",
+        MachineError::NoNode => ": 'potluck found' starts a cluster, and 'potluck join TOKEN' enters a friend's",
+        MachineError::Stopped => ": 'potluck join' starts it",
+        MachineError::DoesNotStart(_) => ". Mend that, and run this command again",
+        MachineError::ServiceDoesNotStart => {
+            ": 'sudo journalctl -u potluck-node' says why. Mend that, and run this command again"
+        }
+        MachineError::StartedOtherwise(_) => ": stop it, and run this again",
+        MachineError::Leaving(_) => {
+            ". Until it has left, 'potluck leave --cancel' keeps it. Otherwise finish with 'potluck leave', remove the \
+             folder if it is still there, and join with a new token"
+        }
+        MachineError::NothingSetUp => ": --data names a node that 'potluck join' did not make",
+        MachineError::NoVaultChosen => ": name it with --vault",
+        MachineError::CannotLeave(obstacle) => {
+            let force = "--force stops the node all the same, and keeps its data";
+            return format!("{}. Nothing was changed. {force}", after_obstacle(obstacle));
+        }
+        MachineError::VaultRemains => ": run this again",
+        MachineError::NotLeft => ": to go on, keep it running and run 'potluck leave' again",
+        _ => "",
+    };
+    advice.into()
+}
+
+fn after_obstacle(obstacle: &Obstacle) -> String {
+    match obstacle {
+        Obstacle::Stopped => ": start it first".into(),
+        Obstacle::Alone | Obstacle::CutOff => String::new(),
+        Obstacle::Needed { up, all, .. } => {
+            let wait = if up == all { "" } else { "wait for the machines that are away, or " };
+            match all + 1 < SPARING {
+                true => format!(". To leave safely, {wait}have machines invited until there are {SPARING}"),
+                false => format!(". To leave safely, {wait}have another machine invited"),
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use potluck_proto::scheme::{ASSUMED_UPTIME, default_scheme};
+
+    use super::SPARING;
+
+    #[test]
+    fn a_machine_is_to_spare_from_the_size_that_is_advised() {
+        assert!((1..100).all(|nodes| (default_scheme(nodes, ASSUMED_UPTIME).n() < nodes) == (nodes as u64 >= SPARING)));
+    }
+}

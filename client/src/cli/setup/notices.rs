@@ -1,0 +1,84 @@
+//! Turns the notices of a join or a leave into words.
+
+use std::path::Path;
+
+use crate::cli::context::Context;
+use crate::cli::failure;
+use crate::human;
+use crate::machine::MachineError;
+use crate::machine::host::{Host, Listener, Notice, Occasion};
+use crate::machine::job::Job;
+use crate::machine::node::needs_sudo;
+
+/// This machine, with the context's screen as its listener.
+pub(super) fn host<'a>(context: &'a Context<'_>) -> Host<'a> {
+    let Context { home, vault, environment, screen, .. } = context;
+    Host { home, vault: vault.as_deref(), environment, observer: *screen, listener: context }
+}
+
+/// What this user types for `potluck node VERB` on the node in `data`.
+pub(super) fn node_command(verb: &str, data: &Path) -> String {
+    format!("{}potluck node {verb} --data {}", if needs_sudo(data) { "sudo " } else { "" }, human::path(data))
+}
+
+impl Listener for Context<'_> {
+    fn tell(&self, notice: Notice<'_>) {
+        let screen = self.screen;
+        match notice {
+            Notice::Warnings(lines) => eprint!("{lines}"),
+            Notice::NeedsSudo => screen.note("the node runs as a system service, so sudo may ask for your password"),
+            Notice::Joining => _ = screen.remark("Joining the cluster."),
+            Notice::CutOff { data } => {
+                let doctor = node_command("doctor", data);
+                screen.warn(format!("the node reaches no other member yet: '{doctor}' finds out why"));
+            }
+            Notice::TokenLives(why) => screen.warn(format!(
+                "the token may still admit somebody else until it runs out ({why}): keep it secret, or run this again \
+                 later"
+            )),
+            Notice::Opened(session) => {
+                self.tell_of_end(session);
+                self.tell_of_clock(session);
+            }
+            Notice::NoSpareCopy { spreads } => {
+                let cure = match spreads {
+                    true => "The first nightly backup after a friend has joined spreads them",
+                    false => "Once a friend has joined, run 'potluck vault recode --prune': that spreads them",
+                };
+                screen.warn(format!("your backups have no spare copy yet. {cure}"));
+            }
+            Notice::Unscheduled { job, why } => screen.warn(unscheduled(job, why)),
+            Notice::ForeignScheduler => {
+                screen.warn("if you have given the nightly backup to cron or launchd, remove that job");
+            }
+            Notice::UnknownDevice(why) => screen.warn(format!(
+                "the nightly device cannot be revoked ({why}): see 'potluck device list' and 'potluck device revoke'"
+            )),
+            Notice::NotRevoked { vault, why, after } => {
+                let command = match after {
+                    Occasion::Join => "join",
+                    Occasion::JoinWithoutFolders => "join --no-folders",
+                    Occasion::Leave => "leave",
+                };
+                screen.warn(format!(
+                    "the nightly device is not revoked yet ({}). Its key is deleted here, but a copy could still read \
+                     the vault: run 'potluck {command} --vault {}' again",
+                    failure::text(&why.into()),
+                    vault.name()
+                ));
+            }
+        }
+    }
+}
+
+fn unscheduled(job: &Job, why: Option<MachineError>) -> String {
+    let no_service = "no service is installed, so after each boot the node also needs 'potluck join --yes'";
+    let how = match cfg!(target_os = "macos").then(|| job.property_list()) {
+        Some(Ok(list)) => {
+            format!("Save this as ~/Library/LaunchAgents/{}.plist, and load it with launchctl:\n{list}", job.name)
+        }
+        // Only launchd's job needs a home folder.
+        Some(Err(_)) | None => format!("Add this line with 'crontab -e':\n{}", job.cron_line()),
+    };
+    format!("nothing runs at night yet: {}. {how}", why.map_or(no_service.into(), |why| why.to_string()))
+}

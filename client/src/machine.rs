@@ -1,0 +1,28 @@
+//! What Potluck sets up on this machine: a node with its service, a vault, and a nightly backup with its timer.
+//!
+//! `join` and `leave` hold the order of the steps and their guards. Nothing here asks or prints. A front end brings
+//! the answers, and finds the words for each notice and the advice for each error.
+
+mod error;
+#[cfg(feature = "embedded")]
+pub(crate) mod host;
+pub(crate) mod job;
+#[cfg(feature = "embedded")]
+pub(crate) mod join;
+#[cfg(feature = "embedded")]
+pub(crate) mod leave;
+#[cfg(feature = "embedded")]
+mod nightly;
+#[cfg(feature = "embedded")]
+pub(crate) mod node;
+pub(crate) mod power;
+#[cfg(feature = "embedded")]
+mod retiring;
+pub(crate) mod scheduled;
+#[cfg(feature = "embedded")]
+pub(crate) mod service;
+
+pub(crate) use self::error::{MachineError, Obstacle};
+
+/// The data folder of the systemd service.
+pub(crate) const SERVICE_DATA: &str = "/var/lib/potluck";

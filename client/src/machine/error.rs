@@ -1,0 +1,127 @@
+//! Why this machine was not set up or taken down. Every step can be tried again.
+
+#![cfg_attr(not(feature = "embedded"), allow(dead_code, reason = "without a node, only the timers can fail"))]
+
+use std::error::Error;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use crate::session::{HomeError, SessionError};
+use crate::{ExitCode, human};
+
+type Cause = Box<dyn Error + Send + Sync>;
+
+/// The message states the fact, and the front end adds what to do.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum MachineError {
+    #[error("{0}")]
+    Session(#[from] SessionError),
+    #[error("{0}")]
+    Io(#[from] io::Error),
+    /// A step has failed for a cause outside this module.
+    #[error("{0}")]
+    Step(String, #[source] Cause),
+    /// Another process has failed with these words.
+    #[error("{0}")]
+    Process(String),
+    #[error("HOME is not set")]
+    NoHome,
+    #[error("the node's service needs sudo ({0})")]
+    NoSudo(io::Error),
+    #[error("under sudo, the vault would belong to root")]
+    UnderSudo,
+    #[error("{}: {}", human::path(.0), .1)]
+    BadProfile(PathBuf, String),
+    #[error("this machine is in another cluster")]
+    NodeOfOtherCluster,
+    #[error("vault {0} is in another cluster")]
+    VaultOfOtherCluster(String),
+    #[error("this machine has joined a cluster already")]
+    Joined,
+    #[error("this machine is in no cluster yet")]
+    NotInvited,
+    #[error("this machine has a node but no vault yet")]
+    NoVaultYet,
+    #[error("this machine's node is in {}", human::path(.0))]
+    OtherNode(PathBuf),
+    #[error("this machine has no node")]
+    NoNode,
+    #[error("the node does not run")]
+    Stopped,
+    #[error("the node is set up, but does not start: {0}")]
+    DoesNotStart(String),
+    #[error("the node is set up, but does not start")]
+    ServiceDoesNotStart,
+    #[error("the node does not stop: its process is {0}")]
+    DoesNotStop(i32),
+    #[error("the node in {} was started in another way", human::path(.0))]
+    StartedOtherwise(PathBuf),
+    #[error("the node in {} is leaving its cluster, or has left", human::path(.0))]
+    Leaving(PathBuf),
+    #[error("nothing is set up here")]
+    NothingSetUp,
+    #[error("no vault of this cluster is chosen")]
+    NoVaultChosen,
+    #[error("{0}")]
+    CannotLeave(Obstacle),
+    #[error("the vault is not wholly deleted, so the node stays")]
+    VaultRemains,
+    #[error("the node has not left")]
+    NotLeft,
+    /// A nightly device is not revoked while that could lose its last snapshots.
+    #[error("its last backup cannot be read now")]
+    UnreadBackup,
+}
+
+/// Why a node cannot hand its data over.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Obstacle {
+    #[error("the node does not run, so it cannot hand its data over")]
+    Stopped,
+    #[error("this is the only machine of its cluster")]
+    Alone,
+    #[error("the node reaches no other machine")]
+    CutOff,
+    /// The node's own dry run says `why`, while `up` of `all` members answer.
+    #[error("the others' data would be less safe without this machine. {why}")]
+    Needed { why: String, up: u64, all: u64 },
+}
+
+impl MachineError {
+    /// How a command ends that fails for this reason. `None` means that the error's source decides.
+    pub(crate) fn exit(&self) -> Option<ExitCode> {
+        Some(match self {
+            Self::Session(_) | Self::Io(_) | Self::Step(..) => return None,
+            Self::UnderSudo
+            | Self::BadProfile(..)
+            | Self::NodeOfOtherCluster
+            | Self::VaultOfOtherCluster(_)
+            | Self::Joined
+            | Self::NotInvited
+            | Self::NoVaultYet => ExitCode::Usage,
+            Self::NoNode | Self::NothingSetUp | Self::NoVaultChosen => ExitCode::Missing,
+            Self::CannotLeave(_) => ExitCode::Unavailable,
+            _ => ExitCode::Fault,
+        })
+    }
+}
+
+impl From<HomeError> for MachineError {
+    fn from(error: HomeError) -> Self {
+        Self::Session(error.into())
+    }
+}
+
+/// Puts `what` has failed before an error.
+pub(super) fn step<E: Into<Cause>>(what: impl Into<String>) -> impl FnOnce(E) -> MachineError {
+    move |cause| MachineError::Step(what.into(), cause.into())
+}
+
+/// Puts the file's path before an error.
+pub(super) fn at<E: Into<Cause>>(path: &Path) -> impl FnOnce(E) -> MachineError {
+    step(human::path(path))
+}
+
+pub(super) fn unwritten(path: &Path) -> impl FnOnce(io::Error) -> MachineError {
+    step(format!("cannot write {}", human::path(path)))
+}

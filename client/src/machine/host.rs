@@ -1,0 +1,87 @@
+//! The surroundings of a join or a leave, and what they tell their front end on the way.
+
+use std::path::Path;
+
+use zeroize::Zeroizing;
+
+use super::MachineError;
+use super::job::Job;
+use crate::session::{Environment, Home, Session, SessionError, VaultFolder};
+use crate::tasks::{Observer, waiting};
+
+/// A vault's passphrase. `None` if it has none, or if there is nobody to ask.
+pub(crate) type Passphrase = Option<Zeroizing<String>>;
+
+/// This machine, as a front end sees it.
+#[derive(Clone, Copy)]
+pub(crate) struct Host<'a> {
+    /// The folder of the vaults.
+    pub(crate) home: &'a Home,
+    /// The vault that the user has named.
+    pub(crate) vault: Option<&'a str>,
+    pub(crate) environment: &'a Environment,
+    /// Hears of long waits.
+    pub(crate) observer: &'a dyn Observer,
+    pub(crate) listener: &'a dyn Listener,
+}
+
+/// Hears the notices of a join or a leave.
+pub(crate) trait Listener {
+    fn tell(&self, notice: Notice<'_>);
+}
+
+/// Something that the user should hear. The work goes on after each of these.
+pub(crate) enum Notice<'a> {
+    /// Another process has succeeded, with these lines of warnings.
+    Warnings(&'a str),
+    /// The next steps call sudo, which may ask for a password.
+    NeedsSudo,
+    /// The node redeems its token now.
+    Joining,
+    /// The node in `data` runs, and reaches no other member.
+    CutOff { data: &'a Path },
+    /// The unused half of the token could not be voided.
+    TokenLives(SessionError),
+    /// A vault that was set up before is open.
+    Opened(&'a Session),
+    /// The cluster has one machine. The nightly backup `spreads` the data once it has more, unless it lacks the key.
+    NoSpareCopy { spreads: bool },
+    /// The user has to schedule this `job`: systemd has failed with `why`, or there is no service.
+    Unscheduled { job: &'a Job, why: Option<MachineError> },
+    /// The nightly backup ends, and had no timer of ours. The user may have scheduled it.
+    ForeignScheduler,
+    /// The nightly device's folder is too damaged to name the device that is to be revoked.
+    UnknownDevice(SessionError),
+    /// A former nightly device of this `vault` is not revoked yet. The same call tries it again.
+    NotRevoked { vault: &'a VaultFolder, why: MachineError, after: Occasion },
+}
+
+/// What was asked for when a nightly device could not be revoked.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Occasion {
+    Join,
+    JoinWithoutFolders,
+    Leave,
+}
+
+impl Host<'_> {
+    /// The vault that is meant.
+    pub(super) fn folder(&self) -> Result<VaultFolder, SessionError> {
+        Ok(self.home.only_or_default(self.vault)?)
+    }
+
+    pub(super) async fn open(&self, vault: &VaultFolder, passphrase: &Passphrase) -> Result<Session, SessionError> {
+        let open = Session::open(self.environment, vault.clone(), passphrase.as_ref().map(|text| text.as_str()));
+        let session = waiting(self.observer, "any node of the cluster to answer", open).await?;
+        self.listener.tell(Notice::Opened(&session));
+        Ok(session)
+    }
+}
+
+/// Under sudo the vault would become root's.
+pub(super) fn refuse_sudo() -> Result<(), MachineError> {
+    match std::env::var("SUDO_USER") {
+        Ok(user) if user != "root" && rustix::process::geteuid().is_root() => Err(MachineError::UnderSudo),
+        _ => Ok(()),
+    }
+}

@@ -1,0 +1,265 @@
+//! From nothing to a node, a vault and a nightly backup.
+//!
+//! [`Join::survey`] changes nothing, so a front end can ask all its questions first. Each step of [`Join::run`] looks
+//! at what is there already. So it can be stopped anywhere, and a later run changes only what it is asked to.
+
+use std::path::PathBuf;
+
+use potluck_node::cli::About;
+use potluck_proto::durable;
+use potluck_proto::human::ByteSize;
+use potluck_proto::invite::{Invitation, ShortToken};
+
+use super::error::{MachineError, step, unwritten};
+use super::host::{Host, Notice, Occasion, Passphrase, refuse_sudo};
+use super::nightly::Nightly;
+use super::node::OwnNode;
+use crate::archive::readable_snapshots;
+use crate::session::home::DEFAULT_VAULT;
+use crate::session::{HomeError, ListedSnapshot, Session, SessionError, VaultFolder, latest};
+use crate::tasks::waiting;
+use crate::vault::keyfile::{Cost, Protection};
+use crate::vault::sheet::RecoverySheet;
+
+const GB: u64 = 1_000_000_000;
+
+/// How this machine gets into a cluster.
+pub(crate) enum Admission {
+    Founding,
+    Invited(ShortToken),
+    /// It is in one.
+    Known,
+}
+
+/// The user's choices.
+pub(crate) struct JoinOptions {
+    pub(crate) space: ByteSize,
+    /// Further settings of the node, by the names of its flags.
+    pub(crate) settings: Vec<(&'static str, String)>,
+    /// What is backed up every night. With none, the nightly backup ends.
+    pub(crate) folders: Vec<PathBuf>,
+    /// The hour and minute of that backup. Default: as before.
+    pub(crate) time: Option<(u8, u8)>,
+    pub(crate) passphrase: Passphrase,
+    /// The files with the sheet and the passphrase, which the nightly backup leaves out.
+    pub(crate) secrets: Vec<PathBuf>,
+}
+
+/// What a run needs the vault's passphrase for.
+pub(crate) enum PassphraseUse {
+    Nothing,
+    /// The vault is new, and may get one.
+    Protecting,
+    Opening,
+    /// Revoking a nightly device, which can also wait for a later run.
+    Revoking,
+}
+
+/// What the user has to write down.
+pub(crate) struct Secrets {
+    pub(crate) sheet: RecoverySheet,
+    /// If not, an earlier run has made the vault, and the user may have the words already.
+    pub(crate) is_new: bool,
+    /// The node has the cluster's key: see [`OwnNode::cluster_key`].
+    pub(crate) governs: bool,
+}
+
+/// The outcome of a join.
+pub(crate) struct Joined {
+    pub(crate) about: About,
+    /// The profile of the nightly backup, if there is one.
+    pub(crate) profile: Option<PathBuf>,
+    /// The hour and minute of its timer, if one runs.
+    pub(crate) time: Option<(u8, u8)>,
+    /// The snapshot that was the latest until this machine began its own backups.
+    pub(crate) former_latest: Option<ListedSnapshot>,
+}
+
+/// This machine before a join.
+pub(crate) struct Join<'a> {
+    host: Host<'a>,
+    admission: Admission,
+    pub(crate) node: OwnNode<'a>,
+    about: Option<About>,
+    /// It need not be set up.
+    pub(crate) vault: VaultFolder,
+    nightly: Nightly,
+}
+
+/// The space that a new node gives by default, on a disk with `free` bytes: a quarter, in whole gigabytes.
+pub(crate) fn usual_space(free: u64) -> u64 {
+    (free / 4 / GB).max(1) * GB
+}
+
+impl<'a> Join<'a> {
+    /// Finds what is there. A new node will live in `data`, or be a service unless that is unwanted or impossible.
+    pub(crate) fn survey(
+        host: Host<'a>,
+        admission: Admission,
+        data: Option<PathBuf>,
+        no_service: bool,
+    ) -> Result<Self, MachineError> {
+        refuse_sudo()?;
+        let node = OwnNode::choose(host, data, no_service)?;
+        let about = node.about()?;
+        let vault = match host.folder() {
+            Err(SessionError::Home(HomeError::NoVault(_) | HomeError::Unknown { .. })) => {
+                host.home.vault(host.vault.unwrap_or(DEFAULT_VAULT))?
+            }
+            found => found?,
+        };
+        check_cluster(&admission, about.as_ref(), &vault)?;
+        Ok(Self { host, admission, node, about, nightly: Nightly::of(&vault)?, vault })
+    }
+
+    /// The bytes that the node gives now.
+    pub(crate) fn present_space(&self) -> Option<u64> {
+        self.about.as_ref()?.capacity
+    }
+
+    /// The folders that are kept now; `None` if that was never asked.
+    pub(crate) fn present_folders(&self) -> Result<Option<Vec<PathBuf>>, MachineError> {
+        self.nightly.folders()
+    }
+
+    /// What a run with these folders needs a passphrase for.
+    pub(crate) fn passphrase_use(&self, folders: &[PathBuf]) -> Result<PassphraseUse, MachineError> {
+        let revokes = self.nightly.retiring.is_any() || (folders.is_empty() && self.nightly.has_device());
+        Ok(match self.vault.needs_passphrase()? {
+            Some(true) if self.needs_vault(folders) => PassphraseUse::Opening,
+            Some(true) if revokes => PassphraseUse::Revoking,
+            _ if self.vault.is_set_up() => PassphraseUse::Nothing,
+            _ => PassphraseUse::Protecting,
+        })
+    }
+
+    /// Sets everything up, but makes no backup. Each run calls `hand_over`, until that has succeeded once.
+    pub(crate) async fn run<E: From<MachineError>>(
+        &self,
+        options: &JoinOptions,
+        hand_over: impl FnOnce(Secrets) -> Result<(), E>,
+    ) -> Result<Joined, E> {
+        let (Self { host, nightly, .. }, JoinOptions { folders, passphrase, .. }) = (self, options);
+        let (is_new, backs_up) = (!self.vault.is_set_up(), !folders.is_empty());
+        let about = self.start_node(options).await?;
+        let session = if self.needs_vault(folders) { Some(self.open_vault(passphrase).await?) } else { None };
+        if is_new && self.about.is_some() {
+            self.use_up_token().await;
+        }
+        let former_latest = match &session {
+            Some(session) if backs_up && !is_new && !nightly.has_device() => self.latest(session).await?,
+            _ => None,
+        };
+        // The answers outlast a Ctrl-C at the sheet.
+        nightly.keep(folders, &[&options.secrets[..], &[host.home.path().into(), self.node.data().into()]].concat())?;
+        if let Some(session) = session {
+            let shown = self.sheet_shown();
+            if is_new || !shown.exists() {
+                let sheet = session.recovery_sheet().map_err(MachineError::from)?;
+                hand_over(Secrets { sheet, is_new, governs: about.governs })?;
+                durable::replace(&shown, b"").map_err(unwritten(&shown))?;
+            }
+            if session.scheme().m() == 0 {
+                host.listener.tell(Notice::NoSpareCopy { spreads: passphrase.is_none() && backs_up });
+            }
+            if backs_up && !nightly.has_device() {
+                nightly.add_device(*host, &session).await?;
+            }
+            session.close().await;
+        }
+        let (time, occasion) = match backs_up {
+            true => (nightly.schedule(*host, &self.node, options.time)?, Occasion::Join),
+            false => nightly.remove(*host).map(|()| (None, Occasion::JoinWithoutFolders))?,
+        };
+        // A leave that was called off may also have left a device to revoke.
+        nightly.retiring.revoke(*host, passphrase, occasion).await;
+        Ok(Joined { about, profile: backs_up.then(|| nightly.profile()), time, former_latest })
+    }
+
+    /// Makes the node or changes its settings, and waits until it runs.
+    async fn start_node(&self, JoinOptions { space, settings, .. }: &JoinOptions) -> Result<About, MachineError> {
+        let given = settings.iter().map(|(flag, value)| format!("--{flag}={value}"));
+        let flags: Vec<String> = given.chain([format!("--capacity={space}")]).collect();
+        self.node.prepare()?;
+        match (&self.about, &self.admission) {
+            (Some(_), _) => self.node.run("set", &flags, "")?,
+            (None, Admission::Invited(token)) => {
+                self.host.listener.tell(Notice::Joining);
+                self.node.run("join", &[&["-".into()], &flags[..]].concat(), &token.to_string())?
+            }
+            (None, _) => self.node.run("init", &flags, "")?,
+        };
+        if self.vault.is_set_up() {
+            self.use_up_token().await;
+        }
+        let runs_so = |about: &About| settings.is_empty() && about.capacity == Some(space.0) && about.members.is_some();
+        let about = self.node.start(!self.about.as_ref().is_some_and(runs_so))?;
+        if about.members.is_some_and(|(up, all)| up == 1 && all > 1) {
+            self.host.listener.tell(Notice::CutOff { data: self.node.data() });
+        }
+        Ok(about)
+    }
+
+    /// Voids the half of the token that this machine does not need. It would admit anybody who finds the token.
+    async fn use_up_token(&self) {
+        let Admission::Invited(token) = &self.admission else { return };
+        let used = Box::pin(Session::use_up(self.host.environment, token.clone()));
+        if let Err(error) = waiting(self.host.observer, "the inviter to strike the token off", used).await {
+            self.host.listener.tell(Notice::TokenLives(error));
+        }
+    }
+
+    /// An empty file that is there once the owner has been given the recovery sheet.
+    fn sheet_shown(&self) -> PathBuf {
+        self.vault.path().join("sheet.shown")
+    }
+
+    /// Whether the vault has to be made or opened.
+    fn needs_vault(&self, folders: &[PathBuf]) -> bool {
+        !self.vault.is_set_up() || !self.sheet_shown().exists() || (!self.nightly.has_device() && !folders.is_empty())
+    }
+
+    /// Opens the vault, or makes it. A founder invites itself.
+    async fn open_vault(&self, passphrase: &Passphrase) -> Result<Session, MachineError> {
+        const UNMADE: &str = "the node runs, but the vault is not made yet";
+        if self.vault.is_set_up() {
+            let session = self.host.open(&self.vault, passphrase).await?;
+            return if session.is_owner() { Ok(session) } else { Err(SessionError::NotOwner.into()) };
+        }
+        let token = match &self.admission {
+            Admission::Invited(token) => Invitation::Short(token.clone()),
+            _ => self.node.run("invite", &["--vault".into()], "")?.parse().map_err(step(UNMADE))?,
+        };
+        let protection =
+            passphrase.as_ref().map_or(Protection::Bare, |text| Protection::Passphrase(text, Cost::DEFAULT));
+        let made = Session::create(self.host.environment, self.vault.clone(), token, protection, None);
+        let made = waiting(self.host.observer, "nodes to admit the vault and to take its first state", made).await;
+        Ok(made.map_err(step(UNMADE))?.0)
+    }
+
+    async fn latest(&self, session: &Session) -> Result<Option<ListedSnapshot>, MachineError> {
+        let all = readable_snapshots(session, &session.state().await?, self.host.observer).await?;
+        Ok(latest(&all, |snapshot| session.owns(snapshot), session.now_ms()).cloned())
+    }
+}
+
+/// Refuses to mix the node, the vault and the token of different clusters.
+fn check_cluster(admission: &Admission, about: Option<&About>, vault: &VaultFolder) -> Result<(), MachineError> {
+    let of_vault = vault.is_set_up().then(|| vault.profile()).transpose()?.map(|profile| profile.cluster.to_string());
+    let cluster = match (admission, about) {
+        (Admission::Invited(token), Some(about)) if about.cluster != token.cluster.to_string() => {
+            return Err(MachineError::NodeOfOtherCluster);
+        }
+        (Admission::Founding, Some(about)) if !about.governs => return Err(MachineError::Joined),
+        (Admission::Known, None) => return Err(MachineError::NotInvited),
+        (Admission::Known, Some(about)) if of_vault.is_none() && !about.governs => {
+            return Err(MachineError::NoVaultYet);
+        }
+        (Admission::Invited(token), _) => Some(token.cluster.to_string()),
+        (_, about) => about.map(|about| about.cluster.clone()),
+    };
+    if of_vault.is_some() && of_vault != cluster {
+        return Err(MachineError::VaultOfOtherCluster(vault.name().into()));
+    }
+    Ok(())
+}

@@ -1,0 +1,308 @@
+//! This machine's node: a system service, or a background process of the user.
+//!
+//! The service has a user of its own, so that the program which faces the network cannot read the vault's keys. So all
+//! work on a node is done by `potluck node` in another process, through sudo where the folder demands it.
+
+use std::fs::{self, File};
+use std::io::Write;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+
+use potluck_node::cli::About;
+use potluck_node::identity::{Identity, IdentityError};
+use potluck_proto::human::{ByteSize, Span};
+use potluck_proto::{durable, os};
+use rustix::process::{Pid, Signal, geteuid, getuid, kill_process};
+
+use super::error::{MachineError, step};
+use super::host::{Host, Listener, Notice};
+use super::job::program;
+use super::{SERVICE_DATA, service};
+use crate::human;
+use crate::session::Home;
+use crate::session::home::expanded;
+
+/// In the folder of the vaults: the folder of the node that `join` has set up, or a link to it.
+const OWN: &str = ".node";
+
+/// Beside it: the log and the process id of a node that is no service.
+const LOG: &str = ".node.log";
+const PID: &str = ".node.pid";
+
+/// How long a node may take to start or to stop, and the pause between two looks at it.
+const PATIENCE: Duration = Duration::from_secs(120);
+const PAUSE: Duration = Duration::from_millis(100);
+
+pub(crate) struct OwnNode<'a> {
+    data: PathBuf,
+    /// The folder of the vaults.
+    home: PathBuf,
+    /// The folder was named, or `join` has set it up. Otherwise a node in it may be somebody else's.
+    pub(super) is_meant: bool,
+    listener: &'a dyn Listener,
+}
+
+fn has_systemd() -> bool {
+    Path::new("/run/systemd/system").is_dir()
+}
+
+/// The folder of the node that `join` has set up for the vaults in `home`.
+fn own_node(home: &Path) -> Option<PathBuf> {
+    let own = Some(home.join(OWN)).filter(|own| own.symlink_metadata().is_ok())?;
+    Some(own.read_link().unwrap_or(own))
+}
+
+/// The folder of this machine's node, for a command that names none.
+pub(crate) fn usual_folder() -> Option<PathBuf> {
+    let service = || Some(PathBuf::from(SERVICE_DATA)).filter(|data| data.is_dir());
+    Home::find(None).ok().and_then(|home| own_node(home.path())).or_else(service)
+}
+
+/// Whether this user needs sudo for the node in `data`.
+pub(crate) fn needs_sudo(data: &Path) -> bool {
+    data == Path::new(SERVICE_DATA) && !geteuid().is_root()
+}
+
+/// The terms of an invite for a node and a vault.
+pub(crate) struct InviteOptions<'a> {
+    pub(crate) zone: Option<&'a str>,
+    pub(crate) quota: Option<ByteSize>,
+    pub(crate) valid_for: Span,
+}
+
+impl<'a> OwnNode<'a> {
+    /// The node in the `named` folder, or the one that `join` has set up, or the service.
+    pub(crate) fn find(host: Host<'a>, named: Option<PathBuf>) -> Result<Self, MachineError> {
+        let home = std::path::absolute(host.home.path())?;
+        let data = named.map(expanded).or_else(|| own_node(&home));
+        Ok(Self {
+            is_meant: data.is_some(),
+            data: std::path::absolute(data.unwrap_or_else(|| SERVICE_DATA.into()))?,
+            home,
+            listener: host.listener,
+        })
+    }
+
+    /// Like [`OwnNode::find`], but a new node is a service only if that is wanted and possible.
+    pub(super) fn choose(host: Host<'a>, named: Option<PathBuf>, no_service: bool) -> Result<Self, MachineError> {
+        let (known, found) = (Self::find(host, None)?, Self::find(host, named)?);
+        if known.is_meant && known.data != found.data {
+            return Err(MachineError::OtherNode(known.data));
+        }
+        if !found.is_meant && (no_service || !has_systemd()) {
+            return Ok(Self { data: found.home.join(OWN), ..found });
+        }
+        if needs_sudo(&found.data) {
+            host.listener.tell(Notice::NeedsSudo);
+        }
+        Ok(found)
+    }
+
+    pub(crate) fn is_service(&self) -> bool {
+        self.data == Path::new(SERVICE_DATA)
+    }
+
+    pub(crate) fn data(&self) -> &Path {
+        &self.data
+    }
+
+    /// The program that a timer should call. The service's copy stays when a download is deleted.
+    pub(super) fn program(&self) -> Result<PathBuf, MachineError> {
+        let copy = service::copy().filter(|_| self.is_service());
+        copy.map_or_else(program, Ok)
+    }
+
+    /// Free bytes on the node's disk.
+    pub(crate) fn free(&self) -> Result<u64, MachineError> {
+        let nearest = self.data.ancestors().find(|folder| folder.exists()).unwrap_or(&self.data);
+        Ok(os::disk_space(nearest).map_err(step("cannot find the node's disk"))?.free)
+    }
+
+    /// This program, run by root or by this user.
+    fn own_command(as_root: bool) -> Result<Command, MachineError> {
+        let program = std::env::current_exe().map_err(step("cannot find the path of this program"))?;
+        if !as_root || geteuid().is_root() {
+            return Ok(Command::new(program));
+        }
+        let mut sudo = Command::new("sudo");
+        sudo.arg("--").arg(program);
+        Ok(sudo)
+    }
+
+    fn command(&self, verb: &str) -> Result<Command, MachineError> {
+        let is_closed = rustix::fs::access(&self.data, rustix::fs::Access::WRITE_OK).is_err();
+        let mut command = Self::own_command(self.is_service() && is_closed)?;
+        command.args(["node", verb, "--data"]).arg(&self.data);
+        Ok(command)
+    }
+
+    /// Runs `potluck node VERB` with this standard input, and returns its output. Its warnings are passed on.
+    pub(super) fn run(&self, verb: &str, flags: &[String], input: &str) -> Result<String, MachineError> {
+        self.output(self.command(verb)?.args(flags), input)
+    }
+
+    /// The node; `None` if there is none.
+    pub(super) fn about(&self) -> Result<Option<About>, MachineError> {
+        if !self.data.exists() {
+            return Ok(None);
+        }
+        self.ask_about(&[])
+    }
+
+    fn ask_about(&self, flags: &[String]) -> Result<Option<About>, MachineError> {
+        serde_json::from_str(&self.run("about", flags, "")?).map_err(step("the node's answer cannot be read"))
+    }
+
+    /// Makes a token that admits a friend's node and vault.
+    pub(crate) fn invite(&self, options: &InviteOptions<'_>) -> Result<String, MachineError> {
+        self.about()?.ok_or(MachineError::NoNode)?.members.ok_or(MachineError::Stopped)?;
+        let mut flags = vec!["--both".into(), format!("--valid-for={}", options.valid_for)];
+        flags.extend(options.zone.map(|zone| format!("--zone={zone}")));
+        flags.extend(options.quota.map(|quota| format!("--quota={quota}")));
+        Ok(self.run("invite", &flags, "")?.trim().into())
+    }
+
+    /// The 24 words of the cluster's key, if this node has it.
+    pub(crate) fn cluster_key(&self) -> Result<String, MachineError> {
+        self.run("show-key", &[], "")
+    }
+
+    /// Whether the node is set up but does not run. It never calls sudo.
+    pub(crate) fn is_stopped(&self) -> bool {
+        let runs = || if self.is_service() { service::is_active() } else { self.run("status", &[], "").is_ok() };
+        self.is_set_up() && !runs()
+    }
+
+    pub(super) fn is_set_up(&self) -> bool {
+        self.is_meant && self.data.exists()
+    }
+
+    fn service(&self, words: &[&str]) -> Result<(), MachineError> {
+        self.output(Self::own_command(true)?.arg("service").args(words), "").map(drop)
+    }
+
+    /// Makes the node's folder, and all that the service needs.
+    pub(super) fn prepare(&self) -> Result<(), MachineError> {
+        if self.is_service() {
+            self.service(&["prepare"])?;
+        }
+        let own = self.home.join(OWN);
+        let mut missing = [&self.home, &self.data].into_iter().filter(|folder| !folder.exists());
+        let made = missing.try_for_each(|folder| durable::make_folder(folder));
+        let linked = || if own.exists() { Ok(()) } else { std::os::unix::fs::symlink(&self.data, &own) };
+        made.and_then(|()| linked()).map_err(step(format!("cannot make {}", human::path(&self.data))))
+    }
+
+    /// Starts the node, `anew` even if it runs, and waits until it answers.
+    pub(super) fn start(&self, anew: bool) -> Result<About, MachineError> {
+        if self.is_service() {
+            let user = format!("--user={}", getuid().as_raw());
+            self.service(&[&["start", &user][..], if anew { &["--anew"] } else { &[] }].concat())?;
+            self.wait_for_answer(|| (!service::is_active()).then_some(MachineError::ServiceDoesNotStart))?;
+        } else if anew {
+            self.stop_own()?;
+            let mut node = self.start_own()?;
+            let last_words = || fs::read_to_string(self.home.join(LOG)).ok()?.lines().last().map(String::from);
+            self.wait_for_answer(|| {
+                let ended = node.try_wait().ok()??;
+                Some(MachineError::DoesNotStart(last_words().unwrap_or_else(|| ended.to_string())))
+            })?;
+        }
+        match self.ask_about(&["--wait".into()])? {
+            Some(about) if about.leaves => Err(MachineError::Leaving(self.data.clone())),
+            about => about.ok_or(MachineError::NoNode),
+        }
+    }
+
+    /// Waits for a node that was started, until `failure` says why it has ended.
+    fn wait_for_answer(&self, mut failure: impl FnMut() -> Option<MachineError>) -> Result<(), MachineError> {
+        let over = Instant::now() + PATIENCE;
+        while let Err(silent) = self.run("status", &[], "") {
+            let overdue = || (Instant::now() >= over).then(|| MachineError::DoesNotStart(silent.to_string()));
+            if let Some(why) = failure().or_else(overdue) {
+                return Err(why);
+            }
+            std::thread::sleep(PAUSE);
+        }
+        Ok(())
+    }
+
+    fn start_own(&self) -> Result<Child, MachineError> {
+        let mut run = self.command("run")?;
+        // A group of its own keeps Ctrl-C and the end of the terminal away from it.
+        run.stdin(Stdio::null()).stdout(Stdio::null()).stderr(File::create(self.home.join(LOG))?).process_group(0);
+        let node = run.current_dir("/").spawn().map_err(step("cannot start the node"))?;
+        fs::write(self.home.join(PID), node.id().to_string())?;
+        Ok(node)
+    }
+
+    fn stop_own(&self) -> Result<(), MachineError> {
+        let runs = || matches!(Identity::open(&self.data), Err(IdentityError::Locked(_)));
+        if !runs() {
+            return Ok(());
+        }
+        let pid = self.own_process().ok_or_else(|| MachineError::StartedOtherwise(self.data.clone()))?;
+        kill_process(pid, Signal::TERM).map_err(step("cannot stop the node"))?;
+        let over = Instant::now() + PATIENCE;
+        while runs() {
+            if Instant::now() >= over {
+                return Err(MachineError::DoesNotStop(pid.as_raw_nonzero().get()));
+            }
+            std::thread::sleep(PAUSE);
+        }
+        Ok(())
+    }
+
+    /// The process that [`OwnNode::start_own`] has made. After a reboot, another may have its number.
+    fn own_process(&self) -> Option<Pid> {
+        let pid = fs::read_to_string(self.home.join(PID)).ok()?;
+        let by_ps = || Command::new("ps").args(["-ww", "-o", "args=", "-p", &pid]).output().map(|ps| ps.stdout);
+        let line = fs::read(format!("/proc/{pid}/cmdline")).or_else(|_| by_ps()).ok()?;
+        let line = String::from_utf8_lossy(&line).replace('\0', " ");
+        line.contains(&format!("node run --data {}", self.data.display())).then(|| Pid::from_raw(pid.parse().ok()?))?
+    }
+
+    /// Hands all shards to other nodes. The node's command writes its `progress` there.
+    pub(super) fn empty(&self, progress: Stdio) -> Result<(), MachineError> {
+        let ended = self.command("leave")?.stdout(Stdio::null()).stderr(progress).status();
+        if ended.map_err(step("cannot start a process"))?.success() { Ok(()) } else { Err(MachineError::NotLeft) }
+    }
+
+    /// Stops the node for good, and with `erase` deletes it.
+    pub(super) fn remove(&self, erase: bool) -> Result<(), MachineError> {
+        let own = self.home.join(OWN);
+        let is_linked = self.data == own || own.read_link().is_ok_and(|data| data == self.data);
+        if self.is_service() {
+            self.service(if erase { &["remove", "--erase"] } else { &["remove"] })?;
+        } else {
+            self.stop_own()?;
+            if erase {
+                service::erase_node(&self.data)?;
+            }
+        }
+        if erase && is_linked {
+            [OWN, LOG, PID].iter().for_each(|name| _ = fs::remove_file(self.home.join(name)));
+        }
+        Ok(())
+    }
+
+    /// Runs this program to its end. Its error becomes ours.
+    fn output(&self, command: &mut Command, input: &str) -> Result<String, MachineError> {
+        let child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
+        let mut child = child.map_err(|error| match command.get_program() == "sudo" {
+            true => MachineError::NoSudo(error),
+            false => MachineError::Process(format!("cannot start a process: {error}")),
+        })?;
+        // A child that ends without reading says why.
+        let _ = child.stdin.take().map(|mut pipe| pipe.write_all(input.as_bytes()));
+        let done = child.wait_with_output()?;
+        let said = String::from_utf8_lossy(&done.stderr);
+        if !done.status.success() {
+            return Err(MachineError::Process(said.trim().trim_start_matches("potluck: ").into()));
+        }
+        self.listener.tell(Notice::Warnings(&said));
+        Ok(String::from_utf8_lossy(&done.stdout).into())
+    }
+}

@@ -1,0 +1,155 @@
+//! The node as a systemd service: all that `join` and `leave` do as root. It touches no vault.
+//!
+//! A unit from a package, or one that the administrator has written, is used as it is.
+
+use std::fs;
+use std::io::Write;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use potluck_node::identity;
+use potluck_proto::durable;
+
+use super::SERVICE_DATA;
+use super::error::{MachineError, step, unwritten};
+
+const UNIT: &str = "potluck-node.service";
+const OUR_UNIT: &str = "/etc/systemd/system/potluck-node.service";
+const OUR_SYSCTL: &str = "/etc/sysctl.d/60-potluck.conf";
+const PACKAGED: [&str; 2] = ["/usr/lib/systemd/system", "/lib/systemd/system"];
+
+/// Where the unit expects the program. It cannot see home folders.
+pub(crate) const PROGRAM: &str = "/usr/local/bin/potluck";
+
+/// The first line of the files that may be replaced and removed.
+const MARK: &str = "# Written by 'potluck join', and removed by 'potluck leave'.\n";
+
+pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
+
+/// Something that the administrator should hear. The step has succeeded.
+pub(crate) enum ServiceNotice {
+    /// [`PROGRAM`] is newer than this program, and stays.
+    KeepsNewer,
+    /// This program replaces [`PROGRAM`].
+    Replaces,
+    /// The user's timers run only during a login.
+    NoLinger(MachineError),
+}
+
+fn is_ours(path: &str) -> bool {
+    fs::read_to_string(path).is_ok_and(|text| text.starts_with(MARK))
+}
+
+fn is_packaged() -> bool {
+    PACKAGED.iter().any(|folder| Path::new(folder).join(UNIT).exists())
+}
+
+/// The copy of the program that our own unit runs.
+pub(super) fn copy() -> Option<PathBuf> {
+    is_ours(OUR_UNIT).then(|| PROGRAM.into())
+}
+
+pub(super) fn is_active() -> bool {
+    call("systemctl", &["is-active", "--quiet", UNIT]).is_ok()
+}
+
+/// Runs a program of the system, which must succeed.
+pub(super) fn run(command: &mut Command, input: &str) -> Result<(), MachineError> {
+    let words = [command.get_program()].into_iter().chain(command.get_args());
+    let line = words.map(|word| word.to_string_lossy()).collect::<Vec<_>>().join(" ");
+    let child = command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn();
+    let mut child = child.map_err(|error| MachineError::Process(format!("'{line}' cannot be run: {error}")))?;
+    // A program that ends without reading says why.
+    let _ = child.stdin.take().map(|mut pipe| pipe.write_all(input.as_bytes()));
+    let done = child.wait_with_output()?;
+    if !done.status.success() {
+        let said = String::from_utf8_lossy(&done.stderr);
+        return Err(MachineError::Process(format!("'{line}' failed: {}", said.trim())));
+    }
+    Ok(())
+}
+
+fn call(program: &str, words: &[&str]) -> Result<(), MachineError> {
+    run(Command::new(program).args(words), "")
+}
+
+fn write(path: &str, contents: &[u8], mode: u32) -> Result<(), MachineError> {
+    let path = Path::new(path);
+    let written = fs::create_dir_all(path.with_file_name("")).and_then(|()| durable::replace(path, contents));
+    let written = written.and_then(|()| fs::set_permissions(path, fs::Permissions::from_mode(mode)));
+    written.map_err(unwritten(path))
+}
+
+/// Removes the files that [`prepare`] has written, but not the program.
+fn remove_ours() -> Result<(), MachineError> {
+    let mut ours = [OUR_UNIT, OUR_SYSCTL].into_iter().filter(|path| is_ours(path));
+    ours.try_for_each(|path| fs::remove_file(path).map_err(step(format!("cannot remove {path}"))))
+}
+
+/// Whether that program has a later version than this one. An older program may not read a newer one's data.
+fn is_newer(program: &str) -> bool {
+    let numbers = |text: &str| -> Vec<u32> {
+        text.split(|letter: char| !letter.is_ascii_digit()).filter_map(|part| part.parse().ok()).take(3).collect()
+    };
+    let said = Command::new(program).arg("--version").output();
+    said.is_ok_and(|said| numbers(&String::from_utf8_lossy(&said.stdout)) > numbers(VERSION))
+}
+
+/// Makes the node's user, folder and unit.
+pub(crate) fn prepare(tell: impl Fn(ServiceNotice)) -> Result<(), MachineError> {
+    run(Command::new("systemd-sysusers").arg("-"), include_str!("service/user"))?;
+    call("install", &["-d", "-o", "potluck", "-g", "potluck", "-m", "0700", SERVICE_DATA])?;
+    if is_packaged() {
+        // A package that came later takes over.
+        remove_ours()?;
+    } else if is_ours(OUR_UNIT) || !Path::new(OUR_UNIT).exists() {
+        let program = fs::read(std::env::current_exe()?).map_err(step("cannot read this program"))?;
+        if Path::new(OUR_UNIT).exists() && is_newer(PROGRAM) {
+            tell(ServiceNotice::KeepsNewer);
+            return Ok(());
+        }
+        if !fs::read(PROGRAM).is_ok_and(|installed| installed == program) {
+            if Path::new(PROGRAM).exists() {
+                tell(ServiceNotice::Replaces);
+            }
+            write(PROGRAM, &program, 0o755)?;
+            // There is nothing to restart the first time.
+            let _ = call("systemctl", &["try-restart", UNIT]);
+        }
+        write(OUR_UNIT, [MARK, include_str!("service/unit")].concat().as_bytes(), 0o644)?;
+        write(OUR_SYSCTL, [MARK, include_str!("service/sysctl")].concat().as_bytes(), 0o644)?;
+        // A container may not set these. The node then says in its log that its buffers are small.
+        let _ = call("sysctl", &["-p", OUR_SYSCTL]);
+    }
+    call("systemctl", &["daemon-reload"])
+}
+
+/// Starts the node now, `anew` even if it runs, and at boot. Lets the timers of this `user` run without a login.
+pub(crate) fn start(user: u32, anew: bool, tell: impl Fn(ServiceNotice)) -> Result<(), MachineError> {
+    call("systemctl", &["enable", UNIT])?;
+    call("systemctl", &[if anew { "restart" } else { "start" }, UNIT])?;
+    let lingers = call("loginctl", &["enable-linger", &user.to_string()]);
+    if let Err(error) = lingers.and_then(|()| call("systemctl", &["start", &format!("user@{user}.service")])) {
+        tell(ServiceNotice::NoLinger(error));
+    }
+    Ok(())
+}
+
+/// Stops the node and removes its unit. With `erase`, deletes the node too.
+pub(crate) fn remove(erase: bool) -> Result<(), MachineError> {
+    if is_packaged() || Path::new(OUR_UNIT).exists() {
+        call("systemctl", &["disable", "--now", UNIT])?;
+    }
+    remove_ours()?;
+    call("systemctl", &["daemon-reload"])?;
+    if erase { erase_node(Path::new(SERVICE_DATA)) } else { Ok(()) }
+}
+
+/// Deletes a node that does not run.
+pub(super) fn erase_node(data: &Path) -> Result<(), MachineError> {
+    identity::erase(data).map_err(step("the node is not deleted"))?;
+    // The folder stays if it holds anything else, or is a disk of its own.
+    let _ = fs::remove_dir(data);
+    Ok(())
+}
