@@ -24,8 +24,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use potluck_proto::cert::{DeviceCert, Rights};
-use potluck_proto::id::NodeId;
-use potluck_proto::id::{ClusterId, DeviceId, VaultId};
+use potluck_proto::id::{ClusterId, DeviceId, NodeId, VaultId};
 use potluck_proto::invite::{Invitation, ShortToken};
 use potluck_proto::scheme::{self, ASSUMED_UPTIME};
 use potluck_proto::stripe::Scheme;
@@ -70,8 +69,7 @@ use self::read::fetch::Fetcher;
 use self::read::reader::finding::Found;
 use crate::cluster::{Cluster, WallClock};
 use crate::vault::entry::Entry;
-use crate::vault::keyfile::DeviceSecrets;
-use crate::vault::keyfile::Protection;
+use crate::vault::keyfile::{DeviceSecrets, Protection};
 use crate::vault::keys::{VaultKeys, VaultSecret};
 use crate::vault::sheet::RecoverySheet;
 use crate::vault::token::DeviceToken;
@@ -79,7 +77,7 @@ use crate::vault::token::DeviceToken;
 /// How long closing an endpoint waits for calls in flight.
 const CLOSE_DEADLINE: Duration = Duration::from_secs(1);
 
-/// State shared by all parts of a session.
+/// The state of a session. Readers, uploads and merges get only their parts of it.
 struct Inner {
     folder: VaultFolder,
     executor: Executor,
@@ -89,10 +87,9 @@ struct Inner {
     secrets: DeviceSecrets,
     keys: VaultKeys,
     cert: DeviceCert,
-    fetcher: Fetcher,
-    lists: read::lists::Lists,
+    fetcher: Arc<Fetcher>,
+    readers: Arc<read::Shared>,
     former: potluck_proto::sync::Mutex<Option<history::merging::FormerHeads>>,
-    ahead: read::read_ahead::Budget,
     outage: Arc<Outage>,
     host: String,
     nightlies: OnceLock<Vec<DeviceId>>,

@@ -7,3 +7,25 @@ pub(super) mod lists;
 pub(super) mod read_ahead;
 pub mod reader;
 pub(super) mod traversal;
+
+use std::sync::Arc;
+
+use potluck_proto::transport::Executor;
+
+use self::fetch::Fetcher;
+use crate::vault::keys::VaultKeys;
+
+/// What the readers of one session share.
+pub(super) struct Shared {
+    keys: VaultKeys,
+    executor: Executor,
+    fetcher: Arc<Fetcher>,
+    lists: lists::Lists,
+    pub(super) ahead: read_ahead::Budget,
+}
+
+impl Shared {
+    pub(super) fn new(keys: VaultKeys, executor: Executor, fetcher: Arc<Fetcher>) -> Self {
+        Self { keys, executor, fetcher, lists: Default::default(), ahead: Default::default() }
+    }
+}

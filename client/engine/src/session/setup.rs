@@ -542,7 +542,8 @@ pub(super) fn assemble(
         download: env.speed.download,
     });
     let outage = Arc::new(Outage::new(cluster.clone()));
-    let fetcher = Fetcher::new(cluster.clone(), env.executor.clone(), keys.clone(), outage.clone());
+    let fetcher = Arc::new(Fetcher::new(cluster.clone(), env.executor.clone(), keys.clone(), outage.clone()));
+    let readers = Arc::new(super::read::Shared::new(keys.clone(), env.executor.clone(), fetcher.clone()));
     let inner = Inner {
         folder,
         executor: env.executor.clone(),
@@ -553,9 +554,8 @@ pub(super) fn assemble(
         keys,
         cert,
         fetcher,
-        lists: Default::default(),
+        readers,
         former: Default::default(),
-        ahead: Default::default(),
         outage,
         host: super::host_name(),
         nightlies: Default::default(),

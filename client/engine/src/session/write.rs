@@ -2,6 +2,7 @@
 
 mod commit;
 mod dedup;
+mod destination;
 mod earlier;
 mod footing;
 pub(super) mod group;

@@ -11,7 +11,9 @@ use potluck_proto::id::{ChunkId, Digest};
 use super::merging::{Joined, Unheard};
 use crate::cluster::{HeadsRead, Stale};
 use crate::session::local::home::{DEFAULT_VAULT, Seen, VaultFolder};
-use crate::session::{Inner, Session, SessionError};
+use crate::session::read::fetch::Fetcher;
+use crate::session::{Session, SessionError};
+use crate::vault::keys::VaultKeys;
 use crate::vault::merge::Conflict;
 use crate::vault::pointer::{Location, PendingPointer, Place, StripeRef, Unsealed};
 use crate::vault::tree::Root;
@@ -94,7 +96,8 @@ impl Heads {
 
 /// A store for in-memory merges. It reads committed objects from the cluster and keeps new ones in memory.
 pub(in crate::session) struct Scratch {
-    inner: Arc<Inner>,
+    keys: VaultKeys,
+    fetcher: Arc<Fetcher>,
     overlay: HashMap<Digest, Bytes>,
 }
 
@@ -118,7 +121,7 @@ impl NodeStore for Scratch {
     async fn load(&self, pointer: &PendingPointer) -> Result<Bytes, VaultError> {
         match self.overlay.get(&pointer.hash) {
             Some(plain) => Ok(plain.clone()),
-            None => self.inner.fetcher.object(&pointer.sealed()?).await,
+            None => self.fetcher.object(&pointer.sealed()?).await,
         }
     }
 
@@ -128,7 +131,7 @@ impl NodeStore for Scratch {
         let hash = Digest::of(&plain);
         let len = plain.len() as u32;
         self.overlay.insert(hash, plain);
-        Ok((object.id(&self.inner.keys), PendingPointer { stripe: StripeRef::Open(NOWHERE), offset: 0, len, hash }))
+        Ok((object.id(&self.keys), PendingPointer { stripe: StripeRef::Open(NOWHERE), offset: 0, len, hash }))
     }
 }
 
@@ -212,7 +215,7 @@ impl Session {
     }
 
     pub(in crate::session) fn scratch(&self) -> Scratch {
-        Scratch { inner: self.inner.clone(), overlay: HashMap::new() }
+        Scratch { keys: self.inner.keys.clone(), fetcher: self.inner.fetcher.clone(), overlay: HashMap::new() }
     }
 
     async fn read_state(&self, heads: &Heads) -> Result<State, SessionError> {

@@ -12,11 +12,12 @@ use bytes::Bytes;
 use potluck_proto::stripe::DATA_LIMIT;
 use tokio::task::JoinHandle;
 
+use super::Shared;
 use super::fetch::cut;
 use super::holes::{ZEROS, ZerosId};
 use super::reader::Reader;
 use crate::os::FileAt;
-use crate::session::{Inner, SessionError};
+use crate::session::SessionError;
 use crate::vault::content::{Piece, Pieces};
 use crate::vault::entry::{ChunkRef, Content, Entry};
 use crate::vault::pointer::Pointer;
@@ -56,7 +57,7 @@ impl FileReader {
         while at < end {
             let (start, chunk) = self.chunk_at(at).await?;
             let to = chunk.size.min(end - start);
-            parts.push(self.inner().fetcher.part(&chunk, (at - start) as usize..to as usize).await?);
+            parts.push(self.shared().fetcher.part(&chunk, (at - start) as usize..to as usize).await?);
             at = start + to;
         }
         // Most reads fall within one chunk and need no copy.
@@ -65,11 +66,11 @@ impl FileReader {
 
     /// The chunk that holds the byte at `offset`, and the offset at which it starts.
     pub(in crate::session) async fn chunk_at(&self, offset: u64) -> Result<(u64, ChunkRef), SessionError> {
-        Ok(self.inner().lists.chunk_at(&self.reader, &self.inner().keys, &self.entry.content, offset).await?)
+        Ok(self.shared().lists.chunk_at(&self.reader, &self.shared().keys, &self.entry.content, offset).await?)
     }
 
-    pub(super) fn inner(&self) -> &Arc<Inner> {
-        &self.reader.inner
+    pub(super) fn shared(&self) -> &Arc<Shared> {
+        &self.reader.shared
     }
 
     /// Streams a range, clipped to the end of the file.
@@ -245,7 +246,7 @@ impl FileStream {
             return Ok(Some(piece));
         }
         loop {
-            if let Some(piece) = self.pieces.next(&self.reader, &self.reader.inner.keys).await? {
+            if let Some(piece) = self.pieces.next(&self.reader, &self.reader.shared.keys).await? {
                 return self.at_hand(piece).await.map(Some);
             }
             match self.files.pop_front() {
@@ -257,15 +258,15 @@ impl FileStream {
 
     /// Inlines the piece's bytes if they are zeros or the local version has them.
     async fn at_hand(&mut self, piece: Piece) -> Result<Piece, SessionError> {
-        let piece = if self.zeros.is(&self.reader.inner.keys, &piece) { Piece::Inline(ZEROS.clone()) } else { piece };
+        let piece = if self.zeros.is(&self.reader.shared.keys, &piece) { Piece::Inline(ZEROS.clone()) } else { piece };
         let Some((file, place)) = &mut self.older else { return Ok(piece) };
         let (at, len) = (*place, piece.size());
         *place += len as u64;
         let Piece::Chunk { chunk: ChunkRef { id, .. }, .. } = piece else { return Ok(piece) };
-        let (file, inner) = (file.clone(), self.reader.inner.clone());
-        let read = self.reader.inner.executor.run(move || {
+        let (file, shared) = (file.clone(), self.reader.shared.clone());
+        let read = self.reader.shared.executor.run(move || {
             let mut bytes = vec![0; len];
-            let whole = file.read_exact_at(&mut bytes, at).is_ok() && seal::chunk_id(&inner.keys, &bytes) == id;
+            let whole = file.read_exact_at(&mut bytes, at).is_ok() && seal::chunk_id(&shared.keys, &bytes) == id;
             whole.then(|| Bytes::from(bytes))
         });
         Ok(read.await?.map_or(piece, Piece::Inline))
@@ -278,7 +279,7 @@ impl FileStream {
         let (stripe, plain) = (pointer.stripe, to - from);
         let reach = match self.reach {
             0 => 0,
-            _ if self.reader.inner.fetcher.lacks_data(&stripe) => DATA_LIMIT as u64,
+            _ if self.reader.shared.fetcher.lacks_data(&stripe) => DATA_LIMIT as u64,
             reach => reach,
         };
         let mut group = Group { stripe, start, end, plain, chunks: vec![(chunk, pointer, from, to)] };
@@ -302,10 +303,10 @@ impl FileStream {
     }
 
     fn begin(&self, group: Group) -> Ahead {
-        let (inner, plain) = (self.reader.inner.clone(), group.plain);
+        let (shared, plain) = (self.reader.shared.clone(), group.plain);
         let task = tokio::spawn(async move {
             let wanted = group.chunks.iter().map(|(chunk, pointer, ..)| (chunk.id, *pointer)).collect();
-            let opened = inner.fetcher.chunks(group.stripe, group.start..group.end, wanted).await?;
+            let opened = shared.fetcher.chunks(group.stripe, group.start..group.end, wanted).await?;
             let parts = opened.iter().zip(&group.chunks);
             parts.map(|(plain, (_, _, from, to))| cut(plain, *from, *to)).collect()
         });

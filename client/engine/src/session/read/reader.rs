@@ -9,8 +9,10 @@ use bytes::Bytes;
 use potluck_proto::id::{ChunkId, Digest};
 
 pub use self::finding::{Found, Salvage};
-use crate::session::{Inner, Session, SessionError, State};
+use super::Shared;
+use crate::session::{Session, SessionError, State};
 use crate::vault::entry::Entry;
+use crate::vault::keys::VaultKeys;
 use crate::vault::pointer::PendingPointer;
 use crate::vault::tree::{self, Absent, Detail, Listed, Loaded, Root};
 use crate::vault::{NodeStore, StoredObject, VaultError, path};
@@ -18,25 +20,25 @@ use crate::vault::{NodeStore, StoredObject, VaultError, path};
 /// A state opened for reading. Cheap to clone.
 #[derive(Clone)]
 pub struct Reader {
-    pub(in crate::session) inner: Arc<Inner>,
+    pub(super) shared: Arc<Shared>,
     root: Root,
     overlay: Arc<HashMap<Digest, Bytes>>,
 }
 
 pub(in crate::session) fn reader(session: &Session, state: &State) -> Reader {
-    Reader { inner: session.inner.clone(), root: state.root.clone(), overlay: state.overlay.clone() }
+    Reader { shared: session.inner.readers.clone(), root: state.root.clone(), overlay: state.overlay.clone() }
 }
 
 impl NodeStore for Reader {
     async fn load(&self, pointer: &PendingPointer) -> Result<Bytes, VaultError> {
         match self.overlay.get(&pointer.hash) {
             Some(bytes) => Ok(bytes.clone()),
-            None => self.inner.fetcher.object(&pointer.sealed()?).await,
+            None => self.shared.fetcher.object(&pointer.sealed()?).await,
         }
     }
 
     fn node_cache(&self) -> Option<&tree::NodeCache> {
-        Some(self.inner.fetcher.node_cache())
+        Some(self.shared.fetcher.node_cache())
     }
 
     async fn store(&mut self, _: &dyn StoredObject) -> Result<(ChunkId, PendingPointer), VaultError> {
@@ -45,6 +47,10 @@ impl NodeStore for Reader {
 }
 
 impl Reader {
+    pub(in crate::session) fn keys(&self) -> &VaultKeys {
+        &self.shared.keys
+    }
+
     /// See [`Loaded::seek`]. The `root` is this state's, or that of one of its snapshots.
     pub fn seek(
         &self,
@@ -53,36 +59,36 @@ impl Reader {
         key: &[u8],
         detail: Detail,
     ) -> Result<Option<(Bytes, Entry)>, Box<Absent>> {
-        loaded.seek(self.inner.fetcher.node_cache(), root, key, detail)
+        loaded.seek(self.shared.fetcher.node_cache(), root, key, detail)
     }
 
     /// Loads a node that [`Reader::seek`] has asked for.
     pub async fn load_node(&self, loaded: &mut Loaded, node: &Absent) -> Result<(), SessionError> {
-        Ok(loaded.load(self, &self.inner.keys, node).await?)
+        Ok(loaded.load(self, &self.shared.keys, node).await?)
     }
 
     /// Resolves a path to a file or, failing that, a directory, and returns its key and entry. A directory's key ends
     /// in `/`, and the root's is empty. An implicit directory gets a default entry.
     pub async fn lookup(&self, path: impl AsRef<[u8]>) -> Result<Option<(Bytes, Entry)>, SessionError> {
-        let found = tree::lookup(self, &self.inner.keys, &self.root, path).await?;
+        let found = tree::lookup(self, &self.shared.keys, &self.root, path).await?;
         Ok(found.map(|(key, entry)| (key, entry.unwrap_or_else(Entry::dir))))
     }
 
     /// The entry at exactly this key.
     pub async fn get(&self, key: &[u8]) -> Result<Option<Entry>, SessionError> {
-        Ok(tree::get(self, &self.inner.keys, &self.root, key).await?)
+        Ok(tree::get(self, &self.shared.keys, &self.root, key).await?)
     }
 
     /// Lists a directory's children in order. Leading and trailing slashes are optional; the root's path is empty.
     pub fn list(&self, dir: impl AsRef<[u8]>) -> Result<Listing<'_>, SessionError> {
         let dir = path::dir(dir)?;
-        Ok(Listing { reader: self, listing: tree::Listing::new(&self.inner.keys, &self.root, dir) })
+        Ok(Listing { reader: self, listing: tree::Listing::new(&self.shared.keys, &self.root, dir) })
     }
 
     /// All entries whose keys begin with `prefix`, in order; everything for the empty one.
     #[must_use]
     pub fn scan(&self, prefix: Bytes) -> Scan<'_> {
-        Scan { reader: self, scan: tree::Scan::new(&self.inner.keys, &self.root, prefix) }
+        Scan { reader: self, scan: tree::Scan::new(&self.shared.keys, &self.root, prefix) }
     }
 
     /// Reads all names and attributes, and fails if any is unreadable.
@@ -96,7 +102,7 @@ impl Reader {
     #[must_use]
     pub fn differences(&self, other: &Reader) -> Differences<'_> {
         let both = Reader { overlay: joined(&self.overlay, &other.overlay), ..self.clone() };
-        Differences { both, diff: tree::Diff::new(&self.inner.keys, &self.root, &other.root) }
+        Differences { both, diff: tree::Diff::new(&self.shared.keys, &self.root, &other.root) }
     }
 }
 

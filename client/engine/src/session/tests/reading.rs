@@ -60,7 +60,7 @@ async fn read_ahead_runs_before_its_reader_and_gives_its_memory_back() {
     let bytes = noise(1, 12 * MIB + 5);
     let setup = Setup::holding([("file".into(), bytes.clone())]).await;
     let (inner, plain) = (&setup.device.inner, setup.file().await);
-    let (file, budget) = (ReadAhead::new(plain.clone()), inner.ahead.free().available_permits() as u32);
+    let (file, budget) = (ReadAhead::new(plain.clone()), inner.readers.ahead.free().available_permits() as u32);
     compare(&file, &bytes[..3 * MIB]).await;
     let ((start, chunk), over) = (plain.chunk_at(7 << 20).await.unwrap(), Instant::now() + PATIENCE);
     while inner.fetcher.slot(chunk.id).lock().await.is_none() {
@@ -68,11 +68,11 @@ async fn read_ahead_runs_before_its_reader_and_gives_its_memory_back() {
         tokio::task::yield_now().await;
     }
     assert_eq!(file.read_at(start, 9).now_or_never().unwrap().unwrap(), bytes[start as usize..][..9]);
-    assert!(inner.ahead.free().try_acquire_many(budget).is_err());
+    assert!(inner.readers.ahead.free().try_acquire_many(budget).is_err());
     drop(file);
 
     // Other files have taken all memory, and this one is still read.
-    let _all = tokio::time::timeout(PATIENCE, inner.ahead.free().acquire_many(budget)).await.unwrap();
+    let _all = tokio::time::timeout(PATIENCE, inner.readers.ahead.free().acquire_many(budget)).await.unwrap();
     let file = ReadAhead::new(plain);
     compare(&file, &bytes).await;
     assert!(file.read_at(u64::MAX, REQUEST).await.unwrap().is_empty());

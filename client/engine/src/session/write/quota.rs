@@ -1,11 +1,12 @@
 //! A vault's quota and the room left in it.
 
 use potluck_proto::cert::VaultCert;
-use potluck_proto::id::StripeId;
+use potluck_proto::id::{StripeId, VaultId};
 use potluck_proto::stripe::Scheme;
 
+use crate::cluster::Cluster;
 use crate::cluster::status::NodeStatus;
-use crate::session::{Inner, Session};
+use crate::session::Session;
 
 /// Bytes per data shard that a prune may move beyond the quota. Nodes allow a small excess, so that a full vault can be
 /// pruned. The next prune moves more.
@@ -32,17 +33,13 @@ impl Quota {
     }
 }
 
-impl Inner {
-    /// The quota in the newest known certificate; `None` if there is none, or if no node reports usage.
-    pub(in crate::session) async fn quota(&self) -> Option<Quota> {
-        let limit = self.quota_limit()?;
-        Some(Quota { limit, used: self.cluster.used(self.keys.vault()).await? })
-    }
+/// The quota in the newest known certificate; `None` if there is none, or if no node reports usage.
+async fn quota_of(cluster: &Cluster, vault: VaultId) -> Option<Quota> {
+    Some(Quota { limit: limit_of(cluster, vault)?, used: cluster.used(vault).await? })
+}
 
-    fn quota_limit(&self) -> Option<u64> {
-        let table = self.cluster.members().view().table;
-        table.vault(&self.keys.vault()).map(VaultCert::quota).filter(|limit| *limit > 0)
-    }
+fn limit_of(cluster: &Cluster, vault: VaultId) -> Option<u64> {
+    cluster.members().view().table.vault(&vault).map(VaultCert::quota).filter(|limit| *limit > 0)
 }
 
 pub(in crate::session) async fn on_nodes(session: &Session) -> Option<u64> {
@@ -54,11 +51,11 @@ pub(in crate::session) fn room_by_records(session: &Session) -> u64 {
 }
 
 pub(in crate::session) fn has_quota(session: &Session) -> bool {
-    session.inner.quota_limit().is_some()
+    limit_of(session.cluster(), session.vault_id()).is_some()
 }
 
 pub(in crate::session) async fn quota(session: &Session) -> Option<Quota> {
-    session.inner.quota().await
+    quota_of(session.cluster(), session.vault_id()).await
 }
 
 impl Session {
@@ -164,8 +161,8 @@ pub(super) enum Allowance {
 
 impl Allowance {
     /// Asks the cluster, and subtracts the `open` bytes that are not sent yet.
-    pub(super) async fn ask(inner: &Inner, scheme: Scheme, open: usize) -> Self {
-        match inner.quota().await {
+    pub(super) async fn ask(cluster: &Cluster, vault: VaultId, scheme: Scheme, open: usize) -> Self {
+        match quota_of(cluster, vault).await {
             Some(quota) => Self::Left(quota.room(scheme).saturating_sub(open as u64), quota),
             None => Self::Any,
         }

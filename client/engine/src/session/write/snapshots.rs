@@ -141,7 +141,7 @@ pub(in crate::session) fn same_content(session: &Session, left: &Entry, right: &
 impl Reader {
     /// Whether a local file has exactly an entry's bytes. Compares chunk hashes and fetches no file data.
     pub async fn matches(&self, entry: &Entry, mut file: impl Holes) -> Result<bool, SessionError> {
-        let keys = &self.inner.keys;
+        let keys = self.keys();
         let (mut pieces, mut buffer, zeros) = (Pieces::whole(entry), Vec::new(), ZerosId::default());
         while let Some(piece) = pieces.next(self, keys).await? {
             if zeros.is(keys, &piece) && file.skip_zeros(piece.size(), 1).map_err(SessionError::Source)? == 1 {

@@ -19,13 +19,13 @@ use potluck_proto::transport::Executor;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::task::{JoinHandle, JoinSet};
 
+use super::destination::Destination;
 use super::intake::{self, Begun, Intake, Named};
 use super::outcome::Stored;
 use super::quota::Allowance;
-use crate::cluster::{Placed, PutError};
+use crate::cluster::Placed;
 use crate::session::local::index::{Index, LostStripes};
-use crate::session::outage::Until;
-use crate::session::{Inner, Progress, SessionError};
+use crate::session::{Progress, SessionError};
 use crate::vault::content::{ContentBuilder, Piece, Pieces, inline_file};
 use crate::vault::entry::{ChunkRef, Content, Entry, Kind};
 use crate::vault::keys::VaultKeys;
@@ -234,7 +234,7 @@ enum Kept {
 
 /// One upload, with its open stripes and those in flight.
 pub(in crate::session) struct Upload {
-    inner: Arc<Inner>,
+    destination: Arc<Destination>,
     writer: pack::Writer,
     data: Lane,
     spine: Lane,
@@ -285,9 +285,8 @@ impl Preparer {
 pub(in crate::session) type Sealing = JoinHandle<Result<Vec<Sealed>, SessionError>>;
 
 impl Upload {
-    pub(super) fn new(inner: Arc<Inner>, scheme: Scheme, sweep: u64) -> Result<Self, SessionError> {
-        let keys = inner.keys.clone();
-        let writer = pack::Writer { cert: inner.cert.clone(), key: inner.secrets.device.clone(), born: sweep };
+    pub(super) fn new(destination: Destination, writer: pack::Writer, scheme: Scheme) -> Result<Self, SessionError> {
+        let keys = destination.keys.clone();
         let schemes = [scheme, pack::spine_scheme(scheme)];
         let [data, spine] = Packer::pair(schemes[0], schemes[1]);
         let lane = |scheme, packer| Lane { scheme, full: full_at(scheme), packer, packed: Vec::new() };
@@ -312,7 +311,7 @@ impl Upload {
             tasks: JoinSet::new(),
             reported: 0,
             allowance: Allowance::Unknown,
-            inner,
+            destination: Arc::new(destination),
         })
     }
 
@@ -340,7 +339,7 @@ impl Upload {
     }
 
     pub(super) fn preparer(&self) -> Preparer {
-        Preparer { executor: self.inner.executor.clone(), sealers: self.sealers.clone() }
+        Preparer { executor: self.destination.executor.clone(), sealers: self.sealers.clone() }
     }
 
     /// Uploads a file, skipping the known chunks of its `old` version.
@@ -395,7 +394,7 @@ impl Upload {
                     (intake, part)
                 };
                 let part;
-                (intake, part) = self.inner.executor.run(next).await?;
+                (intake, part) = self.destination.executor.run(next).await?;
                 let part = part.map_err(SessionError::Source)?;
                 Progress::add(&progress.bytes_read, part.read as u64);
                 sealing.push_back(self.begin_sealing(part.chunks));
@@ -418,7 +417,7 @@ impl Upload {
         if matches!(old.content, Content::Inline(_)) {
             return Ok(());
         }
-        let keys = self.inner.keys.clone();
+        let keys = self.destination.keys.clone();
         let mut pieces = Pieces::whole(old);
         for _ in 0..KNOWN_OF_OLD {
             // An unreadable old version must not block the new one.
@@ -442,14 +441,14 @@ impl Upload {
         progress: &Progress,
     ) -> Result<ChunkRef, SessionError> {
         Progress::add(&progress.bytes_read, plain.len() as u64);
-        let named = Named { id: seal::chunk_id(&self.inner.keys, &plain), plain };
+        let named = Named { id: seal::chunk_id(&self.destination.keys, &plain), plain };
         let sealed = self.sealers.seal_one(&mut self.sealer, named).map_err(VaultError::from)?;
         self.pack_new(sealed, &mut Stored::default(), progress).await
     }
 
     /// Starts sealing chunks on another thread.
     fn begin_sealing(&self, chunks: Vec<Named>) -> Sealing {
-        let (executor, sealers) = (self.inner.executor.clone(), self.sealers.clone());
+        let (executor, sealers) = (self.destination.executor.clone(), self.sealers.clone());
         tokio::spawn(async move {
             let sealed = executor.run(move || sealers.seal(chunks)).await?;
             sealed.map_err(|error| SessionError::Vault(error.into()))
@@ -458,10 +457,10 @@ impl Upload {
 
     /// Starts fetching a chunk and resealing it for another stripe.
     pub(in crate::session) fn begin_moving(&self, chunk: ChunkRef) -> Sealing {
-        let (inner, sealers) = (self.inner.clone(), self.sealers.clone());
+        let (destination, sealers) = (self.destination.clone(), self.sealers.clone());
         tokio::spawn(async move {
-            let named = Named { id: chunk.id, plain: inner.fetcher.chunk(&chunk).await? };
-            let sealed = inner.executor.run(move || sealers.seal(vec![named])).await?;
+            let named = Named { id: chunk.id, plain: destination.fetcher.chunk(&chunk).await? };
+            let sealed = destination.executor.run(move || sealers.seal(vec![named])).await?;
             sealed.map_err(|error| SessionError::Vault(error.into()))
         })
     }
@@ -518,7 +517,8 @@ impl Upload {
         }
         // Space may have been freed since we last asked. Wait for stripes in flight, which nodes do not count yet.
         self.board.wait(|fates| (fates.pending == 0).then_some(())).await?;
-        self.allowance = Allowance::ask(&self.inner, self.data.scheme, self.data.packer.open_len()).await;
+        let Destination { cluster, keys, .. } = &*self.destination;
+        self.allowance = Allowance::ask(cluster, keys.vault(), self.data.scheme, self.data.packer.open_len()).await;
         if !self.allowance.take(bytes)
             && let Allowance::Left(_, quota) = self.allowance
         {
@@ -581,10 +581,10 @@ impl Upload {
         self.board.change(|fates| (fates.pending, fates.under_way) = (fates.pending + 1, fates.under_way + len));
         // Reap finished tasks.
         while self.tasks.try_join_next().is_some() {}
-        let (inner, writer, board) = (self.inner.clone(), self.writer.clone(), self.board.clone());
+        let (destination, writer, board) = (self.destination.clone(), self.writer.clone(), self.board.clone());
         let sealers = self.sealers.clone();
         self.tasks.spawn(async move {
-            let result = place(&inner, writer, (open, len), &board, (turn, room)).await;
+            let result = place(&destination, writer, (open, len), &board, (turn, room)).await;
             let result = result.map(|stripe| sealers.placed(stripe, packed));
             board.change(|fates| {
                 fates.pending -= 1;
@@ -645,11 +645,11 @@ impl Upload {
         // Very long contents fit only in a data stripe.
         let lane = [&self.spine, &self.data].into_iter().find(|lane| data.len() <= lane.full);
         let scheme = lane.ok_or(SessionError::TooManyStripes)?.scheme;
-        let (writer, now) = (self.writer.clone(), (self.inner.clock)());
+        let (writer, now) = (self.writer.clone(), (self.destination.clock)());
         let sweep = writer.born;
-        let coded = self.inner.executor.run(move || pack::plain_stripe(scheme, &data, &writer, now)).await?;
+        let coded = self.destination.executor.run(move || pack::plain_stripe(scheme, &data, &writer, now)).await?;
         let (header, shards) = coded.map_err(|error| SessionError::Internal(error.to_string()))?;
-        self.inner.cluster.put(&header, shards, sweep, true).await.map_err(SessionError::Put)?;
+        self.destination.cluster.put(&header, shards, sweep, true).await.map_err(SessionError::Put)?;
         Ok(header.id())
     }
 
@@ -684,32 +684,20 @@ fn full_at(scheme: Scheme) -> usize {
 
 /// Codes a stripe and puts it on the ring.
 async fn place(
-    inner: &Inner,
+    destination: &Destination,
     writer: pack::Writer,
     (open, len): (OpenStripe, usize),
     board: &Board,
     _held: (OwnedSemaphorePermit, OwnedSemaphorePermit),
 ) -> Result<StripeId, SessionError> {
-    let (now, sweep) = ((inner.clock)(), writer.born);
-    let coded = inner.executor.run(move || open.seal(&writer, now)).await?;
+    let (now, sweep) = ((destination.clock)(), writer.born);
+    let coded = destination.executor.run(move || open.seal(&writer, now)).await?;
     let coded = coded.map_err(|error| SessionError::Internal(error.to_string()))?;
     board.change(|fates| {
         fates.coded.insert(coded.sequence, coded.header.id());
     });
     let shard = coded.shards.first().map_or(0, Bytes::len) as u64;
-    let mut until = Until::default();
-    let Placed { nodes, losses_survived, degraded } = loop {
-        match inner.cluster.put(&coded.header, coded.shards.clone(), sweep, true).await {
-            // A router restart or a change of network must not end a long backup.
-            Err(error @ PutError::TooFew { needed, reachable, away, .. })
-                if reachable + away >= needed && inner.outage.has_time(&mut until) =>
-            {
-                tracing::info!(%error, "too few nodes can be reached: retrying the upload");
-                inner.outage.pause().await;
-            }
-            placed => break placed.map_err(SessionError::Put)?,
-        }
-    };
+    let Placed { nodes, losses_survived, degraded } = destination.put(&coded.header, &coded.shards, sweep).await?;
     let bytes = shard * nodes.len() as u64;
     board.sent.fetch_add(bytes, Ordering::Relaxed);
     board.change(|fates| {
@@ -725,7 +713,7 @@ async fn place(
 
 impl NodeStore for Upload {
     async fn load(&self, pointer: &PendingPointer) -> Result<Bytes, VaultError> {
-        let fetcher = &self.inner.fetcher;
+        let fetcher = &self.destination.fetcher;
         if let Some(plain) = fetcher.kept(&pointer.hash) {
             return Ok(plain);
         }
@@ -748,7 +736,7 @@ impl NodeStore for Upload {
     }
 
     fn node_cache(&self) -> Option<&NodeCache> {
-        Some(self.inner.fetcher.node_cache())
+        Some(self.destination.fetcher.node_cache())
     }
 
     async fn store(&mut self, object: &dyn StoredObject) -> Result<(ChunkId, PendingPointer), VaultError> {

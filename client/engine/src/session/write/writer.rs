@@ -15,6 +15,7 @@ use potluck_proto::stripe::Scheme;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
+use super::destination::Destination;
 use super::footing::{Footing, QUORUM_WAIT};
 use super::upload::{Prepared, Preparer, Upload};
 use crate::cluster::Stale;
@@ -23,6 +24,7 @@ use crate::session::history::state::Heads;
 use crate::session::local::home::{Counter, SEATS, Seat};
 use crate::session::{Holes, HomeError, LostState, Progress, Session, SessionError, State};
 use crate::vault::entry::Entry;
+use crate::vault::pack;
 use crate::vault::path;
 use crate::vault::tree::{self, Change, Root};
 
@@ -149,7 +151,9 @@ impl Session {
         self.follow_scheme(&base).await?;
         let scheme = self.scheme();
         self.can_store(scheme).await?;
-        let mut upload = Upload::new(self.inner.clone(), scheme, sweep)?;
+        let signer =
+            pack::Writer { cert: self.inner.cert.clone(), key: self.inner.secrets.device.clone(), born: sweep };
+        let mut upload = Upload::new(Destination::of(self), signer, scheme)?;
         let mut own = self.own_lane(&heads.heads);
         own.splice(..0, former);
         let (mut joined, dirty) = (Joined { is_base: true, ..Joined::default() }, !self.is_guest() && own.len() != 1);

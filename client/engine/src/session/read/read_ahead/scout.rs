@@ -66,7 +66,7 @@ struct Scout {
 
 /// Fetches ahead of the run until it ends or rests.
 pub(super) async fn follow(file: FileReader, mut run: watch::Receiver<Run>) {
-    let scouts = file.inner().ahead.scouts.clone();
+    let scouts = file.shared().ahead.scouts.clone();
     let mut scout = Scout { file, scouts, next: 0, held: VecDeque::new(), fetches: JoinSet::new() };
     loop {
         let seen = *run.borrow_and_update();
@@ -107,7 +107,7 @@ impl Scout {
 
     /// Claims the next chunks, as far as they are adjacent in one stripe. `None` without memory or the chunk list.
     async fn claim(&mut self, group: &mut Vec<Claim>, window: u64) -> Option<()> {
-        let (inner, first) = (self.file.inner(), self.next);
+        let (shared, first) = (self.file.shared(), self.next);
         let mut reach = GROUP_LIMIT.min(window / 2);
         while self.next < self.file.size() && self.next - first <= reach {
             let (start, chunk) = self.file.chunk_at(self.next).await.ok()?;
@@ -116,16 +116,16 @@ impl Scout {
                 Some(last) if last.stripe != pointer.stripe || last.range().end != pointer.range().start => break,
                 _ => {}
             }
-            if inner.fetcher.is_at_hand(&chunk).await {
+            if shared.fetcher.is_at_hand(&chunk).await {
                 self.next = end;
                 break;
             }
-            if group.is_empty() && inner.fetcher.lacks_data(&pointer.stripe) {
+            if group.is_empty() && shared.fetcher.lacks_data(&pointer.stripe) {
                 reach = window;
             }
             let cost = u32::try_from(chunk.size.max(LEAST_COST)).ok()?;
-            let share = Arc::new(inner.ahead.bytes.clone().try_acquire_many_owned(cost).ok()?);
-            let slot = inner.fetcher.slot(chunk.id);
+            let share = Arc::new(shared.ahead.bytes.clone().try_acquire_many_owned(cost).ok()?);
+            let slot = shared.fetcher.slot(chunk.id);
             self.held.push_back((end, slot.clone(), share.clone()));
             self.next = end;
             match slot.try_lock_owned() {
@@ -139,11 +139,11 @@ impl Scout {
     fn fetch(&mut self, group: Vec<Claim>, route: Route) {
         let (Some(first), Some(last)) = (group.first(), group.last()) else { return };
         let (stripe, range) = (first.pointer.stripe, first.pointer.range().start..last.pointer.range().end);
-        let inner = self.file.inner().clone();
+        let shared = self.file.shared().clone();
         self.fetches.spawn(async move {
             let wanted = group.iter().map(|claim| (claim.id, claim.pointer)).collect();
-            let opened = inner.fetcher.chunks(stripe, range, wanted).await.unwrap_or_default();
-            inner.fetcher.keep_on_disk(group.iter().map(|claim| &claim.id).zip(&opened), route);
+            let opened = shared.fetcher.chunks(stripe, range, wanted).await.unwrap_or_default();
+            shared.fetcher.keep_on_disk(group.iter().map(|claim| &claim.id).zip(&opened), route);
             for (mut claim, plain) in group.into_iter().zip(opened) {
                 *claim.slot = Some(plain);
             }

@@ -82,11 +82,11 @@ impl Found {
     /// Reads a range of an older entry, each chunk from its new place if it has one.
     pub async fn read(&self, reader: &Reader, old: &Entry, offset: u64, len: usize) -> Result<Bytes, SessionError> {
         let (mut pieces, mut parts) = (Pieces::new(old, offset..offset.saturating_add(len as u64)), Vec::new());
-        while let Some(piece) = pieces.next(reader, &reader.inner.keys).await? {
+        while let Some(piece) = pieces.next(reader, &reader.shared.keys).await? {
             parts.push(match piece {
                 Piece::Inline(bytes) => bytes,
                 Piece::Chunk { chunk, from, to } => {
-                    reader.inner.fetcher.part(self.chunk(&chunk).unwrap_or(&chunk), from..to).await?
+                    reader.shared.fetcher.part(self.chunk(&chunk).unwrap_or(&chunk), from..to).await?
                 }
             });
         }
@@ -141,7 +141,7 @@ impl Search<'_> {
 
     async fn tree(&mut self, root: &Root) -> Result<(), SessionError> {
         let reader = self.reader;
-        let mut walk = Walk::new(&reader.inner.keys, root);
+        let mut walk = Walk::new(&reader.shared.keys, root);
         while !self.missing.is_empty() {
             let next = walk.next_new(reader, |node| !self.met.insert(node.id)).await;
             match unless_lost(next.map_err(SessionError::from))? {
@@ -186,7 +186,7 @@ impl Search<'_> {
         let (mut references, mut items, mut is_whole) = (References::of(entry), Vec::new(), true);
         loop {
             let is_found = |item: &ChunkRef, depth| depth == 0 && self.found.by_id.contains_key(&item.id);
-            let next = references.next_new(self.reader, &self.reader.inner.keys, is_found).await;
+            let next = references.next_new(self.reader, &self.reader.shared.keys, is_found).await;
             match unless_lost(next.map_err(SessionError::from))? {
                 Some(Some((item, _))) => items.push(item),
                 Some(None) => return Ok((items, is_whole)),

@@ -1,0 +1,57 @@
+//! Where an upload's stripes go: the part of a session that an upload needs.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use potluck_proto::stripe::SignedHeader;
+use potluck_proto::transport::Executor;
+
+use crate::cluster::{Cluster, Placed, PutError, WallClock};
+use crate::session::outage::{Outage, Until};
+use crate::session::read::fetch::Fetcher;
+use crate::session::{Session, SessionError};
+use crate::vault::keys::VaultKeys;
+
+pub(super) struct Destination {
+    pub(super) keys: VaultKeys,
+    pub(super) cluster: Cluster,
+    /// Reads what is stored there already.
+    pub(super) fetcher: Arc<Fetcher>,
+    pub(super) executor: Executor,
+    pub(super) clock: WallClock,
+    outage: Arc<Outage>,
+}
+
+impl Destination {
+    pub(super) fn of(Session { inner }: &Session) -> Self {
+        Self {
+            keys: inner.keys.clone(),
+            cluster: inner.cluster.clone(),
+            fetcher: inner.fetcher.clone(),
+            executor: inner.executor.clone(),
+            clock: inner.clock.clone(),
+            outage: inner.outage.clone(),
+        }
+    }
+
+    /// Puts a stripe on the ring. It outlasts an outage: a router's restart must not end a long backup.
+    pub(super) async fn put(
+        &self,
+        header: &SignedHeader,
+        shards: &[Bytes],
+        sweep: u64,
+    ) -> Result<Placed, SessionError> {
+        let mut until = Until::default();
+        loop {
+            match self.cluster.put(header, shards.to_vec(), sweep, true).await {
+                Err(error @ PutError::TooFew { needed, reachable, away, .. })
+                    if reachable + away >= needed && self.outage.has_time(&mut until) =>
+                {
+                    tracing::info!(%error, "too few nodes can be reached: retrying the upload");
+                    self.outage.pause().await;
+                }
+                placed => return placed.map_err(SessionError::Put),
+            }
+        }
+    }
+}
