@@ -148,7 +148,7 @@ async fn set_quota(core: &Arc<Core>, call: &admin::Quota) -> Result<wire::AdminR
     let text = (used > call.bytes && call.bytes > 0).then(|| {
         format!(
             "it stores about {} already, which is more. All of that stays, and is repaired as before. Its devices can \
-             store nothing new until they have let go of enough: 'potluck forget', 'potluck rm' and 'potluck prune' \
+             store nothing new until they have deleted enough: 'potluck forget', 'potluck rm' and 'potluck prune' \
              always work",
             rough(used)
         )
