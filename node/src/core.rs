@@ -1,31 +1,36 @@
 //! The state that a node's loops, its service and its page share. It starts none of them and names none.
 
+mod alerts;
 mod blocking;
+mod record;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use potluck_proto::durable;
 use potluck_proto::id::{NodeId, StripeId};
-use potluck_proto::member::{MemberRecord, Standing};
 use potluck_proto::transport::{Endpoint, Executor, Rate, Witness};
-use potluck_proto::{durable, os};
 use prost::Message;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
+pub use self::alerts::Alerts;
+use self::record::OwnRecord;
+pub use self::record::Renewal;
+pub(crate) use self::record::is_lost;
 use crate::WallClock;
 use crate::config::Config;
 use crate::identity::{Identity, TABLE};
+use crate::membership::Membership;
 use crate::membership::gate::MemberGate;
 use crate::membership::handle::SwimHandle;
 use crate::membership::invites::Invites;
-use crate::membership::{Membership, View};
 use crate::monitoring::activity::Activity;
 use crate::monitoring::metrics::Metrics;
 use crate::monitoring::metrics::label::FoundBy;
@@ -39,9 +44,7 @@ use crate::repair::decide::scores::Scores;
 use crate::repair::decide::situation::Situation;
 use crate::store::Held;
 use crate::store::segments::SegmentStore;
-use crate::store::segments::disk::STORE_FOLDER;
 use crate::store::segments::table::Table;
-use crate::upkeep::capacity::{self, Announced};
 use crate::vaults::endings::Endings;
 use crate::vaults::heads::Heads;
 use crate::vaults::parcels::Parcels;
@@ -51,12 +54,6 @@ use crate::vaults::sweeps::Sweeps;
 
 /// The name and version that this program reports to peers.
 pub const SOFTWARE: &str = concat!("potluck ", env!("CARGO_PKG_VERSION"));
-
-/// Most stripes with a pending alert. The survey reaches the others in time.
-const ALERTS: usize = 65_536;
-
-/// Most nodes remembered per stripe as holding different shards than before.
-const MOVED_TO: usize = 16;
 
 /// The file in the data folder that holds the node's total running time.
 pub const RUNNING: &str = "running";
@@ -70,81 +67,9 @@ pub fn running_ms(folder: &Path) -> std::io::Result<u64> {
 /// The file in the data folder that tells the operator's commands where the node listens.
 pub const LISTENING: &str = "listening";
 
-/// Why a node signs a new record of itself.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Renewal {
-    /// It has started, which begins a new life.
-    Start,
-    /// Something in the record has changed.
-    Change,
-    /// Peers know a record or a life of this node that this process did not make, or shards that it has lost.
-    Outdo,
-    /// It is empty and has left for good, unless its leave was called off meanwhile.
-    Left,
-    /// Its leave is called off, unless it has left meanwhile.
-    Stay,
-}
-
-/// Stripes that need a look out of turn.
-#[derive(Debug, Default)]
-pub struct Alerts {
-    stripes: Mutex<BTreeSet<StripeId>>,
-    moved: Mutex<BTreeMap<StripeId, BTreeSet<NodeId>>>,
-    wake: Notify,
-    /// Notified when a move is reported.
-    pub(crate) move_reported: Notify,
-}
-
-impl Alerts {
-    /// Reports that a shard of this stripe is gone.
-    pub fn add(&self, stripe: StripeId) {
-        let mut stripes = self.stripes.lock().unwrap_or_else(PoisonError::into_inner);
-        if stripes.len() < ALERTS {
-            stripes.insert(stripe);
-        }
-        self.wake.notify_one();
-    }
-
-    /// Whether any loss is pending.
-    #[must_use]
-    pub fn is_any(&self) -> bool {
-        !self.stripes.lock().unwrap_or_else(PoisonError::into_inner).is_empty()
-    }
-
-    /// Takes all pending losses.
-    pub fn take(&self) -> BTreeSet<StripeId> {
-        std::mem::take(&mut self.stripes.lock().unwrap_or_else(PoisonError::into_inner))
-    }
-
-    /// Reports that `nodes` hold different shards of a stripe than before. Reports over the limits are dropped, and
-    /// the periodic refresh finds those moves.
-    pub fn add_moved(&self, stripe: StripeId, nodes: BTreeSet<NodeId>) {
-        let mut moved = self.moved.lock().unwrap_or_else(PoisonError::into_inner);
-        if moved.len() < ALERTS || moved.contains_key(&stripe) {
-            let known = moved.entry(stripe).or_default();
-            let room = MOVED_TO.saturating_sub(known.len());
-            known.extend(nodes.into_iter().take(room));
-        }
-        self.move_reported.notify_one();
-    }
-
-    /// Whether any move is pending.
-    pub(crate) fn has_moved(&self) -> bool {
-        !self.moved.lock().unwrap_or_else(PoisonError::into_inner).is_empty()
-    }
-
-    /// Takes the moves reported since the last call.
-    pub fn take_moved(&self) -> BTreeMap<StripeId, BTreeSet<NodeId>> {
-        std::mem::take(&mut self.moved.lock().unwrap_or_else(PoisonError::into_inner))
-    }
-
-    /// Waits until a loss is reported.
-    pub async fn wait(&self) {
-        self.wake.notified().await;
-    }
-}
-
 /// The state that the parts of a node share.
+///
+/// Its public fields are released, and so are the loops that take all of it. A new loop takes only the parts it needs.
 pub struct Core {
     /// Keys and certificate.
     pub identity: Identity,
@@ -199,12 +124,9 @@ pub struct Core {
     witnesses: Mutex<Vec<Witness>>,
     pub(crate) overview: Latest,
     surveyed: Mutex<Option<Surveyed>>,
-    announced: Mutex<Option<Announced>>,
+    record: OwnRecord,
     /// Why this process must exit.
     pub(crate) ended: watch::Sender<Option<Ended>>,
-    leaving: AtomicBool,
-    /// The node has left, and its peers know.
-    pub(crate) left: AtomicBool,
     started: Instant,
     /// Uptime in milliseconds when a client was last served; 0 if none was.
     client_ms: AtomicU64,
@@ -243,9 +165,8 @@ impl Core {
         // Use the trash's times only if the running time is lost: older records may hold a time in the future.
         let written = Some(running_ms(&folder)?).filter(|ms| *ms > 0);
         let ran_before_ms = written.unwrap_or_else(|| store.with_table(Table::last_trashed));
-        let announced = Announced::read(&folder)?;
-        let was_leaving = membership.view().table.record(&identity.node()).is_some_and(|record| record.leaving);
         Ok(Self {
+            record: OwnRecord::open(&folder, &membership.view())?,
             activity: Activity::open(&folder),
             rolls: Rolls::open(&folder),
             quotas: Quotas::open(&folder)?,
@@ -274,9 +195,6 @@ impl Core {
             http,
             overview: Latest::default(),
             surveyed: Mutex::default(),
-            announced: Mutex::new(announced),
-            leaving: AtomicBool::new(was_leaving),
-            left: AtomicBool::new(false),
             ended: watch::Sender::new(None),
             started: Instant::now(),
             client_ms: AtomicU64::new(0),
@@ -362,12 +280,6 @@ impl Core {
         self.store.usage().live.saturating_sub(self.store.capacity())
     }
 
-    /// Whether the node is leaving the cluster.
-    #[must_use]
-    pub fn leaving(&self) -> bool {
-        self.leaving.load(Ordering::Relaxed)
-    }
-
     /// Reports a local shard that failed its hash and was set aside, so that its stripe gets repaired.
     pub fn found_corrupt(self: &Core, stripe: StripeId, found_by: FoundBy) {
         self.metrics.corrupt_shards.with(found_by).inc();
@@ -393,120 +305,10 @@ impl Core {
         self.ended.send_replace(Some(why));
     }
 
-    /// Whether the node has left and its peers know, so that it may be switched off.
-    #[must_use]
-    pub fn left(&self) -> bool {
-        self.left.load(Ordering::Relaxed)
-    }
-
-    /// Starts leaving: the node goes off the ring, so all its shards become surplus and move away.
-    pub async fn leave(self: &Arc<Self>) -> std::io::Result<()> {
-        self.leaving.store(true, Ordering::Relaxed);
-        self.renew_course(Renewal::Change).await
-    }
-
-    /// Calls the leave off: the node goes back on the ring. Returns false if it has left already.
-    pub async fn stay(self: &Arc<Self>) -> std::io::Result<bool> {
-        self.renew_course(Renewal::Stay).await.map(|()| !self.leaving())
-    }
-
-    /// Publishes whether this node is leaving. After an error it goes on as its record says.
-    async fn renew_course(self: &Arc<Self>, why: Renewal) -> std::io::Result<()> {
-        self.blocking(move |core| core.renew_record(why)).await.flatten().inspect_err(|_| {
-            let view = self.membership.view();
-            self.leaving.store(view.table.record(&view.me).is_some_and(|record| record.leaving), Ordering::Relaxed);
-        })
-    }
-
-    /// Signs a new record of this node. After an error the old one stays in force. Blocks on the disk.
-    pub fn renew_record(&self, why: Renewal) -> std::io::Result<()> {
-        let addresses = self.addresses();
-        let capacity = self.capacity()?;
-        // Another process's record has its own life, which the new record must exceed.
-        let new_life = matches!(why, Renewal::Start | Renewal::Outdo) || self.membership.rival().is_some();
-        self.membership.renew(|old| {
-            // Renewals take turns, so only one of `Left` and `Stay` takes effect.
-            let left = (why == Renewal::Left && self.leaving()) || old.is_some_and(|old| old.left);
-            if why == Renewal::Stay && !left {
-                if self.leaving() {
-                    self.rolls.note_return();
-                }
-                self.leaving.store(false, Ordering::Relaxed);
-            }
-            MemberRecord {
-                cert: self.identity.cert.clone(),
-                generation: 0,
-                life: old.map_or(0, |old| old.life) + u64::from(new_life),
-                addresses: self.mapping.added_to(addresses),
-                capacity,
-                left,
-                leaving: self.leaving(),
-                full: self.store.full(),
-                fill: self.fill(old.map(|old| old.fill), capacity),
-                software: SOFTWARE.into(),
-            }
-        })
-    }
-
-    /// Bytes that this node offers to the ring: as configured, or from the free space and its last announcement.
-    fn capacity(&self) -> std::io::Result<u64> {
-        if let Some(capacity) = self.config.capacity {
-            return Ok(capacity);
-        }
-        let mut announced = self.announced.lock().unwrap_or_else(PoisonError::into_inner);
-        // The store may be on a separate disk.
-        let store = self.identity.folder.join(STORE_FOLDER);
-        let disk = os::disk_space(if store.is_dir() { &store } else { &self.identity.folder })?;
-        let usage = self.store.usage();
-        let measured = self.config.capacity_on(disk.free, usage.live + usage.trash);
-        let next = Announced::next(*announced, measured, self.running_ms());
-        if *announced != Some(next) {
-            next.write(&self.identity.folder)?;
-            *announced = Some(next);
-        }
-        Ok(next.bytes)
-    }
-
     /// The gate that admits callers.
     pub(crate) fn gate(&self) -> MemberGate {
         MemberGate::new(&self.identity, &self.membership, &self.clock)
     }
-
-    fn fill(&self, before: Option<u8>, capacity: u64) -> u8 {
-        capacity::fill(before, self.store.usage().live, capacity)
-    }
-
-    /// Renews the record if it is stale. Blocks on the disk.
-    pub(crate) fn refresh_record(&self) -> std::io::Result<()> {
-        // A rival's record is superseded elsewhere, at a limited rate.
-        let is_due = self.record_is_stale()? && self.membership.rival().is_none();
-        if is_due { self.renew_record(Renewal::Change) } else { Ok(()) }
-    }
-
-    fn record_is_stale(&self) -> std::io::Result<bool> {
-        let view = self.membership.view();
-        let Some(record) = view.table.record(&view.me) else { return Ok(true) };
-        Ok(record.full != self.store.full()
-            || record.addresses != self.mapping.added_to(self.addresses())
-            || record.capacity != self.capacity()?
-            || record.fill != self.fill(Some(record.fill), record.capacity)
-            || is_lost(&view))
-    }
-
-    /// This node's addresses: the configured ones, or else the discovered ones.
-    fn addresses(&self) -> Vec<SocketAddr> {
-        if !self.config.advertise.is_empty() {
-            return self.config.advertise.clone();
-        }
-        let view = self.membership.view();
-        let before = view.table.record(&view.me).map_or(&[][..], |record| &record.addresses);
-        self.membership.outside.addresses(self.endpoint.local_address(), view.ring.len().saturating_sub(1), before)
-    }
-}
-
-/// Whether this node's own table declares it lost. A record of a higher generation revokes that.
-pub(crate) fn is_lost(view: &View) -> bool {
-    view.table.standing(&view.me) == Some(Standing::Lost)
 }
 
 /// Why a node cannot continue.

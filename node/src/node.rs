@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -182,7 +181,10 @@ impl Node {
         tasks.spawn(trash::run(core.clone(), stopping.clone()));
         tasks.spawn(upkeep::compact(core.clone(), stopping.clone()));
         tasks.spawn(mapping::renew::run(core.clone(), stopping.clone()));
-        tasks.spawn(beacon::run(core.clone(), stopping.clone()));
+        if core.config.beacon {
+            let (membership, swim, endpoint, rng) = parts();
+            tasks.spawn(beacon::run(beacon::Beacon { membership, swim, endpoint }, rng, stopping.clone()));
+        }
         tasks.spawn(keep_contacts(core.clone(), stopping.clone()));
         tasks.spawn(keep_time(core.clone(), stopping.clone()));
         tasks.spawn(tell_of_leaving(core.clone(), stopping));
@@ -345,7 +347,7 @@ async fn tell_of_leaving(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
             }
         }
         if told.len() >= WITNESSES.min(members) {
-            core.left.store(true, Ordering::Relaxed);
+            core.note_left();
             tracing::info!(told = told.len(), "others know that this node has left: it may be switched off");
             return;
         }

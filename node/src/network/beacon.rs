@@ -10,13 +10,15 @@ use std::time::Duration;
 use mdns_sd::{IfKind, ScopedIp, ServiceDaemon, ServiceEvent, ServiceInfo};
 use potluck_proto::id::{ClusterId, NodeId};
 use potluck_proto::member::ADDRESS_LIMIT;
+use potluck_proto::transport::Endpoint;
 use rand::Rng as _;
+use rand::rngs::StdRng;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use super::route::{Family, own_address, same_network};
-use crate::core::Core;
-use crate::membership::exchange;
+use crate::membership::handle::SwimHandle;
+use crate::membership::{Membership, exchange};
 
 const SERVICE: &str = "_potluck._udp.local.";
 
@@ -26,14 +28,21 @@ const TAG_TIME: Duration = Duration::from_secs(900);
 /// Minimum pause between following two beacons, since anybody in the network can replay a tag.
 const FOLLOW_PAUSE: Duration = Duration::from_secs(1);
 
+/// The parts of a node that its beacon needs.
+pub(crate) struct Beacon {
+    pub(crate) membership: Arc<Membership>,
+    pub(crate) swim: SwimHandle,
+    pub(crate) endpoint: Endpoint,
+}
+
 /// Shows the beacon and follows those of other members until `stop` is set.
-pub(crate) async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
-    if !core.config.beacon || !core.endpoint.local_address().ip().is_unspecified() {
+pub(crate) async fn run(beacon: Beacon, mut rng: StdRng, mut stop: watch::Receiver<bool>) {
+    if !beacon.endpoint.local_address().ip().is_unspecified() {
         return;
     }
     loop {
         let shown = async {
-            if let Err(error) = show(&core).await {
+            if let Err(error) = show(&beacon, rng.next_u64()).await {
                 tracing::warn!(%error, "the beacon cannot be shown in the local network");
             }
             std::future::pending::<()>().await;
@@ -57,9 +66,9 @@ impl Drop for Responder {
     }
 }
 
-async fn show(core: &Core) -> Result<(), mdns_sd::Error> {
-    let (cluster, listening) = (core.identity.cert.cluster(), core.endpoint.local_address());
-    let own = tag(cluster, core.rng().next_u64());
+async fn show(beacon: &Beacon, salt: u64) -> Result<(), mdns_sd::Error> {
+    let (cluster, listening) = (beacon.membership.view().table.cluster(), beacon.endpoint.local_address());
+    let own = tag(cluster, salt);
     let responder = Responder(ServiceDaemon::new()?);
     responder.0.disable_interface(vec![IfKind::LoopbackV4, IfKind::LoopbackV6])?;
     if listening.is_ipv4() {
@@ -75,23 +84,23 @@ async fn show(core: &Core) -> Result<(), mdns_sd::Error> {
         {
             let own_ipv6 = own_address(Family::V6);
             let near = other.addresses.iter().map(ScopedIp::to_ip_addr).filter(|ip| is_near(*ip, own_ipv6));
-            follow(core, near.take(ADDRESS_LIMIT).map(|ip| (ip, other.port).into()).collect()).await;
+            follow(beacon, near.take(ADDRESS_LIMIT).map(|ip| (ip, other.port).into()).collect()).await;
         }
     }
     Ok(())
 }
 
 /// Exchanges member tables with the node at these addresses, unless it is known to be up there.
-async fn follow(core: &Core, addresses: Vec<SocketAddr>) {
-    let view = core.membership.view();
+async fn follow(beacon: &Beacon, addresses: Vec<SocketAddr>) {
+    let view = beacon.membership.view();
     let mut known = view.others_up().filter_map(|node| view.peer(&node)).flat_map(|peer| peer.addresses);
     if addresses.is_empty() || known.any(|address| addresses.contains(&address)) {
         return;
     }
     let found = async {
-        let (key, _) = futures_util::future::select_ok(addresses.iter().map(|at| core.endpoint.meet(*at))).await?;
+        let (key, _) = futures_util::future::select_ok(addresses.iter().map(|at| beacon.endpoint.meet(*at))).await?;
         let node = NodeId::from(key);
-        exchange::with(&core.membership, &core.swim, &core.endpoint, node, None).await.map(|()| node)
+        exchange::with(&beacon.membership, &beacon.swim, &beacon.endpoint, node, None).await.map(|()| node)
     };
     match found.await {
         Ok(node) => tracing::info!(node = %node.short(), "found by its beacon"),

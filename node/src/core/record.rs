@@ -1,0 +1,172 @@
+//! What a node says of itself in the member table: its addresses, its capacity, and whether it is leaving.
+
+use std::net::SocketAddr;
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use potluck_proto::member::{MemberRecord, Standing};
+use potluck_proto::os;
+
+use super::{Core, SOFTWARE};
+use crate::membership::View;
+use crate::store::segments::disk::STORE_FOLDER;
+use crate::upkeep::capacity::{self, Announced};
+
+/// Why a node signs a new record of itself.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Renewal {
+    /// It has started, which begins a new life.
+    Start,
+    /// Something in the record has changed.
+    Change,
+    /// Peers know a record or a life of this node that this process did not make, or shards that it has lost.
+    Outdo,
+    /// It is empty and has left for good, unless its leave was called off meanwhile.
+    Left,
+    /// Its leave is called off, unless it has left meanwhile.
+    Stay,
+}
+
+/// What goes into the node's next record.
+pub(super) struct OwnRecord {
+    announced: Mutex<Option<Announced>>,
+    leaving: AtomicBool,
+    /// The node has left, and its peers know.
+    left: AtomicBool,
+}
+
+impl OwnRecord {
+    pub(super) fn open(folder: &Path, view: &View) -> std::io::Result<Self> {
+        Ok(Self {
+            announced: Mutex::new(Announced::read(folder)?),
+            leaving: AtomicBool::new(view.table.record(&view.me).is_some_and(|record| record.leaving)),
+            left: AtomicBool::new(false),
+        })
+    }
+}
+
+impl Core {
+    /// Whether the node is leaving the cluster.
+    #[must_use]
+    pub fn leaving(&self) -> bool {
+        self.record.leaving.load(Ordering::Relaxed)
+    }
+
+    /// Notes that enough peers know that the node has left.
+    pub(crate) fn note_left(&self) {
+        self.record.left.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether the node has left and its peers know, so that it may be switched off.
+    #[must_use]
+    pub fn left(&self) -> bool {
+        self.record.left.load(Ordering::Relaxed)
+    }
+
+    /// Starts leaving: the node goes off the ring, so all its shards become surplus and move away.
+    pub async fn leave(self: &Arc<Self>) -> std::io::Result<()> {
+        self.record.leaving.store(true, Ordering::Relaxed);
+        self.renew_course(Renewal::Change).await
+    }
+
+    /// Calls the leave off: the node goes back on the ring. Returns false if it has left already.
+    pub async fn stay(self: &Arc<Self>) -> std::io::Result<bool> {
+        self.renew_course(Renewal::Stay).await.map(|()| !self.leaving())
+    }
+
+    /// Publishes whether this node is leaving. After an error it goes on as its record says.
+    async fn renew_course(self: &Arc<Self>, why: Renewal) -> std::io::Result<()> {
+        self.blocking(move |core| core.renew_record(why)).await.flatten().inspect_err(|_| {
+            let view = self.membership.view();
+            self.record
+                .leaving
+                .store(view.table.record(&view.me).is_some_and(|record| record.leaving), Ordering::Relaxed);
+        })
+    }
+
+    /// Signs a new record of this node. After an error the old one stays in force. Blocks on the disk.
+    pub fn renew_record(&self, why: Renewal) -> std::io::Result<()> {
+        let addresses = self.addresses();
+        let capacity = self.capacity()?;
+        // Another process's record has its own life, which the new record must exceed.
+        let new_life = matches!(why, Renewal::Start | Renewal::Outdo) || self.membership.rival().is_some();
+        self.membership.renew(|old| {
+            // Renewals take turns, so only one of `Left` and `Stay` takes effect.
+            let left = (why == Renewal::Left && self.leaving()) || old.is_some_and(|old| old.left);
+            if why == Renewal::Stay && !left {
+                if self.leaving() {
+                    self.rolls.note_return();
+                }
+                self.record.leaving.store(false, Ordering::Relaxed);
+            }
+            MemberRecord {
+                cert: self.identity.cert.clone(),
+                generation: 0,
+                life: old.map_or(0, |old| old.life) + u64::from(new_life),
+                addresses: self.mapping.added_to(addresses),
+                capacity,
+                left,
+                leaving: self.leaving(),
+                full: self.store.full(),
+                fill: self.fill(old.map(|old| old.fill), capacity),
+                software: SOFTWARE.into(),
+            }
+        })
+    }
+
+    /// Bytes that this node offers to the ring: as configured, or from the free space and its last announcement.
+    fn capacity(&self) -> std::io::Result<u64> {
+        if let Some(capacity) = self.config.capacity {
+            return Ok(capacity);
+        }
+        let mut announced = self.record.announced.lock().unwrap_or_else(PoisonError::into_inner);
+        // The store may be on a separate disk.
+        let store = self.identity.folder.join(STORE_FOLDER);
+        let disk = os::disk_space(if store.is_dir() { &store } else { &self.identity.folder })?;
+        let usage = self.store.usage();
+        let measured = self.config.capacity_on(disk.free, usage.live + usage.trash);
+        let next = Announced::next(*announced, measured, self.running_ms());
+        if *announced != Some(next) {
+            next.write(&self.identity.folder)?;
+            *announced = Some(next);
+        }
+        Ok(next.bytes)
+    }
+
+    fn fill(&self, before: Option<u8>, capacity: u64) -> u8 {
+        capacity::fill(before, self.store.usage().live, capacity)
+    }
+
+    /// Renews the record if it is stale. Blocks on the disk.
+    pub(crate) fn refresh_record(&self) -> std::io::Result<()> {
+        // A rival's record is superseded elsewhere, at a limited rate.
+        let is_due = self.record_is_stale()? && self.membership.rival().is_none();
+        if is_due { self.renew_record(Renewal::Change) } else { Ok(()) }
+    }
+
+    fn record_is_stale(&self) -> std::io::Result<bool> {
+        let view = self.membership.view();
+        let Some(record) = view.table.record(&view.me) else { return Ok(true) };
+        Ok(record.full != self.store.full()
+            || record.addresses != self.mapping.added_to(self.addresses())
+            || record.capacity != self.capacity()?
+            || record.fill != self.fill(Some(record.fill), record.capacity)
+            || is_lost(&view))
+    }
+
+    /// This node's addresses: the configured ones, or else the discovered ones.
+    fn addresses(&self) -> Vec<SocketAddr> {
+        if !self.config.advertise.is_empty() {
+            return self.config.advertise.clone();
+        }
+        let view = self.membership.view();
+        let before = view.table.record(&view.me).map_or(&[][..], |record| &record.addresses);
+        self.membership.outside.addresses(self.endpoint.local_address(), view.ring.len().saturating_sub(1), before)
+    }
+}
+
+/// Whether this node's own table declares it lost. A record of a higher generation revokes that.
+pub(crate) fn is_lost(view: &View) -> bool {
+    view.table.standing(&view.me) == Some(Standing::Lost)
+}
