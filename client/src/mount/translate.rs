@@ -30,7 +30,7 @@ pub(super) fn errno(error: VolumeError) -> Errno {
         VolumeError::NoXattr => Errno::NO_XATTR,
         VolumeError::Unsupported => Errno::EOPNOTSUPP,
         VolumeError::Stale => Errno::ESTALE,
-        VolumeError::Failed => Errno::EIO,
+        _ => Errno::EIO,
     }
 }
 
