@@ -18,11 +18,7 @@ use potluck_tests::sim::{self, NetConfig, Network};
 use potluck_tests::vaults;
 use tokio::task::JoinHandle;
 
-use crate::seconds;
-
-fn seed() -> u64 {
-    sim::seed(11)
-}
+use crate::{seconds, seed};
 
 /// Virtual time after which a scenario has failed.
 const LIMIT: Duration = Duration::from_secs(4 * 3600);

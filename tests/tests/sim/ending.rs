@@ -14,6 +14,8 @@ use potluck_tests::cluster::{SimCluster, quick};
 use potluck_tests::sim::{self, NetConfig, Network};
 use potluck_tests::vaults::{compare, create, noise, store, try_store};
 
+use crate::seed;
+
 const NODES: usize = 5;
 
 const TRASH: Duration = Duration::from_secs(600);
@@ -22,10 +24,6 @@ const DAY: Duration = Duration::from_secs(86_400);
 
 /// Virtual time after which a scenario has failed.
 const LIMIT: Duration = Duration::from_secs(24 * 3600);
-
-fn seed() -> u64 {
-    sim::seed(71)
-}
 
 /// Waits until all nodes have heard whether a vault ends.
 async fn heard(cluster: &SimCluster, vault: VaultId, ends: bool) {

@@ -11,7 +11,7 @@ use potluck_tests::cluster::{SimCluster, quick};
 use potluck_tests::shards::{Writer, whole};
 use potluck_tests::sim::{self, NetConfig, Network};
 
-use crate::seconds;
+use crate::{seconds, seed};
 
 /// Virtual time after which a scenario has failed.
 const LIMIT: Duration = Duration::from_secs(12 * 3600);
@@ -21,10 +21,6 @@ const SMALL: u64 = 256 << 20;
 
 /// One node's reduced capacity.
 const LESS: u64 = 5_000_000;
-
-fn seed() -> u64 {
-    sim::seed(37)
-}
 
 fn scheme() -> Scheme {
     Scheme::new(2, 2).unwrap()

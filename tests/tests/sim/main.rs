@@ -25,3 +25,8 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 fn seconds(seconds: u64) -> Duration {
     Duration::from_secs(seconds)
 }
+
+/// The seed of every scenario, unless `POTLUCK_SIM_SEED` names another.
+fn seed() -> u64 {
+    potluck_tests::sim::seed(23)
+}

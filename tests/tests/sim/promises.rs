@@ -27,16 +27,12 @@ use potluck_tests::vaults::{
 };
 use tokio::time::{Instant, sleep};
 
-use crate::seconds;
+use crate::{seconds, seed};
 
 /// Virtual time after which a scenario has failed.
 const LIMIT: Duration = Duration::from_secs(6 * 3600);
 
 const TRASH: Duration = Duration::from_secs(300);
-
-fn seed() -> u64 {
-    sim::seed(23)
-}
 
 /// Settings under which no absent node is declared lost.
 fn patient() -> Settings {

@@ -16,6 +16,8 @@ use potluck_tests::cluster::{Device, SimCluster, quick};
 use potluck_tests::sim::{self, NetConfig, Network};
 use potluck_tests::vaults::{self, another, compare, noise, prune, put, remove, store, swept, used};
 
+use crate::seed;
+
 const NODES: usize = 10;
 
 /// How long pruned data can be brought back.
@@ -23,10 +25,6 @@ const TRASH: Duration = Duration::from_secs(600);
 
 /// Virtual time after which a scenario has failed.
 const LIMIT: Duration = Duration::from_secs(24 * 3600);
-
-fn seed() -> u64 {
-    sim::seed(61)
-}
 
 async fn founded(network: Network) -> (SimCluster, Session) {
     let settings = Settings { trash_time: Some(Span(TRASH)), ..quick() };

@@ -17,14 +17,10 @@ use potluck_tests::shards::{Writer, whole};
 use potluck_tests::sim::{self, NetConfig};
 use potluck_tests::vaults::{compare, create, noise, store, try_store};
 
-use crate::seconds;
+use crate::{seconds, seed};
 
 /// Virtual time after which a scenario has failed.
 const LIMIT: Duration = Duration::from_secs(4 * 3600);
-
-fn seed() -> u64 {
-    sim::seed(67)
-}
 
 /// Waits until all nodes know a vault's quota.
 async fn has_quota(sim: &SimCluster, vault: VaultId, bytes: u64) {

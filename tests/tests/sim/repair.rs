@@ -17,11 +17,7 @@ use potluck_tests::shards::{Writer, ready, repair_reads, sound_indices, told_ind
 use potluck_tests::sim::{self, NetConfig};
 use tokio::time::Instant;
 
-use crate::seconds;
-
-fn seed() -> u64 {
-    sim::seed(23)
-}
+use crate::{seconds, seed};
 
 /// Virtual time after which a scenario has failed.
 const LIMIT: Duration = Duration::from_secs(4 * 3600);

@@ -14,9 +14,8 @@ use potluck_tests::shards::{Writer, whole};
 use potluck_tests::sim::{self, NetConfig, Network, Ports};
 use tokio::time::{Instant, sleep};
 
-fn seed() -> u64 {
-    sim::seed(11)
-}
+use crate::seed;
+
 const MINUTE: Duration = Duration::from_secs(60);
 const MEMORY: Duration = Duration::from_secs(30);
 

@@ -17,17 +17,13 @@ use potluck_tests::cluster::{SimCluster, quick};
 use potluck_tests::shards::{Writer, whole};
 use potluck_tests::sim::{self, NetConfig, Network};
 
-use crate::seconds;
+use crate::{seconds, seed};
 
 /// Virtual time after which a scenario has failed.
 const LIMIT: Duration = Duration::from_secs(6 * 3600);
 
 /// How long repair waits for nodes that are away.
 const LAZY: Duration = Duration::from_secs(600);
-
-fn seed() -> u64 {
-    sim::seed(31)
-}
 
 fn scheme() -> Scheme {
     Scheme::new(2, 2).unwrap()

@@ -13,11 +13,7 @@ use potluck_tests::peers::{Obliging, Open, get, key, put};
 use potluck_tests::sim::{self, NetConfig, NetStats, Network};
 use tokio::time::{Instant, sleep};
 
-use crate::seconds;
-
-fn seed() -> u64 {
-    sim::seed(7)
-}
+use crate::{seconds, seed};
 
 fn ip(number: u8) -> IpAddr {
     Ipv4Addr::new(10, 0, 0, number).into()

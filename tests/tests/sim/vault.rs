@@ -16,11 +16,7 @@ use potluck_tests::sim::{self, NetConfig, Network};
 use potluck_tests::vaults::{self, compare, have_settled, noise, put, store, try_store};
 use tokio::time::Instant;
 
-use crate::seconds;
-
-fn seed() -> u64 {
-    sim::seed(31)
-}
+use crate::{seconds, seed};
 
 /// Virtual time after which a scenario has failed.
 const LIMIT: Duration = Duration::from_secs(6 * 3600);

@@ -14,9 +14,7 @@ use potluck_tests::sim::{self, NetConfig, Network};
 use potluck_tests::vaults::{compare, noise, store};
 use tokio::time::Instant;
 
-fn seed() -> u64 {
-    sim::seed(36)
-}
+use crate::seed;
 
 /// Virtual time after which a scenario has failed.
 const LIMIT: Duration = Duration::from_secs(3600);
