@@ -2,7 +2,7 @@
 //! Then a million tiny files: memory use, and the time to list one folder.
 //!
 //! The floor is restic's time in the same run, if restic is installed. Restores start with a cold page cache. restic
-//! encrypts and writes everything once; Potluck also codes it 5+3 and waits for eight nodes to sync.
+//! encrypts and writes everything once; Potluck also codes it and waits for eight nodes to sync.
 
 use std::path::Path;
 use std::process::{Command, Stdio};

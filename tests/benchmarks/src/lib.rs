@@ -22,6 +22,8 @@ mod wan;
 
 use std::fmt::Write as _;
 
+pub use self::load::SCHEME;
+
 /// A benchmark's name and what runs it.
 type Bench = (&'static str, fn(Effort) -> anyhow::Result<Vec<Figure>>);
 

@@ -3,6 +3,7 @@
 use std::fs::File;
 use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -17,9 +18,12 @@ use super::{Figure, Goal};
 /// Longest run of one command.
 pub(super) const PATIENCE: Duration = Duration::from_secs(1800);
 
-/// The scheme for which the goals are stated.
+/// The scheme that `--scheme` has chosen.
+pub static SCHEME: OnceLock<Scheme> = OnceLock::new();
+
+/// The chosen scheme, or the one for which the goals are stated.
 pub(super) fn scheme() -> Result<Scheme> {
-    Ok(Scheme::new(5, 3)?)
+    Ok(SCHEME.get().copied().unwrap_or(Scheme::new(5, 3)?))
 }
 
 /// Writes incompressible bytes, seeded by the file's name, and returns their hash.

@@ -5,6 +5,7 @@ use std::process::ExitCode;
 use clap::Parser;
 use potluck_benchmarks::{self as bench, Effort, quic, store, transport};
 use potluck_proto::human::ByteSize;
+use potluck_proto::stripe::Scheme;
 use tracing_subscriber::EnvFilter;
 
 /// Measures one part of Potluck against its floor.
@@ -20,6 +21,9 @@ struct Arguments {
     /// File size, for benchmarks that use a file, e.g. 256MiB
     #[arg(long, conflicts_with = "quick")]
     size: Option<ByteSize>,
+    /// The scheme for putget, backup, small, mount and repair. Their goals are stated for the default, 5+3
+    #[arg(long, value_name = "K+M")]
+    scheme: Option<Scheme>,
     /// Print one JSON object per line instead of the table.
     #[arg(long)]
     json: bool,
@@ -46,6 +50,9 @@ fn main() -> anyhow::Result<ExitCode> {
     let arguments = Arguments::parse();
     if let Ok(filter) = EnvFilter::try_from_default_env() {
         tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).init();
+    }
+    if let Some(scheme) = arguments.scheme {
+        bench::SCHEME.get_or_init(|| scheme);
     }
     let effort = match arguments.size {
         Some(size) => Effort::Bytes(size.0),

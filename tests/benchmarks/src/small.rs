@@ -50,7 +50,7 @@ pub(super) fn run(effort: Effort) -> Result<Vec<Figure>> {
 
     let folder = cluster.path("folder");
     std::fs::create_dir(&folder)?;
-    (0..count).try_for_each(|number| std::fs::write(folder.join(format!("file-{number}")), noise(number, SMALL)))?;
+    (0..count).try_for_each(|number| std::fs::write(folder.join(format!("file-{number}")), contents(number, SMALL)))?;
     let done = client.start(["put", "--recursive", &folder.to_string_lossy(), "folder"])?.wait(PATIENCE)?.ok()?;
     figures.push(figure(
         "put -r of 4 KiB files, whole command",
@@ -93,10 +93,8 @@ fn per_second(count: usize, time: Duration) -> f64 {
     count as f64 / time.as_secs_f64()
 }
 
-fn noise(number: usize, len: usize) -> Vec<u8> {
-    let mut bytes = vec![0; len];
-    blake3::Hasher::new().update(&(number * LONGER + len).to_le_bytes()).finalize_xof().fill(&mut bytes);
-    bytes
+fn contents(number: usize, len: usize) -> Vec<u8> {
+    potluck_tests::vaults::noise((number * LONGER + len) as u64, len)
 }
 
 fn key(number: usize, len: usize) -> Bytes {
@@ -105,7 +103,7 @@ fn key(number: usize, len: usize) -> Bytes {
 
 /// Puts files, each acknowledged before its lane goes on.
 async fn put(session: &Session, count: usize, len: usize) -> Result<Duration> {
-    let files: Vec<Bytes> = (0..count).map(|number| noise(number, len).into()).collect();
+    let files: Vec<Bytes> = (0..count).map(|number| contents(number, len).into()).collect();
     let (group, next) = (session.group().await?, AtomicUsize::new(0));
     let began = Instant::now();
     let lane = || async {
@@ -145,7 +143,7 @@ async fn get(reader: &Reader, count: usize) -> Result<Duration> {
     let time = began.elapsed();
     for lane in lanes {
         for (number, bytes) in lane? {
-            ensure!(bytes == noise(number, SMALL), "the bytes read differ from those put");
+            ensure!(bytes == contents(number, SMALL), "the bytes read differ from those put");
         }
     }
     Ok(time)
@@ -161,7 +159,7 @@ async fn first_bytes(session: &Session, count: usize) -> Result<Vec<f64>> {
         let size = entry.size;
         let first = reader.open(entry).stream(0..size).next().await.context("a file without bytes")??;
         times.push(began.elapsed().as_secs_f64() * 1e3);
-        ensure!(noise(number, LONGER).starts_with(&first), "the bytes read differ from those put");
+        ensure!(contents(number, LONGER).starts_with(&first), "the bytes read differ from those put");
     }
     Ok(times)
 }
