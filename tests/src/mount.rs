@@ -122,10 +122,15 @@ pub fn make_ext4(image: &Path, megabytes: u64) -> Result<()> {
     Ok(())
 }
 
-/// Prints that a test was skipped, and why, even if the run passes.
+/// Prints that a test was skipped, and why, even if the run passes. `tests/run` lists it again at its end.
 pub fn skipped(test: &str, why: &anyhow::Error) {
+    let line = format!("skipped {test}: {why:#}\n");
     // The test harness would capture `eprintln!`.
-    let _ = std::io::stderr().write_all(format!("SKIPPED: {test}: {why:#}\n").as_bytes());
+    let _ = std::io::stderr().write_all(line.as_bytes());
+    if let Some(list) = std::env::var_os("SKIPPED_LIST") {
+        let _ =
+            std::fs::OpenOptions::new().append(true).open(list).and_then(|mut list| list.write_all(line.as_bytes()));
+    }
 }
 
 fn run(program: &str, arguments: &[&OsStr]) -> Result<String> {

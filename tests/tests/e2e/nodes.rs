@@ -197,7 +197,8 @@ fn a_cut_network_grows_together_again() {
             std::process::Command::new("unshare").args(flags).args(command).env(INSIDE, "1").output()
         };
         if !unshare(&["ip".as_ref(), "link".as_ref()]).is_ok_and(|done| done.status.success()) {
-            println!("skipped: this system gives no network namespace, or has no ip");
+            let why = anyhow::anyhow!("this system gives no network namespace, or has no ip");
+            potluck_tests::mount::skipped(std::thread::current().name().unwrap(), &why);
             return;
         }
         let this = std::env::current_exe().unwrap();
