@@ -62,6 +62,9 @@ pub enum MountError {
         /// What a person removes to go on without it.
         remove: PathBuf,
     },
+    /// A staging that was to be deleted has the remains of a damaged journal.
+    #[error("nothing was deleted, because {0}")]
+    Remains(String),
     /// A file beside the staged changes cannot be used.
     #[error("{}: {}", human::path(.0), .1)]
     Io(PathBuf, io::Error),
@@ -112,7 +115,7 @@ impl MountError {
     #[must_use]
     pub fn exit(&self) -> ExitCode {
         match self {
-            Self::Mountpoint { .. } => ExitCode::Usage,
+            Self::Mountpoint { .. } | Self::Remains(_) => ExitCode::Usage,
             Self::Absent { .. } => ExitCode::Missing,
             Self::Terminated => ExitCode::Unavailable,
             Self::Upload(UploadError::Pruned { .. } | UploadError::Damaged { .. }) => ExitCode::Damaged,

@@ -20,8 +20,8 @@ use super::anchor;
 use super::control::{self, Line, Reply, Report, Request, SOCKET};
 use super::error::{MountError, own_thread};
 use crate::human;
-use crate::session::VaultFolder;
 use crate::session::home::STAGING;
+use crate::session::{Session, VaultFolder};
 use crate::volume::staging::{Staging, StagingError};
 
 /// The file with the vault's id, a newline, and the path of the mountpoint.
@@ -94,6 +94,20 @@ impl Place {
     #[must_use]
     pub fn is_for(&self, vault: VaultId) -> bool {
         label(&self.folder).is_none_or(|(named, _)| named == vault)
+    }
+
+    /// Locks all stagings of a vault that is to be deleted, as their changes would fill it again. Fails while a mount
+    /// writes to one, or if one has [remains](Self::remains).
+    pub async fn take_all(session: &Session) -> Result<Vec<(Self, Staging)>, MountError> {
+        let mut held = Vec::new();
+        for place in Self::all(session.folder())?.into_iter().filter(|place| place.is_for(session.vault_id())) {
+            let staging = place.take().await?;
+            if let Some(remains) = place.remains() {
+                return Err(MountError::Remains(remains));
+            }
+            held.push((place, staging));
+        }
+        Ok(held)
     }
 
     /// A warning if the folder has the remains of a damaged journal. Only a person may remove them.

@@ -1,4 +1,7 @@
 //! Removes all files and snapshots from a vault, and revokes its added devices. A prune then frees the space.
+//!
+//! The staged changes of a mount would fill the vault again. Where mounts are used, first lock those changes with
+//! `potluck::mount::Place::take_all`, and discard them afterwards.
 
 use serde::Serialize;
 
@@ -25,11 +28,14 @@ pub struct Deletion {
 }
 
 impl Deletion {
-    /// Counts what a state holds. It changes nothing, and fails unless this is one of the owner's devices.
+    /// Fails unless this is one of the owner's devices.
+    pub fn check_right(session: &Session) -> Result<(), TaskError> {
+        if session.is_owner() { Ok(()) } else { Err(SessionError::NotOwner.into()) }
+    }
+
+    /// Counts what a state holds. It changes nothing.
     pub async fn plan(session: &Session, state: &State) -> Result<Self, TaskError> {
-        if !session.is_owner() {
-            return Err(SessionError::NotOwner.into());
-        }
+        Self::check_right(session)?;
         let snapshots = session.snapshots(state).await?.len() as u64;
         let (devices, unlisted) = session.devices_that_are_listed(state).await?;
         let admitted = devices.into_iter().filter(|device| !device.revoked).map(|device| device.name);

@@ -4,11 +4,10 @@ use clap::Args;
 use serde_json::json;
 
 use crate::cli::context::Context;
-use crate::cli::failure::Usage;
 use crate::cli::options::Options;
 use crate::cli::terminal::prompt::agree;
 use crate::cli::upkeep::prune;
-use crate::mount::{Place, Staging, amount};
+use crate::mount::{Place, amount};
 use crate::session::Session;
 use crate::tasks::delete::Deletion;
 use crate::{ExitCode, human};
@@ -34,8 +33,16 @@ pub(super) async fn delete(context: &Context<'_>, delete: Delete) -> anyhow::Res
 /// Empties the vault, after asking unless the user has `agreed`.
 pub(crate) async fn delete_all(context: &Context<'_>, session: Session, agreed: bool) -> anyhow::Result<ExitCode> {
     let screen = context.screen;
+    Deletion::check_right(&session)?;
+    // This comes before the count, as a mount that has ended may still be uploading.
+    let staged = Place::take_all(&session).await?;
+    for (place, staging) in &staged {
+        let (waiting, path) = (staging.waiting(), human::path(place.mountpoint()));
+        if waiting.changes > 0 {
+            screen.warn(format!("this also deletes {} made in {path} and never uploaded", amount(&waiting)));
+        }
+    }
     let deletion = Deletion::plan(&session, &context.state(&session, false).await?).await?;
-    let staged = hold_staged(context, &session).await?;
     let Deletion { name, devices, .. } = &deletion;
     let what = format!(
         "{} with {} and {}",
@@ -70,21 +77,4 @@ pub(crate) async fn delete_all(context: &Context<'_>, session: Session, agreed: 
     ))?;
     session.close().await;
     Ok(code)
-}
-
-/// Locks the staging folders, whose changes would fill the vault again. Fails while a mount writes to one.
-async fn hold_staged(context: &Context<'_>, session: &Session) -> anyhow::Result<Vec<(Place, Staging)>> {
-    let mut held = Vec::new();
-    for place in Place::all(session.folder())?.into_iter().filter(|place| place.is_for(session.vault_id())) {
-        let staging = place.take().await?;
-        if let Some(remains) = place.remains() {
-            return Err(Usage(format!("nothing was deleted, because {remains}")).into());
-        }
-        let (waiting, path) = (staging.waiting(), human::path(place.mountpoint()));
-        if waiting.changes > 0 {
-            context.screen.warn(format!("this also deletes {} made in {path} and never uploaded", amount(&waiting)));
-        }
-        held.push((place, staging));
-    }
-    Ok(held)
 }
