@@ -93,7 +93,7 @@ impl Drill {
         self.sample.iter().map(|(_, entry)| entry.size).sum()
     }
 
-    /// Restores each file into the `scratch` folder, and removes it again. The time counts from `begun`.
+    /// Restores each file into a new folder in `scratch`, and removes it again. The time counts from `begun`.
     pub async fn run(
         &self,
         session: &Session,
@@ -102,7 +102,8 @@ impl Drill {
         begun: Instant,
         observer: &dyn Observer,
     ) -> Result<Drilled, TaskError> {
-        let (place, mut fetching) = (&scratch.join("file"), Duration::ZERO);
+        let folder = tempfile::tempdir_in(scratch)?;
+        let (place, mut fetching) = (&folder.path().join("file"), Duration::ZERO);
         let mut tally = Drilled { snapshot: self.snapshot.id.clone(), ..Drilled::default() };
         for (key, entry) in &self.sample {
             let (options, begun) = (RestoreOptions::default(), Instant::now());

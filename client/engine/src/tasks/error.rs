@@ -46,6 +46,9 @@ pub enum TaskError {
     /// The tags are too many, too long or empty.
     #[error("a snapshot has at most {TAGS_LIMIT} tags of 1 to {TAG_LIMIT} bytes, with commas between them")]
     Tags,
+    /// Snapshots are named, and there is also a rule or a filter, which would not protect them.
+    #[error("snapshots are forgotten by their names, or by rules and filters, but not by both: nothing was forgotten")]
+    NamesAndRules,
     /// The rules would forget every snapshot of these `paths` on this `host`.
     #[error(
         "this rule would keep no snapshot of {} on \"{}\", so nothing was forgotten",
@@ -106,9 +109,12 @@ impl TaskError {
             Self::NoMatch(_) | Self::NoSnapshot | Self::NoneForgotten | Self::UnknownId(_) | Self::NoSample { .. } => {
                 ExitCode::Missing
             }
-            Self::NotAnId(_) | Self::AmbiguousId(_) | Self::Tags | Self::KeepsNothing { .. } | Self::Behind => {
-                ExitCode::Usage
-            }
+            Self::NotAnId(_)
+            | Self::AmbiguousId(_)
+            | Self::Tags
+            | Self::NamesAndRules
+            | Self::KeepsNothing { .. }
+            | Self::Behind => ExitCode::Usage,
             Self::Losses { absent: Absent::Nobody, .. } => ExitCode::Damaged,
             Self::Losses { .. }
             | Self::LostState { .. }

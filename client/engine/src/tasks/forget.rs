@@ -33,7 +33,7 @@ pub enum GroupBy {
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct ForgetOptions {
-    /// Snapshots by their names, as for [`pick`]. If there are any, the rules and the filter do not apply.
+    /// Snapshots by their names, as for [`pick`]. They are refused together with a rule or a filter.
     pub ids: Vec<String>,
     /// The rules. Those that keep nothing of a group are refused.
     pub policy: Policy,
@@ -90,6 +90,10 @@ pub async fn forget(
     observer: &dyn Observer,
 ) -> Result<Forgotten, TaskError> {
     let ForgetOptions { ids, policy, filter, group_by, dry_run } = options;
+    let has_rules = !policy.is_empty() || !filter.is_any();
+    if has_rules && !ids.is_empty() {
+        return Err(TaskError::NamesAndRules);
+    }
     if !dry_run {
         session.may_remove()?;
     }
@@ -211,6 +215,19 @@ mod tests {
         (left.snapshot.device, right.snapshot.device) = (Some(DeviceId([1; 32])), Some(DeviceId([2; 32])));
         assert_eq!(gone(&[&left, &right], &[GroupBy::Host]), [""; 0]);
         assert_eq!(gone(&[&left, &right], &[]), ["left"]);
+    }
+
+    /// "latest" would ignore the filter, and name another machine's snapshot.
+    #[tokio::test]
+    async fn a_name_is_refused_beside_a_filter_or_a_rule() {
+        let (session, _nodes) = crate::session::tests::losses::with_lost_leaves("").await;
+        let named = ForgetOptions { ids: vec!["latest".into()], dry_run: true, ..ForgetOptions::default() };
+        let filter = SnapshotFilter { host: Some("another".into()), ..SnapshotFilter::default() };
+        let policy = Policy { keep_last: Some(1), ..Policy::default() };
+        for options in [ForgetOptions { filter, ..named.clone() }, ForgetOptions { policy, ..named }] {
+            let forgotten = forget(&session, &options, &crate::tasks::Unobserved).await;
+            assert!(matches!(forgotten, Err(TaskError::NamesAndRules)), "{options:?}");
+        }
     }
 
     /// The rule keeps one snapshot a day. A thief with a device adds a backdated one late on each earlier day.

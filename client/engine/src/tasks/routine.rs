@@ -10,6 +10,7 @@ use std::time::Duration;
 
 pub use self::record::{Failure, News, Record, RecordError};
 pub use self::spreading::{nightly_vault, to_spread};
+use crate::archive::BackedUp;
 use crate::exit::ExitCode;
 
 /// The first and the longest delay before a retry.
@@ -89,6 +90,13 @@ impl Ending {
         Self { is_finished: matches!(code, ExitCode::Success | ExitCode::LeftOut), ..Self::of_error(code) }
     }
 
+    /// A backup that has made a snapshot. If that is incomplete, the backup counts as interrupted.
+    #[must_use]
+    pub fn of_backup(BackedUp { complete, stats, .. }: &BackedUp) -> Self {
+        let code = if *complete { ExitCode::of_left_out(stats.left_out) } else { ExitCode::Interrupted };
+        Self { lacks_root: stats.lacks_root, left_out: stats.left_out, ..Self::of(code) }
+    }
+
     /// A step that an error has cut short.
     #[must_use]
     pub fn of_error(code: ExitCode) -> Self {
@@ -118,6 +126,8 @@ pub struct Done {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Halt {
+    /// The user's own command before the run has failed, so a backup might store stale files.
+    Unprepared,
     /// After a failed backup, the old snapshots may be the only copy.
     BackupFailed,
     /// A signal has stopped the last step.
@@ -145,8 +155,11 @@ impl Routine {
         if self.done.last().is_some_and(|last| last.ending.code == ExitCode::Interrupted) {
             return Err(Halt::Interrupted);
         }
-        let has_failed = |done: &Done| done.step.kind == StepKind::Backup && !done.ending.is_finished;
-        if kind != StepKind::Backup && self.done.iter().any(has_failed) {
+        let has_failed = |kind| self.done.iter().any(|done| done.step.kind == kind && !done.ending.is_finished);
+        if has_failed(StepKind::Before) {
+            return Err(Halt::Unprepared);
+        }
+        if kind != StepKind::Backup && has_failed(StepKind::Backup) {
             return Err(Halt::BackupFailed);
         }
         self.pause = FIRST_PAUSE;
@@ -208,6 +221,12 @@ mod tests {
         assert!(after(StepKind::Backup, Ending::of(ExitCode::LeftOut)).begin(StepKind::Forget).is_ok());
         let mut stopped = after(StepKind::Backup, Ending::of(ExitCode::Interrupted));
         assert_eq!(stopped.begin(StepKind::Backup), Err(Halt::Interrupted));
+    }
+
+    #[test]
+    fn nothing_follows_a_failed_preparation() {
+        let mut routine = after(StepKind::Before, Ending::of(ExitCode::Fault));
+        assert_eq!([StepKind::Backup, StepKind::Forget].map(|kind| routine.begin(kind)), [Err(Halt::Unprepared); 2]);
     }
 
     #[test]

@@ -222,10 +222,7 @@ pub(crate) async fn backup(context: &Context<'_>, args: Backup) -> anyhow::Resul
     context.tell_conflicts(&done.committed.conflicts);
     print_summary(context, &session, &done, begun.elapsed())?;
     session.close().await;
-    let mut ending =
-        Ending::of(if done.complete { ExitCode::of_left_out(done.stats.left_out) } else { ExitCode::Interrupted });
-    (ending.lacks_root, ending.left_out) = (done.stats.lacks_root, done.stats.left_out);
-    Ok(ending)
+    Ok(Ending::of_backup(&done))
 }
 
 /// The first signal stops the backup and keeps its work. The second ends the process.
