@@ -1,10 +1,10 @@
-//! Snapshots, entries and losses as JSON. Scripts rely on every field.
+//! Snapshots, entries, checks, plans and losses as JSON. Scripts rely on every field.
 
 use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
 
 use crate::human;
-use crate::session::{Broken, Lacking, ListedSnapshot, Loss};
+use crate::session::{Broken, Checked, Lacking, ListedSnapshot, Loss, Plan};
 use crate::vault::entry::{Entry, Kind};
 
 impl Serialize for ListedSnapshot {
@@ -52,6 +52,36 @@ impl Serialize for Lacking {
         let (needed, shards) = self.scheme.map(|scheme| (scheme.k(), scheme.n())).unzip();
         json!({ "stripe": self.stripe.to_string(), "proved": self.proved, "needed": needed, "shards": shards })
             .serialize(serializer)
+    }
+}
+
+impl Serialize for Checked {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        json!({
+            "entries": self.entries,
+            "stripes": self.stripes,
+            "whole": self.whole,
+            "lacking": self.lacking,
+            "unproved": self.unproved,
+            "nodes_away": self.away,
+            "read_bytes": self.read,
+            "wrong": self.wrong,
+            "lost": self.losses.all,
+        })
+        .serialize(serializer)
+    }
+}
+
+impl Serialize for Plan {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        json!({
+            "stripes": self.stripes,
+            "needed_bytes": self.needed,
+            "moved_bytes": self.moves,
+            "freed_by_moving_bytes": self.freed,
+            "lost": self.losses.all,
+        })
+        .serialize(serializer)
     }
 }
 

@@ -75,18 +75,9 @@ pub(crate) async fn check(context: &Context<'_>, check: Check) -> anyhow::Result
     let screen = context.screen;
     let lacking = |spare| checked.lacking.iter().filter(|stripe| stripe.spare().min(Some(1)) == spare).count() as u64;
     if screen.json {
-        screen.object(&json!({
-            "entries": checked.entries,
-            "stripes": checked.stripes,
-            "whole": checked.whole,
-            "lacking": checked.lacking,
-            "unproved": checked.unproved,
-            "nodes_away": checked.away,
-            "read_bytes": checked.read,
-            "wrong": checked.wrong,
-            "lost": checked.losses.all,
-            "seconds": begun.elapsed().as_secs_f64(),
-        }))?;
+        let mut object = json!(checked);
+        object["seconds"] = begun.elapsed().as_secs_f64().into();
+        screen.object(&object)?;
     } else {
         screen.remark(format!(
             "{} entries in {}, {} of them whole{} ({})",

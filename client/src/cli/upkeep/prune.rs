@@ -168,14 +168,9 @@ async fn dry_run(screen: &Screen, session: &Session, plan: &Plan) -> anyhow::Res
     let needed = needed(screen, plan);
     let unneeded = session.on_nodes().await.map(|bytes| bytes.saturating_sub(plan.on_nodes));
     if screen.json {
-        screen.object(&json!({
-            "stripes": plan.stripes,
-            "needed_bytes": plan.needed,
-            "moved_bytes": plan.moves,
-            "freed_by_moving_bytes": plan.freed,
-            "unneeded_on_nodes_bytes": unneeded,
-            "lost": plan.losses.all,
-        }))?;
+        let mut object = json!(plan);
+        object["unneeded_on_nodes_bytes"] = json!(unneeded);
+        screen.object(&object)?;
     } else {
         let trash = match unneeded {
             Some(0) => "Nodes hold nothing else".into(),
