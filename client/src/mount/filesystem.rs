@@ -218,7 +218,8 @@ impl Filesystem for Mounted {
         reply: ReplyAttr,
     ) {
         let [atime, mtime] = [atime, mtime].map(|time| time.map(requested));
-        let (set, caller) = (SetStat { mode, uid, gid, size, atime, mtime }, caller(request));
+        let (mut set, caller) = (SetStat::default(), caller(request));
+        (set.mode, set.uid, set.gid, set.size, set.atime, set.mtime) = (mode, uid, gid, size, atime, mtime);
         answer!(self, request, reply, |volume| set_stat(&volume, ino.0, set, caller), |stat| {
             reply.attr(&volume.settings.valid(), &attributes(stat))
         });

@@ -36,6 +36,7 @@ pub struct Caller {
 
 /// Why a caller is not admitted. The server words it, since only the server knows where its files are.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Refusal {
     /// A page of another site has sent the request.
     Origin,

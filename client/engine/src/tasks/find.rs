@@ -22,7 +22,7 @@ pub const FOUND_LIMIT: usize = 100_000;
 
 /// One version of a matching path.
 #[derive(Debug, Clone)]
-pub struct Found {
+pub struct Match {
     /// The path.
     pub key: Bytes,
     /// Without its content.
@@ -31,7 +31,7 @@ pub struct Found {
     states: Range<usize>,
 }
 
-impl Found {
+impl Match {
     /// The ids of the snapshots that have it, oldest first. There are none for a present file.
     #[must_use]
     pub fn snapshots(&self) -> &[String] {
@@ -39,7 +39,7 @@ impl Found {
     }
 }
 
-impl Serialize for Found {
+impl Serialize for Match {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut value = entry_object(&self.key, &self.entry, None);
         value["snapshots"] = self.snapshots().into();
@@ -61,7 +61,7 @@ pub async fn find(
     patterns: &mut Patterns,
     filter: &SnapshotFilter,
     observer: &dyn Observer,
-) -> Result<(Vec<Found>, Unlisted), TaskError> {
+) -> Result<(Vec<Match>, Unlisted), TaskError> {
     let listed = filter.among(&readable_snapshots(session, state, observer).await?)?;
     let mut series: BTreeMap<_, (Vec<State>, Vec<String>)> = BTreeMap::new();
     for one in &listed {
@@ -89,7 +89,7 @@ async fn search_all(
     nothing: &State,
     rows: &[Row],
     patterns: &Patterns,
-) -> Result<(Vec<Found>, Unlisted), SessionError> {
+) -> Result<(Vec<Match>, Unlisted), SessionError> {
     let (mut found, mut unlisted) = (Vec::new(), Unlisted::default());
     for row in rows {
         let (before, mut gaps) = (found.len(), Unlisted::default());
@@ -111,14 +111,14 @@ async fn search(
     nothing: &State,
     (row, part): (&Row, Range<usize>),
     patterns: &Patterns,
-    found: &mut Vec<Found>,
+    found: &mut Vec<Match>,
     unlisted: &mut Unlisted,
 ) -> Result<(), SessionError> {
     // The matches in the previous state, each with the first state that had it.
     let mut there: BTreeMap<Bytes, (Entry, usize)> = BTreeMap::new();
     let mut add = |key: Bytes, entry: Entry, states: Range<usize>| {
         if found.len() < FOUND_LIMIT {
-            found.push(Found { key, entry, row: row.ids.clone(), states });
+            found.push(Match { key, entry, row: row.ids.clone(), states });
         }
     };
     let mut before = session.reader(nothing);

@@ -13,7 +13,7 @@ use crate::cli::options::Options;
 use crate::cli::terminal::console::{warn_of_patterns, warn_of_unlisted};
 use crate::cli::terminal::table::{Cell, Table};
 use crate::human::{self, short};
-use crate::tasks::find::{self as task, FOUND_LIMIT, Found};
+use crate::tasks::find::{self as task, FOUND_LIMIT, Match};
 use crate::vault::entry::Kind;
 
 #[derive(Debug, Args)]
@@ -56,7 +56,7 @@ pub(crate) async fn find(context: &Context<'_>, find: Find) -> anyhow::Result<Ex
     Ok(code)
 }
 
-fn tell(context: &Context<'_>, found: &[Found]) -> anyhow::Result<()> {
+fn tell(context: &Context<'_>, found: &[Match]) -> anyhow::Result<()> {
     let screen = context.screen;
     if screen.json {
         return Ok(found.iter().try_for_each(|one| screen.object(&json!(one)))?);
@@ -67,7 +67,7 @@ fn tell(context: &Context<'_>, found: &[Found]) -> anyhow::Result<()> {
     let mut table = Table::new(0, &[1, 3]);
     table.head(&["SNAPSHOT", "", "CHANGED", "SIZE", "PATH"]);
     for one in found {
-        let (Found { key, entry, .. }, snapshots) = (one, one.snapshots());
+        let (Match { key, entry, .. }, snapshots) = (one, one.snapshots());
         let newest = snapshots.last().map_or("now", |id| short(id));
         let others = snapshots.len().saturating_sub(1);
         table.row([

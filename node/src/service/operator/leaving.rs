@@ -1,6 +1,6 @@
 //! The operator's calls about leaving: start it, call it off, and tell beforehand whether the node can become empty.
 //!
-//! Nothing here moves a shard: `repair/departure.rs` does that.
+//! Nothing here moves a shard: `repair/act/departure.rs` does that.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

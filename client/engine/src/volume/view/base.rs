@@ -27,6 +27,7 @@ const LONG_SCAN: usize = 64;
 
 /// Why an operation did not finish. It has changed nothing.
 #[derive(Debug)]
+#[non_exhaustive]
 pub enum Stop {
     Refused(VolumeError),
     /// The staging's disk failed.

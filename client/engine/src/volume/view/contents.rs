@@ -18,6 +18,7 @@ const STREAMED_FROM: u64 = 64 << 20;
 
 /// What a program may do with an open file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Access {
     Reads,
     Writes,
