@@ -13,6 +13,7 @@ mod help;
 mod hosted;
 mod mount;
 mod options;
+mod os;
 mod process;
 mod profile;
 #[cfg(feature = "embedded")]
@@ -29,7 +30,6 @@ use std::path::PathBuf;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use clap_complete::Shell;
 use futures_util::future::LocalBoxFuture;
-use tokio::signal::unix::{SignalKind, signal};
 
 use self::context::Context;
 use self::failure::Failure;
@@ -394,11 +394,7 @@ async fn signalled() {
     if let Some(hosted) = Hosted::current() {
         return hosted.interrupted().await;
     }
-    let Ok(mut terminate) = signal(SignalKind::terminate()) else { return std::future::pending().await };
-    tokio::select! {
-        _ = terminate.recv() => {}
-        _ = tokio::signal::ctrl_c() => {}
-    }
+    os::interrupted().await;
 }
 
 #[cfg(test)]

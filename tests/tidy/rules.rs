@@ -249,8 +249,8 @@ const RULES: [Rule; 21] = [
     },
     Rule {
         name: "only os names the operating system",
-        within: &["proto/src/", "proto/web/", "node/src/", "client/engine/src/"],
-        except: &["proto/src/os.rs", "node/src/os", "client/engine/src/os"],
+        within: &["proto/src/", "proto/web/", "node/src/", "client/engine/src/", "client/src/cli"],
+        except: &["proto/src/os.rs", "node/src/os", "client/engine/src/os", "client/src/cli/os.rs"],
         is_broken: |text| !text.is_test() && text.names_any(&["unix::", "os::fd", "rustix", "libc", "target_os"]),
     },
     everywhere("a function has at most 100 lines", |text| text.is_rust() && text.longest_function() > FUNCTION_LIMIT),

@@ -19,6 +19,7 @@ use self::teller::Teller;
 use super::context::Context;
 use super::failure::{self, Usage};
 use super::options::Options;
+use super::os;
 use super::terminal::screen::Screen;
 use crate::ExitCode;
 use crate::mount::{self, MountError, News, Shows};
@@ -66,7 +67,7 @@ impl Mount {
 }
 
 pub(super) async fn mount(args: Mount, options: &Options, screen: &Screen) -> anyhow::Result<ExitCode> {
-    if args.mounts() && !cfg!(target_os = "linux") {
+    if args.mounts() && !os::IS_LINUX {
         return Err(Usage("a vault can be mounted only on Linux: use 'potluck get' or 'potluck restore'".into()).into());
     }
     let (mounting, options) = args.mounting.clone().with_list(&args.listed, options)?;

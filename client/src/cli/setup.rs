@@ -25,6 +25,7 @@ pub(super) use self::service::Service;
 use super::context::Context;
 use super::failure::{NoKey, NoPassphrase, Usage};
 use super::options::Options;
+use super::os;
 use super::profile::{Run, run_profile};
 use super::terminal::screen::Screen;
 use super::terminal::table::Table;
@@ -278,9 +279,8 @@ fn page(about: &About) -> Option<String> {
 
 /// Shows the page in a browser, if there is a desktop. Its address has been printed, so a failure loses nothing.
 fn open(page: &str) {
-    let is_mac = cfg!(target_os = "macos");
-    if is_mac || ["DISPLAY", "WAYLAND_DISPLAY"].iter().any(|name| std::env::var_os(name).is_some()) {
-        let mut opener = Command::new(if is_mac { "open" } else { "xdg-open" });
+    if os::IS_MACOS || ["DISPLAY", "WAYLAND_DISPLAY"].iter().any(|name| std::env::var_os(name).is_some()) {
+        let mut opener = Command::new(if os::IS_MACOS { "open" } else { "xdg-open" });
         let _ = opener.arg(page).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
     }
 }

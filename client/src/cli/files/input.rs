@@ -2,10 +2,11 @@
 
 use std::fs::File;
 use std::io::{self, Read};
-use std::os::fd::{AsFd, OwnedFd};
 use std::process::{Child, Command, Stdio};
 
 use clap::Args;
+
+use crate::cli::os;
 
 #[derive(Debug, Clone, Args)]
 pub(crate) struct Piped {
@@ -22,11 +23,11 @@ impl Piped {
     pub(crate) fn open(&self) -> io::Result<Box<dyn Read + Send>> {
         let start = |command| Command::new("sh").arg("-c").arg(command).stdout(Stdio::piped()).spawn();
         let mut writer = self.stdin_command.as_ref().map(start).transpose()?;
-        let end: OwnedFd = match writer.as_mut().and_then(|writer| writer.stdout.take()) {
-            Some(output) => output.into(),
-            None => io::stdin().as_fd().try_clone_to_owned()?,
+        let end = match writer.as_mut().and_then(|writer| writer.stdout.take()) {
+            Some(output) => os::unbuffered(output)?,
+            None => os::unbuffered(io::stdin())?,
         };
-        Ok(Box::new(Pipe { end: end.into(), writer, may_end: self.allow_empty }))
+        Ok(Box::new(Pipe { end, writer, may_end: self.allow_empty }))
     }
 }
 

@@ -15,6 +15,7 @@ use zeroize::Zeroizing;
 
 use super::start::{self, Opened};
 use crate::cli::context::Context;
+use crate::cli::os;
 use crate::cli::terminal::passphrase;
 use crate::mount::Mountpoint;
 use crate::session::{Home, VaultFolder};
@@ -76,15 +77,14 @@ pub(super) async fn settle<'a>(context: Context<'a>, path: &Path) -> anyhow::Res
     std::env::set_current_dir("/")?;
     let mut passphrase = Zeroizing::new(String::with_capacity(passphrase::LIMIT));
     // `Stdin` would keep a copy in its buffer.
-    File::from(rustix::io::dup(io::stdin())?).read_to_string(&mut passphrase)?;
+    os::unbuffered(io::stdin())?.read_to_string(&mut passphrase)?;
     let opened = start::open(&context, Some(passphrase).filter(|text| !text.is_empty())).await?;
     Ok((context, path, opened))
 }
 
 /// Leaves the terminal and lets the starter end. Until now, Ctrl-C has reached both.
 pub(super) fn detach(vault: &VaultFolder, mountpoint: &Path, ready: &Ready) -> Log {
-    // This fails only for the leader of a process group, which a new child is not.
-    let _ = rustix::process::setsid();
+    os::leave_terminal();
     let log = Log { path: vault.path().join("mount.log"), mountpoint: human::path(mountpoint) };
     log.write(&format!("mounted by process {}", ready.pid));
     let of_panics = log.clone();

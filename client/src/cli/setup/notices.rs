@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use crate::cli::context::Context;
-use crate::cli::failure;
+use crate::cli::{failure, os};
 use crate::human;
 use crate::machine::MachineError;
 use crate::machine::host::{Host, Listener, Notice, Occasion};
@@ -73,7 +73,7 @@ impl Listener for Context<'_> {
 
 fn unscheduled(job: &Job, why: Option<MachineError>) -> String {
     let no_service = "no service is installed, so after each boot the node also needs 'potluck join --yes'";
-    let how = match cfg!(target_os = "macos").then(|| job.property_list()) {
+    let how = match os::IS_MACOS.then(|| job.property_list()) {
         Some(Ok(list)) => {
             format!("Save this as ~/Library/LaunchAgents/{}.plist, and load it with launchctl:\n{list}", job.name)
         }

@@ -14,6 +14,7 @@ use tokio::time::Instant;
 
 use self::backlog::{Backlog, Look};
 use super::screen::Screen;
+use crate::cli::os;
 use crate::human;
 use crate::session::{Progress, Session};
 use crate::tasks::PATIENCE;
@@ -192,9 +193,7 @@ fn rough(time: Duration) -> String {
 
 /// The terminal's columns left after the spinner, `what`, the bar and their spaces.
 fn room(what: &str) -> usize {
-    let size = rustix::termios::tcgetwinsize(std::io::stderr()).ok();
-    let columns = size.map(|size| usize::from(size.ws_col)).filter(|columns| *columns > 0);
-    columns.unwrap_or(COLUMNS).saturating_sub(2 + what.len() + 1 + BAR + 1)
+    os::columns(std::io::stderr()).unwrap_or(COLUMNS).saturating_sub(2 + what.len() + 1 + BAR + 1)
 }
 
 impl Meter {

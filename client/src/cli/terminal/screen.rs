@@ -7,6 +7,7 @@ use owo_colors::{OwoColorize, Style};
 
 use super::qr;
 use crate::cli::options::Options;
+use crate::cli::os;
 use crate::cli::process;
 use crate::{ExitCode, human};
 
@@ -35,10 +36,7 @@ impl Screen {
         Self {
             json: options.json,
             quiet: options.quiet,
-            columns: rustix::termios::tcgetwinsize(io::stdout())
-                .ok()
-                .map(|size| size.ws_col.into())
-                .filter(|columns| *columns > 0),
+            columns: os::columns(io::stdout()),
             out_colour: out && !plain,
             err_colour: err && !plain,
             err_terminal: err,

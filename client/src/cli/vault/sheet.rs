@@ -2,7 +2,6 @@
 
 use std::io::{IsTerminal, Write};
 use std::ops::Range;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
@@ -137,7 +136,7 @@ pub(crate) struct NewSheet {
 
 impl NewSheet {
     pub(crate) fn at(path: &Path) -> anyhow::Result<Self> {
-        let made = std::fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(path);
+        let made = potluck_proto::os::private_file().write(true).create_new(true).open(path);
         match made {
             Ok(file) => Ok(Self { path: path.into(), file, written: false }),
             Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => {
