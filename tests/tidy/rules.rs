@@ -225,7 +225,7 @@ const RULES: [Rule; 21] = [
     Rule {
         name: "the engine names no front end",
         within: &["client/engine/"],
-        except: &[],
+        except: &["client/engine/examples/"],
         is_broken: |text| {
             let crates = ["clap", "anyhow", "fuser", "indicatif", "owo_colors", "rpassword"];
             let terminal = ["potluck::", "print!", "println!", "eprint!", "eprintln!", "stdout", "stderr"];

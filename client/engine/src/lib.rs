@@ -3,31 +3,13 @@
 //! A [`Session`] is one device at work on a vault. Open it from the folder that `potluck join` has made:
 //!
 //! ```no_run
-//! use potluck_engine::archive::{Backup, BackupOptions, Source};
-//! use potluck_engine::tasks::Unobserved;
-//! use potluck_engine::{Environment, Home, Session};
-//!
-//! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
-//! let folder = Home::find(None)?.only_or_default(None)?;
-//! let session = Session::open(&Environment::real()?, folder, None).await?;
-//!
-//! let source = Source::files(&["photos".into()])?;
-//! let backup = Backup::new(&session, &source, BackupOptions::default());
-//! let started = backup.start(&Unobserved).await?;
-//! backup.run(&started, session.writer().await?, &Unobserved).await?;
-//!
-//! for listed in session.snapshots(&session.state().await?).await? {
-//!     println!("{} has {} bytes", listed.id, listed.snapshot.size());
-//! }
-//! session.close().await;
-//! # Ok(())
-//! # }
+#![doc = include_str!("../examples/first_backup.rs")]
 //! ```
 //!
 //! | to | use |
 //! |---|---|
 //! | back up and restore | [`archive`] |
-//! | forget, prune, find, dump, drill, or ask whether the data is safe | [`tasks`] |
+//! | forget, undelete, tag, prune, recode, find, dump, drill, or ask whether the data is safe | [`tasks`] |
 //! | read single files | [`Session::state`], then [`Session::reader`] |
 //! | change single files | [`Session::writer`], then [`Writer::commit`] |
 //!

@@ -1,7 +1,8 @@
 //! What people do with a vault, together with the rules that guard its data. A front end decides none of this.
 //!
 //! Options go in, and an outcome comes out. An outcome that is `Serialize` is what `--json` prints. Meanwhile an
-//! [`Observer`] hears facts, for which it chooses the words. Errors state facts too, and name no command to type.
+//! [`Observer`] hears facts, for which it chooses the words. A task's own errors state facts too. The session's
+//! errors, which it passes on, keep their released messages, and some of those name a command.
 
 pub mod check;
 pub mod delete;

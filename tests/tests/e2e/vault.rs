@@ -341,7 +341,7 @@ kill $demo
 wait $demo
 "#;
 
-/// Runs the library's examples, two of them on the cluster that the demo leaves.
+/// Runs the library's examples, three of them on the cluster that the demo leaves.
 const EXAMPLES: &str = r#"
 set -eu
 "$examples/nodes" | grep -x 'read 100000 bytes without the founder'
@@ -359,6 +359,9 @@ export POTLUCK_HOME=$(sed -n 's/.*"home": *"\([^"]*\)".*/\1/p' told)
 cmp goods/noise "$(find back -name noise)"
 "$examples/read" | grep '300000 .*/goods/noise$'
 "$examples/read" "$(realpath goods/noise)" | cmp - goods/noise
+mkdir photos
+head -c 1234 /dev/urandom >photos/one
+"$examples/first_backup" | grep ' has 1234 bytes$'
 "#;
 
 /// `cargo test --workspace --no-run` builds them beside this test's folder.
