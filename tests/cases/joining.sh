@@ -541,3 +541,36 @@ case_the_node_becomes_a_service_and_the_night_a_timer() {
     silent find $units /etc/systemd/system /etc/sysctl.d -name '*potluck*'
     [ -e /var/lib/potluck/cluster.key ]
 }
+
+# ann_tells CODE PATTERN: once the nodes have counted, that is her status.
+ann_tells() { eventually eval "ends $1 as ann potluck status && says '$2'"; }
+
+case_an_undeleted_vault_has_its_last_night_as_the_latest() {
+    founds ann
+    as ann potluck backup ann/Photos
+    echo newer >ann/Photos/cat.jpg
+    as ann potluck run ann/keys/default/nightly.toml
+    as ann potluck vault delete --yes
+    as ann potluck undelete $(as ann potluck undelete | awk '/forgotten/ { print $1 }')
+    as ann potluck restore --target back
+    cmp ann/Photos/cat.jpg "$(find back -name cat.jpg)"
+}
+
+case_a_revoked_night_is_no_yes_and_join_replaces_it() {
+    export POTLUCK_SURVEY_INTERVAL=1s
+    founds ann
+    joins bob 4812
+    eventually counts ann 2
+    as ann potluck backup ann/Photos
+    echo newer >ann/Photos/cat.jpg
+    as ann potluck run ann/keys/default/nightly.toml
+    ann_tells 0 Yes
+    as ann potluck device revoke nightly:1
+    ends 8 as ann potluck status
+    says 'its device is revoked'
+    ends 0 as ann potluck restore --target back
+    says "is newer than 'latest'"
+    ends 0 as ann potluck join --yes --sheet again.txt
+    says 'again.txt was not written'
+    ann_tells 0 Yes
+}

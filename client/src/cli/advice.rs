@@ -17,7 +17,9 @@ pub(super) fn after(error: &anyhow::Error) -> String {
 fn after_task(error: &TaskError) -> String {
     match error {
         TaskError::NoMatch(_) => ": 'potluck snapshots' lists all".into(),
-        TaskError::NoSnapshot => ": 'potluck backup FOLDER' makes one".into(),
+        TaskError::NoSnapshot => {
+            ": 'potluck backup FOLDER' makes one, and 'potluck undelete' lists forgotten ones".into()
+        }
         TaskError::NotAnId(_) => {
             format!(": give at least {FEWEST_DIGITS} digits of its id, or 'latest'. Paths come after that")
         }
@@ -88,7 +90,8 @@ fn after_machine(error: &MachineError) -> String {
         MachineError::StartedOtherwise(_) => ": stop it, and run this again",
         MachineError::Leaving(_) => {
             ". Until it has left, 'potluck leave --cancel' keeps it. Otherwise finish with 'potluck leave', remove the \
-             folder if it is still there, and join with a new token"
+             folder if it is still there, and join with a new token. A founder's folder has the cluster's key: first \
+             write that down, with 'potluck node show-key'"
         }
         MachineError::NothingSetUp => ": --data names a node that 'potluck join' did not make",
         MachineError::NoVaultChosen => ": name it with --vault",

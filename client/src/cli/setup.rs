@@ -156,6 +156,12 @@ async fn set_up(context: &Context<'_>, args: Setup, admission: Admission) -> any
     let join = join::Join::survey(host(context), admission, args.data.clone(), args.no_service)?;
     let answers = args.ask(context, &join)?;
     let joined = join.run(&answers, |secrets| args.hand_over(screen, &join.node, &secrets)).await?;
+    if let Some(file) = args.sheet.as_ref().filter(|file| !file.exists()) {
+        screen.note(format!(
+            "{} was not written, as an earlier run has given you the sheet: 'potluck vault sheet' shows it again",
+            human::path(file)
+        ));
+    }
     let mut code = ExitCode::Success;
     if let Some(profile) = joined.profile.clone().filter(|_| !args.no_backup) {
         screen.remark("\nBacking up now. If you stop it with Ctrl-C, the next night goes on from there.")?;

@@ -84,6 +84,7 @@ pub(crate) struct Join<'a> {
     /// It need not be set up.
     pub(crate) vault: VaultFolder,
     nightly: Nightly,
+    lacks_device: bool,
 }
 
 /// The space that a new node gives by default, on a disk with `free` bytes: a quarter, in whole gigabytes.
@@ -109,7 +110,8 @@ impl<'a> Join<'a> {
             found => found?,
         };
         check_cluster(&admission, about.as_ref(), &vault)?;
-        Ok(Self { host, admission, node, about, nightly: Nightly::of(&vault)?, vault })
+        let nightly = Nightly::of(&vault)?;
+        Ok(Self { host, admission, node, about, lacks_device: nightly.lacks_device(&vault)?, nightly, vault })
     }
 
     /// The bytes that the node gives now.
@@ -162,7 +164,7 @@ impl<'a> Join<'a> {
             if session.scheme().m() == 0 {
                 host.listener.tell(Notice::NoSpareCopy { spreads: passphrase.is_none() && backs_up });
             }
-            if backs_up && !nightly.has_device() {
+            if backs_up && self.lacks_device {
                 nightly.add_device(*host, &session).await?;
             }
             session.close().await;
@@ -216,7 +218,7 @@ impl<'a> Join<'a> {
 
     /// Whether the vault has to be made or opened.
     fn needs_vault(&self, folders: &[PathBuf]) -> bool {
-        !self.vault.is_set_up() || !self.sheet_shown().exists() || (!self.nightly.has_device() && !folders.is_empty())
+        !self.vault.is_set_up() || !self.sheet_shown().exists() || (self.lacks_device && !folders.is_empty())
     }
 
     /// Opens the vault, or makes it. A founder invites itself.

@@ -98,6 +98,16 @@ impl Nightly {
         self.device.is_set_up()
     }
 
+    /// Whether a device has to be set up: there is none, or the `vault` has revoked it.
+    pub(super) fn lacks_device(&self, vault: &VaultFolder) -> Result<bool, MachineError> {
+        match self.has_device().then(|| self.device.device()) {
+            None => Ok(true),
+            Some(Ok(device)) => Ok(vault.is_set_up() && vault.has_revoked(device)?),
+            // Its next run names the damage.
+            Some(Err(_)) => Ok(false),
+        }
+    }
+
     /// The profile's text and lists; `None` if there is none.
     fn read(&self) -> Result<Option<(String, Lists)>, MachineError> {
         let path = self.profile();
@@ -124,7 +134,7 @@ impl Nightly {
     /// Sets the nightly device up, with the `owner`'s leave.
     pub(super) async fn add_device(&self, host: Host<'_>, owner: &Session) -> Result<(), MachineError> {
         let added = Box::pin(async {
-            // An interrupted run has left the keys of a device that was never used.
+            // These are the keys of a revoked device, or of one that an interrupted run has left.
             let _ = fs::remove_dir_all(self.device.path());
             let token = owner.add_nightly().await?;
             let (session, _) =

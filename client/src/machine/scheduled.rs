@@ -47,6 +47,11 @@ pub(crate) async fn of(
         let mut job = ScheduledBackup::default();
         job.flaw = flaw(&profile).or_else(|| lack_of_room(vault.path()));
         (job.profile, job.device, job.record, job.dead_timer) = (profile, device, record, dead_timer);
+        let of_night = device.filter(|_| device != vault.device().ok());
+        job.is_revoked = of_night.map_or(Ok(false), |device| vault.has_revoked(device)).unwrap_or_else(|error| {
+            doubts.push(format!("whether a backup's device is revoked is not known: {error}"));
+            false
+        });
         found.push(job);
     }
     found

@@ -3,6 +3,9 @@
 //! The staged changes of a mount would fill the vault again. Where mounts are used, first lock those changes with
 //! `potluck::mount::Place::take_all`, and discard them afterwards.
 
+use std::collections::BTreeMap;
+
+use potluck_proto::id::DeviceId;
 use serde::Serialize;
 
 use super::observer::NEWEST_STATE;
@@ -25,6 +28,9 @@ pub struct Deletion {
     pub snapshots: u64,
     /// The devices that still have access. That includes readers: once the list is gone, they cannot be revoked.
     pub devices: Vec<String>,
+    /// Those of them that make nightly backups.
+    #[serde(skip)]
+    pub nightlies: BTreeMap<String, DeviceId>,
 }
 
 impl Deletion {
@@ -38,20 +44,26 @@ impl Deletion {
         Self::check_right(session)?;
         let snapshots = session.snapshots(state).await?.len() as u64;
         let (devices, unlisted) = session.devices_that_are_listed(state).await?;
-        let admitted = devices.into_iter().filter(|device| !device.revoked).map(|device| device.name);
+        let admitted = devices.iter().filter(|device| !device.revoked);
+        let nightlies = admitted.clone().filter(|device| device.is_nightly());
         Ok(Self {
             name: session.folder().name().into(),
             files: state.files,
             bytes: state.bytes,
             snapshots,
-            devices: admitted.chain(unlisted.devices()).collect(),
+            devices: admitted.map(|device| device.name.clone()).chain(unlisted.devices()).collect(),
+            nightlies: nightlies.map(|device| (device.name.clone(), device.cert.device())).collect(),
         })
     }
 
     /// Revokes the devices, and then commits an empty state. Returns the options for the prune that follows.
     pub async fn run(&self, session: &Session, observer: &dyn Observer) -> Result<PruneOptions, TaskError> {
         for device in &self.devices {
-            session.revoke_device(device).await?;
+            match self.nightlies.get(device) {
+                // After an undelete, its snapshots must count for "latest" again.
+                Some(nightly) if session.retire_device(*nightly).await? => {}
+                _ => session.revoke_device(device).await?,
+            }
         }
         let mut writer = waiting(observer, NEWEST_STATE, session.writer()).await?;
         writer.remove_all()?;

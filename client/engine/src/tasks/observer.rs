@@ -47,6 +47,8 @@ pub enum Notice<'a> {
     Incomplete(&'a ListedSnapshot),
     /// "latest" is `picked`, because the snapshot that is `ahead` is dated in the future.
     PassedOver { ahead: &'a ListedSnapshot, picked: &'a ListedSnapshot },
+    /// This snapshot is newer than "latest", and does not count because its device is revoked.
+    ByRevoked(&'a ListedSnapshot),
     /// "latest" was made by a device that is not the owner's.
     ByGuest(&'a ListedSnapshot),
     /// The filter fits no snapshot.

@@ -120,6 +120,11 @@ pub fn pick<'k>(
     if let Some(ahead) = kept.iter().filter(|_| name == "latest").find(|kept| is_passed_over(session, kept, picked)) {
         observer.notice(Notice::PassedOver { ahead, picked });
     }
+    let table = session.cluster().members().view().table;
+    let mut newer = kept.iter().rev().take_while(|other| name == "latest" && other.key != picked.key);
+    if let Some(newer) = newer.find(|other| other.by.is_some_and(|by| table.distrusts(session.vault_id(), by))) {
+        observer.notice(Notice::ByRevoked(newer));
+    }
     if name == "latest" && picked.by.is_some() && !session.owns(picked) {
         observer.notice(Notice::ByGuest(picked));
     }

@@ -28,6 +28,11 @@ impl Observer for Screen {
                 human::date(ahead.snapshot.time_ms),
                 short(&picked.id)
             )),
+            Notice::ByRevoked(newer) => self.warn(format!(
+                "snapshot {} of {} is newer than 'latest', but its device is revoked: if you trust it, give its id",
+                short(&newer.id),
+                human::date(newer.snapshot.time_ms)
+            )),
             Notice::ByGuest(picked) => self.warn(format!(
                 "snapshot {} was made by a device that was let in, not by one of the owner's",
                 short(&picked.id)

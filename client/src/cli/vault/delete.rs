@@ -75,6 +75,9 @@ pub(crate) async fn delete_all(context: &Context<'_>, session: Session, agreed: 
          their trash 'potluck undelete' brings snapshots back",
         session.folder().path().display()
     ))?;
+    if !deletion.nightlies.is_empty() {
+        screen.remark("Its nightly backups have ended: 'potluck join' sets them up again")?;
+    }
     session.close().await;
     Ok(code)
 }

@@ -9,9 +9,11 @@ use bytes::Bytes;
 use potluck_proto::cert::{DeviceCert, Revocation, Rights};
 use potluck_proto::id::DeviceId;
 use potluck_proto::invite::ShortToken;
+use potluck_proto::member::MemberTable;
 use potluck_proto::wire;
 use rand::RngExt;
 
+use crate::cluster::Members;
 use crate::session::local::home::valid_name;
 use crate::session::{ListedSnapshot, Session, SessionError, State, Unlisted, VaultFolder};
 use crate::vault::entry::{Content, Entry, Kind};
@@ -70,6 +72,14 @@ impl VaultFolder {
     /// The id of the device that is set up in this folder.
     pub fn device(&self) -> Result<DeviceId, SessionError> {
         Ok(self.certs()?.0.device())
+    }
+
+    /// Whether the vault had revoked a device when this folder's last session ended. It asks nobody.
+    pub fn has_revoked(&self, device: DeviceId) -> Result<bool, SessionError> {
+        let settings = self.profile()?;
+        let mut table = MemberTable::new(settings.cluster);
+        table.merge(&self.members()?.and_then(|bytes| Members::decode_table(&bytes)).unwrap_or_default());
+        Ok(table.has_revoked(settings.vault, device))
     }
 }
 

@@ -49,6 +49,8 @@ pub struct ScheduledBackup {
     pub profile: PathBuf,
     /// The device that it backs up with.
     pub device: Option<DeviceId>,
+    /// That device is the nightly one, and the vault has revoked it.
+    pub is_revoked: bool,
     /// `None` until it has run.
     pub record: Option<Record>,
     /// Why the profile cannot be run.
@@ -111,9 +113,14 @@ fn run(profile: &Path) -> String {
 /// The backups that are overdue, have failed or cannot start.
 pub(super) fn of_backups(nightlies: &[Nightly], jobs: &[ScheduledBackup], now_ms: u64) -> Vec<Concern> {
     let mut concerns: Vec<Concern> = nightlies.iter().filter_map(|nightly| nightly.overdue(jobs, now_ms)).collect();
-    for ScheduledBackup { profile, device, record, flaw, dead_timer } in jobs {
+    for ScheduledBackup { profile, device, is_revoked, record, flaw, dead_timer } in jobs {
         let (name, run) = (human::path(profile), run(profile));
         let mut add = |kind, text, advice| concerns.push(Concern { kind, text, advice });
+        if *is_revoked {
+            let advice = "'potluck join' sets up a new device, and 'potluck join --no-folders' ends that backup.";
+            add(Kind::Failed, "the nightly backup cannot run, as its device is revoked".into(), advice.into());
+            continue;
+        }
         // For a nightly device the vault is the better witness.
         if let Some(record) = record.as_ref().filter(|_| !nightlies.iter().any(|nightly| Some(nightly.id) == *device))
             && let Some(age) = overdue(record.succeeded_ms.unwrap_or(record.since_ms), now_ms)
