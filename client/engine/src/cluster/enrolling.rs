@@ -61,13 +61,15 @@ impl Cluster {
             let first =
                 walks.flat_map(|walk| walk.iter().filter(|node| view.up.contains(node)).take(2).collect::<Vec<_>>());
             let nodes = first.chain(view.head_list(&vault).members()).collect();
-            let enrolled = |stripe: &StripeId| wire::Enrolled {
-                stripe: Bytes::copy_from_slice(stripe.as_bytes()),
-                sweep,
-                bytes: 0,
-                spare: None,
-            };
-            self.enroll(vault, nodes, some.iter().map(enrolled).collect(), true).await;
+            self.enroll(vault, nodes, needed_at(some, sweep), true).await;
+        }
+    }
+
+    /// Tells the replicas that these stripes outlive `sweep`, which has taken them off the rolls.
+    pub(crate) async fn enroll_held(&self, vault: VaultId, stripes: &[StripeId], sweep: u64) {
+        for some in stripes.chunks(wire::ENROLL_LIMIT) {
+            let replicas = self.members().view().head_list(&vault).members().collect();
+            self.enroll(vault, replicas, needed_at(some, sweep), false).await;
         }
     }
 
@@ -81,4 +83,9 @@ impl Cluster {
             }
         }
     }
+}
+
+fn needed_at(stripes: &[StripeId], sweep: u64) -> Vec<wire::Enrolled> {
+    let ids = stripes.iter().map(|stripe| Bytes::copy_from_slice(stripe.as_bytes()));
+    ids.map(|stripe| wire::Enrolled { stripe, sweep, bytes: 0, spare: None }).collect()
 }

@@ -525,3 +525,26 @@ fn leaving_nodes_miss_what_was_put_after_their_leave() {
         all_say(&cluster, "cannot be read until").await;
     });
 }
+
+#[test]
+fn a_stripe_that_has_outlived_a_prune_is_missed() {
+    sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
+        let (mut cluster, session) = with_vault(network, 4, "2+2").await;
+        commit(&cluster, &session, "old").await;
+        let mut late = vaults::another(&mut cluster, &session).await.writer().await.unwrap();
+        late.copy("old", "copy").await.unwrap();
+        vaults::remove(&session, "old").await;
+        vaults::swept(&session, vaults::prune(&session).await, 4).await;
+        late.commit().await.unwrap();
+        for store in (0..4).map(|number| cluster.store(number)) {
+            for stripe in store.stripes(None, 999) {
+                let large = store.held(&stripe).into_iter().filter(|held| held.len >= 200_000);
+                for key in large.map(|held| ShardKey { stripe, index: held.index }) {
+                    store.trash(key, 0).unwrap();
+                    assert!(store.delete(key, u64::MAX).unwrap());
+                }
+            }
+        }
+        all_say(&cluster, LOST).await;
+    });
+}

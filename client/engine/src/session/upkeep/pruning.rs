@@ -160,7 +160,7 @@ impl Session {
                 Err(error) => return Err(error.into()),
             }
         }
-        let stripes: Vec<StripeId> = old.keys().copied().collect();
+        let mut stripes: Vec<StripeId> = old.keys().copied().collect();
         for some in stripes.chunks(HELD_AT_ONCE) {
             let mut lacking = some.to_vec();
             for _ in 0..HOLD_TRIES {
@@ -173,6 +173,8 @@ impl Session {
             }
             lost.stripes.extend(lacking);
         }
+        stripes.retain(|stripe| !lost.stripes.contains(stripe));
+        self.inner.cluster.enroll_held(self.vault_id(), &stripes, sweep).await;
         Ok(lost)
     }
 
