@@ -48,7 +48,7 @@ const LOOK_BYTES: usize = 4096;
 /// Looks for newer sweeps and carries them out, until `stop` is set.
 pub async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
     core.metrics.loop_started(Loop::Sweep, core.uptime());
-    let mut rng = core.rng();
+    let (mut rng, mut backoff) = (core.rng(), RETRY);
     let mut next = Instant::now() + START.mul_f64(rng.random_range(0.5..1.5));
     if let Err(error) = recall(&core).await {
         tracing::error!(%error, "cannot determine which trashed shards are condemned");
@@ -65,11 +65,12 @@ pub async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
         let told = std::mem::take(&mut core.sweeps.state.lock().told);
         let everything = began >= next;
         let vaults: Vec<VaultId> = view.table.vaults().map(|cert| cert.vault()).collect();
-        let mut left = false;
+        let (mut left, mut is_unknown) = (false, false);
         for vault in vaults.into_iter().filter(|vault| everything || told.contains(vault)) {
             let found = look(&core, &view, vault).await;
             // Retry if an announced sweep cannot be confirmed.
             left |= found.is_none() && told.contains(&vault);
+            is_unknown |= found.is_none();
         }
         let undone = |core: &Core| core.sweeps.state.lock().followed.values().any(|followed| !followed.done);
         if undone(&core) && view.majority() {
@@ -81,7 +82,15 @@ pub async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
                 }
             }
         }
-        let pause = if left || undone(&core) { RETRY } else { INTERVAL };
+        let pause = match () {
+            () if left || undone(&core) => RETRY,
+            // A node that starts before its peers would count pruned stripes as at risk until its next check.
+            () if is_unknown => backoff,
+            () => INTERVAL,
+        };
+        if everything {
+            backoff = if is_unknown { INTERVAL.min(2 * backoff) } else { RETRY };
+        }
         if everything || left || undone(&core) {
             next = Instant::now() + pause.mul_f64(rng.random_range(0.5..1.5));
         }

@@ -548,3 +548,26 @@ fn a_stripe_that_has_outlived_a_prune_is_missed() {
         all_say(&cluster, LOST).await;
     });
 }
+
+#[test]
+fn a_node_that_wakes_alone_soon_follows_the_prune_that_it_missed() {
+    sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
+        let (mut cluster, session) = with_vault(network, 4, "1+3").await;
+        commit(&cluster, &session, "old").await;
+        cluster.stop(3).await;
+        cluster.settled(seconds(60)).await.unwrap();
+        vaults::remove(&session, "old").await;
+        let sweep = vaults::prune(&session).await;
+        vaults::swept(&session, sweep, 3).await;
+        for number in 0..3 {
+            cluster.stop(number).await;
+        }
+        cluster.start(3).await.unwrap();
+        sleep(seconds(40)).await;
+        for number in 0..3 {
+            cluster.start(number).await.unwrap();
+        }
+        let follows = |it: &SimCluster| it.node(3).unwrap().core().metrics.swept_shards.get() > 0;
+        cluster.until("the node follows the sweep", seconds(300), follows).await.unwrap();
+    });
+}
