@@ -129,8 +129,8 @@ impl Evidence {
         let is_vouched = 2 * vouchers >= ring().count().max(1) || (!found.majority && vouchers > 0);
         // A node that has started among absent peers may have slept through anything, and a silent keeper may have had
         // the last shard of a stripe.
-        let is_in_doubt =
-            |call: &RollCall| call.lags || named(&nodes, &call.keepers).any(|(_, status)| status.is_none());
+        let lacks_keeper = |call: &RollCall| named(&nodes, &call.keepers).any(|(_, status)| status.is_none());
+        let is_in_doubt = |call: &RollCall| call.lags || lacks_keeper(call);
         let is_blind = !found.majority && heard.values().all(|it| it.roll_call.as_ref().is_some_and(is_in_doubt));
         if is_vouched && no_witnesses.len() == absent.len() {
             no_witnesses.clear();
@@ -139,12 +139,16 @@ impl Evidence {
         let may_hide = |nodes: &[NodeId]| unseen.on(nodes) == Chance::Real;
         found.unproven = unseen.on(&no_witnesses) == Chance::Small;
         found.understated |= found.unproven;
-        if is_blind || (table.vaults().next().is_some() && (sum.shards == 0 || (!is_vouched && may_hide(&absent)))) {
+        let was_dropped = |node: &NodeId| matches!(table.standing(node), Some(Standing::Lost | Standing::Evicted));
+        // Until the rolls are called again, a silent keeper may be the last holder of what went with dropped nodes.
+        let is_stale = heard.values().flat_map(|it| &it.roll_call).any(|call| call.covers_all && lacks_keeper(call));
+        let dropped = nodes.iter().map(|(node, _)| node).filter(|node| is_stale && was_dropped(node));
+        let gone = Vec::from_iter(dropped.chain(&absent).copied().collect::<BTreeSet<_>>());
+        if is_blind || (table.vaults().next().is_some() && (sum.shards == 0 || (!is_vouched && may_hide(&gone)))) {
             (found.understated, found.hiding) = (true, absent);
         }
         found.counting |= found.alarmed || (sum.shards > 0 && (found.spare.is_none() || may_hide(&no_witnesses)));
         let vaults: BTreeSet<u32> = table.vaults().map(|cert| mark(&cert.vault().0)).collect();
-        let was_dropped = |node| matches!(table.standing(node), Some(Standing::Lost | Standing::Evicted));
         found.emptied = sum.shards == 0 && !vaults.is_empty() && nodes.iter().any(|(node, _)| was_dropped(node));
         for amount in found.unreadable.iter_mut().chain([&mut found.weakest]) {
             amount.vaults.retain(|vault| vaults.contains(vault));

@@ -191,6 +191,11 @@ fn roll_calls_tell_what_no_holder_can() {
     let narrow = |now| EIGHT.with(&[vec![0, 1], vec![2, 3]], &[], now);
     let wide = || EIGHT.with(&[(0..6).collect()], &[], &[3, 4, 5, 6, 7]);
     let alone_on_h = RollCall { keepers: EIGHT.marks(&[7]), narrowest: Some(1), ..found.clone() };
+    let mut bereft = one(&[], &[4, 5, 6, 7]);
+    for node in &EIGHT.ids[4..7] {
+        let cluster = SecretKey::from_seed(&[0; 32]);
+        bereft.table.add_statement(Statement::issue(&cluster, *node, crate::member::Verdict::Evicted, 0));
+    }
     let lagging = RollCall { lags: true, ..found.clone() };
     let caught_up = |status: &mut StatusReply| status.roll_call = Some(found.clone());
     let (counting, hiding) = ("Not known yet", "Not known: some data may lie only");
@@ -210,6 +215,8 @@ fn roll_calls_tell_what_no_holder_can() {
         (called(narrow(&[1, 5, 6, 7]), RollCall { lags: true, ..found.clone() }), hiding),
         (called(one(&[], &[7]), alone_on_h.clone()), hiding),
         (called(one(&[2, 7], &[2, 3, 7]), alone_on_h), hiding),
+        (called(bereft.clone(), found.clone()), "Yes."),
+        (called(bereft, RollCall { keepers: EIGHT.marks(&[7]), ..found.clone() }), hiding),
         (called(wide(), found.clone()), "Careful: if one more machine fails"),
         (called(wide(), RollCall { lags: true, ..found.clone() }), hiding),
         (called(narrow(&[1, 4, 5, 6, 7]), found.clone()), "Careful: if one more machine fails"),
