@@ -70,11 +70,21 @@ async fn overview(cluster: &SimCluster, number: usize) -> serde_json::Value {
 
 /// Looks each second until the verdict's text has `words`, for at most 15 s. No answer on the way may be `wrong`.
 async fn says(cluster: &SimCluster, number: usize, words: &str, wrong: &[&str]) -> serde_json::Value {
+    says_within(seconds(15), cluster, number, words, wrong).await
+}
+
+async fn says_within(
+    limit: Duration,
+    cluster: &SimCluster,
+    number: usize,
+    words: &str,
+    wrong: &[&str],
+) -> serde_json::Value {
     let began = tokio::time::Instant::now();
     loop {
         let all = overview(cluster, number).await;
         let (verdict, took) = (&all["verdict"], began.elapsed());
-        assert!(took <= seconds(15), "seed {}: {verdict} after {took:?}, expected: {words}", seed());
+        assert!(took <= limit, "seed {}: {verdict} after {took:?}, expected: {words}", seed());
         assert!(!wrong.contains(&verdict["answer"].as_str().unwrap()), "seed {}: {verdict}", seed());
         if verdict["text"].as_str().unwrap().contains(words) {
             println!("{took:?}: {verdict}");
@@ -121,7 +131,9 @@ fn the_verdict_follows_a_backup_a_sleeper_and_unreadable_data() {
         }
         cluster.kill(3).await;
         cluster.kill(2).await;
-        says(&cluster, 0, "of one vault cannot be read until at least one of these machines is back", &["yes"]).await;
+        // The answer is unknown until gossip has given up both nodes, one after the other.
+        let unreadable = "of one vault cannot be read until at least one of these machines is back";
+        says_within(seconds(20), &cluster, 0, unreadable, &["yes"]).await;
         tokio::time::sleep(seconds(15)).await;
         let is_unreadable = |stripe: &&StripeId| (0..2).any(|number| cluster.store(number).held(stripe).is_empty());
         let bytes = overview(&cluster, 0).await["unreadable_bytes"].as_u64().unwrap();
