@@ -123,9 +123,9 @@ impl Cluster {
         self.silent()
     }
 
-    /// How many connections have been made so far.
-    pub(crate) fn dialled(&self) -> u64 {
-        self.calls.dialled()
+    /// How many connections have been made so far, and how many have ended.
+    pub(crate) fn turnover(&self) -> (u64, u64) {
+        self.calls.turnover()
     }
 
     /// How many nodes of the ring can be reached, as far as is known.

@@ -203,9 +203,10 @@ impl Calls {
         self.endpoint.delivered()
     }
 
-    /// How many connections have been made so far.
-    pub(super) fn dialled(&self) -> u64 {
-        self.endpoint.stats().dialled
+    /// How many connections have been made so far, and how many have ended.
+    pub(super) fn turnover(&self) -> (u64, u64) {
+        let stats = self.endpoint.stats();
+        (stats.dialled, (stats.dialled + stats.accepted).saturating_sub(stats.connections))
     }
 
     pub(super) fn is_connected(&self, node: &NodeId) -> bool {

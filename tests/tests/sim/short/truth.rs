@@ -447,8 +447,8 @@ fn two_older_images_that_meet_first_are_found_out_by_the_third_node() {
 
 #[test]
 fn a_running_writer_does_not_commit_on_a_state_that_all_replicas_have_lost() {
-    // The nodes go back before the commit reads the heads, or while it stores its last stripe.
-    for is_committing in [false, true] {
+    // The nodes go back before the commit reads the heads, or while it stores its last stripe, and then at once.
+    for (is_committing, down) in [(false, 2), (true, 2), (true, 0)] {
         sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
             let (mut cluster, session) = with_vault(network, 2, "1+1").await;
             let images = [0, 1].map(|number| cluster.copy_of(number).unwrap());
@@ -463,7 +463,7 @@ fn a_running_writer_does_not_commit_on_a_state_that_all_replicas_have_lost() {
                     cluster.kill(number).await;
                     cluster.restore(number, image).unwrap();
                 }
-                sleep(seconds(2)).await;
+                sleep(seconds(down)).await;
                 for number in [0, 1] {
                     cluster.start(number).await.unwrap();
                 }
@@ -475,7 +475,7 @@ fn a_running_writer_does_not_commit_on_a_state_that_all_replicas_have_lost() {
                 cluster.settled(seconds(60)).await.unwrap();
                 writer.commit().await
             };
-            assert!(matches!(committed, Err(SessionError::RolledBack { .. })), "{is_committing}: {committed:?}");
+            assert!(matches!(committed, Err(SessionError::RolledBack { .. })), "{down} s: {committed:?}");
             assert!(session.state().await.unwrap().rollback.is_some(), "no head was written");
         });
     }

@@ -23,9 +23,9 @@ pub(super) const QUORUM_WAIT: Duration = Duration::from_secs(30);
 /// The newest state that a writer knows a quorum to have had.
 pub(super) struct Footing {
     state: Seen,
-    /// When a quorum last showed it, and how many connections had been made by then.
+    /// When a quorum last showed it, and how many connections had been made and had ended by then.
     shown: Instant,
-    dialled: u64,
+    turnover: (u64, u64),
 }
 
 impl Footing {
@@ -34,7 +34,7 @@ impl Footing {
         let heads = if heads.stale.is_none() { &heads.heads[..] } else { &[] };
         let committed_ms = heads.iter().map(|head| head.created_ms).max().unwrap_or(0);
         let state = Seen { vector: joined(heads), committed_ms };
-        Self { state, shown: Instant::now(), dialled: session.cluster().dialled() }
+        Self { state, shown: Instant::now(), turnover: session.cluster().turnover() }
     }
 
     /// Adds an acknowledged commit.
@@ -54,14 +54,16 @@ impl Footing {
             if heads.lack(&self.state) {
                 return Err(SessionError::RolledBack { seen_ms: self.state.committed_ms });
             }
-            (self.shown, self.dialled) = (Instant::now(), session.cluster().dialled());
+            (self.shown, self.turnover) = (Instant::now(), session.cluster().turnover());
         }
         Ok(heads)
     }
 
     /// Reads the heads again if a replica may have gone back since, which ends its connection.
     pub(super) async fn confirm(&mut self, session: &Session) -> Result<(), SessionError> {
-        if self.shown.elapsed() >= FRESH && session.cluster().dialled() != self.dialled {
+        let (made, ended) = session.cluster().turnover();
+        // In the first second, the slower replicas are still being reached.
+        if ended != self.turnover.1 || (made != self.turnover.0 && self.shown.elapsed() >= FRESH) {
             self.read_heads(session).await?;
         }
         Ok(())
