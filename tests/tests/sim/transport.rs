@@ -245,8 +245,8 @@ fn quiet_connections_stay_until_the_other_side_dies() {
 
 #[test]
 fn a_simultaneous_dial_settles_on_one_connection() {
-    // A lost or late packet would let one dial end before the other has begun.
-    sim::run(seed(), NetConfig { loss: 0.0, late: 0.0, ..NetConfig::homes() }, seconds(3600), |network| async move {
+    // With jitter or loss, one dial can end first, and the other is then given up.
+    sim::run(seed(), NetConfig::perfect(), seconds(3600), |network| async move {
         let (a, b) = (start(&network, 1), start(&network, 2));
         let (one, other) = tokio::join!(call(&a, 2, get(1)), call(&b, 1, get(1)));
         assert!(one.is_ok() && other.is_ok(), "{one:?} {other:?}");
