@@ -43,13 +43,23 @@ case_the_next_backup_stores_anew_what_is_lost() {
     for name in copy photo; do potluck cat $name | cmp - f/photo; done
 }
 
+# Stops the third node if the others know the vault's newest state without it. In a vault's first seconds, one of them
+# may still have to hear from that node.
+third_sleeps() {
+    kill -STOP "$(<node3.pid)"
+    local code=0
+    timeout 5 potluck ls --certain || code=$?
+    kill -CONT "$(<node3.pid)"
+    [ $code = 0 ] && stop 3
+}
+
 case_what_a_sleeping_node_has_is_not_stored_anew() {
     export POTLUCK_SURVEY_INTERVAL=1s
     vault 3 --scheme 3+0
     head -c 3M /dev/urandom >f/photo
     potluck backup f
     potluck vault scheme 1+1
-    stop 3
+    eventually third_sleeps
     answers 9
     ends 0 potluck backup f
     says ' 0 B read'
