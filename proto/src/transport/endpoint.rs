@@ -15,8 +15,8 @@ use super::connection::{accept, close_code, dial};
 use super::detour::between;
 use super::detour::switch::Switch;
 use super::limits::SWEEP_INTERVAL;
-use super::line::socket;
 use super::line::throttle::Throttle;
+use super::line::{congestion, socket};
 use super::shared::{Shared, State};
 use super::{BindError, CallError, Directions, Gate, Limits, Peer, Service, Stats, Witness};
 use crate::key::{PublicKey, SecretKey};
@@ -113,6 +113,13 @@ impl Endpoint {
     #[must_use]
     pub fn is_relayed(&self, key: PublicKey) -> bool {
         self.shared.pool().used(key).is_some_and(|link| link.caller.is_relayed())
+    }
+
+    /// The round trip to `key` without queues; `None` without a connection.
+    #[must_use]
+    pub fn round_trip(&self, key: PublicKey) -> Option<Duration> {
+        let link = self.shared.pool().used(key)?;
+        Some(congestion::quickest(&link.connection))
     }
 
     /// The socket's address.

@@ -139,7 +139,7 @@ pub(super) const DECODED_FACTOR: usize = 16;
 pub(super) const ADMISSION_TIME: Duration = Duration::from_secs(20);
 
 /// Slowest tolerated peer, in bytes per second. A frame's timeout grows by its length divided by this.
-const SLOWEST: u64 = 64 << 10;
+pub(super) const SLOWEST: u64 = 64 << 10;
 
 /// Base timeout of a frame, whatever its length.
 pub(super) const FRAME_TIME: Duration = Duration::from_secs(30);

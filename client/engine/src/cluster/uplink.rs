@@ -69,6 +69,12 @@ impl Sending {
         before == 0 || self.rate.is_none_or(|rate| (before + bytes) as f64 <= rate * time.as_secs_f64())
     }
 
+    /// Whether a shard would not arrive in time even if half of all had been sent: the household has taken the line.
+    fn is_hopeless(&self, number: u64) -> bool {
+        let before: u64 = self.shards.range(..number).map(|(_, bytes)| bytes).sum();
+        self.shards.get(&number).is_some_and(|bytes| !self.fits(before / 2, *bytes))
+    }
+
     /// Whether this shard is one too many.
     fn is_crowded(&self, number: u64) -> bool {
         let before = self.shards.range(..number).map(|(_, bytes)| bytes).sum();
@@ -127,7 +133,7 @@ impl Place<'_> {
             let delivered = delivered();
             let mut sending = self.uplink.sending.lock();
             sending.look(Instant::now(), delivered);
-            if self.on_trial && sending.is_crowded(self.number) {
+            if sending.is_hopeless(self.number) || (self.on_trial && sending.is_crowded(self.number)) {
                 return;
             }
         }

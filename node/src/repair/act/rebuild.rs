@@ -15,7 +15,7 @@ use potluck_proto::buffers::{Buffer, Pool};
 use potluck_proto::codec::{Codec, CodecError};
 use potluck_proto::id::{NodeId, StripeId};
 use potluck_proto::stripe::SignedHeader;
-use potluck_proto::transport::CallError;
+use potluck_proto::transport::{CallError, frame_time};
 use potluck_proto::wire::{self, Code, reply, request};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
@@ -45,12 +45,9 @@ const POOL_LIMIT: usize = 16 << 20;
 
 static POOL: LazyLock<Pool> = LazyLock::new(|| Pool::new(POOL_LIMIT));
 
-/// The slowest supported link, in bytes per second.
-const SLOW_RATE: u64 = 128 << 10;
-
-/// Timeout for fetching or placing a shard of this size.
+/// Timeout for fetching or placing a shard of this size. Repair gives way to the household, so it may be slow.
 fn deadline(bytes: usize) -> Duration {
-    CALL_DEADLINE + Duration::from_secs(bytes as u64 / SLOW_RATE)
+    CALL_DEADLINE + frame_time(bytes) - frame_time(0)
 }
 
 /// Nodes that failed to answer in this step. They are tried last, so that one cannot hold up every stripe.

@@ -11,6 +11,7 @@ use tokio::time::{sleep, timeout};
 
 use super::frame::{self, FrameError, FrameLimit, HEAD_LEN};
 use crate::transport::Answer;
+use crate::transport::Role;
 use crate::transport::connection::close_code;
 use crate::transport::connection::link::Link;
 use crate::transport::detour::between;
@@ -18,6 +19,7 @@ use crate::transport::executor::message;
 use crate::transport::limits::{
     DECODED_FACTOR, FRAME_TIME, LISTEN_INTERVAL, SMALL_REQUEST, STRANGER_MESSAGE_LIMIT, UNREACHABLE_AFTER, frame_time,
 };
+use crate::transport::line::congestion;
 use crate::transport::shared::{Running, Shared, State};
 use crate::wire::{self, Code, reply, request};
 
@@ -201,6 +203,10 @@ async fn serve(
     let budget = match service.answer_bytes(&request) {
         0 => None,
         bytes => {
+            // A person waits for what a device reads.
+            if matches!(link.caller.role, Role::Device(_)) {
+                congestion::hurry(&link.connection);
+            }
             let taken = shared.answer_budget.take(&link.answer_shares, bytes).await;
             Some(taken.ok_or_else(|| overloaded("bytes of answers"))?)
         }

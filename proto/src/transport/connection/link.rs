@@ -12,6 +12,7 @@ use crate::sync::Mutex;
 use crate::transport::calls::budget::{self, Shares};
 use crate::transport::detour::routes::{Hop, canonical};
 use crate::transport::limits::{CONNECTION_WINDOW, LIFE_ROUND_TRIPS, PING_AFTER, RETRY_DIRECT};
+use crate::transport::line::congestion;
 use crate::transport::{Caller, Role};
 
 /// One connection that passed its Hello. Either side may call over it.
@@ -48,6 +49,10 @@ impl Link {
         [slot_shares, request_shares, answer_shares]: [Shares; 3],
         place: Place,
     ) -> Self {
+        // No line is shared there, and a busy processor would look like a queue.
+        if caller.address.ip().is_loopback() && !caller.is_relayed() {
+            congestion::hurry(&connection);
+        }
         Self {
             connection,
             caller,

@@ -70,11 +70,12 @@ impl Quic {
         endpoint.rng_seed(rng_seed);
 
         let idle = IdleTimeout::try_from(limits.idle_timeout).map_err(|error| unusable(&error))?;
+        let line = Arc::new(Pair::default());
         // Until the Hello is done: one stream for it on the accepting side, none on the dialling side.
         let mut client = ClientConfig::new(tls.client);
-        client.transport_config(Arc::new(transport(limits, idle, 0)));
+        client.transport_config(Arc::new(transport(limits, idle, 0, line.clone())));
         let mut server = ServerConfig::with_crypto(tls.server);
-        let mut accepting = transport(limits, idle, 1);
+        let mut accepting = transport(limits, idle, 1, line);
         // The dialler's heartbeat comes first and serves both.
         accepting.keep_alive_interval(Some(limits.keep_alive + limits.keep_alive / 10));
         server.transport_config(Arc::new(accepting));
@@ -84,7 +85,7 @@ impl Quic {
     }
 }
 
-fn transport(limits: &Limits, idle: IdleTimeout, streams: u32) -> TransportConfig {
+fn transport(limits: &Limits, idle: IdleTimeout, streams: u32, line: Arc<Pair>) -> TransportConfig {
     let mut discovery = MtuDiscoveryConfig::default();
     discovery.upper_bound(limits.largest_packet).minimum_change(MTU_STEP);
     let mut config = TransportConfig::default();
@@ -92,7 +93,7 @@ fn transport(limits: &Limits, idle: IdleTimeout, streams: u32) -> TransportConfi
         .initial_mtu(SMALLEST_PACKET)
         .mtu_discovery_config(Some(discovery))
         .initial_rtt(INITIAL_RTT)
-        .congestion_controller_factory(Arc::new(Pair::default()))
+        .congestion_controller_factory(line)
         .max_concurrent_bidi_streams(VarInt::from_u32(streams))
         .max_concurrent_uni_streams(VarInt::from_u32(0))
         .stream_receive_window(VarInt::from_u32(STREAM_WINDOW))

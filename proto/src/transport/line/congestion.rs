@@ -1,49 +1,88 @@
-//! Congestion control: the larger of two windows limits the bytes in flight.
+//! Congestion control. Backups, repair and helping give way to the household; a restore takes its share.
 //!
-//! One is CUBIC's, which backs off at every loss and so shares a link fairly. But home and radio links lose packets at
-//! any speed, and there CUBIC crawls. The other window ([`follower`]) follows queueing delay, which reveals a full
-//! link. It grows while there is no queue, despite random loss, and otherwise shrinks to what the link carries. If
-//! other traffic fills the queue, it vanishes and leaves CUBIC's.
+//! One window ([`follower`]) follows queueing delay, which reveals a full link. It grows while there is no queue,
+//! despite random loss, and otherwise shrinks to what the link carries. If other traffic fills the queue, it all but
+//! vanishes, as in LEDBAT (RFC 6817). An endpoint's connections count as one user of the line ([`sharers`]).
 //!
-//! The pair comes from Compound TCP (Tan, Song, Zhang, Sridharan, INFOCOM 2006). A queue also ends CUBIC's slow start,
+//! A connection that somebody waits for ([`hurry`]) may also use CUBIC's window, which shares a link fairly with TCP.
+//! That pair comes from Compound TCP (Tan, Song, Zhang, Sridharan, INFOCOM 2006). A queue also ends CUBIC's slow start,
 //! as in HyStart (Ha and Rhee, Computer Networks 2011). A long queue counts as a loss, because it delays every user of
 //! the link.
 
 mod follower;
+mod sharers;
 #[cfg(test)]
 mod tests;
 mod way;
 
 use std::any::Any;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use quinn_proto::RttEstimator;
 use quinn_proto::congestion::{Controller, ControllerFactory, ControllerMetrics, CubicConfig};
 
-use follower::Follower;
+use follower::{Follower, Load};
+use sharers::{Sharer, Sharers};
 use way::Answer;
 
 /// A queue as long as this counts as a loss.
 const LONG_QUEUE: Duration = Duration::from_millis(100);
 
-/// Creates each connection's controller.
+/// Creates the controllers of one endpoint's connections.
 #[derive(Debug, Default)]
-pub(in crate::transport) struct Pair(Arc<CubicConfig>);
+pub(in crate::transport) struct Pair {
+    cubic: Arc<CubicConfig>,
+    sharers: Arc<Sharers>,
+}
+
+impl Pair {
+    fn windows(&self, now: Instant, mtu: u16) -> Windows {
+        let cubic = self.cubic.clone().build(now, mtu);
+        let (follower, sharer) = (Follower::new(now, cubic.window(), mtu), Sharer::new(self.sharers.clone()));
+        Windows { cubic, follower, sharer, hurries: Arc::default(), pauses: false, answer: Answer::default() }
+    }
+}
 
 impl ControllerFactory for Pair {
     fn build(self: Arc<Self>, now: Instant, current_mtu: u16) -> Box<dyn Controller> {
-        let cubic = self.0.clone().build(now, current_mtu);
-        let follower = Follower::new(now, cubic.window(), current_mtu);
-        Box::new(Windows { cubic, follower, answer: Answer::default() })
+        Box::new(self.windows(now, current_mtu))
     }
+}
+
+/// A copy of a connection's controller.
+fn windows_of(connection: &quinn::Connection) -> Option<Box<Windows>> {
+    connection.congestion_state().into_any().downcast().ok()
+}
+
+/// Lets a connection compete with other traffic, until its path changes.
+pub(in crate::transport) fn hurry(connection: &quinn::Connection) {
+    windows_of(connection).inspect(|windows| windows.hurries.store(true, Ordering::Relaxed));
+}
+
+/// A connection's round trip without queues.
+pub(in crate::transport) fn quickest(connection: &quinn::Connection) -> Duration {
+    windows_of(connection).map_or(Duration::MAX, |windows| windows.follower.quickest()).min(connection.rtt())
 }
 
 struct Windows {
     cubic: Box<dyn Controller>,
     follower: Follower,
+    sharer: Sharer,
+    /// Shared with copies, as quinn hands out nothing else.
+    hurries: Arc<AtomicBool>,
+    /// See [`Sharer::pauses`].
+    pauses: bool,
     /// Accumulates the current acknowledgement, which quinn reports packet by packet.
     answer: Answer,
+}
+
+impl Windows {
+    /// CUBIC's window, if the connection may use it.
+    fn competing(&self) -> u64 {
+        if self.hurries.load(Ordering::Relaxed) { self.cubic.window() } else { 0 }
+    }
 }
 
 impl Controller for Windows {
@@ -60,7 +99,10 @@ impl Controller for Windows {
         let answer = std::mem::take(&mut self.answer);
         if let Some(newest) = answer.newest {
             let steep = self.follower.steep();
-            let queue = self.follower.answered(now, newest, answer, app_limited, self.cubic.window());
+            let sharers = self.sharer.count(now, !app_limited);
+            let load = Load { is_idle: app_limited || self.pauses, other: self.competing(), sharers };
+            let queue = self.follower.answered(now, newest, answer, load);
+            self.pauses = !app_limited && self.sharer.pauses(now, self.follower.quickest() + queue);
             if queue >= LONG_QUEUE || steep != self.follower.steep() {
                 self.cubic.on_congestion_event(now, newest, false, 0);
             }
@@ -79,7 +121,7 @@ impl Controller for Windows {
     }
 
     fn window(&self) -> u64 {
-        self.cubic.window().max(self.follower.window())
+        if self.pauses { self.follower.least() } else { self.competing().max(self.follower.window()) }
     }
 
     fn metrics(&self) -> ControllerMetrics {
@@ -89,7 +131,12 @@ impl Controller for Windows {
     }
 
     fn clone_box(&self) -> Box<dyn Controller> {
-        Box::new(Self { cubic: self.cubic.clone_box(), follower: self.follower, answer: self.answer })
+        Box::new(Self {
+            cubic: self.cubic.clone_box(),
+            sharer: self.sharer.clone(),
+            hurries: self.hurries.clone(),
+            ..*self
+        })
     }
 
     fn initial_window(&self) -> u64 {

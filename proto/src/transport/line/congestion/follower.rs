@@ -3,13 +3,18 @@
 use std::time::{Duration, Instant};
 
 use super::way::{Answer, Way};
-use crate::transport::limits::SEND_WINDOW;
+use crate::transport::limits::{SEND_WINDOW, SLOWEST};
 
 /// Fraction by which the window grows per round trip. Growth slows as the queue nears its limit.
 const GROWTH: f64 = 1.0 / 8.0;
 
-/// Bytes that each connection keeps in the queue. It is the same for all, so that slower connections catch up.
-const SHARE: u64 = 16 << 10;
+/// Bytes that all connections of an endpoint keep in the queue together. Each has an equal part, so that slower ones
+/// catch up.
+const SHARE: u64 = 8 << 10;
+
+/// Bytes per second that an endpoint keeps on a crowded line, so that a frame still arrives in time. It counts for a
+/// round trip of up to a second.
+const KEPT: f64 = 1.25 * SLOWEST as f64;
 
 /// Fraction of the window kept when a link is full without a queue. In slow start, half may have been too much.
 const LEFT: f64 = 0.8;
@@ -19,6 +24,17 @@ const LEFT_OF_STEEP: f64 = 0.5;
 /// and quinn sends no packet that would fill the window exactly.
 fn least(packet: u16) -> u64 {
     2 * u64::from(packet) + 1
+}
+
+/// What was in flight besides the window itself.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Load {
+    /// The window was not filled.
+    pub(super) is_idle: bool,
+    /// The connection's other window.
+    pub(super) other: u64,
+    /// The endpoint's busy connections; at least one.
+    pub(super) sharers: u64,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -39,6 +55,14 @@ impl Follower {
         self.window
     }
 
+    pub(super) fn least(&self) -> u64 {
+        self.least
+    }
+
+    pub(super) fn quickest(&self) -> Duration {
+        self.way.quickest()
+    }
+
     pub(super) fn steep(&self) -> bool {
         self.steep
     }
@@ -48,27 +72,23 @@ impl Follower {
         self.window = self.window.max(self.least);
     }
 
-    /// Handles an acknowledgement and returns the queueing delay. `other` is CUBIC's window.
-    pub(super) fn answered(
-        &mut self,
-        now: Instant,
-        newest: Instant,
-        answer: Answer,
-        app_limited: bool,
-        other: u64,
-    ) -> Duration {
+    /// Handles an acknowledgement and returns the queueing delay.
+    pub(super) fn answered(&mut self, now: Instant, newest: Instant, answer: Answer, load: Load) -> Duration {
         let ended = self.way.answered(now, newest, answer);
         let (queue, fullness) = (self.way.queue(), self.way.fullness());
-        if fullness >= 1.0 {
+        if load.is_idle {
+            // A window that is not used tells nothing about the link.
+        } else if fullness >= 1.0 {
             // Shrink to what the link carries without a queue.
-            let quickest = self.way.quickest().as_secs_f64();
-            self.shrink(now, quickest / (quickest + queue.as_secs_f64()));
-            self.grow(SHARE);
-        } else if !app_limited && self.steep {
+            let (quickest, window) = (self.way.quickest().as_secs_f64(), self.window as f64);
+            let (round_trip, sharers) = (quickest + queue.as_secs_f64(), load.sharers as f64);
+            let fitting = window * quickest / round_trip + SHARE as f64 / sharers;
+            self.shrink(now, fitting.max(KEPT * round_trip.min(1.0) / sharers) / window);
+        } else if self.steep {
             self.grow(answer.bytes);
-        } else if !app_limited && ended {
+        } else if ended {
             // The other window was in flight too, and caused no queue.
-            self.window = self.window.max(other);
+            self.window = self.window.max(load.other);
             self.grow((self.window as f64 * GROWTH * (1.0 - fullness)) as u64);
         }
         queue
@@ -94,7 +114,7 @@ impl Follower {
     }
 
     fn shrink(&mut self, now: Instant, to: f64) {
-        (self.window, self.steep) = (((self.window as f64 * to) as u64).max(self.least), false);
+        (self.window, self.steep) = (((self.window as f64 * to) as u64).clamp(self.least, SEND_WINDOW), false);
         self.way.slows(now);
     }
 }

@@ -19,7 +19,7 @@ fn new(now: Instant, window: u64) -> Follower {
 /// Acknowledges `packets` packets, all sent at `sent`.
 fn answer(follower: &mut Follower, now: Instant, sent: Instant, packets: u32) {
     let answer = Answer { newest: Some(sent), packets, bytes: u64::from(packets) * PACKET };
-    follower.answered(now, sent, answer, false, 0);
+    follower.answered(now, sent, answer, Load { is_idle: false, other: 0, sharers: 1 });
 }
 
 /// Runs `rounds` round trips while other traffic keeps a queue of `others_ms`.
@@ -56,7 +56,7 @@ fn a_way_that_becomes_longer_is_no_queue_for_ever() {
     let far = follow(near, &mut now, 20, 200);
     assert!(far.window() < near.window(), "it looks like a queue at first");
     // Two spans later the delay counts as part of the path.
-    let far = follow(far, &mut now, 200, 200);
+    let far = follow(far, &mut now, 500, 200);
     assert!(far.window() as f64 > 0.9 * FULL, "{} after {}", far.window(), near.window());
 }
 
@@ -80,8 +80,7 @@ fn a_few_losses_are_borne_and_many_are_not() {
 #[test]
 fn a_burst_of_losses_in_many_reports_is_one_cut() {
     let begun = Instant::now();
-    let cubic = Arc::new(CubicConfig::default()).build(begun, 1_200);
-    let mut windows = Windows { cubic, follower: new(begun, 1 << 20), answer: Answer::default() };
+    let mut windows = Windows { follower: new(begun, 1 << 20), ..Pair::default().windows(begun, 1_200) };
     // A full buffer has dropped half of a round trip's packets. Each acknowledgement shows some more of them.
     for report in 0..100 {
         windows.on_congestion_event(begun + ms(WAY) + ms(report / 4), begun + ms(1), false, 5 * PACKET);
@@ -117,4 +116,40 @@ fn a_single_packet_that_is_acknowledged_late_met_no_queue() {
         answer(&mut follower, now, sent, 1);
     }
     assert!(follower.window() >= before, "{} after {before}", follower.window());
+}
+
+/// The milliseconds of queue that eight connections keep on a line of 5 Mbit/s and 20 ms, in each round of ten minutes.
+fn queues_of_eight() -> Vec<u64> {
+    let (pair, begun, rate) = (Pair::default(), Instant::now(), 625);
+    let mut all: Vec<Windows> = (0..8).map(|_| pair.windows(begun, PACKET as u16)).collect();
+    let (mut now, mut queues) = (begun, Vec::new());
+    while now < begun + ms(600_000) {
+        let in_flight = if now == begun { 0 } else { all.iter().map(Windows::window).sum::<u64>() };
+        let (sent, round_trip) = (now, (in_flight / rate).max(20));
+        now += ms(round_trip);
+        queues.push(round_trip - 20);
+        for windows in &mut all {
+            for _ in 0..windows.window() / PACKET / 2 {
+                windows.answer = Answer { newest: Some(sent), packets: 2, bytes: 2 * PACKET };
+                windows.on_end_acks(now, 0, false, None);
+            }
+        }
+    }
+    queues
+}
+
+#[test]
+fn many_connections_keep_one_short_queue_that_does_not_creep() {
+    let longest = queues_of_eight().into_iter().skip(20).max().unwrap();
+    assert!((1..30).contains(&longest), "{longest} ms");
+}
+
+#[test]
+fn only_a_connection_that_somebody_waits_for_holds_its_own_in_a_queue() {
+    let now = Instant::now();
+    let mut windows = Pair::default().windows(now, PACKET as u16);
+    windows.follower = new(now, 3 * PACKET);
+    assert_eq!(windows.window(), 3 * PACKET);
+    windows.clone_box().into_any().downcast::<Windows>().unwrap().hurries.store(true, Ordering::Relaxed);
+    assert_eq!(windows.window(), windows.initial_window());
 }

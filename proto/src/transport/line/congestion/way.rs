@@ -9,8 +9,9 @@ const QUEUE: (u32, Duration, Duration) = (8, Duration::from_millis(5), Duration:
 /// Acknowledgements needed before a round's quickest round trip is trusted.
 const SAMPLES: u32 = 4;
 
-/// The quickest round trip is taken over one or two such spans, so that a longer path is not mistaken for a queue.
-const SPAN: Duration = Duration::from_secs(15);
+/// The quickest round trip is taken over one or two such spans, so that a longer path is not mistaken for a queue for
+/// ever. Each span has a pause of all connections in it.
+const SPAN: Duration = Duration::from_secs(60);
 
 /// A link that loses more than one byte in this many is full, even without a queue.
 const TOLERATED: u64 = 16;
