@@ -128,9 +128,16 @@ impl Disk {
     }
 }
 
-/// Preallocates `room` bytes, if the file system supports it.
+/// Whether a file or folder lies on btrfs. That keeps a preallocated extent whole for as long as a byte of it is in
+/// use, so cutting a file frees nothing.
+pub(crate) fn keeps_cut_space(file: &File) -> bool {
+    const BTRFS: u32 = 0x9123_683e;
+    rustix::fs::fstatfs(file).is_ok_and(|system| system.f_type as u32 == BTRFS)
+}
+
+/// Preallocates `room` bytes, if the file system supports it and can take them back.
 fn hold_room(file: &File, room: u64) -> io::Result<()> {
-    if room == 0 {
+    if room == 0 || keeps_cut_space(file) {
         return Ok(());
     }
     match fallocate(file, FallocateFlags::empty(), 0, room) {

@@ -95,7 +95,8 @@ impl SegmentStore {
             Some(emptying) => emptying,
             None => {
                 let room = self.disk.space()?.free + self.log.left();
-                let Some(segment) = self.worth_emptying(self.need(), room) else { return Ok(Step::Idle) };
+                let chosen = self.worth_emptying(self.need(), room).or_else(|| self.hiding_space(room));
+                let Some(segment) = chosen else { return Ok(Step::Idle) };
                 self.begin_emptying(segment)
             }
         };

@@ -56,6 +56,10 @@ pub trait Disk: Send + Sync + 'static {
     fn sync_folder(&self) -> io::Result<()>;
     /// Space on the disk.
     fn space(&self) -> io::Result<Space>;
+    /// Whether a preallocated file that was cut still takes all its room, unseen.
+    fn keeps_cut_space(&self) -> bool {
+        false
+    }
     /// Aligned buffers, which the disk writes without copying.
     fn pool(&self) -> &Pool;
     /// How files are written, for the operator.
@@ -189,6 +193,10 @@ impl Disk for FolderDisk {
     fn space(&self) -> io::Result<Space> {
         let disk = potluck_proto::os::disk_space(&self.folder)?;
         Ok(Space { free: disk.free, total: disk.total })
+    }
+
+    fn keeps_cut_space(&self) -> bool {
+        File::open(&self.folder).is_ok_and(|folder| unbuffered::keeps_cut_space(&folder))
     }
 
     fn pool(&self) -> &Pool {

@@ -123,6 +123,15 @@ impl SegmentStore {
         choose(lock(&self.table).segments(), self.log.active(), need, room)
     }
 
+    /// The shortest segment of an earlier run that may hide a quarter of a segment or more. Versions up to 0.2.0
+    /// preallocated on every disk, and only removing such a file frees its space.
+    pub(super) fn hiding_space(&self, room: u64) -> Option<u64> {
+        let table = self.disk.keeps_cut_space().then(|| lock(&self.table))?;
+        let earlier = table.segments().range(..self.first).filter(|(_, facts)| !facts.keep && facts.live <= room);
+        let (segment, facts) = earlier.min_by_key(|(_, facts)| facts.bytes)?;
+        (facts.bytes < self.segment_bytes / 4 * 3).then_some(*segment)
+    }
+
     /// Fails if there is no room for a put of `incoming` bytes.
     pub(super) fn check_space(&self, incoming: u64) -> Result<(), StoreError> {
         if self.log.is_refused() {

@@ -1,0 +1,32 @@
+# A node on its owner's disk. See `run`.
+# shellcheck shell=bash disable=SC2154
+
+takes_less_than() { sync -f node1 && [ "$(df -m --output=used node1 | tail -n 1)" -lt "$1" ]; }
+
+case_btrfs_keeps_only_what_is_stored() {
+    needs root mounts mkfs.btrfs
+    truncate -s 20G image
+    mkfs.btrfs -q image
+    mkdir node1
+    mount -o loop image node1 || skip "needs a loop device and btrfs"
+    vault
+    for round in 1 2 3; do
+        head -c 300000 /dev/urandom >"f/$round"
+        potluck backup -q f
+        takes_less_than 30
+        stop 1
+        [ $round = 3 ] || { start 1 && eventually sees 1 1; }
+    done
+    # What version 0.2.0 has left: segments that were cut out of their preallocation.
+    for segment in node1/store/*.segment; do
+        fallocate -l 128M node1/long
+        dd if="$segment" of=node1/long conv=notrunc,fsync
+        truncate -r "$segment" node1/long
+        mv node1/long "$segment"
+    done
+    ends 1 takes_less_than 100
+    start 1
+    eventually takes_less_than 30
+    potluck restore --target out
+    diff -r f "out$here/f"
+}
