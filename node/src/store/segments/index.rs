@@ -234,7 +234,8 @@ fn open_sled_after(folder: &Path, pause: impl FnMut()) -> Result<sled::Db, Strin
 /// Waits for the previous sled instance, whose threads may hold its lock for a while after it is closed. The store's
 /// own lock keeps other processes out.
 fn wait_until_closed(folder: &Path, mut pause: impl FnMut()) -> io::Result<()> {
-    let locked = match File::open(folder.join("db")) {
+    // NFS grants an exclusive lock only on a file that is open for writing.
+    let locked = match File::options().write(true).open(folder.join("db")) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         file => file?,
     };
