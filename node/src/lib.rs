@@ -16,6 +16,7 @@ pub mod parts;
 mod released;
 pub mod repair;
 pub mod service;
+mod shift;
 pub mod simulate;
 pub mod store;
 pub mod upkeep;

@@ -28,6 +28,7 @@ use crate::monitoring::{activity, http};
 use crate::network::{beacon, mapping, reach};
 use crate::repair::act::{absence, audit, survey};
 use crate::service::NodeService;
+use crate::shift;
 use crate::store::StoreError;
 use crate::upkeep::{self, losses, trash};
 use crate::vaults::heads::Heads;
@@ -48,7 +49,7 @@ const WITNESSES: usize = 3;
 /// Time between two attempts to tell others that this node has left.
 const TELL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Time between two writes of the running time to disk.
+/// Time between two writes of the running time to disk, while the log changes.
 const RUNNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The pause after a copy of the member table, for each node in it. A large table is long, and changes often.
@@ -264,6 +265,7 @@ async fn keep_time(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
     let mut next = Instant::now() + RUNNING_INTERVAL;
     // One attempt per tick, so that a failing disk causes no busy loop.
     let mut revoked = false;
+    let (mut saved, mut logged) = (Instant::now(), 0);
     loop {
         let lost = async { changes.wait_for(|view| is_lost(view)).await.is_ok() };
         let lost = tokio::select! {
@@ -278,6 +280,12 @@ async fn keep_time(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
         } else {
             next = Instant::now() + RUNNING_INTERVAL;
         }
+        // A crash may lose idle hours. That only keeps the trash for longer.
+        let bytes = core.store.with_table(|table| table.bytes());
+        let saves = bytes != logged || shift::is_time_to_save((core.clock)(), saved.elapsed());
+        if saves {
+            (saved, logged) = (Instant::now(), bytes);
+        }
         let shared = core.clone();
         let written = core.executor.run(move || {
             if matches!(identity::exists(&shared.identity.folder), Ok(None)) {
@@ -287,7 +295,7 @@ async fn keep_time(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
                 return Ok(());
             }
             shared.refresh_record()?;
-            shared.write_running_time()
+            if saves { shared.write_running_time() } else { Ok(()) }
         });
         match written.await {
             Ok(Ok(())) => {}

@@ -20,6 +20,7 @@ use tokio::time::Instant;
 
 use crate::core::Core;
 use crate::monitoring::metrics::label::{Direction, FoundBy, HeadState, Loop, PeerTrust, StoreBytes, StripeState};
+use crate::shift;
 use crate::store::segments::compaction::Step;
 use crate::store::segments::format::Kind;
 use crate::store::segments::scrub::{Cursor, Scrubbed};
@@ -37,8 +38,14 @@ const SCRUB_PAUSE: Duration = Duration::from_millis(20);
 /// Bytes read per scrub step. Other reads wait about a millisecond for it.
 const SCRUB_STEP: u64 = 1 << 20;
 
-/// Time between two saves of scrub's cursor.
-const SCRUB_NOTE: Duration = Duration::from_secs(300);
+/// The most bytes per second that these steps and pauses allow.
+const SCRUB_RATE: u64 = SCRUB_STEP * 1000 / SCRUB_PAUSE.as_millis() as u64;
+
+/// With a shorter `scrub_time`, scrub cannot wait for the next shift.
+const SCRUB_IN_SHIFTS: Duration = Duration::from_secs(2 * 86_400);
+
+/// For this long after a start, scrub runs at any hour. The disk is turning, and may have been handled.
+const SCRUB_AT_START: Duration = Duration::from_secs(600);
 
 /// The cursor's file in the data folder.
 const SCRUB_FILE: &str = "scrub";
@@ -65,6 +72,13 @@ pub async fn scrub(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
     let mut noted = Instant::now();
     let mut pause = SCRUB_PAUSE;
     while rest(&mut stop, pause).await {
+        let keeps_shifts = fits_in_shifts(&core);
+        let scrub_time = core.config.scrub_time / if keeps_shifts { shift::ONE_IN } else { 1 };
+        if keeps_shifts && core.uptime() > SCRUB_AT_START && !shift::is_on((core.clock)()) {
+            core.metrics.loop_ran(Loop::Scrub, Duration::ZERO, core.uptime());
+            pause = SCRUB_REST;
+            continue;
+        }
         let began = Instant::now();
         let shared = core.clone();
         let step = core.executor.run(move || shared.store.scrub(at, SCRUB_STEP)).await;
@@ -86,10 +100,10 @@ pub async fn scrub(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
         // Pause in proportion to the share of the log read. If nothing was, the pass is over or the disk is failing.
         let part = bytes as f64 / core.store.with_table(|table| table.bytes()).max(1) as f64;
         pause = if bytes == 0 && next.is_none_or(|next| next == at) { SCRUB_REST } else { SCRUB_PAUSE };
-        pause = pause.max(core.config.scrub_time.mul_f64(part.min(1.0)).min(SCRUB_REST));
+        pause = pause.max(scrub_time.mul_f64(part.min(1.0)).min(SCRUB_REST));
         at = next.unwrap_or_default();
         *core.activity.scrub() = at;
-        if noted.elapsed() >= SCRUB_NOTE || next.is_none() {
+        if noted.elapsed() >= shift::SAVE_INTERVAL {
             note_cursor(&core, at).await;
             noted = Instant::now();
         }
@@ -97,6 +111,13 @@ pub async fn scrub(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
         core.metrics.loop_ran(Loop::Scrub, began.elapsed(), core.uptime());
     }
     note_cursor(&core, at).await;
+}
+
+/// Whether the shifts suffice to read the whole log in time, with half of the budget.
+fn fits_in_shifts(core: &Core) -> bool {
+    let (time, rate) = (core.config.scrub_time, core.config.background_budget.min(SCRUB_RATE) / 2);
+    let most = (time / shift::ONE_IN).as_secs().saturating_mul(rate);
+    time >= SCRUB_IN_SHIFTS && core.store.with_table(|table| table.bytes()) <= most
 }
 
 async fn take_in_scrubbed(core: &Arc<Core>, found: Scrubbed) {

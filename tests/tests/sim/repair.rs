@@ -574,7 +574,9 @@ fn every_shard_is_audited_when_its_turn_comes() {
         // Jump days ahead, so that one stripe's turn falls in the middle of the wait.
         let (cycle, wait, round) = (CYCLE.as_millis() as f64, 300e3, INTERVAL.as_millis() as f64);
         let turn = |stripe: &StripeId| {
-            cycle * f64::from(u32::from_be_bytes(stripe.0[..4].try_into().unwrap())) / f64::from(u32::MAX)
+            let even = cycle * f64::from(u32::from_be_bytes(stripe.0[..4].try_into().unwrap())) / f64::from(u32::MAX);
+            // The audits of five hours take place in the first of them.
+            even - even % 18e6 * 0.8
         };
         let now = cluster.clock()() as f64;
         let ahead = (turn(stripes().nth(20).unwrap()) - now - wait).rem_euclid(cycle);

@@ -12,6 +12,7 @@ use super::changes::{Presence, State};
 use super::history::{Event, Hour, Level};
 use crate::core::Core;
 use crate::monitoring::metrics::label::AuditResult;
+use crate::shift;
 use crate::upkeep::rest;
 
 /// Time between two looks. A shorter change may go untold.
@@ -22,9 +23,6 @@ const STARTING: Duration = Duration::from_secs(30);
 
 /// Time between two lines about repair.
 const REPAIR_INTERVAL: Duration = Duration::from_secs(60);
-
-/// Longest time between two saves. An event that is not routine is saved at once.
-const SAVE_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Keeps the history until `stop` is set.
 pub(crate) async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
@@ -45,7 +43,7 @@ pub(crate) async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
                 repair.note(&core);
             }
         }
-        if matters || saved.elapsed() >= SAVE_INTERVAL {
+        if matters || shift::is_time_to_save((core.clock)(), saved.elapsed()) {
             (could_save, saved) = (save(&core, could_save).await, Instant::now());
         }
     }

@@ -7,7 +7,6 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
 
 use potluck_proto::id::{NodeId, StripeId};
 use potluck_proto::stripe::Scheme;
@@ -21,12 +20,13 @@ use crate::membership::View;
 use crate::monitoring::metrics::label::{AuditResult, Loop};
 use crate::repair::decide::census::shards;
 use crate::repair::decide::rota::{DOUBTED, cycle, place_of, places, turn};
+use crate::shift;
 
 // At their released paths too.
 #[doc(hidden)]
 pub use crate::repair::decide::rota::{CYCLE, INTERVAL};
 
-/// Most stripes due in one round. A node with tens of millions audits each less often.
+/// Most stripes due in one round. A node with millions audits each less often.
 const DUE: usize = 1024;
 
 /// New stripes proved in one round.
@@ -38,9 +38,6 @@ const LOOKED_AT: usize = 16;
 /// About this many nodes send extra challenges to a failing peer per round. Its disk can take no more.
 const DOUBTERS: usize = 32;
 
-/// Time between two writes of the scores to disk.
-const WRITE_INTERVAL: Duration = Duration::from_secs(3600);
-
 /// In one of this many rounds, a node proves a new stripe itself instead of relying on the first holder.
 const DISTRUST: u32 = 16;
 
@@ -48,14 +45,14 @@ const DISTRUST: u32 = 16;
 pub async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
     core.metrics.loop_started(Loop::Audit, core.uptime());
     let mut rng = core.rng();
-    let (mut last_ms, mut written) = ((core.clock)(), Instant::now());
+    let (mut last_ms, mut written) = (shift::working_ms((core.clock)()), Instant::now());
     loop {
         tokio::select! {
             biased;
             _ = stop.wait_for(|stop| *stop) => return,
             () = tokio::time::sleep(INTERVAL) => {}
         }
-        let (began, now_ms) = (Instant::now(), (core.clock)());
+        let (began, now_ms) = (Instant::now(), shift::working_ms((core.clock)()));
         let due = due(&core, std::mem::replace(&mut last_ms, now_ms), now_ms);
         let new = new_stripes(&core, StripeId(rng.random()));
         let view = core.membership.view();
@@ -103,7 +100,7 @@ pub async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
                 }
             }
         }
-        if written.elapsed() >= WRITE_INTERVAL {
+        if shift::is_time_to_save((core.clock)(), written.elapsed()) {
             written = Instant::now();
             if let Err(error) = core.blocking(move |core| core.scores.write(&core.identity.folder)).await.flatten() {
                 tracing::error!(%error, "the peers' scores cannot be written to disk");

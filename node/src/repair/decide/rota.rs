@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use potluck_proto::id::{NodeId, StripeId};
 
+use crate::shift;
+
 /// Time in which each shard is challenged once. With whole days, a node that is off every night would never have some
 /// shards challenged. This gives four turns, at different hours, in the two weeks within which each must be audited.
 pub const CYCLE: Duration = Duration::from_secs(85 * 3600);
@@ -27,9 +29,10 @@ pub(in crate::repair) fn place_of(stripe: &StripeId) -> u64 {
     u64::from_be_bytes([a, b, c, d, e, f, g, h])
 }
 
-/// The places due between two wall-clock times. A clock change or a sleep yields at most two intervals' worth.
+/// The places due between two [working times](shift::working_ms).
+/// A clock change or a sleep yields at most two intervals' worth.
 pub(in crate::repair) fn places(last_ms: u64, now_ms: u64) -> [Range<u64>; 2] {
-    let longest = 2 * INTERVAL.as_millis() as u64;
+    let longest = (2 * shift::ONE_IN * INTERVAL).as_millis() as u64;
     let last_ms = last_ms.clamp(now_ms.saturating_sub(longest), now_ms);
     let place = |ms: u64| {
         let (cycle, within) = (CYCLE.as_millis(), u128::from(ms) % CYCLE.as_millis());
@@ -77,7 +80,7 @@ mod tests {
         assert_eq!(hours, BTreeSet::from([0, 13, 2, 15]));
         // Setting the clock by years causes no storm.
         let storm: u64 = places(cycle, 500 * cycle).iter().map(|places| places.end - places.start).sum();
-        assert!(storm < u64::MAX / 5_000);
+        assert!(storm < u64::MAX / 1_000);
         assert_eq!(places(9 * cycle, 3 * cycle + 5).iter().map(|places| places.end - places.start).sum::<u64>(), 0);
     }
 
