@@ -1,5 +1,7 @@
 //! A trace records when the nodes of a real cluster were up, one session per line.
 
+mod desktops;
+
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
@@ -13,6 +15,9 @@ pub const TRACE_LIMIT: u64 = 1 << 30;
 const GONE_AFTER: u64 = 30 * DAY;
 
 const DAY: u64 = 86_400;
+
+/// Nodes that appear in the first week are members from the start.
+const BEGINNING: u64 = 7 * DAY;
 
 /// Above any time in seconds, and below the milliseconds since 1970.
 const TIME_LIMIT: f64 = 1e11;
@@ -45,7 +50,7 @@ pub struct TraceError {
 
 impl Trace {
     /// Reads `NODE BEGIN END` lines, also as saved by a spreadsheet. Times are seconds from any origin. Headings above
-    /// the first session, empty rows and comments are skipped. Names are case-insensitive.
+    /// the first session, empty rows, empty sessions and comments are skipped. Names are case-insensitive.
     pub fn parse(text: &Text) -> Result<Self, TraceError> {
         let (mut nodes, mut heading) = (BTreeMap::<String, Vec<(u64, u64)>>::new(), None);
         let mut spellings = BTreeMap::new();
@@ -55,6 +60,8 @@ impl Trace {
             let wrong = || TraceError { line: line.number, text: excerpt(&text) };
             match SEPARATORS.iter().find_map(|separators| session(&text, separators)) {
                 Some((name, _)) if !nodes.is_empty() && SUMS.contains(&key(name).as_str()) => return Err(wrong()),
+                // A machine that was seen only once.
+                Some((_, (begin, end))) if begin == end => {}
                 Some((name, times)) => {
                     let name: &String = spellings.entry(key(name)).or_insert_with(|| name.into());
                     nodes.entry(name.clone()).or_default().push(times);
@@ -103,6 +110,17 @@ impl Trace {
         self.sessions.len()
     }
 
+    /// The number of nodes that are members from the start.
+    #[must_use]
+    pub fn founders(&self) -> usize {
+        (0..self.nodes()).filter(|node| self.joined(*node) == 0).count()
+    }
+
+    /// When a node becomes a member.
+    pub(super) fn joined(&self, node: usize) -> u64 {
+        self.sessions(node).first().map(|session| session.0).filter(|begin| *begin >= BEGINNING).unwrap_or(0)
+    }
+
     pub(super) fn sessions(&self, node: usize) -> &[(u64, u64)] {
         self.sessions.get(node).map_or(&[], Vec::as_slice)
     }
@@ -113,13 +131,14 @@ impl Trace {
         (last + GONE_AFTER < self.end).then_some(last)
     }
 
-    /// The fraction of time that nodes were away, each from when it `joined` until it died. Only whole days count, if
+    /// The fraction of time that nodes were away, each from when it joined until it died. Only whole days count, if
     /// there are any: machines have a daily rhythm, and a trace begins and ends while they are up.
-    pub(super) fn away(&self, joined: impl Fn(usize) -> u64) -> f64 {
+    #[must_use]
+    pub fn away(&self) -> f64 {
         let end = if self.end < DAY { self.end } else { self.end / DAY * DAY };
         let length = |from: u64, to: u64| to.min(end).saturating_sub(from) as f64;
         let up: f64 = self.sessions.iter().flatten().map(|(from, to)| length(*from, *to)).sum();
-        let there: f64 = (0..self.nodes()).map(|node| length(joined(node), self.gone(node).unwrap_or(end))).sum();
+        let there: f64 = (0..self.nodes()).map(|node| length(self.joined(node), self.gone(node).unwrap_or(end))).sum();
         1.0 - up / there.max(1.0)
     }
 }
@@ -135,7 +154,7 @@ fn session<'a>(line: &'a str, separators: &[char]) -> Option<(&'a str, (u64, u64
     let name = fields.next()?;
     let mut time = || decimal(fields.next()?).ok().filter(|time| *time < TIME_LIMIT).map(|time| time as u64);
     let (begin, end) = (time()?, time()?);
-    (begin < end && fields.next().is_none_or(|more| more.starts_with('#'))).then_some((name, (begin, end)))
+    (begin <= end && fields.next().is_none_or(|more| more.starts_with('#'))).then_some((name, (begin, end)))
 }
 
 /// Whether a line is a title or names the columns. A mistyped session would contain a number.
@@ -174,7 +193,7 @@ mod tests {
     #[test]
     fn machines_that_are_off_each_night_are_up_by_day() {
         let days: Vec<String> = (0..5).map(|day| format!("pc {} {}", day * DAY, day * DAY + 15 * 3600)).collect();
-        assert_eq!(parse(&days.join("\n")).unwrap().away(|_| 0), 9.0 / 24.0);
+        assert_eq!(parse(&days.join("\n")).unwrap().away(), 9.0 / 24.0);
     }
 
     #[test]
@@ -190,7 +209,8 @@ mod tests {
 
     #[test]
     fn what_is_no_session_is_named() {
-        for wrong in ["attic", "attic 5", "attic 5 5", "attic 5 6 7", "attic x 6", "attic -1 6", "Total,1,2"] {
+        assert_eq!(parse("a 1 2\nattic 5 5"), parse("a 1 2"));
+        for wrong in ["attic", "attic 5", "attic 5 4", "attic 5 6 7", "attic x 6", "attic -1 6", "Total,1,2"] {
             let error = parse(&format!("a 1 2\n{wrong}")).unwrap_err();
             assert!(error.to_string().starts_with(&format!("line 2: {wrong:?}")), "{error}");
         }

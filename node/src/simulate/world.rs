@@ -33,9 +33,6 @@ const RING_DAYS: u64 = 7;
 /// A plan sees three nodes of the walk per shard, plus this many. No repair goes further.
 const WALKED: usize = 16;
 
-/// Nodes that appear in a trace's first week are members from the start.
-const BEGINNING: u64 = 7 * DAY;
-
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Event {
     /// A node goes away, or comes back.
@@ -247,7 +244,7 @@ impl<'a> World<'a> {
             }
             Churn::Trace(trace) => {
                 let begin = trace.sessions(number).first().map_or(0, |session| session.0);
-                node.joined = if begin < BEGINNING { 0 } else { begin };
+                node.joined = trace.joined(number);
                 node.up = begin == 0;
                 if let Some(gone) = trace.gone(number) {
                     self.at(gone, Event::Gone(number));
@@ -361,14 +358,13 @@ impl<'a> World<'a> {
 
     /// Reassesses a stripe after one of its nodes has changed.
     fn judge(&mut self, number: usize) {
-        let (scheme, now) = (self.model.scheme, self.now);
+        let (scheme, now, nap) = (self.model.scheme, self.now, self.patience(number));
         let stripe = &mut self.stripes[number];
         if stripe.lost {
             return;
         }
         // Bit sets, since a scheme has at most 128 shards. Repair goes by the nodes' claims.
         let (mut there, mut said, mut asleep, mut anywhere) = (0_u128, 0_u128, 0_u128, 0_u128);
-        let nap = self.model.repair_lazy_after.as_secs();
         // When repair stops waiting for the first sleeper.
         let mut wake = None;
         for shard in &stripe.shards {
@@ -426,6 +422,17 @@ impl<'a> World<'a> {
                 self.look_at(number, (since + wait).max(now + SURVEY));
             }
         }
+    }
+
+    /// Seconds for which repair waits for a stripe's absent holders.
+    fn patience(&self, number: usize) -> u64 {
+        let kept = |nap: Duration| {
+            let counts = |node: &Node| node.up || self.now < node.since + nap.as_secs();
+            let shards =
+                self.stripes[number].shards.iter().filter(|it| it.trash.is_none() && counts(&self.nodes[it.node]));
+            shards.fold(0_u128, |all, shard| all | 1 << shard.index).count_ones() as usize
+        };
+        grace::patience(self.model.scheme, self.model.repair_lazy_after, kept).as_secs()
     }
 
     /// Schedules a look at a stripe, unless an earlier one is scheduled.
@@ -574,7 +581,7 @@ impl<'a> World<'a> {
         }
         let evicted = BTreeMap::new();
         // A dead node looks asleep until it has been away for longer than a nap.
-        let nap = self.model.repair_lazy_after.as_secs();
+        let nap = self.patience(number);
         let naps = |node: &Node| !node.up && self.now < node.since + nap;
         let mut asleep: BTreeMap<NodeId, BTreeSet<usize>> = BTreeMap::new();
         for shard in stripe.shards.iter().filter(|shard| shard.trash.is_none() && naps(&self.nodes[shard.node])) {
@@ -634,14 +641,18 @@ impl<'a> World<'a> {
             self.on_ring = on_ring;
             return true;
         }
-        let capacity = (POINTS / on_ring.len().max(1) as u64).clamp(POINTS_MIN, 16 * POINTS_MIN) * BYTES_PER_POINT;
-        let ring = Ring::new(on_ring.iter().map(|number| RingEntry {
-            node: self.nodes[*number].id,
-            zone: if self.model.zones == 0 { String::new() } else { (number % self.model.zones).to_string() },
-            capacity,
-        }));
+        // A node's points must not change with the number of nodes, or shards would move for nothing.
+        let capacity = (POINTS / self.model.nodes.max(1) as u64).clamp(POINTS_MIN, 16 * POINTS_MIN) * BYTES_PER_POINT;
+        let ring = Ring::follow(
+            &self.ring,
+            on_ring.iter().map(|number| RingEntry {
+                node: self.nodes[*number].id,
+                zone: if self.model.zones == 0 { String::new() } else { (number % self.model.zones).to_string() },
+                capacity,
+            }),
+        );
         self.present = ring.present(|node| self.nodes[number_of(node)].up);
-        self.ring = Arc::new(ring);
+        self.ring = ring;
         self.on_ring = on_ring;
         true
     }
@@ -723,7 +734,7 @@ impl<'a> World<'a> {
             file_unreadable: self.report.file_unreadable / (self.files.len() as f64 * self.end as f64),
             away: match &self.model.churn {
                 // A daily sample would always hit the same hour.
-                Churn::Trace(trace) => trace.away(|node| self.nodes[node].joined),
+                Churn::Trace(trace) => trace.away(),
                 Churn::Random { away, .. } if members == 0 => *away,
                 Churn::Random { .. } => 1.0 - up as f64 / members as f64,
             },

@@ -1,7 +1,7 @@
 //! Grace periods: how long repair waits before it acts. These are pure functions of a look's findings.
 //!
-//! Missing shards often come back, and rebuilding them would waste traffic. Only a thin margin or a known loss cuts the
-//! wait short. Even a thin margin waits until it is known which nodes are up.
+//! Missing shards often come back, and rebuilding them would waste traffic. A wide scheme answers sleep, and repair
+//! answers loss: only a known loss, or a long absence of many holders, cuts the wait short.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -25,12 +25,25 @@ pub const SILENCE_PATIENCE: Duration = Duration::from_secs(30);
 /// during a put sees only some.
 pub const UPLOAD_PATIENCE: Duration = Duration::from_secs(10);
 
-/// Divided by k, the wait for sleepers when a stripe can lose only one more shard. The more holders it has, the sooner
-/// one goes. This gives half an hour for 2+2, and more than a restart for 24+16.
+/// `repair_lazy_after` is divided by this for a stripe that is close to being lost.
+pub(super) const HASTE: u32 = 3;
+
+/// How long a stripe's holders may be away before their shards count as gone. `kept` gives the number of its shards on
+/// nodes that are up, or have been away for less than some time.
+///
+/// That is `lazy_after`, unless the holders that are away for a third of it would leave no shard to spare, or only one
+/// of three or more. README.md compares this rule with others.
+pub fn patience(scheme: Scheme, lazy_after: Duration, kept: impl FnOnce(Duration) -> usize) -> Duration {
+    let (short, thin) = (lazy_after / HASTE, scheme.k() + usize::from(scheme.m() > 2));
+    if kept(short) <= thin { short } else { lazy_after }
+}
+
+/// Divided by k, the wait for unknown holders when a stripe can lose only one more shard. The more holders it has, the
+/// sooner one goes. This gives half an hour for 2+2, and more than a restart for 24+16.
 const NAP: Duration = Duration::from_secs(3600);
 
-/// How long repair waits for sleeping holders despite a thin margin. It is zero if there is no margin, or if the
-/// sleepers do not have all the missing shards.
+/// How long repair waits despite a thin margin, if `asleep` shards may be on sleeping nodes but are not known to be.
+/// It is zero if there is no margin, or if the sleepers cannot have all the missing shards.
 #[must_use]
 pub fn nap(scheme: Scheme, reachable: usize, asleep: usize) -> Duration {
     let spare = reachable > scheme.k() && reachable + asleep >= scheme.n();

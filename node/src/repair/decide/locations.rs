@@ -19,6 +19,7 @@ use potluck_proto::stripe::Scheme;
 use smallvec::SmallVec;
 use tokio::time::Instant;
 
+use super::grace;
 use super::plan::Condition;
 use super::reason::Lack;
 
@@ -378,6 +379,24 @@ impl Locations {
     pub fn asleep(&self, stripe: &StripeId, nap: Duration, now: Instant) -> impl Iterator<Item = (usize, NodeId)> {
         let asleep = self.holders_of(stripe).filter(move |(_, holder)| holder.naps(nap, now));
         asleep.map(|(index, holder)| (index, holder.node))
+    }
+
+    /// How long repair waits for a stripe's absent holders: see [`grace::patience`].
+    pub(super) fn patience(&self, stripe: &StripeId, lazy_after: Duration, now: Instant) -> Duration {
+        // A holder that has just restarted counts, or each restart could begin a rebuild.
+        let up = self.holders_of(stripe).filter(|(_, it)| matches!(it.standing, Standing::There | Standing::Unheard));
+        let kept = |nap| up.count() + self.asleep(stripe, nap, now).count();
+        self.scheme(stripe).map_or(lazy_after, |scheme| grace::patience(scheme, lazy_after, kept))
+    }
+
+    /// When repair stops waiting for the first of a stripe's sleepers, if none of them returns.
+    pub(super) fn waits_until(&self, stripe: &StripeId, lazy_after: Duration, now: Instant) -> Option<Instant> {
+        let overdue = self.holders_of(stripe).filter_map(|(_, holder)| match holder.standing {
+            Standing::Away(since) => since.checked_add(lazy_after / grace::HASTE),
+            Standing::There | Standing::Lost | Standing::Unheard => None,
+        });
+        let early = overdue.filter(|time| *time > now && self.patience(stripe, lazy_after, *time) < lazy_after);
+        early.chain(self.waits(stripe, self.patience(stripe, lazy_after, now), now)?.until).min()
     }
 
     /// How much of a stripe is on sleeping nodes, and when the first wait ends; `None` if no holder sleeps.

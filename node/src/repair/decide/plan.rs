@@ -41,7 +41,7 @@ pub enum Condition {
     Waiting,
     /// Some indices are missing, but enough are reachable.
     Degraded,
-    /// So few are reachable that repair waits little, or not at all: see [`URGENT_MARGIN`].
+    /// So few are reachable that a repair goes before others: see [`URGENT_MARGIN`].
     AtRisk,
     /// Fewer than k of a once complete stripe are reachable. It is unreadable until holders return.
     Unreadable,
@@ -124,18 +124,7 @@ pub struct Plan {
     pub leaders: Vec<NodeId>,
 }
 
-/// The number of reachable shards beyond k at which repair stops waiting for absent holders.
-///
-/// The table shows `potluck cluster simulate` for three margins: GB moved per node and day, and how often a 1 GiB file
-/// is unreadable. Nodes hold 100 GB and are away a fifth of the time, for 8 hours on average. Figures are means of two
-/// seeds over three months (2+2 with 0: three seeds, six months). Margin 1 comes with [`nap`](super::grace::nap), which
-/// costs little and saves a rebuild at each restart of a node.
-///
-/// | | 0 | 1 | 3 |
-/// |---|---|---|---|
-/// | 2+2, 6 nodes | 8.3, 2.1 % | 10, 0.7 % | |
-/// | 4+4, 12 nodes | 11, 0.75 % | 18, 0.39 % | |
-/// | 24+16, 100 nodes | 4.6, 0.40 % | 7.0, 0.07 % | 17, 0.00 % |
+/// With this many reachable shards beyond k, or fewer, a stripe is at risk.
 pub const URGENT_MARGIN: usize = 1;
 
 /// Assigns indices to homes by their holdings. A sleeping home keeps its index. Otherwise that index would go to a new
@@ -194,12 +183,14 @@ pub fn plan(facts: &StripeFacts<'_>) -> Plan {
     let condition = Condition::of(facts.scheme, reachable.len(), spread.len(), asleep.len(), facts.complete);
 
     // Missing indices first, then those that only share a node with another.
-    let mut wanting: Vec<usize> = (0..n).filter(|index| !spread.contains_key(index)).collect();
-    wanting.sort_by_key(|index| (asleep.contains(index), reachable.contains(index), *index));
-    // Sleepers' shards are rebuilt only if so few are reachable that another nap would be dangerous.
-    let gone = wanting.iter().filter(|index| !asleep.contains(index)).count();
-    let enough = (k + facts.scheme.m().div_ceil(2)).saturating_sub(spread.len());
-    wanting.truncate(if condition == Condition::AtRisk { gone.max(enough) } else { gone });
+    let mut wanting: Vec<usize> = (0..n).filter(|at| !spread.contains_key(at) && !asleep.contains(at)).collect();
+    wanting.sort_by_key(|index| (reachable.contains(index), *index));
+    // A sleeper's shard is never rebuilt. A copy in the trash costs nothing, and helps a stripe that is hard to read.
+    if condition >= Condition::AtRisk {
+        let is_in_trash =
+            |at: &&usize| facts.trash.iter().any(|(node, held)| facts.up.contains(node) && held.contains(at));
+        wanting.extend(asleep.difference(&reachable).filter(is_in_trash));
+    }
     let wants_none = wanting.is_empty();
     wanting.truncate(n.min(up_on_ring.len()).saturating_sub(spread.len()));
     let mut steps = Vec::new();

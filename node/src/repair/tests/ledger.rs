@@ -75,10 +75,10 @@ fn a_shard_on_a_stand_in_is_found_and_not_rebuilt() {
 
 #[test]
 fn the_fewer_shards_are_left_the_shorter_sleepers_are_waited_for() {
-    for (asleep, minutes) in [(&[5][..], THREE_DAYS), (&[4, 5], 20), (&[3, 4, 5], 0)] {
+    for (asleep, minutes) in [(&[5][..], THREE_DAYS), (&[4, 5], THREE_DAYS / 3), (&[3, 4, 5], THREE_DAYS / 3)] {
         let (mut world, mut ledger) = World::settled(12, 0);
         world.set_up(asleep, false);
-        assert_eq!(reasons(&world.pass(&mut ledger)), [if minutes > 0 { Reason::Away } else { Reason::Repairing }]);
+        assert_eq!(reasons(&world.pass(&mut ledger)), [Reason::Away]);
         assert_eq!(world.minutes_until_queued(&mut ledger), minutes);
     }
 }
@@ -156,7 +156,7 @@ fn failed_repairs_pause_ever_longer_until_a_node_arrives() {
         ledger.repaired(&world.at(), STRIPE, Outcome::Partly, false);
         minutes
     });
-    assert_eq!(pauses, [0, 1, 1, 2, 4, 8]);
+    assert_eq!(pauses, [THREE_DAYS / 3, 1, 1, 2, 4, 8]);
     world.set_up(&[11], true);
     assert_eq!(world.minutes_until_queued(&mut ledger), 0);
     ledger.repaired(&world.at(), STRIPE, Outcome::Malformed, false);
@@ -167,10 +167,13 @@ fn failed_repairs_pause_ever_longer_until_a_node_arrives() {
 #[test]
 fn nothing_is_rebuilt_that_no_node_would_take() {
     let (mut world, mut ledger) = World::settled(7, 0);
-    world.refusals.add(world.walk[6], Refused::Room { len: 1 }, &world.view.table, world.now);
     world.set_up(&[3, 4, 5], false);
+    world.pass(&mut ledger);
+    world.now += world.config.repair_lazy_after;
+    world.refusals.add(world.walk[6], Refused::Room { len: 1 }, &world.view.table, world.now);
     assert_eq!(reasons(&world.pass(&mut ledger)), [Reason::Full]);
-    assert_eq!(world.minutes_until_queued(&mut ledger), 1);
+    // So old a shortage is asked about once an hour.
+    assert_eq!(world.minutes_until_queued(&mut ledger), 60);
 }
 
 #[test]

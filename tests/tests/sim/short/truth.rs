@@ -309,7 +309,7 @@ fn a_last_copy_in_the_trash_is_brought_back() {
         store.trash(ShardKey { stripe, index: store.held(&stripe)[0].index }, 0).unwrap();
         cluster.kill(sleeper).await;
         let has_it = |node: &&Node| node.core().store.held(&stripe).iter().any(|it| it.state == ShardState::Live);
-        cluster.until("it is repaired", seconds(180), |it| it.running().filter(has_it).count() == 2).await.unwrap();
+        cluster.until("it is back", seconds(180), |it| it.running().filter(has_it).count() == 1).await.unwrap();
     });
 }
 

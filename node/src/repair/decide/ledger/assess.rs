@@ -140,7 +140,7 @@ impl Ledger {
         for (stripe, census) in &mut answers.stripes {
             excluded.iter().for_each(|node| census.discount(*node));
             let live: BTreeSet<usize> = shards(&census.live).map(|(_, index)| index).collect();
-            let asleep = self.locations.asleep(stripe, at.config.repair_lazy_after, at.now);
+            let asleep = self.locations.asleep(stripe, self.patience(at, stripe), at.now);
             for (index, node) in asleep.filter(|(index, _)| !live.contains(index)) {
                 census.asleep.entry(node).or_default().insert(index);
             }
@@ -276,6 +276,7 @@ impl Ledger {
         if look.unanswered.iter().any(|node| look.answers.was_asked(node, &stripe)) {
             shortage.recheck = shortage.recheck.min(now + grace::SILENCE_PATIENCE);
         }
+        shortage.recheck = shortage.recheck.min(self.sleepers_until(look.at, &stripe).unwrap_or(shortage.recheck));
         let malformed = self.malformed.contains(&stripe);
         let turn = case.turn.filter(|_| !plan.steps.is_empty() && !malformed);
         let until = match (turn, shortage.retry) {
@@ -301,7 +302,8 @@ impl Ledger {
     /// Queues a stripe if its grace period is over and this node's `turn` has come. Otherwise returns the due time.
     fn schedule(&mut self, look: &Look<'_>, case: &Case<'_>, turn: usize, shortage: &mut Shortage) -> Option<Instant> {
         let (at @ &Situation { now, config, .. }, &Case { stripe, census, ref plan, .. }) = (look.at, case);
-        let sleepers = || self.locations.asleep(&stripe, config.repair_lazy_after, now);
+        let patience = self.patience(at, &stripe);
+        let sleepers = || self.locations.asleep(&stripe, patience, now);
         let (asleep, alerted) = (shards(&census.asleep).count(), look.cause == Cause::Loss);
         // The plan was made before `learn` supposed further sleepers. The next look knows them.
         if !alerted && sleepers().count() > asleep {
@@ -333,9 +335,13 @@ impl Ledger {
         Some(due)
     }
 
+    pub(super) fn patience(&self, at: &Situation<'_>, stripe: &StripeId) -> Duration {
+        self.locations.patience(stripe, at.config.repair_lazy_after, at.now)
+    }
+
     /// When repair stops waiting for the first of a stripe's sleeping holders.
     fn sleepers_until(&self, at: &Situation<'_>, stripe: &StripeId) -> Option<Instant> {
-        self.locations.waits(stripe, at.config.repair_lazy_after, at.now)?.until
+        self.locations.waits_until(stripe, at.config.repair_lazy_after, at.now)
     }
 
     /// How long a stripe has been short.

@@ -109,7 +109,7 @@ impl Ledger {
         margin.is_changing |= shortage.is_some() || (there < scheme.n() && is_doubted());
         let due = shortage.filter(|shortage| shortage.is_due() && !self.malformed.contains(stripe));
         margin.repairing_bytes += due.map_or(0, |shortage| shortage.bytes);
-        let given_up = || locations.given_up(stripe, at.config.repair_lazy_after, at.now);
+        let given_up = || locations.given_up(stripe, self.patience(at, stripe), at.now);
         let is_confirmed = || {
             let by_others = shortage.is_some_and(|shortage| shortage.judgement.condition == Condition::Unreadable);
             held.complete || by_others || locations.was_whole(stripe)

@@ -129,7 +129,7 @@ fn a_loss_is_degraded_as_many_as_may_be_are_urgent_and_the_next_of_the_walk_take
 }
 
 #[test]
-fn who_sleeps_is_not_replaced_unless_too_few_are_awake() {
+fn a_sleeper_is_not_replaced_however_few_are_awake() {
     let mut world = World::new(20, 4, 8).down(&[1, 2, 3]);
     let sleeps = |number: u8| (node(number), BTreeSet::from([usize::from(number) - 1]));
     world.asleep = (1..=3).map(sleeps).collect();
@@ -138,12 +138,12 @@ fn who_sleeps_is_not_replaced_unless_too_few_are_awake() {
     let mut world = world.down(&[4]);
     assert_eq!(world.plan().condition, Condition::Degraded);
     assert!(matches!(world.plan().steps[..], [Step::Rebuild { index: 3, .. }]));
-    // Only k are left, so half of the margin is rebuilt.
+    // Only k are left, and still only the lost shard is rebuilt.
     world = world.down(&[5, 6, 7, 8]);
     world.asleep.extend((5..=8).map(sleeps));
     let plan = world.plan();
-    assert_eq!((plan.condition, plan.reachable, plan.steps.len()), (Condition::AtRisk, 4, 4));
-    assert!(matches!(plan.steps[0], Step::Rebuild { index: 3, .. }), "what is gone comes first");
+    assert_eq!((plan.condition, plan.reachable, plan.steps.len()), (Condition::AtRisk, 4, 1));
+    assert!(matches!(plan.steps[0], Step::Rebuild { index: 3, .. }));
 }
 
 #[test]
