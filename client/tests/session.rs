@@ -503,7 +503,7 @@ async fn what_was_stored_in_a_small_cluster_is_coded_anew() {
 
     session.set_scheme(None).unwrap();
     let doubt = session.coding_doubt().unwrap();
-    assert!(doubt.contains("coded 1+0") && doubt.contains("converts it to 2+2"), "{doubt}");
+    assert!(doubt.contains("coded 1+0") && doubt.contains("converts it to 2+3"), "{doubt}");
     let weak = session.weak(&session.state().await.unwrap()).await.unwrap();
     assert!(weak.stripes() > 1 && (23 << 20..24 << 20).contains(&weak.bytes), "{weak:?}");
     // Data that already has the right scheme is not touched.
@@ -514,8 +514,8 @@ async fn what_was_stored_in_a_small_cluster_is_coded_anew() {
     let recoded = writer.recode(&weak, &Progress::default()).await.unwrap();
     assert!(recoded.chunks > 3 && recoded.left == 0, "{recoded:?}");
     let committed = writer.commit().await.unwrap();
-    assert!(!committed.unchanged && committed.losses_survived == 2, "{committed:?}");
-    assert!(committed.bytes_stored < 2 * (24 << 20) + (1 << 20), "{committed:?}");
+    assert!(!committed.unchanged && committed.losses_survived == 3, "{committed:?}");
+    assert!(committed.bytes_stored < 5 * (24 << 20) / 2 + (1 << 20), "{committed:?}");
 
     let state = session.state().await.unwrap();
     assert!(session.weak(&state).await.unwrap().is_empty());

@@ -1,6 +1,7 @@
 //! The state that a node's loops, its service and its page share. It starts none of them and names none.
 
 mod alerts;
+mod attendance;
 mod blocking;
 mod record;
 
@@ -21,6 +22,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 pub use self::alerts::Alerts;
+use self::attendance::Attendance;
 use self::record::OwnRecord;
 pub use self::record::Renewal;
 pub(crate) use self::record::is_lost;
@@ -103,6 +105,8 @@ pub struct Core {
     pub parcels: Parcels,
     /// What this node did and saw lately.
     pub(crate) activity: Activity,
+    /// How much of the time it runs.
+    pub(crate) attendance: Attendance,
     /// All metrics.
     pub metrics: Metrics,
     /// Stripes that need a look out of turn.
@@ -168,6 +172,7 @@ impl Core {
         Ok(Self {
             record: OwnRecord::open(&folder, &membership.view())?,
             activity: Activity::open(&folder),
+            attendance: Attendance::open(&folder)?,
             rolls: Rolls::open(&folder),
             quotas: Quotas::open(&folder)?,
             endings: Endings::open(&folder)?,
@@ -210,7 +215,9 @@ impl Core {
     }
 
     pub(crate) fn write_running_time(&self) -> std::io::Result<()> {
-        durable::replace(&self.identity.folder.join(RUNNING), &self.running_ms().to_le_bytes())
+        let running_ms = self.running_ms();
+        durable::replace(&self.identity.folder.join(RUNNING), &running_ms.to_le_bytes())?;
+        self.attendance.sample((self.clock)(), running_ms)
     }
 
     /// A new, independent random generator.

@@ -36,7 +36,7 @@ use potluck_proto::ring::{Present, Ring};
 use potluck_proto::sync::Mutex;
 use potluck_proto::transport::Peer;
 use potluck_proto::vote::Vote;
-use potluck_proto::whereabouts::Whereabouts;
+use potluck_proto::whereabouts::{Habits, Whereabouts};
 use potluck_proto::wire;
 use prost::Message;
 use tokio::sync::{Notify, watch};
@@ -291,10 +291,16 @@ impl Membership {
 
     /// Publishes how this node is reached. Returns whether that changed.
     pub fn tell(&self, said: Whereabouts) -> bool {
+        self.tell_with(said, Habits::default())
+    }
+
+    /// As [`Membership::tell`], with this node's habits.
+    pub(crate) fn tell_with(&self, said: Whereabouts, habits: Habits) -> bool {
         self.change(|own| {
             let old = own.whereabouts(&self.me);
             let number = old.map_or(1, |old| old.number.saturating_add(1));
-            old.is_none_or(|old| old.said != said) && own.add_whereabouts(said.sign(own.cluster(), number, &self.key))
+            old.is_none_or(|old| old.said != said || old.habits != habits)
+                && own.add_whereabouts(said.sign_with(habits, own.cluster(), number, &self.key))
         })
     }
 

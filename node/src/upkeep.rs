@@ -13,8 +13,9 @@ use std::time::Duration;
 use potluck_proto::durable;
 use potluck_proto::encoding::{Decoder, Encoder};
 use potluck_proto::id::VaultId;
+use potluck_proto::planner::Planner;
 use potluck_proto::short::Reason;
-use potluck_proto::{scheme, wire};
+use potluck_proto::wire;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -240,9 +241,8 @@ pub(crate) fn show(core: &Core, status: &wire::StatusReply) {
     ] {
         core.metrics.heads.with(state).set(i64::try_from(count).unwrap_or(i64::MAX));
     }
-    let ring = core.membership.view().ring.clone();
-    let suggested = scheme::default_scheme(ring.len(), scheme::ASSUMED_UPTIME);
-    core.metrics.few_zones.set(ring.has_few_zones(suggested).into());
+    let view = core.membership.view();
+    core.metrics.few_zones.set(view.ring.has_few_zones(Planner::of(&view.table).scheme()).into());
     let gauge = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
     let (suspect, excluded) = (status.suspect.len() as u64, status.excluded.len() as u64);
     core.metrics.peers.with(PeerTrust::Suspect).set(gauge(suspect));

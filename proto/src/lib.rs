@@ -21,6 +21,7 @@ pub mod mandate;
 pub mod member;
 pub mod name;
 pub mod os;
+pub mod planner;
 pub mod proof;
 pub mod quorum;
 pub mod replica;

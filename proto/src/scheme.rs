@@ -1,4 +1,5 @@
-//! Which scheme a vault should use: the default for a cluster's size, and how often a stripe can be read with it.
+//! How often a stripe can be read on equal nodes, and the defaults of released versions.
+//! The [`planner`](crate::planner) chooses today's default.
 //!
 //! This only advises and checks. A stripe's header gives its actual [`stripe::Scheme`](crate::stripe::Scheme).
 
@@ -33,7 +34,7 @@ pub struct TooSmall {
     pub scheme: Scheme,
     /// Nodes admitted.
     pub admitted: usize,
-    /// The default for this many nodes.
+    /// A scheme that needs no more.
     pub fitting: Scheme,
 }
 
@@ -43,7 +44,7 @@ fn scheme(k: usize, m: usize) -> Scheme {
     Scheme::new(k, m).expect("k and m in range")
 }
 
-/// The default scheme for `nodes` admitted nodes, each up for the fraction `uptime` (0 to 1) of the time.
+/// The default of versions up to 0.2.0 for `nodes` admitted nodes, each up for the fraction `uptime` (0 to 1).
 ///
 /// Fewer than 5 nodes: 1+(N-1). 5 to 9: 2+2. 10 to 15: 4+4. From 16 on, the candidates have n <= 0.7 N (at most
 /// [`DEFAULT_SHARDS_LIMIT`]), survive 4 losses and meet [`READABILITY_GOAL`]. The lowest overhead wins, then the fewest

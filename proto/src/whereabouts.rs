@@ -41,11 +41,25 @@ pub struct Whereabouts {
     pub name: Option<NodeName>,
 }
 
-/// The same with its exact bytes and a checked signature.
+/// What a node says about its work. Versions up to 0.2.0 say nothing, which is the default.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Habits {
+    /// How much of the last weeks it has run, from 0 to 100. `None` until it has measured that.
+    pub uptime_percent: Option<u8>,
+    /// It spreads stripes for devices.
+    pub helps: bool,
+    /// It counts a helper's shard like a device's.
+    pub takes_help: bool,
+}
+
+/// [`Whereabouts`] with their exact bytes and a checked signature.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SignedWhereabouts {
     /// The contents.
     pub said: Whereabouts,
+    /// The rest of the contents.
+    pub habits: Habits,
     /// Grows with each entry that the node makes. The highest wins.
     pub number: u64,
     pub(crate) cluster: ClusterId,
@@ -57,15 +71,25 @@ impl Whereabouts {
     /// Signs it with the node's key.
     #[must_use]
     pub fn sign(self, cluster: ClusterId, number: u64, key: &SecretKey) -> SignedWhereabouts {
+        self.sign_with(Habits::default(), cluster, number, key)
+    }
+
+    /// Signs it together with the node's habits.
+    #[must_use]
+    pub fn sign_with(self, habits: Habits, cluster: ClusterId, number: u64, key: &SecretKey) -> SignedWhereabouts {
         let (mut encoder, node) = (Encoder::new(), NodeId::from(key.public()));
         encoder.u16(WHEREABOUTS_VERSION).raw(cluster.as_bytes()).raw(node.as_bytes()).u64(number);
         let flags = u8::from(self.relays) | u8::from(self.reads_mandates) << 1;
+        let flags = flags | u8::from(habits.helps) << 2 | u8::from(habits.takes_help) << 3;
         encoder.u8(self.way as u8).u8(flags).varint(self.names.len() as u64);
         self.names.iter().for_each(|(name, port)| _ = encoder.bytes(name.as_bytes()).u16(*port));
-        if let Some(name) = &self.name {
-            encoder.bytes(name.as_str().as_bytes());
+        if self.name.is_some() || habits.uptime_percent.is_some() {
+            encoder.bytes(self.name.as_ref().map_or("", NodeName::as_str).as_bytes());
         }
-        SignedWhereabouts { said: self, number, cluster, node, bytes: seal(encoder, Context::Whereabouts, key) }
+        if let Some(percent) = habits.uptime_percent {
+            encoder.u8(percent);
+        }
+        SignedWhereabouts { said: self, habits, number, cluster, node, bytes: seal(encoder, Context::Whereabouts, key) }
     }
 }
 
@@ -88,9 +112,11 @@ impl SignedWhereabouts {
             .collect::<Result<_, DecodeError>>()?;
         // A bad name does not void the entry: versions differ in the characters that they know, but tables must agree.
         let name = decoder.text("name", LIMIT).ok().and_then(|name| NodeName::new(name).ok());
+        let uptime_percent = decoder.u8("uptime").ok().filter(|percent| *percent <= 100);
         check(bytes, Context::Whereabouts, node.into(), "whereabouts")?;
         Ok(Self {
             said: Whereabouts { way, relays, reads_mandates, names, name },
+            habits: Habits { uptime_percent, helps: flags & 4 != 0, takes_help: flags & 8 != 0 },
             number,
             cluster,
             node,

@@ -37,6 +37,7 @@ export function answers(machines, answer) {
   const [reason, text] = isSafe ? ["repairing", "192 are being repaired"] : ["full", "192 find no nodes with room"];
   const cluster = {
     cluster: id("cluster"), node: id(0), age_ms: 900, verdict: { answer, ...VERDICTS[answer] }, majority: true, members,
+    room: { scheme: "3+5", bytes: machines * 90 * GIB, limit: isSafe ? null : "the 200 MB of attic limit the room" },
     capacity_bytes: machines * 500 * GIB, used_bytes: members.reduce((sum, member) => sum + member.used_bytes, 0),
     stripes_by_spare: [0, isSafe ? 0 : 192, 4100, 61_000], at_risk_bytes: isSafe ? 0 : 3 * GIB, unreadable_bytes: 0,
     repair: {

@@ -26,10 +26,10 @@ use futures_util::future::BoxFuture;
 use potluck_proto::cert::{DeviceCert, Rights};
 use potluck_proto::id::{ClusterId, DeviceId, NodeId, VaultId};
 use potluck_proto::invite::{Invitation, ShortToken};
-use potluck_proto::scheme::{self, ASSUMED_UPTIME};
 use potluck_proto::stripe::Scheme;
 use potluck_proto::transport::{Endpoint, Executor};
 use potluck_proto::wire;
+use potluck_proto::{planner, scheme};
 use rand::rngs::StdRng;
 
 #[doc(hidden)]
@@ -163,20 +163,25 @@ impl Session {
         (self.inner.clock)()
     }
 
-    /// The scheme for new stripes: the chosen one, or the default for the cluster's current size.
+    /// The scheme for new stripes: the chosen one, or the one that the planner finds for the machines.
     #[must_use]
     pub fn scheme(&self) -> Scheme {
-        let nodes = self.inner.cluster.members().ring().len();
-        self.inner.profile().scheme.unwrap_or_else(|| scheme::default_scheme(nodes, ASSUMED_UPTIME))
+        self.chosen_scheme().unwrap_or_else(|| self.cluster().members().planned())
     }
 
-    /// The scheme that was chosen for this vault on this device; `None` while the cluster's size decides.
+    /// The scheme of a writer that begins now. The planner's gets less parity while too few machines are up for it.
+    #[must_use]
+    pub fn scheme_for_now(&self) -> Scheme {
+        self.chosen_scheme().unwrap_or_else(|| planner::narrowed(self.scheme(), self.cluster().count_reached()))
+    }
+
+    /// The scheme that was chosen for this vault on this device; `None` while the planner decides.
     #[must_use]
     pub fn chosen_scheme(&self) -> Option<Scheme> {
         self.inner.profile().scheme
     }
 
-    /// Sets the scheme for new stripes; `None` lets the cluster's size decide. Existing stripes do not change.
+    /// Sets the scheme for new stripes; `None` lets the planner decide. Existing stripes do not change.
     pub fn set_scheme(&self, scheme: Option<Scheme>) -> Result<(), SessionError> {
         if let Some(scheme) = scheme {
             scheme::fits(scheme, self.inner.cluster.members().ring().len())?;

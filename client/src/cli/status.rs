@@ -103,8 +103,18 @@ fn add_cluster(status: &Status, table: &mut Table, reports: &Reports) {
     let states = reports.machines().filter(|(_, count)| *count > 0).map(|(state, count)| format!("{count} {state}"));
     table.fact("machines", format!("{} ('potluck cluster status' lists them)", states.collect::<Vec<_>>().join(", ")));
     let by_quota = status.room_by_quota().map(|room| format!(", {} by this vault's quota", human::size(room)));
-    table.fact(
-        "room for files",
-        format!("about {} on the cluster{}", human::size(reports.room()), by_quota.unwrap_or_default()),
-    );
+    let limit = reports.room_limit().map(|limit| format!("; {}", human::name(limit.as_bytes()))).unwrap_or_default();
+    let (room, by_quota) = (human::size(reports.room()), by_quota.unwrap_or_default());
+    table.fact("room for files", format!("about {room} on the cluster{by_quota}{limit}"));
+    let (readable, loss) = (human::percent(reports.odds.readable.min(0.9999)), chance(reports.odds.yearly_loss));
+    table.fact("usual odds", format!("readable {readable} of the time; a loss within a year: {loss}"));
+}
+
+/// A chance to one digit. Below one in a million, causes that no model knows are likelier.
+fn chance(part: f64) -> String {
+    if part < 1e-6 {
+        return "under 1 in a million".into();
+    }
+    let unit = 10_f64.powf((1.0 / part).log10().floor());
+    format!("about 1 in {}", (1.0 / part / unit).floor() * unit)
 }

@@ -13,7 +13,8 @@ use clap::{Args, Subcommand};
 use owo_colors::Style;
 use potluck_proto::cert::Rights;
 use potluck_proto::invite::{Invitation, Opens, ShortToken, TokenError};
-use potluck_proto::scheme::{ASSUMED_UPTIME, file_readability, readability, stripes_of_file};
+use potluck_proto::planner::Planner;
+use potluck_proto::scheme::stripes_of_file;
 use potluck_proto::stripe::Scheme;
 use serde_json::json;
 use zeroize::Zeroizing;
@@ -105,7 +106,7 @@ struct Token {
 pub(super) struct Create {
     #[command(flatten)]
     token: Token,
-    /// Spread data over K+M nodes, of which any M may be lost. Default: by the cluster's size
+    /// Spread data over K+M nodes, of which any M may be lost. Default: by the machines' disks and uptime
     #[arg(long, value_name = "K+M")]
     scheme: Option<Scheme>,
     /// Write the recovery sheet to a new file instead of standard output
@@ -264,7 +265,7 @@ async fn create(context: &Context<'_>, create: Create) -> anyhow::Result<ExitCod
             "cluster": session.cluster_id().to_string(),
             "folder": session.folder().path().to_string_lossy(),
         });
-        value["scheme"] = scheme_object(scheme, nodes_of(&session));
+        value["scheme"] = scheme_object(scheme, &machines_of(&session));
         if !written {
             value["recovery_sheet"] = sheet.to_string().into();
         }
@@ -279,7 +280,7 @@ async fn create(context: &Context<'_>, create: Create) -> anyhow::Result<ExitCod
             screen.paint(&name, Style::new().bold()),
             session.cluster_id().short()
         ))?;
-        screen.remark(scheme_text(scheme, nodes_of(&session)))?;
+        screen.remark(scheme_text(scheme, &machines_of(&session)))?;
         if let (true, Some(path)) = (written, &create.sheet) {
             screen.remark(format!("The recovery sheet is in {}: print it, and delete the file.", path.display()))?;
         }
@@ -368,7 +369,7 @@ async fn show_found(context: &Context<'_>, session: &Session, state: &State) -> 
         value["may"] = may.into();
         value["vault"] = session.vault_id().to_string().into();
         value["cluster"] = session.cluster_id().to_string().into();
-        value["scheme"] = scheme_object(session.scheme(), nodes_of(session));
+        value["scheme"] = scheme_object(session.scheme(), &machines_of(session));
         screen.object(&value)?;
     } else {
         screen.remark(format!(
@@ -443,7 +444,7 @@ async fn status(context: &Context<'_>) -> anyhow::Result<ExitCode> {
         value["vault"] = session.vault_id().to_string().into();
         value["cluster"] = session.cluster_id().to_string().into();
         value["folder"] = session.folder().path().to_string_lossy().into();
-        value["scheme"] = scheme_object(scheme, nodes_of(&session));
+        value["scheme"] = scheme_object(scheme, &machines_of(&session));
         value["nodes"] = json!({ "up": up, "admitted": admitted });
         value["may"] = device::may(session.rights()).into();
         value["quota"] = quota.map(|quota| json!({ "limit": quota.limit, "used": quota.used })).into();
@@ -482,7 +483,7 @@ async fn status(context: &Context<'_>) -> anyhow::Result<ExitCode> {
     }
     let chosen = if session.chosen_scheme().is_some() { "chosen" } else { "by the cluster's size" };
     table.fact("scheme", format!("{scheme}, {chosen}"));
-    for (name, text) in readability_facts(scheme, admitted) {
+    for (name, text) in readability_facts(scheme, &machines_of(&session)) {
         table.fact(name, text);
     }
     if holds.advice().is_some() && session.folder().profile()?.coded.is_none() {
@@ -542,9 +543,9 @@ async fn scheme(context: &Context<'_>, chosen: SchemeOptions) -> anyhow::Result<
     }
     let scheme = session.scheme();
     if context.screen.json {
-        context.screen.object(&scheme_object(scheme, nodes_of(&session)))?;
+        context.screen.object(&scheme_object(scheme, &machines_of(&session)))?;
     } else {
-        context.screen.line(scheme_text(scheme, nodes_of(&session)))?;
+        context.screen.line(scheme_text(scheme, &machines_of(&session)))?;
     }
     warn_of_no_parity(context.screen, scheme);
     session.close().await;
@@ -612,19 +613,18 @@ fn state_object(state: &State) -> serde_json::Value {
     })
 }
 
-/// Nodes of the ring.
-fn nodes_of(session: &Session) -> usize {
-    session.cluster().members().ring().len()
+fn machines_of(session: &Session) -> Planner {
+    Planner::of(&session.cluster().members().view().table)
 }
 
-fn scheme_object(scheme: Scheme, nodes: usize) -> serde_json::Value {
+fn scheme_object(scheme: Scheme, machines: &Planner) -> serde_json::Value {
     json!({
         "scheme": scheme.to_string(),
         "losses_survived": scheme.m(),
         "overhead": scheme.n() as f64 / scheme.k() as f64,
-        "assumed_uptime": ASSUMED_UPTIME,
-        "stripe_readability": readability(scheme, ASSUMED_UPTIME),
-        "file_1gib_readability": file_readability(scheme, nodes, ASSUMED_UPTIME, stripes_of_file(SAMPLE_FILE)),
+        "assumed_uptime": (machines.uptime() * 1000.0).round() / 1000.0,
+        "stripe_readability": machines.readability(scheme, 1),
+        "file_1gib_readability": machines.readability(scheme, stripes_of_file(SAMPLE_FILE)),
     })
 }
 
@@ -638,9 +638,9 @@ fn warn_of_no_parity(screen: &Screen, scheme: Scheme) {
 }
 
 /// A scheme's tolerated losses, overhead and readability.
-fn readability_facts(scheme: Scheme, nodes: usize) -> [(&'static str, String); 3] {
-    let stripe = human::percent(readability(scheme, ASSUMED_UPTIME));
-    let file = human::percent(file_readability(scheme, nodes, ASSUMED_UPTIME, stripes_of_file(SAMPLE_FILE)));
+fn readability_facts(scheme: Scheme, machines: &Planner) -> [(&'static str, String); 3] {
+    let stripe = human::percent(machines.readability(scheme, 1));
+    let file = human::percent(machines.readability(scheme, stripes_of_file(SAMPLE_FILE)));
     [
         match scheme.m() {
             0 => ("new files", "have no spare copy: they are gone if one of their nodes is lost".into()),
@@ -650,17 +650,16 @@ fn readability_facts(scheme: Scheme, nodes: usize) -> [(&'static str, String); 3
         (
             "readable",
             format!(
-                "a small file {stripe}, a file of {} {file} of the time at the least, each node being up \
-                 {:.0} % of it; repair helps",
+                "a small file {stripe}, a file of {} {file} of the time, with nodes that are up {:.0} % of it",
                 human::size(SAMPLE_FILE),
-                ASSUMED_UPTIME * 100.0
+                machines.uptime() * 100.0
             ),
         ),
     ]
 }
 
-fn scheme_text(scheme: Scheme, nodes: usize) -> String {
-    let [(_, bears), (_, stores), (_, readable)] = readability_facts(scheme, nodes);
+fn scheme_text(scheme: Scheme, machines: &Planner) -> String {
+    let [(_, bears), (_, stores), (_, readable)] = readability_facts(scheme, machines);
     format!("New data is coded {scheme}: it survives {bears} and stores {stores}.\nReadable: {readable}.")
 }
 
@@ -670,10 +669,10 @@ mod tests {
 
     #[test]
     fn a_scheme_is_told_with_its_promises() {
-        let text = scheme_text("5+3".parse().unwrap(), 8);
+        let text = scheme_text("5+3".parse().unwrap(), &Planner::of_equals(8, 0.8));
         assert!(text.contains("survives the loss of any 3 nodes and stores 1.60 bytes"), "{text}");
         assert!(text.contains("a small file 94.3 %") && text.contains("a file of 1 GiB 94.3 %"), "{text}");
-        let object = scheme_object("4+4".parse().unwrap(), 8);
+        let object = scheme_object("4+4".parse().unwrap(), &Planner::of_equals(8, 0.8));
         assert_eq!((object["losses_survived"].as_u64(), object["overhead"].as_f64()), (Some(4), Some(2.0)));
     }
 }

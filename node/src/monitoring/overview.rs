@@ -14,6 +14,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use potluck_proto::id::NodeId;
+use potluck_proto::planner::Room;
+use potluck_proto::stripe::Scheme;
 use potluck_proto::verdict::Overview;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
@@ -61,6 +63,8 @@ impl Counted {
 #[derive(Clone)]
 struct Gathered {
     overview: Overview,
+    /// The planner's scheme, and the room that is left with it.
+    planned: (Scheme, Room),
     /// Where each member last said that its page listens.
     pages: BTreeMap<NodeId, SocketAddr>,
     /// The view and the time before the first question.

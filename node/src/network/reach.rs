@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use potluck_proto::id::NodeId;
 use potluck_proto::transport::Peer;
-use potluck_proto::whereabouts::{GO_BETWEENS, Way, Whereabouts, is_global};
+use potluck_proto::whereabouts::{GO_BETWEENS, Habits, Way, Whereabouts, is_global};
 use potluck_proto::wire;
 use rand::seq::SliceRandom;
 use tokio::sync::watch;
@@ -53,9 +53,11 @@ pub(crate) async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
 
 async fn keep(core: &Core) {
     let (mut views, mut kept) = (core.membership.watch(), Vec::new());
+    let mut told = None;
     views.mark_changed();
     loop {
-        if views.has_changed().unwrap_or(false) {
+        if views.has_changed().unwrap_or(false) || told != core.attendance.percent() {
+            told = core.attendance.percent();
             let view = views.borrow_and_update().clone();
             kept = to_keep(core, &view);
             tell(core);
@@ -168,7 +170,9 @@ fn tell(core: &Core) {
     let facts = facts(core, &view);
     let relays = core.config.relay_budget > 0;
     let said = Whereabouts { way: facts.way(), relays, reads_mandates: true, names, name };
-    if core.membership.tell(said) && facts.way() != Way::Unknown {
+    let mut habits = Habits::default();
+    habits.uptime_percent = core.attendance.percent();
+    if core.membership.tell_with(said, habits) && facts.way() != Way::Unknown {
         tracing::info!(way = facts.way().name(), "published how this node is reached");
     }
 }

@@ -87,11 +87,9 @@ pub(super) fn narrowest(heard: &Heard<'_>, known: Option<usize>, members: usize)
 impl Evidence {
     pub(super) fn weigh(table: &MemberTable, heard: &Heard<'_>, members: &[Member], sum: &Stripes, n: usize) -> Self {
         let ring = || table.members().filter(|record| !record.leaving);
-        let needs_a_person = |reason: &Reason| !matches!(reason, Reason::Away | Reason::Repairing);
         let mut found = Self {
             majority: 2 * ring().filter(|record| heard.contains_key(&record.node())).count() > ring().count(),
             away: members.iter().filter(|member| member.state == State::Away).map(|member| member.id).collect(),
-            stuck: sum.short.iter().map(|short| short.reason()).find(needs_a_person),
             entrances: Entrances::of(table, heard),
             ..Self::default()
         };
@@ -122,6 +120,8 @@ impl Evidence {
             found.understated |= !is_witness;
             no_witnesses.extend((!is_witness || member.state == State::Excluded).then_some(member.id));
         }
+        let stuck = sum.short.iter().map(|short| short.reason()).filter(|reason| found.needs_a_person(*reason));
+        found.stuck = stuck.min_by_key(|reason| *reason == Reason::TooFewNodes && found.away.is_empty());
         let vouching = found.add_roll_calls(members, heard, &nodes);
         // Every commit has reached a majority, so any half of the ring has each stripe on some roll. Less than that
         // gets no yes. It answers for what was stored while one of its nodes was in touch.
@@ -155,6 +155,15 @@ impl Evidence {
         }
         tracing::trace!(?found, ?heard, "the evidence for a verdict");
         found
+    }
+
+    fn needs_a_person(&self, reason: Reason) -> bool {
+        match reason {
+            Reason::Away | Reason::Repairing => false,
+            // A stripe as wide as the cluster gets its last shards when the sleepers wake.
+            Reason::TooFewNodes => self.away.is_empty() || !self.replaced.is_empty(),
+            _ => true,
+        }
     }
 
     /// Whether the weakest data bears no failure, or only one while repair is stuck.

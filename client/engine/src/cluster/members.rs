@@ -12,8 +12,10 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use potluck_proto::id::{ClusterId, Digest, NodeId, VaultId};
 use potluck_proto::member::MemberTable;
+use potluck_proto::planner::Planner;
 use potluck_proto::replica::ReplicaList;
 use potluck_proto::ring::Ring;
+use potluck_proto::stripe::Scheme;
 use potluck_proto::sync::Mutex;
 use potluck_proto::transport::{CallError, Endpoint, Peer};
 use potluck_proto::wire::{self, Code, reply, request};
@@ -119,6 +121,8 @@ struct State {
     table: Arc<MemberTable>,
     digest: Digest,
     ring: Arc<Ring>,
+    /// The planner's scheme for this table, once it was asked for.
+    planned: Option<Scheme>,
     /// Nodes reported up; empty until a node has reported.
     said_up: BTreeSet<NodeId>,
     /// When each failed node stops counting as away.
@@ -152,6 +156,7 @@ impl Members {
                 digest: own.digest(),
                 ring: Arc::new(own.ring()),
                 table: Arc::new(own),
+                planned: None,
                 said_up: BTreeSet::new(),
                 away: BTreeMap::new(),
                 heard: None,
@@ -190,6 +195,13 @@ impl Members {
     #[must_use]
     pub fn peer(&self, node: &NodeId) -> Option<Peer> {
         self.state.lock().table.peer(node)
+    }
+
+    /// The scheme that the planner chooses for these members.
+    #[must_use]
+    pub fn planned(&self) -> Scheme {
+        let State { planned, table, .. } = &mut *self.state.lock();
+        *planned.get_or_insert_with(|| Planner::of(table).scheme())
     }
 
     /// Whether a node is up, as far as is known.
@@ -240,7 +252,7 @@ impl Members {
         if merged.news > 0 {
             state.digest = own.digest();
             state.ring = own.ring_after(&state.ring);
-            state.table = Arc::new(own);
+            (state.table, state.planned) = (Arc::new(own), None);
         }
     }
 

@@ -97,7 +97,7 @@ impl Outage {
 }
 
 pub(super) fn outlast(session: &Session, outage: Duration) {
-    let needed = Some(session.scheme().degraded_minimum());
+    let needed = Some(session.scheme_for_now().degraded_minimum());
     *session.inner.outage.patience.lock() = Patience { longest: outage, needed, last: None };
 }
 

@@ -225,7 +225,12 @@ impl Serialize for Status {
             "other_backups": self.backups.as_ref().map(|backups| &backups.others),
             "changed_ms": self.changed_ms(),
             "machines": reports.map(|reports| reports.machines().collect::<Value>()),
-            "room": { "cluster_bytes": reports.map(Reports::room), "quota_bytes": self.room_by_quota() },
+            "room": {
+                "cluster_bytes": reports.map(Reports::room),
+                "quota_bytes": self.room_by_quota(),
+                "limit": reports.and_then(Reports::room_limit),
+            },
+            "odds": reports.map(|reports| reports.odds),
             "waiting": self.waiting(),
         })
         .serialize(serializer)

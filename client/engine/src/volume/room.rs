@@ -7,7 +7,7 @@ use tokio::time::Instant;
 use super::Volume;
 use super::VolumeError;
 use super::staging::Staging;
-use crate::session::{Quota, Session};
+use crate::session::{Quota, Session, room_on_nodes};
 
 /// Interval between two questions about the room.
 const ASKED_AGAIN: Duration = Duration::from_secs(30);
@@ -40,6 +40,8 @@ pub(super) struct Space {
     quota: Option<(u64, u64)>,
     /// What the nodes' disks still take.
     on_nodes: u64,
+    /// The part of that which would lack some parity. It is taken, but not shown as room.
+    thin: u64,
     /// When that was estimated from the members' records, which lag. `None` once the nodes were asked.
     estimated: Option<Instant>,
 }
@@ -47,7 +49,9 @@ pub(super) struct Space {
 impl Space {
     /// The first estimate. It asks only about the quota, because a mount waits for it.
     pub(super) async fn first(session: &Session) -> Self {
-        let space = Self { quota: None, on_nodes: session.room_for_puts(None), estimated: None };
+        let on_nodes = session.room_for_puts(None);
+        let space =
+            Self { quota: None, on_nodes, thin: on_nodes.saturating_sub(session.room_by_records()), estimated: None };
         Self { estimated: Some(Instant::now()), ..space.after(session, 0).await }
     }
 
@@ -117,12 +121,25 @@ impl Volume {
         // The members' records are too coarse to show that a large disk is full.
         let known = *self.space.lock();
         let (nodes, space) = tokio::join!(self.session.cluster().status(), known.after(&self.session, 0));
-        *self.space.lock() = Space { on_nodes: self.session.room_for_puts(Some(&nodes)), estimated: None, ..space };
+        let on_nodes = self.session.room_for_puts(Some(&nodes));
+        let thin = on_nodes.saturating_sub(room_on_nodes(&nodes, self.session.scheme()));
+        *self.space.lock() = Space { on_nodes, thin, estimated: None, ..space };
     }
 
     /// What `df` tells: bytes in all, free bytes, and entries.
     pub fn totals(&self) -> (u64, u64, u64) {
-        let (space, lacks_room) = (*self.space.lock(), self.uploads.lock().lacks_room);
+        let space = *self.space.lock();
+        self.totals_of(Space { on_nodes: space.on_nodes.saturating_sub(space.thin), ..space })
+    }
+
+    /// The bytes that writes may still take.
+    fn free(&self) -> u64 {
+        let space = *self.space.lock();
+        self.totals_of(space).1
+    }
+
+    fn totals_of(&self, space: Space) -> (u64, u64, u64) {
+        let lacks_room = self.uploads.lock().lacks_room;
         let view = self.view();
         let state = &view.base.state;
         let total = space.quota.map_or(state.bytes.saturating_add(space.on_nodes), |(all, _)| all);
@@ -132,7 +149,7 @@ impl Volume {
     fn fit(&self, len: u64) -> Result<Fit, VolumeError> {
         let usage = self.view().staging.as_ref().ok_or(VolumeError::ReadOnly)?.usage();
         let (used, most) = usage.map_err(|error| self.disk_failed(&error))?;
-        if padded(len) >= self.totals().1 {
+        if padded(len) >= self.free() {
             return Ok(Fit::Refused);
         }
         if used + len <= most && self.space.lock().is_too_rough_for(used + len) {

@@ -5,7 +5,8 @@
 use clap::Args;
 use owo_colors::Style;
 use potluck_proto::human::{ByteSize, Percent};
-use potluck_proto::scheme::{ASSUMED_UPTIME, default_scheme, file_readability, fits, schemes_for, stripes_of_file};
+use potluck_proto::planner::Planner;
+use potluck_proto::scheme::{ASSUMED_UPTIME, file_readability, fits, schemes_for, stripes_of_file};
 use potluck_proto::stripe::Scheme;
 use potluck_proto::text::bare;
 use serde_json::json;
@@ -25,9 +26,9 @@ pub(crate) struct Plan {
     /// Number of nodes. Default: the cluster's current size
     #[arg(long, value_name = "N")]
     nodes: Option<usize>,
-    /// Share of the time that a node is up
-    #[arg(long, value_name = "PERCENT", value_parser = share, default_value = "80%")]
-    online: f64,
+    /// Share of the time that a node is up. Default: as the cluster has measured it, or else 80%
+    #[arg(long, value_name = "PERCENT", value_parser = share)]
+    online: Option<f64>,
     /// How often the file must be readable at the first try
     #[arg(long, value_name = "PERCENT", value_parser = share, default_value = "99.9%")]
     goal: f64,
@@ -52,25 +53,37 @@ pub(crate) fn share(text: &str) -> Result<f64, String> {
     }
 }
 
+/// The cluster's own machines and their number, unless the options describe others.
+async fn machines(context: &Context<'_>, plan: &Plan) -> anyhow::Result<(usize, Planner)> {
+    let equals = |nodes| Planner::of_equals(nodes, plan.online.unwrap_or(ASSUMED_UPTIME));
+    if let Some(nodes) = plan.nodes {
+        return Ok((nodes, equals(nodes)));
+    }
+    let session = context.open().await?;
+    let view = session.cluster().members().view();
+    session.close().await;
+    Ok((view.ring.len(), if plan.online.is_some() { equals(view.ring.len()) } else { Planner::of(&view.table) }))
+}
+
 pub(crate) async fn plan(context: &Context<'_>, plan: Plan) -> anyhow::Result<ExitCode> {
-    let nodes = match plan.nodes {
-        Some(nodes) => nodes,
-        None => {
-            let session = context.open().await?;
-            let nodes = session.cluster().members().ring().len();
-            session.close().await;
-            nodes
-        }
-    };
+    let (nodes, machines) = machines(context, &plan).await?;
+    let (default, uptime) = (machines.scheme(), plan.online.unwrap_or(machines.uptime()));
+    // Imagined machines have no size.
+    let room = |scheme| (plan.nodes.is_none() && plan.online.is_none()).then(|| machines.room(scheme));
+    context.screen.remark(format!(
+        "New data gets {default} by default: it stores {:.2} x, and a file of 1 GiB is readable {} of the time.",
+        overhead(default),
+        human::percent(machines.odds(default).readable)
+    ))?;
     let stripes = stripes_of_file(plan.file.0);
-    let judged = |scheme: Scheme| (scheme, file_readability(scheme, nodes, plan.online, stripes));
+    let judged = |scheme: Scheme| (scheme, file_readability(scheme, nodes, uptime, stripes));
     // Echo the user's figures without the rounding used for probabilities.
     let asked = |part: f64| format!("{} %", (part * 1e8).round() / 1e6);
-    let (goal, online) = (asked(plan.goal), asked(plan.online));
+    let (goal, online) = (asked(plan.goal), asked(uptime));
     let file = human::size(plan.file.0);
     let counted = human::count(nodes as u64, "node");
     let offers = match plan.scheme {
-        None => schemes_for(nodes, plan.online, stripes, plan.goal).into_iter().map(judged).collect::<Vec<_>>(),
+        None => schemes_for(nodes, uptime, stripes, plan.goal).into_iter().map(judged).collect::<Vec<_>>(),
         Some(scheme) => {
             fits(scheme, nodes).map_err(|error| Usage(error.to_string()))?;
             let (_, readable) = judged(scheme);
@@ -92,7 +105,6 @@ pub(crate) async fn plan(context: &Context<'_>, plan: Plan) -> anyhow::Result<Ex
         ))
         .into());
     }
-    let default = default_scheme(nodes, ASSUMED_UPTIME);
     if context.screen.json {
         for (scheme, readable) in &offers {
             context.screen.object(&json!({
@@ -101,6 +113,7 @@ pub(crate) async fn plan(context: &Context<'_>, plan: Plan) -> anyhow::Result<Ex
                 "losses_survived": scheme.m(),
                 "overhead": overhead(*scheme),
                 "file_readability": readable,
+                "room_bytes": room(*scheme),
                 "default": *scheme == default,
             }))?;
         }
@@ -108,13 +121,14 @@ pub(crate) async fn plan(context: &Context<'_>, plan: Plan) -> anyhow::Result<Ex
     }
     let blocks = if stripes == 1 { ",".into() } else { format!(", all {stripes} blocks of it,") };
     let mut table = Table::new(0, &[1, 2, 3]);
-    table.head(&["scheme", "nodes lost", "stores", "readable", ""]);
+    table.head(&["scheme", "nodes lost", "stores", "readable", "", ""]);
     for (scheme, readable) in offers {
         table.row([
             Cell::styled(scheme.to_string(), Style::new().bold()),
             format!("any {}", scheme.m()).into(),
             format!("{:.2} x", overhead(scheme)).into(),
             human::percent(readable).into(),
+            room(scheme).map(|room| format!("{} in all", human::size(room))).unwrap_or_default().into(),
             if scheme == default { "the default" } else { "" }.into(),
         ]);
     }

@@ -13,7 +13,8 @@ use clap::Args;
 use potluck_node::config::Settings;
 use potluck_node::simulate::{Churn, Model, ModelError, Rare, Report, Trace};
 use potluck_proto::human::{ByteSize, Percent, Span, decimal};
-use potluck_proto::scheme::{ASSUMED_UPTIME, default_scheme, stripes_of_file};
+use potluck_proto::planner::Planner;
+use potluck_proto::scheme::stripes_of_file;
 use potluck_proto::stripe::Scheme;
 use potluck_proto::text::{Text, TextError};
 use serde_json::json;
@@ -33,6 +34,7 @@ const MONTH: f64 = YEAR / 12.0;
 /// Most nodes, years and stripes: more would take days or all memory.
 const NODES_LIMIT: u64 = 100_000;
 const YEARS_LIMIT: f64 = 1000.0;
+const DESKTOP_YEARS_LIMIT: f64 = 100_000.0;
 const STRIPES_LIMIT: u64 = 10_000_000;
 
 #[derive(Debug, Args)]
@@ -69,6 +71,9 @@ pub(crate) struct Simulate {
     /// Take nodes and their sessions from this file
     #[arg(long, value_name = "FILE", conflicts_with_all = ["nodes", "online", "absence", "monthly_loss", "years"])]
     trace: Option<PathBuf>,
+    /// Let nodes come and go like office PCs: up 81% of the time, with many short absences and a few very long ones
+    #[arg(long, conflicts_with_all = ["trace", "online", "absence", "rare"])]
+    desktops: bool,
     /// Years to simulate
     #[arg(long, value_name = "N", value_parser = years, default_value = "1")]
     years: f64,
@@ -135,11 +140,24 @@ impl Simulate {
                 let (nodes, time) = (trace.nodes(), Duration::from_secs(trace.len()));
                 (Churn::Trace(trace), nodes, time)
             }
+            None if self.desktops => {
+                if self.nodes as f64 * self.years > DESKTOP_YEARS_LIMIT {
+                    return Err(
+                        Usage(format!("--desktops allows up to {DESKTOP_YEARS_LIMIT} nodes times years")).into()
+                    );
+                }
+                let (nodes, time) = (self.nodes as usize, Duration::from_secs_f64(self.years * YEAR));
+                (Churn::Trace(Trace::of_desktops(nodes, time, lasts(self.monthly_loss), self.seed)), nodes, time)
+            }
             None => {
                 let lifetime = lasts(self.monthly_loss);
                 let churn = Churn::Random { away: 1.0 - self.online, absence: self.absence.0, lifetime };
                 (churn, self.nodes as usize, Duration::from_secs_f64(self.years * YEAR))
             }
+        };
+        let (founders, uptime) = match &churn {
+            Churn::Trace(trace) => (trace.founders().min(nodes), 1.0 - trace.away()),
+            Churn::Random { .. } => (nodes, self.online),
         };
         let stripes = stripes_of_file(self.file.0);
         if self.files.saturating_mul(stripes) > STRIPES_LIMIT {
@@ -153,7 +171,7 @@ impl Simulate {
         Ok(Model {
             nodes,
             zones: self.zones,
-            scheme: self.scheme.unwrap_or_else(|| default_scheme(nodes, ASSUMED_UPTIME)),
+            scheme: self.scheme.unwrap_or_else(|| Planner::of_equals(founders, uptime).scheme()),
             files: self.files as usize,
             stripes: stripes as usize,
             time,

@@ -139,7 +139,7 @@ fn tell(
     time: Duration,
 ) -> anyhow::Result<()> {
     let new = progress.bytes_new.load(Ordering::Relaxed);
-    let scheme = session.scheme();
+    let scheme = session.scheme_for_now();
     if screen.json {
         screen.object(&serde_json::json!({
             "files": stats.files,

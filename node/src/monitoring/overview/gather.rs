@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use futures_util::stream::{self, StreamExt};
 use potluck_proto::id::NodeId;
+use potluck_proto::planner::{Planner, Room};
 use potluck_proto::verdict::{Answer, Overview, Verdict};
 use potluck_proto::wire::{self, StatusReply, reply, request};
 use prost::Message;
@@ -125,7 +126,10 @@ impl Memory {
         }
         let narrowest = view.table.electors().filter_map(|node| self.narrowest.get(&node)).min().map(|n| *n as usize);
         let overview = Overview::of(&view.table, replies.iter().map(|(node, status)| (*node, status)), narrowest);
-        Gathered { overview, pages: self.pages.clone(), view, at }
+        let heard: BTreeMap<_, _> = replies.iter().map(|(node, status)| (node, status)).collect();
+        let scheme = Planner::of(&view.table).scheme();
+        let planned = (scheme, Room::of(&view.table, scheme, |node| heard.get(node).copied()));
+        Gathered { overview, planned, pages: self.pages.clone(), view, at }
     }
 }
 

@@ -20,7 +20,7 @@ impl Core {
     #[must_use]
     pub fn cluster_json(&self) -> Value {
         let last = self.look();
-        let overview = &last.overview;
+        let (overview, (scheme, room)) = (&last.overview, &last.planned);
         let reasons = overview.stripes.short.iter().map(|short| {
             let (reason, text) = (short.reason().name(), short.told());
             json!({ "reason": reason, "stripes": short.stripes, "bytes": short.bytes, "text": text })
@@ -50,6 +50,7 @@ impl Core {
             "majority": overview.majority,
             "capacity_bytes": overview.capacity_bytes,
             "used_bytes": overview.used_bytes,
+            "room": { "scheme": scheme.to_string(), "bytes": room.bytes, "limit": room.limit },
             "stripes_by_spare": overview.stripes.by_spare,
             "at_risk_bytes": overview.at_risk_bytes,
             "unreadable_bytes": overview.unreadable_bytes,

@@ -124,11 +124,9 @@ function drawRepair({ repair: { left_ms: left, reasons }, majority, verdict }) {
       el("p.quiet", el("bdi", text.replace(/^\d+/, count(stripes, "block"))), `. To rebuild: ${size(bytes)}.`)));
 }
 
-function drawRoom({ used_bytes: used, capacity_bytes: capacity, vaults, members }) {
-  const takers = members.filter((member) => member.state === "up");
-  const free = Math.max(0, sum(takers, "capacity_bytes") - sum(takers, "used_bytes"));
-  put("room", el("p.figure", `${size(free)} free`), fill(used, capacity),
-    el("p.quiet", "Free room counts only on machines that are up."));
+function drawRoom({ used_bytes: used, capacity_bytes: capacity, vaults, room }) {
+  put("room", el("p.figure", `${size(room.bytes)} for files`), fill(used, capacity),
+    el("p.quiet", `With the default scheme, ${room.scheme}${room.limit ? `; ${room.limit}` : ""}.`));
   const cells = ({ vault, used_bytes: used, quota_bytes: quota }) =>
     [el("code", short(vault)), quota === null ? el("small", `${size(used)}, no quota`) : fill(used, quota)];
   const largest = [...vaults].sort((one, other) => other.used_bytes - one.used_bytes);

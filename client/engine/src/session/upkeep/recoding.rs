@@ -80,6 +80,11 @@ pub(in crate::session) fn set_coded(session: &Session, scheme: Scheme) -> Result
 }
 
 impl Session {
+    /// The weakest scheme of the vault's data, as far as this machine knows.
+    pub(crate) fn weakest_known(&self) -> Scheme {
+        self.folder().weakest_coded(self.cluster().members().ring().len()).unwrap_or(self.scheme())
+    }
+
     /// The live bytes per stripe of a state and its snapshots, and the unreadable tree parts.
     pub(super) async fn needed(&self, state: &State) -> Result<(BTreeMap<StripeId, u64>, Vec<Broken>), SessionError> {
         let traversal = Traversal::of(&self.inner.keys, state.root.clone(), state.snapshots.clone());

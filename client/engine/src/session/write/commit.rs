@@ -398,8 +398,10 @@ impl Writer {
         let losses_survived = totals.survived.unwrap_or(scheme.m()).min(scheme.m());
         let degraded = (totals.degraded && losses_survived < scheme.m()).then(|| {
             let nodes = if losses_survived == 1 { "node" } else { "nodes" };
+            let cluster = self.session.cluster();
+            let lack = if cluster.count_not_silent() < scheme.n() { "were up" } else { "had room" };
             format!(
-                "too few nodes were up for all pieces of {scheme}: until repair has made it whole, no more than \
+                "too few nodes {lack} for all pieces of {scheme}: until repair has made it whole, no more than \
                  {losses_survived} {nodes} may be lost, then {}",
                 scheme.m()
             )

@@ -2,6 +2,7 @@
 
 use potluck_proto::cert::VaultCert;
 use potluck_proto::id::{StripeId, VaultId};
+use potluck_proto::planner::{free_on, room_for_shards};
 use potluck_proto::stripe::Scheme;
 
 use crate::cluster::Cluster;
@@ -11,9 +12,6 @@ use crate::session::Session;
 /// Bytes per data shard that a prune may move beyond the quota. Nodes allow a small excess, so that a full vault can be
 /// pruned. The next prune moves more.
 const MOVED_ABOVE: u64 = 8 << 20;
-
-/// Most bytes of its capacity that a node reserves for its log, and never more than a tenth.
-const SET_ASIDE: u64 = 512 << 20;
 
 /// A vault's quota and usage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -67,7 +65,7 @@ impl Session {
     fn rooms_by_records(&self) -> Vec<u64> {
         let table = self.inner.cluster.members().view().table;
         let staying = table.members().filter(|record| !record.leaving);
-        staying.map(|record| usable(record.weight()).saturating_sub(record.used())).collect()
+        staying.map(|record| free_on(record, None)).collect()
     }
 }
 
@@ -90,22 +88,12 @@ pub(in crate::session) fn worth_moving(mut stripes: Vec<Sparse>, mut room: u64) 
 impl Session {
     /// Bytes that a prune can move before it has freed any. A prune that runs out of room frees nothing.
     pub(in crate::session) async fn room_to_move(&self) -> u64 {
-        let scheme = self.scheme();
+        let scheme = self.scheme_for_now();
         let (quota, nodes) = tokio::join!(self.quota(), self.inner.cluster.status());
         let by_quota = quota.map(|quota| quota.room(scheme).saturating_add(MOVED_ABOVE * scheme.k() as u64));
-        room_on_disks(nodes.iter().filter_map(free).collect(), scheme).min(by_quota.unwrap_or(u64::MAX))
+        let free = nodes.iter().filter_map(|node| Some(free_on(&node.record, Some(node.reply()?))));
+        room_on_disks(free.collect(), scheme).min(by_quota.unwrap_or(u64::MAX))
     }
-}
-
-/// A node's free bytes, if it answers and accepts shards.
-fn free(node: &NodeStatus) -> Option<u64> {
-    let status = node.reply().filter(|status| !status.full && !status.leaving)?;
-    let taken = status.used.saturating_add(status.trash.saturating_sub(status.trash_ready));
-    Some(usable(node.record.capacity).saturating_sub(taken))
-}
-
-fn usable(offered: u64) -> u64 {
-    offered - SET_ASIDE.min(offered / 10)
 }
 
 /// File bytes that still fit on the members with all their parity. A member that is away counts by its last record.
@@ -115,11 +103,8 @@ pub fn room_on_nodes(nodes: &[NodeStatus], scheme: Scheme) -> u64 {
 }
 
 fn rooms(nodes: &[NodeStatus]) -> Vec<u64> {
-    let rooms = nodes.iter().filter(|node| !node.record.leaving).filter_map(|node| {
-        let by_record = usable(node.record.weight()).saturating_sub(node.record.used());
-        Some(if node.answer.as_ref()?.is_ok() { free(node)?.min(by_record) } else { by_record })
-    });
-    rooms.collect()
+    let staying = nodes.iter().filter(|node| !node.record.leaving && node.answer.is_some());
+    staying.map(|node| free_on(&node.record, node.reply())).collect()
 }
 
 /// File bytes that puts can store. Once the small nodes are full, a put goes on with less parity.
@@ -132,13 +117,6 @@ fn room_for_puts(free: Vec<u64>, scheme: Scheme) -> u64 {
 /// File bytes that fit into the nodes' `free` space. No node takes more than one shard of each stripe.
 fn room_when_spread(free: Vec<u64>, scheme: Scheme) -> u64 {
     room_for_shards(free, scheme.k(), scheme.n())
-}
-
-fn room_for_shards(mut free: Vec<u64>, k: usize, n: usize) -> u64 {
-    free.sort_unstable_by(|left, right| right.cmp(left));
-    // However large the largest nodes are, the others must take the remaining shards.
-    let bounds = (0..n).map(|large| free.iter().skip(large).copied().fold(0, u64::saturating_add) / (n - large) as u64);
-    bounds.min().unwrap_or(0).saturating_mul(k as u64)
 }
 
 /// File bytes that fit into half of the nodes' `free` space. Each shard of a stripe needs its own node.

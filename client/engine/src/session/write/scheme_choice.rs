@@ -5,6 +5,7 @@
 //! undoes that. Layout: FORMAT.md, "Scheme".
 
 use bytes::Bytes;
+use potluck_proto::planner::Planner;
 use potluck_proto::scheme::{self, ASSUMED_UPTIME};
 use potluck_proto::stripe::Scheme;
 
@@ -22,7 +23,7 @@ const FOLDER: &str = "scheme/";
 /// All clusters larger than this have the same default scheme.
 const DIFFERENT: usize = 2 * scheme::DEFAULT_SHARDS_LIMIT;
 
-/// The name recorded when the cluster's size decides.
+/// The name recorded when the planner decides.
 const BY_SIZE: &str = "auto";
 
 fn name_of(chosen: Option<Scheme>) -> String {
@@ -37,10 +38,11 @@ fn chosen(name: &[u8]) -> Option<Option<Scheme>> {
 
 /// Whether `taken` looks like a scheme that an older program adopted from a commit's stripe, given the real choice.
 fn is_from_a_commit(taken: Scheme, chosen: Option<Scheme>, nodes: usize) -> bool {
-    let suggested = |nodes| scheme::default_scheme(nodes, ASSUMED_UPTIME);
+    let suggested =
+        |nodes| [scheme::default_scheme(nodes, ASSUMED_UPTIME), Planner::of_equals(nodes, ASSUMED_UPTIME).scheme()];
     match chosen {
         Some(chosen) => taken != chosen && taken == spine_scheme(chosen),
-        None => (1..=nodes.min(DIFFERENT)).any(|nodes| taken == spine_scheme(suggested(nodes))),
+        None => (1..=nodes.min(DIFFERENT)).flat_map(suggested).any(|scheme| taken == spine_scheme(scheme)),
     }
 }
 
@@ -85,7 +87,7 @@ impl Session {
         self.change_profile(|profile| home::VaultSettings { scheme, noted: Some(name_of(scheme)), ..profile })
     }
 
-    /// The choice recorded in the vault. `Some(None)` lets the cluster's size decide; `None` means that only older
+    /// The choice recorded in the vault. `Some(None)` lets the planner decide; `None` means that only older
     /// programs have written.
     pub(in crate::session) async fn noted_scheme(&self, state: &State) -> Result<Option<Option<Scheme>>, SessionError> {
         let reader = self.reader(&State { root: state.snapshots.clone(), ..state.clone() });

@@ -38,8 +38,8 @@ use crate::vault::{NodeStore, StoredObject, VaultError};
 /// Most batches being sealed or waiting to be packed.
 const SEALING: usize = 3;
 
-/// Most bytes of shards that one stripe may have.
-const CODED_LIMIT: usize = 52 << 20;
+/// Most bytes of shards that one stripe may have, so that the next ones can be under way with it.
+const CODED_LIMIT: usize = UNDER_WAY / STRIPES;
 
 /// Most shard bytes being coded and placed. Further stripes wait.
 const UNDER_WAY: usize = 78 << 20;
@@ -679,7 +679,9 @@ impl Upload {
 
 /// Data bytes at which a stripe is closed. Schemes with much parity close early to bound memory.
 fn full_at(scheme: Scheme) -> usize {
-    DATA_LIMIT.min(CODED_LIMIT / scheme.n() * scheme.k())
+    let most = (CODED_LIMIT / scheme.n() * scheme.k()).clamp(1 << 18, DATA_LIMIT);
+    // A length that needs no padding.
+    most - most % (most.next_power_of_two() / 16)
 }
 
 /// Codes a stripe and puts it on the ring.

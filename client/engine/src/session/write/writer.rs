@@ -149,7 +149,7 @@ impl Session {
         let former = if self.is_guest() { Vec::new() } else { self.former(&heads.heads).await };
         let mut base = self.state_of(&heads).await?;
         self.follow_scheme(&base).await?;
-        let scheme = self.scheme();
+        let scheme = self.scheme_for_now();
         self.can_store(scheme).await?;
         let signer =
             pack::Writer { cert: self.inner.cert.clone(), key: self.inner.secrets.device.clone(), born: sweep };
@@ -180,7 +180,7 @@ impl Session {
             lost.supersede(&mut joined);
             seat.forget_chunks()?;
         }
-        if self.holds_nothing(&base).await? {
+        if self.inner.profile().coded.is_some_and(|coded| scheme.m() < coded.m()) || self.holds_nothing(&base).await? {
             self.set_coded(scheme)?;
         }
         Ok(Writer {
@@ -211,17 +211,17 @@ impl Session {
 
     /// Fails early if nothing can be stored with this device's scheme, unless the vault records another by now.
     async fn can_store_as_recorded(&self, heads: &Heads) -> Result<(), SessionError> {
-        let scheme = self.scheme();
+        let scheme = self.scheme_for_now();
         let Err(refusal) = self.can_store(scheme).await else { return Ok(()) };
         let follow = async { self.follow_scheme(&self.state_of(heads).await?).await };
         match tokio::time::timeout(SCHEME_WAIT, follow).await {
-            Ok(Ok(())) if self.scheme() != scheme => Ok(()),
+            Ok(Ok(())) if self.scheme_for_now() != scheme => Ok(()),
             _ => Err(refusal),
         }
     }
 
     /// Fails if the cluster is too small for the scheme, or too many nodes are known to be down.
-    async fn can_store(&self, scheme: Scheme) -> Result<(), SessionError> {
+    pub(in crate::session) async fn can_store(&self, scheme: Scheme) -> Result<(), SessionError> {
         let (cluster, needed) = (&self.inner.cluster, scheme.degraded_minimum());
         let ring = cluster.members().ring();
         scheme::fits(scheme, ring.len())?;

@@ -4,13 +4,14 @@ use std::collections::BTreeMap;
 
 use potluck_proto::id::{ClusterId, NodeId};
 use potluck_proto::member::MemberTable;
+use potluck_proto::planner::{Odds, Planner, Room};
 use potluck_proto::ring::Ring;
 use potluck_proto::stripe::Scheme;
 use potluck_proto::verdict::{Member, Overview, State};
 use potluck_proto::wire::StatusReply;
 
 use crate::cluster::NodeStatus;
-use crate::session::{Session, SessionError, room_on_nodes};
+use crate::session::{Session, SessionError};
 use crate::tasks::{Observer, waiting};
 
 /// What the members report, and the verdict on it.
@@ -21,10 +22,13 @@ pub struct Reports {
     pub overview: Overview,
     /// Members and former members, by zone and id.
     pub nodes: Vec<NodeStatus>,
-    /// How new data is coded. Without a vault it is the default for the cluster's size.
+    /// How new data is coded. Without a vault it is the planner's choice.
     pub scheme: Scheme,
     /// One zone may hold more of a stripe than the scheme allows.
     pub few_zones: bool,
+    /// The prospects of the vault's weakest data, as far as this device knows it. Without a vault, of new data.
+    pub odds: Odds,
+    room: Room,
     labels: BTreeMap<NodeId, String>,
 }
 
@@ -41,14 +45,17 @@ impl Reports {
         nodes.sort_by(|left, right| (left.record.cert.zone(), left.node).cmp(&(right.record.cert.zone(), right.node)));
         let overview = Overview::of(table, replies(&nodes), narrowest);
         let few_zones = ring.has_few_zones(scheme);
-        Self { cluster: table.cluster(), overview, nodes, scheme, few_zones, labels: table.labels() }
+        let heard: BTreeMap<_, _> = replies(&nodes).collect();
+        let (room, odds) = (Room::of(table, scheme, |node| heard.get(node).copied()), Planner::of(table).odds(scheme));
+        Self { cluster: table.cluster(), overview, nodes, scheme, few_zones, odds, room, labels: table.labels() }
     }
 
     /// Asks all members, as a device of a vault.
     pub async fn through_vault(observer: &dyn Observer, session: &Session) -> Result<Self, SessionError> {
         let view = session.cluster().refresh().await?;
         let nodes = waiting(observer, "the nodes' reports", session.cluster().status_for_verdict()).await;
-        Ok(Self::new(&view.table, &view.ring, nodes, session.scheme(), Some(session.fewest_shards())))
+        let odds = Planner::of(&view.table).odds(session.weakest_known());
+        Ok(Self { odds, ..Self::new(&view.table, &view.ring, nodes, session.scheme(), Some(session.fewest_shards())) })
     }
 
     /// The members that answered.
@@ -74,7 +81,13 @@ impl Reports {
     /// About how many bytes of files the nodes can still take.
     #[must_use]
     pub fn room(&self) -> u64 {
-        room_on_nodes(&self.nodes, self.scheme)
+        self.room.bytes
+    }
+
+    /// A sentence about the machines that limit the room, if some do.
+    #[must_use]
+    pub fn room_limit(&self) -> Option<&str> {
+        self.room.limit.as_deref()
     }
 
     /// How many machines are in each state.

@@ -6,7 +6,7 @@ use std::path::Path;
 use anyhow::bail;
 use potluck_node::identity::{self, IdentityError};
 use potluck_proto::member::Standing;
-use potluck_proto::scheme::{ASSUMED_UPTIME, default_scheme};
+use potluck_proto::planner::Planner;
 use potluck_proto::transport::CallError;
 
 use crate::cli::failure::{self, Missing, NotCertain};
@@ -33,5 +33,5 @@ pub(crate) async fn through_node(screen: &Screen, data: &Path) -> anyhow::Result
         Some(NodeStatus { node, record: (**record).clone(), standing, answer })
     });
     let ring = table.ring();
-    Ok(Reports::new(&table, &ring, nodes.collect(), default_scheme(ring.len().max(1), ASSUMED_UPTIME), None))
+    Ok(Reports::new(&table, &ring, nodes.collect(), Planner::of(&table).scheme(), None))
 }

@@ -1,0 +1,110 @@
+//! Measures how much of the time this node runs, for the planner. Layout of its file: FORMAT.md.
+//!
+//! It compares the node's running time with the calendar. A wrong clock spoils one sample, which weighs a week at most.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use potluck_proto::durable;
+use potluck_proto::encoding::{Decoder, Encoder};
+use potluck_proto::sync::Mutex;
+
+const FILE: &str = "attendance";
+
+const DAY_MS: u64 = 86_400_000;
+
+/// Nothing is said before so much was measured, and one absence counts for no more.
+const WEEK_MS: u64 = 7 * DAY_MS;
+
+/// Older samples fade, so that all together weigh this much.
+const MEMORY_MS: u64 = 60 * DAY_MS;
+
+/// The published figure changes by at least so many percent, or schemes would change from day to day.
+const STEP: u8 = 5;
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+struct Measured {
+    /// The time of day and the running time at the last sample.
+    at_ms: u64,
+    running_ms: u64,
+    /// The time that the samples cover, and the part of it in which the node ran.
+    seen_ms: u64,
+    up_ms: u64,
+    percent: Option<u8>,
+}
+
+impl Measured {
+    fn next(self, at_ms: u64, running_ms: u64) -> Self {
+        if self.at_ms == 0 || at_ms < self.at_ms || running_ms < self.running_ms {
+            return Self { at_ms, running_ms, ..self };
+        }
+        let seen = (at_ms - self.at_ms).min(WEEK_MS);
+        if seen < DAY_MS {
+            return self;
+        }
+        let kept = self.seen_ms.min(MEMORY_MS - seen);
+        let kept_up = (self.up_ms as f64 / self.seen_ms.max(1) as f64).min(1.0) * kept as f64;
+        let (seen_ms, up_ms) = (kept + seen, kept_up as u64 + seen.min(running_ms - self.running_ms));
+        let now = ((100 * up_ms + seen_ms / 2) / seen_ms) as u8;
+        let percent = self.percent.filter(|said| said.abs_diff(now) < STEP).or((seen_ms >= WEEK_MS).then_some(now));
+        Self { at_ms, running_ms, seen_ms, up_ms, percent }
+    }
+
+    fn decode(bytes: &[u8]) -> Option<Self> {
+        let mut decoder = Decoder::new(bytes);
+        let mut time = || decoder.u64("time").ok();
+        let (at_ms, running_ms, seen_ms, up_ms) = (time()?, time()?, time()?, time()?);
+        Some(Self { at_ms, running_ms, seen_ms, up_ms, percent: decoder.u8("percent").ok().filter(|it| *it <= 100) })
+    }
+}
+
+pub(crate) struct Attendance {
+    file: PathBuf,
+    measured: Mutex<Measured>,
+}
+
+impl Attendance {
+    /// Measuring begins anew if the file is missing or damaged.
+    pub(super) fn open(folder: &Path) -> io::Result<Self> {
+        let file = folder.join(FILE);
+        let measured = durable::read(&file)?.and_then(|bytes| Measured::decode(&bytes)).unwrap_or_default();
+        Ok(Self { file, measured: Mutex::new(measured) })
+    }
+
+    /// The uptime to publish.
+    pub(crate) fn percent(&self) -> Option<u8> {
+        self.measured.lock().percent
+    }
+
+    /// Takes a sample if the last is a day old. Blocks on the disk.
+    pub(super) fn sample(&self, at_ms: u64, running_ms: u64) -> io::Result<()> {
+        let before = *self.measured.lock();
+        let next = before.next(at_ms, running_ms);
+        if next != before {
+            let mut encoder = Encoder::new();
+            encoder.u64(next.at_ms).u64(next.running_ms).u64(next.seen_ms).u64(next.up_ms);
+            durable::replace(&self.file, encoder.u8(next.percent.unwrap_or(u8::MAX)).as_slice())?;
+            *self.measured.lock() = next;
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_desktop_that_runs_six_hours_a_day_says_so_after_a_week() {
+        let folder = tempfile::tempdir().unwrap();
+        let open = || Attendance::open(folder.path()).unwrap();
+        for day in 1..=70 {
+            open().sample(day * DAY_MS, day * DAY_MS / 4).unwrap();
+            assert_eq!(open().percent(), (day > 7).then_some(25), "day {day}");
+        }
+        for wrong_day in [9000, 1] {
+            open().sample(wrong_day * DAY_MS, 70 * DAY_MS / 4).unwrap();
+            assert_eq!(open().percent(), Some(25));
+        }
+    }
+}

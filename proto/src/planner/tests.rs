@@ -1,0 +1,111 @@
+//! The planner's promises, on chosen and on random disks.
+
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+
+use super::*;
+use crate::scheme::file_readability;
+
+const MB: u64 = 1_000_000;
+
+fn of(text: &str) -> Scheme {
+    text.parse().unwrap()
+}
+
+fn machine(megabytes: u64) -> Machine {
+    Machine { capacity: megabytes * MB, zone: String::new(), uptime: ASSUMED_UPTIME }
+}
+
+fn disks(megabytes: &[u64]) -> Planner {
+    Planner::new(megabytes.iter().copied().map(machine))
+}
+
+/// Three to twelve disks that differ up to a hundredfold.
+fn unequal(seed: u64) -> Vec<u64> {
+    let mut rng = StdRng::seed_from_u64(seed);
+    (0..rng.random_range(3..=12)).map(|_| (50_000.0 * 100_f64.powf(rng.random())) as u64).collect()
+}
+
+#[test]
+fn equal_machines_get_the_schemes_of_the_manual() {
+    let schemes = (0..=12).chain([16, 20, 30, 300]).map(|count| Planner::of_equals(count, 0.8).scheme().to_string());
+    let expected = "1+0 1+0 1+1 1+2 2+2 2+3 2+4 3+4 3+5 4+5 4+6 5+6 5+7 7+8 7+10 7+11 7+11";
+    assert_eq!(schemes.collect::<Vec<_>>().join(" "), expected);
+}
+
+#[test]
+fn unequal_disks_get_the_room_of_any_scheme_that_is_as_good() {
+    for seed in 0..500 {
+        let sizes = unequal(seed);
+        let planner = disks(&sizes);
+        let chosen = planner.scheme();
+        assert!(chosen.m() >= if sizes.len() > 3 { 2 } else { 1 }, "{sizes:?}: {chosen}");
+        let all = (1..=sizes.len()).flat_map(|n| (1..=n).map(move |k| Scheme::new(k, n - k).unwrap()));
+        let as_good =
+            all.filter(|it| it.m() >= chosen.m() && planner.odds(*it).readable >= planner.odds(chosen).readable);
+        let best = as_good.map(|scheme| planner.room(scheme)).max().unwrap();
+        assert!(planner.room(chosen) >= best / 10 * 8, "{sizes:?}: {chosen}");
+    }
+}
+
+#[test]
+fn a_tiny_disk_costs_the_others_no_room() {
+    let room = |sizes: &[u64]| disks(sizes).room(disks(sizes).scheme());
+    for sizes in (0..500).map(unequal).chain((2..=12).map(|count| vec![5000; count])) {
+        assert!(room(&[&sizes[..], &[40]].concat()) >= room(&sizes), "{sizes:?}");
+    }
+    assert_eq!(disks(&[20, 100, 400]).scheme(), of("1+1"));
+    assert_eq!(disks(&[20, 100, 400, 400]).scheme(), of("1+2"));
+}
+
+#[test]
+fn machines_that_are_often_off_get_more_parity_and_steady_ones_no_less() {
+    let with =
+        |uptimes: &[f64]| Planner::new(uptimes.iter().map(|&uptime| Machine { uptime, ..machine(1000) })).scheme();
+    assert_eq!(with(&[1.0; 8]), of("3+5"));
+    assert_eq!(with(&[0.4; 8]), of("2+6"));
+    assert_eq!(with(&[0.95, 0.95, 0.3, 0.3, 0.3, 0.3, 0.3, 0.3]), of("2+6"));
+    for odd in [0.0, f64::NAN, f64::INFINITY] {
+        assert!(with(&[odd; 8]).m() >= 2);
+    }
+    assert!(Planner::new(vec![Machine { capacity: u64::MAX, ..machine(0) }; 6]).scheme().m() >= 2);
+}
+
+#[test]
+fn data_survives_a_zone_where_that_costs_under_half_of_the_room() {
+    let zones = "aaaaaabc".chars().map(|zone| Machine { zone: zone.into(), ..machine(1000) });
+    assert_eq!(Planner::new(zones).scheme(), of("2+5"));
+}
+
+#[test]
+fn the_odds_of_equal_machines_have_their_closed_values() {
+    for (scheme, nodes) in [("2+2", 4), ("2+2", 8), ("3+5", 8), ("4+4", 30), ("1+0", 1)] {
+        let (found, scheme) = (Planner::of_equals(nodes, 0.8).odds(of(scheme)).readable, of(scheme));
+        assert!((found - file_readability(scheme, nodes, 0.8, 64)).abs() < 1e-9, "{scheme} on {nodes}: {found}");
+    }
+    let alone = Planner::of_equals(1, 0.8);
+    assert!((alone.odds(of("1+0")).yearly_loss - (1.0 - 0.98_f64.powi(12))).abs() < 1e-4);
+    assert_eq!(alone.odds(of("1+2")), alone.odds(of("1+0")));
+    assert_eq!(alone.odds(of("2+2")).yearly_loss, 1.0);
+}
+
+#[test]
+fn a_narrowed_scheme_needs_no_more_machines_than_are_up() {
+    let schemes = [8, 6, 5, 4, 3].map(|up| narrowed(of("3+5"), up).to_string());
+    assert_eq!(schemes, ["3+5", "3+5", "3+4", "3+2", "3+2"]);
+    assert_eq!(narrowed(of("1+1"), 1), of("1+1"));
+}
+
+#[test]
+fn a_growing_cluster_does_not_recode_at_every_join() {
+    let (mut stored, mut recodes) = (of("1+0"), Vec::new());
+    for nodes in 1..=12 {
+        let planned = Planner::of_equals(nodes, 0.8).scheme();
+        if is_worth_recoding(stored, planned, nodes) {
+            stored = planned;
+            recodes.push(nodes);
+        }
+    }
+    assert_eq!(recodes, [2, 3, 5, 8]);
+    assert!(is_worth_recoding(of("2+2"), of("1+2"), 3), "the fourth machine has left");
+}
