@@ -91,9 +91,11 @@ impl Case<'_> {
 
     fn thin(&self, spare: i64) -> Verdict {
         let amount = self.amount(&self.found.weakest);
+        // A machine that is away may still have the rest.
+        let fate = if self.found.away.is_empty() { "may be lost" } else { "cannot be read" };
         let risk = match spare {
-            0 => format!("if one more machine fails, {amount} cannot be read"),
-            _ => format!("one more machine may fail, after that {amount} cannot be read"),
+            0 => format!("if one more machine fails, {amount} {fate}"),
+            _ => format!("one more machine may fail, after that {amount} {fate}"),
         };
         let advice = match (self.found.stuck, self.repair()) {
             _ if self.is_shut() => self.how_to_open(),
