@@ -530,7 +530,7 @@ impl Session {
 
     /// Finds the weak data of a state and its snapshots. Reads all their trees.
     pub async fn weak(&self, state: &State) -> Result<Weak, SessionError> {
-        upkeep::recoding::weak(self, state).await
+        upkeep::recoding::weak(self, state, None).await
     }
 
     /// A warning with advice, if this device knows that older data has a weaker scheme, and may mend that.

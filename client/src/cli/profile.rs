@@ -210,7 +210,7 @@ pub(super) async fn run_profile(args: Run, options: &Options, screen: &Screen) -
     Ok(routine.exit())
 }
 
-/// The step that spreads a founder's first backups, if that is due. It has the speed limits of `like`.
+/// The step that stores weak data again, if that is due. It has the speed limits of `like`.
 fn spreading(profile: &Path, like: &Options) -> Result<Option<Step>, SessionError> {
     let Options { limit_upload, limit_download, .. } = *like;
     Ok(to_spread(profile)?.map(|(home, vault)| {

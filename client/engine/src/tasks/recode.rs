@@ -6,10 +6,14 @@ use super::{Notice, Observer, TaskError, waiting};
 use crate::exit::ExitCode;
 use crate::session::{Moved, Progress, Session, SessionError, State, Weak, Writer};
 
+/// Bytes that one night stores again. They take about an hour on a line of 10 Mbit/s.
+const NIGHTLY_BYTES: u64 = 4 << 30;
+
 /// The weak data of a vault, as it was last found.
 pub struct Recode<'a> {
     session: &'a Session,
     weak: Weak,
+    is_nightly: bool,
 }
 
 /// The outcome of a recode.
@@ -47,8 +51,32 @@ impl Recoded {
 impl<'a> Recode<'a> {
     /// Finds the weak data of a state and its snapshots. It changes nothing.
     pub async fn plan(session: &'a Session, state: &State, observer: &dyn Observer) -> Result<Self, TaskError> {
-        let weak = waiting(observer, "nodes to tell how everything is coded", session.weak(state)).await?;
-        Ok(Self { session, weak })
+        Self::within(session, state, None, observer).await
+    }
+
+    /// Finds what one night should store again unasked: the weakest data, as far as the night's budget and the room go.
+    /// Data without any parity has no budget. Returns `None` while too few machines are up for the full scheme.
+    pub async fn plan_night(
+        session: &'a Session,
+        state: &State,
+        observer: &dyn Observer,
+    ) -> Result<Option<Self>, TaskError> {
+        if session.scheme_for_now() != session.scheme() {
+            return Ok(None);
+        }
+        let budget = if session.weakest_known().m() == 0 { u64::MAX } else { NIGHTLY_BYTES };
+        Self::within(session, state, Some(budget.min(session.room_to_move().await)), observer).await.map(Some)
+    }
+
+    async fn within(
+        session: &'a Session,
+        state: &State,
+        budget: Option<u64>,
+        observer: &dyn Observer,
+    ) -> Result<Self, TaskError> {
+        let weak =
+            waiting(observer, "nodes to tell how everything is coded", session.weak_within(state, budget)).await?;
+        Ok(Self { session, weak, is_nightly: budget.is_some() })
     }
 
     /// What is left to do.
@@ -69,7 +97,8 @@ impl<'a> Recode<'a> {
         let committed = writer.commit().await?;
         observer.notice(Notice::Conflicts(&committed.conflicts));
         // Another device may have written with the old scheme meanwhile.
-        *self = Self::plan(self.session, &self.session.state().await?, observer).await?;
+        *self =
+            Self::within(self.session, &self.session.state().await?, self.is_nightly.then_some(0), observer).await?;
         Ok(Recoded {
             chunks,
             left,
@@ -82,10 +111,10 @@ impl<'a> Recode<'a> {
         })
     }
 
-    /// Records that no data is weak, if that is known. Call it after the prune: until then, each night tries again.
+    /// Records the weakest scheme, if that is known. Call it after the prune: until then, each night tries again.
     pub fn finish(self) -> Result<(), TaskError> {
         if self.weak.is_empty() && self.weak.unread == 0 {
-            self.session.set_coded(self.session.scheme())?;
+            self.session.set_recoded(self.weak.rest.unwrap_or(self.session.scheme()))?;
         }
         Ok(())
     }

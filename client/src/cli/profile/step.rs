@@ -73,7 +73,7 @@ impl Step {
             Self::Forget(forget) => Command::Forget(*forget),
             Self::Prune(prune) => Command::Prune(prune),
             Self::Check(check) => Command::Check(check),
-            Self::Recode(own) => Command::Vault(VaultCommand::Recode(Recode::with_prune(own))),
+            Self::Recode(own) => Command::Vault(VaultCommand::Recode(Recode::nightly(own))),
         };
         Box::pin(run(command, options.clone(), screen)).await.map(Ending::of)
     }

@@ -25,25 +25,36 @@ space until --prune or 'potluck prune'."
 )]
 pub(crate) struct Recode {
     /// Only show what would be recoded
-    #[arg(long)]
+    #[arg(short = 'n', long)]
     dry_run: bool,
     /// Also free the old copies, as 'potluck prune' does
     #[arg(long, conflicts_with = "dry_run")]
     prune: bool,
+    #[arg(skip)]
+    is_nightly: bool,
     #[command(flatten)]
     pub(crate) options: Options,
 }
 
 impl Recode {
-    /// `vault recode --prune`.
-    pub(crate) fn with_prune(options: Options) -> Self {
-        Self { dry_run: false, prune: true, options }
+    /// `vault recode --prune`, for one night's part of the data.
+    pub(crate) fn nightly(options: Options) -> Self {
+        Self { dry_run: false, prune: true, is_nightly: true, options }
     }
 }
 
 pub(crate) async fn recode(context: &Context<'_>, recode: Recode) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
-    let mut planned = task::Recode::plan(&session, &context.state(&session, false).await?, context.screen).await?;
+    let state = context.state(&session, false).await?;
+    let planned = match recode.is_nightly {
+        true => task::Recode::plan_night(&session, &state, context.screen).await?,
+        false => Some(task::Recode::plan(&session, &state, context.screen).await?),
+    };
+    let Some(mut planned) = planned else {
+        context.screen.remark("Older data stays as it is tonight: too few machines are up")?;
+        session.close().await;
+        return Ok(ExitCode::Success);
+    };
     let weak = planned.weak();
     if weak.unread > 0 {
         let parts = human::count(weak.unread, "part");
@@ -52,7 +63,9 @@ pub(crate) async fn recode(context: &Context<'_>, recode: Recode) -> anyhow::Res
         ));
     }
     let mut code = ExitCode::Success;
-    if recode.dry_run || weak.is_empty() {
+    if recode.is_nightly && weak.is_empty() {
+        context.screen.remark("No older data is recoded tonight: none needs it, or there is no room for it")?;
+    } else if recode.dry_run || weak.is_empty() {
         describe(context, &session, weak)?;
     } else {
         code = convert(context, &session, &mut planned).await?;

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, HashSet};
 
 use futures_util::stream::{self, BoxStream, StreamExt};
 use potluck_proto::id::StripeId;
+use potluck_proto::planner::{is_worth_recoding, losses_survived};
 use potluck_proto::stripe::{Scheme, SignedHeader};
 
 use crate::cluster::ReadError;
@@ -25,6 +26,8 @@ pub struct Weak {
     pub bytes: u64,
     /// Unreadable tree parts. The data below them may be weak too.
     pub unread: u64,
+    /// The weakest scheme among the stripes that were passed over, if it is weaker than that of new data.
+    pub(crate) rest: Option<Scheme>,
 }
 
 impl Weak {
@@ -41,24 +44,43 @@ impl Weak {
     }
 }
 
-pub(in crate::session) async fn weak(session: &Session, state: &State) -> Result<Weak, SessionError> {
+/// Finds all weak data. With a `budget` in bytes, it finds only the weakest of the data that is worth recoding unasked.
+pub(in crate::session) async fn weak(
+    session: &Session,
+    state: &State,
+    budget: Option<u64>,
+) -> Result<Weak, SessionError> {
     session.follow_scheme(state).await?;
     let ((needed, broken), goal) = (session.needed(state).await?, session.scheme());
-    let (mut headers, mut stripes) = (session.headers(needed.keys().copied().collect()), HashSet::new());
+    let nodes = session.cluster().members().ring().len().max(goal.n());
+    // An unknown stripe counts as the weakest, so that it is either moved or reported.
+    let survived = |scheme: Option<Scheme>| scheme.map(|scheme| losses_survived(scheme, nodes));
+    let (mut headers, mut found) = (session.headers(needed.keys().copied().collect()), Vec::new());
     while let Some((stripe, header)) = headers.next().await {
-        // An unknown stripe counts as weak, so that it is either moved or reported.
-        if !header.is_ok_and(|header| header.scheme.m() >= goal.m()) {
-            stripes.insert(stripe);
+        let scheme = header.ok().map(|header| header.scheme);
+        found.extend((survived(scheme) < Some(goal.m())).then_some((scheme, stripe)));
+    }
+    found.sort_by_key(|(scheme, stripe)| (survived(*scheme), *stripe));
+    let mut weak = Weak { unread: broken.len() as u64, ..Weak::default() };
+    for (scheme, stripe) in found {
+        let bytes = weak.bytes + needed.get(&stripe).copied().unwrap_or(0);
+        let is_due = |(old, budget)| is_worth_recoding(old, goal, nodes) && bytes <= budget;
+        if scheme.zip(budget).is_none_or(is_due) {
+            weak.stripes.insert(stripe);
+            weak.bytes = bytes;
+        } else {
+            weak.rest = weak.rest.or(scheme);
         }
     }
-    let bytes = stripes.iter().filter_map(|stripe| needed.get(stripe)).sum();
-    Ok(Weak { bytes, stripes, unread: broken.len() as u64 })
+    Ok(weak)
 }
 
 pub(in crate::session) fn coding_doubt(session: &Session) -> Option<String> {
-    let (coded, scheme) = (session.inner.profile().coded?, session.scheme());
-    (coded.m() < scheme.m() && session.may_remove().is_ok()).then(|| {
-        let bears = match coded.m() {
+    let (coded, scheme, nodes) = (session.weakest_known(), session.scheme(), session.cluster().members().ring().len());
+    let matters =
+        is_worth_recoding(coded, scheme, nodes) || session.chosen_scheme().is_some_and(|it| coded.m() < it.m());
+    (matters && session.may_remove().is_ok()).then(|| {
+        let bears = match losses_survived(coded, nodes) {
             0 => "is lost with any node that holds a part of it".to_string(),
             1 => "survives the loss of only one node".to_string(),
             losses => format!("survives the loss of only {losses} nodes"),
@@ -80,6 +102,19 @@ pub(in crate::session) fn set_coded(session: &Session, scheme: Scheme) -> Result
 }
 
 impl Session {
+    /// Records the weakest scheme that a recode has left, also for this machine's nightly device.
+    pub(crate) fn set_recoded(&self, scheme: Scheme) -> Result<(), SessionError> {
+        if let Some(nightly) = self.folder().nightly_device() {
+            nightly.set_profile(&home::VaultSettings { coded: Some(scheme), ..nightly.profile()? })?;
+        }
+        self.set_coded(scheme)
+    }
+
+    /// See [`weak`].
+    pub(crate) async fn weak_within(&self, state: &State, budget: Option<u64>) -> Result<Weak, SessionError> {
+        weak(self, state, budget).await
+    }
+
     /// The weakest scheme of the vault's data, as far as this machine knows.
     pub(crate) fn weakest_known(&self) -> Scheme {
         self.folder().weakest_coded(self.cluster().members().ring().len()).unwrap_or(self.scheme())
@@ -126,6 +161,8 @@ impl Writer {
     /// A concurrent commit may bring old locations back. Check with [`Session::weak`].
     pub async fn recode(&mut self, weak: &Weak, progress: &Progress) -> Result<Moved, SessionError> {
         self.session.may_remove()?;
+        // The scheme for a night with many sleepers would gain nothing.
+        self.session.can_store(self.session.scheme()).await?;
         self.forget_chunks();
         self.vacate(&weak.stripes, &HashSet::new(), progress).await
     }

@@ -87,7 +87,7 @@ pub(in crate::session) fn worth_moving(mut stripes: Vec<Sparse>, mut room: u64) 
 
 impl Session {
     /// Bytes that a prune can move before it has freed any. A prune that runs out of room frees nothing.
-    pub(in crate::session) async fn room_to_move(&self) -> u64 {
+    pub(crate) async fn room_to_move(&self) -> u64 {
         let scheme = self.scheme_for_now();
         let (quota, nodes) = tokio::join!(self.quota(), self.inner.cluster.status());
         let by_quota = quota.map(|quota| quota.room(scheme).saturating_add(MOVED_ABOVE * scheme.k() as u64));
