@@ -459,7 +459,7 @@ case_leaving_hands_the_data_over_first() {
     says 'only machine'
     joins bob 4812
     ends 5 as bob potluck leave --yes
-    says 'no other place.*until there are 5. Nothing was changed'
+    says 'no other place.*another machine invited. Nothing was changed'
     never_says 'that are away'
     [ -e bob/keys/default/nightly ]
     # A leave that cannot end is called off.

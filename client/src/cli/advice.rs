@@ -6,9 +6,6 @@ use crate::tasks::TaskError;
 use crate::tasks::prune::STATE;
 use crate::tasks::selection::FEWEST_DIGITS;
 
-/// In a smaller cluster the default scheme uses every machine, and so would a newcomer's vault.
-const SPARING: u64 = 5;
-
 /// The end of the error's message, with its first punctuation. It may be empty.
 pub(super) fn after(error: &anyhow::Error) -> String {
     error.downcast_ref().map(after_task).or_else(|| error.downcast_ref().map(after_machine)).unwrap_or_default()
@@ -112,22 +109,7 @@ fn after_obstacle(obstacle: &Obstacle) -> String {
         Obstacle::Alone | Obstacle::CutOff => String::new(),
         Obstacle::Needed { up, all, .. } => {
             let wait = if up == all { "" } else { "wait for the machines that are away, or " };
-            match all + 1 < SPARING {
-                true => format!(". To leave safely, {wait}have machines invited until there are {SPARING}"),
-                false => format!(". To leave safely, {wait}have another machine invited"),
-            }
+            format!(". To leave safely, {wait}have another machine invited")
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use potluck_proto::scheme::{ASSUMED_UPTIME, default_scheme};
-
-    use super::SPARING;
-
-    #[test]
-    fn a_machine_is_to_spare_from_the_size_that_is_advised() {
-        assert!((1..100).all(|nodes| (default_scheme(nodes, ASSUMED_UPTIME).n() < nodes) == (nodes as u64 >= SPARING)));
     }
 }

@@ -245,7 +245,7 @@ async fn a_node_that_cannot_become_empty_says_so_when_it_is_asked_to_leave() {
     let (_, tree) = blocks::hash_shard(&data);
     assert!(core.store.put(&header, 0, &data, &tree, 0).unwrap());
     let said = operator::admin(core, &operator, leave.clone()).await.unwrap().text;
-    assert!(said.contains("1 of the stripes") && said.contains("4 nodes"), "{said}");
+    assert!(said.contains("1 of the stripes") && said.contains("2 nodes"), "{said}");
     assert!(core.leaving() && !core.left());
     core.store.trash(ShardKey { stripe: header.id(), index: 0 }, 0).unwrap();
     assert!(core.store.delete(ShardKey { stripe: header.id(), index: 0 }, 1).unwrap());

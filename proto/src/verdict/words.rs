@@ -121,6 +121,8 @@ impl Case<'_> {
 
     fn safe(&self, spare: i64) -> Verdict {
         let yes = match (self.found.stuck, self.repair()) {
+            // All machines have a shard: one has left a stripe that was as wide as the cluster.
+            (Some(Reason::TooFewNodes), _) if self.found.away.is_empty() => "Yes".into(),
             (Some(_), _) => "Yes, but repair cannot go on".into(),
             (None, Some(repair)) => format!("Yes, and {repair}"),
             (None, None) => "Yes".into(),

@@ -1,5 +1,6 @@
 //! Empties a leaving node. Each shard goes to its home. If that is away, full or excluded, it goes to the next node
-//! without a shard of the stripe, so that one full disk cannot block the departure.
+//! without a shard of the stripe, so that one full disk cannot block the departure. A stripe that is wider than
+//! the remaining ring does without the shard.
 //!
 //! A node that calls itself a home keeps its copy. Any other holder might be leaving too, and hand its copy back. So
 //! the two sync their member tables before this node relies on it.
@@ -9,6 +10,7 @@ use std::sync::Arc;
 
 use potluck_proto::id::{NodeId, StripeId};
 
+use super::challenge::is_safe_with;
 use super::rebuild::{self, Sent};
 use crate::core::{Core, Renewal};
 use crate::membership::{View, exchange};
@@ -47,6 +49,11 @@ pub(super) async fn hand_on(core: &Arc<Core>, found: &Assessed) -> NodesByStripe
                         changed.extend([view.me, keeper]);
                     }
                 }
+                Handoff::Forgo(holders) => {
+                    if forgo(core, view, &mut told, (stripe, index), holders).await {
+                        changed.insert(view.me);
+                    }
+                }
                 Handoff::Send(mut targets) => {
                     targets.retain(|node| !taken.contains(node));
                     taken.extend(offer(core, view, stripe, index, targets).await);
@@ -56,6 +63,22 @@ pub(super) async fn hand_on(core: &Arc<Core>, found: &Assessed) -> NodesByStripe
         changed.extend(taken);
     }
     moved
+}
+
+/// Trashes a shard if all these `holders` stay, and prove theirs. Returns whether it did.
+async fn forgo(
+    core: &Arc<Core>,
+    view: &View,
+    told: &mut Told,
+    (stripe, index): (StripeId, usize),
+    holders: Vec<(NodeId, usize)>,
+) -> bool {
+    for (node, held) in holders {
+        if !(told.tell(core, node).await && is_safe_with(core, view, stripe, node, held).await) {
+            return false;
+        }
+    }
+    core.leaving() && rebuild::trash(core, stripe, index).await
 }
 
 /// Sends a shard to the first of `targets` that takes it, and returns that node.

@@ -483,15 +483,17 @@ pub(crate) async fn send(core: &Arc<Core>, view: &View, stripe: StripeId, index:
 
 /// Trashes a local shard once `home` has proved its own copy. Returns whether it did.
 pub(crate) async fn hand_over(core: &Arc<Core>, view: &View, stripe: StripeId, index: usize, home: NodeId) -> bool {
-    if !is_safe_with(core, view, stripe, home, index).await {
-        return false;
-    }
+    is_safe_with(core, view, stripe, home, index).await && trash(core, stripe, index).await
+}
+
+/// Trashes a local shard that its stripe can do without. Returns whether it did.
+pub(super) async fn trash(core: &Arc<Core>, stripe: StripeId, index: usize) -> bool {
     let shared = core.clone();
     let trash = move || shared.store.trash(ShardKey { stripe, index }, shared.running_ms());
     let trashed = core.executor.run(trash).await;
     match trashed {
         Ok(Ok(())) => {
-            tracing::debug!(stripe = %stripe.short(), index, home = %home.short(), "a surplus copy is trashed");
+            tracing::debug!(stripe = %stripe.short(), index, "a surplus copy is trashed");
             return true;
         }
         Ok(Err(error)) => tracing::error!(%error, "a surplus copy cannot be trashed"),

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use potluck_proto::id::{NodeId, StripeId};
+use potluck_proto::stripe::Scheme;
 
 use super::census::{Census, has, shards};
 use super::excess::{Relief, relief};
@@ -26,6 +27,14 @@ pub(in crate::repair) enum Handoff {
     Drop { keeper: NodeId, is_home: bool },
     /// It goes to the first of these nodes that takes it.
     Send(Vec<NodeId>),
+    /// The ring has no node for it. The stripe does without it, once these nodes have proved their own shards.
+    Forgo(Vec<(NodeId, usize)>),
+}
+
+/// The holders that a stripe needs in order to do without a leaving node's shard; `None` if the `ring` that remains has
+/// a node for each shard. The stripe keeps two shards to spare, or one if the ring has no more nodes.
+pub(crate) fn holders_to_forgo(scheme: Scheme, ring: usize) -> Option<usize> {
+    (scheme.n() > ring).then(|| ring.clamp(scheme.k() + 1, scheme.k() + 2))
 }
 
 /// The result of a look.
@@ -90,7 +99,15 @@ impl Placement<'_> {
         let (me, walk) = (self.at.view.me, self.at.walk(self.stripe, self.census.scheme));
         let facts = self.census.facts(&walk, self.up);
         let assignment = plan::assignment(&facts);
+        let mut others = plan::holders(&facts);
+        others.retain(|(node, _)| *node != me && walk.contains(node));
+        // Each node that is up has a shard that counts. An absent one without a shard gets it from repair.
+        let is_saturated = others.len() == walk.iter().filter(|node| self.up.contains(node)).count();
+        let enough = holders_to_forgo(facts.scheme, walk.len()).filter(|it| is_saturated && *it <= others.len());
         let handoff = |index| {
+            if let Some(enough) = enough {
+                return Handoff::Forgo(others[..enough].to_vec());
+            }
             let home = assignment.home_of(index).filter(|home| *home != me && self.up.contains(home));
             match home.filter(|home| has(facts.live, home, index)).or_else(|| plan::keepers(&facts, me, index).next()) {
                 Some(keeper) => {

@@ -9,12 +9,14 @@ use std::time::Duration;
 use futures_util::stream::{self, StreamExt};
 use potluck_proto::human::rough;
 use potluck_proto::id::{NodeId, StripeId};
+use potluck_proto::stripe::Scheme;
 use potluck_proto::wire::{self, Code, StatusReply};
 
 use crate::core::Core;
 use crate::membership::View;
 use crate::repair::act::poll;
 use crate::repair::decide::census::Census;
+use crate::repair::decide::moves::holders_to_forgo;
 use crate::service::report;
 
 /// Most stripes whose width is checked, so that the operator gets an answer in seconds.
@@ -69,25 +71,27 @@ pub(super) async fn weigh(core: &Arc<Core>, now: bool) -> wire::AdminReply {
     wire::AdminReply { text, ..Default::default() }
 }
 
-/// A warning about stripes with more shards than there are nodes left; `None` if the first [`SCAN`] have none.
+/// A warning about stripes that need more nodes than are left; `None` if the first [`SCAN`] have none.
 fn too_wide(core: &Core, now: bool) -> Option<String> {
     let view = core.membership.view();
     let helps = |node: &&NodeId| **node != view.me && (!now || (view.is_up(node) && view.table.takes_shards(node)));
     let (left, how) = (view.ring.nodes().iter().filter(helps).count(), if now { " up and with room" } else { "" });
+    let ring = view.ring.nodes().iter().filter(|node| **node != view.me).count();
+    let needed = |scheme: Scheme| holders_to_forgo(scheme, ring).unwrap_or(scheme.n());
     let (mut after, mut seen, mut wide, mut widest) = (None, 0, 0_usize, 0);
     while seen < SCAN {
         let page = core.store.stripes(after, PAGE);
         let Some(last) = page.last() else { break };
         (after, seen) = (Some(*last), seen + page.len());
         for stripe in &page {
-            let n = core.store.held(stripe).first().map_or(0, |held| held.scheme.n());
+            let n = core.store.held(stripe).first().map_or(0, |held| needed(held.scheme));
             wide += usize::from(n > left);
             widest = widest.max(n);
         }
     }
     (wide > 0).then(|| {
         format!(
-            "Without this node {left} remain{how}, but {wide} of the stripes here are spread over as many as {widest} nodes: \
+            "Without this node {left} remain{how}, but {wide} of the stripes here need as many as {widest} nodes: \
              some of their shards have no other place, and this node cannot become empty before enough other nodes join"
         )
     })
@@ -152,9 +156,11 @@ impl Load {
             held.filter(|index| kept.insert(**index)).count() == 0
         };
         let walk = view.ring.walk_stripe(stripe, census.scheme);
-        let takers = walk.iter().filter(|node| *node != view.me && is_free(node)).collect();
+        let takers: Vec<NodeId> = walk.iter().filter(|node| *node != view.me && is_free(node)).collect();
         let shards = own(view, census).filter(|index| !kept.contains(index)).count();
-        Self { shards, bytes: census.len.into(), takers }
+        // A stripe that is wider than the ring does without the shards that no node could take.
+        let is_wide = census.scheme.n() > walk.iter().filter(|node| *node != view.me).count();
+        Self { shards: if is_wide { shards.min(takers.len()) } else { shards }, bytes: census.len.into(), takers }
     }
 }
 
