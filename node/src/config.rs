@@ -73,6 +73,8 @@ pub struct Config {
     pub limit_upload: Option<u64>,
     /// Bytes per second that it relays for others. 0 disables relaying.
     pub relay_budget: u64,
+    /// Bytes per day that it passes on for other homes' devices. 0 disables that.
+    pub helper_budget: u64,
     /// How long repair waits for a missing node while the margin is large.
     pub repair_lazy_after: Duration,
     /// How long a node stays away before it may be called lost.
@@ -165,6 +167,10 @@ pub struct Settings {
     #[arg(long, env = variable("POTLUCK_RELAY_BUDGET"), value_name = "SIZE", value_parser = ByteSize::speed)]
     #[serde(deserialize_with = "values::speed", alias = "relay-budget")]
     pub relay_budget: Option<ByteSize>,
+    /// Bytes per day that this node uploads to spread other homes' backups; 0 disables it. Default: 100GB
+    #[arg(long, env = variable("POTLUCK_HELPER_BUDGET"), value_name = "SIZE")]
+    #[serde(deserialize_with = "values::parsed", alias = "helper-budget")]
+    pub helper_budget: Option<ByteSize>,
     /// How long to wait before rebuilding an absent node's shards, while enough others are reachable. Default: 3d
     #[arg(long, env = variable("POTLUCK_REPAIR_LAZY_AFTER"), value_name = "TIME")]
     #[serde(deserialize_with = "values::parsed", alias = "repair-lazy-after")]
@@ -279,6 +285,8 @@ impl Settings {
             background_budget: Some(ByteSize(20_000_000)),
             limit_upload: None,
             relay_budget: Some(ByteSize(Limits::node().relay)),
+            // What a line of 10 Mbit/s carries in a day.
+            helper_budget: Some(ByteSize(100_000_000_000)),
             // A long weekend. With less, a cluster of home machines needlessly rebuilds most of its data every day.
             repair_lazy_after: Some(Span(3 * DAY)),
             lost_after: Some(Span(3 * DAY)),
@@ -305,6 +313,7 @@ impl Settings {
             background_budget: self.background_budget.or(below.background_budget),
             limit_upload: self.limit_upload.or(below.limit_upload),
             relay_budget: self.relay_budget.or(below.relay_budget),
+            helper_budget: self.helper_budget.or(below.helper_budget),
             repair_lazy_after: self.repair_lazy_after.or(below.repair_lazy_after),
             lost_after: self.lost_after.or(below.lost_after),
             trash_time: self.trash_time.or(below.trash_time),
@@ -351,6 +360,7 @@ impl Settings {
             background_budget: merged.background_budget.ok_or_else(|| need("background_budget"))?.0,
             limit_upload: merged.limit_upload.map(|size| size.0),
             relay_budget: merged.relay_budget.ok_or_else(|| need("relay_budget"))?.0,
+            helper_budget: merged.helper_budget.ok_or_else(|| need("helper_budget"))?.0,
             repair_lazy_after: time("repair_lazy_after", merged.repair_lazy_after, Duration::ZERO)?,
             lost_after: time("lost_after", merged.lost_after, tick)?,
             trash_time: time("trash_time", merged.trash_time, tick)?,

@@ -3,6 +3,7 @@
 mod alerts;
 mod attendance;
 mod blocking;
+mod helping;
 mod record;
 
 use std::collections::BTreeSet;
@@ -23,6 +24,7 @@ use tokio::time::Instant;
 
 pub use self::alerts::Alerts;
 use self::attendance::Attendance;
+use self::helping::Helping;
 use self::record::OwnRecord;
 pub use self::record::Renewal;
 pub(crate) use self::record::is_lost;
@@ -107,6 +109,8 @@ pub struct Core {
     pub(crate) activity: Activity,
     /// How much of the time it runs.
     pub(crate) attendance: Attendance,
+    /// The stripes that it spreads for devices.
+    pub(crate) helping: Helping,
     /// All metrics.
     pub metrics: Metrics,
     /// Stripes that need a look out of turn.
@@ -173,6 +177,7 @@ impl Core {
             record: OwnRecord::open(&folder, &membership.view())?,
             activity: Activity::open(&folder),
             attendance: Attendance::open(&folder)?,
+            helping: Helping::new(config.helper_budget),
             rolls: Rolls::open(&folder),
             quotas: Quotas::open(&folder)?,
             endings: Endings::open(&folder)?,

@@ -4,6 +4,7 @@ mod admission;
 mod operator;
 mod report;
 mod shards;
+mod spread;
 
 use std::sync::{Arc, Weak};
 
@@ -111,6 +112,7 @@ async fn answer(
             reply::Kind::Members(exchange::answer(&core.membership, &core.swim, (node, from), &call)?)
         }
         Kind::PutShard(call) => reply::Kind::PutShard(shards::put(core, caller, call, payload).await?),
+        Kind::Spread(call) => reply::Kind::Spread(spread::answer(core, caller, call, payload).await?),
         Kind::GetShard(call) => return shards::get(core, caller, call).await,
         Kind::HaveShards(call) => reply::Kind::HaveShards(shards::have(core, caller, call).await?),
         Kind::CheckShard(call) => reply::Kind::CheckShard(shards::check(core, caller, call).await?),

@@ -13,8 +13,9 @@ pub use messages::{
     Error, ExchangeHeads, FetchVault, FetchVaultReply, FollowSweep, FollowSweepReply, GetShard, GetShardReply,
     HaveShards, HaveShardsReply, HeadsReply, Hello, Holding, Introduce, Introduced, Knock, Knocked, Margin, Members,
     MembersReply, Memory, Moved, Parcel, ProveShard, ProveShardReply, PutShard, PutShardReply, Reach, ReadHeads,
-    Redeem, Redeemed, ReplicaList, Reply, Request, RollCall, Share, Short, Status, StatusReply, Steps, StoreStatus,
-    Summon, Summoned, Table, VaultBytes, VaultUse, VaultUseReply, WriteHead, admin, reach, reply, request, short,
+    Redeem, Redeemed, ReplicaList, Reply, Request, RollCall, Share, Short, Spread, SpreadReply, Status, StatusReply,
+    Steps, StoreStatus, Summon, Summoned, Table, VaultBytes, VaultUse, VaultUseReply, WriteHead, admin, reach, reply,
+    request, short,
 };
 
 /// The protocol versions that this program speaks, oldest and newest.

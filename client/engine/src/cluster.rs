@@ -15,6 +15,7 @@ pub mod gate;
 mod gather;
 mod headers;
 pub mod heads;
+mod helpers;
 pub mod join;
 mod latency;
 pub mod members;
@@ -79,6 +80,7 @@ pub struct Cluster {
     executor: Executor,
     cache: Arc<Cache>,
     unnamed: Arc<Unnamed>,
+    helpers: Arc<helpers::Helpers>,
     /// See [`Cluster::vital_zone`].
     vital_zone: Arc<OnceLock<String>>,
 }
@@ -96,6 +98,7 @@ impl Cluster {
             executor: parts.executor,
             cache: Arc::new(cache),
             unnamed: Arc::default(),
+            helpers: Arc::default(),
             vital_zone: Arc::default(),
         }
     }

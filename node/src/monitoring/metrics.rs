@@ -166,6 +166,8 @@ pub struct Metrics {
     uptime_seconds: Gauge,
     /// Bytes of packets that were relayed for others.
     pub relayed_bytes: IntCounter,
+    /// Bytes of shards that it has passed on for devices.
+    pub helped_bytes: IntCounter,
     /// Packets dropped because the relay budget was used up.
     pub relay_drops: IntCounter,
     /// How far the clock is ahead of other members' clocks; 0 while too few have reported theirs.
@@ -268,8 +270,9 @@ impl Metrics {
             loop_seconds: r.loop_histogram("loop_duration_seconds", "Time that a round of a background loop took")?,
             survey_age_seconds: r.float("survey_age_seconds", "Time since all stripes were last surveyed")?,
             uptime_seconds: r.float("uptime_seconds", "Time since the node started")?,
-relayed_bytes: r.counter("relayed_bytes_total", "Bytes of packets that this node relayed for others")?,
-relay_drops: r.counter("relay_dropped_packets_total", "Packets of others beyond the relay budget")?,
+            helped_bytes: r.counter("helped_bytes_total", "Bytes of shards that this node passed on for devices")?,
+            relayed_bytes: r.counter("relayed_bytes_total", "Bytes of packets that this node relayed for others")?,
+            relay_drops: r.counter("relay_dropped_packets_total", "Packets of others beyond the relay budget")?,
             clock_offset_seconds: r.float(
                 "clock_offset_seconds",
                 "How far the node's clock is ahead of other members' clocks; 0 while fewer than two have reported theirs",

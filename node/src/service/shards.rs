@@ -50,7 +50,7 @@ fn condemned() -> wire::Error {
 }
 
 /// Runs disk and CPU work of one call.
-async fn work<T: Send + 'static>(
+pub(super) async fn work<T: Send + 'static>(
     core: &Arc<Core>,
     work: impl FnOnce(&Core) -> Result<T, wire::Error> + Send + 'static,
 ) -> Result<T, wire::Error> {
@@ -63,7 +63,12 @@ pub(super) async fn put(
     call: wire::PutShard,
     payload: Bytes,
 ) -> Result<wire::PutShardReply, wire::Error> {
-    let writer = device_of(caller, Rights::WRITE)?.map(|cert| cert.vault());
+    let device = device_of(caller, Rights::WRITE)?.map(|cert| cert.vault());
+    // A helper's shard meets every check that the device's own would, its quota among them.
+    let writer = match (device, call.header.clone()) {
+        (None, header) if call.helped => Some(work(core, move |core| read_header(core, header, None)).await?.vault),
+        _ => device,
+    };
     if core.leaving() {
         return Err(wire::Error::new(Code::Full, "this node is leaving the cluster"));
     }
@@ -74,7 +79,7 @@ pub(super) async fn put(
     }
     let known = match &caller.role {
         // No quota binds repair, but other nodes must confirm that this is a repair.
-        Role::Node(cert) => {
+        Role::Node(cert) if writer.is_none() => {
             let bytes = call.header.clone();
             let header = work(core, move |core| read_header(core, bytes, None)).await?;
             admit::look_for_others(core, &header, cert.node()).await?;
@@ -99,7 +104,7 @@ pub(super) async fn put(
             return Err(wire::Error::new(Code::BadRequest, "the shard does not match its hash in the header"));
         }
         // A device may be about to commit, and will first place a hold on the stripes that it needs.
-        if writer.is_none() && core.sweeps.condemns(&header, call.sweep) {
+        if device.is_none() && core.sweeps.condemns(&header, call.sweep) {
             return Err(condemned());
         }
         let stored = core.store.put(&header, index, &payload, &tree, call.sweep);
@@ -129,7 +134,7 @@ fn note_arrival(core: &Core, header: &SignedHeader, enrolls: bool) {
 }
 
 /// Decodes and checks the header of a put. `writer` is `None` for a node.
-fn read_header(core: &Core, bytes: Bytes, writer: Option<VaultId>) -> Result<SignedHeader, wire::Error> {
+pub(super) fn read_header(core: &Core, bytes: Bytes, writer: Option<VaultId>) -> Result<SignedHeader, wire::Error> {
     let header = SignedHeader::decode(bytes)?;
     check_owner(core, &header, writer)?;
     Ok(header)

@@ -195,7 +195,13 @@ impl Life {
     pub(super) fn fresh_bytes(&self, member: usize, rng: &mut StdRng) -> Bytes {
         let contents = &self.oracle.vaults[member].contents;
         let is_new = |len: &u64| contents.keys().chain([&0]).all(|old| !contents.contains_key(&(old + len)));
-        let mut bytes = vec![0; (rng.random_range(5_000..60_000)..u64::MAX).find(is_new).unwrap_or(0) as usize];
+        // Some are large enough for a helper.
+        let least = rng.random_range(5_000..60_000);
+        let mut bytes = vec![
+            0;
+            (if least % 10 == 0 { least + 270_000 } else { least }..u64::MAX).find(is_new).unwrap_or(0)
+                as usize
+        ];
         rng.fill_bytes(&mut bytes);
         bytes.into()
     }

@@ -84,6 +84,12 @@ fn no_quota_stops_repair_or_leaving_and_no_node_stores_its_own_past_it() {
             assert!(owned <= before + (32 << 20), "seed {}: {before}, then {owned}", seed());
         };
         assert_eq!(refused, Code::Quota);
+        // What a helper passes on is no repair, even once other nodes have the stripe.
+        let (header, shards, _) = writer.stripe(scheme, LEN).unwrap();
+        let helped =
+            |index| wire::PutShard { header: header.bytes().clone(), index, helped: true, ..Default::default() };
+        assert_eq!(bring(&sim, 1, 6, (&helped(1), &shards[1])).await, Ok(()));
+        assert_eq!(bring(&sim, 1, 4, (&helped(0), &shards[0])).await, Err(Code::Quota));
         // A shard that was stored before is still accepted.
         let (known, store) = (stripes[0], sim.store(4));
         let (header, index) = (store.header(&known).unwrap(), store.held(&known)[0].index);

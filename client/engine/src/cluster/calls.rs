@@ -63,6 +63,9 @@ const MOMENT: Duration = Duration::from_millis(200);
 /// Longest hedge delay for an unconnected node, which may be distant or away.
 const NOT_CONNECTED: Duration = Duration::from_secs(1);
 
+/// A node with a shorter round trip is in this house. No line to a provider and back is as quick.
+const IN_HOUSE: Duration = Duration::from_millis(3);
+
 /// One node's concurrency limit and statistics.
 struct Lane {
     turn: Semaphore,
@@ -213,6 +216,12 @@ impl Calls {
         self.endpoint.is_connected((*node).into())
     }
 
+    /// Whether a node is known to be reached without the home's line.
+    pub(super) fn is_in_house(&self, node: &NodeId) -> bool {
+        let is_quick = || self.endpoint.round_trip((*node).into()).is_some_and(|time| time < IN_HOUSE);
+        self.endpoint.direct_address((*node).into()).is_some_and(|at| at.ip().is_loopback() || is_quick())
+    }
+
     /// Whether calls to a node go through a relay.
     pub(super) fn is_relayed(&self, node: &NodeId) -> bool {
         self.endpoint.is_relayed((*node).into())
@@ -243,7 +252,16 @@ impl Calls {
         request: request::Kind,
         deadline: Duration,
     ) -> Result<(reply::Kind, Bytes), CallError> {
-        let mut call = pin!(self.call(node, request, Bytes::new(), self.patience(&node, deadline)));
+        self.unless_silent(node, self.call(node, request, Bytes::new(), self.patience(&node, deadline))).await
+    }
+
+    /// Waits for a call to `node` for as long as the node shows signs of life.
+    pub(super) async fn unless_silent<T>(
+        &self,
+        node: NodeId,
+        call: impl Future<Output = Result<T, CallError>>,
+    ) -> Result<T, CallError> {
+        let mut call = pin!(call);
         loop {
             if let Ok(answer) = timeout(LOOK, &mut call).await {
                 return answer;

@@ -49,7 +49,7 @@ enum State {
     Out,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 struct Candidate {
     node: NodeId,
     ready: bool,
@@ -58,7 +58,7 @@ struct Candidate {
 }
 
 /// A put in progress.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(super) struct Placing {
     scheme: Scheme,
     candidates: Vec<Candidate>,
@@ -163,6 +163,19 @@ impl Placing {
             candidate.state = State::Took { index };
             self.longest = self.longest.max(now.saturating_duration_since(since));
         }
+    }
+
+    /// A node has proved a shard that a helper has brought it.
+    pub(super) fn proved(&mut self, index: usize, node: NodeId) {
+        if let Some(candidate) = self.find(node) {
+            candidate.state = State::Took { index };
+        }
+    }
+
+    /// The shards that would be sent first, with their nodes.
+    pub(super) fn first_choice(&self, now: Instant) -> Vec<(usize, NodeId)> {
+        let mut copy = self.clone();
+        std::iter::from_fn(|| copy.next(now)).collect()
     }
 
     /// Marks pending nodes as slow, which allows a hedge. A node is slow if it is silent, or takes longer than both

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures_util::stream::{self, StreamExt};
 use potluck_proto::id::{NodeId, StripeId};
 use potluck_proto::proof::proves;
-use potluck_proto::stripe::{SHARDS_LIMIT, Scheme};
+use potluck_proto::stripe::{SHARDS_LIMIT, Scheme, SignedHeader};
 use potluck_proto::wire::{self, Code, reply, request};
 use rand::RngExt;
 
@@ -84,9 +84,14 @@ impl Cluster {
     /// Returns the stripe's scheme and whether the node proved the shard; `None` if it did not answer.
     async fn prove_one(&self, stripe: StripeId, node: NodeId, index: usize) -> Option<(Scheme, bool)> {
         let header = self.header(stripe).await.ok()?;
+        Some((header.scheme, self.challenge(&header, node, index).await?))
+    }
+
+    /// Whether a node proves a shard; `None` if it does not answer.
+    pub(super) async fn challenge(&self, header: &SignedHeader, node: NodeId, index: usize) -> Option<bool> {
         let (root, len) = (header.shards.get(index)?, u64::from(header.shard_len));
         let offset = self.calls.with_rng(|rng| rng.random_range(0..len));
-        let stripe = Bytes::copy_from_slice(stripe.as_bytes());
+        let stripe = Bytes::copy_from_slice(header.id().as_bytes());
         let call = request::Kind::ProveShard(wire::ProveShard { stripe, index: index as u32, offset });
         let deadline = self.calls.patience(&node, HAVE_DEADLINE);
         let sound = match self.calls.call(node, call, Bytes::new(), deadline).await {
@@ -95,6 +100,6 @@ impl Cluster {
             Err(error) if matches!(error.code(), Some(Code::NotFound | Code::Corrupt)) => false,
             Err(_) => return None,
         };
-        Some((header.scheme, sound))
+        Some(sound)
     }
 }

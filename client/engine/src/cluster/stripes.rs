@@ -147,13 +147,24 @@ impl Cluster {
         scheme::fits(scheme, view.ring.len())?;
 
         let mut placing = Placing::new(scheme, candidates(&view, header));
+        // Nothing proves which sweep a helper has named, so it gets only stripes whose header says that.
+        let trial = match sweep <= header.born {
+            true => Box::pin(self.seek_help(&view, header, &shards, enrolls, &mut placing)).await,
+            false => None,
+        };
         let (mut refusals, mut away) = (Refusals::default(), BTreeSet::new());
         let (moved, longest) = (Mutex::new(Instant::now()), TOTAL + transfer(bytes));
         let mut sends = FuturesUnordered::new();
         let usual = HEDGE + Duration::from_secs(u64::from(header.shard_len) / HEDGE_RATE);
         let verdict = loop {
             while let Some((index, node)) = placing.next(Instant::now()) {
-                let call = wire::PutShard { header: header.bytes().clone(), index: index as u32, sweep, enrolls };
+                let call = wire::PutShard {
+                    header: header.bytes().clone(),
+                    index: index as u32,
+                    sweep,
+                    enrolls,
+                    helped: false,
+                };
                 sends.push(self.put_shard(node, call, &shards[index], &moved));
             }
             if let Some(verdict) = placing.verdict() {
@@ -187,6 +198,7 @@ impl Cluster {
             placing.look(Instant::now(), usual, |node| self.calls.silence(node));
         };
         drop(sends);
+        trial.into_iter().for_each(|trial| trial.end(&placing));
         // Avoid the silent nodes for a while. Repair will bring them their shards.
         placing.sending().filter(|node| self.calls.is_unreached(node)).for_each(|node| self.members().failed(node));
         self.look_around(&view, header);

@@ -159,6 +159,8 @@ labels! {
         ExchangeHeads = "exchange_heads",
         /// Stripes are listed as acknowledged.
         Enroll = "enroll",
+        /// A device asks for help with a stripe.
+        Spread = "spread",
         /// A newer sweep is announced.
         FollowSweep = "follow_sweep",
         /// How much of a vault is here.
@@ -205,6 +207,7 @@ impl Call {
             Some(Kind::ReadHeads(_)) => Self::ReadHeads,
             Some(Kind::WriteHead(_)) => Self::WriteHead,
             Some(Kind::Enroll(_)) => Self::Enroll,
+            Some(Kind::Spread(_)) => Self::Spread,
             Some(Kind::ExchangeHeads(_)) => Self::ExchangeHeads,
             Some(Kind::FollowSweep(_)) => Self::FollowSweep,
             Some(Kind::VaultUse(_)) => Self::VaultUse,

@@ -390,7 +390,7 @@ async fn place(core: &Arc<Core>, view: &View, slow: &Slow, piece: Piece<'_>, tar
         header: header.bytes().clone(),
         index: index as u32,
         sweep,
-        enrolls: false,
+        ..Default::default()
     });
     match core.endpoint.call(&peer, call, vec![shard.clone()], deadline(shard.len())).await {
         Ok((reply::Kind::PutShard(_), _)) => {

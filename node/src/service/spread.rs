@@ -1,0 +1,116 @@
+//! Helps a device: makes a stripe's parity and passes the shards on, so that the data leaves its house only once.
+//!
+//! Nobody has to trust this. Each holder checks its shard against the device's header, and the device asks for proofs.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use potluck_proto::cert::Rights;
+use potluck_proto::codec::Codec;
+use potluck_proto::id::{Digest, NodeId};
+use potluck_proto::stripe::SignedHeader;
+use potluck_proto::transport::{Caller, frame_time};
+use potluck_proto::wire::{self, Code, request};
+
+use super::device_of;
+use super::shards::{self, read_header, work};
+use crate::core::Core;
+
+/// Most bytes of all shards of a stripe. Devices make none above 32 MiB.
+const CODED_LIMIT: usize = 40 << 20;
+
+pub(super) async fn answer(
+    core: &Arc<Core>,
+    caller: &Caller,
+    call: wire::Spread,
+    data: Bytes,
+) -> Result<wire::SpreadReply, wire::Error> {
+    let device = device_of(caller, Rights::WRITE)?;
+    let vault = device.ok_or_else(|| wire::Error::new(Code::Forbidden, "this call is for devices"))?.vault();
+    let header = work(core, move |core| read_header(core, call.header, Some(vault))).await?;
+    let targets = read_targets(core, &header, &call.targets)?;
+    let others = targets.iter().filter(|(_, node)| *node != core.identity.node()).count();
+    let bytes = u64::from(header.shard_len) * others.max(1) as u64;
+    if data.is_empty() {
+        return Ok(wire::SpreadReply { ready: core.helping.is_ready_after(header.id(), bytes).await });
+    }
+    let Some(job) = core.helping.begin(header.id(), bytes) else { return Ok(wire::SpreadReply { ready: false }) };
+    let put = wire::PutShard {
+        header: header.bytes().clone(),
+        index: 0,
+        sweep: header.born,
+        enrolls: call.enrolls,
+        helped: true,
+    };
+    let shards = work(core, move |_| code(&header, &data)).await?;
+    let (core, caller) = (core.clone(), caller.clone());
+    tokio::spawn(async move {
+        pass_on(&core, &caller, &put, &shards, targets).await;
+        drop(job);
+    });
+    Ok(wire::SpreadReply { ready: true })
+}
+
+/// The shards to put, each with its node.
+fn read_targets(core: &Core, header: &SignedHeader, named: &[Bytes]) -> Result<Vec<(usize, NodeId)>, wire::Error> {
+    let n = header.scheme.n();
+    if named.len() != n || header.shard_len as usize > CODED_LIMIT / n {
+        return Err(wire::Error::new(Code::BadRequest, "the stripe is too large, or has another number of shards"));
+    }
+    let (view, mut seen, mut targets) = (core.membership.view(), BTreeSet::new(), Vec::new());
+    for (index, node) in named.iter().enumerate().filter(|(_, node)| !node.is_empty()) {
+        let node: NodeId = wire::id("target", node)?;
+        // An older node would take the shard for a repair, which no quota binds.
+        if seen.insert(node) && view.table.whereabouts(&node).is_some_and(|signed| signed.habits.takes_help) {
+            targets.push((index, node));
+        }
+    }
+    Ok(targets)
+}
+
+/// All shards of a stripe's data, checked against its header.
+fn code(header: &SignedHeader, data: &[u8]) -> Result<Vec<Bytes>, wire::Error> {
+    let wrong = || wire::Error::new(Code::BadRequest, "the data does not match its header");
+    let (scheme, len) = (header.scheme, header.shard_len as usize);
+    let mut all = vec![0; scheme.n() * len];
+    let (front, parity) = all.split_at_mut(scheme.k() * len);
+    front.get_mut(..data.len()).ok_or_else(wrong)?.copy_from_slice(data);
+    Codec::new(scheme).encode(front, parity).map_err(|_| wrong())?;
+    let mut all = Bytes::from(all);
+    let shards = header.shards.iter().map(|hash| Some(all.split_to(len)).filter(|shard| Digest::of(shard) == *hash));
+    shards.collect::<Option<_>>().ok_or_else(wrong)
+}
+
+/// Tries each target once. The device sends whatever is missing then.
+async fn pass_on(
+    core: &Arc<Core>,
+    device: &Caller,
+    put: &wire::PutShard,
+    shards: &[Bytes],
+    targets: Vec<(usize, NodeId)>,
+) {
+    let (view, put) = (core.membership.view(), |index: usize| wire::PutShard { index: index as u32, ..put.clone() });
+    let others = targets.iter().filter(|(_, node)| *node != view.me);
+    let mut sends = FuturesUnordered::new();
+    for (index, peer) in others.filter_map(|(index, node)| Some((*index, view.peer(node)?))) {
+        let (call, shard) = (request::Kind::PutShard(put(index)), &shards[index]);
+        sends.push(async move {
+            match core.endpoint.call(&peer, call, vec![shard.clone()], frame_time(shard.len())).await {
+                Ok(_) => core.metrics.helped_bytes.inc_by(shard.len() as u64),
+                Err(error) => tracing::debug!(index, %error, "a shard was not passed on"),
+            }
+        });
+    }
+    // A shard that lay here alone for long would look like a case for repair.
+    sends.next().await;
+    let own = async {
+        if let Some(&(index, _)) = targets.iter().find(|(_, node)| *node == view.me)
+            && let Err(error) = shards::put(core, device, put(index), shards[index].clone()).await
+        {
+            tracing::debug!(index, error = error.message, "a helper cannot keep its own shard");
+        }
+    };
+    tokio::join!(own, sends.count());
+}
