@@ -17,7 +17,8 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::Members;
-use super::latency::{HEDGE_MIN, Latency};
+use super::gather::Distance;
+use super::latency::{HEDGE_MIN, Latency, Pace};
 use super::uplink::Uplink;
 
 /// Most concurrent calls per node. A node serves 128 per connection.
@@ -65,6 +66,9 @@ const NOT_CONNECTED: Duration = Duration::from_secs(1);
 
 /// A node with a shorter round trip is in this house. No line to a provider and back is as quick.
 const IN_HOUSE: Duration = Duration::from_millis(3);
+
+/// A node with a longer round trip is asked after the others.
+const NEAR: Duration = Duration::from_millis(80);
 
 /// One node's concurrency limit and statistics.
 struct Lane {
@@ -137,6 +141,7 @@ pub(super) struct Calls {
     /// Notified when a call ends.
     ended: Notify,
     download: Option<Rate>,
+    pace: Mutex<Pace>,
 }
 
 impl Calls {
@@ -153,6 +158,7 @@ impl Calls {
             reports: Arc::new(Semaphore::new(REPORTS)),
             stragglers: Arc::new(Semaphore::new(STRAGGLERS)),
             ended: Notify::new(),
+            pace: Mutex::default(),
             download: download.map(Rate::new),
         }
     }
@@ -220,6 +226,30 @@ impl Calls {
     pub(super) fn is_in_house(&self, node: &NodeId) -> bool {
         let is_quick = || self.endpoint.round_trip((*node).into()).is_some_and(|time| time < IN_HOUSE);
         self.endpoint.direct_address((*node).into()).is_some_and(|at| at.ip().is_loopback() || is_quick())
+    }
+
+    pub(super) fn distance(&self, node: &NodeId) -> Distance {
+        match self.endpoint.round_trip((*node).into()) {
+            None => Distance::Unknown,
+            Some(_) if self.is_in_house(node) => Distance::House,
+            Some(time) if time < NEAR => Distance::Near,
+            Some(_) => Distance::Far,
+        }
+    }
+
+    /// The distances of all nodes that were called.
+    pub(super) fn distances(&self) -> Vec<(NodeId, Distance)> {
+        let nodes: Vec<NodeId> = self.lanes.lock().keys().copied().collect();
+        nodes.into_iter().map(|node| (node, self.distance(&node))).collect()
+    }
+
+    /// Returns once a large answer from another house is silent, or much slower than such answers are. Asking more
+    /// nodes because home lines are slow would only make them slower.
+    pub(super) async fn lags(&self, node: NodeId, bytes: u64, asked: Instant) {
+        let crosses = bytes >= Pace::LARGE && matches!(self.distance(&node), Distance::Near | Distance::Far);
+        while crosses && self.silence(&node) < SILENT && asked.elapsed() < self.pace.lock().slow_after(bytes) {
+            tokio::time::sleep(LOOK).await;
+        }
     }
 
     /// Whether calls to a node go through a relay.
@@ -301,6 +331,9 @@ impl Calls {
         tracing::trace!(node = %node.short(), took = ?begun.elapsed(), answered = answer.is_ok(), "a call has ended");
         match &answer {
             Ok((_, bytes)) => {
+                if bytes.len() as u64 >= Pace::LARGE && !self.is_in_house(&node) {
+                    self.pace.lock().count(begun.elapsed(), bytes.len());
+                }
                 let mut latency = lane.latency.lock();
                 latency.count(begun.elapsed(), bytes.len());
                 self.members.answered(node);

@@ -10,7 +10,7 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, join_all};
 use futures_util::stream::{self, FuturesUnordered, StreamExt};
 use potluck_proto::blocks::{BLOCK_LEN, widen};
 use potluck_proto::buffers::{Buffer, Pool};
@@ -22,7 +22,7 @@ use potluck_proto::whereabouts::Way;
 use potluck_proto::wire::{self, Code, reply, request};
 use tokio::time::Instant;
 
-use super::gather::{Action, Circle, Failure, Gather, Outcome};
+use super::gather::{Action, Circle, Distance, Failure, Gather, Outcome};
 use super::headers::{SEARCHES, Wanted};
 use super::members::View;
 use super::{Cluster, ReadError, verify};
@@ -38,6 +38,9 @@ const REPORT_DEADLINE: Duration = Duration::from_secs(30);
 
 /// How long a read waits for a search before it also tries to rebuild.
 const SEARCH_HEDGE: Duration = Duration::from_millis(500);
+
+/// How long a node in this house may take to say what it holds.
+const HOUSE_WAIT: Duration = Duration::from_millis(200);
 
 /// Attempts per read.
 const ROUNDS: usize = 2;
@@ -156,6 +159,36 @@ impl Cluster {
         homes.iter().any(|node| !view.up.contains(node) || self.calls.is_unreached(node))
     }
 
+    /// Whether a stripe is best read whole: a data shard is away, or a shard in this house can take the place of one.
+    pub(crate) fn is_best_whole(&self, stripe: &StripeId) -> bool {
+        self.lacks_data(stripe) || !self.in_house().is_empty()
+    }
+
+    /// The nodes in this house, if there are others beyond the line.
+    fn in_house(&self) -> Vec<NodeId> {
+        let all = self.calls.distances();
+        let has_line = all.iter().any(|(_, distance)| matches!(distance, Distance::Near | Distance::Far));
+        let here = all.into_iter().filter(|(_, distance)| has_line && *distance == Distance::House);
+        here.map(|(node, _)| node).filter(|node| !self.calls.is_unreached(node)).collect()
+    }
+
+    /// The [likely](Self::likely) holders, after those in this house. These are asked, as that costs next to nothing.
+    async fn house_first(&self, header: &SignedHeader) -> Vec<Vec<NodeId>> {
+        let (stripe, mut likely) = (header.id(), self.likely(header));
+        let ask =
+            |node| async move { Some((node, tokio::time::timeout(HOUSE_WAIT, self.have(node, stripe)).await.ok()??)) };
+        for (node, holding) in join_all(self.in_house().into_iter().map(ask)).await.into_iter().flatten() {
+            let damaged = self.cache.known(&stripe).damaged;
+            for (index, nodes) in likely.iter_mut().enumerate() {
+                nodes.retain(|other| *other != node);
+                if holding.live.contains(&(index as u32)) && !damaged.contains(&(index, node)) {
+                    nodes.insert(0, node);
+                }
+            }
+        }
+        likely
+    }
+
     fn cached(&self, stripe: StripeId, wanted: &BTreeMap<usize, Range<u64>>) -> Option<Pieces> {
         let block_len = BLOCK_LEN as u64;
         wanted
@@ -192,8 +225,8 @@ impl Cluster {
         proof: Proof,
     ) -> Result<Pieces, ReadError> {
         let stripe = header.id();
-        let gather = Gather::new(header.scheme, wanted, self.likely(header));
-        let mut gather = gather.doubting(|node| !self.calls.is_connected(node));
+        let gather = Gather::new(header.scheme, wanted, self.house_first(header).await);
+        let mut gather = gather.with_distances(|node| self.calls.distance(node));
         let mut events: FuturesUnordered<BoxFuture<'_, Event>> = FuturesUnordered::new();
         let mut pieces: Pieces = Vec::new();
         let mut rounds = 1;
@@ -209,6 +242,7 @@ impl Cluster {
                         let slow = turn + self.calls.hedge_after(node, length as usize);
                         events.push(Box::pin(async move {
                             tokio::time::sleep_until(slow).await;
+                            self.calls.lags(node, length, turn).await;
                             Event::Slow(index, node)
                         }));
                         events.push(Box::pin(async move {

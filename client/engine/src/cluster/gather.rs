@@ -2,7 +2,8 @@
 //!
 //! Each wanted data shard is first requested from its likely holder. If that node is away or slow, the read requests
 //! the *column*: the same range of k siblings, from which the missing range is rebuilt. If the likely holders do not
-//! have the shard, the read searches for other holders in widening circles.
+//! have the shard, the read searches for other holders in widening circles. The read begins with the column if
+//! shards in this house make that cheaper.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -28,6 +29,16 @@ pub(super) enum Circle {
     Up,
     /// All members, including those that seem to be away.
     All,
+}
+
+/// How far away a holder is. The steps are coarse, so that reads still spread over the friends' uplinks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Distance {
+    House,
+    Near,
+    Far,
+    /// There is no connection, so the node may be away.
+    Unknown,
 }
 
 /// What to do next.
@@ -78,8 +89,10 @@ pub(super) struct Gather {
     column: Option<Range<u64>>,
     /// Each shard's possible holders, likeliest first, with their failures.
     holders: Vec<Vec<(NodeId, Option<Failure>)>>,
-    /// Nodes not known to be reachable.
-    doubted: BTreeSet<NodeId>,
+    /// The distances of the likely holders.
+    distances: BTreeMap<NodeId, Distance>,
+    /// The column takes fewer bytes over the line than the wanted ranges do.
+    prefers_column: bool,
     asked: Vec<Asked>,
     searched: Option<Circle>,
     /// The widest circle allowed. Absent nodes cost time, so they are the last resort.
@@ -104,7 +117,8 @@ impl Gather {
             got: Vec::new(),
             column: None,
             holders,
-            doubted: BTreeSet::new(),
+            distances: BTreeMap::new(),
+            prefers_column: false,
             asked: Vec::new(),
             searched: None,
             widest: Circle::Up,
@@ -113,10 +127,21 @@ impl Gather {
         }
     }
 
-    /// Marks nodes to avoid when choosing siblings.
-    pub(super) fn doubting(self, doubt: impl Fn(&NodeId) -> bool) -> Self {
-        let nodes = self.holders.iter().flatten().map(|(node, _)| *node);
-        Self { doubted: nodes.filter(doubt).collect(), ..self }
+    /// Lets the read prefer near holders.
+    pub(super) fn with_distances(mut self, distance: impl Fn(&NodeId) -> Distance) -> Self {
+        self.distances = self.holders.iter().flatten().map(|(node, _)| (*node, distance(node))).collect();
+        let is_here = |index: usize| self.untried(index).is_some_and(|node| self.distances[&node] == Distance::House);
+        let direct: u64 = self.missing().filter(|(index, _)| !is_here(*index)).map(|(_, it)| it.end - it.start).sum();
+        let siblings = self.scheme.k().saturating_sub((0..self.scheme.n()).filter(|index| is_here(*index)).count());
+        // A node without a connection may be in this house too.
+        let crosses = self.distances.values().any(|it| matches!(it, Distance::Near | Distance::Far));
+        self.prefers_column = crosses && self.span().is_some_and(|it| (it.end - it.start) * (siblings as u64) < direct);
+        self
+    }
+
+    /// The range that covers all missing ones.
+    fn span(&self) -> Option<Range<u64>> {
+        Some(self.missing().map(|(_, range)| range.start).min()?..self.missing().map(|(_, range)| range.end).max()?)
     }
 
     fn missing(&self) -> impl Iterator<Item = (usize, &Range<u64>)> {
@@ -142,6 +167,9 @@ impl Gather {
     pub(super) fn next(&mut self) -> Option<Action> {
         if self.outcome().is_some() {
             return None;
+        }
+        if self.prefers_column {
+            return self.next_of_column();
         }
         let mut column_needed = self.column.is_some();
         let mut search_needed = false;
@@ -181,12 +209,7 @@ impl Gather {
     fn next_of_column(&mut self) -> Option<Action> {
         let column = match &self.column {
             Some(column) => column.clone(),
-            None => {
-                let ranges: Vec<&Range<u64>> = self.missing().map(|(_, range)| range).collect();
-                let start = ranges.iter().map(|range| range.start).min()?;
-                let end = ranges.iter().map(|range| range.end).max()?;
-                self.column.insert(start..end).clone()
-            }
+            None => self.column.insert(self.span()?).clone(),
         };
         let covered = |index: usize| self.has(index, &column) || self.pending(index, &column);
         let n = self.scheme.n();
@@ -195,7 +218,8 @@ impl Gather {
         }
         let open: Vec<(usize, NodeId)> =
             (0..n).filter(|&index| !covered(index)).filter_map(|index| Some((index, self.untried(index)?))).collect();
-        let found = open.iter().find(|(_, node)| !self.doubted.contains(node)).or(open.first()).copied();
+        let found =
+            open.into_iter().min_by_key(|(_, node)| self.distances.get(node).copied().unwrap_or(Distance::Near));
         match found {
             Some((index, node)) => Some(self.begin(Action::Fetch { index, node, range: column })),
             None if !self.searching && self.searched < Some(self.widest) => {

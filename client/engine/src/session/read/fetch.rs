@@ -161,9 +161,9 @@ impl Fetcher {
         self.plaintexts().get(hash).map(|(plain, _)| plain.clone())
     }
 
-    /// Whether a stripe is best read whole: see [`Cluster::lacks_data`].
-    pub(super) fn lacks_data(&self, stripe: &StripeId) -> bool {
-        self.cluster.lacks_data(stripe)
+    /// Whether a stripe is best read whole: see [`Cluster::is_best_whole`].
+    pub(super) fn is_best_whole(&self, stripe: &StripeId) -> bool {
+        self.cluster.is_best_whole(stripe)
     }
 
     /// The plaintext of an object. The caller verifies the object's id.

@@ -279,7 +279,7 @@ impl FileStream {
         let (stripe, plain) = (pointer.stripe, to - from);
         let reach = match self.reach {
             0 => 0,
-            _ if self.reader.shared.fetcher.lacks_data(&stripe) => DATA_LIMIT as u64,
+            _ if self.reader.shared.fetcher.is_best_whole(&stripe) => DATA_LIMIT as u64,
             reach => reach,
         };
         let mut group = Group { stripe, start, end, plain, chunks: vec![(chunk, pointer, from, to)] };

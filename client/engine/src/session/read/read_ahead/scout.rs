@@ -120,7 +120,7 @@ impl Scout {
                 self.next = end;
                 break;
             }
-            if group.is_empty() && shared.fetcher.lacks_data(&pointer.stripe) {
+            if group.is_empty() && shared.fetcher.is_best_whole(&pointer.stripe) {
                 reach = window;
             }
             let cost = u32::try_from(chunk.size.max(LEAST_COST)).ok()?;
