@@ -1,7 +1,7 @@
 //! Turns many small reads in one area of a stripe into one large read.
 //!
 //! Tree nodes and small files lie in the order of their paths, so a walk needs their neighbours next. A single lookup
-//! does not pay for them.
+//! does not pay for them. A walk that uses its areas earns the next ones in advance.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -17,14 +17,20 @@ use crate::lru::Lru;
 /// Bytes in an area.
 const AREA: u64 = 1 << 20;
 
-/// Most bytes in a small read. Areas overlap by as much, so a small read lies within one.
-const SMALL: u64 = 64 << 10;
+/// Most bytes in a small read.
+const SMALL: u64 = 256 << 10;
 
 /// The small read with this number fetches the whole area.
 const READS: usize = 8;
 
 /// Most areas remembered.
-const AREAS: usize = 12;
+const AREAS: usize = 16;
+
+/// Most areas that are fetched ahead of a read.
+const AHEAD: u64 = 4;
+
+/// Each byte that an area serves pays for so many fetched in advance, up to a limit.
+const EARNED: (u64, u64) = (2, 8 * AREA);
 
 #[derive(Clone, Default)]
 struct Area {
@@ -33,33 +39,65 @@ struct Area {
     bytes: Arc<OnceCell<Option<Bytes>>>,
 }
 
-pub(super) struct Neighbours(Mutex<Lru<(StripeId, u64), Area>>);
+impl Area {
+    async fn load(&self, cluster: &Cluster, stripe: StripeId, number: u64) -> Option<Bytes> {
+        let fetch = || async {
+            let len = u64::from(cluster.header(stripe).await.ok()?.data_len);
+            cluster.read(stripe, number * AREA..len.min((number + 1) * AREA)).await.ok()
+        };
+        self.bytes.get_or_init(|| Box::pin(fetch())).await.clone()
+    }
+}
+
+struct Areas {
+    known: Lru<(StripeId, u64), Area>,
+    /// Bytes that may be fetched before enough reads have asked for them.
+    credit: u64,
+}
+
+impl Areas {
+    /// Counts so many `reads` of an area. Returns it if it is to be fetched whole, and whether that is new.
+    fn want(&mut self, key: (StripeId, u64), reads: usize) -> Option<(Area, bool)> {
+        let mut area = self.known.get(&key).cloned().unwrap_or_default();
+        let is_new = area.reads < READS;
+        area.reads = READS.min(area.reads + reads);
+        if area.reads < READS && self.credit >= AREA {
+            (area.reads, self.credit) = (READS, self.credit - AREA);
+        }
+        if area.reads > 0 {
+            self.known.insert(key, area.clone(), 1);
+        }
+        (area.reads == READS).then_some((area, is_new))
+    }
+}
+
+pub(super) struct Neighbours(Mutex<Areas>);
 
 impl Neighbours {
     pub(super) fn new() -> Self {
-        Self(Mutex::new(Lru::new(AREAS)))
+        Self(Mutex::new(Areas { known: Lru::new(AREAS), credit: 0 }))
     }
 
     /// A verified range of a stripe; `None` if the caller should read it alone.
     pub(super) async fn read(&self, cluster: &Cluster, stripe: StripeId, range: &Range<u64>) -> Option<Bytes> {
-        if range.end - range.start > SMALL {
-            return None;
+        let len = Some(range.end - range.start).filter(|len| (1..=SMALL).contains(len))?;
+        let (first, last) = (range.start / AREA, (range.end - 1) / AREA);
+        let wanted = (first..=last).map(|number| Some((number, self.0.lock().want((stripe, number), 1)?.0)));
+        let wanted: Vec<(u64, Area)> = wanted.collect::<Option<_>>()?;
+        let count = u64::from(cluster.header(stripe).await.ok()?.data_len).div_ceil(AREA);
+        for number in last + 1..count.min(last + 1 + AHEAD) {
+            if let Some((area, true)) = self.0.lock().want((stripe, number), 0) {
+                let cluster = cluster.clone();
+                tokio::spawn(async move { area.load(&cluster, stripe, number).await });
+            }
         }
-        let start = range.start / AREA * AREA;
-        let area = Some(self.count(stripe, start)).filter(|area| area.reads >= READS)?;
-        let fetch = || async {
-            let len = u64::from(cluster.header(stripe).await.ok()?.data_len);
-            cluster.read(stripe, start..len.min(start + AREA + SMALL)).await.ok()
-        };
-        let bytes = area.bytes.get_or_init(|| Box::pin(fetch())).await.as_ref()?;
-        Some(bytes.slice_ref(bytes.get((range.start - start) as usize..(range.end - start) as usize)?))
-    }
-
-    fn count(&self, stripe: StripeId, start: u64) -> Area {
+        let mut bytes = Vec::with_capacity(len as usize);
+        for (number, area) in wanted {
+            let (from, to) = (range.start.saturating_sub(number * AREA), AREA.min(range.end - number * AREA));
+            bytes.extend_from_slice(area.load(cluster, stripe, number).await?.get(from as usize..to as usize)?);
+        }
         let mut areas = self.0.lock();
-        let mut area = areas.get(&(stripe, start)).cloned().unwrap_or_default();
-        area.reads = READS.min(area.reads + 1);
-        areas.insert((stripe, start), area.clone(), 1);
-        area
+        areas.credit = EARNED.1.min(areas.credit + EARNED.0 * len);
+        Some(bytes.into())
     }
 }
