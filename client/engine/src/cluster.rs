@@ -133,10 +133,20 @@ impl Cluster {
 
     /// How many nodes of the ring can be reached, as far as is known.
     pub(crate) fn count_reached(&self) -> usize {
+        self.reached().len()
+    }
+
+    /// How many of those have room.
+    pub(crate) fn count_takers(&self) -> usize {
+        let table = self.members().view().table;
+        self.reached().iter().filter(|node| table.takes_shards(node)).count()
+    }
+
+    fn reached(&self) -> Vec<NodeId> {
         let members = self.members();
         let is_reached =
             |node: &&NodeId| members.is_up(node) && !members.is_down(node) && !self.calls.is_unreached(node);
-        members.ring().nodes().iter().filter(is_reached).count()
+        members.ring().nodes().iter().filter(is_reached).copied().collect()
     }
 
     /// The number of ring nodes that are not [`Self::silent`].

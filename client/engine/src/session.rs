@@ -26,10 +26,10 @@ use futures_util::future::BoxFuture;
 use potluck_proto::cert::{DeviceCert, Rights};
 use potluck_proto::id::{ClusterId, DeviceId, NodeId, VaultId};
 use potluck_proto::invite::{Invitation, ShortToken};
+use potluck_proto::scheme;
 use potluck_proto::stripe::Scheme;
 use potluck_proto::transport::{Endpoint, Executor};
 use potluck_proto::wire;
-use potluck_proto::{planner, scheme};
 use rand::rngs::StdRng;
 
 #[doc(hidden)]
@@ -169,10 +169,11 @@ impl Session {
         self.chosen_scheme().unwrap_or_else(|| self.cluster().members().planned())
     }
 
-    /// The scheme of a writer that begins now. The planner's gets less parity while too few machines are up for it.
+    /// The scheme of a writer that begins now. The planner's gets less parity while too few machines are up and have
+    /// room for it. A chosen one does without the shards of machines that have left, as far as a put may.
     #[must_use]
     pub fn scheme_for_now(&self) -> Scheme {
-        self.chosen_scheme().unwrap_or_else(|| planner::narrowed(self.scheme(), self.cluster().count_reached()))
+        write::scheme_choice::for_now(self)
     }
 
     /// The scheme that was chosen for this vault on this device; `None` while the planner decides.

@@ -1,5 +1,6 @@
 //! Stores data again that has a weaker scheme than new data gets. A prune then frees the old copies.
 
+use potluck_proto::planner::is_worth_recoding;
 use serde::Serialize;
 
 use super::{Notice, Observer, TaskError, waiting};
@@ -55,17 +56,23 @@ impl<'a> Recode<'a> {
     }
 
     /// Finds what one night should store again unasked: the weakest data, as far as the night's budget and the room go.
-    /// Data without any parity has no budget. Returns `None` while too few machines are up for the full scheme.
+    /// Data without any parity has no budget. Returns `None` if that has to wait for machines or for room.
     pub async fn plan_night(
         session: &'a Session,
         state: &State,
         observer: &dyn Observer,
     ) -> Result<Option<Self>, TaskError> {
-        if session.scheme_for_now() != session.scheme() {
+        let budget = match session.weakest_known().m() {
+            0 => session.room_to_move().await,
+            _ => session.room_to_recode().await.min(NIGHTLY_BYTES),
+        };
+        if budget == 0 || session.scheme_for_now() != session.scheme() {
             return Ok(None);
         }
-        let budget = if session.weakest_known().m() == 0 { u64::MAX } else { NIGHTLY_BYTES };
-        Self::within(session, state, Some(budget.min(session.room_to_move().await)), observer).await.map(Some)
+        let planned = Self::within(session, state, Some(budget), observer).await?;
+        let (weak, nodes) = (&planned.weak, session.cluster().members().ring().len());
+        let lags = weak.unread > 0 || weak.rest.is_some_and(|old| is_worth_recoding(old, session.scheme(), nodes));
+        Ok((!weak.is_empty() || !lags).then_some(planned))
     }
 
     async fn within(

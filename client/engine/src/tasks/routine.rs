@@ -175,9 +175,11 @@ impl Routine {
         Some(pause)
     }
 
-    /// Ends a step.
+    /// Ends a step. Nobody has asked for a recode, so one that lacks nodes is only put off, and does not count.
     pub fn end(&mut self, done: Done) {
-        self.done.push(done);
+        if (done.step.kind, done.ending.code) != (StepKind::Recode, ExitCode::Unavailable) {
+            self.done.push(done);
+        }
     }
 
     /// The steps so far.

@@ -51,7 +51,7 @@ pub(crate) async fn recode(context: &Context<'_>, recode: Recode) -> anyhow::Res
         false => Some(task::Recode::plan(&session, &state, context.screen).await?),
     };
     let Some(mut planned) = planned else {
-        context.screen.remark("Older data stays as it is tonight: too few machines are up")?;
+        context.screen.remark("Older data stays as it is tonight: it needs more machines up, or more room")?;
         session.close().await;
         return Ok(ExitCode::Success);
     };
@@ -64,7 +64,7 @@ pub(crate) async fn recode(context: &Context<'_>, recode: Recode) -> anyhow::Res
     }
     let mut code = ExitCode::Success;
     if recode.is_nightly && weak.is_empty() {
-        context.screen.remark("No older data is recoded tonight: none needs it, or there is no room for it")?;
+        context.screen.remark("No older data needs recoding")?;
     } else if recode.dry_run || weak.is_empty() {
         describe(context, &session, weak)?;
     } else {

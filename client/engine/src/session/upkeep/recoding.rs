@@ -65,7 +65,9 @@ pub(in crate::session) async fn weak(
     for (scheme, stripe) in found {
         let bytes = weak.bytes + needed.get(&stripe).copied().unwrap_or(0);
         let is_due = |(old, budget)| is_worth_recoding(old, goal, nodes) && bytes <= budget;
-        if scheme.zip(budget).is_none_or(is_due) {
+        if scheme.is_none() && budget.is_some() {
+            weak.unread += 1;
+        } else if scheme.zip(budget).is_none_or(is_due) {
             weak.stripes.insert(stripe);
             weak.bytes = bytes;
         } else {
@@ -162,7 +164,12 @@ impl Writer {
     pub async fn recode(&mut self, weak: &Weak, progress: &Progress) -> Result<Moved, SessionError> {
         self.session.may_remove()?;
         // The scheme for a night with many sleepers would gain nothing.
-        self.session.can_store(self.session.scheme()).await?;
+        let (cluster, scheme) = (self.session.cluster(), self.session.scheme());
+        if self.upload.scheme() != scheme {
+            let (up, admitted) = (cluster.count_takers(), cluster.members().ring().len());
+            potluck_proto::scheme::fits(scheme, admitted)?;
+            return Err(SessionError::TooFewUp { up, admitted, needed: scheme.degraded_minimum(), scheme });
+        }
         self.forget_chunks();
         self.vacate(&weak.stripes, &HashSet::new(), progress).await
     }

@@ -406,6 +406,10 @@ impl Writer {
                 scheme.m()
             )
         });
+        let usual = self.session.scheme();
+        let narrowed = (totals.stripes > 0 && scheme.m() < usual.m())
+            .then(|| format!("too few nodes could take pieces of {usual}, so this data is coded {scheme}"));
+        let degraded = narrowed.into_iter().chain(degraded).reduce(|first, second| format!("{first}; {second}"));
         Committed {
             stripes: totals.stripes,
             bytes_stored: totals.bytes,

@@ -2,7 +2,7 @@
 
 use potluck_proto::cert::VaultCert;
 use potluck_proto::id::{StripeId, VaultId};
-use potluck_proto::planner::{free_on, room_for_shards};
+use potluck_proto::planner::{Planner, free_on, room_for_shards};
 use potluck_proto::stripe::Scheme;
 
 use crate::cluster::Cluster;
@@ -12,6 +12,9 @@ use crate::session::Session;
 /// Bytes per data shard that a prune may move beyond the quota. Nodes allow a small excess, so that a full vault can be
 /// pruned. The next prune moves more.
 const MOVED_ABOVE: u64 = 8 << 20;
+
+/// A nightly recode leaves one part in so many of the quota and of the cluster's room.
+const KEPT_FREE: u64 = 3;
 
 /// A vault's quota and usage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -86,9 +89,22 @@ pub(in crate::session) fn worth_moving(mut stripes: Vec<Sparse>, mut room: u64) 
 }
 
 impl Session {
+    /// Bytes that may be stored again unasked. A wider scheme takes more space, so a part stays free for backups.
+    pub(crate) async fn room_to_recode(&self) -> u64 {
+        let (scheme, table) = (self.scheme(), self.cluster().members().view().table);
+        let (quota, nodes) = tokio::join!(self.quota(), self.inner.cluster.status());
+        let by_quota = quota.map(|quota| Quota { limit: quota.limit - quota.limit / KEPT_FREE, ..quota }.room(scheme));
+        let on_nodes = room_on_nodes(&nodes, scheme).saturating_sub(Planner::of(&table).room(scheme) / KEPT_FREE);
+        on_nodes.min(by_quota.unwrap_or(u64::MAX))
+    }
+
     /// Bytes that a prune can move before it has freed any. A prune that runs out of room frees nothing.
     pub(crate) async fn room_to_move(&self) -> u64 {
         let scheme = self.scheme_for_now();
+        // Data that is moved while many nodes sleep would lose parity for good.
+        if self.cluster().count_reached() < self.scheme().degraded_minimum() && scheme != self.scheme() {
+            return 0;
+        }
         let (quota, nodes) = tokio::join!(self.quota(), self.inner.cluster.status());
         let by_quota = quota.map(|quota| quota.room(scheme).saturating_add(MOVED_ABOVE * scheme.k() as u64));
         let free = nodes.iter().filter_map(|node| Some(free_on(&node.record, Some(node.reply()?))));

@@ -5,7 +5,7 @@
 //! undoes that. Layout: FORMAT.md, "Scheme".
 
 use bytes::Bytes;
-use potluck_proto::planner::Planner;
+use potluck_proto::planner::{Planner, losses_survived, narrowed};
 use potluck_proto::scheme::{self, ASSUMED_UPTIME};
 use potluck_proto::stripe::Scheme;
 
@@ -74,6 +74,15 @@ pub(in crate::session) async fn follow_scheme(session: &Session, state: &State) 
         return Ok(());
     }
     session.change_profile(|profile| home::VaultSettings { scheme, noted: Some(name_of(recorded)), ..profile })
+}
+
+pub(in crate::session) fn for_now(session: &Session) -> Scheme {
+    let (cluster, nodes) = (session.cluster(), session.cluster().members().ring().len());
+    match session.chosen_scheme() {
+        None => narrowed(session.scheme(), cluster.count_takers()),
+        Some(chosen) if nodes < chosen.degraded_minimum() => chosen,
+        Some(chosen) => Scheme::new(chosen.k(), losses_survived(chosen, nodes)).unwrap_or(chosen),
+    }
 }
 
 pub(in crate::session) async fn record_scheme(session: &Session) -> Result<(), SessionError> {

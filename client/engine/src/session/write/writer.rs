@@ -144,6 +144,10 @@ impl Session {
         let sweep = owners.map(|head| head.sweep).max().unwrap_or(0);
         lost.inspect(|lost| lost.leave_out(&mut heads));
         self.takes_changes()?;
+        if self.chosen_scheme().is_none() {
+            // The scheme depends on which nodes are up, and a session may have been open for long.
+            self.cluster().try_refresh().await;
+        }
         self.can_store_as_recorded(&heads).await?;
         // A guest supersedes only its own head, so only its readers need the former ones.
         let former = if self.is_guest() { Vec::new() } else { self.former(&heads.heads).await };
@@ -180,7 +184,7 @@ impl Session {
             lost.supersede(&mut joined);
             seat.forget_chunks()?;
         }
-        if self.inner.profile().coded.is_some_and(|coded| scheme.m() < coded.m()) || self.holds_nothing(&base).await? {
+        if scheme.m() < self.inner.profile().coded.unwrap_or(self.scheme()).m() || self.holds_nothing(&base).await? {
             self.set_coded(scheme)?;
         }
         Ok(Writer {
@@ -221,7 +225,7 @@ impl Session {
     }
 
     /// Fails if the cluster is too small for the scheme, or too many nodes are known to be down.
-    pub(in crate::session) async fn can_store(&self, scheme: Scheme) -> Result<(), SessionError> {
+    async fn can_store(&self, scheme: Scheme) -> Result<(), SessionError> {
         let (cluster, needed) = (&self.inner.cluster, scheme.degraded_minimum());
         let ring = cluster.members().ring();
         scheme::fits(scheme, ring.len())?;
