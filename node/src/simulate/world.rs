@@ -17,6 +17,7 @@ use super::report::{Day, Report};
 use super::{Churn, Model};
 use crate::repair::decide::grace::{self, Seen};
 use crate::repair::decide::plan::{Condition, Plan, Step, StripeFacts, Surplus, assignment, plan, surplus_by};
+use crate::repair::decide::scores::REMEMBERED;
 
 const DAY: u64 = 86_400;
 
@@ -65,6 +66,8 @@ struct Node {
     up: bool,
     /// When it last came up or went away.
     since: u64,
+    /// Until when its peers remember a long absence, and keep copies of its shards.
+    unsteady: u64,
     /// When it joins the ring.
     joined: u64,
     gone: Option<u64>,
@@ -226,6 +229,7 @@ impl<'a> World<'a> {
             id: NodeId(id),
             up: true,
             since: self.now,
+            unsteady: 0,
             joined: self.now,
             gone: None,
             spoiled: None,
@@ -283,6 +287,9 @@ impl<'a> World<'a> {
         let node = &mut self.nodes[number];
         if node.gone.is_some() {
             return;
+        }
+        if !node.up && node.sessions > 0 && self.now - node.since >= self.model.repair_lazy_after.as_secs() {
+            node.unsteady = self.now + REMEMBERED.as_secs();
         }
         node.since = self.now;
         if node.up {
@@ -410,8 +417,11 @@ impl<'a> World<'a> {
         }
         let asleep = (asleep & !said).count_ones() as usize;
         let condition = Condition::of(scheme, said_to_be, said_to_be, asleep, true);
-        if condition.is_kept() {
+        // With nothing to rebuild or revive, a plan would be empty.
+        let only_sleeps = said_to_be + asleep == scheme.n() && stripe.shards.iter().all(|shard| shard.trash.is_none());
+        if condition.is_kept() || only_sleeps {
             stripe.lacking = None;
+            let wake = if condition.is_kept() { wake } else { Some(now + grace::RECHECK_MOST.as_secs()) };
             // One early look is cheaper than rescheduling for each nap.
             wake.into_iter().for_each(|wake| self.look_at(number, wake));
         } else {
@@ -688,7 +698,9 @@ impl<'a> World<'a> {
                 Surplus::Hand { home } => {
                     let home = &self.nodes[number_of(&home)];
                     // The home has to prove its copy.
-                    if home.spoiled.is_none() && home.since + self.model.steady_after.as_secs() <= self.now {
+                    if home.spoiled.is_none()
+                        && home.unsteady.max(home.since + self.model.steady_after.as_secs()) <= self.now
+                    {
                         let trash = Some(self.now + self.model.trash_time.as_secs());
                         let shards = self.stripes[number].shards.iter_mut();
                         shards

@@ -145,6 +145,9 @@ impl Case<'_> {
     fn remedy(&self, reason: Reason) -> &'static str {
         match reason {
             Reason::TooFewShards if self.found.away.is_empty() => "'potluck check' tells whether files are affected.",
+            Reason::TooFewNodes if self.found.away.is_empty() => {
+                "Some data has more pieces than there are machines: add one."
+            }
             Reason::CutOff if self.found.away.is_empty() => "Some machines miss each other: check the network.",
             _ => remedy(reason),
         }

@@ -56,7 +56,7 @@ pub async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
         let due = due(&core, std::mem::replace(&mut last_ms, now_ms), now_ms);
         let new = new_stripes(&core, StripeId(rng.random()));
         let view = core.membership.view();
-        let members = view.table.members().map(|record| record.node()).filter(|node| *node != view.me);
+        let members = view.table.electors().filter(|node| *node != view.me);
         core.scores.saw(members.map(|node| (node, view.is_up(&node))), core.running_ms());
         let (doubted, mut failing) = (core.scores.doubted(), core.scores.failing());
         let (others, mut left) = (view.others_up().count().max(1), DOUBTED);

@@ -13,6 +13,7 @@ use super::plan::{self, Plan, StripeFacts, Surplus};
 use super::scores::Trust;
 use super::situation::Situation;
 use crate::membership::View;
+use crate::store::VaultTag;
 
 /// How long a home must have been up before another copy of its shard is dropped, unless `lost_after` is shorter.
 pub const STEADY_AFTER: Duration = Duration::from_secs(86_400);
@@ -32,7 +33,8 @@ pub(in crate::repair) enum Handoff {
 }
 
 /// The holders that a stripe needs in order to do without a leaving node's shard; `None` if the `ring` that remains has
-/// a node for each shard. The stripe keeps two shards to spare, or one if the ring has no more nodes.
+/// a node with room for each shard.
+/// The stripe keeps two shards to spare, or one if the ring has no more nodes.
 pub(crate) fn holders_to_forgo(scheme: Scheme, ring: usize) -> Option<usize> {
     (scheme.n() > ring).then(|| ring.clamp(scheme.k() + 1, scheme.k() + 2))
 }
@@ -89,9 +91,20 @@ impl Placement<'_> {
         let can_go = surplus.iter().filter(|(index, what)| match what {
             // Repair has a home revive what is in its trash, which moves nothing.
             Surplus::Send { home } => !has(&census.trash, home, *index) && self.takers(Trust::Full)(home),
-            Surplus::Hand { home } => census.homes.contains(home) && (is_full || is_steady(home)),
+            Surplus::Hand { home } => {
+                census.homes.contains(home) && (is_full || (is_steady(home) && !self.stays_for(home)))
+            }
         });
         can_go.copied().collect()
+    }
+
+    /// Whether a copy stays although its `home` has the shard. A home that was lately away for long enough to have its
+    /// shards rebuilt may well be again. The copy needs a disk that is half empty, and must not count against a quota.
+    fn stays_for(&self, home: &NodeId) -> bool {
+        let (Self { at, census, .. }, table) = (self, &self.at.view.table);
+        at.scores.was_away_for(home, at.config.repair_lazy_after)
+            && table.record(&at.view.me).is_some_and(|record| record.used() < record.capacity / 2)
+            && !table.vaults().any(|cert| cert.quota() > 0 && VaultTag::from(&cert.vault()) == census.vault)
     }
 
     /// Where each shard goes when this node leaves: home if possible, otherwise to a node without any of the stripe.
@@ -101,9 +114,11 @@ impl Placement<'_> {
         let assignment = plan::assignment(&facts);
         let mut others = plan::holders(&facts);
         others.retain(|(node, _)| *node != me && walk.contains(node));
-        // Each node that is up has a shard that counts. An absent one without a shard gets it from repair.
-        let is_saturated = others.len() == walk.iter().filter(|node| self.up.contains(node)).count();
-        let enough = holders_to_forgo(facts.scheme, walk.len()).filter(|it| is_saturated && *it <= others.len());
+        let may_hold = |node: &&NodeId| self.at.view.table.takes_shards(node) || facts.live.contains_key(node);
+        let ring: Vec<&NodeId> = walk.iter().filter(may_hold).collect();
+        // Each of these that is up has a shard that counts. An absent one without a shard gets it from repair.
+        let is_saturated = others.len() == ring.iter().filter(|node| self.up.contains(node)).count();
+        let enough = holders_to_forgo(facts.scheme, ring.len()).filter(|it| is_saturated && *it <= others.len());
         let handoff = |index| {
             if let Some(enough) = enough {
                 return Handoff::Forgo(others[..enough].to_vec());

@@ -199,6 +199,8 @@ pub fn plan(facts: &StripeFacts<'_>) -> Plan {
     for index in wanting {
         // Reviving from the trash is free.
         let in_trash = facts.trash.iter().filter(|(node, held)| facts.up.contains(node) && held.contains(&index));
+        // A leaving node has dropped a shard that the stripe can do without.
+        let in_trash = in_trash.filter(|(node, _)| spread.len() <= k || facts.walk.contains(node));
         let nearest =
             in_trash.map(|(node, _)| *node).min_by_key(|node| (used.contains(node), walk_position(facts.walk, node)));
         match nearest.filter(|_| !reachable.contains(&index)) {
@@ -206,6 +208,7 @@ pub fn plan(facts: &StripeFacts<'_>) -> Plan {
                 used.insert(node);
                 steps.push(Step::Revive { node, index });
             }
+            None if asleep.contains(&index) => {}
             None => to_rebuild.push(index),
         }
     }

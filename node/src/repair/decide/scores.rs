@@ -36,6 +36,7 @@ const FAILURES_MIN: f64 = 2.5;
 /// Presence is recorded in windows of this node's running time, for 30 days.
 const WINDOW: Duration = Duration::from_secs(6 * 3600);
 const WINDOWS: usize = 120;
+pub(crate) const REMEMBERED: Duration = WINDOW.saturating_mul(WINDOWS as u32);
 
 /// Windows that must be known before absence counts: a week.
 const WINDOWS_MIN: usize = 28;
@@ -198,6 +199,15 @@ impl Scores {
     #[must_use]
     pub fn presence(&self, node: &NodeId) -> f64 {
         self.0.lock().get(node).map_or(0.5, Peer::presence)
+    }
+
+    /// Whether a peer was away for about this long at a stretch, within the time that is [`REMEMBERED`].
+    pub(super) fn was_away_for(&self, node: &NodeId, time: Duration) -> bool {
+        let (peers, mut run) = (self.0.lock(), Duration::ZERO);
+        peers.get(node).into_iter().flat_map(|peer| &peer.past).any(|window| {
+            run = if *window == Window::Away { run + WINDOW } else { Duration::ZERO };
+            run >= time.max(WINDOW)
+        })
     }
 
     /// The peers that are not fully trusted.

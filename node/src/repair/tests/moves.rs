@@ -56,6 +56,19 @@ fn a_copy_stays_until_its_home_is_steady_or_the_disk_is_full() {
 }
 
 #[test]
+fn a_rebuilt_shard_stays_for_a_month_after_its_home_was_long_away() {
+    let (mut world, mut ledger) = stand_in();
+    world.held.insert(4, 4);
+    world.now += STEADY_AFTER;
+    let hand = [Surplus::Hand { home: world.walk[4] }];
+    (0..200).for_each(|hour| world.scores.saw([(world.walk[4], hour > 80)], hour * 3_600_000));
+    assert_eq!(moves(&mut world, &mut ledger, Cause::Verify, false), []);
+    assert_eq!(moves(&mut world, &mut ledger, Cause::Verify, true), hand);
+    (200..800).for_each(|hour| world.scores.saw([(world.walk[4], true)], hour * 3_600_000));
+    assert_eq!(moves(&mut world, &mut ledger, Cause::Verify, false), hand);
+}
+
+#[test]
 fn a_leaving_node_prefers_the_home_and_makes_do_with_any_free_node() {
     let (mut world, mut ledger) = stand_in();
     let mut handoff = |world: &mut World| {

@@ -76,7 +76,7 @@ fn too_wide(core: &Core, now: bool) -> Option<String> {
     let view = core.membership.view();
     let helps = |node: &&NodeId| **node != view.me && (!now || (view.is_up(node) && view.table.takes_shards(node)));
     let (left, how) = (view.ring.nodes().iter().filter(helps).count(), if now { " up and with room" } else { "" });
-    let ring = view.ring.nodes().iter().filter(|node| **node != view.me).count();
+    let ring = view.ring.nodes().iter().filter(|node| **node != view.me && view.table.takes_shards(node)).count();
     let needed = |scheme: Scheme| holders_to_forgo(scheme, ring).unwrap_or(scheme.n());
     let (mut after, mut seen, mut wide, mut widest) = (None, 0, 0_usize, 0);
     while seen < SCAN {
@@ -156,10 +156,14 @@ impl Load {
             held.filter(|index| kept.insert(**index)).count() == 0
         };
         let walk = view.ring.walk_stripe(stripe, census.scheme);
-        let takers: Vec<NodeId> = walk.iter().filter(|node| *node != view.me && is_free(node)).collect();
+        let takers: Vec<NodeId> =
+            walk.iter().filter(|node| *node != view.me && is_free(node) && view.table.takes_shards(node)).collect();
         let shards = own(view, census).filter(|index| !kept.contains(index)).count();
         // A stripe that is wider than the ring does without the shards that no node could take.
-        let is_wide = census.scheme.n() > walk.iter().filter(|node| *node != view.me).count();
+        let may_hold =
+            |node: &NodeId| *node != view.me && (view.table.takes_shards(node) || census.live.contains_key(node));
+        let ring = walk.iter().filter(may_hold).count();
+        let is_wide = holders_to_forgo(census.scheme, ring).is_some_and(|needed| needed <= ring);
         Self { shards: if is_wide { shards.min(takers.len()) } else { shards }, bytes: census.len.into(), takers }
     }
 }
