@@ -3,6 +3,7 @@
 pub mod churn;
 pub mod cluster;
 pub mod dashboard;
+pub mod homes;
 pub mod life;
 pub mod local;
 pub mod mount;

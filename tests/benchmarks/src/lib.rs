@@ -6,6 +6,7 @@
 mod backup;
 mod codec;
 mod growth;
+mod homes;
 mod inventory;
 mod load;
 mod memory;
@@ -37,6 +38,7 @@ const BENCHES: &[Bench] = &[
     ("small", small::run),
     ("stages", stages::run),
     ("wan", wan::run),
+    ("homes", homes::run),
     ("transport", transport::run),
     ("growth", growth::run),
     ("inventory", inventory::run),

@@ -122,6 +122,8 @@ struct State {
     cut: BTreeSet<(IpAddr, IpAddr)>,
     hosts: BTreeMap<SocketAddr, Host>,
     uplinks: BTreeMap<IpAddr, Uplink>,
+    /// For each host that shares another's house and uplink, that other.
+    houses: BTreeMap<IpAddr, IpAddr>,
     /// Longest packet that passes, in bytes.
     mtu: usize,
     /// The public addresses of hosts behind address translation.
@@ -196,6 +198,7 @@ impl Network {
             cut: BTreeSet::new(),
             hosts: BTreeMap::new(),
             uplinks: BTreeMap::new(),
+            houses: BTreeMap::new(),
             mtu: usize::MAX,
             outside: BTreeMap::new(),
             routers: BTreeMap::new(),
@@ -270,6 +273,12 @@ impl Network {
     /// Limits `host` to sending `rate` bytes per second. Up to `queue` bytes wait; the rest is dropped.
     pub fn limit_uplink(&self, host: IpAddr, rate: u64, queue: u64) {
         self.state().uplinks.insert(host, Uplink { rate, queue, free: Instant::now(), passed: Passed::default() });
+    }
+
+    /// Puts `guest` into the house of `host`. They reach each other at once, and others over the host's uplink.
+    pub fn move_in(&self, guest: IpAddr, host: IpAddr) {
+        self.set_way(guest, host, NetConfig::perfect());
+        self.state().houses.insert(guest, host);
     }
 
     /// The traffic through a host's uplink since it was limited.
@@ -420,7 +429,8 @@ impl State {
         if self.cut.contains(&way) {
             return self.note(Fate::Cut, from, to, data.len());
         }
-        let waits = match self.uplinks.get_mut(&from.ip()) {
+        let [house, other] = [way.0, way.1].map(|host| *self.houses.get(&host).unwrap_or(&host));
+        let waits = match self.uplinks.get_mut(&house).filter(|_| house != other) {
             None => Some(Duration::ZERO),
             Some(link) => link.take(data.len()),
         };

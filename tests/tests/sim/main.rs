@@ -6,6 +6,7 @@ mod churn;
 mod cluster;
 mod ending;
 mod excess;
+mod homes;
 mod promises;
 mod prune;
 mod quota;

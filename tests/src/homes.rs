@@ -1,0 +1,99 @@
+//! Friends' homes on the simulated network: a node and a line in each, and a device with a default vault in the first.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use potluck::session::Session;
+use potluck::vault::keyfile::Protection;
+use potluck_node::config::{HttpAddress, Settings};
+use tokio::time::Instant;
+
+use crate::cluster::{Device, SimCluster};
+use crate::sim::{NetConfig, Network};
+use crate::vaults::{newest, try_store};
+
+/// Bytes per second of each uplink: 20 Mbit/s.
+pub const UPLINK: u64 = 2_500_000;
+
+/// The way between two homes: a round trip of 40 ms.
+#[must_use]
+pub fn between() -> NetConfig {
+    NetConfig { latency: Duration::from_millis(20), ..NetConfig::perfect() }
+}
+
+/// The homes.
+pub struct Homes {
+    /// Their nodes.
+    pub cluster: SimCluster,
+    /// The device in the first one.
+    pub session: Session,
+}
+
+/// What a transfer has cost.
+#[derive(Debug, Clone, Copy)]
+pub struct Cost {
+    /// Its time.
+    pub seconds: f64,
+    /// Bytes on the first home's uplink, with all headers, for each byte of the file.
+    pub own: f64,
+    /// The same on all other uplinks together.
+    pub others: f64,
+}
+
+impl Homes {
+    /// So many homes, whose nodes have the defaults but for `settings`.
+    pub async fn new(network: Network, seed: u64, count: usize, settings: Settings) -> Result<Self> {
+        network.limit_packets(1472);
+        let mut cluster =
+            SimCluster::found(network, seed, Settings { http: Some(HttpAddress::Off), ..settings }).await?;
+        cluster.grow(count, count).await?;
+        let knows_all = |cluster: &SimCluster| {
+            let mut views = cluster.running().map(|node| node.core().membership.view());
+            views.all(|view| (0..count).all(|number| view.table.whereabouts(&cluster.id(number)).is_some()))
+        };
+        cluster.until("all know each other", Duration::from_secs(300), knows_all).await?;
+        cluster.settled(Duration::from_secs(60)).await?;
+        let token = cluster.invite(true).await?;
+        let Device { environment, folder, ips } = cluster.device(1_000)?;
+        ips.iter().for_each(|ip| cluster.network.move_in(*ip, cluster.ip(0)));
+        let (session, _) = Session::create(&environment, folder, &token, Protection::Bare, None).await?;
+        let homes = Self { cluster, session };
+        (0..count).for_each(|number| homes.set_uplink(number, UPLINK));
+        Ok(homes)
+    }
+
+    /// Sets a home's uplink, in bytes per second. Its router queues 100 ms.
+    pub fn set_uplink(&self, number: usize, rate: u64) {
+        self.cluster.network.limit_uplink(self.cluster.ip(number), rate, rate / 10);
+    }
+
+    /// Stores a file.
+    pub async fn store(&self, name: &str, bytes: &[u8]) -> Result<Cost> {
+        let files = BTreeMap::from([(name, bytes.to_vec())]);
+        self.cost(bytes.len(), async { Ok(try_store(&self.session, &files).await?) }).await
+    }
+
+    /// Reads a file as a restore does, and compares it.
+    pub async fn restore(&self, name: &str, bytes: &[u8]) -> Result<Cost> {
+        let read = async {
+            let reader = newest(&self.session).await?;
+            let (_, entry) = reader.lookup(name).await?.context("the file is not there")?;
+            let (mut stream, mut read) = (reader.stream_all([entry]), Vec::new());
+            while let Some(part) = stream.next().await {
+                read.extend_from_slice(&part?);
+            }
+            ensure!(read == bytes, "the file differs");
+            Ok(())
+        };
+        self.cost(bytes.len(), read).await
+    }
+
+    async fn cost(&self, len: usize, work: impl Future<Output = Result<()>>) -> Result<Cost> {
+        let sent = |number| self.cluster.network.passed(self.cluster.ip(number)).bytes as f64 / len as f64;
+        let by_others = || (1..self.cluster.len()).map(sent).sum::<f64>();
+        let (began, own, others) = (Instant::now(), sent(0), by_others());
+        work.await?;
+        Ok(Cost { seconds: began.elapsed().as_secs_f64(), own: sent(0) - own, others: by_others() - others })
+    }
+}

@@ -1,0 +1,166 @@
+//! A good neighbour: what backups, restores and repair cost the homes' lines and disks, with the defaults.
+
+use potluck_node::config::Settings;
+use potluck_node::monitoring::metrics::Metrics;
+use potluck_proto::human::{ByteSize, Span};
+use potluck_tests::cluster::SimCluster;
+use potluck_tests::homes::{Homes, UPLINK, between};
+use potluck_tests::shards::{told_indices, whole};
+use potluck_tests::sim;
+use potluck_tests::vaults::{have_settled, noise};
+use tokio::time::sleep;
+
+use crate::{seconds, seed};
+
+fn among(count: usize, settings: Settings, scenario: impl AsyncFnOnce(Homes)) {
+    sim::run(seed(), between(), seconds(86_400), |network| async move {
+        let homes = Homes::new(network, seed(), count, settings).await.unwrap();
+        homes.cluster.until("the replicas settle", seconds(120), have_settled).await.unwrap();
+        scenario(homes).await;
+    });
+}
+
+fn sum(cluster: &SimCluster, figure: impl Fn(&Metrics) -> u64) -> u64 {
+    cluster.running().map(|node| figure(&node.core().metrics)).sum()
+}
+
+fn is_whole(cluster: &SimCluster) -> bool {
+    let store = cluster.store(0);
+    store.stripes(None, 1000).iter().all(|stripe| whole(cluster, stripe, store.held(stripe)[0].scheme))
+}
+
+#[test]
+fn each_byte_leaves_the_house_once_and_half_of_them_never_come_back_in() {
+    among(5, Settings::default(), async |homes| {
+        let file = noise(1, 39 << 20);
+        let up = homes.store("file", &file).await.unwrap();
+        assert!(up.own <= 1.15 && is_whole(&homes.cluster), "{up:?}");
+        let helpers = sum(&homes.cluster, |metrics| (metrics.helped_bytes.get() > 0).into());
+        assert_eq!((helpers, sum(&homes.cluster, |metrics| metrics.repaired_bytes.get())), (4, 0));
+        let down = homes.restore("file", &file).await.unwrap();
+        assert!(down.others < 0.65, "{down:?}");
+    });
+}
+
+#[test]
+fn the_device_sends_what_a_helper_has_taken_and_not_delivered() {
+    among(5, Settings::default(), async |homes| {
+        let (cluster, file) = (&homes.cluster, noise(1, 2 << 20));
+        let ips: Vec<_> = (1..5).map(|number| cluster.ip(number)).collect();
+        cluster.network.partition(&ips, &ips);
+        let up = homes.store("file", &file).await.unwrap();
+        assert!(up.own > 2.4 && is_whole(cluster), "{up:?}");
+    });
+}
+
+#[test]
+fn slow_helpers_are_passed_over() {
+    among(4, Settings::default(), async |homes| {
+        (1..4).for_each(|number| homes.set_uplink(number, UPLINK / 20));
+        for number in 0..3 {
+            homes.store("file", &noise(number, 1 << 20)).await.unwrap();
+        }
+        let up = homes.store("file", &noise(3, 4 << 20)).await.unwrap();
+        assert!((1.5..1.9).contains(&up.own) && is_whole(&homes.cluster), "{up:?}");
+    });
+}
+
+#[test]
+fn helpers_keep_their_owners_budget() {
+    among(4, Settings { helper_budget: Some(ByteSize(1_500_000)), ..Settings::default() }, async |homes| {
+        for number in 0..5 {
+            let up = homes.store("file", &noise(number, 1_000_000)).await.unwrap();
+            assert!(up.own < 1.9 && (up.own < 1.4) == (number < 3), "{number}: {up:?}");
+        }
+    });
+}
+
+#[test]
+fn a_backup_goes_on_while_two_of_five_sleep() {
+    among(5, Settings::default(), async |mut homes| {
+        homes.cluster.stop(3).await;
+        homes.cluster.stop(4).await;
+        sleep(seconds(60)).await;
+        homes.store("file", &noise(1, 100_000)).await.unwrap();
+        assert!(homes.session.coding_doubt().unwrap().contains("coded 2+2"));
+        homes.cluster.start(3).await.unwrap();
+        homes
+            .cluster
+            .until("the sleeper has its shards", seconds(600), |cluster| {
+                cluster.store(0).stripes(None, 1000).iter().all(|stripe| told_indices(cluster, stripe).len() == 4)
+            })
+            .await
+            .unwrap();
+    });
+}
+
+/// An hour takes ten seconds here.
+#[test]
+fn sleep_costs_no_repair_and_a_loss_little_more_than_it_must() {
+    let three_days = Some(Span(seconds(720)));
+    let settings = Settings { repair_lazy_after: three_days, lost_after: three_days, ..Settings::default() };
+    among(8, settings, async |mut homes| {
+        homes.store("wide", &noise(1, 3 << 20)).await.unwrap();
+        homes.session.set_scheme("2+2".parse().ok()).unwrap();
+        for number in 0..6 {
+            homes.store(&format!("narrow {number}"), &noise(2 + number, 200_000)).await.unwrap();
+        }
+        let moved = |cluster: &SimCluster| sum(cluster, |it| it.repaired_bytes.get() + it.repair_read_bytes.get());
+        let cluster = &mut homes.cluster;
+        for sleepers in [[1, 2], [3, 4], [5, 6], [7, 1], [2, 5]] {
+            sleep(seconds(90)).await;
+            for number in sleepers {
+                cluster.stop(number).await;
+            }
+            sleep(seconds(120)).await;
+            assert_eq!(moved(cluster), 0, "{sleepers:?} sleep");
+            for number in sleepers {
+                cluster.start(number).await.unwrap();
+            }
+        }
+        let held = cluster.store(7).stripes(None, 1000).into_iter().flat_map(|stripe| cluster.store(7).held(&stripe));
+        let floor: u64 = held.map(|held| u64::from(held.len) * (held.scheme.k() as u64 + 1)).sum();
+        cluster.destroy(7).await;
+        cluster.grow(9, 9).await.unwrap();
+        cluster.until("all is whole", seconds(1200), is_whole).await.unwrap();
+        let ratio = moved(cluster) as f64 / floor as f64;
+        println!("repair has moved {ratio:.2} times what the loss needs");
+        assert!((0.5..1.2).contains(&ratio), "{ratio}");
+    });
+}
+
+#[test]
+fn machines_leave_wide_stripes_until_no_shard_would_be_spare() {
+    among(5, Settings::default(), async |homes| {
+        let file = noise(1, 200_000);
+        homes.store("file", &file).await.unwrap();
+        let core = |number| homes.cluster.node(number).unwrap().core();
+        core(4).leave().await.unwrap();
+        homes.cluster.until("one has left", seconds(600), |_| core(4).left()).await.unwrap();
+        // Each of these two alone could leave 2+3.
+        core(2).leave().await.unwrap();
+        core(3).leave().await.unwrap();
+        assert!(
+            homes.cluster.until("both have left", seconds(400), |_| core(2).left() && core(3).left()).await.is_err()
+        );
+        let _ = core(2).stay().await.unwrap() || core(3).stay().await.unwrap();
+        homes.cluster.until("another has left", seconds(600), |_| core(2).left() || core(3).left()).await.unwrap();
+        homes.restore("file", &file).await.unwrap();
+    });
+}
+
+#[test]
+fn an_idle_disk_rests_for_hours() {
+    among(2, Settings::default(), async |homes| {
+        homes.store("file", &noise(1, 200_000)).await.unwrap();
+        let (cluster, mut states) = (&homes.cluster, Vec::new());
+        for _ in 0..18 {
+            sleep(seconds(1800)).await;
+            let folder = std::fs::read_dir(&cluster.node(1).unwrap().core().identity.folder).unwrap();
+            let written = folder.map(|file| file.unwrap().metadata().unwrap().modified().unwrap()).max();
+            states.push((cluster.disk(1).reads(), cluster.disk(1).syncs(), written));
+        }
+        let longest = states.chunk_by(PartialEq::eq).map(<[_]>::len).max().unwrap();
+        assert!((7..=9).contains(&longest), "{longest} half hours");
+    });
+}
