@@ -10,7 +10,7 @@ mod step;
 
 use std::path::{Path, PathBuf};
 use std::process::Command as Process;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::Context as _;
 use clap::Args;
@@ -128,7 +128,7 @@ impl Run {
             file: Some(file),
             example: false,
             on_mains: false,
-            retry: Span(Duration::ZERO),
+            retry: Span(std::time::Duration::ZERO),
             disk_gone: Vec::new(),
             options: Options::default(),
         }
