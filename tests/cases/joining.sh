@@ -153,6 +153,25 @@ case_the_night_spreads_a_founders_first_backup_when_a_friend_has_come() {
     says "if \"ann\" is gone for good, .* 'potluck node lost [0-9a-f]{8}'"
 }
 
+case_older_data_follows_a_third_machine_but_not_a_fourth_which_may_leave() {
+    export POTLUCK_SURVEY_INTERVAL=1s
+    founds ann
+    joins bob 4812
+    eventually counts ann 2
+    night
+    joins cat 4813
+    eventually counts ann 3
+    ends 0 night
+    says 'survives the loss of any 2 nodes'
+    says '== backup .*, vault recode'
+    joins dan 4814
+    eventually counts ann 4
+    ends 0 night
+    never_says recode
+    ends 0 as dan potluck leave --yes
+    same "$(as dan potluck dump latest "$here/dan/Photos/cat.jpg")" "dan's cat"
+}
+
 case_a_founder_with_a_passphrase_is_told_to_spread_the_first_backup() {
     export POTLUCK_SURVEY_INTERVAL=1s
     knowing() { POTLUCK_PASSPHRASE='correct horse' "$@"; }
