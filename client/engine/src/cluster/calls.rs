@@ -222,14 +222,19 @@ impl Calls {
         self.endpoint.is_connected((*node).into())
     }
 
+    /// The round trip to a node without queues; `None` without a connection.
+    pub(super) fn round_trip(&self, node: &NodeId) -> Option<Duration> {
+        self.endpoint.round_trip((*node).into())
+    }
+
     /// Whether a node is known to be reached without the home's line.
     pub(super) fn is_in_house(&self, node: &NodeId) -> bool {
-        let is_quick = || self.endpoint.round_trip((*node).into()).is_some_and(|time| time < IN_HOUSE);
+        let is_quick = || self.round_trip(node).is_some_and(|time| time < IN_HOUSE);
         self.endpoint.direct_address((*node).into()).is_some_and(|at| at.ip().is_loopback() || is_quick())
     }
 
     pub(super) fn distance(&self, node: &NodeId) -> Distance {
-        match self.endpoint.round_trip((*node).into()) {
+        match self.round_trip(node) {
             None => Distance::Unknown,
             Some(_) if self.is_in_house(node) => Distance::House,
             Some(time) if time < NEAR => Distance::Near,

@@ -73,8 +73,9 @@ impl Cluster {
         let mut far = if header.data_len < SMALL { return None } else { placing.first_choice(Instant::now()) };
         far.retain(|(_, node)| habits(node).takes_help && view.up.contains(node) && !self.calls.is_in_house(node));
         let line = if far.len() <= k { return None } else { line.lock().await };
-        let can_help =
-            |node: &NodeId| habits(node).helps && self.calls.is_connected(node) && !self.calls.is_relayed(node);
+        let (saved, peak) = ((far.len() - k) as f64 / shards.len() as f64, self.calls.uplink.peak());
+        let pays = |node: &NodeId| self.calls.round_trip(node).is_some_and(|time| turns.lock().pays(saved, time, peak));
+        let can_help = |node: &NodeId| habits(node).helps && !self.calls.is_relayed(node) && pays(node);
         let helpers = far.iter().map(|(_, node)| *node).filter(can_help).collect();
         let helpers = turns.lock().order(helpers, Instant::now());
         if !helpers.is_empty() && header.data_len >= LARGE && turns.lock().is_trial() {

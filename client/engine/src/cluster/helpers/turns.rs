@@ -19,6 +19,15 @@ const DOUBLINGS: u32 = 5;
 /// The large stripe with this number is sent directly, to measure that way, and then one in so many.
 const TRIAL: (u64, u64) = (24, 64);
 
+/// Round trips for which a helper leaves the line half idle: for its calls, and while its one connection gathers speed.
+const DETOUR: u32 = 14;
+
+/// Bytes of all shards of a full stripe.
+const FULL: f64 = (26 << 20) as f64;
+
+/// Bytes per second that a line is taken to carry until it was measured.
+const ASSUMED_RATE: f64 = 10e6;
+
 #[derive(Debug, Default)]
 pub(super) struct Turns {
     /// When each helper was last asked, or until when it rests, and its failures in a row.
@@ -49,6 +58,13 @@ impl Turns {
         } else {
             (*time, *failures) = (now + REST * (1 << *failures), DOUBLINGS.min(*failures + 1));
         }
+    }
+
+    /// Whether a helper that saves this `part` of the shards also saves time. On a
+    /// fast line with a long `round_trip` it does not. `peak` is the best rate of direct uploads.
+    pub(super) fn pays(&self, part: f64, round_trip: Duration, peak: Option<f64>) -> bool {
+        let rate = peak.map_or(ASSUMED_RATE, |peak| peak.max(self.rate.unwrap_or(0.0)));
+        time_for((FULL * part) as usize, rate) >= round_trip * DETOUR
     }
 
     /// Counts a large stripe. Returns whether it is to be sent directly.
@@ -88,6 +104,8 @@ mod tests {
     fn a_quick_direct_way_leaves_helpers_no_time() {
         let (mut turns, took) = (Turns { rate: Some(1000.0), ..Turns::default() }, Duration::from_secs(2));
         assert_eq!(turns.patience(5000, took, 4), SLACK + Duration::from_secs(13));
+        let far = Duration::from_millis(200);
+        assert!(turns.pays(0.4, far, Some(2.5e6)) && !turns.pays(0.4, far, Some(12.5e6)));
         turns.direct_rate = Some(10_000.0);
         assert_eq!(turns.patience(5000, took, 4), SLACK);
     }
