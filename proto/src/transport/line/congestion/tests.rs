@@ -153,3 +153,15 @@ fn only_a_connection_that_somebody_waits_for_holds_its_own_in_a_queue() {
     windows.clone_box().into_any().downcast::<Windows>().unwrap().hurries.store(true, Ordering::Relaxed);
     assert_eq!(windows.window(), windows.initial_window());
 }
+
+#[test]
+fn jitter_is_no_queue() {
+    let mut now = Instant::now();
+    let mut follower = follow(new(now, 12_000), &mut now, 40, 0);
+    let before = follower.window();
+    for _ in 0..20 {
+        now += ms(2 * WAY);
+        [12, 11, 14, 12, 13, 1].into_iter().for_each(|jitter| answer(&mut follower, now, now - ms(WAY + jitter), 2));
+    }
+    assert!(follower.window() > 2 * before, "{} after {before}", follower.window());
+}

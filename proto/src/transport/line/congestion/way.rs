@@ -9,6 +9,9 @@ const QUEUE: (u32, Duration, Duration) = (8, Duration::from_millis(5), Duration:
 /// Acknowledgements needed before a round's quickest round trip is trusted.
 const SAMPLES: u32 = 4;
 
+/// A delay below this may be a radio link's jitter. It counts only if so many acknowledgements in a row show it.
+const JITTER: (Duration, u32) = (Duration::from_millis(15), 16);
+
 /// The quickest round trip is taken over one or two such spans, so that a longer path is not mistaken for a queue for
 /// ever. Each span has a pause of all connections in it.
 const SPAN: Duration = Duration::from_secs(60);
@@ -72,7 +75,7 @@ impl Way {
             return false;
         }
         self.count(answer.bytes, 0);
-        let ended = self.round.is_some_and(|round| newest >= round);
+        let ended = self.round.is_some_and(|round| newest >= round) && !self.may_be_jitter();
         if ended {
             self.last = if self.now.1 > 0 { self.now.0 } else { self.last };
             self.now = (Duration::MAX, 0);
@@ -120,10 +123,15 @@ impl Way {
         self.spans.0.min(self.spans.1)
     }
 
+    fn may_be_jitter(&self) -> bool {
+        let (time, count) = self.now;
+        count < JITTER.1 && (QUEUE.1..JITTER.0).contains(&time.saturating_sub(self.quickest()))
+    }
+
     /// The queueing delay.
     pub(super) fn queue(&self) -> Duration {
         let (time, count) = self.now;
-        (if count < SAMPLES { self.last } else { time }).saturating_sub(self.quickest())
+        (if count < SAMPLES || self.may_be_jitter() { self.last } else { time }).saturating_sub(self.quickest())
     }
 
     /// The queueing delay relative to the tolerated delay. At 1 or more it is too long.
