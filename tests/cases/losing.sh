@@ -77,3 +77,11 @@ case_an_undelete_that_comes_too_late_alarms_nobody() {
     says 'cannot be brought back'
     shards 1 | cmp - before
 }
+
+case_a_put_goes_on_at_once_when_two_of_five_have_just_died() {
+    vault 5
+    potluck put -q f/a first
+    kill -9 "$(<node4.pid)" "$(<node5.pid)"
+    ends 0 timeout 60 potluck put f/a second
+    says 'pieces of 2\+3, so this data is coded 2\+2'
+}

@@ -36,6 +36,7 @@ use potluck_proto::id::{ClusterId, NodeId};
 use potluck_proto::transport::{Endpoint, Executor};
 use potluck_proto::wire;
 use rand::rngs::StdRng;
+use tokio::time::Instant;
 
 use cache::Cache;
 use calls::Calls;
@@ -56,6 +57,9 @@ const CACHE_BYTES: usize = 8 << 20;
 
 /// Most stripes whose headers and holders are remembered.
 const CACHE_STRIPES: usize = 1024;
+
+/// Interval between checks for a new connection.
+const CONNECTION_LOOK: Duration = Duration::from_millis(5);
 
 /// The arguments of [`Cluster::new`].
 pub struct Parts {
@@ -140,6 +144,22 @@ impl Cluster {
     pub(crate) fn count_takers(&self) -> usize {
         let table = self.members().view().table;
         self.reached().iter().filter(|node| table.takes_shards(node)).count()
+    }
+
+    /// Finds out whether `needed` nodes answer. Gossip takes some seconds to miss one that has just gone.
+    pub(crate) async fn look_for(&self, needed: usize) {
+        self.try_refresh().await;
+        let over = Instant::now() + calls::DOWN_WAIT;
+        while Instant::now() < over {
+            let (connected, others): (Vec<_>, Vec<_>) =
+                self.reached().into_iter().partition(|it| self.calls.is_connected(it));
+            // With that many nodes, enough of them are there.
+            if connected.len() >= needed || others.is_empty() || others.len() > 2 * needed {
+                return;
+            }
+            others.iter().filter_map(|node| self.members().peer(node)).for_each(|peer| self.calls.approach(&peer));
+            tokio::time::sleep(CONNECTION_LOOK).await;
+        }
     }
 
     fn reached(&self) -> Vec<NodeId> {

@@ -144,9 +144,9 @@ impl Session {
         let sweep = owners.map(|head| head.sweep).max().unwrap_or(0);
         lost.inspect(|lost| lost.leave_out(&mut heads));
         self.takes_changes()?;
-        if self.chosen_scheme().is_none() {
-            // The scheme depends on which nodes are up, and a session may have been open for long.
-            self.cluster().try_refresh().await;
+        if self.chosen_scheme().is_none() && self.scheme().m() > 2 {
+            // The scheme depends on how many nodes are up.
+            self.cluster().look_for(self.scheme().degraded_minimum()).await;
         }
         self.can_store_as_recorded(&heads).await?;
         // A guest supersedes only its own head, so only its readers need the former ones.
