@@ -65,14 +65,21 @@ impl Cluster {
         view: &View,
         header: &SignedHeader,
         shards: &[Bytes],
-        enrolls: bool,
+        &wire::PutShard { sweep, enrolls, .. }: &wire::PutShard,
         placing: &mut Placing,
     ) -> Option<Trial<'_>> {
         let (Helpers { turns, line }, k, shard_len) = (&*self.helpers, header.scheme.k(), header.shard_len as usize);
         let habits = |node: &NodeId| view.table.whereabouts(node).map(|signed| signed.habits).unwrap_or_default();
-        let mut far = if header.data_len < SMALL { return None } else { placing.first_choice(Instant::now()) };
+        // Nothing proves which sweep a helper has named, so it gets only stripes whose header says that.
+        if header.data_len < SMALL || sweep > header.born {
+            return None;
+        }
+        let mut far = placing.first_choice(Instant::now());
         far.retain(|(_, node)| habits(node).takes_help && view.up.contains(node) && !self.calls.is_in_house(node));
-        let line = if far.len() <= k { return None } else { line.lock().await };
+        if far.len() <= k {
+            return None;
+        }
+        let line = line.lock().await;
         let (saved, peak) = ((far.len() - k) as f64 / shards.len() as f64, self.calls.uplink.peak());
         let pays = |node: &NodeId| self.calls.round_trip(node).is_some_and(|time| turns.lock().pays(saved, time, peak));
         let can_help = |node: &NodeId| habits(node).helps && !self.calls.is_relayed(node) && pays(node);

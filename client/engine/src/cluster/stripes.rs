@@ -147,24 +147,15 @@ impl Cluster {
         scheme::fits(scheme, view.ring.len())?;
 
         let mut placing = Placing::new(scheme, candidates(&view, header));
-        // Nothing proves which sweep a helper has named, so it gets only stripes whose header says that.
-        let trial = match sweep <= header.born {
-            true => Box::pin(self.seek_help(&view, header, &shards, enrolls, &mut placing)).await,
-            false => None,
-        };
+        let call = wire::PutShard { header: header.bytes().clone(), index: 0, sweep, enrolls, helped: false };
+        let trial = Box::pin(self.seek_help(&view, header, &shards, &call, &mut placing)).await;
         let (mut refusals, mut away) = (Refusals::default(), BTreeSet::new());
         let (moved, longest) = (Mutex::new(Instant::now()), TOTAL + transfer(bytes));
         let mut sends = FuturesUnordered::new();
         let usual = HEDGE + Duration::from_secs(u64::from(header.shard_len) / HEDGE_RATE);
         let verdict = loop {
             while let Some((index, node)) = placing.next(Instant::now()) {
-                let call = wire::PutShard {
-                    header: header.bytes().clone(),
-                    index: index as u32,
-                    sweep,
-                    enrolls,
-                    helped: false,
-                };
+                let call = wire::PutShard { index: index as u32, ..call.clone() };
                 sends.push(self.put_shard(node, call, &shards[index], &moved));
             }
             if let Some(verdict) = placing.verdict() {
