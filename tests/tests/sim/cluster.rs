@@ -255,6 +255,13 @@ fn a_machine_that_has_slept_hears_what_it_missed_before_it_serves() {
     });
 }
 
+/// A lost packet may leave a client with the first node's answer alone.
+async fn hear_clocks(session: &potluck::session::Session) {
+    while session.cluster().clock_ahead_ms(session.now_ms()).is_none() {
+        session.cluster().connect().await.unwrap();
+    }
+}
+
 #[test]
 fn a_node_with_a_wrong_clock_knows_it_and_no_other_is_blamed() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
@@ -277,12 +284,14 @@ fn a_node_with_a_wrong_clock_knows_it_and_no_other_is_blamed() {
             assert!(is_ahead(&cluster, number, if number == WRONG { AHEAD } else { 0 }), "seed {}: {number}", seed());
         }
         let session = vaults::create(&mut cluster, Scheme::new(2, 1).unwrap()).await.unwrap();
+        hear_clocks(&session).await;
         // A client asks two nodes, and trusts its own clock even if one of them is the wrong one.
         assert!(session.cluster().clock_ahead_ms(session.now_ms()).unwrap().abs() < 1000, "seed {}", seed());
         session.close().await;
         cluster.set_clock(WRONG, 0);
         cluster.until("all clocks are right again", seconds(600), are_right).await.unwrap();
         let session = vaults::create(&mut cluster, Scheme::new(2, 1).unwrap()).await.unwrap();
+        hear_clocks(&session).await;
         let ahead_ms = session.cluster().clock_ahead_ms(session.now_ms() + 9000).unwrap();
         assert!((8000..10_000).contains(&ahead_ms), "seed {}: a client is {ahead_ms} ms ahead", seed());
         session.close().await;
