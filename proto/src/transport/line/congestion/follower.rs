@@ -12,6 +12,10 @@ const GROWTH: f64 = 1.0 / 8.0;
 /// catch up.
 const SHARE: u64 = 8 << 10;
 
+/// In a queue shorter than this, a connection with a large window may keep up to so many bytes. Its line is fast, and
+/// would run dry on a long path.
+const AMPLE: (Duration, f64) = (Duration::from_millis(30), 16_384.0);
+
 /// Bytes per second that an endpoint keeps on a crowded line, so that a frame still arrives in time. It counts for a
 /// round trip of up to a second.
 const KEPT: f64 = 1.25 * SLOWEST as f64;
@@ -82,7 +86,8 @@ impl Follower {
             // Shrink to what the link carries without a queue.
             let (quickest, window) = (self.way.quickest().as_secs_f64(), self.window as f64);
             let (round_trip, sharers) = (quickest + queue.as_secs_f64(), load.sharers as f64);
-            let fitting = window * quickest / round_trip + SHARE as f64 / sharers;
+            let ample = if queue < AMPLE.0 { (window * GROWTH).min(AMPLE.1) } else { 0.0 };
+            let fitting = window * quickest / round_trip + ample.max(SHARE as f64 / sharers);
             self.shrink(now, fitting.max(KEPT * round_trip.min(1.0) / sharers) / window);
         } else if self.steep {
             self.grow(answer.bytes);
