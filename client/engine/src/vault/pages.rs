@@ -7,7 +7,7 @@
 use std::ops::Range;
 
 use bytes::Bytes;
-use potluck_proto::id::{ChunkId, Digest};
+use potluck_proto::id::{ChunkId, Digest, StripeId};
 use zeroize::Zeroizing;
 
 use super::cipher::{Cipher, NONCE_LEN, TAG_LEN};
@@ -33,6 +33,11 @@ impl Pages {
 
     pub(crate) fn of_object(keys: &VaultKeys, hash: &Digest) -> Self {
         Self::derive(keys, b"cached object", hash.as_bytes())
+    }
+
+    /// For the stored bytes of a stripe's mebibyte with this number.
+    pub(crate) fn of_area(keys: &VaultKeys, stripe: &StripeId, number: u64) -> Self {
+        Self::derive(keys, b"cached area", &[&stripe.as_bytes()[..], &number.to_le_bytes()].concat())
     }
 
     fn derive(keys: &VaultKeys, kind: &[u8], hash: &[u8]) -> Self {

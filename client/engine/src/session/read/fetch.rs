@@ -60,8 +60,8 @@ pub(in crate::session) struct Fetcher {
     /// Plaintexts by hash.
     kept: Mutex<Lru<Digest, Plaintext>>,
     slots: Slots,
-    disk: OnceLock<DiskCache>,
-    neighbours: Neighbours,
+    disk: OnceLock<Arc<DiskCache>>,
+    neighbours: OnceLock<Arc<Neighbours>>,
     zeros: ZerosId,
     /// Recent read failures, with their times.
     hopeless: Mutex<Lru<StripeId, (ReadError, Instant)>>,
@@ -102,7 +102,7 @@ impl Fetcher {
             kept,
             slots: Slots::default(),
             disk: OnceLock::new(),
-            neighbours: Neighbours::new(),
+            neighbours: OnceLock::new(),
             zeros: ZerosId::default(),
             hopeless,
             node_cache: NodeCache::default(),
@@ -114,7 +114,8 @@ impl Fetcher {
     pub(in crate::session) fn cache_on_disk(&self, folder: &Path, bytes: u64) -> io::Result<()> {
         if bytes > 0 && self.disk.get().is_none() {
             let opened = DiskCache::open(folder, bytes)?;
-            self.disk.get_or_init(|| opened);
+            let disk = self.disk.get_or_init(|| Arc::new(opened)).clone();
+            self.neighbours.get_or_init(|| Neighbours::new(self.cluster.clone(), self.openers.keys.clone(), disk));
         }
         Ok(())
     }
@@ -198,8 +199,8 @@ impl Fetcher {
         {
             return Err(why);
         }
-        if self.disk.get().is_some()
-            && let Some(bytes) = self.neighbours.read(&self.cluster, stripe, &range).await
+        if let Some(neighbours) = self.neighbours.get()
+            && let Some(bytes) = neighbours.read(stripe, &range).await
         {
             return Ok(bytes.into());
         }
