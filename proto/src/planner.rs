@@ -174,10 +174,18 @@ pub fn losses_survived(scheme: Scheme, nodes: usize) -> usize {
     scheme.n().min(nodes).saturating_sub(scheme.k())
 }
 
+/// Orders schemes, the weakest first: by the losses survived, then by the machines that a read needs.
+#[must_use]
+pub fn strength(scheme: Scheme, nodes: usize) -> impl Ord {
+    (losses_survived(scheme, nodes), Reverse(scheme.k()), Reverse(scheme.n()))
+}
+
 /// Whether data of an `old` scheme gains enough from the `new` one to be uploaded again unasked: it would survive half
-/// as many losses again. A cluster that grows from one machine to twelve does that four times.
+/// as many losses again. A cluster that grows from one machine to twelve does that four times. Data that is wider
+/// than the ring and has one shard to spare also gains, as repair could do nothing for it.
 #[must_use]
 pub fn is_worth_recoding(old: Scheme, new: Scheme, nodes: usize) -> bool {
+    let fits_again = old.n() > nodes && new.n() <= nodes;
     let (old, new) = (losses_survived(old, nodes), losses_survived(new, nodes));
-    new > old && 2 * new >= 3 * old
+    (new > old && 2 * new >= 3 * old) || (fits_again && old == 1 && new >= 1)
 }

@@ -169,6 +169,12 @@ case_older_data_follows_a_third_machine_but_not_a_fourth_which_may_leave() {
     ends 0 night
     never_says recode
     ends 0 as dan potluck leave --yes
+    # Data of 2+2 needs the third machine, until it is stored again and lies in the trash.
+    ends 5 as cat potluck leave --yes
+    ends 0 night
+    says '== backup .*, vault recode'
+    as dan potluck vault recode --prune
+    eventually as cat potluck leave --yes
     same "$(as dan potluck dump latest "$here/dan/Photos/cat.jpg")" "dan's cat"
 }
 

@@ -108,4 +108,5 @@ fn a_growing_cluster_does_not_recode_at_every_join() {
     }
     assert_eq!(recodes, [2, 3, 5, 8]);
     assert!(is_worth_recoding(of("2+2"), of("1+2"), 3), "the fourth machine has left");
+    assert!(is_worth_recoding(of("2+2"), of("1+1"), 3) && !is_worth_recoding(of("3+5"), of("3+4"), 7));
 }

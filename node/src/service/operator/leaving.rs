@@ -18,6 +18,7 @@ use crate::repair::act::poll;
 use crate::repair::decide::census::Census;
 use crate::repair::decide::moves::holders_to_forgo;
 use crate::service::report;
+use crate::store::ShardState;
 
 /// Most stripes whose width is checked, so that the operator gets an answer in seconds.
 const SCAN: usize = 100_000;
@@ -84,7 +85,8 @@ fn too_wide(core: &Core, now: bool) -> Option<String> {
         let Some(last) = page.last() else { break };
         (after, seen) = (Some(*last), seen + page.len());
         for stripe in &page {
-            let n = core.store.held(stripe).first().map_or(0, |held| needed(held.scheme));
+            let live = core.store.held(stripe).into_iter().find(|held| held.state == ShardState::Live);
+            let n = live.map_or(0, |held| needed(held.scheme));
             wide += usize::from(n > left);
             widest = widest.max(n);
         }

@@ -15,7 +15,7 @@ use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
 use potluck_proto::head::VersionVector;
 use potluck_proto::id::{ClusterId, VaultId};
 use potluck_proto::member::MemberTable;
-use potluck_proto::planner::losses_survived;
+use potluck_proto::planner::strength;
 use potluck_proto::stripe::Scheme;
 use potluck_proto::text::{Text, TextError, bare, complaint, excerpt, in_home, same_name};
 use potluck_proto::wire;
@@ -510,7 +510,7 @@ impl VaultFolder {
     /// The weakest scheme that this device or its nightly device knows of, on a ring of `nodes`.
     pub(crate) fn weakest_coded(&self, nodes: usize) -> Option<Scheme> {
         let known = [self.clone()].into_iter().chain(self.nightly_device()).filter_map(|it| it.profile().ok()?.coded);
-        known.min_by_key(|scheme| losses_survived(*scheme, nodes))
+        known.min_by_key(|scheme| strength(*scheme, nodes))
     }
 
     /// The cached member table with the nightly device's, as an owner's may be years old. Damaged ones are left out.

@@ -58,7 +58,8 @@ pub(in crate::session) async fn weak(
     let (mut headers, mut found) = (session.headers(needed.keys().copied().collect()), Vec::new());
     while let Some((stripe, header)) = headers.next().await {
         let scheme = header.ok().map(|header| header.scheme);
-        found.extend((survived(scheme) < Some(goal.m())).then_some((scheme, stripe)));
+        let is_too_wide = scheme.is_some_and(|it| it.n() > nodes) && survived(scheme) == Some(goal.m());
+        found.extend((is_too_wide || survived(scheme) < Some(goal.m())).then_some((scheme, stripe)));
     }
     found.sort_by_key(|(scheme, stripe)| (survived(*scheme), *stripe));
     let mut weak = Weak { unread: broken.len() as u64, ..Weak::default() };

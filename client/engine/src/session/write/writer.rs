@@ -10,6 +10,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use potluck_proto::cert::Rights;
 use potluck_proto::head::VersionVector;
+use potluck_proto::planner::strength;
 use potluck_proto::scheme;
 use potluck_proto::stripe::Scheme;
 use tokio::task::JoinHandle;
@@ -184,7 +185,9 @@ impl Session {
             lost.supersede(&mut joined);
             seat.forget_chunks()?;
         }
-        if scheme.m() < self.inner.profile().coded.unwrap_or(self.scheme()).m() || self.holds_nothing(&base).await? {
+        let (coded, nodes) =
+            (self.inner.profile().coded.unwrap_or(self.scheme()), self.cluster().members().ring().len());
+        if strength(scheme, nodes) < strength(coded, nodes) || self.holds_nothing(&base).await? {
             self.set_coded(scheme)?;
         }
         Ok(Writer {
