@@ -107,3 +107,13 @@ case_a_machine_with_only_a_node_asks_it() {
     ends 2 potluck status --data node1 --vault mine
     ends 3 potluck cluster status --data nowhere
 }
+
+case_the_room_names_the_disk_that_limits_it() {
+    vault 1
+    potluck node join "$(potluck node invite --data node1 --zone z2)" --data node2 --listen "$loopback:4812" \
+        --http off --capacity 200MiB
+    start 2 --name attic
+    limited() { potluck status >"$here.said" || true; says 'about 1[78].* MiB.*the 200 MiB of "attic" limit the room'; }
+    eventually limited
+    says 'readable 80.0 % of the time; a loss within a year: about 1 in 2$'
+}

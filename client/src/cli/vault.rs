@@ -660,7 +660,8 @@ fn readability_facts(scheme: Scheme, machines: &Planner) -> [(&'static str, Stri
 
 fn scheme_text(scheme: Scheme, machines: &Planner) -> String {
     let [(_, bears), (_, stores), (_, readable)] = readability_facts(scheme, machines);
-    format!("New data is coded {scheme}: it survives {bears} and stores {stores}.\nReadable: {readable}.")
+    let bears = if scheme.m() == 0 { "has no spare copy".into() } else { format!("survives {bears}") };
+    format!("New data is coded {scheme}: it {bears} and stores {stores}.\nReadable: {readable}.")
 }
 
 #[cfg(test)]
@@ -672,6 +673,8 @@ mod tests {
         let text = scheme_text("5+3".parse().unwrap(), &Planner::of_equals(8, 0.8));
         assert!(text.contains("survives the loss of any 3 nodes and stores 1.60 bytes"), "{text}");
         assert!(text.contains("a small file 94.3 %") && text.contains("a file of 1 GiB 94.3 %"), "{text}");
+        let alone = scheme_text("1+0".parse().unwrap(), &Planner::of_equals(1, 0.8));
+        assert!(alone.contains("it has no spare copy and stores"), "{alone}");
         let object = scheme_object("4+4".parse().unwrap(), &Planner::of_equals(8, 0.8));
         assert_eq!((object["losses_survived"].as_u64(), object["overhead"].as_f64()), (Some(4), Some(2.0)));
     }

@@ -38,11 +38,14 @@ impl Room {
         all.retain(|(free, _)| *free <= each);
         let limit = (!all.is_empty() && each as f64 * (scheme.n() as f64) < WELL_USED * free).then(|| {
             let labels = table.labels();
-            let named = all.iter().take(NAMED).map(|(_, record)| {
+            let named = all.iter().rev().take(NAMED).map(|(_, record)| {
                 format!("the {} of {}", rough(record.weight()), labels.get(&record.node()).map_or("", String::as_str))
             });
             let more = (all.len() > NAMED).then(|| format!("{} more", all.len() - NAMED));
-            format!("{} limit the room", named.chain(more).collect::<Vec<_>>().join(" and "))
+            let mut parts: Vec<String> = named.chain(more).collect();
+            let last = parts.split_off(parts.len().saturating_sub(2)).join(" and ");
+            parts.push(last);
+            format!("{} limit the room", parts.join(", "))
         });
         Self { bytes, limit }
     }

@@ -71,7 +71,8 @@ pub(crate) async fn plan(context: &Context<'_>, plan: Plan) -> anyhow::Result<Ex
     // Imagined machines have no size.
     let room = |scheme| (plan.nodes.is_none() && plan.online.is_none()).then(|| machines.room(scheme));
     context.screen.remark(format!(
-        "New data gets {default} by default: it stores {:.2} x, and a file of 1 GiB is readable {} of the time.",
+        "On {} machines the default is {default}: it stores {:.2} x, and 1 GiB is readable {} of the time.",
+        if room(default).is_some() { "these" } else { "equal" },
         overhead(default),
         human::percent(machines.odds(default).readable)
     ))?;
@@ -100,7 +101,7 @@ pub(crate) async fn plan(context: &Context<'_>, plan: Plan) -> anyhow::Result<Ex
     };
     if offers.is_empty() {
         return Err(Usage(format!(
-            "no scheme does that: with {counted}, each up {online} of the time, no file of {file} is readable \
+            "no scheme reaches the goal: with {counted}, each up {online} of the time, no file of {file} is readable \
              {goal} of it. More nodes help, and so does leaving them on"
         ))
         .into());
@@ -128,7 +129,7 @@ pub(crate) async fn plan(context: &Context<'_>, plan: Plan) -> anyhow::Result<Ex
             format!("any {}", scheme.m()).into(),
             format!("{:.2} x", overhead(scheme)).into(),
             human::percent(readable).into(),
-            room(scheme).map(|room| format!("{} in all", human::size(room))).unwrap_or_default().into(),
+            room(scheme).map(|room| format!("room for {}", human::size(room))).unwrap_or_default().into(),
             if scheme == default { "the default" } else { "" }.into(),
         ]);
     }

@@ -54,8 +54,11 @@ impl Reports {
     pub async fn through_vault(observer: &dyn Observer, session: &Session) -> Result<Self, SessionError> {
         let view = session.cluster().refresh().await?;
         let nodes = waiting(observer, "the nodes' reports", session.cluster().status_for_verdict()).await;
-        let odds = Planner::of(&view.table).odds(session.weakest_known());
-        Ok(Self { odds, ..Self::new(&view.table, &view.ring, nodes, session.scheme(), Some(session.fewest_shards())) })
+        let mut reports = Self::new(&view.table, &view.ring, nodes, session.scheme(), Some(session.fewest_shards()));
+        let older = Planner::of(&view.table).odds(session.weakest_known());
+        reports.odds.readable = reports.odds.readable.min(older.readable);
+        reports.odds.yearly_loss = reports.odds.yearly_loss.max(older.yearly_loss);
+        Ok(reports)
     }
 
     /// The members that answered.
