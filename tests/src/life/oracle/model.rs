@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use potluck::vault::commit::RootPointer;
 use potluck::vault::keys::VaultKeys;
 use potluck_proto::id::{HeadId, StripeId};
 use tokio::time::Instant;
@@ -137,7 +138,15 @@ impl Vault {
     /// Call when all machines have been up for a while, so that replicas and repair have heard of all losses.
     pub(super) fn heal(&mut self, disks: &Disks) {
         self.struck.clear();
-        self.bears = self.weakest(disks).map_or(usize::MAX, |spare| spare.max(0) as usize);
+        let weakest = self.weakest(disks).or_else(|| self.weakest_commit(disks));
+        self.bears = weakest.map_or(usize::MAX, |spare| spare.max(0) as usize);
+    }
+
+    /// The spare machines of the present heads' weakest commit. A vault without items needs that too.
+    fn weakest_commit(&self, disks: &Disks) -> Option<i64> {
+        let heads = self.needs.keys().filter_map(|id| disks.heads.get(id)).filter(|head| head.seen >= Instant::now());
+        let roots = heads.filter_map(|head| RootPointer::open(&self.keys, &head.signed.root).ok());
+        roots.filter_map(|root| Some(disks.stripes.get(&root.pointer.stripe)?.spare(Count::Kept))).min()
     }
 
     /// A machine has lost some data for good.
