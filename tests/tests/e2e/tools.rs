@@ -269,7 +269,7 @@ fn clusters_can_be_planned_and_simulated() {
     let schemes: Vec<&str> = table.lines().skip(2).filter_map(|line| line.split(' ').next()).collect();
     assert!(schemes.contains(&"8+12") && !schemes.contains(&"9+9"), "{table}");
     let refused = cluster("plan --nodes 4 --online 80% --goal 99.99%");
-    said(&refused, UNCHECKED, &["no scheme does", "More nodes help"]);
+    said(&refused, UNCHECKED, &["no scheme reaches the goal", "More nodes help"]);
 
     // One of four is gone after a week, and does not come back.
     fs::write(&trace, "a 0 9000000\nb 0 9000000\nc 0 9000000\nd 0 600000\n").unwrap();
