@@ -166,6 +166,8 @@ case_older_data_follows_a_third_machine_but_not_a_fourth_which_may_leave() {
     says '== backup .*, vault recode'
     joins dan 4814
     eventually counts ann 4
+    # A smaller file would lie in the list of files, which is stored as whole copies.
+    head -c 300k /dev/urandom >ann/Photos/film
     ends 0 night
     never_says recode
     ends 0 as dan potluck leave --yes
