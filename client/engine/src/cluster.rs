@@ -58,6 +58,9 @@ const CACHE_BYTES: usize = 8 << 20;
 /// Most stripes whose headers and holders are remembered.
 const CACHE_STRIPES: usize = 1024;
 
+/// Longest wait to learn which nodes answer. It ends sooner unless round trips are very slow.
+const LOOK_TIME: Duration = Duration::from_secs(3);
+
 /// Interval between checks for a new connection.
 const CONNECTION_LOOK: Duration = Duration::from_millis(5);
 
@@ -149,13 +152,18 @@ impl Cluster {
     /// Finds out whether `needed` nodes answer. Gossip takes some seconds to miss one that has just gone.
     pub(crate) async fn look_for(&self, needed: usize) {
         self.try_refresh().await;
-        let over = Instant::now() + calls::DOWN_WAIT;
+        let over = Instant::now() + LOOK_TIME;
         while Instant::now() < over {
             let (connected, others): (Vec<_>, Vec<_>) =
                 self.reached().into_iter().partition(|it| self.calls.is_connected(it));
             // With that many nodes, enough of them are there.
-            if connected.len() >= needed || others.is_empty() || others.len() > 2 * needed {
+            if connected.len() >= needed || others.len() > 2 * needed {
                 return;
+            }
+            if others.is_empty() {
+                // Silence is measured against the slowest round trip, so a dead node may seem well a moment later.
+                let dead = self.members().view().up.into_iter().filter(|it| self.calls.is_unreached(it));
+                return dead.for_each(|node| self.members().failed(node));
             }
             others.iter().filter_map(|node| self.members().peer(node)).for_each(|peer| self.calls.approach(&peer));
             tokio::time::sleep(CONNECTION_LOOK).await;
