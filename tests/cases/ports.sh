@@ -106,6 +106,37 @@ case_upnp_copes_with_a_taken_port_and_leases_without_an_end() {
     closes
 }
 
+case_upnp_copes_with_the_quirks_of_routers() {
+    lab
+    for quirk in untimed reserved two-lines dsl floating stubborn; do
+        behind $quirk keeps
+        on $quirk-router ip address add "${lab_net4[$quirk-router]}.254/24" dev in
+        obliging $quirk-router upnp $quirk
+        found_on $quirk --port-mapping on --listen "0.0.0.0:$([ $quirk = reserved ] && echo 443 || echo 4701)"
+    done
+    for quirk in untimed two-lines dsl floating stubborn; do logs node$quirk "has opened ${ip4[$quirk-router]}:4701"; done
+    logs nodereserved "has opened ${ip4[reserved-router]}:4702"
+    ends 1 grep 'AddPortMapping at /private' two-lines-router.log
+    kill -9 "$(<nodestubborn.pid)"
+    wait "$(<nodestubborn.pid)" || rm nodestubborn.log
+    start_on stubborn
+    logs nodestubborn "has opened ${ip4[stubborn-router]}:4701"
+}
+
+case_upnp_renews_by_reading_and_a_refusal_by_pcp_lasts() {
+    lab
+    behind home keeps
+    obliging home-router upnp
+    behind strict keeps
+    obliging strict-router pcp refuses
+    for name in home strict; do found_on $name --port-mapping on; done
+    # The first renewal comes within two minutes.
+    timeout 150 sh -c 'until grep -q GetSpecificPortMappingEntry home-router.log; do sleep 1; done'
+    closes
+    same "$(grep -c AddPortMapping home-router.log)" 1
+    same "$(grep -c '^pcp 2' strict-router.log)" 1
+}
+
 case_a_router_that_has_forgotten_the_port_is_asked_anew() {
     opens 4701 PCP pcp
     kill "$(<home-router.pid)"

@@ -6,6 +6,12 @@ and each change. Like a real router it opens a port only for the address that as
   refuses     it refuses every request
   permanent   its UPnP supports only permanent leases
   taken       another machine has port 4701
+  untimed     its UPnP calls a timed lease an invalid argument
+  reserved    it keeps port 4701 for a service of its own, and maps no port below 1024
+  stubborn    it finds a conflict with the entry that is being renewed
+  two-lines   its first WAN service has a private address
+  dsl         it names its services as the DSL Forum does
+  floating    it answers searches from a second address
 """
 
 import http.server
@@ -19,8 +25,11 @@ from xml.etree import ElementTree
 WORDS = sys.argv[1:]
 # Only the lab's routers have this interface, so the program fails here anywhere else.
 INSIDE = socket.if_nametoindex("in")
-SERVICE = "urn:schemas-upnp-org:service:"
+DOMAIN = "urn:dslforum-org" if "dsl" in WORDS else "urn:schemas-upnp-org"
+SERVICE = DOMAIN + ":service:"
 SERVICES = {"/four": "WANIPConnection:1", "/six": "WANIPv6FirewallControl:1"}
+if "two-lines" in WORDS:
+    SERVICES = {"/private": "WANPPPConnection:1", **SERVICES}
 # Seconds that PCP and NAT-PMP grant: short, so that tests see renewals.
 LEASE = 4
 leases, nonces, pinholes, lock = {}, {}, [], threading.Lock()
@@ -66,7 +75,9 @@ def pcp(request, client):
     result = 12 if own != packed(client) else 0 if is_allowed else 2
     outer = 0 if result else lease(client, inner, seconds and outer)
     outside = packed(client if ":" in client else address("out"))
-    return struct.pack("!BBxBI16x12sB3xHH16s", 2, 129, result, min(seconds, LEASE), nonce, 17, inner, outer, outside)
+    say(f"pcp {result} for {client}")
+    lifetime = 1800 if result else min(seconds, LEASE)
+    return struct.pack("!BBxBI16x12sB3xHH16s", 2, 129, result, lifetime, nonce, 17, inner, outer, outside)
 
 
 def nat_pmp(request, client):
@@ -85,7 +96,7 @@ def either(request, client):
 
 
 def search(request, client):
-    kind = "urn:schemas-upnp-org:device:InternetGatewayDevice:1"
+    kind = DOMAIN + ":device:InternetGatewayDevice:1"
     host = "[fe80::1]" if ":" in client else address("in")
     answer = f"HTTP/1.1 200 OK\r\nST: {kind}\r\nLOCATION: http://{host}:5000/root.xml\r\n\r\n"
     # As in UPnP 1.0, only multicast searches are answered.
@@ -93,14 +104,25 @@ def search(request, client):
     return "upnp" in WORDS and kind.encode() in request and to_group and answer.encode()
 
 
-def soap(action, given, client):
+def soap(path, action, given, client):
     """The answer's elements, or the number of an error."""
+    say(f"{action} at {path}")
     if action == "GetExternalIPAddress":
-        return f"<NewExternalIPAddress>{address('out')}</NewExternalIPAddress>"
+        return f"<NewExternalIPAddress>{'10.9.8.7' if path == '/private' else address('out')}</NewExternalIPAddress>"
     if "refuses" in WORDS or given.get("InternalClient", client) != client:
         return 606
     outer = int(given.get("ExternalPort", 0))
+    held = next((inner for inner, outside in leases.items() if outside == outer), None)
+    if action == "GetSpecificPortMappingEntry":
+        entry = "<NewInternalClient>{}</NewInternalClient><NewInternalPort>{}</NewInternalPort>"
+        return entry.format(*held) + "<NewLeaseDuration>3000</NewLeaseDuration>" if held else 714
     if action == "AddPortMapping":
+        if "untimed" in WORDS and given["LeaseDuration"] != "0":
+            return 402
+        if "reserved" in WORDS and (outer < 1024 or outer == 4701):
+            return 606 if outer < 1024 else 729
+        if "stubborn" in WORDS and held:
+            return 718
         if "permanent" in WORDS and given["LeaseDuration"] != "0":
             return 725
         if is_taken(client, outer):
@@ -126,7 +148,7 @@ class Page(http.server.BaseHTTPRequestHandler):
         call = ElementTree.fromstring(self.rfile.read(int(self.headers["Content-Length"])))[0][0]
         action = call.tag.removeprefix("{" + SERVICE + SERVICES[self.path] + "}")
         given = {argument.tag.removeprefix("New"): argument.text for argument in call}
-        said = soap(action, given, self.client_address[0].removeprefix("::ffff:"))
+        said = soap(self.path, action, given, self.client_address[0].removeprefix("::ffff:"))
         self.answer(*((500, f"<errorCode>{said}</errorCode>") if isinstance(said, int) else (200, said)))
 
     def answer(self, status, body):
@@ -144,7 +166,10 @@ def listen(port, answer):
             if reply := answer(request, client):
                 # The answer comes from the address that was asked.
                 source = [(socket.IPPROTO_IPV6, socket.IPV6_PKTINFO, packed("fe80::1") + struct.pack("I", INSIDE))]
-                udp.sendmsg([reply], source if ":" in client else [], 0, sender)
+                if "floating" in WORDS:
+                    second = packed(address("in").removesuffix("1") + "254")
+                    source = [(socket.IPPROTO_IPV6, socket.IPV6_PKTINFO, second + struct.pack("I", INSIDE))]
+                udp.sendmsg([reply], source if ":" in client or "floating" in WORDS else [], 0, sender)
 
     udp = socket.socket(socket.AF_INET6, socket.SOCK_DGRAM)
     udp.bind(("::", port))

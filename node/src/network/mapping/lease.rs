@@ -1,11 +1,12 @@
 //! Acquires, renews and releases one port mapping, by any protocol. The caller decides when.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::request::{Grant, LEASE_S, Wish};
+use super::pcp::Ban;
+use super::request::{Grant, LEASE_S, Wish, check_outside};
 use super::{Failure, Protocol, State, pcp, upnp};
 
 /// Bounds on the time between renewals. Only a renewal reveals a new external address or a lost mapping.
@@ -29,7 +30,7 @@ pub(super) struct Lease {
 
 impl Lease {
     /// Tries each protocol, cheapest first. If all fail, returns the error of the last one that answered.
-    pub(super) async fn get(wish: Wish) -> Result<Self, Failure> {
+    pub(super) async fn get(wish: Wish, ban: &mut Ban) -> Result<Self, Failure> {
         let mut failure = Failure::Silent;
         for protocol in [Protocol::Pcp, Protocol::NatPmp, Protocol::Upnp] {
             let lessors = match protocol {
@@ -39,8 +40,10 @@ impl Lease {
                 Protocol::Upnp => upnp::services(wish.route).await.into_iter().map(Lessor::Upnp).collect(),
             };
             for lessor in lessors {
-                match Self::ask(wish, lessor, wish.port).await {
-                    settled @ (Ok(_) | Err(Failure::Shared(_))) => return settled,
+                match Self::ask(wish, lessor, wish.port, ban).await {
+                    Ok(lease) => return Ok(lease),
+                    // A router may have a second line, which only UPnP can name.
+                    Err(why @ Failure::Shared(_)) if protocol != Protocol::Upnp => return Err(why),
                     Err(Failure::Silent) => {}
                     Err(why) => failure = why,
                 }
@@ -49,21 +52,20 @@ impl Lease {
         Err(failure)
     }
 
-    pub(super) async fn renewed(&self) -> Result<Self, Failure> {
-        Self::ask(self.wish, self.lessor.clone(), self.outside.port()).await
+    pub(super) async fn renewed(&self, ban: &mut Ban) -> Result<Self, Failure> {
+        Self::ask(self.wish, self.lessor.clone(), self.outside.port(), ban).await
     }
 
-    async fn ask(wish: Wish, mut lessor: Lessor, outside_port: u16) -> Result<Self, Failure> {
+    async fn ask(wish: Wish, mut lessor: Lessor, outside_port: u16, ban: &mut Ban) -> Result<Self, Failure> {
         let Grant { outside, seconds } = match &mut lessor {
-            Lessor::Pcp => pcp::map(wish, outside_port, LEASE_S).await?,
+            Lessor::Pcp => pcp::map(wish, outside_port, LEASE_S, ban).await?,
             Lessor::NatPmp => pcp::map_by_nat_pmp(wish, outside_port, LEASE_S).await?,
             Lessor::Upnp(service) => service.open(wish.port, outside_port).await?,
         };
         let ends = Instant::now() + Duration::from_secs(seconds.min(LEASE_S).into());
         let lease = Self { wish, ends, outside, lessor };
-        let useless = match outside.ip() {
-            ip if ip.is_unspecified() => Failure::Offline,
-            ip if !is_public(ip) => Failure::Shared(ip),
+        let useless = match check_outside(outside.ip()) {
+            Err(why) => why,
             _ if outside.port() == 0 || seconds == 0 => Failure::Garbled(lease.protocol()),
             _ => return Ok(lease),
         };
@@ -71,11 +73,16 @@ impl Lease {
         Err(useless)
     }
 
+    /// Whether this mapping would stay in the router beside a `new` one. Only UPnP has several for one inner port.
+    pub(super) fn is_left_by(&self, new: &Self) -> bool {
+        self.protocol() == Protocol::Upnp && self.outside.port() != new.outside.port()
+    }
+
     pub(super) async fn give_back(self) {
         let closed = match &self.lessor {
-            Lessor::Pcp => pcp::map(self.wish, 0, 0).await.map(drop),
+            Lessor::Pcp => pcp::map(self.wish, 0, 0, &mut Ban::default()).await.map(drop),
             Lessor::NatPmp => pcp::map_by_nat_pmp(self.wish, 0, 0).await.map(drop),
-            Lessor::Upnp(service) => service.close(self.outside.port()).await,
+            Lessor::Upnp(service) => service.close(self.wish.port, self.outside.port()).await,
         };
         if let Err(error) = closed {
             tracing::debug!(%error, outside = %self.outside, "the router did not remove the mapping");
@@ -100,21 +107,9 @@ impl Lease {
     }
 }
 
-/// Whether an address is globally routable.
-fn is_public(ip: IpAddr) -> bool {
-    match ip {
-        IpAddr::V4(ip) => {
-            // The first range is carrier-grade NAT (RFC 6598), and the second is DS-Lite (RFC 6333).
-            let is_special = matches!(ip.octets(), [100, 64..128, ..] | [192, 0, 0, _] | [0 | 127 | 224.., ..]);
-            !(is_special || ip.is_private() || ip.is_link_local())
-        }
-        IpAddr::V6(ip) => matches!(ip.segments()[0], 0x2000..0x4000),
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use crate::network::mapping::request::is_public;
 
     #[test]
     fn addresses_of_homes_and_providers_are_not_public() {

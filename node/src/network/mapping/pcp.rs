@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::{Buf, BufMut};
 use tokio::net::UdpSocket;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::request::{Grant, Wish};
 use super::{Failure, Protocol};
@@ -37,10 +37,26 @@ const PCP_OFFLINE: u8 = 7;
 
 const UDP: u8 = 17;
 
+/// Longest lifetime of an error that is believed, in seconds.
+const BAN_LIMIT_S: u32 = 86_400;
+
+/// A router's last error, and until when the same request must not be sent again (RFC 6887, 8.3).
+#[derive(Default)]
+pub(super) struct Ban(Option<(Wish, Instant, Failure)>);
+
 /// Requests a mapping by PCP, preferring `outside_port`. Passing 0 for both numbers deletes the mapping.
-pub(super) async fn map(wish: Wish, outside_port: u16, seconds: u32) -> Result<Grant, Failure> {
+pub(super) async fn map(wish: Wish, outside_port: u16, seconds: u32, ban: &mut Ban) -> Result<Grant, Failure> {
+    if let Some((_, _, why)) = ban.0.filter(|(refused, until, _)| *refused == wish && Instant::now() < *until) {
+        return Err(why);
+    }
     let request = map_request(wish, outside_port, seconds);
-    granted(&request, &exchange(wish, &request).await?)
+    let answer = exchange(wish, &request).await?;
+    granted(&request, &answer).inspect_err(|why| {
+        if let (Failure::Refused(..) | Failure::Offline, Some(mut lifetime)) = (why, answer.get(4..8)) {
+            let lifetime = Duration::from_secs(lifetime.get_u32().min(BAN_LIMIT_S).into());
+            ban.0 = Some((wish, Instant::now() + lifetime, *why));
+        }
+    })
 }
 
 /// Like [`map`], but by NAT-PMP.

@@ -8,6 +8,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use super::lease::Lease;
+use super::pcp::Ban;
 use super::request::Wish;
 use super::{Failure, State};
 use crate::core::Core;
@@ -41,12 +42,12 @@ async fn keep(core: &Arc<Core>, family: Family, mut stop: watch::Receiver<bool>)
         return;
     }
     let port = core.endpoint.local_address().port();
-    let (mut held, mut retry, mut rng) = (None, RETRY.0, core.rng());
+    let (mut held, mut retry, mut rng, mut ban) = (None, RETRY.0, core.rng(), Ban::default());
     loop {
         let route = Route::find(family);
         // A stop does not cancel this, so that a port opened meanwhile gets released.
         let asked = match route {
-            Some(route) => ask(Wish::new(route, port, &core.identity.key), held.take()).await,
+            Some(route) => ask(Wish::new(route, port, &core.identity.key), held.take(), &mut ban).await,
             None => Err(Failure::NoRouter),
         };
         let (state, pause) = match asked {
@@ -75,19 +76,23 @@ async fn keep(core: &Arc<Core>, family: Family, mut stop: watch::Receiver<bool>)
 }
 
 /// Renews the lease that is held, or gets a new one.
-async fn ask(wish: Wish, held: Option<Lease>) -> Result<Lease, Failure> {
-    let Some(held) = held else { return Lease::get(wish).await };
+async fn ask(wish: Wish, held: Option<Lease>, ban: &mut Ban) -> Result<Lease, Failure> {
+    let Some(held) = held else { return Lease::get(wish, ban).await };
     if held.wish != wish {
         // From another network this fails at once, and the lease simply expires.
         held.give_back().await;
-        return Lease::get(wish).await;
+        return Lease::get(wish, ban).await;
     }
-    if let Ok(renewed) = held.renewed().await {
+    if let Ok(renewed) = held.renewed(ban).await {
         return Ok(renewed);
     }
     // A restarted router may answer elsewhere. A silent one still honours the lease.
-    match Lease::get(wish).await {
+    match Lease::get(wish, ban).await {
         Err(Failure::Silent) if Instant::now() < held.ends => Ok(held),
+        Ok(new) if held.is_left_by(&new) => {
+            held.give_back().await;
+            Ok(new)
+        }
         got => got,
     }
 }

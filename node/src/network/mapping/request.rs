@@ -1,9 +1,10 @@
 //! A request for a port and the router's grant, independent of the protocol.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use potluck_proto::key::SecretKey;
 
+use super::Failure;
 use crate::network::route::Route;
 
 /// Requested lifetime of a mapping, in seconds. After a crash the port stays open this long.
@@ -32,4 +33,25 @@ impl Wish {
 pub(super) struct Grant {
     pub(super) outside: SocketAddr,
     pub(super) seconds: u32,
+}
+
+/// Fails if a port at this outside address would be useless.
+pub(super) fn check_outside(ip: IpAddr) -> Result<(), Failure> {
+    match ip {
+        _ if ip.is_unspecified() => Err(Failure::Offline),
+        _ if !is_public(ip) => Err(Failure::Shared(ip)),
+        _ => Ok(()),
+    }
+}
+
+/// Whether an address is globally routable.
+pub(super) fn is_public(ip: IpAddr) -> bool {
+    match ip {
+        IpAddr::V4(ip) => {
+            // The first range is carrier-grade NAT (RFC 6598), and the second is DS-Lite (RFC 6333).
+            let is_special = matches!(ip.octets(), [100, 64..128, ..] | [192, 0, 0, _] | [0 | 127 | 224.., ..]);
+            !(is_special || ip.is_private() || ip.is_link_local())
+        }
+        IpAddr::V6(ip) => matches!(ip.segments()[0], 0x2000..0x4000),
+    }
 }

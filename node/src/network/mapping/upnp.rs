@@ -3,6 +3,7 @@
 //! Any machine on the local network may answer the search. So a URL in an answer supplies only the port and path, and
 //! the connection always goes to the router.
 
+mod forward;
 mod http;
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -11,6 +12,7 @@ use std::time::Duration;
 use tokio::net::UdpSocket;
 use tokio::time::{Instant, timeout_at};
 
+use self::forward::Written;
 use self::http::Url;
 use super::request::{Grant, LEASE_S};
 use super::{Failure, Protocol};
@@ -22,26 +24,26 @@ const UDP: u8 = 17;
 const SEARCH_PORT: u16 = 1900;
 const GROUP_V4: Ipv4Addr = Ipv4Addr::new(239, 255, 255, 250);
 const GROUP_V6: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 0xc);
-const GATEWAY: &str = "urn:schemas-upnp-org:device:InternetGatewayDevice:";
+const GATEWAY: &str = ":device:InternetGatewayDevice:";
 
-/// The number of searches and the timeout of each. The router is asked to answer within a second.
-const SEARCHES: usize = 2;
+/// The domains that each search names. Routers that know both want a password for the second.
+const SEARCHES: [&[&str]; 2] = [&["schemas-upnp-org"], &["schemas-upnp-org", "dslforum-org"]];
+
+/// The timeout of a search. The router is asked to answer within a second.
 const SEARCH_TIME: Duration = Duration::from_millis(1250);
 
 /// Most descriptions read, and most services tried per description.
 const FOUND_LIMIT: usize = 4;
 
-/// Consecutive external ports to try. Other nodes behind the router may hold the first ones.
-const PORTS: usize = 16;
-
 /// The services that forward an IPv4 port, and the one that opens a pinhole for IPv6.
-const SERVICE: &str = "urn:schemas-upnp-org:service:";
-const FORWARDERS: [&str; 3] = ["WANIPConnection:2", "WANIPConnection:1", "WANPPPConnection:1"];
-const FIREWALLS: [&str; 1] = ["WANIPv6FirewallControl:1"];
-
-/// Error codes that have a remedy.
-const PORT_TAKEN: u16 = 718;
-const ONLY_PERMANENT: u16 = 725;
+const FORWARDERS: [&str; 5] = [
+    "urn:schemas-upnp-org:service:WANIPConnection:2",
+    "urn:schemas-upnp-org:service:WANIPConnection:1",
+    "urn:schemas-upnp-org:service:WANPPPConnection:1",
+    "urn:dslforum-org:service:WANIPConnection:1",
+    "urn:dslforum-org:service:WANPPPConnection:1",
+];
+const FIREWALLS: [&str; 1] = ["urn:schemas-upnp-org:service:WANIPv6FirewallControl:1"];
 
 const GARBLED: Failure = Failure::Garbled(Protocol::Upnp);
 
@@ -53,6 +55,8 @@ pub(super) struct Service {
     control: Url,
     /// The router's number for the pinhole that was opened here.
     pinhole: Option<u16>,
+    /// The IPv4 mapping that was made here.
+    written: Option<Written>,
 }
 
 impl Service {
@@ -65,33 +69,11 @@ impl Service {
         Ok(Grant { outside, seconds: LEASE_S })
     }
 
-    pub(super) async fn close(&self, outside_port: u16) -> Result<(), Failure> {
+    pub(super) async fn close(&self, port: u16, outside_port: u16) -> Result<(), Failure> {
         match self.pinhole {
             Some(id) => self.call("DeletePinhole", &[tag("UniqueID", id)]).await.map(drop),
-            None => self.call("DeletePortMapping", &[outer_end(outside_port)]).await.map(drop),
+            None => self.withdraw(port, outside_port).await,
         }
-    }
-
-    async fn forward(&self, port: u16, mut outside_port: u16) -> Result<SocketAddr, Failure> {
-        let answer = self.call("GetExternalIPAddress", &[]).await?;
-        let ip: Ipv4Addr = value(&answer, "NewExternalIPAddress").ok_or(Failure::Offline)?;
-        let mut seconds = LEASE_S;
-        for _ in 0..PORTS {
-            let arguments = [
-                outer_end(outside_port),
-                tag("NewInternalPort", port),
-                tag("NewInternalClient", self.route.own),
-                tag("NewEnabled", 1),
-                tag("NewPortMappingDescription", "Potluck"),
-                tag("NewLeaseDuration", seconds),
-            ];
-            match self.call("AddPortMapping", &arguments).await {
-                Err(Failure::Refused(_, PORT_TAKEN)) if outside_port < u16::MAX => outside_port += 1,
-                Err(Failure::Refused(_, ONLY_PERMANENT)) if seconds > 0 => seconds = 0,
-                answer => return answer.map(|_| (ip, outside_port).into()),
-            }
-        }
-        Err(Failure::Refused(Protocol::Upnp, PORT_TAKEN))
     }
 
     async fn pierce(&mut self, port: u16) -> Result<SocketAddr, Failure> {
@@ -116,9 +98,9 @@ impl Service {
         let body = format!(
             "<?xml version=\"1.0\"?>\r\n<s:Envelope xmlns:s=\"http://schemas.xmlsoap.org/soap/envelope/\" \
              s:encodingStyle=\"http://schemas.xmlsoap.org/soap/encoding/\"><s:Body>\
-             <u:{action} xmlns:u=\"{SERVICE}{kind}\">{arguments}</u:{action}></s:Body></s:Envelope>\r\n"
+             <u:{action} xmlns:u=\"{kind}\">{arguments}</u:{action}></s:Body></s:Envelope>\r\n"
         );
-        let answer = self.control.post(self.route, &format!("{SERVICE}{kind}#{action}"), &body).await?;
+        let answer = self.control.post(self.route, &format!("{kind}#{action}"), &body).await?;
         match (answer.status, value(&answer.body, "errorCode")) {
             (200, None) => Ok(answer.body),
             (status, code) => Err(Failure::Refused(Protocol::Upnp, code.unwrap_or(status))),
@@ -135,12 +117,13 @@ async fn search(route: Route) -> std::io::Result<Vec<Service>> {
     let socket = UdpSocket::bind((route.own, 0)).await?;
     let group: IpAddr = if route.own.is_ipv4() { GROUP_V4.into() } else { GROUP_V6.into() };
     let (mut read, mut answer) = (Vec::new(), vec![0; 2048]);
-    for _ in 0..SEARCHES {
+    for domains in SEARCHES {
         // This machine's firewall lets the answer in only if the router itself was asked too.
-        for (to, version) in [(route.router, 1), (group, 2), (group, 1)] {
+        let questions = |domain: &&'static str| [(route.router, *domain, 1), (group, *domain, 2), (group, *domain, 1)];
+        for (to, domain, version) in Vec::from_iter(domains.iter().flat_map(questions)) {
             let host = SocketAddr::new(to, SEARCH_PORT);
             let question = format!(
-                "M-SEARCH * HTTP/1.1\r\nHOST: {host}\r\nST: {GATEWAY}{version}\r\n\
+                "M-SEARCH * HTTP/1.1\r\nHOST: {host}\r\nST: urn:{domain}{GATEWAY}{version}\r\n\
                  MAN: \"ssdp:discover\"\r\nMX: 1\r\n\r\n"
             );
             socket.send_to(question.as_bytes(), route.on_link(to, SEARCH_PORT)).await?;
@@ -150,10 +133,9 @@ async fn search(route: Route) -> std::io::Result<Vec<Service>> {
             && read.len() < FOUND_LIMIT
             && let Ok(received) = timeout_at(end, socket.recv_from(&mut answer)).await
         {
-            let (length, from) = received?;
-            // Over IPv6 a router may answer from any of its addresses.
-            if (from.is_ipv6() || from.ip() == route.router)
-                && let Some(url) = location(&String::from_utf8_lossy(&answer[..length]))
+            let (length, _) = received?;
+            // A router may answer from any of its addresses: the gateway's may float between two of them.
+            if let Some(url) = location(&String::from_utf8_lossy(&answer[..length]))
                 && !read.contains(&url)
             {
                 let found = url.get(route).await.map(|page| described(route, &url, &page.body)).unwrap_or_default();
@@ -178,17 +160,12 @@ fn described(route: Route, location: &Url, description: &str) -> Vec<Service> {
     let kinds: &[&str] = if route.own.is_ipv4() { &FORWARDERS } else { &FIREWALLS };
     let base = text(description, "URLBase").and_then(Url::parse).unwrap_or_else(|| location.clone());
     let services = description.split("service>").filter_map(|part| {
-        let named = text(part, "serviceType")?.strip_prefix(SERVICE)?;
+        let named = text(part, "serviceType")?;
         let kind = kinds.iter().find(|kind| **kind == named)?;
         let control = base.join(&text(part, "controlURL")?.replace("&amp;", "&"))?;
-        Some(Service { route, kind, control, pinhole: None })
+        Some(Service { route, kind, control, pinhole: None, written: None })
     });
     services.take(FOUND_LIMIT).collect()
-}
-
-/// The arguments that identify a port mapping.
-fn outer_end(port: u16) -> String {
-    [tag("NewRemoteHost", ""), tag("NewExternalPort", port), tag("NewProtocol", "UDP")].concat()
 }
 
 fn tag(name: &str, value: impl std::fmt::Display) -> String {
@@ -234,12 +211,11 @@ mod tests {
 
     #[test]
     fn a_description_gives_the_services_of_one_family() {
-        let service =
-            |kind, url| tag("service", tag("controlURL", url) + &tag("serviceType", format!("{SERVICE}{kind}")));
+        let service = |kind, url| tag("service", tag("controlURL", url) + &tag("serviceType", kind));
         let description = [
             tag("URLBase", "http://10.0.0.1:81"),
-            service("WANIPv6FirewallControl:1", "/six"),
-            service("WANPPPConnection:1", "ppp?a&amp;b"),
+            service(FIREWALLS[0], "/six"),
+            service(FORWARDERS[2], "ppp?a&amp;b"),
         ];
         let route = Route { own: [10, 0, 0, 2].into(), router: [10, 0, 0, 1].into(), interface: 0 };
         let url = location(&format!("HTTP/1.1 200 OK\r\nST: {GATEWAY}1\r\nLocation:http://10.0.0.1/a\r\n")).unwrap();
