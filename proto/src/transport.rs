@@ -25,6 +25,7 @@ mod error;
 mod executor;
 mod limits;
 mod line;
+mod lookup;
 mod shared;
 
 #[cfg(test)]
@@ -48,6 +49,7 @@ pub use self::error::{BindError, CallError};
 pub use self::executor::{Executor, ExecutorError};
 pub use self::limits::{LARGEST_PACKET, Limits, SMALLEST_PACKET, SPEED_MIN, frame_time};
 pub use self::line::rate::Rate;
+pub use self::lookup::{LOOKUP_TIME, look_up};
 
 /// Largest datagram that always fits into one packet, in bytes.
 pub const DATAGRAM_LIMIT: usize = 1162;

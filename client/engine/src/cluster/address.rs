@@ -2,16 +2,13 @@
 
 use std::net::SocketAddr;
 use std::str::FromStr;
-use std::time::Duration;
 
 use potluck_proto::human::{Address, NODE_PORT};
 use potluck_proto::id::NodeId;
 use potluck_proto::text::bare;
+use potluck_proto::transport::look_up;
 
 use crate::vault::sheet::{NodeError, node_key};
-
-/// DNS lookup timeout.
-const LOOKUP_TIME: Duration = Duration::from_secs(5);
 
 /// A node's address: `photos.example.org`, `192.0.2.7:4701`, or a recovery sheet's line, which includes the key.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -57,17 +54,9 @@ impl NodeAddress {
     pub async fn look_up(&self) -> Result<Vec<SocketAddr>, String> {
         let (mut found, mut failure) = (Vec::new(), String::new());
         for place in &self.places {
-            let (host, port) = match place {
-                Address::Named(host, port) => (host, port),
-                Address::Numeric(address) => {
-                    found.push(*address);
-                    continue;
-                }
-            };
-            match tokio::time::timeout(LOOKUP_TIME, tokio::net::lookup_host((host.as_str(), *port))).await {
-                Ok(Ok(addresses)) => found.extend(addresses),
-                Ok(Err(error)) => failure = format!("{host} cannot be looked up: {error}"),
-                Err(_) => failure = format!("{host} cannot be looked up within {LOOKUP_TIME:?}"),
+            match look_up(place).await {
+                Ok(addresses) => found.extend(addresses),
+                Err(why) => failure = why,
             }
         }
         if found.is_empty() { Err(failure) } else { Ok(found) }

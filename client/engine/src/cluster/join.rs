@@ -5,15 +5,17 @@
 //! certificate uses [`fetch_members`]. [`find`] identifies the node at a bare address.
 
 use std::net::SocketAddr;
+use std::pin::pin;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::{Either, select};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use potluck_proto::cert::VaultCert;
 use potluck_proto::id::{ClusterId, NodeId, VaultId};
 use potluck_proto::invite::{Claimed, Invitation, InviteKind, InviteToken, ShortToken};
 use potluck_proto::member::MemberTable;
-use potluck_proto::transport::{CallError, Endpoint, Peer};
+use potluck_proto::transport::{CallError, Endpoint, LOOKUP_TIME, Peer, look_up};
 use potluck_proto::wire::{self, Code, reply, request};
 use tokio::time::Instant;
 
@@ -202,23 +204,31 @@ async fn ask_all<T>(
     }
     let mut calls: FuturesUnordered<_> = nodes
         .into_iter()
-        .map(|(node, mut addresses)| {
+        .map(|(node, addresses)| {
             let name = contacts.iter().filter(|contact| contact.node == node).find_map(|contact| contact.name.clone());
             let call = call.clone();
             async move {
-                if let Some(name) = name {
-                    match NodeAddress::from(name).look_up().await {
-                        Ok(found) => addresses.extend(found),
-                        Err(error) => tracing::warn!(error, "cannot resolve a node's name: trying its addresses"),
-                    }
+                let at = |addresses| {
+                    let (peer, call) = (Peer { key: node.into(), addresses }, call.clone());
+                    async move { endpoint.call(&peer, call, Vec::new(), DEADLINE).await }
+                };
+                let Some(name) = name else { return at(addresses).await };
+                let named = async {
+                    let found = look_up(&name).await;
+                    at(found.map_err(|reason| CallError::Unreachable { peer: node.into(), reason })?).await
+                };
+                // A slow name server does not hold up the addresses.
+                match select(pin!(at(addresses)), pin!(named)).await {
+                    Either::Left((Err(error), named)) if error.is_unreachable() => named.await,
+                    Either::Right((Err(error), known)) if error.is_unreachable() => known.await,
+                    Either::Left((answer, _)) | Either::Right((answer, _)) => answer,
                 }
-                endpoint.call(&Peer { key: node.into(), addresses }, call, Vec::new(), DEADLINE).await
             }
         })
         .collect();
     let mut failure = JoinError::Unreachable { tried: 0, last: "no address given".into() };
     let (begun, mut found) = (Instant::now(), Vec::new());
-    let mut over = begun + DEADLINE + OTHERS_LEAST;
+    let mut over = begun + LOOKUP_TIME + DEADLINE + OTHERS_LEAST;
     while let Ok(Some(answer)) = tokio::time::timeout_at(over, calls.next()).await {
         let error = match answer {
             Ok((reply, _)) => match read(reply) {

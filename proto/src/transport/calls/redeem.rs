@@ -6,33 +6,16 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use tokio::time::timeout;
 
 use crate::human::Address;
 use crate::invite::{Claimed, Invitation};
 use crate::key::PublicKey;
 use crate::transport::endpoint::Endpoint;
-use crate::transport::{CallError, Peer};
+use crate::transport::{CallError, Peer, look_up};
 use crate::wire::{self, reply, request};
-
-/// How long a name's lookup may take.
-const LOOKUP: Duration = Duration::from_secs(5);
-
-/// Most addresses of one name that are tried.
-const ADDRESSES: usize = 4;
 
 fn unreachable(reason: String) -> CallError {
     CallError::Unreachable { peer: PublicKey([0; 32]), reason }
-}
-
-async fn look_up(door: &Address) -> Vec<Result<SocketAddr, CallError>> {
-    match door {
-        Address::Numeric(address) => vec![Ok(*address)],
-        Address::Named(host, port) => match timeout(LOOKUP, tokio::net::lookup_host((&host[..], *port))).await {
-            Ok(Ok(found)) => found.take(ADDRESSES).map(Ok).collect(),
-            _ => vec![Err(unreachable(format!("{host} cannot be looked up")))],
-        },
-    }
 }
 
 impl Endpoint {
@@ -85,9 +68,11 @@ impl Endpoint {
                     Err(error) if failure.code().is_none() => failure = error,
                     Err(_) => {}
                 },
-                Some(found) = lookups.next() => {
-                    found.into_iter().for_each(|address| calls.push(self.call_at(address, request, deadline)));
-                }
+                Some(found) = lookups.next() => match found {
+                    Ok(found) => found.into_iter().for_each(|at| calls.push(self.call_at(at, request, deadline))),
+                    Err(why) if failure.code().is_none() => failure = unreachable(why),
+                    Err(_) => {}
+                },
                 else => return Err(failure),
             }
         }
@@ -95,11 +80,10 @@ impl Endpoint {
 
     async fn call_at(
         &self,
-        address: Result<SocketAddr, CallError>,
+        address: SocketAddr,
         request: &request::Kind,
         deadline: Duration,
     ) -> Result<reply::Kind, CallError> {
-        let address = address?;
         let peer = Peer { key: self.meet(address).await?, addresses: vec![address] };
         Ok(self.call(&peer, request.clone(), Vec::new(), deadline).await?.0)
     }

@@ -115,7 +115,21 @@ async fn dial(
     may_relay: bool,
 ) -> Result<Arc<Link>, CallError> {
     let turns = if directions.is_hidden { &shared.detours } else { &shared.dials };
-    shared.dial_in_turn(peer.key, turns, race(shared, peer, directions, may_relay)).await
+    shared
+        .dial_in_turn(peer.key, turns, async {
+            let mut ways: FuturesUnordered<_> = detour::by_names(shared, peer.key, directions).collect();
+            ways.push(race(shared, peer, directions, may_relay).boxed());
+            let mut failures = Vec::new();
+            while let Some(result) = ways.next().await {
+                match result {
+                    Err(error) if error.code().is_none() => failures.push(error),
+                    // Only the peer itself can refuse.
+                    settled => return settled,
+                }
+            }
+            Err(failures.into_iter().max_by_key(weight).unwrap_or(CallError::Stopped("its dial was interrupted")))
+        })
+        .await
 }
 
 /// Makes a connection to `peer`, within the dial timeout.

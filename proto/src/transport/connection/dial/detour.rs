@@ -1,24 +1,23 @@
 //! Reaches a peer by other means than its known addresses: host names, hole punching, and finally a relay.
 
-use std::net::{SocketAddr, ToSocketAddrs};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, select_ok};
-use tokio::sync::{Semaphore, oneshot};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::{Made, approach_go_between, attempt, connect};
+use crate::human::Address;
 use crate::id::NodeId;
 use crate::key::PublicKey;
 use crate::text::excerpt;
 use crate::transport::calls::exchange;
 use crate::transport::detour::routes::{may_name, parse_address};
-use crate::transport::limits::{ADDRESSES, STAGGER};
+use crate::transport::limits::STAGGER;
 use crate::transport::shared::Shared;
-use crate::transport::{CallError, Directions, Peer};
+use crate::transport::{CallError, Directions, Peer, look_up};
 use crate::wire::{self, reply, request};
 
 /// Time for a publicly reachable peer to answer before go-betweens are asked. Its address may have changed, or its
@@ -32,10 +31,7 @@ const NEXT: Duration = Duration::from_millis(500);
 const PUNCH_ROUND_TRIPS: u32 = 4;
 const PUNCH_TIME: (Duration, Duration) = (Duration::from_millis(150), Duration::from_secs(1));
 
-/// Limits concurrent name lookups, which cannot be cancelled.
-static LOOKUPS: Semaphore = Semaphore::const_new(8);
-
-/// All detour attempts. Each starts after its own delay.
+/// The attempts through go-betweens. Each starts after its own delay.
 pub(super) fn tries<'a>(
     shared: &'a Arc<Shared>,
     key: PublicKey,
@@ -46,11 +42,9 @@ pub(super) fn tries<'a>(
         between.key != shared.key && key != shared.key && (directions.is_hidden || directions.is_up)
     };
     let first = if directions.is_hidden { Duration::ZERO } else { DOUBT };
-    let introduced = directions.go_betweens.iter().filter(is_worth_it).zip(0..).map(move |(between, number)| {
+    directions.go_betweens.iter().filter(is_worth_it).zip(0..).map(move |(between, number)| {
         sleep(first + NEXT * number).then(move |()| through(shared, key, between, may_relay)).boxed()
-    });
-    introduced
-        .chain(directions.names.iter().map(move |name| sleep(STAGGER).then(move |()| named(shared, key, name)).boxed()))
+    })
 }
 
 async fn through(shared: &Arc<Shared>, key: PublicKey, between: &Peer, may_relay: bool) -> Made {
@@ -95,21 +89,19 @@ async fn through(shared: &Arc<Shared>, key: PublicKey, between: &Peer, may_relay
     }
 }
 
-async fn named(shared: &Shared, key: PublicKey, name: &(String, u16)) -> Made {
-    let failed = |why: String| CallError::Unreachable { peer: key, reason: format!("{}: {why}", excerpt(&name.0)) };
-    let addresses = look_up(name.clone()).await.map_err(|error| failed(error.to_string()))?;
-    if addresses.is_empty() {
-        return Err(failed("it has no address".into()));
-    }
-    Ok(select_ok(addresses.into_iter().map(|address| attempt(shared, Some(key), address).boxed())).await?.0)
-}
-
-/// Uses its own thread, so that a hanging resolver cannot occupy the threads for disk work.
-async fn look_up(name: (String, u16)) -> std::io::Result<Vec<SocketAddr>> {
-    let (turn, (tell, told)) = (LOOKUPS.acquire().await, oneshot::channel());
-    std::thread::Builder::new().name("look-up".into()).spawn(move || {
-        let _ = tell.send(name.to_socket_addrs().map(|found| found.take(ADDRESSES).collect()));
-        drop(turn);
-    })?;
-    told.await.map_err(std::io::Error::other)?
+/// Dials a peer by its names. Each dial has its full time after the look-up, however long that took.
+pub(super) fn by_names<'a>(
+    shared: &'a Shared,
+    key: PublicKey,
+    directions: &'a Directions,
+) -> impl Iterator<Item = BoxFuture<'a, Made>> {
+    let named = move |(host, port): &'a (String, u16)| async move {
+        let failed = |reason| CallError::Unreachable { peer: key, reason };
+        sleep(STAGGER).await;
+        let addresses = look_up(&Address::Named(host.clone(), *port)).await.map_err(failed)?;
+        let dials = select_ok(addresses.into_iter().map(|address| attempt(shared, Some(key), address).boxed()));
+        let made = timeout(shared.limits.dial_timeout, dials).await;
+        Ok(made.map_err(|_| failed(format!("no answer from {}", excerpt(host))))??.0)
+    };
+    directions.names.iter().map(named).map(FutureExt::boxed)
 }
