@@ -38,12 +38,12 @@ impl<'a> From<&'a SecretKey> for Issuer<'a> {
 }
 
 impl Issuer<'_> {
-    fn cluster(self) -> ClusterId {
+    pub(crate) fn cluster(self) -> ClusterId {
         self.mandate.map_or_else(|| self.key.public().into(), Mandate::cluster)
     }
 
     /// Ends a certificate with the chain of delegates and the signature.
-    fn seal(self, mut encoder: Encoder, context: Context) -> Bytes {
+    pub(crate) fn seal(self, mut encoder: Encoder, context: Context) -> Bytes {
         encoder.varint(self.mandate.is_some().into());
         if let Some(mandate) = self.mandate {
             encoder.bytes(mandate.as_bytes());
@@ -53,7 +53,10 @@ impl Issuer<'_> {
 }
 
 /// Reads the end of a certificate: its mandate, if it has one, and the key that must have signed it.
-fn chain(mut decoder: Decoder<'_>, cluster: ClusterId) -> Result<(Option<Arc<Mandate>>, PublicKey), DecodeError> {
+pub(crate) fn chain(
+    mut decoder: Decoder<'_>,
+    cluster: ClusterId,
+) -> Result<(Option<Arc<Mandate>>, PublicKey), DecodeError> {
     if decoder.count("delegates", 1)? == 0 {
         return decoder.finish().map(|()| (None, cluster.into()));
     }

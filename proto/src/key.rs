@@ -53,6 +53,8 @@ pub enum Context {
     Mandate,
     /// A `Claim` to a short token.
     Claim,
+    /// A `Decree`.
+    Decree,
 }
 
 impl Context {
@@ -71,6 +73,7 @@ impl Context {
             Context::Whereabouts => b"potluck 1 whereabouts\0",
             Context::Mandate => b"potluck 1 mandate\0",
             Context::Claim => b"potluck 1 claim\0",
+            Context::Decree => b"potluck 1 decree\0",
         }
     }
 

@@ -9,6 +9,7 @@ pub mod buffers;
 pub mod cert;
 pub mod clocks;
 pub mod codec;
+pub mod decree;
 pub mod durable;
 pub mod encoding;
 pub mod ending;

@@ -3,6 +3,7 @@
 //! Every entry is signed, and merging is commutative, associative and idempotent. Anyone may therefore exchange tables
 //! in any order, any number of times. The table does not say which nodes are *up*: each node observes that itself.
 
+mod decrees;
 mod delegates;
 mod directions;
 mod labels;
@@ -15,6 +16,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::cert::{DeviceCert, MemberCert, Revocation, VaultCert};
+use crate::decree::{Decree, Subject};
 use crate::encoding::{DecodeError, Encoder};
 use crate::ending::Ending;
 use crate::id::{ClusterId, DeviceId, Digest, NodeId, VaultId};
@@ -274,6 +276,7 @@ pub struct MemberTable {
     whereabouts: BTreeMap<NodeId, Arc<SignedWhereabouts>>,
     /// By node, and by whether the mandate is an endorsement.
     mandates: BTreeMap<(NodeId, bool), Mandate>,
+    decrees: BTreeMap<Subject, Arc<Decree>>,
 }
 
 /// An entry with a bad signature counts as this many useless entries. An honest table has none.
@@ -303,6 +306,7 @@ impl MemberTable {
             endings: BTreeMap::new(),
             whereabouts: BTreeMap::new(),
             mandates: BTreeMap::new(),
+            decrees: BTreeMap::new(),
         }
     }
 
@@ -511,6 +515,7 @@ impl MemberTable {
             mut endings,
             mut whereabouts,
             mut mandates,
+            mut decrees,
         ] = parts(table).map(|part| part.iter().filter(|entry| !known.contains(&entry[..])));
         let _ = mandates.all(|bytes| goes_on(Mandate::decode(bytes).map(|mandate| self.take_mandate(mandate))));
         let _ = vaults.all(|bytes| goes_on(VaultCert::decode(bytes).map(|cert| self.take_vault(cert))));
@@ -522,6 +527,7 @@ impl MemberTable {
         let _ = endings.all(|bytes| goes_on(Ending::decode(bytes).map(|said| self.add_ending(said))));
         let _ =
             whereabouts.all(|bytes| goes_on(SignedWhereabouts::decode(bytes).map(|said| self.add_whereabouts(said))));
+        let _ = decrees.all(|bytes| goes_on(Decree::decode(bytes).map(|decree| self.take_decree(decree))));
         if merged.news > 0 {
             // Only now, as the certificates that a dismissal renews come after it.
             self.trim_void();
@@ -554,6 +560,7 @@ impl MemberTable {
             endings: self.endings.values().filter_map(|ending| take(ending.as_bytes())).collect(),
             whereabouts: self.whereabouts.values().filter_map(|signed| take(&signed.bytes)).collect(),
             mandates: self.mandates.values().filter_map(|mandate| take(mandate.as_bytes())).collect(),
+            decrees: self.decrees.values().filter_map(|decree| take(&decree.bytes)).collect(),
         }
     }
 
@@ -569,9 +576,9 @@ impl MemberTable {
     pub fn digest(&self) -> Digest {
         let mut hasher = blake3::Hasher::new();
         let table = self.to_wire();
-        let [known @ .., endings, whereabouts, mandates] = parts(&table);
+        let [known @ .., endings, whereabouts, mandates, decrees] = parts(&table);
         // The newer parts are skipped if they are empty, so that versions without them get the same digest.
-        let newer = [endings, whereabouts, mandates].into_iter().filter(|part| !part.is_empty());
+        let newer = [endings, whereabouts, mandates, decrees].into_iter().filter(|part| !part.is_empty());
         for part in known.into_iter().chain(newer) {
             hasher.update(&(part.len() as u64).to_le_bytes());
             for bytes in part {
@@ -695,7 +702,7 @@ impl MemberTable {
 }
 
 /// The entries of a table by kind, in the order in which its digest takes them.
-fn parts(table: &wire::Table) -> [&Vec<Bytes>; 8] {
+fn parts(table: &wire::Table) -> [&Vec<Bytes>; 9] {
     [
         &table.records,
         &table.statements,
@@ -705,6 +712,7 @@ fn parts(table: &wire::Table) -> [&Vec<Bytes>; 8] {
         &table.endings,
         &table.whereabouts,
         &table.mandates,
+        &table.decrees,
     ]
 }
 

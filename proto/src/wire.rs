@@ -9,19 +9,19 @@ use crate::encoding::DecodeError;
 mod messages;
 
 pub use messages::{
-    Admin, AdminReply, Alert, AlertReply, CheckShard, CheckShardReply, Claim, Code, Enroll, EnrollReply, Enrolled,
-    Error, ExchangeHeads, FetchVault, FetchVaultReply, FollowSweep, FollowSweepReply, GetShard, GetShardReply,
-    HaveShards, HaveShardsReply, HeadsReply, Hello, Holding, Introduce, Introduced, Knock, Knocked, Margin, Members,
-    MembersReply, Memory, Moved, Parcel, ProveShard, ProveShardReply, PutShard, PutShardReply, Reach, ReadHeads,
-    Redeem, Redeemed, ReplicaList, Reply, Request, RollCall, Share, Short, Spread, SpreadReply, Status, StatusReply,
-    Steps, StoreStatus, Summon, Summoned, Table, VaultBytes, VaultUse, VaultUseReply, WriteHead, admin, reach, reply,
-    request, short,
+    Admin, AdminReply, Alert, AlertReply, Books, CheckShard, CheckShardReply, Claim, Code, Enroll, EnrollReply,
+    Enrolled, Error, ExchangeHeads, FetchVault, FetchVaultReply, FollowSweep, FollowSweepReply, GetShard,
+    GetShardReply, HaveShards, HaveShardsReply, HeadsReply, Hello, Holding, Introduce, Introduced, Knock, Knocked,
+    Margin, Members, MembersReply, Memory, Moved, OpenInvite, Parcel, ProveShard, ProveShardReply, PutShard,
+    PutShardReply, Reach, ReadHeads, Redeem, Redeemed, ReplicaList, Reply, Request, RollCall, Share, Short, Spread,
+    SpreadReply, Status, StatusReply, Steps, StoreStatus, Summon, Summoned, Table, VaultBytes, VaultUse, VaultUseReply,
+    WriteHead, admin, books, reach, reply, request, short,
 };
 
 /// The protocol versions that this program speaks, oldest and newest.
 pub const PROTOCOL_VERSIONS: (u32, u32) = (1, 1);
 
-/// Longest message, in bytes: a full member table of 5,000 nodes fits.
+/// Longest message, in bytes. A longer member table travels in pages.
 pub const MESSAGE_LIMIT: usize = 4 << 20;
 
 /// Longest payload, in bytes: one shard of the widest stripe with k = 1.

@@ -64,6 +64,7 @@ pub(super) async fn invite(args: InviteArgs) -> anyhow::Result<u8> {
         capacity: args.capacity.map_or(0, |size| size.0),
         quota: args.quota.map_or(0, |size| size.0),
         valid_for_s: args.valid_for.0.as_secs(),
+        replaces: Default::default(),
     };
     let reply = operator.admin(admin::Kind::Invite(invite)).await?;
     let is_short = reply.token.parse::<ShortToken>().is_ok();

@@ -91,13 +91,14 @@ pub fn answer(
         up: view.up_on_wire(),
         seen_from: from.map(|from| from.to_string()).unwrap_or_default(),
         time_ms: membership.now().wall_ms,
+        more: false,
     })
 }
 
 /// The call that starts an exchange, with `news` for the peer.
 pub(super) fn call(view: &View, news: Option<wire::Table>) -> request::Kind {
     let digest = Bytes::copy_from_slice(view.digest.as_bytes());
-    request::Kind::Members(wire::Members { digest, table: news, marks: view.marks().to_vec(), probe: false })
+    request::Kind::Members(wire::Members { digest, table: news, marks: view.marks().to_vec(), ..Default::default() })
 }
 
 /// The call that only checks whether the peer is up.

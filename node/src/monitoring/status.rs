@@ -158,6 +158,8 @@ impl Core {
             margin: Some(margin_on_wire(counted.as_deref(), usage.shards, &arrived, budget)),
             roll_call: Some(called.map_or_else(uncalled, |called| called.to_wire(&basis(self), lags))),
             vaults: Vec::new(),
+            books: None,
+            governs: self.identity.cluster_key.is_some(),
             reach: Some(reach::status(self)),
             store: Some(wire::StoreStatus {
                 segments: stats.segments,

@@ -57,7 +57,7 @@ pub(super) async fn admin(
             reach::examine(core).await;
             Ok(wire::AdminReply::default())
         }
-        None => Err(wire::Error::new(Code::BadRequest, "an operator's call that this version does not know")),
+        _ => Err(wire::Error::new(Code::BadRequest, "an operator's call that this version does not know")),
     }
 }
 

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use super::{MemberTable, SignedRecord};
 use crate::cert::{MemberCert, VaultCert};
+use crate::decree::Subject;
 use crate::id::{NodeId, VaultId};
 use crate::key::SecretKey;
 use crate::mandate::{Mandate, Says};
@@ -83,12 +84,14 @@ impl MemberTable {
         if !nodes.is_empty() {
             self.records.retain(|node, _| !nodes.contains(node));
             self.whereabouts.retain(|node, _| !nodes.contains(node));
+            nodes.iter().for_each(|node| _ = self.decrees.remove(&Subject::Node(*node)));
             self.votes.retain(|(about, by), _| !nodes.contains(about) && !nodes.contains(by));
         }
         let vaults = self.vaults.values().filter(|cert| self.is_surplus_vault(cert));
         let vaults: BTreeSet<VaultId> = vaults.map(VaultCert::vault).collect();
         if !vaults.is_empty() {
             self.vaults.retain(|vault, _| !vaults.contains(vault));
+            vaults.iter().for_each(|vault| _ = self.decrees.remove(&Subject::Vault(*vault)));
             self.endings.retain(|vault, _| !vaults.contains(vault));
             self.revocations.retain(|(vault, _), _| !vaults.contains(vault));
         }
@@ -138,6 +141,7 @@ impl MemberTable {
         wire::Table {
             mandates: mandates.map(|mandate| mandate.as_bytes().clone()).collect(),
             vaults: vaults.map(|cert| cert.as_bytes().clone()).collect(),
+            decrees: self.renewed_decrees(cluster, held),
             ..Default::default()
         }
     }

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use potluck_proto::blocks::BlockTree;
 use potluck_proto::cert::{DeviceCert, MemberCert, Revocation, VaultCert};
+use potluck_proto::decree::Decree;
 use potluck_proto::ending::Ending;
 use potluck_proto::head::SignedHead;
 use potluck_proto::id::StripeId;
@@ -31,6 +32,7 @@ pub fn run(data: &[u8]) {
     let _ = Statement::decode(data);
     let _ = Mandate::decode(data);
     let _ = Claim::decode(data);
+    let _ = Decree::decode(data);
     let _ = Vote::decode(data);
     let _ = Ending::decode(data);
     let _ = SignedWhereabouts::decode(data);

@@ -409,7 +409,8 @@ impl Cluster {
             let view = self.members().view();
             let digest = Bytes::copy_from_slice(view.digest.as_bytes());
             let marks = view.table.marks(&view.digest);
-            let call = request::Kind::Members(wire::Members { digest, table: news.take(), marks, probe: false });
+            let call =
+                request::Kind::Members(wire::Members { digest, table: news.take(), marks, ..Default::default() });
             let began = Instant::now();
             let (reply, _) = self.calls.call(node, call, Bytes::new(), EXCHANGE_DEADLINE).await?;
             let reply::Kind::Members(reply) = reply else {

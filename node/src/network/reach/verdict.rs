@@ -117,6 +117,8 @@ impl Facts {
             findings: self.findings(&seen_at),
             seen_at,
             why,
+            age_ms: None,
+            asks_router: self.mapping[0] == State::Asking,
         }
     }
 

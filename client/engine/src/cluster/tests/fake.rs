@@ -162,7 +162,7 @@ impl Fake {
             }
             request::Kind::VaultUse(_) => {
                 let bytes = self.state().shards.values().map(|(_, shard)| shard.len() as u64).sum();
-                Ok(Answer::of(reply::Kind::VaultUse(wire::VaultUseReply { bytes })))
+                Ok(Answer::of(reply::Kind::VaultUse(wire::VaultUseReply { bytes, books: None })))
             }
             request::Kind::Status(_) => {
                 let node = Bytes::copy_from_slice(self.cert.node().as_bytes());

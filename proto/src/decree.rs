@@ -1,0 +1,107 @@
+//! What an inviter says beside its certificates, which have no room for more.
+//!
+//! Versions up to 0.2.0 neither read decrees nor pass them on, so none changes the ring by itself. Layout: FORMAT.md,
+//! "Decrees".
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use crate::cert::{Issuer, ZONE_LIMIT, chain};
+use crate::encoding::{DecodeError, Encoder};
+use crate::id::{ClusterId, NodeId, VaultId};
+use crate::key::Context;
+use crate::mandate::Mandate;
+use crate::signed::{check, signed_part};
+use crate::text::clip;
+
+const VERSION: u16 = 1;
+
+/// What a decree says.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Ruling {
+    /// Whether shares limit the vaults. Only the cluster's key says this.
+    Shares(bool),
+    /// Whose a vault is.
+    Belongs(VaultId, Owner),
+    /// Another machine has joined in place of this one, as of its record with this generation.
+    Replaced(NodeId, u64),
+}
+
+/// The member that a vault belongs to.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Owner {
+    /// The zone of the member's machines.
+    pub zone: String,
+    /// The machine that joined with the vault, if one has.
+    pub node: Option<NodeId>,
+}
+
+/// What a decree is about. A table keeps one decree for each.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Subject {
+    Shares,
+    Vault(VaultId),
+    Node(NodeId),
+}
+
+impl Ruling {
+    pub(crate) fn subject(&self) -> Subject {
+        match self {
+            Self::Shares(_) => Subject::Shares,
+            Self::Belongs(vault, _) => Subject::Vault(*vault),
+            Self::Replaced(node, _) => Subject::Node(*node),
+        }
+    }
+}
+
+/// A ruling, signed by the cluster's key or by a delegate.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Decree {
+    pub(crate) cluster: ClusterId,
+    /// The highest wins.
+    pub(crate) number: u64,
+    pub(crate) ruling: Ruling,
+    pub(crate) mandate: Option<Arc<Mandate>>,
+    pub(crate) bytes: Bytes,
+}
+
+impl Decree {
+    pub(crate) fn sign(issuer: Issuer<'_>, number: u64, ruling: &Ruling) -> Bytes {
+        let mut encoder = Encoder::new();
+        encoder.u16(VERSION).raw(issuer.cluster().as_bytes()).u64(number);
+        match ruling {
+            Ruling::Shares(on) => encoder.u8(1).u8((*on).into()),
+            Ruling::Belongs(vault, Owner { zone, node }) => {
+                let node = node.map_or([0; 32], |node| node.0);
+                encoder.u8(2).raw(vault.as_bytes()).raw(&node).bytes(clip(zone, ZONE_LIMIT).as_bytes())
+            }
+            Ruling::Replaced(node, generation) => encoder.u8(3).raw(node.as_bytes()).u64(*generation),
+        };
+        issuer.seal(encoder, Context::Decree)
+    }
+
+    /// Reads a decree and checks its signature, and its mandate if it has one.
+    pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
+        let mut decoder = signed_part(bytes, "decree")?;
+        decoder.version("decree", VERSION)?;
+        let (cluster, number) = (decoder.id("cluster")?, decoder.u64("number")?);
+        let ruling = match decoder.u8("kind")? {
+            1 => Ruling::Shares(decoder.u8("switch")? != 0),
+            2 => {
+                let (vault, node): (_, NodeId) = (decoder.id("vault")?, decoder.id("node")?);
+                let zone = decoder.text("zone", ZONE_LIMIT)?.into();
+                Ruling::Belongs(vault, Owner { zone, node: (node.0 != [0; 32]).then_some(node) })
+            }
+            3 => Ruling::Replaced(decoder.id("node")?, decoder.u64("generation")?),
+            _ => return Err(DecodeError::Invalid { field: "kind", why: "not that of a decree" }),
+        };
+        let (mandate, signer) = chain(decoder, cluster)?;
+        if mandate.is_some() && ruling.subject() == Subject::Shares {
+            return Err(DecodeError::Invalid { field: "mandate", why: "no delegate switches shares" });
+        }
+        check(bytes, Context::Decree, signer, "decree")?;
+        Ok(Self { cluster, number, ruling, mandate, bytes: Bytes::copy_from_slice(bytes) })
+    }
+}
