@@ -32,7 +32,7 @@ use potluck_proto::clocks;
 use potluck_proto::durable;
 use potluck_proto::id::{ClusterId, NodeId};
 use potluck_proto::invite::Invitation;
-use potluck_proto::member::MemberTable;
+use potluck_proto::member::{MemberTable, TableSync};
 use potluck_proto::name::NodeName;
 use potluck_proto::short::excess_told;
 use potluck_proto::text::Text;
@@ -459,13 +459,21 @@ impl Operator {
 
     /// Fetches the node's member table.
     async fn members(&self) -> anyhow::Result<MemberTable> {
-        match self.call(request::Kind::Members(wire::Members::default())).await? {
-            reply::Kind::Members(reply) => {
-                let mut table = MemberTable::new(self.cluster);
-                table.merge(&reply.table.unwrap_or_default());
-                Ok(table)
+        let (mut table, mut sync) = (MemberTable::new(self.cluster), TableSync::new(None));
+        loop {
+            let digest = table.digest();
+            let call = request::Kind::Members(sync.call(digest, table.marks(&digest)));
+            let reply::Kind::Members(reply) = self.call(call).await? else {
+                bail!("the node sent an unexpected reply")
+            };
+            let merged = table.merge(&reply.table.unwrap_or_default());
+            if !reply.more {
+                return Ok(table);
             }
-            _ => bail!("the node sent an unexpected reply"),
+            anyhow::ensure!(
+                merged.news > 0,
+                "the node's member table cannot be read: is this program older than the node?"
+            );
         }
     }
 

@@ -125,6 +125,11 @@ impl View {
         self.up.keys().copied().filter(|node| *node != self.me && self.table.record(node).is_some())
     }
 
+    /// The members that a newcomer should hear of first: this node, and the others that are up.
+    pub(crate) fn contacts(&self) -> impl Iterator<Item = NodeId> + '_ {
+        [self.me].into_iter().chain(self.others_up())
+    }
+
     /// Nodes that were evicted and whose addresses are known.
     pub fn evicted(&self) -> impl Iterator<Item = NodeId> + '_ {
         let records = self.table.records().map(|record| record.node());
@@ -202,6 +207,8 @@ pub struct Membership {
     informed: watch::Sender<Option<Moment>>,
     /// Notified when a call waits for such an exchange.
     uninformed: Notify,
+    /// Held while pages of a long table are fetched, so that each comes from one member only.
+    paging: tokio::sync::Mutex<()>,
     /// Where another process with this node's key was last seen, and when.
     key_also_at: Mutex<Option<(Vec<SocketAddr>, Instant)>>,
     /// Where others see this node.
@@ -245,6 +252,7 @@ impl Membership {
             clock,
             informed,
             uninformed,
+            paging: tokio::sync::Mutex::default(),
             key_also_at,
             outside,
             clocks: Clocks::default(),

@@ -7,6 +7,7 @@ mod decrees;
 mod delegates;
 mod directions;
 mod labels;
+mod pages;
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::fmt;
@@ -15,6 +16,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+pub use self::pages::{MEMBER_LIMIT, TableSync};
 use crate::cert::{DeviceCert, MemberCert, Revocation, VaultCert};
 use crate::decree::{Decree, Subject};
 use crate::encoding::{DecodeError, Encoder};

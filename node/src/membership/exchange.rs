@@ -12,7 +12,7 @@ use bytes::Bytes;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use potluck_proto::id::NodeId;
-use potluck_proto::member::Standing;
+use potluck_proto::member::{Standing, TableSync};
 use potluck_proto::transport::{CallError, Endpoint};
 use potluck_proto::wire::{self, Code, reply, request};
 use rand::RngExt as _;
@@ -84,21 +84,21 @@ pub fn answer(
         return Ok(wire::MembersReply { digest, ..Default::default() });
     }
     let differs = call.digest != digest;
-    Ok(wire::MembersReply {
-        table: differs.then(|| view.table.news_to(&call.digest, &call.marks)),
-        marks: if differs { view.marks().to_vec() } else { Vec::new() },
+    let reply = wire::MembersReply {
+        table: None,
+        marks: if differs && !call.pulls { view.marks().to_vec() } else { Vec::new() },
         digest,
         up: view.up_on_wire(),
         seen_from: from.map(|from| from.to_string()).unwrap_or_default(),
         time_ms: membership.now().wall_ms,
         more: false,
-    })
+    };
+    if differs { view.table.answer(call, reply, view.contacts()) } else { Ok(reply) }
 }
 
 /// The call that starts an exchange, with `news` for the peer.
 pub(super) fn call(view: &View, news: Option<wire::Table>) -> request::Kind {
-    let digest = Bytes::copy_from_slice(view.digest.as_bytes());
-    request::Kind::Members(wire::Members { digest, table: news, marks: view.marks().to_vec(), ..Default::default() })
+    request::Kind::Members(TableSync::new(news).call(view.digest, view.marks().to_vec()))
 }
 
 /// The call that only checks whether the peer is up.
@@ -112,12 +112,13 @@ pub async fn with(
     swim: &SwimHandle,
     endpoint: &Endpoint,
     node: NodeId,
-    mut news: Option<wire::Table>,
+    news: Option<wire::Table>,
 ) -> Result<(), CallError> {
     let Some(peer) = membership.view().peer(&node) else { return Ok(()) };
-    // At most two calls: the first fetches the entries missing here, and the second sends those missing there.
-    for _ in 0..2 {
-        let call = call(&membership.view(), news.take());
+    let (mut sync, mut turn) = (TableSync::new(news), None);
+    loop {
+        let view = membership.view();
+        let call = request::Kind::Members(sync.call(view.digest, view.marks().to_vec()));
         let began = Instant::now();
         let (answer, _) = endpoint.call(&peer, call, Vec::new(), DEADLINE).await?;
         let reply::Kind::Members(answer) = answer else {
@@ -136,12 +137,13 @@ pub async fn with(
         swim.hear(node);
         swim.hear_up(answer.up.iter().filter_map(|id| NodeId::from_slice(id)).collect());
         let view = membership.view();
-        if answer.digest == view.digest.as_bytes()[..] {
+        if sync.is_over(&view.table, view.digest, &answer)? {
             return Ok(());
         }
-        news = Some(view.table.news_to(&answer.digest, &answer.marks));
+        if answer.more && turn.is_none() {
+            turn = Some(membership.paging.lock().await);
+        }
     }
-    Ok(())
 }
 
 /// Logs advice now and then while no peer answers, since all their addresses may have changed.

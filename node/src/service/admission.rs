@@ -68,6 +68,7 @@ fn issuer<'a>(core: &'a Core, table: &'a MemberTable) -> Result<Issuer<'a>, wire
 pub(super) async fn invite(core: &Arc<Core>, call: admin::Invite) -> Result<wire::AdminReply, wire::Error> {
     let view = core.membership.view();
     issuer(core, &view.table)?;
+    view.table.check_room()?;
     if call.zone.len() > ZONE_LIMIT {
         return Err(wire::Error::new(Code::BadRequest, "the zone's name is too long"));
     }
@@ -164,6 +165,9 @@ async fn admit(
     let redeemed = core.blocking(move |core| {
         let (view, now_ms) = (core.membership.view(), (core.clock)());
         let issuer = issuer(core, &view.table)?;
+        if kind == InviteKind::Node && view.table.record(&key.into()).is_none() {
+            view.table.check_room()?;
+        }
         let cert = core.invites.redeem(mark, kind, key, now_ms / 1000, |invite, all| match kind {
             InviteKind::Node => {
                 let zone = match (invite.zone.as_str(), wished.as_str()) {
@@ -191,7 +195,11 @@ async fn admit(
     });
     let cert = redeemed.await.map_err(internal)??;
     tracing::info!(key = %NodeId::from(key).short(), ?kind, "an invite was redeemed");
-    Ok(reply::Kind::Redeemed(wire::Redeemed { cert: cert.into(), table: Some(core.membership.view().table.to_wire()) }))
+    let view = core.membership.view();
+    Ok(reply::Kind::Redeemed(wire::Redeemed {
+        cert: cert.into(),
+        table: Some(view.table.for_newcomer(view.contacts())),
+    }))
 }
 
 /// Passes a request on to the member that made its invite.
@@ -233,5 +241,8 @@ pub(super) fn fetch_vault(
     let cert = view.table.vault(&vault).ok_or_else(|| {
         wire::Error::new(Code::NotFound, "this cluster does not know a vault with this key: are the words right?")
     })?;
-    Ok(wire::FetchVaultReply { vault_cert: cert.as_bytes().clone(), table: Some(view.table.to_wire()) })
+    Ok(wire::FetchVaultReply {
+        vault_cert: cert.as_bytes().clone(),
+        table: Some(view.table.for_newcomer(view.contacts())),
+    })
 }

@@ -149,13 +149,15 @@ pub async fn fetch_vault(
     Ok((cert, together(cluster, &tables)))
 }
 
-/// Fetches the members as a certified device, merging the prompt answers of these nodes.
+/// Fetches the members as a certified device, merging the prompt answers of these nodes. Of a long table it gets
+/// only enough to fetch the rest.
 pub async fn fetch_members(
     endpoint: &Endpoint,
     cluster: ClusterId,
     contacts: &[SheetNode],
 ) -> Result<wire::Table, JoinError> {
-    let answers = ask_all(endpoint, contacts, request::Kind::Members(wire::Members::default()), |reply| match reply {
+    let call = request::Kind::Members(wire::Members { paged: true, pulls: true, ..Default::default() });
+    let answers = ask_all(endpoint, contacts, call, |reply| match reply {
         reply::Kind::Members(reply) => members_of(cluster, reply.table.unwrap_or_default()),
         _ => Err(JoinError::BadAnswer("not an answer to an exchange of members".into())),
     });

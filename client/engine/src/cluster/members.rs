@@ -11,13 +11,13 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use potluck_proto::id::{ClusterId, Digest, NodeId, VaultId};
-use potluck_proto::member::MemberTable;
+use potluck_proto::member::{MemberTable, TableSync};
 use potluck_proto::planner::Planner;
 use potluck_proto::replica::ReplicaList;
 use potluck_proto::ring::Ring;
 use potluck_proto::stripe::Scheme;
 use potluck_proto::sync::Mutex;
-use potluck_proto::transport::{CallError, Endpoint, Peer};
+use potluck_proto::transport::{CallError, Endpoint, LOOKUP_TIME, Peer};
 use potluck_proto::wire::{self, Code, reply, request};
 use prost::Message;
 use rand::seq::SliceRandom;
@@ -140,6 +140,8 @@ struct State {
 pub struct Members {
     state: Arc<Mutex<State>>,
     pub(super) clocks: Clocks,
+    /// Held while pages of a long table are fetched, so that each comes from one member only.
+    paging: tokio::sync::Mutex<()>,
 }
 
 impl Members {
@@ -164,6 +166,7 @@ impl Members {
                 cut_off: None,
             })),
             clocks: Clocks::default(),
+            paging: tokio::sync::Mutex::default(),
         }
     }
 
@@ -402,17 +405,15 @@ impl Cluster {
 
     /// Synchronises the member table with a node, and returns the nodes that it reports up.
     pub(super) async fn exchange(&self, node: NodeId) -> Result<(NodeId, Vec<Bytes>), CallError> {
-        let mut news = None;
-        let mut up = Vec::new();
-        // At most two calls: the first fetches the records that we lack, the second sends those that the node lacks.
-        for _ in 0..2 {
+        let (mut sync, mut turn) = (TableSync::new(None), None);
+        loop {
             let view = self.members().view();
-            let digest = Bytes::copy_from_slice(view.digest.as_bytes());
-            let marks = view.table.marks(&view.digest);
-            let call =
-                request::Kind::Members(wire::Members { digest, table: news.take(), marks, ..Default::default() });
+            let call = request::Kind::Members(sync.call(view.digest, view.table.marks(&view.digest)));
+            let is_named = view.table.whereabouts(&node).is_some_and(|signed| !signed.said.names.is_empty());
+            let looks_up = is_named && !self.calls.is_connected(&node);
+            let deadline = if looks_up { EXCHANGE_DEADLINE + LOOKUP_TIME } else { EXCHANGE_DEADLINE };
             let began = Instant::now();
-            let (reply, _) = self.calls.call(node, call, Bytes::new(), EXCHANGE_DEADLINE).await?;
+            let (reply, _) = self.calls.call(node, call, Bytes::new(), deadline).await?;
             let reply::Kind::Members(reply) = reply else {
                 return Err(CallError::BadReply("not an answer to an exchange of members".into()));
             };
@@ -420,14 +421,14 @@ impl Cluster {
                 self.members().merge(theirs);
             }
             self.members().clocks.heard(node, reply.time_ms, began.elapsed());
-            up = reply.up;
             let view = self.members().view();
-            if reply.digest == view.digest.as_bytes()[..] {
-                break;
+            if sync.is_over(&view.table, view.digest, &reply)? {
+                return Ok((node, reply.up));
             }
-            news = Some(view.table.news_to(&reply.digest, &reply.marks));
+            if reply.more && turn.is_none() {
+                turn = Some(self.members().paging.lock().await);
+            }
         }
-        Ok((node, up))
     }
 }
 
