@@ -13,6 +13,7 @@ pub(crate) mod invite;
 mod keep;
 mod key;
 mod leave;
+mod meet;
 mod reports;
 mod store;
 mod vaults;
@@ -42,8 +43,9 @@ use rand::SeedableRng;
 
 use crate::config::{Config, ConfigArgs, path, variable};
 use crate::core::{Ended, LISTENING};
+use crate::identity::IdentityError;
 use crate::membership::gate::OperatorGate;
-use crate::membership::join::{find_again, join, why};
+use crate::membership::join::{JoinError, find_again, join, why};
 use crate::membership::zone;
 use crate::monitoring::page::status_json;
 use crate::network::reach;
@@ -53,7 +55,7 @@ use crate::parts::{Parts, bind_udp, system_clock};
 use crate::store::segments::disk::STORE_FOLDER;
 use crate::{identity, log};
 pub use about::About;
-use potluck_proto::human::{Span, many, rough};
+use potluck_proto::human::{Address, Span, many, rough};
 pub use reports::reports;
 use which::Which;
 
@@ -104,6 +106,8 @@ pub enum NodeCommand {
     Status(StatusArgs),
     /// Test how others can reach the running node, and suggest fixes. Exit code 5: it is unreachable
     Doctor(StatusArgs),
+    /// Tell the running node where a member is that has a new address. One machine's word heals the cluster
+    Meet(meet::MeetArgs),
     /// Move all shards to other nodes, then leave the cluster
     Leave(LeaveArgs),
     /// Remove a node from the cluster permanently (on the founding node)
@@ -149,6 +153,9 @@ pub struct JoinArgs {
     /// The invite token (potluck1... or potnode1...); - reads it from standard input
     #[arg(required = true)]
     token: Vec<String>,
+    /// The inviter's name or address, if the token's does not work from here
+    #[arg(long, value_name = "ADDRESS", value_parser = meet::place)]
+    node: Vec<Address>,
     #[command(flatten)]
     start: Start,
 }
@@ -238,6 +245,7 @@ async fn carry_out(command: NodeCommand) -> anyhow::Result<u8> {
         }
         NodeCommand::Status(args) => status(args).await,
         NodeCommand::Doctor(args) => doctor::doctor(args).await,
+        NodeCommand::Meet(args) => meet::meet(&args.own.data, &args.address).await,
         NodeCommand::Leave(args) => leave::leave(args).await,
         NodeCommand::Vaults(args) => vaults::run(args).await,
         NodeCommand::Quota(args) => vaults::set_quota(args).await,
@@ -301,19 +309,34 @@ async fn init(mut start: Start) -> anyhow::Result<u8> {
 
 async fn join_cluster(mut args: JoinArgs) -> anyhow::Result<u8> {
     // A token that is wrapped or written in groups arrives as several words.
-    let token: Invitation = match args.token.join(" ").as_str() {
+    let mut token: Invitation = match args.token.join(" ").as_str() {
         "-" => Text::read(io::stdin().lock(), INPUT_LIMIT).context("the token cannot be read")?.lossy().parse()?,
         text => text.parse()?,
     };
+    match &mut token {
+        Invitation::Short(token) => token.doors.extend(args.node.clone()),
+        Invitation::Single(token) => drop(token.addresses.splice(..0, meet::addresses(&args.node).await?)),
+    }
+    let doors = token.doors();
     let config = consent::load(&mut args.start.config).await?;
     let change = keep::Change::plan(&config, &args.start.config)?;
     let bind = bind_udp((Ipv6Addr::UNSPECIFIED, 0).into());
     let zone = config.zone.as_deref().unwrap_or_default();
     let is_member = identity::exists(&config.data)?.is_some_and(|cert| cert.cluster() == token.cluster());
     let (cert, has) = if is_member {
-        (find_again(&config.data, token, &bind).await?, "was a member already, and has updated its addresses for")
+        (find_again(&config.data, token, &bind).await, "was a member already, and has updated its addresses for")
     } else {
-        (join(&config.data, token, zone, &bind, &mut rng()?).await?, "has joined")
+        (join(&config.data, token, zone, &bind, &mut rng()?).await, "has joined")
+    };
+    let cert = match cert {
+        Err(JoinError::Identity(IdentityError::Locked(_))) if is_member && !args.start.run && change.is_none() => {
+            eprintln!("note: the node is running, so it takes only the token's addresses, and no new certificate");
+            return meet::meet(&config.data, &doors).await;
+        }
+        Err(error @ JoinError::Unreachable(_)) if doors.iter().all(Address::is_inner) => {
+            bail!("this token works only inside the inviter's own network, and {error}")
+        }
+        cert => cert?,
     };
     change.map_or(Ok(()), keep::Change::write)?;
     say!("Node {} {has} cluster {} in zone {:?}.", cert.node().short(), cert.cluster().short(), cert.zone());
@@ -325,6 +348,9 @@ async fn join_cluster(mut args: JoinArgs) -> anyhow::Result<u8> {
             rough(offered),
             rough(limit)
         );
+    }
+    if let Some(place) = args.node.first() {
+        say!("If the running node finds no other: potluck node meet {place} --data {}", config.data.display());
     }
     if args.start.run {
         let config = Config { zone: None, ..config };

@@ -129,7 +129,7 @@ pub struct Core {
     pub clock: WallClock,
     /// The address of the HTTP page.
     pub http: Option<SocketAddr>,
-    witnesses: Mutex<Vec<Witness>>,
+    witnesses: Mutex<(Vec<Witness>, Option<Instant>)>,
     pub(crate) overview: Latest,
     surveyed: Mutex<Option<Surveyed>>,
     record: OwnRecord,
@@ -303,8 +303,8 @@ impl Core {
         *self.surveyed() = Some(Surveyed { counts, up, ended: Instant::now() });
     }
 
-    /// The findings of the members that last tried to reach this node.
-    pub(crate) fn witnesses(&self) -> MutexGuard<'_, Vec<Witness>> {
+    /// The findings of the members that last tried to reach this node, and their time.
+    pub(crate) fn witnesses(&self) -> MutexGuard<'_, (Vec<Witness>, Option<Instant>)> {
         self.witnesses.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

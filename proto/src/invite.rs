@@ -21,6 +21,7 @@ pub use self::claim::{Claim, Claimed};
 pub use self::short::{DOORS, HOST_LIMIT, INVITER_LEN, Opens, ShortToken};
 use crate::clocks::{TOLERANCE, rough};
 use crate::encoding::{DecodeError, Decoder, Encoder, decode_address, encode_address};
+use crate::human::Address;
 use crate::id::{ClusterId, NodeId};
 use crate::text::{has_token_prefix, tokens};
 
@@ -71,6 +72,15 @@ pub enum Invitation {
 }
 
 impl Invitation {
+    /// Where the token says that members are.
+    #[must_use]
+    pub fn doors(&self) -> Vec<Address> {
+        match self {
+            Self::Single(token) => token.addresses.iter().copied().map(Address::Numeric).collect(),
+            Self::Short(token) => token.doors.clone(),
+        }
+    }
+
     /// The cluster to join.
     #[must_use]
     pub fn cluster(&self) -> ClusterId {

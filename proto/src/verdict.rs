@@ -21,6 +21,10 @@ use crate::id::{NodeId, VaultId};
 use crate::member::{MemberTable, Standing};
 use crate::wire::StatusReply;
 
+/// What to try when machines that are switched on do not reach each other.
+pub const CUT_OFF: &str = "If they are switched on, a firewall may block UDP, or the open machine has a new address: \
+                           then run 'potluck node meet NEW-ADDRESS' on any one of the other machines";
+
 /// Most vaults in one list of a report.
 pub const VAULTS_LIMIT: usize = 1024;
 

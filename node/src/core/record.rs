@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use potluck_proto::member::{MemberRecord, Standing};
+use potluck_proto::member::{ADDRESS_LIMIT, MemberRecord, Standing};
 use potluck_proto::os;
 
 use super::{Core, SOFTWARE};
@@ -155,14 +155,16 @@ impl Core {
             || is_lost(&view))
     }
 
-    /// This node's addresses: the configured ones, or else the discovered ones.
+    /// This node's addresses: the configured ones, then the discovered ones. Not every router lets its own house in
+    /// from outside, and a provider may change the address.
     fn addresses(&self) -> Vec<SocketAddr> {
-        if !self.config.advertise.is_empty() {
-            return self.config.advertise.clone();
-        }
         let view = self.membership.view();
         let before = view.table.record(&view.me).map_or(&[][..], |record| &record.addresses);
-        self.membership.outside.addresses(self.endpoint.local_address(), view.ring.len().saturating_sub(1), before)
+        let (given, others) = (&self.config.advertise, view.ring.len().saturating_sub(1));
+        let before: Vec<SocketAddr> = before.iter().filter(|at| !given.contains(at)).copied().collect();
+        let found = self.membership.outside.addresses(self.endpoint.local_address(), others, &before);
+        let adds = |at: &SocketAddr| given.iter().all(|given| given.ip() != at.ip() && !at.ip().is_loopback());
+        given.iter().copied().chain(found.into_iter().filter(adds)).take(ADDRESS_LIMIT).collect()
     }
 }
 

@@ -4,16 +4,18 @@
 //! Gossip spreads liveness, and this spreads signed facts. Each side sends the entries that the other lacks, so both
 //! end with equal tables.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::StreamExt as _;
+use futures_util::future::select_ok;
 use futures_util::stream::FuturesUnordered;
 use potluck_proto::id::NodeId;
 use potluck_proto::member::{Standing, TableSync};
-use potluck_proto::transport::{CallError, Endpoint};
+use potluck_proto::transport::{CallError, Endpoint, Peer};
+use potluck_proto::verdict::CUT_OFF;
 use potluck_proto::wire::{self, Code, reply, request};
 use rand::RngExt as _;
 use rand::rngs::StdRng;
@@ -96,11 +98,6 @@ pub fn answer(
     if differs { view.table.answer(call, reply, view.contacts()) } else { Ok(reply) }
 }
 
-/// The call that starts an exchange, with `news` for the peer.
-pub(super) fn call(view: &View, news: Option<wire::Table>) -> request::Kind {
-    request::Kind::Members(TableSync::new(news).call(view.digest, view.marks().to_vec()))
-}
-
 /// The call that only checks whether the peer is up.
 pub(super) fn probe() -> request::Kind {
     request::Kind::Members(wire::Members { probe: true, ..Default::default() })
@@ -114,7 +111,8 @@ pub async fn with(
     node: NodeId,
     news: Option<wire::Table>,
 ) -> Result<(), CallError> {
-    let Some(peer) = membership.view().peer(&node) else { return Ok(()) };
+    let linked = || endpoint.is_connected(node.into()).then(|| Peer { key: node.into(), addresses: Vec::new() });
+    let Some(peer) = membership.view().peer(&node).or_else(linked) else { return Ok(()) };
     let (mut sync, mut turn) = (TableSync::new(news), None);
     loop {
         let view = membership.view();
@@ -146,6 +144,26 @@ pub async fn with(
     }
 }
 
+/// Syncs tables with whichever member answers first at these addresses, and returns it.
+pub(crate) async fn at(
+    membership: &Membership,
+    swim: &SwimHandle,
+    endpoint: &Endpoint,
+    addresses: &[SocketAddr],
+) -> Result<NodeId, CallError> {
+    let met = |address| async move {
+        let node = NodeId::from(endpoint.meet(address).await?);
+        if node == membership.me {
+            return Err(CallError::Unreachable { peer: node.into(), reason: "that is this node itself".into() });
+        }
+        with(membership, swim, endpoint, node, None).await.map(|()| node)
+    };
+    if addresses.is_empty() {
+        return Err(CallError::BadRequest("no address is given".into()));
+    }
+    Ok(select_ok(addresses.iter().copied().map(met).map(Box::pin)).await?.0)
+}
+
 /// Logs advice now and then while no peer answers, since all their addresses may have changed.
 #[derive(Default)]
 struct Alone {
@@ -157,9 +175,7 @@ impl Alone {
         let since = self.since.filter(|_| is_alone).unwrap_or_else(Instant::now);
         self.since = is_alone.then_some(since);
         if since.elapsed() >= ADVICE_INTERVAL {
-            tracing::warn!(
-                "no other node answers: if all their addresses have changed, stop this one and run 'potluck node join' with a new invite"
-            );
+            tracing::warn!("none of the other nodes answers. {CUT_OFF}");
             self.since = None;
         }
     }

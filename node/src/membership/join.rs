@@ -24,6 +24,10 @@ use crate::parts::{Bind, system_clock};
 /// Timeout of the call to the inviter.
 const DEADLINE: Duration = Duration::from_secs(20);
 
+/// The usual reasons why an open node does not answer.
+pub(crate) const NO_WAY_IN: &str = "Check that it is running, that its router forwards the port as UDP and not only as \
+                                    TCP, and that no firewall here or there blocks UDP";
+
 /// Why joining failed. Running the same command again resumes it.
 #[derive(Debug, thiserror::Error)]
 pub enum JoinError {
@@ -38,7 +42,8 @@ pub enum JoinError {
     Refused(wire::Error),
     /// The inviter cannot be reached.
     #[error(
-        "the inviting node cannot be reached ({}): is it running, and are its address and port open? Then run this again",
+        "the inviting node cannot be reached ({}). {NO_WAY_IN}. Then run this again, with --node ADDRESS if the \
+         token has the wrong one",
         why(.0)
     )]
     Unreachable(CallError),

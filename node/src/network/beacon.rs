@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mdns_sd::{IfKind, ScopedIp, ServiceDaemon, ServiceEvent, ServiceInfo};
-use potluck_proto::id::{ClusterId, NodeId};
+use potluck_proto::id::ClusterId;
 use potluck_proto::member::ADDRESS_LIMIT;
 use potluck_proto::transport::Endpoint;
 use rand::Rng as _;
@@ -97,12 +97,7 @@ async fn follow(beacon: &Beacon, addresses: Vec<SocketAddr>) {
     if addresses.is_empty() || known.any(|address| addresses.contains(&address)) {
         return;
     }
-    let found = async {
-        let (key, _) = futures_util::future::select_ok(addresses.iter().map(|at| beacon.endpoint.meet(*at))).await?;
-        let node = NodeId::from(key);
-        exchange::with(&beacon.membership, &beacon.swim, &beacon.endpoint, node, None).await.map(|()| node)
-    };
-    match found.await {
+    match exchange::at(&beacon.membership, &beacon.swim, &beacon.endpoint, &addresses).await {
         Ok(node) => tracing::info!(node = %node.short(), "found by its beacon"),
         Err(error) => tracing::debug!(?addresses, %error, "no member answers at a beacon"),
     }

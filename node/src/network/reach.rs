@@ -29,6 +29,9 @@ const TICK: Duration = Duration::from_secs(1);
 /// The first and the longest pause between two examinations. It doubles while nothing changes.
 const PAUSE: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(1800));
 
+/// Most connections that are kept open for want of a second go-between.
+const KEPT_LINKS: usize = 32;
+
 /// Members that are asked to knock.
 const WITNESSES: usize = 4;
 
@@ -75,7 +78,10 @@ fn to_keep(core: &Core, view: &View) -> Vec<Peer> {
     let may_be_hidden =
         !is_local(core) && (!view.table.way(&view.me).is_open() || routers_address(&addresses(view)).is_some());
     let released = view.others_up().filter(|node| may_be_hidden && view.table.whereabouts(node).is_none());
-    go_betweens(view).chain(released).filter_map(|node| view.peer(&node)).collect()
+    // Without a go-between, a connection that ends may never be made again.
+    let is_shut_in = view.table.way(&view.me).is_hidden() && go_betweens(view).filter(|it| view.is_up(it)).count() < 2;
+    let linked = view.others_up().filter(|node| is_shut_in && !core.endpoint.is_relayed((*node).into()));
+    go_betweens(view).chain(released).chain(linked.take(KEPT_LINKS)).filter_map(|node| view.peer(&node)).collect()
 }
 
 fn go_betweens(view: &View) -> impl Iterator<Item = NodeId> {
@@ -144,7 +150,7 @@ pub(crate) async fn examine(core: &Arc<Core>) {
         if witnesses.iter().any(|witness| addresses(&view).iter().all(|known| known.ip() != witness.sees.ip())) {
             tell_addresses(core).await;
         }
-        *core.witnesses() = witnesses;
+        *core.witnesses() = (witnesses, Some(Instant::now()));
         tell(core);
     }
 }
@@ -180,7 +186,8 @@ fn tell(core: &Core) {
 
 /// How this node is reached now, with the reason.
 pub(crate) fn status(core: &Core) -> wire::Reach {
-    facts(core, &core.membership.view()).status()
+    let age_ms = core.witnesses().1.map(|at| at.elapsed().as_millis() as u64);
+    wire::Reach { age_ms, ..facts(core, &core.membership.view()).status() }
 }
 
 fn facts(core: &Core, view: &View) -> Facts {
@@ -189,11 +196,11 @@ fn facts(core: &Core, view: &View) -> Facts {
         .collect();
     Facts {
         listening: core.endpoint.local_address(),
-        addresses: addresses(view),
+        addresses: if core.config.advertise.is_empty() { addresses(view) } else { core.config.advertise.clone() },
         is_advertised: !core.config.advertise.is_empty(),
         has_names: !core.config.names.is_empty(),
         mapping: [Family::V4, Family::V6].map(|family| core.mapping.state_for(family)),
-        witnesses: core.witnesses().clone(),
+        witnesses: core.witnesses().0.clone(),
         before: view.table.way(&view.me),
         go_betweens: linked.len() as u64,
         relays: linked.iter().filter(|node| view.table.relays(node)).count() as u64,

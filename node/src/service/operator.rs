@@ -13,12 +13,14 @@ use potluck_proto::ending::Ending;
 use potluck_proto::human::rough;
 use potluck_proto::id::{NodeId, VaultId};
 use potluck_proto::key::SecretKey;
-use potluck_proto::member::{SignedRecord, Standing, Statement, Verdict};
+use potluck_proto::member::{ADDRESS_LIMIT, SignedRecord, Standing, Statement, Verdict};
 use potluck_proto::transport::Caller;
 use potluck_proto::wire::{self, Code, admin, reply, request};
 
 use super::admission;
 use crate::core::Core;
+use crate::membership::exchange;
+use crate::membership::join::{NO_WAY_IN, why};
 use crate::network::reach;
 
 /// Timeout for asking a node for a vault's usage, and how many nodes are asked at once.
@@ -53,12 +55,23 @@ pub(super) async fn admin(
         Some(admin::Kind::End(call)) => state_end(core, &call, true).await,
         Some(admin::Kind::Keep(call)) => state_end(core, &call, false).await,
         Some(admin::Kind::Report(state)) => Ok(super::report::of(core, wire::id("node", &state.node)?).await),
+        Some(admin::Kind::Meet(call)) => meet(core, &call).await,
         Some(admin::Kind::Examine(_)) => {
             reach::examine(core).await;
             Ok(wire::AdminReply::default())
         }
         _ => Err(wire::Error::new(Code::BadRequest, "an operator's call that this version does not know")),
     }
+}
+
+/// Finds a member at a new address. The others then hear of it from this node.
+async fn meet(core: &Arc<Core>, call: &admin::Meet) -> Result<wire::AdminReply, wire::Error> {
+    let addresses: Vec<_> = call.addresses.iter().filter_map(|at| at.parse().ok()).take(ADDRESS_LIMIT).collect();
+    let node = exchange::at(&core.membership, &core.swim, &core.endpoint, &addresses).await.map_err(|error| {
+        wire::Error::new(Code::NotFound, format!("no other member answers there ({}). {NO_WAY_IN}", why(&error)))
+    })?;
+    let text = core.membership.view().table.labels().remove(&node).unwrap_or_else(|| node.short());
+    Ok(wire::AdminReply { text, ..Default::default() })
 }
 
 async fn declare(core: &Arc<Core>, state: &admin::State, lost: bool) -> Result<wire::AdminReply, wire::Error> {

@@ -36,6 +36,19 @@ impl Address {
         })
     }
 
+    /// Whether it can lead to its machine only from the same network.
+    #[must_use]
+    pub fn is_inner(&self) -> bool {
+        match self {
+            Self::Numeric(address) => !crate::whereabouts::is_global(address.ip()),
+            Self::Named(host, _) => {
+                let host = host.trim_end_matches('.').to_ascii_lowercase();
+                !host.contains('.')
+                    || [".local", ".lan", ".home.arpa", ".internal"].iter().any(|end| host.ends_with(end))
+            }
+        }
+    }
+
     /// Its port.
     #[must_use]
     pub fn port(&self) -> u16 {

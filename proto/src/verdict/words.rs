@@ -185,8 +185,8 @@ impl Case<'_> {
     fn one_entrance(&self) -> Option<String> {
         let Entrances::One(node) = self.found.entrances else { return None };
         Some(format!(
-            "Only {} can be reached from outside: while it is away, nobody can back up or restore. Open a port for a \
-             second machine: 'potluck node doctor' says how.",
+            "Only {} can be reached from outside: while it is away, a machine that starts cannot find the others. Open \
+             a port for a second machine: 'potluck node doctor' says how.",
             self.names(&[node])
         ))
     }

@@ -60,12 +60,12 @@ impl Session {
         });
         let nodes = records.iter().take(NODES_LIMIT).map(|record| {
             // If all addresses are private, the second is the one that other nodes see.
-            let outside = record.addresses.iter().skip(1).find(|address| is_global(address.ip()));
-            let outside = outside.or(record.addresses.get(1));
-            let outside = outside.filter(|_| !is_global(record.addresses[0].ip()));
+            let is_outer = is_global(record.addresses[0].ip());
+            let other = record.addresses.iter().skip(1).find(|address| is_global(address.ip()) != is_outer);
+            let other = other.or(record.addresses.get(1).filter(|_| !is_outer));
             SheetNode {
                 node: record.node(),
-                addresses: record.addresses.iter().take(1).chain(outside).copied().collect(),
+                addresses: record.addresses.iter().take(1).chain(other).copied().collect(),
                 name: name_of(&view.table, &record.node()),
             }
         });

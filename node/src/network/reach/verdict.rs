@@ -184,6 +184,7 @@ pub(crate) fn json(reach: &wire::Reach) -> serde_json::Value {
         "relays": relays,
         "seen_at": seen_at,
         "findings": findings,
+        "age_ms": reach.age_ms,
     })
 }
 

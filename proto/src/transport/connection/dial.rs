@@ -166,6 +166,15 @@ async fn race(shared: &Arc<Shared>, peer: &Peer, directions: &Directions, may_re
         }
         None
     };
+    let is_elsewhere = peer.key != shared.key && directions.addresses.iter().any(|at| !at.ip().is_loopback());
+    let neighbours = detour::through_neighbours(shared, peer.key, directions, may_relay);
+    let all = async {
+        tokio::select! {
+            biased;
+            made = all => made,
+            Ok(made) = neighbours, if is_elsewhere => Some(made),
+        }
+    };
     match timeout(shared.limits.dial_timeout, all).await {
         Ok(Some(made)) => Ok(made),
         Ok(None) => Err(worst.unwrap_or_else(|| unreachable("it has no address".into()))),

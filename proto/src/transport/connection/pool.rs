@@ -13,7 +13,7 @@ use super::close_code;
 use super::link::Link;
 use crate::key::PublicKey;
 use crate::transport::limits::{DETOUR_TIME, DIAL_ROUND_TRIPS, LINKS_PER_PEER, SIMULTANEOUS, SPARE_TIME};
-use crate::transport::{CallError, Limits, Peer};
+use crate::transport::{CallError, Limits, Peer, Role};
 
 /// A dial's result, shared by all its waiters.
 pub(super) type DialResult = Option<Result<Arc<Link>, CallError>>;
@@ -100,6 +100,14 @@ impl Pool {
     /// The same, unless it is relayed.
     pub(in crate::transport) fn direct(&self, key: PublicKey) -> Option<Arc<Link>> {
         self.used(key).filter(|link| !link.caller.is_relayed())
+    }
+
+    /// The nodes to which there is a connection without a relay, the nearest first.
+    pub(super) fn direct_nodes(&self) -> Vec<PublicKey> {
+        let mut links: Vec<_> = self.peers.keys().filter_map(|key| self.direct(*key)).collect();
+        links.retain(|link| matches!(link.caller.role, Role::Node(_)));
+        links.sort_by_cached_key(|link| link.connection.rtt());
+        links.iter().map(|link| link.caller.key).collect()
     }
 
     /// Notes that the dial to `key` needs a go-between and will take longer.

@@ -27,6 +27,11 @@ const DOUBT: Duration = Duration::from_secs(1);
 /// Delay before each further go-between is asked.
 const NEXT: Duration = Duration::from_millis(500);
 
+/// How often a dial looks for a neighbour, the pause before each look, and how many it asks.
+const NEIGHBOUR_LOOKS: usize = 10;
+const NEIGHBOUR_PAUSE: Duration = Duration::from_millis(300);
+const NEIGHBOURS: usize = 12;
+
 /// Hole punching gets this many round trips to the go-between, within these bounds, before the relay is tried too.
 const PUNCH_ROUND_TRIPS: u32 = 4;
 const PUNCH_TIME: (Duration, Duration) = (Duration::from_millis(150), Duration::from_secs(1));
@@ -44,6 +49,37 @@ pub(super) fn tries<'a>(
     let first = if directions.is_hidden { Duration::ZERO } else { DOUBT };
     directions.go_betweens.iter().filter(is_worth_it).zip(0..).map(move |(between, number)| {
         sleep(first + NEXT * number).then(move |()| through(shared, key, between, may_relay)).boxed()
+    })
+}
+
+/// Asks members that are connected anyway, if none of the peer's go-betweens is. They may still have a connection to
+/// the peer. For a client that is the node in its own house.
+pub(super) fn through_neighbours<'a>(
+    shared: &'a Arc<Shared>,
+    key: PublicKey,
+    directions: &'a Directions,
+    may_relay: bool,
+) -> BoxFuture<'a, Made> {
+    Box::pin(async move {
+        for _ in 0..if directions.is_hidden { NEIGHBOUR_LOOKS } else { 1 } {
+            sleep(if directions.is_hidden { NEIGHBOUR_PAUSE } else { DOUBT }).await;
+            if directions.go_betweens.iter().any(|between| shared.pool().direct(between.key).is_some()) {
+                continue;
+            }
+            let mut linked = shared.pool().direct_nodes();
+            linked.retain(|other| ![key, shared.key].contains(other));
+            let asked = linked.into_iter().take(NEIGHBOURS).zip(0..).map(|(other, number)| {
+                Box::pin(async move {
+                    sleep(STAGGER * number).await;
+                    through(shared, key, &Peer { key: other, addresses: Vec::new() }, may_relay).await
+                })
+            });
+            let asked: Vec<_> = asked.collect();
+            if !asked.is_empty() {
+                return Ok(select_ok(asked).await?.0);
+            }
+        }
+        std::future::pending().await
     })
 }
 
