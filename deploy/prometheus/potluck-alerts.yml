@@ -74,6 +74,19 @@ groups:
           description: "Repair stands still, and backups may fail. Bring machines back, or fix the network."
           runbook_url: "{{ $externalLabels.potluck_docs }}RUNBOOK.md#potluckmajoritylost"
 
+      - alert: PotluckSingleDoor
+        expr: >-
+          count by (cluster) (group by (cluster, id)
+          (potluck_cluster_member_info{reached=~"direct|mapped"} and on (job, instance) potluck:witness == 1)) == 1
+          and on (cluster) potluck_cluster_member_info{reached=~"punched|relayed"}
+        for: 1d
+        labels:
+          severity: look
+        annotations:
+          summary: "only one machine of cluster {{ $labels.cluster }} can be reached from outside"
+          description: "While it is away, a machine that starts cannot find the others. Open a port for a second."
+          runbook_url: "{{ $externalLabels.potluck_docs }}RUNBOOK.md#potlucksingledoor"
+
       - alert: PotluckUnreadableStripes
         expr: group by (cluster) (potluck:verdict{answer="no"})
         for: 5m

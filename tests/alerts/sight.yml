@@ -146,3 +146,23 @@ tests:
               summary: "no target of cluster home reaches a majority of the machines"
               description: "Repair stands still, and backups may fail. Bring machines back, or fix the network."
               runbook_url: RUNBOOK.md#potluckmajoritylost
+
+  - name: one machine is open until a second gets a port
+    interval: 10m
+    input_series:
+      - { series: 'potluck_cluster_majority{cluster="home",instance="a"}', values: 1x170 }
+      - { series: 'potluck_cluster_age_seconds{cluster="home",instance="a"}', values: 2x170 }
+      - { series: 'potluck_cluster_member_info{cluster="home",instance="a",id="1",reached="direct"}', values: 1x170 }
+      - { series: 'potluck_cluster_member_info{cluster="home",instance="a",id="2",reached="punched"}', values: 1x170 }
+      - series: 'potluck_cluster_member_info{cluster="home",instance="a",id="3",reached="mapped"}'
+        values: _x155 1x15
+    alert_rule_test:
+      - alertname: PotluckSingleDoor
+        eval_time: 25h
+        exp_alerts:
+          - exp_labels: { severity: look, cluster: home }
+            exp_annotations:
+              summary: "only one machine of cluster home can be reached from outside"
+              description: "While it is away, a machine that starts cannot find the others. Open a port for a second."
+              runbook_url: RUNBOOK.md#potlucksingledoor
+      - { alertname: PotluckSingleDoor, eval_time: 27h, exp_alerts: [] }

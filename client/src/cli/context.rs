@@ -73,6 +73,7 @@ impl<'a> Context<'a> {
         let passphrase = passphrase.as_ref().map(|text| text.as_str());
         let open = Session::open(&self.environment, folder, passphrase);
         let session = waiting(self.screen, "any node of the cluster to answer", open).await?;
+        self.screen.watch(session.cluster().members().absentees());
         self.tell_of_end(&session);
         self.tell_of_clock(&session);
         Ok(session)

@@ -30,6 +30,7 @@ use super::terminal::screen::Screen;
 use super::terminal::table::{Cell, Table};
 use super::upkeep::recode::{self, Recode};
 use crate::cluster::address::NodeAddress;
+use crate::cluster::join::JoinError;
 use crate::session::home::DEFAULT_VAULT;
 use crate::session::{HomeError, Session, SessionError, State, VaultFolder};
 use crate::tasks::rollback::Comparison;
@@ -309,7 +310,14 @@ async fn recover(context: &Context<'_>, recover: Recover) -> anyhow::Result<Exit
     let paper = Paper::read(context, recover.sheet.as_deref())?;
     // A slip here must not cost the 24 words that were just typed.
     let passphrase = if recover.keeping.no_passphrase { None } else { passphrase::offer(&context.options, true)? };
-    let (session, recovered) = paper.recover(context, folder, protection(&passphrase)).await?;
+    let found = paper.recover(context, folder, protection(&passphrase)).await;
+    if matches!(found, Err(SessionError::Join(JoinError::Unreachable { .. }))) {
+        context.screen.warn(
+            "--at needs a member whose port is open, usually the founder, or a machine in this house. On a friend's \
+             machine, 'potluck cluster status' lists them as 'open'",
+        );
+    }
+    let (session, recovered) = found?;
     super::mount::staged::warn_of_stranded(context, &session).await;
     show_found(context, &session, &recovered.state).await?;
     if cfg!(feature = "embedded") && !context.screen.json {

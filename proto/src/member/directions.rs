@@ -63,6 +63,13 @@ impl MemberTable {
         doors
     }
 
+    /// The members that anybody can dial, each with its best address.
+    #[must_use]
+    pub fn open_doors(&self) -> Vec<(NodeId, Address)> {
+        let open = self.members().map(SignedRecord::node).filter(|node| self.way(node).is_open());
+        open.filter_map(|node| self.places(node).into_iter().next()).collect()
+    }
+
     /// A node's short names, which outlast addresses, then its addresses by how many can use them.
     fn places(&self, node: NodeId) -> Vec<(NodeId, Address)> {
         let mut addresses = self.peer(&node).map(|peer| peer.addresses).unwrap_or_default();

@@ -1,5 +1,6 @@
 //! Node addresses as users type them.
 
+use std::fmt;
 use std::net::SocketAddr;
 use std::str::FromStr;
 
@@ -43,7 +44,26 @@ impl From<Address> for NodeAddress {
     }
 }
 
+impl fmt::Display for NodeAddress {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.key.iter().try_for_each(|key| write!(f, "{key}@"))?;
+        f.write_str(&Vec::from_iter(self.places.iter().map(ToString::to_string)).join(","))
+    }
+}
+
 impl NodeAddress {
+    /// Its names and addresses.
+    #[must_use]
+    pub fn places(&self) -> &[Address] {
+        &self.places
+    }
+
+    /// The same places, for this member.
+    #[must_use]
+    pub fn of(self, node: NodeId) -> Self {
+        Self { key: Some(node), ..self }
+    }
+
     /// The same places, for whichever member is there.
     #[must_use]
     pub fn keyless(self) -> Self {

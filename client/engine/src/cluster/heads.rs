@@ -145,7 +145,7 @@ impl Cluster {
     /// costs some seconds, so call this only if the member table is recent.
     pub fn approach(&self, vault: VaultId) {
         let view = self.members().view();
-        let peers = view.head_list(&vault).members().filter_map(|node| view.peer(&node)).collect::<Vec<_>>();
+        let peers = view.head_list(&vault).members().filter_map(|node| self.members().peer(&node)).collect::<Vec<_>>();
         peers.iter().for_each(|peer| self.calls.approach(peer));
     }
 

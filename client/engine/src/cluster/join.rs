@@ -66,8 +66,8 @@ pub enum JoinError {
     Revoked,
     /// No node could be reached.
     #[error(
-        "none of {tried} addresses can be reached (last: {last}): check the network, or say where a node is now with \
-         --node ADDRESS"
+        "none of {tried} addresses can be reached (last: {last}): check the network, which must let UDP through, or say \
+         where a node is now with --node ADDRESS"
     )]
     Unreachable {
         /// Addresses tried.

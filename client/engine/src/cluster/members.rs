@@ -10,6 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt};
+use potluck_proto::human::Address;
 use potluck_proto::id::{ClusterId, Digest, NodeId, VaultId};
 use potluck_proto::member::{MemberTable, TableSync};
 use potluck_proto::planner::Planner;
@@ -24,6 +25,7 @@ use rand::seq::SliceRandom;
 use tokio::time::Instant;
 
 use super::Cluster;
+use super::address::NodeAddress;
 use super::clocks::Clocks;
 
 /// How long a failed node is avoided. It must exceed the time to detect the next absent node, or with many absent nodes
@@ -77,8 +79,8 @@ impl Disconnected {
         let all = format!("the cluster's {known} known nodes");
         let whom = if tried < known { format!("{tried} of {all}") } else { all };
         format!(
-            "none of {whom} can be reached: check the network, or say where a node is now with --node ADDRESS \
-             (last: {last})"
+            "none of {whom} can be reached: check the network, which must let UDP through, or say where a node is \
+             now with --node ADDRESS (last: {last})"
         )
     }
 }
@@ -133,6 +135,8 @@ struct State {
     alone: bool,
     /// Why the last exchange failed, or that a node has refused this device since.
     cut_off: Option<Disconnected>,
+    /// Further addresses of nodes, the best first.
+    shortcuts: Vec<NodeAddress>,
 }
 
 /// Tracks the cluster's members.
@@ -164,6 +168,7 @@ impl Members {
                 heard: None,
                 alone: false,
                 cut_off: None,
+                shortcuts: Vec::new(),
             })),
             clocks: Clocks::default(),
             paging: tokio::sync::Mutex::default(),
@@ -175,8 +180,27 @@ impl Members {
         let state = self.state.clone();
         endpoint.guide(move |key| {
             let (state, now) = (state.lock(), Instant::now());
-            state.table.directions(&key.into(), |node| state.up(node, now))
+            let mut directions = state.table.directions(&key.into(), |node| state.up(node, now));
+            for place in state.shortcuts_to(key.into()) {
+                if let Address::Named(host, port) = place {
+                    directions.names.push((host.clone(), *port));
+                }
+            }
+            directions.go_betweens =
+                directions.go_betweens.iter().filter_map(|it| state.peer(&it.key.into())).collect();
+            directions
         });
+    }
+
+    /// Adds addresses that the table may lack. They are tried first.
+    pub(crate) fn add_shortcuts(&self, more: impl IntoIterator<Item = NodeAddress>) {
+        self.state.lock().shortcuts.splice(..0, more);
+    }
+
+    /// A handle that names the absent members, also after the session has ended.
+    #[must_use]
+    pub fn absentees(&self) -> Absentees {
+        Absentees(self.state.clone())
     }
 
     /// The current view.
@@ -197,7 +221,7 @@ impl Members {
     /// A node's addresses; `None` if the node is unknown.
     #[must_use]
     pub fn peer(&self, node: &NodeId) -> Option<Peer> {
-        self.state.lock().table.peer(node)
+        self.state.lock().peer(node)
     }
 
     /// The scheme that the planner chooses for these members.
@@ -299,7 +323,33 @@ impl Members {
     }
 }
 
+/// Names the members that a session has found absent.
+#[derive(Debug, Clone)]
+pub struct Absentees(Arc<Mutex<State>>);
+
+impl Absentees {
+    /// Their ids and labels. There are none while no node answers, since the fault may then be here.
+    #[must_use]
+    pub fn list(&self) -> Vec<(NodeId, String)> {
+        let (state, now) = (self.0.lock(), Instant::now());
+        let is_absent = |node: &NodeId| !state.alone && state.ring.contains(node) && !state.up(node, now);
+        state.table.labels().into_iter().filter(|(node, _)| is_absent(node)).collect()
+    }
+}
+
 impl State {
+    fn shortcuts_to(&self, node: NodeId) -> impl Iterator<Item = &Address> {
+        self.shortcuts.iter().filter(move |it| it.key == Some(node)).flat_map(NodeAddress::places)
+    }
+
+    fn peer(&self, node: &NodeId) -> Option<Peer> {
+        let mut peer = self.table.peer(node)?;
+        let more =
+            self.shortcuts_to(*node).filter_map(|it| if let Address::Numeric(at) = it { Some(*at) } else { None });
+        peer.addresses.splice(..0, more);
+        Some(peer)
+    }
+
     fn up(&self, node: &NodeId, now: Instant) -> bool {
         (self.said_up.is_empty() || self.said_up.contains(node))
             && self.away.get(node).is_none_or(|&until| until <= now)
@@ -318,7 +368,8 @@ impl Cluster {
         let known = nodes.len();
         self.calls.with_rng(|rng| nodes.shuffle(rng));
         // Prefer nodes that seem up, and among them those that need no go-between.
-        nodes.sort_by_key(|node| (!view.up.contains(node), view.table.way(node).is_hidden()));
+        let is_near = |node: &NodeId| self.members().state.lock().shortcuts_to(*node).next().is_some();
+        nodes.sort_by_cached_key(|node| (!view.up.contains(node), !is_near(node), view.table.way(node).is_hidden()));
         let mut nodes = nodes.into_iter();
         let mut pending = BTreeSet::new();
         let mut ask = |count: usize, exchanges: &mut FuturesUnordered<_>, pending: &mut BTreeSet<NodeId>| {

@@ -3,3 +3,4 @@
 pub(super) mod disk_cache;
 pub mod home;
 pub(super) mod index;
+mod shortcuts;

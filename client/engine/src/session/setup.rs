@@ -314,11 +314,18 @@ impl Session {
         self.change_profile(|profile| VaultSettings { scheme, ..profile })
     }
 
-    /// Fetches current addresses from the node that the user named.
+    /// Fetches current addresses from the node that the user named, and keeps the way to it.
     async fn ask_named(&self, env: &Environment) -> Result<(), JoinError> {
         let inner = &self.inner;
         let contacts = contacts(env, &inner.endpoint, &[]).await?;
         inner.cluster.members().merge(&join::fetch_members(&inner.endpoint, self.cluster_id(), &contacts).await?);
+        if let Some((named, found)) = env.node.clone().zip(contacts.first()) {
+            let shortcut = named.of(found.node);
+            if let Err(error) = inner.folder.keep_shortcut(&shortcut) {
+                tracing::warn!(%error, "cannot save the named node's address");
+            }
+            inner.cluster.members().add_shortcuts([shortcut]);
+        }
         Ok(())
     }
 
@@ -506,6 +513,11 @@ async fn admitted(
     let (cluster, vault) = (certs.1.cluster(), certs.1.vault());
     let profile = VaultSettings { cluster, vault, scheme, noted: None, coded: None, sheet: Vec::new() };
     let session = assemble(env, folder, secrets, certs, table, profile)?;
+    if env.node.is_some()
+        && let Err(error) = session.ask_named(env).await
+    {
+        tracing::debug!(%error, "cannot use the named node");
+    }
     session.inner.cluster.connect().await?;
     session.keep_members();
     Ok(session)
@@ -541,6 +553,7 @@ pub(super) fn assemble(
         rng: StdRng::seed_from_u64(rng.next_u64()),
         download: env.speed.download,
     });
+    cluster.members().add_shortcuts(folder.shortcuts()?);
     let outage = Arc::new(Outage::new(cluster.clone()));
     let fetcher = Arc::new(Fetcher::new(cluster.clone(), env.executor.clone(), keys.clone(), outage.clone()));
     let readers = Arc::new(super::read::Shared::new(keys.clone(), env.executor.clone(), fetcher.clone()));

@@ -183,6 +183,7 @@ impl Status {
         all.extend(waits::of_room(self.reports.as_ref().map(Reports::room), self.room_by_quota()));
         all.extend(overview.into_iter().flat_map(|overview| waits::of_cluster(&overview.stripes)));
         all.extend(self.own_absence.clone().or_else(|| waits::of_absence(overview?)));
+        all.extend(overview.filter(|_| self.own_absence.is_none()).and_then(waits::of_split));
         all
     }
 

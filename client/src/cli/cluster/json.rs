@@ -69,6 +69,7 @@ fn node_object(reports: &Reports, node: &NodeStatus, doubts: Doubts) -> Value {
         "zone": node.record.cert.zone(),
         "state": state(node),
         "addresses": node.record.addresses,
+        "may_invite": reports.inviters.contains(&node.node),
         "suspect_to": doubts.suspect,
         "excluded_by": doubts.excluded,
     });

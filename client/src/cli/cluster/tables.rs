@@ -12,6 +12,9 @@ use crate::cluster::NodeStatus;
 use crate::human;
 use crate::tasks::status::Reports;
 
+/// Most columns of a list of machines.
+const LIST_COLUMNS: usize = 400;
+
 pub(super) fn nodes(reports: &Reports) -> Table {
     let mut nodes: Vec<&NodeStatus> = reports.nodes.iter().collect();
     nodes.sort_by_cached_key(|node| (node.record.cert.zone(), reports.label(node.node)));
@@ -80,6 +83,12 @@ pub(super) fn facts(reports: &Reports) -> Table {
     }
     let mut facts = Table::new(0, &[]);
     facts.fact("cluster", reports.cluster.to_string());
+    let open = reports.open.iter().map(|(node, at)| format!("{} at {at}", reports.label(*node))).collect();
+    let inviters = reports.inviters.iter().map(|node| reports.label(*node)).collect();
+    let lists: [(_, Vec<String>); 2] = [("open", open), ("may invite", inviters)];
+    for (name, list) in lists.into_iter().filter(|(_, list)| !list.is_empty()) {
+        facts.fact(name, human::within(&list.join(", "), LIST_COLUMNS).into_owned());
+    }
     facts.fact("stripes", if counts.is_empty() { "none".into() } else { counts.join(", ") });
     if let Some(spares) = spares(&stripes.by_spare) {
         facts.fact("to spare", format!("{spares} (stripes, by the shards that each may still lose)"));

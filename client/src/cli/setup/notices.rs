@@ -37,6 +37,7 @@ impl Listener for Context<'_> {
                  later"
             )),
             Notice::Opened(session) => {
+                screen.watch(session.cluster().members().absentees());
                 self.tell_of_end(session);
                 self.tell_of_clock(session);
             }

@@ -129,7 +129,11 @@ impl Reporter for Screen {
             }
             Event::Stalled { away } => {
                 let remedy = if away.is_empty() { "'potluck cluster status' says more".into() } else { needed(away) };
-                self.warn(format!("too few nodes answer: {remedy}. Waiting up to {} minutes", OUTAGE.as_secs() / 60));
+                self.warn(format!(
+                    "too few nodes answer: {remedy}. Waiting up to {} minutes{}",
+                    OUTAGE.as_secs() / 60,
+                    self.absence()
+                ));
             }
             Event::UnmatchedName(name) => {
                 self.warn(format!("--exclude '{}' fits nothing: put takes names, not patterns", human::path(name)))

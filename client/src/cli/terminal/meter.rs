@@ -206,7 +206,7 @@ impl Meter {
         }
         let transfer = Arc::new(Mutex::new(Transfer::default()));
         meter.transfer = Some(transfer.clone());
-        let (bar, screen, what) = (meter.bar.clone(), *screen, what.to_string());
+        let (bar, screen, what) = (meter.bar.clone(), screen.clone(), what.to_string());
         meter.watcher = Some(tokio::spawn(async move {
             let pace = if screen.reports() { REPORT } else { TICK };
             let mut ticks = tokio::time::interval_at(Instant::now() + pace, pace);
@@ -299,7 +299,7 @@ impl Meter {
 
     /// A function that any task can call to warn with the bar out of the way.
     pub(crate) fn warner(&self, screen: &Screen) -> impl Fn(&str) + Send + 'static {
-        let (bar, screen) = (self.bar.clone(), *screen);
+        let (bar, screen) = (self.bar.clone(), screen.clone());
         move |text| bar.suspend(|| screen.warn(text))
     }
 

@@ -2,20 +2,26 @@
 
 use std::fmt::Display;
 use std::io::{self, IsTerminal};
+use std::sync::Arc;
 
 use owo_colors::{OwoColorize, Style};
+use potluck_proto::sync::Mutex;
 
 use super::qr;
 use crate::cli::options::Options;
 use crate::cli::os;
 use crate::cli::process;
+use crate::cluster::members::Absentees;
 use crate::{ExitCode, human};
 
 /// Most columns of a warning or an error, however long the input that it quotes.
 const MESSAGE_COLUMNS: usize = 2000;
 
+/// Most absent machines that a message names.
+const NAMED: usize = 8;
+
 /// How to print.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone)]
 pub(crate) struct Screen {
     /// One JSON object a line instead of text.
     pub(crate) json: bool,
@@ -26,6 +32,8 @@ pub(crate) struct Screen {
     out_colour: bool,
     err_colour: bool,
     err_terminal: bool,
+    /// Those of the session that was opened last.
+    absentees: Arc<Mutex<Option<Absentees>>>,
 }
 
 impl Screen {
@@ -40,13 +48,22 @@ impl Screen {
             out_colour: out && !plain,
             err_colour: err && !plain,
             err_terminal: err,
+            absentees: Arc::default(),
         }
     }
 
     /// A screen that is no terminal.
     pub(crate) fn plain(options: &Options) -> Self {
         let Options { json, quiet, .. } = *options;
-        Self { json, quiet, columns: None, out_colour: false, err_colour: false, err_terminal: false }
+        Self {
+            json,
+            quiet,
+            columns: None,
+            out_colour: false,
+            err_colour: false,
+            err_terminal: false,
+            absentees: Arc::default(),
+        }
     }
 
     /// Whether the user asked for the log.
@@ -127,9 +144,32 @@ impl Screen {
         }
     }
 
+    /// Lets messages name the machines that a session misses.
+    pub(crate) fn watch(&self, absentees: Absentees) {
+        *self.absentees.lock() = Some(absentees);
+    }
+
+    /// Those machines, and what ends the wait for them, to follow a message. It is empty if there are none.
+    pub(crate) fn absence(&self) -> String {
+        let absent = self.absentees.lock().as_ref().map(Absentees::list).unwrap_or_default();
+        let which = match &absent[..] {
+            [] => return String::new(),
+            [(only, _)] => only.short(),
+            _ => "NAME".into(),
+        };
+        let more = (absent.len() > NAMED).then(|| format!("{} more", absent.len() - NAMED));
+        let names: Vec<String> = absent.into_iter().take(NAMED).map(|(_, label)| label).chain(more).collect();
+        format!(
+            ". Absent: {}. If one is gone for good, or was set up anew, the founder ends the wait with 'potluck node \
+             lost {which}'",
+            names.join(", ")
+        )
+    }
+
     /// Prints the error that ends the command.
     pub(crate) fn error(&self, text: &str, code: ExitCode) {
-        let text = message(text);
+        let absence = if code == ExitCode::Unavailable { self.absence() } else { String::new() };
+        let text = message(&format!("{text}{absence}"));
         if self.json {
             return self.side_object(&serde_json::json!({ "error": text, "code": code.number() }));
         }

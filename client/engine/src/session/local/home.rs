@@ -419,12 +419,12 @@ impl VaultFolder {
         durable::make_folder(&self.path).map_err(io_at(&self.path))
     }
 
-    fn read(&self, file: &str) -> Result<Option<Vec<u8>>, HomeError> {
+    pub(super) fn read(&self, file: &str) -> Result<Option<Vec<u8>>, HomeError> {
         let path = self.path.join(file);
         durable::read(&path).map_err(io_at(&path))
     }
 
-    fn replace(&self, file: &str, contents: &[u8]) -> Result<(), HomeError> {
+    pub(super) fn replace(&self, file: &str, contents: &[u8]) -> Result<(), HomeError> {
         let path = self.path.join(file);
         durable::replace(&path, contents).map_err(io_at(&path))
     }

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use potluck_proto::human::Address;
 use potluck_proto::id::{ClusterId, NodeId};
-use potluck_proto::member::MemberTable;
+use potluck_proto::member::{MemberTable, SignedRecord};
 use potluck_proto::planner::{Odds, Planner, Room};
 use potluck_proto::ring::Ring;
 use potluck_proto::stripe::Scheme;
@@ -28,6 +29,10 @@ pub struct Reports {
     pub few_zones: bool,
     /// The prospects of the vault's weakest data, as far as this device knows it. Without a vault, of new data.
     pub odds: Odds,
+    /// The members that anybody can dial, each with its best address.
+    pub open: Vec<(NodeId, Address)>,
+    /// The members that may invite.
+    pub inviters: Vec<NodeId>,
     room: Room,
     labels: BTreeMap<NodeId, String>,
 }
@@ -47,7 +52,23 @@ impl Reports {
         let few_zones = ring.has_few_zones(scheme);
         let heard: BTreeMap<_, _> = replies(&nodes).collect();
         let (room, odds) = (Room::of(table, scheme, |node| heard.get(node).copied()), Planner::of(table).odds(scheme));
-        Self { cluster: table.cluster(), overview, nodes, scheme, few_zones, odds, room, labels: table.labels() }
+        // Only the founder's certificate has no limit. Another node has the key if it was restored there.
+        let governs =
+            |it: &SignedRecord| it.cert.capacity_limit() == 0 || heard.get(&it.node()).is_some_and(|it| it.governs);
+        let inviters = table.members().filter(|it| governs(it) || table.mandate(&it.node()).is_some());
+        let (inviters, open) = (inviters.map(SignedRecord::node).collect(), table.open_doors());
+        Self {
+            cluster: table.cluster(),
+            open,
+            inviters,
+            overview,
+            nodes,
+            scheme,
+            few_zones,
+            odds,
+            room,
+            labels: table.labels(),
+        }
     }
 
     /// Asks all members, as a device of a vault.

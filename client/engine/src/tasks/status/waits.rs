@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use potluck_proto::short::Reason;
-use potluck_proto::verdict::{Answer, Overview, State, Stripes};
+use potluck_proto::verdict::{Answer, CUT_OFF, Overview, State, Stripes};
+use potluck_proto::whereabouts::Way;
 
 use crate::human;
 
@@ -24,6 +25,13 @@ pub(super) fn of_absence(overview: &Overview) -> Option<String> {
         _ => ("a machine", "ID".into()),
     };
     Some(format!("if {which} is gone for good, the founder says so with 'potluck node lost {id}'"))
+}
+
+/// What to try if this looks like a split: no open machine answers, or only a minority.
+pub(super) fn of_split(overview: &Overview) -> Option<String> {
+    let mut ways = overview.members.iter().filter_map(|member| member.reached.as_deref());
+    let is_split = !overview.majority || ways.any(|way| way == Way::Nobody.name());
+    (is_split && overview.stripes.silent > 0).then(|| format!("some machines cannot be reached. {CUT_OFF}"))
 }
 
 /// The cluster's unfinished work, for all vaults.
