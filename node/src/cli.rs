@@ -199,7 +199,7 @@ pub struct LeaveArgs {
 pub struct StateArgs {
     #[command(flatten)]
     own: Own,
-    /// The other node's id, or its first digits (at least 4) as 'potluck cluster status' shows them
+    /// The other machine's name, or the first digits of its id (at least 4), as 'potluck cluster status' shows them
     node: Which,
 }
 
@@ -475,7 +475,7 @@ impl Operator {
         }
     }
 
-    /// Resolves an id prefix to a node.
+    /// Resolves a name or an id prefix to a node.
     async fn find(&self, which: &Which) -> anyhow::Result<NodeId> {
         if let Some(node) = which.whole() {
             return Ok(node);

@@ -13,6 +13,7 @@ pub mod invites;
 pub mod join;
 pub mod outside;
 pub(crate) mod pace;
+pub(crate) mod replacements;
 #[doc(hidden)]
 pub mod rival;
 pub mod swim;

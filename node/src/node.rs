@@ -22,7 +22,7 @@ use crate::core::{Opened, is_lost};
 use crate::identity::{self, FolderLock, Identity, IdentityError};
 use crate::membership::gate::MemberGate;
 use crate::membership::swim::Swim;
-use crate::membership::{Membership, View, dismissals, exchange, handle, import, rival};
+use crate::membership::{Membership, View, dismissals, exchange, handle, import, replacements, rival};
 use crate::monitoring::page::NodePage;
 use crate::monitoring::{activity, http};
 use crate::network::{beacon, mapping, reach};
@@ -167,6 +167,7 @@ impl Node {
         tasks.spawn(exchange::search(parts(), stopping.clone()));
         tasks.spawn(absence::run(core.clone(), stopping.clone()));
         tasks.spawn(dismissals::run(core.membership.clone(), core.identity.cluster_key.clone(), stopping.clone()));
+        tasks.spawn(replacements::run(core.membership.clone(), core.identity.cluster_key.clone(), stopping.clone()));
         tasks.spawn(reach::run(core.clone(), stopping.clone()));
         tasks.spawn(rival::run(core.clone(), stopping.clone()));
         tasks.spawn(core.heads.clone().run(core.endpoint.clone(), stopping.clone()));

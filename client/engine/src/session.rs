@@ -300,6 +300,12 @@ impl Session {
         setup::lengthen(env, short).await
     }
 
+    /// Makes the node that has joined by this invite the vault's machine, if its former one is absent. That one then
+    /// counts as lost, and its label is returned.
+    pub async fn come_back(&self, env: &Environment, invite: ShortToken) -> Result<Option<String>, SessionError> {
+        setup::come_back(self, env, invite).await
+    }
+
     /// Voids the half of an invite that nobody has redeemed, so that nobody else can.
     pub async fn use_up(env: &Environment, invite: ShortToken) -> Result<(), SessionError> {
         setup::use_up(env, invite).await

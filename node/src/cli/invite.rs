@@ -1,16 +1,20 @@
 //! `potluck node invite` and `delegate`: who gets in, and who may let others in.
 
 use std::io::{self, IsTerminal};
+use std::net::SocketAddr;
+use std::time::Duration;
 
 use clap::Args;
 use potluck_proto::clocks;
-use potluck_proto::human::{ByteSize, Span};
-use potluck_proto::invite::ShortToken;
+use potluck_proto::human::{Address, ByteSize, NODE_PORT, Span};
+use potluck_proto::invite::{Invitation, ShortToken};
 use potluck_proto::member::MemberTable;
 use potluck_proto::text::bare;
-use potluck_proto::wire::admin;
+use potluck_proto::whereabouts::is_global_ipv4;
+use potluck_proto::wire::{self, admin};
+use serde_json::json;
 
-use super::{DONE, Operator, Own, StateArgs};
+use super::{DONE, Operator, Own, StateArgs, Which};
 use crate::membership::zone;
 
 /// Options of `invite`.
@@ -39,7 +43,16 @@ pub struct InviteArgs {
     /// How long the token can be redeemed
     #[arg(long, value_name = "TIME", default_value = "7d")]
     valid_for: Span,
-    /// Print the token as JSON
+    /// The absent machine, by name or id, in whose place the new node joins. It then counts as lost
+    #[arg(long, value_name = "MACHINE", conflicts_with = "vault")]
+    replace: Option<Which>,
+    /// List the invites of this node that can still be used, instead of making one
+    #[arg(long, conflicts_with_all = ["with_vault", "zone", "replace", "cancel"])]
+    list: bool,
+    /// Cancel the invite with this id, or all with this zone
+    #[arg(long, value_name = "ID", conflicts_with_all = ["with_vault", "zone", "replace"])]
+    cancel: Option<String>,
+    /// Print JSON
     #[arg(long)]
     json: bool,
 }
@@ -56,6 +69,17 @@ pub struct DelegateArgs {
 
 pub(super) async fn invite(args: InviteArgs) -> anyhow::Result<u8> {
     let operator = Operator::connect(&args.own.data)?;
+    if args.list || args.cancel.is_some() {
+        return list(operator, &args).await;
+    }
+    let replaces = match &args.replace {
+        Some(which) => operator.find(which).await?.0.to_vec(),
+        None => Vec::new(),
+    };
+    if !replaces.is_empty() {
+        // An older node would pass over that field.
+        operator.admin(admin::Kind::Invites(admin::Invites::default())).await?;
+    }
     let zone = args.zone.as_deref().filter(|zone| !bare(zone).is_empty()).map(zone::name).transpose();
     let invite = admin::Invite {
         vault: args.vault,
@@ -64,13 +88,13 @@ pub(super) async fn invite(args: InviteArgs) -> anyhow::Result<u8> {
         capacity: args.capacity.map_or(0, |size| size.0),
         quota: args.quota.map_or(0, |size| size.0),
         valid_for_s: args.valid_for.0.as_secs(),
-        replaces: Default::default(),
+        replaces: replaces.into(),
     };
     let reply = operator.admin(admin::Kind::Invite(invite)).await?;
     let is_short = reply.token.parse::<ShortToken>().is_ok();
     anyhow::ensure!(is_short == args.both, "the running node is older than this program: restart it");
     if args.json {
-        say!("{}", serde_json::json!({ "token": reply.token }));
+        say!("{}", json!({ "token": reply.token }));
     } else {
         say!("{}", reply.token);
         if io::stdout().is_terminal() {
@@ -88,7 +112,15 @@ pub(super) async fn invite(args: InviteArgs) -> anyhow::Result<u8> {
     operator.close().await;
     let is_open = |table: &MemberTable| table.doors(None, |_| true).iter().any(|(node, _)| table.way(node).is_open());
     let has_door = args.both && members.as_ref().is_some_and(is_open);
-    if !has_door && status.reach.is_some_and(|reach| reach.way().is_hidden()) {
+    let doors = reply.token.parse::<Invitation>().map(|token| token.doors()).unwrap_or_default();
+    if let Some(doubt) = status.reach.as_ref().filter(|_| args.both).and_then(|reach| door_doubt(&doors, reach)) {
+        eprintln!(
+            "warning: {doubt}. For a friend elsewhere, run 'potluck join --port-mapping' here. Or forward UDP port {} to \
+             this machine, and run 'potluck join --advertise NAME' with the home's outside name or address. Then make a \
+             new invite",
+            doors.first().map_or(NODE_PORT, Address::port)
+        );
+    } else if !has_door && status.reach.is_some_and(|reach| reach.way().is_hidden()) {
         eprintln!(
             "warning: a newcomer has to dial this node, which works only from its own network: see 'potluck node doctor'"
         );
@@ -97,6 +129,56 @@ pub(super) async fn invite(args: InviteArgs) -> anyhow::Result<u8> {
         eprintln!(
             "warning: this machine's clock is {off} of the other nodes' clocks, and it decides when the invite expires: correct it, then make a new invite"
         );
+    }
+    Ok(DONE)
+}
+
+/// Why a token with these `doors` may not work from another house.
+fn door_doubt(doors: &[Address], reach: &wire::Reach) -> Option<String> {
+    let outer: Vec<&Address> = doors.iter().filter(|door| !door.is_inner()).collect();
+    let seen = reach.seen_at.iter().filter_map(|at| at.parse::<SocketAddr>().ok()).find(|at| is_global_ipv4(at.ip()));
+    match (doors.first()?, &outer[..]) {
+        // The node was told to listen there.
+        (Address::Numeric(at), _) if at.ip().is_loopback() && reach.way().is_open() => None,
+        (first, []) => Some(format!("this token works only inside this network, as it leads to {first}")),
+        _ if outer.iter().all(|door| matches!(door, Address::Numeric(SocketAddr::V6(_)))) && !reach.way().is_open() => {
+            Some("from outside, this token works only over IPv6, which most routers block".into())
+        }
+        (_, [Address::Numeric(at @ SocketAddr::V4(_))]) if reach.way().is_open() => {
+            let seen = seen.map(|seen| seen.ip()).filter(|seen| *seen != at.ip())?;
+            Some(format!("this token leads to {at}, but the members see this machine at {seen}"))
+        }
+        _ => None,
+    }
+}
+
+/// Lists the open invites, or cancels some.
+async fn list(operator: Operator, args: &InviteArgs) -> anyhow::Result<u8> {
+    let cancel = args.cancel.as_deref().map(|named| bare(named).into());
+    let open = operator.admin(admin::Kind::Invites(admin::Invites { cancel })).await?.invites;
+    operator.close().await;
+    anyhow::ensure!(
+        args.list || !open.is_empty(),
+        "no open invite of this machine has that id or name: --list shows them"
+    );
+    if open.is_empty() && !args.json {
+        say!("No invite of this machine is open.");
+    }
+    for wire::OpenInvite { id, zone, left_s, node, vault } in open {
+        if args.json {
+            say!("{}", json!({ "id": id, "name": zone, "left_s": left_s, "node": node, "vault": vault }));
+            continue;
+        }
+        let what = if node && vault {
+            "a machine and a vault"
+        } else if node {
+            "a machine"
+        } else {
+            "a vault"
+        };
+        let whom = if zone.is_empty() { "anybody".into() } else { format!("{zone:?}") };
+        let left = Span(Duration::from_secs(left_s.next_multiple_of(if left_s > 3600 { 3600 } else { 60 })));
+        say!("{id}  for {whom}: {what}; {}", if args.list { format!("{left} left") } else { "cancelled".into() });
     }
     Ok(DONE)
 }

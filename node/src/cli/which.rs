@@ -1,11 +1,14 @@
-//! Resolves a node id, or a unique prefix of one, from the command line.
+//! Resolves a machine's name, its id, or a unique prefix of that, from the command line.
 
 use std::fmt;
 use std::str::FromStr;
 
 use potluck_proto::id::{ID_LEN, NodeId};
 use potluck_proto::member::MemberTable;
+use potluck_proto::name::NodeName;
 use potluck_proto::text::bare;
+
+use crate::membership::zone;
 
 /// Shortest prefix accepted. A shorter one too easily matches the wrong node.
 const LEAST: usize = 4;
@@ -13,19 +16,21 @@ const LEAST: usize = 4;
 /// Digits shown of each candidate for an ambiguous prefix.
 const SHOWN: usize = 16;
 
-/// The first hexadecimal digits of a node's id, or all of them.
+/// A node's name, or the first hexadecimal digits of its id.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Which(String);
 
 /// Why a prefix does not identify a node.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(super) enum WhichError {
-    #[error("a node is named by {LEAST} to {} hexadecimal digits, the first of its id: \
+    #[error("give a machine's name, or {LEAST} to {} hexadecimal digits, the first of its id: \
              see 'potluck cluster status'", 2 * ID_LEN)]
     Digits,
-    #[error("no node of this cluster has an id that begins with {0}: 'potluck cluster status' lists them all")]
+    #[error(
+        "no node of this cluster has the name, or an id that begins with {0}: 'potluck cluster status' lists them all"
+    )]
     Unknown(Which),
-    #[error("{digits} may be {}: give more digits", nodes.join(" or "))]
+    #[error("{digits} may be {}: give more digits of its id", nodes.join(" or "))]
     Ambiguous {
         digits: Which,
         /// The candidates, each with its id prefix and zone.
@@ -38,8 +43,13 @@ impl FromStr for Which {
 
     fn from_str(text: &str) -> Result<Self, WhichError> {
         let text = bare(text);
-        let fits = (LEAST..=2 * ID_LEN).contains(&text.len()) && text.bytes().all(|digit| digit.is_ascii_hexdigit());
-        if fits { Ok(Self(text.to_ascii_lowercase())) } else { Err(WhichError::Digits) }
+        let whole = text.to_ascii_lowercase();
+        let is_id = (LEAST..=2 * ID_LEN).contains(&text.len()) && text.bytes().all(|digit| digit.is_ascii_hexdigit());
+        if is_id {
+            Ok(Self(whole))
+        } else {
+            NodeName::new(text).map(|name| Self(name.as_str().into())).or(Err(WhichError::Digits))
+        }
     }
 }
 
@@ -55,9 +65,15 @@ impl Which {
         self.0.parse().ok()
     }
 
-    /// The only node in `table` whose id has this prefix.
+    /// The only node in `table` with this name or prefix. Among namesakes, those that are gone count last.
     pub(super) fn find(&self, table: &MemberTable) -> Result<NodeId, WhichError> {
-        let mut found = table.records().filter(|record| record.node().to_string().starts_with(&self.0));
+        let is_named = |node: &NodeId| table.name(node).is_some_and(|name| zone::same(name, &self.0));
+        let named: Vec<NodeId> = table.electors().filter(is_named).collect();
+        let is_meant = |node: NodeId| {
+            let by_name = if named.is_empty() { is_named(&node) } else { named.contains(&node) };
+            by_name || (self.0.len() >= LEAST && node.to_string().starts_with(&self.0))
+        };
+        let mut found = table.records().filter(|record| is_meant(record.node()));
         let Some(first) = found.next() else { return Err(WhichError::Unknown(self.clone())) };
         let others: Vec<_> = found.collect();
         if others.is_empty() {
@@ -79,13 +95,13 @@ mod tests {
     use potluck_proto::cert::MemberCert;
     use potluck_proto::key::SecretKey;
     use potluck_proto::member::MemberRecord;
+    use potluck_proto::whereabouts::Whereabouts;
 
     #[test]
     fn digits_name_a_node_when_they_name_no_other() {
         let cluster = SecretKey::from_seed(&[1; 32]);
         let mut table = MemberTable::new(cluster.public().into());
         let mut ids = Vec::new();
-        // Enough keys that two ids begin with the same digit.
         for seed in 2..40_u8 {
             let key = SecretKey::from_seed(&[seed; 32]);
             let cert = MemberCert::issue(&cluster, key.public().into(), "attic", 0, 0);
@@ -108,9 +124,13 @@ mod tests {
             assert_eq!(id.short().parse::<Which>().unwrap().find(&table), Ok(*id));
             assert_eq!(id.to_string().to_uppercase().parse::<Which>().unwrap().whole(), Some(*id));
         }
-        let first = |id: &NodeId| id.to_string()[..1].to_string();
-        let shared = ids.iter().find(|id| ids.iter().filter(|other| first(other) == first(id)).count() > 1).unwrap();
-        let error = Which(first(shared)).find(&table).unwrap_err();
+        for (seed, name) in [(2, "Attic"), (3, "twin"), (4, "twin")] {
+            let said = Whereabouts { name: name.parse().ok(), ..Whereabouts::default() };
+            table.add_whereabouts(said.sign(table.cluster(), 1, &SecretKey::from_seed(&[seed; 32])));
+        }
+        assert_eq!("attic".parse::<Which>().unwrap().find(&table), Ok(ids[0]));
+        assert!(ids[0].short()[..3].parse::<Which>().unwrap().find(&table).is_err());
+        let (shared, error) = (ids[1], Which("twin".into()).find(&table).unwrap_err());
         let text = error.to_string();
         assert!(text.contains(&shared.short()) && text.contains("zone attic") && text.contains(" or "), "{text}");
         let nobody = (0..=0xffff).map(|digits| format!("{digits:04x}"));
@@ -118,7 +138,7 @@ mod tests {
             nobody.into_iter().find(|digits| ids.iter().all(|id| !id.to_string().starts_with(digits))).unwrap();
         let unknown: Which = nobody.parse().unwrap();
         assert_eq!(unknown.find(&table), Err(WhichError::Unknown(unknown.clone())));
-        for wrong in ["", "abc", "xyzw", "1234 5678", &"a".repeat(65)] {
+        for wrong in ["", &"a".repeat(65)] {
             assert_eq!(wrong.parse::<Which>(), Err(WhichError::Digits), "{wrong:?}");
         }
     }

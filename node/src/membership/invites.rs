@@ -5,13 +5,15 @@
 //! A node's capacity decides how often it is a head replica, and nobody can verify that claim. So each node is admitted
 //! with a limit, and any capacity beyond it does not count.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
 use potluck_proto::cert::{CERT_LIMIT, MemberCert};
+use potluck_proto::decree::Owner;
 use potluck_proto::durable;
 use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
-use potluck_proto::id::Digest;
+use potluck_proto::id::{Digest, NodeId, VaultId};
 use potluck_proto::invite::InviteKind;
 use potluck_proto::key::PublicKey;
 use potluck_proto::quorum::HEAD_REPLICAS_LIMIT;
@@ -45,7 +47,7 @@ pub fn usual_limit(offered: impl IntoIterator<Item = u64>) -> u64 {
 }
 
 /// What an invite is known by.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Mark(Digest);
 
 impl Mark {
@@ -74,6 +76,8 @@ pub struct Invite {
     pub bytes: u64,
     /// The expiry time, in seconds since 1970.
     pub expires_s: u64,
+    /// The machine in whose place the node joins.
+    pub(crate) replaces: Option<NodeId>,
     /// The key that redeemed it, and the certificate issued.
     redeemed: Option<(PublicKey, Vec<u8>)>,
 }
@@ -82,7 +86,7 @@ impl Invite {
     /// An invite that nobody has redeemed.
     #[must_use]
     pub fn new(mark: Mark, kind: InviteKind, zone: &str, bytes: u64, expires_s: u64) -> Self {
-        Self { mark, kind, zone: zone.into(), bytes, expires_s, redeemed: None }
+        Self { mark, kind, zone: zone.into(), bytes, expires_s, replaces: None, redeemed: None }
     }
 
     /// The zone of the node that has redeemed it. The member table knows a node only once it has run.
@@ -141,7 +145,7 @@ impl Invites {
         match &invite.redeemed {
             Some((by, cert)) if *by == key && key != NOBODY => return Ok(cert.clone()),
             Some(_) => {
-                let message = "this invite was already used by someone else: ask for a new one";
+                let message = "this invite was already used by someone else, or was cancelled: ask for a new one";
                 return Err(wire::Error::new(Code::InviteUsed, message));
             }
             None if invite.expires_s <= now_s => {
@@ -172,6 +176,33 @@ impl Invites {
         Ok(())
     }
 
+    /// The invites of which a part can still be redeemed, those that run out first on top.
+    pub(crate) fn open_ones(&self, now_s: u64) -> Vec<(Mark, wire::OpenInvite)> {
+        let mut open: BTreeMap<(u64, Mark), wire::OpenInvite> = BTreeMap::new();
+        for part in self.invites.lock().iter().filter(|part| part.expires_s > now_s) {
+            let all = open.entry((part.expires_s, part.mark)).or_default();
+            (all.id, all.left_s) = (part.mark.0.short(), part.expires_s - now_s);
+            match part.kind {
+                InviteKind::Node => (all.node, all.zone) = (part.redeemed.is_none(), part.zone.clone()),
+                InviteKind::Vault => all.vault = part.redeemed.is_none(),
+            }
+        }
+        open.into_iter().filter(|(_, it)| it.node || it.vault).map(|((_, mark), it)| (mark, it)).collect()
+    }
+
+    /// The vaults that came in by a token that also admits a node, each with that node's member.
+    pub(crate) fn owners(&self) -> Vec<(Mark, VaultId, Owner)> {
+        let redeemer = |part: &Invite| part.redeemed.as_ref().map(|(key, _)| *key).filter(|key| *key != NOBODY);
+        let owner = |pair: &[Invite]| {
+            let [node, vault] = pair else { return None };
+            let vault = VaultId::from(redeemer(vault)?);
+            let zone = node.zone_given().or_else(|| Some(node.zone.clone()).filter(|zone| !zone.is_empty()));
+            let zone = zone.unwrap_or_else(|| format!("vault-{}", vault.short()));
+            Some((node.mark, vault, Owner { zone, node: redeemer(node).map(NodeId::from) }))
+        };
+        self.invites.lock().chunk_by(|one, other| one.mark == other.mark).filter_map(owner).collect()
+    }
+
     fn write(&self, invites: &[Invite]) -> Result<(), wire::Error> {
         durable::replace(&self.path, &encode(invites)).map_err(|error| {
             tracing::error!(%error, "the invites cannot be written to disk");
@@ -186,7 +217,8 @@ fn encode(invites: &[Invite]) -> Vec<u8> {
     for invite in invites {
         encoder
             .raw(invite.mark.0.as_bytes())
-            .u8(u8::from(invite.kind == InviteKind::Vault))
+            .u8(if invite.replaces.is_some() { 2 } else { u8::from(invite.kind == InviteKind::Vault) })
+            .raw(invite.replaces.as_ref().map_or(&[], |node| &node.0))
             .bytes(invite.zone.as_bytes())
             .u64(invite.bytes)
             .u64(invite.expires_s);
@@ -204,14 +236,18 @@ fn decode(bytes: &[u8]) -> Result<Vec<Invite>, DecodeError> {
     let mut invites = Vec::new();
     for _ in 0..decoder.count("invites", LIMIT)? {
         let mark = Mark(decoder.id("mark")?);
-        let kind = if decoder.u8("kind")? == 1 { InviteKind::Vault } else { InviteKind::Node };
+        let (kind, replaces) = match decoder.u8("kind")? {
+            1 => (InviteKind::Vault, None),
+            2 => (InviteKind::Node, Some(decoder.id("replaced node")?)),
+            _ => (InviteKind::Node, None),
+        };
         let zone = decoder.text("zone", potluck_proto::cert::ZONE_LIMIT)?.to_string();
         let (bytes, expires_s) = (decoder.u64("bytes")?, decoder.u64("expiry")?);
         let redeemed = match decoder.u8("redeemed")? {
             0 => None,
             _ => Some((decoder.id("key")?, decoder.bytes("certificate", CERT_LIMIT)?.to_vec())),
         };
-        invites.push(Invite { mark, kind, zone, bytes, expires_s, redeemed });
+        invites.push(Invite { mark, kind, zone, bytes, expires_s, replaces, redeemed });
     }
     decoder.finish()?;
     Ok(invites)

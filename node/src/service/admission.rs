@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use potluck_proto::cert::{Issuer, MemberCert, VaultCert, ZONE_LIMIT};
+use potluck_proto::decree::{Owner, Ruling};
 use potluck_proto::id::{NodeId, VaultId};
 use potluck_proto::invite::{
     Claim, Claimed, INVITER_LEN, InviteKind, InviteToken, Opens, SECRET_LEN, ShortToken, TOKEN_ADDRESS_LIMIT,
@@ -22,7 +23,7 @@ use crate::identity;
 use crate::membership::gate::shut_out;
 use crate::membership::invites::{Invite, Mark, usual_limit};
 use crate::membership::join::why;
-use crate::membership::zone;
+use crate::membership::{View, zone};
 
 /// Timeout for forwarding an invite to the inviter.
 const FORWARD_DEADLINE: Duration = Duration::from_secs(10);
@@ -65,19 +66,32 @@ fn issuer<'a>(core: &'a Core, table: &'a MemberTable) -> Result<Issuer<'a>, wire
 }
 
 /// Makes an invite for the operator.
-pub(super) async fn invite(core: &Arc<Core>, call: admin::Invite) -> Result<wire::AdminReply, wire::Error> {
+pub(super) async fn invite(core: &Arc<Core>, mut call: admin::Invite) -> Result<wire::AdminReply, wire::Error> {
     let view = core.membership.view();
     issuer(core, &view.table)?;
     view.table.check_room()?;
     if call.zone.len() > ZONE_LIMIT {
         return Err(wire::Error::new(Code::BadRequest, "the zone's name is too long"));
     }
+    let replaces = (!call.replaces.is_empty()).then(|| wire::id::<NodeId>("node", &call.replaces)).transpose()?;
+    if let Some(node) = replaces {
+        let record = view.table.record(&node).filter(|_| !view.is_up(&node));
+        let record = record
+            .ok_or_else(|| wire::Error::new(Code::BadRequest, "only a machine that is absent can be replaced"))?;
+        if call.zone.is_empty() {
+            call.zone = record.cert.zone().into();
+        }
+    }
     let mut secret = [0; SECRET_LEN];
     core.rng().fill_bytes(&mut secret);
     let (cluster, now_s) = (view.table.cluster(), (core.clock)() / 1000);
     let expires_s = now_s + call.valid_for_s.clamp(1, VALID_LIMIT_S);
     let part = |mark, kind| match kind {
-        InviteKind::Node => Invite::new(mark, kind, &call.zone, call.capacity, expires_s),
+        InviteKind::Node => {
+            let mut invite = Invite::new(mark, kind, &call.zone, call.capacity, expires_s);
+            invite.replaces = replaces;
+            invite
+        }
         InviteKind::Vault => Invite::new(mark, kind, "", call.quota, expires_s),
     };
     let (token, invites) = if call.both {
@@ -116,7 +130,7 @@ pub(super) async fn redeem(core: &Arc<Core>, caller: &Caller, call: wire::Redeem
         return Err(wire::Error::new(Code::UnsupportedVersion, message));
     }
     let kind = if call.vault { InviteKind::Vault } else { InviteKind::Node };
-    admit(core, Mark::of_secret(&call.secret), kind, key, call.zone).await
+    admit(core, Mark::of_secret(&call.secret), kind, key, call.zone, false).await
 }
 
 /// Redeems a short token.
@@ -130,6 +144,8 @@ pub(super) async fn claim(core: &Arc<Core>, caller: &Caller, call: wire::Claim) 
     let kind = match claimed {
         Claimed::Node => Some(InviteKind::Node),
         Claimed::Vault => Some(InviteKind::Vault),
+        Claimed::Return if core.membership.view().table.vault(&key.into()).is_some() => Some(InviteKind::Vault),
+        Claimed::Return => return Err(wire::Error::new(Code::NotFound, "this cluster does not know the vault")),
         Claimed::Nothing => None,
         Claimed::Device => {
             let sealed = core.blocking(move |core| core.parcels.get(token)).await.map_err(internal)?;
@@ -141,7 +157,7 @@ pub(super) async fn claim(core: &Arc<Core>, caller: &Caller, call: wire::Claim) 
     if view.me.0.starts_with(&call.inviter) {
         let mark = Mark::of_name(token);
         if let Some(kind) = kind {
-            return admit(core, mark, kind, key, zone).await;
+            return admit(core, mark, kind, key, zone, claimed == Claimed::Return).await;
         }
         core.blocking(move |core| core.invites.use_up(mark)).await.map_err(internal)??;
         return Ok(reply::Kind::Redeemed(wire::Redeemed::default()));
@@ -150,13 +166,14 @@ pub(super) async fn claim(core: &Arc<Core>, caller: &Caller, call: wire::Claim) 
     forward(core, inviter, request::Kind::Claim(wire::Claim { inviter: Bytes::new(), ..call })).await
 }
 
-/// Issues the certificate for an invite of this node.
+/// Issues the certificate for an invite of this node. A vault that `returns` keeps the one that it has.
 async fn admit(
     core: &Arc<Core>,
     mark: Mark,
     kind: InviteKind,
     key: PublicKey,
     wished: String,
+    returns: bool,
 ) -> Result<reply::Kind, wire::Error> {
     if core.identity.cluster_key.is_none() {
         // A delegate that was off may have been dismissed meanwhile.
@@ -168,8 +185,10 @@ async fn admit(
         if kind == InviteKind::Node && view.table.record(&key.into()).is_none() {
             view.table.check_room()?;
         }
+        let (mut replaces, kept) = (None, view.table.vault(&key.into()).filter(|_| returns));
         let cert = core.invites.redeem(mark, kind, key, now_ms / 1000, |invite, all| match kind {
             InviteKind::Node => {
+                replaces = invite.replaces;
                 let zone = match (invite.zone.as_str(), wished.as_str()) {
                     ("", "") => identity::default_zone(key.into()),
                     ("", named) | (named, _) => {
@@ -182,14 +201,22 @@ async fn admit(
                 let limit = if invite.bytes > 0 { invite.bytes } else { usual() };
                 MemberCert::issue(issuer, key.into(), &zone, limit, now_ms).as_bytes().to_vec()
             }
-            InviteKind::Vault => VaultCert::issue(issuer, key.into(), invite.bytes, now_ms).as_bytes().to_vec(),
+            InviteKind::Vault => {
+                let new = || VaultCert::issue(issuer, key.into(), invite.bytes, now_ms);
+                kept.cloned().unwrap_or_else(new).as_bytes().to_vec()
+            }
         })?;
         if kind == InviteKind::Vault {
             core.membership.learn_vault(VaultCert::decode(&cert)?);
-            if let Err(error) = core.membership.persist() {
-                tracing::error!(%error, "the member table cannot be written to disk");
-                return Err(internal("the inviting node cannot write to its disk"));
-            }
+        }
+        let owner = core.invites.owners().into_iter().find(|(of, ..)| *of == mark);
+        let rulings = rulings(&view, replaces, owner.map(|(_, vault, owner)| (vault, owner)), returns);
+        let decreed = core.membership.merge(&view.table.decree(issuer, rulings)).news > 0;
+        if (kind == InviteKind::Vault || decreed)
+            && let Err(error) = core.membership.persist()
+        {
+            tracing::error!(%error, "the member table cannot be written to disk");
+            return Err(internal("the inviting node cannot write to its disk"));
         }
         Ok(cert)
     });
@@ -200,6 +227,37 @@ async fn admit(
         cert: cert.into(),
         table: Some(view.table.for_newcomer(view.contacts())),
     }))
+}
+
+/// What follows from an invite as far as it is redeemed: whose its vault is, and which machine its node `replaces`.
+fn rulings(view: &View, mut replaces: Option<NodeId>, owned: Option<(VaultId, Owner)>, returns: bool) -> Vec<Ruling> {
+    let belongs = owned.filter(|(vault, new)| match view.table.owner(vault) {
+        None => !returns || new.node.is_some(),
+        Some(Owner { node: None, .. }) => new.node.is_some(),
+        Some(Owner { node: Some(old), .. }) => {
+            let has_moved = returns && new.node.is_some_and(|new| new != *old) && !view.is_up(old);
+            replaces = replaces.or(has_moved.then_some(*old));
+            has_moved
+        }
+    });
+    let former = replaces.filter(|node| !view.is_up(node)).and_then(|node| view.table.record(&node));
+    let replaced = former.map(|record| Ruling::Replaced(record.node(), record.generation));
+    belongs.map(|(vault, owner)| Ruling::Belongs(vault, owner)).into_iter().chain(replaced).collect()
+}
+
+/// Lists the open invites, or cancels and lists those that the operator names.
+pub(super) async fn invites(core: &Arc<Core>, call: admin::Invites) -> Result<wire::AdminReply, wire::Error> {
+    let listed = core.blocking(move |core| {
+        let mut open = core.invites.open_ones((core.clock)() / 1000);
+        if let Some(named) = call.cancel {
+            open.retain(|(_, it)| {
+                it.id.eq_ignore_ascii_case(&named) || (!named.is_empty() && zone::same(&it.zone, &named))
+            });
+            open.iter().try_for_each(|(mark, _)| core.invites.use_up(*mark))?;
+        }
+        Ok(wire::AdminReply { invites: open.into_iter().map(|(_, invite)| invite).collect(), ..Default::default() })
+    });
+    listed.await.map_err(internal)?
 }
 
 /// Passes a request on to the member that made its invite.

@@ -44,6 +44,7 @@ pub(super) async fn admin(
     }
     match call.kind {
         Some(admin::Kind::Invite(invite)) => admission::invite(core, invite).await,
+        Some(admin::Kind::Invites(call)) => admission::invites(core, call).await,
         Some(admin::Kind::Delegate(state)) => delegate(core, wire::id("node", &state.node)?).await,
         Some(admin::Kind::Dismiss(state)) => dismiss(core, wire::id("node", &state.node)?).await,
         Some(admin::Kind::Weigh(_)) => Ok(leaving::weigh(core, true).await),

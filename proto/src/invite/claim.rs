@@ -25,6 +25,8 @@ pub enum Claimed {
     Device = 3,
     /// Nothing: the parts of the invite that nobody has redeemed become void.
     Nothing = 4,
+    /// Nothing new, for a vault of this cluster. The token's node takes the place of the vault's absent machine.
+    Return = 5,
 }
 
 /// A claim whose signature was checked.
@@ -60,6 +62,7 @@ impl Claim {
             2 => Claimed::Vault,
             3 => Claimed::Device,
             4 => Claimed::Nothing,
+            5 => Claimed::Return,
             _ => return Err(DecodeError::Invalid { field: "kind", why: "not that of a claim" }),
         };
         let (key, zone) = (decoder.id("key")?, decoder.text("zone", ZONE_LIMIT)?.into());

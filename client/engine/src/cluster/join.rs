@@ -120,6 +120,19 @@ pub async fn use_up(endpoint: &Endpoint, token: &ShortToken) -> Result<(), JoinE
     }
 }
 
+/// Tells the inviter that the token's node is the new machine of the vault whose key `endpoint` proves.
+pub(crate) async fn come_back(endpoint: &Endpoint, token: &ShortToken) -> Result<wire::Table, JoinError> {
+    let claimed = endpoint.redeem(&Invitation::Short(token.clone()), Claimed::Return, "", DEADLINE).await;
+    match claimed {
+        // Version 0.2.0 cannot decode this claim, and knows no vault's machine.
+        Err(error) if !matches!(error.code(), Some(Code::BadRequest | Code::InviteUsed)) => {
+            Err(explain(&error, token.doors.len()))
+        }
+        Ok(reply::Kind::Redeemed(reply)) => Ok(reply.table.unwrap_or_default()),
+        _ => Ok(wire::Table::default()),
+    }
+}
+
 /// Fetches the sealed keys that were left for a device's short token.
 pub async fn fetch_parcel(endpoint: &Endpoint, token: &ShortToken) -> Result<Bytes, JoinError> {
     match endpoint.redeem(&Invitation::Short(token.clone()), Claimed::Device, "", DEADLINE).await {

@@ -17,6 +17,7 @@ use potluck_proto::human::Address;
 use potluck_proto::id::{ClusterId, DeviceId};
 use potluck_proto::invite::{Invitation, ShortToken};
 use potluck_proto::key::SecretKey;
+use potluck_proto::member::MemberTable;
 use potluck_proto::scheme::{self, ASSUMED_UPTIME};
 use potluck_proto::stripe::Scheme;
 use potluck_proto::transport::{Endpoint, Executor};
@@ -157,6 +158,27 @@ pub(super) async fn use_up(env: &Environment, invite: ShortToken) -> Result<(), 
     let used = join::use_up(&endpoint, &invite).await;
     endpoint.close(CLOSE_DEADLINE).await;
     Ok(used?)
+}
+
+pub(super) async fn come_back(
+    session: &Session,
+    env: &Environment,
+    invite: ShortToken,
+) -> Result<Option<String>, SessionError> {
+    let machine = |table: &MemberTable| table.owner(&session.vault_id())?.node;
+    let former = machine(&session.cluster().members().view().table);
+    let endpoint = stranger(env, session.inner.secrets.vault.secret().ok_or(SessionError::NotOwner)?, invite.cluster)?;
+    let claimed = join::come_back(&endpoint, &with_door(env, invite).await).await;
+    endpoint.close(CLOSE_DEADLINE).await;
+    session.cluster().members().merge(&claimed?);
+    let table = session.cluster().members().view().table;
+    let Some(former) = former.filter(|former| machine(&table) != Some(*former)) else { return Ok(None) };
+    // The members take it off the ring in a moment. Until then a write may lack its quorum.
+    let over = Instant::now() + LOOK_TIME;
+    while session.cluster().connect().await?.ring.contains(&former) && Instant::now() < over {
+        tokio::time::sleep(FIRST_STATE_PAUSE).await;
+    }
+    Ok(table.labels().remove(&former))
 }
 
 pub(super) async fn join_vault(

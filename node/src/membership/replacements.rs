@@ -1,0 +1,46 @@
+//! Takes a machine off the ring once another has joined in its place.
+//!
+//! Older nodes read no decrees, so this uses what they know: the cluster's key declares the machine lost, and without
+//! that key its witnesses vote at once. Either is void as soon as the machine runs again.
+
+use std::sync::Arc;
+
+use potluck_proto::key::SecretKey;
+use potluck_proto::member::{Statement, Verdict};
+use potluck_proto::vote::{Vote, witnesses};
+use tokio::sync::watch;
+
+use super::Membership;
+
+/// Runs until `stop` is set. `key` is the cluster's, if this node has it.
+pub(crate) async fn run(membership: Arc<Membership>, key: Option<SecretKey>, mut stop: watch::Receiver<bool>) {
+    let mut views = membership.watch();
+    views.mark_changed();
+    let follow = async {
+        while views.changed().await.is_ok() {
+            if membership.view().table.replaced().next().is_some() {
+                membership.informed().await;
+                declare(&membership, key.as_ref());
+            }
+        }
+    };
+    tokio::select! {
+        biased;
+        _ = stop.wait_for(|stop| *stop) => {}
+        () = follow => {}
+    }
+}
+
+fn declare(membership: &Membership, key: Option<&SecretKey>) {
+    let (view, now_ms) = (membership.view(), (membership.clock)());
+    let table = &view.table;
+    for (node, generation) in table.replaced().filter(|(node, _)| !view.is_up(node)) {
+        let is_witness = || witnesses(&node, table.members().map(|record| record.node())).contains(&view.me);
+        match key {
+            _ if !table.electors().any(|elector| elector == node) => {}
+            Some(key) => _ = membership.state(Statement::issue(key, node, Verdict::Lost { generation }, now_ms)),
+            None if table.has_vote(node, view.me) || !is_witness() => {}
+            None => _ = membership.vote(Vote::cast(table.cluster(), node, generation, &membership.key, now_ms)),
+        }
+    }
+}
