@@ -183,7 +183,9 @@ test("two nodes are down: data cannot be read", async () => {
 
 test("the fixtures have the shape of the real answers", () => {
   const invented = new Set([answers(30, "yes"), answers(300, "careful")].flatMap((one) => shape(one)));
-  assert.deepEqual([...invented].filter((path) => !realShape.has(path)), []);
+  // The real cluster has equal disks and no history, so it has these fields, but as null.
+  const unset = (path) => path.replace(/(room\.limit|days_left): .*/, "$1");
+  assert.deepEqual([...invented].map(unset).filter((path) => !realShape.has(path)), []);
 });
 
 test("the page notices a node that hangs, comes back and dies", async () => {

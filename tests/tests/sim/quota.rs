@@ -10,7 +10,7 @@ use potluck_node::store::{Check, ShardKey};
 use potluck_proto::cert::{Rights, VaultCert};
 use potluck_proto::id::{StripeId, VaultId};
 use potluck_proto::stripe::Scheme;
-use potluck_proto::transport::CallError;
+use potluck_proto::transport::{CallError, frame_time};
 use potluck_proto::wire::{self, Code, request};
 use potluck_tests::cluster::{SimCluster, quick};
 use potluck_tests::shards::{Writer, whole};
@@ -34,7 +34,7 @@ async fn bring(sim: &SimCluster, from: usize, to: usize, stripe: (&wire::PutShar
     let core = sim.node(from).unwrap().core();
     let peer = core.membership.view().peer(&sim.id(to)).unwrap();
     let call = request::Kind::PutShard(stripe.0.clone());
-    match core.endpoint.call(&peer, call, vec![stripe.1.clone()], seconds(10)).await {
+    match core.endpoint.call(&peer, call, vec![stripe.1.clone()], frame_time(stripe.1.len())).await {
         Ok(_) => Ok(()),
         Err(CallError::Refused(refusal)) => Err(refusal.code()),
         Err(error) => panic!("seed {}: {error}", seed()),
