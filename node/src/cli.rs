@@ -15,6 +15,7 @@ mod key;
 mod leave;
 mod meet;
 mod reports;
+mod shares;
 mod store;
 mod vaults;
 mod which;
@@ -118,6 +119,8 @@ pub enum NodeCommand {
     Vaults(vaults::VaultsArgs),
     /// Change how much a vault may store (on the founding node)
     Quota(vaults::QuotaArgs),
+    /// Let each member take only what it brings, or lift that (on the founding node)
+    Shares(shares::SharesArgs),
     /// Show the 24 words of the cluster key (on the founding node)
     ShowKey(Own),
     /// Restore the cluster key from its 24 words, so that this node can invite. The node must be stopped
@@ -249,6 +252,7 @@ async fn carry_out(command: NodeCommand) -> anyhow::Result<u8> {
         NodeCommand::Leave(args) => leave::leave(args).await,
         NodeCommand::Vaults(args) => vaults::run(args).await,
         NodeCommand::Quota(args) => vaults::set_quota(args).await,
+        NodeCommand::Shares(args) => shares::run(args).await,
         NodeCommand::RestoreKey(args) => key::restore(&args.own.data),
         NodeCommand::Fsck(args) => Ok(tokio::task::spawn_blocking(move || fsck::fsck(&args)).await?),
         NodeCommand::Store(store::StoreCommand::Stats(args)) => {
@@ -300,6 +304,7 @@ async fn init(mut start: Start) -> anyhow::Result<u8> {
     key::show(&cluster_key)?;
     say!("\nThis node is {} in zone {:?}.", cert.node().short(), cert.zone());
     kept?;
+    shares::begin(&config.data, &cluster_key).context("shares are still off: see 'potluck node shares'")?;
     if start.run {
         return run_node(config).await;
     }

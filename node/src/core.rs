@@ -54,6 +54,7 @@ use crate::vaults::heads::Heads;
 use crate::vaults::parcels::Parcels;
 use crate::vaults::quota::Quotas;
 use crate::vaults::roll::Rolls;
+use crate::vaults::shares::Bookkeeper;
 use crate::vaults::sweeps::Sweeps;
 
 /// The name and version that this program reports to peers.
@@ -99,6 +100,8 @@ pub struct Core {
     pub(crate) rolls: Rolls,
     /// The reserves of vaults that have reached their quota.
     pub quotas: Quotas,
+    /// What the members give and take.
+    pub(crate) shares: Bookkeeper,
     /// Ended vaults, and how much longer they are kept.
     pub endings: Endings,
     /// Invites made here.
@@ -180,6 +183,7 @@ impl Core {
             helping: Helping::new(config.helper_budget),
             rolls: Rolls::open(&folder),
             quotas: Quotas::open(&folder)?,
+            shares: Bookkeeper::open(&folder)?,
             endings: Endings::open(&folder)?,
             invites: Invites::open(&folder)?,
             parcels: Parcels::open(&folder)?,

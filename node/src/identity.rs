@@ -22,9 +22,9 @@ pub(crate) const TABLE: &str = "table";
 
 /// All that a node makes in its folder, but for the cluster's key. The certificate makes it a node, so it comes last.
 #[rustfmt::skip]
-const FILES: [&str; 19] = [
+const FILES: [&str; 20] = [
     "store", TABLE, "invites", "parcels", "running", "capacity", "peers", "http.token", "listening", "reserves",
-    "endings", "activity", "scrub", "rolls", "attendance", "node.toml", NODE_KEY, MEMBER_CERT, LOCK,
+    "endings", "activity", "scrub", "rolls", "attendance", "shares", "node.toml", NODE_KEY, MEMBER_CERT, LOCK,
 ];
 
 /// Why the data folder cannot be used. Nothing in it was changed.

@@ -32,7 +32,7 @@ use crate::shift;
 use crate::store::StoreError;
 use crate::upkeep::{self, losses, trash};
 use crate::vaults::heads::Heads;
-use crate::vaults::{endings, roll, sweeps};
+use crate::vaults::{endings, roll, shares, sweeps};
 
 // At their released paths too.
 #[doc(hidden)]
@@ -174,6 +174,7 @@ impl Node {
         tasks.spawn(survey::run(core.clone(), stopping.clone()));
         tasks.spawn(crate::monitoring::overview::gather::run(core.clone(), stopping.clone()));
         tasks.spawn(roll::follow::run(core.clone(), stopping.clone()));
+        tasks.spawn(shares::follow::run(core.clone(), stopping.clone()));
         tasks.spawn(audit::run(core.clone(), stopping.clone()));
         tasks.spawn(sweeps::follow::run(core.clone(), stopping.clone()));
         tasks.spawn(endings::follow::run(core.clone(), stopping.clone()));
@@ -296,7 +297,7 @@ async fn keep_time(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
                 return Ok(());
             }
             shared.refresh_record()?;
-            if saves { shared.write_running_time() } else { Ok(()) }
+            if saves { shared.write_running_time().and_then(|()| shared.keep_books()) } else { Ok(()) }
         });
         match written.await {
             Ok(Ok(())) => {}

@@ -144,7 +144,7 @@ async fn answer(
         Kind::VaultUse(call) => {
             may_use_vault(caller, &call.vault, Rights::READ)?;
             let bytes = core.store.owned(&wire::id("vault", &call.vault)?);
-            reply::Kind::VaultUse(wire::VaultUseReply { bytes, books: None })
+            reply::Kind::VaultUse(wire::VaultUseReply { bytes, books: core.books() })
         }
         Kind::Status(call) => {
             if matches!(caller.role, Role::Stranger) {

@@ -5,4 +5,5 @@ pub mod heads;
 pub mod parcels;
 pub mod quota;
 pub(crate) mod roll;
+pub(crate) mod shares;
 pub mod sweeps;

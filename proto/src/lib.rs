@@ -28,6 +28,7 @@ pub mod quorum;
 pub mod replica;
 pub mod ring;
 pub mod scheme;
+pub mod shares;
 pub mod short;
 mod signed;
 pub mod stripe;

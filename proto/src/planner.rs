@@ -12,6 +12,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 pub use self::odds::Odds;
+pub(crate) use self::room::for_shards;
 pub use self::room::{Room, free_on, room_for_shards};
 use crate::member::MemberTable;
 use crate::scheme::ASSUMED_UPTIME;

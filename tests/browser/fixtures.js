@@ -46,6 +46,10 @@ export function answers(machines, answer) {
     },
     vaults: list(machines / 3, (at) =>
       ({ vault: id(`vault ${at}`), used_bytes: share(at, 900 * GIB), quota_bytes: at % 2 ? null : 900 * GIB })),
+    shares: list(isSafe ? machines / 3 : 0, (at) => ({
+      name: `member ${at}`, given_bytes: 1500 * GIB, taken_bytes: share(at, 900 * GIB),
+      allowed_bytes: 1000 * GIB, days_left: at === 1 ? 20 : null,
+    })),
   };
   const activity = {
     disk: { used_bytes: members[0].used_bytes, trash_bytes: 2 * GIB, capacity_bytes: 500 * GIB, full: false },

@@ -5,17 +5,23 @@
 
 mod backups;
 
+use std::cmp::Reverse;
+
+use potluck_proto::shares::Account;
 use serde_json::json;
 
 use super::cluster::reports::{StatusOptions, through_node};
 use super::cluster::verdict;
 use super::context::Context;
 use super::failure::{self, Failure};
-use super::terminal::table::Table;
+use super::terminal::table::{Cell, Table};
 use crate::machine::scheduled;
 use crate::session::VaultFolder;
 use crate::tasks::status::{Concern, Reports, Status};
 use crate::{ExitCode, human};
+
+/// Most members in the table of shares. JSON has all.
+const ACCOUNTS_SHOWN: usize = 12;
 
 pub(super) async fn status(context: &Context<'_>, args: &StatusOptions) -> anyhow::Result<ExitCode> {
     let (screen, mut status) = (context.screen, Status::default());
@@ -41,7 +47,11 @@ pub(super) async fn status(context: &Context<'_>, args: &StatusOptions) -> anyho
         object["error"] = json!(error);
         screen.object(&object)?;
     } else {
-        verdict::print(screen, &status.verdict(), &[table(&status)])?;
+        verdict::print(
+            screen,
+            &status.verdict(),
+            &Vec::from_iter([table(&status)].into_iter().chain(shares(&status))),
+        )?;
     }
     let code = status.exit(asked.as_ref().err().map(|error| Failure::of(error).code));
     if let Some(error) = error {
@@ -102,12 +112,35 @@ fn add_concerns(status: &Status, table: &mut Table) {
 fn add_cluster(status: &Status, table: &mut Table, reports: &Reports) {
     let states = reports.machines().filter(|(_, count)| *count > 0).map(|(state, count)| format!("{count} {state}"));
     table.fact("machines", format!("{} ('potluck cluster status' lists them)", states.collect::<Vec<_>>().join(", ")));
-    let by_quota = status.room_by_quota().map(|room| format!(", {} by this vault's quota", human::size(room)));
+    let has_share = status.account().is_some_and(|account| account.share_bytes.is_some());
+    let bound = if has_share { "for you" } else { "by this vault's quota" };
+    let by_quota = status.room_by_quota().map(|room| format!(", {} {bound}", human::size(room)));
     let limit = reports.room_limit().map(|limit| format!("; {}", human::name(limit.as_bytes()))).unwrap_or_default();
     let (room, by_quota) = (human::size(reports.room()), by_quota.unwrap_or_default());
     table.fact("room for files", format!("about {room} on the cluster{by_quota}{limit}"));
     let (readable, loss) = (human::percent(reports.odds.readable.min(0.9999)), chance(reports.odds.yearly_loss));
     table.fact("usual odds", format!("readable {readable} of the time; a loss within a year: {loss}"));
+}
+
+/// What the members give and take, parity included: the own account, then the largest.
+fn shares(status: &Status) -> Option<Table> {
+    let mut all: Vec<&Account> = status.reports.as_ref()?.shares.accounts().iter().collect();
+    all.iter().find(|account| account.share_bytes.is_some())?;
+    let own = status.account();
+    all.sort_by_key(|account| (Some(*account) != own, Reverse(account.taken_bytes)));
+    let mut table = Table::new(0, &[1, 2, 3, 4]);
+    table.head(&["member", "gives", "takes", "share", "allowed now"]);
+    for account in all.iter().take(ACCOUNTS_SHOWN) {
+        let name = human::name(account.name.as_bytes()) + if Some(*account) == own { " (you)" } else { "" };
+        let sizes = [Some(account.given_bytes), Some(account.taken_bytes), account.share_bytes];
+        let sizes = sizes.map(|bytes| bytes.map(human::size).unwrap_or_default());
+        let allowed = account.allowed_bytes.map_or("no limit".into(), human::size);
+        table.row([name].into_iter().chain(sizes).chain([allowed]).map(Cell::from));
+    }
+    if all.len() > ACCOUNTS_SHOWN {
+        table.row([Cell::from(format!("{} more", all.len() - ACCOUNTS_SHOWN))]);
+    }
+    Some(table)
 }
 
 /// A chance to one digit. Below one in a million, causes that no model knows are likelier.

@@ -1,6 +1,6 @@
 //! `potluck node vaults` and `quota`: list the cluster's vaults, change their quotas and end them.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::bail;
 use bytes::Bytes;
@@ -12,8 +12,10 @@ use potluck_proto::member::MemberTable;
 use potluck_proto::text::bare;
 use potluck_proto::wire::{self, admin, reply, request};
 
-use super::{DONE, Operator, Own};
+use super::{DONE, Operator, Own, Which};
+use crate::config::{path, variable};
 use crate::core::running_ms;
+use crate::membership::zone;
 use crate::vaults::endings::Endings;
 
 /// Options of `vaults`.
@@ -22,8 +24,9 @@ use crate::vaults::endings::Endings;
 pub struct VaultsArgs {
     #[command(subcommand)]
     change: Option<VaultsCommand>,
-    #[command(flatten)]
-    own: Option<Own>,
+    /// The node's data folder
+    #[arg(long, env = variable("POTLUCK_DATA"), value_name = "DIR", value_parser = path(), required = true)]
+    data: Option<PathBuf>,
     /// Print JSON
     #[arg(long)]
     json: bool,
@@ -38,14 +41,21 @@ time. Until they are over, 'potluck node vaults keep' cancels the end and makes 
     End(EndArgs),
     /// Cancel the end of a vault (on the founding node)
     Keep(EndArgs),
+    /// Say whose a vault is, so that it counts in that member's share (on the founding node)
+    Assign {
+        #[command(flatten)]
+        vault: EndArgs,
+        /// A machine of that member, by name or id
+        machine: Which,
+    },
 }
 
-/// Options of `vaults end` and `vaults keep`.
+/// Names a vault.
 #[derive(Debug, Args)]
 struct EndArgs {
     #[command(flatten)]
     own: Own,
-    /// The vault's id, or its first digits as 'potluck node vaults' shows them
+    /// The vault's member, or the first digits of its id, as 'potluck node vaults' shows them
     vault: String,
 }
 
@@ -54,18 +64,19 @@ struct EndArgs {
 pub struct QuotaArgs {
     #[command(flatten)]
     own: Own,
-    /// The vault's id, or its first digits as 'potluck node vaults' shows them
+    /// The vault's member, or the first digits of its id, as 'potluck node vaults' shows them
     vault: String,
-    /// The quota, in bytes of shards across all nodes; 0 means no limit
+    /// The quota, in bytes of shards across all nodes; it takes the place of a share, and 0 removes it
     #[arg(value_parser = ByteSize::space)]
     size: ByteSize,
 }
 
 pub(super) async fn run(args: VaultsArgs) -> anyhow::Result<u8> {
-    match (args.change, args.own) {
+    match (args.change, args.data) {
         (Some(VaultsCommand::End(args)), _) => state_end(args, true).await,
         (Some(VaultsCommand::Keep(args)), _) => state_end(args, false).await,
-        (None, Some(own)) => list(&own.data, args.json).await,
+        (None, Some(data)) => list(&data, args.json).await,
+        (Some(VaultsCommand::Assign { vault, machine }), _) => assign(vault, &machine).await,
         (None, None) => bail!("name the node's folder with --data"),
     }
 }
@@ -105,6 +116,7 @@ async fn list(data: &Path, json: bool) -> anyhow::Result<u8> {
         let vault = |row: &Row| {
             serde_json::json!({
                 "vault": row.vault.to_string(),
+                "member": table.owner_name(&row.vault),
                 "quota": row.quota,
                 "here": row.here,
                 "ends": row.days_left.is_some(),
@@ -118,9 +130,11 @@ async fn list(data: &Path, json: bool) -> anyhow::Result<u8> {
         say!("No vault has been admitted: 'potluck node invite --vault' makes an invite for one.");
         return Ok(DONE);
     }
-    say!("{:<16}  {:>10}  {:>10}", "vault", "quota", "on this node");
+    say!("{:<16}  {:>10}  {:>10}  member", "vault", "quota", "on this node");
     for Row { vault, quota, here, days_left } in rows {
-        let quota = if quota == 0 { "none".into() } else { rough(quota) };
+        let member = table.owner_name(&vault).map_or("nobody".into(), |name| format!("{name:?}"));
+        let without = if table.has_share(&vault) { "its share" } else { "none" };
+        let quota = if quota == 0 { without.into() } else { rough(quota) };
         let ends = match days_left {
             None => String::new(),
             Some(0) => "  ended: it is being deleted here".into(),
@@ -128,7 +142,7 @@ async fn list(data: &Path, json: bool) -> anyhow::Result<u8> {
                 format!("  ends: it can only be read, and is deleted here when this node has run {days} days more")
             }
         };
-        say!("{:<16}  {quota:>10}  {:>10}{ends}", vault.short(), rough(here));
+        say!("{:<16}  {quota:>10}  {:>12}  {member}{ends}", vault.short(), rough(here));
     }
     Ok(DONE)
 }
@@ -140,6 +154,9 @@ pub(super) async fn set_quota(args: QuotaArgs) -> anyhow::Result<u8> {
     let call = admin::Quota { vault: Bytes::copy_from_slice(vault.as_bytes()), bytes };
     let reply = operator.admin(admin::Kind::Quota(call)).await?;
     match bytes {
+        0 if operator.members().await?.has_share(&vault) => {
+            say!("Vault {} may store its member's share.", vault.short())
+        }
         0 => say!("Vault {} may store as much as it wants.", vault.short()),
         _ => say!(
             "Vault {} may store {} in all. The other nodes hear of it within a minute; what it stores already stays.",
@@ -150,6 +167,16 @@ pub(super) async fn set_quota(args: QuotaArgs) -> anyhow::Result<u8> {
     if !reply.text.is_empty() {
         eprintln!("warning: {}", reply.text);
     }
+    Ok(DONE)
+}
+
+async fn assign(args: EndArgs, machine: &Which) -> anyhow::Result<u8> {
+    let operator = Operator::connect(&args.own.data)?;
+    let vault = find(&operator.members().await?, &bare(&args.vault).to_ascii_lowercase())?;
+    let call = admin::Assign { vault: vault.0.to_vec().into(), node: operator.find(machine).await?.0.to_vec().into() };
+    operator.admin(admin::Kind::Assign(call)).await?;
+    say!("Vault {} belongs to {:?}.", vault.short(), operator.members().await?.owner_name(&vault).unwrap_or_default());
+    operator.close().await;
     Ok(DONE)
 }
 
@@ -170,13 +197,19 @@ async fn state_end(args: EndArgs, ends: bool) -> anyhow::Result<u8> {
     Ok(DONE)
 }
 
-/// Resolves a unique id prefix to a vault.
+/// Resolves a member's name or a unique id prefix to a vault.
 fn find(table: &MemberTable, digits: &str) -> anyhow::Result<VaultId> {
     let all = table.vaults().chain(table.void_vaults());
-    let mut found = all.map(|cert| cert.vault()).filter(|vault| vault.to_string().starts_with(digits));
+    let is_named = |vault: &VaultId| table.owner_name(vault).is_some_and(|name| zone::same(name, digits));
+    let mut found =
+        all.map(|cert| cert.vault()).filter(|vault| is_named(vault) || vault.to_string().starts_with(digits));
     match (found.next(), found.next()) {
         (Some(vault), None) if !digits.is_empty() => Ok(vault),
-        (Some(_), Some(_)) => bail!("several vaults have an id that begins with {digits:?}: give more digits"),
-        _ => bail!("no vault has an id that begins with {digits:?}: 'potluck node vaults' lists them all"),
+        (Some(_), Some(_)) => {
+            bail!("several vaults have the member or an id that begins with {digits:?}: give more digits")
+        }
+        _ => {
+            bail!("no vault has the member or an id that begins with {digits:?}: 'potluck node vaults' lists them all")
+        }
     }
 }

@@ -15,6 +15,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use potluck_proto::id::NodeId;
 use potluck_proto::planner::Room;
+use potluck_proto::shares::Shares;
 use potluck_proto::stripe::Scheme;
 use potluck_proto::verdict::Overview;
 use tokio::sync::{Notify, watch};
@@ -65,6 +66,7 @@ struct Gathered {
     overview: Overview,
     /// The planner's scheme, and the room that is left with it.
     planned: (Scheme, Room),
+    shares: Shares,
     /// Where each member last said that its page listens.
     pages: BTreeMap<NodeId, SocketAddr>,
     /// The view and the time before the first question.

@@ -34,8 +34,8 @@ const CHANGING_COUNT_LASTS: Duration = Duration::from_secs(2);
 const COUNT_LASTS: Duration = Duration::from_secs(300);
 
 impl Core {
-    /// The status for a caller, after a new count if the last is outdated. Only a node learns what each vault uses.
-    /// A device that asks briefly is about to write, and gets the last count at once.
+    /// The status for a caller, after a new count if the last is outdated. A device learns what each vault uses only
+    /// while shares are on. One that asks briefly is about to write, and gets the last count at once.
     pub(crate) async fn report(&self, call: wire::Status, is_node: bool) -> wire::StatusReply {
         if call.brief && !is_node {
             return wire::StatusReply { up: Vec::new(), ..self.status() };
@@ -55,7 +55,7 @@ impl Core {
             }
         };
         let _ = tokio::time::timeout(if is_node { COUNT_WAIT } else { COMMAND_WAIT }, join(count, roll_call)).await;
-        let mut status = self.status();
+        let mut status = wire::StatusReply { books: self.books(), ..self.status() };
         if call.brief {
             status.up.clear();
         }

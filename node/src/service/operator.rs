@@ -9,6 +9,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt};
 use potluck_proto::cert::VaultCert;
+use potluck_proto::decree::{Owner, Ruling};
 use potluck_proto::ending::Ending;
 use potluck_proto::human::rough;
 use potluck_proto::id::{NodeId, VaultId};
@@ -61,7 +62,9 @@ pub(super) async fn admin(
             reach::examine(core).await;
             Ok(wire::AdminReply::default())
         }
-        _ => Err(wire::Error::new(Code::BadRequest, "an operator's call that this version does not know")),
+        Some(admin::Kind::Shares(call)) => switch_shares(core, call.on).await,
+        Some(admin::Kind::Assign(call)) => assign(core, &call).await,
+        None => Err(wire::Error::new(Code::BadRequest, "an operator's call that this version does not know")),
     }
 }
 
@@ -168,6 +171,29 @@ async fn set_quota(core: &Arc<Core>, call: &admin::Quota) -> Result<wire::AdminR
         )
     });
     Ok(wire::AdminReply { text: text.unwrap_or_default(), ..Default::default() })
+}
+
+/// Switches shares. The vaults that an older version has admitted here get their members too.
+async fn switch_shares(core: &Arc<Core>, on: bool) -> Result<wire::AdminReply, wire::Error> {
+    let table = core.membership.view().table.clone();
+    let older = core
+        .invites
+        .owners()
+        .into_iter()
+        .filter(|(_, vault, owner)| table.owner(vault).is_none() && owner.node.is_some());
+    let older = older.map(|(_, vault, owner)| Ruling::Belongs(vault, owner));
+    core.membership.merge(&table.decree(cluster_key(core)?.into(), older.chain([Ruling::Shares(on)])));
+    keep_table(core).await.map(|()| wire::AdminReply::default())
+}
+
+/// Says whose a vault is.
+async fn assign(core: &Arc<Core>, call: &admin::Assign) -> Result<wire::AdminReply, wire::Error> {
+    let (vault, node, view) = (wire::id("vault", &call.vault)?, wire::id("node", &call.node)?, core.membership.view());
+    let record = view.table.vault(&vault).and(view.table.record(&node));
+    let record = record.ok_or_else(|| wire::Error::new(Code::NotFound, "no such vault or node in this cluster"))?;
+    let belongs = Ruling::Belongs(vault, Owner { zone: record.cert.zone().into(), node: Some(node) });
+    core.membership.merge(&view.table.decree(cluster_key(core)?.into(), [belongs]));
+    keep_table(core).await.map(|()| wire::AdminReply::default())
 }
 
 /// Ends a vault, or cancels its ending.

@@ -51,17 +51,21 @@ impl Room {
     }
 }
 
+/// The bytes of an offer that a node fills with shards.
+pub(crate) fn for_shards(offered: u64) -> u64 {
+    offered - SET_ASIDE.min(offered / 10)
+}
+
 /// Bytes of shards that a node still takes, by its record and by its report if there is one.
 #[must_use]
 pub fn free_on(record: &MemberRecord, report: Option<&StatusReply>) -> u64 {
-    let usable = |offered: u64| offered - SET_ASIDE.min(offered / 10);
-    let by_record = usable(record.weight()).saturating_sub(record.used());
+    let by_record = for_shards(record.weight()).saturating_sub(record.used());
     match report {
         None => by_record,
         Some(status) if status.full || status.leaving => 0,
         Some(status) => {
             let taken = status.used.saturating_add(status.trash.saturating_sub(status.trash_ready));
-            usable(record.capacity).saturating_sub(taken).min(by_record)
+            for_shards(record.capacity).saturating_sub(taken).min(by_record)
         }
     }
 }

@@ -8,6 +8,7 @@ use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt};
 use potluck_proto::id::{NodeId, VaultId};
 use potluck_proto::member::{MemberRecord, Standing};
+use potluck_proto::shares::{Account, BOOKS_READ, Disks, Shares};
 use potluck_proto::transport::CallError;
 use potluck_proto::wire::{self, reply, request};
 
@@ -118,16 +119,36 @@ impl Cluster {
             .await
     }
 
-    /// A vault's shard bytes on all nodes, which its quota limits. Nodes that do not answer are extrapolated by their
-    /// share of the ring. `None` if no node answers.
+    /// A vault's shard bytes on all nodes, which its quota limits. Those on nodes that do not answer are estimated.
+    /// `None` if no node answers.
     pub async fn used(&self, vault: VaultId) -> Option<u64> {
+        let answers = Vec::from_iter(self.ask_use(vault).await.into_iter().map(|(node, reply)| (node, reply.bytes)));
+        (!answers.is_empty()).then(|| self.disks().sum(&answers))
+    }
+
+    /// The account that a vault counts in. `None` if shares are off, or if no node shows its books.
+    pub(crate) async fn account(&self, vault: VaultId) -> Option<Account> {
+        let answers = self.ask_use(vault).await;
+        let books = answers.iter().filter_map(|(node, reply)| Some((*node, reply.books.as_ref()?)));
+        Shares::of(&self.members().view().table, &self.disks(), books).of_vault(&vault).cloned()
+    }
+
+    async fn ask_use(&self, vault: VaultId) -> Vec<(NodeId, wire::VaultUseReply)> {
         let call = request::Kind::VaultUse(wire::VaultUse { vault: Bytes::copy_from_slice(vault.as_bytes()) });
-        let ring = self.members().ring();
-        let answers = self.ask_holders(call, DEADLINE).await.into_iter().filter_map(|(node, reply)| match reply {
-            reply::Kind::VaultUse(reply) => Some((ring.share(&node), reply.bytes)),
+        let view = self.members().view();
+        let walk = view.ring.walk(vault.as_bytes(), usize::MAX, usize::MAX);
+        let leaving = view.up.iter().copied().filter(|node| !view.ring.contains(node));
+        let nodes = Vec::from_iter(walk.iter().filter(|node| view.up.contains(node)).chain(leaving).take(BOOKS_READ));
+        let answers = join_all(nodes.iter().map(|node| self.calls.ask(*node, call.clone(), DEADLINE))).await;
+        let uses = nodes.into_iter().zip(answers).filter_map(|(node, answer)| match answer {
+            Ok((reply::Kind::VaultUse(reply), _)) => Some((node, reply)),
             _ => None,
         });
-        sum_of(&answers.collect::<Vec<_>>())
+        uses.collect()
+    }
+
+    fn disks(&self) -> Disks {
+        Disks::of(&self.members().view().table, self.members().planned())
     }
 }
 
@@ -135,34 +156,5 @@ fn status_in((reply, _): (reply::Kind, Bytes)) -> Result<wire::StatusReply, Call
     match reply {
         reply::Kind::Status(status) => Ok(status),
         _ => Err(CallError::BadReply("not an answer to a status request".into())),
-    }
-}
-
-/// Estimates total usage from (ring share, bytes) answers. Up to a third of the nodes may exaggerate to exhaust a
-/// quota, so each is capped at twice the others' usage, per node or per share.
-fn sum_of(answers: &[(f64, u64)]) -> Option<u64> {
-    let dense = |(share, bytes): &(f64, u64)| if *share > 0.0 { *bytes as f64 / share } else { 0.0 };
-    let honest = |of: &dyn Fn(&(f64, u64)) -> f64| {
-        let mut all: Vec<f64> = answers.iter().map(of).collect();
-        all.sort_by(|left, right| right.total_cmp(left));
-        2.0 * all.get(all.len() / 3).copied().unwrap_or(0.0)
-    };
-    let (by_share, by_node) = (honest(&dense), honest(&|answer| answer.1 as f64));
-    let held: f64 = answers.iter().map(|(share, bytes)| (*bytes as f64).min(by_node.max(by_share * share))).sum();
-    let share: f64 = answers.iter().map(|(share, _)| share).sum();
-    (share > 0.0).then(|| (held / share.min(1.0)) as u64)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn who_exaggerates_uses_up_no_quota() {
-        assert_eq!(sum_of(&[]), None);
-        assert_eq!(sum_of(&[(0.5, 100)]), Some(200), "who does not answer holds as much");
-        assert_eq!(sum_of(&[(0.25, 100), (0.25, 90), (0.5, 210)]), Some(400));
-        assert_eq!(sum_of(&[(0.3, 100), (0.3, u64::MAX), (0.4, 100)]), Some(400));
-        assert_eq!(sum_of(&[(0.47, 100), (0.47, 100), (0.06, 100)]), Some(300), "in a small cluster all hold the same");
     }
 }

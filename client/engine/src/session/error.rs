@@ -15,6 +15,9 @@ use crate::vault::VaultError;
 use crate::vault::keyfile::KeyfileError;
 use crate::vault::path::PathError;
 
+const MORE_ROOM: &str = "Make room with 'potluck forget' and 'potluck prune', give more space with 'potluck join \
+                         --space', or ask whoever runs the cluster for more";
+
 /// Why a session operation failed. The vault is unchanged unless the variant says otherwise.
 #[derive(Debug, thiserror::Error)]
 pub enum SessionError {
@@ -111,10 +114,21 @@ pub enum SessionError {
     TooManySnapshots,
     /// The data exceeds the vault's quota.
     #[error(
-        "the vault's quota is used up: {} of {} are stored. Earlier commits are safe; the rest was not stored. Make room with \
-         'potluck forget' and 'potluck prune', or ask whoever runs the cluster for more", human::rough(.0.used), human::rough(.0.limit)
+        "the vault's share or quota is used up: {} of {} are stored. Earlier commits are safe; the rest was not stored. \
+         {MORE_ROOM}", human::rough(.0.used), human::rough(.0.limit)
     )]
     OverQuota(Quota),
+    /// A backup has found that its new data exceeds the vault's share or quota.
+    #[error(
+        "this backup has up to {} of new files, and the vault's share or quota has room for {}. It was stopped before the \
+         upload; earlier ones are safe. Leave some folders out. {MORE_ROOM}", human::rough(*new), human::rough(*room)
+    )]
+    TooLarge {
+        /// Bytes of the new and changed files.
+        new: u64,
+        /// Bytes of files that would fit, once they are compressed.
+        room: u64,
+    },
     /// The cluster's operator has ended the vault.
     #[error("whoever runs the cluster has ended this vault: it can only be read. Nothing was changed")]
     Ended(Ended),
@@ -232,6 +246,7 @@ impl SessionError {
             | Self::Source(_)
             | Self::Randomness(_)
             | Self::OverQuota(_)
+            | Self::TooLarge { .. }
             | Self::TooManyStripes
             | Self::TooManySnapshots
             | Self::Internal(_) => ExitCode::Fault,
@@ -275,8 +290,8 @@ pub(super) fn unless_lost<T>(read: Result<T, SessionError>) -> Result<Option<T>,
 
 fn not_stored(error: &PutError) -> String {
     if error.is_for_space() {
-        return "your friends' disks are full. Nothing of this backup was kept; earlier ones are safe. Ask for more \
-                space, or run 'potluck prune'"
+        return "your friends' disks are full. This backup is not complete; earlier ones are safe. What it has sent \
+                stays for the next try, until 'potluck prune' frees it. Ask for more space"
             .into();
     }
     format!("storing data failed: {error}. Nothing was committed: the vault is as it was")

@@ -10,7 +10,8 @@ mod waits;
 
 use std::time::Duration;
 
-use potluck_proto::id::Digest;
+use potluck_proto::id::{Digest, VaultId};
+use potluck_proto::shares::Account;
 use potluck_proto::verdict::{Answer, Overview, State, Verdict};
 use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
@@ -62,6 +63,7 @@ pub struct Status {
     pub own_absence: Option<String>,
     /// The time by which backups are overdue, in milliseconds since 1970.
     pub now_ms: u64,
+    id: Option<VaultId>,
     quota: Option<Quota>,
     nightlies: Vec<Nightly>,
     concerns: Vec<Concern>,
@@ -74,7 +76,7 @@ impl Status {
         (self.vault, self.now_ms) = (Some(session.folder().clone()), session.now_ms());
         self.concerns.extend(session.ended().as_ref().map(concerns::of_end));
         let (reports, quota) = tokio::join!(Reports::through_vault(observer, session), session.quota());
-        self.quota = quota;
+        (self.id, self.quota) = (Some(session.vault_id()), quota);
         let Overview { verdict, stripes, .. } = &self.reports.insert(reports?).overview;
         let deadline = match verdict.answer {
             Answer::Careful if stripes.silent > 0 => RISK_READ_DEADLINE,
@@ -181,6 +183,7 @@ impl Status {
     pub fn waiting(&self) -> Vec<String> {
         let (mut all, overview) = (self.waits.clone(), self.reports.as_ref().map(|reports| &reports.overview));
         all.extend(waits::of_room(self.reports.as_ref().map(Reports::room), self.room_by_quota()));
+        all.extend(self.account().and_then(|account| account.days_left).map(waits::of_growth));
         all.extend(overview.into_iter().flat_map(|overview| waits::of_cluster(&overview.stripes)));
         all.extend(self.own_absence.clone().or_else(|| waits::of_absence(overview?)));
         all.extend(overview.filter(|_| self.own_absence.is_none()).and_then(waits::of_split));
@@ -194,7 +197,13 @@ impl Status {
         self.reports.as_ref().is_none_or(|reports| reports.overview.stripes.silent > 0 || is_away(reports))
     }
 
-    /// About how many bytes of files the quota still allows, if there is one.
+    /// What this vault's member gives and takes, while shares are on.
+    #[must_use]
+    pub fn account(&self) -> Option<&Account> {
+        self.reports.as_ref()?.shares.of_vault(&self.id?)
+    }
+
+    /// About how many bytes of files the share or quota still allows, if there is one.
     #[must_use]
     pub fn room_by_quota(&self) -> Option<u64> {
         Some(self.quota?.room(self.reports.as_ref()?.scheme))
@@ -231,6 +240,8 @@ impl Serialize for Status {
                 "quota_bytes": self.room_by_quota(),
                 "limit": reports.and_then(Reports::room_limit),
             },
+            "share": self.account(),
+            "shares": reports.map(|reports| &reports.shares),
             "odds": reports.map(|reports| reports.odds),
             "waiting": self.waiting(),
         })

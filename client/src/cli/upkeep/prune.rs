@@ -68,6 +68,7 @@ pub(crate) async fn stats(context: &Context<'_>) -> anyhow::Result<ExitCode> {
     let kept = context.snapshots(&session, &state).await?;
     let plan = PruneOptions::default().plan(&session, &state, screen).await?;
     tell_losses(screen, &plan.losses);
+    let leftover = session.on_nodes().await.map(|bytes| bytes.saturating_sub(plan.on_nodes));
     let in_snapshots: u64 = kept.iter().filter_map(|kept| Some(kept.snapshot.files.as_ref()?.size)).sum();
     if screen.json {
         screen.object(&json!({
@@ -78,6 +79,7 @@ pub(crate) async fn stats(context: &Context<'_>) -> anyhow::Result<ExitCode> {
             "stored_bytes": plan.needed,
             "stripes": plan.stripes,
             "node_bytes": plan.on_nodes,
+            "leftover_bytes": leftover,
             "lost": plan.losses.all,
         }))?;
     } else {
@@ -86,6 +88,10 @@ pub(crate) async fn stats(context: &Context<'_>) -> anyhow::Result<ExitCode> {
         table.fact("snapshots", format!("{}, {} if each were restored", kept.len(), human::size(in_snapshots)));
         table.fact("stored", format!("{}, compressed; what snapshots share counts once", human::size(plan.needed)));
         table.fact("on nodes", format!("{}, parity included", human::size(plan.on_nodes)));
+        if let Some(bytes @ 1..) = leftover {
+            let what = "of failed uploads and older states: 'potluck prune' frees them";
+            table.fact("left over", format!("about {} {what}", human::size(bytes)));
+        }
         screen.line(table.render(screen))?;
     }
     session.close().await;

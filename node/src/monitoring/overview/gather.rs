@@ -8,6 +8,7 @@ use std::time::Duration;
 use futures_util::stream::{self, StreamExt};
 use potluck_proto::id::NodeId;
 use potluck_proto::planner::{Planner, Room};
+use potluck_proto::shares::{Disks, Shares};
 use potluck_proto::verdict::{Answer, Overview, Verdict};
 use potluck_proto::wire::{self, StatusReply, reply, request};
 use prost::Message;
@@ -43,7 +44,7 @@ const ASKED_AT_ONCE: usize = 128;
 const SETTLING: Duration = Duration::from_secs(30);
 
 /// A longer reply counts as silence. Lists of nodes add the second figure for each known node.
-const REPLY_BYTES: usize = 40_000;
+const REPLY_BYTES: usize = 64_000;
 const REPLY_BYTES_A_NODE: usize = 128;
 
 /// What members said before, which still matters while they are silent.
@@ -129,7 +130,9 @@ impl Memory {
         let heard: BTreeMap<_, _> = replies.iter().map(|(node, status)| (node, status)).collect();
         let scheme = Planner::of(&view.table).scheme();
         let planned = (scheme, Room::of(&view.table, scheme, |node| heard.get(node).copied()));
-        Gathered { overview, planned, pages: self.pages.clone(), view, at }
+        let books = replies.iter().filter_map(|(node, status)| Some((*node, status.books.as_ref()?)));
+        let shares = Shares::of(&view.table, &Disks::of(&view.table, scheme), books);
+        Gathered { overview, planned, shares, pages: self.pages.clone(), view, at }
     }
 }
 

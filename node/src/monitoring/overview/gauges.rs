@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use potluck_proto::id::ClusterId;
+use potluck_proto::cert::VaultCert;
+use potluck_proto::id::{ClusterId, VaultId};
+use potluck_proto::member::MemberTable;
+use potluck_proto::shares::{Account, Shares};
 use potluck_proto::short::Reason;
 use potluck_proto::text::gauges::{Gauges, label};
 use potluck_proto::verdict::{Answer, Member, Overview};
@@ -14,8 +17,28 @@ impl Core {
     #[must_use]
     pub fn cluster_metrics(&self) -> String {
         let last = self.look();
-        text(last.view.table.cluster(), &last.overview, last.at.elapsed())
+        text(last.view.table.cluster(), &last.overview, last.at.elapsed()) + &shares(&last.view.table, &last.shares)
     }
+}
+
+/// Whose each vault is, and the accounts. An account goes by its first vault, since names need not differ.
+fn shares(table: &MemberTable, shares: &Shares) -> String {
+    let mut gauges = Gauges::new("potluck_cluster_", label("cluster", &table.cluster().short()));
+    let named = |vault: &VaultId, name: &str| {
+        label("vault", &vault.short()).and("member", &name.replace(char::is_control, " "))
+    };
+    let owned = table
+        .vaults()
+        .map(VaultCert::vault)
+        .map(|vault| (named(&vault, table.owner_name(&vault).unwrap_or_default()), 1));
+    gauges.add("vault_info", "A vault and its member.", owned);
+    let each = |figure: fn(&Account) -> Option<u64>| {
+        shares.accounts().iter().filter_map(move |it| Some((named(it.vaults.first()?, &it.name), figure(it)?)))
+    };
+    gauges.add("share_given_bytes", "Space that a member's machines offer.", each(|it| Some(it.given_bytes)));
+    gauges.add("share_taken_bytes", "Space that a member's vaults take.", each(|it| Some(it.taken_bytes)));
+    gauges.add("share_allowed_bytes", "Space that they may take now.", each(|it| it.allowed_bytes));
+    gauges.into_text()
 }
 
 /// The label `machine`, which a selector can name. The label `name` is for sentences, and has quotes.

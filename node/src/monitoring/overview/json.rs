@@ -26,8 +26,8 @@ impl Core {
             json!({ "reason": reason, "stripes": short.stripes, "bytes": short.bytes, "text": text })
         });
         let vaults = overview.vaults.iter().map(|vault| {
-            let id = vault.vault.to_string();
-            json!({ "vault": id, "used_bytes": vault.used_bytes, "quota_bytes": vault.quota_bytes })
+            let (id, member) = (vault.vault.to_string(), last.view.table.owner_name(&vault.vault));
+            json!({ "vault": id, "member": member, "used_bytes": vault.used_bytes, "quota_bytes": vault.quota_bytes })
         });
         let members = overview.members.iter().map(|member| {
             json!({
@@ -56,6 +56,7 @@ impl Core {
             "unreadable_bytes": overview.unreadable_bytes,
             "repair": { "left_ms": overview.stripes.repairing_ms, "reasons": Value::from_iter(reasons) },
             "vaults": Value::from_iter(vaults),
+            "shares": last.shares,
             "members": Value::from_iter(members),
         })
     }

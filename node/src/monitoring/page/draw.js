@@ -124,13 +124,30 @@ function drawRepair({ repair: { left_ms: left, reasons }, majority, verdict }) {
       el("p.quiet", el("bdi", text.replace(/^\d+/, count(stripes, "block"))), `. To rebuild: ${size(bytes)}.`)));
 }
 
-function drawRoom({ used_bytes: used, capacity_bytes: capacity, vaults, room }) {
+function drawRoom({ used_bytes: used, capacity_bytes: capacity, vaults, shares, room }) {
   put("room", el("p.figure", `${size(room.bytes)} for files`), fill(used, capacity),
     el("p.quiet", `With the default scheme, ${room.scheme}${room.limit ? `; ${room.limit}` : ""}.`));
-  const cells = ({ vault, used_bytes: used, quota_bytes: quota }) =>
-    [el("code", short(vault)), quota === null ? el("small", `${size(used)}, no quota`) : fill(used, quota)];
+  if (shares.length > 0) return drawShares(shares);
+  const cells = ({ vault, member, used_bytes: used, quota_bytes: quota }) => [
+    member ? el("bdi", member) : el("code", short(vault)),
+    quota === null ? el("small", `${size(used)}, no quota`) : fill(used, quota),
+  ];
   const largest = [...vaults].sort((one, other) => other.used_bytes - one.used_bytes);
   table("vaults", ["Vault", "Used"], largest, cells, "No vault is known to store anything here.");
+}
+
+function drawShares(shares) {
+  const warning = ({ taken_bytes: taken, allowed_bytes: allowed, days_left: days }) =>
+    (allowed !== null && taken >= allowed ? "used up" : days !== null && `used up in about ${count(days, "day")}`);
+  const cells = (share) => [
+    [el("bdi", share.name), el("small", `gives ${size(share.given_bytes)}`)],
+    share.allowed_bytes === null
+      ? el("small", `${size(share.taken_bytes)}, no limit`)
+      : [...fill(share.taken_bytes, share.allowed_bytes), warning(share) && el("small", el("b", warning(share)))],
+  ];
+  const first = [...shares].sort((one, other) =>
+    Boolean(warning(other)) - Boolean(warning(one)) || other.taken_bytes - one.taken_bytes);
+  table("vaults", ["Member", "Taken of allowed"], first, cells);
 }
 
 // A machine that does not answer has not told its use.

@@ -14,6 +14,7 @@ use std::time::Duration;
 use potluck_proto::durable;
 use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
 use potluck_proto::id::NodeId;
+use potluck_proto::shares::CREDIT;
 use potluck_proto::sync::Mutex;
 use tokio::time::Instant;
 
@@ -201,6 +202,22 @@ impl Scores {
         self.0.lock().get(node).map_or(0.5, Peer::presence)
     }
 
+    /// How much of its space a peer has earned: its uptime, times the part of its audits that it has passed. A
+    /// newcomer has a week on credit. One that `owes_proof` and is never found to hold a shard has that for a month.
+    pub(crate) fn merit(&self, node: &NodeId, owes_proof: bool) -> f64 {
+        let peers = self.0.lock();
+        let Some(peer) = peers.get(node) else { return CREDIT };
+        let ((there, away), audits) = (peer.seen(), peer.passed + peer.failed);
+        let unseen = WINDOWS_MIN.saturating_sub(there + away) as f64;
+        let uptime = (there as f64 + CREDIT * unseen) / (there + away).max(WINDOWS_MIN) as f64;
+        match audits > 0.0 {
+            // One damaged shard at the first audit must not cost all.
+            true => uptime * (peer.passed + FAILURES_MIN) / (audits + FAILURES_MIN),
+            false if owes_proof && peer.past.len() >= WINDOWS => 0.0,
+            false => uptime.min(CREDIT),
+        }
+    }
+
     /// Whether a peer was away for about this long at a stretch, within the time that is [`REMEMBERED`].
     pub(super) fn was_away_for(&self, node: &NodeId, time: Duration) -> bool {
         let (peers, mut run) = (self.0.lock(), Duration::ZERO);
@@ -316,6 +333,22 @@ mod tests {
     use std::ops::Range;
 
     use super::*;
+
+    #[test]
+    fn an_offer_earns_by_uptime_and_proof() {
+        let (scores, [good, sleepy, failing, empty]) = (Scores::default(), [1, 2, 3, 4].map(|id| NodeId([id; 32])));
+        assert_eq!(scores.merit(&good, true), CREDIT);
+        for window in 0..=WINDOWS as u64 {
+            let up = [(good, true), (sleepy, window % 4 == 0), (failing, true), (empty, true)];
+            scores.saw(up, window * WINDOW.as_millis() as u64);
+            [good, sleepy, failing].into_iter().for_each(|node| scores.audited(node, node != failing));
+        }
+        assert_eq!(
+            [good, sleepy, failing, empty].map(|node| (scores.merit(&node, true) * 100.0).round()),
+            [100.0, 25.0, 11.0, 0.0]
+        );
+        assert_eq!(scores.merit(&empty, false), CREDIT);
+    }
 
     const PEER: NodeId = NodeId([7; 32]);
 

@@ -1,4 +1,4 @@
-//! Applies a vault's quota to one put.
+//! Applies a vault's quota or share to one put.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,6 +15,7 @@ use crate::core::Core;
 use crate::repair::act::poll;
 use crate::repair::decide::scores::Trust;
 use crate::store::ShardState;
+use crate::vaults::shares::Balance;
 
 /// Most nodes asked about a stripe.
 const ASKED: usize = 64;
@@ -43,9 +44,27 @@ fn account(core: &Core, header: &SignedHeader) -> Option<Account> {
     })
 }
 
+/// The same for a vault with a share: what it had here, and this node's part of what its member had left.
+fn account_by_share(core: &Core, header: &SignedHeader, Balance { here, taken, allowed, .. }: Balance) -> Account {
+    let view = core.membership.view();
+    let part = match allowed.checked_sub(taken) {
+        Some(left) => here.saturating_add(part_of(left, view.ring.share(&view.me), header.scheme)),
+        None => (here as f64 * allowed as f64 / taken as f64) as u64,
+    };
+    let ground = core.quotas.grounds.lock().now.get(&header.vault).copied();
+    Account { part, owned: core.store.owned(&header.vault), ground }
+}
+
 /// Checks a shard against its vault's quota. `by_node` means that a node sent it, not a device. May block on the disk.
 pub(crate) fn check(core: &Core, header: &SignedHeader, index: usize, by_node: bool) -> Result<Room, wire::Error> {
-    let Some(account) = account(core, header) else { return Ok(Room::Within) };
+    let has_share = core.membership.view().table.has_share(&header.vault);
+    if has_share && by_node {
+        // Nobody could confirm the repair of a last copy, and being beyond a share is no fault.
+        return Ok(Room::Repair);
+    }
+    let balance = has_share.then(|| core.shares.balance(&header.vault)).flatten();
+    let by_share = balance.map(|balance| account_by_share(core, header, balance));
+    let Some(account) = by_share.or_else(|| account(core, header)) else { return Ok(Room::Within) };
     let (vault, bytes) = (header.vault, u64::from(header.shard_len));
     if account.is_within(bytes) {
         if account.ground.is_some() {
@@ -64,7 +83,13 @@ pub(crate) fn check(core: &Core, header: &SignedHeader, index: usize, by_node: b
         core.quotas.set_ground(vault, Some(account.ground()));
         return Ok(Room::Reserve);
     }
-    Err(wire::Error::new(Code::Quota, "the vault's quota is used up on this node"))
+    Err(match balance {
+        None => wire::Error::new(Code::Quota, "the vault's quota is used up on this node"),
+        Some(balance) if balance.is_current() => {
+            wire::Error::new(Code::Quota, "the vault's member has used up its share")
+        }
+        Some(_) => wire::Error::new(Code::Overloaded, "this node is working out the vault's share"),
+    })
 }
 
 /// Accounts for a stored shard, so that a repair uses none of the reserve. Blocks on the disk.

@@ -34,8 +34,13 @@ impl Quota {
     }
 }
 
-/// The quota in the newest known certificate; `None` if there is none, or if no node reports usage.
+/// The quota in the newest known certificate, or else what the vault's member is allowed now. `None` if there is no
+/// limit, or if no node reports usage.
 async fn quota_of(cluster: &Cluster, vault: VaultId) -> Option<Quota> {
+    if cluster.members().view().table.has_share(&vault) {
+        let account = cluster.account(vault).await?;
+        return Some(Quota { limit: account.allowed_bytes?, used: account.taken_bytes });
+    }
     Some(Quota { limit: limit_of(cluster, vault)?, used: cluster.used(vault).await? })
 }
 
@@ -53,6 +58,7 @@ pub(in crate::session) fn room_by_records(session: &Session) -> u64 {
 
 pub(in crate::session) fn has_quota(session: &Session) -> bool {
     limit_of(session.cluster(), session.vault_id()).is_some()
+        || session.cluster().members().view().table.has_share(&session.vault_id())
 }
 
 pub(in crate::session) async fn quota(session: &Session) -> Option<Quota> {

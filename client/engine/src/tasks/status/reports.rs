@@ -7,6 +7,7 @@ use potluck_proto::id::{ClusterId, NodeId};
 use potluck_proto::member::{MemberTable, SignedRecord};
 use potluck_proto::planner::{Odds, Planner, Room};
 use potluck_proto::ring::Ring;
+use potluck_proto::shares::{Disks, Shares};
 use potluck_proto::stripe::Scheme;
 use potluck_proto::verdict::{Member, Overview, State};
 use potluck_proto::wire::StatusReply;
@@ -33,6 +34,8 @@ pub struct Reports {
     pub open: Vec<(NodeId, Address)>,
     /// The members that may invite.
     pub inviters: Vec<NodeId>,
+    /// What the members give and take.
+    pub shares: Shares,
     room: Room,
     labels: BTreeMap<NodeId, String>,
 }
@@ -52,6 +55,8 @@ impl Reports {
         let few_zones = ring.has_few_zones(scheme);
         let heard: BTreeMap<_, _> = replies(&nodes).collect();
         let (room, odds) = (Room::of(table, scheme, |node| heard.get(node).copied()), Planner::of(table).odds(scheme));
+        let books = heard.iter().filter_map(|(node, status)| Some((*node, status.books.as_ref()?)));
+        let shares = Shares::of(table, &Disks::of(table, Planner::of(table).scheme()), books);
         // Only the founder's certificate has no limit. Another node has the key if it was restored there.
         let governs =
             |it: &SignedRecord| it.cert.capacity_limit() == 0 || heard.get(&it.node()).is_some_and(|it| it.governs);
@@ -59,6 +64,7 @@ impl Reports {
         let (inviters, open) = (inviters.map(SignedRecord::node).collect(), table.open_doors());
         Self {
             cluster: table.cluster(),
+            shares,
             open,
             inviters,
             overview,

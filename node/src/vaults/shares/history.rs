@@ -1,0 +1,127 @@
+//! A daily sample of the books, so that a share falls slowly and a vault's growth is known. Layout: FORMAT.md.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::Path;
+
+use potluck_proto::durable;
+use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
+
+const FILE: &str = "shares";
+const VERSION: u16 = 1;
+
+/// Most entries in each list of the file.
+const ENTRIES_LIMIT: usize = 1 << 20;
+
+const DAY_MS: u64 = 86_400_000;
+
+/// What a member has earned falls by at most one part in so many from one sample to the next: by half in a month.
+const FALL: u64 = 40;
+
+/// Growth is the mean of about so many days.
+const GROWTH_DAYS: u64 = 14;
+
+/// Bytes by the marks of vaults, and of members.
+pub(super) struct Sample {
+    pub(super) taken: BTreeMap<u64, u64>,
+    pub(super) earned: BTreeMap<u64, u64>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Growth {
+    bytes: u64,
+    daily: i64,
+    /// The days that `daily` is the mean of.
+    days: u64,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct History {
+    at_ms: u64,
+    taken: BTreeMap<u64, Growth>,
+    /// The least that each member counts as having earned.
+    floors: BTreeMap<u64, u64>,
+}
+
+impl History {
+    pub(super) fn is_due(&self, now_ms: u64) -> bool {
+        now_ms.abs_diff(self.at_ms) >= DAY_MS
+    }
+
+    /// Raises what members have `earned` to their floors.
+    pub(super) fn raise(&self, earned: &mut BTreeMap<u64, u64>) {
+        for (member, floor) in &self.floors {
+            let bytes = earned.entry(*member).or_default();
+            *bytes = (*floor).max(*bytes);
+        }
+    }
+
+    pub(super) fn daily(&self, vault: u64) -> i64 {
+        self.taken.get(&vault).map_or(0, |growth| growth.daily)
+    }
+
+    /// What a vault has at its first sample is its first backup, and no growth.
+    pub(super) fn next(&self, Sample { taken, mut earned }: Sample, at_ms: u64) -> Self {
+        let passed = (at_ms.abs_diff(self.at_ms) as f64 / DAY_MS as f64).max(1.0);
+        let grown = |(vault, bytes): (u64, u64)| {
+            let Some(old) = self.taken.get(&vault) else { return (vault, Growth { bytes, daily: 0, days: 0 }) };
+            let days = old.days.saturating_add(passed as u64).min(GROWTH_DAYS);
+            let (lately, weight) = ((bytes as f64 - old.bytes as f64) / passed, (passed / days as f64).min(1.0));
+            (vault, Growth { bytes, daily: (old.daily as f64 * (1.0 - weight) + lately * weight).round() as i64, days })
+        };
+        self.raise(&mut earned);
+        let floors = earned.into_iter().map(|(member, bytes)| (member, bytes - bytes.div_ceil(FALL)));
+        Self { at_ms, taken: taken.into_iter().map(grown).collect(), floors: floors.filter(|it| it.1 > 0).collect() }
+    }
+
+    /// The history begins anew if its file is missing or damaged.
+    pub(super) fn read(folder: &Path) -> io::Result<Self> {
+        let Some(bytes) = durable::read(&folder.join(FILE))? else { return Ok(Self::default()) };
+        let read = Self::decode(&bytes);
+        Ok(read.inspect_err(|error| tracing::warn!(%error, "the history of the shares is damaged")).unwrap_or_default())
+    }
+
+    pub(super) fn write(&self, folder: &Path) -> io::Result<()> {
+        let mut encoder = Encoder::new();
+        encoder.u16(VERSION).u64(self.at_ms).varint(self.taken.len() as u64);
+        for (vault, growth) in &self.taken {
+            encoder.u64(*vault).u64(growth.bytes).u64(growth.daily.cast_unsigned()).u64(growth.days);
+        }
+        encoder.varint(self.floors.len() as u64);
+        self.floors.iter().for_each(|(member, floor)| _ = encoder.u64(*member).u64(*floor));
+        durable::replace(&folder.join(FILE), encoder.as_slice())
+    }
+
+    fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
+        let mut decoder = Decoder::new(bytes);
+        decoder.version("shares", VERSION)?;
+        let mut history = Self { at_ms: decoder.u64("time")?, ..Self::default() };
+        for _ in 0..decoder.count("vaults", ENTRIES_LIMIT)? {
+            let (vault, bytes) = (decoder.u64("vault")?, decoder.u64("bytes")?);
+            let (daily, days) = (decoder.u64("growth")?.cast_signed(), decoder.u64("days")?);
+            history.taken.insert(vault, Growth { bytes, daily, days });
+        }
+        for _ in 0..decoder.count("members", ENTRIES_LIMIT)? {
+            history.floors.insert(decoder.u64("member")?, decoder.u64("floor")?);
+        }
+        decoder.finish().map(|()| history)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_share_halves_in_a_month_and_a_first_backup_is_no_growth() {
+        let folder = tempfile::tempdir().unwrap();
+        for day in 1..=28 {
+            let (taken, earned) = ([(7, 1_000_000 + 500 * day)].into(), (day == 1).then_some((9, 1_000_000)));
+            let sample = Sample { taken, earned: earned.into_iter().collect() };
+            History::read(folder.path()).unwrap().next(sample, day * DAY_MS).write(folder.path()).unwrap();
+        }
+        let (history, mut earned) = (History::read(folder.path()).unwrap(), BTreeMap::new());
+        history.raise(&mut earned);
+        assert_eq!((earned[&9] / 10_000, history.daily(7)), (49, 500));
+    }
+}

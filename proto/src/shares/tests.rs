@@ -1,0 +1,149 @@
+//! Shares in clubs with made-up books.
+
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+
+use super::*;
+use crate::cert::{Issuer, MemberCert, VaultCert};
+use crate::decree::{Owner, Ruling};
+use crate::key::SecretKey;
+use crate::member::MemberRecord;
+use crate::planner::Planner;
+use crate::wire::books::{Earned, Taken};
+
+const GB: u64 = 1_000_000_000;
+
+fn key(number: usize) -> SecretKey {
+    SecretKey::from_seed(&[number as u8; 32])
+}
+
+fn node(number: usize) -> NodeId {
+    key(number).public().into()
+}
+
+fn vault(number: usize) -> VaultId {
+    key(100 + number).public().into()
+}
+
+/// Members with one machine and one vault each.
+struct Club {
+    table: MemberTable,
+    disks: Disks,
+    books: Vec<Books>,
+}
+
+impl Club {
+    fn new(capacities: &[u64]) -> Self {
+        let cluster = key(99);
+        let mut table = MemberTable::new(cluster.public().into());
+        for (number, &capacity) in capacities.iter().enumerate() {
+            let (zone, addresses, software) = (number.to_string(), Vec::new(), String::new());
+            let (cert, [left, leaving, full]) = (MemberCert::issue(&cluster, node(number), &zone, 0, 0), [false; 3]);
+            let record = MemberRecord {
+                cert,
+                generation: 1,
+                life: 1,
+                addresses,
+                capacity,
+                left,
+                leaving,
+                full,
+                fill: 0,
+                software,
+            };
+            table.add_record(record.sign(&key(number)));
+            table.add_vault(VaultCert::issue(&cluster, vault(number), 0, 0));
+            let belongs = Ruling::Belongs(vault(number), Owner { zone, node: Some(node(number)) });
+            table.merge(&table.decree((&cluster).into(), [belongs, Ruling::Shares(true)]));
+        }
+        let disks = Disks::of(&table, Planner::of(&table).scheme());
+        Self { table, disks, books: vec![Books::default(); capacities.len()] }
+    }
+
+    fn take(&mut self, member: usize, bytes: u64, daily: u64) {
+        for (number, books) in self.books.iter_mut().enumerate() {
+            let part = self.disks.usable(&node(number)) as f64 / self.disks.room() as f64;
+            let (bytes, daily) = ((bytes as f64 * part) as u64, (daily as f64 * part) as i64);
+            books.taken.push(Taken { vault: long_mark(&vault(member)), bytes, daily });
+        }
+    }
+
+    fn say(&mut self, by: usize, member: usize, bytes: u64) {
+        self.books[by].earned.push(Earned { member: member_mark(&member.to_string()), bytes });
+    }
+
+    fn account(&self, member: usize) -> Account {
+        let books = self.books.iter().enumerate().map(|(number, books)| (node(number), books));
+        Shares::of(&self.table, &self.disks, books).of_vault(&vault(member)).unwrap().clone()
+    }
+
+    fn share(&self, member: usize) -> u64 {
+        self.account(member).share_bytes.unwrap()
+    }
+}
+
+#[test]
+fn a_huge_disk_earns_only_what_the_scheme_can_use() {
+    let club = Club::new(&[4000 * GB, 100 * GB, 100 * GB, 100 * GB]);
+    assert_eq!(club.disks.room().div_ceil(10 * GB), 40, "200 GB of files at 2+2");
+    assert_eq!(club.share(0), club.share(1));
+    let small = [1, 2, 3].map(|number| (node(number), 100));
+    assert_eq!(club.disks.sum(&small), 400, "while it is away, it counts as holding what the others do");
+    assert_eq!(club.disks.sum(&[&small[..], &[(node(0), u64::MAX)]].concat()), 500);
+}
+
+#[test]
+fn whatever_the_others_take_every_share_stays_and_fits() {
+    for seed in 0..100 {
+        let mut rng = StdRng::seed_from_u64(seed);
+        let count = rng.random_range(2..=12);
+        let mut club = Club::new(&Vec::from_iter((0..count).map(|_| (1e9 * 1000_f64.powf(rng.random())) as u64)));
+        for member in 0..count {
+            let earned = (club.disks.usable(&node(member)) as f64 * rng.random_range(0.3..1.5_f64).min(1.0)) as u64;
+            (0..count).for_each(|by| club.say(by, member, earned));
+        }
+        let (promised, mut taken) = (Vec::from_iter((0..count).map(|member| club.share(member))), vec![0; count]);
+        let (room, rounding) = (club.disks.room(), club.disks.room() / 10_000);
+        for member in Vec::from_iter((0..count).map(|_| rng.random_range(0..count))).into_iter().chain(0..count) {
+            let allowed = club.account(member).allowed_bytes.unwrap();
+            assert!(allowed + rounding >= promised[member], "seed {seed}");
+            let borrows = allowed > promised[member].max(taken[member]) + rounding;
+            taken[member] = allowed.max(taken[member]);
+            club.take(member, taken[member], 0);
+            assert!(taken.iter().sum::<u64>() <= rounding + if borrows { room / 2 } else { room }, "seed {seed}");
+        }
+    }
+}
+
+#[test]
+fn nobody_is_believed_about_itself_and_one_voice_takes_no_share_away() {
+    let mut club = Club::new(&[100 * GB; 3]);
+    for (by, member, bytes) in [(0, 0, u64::MAX), (1, 0, 10 * GB), (0, 1, 0), (2, 1, 70 * GB)] {
+        club.say(by, member, bytes);
+    }
+    assert_eq!([club.share(0), club.share(1)], [10 * GB, 70 * GB]);
+}
+
+#[test]
+fn a_quota_takes_the_place_of_a_share_and_growth_is_told_a_month_ahead() {
+    let mut club = Club::new(&[100 * GB; 3]);
+    club.table.add_vault(VaultCert::issue(&key(99), vault(0), 250 * GB, 1));
+    club.take(0, 200 * GB, GB);
+    assert_eq!((club.account(0).allowed_bytes, club.account(0).days_left), (Some(250 * GB), None));
+    assert!(club.share(1) + club.share(2) <= club.disks.room() - 199 * GB);
+    club.take(0, 200 * GB, 4 * GB);
+    assert_eq!(club.account(0).days_left, Some(13));
+}
+
+#[test]
+fn a_delegate_switches_nothing_and_its_word_outlasts_its_dismissal() {
+    let (mut table, delegate) = (Club::new(&[GB; 2]).table, key(1));
+    table.merge(&table.delegation(&key(99), node(1)));
+    let mandate = table.mandate(&node(1)).cloned();
+    let issuer = Issuer { key: &delegate, mandate: mandate.as_ref() };
+    let belongs = |zone: &str| Ruling::Belongs(vault(0), Owner { zone: zone.into(), node: None });
+    table.merge(&table.decree(issuer, [belongs("before"), Ruling::Shares(false)]));
+    table.merge(&table.dismissal(&key(99), node(1)));
+    table.merge(&table.decree(issuer, [belongs("after")]));
+    assert_eq!((table.owner_name(&vault(0)), table.has_shares()), (Some("before"), true));
+}
