@@ -61,6 +61,7 @@ pub use self::write::outcome::{Committed, Meta, Stored};
 pub use self::write::quota::{Quota, room_on_nodes};
 pub use self::write::snapshots::{Draft, ListedSnapshot, Unlisted, latest};
 pub use self::write::splice::{Former, Span};
+pub(crate) use self::write::weighing::Weight;
 pub use self::write::writer::{CHECKPOINT_INTERVAL, Preparing, Writer};
 
 use self::environment::host_name;

@@ -50,6 +50,8 @@ pub enum Event<'a> {
     LeftOut { path: &'a Path, reason: FileError, nth: u64 },
     /// Up to `new` bytes are to be stored, but the quota has `room` for fewer.
     QuotaShort { new: u64, room: u64 },
+    /// Up to `new` bytes are to be stored, but the machines have `room` for about so many.
+    RoomShort { new: u64, room: u64 },
     /// A checkpoint could not be committed. The next one will include its files.
     CheckpointFailed(SessionError),
     /// Too few nodes answer to store or commit, and the upload waits for more.

@@ -13,4 +13,5 @@ pub(in crate::session) mod scheme_choice;
 pub(super) mod snapshots;
 pub(super) mod splice;
 pub(super) mod upload;
+pub(super) mod weighing;
 pub mod writer;

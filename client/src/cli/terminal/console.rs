@@ -119,8 +119,14 @@ impl Reporter for Screen {
     fn report(&self, event: Event<'_>) {
         match event {
             Event::QuotaShort { new, room } => self.warn(format!(
-                "up to {} are new, and the vault's quota has room for {}: if that is not enough, none of it will be \
-                 kept, and the vault stays as it is",
+                "up to {} are new, and the vault's share or quota has room for {}: that is enough only if much of it \
+                 shrinks or is stored already",
+                human::size(new),
+                human::size(room)
+            )),
+            Event::RoomShort { new, room } => self.warn(format!(
+                "up to {} are new, and the machines have room for about {}: unless much of it shrinks, this fills them \
+                 and fails. Leave some folders out, or ask for more space",
                 human::size(new),
                 human::size(room)
             )),

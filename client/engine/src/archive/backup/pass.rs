@@ -1,5 +1,7 @@
 //! One pass of a backup over its source. It decides which files to read and builds their entries.
 
+mod room;
+
 use std::collections::{HashSet, VecDeque};
 use std::fs::Metadata;
 use std::io::{self, Read};
@@ -10,6 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::Bytes;
 use tokio::time::Instant;
 
+use self::room::Room;
 use super::parent::{ParentScan, Unread};
 use super::related::Related;
 use super::stat::{if_unchanged, is_unmodified, stamp};
@@ -18,7 +21,7 @@ use crate::archive::error::{FileError, StoreError};
 use crate::archive::local::{Bounded, allocated_len, is_empty_folder, open};
 use crate::archive::report::{Event, Reporter, leave_out};
 use crate::archive::secrets::{SEARCHED, Secret, Secrets};
-use crate::archive::upload::{OpenStream, check_quota, checkpoint};
+use crate::archive::upload::{OpenStream, checkpoint};
 use crate::archive::vanished::Vanished;
 use crate::archive::walk::{Found, Unreadable, Walk};
 use crate::os::metadata::kind;
@@ -82,6 +85,8 @@ pub(super) struct Pass<'a> {
     file_systems: Vec<u64>,
     steps: VecDeque<Step>,
     reading: usize,
+    /// Bytes of the files that were opened.
+    opened: u64,
     /// Unchanged files whose data the cluster has lost.
     lost: u64,
     /// A stream cannot be read twice, so such a pass must not be repeated.
@@ -111,6 +116,7 @@ impl<'a> Pass<'a> {
             file_systems: Vec::new(),
             steps: VecDeque::new(),
             reading: 0,
+            opened: 0,
             lost: 0,
             has_opened_stream: false,
             stats: BackupStats::default(),
@@ -134,10 +140,6 @@ impl<'a> Pass<'a> {
             return self.store_stream(open, writer, work, reader).await;
         }
         self.keep_unmounted_roots(reader).await?;
-        if self.backup.session.has_quota() {
-            // Only a warning: deduplication and compression may still make it fit.
-            check_quota(self.backup.session, self.bytes_to_read(reader).await?, self.reporter).await;
-        }
         Ok(self.store(writer, work, reader).await?)
     }
 
@@ -235,18 +237,6 @@ impl<'a> Pass<'a> {
         Ok(())
     }
 
-    /// Allocated bytes of the new and changed files.
-    async fn bytes_to_read(&mut self, reader: &Reader) -> Result<u64, SessionError> {
-        let (mut parent, mut bytes) = (ParentScan::new(reader, self.backup.source, Unread::default()).await?, 0);
-        for found in self.backup.source.walk().flatten() {
-            let (old, _) = parent.until(Some(&found.key.clone().into())).await?;
-            if found.metadata.is_file() && self.known(old.as_ref(), &found).await.is_none() {
-                bytes += allocated_len(&found.metadata);
-            }
-        }
-        Ok(bytes)
-    }
-
     fn count(&mut self, was_there: bool, same: bool, bytes: u64) {
         let counter = match (was_there, same) {
             (_, true) => &mut self.stats.unchanged,
@@ -264,6 +254,7 @@ impl<'a> Pass<'a> {
     async fn store(&mut self, writer: &mut Writer, work: &mut Work, reader: &Reader) -> Result<(), SessionError> {
         let mut parent = ParentScan::new(reader, self.backup.source, self.missing.clone()).await?;
         let mut walk = self.backup.source.walk();
+        let mut unchecked = Some(Room::of(self.backup.session).await);
         let named: HashSet<&PathBuf> = self.backup.source.roots.iter().collect();
         for found in &mut walk {
             if self.stopped() {
@@ -278,6 +269,9 @@ impl<'a> Pass<'a> {
                 }
             }
             self.report_disks(&mut parent);
+            if let Some(room) = unchecked.take_if(|room| room.matters_for(self.opened)) {
+                self.check_room(room, writer, reader).await?;
+            }
             self.drain(writer, work, self.backup.options.read_concurrency).await?;
             self.checkpoint(writer, work).await?;
         }
@@ -328,6 +322,7 @@ impl<'a> Pass<'a> {
         match file.and_then(|file| Ok((self.entry(&found)?, file))) {
             Ok((entry, Some(file))) => {
                 let source = writer.prepare_sparse(Stoppable { file, stop: self.backup.stop.clone() });
+                self.opened = self.opened.saturating_add(found.size());
                 let Found { path, metadata, .. } = found;
                 self.steps.push_back(Step::Reading(Box::new(Reading { key, path, entry, old, metadata, source })));
                 self.reading += 1;

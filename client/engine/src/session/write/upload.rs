@@ -447,7 +447,7 @@ impl Upload {
     }
 
     /// Starts sealing chunks on another thread.
-    fn begin_sealing(&self, chunks: Vec<Named>) -> Sealing {
+    pub(super) fn begin_sealing(&self, chunks: Vec<Named>) -> Sealing {
         let (executor, sealers) = (self.destination.executor.clone(), self.sealers.clone());
         tokio::spawn(async move {
             let sealed = executor.run(move || sealers.seal(chunks)).await?;
