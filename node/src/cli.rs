@@ -7,6 +7,7 @@ macro_rules! say {
 
 mod about;
 mod consent;
+mod disks;
 mod doctor;
 mod fsck;
 pub(crate) mod invite;
@@ -100,6 +101,8 @@ pub enum NodeCommand {
     Run(ConfigArgs),
     /// Change settings in the node's node.toml. They take effect when it is restarted
     Set(ConfigArgs),
+    /// List the disks on which the node keeps shards, add one, or give one up
+    Disks(disks::DisksArgs),
     /// Print what 'potluck join' needs to know of a data folder, as JSON
     #[command(hide = true)]
     About(about::AboutArgs),
@@ -239,6 +242,7 @@ async fn carry_out(command: NodeCommand) -> anyhow::Result<u8> {
         NodeCommand::Invite(args) => invite::invite(args).await,
         NodeCommand::Delegate(args) => invite::delegate(args).await,
         NodeCommand::Set(args) => set(&args),
+        NodeCommand::Disks(args) => disks::run(args),
         NodeCommand::About(args) => about::about(args).await,
         NodeCommand::ShowKey(own) => key::show(&identity::cluster_key(&own.data)?).map(|()| DONE),
         NodeCommand::Join(args) => join_cluster(args).await,

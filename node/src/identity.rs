@@ -12,6 +12,8 @@ use potluck_proto::durable;
 use potluck_proto::id::{ClusterId, NodeId};
 use potluck_proto::key::SecretKey;
 
+use crate::store::segments::disk::{STORE_FOLDER, shelves};
+
 const NODE_KEY: &str = "node.key";
 const CLUSTER_KEY: &str = "cluster.key";
 const MEMBER_CERT: &str = "member.cert";
@@ -137,6 +139,8 @@ pub fn cluster_key(folder: &Path) -> Result<SecretKey, IdentityError> {
 /// Deletes a stopped node that has left its cluster, so that the folder can take a new one. Other files stay.
 pub fn erase(folder: &Path) -> Result<(), IdentityError> {
     let _lock = lock(folder)?;
+    let store = folder.join(STORE_FOLDER);
+    shelves::erase(&store).map_err(|source| IdentityError::Io { path: store, source })?;
     for path in FILES.map(|name| folder.join(name)) {
         match fs::remove_file(&path).or_else(|_| fs::remove_dir_all(&path)) {
             Err(source) if source.kind() != io::ErrorKind::NotFound => return Err(IdentityError::Io { path, source }),

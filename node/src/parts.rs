@@ -13,7 +13,7 @@ use crate::config::Config;
 use crate::core::{LISTENING, RUNNING};
 use crate::network::route::bindable;
 use crate::store::StoreError;
-use crate::store::segments::disk::{Disk, FolderDisk, INDEX_FOLDER, STORE_FOLDER};
+use crate::store::segments::disk::{Disk, FolderDisk, INDEX_FOLDER, STORE_FOLDER, shelves};
 use crate::store::segments::format::StoreId;
 use crate::store::segments::log::segment_number;
 use crate::store::segments::recovery::{Progress, STORE_NAME};
@@ -43,7 +43,8 @@ pub fn log_store() -> OpenStore {
         let disk = FolderDisk::open(&path)?;
         let space = disk.space()?;
         // Space that the store already uses counts towards the offered capacity.
-        let capacity = config.capacity_on(space.free, used_bytes(&path)?);
+        let shelved = shelves::listed(&path)?.iter().map(|shelf| used_bytes(shelf)).sum::<std::io::Result<u64>>()?;
+        let capacity = config.capacity_on(space.free, used_bytes(&path)? + shelved);
         let options = Options {
             capacity,
             segment_bytes: segment_bytes(capacity.min(space.total)),

@@ -39,6 +39,23 @@ pub fn disk_space(path: &Path) -> io::Result<DiskSpace> {
     })
 }
 
+/// Whether two paths exist and lie on one file system.
+#[must_use]
+pub fn is_same_disk(one: &Path, other: &Path) -> bool {
+    matches!([one, other].map(fs::metadata), [Ok(one), Ok(other)] if one.dev() == other.dev())
+}
+
+/// Whether a private file in this folder would be open to others, as on FAT and exFAT. It tries that with one.
+#[must_use]
+pub fn lacks_modes(folder: &Path) -> bool {
+    let probe = folder.join(format!(".potluck-probe-{}", std::process::id()));
+    let Ok(made) = private_file().write(true).create_new(true).open(&probe) else { return false };
+    let is_open = made.metadata().is_ok_and(|made| made.mode() & 0o077 != 0);
+    drop(made);
+    let _ = fs::remove_file(probe);
+    is_open
+}
+
 /// This machine's name, without blanks around it. It may be empty.
 #[must_use]
 pub fn host_name() -> OsString {

@@ -6,11 +6,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use potluck_proto::member::{ADDRESS_LIMIT, MemberRecord, Standing};
-use potluck_proto::os;
 
 use super::{Core, SOFTWARE};
 use crate::membership::View;
-use crate::store::segments::disk::STORE_FOLDER;
+use crate::store::segments::disk::{STORE_FOLDER, shelves};
 use crate::upkeep::capacity::{self, Announced};
 
 /// Why a node signs a new record of itself.
@@ -123,7 +122,8 @@ impl Core {
         let mut announced = self.record.announced.lock().unwrap_or_else(PoisonError::into_inner);
         // The store may be on a separate disk.
         let store = self.identity.folder.join(STORE_FOLDER);
-        let disk = os::disk_space(if store.is_dir() { &store } else { &self.identity.folder })?;
+        let disk =
+            shelves::space(if store.is_dir() { &store } else { &self.identity.folder }, &shelves::listed(&store)?)?;
         let usage = self.store.usage();
         let measured = self.config.capacity_on(disk.free, usage.live + usage.trash);
         let next = Announced::next(*announced, measured, self.running_ms());

@@ -18,6 +18,9 @@ const CACHE_FILE: &str = "CACHEDIR.TAG";
 const STORE_FILE: &str = "store";
 const STORE_MARK: &[u8] = b"potsegmt";
 
+/// The name of a store's folder on a further disk, and of a file in it.
+const SHELF: &str = "potluck-shards";
+
 /// The folder at the top of a mount that shows the snapshots: SEMANTICS.md, "Snapshots".
 const SNAPSHOTS_FOLDER: &str = ".snapshots";
 
@@ -57,7 +60,8 @@ impl Filter {
 
 /// Whether a folder with these entries holds a node's store.
 pub(super) fn has_store(folder: &Path, names: &[(OsString, bool)]) -> bool {
-    names.iter().any(|(name, _)| name == STORE_FILE) && begins(&folder.join(STORE_FILE), STORE_MARK)
+    let has = |wanted| names.iter().any(|(name, _)| name == wanted);
+    (has(STORE_FILE) && begins(&folder.join(STORE_FILE), STORE_MARK)) || (folder.ends_with(SHELF) && has(SHELF))
 }
 
 /// The folder of snapshots, if this is a mount that lists it. A mount does so only while it has no other name to list.

@@ -5,6 +5,7 @@
 
 #[cfg(any(test, feature = "testing"))]
 pub mod faults;
+pub mod shelves;
 
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io;
@@ -93,6 +94,7 @@ const LOCK_PAUSE: Duration = Duration::from_millis(20);
 pub struct FolderDisk {
     folder: PathBuf,
     disk: Arc<unbuffered::Disk>,
+    shelves: Vec<(PathBuf, Arc<unbuffered::Disk>)>,
     /// Closing the file releases the lock.
     _lock: Option<File>,
 }
@@ -112,7 +114,8 @@ impl FolderDisk {
         }
         let lock = File::options().create(true).truncate(false).write(true).open(folder.join(LOCK))?;
         locked(folder, || lock.try_lock())?;
-        Ok(Self { folder: folder.into(), disk: Arc::new(unbuffered::Disk::new(folder)?), _lock: Some(lock) })
+        let shelves = open_shelves(folder, |shelf, _| unbuffered::Disk::new(shelf))?;
+        Ok(Self { folder: folder.into(), shelves, disk: Arc::new(unbuffered::Disk::new(folder)?), _lock: Some(lock) })
     }
 
     /// Opens a folder read-only, without creating it or writing a probe. The lock is shared with other readers and
@@ -129,8 +132,31 @@ impl FolderDisk {
         let mut files = fs::read_dir(folder)?.filter_map(|entry| Some(entry.ok()?.path()));
         let sample = files.find(|path| path.is_file() && path.file_name().is_some_and(|name| name != LOCK));
         let disk = unbuffered::Disk::to_read(sample.as_deref());
-        Ok(Self { folder: folder.into(), disk: Arc::new(disk), _lock: lock })
+        let shelves = open_shelves(folder, |_, sample| Ok(unbuffered::Disk::to_read(sample)))?;
+        Ok(Self { folder: folder.into(), shelves, disk: Arc::new(disk), _lock: lock })
     }
+
+    /// Where a file is. One that is nowhere belongs in the store's own folder.
+    fn find(&self, name: &str) -> io::Result<(PathBuf, &Arc<unbuffered::Disk>)> {
+        for (shelf, disk) in self.shelves.iter().filter(|_| shelves::is_shelved(name)) {
+            if shelf.join(name).try_exists()? {
+                return Ok((shelf.join(name), disk));
+            }
+        }
+        Ok((self.folder.join(name), &self.disk))
+    }
+}
+
+/// `probe` gets each shelf, and a file on it if it has any.
+fn open_shelves(
+    store: &Path,
+    probe: fn(&Path, Option<&Path>) -> io::Result<unbuffered::Disk>,
+) -> io::Result<Vec<(PathBuf, Arc<unbuffered::Disk>)>> {
+    let open = |shelf: PathBuf| {
+        let sample = shelves::names(&shelf)?.first().map(|name| shelf.join(name));
+        probe(&shelf, sample.as_deref()).map(|disk| (shelf, Arc::new(disk)))
+    };
+    shelves::listed(store)?.into_iter().map(open).collect()
 }
 
 /// Takes the lock, waiting briefly in case its holder is exiting.
@@ -155,44 +181,57 @@ fn locked(folder: &Path, mut lock: impl FnMut() -> Result<(), TryLockError>) -> 
 
 impl Disk for FolderDisk {
     fn create(&self, name: &str, room: u64) -> io::Result<Arc<dyn DiskFile>> {
-        let file = self.disk.create(&self.folder.join(name), room)?;
-        Ok(Arc::new(FolderFile { file, disk: self.disk.clone() }))
+        let (mut path, mut disk) = self.find(name)?;
+        if shelves::is_shelved(name) && !path.exists() {
+            let free = |shelf: &Path| potluck_proto::os::disk_space(shelf).map_or(0, |disk| disk.free);
+            if let Some((shelf, its_disk)) = self.shelves.iter().max_by_key(|(shelf, _)| free(shelf)) {
+                (path, disk) = (shelf.join(name), its_disk);
+            }
+        }
+        Ok(Arc::new(FolderFile { file: disk.create(&path, room)?, disk: disk.clone() }))
     }
 
     fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
-        let file = self.disk.open(&self.folder.join(name))?;
-        Ok(Arc::new(FolderFile { file, disk: self.disk.clone() }))
+        let (path, disk) = self.find(name)?;
+        Ok(Arc::new(FolderFile { file: disk.open(&path)?, disk: disk.clone() }))
     }
 
     fn list(&self) -> io::Result<Vec<String>> {
         let mut names = Vec::new();
         for entry in fs::read_dir(&self.folder)? {
             // A name that is not UTF-8 is not one of ours.
-            names.extend(entry?.file_name().into_string().ok().filter(|name| name != LOCK));
+            names.extend(entry?.file_name().into_string().ok().filter(|name| name != LOCK && name != shelves::LIST));
+        }
+        for (shelf, _) in &self.shelves {
+            names.extend(shelves::names(shelf)?);
         }
         names.sort();
+        if let Some([name, _]) = names.windows(2).find(|pair| pair[0] == pair[1]) {
+            return Err(io::Error::other(format!("{name} is on two of this node's disks: remove the shorter copy")));
+        }
         Ok(names)
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        fs::rename(self.folder.join(from), self.folder.join(to))
+        let (from, _) = self.find(from)?;
+        fs::rename(&from, from.with_file_name(to))
     }
 
     fn cut(&self, name: &str, len: u64) -> io::Result<()> {
-        OpenOptions::new().write(true).open(self.folder.join(name))?.set_len(len)
+        OpenOptions::new().write(true).open(self.find(name)?.0)?.set_len(len)
     }
 
     fn unlink(&self, name: &str) -> io::Result<()> {
-        fs::remove_file(self.folder.join(name))
+        fs::remove_file(self.find(name)?.0)
     }
 
     fn sync_folder(&self) -> io::Result<()> {
+        self.shelves.iter().try_for_each(|(shelf, _)| durable::sync_folder(shelf))?;
         durable::sync_folder(&self.folder)
     }
 
     fn space(&self) -> io::Result<Space> {
-        let disk = potluck_proto::os::disk_space(&self.folder)?;
-        Ok(Space { free: disk.free, total: disk.total })
+        shelves::space(&self.folder, &Vec::from_iter(self.shelves.iter().map(|(shelf, _)| shelf.clone())))
     }
 
     fn keeps_cut_space(&self) -> bool {

@@ -1,0 +1,62 @@
+//! `potluck node disks`: the disks on which a node keeps its shards.
+
+use std::path::PathBuf;
+
+use anyhow::Context;
+use clap::Args;
+use potluck_proto::human::{many, rough};
+use potluck_proto::os;
+
+use super::{DONE, Own};
+use crate::config::path;
+use crate::identity::{self, Identity};
+use crate::os::owner;
+use crate::store::segments::disk::{STORE_FOLDER, shelves};
+
+/// Options of `disks`.
+#[derive(Debug, Args)]
+pub struct DisksArgs {
+    #[command(flatten)]
+    own: Own,
+    /// Keep new shards on the disk of this folder, from the next start on; may be repeated
+    #[arg(long, value_name = "DIR", value_parser = path())]
+    add: Vec<PathBuf>,
+    /// Give up a disk of a stopped node. The other nodes rebuild the shards that were on it
+    #[arg(long, value_name = "DIR", value_parser = path())]
+    drop: Option<PathBuf>,
+}
+
+pub(super) fn run(DisksArgs { own: Own { data }, add, drop }: DisksArgs) -> anyhow::Result<u8> {
+    identity::operator(&data)?;
+    let store = data.join(STORE_FOLDER);
+    if let Some(named) = drop {
+        let (_lock, named) = (Identity::open(&data)?, named.canonicalize().or_else(|_| std::path::absolute(&named))?);
+        let shelf = shelves::listed(&store)?.into_iter().find(|shelf| shelf.ancestors().take(2).any(|it| it == named));
+        let shelf = shelf.with_context(|| format!("{} is none of this node's disks", named.display()))?;
+        anyhow::ensure!(
+            !shelves::names(&shelf).is_ok_and(|names| !names.is_empty()),
+            "{} still has segments: move them to another of the node's disks or to {}. If the disk is broken, unmount it",
+            shelf.display(),
+            store.display()
+        );
+        shelves::remove(&store, &shelf)?;
+    }
+    for folder in add {
+        let added = shelves::add(&store, &folder);
+        owner::hand_over(&store);
+        added.with_context(|| format!("{} cannot be used as a disk", folder.display()))?;
+    }
+    let listed = shelves::listed(&store)?;
+    if listed.is_empty() {
+        say!("The shards are in {}.", store.display());
+    }
+    for shelf in listed {
+        match shelves::names(&shelf).and_then(|names| Ok((names.len() as u64, os::disk_space(&shelf)?.free))) {
+            Ok((count, free)) => {
+                say!("{}: {}, {} free", shelf.display(), many(count, "segment", "segments"), rough(free))
+            }
+            Err(why) => say!("{why}"),
+        }
+    }
+    Ok(DONE)
+}
