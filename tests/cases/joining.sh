@@ -212,8 +212,13 @@ case_node_commands_find_the_node_that_has_joined() {
     bob=$(as bob potluck node status | awk '$1 == "node" { print $2 }')
     same "$bob" "$(id_of bob)"
     POTLUCK_DATA=$(data bob) as ann potluck node status | grep "$bob"
-    ends 2 as bob potluck node leave --no-wait
-    says '--data'
+    ends 0 as ann potluck node vaults
+    says 'its share.*"ann"'
+    says 'its share.*"bob"'
+    as ann potluck node delegate Bob
+    as ann potluck cluster status | grep 'may invite' | grep '"ann"' | grep '"bob"'
+    as bob potluck node set --beacon off
+    as bob potluck node leave --cancel
     as bob potluck leave --yes --force
     size=$(stat -c %s bob/keys/default/members*)
     as bob potluck leave --yes --force
@@ -546,7 +551,15 @@ case_the_node_becomes_a_service_and_the_night_a_timer() {
     mkdir -p ann/Photos
     SUDO_USER=ann ends 2 as ann potluck found --yes --sheet ann.txt
     says 'without sudo'
-    ends 0 as ann potluck found --yes --sheet ann.txt --listen "$loopback:4811" --http off --folder Photos --time 4:30
+    mkdir 'a disk' buffers
+    echo 99999999 >buffers/rmem_max
+    echo 212992 >buffers/wmem_max
+    mount --bind buffers /proc/sys/net/core
+    ends 0 as ann potluck found --yes --sheet ann.txt --listen "$loopback:4811" --http off --folder Photos --time 4:30 \
+        --disk 'a disk'
+    same "$(grep -o '.mem_max' /etc/sysctl.d/60-potluck.conf)" wmem_max
+    ls 'a disk'/potluck-shards/*.segment
+    grep -x "BindPaths=\"-$here/a disk/potluck-shards\"" /etc/systemd/system/potluck-node.service.d/disks.conf
     says 'starts with the machine'
     says 'every night at 04:30'
     silent find /var/lib/potluck ! -uid 4701
@@ -565,7 +578,8 @@ case_the_node_becomes_a_service_and_the_night_a_timer() {
     says 'is newer'
     grep -q 10.0.0 /usr/local/bin/potluck
     as ann potluck leave --yes --force
-    silent find $units /etc/systemd/system /etc/sysctl.d -name '*potluck*'
+    silent find $units /etc/systemd/system /etc/sysctl.d -type f -name '*potluck*'
+    grep -x 'loginctl disable-linger 0' calls
     [ -e /var/lib/potluck/cluster.key ]
 }
 

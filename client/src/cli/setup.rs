@@ -1,5 +1,6 @@
 //! `potluck join` and `found`: the questions, the recovery sheet, the first backup and the summary.
 
+mod door;
 mod invite;
 mod leave;
 mod notices;
@@ -58,6 +59,9 @@ pub(super) struct Setup {
     /// Disk space to give, e.g. 500GB. Default: a quarter of what is free
     #[arg(long, value_name = "SIZE", value_parser = ByteSize::space)]
     space: Option<ByteSize>,
+    /// Give the space on the disk of this folder; may be repeated. Default: on the system's disk
+    #[arg(long, value_name = "DIR")]
+    disk: Vec<PathBuf>,
     /// A folder to back up every night; may be repeated. Default: your home folder
     #[arg(long, value_name = "DIR")]
     folder: Vec<PathBuf>,
@@ -104,16 +108,15 @@ pub(super) struct Setup {
     pub(super) options: Options,
 }
 
-/// Makes this machine's node the default of all `potluck node` commands that demand `--data`. Only `leave` goes on
-/// demanding it: that ends the very node, for good and without asking.
+/// Makes this machine's node the default of all `potluck node` commands, but for those that make a node.
 pub(super) fn with_own_node(command: clap::Command) -> clap::Command {
     fn with(command: clap::Command, data: &'static OsStr) -> clap::Command {
-        if command.get_name() == "leave" {
+        if ["init", "join"].contains(&command.get_name()) {
             return command;
         }
-        let is_demanded = |argument: &clap::Arg| argument.get_long() == Some("data") && argument.is_required_set();
+        let is_data = |argument: &clap::Arg| matches!(argument.get_id().as_str(), "data" | "path");
         let command = command.mut_subcommands(|inner| with(inner, data));
-        command.mut_args(|argument| match is_demanded(&argument) {
+        command.mut_args(|argument| match is_data(&argument) {
             true => argument.required(false).default_value(data),
             false => argument,
         })
@@ -155,7 +158,8 @@ async fn set_up(context: &Context<'_>, args: Setup, admission: Admission) -> any
     }
     let join = join::Join::survey(host(context), admission, args.data.clone(), args.no_service)?;
     let answers = args.ask(context, &join)?;
-    let joined = join.run(&answers, |secrets| args.hand_over(screen, &join.node, &secrets)).await?;
+    let about = door::settle(screen, &join, join.start_node(&answers)?, !args.yes && args.advertise.is_none())?;
+    let joined = join.run(about, &answers, |secrets| args.hand_over(screen, &join.node, &secrets)).await?;
     if let Some(file) = args.sheet.as_ref().filter(|file| !file.exists()) {
         screen.note(format!(
             "{} was not written, as an earlier run has given you the sheet: 'potluck vault sheet' shows it again",
@@ -168,6 +172,7 @@ async fn set_up(context: &Context<'_>, args: Setup, admission: Admission) -> any
         code = Box::pin(run_profile(Run::of(profile), &Options::default(), screen)).await?;
     }
     sum_up(screen, &join, &answers, &joined)?;
+    door::second(&joined.about).into_iter().for_each(|advice| screen.note(advice));
     if let Some(former) = &joined.former_latest {
         screen.warn(format!(
             "'latest' now means this machine's backups. To get the files from before back: potluck restore {} \
@@ -198,9 +203,14 @@ impl Setup {
             None if self.yes => return usage("--yes needs --sheet FILE for the recovery sheet. Nothing was changed"),
             None => {}
         }
+        let disk = |named: &PathBuf| {
+            let found = expanded(named.clone()).canonicalize().ok().filter(|found| found.is_dir());
+            found.ok_or_else(|| Usage(format!("there is no folder {}. Nothing was changed", human::path(named))))
+        };
+        let disks: Vec<PathBuf> = self.disk.iter().map(disk).collect::<Result<_, _>>()?;
         let space = match self.space {
             Some(space) => space,
-            None => questions::space(join.node.free()?, join.present_space(), !self.yes)?,
+            None => questions::space(join.free(&disks)?, join.present_space(), !self.yes)?,
         };
         let folders = match &self.folder[..] {
             _ if self.no_folders => Vec::new(),
@@ -214,7 +224,13 @@ impl Setup {
             PassphraseUse::Protecting | PassphraseUse::Nothing => None,
         };
         let secrets = self.sheet.iter().cloned().chain(context.options.passphrase_file.clone().map(expanded)).collect();
-        Ok(JoinOptions { space, settings: self.settings(), folders, time: self.time, passphrase, secrets })
+        let mut settings = self.settings();
+        settings.extend(context.options.limit_upload.map(|limit| ("limit-upload", limit.to_string())));
+        let is_told = self.yes || [&self.advertise, &self.port_mapping, &self.listen].iter().any(|it| it.is_some());
+        if join.founds() && !is_told && door::may_ask_router()? {
+            settings.push(("port-mapping", "on".into()));
+        }
+        Ok(JoinOptions { space, disks, settings, folders, time: self.time, passphrase, secrets })
     }
 
     fn settings(&self) -> Vec<(&'static str, String)> {

@@ -40,6 +40,14 @@ pub(crate) enum Notice<'a> {
     Joining,
     /// The node in `data` runs, and reaches no other member.
     CutOff { data: &'a Path },
+    /// Without the machines with these labels, a new vault lacks its first quorum.
+    TooFew(Vec<String>),
+    /// The node has looked for a member at a given address, and says this.
+    Met(Result<String, MachineError>),
+    /// The inviter was told that this is a vault's new machine. The former one with this label counts as lost.
+    CameBack(Result<Option<String>, SessionError>),
+    /// The file system of this `folder` has no modes. It `has_keys`, or only shards.
+    NoModes { folder: &'a Path, has_keys: bool },
     /// The unused half of the token could not be voided.
     TokenLives(SessionError),
     /// A vault that was set up before is open.

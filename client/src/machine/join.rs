@@ -3,18 +3,20 @@
 //! [`Join::survey`] changes nothing, so a front end can ask all its questions first. Each step of [`Join::run`] looks
 //! at what is there already. So it can be stopped anywhere, and a later run changes only what it is asked to.
 
+use std::net::Ipv4Addr;
 use std::path::PathBuf;
 
 use potluck_node::cli::About;
-use potluck_proto::durable;
-use potluck_proto::human::ByteSize;
+use potluck_proto::human::{Address, ByteSize};
 use potluck_proto::invite::{Invitation, ShortToken};
+use potluck_proto::{durable, os};
 
 use super::error::{MachineError, step, unwritten};
 use super::host::{Host, Notice, Occasion, Passphrase, refuse_sudo};
 use super::nightly::Nightly;
 use super::node::OwnNode;
 use crate::archive::readable_snapshots;
+use crate::cluster::address::NodeAddress;
 use crate::session::home::DEFAULT_VAULT;
 use crate::session::{HomeError, ListedSnapshot, Session, SessionError, VaultFolder, latest};
 use crate::tasks::waiting;
@@ -34,6 +36,8 @@ pub(crate) enum Admission {
 /// The user's choices.
 pub(crate) struct JoinOptions {
     pub(crate) space: ByteSize,
+    /// Folders on further disks for the shards.
+    pub(crate) disks: Vec<PathBuf>,
     /// Further settings of the node, by the names of its flags.
     pub(crate) settings: Vec<(&'static str, String)>,
     /// What is backed up every night. With none, the nightly backup ends.
@@ -87,9 +91,11 @@ pub(crate) struct Join<'a> {
     lacks_device: bool,
 }
 
-/// The space that a new node gives by default, on a disk with `free` bytes: a quarter, in whole gigabytes.
+/// The space that a new node gives by default, on a disk with `free` bytes: a quarter, in whole gigabytes or, of a
+/// small disk, megabytes.
 pub(crate) fn usual_space(free: u64) -> u64 {
-    (free / 4 / GB).max(1) * GB
+    let unit = if free >= 4 * GB { GB } else { GB / 1000 };
+    (free / 4 / unit).max(1) * unit
 }
 
 impl<'a> Join<'a> {
@@ -135,25 +141,52 @@ impl<'a> Join<'a> {
         })
     }
 
-    /// Sets everything up, but makes no backup. Each run calls `hand_over`, until that has succeeded once.
+    /// Whether this run founds a cluster.
+    pub(crate) fn founds(&self) -> bool {
+        matches!(self.admission, Admission::Founding) && self.about.is_none()
+    }
+
+    /// Free bytes on the node's disks, with these new ones.
+    pub(crate) fn free(&self, disks: &[PathBuf]) -> Result<u64, MachineError> {
+        let mut all: Vec<PathBuf> = Vec::new();
+        for disk in self.about.iter().flat_map(|about| &about.disks).chain(disks).filter(|disk| disk.exists()) {
+            if !all.iter().any(|other| os::is_same_disk(other, disk)) {
+                all.push(disk.clone());
+            }
+        }
+        self.node.free(&all)
+    }
+
+    /// Sets up all that follows [`Join::start_node`], but makes no backup. Each run calls `hand_over`, until that has
+    /// succeeded once.
     pub(crate) async fn run<E: From<MachineError>>(
         &self,
+        about: About,
         options: &JoinOptions,
         hand_over: impl FnOnce(Secrets) -> Result<(), E>,
     ) -> Result<Joined, E> {
         let (Self { host, nightly, .. }, JoinOptions { folders, passphrase, .. }) = (self, options);
         let (is_new, backs_up) = (!self.vault.is_set_up(), !folders.is_empty());
-        let about = self.start_node(options).await?;
+        self.show_way(&about)?;
         let session = if self.needs_vault(folders) { Some(self.open_vault(passphrase).await?) } else { None };
-        if is_new && self.about.is_some() {
+        if let (Some(session), Admission::Invited(token), false) = (&session, &self.admission, is_new) {
+            let replaced = Box::pin(session.come_back(host.environment, token.clone())).await;
+            host.listener.tell(Notice::CameBack(replaced));
+        }
+        if !is_new || self.about.is_some() {
             self.use_up_token().await;
         }
+        self.claim_vault(&about)?;
         let former_latest = match &session {
             Some(session) if backs_up && !is_new && !nightly.has_device() => self.latest(session).await?,
             _ => None,
         };
         // The answers outlast a Ctrl-C at the sheet.
-        nightly.keep(folders, &[&options.secrets[..], &[host.home.path().into(), self.node.data().into()]].concat())?;
+        nightly.keep(
+            folders,
+            &[&options.secrets[..], &[host.home.path().into(), self.node.data().into()]].concat(),
+            host.environment.speed,
+        )?;
         if let Some(session) = session {
             let shown = self.sheet_shown();
             if is_new || !shown.exists() {
@@ -169,6 +202,8 @@ impl<'a> Join<'a> {
             }
             session.close().await;
         }
+        // The devices may be new.
+        self.show_way(&about)?;
         let (time, occasion) = match backs_up {
             true => (nightly.schedule(*host, &self.node, options.time)?, Occasion::Join),
             false => nightly.remove(*host).map(|()| (None, Occasion::JoinWithoutFolders))?,
@@ -179,27 +214,75 @@ impl<'a> Join<'a> {
     }
 
     /// Makes the node or changes its settings, and waits until it runs.
-    async fn start_node(&self, JoinOptions { space, settings, .. }: &JoinOptions) -> Result<About, MachineError> {
+    pub(crate) fn start_node(
+        &self,
+        JoinOptions { space, settings, disks, .. }: &JoinOptions,
+    ) -> Result<About, MachineError> {
         let given = settings.iter().map(|(flag, value)| format!("--{flag}={value}"));
         let flags: Vec<String> = given.chain([format!("--capacity={space}")]).collect();
-        self.node.prepare()?;
+        let named = self.host.environment.node.iter().flat_map(NodeAddress::places);
+        let mut doors: Vec<String> = named.map(ToString::to_string).collect();
+        self.node.prepare(disks)?;
         match (&self.about, &self.admission) {
-            (Some(_), _) => self.node.run("set", &flags, "")?,
+            (Some(about), admission) => {
+                // A member is given a token once more when it has lost the others.
+                if let Admission::Invited(token) = admission
+                    && about.members.is_none_or(|(up, all)| up < all)
+                {
+                    doors.extend(token.doors.iter().map(ToString::to_string));
+                }
+                self.node.run("set", &flags, "")?
+            }
             (None, Admission::Invited(token)) => {
                 self.host.listener.tell(Notice::Joining);
-                self.node.run("join", &[&["-".into()], &flags[..]].concat(), &token.to_string())?
+                let words = ["-".into()].into_iter().chain(flags).chain(doors.iter().map(|it| format!("--node={it}")));
+                self.node.run("join", &Vec::from_iter(words), &token.to_string())?
             }
             (None, _) => self.node.run("init", &flags, "")?,
         };
-        if self.vault.is_set_up() {
-            self.use_up_token().await;
+        for disk in disks {
+            self.node.run("disks", &[format!("--add={}", disk.display())], "")?;
         }
-        let runs_so = |about: &About| settings.is_empty() && about.capacity == Some(space.0) && about.members.is_some();
-        let about = self.node.start(!self.about.as_ref().is_some_and(runs_so))?;
+        let is_same = settings.is_empty() && disks.is_empty();
+        let runs_so = |about: &About| is_same && about.capacity == Some(space.0) && about.members.is_some();
+        let about = self.node.start(!self.about.as_ref().is_some_and(runs_so), &doors)?;
         if about.members.is_some_and(|(up, all)| up == 1 && all > 1) {
             self.host.listener.tell(Notice::CutOff { data: self.node.data() });
+        } else if !self.vault.is_set_up() && about.members.is_some_and(|(up, all)| up < all && 2 * up <= all + 1) {
+            let labels = about.known_members().map(|table| table.labels()).unwrap_or_default().into_iter();
+            let absent = labels.filter(|(node, _)| about.absent.contains(&node.to_string()));
+            self.host.listener.tell(Notice::TooFew(absent.map(|(_, label)| label).collect()));
         }
         Ok(about)
+    }
+
+    /// Lets the running node tell the others that it is at this place.
+    pub(crate) fn advertise(&self, place: &Address) -> Result<About, MachineError> {
+        self.node.run("set", &[format!("--advertise={place}")], "")?;
+        self.node.start(true, &[])
+    }
+
+    /// Lets the vault's devices on this machine find its node, whatever becomes of the machine's addresses.
+    fn show_way(&self, About { node, listen, .. }: &About) -> Result<(), MachineError> {
+        if let Ok(node) = node.parse()
+            && listen.ip().is_unspecified()
+            && self.vault.is_set_up()
+        {
+            let here = NodeAddress::from(Address::Numeric((Ipv4Addr::LOCALHOST, listen.port()).into()));
+            self.vault.keep_shortcut(&here.of(node))?;
+        }
+        Ok(())
+    }
+
+    /// A founder's vault has no invite that says whose it is.
+    fn claim_vault(&self, about: &About) -> Result<(), MachineError> {
+        let vault = self.vault.profile()?.vault;
+        if about.governs
+            && about.known_members().is_some_and(|table| table.has_shares() && table.owner(&vault).is_none())
+        {
+            self.node.run("vaults assign", &[vault.to_string(), about.node.clone()], "")?;
+        }
+        Ok(())
     }
 
     /// Voids the half of the token that this machine does not need. It would admit anybody who finds the token.

@@ -6,7 +6,6 @@ use std::path::PathBuf;
 use std::process::Stdio;
 
 use potluck_node::cli::About;
-use potluck_proto::member::MemberTable;
 use serde::Serialize;
 
 use super::error::{MachineError, Obstacle};
@@ -94,9 +93,7 @@ impl<'a> Leave<'a> {
     /// The best addresses of members that stay. Any one of them may be away.
     pub(crate) fn other_members(&self) -> Option<Vec<String>> {
         let about = self.about.as_ref()?;
-        let mut table = MemberTable::new(about.cluster.parse().ok()?);
-        table.merge(&Members::decode_table(&about.table)?);
-        let doors = table.doors(None, |node| node.to_string() != about.node);
+        let doors = about.known_members()?.doors(None, |node| node.to_string() != about.node);
         (!doors.is_empty()).then(|| doors.iter().map(|(_, door)| door.to_string()).collect())
     }
 }

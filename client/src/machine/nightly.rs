@@ -7,6 +7,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use potluck_proto::durable;
+use potluck_proto::human::ByteSize;
 use potluck_proto::text::toml::set;
 use potluck_proto::text::{Text, complaint};
 use serde::Deserialize;
@@ -20,7 +21,7 @@ use super::retiring::Retiring;
 use super::service;
 use crate::dates::time_of_day;
 use crate::session::home::{DEFAULT_VAULT, expanded};
-use crate::session::{Session, SessionError, VaultFolder};
+use crate::session::{Session, SessionError, Speed, VaultFolder};
 use crate::tasks::waiting;
 use crate::vault::keyfile::Protection;
 
@@ -190,8 +191,13 @@ impl Nightly {
     }
 
     /// Writes the profile. Its folders are also the default of the next `join`.
-    pub(super) fn keep(&self, folders: &[PathBuf], secrets: &[PathBuf]) -> Result<(), MachineError> {
-        let (path, text) = (self.profile(), self.text(folders, secrets)?);
+    pub(super) fn keep(&self, folders: &[PathBuf], secrets: &[PathBuf], speed: Speed) -> Result<(), MachineError> {
+        let (path, mut text) = (self.profile(), self.text(folders, secrets)?);
+        for (key, limit) in [("limit-upload", speed.upload), ("limit-download", speed.download)] {
+            if let Some(limit) = limit {
+                text = set(&text, None, key, &format!("\"{}\"", ByteSize(limit))).map_err(at(&path))?;
+            }
+        }
         durable::replace(&path, text.as_bytes()).map_err(unwritten(&path))
     }
 

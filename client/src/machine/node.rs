@@ -12,7 +12,9 @@ use std::time::{Duration, Instant};
 
 use potluck_node::cli::About;
 use potluck_node::identity::{Identity, IdentityError};
+use potluck_node::store::segments::disk::shelves;
 use potluck_proto::human::{ByteSize, Span};
+use potluck_proto::text::same_name;
 use potluck_proto::{durable, os};
 use rustix::process::{Pid, Signal, geteuid, getuid, kill_process};
 
@@ -70,6 +72,8 @@ pub(crate) struct InviteOptions<'a> {
     pub(crate) zone: Option<&'a str>,
     pub(crate) quota: Option<ByteSize>,
     pub(crate) valid_for: Span,
+    /// The machine in whose place the friend's joins.
+    pub(crate) replace: Option<&'a str>,
 }
 
 impl<'a> OwnNode<'a> {
@@ -114,10 +118,10 @@ impl<'a> OwnNode<'a> {
         copy.map_or_else(program, Ok)
     }
 
-    /// Free bytes on the node's disk.
-    pub(crate) fn free(&self) -> Result<u64, MachineError> {
+    /// Free bytes on the `disks`, or without any on the node's own.
+    pub(super) fn free(&self, disks: &[PathBuf]) -> Result<u64, MachineError> {
         let nearest = self.data.ancestors().find(|folder| folder.exists()).unwrap_or(&self.data);
-        Ok(os::disk_space(nearest).map_err(step("cannot find the node's disk"))?.free)
+        Ok(shelves::space(nearest, disks).map_err(step("cannot find the node's disk"))?.free)
     }
 
     /// This program, run by root or by this user.
@@ -134,7 +138,7 @@ impl<'a> OwnNode<'a> {
     fn command(&self, verb: &str) -> Result<Command, MachineError> {
         let is_closed = rustix::fs::access(&self.data, rustix::fs::Access::WRITE_OK).is_err();
         let mut command = Self::own_command(self.is_service() && is_closed)?;
-        command.args(["node", verb, "--data"]).arg(&self.data);
+        command.arg("node").args(verb.split(' ')).arg("--data").arg(&self.data);
         Ok(command)
     }
 
@@ -157,11 +161,29 @@ impl<'a> OwnNode<'a> {
 
     /// Makes a token that admits a friend's node and vault.
     pub(crate) fn invite(&self, options: &InviteOptions<'_>) -> Result<String, MachineError> {
-        self.about()?.ok_or(MachineError::NoNode)?.members.ok_or(MachineError::Stopped)?;
         let mut flags = vec!["--both".into(), format!("--valid-for={}", options.valid_for)];
         flags.extend(options.zone.map(|zone| format!("--zone={zone}")));
         flags.extend(options.quota.map(|quota| format!("--quota={quota}")));
-        Ok(self.run("invite", &flags, "")?.trim().into())
+        flags.extend(options.replace.map(|machine| format!("--replace={machine}")));
+        self.invites(&flags)
+    }
+
+    /// What `potluck node invite` prints with these flags.
+    pub(crate) fn invites(&self, flags: &[String]) -> Result<String, MachineError> {
+        self.about()?.ok_or(MachineError::NoNode)?.members.ok_or(MachineError::Stopped)?;
+        Ok(self.run("invite", flags, "")?.trim().into())
+    }
+
+    /// The absent members that have this name or zone, each with its id and label.
+    pub(crate) fn absent_namesakes(&self, name: &str) -> Result<Vec<(String, String)>, MachineError> {
+        let Some(about) = self.about()? else { return Ok(Vec::new()) };
+        let Some(table) = about.known_members() else { return Ok(Vec::new()) };
+        let mut labels = table.labels();
+        labels.retain(|node, _| {
+            let mut names = table.record(node).map(|record| record.cert.zone()).into_iter().chain(table.name(node));
+            names.any(|known| same_name(known, name)) && about.absent.contains(&node.to_string())
+        });
+        Ok(labels.into_iter().map(|(node, label)| (node.short(), label)).collect())
     }
 
     /// The 24 words of the cluster's key, if this node has it.
@@ -184,19 +206,24 @@ impl<'a> OwnNode<'a> {
     }
 
     /// Makes the node's folder, and all that the service needs.
-    pub(super) fn prepare(&self) -> Result<(), MachineError> {
+    pub(super) fn prepare(&self, disks: &[PathBuf]) -> Result<(), MachineError> {
         if self.is_service() {
-            self.service(&["prepare"])?;
+            let disks = Vec::from_iter(disks.iter().map(|disk| format!("--disk={}", disk.display())));
+            self.service(&Vec::from_iter(["prepare"].into_iter().chain(disks.iter().map(String::as_str))))?;
         }
         let own = self.home.join(OWN);
         let mut missing = [&self.home, &self.data].into_iter().filter(|folder| !folder.exists());
         let made = missing.try_for_each(|folder| durable::make_folder(folder));
+        let apart = Some(&self.data).filter(|data| !data.starts_with(&self.home));
+        for folder in [&self.home].into_iter().chain(apart).chain(disks).filter(|folder| os::lacks_modes(folder)) {
+            self.listener.tell(Notice::NoModes { folder, has_keys: !disks.contains(folder) });
+        }
         let linked = || if own.exists() { Ok(()) } else { std::os::unix::fs::symlink(&self.data, &own) };
         made.and_then(|()| linked()).map_err(step(format!("cannot make {}", human::path(&self.data))))
     }
 
-    /// Starts the node, `anew` even if it runs, and waits until it answers.
-    pub(super) fn start(&self, anew: bool) -> Result<About, MachineError> {
+    /// Starts the node, `anew` even if it runs, and waits until it answers. It looks for members at the `doors`.
+    pub(super) fn start(&self, anew: bool, doors: &[String]) -> Result<About, MachineError> {
         if self.is_service() {
             let user = format!("--user={}", getuid().as_raw());
             self.service(&[&["start", &user][..], if anew { &["--anew"] } else { &[] }].concat())?;
@@ -209,6 +236,9 @@ impl<'a> OwnNode<'a> {
                 let ended = node.try_wait().ok()??;
                 Some(MachineError::DoesNotStart(last_words().unwrap_or_else(|| ended.to_string())))
             })?;
+        }
+        if !doors.is_empty() {
+            self.listener.tell(Notice::Met(self.run("meet", &[&["--".into()], doors].concat(), "")));
         }
         match self.ask_about(&["--wait".into()])? {
             Some(about) if about.leaves => Err(MachineError::Leaving(self.data.clone())),

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use potluck_node::identity;
+use potluck_node::store::segments::disk::shelves::SHELF;
 use potluck_proto::durable;
 
 use super::SERVICE_DATA;
@@ -17,6 +18,11 @@ use super::error::{MachineError, step, unwritten};
 const UNIT: &str = "potluck-node.service";
 const OUR_UNIT: &str = "/etc/systemd/system/potluck-node.service";
 const OUR_SYSCTL: &str = "/etc/sysctl.d/60-potluck.conf";
+const OUR_DISKS: &str = "/etc/systemd/system/potluck-node.service.d/disks.conf";
+
+/// The ids of the users that linger only for their backups, one on a line.
+const OUR_LINGERERS: &str = "/var/lib/potluck-lingerers";
+
 const PACKAGED: [&str; 2] = ["/usr/lib/systemd/system", "/lib/systemd/system"];
 
 /// Where the unit expects the program. It cannot see home folders.
@@ -96,10 +102,49 @@ fn is_newer(program: &str) -> bool {
     said.is_ok_and(|said| numbers(&String::from_utf8_lossy(&said.stdout)) > numbers(VERSION))
 }
 
-/// Makes the node's user, folder and unit.
-pub(crate) fn prepare(tell: impl Fn(ServiceNotice)) -> Result<(), MachineError> {
+/// The settings for the sockets' buffers, but for those that would lower what the machine has.
+fn raised_buffers() -> String {
+    let lowers = |line: &str| {
+        let (key, wanted) = line.split_once(" = ")?;
+        let present = fs::read_to_string(Path::new("/proc/sys").join(key.replace('.', "/"))).ok()?;
+        Some(present.trim().parse::<u64>().ok()? > wanted.parse().ok()?)
+    };
+    include_str!("service/sysctl")
+        .lines()
+        .filter(|line| lowers(line) != Some(true))
+        .flat_map(|line| [line, "\n"])
+        .collect()
+}
+
+/// Adds a line to one of our files, unless it is there. A new file begins with `head`.
+fn append(path: &str, head: &str, line: &str) -> Result<(), MachineError> {
+    let old = durable::read(Path::new(path))?
+        .map_or_else(|| [MARK, head].concat(), |old| String::from_utf8_lossy(&old).into());
+    if old.lines().any(|known| known == line) {
+        Ok(())
+    } else {
+        write(path, format!("{old}{line}\n").as_bytes(), 0o644)
+    }
+}
+
+/// Makes the node's folder on a disk, and lets the service see that folder alone.
+fn open_disk(disk: &Path) -> Result<(), MachineError> {
+    let shelf = disk.join(SHELF);
+    let is_plain = |path: &&str| !path.contains(|letter: char| letter.is_control() || "\"\\:%".contains(letter));
+    let shelf = shelf.to_str().filter(is_plain).ok_or_else(|| {
+        MachineError::Process(format!("systemd cannot name {disk:?}: mount the disk at a path without quotes, : and %"))
+    })?;
+    let no_owner = "the node's user cannot own a folder on that disk. One with exFAT has no owners: format it with ext4, \
+                    or mount it with uid=potluck,gid=potluck";
+    call("install", &["-d", "-o", "potluck", "-g", "potluck", "-m", "0700", shelf]).map_err(step(no_owner))?;
+    append(OUR_DISKS, "[Service]\nProtectHome=tmpfs\n", &format!("BindPaths=\"-{shelf}\""))
+}
+
+/// Makes the node's user, folder and unit, and lets it use these further `disks`.
+pub(crate) fn prepare(disks: &[PathBuf], tell: impl Fn(ServiceNotice)) -> Result<(), MachineError> {
     run(Command::new("systemd-sysusers").arg("-"), include_str!("service/user"))?;
     call("install", &["-d", "-o", "potluck", "-g", "potluck", "-m", "0700", SERVICE_DATA])?;
+    disks.iter().try_for_each(|disk| open_disk(disk))?;
     if is_packaged() {
         // A package that came later takes over.
         remove_ours()?;
@@ -118,7 +163,7 @@ pub(crate) fn prepare(tell: impl Fn(ServiceNotice)) -> Result<(), MachineError> 
             let _ = call("systemctl", &["try-restart", UNIT]);
         }
         write(OUR_UNIT, [MARK, include_str!("service/unit")].concat().as_bytes(), 0o644)?;
-        write(OUR_SYSCTL, [MARK, include_str!("service/sysctl")].concat().as_bytes(), 0o644)?;
+        write(OUR_SYSCTL, [MARK, &raised_buffers()].concat().as_bytes(), 0o644)?;
         // A container may not set these. The node then says in its log that its buffers are small.
         let _ = call("sysctl", &["-p", OUR_SYSCTL]);
     }
@@ -129,6 +174,10 @@ pub(crate) fn prepare(tell: impl Fn(ServiceNotice)) -> Result<(), MachineError> 
 pub(crate) fn start(user: u32, anew: bool, tell: impl Fn(ServiceNotice)) -> Result<(), MachineError> {
     call("systemctl", &["enable", UNIT])?;
     call("systemctl", &[if anew { "restart" } else { "start" }, UNIT])?;
+    let asked = Command::new("loginctl").args(["show-user", "--property=Linger", &user.to_string()]).output();
+    if !asked.is_ok_and(|said| said.stdout.starts_with(b"Linger=yes")) {
+        append(OUR_LINGERERS, "", &user.to_string())?;
+    }
     let lingers = call("loginctl", &["enable-linger", &user.to_string()]);
     if let Err(error) = lingers.and_then(|()| call("systemctl", &["start", &format!("user@{user}.service")])) {
         tell(ServiceNotice::NoLinger(error));
@@ -142,6 +191,14 @@ pub(crate) fn remove(erase: bool) -> Result<(), MachineError> {
         call("systemctl", &["disable", "--now", UNIT])?;
     }
     remove_ours()?;
+    if let Ok(users) = fs::read_to_string(OUR_LINGERERS) {
+        // Where this fails, lingering could not be switched on either, or the user is gone.
+        users.lines().skip(1).for_each(|user| _ = call("loginctl", &["disable-linger", user]));
+        fs::remove_file(OUR_LINGERERS)?;
+    }
+    if erase && is_ours(OUR_DISKS) {
+        fs::remove_file(OUR_DISKS)?;
+    }
     call("systemctl", &["daemon-reload"])?;
     if erase { erase_node(Path::new(SERVICE_DATA)) } else { Ok(()) }
 }

@@ -1,11 +1,12 @@
 //! What `potluck join` and `leave` ask of a data folder. They may have to ask through `sudo`, so the answer is JSON.
 
 use std::net::SocketAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
 use potluck_proto::durable;
+use potluck_proto::id::NodeId;
 use potluck_proto::member::MemberTable;
 use potluck_proto::wire::{self, StatusReply};
 use prost::Message;
@@ -15,6 +16,7 @@ use tokio::time::{Instant, sleep};
 use super::{DONE, Operator, Own};
 use crate::config::ConfigArgs;
 use crate::identity::{self, Identity, IdentityError, TABLE};
+use crate::store::segments::disk::{STORE_FOLDER, shelves};
 
 /// How long a node that has started may take to find another member.
 const START: Duration = Duration::from_secs(20);
@@ -26,7 +28,7 @@ const PAUSE: Duration = Duration::from_millis(100);
 pub struct AboutArgs {
     #[command(flatten)]
     own: Own,
-    /// Wait until the node runs and reaches another member
+    /// Wait until the node runs, reaches another member, and has heard from the router
     #[arg(long)]
     wait: bool,
 }
@@ -42,14 +44,32 @@ pub struct About {
     pub governs: bool,
     /// The bytes that its settings offer.
     pub capacity: Option<u64>,
+    /// The address that it is set to listen on.
+    pub listen: SocketAddr,
+    /// It asks the router for a port.
+    pub maps_port: bool,
+    /// The folders on further disks that hold its shards.
+    pub disks: Vec<PathBuf>,
     /// The address of its page.
     pub http: Option<SocketAddr>,
     /// The members that it reaches, and all members; `None` if it does not answer.
     pub members: Option<(u64, u64)>,
+    /// The ids of the members that it does not reach.
+    pub absent: Vec<String>,
     /// It has left, or it runs and is leaving.
     pub leaves: bool,
     /// Its member table, as the protobuf message `Table`. A stopped node's is the copy in its folder.
     pub table: Vec<u8>,
+}
+
+impl About {
+    /// Its member table, verified.
+    #[must_use]
+    pub fn known_members(&self) -> Option<MemberTable> {
+        let mut table = MemberTable::new(self.cluster.parse().ok()?);
+        table.merge(&wire::Table::decode(&self.table[..]).ok()?);
+        Some(table)
+    }
 }
 
 async fn ask(data: &Path) -> Option<(StatusReply, MemberTable)> {
@@ -67,6 +87,7 @@ pub(super) async fn about(AboutArgs { own: Own { data }, wait }: AboutArgs) -> a
     };
     let config = ConfigArgs { data: Some(data.clone()), ..ConfigArgs::default() }.load()?;
     let (over, mut members, mut table) = (Instant::now() + START, None, MemberTable::new(cert.cluster()));
+    let (mut asks_router, mut absent) = (false, Vec::new());
     let saved = durable::read(&data.join(TABLE))?.and_then(|bytes| wire::Table::decode(&bytes[..]).ok());
     table.merge(&saved.unwrap_or_default());
     let leaves = |table: &MemberTable, runs: bool| {
@@ -75,10 +96,13 @@ pub(super) async fn about(AboutArgs { own: Own { data }, wait }: AboutArgs) -> a
     // With `wait` the lock is not tried, as that could disturb a node that is starting.
     while wait || matches!(Identity::open(&data), Err(IdentityError::Locked(_))) {
         if let Some((status, present)) = ask(&data).await {
+            let is_up = |node: &NodeId| status.up.iter().any(|up| **up == node.0);
+            absent = present.electors().filter(|node| !is_up(node)).map(|node| node.to_string()).collect();
+            asks_router = status.reach.is_some_and(|reach| reach.asks_router);
             (members, table) = (Some((status.members_up, status.members)), present);
         }
         let is_ready = members.is_some_and(|(up, all)| up >= all.min(2) || leaves(&table, true));
-        if !wait || is_ready || Instant::now() >= over {
+        if !wait || (is_ready && !asks_router) || Instant::now() >= over {
             break;
         }
         sleep(PAUSE).await;
@@ -91,7 +115,11 @@ pub(super) async fn about(AboutArgs { own: Own { data }, wait }: AboutArgs) -> a
         governs,
         capacity: config.capacity,
         http: config.http,
+        listen: config.listen,
+        maps_port: config.port_mapping,
+        disks: shelves::listed(&data.join(STORE_FOLDER))?,
         members,
+        absent,
         leaves,
         table,
     };

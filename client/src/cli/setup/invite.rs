@@ -1,5 +1,6 @@
 //! `potluck invite`: one short token that admits a friend's node and vault.
 
+use std::io::IsTerminal;
 use std::path::PathBuf;
 
 use clap::Args;
@@ -7,9 +8,11 @@ use potluck_proto::human::{ByteSize, Span};
 use serde_json::json;
 
 use super::notices::host;
+use super::questions;
 use crate::ExitCode;
 use crate::cli::context::Context;
 use crate::cli::options::Options;
+use crate::cli::terminal::screen::Screen;
 use crate::human;
 use crate::machine::node::{InviteOptions, OwnNode};
 
@@ -18,12 +21,21 @@ pub(crate) struct Invite {
     /// Whom you invite. Machines under one name are taken to fail together, so data is not left to them alone
     #[arg(value_name = "NAME")]
     name: Option<String>,
-    /// How much the friend may store, parity included. Default: no limit
+    /// How much the friend may store, parity included. Default: a share that follows what the friend gives
     #[arg(long, value_name = "SIZE", value_parser = ByteSize::space)]
     quota: Option<ByteSize>,
     /// How long the token can be used
     #[arg(long, value_name = "TIME", default_value = "7d")]
     valid_for: Span,
+    /// The absent machine, by name or id, in whose place the new one joins. It then counts as lost
+    #[arg(long, value_name = "MACHINE")]
+    replace: Option<String>,
+    /// List this machine's invites that can still be used, instead of making one
+    #[arg(long, conflicts_with_all = ["name", "quota", "replace", "cancel"])]
+    list: bool,
+    /// Cancel the invites for this name, or the one with this id
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["name", "quota", "replace"])]
+    cancel: Option<String>,
     /// The node's folder, if 'potluck join' or 'found' did not set it up
     #[arg(long, value_name = "DIR", env = "POTLUCK_DATA")]
     data: Option<PathBuf>,
@@ -32,8 +44,20 @@ pub(crate) struct Invite {
 }
 
 pub(crate) fn invite(context: &Context<'_>, args: &Invite) -> anyhow::Result<ExitCode> {
-    let terms = InviteOptions { zone: args.name.as_deref(), quota: args.quota, valid_for: args.valid_for };
-    let (screen, token) = (context.screen, &OwnNode::find(host(context), args.data.clone())?.invite(&terms)?);
+    let (screen, node) = (context.screen, OwnNode::find(host(context), args.data.clone())?);
+    if let Some(flag) =
+        args.cancel.as_ref().map(|name| format!("--cancel={name}")).or(args.list.then(|| "--list".into()))
+    {
+        let said = node.invites(&Vec::from_iter([flag].into_iter().chain(screen.json.then(|| "--json".into()))))?;
+        said.lines().try_for_each(|line| screen.line(line))?;
+        return Ok(ExitCode::Success);
+    }
+    let replace = match (&args.replace, &args.name) {
+        (None, Some(name)) => offer_replacement(screen, &node, name)?,
+        (named, _) => named.clone(),
+    };
+    let (zone, replace) = (args.name.as_deref(), replace.as_deref());
+    let token = &node.invite(&InviteOptions { zone, replace, quota: args.quota, valid_for: args.valid_for })?;
     if screen.json {
         screen.object(&json!({ "token": token }))?;
     } else if screen.is_watched() {
@@ -48,4 +72,19 @@ pub(crate) fn invite(context: &Context<'_>, args: &Invite) -> anyhow::Result<Exi
         screen.line(token)?;
     }
     Ok(ExitCode::Success)
+}
+
+/// The absent machine of that name which the new one replaces, if the user says that there is one.
+fn offer_replacement(screen: &Screen, node: &OwnNode<'_>, name: &str) -> anyhow::Result<Option<String>> {
+    for (id, label) in node.absent_namesakes(name)? {
+        if !screen.is_watched() || !std::io::stdin().is_terminal() {
+            screen.warn(format!("{label} is absent: if it is gone for good, invite with '--replace {id}' instead"));
+        } else if questions::yes(
+            &format!("{label} is absent. Is it gone for good, and does the new machine replace it?"),
+            false,
+        )? {
+            return Ok(Some(id));
+        }
+    }
+    Ok(None)
 }

@@ -7,7 +7,7 @@ use crate::cli::{failure, os};
 use crate::human;
 use crate::machine::MachineError;
 use crate::machine::host::{Host, Listener, Notice, Occasion};
-use crate::machine::job::Job;
+use crate::machine::job::{Job, program};
 use crate::machine::node::needs_sudo;
 
 /// This machine, with the context's screen as its listener.
@@ -18,7 +18,9 @@ pub(super) fn host<'a>(context: &'a Context<'_>) -> Host<'a> {
 
 /// What this user types for `potluck node VERB` on the node in `data`.
 pub(super) fn node_command(verb: &str, data: &Path) -> String {
-    format!("{}potluck node {verb} --data {}", if needs_sudo(data) { "sudo " } else { "" }, human::path(data))
+    // sudo has a PATH of its own.
+    let by_sudo = || format!("sudo {}", program().map_or("potluck".into(), |path| human::path(&path)));
+    format!("{} node {verb} --data {}", if needs_sudo(data) { by_sudo() } else { "potluck".into() }, human::path(data))
 }
 
 impl Listener for Context<'_> {
@@ -32,6 +34,26 @@ impl Listener for Context<'_> {
                 let doctor = node_command("doctor", data);
                 screen.warn(format!("the node reaches no other member yet: '{doctor}' finds out why"));
             }
+            Notice::TooFew(absent) => screen.note(format!(
+                "a new vault needs more than half of the other machines. Not reached yet: {}. If one is gone for good, the \
+                 founder says so with 'potluck node lost NAME'",
+                absent.join(", ")
+            )),
+            Notice::Met(Ok(said)) => _ = screen.remark(said.trim()),
+            Notice::Met(Err(why)) => screen.warn(why),
+            Notice::CameBack(Ok(None)) => {}
+            Notice::CameBack(Ok(Some(former))) => {
+                let _ = screen.remark(format!("This machine takes the place of {former}, which counts as lost until it runs again."));
+            }
+            Notice::CameBack(Err(why)) => screen.warn(format!(
+                "the vault's former machine may still count ({why}): the founder ends that with 'potluck node lost NAME'"
+            )),
+            Notice::NoModes { folder, has_keys } => screen.warn(format!(
+                "{} is on a file system without owners, such as exFAT. {}exFAT also has no journal, so a power cut or a \
+                 pulled plug can damage the whole disk. ext4 has neither flaw",
+                human::path(folder),
+                if has_keys { "Every user of this machine can read the keys there. " } else { "" }
+            )),
             Notice::TokenLives(why) => screen.warn(format!(
                 "the token may still admit somebody else until it runs out ({why}): keep it secret, or run this again \
                  later"

@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
+use potluck_node::config::Switch;
 use potluck_proto::human::ByteSize;
 use potluck_proto::text::bare;
 
@@ -15,7 +16,7 @@ use crate::session::home::expanded;
 const GB: u64 = 1_000_000_000;
 
 /// Asks until `read` takes the answer. An empty one means `default`.
-fn ask<T>(question: &str, default: T, read: impl Fn(&str) -> Result<T, String>) -> anyhow::Result<T> {
+pub(super) fn ask<T>(question: &str, default: T, read: impl Fn(&str) -> Result<T, String>) -> anyhow::Result<T> {
     loop {
         match prompt::ask(question)?.ok_or(Interrupted)?.as_str() {
             "" => return Ok(default),
@@ -25,6 +26,12 @@ fn ask<T>(question: &str, default: T, read: impl Fn(&str) -> Result<T, String>) 
             },
         }
     }
+}
+
+/// Asks for a yes or a no.
+pub(super) fn yes(question: &str, default: bool) -> anyhow::Result<bool> {
+    let read = |answer: &str| answer.parse().map(|it: Switch| it == Switch::On).map_err(|_| "Type yes or no.".into());
+    ask(&format!("{question} [{}]: ", if default { "Y/n" } else { "y/N" }), default, read)
 }
 
 /// The space to give, on a disk with `free` bytes. The default is the `present` amount, or a quarter of them.

@@ -1,5 +1,7 @@
 //! `potluck service`: the hidden command that `join` and `leave` run through sudo.
 
+use std::path::PathBuf;
+
 use clap::Subcommand;
 
 use crate::machine::service::{self, PROGRAM, ServiceNotice, VERSION};
@@ -7,7 +9,11 @@ use crate::machine::service::{self, PROGRAM, ServiceNotice, VERSION};
 #[derive(Debug, Subcommand)]
 pub(crate) enum Service {
     /// Make the node's user, folder and unit
-    Prepare,
+    Prepare {
+        /// A folder on a further disk for its shards
+        #[arg(long)]
+        disk: Vec<PathBuf>,
+    },
     /// Start the node, now and at boot
     Start {
         /// The user whose timers should run without a login
@@ -28,7 +34,7 @@ pub(crate) enum Service {
 impl Service {
     pub(crate) fn run(self) -> anyhow::Result<()> {
         match self {
-            Self::Prepare => service::prepare(tell)?,
+            Self::Prepare { disk } => service::prepare(&disk, tell)?,
             Self::Start { user, anew } => service::start(user, anew, tell)?,
             Self::Remove { erase } => service::remove(erase)?,
         }

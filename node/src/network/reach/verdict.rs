@@ -118,7 +118,10 @@ impl Facts {
             seen_at,
             why,
             age_ms: None,
-            asks_router: self.mapping[0] == State::Asking,
+            asks_router: match self.mapping[0] {
+                State::Opened { outside, .. } => !self.is_advertised && !self.addresses.contains(&outside),
+                state => state == State::Asking,
+            },
         }
     }
 
