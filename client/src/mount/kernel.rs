@@ -25,6 +25,8 @@ const DEVICE: &str = "/dev/fuse";
 /// The program that mounts and unmounts for users other than root.
 const HELPER: &str = "fusermount3";
 
+const IN_USE: &str = "programs still use it ('fuser -vm' on it names them)";
+
 /// How long the helper may take to unmount.
 const HELPER_DEADLINE: Duration = Duration::from_secs(30);
 
@@ -118,17 +120,30 @@ impl Mountpoint {
 
     /// Unmounts. A mount in use stays, unless `at_once` detaches it: its users then lose it when its process exits.
     pub async fn unmount(&self, at_once: bool) -> Result<(), MountError> {
+        let stays = |why: String| MountError::Stays(self.named.clone(), why);
+        // The helper may be confined to certain folders, and root needs none.
+        #[cfg(target_os = "linux")]
+        if rustix::process::geteuid().is_root() {
+            use rustix::mount::{UnmountFlags, unmount};
+            let (path, how) = (self.path.clone(), if at_once { UnmountFlags::DETACH } else { UnmountFlags::empty() });
+            let done = timeout(HELPER_DEADLINE, own_thread(move || unmount(path, how | UnmountFlags::NOFOLLOW))).await;
+            match done.map_err(|_| stays("the system does not answer".into()))?? {
+                // In a container, root may lack the right that a helper has.
+                Err(Errno::PERM) => {}
+                Err(Errno::BUSY) => return Err(stays(IN_USE.into())),
+                done => return done.map_err(|error| stays(error.to_string())),
+            }
+        }
         let mut helper = Command::new(HELPER);
         helper.arg("-u").args(at_once.then_some("-z")).arg("--").arg(&self.path);
         // A second Ctrl-C must not hit the helper.
         helper.stdin(Stdio::null()).env("LC_ALL", "C").process_group(0);
-        let stays = |why: String| MountError::Stays(self.named.clone(), why);
         let done = timeout(HELPER_DEADLINE, own_thread(move || helper.output())).await;
         let done = done.map_err(|_| stays(format!("{HELPER} hangs")))??;
         let done = done.map_err(|error| stays(format!("{HELPER} cannot be run: {error}")))?;
         match String::from_utf8_lossy(&done.stderr).trim() {
             _ if done.status.success() => Ok(()),
-            said if said.ends_with("busy") => Err(stays("programs still use it ('fuser -vm' on it names them)".into())),
+            said if said.ends_with("busy") => Err(stays(IN_USE.into())),
             said => Err(stays(said.into())),
         }
     }
@@ -152,6 +167,10 @@ impl Mountpoint {
             }
             self.unmount(true).await?;
             tell(News::Cleared);
+        }
+        // A look into the folder would wait for this very mount.
+        if mount_table::at(&self.path).is_some_and(|mount| mount.is_automount) {
+            return Err(wrong("a vault cannot be mounted on demand: replace x-systemd.automount with _netdev,nofail"));
         }
         let unreadable = |error: io::Error| match error.kind() {
             io::ErrorKind::NotConnected => wrong(&format!("an earlier mount has died there: run {HELPER} -u on it")),

@@ -11,6 +11,8 @@ pub struct Mount {
     pub path: PathBuf,
     /// It was mounted by `potluck mount`.
     pub is_vault: bool,
+    /// An automounter waits here.
+    pub is_automount: bool,
     pub read_only: bool,
 }
 
@@ -36,6 +38,7 @@ fn parse(line: &[u8]) -> Option<Mount> {
         path: unescaped(path)?,
         // The type is "fuse" if root has mounted it, and "fuse.potluck" otherwise.
         is_vault: kind.starts_with(b"fuse") && source == b"potluck",
+        is_automount: kind == b"autofs",
         read_only: options.starts_with(b"ro"),
     })
 }
@@ -60,7 +63,10 @@ mod tests {
     fn a_line_of_the_table_is_read() {
         let line = br"41 29 0:52 / /mnt/my\040a\134b ro,nosuid shared:7 - fuse.potluck potluck ro,user_id=0";
         let path = r"/mnt/my a\b".into();
-        assert_eq!(parse(line), Some(Mount { identity: b"41 0:52".into(), path, is_vault: true, read_only: true }));
+        assert_eq!(
+            parse(line),
+            Some(Mount { identity: b"41 0:52".into(), path, is_vault: true, is_automount: false, read_only: true })
+        );
         let other = parse(b"42 29 0:53 / /mnt rw - tmpfs potluck rw").unwrap();
         assert!(!other.is_vault && !other.read_only && parse(b"").is_none());
     }
