@@ -61,8 +61,9 @@ spec:
             - {name: POTLUCK_CAPACITY, value: 90GB}
             - name: POD_IP
               valueFrom: {fieldRef: {fieldPath: status.podIP}}
-            - {name: POTLUCK_ADVERTISE, value: "$(POD_IP):4701"}
-            - {name: POTLUCK_HTTP, value: "$(POD_IP):4702"}
+            # The brackets are needed for IPv6, and allowed for IPv4.
+            - {name: POTLUCK_ADVERTISE, value: "[$(POD_IP)]:4701"}
+            - {name: POTLUCK_HTTP, value: "[$(POD_IP)]:4702"}
             # Each machine is a failure domain of its own. A node keeps the one that it joined with.
             - name: POTLUCK_ZONE
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
@@ -103,5 +104,7 @@ metadata:
   name: potluck
 spec:
   maxUnavailable: 1
+  # Without a majority no node is ready, and no machine could be drained.
+  unhealthyPodEvictionPolicy: AlwaysAllow
   selector:
     matchLabels: {app.kubernetes.io/name: potluck}
