@@ -152,3 +152,10 @@ fn what_is_rare_is_as_a_large_sample_shows() {
     let [_, middle, _] = model.rare_by(200).unwrap().yearly_loss();
     assert!(lost > 10 && (0.4..2.5).contains(&(middle / found)), "{lost} lost, {found:e} a year, {middle:e}");
 }
+
+#[test]
+fn a_stripe_as_wide_as_the_cluster_is_rebuilt_on_newcomers() {
+    let churn = random(0.2, DAY / 3, Some(700 * DAY));
+    let [_, middle, _] = Model { files: 1, ..model("2+3", 5, churn) }.rare_by(200).unwrap().yearly_loss();
+    assert!(middle > 0.0 && middle < 2e-4, "{middle:e}");
+}

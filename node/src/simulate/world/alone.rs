@@ -5,19 +5,20 @@ use std::collections::{BTreeSet, BinaryHeap};
 use rand::SeedableRng;
 use rand::rngs::Xoshiro256PlusPlus;
 
-use super::{Churn, Event, File, Node, Report, Reverse, Stripe, World, number_of};
+use super::{Churn, DAY, Event, File, Node, Report, Reverse, Stripe, World, number_of};
 
 /// The smallest fraction of the budget left for an isolated stripe, however busy the nodes are.
 const BUDGET_LEFT_MIN: f64 = 0.01;
 
 impl World<'_> {
     /// A copy of the world with only this stripe. The other stripes' repairs keep the share of the budget that they
-    /// have used so far. The ring no longer changes.
+    /// have used so far. Only a small ring goes on changing: there, a repair may need the newcomers.
     pub(in crate::simulate) fn alone(&self, number: usize) -> Self {
         let Report { repaired, .. } = self.report;
         let busy = repaired / (self.model.budget as f64 * self.now as f64 * self.members() as f64).max(1.0);
         let stripe = Stripe { unreadable: None, look: None, taken: false, ..self.stripes[number].clone() };
         let nodes = self.nodes.iter().map(|node| Node { held: Vec::new(), job: None, queue: BTreeSet::new(), ..*node });
+        let is_small = self.members() < 2 * self.model.scheme.n();
         let mut world = Self {
             model: self.model,
             rng: self.rng.clone(),
@@ -25,7 +26,7 @@ impl World<'_> {
             nodes: nodes.collect(),
             ring: self.ring.clone(),
             present: self.present.clone(),
-            on_ring: Vec::new(),
+            on_ring: if is_small { self.on_ring.clone() } else { Vec::new() },
             stripes: Vec::new(),
             files: vec![File::default()],
             scale: self.scale / (1.0 - busy).max(BUDGET_LEFT_MIN),
@@ -36,6 +37,9 @@ impl World<'_> {
         stripe.shards.iter().for_each(|shard| world.nodes[shard.node].held.push(0));
         world.stripes.push(stripe);
         world.judge(0);
+        if is_small {
+            world.at(self.now.next_multiple_of(DAY), Event::Day);
+        }
         world
     }
 
