@@ -1,0 +1,224 @@
+# README's way, with each friend behind a router, and what time does to it.
+# shellcheck shell=bash source=/dev/null disable=SC2154 # tests/cases/run and lab.bash set the variables.
+source "$cases/lab.bash"
+
+# These nodes leave the case's process group.
+trap 'awk 1 "$here"/*/keys/.node.pid 2>/dev/null | xargs -r kill -9 2>/dev/null || true' EXIT
+
+# at NAME COMMAND...: that person runs it, on the host of that name.
+at() { HOME=$here/$1 POTLUCK_HOME=$here/$1/keys on "$1" "${@:2}"; }
+typing() { NO_COLOR=1 at "$1" python3 "$cases/terminal.py" "${@:2}"; }
+photo() { mkdir -p "$1/Photos"; head -c 300k /dev/urandom >"$1/Photos/cat.jpg"; }
+house() { behind "$1" keeps; photo "$1"; }
+outside() { echo "${ip4[$1-router]}"; }
+forwards() { on "$1-router" nft add rule inet router forwarded iifname out udp dport 4701 dnat ip to "${ip4[$1]}"; }
+counts() { at "$1" potluck node status | grep -F " $2 up of"; }
+enters() { at "$1" potluck "${@:2}" --yes --no-service --space 1GB --name "$1" --sheet "$1.txt" --folder Photos; }
+crashes() { kill -9 "$(<"$1/keys/.node.pid")"; }
+backs_up() {
+    photo "$1"
+    at "$1" timeout 60 potluck run "$1/keys/default/nightly.toml"
+    at "$1" potluck dump latest "$here/$1/Photos/cat.jpg" | cmp - "$1/Photos/cat.jpg"
+}
+loops_back() {
+    on "$1-router" nft "add rule inet router forwarded ip daddr $(outside "$1") udp dport 4701 dnat ip to ${ip4[$1]}
+        add rule inet router leaving iifname in oifname in masquerade"
+}
+
+# readme [PATTERN ANSWER]...: its three commands, with these answers about the way in.
+readme() {
+    local usual=('How much space' 1GB 'Which folders' Photos 'A passphrase' '') sheet=('type word ([0-9]+) ' WORD) token
+    needs python3
+    # Without systemd, the commands install nothing.
+    mount -t tmpfs run /run
+    house bob
+    ends 0 typing ann "${usual[@]}" "$@" "${sheet[@]}" 'Press Enter' '' -- potluck found
+    ends 0 typing ann -- potluck invite bob
+    never_says warning
+    token=$(sed -n 's/^potluck join //p' "$here.said")
+    ends 0 typing bob "${usual[@]}" "${sheet[@]}" -- potluck join "$token"
+    says 'join --port-mapping'
+    backs_up bob
+    backs_up ann
+    grep -F "$(outside ann):4701" <(at ann potluck vault sheet)
+}
+
+case_readme_with_a_forwarded_port() {
+    lab
+    house ann
+    forwards ann
+    readme 'ask your router' '' 'outside name' "${ip4[ann]}" 'outside name' "$(outside ann)"
+}
+
+case_readme_with_a_forwarded_port_and_loop_back() {
+    lab
+    house ann
+    forwards ann
+    loops_back ann
+    readme 'ask your router' no 'outside name' "$(outside ann)"
+}
+
+case_readme_with_a_mapped_port() {
+    lab
+    house ann
+    obliging ann-router upnp
+    readme 'ask your router' ''
+}
+
+case_readme_with_a_mapped_port_and_loop_back() {
+    lab
+    house ann
+    # The router's service rewrites the chain `forwarded`, so this one has a chain of its own.
+    on ann-router nft "add chain inet router back { type nat hook prerouting priority -101; }
+        add rule inet router back iifname in ip daddr $(outside ann) udp dport 4701 dnat ip to ${ip4[ann]}
+        add rule inet router leaving iifname in oifname in masquerade"
+    obliging ann-router pcp
+    readme 'ask your router' yes
+}
+
+case_a_token_for_the_own_house_says_so_and_works_with_an_address() {
+    lab
+    house ann
+    house bob
+    forwards ann
+    enters ann found
+    token=$(at ann potluck invite bob 2>warning)
+    grep 'only inside this network' warning
+    ends 1 enters bob join "$token"
+    says 'only inside.*UDP.*--node'
+    enters bob join "$token" --node "$(outside ann)" --limit-upload 5MB
+    backs_up bob
+    grep 'limit.upload = "5MB"' bob/keys/default/nightly.toml
+    grep 'limit.upload = "5MB"' bob/keys/.node/node.toml
+}
+
+club() {
+    lab
+    for name in ann bob cat dan; do house $name; done
+    forwards ann
+    enters ann found --advertise "$(outside ann)"
+    for name in bob cat dan; do enters $name join "$(at ann potluck invite $name)"; done
+    for name in ann bob cat dan; do eventually counts $name 4; done
+}
+
+case_backups_go_on_while_the_only_open_machine_is_dead() {
+    club
+    for name in bob cat dan; do backs_up $name; done
+    crashes ann
+    eventually counts bob 3
+    for name in bob cat dan; do backs_up $name; done
+    ends 5 at bob potluck node doctor
+    says 'UDP.*node meet'
+}
+
+case_one_command_heals_a_move_of_the_only_open_machine() {
+    club
+    # The move takes long enough for all connections to end.
+    crashes ann
+    renumber ann-router
+    at ann potluck join --yes --no-backup
+    eventually counts bob 3
+    for name in ann bob; do grep 'node meet' <(at $name potluck status); done
+    at bob potluck node meet "$(outside ann)"
+    local began=$SECONDS
+    for name in ann bob cat dan; do eventually counts $name 4; done
+    [ $((SECONDS - began)) -le 60 ]
+    backs_up dan
+    backs_up ann
+}
+
+pair() {
+    lab
+    for name in ann bob; do host $name; photo $name; done
+    enters ann found
+    enters bob join "$(at ann potluck invite bob)"
+}
+is_wiped() {
+    crashes bob
+    rm -r bob/keys
+    eventually counts ann "${1:-1}"
+}
+
+case_an_invite_offers_to_replace_an_absent_machine() {
+    needs python3
+    pair
+    ends 1 at ann potluck invite --replace bob
+    is_wiped
+    rm bob.txt
+    ends 5 at ann potluck put ann/Photos/cat.jpg /
+    says 'Absent: "bob".*node lost'
+    ends 0 typing ann 'replace it' y -- potluck invite bob
+    enters bob join "$(sed -n 's/^potluck join //p' "$here.said")"
+    at ann potluck node status | grep '2 up of 2'
+    at ann potluck backup ann/Photos
+    # One of two is no majority, so it cannot rule out that newer commits are gone.
+    at ann potluck prune --accept-loss
+    backs_up ann
+}
+
+case_a_recovered_vault_replaces_its_machine_by_itself() {
+    pair
+    for _ in 1 2; do
+        is_wiped
+        at bob potluck vault recover --sheet bob.txt --no-passphrase
+        ends 0 enters bob join "$(at ann potluck invite bob)"
+        says 'takes the place of "bob"'
+    done
+    at ann potluck node status | grep '2 up of 2'
+    at ann potluck backup ann/Photos
+    # One of two is no majority, so it cannot rule out that newer commits are gone.
+    at ann potluck prune --accept-loss
+    backs_up ann
+    backs_up bob
+}
+
+case_a_delegate_replaces_a_machine_while_the_founder_is_away() {
+    pair
+    for name in cat dan; do
+        host $name
+        photo $name
+        enters $name join "$(at ann potluck invite $name)"
+    done
+    at ann potluck node delegate cat
+    eventually at cat potluck invite
+    is_wiped 3
+    crashes ann
+    eventually counts cat 2
+    rm bob.txt
+    enters bob join "$(at cat potluck invite --replace bob)"
+    at cat potluck node status | grep '3 up of 4'
+}
+
+case_invites_are_listed_and_cancelled() {
+    pair
+    token=$(at ann potluck invite cat)
+    at ann potluck invite dan
+    ends 0 at ann potluck invite --list
+    says '"cat": a machine and a vault'
+    never_says bob
+    at ann potluck invite --cancel Cat
+    ends 1 at ann potluck invite --cancel cat
+    same "$(at ann potluck invite --list --json | wc -l)" 1
+    ends 1 at bob potluck node join "$token" --data other
+    says cancelled
+}
+
+case_a_name_is_found_although_the_first_name_server_is_silent() {
+    needs dnsmasq
+    lab
+    host ann
+    host bob
+    found_on ann --advertise nas.example.org
+    on bob nft 'add table ip t; add chain ip t in { type filter hook input priority 0; }
+        add rule ip t in ip daddr 127.0.0.53 drop'
+    printf 'nameserver 127.0.0.53\nnameserver 127.0.0.54\n' >resolv.conf
+    mount --bind resolv.conf /etc/resolv.conf
+    vault_on bob
+    stop ann
+    renumber ann
+    start_on ann
+    on bob dnsmasq --no-daemon --conf-file=/dev/null --no-resolv --bind-interfaces --listen-address=127.0.0.54 \
+        --local=/example.org/ --host-record="nas.example.org,${ip4[ann]}" &
+    on bob potluck snapshots
+    on bob potluck vault recover --home new --sheet sheet.txt --at nas.example.org --no-passphrase
+}

@@ -1,0 +1,102 @@
+# Each member may take what it brings.
+# shellcheck shell=bash disable=SC2154 # tests/cases/run sets the variables.
+
+# These nodes leave the case's process group.
+trap 'awk 1 "$here"/*/keys/.node.pid 2>/dev/null | xargs -r kill -9 2>/dev/null || true' EXIT
+
+as() { HOME=$here/$1 POTLUCK_HOME=$here/$1/keys potluck "${@:2}"; }
+# enters NAME PORT SPACE found|join [WORD...]
+enters() {
+    mkdir -p "$1/f"
+    as "$1" "${@:4}" --yes --no-service --listen "$loopback:$2" --http off --space "$3" --name "$1" --sheet "$1.txt" \
+        --no-folders
+}
+noise() { head -c "$2" /dev/urandom >"$1"; }
+figure() { as "$1" stats --json | grep -oP "\"$2\":\K\d+"; }
+
+club() {
+    enters ann 4811 200MB found
+    enters bob 4812 200MB join "$(as ann invite bob)"
+    enters hog 4813 10MB join "$(as ann invite hog)"
+}
+
+case_who_gives_little_is_stopped_before_the_upload_and_the_others_go_on() {
+    club
+    for n in 1 2 3 4 5 6; do noise hog/f/$n 20M; done
+    ends 1 as hog backup hog/f
+    says 'up to 120 MiB.*room for.*before the upload.*--space'
+    [ "$(figure hog leftover_bytes)" -lt 1000000 ]
+    # What shrinks, or is there twice, is not refused for its size.
+    rm hog/f/[2-6]
+    cp hog/f/1 hog/f/2
+    seq 100000 | sed 's/.*/a line that comes again and again, and again and again/' >text
+    for n in $(seq 20); do cat text; done >hog/f/text
+    as hog backup hog/f
+    noise bob/f/film 50M
+    as bob backup bob/f
+    as bob status >said || true
+    grep -E '^bob \(you\) +191 MiB' said
+    grep '^hog ' said
+}
+
+case_the_founder_grants_more_or_switches_shares_off() {
+    club
+    noise hog/f/film 70M
+    ends 1 as hog put hog/f/film /
+    [ "$(figure hog leftover_bytes)" -gt 20000000 ]
+    as ann node quota hog 160MB
+    # The second try uses what the first has sent, or it would not fit.
+    eventually as hog put hog/f/film /
+    as ann node quota hog 0 | grep share
+    noise hog/f/more 5M
+    eventually eval "as hog node vaults | grep 'its share.*hog'"
+    ends 1 as hog put hog/f/more /
+    as hog cat film | cmp - hog/f/film
+    ends 1 as bob node shares off
+    as ann node shares off
+    eventually as hog put hog/f/more /
+}
+
+case_a_prune_frees_what_a_failed_upload_has_left() {
+    club
+    noise hog/f/film 70M
+    ends 1 as hog put hog/f/film /
+    as hog stats | grep 'left over'
+    as hog prune
+    is_free() { [ "$(figure hog leftover_bytes)" -lt 1000000 ]; }
+    eventually is_free
+}
+
+case_several_disks_are_one_machine() {
+    needs root mounts
+    for disk in one two; do mkdir $disk && mount -t tmpfs -o size=600M disk $disk; done
+    enters ann 4811 100MB found --disk one --disk two
+    noise ann/f/film 40M
+    as ann put ann/f/film /
+    ls one/potluck-shards/*.segment
+    ls two/potluck-shards/*.segment
+    silent find ann/keys -name '*.segment'
+    as ann backup --dry-run one 2>&1 | grep store
+    kill "$(<ann/keys/.node.pid)"
+    eventually as ann node fsck
+    mount -t tmpfs bare two
+    ends 1 as ann join --yes
+    says 'two/potluck-shards cannot be used.*mount it'
+    umount two
+    ends 1 as ann node disks --drop two
+    mv two/potluck-shards/*.segment one/potluck-shards
+    as ann node disks --drop two
+    as ann join --yes
+    as ann cat film | cmp - ann/f/film
+}
+
+case_keys_on_exfat_get_a_warning() {
+    needs root mounts mount.exfat-fuse
+    stick stick
+    # No node answers this token, so none is left running on the stick.
+    vault
+    token=$(potluck invite --data node1)
+    stop 1
+    ends 1 potluck join "$token" --home stick/keys --yes --no-service --sheet new.txt --no-folders
+    says 'exFAT. Every user of this machine can read the keys'
+}
