@@ -172,8 +172,27 @@ impl SimCluster {
 
     /// Adds a node, which does not run yet. Returns its number.
     pub async fn admit(&mut self, zone: usize, router: Option<Ports>) -> anyhow::Result<usize> {
-        let number = self.slots.len();
         let token = self.invite(false).await?;
+        self.admit_with(token, zone, router).await
+    }
+
+    /// As [`Self::admit`], in place of the absent node `former`.
+    pub async fn replace(&mut self, former: usize, router: Option<Ports>) -> anyhow::Result<usize> {
+        let invite =
+            admin::Invite { valid_for_s: 60, replaces: self.id(former).0.to_vec().into(), ..Default::default() };
+        let token = self.operate(admin::Kind::Invite(invite)).await?.token.parse()?;
+        self.admit_with(token, former, router).await
+    }
+
+    /// Switches shares on, and lets a vault count in the share of the member with this node.
+    pub async fn give_share(&mut self, vault: VaultId, number: usize) -> anyhow::Result<()> {
+        let call = admin::Assign { vault: vault.0.to_vec().into(), node: self.id(number).0.to_vec().into() };
+        self.operate(admin::Kind::Assign(call)).await?;
+        self.operate(admin::Kind::Shares(admin::Shares { on: true })).await.map(drop)
+    }
+
+    async fn admit_with(&mut self, token: InviteToken, zone: usize, router: Option<Ports>) -> anyhow::Result<usize> {
+        let number = self.slots.len();
         let data = self.new_folder()?;
         let ip = self.new_ip();
         if let Some(ports) = router {
@@ -430,7 +449,7 @@ impl SimCluster {
     }
 
     /// One call of the founder's operator.
-    async fn operate(&mut self, kind: admin::Kind) -> anyhow::Result<wire::AdminReply> {
+    pub async fn operate(&mut self, kind: admin::Kind) -> anyhow::Result<wire::AdminReply> {
         let founder = &self.slots[0];
         let (key, cert) = identity::operator(&founder.folder)?;
         let peer = Peer { key: cert.node().into(), addresses: vec![SocketAddr::new(founder.ip, PORT)] };

@@ -2,6 +2,7 @@
 
 pub mod churn;
 pub mod cluster;
+pub mod crowd;
 pub mod dashboard;
 pub mod homes;
 pub mod life;

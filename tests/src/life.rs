@@ -6,6 +6,7 @@
 
 mod acts;
 mod audit;
+mod greed;
 mod machines;
 mod members;
 mod oracle;
@@ -174,6 +175,9 @@ impl Life {
             }
             Event::Join(_) | Event::Enrol | Event::Member(..) => Ok(()),
             Event::Machines(whom, blow) => self.strike(whom, blow, rng).await,
+            Event::Glutton => self.devour(rng).await,
+            Event::UseShare(number) if number >= self.members.len() => Ok(()),
+            Event::UseShare(number) => self.use_share(number, rng).await,
             Event::Morning => self.morning().await,
             Event::Ask => {
                 self.ask(rng);
@@ -262,7 +266,13 @@ impl Life {
 
         let mut said = exit.err.clone();
         match purpose {
-            Purpose::Deed(deed) => self.conclude(deed, exit),
+            Purpose::Deed(deed) => {
+                // No member of a life needs more than its share.
+                if exit.code != 0 && said.contains(greed::REFUSED) {
+                    self.oracle.fault("a share is refused", said.clone());
+                }
+                self.conclude(deed, exit);
+            }
             Purpose::Ask(asker) => {
                 if let Some(answer) = Answer::of(&field(exit, "safety")) {
                     self.oracle.hear(&self.machines, asker, began, &answer);

@@ -91,3 +91,8 @@ fn the_same_seed_gives_the_same_life() {
     let [first, second] = [(); 2].map(|()| life::live(&script).unwrap());
     assert_eq!(first, second);
 }
+
+#[test]
+fn a_member_that_gives_nothing_and_takes_all_costs_nobody_a_share() {
+    assert_eq!(life::live(&Script::greedy(sim::seed(1))).unwrap().faults, []);
+}

@@ -9,6 +9,7 @@ mod growth;
 mod homes;
 mod inventory;
 mod load;
+mod members;
 mod memory;
 mod mount;
 mod putget;
@@ -39,6 +40,7 @@ const BENCHES: &[Bench] = &[
     ("stages", stages::run),
     ("wan", wan::run),
     ("homes", homes::run),
+    ("members", members::run),
     ("transport", transport::run),
     ("growth", growth::run),
     ("inventory", inventory::run),

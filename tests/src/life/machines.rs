@@ -10,7 +10,7 @@ use potluck_proto::transport::Limits;
 
 use super::script::{Blow, Newcomer, Script};
 use crate::cluster::{Copied, SimCluster};
-use crate::sim::{NetConfig, Network};
+use crate::sim::{NetConfig, Network, Ports};
 
 /// The founder's machine. It has an open port and the cluster's key, and it stays.
 pub(super) const FOUNDER: usize = 0;
@@ -182,6 +182,9 @@ impl Machines {
             self.all[number].is_full = false;
             self.start(number).await?;
         }
+        for number in self.those(|number, machine| machine.fate == Fate::Dead && number % 2 == 0) {
+            self.replace(number).await?;
+        }
         let is_counted = |number, machine: &Machine| machine.fate == Fate::Dead || self.is_end_forgotten(number);
         for number in self.those(|number, machine| !machine.exists() && is_counted(number, machine)) {
             // The founder refuses while it still takes the node for up. After an older image it may not know the node.
@@ -192,6 +195,16 @@ impl Machines {
             }
         }
         Ok(())
+    }
+
+    /// A new machine joins in place of a dead one, unless the founder still takes that for up or does not know it.
+    async fn replace(&mut self, former: usize) -> anyhow::Result<()> {
+        let Machine { zone, is_open, .. } = self.all[former];
+        let Ok(number) = self.cluster.replace(former, (!is_open).then_some(Ports::Kept)).await else { return Ok(()) };
+        self.all.push(Machine::new(zone, is_open));
+        self.all[former].fate = Fate::Gone;
+        self.cluster.offer(number, 200_000_000);
+        self.cluster.start(number).await
     }
 
     /// Does what services and operators do: restarts nodes that have ended, and switches off those that have left.

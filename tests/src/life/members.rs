@@ -79,7 +79,7 @@ impl Mount {
 }
 
 impl Life {
-    fn new_device(&mut self, host: String) -> anyhow::Result<Device> {
+    pub(super) fn new_device(&mut self, host: String) -> anyhow::Result<Device> {
         let cluster = &mut self.machines.cluster;
         let (ip, home) = (cluster.new_ip(), cluster.new_folder()?);
         if self.machines.all.iter().any(|machine| !machine.is_open) {
@@ -98,6 +98,8 @@ impl Life {
 
         let vault = Home::at(owner.home.clone()).vault("default")?;
         let nightly = Device { home: vault.nightly_home().path().into(), ..owner.clone() };
+        let machines = self.machines.those(|_, machine| machine.exists());
+        self.machines.cluster.give_share(vault.profile()?.vault, machines[member % machines.len()]).await?;
         self.renew_nightly(&owner).await?;
         let (home, folder) = (text(&nightly.home), text(&self.folder(member, Role::Nightly)));
         let profile = format!("home = {home:?}\nvault = \"default\"\n\n[backup]\npaths = [{folder:?}]\n");
@@ -208,7 +210,10 @@ impl Life {
 
     /// Writes a file with a new content, and returns its size.
     pub(super) fn write_file(&mut self, member: usize, path: &Path, rng: &mut StdRng) -> anyhow::Result<u64> {
-        let bytes = self.fresh_bytes(member, rng);
+        self.write_bytes(member, path, self.fresh_bytes(member, rng))
+    }
+
+    pub(super) fn write_bytes(&mut self, member: usize, path: &Path, bytes: Bytes) -> anyhow::Result<u64> {
         fs::create_dir_all(path.parent().context("a file has a folder")?)?;
         fs::write(path, &bytes)?;
         self.settle(path)?;

@@ -49,6 +49,10 @@ pub enum Event {
     Member(usize, Act),
     /// Something happens to machines.
     Machines(Whom, Blow),
+    /// A member joins that gives nothing and takes all.
+    Glutton,
+    /// The member with this number fills its share in one night.
+    UseShare(usize),
     /// Sleeping machines wake, and full disks get room.
     Morning,
     /// Somebody asks whether the data is safe.
@@ -160,7 +164,7 @@ pub enum Blow {
     Leave,
     /// Its operator calls the leave off, if it is still under way.
     Stay,
-    /// It never returns. The founder declares it lost some morning.
+    /// It never returns. The founder declares it lost some morning, or invites another in its place.
     Die,
 }
 
@@ -199,6 +203,26 @@ impl Script {
             draw.day();
         }
         Self { seed, slow_repair, steps: draw.steps }
+    }
+
+    /// A few days of four members on small disks, and a fifth that gives nothing and takes all.
+    #[must_use]
+    pub fn greedy(seed: u64) -> Self {
+        let mut draw = Draw::new(seed);
+        for _ in 1..4 {
+            let capacity = draw.rng.random_range(20_000_000..30_000_000);
+            draw.idle(2.0, Event::Join(Newcomer { capacity, shares_zone: false, router: None }));
+        }
+        for event in [Event::Enrol; 4].into_iter().chain([Event::Calm, Event::Glutton]) {
+            draw.idle(5.0, event);
+        }
+        for member in 0..4 {
+            let sleep = Event::Machines(Whom::Any(1), Blow::Sleep);
+            for event in [sleep, Event::UseShare(member), Event::Morning, Event::Leap(DAY), Event::Calm] {
+                draw.idle(5.0, event);
+            }
+        }
+        Self { seed, slow_repair: false, steps: draw.steps }
     }
 }
 

@@ -4,6 +4,7 @@
 
 mod churn;
 mod cluster;
+mod crowd;
 mod ending;
 mod excess;
 mod homes;

@@ -106,6 +106,11 @@ fn a_quota_below_what_is_stored_locks_no_vault() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let mut sim = SimCluster::found(network, seed(), quick()).await.unwrap();
         sim.grow(3, 3).await.unwrap();
+        for number in 0..3 {
+            sim.stop(number).await;
+            sim.offer(number, 120_000_000);
+            sim.start(number).await.unwrap();
+        }
         sim.settled(seconds(60)).await.unwrap();
         let session = create(&mut sim, Scheme::new(1, 2).unwrap()).await.unwrap();
         // 46 MiB on each node: more than any vault may exceed its quota by.
@@ -139,5 +144,43 @@ fn a_quota_below_what_is_stored_locks_no_vault() {
         let freed = |sim: &SimCluster| (0..3).all(|number| sim.store(number).owned(&vault) < 40_000_000);
         sim.until("what was removed is in the trash", seconds(600), freed).await.unwrap();
         compare(&session, &BTreeMap::from([("b", noise(1, 16_000_000)), ("c", noise(2, 16_000_000))])).await;
+    });
+}
+
+#[test]
+fn nodes_hold_a_device_to_its_share_without_the_founder_and_still_repair_its_data() {
+    sim::run(seed(), NetConfig::perfect(), LIMIT, |network| async move {
+        const LEN: usize = 4 << 20;
+        let scheme = Scheme::new(1, 1).unwrap();
+        let mut sim = SimCluster::found(network, seed(), quick()).await.unwrap();
+        sim.grow(3, 3).await.unwrap();
+        for number in 0..3 {
+            sim.stop(number).await;
+            sim.offer(number, 120_000_000);
+            sim.start(number).await.unwrap();
+        }
+        sim.settled(seconds(60)).await.unwrap();
+        // This writer asks for no share, like a released program.
+        let mut writer = Writer::admitted(&mut sim, seed()).await.unwrap();
+        let (vault, other) = (writer.device.vault(), create(&mut sim, scheme).await.unwrap());
+        for (vault, number) in [(vault, 1), (other.vault_id(), 2)] {
+            sim.give_share(vault, number).await.unwrap();
+        }
+        let all_know =
+            |sim: &SimCluster| sim.running().all(|node| node.core().membership.view().table.has_share(&vault));
+        sim.until("all know of the share", seconds(60), all_know).await.unwrap();
+        sim.stop(0).await;
+        while writer.put.len() < 30 && writer.put(scheme, LEN).await.is_ok() {
+            // As fast as a home's line.
+            tokio::time::sleep(seconds(3)).await;
+        }
+        let owned = sim.store(1).owned(&vault);
+        assert!((40_000_000..92_000_000).contains(&owned), "seed {}: {owned} bytes", seed());
+        store(&other, &BTreeMap::from([("photo", noise(1, LEN))])).await;
+
+        sim.start(0).await.unwrap();
+        sim.destroy(2).await;
+        let all = |sim: &SimCluster| writer.put.keys().all(|stripe| whole(sim, stripe, scheme));
+        sim.until("every stripe is whole", seconds(1800), all).await.unwrap();
     });
 }

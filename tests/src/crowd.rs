@@ -1,0 +1,46 @@
+//! Made-up members for a long member table. Each has all the entries that `potluck join` leads to.
+
+use std::ops::Range;
+
+use potluck_proto::cert::{MemberCert, VaultCert};
+use potluck_proto::decree::{Owner, Ruling};
+use potluck_proto::key::SecretKey;
+use potluck_proto::member::{MemberRecord, MemberTable};
+use potluck_proto::whereabouts::{Way, Whereabouts};
+use potluck_proto::wire;
+
+use crate::sim::seed_of;
+
+/// The entries of the members with these numbers, in their run with the number `life`. Each offers 100 GB.
+#[must_use]
+pub fn crowd(cluster: &SecretKey, numbers: Range<u64>, life: u64, left: bool) -> wire::Table {
+    let mut all = wire::Table::default();
+    for number in numbers {
+        let [key, vault] = [1, 2].map(|kind| SecretKey::from_seed(&seed_of(u64::MAX - kind, number)));
+        let (node, vault, zone) = (key.public().into(), vault.public().into(), format!("member-{number}"));
+        let record = MemberRecord {
+            cert: MemberCert::issue(cluster, node, &zone, 1 << 42, 0),
+            generation: life,
+            life,
+            addresses: vec![([192, 168, 1, 2], 4701).into(), ([203, 0, 113, number as u8], 4701).into()],
+            capacity: 100_000_000_000,
+            left,
+            leaving: left,
+            full: false,
+            fill: 0,
+            software: potluck_node::core::SOFTWARE.into(),
+        };
+        let mut one = MemberTable::new(cluster.public().into());
+        let said = Whereabouts { way: Way::Punched, name: zone.parse().ok(), ..Whereabouts::default() };
+        one.add_record(record.sign(&key));
+        one.add_whereabouts(said.sign(one.cluster(), 1, &key));
+        one.add_vault(VaultCert::issue(cluster, vault, 0, 0));
+        let wire::Table { records, whereabouts, vaults, .. } = one.to_wire();
+        all.records.extend(records);
+        all.whereabouts.extend(whereabouts);
+        all.vaults.extend(vaults);
+        all.decrees
+            .extend(one.decree(cluster.into(), [Ruling::Belongs(vault, Owner { zone, node: Some(node) })]).decrees);
+    }
+    all
+}

@@ -1,0 +1,61 @@
+//! Members that take all they can: one that gives nothing, and the others up to their shares.
+
+use std::fs;
+
+use anyhow::{Context, ensure};
+use potluck_proto::stripe::Scheme;
+use potluck_proto::wire::admin;
+use rand::Rng;
+use rand::rngs::StdRng;
+
+use super::Life;
+use super::members::text;
+use super::processes::field;
+use super::script::{Act, Role};
+
+/// The words of a refusal for want of a share.
+pub(super) const REFUSED: &str = "share or quota";
+
+/// The part of a share that one file fills. The rest is for padding, and for the later commands of the life.
+const FILLED: f64 = 0.75;
+
+impl Life {
+    /// A member comes without a machine, and backs up until not even a small file is taken.
+    pub(super) async fn devour(&mut self, rng: &mut StdRng) -> anyhow::Result<()> {
+        let invite = admin::Invite { both: true, valid_for_s: 600, ..Default::default() };
+        let token = self.machines.cluster.operate(admin::Kind::Invite(invite)).await?.token;
+        let (device, folder) = (self.new_device("glutton".into())?, self.machines.cluster.new_folder()?);
+        let [sheet, file] = ["sheet.txt", "film"].map(|name| text(&folder.join(name)));
+        let made = self.run(&device, &["vault", "create", &token, "--no-passphrase", "--sheet", &sheet]).await?;
+        ensure!(made.code == 0, "no vault: {}", made.err);
+        let (mut bytes, mut taken) = (vec![0; 4 << 20], 0);
+        while bytes.len() > 100_000 {
+            rng.fill_bytes(&mut bytes);
+            fs::write(&file, &bytes)?;
+            match self.run(&device, &["backup", &file]).await?.code {
+                0 => taken += bytes.len(),
+                _ => bytes.truncate(bytes.len() / 2),
+            }
+        }
+        ensure!(taken > 0, "an empty cluster lends nothing");
+        Ok(())
+    }
+
+    /// A member's next night has as many new bytes as `status` says that its share has left.
+    pub(super) async fn use_share(&mut self, member: usize, rng: &mut StdRng) -> anyhow::Result<()> {
+        let owner = self.members[member].devices[&Role::Owner].clone();
+        let share = field(&self.run(&owner, &["status"]).await?, "share");
+        let scheme = field(&self.run(&owner, &["vault", "scheme"]).await?, "scheme");
+        let scheme: Scheme = scheme.as_str().context("no scheme")?.parse()?;
+        let (share, taken) = share["share_bytes"].as_f64().zip(share["taken_bytes"].as_f64()).context("no share")?;
+        let mut bytes = vec![0; ((FILLED * share - taken) * scheme.k() as f64 / scheme.n() as f64) as usize];
+        ensure!(bytes.len() > 1 << 20, "a share of only {share} bytes");
+        rng.fill_bytes(&mut bytes);
+        let size = self.write_bytes(member, &self.folder(member, Role::Nightly).join("film"), bytes.into())?;
+        self.members[member].folders.entry(Role::Nightly).or_default().insert("film".into(), size);
+        let night = self.act(member, Act::Backup(Role::Nightly, false), rng).await?.context("the device is busy")?;
+        let exit = self.until_ended(night).await?;
+        ensure!(exit.code == 0, "a backup within its share is refused: {}", exit.err);
+        Ok(())
+    }
+}
