@@ -216,7 +216,7 @@ case_node_commands_find_the_node_that_has_joined() {
     says 'its share.*"ann"'
     says 'its share.*"bob"'
     as ann potluck node delegate Bob
-    as ann potluck cluster status | grep 'may invite' | grep '"ann"' | grep '"bob"'
+    grep 'may invite' <(as ann potluck cluster status) | grep '"ann"' | grep '"bob"'
     as bob potluck node set --beacon off
     as bob potluck node leave --cancel
     as bob potluck leave --yes --force

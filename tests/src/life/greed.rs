@@ -25,6 +25,7 @@ impl Life {
         let invite = admin::Invite { both: true, valid_for_s: 600, ..Default::default() };
         let token = self.machines.cluster.operate(admin::Kind::Invite(invite)).await?.token;
         let (device, folder) = (self.new_device("glutton".into())?, self.machines.cluster.new_folder()?);
+        fs::create_dir_all(&folder)?;
         let [sheet, file] = ["sheet.txt", "film"].map(|name| text(&folder.join(name)));
         let made = self.run(&device, &["vault", "create", &token, "--no-passphrase", "--sheet", &sheet]).await?;
         ensure!(made.code == 0, "no vault: {}", made.err);
