@@ -207,7 +207,9 @@ impl Disk for FolderDisk {
         }
         names.sort();
         if let Some([name, _]) = names.windows(2).find(|pair| pair[0] == pair[1]) {
-            return Err(io::Error::other(format!("{name} is on two of this node's disks: remove the shorter copy")));
+            return Err(io::Error::other(format!(
+                "{name} is on two of this node's disks: keep both, and detach the disk that is a copy"
+            )));
         }
         Ok(names)
     }

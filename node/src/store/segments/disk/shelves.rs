@@ -68,7 +68,10 @@ pub(crate) fn add(store: &Path, folder: &Path) -> io::Result<()> {
     }
     os::make_private_folder(&shelf)?;
     if fs::read_dir(&shelf)?.next().is_some() {
-        return Err(io::Error::other(format!("{} is or was in use: remove it, if no node needs it", shelf.display())));
+        return Err(io::Error::other(format!(
+            "{} is or was in use, and may hold the last copy of a backup: name another folder",
+            shelf.display()
+        )));
     }
     durable::replace(&shelf.join(SHELF), &[])?;
     durable::sync_folder(folder)?;
