@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result};
 use potluck_node::monitoring::metrics::{Description, Kind};
 use potluck_proto::verdict::State;
+use potluck_proto::whereabouts::Way;
 use serde_json::Value;
 
 /// One query of a panel, a template variable or an alert.
@@ -77,8 +78,10 @@ fn rules(kind: &str) -> Result<Vec<Query>> {
 pub fn cluster_gauges(page: &str) -> Result<Vec<Description>> {
     let gauge = |name: &str, labels| Description { name: name.into(), help: String::new(), kind: Kind::Gauge, labels };
     let states = [State::Up, State::Away, State::Lost, State::Full, State::Excluded, State::Leaving];
+    let ways = [Way::Direct, Way::Mapped, Way::Punched, Way::Relayed, Way::Nobody];
     let values = |label: &str| match label {
         "state" => states.map(|state| state.name().to_string()).to_vec(),
+        "reached" => ways.map(|way| way.name().to_string()).to_vec(),
         _ => between(page, &format!(",{label}=\""), "\""),
     };
     let labels = |text: &str| {
