@@ -93,8 +93,10 @@ impl Shares {
         let (drafts, room) = (drafts(table, disks, &books), disks.room() as f64);
         let sum = |figure: &dyn Fn(&Draft) -> f64| drafts.iter().map(figure).sum::<f64>();
         let set_aside = (PROMISED * room).min(sum(&|it| it.claim.map_or(0.0, |(usable, earned)| usable.max(earned))));
+        let held = |books: &Books| books.taken.iter().map(|entry| entry.bytes).fold(0, u64::saturating_add);
+        let beside = disks.beside_room(sum(&Draft::taken), &books.iter().map(|(node, it)| (*node, held(it))).collect());
         // What is stored stays. If some have more than was ever lent, as after a machine has gone, all shares give way.
-        let fits = |scale: f64| sum(&|it| it.taken().max(scale * it.earned())) <= room;
+        let fits = |scale: f64| sum(&|it| it.taken().max(scale * it.earned())) <= room + beside;
         let scale = largest((set_aside / sum(&Draft::earned).max(1.0)).min(1.0), fits);
         let unlent = room - set_aside - sum(&|it| (it.taken() - scale * it.earned()).max(0.0));
         let to_half = LENT_UNTIL * room - sum(&Draft::taken);

@@ -149,7 +149,8 @@ async fn list(data: &Path, json: bool) -> anyhow::Result<u8> {
 
 pub(super) async fn set_quota(args: QuotaArgs) -> anyhow::Result<u8> {
     let operator = Operator::connect(&args.own.data)?;
-    let vault = find(&operator.members().await?, &bare(&args.vault).to_ascii_lowercase())?;
+    let before = operator.members().await?;
+    let vault = find(&before, &bare(&args.vault).to_ascii_lowercase())?;
     let bytes = args.size.0;
     let call = admin::Quota { vault: Bytes::copy_from_slice(vault.as_bytes()), bytes };
     let reply = operator.admin(admin::Kind::Quota(call)).await?;
@@ -163,6 +164,11 @@ pub(super) async fn set_quota(args: QuotaArgs) -> anyhow::Result<u8> {
             vault.short(),
             args.size
         ),
+    }
+    if let Some(member) = before.owner_name(&vault).filter(|_| bytes > 0 && before.has_share(&vault)) {
+        say!(
+            "That includes parity, and takes the place of the share of {member:?}, even if that is larger. 0 undoes it."
+        );
     }
     if !reply.text.is_empty() {
         eprintln!("warning: {}", reply.text);
@@ -205,8 +211,9 @@ fn find(table: &MemberTable, digits: &str) -> anyhow::Result<VaultId> {
         all.map(|cert| cert.vault()).filter(|vault| is_named(vault) || vault.to_string().starts_with(digits));
     match (found.next(), found.next()) {
         (Some(vault), None) if !digits.is_empty() => Ok(vault),
-        (Some(_), Some(_)) => {
-            bail!("several vaults have the member or an id that begins with {digits:?}: give more digits")
+        (Some(one), Some(other)) => {
+            let ids = Vec::from_iter([one, other].into_iter().chain(found).map(|vault| vault.short())).join(" or ");
+            bail!("several vaults fit {digits:?}: name one by its id, {ids}")
         }
         _ => {
             bail!("no vault has the member or an id that begins with {digits:?}: 'potluck node vaults' lists them all")

@@ -12,6 +12,9 @@ use crate::stripe::Scheme;
 pub struct Disks {
     usable: BTreeMap<NodeId, u64>,
     room: u64,
+    /// What each node could hold if the others matched it.
+    offered: BTreeMap<NodeId, u64>,
+    shards: usize,
 }
 
 impl Disks {
@@ -19,10 +22,10 @@ impl Disks {
     #[must_use]
     pub fn of(table: &MemberTable, scheme: Scheme) -> Self {
         let staying = table.members().filter(|record| !record.leaving);
-        let mut usable: BTreeMap<_, _> = staying.map(|record| (record.node(), for_shards(record.weight()))).collect();
-        let most = room_for_shards(usable.values().copied().collect(), 1, scheme.n());
-        usable.values_mut().for_each(|bytes| *bytes = most.min(*bytes));
-        Self { room: usable.values().copied().fold(0, u64::saturating_add), usable }
+        let offered: BTreeMap<_, _> = staying.map(|record| (record.node(), for_shards(record.weight()))).collect();
+        let most = room_for_shards(offered.values().copied().collect(), 1, scheme.n());
+        let usable: BTreeMap<_, _> = offered.iter().map(|(node, bytes)| (*node, most.min(*bytes))).collect();
+        Self { room: usable.values().copied().fold(0, u64::saturating_add), usable, offered, shards: scheme.n() }
     }
 
     /// What one node can hold; nothing if it is not on the ring.
@@ -35,6 +38,15 @@ impl Disks {
     #[must_use]
     pub fn room(&self) -> u64 {
         self.room
+    }
+
+    /// The part of the `taken` bytes that uses no room, as a founder's first backups on a disk that the others cannot
+    /// match. `held` is what some of the nodes hold.
+    pub(super) fn beside_room(&self, taken: f64, held: &BTreeMap<NodeId, u64>) -> f64 {
+        let usual = |node| (taken * self.usable(node) as f64 / self.room.max(1) as f64) as u64;
+        let free = self.offered.iter().map(|(node, all)| all.saturating_sub(*held.get(node).unwrap_or(&usual(node))));
+        let left = room_for_shards(free.collect(), 1, self.shards) as f64 * self.shards as f64;
+        (taken + left - self.room as f64).max(0.0)
     }
 
     /// Estimates the bytes on all nodes. Up to a third of the `answers` may exaggerate to use up somebody's room, so

@@ -116,6 +116,16 @@ fn whatever_the_others_take_every_share_stays_and_fits() {
 }
 
 #[test]
+fn what_the_founder_has_stored_alone_takes_no_share_from_the_first_friend() {
+    let mut club = Club::new(&[4000 * GB, 100 * GB]);
+    let promised = club.share(1);
+    club.books[0].taken.push(Taken { vault: long_mark(&vault(0)), bytes: 300 * GB, daily: 0 });
+    assert_eq!(club.share(1), promised);
+    club.books[1].taken.push(Taken { vault: long_mark(&vault(0)), bytes: 90 * GB, daily: 0 });
+    assert!(club.share(1) <= 20 * GB, "its second copy does");
+}
+
+#[test]
 fn nobody_is_believed_about_itself_and_one_voice_takes_no_share_away() {
     let mut club = Club::new(&[100 * GB; 3]);
     for (by, member, bytes) in [(0, 0, u64::MAX), (1, 0, 10 * GB), (0, 1, 0), (2, 1, 70 * GB)] {

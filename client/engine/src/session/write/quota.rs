@@ -32,6 +32,14 @@ impl Quota {
         let left = self.limit.saturating_sub(self.used);
         (u128::from(left) * scheme.k() as u128 / scheme.n() as u128) as u64
     }
+
+    /// File bytes that may go from an `old` scheme to a `new` one unasked. Data that does not grow by it needs the room
+    /// only until the prune.
+    fn room_to_recode(self, old: Scheme, new: Scheme) -> u64 {
+        let grows = new.n() * old.k() > old.n() * new.k();
+        let kept = if grows { self.limit } else { self.limit.saturating_sub(self.used) } / KEPT_FREE;
+        Self { limit: self.limit - kept, ..self }.room(new)
+    }
 }
 
 /// The quota in the newest known certificate, or else what the vault's member is allowed now. `None` if there is no
@@ -99,7 +107,7 @@ impl Session {
     pub(crate) async fn room_to_recode(&self) -> u64 {
         let (scheme, table) = (self.scheme(), self.cluster().members().view().table);
         let (quota, nodes) = tokio::join!(self.quota(), self.inner.cluster.status());
-        let by_quota = quota.map(|quota| Quota { limit: quota.limit - quota.limit / KEPT_FREE, ..quota }.room(scheme));
+        let by_quota = quota.map(|quota| quota.room_to_recode(self.weakest_known(), scheme));
         let on_nodes = room_on_nodes(&nodes, scheme).saturating_sub(Planner::of(&table).room(scheme) / KEPT_FREE);
         on_nodes.min(by_quota.unwrap_or(u64::MAX))
     }
@@ -188,6 +196,14 @@ mod tests {
         assert_eq!(Quota { limit: 1000, used: 200 }.room(scheme), 400);
         assert_eq!(Quota { limit: 1000, used: 2000 }.room(scheme), 0);
         assert_eq!(Quota { limit: u64::MAX, used: 0 }.room(scheme), u64::MAX / 2);
+    }
+
+    #[test]
+    fn a_nearly_used_share_stops_only_a_recode_that_takes_more_of_it() {
+        let room = |k, m| {
+            Quota { limit: 1500, used: 1200 }.room_to_recode(Scheme::new(k, m).unwrap(), Scheme::new(2, 3).unwrap())
+        };
+        assert_eq!([room(1, 2), room(2, 2)], [80, 0]);
     }
 
     #[test]
