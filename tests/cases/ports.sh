@@ -102,7 +102,7 @@ case_nat_pmp_renews_a_port_and_follows_a_new_outside_address() {
 }
 
 case_upnp_copes_with_a_taken_port_and_leases_without_an_end() {
-    opens 4702 UPnP upnp taken permanent
+    opens 4702 UPnP upnp taken permanent renames
     closes
 }
 

@@ -9,6 +9,7 @@ and each change. Like a real router it opens a port only for the address that as
   untimed     its UPnP calls a timed lease an invalid argument
   reserved    it keeps port 4701 for a service of its own, and maps no port below 1024
   stubborn    it finds a conflict with the entry that is being renewed
+  renames     it shows a description of its own for each entry
   two-lines   its first WAN service has a private address
   dsl         it names its services as the DSL Forum does
   floating    it answers searches from a second address
@@ -115,6 +116,8 @@ def soap(path, action, given, client):
     held = next((inner for inner, outside in leases.items() if outside == outer), None)
     if action == "GetSpecificPortMappingEntry":
         entry = "<NewInternalClient>{}</NewInternalClient><NewInternalPort>{}</NewInternalPort>"
+        if "renames" in WORDS:
+            entry += "<NewPortMappingDescription>UPnP 1</NewPortMappingDescription>"
         return entry.format(*held) + "<NewLeaseDuration>3000</NewLeaseDuration>" if held else 714
     if action == "AddPortMapping":
         if "untimed" in WORDS and given["LeaseDuration"] != "0":

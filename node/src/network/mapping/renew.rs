@@ -83,11 +83,12 @@ async fn ask(wish: Wish, held: Option<Lease>, ban: &mut Ban) -> Result<Lease, Fa
         held.give_back().await;
         return Lease::get(wish, ban).await;
     }
-    if let Ok(renewed) = held.renewed(ban).await {
-        return Ok(renewed);
-    }
     // A restarted router may answer elsewhere. A silent one still honours the lease.
-    match Lease::get(wish, ban).await {
+    let got = match held.renewed(ban).await {
+        Err(_) => Lease::get(wish, ban).await,
+        renewed => renewed,
+    };
+    match got {
         Err(Failure::Silent) if Instant::now() < held.ends => Ok(held),
         Ok(new) if held.is_left_by(&new) => {
             held.give_back().await;

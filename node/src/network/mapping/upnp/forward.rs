@@ -36,6 +36,8 @@ pub(super) struct Written {
     at: Instant,
     /// Its lifetime; 0 if it is permanent.
     seconds: u32,
+    /// This node has made it, whatever description the router shows.
+    is_own: bool,
 }
 
 /// What the router says of an outside port.
@@ -45,7 +47,7 @@ enum Entry {
     Ours(u32),
     /// Somebody else has made it lead to this node, so it is used and never deleted.
     Given,
-    /// It is free, or leads elsewhere.
+    /// It is free, switched off, or leads elsewhere.
     NotOurs,
     /// The router shows no entries.
     Hidden,
@@ -57,7 +59,7 @@ impl Service {
         let answer = self.call("GetExternalIPAddress", &[]).await?;
         let ip: Ipv4Addr = value(&answer, "NewExternalIPAddress").ok_or(Failure::Offline)?;
         check_outside(ip.into())?;
-        if let Some(Written { at, seconds }) = self.written {
+        if let Some(Written { at, seconds, .. }) = self.written {
             let is_young = at.elapsed().as_secs() < u64::from(LEASE_S / 2);
             let stands = match self.entry(port, outside_port).await? {
                 Entry::NotOurs | Entry::Ours(1..SOON_S) => false,
@@ -87,7 +89,7 @@ impl Service {
             let next = outside_port.checked_add(1).unwrap_or(NODE_PORT);
             match self.call("AddPortMapping", &arguments).await {
                 Ok(_) => {
-                    self.written = Some(Written { at: Instant::now(), seconds });
+                    self.written = Some(Written { at: Instant::now(), seconds, is_own: true });
                     return Ok(outside_port);
                 }
                 Err(Failure::Refused(_, ONLY_PERMANENT | INVALID_ARGUMENTS)) if seconds > 0 => seconds = 0,
@@ -96,8 +98,9 @@ impl Service {
                 Err(Failure::Refused(_, PORT_TAKEN)) if cleared != Some(outside_port) => {
                     let was_ours = self.written.is_some() && outside_port == wished;
                     match (self.entry(port, outside_port).await?, was_ours) {
-                        (Entry::Ours(0) | Entry::Given, _) => {
-                            self.written = Some(Written { at: Instant::now(), seconds: 0 });
+                        (entry @ (Entry::Ours(0) | Entry::Given), _) => {
+                            let is_own = matches!(entry, Entry::Ours(_));
+                            self.written = Some(Written { at: Instant::now(), seconds: 0, is_own });
                             return Ok(outside_port);
                         }
                         (Entry::Ours(_), _) | (Entry::Hidden, true) => {
@@ -132,9 +135,12 @@ impl Service {
             Err(Failure::Refused(..) | Failure::Garbled(_)) => return Ok(Entry::Hidden),
             entry => entry?,
         };
+        let is_own = self.written.is_some_and(|written| written.is_own)
+            || text(&entry, "NewPortMappingDescription").is_none_or(|by| by == DESCRIPTION);
         Ok(match value::<IpAddr>(&entry, "NewInternalClient").zip(value(&entry, "NewInternalPort")) {
             Some(inner) if inner != (self.route.own, port) => Entry::NotOurs,
-            Some(_) if text(&entry, "NewPortMappingDescription").is_some_and(|by| by != DESCRIPTION) => Entry::Given,
+            Some(_) if !is_own && value(&entry, "NewEnabled") == Some(0) => Entry::NotOurs,
+            Some(_) if !is_own => Entry::Given,
             Some(_) => Entry::Ours(value(&entry, "NewLeaseDuration").unwrap_or(0)),
             None => Entry::Hidden,
         })
