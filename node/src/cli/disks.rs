@@ -24,10 +24,15 @@ pub struct DisksArgs {
     /// Give up a disk of a stopped node. The other nodes rebuild the shards that were on it
     #[arg(long, value_name = "DIR", value_parser = path())]
     drop: Option<PathBuf>,
+    /// Only try whether the disks can be added. The node need not exist yet
+    #[arg(long, requires = "add", conflicts_with = "drop")]
+    dry_run: bool,
 }
 
-pub(super) fn run(DisksArgs { own: Own { data }, add, drop }: DisksArgs) -> anyhow::Result<u8> {
-    identity::operator(&data)?;
+pub(super) fn run(DisksArgs { own: Own { data }, add, drop, dry_run }: DisksArgs) -> anyhow::Result<u8> {
+    if !dry_run {
+        identity::operator(&data)?;
+    }
     let store = data.join(STORE_FOLDER);
     if let Some(named) = drop {
         let (_lock, named) = (Identity::open(&data)?, named.canonicalize().or_else(|_| std::path::absolute(&named))?);
@@ -40,13 +45,23 @@ pub(super) fn run(DisksArgs { own: Own { data }, add, drop }: DisksArgs) -> anyh
             store.display()
         );
         shelves::remove(&store, &shelf)?;
-    }
-    for folder in add {
-        let added = shelves::add(&store, &folder);
         owner::hand_over(&store);
-        added.with_context(|| format!("{} cannot be used as a disk", folder.display()))?;
     }
-    let listed = shelves::listed(&store)?;
+    let mut listed = shelves::listed(&store)?;
+    for folder in add {
+        let unusable = || format!("{} cannot be used as a disk", folder.display());
+        let Some(shelf) = shelves::prepare(&folder, &listed).with_context(unusable)? else { continue };
+        if !dry_run {
+            shelves::add(&store, &shelf).with_context(unusable)?;
+            owner::hand_over_to(&data, &shelf);
+            owner::hand_over(&store);
+        }
+        listed.push(shelf);
+    }
+    if dry_run {
+        say!("These disks can be added.");
+        return Ok(DONE);
+    }
     if listed.is_empty() {
         say!("The shards are in {}.", store.display());
     }

@@ -5,11 +5,11 @@
 
 use std::fs::{self, File};
 use std::io;
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::{MetadataExt, fchown};
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{Access, CWD, Dir, Mode, OFlags, access, openat};
+use rustix::fs::{Access, CWD, Dir, Mode, OFlags, Stat, access, openat};
 use rustix::process::geteuid;
 
 /// The recursion limit. It covers the store, its index and the index's subfolders.
@@ -20,11 +20,20 @@ const LOST: &str = "lost+found";
 
 /// Recursively gives root's files at `path`, an entry of the data folder, to the data folder's owner.
 pub(crate) fn hand_over(path: &Path) {
+    give_as(path, |folder| rustix::fs::fstat(folder));
+}
+
+/// The same for a folder that root has just made outside the `data` folder.
+pub(crate) fn hand_over_to(data: &Path, path: &Path) {
+    give_as(path, |_| rustix::fs::stat(data));
+}
+
+fn give_as(path: &Path, owner: impl FnOnce(&OwnedFd) -> rustix::io::Result<Stat>) {
     // Errors are ignored, as some file systems have no owners. The next startup names any file that matters.
     if geteuid().is_root()
         && let Some(name) = path.file_name()
         && let Ok(folder) = openat(CWD, path.with_file_name("."), OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())
-        && let Ok(owner) = rustix::fs::fstat(&folder)
+        && let Ok(owner) = owner(&folder)
         && owner.st_uid != 0
     {
         let _ = give(&folder, Path::new(name), (owner.st_uid, owner.st_gid), DEPTH);

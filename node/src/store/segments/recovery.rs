@@ -14,6 +14,7 @@ use std::sync::{Arc, mpsc};
 
 use bytes::Bytes;
 
+use super::disk::shelves::DROPPED;
 use super::disk::{self, Disk, DiskFile};
 use super::format::{
     BLOCK, FormatError, Kind, RECORD_LEN, Record, RecordHeader, Seal, SegmentHeader, StoreId, decode_footer,
@@ -455,6 +456,20 @@ pub struct Opened {
     pub index: Option<Index>,
 }
 
+/// The segments that stand for dropped disks. Any record may have had a newer one there, so a disk that was just
+/// dropped gets the number after the `last`.
+fn dropped(disk: &dyn Disk, last: Option<&u64>) -> io::Result<BTreeSet<u64>> {
+    let names = disk.list()?;
+    let mut all: BTreeSet<u64> = names.iter().filter_map(|name| segment_number(name.strip_suffix(DROPPED)?)).collect();
+    if names.iter().any(|name| name == DROPPED) {
+        let next = last.max(all.last()).map_or(1, |last| last + 1);
+        disk.rename(DROPPED, &(segment_name(next) + DROPPED))?;
+        disk.sync_folder()?;
+        all.insert(next);
+    }
+    Ok(all)
+}
+
 /// Replays all segments into the empty `table`, using the index in the folder `index` if given. A new store gets the id
 /// `fresh`. Fails if the disk cannot be listed or written; a damaged segment is not an error.
 pub fn open(
@@ -469,8 +484,8 @@ pub fn open(
     let mut numbers: Vec<u64> = disk.list()?.iter().filter_map(|name| segment_number(name)).collect();
     numbers.sort_unstable();
     let store = store_id(&**disk, &numbers, fresh)?;
-    let mut found = Found::default();
-    let next_segment = numbers.last().map_or(1, |last| last + 1);
+    let mut found = Found { lacking: dropped(&**disk, numbers.last())?, ..Found::default() };
+    let next_segment = numbers.last().max(found.lacking.last()).map_or(1, |last| last + 1);
     let count = numbers.len();
     progress.begin(count as u64);
     let mut empty = Vec::new();

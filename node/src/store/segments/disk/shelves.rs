@@ -17,6 +17,9 @@ pub(super) const LIST: &str = "disks";
 /// The name of a shelf, and of an empty file in it that tells it from a bare mountpoint.
 pub const SHELF: &str = "potluck-shards";
 
+/// In the store's folder: segments were given up. Recovery puts a segment's name before that of this empty file.
+pub(crate) const DROPPED: &str = ".dropped";
+
 /// The longest segment. So much may stay unused on each disk.
 const TAIL: u64 = 256 << 20;
 
@@ -54,11 +57,11 @@ pub fn space(store: &Path, shelves: &[PathBuf]) -> io::Result<Space> {
     Ok(Space { free, total: disks.iter().map(|disk| disk.total).sum() })
 }
 
-/// Makes a shelf in a folder of another disk. The store uses it once it is opened again.
-pub(crate) fn add(store: &Path, folder: &Path) -> io::Result<()> {
-    let (shelf, mut all) = (folder.canonicalize()?.join(SHELF), listed(store)?);
+/// Makes an empty folder for a shelf in a `folder` of another disk than `all` others. `None` if it is one of them.
+pub(crate) fn prepare(folder: &Path, all: &[PathBuf]) -> io::Result<Option<PathBuf>> {
+    let shelf = folder.canonicalize()?.join(SHELF);
     if all.contains(&shelf) {
-        return Ok(());
+        return Ok(None);
     }
     if shelf.to_str().is_none_or(|path| path.contains(char::is_control)) {
         return Err(io::Error::other("its path is not plain text"));
@@ -73,14 +76,21 @@ pub(crate) fn add(store: &Path, folder: &Path) -> io::Result<()> {
             shelf.display()
         )));
     }
+    durable::sync_folder(folder).map(|()| Some(shelf))
+}
+
+/// Lists a [prepared](prepare) shelf. The store uses it once it is opened again.
+pub(crate) fn add(store: &Path, shelf: &Path) -> io::Result<()> {
     durable::replace(&shelf.join(SHELF), &[])?;
-    durable::sync_folder(folder)?;
-    all.push(shelf);
-    fs::create_dir_all(store).and_then(|()| keep(store, &all))
+    fs::create_dir_all(store)?;
+    keep(store, &[listed(store)?, vec![shelf.into()]].concat())
 }
 
 /// Takes a shelf off the list of a store that is not open. Its files stay as they are.
 pub(crate) fn remove(store: &Path, shelf: &Path) -> io::Result<()> {
+    if !names(shelf).is_ok_and(|names| names.is_empty()) {
+        durable::replace(&store.join(DROPPED), &[])?;
+    }
     keep(store, &Vec::from_iter(listed(store)?.into_iter().filter(|other| other != shelf)))
 }
 
