@@ -70,6 +70,11 @@ pub(crate) async fn recode(context: &Context<'_>, recode: Recode) -> anyhow::Res
     } else {
         code = convert(context, &session, &mut planned).await?;
     }
+    if recode.is_nightly && state.behind {
+        context.screen.remark("Nothing is pruned while commits may be missing")?;
+        session.close().await;
+        return Ok(code);
+    }
     if recode.prune && code == ExitCode::Success {
         code = Box::pin(prune::run(context, &session, &PruneOptions::default())).await?;
     }
