@@ -148,6 +148,9 @@ fn chance(part: f64) -> String {
     if part < 1e-6 {
         return "under 1 in a million".into();
     }
+    if part > 0.5 {
+        return "likely".into();
+    }
     let unit = 10_f64.powf((1.0 / part).log10().floor());
     format!("about 1 in {}", (1.0 / part / unit).floor() * unit)
 }

@@ -50,6 +50,7 @@ pub(super) fn of_cluster(stripes: &Stripes) -> Vec<String> {
         let how = match short.reason() {
             Reason::Repairing if stripes.repairing_ms == 0 => "is being planned",
             Reason::Repairing => "is under way",
+            Reason::Away if short.wait_ms < 1000 => "is about to begin",
             Reason::Away if stripes.silent == 0 => &format!("begins in {} at the latest", span(short.wait_ms)),
             Reason::Away => &format!("begins in {}, unless the machines come back", span(short.wait_ms)),
             Reason::TooFewShards if stripes.silent == 0 => {
