@@ -148,12 +148,12 @@ case_an_invite_offers_to_replace_an_absent_machine() {
     ends 5 at ann potluck put ann/Photos/cat.jpg /
     says 'Absent: "bob".*node lost'
     ends 0 typing ann 'replace it' y -- potluck invite bob
+    says 'has the vault.*vault recover'
     enters bob join "$(sed -n 's/^potluck join //p' "$here.said")"
     at ann potluck node status | grep '2 up of 2'
-    at ann potluck backup ann/Photos
     # One of two is no majority, so it cannot rule out that newer commits are gone.
-    at ann potluck prune --accept-loss
     backs_up ann
+    at ann potluck prune --accept-loss
 }
 
 case_a_recovered_vault_replaces_its_machine_by_itself() {
@@ -165,10 +165,18 @@ case_a_recovered_vault_replaces_its_machine_by_itself() {
         says 'takes the place of "bob"'
     done
     at ann potluck node status | grep '2 up of 2'
-    at ann potluck backup ann/Photos
-    # One of two is no majority, so it cannot rule out that newer commits are gone.
-    at ann potluck prune --accept-loss
     backs_up ann
+    backs_up bob
+}
+
+case_a_node_that_has_only_just_died_is_replaced_beside_its_surviving_vault() {
+    pair
+    token=$(at ann potluck invite bob)
+    crashes bob
+    rm -r bob/keys/.node
+    ends 0 enters bob join "$token"
+    says 'takes the place of "bob"'
+    eventually eval "at ann potluck node status | grep '2 up of 2'"
     backs_up bob
 }
 

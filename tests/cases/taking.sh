@@ -44,7 +44,7 @@ case_the_founder_grants_more_or_switches_shares_off() {
     noise hog/f/film 70M
     ends 1 as hog put hog/f/film /
     [ "$(figure hog leftover_bytes)" -gt 20000000 ]
-    as ann node quota hog 160MB
+    as ann node quota hog 160MB | grep 'parity.*share of "hog"'
     # The second try uses what the first has sent, or it would not fit.
     eventually as hog put hog/f/film /
     as ann node quota hog 0 | grep share
@@ -55,6 +55,13 @@ case_the_founder_grants_more_or_switches_shares_off() {
     ends 1 as bob node shares off
     as ann node shares off
     eventually as hog put hog/f/more /
+}
+
+case_a_first_backup_that_does_not_fit_is_the_last_word_of_join() {
+    club
+    noise hog/f/film 120M
+    ends 1 as hog join --yes --folder f
+    says 'this backup is not complete'
 }
 
 case_a_prune_frees_what_a_failed_upload_has_left() {
@@ -88,6 +95,29 @@ case_several_disks_are_one_machine() {
     as ann node disks --drop two
     as ann join --yes
     as ann cat film | cmp - ann/f/film
+    silent find ann/keys -name '*.dropped'
+}
+
+case_a_disk_is_tried_before_the_token_is_used_and_rebuilt_when_it_is_dropped() {
+    enters ann 4811 100MB found
+    token=$(as ann invite bob)
+    mkdir one two
+    ends 1 enters bob 4812 100MB join "$token" --disk one --disk two
+    says 'same disk'
+    as ann invite --list | grep 'a machine and a vault'
+    enters bob 4812 100MB join "$token" --disk one
+    noise bob/f/film 5M
+    as bob put bob/f/film /
+    kill "$(<bob/keys/.node.pid)"
+    eventually as bob node fsck
+    rm -r one/*
+    as bob node disks --drop one
+    as bob join --yes
+    ls bob/keys/.node/store/*.segment.dropped
+    eventually eval "as bob node vaults | grep ' 5\..* MiB.*bob'"
+    as bob cat film | cmp - bob/f/film
+    kill "$(<bob/keys/.node.pid)"
+    eventually as bob node fsck
 }
 
 case_keys_on_exfat_get_a_warning() {

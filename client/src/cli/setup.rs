@@ -175,10 +175,13 @@ async fn set_up(context: &Context<'_>, args: Setup, admission: Admission) -> any
     door::second(&joined.about).into_iter().for_each(|advice| screen.note(advice));
     if let Some(former) = &joined.former_latest {
         screen.warn(format!(
-            "'latest' now means this machine's backups. To get the files from before back: potluck restore {} \
+            "from this machine's first backup on, 'latest' means that. To get the files from before back: potluck restore {} \
              --target restored",
             short(&former.id)
         ));
+    }
+    if !matches!(code, ExitCode::Success | ExitCode::LeftOut) {
+        screen.warn("the machine is set up, but this backup is not complete: see above. 'potluck join' tries again");
     }
     if let Some(page) = page(&joined.about).filter(|_| !args.yes) {
         open(&page);

@@ -168,7 +168,8 @@ impl<'a> Join<'a> {
         let (Self { host, nightly, .. }, JoinOptions { folders, passphrase, .. }) = (self, options);
         let (is_new, backs_up) = (!self.vault.is_set_up(), !folders.is_empty());
         self.show_way(&about)?;
-        let session = if self.needs_vault(folders) { Some(self.open_vault(passphrase).await?) } else { None };
+        let opens = self.needs_vault(folders) || self.has_outlived_node()?;
+        let session = if opens { Some(self.open_vault(passphrase).await?) } else { None };
         if let (Some(session), Admission::Invited(token), false) = (&session, &self.admission, is_new) {
             let replaced = Box::pin(session.come_back(host.environment, token.clone())).await;
             host.listener.tell(Notice::CameBack(replaced));
@@ -223,6 +224,8 @@ impl<'a> Join<'a> {
         let named = self.host.environment.node.iter().flat_map(NodeAddress::places);
         let mut doors: Vec<String> = named.map(ToString::to_string).collect();
         self.node.prepare(disks)?;
+        // A token works only once.
+        self.node.add_disks(disks, true)?;
         match (&self.about, &self.admission) {
             (Some(about), admission) => {
                 // A member is given a token once more when it has lost the others.
@@ -240,9 +243,7 @@ impl<'a> Join<'a> {
             }
             (None, _) => self.node.run("init", &flags, "")?,
         };
-        for disk in disks {
-            self.node.run("disks", &[format!("--add={}", disk.display())], "")?;
-        }
+        self.node.add_disks(disks, false)?;
         let is_same = settings.is_empty() && disks.is_empty();
         let runs_so = |about: &About| is_same && about.capacity == Some(space.0) && about.members.is_some();
         let about = self.node.start(!self.about.as_ref().is_some_and(runs_so), &doors)?;
@@ -302,6 +303,11 @@ impl<'a> Join<'a> {
     /// Whether the vault has to be made or opened.
     fn needs_vault(&self, folders: &[PathBuf]) -> bool {
         !self.vault.is_set_up() || !self.sheet_shown().exists() || (self.lacks_device && !folders.is_empty())
+    }
+
+    /// Whether the vault gets a new node, and can tell the cluster so without a question.
+    fn has_outlived_node(&self) -> Result<bool, MachineError> {
+        Ok(self.about.is_none() && self.vault.needs_passphrase()? == Some(false))
     }
 
     /// Opens the vault, or makes it. A founder invites itself.

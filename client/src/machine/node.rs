@@ -222,6 +222,13 @@ impl<'a> OwnNode<'a> {
         made.and_then(|()| linked()).map_err(step(format!("cannot make {}", human::path(&self.data))))
     }
 
+    /// Gives the node further disks, or in a `dry_run` only fails if that would.
+    pub(super) fn add_disks(&self, disks: &[PathBuf], dry_run: bool) -> Result<(), MachineError> {
+        let flags = disks.iter().map(|disk| format!("--add={}", disk.display()));
+        let flags = Vec::from_iter(flags.chain(dry_run.then(|| "--dry-run".into())));
+        if disks.is_empty() { Ok(()) } else { self.run("disks", &flags, "").map(drop) }
+    }
+
     /// Starts the node, `anew` even if it runs, and waits until it answers. It looks for members at the `doors`.
     pub(super) fn start(&self, anew: bool, doors: &[String]) -> Result<About, MachineError> {
         if self.is_service() {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use clap::Args;
 use potluck_proto::durable;
 use potluck_proto::id::NodeId;
-use potluck_proto::member::MemberTable;
+use potluck_proto::member::{MemberTable, Standing};
 use potluck_proto::wire::{self, StatusReply};
 use prost::Message;
 use serde::{Deserialize, Serialize};
@@ -102,7 +102,9 @@ pub(super) async fn about(AboutArgs { own: Own { data }, wait }: AboutArgs) -> a
             (members, table) = (Some((status.members_up, status.members)), present);
         }
         let is_ready = members.is_some_and(|(up, all)| up >= all.min(2) || leaves(&table, true));
-        if !wait || (is_ready && !asks_router) || Instant::now() >= over {
+        // A vault that is made now would wait for the replaced machine's heads.
+        let awaits_votes = table.replaced().any(|(node, _)| table.standing(&node) == Some(Standing::Member));
+        if !wait || (is_ready && !asks_router && !awaits_votes) || Instant::now() >= over {
             break;
         }
         sleep(PAUSE).await;

@@ -7,6 +7,7 @@ use std::time::Duration;
 use clap::Args;
 use potluck_proto::clocks;
 use potluck_proto::human::{Address, ByteSize, NODE_PORT, Span};
+use potluck_proto::id::{NodeId, VaultId};
 use potluck_proto::invite::{Invitation, ShortToken};
 use potluck_proto::member::MemberTable;
 use potluck_proto::text::bare;
@@ -73,10 +74,10 @@ pub(super) async fn invite(args: InviteArgs) -> anyhow::Result<u8> {
         return list(operator, &args).await;
     }
     let replaces = match &args.replace {
-        Some(which) => operator.find(which).await?.0.to_vec(),
-        None => Vec::new(),
+        Some(which) => Some(operator.find(which).await?),
+        None => None,
     };
-    if !replaces.is_empty() {
+    if replaces.is_some() {
         // An older node would pass over that field.
         operator.admin(admin::Kind::Invites(admin::Invites::default())).await?;
     }
@@ -88,7 +89,7 @@ pub(super) async fn invite(args: InviteArgs) -> anyhow::Result<u8> {
         capacity: args.capacity.map_or(0, |size| size.0),
         quota: args.quota.map_or(0, |size| size.0),
         valid_for_s: args.valid_for.0.as_secs(),
-        replaces: replaces.into(),
+        replaces: replaces.map(|node| node.0.to_vec()).unwrap_or_default().into(),
     };
     let reply = operator.admin(admin::Kind::Invite(invite)).await?;
     let is_short = reply.token.parse::<ShortToken>().is_ok();
@@ -110,6 +111,13 @@ pub(super) async fn invite(args: InviteArgs) -> anyhow::Result<u8> {
     let status = operator.status().await.unwrap_or_default();
     let members = operator.members().await.ok();
     operator.close().await;
+    if let Some(vault) = members.as_ref().zip(replaces).filter(|_| args.both).and_then(vault_of) {
+        eprintln!(
+            "note: that member has the vault {0}. To keep it, run 'potluck vault recover' on the new machine before \
+             'join'. Otherwise it takes from the member's share until 'potluck node vaults end {0}' has freed it",
+            vault.short()
+        );
+    }
     let is_open = |table: &MemberTable| table.doors(None, |_| true).iter().any(|(node, _)| table.way(node).is_open());
     let has_door = args.both && members.as_ref().is_some_and(is_open);
     let doors = reply.token.parse::<Invitation>().map(|token| token.doors()).unwrap_or_default();
@@ -131,6 +139,11 @@ pub(super) async fn invite(args: InviteArgs) -> anyhow::Result<u8> {
         );
     }
     Ok(DONE)
+}
+
+/// The vault that has joined with a machine.
+fn vault_of((table, node): (&MemberTable, NodeId)) -> Option<VaultId> {
+    table.vaults().map(|cert| cert.vault()).find(|vault| table.owner(vault).is_some_and(|it| it.node == Some(node)))
 }
 
 /// Why a token with these `doors` may not work from another house.

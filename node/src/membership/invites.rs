@@ -76,7 +76,7 @@ pub struct Invite {
     pub bytes: u64,
     /// The expiry time, in seconds since 1970.
     pub expires_s: u64,
-    /// The machine in whose place the node joins.
+    /// The machine in whose place the node joins, until it has joined. Versions before 0.3.0 cannot read this.
     pub(crate) replaces: Option<NodeId>,
     /// The key that redeemed it, and the certificate issued.
     redeemed: Option<(PublicKey, Vec<u8>)>,
@@ -155,7 +155,7 @@ impl Invites {
         }
         let cert = issue(invite, &invites);
         let mut changed = invites.clone();
-        changed[position].redeemed = Some((key, cert.clone()));
+        (changed[position].redeemed, changed[position].replaces) = (Some((key, cert.clone())), None);
         self.write(&changed)?;
         *invites = changed;
         Ok(cert)
@@ -168,6 +168,7 @@ impl Invites {
         let mut changed = invites.clone();
         for invite in changed.iter_mut().filter(|invite| invite.mark == mark) {
             invite.redeemed.get_or_insert((NOBODY, Vec::new()));
+            invite.replaces = None;
         }
         if changed != *invites {
             self.write(&changed)?;
@@ -188,6 +189,11 @@ impl Invites {
             }
         }
         open.into_iter().filter(|(_, it)| it.node || it.vault).map(|((_, mark), it)| (mark, it)).collect()
+    }
+
+    /// The machine that an invite's node would replace, if it joined now.
+    pub(crate) fn replaces(&self, mark: Mark) -> Option<NodeId> {
+        self.invites.lock().iter().filter(|part| part.mark == mark).find_map(|part| part.replaces)
     }
 
     /// The vaults that came in by a token that also admits a node, each with that node's member.

@@ -28,6 +28,9 @@ use crate::membership::{View, zone};
 /// Timeout for forwarding an invite to the inviter.
 const FORWARD_DEADLINE: Duration = Duration::from_secs(10);
 
+/// The time in which a machine must answer, or it can be replaced.
+const PROBE_DEADLINE: Duration = Duration::from_secs(4);
+
 /// Longest validity of an invite.
 const VALID_LIMIT_S: u64 = 366 * 86_400;
 
@@ -65,6 +68,15 @@ fn issuer<'a>(core: &'a Core, table: &'a MemberTable) -> Result<Issuer<'a>, wire
     }
 }
 
+/// Gossip takes a while to notice a death, so a machine that counts as up is asked.
+async fn is_absent(core: &Core, node: NodeId) -> bool {
+    let view = core.membership.view();
+    let Some(peer) = view.peer(&node).filter(|_| view.is_up(&node)) else { return true };
+    let call = request::Kind::Status(wire::Status::default());
+    let is_silence = |error: CallError| error.code().is_none();
+    node != view.me && core.endpoint.call(&peer, call, Vec::new(), PROBE_DEADLINE).await.is_err_and(is_silence)
+}
+
 /// Makes an invite for the operator.
 pub(super) async fn invite(core: &Arc<Core>, mut call: admin::Invite) -> Result<wire::AdminReply, wire::Error> {
     let view = core.membership.view();
@@ -75,7 +87,7 @@ pub(super) async fn invite(core: &Arc<Core>, mut call: admin::Invite) -> Result<
     }
     let replaces = (!call.replaces.is_empty()).then(|| wire::id::<NodeId>("node", &call.replaces)).transpose()?;
     if let Some(node) = replaces {
-        let record = view.table.record(&node).filter(|_| !view.is_up(&node));
+        let record = if is_absent(core, node).await { view.table.record(&node) } else { None };
         let record = record
             .ok_or_else(|| wire::Error::new(Code::BadRequest, "only a machine that is absent can be replaced"))?;
         if call.zone.is_empty() {
@@ -179,16 +191,23 @@ async fn admit(
         // A delegate that was off may have been dismissed meanwhile.
         core.membership.informed().await;
     }
+    let former = match kind {
+        InviteKind::Node => core.blocking(move |core| core.invites.replaces(mark)).await.map_err(internal)?,
+        InviteKind::Vault => core.membership.view().table.owner(&key.into()).filter(|_| returns).and_then(|it| it.node),
+    };
+    let absent = match former {
+        Some(node) if is_absent(core, node).await => former,
+        _ => None,
+    };
     let redeemed = core.blocking(move |core| {
         let (view, now_ms) = (core.membership.view(), (core.clock)());
         let issuer = issuer(core, &view.table)?;
         if kind == InviteKind::Node && view.table.record(&key.into()).is_none() {
             view.table.check_room()?;
         }
-        let (mut replaces, kept) = (None, view.table.vault(&key.into()).filter(|_| returns));
+        let kept = view.table.vault(&key.into()).filter(|_| returns);
         let cert = core.invites.redeem(mark, kind, key, now_ms / 1000, |invite, all| match kind {
             InviteKind::Node => {
-                replaces = invite.replaces;
                 let zone = match (invite.zone.as_str(), wished.as_str()) {
                     ("", "") => identity::default_zone(key.into()),
                     ("", named) | (named, _) => {
@@ -210,7 +229,7 @@ async fn admit(
             core.membership.learn_vault(VaultCert::decode(&cert)?);
         }
         let owner = core.invites.owners().into_iter().find(|(of, ..)| *of == mark);
-        let rulings = rulings(&view, replaces, owner.map(|(_, vault, owner)| (vault, owner)), returns);
+        let rulings = rulings(&view, absent, owner.map(|(_, vault, owner)| (vault, owner)), returns);
         let decreed = core.membership.merge(&view.table.decree(issuer, rulings)).news > 0;
         if (kind == InviteKind::Vault || decreed)
             && let Err(error) = core.membership.persist()
@@ -229,18 +248,15 @@ async fn admit(
     }))
 }
 
-/// What follows from an invite as far as it is redeemed: whose its vault is, and which machine its node `replaces`.
-fn rulings(view: &View, mut replaces: Option<NodeId>, owned: Option<(VaultId, Owner)>, returns: bool) -> Vec<Ruling> {
+/// What follows from an invite as far as it is redeemed: whose its vault is, and whether its node replaces the
+/// `absent` machine.
+fn rulings(view: &View, absent: Option<NodeId>, owned: Option<(VaultId, Owner)>, returns: bool) -> Vec<Ruling> {
     let belongs = owned.filter(|(vault, new)| match view.table.owner(vault) {
         None => !returns || new.node.is_some(),
         Some(Owner { node: None, .. }) => new.node.is_some(),
-        Some(Owner { node: Some(old), .. }) => {
-            let has_moved = returns && new.node.is_some_and(|new| new != *old) && !view.is_up(old);
-            replaces = replaces.or(has_moved.then_some(*old));
-            has_moved
-        }
+        Some(Owner { node: old, .. }) => returns && *old == absent && new.node.is_some() && new.node != *old,
     });
-    let former = replaces.filter(|node| !view.is_up(node)).and_then(|node| view.table.record(&node));
+    let former = absent.filter(|_| !returns || belongs.is_some()).and_then(|node| view.table.record(&node));
     let replaced = former.map(|record| Ruling::Replaced(record.node(), record.generation));
     belongs.map(|(vault, owner)| Ruling::Belongs(vault, owner)).into_iter().chain(replaced).collect()
 }

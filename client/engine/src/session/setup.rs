@@ -172,7 +172,8 @@ pub(super) async fn come_back(
     endpoint.close(CLOSE_DEADLINE).await;
     session.cluster().members().merge(&claimed?);
     let table = session.cluster().members().view().table;
-    let Some(former) = former.filter(|former| machine(&table) != Some(*former)) else { return Ok(None) };
+    let is_replaced = |node: &_| machine(&table) != Some(*node) && table.record(node).is_some_and(|it| !it.left);
+    let Some(former) = former.filter(is_replaced) else { return Ok(None) };
     // The members take it off the ring in a moment. Until then a write may lack its quorum.
     let over = Instant::now() + LOOK_TIME;
     while session.cluster().connect().await?.ring.contains(&former) && Instant::now() < over {
