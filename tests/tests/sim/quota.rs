@@ -9,6 +9,7 @@ use potluck_node::node::Node;
 use potluck_node::store::{Check, ShardKey};
 use potluck_proto::cert::{Rights, VaultCert};
 use potluck_proto::id::{StripeId, VaultId};
+use potluck_proto::shares::Disks;
 use potluck_proto::stripe::Scheme;
 use potluck_proto::transport::{CallError, frame_time};
 use potluck_proto::wire::{self, Code, request};
@@ -21,6 +22,18 @@ use crate::{seconds, seed};
 
 /// Virtual time after which a scenario has failed.
 const LIMIT: Duration = Duration::from_secs(4 * 3600);
+
+async fn three_small_nodes(network: sim::Network) -> SimCluster {
+    let mut sim = SimCluster::found(network, seed(), quick()).await.unwrap();
+    sim.grow(3, 3).await.unwrap();
+    for number in 0..3 {
+        sim.stop(number).await;
+        sim.offer(number, 120_000_000);
+        sim.start(number).await.unwrap();
+    }
+    sim.settled(seconds(60)).await.unwrap();
+    sim
+}
 
 /// Waits until all nodes know a vault's quota.
 async fn has_quota(sim: &SimCluster, vault: VaultId, bytes: u64) {
@@ -104,14 +117,7 @@ fn no_quota_stops_repair_or_leaving_and_no_node_stores_its_own_past_it() {
 #[test]
 fn a_quota_below_what_is_stored_locks_no_vault() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
-        let mut sim = SimCluster::found(network, seed(), quick()).await.unwrap();
-        sim.grow(3, 3).await.unwrap();
-        for number in 0..3 {
-            sim.stop(number).await;
-            sim.offer(number, 120_000_000);
-            sim.start(number).await.unwrap();
-        }
-        sim.settled(seconds(60)).await.unwrap();
+        let mut sim = three_small_nodes(network).await;
         let session = create(&mut sim, Scheme::new(1, 2).unwrap()).await.unwrap();
         // 46 MiB on each node: more than any vault may exceed its quota by.
         let names = ["a", "b", "c"];
@@ -152,14 +158,7 @@ fn nodes_hold_a_device_to_its_share_without_the_founder_and_still_repair_its_dat
     sim::run(seed(), NetConfig::perfect(), LIMIT, |network| async move {
         const LEN: usize = 4 << 20;
         let scheme = Scheme::new(1, 1).unwrap();
-        let mut sim = SimCluster::found(network, seed(), quick()).await.unwrap();
-        sim.grow(3, 3).await.unwrap();
-        for number in 0..3 {
-            sim.stop(number).await;
-            sim.offer(number, 120_000_000);
-            sim.start(number).await.unwrap();
-        }
-        sim.settled(seconds(60)).await.unwrap();
+        let mut sim = three_small_nodes(network).await;
         // This writer asks for no share, like a released program.
         let mut writer = Writer::admitted(&mut sim, seed()).await.unwrap();
         let (vault, other) = (writer.device.vault(), create(&mut sim, scheme).await.unwrap());
@@ -170,12 +169,18 @@ fn nodes_hold_a_device_to_its_share_without_the_founder_and_still_repair_its_dat
             |sim: &SimCluster| sim.running().all(|node| node.core().membership.view().table.has_share(&vault));
         sim.until("all know of the share", seconds(60), all_know).await.unwrap();
         sim.stop(0).await;
-        while writer.put.len() < 30 && writer.put(scheme, LEN).await.is_ok() {
-            // As fast as a home's line.
-            tokio::time::sleep(seconds(3)).await;
-        }
-        let owned = sim.store(1).owned(&vault);
-        assert!((40_000_000..92_000_000).contains(&owned), "seed {}: {owned} bytes", seed());
+        let refusal = loop {
+            match writer.put(scheme, LEN).await {
+                // As fast as a home's line.
+                Ok(_) => tokio::time::sleep(seconds(3)).await,
+                Err(error) => break format!("{error:?}"),
+            }
+        };
+        assert!(refusal.contains("used up its share"), "seed {}: {refusal}", seed());
+        // Half of the room is lent. The manual allows the reserve beyond that, and the puts of ten seconds.
+        let half = Disks::of(&sim.node(1).unwrap().core().membership.view().table, scheme).usable(&sim.id(1)) / 2;
+        let (owned, most) = (sim.store(1).owned(&vault), half + (32 << 20) + 4 * LEN as u64);
+        assert!((half..most).contains(&owned), "seed {}: {owned} bytes, not {half} to {most}", seed());
         store(&other, &BTreeMap::from([("photo", noise(1, LEN))])).await;
 
         sim.start(0).await.unwrap();

@@ -88,7 +88,10 @@ impl Placement<'_> {
         let steady_after = STEADY_AFTER.min(at.config.lost_after);
         let is_steady = |home| at.view.up.get(home).is_some_and(|since| at.now - *since >= steady_after);
         let surplus = plan::surplus(&census.facts(&at.walk(stripe, census.scheme), up), at.view.me);
+        // Repair would only bring another shard here, and the trash would take the room for that.
+        let is_needed = up.len() <= census.scheme.n() && self.mine().count() == 1;
         let can_go = surplus.iter().filter(|(index, what)| match what {
+            Surplus::Send { .. } if is_needed => false,
             // Repair has a home revive what is in its trash, which moves nothing.
             Surplus::Send { home } => !has(&census.trash, home, *index) && self.takers(Trust::Full)(home),
             Surplus::Hand { home } => {
