@@ -14,6 +14,8 @@ enters() {
 noise() { head -c "$2" /dev/urandom >"$1"; }
 figure() { as "$1" stats --json | grep -oP "\"$2\":\K\d+"; }
 
+is_free() { [ "$(figure hog leftover_bytes)" -lt 1000000 ]; }
+
 club() {
     enters ann 4811 200MB found
     enters bob 4812 200MB join "$(as ann invite bob)"
@@ -70,13 +72,12 @@ case_a_prune_frees_what_a_failed_upload_has_left() {
     ends 1 as hog put hog/f/film /
     as hog stats | grep 'left over'
     as hog prune
-    is_free() { [ "$(figure hog leftover_bytes)" -lt 1000000 ]; }
     eventually is_free
 }
 
 case_several_disks_are_one_machine() {
     needs root mounts
-    for disk in one two; do mkdir $disk && mount -t tmpfs -o size=600M disk $disk; done
+    for disk in one two; do mkdir $disk; mount -t tmpfs -o size=600M disk $disk; done
     enters ann 4811 100MB found --disk one --disk two
     noise ann/f/film 40M
     as ann put ann/f/film /
