@@ -102,9 +102,12 @@ struct Life {
 pub fn live(script: &Script) -> std::io::Result<Report> {
     // Snapshots record this path, so it must be the same in every run.
     let files = PathBuf::from(format!("/tmp/potluck-life-{}", script.seed));
-    fs::create_dir_all(&files)?;
-    let turn = File::open(&files)?;
+    // Lives of one seed take turns. The lock lies outside the folder, which each of them removes.
+    let locks = PathBuf::from("/tmp/potluck-life-locks");
+    fs::create_dir_all(&locks)?;
+    let turn = File::create(locks.join(script.seed.to_string()))?;
     turn.lock()?;
+    fs::create_dir_all(&files)?;
     fs::read_dir(&files)?.try_for_each(|left| fs::remove_dir_all(left?.path()))?;
     count_panics();
     let life = |network| async { LocalSet::new().run_until(Life::live(network, script, files.clone())).await };
