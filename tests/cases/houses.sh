@@ -113,8 +113,10 @@ case_backups_go_on_while_the_only_open_machine_is_dead() {
 
 case_one_command_heals_a_move_of_the_only_open_machine() {
     club
-    # The move takes long enough for all connections to end.
     crashes ann
+    # The router's tracked connections would keep the old address alive.
+    on ann-router nft "add chain inet router gone { type filter hook prerouting priority -300; }
+        add rule inet router gone ip daddr $(outside ann) drop"
     renumber ann-router
     at ann potluck join --yes --no-backup
     eventually counts bob 3
