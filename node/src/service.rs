@@ -120,6 +120,9 @@ async fn answer(
         Kind::Alert(call) => reply::Kind::Alert(shards::alert(core, caller, call).await?),
         Kind::ReadHeads(call) => {
             may_use_vault(caller, &call.vault, Rights::READ)?;
+            if call.is_new && device_of(caller, Rights::ALL)?.is_none() {
+                return Err(wire::Error::new(Code::Forbidden, "only a vault's device can say that it is new"));
+            }
             reply::Kind::Heads(core.heads.read(&call).await?)
         }
         Kind::WriteHead(call) => {

@@ -296,6 +296,13 @@ impl Replica {
         true
     }
 
+    /// Notes that the vault is being created under the current list. No earlier one can have acknowledged a head.
+    pub fn begin(&mut self) {
+        if self.heads.is_empty() && !self.forgotten {
+            self.past.clear();
+        }
+    }
+
     /// Adds a list whose quorum must answer before this replica settles.
     fn must_hear(&mut self, past: &ReplicaList) {
         if !past.is_empty() && *past != self.list && !self.past.contains(past) {

@@ -85,3 +85,15 @@ case_a_put_goes_on_at_once_when_two_of_five_have_just_died() {
     ends 0 timeout 60 potluck put f/a second
     says 'pieces of 2\+3, so this data is coded 2\+2'
 }
+
+case_a_vault_is_created_while_two_of_five_are_off() {
+    vault 5
+    stop 4
+    stop 5
+    eventually sees 1 3
+    export POTLUCK_HOME=$here/second
+    ends 0 timeout 60 potluck vault create --token "$(potluck node invite --data node1 --vault)" --sheet second.txt \
+        --no-passphrase
+    potluck put -q f/a first
+    same "$(potluck cat first)" 1
+}

@@ -213,6 +213,9 @@ impl Heads {
         let mut replica = slot.lock().await;
         Self::follow(&view, &vault, &mut replica);
         check_list(&replica, &call.list)?;
+        if call.is_new && !call.list.is_empty() {
+            replica.begin();
+        }
         let mut reply = Self::describe(&replica, false);
         if call.former {
             let (mut bytes, all) = (0, replica.former().map(|head| head.bytes().clone()));

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::join_all;
 use futures_util::stream::{self, FuturesUnordered, StreamExt};
 use potluck_proto::head::{CONCURRENT_LIMIT, HeadSet, SignedHead};
 use potluck_proto::id::{Digest, HeadId, NodeId, VaultId};
@@ -149,6 +150,23 @@ impl Cluster {
         peers.iter().for_each(|peer| self.calls.approach(peer));
     }
 
+    /// Tells the replicas that the vault is being created. Each would otherwise wait for a quorum of the list from
+    /// before it joined, and so for more nodes than a write needs.
+    pub(crate) async fn begin_vault(&self, vault: VaultId) {
+        let list = self.members().view().head_list(&vault);
+        let (vault, id) = (Bytes::copy_from_slice(vault.as_bytes()), Bytes::copy_from_slice(list.id().as_bytes()));
+        let call = request::Kind::ReadHeads(wire::ReadHeads { vault, list: id, is_new: true, ..Default::default() });
+        let tell = async |node: NodeId| {
+            // The node may not have heard of the vault, or of the newest member.
+            let exchanged = self.exchange(node).await.map(drop);
+            if let Err(error) = self.calls.call(node, call.clone(), Bytes::new(), DEADLINE).await {
+                tracing::debug!(node = %node.short(), %error, ?exchanged, "a replica was not told of the new vault");
+            }
+        };
+        let told = list.members().filter(|node| !self.members().is_down(node)).map(tell);
+        let _ = tokio::time::timeout(DEADLINE, join_all(told)).await;
+    }
+
     /// Reads a vault's maximal heads. Waits some seconds for a quorum, unless too many replicas are known to be down.
     /// Without a quorum, the result says why it may be stale.
     pub async fn read_heads(&self, vault: VaultId) -> HeadsRead {
@@ -191,7 +209,7 @@ impl Cluster {
     pub async fn former_heads(&self, vault: VaultId) -> Vec<SignedHead> {
         let list = self.members().view().head_list(&vault);
         let call =
-            wire::ReadHeads { vault: Bytes::copy_from_slice(vault.as_bytes()), list: Bytes::new(), former: true };
+            wire::ReadHeads { vault: Bytes::copy_from_slice(vault.as_bytes()), former: true, ..Default::default() };
         let ask = |node| self.calls.call(node, request::Kind::ReadHeads(call.clone()), Bytes::new(), DEADLINE);
         let mut answers: FuturesUnordered<_> = list.members().map(ask).collect();
         let (mut until, mut heard, mut former) = (Instant::now() + DEADLINE, 0, BTreeMap::new());
@@ -438,7 +456,7 @@ impl Question<'_> {
         let vault = Bytes::copy_from_slice(vault.as_bytes());
         let list = list.map_or_else(Bytes::new, |list| Bytes::copy_from_slice(list.as_bytes()));
         match self {
-            Self::Read => request::Kind::ReadHeads(wire::ReadHeads { vault, list, former: false }),
+            Self::Read => request::Kind::ReadHeads(wire::ReadHeads { vault, list, ..Default::default() }),
             Self::Write(head, stripes) => {
                 let (head, stripes) = (head.bytes().clone(), stripes.to_vec());
                 request::Kind::WriteHead(wire::WriteHead { vault, list, head, enrolls: true, stripes })

@@ -381,6 +381,7 @@ impl Session {
     }
 
     async fn try_first_state(&self) -> Result<(), SessionError> {
+        self.cluster().begin_vault(self.vault_id()).await;
         let writer = self.writer().await?;
         if writer.base().heads == 0 {
             writer.commit().await?;

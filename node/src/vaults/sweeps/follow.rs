@@ -172,7 +172,7 @@ async fn agreed(core: &Arc<Core>, view: &View, vault: VaultId) -> Option<(u64, S
     let call = wire::ReadHeads {
         vault: Bytes::copy_from_slice(vault.as_bytes()),
         list: Bytes::copy_from_slice(list.id().as_bytes()),
-        former: false,
+        ..Default::default()
     };
     let answers = stream::iter(list.members()).map(|node| {
         let call = call.clone();
