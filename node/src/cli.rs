@@ -126,6 +126,8 @@ pub enum NodeCommand {
     Shares(shares::SharesArgs),
     /// Show the 24 words of the cluster key (on the founding node)
     ShowKey(Own),
+    /// Take the cluster key off this machine. The node goes on inviting, and all else asks for the key's 24 words
+    LockKey(Own),
     /// Restore the cluster key from its 24 words, so that this node can invite. The node must be stopped
     RestoreKey(RestoreArgs),
     /// Check every byte in the store of a stopped node. Changes nothing without --repair
@@ -244,6 +246,10 @@ async fn carry_out(command: NodeCommand) -> anyhow::Result<u8> {
         NodeCommand::Set(args) => set(&args),
         NodeCommand::Disks(args) => disks::run(args),
         NodeCommand::About(args) => about::about(args).await,
+        NodeCommand::LockKey(own) => key::lock(&own.data).await,
+        NodeCommand::ShowKey(own) if identity::is_key_locked(&own.data) => {
+            bail!("the cluster's key is locked away: only your paper has its words")
+        }
         NodeCommand::ShowKey(own) => key::show(&identity::cluster_key(&own.data)?).map(|()| DONE),
         NodeCommand::Join(args) => join_cluster(args).await,
         NodeCommand::Run(args) => {
@@ -434,6 +440,7 @@ struct Operator {
     endpoint: Endpoint,
     peer: Peer,
     cluster: ClusterId,
+    is_key_locked: bool,
 }
 
 impl Operator {
@@ -455,7 +462,7 @@ impl Operator {
         let gate = Arc::new(OperatorGate { cert });
         let endpoint = Endpoint::bind(SocketAddr::new(local, 0), &key, gate, Limits::client())?;
         let peer = Peer { key: node.into(), addresses: vec![SocketAddr::new(ip, address.port())] };
-        Ok(Self { endpoint, peer, cluster })
+        Ok(Self { endpoint, peer, cluster, is_key_locked: identity::is_key_locked(data) })
     }
 
     /// Closes the connection cleanly. Otherwise a stopping node waits for its last reply to be acknowledged.
@@ -478,7 +485,9 @@ impl Operator {
     }
 
     async fn admin(&self, kind: admin::Kind) -> anyhow::Result<wire::AdminReply> {
-        match self.call(request::Kind::Admin(wire::Admin { kind: Some(kind) })).await? {
+        let lent = (self.is_key_locked && key::is_needed(&kind)).then(|| key::ask(self.cluster)).transpose()?;
+        let cluster_key = lent.map(|seed| seed.to_vec().into()).unwrap_or_default();
+        match self.call(request::Kind::Admin(wire::Admin { kind: Some(kind), cluster_key })).await? {
             reply::Kind::Admin(reply) => Ok(reply),
             _ => bail!("the node sent an unexpected reply"),
         }

@@ -173,6 +173,7 @@ impl Core {
     pub(crate) fn open(config: Config, opened: Opened) -> std::io::Result<Self> {
         let Opened { identity, membership, swim, endpoint, executor, store, heads, clock, http, seeds } = opened;
         let folder = config.data.clone();
+        heads.load_history(&folder);
         // Use the trash's times only if the running time is lost: older records may hold a time in the future.
         let written = Some(running_ms(&folder)?).filter(|ms| *ms > 0);
         let ran_before_ms = written.unwrap_or_else(|| store.with_table(Table::last_trashed));
@@ -288,6 +289,11 @@ impl Core {
     #[must_use]
     pub fn running_ms(&self) -> u64 {
         self.ran_before_ms + self.uptime().as_millis() as u64
+    }
+
+    /// Whether nobody would miss a stripe: its vault is ending, or only the vault's delay keeps it.
+    pub(crate) fn is_on_its_way_out(&self, stripe: &StripeId, held: &[Held]) -> bool {
+        self.endings.is_ending(held) || self.sweeps.is_waiting(stripe, held)
     }
 
     /// Bytes of live shards beyond the node's capacity, after its operator has lowered that.

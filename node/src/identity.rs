@@ -16,6 +16,9 @@ use crate::store::segments::disk::{STORE_FOLDER, shelves};
 
 const NODE_KEY: &str = "node.key";
 const CLUSTER_KEY: &str = "cluster.key";
+
+/// An empty file that takes the place of the cluster's key once that is on paper alone.
+const KEY_LOCKED: &str = "cluster.locked";
 const MEMBER_CERT: &str = "member.cert";
 const LOCK: &str = "lock";
 
@@ -24,9 +27,10 @@ pub(crate) const TABLE: &str = "table";
 
 /// All that a node makes in its folder, but for the cluster's key. The certificate makes it a node, so it comes last.
 #[rustfmt::skip]
-const FILES: [&str; 20] = [
+const FILES: [&str; 22] = [
     "store", TABLE, "invites", "parcels", "running", "capacity", "peers", "http.token", "listening", "reserves",
-    "endings", "activity", "scrub", "rolls", "attendance", "shares", "node.toml", NODE_KEY, MEMBER_CERT, LOCK,
+    "endings", "activity", "scrub", "rolls", "attendance", "shares", "history", "node.toml", NODE_KEY, MEMBER_CERT,
+    LOCK, KEY_LOCKED,
 ];
 
 /// Why the data folder cannot be used. Nothing in it was changed.
@@ -102,6 +106,11 @@ impl Identity {
         self.key.public().into()
     }
 
+    /// The cluster's key, unless it was locked away since the start.
+    pub(crate) fn usable_cluster_key(&self) -> Option<&SecretKey> {
+        self.cluster_key.as_ref().filter(|_| !is_key_locked(&self.folder))
+    }
+
     /// Opens and locks a data folder.
     pub fn open(folder: &Path) -> Result<(Self, FolderLock), IdentityError> {
         let (key, cert) = operator(folder)?;
@@ -128,6 +137,21 @@ pub fn exists(folder: &Path) -> Result<Option<MemberCert>, IdentityError> {
 #[must_use]
 pub fn governs(folder: &Path) -> bool {
     folder.join(CLUSTER_KEY).exists()
+}
+
+/// Whether the folder's node had the cluster's key, and now needs its words.
+#[must_use]
+pub fn is_key_locked(folder: &Path) -> bool {
+    folder.join(KEY_LOCKED).exists() && !governs(folder)
+}
+
+/// Removes the cluster's key from the folder. A running node stops using it for calls at once.
+pub(crate) fn lock_cluster_key(folder: &Path) -> Result<(), IdentityError> {
+    let (path, mark) = (folder.join(CLUSTER_KEY), folder.join(KEY_LOCKED));
+    write(&mark, b"")?;
+    fs::remove_file(&path).map_err(|source| IdentityError::Io { path, source })?;
+    // This syncs the folder.
+    write(&mark, b"")
 }
 
 /// Reads the cluster's key without locking.

@@ -32,7 +32,7 @@ use crate::shift;
 use crate::store::StoreError;
 use crate::upkeep::{self, losses, trash};
 use crate::vaults::heads::Heads;
-use crate::vaults::{endings, roll, shares, sweeps};
+use crate::vaults::{endings, history, roll, shares, sweeps};
 
 // At their released paths too.
 #[doc(hidden)]
@@ -177,6 +177,7 @@ impl Node {
         tasks.spawn(shares::follow::run(core.clone(), stopping.clone()));
         tasks.spawn(audit::run(core.clone(), stopping.clone()));
         tasks.spawn(sweeps::follow::run(core.clone(), stopping.clone()));
+        tasks.spawn(history::run(core.clone(), stopping.clone()));
         tasks.spawn(endings::follow::run(core.clone(), stopping.clone()));
         tasks.spawn(activity::follow::run(core.clone(), stopping.clone()));
         tasks.spawn(upkeep::scrub(core.clone(), stopping.clone()));

@@ -23,6 +23,7 @@ use crate::core::Core;
 use crate::membership::exchange;
 use crate::monitoring::metrics::label::{Call, Direction};
 use crate::store::VaultTag;
+use crate::vaults::history;
 use crate::vaults::roll::{Enrolled, share};
 use crate::vaults::sweeps::follow::check_named;
 
@@ -123,7 +124,7 @@ async fn answer(
             if call.is_new && device_of(caller, Rights::ALL)?.is_none() {
                 return Err(wire::Error::new(Code::Forbidden, "only a vault's device can say that it is new"));
             }
-            reply::Kind::Heads(core.heads.read(&call).await?)
+            reply::Kind::Heads(history::read_heads(core, &call).await?)
         }
         Kind::WriteHead(call) => {
             // Readers also write heads back to replicas that lack them. The head's signer needs the right to write.

@@ -2,6 +2,7 @@
 
 pub mod endings;
 pub mod heads;
+pub(crate) mod history;
 pub mod parcels;
 pub mod quota;
 pub(crate) mod roll;

@@ -55,6 +55,8 @@ pub enum Context {
     Claim,
     /// A `Decree`.
     Decree,
+    /// A `Charter`.
+    Charter,
 }
 
 impl Context {
@@ -74,6 +76,7 @@ impl Context {
             Context::Mandate => b"potluck 1 mandate\0",
             Context::Claim => b"potluck 1 claim\0",
             Context::Decree => b"potluck 1 decree\0",
+            Context::Charter => b"potluck 1 charter\0",
         }
     }
 

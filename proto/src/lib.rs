@@ -7,6 +7,7 @@ pub mod assignment;
 pub mod blocks;
 pub mod buffers;
 pub mod cert;
+pub mod charter;
 pub mod clocks;
 pub mod codec;
 pub mod decree;

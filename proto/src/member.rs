@@ -3,6 +3,7 @@
 //! Every entry is signed, and merging is commutative, associative and idempotent. Anyone may therefore exchange tables
 //! in any order, any number of times. The table does not say which nodes are *up*: each node observes that itself.
 
+mod charters;
 mod decrees;
 mod delegates;
 mod directions;
@@ -18,6 +19,7 @@ use bytes::Bytes;
 
 pub use self::pages::{MEMBER_LIMIT, TableSync};
 use crate::cert::{DeviceCert, MemberCert, Revocation, VaultCert};
+use crate::charter::Charter;
 use crate::decree::{Decree, Subject};
 use crate::encoding::{DecodeError, Encoder};
 use crate::ending::Ending;
@@ -279,6 +281,7 @@ pub struct MemberTable {
     /// By node, and by whether the mandate is an endorsement.
     mandates: BTreeMap<(NodeId, bool), Mandate>,
     decrees: BTreeMap<Subject, Arc<Decree>>,
+    charters: BTreeMap<VaultId, Arc<Charter>>,
 }
 
 /// An entry with a bad signature counts as this many useless entries. An honest table has none.
@@ -309,6 +312,7 @@ impl MemberTable {
             whereabouts: BTreeMap::new(),
             mandates: BTreeMap::new(),
             decrees: BTreeMap::new(),
+            charters: BTreeMap::new(),
         }
     }
 
@@ -518,6 +522,7 @@ impl MemberTable {
             mut whereabouts,
             mut mandates,
             mut decrees,
+            mut charters,
         ] = parts(table).map(|part| part.iter().filter(|entry| !known.contains(&entry[..])));
         let _ = mandates.all(|bytes| goes_on(Mandate::decode(bytes).map(|mandate| self.take_mandate(mandate))));
         let _ = vaults.all(|bytes| goes_on(VaultCert::decode(bytes).map(|cert| self.take_vault(cert))));
@@ -530,6 +535,7 @@ impl MemberTable {
         let _ =
             whereabouts.all(|bytes| goes_on(SignedWhereabouts::decode(bytes).map(|said| self.add_whereabouts(said))));
         let _ = decrees.all(|bytes| goes_on(Decree::decode(bytes).map(|decree| self.take_decree(decree))));
+        let _ = charters.all(|bytes| goes_on(Charter::decode(bytes).map(|charter| self.take_charter(charter))));
         if merged.news > 0 {
             // Only now, as the certificates that a dismissal renews come after it.
             self.trim_void();
@@ -563,6 +569,7 @@ impl MemberTable {
             whereabouts: self.whereabouts.values().filter_map(|signed| take(&signed.bytes)).collect(),
             mandates: self.mandates.values().filter_map(|mandate| take(mandate.as_bytes())).collect(),
             decrees: self.decrees.values().filter_map(|decree| take(&decree.bytes)).collect(),
+            charters: self.charters.values().filter_map(|charter| take(charter.as_bytes())).collect(),
         }
     }
 
@@ -578,9 +585,9 @@ impl MemberTable {
     pub fn digest(&self) -> Digest {
         let mut hasher = blake3::Hasher::new();
         let table = self.to_wire();
-        let [known @ .., endings, whereabouts, mandates, decrees] = parts(&table);
+        let [known @ .., endings, whereabouts, mandates, decrees, charters] = parts(&table);
         // The newer parts are skipped if they are empty, so that versions without them get the same digest.
-        let newer = [endings, whereabouts, mandates, decrees].into_iter().filter(|part| !part.is_empty());
+        let newer = [endings, whereabouts, mandates, decrees, charters].into_iter().filter(|part| !part.is_empty());
         for part in known.into_iter().chain(newer) {
             hasher.update(&(part.len() as u64).to_le_bytes());
             for bytes in part {
@@ -704,7 +711,7 @@ impl MemberTable {
 }
 
 /// The entries of a table by kind, in the order in which its digest takes them.
-fn parts(table: &wire::Table) -> [&Vec<Bytes>; 9] {
+fn parts(table: &wire::Table) -> [&Vec<Bytes>; 10] {
     [
         &table.records,
         &table.statements,
@@ -715,6 +722,7 @@ fn parts(table: &wire::Table) -> [&Vec<Bytes>; 9] {
         &table.whereabouts,
         &table.mandates,
         &table.decrees,
+        &table.charters,
     ]
 }
 

@@ -273,7 +273,7 @@ impl Replica {
     /// The number of the current loss: one more than the accepted losses. 0 if the replica is not behind.
     #[must_use]
     pub fn loss(&self) -> u64 {
-        if self.behind { self.heads.losses() + 1 } else { 0 }
+        if self.behind { self.heads.losses().saturating_add(1) } else { 0 }
     }
 
     /// Clears `behind` once a head accepts more losses than were accepted before.

@@ -51,6 +51,8 @@ pub struct Habits {
     pub helps: bool,
     /// It counts a helper's shard like a device's.
     pub takes_help: bool,
+    /// It keeps to the delay in a vault's charter.
+    pub delays: bool,
 }
 
 /// [`Whereabouts`] with their exact bytes and a checked signature.
@@ -80,7 +82,8 @@ impl Whereabouts {
         let (mut encoder, node) = (Encoder::new(), NodeId::from(key.public()));
         encoder.u16(WHEREABOUTS_VERSION).raw(cluster.as_bytes()).raw(node.as_bytes()).u64(number);
         let flags = u8::from(self.relays) | u8::from(self.reads_mandates) << 1;
-        let flags = flags | u8::from(habits.helps) << 2 | u8::from(habits.takes_help) << 3;
+        let flags =
+            flags | u8::from(habits.helps) << 2 | u8::from(habits.takes_help) << 3 | u8::from(habits.delays) << 4;
         encoder.u8(self.way as u8).u8(flags).varint(self.names.len() as u64);
         self.names.iter().for_each(|(name, port)| _ = encoder.bytes(name.as_bytes()).u16(*port));
         if self.name.is_some() || habits.uptime_percent.is_some() {
@@ -116,7 +119,12 @@ impl SignedWhereabouts {
         check(bytes, Context::Whereabouts, node.into(), "whereabouts")?;
         Ok(Self {
             said: Whereabouts { way, relays, reads_mandates, names, name },
-            habits: Habits { uptime_percent, helps: flags & 4 != 0, takes_help: flags & 8 != 0 },
+            habits: Habits {
+                uptime_percent,
+                helps: flags & 4 != 0,
+                takes_help: flags & 8 != 0,
+                delays: flags & 16 != 0,
+            },
             number,
             cluster,
             node,

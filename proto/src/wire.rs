@@ -12,7 +12,7 @@ pub use messages::{
     Admin, AdminReply, Alert, AlertReply, Books, CheckShard, CheckShardReply, Claim, Code, Enroll, EnrollReply,
     Enrolled, Error, ExchangeHeads, FetchVault, FetchVaultReply, FollowSweep, FollowSweepReply, GetShard,
     GetShardReply, HaveShards, HaveShardsReply, HeadsReply, Hello, Holding, Introduce, Introduced, Knock, Knocked,
-    Margin, Members, MembersReply, Memory, Moved, OpenInvite, Parcel, ProveShard, ProveShardReply, PutShard,
+    Margin, Members, MembersReply, Memory, Moved, OpenInvite, Parcel, PastHead, ProveShard, ProveShardReply, PutShard,
     PutShardReply, Reach, ReadHeads, Redeem, Redeemed, ReplicaList, Reply, Request, RollCall, Share, Short, Spread,
     SpreadReply, Status, StatusReply, Steps, StoreStatus, Summon, Summoned, Table, VaultBytes, VaultUse, VaultUseReply,
     WriteHead, admin, books, reach, reply, request, short,

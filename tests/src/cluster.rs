@@ -457,7 +457,7 @@ impl SimCluster {
         // An operator sits at the node's machine.
         self.network.set_way(ip, self.slots[0].ip, NetConfig::perfect());
         let endpoint = (self.bind(ip))(&key, Arc::new(OperatorGate { cert }), Limits::client())?;
-        let call = request::Kind::Admin(wire::Admin { kind: Some(kind) });
+        let call = request::Kind::Admin(wire::Admin { kind: Some(kind), ..Default::default() });
         let answer = endpoint.call(&peer, call, Vec::new(), Duration::from_secs(30)).await;
         endpoint.close(Duration::from_secs(1)).await;
         match answer.context("the founder refuses its operator")?.0 {

@@ -42,6 +42,9 @@ pub struct About {
     pub node: String,
     /// It has the cluster's key.
     pub governs: bool,
+    /// It had that key, which is on paper alone now.
+    #[serde(default)]
+    pub key_locked: bool,
     /// The bytes that its settings offer.
     pub capacity: Option<u64>,
     /// The address that it is set to listen on.
@@ -63,6 +66,12 @@ pub struct About {
 }
 
 impl About {
+    /// Whether it is the founder's node, with or without the cluster's key.
+    #[must_use]
+    pub fn is_founders(&self) -> bool {
+        self.governs || self.key_locked
+    }
+
     /// Its member table, verified.
     #[must_use]
     pub fn known_members(&self) -> Option<MemberTable> {
@@ -115,6 +124,7 @@ pub(super) async fn about(AboutArgs { own: Own { data }, wait }: AboutArgs) -> a
         cluster,
         node: cert.node().to_string(),
         governs,
+        key_locked: identity::is_key_locked(&data),
         capacity: config.capacity,
         http: config.http,
         listen: config.listen,

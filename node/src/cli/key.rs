@@ -1,13 +1,16 @@
-//! The cluster key as 24 words (BIP-39). `init` and `show-key` show them, and `restore-key` reads them.
+//! The cluster key as 24 words (BIP-39). `init` and `show-key` show them, and `restore-key` reads them. After
+//! `lock-key`, each command that needs the key reads them too.
 
 use std::io::{self, IsTerminal, Write};
 use std::path::Path;
 
 use anyhow::Context;
+use potluck_proto::id::ClusterId;
 use potluck_proto::key::SecretKey;
 use potluck_proto::text::{Text, phrase};
+use potluck_proto::wire::admin;
 
-use super::{DONE, INPUT_LIMIT};
+use super::{DONE, INPUT_LIMIT, Operator};
 use crate::identity;
 
 /// Prints the words, numbered.
@@ -25,14 +28,47 @@ pub(super) fn show(key: &SecretKey) -> anyhow::Result<()> {
     shown.context("the words of the cluster's key could not be shown: 'potluck node show-key' shows them")
 }
 
-/// Reads the words and gives the node the key.
-pub(super) fn restore(folder: &Path) -> anyhow::Result<u8> {
+fn read() -> anyhow::Result<[u8; 32]> {
     let input = io::stdin();
     if input.is_terminal() {
         eprintln!("Type or paste the 24 words of the cluster's key, then press Ctrl-D on a line of its own:");
     }
     let text = Text::read(input.lock(), INPUT_LIMIT).context("the words cannot be read")?.lossy();
-    let cert = identity::restore_cluster_key(folder, &seed(&text)?)?;
+    seed(&text)
+}
+
+/// Reads the words of this cluster's key from standard input.
+pub(super) fn ask(cluster: ClusterId) -> anyhow::Result<[u8; 32]> {
+    let seed = read().context("this needs the 24 words of the cluster's key on standard input. Nothing was changed")?;
+    let is_right = cluster == SecretKey::from_seed(&seed).public().into();
+    anyhow::ensure!(is_right, "these are the words of a vault, or of another cluster. Nothing was changed");
+    Ok(seed)
+}
+
+/// Whether a mandate is too little for this call.
+pub(super) fn is_needed(call: &admin::Kind) -> bool {
+    use admin::Kind::{Assign, Delegate, Dismiss, End, Evict, Keep, Lost, Quota, Shares};
+    matches!(call, Assign(_) | Delegate(_) | Dismiss(_) | End(_) | Evict(_) | Keep(_) | Lost(_) | Quota(_) | Shares(_))
+}
+
+/// Checks the words, lets the running node invite by a mandate, and removes the key.
+pub(super) async fn lock(folder: &Path) -> anyhow::Result<u8> {
+    if !identity::is_key_locked(folder) {
+        ask(identity::cluster_key(folder)?.public().into())?;
+        let operator = Operator::connect(folder)?;
+        operator.admin(admin::Kind::Delegate(admin::State { node: operator.peer.key.0.to_vec().into() })).await?;
+        operator.close().await;
+        identity::lock_cluster_key(folder)?;
+    }
+    say!(
+        "The cluster's key is off this disk, and out of the node's memory after its next start. The node still invites."
+    );
+    Ok(DONE)
+}
+
+/// Reads the words and gives the node the key.
+pub(super) fn restore(folder: &Path) -> anyhow::Result<u8> {
+    let cert = identity::restore_cluster_key(folder, &read()?)?;
     say!("Node {} has the key of cluster {}: it can invite.", cert.node().short(), cert.cluster().short());
     Ok(DONE)
 }

@@ -178,7 +178,7 @@ fn tell(core: &Core) {
     let said = Whereabouts { way: facts.way(), relays, reads_mandates: true, names, name };
     let mut habits = Habits::default();
     habits.uptime_percent = core.attendance.percent();
-    (habits.helps, habits.takes_help) = (core.config.helper_budget > 0, true);
+    (habits.helps, habits.takes_help, habits.delays) = (core.config.helper_budget > 0, true, true);
     if core.membership.tell_with(said, habits) && facts.way() != Way::Unknown {
         tracing::info!(way = facts.way().name(), "published how this node is reached");
     }

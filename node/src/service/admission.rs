@@ -47,7 +47,7 @@ fn internal(error: impl ToString) -> wire::Error {
 /// The key with which this node admits others, if it may.
 fn issuer<'a>(core: &'a Core, table: &'a MemberTable) -> Result<Issuer<'a>, wire::Error> {
     let node = core.identity.node();
-    match (&core.identity.cluster_key, table.mandate(&node)) {
+    match (core.identity.usable_cluster_key(), table.mandate(&node)) {
         (Some(key), _) => Ok(key.into()),
         (None, _) if table.standing(&node) != Some(Standing::Member) => {
             let message = format!(
@@ -187,7 +187,7 @@ async fn admit(
     wished: String,
     returns: bool,
 ) -> Result<reply::Kind, wire::Error> {
-    if core.identity.cluster_key.is_none() {
+    if core.identity.usable_cluster_key().is_none() {
         // A delegate that was off may have been dismissed meanwhile.
         core.membership.informed().await;
     }

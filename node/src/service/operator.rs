@@ -28,11 +28,15 @@ use crate::network::reach;
 const USE_DEADLINE: std::time::Duration = std::time::Duration::from_secs(2);
 const ASKED_AT_ONCE: usize = 64;
 
-fn cluster_key(core: &Core) -> Result<&SecretKey, wire::Error> {
-    core.identity.cluster_key.as_ref().ok_or_else(|| {
+/// The cluster's key for one call: the node's own, or the one that comes with the call.
+#[derive(Clone, Copy)]
+struct Authority<'a>(Option<&'a SecretKey>);
+
+impl<'a> Authority<'a> {
+    fn key(self) -> Result<&'a SecretKey, wire::Error> {
         let message = "only the node that founded the cluster has its key: run this there";
-        wire::Error::new(Code::Forbidden, message)
-    })
+        self.0.ok_or_else(|| wire::Error::new(Code::Forbidden, message))
+    }
 }
 
 pub(super) async fn admin(
@@ -43,27 +47,30 @@ pub(super) async fn admin(
     if caller.key != core.identity.key.public() {
         return Err(wire::Error::new(Code::Forbidden, "only the node's own operator may do that"));
     }
+    let lent = call.cluster_key[..].try_into().ok().map(SecretKey::from_seed);
+    let lent = lent.filter(|key| core.identity.cert.cluster() == key.public().into());
+    let by = Authority(lent.as_ref().or(core.identity.usable_cluster_key()));
     match call.kind {
         Some(admin::Kind::Invite(invite)) => admission::invite(core, invite).await,
         Some(admin::Kind::Invites(call)) => admission::invites(core, call).await,
-        Some(admin::Kind::Delegate(state)) => delegate(core, wire::id("node", &state.node)?).await,
-        Some(admin::Kind::Dismiss(state)) => dismiss(core, wire::id("node", &state.node)?).await,
+        Some(admin::Kind::Delegate(state)) => delegate(core, by, wire::id("node", &state.node)?).await,
+        Some(admin::Kind::Dismiss(state)) => dismiss(core, by, wire::id("node", &state.node)?).await,
         Some(admin::Kind::Weigh(_)) => Ok(leaving::weigh(core, true).await),
         Some(admin::Kind::Leave(_)) => leaving::leave(core).await,
         Some(admin::Kind::Stay(_)) => leaving::stay(core).await,
-        Some(admin::Kind::Lost(state)) => declare(core, &state, true).await,
-        Some(admin::Kind::Evict(state)) => declare(core, &state, false).await,
-        Some(admin::Kind::Quota(quota)) => set_quota(core, &quota).await,
-        Some(admin::Kind::End(call)) => state_end(core, &call, true).await,
-        Some(admin::Kind::Keep(call)) => state_end(core, &call, false).await,
+        Some(admin::Kind::Lost(state)) => declare(core, by, &state, true).await,
+        Some(admin::Kind::Evict(state)) => declare(core, by, &state, false).await,
+        Some(admin::Kind::Quota(quota)) => set_quota(core, by, &quota).await,
+        Some(admin::Kind::End(call)) => state_end(core, by, &call, true).await,
+        Some(admin::Kind::Keep(call)) => state_end(core, by, &call, false).await,
         Some(admin::Kind::Report(state)) => Ok(super::report::of(core, wire::id("node", &state.node)?).await),
         Some(admin::Kind::Meet(call)) => meet(core, &call).await,
         Some(admin::Kind::Examine(_)) => {
             reach::examine(core).await;
             Ok(wire::AdminReply::default())
         }
-        Some(admin::Kind::Shares(call)) => switch_shares(core, call.on).await,
-        Some(admin::Kind::Assign(call)) => assign(core, &call).await,
+        Some(admin::Kind::Shares(call)) => switch_shares(core, by, call.on).await,
+        Some(admin::Kind::Assign(call)) => assign(core, by, &call).await,
         None => Err(wire::Error::new(Code::BadRequest, "an operator's call that this version does not know")),
     }
 }
@@ -78,7 +85,12 @@ async fn meet(core: &Arc<Core>, call: &admin::Meet) -> Result<wire::AdminReply, 
     Ok(wire::AdminReply { text, ..Default::default() })
 }
 
-async fn declare(core: &Arc<Core>, state: &admin::State, lost: bool) -> Result<wire::AdminReply, wire::Error> {
+async fn declare(
+    core: &Arc<Core>,
+    by: Authority<'_>,
+    state: &admin::State,
+    lost: bool,
+) -> Result<wire::AdminReply, wire::Error> {
     let node: NodeId = wire::id("node", &state.node)?;
     let view = core.membership.view();
     let Some(standing) = view.table.standing(&node) else {
@@ -103,17 +115,19 @@ async fn declare(core: &Arc<Core>, state: &admin::State, lost: bool) -> Result<w
     } else {
         Verdict::Evicted
     };
-    if !lost && view.table.mandate(&node).is_some() {
-        dismiss(core, node).await?;
+    // A node that keeps the key dismisses a lost delegate by itself.
+    let is_last_chance = core.identity.usable_cluster_key().is_none() && view.majority();
+    if (!lost || is_last_chance) && view.table.mandate(&node).is_some() {
+        dismiss(core, by, node).await?;
     }
-    core.membership.state(Statement::issue(cluster_key(core)?, node, verdict, (core.clock)()));
+    core.membership.state(Statement::issue(by.key()?, node, verdict, (core.clock)()));
     keep_table(core).await?;
     Ok(wire::AdminReply { text: if lost { "lost".into() } else { "evicted".into() }, ..Default::default() })
 }
 
 /// Lets a member invite, once every member can read its certificates.
-async fn delegate(core: &Arc<Core>, node: NodeId) -> Result<wire::AdminReply, wire::Error> {
-    let (key, view) = (cluster_key(core)?, core.membership.view());
+async fn delegate(core: &Arc<Core>, by: Authority<'_>, node: NodeId) -> Result<wire::AdminReply, wire::Error> {
+    let (key, view) = (by.key()?, core.membership.view());
     if view.table.standing(&node) != Some(Standing::Member) {
         return Err(wire::Error::new(Code::NotFound, "that node is no member of this cluster"));
     }
@@ -133,9 +147,9 @@ async fn delegate(core: &Arc<Core>, node: NodeId) -> Result<wire::AdminReply, wi
 }
 
 /// Takes the right to invite back. The nodes and vaults that this node knows of stay.
-async fn dismiss(core: &Arc<Core>, node: NodeId) -> Result<wire::AdminReply, wire::Error> {
+async fn dismiss(core: &Arc<Core>, by: Authority<'_>, node: NodeId) -> Result<wire::AdminReply, wire::Error> {
     core.membership.informed().await;
-    let (key, view) = (cluster_key(core)?, core.membership.view());
+    let (key, view) = (by.key()?, core.membership.view());
     if view.table.mandate(&node).is_none() {
         return Err(wire::Error::new(Code::BadRequest, "that node has no right to invite"));
     }
@@ -150,8 +164,8 @@ async fn dismiss(core: &Arc<Core>, node: NodeId) -> Result<wire::AdminReply, wir
 
 /// Changes a vault's quota by issuing a new certificate, which replaces the old one on every node. That also
 /// readmits a vault whose certificate is void.
-async fn set_quota(core: &Arc<Core>, call: &admin::Quota) -> Result<wire::AdminReply, wire::Error> {
-    let key = cluster_key(core)?;
+async fn set_quota(core: &Arc<Core>, by: Authority<'_>, call: &admin::Quota) -> Result<wire::AdminReply, wire::Error> {
+    let key = by.key()?;
     let vault: VaultId = wire::id("vault", &call.vault)?;
     let view = core.membership.view();
     let Some(old) = view.table.vault(&vault).or_else(|| view.table.void_vault(&vault)) else {
@@ -174,7 +188,7 @@ async fn set_quota(core: &Arc<Core>, call: &admin::Quota) -> Result<wire::AdminR
 }
 
 /// Switches shares. The vaults that an older version has admitted here get their members too.
-async fn switch_shares(core: &Arc<Core>, on: bool) -> Result<wire::AdminReply, wire::Error> {
+async fn switch_shares(core: &Arc<Core>, by: Authority<'_>, on: bool) -> Result<wire::AdminReply, wire::Error> {
     let table = core.membership.view().table.clone();
     let older = core
         .invites
@@ -182,23 +196,28 @@ async fn switch_shares(core: &Arc<Core>, on: bool) -> Result<wire::AdminReply, w
         .into_iter()
         .filter(|(_, vault, owner)| table.owner(vault).is_none() && owner.node.is_some());
     let older = older.map(|(_, vault, owner)| Ruling::Belongs(vault, owner));
-    core.membership.merge(&table.decree(cluster_key(core)?.into(), older.chain([Ruling::Shares(on)])));
+    core.membership.merge(&table.decree(by.key()?.into(), older.chain([Ruling::Shares(on)])));
     keep_table(core).await.map(|()| wire::AdminReply::default())
 }
 
 /// Says whose a vault is.
-async fn assign(core: &Arc<Core>, call: &admin::Assign) -> Result<wire::AdminReply, wire::Error> {
+async fn assign(core: &Arc<Core>, by: Authority<'_>, call: &admin::Assign) -> Result<wire::AdminReply, wire::Error> {
     let (vault, node, view) = (wire::id("vault", &call.vault)?, wire::id("node", &call.node)?, core.membership.view());
     let record = view.table.vault(&vault).and(view.table.record(&node));
     let record = record.ok_or_else(|| wire::Error::new(Code::NotFound, "no such vault or node in this cluster"))?;
     let belongs = Ruling::Belongs(vault, Owner { zone: record.cert.zone().into(), node: Some(node) });
-    core.membership.merge(&view.table.decree(cluster_key(core)?.into(), [belongs]));
+    core.membership.merge(&view.table.decree(by.key()?.into(), [belongs]));
     keep_table(core).await.map(|()| wire::AdminReply::default())
 }
 
 /// Ends a vault, or cancels its ending.
-async fn state_end(core: &Arc<Core>, call: &admin::Vault, ends: bool) -> Result<wire::AdminReply, wire::Error> {
-    let key = cluster_key(core)?;
+async fn state_end(
+    core: &Arc<Core>,
+    by: Authority<'_>,
+    call: &admin::Vault,
+    ends: bool,
+) -> Result<wire::AdminReply, wire::Error> {
+    let key = by.key()?;
     let vault: VaultId = wire::id("vault", &call.vault)?;
     let view = core.membership.view();
     if view.table.vault(&vault).is_none() {

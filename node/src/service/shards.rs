@@ -264,6 +264,7 @@ pub(super) async fn have(
                 live: of(true).map(|held| held.index as u32).collect(),
                 trash: of(false).map(|held| held.index as u32).collect(),
                 condemned: core.sweeps.has_condemned(stripe),
+                waiting: core.sweeps.is_waiting(stripe, &held),
                 complete: held.iter().any(|held| held.complete),
                 needed: held.first().map_or(0, |held| held.scheme.k() as u32),
                 width: held.first().map_or(0, |held| held.scheme.n() as u32),

@@ -165,7 +165,13 @@ async fn a_vault_stores_no_more_here_than_its_quota_lets_it_whoever_sends() {
     let id = Bytes::copy_from_slice(vault.as_bytes());
     let set = async |bytes| {
         let quota = wire::admin::Quota { vault: id.clone(), bytes };
-        operator::admin(core, &operator, wire::Admin { kind: Some(wire::admin::Kind::Quota(quota)) }).await.unwrap();
+        operator::admin(
+            core,
+            &operator,
+            wire::Admin { kind: Some(wire::admin::Kind::Quota(quota)), ..Default::default() },
+        )
+        .await
+        .unwrap();
     };
     let put = async |caller: &Caller, fill: u8| {
         let data = Bytes::from(vec![fill; 8 << 20]);
@@ -239,7 +245,7 @@ async fn a_node_that_cannot_become_empty_says_so_when_it_is_asked_to_leave() {
         role: Role::Node(core.identity.cert.clone()),
         address: ([127, 0, 0, 1], 1).into(),
     };
-    let leave = wire::Admin { kind: Some(wire::admin::Kind::Leave(wire::admin::Leave {})) };
+    let leave = wire::Admin { kind: Some(wire::admin::Kind::Leave(wire::admin::Leave {})), ..Default::default() };
     let data = Bytes::from(vec![5; 1024]);
     let header = stripe(&key(3), &data);
     let (_, tree) = blocks::hash_shard(&data);

@@ -7,6 +7,7 @@ mod steps;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -23,6 +24,7 @@ use potluck_proto::wire::{self, Code, reply, request};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
 
+use super::history::History;
 use crate::WallClock;
 use crate::membership::{Membership, View};
 use crate::store::StoreError;
@@ -78,6 +80,7 @@ pub struct Heads {
     met: Mutex<BTreeSet<NodeId>>,
     /// See [`Heads::take_rollback`].
     is_rolled_back: AtomicBool,
+    pub(crate) history: History,
 }
 
 impl Heads {
@@ -123,8 +126,17 @@ impl Heads {
         let memory = Mutex::new(remember(&store, me, leap)?);
         let slots = slots.into_iter().map(|(vault, replica)| (vault, Arc::new(tokio::sync::Mutex::new(replica))));
         let slots = Mutex::new(slots.collect());
-        let (counts, met, is_rolled_back) = Default::default();
-        Ok(Self { store, executor, membership, clock, slots, counts, memory, met, is_rolled_back })
+        let (counts, met, is_rolled_back, history) = Default::default();
+        Ok(Self { store, executor, membership, clock, slots, counts, memory, met, is_rolled_back, history })
+    }
+
+    /// Reads the history from the data folder, before the node answers calls. It may lack the present heads.
+    pub(crate) fn load_history(&self, folder: &Path) {
+        let slots = self.slots.lock();
+        self.history.load(folder, slots.keys().copied());
+        for replica in slots.values().filter_map(|slot| slot.try_lock().ok()) {
+            self.history.note(replica.heads(), (self.clock)());
+        }
     }
 
     /// Persists the steps. Only then may peers hear of them.
@@ -161,7 +173,10 @@ impl Heads {
         let (store, bytes) = (self.store.clone(), replica.encode());
         let written = self.executor.run(move || store.keep(Kind::Head, vault.0, &bytes)).await;
         match written {
-            Ok(Ok(())) => Ok(()),
+            Ok(Ok(())) => {
+                self.history.note(replica.heads(), (self.clock)());
+                Ok(())
+            }
             Ok(Err(error)) => {
                 tracing::error!(%vault, %error, "heads cannot be written to disk");
                 Err(wire::Error::new(Code::Internal, "this node cannot write heads to its disk"))
@@ -199,9 +214,9 @@ impl Heads {
             past: replica.past().iter().map(list_of).collect(),
             known: !replica.heads().is_empty(),
             behind: replica.behind(),
-            former: Vec::new(),
             loss: replica.loss(),
             memory: Some(wire::Memory { step: 0, forgotten: replica.forgotten() }),
+            ..Default::default()
         }
     }
 
@@ -271,6 +286,9 @@ impl Heads {
         if !head.device.rights().contains(Rights::WRITE) {
             return Err(wire::Error::new(Code::Forbidden, "the device may not write"));
         }
+        if !view.table.allows_sweep(&head) {
+            return Err(wire::Error::new(Code::Forbidden, "the head names a sweep beyond the vault's charter"));
+        }
         Ok(head)
     }
 
@@ -309,7 +327,10 @@ impl Heads {
         let decoded =
             heads.iter().take(potluck_proto::head::CONCURRENT_LIMIT * 2).map(|head| SignedHead::decode(head.clone()));
         let (cluster, vault) = (view.table.cluster(), *vault);
-        decoded.flatten().filter(|head| head.vault() == vault && head.cluster == cluster).collect()
+        decoded
+            .flatten()
+            .filter(|head| head.vault() == vault && head.cluster == cluster && view.table.allows_sweep(head))
+            .collect()
     }
 
     /// Keeps replicas settled until `stop` is set.

@@ -27,6 +27,10 @@ const RESERVE: u64 = 32 << 20;
 /// Extra bytes for stripes written for the next sweep, so that a vault with no reserve left can still be pruned.
 const PRUNE_RESERVE: u64 = 16 << 20;
 
+/// Each new epoch adds this much to a reserve, up to [`EPOCHS`] times. A thief may have used up both reserves.
+const EPOCH_RESERVE: u64 = PRUNE_RESERVE + (8 << 20);
+const EPOCHS: u16 = 16;
+
 /// A reserve is saved again once it has changed by this many bytes.
 const NOTED: u64 = 8 << 20;
 
@@ -70,8 +74,9 @@ impl Account {
     }
 
     /// Whether a device may store `bytes` more.
-    fn takes(&self, bytes: u64, prunes: bool) -> bool {
-        let reserve = RESERVE + if prunes { PRUNE_RESERVE } else { 0 };
+    fn takes(&self, bytes: u64, prunes: bool, epoch: u16) -> bool {
+        let renewed = EPOCH_RESERVE * u64::from(epoch.saturating_sub(1).min(EPOCHS));
+        let reserve = RESERVE + renewed + if prunes { PRUNE_RESERVE } else { 0 };
         self.owned.saturating_add(bytes) <= self.ground().saturating_add(reserve)
     }
 }
@@ -212,8 +217,8 @@ mod tests {
         let mut account = Account { part: 10 << 20, owned: 500 << 20, ground: None };
         let (began, mut stored) = (account.owned, 0);
         for round in 0..100 {
-            assert!(account.takes(SHARD, true), "what was given back can be used again");
-            while account.takes(SHARD, true) {
+            assert!(account.takes(SHARD, true, 0), "what was given back can be used again");
+            while account.takes(SHARD, true, 0) {
                 account = Account { ground: Some(account.ground()), owned: account.owned + SHARD, ..account };
                 stored += 1;
             }
@@ -227,12 +232,12 @@ mod tests {
     #[test]
     fn what_a_vault_gives_back_makes_its_reserve_whole() {
         let full = Account { part: 10 << 20, owned: 132 << 20, ground: Some(100 << 20) };
-        assert!(!full.takes(1, false) && full.takes(PRUNE_RESERVE, true));
+        assert!(!full.takes(1, false, 0) && full.takes(PRUNE_RESERVE, true, 0));
         let pruned = Account { owned: 90 << 20, ..full };
-        assert!(pruned.takes(RESERVE, false) && !pruned.takes(RESERVE + 1, false));
+        assert!(pruned.takes(RESERVE, false, 0) && !pruned.takes(RESERVE + 1, false, 0));
         let small = Account { owned: 4 << 20, ..full };
         assert!(small.is_within(6 << 20) && !small.is_within((6 << 20) + 1));
-        assert!(small.takes((6 << 20) + RESERVE, false) && !small.takes((6 << 20) + RESERVE + 1, false));
+        assert!(small.takes((6 << 20) + RESERVE, false, 0) && !small.takes((6 << 20) + RESERVE + 1, false, 0));
     }
 
     #[test]

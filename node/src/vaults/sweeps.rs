@@ -3,10 +3,11 @@
 //! A node follows a sweep only after hearing it directly from a quorum of the vault's settled head replicas. They
 //! accepted it only with a head that includes all the heads they held. So the sweep lists everything acknowledged
 //! earlier, and every later writer knows it. Condemned shards go to the trash and expire there, unless a caller revives
-//! them by naming a newer sweep.
+//! them by naming a newer sweep. A vault with a delay keeps them live until then: see `followed`.
 
 mod claims;
 pub(crate) mod follow;
+mod followed;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -21,25 +22,17 @@ use potluck_proto::wire::{self};
 use tokio::sync::Notify;
 
 use self::claims::Claims;
+use self::followed::{Fate, Followed};
 use crate::store::segments::SegmentStore;
 use crate::store::segments::format::Kind;
 use crate::store::segments::table::Table;
-use crate::store::{Check, ShardKey, ShardRead, ShardState, StoreError, VaultTag};
+use crate::store::{Check, Held, ShardKey, ShardRead, ShardState, StoreError, VaultTag};
 
 #[doc(hidden)]
 pub use crate::released::sweeps::*;
 
 /// The sweep number of an ended vault. No number named for a stripe exceeds it.
 const ENDED: u64 = u64::MAX;
-
-#[derive(Clone)]
-struct Followed {
-    /// The stripe that contains its list.
-    list: StripeId,
-    sweep: Arc<Sweep>,
-    /// All local shards that it condemns are in the trash.
-    done: bool,
-}
 
 #[derive(Default)]
 struct State {
@@ -55,9 +48,15 @@ struct State {
 impl State {
     /// See [`Sweeps::condemns`].
     fn condemns(&self, header: &SignedHeader, touched: u64) -> bool {
-        let followed = self.followed.get(&header.vault);
-        self.ended.contains(&header.vault)
-            || followed.is_some_and(|followed| followed.sweep.condemns(&header.id(), header.born, touched))
+        self.fate(header, touched) == Fate::Condemned
+    }
+
+    fn fate(&self, header: &SignedHeader, touched: u64) -> Fate {
+        match self.followed.get(&header.vault) {
+            _ if self.ended.contains(&header.vault) => Fate::Condemned,
+            Some(followed) => followed.fate(&header.id(), header.born.max(touched)),
+            None => Fate::Needed,
+        }
     }
 }
 
@@ -77,8 +76,12 @@ impl Sweeps {
         // A crash may have brought trashed shards back to life. In that case all sweeps are applied again.
         let done = !store.with_table(Table::doubts);
         for vault in store.kept_keys(Kind::Sweep).into_iter().map(VaultId) {
-            match store.kept(Kind::Sweep, vault.0).map_err(|error| error.to_string()).and_then(|kept| read(&kept)) {
-                Ok(followed) => _ = state.followed.insert(vault, Followed { done, ..followed }),
+            match store
+                .kept(Kind::Sweep, vault.0)
+                .map_err(|error| error.to_string())
+                .and_then(|kept| Followed::decode(&kept))
+            {
+                Ok(followed) => state.followed.entry(vault).or_insert(followed).done &= done,
                 Err(error) => tracing::warn!(%vault, error, "a sweep on disk cannot be read: fetching it again"),
             }
         }
@@ -123,10 +126,23 @@ impl Sweeps {
         self.state.lock().followed.get(vault).map_or(0, |followed| followed.sweep.number())
     }
 
-    /// Takes a hint that a sweep with this number exists.
+    /// The newest followed sweep that has outlasted the vault's delay.
+    pub(crate) fn ripe(&self, vault: &VaultId) -> u64 {
+        self.state.lock().followed.get(vault).map_or(0, Followed::ripe)
+    }
+
+    /// Whether only its vault's delay keeps a stripe with these local shards.
+    pub(crate) fn is_waiting(&self, stripe: &StripeId, held: &[Held]) -> bool {
+        let Some(held) = held.iter().max_by_key(|held| held.touched) else { return false };
+        let state = self.state.lock();
+        let own = state.followed.iter().find(|(vault, it)| it.waits() && VaultTag::from(*vault) == held.vault);
+        own.is_some_and(|(_, followed)| followed.fate(stripe, held.touched) != Fate::Needed)
+    }
+
+    /// Takes a hint that a sweep with this number exists, or is ripe.
     pub fn tell(&self, vault: VaultId, number: u64) {
         let mut state = self.state.lock();
-        if state.followed.get(&vault).is_none_or(|followed| followed.sweep.number() < number) {
+        if state.followed.get(&vault).map_or(0, Followed::ripe) < number {
             state.told.insert(vault);
             self.wake.notify_one();
         }
@@ -142,11 +158,12 @@ impl Sweeps {
         };
         let held = condemned.iter().flat_map(|stripe| self.store.held(stripe));
         let (shards, bytes) = held.fold((0, 0), |(shards, bytes), held| (shards + 1, bytes + u64::from(held.len)));
-        let Some(Followed { sweep, done, list }) = followed else {
+        let ripe = followed.as_ref().filter(|followed| followed.waits()).map(Followed::ripe);
+        let Some(Followed { sweep, done, list, waiting, .. }) = followed else {
             return wire::FollowSweepReply { shards, bytes, ..wire::FollowSweepReply::default() };
         };
         let list = Bytes::copy_from_slice(list.as_bytes());
-        wire::FollowSweepReply { sweep: sweep.number(), done, shards, bytes, list }
+        wire::FollowSweepReply { sweep: sweep.number(), done, shards, bytes, list, ripe, waiting }
     }
 
     /// Replaces the set of ended vaults, whose stripes are all condemned.
@@ -217,6 +234,9 @@ impl Sweeps {
                     }
                 }
             };
+            if let Some(header) = &header {
+                *sorted.waiting.entry(header.vault).or_default() += self.mark_if_waiting(header, &held)?;
+            }
             let Some(header) = header.filter(|header| self.condemns_held(header)) else {
                 self.forget(stripe);
                 continue;
@@ -233,6 +253,17 @@ impl Sweeps {
             }
         }
         Ok(sorted)
+    }
+
+    /// Saves the mark of a stripe that only the delay keeps, and returns its live bytes. Blocks on the disk.
+    fn mark_if_waiting(&self, header: &SignedHeader, held: &[Held]) -> Result<u64, StoreError> {
+        let (touched, mut bytes) = (self.touched(&header.id()), 0);
+        let Fate::Waiting(mark) = self.state.lock().fate(header, touched) else { return Ok(0) };
+        for held in held.iter().filter(|held| held.state == ShardState::Live) {
+            self.store.hold(ShardKey { stripe: header.id(), index: held.index }, mark)?;
+            bytes += u64::from(held.len);
+        }
+        Ok(bytes)
     }
 
     /// Trashes those of `stripes` that belong to these ended vaults. Returns the number of shards. Blocks on the disk.
@@ -255,17 +286,17 @@ impl Sweeps {
         vaults.iter().filter_map(|vault| Some((VaultTag::from(vault), sweep(vault)?))).collect()
     }
 
-    /// The number of each vault's followed sweep. With `undone`, only the sweeps still to be applied.
-    fn following(&self, undone: bool) -> BTreeMap<VaultId, u64> {
+    /// The version of each vault's followed sweep. With `undone`, only the sweeps still to be applied.
+    fn following(&self, undone: bool) -> BTreeMap<VaultId, (StripeId, u64)> {
         let state = self.state.lock();
         let some = state.followed.iter().filter(|(_, followed)| !undone || !followed.done);
-        some.map(|(vault, followed)| (*vault, followed.sweep.number())).collect()
+        some.map(|(vault, followed)| (*vault, followed.version())).collect()
     }
 
     /// Saves a vault's followed sweep. Blocks on the disk.
     pub fn write(&self, vault: VaultId) -> Result<(), StoreError> {
         let Some(followed) = self.state.lock().followed.get(&vault).cloned() else { return Ok(()) };
-        self.store.keep(Kind::Sweep, vault.0, &[&followed.list.0[..], &followed.sweep.encode()].concat())
+        followed.encode().map_or(Ok(()), |record| self.store.keep(Kind::Sweep, vault.0, &record))
     }
 
     /// Whether a sweep differs from the followed one and is not older. Two devices may make sweeps with the same number
@@ -279,14 +310,15 @@ impl Sweeps {
     }
 
     /// Starts to follow a sweep, if it is new.
-    fn follow(&self, vault: VaultId, list: StripeId, sweep: Sweep) {
+    fn follow(&self, vault: VaultId, list: StripeId, sweep: Sweep, ripe: u64) {
         let is_news = self.is_news(&vault, (sweep.number(), list));
         let mut state = self.state.lock();
         if is_news {
             tracing::info!(vault = %vault.short(), sweep = sweep.number(), "following a newer sweep");
             // The stripes that it lists are needed again, so deleting them takes a proof from another node.
             state.condemned.retain(|stripe, owner| *owner != vault || !sweep.lists(stripe));
-            state.followed.insert(vault, Followed { list, sweep: Arc::new(sweep), done: false });
+            let followed = Followed::after(state.followed.get(&vault), list, sweep, ripe);
+            state.followed.insert(vault, followed);
         }
     }
 }
@@ -297,6 +329,8 @@ struct SortedOut {
     gone: u64,
     /// Headers read.
     read: u64,
+    /// Bytes that only a delay keeps.
+    waiting: BTreeMap<VaultId, u64>,
 }
 
 /// Sweeps by vault.
@@ -323,14 +357,6 @@ fn by_lists(lists: &Lists, stripe: &StripeId, mut noted: impl Iterator<Item = Va
         None => lists.values().any(|sweep| sweep.lists(stripe)),
     };
     if needed { ByLists::Needed } else { ByLists::Unlisted }
-}
-
-/// Decodes the record that [`Sweeps::write`] saves once a sweep has been applied.
-fn read(kept: &[u8]) -> Result<Followed, String> {
-    let (list, sweep) = kept.split_at_checked(ID_LEN).ok_or("cut short")?;
-    let list = StripeId::from_slice(list).ok_or("cut short")?;
-    let sweep = Sweep::decode(sweep).map_err(|error| error.to_string())?;
-    Ok(Followed { list, sweep: Arc::new(sweep), done: true })
 }
 
 /// The sweep that a quorum agrees on, and the stripe with its list, given the sweeps in each settled replica's heads.

@@ -92,6 +92,7 @@ impl MemberTable {
         if !vaults.is_empty() {
             self.vaults.retain(|vault, _| !vaults.contains(vault));
             vaults.iter().for_each(|vault| _ = self.decrees.remove(&Subject::Vault(*vault)));
+            self.charters.retain(|vault, _| !vaults.contains(vault));
             self.endings.retain(|vault, _| !vaults.contains(vault));
             self.revocations.retain(|(vault, _), _| !vaults.contains(vault));
         }

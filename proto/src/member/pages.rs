@@ -34,10 +34,20 @@ const SLACK: usize = 4096;
 
 /// Cuts a table down to a page, and returns whether anything was cut. No entry comes before one that it needs.
 fn cut_to_page(table: &mut wire::Table) -> bool {
-    let wire::Table { mandates, records, vaults, statements, whereabouts, votes, revocations, endings, decrees } =
-        table;
+    let wire::Table {
+        mandates,
+        records,
+        vaults,
+        statements,
+        whereabouts,
+        votes,
+        revocations,
+        endings,
+        decrees,
+        charters,
+    } = table;
     let mut bytes = 0;
-    for part in [mandates, records, vaults, statements, whereabouts, votes, revocations, endings, decrees] {
+    for part in [mandates, records, vaults, statements, whereabouts, votes, revocations, endings, decrees, charters] {
         part.retain(|entry| {
             bytes += entry.len();
             bytes <= PAGE

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use potluck_proto::blocks::BlockTree;
 use potluck_proto::cert::{DeviceCert, MemberCert, Revocation, VaultCert};
+use potluck_proto::charter::Charter;
 use potluck_proto::decree::Decree;
 use potluck_proto::ending::Ending;
 use potluck_proto::head::SignedHead;
@@ -34,6 +35,9 @@ pub fn run(data: &[u8]) {
     let _ = Claim::decode(data);
     let _ = Decree::decode(data);
     let _ = Vote::decode(data);
+    if let Ok(charter) = Charter::decode(data) {
+        assert_eq!(charter.as_bytes(), data);
+    }
     let _ = Ending::decode(data);
     let _ = SignedWhereabouts::decode(data);
     let _ = SignedHead::decode(owned.clone());

@@ -32,7 +32,7 @@ pub(crate) async fn ask(
     let mut questions: BTreeMap<NodeId, Vec<StripeId>> = BTreeMap::new();
     for stripe in stripes {
         let held = core.held(stripe);
-        let Some(mut census) = Census::new(view.me, &held, core.endings.is_ending(&held)) else { continue };
+        let Some(mut census) = Census::new(view.me, &held, core.is_on_its_way_out(stripe, &held)) else { continue };
         if !census.complete {
             census.claim = claim(core, view, stripe, census.vault);
         }

@@ -79,7 +79,8 @@ pub(crate) fn check(core: &Core, header: &SignedHeader, index: usize, by_node: b
     if by_node && core.quotas.recall(&header.id()) == Some(true) {
         return Ok(Room::Repair);
     }
-    if account.takes(bytes, header.born > core.sweeps.number(&vault)) {
+    let epoch = core.membership.view().table.charter(&vault).map_or(0, |charter| charter.epoch);
+    if account.takes(bytes, header.born > core.sweeps.number(&vault), epoch) {
         core.quotas.set_ground(vault, Some(account.ground()));
         return Ok(Room::Reserve);
     }

@@ -19,10 +19,12 @@ use tokio::time::Instant;
 
 use super::agreed_on;
 use super::claims::{Answer, is_ahead};
+use super::followed::ripe_by;
 use crate::core::Core;
 use crate::membership::View;
 use crate::monitoring::metrics::label::Loop;
 use crate::store::{Check, ShardKey, StoreError};
+use crate::vaults::history;
 
 /// Delay after a start before checking for missed sweeps.
 const START: Duration = Duration::from_secs(10);
@@ -123,7 +125,7 @@ async fn carry_out(core: &Arc<Core>) -> Result<(), StoreError> {
     let following = core.sweeps.following(true);
     let vaults: Arc<BTreeSet<VaultId>> = Arc::new(following.keys().copied().collect());
     let running_ms = core.running_ms();
-    let (mut after, mut gone) = (None, 0);
+    let (mut after, mut gone, mut waiting) = (None, 0, BTreeMap::new());
     loop {
         let stripes = core.store.stripes(after, BATCH);
         let Some(last) = stripes.last() else { break };
@@ -133,13 +135,14 @@ async fn carry_out(core: &Arc<Core>) -> Result<(), StoreError> {
         core.pace(sorted.read as usize * LOOK_BYTES).await;
         core.metrics.swept_shards.inc_by(sorted.gone);
         gone += sorted.gone;
+        sorted.waiting.into_iter().for_each(|(vault, bytes)| *waiting.entry(vault).or_default() += bytes);
     }
     tracing::info!(shards = gone, "moved condemned shards to the trash");
-    for (vault, number) in following {
+    for (vault, version) in following {
         let done = {
             let mut state = core.sweeps.state.lock();
-            let followed = state.followed.get_mut(&vault).filter(|followed| followed.sweep.number() == number);
-            followed.is_some_and(|followed| !std::mem::replace(&mut followed.done, true))
+            let followed = state.followed.get_mut(&vault).filter(|followed| followed.version() == version);
+            followed.map(|followed| followed.applied(waiting.remove(&vault).unwrap_or(0))).is_some()
         };
         if done {
             core.blocking(move |core| core.sweeps.write(vault)).await??;
@@ -150,24 +153,25 @@ async fn carry_out(core: &Arc<Core>) -> Result<(), StoreError> {
 
 /// Follows a vault's newer sweep, if it has one. Returns `None` if that cannot be determined now.
 pub(crate) async fn look(core: &Arc<Core>, view: &View, vault: VaultId) -> Option<()> {
-    let (number, list) = agreed(core, view, vault).await?;
+    let (number, list, ripe) = agreed(core, view, vault).await?;
     if !core.sweeps.is_news(&vault, (number, list)) {
+        core.sweeps.state.lock().followed.entry(vault).and_modify(|followed| followed.ripen(ripe));
         return Some(());
     }
     let (header, data) = read_stripe(core, view, list).await?;
     let may =
         header.vault == vault && header.device.rights().contains(Rights::SWEEP) && !view.table.revoked(&header.device);
     match Sweep::decode(&data) {
-        Ok(sweep) if may && sweep.number() == number => core.sweeps.follow(vault, list, sweep),
+        Ok(sweep) if may && sweep.number() == number => core.sweeps.follow(vault, list, sweep, ripe),
         Ok(_) => tracing::warn!(%vault, number, "a sweep by a device that may not sweep, or under a wrong number"),
         Err(error) => tracing::warn!(%vault, number, %error, "heads name a malformed sweep"),
     }
     Some(())
 }
 
-/// The sweep that a quorum of a vault's head replicas name (0 before the first), and the stripe with its list. `None`
-/// if no settled quorum agrees.
-async fn agreed(core: &Arc<Core>, view: &View, vault: VaultId) -> Option<(u64, StripeId)> {
+/// The sweep that a quorum of a vault's head replicas name (0 before the first), the stripe with its list, and the
+/// newest ripe sweep. `None` if no settled quorum agrees.
+async fn agreed(core: &Arc<Core>, view: &View, vault: VaultId) -> Option<(u64, StripeId, u64)> {
     let list = view.head_list(&vault);
     let call = wire::ReadHeads {
         vault: Bytes::copy_from_slice(vault.as_bytes()),
@@ -178,7 +182,7 @@ async fn agreed(core: &Arc<Core>, view: &View, vault: VaultId) -> Option<(u64, S
         let call = call.clone();
         async move {
             if node == view.me {
-                return core.heads.read(&call).await.ok();
+                return history::read_heads(core, &call).await.ok();
             }
             let peer = view.peer(&node)?;
             match core.endpoint.call(&peer, request::Kind::ReadHeads(call), Vec::new(), DEADLINE).await {
@@ -188,6 +192,7 @@ async fn agreed(core: &Arc<Core>, view: &View, vault: VaultId) -> Option<(u64, S
         }
     });
     let answers: Vec<Option<wire::HeadsReply>> = answers.buffer_unordered(AT_ONCE).collect().await;
+    let ripe = ripe_by(answers.iter().flatten().map(|answer| answer.ripe), list.quorum());
     let named = answers.into_iter().flatten().filter(|answer| answer.settled).map(|answer| {
         let heads = answer.heads.into_iter().filter_map(|head| SignedHead::decode(head).ok());
         let genuine = heads.filter(|head| head.vault() == vault && head.cluster == view.table.cluster());
@@ -197,7 +202,7 @@ async fn agreed(core: &Arc<Core>, view: &View, vault: VaultId) -> Option<(u64, S
         let late = guests.iter().filter(|head| head.sweep < newest);
         owners.iter().chain(late).map(|head| (head.sweep, head.sweep_hash)).collect()
     });
-    agreed_on(named, list.quorum())
+    agreed_on(named, list.quorum()).map(|(number, list)| (number, list, ripe))
 }
 
 /// Reads a whole stripe from its holders, verified against its id.
@@ -261,7 +266,7 @@ pub(crate) async fn check_named(core: &Arc<Core>, vault: VaultId, number: u64) -
     let Some(answer) = core.sweeps.claims.about(vault, Instant::now()) else { return Ok(()) };
     let mut answer = answer.lock().await;
     if !answer.is_fresh(Instant::now()) {
-        let newest = agreed(core, &core.membership.view(), vault).await.map(|(number, _)| number);
+        let newest = agreed(core, &core.membership.view(), vault).await.map(|(number, ..)| number);
         *answer = Answer { at: Some(Instant::now()), newest };
         newest.filter(|newest| *newest > 0).into_iter().for_each(|newest| core.sweeps.tell(vault, newest));
     }

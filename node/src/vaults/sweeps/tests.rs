@@ -43,16 +43,16 @@ fn a_prune_reads_no_more_than_what_its_list_lacks() {
     let store = open();
     let sweeps = Sweeps::open(store.clone());
     let vaults = keys.each_ref().map(|vault| VaultId::from(vault.public()));
-    sweeps.follow(vaults[0], StripeId([7; 32]), Sweep::new(1, &stripes[0][3..]));
+    sweeps.follow(vaults[0], StripeId([7; 32]), Sweep::new(1, &stripes[0][3..]), followed::AT_ONCE);
     // The other sweep was applied long ago, and its vault has many newer stripes.
-    sweeps.follow(vaults[1], StripeId([8; 32]), Sweep::new(1, &[]));
+    sweeps.follow(vaults[1], StripeId([8; 32]), Sweep::new(1, &[]), followed::AT_ONCE);
     sweeps.state.lock().followed.get_mut(&vaults[1]).unwrap().done = true;
 
     let undone: BTreeSet<VaultId> = sweeps.following(true).into_keys().collect();
     let before = disk.reads();
     let sorted = sweeps.sort_out(&undone, &store.stripes(None, usize::MAX), 5).unwrap();
     let reads = disk.reads() - before;
-    assert_eq!(sorted, SortedOut { gone: 3, read: 3 });
+    assert_eq!((sorted.gone, sorted.read), (3, 3));
     assert!((3..=6).contains(&reads), "{reads} reads for 3 of {} stripes", 2 * STRIPES);
     let trashed = store.trashed_by(5, None, usize::MAX);
     assert!(trashed.iter().map(|key| key.stripe).eq(stripes[0][..3].iter().copied().collect::<BTreeSet<_>>()));

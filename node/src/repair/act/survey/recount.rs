@@ -142,7 +142,7 @@ impl Survey<'_> {
                 if core.overview.arrivals.needs_look(stripe).is_some_and(|needs_look| !is_covered(stripe, needs_look)) {
                     covered.remove(stripe);
                 } else {
-                    self.ledger.weigh(&at, stripe, live, core.endings.is_ending(&held), &mut margin);
+                    self.ledger.weigh(&at, stripe, live, core.is_on_its_way_out(stripe, &held), &mut margin);
                 }
             }
             let Some(last) = stripes.get(BATCH - 1) else { break };

@@ -1,0 +1,211 @@
+//! The heads of one vault that this replica has held, thinned to a budget. It sends nothing and stores nothing.
+//!
+//! Only this node's clocks count, and a head is worth the time for which it was its device's newest. A device that
+//! commits more often therefore only makes its own heads cheaper. Layout: FORMAT.md, "History".
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
+use potluck_proto::head::{HEAD_LIMIT, SignedHead};
+use potluck_proto::id::DeviceId;
+use potluck_proto::wire;
+
+/// Most bytes of heads: about 600 usual ones.
+const BUDGET: usize = 256 << 10;
+
+/// Beyond this age in milliseconds, a head is kept only to cover its part of the time: twice the default delay.
+const RECENT_MS: u64 = 60 * 86_400_000;
+
+/// Stands for a time that has not come yet.
+const OPEN: u64 = u64::MAX;
+
+const VERSION: u16 = 1;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Entry {
+    head: Bytes,
+    device: DeviceId,
+    sweep: u64,
+    is_guests: bool,
+    /// When it came, and when its device's next head came, in milliseconds since 1970.
+    came_ms: u64,
+    went_ms: u64,
+    /// The node's running time soon after it came.
+    running_ms: u64,
+}
+
+/// Heads in the order of their arrival.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Timeline(Vec<Entry>);
+
+impl Timeline {
+    /// Adds a head, and returns whether it is new.
+    pub(super) fn note(&mut self, head: &SignedHead, now_ms: u64) -> bool {
+        if self.0.iter().rev().any(|entry| entry.head == head.bytes()) {
+            return false;
+        }
+        let device = head.device.device();
+        if let Some(last) = self.0.iter_mut().rfind(|entry| entry.device == device) {
+            last.went_ms = last.went_ms.min(now_ms);
+        }
+        let (sweep, is_guests, head) = (head.sweep, head.is_guests(), head.bytes().clone());
+        self.0.push(Entry { head, device, sweep, is_guests, came_ms: now_ms, went_ms: OPEN, running_ms: OPEN });
+        if self.bytes() > BUDGET {
+            self.thin(now_ms);
+        }
+        true
+    }
+
+    fn bytes(&self) -> usize {
+        self.0.iter().map(|entry| entry.head.len()).sum()
+    }
+
+    /// Half of the budget keeps the recent heads that lasted longest. The rest covers all time, the older more thinly.
+    fn thin(&mut self, now_ms: u64) {
+        let mut is_kept = self.longest_lasting(now_ms);
+        while self.bytes() > BUDGET / 8 * 7 {
+            let mut next = BTreeMap::new();
+            let worth = self.0.iter().enumerate().rev().map(|(index, entry)| {
+                let until = next.insert(entry.device, entry.came_ms).unwrap_or(now_ms);
+                let [covered, age] = [until, now_ms].map(|end| end.abs_diff(entry.came_ms) as f64 + 1.0);
+                (index, covered / age / entry.head.len() as f64)
+            });
+            let least = worth.filter(|(index, _)| !is_kept[*index]).min_by(|left, right| left.1.total_cmp(&right.1));
+            let Some((index, _)) = least else { return };
+            self.0.remove(index);
+            is_kept.remove(index);
+        }
+    }
+
+    fn longest_lasting(&self, now_ms: u64) -> Vec<bool> {
+        let is_recent = |(_, entry): &(usize, &Entry)| now_ms.saturating_sub(entry.went_ms) < RECENT_MS;
+        let mut recent: Vec<_> = self.0.iter().enumerate().filter(is_recent).collect();
+        // By powers of two, so that the older of two similar heads stays.
+        recent.sort_by_key(|(_, entry)| {
+            let lasted = entry.went_ms.min(now_ms).saturating_sub(entry.came_ms);
+            Reverse((lasted / (1 + entry.head.len() as u64 / 1024)).checked_ilog2())
+        });
+        let (mut is_kept, mut bytes) = (vec![false; self.0.len()], 0);
+        for (index, entry) in recent {
+            bytes += entry.head.len();
+            is_kept[index] = bytes <= BUDGET / 2;
+        }
+        is_kept
+    }
+
+    /// Starts the delay of new heads, and drops those before a sweep whose trash is `emptied`. Returns whether anything
+    /// has changed. If the running time was lost, the delays start anew.
+    pub(super) fn advance(&mut self, running_ms: u64, emptied: u64) -> bool {
+        let before = self.0.len();
+        self.0.retain(|entry| entry.sweep >= emptied);
+        let mut has_changed = self.0.len() < before;
+        for entry in self.0.iter_mut().filter(|entry| entry.running_ms > running_ms) {
+            (entry.running_ms, has_changed) = (running_ms, true);
+        }
+        has_changed
+    }
+
+    /// The newest sweep that an owner's head has named at least `delay` ago.
+    pub(super) fn ripe(&self, delay: Duration, running_ms: u64) -> u64 {
+        let is_ripe = |entry: &&Entry| Duration::from_millis(running_ms.saturating_sub(entry.running_ms)) >= delay;
+        self.0.iter().filter(|entry| !entry.is_guests).filter(is_ripe).map(|entry| entry.sweep).max().unwrap_or(0)
+    }
+
+    pub(super) fn to_wire(&self) -> Vec<wire::PastHead> {
+        self.0.iter().map(|entry| wire::PastHead { head: entry.head.clone(), time_ms: entry.came_ms }).collect()
+    }
+
+    pub(super) fn encode(&self) -> Vec<u8> {
+        let mut encoder = Encoder::new();
+        encoder.u16(VERSION);
+        for entry in &self.0 {
+            encoder.bytes(&entry.head).raw(entry.device.as_bytes()).u64(entry.sweep).u8(entry.is_guests.into());
+            encoder.u64(entry.came_ms).u64(entry.went_ms).u64(entry.running_ms);
+        }
+        [blake3::hash(encoder.as_slice()).as_bytes(), encoder.as_slice()].concat()
+    }
+
+    pub(super) fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
+        let sound = bytes.split_first_chunk().filter(|(sum, rest)| blake3::hash(rest).as_bytes() == *sum);
+        let (_, bytes) = sound.ok_or(DecodeError::Invalid { field: "checksum", why: "does not match" })?;
+        let (mut decoder, mut entries) = (Decoder::new(bytes), Vec::new());
+        decoder.version("history", VERSION)?;
+        while decoder.left() > 0 {
+            entries.push(Entry {
+                head: Bytes::copy_from_slice(decoder.bytes("head", HEAD_LIMIT)?),
+                device: decoder.id("device")?,
+                sweep: decoder.u64("sweep")?,
+                is_guests: decoder.u8("guest")? == 1,
+                came_ms: decoder.u64("came")?,
+                went_ms: decoder.u64("went")?,
+                running_ms: decoder.u64("running time")?,
+            });
+        }
+        Ok(Self(entries))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use potluck_proto::cert::{DeviceCert, Rights};
+    use potluck_proto::head::{Head, VersionVector};
+    use potluck_proto::id::{ClusterId, Digest};
+    use potluck_proto::key::SecretKey;
+
+    use super::*;
+
+    const HOUR: u64 = 3_600_000;
+
+    fn head(counter: u64, sweep: u64, width: u64) -> SignedHead {
+        let key = SecretKey::from_seed(&[1; 32]);
+        let mut vector = VersionVector::default();
+        (1..=width).for_each(|number| vector.set(number, counter));
+        let device = DeviceCert::issue(&key, key.public().into(), Rights::ALL, 0, 0);
+        let (cluster, sweep_hash) = (ClusterId([0; 32]), Digest::default());
+        Head { cluster, device, vector, sweep, sweep_hash, created_ms: 0, root: vec![0; 135] }.sign(&key)
+    }
+
+    #[test]
+    fn no_flood_pushes_out_a_state_that_has_lasted_three_hours() {
+        let month = 30 * 24 * HOUR;
+        for (count, pause, width) in
+            [(4000, 1, 1), (4000, month / 4000, 1), (700, month / 700, 1), (40, month / 40, 4000)]
+        {
+            let mut timeline = Timeline::default();
+            let good = Vec::from_iter((1..=30).map(|day| head(day, 0, 1)));
+            good.iter().zip(1..).for_each(|(head, day)| _ = timeline.note(head, day * 24 * HOUR));
+            for number in 0..count {
+                timeline.note(&head(100 + number, number, width), month + 3 * HOUR + number * pause);
+                assert!(timeline.bytes() <= BUDGET);
+            }
+            assert!(good.iter().all(|head| !timeline.note(head, 0)), "{count} heads, {pause} ms apart");
+        }
+    }
+
+    #[test]
+    fn a_steady_stream_of_commits_leaves_some_of_every_day() {
+        let mut timeline = Timeline::default();
+        (0..30 * 24 * 6).for_each(|number| _ = timeline.note(&head(number + 1, 0, 1), number * HOUR / 6));
+        let longest = timeline.0.windows(2).map(|two| two[1].came_ms - two[0].came_ms).max().unwrap();
+        assert!(longest < 24 * HOUR, "{} hours", longest / HOUR);
+    }
+
+    #[test]
+    fn a_sweep_ripens_in_running_time_and_then_ends_the_older_heads() {
+        let (mut timeline, delay) = (Timeline::default(), Duration::from_millis(HOUR));
+        timeline.note(&head(1, 0, 1), 0);
+        timeline.note(&head(2, 1, 1), 0);
+        assert_eq!(timeline.ripe(delay, 9 * HOUR), 0);
+        timeline.advance(9 * HOUR, 0);
+        assert_eq!([timeline.ripe(delay, 10 * HOUR - 1), timeline.ripe(delay, 10 * HOUR)], [0, 1]);
+
+        let mut bytes = timeline.encode();
+        assert_eq!(Timeline::decode(&bytes).unwrap(), timeline);
+        *bytes.last_mut().unwrap() ^= 1;
+        assert!(Timeline::decode(&bytes).is_err());
+        assert!(timeline.advance(10 * HOUR, 1) && timeline.0.len() == 1);
+    }
+}
