@@ -27,12 +27,14 @@ loops_back() {
 
 # readme [PATTERN ANSWER]...: its three commands, with these answers about the way in.
 readme() {
-    local usual=('How much space' 1GB 'Which folders' Photos 'A passphrase' '') sheet=('type word ([0-9]+) ' WORD) token
+    local usual=('How much space' 1GB 'Which folders' Photos) sheet=('type word ([0-9]+) ' WORD) token
     needs python3
     # Without systemd, the commands install nothing.
     mount -t tmpfs run /run
     house bob
-    ends 0 typing ann "${usual[@]}" "$@" "${sheet[@]}" 'Press Enter' '' -- potluck found
+    ends 0 typing ann "${usual[@]}" "$@" "${sheet[@]}" "${sheet[@]}" -- potluck found
+    [ ! -e ann/keys/.node/cluster.key ]
+    says "$(outside ann):4701"
     ends 0 typing ann -- potluck invite bob
     never_says warning
     token=$(sed -n 's/^potluck join //p' "$here.said")
@@ -40,7 +42,7 @@ readme() {
     says 'join --port-mapping'
     backs_up bob
     backs_up ann
-    grep -F "$(outside ann):4701" <(at ann potluck vault sheet)
+    ends 4 at bob potluck vault sheet
 }
 
 case_readme_with_a_forwarded_port() {

@@ -36,7 +36,7 @@ case_two_commands_at_a_terminal_make_the_first_snapshot() {
     [ "${#token}" -le 200 ]
     as bob at_terminal 'How much space' lots 'How much space' 1GB 'Which folders' Fotos 'Which folders' '~/Photos' \
         'A passphrase' 'correct horse' 'Repeat' 'correct horse' 'type word ([0-9]+) ' WORD \
-        -- potluck join "$token" --no-service --listen "$loopback:4812" --http "$loopback:4822" >join.txt
+        -- potluck join "$token" --no-lock --no-service --listen "$loopback:4812" --http "$loopback:4822" >join.txt
     [ $((SECONDS - began)) -le 120 ]
     grep -q 'Correct' join.txt
     grep -q "page  *http://$loopback:4822/" join.txt
@@ -202,7 +202,7 @@ case_a_slip_at_the_terminal_can_be_corrected() {
     ends 4 as ann at_terminal Passphrase one Passphrase two Passphrase three -- potluck snapshots
     read -ra all <<<"$(words ann)"
     as new at_terminal Ctrl-D "${all[*]::6} Potluck ${all[*]:7}"$'\n\004' 'Word 7, "potluck"' "${all[6]}" \
-        -- potluck vault recover --at "$loopback:4811" --no-passphrase
+        stolen n -- potluck vault recover --at "$loopback:4811" --no-passphrase
     same "$(as new potluck dump latest "$here/ann/Photos/cat.jpg")" "ann's cat"
 }
 
@@ -352,7 +352,7 @@ case_wrong_words_and_a_dead_address_do_not_stand_in_the_way() {
     potluck node show-key --data "$(data ann)" >wrong.txt
     ends 4 as new potluck vault recover --sheet wrong.txt --at "$loopback:4811" --no-passphrase
     says 'does not know the vault'
-    as new at_terminal Ctrl-D "$(words ann)"$'\n\004' 'A passphrase' short 'A passphrase' '' \
+    as new at_terminal Ctrl-D "$(words ann)"$'\n\004' 'A passphrase' short 'A passphrase' '' stolen '' \
         -- potluck vault recover --at "$loopback:4819" --node "$loopback:4811"
     same "$(as new potluck dump latest "$here/ann/Photos/cat.jpg")" "ann's cat"
 }

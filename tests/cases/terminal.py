@@ -1,6 +1,6 @@
 """Runs a command on a terminal of its own, and answers it: terminal.py [PATTERN ANSWER]... -- COMMAND...
 
-Each pattern is awaited in turn. In an answer, WORD stands for the word of the recovery sheet whose number the pattern
+Each pattern is awaited in turn. In an answer, WORD stands for the word, of the 24 shown last, whose number the pattern
 has captured. Prints all that the command shows, and exits as it does.
 """
 
@@ -33,7 +33,7 @@ while select.select([terminal], [], [], PATIENCE_S)[0]:
     if talk and (asked := re.compile(talk[0].encode()).search(shown, seen)):
         answer = talk[1].encode()
         if answer == b"WORD":
-            answer = re.search(rb" %s\. ([a-z]+)" % asked[1], shown)[1]
+            answer = re.findall(rb" %s\.? ([a-z]+)" % asked[1], shown[: asked.start()])[-1]
         os.write(terminal, answer if answer.endswith(CTRL_D) else answer + b"\n")
         talk, seen = talk[2:], asked.end()
 sys.exit(f"nothing happens after: {shown[-500:]}")

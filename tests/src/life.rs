@@ -14,6 +14,7 @@ mod processes;
 mod report;
 pub mod script;
 mod shrink;
+mod theft;
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -181,6 +182,9 @@ impl Life {
             Event::Glutton => self.devour(rng).await,
             Event::UseShare(number) if number >= self.members.len() => Ok(()),
             Event::UseShare(number) => self.use_share(number, rng).await,
+            Event::Lock(number) | Event::Theft(number) if number >= self.members.len() => Ok(()),
+            Event::Lock(number) => self.lock(number).await,
+            Event::Theft(number) => self.rob(number, rng).await,
             Event::Morning => self.morning().await,
             Event::Ask => {
                 self.ask(rng);

@@ -96,3 +96,10 @@ fn the_same_seed_gives_the_same_life() {
 fn a_member_that_gives_nothing_and_takes_all_costs_nobody_a_share() {
     assert_eq!(life::live(&Script::greedy(sim::seed(1))).unwrap().faults, []);
 }
+
+#[test]
+fn a_device_that_uses_every_right_against_its_vault_costs_it_nothing() {
+    let report = life::live(&Script::robbed(sim::seed(1))).unwrap();
+    assert_eq!(report.faults, []);
+    assert!(report.tally.compared >= 10, "{}", report.tally);
+}

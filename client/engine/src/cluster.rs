@@ -7,6 +7,7 @@
 pub mod address;
 mod cache;
 mod calls;
+mod charters;
 mod clocks;
 mod enrolling;
 mod error;
@@ -16,6 +17,7 @@ mod gather;
 mod headers;
 pub mod heads;
 mod helpers;
+mod history;
 pub mod join;
 mod latency;
 pub mod members;

@@ -32,6 +32,13 @@ pub(crate) fn as_name(ms: u64) -> String {
     ZonedDateTime::new(timestamp(ms), TimeZone::system()).strftime("%Y-%m-%d_%H-%M-%S").to_string()
 }
 
+/// Formats milliseconds since 1970 so that [`parse`] gives the same number, and a shell needs no quotes.
+#[must_use]
+pub fn exact(ms: u64) -> String {
+    let time = timestamp(ms);
+    format!("{:.3}", time.display_with_offset(TimeZone::system().to_offset(time)))
+}
+
 fn shown_in(ms: i64, zone: &TimeZone) -> String {
     let time = Timestamp::from_millisecond(ms).unwrap_or(if ms < 0 { Timestamp::MIN } else { Timestamp::MAX });
     let form = if zone.to_offset(time).seconds() == 0 { "%Y-%m-%d %H:%M UTC" } else { "%Y-%m-%d %H:%M %:z" };

@@ -10,6 +10,7 @@
 mod environment;
 pub mod error;
 pub(crate) mod history;
+mod keyring;
 mod local;
 mod outage;
 pub mod progress;
@@ -39,6 +40,7 @@ pub use crate::released::session::*;
 
 pub use self::environment::{Bind, Environment, Speed};
 pub use self::error::{Ended, SessionError, is_loss};
+pub use self::history::past::{Moment, Past};
 pub use self::history::state::{Freshness, Rollback, State};
 pub use self::local::home::{Home, HomeError, VaultFolder};
 pub use self::outage::OUTAGE;
@@ -49,6 +51,7 @@ pub use self::read::read_ahead::ReadAhead;
 pub use self::read::reader::{Differences, Listing, Reader, Scan};
 pub use self::read::traversal::{Broken, Whose};
 pub use self::setup::Recovered;
+pub use self::upkeep::charter::Guard;
 pub use self::upkeep::checking::{Checked, Lacking, Portion};
 pub use self::upkeep::devices::Device;
 pub use self::upkeep::losses::{Absent, Loss, Losses};
@@ -56,6 +59,7 @@ pub use self::upkeep::lost_state::LostState;
 pub use self::upkeep::pruning::{Plan, Pruned};
 pub use self::upkeep::recoding::Weak;
 pub use self::upkeep::repack::Moved;
+pub use self::upkeep::undoing::{Undo, Undone};
 pub use self::write::group::{Group, GroupError};
 pub use self::write::outcome::{Committed, Meta, Stored};
 pub use self::write::quota::{Quota, room_on_nodes};
@@ -70,7 +74,7 @@ use self::read::fetch::Fetcher;
 use self::read::reader::finding::Found;
 use crate::cluster::{Cluster, WallClock};
 use crate::vault::entry::Entry;
-use crate::vault::keyfile::{DeviceSecrets, Protection};
+use crate::vault::keyfile::{Access, DeviceSecrets, Protection};
 use crate::vault::keys::{VaultKeys, VaultSecret};
 use crate::vault::sheet::RecoverySheet;
 use crate::vault::token::DeviceToken;
@@ -87,6 +91,9 @@ struct Inner {
     cluster: Cluster,
     secrets: DeviceSecrets,
     keys: VaultKeys,
+    keyring: Arc<keyring::Keyring>,
+    /// Set once this session has locked the machine.
+    locked: OnceLock<()>,
     cert: DeviceCert,
     fetcher: Arc<Fetcher>,
     readers: Arc<read::Shared>,
@@ -99,6 +106,15 @@ struct Inner {
 }
 
 impl Inner {
+    /// What belongs in the key file.
+    fn stored_secrets(&self) -> DeviceSecrets {
+        let locked = self.locked.get().map(|()| Access::Keys(Box::new(self.keys.clone())));
+        DeviceSecrets {
+            device: self.secrets.device.clone(),
+            vault: locked.unwrap_or_else(|| self.secrets.vault.clone()),
+        }
+    }
+
     fn profile(&self) -> home::VaultSettings {
         self.profile.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
@@ -227,7 +243,7 @@ impl Session {
         if may { Ok(()) } else { Err(SessionError::NoRight("change or forget snapshots, or prune")) }
     }
 
-    /// Whether this device was set up with the vault's words.
+    /// Whether this session has the vault's words: from the key file, or by [`Session::unlock`].
     #[must_use]
     pub fn is_owner(&self) -> bool {
         self.secret().is_ok()
@@ -235,7 +251,7 @@ impl Session {
 
     /// The vault's secret, which only its owner's devices have.
     fn secret(&self) -> Result<&VaultSecret, SessionError> {
-        self.inner.secrets.vault.secret().ok_or(SessionError::NotOwner)
+        self.inner.keyring.words.get().ok_or(SessionError::NotOwner)
     }
 
     /// Bytes sent and received so far. Shows whether a transfer is making progress.
@@ -567,7 +583,7 @@ impl Session {
 
 /// Devices and the recovery sheet.
 impl Session {
-    /// The devices admitted with tokens, sorted by name. Devices set up with the vault's words are not listed.
+    /// The locked machines and the devices admitted with tokens, by name. Machines with the secret are not listed.
     pub async fn devices(&self, state: &State) -> Result<Vec<Device>, SessionError> {
         upkeep::devices::devices(self, state).await
     }
@@ -600,9 +616,15 @@ impl Session {
         upkeep::devices::shorten(self, token).await
     }
 
-    /// Revokes a device for good. Nodes refuse it from its next call on: some are told now and tell the rest.
+    /// Revokes a device for good. Nodes refuse it from its next call on: some are told now and tell the rest. If the
+    /// vault's keys have ever changed, they change again.
     pub async fn revoke_device(&self, name: &str) -> Result<(), SessionError> {
-        upkeep::devices::revoke_device(self, name).await
+        Box::pin(upkeep::devices::revoke(self, &[name], false)).await
+    }
+
+    /// Revokes devices, and changes the keys in any case. Older programs cannot read the vault from then on.
+    pub async fn revoke_and_rekey(&self, names: &[&str]) -> Result<(), SessionError> {
+        Box::pin(upkeep::devices::revoke(self, names, true)).await
     }
 
     /// Revokes a device that is no longer needed. Unlike a stolen one, it keeps its snapshots' claim to be the latest,
@@ -621,6 +643,52 @@ impl Session {
     #[must_use]
     pub fn sheet_doubt(&self) -> Option<String> {
         sheet::sheet_doubt(self)
+    }
+}
+
+/// The words, and the history that guards a vault against its own devices.
+impl Session {
+    /// Whether this machine is locked, and which delay holds.
+    #[must_use]
+    pub fn guard(&self) -> Guard {
+        upkeep::charter::guard(self)
+    }
+
+    /// Lends the vault's words to this session. They are not stored.
+    pub fn unlock(&self, words: VaultSecret) -> Result<(), SessionError> {
+        upkeep::charter::unlock(self, words)
+    }
+
+    /// Lists this machine as a device, and takes the secret out of its key file. Make sure first that the user has the
+    /// words. A vault's first lock changes its keys and starts the delay, and older programs cannot read it any more.
+    pub async fn lock(&self, protection: Protection<'_>) -> Result<(), SessionError> {
+        Box::pin(upkeep::charter::lock(self, protection)).await
+    }
+
+    /// Sets how long the nodes keep what a device deletes. It needs the words, and turns older programs away.
+    pub async fn set_delay(&self, delay: Duration) -> Result<(), SessionError> {
+        Box::pin(upkeep::charter::set_delay(self, delay)).await
+    }
+
+    /// Ends the delay of all sweeps up to this one. If there is a delay, it needs the words.
+    pub async fn free(&self, sweep: u64) -> Result<(), SessionError> {
+        Box::pin(upkeep::charter::free(self, sweep)).await
+    }
+
+    /// The parts of a state that will be gone when a running delay ends, though nobody has deleted them. Only an altered
+    /// program prunes that way. While a delay runs, it reads all trees.
+    pub async fn endangered(&self, state: &State) -> Result<u64, SessionError> {
+        Box::pin(upkeep::pruning::endangered(self, state)).await
+    }
+
+    /// The earlier states that the nodes keep. It works even if the newest cannot be read.
+    pub async fn past(&self) -> Past {
+        Box::pin(history::past::past(self)).await
+    }
+
+    /// Brings back snapshots and present files as they were, beside what is new, in one commit.
+    pub async fn undo(&self, past: &Past, undo: &Undo) -> Result<Undone, SessionError> {
+        Box::pin(upkeep::undoing::undo(self, past, undo)).await
     }
 }
 

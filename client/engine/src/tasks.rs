@@ -6,6 +6,7 @@
 
 pub mod check;
 pub mod delete;
+pub mod deletions;
 pub mod drill;
 pub mod dump;
 mod error;
@@ -14,6 +15,7 @@ pub mod forget;
 #[doc(hidden)]
 pub mod json;
 pub mod lookup;
+pub mod moving;
 mod observer;
 pub mod prune;
 pub mod recode;
@@ -24,6 +26,7 @@ pub mod routine;
 pub mod selection;
 pub mod status;
 pub mod tags;
+pub mod theft;
 pub mod undelete;
 
 pub use self::error::TaskError;

@@ -11,6 +11,7 @@ mod cipher;
 pub mod commit;
 pub mod content;
 pub mod entry;
+pub(crate) mod epochs;
 pub mod keyfile;
 pub mod keys;
 #[cfg(test)]
@@ -20,6 +21,7 @@ pub mod pack;
 pub mod pages;
 pub mod path;
 pub mod pointer;
+pub mod roster;
 pub mod seal;
 pub mod sheet;
 pub mod snapshot;

@@ -105,7 +105,7 @@ impl Volume {
         if let Some(staging) = &mut staging {
             staging.limit_to(settings.staging_limit);
         }
-        let (base, space) = tokio::join!(Base::of(session, state.clone(), None), Space::first(session));
+        let (base, space) = tokio::join!(Base::of(session, state.clone(), None, false), Space::first(session));
         Arc::new(Self {
             session: session.clone(),
             view: Arc::new(Mutex::new(View::new(base, staging, settings.clone(), session.host().into()))),
@@ -167,7 +167,13 @@ impl Volume {
     }
 
     async fn base_after(&self, before: &Base) -> Result<Base, SessionError> {
-        let mut base = Base::of(&self.session, self.session.state_onwards().await?, Some(before)).await;
+        let mut base = Base::of(
+            &self.session,
+            self.session.state_onwards().await?,
+            Some(before),
+            self.settings.shows == Shows::Files,
+        )
+        .await;
         if self.settings.shows != Shows::Files {
             base.keep_files_of(before);
             return Ok(base);

@@ -1,6 +1,7 @@
 //! The first steps of every vault command: find the vault, open it, read its state and warn about problems.
 
 use std::ffi::OsString;
+use std::sync::OnceLock;
 
 use potluck_proto::clocks;
 use zeroize::Zeroizing;
@@ -10,6 +11,7 @@ use super::options::{Options, VAULT_VARIABLE, Which};
 use super::process::Hosted;
 use super::terminal::passphrase;
 use super::terminal::screen::Screen;
+use super::vault::sheet;
 use crate::archive::readable_snapshots;
 use crate::cluster::address::NodeAddress;
 use crate::human::{self, short};
@@ -19,6 +21,7 @@ use crate::session::{
 use crate::tasks::selection::{keep_those_of, pick};
 use crate::tasks::status::doubts;
 use crate::tasks::{Notice, Observer, waiting};
+use crate::vault::keys::VaultSecret;
 use crate::vault::merge::Conflict;
 
 pub(super) struct Context<'a> {
@@ -28,6 +31,8 @@ pub(super) struct Context<'a> {
     pub(super) environment: Environment,
     /// The vault that the user has named, if any.
     pub(super) vault: Option<String>,
+    /// The vault's words, once the user has given them.
+    pub(super) words: OnceLock<VaultSecret>,
 }
 
 impl<'a> Context<'a> {
@@ -37,7 +42,14 @@ impl<'a> Context<'a> {
         let outside = Hosted::current().map_or_else(Environment::real, |hosted| Ok(hosted.environment()))?;
         let environment = Environment { speed: Speed { upload, download }, node: options.node.clone(), ..outside };
         let from_environment = || std::env::var(VAULT_VARIABLE).ok().filter(|name| !name.is_empty());
-        Ok(Self { vault: options.vault.clone().or_else(from_environment), options, screen, home, environment })
+        Ok(Self {
+            vault: options.vault.clone().or_else(from_environment),
+            options,
+            screen,
+            home,
+            environment,
+            words: OnceLock::new(),
+        })
     }
 
     /// Tunes the context for a command that moves few bytes.
@@ -49,7 +61,7 @@ impl<'a> Context<'a> {
     pub(super) fn at(&self, node: Option<NodeAddress>) -> Self {
         let environment = Environment { node: self.environment.node.clone().or(node), ..self.environment.clone() };
         let (options, home, vault) = (self.options.clone(), self.home.clone(), self.vault.clone());
-        Self { options, screen: self.screen, home, environment, vault }
+        Self { options, screen: self.screen, home, environment, vault, words: self.words.clone() }
     }
 
     /// The folder of the selected vault.
@@ -60,6 +72,24 @@ impl<'a> Context<'a> {
     /// Opens the selected vault, asking for its passphrase if it has one.
     pub(super) async fn open(&self) -> anyhow::Result<Session> {
         self.open_with(self.passphrase()?).await
+    }
+
+    /// Opens the selected vault for work that needs its words, and asks for them if this machine lacks them.
+    pub(super) async fn open_as_owner(&self) -> anyhow::Result<Session> {
+        let session = self.open().await?;
+        self.unlock(&session)?;
+        Ok(session)
+    }
+
+    /// The same for a vault that is open.
+    pub(super) fn unlock(&self, session: &Session) -> anyhow::Result<()> {
+        if session.is_owner() { Ok(()) } else { Ok(session.unlock(self.ask_words()?)?) }
+    }
+
+    /// The words of `--words`, or from the terminal.
+    pub(super) fn ask_words(&self) -> anyhow::Result<VaultSecret> {
+        let words = self.words.get().cloned().map_or_else(|| sheet::read_words(self.options.words.as_deref()), Ok)?;
+        Ok(self.words.get_or_init(|| words).clone())
     }
 
     /// Asks for the selected vault's passphrase, if it has one.
@@ -120,6 +150,17 @@ impl<'a> Context<'a> {
         Ok(state)
     }
 
+    /// The state at an earlier time if one is given, or else the newest.
+    pub(super) async fn state_at(&self, session: &Session, at: Option<u64>, certain: bool) -> anyhow::Result<State> {
+        let Some(at) = at else { return self.state(session, certain).await };
+        let state = waiting(self.screen, "the vault's history", async { session.past().await.at(at).await }).await?;
+        self.screen.note(format!("this is the vault's state of {}", human::date(state.committed_ms)));
+        if state.lacks_commits() {
+            self.screen.warn("some changes of other devices at that time cannot be read, and are missing here");
+        }
+        Ok(state)
+    }
+
     /// Commits, and warns about conflicts with other devices' changes.
     pub(super) async fn commit(&self, writer: Writer) -> Result<Committed, SessionError> {
         let committed = writer.commit().await?;
@@ -171,7 +212,7 @@ impl<'a> Context<'a> {
 
     /// Like [`Context::view`], but 'latest' prefers the snapshots that have these paths.
     pub(super) async fn view_of(&self, session: &Session, which: &Which, paths: &[OsString]) -> anyhow::Result<State> {
-        let state = self.state(session, which.certain).await?;
+        let state = self.state_at(session, which.at, which.certain).await?;
         match &which.snapshot {
             None => Ok(state),
             Some(name) => {

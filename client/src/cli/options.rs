@@ -31,6 +31,9 @@ pub(crate) struct Options {
     /// Command whose first line of output is the passphrase
     #[arg(long, value_name = "COMMAND")]
     pub(crate) passphrase_command: Option<String>,
+    /// On a locked machine: a file with the vault's 24 words or its sheet, or - for standard input. Default: a prompt
+    #[arg(long, value_name = "FILE")]
+    pub(crate) words: Option<PathBuf>,
     /// Limit the upload speed, in bytes per second, e.g. 2MB or 16Mbit/s
     #[arg(long, value_name = "SIZE", value_parser = speed)]
     pub(crate) limit_upload: Option<ByteSize>,
@@ -51,6 +54,9 @@ pub(super) struct Which {
     /// Read a snapshot instead of the present files: the first digits of its id, or 'latest'
     #[arg(long, value_name = "ID")]
     pub(super) snapshot: Option<String>,
+    /// Read the vault as it was at this time: 2026-12-19, '2026-12-19 10:30' or 2026-12-19T10:30:00Z
+    #[arg(long, value_name = "TIME", value_parser = crate::dates::parse, conflicts_with = "certain")]
+    pub(super) at: Option<u64>,
     /// Fail rather than read a state that may not be the newest
     #[arg(long)]
     pub(super) certain: bool,
@@ -92,6 +98,7 @@ impl Options {
             node: self.node.clone().or_else(|| below.node.clone()),
             passphrase_file: how.passphrase_file.clone(),
             passphrase_command: how.passphrase_command.clone(),
+            words: self.words.clone().or_else(|| below.words.clone()),
             limit_upload: self.limit_upload.or(below.limit_upload),
             limit_download: self.limit_download.or(below.limit_download),
             json: self.json || below.json,

@@ -18,6 +18,7 @@ use potluck_node::cli::About;
 use potluck_proto::human::ByteSize;
 use potluck_proto::invite::Invitation;
 use serde_json::json;
+use zeroize::Zeroizing;
 
 pub(super) use self::invite::{Invite, invite};
 pub(super) use self::leave::{Leave, leave};
@@ -31,15 +32,17 @@ use super::profile::{Run, run_profile};
 use super::terminal::screen::Screen;
 use super::terminal::table::Table;
 use super::terminal::{passphrase, prompt};
+use super::vault::lock::ask_for_paper;
 use super::vault::sheet::{self, NewSheet};
 use crate::ExitCode;
 use crate::dates::time_of_day;
 use crate::human::{self, short};
 use crate::machine::host::Passphrase;
-use crate::machine::join::{self, Admission, JoinOptions, Joined, PassphraseUse, Secrets};
+use crate::machine::join::{self, Admission, JoinOptions, Joined, Locking, PassphraseUse, Secrets};
 use crate::machine::node::{OwnNode, usual_folder};
 use crate::session::VaultFolder;
 use crate::session::home::expanded;
+use crate::vault::keys::VaultSecret;
 use crate::vault::sheet::RecoverySheet;
 
 #[derive(Debug, Args)]
@@ -74,6 +77,13 @@ pub(super) struct Setup {
     /// Do not protect the vault's key on this machine with a passphrase
     #[arg(long, conflicts_with_all = ["passphrase_file", "passphrase_command"])]
     no_passphrase: bool,
+    /// Leave the words on paper alone, so that a thief can be locked out. Default for a new vault, unless --yes is given.
+    /// A founder's --sheet FILE gets the cluster's key beside it, in FILE.cluster
+    #[arg(long)]
+    lock: bool,
+    /// Keep the words on this machine
+    #[arg(long, conflicts_with = "lock")]
+    no_lock: bool,
     /// Write the recovery sheet to a new file instead of showing it
     #[arg(long, value_name = "FILE")]
     sheet: Option<PathBuf>,
@@ -220,10 +230,13 @@ impl Setup {
             [] => questions::folders(join.present_folders()?, !self.yes)?,
             named => named.iter().map(|path| questions::folder(path)).collect::<Result<_, _>>().or_else(usage)?,
         };
-        let passphrase = match join.passphrase_use(&folders)? {
+        let locking = self.locking(context, join)?;
+        let passphrase = match join.passphrase_use(&folders, locking)? {
             PassphraseUse::Opening => Some(passphrase::ask(&context.options, vault)?),
             PassphraseUse::Revoking => passphrase_if_any(context, vault)?,
-            PassphraseUse::Protecting if !self.no_passphrase => passphrase::offer(&context.options, !self.yes)?,
+            PassphraseUse::Protecting if !self.no_passphrase => {
+                passphrase::offer(&context.options, !self.yes && locking == Locking::No)?
+            }
             PassphraseUse::Protecting | PassphraseUse::Nothing => None,
         };
         let secrets = self.sheet.iter().cloned().chain(context.options.passphrase_file.clone().map(expanded)).collect();
@@ -233,7 +246,22 @@ impl Setup {
         if join.founds() && !is_told && door::may_ask_router()? {
             settings.push(("port-mapping", "on".into()));
         }
-        Ok(JoinOptions { space, disks, settings, folders, time: self.time, passphrase, secrets })
+        Ok(JoinOptions { space, disks, settings, folders, time: self.time, passphrase, locking, secrets })
+    }
+
+    /// Whether to lock. It asks for the words if the run needs them, and will not show them.
+    fn locking(&self, context: &Context<'_>, join: &join::Join<'_>) -> anyhow::Result<Locking> {
+        let shows_words = join.hands_over()? && (!self.yes || self.sheet.is_some());
+        if self.lock && !shows_words && !join.vault.has_one_key()? {
+            ask_for_paper(context)?;
+        } else if context.options.words.is_some() || (!self.yes && join.returns_locked()?) {
+            context.ask_words()?;
+        }
+        Ok(match self {
+            Self { lock: true, .. } => Locking::Yes,
+            Self { no_lock: false, yes: false, .. } if !join.has_older_vault() => Locking::IfNew,
+            _ => Locking::No,
+        })
     }
 
     fn settings(&self) -> Vec<(&'static str, String)> {
@@ -248,41 +276,75 @@ impl Setup {
         given.into_iter().filter_map(|(flag, value)| Some((flag, value.clone()?))).collect()
     }
 
-    fn hand_over(&self, screen: &Screen, node: &OwnNode<'_>, secrets: &Secrets) -> anyhow::Result<()> {
+    fn hand_over(&self, screen: &Screen, node: &OwnNode<'_>, secrets: &Secrets) -> anyhow::Result<bool> {
         let Secrets { sheet, is_new, governs } = secrets;
         if !is_new && !self.yes {
             screen.remark("\nThe vault's words are the same as before. If you have them, compare your paper.")?;
         }
-        match &self.sheet {
-            Some(file) if holds(file, sheet) => {}
+        let is_safe = match &self.sheet {
+            Some(file) if holds(file, sheet) => true,
             Some(file) => {
                 NewSheet::at(file)?.write(sheet)?;
                 screen
                     .remark(format!("The recovery sheet is in {}: print it, and delete the file.", file.display()))?;
+                true
             }
-            None if self.yes => {}
+            None if self.yes => false,
             None => {
                 screen.line("")?;
                 sheet::show(screen, sheet)?;
-                sheet::ask_for_a_word(screen, sheet)?;
+                sheet::ask_for_a_word(screen, sheet)?
             }
+        };
+        if *governs {
+            self.hand_over_key(screen, node)?;
         }
-        if *governs { self.hand_over_key(screen, node) } else { Ok(()) }
+        Ok(is_safe)
     }
 
-    /// Shows a founder the cluster's key, or says how to see it.
+    /// Gives a founder the words of the cluster's key, or says how to see them. Once they are safe, it locks the key.
     fn hand_over_key(&self, screen: &Screen, node: &OwnNode<'_>) -> anyhow::Result<()> {
-        if self.yes {
+        let file = self.key_file().filter(|_| self.lock);
+        if self.yes && file.is_none() {
             let command = node_command("show-key", node.data());
             return Ok(screen.remark(format!("Write the cluster's key down too: {command}"))?);
         }
-        eprintln!(
-            "\nThese other 24 words are the cluster's key. They bring back no files, but the right to invite. Write \
-             them down too."
-        );
-        eprintln!("{}", node.cluster_key()?);
-        prompt::ask("Press Enter when you have them: ").map(drop)
+        let words = Zeroizing::new(node.cluster_key()?);
+        let is_safe = if let Some(file) = file {
+            if !std::fs::read(&file).is_ok_and(|earlier| earlier == words.as_bytes()) {
+                NewSheet::at(&file)?.write_text(&words)?;
+            }
+            screen.remark(format!("The cluster's key is in {}: print it too, and delete the file.", file.display()))?;
+            true
+        } else {
+            eprintln!(
+                "\nThese other 24 words are the cluster's key. They bring back no files, but the right to evict and to \
+                 invite. Write them down too.\n{}",
+                *words
+            );
+            sheet::is_on_paper(screen, &VaultSecret::from_words(&words)?)?
+        };
+        let locks = is_safe && !self.no_lock;
+        if let Some(Err(why)) = locks.then(|| node.lock_key(&words)) {
+            screen.warn(format!(
+                "the cluster's key stays here until '{}' succeeds ({why})",
+                node_command("lock-key", node.data())
+            ));
+        }
+        Ok(())
     }
+
+    /// Where `--lock` writes the cluster's key.
+    fn key_file(&self) -> Option<PathBuf> {
+        let mut name = self.sheet.clone()?.into_os_string();
+        name.push(".cluster");
+        Some(name.into())
+    }
+}
+
+/// See [`join::use_one_key`].
+pub(super) async fn use_one_key(context: &Context<'_>, vault: &VaultFolder) -> anyhow::Result<()> {
+    Ok(join::use_one_key(host(context), vault).await?)
 }
 
 /// Whether an earlier run has written this sheet there.
@@ -325,7 +387,12 @@ fn sum_up(screen: &Screen, join: &join::Join<'_>, answers: &JoinOptions, joined:
     let mut table = Table::new(0, &[]);
     let life = if node.is_service() { "starts with the machine" } else { "runs only until the machine stops" };
     table.fact("node", format!("gives {}, and {life}", answers.space));
-    table.fact("vault", format!("{}, {} a passphrase", vault.name(), if has_passphrase { "with" } else { "without" }));
+    let kept = match has_passphrase {
+        true => "with a passphrase",
+        false if vault.has_one_key()? => "locked: its words are on your paper alone",
+        false => "without a passphrase, and not locked ('potluck vault lock')",
+    };
+    table.fact("vault", format!("{}, {kept}", vault.name()));
     table.fact(
         "backup",
         match time {
@@ -336,7 +403,7 @@ fn sum_up(screen: &Screen, join: &join::Join<'_>, answers: &JoinOptions, joined:
     );
     page(about).into_iter().for_each(|page| table.fact("page", page));
     screen.remark(format!("\n{}\n", table.render(screen)))?;
-    let next = match about.governs {
+    let next = match about.is_founders() {
         true => "'potluck invite NAME' makes a token for a friend. ",
         false => "",
     };

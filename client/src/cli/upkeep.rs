@@ -3,3 +3,4 @@
 pub(crate) mod check;
 pub(crate) mod prune;
 pub(crate) mod recode;
+pub(crate) mod undelete;

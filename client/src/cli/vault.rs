@@ -3,6 +3,9 @@
 pub(super) mod delete;
 pub(crate) mod device;
 mod holds;
+pub(super) mod lock;
+mod moving;
+mod recover;
 pub(crate) mod sheet;
 
 use std::fmt::Display;
@@ -20,7 +23,7 @@ use serde_json::json;
 use zeroize::Zeroizing;
 
 use self::holds::Holds;
-use self::sheet::{NewSheet, Paper};
+use self::sheet::NewSheet;
 use super::context::Context;
 use super::failure::{NoKey, Usage};
 use super::options::Options;
@@ -29,11 +32,10 @@ use super::terminal::prompt::{self, agree};
 use super::terminal::screen::Screen;
 use super::terminal::table::{Cell, Table};
 use super::upkeep::recode::{self, Recode};
-use crate::cluster::address::NodeAddress;
-use crate::cluster::join::JoinError;
 use crate::session::home::DEFAULT_VAULT;
 use crate::session::{HomeError, Session, SessionError, State, VaultFolder};
 use crate::tasks::rollback::Comparison;
+use crate::tasks::routine::Record;
 use crate::tasks::status::doubts;
 use crate::tasks::waiting;
 use crate::vault::keyfile::{Cost, Protection};
@@ -50,12 +52,18 @@ pub(super) enum VaultCommand {
     /// Check the passphrase and that the vault can be reached
     Open(Plain),
     /// Recover a vault on this machine from its recovery sheet, or from its words and an address
-    Recover(Recover),
+    Recover(recover::Recover),
     /// Use a vault with the device token that its owner made with 'potluck device add'
     ///
     /// If this machine has the vault already, and its device was revoked or has run out, the new device takes over the
     /// vault's folder, with the changes that wait there.
     Join(Join),
+    /// Take the vault's words off this machine, so that a thief can be locked out
+    Lock(lock::Lock),
+    /// Show or change how long the nodes keep what a device deletes
+    Delay(lock::Delay),
+    /// Copy everything into a vault with new words, compare it, and delete this one
+    Move(moving::MoveVault),
     /// Change or remove this device's passphrase
     Passphrase(Passphrase),
     /// Show the vault's files, age, scheme and availability
@@ -120,20 +128,6 @@ pub(super) struct Create {
 }
 
 #[derive(Debug, Args)]
-pub(super) struct Recover {
-    /// File with the recovery sheet; omit it or give - to type or paste the sheet
-    #[arg(long, value_name = "FILE")]
-    sheet: Option<PathBuf>,
-    /// The present address or name of any member. With it, the sheet's 24 words are enough
-    #[arg(long, value_name = "ADDRESS")]
-    at: Option<NodeAddress>,
-    #[command(flatten)]
-    keeping: Keeping,
-    #[command(flatten)]
-    options: Options,
-}
-
-#[derive(Debug, Args)]
 pub(super) struct Join {
     #[command(flatten)]
     token: Token,
@@ -187,6 +181,9 @@ impl VaultCommand {
         match self {
             Self::Create(create) => &create.options,
             Self::Recover(recover) => &recover.options,
+            Self::Lock(lock) => &lock.options,
+            Self::Delay(delay) => &delay.options,
+            Self::Move(args) => &args.options,
             Self::Join(join) => &join.options,
             Self::Passphrase(passphrase) => &passphrase.options,
             Self::Open(plain) | Self::Status(plain) => &plain.options,
@@ -203,7 +200,10 @@ pub(super) async fn run(context: &Context<'_>, command: VaultCommand) -> anyhow:
     match command {
         VaultCommand::Create(create) => self::create(context, create).await,
         VaultCommand::Open(_) => open(context).await,
-        VaultCommand::Recover(recover) => self::recover(&context.at(recover.at.clone()), recover).await,
+        VaultCommand::Recover(recover) => Box::pin(recover::recover(&context.at(recover.at.clone()), recover)).await,
+        VaultCommand::Lock(args) => lock::lock(context, args).await,
+        VaultCommand::Delay(args) => lock::delay(context, args).await,
+        VaultCommand::Move(args) => Box::pin(moving::run(context, args)).await,
         VaultCommand::Join(join) => self::join(context, join).await,
         VaultCommand::Passphrase(args) => change_passphrase(context, args).await,
         VaultCommand::Status(_) => status(context).await,
@@ -305,30 +305,6 @@ fn garbled(error: impl Display) -> NoKey {
     NoKey(error.to_string())
 }
 
-async fn recover(context: &Context<'_>, recover: Recover) -> anyhow::Result<ExitCode> {
-    let folder = new_folder(context, &recover.keeping)?;
-    let paper = Paper::read(context, recover.sheet.as_deref())?;
-    // A slip here must not cost the 24 words that were just typed.
-    let passphrase = if recover.keeping.no_passphrase { None } else { passphrase::offer(&context.options, true)? };
-    let found = paper.recover(context, folder, protection(&passphrase)).await;
-    if matches!(found, Err(SessionError::Join(JoinError::Unreachable { .. }))) {
-        context.screen.warn(
-            "--at needs a member whose port is open, usually the founder, or a machine in this house. On a friend's \
-             machine, 'potluck cluster status' lists them as 'open'",
-        );
-    }
-    let (session, recovered) = found?;
-    super::mount::staged::warn_of_stranded(context, &session).await;
-    show_found(context, &session, &recovered.state).await?;
-    if cfg!(feature = "embedded") && !context.screen.json {
-        context.screen.remark(
-            "Restore first. For a node and a nightly backup here, then get a new token and run 'potluck join TOKEN'.",
-        )?;
-    }
-    session.close().await;
-    Ok(ExitCode::Success)
-}
-
 async fn join(context: &Context<'_>, join: Join) -> anyhow::Result<ExitCode> {
     let folder = named_folder(context, &join.keeping)?;
     let text = join.token.text()?;
@@ -405,6 +381,11 @@ async fn show_found(context: &Context<'_>, session: &Session, state: &State) -> 
 
 async fn change_passphrase(context: &Context<'_>, args: Passphrase) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
+    if !args.no_passphrase && Record::exists(session.folder(), &session.folder().nightly_profile()) {
+        let why = "the nightly backup uses this key, and nobody types a passphrase at night. Run 'potluck join \
+                   --no-folders' first, and 'potluck join' afterwards. Nothing was changed";
+        return Err(Usage(why.into()).into());
+    }
     let chosen = match args.no_passphrase {
         true => None,
         false => Some(passphrase::choose_another(args.new_passphrase_file.as_deref())?),
@@ -508,7 +489,7 @@ async fn status(context: &Context<'_>) -> anyhow::Result<ExitCode> {
 async fn sheet(context: &Context<'_>, sheet: Sheet) -> anyhow::Result<ExitCode> {
     let place = || sheet.output.as_deref().map(NewSheet::at).transpose();
     drop(place()?);
-    let session = context.open().await?;
+    let session = context.open_as_owner().await?;
     let file = place()?;
     let text = session.recovery_sheet()?;
     match file {

@@ -1,6 +1,7 @@
 //! The surroundings of a join or a leave, and what they tell their front end on the way.
 
 use std::path::Path;
+use std::sync::OnceLock;
 
 use zeroize::Zeroizing;
 
@@ -8,6 +9,7 @@ use super::MachineError;
 use super::job::Job;
 use crate::session::{Environment, Home, Session, SessionError, VaultFolder};
 use crate::tasks::{Observer, waiting};
+use crate::vault::keys::VaultSecret;
 
 /// A vault's passphrase. `None` if it has none, or if there is nobody to ask.
 pub(crate) type Passphrase = Option<Zeroizing<String>>;
@@ -19,6 +21,8 @@ pub(crate) struct Host<'a> {
     pub(crate) home: &'a Home,
     /// The vault that the user has named.
     pub(crate) vault: Option<&'a str>,
+    /// Its words, once the user has given them.
+    pub(crate) words: &'a OnceLock<VaultSecret>,
     pub(crate) environment: &'a Environment,
     /// Hears of long waits.
     pub(crate) observer: &'a dyn Observer,
@@ -54,6 +58,8 @@ pub(crate) enum Notice<'a> {
     Opened(&'a Session),
     /// The cluster has one machine. The nightly backup `spreads` the data once it has more, unless it lacks the key.
     NoSpareCopy { spreads: bool },
+    /// The machine keeps the vault's words, and gets a nightly device.
+    NotLocked(SessionError),
     /// The user has to schedule this `job`: systemd has failed with `why`, or there is no service.
     Unscheduled { job: &'a Job, why: Option<MachineError> },
     /// The nightly backup ends, and had no timer of ours. The user may have scheduled it.
@@ -82,7 +88,11 @@ impl Host<'_> {
         let open = Session::open(self.environment, vault.clone(), passphrase.as_ref().map(|text| text.as_str()));
         let session = waiting(self.observer, "any node of the cluster to answer", open).await?;
         self.listener.tell(Notice::Opened(&session));
-        Ok(session)
+        self.unlock(&session).map(|()| session)
+    }
+
+    pub(super) fn unlock(&self, session: &Session) -> Result<(), SessionError> {
+        self.words.get().cloned().map_or(Ok(()), |words| session.unlock(words))
     }
 }
 

@@ -45,8 +45,19 @@ pub(crate) struct JoinOptions {
     /// The hour and minute of that backup. Default: as before.
     pub(crate) time: Option<(u8, u8)>,
     pub(crate) passphrase: Passphrase,
+    pub(crate) locking: Locking,
     /// The files with the sheet and the passphrase, which the nightly backup leaves out.
     pub(crate) secrets: Vec<PathBuf>,
+}
+
+/// Whether a run takes the words off this machine.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Locking {
+    No,
+    /// If the user has just written them down, and the cluster allows it.
+    IfNew,
+    /// The run fails otherwise. The user has shown the words, or gets them in this run.
+    Yes,
 }
 
 /// What a run needs the vault's passphrase for.
@@ -117,7 +128,15 @@ impl<'a> Join<'a> {
         };
         check_cluster(&admission, about.as_ref(), &vault)?;
         let nightly = Nightly::of(&vault)?;
-        Ok(Self { host, admission, node, about, lacks_device: nightly.lacks_device(&vault)?, nightly, vault })
+        Ok(Self {
+            host,
+            admission,
+            node,
+            about,
+            lacks_device: !vault.has_one_key()? && nightly.lacks_device(&vault)?,
+            nightly,
+            vault,
+        })
     }
 
     /// The bytes that the node gives now.
@@ -131,14 +150,29 @@ impl<'a> Join<'a> {
     }
 
     /// What a run with these folders needs a passphrase for.
-    pub(crate) fn passphrase_use(&self, folders: &[PathBuf]) -> Result<PassphraseUse, MachineError> {
+    pub(crate) fn passphrase_use(&self, folders: &[PathBuf], locking: Locking) -> Result<PassphraseUse, MachineError> {
         let revokes = self.nightly.retiring.is_any() || (folders.is_empty() && self.nightly.has_device());
         Ok(match self.vault.needs_passphrase()? {
-            Some(true) if self.needs_vault(folders) => PassphraseUse::Opening,
+            Some(true) if self.needs_vault(folders) || locking == Locking::Yes => PassphraseUse::Opening,
             Some(true) if revokes => PassphraseUse::Revoking,
             _ if self.vault.is_set_up() => PassphraseUse::Nothing,
             _ => PassphraseUse::Protecting,
         })
+    }
+
+    /// Whether this run shows the recovery sheet.
+    pub(crate) fn hands_over(&self) -> Result<bool, MachineError> {
+        Ok(!self.vault.is_set_up() || !(self.sheet_shown().exists() || self.vault.has_one_key()?))
+    }
+
+    /// Whether the vault was not made by a join. Older programs may use it, which a lock would shut out.
+    pub(crate) fn has_older_vault(&self) -> bool {
+        self.vault.is_set_up() && !self.nightly.profile().exists()
+    }
+
+    /// Whether a locked machine gets a new node. Only the words can say that it takes the former one's place.
+    pub(crate) fn returns_locked(&self) -> Result<bool, MachineError> {
+        Ok(self.about.is_none() && self.vault.has_one_key()?)
     }
 
     /// Whether this run founds a cluster.
@@ -158,17 +192,17 @@ impl<'a> Join<'a> {
     }
 
     /// Sets up all that follows [`Join::start_node`], but makes no backup. Each run calls `hand_over`, until that has
-    /// succeeded once.
+    /// succeeded once. It returns whether the words are safe elsewhere.
     pub(crate) async fn run<E: From<MachineError>>(
         &self,
         about: About,
         options: &JoinOptions,
-        hand_over: impl FnOnce(Secrets) -> Result<(), E>,
+        hand_over: impl FnOnce(Secrets) -> Result<bool, E>,
     ) -> Result<Joined, E> {
         let (Self { host, nightly, .. }, JoinOptions { folders, passphrase, .. }) = (self, options);
         let (is_new, backs_up) = (!self.vault.is_set_up(), !folders.is_empty());
         self.show_way(&about)?;
-        let opens = self.needs_vault(folders) || self.has_outlived_node()?;
+        let opens = self.needs_vault(folders) || self.has_outlived_node()? || options.locking == Locking::Yes;
         let session = if opens { Some(self.open_vault(passphrase).await?) } else { None };
         if let (Some(session), Admission::Invited(token), false) = (&session, &self.admission, is_new) {
             let replaced = Box::pin(session.come_back(host.environment, token.clone())).await;
@@ -179,7 +213,9 @@ impl<'a> Join<'a> {
         }
         self.claim_vault(&about)?;
         let former_latest = match &session {
-            Some(session) if backs_up && !is_new && !nightly.has_device() => self.latest(session).await?,
+            Some(session) if backs_up && !is_new && !nightly.has_device() && !nightly.has_own_key() => {
+                self.latest(session).await?
+            }
             _ => None,
         };
         // The answers outlast a Ctrl-C at the sheet.
@@ -189,19 +225,26 @@ impl<'a> Join<'a> {
             host.environment.speed,
         )?;
         if let Some(session) = session {
-            let shown = self.sheet_shown();
-            if is_new || !shown.exists() {
+            let (shown, mut is_on_paper) =
+                (self.sheet_shown(), options.locking == Locking::Yes && host.words.get().is_some());
+            if is_new || (session.guard().has_secret && !shown.exists()) {
                 let sheet = session.recovery_sheet().map_err(MachineError::from)?;
-                hand_over(Secrets { sheet, is_new, governs: about.governs })?;
-                durable::replace(&shown, b"").map_err(unwritten(&shown))?;
+                is_on_paper |= hand_over(Secrets { sheet, is_new, governs: about.governs })?;
             }
+            if is_on_paper && session.guard().has_secret {
+                self.lock(&session, options).await?;
+            }
+            durable::replace(&shown, b"").map_err(unwritten(&shown))?;
             if session.scheme().m() == 0 {
                 host.listener.tell(Notice::NoSpareCopy { spreads: passphrase.is_none() && backs_up });
             }
-            if backs_up && self.lacks_device {
+            if backs_up && self.lacks_device && !self.vault.has_one_key().map_err(MachineError::from)? {
                 nightly.add_device(*host, &session).await?;
             }
             session.close().await;
+        }
+        if backs_up && self.vault.has_one_key().map_err(MachineError::from)? {
+            nightly.use_own_key(*host)?;
         }
         // The devices may be new.
         self.show_way(&about)?;
@@ -212,6 +255,21 @@ impl<'a> Join<'a> {
         // A leave that was called off may also have left a device to revoke.
         nightly.retiring.revoke(*host, passphrase, occasion).await;
         Ok(Joined { about, profile: backs_up.then(|| nightly.profile()), time, former_latest })
+    }
+
+    async fn lock(
+        &self,
+        session: &Session,
+        JoinOptions { locking, passphrase, .. }: &JoinOptions,
+    ) -> Result<(), MachineError> {
+        if *locking == Locking::No {
+            return Ok(());
+        }
+        match waiting(self.host.observer, "nodes to list this machine", session.lock(protection(passphrase))).await {
+            Err(why) if *locking == Locking::IfNew => self.host.listener.tell(Notice::NotLocked(why)),
+            locked => locked.map_err(step("the vault is there, but this machine is not locked yet"))?,
+        }
+        Ok(())
     }
 
     /// Makes the node or changes its settings, and waits until it runs.
@@ -249,7 +307,7 @@ impl<'a> Join<'a> {
         let about = self.node.start(!self.about.as_ref().is_some_and(runs_so), &doors)?;
         if about.members.is_some_and(|(up, all)| up == 1 && all > 1) {
             self.host.listener.tell(Notice::CutOff { data: self.node.data() });
-        } else if !self.vault.is_set_up() && about.members.is_some_and(|(up, all)| up < all && 2 * up <= all + 1) {
+        } else if !self.vault.is_set_up() && about.members.is_some_and(|(up, all)| 2 * up <= all) {
             let labels = about.known_members().map(|table| table.labels()).unwrap_or_default().into_iter();
             let absent = labels.filter(|(node, _)| about.absent.contains(&node.to_string()));
             self.host.listener.tell(Notice::TooFew(absent.map(|(_, label)| label).collect()));
@@ -315,15 +373,14 @@ impl<'a> Join<'a> {
         const UNMADE: &str = "the node runs, but the vault is not made yet";
         if self.vault.is_set_up() {
             let session = self.host.open(&self.vault, passphrase).await?;
-            return if session.is_owner() { Ok(session) } else { Err(SessionError::NotOwner.into()) };
+            let is_locked = session.guard().epoch > 0 && session.may_remove().is_ok();
+            return if session.is_owner() || is_locked { Ok(session) } else { Err(SessionError::NotOwner.into()) };
         }
         let token = match &self.admission {
             Admission::Invited(token) => Invitation::Short(token.clone()),
             _ => self.node.run("invite", &["--vault".into()], "")?.parse().map_err(step(UNMADE))?,
         };
-        let protection =
-            passphrase.as_ref().map_or(Protection::Bare, |text| Protection::Passphrase(text, Cost::DEFAULT));
-        let made = Session::create(self.host.environment, self.vault.clone(), token, protection, None);
+        let made = Session::create(self.host.environment, self.vault.clone(), token, protection(passphrase), None);
         let made = waiting(self.host.observer, "nodes to admit the vault and to take its first state", made).await;
         Ok(made.map_err(step(UNMADE))?.0)
     }
@@ -334,6 +391,22 @@ impl<'a> Join<'a> {
     }
 }
 
+fn protection(passphrase: &Passphrase) -> Protection<'_> {
+    passphrase.as_ref().map_or(Protection::Bare, |text| Protection::Passphrase(text, Cost::DEFAULT))
+}
+
+/// Lets a machine that was just locked make its nightly backup with its own key, unless that has a passphrase.
+pub(crate) async fn use_one_key(host: Host<'_>, vault: &VaultFolder) -> Result<(), MachineError> {
+    let nightly = Nightly::of(vault)?;
+    if vault.has_one_key()? {
+        if nightly.has_device() && nightly.profile().exists() {
+            nightly.use_own_key(host)?;
+        }
+        nightly.retiring.revoke(host, &None, Occasion::Join).await;
+    }
+    Ok(())
+}
+
 /// Refuses to mix the node, the vault and the token of different clusters.
 fn check_cluster(admission: &Admission, about: Option<&About>, vault: &VaultFolder) -> Result<(), MachineError> {
     let of_vault = vault.is_set_up().then(|| vault.profile()).transpose()?.map(|profile| profile.cluster.to_string());
@@ -341,9 +414,9 @@ fn check_cluster(admission: &Admission, about: Option<&About>, vault: &VaultFold
         (Admission::Invited(token), Some(about)) if about.cluster != token.cluster.to_string() => {
             return Err(MachineError::NodeOfOtherCluster);
         }
-        (Admission::Founding, Some(about)) if !about.governs => return Err(MachineError::Joined),
+        (Admission::Founding, Some(about)) if !about.is_founders() => return Err(MachineError::Joined),
         (Admission::Known, None) => return Err(MachineError::NotInvited),
-        (Admission::Known, Some(about)) if of_vault.is_none() && !about.governs => {
+        (Admission::Known, Some(about)) if of_vault.is_none() && !about.is_founders() => {
             return Err(MachineError::NoVaultYet);
         }
         (Admission::Invited(token), _) => Some(token.cluster.to_string()),

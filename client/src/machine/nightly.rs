@@ -1,6 +1,7 @@
 //! The nightly backup: a profile, a timer, and a device of its own.
 //!
-//! Nobody types a passphrase at night, so that device has none. In return it can add and read, but not delete.
+//! Nobody types a passphrase at night, so that device has none. In return it can add and read, but not delete. A
+//! locked machine without a passphrase needs no such device: its own key serves.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -22,6 +23,7 @@ use super::service;
 use crate::dates::time_of_day;
 use crate::session::home::{DEFAULT_VAULT, expanded};
 use crate::session::{Session, SessionError, Speed, VaultFolder};
+use crate::tasks::routine::{News, Record};
 use crate::tasks::waiting;
 use crate::vault::keyfile::Protection;
 
@@ -31,7 +33,7 @@ const USUAL_TIME: (u8, u8) = (3, 0);
 const PROFILE_LIMIT: u64 = 2 << 20;
 
 const PREFACE: &str = "# The nightly backup. 'potluck join' changes its paths, and keeps what else you write here: each key \
-under\n# [backup] is an option of 'potluck backup'. Its device may not delete, so [forget] and [prune] do not work.\n";
+under\n# [backup] is an option of 'potluck backup'. [forget] and [prune] work only on a locked machine.\n";
 
 pub(super) struct Nightly {
     profile: PathBuf,
@@ -40,6 +42,7 @@ pub(super) struct Nightly {
     /// The job's name.
     name: String,
     device: VaultFolder,
+    vault: VaultFolder,
     /// Its former devices that are not revoked yet.
     pub(super) retiring: Retiring,
 }
@@ -88,7 +91,7 @@ impl Nightly {
             DEFAULT_VAULT => "potluck-nightly".into(),
             other => format!("potluck-nightly-{other}"),
         };
-        Ok(Self { profile, home, name, device, retiring: Retiring::of(vault) })
+        Ok(Self { profile, home, name, device, vault: vault.clone(), retiring: Retiring::of(vault) })
     }
 
     pub(super) fn profile(&self) -> PathBuf {
@@ -97,6 +100,30 @@ impl Nightly {
 
     pub(super) fn has_device(&self) -> bool {
         self.device.is_set_up()
+    }
+
+    /// Whether the backup is scheduled with the machine's own key.
+    pub(super) fn has_own_key(&self) -> bool {
+        Record::exists(&self.vault, &self.profile)
+    }
+
+    /// Lets the profile name the device in this folder.
+    fn point_at(&self, device: &VaultFolder) -> Result<(), MachineError> {
+        let Some((mut text, _)) = self.read()? else { return Ok(()) };
+        let mut home = std::path::absolute(device.path())?;
+        home.pop();
+        for (key, value) in [("home", &*home.to_string_lossy()), ("vault", device.name())] {
+            text = set(&text, None, key, &Value::from(value).to_string()).map_err(at(&self.profile))?;
+        }
+        durable::replace(&self.profile, text.as_bytes()).map_err(unwritten(&self.profile))
+    }
+
+    /// Lets the machine's own key make the backup, and notes that a nightly device is to be revoked.
+    pub(super) fn use_own_key(&self, host: Host<'_>) -> Result<(), MachineError> {
+        self.point_at(&self.vault)?;
+        Record::update(&self.vault, &self.profile, News::Installed, &[], (host.environment.clock)())
+            .map_err(step("the nightly backup is not set up yet"))?;
+        self.remove_device(host)
     }
 
     /// Whether a device has to be set up: there is none, or the `vault` has revoked it.
@@ -134,6 +161,7 @@ impl Nightly {
 
     /// Sets the nightly device up, with the `owner`'s leave.
     pub(super) async fn add_device(&self, host: Host<'_>, owner: &Session) -> Result<(), MachineError> {
+        self.point_at(&self.device)?;
         let added = Box::pin(async {
             // These are the keys of a revoked device, or of one that an interrupted run has left.
             let _ = fs::remove_dir_all(self.device.path());
@@ -243,10 +271,17 @@ impl Nightly {
     /// Removes the timer and the device's keys, and notes that the device is to be revoked. The profile stays as the
     /// default of a later `join`.
     pub(super) fn remove(&self, host: Host<'_>) -> Result<(), MachineError> {
-        if self.has_device() && self.time().is_none() {
+        if (self.has_device() || self.has_own_key()) && self.time().is_none() {
             host.listener.tell(Notice::ForeignScheduler);
         }
         self.stop().map_err(step("cannot remove the nightly timer"))?;
+        if self.has_own_key() {
+            Record::end(&self.vault, &self.profile).map_err(step("cannot end the nightly backup"))?;
+        }
+        self.remove_device(host)
+    }
+
+    fn remove_device(&self, host: Host<'_>) -> Result<(), MachineError> {
         // The keys go even if the folder is too damaged to name its device.
         match self.has_device().then(|| self.device.device()) {
             Some(Ok(device)) => self.retiring.add(device)?,

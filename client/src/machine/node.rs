@@ -191,6 +191,11 @@ impl<'a> OwnNode<'a> {
         self.run("show-key", &[], "")
     }
 
+    /// Takes that key off this machine.
+    pub(crate) fn lock_key(&self, words: &str) -> Result<(), MachineError> {
+        self.run("lock-key", &[], words).map(drop)
+    }
+
     /// Whether the node is set up but does not run. It never calls sudo.
     pub(crate) fn is_stopped(&self) -> bool {
         let runs = || if self.is_service() { service::is_active() } else { self.run("status", &[], "").is_ok() };

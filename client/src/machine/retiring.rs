@@ -58,6 +58,7 @@ impl Retiring {
         let ids = self.read()?;
         let session = Session::open(host.environment, self.vault.clone(), passphrase).await?;
         let revoked = async {
+            host.unlock(&session)?;
             for id in ids.as_chunks().0 {
                 if !session.retire_device(DeviceId(*id)).await? {
                     return Err(MachineError::UnreadBackup);

@@ -1,13 +1,21 @@
-//! A vault's input from the cluster and the user: entries, commits, key files, sheets, words and paths.
+//! A vault's input from the cluster and the user: entries, commits, rosters, key files, sheets, words and paths.
 
-use potluck::vault::commit::Commit;
+use std::sync::LazyLock;
+
+use potluck::vault::commit::{Commit, RootPointer};
 use potluck::vault::entry::Entry;
 use potluck::vault::keyfile;
-use potluck::vault::keys::VaultSecret;
+use potluck::vault::keys::{VaultKeys, VaultSecret};
 use potluck::vault::path;
 use potluck::vault::pointer::StripeRef;
+use potluck::vault::roster::{Bearer, Roster};
 use potluck::vault::sheet::RecoverySheet;
 use potluck_proto::id::StripeId;
+
+static KEYS: LazyLock<(VaultSecret, VaultKeys)> = LazyLock::new(|| {
+    let secret = VaultSecret::from_bytes([1; 32]);
+    (secret.clone(), secret.keys_until(2))
+});
 
 /// Takes any bytes.
 pub fn run(data: &[u8]) {
@@ -16,6 +24,11 @@ pub fn run(data: &[u8]) {
         let _ = entry.check();
     }
     let _ = Commit::decode(data, container);
+    let (secret, keys) = &*KEYS;
+    let _ = RootPointer::open(keys, data);
+    // The last epoch is the cheapest to derive.
+    let _ = Roster::open(data, 4095, Bearer::Words(secret));
+    let _ = Roster::open(data, 4095, Bearer::Device(&secret.device("nas")));
     // Use no passphrase: key derivation is slow by design, and all fields are parsed before it.
     let _ = keyfile::needs_passphrase(data);
     let _ = keyfile::read(data, None);

@@ -145,7 +145,10 @@ impl Life {
             }
             (Act::Revoke(role), _) if self.members[member].devices.contains_key(&role) => {
                 self.members[member].revoked.insert(role);
-                line(What::Other, &format!("device revoke {role:?}-{member}"))
+                line(
+                    What::Other,
+                    &format!("device revoke {role:?}-{member} --words {}", text(&self.members[member].sheet)),
+                )
             }
             (Act::LeaveSheet, _) if self.folder(member, Role::Nightly).exists() => {
                 let copy = self.folder(member, Role::Nightly).join("to print.txt");

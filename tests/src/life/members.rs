@@ -29,6 +29,9 @@ use super::processes::{Device, Sockets, field};
 use super::script::Role;
 use crate::sim::Ports;
 
+/// No life changes a vault's keys more often.
+const EPOCHS: u16 = 64;
+
 /// How long a guest's access lasts, in days.
 const GUEST_DAYS: i64 = 6;
 
@@ -105,7 +108,9 @@ impl Life {
         let profile = format!("home = {home:?}\nvault = \"default\"\n\n[backup]\npaths = [{folder:?}]\n");
         fs::write(vault.nightly_profile(), profile)?;
 
-        self.oracle.vaults.push(Vault::new(fs::read_to_string(&sheet)?.parse::<RecoverySheet>()?.secret.keys()));
+        self.oracle
+            .vaults
+            .push(Vault::new(fs::read_to_string(&sheet)?.parse::<RecoverySheet>()?.secret.keys_until(EPOCHS)));
         self.members.push(Member {
             devices: BTreeMap::from([(Role::Owner, owner), (Role::Nightly, nightly)]),
             revoked: BTreeSet::new(),
@@ -123,6 +128,9 @@ impl Life {
     /// Gives a machine a nightly device, and retires the one that it has: `join` does so after `--no-folders`.
     pub(super) async fn renew_nightly(&mut self, owner: &Device) -> anyhow::Result<()> {
         let vault = Home::at(owner.home.clone()).vault("default")?;
+        if vault.has_one_key()? {
+            return Ok(());
+        }
         let (environment, sockets) = self.processes.environments(&self.machines.cluster, owner.ip);
         let renewed = simulated::on(owner.host.clone(), async {
             let session = Session::open(&environment(), vault.clone(), None).await?;
@@ -148,10 +156,11 @@ impl Life {
 
     /// A laptop that was shut out gets a new token for its folder, with all that is staged there.
     pub(super) async fn take_over(&mut self, member: usize) -> anyhow::Result<Exit> {
-        let [owner, laptop] = [Role::Owner, Role::Laptop].map(|role| self.members[member].devices[&role].clone());
+        let laptop = self.members[member].devices[&Role::Laptop].clone();
         self.members[member].mount.end();
-        self.run(&owner, &["device", "revoke", &laptop.host]).await?;
-        let added = self.run(&owner, &["device", "add", "successor", "--long", "--may", "everything"]).await?;
+        self.run_with_words(member, &["device", "revoke", &laptop.host]).await?;
+        let added =
+            self.run_with_words(member, &["device", "add", "successor", "--long", "--may", "everything"]).await?;
         let token = field(&added, "token");
         let Some(token) = token.as_str() else { return Ok(added) };
         self.run(&laptop, &["vault", "join", token, "--no-passphrase"]).await
@@ -159,10 +168,10 @@ impl Life {
 
     /// Lets the laptop or the guest in, if the cluster allows it now.
     pub(super) async fn add_device(&mut self, member: usize, role: Role) -> anyhow::Result<()> {
-        let (name, owner) = (format!("{role:?}-{member}"), self.members[member].devices[&Role::Owner].clone());
+        let name = format!("{role:?}-{member}");
         let ends = jiff::Timestamp::from_second(self.now_ms() as i64 / 1000 + GUEST_DAYS * 86_400)?;
         let terms = if role == Role::Guest { ["--until", &ends.to_string()] } else { ["--may", "everything"] };
-        let added = self.run(&owner, &[&["device", "add", &name, "--long"], &terms[..]].concat()).await?;
+        let added = self.run_with_words(member, &[&["device", "add", &name, "--long"], &terms[..]].concat()).await?;
         self.oracle.weigh(member);
         let token = field(&added, "token");
         let Some(token) = token.as_str() else { return Ok(()) };

@@ -53,6 +53,10 @@ pub enum Event {
     Glutton,
     /// The member with this number fills its share in one night.
     UseShare(usize),
+    /// The member with this number locks its machine, and sets a delay of some days.
+    Lock(usize),
+    /// That member's laptop does all the harm that it may. Days later the owner locks it out.
+    Theft(usize),
     /// Sleeping machines wake, and full disks get room.
     Morning,
     /// Somebody asks whether the data is safe.
@@ -202,7 +206,33 @@ impl Script {
             }
             draw.day();
         }
+        if draw.rng.random_bool(0.5) {
+            let first = draw.steps.iter().position(|step| matches!(step.event, Event::Enrol)).unwrap_or(0) + 1;
+            let at = if draw.rng.random_bool(0.5) { first } else { draw.rng.random_range(first..draw.steps.len()) };
+            draw.idle(5.0, Event::Lock(0));
+            draw.steps[at..].rotate_right(1);
+        }
         Self { seed, slow_repair, steps: draw.steps }
+    }
+
+    /// Some nights of a locked vault, a theft, and time enough for the thief's prunes to ripen.
+    #[must_use]
+    pub fn robbed(seed: u64) -> Self {
+        let mut draw = Draw::new(seed);
+        for _ in 0..draw.rng.random_range(2..6) {
+            draw.idle(2.0, Event::Join(Newcomer { capacity: 1 << 30, shares_zone: false, router: None }));
+        }
+        let [backup, put, laptop] =
+            [Act::Backup(Role::Nightly, false), Act::Put, Act::Add(Role::Laptop)].map(|act| Event::Member(0, act));
+        let day = [backup, put, Event::Leap(DAY), Event::Calm];
+        let weeks = [Event::Leap(9 * DAY), Event::Calm].repeat(3);
+        for event in
+            [&[Event::Enrol, laptop][..], &day, &[Event::Lock(0)], &day, &day, &[Event::Theft(0)], &day, &weeks]
+                .concat()
+        {
+            draw.idle(5.0, event);
+        }
+        Self { seed, slow_repair: false, steps: draw.steps }
     }
 
     /// A few days of four members on small disks, and a fifth that gives nothing and takes all.

@@ -15,6 +15,7 @@ mod repair;
 mod routers;
 mod short;
 mod sweep_model;
+mod theft;
 mod transport;
 mod vault;
 mod waiting;

@@ -366,6 +366,24 @@ fn a_yes_is_true() {
     assert!(tally.compared > 10 && tally.exact > 20 && tally.blows.len() > 2, "too little has happened: {tally}");
 }
 
+/// `theft.rs` has the thief with an altered program.
+#[test]
+fn a_thief_can_be_locked_out() {
+    crate::theft::play(async |mut scene| {
+        scene.delete_all().await;
+        scene.wait(29).await;
+        let (owner, out) = scene.lock_out().await;
+        assert_eq!(out.undone.unwrap().files, 1);
+
+        store(&owner, &BTreeMap::from([("later", noise(9, 1_000_000))])).await;
+        let (old, later) =
+            (scene.opened_by_thief(&owner, "photos").await, scene.opened_by_thief(&owner, "later").await);
+        assert!(old.0 == old.1 && later.0 == 0 && later.1 > 1, "{old:?} {later:?}");
+        scene.wait(60).await;
+        scene.is_whole_for(&owner).await;
+    });
+}
+
 mod readme {
     /// Whether the README's numbered promises name exactly the top-level tests of `source`, in order.
     fn agree(readme: &str, source: &str) -> bool {

@@ -380,7 +380,10 @@ impl Cluster {
         self.members().is_up(node) && !self.calls.is_unreached(node)
     }
 
-    async fn ask(self, vault: VaultId, node: NodeId, request: request::Kind) -> (NodeId, Answer) {
+    async fn ask(self, vault: VaultId, node: NodeId, mut request: request::Kind) -> (NodeId, Answer) {
+        if let request::Kind::ReadHeads(read) = &mut request {
+            read.charter = Some(self.charter_rank(vault));
+        }
         let answer = match self.calls.call(node, request, Bytes::new(), DEADLINE).await {
             Ok((reply::Kind::Heads(reply), _)) => self.understand(vault, &reply),
             Ok(_) => Answer::Away,
@@ -396,6 +399,7 @@ impl Cluster {
     /// Parses a replica's reply, keeping only genuine heads.
     fn understand(&self, vault: VaultId, reply: &wire::HeadsReply) -> Answer {
         let Some(heard) = Heard::read(reply) else { return Answer::Away };
+        self.take_charter(reply);
         let table = self.members().view().table;
         let genuine = self.genuine(vault, &reply.heads, 2 * CONCURRENT_LIMIT);
         let (revoked, heads) = genuine.partition(|head| table.revoked(&head.device));
@@ -403,15 +407,15 @@ impl Cluster {
     }
 
     /// Decodes the first `most` heads and keeps those validly signed for this vault.
-    fn genuine<'a>(
+    pub(super) fn genuine<'a>(
         &self,
         vault: VaultId,
         heads: &'a [Bytes],
         most: usize,
     ) -> impl Iterator<Item = SignedHead> + use<'a> {
-        let cluster = self.members().view().table.cluster();
+        let table = self.members().view().table;
         let heads = heads.iter().take(most).filter_map(|bytes| SignedHead::decode(bytes.clone()).ok());
-        heads.filter(move |head| head.vault() == vault && head.cluster == cluster)
+        heads.filter(move |head| head.vault() == vault && head.cluster == table.cluster() && table.allows_sweep(head))
     }
 
     /// Why these answers do not form a quorum.

@@ -212,6 +212,11 @@ impl Members {
         View { table: state.table.clone(), digest: state.digest, ring: state.ring.clone(), up }
     }
 
+    /// The table alone, which is cheaper than a view.
+    pub(crate) fn table(&self) -> Arc<MemberTable> {
+        self.state.lock().table.clone()
+    }
+
     /// The ring of the members.
     #[must_use]
     pub fn ring(&self) -> Arc<Ring> {

@@ -3,15 +3,34 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use potluck_proto::id::VaultId;
+use potluck_proto::id::{StripeId, VaultId};
 use potluck_proto::wire::{self, reply, request};
 
 use super::Cluster;
+use super::missing::ASKED_AT_ONCE;
 
 /// Timeout for a node's progress report.
 const DEADLINE: Duration = Duration::from_secs(10);
 
 impl Cluster {
+    /// How many of these stripes only the vault's delay keeps, by the word of at least half of their holders.
+    pub(crate) async fn count_waiting(&self, stripes: &[StripeId]) -> u64 {
+        let mut count = 0;
+        for some in stripes.chunks(ASKED_AT_ONCE) {
+            let stripes = some.iter().map(|stripe| Bytes::copy_from_slice(stripe.as_bytes())).collect();
+            let (call, mut votes) = (wire::HaveShards { stripes, hold: None }, vec![(0, 0); some.len()]);
+            for (_, reply) in self.ask_holders(request::Kind::HaveShards(call), DEADLINE).await {
+                let reply::Kind::HaveShards(reply) = reply else { continue };
+                for ((waiting, all), holding) in votes.iter_mut().zip(reply.holdings).filter(|it| !it.1.live.is_empty())
+                {
+                    (*waiting, *all) = (*waiting + u32::from(holding.waiting), *all + 1);
+                }
+            }
+            count += votes.into_iter().filter(|(waiting, all)| *waiting > 0 && 2 * waiting >= *all).count() as u64;
+        }
+        count
+    }
+
     /// Announces a sweep to all reachable nodes and returns their progress.
     pub async fn follow_sweep(&self, vault: VaultId, sweep: u64) -> Vec<wire::FollowSweepReply> {
         let call = wire::FollowSweep { vault: Bytes::copy_from_slice(vault.as_bytes()), sweep };

@@ -15,8 +15,8 @@ use crate::vault::VaultError;
 use crate::vault::keyfile::KeyfileError;
 use crate::vault::path::PathError;
 
-const MORE_ROOM: &str = "Make room with 'potluck forget' and 'potluck prune', give more space with 'potluck join \
-                         --space', or ask whoever runs the cluster for more";
+const MORE_ROOM: &str = "Make room with 'potluck forget' and 'potluck prune' (with --now if the vault is locked), \
+                         give more space with 'potluck join --space', or ask whoever runs the cluster for more";
 
 /// Why a session operation failed. The vault is unchanged unless the variant says otherwise.
 #[derive(Debug, thiserror::Error)]
@@ -155,9 +155,40 @@ pub enum SessionError {
     },
     /// The device does not have the vault's secret.
     #[error(
-        "this device was set up with a device token: only one that was set up with the vault's words can do that. Nothing was changed"
+        "that needs the vault's words, which a locked machine and one that was set up with a device token do not have: \
+         give them with --words FILE. Nothing was changed"
     )]
     NotOwner,
+    /// The given words are valid, but not this vault's.
+    #[error("these words belong to another vault, or to the cluster. Nothing was changed")]
+    OtherWords,
+    /// The vault's charter has no keys for this device.
+    #[error(
+        "the vault's keys have changed, and this device was not given the new ones. Unless it is revoked, the owner \
+         runs 'potluck device add' with its name again; on a locked machine, run 'potluck vault lock'"
+    )]
+    Keyless,
+    /// A revocation has stopped before the keys were changed.
+    #[error(
+        "the revoked device {device} still has the vault's keys, so nothing more is written: the owner runs 'potluck \
+         device revoke {device}' again"
+    )]
+    KeysExposed {
+        /// Its name.
+        device: String,
+    },
+    /// A revocation has reached some nodes, but no new keys have followed it.
+    #[error("the revocation is out, but the keys have not changed yet. Run the same command again ({0})")]
+    KeysUnchanged(Box<SessionError>),
+    /// Too few of the vault's replicas know charters.
+    #[error("too many machines of the cluster run an older Potluck, which cannot change a vault's keys: upgrade them")]
+    OldNodes,
+    /// The vault's keys cannot change once more.
+    #[error("this vault's keys cannot change any more: 'potluck vault move' leads into a new vault")]
+    NoEpochLeft,
+    /// The nodes keep no state from before the given time.
+    #[error("{}", no_history(*.0))]
+    NoHistory(Option<u64>),
     /// Another machine backs up with the same device token.
     #[error(
         "another machine backs up with this device token: each needs one of its own, or they would lose each other's snapshots. The vault's owner \
@@ -213,8 +244,11 @@ impl SessionError {
     #[must_use]
     pub fn exit(&self) -> ExitCode {
         match self {
+            Self::KeysUnchanged(why) => why.exit(),
             Self::Home(HomeError::Busy(_)) => ExitCode::Busy,
-            Self::Home(HomeError::NoVault(_) | HomeError::Unknown { .. }) | Self::NotFound(_) => ExitCode::Missing,
+            Self::Home(HomeError::NoVault(_) | HomeError::Unknown { .. }) | Self::NotFound(_) | Self::NoHistory(_) => {
+                ExitCode::Missing
+            }
             Self::Home(HomeError::Name(_) | HomeError::Several(_) | HomeError::Taken(_))
             | Self::Path(_)
             | Self::TooSmall(_)
@@ -224,6 +258,10 @@ impl SessionError {
             Self::Keyfile(_)
             | Self::Mismatch(_)
             | Self::NotOwner
+            | Self::OtherWords
+            | Self::Keyless
+            | Self::KeysExposed { .. }
+            | Self::NoEpochLeft
             | Self::TokenUsed
             | Self::NoRight(_)
             | Self::Ended(_) => ExitCode::Keys,
@@ -234,6 +272,7 @@ impl SessionError {
             | Self::Put(_)
             | Self::Read(_)
             | Self::NoQuorum(_)
+            | Self::OldNodes
             | Self::Head(_)
             | Self::Swept { .. }
             | Self::TooLate { .. }
@@ -285,6 +324,13 @@ pub(super) fn unless_lost<T>(read: Result<T, SessionError>) -> Result<Option<T>,
     match read {
         Err(why) if is_loss(&why) => Ok(None),
         read => read.map(Some),
+    }
+}
+
+fn no_history(first_ms: Option<u64>) -> String {
+    match first_ms {
+        Some(ms) => format!("the vault's history begins only at {}", crate::dates::exact(ms)),
+        None => "no machine that is up keeps a history of this vault: they may run an older Potluck".into(),
     }
 }
 

@@ -2,4 +2,5 @@
 
 pub(super) mod ancestry;
 pub(super) mod merging;
+pub(super) mod past;
 pub mod state;

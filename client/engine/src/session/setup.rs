@@ -29,6 +29,7 @@ use zeroize::Zeroizing;
 
 use super::error::unless_lost;
 use super::history::state::Heads;
+use super::keyring::Keyring;
 use super::local::home::VaultSettings;
 use super::outage::Outage;
 use super::{CLOSE_DEADLINE, Environment, Fetcher, HomeError, Inner, Session, SessionError, State, VaultFolder};
@@ -167,7 +168,7 @@ pub(super) async fn come_back(
 ) -> Result<Option<String>, SessionError> {
     let machine = |table: &MemberTable| table.owner(&session.vault_id())?.node;
     let former = machine(&session.cluster().members().view().table);
-    let endpoint = stranger(env, session.inner.secrets.vault.secret().ok_or(SessionError::NotOwner)?, invite.cluster)?;
+    let endpoint = stranger(env, session.secret()?, invite.cluster)?;
     let claimed = join::come_back(&endpoint, &with_door(env, invite).await).await;
     endpoint.close(CLOSE_DEADLINE).await;
     session.cluster().members().merge(&claimed?);
@@ -246,7 +247,7 @@ pub(super) async fn open_anyway(
 pub(super) async fn protect(session: &Session, protection: Protection<'_>) -> Result<(), SessionError> {
     let inner = &session.inner;
     let rng = StdRng::from_rng(&mut *inner.rng.lock().unwrap_or_else(PoisonError::into_inner));
-    keep(&inner.executor, &inner.folder, &inner.secrets, Wrap::new(&protection), rng).await
+    keep(&inner.executor, &inner.folder, &inner.stored_secrets(), Wrap::new(&protection), rng).await
 }
 
 impl Session {
@@ -298,8 +299,17 @@ impl Session {
 
     /// Completes a new device's setup from the heads that it found.
     async fn found(self, heads: Heads) -> Result<(Session, Recovered), SessionError> {
-        let state = self.readable(&heads).await?;
-        self.adopt_scheme(&heads.heads, &state).await?;
+        let adopted = async {
+            let state = self.readable(&heads).await?;
+            self.adopt_scheme(&heads.heads, &state).await.map(|()| state)
+        };
+        let state = match adopted.await {
+            // A thief's last head must not keep the owner out.
+            Err(why) if self.is_owner() && self.guard().epoch > 0 => {
+                self.past().await.last_readable().await.ok_or(why)?
+            }
+            state => state?,
+        };
         self.inner.folder.set_profile(&self.inner.profile())?;
         Ok((self, Recovered { state }))
     }
@@ -581,7 +591,13 @@ pub(super) fn assemble(
     let outage = Arc::new(Outage::new(cluster.clone()));
     let fetcher = Arc::new(Fetcher::new(cluster.clone(), env.executor.clone(), keys.clone(), outage.clone()));
     let readers = Arc::new(super::read::Shared::new(keys.clone(), env.executor.clone(), fetcher.clone()));
+    let keyring = Arc::new(Keyring::new(&secrets, keys.clone(), cluster.clone()));
+    if let Err(error) = keyring.follow() {
+        tracing::debug!(%error, "the saved charter has no keys for this device: the cluster may have a newer one");
+    }
     let inner = Inner {
+        keyring,
+        locked: Default::default(),
         folder,
         executor: env.executor.clone(),
         clock: env.clock.clone(),

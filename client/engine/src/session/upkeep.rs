@@ -1,5 +1,6 @@
 //! Looks after a vault as a whole: checks, prunes and recodes it, names its losses, and admits its devices.
 
+pub(super) mod charter;
 pub(super) mod checking;
 pub(super) mod devices;
 pub(in crate::session) mod ending;
@@ -8,3 +9,4 @@ pub(super) mod lost_state;
 pub(super) mod pruning;
 pub(super) mod recoding;
 pub(super) mod repack;
+pub(super) mod undoing;

@@ -1,10 +1,11 @@
 //! Changes a vault: a writer uploads, and its commit makes everything visible at once.
 
 mod commit;
+mod copying;
 mod dedup;
 mod destination;
 mod earlier;
-mod footing;
+pub(super) mod footing;
 pub(super) mod group;
 mod intake;
 pub(super) mod outcome;

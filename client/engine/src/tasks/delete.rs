@@ -44,7 +44,7 @@ impl Deletion {
         Self::check_right(session)?;
         let snapshots = session.snapshots(state).await?.len() as u64;
         let (devices, unlisted) = session.devices_that_are_listed(state).await?;
-        let admitted = devices.iter().filter(|device| !device.revoked);
+        let admitted = devices.iter().filter(|device| !device.revoked && device.cert.device() != session.device());
         let nightlies = admitted.clone().filter(|device| device.is_nightly());
         Ok(Self {
             name: session.folder().name().into(),
@@ -69,6 +69,6 @@ impl Deletion {
         writer.remove_all()?;
         observer.notice(Notice::Conflicts(&writer.commit().await?.conflicts));
         // Commits that may come back are unwanted too.
-        Ok(PruneOptions { accept_loss: vec![COMMITS.into()], ..PruneOptions::default() })
+        Ok(PruneOptions { accept_loss: vec![COMMITS.into()], now: true, ..PruneOptions::default() })
     }
 }

@@ -82,6 +82,18 @@ pub enum TaskError {
     /// The local disk is too full for a drill's file.
     #[error(transparent)]
     NoScratchRoom(Box<RestoreError>),
+    /// No other device has this name.
+    #[error("the vault has no other device called {0:?}. Nothing was revoked")]
+    UnknownDevice(String),
+    /// A vault was to move into itself.
+    #[error("that is the same vault: a move needs one with other words")]
+    SameVault,
+    /// A move would leave snapshots behind.
+    #[error("some of the vault's snapshots cannot be listed now, so nothing was moved")]
+    PartlyListed,
+    /// This is missing in the new vault, or differs there.
+    #[error("{} is not the same in the new vault, so the old one stays", human::name(.0))]
+    NotCopied(Bytes),
     /// The vault was not read within this time.
     #[error("the vault was not read within {}", human::span(*.0))]
     Late(Duration),
@@ -112,13 +124,16 @@ impl TaskError {
             Self::NotAnId(_)
             | Self::AmbiguousId(_)
             | Self::Tags
+            | Self::UnknownDevice(_)
+            | Self::SameVault
             | Self::NamesAndRules
             | Self::KeepsNothing { .. }
             | Self::Behind => ExitCode::Usage,
-            Self::Losses { absent: Absent::Nobody, .. } => ExitCode::Damaged,
+            Self::Losses { absent: Absent::Nobody, .. } | Self::NotCopied(_) => ExitCode::Damaged,
             Self::Losses { .. }
             | Self::LostState { .. }
             | Self::LossPassed
+            | Self::PartlyListed
             | Self::TooFullToPrune
             | Self::RollbackUnknown(_)
             | Self::Late(_) => ExitCode::Unavailable,

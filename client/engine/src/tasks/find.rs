@@ -1,4 +1,4 @@
-//! Searches the present files and all snapshots for names.
+//! Searches the present files, their history and all snapshots for names.
 //!
 //! In a series of snapshots of the same paths, only the first is read whole. The others are read as differences.
 
@@ -27,6 +27,8 @@ pub struct Match {
     pub key: Bytes,
     /// Without its content.
     pub entry: Entry,
+    /// For an earlier version of a present file: a time at which the vault had it, in milliseconds since 1970.
+    pub at_ms: Option<u64>,
     row: Arc<[String]>,
     states: Range<usize>,
 }
@@ -43,6 +45,9 @@ impl Serialize for Match {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut value = entry_object(&self.key, &self.entry, None);
         value["snapshots"] = self.snapshots().into();
+        if let Some(ms) = self.at_ms {
+            value["at_ms"] = ms.into();
+        }
         value.serialize(serializer)
     }
 }
@@ -71,7 +76,9 @@ pub async fn find(
     }
     let mut rows: Vec<Row> = series.into_values().map(|(states, ids)| Row { states, ids: ids.into() }).collect();
     if filter.is_any() {
-        rows.push(Row { states: vec![state.clone()], ids: Arc::default() });
+        let mut states = session.past().await.versions().await;
+        states.push(state.clone());
+        rows.push(Row { states, ids: Arc::default() });
     }
     let nothing = state.at(&Snapshot::default());
     if patterns.are_ambiguous() {
@@ -97,7 +104,8 @@ async fn search_all(
         if gaps.why.is_some() {
             // A gap in one state hides its neighbours' entries there, so read each state separately.
             found.truncate(before);
-            for number in 0..row.states.len() {
+            // The history is left out then: its states overlap too much, and nobody has lost what only they had.
+            for number in if row.ids.is_empty() { row.states.len() - 1 } else { 0 }..row.states.len() {
                 search(session, nothing, (row, number..number + 1), patterns, &mut found, &mut unlisted).await?;
             }
         }
@@ -118,7 +126,9 @@ async fn search(
     let mut there: BTreeMap<Bytes, (Entry, usize)> = BTreeMap::new();
     let mut add = |key: Bytes, entry: Entry, states: Range<usize>| {
         if found.len() < FOUND_LIMIT {
-            found.push(Match { key, entry, row: row.ids.clone(), states });
+            let at_ms =
+                (row.ids.is_empty() && states.end < row.states.len()).then(|| row.states[states.end - 1].committed_ms);
+            found.push(Match { key, entry, at_ms, row: row.ids.clone(), states });
         }
     };
     let mut before = session.reader(nothing);

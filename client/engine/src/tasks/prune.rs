@@ -34,11 +34,13 @@ pub struct PruneOptions {
     pub max_unused: u8,
     /// The losses that the user gives up: [`COMMITS`], [`STATE`], "files", "snapshots", or a snapshot's id.
     pub accept_loss: Vec<String>,
+    /// Ends the delay of all that has been deleted. If the vault has one, the session needs its words.
+    pub now: bool,
 }
 
 impl Default for PruneOptions {
     fn default() -> Self {
-        Self { max_unused: MAX_UNUSED, accept_loss: Vec::new() }
+        Self { max_unused: MAX_UNUSED, accept_loss: Vec::new(), now: false }
     }
 }
 
@@ -60,6 +62,7 @@ pub struct Prune {
     writer: Writer,
     /// It gives up a lost state.
     is_anew: bool,
+    now: bool,
     accept_loss: Vec<String>,
 }
 
@@ -82,6 +85,8 @@ pub struct PruneOutcome {
     pub trash_shards: u64,
     /// Their size.
     pub trash_bytes: u64,
+    /// Bytes of shards that stay until the vault's delay is over.
+    pub waiting_bytes: u64,
     /// Whether all nodes that answer have finished. If not, more will go to the trash.
     pub done: bool,
     /// Why the new data survives fewer losses than its scheme promises, if it does.
@@ -112,7 +117,7 @@ impl Prune {
             writer.accept_loss();
         }
         let plan = options.plan(session, &state, observer).await?;
-        Ok(Self { plan, writer, is_anew, accept_loss: options.accept_loss.clone() })
+        Ok(Self { plan, writer, is_anew, now: options.now, accept_loss: options.accept_loss.clone() })
     }
 
     /// What it will do, and the losses that it has found.
@@ -141,7 +146,7 @@ impl AcceptedPrune {
 
     /// Carries out the plan, and waits up to half a minute for the nodes to follow the sweep.
     pub async fn run(self, progress: &Progress, observer: &dyn Observer) -> Result<PruneOutcome, TaskError> {
-        let Prune { plan, mut writer, is_anew, .. } = self.0;
+        let Prune { plan, mut writer, is_anew, now, .. } = self.0;
         let session = writer.session().clone();
         if is_anew {
             writer.hold_all().await?;
@@ -150,11 +155,15 @@ impl AcceptedPrune {
             Err(SessionError::Put(error)) if error.is_for_space() => return Err(TaskError::TooFullToPrune),
             pruned => pruned?,
         };
+        if now {
+            session.free(pruned.sweep).await?;
+        }
         observer.notice(Notice::Swept);
         let begun = Instant::now();
         let (replies, done) = loop {
             let replies = session.follow_sweep(pruned.sweep).await;
-            let done = replies.iter().all(|reply| reply.sweep >= pruned.sweep && reply.done);
+            let done =
+                replies.iter().all(|reply| reply.sweep >= pruned.sweep && reply.done && !(now && reply.ripe.is_some()));
             if done || begun.elapsed() >= PATIENCE {
                 break (replies, done);
             }
@@ -168,6 +177,7 @@ impl AcceptedPrune {
             stored_bytes: pruned.committed.bytes_stored,
             trash_shards: sum(|reply| reply.shards),
             trash_bytes: sum(|reply| reply.bytes),
+            waiting_bytes: sum(|reply| reply.waiting),
             done,
             degraded: pruned.committed.degraded,
             unmoved: pruned.moved.why.map(|why| (pruned.moved.left, why)),

@@ -5,6 +5,7 @@
 
 mod backups;
 mod concerns;
+mod guard;
 mod reports;
 mod waits;
 
@@ -20,6 +21,7 @@ use tokio::time::Instant;
 pub use self::backups::Backups;
 use self::concerns::Nightly;
 pub use self::concerns::{Concern, ScheduledBackup};
+pub use self::guard::Guarded;
 pub use self::reports::Reports;
 use super::{Observer, TaskError, waiting};
 use crate::archive::readable_snapshots;
@@ -53,6 +55,8 @@ pub struct Status {
     pub backups: Option<Backups>,
     /// The number of snapshots that were forgotten recently, if that is known.
     pub forgotten: Option<u64>,
+    /// `None` until the vault is open.
+    pub guard: Option<Guarded>,
     /// The profiles that this machine is to run every day.
     pub scheduled: Vec<ScheduledBackup>,
     /// Changes that were made in a mount do not reach the cluster.
@@ -86,9 +90,14 @@ impl Status {
         let begun = Instant::now();
         let read = tokio::time::timeout(deadline, self.read_vault(session, observer));
         let read = waiting(observer, "the vault's newest state", read).await;
+        let mut guard = Guarded::of(session);
         if let Ok(Ok(state)) = &read {
-            self.find_deletions(session, state).await;
+            tokio::join!(
+                self.find_deletions(session, state),
+                guard.search(session, state, deadline.min(guard::DEADLINE))
+            );
         }
+        self.concerns.extend(self.guard.insert(guard).concern());
         if begun.elapsed() >= REPORTS_LAST {
             self.reports = Reports::through_vault(observer, session).await.ok();
         }
@@ -116,7 +125,8 @@ impl Status {
         };
         let backups = Backups::among(&kept, |kept| session.owns(kept), session.now_ms());
         self.waits.extend(backups.unfinished());
-        self.waits.extend(backups::time_to_prune(&kept).filter(|_| session.may_remove().is_ok()));
+        self.waits
+            .extend(backups::time_to_prune(&kept, session.guard().epoch > 0).filter(|_| session.may_remove().is_ok()));
         self.nightlies = Nightly::among(session.devices(&state).await?, &kept, session.now_ms());
         self.backups = Some(backups);
         Ok(state)
@@ -229,6 +239,7 @@ impl Serialize for Status {
             "safety": self.verdict(),
             "concerns": self.concerns(),
             "deleted_snapshots": self.forgotten,
+            "guard": self.guard,
             "name": self.vault.as_ref().map(VaultFolder::name),
             "cluster": reports.map(|reports| reports.cluster.to_string()),
             "last_backup": self.last_backup(),

@@ -10,6 +10,7 @@ use potluck_proto::text::clip;
 use zeroize::Zeroizing;
 
 use super::cipher::{self, NONCE_LEN};
+use super::epochs::EpochKeys;
 use super::keys::{KEY_LEN, VaultKeys};
 use super::pointer::{PendingPointer, Place, Pointer, StripeRef, Unsealed};
 use super::tree::{Root, Subtree};
@@ -18,8 +19,11 @@ use super::{NodeStore, StoredObject, VaultError, unreadable, unwritable};
 /// Newest format version of a commit.
 pub const COMMIT_VERSION: u16 = 1;
 
-/// Newest format version of a root pointer.
+/// The format version of a root pointer in epoch 0.
 pub const ROOT_VERSION: u8 = 1;
+
+/// The same in later epochs. It makes older programs ask for an upgrade.
+const EPOCH_ROOT_VERSION: u8 = 2;
 
 /// Most parents: as many heads as can be concurrent.
 pub const PARENTS_LIMIT: usize = 64;
@@ -155,7 +159,7 @@ impl StoredObject for Commit {
 }
 
 /// The key for a nonce that is itself a keyed hash of the message.
-fn root_key(keys: &VaultKeys, nonce: &[u8; NONCE_LEN]) -> Zeroizing<[u8; KEY_LEN]> {
+fn root_key(keys: &EpochKeys, nonce: &[u8; NONCE_LEN]) -> Zeroizing<[u8; KEY_LEN]> {
     let message = [&b"key"[..], nonce].concat();
     Zeroizing::new(*blake3::keyed_hash(&keys.root_pointer, &message).as_bytes())
 }
@@ -163,7 +167,11 @@ fn root_key(keys: &VaultKeys, nonce: &[u8; NONCE_LEN]) -> Zeroizing<[u8; KEY_LEN
 impl RootPointer {
     /// Encrypts the pointer for a head's `root`. Nodes cannot read them.
     pub fn seal(&self, keys: &VaultKeys) -> Result<Vec<u8>, super::seal::SealError> {
-        let mut plain = Encoder::new();
+        let (keys, mut plain) = (&keys.newest(), Encoder::new());
+        let (version, epoch) = match keys.epoch {
+            0 => (ROOT_VERSION, Vec::new()),
+            epoch => (EPOCH_ROOT_VERSION, epoch.to_le_bytes().to_vec()),
+        };
         plain
             .raw(self.id.as_bytes())
             .raw(self.pointer.stripe.as_bytes())
@@ -174,9 +182,9 @@ impl RootPointer {
         let hash = blake3::keyed_hash(&keys.root_pointer, &[&b"nonce"[..], &plain].concat());
         let mut nonce = [0; NONCE_LEN];
         nonce.copy_from_slice(&hash.as_bytes()[..NONCE_LEN]);
-        let tag = cipher::encrypt(&root_key(keys, &nonce), nonce, &[ROOT_VERSION], &mut plain)
+        let tag = cipher::encrypt(&root_key(keys, &nonce), nonce, &[version], &mut plain)
             .map_err(|_| super::seal::SealError::Library("cipher"))?;
-        Ok([&[ROOT_VERSION][..], &nonce, &plain, &tag].concat())
+        Ok([&[version][..], &nonce, &epoch, &plain, &tag].concat())
     }
 
     /// Reads a head's `root`.
@@ -186,12 +194,16 @@ impl RootPointer {
         let version = decoder.u8("version").map_err(&wrong)?;
         // Every version has a nonce, so anything shorter is malformed rather than new.
         let nonce = decoder.array("nonce").map_err(&wrong)?;
-        if version != ROOT_VERSION {
-            let (what, found, known) = ("root pointer", version.into(), ROOT_VERSION.into());
-            return Err(wrong(DecodeError::Version { what, found, known }));
-        }
+        let newer = |what, found, known| wrong(DecodeError::Version { what, found, known });
+        let epoch = match version {
+            ROOT_VERSION => 0,
+            EPOCH_ROOT_VERSION => decoder.u16("epoch").map_err(&wrong)?,
+            _ => return Err(newer("root pointer", version.into(), EPOCH_ROOT_VERSION.into())),
+        };
+        // This is no damage, so no prune goes past it.
+        let keys = &keys.of_epoch(epoch).ok_or_else(|| newer("key epoch", epoch, keys.newest().epoch))?;
         let rest = decoder.raw("root pointer", decoder.left()).map_err(&wrong)?;
-        let plain = cipher::decrypt(&root_key(keys, &nonce), nonce, &[ROOT_VERSION], rest)
+        let plain = cipher::decrypt(&root_key(keys, &nonce), nonce, &[version], rest)
             .map_err(|_| VaultError::Open(super::seal::OpenError::Tag))?;
         let mut decoder = Decoder::new(&plain);
         let mut read = || -> Result<Self, DecodeError> {

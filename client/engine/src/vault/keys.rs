@@ -10,6 +10,8 @@ use potluck_proto::key::SecretKey;
 use potluck_proto::text::phrase::{self, PhraseError};
 use zeroize::{Zeroize, ZeroizeOnDrop, Zeroizing};
 
+use super::epochs::Later;
+
 /// Length of the secret and of each key, in bytes.
 pub const KEY_LEN: usize = 32;
 
@@ -58,7 +60,7 @@ impl VaultSecret {
         }
     }
 
-    fn derive(&self, context: &str) -> Key {
+    pub(super) fn derive(&self, context: &str) -> Key {
         Zeroizing::new(blake3::derive_key(context, &self.0))
     }
 
@@ -89,6 +91,7 @@ impl VaultSecret {
             tree_cut: derive("potluck 2026 vault 1 tree cut key"),
             tree_id: derive("potluck 2026 vault 1 tree id key"),
             root_pointer: derive("potluck 2026 vault 1 root pointer key"),
+            later: Later::default(),
         }
     }
 }
@@ -99,7 +102,7 @@ impl fmt::Debug for VaultSecret {
     }
 }
 
-type Key = Zeroizing<[u8; KEY_LEN]>;
+pub(crate) type Key = Zeroizing<[u8; KEY_LEN]>;
 
 /// The keys for a vault's contents. Zeroed on drop.
 #[derive(Clone)]
@@ -112,6 +115,7 @@ pub struct VaultKeys {
     pub(crate) tree_cut: Key,
     pub(crate) tree_id: Key,
     pub(crate) root_pointer: Key,
+    pub(super) later: Later,
 }
 
 impl VaultKeys {
@@ -121,7 +125,7 @@ impl VaultKeys {
         self.vault
     }
 
-    /// Encodes the vault's id and keys, for a device that does not get the secret.
+    /// Encodes the vault's id and first keys, for a device that does not get the secret.
     #[must_use]
     pub fn to_bytes(&self) -> Zeroizing<[u8; KEYS_LEN]> {
         let keys = [
@@ -158,6 +162,7 @@ impl VaultKeys {
             tree_cut: part(5),
             tree_id: part(6),
             root_pointer: part(7),
+            later: Later::default(),
         }
     }
 

@@ -253,14 +253,19 @@ async fn free_name<S: NodeStore>(
 
 /// `dir/name (conflict DEVICE DATE).ext`, numbered from the second copy on.
 pub(crate) fn copy_name(path: &[u8], entry: &Entry, side: &Side, number: u64) -> Bytes {
+    let changed_ms = if entry.mtime_ns > 0 { entry.mtime_ns as u64 / 1_000_000 } else { side.time_ms };
+    let count = if number > 1 { format!(" {number}") } else { String::new() };
+    let mark = format!("{MARK}{} {}{count})", label(&side.device), utc(changed_ms).date());
+    marked_name(path, &mark)
+}
+
+/// The path with a mark before its extension.
+pub(crate) fn marked_name(path: &[u8], mark: &str) -> Bytes {
     let (dir, slash) = (path::parent(path), if path.ends_with(b"/") { &b"/"[..] } else { b"" });
     let name = path::name(path);
     // A leading dot does not start an extension, and a very long suffix is not one either.
     let dot = name.iter().rposition(|&byte| byte == b'.').filter(|&dot| dot > 0 && name.len() - dot <= 16);
     let (stem, extension) = name.split_at(dot.unwrap_or(name.len()));
-    let changed_ms = if entry.mtime_ns > 0 { entry.mtime_ns as u64 / 1_000_000 } else { side.time_ms };
-    let count = if number > 1 { format!(" {number}") } else { String::new() };
-    let mark = format!("{MARK}{} {}{count})", label(&side.device), utc(changed_ms).date());
     let room = NAME_LIMIT.saturating_sub(mark.len() + extension.len());
     let file = [clip(stem, room), mark.as_bytes(), extension, slash].concat();
     // If the path is still too long, put the copy in the root.

@@ -15,6 +15,7 @@ use potluck_proto::id::{ChunkId, Digest};
 use zeroize::Zeroizing;
 
 use super::cipher::{self, Cipher, NONCE_LEN, TAG_LEN};
+use super::epochs::{EpochKeys, epoch_of, marked};
 use super::keys::{KEY_LEN, VaultKeys};
 
 /// Longest plaintext of a chunk, in bytes. Data chunks stay below 2 MiB; a tree node of very long paths may be larger.
@@ -134,7 +135,7 @@ pub fn chunk_id(keys: &VaultKeys, plain: &[u8]) -> ChunkId {
     ChunkId(keyed(&keys.chunk_id, plain))
 }
 
-fn key_and_nonce(keys: &VaultKeys, hash: &Digest) -> (Zeroizing<[u8; KEY_LEN]>, [u8; NONCE_LEN]) {
+fn key_and_nonce(keys: &EpochKeys, hash: &Digest) -> (Zeroizing<[u8; KEY_LEN]>, [u8; NONCE_LEN]) {
     let mut stream = blake3::Hasher::new_keyed(&keys.content).update(hash.as_bytes()).finalize_xof();
     let (mut key, mut nonce) = (Zeroizing::new([0; KEY_LEN]), [0; NONCE_LEN]);
     stream.fill(&mut *key);
@@ -198,7 +199,9 @@ impl Sealer {
     }
 
     fn ready(&self, id: ChunkId, plain_len: u32, hash: Digest, body: Bytes, form: u8) -> ReadyChunk {
-        let (key, nonce) = key_and_nonce(&self.keys, &hash);
+        let keys = self.keys.newest();
+        let hash = marked(hash, keys.epoch);
+        let (key, nonce) = key_and_nonce(&keys, &hash);
         ReadyChunk { id, plain_len, hash, body, form, key, nonce }
     }
 
@@ -273,7 +276,8 @@ impl Opener {
         if stored.len() > PLAIN_LIMIT + OVERHEAD {
             return Err(OpenError::Tag);
         }
-        let (key, nonce) = key_and_nonce(&self.keys, hash);
+        let epoch = epoch_of(hash);
+        let (key, nonce) = key_and_nonce(&self.keys.of_epoch(epoch).ok_or(OpenError::Tag)?, hash);
         let message = if stored.len() < POOLED_FROM {
             cipher::decrypt(&key, nonce, &[], stored).map_err(|_| OpenError::Tag)?.into()
         } else {
@@ -287,12 +291,12 @@ impl Opener {
         let body = message.slice(..message.len() - 1);
         if form == FORM_CHUNK {
             let id = chunk_id(&self.keys, &body);
-            return match hash_of(&self.keys, id.as_bytes(), form) == *hash {
+            return match marked(hash_of(&self.keys, id.as_bytes(), form), epoch) == *hash {
                 true => Ok((body, Some(id))),
                 false => Err(OpenError::Hash),
             };
         }
-        if hash_of(&self.keys, &body, form) != *hash {
+        if marked(hash_of(&self.keys, &body, form), epoch) != *hash {
             return Err(OpenError::Hash);
         }
         match form {

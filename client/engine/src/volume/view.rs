@@ -9,6 +9,7 @@ mod inodes;
 mod listing;
 mod names;
 mod stat;
+mod versions;
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Bound::{Included, Unbounded};

@@ -5,7 +5,6 @@ use owo_colors::Style;
 use serde_json::json;
 
 use super::selection::FilterFlags;
-use crate::ExitCode;
 use crate::archive::{Pattern, Patterns};
 use crate::cli::context::Context;
 use crate::cli::files::list;
@@ -15,12 +14,14 @@ use crate::cli::terminal::table::{Cell, Table};
 use crate::human::{self, short};
 use crate::tasks::find::{self as task, FOUND_LIMIT, Match};
 use crate::vault::entry::Kind;
+use crate::{ExitCode, dates};
 
 #[derive(Debug, Args)]
 #[command(
     after_help = "Patterns work as in .gitignore files: 'letter*' is a name anywhere, 'photos/*.jpg' the end of a \
 path, '/srv/photos/*.jpg' a whole one, 'photos/' a folder.\n\
-Each version of a file is shown once, with the newest snapshot that has it: 'potluck restore ID PATH' brings it back."
+Each version of a file is shown once, with the newest snapshot that has it: 'potluck restore ID PATH' brings it back.\n\
+An earlier version of a present file has a time in its place, for 'potluck get --at TIME PATH'."
 )]
 pub(crate) struct Find {
     /// Names or paths, e.g. '*.jpg'
@@ -68,7 +69,8 @@ fn tell(context: &Context<'_>, found: &[Match]) -> anyhow::Result<()> {
     table.head(&["SNAPSHOT", "", "CHANGED", "SIZE", "PATH"]);
     for one in found {
         let (Match { key, entry, .. }, snapshots) = (one, one.snapshots());
-        let newest = snapshots.last().map_or("now", |id| short(id));
+        let present = || one.at_ms.map_or("now".into(), dates::exact);
+        let newest = snapshots.last().map_or_else(present, |id| short(id).into());
         let others = snapshots.len().saturating_sub(1);
         table.row([
             Cell::styled(newest, Style::new().bold()),

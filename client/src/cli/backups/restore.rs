@@ -55,6 +55,9 @@ pub(crate) struct RestoreSnapshot {
     /// How long to wait for absent nodes that have some of the files, e.g. 8h
     #[arg(long, value_name = "TIME", default_value = "2m")]
     wait: Span,
+    /// Choose among the snapshots that the vault had at this time, even if they were forgotten since
+    #[arg(long, value_name = "TIME", value_parser = crate::dates::parse)]
+    at: Option<u64>,
     /// Only show what would be written and replaced
     #[arg(long, short = 'n', conflicts_with = "verify")]
     dry_run: bool,
@@ -66,7 +69,7 @@ pub(crate) struct RestoreSnapshot {
 
 pub(crate) async fn restore(context: &Context<'_>, args: RestoreSnapshot) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
-    let state = context.state(&session, false).await?;
+    let state = context.state_at(&session, args.at, false).await?;
     let mut all = args.filter.filter().among(&context.snapshots(&session, &state).await?)?;
     keep_those_of(&mut all, &args.snapshot, &args.paths);
     let kept = pick(context.screen, &session, &all, &args.snapshot)?;

@@ -123,9 +123,13 @@ impl MountOptions {
             no_exec: listed.no_exec,
             which: Which {
                 snapshot: self.which.snapshot.or(listed.which.snapshot),
+                at: self.which.at.or(listed.which.at),
                 certain: self.which.certain || listed.which.certain,
             },
         };
+        if mounting.snapshots && mounting.which.at.is_some() {
+            return Err(Usage("--at shows the present files or one --snapshot, not all --snapshots".into()));
+        }
         if mounting.snapshots && mounting.which.snapshot.is_some() {
             return Err(Usage("--snapshot shows one snapshot and --snapshots all: choose one of them".into()));
         }
@@ -137,6 +141,7 @@ impl MountOptions {
         Settings {
             shows: match self.which.snapshot {
                 Some(_) => Shows::Snapshot,
+                None if self.which.at.is_some() => Shows::Snapshot,
                 None if self.snapshots => Shows::Snapshots,
                 None => Shows::Files,
             },
@@ -151,7 +156,7 @@ impl MountOptions {
     }
 
     pub(super) fn flags(&self) -> Flags {
-        let read_only = self.read_only || self.snapshots || self.which.snapshot.is_some();
+        let read_only = self.read_only || self.snapshots || self.which.snapshot.is_some() || self.which.at.is_some();
         Flags { read_only, allow_other: self.allow_other, no_exec: self.no_exec }
     }
 }

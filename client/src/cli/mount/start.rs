@@ -46,7 +46,7 @@ pub(super) async fn state(
             Err(other) => return Err(other.map_or_else(|other| other, Into::into)),
         },
     };
-    if which.certain {
+    if which.certain || which.at.is_some() {
         return Err(why.into());
     }
     let Some(mut state) = session.last_state().await else {

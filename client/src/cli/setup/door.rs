@@ -8,7 +8,7 @@ use potluck_proto::human::Address;
 use potluck_proto::invite::HOST_LIMIT;
 use potluck_proto::whereabouts::is_global;
 
-use super::questions;
+use crate::cli::terminal::prompt;
 use crate::cli::terminal::screen::Screen;
 use crate::machine::join::Join;
 
@@ -17,7 +17,7 @@ pub(super) fn may_ask_router() -> anyhow::Result<bool> {
     if own_address(Family::V4).is_none_or(is_global) {
         return Ok(false);
     }
-    questions::yes(
+    prompt::yes(
         "Friends must reach this machine from outside. May Potluck ask your router for its address and a port?",
         true,
     )
@@ -49,7 +49,7 @@ pub(super) fn settle(screen: &Screen, join: &Join<'_>, about: About, may_ask: bo
         }
         place => Ok(Some(place)),
     };
-    match questions::ask("Your home's outside name or address [none: only this house]: ", None, read)? {
+    match prompt::until("Your home's outside name or address [none: only this house]: ", None, read)? {
         Some(place) => Ok(join.advertise(&place)?),
         None => Ok(about),
     }
@@ -59,7 +59,7 @@ pub(super) fn settle(screen: &Screen, join: &Join<'_>, about: About, may_ask: bo
 pub(super) fn second(about: &About) -> Option<String> {
     let (table, own) = (about.known_members()?, about.node.parse().ok()?);
     let is_home = own_address(Family::V4).is_some_and(|ip| !is_global(ip)) && about.listen.ip().is_unspecified();
-    let could_open = is_home && !about.governs && !about.maps_port && !table.way(&own).is_open();
+    let could_open = is_home && !about.is_founders() && !about.maps_port && !table.way(&own).is_open();
     (could_open && table.open_doors().len() < 2).then(|| {
         "only one machine can be reached from outside, so all depend on it. 'potluck join --port-mapping' asks your router \
          to open a second way in"

@@ -8,10 +8,10 @@ use potluck_proto::human::{ByteSize, Span};
 use serde_json::json;
 
 use super::notices::host;
-use super::questions;
 use crate::ExitCode;
 use crate::cli::context::Context;
 use crate::cli::options::Options;
+use crate::cli::terminal::prompt;
 use crate::cli::terminal::screen::Screen;
 use crate::human;
 use crate::machine::node::{InviteOptions, OwnNode};
@@ -79,7 +79,7 @@ fn offer_replacement(screen: &Screen, node: &OwnNode<'_>, name: &str) -> anyhow:
     for (id, label) in node.absent_namesakes(name)? {
         if !screen.is_watched() || !std::io::stdin().is_terminal() {
             screen.warn(format!("{label} is absent: if it is gone for good, invite with '--replace {id}' instead"));
-        } else if questions::yes(
+        } else if prompt::yes(
             &format!("{label} is absent. Is it gone for good, and does the new machine replace it?"),
             false,
         )? {

@@ -62,7 +62,7 @@ pub(crate) async fn leave(context: &Context<'_>, args: Leave) -> anyhow::Result<
         let backups = if ends_vault { "are DELETED, with all files of the vault" } else { "stay" };
         prompt::agree(&format!("{node}The nightly backup ends. Your backups {backups}.\n"))?;
     }
-    let session = if ends_vault { Some(context.open().await?) } else { None };
+    let session = if ends_vault { Some(context.open_as_owner().await?) } else { None };
     let delete = async |session| Box::pin(delete_all(context, session, true)).await;
     let left = checked.run(session, delete, |vault| passphrase_if_any(context, vault), Stdio::inherit()).await?;
     if screen.json {

@@ -12,8 +12,8 @@ use crate::machine::node::needs_sudo;
 
 /// This machine, with the context's screen as its listener.
 pub(super) fn host<'a>(context: &'a Context<'_>) -> Host<'a> {
-    let Context { home, vault, environment, screen, .. } = context;
-    Host { home, vault: vault.as_deref(), environment, observer: *screen, listener: context }
+    let Context { home, vault, environment, screen, words, .. } = context;
+    Host { home, vault: vault.as_deref(), words, environment, observer: *screen, listener: context }
 }
 
 /// What this user types for `potluck node VERB` on the node in `data`.
@@ -35,10 +35,11 @@ impl Listener for Context<'_> {
                 screen.warn(format!("the node reaches no other member yet: '{doctor}' finds out why"));
             }
             Notice::TooFew(absent) => screen.note(format!(
-                "a new vault needs more than half of the other machines. Not reached yet: {}. If one is gone for good, the \
+                "a new vault needs more than half of all machines. Not reached yet: {}. If one is gone for good, the \
                  founder says so with 'potluck node lost NAME'",
                 absent.join(", ")
             )),
+            Notice::NotLocked(why) => screen.warn(format!("this machine has the words until 'potluck vault lock' succeeds ({why})")),
             Notice::Met(Ok(said)) => _ = screen.remark(said.trim()),
             Notice::Met(Err(why)) => screen.warn(why),
             Notice::CameBack(Ok(None)) => {}

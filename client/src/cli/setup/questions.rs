@@ -2,37 +2,16 @@
 
 use std::path::{Path, PathBuf};
 
-use potluck_node::config::Switch;
 use potluck_proto::human::ByteSize;
 use potluck_proto::text::bare;
 
 use super::usage;
-use crate::cli::failure::Interrupted;
 use crate::cli::terminal::prompt;
 use crate::human;
 use crate::machine::join::usual_space;
 use crate::session::home::expanded;
 
 const GB: u64 = 1_000_000_000;
-
-/// Asks until `read` takes the answer. An empty one means `default`.
-pub(super) fn ask<T>(question: &str, default: T, read: impl Fn(&str) -> Result<T, String>) -> anyhow::Result<T> {
-    loop {
-        match prompt::ask(question)?.ok_or(Interrupted)?.as_str() {
-            "" => return Ok(default),
-            answer => match read(answer) {
-                Ok(value) => return Ok(value),
-                Err(why) => eprintln!("{why}"),
-            },
-        }
-    }
-}
-
-/// Asks for a yes or a no.
-pub(super) fn yes(question: &str, default: bool) -> anyhow::Result<bool> {
-    let read = |answer: &str| answer.parse().map(|it: Switch| it == Switch::On).map_err(|_| "Type yes or no.".into());
-    ask(&format!("{question} [{}]: ", if default { "Y/n" } else { "y/N" }), default, read)
-}
 
 /// The space to give, on a disk with `free` bytes. The default is the `present` amount, or a quarter of them.
 pub(super) fn space(free: u64, present: Option<u64>, asked: bool) -> anyhow::Result<ByteSize> {
@@ -41,7 +20,7 @@ pub(super) fn space(free: u64, present: Option<u64>, asked: bool) -> anyhow::Res
         return Ok(default);
     }
     let question = format!("How much space do you give? {}GB are free [{default}]: ", free / GB);
-    ask(&question, default, |answer| match ByteSize::space(answer).map_err(|error| error.to_string())? {
+    prompt::until(&question, default, |answer| match ByteSize::space(answer).map_err(|error| error.to_string())? {
         ByteSize(0) => Err("A node has to give some space.".into()),
         ByteSize(bytes) if bytes > free.saturating_add(present.unwrap_or(0)) => {
             Err("The disk has not that much.".into())
@@ -60,7 +39,7 @@ pub(super) fn folders(present: Option<Vec<PathBuf>>, asked: bool) -> anyhow::Res
     }
     let shown: Vec<String> = default.iter().map(|path| human::path(path)).collect();
     let shown = if shown.is_empty() { "none".into() } else { shown.join(", ") };
-    ask(&format!("Which folders do you want to keep? Put commas between them [{shown}]: "), default, list)
+    prompt::until(&format!("Which folders do you want to keep? Put commas between them [{shown}]: "), default, list)
 }
 
 /// Reads folders with commas or blanks between them. A name that exists is never split.

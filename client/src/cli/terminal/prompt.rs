@@ -3,10 +3,10 @@
 use std::io::{BufRead, IsTerminal, Read};
 
 use anyhow::Context as _;
-use potluck_proto::text::Text;
+use potluck_proto::text::{Text, bare};
 use zeroize::Zeroizing;
 
-use crate::cli::failure::Usage;
+use crate::cli::failure::{Interrupted, Usage};
 
 /// Longest answer, token or recovery sheet that is read, in bytes.
 const LIMIT: u64 = 64 << 10;
@@ -17,6 +17,29 @@ pub(crate) fn ask(question: &str) -> anyhow::Result<Option<Zeroizing<String>>> {
     let mut answer = Zeroizing::new(String::new());
     let read = std::io::stdin().lock().take(LIMIT).read_line(&mut answer).context("the answer cannot be read")?;
     Ok((read > 0).then(|| Zeroizing::new(answer.trim().into())))
+}
+
+/// Asks until `read` takes the answer. An empty one means `default`.
+pub(crate) fn until<T>(question: &str, default: T, read: impl Fn(&str) -> Result<T, String>) -> anyhow::Result<T> {
+    loop {
+        match ask(question)?.ok_or(Interrupted)?.as_str() {
+            "" => return Ok(default),
+            answer => match read(answer) {
+                Ok(value) => return Ok(value),
+                Err(why) => eprintln!("{why}"),
+            },
+        }
+    }
+}
+
+/// Asks for a yes or a no.
+pub(crate) fn yes(question: &str, default: bool) -> anyhow::Result<bool> {
+    let read = |answer: &str| match bare(answer).to_lowercase().as_str() {
+        "y" | "yes" | "on" | "true" | "1" => Ok(true),
+        "n" | "no" | "off" | "false" | "0" => Ok(false),
+        _ => Err("Type yes or no.".into()),
+    };
+    until(&format!("{question} [{}]: ", if default { "Y/n" } else { "y/N" }), default, read)
 }
 
 /// Asks at the terminal, and returns only if the answer is yes.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use clap::Args;
@@ -16,10 +16,15 @@ use crate::cli::terminal::meter::Meter;
 use crate::cli::terminal::table::{Cell, Table};
 use crate::session::{Absent, Broken, Lacking, Portion, Progress, Session, SessionError, State};
 use crate::tasks::check::severity;
+use crate::tasks::status::Guarded;
+use crate::tasks::waiting;
 use crate::{ExitCode, human};
 
 /// Most faults that are named one by one.
 const NAMED: usize = 20;
+
+/// How long the search for signs of a thief may take.
+const SEARCH_DEADLINE: Duration = Duration::from_secs(3600);
 
 #[derive(Debug, Clone, Args)]
 #[command(
@@ -133,8 +138,24 @@ pub(crate) async fn check(context: &Context<'_>, check: Check) -> anyhow::Result
     if check.read_data_subset.is_some() && checked.read == 0 && checked.wrong.is_empty() {
         screen.note("this sample holds no file contents, so none were read: choose a larger part, or --read-data");
     }
+    let (code, of_theft) = (severity(&checked), look_for_thief(context, &session, &state).await);
     session.close().await;
-    Ok(severity(&checked))
+    Ok(if code == ExitCode::Success { of_theft } else { code })
+}
+
+/// The search that `status` has too little time for in a large vault.
+async fn look_for_thief(context: &Context<'_>, session: &Session, state: &State) -> ExitCode {
+    let (screen, mut guard) = (context.screen, Guarded::of(session));
+    if guard.delay_seconds > 0 {
+        waiting(screen, "the vault's history", guard.search(session, state, SEARCH_DEADLINE)).await;
+        guard.large_deletion.inspect(|large| screen.warn(large.text()));
+        if !guard.searched {
+            screen.warn("the vault's history could not be searched for large deletions");
+        }
+    }
+    let Some(concern) = guard.concern() else { return ExitCode::Success };
+    screen.warn(format!("{}. {}", concern.text, concern.advice));
+    ExitCode::Careful
 }
 
 /// The newest state. If it is lost, a warning says how to go on.

@@ -1,29 +1,27 @@
-//! `potluck prune`, `undelete` and `stats`: free unused space, bring back forgotten snapshots, and show usage.
+//! `potluck prune` and `stats`: free unused space, and show usage.
 
 use std::sync::Arc;
 
 use clap::Args;
-use owo_colors::Style;
 use serde_json::json;
 
 use crate::ExitCode;
-use crate::cli::backups::snapshots::row;
 use crate::cli::context::Context;
 use crate::cli::failure;
 use crate::cli::options::Options;
 use crate::cli::terminal::meter::Meter;
 use crate::cli::terminal::notices::Relay;
 use crate::cli::terminal::screen::Screen;
-use crate::cli::terminal::table::{Cell, Table};
-use crate::human::{self, short};
+use crate::cli::terminal::table::Table;
+use crate::human;
 use crate::session::{Absent, Loss, Losses, Plan, Progress, Session};
 use crate::tasks::prune::{self as task, COMMITS, MAX_UNUSED, PruneOptions};
-use crate::tasks::{self, Notice, Observer, TaskError, waiting};
+use crate::tasks::{Notice, Observer, TaskError};
 
 #[derive(Debug, Clone, Args)]
 #[command(after_help = "Data that no file or snapshot needs goes to the nodes' trash. It is deleted after seven days \
 (operators can change that), or after one day if space is short. Until then 'potluck undelete' brings snapshots \
-back.\n\
+back. A locked vault keeps it 30 days longer.\n\
 Other devices may write meanwhile, and a prune can be interrupted and run again at any time.\n\
 If part of a snapshot's file list cannot be read, nothing is pruned. If that part is gone for good, use \
 '--accept-loss ID': the snapshot keeps all other files.")]
@@ -36,22 +34,12 @@ pub(crate) struct Prune {
     /// 'state': give up ALL files and snapshots, if the newest state cannot be read at all
     #[arg(long, value_name = "ID", num_args = 0..=1, default_missing_value = COMMITS, value_delimiter = ',')]
     accept_loss: Vec<String>,
+    /// In a locked vault: do not wait for the delay, and give up the history. It needs the vault's words
+    #[arg(long)]
+    now: bool,
     /// Only show what would be done
     #[arg(long, short = 'n')]
     dry_run: bool,
-    #[command(flatten)]
-    pub(crate) options: Options,
-}
-
-#[derive(Debug, Args)]
-#[command(
-    after_help = "A forgotten snapshot can be brought back for a week after 'potluck prune', or for a day if the \
-nodes need the space. If some of its data is already gone, the command says so and changes nothing."
-)]
-pub(crate) struct Undelete {
-    /// Snapshots by the first digits of their ids, or 'latest'; omit them to list the forgotten snapshots
-    #[arg(value_name = "ID")]
-    ids: Vec<String>,
     #[command(flatten)]
     pub(crate) options: Options,
 }
@@ -100,7 +88,10 @@ pub(crate) async fn stats(context: &Context<'_>) -> anyhow::Result<ExitCode> {
 
 pub(crate) async fn prune(context: &Context<'_>, args: Prune) -> anyhow::Result<ExitCode> {
     let (session, mut options) = (context.open().await?, PruneOptions::default());
-    (options.max_unused, options.accept_loss) = (args.max_unused, args.accept_loss);
+    (options.max_unused, options.accept_loss, options.now) = (args.max_unused, args.accept_loss, args.now);
+    if args.now && !args.dry_run && !session.guard().delay.is_zero() {
+        context.unlock(&session)?;
+    }
     let code = if args.dry_run {
         let plan = options.plan(&session, &context.state(&session, false).await?, context.screen).await?;
         dry_run(context.screen, &session, &plan).await?
@@ -136,6 +127,13 @@ pub(crate) async fn run(context: &Context<'_>, session: &Session, options: &Prun
     drop(meter);
     if screen.json {
         screen.object(&json!(pruned))?;
+    } else if !options.now && !session.guard().delay.is_zero() {
+        screen.remark(format!(
+            "pruned: the nodes keep {} of deleted data for up to {}, and it counts in your share until then. With the \
+             words, 'potluck prune --now' frees it at once",
+            human::size(pruned.waiting_bytes),
+            potluck_proto::human::Span(session.guard().delay)
+        ))?;
     } else {
         let so_far = if pruned.done { "" } else { " so far (more will follow)" };
         screen.remark(format!(
@@ -204,33 +202,6 @@ pub(crate) fn tell_losses(screen: &Screen, losses: &Losses) {
         screen.warn(format!("{unless}'potluck prune --accept-loss snapshots' ends the warnings about that device"));
     }
 }
-
-pub(crate) async fn undelete(context: &Context<'_>, undelete: Undelete) -> anyhow::Result<ExitCode> {
-    let (session, screen) = (context.open().await?, context.screen);
-    let state = context.state(&session, false).await?;
-    let look = session.forgotten(&state);
-    let forgotten = waiting(screen, "nodes to tell what the vault was like", look).await?;
-    if undelete.ids.is_empty() {
-        if screen.json {
-            forgotten.iter().try_for_each(|kept| screen.object(&json!(kept)))?;
-        } else if forgotten.is_empty() {
-            screen.remark("no snapshot was forgotten recently")?;
-        } else {
-            let mut table = Table::new(0, &[3]);
-            table.head(&["ID", "TIME", "HOST", "SIZE", "TAGS", "PATHS", ""]);
-            forgotten.iter().for_each(|kept| table.row(row(kept, Cell::styled("forgotten", Style::new().red()))));
-            screen.line(table.render(screen))?;
-        }
-        session.close().await;
-        return Ok(ExitCode::Success);
-    }
-    for kept in tasks::undelete::undelete(&session, &forgotten, &undelete.ids, screen).await? {
-        screen.remark(format!("snapshot {} is back", short(&kept.id)))?;
-    }
-    session.close().await;
-    Ok(ExitCode::Success)
-}
-
 #[cfg(test)]
 mod tests {
     use clap::Parser;

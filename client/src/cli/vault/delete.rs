@@ -27,7 +27,7 @@ pub(crate) struct Delete {
 }
 
 pub(super) async fn delete(context: &Context<'_>, delete: Delete) -> anyhow::Result<ExitCode> {
-    delete_all(context, context.open().await?, delete.yes).await
+    delete_all(context, context.open_as_owner().await?, delete.yes).await
 }
 
 /// Empties the vault, after asking unless the user has `agreed`.

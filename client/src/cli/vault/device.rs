@@ -9,12 +9,12 @@ use crate::cli::context::Context;
 use crate::cli::failure::Usage;
 use crate::cli::options::Options;
 use crate::cli::terminal::table::{Cell, Table};
-use crate::session::Device;
+use crate::session::{Device, Session, State};
 use crate::{ExitCode, dates, human};
 
 /// What revoking does not do.
 const KEYS_STAY: &str = "It keeps the vault's keys: anyone who had access and runs a node can still read what is \
-                         stored later. For secrets, make a new vault.";
+                         stored later. With --new-keys that ends, but versions before 0.3 cannot read the vault then.";
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum DeviceCommand {
@@ -54,11 +54,14 @@ pub(crate) struct List {
 }
 
 #[derive(Debug, Args)]
-#[command(after_help = KEYS_STAY)]
 pub(crate) struct Revoke {
     /// The name that the device was added with
     #[arg(value_name = "NAME")]
     name: String,
+    /// Change the vault's keys, so that the device can read nothing that is stored later. A locked vault always does.
+    /// Versions before 0.3 cannot read the vault then
+    #[arg(long)]
+    new_keys: bool,
     #[command(flatten)]
     options: Options,
 }
@@ -113,7 +116,7 @@ pub(crate) async fn run(context: &Context<'_>, command: DeviceCommand) -> anyhow
 }
 
 async fn add(context: &Context<'_>, add: Add) -> anyhow::Result<ExitCode> {
-    let session = context.open().await?;
+    let session = context.open_as_owner().await?;
     let token = session.add_device(&add.name, add.may.rights(), add.until.unwrap_or(0)).await?;
     let screen = context.screen;
     let wants_short = add.short || (screen.is_watched() && !add.long);
@@ -132,18 +135,23 @@ async fn add(context: &Context<'_>, add: Add) -> anyhow::Result<ExitCode> {
         screen.remark("")?;
         screen.remark("On the other machine: potluck vault join -, and paste the token there.")?;
         screen.remark(format!(
-            "Anyone with the token can read all files of the vault, until 'potluck device revoke {}'; and after that \
-             too, if they run a node.",
-            add.name
+            "Anyone with the token can read all files of the vault, until 'potluck device revoke {}'{}.",
+            add.name,
+            if session.guard().epoch == 0 { "; and after that too, if they run a node" } else { "" }
         ))?;
     }
     session.close().await;
     Ok(ExitCode::Success)
 }
 
+/// Once the keys have changed the list is no part of the state, which a thief may have spoiled.
+async fn list_state(context: &Context<'_>, session: &Session) -> anyhow::Result<State> {
+    if session.guard().epoch > 0 { Ok(session.blank_state().await?) } else { context.state(session, false).await }
+}
+
 async fn list(context: &Context<'_>) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
-    let state = context.state(&session, false).await?;
+    let state = list_state(context, &session).await?;
     let (devices, unlisted) = session.devices_that_are_listed(&state).await?;
     let (screen, now_ms) = (context.screen, session.now_ms());
     if unlisted.lost > 0 {
@@ -171,14 +179,16 @@ async fn list(context: &Context<'_>) -> anyhow::Result<ExitCode> {
             };
             let since = human::date(device.cert.issued_ms());
             table.row([
-                human::name(device.name.as_bytes()).into(),
+                (human::name(device.name.as_bytes())
+                    + if device.cert.device() == session.device() { " (this one)" } else { "" })
+                .into(),
                 may(device.cert.rights()).into(),
                 since.into(),
                 until,
             ]);
         }
         screen.line(table.render(screen))?;
-        screen.remark("Devices set up with the vault's words are not listed.")?;
+        screen.remark("Devices set up with the vault's words are not listed until they are locked.")?;
     }
     session.close().await;
     Ok(ExitCode::Success)
@@ -186,7 +196,7 @@ async fn list(context: &Context<'_>) -> anyhow::Result<ExitCode> {
 
 async fn revoke(context: &Context<'_>, revoke: Revoke) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
-    let state = context.state(&session, false).await?;
+    let state = list_state(context, &session).await?;
     let (name, screen) = (&revoke.name, context.screen);
     let (devices, unlisted) = session.devices_that_are_listed(&state).await?;
     let is_known = devices.into_iter().map(|device| device.name).chain(unlisted.devices()).any(|known| known == *name);
@@ -194,17 +204,24 @@ async fn revoke(context: &Context<'_>, revoke: Revoke) -> anyhow::Result<ExitCod
         screen.warn(format!("the list of devices cannot be read: check that {name:?} is spelt as when it was let in"));
     } else if !is_known {
         let what = "'potluck device list' shows those that were. One that was set up with the vault's words knows its \
-                    secret, which cannot be taken back: if a thief may know its passphrase, make a new vault";
+                    secret, which cannot be taken back: if a thief may know its passphrase, make a new vault, and see \
+                    'potluck vault move'";
         return Err(Usage(format!("no device was let in as {name:?}: {what}")).into());
     }
-    session.revoke_device(name).await?;
+    context.unlock(&session)?;
+    if revoke.new_keys {
+        session.revoke_and_rekey(&[name]).await?
+    } else {
+        session.revoke_device(name).await?
+    }
+    let has_new_keys = session.guard().epoch > 0;
     if screen.json {
-        screen.object(&json!({ "name": name, "revoked": true }))?;
+        screen.object(&json!({ "name": name, "revoked": true, "new_keys": has_new_keys }))?;
     } else {
         screen.remark(format!(
             "{name} may not use the vault any more. It may still have the data that it read before."
         ))?;
-        screen.remark(KEYS_STAY)?;
+        screen.remark(if has_new_keys { "What is stored from now on has new keys." } else { KEYS_STAY })?;
     }
     session.close().await;
     Ok(ExitCode::Success)

@@ -31,23 +31,54 @@ pub(crate) fn show(screen: &Screen, sheet: &RecoverySheet) -> std::io::Result<()
     screen.line(sheet.to_string().trim_end())
 }
 
-/// Asks the user to type one of the words back. Nothing reminds them later to write the words down.
-pub(crate) fn ask_for_a_word(screen: &Screen, sheet: &RecoverySheet) -> anyhow::Result<()> {
+/// Asks the user to type one of the words back. Nothing reminds them later to write the words down. Returns
+/// whether they have.
+pub(crate) fn ask_for_a_word(screen: &Screen, sheet: &RecoverySheet) -> anyhow::Result<bool> {
     if !std::io::stdin().is_terminal() || !std::io::stdout().is_terminal() {
-        return Ok(());
+        return Ok(false);
     }
     eprintln!("\nWrite the words down now: without them nobody gets your files back when this machine is gone.");
+    let is_on_paper = is_on_paper(screen, &sheet.secret)?;
+    if !is_on_paper {
+        screen.warn("'potluck vault sheet' shows the words again, but only while you have this machine");
+    }
+    Ok(is_on_paper)
+}
+
+/// Whether the user can type one of these words.
+pub(crate) fn is_on_paper(screen: &Screen, secret: &VaultSecret) -> anyhow::Result<bool> {
     let index = rand::random_range(0..WORD_COUNT);
     let question = format!("Then type word {} from your paper, or press Enter to do it later: ", index + 1);
     for _ in 0..TRIES {
         match prompt::ask(&question)?.unwrap_or_default().as_str() {
             "" => break,
-            word if word.eq_ignore_ascii_case(sheet.secret.words()[index]) => return Ok(screen.remark("Correct.")?),
+            word if word.eq_ignore_ascii_case(secret.words()[index]) => {
+                return Ok(screen.remark("Correct.").map(|()| true)?);
+            }
             _ => eprintln!("That is not the right word."),
         }
     }
-    screen.warn("'potluck vault sheet' shows the words again, but only while you have this machine");
-    Ok(())
+    Ok(false)
+}
+
+/// Reads a file, or standard input without one or for `-`.
+fn text_of(file: Option<&Path>, what: &str) -> anyhow::Result<Zeroizing<String>> {
+    match file.filter(|path| *path != Path::new("-")) {
+        Some(path) => {
+            prompt::read_bounded(std::fs::File::open(path).with_context(|| format!("cannot read {}", path.display()))?)
+        }
+        None => corrected(prompt::paste(what)?),
+    }
+}
+
+/// Reads a vault's words or its sheet. Without a file it needs a terminal.
+pub(crate) fn read_words(file: Option<&Path>) -> anyhow::Result<VaultSecret> {
+    if file.is_none() && !std::io::stdin().is_terminal() {
+        return Err(SessionError::NotOwner.into());
+    }
+    let text = text_of(file, "the vault's 24 words")?;
+    let words = text.parse().map(|sheet: RecoverySheet| sheet.secret).or_else(|_| VaultSecret::from_words(&text));
+    Ok(words.map_err(|error| NoKey(format!("the words cannot be read: {error}")))?)
 }
 
 /// Lets a terminal's user type each misspelt word again, in place of all of them.
@@ -82,12 +113,7 @@ impl Paper {
     /// Reads a file, or standard input without one or for `-`.
     pub(crate) fn read(context: &Context<'_>, file: Option<&Path>) -> anyhow::Result<Self> {
         let has_address = context.environment.node.is_some();
-        let text = match file.filter(|path| *path != Path::new("-")) {
-            Some(path) => prompt::read_bounded(
-                std::fs::File::open(path).with_context(|| format!("cannot read {}", path.display()))?,
-            )?,
-            None => corrected(prompt::paste(if has_address { "the 24 words" } else { "the recovery sheet" })?)?,
-        };
+        let text = text_of(file, if has_address { "the 24 words" } else { "the recovery sheet" })?;
         let (words, advice) = (VaultSecret::from_words(&text), "give the address of any member with --at ADDRESS");
         match (text.parse::<RecoverySheet>(), words) {
             (Ok(sheet), _) if sheet.nodes.is_empty() && !has_address => {
@@ -149,10 +175,14 @@ impl NewSheet {
         }
     }
 
-    pub(crate) fn write(mut self, sheet: &RecoverySheet) -> anyhow::Result<()> {
+    pub(crate) fn write(self, sheet: &RecoverySheet) -> anyhow::Result<()> {
         let code: String = qr::lines(&words(sheet)).iter().map(|line| format!("#   {line}\n")).collect();
         let text =
             Zeroizing::new(format!("{sheet}\n# The words as a QR code. Print it in a font of fixed width.\n{code}"));
+        self.write_text(&text)
+    }
+
+    pub(crate) fn write_text(mut self, text: &str) -> anyhow::Result<()> {
         let written = self.file.write_all(text.as_bytes()).and_then(|()| self.file.sync_all());
         written.with_context(|| {
             let path = self.path.display();

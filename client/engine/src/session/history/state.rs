@@ -191,6 +191,7 @@ impl Session {
         // Read this first: another local command may see a newer state while we wait for answers.
         let seen = self.inner.folder.seen()?;
         let read = self.inner.cluster.read_heads(self.vault_id()).await;
+        self.follow_keys()?;
         Ok(self.checked(read, &seen))
     }
 
@@ -198,7 +199,18 @@ impl Session {
     pub(in crate::session) async fn read_heads_of_all(&self) -> Result<Heads, SessionError> {
         let seen = self.inner.folder.seen()?;
         let read = self.inner.cluster.read_heads_of_all(self.vault_id()).await;
+        self.follow_keys()?;
         Ok(self.checked(read, &seen))
+    }
+
+    /// A start without the cluster needs the new keys too.
+    fn follow_keys(&self) -> Result<(), SessionError> {
+        let before = self.inner.keys.newest().epoch;
+        self.inner.keyring.follow()?;
+        if self.inner.keys.newest().epoch != before {
+            self.keep_members();
+        }
+        Ok(())
     }
 
     fn checked(&self, read: HeadsRead, seen: &Seen) -> Heads {

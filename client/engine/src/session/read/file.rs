@@ -177,6 +177,14 @@ impl FileStream {
         next.transpose()
     }
 
+    /// The next bytes of a file of which so many are `left`. It counts them off.
+    pub(crate) async fn next_of(&mut self, left: &mut u64) -> Result<Bytes, SessionError> {
+        let wrong = || SessionError::Internal("a file's bytes do not add up to its size".into());
+        let bytes = self.next().await.ok_or_else(wrong)??;
+        *left = left.checked_sub(bytes.len() as u64).ok_or_else(wrong)?;
+        Ok(bytes)
+    }
+
     async fn step(&mut self) -> Result<Option<Bytes>, SessionError> {
         if self.reach == 0 && self.window == 0 && !self.ended {
             self.fetch_next().await?;

@@ -1,7 +1,7 @@
 //! Guest devices that a vault's owner admits, such as an append-only laptop or a read-only friend.
 //!
 //! The snapshot tree has one entry per device, holding its certificate. A device's key derives from the vault's secret
-//! and the device's name, so the owner can show a token again.
+//! and the device's name, so the owner can show a token again. Once there is a charter, its list counts instead.
 
 use std::time::Duration;
 
@@ -23,6 +23,9 @@ use crate::vault::unwritable;
 /// Key prefix of devices in the snapshot tree.
 const FOLDER: &str = "device/";
 
+/// Precedes the number of a nightly device.
+const NIGHTLY: &str = "nightly:";
+
 /// Most nightly devices that a vault can ever have.
 const NIGHTLIES: usize = 256;
 
@@ -31,7 +34,7 @@ const PARCEL_DEADLINE: Duration = Duration::from_secs(10);
 
 /// The name of a nightly device. No other device can have a colon in its name.
 fn nightly(number: usize) -> String {
-    format!("nightly:{}", number + 1)
+    format!("{NIGHTLY}{}", number + 1)
 }
 
 /// A device that the vault's owner has admitted.
@@ -95,6 +98,13 @@ pub(in crate::session) async fn devices_that_are_listed(
     state: &State,
 ) -> Result<(Vec<Device>, Unlisted), SessionError> {
     let table = session.inner.cluster.members().view().table;
+    if let Some(roster) = session.inner.keyring.follow()? {
+        let listed = roster.devices.clone().into_iter();
+        return Ok((
+            listed.map(|(name, cert)| Device { name, revoked: table.revoked(&cert), cert }).collect(),
+            Unlisted::default(),
+        ));
+    }
     let read = |key: &Bytes, entry: &Entry| {
         let Content::Inline(cert) = &entry.content else { return Ok(None) };
         let cert = DeviceCert::decode(cert)?;
@@ -130,7 +140,7 @@ pub(in crate::session) async fn add_nightly(session: &Session) -> Result<DeviceT
 
 pub(in crate::session) fn owns(session: &Session, kept: &ListedSnapshot) -> bool {
     let is_revoked = |by| session.inner.cluster.members().view().table.distrusts(session.vault_id(), by);
-    session.trusts(kept) || kept.by.is_some_and(|by| session.nightlies().contains(&by) && !is_revoked(by))
+    session.trusts(kept) || kept.by.is_some_and(|by| session.is_nightly(by) && !is_revoked(by))
 }
 
 pub(in crate::session) async fn shorten(session: &Session, token: &DeviceToken) -> Option<ShortToken> {
@@ -148,7 +158,7 @@ pub(in crate::session) async fn shorten(session: &Session, token: &DeviceToken) 
     (!doors.is_empty()).then(|| token.short(doors))
 }
 
-pub(in crate::session) async fn revoke_device(session: &Session, name: &str) -> Result<(), SessionError> {
+pub(in crate::session) async fn revoke(session: &Session, names: &[&str], rekeys: bool) -> Result<(), SessionError> {
     let secret = session.secret()?;
     // Merge the device's writes into our head first, because a revoked device's heads need more witnesses.
     let committed = async { session.writer().await?.begin().await };
@@ -162,8 +172,23 @@ pub(in crate::session) async fn revoke_device(session: &Session, name: &str) -> 
             tracing::warn!("timed out merging the device's last writes before revoking it")
         }
     }
-    let device = DeviceId::from(secret.device(name).public());
-    session.publish(&Revocation::issue(&secret.signing(), device, (session.inner.clock)())).await
+    let roster = session.inner.keyring.follow()?;
+    let listed = |name: &str| Some(roster.as_ref()?.devices.get(name)?.device());
+    let devices =
+        Vec::from_iter(names.iter().map(|name| listed(name).unwrap_or_else(|| secret.device(name).public().into())));
+    if devices.contains(&session.device()) {
+        return Err(SessionError::NoRight("revoke itself"));
+    }
+    let revocations =
+        Vec::from_iter(devices.iter().map(|it| Revocation::issue(&secret.signing(), *it, session.now_ms())));
+    if !rekeys && roster.is_none() {
+        return session.publish(&revocations).await;
+    }
+    match session.amend(&revocations, |_, _| ()).await {
+        Ok(()) => session.turn_older_programs_away().await,
+        // The nodes that are up can refuse the device at least.
+        Err(why) => session.publish(&revocations).await.and(Err(SessionError::KeysUnchanged(Box::new(why)))),
+    }
 }
 
 pub(in crate::session) async fn retire_device(session: &Session, device: DeviceId) -> Result<bool, SessionError> {
@@ -172,10 +197,29 @@ pub(in crate::session) async fn retire_device(session: &Session, device: DeviceI
     if session.read_heads().await?.heads.iter().any(|head| head.device.device() == device) {
         return Ok(false);
     }
-    session.publish(&Revocation::retire(&secret.signing(), device)).await.map(|()| true)
+    if session.inner.keyring.follow()?.is_some() {
+        // The next index has the chunks that this machine inherits.
+        session.inner.folder.forget_chunks()?;
+    }
+    session.publish(&[Revocation::retire(&secret.signing(), device)]).await.map(|()| true)
 }
 
 impl Session {
+    fn is_nightly(&self, device: DeviceId) -> bool {
+        match self.inner.keyring.follow() {
+            Ok(Some(roster)) => {
+                roster.devices.iter().any(|(name, it)| it.device() == device && name.starts_with(NIGHTLY))
+            }
+            _ => self.is_owner() && self.nightlies().contains(&device),
+        }
+    }
+
+    /// Whether a snapshot is of a nightly device whose work a locked machine has taken over.
+    pub(in crate::session) fn inherits(&self, kept: &ListedSnapshot) -> bool {
+        let (table, vault) = (self.cluster().members().table(), self.vault_id());
+        table.charter(&vault).is_some() && kept.by.is_some_and(|by| table.has_revoked(vault, by)) && self.owns(kept)
+    }
+
     /// The ids that nightly devices can have. Only the owner's devices know them.
     fn nightlies(&self) -> &[DeviceId] {
         self.inner.nightlies.get_or_init(|| {
@@ -203,6 +247,7 @@ impl Session {
         let cert = match known {
             Some(known) if known.cert.rights() == rights && known.cert.expires_ms() == expires_ms => known.cert,
             Some(_) => return Err(refused("a device with this name has different rights or a different expiry")),
+            None if self.inner.keyring.follow()?.is_some() => cert,
             None => {
                 DeviceCert::decode(cert.as_bytes()).map_err(unwritable("the device's certificate"))?;
                 let entry = Entry::inline(Kind::File, cert.as_bytes().clone());
@@ -211,12 +256,15 @@ impl Session {
                 cert
             }
         };
+        if self.inner.keyring.follow()?.is_some_and(|roster| !roster.holders.contains_key(&cert.device())) {
+            Box::pin(self.amend(&[], |_, roster| roster.admit(secret, name, &device, cert.clone()))).await?;
+        }
         let (keys, vault_cert) = (self.inner.keys.clone(), self.inner.folder.certs()?.1);
         Ok(DeviceToken { device, keys, cert, vault_cert, nodes: self.contacts() })
     }
 
-    async fn publish(&self, revocation: &Revocation) -> Result<(), SessionError> {
-        let revocations = vec![revocation.as_bytes().clone()];
+    async fn publish(&self, revocations: &[Revocation]) -> Result<(), SessionError> {
+        let revocations = revocations.iter().map(|revocation| revocation.as_bytes().clone()).collect();
         let members = self.inner.cluster.members();
         members.merge(&wire::Table { revocations, ..wire::Table::default() });
         self.inner.cluster.connect().await?;

@@ -11,8 +11,9 @@ pub(in crate::session) fn ended(session: &Session) -> Option<Ended> {
 }
 
 impl Session {
-    /// Fails if the vault has ended.
+    /// Fails if the vault has ended, or a revoked device could read the changes.
     pub(in crate::session) fn takes_changes(&self) -> Result<(), SessionError> {
+        self.inner.keyring.may_seal()?;
         self.ended().map_or(Ok(()), |ended| Err(SessionError::Ended(ended)))
     }
 }

@@ -50,6 +50,11 @@ pub(in crate::session) async fn lost_state(session: &Session) -> Result<Option<L
 }
 
 impl LostState {
+    /// Gives up these heads, whatever they lead to.
+    pub(super) fn of(heads: Vec<SignedHead>) -> Self {
+        Self { committed_ms: 0, away: 0, heads }
+    }
+
     /// Takes the lost heads out of those to be merged.
     pub(in crate::session) fn leave_out(&self, read: &mut Heads) {
         read.heads.retain(|head| self.heads.iter().all(|lost| lost.id() != head.id()));

@@ -110,6 +110,15 @@ pub(in crate::session) async fn follow_sweep(session: &Session, sweep: u64) -> V
     session.inner.cluster.follow_sweep(session.vault_id(), sweep).await
 }
 
+pub(in crate::session) async fn endangered(session: &Session, state: &State) -> Result<u64, SessionError> {
+    if session.guard().delay.is_zero() || session.follow_sweep(0).await.iter().all(|reply| reply.ripe.is_none()) {
+        return Ok(0);
+    }
+    let (needed, broken) = session.needed(state).await?;
+    let misleading = broken.iter().filter(|part| matches!(part.why, SessionError::Vault(_))).count() as u64;
+    Ok(misleading + session.cluster().count_waiting(&Vec::from_iter(needed.into_keys())).await)
+}
+
 pub(in crate::session) async fn forgotten(
     session: &Session,
     state: &State,
@@ -180,10 +189,7 @@ impl Session {
 
     async fn search_forgotten(&self, state: &State, is_thorough: bool) -> Result<Vec<ListedSnapshot>, SessionError> {
         let (reader, keys) = (self.reader(state), &self.inner.keys);
-        let same = |kept: &ListedSnapshot| {
-            let files = kept.snapshot.files.as_ref().map(|root| root.id);
-            (kept.snapshot.time_ms, kept.snapshot.clone().clipped().host, files)
-        };
+        let same = ListedSnapshot::identity;
         let mut known: BTreeSet<_> = self.snapshots_that_are_listed(state).await?.0.iter().map(same).collect();
         let mut commits: VecDeque<Commit> = VecDeque::new();
         for head in self.read_heads().await?.heads {

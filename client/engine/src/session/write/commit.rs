@@ -79,7 +79,7 @@ impl Writer {
     pub fn accept_loss(&mut self) {
         if std::mem::take(&mut self.base.behind) {
             let accepted = self.joined.vector.get(LOSSES);
-            self.joined.vector.set(LOSSES, accepted + 1);
+            self.joined.vector.set(LOSSES, accepted.saturating_add(1));
             self.dirty = true;
         }
     }

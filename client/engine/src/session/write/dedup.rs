@@ -121,7 +121,7 @@ impl Writer {
         let reader = session.reader(base);
         let mut all = Traversal::of(&keys, base.root.clone(), None);
         let (listed, _) = session.snapshots_that_are_listed(base).await?;
-        for kept in listed.iter().filter(|kept| kept.by.is_none() || session.trusts(kept)) {
+        for kept in listed.iter().filter(|kept| kept.by.is_none() || session.trusts(kept) || session.inherits(kept)) {
             all.add(&kept.snapshot);
         }
         let (mut chunks, mut ended) = (Vec::new(), false);

@@ -7,6 +7,7 @@ use potluck_proto::stripe::SignedHeader;
 use potluck_proto::transport::Executor;
 
 use crate::cluster::{Cluster, Placed, PutError, WallClock};
+use crate::session::keyring::Keyring;
 use crate::session::outage::{Outage, Until};
 use crate::session::read::fetch::Fetcher;
 use crate::session::{Session, SessionError};
@@ -20,6 +21,7 @@ pub(super) struct Destination {
     pub(super) executor: Executor,
     pub(super) clock: WallClock,
     outage: Arc<Outage>,
+    keyring: Arc<Keyring>,
 }
 
 impl Destination {
@@ -31,6 +33,7 @@ impl Destination {
             executor: inner.executor.clone(),
             clock: inner.clock.clone(),
             outage: inner.outage.clone(),
+            keyring: inner.keyring.clone(),
         }
     }
 
@@ -43,6 +46,7 @@ impl Destination {
     ) -> Result<Placed, SessionError> {
         let mut until = Until::default();
         loop {
+            self.keyring.may_seal()?;
             match self.cluster.put(header, shards.to_vec(), sweep, true).await {
                 Err(error @ PutError::TooFew { needed, reachable, away, .. })
                     if reachable + away >= needed && self.outage.has_time(&mut until) =>

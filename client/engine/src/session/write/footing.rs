@@ -18,7 +18,7 @@ use crate::session::{Session, SessionError};
 pub(super) const FRESH: Duration = Duration::from_secs(1);
 
 /// How long a writer waits for a read quorum.
-pub(super) const QUORUM_WAIT: Duration = Duration::from_secs(30);
+pub(in crate::session) const QUORUM_WAIT: Duration = Duration::from_secs(30);
 
 /// The newest state that a writer knows a quorum to have had.
 pub(super) struct Footing {

@@ -82,6 +82,11 @@ pub(in crate::session) fn trusts(session: &Session, kept: &ListedSnapshot) -> bo
 }
 
 impl Session {
+    /// The same for all entries with the same kind and bytes.
+    pub(crate) fn content_id(&self, entry: &Entry) -> impl Ord + use<> {
+        entry.content_id(&self.inner.keys)
+    }
+
     async fn list_snapshots(&self, state: &State, skip: bool) -> Result<(Vec<ListedSnapshot>, Unlisted), SessionError> {
         let read = |key: &Bytes, entry: &Entry| {
             let snapshot = (entry.kind == Kind::Snapshot).then(|| Snapshot::of(entry)).transpose()?;

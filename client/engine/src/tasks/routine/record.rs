@@ -87,6 +87,23 @@ impl Record {
         toml::from_str(text.as_str().map_err(at(path))?).map(Some).map_err(|error| at(path)(error.message()))
     }
 
+    fn path(vault: &VaultFolder, profile: &Path) -> Result<PathBuf, RecordError> {
+        let hash = blake3::hash(profile.canonicalize().map_err(at(profile))?.as_os_str().as_bytes());
+        Ok(vault.path().join(format!("{PREFIX}{}{SUFFIX}", &hash.to_hex()[..16])))
+    }
+
+    /// Whether a profile is known to be scheduled with the device of this folder.
+    #[must_use]
+    pub fn exists(vault: &VaultFolder, profile: &Path) -> bool {
+        Self::path(vault, profile).is_ok_and(|path| path.exists())
+    }
+
+    /// Notes that it is no longer.
+    pub fn end(vault: &VaultFolder, profile: &Path) -> Result<(), RecordError> {
+        let path = Self::path(vault, profile)?;
+        fs::remove_file(&path).map_err(at(&path))
+    }
+
     /// Brings the record of a profile up to date in a vault, into which its `backups` with these numbers go.
     pub fn update(
         vault: &VaultFolder,
@@ -95,8 +112,7 @@ impl Record {
         backups: &[usize],
         now_ms: u64,
     ) -> Result<(), RecordError> {
-        let hash = blake3::hash(profile.canonicalize().map_err(at(profile))?.as_os_str().as_bytes());
-        let path = vault.path().join(format!("{PREFIX}{}{SUFFIX}", &hash.to_hex()[..16]));
+        let path = Self::path(vault, profile)?;
         let mut record = match (Self::read(&path), news) {
             (Ok(Some(record)), _) => record,
             (Ok(None), News::Ran { is_scheduled: false, .. }) => return Ok(()),

@@ -9,15 +9,16 @@ use crate::session::{ListedSnapshot, latest};
 const THINNING: &str = "potluck forget --keep-daily 7 --keep-weekly 4 --keep-monthly 12 --prune";
 const PILE: usize = 60;
 
-/// Advice if the snapshots of a device that cannot delete have piled up.
-pub(super) fn time_to_prune(kept: &[ListedSnapshot]) -> Option<String> {
+/// Advice if the snapshots of a device that cannot delete, or of a vault that `is_locked`, have piled up.
+pub(super) fn time_to_prune(kept: &[ListedSnapshot], is_locked: bool) -> Option<String> {
     let mut piles = BTreeMap::<_, usize>::new();
-    for kept in kept.iter().filter(|kept| kept.by.is_some()) {
+    for kept in kept.iter().filter(|kept| is_locked || kept.by.is_some()) {
         *piles.entry((kept.by, &kept.snapshot.host, &kept.snapshot.paths)).or_default() += 1;
     }
-    let ((_, host, _), count) =
+    let ((by, host, _), count) =
         piles.into_iter().max_by_key(|(_, count)| *count).filter(|(_, count)| *count >= PILE)?;
-    Some(format!("it is time to prune: {host:?} has {count} snapshots and may not delete any. Run '{THINNING}'"))
+    let why = if by.is_some() { " and may not delete any" } else { "" };
+    Some(format!("it is time to prune: {host:?} has {count} snapshots{why}. Run '{THINNING}'"))
 }
 
 /// The newest backups into a vault.
@@ -58,6 +59,10 @@ impl Backups {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn time_to_prune(kept: &[ListedSnapshot]) -> Option<String> {
+        super::time_to_prune(kept, false)
+    }
     use crate::vault::snapshot::Snapshot;
 
     #[test]

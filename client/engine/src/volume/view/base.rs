@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use super::versions::Versions;
 use crate::dates;
 use crate::session::{ListedSnapshot, Reader, Session, SessionError, State, is_loss, latest};
 use crate::vault::entry::Entry;
@@ -18,6 +19,9 @@ use crate::volume::staging::Origin;
 
 /// The key of the folder of snapshots. No file can have it.
 pub(super) const SNAPSHOTS: &[u8] = b"\0/";
+
+/// The key of the folder of the present files' earlier versions.
+const HISTORY: &[u8] = b"\0/history/";
 
 /// Digits of a snapshot's id in its folder's name, as `potluck snapshots` shows them.
 const ID_DIGITS: usize = 8;
@@ -80,6 +84,7 @@ pub struct Base {
     snapshots: Arc<BTreeMap<Bytes, (Root, u64)>>,
     /// The tree that `snapshots` was read from.
     listed: Root,
+    versions: Versions,
 }
 
 /// The first key after this one.
@@ -88,8 +93,9 @@ pub(super) fn after(key: &[u8]) -> Bytes {
 }
 
 impl Base {
-    /// A state as a base. It takes over the list of snapshots from the base `before`, if that is the same.
-    pub(in crate::volume) async fn of(session: &Session, state: State, before: Option<&Self>) -> Self {
+    /// A state as a base. It takes over the list of snapshots from the base `before`, if that is the same. If
+    /// the mount `is_live`, that base's files become an earlier version.
+    pub(in crate::volume) async fn of(session: &Session, state: State, before: Option<&Self>, is_live: bool) -> Self {
         let (mut snapshots, mut listed) =
             before.map(|old| (old.snapshots.clone(), old.listed.clone())).unwrap_or_default();
         if listed != state.snapshots
@@ -98,7 +104,14 @@ impl Base {
             snapshots = Arc::new(folders(session, &kept));
             listed = state.snapshots.clone().filter(|_| unlisted.lost == 0);
         }
-        Self { reader: session.reader(&state), state, snapshots, listed }
+        let versions = before.map(|old| old.versions.clone()).unwrap_or_default();
+        let versions = versions.follow(session, before.map(|old| &old.state).filter(|_| is_live), &state).await;
+        if before.is_none_or(|old| {
+            !Arc::ptr_eq(&old.versions.roots, &versions.roots) || !Arc::ptr_eq(&old.snapshots, &snapshots)
+        }) {
+            show_history(Arc::make_mut(&mut snapshots), &versions);
+        }
+        Self { reader: session.reader(&state), state, snapshots, listed, versions }
     }
 
     /// Whether some snapshots could not be listed.
@@ -107,22 +120,24 @@ impl Base {
     }
 
     pub(super) fn has_snapshots(&self) -> bool {
-        !self.snapshots.is_empty()
+        self.snapshots.keys().any(|folder| !folder.starts_with(HISTORY))
     }
 
     /// Shows the snapshot that `before` shows, at the place where its tree is now.
     pub(in crate::volume) fn keep_files_of(&mut self, before: &Self) {
         let id = |root: &Root| root.as_ref().map(|root| root.id);
-        let same = self.snapshots.values().map(|(root, _)| root).find(|root| id(root) == id(&before.state.root));
+        let kept = self.snapshots.iter().filter(|(folder, _)| !folder.starts_with(HISTORY));
+        let same = kept.map(|(_, (root, _))| root).find(|root| id(root) == id(&before.state.root));
         let (root, snapshots) = (same.unwrap_or(&before.state.root).clone(), self.state.snapshots.take());
-        self.state = before.state.clone();
+        (self.state, self.reader) = (before.state.clone(), before.reader.clone());
         (self.state.root, self.state.snapshots) = (root, snapshots);
     }
 
     /// The first entry whose key is at least `from`, in the tree that `from` belongs to. The snapshots' folders,
     /// without their contents, count as one tree.
     pub(super) fn seek(&self, nodes: &mut Nodes, from: &[u8], detail: Detail) -> Result<Option<Origin>, Stop> {
-        let origin = |key, entry| Origin { key, sweep: self.state.sweep, entry };
+        // The present sweep does not list what only the history has.
+        let origin = |key, entry| Origin { key, sweep: self.state.sweep.filter(|_| !from.starts_with(HISTORY)), entry };
         let around = || self.snapshots.range::<[u8], _>((Unbounded, Included(from))).next_back();
         let (folder, root) = match from.starts_with(SNAPSHOTS).then(around) {
             None => (&b""[..], &self.state.root),
@@ -166,6 +181,20 @@ impl Base {
     }
 }
 
+/// Names the versions' folders: `history/DATE/`, with the milliseconds if a second has several.
+fn show_history(folders: &mut BTreeMap<Bytes, (Root, u64)>, versions: &Versions) {
+    folders.retain(|folder, _| !folder.starts_with(HISTORY));
+    let mut last = None;
+    for (ms, root) in versions.roots.iter() {
+        let part =
+            if last.replace(ms / 1000) == Some(ms / 1000) { format!("_{:03}", ms % 1000) } else { String::new() };
+        folders.insert(
+            [HISTORY, format!("{}{part}/", dates::as_name(*ms)).as_bytes()].concat().into(),
+            (root.clone(), *ms),
+        );
+    }
+}
+
 /// Names the snapshots' folders: `HOST/DATE/`, `ids/ID/` and `latest/`.
 fn folders(session: &Session, kept: &[ListedSnapshot]) -> BTreeMap<Bytes, (Root, u64)> {
     let mut folders = BTreeMap::new();
@@ -177,7 +206,7 @@ fn folders(session: &Session, kept: &[ListedSnapshot]) -> BTreeMap<Bytes, (Root,
     };
     for kept in kept {
         let host = kept.snapshot.host.replace(|letter: char| letter == '/' || letter.is_control(), "-");
-        let mark = if matches!(&*host, "" | "." | ".." | "ids" | "latest") { "_" } else { "" };
+        let mark = if matches!(&*host, "" | "." | ".." | "history" | "ids" | "latest") { "_" } else { "" };
         let (dated, short) = (format!("{mark}{host}/{}", dates::as_name(kept.snapshot.time_ms)), &kept.id[..ID_DIGITS]);
         add(kept, &[dated.clone(), format!("{dated}_{short}")]);
         add(kept, &[format!("ids/{short}"), format!("ids/{}", kept.id)]);

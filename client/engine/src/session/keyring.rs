@@ -1,0 +1,57 @@
+//! Keeps a device's keys in step with its vault's charter.
+
+use std::sync::{Arc, OnceLock};
+
+use potluck_proto::charter::Charter;
+use potluck_proto::key::SecretKey;
+use potluck_proto::sync::Mutex;
+
+use super::SessionError;
+use crate::cluster::Cluster;
+use crate::vault::keyfile::DeviceSecrets;
+use crate::vault::keys::{VaultKeys, VaultSecret};
+use crate::vault::roster::{Bearer, Roster};
+use crate::vault::unreadable;
+
+pub(super) struct Keyring {
+    /// From the key file, or given for this session.
+    pub(super) words: OnceLock<VaultSecret>,
+    device: SecretKey,
+    keys: VaultKeys,
+    cluster: Cluster,
+    opened: Mutex<Option<(Charter, Arc<Roster>)>>,
+}
+
+impl Keyring {
+    pub(super) fn new(secrets: &DeviceSecrets, keys: VaultKeys, cluster: Cluster) -> Self {
+        let words = secrets.vault.secret().cloned().map(OnceLock::from).unwrap_or_default();
+        Self { words, device: secrets.device.clone(), keys, cluster, opened: Mutex::default() }
+    }
+
+    /// Takes the keys from the newest known charter, if there is one, and returns its devices. It asks nobody.
+    pub(super) fn follow(&self) -> Result<Option<Arc<Roster>>, SessionError> {
+        let (table, mut opened) = (self.cluster.members().table(), self.opened.lock());
+        let Some(charter) = table.charter(&self.keys.vault()) else { return Ok(None) };
+        if opened.as_ref().is_none_or(|(known, _)| known != charter) {
+            let bearer = self.words.get().map_or(Bearer::Device(&self.device), Bearer::Words);
+            let read = Roster::open(&charter.keys, charter.epoch, bearer).map_err(unreadable("the list of devices"))?;
+            let (roster, seed) = read.ok_or(SessionError::Keyless)?;
+            self.keys.learn(charter.epoch, &seed);
+            *opened = Some((charter.clone(), Arc::new(roster)));
+        }
+        Ok(opened.as_ref().map(|(_, roster)| roster.clone()))
+    }
+
+    /// The name of a revoked device that has this roster's keys.
+    pub(super) fn leak<'a>(&self, roster: &'a Roster) -> Option<&'a String> {
+        let table = self.cluster.members().table();
+        let leaks = |device| roster.holders.contains_key(&device) && table.distrusts(self.keys.vault(), device);
+        roster.devices.iter().find(|(_, cert)| leaks(cert.device())).map(|(name, _)| name)
+    }
+
+    /// Fails unless new data would be out of every revoked device's reach.
+    pub(super) fn may_seal(&self) -> Result<(), SessionError> {
+        let leak = self.follow()?.and_then(|roster| self.leak(&roster).cloned());
+        leak.map_or(Ok(()), |device| Err(SessionError::KeysExposed { device }))
+    }
+}

@@ -1,0 +1,168 @@
+//! What the vault's words decide: they lock machines, change the keys and set the delay, each by a new charter.
+
+use std::time::Duration;
+
+use potluck_proto::cert::{Revocation, Rights};
+use potluck_proto::charter::{DEFAULT_DELAY, Terms};
+use potluck_proto::wire;
+
+use crate::session::error::unless_lost;
+use crate::session::write::footing::QUORUM_WAIT;
+use crate::session::{Session, SessionError, VaultFolder};
+use crate::vault::commit::RootPointer;
+use crate::vault::epochs::LAST_EPOCH;
+use crate::vault::keyfile::{self, Protection};
+use crate::vault::keys::VaultSecret;
+use crate::vault::roster::Roster;
+use crate::vault::unwritable;
+
+/// Most attempts at a charter while another machine issues some too.
+const ATTEMPTS: u32 = 3;
+
+/// Precedes the name of a locked machine. No added device can have a colon in its name.
+const MACHINE: &str = "machine:";
+
+/// Most letters of a host's name in that name.
+const HOST_LETTERS: usize = 32;
+
+/// How well a vault is guarded against its own devices.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Guard {
+    /// This machine's key file has the vault's secret.
+    pub has_secret: bool,
+    /// How often the keys have changed.
+    pub epoch: u16,
+    /// How long the nodes are to keep what a device deletes.
+    pub delay: Duration,
+    /// The labels of the members whose version does not keep to that delay.
+    pub outdated: Vec<String>,
+}
+
+impl VaultFolder {
+    /// Whether this is a locked machine whose key has no passphrase, and so serves at night too. It asks nobody.
+    pub fn has_one_key(&self) -> Result<bool, SessionError> {
+        let is_bare = self.is_set_up() && self.needs_passphrase()? == Some(false);
+        let Some(file) = self.keyfile()?.filter(|_| is_bare) else { return Ok(false) };
+        let (lacks_secret, cert) = (keyfile::read(&file, None)?.vault.secret().is_none(), self.certs()?.0);
+        Ok(lacks_secret && cert.rights() == Rights::ALL && self.known_members()?.charter(&cert.vault()).is_some())
+    }
+}
+
+pub(in crate::session) fn guard(session: &Session) -> Guard {
+    let table = session.cluster().members().table();
+    let (epoch, delay) = table.charter(&session.vault_id()).map(|it| (it.epoch, it.delay)).unwrap_or_default();
+    let mut labels = if delay.is_zero() { Default::default() } else { table.labels() };
+    let outdated = table.members().filter(|it| !table.whereabouts(&it.node()).is_some_and(|it| it.habits.delays));
+    let outdated = outdated.filter_map(|record| labels.remove(&record.node())).collect();
+    Guard { has_secret: session.inner.stored_secrets().vault.secret().is_some(), epoch, delay, outdated }
+}
+
+pub(in crate::session) fn unlock(session: &Session, words: VaultSecret) -> Result<(), SessionError> {
+    if session.vault_id() != words.signing().public().into() {
+        return Err(SessionError::OtherWords);
+    }
+    session.inner.keyring.words.get_or_init(|| words);
+    Ok(())
+}
+
+pub(in crate::session) async fn lock(session: &Session, protection: Protection<'_>) -> Result<(), SessionError> {
+    let (words, inner) = (session.secret()?, &session.inner);
+    session.may_remove()?;
+    let letters = session.host().chars().filter(|it| it.is_ascii_alphanumeric() || "-_.".contains(*it));
+    let name = format!("{MACHINE}{}-{}", String::from_iter(letters.take(HOST_LETTERS)), session.device().short());
+    let list = |terms: &mut Terms, roster: &mut Roster| {
+        if terms.delay.is_zero() && !roster.devices.keys().any(|name| name.starts_with(MACHINE)) {
+            terms.delay = DEFAULT_DELAY;
+        }
+        if !roster.holders.contains_key(&session.device()) {
+            roster.admit(words, &name, &inner.secrets.device, inner.cert.clone());
+        }
+    };
+    session.amend(&[], list).await?;
+    session.turn_older_programs_away().await?;
+    // The secret goes last, and in one step. Until then this can be run again without the paper.
+    inner.folder.set_members(&inner.cluster.members().table_bytes())?;
+    inner.locked.get_or_init(|| ());
+    session.protect(protection).await
+}
+
+pub(in crate::session) async fn set_delay(session: &Session, delay: Duration) -> Result<(), SessionError> {
+    session.amend(&[], |terms, _| terms.delay = delay).await?;
+    session.turn_older_programs_away().await
+}
+
+pub(in crate::session) async fn free(session: &Session, sweep: u64) -> Result<(), SessionError> {
+    if session.guard().delay.is_zero() {
+        return Ok(());
+    }
+    session.amend(&[], |terms, _| terms.freed = terms.freed.max(sweep)).await
+}
+
+impl Session {
+    /// Issues the next charter, together with these revocations. It begins an epoch if a revoked device has the keys.
+    pub(super) async fn amend(
+        &self,
+        revocations: &[Revocation],
+        change: impl Fn(&mut Terms, &mut Roster),
+    ) -> Result<(), SessionError> {
+        let (words, members, vault) = (self.secret()?, self.cluster().members(), self.vault_id());
+        self.share_charter().await?;
+        for _ in 0..ATTEMPTS {
+            let (mut terms, mut roster) = match members.table().charter(&vault).zip(self.inner.keyring.follow()?) {
+                Some((charter, roster)) => (Terms::clone(charter), Roster::clone(&roster)),
+                None => Box::pin(self.first_charter()).await?,
+            };
+            change(&mut terms, &mut roster);
+            let signed = revocations.iter().map(|revocation| revocation.as_bytes().clone()).collect();
+            members.merge(&wire::Table { revocations: signed, ..Default::default() });
+            let is_new = terms.epoch == 0 || !revocations.is_empty() || self.inner.keyring.leak(&roster).is_some();
+            if is_new && terms.epoch >= LAST_EPOCH {
+                return Err(SessionError::NoEpochLeft);
+            }
+            let table = members.table();
+            for gone in roster.devices.values().filter(|cert| table.revoked(cert) || cert.expired(self.now_ms())) {
+                roster.holders.remove(&gone.device());
+            }
+            (terms.number, terms.epoch) = (terms.number.saturating_add(1), terms.epoch + u16::from(is_new));
+            terms.keys = roster.seal(words, terms.epoch);
+            let charter = terms.sign(&words.signing()).map_err(unwritable("the list of devices"))?;
+            members.merge(&wire::Table { charters: vec![charter.as_bytes().clone()], ..Default::default() });
+            self.keep_members();
+            self.share_charter().await?;
+            if members.table().charter(&vault) == Some(&charter) {
+                return self.inner.keyring.follow().map(drop);
+            }
+        }
+        Err(SessionError::Contended { attempts: ATTEMPTS })
+    }
+
+    async fn share_charter(&self) -> Result<(), SessionError> {
+        let is_shared = self.cluster().share_charter(self.vault_id()).await.map_err(SessionError::NoQuorum)?;
+        if is_shared { Ok(()) } else { Err(SessionError::OldNodes) }
+    }
+
+    /// What holds before there is a charter. Earlier prunes stay done.
+    async fn first_charter(&self) -> Result<(Terms, Roster), SessionError> {
+        let (words, heads, mut roster) = (self.secret()?, self.quorum(QUORUM_WAIT).await?, Roster::default());
+        for device in self.devices(&self.state_of(&heads).await?).await? {
+            let key = words.device(&device.name);
+            if device.cert.device() == key.public().into() && device.cert.vault() == self.vault_id() {
+                roster.admit(words, &device.name, &key, device.cert);
+            }
+        }
+        let freed = heads.heads.iter().filter(|head| !head.is_guests()).map(|head| head.sweep).max().unwrap_or(0);
+        Ok((Terms { freed, number: Terms::number_for(freed), ..Terms::default() }, roster))
+    }
+
+    /// Commits, unless an owner's head needs an epoch already. A program without epochs then stops at that head, and
+    /// neither writes with the first keys nor prunes what a guest has written with the new.
+    pub(super) async fn turn_older_programs_away(&self) -> Result<(), SessionError> {
+        let (first, heads) = (self.secret()?.keys(), self.read_heads().await?.heads);
+        let mut owners = heads.iter().filter(|head| !head.is_guests());
+        if owners.all(|head| RootPointer::open(&first, &head.root).is_ok()) {
+            unless_lost(async { self.writer().await?.begin().await }.await)?;
+        }
+        Ok(())
+    }
+}

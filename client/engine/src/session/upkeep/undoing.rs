@@ -1,0 +1,275 @@
+//! Brings back what a vault had at an earlier time, beside what is new.
+//!
+//! A file that has changed gets its old contents back, and the newer version stays next to it under another name.
+//! Usually the old is added to the newest state. After a theft the new is added to the old state instead, since ids do
+//! not cover where data lies: a thief's tree may look unchanged and lead nowhere.
+
+mod remains;
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use potluck_proto::id::ChunkId;
+use serde::Serialize;
+
+use self::remains::Remains;
+use crate::session::history::merging::Joined;
+use crate::session::write::footing::QUORUM_WAIT;
+use crate::session::{
+    Differences, ListedSnapshot, LostState, Past, Plan, Progress, Reader, Session, SessionError, State, Writer, home,
+};
+use crate::vault::entry::{Entry, Kind};
+use crate::vault::merge::marked_name;
+use crate::vault::tree::Difference;
+
+/// Most names tried for a file that must stand aside.
+const NAMES: u32 = 1000;
+
+/// What to bring back. Times are milliseconds since 1970; one before the history means its beginning.
+#[derive(Debug, Clone, Copy, Default)]
+#[non_exhaustive]
+pub struct Undo {
+    /// The files return to how they were then.
+    pub since_ms: u64,
+    /// All snapshots and files that were deleted after this time return too. Default: `since_ms`.
+    pub deleted_since_ms: Option<u64>,
+    /// Build on nothing that was written after `since_ms`.
+    pub distrusts: bool,
+}
+
+impl Undo {
+    /// Undoes what was deleted or changed after this time.
+    #[must_use]
+    pub fn since(since_ms: u64) -> Self {
+        Self { since_ms, ..Self::default() }
+    }
+}
+
+/// What was brought back.
+#[derive(Debug, Clone, Default, Serialize)]
+#[non_exhaustive]
+pub struct Undone {
+    /// The time of the state that the files come from, in milliseconds since 1970.
+    pub state_ms: u64,
+    /// Snapshots that were missing.
+    pub snapshots: u64,
+    /// Files that were missing.
+    pub files: u64,
+    /// Files that have their old contents again. The newer version of each stands beside it.
+    pub reverted: u64,
+    /// Snapshots, files and parts of lists that were left out, because they cannot be read now.
+    pub unreadable: u64,
+}
+
+/// A snapshot stays the same one when its tags change.
+pub(crate) type Identity = (u64, String, Option<ChunkId>);
+
+impl ListedSnapshot {
+    pub(crate) fn identity(&self) -> Identity {
+        let files = self.snapshot.files.as_ref().map(|root| root.id);
+        (self.snapshot.time_ms, self.snapshot.clone().clipped().host, files)
+    }
+}
+
+struct Undoing<'a> {
+    session: &'a Session,
+    writer: Writer,
+    remains: Remains<'a>,
+    /// The writer began with the old state.
+    is_rebased: bool,
+    done: Undone,
+}
+
+pub(in crate::session) async fn undo(session: &Session, past: &Past, undo: &Undo) -> Result<Undone, SessionError> {
+    session.may_remove()?;
+    let first_ms = past.begins_ms().ok_or(SessionError::NoHistory(None))?;
+    let since_ms = undo.since_ms.max(first_ms);
+    let (then, mut done) = (past.at(since_ms).await?, Undone::default());
+    let is_rebased = undo.distrusts && past.moments().iter().any(|it| it.time_ms == then.committed_ms && !it.is_swept);
+    let (writer, now) = if is_rebased {
+        let (writer, now) = rebased(session, past, since_ms).await?;
+        done.unreadable += u64::from(now.as_ref().is_none_or(State::lacks_commits));
+        (writer, now.unwrap_or_else(|| State { root: None, snapshots: None, ..then.clone() }))
+    } else {
+        let writer = session.writer().await?;
+        let now = writer.base().clone();
+        (writer, now)
+    };
+    done.state_ms = then.committed_ms;
+    let mut undoing = Undoing { session, writer, remains: Remains::new(session), is_rebased, done };
+
+    // The state that held at a time was committed before it.
+    let deleted_since_ms = undo.deleted_since_ms.unwrap_or(since_ms).clamp(first_ms, since_ms);
+    let later = past.moments().iter().filter(|moment| moment.time_ms > deleted_since_ms);
+    let mut states = Vec::from_iter(past.at(deleted_since_ms).await);
+    states.extend(past.states(later.collect()).await);
+    undoing.snapshots(past, &then, &states, &now).await?;
+    undoing.files(&then, &now).await?;
+    undoing.files_in_between(&states, &now).await?;
+    undoing.commit().await
+}
+
+/// A writer that supersedes all heads with the state at that time, and the newest state if it can be read.
+async fn rebased(session: &Session, past: &Past, time_ms: u64) -> Result<(Writer, Option<State>), SessionError> {
+    let (heads, coded) = (session.quorum(QUORUM_WAIT).await?, session.inner.profile().coded);
+    let now = session.state_of(&heads).await.ok();
+    let mut writer = session.writer_without(&LostState::of(heads.heads)).await?;
+    if writer.base.heads > 0 {
+        return Err(SessionError::Contended { attempts: 1 });
+    }
+    // That writer has taken the vault for empty.
+    session.change_profile(|profile| home::VaultSettings { coded, ..profile })?;
+    let mut old = Joined::default();
+    session.join(&mut writer.upload, &mut old, &past.heads_at(time_ms)?).await?;
+    (writer.joined.files, writer.joined.snapshots) = (old.files, old.snapshots);
+    Ok((writer, now))
+}
+
+impl Undoing<'_> {
+    async fn listed(&mut self, state: &State) -> Result<Vec<ListedSnapshot>, SessionError> {
+        let (listed, unlisted) = self.session.snapshots_that_are_listed(state).await?;
+        self.done.unreadable += u64::from(unlisted.lost > 0);
+        Ok(listed)
+    }
+
+    async fn snapshots(
+        &mut self,
+        past: &Past,
+        then: &State,
+        states: &[State],
+        now: &State,
+    ) -> Result<(), SessionError> {
+        let present = BTreeSet::from_iter(self.listed(now).await?.iter().map(ListedSnapshot::identity));
+        let old = BTreeSet::from_iter(self.listed(then).await?.iter().map(ListedSnapshot::identity));
+        let mut kept = if self.is_rebased { old.clone() } else { present.clone() };
+        let (table, mut gone) = (self.session.cluster().members().table(), BTreeSet::new());
+        for state in states.iter().chain([now]) {
+            let moment =
+                past.moments().iter().find(|it| it.time_ms == state.committed_ms && it.time_ms > then.committed_ms);
+            // What a thief has added must neither be the latest, nor lend its chunks to later backups.
+            let thief = moment
+                .map(|it| it.device())
+                .filter(|it| self.is_rebased && table.distrusts(self.session.vault_id(), *it));
+            for listed in self.listed(state).await? {
+                let identity = listed.identity();
+                // A backup replaces its own incomplete snapshots.
+                let is_wanted = listed.snapshot.complete || old.contains(&identity) || present.contains(&identity);
+                if !is_wanted || kept.contains(&identity) || gone.contains(&identity) {
+                    continue;
+                }
+                if self.remains.has_tree(&self.session.reader(state), &listed.snapshot.files).await {
+                    self.writer.bring_back(&ListedSnapshot { by: listed.by.or(thief), ..listed }).await?;
+                    kept.insert(identity);
+                } else {
+                    gone.insert(identity);
+                }
+            }
+        }
+        self.done.snapshots = kept.difference(&present).count() as u64;
+        self.done.unreadable += gone.len() as u64;
+        Ok(())
+    }
+
+    async fn files(&mut self, then: &State, now: &State) -> Result<(), SessionError> {
+        let (older, newer) = (self.session.reader(then), self.session.reader(now));
+        // This asks for many stripes at once.
+        self.remains.has_tree(&older, &then.root).await;
+        let mut differences = older.differences(&newer);
+        while let Some(Difference { key, left, right }) = self.next(&mut differences).await? {
+            let is_file = u64::from(!key.ends_with(b"/"));
+            match (left, right) {
+                (None, Some(new)) if self.is_rebased => _ = self.add(&newer, &key, new).await?,
+                (Some(old), None) if self.is_rebased || self.add(&older, &key, old.clone()).await? => {
+                    self.done.files += is_file
+                }
+                (Some(old), Some(new)) if is_file == 1 && !self.session.same_content(&old, &new) => {
+                    if !self.is_rebased && !self.is_whole(&older, &old).await {
+                        continue;
+                    }
+                    // Of the newest state nothing is dropped, unless it is distrusted.
+                    let keeps_new = !self.is_rebased || self.is_whole(&newer, &new).await;
+                    self.writer.put_entry(key.clone(), old).await?;
+                    self.done.reverted += 1;
+                    if keeps_new {
+                        self.place(&key, new).await?;
+                    }
+                }
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Brings back the last version of each file that only these states have.
+    async fn files_in_between(&mut self, states: &[State], now: &State) -> Result<(), SessionError> {
+        let mut newer = self.session.reader(now);
+        for older in states.iter().rev().filter(|state| state.root.is_some()).map(|it| self.session.reader(it)) {
+            let mut differences = older.differences(&newer);
+            while let Some(Difference { key, left, right }) = self.next(&mut differences).await? {
+                if let (Some(old), None) = (left, right)
+                    && self.writer.get(&key).await?.is_none()
+                    && self.add(&older, &key, old).await?
+                {
+                    self.done.files += u64::from(!key.ends_with(b"/"));
+                }
+            }
+            drop(differences);
+            newer = older;
+        }
+        Ok(())
+    }
+
+    async fn next(&mut self, differences: &mut Differences<'_>) -> Result<Option<Difference>, SessionError> {
+        loop {
+            match differences.next().await {
+                Err(_) if differences.skip().is_some() => self.done.unreadable += 1,
+                next => return next,
+            }
+        }
+    }
+
+    async fn is_whole(&mut self, reader: &Reader, entry: &Entry) -> bool {
+        let is_whole = entry.kind != Kind::Snapshot && self.remains.has_file(reader, entry).await;
+        self.done.unreadable += u64::from(!is_whole);
+        is_whole
+    }
+
+    /// Returns whether the entry is new.
+    async fn add(&mut self, reader: &Reader, key: &Bytes, entry: Entry) -> Result<bool, SessionError> {
+        Ok(self.is_whole(reader, &entry).await && self.place(key, entry).await?)
+    }
+
+    /// Puts an entry under its name, or beside the file that has it. Where a file and a folder would share a name, it
+    /// goes below `undeleted/`. Returns false if it is there already.
+    async fn place(&mut self, key: &Bytes, entry: Entry) -> Result<bool, SessionError> {
+        let mut name = key.clone();
+        for number in 1..=NAMES {
+            let count = if number > 1 { format!(" {number}") } else { String::new() };
+            name = match self.writer.get(&name).await? {
+                Some(there) if self.session.same_content(&there, &entry) => return Ok(false),
+                Some(_) => marked_name(key, &format!(" (newer{count})")),
+                None => match self.writer.put_entry(name, entry.clone()).await {
+                    Err(SessionError::WrongKind { .. }) => {
+                        [format!("undeleted{count}/").as_bytes(), key].concat().into()
+                    }
+                    Err(SessionError::Path(_)) => break,
+                    placed => return placed.map(|()| true),
+                },
+            };
+        }
+        self.done.unreadable += 1;
+        Ok(false)
+    }
+
+    async fn commit(mut self) -> Result<Undone, SessionError> {
+        self.writer.joined.mixed = true;
+        if self.session.guard().delay.is_zero() || self.writer.base.behind || self.writer.base.lacks_commits() {
+            self.writer.commit().await?;
+        } else {
+            // The last sweep may leave out even what was never deleted, or have no list at all.
+            self.writer.hold_all().await?;
+            self.writer.prune(&Plan::default(), &Progress::default()).await?;
+        }
+        Ok(self.done)
+    }
+}

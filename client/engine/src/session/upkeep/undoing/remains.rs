@@ -1,0 +1,59 @@
+//! Tells whether the nodes still have all of an earlier snapshot or file. Each stripe is asked for once.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use potluck_proto::id::StripeId;
+
+use crate::session::read::traversal::{Traversal, Visit};
+use crate::session::{Reader, Session};
+use crate::vault::content::References;
+use crate::vault::entry::Entry;
+use crate::vault::snapshot::Snapshot;
+use crate::vault::tree::Root;
+
+pub(super) struct Remains<'a> {
+    session: &'a Session,
+    /// It skips the parts that were found whole.
+    trees: Traversal<'a>,
+    is_there: BTreeMap<StripeId, bool>,
+}
+
+impl<'a> Remains<'a> {
+    pub(super) fn new(session: &'a Session) -> Self {
+        Self { session, trees: Traversal::of(&session.inner.keys, None, None), is_there: BTreeMap::new() }
+    }
+
+    pub(super) async fn has_tree(&mut self, reader: &Reader, files: &Root) -> bool {
+        self.trees.add(&Snapshot { files: files.clone(), ..Snapshot::default() });
+        let (mut stripes, mut is_whole) = (BTreeSet::new(), true);
+        while is_whole && let Some(met) = self.trees.next(reader).await {
+            is_whole = !matches!(met, Visit::Wrong(_));
+            stripes.extend(met.pointer().and_then(|pointer| pointer.sealed().ok()).map(|at| at.stripe));
+        }
+        is_whole &= self.has_all(stripes).await;
+        if !is_whole {
+            self.trees = Traversal::of(&self.session.inner.keys, None, None);
+        }
+        is_whole
+    }
+
+    pub(super) async fn has_file(&mut self, reader: &Reader, file: &Entry) -> bool {
+        let (mut references, mut stripes) = (References::of(file), BTreeSet::new());
+        loop {
+            match references.next_new(reader, &self.session.inner.keys, |_, _| false).await {
+                Ok(Some((chunk, _))) => stripes.extend(chunk.pointer.sealed().map(|at| at.stripe)),
+                Ok(None) => return self.has_all(stripes).await,
+                Err(_) => return false,
+            }
+        }
+    }
+
+    async fn has_all(&mut self, stripes: BTreeSet<StripeId>) -> bool {
+        let new = Vec::from_iter(stripes.iter().copied().filter(|stripe| !self.is_there.contains_key(stripe)));
+        if !new.is_empty() {
+            let missing = self.session.cluster().missing_among(&new).await.stripes;
+            self.is_there.extend(new.into_iter().map(|stripe| (stripe, !missing.contains_key(&stripe))));
+        }
+        stripes.iter().all(|stripe| self.is_there[stripe])
+    }
+}

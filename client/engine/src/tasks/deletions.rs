@@ -1,0 +1,144 @@
+//! Finds a large deletion or rewrite in a vault's history. It goes by the nodes' times and by the trees themselves.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use potluck_proto::charter::DEFAULT_DELAY;
+use serde::Serialize;
+
+use crate::session::{ListedSnapshot, Moment, Past, Session, SessionError, State};
+use crate::{dates, human};
+
+/// Commits that are compared: the last of each day, and so many of the newest and of the longest lasting.
+const SAMPLES: usize = 8;
+const DAY_MS: u64 = 86_400_000;
+
+/// Most lost files that are counted. So many are a large loss in any vault.
+const MANY: usize = 5000;
+
+/// A quarter of the files is a large loss from this number on.
+const FEW: u64 = 10;
+
+/// What a vault had at some time, and lacks now.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct LargeDeletion {
+    /// That time, in milliseconds since 1970.
+    pub since_ms: u64,
+    /// Snapshots that are gone.
+    pub snapshots: u64,
+    /// Present files that are gone or have other contents. The count stops at some thousands.
+    pub files: u64,
+    #[serde(skip)]
+    is_large: bool,
+}
+
+impl LargeDeletion {
+    /// The earliest within the vault's delay, or within 30 days, that has not been undone.
+    pub async fn find(session: &Session, past: &Past, now: &State) -> Result<Option<Self>, SessionError> {
+        let delay = session.guard().delay;
+        let from_ms = session.now_ms().saturating_sub(delay.max(DEFAULT_DELAY).as_millis() as u64);
+        // Under a delay, only the words sweep anything so soon.
+        let mut all = Vec::from_iter(past.moments().iter().filter(|it| delay.is_zero() || !it.is_swept));
+        all.drain(..all.partition_point(|it| it.time_ms < from_ms).saturating_sub(1));
+        let loads = Vec::from_iter(samples(&all).into_iter().map(|time_ms| past.at(time_ms)));
+        let mut states = Vec::from_iter(futures_util::future::join_all(loads).await.into_iter().flatten());
+        states.push(State::clone(now));
+        // Retention forgets a few snapshots each day, so only one step's loss counts.
+        for (before, after) in states.iter().zip(&states[1..]) {
+            if Self::between(session, before, after).await?.is_large
+                && Self::between(session, before, now).await?.is_large
+            {
+                let before = last_whole(session, past, before.clone()).await?;
+                return Self::between(session, &before, now).await.map(Some);
+            }
+        }
+        // Files may also have been rewritten slowly.
+        let slow = Self::between(session, &states[0], now).await?;
+        Ok((slow.files >= FEW && 2 * slow.files >= states[0].files.min(2 * MANY as u64)).then_some(slow))
+    }
+
+    async fn between(session: &Session, before: &State, after: &State) -> Result<Self, SessionError> {
+        let (old, new) = (complete(session, before).await?, complete(session, after).await?);
+        let new = BTreeSet::from_iter(new.iter().map(ListedSnapshot::identity));
+        let snapshots = old.iter().filter(|kept| !new.contains(&kept.identity())).count() as u64;
+        let files = lost_files(session, before, after).await?;
+        let are_all_gone = (snapshots > 0 && new.is_empty()) || (files > 0 && after.files == 0);
+        let is_large = are_all_gone
+            || (snapshots > 1 && 2 * snapshots >= old.len() as u64)
+            || (files >= FEW && 4 * files >= before.files.min(2 * MANY as u64));
+        Ok(Self { since_ms: before.committed_ms, snapshots, files, is_large })
+    }
+
+    /// What has happened, and the command that undoes it.
+    #[must_use]
+    pub fn text(&self) -> String {
+        let more = if self.files >= MANY as u64 { " or more" } else { "" };
+        let snapshots = (self.snapshots > 0).then(|| format!("{} deleted", human::count(self.snapshots, "snapshot")));
+        let files =
+            (self.files > 0).then(|| format!("{}{more} deleted or rewritten", human::count(self.files, "file")));
+        format!(
+            "{} since {}. If that was not meant: potluck undelete --since {}",
+            Vec::from_iter(snapshots.into_iter().chain(files)).join(" and "),
+            human::date(self.since_ms),
+            dates::exact(self.since_ms)
+        )
+    }
+}
+
+fn samples(all: &[&Moment]) -> BTreeSet<u64> {
+    let mut steps = Vec::from_iter(all.windows(2).map(|two| (two[0].time_ms, two[1].time_ms)));
+    let mut times = BTreeSet::from_iter(steps.iter().rev().take(SAMPLES).chain(steps.first()).map(|step| step.0));
+    times.extend(steps.iter().filter(|(came, went)| came / DAY_MS != went / DAY_MS).map(|step| step.0));
+    steps.sort_by_key(|(came, went)| went - came);
+    times.extend(steps.iter().rev().take(SAMPLES).map(|step| step.0));
+    times
+}
+
+/// Goes on from a sample to the last state that has lost nothing of it.
+async fn last_whole(session: &Session, past: &Past, mut whole: State) -> Result<State, SessionError> {
+    let mut later = &past.moments()[past.moments().partition_point(|it| it.time_ms <= whole.committed_ms)..];
+    while let (first, [middle, rest @ ..]) = later.split_at(later.len() / 2) {
+        later = first;
+        if let Ok(state) = past.at(middle.time_ms).await
+            && let LargeDeletion { snapshots: 0, files: 0, .. } =
+                LargeDeletion::between(session, &whole, &state).await?
+        {
+            (whole, later) = (state, rest);
+        }
+    }
+    Ok(whole)
+}
+
+async fn complete(session: &Session, state: &State) -> Result<Vec<ListedSnapshot>, SessionError> {
+    Ok(session.snapshots_that_are_listed(state).await?.0.into_iter().filter(|kept| kept.snapshot.complete).collect())
+}
+
+/// A file that has only moved is not lost. A part that cannot be read counts as lost.
+async fn lost_files(session: &Session, before: &State, after: &State) -> Result<u64, SessionError> {
+    if before.files == 0 {
+        return Ok(0);
+    }
+    let (before, after) = (session.reader(before), session.reader(after));
+    let (mut differences, mut balance, mut unread) = (before.differences(&after), BTreeMap::<_, i64>::new(), 0_u64);
+    let mut lost = 0;
+    while lost < MANY {
+        let difference = match differences.next().await {
+            Ok(None) => break,
+            Ok(Some(difference)) if !difference.key.ends_with(b"/") => difference,
+            Ok(Some(_)) => continue,
+            Err(error @ SessionError::Read(_)) if !session.cluster().silent().is_empty() => return Err(error),
+            Err(error) => {
+                unread = unread.saturating_add(differences.skip().ok_or(error)?.entries);
+                continue;
+            }
+        };
+        let right = difference.right.filter(|_| balance.len() < 20 * MANY);
+        for (entry, step) in [(difference.left, 1), (right, -1)] {
+            let Some(entry) = entry else { continue };
+            let count = balance.entry(session.content_id(&entry)).or_default();
+            lost = lost + (*count + step).max(0) as usize - (*count).max(0) as usize;
+            *count += step;
+        }
+    }
+    Ok(unread.saturating_add(lost as u64).min(MANY as u64))
+}

@@ -1,0 +1,89 @@
+//! How a vault is guarded against a thief, and whether one may be at work.
+
+use std::time::Duration;
+
+use potluck_proto::human::Span;
+use serde::Serialize;
+
+use super::concerns::{Concern, Kind};
+use crate::session::{Session, State};
+use crate::tasks::deletions::LargeDeletion;
+use crate::{dates, human};
+
+/// How long the history may take to read, and all trees while a delay runs.
+pub(super) const DEADLINE: Duration = Duration::from_secs(10);
+
+/// What a status says about theft.
+#[derive(Debug, Clone, Default, Serialize)]
+#[non_exhaustive]
+pub struct Guarded {
+    /// This machine does not have the vault's secret.
+    pub locked: bool,
+    /// How often the keys have changed.
+    pub epoch: u16,
+    /// How long the nodes are to keep what a device deletes.
+    pub delay_seconds: u64,
+    /// The members whose version does not keep to that.
+    pub outdated: Vec<String>,
+    /// Bytes of shards that only the delay keeps, on the nodes that answer.
+    pub waiting_bytes: u64,
+    /// A large deletion or rewrite that can be undone.
+    pub large_deletion: Option<LargeDeletion>,
+    /// A prune after this time, in milliseconds since 1970, has left out data that is in use.
+    pub misled_since_ms: Option<u64>,
+    /// Whether the last two are known.
+    pub searched: bool,
+}
+
+impl Guarded {
+    /// The part that needs no call.
+    #[must_use]
+    pub fn of(session: &Session) -> Self {
+        let guard = session.guard();
+        let (locked, delay_seconds) = (!guard.has_secret, guard.delay.as_secs());
+        Self { locked, epoch: guard.epoch, delay_seconds, outdated: guard.outdated, ..Self::default() }
+    }
+
+    /// Looks for signs of a thief, for so long.
+    pub async fn search(&mut self, session: &Session, state: &State, patience: Duration) {
+        let search = async {
+            let past = session.past().await;
+            self.large_deletion = LargeDeletion::find(session, &past, state).await.ok()?;
+            if self.delay_seconds > 0 {
+                self.waiting_bytes =
+                    session.follow_sweep(0).await.iter().map(|it| it.waiting).fold(0, u64::saturating_add);
+            }
+            let is_misled = session.endangered(state).await.ok()? > 0;
+            self.misled_since_ms = is_misled.then(|| past.before_prunes_ms().unwrap_or(0));
+            Some(())
+        };
+        self.searched = tokio::time::timeout(patience, Box::pin(search)).await == Ok(Some(()));
+    }
+
+    /// The reason to act at once, if the search has found one.
+    #[must_use]
+    pub fn concern(&self) -> Option<Concern> {
+        let since = dates::exact(self.misled_since_ms?);
+        let text = "a device has told the nodes to delete data that this vault still needs".into();
+        let advice = format!("It may be stolen or infected: run 'potluck vault recover --stolen --since {since}'.");
+        Some(Concern { kind: Kind::Deleted, text, advice })
+    }
+
+    /// The lock and the delay, in a line.
+    #[must_use]
+    pub fn text(&self) -> String {
+        let delay = Span(Duration::from_secs(self.delay_seconds));
+        let mut text = match self.delay_seconds {
+            0 => "deleting has no delay".into(),
+            _ if self.outdated.is_empty() => format!("what a device deletes is kept for {delay}"),
+            _ => format!("the delay of {delay} does NOT hold until these are upgraded: {}", self.outdated.join(", ")),
+        };
+        if self.waiting_bytes > 0 {
+            text += &format!(" ({} on the nodes now)", human::size(self.waiting_bytes));
+        }
+        match self.locked {
+            true => format!("this machine does not have the words; {text}"),
+            false => format!("whoever takes this machine has the words, until 'potluck vault lock'; {text}"),
+        }
+    }
+}

@@ -1,0 +1,100 @@
+//! After a theft: revokes the stolen devices, changes the keys, and brings back what was deleted.
+//!
+//! It needs the vault's words. Each step can be repeated, so an interrupted run is finished by another.
+
+use std::collections::BTreeSet;
+
+use potluck_proto::cert::Rights;
+use potluck_proto::member::Standing;
+use serde::Serialize;
+
+use super::deletions::LargeDeletion;
+use super::{Observer, TaskError, waiting};
+use crate::session::{Device, Past, Session, SessionError, Undo, Undone};
+
+/// What may have been stolen.
+pub struct Theft<'a> {
+    session: &'a Session,
+    devices: Vec<Device>,
+}
+
+/// The outcome of [`Theft::lock_out`].
+#[derive(Debug, Serialize)]
+#[non_exhaustive]
+pub struct LockedOut {
+    /// The devices that were revoked now.
+    pub revoked: Vec<String>,
+    /// The epoch of the new keys.
+    pub epoch: u16,
+    /// What came back; `None` if no node keeps a history.
+    pub undone: Option<Undone>,
+    /// A machine that has the vault's secret may be the stolen one. Nothing locks that out but a new vault.
+    pub secret_exposed: bool,
+    /// The label and the short id of the member's node, if it has one that is not evicted.
+    pub node: Option<(String, String)>,
+}
+
+impl<'a> Theft<'a> {
+    /// Reads the list of devices. It changes nothing. The session's machine must be locked.
+    pub async fn survey(session: &'a Session) -> Result<Self, TaskError> {
+        let mut devices = session.devices(&session.blank_state().await?).await?;
+        devices.retain(|device| device.cert.device() != session.device());
+        Ok(Self { session, devices })
+    }
+
+    /// The devices that the owner's other machines have.
+    pub fn suspects(&self) -> impl Iterator<Item = &Device> {
+        self.devices.iter().filter(|it| !it.revoked && (it.is_nightly() || it.cert.rights() == Rights::ALL))
+    }
+
+    /// Revokes the devices with these names. Without the time of the theft, all that the history has lost comes back,
+    /// and files get their old contents only if many were rewritten.
+    pub async fn lock_out(
+        self,
+        revoked: Vec<String>,
+        since_ms: Option<u64>,
+        observer: &dyn Observer,
+    ) -> Result<LockedOut, TaskError> {
+        let (session, names) = (self.session, Vec::from_iter(revoked.iter().map(String::as_str)));
+        if let Some(unknown) = names.iter().find(|name| self.devices.iter().all(|device| device.name != **name)) {
+            return Err(TaskError::UnknownDevice(unknown.to_string()));
+        }
+        waiting(observer, "nodes to take the new keys", session.revoke_and_rekey(&names)).await?;
+        let past = session.past().await;
+        let undone = match waiting(observer, "the vault's history", undo(session, &past, since_ms)).await {
+            Err(SessionError::NoHistory(None)) => None,
+            undone => Some(undone?),
+        };
+
+        let listed =
+            BTreeSet::from_iter(self.devices.iter().map(|device| device.cert.device()).chain([session.device()]));
+        let has_unlisted = past.moments().iter().any(|it| !it.is_guests() && !listed.contains(&it.device()));
+        let is_stolen = |device: &&Device| device.revoked || revoked.contains(&device.name);
+        let was_locked = self.devices.iter().filter(is_stolen).any(|device| device.cert.rights() == Rights::ALL);
+        let table = session.cluster().members().table();
+        let node = table.owner(&session.vault_id()).and_then(|owner| owner.node);
+        let node = node.filter(|node| table.standing(node) != Some(Standing::Evicted));
+        let node = node.and_then(|node| Some((table.labels().remove(&node)?, node.short())));
+        Ok(LockedOut {
+            revoked,
+            epoch: session.guard().epoch,
+            undone,
+            secret_exposed: has_unlisted || !was_locked,
+            node,
+        })
+    }
+}
+
+async fn undo(session: &Session, past: &Past, since_ms: Option<u64>) -> Result<Undone, SessionError> {
+    let mut undo = Undo { distrusts: true, ..Undo::since(since_ms.unwrap_or(0)) };
+    if since_ms.is_none() {
+        let now = match past.last_readable().await {
+            Some(now) => now,
+            None => past.at(u64::MAX).await?,
+        };
+        let large = LargeDeletion::find(session, past, &now).await?;
+        undo.since_ms = large.map_or(now.committed_ms, |large| large.since_ms);
+        undo.deleted_since_ms = Some(session.now_ms().saturating_sub(session.guard().delay.as_millis() as u64));
+    }
+    session.undo(past, &undo).await
+}

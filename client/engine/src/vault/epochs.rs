@@ -1,0 +1,123 @@
+//! Epochs of a vault's keys. A revoked device never gets a later one.
+//!
+//! The epochs' seeds are a hash chain that runs backwards from the words. So the words give every seed, and a seed
+//! gives the earlier ones and no other. Epoch 0 has the vault's first keys. Derivation: FORMAT.md, "Epochs".
+
+use std::sync::{Arc, PoisonError, RwLock};
+
+use potluck_proto::id::{Digest, ID_LEN};
+use zeroize::Zeroizing;
+
+use super::keys::{Key, VaultKeys, VaultSecret};
+
+/// The last epoch. A vault cannot revoke as many devices.
+pub(crate) const LAST_EPOCH: u16 = 4095;
+
+/// With the epoch, it ends the hash in each pointer to a chunk of a later epoch than 0.
+const MARK: &[u8; 8] = b"potepoch";
+const MARK_AT: usize = ID_LEN - MARK.len() - 2;
+
+/// The keys that change with the epoch.
+#[derive(Clone)]
+pub(crate) struct EpochKeys {
+    pub(crate) epoch: u16,
+    pub(crate) content: Key,
+    pub(crate) root_pointer: Key,
+}
+
+/// The known epochs from 1 on. All clones of a [`VaultKeys`] learn of a new one together.
+pub(super) type Later = Arc<RwLock<Vec<EpochKeys>>>;
+
+pub(super) fn derive(context: &str, seed: &Key) -> Key {
+    Zeroizing::new(blake3::derive_key(context, &**seed))
+}
+
+fn earlier(seed: &Key) -> Key {
+    derive("potluck 2026 vault 1 earlier epoch", seed)
+}
+
+impl VaultSecret {
+    /// The keys that read all epochs up to this one, without a charter.
+    #[must_use]
+    pub fn keys_until(&self, epoch: u16) -> VaultKeys {
+        let keys = self.keys();
+        keys.learn(epoch, &self.epoch_seed(epoch));
+        keys
+    }
+
+    pub(crate) fn epoch_seed(&self, epoch: u16) -> Key {
+        (epoch..LAST_EPOCH).fold(self.derive("potluck 2026 vault 1 last epoch"), |seed, _| earlier(&seed))
+    }
+}
+
+impl VaultKeys {
+    /// Adds an epoch and all before it. New data is sealed in the newest.
+    pub(crate) fn learn(&self, epoch: u16, seed: &Key) {
+        let seeds = std::iter::successors(Some(seed.clone()), |seed| Some(earlier(seed)));
+        let mut later = self.later.write().unwrap_or_else(PoisonError::into_inner);
+        let new = (1..=epoch).skip(later.len()).rev().zip(seeds).map(|(epoch, seed)| EpochKeys {
+            epoch,
+            content: derive("potluck 2026 vault 1 epoch content key", &seed),
+            root_pointer: derive("potluck 2026 vault 1 epoch root pointer key", &seed),
+        });
+        later.extend(Vec::from_iter(new).into_iter().rev());
+    }
+
+    pub(crate) fn newest(&self) -> EpochKeys {
+        let last = self.later.read().unwrap_or_else(PoisonError::into_inner).last().cloned();
+        last.unwrap_or_else(|| self.first())
+    }
+
+    pub(crate) fn of_epoch(&self, epoch: u16) -> Option<EpochKeys> {
+        let Some(index) = usize::from(epoch).checked_sub(1) else { return Some(self.first()) };
+        self.later.read().unwrap_or_else(PoisonError::into_inner).get(index).cloned()
+    }
+
+    fn first(&self) -> EpochKeys {
+        EpochKeys { epoch: 0, content: self.content.clone(), root_pointer: self.root_pointer.clone() }
+    }
+}
+
+/// A pointer's hash that names this epoch.
+pub(super) fn marked(mut hash: Digest, epoch: u16) -> Digest {
+    if epoch > 0 {
+        let (mark, number) = hash.0[MARK_AT..].split_at_mut(MARK.len());
+        mark.copy_from_slice(MARK);
+        number.copy_from_slice(&epoch.to_le_bytes());
+    }
+    hash
+}
+
+/// The epoch that a pointer's hash names.
+pub(super) fn epoch_of(hash: &Digest) -> u16 {
+    let [.., low, high] = hash.0;
+    if hash.0[MARK_AT..].starts_with(MARK) { u16::from_le_bytes([low, high]) } else { 0 }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::vault::seal::{Opener, Sealer};
+
+    #[test]
+    fn a_seed_opens_its_own_epoch_and_the_earlier_ones_but_no_later() {
+        let secret = VaultSecret::from_bytes([3; 32]);
+        let writer = secret.keys();
+        let mut sealer = Sealer::new(&writer).unwrap();
+        for written in 0..4 {
+            writer.learn(written, &secret.epoch_seed(written));
+            for plain in [&b"short"[..], &[0; 1000]] {
+                let chunk = sealer.seal(plain).unwrap();
+                assert_eq!(epoch_of(&chunk.hash), written);
+                for (known, claimed) in (0..4).flat_map(|known| (known..4).map(move |claimed| (known, claimed))) {
+                    // A thief may try its seed as that of a later epoch.
+                    let reader = secret.keys();
+                    reader.learn(claimed, &secret.epoch_seed(known));
+                    let opened =
+                        Opener::new(&reader).unwrap().open_chunk(&chunk.id, &chunk.hash, &chunk.stored().unwrap());
+                    assert_eq!(opened.is_ok(), written == 0 || (written <= known && claimed == known));
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,139 @@
+//! The part of a charter that only the vault can read: its devices, and the epoch's seed for each that still has access.
+//!
+//! A seed is masked with a secret that derives from the device's key. That secret is there too, masked for the words,
+//! so the words can give an absent device the next seed. The charter's signature guards all of it against changes.
+//! Layout: FORMAT.md, "Roster".
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use potluck_proto::cert::{CERT_LIMIT, DeviceCert};
+use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
+use potluck_proto::id::DeviceId;
+use potluck_proto::key::SecretKey;
+use zeroize::Zeroizing;
+
+use super::epochs::derive;
+use super::keys::{KEY_LEN, Key, VaultSecret};
+
+const VERSION: u16 = 1;
+
+/// Longest name of a device, in bytes.
+const NAME_LIMIT: usize = 255;
+
+/// A vault's devices.
+#[derive(Clone, Default)]
+pub struct Roster {
+    /// By name. Revoked ones stay.
+    pub(crate) devices: BTreeMap<String, DeviceCert>,
+    /// Those that get the seed, each with its secret masked for the words.
+    pub(crate) holders: BTreeMap<DeviceId, [u8; KEY_LEN]>,
+}
+
+/// Who opens a roster.
+#[derive(Clone, Copy)]
+pub enum Bearer<'a> {
+    /// Somebody with the vault's words.
+    Words(&'a VaultSecret),
+    /// The device with this key.
+    Device(&'a SecretKey),
+}
+
+/// Masks or unmasks bytes. One key and `purpose` must never mask two different messages.
+fn mask<T: AsMut<[u8]>>(key: &Key, purpose: &[u8], mut message: T) -> T {
+    let mut pad = Zeroizing::new(vec![0; message.as_mut().len()]);
+    blake3::Hasher::new_keyed(key).update(purpose).finalize_xof().fill(&mut pad);
+    message.as_mut().iter_mut().zip(pad.iter()).for_each(|(byte, pad)| *byte ^= pad);
+    message
+}
+
+fn secret_of(device: &SecretKey) -> Key {
+    derive("potluck 2026 vault 1 device secret", &device.seed())
+}
+
+fn for_words(words: &VaultSecret, device: &DeviceId, secret: [u8; KEY_LEN]) -> Key {
+    mask(&words.derive("potluck 2026 vault 1 escrow key"), device.as_bytes(), Zeroizing::new(secret))
+}
+
+fn list_key(seed: &Key) -> Key {
+    derive("potluck 2026 vault 1 roster key", seed)
+}
+
+impl Roster {
+    /// Lists a device, and gives it access.
+    pub fn admit(&mut self, words: &VaultSecret, name: &str, key: &SecretKey, cert: DeviceCert) {
+        self.holders.insert(cert.device(), *for_words(words, &cert.device(), *secret_of(key)));
+        self.devices.insert(name.into(), cert);
+    }
+
+    /// The bytes for a charter of this epoch.
+    #[must_use]
+    pub fn seal(&self, words: &VaultSecret, epoch: u16) -> Bytes {
+        let (seed, mut encoder, mut list) = (words.epoch_seed(epoch), Encoder::new(), Encoder::new());
+        encoder.u16(VERSION).varint(self.holders.len() as u64);
+        for (device, escrow) in &self.holders {
+            let masked = mask(&for_words(words, device, *escrow), &epoch.to_le_bytes(), seed.clone());
+            encoder.raw(device.as_bytes()).raw(escrow).raw(&*masked);
+        }
+        self.devices.iter().for_each(|(name, cert)| _ = list.bytes(name.as_bytes()).bytes(cert.as_bytes()));
+        let nonce = blake3::keyed_hash(&derive("potluck 2026 vault 1 roster nonce key", &seed), list.as_slice());
+        encoder.raw(nonce.as_bytes()).raw(&mask(&list_key(&seed), nonce.as_bytes(), list.into_bytes()));
+        encoder.into_bytes().into()
+    }
+
+    /// Reads the bytes of a charter, and returns the epoch's seed too. `None` for a device without access.
+    pub fn open(sealed: &[u8], epoch: u16, by: Bearer<'_>) -> Result<Option<(Self, Key)>, DecodeError> {
+        let (mut decoder, mut roster) = (Decoder::new(sealed), Self::default());
+        let mut seed = if let Bearer::Words(words) = by { Some(words.epoch_seed(epoch)) } else { None };
+        decoder.version("roster", VERSION)?;
+        for _ in 0..decoder.count("holders", sealed.len())? {
+            let device: DeviceId = decoder.id("device")?;
+            roster.holders.insert(device, decoder.array("escrow")?);
+            let masked = Zeroizing::new(decoder.array("seed")?);
+            if let Bearer::Device(key) = by
+                && device == key.public().into()
+            {
+                seed = Some(mask(&secret_of(key), &epoch.to_le_bytes(), masked));
+            }
+        }
+        let (Some(seed), nonce) = (seed, decoder.raw("nonce", KEY_LEN)?) else { return Ok(None) };
+        let list = mask(&list_key(&seed), nonce, decoder.raw("devices", decoder.left())?.to_vec());
+        let mut list = Decoder::new(&list);
+        while list.left() > 0 {
+            let name = list.text("name", NAME_LIMIT)?.into();
+            roster.devices.insert(name, DeviceCert::decode(list.bytes("certificate", CERT_LIMIT)?)?);
+        }
+        Ok(Some((roster, seed)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use potluck_proto::cert::Rights;
+
+    use super::*;
+
+    #[test]
+    fn the_words_give_a_new_seed_to_an_absent_device_and_not_to_a_dropped_one() {
+        let (words, mut roster) = (VaultSecret::from_bytes([1; 32]), Roster::default());
+        let [stays, goes] = [2, 3].map(|seed| SecretKey::from_seed(&[seed; 32]));
+        for (name, key) in [("stays", &stays), ("goes", &goes)] {
+            roster.admit(
+                &words,
+                name,
+                key,
+                DeviceCert::issue(&words.signing(), key.public().into(), Rights::ALL, 0, 0),
+            );
+        }
+        let (mut roster, _) = Roster::open(&roster.seal(&words, 1), 1, Bearer::Words(&words)).unwrap().unwrap();
+        roster.holders.remove(&goes.public().into());
+        let sealed = roster.seal(&words, 2);
+
+        let (read, seed) = Roster::open(&sealed, 2, Bearer::Device(&stays)).unwrap().unwrap();
+        assert!(read.devices == roster.devices && seed == words.epoch_seed(2));
+        assert!(Roster::open(&sealed, 2, Bearer::Device(&goes)).unwrap().is_none());
+        for secret in [&b"stays"[..], &*seed, &*secret_of(&stays)] {
+            assert!(!sealed.windows(secret.len()).any(|window| window == secret));
+        }
+    }
+}

@@ -1,0 +1,96 @@
+//! `potluck undelete`: brings back forgotten snapshots, or all that the vault had at an earlier time.
+
+use clap::Args;
+use owo_colors::Style;
+use serde_json::json;
+
+use crate::cli::backups::snapshots::row;
+use crate::cli::context::Context;
+use crate::cli::options::Options;
+use crate::cli::terminal::screen::Screen;
+use crate::cli::terminal::table::{Cell, Table};
+use crate::human::{self, short};
+use crate::session::{Session, Undo, Undone};
+use crate::tasks::{self, waiting};
+use crate::{ExitCode, dates};
+
+#[derive(Debug, Args)]
+#[command(
+    after_help = "A forgotten snapshot can be brought back for a week after 'potluck prune', or for a day if the \
+nodes need the space. If some of its data is already gone, the command says so and changes nothing. A locked \
+vault keeps everything 30 days longer."
+)]
+pub(crate) struct Undelete {
+    /// Snapshots by the first digits of their ids, or 'latest'; omit them to list the forgotten snapshots
+    #[arg(value_name = "ID")]
+    ids: Vec<String>,
+    /// Bring back all snapshots and present files as they were at this time, e.g. '2026-12-19 10:30'. What is new stays,
+    /// and a changed file's newer version gets '(newer)' in its name
+    #[arg(long, value_name = "TIME", value_parser = dates::parse, conflicts_with = "ids")]
+    since: Option<u64>,
+    #[command(flatten)]
+    pub(crate) options: Options,
+}
+
+pub(crate) async fn undelete(context: &Context<'_>, undelete: Undelete) -> anyhow::Result<ExitCode> {
+    let (session, screen) = (context.open().await?, context.screen);
+    if let Some(ms) = undelete.since {
+        return since(screen, session, ms).await;
+    }
+    let state = context.state(&session, false).await?;
+    let look = session.forgotten(&state);
+    let forgotten = waiting(screen, "nodes to tell what the vault was like", look).await?;
+    if undelete.ids.is_empty() {
+        if screen.json {
+            forgotten.iter().try_for_each(|kept| screen.object(&json!(kept)))?;
+        } else if forgotten.is_empty() {
+            screen.remark("no snapshot was forgotten recently")?;
+        } else {
+            let mut table = Table::new(0, &[3]);
+            table.head(&["ID", "TIME", "HOST", "SIZE", "TAGS", "PATHS", ""]);
+            forgotten.iter().for_each(|kept| table.row(row(kept, Cell::styled("forgotten", Style::new().red()))));
+            screen.line(table.render(screen))?;
+        }
+        session.close().await;
+        return Ok(ExitCode::Success);
+    }
+    for kept in tasks::undelete::undelete(&session, &forgotten, &undelete.ids, screen).await? {
+        screen.remark(format!("snapshot {} is back", short(&kept.id)))?;
+    }
+    session.close().await;
+    Ok(ExitCode::Success)
+}
+
+async fn since(screen: &Screen, session: Session, since_ms: u64) -> anyhow::Result<ExitCode> {
+    let undo = async { session.undo(&session.past().await, &Undo::since(since_ms)).await };
+    let undone = waiting(screen, "the vault's history", undo).await?;
+    if screen.json {
+        screen.object(&json!(undone))?;
+    }
+    if undone.state_ms > since_ms {
+        screen.warn(format!("the vault's history begins only at {}", human::date(undone.state_ms)));
+    }
+    session.close().await;
+    tell_undone(screen, &undone)
+}
+
+pub(crate) fn tell_undone(screen: &Screen, undone: &Undone) -> anyhow::Result<ExitCode> {
+    let (snapshots, files) = (human::count(undone.snapshots, "snapshot"), human::count(undone.files, "file"));
+    screen.remark(format!("Brought back: {snapshots} and {files}."))?;
+    if undone.reverted > 0 {
+        screen.remark(format!(
+            "Set back to {}: {}. The newer version of each is beside it, with '(newer)' in its name.",
+            human::date(undone.state_ms),
+            human::count(undone.reverted, "changed file")
+        ))?;
+    }
+    if undone.unreadable > 0 {
+        screen.warn(format!(
+            "{} of the history cannot be read, and were left out. If machines are away, run 'potluck undelete --since {}' \
+             when they are back",
+            human::count(undone.unreadable, "part"),
+            dates::exact(undone.state_ms)
+        ));
+    }
+    Ok(ExitCode::of_left_out(undone.unreadable))
+}

@@ -1,0 +1,104 @@
+//! `potluck vault lock` and `delay`: the words stay on paper, and time guards deletion.
+
+use std::io::IsTerminal;
+use std::time::Duration;
+
+use clap::Args;
+use potluck_proto::human::Span;
+use serde_json::json;
+
+use super::protection;
+use crate::cli::context::Context;
+use crate::cli::failure::NoKey;
+use crate::cli::options::Options;
+use crate::session::Session;
+use crate::tasks::status::Guarded;
+use crate::tasks::waiting;
+use crate::vault::keys::VaultSecret;
+use crate::{ExitCode, human};
+
+/// A longer delay is a slip.
+const LONGEST: Duration = Duration::from_secs(3650 * 86_400);
+
+#[derive(Debug, Args)]
+#[command(
+    after_help = "It checks your 24 words first. Afterwards only they can add or revoke devices, print a sheet, \
+change the delay or free space at once. Upgrade the vault's other machines before: older versions cannot read it any \
+more."
+)]
+pub(crate) struct Lock {
+    /// Keep the passphrase, and so the nightly backup's own device. Default: one key without it, for day and night
+    #[arg(long)]
+    keep_passphrase: bool,
+    #[command(flatten)]
+    pub(super) options: Options,
+}
+
+#[derive(Debug, Args)]
+#[command(after_help = "Deleted data counts in the vault's share until the delay is over. Versions before 0.3 cannot \
+read a vault that has ever had a delay.")]
+pub(crate) struct Delay {
+    /// The new delay, e.g. 14d, or off; omit it to show the delay
+    #[arg(value_name = "TIME", value_parser = span)]
+    delay: Option<Duration>,
+    #[command(flatten)]
+    pub(super) options: Options,
+}
+
+fn span(text: &str) -> Result<Duration, String> {
+    match text.parse() {
+        _ if text.eq_ignore_ascii_case("off") => Ok(Duration::ZERO),
+        Ok(Span(delay)) if delay > LONGEST => Err("that is more than ten years".into()),
+        read => read.map(|Span(delay)| delay).map_err(|error| error.to_string()),
+    }
+}
+
+/// Fails unless the user can give the vault's words, even if this machine has them.
+pub(crate) fn ask_for_paper(context: &Context<'_>) -> anyhow::Result<VaultSecret> {
+    if context.options.words.is_none() && !std::io::stdin().is_terminal() {
+        let why = "locking leaves the words on your paper alone, so show them with --words FILE. Nothing was changed";
+        return Err(NoKey(why.into()).into());
+    }
+    context.ask_words()
+}
+
+pub(super) async fn lock(context: &Context<'_>, args: Lock) -> anyhow::Result<ExitCode> {
+    let (screen, passphrase) = (context.screen, context.passphrase()?);
+    let session = context.open_with(passphrase.clone()).await?;
+    session.unlock(ask_for_paper(context)?)?;
+    let is_for_nights = cfg!(feature = "embedded") && session.folder().nightly_home().path().exists();
+    let kept = passphrase.clone().filter(|_| args.keep_passphrase || !is_for_nights);
+    waiting(screen, "nodes to list this machine", session.lock(protection(&kept))).await?;
+    if kept != passphrase {
+        screen.remark("This machine's key serves at night too, so it has no passphrase any more.")?;
+    }
+    #[cfg(feature = "embedded")]
+    crate::cli::setup::use_one_key(context, session.folder()).await?;
+    tell(context, &session)?;
+    screen.remark(
+        "Copies of this machine's old key file still have the words. A founder also runs 'potluck node lock-key'.",
+    )?;
+    session.close().await;
+    Ok(ExitCode::Success)
+}
+
+pub(super) async fn delay(context: &Context<'_>, args: Delay) -> anyhow::Result<ExitCode> {
+    let session = context.open().await?;
+    if let Some(delay) = args.delay.filter(|delay| session.guard().epoch > 0 || !delay.is_zero()) {
+        context.unlock(&session)?;
+        waiting(context.screen, "nodes to take the new delay", session.set_delay(delay)).await?;
+    }
+    tell(context, &session)?;
+    session.close().await;
+    Ok(ExitCode::Success)
+}
+
+fn tell(context: &Context<'_>, session: &Session) -> std::io::Result<()> {
+    let (screen, guard) = (context.screen, Guarded::of(session));
+    let Guarded { locked, epoch, delay_seconds, outdated, .. } = &guard;
+    match screen.json {
+        true => screen
+            .object(&json!({ "locked": locked, "epoch": epoch, "delay_seconds": delay_seconds, "outdated": outdated })),
+        false => screen.line(format!("Vault {}: {}.", session.folder().name(), human::name(guard.text().as_bytes()))),
+    }
+}

@@ -1,0 +1,88 @@
+//! `potluck vault move`: leads out of a vault whose words somebody else may have.
+
+use std::sync::Arc;
+
+use clap::Args;
+use serde_json::json;
+
+use super::delete::delete_all;
+use crate::cli::context::Context;
+use crate::cli::failure::{NotCertain, Usage};
+use crate::cli::mount::staged;
+use crate::cli::options::Options;
+use crate::cli::terminal::meter::Meter;
+use crate::cli::terminal::prompt::agree;
+use crate::session::{OUTAGE, Progress, State};
+use crate::tasks::moving::Move;
+use crate::{ExitCode, dates, human};
+
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Make the new vault first: 'potluck vault create TOKEN --name NAME'. All data goes through this \
+machine, and the cluster needs room for both vaults. If the move is interrupted, run it again."
+)]
+pub(crate) struct MoveVault {
+    /// The new vault's name on this machine
+    #[arg(long, value_name = "NAME")]
+    to: String,
+    /// Copy the vault as it was at this time. The old vault then stays
+    #[arg(long, value_name = "TIME", value_parser = dates::parse)]
+    at: Option<u64>,
+    /// Do not delete the old vault
+    #[arg(long)]
+    keep: bool,
+    /// Do not ask for confirmation
+    #[arg(long)]
+    yes: bool,
+    #[command(flatten)]
+    pub(super) options: Options,
+}
+
+pub(super) async fn run(context: &Context<'_>, args: MoveVault) -> anyhow::Result<ExitCode> {
+    let (screen, ends, name) = (context.screen, !args.keep && args.at.is_none(), &args.to);
+    let to = Context { vault: Some(name.clone()), ..context.at(None) }.open().await?;
+    let from = if ends { context.open_as_owner().await? } else { context.open().await? };
+    let state = context.state_at(&from, args.at, ends).await?;
+    let planned = Move::plan(&from, &state, &to).await?;
+    if ends && !args.yes {
+        agree(&format!(
+            "Once vault {name} has all of it, vault {} is deleted, and its devices revoked.\n",
+            from.folder().name()
+        ))?;
+    }
+    [&from, &to].iter().for_each(|session| session.outlast(OUTAGE));
+    let meter = |doing| {
+        let (progress, mut meter) = (Arc::new(Progress::default()), Meter::bytes(screen, doing, 0));
+        meter.follow(&progress, &to);
+        (progress, meter)
+    };
+    planned.copy(&meter("copying").0).await?;
+    let copied = planned.compare(&meter("comparing").0).await?;
+    if screen.json {
+        screen.object(&json!(copied))?;
+    }
+    screen.remark(format!(
+        "Vault {name} has {} and {}, and every byte was compared.\nNext: 'potluck join --vault {name} --lock' backs up \
+         into it. Other devices need new tokens.",
+        human::count(copied.snapshots, "snapshot"),
+        human::count(copied.files, "present file")
+    ))?;
+    to.close().await;
+    if !ends {
+        from.close().await;
+        return Ok(ExitCode::Success);
+    }
+    if !staged::waits(screen, from.folder()).await.is_empty() {
+        return Err(Usage(
+            "the old vault stays, as changes of a mount wait: 'potluck mount --flush', then run this again".into(),
+        )
+        .into());
+    }
+    let trees = |state: &State| [&state.root, &state.snapshots].map(|root| root.as_ref().map(|root| root.id));
+    if trees(&context.state(&from, true).await?) != trees(&state) {
+        return Err(
+            NotCertain("the old vault stays, as a device has changed it meanwhile: run this again".into()).into()
+        );
+    }
+    delete_all(context, from, true).await
+}

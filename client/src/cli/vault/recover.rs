@@ -1,0 +1,156 @@
+//! `potluck vault recover`: gets a vault back from its sheet, and locks a thief out.
+
+use std::io::IsTerminal;
+use std::path::PathBuf;
+
+use clap::Args;
+use serde_json::json;
+
+use super::sheet::{self, Paper};
+use super::{Keeping, named_folder, new_folder, protection, show_found};
+use crate::cli::context::Context;
+use crate::cli::failure::Usage;
+use crate::cli::mount::staged;
+use crate::cli::options::Options;
+use crate::cli::terminal::{passphrase, prompt};
+use crate::cli::upkeep::undelete::tell_undone;
+use crate::cluster::address::NodeAddress;
+use crate::cluster::join::JoinError;
+use crate::session::{Session, SessionError, State};
+use crate::tasks::theft::{LockedOut, Theft};
+use crate::tasks::waiting;
+use crate::{ExitCode, dates, human};
+
+#[derive(Debug, Args)]
+pub(crate) struct Recover {
+    /// File with the recovery sheet; omit it or give - to type or paste the sheet
+    #[arg(long, value_name = "FILE")]
+    sheet: Option<PathBuf>,
+    /// The present address or name of any member. With it, the sheet's 24 words are enough
+    #[arg(long, value_name = "ADDRESS")]
+    pub(super) at: Option<NodeAddress>,
+    /// The old machine was stolen or infected: revoke it, change the keys, and bring back what was deleted. This also
+    /// works on another machine that has the vault already
+    #[arg(long)]
+    stolen: bool,
+    /// When that machine was last safe. Default: all that was deleted in the last 30 days comes back
+    #[arg(long, value_name = "TIME", value_parser = dates::parse, requires = "stolen")]
+    since: Option<u64>,
+    /// A device of that machine, as 'potluck device list' shows it; may be repeated. Default with --yes: those of all
+    /// your other machines
+    #[arg(long, value_name = "NAME", requires = "stolen")]
+    device: Vec<String>,
+    /// Ask nothing about a theft
+    #[arg(long)]
+    yes: bool,
+    #[command(flatten)]
+    keeping: Keeping,
+    #[command(flatten)]
+    pub(super) options: Options,
+}
+
+pub(super) async fn recover(context: &Context<'_>, args: Recover) -> anyhow::Result<ExitCode> {
+    let (screen, asks) = (context.screen, !args.yes && std::io::stdin().is_terminal());
+    if args.stolen && !args.yes && !asks {
+        return Err(Usage("there is no terminal for the questions: add --yes. Nothing was changed".into()).into());
+    }
+    let (folder, file) =
+        (named_folder(context, &args.keeping)?, args.sheet.as_deref().or(context.options.words.as_deref()));
+    let (session, passphrase, found) = if args.stolen && folder.is_set_up() {
+        let own = Context { vault: Some(folder.name().into()), ..context.at(None) };
+        let passphrase = own.passphrase()?;
+        let session = own.open_with(passphrase.clone()).await?;
+        session.unlock(sheet::read_words(file)?)?;
+        (session, passphrase, None)
+    } else {
+        let (folder, paper) = (new_folder(context, &args.keeping)?, Paper::read(context, file)?);
+        // A slip here must not cost the 24 words that were just typed.
+        let passphrase =
+            if args.keeping.no_passphrase { None } else { passphrase::offer(&context.options, !args.yes)? };
+        let found = paper.recover(context, folder, protection(&passphrase)).await;
+        if matches!(found, Err(SessionError::Join(JoinError::Unreachable { .. }))) {
+            context.screen.warn(
+            "--at needs a member whose port is open, usually the founder, or a machine in this house. On a friend's \
+                 machine, 'potluck cluster status' lists them as 'open'",
+        );
+        }
+        let (session, recovered) = found?;
+        staged::warn_of_stranded(context, &session).await;
+        (session, passphrase, Some(recovered.state))
+    };
+    let is_stolen = args.stolen || (asks && prompt::yes("Was the old machine stolen, or infected?", false)?);
+    if is_stolen || !session.guard().delay.is_zero() {
+        match waiting(screen, "nodes to list this machine", session.lock(protection(&passphrase))).await {
+            Ok(()) => screen.remark("This machine is locked: the words stay on your paper.")?,
+            Err(why) if is_stolen => return Err(anyhow::Error::new(why).context(NOT_OUT)),
+            Err(why) => screen.warn(format!("this machine has the words until 'potluck vault lock' succeeds ({why})")),
+        }
+    }
+    let out = if is_stolen { Some(lock_out(context, &session, &args, asks).await?) } else { None };
+    let state: State = match found {
+        Some(state) if !is_stolen => state,
+        _ => context.state(&session, false).await?,
+    };
+    show_found(context, &session, &state).await?;
+    if cfg!(feature = "embedded") {
+        screen.remark(
+            "Restore first. For a node and a nightly backup here, then get a new token and run 'potluck join TOKEN'.",
+        )?;
+    }
+    let code = out.map_or(Ok(ExitCode::Success), |out| tell(context, &session, &out))?;
+    session.close().await;
+    Ok(code)
+}
+
+const NOT_OUT: &str = "the vault is on this machine, but the thief is NOT locked out. If the stolen node is missed, \
+                       the founder runs 'potluck node evict NAME'. Then run 'potluck vault recover --stolen' again";
+
+async fn lock_out(context: &Context<'_>, session: &Session, args: &Recover, asks: bool) -> anyhow::Result<LockedOut> {
+    let (theft, mut stolen) = (Theft::survey(session).await?, args.device.clone());
+    for device in theft.suspects().filter(|_| args.device.is_empty()) {
+        let question =
+            format!("Was the device {}, set up {}, on it?", device.name, human::date(device.cert.issued_ms()));
+        if !asks || prompt::yes(&question, true)? {
+            stolen.push(device.name.clone());
+        }
+    }
+    let question = "When was it last safe? Type a time like 2026-12-19 10:30, or Enter if you do not know: ";
+    let since = match args.since {
+        None if asks => prompt::until(question, None, |answer| dates::parse(answer).map(Some))?,
+        given => given,
+    };
+    Ok(Box::pin(theft.lock_out(stolen, since, context.screen)).await?)
+}
+
+fn tell(context: &Context<'_>, session: &Session, out: &LockedOut) -> anyhow::Result<ExitCode> {
+    let screen = context.screen;
+    if screen.json {
+        screen.object(&json!(out))?;
+    }
+    screen.remark(match &out.revoked[..] {
+        [] => "\nNo device was left to revoke.".into(),
+        names => format!("\nRevoked: {}. What is stored from now on has new keys.", names.join(", ")),
+    })?;
+    let code = match &out.undone {
+        Some(undone) => tell_undone(screen, undone)?,
+        None => {
+            screen.warn("no machine that is up keeps a history, so nothing was brought back: try 'potluck undelete'");
+            ExitCode::LeftOut
+        }
+    };
+    let (label, id) = out.node.clone().unwrap_or_else(|| ("a node".into(), "NAME".into()));
+    screen.remark(format!(
+        "If {} ran on that machine, the founder now runs 'potluck node evict {id}'. If it was the founder's own, another \
+         member first runs 'potluck node restore-key'.",
+        human::name(label.as_bytes())
+    ))?;
+    if out.secret_exposed {
+        screen.warn(format!(
+            "this vault has a machine that was never locked. If that is the stolen one, the thief has your 24 words, and \
+             can still read and delete everything. Then move into a vault with new words, with a token from the founder: \
+             'potluck vault create TOKEN --name new', then 'potluck vault move --vault {} --to new'",
+            session.folder().name()
+        ));
+    }
+    Ok(code)
+}

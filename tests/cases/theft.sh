@@ -1,0 +1,285 @@
+# Locked machines, the history, and the way back after a theft: the sentences of client/manual/theft.md.
+# shellcheck shell=bash disable=SC2154 # tests/cases/run sets the variables.
+
+# These nodes leave the case's process group.
+trap 'awk 1 "$here"/*/keys/.node.pid 2>/dev/null | xargs -r kill -9 2>/dev/null || true' EXIT
+
+# as NAME COMMAND...: that person runs it, in a home of their own.
+as() {
+    mkdir -p "$here/$1"
+    HOME=$here/$1 POTLUCK_HOME=$here/$1/keys "${@:2}"
+}
+# enters NAME PORT found|join [WORD...]: sets that person up, with one photo.
+enters() {
+    mkdir -p "$1/Photos"
+    head -c 1M /dev/urandom >"$1/Photos/cat.jpg"
+    as "$1" potluck "${@:3}" --yes --no-service --listen "$loopback:$2" --http off --space 2GB --name "$1" \
+        --sheet "$1.txt" --folder Photos
+}
+three() {
+    enters ann 4811 found "$@"
+    enters cat 4813 join "$(as ann potluck invite cat)" "$@"
+    enters bob 4812 join "$(as ann potluck invite bob)" "$@"
+}
+locked() {
+    vault "$@"
+    potluck vault lock --words sheet.txt
+}
+now() { date +%FT%T.%3NZ; }
+count() { potluck "$@" --json | wc -l; }
+forgets_all() { potluck snapshots --json | grep -oP '"id":"\K\w+' | xargs potluck forget --prune; }
+terminal() { NO_COLOR=1 python3 "$cases/terminal.py" "$@"; }
+
+case_a_locked_machine_needs_the_words_for_all_that_time_cannot_undo() {
+    vault
+    potluck device add nas >token.txt
+    ends 4 potluck vault lock
+    ends 4 potluck vault lock --words words.txt
+    says 'another vault'
+    eventually ends 0 potluck vault delay
+    says "until 'potluck vault lock'"
+    potluck vault lock --words sheet.txt
+    ends 4 potluck vault sheet
+    ends 4 potluck device add thief
+    ends 4 potluck device revoke nas
+    ends 4 potluck vault delay off
+    ends 4 potluck prune --now
+    ends 4 potluck vault delete --yes
+    # A token from before the lock gets the new keys.
+    potluck put f/a a
+    as nas potluck vault join - --no-passphrase <token.txt
+    same "$(as nas potluck cat a)" 1
+    ends 0 potluck device revoke nas --words - <sheet.txt
+    says 'new keys'
+    ends 0 potluck vault delay 14d --words sheet.txt --json
+    says '"delay_seconds":1209600'
+    same "$(potluck vault sheet --words sheet.txt | grep ' 1\. ')" "$(grep ' 1\. ' sheet.txt)"
+}
+
+case_one_command_after_a_theft() {
+    three --lock
+    [ ! -e bob/keys/default/nightly ]
+    as bob potluck put bob/Photos/cat.jpg letter
+    as bob forgets_all
+    as bob potluck rm letter
+    echo pay >bob/note
+    as bob potluck backup bob/note
+    as bob potluck prune
+    ends 2 as new potluck vault recover --sheet bob.txt --stolen
+    ends 0 as new potluck vault recover --sheet bob.txt --stolen --yes
+    says 'Revoked: machine:'
+    says 'Brought back: 1 snapshot and 1 file'
+    never_says 'never locked'
+    local node
+    node=$(grep -oP 'node evict \K\w+' "$here.said")
+    as new potluck dump latest "$here/bob/Photos/cat.jpg" | cmp - bob/Photos/cat.jpg
+    as new potluck cat letter | cmp - bob/Photos/cat.jpg
+    ends 4 as new potluck vault sheet
+    eventually ends 4 as bob potluck ls
+    as ann potluck node evict "$node" <ann.txt.cluster
+    enters new 4814 join "$(as ann potluck invite bob)" --words bob.txt
+    same "$(as new count snapshots)" 3
+}
+
+case_the_questions_after_a_theft_spare_another_machine() {
+    needs python3
+    locked
+    as desk potluck vault join "$(potluck device add desk --may everything --words sheet.txt)" --no-passphrase
+    potluck put f/a a
+    local safe
+    safe=$(now)
+    potluck put sheet.txt a
+    ends 0 as new terminal stolen y 'device desk' n 'device machine' '' 'last safe' soon 'last safe' "$safe" \
+        -- potluck vault recover --sheet sheet.txt --no-passphrase
+    same "$(as desk potluck cat a)" 1
+    ends 4 potluck ls
+}
+
+case_a_stolen_founder_can_only_invite() {
+    three --lock
+    local vault
+    vault=$(as bob potluck vault open --json | grep -oP '"vault":"\K\w+')
+    ends 1 as ann potluck node show-key
+    ends 1 as ann potluck node evict bob
+    says 'needs the 24 words'
+    ends 1 as ann potluck node evict bob <ann.txt
+    ends 1 as ann potluck node vaults end "$vault"
+    says 'needs the 24 words'
+    [ ! -e ann/keys/.node/cluster.key ]
+    as ann potluck node quota "$vault" 1GB <ann.txt.cluster
+    as ann potluck found --yes --no-service
+}
+
+case_malware_rewrites_everything_and_status_gives_the_way_back() {
+    locked 3
+    as desk potluck vault recover --sheet sheet.txt --no-passphrase
+    for n in $(seq 20); do seq "$n" 3000 >"f/$n.txt"; done
+    potluck put -r f docs
+    potluck mv docs papers
+    eventually ends 0 as desk potluck status
+    never_says 'MUCH IS GONE'
+    mkdir bad
+    for n in $(seq 20); do echo "pay $n" >"bad/$n.txt"; done
+    potluck put bad/* papers/
+    potluck rm papers/a
+    potluck put f/a papers/a/note
+    potluck prune
+    eventually ends 0 as desk potluck status
+    says '2[01] files deleted or rewritten'
+    local since
+    since=$(grep -oP 'undelete --since \K\S+' "$here.said")
+    ends 0 as desk potluck undelete --since "$since"
+    says '20 changed files'
+    potluck cat papers/7.txt | cmp - f/7.txt
+    same "$(potluck cat 'papers/7 (newer).txt' papers/a/note undeleted/papers/a | xargs)" 'pay 7 1 1'
+    ends 0 potluck undelete --since "$since" --json
+    says '"files":0'
+    says '"reverted":0'
+    eventually ends 0 potluck status
+    never_says 'MUCH IS GONE'
+}
+
+case_every_vault_has_a_history() {
+    vault
+    potluck put f/a a
+    potluck backup f
+    local before
+    before=$(now)
+    echo 2 >f/a
+    potluck put f/a a
+    potluck forget latest
+    stop 1
+    start 1
+    eventually ends 0 potluck ls --at "$before" a
+    same "$(potluck cat --at "$before" a)" 1
+    potluck get --at "$(potluck find /a | grep -oP '^2\S+T\S+')" a old
+    potluck restore --at "$before" --target out
+    same "$(cat old "out$here/f/a" | xargs)" '1 1'
+    ends 3 potluck ls --at 2001-01-01
+    says 'history begins only'
+    potluck prune
+    ends 0 potluck undelete --since "$before"
+    says '1 snapshot'
+    potluck check --read-data
+}
+
+case_a_mount_shows_the_versions_that_it_has_overwritten() {
+    needs root mounts fusermount3
+    locked
+    potluck put f/a a
+    local before
+    before=$(now)
+    echo 2 | potluck put - a
+    mkdir m old
+    potluck mount m &
+    potluck mount old --at "$before" &
+    eventually grep 2 m/a
+    echo 3 >m/a
+    eventually grep -rx 2 m/.snapshots/history
+    grep -rx 1 m/.snapshots/history
+    eventually grep 1 old/a
+    ends 1 touch old/b
+}
+
+case_a_lock_takes_over_the_night_and_uploads_nothing_again() {
+    POTLUCK_PASSPHRASE='correct horse' enters ann 4811 found
+    POTLUCK_PASSPHRASE='correct horse' as ann potluck vault lock --words ann.txt
+    [ ! -e ann/keys/default/nightly ]
+    ends 0 as ann potluck device list
+    says 'nightly:1.*revoked'
+    ends 0 as ann potluck run ann/keys/default/nightly.toml --json
+    says '"new_bytes":0'
+    ends 2 as ann potluck vault passphrase --new-passphrase-file ann.txt
+    ends 0 as ann potluck join --yes --no-service --no-folders
+    ends 1 compgen -G 'ann/keys/default/run-*'
+}
+
+case_a_lock_can_be_killed_at_any_write() {
+    needs strace
+    local step=0 code=137 who
+    while [ $code = 137 ]; do
+        code=0 step=$((step + 1)) who=ann$step
+        enters "$who" $((4810 + step)) found
+        as "$who" strace -fo /dev/null -e trace=/rename -e "inject=/rename:signal=KILL:when=$step" \
+            potluck vault lock --words "$who.txt" || code=$?
+        as "$who" potluck run "$who/keys/default/nightly.toml"
+        as "$who" potluck vault lock --words "$who.txt"
+        as "$who" potluck check --read-data
+        same "$(as "$who" count snapshots)" 2
+        ends 4 as "$who" potluck vault sheet
+        [ ! -e "$who/keys/default/nightly" ]
+        kill "$(<"$who/keys/.node.pid")"
+        rm "$who/keys/.node.pid"
+    done
+    same "$code $((step > 8))" '0 1'
+}
+
+case_words_that_are_not_written_down_stay_on_the_machine() {
+    needs python3
+    enters ann 4811 found
+    ends 0 as bob terminal 'type word' '' -- potluck join "$(as ann potluck invite bob)" --no-service --no-folders \
+        --space 1GB --listen "$loopback:4812" --http off
+    says 'not locked'
+    as bob potluck vault sheet
+}
+
+case_a_thief_with_the_words_is_left_behind_by_a_move() {
+    vault 3
+    head -c 6M /dev/urandom >f/film
+    seq 9000 >f/list
+    ln -s a f/link
+    potluck backup f --tag first
+    cp -a f first
+    rm f/list
+    echo more >>f/film
+    potluck backup f
+    potluck put -r f docs
+    potluck vault delete --yes
+    export POTLUCK_HOME=$here/new
+    ends 0 potluck vault recover --sheet sheet.txt --stolen --yes
+    says 'never locked.*vault move'
+    potluck vault create "$(potluck node invite --data node1 --vault)" --name new --no-passphrase --sheet new.txt
+    ends 2 potluck vault move --to default --words sheet.txt --yes
+    ends 137 timeout -s KILL 2 potluck vault move --to new --words sheet.txt --yes --limit-upload 1MB
+    potluck put --vault new sheet.txt docs/a
+    ends 6 potluck vault move --to new --words sheet.txt --yes
+    same "$(count snapshots)" 2
+    potluck rm --vault new docs/a
+    potluck vault move --to new --words sheet.txt --yes
+    silent potluck snapshots --json
+    export POTLUCK_VAULT=new
+    same "$(count snapshots)" 2
+    potluck restore --tag first --target out
+    diff -r --no-dereference first "out$here/f"
+    potluck cat docs/film | cmp - f/film
+    rm f/a f/link
+    ends 0 potluck backup f --json
+    says '"new_bytes":0'
+}
+
+case_without_the_sheet_a_locked_machine_can_still_move_out() {
+    locked
+    potluck backup f
+    potluck vault create "$(potluck node invite --data node1 --vault)" --name new --no-passphrase --sheet new.txt
+    potluck vault move --to new --keep
+    same "$(potluck dump --vault new latest "$here/f/a")" 1
+}
+
+case_a_released_program_asks_for_an_upgrade_and_prunes_nothing() {
+    local states=("$cases"/../../../shared/released/*/potluck.xz) state
+    [ -e "${states[0]}" ] || skip "needs the released programs"
+    vault
+    for state in "${states[@]}"; do
+        xz -dc "$state" >old
+        chmod +x old
+        rm -rf keys other other.txt
+        ./old vault create --token "$(potluck node invite --data node1 --vault)" --no-passphrase --sheet other.txt
+        ./old backup f
+        as other ./old vault recover --sheet other.txt --no-passphrase
+        potluck vault lock --words other.txt
+        ends 6 as other ./old prune --accept-loss
+        says 'newer'
+        ends 6 as other ./old backup f
+        same "$(as other potluck dump latest "$here/f/a")" 1
+    done
+}

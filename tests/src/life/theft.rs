@@ -1,0 +1,84 @@
+//! Locked vaults, and a device that uses every right that it has against its own.
+
+use std::fs;
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use potluck::cli::Exit;
+use potluck::session::Home;
+use rand::Rng;
+use rand::rngs::StdRng;
+
+use super::Life;
+use super::members::text;
+use super::processes::{field, objects};
+use super::script::{Event, Role};
+
+/// Short enough for prunes to ripen within a life.
+const DELAY: &str = "10d";
+
+/// How long the thief goes unnoticed: longer than the trash would keep anything.
+const UNNOTICED_DAYS: usize = 9;
+
+impl Life {
+    /// Runs a command on the owner's machine, with the sheet at hand.
+    pub(super) async fn run_with_words(&mut self, member: usize, words: &[&str]) -> anyhow::Result<Exit> {
+        let (owner, sheet) = (self.members[member].devices[&Role::Owner].clone(), text(&self.members[member].sheet));
+        self.run(&owner, &[words, &["--words", &sheet]].concat()).await
+    }
+
+    /// While machines are away it may stop at any step, and the life goes on from there.
+    pub(super) async fn lock(&mut self, member: usize) -> anyhow::Result<()> {
+        if self.run_with_words(member, &["vault", "lock"]).await?.code == 0 {
+            self.run_with_words(member, &["vault", "delay", DELAY]).await?;
+        }
+        self.oracle.weigh(member);
+        Ok(())
+    }
+
+    /// The oracle hears nothing of this, so all that was owed before stays owed.
+    pub(super) async fn rob(&mut self, member: usize, rng: &mut StdRng) -> anyhow::Result<()> {
+        let thief = self.members[member].devices.get(&Role::Laptop).context("no laptop")?.clone();
+        let vault = Home::at(thief.home.clone()).vault("default")?.profile()?.vault;
+        self.machines.cluster.set_quota(vault, 20 << 20).await?;
+        let junk = text(&self.files.join("junk"));
+        fs::write(&junk, "pay")?;
+        let mut deeds: Vec<Vec<String>> = Vec::new();
+        let line = |words: &[&str]| Vec::from_iter(words.iter().map(ToString::to_string));
+        for (list, name, verb) in [("snapshots", "id", "forget"), ("ls", "path", "rm")] {
+            let rows = objects(&self.run(&thief, &[list]).await?);
+            ensure!(!rows.is_empty(), "{list} shows nothing to steal");
+            deeds.extend(rows.iter().map(|row| line(&[verb, row[name].as_str().unwrap_or_default()])));
+        }
+        deeds.push(line(&["backup", &junk, "--time", "2001-01-01"]));
+        for _ in 0..10 {
+            deeds.extend([line(&["put", &junk, "junk/note"]), line(&["rm", "junk/note"]), line(&["prune"])]);
+        }
+        for deed in deeds {
+            let exit = self.run(&thief, &Vec::from_iter(deed.iter().map(String::as_str))).await?;
+            ensure!(exit.code == 0, "{deed:?}: {}", exit.err);
+        }
+        let mut bytes = vec![0; 4 << 20];
+        while bytes.len() > 100_000 {
+            rng.fill_bytes(&mut bytes);
+            fs::write(&junk, &bytes)?;
+            if self.run(&thief, &["put", &junk, "junk/film"]).await?.code != 0 {
+                bytes.truncate(bytes.len() / 2);
+            }
+        }
+        for _ in 0..UNNOTICED_DAYS {
+            Box::pin(self.happen(Event::Leap(Duration::from_secs(86_400)), rng)).await?;
+            self.until_calm().await?;
+        }
+
+        let status = self.run_with_words(member, &["status"]).await?;
+        ensure!(field(&status, "guard")["large_deletion"].is_object(), "status says nothing: {}", status.out);
+        self.members[member].revoked.insert(Role::Laptop);
+        for words in [&["vault", "recover", "--stolen", "--yes"][..], &["rm", "-r", "junk"], &["prune", "--now"]] {
+            let exit = self.run_with_words(member, words).await?;
+            ensure!(exit.code == 0, "{words:?}: {}", exit.err);
+        }
+        ensure!(self.run(&thief, &["ls"]).await?.code == 4, "the thief is still admitted");
+        Ok(())
+    }
+}

@@ -1,0 +1,264 @@
+//! Locked vaults on the simulated network, against a thief with an altered program. See client/manual/theft.md.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use potluck::session::{Session, SessionError};
+use potluck::vault::commit::RootPointer;
+use potluck::vault::entry::Content;
+use potluck::vault::keyfile::{self, Protection};
+use potluck::vault::pack;
+use potluck::vault::roster::{Bearer, Roster};
+use potluck::vault::seal::Opener;
+use potluck::vault::sheet::RecoverySheet;
+use potluck_engine::tasks::Unobserved;
+use potluck_engine::tasks::deletions::LargeDeletion;
+use potluck_engine::tasks::theft::{LockedOut, Theft};
+use potluck_node::config::Settings;
+use potluck_proto::cert::{DeviceCert, Revocation, Rights};
+use potluck_proto::head::Head;
+use potluck_proto::human::Span;
+use potluck_proto::id::Digest;
+use potluck_proto::key::SecretKey;
+use potluck_proto::stripe::Scheme;
+use potluck_proto::sweep::Sweep;
+use potluck_proto::wire;
+use potluck_tests::cluster::{Device, SimCluster, quick};
+use potluck_tests::sim::{self, NetConfig, Network};
+use potluck_tests::vaults::{compare, create, newest, noise, prune, read, remove, store, swept, try_store, used};
+use tokio::time::sleep;
+
+use crate::{seconds, seed};
+
+const ALL: [usize; 5] = [0, 1, 2, 3, 4];
+const DAY: Duration = Duration::from_secs(86_400);
+const TRASH: Duration = Duration::from_secs(120);
+const PHOTOS: u64 = 2_000_000;
+
+/// A locked laptop with some photos.
+pub(super) struct Scene {
+    cluster: SimCluster,
+    laptop: Session,
+    sheet: RecoverySheet,
+    files: BTreeMap<&'static str, Vec<u8>>,
+}
+
+pub(super) fn play(story: impl AsyncFnOnce(Scene)) {
+    sim::run(seed(), NetConfig::homes(), DAY, async |network| {
+        Box::pin(story(Box::pin(Scene::set(network)).await)).await
+    });
+}
+
+impl Scene {
+    async fn set(network: Network) -> Self {
+        let settings = Settings { trash_time: Some(Span(TRASH)), ..quick() };
+        let mut cluster = SimCluster::found(network, seed(), settings).await.unwrap();
+        cluster.grow(ALL.len(), ALL.len()).await.unwrap();
+        cluster.settled(seconds(60)).await.unwrap();
+        let first = create(&mut cluster, Scheme::new(2, 2).unwrap()).await.unwrap();
+        let (sheet, files) = (first.recovery_sheet().unwrap(), BTreeMap::from([("photos", noise(1, PHOTOS as usize))]));
+        store(&first, &files).await;
+        first.lock(Protection::Bare).await.unwrap();
+        let laptop =
+            Session::open(&cluster.device(1).unwrap().environment, first.folder().clone(), None).await.unwrap();
+        first.close().await;
+        sleep(seconds(60)).await;
+        Self { cluster, laptop, sheet, files }
+    }
+
+    async fn new_machine(&mut self) -> Session {
+        let Device { environment, folder, .. } = self.cluster.device(2).unwrap();
+        let (session, _) = Session::recover(&environment, folder, &self.sheet, Protection::Bare).await.unwrap();
+        session.lock(Protection::Bare).await.unwrap();
+        session
+    }
+
+    pub(super) async fn lock_out(&mut self) -> (Session, LockedOut) {
+        let owner = self.new_machine().await;
+        let theft = Theft::survey(&owner).await.unwrap();
+        let stolen = theft.suspects().map(|device| device.name.clone()).collect();
+        let out = theft.lock_out(stolen, None, &Unobserved).await.unwrap();
+        assert!(out.revoked.len() == 1 && !out.secret_exposed, "{out:?}");
+        (owner, out)
+    }
+
+    /// Lets so many days of these nodes' running time pass, and then the time of the trash.
+    async fn age(&mut self, nodes: &[usize], days: u32) {
+        self.cluster.age(nodes, days * DAY).await.unwrap();
+        sleep(seconds(60)).await;
+        self.cluster.running().for_each(|node| node.core().sweeps.tell(self.laptop.vault_id(), u64::MAX));
+        sleep(4 * TRASH).await;
+    }
+
+    pub(super) async fn wait(&mut self, days: u32) {
+        self.age(&ALL, days).await;
+    }
+
+    pub(super) async fn delete_all(&self) -> u64 {
+        remove(&self.laptop, "photos").await;
+        let sweep = prune(&self.laptop).await;
+        swept(&self.laptop, sweep, ALL.len()).await;
+        sweep
+    }
+
+    /// Reads the photos in a session that has nothing cached.
+    pub(super) async fn is_whole_for(&mut self, owner: &Session) {
+        let environment = self.cluster.device(3).unwrap().environment;
+        compare(&Session::open(&environment, owner.folder().clone(), None).await.unwrap(), &self.files).await;
+    }
+
+    fn stolen_keys(&self) -> (SecretKey, DeviceCert) {
+        let file = |name| std::fs::read(self.laptop.folder().path().join(name)).unwrap();
+        let secrets = keyfile::read(&file("device.key"), None).unwrap();
+        assert!(secrets.vault.secret().is_none());
+        (secrets.device.clone(), DeviceCert::decode(&file("device.cert")).unwrap())
+    }
+
+    /// Writes an altered, backdated successor of the newest head. Returns whether the nodes take it.
+    async fn forge(&self, change: impl FnOnce(&mut Head)) -> bool {
+        let ((key, device), cluster) = (self.stolen_keys(), self.laptop.cluster());
+        let mut head =
+            Head { device, created_ms: 1, ..Head::clone(&cluster.read_heads(self.laptop.vault_id()).await.heads[0]) };
+        head.vector.set(7, head.vector.get(7) + 1);
+        change(&mut head);
+        cluster.write_head(&head.sign(&key)).await.is_ok()
+    }
+
+    /// Publishes a sweep that lists nothing.
+    async fn forge_sweep(&self, number: u64) {
+        let (key, cert) = self.stolen_keys();
+        let (writer, list) = (pack::Writer { cert, key, born: number }, Sweep::new(number, &[]).encode());
+        let (header, shards) = pack::plain_stripe(self.laptop.scheme(), &list, &writer, 1).unwrap();
+        self.laptop.cluster().put_stripe(&header, shards, number).await.unwrap();
+        assert!(self.forge(|head| (head.sweep, head.sweep_hash) = (number, Digest(header.id().0))).await);
+        self.laptop.follow_sweep(number + 1).await;
+        sleep(seconds(60)).await;
+    }
+
+    /// How many chunks of a file the stolen keys open, given the stored bytes and even the pointers, and of how many.
+    pub(super) async fn opened_by_thief(&self, owner: &Session, name: &str) -> (usize, usize) {
+        let table = owner.cluster().members().view().table;
+        let charter = table.charter(&owner.vault_id()).unwrap();
+        assert!(Roster::open(&charter.keys, charter.epoch, Bearer::Device(&self.stolen_keys().0)).unwrap().is_none());
+        let stolen = self.sheet.secret.keys_until(charter.epoch - 1);
+        let heads = owner.cluster().read_heads(owner.vault_id()).await.heads;
+        assert!(RootPointer::open(&stolen, &heads[0].root).is_err());
+
+        let entry = newest(owner).await.unwrap().lookup(name).await.unwrap().unwrap().1;
+        let Content::Chunks(chunks) = entry.content else { panic!("{name} has a list of chunks") };
+        let (mut opener, mut opened) = (Opener::new(&stolen).unwrap(), 0);
+        for at in chunks.iter().map(|chunk| chunk.pointer.sealed().unwrap()) {
+            let stored = owner.cluster().read(at.stripe, at.offset.into()..(at.offset + at.len).into()).await.unwrap();
+            opened += usize::from(opener.open(&at.hash, &stored).is_ok());
+        }
+        (opened, chunks.len())
+    }
+}
+
+#[test]
+fn deleted_data_is_counted_and_repaired_for_30_days_of_a_quorums_running_time() {
+    play(async |mut scene| {
+        let (vault, before_ms) = (scene.laptop.vault_id(), scene.laptop.now_ms());
+        scene.delete_all().await;
+        assert!(scene.laptop.on_nodes().await.unwrap() > 2 * PHOTOS);
+        scene.cluster.set_clock(1, 10 * 365 * 86_400_000);
+        scene.age(&[1], 1000).await;
+        scene.wait(29).await;
+
+        let holders = |cluster: &SimCluster| {
+            Vec::from_iter(
+                ALL.into_iter()
+                    .filter(|it| cluster.node(*it).is_some() && cluster.store(*it).owned(&vault) > PHOTOS / 2),
+            )
+        };
+        let lost = holders(&scene.cluster)[3];
+        scene.cluster.destroy(lost).await;
+        scene.cluster.until("it is repaired", seconds(1800), |cluster| holders(cluster).len() == 4).await.unwrap();
+        scene.laptop.cluster().connect().await.unwrap();
+        let then = scene.laptop.past().await.at(before_ms).await.unwrap();
+        assert!(read(&scene.laptop.reader(&then), "photos").await.unwrap().unwrap() == scene.files["photos"]);
+
+        scene.age(&holders(&scene.cluster), 1).await;
+        assert!(holders(&scene.cluster).is_empty());
+    });
+}
+
+#[test]
+fn only_the_words_free_space_at_once() {
+    play(async |scene| {
+        let (sweep, laptop) = (scene.delete_all().await, &scene.laptop);
+        assert!(matches!(laptop.free(sweep).await, Err(SessionError::NotOwner)));
+        laptop.unlock(scene.sheet.secret.clone()).unwrap();
+        laptop.free(sweep).await.unwrap();
+        laptop.follow_sweep(sweep).await;
+        scene.cluster.until("the space is free", 8 * TRASH, |cluster| used(cluster) < PHOTOS / 4).await.unwrap();
+    });
+}
+
+#[test]
+fn no_flood_of_backdated_commits_hides_a_deletion() {
+    play(async |mut scene| {
+        let other = scene.new_machine().await;
+        scene.delete_all().await;
+        for _ in 0..800 {
+            assert!(scene.forge(|_| ()).await);
+        }
+        let (past, now) = (other.past().await, other.state().await.ok());
+        // The forged heads do not fit their commit, so the newest state is no help.
+        assert!(now.is_none());
+        let large = LargeDeletion::find(&other, &past, &other.blank_state().await.unwrap()).await.unwrap().unwrap();
+        assert_eq!((large.files, past.at(large.since_ms).await.unwrap().files), (1, 1));
+    });
+}
+
+#[test]
+fn a_spoiled_head_with_the_greatest_sweep_keeps_nobody_out() {
+    play(async |mut scene| {
+        let limit =
+            scene.laptop.cluster().members().view().table.charter(&scene.laptop.vault_id()).unwrap().sweep_limit();
+        assert!(!scene.forge(|head| head.sweep = limit + 1).await);
+        assert!(scene.forge(|head| (head.sweep, head.root) = (limit, vec![9; 135])).await);
+        let (owner, _) = scene.lock_out().await;
+        swept(&owner, prune(&owner).await, ALL.len()).await;
+        scene.wait(31).await;
+        scene.is_whole_for(&owner).await;
+    });
+}
+
+#[test]
+fn a_sweep_that_leaves_out_needed_data_is_noticed_and_waits_even_under_an_old_number() {
+    play(async |mut scene| {
+        let sweep = prune(&scene.laptop).await;
+        swept(&scene.laptop, sweep, ALL.len()).await;
+        let state = scene.laptop.state().await.unwrap();
+        assert_eq!(scene.laptop.endangered(&state).await.unwrap(), 0);
+        scene.wait(31).await;
+        scene.laptop.cluster().connect().await.unwrap();
+        scene.forge_sweep(sweep).await;
+        scene.forge_sweep(sweep + 1).await;
+        assert!(scene.laptop.endangered(&state).await.unwrap() > 0);
+        scene.wait(29).await;
+        let (owner, _) = scene.lock_out().await;
+        scene.wait(31).await;
+        scene.is_whole_for(&owner).await;
+    });
+}
+
+#[test]
+fn a_running_device_stops_at_a_revocation_without_new_keys_and_goes_on_with_them() {
+    play(async |mut scene| {
+        let (owner, new) = (scene.new_machine().await, BTreeMap::from([("new", noise(2, 100_000))]));
+        let friend = owner.add_device("friend", Rights::READ, 0).await.unwrap().cert.device();
+        let revocations = vec![Revocation::issue(&scene.sheet.secret.signing(), friend, 1).as_bytes().clone()];
+        scene.laptop.cluster().members().merge(&wire::Table { revocations, ..Default::default() });
+        assert!(matches!(try_store(&scene.laptop, &new).await, Err(SessionError::KeysExposed { .. })));
+
+        let before = used(&scene.cluster);
+        owner.revoke_device("friend").await.unwrap();
+        assert!(used(&scene.cluster) < before + 100_000, "nothing is uploaded again");
+        store(&scene.laptop, &new).await;
+        assert_eq!(scene.laptop.guard().epoch, 2);
+        compare(&owner, &new).await;
+        compare(&owner, &scene.files).await;
+    });
+}
