@@ -5,6 +5,7 @@
 
 mod backup;
 mod codec;
+mod epochs;
 mod growth;
 mod homes;
 mod inventory;
@@ -42,6 +43,7 @@ const BENCHES: &[Bench] = &[
     ("homes", homes::run),
     ("members", members::run),
     ("transport", transport::run),
+    ("epochs", epochs::run),
     ("growth", growth::run),
     ("inventory", inventory::run),
     ("backup", backup::run),
