@@ -4,6 +4,7 @@ use std::net::Ipv6Addr;
 
 use crate::blocks::hash_shard;
 use crate::cert::{DeviceCert, Issuer, MemberCert, Revocation, Rights, VaultCert};
+use crate::charter::{DEFAULT_DELAY, Terms};
 use crate::codec::{Codec, CodecError};
 use crate::ending::Ending;
 use crate::head::{Head, SignedHead, VersionVector};
@@ -98,6 +99,8 @@ fn membership_and_heads() {
     let vote = Vote::cast(key(1).public().into(), NodeId([2; 32]), 7, &key(2), 6);
     assert_vector("vote", vote.as_bytes());
     assert_vector("ending", Ending::issue(&key(1), VaultId([2; 32]), 7, true, 6).as_bytes());
+    let terms = Terms { number: 3, epoch: 2, delay: DEFAULT_DELAY, freed: 7, keys: "keys".into() };
+    assert_vector("charter", terms.sign(&key(1)).unwrap().as_bytes());
     assert_vector("head", head().bytes());
     assert_vector("sweep", &Sweep::new(7, &[StripeId([3; 32]), StripeId([2; 32])]).encode());
     let token = InviteToken {

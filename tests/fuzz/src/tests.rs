@@ -10,7 +10,9 @@ use bytes::Bytes;
 use potluck::vault::entry::{Entry, Kind};
 use potluck::vault::keyfile::{self, Access, DeviceSecrets, Protection};
 use potluck::vault::keys::VaultSecret;
+use potluck::vault::roster::Roster;
 use potluck::vault::sheet::{RecoverySheet, SheetNode};
+use potluck_proto::cert::{DeviceCert, Rights};
 use potluck_proto::id::{ClusterId, NodeId};
 use potluck_proto::key::SecretKey;
 use potluck_proto::wire::{Members, MembersReply, Reply, Request, Table, reply, request};
@@ -108,7 +110,10 @@ fn kept() -> Vec<(String, Vec<u8>)> {
     let sheet = RecoverySheet { secret: secret.clone(), cluster: ClusterId([1; 32]), nodes: vec![node] };
     let secrets = DeviceSecrets { device: SecretKey::from_seed(&[6; 32]), vault: Access::Owner(secret.clone()) };
     let keys = keyfile::write(&secrets, &Protection::Bare, &mut StdRng::seed_from_u64(7)).unwrap();
+    let (mut roster, nas) = (Roster::default(), secret.device("nas"));
+    roster.admit(&secret, "nas", &nas, DeviceCert::issue(&secret.signing(), nas.public().into(), Rights::ALL, 6, 0));
     vec![
+        ("roster".into(), roster.seal(&secret, 4095).into()),
         ("file".into(), Entry::inline(Kind::File, "contents").identity()),
         ("folder".into(), Entry::dir().identity()),
         ("keys".into(), keys),

@@ -13,7 +13,7 @@ use potluck::vault::sheet::RecoverySheet;
 use potluck_proto::id::StripeId;
 
 static KEYS: LazyLock<(VaultSecret, VaultKeys)> = LazyLock::new(|| {
-    let secret = VaultSecret::from_bytes([1; 32]);
+    let secret = VaultSecret::from_bytes([5; 32]);
     (secret.clone(), secret.keys_until(2))
 });
 
