@@ -177,7 +177,7 @@ impl Node {
         tasks.spawn(shares::follow::run(core.clone(), stopping.clone()));
         tasks.spawn(audit::run(core.clone(), stopping.clone()));
         tasks.spawn(sweeps::follow::run(core.clone(), stopping.clone()));
-        tasks.spawn(history::run(core.clone(), stopping.clone()));
+        tasks.spawn(history::follow::run(core.clone(), stopping.clone()));
         tasks.spawn(endings::follow::run(core.clone(), stopping.clone()));
         tasks.spawn(activity::follow::run(core.clone(), stopping.clone()));
         tasks.spawn(upkeep::scrub(core.clone(), stopping.clone()));

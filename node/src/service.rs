@@ -124,7 +124,7 @@ async fn answer(
             if call.is_new && device_of(caller, Rights::ALL)?.is_none() {
                 return Err(wire::Error::new(Code::Forbidden, "only a vault's device can say that it is new"));
             }
-            reply::Kind::Heads(history::read_heads(core, &call).await?)
+            reply::Kind::Heads(history::follow::read_heads(core, &call).await?)
         }
         Kind::WriteHead(call) => {
             // Readers also write heads back to replicas that lack them. The head's signer needs the right to write.

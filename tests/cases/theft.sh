@@ -127,7 +127,7 @@ case_malware_rewrites_everything_and_status_gives_the_way_back() {
     eventually ends 0 as desk potluck status
     says '2[01] files deleted or rewritten'
     local since
-    since=$(grep -oP 'undelete --since \K\S+' "$here.said")
+    since=$(grep -oP 'undelete --since \K\S+' "$here.said" | sed -n 1p)
     ends 0 as desk potluck undelete --since "$since"
     says '20 changed files'
     potluck cat papers/7.txt | cmp - f/7.txt
@@ -137,6 +137,47 @@ case_malware_rewrites_everything_and_status_gives_the_way_back() {
     says '"reverted":0'
     eventually ends 0 potluck status
     never_says 'MUCH IS GONE'
+}
+
+case_an_earlier_clean_up_hides_no_rewrite_and_sets_no_work_back() {
+    locked
+    for n in $(seq 20); do echo "old $n" >"f/$n"; done
+    potluck put -r f old
+    echo draft | potluck put - letter
+    potluck rm -r old
+    echo final | potluck put - letter
+    for n in $(seq 20); do echo "good $n" >"f/$n"; done
+    potluck put -r f docs
+    for n in $(seq 20); do echo "pay $n" >"f/$n"; done
+    potluck put f/* docs/
+    potluck device add nas --words sheet.txt
+    ends 0 as new potluck vault recover --sheet sheet.txt --stolen --yes
+    says 'keep their access.*nas'
+    same "$(as new potluck cat letter docs/7 | xargs)" 'final good 7'
+}
+
+case_snapshots_that_are_replaced_one_by_one_are_announced() {
+    locked 3
+    for n in $(seq 8); do potluck backup f --tag "$n"; done
+    for id in $(potluck snapshots --json | grep -oP '"id":"\K\w+'); do
+        potluck backup words.txt
+        potluck forget "$id"
+    done
+    eventually ends 0 potluck status
+    says 'MUCH IS GONE'
+}
+
+case_without_a_quorum_the_node_that_is_up_refuses_the_thief() {
+    locked 2
+    stop 2
+    eventually sees 1 1
+    ends 5 as new potluck vault recover --sheet sheet.txt --stolen --yes
+    says 'NOT finished'
+    ends 4 potluck ls
+    start 2
+    eventually sees 1 2
+    as new potluck vault recover --sheet sheet.txt --stolen --yes
+    ends 4 as new potluck vault sheet
 }
 
 case_every_vault_has_a_history() {

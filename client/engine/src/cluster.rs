@@ -7,7 +7,6 @@
 pub mod address;
 mod cache;
 mod calls;
-mod charters;
 mod clocks;
 mod enrolling;
 mod error;
@@ -17,7 +16,6 @@ mod gather;
 mod headers;
 pub mod heads;
 mod helpers;
-mod history;
 pub mod join;
 mod latency;
 pub mod members;

@@ -675,8 +675,8 @@ impl Session {
         Box::pin(upkeep::charter::free(self, sweep)).await
     }
 
-    /// The parts of a state that will be gone when a running delay ends, though nobody has deleted them. Only an altered
-    /// program prunes that way. While a delay runs, it reads all trees.
+    /// The parts of a state that will be gone when a running delay ends, though nobody has deleted them. Only an
+    /// altered program prunes that way. While a delay runs, it reads all trees.
     pub async fn endangered(&self, state: &State) -> Result<u64, SessionError> {
         Box::pin(upkeep::pruning::endangered(self, state)).await
     }

@@ -11,7 +11,7 @@ use super::options::{Options, VAULT_VARIABLE, Which};
 use super::process::Hosted;
 use super::terminal::passphrase;
 use super::terminal::screen::Screen;
-use super::vault::sheet;
+use super::terminal::words::read_words;
 use crate::archive::readable_snapshots;
 use crate::cluster::address::NodeAddress;
 use crate::human::{self, short};
@@ -88,7 +88,7 @@ impl<'a> Context<'a> {
 
     /// The words of `--words`, or from the terminal.
     pub(super) fn ask_words(&self) -> anyhow::Result<VaultSecret> {
-        let words = self.words.get().cloned().map_or_else(|| sheet::read_words(self.options.words.as_deref()), Ok)?;
+        let words = self.words.get().cloned().map_or_else(|| read_words(self.options.words.as_deref()), Ok)?;
         Ok(self.words.get_or_init(|| words).clone())
     }
 

@@ -32,7 +32,6 @@ use super::profile::{Run, run_profile};
 use super::terminal::screen::Screen;
 use super::terminal::table::Table;
 use super::terminal::{passphrase, prompt};
-use super::vault::lock::ask_for_paper;
 use super::vault::sheet::{self, NewSheet};
 use crate::ExitCode;
 use crate::dates::time_of_day;
@@ -77,8 +76,8 @@ pub(super) struct Setup {
     /// Do not protect the vault's key on this machine with a passphrase
     #[arg(long, conflicts_with_all = ["passphrase_file", "passphrase_command"])]
     no_passphrase: bool,
-    /// Leave the words on paper alone, so that a thief can be locked out. Default for a new vault, unless --yes is given.
-    /// A founder's --sheet FILE gets the cluster's key beside it, in FILE.cluster
+    /// Leave the words on paper alone, so that a thief can be locked out. Default for a new vault, unless --yes is
+    /// given. A founder's --sheet FILE gets the cluster's key beside it, in FILE.cluster
     #[arg(long)]
     lock: bool,
     /// Keep the words on this machine
@@ -253,7 +252,7 @@ impl Setup {
     fn locking(&self, context: &Context<'_>, join: &join::Join<'_>) -> anyhow::Result<Locking> {
         let shows_words = join.hands_over()? && (!self.yes || self.sheet.is_some());
         if self.lock && !shows_words && !join.vault.has_one_key()? {
-            ask_for_paper(context)?;
+            sheet::ask_for_paper(context)?;
         } else if context.options.words.is_some() || (!self.yes && join.returns_locked()?) {
             context.ask_words()?;
         }

@@ -90,14 +90,13 @@ fn table(status: &Status) -> Table {
 }
 
 fn add_concerns(status: &Status, table: &mut Table) {
-    let large = status.guard.as_ref().and_then(|guard| guard.large_deletion);
     if let Some(guard) = &status.guard {
         table.fact("theft", human::name(guard.text().as_bytes()));
         if !guard.searched && guard.delay_seconds > 0 && status.backups.is_some() {
             table.fact("history", "not searched for large deletions in time: 'potluck check' does that");
         }
+        guard.large_deletions.iter().for_each(|large| table.fact("MUCH IS GONE", large.text()));
     }
-    large.inspect(|large| table.fact("MUCH IS GONE", large.text()));
     match status.forgotten {
         Some(0) => {}
         Some(count) => {

@@ -8,3 +8,4 @@ pub(crate) mod prompt;
 pub(crate) mod qr;
 pub(crate) mod screen;
 pub(crate) mod table;
+pub(crate) mod words;

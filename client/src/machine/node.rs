@@ -191,9 +191,10 @@ impl<'a> OwnNode<'a> {
         self.run("show-key", &[], "")
     }
 
-    /// Takes that key off this machine.
+    /// Takes that key off this machine, and by a restart out of the node's memory.
     pub(crate) fn lock_key(&self, words: &str) -> Result<(), MachineError> {
-        self.run("lock-key", &[], words).map(drop)
+        self.run("lock-key", &[], words)?;
+        self.start(true, &[]).map(drop)
     }
 
     /// Whether the node is set up but does not run. It never calls sudo.

@@ -72,7 +72,7 @@ impl Life {
         }
 
         let status = self.run_with_words(member, &["status"]).await?;
-        ensure!(field(&status, "guard")["large_deletion"].is_object(), "status says nothing: {}", status.out);
+        ensure!(field(&status, "guard")["large_deletions"][0].is_object(), "status says nothing: {}", status.out);
         self.members[member].revoked.insert(Role::Laptop);
         for words in [&["vault", "recover", "--stolen", "--yes"][..], &["rm", "-r", "junk"], &["prune", "--now"]] {
             let exit = self.run_with_words(member, words).await?;

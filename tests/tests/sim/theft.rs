@@ -76,7 +76,7 @@ impl Scene {
     pub(super) async fn lock_out(&mut self) -> (Session, LockedOut) {
         let owner = self.new_machine().await;
         let theft = Theft::survey(&owner).await.unwrap();
-        let stolen = theft.suspects().map(|device| device.name.clone()).collect();
+        let stolen = theft.devices().map(|device| device.name.clone()).collect();
         let out = theft.lock_out(stolen, None, &Unobserved).await.unwrap();
         assert!(out.revoked.len() == 1 && !out.secret_exposed, "{out:?}");
         (owner, out)
@@ -206,7 +206,7 @@ fn no_flood_of_backdated_commits_hides_a_deletion() {
         let (past, now) = (other.past().await, other.state().await.ok());
         // The forged heads do not fit their commit, so the newest state is no help.
         assert!(now.is_none());
-        let large = LargeDeletion::find(&other, &past, &other.blank_state().await.unwrap()).await.unwrap().unwrap();
+        let large = LargeDeletion::find(&other, &past, &other.blank_state().await.unwrap()).await.unwrap()[0];
         assert_eq!((large.files, past.at(large.since_ms).await.unwrap().files), (1, 1));
     });
 }
@@ -240,6 +240,19 @@ fn a_sweep_that_leaves_out_needed_data_is_noticed_and_waits_even_under_an_old_nu
         scene.wait(29).await;
         let (owner, _) = scene.lock_out().await;
         scene.wait(31).await;
+        scene.is_whole_for(&owner).await;
+    });
+}
+
+#[test]
+fn a_sweep_whose_list_is_withheld_uses_up_none_of_the_delay() {
+    play(async |mut scene| {
+        assert!(scene.forge(|head| (head.sweep, head.sweep_hash) = (1, Digest([9; 32]))).await);
+        scene.wait(31).await;
+        scene.laptop.cluster().connect().await.unwrap();
+        scene.forge_sweep(1).await;
+        scene.wait(29).await;
+        let (owner, _) = scene.lock_out().await;
         scene.is_whole_for(&owner).await;
     });
 }

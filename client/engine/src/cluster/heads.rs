@@ -4,6 +4,9 @@
 //! back heads that too few hold, and retries until a deadline. Without a quorum, a read is marked possibly stale and a
 //! write fails.
 
+mod charters;
+mod history;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -407,7 +410,7 @@ impl Cluster {
     }
 
     /// Decodes the first `most` heads and keeps those validly signed for this vault.
-    pub(super) fn genuine<'a>(
+    fn genuine<'a>(
         &self,
         vault: VaultId,
         heads: &'a [Bytes],

@@ -30,11 +30,14 @@ pub struct LargeDeletion {
     pub files: u64,
     #[serde(skip)]
     is_large: bool,
+    /// Many files were rewritten, or no snapshot is left. An owner seldom does that.
+    #[serde(skip)]
+    pub(super) is_ruin: bool,
 }
 
 impl LargeDeletion {
-    /// The earliest within the vault's delay, or within 30 days, that has not been undone.
-    pub async fn find(session: &Session, past: &Past, now: &State) -> Result<Option<Self>, SessionError> {
+    /// Those within the vault's delay, or within 30 days, that have not been undone. The earliest comes first.
+    pub async fn find(session: &Session, past: &Past, now: &State) -> Result<Vec<Self>, SessionError> {
         let delay = session.guard().delay;
         let from_ms = session.now_ms().saturating_sub(delay.max(DEFAULT_DELAY).as_millis() as u64);
         // Under a delay, only the words sweep anything so soon.
@@ -42,31 +45,51 @@ impl LargeDeletion {
         all.drain(..all.partition_point(|it| it.time_ms < from_ms).saturating_sub(1));
         let loads = Vec::from_iter(samples(&all).into_iter().map(|time_ms| past.at(time_ms)));
         let mut states = Vec::from_iter(futures_util::future::join_all(loads).await.into_iter().flatten());
-        states.push(State::clone(now));
-        // Retention forgets a few snapshots each day, so only one step's loss counts.
-        for (before, after) in states.iter().zip(&states[1..]) {
-            if Self::between(session, before, after).await?.is_large
-                && Self::between(session, before, now).await?.is_large
-            {
-                let before = last_whole(session, past, before.clone()).await?;
-                return Self::between(session, &before, now).await.map(Some);
+        let mut last = now.clone();
+        last.committed_ms = all.last().map_or(0, |moment| moment.time_ms);
+        states.push(last);
+        let mut found = BTreeMap::new();
+        for (at, before) in states.iter().enumerate() {
+            // Retention forgets a few snapshots each day, so only one step's or one day's loss counts.
+            let day = states[at..].iter().rfind(|it| it.committed_ms <= before.committed_ms.saturating_add(DAY_MS));
+            for after in states.get(at + 1).into_iter().chain(day) {
+                let step = Self::between(session, before, after).await?;
+                if step.is_large && Self::between(session, before, now).await?.is_large {
+                    let loss = Self::between(session, &last_whole(session, past, before.clone()).await?, now).await?;
+                    found.entry(loss.since_ms).or_insert(Self { is_ruin: false, ..loss }).is_ruin |= step.is_ruin;
+                }
             }
         }
         // Files may also have been rewritten slowly.
         let slow = Self::between(session, &states[0], now).await?;
-        Ok((slow.files >= FEW && 2 * slow.files >= states[0].files.min(2 * MANY as u64)).then_some(slow))
+        if found.is_empty() && slow.files >= FEW && 2 * slow.files >= states[0].files.min(2 * MANY as u64) {
+            return Ok(vec![Self { is_ruin: false, ..slow }]);
+        }
+        // A later loss that is no larger is the rest of an earlier one, unless it is of another kind.
+        let mut found = Vec::from_iter(found.into_values());
+        found.dedup_by(|later, earlier| {
+            let is_rest =
+                later.since_ms < earlier.since_ms.saturating_add(DAY_MS) && (earlier.is_ruin || !later.is_ruin);
+            is_rest && later.files <= earlier.files && later.snapshots <= earlier.snapshots
+        });
+        Ok(found)
     }
 
     async fn between(session: &Session, before: &State, after: &State) -> Result<Self, SessionError> {
         let (old, new) = (complete(session, before).await?, complete(session, after).await?);
         let new = BTreeSet::from_iter(new.iter().map(ListedSnapshot::identity));
         let snapshots = old.iter().filter(|kept| !new.contains(&kept.identity())).count() as u64;
-        let files = lost_files(session, before, after).await?;
+        let (files, rewritten) = lost_files(session, before, after).await?;
         let are_all_gone = (snapshots > 0 && new.is_empty()) || (files > 0 && after.files == 0);
-        let is_large = are_all_gone
-            || (snapshots > 1 && 2 * snapshots >= old.len() as u64)
-            || (files >= FEW && 4 * files >= before.files.min(2 * MANY as u64));
-        Ok(Self { since_ms: before.committed_ms, snapshots, files, is_large })
+        let are_many = |files| files >= FEW && 4 * files >= before.files.min(2 * MANY as u64);
+        let is_large = are_all_gone || (snapshots > 1 && 2 * snapshots >= old.len() as u64) || are_many(files);
+        Ok(Self {
+            since_ms: before.committed_ms,
+            snapshots,
+            files,
+            is_large,
+            is_ruin: are_many(rewritten) || (snapshots > 0 && new.is_empty()),
+        })
     }
 
     /// What has happened, and the command that undoes it.
@@ -113,14 +136,14 @@ async fn complete(session: &Session, state: &State) -> Result<Vec<ListedSnapshot
     Ok(session.snapshots_that_are_listed(state).await?.0.into_iter().filter(|kept| kept.snapshot.complete).collect())
 }
 
-/// A file that has only moved is not lost. A part that cannot be read counts as lost.
-async fn lost_files(session: &Session, before: &State, after: &State) -> Result<u64, SessionError> {
+/// The lost files, and the rewritten among them. One that has only moved is not lost. An unreadable part is rewritten.
+async fn lost_files(session: &Session, before: &State, after: &State) -> Result<(u64, u64), SessionError> {
     if before.files == 0 {
-        return Ok(0);
+        return Ok((0, 0));
     }
     let (before, after) = (session.reader(before), session.reader(after));
     let (mut differences, mut balance, mut unread) = (before.differences(&after), BTreeMap::<_, i64>::new(), 0_u64);
-    let mut lost = 0;
+    let (mut lost, mut changed) = (0, 0);
     while lost < MANY {
         let difference = match differences.next().await {
             Ok(None) => break,
@@ -132,6 +155,9 @@ async fn lost_files(session: &Session, before: &State, after: &State) -> Result<
                 continue;
             }
         };
+        changed += usize::from(
+            matches!((&difference.left, &difference.right), (Some(old), Some(new)) if !session.same_content(old, new)),
+        );
         let right = difference.right.filter(|_| balance.len() < 20 * MANY);
         for (entry, step) in [(difference.left, 1), (right, -1)] {
             let Some(entry) = entry else { continue };
@@ -140,5 +166,5 @@ async fn lost_files(session: &Session, before: &State, after: &State) -> Result<
             *count += step;
         }
     }
-    Ok(unread.saturating_add(lost as u64).min(MANY as u64))
+    Ok([lost, changed.min(lost)].map(|files| unread.saturating_add(files as u64).min(MANY as u64)).into())
 }

@@ -91,7 +91,7 @@ impl<'a> Move<'a> {
         let mut writer = self.to.writer().await?;
         writer.know_chunks(true).await?;
         let mut there = self.to.snapshots(writer.base()).await?;
-        for (before, ListedSnapshot { snapshot, .. }) in &self.snapshots {
+        for (before, kept @ ListedSnapshot { snapshot, .. }) in &self.snapshots {
             if copy_of(snapshot, &there).is_some() {
                 continue;
             }
@@ -108,7 +108,9 @@ impl<'a> Move<'a> {
                     writer.draw(&mut draft, key, copy).await?;
                 }
             }
-            writer.keep(&mut draft, snapshot.clone().clipped(), None).await?;
+            // What did not count as the latest must not begin to.
+            let by = kept.by.filter(|_| !self.from.owns(kept));
+            writer.keep_as(by, &mut draft, snapshot.clone().clipped(), None).await?;
             writer.checkpoint(progress).await?;
             there = self.to.snapshots(writer.base()).await?;
         }

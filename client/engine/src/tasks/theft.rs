@@ -24,11 +24,13 @@ pub struct Theft<'a> {
 pub struct LockedOut {
     /// The devices that were revoked now.
     pub revoked: Vec<String>,
+    /// The other devices that have the new keys.
+    pub remaining: Vec<String>,
     /// The epoch of the new keys.
     pub epoch: u16,
     /// What came back; `None` if no node keeps a history.
     pub undone: Option<Undone>,
-    /// A machine that has the vault's secret may be the stolen one. Nothing locks that out but a new vault.
+    /// There are signs that the stolen machine has the vault's secret. Nothing locks that out but a new vault.
     pub secret_exposed: bool,
     /// The label and the short id of the member's node, if it has one that is not evicted.
     pub node: Option<(String, String)>,
@@ -42,9 +44,15 @@ impl<'a> Theft<'a> {
         Ok(Self { session, devices })
     }
 
-    /// The devices that the owner's other machines have.
-    pub fn suspects(&self) -> impl Iterator<Item = &Device> {
-        self.devices.iter().filter(|it| !it.revoked && (it.is_nightly() || it.cert.rights() == Rights::ALL))
+    /// The other devices that are not revoked.
+    pub fn devices(&self) -> impl Iterator<Item = &Device> {
+        self.devices.iter().filter(|device| !device.revoked)
+    }
+
+    /// Whether a device is likely to be on one of the owner's own machines.
+    #[must_use]
+    pub fn suspects(device: &Device) -> bool {
+        device.is_nightly() || device.cert.rights() == Rights::ALL
     }
 
     /// Revokes the devices with these names. Without the time of the theft, all that the history has lost comes back,
@@ -69,13 +77,15 @@ impl<'a> Theft<'a> {
         let listed =
             BTreeSet::from_iter(self.devices.iter().map(|device| device.cert.device()).chain([session.device()]));
         let has_unlisted = past.moments().iter().any(|it| !it.is_guests() && !listed.contains(&it.device()));
-        let is_stolen = |device: &&Device| device.revoked || revoked.contains(&device.name);
-        let was_locked = self.devices.iter().filter(is_stolen).any(|device| device.cert.rights() == Rights::ALL);
+        let is_stolen = |device: &&Device| revoked.contains(&device.name);
+        let was_locked = self.devices.iter().filter(is_stolen).any(|device| !device.is_nightly());
         let table = session.cluster().members().table();
         let node = table.owner(&session.vault_id()).and_then(|owner| owner.node);
         let node = node.filter(|node| table.standing(node) != Some(Standing::Evicted));
         let node = node.and_then(|node| Some((table.labels().remove(&node)?, node.short())));
+        let remaining = self.devices().filter(|device| !is_stolen(device)).map(|device| device.name.clone()).collect();
         Ok(LockedOut {
+            remaining,
             revoked,
             epoch: session.guard().epoch,
             undone,
@@ -93,7 +103,7 @@ async fn undo(session: &Session, past: &Past, since_ms: Option<u64>) -> Result<U
             None => past.at(u64::MAX).await?,
         };
         let large = LargeDeletion::find(session, past, &now).await?;
-        undo.since_ms = large.map_or(now.committed_ms, |large| large.since_ms);
+        undo.since_ms = large.iter().find(|large| large.is_ruin).map_or(now.committed_ms, |large| large.since_ms);
         undo.deleted_since_ms = Some(session.now_ms().saturating_sub(session.guard().delay.as_millis() as u64));
     }
     session.undo(past, &undo).await

@@ -10,8 +10,7 @@ use potluck_proto::text::clip;
 use zeroize::Zeroizing;
 
 use super::cipher::{self, NONCE_LEN};
-use super::epochs::EpochKeys;
-use super::keys::{KEY_LEN, VaultKeys};
+use super::keys::{EpochKeys, KEY_LEN, VaultKeys};
 use super::pointer::{PendingPointer, Place, Pointer, StripeRef, Unsealed};
 use super::tree::{Root, Subtree};
 use super::{NodeStore, StoredObject, VaultError, unreadable, unwritable};

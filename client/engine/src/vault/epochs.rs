@@ -3,12 +3,12 @@
 //! The epochs' seeds are a hash chain that runs backwards from the words. So the words give every seed, and a seed
 //! gives the earlier ones and no other. Epoch 0 has the vault's first keys. Derivation: FORMAT.md, "Epochs".
 
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::PoisonError;
 
 use potluck_proto::id::{Digest, ID_LEN};
 use zeroize::Zeroizing;
 
-use super::keys::{Key, VaultKeys, VaultSecret};
+use super::keys::{EpochKeys, Key, VaultKeys, VaultSecret};
 
 /// The last epoch. A vault cannot revoke as many devices.
 pub(crate) const LAST_EPOCH: u16 = 4095;
@@ -16,17 +16,6 @@ pub(crate) const LAST_EPOCH: u16 = 4095;
 /// With the epoch, it ends the hash in each pointer to a chunk of a later epoch than 0.
 const MARK: &[u8; 8] = b"potepoch";
 const MARK_AT: usize = ID_LEN - MARK.len() - 2;
-
-/// The keys that change with the epoch.
-#[derive(Clone)]
-pub(crate) struct EpochKeys {
-    pub(crate) epoch: u16,
-    pub(crate) content: Key,
-    pub(crate) root_pointer: Key,
-}
-
-/// The known epochs from 1 on. All clones of a [`VaultKeys`] learn of a new one together.
-pub(super) type Later = Arc<RwLock<Vec<EpochKeys>>>;
 
 pub(super) fn derive(context: &str, seed: &Key) -> Key {
     Zeroizing::new(blake3::derive_key(context, &**seed))

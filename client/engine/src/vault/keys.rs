@@ -4,13 +4,12 @@
 //! only the derived keys, which read and write but cannot sign for the vault. Derivation: FORMAT.md, "Keys".
 
 use std::fmt;
+use std::sync::{Arc, RwLock};
 
 use potluck_proto::id::VaultId;
 use potluck_proto::key::SecretKey;
 use potluck_proto::text::phrase::{self, PhraseError};
 use zeroize::{Zeroize, ZeroizeOnDrop, Zeroizing};
-
-use super::epochs::Later;
 
 /// Length of the secret and of each key, in bytes.
 pub const KEY_LEN: usize = 32;
@@ -117,6 +116,17 @@ pub struct VaultKeys {
     pub(crate) root_pointer: Key,
     pub(super) later: Later,
 }
+
+/// The keys that change with the epoch.
+#[derive(Clone)]
+pub(crate) struct EpochKeys {
+    pub(crate) epoch: u16,
+    pub(crate) content: Key,
+    pub(crate) root_pointer: Key,
+}
+
+/// The known epochs from 1 on. All clones of a [`VaultKeys`] learn of a new one together.
+type Later = Arc<RwLock<Vec<EpochKeys>>>;
 
 impl VaultKeys {
     /// The vault's id: the public half of its signing key.

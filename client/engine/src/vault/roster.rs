@@ -1,4 +1,5 @@
-//! The part of a charter that only the vault can read: its devices, and the epoch's seed for each that still has access.
+//! The part of a charter that only the vault can read: its devices, and the epoch's seed for each that still has
+//! access.
 //!
 //! A seed is masked with a secret that derives from the device's key. That secret is there too, masked for the words,
 //! so the words can give an absent device the next seed. The charter's signature guards all of it against changes.

@@ -15,8 +15,8 @@ use potluck_proto::id::{ChunkId, Digest};
 use zeroize::Zeroizing;
 
 use super::cipher::{self, Cipher, NONCE_LEN, TAG_LEN};
-use super::epochs::{EpochKeys, epoch_of, marked};
-use super::keys::{KEY_LEN, VaultKeys};
+use super::epochs::{epoch_of, marked};
+use super::keys::{EpochKeys, KEY_LEN, VaultKeys};
 
 /// Longest plaintext of a chunk, in bytes. Data chunks stay below 2 MiB; a tree node of very long paths may be larger.
 pub const PLAIN_LIMIT: usize = 8 << 20;

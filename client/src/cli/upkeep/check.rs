@@ -148,7 +148,7 @@ async fn look_for_thief(context: &Context<'_>, session: &Session, state: &State)
     let (screen, mut guard) = (context.screen, Guarded::of(session));
     if guard.delay_seconds > 0 {
         waiting(screen, "the vault's history", guard.search(session, state, SEARCH_DEADLINE)).await;
-        guard.large_deletion.inspect(|large| screen.warn(large.text()));
+        guard.large_deletions.iter().for_each(|large| screen.warn(large.text()));
         if !guard.searched {
             screen.warn("the vault's history could not be searched for large deletions");
         }

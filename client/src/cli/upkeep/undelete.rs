@@ -24,8 +24,8 @@ pub(crate) struct Undelete {
     /// Snapshots by the first digits of their ids, or 'latest'; omit them to list the forgotten snapshots
     #[arg(value_name = "ID")]
     ids: Vec<String>,
-    /// Bring back all snapshots and present files as they were at this time, e.g. '2026-12-19 10:30'. What is new stays,
-    /// and a changed file's newer version gets '(newer)' in its name
+    /// Bring back all snapshots and present files as they were at this time, e.g. '2026-12-19 10:30'. What is new
+    /// stays, and a changed file's newer version gets '(newer)' in its name
     #[arg(long, value_name = "TIME", value_parser = dates::parse, conflicts_with = "ids")]
     since: Option<u64>,
     #[command(flatten)]

@@ -1,6 +1,5 @@
 //! `potluck vault lock` and `delay`: the words stay on paper, and time guards deletion.
 
-use std::io::IsTerminal;
 use std::time::Duration;
 
 use clap::Args;
@@ -8,13 +7,12 @@ use potluck_proto::human::Span;
 use serde_json::json;
 
 use super::protection;
+use super::sheet::ask_for_paper;
 use crate::cli::context::Context;
-use crate::cli::failure::NoKey;
 use crate::cli::options::Options;
 use crate::session::Session;
 use crate::tasks::status::Guarded;
 use crate::tasks::waiting;
-use crate::vault::keys::VaultSecret;
 use crate::{ExitCode, human};
 
 /// A longer delay is a slip.
@@ -51,15 +49,6 @@ fn span(text: &str) -> Result<Duration, String> {
         Ok(Span(delay)) if delay > LONGEST => Err("that is more than ten years".into()),
         read => read.map(|Span(delay)| delay).map_err(|error| error.to_string()),
     }
-}
-
-/// Fails unless the user can give the vault's words, even if this machine has them.
-pub(crate) fn ask_for_paper(context: &Context<'_>) -> anyhow::Result<VaultSecret> {
-    if context.options.words.is_none() && !std::io::stdin().is_terminal() {
-        let why = "locking leaves the words on your paper alone, so show them with --words FILE. Nothing was changed";
-        return Err(NoKey(why.into()).into());
-    }
-    context.ask_words()
 }
 
 pub(super) async fn lock(context: &Context<'_>, args: Lock) -> anyhow::Result<ExitCode> {

@@ -13,6 +13,7 @@ use crate::cli::options::Options;
 use crate::cli::terminal::meter::Meter;
 use crate::cli::terminal::prompt::agree;
 use crate::session::{OUTAGE, Progress, State};
+use crate::tasks::TaskError;
 use crate::tasks::moving::Move;
 use crate::{ExitCode, dates, human};
 
@@ -57,7 +58,11 @@ pub(super) async fn run(context: &Context<'_>, args: MoveVault) -> anyhow::Resul
         (progress, meter)
     };
     planned.copy(&meter("copying").0).await?;
-    let copied = planned.compare(&meter("comparing").0).await?;
+    let copied = planned.compare(&meter("comparing").0).await;
+    if matches!(copied, Err(TaskError::NotCopied(_))) {
+        screen.warn(format!("a move replaces no file. Move one that has changed aside with 'potluck mv --vault {name}', and run this again"));
+    }
+    let copied = copied?;
     if screen.json {
         screen.object(&json!(copied))?;
     }

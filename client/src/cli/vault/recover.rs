@@ -3,15 +3,17 @@
 use std::io::IsTerminal;
 use std::path::PathBuf;
 
+use anyhow::Context as _;
 use clap::Args;
 use serde_json::json;
 
-use super::sheet::{self, Paper};
+use super::sheet::Paper;
 use super::{Keeping, named_folder, new_folder, protection, show_found};
 use crate::cli::context::Context;
 use crate::cli::failure::Usage;
 use crate::cli::mount::staged;
 use crate::cli::options::Options;
+use crate::cli::terminal::words::read_words;
 use crate::cli::terminal::{passphrase, prompt};
 use crate::cli::upkeep::undelete::tell_undone;
 use crate::cluster::address::NodeAddress;
@@ -60,7 +62,7 @@ pub(super) async fn recover(context: &Context<'_>, args: Recover) -> anyhow::Res
         let own = Context { vault: Some(folder.name().into()), ..context.at(None) };
         let passphrase = own.passphrase()?;
         let session = own.open_with(passphrase.clone()).await?;
-        session.unlock(sheet::read_words(file)?)?;
+        session.unlock(read_words(file)?)?;
         (session, passphrase, None)
     } else {
         let (folder, paper) = (new_folder(context, &args.keeping)?, Paper::read(context, file)?);
@@ -79,9 +81,13 @@ pub(super) async fn recover(context: &Context<'_>, args: Recover) -> anyhow::Res
         (session, passphrase, Some(recovered.state))
     };
     let is_stolen = args.stolen || (asks && prompt::yes("Was the old machine stolen, or infected?", false)?);
-    if is_stolen || !session.guard().delay.is_zero() {
+    if is_stolen || session.guard().was_locked {
         match waiting(screen, "nodes to list this machine", session.lock(protection(&passphrase))).await {
             Ok(()) => screen.remark("This machine is locked: the words stay on your paper.")?,
+            // Without a quorum, the nodes that are up can still take the revocations.
+            Err(SessionError::NoQuorum(_)) if is_stolen && session.guard().was_locked => {
+                screen.warn("this machine has the words until this command succeeds")
+            }
             Err(why) if is_stolen => return Err(anyhow::Error::new(why).context(NOT_OUT)),
             Err(why) => screen.warn(format!("this machine has the words until 'potluck vault lock' succeeds ({why})")),
         }
@@ -102,15 +108,16 @@ pub(super) async fn recover(context: &Context<'_>, args: Recover) -> anyhow::Res
     Ok(code)
 }
 
-const NOT_OUT: &str = "the vault is on this machine, but the thief is NOT locked out. If the stolen node is missed, \
-                       the founder runs 'potluck node evict NAME'. Then run 'potluck vault recover --stolen' again";
+const NOT_OUT: &str = "the vault is on this machine, but this is NOT finished. If the stolen node is missed, the \
+                       founder runs 'potluck node lost NAME'. Then run 'potluck vault recover --stolen' again";
 
 async fn lock_out(context: &Context<'_>, session: &Session, args: &Recover, asks: bool) -> anyhow::Result<LockedOut> {
     let (theft, mut stolen) = (Theft::survey(session).await?, args.device.clone());
-    for device in theft.suspects().filter(|_| args.device.is_empty()) {
+    for device in theft.devices().filter(|_| args.device.is_empty()) {
         let question =
             format!("Was the device {}, set up {}, on it?", device.name, human::date(device.cert.issued_ms()));
-        if !asks || prompt::yes(&question, true)? {
+        let is_likely = Theft::suspects(device);
+        if if asks { prompt::yes(&question, is_likely)? } else { is_likely } {
             stolen.push(device.name.clone());
         }
     }
@@ -119,7 +126,12 @@ async fn lock_out(context: &Context<'_>, session: &Session, args: &Recover, asks
         None if asks => prompt::until(question, None, |answer| dates::parse(answer).map(Some))?,
         given => given,
     };
-    Ok(Box::pin(theft.lock_out(stolen, since, context.screen)).await?)
+    let out = Box::pin(theft.lock_out(stolen, since, context.screen)).await.context(NOT_OUT)?;
+    if since.is_none() {
+        context.screen.warn("without the time of the theft, the newest snapshots and changes may be the thief's: look at 'potluck snapshots' \
+             before you restore");
+    }
+    Ok(out)
 }
 
 fn tell(context: &Context<'_>, session: &Session, out: &LockedOut) -> anyhow::Result<ExitCode> {
@@ -131,6 +143,12 @@ fn tell(context: &Context<'_>, session: &Session, out: &LockedOut) -> anyhow::Re
         [] => "\nNo device was left to revoke.".into(),
         names => format!("\nRevoked: {}. What is stored from now on has new keys.", names.join(", ")),
     })?;
+    if !out.remaining.is_empty() {
+        screen.remark(format!(
+            "These keep their access, until 'potluck device revoke NAME': {}.",
+            out.remaining.join(", ")
+        ))?;
+    }
     let code = match &out.undone {
         Some(undone) => tell_undone(screen, undone)?,
         None => {
@@ -144,13 +162,17 @@ fn tell(context: &Context<'_>, session: &Session, out: &LockedOut) -> anyhow::Re
          member first runs 'potluck node restore-key'.",
         human::name(label.as_bytes())
     ))?;
-    if out.secret_exposed {
-        screen.warn(format!(
-            "this vault has a machine that was never locked. If that is the stolen one, the thief has your 24 words, and \
-             can still read and delete everything. Then move into a vault with new words, with a token from the founder: \
-             'potluck vault create TOKEN --name new', then 'potluck vault move --vault {} --to new'",
-            session.folder().name()
-        ));
+    let advice = format!(
+        "the thief has your 24 words, and can still read and delete everything. Then move into a vault with new words, \
+         with a token from the founder: 'potluck vault create TOKEN --name new', then 'potluck vault move --vault {} --to \
+         new'",
+        session.folder().name()
+    );
+    match out.secret_exposed {
+        true => screen.warn(format!(
+            "it seems that a machine of this vault was never locked. If that is the stolen one, {advice}"
+        )),
+        false => screen.remark(format!("If the stolen machine is none of those, {advice}."))?,
     }
     Ok(code)
 }

@@ -1,7 +1,7 @@
 //! The heads of one vault that this replica has held, thinned to a budget. It sends nothing and stores nothing.
 //!
-//! Only this node's clocks count, and a head is worth the time for which it was its device's newest. A device that
-//! commits more often therefore only makes its own heads cheaper. Layout: FORMAT.md, "History".
+//! Only this node's clocks count, and a head is worth the time between its device's previous and next one. A device
+//! that commits more often therefore only makes its own heads cheaper. Layout: FORMAT.md, "History".
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -30,10 +30,11 @@ struct Entry {
     device: DeviceId,
     sweep: u64,
     is_guests: bool,
-    /// When it came, and when its device's next head came, in milliseconds since 1970.
+    /// When its device's previous head came, when it came, and when the next came, in milliseconds since 1970.
+    after_ms: u64,
     came_ms: u64,
     went_ms: u64,
-    /// The node's running time soon after it came.
+    /// The node's running time soon after it had both this head and the list of its sweep.
     running_ms: u64,
 }
 
@@ -47,12 +48,21 @@ impl Timeline {
         if self.0.iter().rev().any(|entry| entry.head == head.bytes()) {
             return false;
         }
-        let device = head.device.device();
+        let (device, mut after_ms) = (head.device.device(), now_ms);
         if let Some(last) = self.0.iter_mut().rfind(|entry| entry.device == device) {
-            last.went_ms = last.went_ms.min(now_ms);
+            (last.went_ms, after_ms) = (last.went_ms.min(now_ms), last.came_ms);
         }
         let (sweep, is_guests, head) = (head.sweep, head.is_guests(), head.bytes().clone());
-        self.0.push(Entry { head, device, sweep, is_guests, came_ms: now_ms, went_ms: OPEN, running_ms: OPEN });
+        self.0.push(Entry {
+            head,
+            device,
+            sweep,
+            is_guests,
+            after_ms,
+            came_ms: now_ms,
+            went_ms: OPEN,
+            running_ms: OPEN,
+        });
         if self.bytes() > BUDGET {
             self.thin(now_ms);
         }
@@ -67,11 +77,12 @@ impl Timeline {
     fn thin(&mut self, now_ms: u64) {
         let mut is_kept = self.longest_lasting(now_ms);
         while self.bytes() > BUDGET / 8 * 7 {
-            let mut next = BTreeMap::new();
+            let (mut last, mut next) = (BTreeMap::new(), BTreeMap::new());
+            let from = Vec::from_iter(self.0.iter().map(|entry| last.insert(entry.device, entry.came_ms).unwrap_or(0)));
             let worth = self.0.iter().enumerate().rev().map(|(index, entry)| {
                 let until = next.insert(entry.device, entry.came_ms).unwrap_or(now_ms);
-                let [covered, age] = [until, now_ms].map(|end| end.abs_diff(entry.came_ms) as f64 + 1.0);
-                (index, covered / age / entry.head.len() as f64)
+                let [gap, age] = [until, now_ms].map(|end| end.abs_diff(from[index]) as f64 + 1.0);
+                (index, gap / age / entry.head.len() as f64)
             });
             let least = worth.filter(|(index, _)| !is_kept[*index]).min_by(|left, right| left.1.total_cmp(&right.1));
             let Some((index, _)) = least else { return };
@@ -85,7 +96,7 @@ impl Timeline {
         let mut recent: Vec<_> = self.0.iter().enumerate().filter(is_recent).collect();
         // By powers of two, so that the older of two similar heads stays.
         recent.sort_by_key(|(_, entry)| {
-            let lasted = entry.went_ms.min(now_ms).saturating_sub(entry.came_ms);
+            let lasted = entry.went_ms.min(now_ms).saturating_sub(entry.after_ms);
             Reverse((lasted / (1 + entry.head.len() as u64 / 1024)).checked_ilog2())
         });
         let (mut is_kept, mut bytes) = (vec![false; self.0.len()], 0);
@@ -96,13 +107,13 @@ impl Timeline {
         is_kept
     }
 
-    /// Starts the delay of new heads, and drops those before a sweep whose trash is `emptied`. Returns whether anything
-    /// has changed. If the running time was lost, the delays start anew.
-    pub(super) fn advance(&mut self, running_ms: u64, emptied: u64) -> bool {
+    /// Starts the delay of new heads up to the `followed` sweep, and drops those before one whose trash is `emptied`.
+    /// Returns whether anything has changed. If the running time was lost, the delays start anew.
+    pub(super) fn advance(&mut self, running_ms: u64, followed: u64, emptied: u64) -> bool {
         let before = self.0.len();
         self.0.retain(|entry| entry.sweep >= emptied);
         let mut has_changed = self.0.len() < before;
-        for entry in self.0.iter_mut().filter(|entry| entry.running_ms > running_ms) {
+        for entry in self.0.iter_mut().filter(|entry| entry.running_ms > running_ms && entry.sweep <= followed) {
             (entry.running_ms, has_changed) = (running_ms, true);
         }
         has_changed
@@ -123,7 +134,7 @@ impl Timeline {
         encoder.u16(VERSION);
         for entry in &self.0 {
             encoder.bytes(&entry.head).raw(entry.device.as_bytes()).u64(entry.sweep).u8(entry.is_guests.into());
-            encoder.u64(entry.came_ms).u64(entry.went_ms).u64(entry.running_ms);
+            encoder.u64(entry.after_ms).u64(entry.came_ms).u64(entry.went_ms).u64(entry.running_ms);
         }
         [blake3::hash(encoder.as_slice()).as_bytes(), encoder.as_slice()].concat()
     }
@@ -139,6 +150,7 @@ impl Timeline {
                 device: decoder.id("device")?,
                 sweep: decoder.u64("sweep")?,
                 is_guests: decoder.u8("guest")? == 1,
+                after_ms: decoder.u64("after")?,
                 came_ms: decoder.u64("came")?,
                 went_ms: decoder.u64("went")?,
                 running_ms: decoder.u64("running time")?,
@@ -169,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn no_flood_pushes_out_a_state_that_has_lasted_three_hours() {
+    fn no_flood_pushes_out_a_night_even_if_it_begins_at_once() {
         let month = 30 * 24 * HOUR;
         for (count, pause, width) in
             [(4000, 1, 1), (4000, month / 4000, 1), (700, month / 700, 1), (40, month / 40, 4000)]
@@ -178,7 +190,7 @@ mod tests {
             let good = Vec::from_iter((1..=30).map(|day| head(day, 0, 1)));
             good.iter().zip(1..).for_each(|(head, day)| _ = timeline.note(head, day * 24 * HOUR));
             for number in 0..count {
-                timeline.note(&head(100 + number, number, width), month + 3 * HOUR + number * pause);
+                timeline.note(&head(100 + number, number, width), month + number * pause);
                 assert!(timeline.bytes() <= BUDGET);
             }
             assert!(good.iter().all(|head| !timeline.note(head, 0)), "{count} heads, {pause} ms apart");
@@ -199,13 +211,15 @@ mod tests {
         timeline.note(&head(1, 0, 1), 0);
         timeline.note(&head(2, 1, 1), 0);
         assert_eq!(timeline.ripe(delay, 9 * HOUR), 0);
-        timeline.advance(9 * HOUR, 0);
+        // Until the node has the list, nobody can see what it leaves out.
+        timeline.advance(0, 0, 0);
+        timeline.advance(9 * HOUR, 1, 0);
         assert_eq!([timeline.ripe(delay, 10 * HOUR - 1), timeline.ripe(delay, 10 * HOUR)], [0, 1]);
 
         let mut bytes = timeline.encode();
         assert_eq!(Timeline::decode(&bytes).unwrap(), timeline);
         *bytes.last_mut().unwrap() ^= 1;
         assert!(Timeline::decode(&bytes).is_err());
-        assert!(timeline.advance(10 * HOUR, 1) && timeline.0.len() == 1);
+        assert!(timeline.advance(10 * HOUR, 1, 1) && timeline.0.len() == 1);
     }
 }

@@ -182,7 +182,7 @@ async fn agreed(core: &Arc<Core>, view: &View, vault: VaultId) -> Option<(u64, S
         let call = call.clone();
         async move {
             if node == view.me {
-                return history::read_heads(core, &call).await.ok();
+                return history::follow::read_heads(core, &call).await.ok();
             }
             let peer = view.peer(&node)?;
             match core.endpoint.call(&peer, request::Kind::ReadHeads(call), Vec::new(), DEADLINE).await {

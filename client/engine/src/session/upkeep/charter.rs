@@ -31,6 +31,8 @@ const HOST_LETTERS: usize = 32;
 pub struct Guard {
     /// This machine's key file has the vault's secret.
     pub has_secret: bool,
+    /// Some machine of this vault has been locked.
+    pub was_locked: bool,
     /// How often the keys have changed.
     pub epoch: u16,
     /// How long the nodes are to keep what a device deletes.
@@ -49,13 +51,18 @@ impl VaultFolder {
     }
 }
 
+fn has_machine(roster: &Roster) -> bool {
+    roster.devices.keys().any(|name| name.starts_with(MACHINE))
+}
+
 pub(in crate::session) fn guard(session: &Session) -> Guard {
     let table = session.cluster().members().table();
     let (epoch, delay) = table.charter(&session.vault_id()).map(|it| (it.epoch, it.delay)).unwrap_or_default();
     let mut labels = if delay.is_zero() { Default::default() } else { table.labels() };
     let outdated = table.members().filter(|it| !table.whereabouts(&it.node()).is_some_and(|it| it.habits.delays));
     let outdated = outdated.filter_map(|record| labels.remove(&record.node())).collect();
-    Guard { has_secret: session.inner.stored_secrets().vault.secret().is_some(), epoch, delay, outdated }
+    let was_locked = session.inner.keyring.follow().ok().flatten().is_some_and(|roster| has_machine(&roster));
+    Guard { was_locked, has_secret: session.inner.stored_secrets().vault.secret().is_some(), epoch, delay, outdated }
 }
 
 pub(in crate::session) fn unlock(session: &Session, words: VaultSecret) -> Result<(), SessionError> {
@@ -72,7 +79,7 @@ pub(in crate::session) async fn lock(session: &Session, protection: Protection<'
     let letters = session.host().chars().filter(|it| it.is_ascii_alphanumeric() || "-_.".contains(*it));
     let name = format!("{MACHINE}{}-{}", String::from_iter(letters.take(HOST_LETTERS)), session.device().short());
     let list = |terms: &mut Terms, roster: &mut Roster| {
-        if terms.delay.is_zero() && !roster.devices.keys().any(|name| name.starts_with(MACHINE)) {
+        if terms.delay.is_zero() && !has_machine(roster) {
             terms.delay = DEFAULT_DELAY;
         }
         if !roster.holders.contains_key(&session.device()) {

@@ -165,6 +165,24 @@ impl Undoing<'_> {
                 }
             }
         }
+        // The nodes may have thinned out a short-lived state, to which the later commits still lead.
+        for listed in self.session.forgotten(now).await.unwrap_or_default() {
+            let is_wanted =
+                listed.snapshot.complete && states.first().is_some_and(|it| listed.snapshot.time_ms > it.committed_ms);
+            if is_wanted
+                && !kept.contains(&listed.identity())
+                && self.remains.has_tree(&self.session.reader(now), &listed.snapshot.files).await
+            {
+                let is_late = self.is_rebased && listed.snapshot.time_ms > then.committed_ms;
+                kept.insert(listed.identity());
+                self.writer
+                    .bring_back(&ListedSnapshot {
+                        by: listed.by.or(listed.snapshot.device.filter(|_| is_late)),
+                        ..listed
+                    })
+                    .await?;
+            }
+        }
         self.done.snapshots = kept.difference(&present).count() as u64;
         self.done.unreadable += gone.len() as u64;
         Ok(())

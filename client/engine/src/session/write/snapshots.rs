@@ -222,9 +222,20 @@ impl Writer {
         about: Snapshot,
         former: Option<Bytes>,
     ) -> Result<ListedSnapshot, SessionError> {
+        self.keep_as(None, draft, about, former).await
+    }
+
+    /// Like [`Writer::keep`], as the snapshot of the guest `by`.
+    pub(crate) async fn keep_as(
+        &mut self,
+        by: Option<DeviceId>,
+        draft: &mut Draft,
+        about: Snapshot,
+        former: Option<Bytes>,
+    ) -> Result<ListedSnapshot, SessionError> {
         self.fold_draft(draft).await?;
         self.draws = true;
-        self.enter(None, former, Snapshot { files: draft.files.clone(), ..about }).await
+        self.enter(by, former, Snapshot { files: draft.files.clone(), ..about }).await
     }
 
     /// Replaces the snapshot `former`, keeping its author.

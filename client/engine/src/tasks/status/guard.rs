@@ -27,8 +27,8 @@ pub struct Guarded {
     pub outdated: Vec<String>,
     /// Bytes of shards that only the delay keeps, on the nodes that answer.
     pub waiting_bytes: u64,
-    /// A large deletion or rewrite that can be undone.
-    pub large_deletion: Option<LargeDeletion>,
+    /// Large deletions and rewrites that can be undone.
+    pub large_deletions: Vec<LargeDeletion>,
     /// A prune after this time, in milliseconds since 1970, has left out data that is in use.
     pub misled_since_ms: Option<u64>,
     /// Whether the last two are known.
@@ -48,7 +48,7 @@ impl Guarded {
     pub async fn search(&mut self, session: &Session, state: &State, patience: Duration) {
         let search = async {
             let past = session.past().await;
-            self.large_deletion = LargeDeletion::find(session, &past, state).await.ok()?;
+            self.large_deletions = LargeDeletion::find(session, &past, state).await.ok()?;
             if self.delay_seconds > 0 {
                 self.waiting_bytes =
                     session.follow_sweep(0).await.iter().map(|it| it.waiting).fold(0, u64::saturating_add);

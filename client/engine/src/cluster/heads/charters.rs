@@ -8,7 +8,7 @@ use potluck_proto::charter::Charter;
 use potluck_proto::id::VaultId;
 use potluck_proto::wire::{self, reply, request};
 
-use super::{Cluster, Stale};
+use crate::cluster::{Cluster, Stale};
 
 /// How long one replica may take.
 const DEADLINE: Duration = Duration::from_secs(8);

@@ -9,7 +9,7 @@ use potluck_proto::head::SignedHead;
 use potluck_proto::id::{NodeId, VaultId};
 use potluck_proto::wire::{self, reply, request};
 
-use super::Cluster;
+use crate::cluster::Cluster;
 
 /// How long one node may take.
 const DEADLINE: Duration = Duration::from_secs(10);

@@ -1,0 +1,56 @@
+//! Reads a vault's words or its sheet, from a file or from the terminal.
+
+use std::io::IsTerminal;
+use std::ops::Range;
+use std::path::Path;
+
+use anyhow::Context as _;
+use potluck_proto::text::phrase::PhraseError;
+use zeroize::Zeroizing;
+
+use super::prompt;
+use crate::cli::failure::NoKey;
+use crate::session::SessionError;
+use crate::vault::keys::VaultSecret;
+use crate::vault::sheet::RecoverySheet;
+
+/// Reads a file, or standard input without one or for `-`.
+pub(crate) fn text_of(file: Option<&Path>, what: &str) -> anyhow::Result<Zeroizing<String>> {
+    match file.filter(|path| *path != Path::new("-")) {
+        Some(path) => {
+            prompt::read_bounded(std::fs::File::open(path).with_context(|| format!("cannot read {}", path.display()))?)
+        }
+        None => corrected(prompt::paste(what)?),
+    }
+}
+
+/// Reads a vault's words or its sheet. Without a file it needs a terminal.
+pub(crate) fn read_words(file: Option<&Path>) -> anyhow::Result<VaultSecret> {
+    if file.is_none() && !std::io::stdin().is_terminal() {
+        return Err(SessionError::NotOwner.into());
+    }
+    let text = text_of(file, "the vault's 24 words")?;
+    let words = text.parse().map(|sheet: RecoverySheet| sheet.secret).or_else(|_| VaultSecret::from_words(&text));
+    Ok(words.map_err(|error| NoKey(format!("the words cannot be read: {error}")))?)
+}
+
+/// Lets a terminal's user type each misspelt word again, in place of all of them.
+fn corrected(mut text: Zeroizing<String>) -> anyhow::Result<Zeroizing<String>> {
+    while std::io::stdin().is_terminal()
+        && let Err(PhraseError::Unknown { line, position, word }) = VaultSecret::from_words(&text)
+        && let Some(place) = place_of(&text, line, &word)
+    {
+        let question = format!("Word {position}, \"{word}\", is not in the word list. Type it again: ");
+        let Some(right) = prompt::ask(&question)?.filter(|answer| !answer.is_empty()) else { break };
+        text = Zeroizing::new([&text[..place.start], &right, &text[place.end..]].concat());
+    }
+    Ok(text)
+}
+
+/// Where a whole word stands in a line, which counts from 1.
+fn place_of(text: &str, line: usize, word: &str) -> Option<Range<usize>> {
+    let line = text.lines().nth(line.checked_sub(1)?)?;
+    let found = line.split(|letter: char| !letter.is_alphabetic()).find(|other| other.to_lowercase() == word)?;
+    let start = found.as_ptr().addr() - text.as_ptr().addr();
+    Some(start..start + found.len())
+}
