@@ -19,6 +19,7 @@ mod reports;
 mod shares;
 mod store;
 mod vaults;
+mod watch;
 mod which;
 
 use std::io::{self, IsTerminal, Write};
@@ -124,6 +125,8 @@ pub enum NodeCommand {
     Quota(vaults::QuotaArgs),
     /// Let each member take only what it brings, or lift that (on the founding node)
     Shares(shares::SharesArgs),
+    /// Send a notice when a member's backups have stopped, as a dead machine cannot
+    Watch(watch::WatchArgs),
     /// Show the 24 words of the cluster key (on the founding node)
     ShowKey(Own),
     /// Take the cluster key off this machine. The node goes on inviting, and all else asks for the key's 24 words
@@ -262,6 +265,7 @@ async fn carry_out(command: NodeCommand) -> anyhow::Result<u8> {
         NodeCommand::Leave(args) => leave::leave(args).await,
         NodeCommand::Vaults(args) => vaults::run(args).await,
         NodeCommand::Quota(args) => vaults::set_quota(args).await,
+        NodeCommand::Watch(args) => watch::run(args).await,
         NodeCommand::Shares(args) => shares::run(args).await,
         NodeCommand::RestoreKey(args) => key::restore(&args.own.data),
         NodeCommand::Fsck(args) => Ok(tokio::task::spawn_blocking(move || fsck::fsck(&args)).await?),

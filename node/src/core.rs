@@ -4,6 +4,7 @@ mod alerts;
 mod attendance;
 mod blocking;
 mod helping;
+mod pause;
 mod record;
 
 use std::collections::BTreeSet;
@@ -25,6 +26,7 @@ use tokio::time::Instant;
 pub use self::alerts::Alerts;
 use self::attendance::Attendance;
 use self::helping::Helping;
+pub use self::pause::{LONGEST_PAUSE_MS, PAUSE};
 use self::record::OwnRecord;
 pub use self::record::Renewal;
 pub(crate) use self::record::is_lost;
@@ -276,11 +278,17 @@ impl Core {
 
     /// Waits until `bytes` fit the background budget. All loops share it, and it shrinks while clients are served.
     pub(crate) async fn pace(&self, bytes: usize) {
-        self.pace_for(bytes, false).await;
+        self.charge(bytes, false).await;
     }
 
-    /// As [`Core::pace`]. `urgent` work, for a stripe at risk or a leaving node, yields less to clients.
+    /// As [`Core::pace`], for a transfer, which also waits out a pause. `urgent` work, for a stripe at risk or a
+    /// leaving node, yields less to clients.
     pub(crate) async fn pace_for(&self, bytes: usize, urgent: bool) {
+        self.resumed().await;
+        self.charge(bytes, urgent).await;
+    }
+
+    async fn charge(&self, bytes: usize, urgent: bool) {
         let cost = background_cost(bytes, self.since_client(), urgent);
         tokio::time::sleep_until(self.budget.turn(cost, Instant::now())).await;
     }

@@ -32,7 +32,7 @@ use crate::shift;
 use crate::store::StoreError;
 use crate::upkeep::{self, losses, trash};
 use crate::vaults::heads::Heads;
-use crate::vaults::{endings, history, roll, shares, sweeps};
+use crate::vaults::{endings, history, roll, shares, silence, sweeps};
 
 // At their released paths too.
 #[doc(hidden)]
@@ -178,6 +178,7 @@ impl Node {
         tasks.spawn(audit::run(core.clone(), stopping.clone()));
         tasks.spawn(sweeps::follow::run(core.clone(), stopping.clone()));
         tasks.spawn(history::follow::run(core.clone(), stopping.clone()));
+        tasks.spawn(silence::run(core.clone(), stopping.clone()));
         tasks.spawn(endings::follow::run(core.clone(), stopping.clone()));
         tasks.spawn(activity::follow::run(core.clone(), stopping.clone()));
         tasks.spawn(upkeep::scrub(core.clone(), stopping.clone()));

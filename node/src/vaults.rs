@@ -7,4 +7,5 @@ pub mod parcels;
 pub mod quota;
 pub(crate) mod roll;
 pub(crate) mod shares;
+pub(crate) mod silence;
 pub mod sweeps;

@@ -204,7 +204,7 @@ async fn state_end(args: EndArgs, ends: bool) -> anyhow::Result<u8> {
 }
 
 /// Resolves a member's name or a unique id prefix to a vault.
-fn find(table: &MemberTable, digits: &str) -> anyhow::Result<VaultId> {
+pub(super) fn find(table: &MemberTable, digits: &str) -> anyhow::Result<VaultId> {
     let all = table.vaults().chain(table.void_vaults());
     let is_named = |vault: &VaultId| table.owner_name(vault).is_some_and(|name| zone::same(name, digits));
     let mut found =

@@ -16,7 +16,7 @@ use axum::{
     routing::get,
 };
 use futures_util::future::BoxFuture;
-use potluck_web::{Bounded, Limits, Line, Refusal};
+use potluck_web::{Bounded, Limits, Line, Refusal, look};
 use tokio::net::TcpListener;
 
 pub use potluck_web::{Access, FileError};
@@ -40,10 +40,10 @@ const LIMITS: Limits =
 /// The page's files: path, type and text. They hold no data, so a browser can load them and then ask for the token.
 const ASSETS: [(&str, &str, &str); 5] = [
     ("/", "text/html; charset=utf-8", include_str!("page/index.html")),
-    ("/page.css", "text/css; charset=utf-8", include_str!("page/page.css")),
+    ("/page.css", "text/css; charset=utf-8", look::STYLE),
     ("/draw.js", "text/javascript; charset=utf-8", include_str!("page/draw.js")),
     ("/refresh.js", "text/javascript; charset=utf-8", include_str!("page/refresh.js")),
-    ("/icon.svg", "image/svg+xml", include_str!("page/icon.svg")),
+    ("/icon.svg", "image/svg+xml", look::ICON),
 ];
 
 /// The path and the type of each report.

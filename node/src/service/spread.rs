@@ -34,7 +34,9 @@ pub(super) async fn answer(
     let others = targets.iter().filter(|(_, node)| *node != core.identity.node()).count();
     let bytes = u64::from(header.shard_len) * others.max(1) as u64;
     if data.is_empty() {
-        return Ok(wire::SpreadReply { ready: core.helping.is_ready_after(header.id(), bytes).await });
+        return Ok(wire::SpreadReply {
+            ready: core.helping.is_ready_after(header.id(), bytes).await && !core.is_paused(),
+        });
     }
     let Some(job) = core.helping.begin(header.id(), bytes) else { return Ok(wire::SpreadReply { ready: false }) };
     let put = wire::PutShard {

@@ -6,6 +6,7 @@
 mod access;
 mod files;
 mod listener;
+pub mod look;
 mod stream;
 
 pub use self::access::{Access, Caller, Refusal};

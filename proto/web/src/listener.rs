@@ -157,6 +157,12 @@ impl Line {
         Caller { address: self.address.ip(), encrypted: self.encrypted.load(Ordering::Relaxed) }
     }
 
+    /// The other end's socket.
+    #[must_use]
+    pub fn address(&self) -> SocketAddr {
+        self.address
+    }
+
     /// Ends the request's short timeout. An answer that waits for other nodes needs the connection's longer one.
     pub fn hold(&self) {
         self.answered.store(true, Ordering::Relaxed);

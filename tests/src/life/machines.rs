@@ -2,6 +2,7 @@
 
 use futures_util::FutureExt;
 use potluck_node::config::{HttpAddress, Settings};
+use potluck_node::core::PAUSE;
 use potluck_node::store::segments::disk::Disk;
 use potluck_node::store::segments::log::segment_number;
 use potluck_proto::human::ByteSize;
@@ -34,12 +35,13 @@ pub(super) struct Machine {
     pub(super) is_open: bool,
     pub(super) fate: Fate,
     pub(super) is_full: bool,
+    pub(super) is_paused: bool,
     image: Option<Copied>,
 }
 
 impl Machine {
     fn new(zone: usize, is_open: bool) -> Self {
-        Self { zone, is_open, fate: Fate::Member, is_full: false, image: None }
+        Self { zone, is_open, fate: Fate::Member, is_full: false, is_paused: false, image: None }
     }
 
     pub(super) fn exists(&self) -> bool {
@@ -142,6 +144,11 @@ impl Machines {
                 disk.sync_folder()?;
             }
             Blow::Rot => {}
+            Blow::Pause => {
+                machine.is_paused = true;
+                let until_ms = (core.clock)() + potluck_node::core::LONGEST_PAUSE_MS;
+                std::fs::write(core.identity.folder.join(PAUSE), until_ms.to_string())?;
+            }
             Blow::Fill => {
                 cluster.fill(number);
                 machine.is_full = true;
@@ -179,9 +186,10 @@ impl Machines {
     pub(super) async fn morning(&mut self) -> anyhow::Result<()> {
         for number in 0..self.all.len() {
             self.cluster.disk(number).resize(DISK);
-            self.all[number].is_full = false;
+            (self.all[number].is_full, self.all[number].is_paused) = (false, false);
             self.start(number).await?;
         }
+        self.cluster.running().try_for_each(|node| std::fs::write(node.core().identity.folder.join(PAUSE), "0"))?;
         for number in self.those(|number, machine| machine.fate == Fate::Dead && number % 2 == 0) {
             self.replace(number).await?;
         }

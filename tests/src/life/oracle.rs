@@ -98,7 +98,7 @@ impl Oracle {
             Blow::Revert => self.note_revert(machines, number),
             _ => {}
         }
-        if !matches!(blow, Blow::Image | Blow::Fill | Blow::Stay) {
+        if !matches!(blow, Blow::Image | Blow::Fill | Blow::Pause | Blow::Stay) {
             self.last_blows.insert(number, blow);
         }
         if matches!(blow, Blow::Wipe | Blow::Revert | Blow::DeleteSegments | Blow::Rot | Blow::Die) {

@@ -164,6 +164,8 @@ pub enum Blow {
     Rot,
     /// Another program fills its disk, until the morning.
     Fill,
+    /// Its user pauses it, until the morning.
+    Pause,
     /// Its operator lets it leave.
     Leave,
     /// Its operator calls the leave off, if it is still under way.
@@ -263,6 +265,7 @@ impl Draw {
         let mut blows = vec![Kill, Reboot, Wipe, Revert, DeleteSegments, Rot, Fill, Leave, Die];
         blows.retain(|_| rng.random_bool(0.3));
         blows.push(Sleep);
+        blows.extend((seed % 4 == 3).then_some(Blow::Pause));
         let scheme = Scheme::new(rng.random_range(1..=3), rng.random_range(0..=3)).ok();
         let habits: [&[Act]; 8] = [
             &[Act::Forget(1, true), Act::Forget(3, false), Act::Forget(2, true)],

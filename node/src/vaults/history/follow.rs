@@ -1,19 +1,27 @@
-//! Answers from the history, and saves it.
+//! Asks for heads, answers with their history, and saves that.
 
 use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
+use futures_util::{StreamExt, stream};
 use potluck_proto::charter::Charter;
 use potluck_proto::id::VaultId;
+use potluck_proto::wire::{reply, request};
 use potluck_proto::{durable, wire};
 use tokio::sync::watch;
 
 use super::FOLDER;
 use super::timeline::Timeline;
 use crate::core::Core;
+use crate::membership::View;
 use crate::os::owner;
+
+/// How long a replica may take to answer, and how many are asked at once.
+const DEADLINE: Duration = Duration::from_secs(10);
+const AT_ONCE: usize = 16;
 
 /// Time between two saves.
 const INTERVAL: Duration = Duration::from_secs(60);
@@ -37,6 +45,31 @@ pub(crate) async fn read_heads(core: &Core, call: &wire::ReadHeads) -> Result<wi
         own.max(charter.freed).max(core.sweeps.ripe(&vault))
     });
     Ok(reply)
+}
+
+/// The answers of a vault's head replicas.
+pub(crate) async fn ask_replicas(core: &Core, view: &View, vault: VaultId) -> Vec<wire::HeadsReply> {
+    let list = view.head_list(&vault);
+    let call = wire::ReadHeads {
+        vault: Bytes::copy_from_slice(vault.as_bytes()),
+        list: Bytes::copy_from_slice(list.id().as_bytes()),
+        ..Default::default()
+    };
+    let answers = stream::iter(list.members()).map(|node| {
+        let call = call.clone();
+        async move {
+            if node == view.me {
+                return read_heads(core, &call).await.ok();
+            }
+            let peer = view.peer(&node)?;
+            match core.endpoint.call(&peer, request::Kind::ReadHeads(call), Vec::new(), DEADLINE).await {
+                Ok((reply::Kind::Heads(heads), _)) => Some(heads),
+                _ => None,
+            }
+        }
+    });
+    let answers: Vec<Option<wire::HeadsReply>> = answers.buffer_unordered(AT_ONCE).collect().await;
+    answers.into_iter().flatten().collect()
 }
 
 /// Saves the history until `stop` is set, and once more then.

@@ -173,27 +173,9 @@ pub(crate) async fn look(core: &Arc<Core>, view: &View, vault: VaultId) -> Optio
 /// newest ripe sweep. `None` if no settled quorum agrees.
 async fn agreed(core: &Arc<Core>, view: &View, vault: VaultId) -> Option<(u64, StripeId, u64)> {
     let list = view.head_list(&vault);
-    let call = wire::ReadHeads {
-        vault: Bytes::copy_from_slice(vault.as_bytes()),
-        list: Bytes::copy_from_slice(list.id().as_bytes()),
-        ..Default::default()
-    };
-    let answers = stream::iter(list.members()).map(|node| {
-        let call = call.clone();
-        async move {
-            if node == view.me {
-                return history::follow::read_heads(core, &call).await.ok();
-            }
-            let peer = view.peer(&node)?;
-            match core.endpoint.call(&peer, request::Kind::ReadHeads(call), Vec::new(), DEADLINE).await {
-                Ok((reply::Kind::Heads(heads), _)) => Some(heads),
-                _ => None,
-            }
-        }
-    });
-    let answers: Vec<Option<wire::HeadsReply>> = answers.buffer_unordered(AT_ONCE).collect().await;
-    let ripe = ripe_by(answers.iter().flatten().map(|answer| answer.ripe), list.quorum());
-    let named = answers.into_iter().flatten().filter(|answer| answer.settled).map(|answer| {
+    let answers = history::follow::ask_replicas(core, view, vault).await;
+    let ripe = ripe_by(answers.iter().map(|answer| answer.ripe), list.quorum());
+    let named = answers.into_iter().filter(|answer| answer.settled).map(|answer| {
         let heads = answer.heads.into_iter().filter_map(|head| SignedHead::decode(head).ok());
         let genuine = heads.filter(|head| head.vault() == vault && head.cluster == view.table.cluster());
         let (guests, owners): (Vec<_>, Vec<_>) = genuine.partition(|head| head.is_guests());

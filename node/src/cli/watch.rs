@@ -1,0 +1,70 @@
+//! `potluck node watch`: the operator says which vaults this node watches, and where its notices go.
+
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use clap::Args;
+use potluck_notify::TargetFlags;
+use potluck_proto::durable;
+use potluck_proto::human::Span;
+use potluck_proto::notice::{Channel, Targets};
+
+use super::{DONE, Operator, Own, vaults};
+use crate::vaults::silence::{WATCHES, Watch, read};
+
+const USUAL_MS: u64 = 3 * 86_400_000;
+
+/// Options of `watch`.
+#[derive(Debug, Args)]
+pub struct WatchArgs {
+    #[command(flatten)]
+    own: Own,
+    /// The vault's member, or the first digits of its id. Without it, the watched vaults are listed
+    #[arg(required_if_eq("off", "true"))]
+    vault: Option<String>,
+    /// How long the vault may store nothing. Default: 3d
+    #[arg(long, value_name = "TIME", requires = "vault")]
+    after: Option<Span>,
+    /// Watch it no longer
+    #[arg(long)]
+    off: bool,
+    #[command(flatten)]
+    targets: TargetFlags,
+}
+
+pub(super) async fn run(args: WatchArgs) -> anyhow::Result<u8> {
+    let (table, path) = (Operator::connect(&args.own.data)?.members().await?, args.own.data.join(WATCHES));
+    let mut all = read::<Watch>(&path).with_context(|| format!("delete or correct {}", path.display()))?;
+    if let Some(name) = &args.vault {
+        let vault = vaults::find(&table, &name.trim().to_ascii_lowercase())?.to_string();
+        let old = all.remove(&vault).unwrap_or(Watch { after_ms: USUAL_MS, notify: Targets::default() });
+        if !args.off {
+            let notify = args.targets.over(old.notify)?;
+            ensure!(!notify.channels().is_empty(), "say where notices go: --mail, --ntfy, --webhook or --ping");
+            let after_ms = args.after.map_or(old.after_ms, |span| span.0.as_millis() as u64);
+            ensure!(after_ms > 0, "--after must be more than 0");
+            for sent in potluck_notify::test(&notify).await {
+                say!("A test went out by {}.", sent.context("nothing was changed, as the test has failed")?.name());
+            }
+            all.insert(vault, Watch { after_ms, notify });
+        }
+        durable::replace(&path, &serde_json::to_vec_pretty(&all)?).with_context(|| path.display().to_string())?;
+    } else {
+        let is_bare = args.targets.over(Targets::default()).is_ok_and(|given| given.channels().is_empty());
+        ensure!(is_bare, "name the member whose vault is to be watched: 'potluck node vaults' lists them");
+    }
+    for vault in table.vaults().map(|cert| cert.vault()) {
+        let Some(Watch { after_ms, notify }) = all.get(&vault.to_string()) else { continue };
+        let whose = table.owner_name(&vault).map(|name| format!(" of {name:?}")).unwrap_or_default();
+        let ways = Vec::from_iter(notify.channels().into_iter().map(Channel::name)).join(", ");
+        say!(
+            "Vault {}{whose}: a silence of {} is told by {ways}.",
+            vault.short(),
+            Span(Duration::from_millis(*after_ms))
+        );
+    }
+    if all.is_empty() {
+        say!("This node watches no vault.");
+    }
+    Ok(DONE)
+}

@@ -1,0 +1,33 @@
+//! Shows a notice on the desktop, through the first of the system's own programs that is installed.
+
+use std::io::ErrorKind;
+use std::process::Stdio;
+
+use potluck_proto::notice::Notice;
+use tokio::process::Command;
+
+const SERVICE: &str = "org.freedesktop.Notifications";
+const APPLE_SCRIPT: &str = "on run a\ndisplay notification (item 2 of a) with title (item 1 of a)\nend run";
+
+pub(crate) async fn show(Notice { title, text, is_good, .. }: &Notice) -> Result<(), String> {
+    // A body is markup, and a title is not.
+    let body = text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
+    // Bad news stays until it is closed.
+    let expiry = if *is_good { "-1" } else { "0" };
+    let call = ["--user", "--", "call", SERVICE, "/org/freedesktop/Notifications", SERVICE, "Notify", "susssasa{sv}i"];
+    let unescapable = body.replace('\\', "\\\\");
+    let ways = [
+        ("busctl", [&call[..], &["Potluck", "0", "drive-harddisk", title, &body, "0", "0", expiry]].concat()),
+        ("notify-send", vec!["--app-name=Potluck", "--expire-time", expiry, "--", title, &unescapable]),
+        ("osascript", vec!["-e", APPLE_SCRIPT, "--", title, text]),
+    ];
+    for (program, words) in ways {
+        match Command::new(program).args(words).stdin(Stdio::null()).kill_on_drop(true).output().await {
+            Err(error) if error.kind() == ErrorKind::NotFound => {}
+            Err(error) => return Err(format!("{program}: {error}")),
+            Ok(done) if done.status.success() => return Ok(()),
+            Ok(done) => return Err(format!("no desktop answers ({})", String::from_utf8_lossy(&done.stderr).trim())),
+        }
+    }
+    Err("neither busctl nor notify-send is installed".into())
+}

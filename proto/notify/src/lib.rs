@@ -1,0 +1,65 @@
+//! Sends a notice to a person, for the agent and for a node that watches a vault. It decides nothing and never retries.
+//!
+//! A notice may hold names that other members chose. They stay text: in a header, in markup and in a command.
+
+mod desktop;
+mod flags;
+mod http;
+mod mail;
+
+use std::time::Duration;
+
+use potluck_proto::notice::{Channel, Notice, Targets};
+
+pub use self::flags::TargetFlags;
+
+/// How long one notice may take on one channel.
+const DEADLINE: Duration = Duration::from_secs(20);
+
+/// Why a channel cannot be used. The text has no password and no secret part of an address.
+#[derive(Debug, thiserror::Error)]
+#[error("{}: {why}", channel.name())]
+pub struct NotifyError {
+    channel: Channel,
+    why: String,
+}
+
+/// Checks the form of all addresses. It calls none.
+pub fn check(targets: &Targets) -> Result<(), NotifyError> {
+    targets.channels().into_iter().try_for_each(|channel| {
+        let checked = match channel {
+            Channel::Desktop => Ok(()),
+            Channel::Mail => mail::check(targets),
+            _ => http::address(targets, channel).map(drop),
+        };
+        checked.map_err(|why| NotifyError { channel, why })
+    })
+}
+
+/// Sends a notice on one channel, within 20 seconds.
+pub async fn send(targets: &Targets, channel: Channel, notice: &Notice) -> Result<(), NotifyError> {
+    let notice = Notice { title: notice.title.replace(char::is_control, " "), ..notice.clone() };
+    let sending = async {
+        if channel == Channel::Desktop {
+            return desktop::show(&notice).await;
+        }
+        let targets = targets.clone();
+        let call = move || match channel {
+            Channel::Mail => mail::send(&targets, &notice),
+            _ => http::send(&targets, channel, &notice),
+        };
+        tokio::task::spawn_blocking(call).await.map_err(|error| error.to_string())?
+    };
+    let sent = tokio::time::timeout(DEADLINE, sending).await.unwrap_or_else(|_| Err("no answer in time".into()));
+    sent.map_err(|why| NotifyError { channel, why: why.replace(char::is_control, " ").chars().take(300).collect() })
+}
+
+/// Sends a test on every channel, and says how each has gone.
+pub async fn test(targets: &Targets) -> Vec<Result<Channel, NotifyError>> {
+    let (title, text) = ("Potluck: a test".into(), "Notices about backups will reach you this way.".into());
+    let (notice, mut results) = (Notice { cause: "test".into(), title, text, is_good: true }, Vec::new());
+    for channel in targets.channels() {
+        results.push(send(targets, channel, &notice).await.map(|()| channel));
+    }
+    results
+}
