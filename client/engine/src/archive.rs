@@ -10,7 +10,7 @@
 mod backup;
 mod error;
 mod filter;
-mod local;
+pub(crate) mod local;
 #[doc(hidden)]
 pub mod paths;
 mod patterns;

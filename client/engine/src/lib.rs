@@ -17,6 +17,8 @@
 //! has whole programs in its `examples`. The modules that this page leaves out are public for Potluck's own front
 //! ends and tests, and for programs that were written against earlier versions.
 
+#[doc(hidden)]
+pub mod agent;
 pub mod archive;
 #[doc(hidden)]
 pub mod cluster;

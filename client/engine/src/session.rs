@@ -43,6 +43,7 @@ pub use self::error::{Ended, SessionError, is_loss};
 pub use self::history::past::{Moment, Past};
 pub use self::history::state::{Freshness, Rollback, State};
 pub use self::local::home::{Home, HomeError, VaultFolder};
+pub use self::local::previews::Preview;
 pub use self::outage::OUTAGE;
 pub use self::progress::Progress;
 pub use self::read::file::{FileReader, FileStream};

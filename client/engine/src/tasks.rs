@@ -4,6 +4,7 @@
 //! [`Observer`] hears facts, for which it chooses the words. A task's own errors state facts too. The session's
 //! errors, which it passes on, keep their released messages, and some of those name a command.
 
+pub mod browse;
 pub mod check;
 pub mod delete;
 pub mod deletions;
@@ -12,6 +13,7 @@ pub mod dump;
 mod error;
 pub mod find;
 pub mod forget;
+pub mod housekeeping;
 #[doc(hidden)]
 pub mod json;
 pub mod lookup;

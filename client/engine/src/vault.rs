@@ -7,7 +7,7 @@
 
 pub mod attributes;
 pub mod chunker;
-mod cipher;
+pub(crate) mod cipher;
 pub mod commit;
 pub mod content;
 pub mod entry;

@@ -20,7 +20,7 @@ pub(super) fn allocated_len(metadata: &Metadata) -> u64 {
 }
 
 /// Reads a file up to the length that it had when opened, however fast it grows.
-pub(super) struct Bounded {
+pub(crate) struct Bounded {
     file: File,
     position: u64,
     length: u64,
@@ -30,7 +30,7 @@ pub(super) struct Bounded {
 }
 
 impl Bounded {
-    pub(super) fn new(file: File, metadata: &Metadata) -> Self {
+    pub(crate) fn new(file: File, metadata: &Metadata) -> Self {
         let is_sparse = allocated_len(metadata) < metadata.len();
         Self { file, position: 0, length: metadata.len(), is_sparse, secrets: None }
     }

@@ -44,8 +44,13 @@ pub struct Restore<'a> {
 impl Restore<'_> {
     /// Restores the selected files under their full paths below `target`.
     pub async fn snapshot(self, selection: &Selection, target: &Path) -> Result<RestoreStats, RestoreError> {
+        self.below(Bytes::new(), selection, target).await
+    }
+
+    /// The same with their paths below the folder `above`, which must be the root or [`Selection::folder`].
+    pub async fn below(self, above: Bytes, selection: &Selection, target: &Path) -> Result<RestoreStats, RestoreError> {
         self.session.outlast_silence(self.options.wait);
-        Rounds::new(self, Bytes::new(), target).all(&selection.roots, &|key, entry| selection.wants(key, entry)).await
+        Rounds::new(self, above, target).all(&selection.roots, &|key, entry| selection.wants(key, entry)).await
     }
 
     /// Fetches one file, or one folder with its contents, as `target`.
@@ -133,6 +138,13 @@ impl Selection {
         }
         patterns.resolve();
         Ok(Self { patterns, includes, ..self })
+    }
+
+    /// The key of the folder that directly holds all that was selected, if one does.
+    #[must_use]
+    pub fn folder(&self) -> Option<Bytes> {
+        let mut parents = self.roots.iter().map(|(key, _)| crate::vault::path::parent(key));
+        parents.next().filter(|first| parents.all(|other| other == *first)).map(Bytes::copy_from_slice)
     }
 
     /// The patterns, which remember what they have matched.

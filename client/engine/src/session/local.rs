@@ -3,4 +3,5 @@
 pub(super) mod disk_cache;
 pub mod home;
 pub(super) mod index;
+pub(super) mod previews;
 mod shortcuts;

@@ -14,6 +14,7 @@ use crate::archive::{Event, Unlisted};
 use crate::session::{FileStream, Reader, SessionError};
 use crate::vault::attributes::Attributes;
 use crate::vault::entry::{Entry, Kind};
+use crate::vault::path;
 
 /// Most bytes and files fetched in one batch.
 const TOGETHER: (u64, usize) = (32 << 20, 1024);
@@ -49,12 +50,36 @@ pub async fn dump(
     let mut pack = Pack { reader, observer, left_out: 0, unlisted: Unlisted::default() };
     let out = BufWriter::with_capacity(1 << 20, to);
     let mut out = match (entry.kind, format) {
-        (Kind::Dir, ArchiveFormat::Tar) => pack.folder(key, Tar::new(out)).await?,
-        (Kind::Dir, ArchiveFormat::Zip) => pack.folder(key, Zip::new(out)).await?,
+        (Kind::Dir, ArchiveFormat::Tar) => pack.archive(key, Tar::new(out)).await?,
+        (Kind::Dir, ArchiveFormat::Zip) => pack.archive(key, Zip::new(out)).await?,
         _ => pack.file(entry, out).await?,
     };
     tokio::task::block_in_place(|| out.flush())?;
     Ok(Dumped { left_out: pack.left_out, unlisted: pack.unlisted })
+}
+
+/// Packs files and folders, each of its own snapshot, into one zip. It leaves out the folders above them all, and
+/// a part that is inside another.
+pub async fn zip(
+    mut parts: Vec<(Reader, Bytes)>,
+    to: Box<dyn Write + Send>,
+    observer: &dyn Observer,
+) -> Result<Dumped, TaskError> {
+    parts.sort_by(|left, right| left.1.cmp(&right.1));
+    parts.dedup_by(|(_, key), (_, before)| key == before || (before.ends_with(b"/") && key.starts_with(before)));
+    let mut above = parts.first().map_or(&[][..], |(_, key)| path::parent(key));
+    while !parts.iter().all(|(_, key)| key.starts_with(above)) {
+        above = path::parent(above);
+    }
+    let (mut archive, mut left_out, mut unlisted) =
+        (Zip::new(BufWriter::with_capacity(1 << 20, to)), 0, Unlisted::default());
+    for (reader, key) in &parts {
+        let mut pack = Pack { reader, observer, left_out, unlisted };
+        pack.add(key.clone(), above.len(), &mut archive).await?;
+        (left_out, unlisted) = (pack.left_out, pack.unlisted);
+    }
+    tokio::task::block_in_place(|| archive.finish()?.flush())?;
+    Ok(Dumped { left_out, unlisted })
 }
 
 /// The state of a running dump.
@@ -76,27 +101,34 @@ impl Pack<'_> {
         Ok(out)
     }
 
-    /// Packs a folder's contents in order, fetching neighbouring files together.
-    async fn folder(&mut self, key: Bytes, mut archive: impl Archive) -> Result<Out, TaskError> {
-        let (mut scan, mut batch, mut bytes) = (self.reader.scan(key), Vec::new(), 0);
+    async fn archive(&mut self, key: Bytes, mut archive: impl Archive) -> Result<Out, TaskError> {
+        self.add(key, 0, &mut archive).await?;
+        Ok(tokio::task::block_in_place(|| archive.finish())?)
+    }
+
+    /// Packs a file, or a folder's contents in order, without the first `cut` bytes of each path. It fetches
+    /// neighbouring files together.
+    async fn add(&mut self, top: Bytes, cut: usize, archive: &mut impl Archive) -> Result<(), TaskError> {
+        let is_folder = top.is_empty() || top.ends_with(b"/");
+        let (mut scan, mut batch, mut bytes) = (self.reader.scan(top.clone()), Vec::new(), 0);
         loop {
-            let next = self.unlisted.entry(&mut scan).await?;
+            let next = self.unlisted.entry(&mut scan).await?.filter(|(key, _)| is_folder || *key == top);
             let ended = next.is_none();
             if let Some((key, entry)) = next.filter(|(key, _)| !key.is_empty()) {
                 let attributes =
                     Attributes::of(&entry).map_err(|why| TaskError::Attributes(key.clone(), why.to_string()))?;
                 let target = link_target(self.reader, &entry).await?;
                 let link = target.or_else(|| archive.first_name(&key, &entry, &attributes));
-                let thing = Thing { key, entry, attributes, link };
+                let thing = Thing { key: key.slice(cut..), entry, attributes, link };
                 bytes += thing.bytes();
                 batch.push(thing);
             }
             if ended || bytes >= TOGETHER.0 || batch.len() >= TOGETHER.1 {
-                self.write(&mut archive, std::mem::take(&mut batch))?;
+                self.write(archive, std::mem::take(&mut batch))?;
                 bytes = 0;
             }
             if ended {
-                return Ok(tokio::task::block_in_place(|| archive.finish())?);
+                return Ok(());
             }
         }
     }

@@ -20,6 +20,7 @@ use tokio::time::Instant;
 
 pub use self::backups::Backups;
 use self::concerns::Nightly;
+pub(crate) use self::concerns::OVERDUE_MS;
 pub use self::concerns::{Concern, ScheduledBackup};
 pub use self::guard::Guarded;
 pub use self::reports::Reports;
@@ -61,6 +62,8 @@ pub struct Status {
     pub scheduled: Vec<ScheduledBackup>,
     /// Changes that were made in a mount do not reach the cluster.
     pub is_staging_stuck: bool,
+    /// The agent thins the snapshots out. Set it before asking.
+    pub is_thinned: bool,
     /// What waits on this machine or in this vault. See [`Status::waiting`].
     pub waits: Vec<String>,
     /// Why this machine's own node is away. It takes the place of the general advice on absent machines.
@@ -72,6 +75,7 @@ pub struct Status {
     nightlies: Vec<Nightly>,
     concerns: Vec<Concern>,
     rolled_back: bool,
+    pub(crate) is_sheet_stale: bool,
 }
 
 impl Status {
@@ -101,6 +105,7 @@ impl Status {
         if begun.elapsed() >= REPORTS_LAST {
             self.reports = Reports::through_vault(observer, session).await.ok();
         }
+        self.is_sheet_stale = session.sheet_doubt().is_some();
         self.waits.extend(session.coding_doubt().into_iter().chain(session.sheet_doubt()));
         Ok(read.map_err(|_| TaskError::Late(deadline))?.map(drop)?)
     }
@@ -125,8 +130,10 @@ impl Status {
         };
         let backups = Backups::among(&kept, |kept| session.owns(kept), session.now_ms());
         self.waits.extend(backups.unfinished());
-        self.waits
-            .extend(backups::time_to_prune(&kept, session.guard().epoch > 0).filter(|_| session.may_remove().is_ok()));
+        self.waits.extend(
+            backups::time_to_prune(&kept, session.guard().epoch > 0)
+                .filter(|_| session.may_remove().is_ok() && !self.is_thinned),
+        );
         self.nightlies = Nightly::among(session.devices(&state).await?, &kept, session.now_ms());
         self.backups = Some(backups);
         Ok(state)
@@ -158,6 +165,15 @@ impl Status {
     #[must_use]
     pub fn verdict(&self) -> Verdict {
         concerns::verdict(self.verdict_on_stored(), &self.concerns())
+    }
+
+    /// The same without what is overdue or has failed. The agent judges that itself.
+    pub(crate) fn verdict_without_schedules(&self) -> Verdict {
+        use concerns::Kind::{Failed, Overdue, Timer, Unread};
+        let some_sleep = self.may_miss_a_node();
+        let mut concerns = self.concerns();
+        concerns.retain(|it| !(matches!(it.kind, Overdue | Failed | Timer) || (some_sleep && it.kind == Unread)));
+        concerns::verdict(self.verdict_on_stored(), &concerns)
     }
 
     /// The same without the concerns.

@@ -62,7 +62,16 @@ pub struct Snapshot {
     pub after_ms: u64,
 }
 
+/// The only path of a snapshot of the vault's present files.
+pub const PRESENT_FILES: &str = "(present files)";
+
 impl Snapshot {
+    /// Whether it holds the vault's present files, and not a machine's.
+    #[must_use]
+    pub fn is_of_present_files(&self) -> bool {
+        self.paths == [PRESENT_FILES]
+    }
+
     /// Bytes of content in its files.
     #[must_use]
     pub fn size(&self) -> u64 {

@@ -121,6 +121,11 @@ pub struct Listing<'r> {
 }
 
 impl Listing<'_> {
+    /// Skips all children up to the one with this key.
+    pub fn resume_after(&mut self, child: &[u8]) {
+        self.listing.resume_after(child);
+    }
+
     /// See [`Scan::skip`].
     pub fn skip(&mut self) -> Option<tree::Skipped> {
         self.listing.skip()

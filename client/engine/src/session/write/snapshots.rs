@@ -49,7 +49,14 @@ pub fn latest(
     is_trusted: impl Fn(&ListedSnapshot) -> bool,
     now_ms: u64,
 ) -> Option<&ListedSnapshot> {
-    kept.iter().max_by_key(|kept| (is_trusted(kept), !kept.snapshot.is_ahead(now_ms), kept.snapshot.complete))
+    kept.iter().max_by_key(|kept| {
+        (
+            !kept.snapshot.is_of_present_files(),
+            is_trusted(kept),
+            !kept.snapshot.is_ahead(now_ms),
+            kept.snapshot.complete,
+        )
+    })
 }
 
 impl State {

@@ -39,7 +39,10 @@ impl Backups {
         let machine = |kept: &ListedSnapshot| (kept.snapshot.host.clone(), kept.by);
         let last = latest(kept, &is_trusted, now_ms).cloned();
         let mut groups: BTreeMap<_, Vec<ListedSnapshot>> = BTreeMap::new();
-        for other in kept.iter().filter(|kept| Some(machine(kept)) != last.as_ref().map(machine)) {
+        for other in kept
+            .iter()
+            .filter(|kept| !kept.snapshot.is_of_present_files() && Some(machine(kept)) != last.as_ref().map(machine))
+        {
             groups.entry(machine(other)).or_default().push(other.clone());
         }
         let mut others: Vec<ListedSnapshot> =

@@ -15,7 +15,7 @@ use crate::tasks::routine::Record;
 
 /// A daily backup is overdue after this many milliseconds: a machine may sleep through one night. The alert
 /// `PotluckBackupOverdue` waits as long.
-const OVERDUE_MS: u64 = 2 * 86_400_000;
+pub(crate) const OVERDUE_MS: u64 = 2 * 86_400_000;
 
 /// The worst comes first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -57,6 +57,8 @@ pub struct ScheduledBackup {
     pub flaw: Option<String>,
     /// The name of its timer, if that is installed and does not run.
     pub dead_timer: Option<String>,
+    /// The agent is to run it, and does not run.
+    pub lacks_agent: bool,
 }
 
 /// A device that backs up every night, as the vault knows it. It may be another machine's.
@@ -113,7 +115,7 @@ fn run(profile: &Path) -> String {
 /// The backups that are overdue, have failed or cannot start.
 pub(super) fn of_backups(nightlies: &[Nightly], jobs: &[ScheduledBackup], now_ms: u64) -> Vec<Concern> {
     let mut concerns: Vec<Concern> = nightlies.iter().filter_map(|nightly| nightly.overdue(jobs, now_ms)).collect();
-    for ScheduledBackup { profile, device, is_revoked, record, flaw, dead_timer } in jobs {
+    for ScheduledBackup { profile, device, is_revoked, record, flaw, dead_timer, lacks_agent } in jobs {
         let (name, run) = (human::path(profile), run(profile));
         let mut add = |kind, text, advice| concerns.push(Concern { kind, text, advice });
         if *is_revoked {
@@ -137,6 +139,13 @@ pub(super) fn of_backups(nightlies: &[Nightly], jobs: &[ScheduledBackup], now_ms
         } else if let Some(failure) = record.as_ref().and_then(|record| record.failure.as_ref()) {
             let text = format!("the backup of {} failed: {}", human::date(failure.ended_ms), failure.why);
             add(Kind::Failed, text, format!("{run} tries again, and says more."));
+        }
+        if *lacks_agent {
+            add(
+                Kind::Timer,
+                "the agent does not run, so no backup will start".into(),
+                "'potluck agent start' starts it.".into(),
+            );
         }
         if let Some(timer) = dead_timer {
             let advice = format!("Start it with 'systemctl --user enable --now {timer}'.");

@@ -202,6 +202,12 @@ impl<'k> Listing<'k> {
         self.0.skip()
     }
 
+    /// Skips all children up to this one.
+    pub fn resume_after(&mut self, child: &[u8]) {
+        let next = after_prefix(child).filter(|_| child.ends_with(b"/"));
+        self.0.seek(next.unwrap_or_else(|| [child, &[0]].concat().into()).max(self.0.prefix.clone()));
+    }
+
     /// The next child; `None` at the end.
     pub async fn next<S: NodeStore>(&mut self, store: &S) -> Result<Option<Listed>, VaultError> {
         let dir = self.0.prefix.len();

@@ -1,0 +1,62 @@
+//! Reads and writes the agent's small files in a vault's folder.
+
+use std::fs::File;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+
+use potluck_proto::durable;
+use potluck_proto::text::Text;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::human;
+use crate::session::VaultFolder;
+
+/// Longest file, in bytes.
+const FILE_LIMIT: u64 = 1 << 20;
+
+/// A file of the agent that cannot be read or written.
+#[derive(Debug, thiserror::Error)]
+#[error("{}: {why}", human::path(path))]
+pub struct AgentError {
+    path: PathBuf,
+    why: String,
+}
+
+pub(super) fn at<E: ToString>(path: &Path) -> impl FnOnce(E) -> AgentError {
+    move |why| AgentError { path: path.into(), why: why.to_string() }
+}
+
+/// A file's text; `None` if it is missing.
+pub(super) fn text(path: &Path) -> Result<Option<String>, AgentError> {
+    match File::open(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        file => {
+            let text = Text::read(file.map_err(at(path))?, FILE_LIMIT).map_err(at(path))?;
+            Ok(Some(text.as_str().map_err(at(path))?.into()))
+        }
+    }
+}
+
+/// What the agent notes for itself. If such a file is lost, it works or tells once too often.
+pub trait Kept: Default + Serialize + DeserializeOwned {
+    /// The file's name.
+    const FILE: &str;
+
+    /// A missing or damaged file counts as empty, because it must not stop the backups.
+    fn read(vault: &VaultFolder) -> Self {
+        let path = vault.path().join(Self::FILE);
+        let parse = |text: String| serde_json::from_str(&text).map_err(at(&path));
+        let read = text(&path).and_then(|text| text.map(parse).transpose());
+        read.inspect_err(|error| tracing::warn!(%error, "the agent begins this file anew"))
+            .ok()
+            .flatten()
+            .unwrap_or_default()
+    }
+
+    /// Replaces the file.
+    fn write(&self, vault: &VaultFolder) -> Result<(), AgentError> {
+        let path = vault.path().join(Self::FILE);
+        durable::replace(&path, &serde_json::to_vec(self).map_err(at(&path))?).map_err(at(&path))
+    }
+}

@@ -1,0 +1,156 @@
+//! Turns a journal and a status into the things that a person should hear. No sentence here names a file.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use potluck_proto::verdict::Answer;
+use serde::{Deserialize, Serialize};
+
+use super::{DAY_MS, HOUR_MS, Hold, Journal, Outcome};
+use crate::human;
+use crate::tasks::status::{OVERDUE_MS, Status};
+
+/// A machine that wakes gets so long to catch up before its backup counts as overdue.
+const CATCH_UP_MS: u64 = HOUR_MS;
+
+/// A friend who is away for less is only sleeping. While all are up, repair gets the shorter time.
+const SLEEP_MS: u64 = 4 * DAY_MS;
+const REPAIR_MS: u64 = 6 * HOUR_MS;
+
+const SEE: &str = "'potluck open' says more.";
+
+/// A reason for a notice.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+#[non_exhaustive]
+#[expect(missing_docs, reason = "`words` describes them")]
+pub enum Cause {
+    No,
+    Deleted,
+    Shrunk,
+    Failed,
+    Overdue,
+    Careful,
+    Upkeep,
+    Room,
+    LeftOut,
+    Sheet,
+}
+
+impl Cause {
+    /// Its name for scripts, and the title of its notice.
+    #[must_use]
+    pub fn words(self) -> (&'static str, &'static str) {
+        match self {
+            Self::No => ("no", "your files are not safe"),
+            Self::Deleted => ("deleted", "much was deleted"),
+            Self::Shrunk => ("shrunk", "many of your files have gone"),
+            Self::Failed => ("failed", "the backup fails"),
+            Self::Overdue => ("overdue", "the backup is overdue"),
+            Self::Careful => ("careful", "your backups need care"),
+            Self::Upkeep => ("upkeep", "old backups cannot be looked after"),
+            Self::Room => ("room", "room runs short"),
+            Self::LeftOut => ("left-out", "files were left out"),
+            Self::Sheet => ("sheet", "your recovery sheet is out of date"),
+        }
+    }
+}
+
+/// A cause that holds now.
+#[derive(Debug, Clone, Default)]
+pub struct Finding {
+    pub(super) text: String,
+    /// It is told once it has been seen for so long.
+    pub(super) patience_ms: u64,
+    /// The time of the event, for a cause that is one. A later event is told again.
+    pub(super) event_ms: u64,
+}
+
+/// The result of one look. A cause that is not listed could not be judged.
+#[derive(Debug, Default)]
+pub struct Findings {
+    pub(super) causes: BTreeMap<Cause, Option<Finding>>,
+    pub(super) revision: u64,
+}
+
+impl Findings {
+    pub(super) fn set(&mut self, cause: Cause, patience_ms: u64, text: Option<String>) {
+        self.causes.insert(cause, text.map(|text| Finding { text, patience_ms, event_ms: 0 }));
+    }
+
+    /// Judges the runs. A person's own run of the profile has last succeeded `by_hand_ms`.
+    #[must_use]
+    pub fn of_runs(journal: &Journal, by_hand_ms: Option<u64>, hold: Option<Hold>, now_ms: u64) -> Self {
+        let times = [journal.succeeded_ms, by_hand_ms, Some(journal.since_ms)];
+        let good_ms = times.into_iter().flatten().filter(|ms| *ms <= now_ms + HOUR_MS).max().unwrap_or(now_ms);
+        let since = || journal.runs.iter().rev().take_while(|run| run.ended_ms > good_ms).map(|run| run.outcome);
+        let failure = since().find(|outcome| matches!(outcome, Outcome::Failed | Outcome::Partial));
+        let mut found = Self { causes: BTreeMap::new(), revision: journal.revision };
+        found.set(Cause::Failed, 0, failure.map(|outcome| format!("{} {SEE}", outcome.text())));
+        let age = now_ms.saturating_sub(good_ms);
+        let overdue = (age > OVERDUE_MS && failure.is_none()).then(|| {
+            let last = || since().next().map_or("None has begun.", Outcome::text).into();
+            let why = hold.map_or_else(last, |hold| format!("Potluck waits for {}.", hold.text()));
+            format!("No backup has succeeded for {}. {why} {SEE}", human::span(Duration::from_millis(age)))
+        });
+        found.set(Cause::Overdue, CATCH_UP_MS, overdue);
+        let left_out = journal.runs.iter().rfind(|run| run.outcome.is_good()).map_or(0, |run| run.left_out);
+        let unread = || format!("The last backup could not read {}. {SEE}", human::count(left_out, "file"));
+        found.set(Cause::LeftOut, 0, (left_out > 0).then(unread));
+        let shrunk = journal.chores.shrunk.last().filter(|it| now_ms.abs_diff(it.found_ms) < 8 * DAY_MS).map(|it| {
+let (files, date) = (human::count(it.files, "file"), human::date(it.before_ms));
+let text = format!("Your folders have {files} fewer than on {date}. If that was not meant, put them back from that day's backup. It stays for at least 90 days.");
+Finding { text, patience_ms: 0, event_ms: it.found_ms }
+});
+        found.causes.insert(Cause::Shrunk, shrunk);
+        let step = journal.has_failed_step.then_some("A step that follows the backup has failed.");
+        found.set(Cause::Upkeep, 0, journal.chores.trouble().or(step).map(|what| format!("{what} {SEE}")));
+        found
+    }
+
+    /// Adds that the agent cannot write its own files, so no run can begin.
+    pub fn add_full_disk(&mut self) {
+        self.set(Cause::Failed, 0, Some("The disk of this machine is full or read-only. Make room on it.".into()));
+    }
+
+    /// Adds that the settings have a slip.
+    pub fn add_unreadable_settings(&mut self) {
+        self.set(Cause::Upkeep, 0, Some("The agent's settings cannot be read: 'potluck status' says why.".into()));
+    }
+
+    /// Adds what the cluster and the vault say.
+    pub fn add(&mut self, status: &Status) {
+        let Some(reports) = &status.reports else { return };
+        let (verdict, some_sleep) = (status.verdict_without_schedules(), reports.overview.stripes.silent > 0);
+        let text = Vec::from_iter([verdict.text.clone()].into_iter().chain(verdict.advice.clone())).join(" ");
+        let is_by_absence = some_sleep && verdict == status.verdict_on_stored();
+        let patience = |otherwise| if is_by_absence { SLEEP_MS } else { otherwise };
+        if verdict.answer == Answer::Unknown {
+            self.set(Cause::Careful, SLEEP_MS, Some(text));
+        } else {
+            self.set(Cause::No, patience(0), (verdict.answer == Answer::No).then(|| text.clone()));
+            if verdict.answer != Answer::No {
+                self.set(Cause::Careful, patience(REPAIR_MS), (verdict.answer == Answer::Careful).then_some(text));
+            }
+        }
+        let Some(backups) = &status.backups else { return };
+        let size = backups.last.as_ref().map_or(0, |kept| kept.snapshot.size());
+        let room = status.room_by_quota().unwrap_or(u64::MAX).min(reports.room());
+        let days = status.account().and_then(|account| account.days_left);
+        let short = (days.is_some() || room <= size / 20).then(|| {
+            let lasts = days.map(|days| format!(", or {}", human::count(days, "day"))).unwrap_or_default();
+            format!(
+                "About {} are left{lasts}. Give more space with 'potluck join --space', or keep less.",
+                human::size(room)
+            )
+        });
+        self.set(Cause::Room, if some_sleep && days.is_none() { SLEEP_MS } else { 0 }, short);
+        let stale = "The machines or their addresses have changed. Print a new one: 'potluck vault sheet'.";
+        self.set(Cause::Sheet, 0, status.is_sheet_stale.then(|| stale.into()));
+        if let Some(guard) = status.guard.as_ref().filter(|guard| guard.searched) {
+            let misled = guard.concern().map(|it| (format!("Careful: {}. {}", it.text, it.advice), u64::MAX));
+            let last = misled.or(guard.large_deletions.last().map(|large| (large.text(), large.since_ms)));
+            self.causes.insert(Cause::Deleted, last.map(|(text, event_ms)| Finding { text, patience_ms: 0, event_ms }));
+        }
+    }
+}

@@ -1,0 +1,145 @@
+//! The agent's last runs. A run is noted before it begins, so that one which crashes counts too.
+
+use serde::{Deserialize, Serialize};
+
+use super::Kept;
+use crate::exit::ExitCode;
+use crate::tasks::housekeeping::Chores;
+use crate::tasks::routine::{Done, StepKind};
+
+/// Most runs that are remembered.
+const RUNS: usize = 50;
+
+/// What the agent has done for one vault. Times are milliseconds since 1970.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct Journal {
+    /// When the agent was set up.
+    pub since_ms: u64,
+    /// When a run last went well.
+    pub succeeded_ms: Option<u64>,
+    /// Grows with each result, so that none misses its look.
+    pub(super) revision: u64,
+    /// The runs that have failed since.
+    pub failures: u32,
+    /// The oldest comes first. Only the last of several like failures stays.
+    pub runs: Vec<Run>,
+    /// After the last good backup another step of the profile has failed, and not for absent machines.
+    pub has_failed_step: bool,
+    /// How the housekeeping stands.
+    pub chores: Chores,
+}
+
+/// One try to back up and to keep house.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct Run {
+    /// When it began.
+    pub begun_ms: u64,
+    /// When its backup ended; the beginning until then.
+    pub ended_ms: u64,
+    /// How its backup has gone.
+    pub outcome: Outcome,
+    /// Paths that could not be read.
+    pub left_out: u64,
+    /// Sentences on what it did and met. They may name files, so they never go into a notice.
+    pub details: Vec<String>,
+}
+
+/// How a run's backup has gone.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+#[non_exhaustive]
+pub enum Outcome {
+    /// It still runs, or has crashed.
+    #[default]
+    Unfinished,
+    /// It went well.
+    Done,
+    /// No folder is chosen.
+    Nothing,
+    /// A pause, the line, the battery or a signal has stopped it.
+    PutOff,
+    /// Too few machines answered.
+    Unreached,
+    /// A snapshot was made, but a folder or a disk was missing.
+    Partial,
+    /// It needs a person.
+    Failed,
+}
+
+impl Outcome {
+    /// That of a profile's steps. Only backups and the command before them count.
+    #[must_use]
+    pub fn of(done: &[Done]) -> Self {
+        let counts = |done: &&Done| matches!(done.step.kind, StepKind::Before | StepKind::Backup);
+        match done.iter().filter(counts).map(|done| done.ending).find(|ending| !ending.went_well()) {
+            None if done.iter().any(|done| counts(&done)) => Self::Done,
+            None => Self::PutOff,
+            Some(ending) if ending.is_finished => Self::Partial,
+            Some(ending) if ending.code == ExitCode::Interrupted => Self::PutOff,
+            Some(ending) if matches!(ending.code, ExitCode::Unavailable | ExitCode::Busy) => Self::Unreached,
+            Some(_) => Self::Failed,
+        }
+    }
+
+    /// Whether housekeeping may follow.
+    #[must_use]
+    pub fn is_good(self) -> bool {
+        matches!(self, Self::Done | Self::Nothing)
+    }
+
+    /// A sentence for the history.
+    #[must_use]
+    pub fn text(self) -> &'static str {
+        match self {
+            Self::Unfinished => "The backup has not finished.",
+            Self::Done => "Backed up.",
+            Self::Nothing => "No folder is chosen for backups.",
+            Self::PutOff => "The backup was put off.",
+            Self::Unreached => "Too few machines could take the backup.",
+            Self::Partial => "A folder or a disk was missing. The rest is backed up.",
+            Self::Failed => "The backup has failed.",
+        }
+    }
+}
+
+impl Kept for Journal {
+    const FILE: &str = "agent.journal";
+}
+
+impl Journal {
+    /// Notes that a run begins.
+    pub fn begin(&mut self, now_ms: u64) {
+        if !(1..=now_ms).contains(&self.since_ms) {
+            self.since_ms = now_ms;
+        }
+        self.failures = self.failures.saturating_add(1);
+        self.runs.drain(..self.runs.len().saturating_sub(RUNS - 1));
+        self.runs.push(Run { begun_ms: now_ms, ended_ms: now_ms, ..Run::default() });
+    }
+
+    /// Notes how the running backup has ended. It does nothing if that is noted already.
+    pub fn end(&mut self, outcome: Outcome, left_out: u64, now_ms: u64) {
+        let Some(run) = self.runs.pop_if(|run| run.outcome == Outcome::Unfinished) else { return };
+        self.revision += 1;
+        match outcome {
+            _ if outcome.is_good() => (self.succeeded_ms, self.failures) = (Some(now_ms), 0),
+            Outcome::PutOff => self.failures = self.failures.saturating_sub(1),
+            _ => {}
+        }
+        self.runs.pop_if(|last| last.outcome == outcome && !outcome.is_good());
+        self.runs.push(Run { ended_ms: now_ms, outcome, left_out, ..run });
+    }
+
+    /// Adds sentences to the last run.
+    pub fn detail(&mut self, sentences: impl IntoIterator<Item = String>) {
+        self.revision += 1;
+        if let Some(run) = self.runs.last_mut() {
+            run.details
+                .extend(sentences.into_iter().map(|text| crate::human::within(&text, 400).chars().take(500).collect()));
+        }
+    }
+}

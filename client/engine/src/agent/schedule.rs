@@ -1,0 +1,106 @@
+//! When the agent works, and what it waits for. It goes by the wall clock, so it catches up after sleep.
+
+use jiff::Timestamp;
+use jiff::tz::TimeZone;
+use serde::{Deserialize, Serialize};
+
+use super::{DAY_MS, HOUR_MS, Journal, MINUTE_MS, Outcome, Settings};
+
+/// The first delay after a failure. It doubles up to a limit, which is short while machines are missing: friends may
+/// be online together for only an hour.
+const FIRST_RETRY_MS: u64 = MINUTE_MS;
+const UNREACHED_RETRY_MS: u64 = 15 * MINUTE_MS;
+const FAILED_RETRY_MS: u64 = 4 * HOUR_MS;
+
+/// How the machine stands.
+#[derive(Debug, Clone, Copy, Default)]
+#[non_exhaustive]
+pub struct Circumstances {
+    /// The end of a pause, in milliseconds since 1970.
+    pub paused_until_ms: u64,
+    /// Its line is paid by the byte.
+    pub is_metered: bool,
+    /// It runs on a battery that is low.
+    pub is_battery_low: bool,
+}
+
+/// Why the agent does not work now, even if work is due.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+#[non_exhaustive]
+#[expect(missing_docs, reason = "`text` describes them")]
+pub enum Hold {
+    Paused,
+    Metered,
+    Battery,
+    Hours,
+}
+
+impl Hold {
+    /// What the agent waits for.
+    #[must_use]
+    pub fn text(self) -> &'static str {
+        match self {
+            Self::Paused => "the end of the pause",
+            Self::Metered => "a line that is not metered",
+            Self::Battery => "a fuller battery",
+            Self::Hours => "its hours",
+        }
+    }
+}
+
+/// The agent's plan.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Next {
+    /// When the next run is due, in milliseconds since 1970. That may be past.
+    pub due_ms: u64,
+    /// What would keep it from working now.
+    pub hold: Option<Hold>,
+}
+
+impl Next {
+    /// The plan at this time.
+    #[must_use]
+    pub fn at(now_ms: u64, zone: &TimeZone, settings: &Settings, journal: &Journal, how: Circumstances) -> Self {
+        let minute = of_day(now_ms, zone) / MINUTE_MS;
+        let holds = [
+            (now_ms < how.paused_until_ms, Hold::Paused),
+            (how.is_metered && !settings.metered, Hold::Metered),
+            (how.is_battery_low, Hold::Battery),
+            (!settings.hours.contain(((minute / 60) as u8, (minute % 60) as u8)), Hold::Hours),
+        ];
+        let hold = holds.into_iter().find_map(|(holds, why)| holds.then_some(why));
+        let (last_ms, outcome) =
+            journal.runs.last().map_or((journal.since_ms, Outcome::Done), |run| (run.ended_ms, run.outcome));
+        let retry = |limit: u64| {
+            let delay = (FIRST_RETRY_MS << journal.failures.saturating_sub(1).min(10)).min(limit);
+            // The milliseconds serve as jitter, because other members wait for the same machines.
+            last_ms + delay + delay * (last_ms % 1000) / 4000
+        };
+        let due_ms = match outcome {
+            // The clock was set back.
+            _ if last_ms > now_ms + MINUTE_MS => now_ms,
+            Outcome::PutOff => last_ms,
+            // Each try with a missing disk makes a snapshot, so those keep to the schedule.
+            Outcome::Done | Outcome::Nothing | Outcome::Partial => slot_after(last_ms, zone, settings),
+            Outcome::Unreached => retry(UNREACHED_RETRY_MS),
+            Outcome::Failed | Outcome::Unfinished => retry(FAILED_RETRY_MS).min(slot_after(last_ms, zone, settings)),
+        };
+        Self { due_ms, hold }
+    }
+}
+
+/// The milliseconds since local midnight.
+fn of_day(ms: u64, zone: &TimeZone) -> u64 {
+    let offset = Timestamp::from_millisecond(ms as i64).map_or(0, |time| zone.to_offset(time).seconds());
+    ms.saturating_add_signed(i64::from(offset) * 1000) % DAY_MS
+}
+
+/// The first scheduled time that does not follow too closely on `last_ms`.
+fn slot_after(last_ms: u64, zone: &TimeZone, Settings { every, time, .. }: &Settings) -> u64 {
+    let every = (every.as_millis() as u64).clamp(HOUR_MS, DAY_MS);
+    let (from, anchor) = (last_ms + every / 12, u64::from(time.0) * HOUR_MS + u64::from(time.1) * MINUTE_MS);
+    let since_anchor = (of_day(from, zone) + DAY_MS - anchor % DAY_MS) % DAY_MS;
+    from + since_anchor.next_multiple_of(every).min(DAY_MS) - since_anchor
+}

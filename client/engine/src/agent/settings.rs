@@ -1,0 +1,182 @@
+//! What a person has told the agent about one vault. The nightly profile says what is backed up, and how fast.
+
+use std::fmt;
+use std::path::PathBuf;
+use std::str::FromStr;
+use std::time::Duration;
+
+use potluck_proto::durable;
+use potluck_proto::human::Span;
+use potluck_proto::notice::Targets;
+use potluck_proto::text::{complaint, toml::set};
+use serde::{Deserialize, Serialize};
+
+use super::files::{self, AgentError, at};
+use super::{DAY_MS, HOUR_MS};
+use crate::dates::time_of_day;
+use crate::session::VaultFolder;
+use crate::tasks::housekeeping::Keep;
+
+const FILE: &str = "agent.toml";
+const PREFACE: &str =
+    "# How the agent looks after this vault: see 'potluck agent set --help' and 'potluck notify --help'.\n";
+
+/// The agent's settings for one vault. By default it deletes nothing.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
+#[non_exhaustive]
+pub struct Settings {
+    /// Whether the agent looks after this vault.
+    pub enabled: bool,
+    /// The time between two backups: from an hour to a day.
+    #[serde(with = "interval")]
+    pub every: Duration,
+    /// The hour and minute of one of the day's backups.
+    #[serde(with = "clock")]
+    pub time: (u8, u8),
+    /// When it may work.
+    pub hours: Hours,
+    /// Whether it works on a metered line.
+    pub metered: bool,
+    /// A file for node_exporter's textfile collector; empty for none.
+    pub metrics: PathBuf,
+    /// Whether it thins out and prunes.
+    pub thin: bool,
+    /// What it keeps then.
+    pub keep: Keep,
+    /// Where its notices go.
+    pub notify: Targets,
+}
+
+impl Default for Settings {
+    fn default() -> Self {
+        let mut notify = Targets::default();
+        notify.desktop = true;
+        let (every, (hours, metrics, keep)) = (Duration::from_millis(DAY_MS), Default::default());
+        Self { enabled: true, every, time: (3, 0), hours, metered: false, metrics, thin: false, keep, notify }
+    }
+}
+
+impl Settings {
+    /// Those of a vault; `None` if the agent was never set up for it.
+    pub fn read(vault: &VaultFolder) -> Result<Option<Self>, AgentError> {
+        let path = vault.path().join(FILE);
+        files::text(&path)?.map(|text| text.parse().map_err(at(&path))).transpose()
+    }
+
+    /// Saves them, and keeps the comments of a file that a person has edited.
+    pub fn write(&self, vault: &VaultFolder) -> Result<(), AgentError> {
+        let path = vault.path().join(FILE);
+        let text = match files::text(&path)? {
+            Some(old) => self.edited(old).map_err(at(&path))?,
+            None => PREFACE.to_owned() + &toml::to_string(self).map_err(at(&path))?,
+        };
+        text.parse::<Self>().map_err(at(&path))?;
+        durable::replace(&path, text.as_bytes()).map_err(at(&path))
+    }
+
+    fn edited(&self, mut text: String) -> Result<String, Box<dyn std::error::Error>> {
+        let old: toml::Table = text.parse()?;
+        for (key, value) in toml::Table::try_from(self)? {
+            let Some(section) = value.as_table() else {
+                text = set(&text, None, &key, &value.to_string())?;
+                continue;
+            };
+            if !old.contains_key(&key) {
+                text += &format!("\n[{key}]\n");
+            }
+            for (inner, value) in section {
+                text = set(&text, Some(&key), inner, &value.to_string())?;
+            }
+        }
+        Ok(text)
+    }
+
+    /// Reads a time between backups.
+    pub fn interval(text: &str) -> Result<Duration, String> {
+        let Span(time) = text.parse::<Span>().map_err(|error| error.to_string())?;
+        let fits = (HOUR_MS.into()..=DAY_MS.into()).contains(&time.as_millis());
+        if fits { Ok(time) } else { Err("backups can be from 1h to 1d apart".into()) }
+    }
+}
+
+impl FromStr for Settings {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        toml::from_str(text).map_err(|error| complaint(text, error.span().map(|span| span.start), error.message()))
+    }
+}
+
+/// A part of the day, such as 22:00-06:00, or `any`.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct Hours {
+    from: (u8, u8),
+    to: (u8, u8),
+}
+
+impl Hours {
+    pub(super) fn contain(self, time: (u8, u8)) -> bool {
+        if self.from < self.to { (self.from..self.to).contains(&time) } else { !(self.to..self.from).contains(&time) }
+    }
+}
+
+impl FromStr for Hours {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        if text.trim().is_empty() || text.trim().eq_ignore_ascii_case("any") {
+            return Ok(Self::default());
+        }
+        let (from, to) = text.split_once(['-', '–']).ok_or("write hours like 22:00-06:00, or any")?;
+        Ok(Self { from: time_of_day(from.trim())?, to: time_of_day(&to.trim().replace("24:00", "00:00"))? })
+    }
+}
+
+impl fmt::Display for Hours {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { from, to } = self;
+        if from == to { f.write_str("any") } else { write!(f, "{:02}:{:02}-{:02}:{:02}", from.0, from.1, to.0, to.1) }
+    }
+}
+
+impl TryFrom<String> for Hours {
+    type Error = String;
+
+    fn try_from(text: String) -> Result<Self, String> {
+        text.parse()
+    }
+}
+
+impl From<Hours> for String {
+    fn from(hours: Hours) -> Self {
+        hours.to_string()
+    }
+}
+
+mod interval {
+    use std::time::Duration;
+
+    use serde::{Deserialize, Deserializer, Serializer, de::Error};
+
+    pub(super) fn serialize<S: Serializer>(time: &Duration, to: S) -> Result<S::Ok, S::Error> {
+        to.collect_str(&super::Span(*time))
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Duration, D::Error> {
+        super::Settings::interval(&String::deserialize(from)?).map_err(D::Error::custom)
+    }
+}
+
+mod clock {
+    use serde::{Deserialize, Deserializer, Serializer, de::Error};
+
+    pub(super) fn serialize<S: Serializer>((hour, minute): &(u8, u8), to: S) -> Result<S::Ok, S::Error> {
+        to.collect_str(&format_args!("{hour:02}:{minute:02}"))
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<(u8, u8), D::Error> {
+        super::time_of_day(&String::deserialize(from)?).map_err(D::Error::custom)
+    }
+}

@@ -1,0 +1,103 @@
+//! Years of a laptop that sleeps, among friends who sleep, against the agent's rules alone.
+
+use jiff::tz::TimeZone;
+use potluck_proto::notice::Channel;
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+
+use super::*;
+
+/// A midnight in UTC.
+const START_MS: u64 = 20_000 * DAY_MS;
+const STEP_MS: u64 = 10 * MINUTE_MS;
+
+fn next(now_ms: u64, settings: &str, journal: &Journal, how: Circumstances) -> Next {
+    Next::at(now_ms, &TimeZone::UTC, &settings.parse().unwrap(), journal, how)
+}
+
+#[test]
+fn backups_keep_to_their_times_and_survive_a_clock_that_is_set_back() {
+    let due = |settings, last_minute: u64, now_ms| {
+        let journal = Journal { since_ms: START_MS + last_minute * MINUTE_MS, ..Journal::default() };
+        (next(now_ms, settings, &journal, Circumstances::default()).due_ms - START_MS) / MINUTE_MS
+    };
+    let later = START_MS + 9 * DAY_MS;
+    assert_eq!([0, 170, 181, 1400].map(|last| due("", last, later)), [180, 1620, 1620, 1620]);
+    assert_eq!([1, 31, 88].map(|last| due("every = '1h'\ntime = '4:30'", last, later)), [30, 90, 150]);
+    assert_eq!(due("", 100_000, START_MS), 0);
+}
+
+#[test]
+fn manners_hold_the_work() {
+    let hold = |settings, hour, how| next(START_MS + hour * HOUR_MS, settings, &Journal::default(), how).hold;
+    let calm = Circumstances::default();
+    assert_eq!(
+        [21, 22, 5, 6].map(|hour| hold("hours = '22:00-06:00'", hour, calm).is_some()),
+        [true, false, false, true]
+    );
+    let metered = Circumstances { is_metered: true, ..calm };
+    assert_eq!([hold("", 0, metered), hold("metered = true", 0, metered)], [Some(Hold::Metered), None]);
+    assert_eq!(hold("", 0, Circumstances { is_battery_low: true, ..calm }), Some(Hold::Battery));
+    let paused = Circumstances { paused_until_ms: START_MS + HOUR_MS, ..calm };
+    assert_eq!([hold("", 0, paused), hold("", 1, paused)], [Some(Hold::Paused), None]);
+}
+
+#[test]
+fn in_a_year_every_stop_is_told_in_time_and_nothing_else() {
+    let (settings, zone) = (Settings::default(), TimeZone::posix("CET-1CEST,M3.5.0,M10.5.0/3").unwrap());
+    for seed in 0..10 {
+        let (mut rng, mut told) = (StdRng::seed_from_u64(seed), Told::default());
+        let mut journal = Journal { since_ms: START_MS, ..Journal::default() };
+        let (mut trouble, mut good_ms, mut late_for, mut notices) = (None, START_MS, 0, 0);
+        let (mut said, mut has_failed) = (Vec::<(String, u64)>::new(), false);
+        for day in 0..365 {
+            if rng.random_ratio(1, 8) {
+                trouble = [Outcome::Unreached, Outcome::Failed, Outcome::Unfinished, Outcome::PutOff]
+                    .get(rng.random_range(0..9))
+                    .copied();
+            }
+            let (wakes, friends_wake) = (rng.random_range(0..18), rng.random_range(0..20));
+            let awake = if day % 50 > 42 { 0..0 } else { wakes * HOUR_MS..22 * HOUR_MS };
+            for time in awake.step_by(STEP_MS as usize) {
+                let now = START_MS + day * DAY_MS + time;
+                let how = Circumstances { is_metered: trouble == Some(Outcome::PutOff), ..Circumstances::default() };
+                let Next { due_ms, hold } = Next::at(now, &zone, &settings, &journal, how);
+                if due_ms <= now && hold.is_none() {
+                    let usual = if time < friends_wake * HOUR_MS { Outcome::Unreached } else { Outcome::Done };
+                    let outcome = trouble.unwrap_or(usual);
+                    journal.begin(now);
+                    journal.end(outcome, 0, now);
+                    has_failed |= outcome == Outcome::Failed;
+                    if outcome == Outcome::Done {
+                        (good_ms, has_failed) = (now, false);
+                    }
+                }
+                if told.is_look_due(&journal, now) {
+                    if told.is_survey_due(&journal, now) {
+                        told.surveyed(&Findings { causes: [(Cause::No, None)].into(), revision: 0 }, now);
+                    }
+                    told.judge(Findings::of_runs(&journal, None, hold, now), &[Channel::Mail], "desk", now);
+                }
+                late_for = if now - good_ms > 2 * DAY_MS { late_for + STEP_MS } else { 0 };
+                for Letter { notice, .. } in told.outbox.drain(..) {
+                    let has_cause = match &notice.cause[..] {
+                        "well" => good_ms == now && !std::mem::take(&mut said).is_empty(),
+                        "failed" => has_failed,
+                        other => other == "overdue" && late_for > 0,
+                    };
+                    let is_repeated = said.iter().any(|(cause, ms)| *cause == notice.cause && now - ms < 7 * DAY_MS);
+                    assert!(has_cause && !is_repeated, "seed {seed}, day {day}: {notice:?}");
+                    said.extend((!notice.is_good).then_some((notice.cause, now)));
+                    notices += 1;
+                }
+                let must_know = has_failed || late_for > 8 * HOUR_MS;
+                assert!(
+                    !must_know || said.last().is_some_and(|(_, ms)| now - ms < 8 * DAY_MS),
+                    "seed {seed}, day {day}"
+                );
+                assert!(good_ms < now || said.is_empty(), "seed {seed}, day {day}: no relief");
+            }
+        }
+        assert!(notices > 10 && journal.runs.len() <= 50, "seed {seed}: {notices}");
+    }
+}

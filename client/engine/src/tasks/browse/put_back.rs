@@ -1,0 +1,99 @@
+//! Decides where a file or a folder goes when it is put back. Only [`Placing::Replace`] ever overwrites anything.
+
+use std::ffi::OsStr;
+use std::fs::File;
+use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+
+use super::Source;
+use crate::archive::local::Bounded;
+use crate::archive::{Reporter, Restore, RestoreError, RestoreOptions, RestoreStats};
+use crate::dates;
+use crate::os::NameBytes;
+use crate::session::{Home, Session};
+use crate::vault::entry::{Entry, Kind};
+use crate::vault::path;
+
+/// Where things go.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Placing {
+    /// To their own place, or beside it with the backup's date if something else is there.
+    KeepBoth,
+    /// To their own place. Files that the backup lacks stay.
+    Replace,
+    /// Into this folder, beside what is there.
+    Into(PathBuf),
+}
+
+/// Puts things back from one source.
+#[expect(missing_docs, reason = "as in `Restore`")]
+pub struct PutBack<'a> {
+    pub session: &'a Session,
+    pub home: &'a Home,
+    pub source: &'a Source,
+    pub placing: &'a Placing,
+}
+
+impl Source {
+    /// Whether its paths are places on the owner's machines. A guest could name any path, such as a login script.
+    #[must_use]
+    pub fn has_places(&self, session: &Session) -> bool {
+        let kept = self.snapshot.as_ref().filter(|kept| session.owns(kept));
+        kept.is_some_and(|kept| kept.snapshot.paths.iter().all(|path| path.starts_with(b"/")))
+    }
+}
+
+impl PutBack<'_> {
+    /// The path that an entry would get, or why it can have none.
+    pub async fn target(&self, key: &[u8], entry: &Entry) -> Result<PathBuf, &'static str> {
+        let place = match self.placing {
+            _ if path::check_key(key).is_err() => return Err("this is no name of a file"),
+            Placing::Into(folder) => folder.join(OsStr::from_bytes(path::name(key))),
+            _ if !self.source.has_places(self.session) => return Err("this has no place here: choose a folder"),
+            _ => Path::new("/").join(OsStr::from_bytes(key.strip_suffix(b"/").unwrap_or(key))),
+        };
+        let real = place.ancestors().find_map(|above| above.canonicalize().ok());
+        if real.zip(self.home.path().canonicalize().ok()).is_some_and(|(real, home)| real.starts_with(home)) {
+            return Err("nothing is put into Potluck's own folder");
+        }
+        let Ok(there) = place.symlink_metadata() else { return Ok(place) };
+        if *self.placing == Placing::Replace {
+            return Ok(place);
+        }
+        if there.is_file()
+            && there.len() == entry.size
+            && entry.kind == Kind::File
+            && let Ok(file) = File::open(&place)
+            && self.source.reader.matches(entry, Bounded::new(file, &there)).await.is_ok_and(|is_same| is_same)
+        {
+            return Ok(place);
+        }
+        let day: String = dates::shown(self.source.time_ms as i64).chars().take(10).collect();
+        let names = (1..1000).map(|number| beside(&place, entry.kind, &day, number));
+        names.into_iter().find(|name| name.symlink_metadata().is_err()).ok_or("too many copies are there already")
+    }
+
+    /// Restores an entry as its [`PutBack::target`].
+    pub async fn run(
+        &self,
+        key: Bytes,
+        entry: Entry,
+        target: &Path,
+        reporter: &dyn Reporter,
+    ) -> Result<RestoreStats, RestoreError> {
+        let (Self { session, home, source, .. }, keep) = (self, *self.placing != Placing::Replace);
+        let options = RestoreOptions { preserve_all: source.has_places(session), keep, ..RestoreOptions::default() };
+        Restore { session, reader: &source.reader, home, options, reporter }.get(key, entry, target).await
+    }
+}
+
+/// For example "cat (2026-12-22).jpg".
+fn beside(place: &Path, kind: Kind, day: &str, number: u32) -> PathBuf {
+    let extension = place.extension().filter(|_| kind != Kind::Dir);
+    let mut name = extension.and(place.file_stem()).or(place.file_name()).unwrap_or_default().to_owned();
+    name.push(if number == 1 { format!(" ({day})") } else { format!(" ({day}, {number})") });
+    name.extend(extension.into_iter().flat_map(|extension| [OsStr::new("."), extension]));
+    place.with_file_name(name)
+}
