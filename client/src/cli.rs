@@ -2,6 +2,7 @@
 //! code. All decisions about data are left to the library.
 
 mod advice;
+mod agent;
 mod backups;
 mod cluster;
 mod context;
@@ -12,6 +13,7 @@ mod files;
 mod help;
 mod hosted;
 mod mount;
+mod open;
 mod options;
 mod os;
 mod process;
@@ -24,7 +26,7 @@ mod upkeep;
 mod vault;
 
 use std::future::Future;
-use std::io::Write;
+use std::io::{IsTerminal, Write};
 use std::path::PathBuf;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
@@ -65,6 +67,16 @@ enum Command {
     Leave(setup::Leave),
     /// Show whether the data is safe, the last backup, the room left, and what waits
     Status(cluster::reports::StatusOptions),
+    /// Open your page in the browser: see the backups, find files and put them back
+    Open(open::Open),
+    /// Let backups and repairs wait for a while
+    Pause(agent::Pause),
+    /// End a pause
+    Resume(Options),
+    /// Say where notices go if something is wrong, and send a test
+    Notify(agent::Notify),
+    /// The process that backs up, keeps house and sends notices
+    Agent(agent::Agent),
     /// Create, open, recover or inspect a vault
     #[command(subcommand)]
     Vault(vault::VaultCommand),
@@ -163,6 +175,11 @@ impl Command {
             #[cfg(feature = "embedded")]
             Self::Leave(command) => &command.options,
             Self::Status(command) => &command.options,
+            Self::Open(command) => &command.options,
+            Self::Pause(command) => &command.options,
+            Self::Resume(options) => options,
+            Self::Notify(command) => &command.options,
+            Self::Agent(command) => &command.options(),
             Self::Drill(command) => &command.options,
             Self::Vault(command) => command.options(),
             Self::Device(command) => command.options(),
@@ -201,7 +218,7 @@ impl Command {
     /// What to tell the user after Ctrl-C. `None` if the command handles signals itself, or never waits.
     fn after_interrupt(&self) -> Option<&'static str> {
         Some(match self {
-            Self::Backup(_) | Self::Run(_) | Self::Schedule(_) | Self::Completions { .. } => {
+            Self::Agent(_) | Self::Backup(_) | Self::Run(_) | Self::Schedule(_) | Self::Completions { .. } => {
                 return None;
             }
             #[cfg(feature = "embedded")]
@@ -238,8 +255,17 @@ impl Command {
             Self::Demo(_) => return,
             _ => {}
         }
+        if self.is_resident() {
+            // Each zip that a browser fetches holds a blocking thread, and the listener bounds those.
+            builder.worker_threads(2);
+            return;
+        }
         // Each coding thread keeps its own allocator arena. Dozens of them would double an upload's memory.
         builder.max_blocking_threads(BLOCKING_THREADS);
+    }
+
+    fn is_resident(&self) -> bool {
+        matches!(self, Self::Agent(agent) if agent.is_resident())
     }
 
     /// A node has its own settings for its log.
@@ -266,9 +292,12 @@ pub fn main() -> std::process::ExitCode {
     let arguments = Arguments::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     let root = arguments.options.clone();
     let screen = Screen::real(arguments.all_options());
-    if screen.logs_wanted() && !arguments.command.logs_itself() {
-        let filter = tracing_subscriber::EnvFilter::try_from_default_env().unwrap_or_default();
-        tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).init();
+    if (screen.logs_wanted() || arguments.command.is_resident()) && !arguments.command.logs_itself() {
+        let filter =
+            tracing_subscriber::EnvFilter::try_from_default_env().unwrap_or_else(|_| "potluck::agent=warn".into());
+        // A log that cannot be written, as on a full disk, must not end the program.
+        let log = tracing_subscriber::fmt().log_internal_errors(false).with_ansi(std::io::stderr().is_terminal());
+        log.with_env_filter(filter).with_writer(std::io::stderr).init();
     }
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     builder.enable_all();
@@ -325,9 +354,14 @@ async fn run(command: Command, root: Options, screen: &Screen) -> anyhow::Result
                 help::write_pages(Arguments::command(), &folder).map(|()| ExitCode::Success)
             }
             Command::Status(args) => status::status(&brief()?, &args).await,
+            Command::Open(args) => open::open(&context()?, &args),
+            Command::Pause(args) => agent::pause(&context()?, args.time.0),
+            Command::Resume(_) => agent::pause(&context()?, std::time::Duration::ZERO),
+            Command::Notify(args) => agent::notify(&context()?, args).await,
+            Command::Agent(args) => agent::run(&context()?, args).await,
             Command::Vault(args) => vault::run(&context()?, args).await,
             Command::Device(args) => vault::device::run(&context()?, args).await,
-            Command::Backup(args) => backups::backup::backup(&context()?, args).await.map(|ending| ending.code),
+            Command::Backup(args) => backups::backup::backup(&context()?, args).await.map(|(ending, _)| ending.code),
             Command::Snapshots(args) => backups::snapshots::snapshots(&brief()?, args).await,
             Command::Restore(args) => backups::restore::restore(&context()?, args).await,
             Command::Dump(args) => backups::dump::dump(&context()?, args).await,

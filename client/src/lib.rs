@@ -9,6 +9,7 @@
 //! | `read` | lists the latest snapshot, or prints one of its files |
 //! | `nodes` | starts three nodes in its own process, and stores a file on them |
 
+mod agent;
 #[doc(hidden)]
 pub mod cli;
 mod machine;

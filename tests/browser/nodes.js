@@ -9,7 +9,9 @@ export const PATIENCE_MS = 90_000;
 export const folder = mkdtempSync(join(tmpdir(), "potluck-page-"));
 
 const program = resolve(process.argv[2] ?? "target/release/potluck");
-const place = { cwd: folder, env: { PATH: process.env.PATH, HOME: folder, POTLUCK_HOME: join(folder, "keys") } };
+// An agent must not find this machine's buses.
+const buses = { DBUS_SYSTEM_BUS_ADDRESS: `unix:path=${folder}/bus`, DBUS_SESSION_BUS_ADDRESS: `unix:path=${folder}/bus` };
+const place = { cwd: folder, env: { PATH: process.env.PATH, HOME: folder, POTLUCK_HOME: join(folder, "keys"), ...buses } };
 const children = [];
 
 process.on("exit", () => {

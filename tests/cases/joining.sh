@@ -40,7 +40,7 @@ case_two_commands_at_a_terminal_make_the_first_snapshot() {
     [ $((SECONDS - began)) -le 120 ]
     grep -q 'Correct' join.txt
     grep -q "page  *http://$loopback:4822/" join.txt
-    grep -q 'NOT scheduled' join.txt
+    grep -q 'every night at 03:00' join.txt
     ends 4 as bob potluck snapshots
     export POTLUCK_PASSPHRASE='correct horse'
     ends 0 as bob potluck restore --target out
@@ -537,6 +537,8 @@ systemd-sysusers*) echo 'potluck:x:4701:4701::/:/bin/false' >>/etc/passwd && ech
     source <(sed -n 's/^Environment=/export /p; s/^ExecStart=\(.*\)/line="\1"/p' /etc/systemd/system/potluck-node.service)
     setpriv --reuid=4701 --regid=4701 --clear-groups \$line </dev/null >"$here/node.log" 2>&1 &
     echo \$! >"$here/node.pid" ;;
+'systemctl --user start potluck-agent')
+    eval "\$(sed -n 's/^ExecStart=//p' ~/.config/systemd/user/potluck-agent.service)" </dev/null >"$here/agent.log" 2>&1 & ;;
 'systemctl disable --now potluck-node.service') kill "\$(<"$here/node.pid")" && flock /var/lib/potluck/lock true ;;
 esac
 SCRIPT
@@ -546,7 +548,7 @@ SCRIPT
     unset SUDO_USER
 }
 
-case_the_node_becomes_a_service_and_the_night_a_timer() {
+case_the_node_becomes_a_service_and_so_does_the_agent() {
     fake_systemd
     mkdir -p ann/Photos
     SUDO_USER=ann ends 2 as ann potluck found --yes --sheet ann.txt
@@ -564,12 +566,23 @@ case_the_node_becomes_a_service_and_the_night_a_timer() {
     says 'every night at 04:30'
     silent find /var/lib/potluck ! -uid 4701
     grep -x 'systemctl enable potluck-node.service' calls
-    grep -x 'systemctl --user enable potluck-nightly.timer' calls
+    grep -x 'systemctl --user enable potluck-agent' calls
     units=ann/.config/systemd/user
-    eval "$(sed -n 's/^ExecStart=//p' $units/potluck-nightly.service)"
-    same "$(as ann potluck snapshots --json | wc -l)" 2
+    # A login starts it too, as the home may have been locked until then.
+    as ann potluck agent stop
+    eval "as ann $(sed -n 's/^Exec=//p' ann/.config/autostart/potluck-agent.desktop)"
+    same "$(grep -c 'start potluck-agent' calls)" 2
+    as ann potluck agent now
+    eventually eval 'same "$(as ann potluck snapshots --json | wc -l)" 2'
+    as ann potluck pause
+    same "$(cat /var/lib/potluck/pause)" "$(cat ann/keys/.agent/pause)"
+    # The timer of an earlier version gives the agent its time, and goes.
+    as ann potluck schedule "$here/ann/keys/default/nightly.toml" --at 5:15 --install
+    for kind in service timer; do mv $units/potluck-nightly-*.$kind $units/potluck-nightly.$kind; done
+    ends 2 as ann potluck agent set --thin off
     ends 0 as ann potluck join --yes --no-backup
-    says 'every night at 04:30'
+    says 'every night at 05:15'
+    silent find $units -name 'potluck-nightly*'
     same "$(grep -c '^systemctl restart' calls)" 1
     # An older program must not take the place of a newer one.
     rm /usr/local/bin/potluck

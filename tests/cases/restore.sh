@@ -242,3 +242,20 @@ case_the_latest_snapshot_is_not_taken_for_all() {
     ends 0 potluck restore latest f/a --target part
     never_says warning
 }
+
+case_one_file_of_a_day_comes_back_without_its_folders() {
+    vault
+    for day in 1 3 5; do
+        echo $day >f/a
+        potluck backup -q f --reread --time "2020-03-0$day 22:00"
+    done
+    potluck restore 2020-03-03 f/a --flat --target one
+    same "$(find one -mindepth 1) $(cat one/a)" 'one/a 3'
+    potluck restore '2020-03-03 21:00' f --flat --target two
+    same "$(cat two/f/a)" 1
+    ends 3 potluck restore 2019-12-31 --target none
+    says 'the oldest is of 2020-03-01'
+    ends 2 potluck restore 2020-13-01 --target none
+    ends 3 potluck find A
+    says 'with -i'
+}

@@ -27,13 +27,17 @@ pub fn deploy() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy")
 }
 
-/// Every query of every panel of the dashboard.
+/// Every query of the dashboard's panels about nodes.
 pub fn dashboard() -> Result<Vec<Query>> {
     let path = deploy().join("grafana/potluck.json");
     let page: Value = serde_json::from_str(&std::fs::read_to_string(&path)?).context("the dashboard is JSON")?;
     let mut queries = Vec::new();
     for panel in page["panels"].as_array().context("it has panels")? {
         let title = panel["title"].as_str().context("a panel has a title")?;
+        // No node has the metrics of the last row. tests/cases/agent.sh holds them against an agent's.
+        if title.starts_with("Agents:") {
+            break;
+        }
         if panel["type"] == "row" {
             continue;
         }

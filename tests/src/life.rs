@@ -15,6 +15,7 @@ mod report;
 pub mod script;
 mod shrink;
 mod theft;
+pub mod year;
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -226,7 +227,7 @@ impl Life {
     }
 
     async fn morning(&mut self) -> anyhow::Result<()> {
-        if !self.machines.are_all_up() || self.machines.all.iter().any(|machine| machine.is_full) {
+        if !self.machines.are_all_up() || self.machines.all.iter().any(|machine| machine.is_full || machine.is_paused) {
             self.machines.morning().await?;
             self.stir();
         }

@@ -103,3 +103,22 @@ fn a_device_that_uses_every_right_against_its_vault_costs_it_nothing() {
     assert_eq!(report.faults, []);
     assert!(report.tally.compared >= 10, "{}", report.tally);
 }
+
+/// `POTLUCK_MONTHS=12` makes it a year.
+#[test]
+fn without_a_person_backups_stay_bounded_and_each_stop_is_told() {
+    let months = given("POTLUCK_MONTHS").unwrap_or(2) as u32;
+    let year = life::year::unattended(sim::seed(1), months).unwrap();
+    println!("{year:?}");
+    let monthly = [(10..=10, "failed"), (11..=11, "well"), (21..=22, "overdue"), (24..=24, "well")];
+    assert_eq!(year.notices.len(), monthly.len() * months as usize);
+    for ((day, cause), (days, expected)) in year.notices.iter().zip(monthly.iter().cycle()) {
+        assert!(days.contains(&(day % 30)) && cause == expected, "day {day}: {cause}");
+    }
+    for (month, (snapshots, bytes)) in year.months.into_iter().enumerate() {
+        assert!((8..=13 + month).contains(&snapshots), "month {month}: {snapshots} snapshots");
+        // With 2+2 a byte takes two. Waste waits 7 days for a prune, 3 for the delay, 7 in the trash, and 7 in which
+        // its node is off.
+        assert!(bytes <= (snapshots as u64 + 24) * 2 * life::year::DAILY_BYTES, "month {month}: {bytes} bytes");
+    }
+}

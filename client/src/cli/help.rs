@@ -10,17 +10,18 @@ use clap::Command;
 use crate::ExitCode;
 
 /// The first screen's commands, with words for a newcomer.
-const EVERYDAY: [(&str, &str); 13] = [
+const EVERYDAY: [(&str, &str); 14] = [
     ("join", "Join a friend's cluster: give space, and back up every night"),
     ("found", "Start a new cluster on this machine"),
     ("invite", "Print a token for a friend"),
     ("status", "Is the data safe? When was the last backup?"),
+    ("open", "Your page: find files, put them back, change the settings"),
+    ("pause", "Let backups wait for a while"),
     ("backup", "Back up folders now"),
     ("snapshots", "List the backups"),
     ("find", "Search all backups for a file"),
     ("restore", "Get files back"),
     ("mount", "Use the vault and its backups as a folder"),
-    ("forget", "Thin out old backups, and with --prune free their space"),
     ("drill", "Prove that files come back"),
     ("leave", "Take this machine out of its cluster"),
     ("demo", "See it work, on this machine alone"),
@@ -28,8 +29,8 @@ const EVERYDAY: [(&str, &str); 13] = [
 
 /// All commands by subject, for `--help all`.
 const GROUPS: [(&str, &str); 7] = [
-    ("Setting up", "join found invite leave"),
-    ("Looking", "status stats cluster"),
+    ("Setting up", "join found invite leave agent notify pause resume"),
+    ("Looking", "status open stats cluster"),
     ("Backups", "backup snapshots find diff restore dump drill tag run schedule"),
     ("Space and health", "forget prune undelete check"),
     ("Present files", "put get cat ls stat cp mv rm mount umount"),

@@ -7,7 +7,6 @@ use std::os::fd::AsFd;
 use tokio::signal::unix::{SignalKind, signal};
 
 pub(super) const IS_LINUX: bool = cfg!(target_os = "linux");
-#[cfg(feature = "embedded")]
 pub(super) const IS_MACOS: bool = cfg!(target_os = "macos");
 
 /// Returns at Ctrl-C or SIGTERM.
@@ -33,4 +32,11 @@ pub(super) fn unbuffered(stream: impl AsFd) -> io::Result<File> {
 pub(super) fn leave_terminal() {
     // This fails only for the leader of a process group, which a new child is not.
     let _ = rustix::process::setsid();
+}
+
+/// Has Linux send SIGTERM when the parent process ends.
+pub(super) fn end_with_parent() {
+    // This fails only for a signal that does not exist.
+    #[cfg(target_os = "linux")]
+    let _ = rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::TERM));
 }

@@ -26,7 +26,7 @@ use crate::dates::time_of_day;
 use crate::machine::job::{Job, program};
 use crate::machine::power::on_battery;
 use crate::session::home::expanded;
-use crate::session::{Home, SessionError};
+use crate::session::{Home, SessionError, Speed};
 use crate::tasks::routine::{Done, Ending, Halt, News, Routine, StepId, StepKind, nightly_vault, to_spread};
 use crate::{ExitCode, human};
 
@@ -84,6 +84,8 @@ pub(super) struct Run {
     /// The disk that was mounted here is gone for good: the backups stop keeping its files; may be repeated
     #[arg(long, value_name = "PATH")]
     disk_gone: Vec<PathBuf>,
+    #[arg(skip)]
+    is_agents: bool,
     #[command(flatten)]
     pub(super) options: Options,
 }
@@ -122,7 +124,6 @@ fn file(named: Option<PathBuf>, options: &Options) -> anyhow::Result<PathBuf> {
 
 impl Run {
     /// A plain run of one profile.
-    #[cfg(feature = "embedded")]
     pub(super) fn of(file: PathBuf) -> Self {
         Self {
             file: Some(file),
@@ -130,9 +131,24 @@ impl Run {
             on_mains: false,
             retry: Span(std::time::Duration::ZERO),
             disk_gone: Vec::new(),
+            is_agents: false,
             options: Options::default(),
         }
     }
+
+    /// The same for the agent. It goes on after an interruption, so that is no failure.
+    pub(super) fn of_agent(file: PathBuf) -> Self {
+        Self { is_agents: true, ..Self::of(file) }
+    }
+}
+
+/// What a run has done.
+#[derive(Default)]
+pub(super) struct Ran {
+    pub(super) done: Vec<Done>,
+    /// The ids of its snapshots.
+    pub(super) made: Vec<String>,
+    pub(super) speed: Speed,
 }
 
 /// How a step went, for the last line.
@@ -156,7 +172,12 @@ pub(super) async fn run_profile(args: Run, options: &Options, screen: &Screen) -
         screen.remark("nothing done: the machine runs on battery")?;
         return Ok(ExitCode::Success);
     }
-    let path = file(args.file, options)?;
+    let ran = run_steps(args, options, screen).await?;
+    Ok(ran.done.iter().map(|done| done.ending.code).max().unwrap_or(ExitCode::Success))
+}
+
+pub(super) async fn run_steps(args: Run, options: &Options, screen: &Screen) -> anyhow::Result<Ran> {
+    let (path, mut made) = (file(args.file, options)?, Vec::new());
     let mut profile = Profile::load(&path)?;
     for step in &mut profile.steps {
         if let Step::Backup(backup) = step {
@@ -186,7 +207,7 @@ pub(super) async fn run_profile(args: Run, options: &Options, screen: &Screen) -
     }
     let mut routine = Routine::new(args.retry.0);
     for step in leftovers::steps(&profile.steps, options, screen).await.iter().chain(&profile.steps) {
-        let Err(halt) = run_step(step, &mut routine, options, screen).await else { continue };
+        let Err(halt) = run_step(step, &mut routine, &mut made, options, screen).await else { continue };
         if halt == Halt::BackupFailed {
             screen.warn("a backup failed, so the other steps are skipped: no snapshot is forgotten or pruned");
         }
@@ -195,19 +216,23 @@ pub(super) async fn run_profile(args: Run, options: &Options, screen: &Screen) -
     if let Some(like) = profile.steps.first().filter(|_| routine.is_finished()) {
         match spreading(&path, like.options()) {
             // Nothing halts a routine whose steps have all finished.
-            Ok(Some(step)) => _ = run_step(&step, &mut routine, options, screen).await,
+            Ok(Some(step)) => _ = run_step(&step, &mut routine, &mut made, options, screen).await,
             Ok(None) => {}
             Err(error) => screen.warn(format!("cannot tell whether older data has a spare copy: {error}")),
         }
     }
-    keep_results(routine.done());
+    if !(args.is_agents && routine.exit() == ExitCode::Interrupted) {
+        keep_results(routine.done());
+    }
     if let Some(after) = &profile.after
         && let Err(error) = hook(after, routine.exit())
     {
         screen.warn(format!("the command after the run cannot be started: {error:#}"));
     }
     let _ = screen.remark(format!("== {}", routine.done().iter().map(words).collect::<Vec<_>>().join(", ")));
-    Ok(routine.exit())
+    let like = profile.steps.first().map_or(options, Step::options);
+    let [upload, download] = [like.limit_upload, like.limit_download].map(|limit| limit.map(|size| size.0));
+    Ok(Ran { done: routine.done().into(), made, speed: Speed { upload, download } })
 }
 
 /// The step that stores weak data again, if that is due. It has the speed limits of `like`.
@@ -220,12 +245,18 @@ fn spreading(profile: &Path, like: &Options) -> Result<Option<Step>, SessionErro
 }
 
 /// Runs a step, and again for as long as the routine says.
-async fn run_step(step: &Step, routine: &mut Routine, options: &Options, screen: &Screen) -> Result<(), Halt> {
+async fn run_step(
+    step: &Step,
+    routine: &mut Routine,
+    made: &mut Vec<String>,
+    options: &Options,
+    screen: &Screen,
+) -> Result<(), Halt> {
     let (id, begun) = (routine.begin(step.kind())?, Instant::now());
     // Carry on even if standard output is closed.
     let _ = screen.remark(format!("== {id}"));
     let ending = loop {
-        let ending = step.run(options, screen).await;
+        let ending = step.run(made, options, screen).await;
         let Some(pause) = routine.retry(&ending) else { break ending };
         screen.warn(format!("trying again in {}", human::span(pause)));
         tokio::select! {

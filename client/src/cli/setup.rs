@@ -11,11 +11,12 @@ use std::ffi::OsStr;
 use std::io::IsTerminal;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
 
 use clap::Args;
+use potluck_engine::agent::Settings;
 use potluck_node::cli::About;
 use potluck_proto::human::ByteSize;
+use potluck_proto::human::Span;
 use potluck_proto::invite::Invitation;
 use serde_json::json;
 use zeroize::Zeroizing;
@@ -26,8 +27,8 @@ use self::notices::{host, node_command};
 pub(super) use self::service::Service;
 use super::context::Context;
 use super::failure::{NoKey, NoPassphrase, Usage};
+use super::open;
 use super::options::Options;
-use super::os;
 use super::profile::{Run, run_profile};
 use super::terminal::screen::Screen;
 use super::terminal::table::Table;
@@ -92,7 +93,7 @@ pub(super) struct Setup {
     /// Leave the first backup to the night
     #[arg(long)]
     no_backup: bool,
-    /// Install no service and no timer: the node runs in the background until the machine stops
+    /// Install no service: the node and the agent run in the background until the machine stops
     #[arg(long)]
     no_service: bool,
     /// With --no-service: the node's folder. Default: in the folder of this machine's vaults
@@ -192,8 +193,10 @@ async fn set_up(context: &Context<'_>, args: Setup, admission: Admission) -> any
     if !matches!(code, ExitCode::Success | ExitCode::LeftOut) {
         screen.warn("the machine is set up, but this backup is not complete: see above. 'potluck join' tries again");
     }
-    if let Some(page) = page(&joined.about).filter(|_| !args.yes) {
-        open(&page);
+    if !args.yes
+        && let Ok(address) = open::page_address(context)
+    {
+        open::show(&address);
     }
     Ok(code)
 }
@@ -363,18 +366,11 @@ fn page(about: &About) -> Option<String> {
     about.http.map(|address| format!("http://{}/", local(address)))
 }
 
-/// Shows the page in a browser, if there is a desktop. Its address has been printed, so a failure loses nothing.
-fn open(page: &str) {
-    if os::IS_MACOS || ["DISPLAY", "WAYLAND_DISPLAY"].iter().any(|name| std::env::var_os(name).is_some()) {
-        let mut opener = Command::new(if os::IS_MACOS { "open" } else { "xdg-open" });
-        let _ = opener.arg(page).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
-    }
-}
-
 fn sum_up(screen: &Screen, join: &join::Join<'_>, answers: &JoinOptions, joined: &Joined) -> anyhow::Result<()> {
     let (join::Join { node, vault, .. }, about) = (join, &joined.about);
     let has_passphrase = vault.needs_passphrase()? == Some(true);
-    let time = joined.time.map(|(hour, minute)| format!("{hour:02}:{minute:02}"));
+    let Settings { time: (hour, minute), every, thin, .. } = joined.settings;
+    let time = joined.profile.as_ref().map(|_| format!("{hour:02}:{minute:02}"));
     if screen.json {
         return Ok(screen.object(&json!({
             "cluster": about.cluster, "name": vault.name(), "space": answers.space.0, "service": node.is_service(),
@@ -395,16 +391,22 @@ fn sum_up(screen: &Screen, join: &join::Join<'_>, answers: &JoinOptions, joined:
     table.fact(
         "backup",
         match time {
-            _ if folders.is_empty() => "none at night".into(),
+            None => "none at night".into(),
+            _ if every != Settings::default().every => format!("{folders}, every {}", Span(every)),
             Some(time) => format!("{folders}, every night at {time}"),
-            None => format!("{folders}, NOT scheduled"),
         },
     );
-    page(about).into_iter().for_each(|page| table.fact("page", page));
+    let old = match (thin, has_passphrase) {
+        (true, false) => "are thinned out ('potluck agent set')",
+        (false, false) => "all stay, until 'potluck agent set --thin on'",
+        (_, true) => "all stay, as the night's key may not delete",
+    };
+    table.fact("old backups", old);
+    page(about).into_iter().for_each(|page| table.fact("node's page", page));
     screen.remark(format!("\n{}\n", table.render(screen)))?;
     let next = match about.is_founders() {
         true => "'potluck invite NAME' makes a token for a friend. ",
         false => "",
     };
-    Ok(screen.remark(format!("{next}'potluck status' says whether your data is safe."))?)
+    Ok(screen.remark(format!("{next}'potluck status' says whether your data is safe.\n'potluck open' shows your own page, and 'potluck notify' sets up how you hear of trouble."))?)
 }

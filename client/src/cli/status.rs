@@ -7,6 +7,7 @@ mod backups;
 
 use std::cmp::Reverse;
 
+use potluck_engine::agent::Settings;
 use potluck_proto::shares::Account;
 use serde_json::json;
 
@@ -15,8 +16,9 @@ use super::cluster::verdict;
 use super::context::Context;
 use super::failure::{self, Failure};
 use super::terminal::table::{Cell, Table};
+use crate::agent::report::Report;
 use crate::machine::scheduled;
-use crate::session::VaultFolder;
+use crate::session::{Session, VaultFolder};
 use crate::tasks::status::{Concern, Reports, Status};
 use crate::{ExitCode, human};
 
@@ -28,13 +30,8 @@ pub(super) async fn status(context: &Context<'_>, args: &StatusOptions) -> anyho
     let asked = if let Some(data) = args.node_folder(context)? {
         through_node(screen, &data).await.map(|reports| status.reports = Some(reports))
     } else {
-        let vault = status.vault.insert(context.folder()?).clone();
-        let staged = super::mount::staged::waits(screen, &vault).await;
-        status.is_staging_stuck = staged.iter().any(|(_, is_stuck)| *is_stuck);
-        status.waits = staged.into_iter().map(|(line, _)| line).collect();
-        let asked = ask(context, &mut status).await;
-        status.scheduled = scheduled::of(&vault, &context.environment, super::profile::flaw, &mut status.waits).await;
-        asked
+        let vault = context.folder()?;
+        gather(context, &vault, context.open(), &mut status).await
     };
     status.now_ms = (context.environment.clock)();
     #[cfg(feature = "embedded")]
@@ -42,15 +39,17 @@ pub(super) async fn status(context: &Context<'_>, args: &StatusOptions) -> anyho
         status.own_absence = super::setup::node_doubt(context);
     }
     let error = asked.as_ref().err().map(failure::text);
+    let agent = status.vault.as_ref().and_then(|vault| Report::of(vault, status.now_ms).ok()?);
     if screen.json {
         let mut object = json!(status);
+        object["agent"] = json!(agent.as_ref().map(Report::object));
         object["error"] = json!(error);
         screen.object(&object)?;
     } else {
         verdict::print(
             screen,
             &status.verdict(),
-            &Vec::from_iter([table(&status)].into_iter().chain(shares(&status))),
+            &Vec::from_iter([table(&status, agent.as_ref())].into_iter().chain(shares(&status))),
         )?;
     }
     let code = status.exit(asked.as_ref().err().map(|error| Failure::of(error).code));
@@ -60,14 +59,39 @@ pub(super) async fn status(context: &Context<'_>, args: &StatusOptions) -> anyho
     Ok(code)
 }
 
-async fn ask(context: &Context<'_>, status: &mut Status) -> anyhow::Result<()> {
-    let session = context.open().await?;
-    let asked = status.ask(&session, context.screen).await;
-    session.close().await;
-    Ok(asked?)
+/// Fills in what this machine and the cluster know of a vault.
+async fn gather(
+    context: &Context<'_>,
+    vault: &VaultFolder,
+    open: impl Future<Output = anyhow::Result<Session>>,
+    status: &mut Status,
+) -> anyhow::Result<()> {
+    let staged = super::mount::staged::waits(context.screen, vault).await;
+    status.is_staging_stuck = staged.iter().any(|(_, is_stuck)| *is_stuck);
+    status.waits = staged.into_iter().map(|(line, _)| line).collect();
+    status.is_thinned = Settings::read(vault).ok().flatten().is_some_and(|it| it.enabled && it.thin)
+        && vault.needs_passphrase().ok() == Some(Some(false));
+    let asked = async {
+        let session = open.await?;
+        let asked = status.ask(&session, context.screen).await;
+        session.close().await;
+        Ok(asked?)
+    };
+    let asked = asked.await;
+    status.scheduled = scheduled::of(vault, &context.environment, super::profile::flaw, &mut status.waits).await;
+    (status.vault, status.now_ms) = (Some(vault.clone()), (context.environment.clock)());
+    asked
 }
 
-fn table(status: &Status) -> Table {
+/// The status as the agent sees it. Its verdict says if a part could not be found out.
+pub(super) async fn unattended(context: &Context<'_>) -> anyhow::Result<Status> {
+    let (vault, mut status) = (context.folder()?, Status::default());
+    let open = async { Ok(Session::open(&context.environment, crate::agent::unattended(&vault)?, None).await?) };
+    gather(context, &vault, open, &mut status).await.unwrap_or_else(|why| context.screen.warn(failure::text(&why)));
+    Ok(status)
+}
+
+fn table(status: &Status, agent: Option<&Report>) -> Table {
     let now_ms = status.now_ms;
     let mut table = Table::new(0, &[]);
     table.fact("vault", status.vault.as_ref().map_or("none: this is the view of a node", VaultFolder::name));
@@ -78,6 +102,12 @@ fn table(status: &Status) -> Table {
     }
     if let Some(ms) = status.changed_ms().filter(|_| status.last_backup().is_none()) {
         table.fact("last change", format!("{}, as far as this device has seen", backups::when(ms, now_ms)));
+    }
+    if let Some(agent) = agent {
+        let last =
+            agent.history().next().map(|(_, outcome, _)| format!(". Last: {} ('potluck agent log')", outcome.text()));
+        table.fact("agent", agent.text() + &last.unwrap_or_default());
+        agent.undelivered().iter().for_each(|why| table.fact("", format!("a notice is not delivered yet by {why}")));
     }
     add_concerns(status, &mut table);
     if let Some(reports) = &status.reports {

@@ -24,6 +24,8 @@ pub(crate) enum MachineError {
     /// Another process has failed with these words.
     #[error("{0}")]
     Process(String),
+    #[error("a timer still makes this vault's backups: 'potluck join' hands them to the agent")]
+    HasTimer,
     #[error("HOME is not set")]
     NoHome,
     #[error("the node's service needs sudo ({0})")]
@@ -93,6 +95,7 @@ impl MachineError {
         Some(match self {
             Self::Session(_) | Self::Io(_) | Self::Step(..) => return None,
             Self::UnderSudo
+            | Self::HasTimer
             | Self::BadProfile(..)
             | Self::NodeOfOtherCluster
             | Self::VaultOfOtherCluster(_)

@@ -6,7 +6,6 @@ use std::sync::OnceLock;
 use zeroize::Zeroizing;
 
 use super::MachineError;
-use super::job::Job;
 use crate::session::{Environment, Home, Session, SessionError, VaultFolder};
 use crate::tasks::{Observer, waiting};
 use crate::vault::keys::VaultSecret;
@@ -60,9 +59,9 @@ pub(crate) enum Notice<'a> {
     NoSpareCopy { spreads: bool },
     /// The machine keeps the vault's words, and gets a nightly device.
     NotLocked(SessionError),
-    /// The user has to schedule this `job`: systemd has failed with `why`, or there is no service.
-    Unscheduled { job: &'a Job, why: Option<MachineError> },
-    /// The nightly backup ends, and had no timer of ours. The user may have scheduled it.
+    /// The agent runs only until the machine stops: there is no service, or installing it has failed.
+    NoAgentService(Option<MachineError>),
+    /// The nightly backup ends or goes to the agent, and had no timer of ours. The user may have scheduled it.
     ForeignScheduler,
     /// The nightly device's folder is too damaged to name the device that is to be revoked.
     UnknownDevice(SessionError),

@@ -69,12 +69,16 @@ impl Job {
     }
 }
 
+/// The folder that this variable names, or else its `usual` place in the user's home.
+pub(super) fn user_folder(variable: &str, usual: &str) -> Result<PathBuf, MachineError> {
+    Ok(match std::env::var_os(variable).filter(|folder| !folder.is_empty()) {
+        Some(folder) => folder.into(),
+        None => PathBuf::from(std::env::var_os("HOME").ok_or(MachineError::NoHome)?).join(usual),
+    })
+}
+
 fn units_folder() -> Result<PathBuf, MachineError> {
-    let config = match std::env::var_os("XDG_CONFIG_HOME").filter(|config| !config.is_empty()) {
-        Some(config) => PathBuf::from(config),
-        None => PathBuf::from(std::env::var_os("HOME").ok_or(MachineError::NoHome)?).join(".config"),
-    };
-    Ok(config.join("systemd/user"))
+    Ok(user_folder("XDG_CONFIG_HOME", ".config")?.join("systemd/user"))
 }
 
 /// The name of the user's timer that runs this profile, if one is installed.
@@ -122,7 +126,7 @@ fn called_path() -> std::io::Result<PathBuf> {
 }
 
 /// Quotes an argument for systemd.
-fn for_systemd(word: &str) -> String {
+pub(super) fn for_systemd(word: &str) -> String {
     let word = word.replace('\\', "\\\\").replace('"', "\\\"").replace('%', "%%").replace('$', "$$");
     format!("\"{word}\"")
 }

@@ -6,15 +6,17 @@
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
 
+use potluck_engine::agent::Settings;
 use potluck_node::cli::About;
 use potluck_proto::human::{Address, ByteSize};
 use potluck_proto::invite::{Invitation, ShortToken};
 use potluck_proto::{durable, os};
 
+use super::agent::{self, OwnAgent};
 use super::error::{MachineError, step, unwritten};
 use super::host::{Host, Notice, Occasion, Passphrase, refuse_sudo};
 use super::nightly::Nightly;
-use super::node::OwnNode;
+use super::node::{OwnNode, has_systemd};
 use crate::archive::readable_snapshots;
 use crate::cluster::address::NodeAddress;
 use crate::session::home::DEFAULT_VAULT;
@@ -84,8 +86,8 @@ pub(crate) struct Joined {
     pub(crate) about: About,
     /// The profile of the nightly backup, if there is one.
     pub(crate) profile: Option<PathBuf>,
-    /// The hour and minute of its timer, if one runs.
-    pub(crate) time: Option<(u8, u8)>,
+    /// Those of the agent.
+    pub(crate) settings: Settings,
     /// The snapshot that was the latest until this machine began its own backups.
     pub(crate) former_latest: Option<ListedSnapshot>,
 }
@@ -100,6 +102,7 @@ pub(crate) struct Join<'a> {
     pub(crate) vault: VaultFolder,
     nightly: Nightly,
     lacks_device: bool,
+    no_service: bool,
 }
 
 /// The space that a new node gives by default, on a disk with `free` bytes: a quarter, in whole gigabytes or, of a
@@ -134,6 +137,7 @@ impl<'a> Join<'a> {
             node,
             about,
             lacks_device: !vault.has_one_key()? && nightly.lacks_device(&vault)?,
+            no_service,
             nightly,
             vault,
         })
@@ -212,6 +216,15 @@ impl<'a> Join<'a> {
             self.use_up_token().await;
         }
         self.claim_vault(&about)?;
+        if backs_up && nightly.may_have_foreign_job() {
+            host.listener.tell(Notice::ForeignScheduler);
+        }
+        // A set-up of an earlier version deletes nothing until it is asked to.
+        if is_new || (!nightly.profile().exists() && self.vault.has_one_key().map_err(MachineError::from)?) {
+            let mut settings = agent::settings(&self.vault)?;
+            (settings.enabled, settings.thin) = (false, true);
+            agent::entrust(&self.vault, &settings, (host.environment.clock)())?;
+        }
         let former_latest = match &session {
             Some(session) if backs_up && !is_new && !nightly.has_device() && !nightly.has_own_key() => {
                 self.latest(session).await?
@@ -248,13 +261,29 @@ impl<'a> Join<'a> {
         }
         // The devices may be new.
         self.show_way(&about)?;
-        let (time, occasion) = match backs_up {
-            true => (nightly.schedule(*host, &self.node, options.time)?, Occasion::Join),
-            false => nightly.remove(*host).map(|()| (None, Occasion::JoinWithoutFolders))?,
-        };
+        let occasion =
+            if backs_up { Occasion::Join } else { nightly.remove(*host).map(|()| Occasion::JoinWithoutFolders)? };
+        let settings = self.start_agent(options.time)?;
         // A leave that was called off may also have left a device to revoke.
         nightly.retiring.revoke(*host, passphrase, occasion).await;
-        Ok(Joined { about, profile: backs_up.then(|| nightly.profile()), time, former_latest })
+        Ok(Joined { about, profile: backs_up.then(|| nightly.profile()), settings, former_latest })
+    }
+
+    /// Hands the backup to the agent. A timer of an earlier version goes once that runs.
+    fn start_agent(&self, time: Option<(u8, u8)>) -> Result<Settings, MachineError> {
+        let (Self { host, node, nightly, vault, .. }, mut settings) = (self, agent::settings(&self.vault)?);
+        (settings.enabled, settings.time) = (true, time.or(nightly.time()).unwrap_or(settings.time));
+        agent::entrust(vault, &settings, (host.environment.clock)())?;
+        let (agent, program) = (OwnAgent::of(host.home)?, node.program()?);
+        let at_login = node.is_service() || !(self.no_service || has_systemd());
+        let installed = agent.install(&program, at_login, node.is_service());
+        let why = installed.err().or(agent.start(&program)?.1);
+        if why.is_some() || !node.is_service() {
+            host.listener.tell(Notice::NoAgentService(why));
+        } else {
+            nightly.stop().map_err(step("cannot remove the nightly timer"))?;
+        }
+        Ok(settings)
     }
 
     async fn lock(

@@ -8,6 +8,7 @@ use std::process::Stdio;
 use potluck_node::cli::About;
 use serde::Serialize;
 
+use super::agent::OwnAgent;
 use super::error::{MachineError, Obstacle};
 use super::host::{Host, Occasion, Passphrase, refuse_sudo};
 use super::nightly::Nightly;
@@ -125,6 +126,7 @@ impl CheckedLeave<'_> {
                 && vault.needs_passphrase().map_err(MachineError::from)? == Some(true);
             nightlies.push((nightly, if needs_one { ask(vault)? } else { None }));
         }
+        OwnAgent::of(host.home)?.release(vaults)?;
         let members = about.as_ref().and_then(|about| Members::decode_table(&about.table)).unwrap_or_default();
         for (vault, (nightly, _)) in vaults.iter().zip(&nightlies) {
             // The vault may know no node but this one.

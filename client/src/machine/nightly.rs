@@ -1,4 +1,4 @@
-//! The nightly backup: a profile, a timer, and a device of its own.
+//! The nightly backup: a profile for the agent, and a device of its own.
 //!
 //! Nobody types a passphrase at night, so that device has none. In return it can add and read, but not delete. A
 //! locked machine without a passphrase needs no such device: its own key serves.
@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use potluck_engine::agent::Settings;
 use potluck_proto::durable;
 use potluck_proto::human::ByteSize;
 use potluck_proto::text::toml::set;
@@ -17,7 +18,6 @@ use toml::Value;
 use super::error::{MachineError, at, step, unwritten};
 use super::host::{Host, Notice};
 use super::job::{self, Job};
-use super::node::OwnNode;
 use super::retiring::Retiring;
 use super::service;
 use crate::dates::time_of_day;
@@ -26,8 +26,6 @@ use crate::session::{Session, SessionError, Speed, VaultFolder};
 use crate::tasks::routine::{News, Record};
 use crate::tasks::waiting;
 use crate::vault::keyfile::Protection;
-
-const USUAL_TIME: (u8, u8) = (3, 0);
 
 /// Longest profile that is read, in bytes.
 const PROFILE_LIMIT: u64 = 2 << 20;
@@ -207,13 +205,20 @@ impl Nightly {
         Ok(text)
     }
 
-    fn job(&self, program: PathBuf, at: (u8, u8)) -> Job {
-        Job { name: self.name.clone(), program, profile: self.profile(), lasting: Vec::new(), at, on_mains: false }
+    fn job(&self) -> Job {
+        Job {
+            name: self.name.clone(),
+            program: PathBuf::new(),
+            profile: self.profile(),
+            lasting: Vec::new(),
+            at: (0, 0),
+            on_mains: false,
+        }
     }
 
-    /// The time of the timer that is installed.
-    fn time(&self) -> Option<(u8, u8)> {
-        let [_, (timer, _)] = self.job(PathBuf::new(), USUAL_TIME).units().ok()?;
+    /// The time of the timer that an earlier version has installed.
+    pub(super) fn time(&self) -> Option<(u8, u8)> {
+        let [_, (timer, _)] = self.job().units().ok()?;
         let text = fs::read_to_string(timer).ok()?;
         time_of_day(text.lines().find_map(|line| line.strip_prefix("OnCalendar=*-*-* "))?).ok()
     }
@@ -229,30 +234,9 @@ impl Nightly {
         durable::replace(&path, text.as_bytes()).map_err(unwritten(&path))
     }
 
-    /// Starts the timer. Returns its time, or `None` if the user has to schedule the job.
-    pub(super) fn schedule(
-        &self,
-        host: Host<'_>,
-        node: &OwnNode<'_>,
-        at: Option<(u8, u8)>,
-    ) -> Result<Option<(u8, u8)>, MachineError> {
-        let job = self.job(node.program()?, at.or_else(|| self.time()).unwrap_or(USUAL_TIME));
-        let timer = format!("{}.timer", self.name);
-        let why = if node.is_service() {
-            job.install()?;
-            let steps: [&[&str]; 3] = [&["daemon-reload"], &["enable", &timer], &["restart", &timer]];
-            let Err(error) = steps.into_iter().try_for_each(systemctl) else { return Ok(Some(job.at)) };
-            Some(error)
-        } else {
-            None
-        };
-        host.listener.tell(Notice::Unscheduled { job: &job, why });
-        Ok(None)
-    }
-
     /// Removes the timer, if there is one.
-    fn stop(&self) -> Result<(), MachineError> {
-        let units = self.job(PathBuf::new(), USUAL_TIME).units()?.map(|(path, _)| path);
+    pub(super) fn stop(&self) -> Result<(), MachineError> {
+        let units = self.job().units()?.map(|(path, _)| path);
         if units.iter().any(|path| path.exists()) {
             // Without a manager nothing runs, and without its files the timer cannot start again.
             let _ = systemctl(&["disable", "--now", &format!("{}.timer", self.name)]);
@@ -263,6 +247,13 @@ impl Nightly {
         Ok(())
     }
 
+    /// Whether an earlier version has left it to the user to schedule the backup.
+    pub(super) fn may_have_foreign_job(&self) -> bool {
+        (self.has_device() || self.has_own_key())
+            && self.time().is_none()
+            && matches!(Settings::read(&self.vault), Ok(None))
+    }
+
     /// Whether ending the nightly backup means revoking a device.
     pub(super) fn has_device_to_revoke(&self) -> bool {
         self.has_device() || self.retiring.is_any()
@@ -271,7 +262,7 @@ impl Nightly {
     /// Removes the timer and the device's keys, and notes that the device is to be revoked. The profile stays as the
     /// default of a later `join`.
     pub(super) fn remove(&self, host: Host<'_>) -> Result<(), MachineError> {
-        if (self.has_device() || self.has_own_key()) && self.time().is_none() {
+        if self.may_have_foreign_job() {
             host.listener.tell(Notice::ForeignScheduler);
         }
         self.stop().map_err(step("cannot remove the nightly timer"))?;

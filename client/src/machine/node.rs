@@ -46,7 +46,7 @@ pub(crate) struct OwnNode<'a> {
     listener: &'a dyn Listener,
 }
 
-fn has_systemd() -> bool {
+pub(super) fn has_systemd() -> bool {
     Path::new("/run/systemd/system").is_dir()
 }
 
@@ -60,6 +60,14 @@ fn own_node(home: &Path) -> Option<PathBuf> {
 pub(crate) fn usual_folder() -> Option<PathBuf> {
     let service = || Some(PathBuf::from(SERVICE_DATA)).filter(|data| data.is_dir());
     Home::find(None).ok().and_then(|home| own_node(home.path())).or_else(service)
+}
+
+/// Tells the node of the vaults in `home` until when it is to be quiet, if there is such a node.
+pub(crate) fn pause(home: &Path, until_ms: u64, now_ms: u64) -> std::io::Result<()> {
+    let Some(data) = own_node(home) else { return Ok(()) };
+    let file =
+        if data == Path::new(SERVICE_DATA) { service::PAUSE_FILE.into() } else { data.join(potluck_node::core::PAUSE) };
+    fs::write(file, until_ms.min(now_ms + potluck_node::core::LONGEST_PAUSE_MS).to_string())
 }
 
 /// Whether this user needs sudo for the node in `data`.
@@ -112,7 +120,7 @@ impl<'a> OwnNode<'a> {
         &self.data
     }
 
-    /// The program that a timer should call. The service's copy stays when a download is deleted.
+    /// The program that the agent's service should call. The service's copy stays when a download is deleted.
     pub(super) fn program(&self) -> Result<PathBuf, MachineError> {
         let copy = service::copy().filter(|_| self.is_service());
         copy.map_or_else(program, Ok)

@@ -3,13 +3,34 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+const SUPPLIES: &str = "/sys/class/power_supply";
+
+/// The percentage below which a battery is low.
+const LOW: u8 = 30;
+
 /// Whether the machine is known to run on battery.
 pub(crate) fn on_battery() -> bool {
     if cfg!(target_os = "macos") {
         let told = Command::new("pmset").args(["-g", "batt"]).output();
         return told.is_ok_and(|told| String::from_utf8_lossy(&told.stdout).contains("'Battery Power'"));
     }
-    is_discharging(Path::new("/sys/class/power_supply"))
+    is_discharging(Path::new(SUPPLIES))
+}
+
+/// Whether it runs on batteries that are all low.
+pub(crate) fn is_battery_low() -> bool {
+    let by_pmset = || {
+        let told = String::from_utf8(Command::new("pmset").args(["-g", "batt"]).output().ok()?.stdout).ok()?;
+        told.split_once('%')?.0.split_whitespace().last()?.parse().ok()
+    };
+    let of = |supply: std::fs::DirEntry| {
+        let read = |file| std::fs::read_to_string(supply.path().join(file)).unwrap_or_default();
+        read("capacity").trim().parse::<u8>().ok().filter(|_| read("scope").trim() != "Device")
+    };
+    on_battery()
+        && std::fs::read_dir(SUPPLIES)
+            .map_or_else(|_| by_pmset(), |all| all.flatten().filter_map(of).max())
+            .is_some_and(|charge| charge < LOW)
 }
 
 /// Whether a battery is discharging and no adapter is plugged in. See the kernel's `sysfs-class-power` documentation.

@@ -5,7 +5,10 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
+use potluck_engine::agent::Settings;
+
 use super::job;
+use crate::agent::folder::AgentFolder;
 use crate::human;
 use crate::session::home::DEFAULT_VAULT;
 use crate::session::{Environment, VaultFolder};
@@ -38,7 +41,16 @@ pub(crate) async fn of(
         jobs.push((profile, nightly.device().ok(), None));
     }
     let mut found = Vec::new();
-    // Removing a profile is the way to say that its job has ended.
+    if !vault.nightly_profile().exists()
+        && had_nightly(vault)
+        && Settings::read(vault).ok().flatten().is_some_and(|it| it.enabled)
+    {
+        let mut job = ScheduledBackup::default();
+        (job.profile, job.flaw) =
+            (vault.nightly_profile(), Some("nightly.toml is gone, and 'potluck join' writes a new one".into()));
+        found.push(job);
+    }
+    // Removing any other profile is the way to say that its job has ended.
     for (profile, device, record) in jobs.into_iter().filter(|(profile, ..)| profile.exists()) {
         let dead_timer = dead_timer(&profile, environment).await.unwrap_or_else(|doubt| {
             doubts.push(doubt);
@@ -46,6 +58,14 @@ pub(crate) async fn of(
         });
         let mut job = ScheduledBackup::default();
         job.flaw = flaw(&profile).or_else(|| lack_of_room(vault.path()));
+        if profile.canonicalize().ok() == vault.nightly_profile().canonicalize().ok() {
+            match Settings::read(vault) {
+                Ok(settings) => {
+                    job.lacks_agent = settings.is_some_and(|it| it.enabled) && AgentFolder::beside(vault).has_died()
+                }
+                Err(why) => job.flaw = Some(why.to_string()),
+            }
+        }
         (job.profile, job.device, job.record, job.dead_timer) = (profile, device, record, dead_timer);
         let of_night = device.filter(|_| device != vault.device().ok());
         job.is_revoked = of_night.map_or(Ok(false), |device| vault.has_revoked(device)).unwrap_or_else(|error| {
@@ -55,6 +75,12 @@ pub(crate) async fn of(
         found.push(job);
     }
     found
+}
+
+/// Whether a nightly backup was set up and has not been ended.
+pub(crate) fn had_nightly(vault: &VaultFolder) -> bool {
+    let is_nightly = |record: &Record| record.profile.ends_with(Path::new(vault.name()).join("nightly.toml"));
+    vault.nightly_home().path().exists() || Record::all(vault).iter().flatten().any(is_nightly)
 }
 
 /// A run that fails on a full disk cannot even record that.

@@ -172,6 +172,7 @@ pub(crate) fn prepare(disks: &[PathBuf], tell: impl Fn(ServiceNotice)) -> Result
 
 /// Starts the node now, `anew` even if it runs, and at boot. Lets the timers of this `user` run without a login.
 pub(crate) fn start(user: u32, anew: bool, tell: impl Fn(ServiceNotice)) -> Result<(), MachineError> {
+    lend_pause(user)?;
     call("systemctl", &["enable", UNIT])?;
     call("systemctl", &[if anew { "restart" } else { "start" }, UNIT])?;
     let asked = Command::new("loginctl").args(["show-user", "--property=Linger", &user.to_string()]).output();
@@ -185,12 +186,31 @@ pub(crate) fn start(user: u32, anew: bool, tell: impl Fn(ServiceNotice)) -> Resu
     Ok(())
 }
 
+/// A file of the user's that the service reads, so that a pause needs no sudo.
+pub(super) const PAUSE_FILE: &str = "/var/lib/potluck.pause";
+
+fn lend_pause(user: u32) -> std::io::Result<()> {
+    use std::os::unix::fs::{MetadataExt, chown, lchown, symlink};
+    if !Path::new(PAUSE_FILE).exists() {
+        durable::publish(Path::new(PAUSE_FILE), b"0")?;
+    }
+    let (link, data) = (Path::new(SERVICE_DATA).join(potluck_node::core::PAUSE), fs::metadata(SERVICE_DATA)?);
+    if link.symlink_metadata().is_err() {
+        symlink(PAUSE_FILE, &link)?;
+        lchown(link, Some(data.uid()), Some(data.gid()))?;
+    }
+    chown(PAUSE_FILE, Some(user), None)
+}
+
 /// Stops the node and removes its unit. With `erase`, deletes the node too.
 pub(crate) fn remove(erase: bool) -> Result<(), MachineError> {
     if is_packaged() || Path::new(OUR_UNIT).exists() {
         call("systemctl", &["disable", "--now", UNIT])?;
     }
     remove_ours()?;
+    if Path::new(PAUSE_FILE).exists() {
+        fs::remove_file(PAUSE_FILE)?;
+    }
     if let Ok(users) = fs::read_to_string(OUR_LINGERERS) {
         // Where this fails, lingering could not be switched on either, or the user is gone.
         users.lines().skip(1).for_each(|user| _ = call("loginctl", &["disable-linger", user]));

@@ -8,6 +8,7 @@ use potluck::cluster::address::NodeAddress;
 use potluck::dates::{self, Within};
 use potluck::vault::sheet::RecoverySheet;
 use potluck::vault::token::DeviceToken;
+use potluck_engine::agent;
 use potluck_node::config::Settings;
 use potluck_node::simulate::Trace;
 use potluck_proto::human::{Address, ByteSize, NODE_PORT, Percent, Span};
@@ -31,6 +32,7 @@ pub fn run(data: &[u8]) {
     taken(Trace::parse(&file));
     taken(whole.parse::<RecoverySheet>());
     taken(whole.parse::<DeviceToken>());
+    taken(whole.parse::<agent::Settings>());
     reads_back::<InviteToken>(&whole);
     if let Some(token) = taken(whole.parse::<ShortToken>()) {
         assert_eq!(token.to_string().parse::<ShortToken>().map(|again| again.secret), Ok(token.secret));
@@ -46,6 +48,7 @@ fn value(line: &str) {
     assert!(text::same_name(&text::composed(line), &text::decomposed(line)));
     reads_back::<ByteSize>(line);
     reads_back::<Span>(line);
+    taken(line.parse::<agent::Hours>());
     taken(ByteSize::speed(line));
     assert!(taken(line.parse::<Percent>()).is_none_or(|percent| (0.0..=1.0).contains(&percent.part())));
     taken(line.parse::<NodeAddress>());

@@ -183,7 +183,8 @@ fn host(typed: &str) -> Result<String, String> {
     }
 }
 
-pub(crate) async fn backup(context: &Context<'_>, args: Backup) -> anyhow::Result<Ending> {
+/// Also returns the id of the new snapshot.
+pub(crate) async fn backup(context: &Context<'_>, args: Backup) -> anyhow::Result<(Ending, Option<String>)> {
     let screen = context.screen;
     let options = BackupOptions {
         tags: tags::normalized(tags::each_tag(&args.tag))?,
@@ -211,7 +212,7 @@ pub(crate) async fn backup(context: &Context<'_>, args: Backup) -> anyhow::Resul
         session.close().await;
         let mut ending = Ending::of(ExitCode::of_left_out(stats.left_out));
         ending.lacks_root = stats.lacks_root;
-        return Ok(ending);
+        return Ok((ending, None));
     };
     let reporter = |event: Event<'_>| match event {
         Event::Stoppable => process::spawn(stop_on_signal(backup.stop.clone(), console.meter.warner(screen))),
@@ -222,7 +223,7 @@ pub(crate) async fn backup(context: &Context<'_>, args: Backup) -> anyhow::Resul
     context.tell_conflicts(&done.committed.conflicts);
     print_summary(context, &session, &done, begun.elapsed())?;
     session.close().await;
-    Ok(Ending::of_backup(&done))
+    Ok((Ending::of_backup(&done), Some(done.id)))
 }
 
 /// The first signal stops the backup and keeps its work. The second ends the process.

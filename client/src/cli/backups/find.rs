@@ -42,6 +42,9 @@ pub(crate) async fn find(context: &Context<'_>, find: Find) -> anyhow::Result<Ex
     let state = context.state(&session, false).await?;
     let (found, unlisted) = task::find(&session, &state, &mut patterns, &find.filter.filter(), context.screen).await?;
     tell(context, &found)?;
+    if found.is_empty() && !find.ignore_case {
+        context.screen.remark("capitals count too: with -i, '*.jpg' also finds CAT.JPG")?;
+    }
     if !found.is_empty() {
         warn_of_patterns(context.screen, &patterns.warnings());
     }

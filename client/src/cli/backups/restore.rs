@@ -12,7 +12,7 @@ use super::selection::{FilterFlags, tell_of_others};
 use crate::ExitCode;
 use crate::archive::{Pattern, Patterns, Restore, RestoreError, RestoreOptions, RestoreStats, Selection};
 use crate::cli::context::Context;
-use crate::cli::failure::{self, Missing};
+use crate::cli::failure::{self, Missing, Usage};
 use crate::cli::options::Options;
 use crate::cli::terminal::console::{Console, Job, warn_of_patterns};
 use crate::cli::terminal::screen::Screen;
@@ -31,7 +31,7 @@ If nodes are away, the readable files come first. The rest are fetched if the no
 otherwise.\n\
 --host, --tag, --path and PATH choose the snapshot that 'latest' means.")]
 pub(crate) struct RestoreSnapshot {
-    /// Snapshot, by the first digits of its id or as 'latest'
+    /// Snapshot: the first digits of its id, 'latest', or a date such as 2026-12-19 for the last one until then
     #[arg(value_name = "ID", default_value = "latest")]
     snapshot: String,
     /// Only these files and folders, by their paths in the snapshot
@@ -46,6 +46,9 @@ pub(crate) struct RestoreSnapshot {
     /// Exclude paths that match a pattern; may be repeated
     #[arg(long, short, value_name = "PATTERN", conflicts_with = "include")]
     exclude: Vec<String>,
+    /// Put each PATH straight into the target, without the folders above it
+    #[arg(long, requires = "paths", conflicts_with_all = ["include", "exclude"])]
+    flat: bool,
     /// Keep existing files, even if they differ
     #[arg(long)]
     keep: bool,
@@ -67,10 +70,17 @@ pub(crate) struct RestoreSnapshot {
     pub(crate) options: Options,
 }
 
-pub(crate) async fn restore(context: &Context<'_>, args: RestoreSnapshot) -> anyhow::Result<ExitCode> {
+pub(crate) async fn restore(context: &Context<'_>, mut args: RestoreSnapshot) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
     let state = context.state_at(&session, args.at, false).await?;
     let mut all = args.filter.filter().among(&context.snapshots(&session, &state).await?)?;
+    if args.snapshot.starts_with(|first: char| first.is_ascii_digit()) && args.snapshot.contains(['-', '.', '/']) {
+        let until_ms = crate::dates::parse_end(&args.snapshot).map_err(Usage)?;
+        let oldest = all.first().map(|kept| format!(": the oldest is of {}", human::date(kept.snapshot.time_ms)));
+        all.retain(|kept| kept.snapshot.time_ms <= until_ms);
+        anyhow::ensure!(!all.is_empty(), Missing(format!("no snapshot is that old{}", oldest.unwrap_or_default())));
+        args.snapshot = "latest".into();
+    }
     keep_those_of(&mut all, &args.snapshot, &args.paths);
     let kept = pick(context.screen, &session, &all, &args.snapshot)?;
     let reader = session.reader(&state.at(&kept.snapshot));
@@ -98,7 +108,12 @@ pub(crate) async fn restore(context: &Context<'_>, args: RestoreSnapshot) -> any
     };
     let target = expanded(args.target);
     let restore = Restore { session: &session, reader: &reader, home: &context.home, options, reporter: &console };
-    let stats = restore.snapshot(&selection, &target).await.map_err(explain)?;
+    let above = if args.flat {
+        selection.folder().ok_or(Usage("--flat needs paths that lie in one folder".into()))?
+    } else {
+        Default::default()
+    };
+    let stats = restore.below(above, &selection, &target).await.map_err(explain)?;
     drop(console);
     warn_of_patterns(context.screen, &selection.patterns().warnings());
     if args.snapshot == "latest" {
@@ -135,7 +150,8 @@ pub(crate) async fn restore(context: &Context<'_>, args: RestoreSnapshot) -> any
             false => {
                 let pace = human::pace(stats.bytes, begun.elapsed());
                 let (size, target) = (human::size(stats.bytes), human::path(&target));
-                format!("restored {files}{asides}, {size} in {pace}, with their whole paths below {target}")
+                let how = if args.flat { "into" } else { "with their whole paths below" };
+                format!("restored {files}{asides}, {size} in {pace}, {how} {target}")
             }
         })?;
     }

@@ -59,15 +59,20 @@ impl Step {
     }
 
     /// Runs it once, and prints its error. The options of the whole `run` count where it has none of its own.
-    pub(super) async fn run(&self, run: &Options, screen: &Screen) -> Ending {
-        self.clone().try_run(run, screen).await.unwrap_or_else(|error| Ending::of_error(exit_code(Err(error), screen)))
+    pub(super) async fn run(&self, made: &mut Vec<String>, run: &Options, screen: &Screen) -> Ending {
+        self.clone()
+            .try_run(made, run, screen)
+            .await
+            .unwrap_or_else(|error| Ending::of_error(exit_code(Err(error), screen)))
     }
 
-    async fn try_run(self, options: &Options, screen: &Screen) -> anyhow::Result<Ending> {
+    async fn try_run(self, made: &mut Vec<String>, options: &Options, screen: &Screen) -> anyhow::Result<Ending> {
         let command = match self {
             Self::Backup(args) => {
                 let context = Context::new(args.options.over(options), screen)?;
-                return Box::pin(backup::backup(&context, *args)).await;
+                let (ending, id) = Box::pin(backup::backup(&context, *args)).await?;
+                made.extend(id);
+                return Ok(ending);
             }
             Self::Flush(own) => Command::Mount(Mount::flush(own)),
             Self::Forget(forget) => Command::Forget(*forget),

@@ -3,11 +3,10 @@
 use std::path::Path;
 
 use crate::cli::context::Context;
-use crate::cli::{failure, os};
+use crate::cli::failure;
 use crate::human;
-use crate::machine::MachineError;
 use crate::machine::host::{Host, Listener, Notice, Occasion};
-use crate::machine::job::{Job, program};
+use crate::machine::job::program;
 use crate::machine::node::needs_sudo;
 
 /// This machine, with the context's screen as its listener.
@@ -71,7 +70,12 @@ impl Listener for Context<'_> {
                 };
                 screen.warn(format!("your backups have no spare copy yet. {cure}"));
             }
-            Notice::Unscheduled { job, why } => screen.warn(unscheduled(job, why)),
+            Notice::NoAgentService(None) => screen.warn(
+                "no service is installed. After each boot, 'potluck join --yes --no-backup' starts the node and the agent",
+            ),
+            Notice::NoAgentService(Some(why)) => {
+                screen.warn(format!("the agent is no service ({why}): after each boot it needs 'potluck agent start'"));
+            }
             Notice::ForeignScheduler => {
                 screen.warn("if you have given the nightly backup to cron or launchd, remove that job");
             }
@@ -93,16 +97,4 @@ impl Listener for Context<'_> {
             }
         }
     }
-}
-
-fn unscheduled(job: &Job, why: Option<MachineError>) -> String {
-    let no_service = "no service is installed, so after each boot the node also needs 'potluck join --yes'";
-    let how = match os::IS_MACOS.then(|| job.property_list()) {
-        Some(Ok(list)) => {
-            format!("Save this as ~/Library/LaunchAgents/{}.plist, and load it with launchctl:\n{list}", job.name)
-        }
-        // Only launchd's job needs a home folder.
-        Some(Err(_)) | None => format!("Add this line with 'crontab -e':\n{}", job.cron_line()),
-    };
-    format!("nothing runs at night yet: {}. {how}", why.map_or(no_service.into(), |why| why.to_string()))
 }

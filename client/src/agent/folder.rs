@@ -1,0 +1,150 @@
+//! The private files through which commands and the running agent talk. Layout: FORMAT.md, "The agent".
+
+use std::fs::{self, File, TryLockError};
+use std::io::{self, Write};
+use std::os::unix::fs::MetadataExt;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use potluck_proto::{durable, os};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use super::now_ms;
+use crate::human;
+use crate::session::{Home, VaultFolder};
+
+pub(crate) const LOG: &str = "log";
+const LOCK: &str = "lock";
+const PAUSE: &str = "pause";
+const CODE: &str = "code";
+
+/// How long the code in a page's address is good, in milliseconds.
+const CODE_MS: u64 = 300_000;
+
+/// The folder `.agent` beside a user's vaults.
+#[derive(Clone)]
+pub(crate) struct AgentFolder(PathBuf);
+
+/// The agent that holds the lock.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Running {
+    pub(crate) pid: u32,
+    pub(crate) port: u16,
+}
+
+pub(super) fn secret() -> String {
+    human::hex(&rand::random::<[u8; 24]>())
+}
+
+/// Compares in constant time.
+pub(super) fn is_same(one: &str, other: &str) -> bool {
+    blake3::hash(one.as_bytes()) == blake3::hash(other.as_bytes())
+}
+
+impl AgentFolder {
+    pub(crate) fn of(home: &Home) -> Self {
+        Self(home.path().join(".agent"))
+    }
+
+    /// That of a vault's home.
+    pub(crate) fn beside(vault: &VaultFolder) -> Self {
+        Self(vault.path().with_file_name(".agent"))
+    }
+
+    /// Opens a file there, and keeps what is in it.
+    pub(crate) fn open(&self, name: &str) -> io::Result<File> {
+        os::make_private_folder(&self.0)?;
+        os::private_file().read(true).write(true).create(true).truncate(false).open(self.0.join(name))
+    }
+
+    pub(crate) fn path(&self, name: &str) -> PathBuf {
+        self.0.join(name)
+    }
+
+    pub(super) fn read<T: DeserializeOwned>(&self, name: &str) -> Option<T> {
+        serde_json::from_slice(&fs::read(self.path(name)).ok()?).ok()
+    }
+
+    /// Replaces a file that need not outlast a crash.
+    pub(super) fn write(&self, name: &str, value: &impl Serialize) -> io::Result<()> {
+        let mut draft = tempfile::NamedTempFile::new_in(&self.0)?;
+        draft.write_all(&serde_json::to_vec(value)?)?;
+        Ok(draft.persist(self.path(name)).map(drop)?)
+    }
+
+    /// Becomes the one agent; `None` if another is.
+    pub(super) async fn claim(&self, port: u16) -> io::Result<Option<File>> {
+        let mut file = self.open(LOCK)?;
+        // A command that looks for the agent holds the lock for a moment.
+        for _ in 0..20 {
+            match file.try_lock() {
+                Ok(()) => {
+                    // The same length each time needs no new room on a full disk.
+                    let text = format!("{:64}", serde_json::to_string(&Running { pid: std::process::id(), port })?);
+                    return file.write_all(text.as_bytes()).map(|()| Some(file));
+                }
+                Err(TryLockError::WouldBlock) => tokio::time::sleep(Duration::from_millis(50)).await,
+                Err(TryLockError::Error(error)) => return Err(error),
+            }
+        }
+        Ok(None)
+    }
+
+    /// Whether the claimed file is gone, as with a home that was deleted or locked at logout.
+    pub(super) fn has_lost(&self, claim: &File) -> bool {
+        fs::metadata(self.path(LOCK)).map(|it| it.ino()).ok() != claim.metadata().map(|it| it.ino()).ok()
+    }
+
+    pub(crate) fn running(&self) -> Option<Running> {
+        let is_held = matches!(File::open(self.path(LOCK)).ok()?.try_lock_shared(), Err(TryLockError::WouldBlock));
+        is_held.then(|| self.read(LOCK))?
+    }
+
+    /// Whether an agent was started here, and does not run.
+    pub(crate) fn has_died(&self) -> bool {
+        (self.path(LOCK).exists() || self.path(LOG).exists()) && self.running().is_none()
+    }
+
+    pub(crate) fn paused_until_ms(&self) -> u64 {
+        self.read(PAUSE).unwrap_or(0)
+    }
+
+    /// Pauses for so long; zero resumes. Returns the end, and why this machine's node will not hear of it.
+    pub(crate) fn pause(&self, time: Duration) -> io::Result<(u64, Option<io::Error>)> {
+        let until_ms = if time.is_zero() { 0 } else { now_ms().saturating_add(time.as_millis() as u64) };
+        os::make_private_folder(&self.0)?;
+        durable::replace(&self.path(PAUSE), until_ms.to_string().as_bytes())?;
+        #[cfg(feature = "embedded")]
+        return Ok((until_ms, crate::machine::node::pause(&self.0.with_file_name(""), until_ms, now_ms()).err()));
+        #[cfg(not(feature = "embedded"))]
+        Ok((until_ms, None))
+    }
+
+    /// Asks for a backup now.
+    pub(crate) fn request(&self, vault: &VaultFolder) -> io::Result<()> {
+        self.open(&format!("now-{}", vault.name())).map(drop)
+    }
+
+    pub(super) fn take_request(&self, vault: &VaultFolder) -> bool {
+        fs::remove_file(self.path(&format!("now-{}", vault.name()))).is_ok()
+    }
+
+    /// Makes the code that opens a vault's page once. An earlier code is void.
+    pub(crate) fn new_code(&self, vault: &VaultFolder) -> io::Result<String> {
+        let code = secret();
+        self.write(CODE, &(&code, vault.name(), now_ms())).map(|()| code)
+    }
+
+    /// Whether a code is out that names the present port.
+    pub(super) fn awaits_visitor(&self) -> bool {
+        self.read::<(String, String, u64)>(CODE).is_some_and(|(.., made_ms)| now_ms().abs_diff(made_ms) < CODE_MS)
+    }
+
+    /// Uses a code up, and returns the name of its vault.
+    pub(super) fn redeem(&self, shown: &str) -> Option<String> {
+        let (code, vault, made_ms): (String, String, u64) = self.read(CODE)?;
+        (is_same(&code, shown) && fs::remove_file(self.path(CODE)).is_ok() && now_ms().abs_diff(made_ms) < CODE_MS)
+            .then_some(vault)
+    }
+}

@@ -1,0 +1,165 @@
+//! The member's page: its routes, and the visitors that it has let in. `guard` decides who gets an answer.
+
+mod browse;
+mod calls;
+mod files;
+mod folders;
+mod guard;
+mod putting;
+pub(crate) mod thumbnail;
+mod visit;
+
+use std::io;
+use std::net::Ipv4Addr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use axum::Router;
+use axum::extract::{ConnectInfo, FromRequest, Path, Request, State};
+use axum::http::{HeaderMap, StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use axum::routing::{get, post};
+use potluck_proto::sync::Mutex;
+use potluck_web::{Bounded, Limits, Line, look};
+use tokio::net::TcpListener;
+
+use self::visit::Visit;
+use super::folder::{AgentFolder, is_same};
+use crate::session::Home;
+
+/// A page that nobody has looked at for so long is locked, and its vault is closed.
+const IDLE: Duration = Duration::from_secs(30 * 60);
+
+/// A download may take days.
+const LIMITS: Limits =
+    Limits { connections: 64, request_time: Duration::from_secs(10), connection_time: Duration::from_secs(7 * 86_400) };
+
+/// How long the beginning of an answer may take.
+const ANSWER_DEADLINE: Duration = Duration::from_secs(120);
+
+const SCRIPT: &str = "text/javascript; charset=utf-8";
+
+/// The page's own files: path, type and text. They hold no data.
+const ASSETS: [(&str, &str, &str); 12] = [
+    ("/", "text/html; charset=utf-8", include_str!("page/web/index.html")),
+    ("/look.css", "text/css; charset=utf-8", look::STYLE),
+    ("/icon.svg", "image/svg+xml", look::ICON),
+    ("/page.css", "text/css; charset=utf-8", include_str!("page/web/page.css")),
+    ("/main.js", SCRIPT, include_str!("page/web/main.js")),
+    ("/agent.js", SCRIPT, include_str!("page/web/agent.js")),
+    ("/dom.js", SCRIPT, include_str!("page/web/dom.js")),
+    ("/home.js", SCRIPT, include_str!("page/web/home.js")),
+    ("/find.js", SCRIPT, include_str!("page/web/find.js")),
+    ("/back.js", SCRIPT, include_str!("page/web/back.js")),
+    ("/settings.js", SCRIPT, include_str!("page/web/settings.js")),
+    ("/folders.js", SCRIPT, include_str!("page/web/folders.js")),
+];
+
+pub(super) struct Page {
+    pub(super) port: u16,
+    home: Home,
+    program: PathBuf,
+    /// One for each vault whose page is open.
+    visits: Mutex<Vec<Arc<Visit>>>,
+    used: Mutex<Instant>,
+    was_used: AtomicBool,
+}
+
+impl Page {
+    /// Serves on a free port of loopback, for as long as the process runs.
+    pub(super) async fn serve(home: Home, program: PathBuf) -> io::Result<Arc<Self>> {
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
+        let (port, used) = (listener.local_addr()?.port(), Mutex::new(Instant::now()));
+        let page = Arc::new(Self { port, home, program, visits: Mutex::default(), used, was_used: false.into() });
+        let mut routes =
+            Router::new().route("/enter", post(enter)).route("/call", post(call)).route("/file/{ticket}", get(file));
+        for (path, kind, text) in ASSETS {
+            routes = routes.route(
+                path,
+                get(move || async move { (axum::Extension(guard::OwnFile), [(header::CONTENT_TYPE, kind)], text) }),
+            );
+        }
+        let routes = routes.layer(axum::middleware::from_fn(guard::around)).with_state(page.clone());
+        tokio::spawn(
+            axum::serve(Bounded::new(listener, None, LIMITS), routes.into_make_service_with_connect_info::<Line>())
+                .into_future(),
+        );
+        Ok(page)
+    }
+
+    /// Whether any visitor is left, after the idle ones are locked out.
+    pub(super) fn is_open(&self) -> bool {
+        let mut visits = self.visits.lock();
+        if visits.iter().any(|visit| Arc::strong_count(visit) > 1) {
+            *self.used.lock() = Instant::now();
+        } else if self.is_forsaken() {
+            visits.clear();
+        }
+        !visits.is_empty()
+    }
+
+    pub(super) fn is_forsaken(&self) -> bool {
+        self.used.lock().elapsed() >= IDLE
+    }
+
+    pub(super) fn was_used(&self) -> bool {
+        self.was_used.load(Ordering::Relaxed)
+    }
+
+    fn admit<T>(&self, line: &Line, find: impl Fn(&Arc<Visit>) -> Option<T>) -> Option<T> {
+        let found = self.visits.lock().iter().find_map(find)?;
+        *self.used.lock() = Instant::now();
+        line.hold();
+        Some(found)
+    }
+}
+
+/// Trades the one-time code for the secret.
+async fn enter(State(page): State<Arc<Page>>, ConnectInfo(line): ConnectInfo<Line>, headers: HeaderMap) -> Response {
+    let name = guard::is_own_user(line.address(), page.port)
+        .then(|| AgentFolder::of(&page.home).redeem(guard::bearer(&headers)));
+    let Some(vault) = name.flatten().and_then(|name| page.home.vault(&name).ok()) else { return guard::locked() };
+    *page.used.lock() = Instant::now();
+    page.was_used.store(true, Ordering::Relaxed);
+    let mut visits = page.visits.lock();
+    let visit = visits.iter().find(|visit| visit.vault == vault).cloned().unwrap_or_else(|| {
+        let visit = Arc::new(Visit::new(page.home.clone(), vault, page.program.clone()));
+        visits.push(visit.clone());
+        visit
+    });
+    visit.secret.clone().into_response()
+}
+
+async fn call(State(page): State<Arc<Page>>, ConnectInfo(line): ConnectInfo<Line>, request: Request) -> Response {
+    let shown = guard::bearer(request.headers());
+    let Some(visit) = page.admit(&line, |visit| is_same(&visit.secret, shown).then(|| visit.clone())) else {
+        return guard::locked();
+    };
+    answer(async {
+        calls::answer(visit, serde_json::from_slice(&bytes::Bytes::from_request(request, &()).await?)?).await
+    })
+    .await
+}
+
+/// A browser sends no header with a picture, a film or a download. Their address holds a ticket for that file alone.
+async fn file(
+    State(page): State<Arc<Page>>,
+    ConnectInfo(line): ConnectInfo<Line>,
+    Path(shown): Path<String>,
+    headers: HeaderMap,
+) -> Response {
+    let Some((visit, ticket)) = page.admit(&line, |visit| Some((visit.clone(), visit.ticket(&shown)?))) else {
+        return guard::locked();
+    };
+    answer(files::serve(visit, ticket, headers.get(header::RANGE).and_then(|range| range.to_str().ok()))).await
+}
+
+async fn answer(work: impl Future<Output = anyhow::Result<Response>>) -> Response {
+    match tokio::time::timeout(ANSWER_DEADLINE, Box::pin(work)).await {
+        Ok(Ok(response)) => response,
+        Ok(Err(error)) => (StatusCode::UNPROCESSABLE_ENTITY, visit::plainly(&error)).into_response(),
+        Err(_) => (StatusCode::GATEWAY_TIMEOUT, "the machines have not answered in time").into_response(),
+    }
+}

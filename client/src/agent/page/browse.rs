@@ -1,0 +1,106 @@
+//! The page's lists: snapshots, a folder, a search and a file's versions.
+
+use std::convert::Infallible;
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+use axum::body::Body;
+use axum::response::Response;
+use serde_json::{Value, json};
+use tokio::sync::mpsc;
+
+use super::files::media_type;
+use super::visit::{Item, Key, Opened, plainly};
+use crate::human;
+use crate::tasks::browse::{self, Hit, Query, Source};
+use crate::vault::entry::{Entry, Kind};
+use crate::vault::path;
+
+/// Most entries in one answer about a folder, and in a search.
+const PAGE: usize = 120;
+const HITS: usize = 500;
+
+/// A name in which no mark can turn "gpj.exe" around.
+fn shown(name: &[u8]) -> String {
+    human::name(name).replace(|mark| matches!(mark, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}'), "\u{fffd}")
+}
+
+fn object(source: &Source, key: &[u8], entry: &Entry) -> Value {
+    let kind = match entry.kind {
+        Kind::Dir => "folder",
+        Kind::File => media_type(key).unwrap_or("file"),
+        _ => "special",
+    };
+    json!({
+        "source": source.id, "key": human::hex(key), "name": shown(path::name(key)), "kind": kind,
+        "folder": shown(path::parent(key)), "size": entry.size, "changed_ms": entry.modified_ns().map(|ns| ns / 1_000_000),
+    })
+}
+
+pub(super) fn sources(Opened { session, sources }: &Opened) -> Value {
+    let of = |source: &Source| {
+        let snapshot = source.snapshot.as_ref().map(|kept| &kept.snapshot);
+        json!({
+            "id": source.id, "time_ms": source.time_ms, "host": source.host(), "has_places": source.has_places(session),
+            "own": source.host() == Some(session.host()), "paths": snapshot.map(|it| human::names(&it.paths)),
+            "complete": snapshot.is_none_or(|it| it.complete),
+        })
+    };
+    sources.iter().map(of).collect()
+}
+
+/// A part of a folder. A source that lacks the folder shows its top instead.
+pub(super) async fn list(source: &Source, wanted: Option<Key>, after: Option<Key>) -> anyhow::Result<Value> {
+    let top = source.top().await?;
+    let key = match wanted {
+        Some(Key(key)) if key.starts_with(&top) && source.reader.lookup(&key).await?.is_some() => key,
+        _ => top.clone(),
+    };
+    let (mut listing, mut entries) = (source.reader.list(&key)?, Vec::new());
+    after.iter().for_each(|Key(after)| listing.resume_after(after));
+    while entries.len() <= PAGE
+        && let Some(listed) = listing.next().await?
+    {
+        entries.push(object(source, &listed.key, &listed.entry.unwrap_or_else(Entry::dir)));
+    }
+    let more = entries.drain(PAGE.min(entries.len())..).count() > 0;
+    let above = std::iter::successors(Some(&key[..]), |key| (key.len() > top.len()).then(|| path::parent(key)));
+    let mut trail = Vec::from_iter(above.map(|key| object(source, key, &Entry::dir())));
+    trail.reverse();
+    Ok(json!({ "trail": trail, "entries": entries, "more": more }))
+}
+
+/// A line of JSON for each hit as it is found, and a last one that says what is missing.
+pub(super) fn search(opened: Arc<Opened>, part: String, Key(below): Key, deleted: bool) -> Response {
+    let ((sender, mut lines), mut query, mut count) = (mpsc::channel(HITS + 1), Query::default(), 0);
+    (query.part, query.below, query.deleted) = (part, below, deleted);
+    tokio::spawn(async move {
+        let found = |hit: Hit<'_>| {
+            let mut value = object(hit.source, &hit.key, &hit.entry);
+            (value["deleted"], count) = (hit.is_deleted.into(), count + 1);
+            if sender.try_send(value).is_ok() && count < HITS {
+                ControlFlow::Continue(())
+            } else {
+                ControlFlow::Break(())
+            }
+        };
+        let why = tokio::select! {
+            () = sender.closed() => return,
+            searched = browse::search(&opened.sources, &query, found) => searched.map_or_else(Some, |gaps| gaps.why),
+        };
+        let _ =
+            sender.try_send(json!({ "end": true, "more": count == HITS, "why": why.map(|why| plainly(&why.into())) }));
+    });
+    let lines = futures_util::stream::poll_fn(move |cx| {
+        lines.poll_recv(cx).map(|line| line.map(|line| Ok::<_, Infallible>(format!("{line}\n"))))
+    });
+    Response::new(Body::from_stream(lines))
+}
+
+pub(super) async fn versions(opened: &Opened, item: &Item) -> anyhow::Result<Value> {
+    let (source, key, own) = opened.find(item).await?;
+    let (all, unread) = browse::versions(&opened.session, &opened.sources, source.host(), &key).await;
+    let shown = all.iter().position(|(_, entry)| opened.session.same_content(entry, &own));
+    let versions = Value::from_iter(all.iter().map(|(source, entry)| object(source, &key, entry)));
+    Ok(json!({ "versions": versions, "shown": shown, "unread": unread }))
+}

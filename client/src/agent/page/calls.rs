@@ -1,0 +1,174 @@
+//! All that the page can ask for. The types of the answers are in `web/types.d.ts`.
+
+use std::path::PathBuf;
+use std::process::Stdio;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use axum::Json;
+use axum::response::{IntoResponse, Response};
+use potluck_engine::agent::Settings;
+use potluck_proto::cert::Rights;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use zeroize::Zeroizing;
+
+use super::visit::{Item, Key, Ticket, Visit, plainly};
+use super::{browse, folders, putting, thumbnail};
+use crate::agent::folder::AgentFolder;
+use crate::agent::report::Report;
+use crate::agent::selection::Selection;
+use crate::agent::{now_ms, unattended, worker};
+use crate::machine::agent::{entrust, refuse_timer, settings};
+use crate::session::Session;
+use crate::vault::keys::VaultSecret;
+
+#[derive(Deserialize)]
+#[serde(tag = "call", rename_all = "kebab-case", deny_unknown_fields)]
+pub(super) enum Call {
+    Activity,
+    Verdict,
+    BackUp,
+    Pause { minutes: u16 },
+    Sources,
+    List { source: String, key: Option<Key>, after: Option<Key> },
+    Search { part: String, below: Key, deleted: bool },
+    Versions { item: Item },
+    Thumbnail { item: Item },
+    Ticket(Ticket),
+    PutBack { items: Vec<Item>, replace: bool, into: Option<PathBuf> },
+    Putting { cancel: bool },
+    Folders { path: Option<PathBuf> },
+    Size { path: PathBuf },
+    Settings,
+    Save { settings: Box<Settings>, selection: Option<Selection> },
+    TestNotices,
+    Devices,
+    AddDevice { name: String, words: String },
+    Revoke { name: String, words: String },
+}
+
+pub(super) async fn answer(visit: Arc<Visit>, call: Call) -> anyhow::Result<Response> {
+    let (vault, folder) = (&visit.vault, AgentFolder::of(&visit.home));
+    let value = match call {
+        Call::Activity => json!(Report::of(vault, now_ms())?.map(|report| report.object())),
+        Call::Verdict => verdict(&visit).await?,
+        Call::BackUp => json!(folder.request(vault)?),
+        Call::Pause { minutes } => match folder.pause(Duration::from_secs(60) * minutes.into())? {
+            (_, Some(why)) => anyhow::bail!("this holds for backups, but not for repairs ({why})"),
+            (until_ms, None) => json!(until_ms),
+        },
+        Call::Sources => browse::sources(&*visit.open(true).await?),
+        Call::List { source, key, after } => {
+            browse::list(visit.open(false).await?.source(&source)?, key, after).await?
+        }
+        Call::Search { part, below, deleted } => {
+            return Ok(browse::search(visit.open(false).await?, part, below, deleted));
+        }
+        Call::Versions { item } => browse::versions(&*visit.open(false).await?, &item).await?,
+        Call::Thumbnail { item } => return Ok(thumbnail::of(&visit, &item).await?.into_response()),
+        Call::Ticket(ticket) => {
+            // A browser does not say why a download has failed.
+            let opened = visit.open(false).await?;
+            let (source, _, entry) = opened.find(ticket.items.first().context("choose a file")?).await?;
+            source.reader.open(entry).read_at(0, 1).await?;
+            json!(visit.issue(ticket))
+        }
+        Call::PutBack { items, replace, into } => json!(putting::start(visit.clone(), items, replace, into)?),
+        Call::Putting { cancel } => {
+            let putting = visit.putting.lock().clone();
+            putting.iter().filter(|_| cancel).for_each(|putting| putting.cancel.notify_one());
+            json!(putting)
+        }
+        Call::Folders { path } => tokio::task::spawn_blocking(|| folders::list(path)).await??,
+        Call::Size { path } => tokio::task::spawn_blocking(|| folders::size(path)).await?,
+        Call::Settings => shown_settings(&visit)?,
+        Call::Save { settings, selection } => {
+            save(&visit, *settings, selection).and_then(|()| shown_settings(&visit))?
+        }
+        Call::TestNotices => {
+            let sent = potluck_notify::test(&settings(vault)?.notify).await.into_iter();
+            sent.map(|sent| sent.map_or_else(|why| format!("Failed by {why}."), |by| format!("Sent by {}.", by.name())))
+                .collect()
+        }
+        Call::Devices => devices(&visit.open(false).await?.session).await?,
+        Call::AddDevice { name, words } => {
+            let session = as_owner(&visit, words).await?;
+            let token = Box::pin(session.add_device(name.trim(), Rights::READ.and(Rights::WRITE), 0)).await?;
+            json!(session.shorten(&token).await.map_or_else(|| token.to_string(), |short| short.to_string()))
+        }
+        Call::Revoke { name, words } => {
+            let session = as_owner(&visit, words).await?;
+            Box::pin(session.revoke_device(&name)).await?;
+            devices(&session).await?
+        }
+    };
+    Ok(Json(value).into_response())
+}
+
+/// The page says what `potluck status` says, by running the same code.
+async fn verdict(visit: &Visit) -> anyhow::Result<Value> {
+    let mut command = tokio::process::Command::new(worker::usable(&visit.program));
+    let done = command
+        .args(worker::arguments("verdict", &visit.vault))
+        .stdin(Stdio::null())
+        .kill_on_drop(true)
+        .output()
+        .await?;
+    ensure!(done.status.success(), "the vault cannot be opened: 'potluck status' says why");
+    Ok(serde_json::from_slice(&done.stdout)?)
+}
+
+/// The mail server's address, without its password.
+fn masked(smtp: &str) -> String {
+    let parts = smtp.rsplit_once('@').and_then(|(login, host)| Some((login.match_indices(':').nth(1)?.0, host)));
+    parts.map_or(smtp.into(), |(colon, host)| format!("{}:***@{host}", &smtp[..colon]))
+}
+
+fn shown_settings(Visit { vault, .. }: &Visit) -> anyhow::Result<Value> {
+    let (mut settings, selection) = (settings(vault)?, Selection::read(vault));
+    settings.notify.smtp = masked(&settings.notify.smtp);
+    let why = selection.as_ref().err().map(plainly);
+    Ok(
+        json!({ "settings": settings, "selection": selection.ok(), "why": why, "may_thin": unattended(vault)? == *vault }),
+    )
+}
+
+fn save(Visit { vault, .. }: &Visit, mut new: Settings, selection: Option<Selection>) -> anyhow::Result<()> {
+    let old = settings(vault)?;
+    // A request names no file that the agent writes to.
+    (new.enabled, new.metrics) = (old.enabled, old.metrics);
+    if new.notify.smtp == masked(&old.notify.smtp) {
+        new.notify.smtp = old.notify.smtp;
+    }
+    ensure!(!new.notify.smtp.contains(":***@"), "type the mail server's password again");
+    potluck_notify::check(&new.notify)?;
+    refuse_timer(vault)?;
+    selection.map(|selection| selection.write(vault)).transpose()?;
+    Ok(entrust(vault, &new, now_ms())?)
+}
+
+async fn devices(session: &Session) -> anyhow::Result<Value> {
+    let all = session.devices(&Box::pin(session.state()).await?).await?;
+    let nightly = session.folder().nightly_home().vault(crate::session::home::DEFAULT_VAULT)?.device().ok();
+    let all = all.iter().map(|device| {
+        let (id, rights) = (device.cert.device(), device.cert.rights());
+        json!({
+            "name": device.name, "revoked": device.revoked, "own": id == session.device() || Some(id) == nightly,
+            "writes": rights.contains(Rights::WRITE), "deletes": rights.contains(Rights::ALL), "since_ms": device.cert.issued_ms(),
+        })
+    });
+    Ok(
+        json!({ "devices": Value::from_iter(all), "may_change": session.may_remove().is_ok(), "needs_words": !session.is_owner() }),
+    )
+}
+
+/// The words go with this session.
+async fn as_owner(visit: &Visit, words: String) -> anyhow::Result<Session> {
+    let (words, session) = (Zeroizing::new(words), visit.session().await?);
+    if !session.is_owner() {
+        session.unlock(VaultSecret::from_words(&words).context("this needs the 24 words of your recovery sheet")?)?;
+    }
+    Ok(session)
+}

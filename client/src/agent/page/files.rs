@@ -1,0 +1,120 @@
+//! Serves a backed-up file, a range of one, or several as a zip. No file ever gets a type that a browser would run.
+
+use std::io::{self, Write};
+use std::ops::Range;
+use std::sync::Arc;
+
+use axum::body::Body;
+use axum::http::{StatusCode, header};
+use axum::response::Response;
+use bytes::Bytes;
+use futures_util::stream;
+use tokio::sync::mpsc;
+
+use super::visit::{Ticket, Visit};
+use crate::session::Reader;
+use crate::tasks::{Unobserved, dump};
+use crate::vault::entry::Kind;
+use crate::vault::path;
+
+/// The types that are shown, each with its endings. HTML and SVG are text.
+const TYPES: [(&str, &str); 15] = [
+    ("image/jpeg", "jpg jpeg"),
+    ("image/png", "png"),
+    ("image/gif", "gif"),
+    ("image/webp", "webp"),
+    ("image/avif", "avif"),
+    ("image/bmp", "bmp"),
+    ("application/pdf", "pdf"),
+    ("audio/mpeg", "mp3"),
+    ("audio/mp4", "m4a"),
+    ("audio/ogg", "ogg oga opus"),
+    ("audio/flac", "flac"),
+    ("audio/wav", "wav"),
+    ("video/mp4", "mp4 m4v mov"),
+    ("video/webm", "webm mkv"),
+    ("text/plain", "txt md csv log json toml yaml yml xml html htm svg css js py rs c sh tex ini conf eml"),
+];
+
+pub(super) fn media_type(key: &[u8]) -> Option<&'static str> {
+    let ending = &key[key.iter().rposition(|byte| *byte == b'.')? + 1..];
+    TYPES.iter().find(|(_, all)| all.split(' ').any(|one| one.as_bytes().eq_ignore_ascii_case(ending))).map(|it| it.0)
+}
+
+fn disposition(download: bool, name: &[u8]) -> String {
+    let escaped: String = String::from_utf8_lossy(name).bytes().map(|byte| format!("%{byte:02X}")).collect();
+    format!("{}; filename*=UTF-8''{escaped}", if download { "attachment" } else { "inline" })
+}
+
+/// The bytes that a `Range` header asks for. `None` means the whole file, and an empty range cannot be served.
+fn range(header: &str, size: u64) -> Option<Range<u64>> {
+    Some(match header.strip_prefix("bytes=")?.split_once('-')? {
+        ("", last) => size.saturating_sub(last.parse().ok()?)..size,
+        (from, "") => from.parse().ok()?..size,
+        (from, to) => from.parse().ok()?..to.parse::<u64>().ok()?.saturating_add(1).min(size),
+    })
+}
+
+pub(super) async fn serve(visit: Arc<Visit>, ticket: Ticket, wanted: Option<&str>) -> anyhow::Result<Response> {
+    let (opened, mut found) = (visit.open(false).await?, Vec::new());
+    for item in &ticket.items {
+        found.push(opened.find(item).await?);
+    }
+    let (source, key, entry) = match &found[..] {
+        [one] if one.2.kind == Kind::File => one,
+        _ => return zip(visit, found.into_iter().map(|(source, key, _)| (source.reader.clone(), key)).collect()),
+    };
+    let (size, kind) = (entry.size, media_type(key).filter(|_| !ticket.download));
+    let mut response = Response::builder()
+        .header(header::CONTENT_TYPE, kind.unwrap_or("application/octet-stream"))
+        .header(header::CONTENT_DISPOSITION, disposition(kind.is_none(), path::name(key)))
+        .header(header::ACCEPT_RANGES, "bytes");
+    let part = wanted.and_then(|header| range(header, size));
+    if let Some(Range { start, end }) = part {
+        if start >= end {
+            let refusal = response.status(StatusCode::RANGE_NOT_SATISFIABLE);
+            return Ok(refusal.header(header::CONTENT_RANGE, format!("bytes */{size}")).body(Body::empty())?);
+        }
+        response = response
+            .status(StatusCode::PARTIAL_CONTENT)
+            .header(header::CONTENT_RANGE, format!("bytes {start}-{}/{size}", end - 1));
+    }
+    let part = part.unwrap_or(0..size);
+    // The visit lasts as long as the stream holds it.
+    let file = (source.reader.open(entry.clone()).stream(part.clone()), visit);
+    let body = stream::unfold(file, async |mut file| Some((file.0.next().await?, file)));
+    Ok(response.header(header::CONTENT_LENGTH, part.end - part.start).body(Body::from_stream(body))?)
+}
+
+struct Pipe(mpsc::Sender<io::Result<Bytes>>);
+
+impl Write for Pipe {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let sent = tokio::task::block_in_place(|| self.0.blocking_send(Ok(Bytes::copy_from_slice(bytes))));
+        sent.map(|()| bytes.len()).map_err(|_| io::ErrorKind::BrokenPipe.into())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// If any file cannot be read, the answer breaks off, so the browser never shows a partial zip as finished.
+fn zip(visit: Arc<Visit>, parts: Vec<(Reader, Bytes)>) -> anyhow::Result<Response> {
+    let name = match &parts[..] {
+        [(_, key)] if !key.is_empty() => [path::name(key), b".zip"].concat(),
+        _ => b"Potluck.zip".into(),
+    };
+    let (sender, mut pieces) = mpsc::channel(2);
+    tokio::spawn(async move {
+        let packed = dump::zip(parts, Box::new(Pipe(sender.clone())), &Unobserved).await;
+        if !packed.is_ok_and(|packed| packed.unlisted.why.is_none()) {
+            let _ = sender.send(Err(io::ErrorKind::UnexpectedEof.into())).await;
+        }
+        drop(visit);
+    });
+    let response = Response::builder()
+        .header(header::CONTENT_TYPE, "application/zip")
+        .header(header::CONTENT_DISPOSITION, disposition(true, &name));
+    Ok(response.body(Body::from_stream(stream::poll_fn(move |cx| pieces.poll_recv(cx))))?)
+}

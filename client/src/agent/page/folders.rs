@@ -1,0 +1,40 @@
+//! This machine's folders, for ticking them and for choosing where files go.
+
+use std::fs;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use anyhow::Context;
+use serde_json::{Value, json};
+
+const FOLDERS_LIMIT: usize = 2000;
+
+/// After this time a folder's size is "at least".
+const SIZE_DEADLINE: Duration = Duration::from_secs(3);
+
+/// The folders in one; by default in the user's home. A profile cannot name those whose names are not text.
+pub(super) fn list(path: Option<PathBuf>) -> anyhow::Result<Value> {
+    let path = path.or_else(std::env::home_dir).filter(|path| path.is_absolute()).unwrap_or_else(|| "/".into());
+    let entries = fs::read_dir(&path).with_context(|| format!("{} cannot be read", path.display()))?.flatten();
+    let folders = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
+    let mut names =
+        Vec::from_iter(folders.filter_map(|entry| entry.file_name().into_string().ok()).take(FOLDERS_LIMIT));
+    names.sort_by_cached_key(|name| (name.starts_with('.'), name.to_lowercase()));
+    Ok(json!({ "path": path.to_string_lossy(), "names": names }))
+}
+
+pub(super) fn size(path: PathBuf) -> Value {
+    let (begun, mut bytes) = (Instant::now(), 0_u64);
+    let mut open = Vec::from_iter(fs::read_dir(path));
+    while begun.elapsed() < SIZE_DEADLINE
+        && let Some(folder) = open.last_mut()
+    {
+        match folder.next().map(|entry| entry.and_then(|entry| Ok((entry.metadata()?, entry)))) {
+            Some(Ok((about, entry))) if about.is_dir() => open.extend(fs::read_dir(entry.path())),
+            Some(Ok((about, _))) => bytes = bytes.saturating_add(about.len()),
+            Some(Err(_)) => {}
+            None => _ = open.pop(),
+        }
+    }
+    json!({ "bytes": bytes, "whole": open.is_empty() })
+}

@@ -1,0 +1,72 @@
+//! Keeps other users and other web sites out, and sets the policy of every answer.
+//!
+//! Only the page's own files may run scripts. All else is sandboxed, whatever its route and its type.
+
+use std::net::SocketAddr;
+
+use axum::extract::{ConnectInfo, Request};
+use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
+use axum::middleware::Next;
+use axum::response::{IntoResponse, Response};
+use potluck_web::{Access, Line};
+
+const OWN_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' blob:; media-src \
+                          'self'; frame-src 'self'; connect-src 'self'; base-uri 'none'; form-action 'none'; \
+                          frame-ancestors 'none'; require-trusted-types-for 'script'";
+const SANDBOX: &str = "sandbox; default-src 'none'; frame-ancestors 'self'";
+
+/// Marks an answer as one of the page's own files.
+#[derive(Clone)]
+pub(super) struct OwnFile;
+
+pub(super) async fn around(ConnectInfo(line): ConnectInfo<Line>, request: Request, next: Next) -> Response {
+    // Without a token this checks the Host and the Origin. The routes then ask for their secrets.
+    let mut response = match Access::default().admit(&line.caller(), request.headers()) {
+        Ok(()) => next.run(request).await,
+        Err(refusal) => refusal.response("this page is only for its own machine".into()),
+    };
+    let policy = if response.extensions().get::<OwnFile>().is_some() { OWN_POLICY } else { SANDBOX };
+    let headers = [
+        ("content-security-policy", policy),
+        ("x-content-type-options", "nosniff"),
+        ("cache-control", "no-store"),
+        ("referrer-policy", "same-origin"),
+        ("cross-origin-resource-policy", "same-origin"),
+    ];
+    for (name, value) in headers {
+        response.headers_mut().insert(name, HeaderValue::from_static(value));
+    }
+    response
+}
+
+pub(super) fn bearer(headers: &HeaderMap) -> &str {
+    headers
+        .get(header::AUTHORIZATION)
+        .and_then(|value| value.to_str().ok()?.strip_prefix("Bearer "))
+        .unwrap_or_default()
+}
+
+pub(super) fn locked() -> Response {
+    (StatusCode::UNAUTHORIZED, [(header::CONNECTION, "close")], "'potluck open' opens this page").into_response()
+}
+
+/// Other users can see the code among a browser's arguments, and might be quicker. Linux says whose a socket is.
+/// Root counts too, as some SSH servers make their tunnels as root.
+pub(super) fn is_own_user(caller: SocketAddr, port: u16) -> bool {
+    let tables =
+        ["/proc/net/tcp", "/proc/net/tcp6"].map(|path| std::fs::read_to_string(path).unwrap_or_default()).concat();
+    let SocketAddr::V4(caller) = caller else { return false };
+    let end = |ip: [u8; 4], port: u16| format!("{:08X}:{port:04X}", u32::from_ne_bytes(ip));
+    let (from, to, user) = (
+        end(caller.ip().octets(), caller.port()),
+        end([127, 0, 0, 1], port),
+        rustix::process::getuid().as_raw().to_string(),
+    );
+    let is_it = |line: &str| match Vec::from_iter(line.split_whitespace())[..] {
+        [_, local, remote, "01", _, _, _, uid, ..] => {
+            local.ends_with(&from) && remote.ends_with(&to) && (uid == user || uid == "0")
+        }
+        _ => false,
+    };
+    tables.is_empty() || tables.lines().any(is_it)
+}

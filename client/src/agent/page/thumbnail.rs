@@ -1,0 +1,85 @@
+//! Small pictures. A process without the vault's keys decodes each, within limits on bytes, pixels and time.
+
+use std::io::{Cursor, Read};
+use std::process::Stdio;
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use exif::{In, Tag};
+use image::codecs::jpeg::JpegEncoder;
+use image::metadata::Orientation;
+use image::{DynamicImage, ImageDecoder, ImageReader};
+use tokio::io::AsyncWriteExt;
+
+use super::visit::{Item, Visit};
+use crate::agent::worker;
+use crate::session::Preview;
+use crate::vault::chunker::CHUNK_FIRST;
+
+const SIDE: u32 = 240;
+const BYTES_LIMIT: u64 = 48 << 20;
+const PIXELS_LIMIT: u64 = 64_000_000;
+const MEMORY_LIMIT: u64 = 4 * PIXELS_LIMIT;
+const DEADLINE: Duration = Duration::from_secs(15);
+
+/// A JPEG, or nothing if the file has no thumbnail.
+pub(super) async fn of(visit: &Visit, item: &Item) -> anyhow::Result<Vec<u8>> {
+    let opened = visit.open(false).await?;
+    let (source, _, entry) = opened.find(item).await?;
+    let cache = Preview::of(&opened.session, &entry);
+    if let Some(known) = cache.read() {
+        return Ok(known);
+    }
+    let file = source.reader.open(entry);
+    let mut head = file.read_at(0, CHUNK_FIRST).await?;
+    // A camera may fill its segment, which then ends just behind the first chunk.
+    if head.starts_with(&[0xff, 0xd8, 0xff, 0xe1, 0xff]) {
+        head = file.read_at(0, 2 * CHUNK_FIRST).await?;
+    }
+    let mut small = if head.starts_with(&[0xff, 0xd8]) { decode(visit, &head, true).await? } else { Vec::new() };
+    if small.is_empty() && file.size() <= BYTES_LIMIT {
+        let _turn = visit.decoders.acquire().await?;
+        small = decode(visit, &file.read_at(0, file.size() as usize).await?, false).await?;
+    }
+    cache.write(&small).unwrap_or_else(|error| tracing::debug!(%error, "a thumbnail is not cached"));
+    Ok(small)
+}
+
+async fn decode(visit: &Visit, picture: &[u8], embedded: bool) -> anyhow::Result<Vec<u8>> {
+    let mut command = tokio::process::Command::new(worker::usable(&visit.program));
+    command.args(["--home=/", "agent", "thumbnail"]).args(embedded.then_some("--embedded")).kill_on_drop(true);
+    let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn()?;
+    let work = async {
+        child.stdin.take().context("no pipe")?.write_all(picture).await?;
+        let done = child.wait_with_output().await?;
+        Ok(if done.status.success() { done.stdout } else { Vec::new() })
+    };
+    tokio::time::timeout(DEADLINE, work).await.context("the picture takes too long")?
+}
+
+/// The work of that process. With `embedded`, the beginning of a JPEG is enough.
+pub(crate) fn shrink(from: impl Read, embedded: bool) -> anyhow::Result<Vec<u8>> {
+    let (mut bytes, mut small) = (Vec::new(), Vec::new());
+    from.take(BYTES_LIMIT).read_to_end(&mut bytes)?;
+    let exif = exif::Reader::new().read_from_container(&mut Cursor::new(&bytes)).ok();
+    let number = |tag, part| exif.as_ref()?.get_field(tag, part)?.value.get_uint(0).map(|number| number as usize);
+    let preview = || {
+        let from = exif.as_ref()?.buf().get(number(Tag::JPEGInterchangeFormat, In::THUMBNAIL)?..)?;
+        from.get(..number(Tag::JPEGInterchangeFormatLength, In::THUMBNAIL)?)
+    };
+    let bytes = if embedded { preview().context("it has no preview")? } else { &bytes };
+    let decoder = ImageReader::new(Cursor::new(bytes)).with_guessed_format()?.into_decoder()?;
+    let (width, height) = decoder.dimensions();
+    ensure!(
+        u64::from(width) * u64::from(height) <= PIXELS_LIMIT && decoder.total_bytes() <= MEMORY_LIMIT,
+        "it has too many pixels"
+    );
+    let mut picture = DynamicImage::from_decoder(decoder)?;
+    if width.max(height) > SIDE {
+        picture = picture.thumbnail(SIDE, SIDE);
+    }
+    let turn = number(Tag::Orientation, In::PRIMARY).and_then(|number| Orientation::from_exif(number as u8));
+    picture.apply_orientation(turn.unwrap_or(Orientation::NoTransforms));
+    JpegEncoder::new_with_quality(&mut small, 80).encode_image(&picture.into_rgb8())?;
+    Ok(small)
+}

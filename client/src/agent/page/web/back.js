@@ -1,0 +1,80 @@
+// Gets files back: as a download, to their place, or into a folder.
+/** @import { Entry, Putting, Source } from "./types" */
+import { call } from "./agent.js";
+import { agrees, attempt, count, date, fill, make, part, size, typed } from "./dom.js";
+import { chooseFolder } from "./folders.js";
+
+const WATCH_MS = 300;
+
+/**
+ * The buttons for these entries. Errors go to the element `said`.
+ * @param {Entry[]} entries
+ * @param {Source[]} sources
+ * @param {string} said
+ */
+export function actions(entries, sources, said) {
+  const items = entries.map(({ source, key }) => ({ source, key }));
+  const button = (/** @type {string} */ text, /** @type {() => Promise<void>} */ work, className = "") =>
+    make("button", { className, onclick: () => attempt(said, work) }, text);
+  const put = async (/** @type {{ replace: boolean, into?: string }} */ how) => {
+    await call("put-back", { items, ...how });
+    typed("viewer", HTMLDialogElement).close();
+    watchPutting(true);
+  };
+  const [first] = entries;
+  const what = `/${first?.folder}${first?.name}${entries.length > 1 ? ` and ${entries.length - 1} more` : ""}`;
+  const inPlace = [
+    button("Put back, keep both", () => put({ replace: false }), "main"),
+    button("Put back, replace…", async () => {
+      const other = sources.find((source) => !source.own);
+      const from = other ? `ANOTHER machine, ${other.host}` : date(sources[0]?.time_ms ?? 0);
+      const question = `Replace ${what} with the backup of ${from}? Changes that no backup has will be lost.`;
+      if (await agrees(question, "Replace")) await put({ replace: true });
+    }),
+  ];
+  return [
+    ...(sources.every((source) => source.has_places) ? inPlace : []),
+    button("Into a folder…", async () => {
+      const into = await chooseFolder();
+      if (into) await put({ replace: false, into });
+    }),
+    button(entries.length > 1 || first?.kind === "folder" ? "Download as zip" : "Download", async () => {
+      make("a", { href: await call("ticket", { items, download: true }), download: "" }).click();
+    }),
+  ];
+}
+
+/** @param {Putting} putting */
+function show({ ended, cancelled, bytes, total, files, same, left_out: leftOut, places, problems }) {
+  const counts = [
+    (files > 0 || same === 0) && `${count(files, "file")} put back`,
+    same > 0 && `${count(same, "file")} there already`,
+    leftOut > 0 && `${leftOut} left out`,
+  ];
+  const result = cancelled ? "Cancelled. The finished files stay." : `${counts.filter(Boolean).join(", ")}.`;
+  const lines = ended ? [...places, ...problems.map((why) => `Left out: ${why}`)] : [];
+  fill("put-text", make("strong", {}, ended ? result : `Putting back ${total ? size(total) : ""}…`), ...lines.map((line) => make("p", {}, line)));
+  part("putting").className = !ended ? "" : cancelled || leftOut + problems.length > 0 ? "warn" : "yes";
+  Object.assign(typed("put-bar", HTMLProgressElement), { hidden: ended, value: bytes / (total || 1) });
+  fill("put-end", ended ? "Done" : "Cancel");
+  part("put-end").onclick = () => (ended ? (part("putting").hidden = true) : call("putting", { cancel: true }));
+}
+
+/**
+ * Follows the putting back to its end. An earlier one is shown only while it runs.
+ * @param {boolean} isNew
+ */
+export async function watchPutting(isNew) {
+  try {
+    for (let isFirst = true, putting; (putting = await call("putting", { cancel: false })); isFirst = false) {
+      if (isFirst && putting.ended && !isNew) return;
+      show(putting);
+      part("putting").hidden = false;
+      if (isFirst) part("putting").focus();
+      if (putting.ended) return;
+      await new Promise((resolve) => setTimeout(resolve, WATCH_MS));
+    }
+  } catch {
+    fill("put-text", "Potluck does not answer. The finished files stay: open it again, and put the rest back.");
+  }
+}

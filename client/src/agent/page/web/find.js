@@ -1,0 +1,198 @@
+// The grid of a folder or of a search, and the viewer of one file.
+/** @import { Entry, Source } from "./types" */
+import { ask, call, search } from "./agent.js";
+import { actions } from "./back.js";
+import { attempt, count, date, fill, make, part, plainButton, queue, size, typed } from "./dom.js";
+
+const TEXT_BYTES = 200_000;
+
+const day = typed("day", HTMLSelectElement);
+const name = typed("part", HTMLInputElement);
+const deleted = typed("deleted", HTMLInputElement);
+const viewer = typed("viewer", HTMLDialogElement);
+const inTurn = queue(4);
+
+/** @type {Source[]} */
+let sources = [];
+/** @type {string | undefined} */
+let folder;
+/** @type {Set<Entry>} */
+const chosen = new Set();
+/** These end the calls for the grid and for the preview. */
+let listing = new AbortController();
+let viewing = new AbortController();
+
+/** @type {WeakMap<Element, () => Promise<void>>} */
+const thumbnails = new WeakMap();
+const sight = new IntersectionObserver((changes) => {
+  for (const { target } of changes.filter((change) => change.isIntersecting)) {
+    sight.unobserve(target);
+    const load = thumbnails.get(target);
+    if (load) inTurn(load);
+  }
+}, { rootMargin: "800px" });
+
+/** @param {Entry} entry */
+const sourceOf = (entry) => sources.find(({ id }) => id === entry.source);
+/** @param {Entry[]} entries */
+const sourcesOf = (entries) => entries.flatMap((entry) => sourceOf(entry) ?? []);
+
+/**
+ * @param {string | undefined} key
+ * @param {boolean} isNew
+ */
+export function showFind(key, isNew) {
+  [folder, name.value, deleted.checked] = [key, "", false];
+  if (!isNew) part("grid").focus({ preventScroll: true });
+  load(isNew);
+}
+
+async function readSources() {
+  sources = await call("sources", {});
+  const row = (/** @type {Source} */ { host, paths }) => (host === null ? "Files kept only in Potluck" : `${host}: ${paths}`);
+  const option = (/** @type {Source} */ { id, time_ms: ms, complete }) =>
+    new Option(id === "present" ? "Now" : date(ms) + (complete ? "" : " (not finished)"), id);
+  const groups = [...new Set(sources.map(row))];
+  day.replaceChildren(...groups.map((label) => make("optgroup", { label }, ...sources.filter((it) => row(it) === label).map(option))));
+  day.value = (sources.find((it) => it.own && it.complete) ?? sources.find((it) => it.host) ?? sources.at(-1))?.id ?? "";
+}
+
+function load(anew = false) {
+  listing.abort();
+  const { signal } = (listing = new AbortController());
+  sight.disconnect();
+  chosen.clear();
+  part("grid").replaceChildren();
+  part("chosen").hidden = part("more").hidden = true;
+  attempt("find-said", async () => {
+    if (anew || sources.length === 0) await readSources();
+    if (sources.length === 0) return "Nothing is backed up yet.";
+    const query = { part: name.value.trim(), below: name.value.trim() ? "" : folder ?? "", deleted: deleted.checked };
+    part("trail").hidden = query.part !== "";
+    if (!query.part && !query.deleted) return list(signal);
+    const { more, why } = await search(query, signal, (hit) => part("grid").append(card(hit, signal)));
+    const found = `${part("grid").children.length || "Nothing"} found${more ? " so far. Type more of the name" : ""}.`;
+    return why ? `${found} A part was not searched: ${why}.` : found;
+  }, "Looking…");
+}
+
+/**
+ * @param {AbortSignal} signal
+ * @param {string} [after]
+ */
+async function list(signal, after) {
+  const { trail, entries, more } = await call("list", { source: day.value, key: folder, after }, signal);
+  const steps = trail.map((step) => plainButton(() => enter(step), make("bdi", {}, step.name || "All")));
+  steps.at(-1)?.setAttribute("aria-current", "true");
+  part("trail").replaceChildren(...steps.flatMap((step) => ["›", step]).slice(1));
+  const rank = (/** @type {Entry} */ entry) => (entry.name.startsWith(".") ? 2 : Number(entry.kind !== "folder"));
+  const cards = [...entries].sort((left, right) => rank(left) - rank(right)).map((entry) => card(entry, signal));
+  part("grid").append(...cards);
+  if (after) cards[0]?.querySelector("button")?.focus();
+  part("more").hidden = !more;
+  part("more").onclick = () => {
+    part("more").hidden = true;
+    attempt("find-said", () => list(signal, entries.at(-1)?.key));
+  };
+  if (folder !== undefined && folder !== trail.at(-1)?.key) return "That folder is not in this backup.";
+  return entries.length === 0 ? "This folder is empty." : "";
+}
+
+/** @param {Entry} entry */
+function enter({ source, key }) {
+  day.value = source;
+  if (location.hash === `#find/${key}`) showFind(key, false);
+  else location.hash = `find/${key}`;
+}
+
+/**
+ * @param {Entry} entry
+ * @param {AbortSignal} signal
+ */
+function card(entry, signal) {
+  const isFolder = entry.kind === "folder";
+  const ending = isFolder ? "" : entry.name.match(/\.(\w{1,5})$/)?.[1]?.toUpperCase() ?? "";
+  const tile = make("span", { className: isFolder ? "tile folder" : "tile", ariaHidden: "true" }, ending);
+  if (entry.kind.startsWith("image/")) {
+    thumbnails.set(tile, async () => {
+      // Without a thumbnail the tile keeps the file's ending, and the viewer says what is wrong.
+      const blob = await ask("thumbnail", { item: entry }, signal).then((answer) => answer.blob()).catch(() => null);
+      if (!blob?.size) return;
+      const src = URL.createObjectURL(new Blob([blob], { type: "image/jpeg" }));
+      tile.replaceChildren(make("img", { src, alt: "", onload: () => URL.revokeObjectURL(src) }));
+    });
+    sight.observe(tile);
+  }
+  const where = entry.deleted !== undefined && entry.folder && `in ${entry.folder.split("/").at(-2)}`;
+  const about = [entry.deleted && "deleted", !isFolder && size(entry.size), where].filter(Boolean).join(", ");
+  const box = make("input", { type: "checkbox", ariaLabel: `Choose ${entry.name}` });
+  box.onchange = () => {
+    if (!chosen.delete(entry)) chosen.add(entry);
+    part("chosen").hidden = chosen.size === 0;
+    fill("count", `${chosen.size} chosen`);
+    part("chosen").replaceChildren(part("count"), ...actions([...chosen], sourcesOf([...chosen]), "find-said"));
+  };
+  const open = plainButton(() => (isFolder ? enter(entry) : view(entry)), tile, make("bdi", {}, entry.name), make("small", {}, about));
+  return make("li", {}, open, box);
+}
+
+/** @param {Entry} entry */
+async function view(entry) {
+  fill("viewer-name", entry.name);
+  fill("versions");
+  viewer.showModal();
+  const signal = show(entry);
+  try {
+    const { versions, shown, unread } = await call("versions", { item: entry }, signal);
+    const mark = (/** @type {number | null} */ at) => buttons.forEach((button, own) => (button.ariaCurrent = String(own === at)));
+    const buttons = versions.map((version, at) => {
+      const seen = sourceOf(version)?.time_ms ?? 0;
+      const about = make("small", {}, `${size(version.size)}, last backed up ${date(seen)}`);
+      return plainButton(() => (mark(at), show(version)), date(version.changed_ms ?? seen), about);
+    });
+    mark(shown);
+    const gaps = unread > 0 ? [`${count(unread, "backup")} cannot be read now.`] : [];
+    fill("versions", ...[...buttons, ...gaps].map((line) => make("li", {}, line)));
+  } catch {
+    if (!signal.aborted) fill("versions", make("li", {}, "They cannot be read now."));
+  }
+}
+
+/** @param {Entry} entry */
+function show(entry) {
+  viewing.abort();
+  const { signal } = (viewing = new AbortController());
+  const source = sourceOf(entry);
+  fill("viewer-about", `In /${entry.folder}${source?.host ? ` on ${source.host}` : ""}, as of ${date(source?.time_ms ?? 0)}`);
+  part("viewer-actions").replaceChildren(...actions([entry], sourcesOf([entry]), "viewer-said"));
+  part("preview").replaceChildren();
+  attempt("viewer-said", async () => part("preview").replaceChildren(await preview(entry, signal)));
+  return signal;
+}
+
+/**
+ * @param {Entry} entry
+ * @param {AbortSignal} signal
+ */
+async function preview(entry, signal) {
+  const [family, type] = entry.kind.split("/");
+  if (!type || entry.size === 0) return entry.size > 0 ? "This kind of file has no preview." : "This file is empty.";
+  const src = await call("ticket", { items: [entry], download: false }, signal);
+  const onerror = () => signal.aborted || fill("preview", "Your browser cannot show this file now. Download it, or put it back.");
+  if (family === "image") return make("img", { src, alt: `Preview of ${entry.name}`, onerror });
+  if (family === "audio" || family === "video") {
+    const player = make(family, { src, controls: true, preload: "metadata", onerror });
+    // A player keeps its connection until it is emptied.
+    signal.addEventListener("abort", () => (player.removeAttribute("src"), player.load()));
+    return player;
+  }
+  if (type === "pdf") return make("iframe", { src, title: entry.name });
+  const response = await fetch(src, { signal, headers: { range: `bytes=0-${TEXT_BYTES - 1}` } });
+  if (!response.ok) throw new Error(await response.text());
+  return make("pre", { tabIndex: 0 }, await response.text(), entry.size > TEXT_BYTES ? "\n… Download it for the rest." : "");
+}
+
+viewer.onclose = () => viewer.open || (viewing.abort(), part("preview").replaceChildren());
+day.onchange = () => (([name.value, deleted.checked] = ["", false]), load());
+deleted.onchange = () => load();
+part("search").onsubmit = (event) => (event.preventDefault(), load());

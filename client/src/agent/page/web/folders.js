@@ -1,0 +1,82 @@
+// This machine's folders: the tree for ticking them, and the dialog for choosing one.
+/** @import { Selection } from "./types" */
+import { call } from "./agent.js";
+import { attempt, decide, fill, make, part, plainButton, queue, size } from "./dom.js";
+
+const inTurn = queue(2);
+
+/**
+ * @param {string} folder
+ * @param {string} name
+ */
+const joined = (folder, name) => `${folder.replace(/\/$/, "")}/${name}`;
+/**
+ * @param {string} path
+ * @param {string} folder
+ */
+const isWithin = (path, folder) => joined(path, "").startsWith(joined(folder, ""));
+
+/** The folder that the user picks, if any. */
+export async function chooseFolder() {
+  let here = "";
+  const go = (/** @type {string | undefined} */ wanted) => attempt("chooser-said", async () => {
+    const { path, names } = await call("folders", { path: wanted });
+    fill("chooser-path", (here = path));
+    const line = (/** @type {string} */ text, /** @type {string} */ to) => make("li", {}, plainButton(() => go(to), text));
+    const up = path === "/" ? [] : [line("↑ The folder above", path.replace(/\/[^/]*$/, "") || "/")];
+    const below = names.filter((name) => !name.startsWith(".")).map((name) => line(name, joined(path, name)));
+    part("chooser-list").replaceChildren(...up, ...below);
+    part("chooser-list").focus();
+  });
+  await go(undefined);
+  return (await decide("chooser")) ? here : "";
+}
+
+/**
+ * Shows the tree. Each tick changes the selection.
+ * @param {Selection} selection
+ */
+export async function showTree(selection) {
+  const paint = () => {
+    for (const box of part("tree").querySelectorAll("input")) {
+      const covers = (/** @type {string[]} */ paths) => paths.some((above) => isWithin(box.value, above));
+      box.checked = covers(selection.folders) && !covers(selection.skipped);
+      box.indeterminate = !box.checked && selection.folders.some((below) => isWithin(below, box.value));
+      // A backup does not look into a folder that it leaves out.
+      box.disabled = covers(selection.skipped.filter((path) => path !== box.value && selection.folders.some((it) => isWithin(path, it))));
+    }
+  };
+  const tick = (/** @type {string} */ path, /** @type {boolean} */ isOn) => {
+    selection.folders = selection.folders.filter((other) => !isWithin(other, path));
+    selection.skipped = selection.skipped.filter((other) => !isWithin(path, other));
+    const isCovered = selection.folders.some((above) => isWithin(path, above));
+    if (isOn !== isCovered) (isOn ? selection.folders : selection.skipped).push(path);
+    paint();
+  };
+  const branch = (/** @type {string} */ path, /** @type {string} */ name, isOpen = false) => {
+    const [below, bytes] = [make("ul", {}), make("small", {})];
+    const box = make("input", { type: "checkbox", value: path });
+    box.onchange = () => tick(path, box.checked);
+    const toggle = async () => {
+      const opens = opener.ariaExpanded !== "true";
+      const names = opens ? (await call("folders", { path })).names : [];
+      opener.ariaExpanded = String(opens);
+      below.replaceChildren(...names.map((inner) => branch(joined(path, inner), inner)));
+      paint();
+    };
+    const opener = plainButton(() => attempt("settings-said", toggle), "▶");
+    Object.assign(opener, { ariaLabel: `Folders in ${name}`, ariaExpanded: "false" });
+    if (isOpen) opener.click();
+    if (path !== "/") {
+      queueMicrotask(() => inTurn(async () => {
+        const found = bytes.offsetParent && (await call("size", { path }).catch(() => null));
+        if (found) bytes.textContent = (found.whole ? "" : "over ") + size(found.bytes);
+      }));
+    }
+    return make("li", {}, make("div", {}, opener, make("label", {}, box, make("bdi", {}, name)), bytes), below);
+  };
+  const { path: home } = await call("folders", {});
+  const outside = selection.folders.filter((path) => !isWithin(path, home)).map((path) => branch(path, path));
+  part("tree").replaceChildren(branch(home, "My home folder", true), ...outside, branch("/", "The whole machine"));
+  paint();
+}

@@ -1,0 +1,128 @@
+// The first screen. It never goes on showing a "Yes" that it cannot confirm.
+/** @import { Activity, Status } from "./types" */
+import { call } from "./agent.js";
+import { attempt, capital, date, fill, make, part, size, span, typed } from "./dom.js";
+
+/** How long a verdict is shown before it is asked again, and one that is not known. */
+const VERDICT_MS = 60_000;
+const UNKNOWN_MS = 5000;
+
+const HOLDS = {
+  paused: "for the end of the pause", metered: "for a connection that is not metered",
+  battery: "for a fuller battery", hours: "for the hours that you have set",
+};
+
+let dueMs = 0;
+let isAsking = false;
+let isPaused = false;
+let lastRun = "";
+let lastGood = "";
+/** @type {Status | null} */
+let status = null;
+
+/**
+ * @param {string} id
+ * @param {string} figure
+ */
+const tile = (id, figure, note = "") => fill(id, make("p", { className: "figure" }, figure), make("small", {}, note));
+
+/** @param {Status["safety"]} verdict */
+function showVerdict({ answer, text, advice }) {
+  const plain = (/** @type {string} */ words) => words.replace(/\bthe zone(s?) /g, "the home$1 ");
+  const [, first = "", rest = ""] = text.match(/^([^.:]*)[.:]? ?(.*)$/s) ?? [];
+  part("verdict").className = answer;
+  fill("answer", make("strong", {}, `${first}.`), " ", capital(plain(rest)));
+  fill("advice", advice?.includes("'potluck run ") ? "The list below says more. “Back up now” tries again." : plain(advice ?? ""));
+}
+
+/** @param {unknown} why */
+const doubt = (why) => showVerdict({ answer: "unknown", text: `Not known: ${why instanceof Error ? why.message : why}.`, advice: null });
+
+async function askVerdict() {
+  if (status && Date.now() > dueMs + VERDICT_MS) doubt("asking the machines again");
+  isAsking = true;
+  const asked = lastRun;
+  status = await call("verdict", {}).catch((error) => (doubt(error), null));
+  isAsking = false;
+  dueMs = Date.now() + (asked !== lastRun ? 0 : status && status.safety.answer !== "unknown" ? VERDICT_MS : UNKNOWN_MS);
+  if (!status) return;
+  const { safety, last_backup: last, room, share } = status;
+  showVerdict(last || safety.answer !== "yes" ? safety : {
+    answer: "unknown", text: `No backup yet. ${safety.text.replace(/^Yes\. /, "")}`, advice: null,
+  });
+  if (last) {
+    const age = (Date.now() - last.time_ms) / 1000;
+    const about = `${date(last.time_ms)}, ${size(last.bytes)} of ${last.host}${last.complete ? "" : ", not finished"}`;
+    tile("last", age < 90 ? "Just now" : `${span(age)} ago`, about);
+  } else {
+    tile("last", status.other_backups ? "None yet" : "Not known", lastGood);
+  }
+  const left = room.cluster_bytes === null ? "Not known" : `${size(Math.min(room.cluster_bytes, room.quota_bytes ?? Infinity))} left`;
+  tile("room", left, share ? `You give ${size(share.given_bytes)}, and take ${size(share.taken_bytes)} with spare copies.` : "");
+}
+
+/** @param {Activity} activity */
+function showActivity({ working, progress, waits_for: hold, next_ms: next, paused_until_ms: pause, runs }) {
+  isPaused = pause !== null;
+  const good = runs.find(({ outcome }) => outcome === "done");
+  lastGood = good ? `This machine made one on ${date(good.begun_ms)}.` : "";
+  if (pause) tile("next", "Paused", `until ${date(pause)}`);
+  else if (hold && !working) tile("next", "Waiting", HOLDS[hold]);
+  else if (working || next <= Date.now()) tile("next", "Now");
+  else tile("next", `In ${span((next - Date.now()) / 1000)}`, date(next));
+  fill("pause", pause ? "Resume" : "Pause");
+  part("pause-time").hidden = isPaused;
+  part("back-up").ariaDisabled = String(working);
+  const bar = typed("backup-bar", HTMLProgressElement);
+  bar.hidden = !working;
+  if (progress?.total && progress.bytes < progress.total) bar.value = progress.bytes / progress.total;
+  else bar.removeAttribute("value");
+  const total = progress?.total ? ` of ${size(progress.total)}` : "";
+  const left = progress?.seconds_left ? `, about ${span(progress.seconds_left)} left` : "";
+  fill("working", progress ? `${size(progress.bytes)}${total} read${left}` : working ? "Backing up…" : "");
+  const lines = runs.map(({ begun_ms: ms, text: [first = "", ...rest] }) =>
+    make("li", {}, make("time", {}, date(ms)), make("div", {}, first, ...rest.map((text) => make("small", {}, capital(text))))));
+  if (lines.length > 0) fill("runs", ...lines);
+}
+
+/** @param {Activity | null} activity */
+function showCauses(activity) {
+  // The verdict is newer than the agent's last look, and says these itself.
+  const causes = (activity?.causes ?? []).filter(({ cause }) => !["no", "careful", "deleted"].includes(cause));
+  const all = [
+    ...(status?.guard?.large_deletions ?? []).map(({ since_ms: ms }) => ({
+      title: "much was deleted",
+      text: `It began after ${date(ms)}. If that was not meant, run: potluck undelete --since ${new Date(ms).toISOString()}`,
+    })),
+    ...causes,
+    ...(activity?.undelivered ?? []).map((text) => ({ title: "a notice has not reached you", text: `By ${text}.` })),
+  ];
+  part("causes").hidden = all.length === 0;
+  fill("causes", ...all.flatMap(({ title, text }) => [make("h2", {}, capital(title)), make("p", {}, text.replace("'potluck open'", "The list below"))]));
+}
+
+export async function refresh() {
+  try {
+    const activity = await call("activity", {});
+    part("back-up").hidden = !activity;
+    if (activity) showActivity(activity);
+    else tile("next", "Not planned here", "Choose folders under Settings.");
+    showCauses(activity);
+    const run = JSON.stringify(activity?.runs[0] ?? null);
+    if (run !== lastRun) [lastRun, dueMs] = [run, Math.min(dueMs, Date.now())];
+    if (!isAsking && Date.now() >= dueMs && !part("home-view").hidden) askVerdict();
+  } catch (error) {
+    doubt(error);
+    dueMs = 0;
+  }
+}
+
+part("back-up").onclick = () => attempt("home-said", async () => {
+  if (part("back-up").ariaDisabled === "true") return;
+  part("back-up").ariaDisabled = "true";
+  await call("back-up", {});
+});
+part("pause").onclick = () => attempt("home-said", async () => {
+  await call("pause", { minutes: isPaused ? 0 : Number(typed("pause-time", HTMLSelectElement).value) });
+  await refresh();
+});

@@ -1,0 +1,34 @@
+// Lets the visitor in, and shows the view that the address names.
+import { enter, isLocked } from "./agent.js";
+import { watchPutting } from "./back.js";
+import { part } from "./dom.js";
+import { showFind } from "./find.js";
+import { refresh } from "./home.js";
+import { showSettings } from "./settings.js";
+
+const REFRESH_MS = 1000;
+const VIEWS = ["home", "find", "settings"];
+
+async function route() {
+  await enter();
+  const [name = "", folder] = location.hash.slice(1).split("/");
+  const view = isLocked() ? "" : VIEWS.includes(name) ? name : "home";
+  const isNew = view !== "" && part(`${view}-view`).hidden !== false;
+  part("locked").hidden = !isLocked();
+  part("tabs").hidden = isLocked();
+  for (const other of VIEWS) part(`${other}-view`).hidden = other !== view;
+  for (const link of part("tabs").querySelectorAll("a")) link.ariaCurrent = link.hash === `#${view}` ? "page" : null;
+  for (const dialog of document.querySelectorAll("dialog")) dialog.close();
+  if (view === "find") showFind(folder, isNew);
+  if (view === "settings") showSettings();
+}
+
+addEventListener("hashchange", route);
+// Nothing of the files stays in a locked page.
+addEventListener("locked", () => location.reload());
+await route();
+if (!isLocked()) watchPutting(false);
+for (;;) {
+  if (!isLocked() && !document.hidden) await refresh();
+  await new Promise((resolve) => setTimeout(resolve, REFRESH_MS));
+}

@@ -1,0 +1,76 @@
+// The form of the settings, and the devices.
+/** @import { Devices, Saved, Settings } from "./types" */
+import { call } from "./agent.js";
+import { agrees, attempt, date, fill, make, part, typed } from "./dom.js";
+import { showTree } from "./folders.js";
+
+const every = typed("every", HTMLSelectElement);
+const patterns = typed("patterns", HTMLTextAreaElement);
+const upload = typed("upload", HTMLInputElement);
+const download = typed("download", HTMLInputElement);
+const words = typed("words", HTMLInputElement);
+
+/**
+ * Each named input, with the place of its value. "keep.days" is `settings.keep.days`.
+ * @param {Settings} settings
+ */
+function fields(settings) {
+  return [...part("form").querySelectorAll("input")].filter((input) => input.name).map((input) => {
+    const [section, key = input.name] = input.name.split(".");
+    return { input, key, table: section === "keep" || section === "notify" ? settings[section] : settings };
+  });
+}
+
+/** @param {Saved} saved */
+async function show({ settings, selection, why, may_thin: mayThin }) {
+  for (const { input, key, table } of fields(settings)) {
+    if (input.type === "checkbox") input.checked = table[key] === true;
+    else input.value = String(table[key]);
+  }
+  every.value = String(settings.every);
+  if (!every.value) every.add(new Option(`every ${settings.every}`, String(settings.every), true, true));
+  [part("thinning").hidden, part("no-thinning").hidden, part("selection").hidden] = [!mayThin, mayThin, !selection];
+  fill("by-hand", why ?? "");
+  part("form").onsubmit = ({ submitter }) => attempt("settings-said", async () => {
+    for (const { input, key, table } of fields(settings)) {
+      table[key] = input.type === "checkbox" ? input.checked : input.type === "number" ? input.valueAsNumber : input.value.trim();
+    }
+    settings.every = every.value;
+    const lines = patterns.value.split("\n").filter((line) => line.trim());
+    const changed = selection && { ...selection, patterns: lines, upload: upload.value, download: download.value };
+    await show(await call("save", { settings, selection: changed }));
+    return ["Saved.", ...(submitter?.id === "test" ? await call("test-notices", {}) : [])].join("\n");
+  }, "Saving…");
+  if (!selection) return;
+  [patterns.value, upload.value, download.value] = [selection.patterns.join("\n"), selection.upload, selection.download];
+  await showTree(selection);
+}
+
+/** @param {Devices} known */
+function showDevices({ devices, may_change: mayChange, needs_words: needsWords }) {
+  [part("device-form").hidden, part("words-field").hidden, words.value] = [!mayChange, !needsWords, ""];
+  const lines = devices.map(({ name, revoked, own, writes, deletes, since_ms: ms }) => {
+    const may = deletes ? "do everything" : writes ? "read and back up" : "read";
+    const about = revoked ? "Revoked." : `${own ? "This machine. " : ""}It may ${may}, since ${date(ms)}.`;
+    const onclick = () => attempt("devices-said", async () => {
+      if (!(await agrees(`Revoke ${name}? It can then neither read nor back up. Its backups stay.`, "Revoke"))) return "";
+      showDevices(await call("revoke", { name, words: words.value }));
+      return `${name} is revoked.`;
+    });
+    const button = make("button", { onclick, ariaLabel: `Revoke ${name}`, hidden: revoked || own || !mayChange }, "Revoke");
+    return make("li", {}, make("div", {}, make("bdi", {}, name), make("small", {}, about)), button);
+  });
+  fill("devices", ...lines, make("li", {}, "Any machine with the words of your recovery sheet."));
+}
+
+export function showSettings() {
+  attempt("settings-said", async () => show(await call("settings", {})));
+  attempt("devices-said", async () => showDevices(await call("devices", {})), "Asking the machines…");
+}
+
+for (const id of ["form", "device-form"]) part(id).addEventListener("submit", (event) => event.preventDefault());
+part("device-form").onsubmit = () => attempt("devices-said", async () => {
+  const token = await call("add-device", { name: typed("device-name", HTMLInputElement).value, words: words.value });
+  showDevices(await call("devices", {}));
+  return `Whoever has this line can read all your backups. Run it on the new device:\npotluck vault join ${token}`;
+}, "Adding…");

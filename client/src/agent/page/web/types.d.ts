@@ -1,0 +1,83 @@
+// What the agent answers (../calls.rs). Only the type checker reads this file.
+
+export interface Item { source: string; key: string }
+
+export interface Entry extends Item {
+  name: string;
+  folder: string;
+  /** "folder", "file", "special", or a media type. */
+  kind: string;
+  size: number;
+  changed_ms: number | null;
+  deleted?: boolean;
+}
+
+export interface SearchEnd { end: true; more: boolean; why: string | null }
+
+export interface Source {
+  id: string; time_ms: number; host: string | null; paths: string | null;
+  own: boolean; complete: boolean; has_places: boolean;
+}
+
+export interface Activity {
+  working: boolean;
+  progress: { bytes: number; total?: number; seconds_left?: number } | null;
+  waits_for: "paused" | "metered" | "battery" | "hours" | null;
+  next_ms: number;
+  paused_until_ms: number | null;
+  runs: { begun_ms: number; outcome: string; text: string[] }[];
+  causes: { cause: string; title: string; text: string }[];
+  undelivered: string[];
+}
+
+export interface Status {
+  safety: { answer: string; text: string; advice: string | null };
+  concerns: { kind: string; text: string }[];
+  last_backup: { time_ms: number; bytes: number; host: string; complete: boolean } | null;
+  other_backups: unknown[] | null;
+  guard: { large_deletions: { since_ms: number }[] } | null;
+  room: { cluster_bytes: number | null; quota_bytes: number | null };
+  share: { given_bytes: number; taken_bytes: number } | null;
+}
+
+export interface Putting {
+  ended: boolean; cancelled: boolean; bytes: number; total: number; files: number; same: number; left_out: number;
+  places: string[]; problems: string[];
+}
+
+export type Fields = Record<string, string | number | boolean>;
+export interface Selection { folders: string[]; skipped: string[]; patterns: string[]; upload: string; download: string }
+export type Settings = Fields & { keep: Fields; notify: Fields };
+export interface Saved { settings: Settings; selection: Selection | null; why: string | null; may_thin: boolean }
+
+export interface Devices {
+  devices: { name: string; revoked: boolean; own: boolean; writes: boolean; deletes: boolean; since_ms: number }[];
+  may_change: boolean;
+  needs_words: boolean;
+}
+
+type Nothing = Record<string, never>;
+
+/** Each call's arguments and answer. */
+export interface Calls {
+  "activity": [Nothing, Activity | null];
+  "verdict": [Nothing, Status];
+  "back-up": [Nothing, null];
+  "pause": [{ minutes: number }, number];
+  "sources": [Nothing, Source[]];
+  "list": [{ source: string; key?: string; after?: string }, { trail: Entry[]; entries: Entry[]; more: boolean }];
+  "search": [{ part: string; below: string; deleted: boolean }, never];
+  "versions": [{ item: Item }, { versions: Entry[]; shown: number | null; unread: number }];
+  "thumbnail": [{ item: Item }, never];
+  "ticket": [{ items: Item[]; download: boolean }, string];
+  "put-back": [{ items: Item[]; replace: boolean; into?: string }, null];
+  "putting": [{ cancel: boolean }, Putting | null];
+  "folders": [{ path?: string }, { path: string; names: string[] }];
+  "size": [{ path: string }, { bytes: number; whole: boolean }];
+  "settings": [Nothing, Saved];
+  "save": [{ settings: Settings; selection: Selection | null }, Saved];
+  "test-notices": [Nothing, string[]];
+  "devices": [Nothing, Devices];
+  "add-device": [{ name: string; words: string }, string];
+  "revoke": [{ name: string; words: string }, Devices];
+}

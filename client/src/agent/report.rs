@@ -1,0 +1,141 @@
+//! What the agent does, did and waits for, for `status`, the page and the metrics.
+
+use jiff::tz::TimeZone;
+use potluck_engine::agent::{AgentError, Circumstances, Hold, Journal, Kept, Next, Outcome, Settings, Told};
+use potluck_proto::text::gauges::{Gauges, label};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::folder::AgentFolder;
+use crate::human;
+use crate::session::VaultFolder;
+
+/// The part that only the running agent knows.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Activity {
+    pub(crate) working: bool,
+    /// When the last work began, in milliseconds since 1970.
+    pub(super) begun_ms: u64,
+    /// The last line of progress, as `--json` prints it.
+    pub(super) progress: Option<Value>,
+    pub(crate) waits_for: Option<Hold>,
+}
+
+impl Activity {
+    pub(super) fn file(vault: &VaultFolder) -> String {
+        format!("activity-{}", vault.name())
+    }
+}
+
+pub(crate) struct Report {
+    pub(crate) settings: Settings,
+    pub(crate) journal: Journal,
+    pub(crate) told: Told,
+    /// `None` if the agent does not run.
+    pub(crate) activity: Option<Activity>,
+    next_ms: u64,
+    paused_until_ms: Option<u64>,
+}
+
+impl Report {
+    /// `None` if the agent does not look after this vault.
+    pub(crate) fn of(vault: &VaultFolder, now_ms: u64) -> Result<Option<Self>, AgentError> {
+        let Some(settings) = Settings::read(vault)?.filter(|it| it.enabled) else { return Ok(None) };
+        let (folder, journal) = (AgentFolder::beside(vault), Journal::read(vault));
+        Ok(Some(Self {
+            next_ms: Next::at(now_ms, &TimeZone::system(), &settings, &journal, Circumstances::default()).due_ms,
+            activity: folder.running().map(|_| folder.read(&Activity::file(vault)).unwrap_or_default()),
+            paused_until_ms: Some(folder.paused_until_ms()).filter(|ms| *ms > now_ms),
+            told: Told::read(vault),
+            settings,
+            journal,
+        }))
+    }
+
+    fn is_working(&self) -> bool {
+        self.activity.as_ref().is_some_and(|activity| activity.working)
+    }
+
+    /// The runs that have ended, the newest first, each in sentences.
+    pub(crate) fn history(&self) -> impl Iterator<Item = (u64, Outcome, Vec<&str>)> {
+        let ended = self
+            .journal
+            .runs
+            .iter()
+            .rev()
+            .filter(|run| !self.activity.as_ref().is_some_and(|it| it.working && run.begun_ms >= it.begun_ms));
+        ended.map(|run| {
+            (
+                run.begun_ms,
+                run.outcome,
+                [run.outcome.text()].into_iter().chain(run.details.iter().map(String::as_str)).collect(),
+            )
+        })
+    }
+
+    pub(crate) fn undelivered(&self) -> Vec<&str> {
+        let all = self.told.outbox.iter().filter_map(|letter| letter.failure.as_deref());
+        std::collections::BTreeSet::from_iter(all).into_iter().collect()
+    }
+
+    /// What it does now, as a part of a sentence.
+    pub(crate) fn text(&self) -> String {
+        match (&self.activity, self.paused_until_ms) {
+            (None, _) => "does not run: 'potluck agent start' starts it".into(),
+            (Some(Activity { working: true, progress, .. }), _) => {
+                let bytes = progress.as_ref().and_then(|progress| progress["bytes"].as_u64());
+                bytes.map_or("is at work".into(), |bytes| format!("is at work, and has read {}", human::size(bytes)))
+            }
+            (_, Some(ms)) => format!("is paused until {}: 'potluck resume' ends that", human::date(ms)),
+            (Some(Activity { waits_for: Some(hold), .. }), _) => format!("waits for {}", hold.text()),
+            _ => format!("works next at {}", human::date(self.next_ms)),
+        }
+    }
+
+    pub(crate) fn object(&self) -> Value {
+        let Activity { working, progress, waits_for, .. } = self.activity.clone().unwrap_or_default();
+        let runs =
+            self.history().map(|(ms, outcome, text)| json!({ "begun_ms": ms, "outcome": outcome, "text": text }));
+        let causes =
+            self.told.causes().map(|(cause, text)| json!({ "cause": cause, "title": cause.words().1, "text": text }));
+        json!({
+            "running": self.activity.is_some(), "working": working, "progress": progress, "waits_for": waits_for,
+            "next_ms": self.next_ms, "paused_until_ms": self.paused_until_ms, "thins": self.settings.thin,
+            "succeeded_ms": self.journal.succeeded_ms, "runs": Value::from_iter(runs),
+            "causes": Value::from_iter(causes), "undelivered": self.undelivered(),
+        })
+    }
+
+    pub(super) fn metrics(&self, vault: &VaultFolder) -> String {
+        let (mut gauges, Self { journal, told, .. }) =
+            (Gauges::new("potluck_agent_", label("vault", vault.name())), self);
+        let hold = self.paused_until_ms.map(|_| Hold::Paused).or(self.activity.as_ref().and_then(|it| it.waits_for));
+        let state = match hold {
+            _ if self.is_working() => "working".into(),
+            Some(hold) => format!("{hold:?}").to_lowercase(),
+            None if journal.failures > 0 => "retrying".into(),
+            None => "idle".into(),
+        };
+        gauges.add("state", "1 for what the agent does or waits for", [(label("state", &state), 1)]);
+        let times = [
+            ("next", "the next run is due", self.next_ms),
+            ("success", "a run last succeeded", journal.succeeded_ms.unwrap_or(0)),
+            ("prune", "it last pruned", journal.chores.pruned_ms),
+            ("sample", "a sample was last sound", journal.chores.sampled_ms),
+        ];
+        for (name, what, ms) in times {
+            gauges.one(
+                &format!("{name}_time_seconds"),
+                &format!("When {what}, in seconds since 1970"),
+                (ms > 0).then_some(ms / 1000),
+            );
+        }
+        gauges.add(
+            "trouble",
+            "1 for each cause of a notice",
+            told.causes().map(|(cause, _)| (label("cause", cause.words().0), 1)),
+        );
+        gauges.one("undelivered_notices", "Notices that wait for their channel", told.outbox.len() as u64);
+        gauges.into_text()
+    }
+}

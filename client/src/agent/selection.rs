@@ -1,0 +1,113 @@
+//! The part of the nightly profile that the page may change: folders, exclusions and speeds. It writes no other key
+//! from a request, so no request can set a command.
+
+use std::fs::File;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, ensure};
+use potluck_proto::durable;
+use potluck_proto::human::ByteSize;
+use potluck_proto::text::Text;
+use potluck_proto::text::toml::{remove, set};
+use potluck_proto::transport::SPEED_MIN;
+use serde::{Deserialize, Serialize};
+use toml::{Table, Value};
+
+use crate::archive::{Pattern, Patterns};
+use crate::session::VaultFolder;
+use crate::session::home::expanded;
+
+const PROFILE_LIMIT: u64 = 2 << 20;
+
+#[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Selection {
+    pub(crate) folders: Vec<String>,
+    /// Paths below them that are left out.
+    skipped: Vec<String>,
+    patterns: Vec<String>,
+    /// Empty for no limit.
+    upload: String,
+    download: String,
+}
+
+fn text(vault: &VaultFolder) -> anyhow::Result<String> {
+    match File::open(vault.nightly_profile()) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
+            Ok("[backup]\npaths = []\nexclude-caches = true\n".into())
+        }
+        file => Ok(Text::read(file?, PROFILE_LIMIT)?.as_str()?.into()),
+    }
+}
+
+fn strings(table: &Table, key: &str) -> Vec<String> {
+    let value = table.get(key).or(table.get(&key.replace('-', "_")));
+    let all = value.into_iter().flat_map(|value| value.as_array().map_or(std::slice::from_ref(value), |all| all));
+    all.map(|value| value.as_str().map_or_else(|| value.to_string(), String::from)).collect()
+}
+
+impl Selection {
+    /// Fails for a profile that a person has given another form.
+    pub(crate) fn read(vault: &VaultFolder) -> anyhow::Result<Self> {
+        let top: Table = text(vault)?.parse().context("nightly.toml cannot be read")?;
+        let backup = top.get("backup").and_then(Value::as_table).filter(|backup| backup.contains_key("paths"));
+        let backup = backup.context("nightly.toml was written by hand, so it is changed by hand")?;
+        let paths =
+            |key| strings(backup, key).into_iter().map(|path| expanded(path.into()).display().to_string()).collect();
+        let [upload, download] = ["limit-upload", "limit-download"].map(|key| strings(&top, key).concat());
+        Ok(Self {
+            folders: paths("paths"),
+            skipped: paths("exclude-path"),
+            patterns: strings(backup, "exclude"),
+            upload,
+            download,
+        })
+    }
+
+    pub(super) fn write(mut self, vault: &VaultFolder) -> anyhow::Result<()> {
+        let (old, mut text) = (Self::read(vault)?, text(vault)?);
+        if self == old {
+            return Ok(());
+        }
+        ensure!(!self.folders.is_empty(), "tick at least one folder");
+        for folder in self.folders.iter().filter(|folder| !old.folders.contains(folder)).map(Path::new) {
+            ensure!(folder.is_absolute() && folder.is_dir(), "there is no folder {}", folder.display());
+        }
+        Patterns::new(Pattern::arguments(&self.patterns), &[], false)?;
+        let home: PathBuf = std::path::absolute(vault.path())?.with_file_name("").components().collect();
+        for own in std::env::home_dir().map(|user| user.join(".cache")).into_iter().chain([home]) {
+            let is_new =
+                |folder: &String| own.starts_with(folder) && own != Path::new(folder) && !old.folders.contains(folder);
+            let shown = own.display().to_string();
+            self.skipped.extend((self.folders.iter().any(is_new) && !self.skipped.contains(&shown)).then_some(shown));
+        }
+        if old.folders.is_empty() {
+            let device = super::unattended(vault)?;
+            let home = std::path::absolute(device.path())?.with_file_name("");
+            text = set(&text, None, "home", &Value::from(&*home.to_string_lossy()).to_string())?;
+            text = set(&text, None, "vault", &Value::from(device.name()).to_string())?;
+        }
+        for (key, new, old) in [
+            ("paths", self.folders, old.folders),
+            ("exclude-path", self.skipped, old.skipped),
+            ("exclude", self.patterns, old.patterns),
+        ] {
+            if new != old {
+                text = set(&text, Some("backup"), key, &Value::from(new).to_string())?;
+            }
+        }
+        for (key, speed) in [("limit-upload", self.upload.trim()), ("limit-download", self.download.trim())] {
+            ensure!(
+                speed.is_empty() || ByteSize::speed(speed)?.0 >= SPEED_MIN,
+                "a speed must be at least {}",
+                ByteSize(SPEED_MIN)
+            );
+            text = if speed.is_empty() {
+                remove(&text, key)?
+            } else {
+                set(&text, None, key, &Value::from(speed).to_string())?
+            };
+        }
+        durable::replace(&vault.nightly_profile(), text.as_bytes()).context("nightly.toml cannot be written")
+    }
+}

@@ -1,0 +1,137 @@
+//! A process of this program that works for the agent, at low priority.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::process::{ExitStatus, Stdio};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use potluck_proto::sync::Mutex;
+use rustix::process::{Pid, Signal, kill_process_group};
+use serde_json::Value;
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
+use tokio::process::{Child, ChildStderr, Command};
+use tokio::task::JoinHandle;
+
+use crate::session::VaultFolder;
+
+/// Most warnings and errors that are kept of one run, and most bytes of a line.
+const SAID_LIMIT: usize = 8;
+const LINE_LIMIT: u64 = 16 << 10;
+
+#[derive(Default)]
+struct Heard {
+    progress: Option<Value>,
+    /// When the progress last changed.
+    moved: Option<Instant>,
+    said: Vec<String>,
+}
+
+pub(super) struct Worker {
+    child: Child,
+    heard: Arc<Mutex<Heard>>,
+    listener: JoinHandle<()>,
+    begun: Instant,
+    /// When it is killed, once it has been asked to stop.
+    kill_at: Option<Instant>,
+}
+
+/// The program's path. If that file was deleted, Linux still has the running one.
+pub(super) fn usable(program: &Path) -> PathBuf {
+    if program.exists() { program.into() } else { format!("/proc/{}/exe", std::process::id()).into() }
+}
+
+/// The arguments of `potluck agent VERB` for a vault.
+pub(super) fn arguments(verb: &str, vault: &VaultFolder) -> [PathBuf; 6] {
+    [
+        "--json".into(),
+        "--home".into(),
+        vault.path().with_file_name(""),
+        format!("--vault={}", vault.name()).into(),
+        "agent".into(),
+        verb.into(),
+    ]
+}
+
+impl Worker {
+    pub(super) fn start(program: &Path, verb: &str, vault: &VaultFolder) -> io::Result<Self> {
+        let spawn = |politely: &[&str]| {
+            let mut command = Command::new(politely[0]);
+            command
+                .args(&politely[1..])
+                .arg(usable(program))
+                .args(arguments(verb, vault))
+                .process_group(0)
+                .kill_on_drop(true);
+            command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn()
+        };
+        // Only Linux has ionice.
+        let mut child = spawn(&["ionice", "-t", "-c3", "nice", "-n10"]).or_else(|_| spawn(&["nice", "-n10"]))?;
+        let heard = Arc::<Mutex<Heard>>::default();
+        let listener = tokio::spawn(listen(child.stderr.take().ok_or(io::ErrorKind::BrokenPipe)?, heard.clone()));
+        Ok(Self { child, heard, listener, begun: Instant::now(), kill_at: None })
+    }
+
+    pub(super) fn progress(&self) -> Option<Value> {
+        self.heard.lock().progress.clone()
+    }
+
+    /// For how long it has shown no progress.
+    pub(super) fn stalled(&self) -> Duration {
+        self.heard.lock().moved.unwrap_or(self.begun).elapsed()
+    }
+
+    pub(super) fn is_stopping(&self) -> bool {
+        self.kill_at.is_some()
+    }
+
+    /// Lets it store what it has read, for at most so long.
+    pub(super) fn stop(&mut self, grace: Duration) {
+        if !self.is_stopping() {
+            self.signal(Signal::TERM);
+        }
+        self.kill_at = self.kill_at.into_iter().chain([Instant::now() + grace]).min();
+    }
+
+    fn signal(&self, signal: Signal) {
+        // This fails only if the group has ended.
+        let _ = self.child.id().and_then(|id| Pid::from_raw(id as i32)).map(|group| kill_process_group(group, signal));
+    }
+
+    /// How it has ended and what it has complained of, once it has.
+    pub(super) async fn ended(&mut self) -> Option<(ExitStatus, Vec<String>)> {
+        if self.kill_at.is_some_and(|at| at <= Instant::now()) {
+            self.signal(Signal::KILL);
+        }
+        let status = self.child.try_wait().ok()??;
+        // A command of the user's may have left a process that keeps the pipe open.
+        let _ = tokio::time::timeout(Duration::from_secs(1), &mut self.listener).await;
+        self.listener.abort();
+        Some((status, std::mem::take(&mut self.heard.lock().said)))
+    }
+}
+
+async fn listen(pipe: ChildStderr, heard: Arc<Mutex<Heard>>) {
+    let (mut pipe, mut line) = (BufReader::new(pipe), Vec::new());
+    while (&mut pipe).take(LINE_LIMIT).read_until(b'\n', &mut line).await.is_ok_and(|length| length > 0) {
+        let (value, mut heard) = (serde_json::from_slice::<Value>(&line).unwrap_or_default(), heard.lock());
+        let plain = String::from_utf8_lossy(&line);
+        if value.get("progress").is_some() {
+            if heard
+                .progress
+                .as_ref()
+                .is_none_or(|old| ["bytes", "files", "sent_bytes"].iter().any(|key| old[key] != value[key]))
+            {
+                heard.moved = Some(Instant::now());
+            }
+            heard.progress = Some(value);
+        } else if let Some(text) =
+            value["error"].as_str().or(value["warning"].as_str()).or(value.is_null().then(|| plain.trim()))
+        {
+            // The first ones and the last are the most telling.
+            heard.said.truncate(SAID_LIMIT - 1);
+            heard.said.push(text.into());
+        }
+        line.clear();
+    }
+}

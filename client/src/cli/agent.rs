@@ -1,0 +1,173 @@
+//! `potluck agent`, `pause` and `resume`.
+
+mod look;
+mod set;
+mod work;
+
+use std::time::Duration;
+
+use anyhow::Context as _;
+use clap::{Args, Subcommand};
+use potluck_proto::human::Span;
+use serde_json::json;
+
+pub(super) use self::set::{Notify, notify};
+use super::context::Context;
+use super::failure::{Missing, Usage};
+use super::open::start;
+use super::options::Options;
+use super::{signalled, status};
+use crate::agent::folder::AgentFolder;
+use crate::agent::page::thumbnail;
+use crate::agent::report::Report;
+use crate::agent::resident;
+use crate::machine::agent::OwnAgent;
+use crate::machine::job::program;
+use crate::session::{Home, VaultFolder};
+use crate::{ExitCode, human};
+
+/// A longer pause is a slip.
+const LONGEST_PAUSE: Duration = Duration::from_secs(90 * 86_400);
+
+#[derive(Debug, Args)]
+#[command(after_help = "'potluck join' sets the agent up. Without a command, it runs here until Ctrl-C.")]
+pub(super) struct Agent {
+    #[command(subcommand)]
+    command: Option<AgentCommand>,
+    #[command(flatten)]
+    options: Options,
+}
+
+#[derive(Debug, Subcommand)]
+enum AgentCommand {
+    /// Start the agent in the background, unless it runs
+    Start(Options),
+    /// Stop it until the next start or login
+    Stop(Options),
+    /// Have it back up now, whatever it waits for
+    Now(Options),
+    /// Show what it does, and its last runs
+    Log(Options),
+    /// Show or change when it works and what it keeps
+    Set(set::Set),
+    /// Back up and keep house once
+    #[command(hide = true)]
+    Work,
+    /// Send the notices that are due
+    #[command(hide = true)]
+    Look,
+    /// Print the status, with a key that needs no passphrase
+    #[command(hide = true)]
+    Verdict,
+    /// Turn the picture on standard input into a small one
+    #[command(hide = true)]
+    Thumbnail {
+        /// Take only the preview that the camera has embedded
+        #[arg(long)]
+        embedded: bool,
+    },
+}
+
+#[derive(Debug, Args)]
+#[command(after_help = "The node still answers your friends, and follows a pause for at most a day.")]
+pub(super) struct Pause {
+    /// For how long, e.g. 2h or 3d
+    #[arg(value_name = "TIME", default_value = "2h")]
+    pub(super) time: Span,
+    #[command(flatten)]
+    pub(super) options: Options,
+}
+
+impl Agent {
+    pub(super) fn options(&self) -> Options {
+        use AgentCommand::{Log, Now, Set, Start, Stop};
+        match &self.command {
+            Some(Start(own) | Stop(own) | Now(own) | Log(own) | Set(set::Set { options: own, .. })) => {
+                own.over(&self.options)
+            }
+            _ => self.options.clone(),
+        }
+    }
+
+    pub(super) fn is_resident(&self) -> bool {
+        self.command.is_none()
+    }
+}
+
+pub(super) async fn run(context: &Context<'_>, args: Agent) -> anyhow::Result<ExitCode> {
+    let screen = context.screen;
+    match args.command {
+        None => {
+            let home = Home::at(std::path::absolute(context.home.path())?);
+            if !Box::pin(resident::run(home, &program()?, signalled())).await.context("the agent cannot run")? {
+                screen.remark("The agent runs already: 'potluck agent log' says what it does.")?;
+            }
+        }
+        Some(AgentCommand::Start(_)) => {
+            if context.home.vaults()?.is_empty() {
+                context.folder()?;
+            }
+            screen.remark(format!("The agent runs, as process {}.", start(context)?.pid))?;
+        }
+        Some(AgentCommand::Stop(_)) => {
+            OwnAgent::of(&context.home)?.stop()?;
+            screen.remark("The agent is stopped: no backup starts until 'potluck agent start'.")?;
+        }
+        Some(AgentCommand::Now(_)) => {
+            AgentFolder::of(&context.home).request(&report(context)?.0)?;
+            start(context)?;
+            screen.remark("The backup begins: 'potluck agent log' says how it goes.")?;
+        }
+        Some(AgentCommand::Log(_)) => log(context, &report(context)?.1)?,
+        Some(AgentCommand::Set(args)) => set::set(context, args)?,
+        Some(AgentCommand::Work) => Box::pin(work::work(context)).await?,
+        Some(AgentCommand::Look) => Box::pin(look::look(context)).await?,
+        Some(AgentCommand::Verdict) => screen.object(&json!(Box::pin(status::unattended(context)).await?))?,
+        Some(AgentCommand::Thumbnail { embedded }) => screen.raw(&thumbnail::shrink(std::io::stdin(), embedded)?)?,
+    }
+    Ok(ExitCode::Success)
+}
+
+fn report(context: &Context<'_>) -> anyhow::Result<(VaultFolder, Report)> {
+    let vault = context.folder()?;
+    let report = Report::of(&vault, (context.environment.clock)())?;
+    Ok((vault, report.ok_or(Missing("the agent does not look after this vault: 'potluck join' sets it up".into()))?))
+}
+
+fn log(Context { screen, .. }: &Context<'_>, report: &Report) -> std::io::Result<()> {
+    if screen.json {
+        return screen.object(&report.object());
+    }
+    for (ms, _, sentences) in Vec::from_iter(report.history()).into_iter().rev() {
+        let lines = Vec::from_iter(sentences.iter().map(|text| human::name(text.as_bytes())));
+        screen.line(format!("{}  {}", human::date(ms), lines.join("\n    ")))?;
+    }
+    report.undelivered().iter().for_each(|why| screen.warn(format!("a notice is not delivered yet by {why}")));
+    screen.line(format!("The agent {}.", report.text()))
+}
+
+/// Pauses for so long. Zero resumes.
+pub(super) fn pause(context: &Context<'_>, time: Duration) -> anyhow::Result<ExitCode> {
+    let (screen, folder) = (context.screen, AgentFolder::of(&context.home));
+    if time > LONGEST_PAUSE {
+        return Err(Usage("a pause lasts at most 90 days. 'potluck join --no-folders' ends the backups".into()).into());
+    }
+    if !context.home.path().exists() {
+        context.folder()?;
+    }
+    let (until_ms, unheard) = folder.pause(time).context("nothing has changed")?;
+    unheard.iter().for_each(|why| {
+        screen.warn(format!("this machine's node has not heard of it ({why}): run 'potluck join' once"))
+    });
+    if folder.running().is_none() {
+        screen.warn("the agent does not run. A timer or a command that backs up knows no pause");
+    }
+    match until_ms {
+        _ if screen.json => screen.object(&json!({ "paused_until_ms": (until_ms > 0).then_some(until_ms) }))?,
+        0 => screen.remark("Backups and repairs go on.")?,
+        ms => {
+            screen.remark(format!("Backups and repairs wait until {}, or until 'potluck resume'.", human::date(ms)))?
+        }
+    }
+    Ok(ExitCode::Success)
+}

@@ -1,0 +1,53 @@
+//! One look of the agent: it finds what a person should hear, and sends the notices that wait.
+
+use std::collections::btree_map::{BTreeMap, Entry};
+use std::time::Duration;
+
+use potluck_engine::agent::{Findings, Journal, Kept, Settings, Told};
+
+use crate::agent::report::Report;
+use crate::cli::context::Context;
+use crate::cli::status;
+use crate::session::home::DEFAULT_VAULT;
+use crate::tasks::routine::Record;
+
+/// A cluster that cannot be asked must not hold back the notices about the backups.
+const SURVEY_DEADLINE: Duration = Duration::from_secs(180);
+
+pub(super) async fn look(context: &Context<'_>) -> anyhow::Result<()> {
+    let (vault, now_ms) = (context.folder()?, (context.environment.clock)());
+    let (journal, mut told, settings) = (Journal::read(&vault), Told::read(&vault), Settings::read(&vault));
+    let hold = Report::of(&vault, now_ms).ok().flatten().and_then(|report| report.activity?.waits_for);
+    let records = [vault.clone(), vault.nightly_home().vault(DEFAULT_VAULT)?].map(|it| Record::all(&it));
+    let is_nightly =
+        |record: &Record| record.profile.canonicalize().ok() == vault.nightly_profile().canonicalize().ok();
+    let by_hand_ms = records.into_iter().flatten().flatten().filter(is_nightly).filter_map(|it| it.succeeded_ms).max();
+    let mut findings = Findings::of_runs(&journal, by_hand_ms, hold, now_ms);
+    // The targets of the last look hear of a file that cannot be read.
+    match settings {
+        Ok(settings) => told.aim(settings.unwrap_or_default().notify),
+        Err(_) => findings.add_unreadable_settings(),
+    }
+    if told.write(&vault).is_err() {
+        findings.add_full_disk();
+    }
+    if told.is_survey_due(&journal, now_ms) {
+        if let Ok(Ok(status)) = tokio::time::timeout(SURVEY_DEADLINE, Box::pin(status::unattended(context))).await {
+            findings.add(&status);
+        }
+        told.surveyed(&findings, now_ms);
+    }
+    let host = potluck_proto::os::host_name().to_string_lossy().into_owned();
+    let sender = if vault.name() == DEFAULT_VAULT { host } else { format!("{host} ({})", vault.name()) };
+    told.judge(findings, &told.targets.channels(), &sender, now_ms);
+    let mut failures = BTreeMap::new();
+    for mut letter in std::mem::take(&mut told.outbox) {
+        if let Entry::Vacant(failure) = failures.entry(letter.channel) {
+            let Err(why) = potluck_notify::send(&told.targets, letter.channel, &letter.notice).await else { continue };
+            failure.insert(why.to_string());
+        }
+        letter.failure = failures.get(&letter.channel).cloned();
+        told.outbox.push(letter);
+    }
+    Ok(told.write(&vault)?)
+}

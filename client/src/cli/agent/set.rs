@@ -1,0 +1,165 @@
+//! `potluck agent set` and `notify`: they change the agent's settings, and show them.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::Args;
+use clap::builder::BoolishValueParser;
+use potluck_engine::agent::{Hours, Settings};
+use potluck_notify::TargetFlags;
+use potluck_proto::human::Span;
+use serde_json::json;
+
+use crate::cli::context::Context;
+use crate::cli::failure::Usage;
+use crate::cli::options::Options;
+use crate::cli::terminal::table::Table;
+use crate::dates::time_of_day;
+use crate::machine::agent::{entrust, refuse_timer, settings};
+use crate::session::VaultFolder;
+use crate::session::home::expanded;
+use crate::tasks::housekeeping::Keep;
+use crate::{ExitCode, human};
+
+#[derive(Debug, Args)]
+#[command(
+    after_help = "'potluck join --folder' and '--limit-upload' set the folders and the speed, and so does the page."
+)]
+pub(super) struct Set {
+    /// The time between two backups, from 1h to 1d
+    #[arg(long, value_name = "TIME", value_parser = Settings::interval)]
+    every: Option<Duration>,
+    /// When the daily backup starts
+    #[arg(long, value_name = "HH:MM", value_parser = time_of_day)]
+    time: Option<(u8, u8)>,
+    /// Work only in these hours, e.g. 22:00-06:00, or any
+    #[arg(long, value_name = "HOURS")]
+    hours: Option<Hours>,
+    /// Work on a metered line too: on or off
+    #[arg(long, value_name = "SWITCH", value_parser = BoolishValueParser::new(), hide_possible_values = true)]
+    metered: Option<bool>,
+    /// Thin out old backups and free their space: on or off
+    #[arg(long, value_name = "SWITCH", value_parser = BoolishValueParser::new(), hide_possible_values = true)]
+    thin: Option<bool>,
+    /// Keep a backup of each of so many days
+    #[arg(long, value_name = "N")]
+    keep_daily: Option<u16>,
+    /// The same for weeks
+    #[arg(long, value_name = "N")]
+    keep_weekly: Option<u16>,
+    /// The same for months
+    #[arg(long, value_name = "N")]
+    keep_monthly: Option<u16>,
+    /// The same for years
+    #[arg(long, value_name = "N")]
+    keep_yearly: Option<u16>,
+    /// Write metrics to this file, for node_exporter's textfile collector, or off
+    #[arg(long, value_name = "FILE")]
+    metrics: Option<PathBuf>,
+    #[command(flatten)]
+    pub(super) options: Options,
+}
+
+#[derive(Debug, Args)]
+#[command(after_help = "It saves the changes, and sends a test in each way that is set up.\n\
+A dead machine sends nothing. For that, use --ping, or ask a friend to run 'potluck node watch YOUR_NAME'.")]
+pub(crate) struct Notify {
+    /// Show notices on the desktop: on or off
+    #[arg(long, value_name = "SWITCH", value_parser = BoolishValueParser::new(), hide_possible_values = true)]
+    desktop: Option<bool>,
+    #[command(flatten)]
+    targets: TargetFlags,
+    #[command(flatten)]
+    pub(crate) options: Options,
+}
+
+fn save(context: &Context<'_>, vault: &VaultFolder, new: &Settings) -> anyhow::Result<()> {
+    refuse_timer(vault)?;
+    crate::cli::open::refuse_passphrase(vault)?;
+    entrust(vault, new, (context.environment.clock)())?;
+    if super::report(context)?.1.activity.is_none() {
+        context.screen.warn("the agent does not run: 'potluck agent start' starts it");
+    }
+    Ok(())
+}
+
+pub(super) fn set(context: &Context<'_>, args: Set) -> anyhow::Result<()> {
+    if context.options.limit_upload.or(context.options.limit_download).is_some() {
+        return Err(
+            Usage("'potluck join --limit-upload' and the page set the speed. Nothing was changed".into()).into()
+        );
+    }
+    let (screen, vault) = (context.screen, context.folder()?);
+    let (old, mut new) = (settings(&vault)?, settings(&vault)?);
+    (new.every, new.time) = (args.every.unwrap_or(old.every), args.time.unwrap_or(old.time));
+    (new.hours, new.metered) = (args.hours.unwrap_or(old.hours), args.metered.unwrap_or(old.metered));
+    new.thin = args.thin.unwrap_or(old.thin);
+    let Keep { days, weeks, months, years, .. } = &mut new.keep;
+    for (count, given) in
+        [(days, args.keep_daily), (weeks, args.keep_weekly), (months, args.keep_monthly), (years, args.keep_yearly)]
+    {
+        *count = given.unwrap_or(*count);
+    }
+    if let Some(path) = args.metrics {
+        new.metrics = if path.as_os_str() == "off" { PathBuf::new() } else { std::path::absolute(expanded(path))? };
+        if let Some(Err(why)) = new.metrics.parent().map(tempfile::tempfile_in) {
+            return Err(
+                Usage(format!("the metrics cannot be written there ({}). Nothing was changed", why.kind())).into()
+            );
+        }
+    }
+    if new == old {
+        super::report(context).map(drop)?
+    } else {
+        save(context, &vault, &new)?
+    }
+    if screen.json {
+        let mut object = json!(new);
+        object["notify"] = json!(new.notify.channels());
+        return Ok(screen.object(&object)?);
+    }
+    let (mut table, Keep { days, weeks, months, years, .. }) = (Table::new(0, &[]), new.keep);
+    table.fact("backs up", format!("every {}, counted from {:02}:{:02}", Span(new.every), new.time.0, new.time.1));
+    table.fact("hours", new.hours.to_string());
+    table.fact("metered line", if new.metered { "is used" } else { "is not used" });
+    let years = if years >= Keep::default().years { "every year".into() } else { human::count(years.into(), "year") };
+    let rule = format!("a backup of {days} days, {weeks} weeks, {months} months and {years}");
+    table.fact(
+        "keeps",
+        match new.thin {
+            false => format!("everything. With --thin on: {rule}"),
+            true if vault.needs_passphrase()? == Some(true) => {
+                "everything, as its key may not delete: see 'potluck vault lock'".into()
+            }
+            true => rule,
+        },
+    );
+    new.metrics.parent().iter().for_each(|_| table.fact("metrics", human::path(&new.metrics)));
+    Ok(screen.remark(table.render(screen))?)
+}
+
+pub(crate) async fn notify(context: &Context<'_>, args: Notify) -> anyhow::Result<ExitCode> {
+    let (screen, vault) = (context.screen, context.folder()?);
+    let mut new = settings(&vault)?;
+    new.notify = args.targets.over(new.notify).map_err(|why| Usage(format!("{why}. Nothing was changed")))?;
+    new.notify.desktop = args.desktop.unwrap_or(new.notify.desktop);
+    save(context, &vault, &new)?;
+    let (channels, mut code) = (new.notify.channels(), ExitCode::Success);
+    if channels.is_empty() {
+        screen.warn("no notice goes anywhere: nobody will hear if the backups stop");
+    }
+    for (channel, sent) in channels.iter().zip(potluck_notify::test(&new.notify).await) {
+        match sent {
+            Ok(_) if screen.json => screen.object(&json!({ "sent": channel }))?,
+            Ok(_) => screen.remark(format!("A test went out by {}.", channel.name()))?,
+            Err(why) => {
+                code = ExitCode::Fault;
+                screen.warn(format!(
+                    "the test has failed by {why}. That way stays set up until --{} off",
+                    channel.name()
+                ));
+            }
+        }
+    }
+    Ok(code)
+}

@@ -1,0 +1,85 @@
+//! One run of the agent: the nightly profile, a ping, and housekeeping if the backup has gone well.
+
+use anyhow::Context as _;
+use potluck_engine::agent::{Journal, Kept, Outcome, Settings};
+use potluck_proto::notice::{Channel, Notice};
+
+use crate::ExitCode;
+use crate::agent::folder::AgentFolder;
+use crate::agent::selection::Selection;
+use crate::agent::unattended;
+use crate::cli::context::Context;
+use crate::cli::profile::{Ran, Run, run_steps};
+use crate::cli::{Hosted, exit_code, os, signalled};
+use crate::machine::scheduled;
+use crate::session::{Environment, Session, SessionError};
+use crate::tasks::housekeeping::Housekeeping;
+use crate::tasks::routine::Ending;
+
+pub(super) async fn work(context: &Context<'_>) -> anyhow::Result<()> {
+    let (vault, screen, clock) = (context.folder()?, context.screen, &context.environment.clock);
+    if Hosted::current().is_none() {
+        os::end_with_parent();
+    }
+    let turn = AgentFolder::beside(&vault).open(&format!("work-{}", vault.name()))?;
+    turn.try_lock().context("another run has not ended")?;
+    // The default deletes nothing.
+    let settings = Settings::read(&vault).inspect_err(|why| screen.warn(why)).ok().flatten().unwrap_or_default();
+    let (mut journal, begun_ms, profile) =
+        (Journal::read(&vault), clock(), std::path::absolute(vault.nightly_profile())?);
+    journal.begin(begun_ms);
+    journal.write(&vault)?;
+    // A profile that has vanished is a failure, not a choice.
+    let has_vanished = !profile.exists() && scheduled::had_nightly(&vault);
+    let (outcome, ran) = if !has_vanished && Selection::read(&vault).is_ok_and(|it| it.folders.is_empty()) {
+        (Outcome::Nothing, Ran::default())
+    } else {
+        match Box::pin(run_steps(Run::of_agent(profile), &context.options, screen)).await {
+            Ok(ran) => (Outcome::of(&ran.done), ran),
+            Err(error) => {
+                exit_code(Err(error), screen);
+                (Outcome::Failed, Ran::default())
+            }
+        }
+    };
+    if outcome.is_good() {
+        let has_failed = |ending: Ending| {
+            !ending.went_well()
+                && !matches!(ending.code, ExitCode::Unavailable | ExitCode::Busy | ExitCode::Interrupted)
+        };
+        journal.has_failed_step = ran.done.iter().any(|done| has_failed(done.ending));
+    }
+    journal.end(outcome, ran.done.iter().map(|done| done.ending.left_out).sum(), clock());
+    journal.write(&vault)?;
+    if !settings.notify.ping.is_empty() && matches!(outcome, Outcome::Done | Outcome::Partial | Outcome::Failed) {
+        let (cause, title, text) = Default::default();
+        let notice = Notice { cause, title, text, is_good: outcome.is_good() };
+        potluck_notify::send(&settings.notify, Channel::Ping, &notice).await.unwrap_or_else(|why| screen.warn(why));
+    }
+    let key = unattended(&vault)?;
+    let is_halted = ran.done.iter().any(|done| matches!(done.ending.code, ExitCode::Damaged | ExitCode::Interrupted));
+    if !outcome.is_good() || is_halted || key.needs_passphrase()? == Some(true) {
+        return Ok(());
+    }
+    let keep_house = async {
+        let session =
+            Session::open(&Environment { speed: ran.speed, ..context.environment.clone() }, key, None).await?;
+        let keep = settings.thin.then_some(settings.keep);
+        let said = Housekeeping { session: &session, made: &ran.made, begun_ms, keep, observer: screen }
+            .run(&mut journal.chores)
+            .await;
+        session.close().await;
+        Ok::<_, SessionError>(said)
+    };
+    let kept = tokio::select! {
+        biased;
+        kept = keep_house => kept,
+        () = signalled() => Ok(Vec::new()),
+    };
+    let said = kept.unwrap_or_else(|why| {
+        journal.chores.note(false, begun_ms);
+        vec![format!("Old backups were not looked after: {why}.")]
+    });
+    journal.detail(said);
+    Ok(journal.write(&vault)?)
+}

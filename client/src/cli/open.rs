@@ -1,0 +1,67 @@
+//! `potluck open`: starts the agent if need be, and shows its page.
+
+use std::process::{Command as Process, Stdio};
+
+use clap::Args;
+use serde_json::json;
+
+use super::context::Context;
+use super::failure::Usage;
+use super::options::Options;
+use super::os;
+use crate::ExitCode;
+use crate::agent::folder::{AgentFolder, Running};
+use crate::agent::unattended;
+use crate::machine::agent::OwnAgent;
+use crate::machine::job::program;
+use crate::session::VaultFolder;
+
+#[derive(Debug, Args)]
+pub(super) struct Open {
+    /// Only print the page's address. It works once, for five minutes
+    #[arg(long)]
+    print: bool,
+    #[command(flatten)]
+    pub(super) options: Options,
+}
+
+pub(super) fn open(context: &Context<'_>, args: &Open) -> anyhow::Result<ExitCode> {
+    let (screen, address) = (context.screen, page_address(context)?);
+    if screen.json {
+        screen.object(&json!({ "url": address }))?
+    } else {
+        screen.line(&address)?
+    }
+    if !args.print && !show(&address) {
+        screen.note("no browser was found. Open this address on this machine, or through an SSH tunnel to its port");
+    }
+    Ok(ExitCode::Success)
+}
+
+/// Starts the agent if need be, and makes an address that opens the page once.
+pub(super) fn page_address(context: &Context<'_>) -> anyhow::Result<String> {
+    let vault = context.folder()?;
+    refuse_passphrase(&vault)?;
+    let port = start(context)?.port;
+    Ok(format!("http://127.0.0.1:{port}/#code={}", AgentFolder::of(&context.home).new_code(&vault)?))
+}
+
+pub(super) fn refuse_passphrase(vault: &VaultFolder) -> anyhow::Result<()> {
+    let why = "the agent has no key to this vault, as it keeps no passphrase: 'potluck join --folder DIR' gives it one";
+    if unattended(vault)?.needs_passphrase()? == Some(true) { Err(Usage(why.into()).into()) } else { Ok(()) }
+}
+
+/// Shows an address in a browser, if there is a desktop.
+pub(super) fn show(address: &str) -> bool {
+    let has_desktop =
+        os::IS_MACOS || ["DISPLAY", "WAYLAND_DISPLAY"].iter().any(|name| std::env::var_os(name).is_some());
+    let mut opener = Process::new(if os::IS_MACOS { "open" } else { "xdg-open" });
+    has_desktop && opener.arg(address).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().is_ok()
+}
+
+pub(super) fn start(context: &Context<'_>) -> anyhow::Result<Running> {
+    let (running, why) = OwnAgent::of(&context.home)?.start(&program()?)?;
+    why.iter()
+        .for_each(|why| context.screen.warn(format!("the agent runs in the background, not as a service: {why}")));
+    Ok(running)
+}

@@ -1,0 +1,299 @@
+// The member's page in headless Chromium, with a real agent and three real nodes: node member.js PROGRAM
+// The tests tell one story, in order.
+import assert from "node:assert/strict";
+import { randomBytes } from "node:crypto";
+import { once } from "node:events";
+import fs from "node:fs";
+import { createServer, get } from "node:http";
+import { dirname, join } from "node:path";
+import { after, test } from "node:test";
+import { FOREIGN, browser, inspect, open, says } from "./browser.js";
+import * as media from "./media.js";
+import { eventually, folder, potluck, run, setUp, start } from "./nodes.js";
+
+const ALL = ["light", "dark", "light-phone", "dark-phone"];
+const SCRIPT = "<script>document.title = 'ran'</script>";
+const ODD = ["<img src=x onerror=alert(1)>.txt", 'a"b\r\nSet-Cookie: x=1.txt', "\u202egpj.exe", "W".repeat(200), "Gru\u0308ße.txt"];
+
+const at = (path) => join(folder, path);
+const read = (path) => fs.readFileSync(at(path));
+function write(path, bytes) {
+  fs.mkdirSync(dirname(at(path)), { recursive: true });
+  fs.writeFileSync(at(path), bytes);
+}
+
+const nodes = [];
+for (const name of ["desk", "attic", "shed"]) {
+  setUp(`.${name}`, name, name, nodes.length > 0 && ".desk");
+  nodes.push(await start(`.${name}`));
+}
+await eventually(() => assert.match(potluck("node", "status", "--data", ".desk"), /3 up of/));
+potluck("vault", "create", potluck("node", "invite", "--data", ".desk", "--vault"), "--no-passphrase", "--sheet", "sheet");
+await eventually(() => potluck("vault", "lock", "--words", "sheet"));
+const [{ vault }] = JSON.parse(potluck("node", "vaults", "--data", ".desk", "--json")).vaults;
+potluck("node", "vaults", "assign", vault, "desk", "--data", ".desk");
+const address = potluck("open", "--print");
+const page = await open(address);
+after(async () => (await browser.close(), potluck("agent", "stop")));
+
+const button = (name) => page.getByRole("button", { name });
+const label = (name) => page.getByLabel(name, { exact: true });
+const tab = (name) => page.getByRole("link", { name });
+const names = () => page.locator("#grid bdi").allInnerTexts();
+
+// Reaches an element by the keyboard alone, and presses a key there.
+async function press(target, key = "Enter") {
+  await target.waitFor();
+  for (let steps = 0; !(await target.evaluate((it) => it === document.activeElement)); steps++) {
+    assert(steps < 400, "the keyboard does not get there");
+    const isBefore = await target.evaluate((it) => it.compareDocumentPosition(document.activeElement) === 4);
+    await page.keyboard.press(isBefore ? "Shift+Tab" : "Tab");
+  }
+  await page.keyboard.press(key);
+}
+
+async function search(part, said = "found") {
+  await label("A part of the name").fill(part);
+  await page.keyboard.press("Enter");
+  await says(page, "find-said", said);
+}
+
+async function call(body, headers = {}) {
+  const authorization = `Bearer ${await page.evaluate(() => sessionStorage.secret)}`;
+  return fetch(new URL("/call", address), { method: "POST", headers: { authorization, ...headers }, body: JSON.stringify(body) });
+}
+
+test("an empty vault is no Yes", async () => {
+  await says(page, "last", "None yet");
+  await says(page, "answer", "No backup yet");
+  await inspect(page, "my-empty", "light");
+  await press(tab("Find files"));
+  await says(page, "find-said", "Nothing is backed up yet");
+  await inspect(page, "my-empty-find", "dark-phone");
+});
+
+const tuesdays = await media.photo(20);
+
+test("folders are ticked, and the settings are saved", async () => {
+  for (let seed = 1; seed <= 13; seed++) write(`Photos/IMG_${4100 + seed}.jpg`, await media.picture(seed));
+  write("Photos/IMG_4100.JPG", tuesdays);
+  const papers = {
+    "letter.pdf": await media.letter(), "song.wav": media.sound(), "film.webm": await media.film(), "notes.txt": "first",
+    "bomb.gif": media.bomb, "map.png": await media.picture(3, 300, "image/png"), "trap.html": SCRIPT, "trap.svg": SCRIPT,
+    "trap.pdf": SCRIPT, "Private/diary": "no", "draft.tmp": "no", ...Object.fromEntries(ODD.map((name) => [name, "odd"])),
+  };
+  for (const [name, bytes] of Object.entries(papers)) write(`Papers/${name}`, bytes);
+  for (let number = 0; number < 130; number++) write(`Papers/Many/${number}`, "");
+  fs.writeFileSync(Buffer.from(`${at("Papers")}/caf\xe9.txt`, "latin1"), "latin");
+  const daysAgo = (days) => new Date(Date.now() - days * 86_400_000).toISOString();
+  potluck("backup", "Photos", "Papers", "-e", "Private", "-e", "*.tmp", "--time", daysAgo(5));
+  fs.rmSync(at("Photos/IMG_4100.JPG"));
+  write("Papers/notes.txt", "the second");
+
+  const heard = [];
+  const server = createServer((request, response) => (heard.push(request.url), response.end())).listen(0, "127.0.0.1").unref();
+  await once(server, "listening");
+  await press(tab("Settings"));
+  for (const name of ["Photos", "Papers"]) await press(label(name), "Space");
+  await press(button("Folders in Papers"));
+  await press(label("Private"), "Space");
+  await says(page, "tree", /Papers4\.\d+ MiB/);
+  await page.getByLabel("Leave out these names").fill("*.tmp");
+  await page.getByLabel("Send at most").fill("quick");
+  await press(button(/^Save$/));
+  await says(page, "settings-said", /not worked.*quick/);
+  await page.getByLabel("Send at most").fill("1MB");
+  await page.getByLabel("Only in these hours").fill("0:00-23:59");
+  await press(page.locator("#every"), "End");
+  await press(page.getByLabel("Thin them out"), "Space");
+  await page.getByLabel("Weeks").fill("9");
+  await page.getByLabel("Mail server").fill("smtp://me:hidden@127.0.0.1");
+  await page.getByLabel("Webhook").fill(`http://127.0.0.1:${server.address().port}/hook`);
+  await press(page.getByLabel("On this desktop"), "Space");
+  await press(button("Save and send a test"));
+  await says(page, "settings-said", "Sent by webhook");
+  assert.deepEqual(heard, ["/hook"]);
+  assert.doesNotMatch(await page.getByLabel("Mail server").inputValue(), /hidden/);
+  assert.match(potluck("agent", "set"), /every 1h.*00:00-23:59.*keeps +a backup of 7 days, 9 weeks/s);
+  potluck("agent", "set", "--every", "1d");
+  await inspect(page, "my-settings", ...ALL);
+});
+
+test("a device is added and revoked with the words", async () => {
+  const numbered = [...read("sheet").toString().matchAll(/(\d+)\. ([a-z]+)/g)].sort((left, right) => left[1] - right[1]);
+  const typeWords = () => page.getByLabel("The 24 words").fill(numbered.map((found) => found[2]).join(" "));
+  await page.getByLabel("Name of a new device").fill("nas");
+  await press(button("Add a device"));
+  await says(page, "devices-said", "needs the 24 words");
+  await typeWords();
+  await press(button("Add a device"));
+  await says(page, "devices-said", "potluck vault join");
+  await typeWords();
+  await press(button("Revoke nas"));
+  await inspect(page, "my-question", "light-phone");
+  await press(page.locator("#agree"));
+  await says(page, "devices-said", "nas is revoked");
+  assert.match(potluck("device", "list"), /nas.*revoked/);
+});
+
+test("a backup shows its progress, and a pause holds", async () => {
+  write("Papers/large", randomBytes(4_000_000));
+  await press(tab("Overview"));
+  await press(button("Back up now"));
+  await says(page, "working", / of .*left/);
+  await inspect(page, "my-working", "light");
+  await says(page, "runs", "Backed up.");
+  await says(page, "last", "Just now");
+  await says(page, "answer", "Yes.");
+  await press(button("Pause"));
+  await says(page, "next", "Paused");
+  assert.match(potluck("agent", "log"), /is paused/);
+  await press(button("Resume"));
+  await says(page, "next", /^In /);
+  await inspect(page, "my-home", ...ALL);
+  assert.doesNotMatch(potluck("ls", "-R", "--snapshot", "latest"), /diary|draft/);
+});
+
+test("an earlier day's photo is put back in six clicks", async () => {
+  await tab("Find files").click();
+  // A mouse needs two clicks for this.
+  await page.locator("#day").selectOption({ index: 1 });
+  await button("Photos").click();
+  const shapes = () => page.locator("#grid img").evaluateAll((all) => all.map((it) => `${it.naturalWidth}x${it.naturalHeight}`));
+  await eventually(async () => assert.deepEqual(await shapes(), ["120x160", ...Array(13).fill("240x180")]));
+  await inspect(page, "my-photos", ...ALL);
+  await page.locator("#grid img").first().click();
+  await page.locator("#preview img").evaluate((it) => it.decode());
+  await inspect(page, "my-viewer", ...ALL);
+  await button("Put back, keep both").click();
+  await says(page, "put-text", "1 file put back");
+  assert.deepEqual(read("Photos/IMG_4100.JPG"), tuesdays);
+  await inspect(page, "my-put-back", "light");
+  await press(button("Done"));
+  const cached = fs.readdirSync(at("keys/default/previews")).map((slot) => read(`keys/default/previews/${slot}`));
+  assert(cached.length > 10 && cached.every((bytes) => !bytes.includes("JFIF")));
+});
+
+test("deleted files, a long folder, odd names and parts of names are found", async () => {
+  await press(page.getByLabel("Only deleted files"), "Space");
+  await says(page, "find-said", "1 found");
+  assert.deepEqual(await names(), ["IMG_4100.JPG"]);
+  await press(page.getByLabel("Only deleted files"), "Space");
+  await search("GRÜß");
+  assert.deepEqual(await names(), [ODD[4]]);
+  await search("no such name", "Nothing found");
+  await search("many");
+  await press(button("Many"));
+  await press(button("Show more"));
+  await eventually(async () => assert.equal((await names()).length, 130));
+  assert.equal(new Set(await names()).size, 130);
+  await press(button("Papers"));
+  await says(page, "grid", ODD[0]);
+  await inspect(page, "my-odd", "light", "dark-phone");
+  await eventually(async () => assert.equal(await page.locator("#grid img").count(), 1));
+});
+
+test("sound, film, PDF and text have previews", async () => {
+  for (const [name, tag, time] of [["song.wav", "audio", 590], ["film.webm", "video", 0.25]]) {
+    await press(button(name));
+    const seek = (player, time) => new Promise((resolve, reject) => {
+      [player.onseeked, player.currentTime] = [() => resolve(player.currentTime), time];
+      setTimeout(reject, 60_000);
+    });
+    assert.equal(await page.locator(tag).evaluate(seek, time), time);
+    await page.keyboard.press("Escape");
+  }
+  await press(button("letter.pdf"));
+  await eventually(() => page.frames().find((frame) => frame.url().startsWith("chrome-extension:"))
+    .locator("#pagelength", { hasText: "1" }).waitFor({ state: "attached" }));
+  await inspect(page, "my-pdf", "light");
+  await button("Close").click();
+  for (const [name, text] of [["caf", "latin"], ["trap.html", SCRIPT], ["trap.svg", SCRIPT]]) {
+    await press(button(name));
+    await says(page, "preview", text);
+    await page.keyboard.press("Escape");
+  }
+});
+
+test("an older version goes beside the file, into a folder, or in its place", async () => {
+  const older = async (how, ...then) => {
+    await press(button("notes.txt"));
+    await press(page.locator("#versions button").nth(1));
+    await says(page, "preview", "first");
+    await inspect(page, "my-versions", "light");
+    for (const name of [how, ...then]) await press(page.locator("dialog").getByRole("button", { name }));
+    await says(page, "put-text", "1 file put back");
+    await press(button("Done"));
+  };
+  await older("keep both");
+  const copy = fs.readdirSync(at("Papers")).find((name) => /^notes \([\d-]+\)\.txt$/.test(name));
+  assert.equal(`${read("Papers/notes.txt")}, ${read(`Papers/${copy}`)}`, "the second, first");
+  await older("Into a folder", "Put it here");
+  assert.equal(`${read("notes.txt")}`, "first");
+  await older("replace…", /^Replace$/);
+  assert.equal(`${read("Papers/notes.txt")}`, "first");
+});
+
+test("one file or several are downloaded, and what is left out is named", async () => {
+  const download = async () => (await Promise.all([page.waitForEvent("download"), press(button("Download"))]))[0].path();
+  await press(page.getByLabel('Choose a"b'), "Space");
+  assert.equal(fs.readFileSync(await download(), "utf8"), "odd");
+  for (const name of ["large", "Many"]) await press(label(`Choose ${name}`), "Space");
+  run("python3", "-m", "zipfile", "-e", await download(), "unpacked");
+  assert.deepEqual([read("unpacked/large"), fs.readdirSync(at("unpacked/Many")).length], [read("Papers/large"), 130]);
+  await press(button("Into a folder"));
+  await press(button("keys"));
+  await says(page, "chooser-path", "keys");
+  await inspect(page, "my-chooser", "dark-phone");
+  await press(button("Put it here"));
+  await says(page, "put-text", /3 left out.*Potluck's own folder/);
+  await inspect(page, "my-left-out", "dark");
+  await press(button("Done"));
+});
+
+test("strangers get nothing, no file runs, and no request sets a command", async () => {
+  assert.equal((await call({ call: "sources" }, { authorization: "" })).status, 401);
+  assert.equal((await call({ call: "sources" }, { origin: "http://127.0.0.1:1" })).status, 403);
+  assert.equal((await once(get(address, { headers: { host: FOREIGN } }), "response"))[0].resume().statusCode, 403);
+  assert.equal((await fetch(new URL("/file/00", address))).status, 401);
+  const other = await open(address);
+  await says(other, "locked", "This page is locked");
+  await inspect(other, "my-locked", "light-phone");
+  const traps = (await (await call({ call: "search", part: "trap", below: "", deleted: false })).text()).split("\n").slice(0, 3);
+  for (const trap of traps) {
+    const url = new URL(await (await call({ call: "ticket", items: [JSON.parse(trap)], download: false })).json(), address);
+    const { headers, status } = await fetch(url, { headers: { range: "bytes=-5" } });
+    assert.deepEqual([status, headers.get("x-content-type-options"), headers.get("content-length")], [206, "nosniff", "5"]);
+    assert.match(headers.get("content-security-policy"), /^sandbox; default-src 'none'/);
+    assert.match(headers.get("content-type"), /^(text\/plain|application\/pdf)$/);
+    assert.equal((await fetch(url, { headers: { range: "bytes=99-" } })).status, 416);
+  }
+  await other.close();
+  const { settings, selection } = await (await call({ call: "settings" })).json();
+  assert.equal((await call({ call: "save", settings, selection: { ...selection, before: "touch ran" } })).status, 422);
+  const sly = { ...selection, upload: "", patterns: ["x\"]\nstdin-command = \"touch ran\"\n#'''"] };
+  assert.equal((await call({ call: "save", settings: { ...settings, metrics: at("ran") }, selection: sly })).status, 200);
+  potluck("run", "keys/default/nightly.toml");
+  assert(!fs.existsSync(at("ran")));
+  assert.match(`${read("keys/default/agent.toml")}`, /metrics = "".*me:hidden@/s);
+});
+
+test("with machines down, putting back can be cancelled and the verdict says so", async () => {
+  write("Papers/late", randomBytes(2_000_000));
+  potluck("run", "keys/default/nightly.toml");
+  fs.rmSync(at("Papers/late"));
+  await page.reload();
+  await press(label("Choose late"), "Space");
+  nodes.forEach(({ child }) => child.kill("SIGSTOP"));
+  await press(button("keep both"));
+  await press(button("Cancel"));
+  await says(page, "put-text", "Cancelled");
+  await eventually(() => assert.deepEqual(fs.readdirSync(at("Papers")).filter((name) => /^late|^\./.test(name)), []));
+  nodes.forEach(({ child }, number) => child.kill(number === 0 ? "SIGCONT" : "SIGKILL"));
+  await press(tab("Overview"));
+  await says(page, "answer", /^(No|Careful).*attic/);
+  await inspect(page, "my-down", "light", "dark-phone");
+  assert.doesNotMatch(await page.innerText("body"), /block|zone|scrub|shard|stripe/i);
+  potluck("agent", "stop");
+  await says(page, "answer", "Potluck does not answer");
+});
