@@ -141,8 +141,9 @@ impl Survey<'_> {
                 let Some(live) = held.iter().find(|held| held.state == ShardState::Live) else { continue };
                 if core.overview.arrivals.needs_look(stripe).is_some_and(|needs_look| !is_covered(stripe, needs_look)) {
                     covered.remove(stripe);
-                } else {
-                    self.ledger.weigh(&at, stripe, live, core.is_on_its_way_out(stripe, &held), &mut margin);
+                } else if !core.sweeps.is_waiting(stripe, &held) {
+                    // What only a delay keeps is deleted. A recode leaves its weak copies so, for weeks.
+                    self.ledger.weigh(&at, stripe, live, core.endings.is_ending(&held), &mut margin);
                 }
             }
             let Some(last) = stripes.get(BATCH - 1) else { break };
