@@ -276,7 +276,7 @@ async fn carry_out(command: NodeCommand) -> anyhow::Result<u8> {
             let (node, text) = declare(&args, true).await?;
             say!(
                 "{} is {text}. It no longer gets shards or a vote. The other nodes rebuild its shards: leave \
-                 it running, if you can, until 'potluck cluster status' says that all is safe.",
+                 it running, if you trust it, until 'potluck cluster status' says that all is safe.",
                 node.short()
             );
             Ok(DONE)

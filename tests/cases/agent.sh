@@ -27,7 +27,7 @@ heard() { same "$(grep -cE -- "$2" heard)" "$1"; }
 logs() { [[ $(potluck agent log "${@:2}") =~ $1 ]]; }
 has() { same "$(potluck snapshots --json | grep -c '"complete":true')" "$1"; }
 last_run() { potluck agent log --json | grep -oP '"runs":\[\K[^]]*'; }
-has_run_since() { [ "$(last_run)" != "$1" ]; }
+has_run_since() { [ "$(last_run)" != "$1" ] && logs '"working":false' --json; }
 works() {
     local before
     before=$(last_run || true)

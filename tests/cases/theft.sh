@@ -287,7 +287,7 @@ case_a_thief_with_the_words_is_left_behind_by_a_move() {
     same "$(count snapshots)" 2
     potluck rm --vault new docs/a
     potluck vault move --to new --words sheet.txt --yes
-    silent potluck snapshots --json
+    silent potluck snapshots --json --vault default
     export POTLUCK_VAULT=new
     same "$(count snapshots)" 2
     potluck restore --tag first --target out
@@ -323,4 +323,20 @@ case_a_released_program_asks_for_an_upgrade_and_prunes_nothing() {
         ends 6 as other ./old backup f
         same "$(as other potluck dump latest "$here/f/a")" 1
     done
+}
+
+case_a_locked_founder_gets_a_yes_once_its_first_backup_is_spread() {
+    three --lock
+    as ann potluck run ann/keys/default/nightly.toml
+    eventually as bob potluck status
+}
+
+case_after_a_move_nothing_goes_into_the_old_vault() {
+    enters ann 4811 found
+    as ann potluck vault create "$(as ann potluck node invite --vault)" --name new --no-passphrase --sheet new.txt
+    as ann potluck vault move --to new --yes
+    as ann potluck agent work
+    as ann potluck join --yes --lock --words new.txt
+    same "$(as ann count snapshots --vault new) $(as ann count snapshots --vault default)" '3 0'
+    ends 3 as ann potluck agent now --vault default
 }

@@ -43,7 +43,7 @@ impl Report {
         let Some(settings) = Settings::read(vault)?.filter(|it| it.enabled) else { return Ok(None) };
         let (folder, journal) = (AgentFolder::beside(vault), Journal::read(vault));
         Ok(Some(Self {
-            next_ms: Next::at(now_ms, &TimeZone::system(), &settings, &journal, Circumstances::default()).due_ms,
+            next_ms: Next::at(now_ms, &TimeZone::system(), &settings, &journal, Circumstances::default()).start_ms,
             activity: folder.running().map(|_| folder.read(&Activity::file(vault)).unwrap_or_default()),
             paused_until_ms: Some(folder.paused_until_ms()).filter(|ms| *ms > now_ms),
             told: Told::read(vault),

@@ -40,6 +40,20 @@ fn text(vault: &VaultFolder) -> anyhow::Result<String> {
     }
 }
 
+/// A profile that backs up into this vault.
+fn pointed_at(mut text: String, vault: &VaultFolder) -> anyhow::Result<String> {
+    let device = super::unattended(vault)?;
+    let home = std::path::absolute(device.path())?.with_file_name("");
+    text = set(&text, None, "home", &Value::from(&*home.to_string_lossy()).to_string())?;
+    text = set(&text, None, "vault", &Value::from(device.name()).to_string())?;
+    Ok(text)
+}
+
+/// Gives the `new` vault the whole profile of the `old` one.
+pub(crate) fn copy(old: &VaultFolder, new: &VaultFolder) -> anyhow::Result<()> {
+    Ok(durable::replace(&new.nightly_profile(), pointed_at(text(old)?, new)?.as_bytes())?)
+}
+
 fn strings(table: &Table, key: &str) -> Vec<String> {
     let value = table.get(key).or(table.get(&key.replace('-', "_")));
     let all = value.into_iter().flat_map(|value| value.as_array().map_or(std::slice::from_ref(value), |all| all));
@@ -82,10 +96,7 @@ impl Selection {
             self.skipped.extend((self.folders.iter().any(is_new) && !self.skipped.contains(&shown)).then_some(shown));
         }
         if old.folders.is_empty() {
-            let device = super::unattended(vault)?;
-            let home = std::path::absolute(device.path())?.with_file_name("");
-            text = set(&text, None, "home", &Value::from(&*home.to_string_lossy()).to_string())?;
-            text = set(&text, None, "vault", &Value::from(device.name()).to_string())?;
+            text = pointed_at(text, vault)?;
         }
         for (key, new, old) in [
             ("paths", self.folders, old.folders),
@@ -98,7 +109,7 @@ impl Selection {
         }
         for (key, speed) in [("limit-upload", self.upload.trim()), ("limit-download", self.download.trim())] {
             ensure!(
-                speed.is_empty() || ByteSize::speed(speed)?.0 >= SPEED_MIN,
+                speed.is_empty() || ByteSize::speed(speed).context("a speed cannot be read")?.0 >= SPEED_MIN,
                 "a speed must be at least {}",
                 ByteSize(SPEED_MIN)
             );

@@ -47,6 +47,7 @@ enum AgentCommand {
     /// Have it back up now, whatever it waits for
     Now(Options),
     /// Show what it does, and its last runs
+    #[command(alias = "status")]
     Log(Options),
     /// Show or change when it works and what it keeps
     Set(set::Set),
@@ -165,9 +166,10 @@ pub(super) fn pause(context: &Context<'_>, time: Duration) -> anyhow::Result<Exi
     match until_ms {
         _ if screen.json => screen.object(&json!({ "paused_until_ms": (until_ms > 0).then_some(until_ms) }))?,
         0 => screen.remark("Backups and repairs go on.")?,
-        ms => {
-            screen.remark(format!("Backups and repairs wait until {}, or until 'potluck resume'.", human::date(ms)))?
-        }
+        ms => screen.remark(format!(
+            "Backups wait until {}, or until 'potluck resume'. So do repairs, for up to a day.",
+            human::date(ms)
+        ))?,
     }
     Ok(ExitCode::Success)
 }

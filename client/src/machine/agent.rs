@@ -12,6 +12,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use super::error::{MachineError, step};
 use super::job::{self, for_systemd, user_folder};
 use crate::agent::folder::{AgentFolder, LOG, Running};
+use crate::agent::selection;
 use crate::session::{Home, VaultFolder};
 
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -42,6 +43,18 @@ pub(crate) fn entrust(vault: &VaultFolder, settings: &Settings, now_ms: u64) -> 
     let mut told = Told::read(vault);
     told.aim(settings.notify.clone());
     told.write(vault).map_err(step(FAILED))
+}
+
+/// Lets the agent back up into the `new` vault in place of the `old` one.
+pub(crate) fn hand_over(old: &VaultFolder, new: &VaultFolder, now_ms: u64) -> Result<(), MachineError> {
+    const FAILED: &str = "the agent still backs up into the old vault";
+    let Some(mut settings) = Settings::read(old).map_err(step(FAILED))?.filter(|it| it.enabled) else { return Ok(()) };
+    if !new.nightly_profile().exists() {
+        selection::copy(old, new).map_err(step(FAILED))?;
+        entrust(new, &settings, now_ms)?;
+    }
+    settings.enabled = false;
+    settings.write(old).map_err(step(FAILED))
 }
 
 /// Fails while a timer of an earlier version makes a vault's nightly backup.

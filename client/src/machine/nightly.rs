@@ -160,6 +160,9 @@ impl Nightly {
     /// Sets the nightly device up, with the `owner`'s leave.
     pub(super) async fn add_device(&self, host: Host<'_>, owner: &Session) -> Result<(), MachineError> {
         self.point_at(&self.device)?;
+        if self.has_own_key() {
+            Record::end(&self.vault, &self.profile).map_err(step("the nightly backup is not set up yet"))?;
+        }
         let added = Box::pin(async {
             // These are the keys of a revoked device, or of one that an interrupted run has left.
             let _ = fs::remove_dir_all(self.device.path());

@@ -70,6 +70,7 @@ pub(super) async fn lock(folder: &Path) -> anyhow::Result<u8> {
 pub(super) fn restore(folder: &Path) -> anyhow::Result<u8> {
     let cert = identity::restore_cluster_key(folder, &read()?)?;
     say!("Node {} has the key of cluster {}: it can invite.", cert.node().short(), cert.cluster().short());
+    say!("Whoever takes this machine has that key too, until you start the node and run 'potluck node lock-key'.");
     Ok(DONE)
 }
 

@@ -34,7 +34,8 @@ struct Authority<'a>(Option<&'a SecretKey>);
 
 impl<'a> Authority<'a> {
     fn key(self) -> Result<&'a SecretKey, wire::Error> {
-        let message = "only the node that founded the cluster has its key: run this there";
+        let message = "only the node that founded the cluster has its key: run this there. If that is gone, \
+                       'potluck node restore-key' gives this node the key";
         self.0.ok_or_else(|| wire::Error::new(Code::Forbidden, message))
     }
 }

@@ -55,6 +55,8 @@ impl Hold {
 pub struct Next {
     /// When the next run is due, in milliseconds since 1970. That may be past.
     pub due_ms: u64,
+    /// The first time from then on that lies within its hours.
+    pub start_ms: u64,
     /// What would keep it from working now.
     pub hold: Option<Hold>,
 }
@@ -63,12 +65,15 @@ impl Next {
     /// The plan at this time.
     #[must_use]
     pub fn at(now_ms: u64, zone: &TimeZone, settings: &Settings, journal: &Journal, how: Circumstances) -> Self {
-        let minute = of_day(now_ms, zone) / MINUTE_MS;
+        let is_in_hours = |ms| {
+            let minute = of_day(ms, zone) / MINUTE_MS;
+            settings.hours.contain(((minute / 60) as u8, (minute % 60) as u8))
+        };
         let holds = [
             (now_ms < how.paused_until_ms, Hold::Paused),
             (how.is_metered && !settings.metered, Hold::Metered),
             (how.is_battery_low, Hold::Battery),
-            (!settings.hours.contain(((minute / 60) as u8, (minute % 60) as u8)), Hold::Hours),
+            (!is_in_hours(now_ms), Hold::Hours),
         ];
         let hold = holds.into_iter().find_map(|(holds, why)| holds.then_some(why));
         let (last_ms, outcome) =
@@ -87,7 +92,8 @@ impl Next {
             Outcome::Unreached => retry(UNREACHED_RETRY_MS),
             Outcome::Failed | Outcome::Unfinished => retry(FAILED_RETRY_MS).min(slot_after(last_ms, zone, settings)),
         };
-        Self { due_ms, hold }
+        let mut times = (0..DAY_MS).step_by(MINUTE_MS as usize).map(|later| due_ms + later);
+        Self { due_ms, hold, start_ms: times.find(|ms| is_in_hours(*ms)).unwrap_or(due_ms) }
     }
 }
 

@@ -35,6 +35,8 @@ fn manners_hold_the_work() {
         [21, 22, 5, 6].map(|hour| hold("hours = '22:00-06:00'", hour, calm).is_some()),
         [true, false, false, true]
     );
+    let journal = Journal { since_ms: START_MS, ..Journal::default() };
+    assert_eq!(next(START_MS, "hours = '9:00-17:00'", &journal, calm).start_ms, START_MS + 9 * HOUR_MS);
     let metered = Circumstances { is_metered: true, ..calm };
     assert_eq!([hold("", 0, metered), hold("metered = true", 0, metered)], [Some(Hold::Metered), None]);
     assert_eq!(hold("", 0, Circumstances { is_battery_low: true, ..calm }), Some(Hold::Battery));
@@ -61,7 +63,7 @@ fn in_a_year_every_stop_is_told_in_time_and_nothing_else() {
             for time in awake.step_by(STEP_MS as usize) {
                 let now = START_MS + day * DAY_MS + time;
                 let how = Circumstances { is_metered: trouble == Some(Outcome::PutOff), ..Circumstances::default() };
-                let Next { due_ms, hold } = Next::at(now, &zone, &settings, &journal, how);
+                let Next { due_ms, hold, .. } = Next::at(now, &zone, &settings, &journal, how);
                 if due_ms <= now && hold.is_none() {
                     let usual = if time < friends_wake * HOUR_MS { Outcome::Unreached } else { Outcome::Done };
                     let outcome = trouble.unwrap_or(usual);

@@ -109,6 +109,15 @@ fn has_part(name: &[u8], part: &str) -> bool {
     }
 }
 
+async fn is_in_any(sources: &[&Source], key: &[u8]) -> bool {
+    for source in sources {
+        if matches!(source.reader.get(key).await, Ok(Some(_))) {
+            return true;
+        }
+    }
+    false
+}
+
 /// Hands each matching path to `found` once, until that breaks off. Returns the parts that could not be read.
 pub async fn search(
     sources: &[Source],
@@ -127,7 +136,9 @@ pub async fn search(
     let fits = |key: &Bytes| key.starts_with(&query.below) && *key != query.below && has_part(path::name(key), &part);
     let mut is_enough =
         |hit: Hit<'_>| seen.insert((hit.source.host().map(String::from), hit.key.to_vec())) && found(hit).is_break();
-    for row in rows {
+    for (at, row) in rows.iter().enumerate() {
+        // The machine may have backed up other folders since.
+        let newest = Vec::from_iter(rows[..=at].iter().map(|row| row[0]).filter(|it| it.host() == row[0].host()));
         let mut scan = row[0].reader.scan(query.below.clone());
         while !query.deleted
             && let Some((key, entry)) = unlisted.entry(&mut scan).await?
@@ -142,7 +153,7 @@ pub async fn search(
             while let Some(difference) = unlisted.difference(&mut differences).await? {
                 if let (key, None, Some(entry)) = (difference.key, difference.left, difference.right)
                     && fits(&key)
-                    && !matches!(row[0].reader.get(&key).await, Ok(Some(_)))
+                    && !is_in_any(&newest, &key).await
                     && is_enough(Hit { source: pair[1], key, entry, is_deleted: true })
                 {
                     return Ok(unlisted);

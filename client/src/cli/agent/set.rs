@@ -8,6 +8,7 @@ use clap::builder::BoolishValueParser;
 use potluck_engine::agent::{Hours, Settings};
 use potluck_notify::TargetFlags;
 use potluck_proto::human::Span;
+use potluck_proto::notice::Channel;
 use serde_json::json;
 
 use crate::cli::context::Context;
@@ -153,7 +154,10 @@ pub(crate) async fn notify(context: &Context<'_>, args: Notify) -> anyhow::Resul
             Ok(_) if screen.json => screen.object(&json!({ "sent": channel }))?,
             Ok(_) => screen.remark(format!("A test went out by {}.", channel.name()))?,
             Err(why) => {
-                code = ExitCode::Fault;
+                // The desktop is on by default, also where there is none.
+                if *channel != Channel::Desktop || args.desktop.is_some() || channels.len() == 1 {
+                    code = ExitCode::Fault;
+                }
                 screen.warn(format!(
                     "the test has failed by {why}. That way stays set up until --{} off",
                     channel.name()

@@ -4,7 +4,6 @@ use anyhow::Context as _;
 use potluck_engine::agent::{Journal, Kept, Outcome, Settings};
 use potluck_proto::notice::{Channel, Notice};
 
-use crate::ExitCode;
 use crate::agent::folder::AgentFolder;
 use crate::agent::selection::Selection;
 use crate::agent::unattended;
@@ -15,6 +14,7 @@ use crate::machine::scheduled;
 use crate::session::{Environment, Session, SessionError};
 use crate::tasks::housekeeping::Housekeeping;
 use crate::tasks::routine::Ending;
+use crate::{ExitCode, human};
 
 pub(super) async fn work(context: &Context<'_>) -> anyhow::Result<()> {
     let (vault, screen, clock) = (context.folder()?, context.screen, &context.environment.clock);
@@ -50,6 +50,11 @@ pub(super) async fn work(context: &Context<'_>) -> anyhow::Result<()> {
         journal.has_failed_step = ran.done.iter().any(|done| has_failed(done.ending));
     }
     journal.end(outcome, ran.done.iter().map(|done| done.ending.left_out).sum(), clock());
+    let command = format!("potluck run {} --disk-gone FOLDER", human::path(&vault.nightly_profile()));
+    journal.detail(
+        (outcome == Outcome::Partial)
+            .then(|| format!("If it is empty or gone on purpose, untick it on your page, or run: {command}")),
+    );
     journal.write(&vault)?;
     if !settings.notify.ping.is_empty() && matches!(outcome, Outcome::Done | Outcome::Partial | Outcome::Failed) {
         let (cause, title, text) = Default::default();

@@ -46,7 +46,8 @@ impl Listener for Context<'_> {
                 let _ = screen.remark(format!("This machine takes the place of {former}, which counts as lost until it runs again."));
             }
             Notice::CameBack(Err(why)) => screen.warn(format!(
-                "the vault's former machine may still count ({why}): the founder ends that with 'potluck node lost NAME'"
+                "the vault's former machine may still count ({why}): the founder ends that with 'potluck node lost NAME', \
+                 and 'potluck node vaults assign VAULT MACHINE' lets this one count for your share"
             )),
             Notice::NoModes { folder, has_keys } => screen.warn(format!(
                 "{} is on a file system without owners, such as exFAT. {}exFAT also has no journal, so a power cut or a \

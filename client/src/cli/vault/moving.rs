@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use clap::Args;
+use potluck_proto::durable;
 use serde_json::json;
 
 use super::delete::delete_all;
@@ -12,6 +13,8 @@ use crate::cli::mount::staged;
 use crate::cli::options::Options;
 use crate::cli::terminal::meter::Meter;
 use crate::cli::terminal::prompt::agree;
+use crate::machine::agent;
+use crate::session::home::MOVED;
 use crate::session::{OUTAGE, Progress, State};
 use crate::tasks::TaskError;
 use crate::tasks::moving::Move;
@@ -68,7 +71,8 @@ pub(super) async fn run(context: &Context<'_>, args: MoveVault) -> anyhow::Resul
     }
     screen.remark(format!(
         "Vault {name} has {} and {}, and every byte was compared.\nNext: 'potluck join --vault {name} --lock' backs up \
-         into it. Other devices need new tokens.",
+         into it, and asks for the new words; a machine without a node also needs a token. Other devices need new \
+         tokens, and a node that watches the vault has to watch the new one.",
         human::count(copied.snapshots, "snapshot"),
         human::count(copied.files, "present file")
     ))?;
@@ -89,5 +93,12 @@ pub(super) async fn run(context: &Context<'_>, args: MoveVault) -> anyhow::Resul
             NotCertain("the old vault stays, as a device has changed it meanwhile: run this again".into()).into()
         );
     }
-    delete_all(context, from, true).await
+    let (old, new) = (from.folder().clone(), context.home.only_or_default(Some(name))?);
+    agent::hand_over(&old, &new, from.now_ms())?;
+    let code = delete_all(context, from, true).await?;
+    if code == ExitCode::Success {
+        durable::replace(&old.path().join(MOVED), b"")?;
+        screen.remark(format!("From now on, commands and the agent use vault {} only if you name it.", old.name()))?;
+    }
+    Ok(code)
 }

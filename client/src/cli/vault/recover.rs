@@ -72,9 +72,9 @@ pub(super) async fn recover(context: &Context<'_>, args: Recover) -> anyhow::Res
         let found = paper.recover(context, folder, protection(&passphrase)).await;
         if matches!(found, Err(SessionError::Join(JoinError::Unreachable { .. }))) {
             context.screen.warn(
-            "--at needs a member whose port is open, usually the founder, or a machine in this house. On a friend's \
+                "--at needs a member whose port is open, or a machine in this house. On a friend's \
                  machine, 'potluck cluster status' lists them as 'open'",
-        );
+            );
         }
         let (session, recovered) = found?;
         staged::warn_of_stranded(context, &session).await;
@@ -83,7 +83,7 @@ pub(super) async fn recover(context: &Context<'_>, args: Recover) -> anyhow::Res
     let is_stolen = args.stolen || (asks && prompt::yes("Was the old machine stolen, or infected?", false)?);
     if is_stolen || session.guard().was_locked {
         match waiting(screen, "nodes to list this machine", session.lock(protection(&passphrase))).await {
-            Ok(()) => screen.remark("This machine is locked: the words stay on your paper.")?,
+            Ok(()) => screen.remark("This machine is locked: it does not keep the words.")?,
             // Without a quorum, the nodes that are up can still take the revocations.
             Err(SessionError::NoQuorum(_)) if is_stolen && session.guard().was_locked => {
                 screen.warn("this machine has the words until this command succeeds")
@@ -98,7 +98,7 @@ pub(super) async fn recover(context: &Context<'_>, args: Recover) -> anyhow::Res
         _ => context.state(&session, false).await?,
     };
     show_found(context, &session, &state).await?;
-    if cfg!(feature = "embedded") {
+    if cfg!(feature = "embedded") && !out.as_ref().is_some_and(|out| out.secret_exposed) {
         screen.remark(
             "Restore first. For a node and a nightly backup here, then get a new token and run 'potluck join TOKEN'.",
         )?;
@@ -159,7 +159,7 @@ fn tell(context: &Context<'_>, session: &Session, out: &LockedOut) -> anyhow::Re
     let (label, id) = out.node.clone().unwrap_or_else(|| ("a node".into(), "NAME".into()));
     screen.remark(format!(
         "If {} ran on that machine, the founder now runs 'potluck node evict {id}'. If it was the founder's own, another \
-         member first runs 'potluck node restore-key'.",
+         member first stops their node and runs 'potluck node restore-key'.",
         human::name(label.as_bytes())
     ))?;
     let advice = format!(

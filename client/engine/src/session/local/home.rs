@@ -35,6 +35,9 @@ pub const HOME_VARIABLE: &str = "POTLUCK_HOME";
 /// The vault to use when there are several and none is named.
 pub const DEFAULT_VAULT: &str = "default";
 
+/// An empty file in the folder of a vault that was moved into another. That vault is chosen only by its name.
+pub const MOVED: &str = "moved";
+
 /// Longest name of a vault, in bytes.
 pub const NAME_LIMIT: usize = 64;
 
@@ -202,7 +205,11 @@ impl Home {
 
     /// The folder of the named vault, which must be set up. Without a name, picks the only vault or [`DEFAULT_VAULT`].
     pub fn only_or_default(&self, name: Option<&str>) -> Result<VaultFolder, HomeError> {
-        let there = self.vaults()?;
+        let mut there = self.vaults()?;
+        let is_current = |name: &String| !self.0.join(name).join(MOVED).exists();
+        if name.is_none() && there.iter().any(is_current) {
+            there.retain(is_current);
+        }
         match (name, &there[..]) {
             (_, []) => Err(HomeError::NoVault(self.0.clone())),
             (Some(name), _) if there.iter().any(|have| have == name) => self.vault(name),

@@ -39,6 +39,7 @@ async function show({ settings, selection, why, may_thin: mayThin }) {
     const lines = patterns.value.split("\n").filter((line) => line.trim());
     const changed = selection && { ...selection, patterns: lines, upload: upload.value, download: download.value };
     await show(await call("save", { settings, selection: changed }));
+    isChanged = false;
     return ["Saved.", ...(submitter?.id === "test" ? await call("test-notices", {}) : [])].join("\n");
   }, "Saving…");
   if (!selection) return;
@@ -63,8 +64,14 @@ function showDevices({ devices, may_change: mayChange, needs_words: needsWords }
   fill("devices", ...lines, make("li", {}, "Any machine with the words of your recovery sheet."));
 }
 
+let isChanged = false;
+part("form").oninput = () => {
+  isChanged = true;
+  attempt("settings-said", async () => "Not saved yet.", "Not saved yet.");
+};
+
 export function showSettings() {
-  attempt("settings-said", async () => show(await call("settings", {})));
+  if (!isChanged) attempt("settings-said", async () => show(await call("settings", {})));
   attempt("devices-said", async () => showDevices(await call("devices", {})), "Asking the machines…");
 }
 
