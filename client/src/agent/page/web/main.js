@@ -24,8 +24,12 @@ async function route() {
 }
 
 addEventListener("hashchange", route);
-// Nothing of the files stays in a locked page.
-addEventListener("locked", () => location.reload());
+// Nothing of the files stays in a locked page. It is not loaded again, as another program may have the port by now.
+addEventListener("locked", () => {
+  for (const id of ["grid", "trail", "day", "runs", "tree", "put-text"]) part(id).replaceChildren();
+  part("putting").hidden = true;
+  route();
+});
 await route();
 if (!isLocked()) watchPutting(false);
 for (;;) {
