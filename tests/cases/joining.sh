@@ -585,8 +585,10 @@ case_the_node_becomes_a_service_and_so_does_the_agent() {
     silent find $units -name 'potluck-nightly*'
     same "$(grep -c '^systemctl restart' calls)" 1
     # An older program must not take the place of a newer one.
-    rm /usr/local/bin/potluck
-    printf '#!/bin/sh\necho potluck 10.0.0\n' | install /dev/stdin /usr/local/bin/potluck
+    # The agent becomes the newer one, so that has to work.
+    printf '#!/bin/sh\n[ "$1" = --version ] || exec %s "$@"\necho potluck 10.0.0\n' "$(command -v potluck)" |
+        install /dev/stdin /usr/local/bin/newer
+    mv /usr/local/bin/{newer,potluck}
     ends 0 as ann potluck join --yes --no-backup
     says 'is newer'
     grep -q 10.0.0 /usr/local/bin/potluck
