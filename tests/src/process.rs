@@ -310,7 +310,7 @@ impl Processes {
             let statuses = cluster.statuses()?;
             let sum =
                 |state: &str| statuses.iter().filter_map(|(_, node)| node["stripes"][state].as_u64()).sum::<u64>();
-            let states = ["degraded", "at_risk", "unreadable", "unconfirmed", "malformed", "unknown"];
+            let states = ["waiting", "degraded", "at_risk", "unreadable", "unconfirmed", "malformed", "unknown"];
             let wrong: u64 = states.iter().map(|state| sum(state)).sum();
             whole = sum("whole");
             let elapsed = Instant::now().saturating_duration_since(since).as_millis() as u64;
@@ -319,10 +319,11 @@ impl Processes {
             };
             let surveyed = statuses.iter().all(|(_, node)| fresh(node) && node["members_up"] == everyone);
             ensure!(wrong == 0 && surveyed, "{wrong} stripes are not whole; {whole} are; all surveyed: {surveyed}");
-            let excluded = || statuses.iter().map(|(number, node)| format!("{number}: {}", node["excluded"]));
+            let excluded =
+                || statuses.iter().map(|(number, node)| format!("{number}: {} {}", node["stripes"], node["excluded"]));
             ensure!(
                 stripes.is_none_or(|stripes| stripes == whole),
-                "{whole} stripes are counted, not {stripes:?}; these exclude others: {:?}",
+                "{whole} stripes are counted, not {stripes:?}; each node's count, and whom it excludes: {:?}",
                 excluded().collect::<Vec<_>>()
             );
             Ok(true)
