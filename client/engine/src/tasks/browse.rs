@@ -17,6 +17,7 @@ use crate::archive::{Unlisted, readable_snapshots};
 use crate::session::{ListedSnapshot, Reader, Session, SessionError};
 use crate::vault::entry::{Entry, Kind};
 use crate::vault::path;
+use crate::vault::tree::Sieve;
 
 /// The id of the present files.
 pub const PRESENT: &str = "present";
@@ -133,31 +134,29 @@ pub async fn search(
     rows.iter_mut().for_each(|row| row.sort_by_key(|source| source.snapshot.is_some()));
     rows.sort_by_key(|row| std::cmp::Reverse(row[0].time_ms));
     let (part, mut seen, mut unlisted) = (folded(query.part.trim().as_bytes()), HashSet::new(), Unlisted::default());
-    let fits = |key: &Bytes| key.starts_with(&query.below) && *key != query.below && has_part(path::name(key), &part);
+    let fits = |key: &[u8]| key != query.below && has_part(path::name(key), &part);
     let mut is_enough =
         |hit: Hit<'_>| seen.insert((hit.source.host().map(String::from), hit.key.to_vec())) && found(hit).is_break();
     for (at, row) in rows.iter().enumerate() {
         // The machine may have backed up other folders since.
         let newest = Vec::from_iter(rows[..=at].iter().map(|row| row[0]).filter(|it| it.host() == row[0].host()));
-        let mut scan = row[0].reader.scan(query.below.clone());
-        while !query.deleted
-            && let Some((key, entry)) = unlisted.entry(&mut scan).await?
-        {
-            if fits(&key) && is_enough(Hit { source: row[0], key, entry, is_deleted: false }) {
-                return Ok(unlisted);
-            }
-            tokio::task::consume_budget().await;
-        }
-        for pair in row.windows(2) {
-            let mut differences = pair[0].reader.differences(&pair[1].reader);
-            while let Some(difference) = unlisted.difference(&mut differences).await? {
-                if let (key, None, Some(entry)) = (difference.key, difference.left, difference.right)
-                    && fits(&key)
-                    && !is_in_any(&newest, &key).await
-                    && is_enough(Hit { source: pair[1], key, entry, is_deleted: true })
-                {
-                    return Ok(unlisted);
+        let mut sieve = Sieve::new(query.below.clone());
+        for (age, source) in row.iter().enumerate() {
+            let (reader, is_deleted) = (&source.reader, age > 0);
+            sieve.begin(&reader.root, is_deleted || !query.deleted);
+            while let Some(some) = sieve.next(reader, reader.keys(), &fits).await {
+                for sifted in some {
+                    match sifted {
+                        Err((part, why)) => unlisted.add(Some(part), why.into())?,
+                        Ok((key, _)) if is_deleted && is_in_any(&newest, &key).await => {}
+                        Ok((key, entry)) => {
+                            if is_enough(Hit { source, key, entry, is_deleted }) {
+                                return Ok(unlisted);
+                            }
+                        }
+                    }
                 }
+                tokio::task::consume_budget().await;
             }
         }
     }

@@ -13,6 +13,7 @@ mod outline;
 mod relocate;
 mod scan;
 mod seek;
+mod sieve;
 
 pub use self::apply::{Change, apply};
 pub use self::cache::NodeCache;
@@ -22,6 +23,7 @@ pub use self::node::{HEIGHT_LIMIT, NODE_VERSION, Subtree};
 pub use self::relocate::{Relocated, relocate};
 pub use self::scan::{Listed, Listing, Part, Scan, Skipped, Walk};
 pub use self::seek::{Absent, Detail, Loaded};
+pub(crate) use self::sieve::Sieve;
 
 use bytes::Bytes;
 

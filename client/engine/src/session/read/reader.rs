@@ -21,7 +21,7 @@ use crate::vault::{NodeStore, StoredObject, VaultError, path};
 #[derive(Clone)]
 pub struct Reader {
     pub(super) shared: Arc<Shared>,
-    root: Root,
+    pub(crate) root: Root,
     overlay: Arc<HashMap<Digest, Bytes>>,
 }
 
@@ -47,7 +47,7 @@ impl NodeStore for Reader {
 }
 
 impl Reader {
-    pub(in crate::session) fn keys(&self) -> &VaultKeys {
+    pub(crate) fn keys(&self) -> &VaultKeys {
         &self.shared.keys
     }
 

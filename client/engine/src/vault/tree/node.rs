@@ -95,8 +95,26 @@ impl Items {
 impl Node {
     /// Loads a subtree's node and verifies its height and id.
     pub(super) async fn load<S: NodeStore>(store: &S, keys: &VaultKeys, subtree: &Subtree) -> Result<Self, VaultError> {
-        let bytes = store.load(&subtree.pointer).await?;
-        let node = Self::decode(&bytes, subtree.pointer.stripe).map_err(unreadable("a tree node"))?;
+        Self::verified(&store.load(&subtree.pointer).await?, keys, subtree)
+    }
+
+    /// Whether an encoded leaf has a key that `fits`.
+    pub(super) fn leaf_has(bytes: &[u8], fits: impl Fn(&[u8]) -> bool) -> Result<bool, DecodeError> {
+        let (mut decoder, mut key) = (Decoder::new(bytes), Vec::new());
+        decoder.version("tree node", NODE_VERSION)?;
+        decoder.u8("height")?;
+        for _ in 0..decoder.count("items", bytes.len())? {
+            key = read_key(&mut decoder, &key)?;
+            if fits(&key) {
+                return Ok(true);
+            }
+            decoder.bytes("entry", ENTRY_LIMIT)?;
+        }
+        Ok(false)
+    }
+
+    pub(super) fn verified(bytes: &[u8], keys: &VaultKeys, subtree: &Subtree) -> Result<Self, VaultError> {
+        let node = Self::decode(bytes, subtree.pointer.stripe).map_err(unreadable("a tree node"))?;
         if node.height != subtree.height || node.id(keys) != subtree.id {
             return Err(VaultError::WrongId("a tree node"));
         }
