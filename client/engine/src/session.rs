@@ -62,6 +62,7 @@ pub use self::upkeep::recoding::Weak;
 pub use self::upkeep::repack::Moved;
 pub use self::upkeep::undoing::{Undo, Undone};
 pub use self::write::group::{Group, GroupError};
+pub use self::write::objects;
 pub use self::write::outcome::{Committed, Meta, Stored};
 pub use self::write::quota::{Quota, room_on_nodes};
 pub use self::write::snapshots::{Draft, ListedSnapshot, Unlisted, latest};

@@ -141,6 +141,7 @@ pub struct FileStream {
     ahead: VecDeque<Ahead>,
     /// Bytes of plaintext in `ahead` and `ready`.
     window: usize,
+    window_limit: usize,
     ready: VecDeque<Bytes>,
 }
 
@@ -157,8 +158,15 @@ impl FileStream {
             reach: 0,
             ahead: VecDeque::new(),
             window: 0,
+            window_limit: WINDOW,
             ready: VecDeque::new(),
         }
+    }
+
+    /// Reads ahead only about so many bytes.
+    #[must_use]
+    pub fn within(self, bytes: usize) -> Self {
+        Self { window_limit: bytes.max(1), ..self }
     }
 
     /// Appends a file, even if the stream has already ended.
@@ -196,7 +204,7 @@ impl FileStream {
             }
         }
         loop {
-            while self.window < WINDOW && !self.ended {
+            while self.window < self.window_limit && !self.ended {
                 self.fetch_next().await?;
             }
             if let Some(bytes) = self.take_ready() {
@@ -297,6 +305,7 @@ impl FileStream {
                 && pointer.stripe == group.stripe
                 && u64::from(pointer.offset) == group.end
                 && group.end + u64::from(pointer.len) - group.start <= reach
+                && group.plain < self.window_limit
             {
                 group.end += u64::from(pointer.len);
                 group.plain += to - from;

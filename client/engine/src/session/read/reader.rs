@@ -144,6 +144,11 @@ pub struct Scan<'r> {
 }
 
 impl Scan<'_> {
+    /// Skips everything before `key`.
+    pub fn seek(&mut self, key: Bytes) {
+        self.scan.seek(key);
+    }
+
     /// The next entry; `None` at the end. May be retried after an error.
     pub async fn next(&mut self) -> Result<Option<(Bytes, Entry)>, SessionError> {
         Ok(self.scan.next(self.reader).await?)

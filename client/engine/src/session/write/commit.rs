@@ -185,7 +185,7 @@ impl Writer {
     }
 
     /// Merges commits that other devices have made in the meantime.
-    async fn take_in(&mut self, newest: &Heads) -> Result<(), SessionError> {
+    pub(super) async fn take_in(&mut self, newest: &Heads) -> Result<(), SessionError> {
         let session = self.session.clone();
         if session.is_guest() {
             session.follow_owners(&mut self.joined, &newest.heads).await;

@@ -12,7 +12,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout_at};
 
-use super::upload::Preparer;
+use super::sealers::Preparer;
 use super::writer::{Preparing, Writer};
 use crate::session::{Committed, Meta, Progress, Session, SessionError, Stored};
 

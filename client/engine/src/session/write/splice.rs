@@ -13,7 +13,7 @@ use crate::session::read::holes::Holes;
 use crate::session::read::reader::{Found, Salvage};
 use crate::session::{Progress, SessionError, is_loss};
 use crate::vault::content::{ContentBuilder, Piece, Pieces};
-use crate::vault::entry::{ChunkRef, Content, Entry};
+use crate::vault::entry::{ChunkRef, Content, Entry, LIST_DEPTH_LIMIT};
 
 /// Most fetched bytes that wait in memory.
 const FETCHED_LIMIT: usize = 16 << 20;
@@ -124,6 +124,31 @@ impl Writer {
             let source = splice.writer.prepare_sparse(splice.run).ready().await?;
             let (entry, _) = self.upload.file(source, replaces, progress).await?;
             return Ok((entry.size, entry.content));
+        }
+        splice.end_run().await?;
+        Ok(splice.file.finish(&mut splice.writer.upload).await?)
+    }
+}
+
+impl Writer {
+    /// The size and content of a file that is made of ranges of present files.
+    pub(super) async fn join(&mut self, parts: &[(Entry, Range<u64>)]) -> Result<(u64, Content), SessionError> {
+        let (progress, salvage) = (&Progress::default(), &mut Salvage::default());
+        let mut splice = Splice { writer: self, file: ContentBuilder::new(), run: Run::default(), progress, salvage };
+        for (entry, range) in parts {
+            match &entry.content {
+                Content::List { list, depth } if *range == (0..entry.size) && *depth < LIST_DEPTH_LIMIT - 2 => {
+                    splice.reuse(list.clone(), *depth).await?;
+                }
+                // Lists of lists of lists would get too deep, if files were joined again and again.
+                Content::List { .. } => {
+                    let (mut pieces, inner) = (Pieces::new(entry, range.clone()), splice.writer.session.inner.clone());
+                    while let Some(piece) = pieces.next(&splice.writer.upload, &inner.keys).await? {
+                        splice.keep_piece(piece, true, false).await?;
+                    }
+                }
+                _ => splice.keep(Former { entry, is_alive: true }, range.clone()).await?,
+            }
         }
         splice.end_run().await?;
         Ok(splice.file.finish(&mut splice.writer.upload).await?)

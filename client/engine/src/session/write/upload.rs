@@ -6,7 +6,7 @@
 //! Chunks are sealed in parallel and packed in order. Every stage applies backpressure, so memory is bounded for any
 //! file size and network speed. Nothing here makes data visible.
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::io::Read;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -15,23 +15,22 @@ use bytes::Bytes;
 use potluck_proto::id::{ChunkId, StripeId};
 use potluck_proto::stripe::{DATA_LIMIT, Scheme, padded_len, shard_len};
 use potluck_proto::sync::Mutex;
-use potluck_proto::transport::Executor;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::task::{JoinHandle, JoinSet};
 
 use super::destination::Destination;
-use super::intake::{self, Begun, Intake, Named};
+use super::intake::Named;
 use super::outcome::Stored;
 use super::quota::Allowance;
+use super::sealers::{Prepared, Preparer, Sealed, Sealers};
 use crate::cluster::Placed;
 use crate::session::local::index::{Index, LostStripes};
 use crate::session::{Progress, SessionError};
-use crate::vault::content::{ContentBuilder, Piece, Pieces, inline_file};
+use crate::vault::content::{ContentBuilder, Piece, Pieces};
 use crate::vault::entry::{ChunkRef, Content, Entry, Kind};
-use crate::vault::keys::VaultKeys;
 use crate::vault::pack::{self, OpenStripe, Packer, Placed as Packed};
 use crate::vault::pointer::{PendingPointer, Pointer, StripeRef, Unsealed};
-use crate::vault::seal::{self, ReadyChunk, SealError, Sealer};
+use crate::vault::seal::{self, ReadyChunk, Sealer};
 use crate::vault::tree::NodeCache;
 use crate::vault::{NodeStore, StoredObject, VaultError};
 
@@ -50,9 +49,6 @@ const UNIT: usize = 64 << 10;
 /// Most stripes being coded and placed.
 const STRIPES: usize = 3;
 
-/// Most chunks remembered for deduplication: about 10 MiB of memory, covering 32 GiB of files.
-const KNOWN: usize = 1 << 16;
-
 /// Most chunks of a file's previous version loaded for deduplication.
 const KNOWN_OF_OLD: usize = 1 << 13;
 
@@ -62,9 +58,6 @@ const LITTLE: usize = 1 << 20;
 /// Up to this many data bytes share a new spine stripe. They take more space there, but a separate stripe costs each
 /// home an extra record and sync.
 const ALONG: usize = 64 << 10;
-
-/// Most idle sealers kept for reuse.
-const SEALERS: usize = 8;
 
 /// The status of the closed stripes.
 #[derive(Default)]
@@ -116,94 +109,6 @@ impl Board {
     }
 }
 
-/// Seals chunks on the executor's threads.
-struct Sealers {
-    keys: VaultKeys,
-    idle: Mutex<Vec<Sealer>>,
-    known: Mutex<HashMap<ChunkId, (PendingPointer, u64)>>,
-    /// The vault's other chunks, if the caller enabled the index.
-    index: OnceLock<Index>,
-    lost: LostStripes,
-    /// The zstd level, if it is not the default.
-    level: OnceLock<i32>,
-}
-
-/// A chunk after sealing.
-pub(in crate::session) enum Sealed {
-    /// A duplicate of an existing chunk.
-    Known(ChunkRef),
-    New(ReadyChunk),
-}
-
-impl Sealers {
-    fn known(&self, id: &ChunkId) -> Option<ChunkRef> {
-        let known = self.known.lock().get(id).copied();
-        match known {
-            Some((pointer, size)) => Some(ChunkRef { id: *id, size, pointer }),
-            None => self.index.get()?.find(id).filter(|chunk| !self.lost.has(chunk)),
-        }
-    }
-
-    fn remember(&self, chunk: &ChunkRef) {
-        let mut known = self.known.lock();
-        if known.len() < KNOWN && !self.lost.has(chunk) {
-            known.insert(chunk.id, (chunk.pointer, chunk.size));
-        }
-    }
-
-    /// Reads a source's beginning, and seals it if it is a single chunk.
-    fn prepare<R: Read>(&self, source: R) -> Result<Prepared<R>, SessionError> {
-        let bytes = match intake::begin(source, &self.keys).map_err(SessionError::Source)? {
-            Begun::More(intake) => return Ok(Prepared::Longer(intake)),
-            Begun::Whole(bytes) => bytes,
-        };
-        if let Some(entry) = inline_file(&bytes) {
-            return Ok(Prepared::Inline(entry));
-        }
-        let (id, length) = (seal::chunk_id(&self.keys, &bytes), bytes.len());
-        let chunk = Named { id, plain: bytes.into() };
-        let sealed = self.with_sealer(|sealer| self.seal_one(sealer, chunk)).map_err(VaultError::from)?;
-        Ok(Prepared::Single(sealed, length))
-    }
-
-    fn seal(&self, chunks: Vec<Named>) -> Result<Vec<Sealed>, SealError> {
-        self.with_sealer(|sealer| chunks.into_iter().map(|chunk| self.seal_one(sealer, chunk)).collect())
-    }
-
-    fn seal_one(&self, sealer: &mut Sealer, Named { id, plain }: Named) -> Result<Sealed, SealError> {
-        match self.known(&id) {
-            Some(known) => Ok(Sealed::Known(known)),
-            None => Ok(Sealed::New(sealer.seal_chunk(id, plain)?)),
-        }
-    }
-
-    /// Indexes the chunks of a stripe that has been stored.
-    fn placed(&self, stripe: StripeId, chunks: Vec<ChunkRef>) {
-        let Some(index) = self.index.get() else { return };
-        let placed = chunks.into_iter().filter_map(|chunk| {
-            let at = chunk.pointer.resolve(|_| Some(stripe)).ok()?;
-            Some((chunk, at))
-        });
-        if let Err(error) = index.add(placed) {
-            tracing::warn!(%error, "the index of chunks cannot be written: some may be uploaded again later");
-        }
-    }
-
-    fn with_sealer<T>(&self, work: impl FnOnce(&mut Sealer) -> Result<T, SealError>) -> Result<T, SealError> {
-        let idle = self.idle.lock().pop();
-        let mut sealer = match idle {
-            Some(sealer) => sealer,
-            None => Sealer::with_level(&self.keys, self.level.get().copied().unwrap_or(seal::ZSTD_LEVEL))?,
-        };
-        let sealed = work(&mut sealer)?;
-        let mut idle = self.idle.lock();
-        if idle.len() < SEALERS {
-            idle.push(sealer);
-        }
-        Ok(sealed)
-    }
-}
-
 /// Totals over an upload's stripes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Totals {
@@ -252,33 +157,6 @@ pub(in crate::session) struct Upload {
     reported: u64,
     /// Quota left for file contents. Trees are exempt, because removing files writes tree nodes too.
     allowance: Allowance,
-}
-
-/// A source whose beginning was read.
-pub(in crate::session) enum Prepared<R> {
-    /// Short enough to be stored in its entry.
-    Inline(Entry),
-    /// A source too short to cut, as a single chunk with its length.
-    Single(Sealed, usize),
-    /// There is more.
-    Longer(Box<Intake<R>>),
-}
-
-/// Starts reading files concurrently.
-#[derive(Clone)]
-pub(super) struct Preparer {
-    executor: Executor,
-    sealers: Arc<Sealers>,
-}
-
-impl Preparer {
-    /// Reads a source's beginning on the executor, and seals a source that is a single chunk.
-    pub(in crate::session) async fn prepare<R: Read + Send + 'static>(
-        self,
-        source: R,
-    ) -> Result<Prepared<R>, SessionError> {
-        self.executor.run(move || self.sealers.prepare(source)).await?
-    }
 }
 
 /// A batch of chunks being sealed.
@@ -633,6 +511,12 @@ impl Upload {
     pub(in crate::session) fn name_sweep(&mut self, sweep: u64) {
         self.swept |= self.writer.born != sweep;
         self.writer.born = sweep;
+    }
+
+    /// Stops counting on the chunks that it has met. It must have no index.
+    pub(super) fn forget_chunks(&mut self) {
+        self.sealers.known.lock().clear();
+        self.swept = false;
     }
 
     /// Whether a chunk that a newer sweep may not list has been reused since the last call.

@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 use std::io::Read;
 
-use super::upload::{Prepared, Sealed};
+use super::sealers::{Prepared, Sealed};
 use super::writer::{Preparing, Writer};
 use crate::session::SessionError;
 

@@ -18,7 +18,8 @@ use tokio::time::Instant;
 
 use super::destination::Destination;
 use super::footing::{Footing, QUORUM_WAIT};
-use super::upload::{Prepared, Preparer, Upload};
+use super::sealers::{Prepared, Preparer};
+use super::upload::Upload;
 use crate::cluster::Stale;
 use crate::session::history::merging::{GUEST_LIMIT, Joined, Link};
 use crate::session::history::state::Heads;
@@ -389,7 +390,7 @@ impl Writer {
     }
 
     /// The existing entry at `key`. Fails if a new entry would make one name both a file and a directory.
-    async fn place_for(&self, key: &Bytes) -> Result<Option<Entry>, SessionError> {
+    pub(super) async fn place_for(&self, key: &Bytes) -> Result<Option<Entry>, SessionError> {
         let old = self.get(key).await?;
         if old.is_some() {
             return Ok(old);

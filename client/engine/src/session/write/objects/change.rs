@@ -1,0 +1,134 @@
+//! One caller's look at the newest files and its changes to them, which take effect together or not at all.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+
+use super::desk::{ObjectError, Turn};
+use super::incoming::Uploaded;
+use crate::session::SessionError;
+use crate::vault::entry::{Entry, Kind};
+use crate::vault::{path, tree};
+
+type Outcome<'a, T> = BoxFuture<'a, Result<T, ObjectError>>;
+
+/// A change of the present files. Dropping it undoes it.
+///
+/// Put only contents that this very change has returned. One from a view may have been pruned since.
+pub struct Change {
+    turn: Turn,
+    /// For each changed key, what the writer had buffered before.
+    undo: BTreeMap<Bytes, Option<Option<Entry>>>,
+}
+
+impl Change {
+    /// Most keys in one change.
+    pub const LIMIT: usize = 200_000;
+
+    /// The error of a change that is larger.
+    pub const TOO_MANY: ObjectError = ObjectError::TooMuch("that is too many files at once: do it folder by folder");
+
+    pub(super) fn new(mut turn: Turn) -> Self {
+        turn.shift.writer.open_dir = Bytes::new();
+        Self { turn, undo: BTreeMap::new() }
+    }
+
+    /// The entry at exactly this key.
+    pub fn get<'a>(&'a self, key: &'a [u8]) -> Outcome<'a, Option<Entry>> {
+        Box::pin(async { Ok(self.turn.shift.writer.get(key).await?) })
+    }
+
+    /// The first entries whose keys begin with `prefix`, at `most` so many.
+    pub fn below<'a>(&'a self, prefix: &'a Bytes, most: usize) -> Outcome<'a, Vec<(Bytes, Entry)>> {
+        Box::pin(async move {
+            let (writer, mut found) = (&self.turn.shift.writer, Vec::new());
+            let mut scan = tree::Scan::new(&writer.session.inner.keys, &writer.joined.files, prefix.clone());
+            while found.len() < most
+                && let Some((key, entry)) = scan.next(&writer.upload).await?
+            {
+                found.extend((!writer.changes.contains_key(&key)).then_some((key, entry)));
+            }
+            let changed = writer.changes.range(prefix.clone()..).take_while(|(key, _)| key.starts_with(prefix));
+            found.extend(changed.filter_map(|(key, entry)| Some((key.clone(), entry.clone()?))).take(most));
+            found.sort_by(|left, right| left.0.cmp(&right.0));
+            found.truncate(most);
+            Ok(found)
+        })
+    }
+
+    /// The entry of an uploaded file, without mode and time.
+    pub fn take(&mut self, file: Uploaded) -> Outcome<'_, Entry> {
+        Box::pin(file.into_entry(&mut self.turn.shift))
+    }
+
+    /// The entry of a file that is made of ranges of others. Only chunks that a range cuts are stored again.
+    pub fn join<'a>(&'a mut self, parts: &'a [(Entry, Range<u64>)]) -> Outcome<'a, Entry> {
+        Box::pin(async {
+            let (size, content) = match self.turn.shift.writer.join(parts).await {
+                Err(error @ SessionError::Read(_)) => return Err(error.into()),
+                joined => self.turn.shift.judge(joined)?,
+            };
+            Ok(Entry { size, content, ..Entry::inline(Kind::File, Bytes::new()) })
+        })
+    }
+
+    /// Whether an entry may lie at `key`: no name is both a file and a folder.
+    pub fn has_place<'a>(&'a self, key: &'a Bytes) -> Outcome<'a, bool> {
+        Box::pin(async {
+            match self.turn.shift.writer.place_for(key).await {
+                Err(SessionError::WrongKind { .. }) => Ok(false),
+                found => Ok(found.map(|_| true)?),
+            }
+        })
+    }
+
+    /// Puts an entry at a path. A folder's ends in `/`.
+    pub fn put(&mut self, key: Bytes, entry: Entry) -> Outcome<'_, ()> {
+        Box::pin(async move {
+            let key = if entry.kind == Kind::Dir { path::dir(key) } else { path::file(key) };
+            let key = key.and_then(|key| path::check_key(&key).map(|()| key)).map_err(SessionError::from)?;
+            entry.check().map_err(|_| ObjectError::TooMuch("the file's metadata is too long"))?;
+            self.turn.shift.writer.place_for(&key).await?;
+            self.set(key, Some(entry))
+        })
+    }
+
+    /// Removes the entry at exactly this key.
+    pub fn remove(&mut self, key: Bytes) -> Result<(), ObjectError> {
+        path::check_key(&key).map_err(SessionError::from)?;
+        self.set(key, None)
+    }
+
+    fn set(&mut self, key: Bytes, entry: Option<Entry>) -> Result<(), ObjectError> {
+        let before = self.turn.shift.writer.changes.insert(key.clone(), entry);
+        self.undo.entry(key).or_insert(before);
+        if self.undo.len() > Self::LIMIT { Err(Self::TOO_MANY) } else { Ok(()) }
+    }
+
+    /// Commits the change if `result` is good, and undoes it otherwise.
+    ///
+    /// A refusal also waits for the commit. It may rest on another caller's change, which can still fail.
+    pub async fn end<T, E: From<ObjectError>>(mut self, result: Result<T, E>) -> Result<T, E> {
+        if result.is_ok() {
+            self.undo.clear();
+        }
+        let outcome = self.turn.order_commit();
+        drop(self);
+        outcome.await.map_err(|_| ObjectError::Interrupted)??;
+        result
+    }
+}
+
+impl Drop for Change {
+    fn drop(&mut self) {
+        let changes = &mut self.turn.shift.writer.changes;
+        for (key, before) in std::mem::take(&mut self.undo) {
+            match before {
+                Some(before) => changes.insert(key, before),
+                None => changes.remove(&key),
+            };
+        }
+    }
+}

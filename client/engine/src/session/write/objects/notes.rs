@@ -1,0 +1,56 @@
+//! What a gateway keeps with a file: headers, checksums, tags and properties. Layout: FORMAT.md, "Gateways".
+
+use std::collections::BTreeMap;
+
+use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
+use potluck_proto::id::Digest;
+
+use super::Objects;
+use crate::vault::entry::{ENTRY_LIMIT, Entry};
+
+const TAG_NOTES: u64 = 21;
+
+/// Bytes of the content's id that the notes begin with.
+const BOND: usize = 8;
+
+/// Texts by name.
+pub type Notes = BTreeMap<String, String>;
+
+impl Objects {
+    /// A keyed hash of an entry's bytes, as they are cut.
+    #[must_use]
+    pub fn content_id(&self, entry: &Entry) -> Digest {
+        entry.content_id(&self.session.inner.keys)
+    }
+
+    /// An entry's notes. It has none once another front end has changed its bytes, as the checksums would be wrong.
+    #[must_use]
+    pub fn notes(&self, entry: &Entry) -> Notes {
+        let value = entry.other.iter().find(|(tag, _)| *tag == TAG_NOTES);
+        let value = value.and_then(|(_, value)| value.strip_prefix(&self.content_id(entry).0[..BOND]));
+        value.and_then(|value| decode(value).ok()).unwrap_or_default()
+    }
+
+    /// The entry with these notes in the place of its own.
+    #[must_use]
+    pub fn noted(&self, mut entry: Entry, notes: &Notes) -> Entry {
+        entry.other.retain(|(tag, _)| *tag != TAG_NOTES);
+        if !notes.is_empty() {
+            let mut value = Encoder::new();
+            value.raw(&self.content_id(&entry).0[..BOND]);
+            notes.iter().for_each(|(name, text)| _ = value.bytes(name.as_bytes()).bytes(text.as_bytes()));
+            entry.other.push((TAG_NOTES, value.into_bytes().into()));
+            entry.other.sort_by_key(|(tag, _)| *tag);
+        }
+        entry
+    }
+}
+
+fn decode(value: &[u8]) -> Result<Notes, DecodeError> {
+    let (mut decoder, mut notes) = (Decoder::new(value), Notes::new());
+    while decoder.left() > 0 {
+        let mut text = || decoder.bytes("note", ENTRY_LIMIT).map(|text| String::from_utf8_lossy(text).into_owned());
+        notes.insert(text()?, text()?);
+    }
+    Ok(notes)
+}
