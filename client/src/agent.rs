@@ -5,6 +5,7 @@
 //! [`potluck_engine::agent`].
 
 pub(crate) mod folder;
+pub(crate) mod gateway;
 pub(crate) mod page;
 pub(crate) mod report;
 pub(crate) mod resident;

@@ -18,6 +18,7 @@ mod options;
 mod os;
 mod process;
 mod profile;
+mod serve;
 #[cfg(feature = "embedded")]
 mod setup;
 mod status;
@@ -134,6 +135,8 @@ enum Command {
     /// Unmount a vault, and wait until the cluster has its changes
     #[command(alias = "unmount")]
     Umount(mount::Umount),
+    /// Open the vault to programs that speak S3, WebDAV or restic's REST protocol
+    Serve(serve::Serve),
     /// Inspect the cluster
     #[command(subcommand)]
     Cluster(cluster::ClusterCommand),
@@ -160,6 +163,9 @@ enum Command {
     #[command(hide = true, subcommand)]
     Service(setup::Service),
 }
+
+/// What the agent and the gateway log unless more is asked for.
+const USUAL_LOG: &str = "potluck::agent=warn,potluck_gateway=warn,potluck_engine::session::write::objects=warn";
 
 /// Threads for a client command's disk and CPU work. Neither needs more at once.
 const BLOCKING_THREADS: usize = 4;
@@ -207,6 +213,7 @@ impl Command {
             Self::Rm(command) => &command.options,
             Self::Mount(command) => &command.options,
             Self::Umount(command) => &command.options,
+            Self::Serve(command) => command.options(),
             Self::Cluster(command) => command.options(),
             #[cfg(feature = "embedded")]
             Self::Node(_) | Self::Demo(_) | Self::Service(_) => return root.clone(),
@@ -218,7 +225,12 @@ impl Command {
     /// What to tell the user after Ctrl-C. `None` if the command handles signals itself, or never waits.
     fn after_interrupt(&self) -> Option<&'static str> {
         Some(match self {
-            Self::Agent(_) | Self::Backup(_) | Self::Run(_) | Self::Schedule(_) | Self::Completions { .. } => {
+            Self::Agent(_)
+            | Self::Serve(_)
+            | Self::Backup(_)
+            | Self::Run(_)
+            | Self::Schedule(_)
+            | Self::Completions { .. } => {
                 return None;
             }
             #[cfg(feature = "embedded")]
@@ -292,9 +304,9 @@ pub fn main() -> std::process::ExitCode {
     let arguments = Arguments::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     let root = arguments.options.clone();
     let screen = Screen::real(arguments.all_options());
-    if (screen.logs_wanted() || arguments.command.is_resident()) && !arguments.command.logs_itself() {
-        let filter =
-            tracing_subscriber::EnvFilter::try_from_default_env().unwrap_or_else(|_| "potluck::agent=warn".into());
+    let stays = arguments.command.is_resident() || matches!(arguments.command, Command::Serve(_));
+    if (screen.logs_wanted() || stays) && !arguments.command.logs_itself() {
+        let filter = tracing_subscriber::EnvFilter::try_from_default_env().unwrap_or_else(|_| USUAL_LOG.into());
         // A log that cannot be written, as on a full disk, must not end the program.
         let log = tracing_subscriber::fmt().log_internal_errors(false).with_ansi(std::io::stderr().is_terminal());
         log.with_env_filter(filter).with_writer(std::io::stderr).init();
@@ -381,6 +393,7 @@ async fn run(command: Command, root: Options, screen: &Screen) -> anyhow::Result
             Command::Rm(args) => files::change::rm(&brief()?, args).await,
             Command::Mount(args) => mount::mount(args, &options, screen).await,
             Command::Umount(args) => mount::umount(&context()?, args).await,
+            Command::Serve(args) => Box::pin(serve::run(&context()?, args)).await,
             Command::Cluster(args) => cluster::run(&context()?, args).await,
             Command::Ls(args) => files::list::ls(&if args.recursive { context() } else { brief() }?, args).await,
             Command::Stats(_) => upkeep::prune::stats(&context()?).await,

@@ -234,3 +234,40 @@ case_a_name_is_found_although_the_first_name_server_is_silent() {
     on bob potluck snapshots
     on bob potluck vault recover --home new --sheet sheet.txt --at nas.example.org --no-passphrase
 }
+
+# Unequal machines behind routers, one of them off, and a vault as `join` leaves it.
+case_a_phone_in_the_house_stores_through_the_agent() {
+    needs curl
+    lab
+    house ann
+    forwards ann
+    enters ann found --advertise "$(outside ann):4701"
+    local name id secret space=2
+    for name in bob cat dan; do
+        house $name
+        at $name potluck join "$(at ann potluck invite $name | sed -n 's/^.*\(pot[a-z]*1[a-z0-9]*\)$/\1/p')" --yes \
+            --no-service --space $((space *= 2))00MB --sheet $name.txt --folder Photos
+    done
+    eventually counts bob 4
+    host phone bob-router
+    read -r _ id _ secret <<<"$(at bob potluck serve key add phone --folder Camera --append-only | xargs)"
+    at bob potluck agent stop
+    at bob potluck agent &
+    eventually test -s bob/keys/.agent/lock
+    ends 0 at bob potluck serve webdav --listen "${ip4[bob]}" --agent
+    says fingerprint
+    sends() {
+        on phone curl -sS --fail --cacert bob/keys/default/gateway.crt -u "$id:$secret" -T bob/Photos/cat.jpg \
+            "https://${ip4[bob]}:4852/$1"
+    }
+    eventually sends first.jpg
+    crashes dan
+    backs_up bob
+    at bob potluck agent stop
+    ends 7 sends second.jpg
+    at bob potluck agent &
+    eventually sends second.jpg
+    at bob potluck cat Camera/second.jpg | cmp - bob/Photos/cat.jpg
+    at bob potluck serve stop
+    ends 7 sends third.jpg
+}

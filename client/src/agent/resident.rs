@@ -11,6 +11,7 @@ use potluck_engine::agent::{Circumstances, Hold, Journal, Kept, Next, Outcome, S
 use potluck_proto::durable;
 
 use super::folder::AgentFolder;
+use super::gateway::Gateway;
 use super::now_ms;
 use super::page::Page;
 use super::report::{Activity, Report};
@@ -54,12 +55,18 @@ pub(crate) async fn run(home: Home, program: &Path, stop: impl Future<Output = (
         }
         let has_workers = keepers.values().any(|keeper| keeper.work.is_some() || keeper.look.is_some());
         let is_busy = page.is_open() || has_workers;
-        let is_needless = !is_busy && page.is_forsaken() && keepers.values().all(|keeper| keeper.settings.is_none());
-        if (is_ending && !has_workers) || is_needless {
+        let may_renew = !is_busy && version().is_some() && !folder.awaits_visitor();
+        let is_outdated = may_renew && version() != own_version;
+        for Keeper { gateway, vault, .. } in keepers.values_mut() {
+            gateway.tick(vault, program, is_ending || is_outdated).await;
+        }
+        let serves = keepers.values().any(|keeper| keeper.gateway.process.is_some());
+        let has_duties = keepers.values().any(|keeper| keeper.settings.is_some() || keeper.gateway.wanted.is_some());
+        let is_needless = !is_busy && !serves && page.is_forsaken() && !has_duties;
+        if (is_ending && !has_workers && !serves) || is_needless {
             return Ok(true);
         }
-        if !is_busy && version().is_some() && (page.was_used() || version() != own_version) && !folder.awaits_visitor()
-        {
+        if may_renew && !serves && (page.was_used() || is_outdated) {
             // Only a new process gives all memory back, and it is also the new version.
             let error = std::process::Command::new(program).args(["agent", "--home"]).arg(home.path()).exec();
             tracing::debug!(%error, "the agent cannot renew itself now");
@@ -80,6 +87,7 @@ struct Keeper {
     /// A person has asked for that work, during the pause with this end. Only another pause stops it.
     asked_during: Option<u64>,
     look: Option<Worker>,
+    gateway: Gateway,
     /// When the last work began, and the times before which no work and no look begins.
     begun_ms: u64,
     work_from_ms: u64,
@@ -90,8 +98,20 @@ struct Keeper {
 
 impl Keeper {
     fn new(vault: VaultFolder) -> Self {
-        let (settings, work, asked_during, look, sensed, shown) = Default::default();
-        Self { vault, settings, work, asked_during, look, begun_ms: 0, work_from_ms: 0, look_from_ms: 0, sensed, shown }
+        let (settings, work, asked_during, look, gateway, sensed, shown) = Default::default();
+        Self {
+            vault,
+            settings,
+            work,
+            asked_during,
+            look,
+            gateway,
+            begun_ms: 0,
+            work_from_ms: 0,
+            look_from_ms: 0,
+            sensed,
+            shown,
+        }
     }
 
     async fn tick(&mut self, folder: &AgentFolder, program: &Path, is_ending: bool) {

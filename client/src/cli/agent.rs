@@ -57,6 +57,9 @@ enum AgentCommand {
     /// Send the notices that are due
     #[command(hide = true)]
     Look,
+    /// Run the gateway
+    #[command(hide = true)]
+    Serve,
     /// Print the status, with a key that needs no passphrase
     #[command(hide = true)]
     Verdict,
@@ -123,6 +126,7 @@ pub(super) async fn run(context: &Context<'_>, args: Agent) -> anyhow::Result<Ex
         Some(AgentCommand::Set(args)) => set::set(context, args)?,
         Some(AgentCommand::Work) => Box::pin(work::work(context)).await?,
         Some(AgentCommand::Look) => Box::pin(look::look(context)).await?,
+        Some(AgentCommand::Serve) => Box::pin(super::serve::as_saved(context)).await?,
         Some(AgentCommand::Verdict) => screen.object(&json!(Box::pin(status::unattended(context)).await?))?,
         Some(AgentCommand::Thumbnail { embedded }) => screen.raw(&thumbnail::shrink(std::io::stdin(), embedded)?)?,
     }

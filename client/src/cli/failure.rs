@@ -2,6 +2,8 @@
 
 use std::io::ErrorKind;
 
+use potluck_gateway::SetupError;
+
 use super::advice;
 use crate::ExitCode;
 use crate::archive::PatternError;
@@ -75,7 +77,10 @@ impl Failure {
             if let Some(code) = cause.downcast_ref().and_then(MachineError::exit) {
                 return Self { code, silent: false };
             }
-            if cause.is::<Usage>() || cause.is::<PatternError>() {
+            if cause.is::<Usage>()
+                || cause.is::<PatternError>()
+                || matches!(cause.downcast_ref(), Some(SetupError::Usage(_)))
+            {
                 return Self { code: ExitCode::Usage, silent: false };
             }
             if cause.is::<NoPassphrase>() || cause.is::<NoKey>() {

@@ -33,7 +33,7 @@ const GROUPS: [(&str, &str); 7] = [
     ("Looking", "status open stats cluster"),
     ("Backups", "backup snapshots find diff restore dump drill tag run schedule"),
     ("Space and health", "forget prune undelete check"),
-    ("Present files", "put get cat ls stat cp mv rm mount umount"),
+    ("Present files", "put get cat ls stat cp mv rm mount umount serve"),
     ("Keys and devices", "vault device"),
     ("Other", "node demo completions"),
 ];

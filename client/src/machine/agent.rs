@@ -189,15 +189,20 @@ impl OwnAgent {
 
     /// Ends its care for these vaults, and removes it if it has no other.
     pub(super) fn release(&self, vaults: &[VaultFolder]) -> Result<(), MachineError> {
+        let serves = |vault: &VaultFolder| matches!(potluck_gateway::Settings::read(vault), Ok(Some(_)));
         for vault in vaults {
+            if serves(vault) {
+                potluck_gateway::Settings::default().write(vault).map_err(step("the agent still runs a gateway"))?;
+            }
             if let Some(mut settings) = Settings::read(vault).map_err(step("the agent's settings cannot be read"))? {
                 settings.enabled = false;
                 settings.write(vault).map_err(step("the agent still looks after the vault"))?;
             }
         }
         let home = Home::at(self.home.clone());
-        let is_entrusted =
-            |vault| Settings::read(&vault).map_or(true, |settings| settings.is_some_and(|it| it.enabled));
+        let is_entrusted = |vault| {
+            Settings::read(&vault).map_or(true, |settings| settings.is_some_and(|it| it.enabled)) || serves(&vault)
+        };
         if home.vaults()?.iter().flat_map(|name| home.vault(name)).any(is_entrusted) {
             return Ok(());
         }

@@ -70,8 +70,13 @@ pub(crate) fn make_token(folder: &Path) -> Option<blake3::Hash> {
 
 /// The settings for TLS, if the folder has a certificate.
 pub(crate) fn tls(folder: &Path) -> Result<Option<ServerConfig>, FileError> {
-    let (chain_path, key_path) = (&folder.join(CERTIFICATE), &folder.join(KEY));
-    let missing = |path| fault(path, format!("it is missing: TLS needs both {CERTIFICATE} and {KEY}"));
+    tls_from(&folder.join(CERTIFICATE), &folder.join(KEY))
+}
+
+/// The settings for TLS with a certificate and its key; `None` if both files are missing.
+pub fn tls_from(chain_path: &Path, key_path: &Path) -> Result<Option<ServerConfig>, FileError> {
+    let [chain_name, key_name] = [chain_path, key_path].map(|path| path.file_name().unwrap_or_default().display());
+    let missing = |path| fault(path, format!("it is missing: TLS needs both {chain_name} and {key_name}"));
     let (chain, key) = match (read(chain_path, "PEM")?, read(key_path, "PEM")?) {
         (None, None) => return Ok(None),
         (chain, key) => (chain.ok_or_else(|| missing(chain_path))?, key.ok_or_else(|| missing(key_path))?),
@@ -90,7 +95,7 @@ pub(crate) fn tls(folder: &Path) -> Result<Option<ServerConfig>, FileError> {
         .and_then(|config| config.with_no_client_auth().with_single_cert(chain, key));
     config.map(Some).map_err(|error| match error {
         rustls::Error::InconsistentKeys(_) => {
-            fault(key_path, format!("it is not the key of the first certificate in {CERTIFICATE}"))
+            fault(key_path, format!("it is not the key of the first certificate in {chain_name}"))
         }
         rustls::Error::InvalidCertificate(why) => {
             fault(chain_path, format!("the first certificate is not valid X.509 of version 3 ({why})"))

@@ -10,5 +10,5 @@ pub mod look;
 mod stream;
 
 pub use self::access::{Access, Caller, Refusal};
-pub use self::files::FileError;
+pub use self::files::{FileError, tls_from};
 pub use self::listener::{Bounded, Connection, Limits, Line};

@@ -21,7 +21,7 @@ use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
     net::TcpListener,
     sync::oneshot,
-    time::{Instant, Sleep, sleep_until},
+    time::{Instant, Sleep, sleep, sleep_until},
 };
 use tokio_rustls::TlsAcceptor;
 
@@ -77,13 +77,26 @@ impl Listener for Bounded {
 
     async fn accept(&mut self) -> (Connection, SocketAddr) {
         let (stream, address) = Listener::accept(&mut self.listener).await;
+        // A body would otherwise wait until its head is acknowledged. This fails only on a dead socket.
+        let _ = stream.set_nodelay(true);
         let stream = Stream::new(stream, self.tls.clone());
         self.make_room();
         let ((held, ended), answered) = (oneshot::channel(), Arc::new(AtomicBool::new(false)));
         self.open.push_back(Open { held, answered: answered.clone() });
         let now = Instant::now();
         let deadline = Box::pin(sleep_until(now + self.limits.request_time));
-        (Connection { stream, deadline, end: now + self.limits.connection_time, ended, answered }, address)
+        (
+            Connection {
+                stream,
+                deadline,
+                end: now + self.limits.connection_time,
+                patience: None,
+                stall: None,
+                ended,
+                answered,
+            },
+            address,
+        )
     }
 
     fn local_addr(&self) -> io::Result<SocketAddr> {
@@ -97,11 +110,37 @@ pub struct Connection {
     /// The request's deadline at first, then the whole connection's.
     deadline: Pin<Box<Sleep>>,
     end: Instant,
+    patience: Option<Duration>,
+    /// The deadline of the write that waits.
+    stall: Option<Pin<Box<Sleep>>>,
     ended: oneshot::Receiver<()>,
     answered: Arc<AtomicBool>,
 }
 
 impl Connection {
+    /// What its requests see of it.
+    #[must_use]
+    pub fn line(&self, address: SocketAddr) -> Line {
+        Line { address, encrypted: self.stream.encrypted.clone(), answered: self.answered.clone() }
+    }
+
+    /// Makes a write fail that waits for so long.
+    #[must_use]
+    pub fn with_patience(self, patience: Duration) -> Self {
+        Self { patience: Some(patience), ..self }
+    }
+
+    /// Like [`Self::bounded`], for writing.
+    fn patiently<T>(&mut self, polled: Poll<io::Result<T>>, cx: &mut Context<'_>) -> Poll<io::Result<T>> {
+        self.stall.take_if(|_| polled.is_ready());
+        if let (Poll::Pending, Some(patience)) = (&polled, self.patience)
+            && self.stall.get_or_insert_with(|| Box::pin(sleep(patience))).as_mut().poll(cx).is_ready()
+        {
+            return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
+        }
+        self.bounded(polled, cx)
+    }
+
     /// Turns a pending poll into an error once the connection has timed out or been evicted.
     fn bounded<T>(&mut self, polled: Poll<io::Result<T>>, cx: &mut Context<'_>) -> Poll<io::Result<T>> {
         if polled.is_ready() {
@@ -128,17 +167,17 @@ impl AsyncWrite for Connection {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         self.answered.store(true, Ordering::Relaxed);
         let polled = self.stream.poll(cx, |stream, cx| stream.poll_write(cx, bytes));
-        self.bounded(polled, cx)
+        self.patiently(polled, cx)
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let polled = self.stream.poll(cx, |stream, cx| stream.poll_flush(cx));
-        self.bounded(polled, cx)
+        if polled.is_ready() { polled } else { self.patiently(polled, cx) }
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let polled = self.stream.poll(cx, |stream, cx| stream.poll_shutdown(cx));
-        self.bounded(polled, cx)
+        self.patiently(polled, cx)
     }
 }
 
@@ -171,7 +210,6 @@ impl Line {
 
 impl Connected<IncomingStream<'_, Bounded>> for Line {
     fn connect_info(incoming: IncomingStream<'_, Bounded>) -> Self {
-        let Connection { stream, answered, .. } = incoming.io();
-        Self { address: *incoming.remote_addr(), encrypted: stream.encrypted.clone(), answered: answered.clone() }
+        incoming.io().line(*incoming.remote_addr())
     }
 }

@@ -1,0 +1,135 @@
+//! The bodies of requests and answers: their pace, their ranges, and failures in the middle.
+
+use std::io;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::{Body, BodyDataStream};
+use axum::http::{HeaderMap, header};
+use bytes::Bytes;
+use futures_util::stream::{self, BoxStream};
+use futures_util::{StreamExt, TryStreamExt};
+use prometheus::IntCounter;
+use s3s::S3ErrorCode;
+use tokio::sync::Mutex;
+use tokio::time::{Instant, timeout};
+
+use crate::fault::{Fault, Outcome};
+
+/// A client must send so many bytes while we wait for so long.
+const PACE: (usize, Duration) = (16 << 10, Duration::from_secs(120));
+
+/// How long the rest of a refused body is read. A client that is cut off does not see why, and tries again.
+const DRAIN_TIME: Duration = Duration::from_secs(30);
+
+/// Bytes of a list that are gathered before its answer begins.
+pub(crate) const LIST_HEAD: usize = 1 << 20;
+
+pub(crate) type Pieces = BoxStream<'static, Outcome<Bytes>>;
+
+struct Source {
+    pieces: stream::Fuse<BodyDataStream>,
+    /// What is left of [`PACE`].
+    left: (usize, Duration),
+    /// The client sends the body, and does not wait to be asked.
+    flows: bool,
+    counter: IntCounter,
+}
+
+/// A request's body, shared by its reader and the server.
+#[derive(Clone)]
+pub(crate) struct Inflow(Arc<Mutex<Source>>);
+
+impl Inflow {
+    pub(crate) fn new(body: Body, headers: &HeaderMap, counter: IntCounter) -> Self {
+        let flows = !headers.contains_key(header::EXPECT);
+        Self(Arc::new(Mutex::new(Source { pieces: body.into_data_stream().fuse(), left: PACE, flows, counter })))
+    }
+
+    async fn next(&self) -> io::Result<Option<Bytes>> {
+        let (mut source, begun) = (self.0.lock().await, Instant::now());
+        source.flows = true;
+        let (bytes, time) = source.left;
+        let piece = timeout(time, source.pieces.try_next()).await?.map_err(io::Error::other)?;
+        let len = piece.as_ref().map_or(0, Bytes::len);
+        source.left = bytes.checked_sub(len).map_or(PACE, |bytes| (bytes, time.saturating_sub(begun.elapsed())));
+        source.counter.inc_by(len as u64);
+        Ok(piece)
+    }
+
+    pub(crate) fn body(&self) -> Body {
+        Body::from_stream(stream::try_unfold(self.clone(), |this| async {
+            io::Result::Ok(this.next().await?.map(|piece| (piece, this)))
+        }))
+    }
+
+    pub(crate) async fn drain(self) {
+        if self.0.lock().await.flows {
+            let _ = timeout(DRAIN_TIME, async { while let Ok(Some(_)) = self.next().await {} }).await;
+        }
+    }
+}
+
+/// The fault of a request whose body breaks off.
+pub(crate) fn broken(why: impl std::fmt::Display) -> Fault {
+    Fault::s3(S3ErrorCode::IncompleteBody, format!("the body is incomplete or damaged ({why}). Nothing was stored"))
+}
+
+/// Waits for the first bytes of an answer, so that an early failure gets its status. A later one cuts the connection.
+pub(crate) async fn primed(pieces: Pieces, least: usize) -> Outcome<Body> {
+    let (mut pieces, mut head) = (pieces.fuse(), Vec::new());
+    while head.len() < least {
+        match pieces.try_next().await? {
+            Some(piece) => head.extend_from_slice(&piece),
+            None => return Ok(head.into()),
+        }
+    }
+    Ok(Body::from_stream(stream::iter([Ok(head.into())]).chain(pieces)))
+}
+
+/// A header that is text.
+pub(crate) fn text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
+    str::from_utf8(headers.get(name)?.as_bytes()).ok()
+}
+
+/// The one range that a request asks for. Several count as none, as HTTP allows.
+pub(crate) fn range(headers: &HeaderMap, size: u64) -> Outcome<Option<Range<u64>>> {
+    let asked = text(headers, "range").and_then(|text| s3s::dto::Range::parse(text).ok());
+    let outside = || Fault::s3(S3ErrorCode::InvalidRange, format!("the file has {size} bytes"));
+    asked.map(|asked| asked.check(size).ok().filter(|range| !range.is_empty()).ok_or_else(outside)).transpose()
+}
+
+/// The value of `Content-Range`.
+pub(crate) fn content_range(range: &Range<u64>, size: u64) -> String {
+    format!("bytes {}-{}/{size}", range.start, range.end.saturating_sub(1))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    async fn received(bytes_a_second: usize) -> Result<usize, axum::Error> {
+        let pieces = stream::iter(0..1000).then(move |_| async move {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            io::Result::Ok(vec![0; bytes_a_second])
+        });
+        let inflow = Inflow::new(Body::from_stream(pieces), &HeaderMap::new(), IntCounter::new("n", "n").unwrap());
+        axum::body::to_bytes(inflow.body(), usize::MAX).await.map(|bytes| bytes.len())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_line_may_go_on_but_a_trickle_may_not() {
+        assert_eq!(received(1000).await.unwrap(), 1_000_000);
+        let begun = Instant::now();
+        assert!(received(10).await.is_err());
+        assert_eq!(begun.elapsed().as_secs(), PACE.1.as_secs());
+    }
+
+    #[tokio::test]
+    async fn a_list_that_fails_never_ends_well() {
+        let pieces = || stream::iter([Ok(Bytes::from("first")), Err(Fault::later("gone"))]).boxed();
+        assert_eq!(primed(pieces(), LIST_HEAD).await.unwrap_err().status, 503);
+        assert!(axum::body::to_bytes(primed(pieces(), 1).await.unwrap(), usize::MAX).await.is_err());
+    }
+}

@@ -1,0 +1,126 @@
+//! The vault as one key sees it. Every change of a file passes the key's rights here.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use bytes::Bytes;
+use futures_util::{StreamExt, stream};
+use potluck_engine::session::objects::{Change, Incoming, Objects};
+use potluck_engine::vault::path;
+use potluck_engine::{Entry, Kind, Reader};
+use tokio::sync::Semaphore;
+
+use crate::body::Pieces;
+use crate::fault::{Fault, Outcome};
+use crate::keys::{Key, RESERVED, Rights};
+
+/// So many downloads read so far ahead. The others make do with little.
+const WIDE: (usize, usize) = (4, 32 << 20);
+const NARROW: usize = 512 << 10;
+
+/// Longest name that a restore or a mount can give a file.
+pub(crate) const NAME_LIMIT: usize = 255;
+
+/// What all callers share.
+pub(crate) struct Store {
+    pub(crate) objects: Objects,
+    wide: Arc<Semaphore>,
+}
+
+impl Store {
+    pub(crate) fn new(objects: Objects) -> Arc<Self> {
+        Arc::new(Self { objects, wide: Arc::new(Semaphore::new(WIDE.0)) })
+    }
+
+    /// A range of a file.
+    pub(crate) fn read(&self, view: &Reader, entry: Entry, range: Range<u64>) -> Pieces {
+        let wide = self.wide.clone().try_acquire_owned().ok().filter(|_| range.end - range.start > NARROW as u64);
+        let file = view.open(entry).stream(range).within(if wide.is_some() { WIDE.1 } else { NARROW });
+        stream::unfold((file, wide), |(mut file, wide)| async {
+            Some((file.next().await?.map_err(Fault::from), (file, wide)))
+        })
+        .boxed()
+    }
+
+    pub(crate) fn now_ns(&self) -> i64 {
+        i64::try_from(self.objects.session().now_ms()).unwrap_or(0).saturating_mul(1_000_000)
+    }
+
+    /// The entry as one that is written now.
+    pub(crate) fn stamped(&self, entry: Entry) -> Entry {
+        let mode = if entry.kind == Kind::Dir { 0o755 } else { 0o644 };
+        Entry { mode, mtime_ns: self.now_ns(), other: Vec::new(), ..entry }
+    }
+}
+
+/// When an entry was changed. HTTP has whole seconds, and none before 1970.
+pub(crate) fn modified(entry: &Entry) -> SystemTime {
+    SystemTime::UNIX_EPOCH + Duration::from_secs(u64::try_from(entry.mtime_ns / 1_000_000_000).unwrap_or(0))
+}
+
+/// Somebody who has shown a key.
+#[derive(Clone)]
+pub(crate) struct Caller {
+    pub(crate) store: Arc<Store>,
+    pub(crate) key: Key,
+}
+
+impl Caller {
+    pub(crate) fn objects(&self) -> &Objects {
+        &self.store.objects
+    }
+
+    /// The key of a file in the caller's folder. The path has no slash at its ends.
+    pub(crate) fn file(&self, path: &[u8]) -> Outcome<Bytes> {
+        let key = path::file([self.key.folder.as_bytes(), path].concat()).map_err(Fault::bad)?;
+        let mut names = key.split(|byte| *byte == b'/');
+        if names.clone().any(|name| name.len() > NAME_LIMIT) {
+            return Err(Fault::bad(format!("a name has at most {NAME_LIMIT} bytes")));
+        }
+        let is_outside = !key.starts_with(self.key.folder.as_bytes()) || names.next() == Some(RESERVED.as_bytes());
+        if is_outside { Err(Fault::denied("that name is the gateway's own")) } else { Ok(key) }
+    }
+
+    pub(crate) fn needs(&self, rights: Rights) -> Outcome {
+        match self.key.rights {
+            own if own >= rights => Ok(()),
+            Rights::ReadOnly => Err(Fault::denied("this key may only read")),
+            _ => Err(Fault::denied("this key may only add files, and not change or remove any")),
+        }
+    }
+
+    pub(crate) fn upload(&self) -> Outcome<Incoming> {
+        self.needs(Rights::AppendOnly).map(|()| self.objects().upload())
+    }
+
+    pub(crate) async fn change(&self) -> Outcome<Change> {
+        self.needs(Rights::AppendOnly)?;
+        Ok(self.objects().change().await?)
+    }
+
+    /// Puts an entry. A key that only adds may repeat itself, and fill an empty file, as Finder does.
+    pub(crate) async fn put(&self, change: &mut Change, key: Bytes, entry: Entry) -> Outcome {
+        if let Err(refusal) = self.needs(Rights::ReadWrite) {
+            match change.get(&key).await? {
+                Some(old) if self.objects().session().same_content(&old, &entry) => return Ok(()),
+                Some(old) if old.size > 0 => return Err(refusal),
+                _ => {}
+            }
+        }
+        Ok(change.put(key, entry).await?)
+    }
+
+    pub(crate) fn remove(&self, change: &mut Change, key: Bytes) -> Outcome {
+        self.needs(Rights::ReadWrite)?;
+        Ok(change.remove(key)?)
+    }
+
+    /// Gives a folder an entry of its own, so that it stays when it is empty.
+    pub(crate) async fn keep_folder(&self, change: &mut Change, key: &[u8]) -> Outcome {
+        if !key.is_empty() && change.get(key).await?.is_none() {
+            change.put(Bytes::copy_from_slice(key), self.store.stamped(Entry::dir())).await?;
+        }
+        Ok(())
+    }
+}

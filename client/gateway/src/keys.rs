@@ -1,0 +1,142 @@
+//! The gateway's keys. They lie in one private file that each request reads, so a removal acts at once.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use bytes::Bytes;
+use potluck_engine::human::hex;
+use potluck_engine::session::VaultFolder;
+use potluck_engine::vault::path;
+use potluck_proto::{durable, text};
+use rand::TryRng;
+use serde::{Deserialize, Serialize};
+
+use crate::settings::{self, SetupError, at};
+
+/// The folder in which the gateway keeps what is no file of the user's.
+pub(crate) const RESERVED: &str = ".potluck-gateway";
+
+/// Most keys, and most bytes of a key's name and of its folder.
+const KEYS: usize = 256;
+const NAME_LIMIT: usize = 64;
+const FOLDER_LIMIT: usize = 1024;
+
+/// What a key may do. Each includes those before it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Rights {
+    /// Read and list.
+    ReadOnly,
+    /// Add files.
+    AppendOnly,
+    /// Change and remove them.
+    ReadWrite,
+}
+
+/// One program's credentials.
+#[derive(Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct Key {
+    /// What its owner calls it.
+    pub name: String,
+    /// The user name, or S3's access key.
+    pub id: String,
+    /// The password. S3's signatures need it in the clear.
+    pub secret: String,
+    /// What it may do.
+    pub rights: Rights,
+    /// All that it sees, with a slash at the end; empty for the whole vault.
+    pub folder: String,
+}
+
+impl Key {
+    pub(crate) fn root(&self) -> Bytes {
+        self.folder.clone().into()
+    }
+}
+
+/// Compares in constant time.
+pub(crate) fn is_same(one: &str, other: &str) -> bool {
+    blake3::hash(one.as_bytes()) == blake3::hash(other.as_bytes())
+}
+
+/// So many random bytes, as hexadecimal digits.
+pub(crate) fn random(len: usize) -> std::io::Result<String> {
+    let mut bytes = vec![0; len];
+    rand::rngs::SysRng.try_fill_bytes(&mut bytes).map_err(std::io::Error::other)?;
+    Ok(hex(&bytes))
+}
+
+/// The keys of one vault on this machine.
+#[derive(Clone)]
+pub struct Keys(PathBuf);
+
+impl Keys {
+    /// Those of this vault.
+    #[must_use]
+    pub fn of(vault: &VaultFolder) -> Self {
+        Self(vault.path().join("gateway-keys.json"))
+    }
+
+    /// All, the oldest first.
+    pub fn list(&self) -> Result<Vec<Key>, SetupError> {
+        let mut all: Vec<Key> = settings::read(&self.0)?.unwrap_or_default();
+        all.iter_mut().try_for_each(|key| folder(&key.folder).map(|folder| key.folder = folder))?;
+        Ok(all)
+    }
+
+    pub(crate) fn find(&self, id: &str) -> Result<Option<Key>, SetupError> {
+        Ok(self.list()?.into_iter().find(|key| is_same(&key.id, id)))
+    }
+
+    /// Makes a key for a folder of the vault.
+    pub fn add(&self, name: &str, rights: Rights, path: &str) -> Result<Key, SetupError> {
+        let (name, folder, _turn) = (text::trimmed(name), folder(path)?, self.turn()?);
+        let (mut all, refuse) = (self.list()?, |why: String| Err(SetupError::Usage(why)));
+        if !(1..=NAME_LIMIT).contains(&name.len()) || name.contains(char::is_control) {
+            return refuse(format!("a key's name is one line of 1 to {NAME_LIMIT} bytes"));
+        }
+        if all.iter().any(|key| text::same_name(&key.name, name)) {
+            return refuse(format!("there is a key {name:?} already: choose another name, or remove that key"));
+        }
+        if all.len() >= KEYS {
+            return refuse(format!("there are {KEYS} keys already: remove one"));
+        }
+        let id = format!("PL{}", random(9).map_err(at(&self.0))?.to_uppercase());
+        let key = Key { name: name.into(), id, secret: random(20).map_err(at(&self.0))?, rights, folder };
+        all.push(key.clone());
+        settings::write(&self.0, &all).map(|()| key)
+    }
+
+    /// Removes the key with this name or id; `None` if there is none.
+    pub fn remove(&self, name: &str) -> Result<Option<Key>, SetupError> {
+        let (name, _turn) = (text::trimmed(name), self.turn()?);
+        let mut all = self.list()?;
+        let key = all.extract_if(.., |key| key.id == name || text::same_name(&key.name, name)).next();
+        settings::write(&self.0, &all).map(|()| key)
+    }
+
+    /// Waits a few seconds for other commands that change the keys.
+    fn turn(&self) -> Result<std::fs::File, SetupError> {
+        let path = self.0.with_extension("lock");
+        let file = durable::open_empty(&path).map_err(at(&path))?;
+        for _ in 0..500 {
+            match file.try_lock() {
+                Ok(()) => return Ok(file),
+                Err(_) => std::thread::sleep(Duration::from_millis(10)),
+            }
+        }
+        Err(at(&path)("it cannot be locked. No key was changed"))
+    }
+}
+
+fn folder(path: &str) -> Result<String, SetupError> {
+    let key = path::dir(path).map_err(|why| SetupError::Usage(why.to_string()))?;
+    if key.len() > FOLDER_LIMIT || key.starts_with(RESERVED.as_bytes()) {
+        return Err(SetupError::Usage(format!(
+            "a key's folder has at most {FOLDER_LIMIT} bytes, and is not {RESERVED}"
+        )));
+    }
+    Ok(String::from_utf8_lossy(&key).into())
+}

@@ -1,0 +1,128 @@
+//! Refuses what s3s 0.14.1 would let through, and what this gateway would otherwise ignore.
+
+use axum::http::request::Parts;
+use axum::http::{Method, Request, header};
+use s3s::S3ErrorCode;
+
+use crate::body::text;
+use crate::fault::{Fault, Outcome};
+
+/// Longest life of a presigned link, in seconds: a week.
+const LINK_LIFE: u64 = 7 * 86_400;
+
+/// The beginnings of headers that ask for a promise that is not kept here.
+const UNSUPPORTED: [(&str, &str); 6] = [
+    ("x-amz-server-side-encryption-", "encryption with other keys than the vault's"),
+    ("x-amz-object-lock-", "object locks"),
+    ("x-amz-grant-", "access lists"),
+    ("x-amz-write-offset-", "appending to objects"),
+    ("x-amz-rename-", "renaming"),
+    ("x-amz-if-match-", "conditions on size or time"),
+];
+
+pub(super) fn check(head: &Parts) -> Outcome {
+    let (headers, query) =
+        (&head.headers, Vec::from_iter(form_urlencoded::parse(head.uri.query().unwrap_or_default().as_bytes())));
+    let values = |name: &str| Vec::from_iter(query.iter().filter(|pair| pair.0 == name).map(|pair| &*pair.1));
+    let is_form =
+        |value: &header::HeaderValue| value.as_bytes().to_ascii_lowercase().starts_with(b"multipart/form-data");
+    if head.method == Method::POST && headers.get_all(header::CONTENT_TYPE).iter().any(is_form) {
+        return Err(Fault::unsupported("uploads from forms"));
+    }
+    let signed = match (
+        text(headers, "authorization"),
+        values("X-Amz-Signature").len(),
+        &values("X-Amz-SignedHeaders")[..],
+    ) {
+        _ if !values("Signature").is_empty() => None,
+        (Some(value), 0, _) => signed_headers(value),
+        (None, 1, [signed]) => {
+            if !matches!(values("X-Amz-Expires")[..], [life] if life.parse().is_ok_and(|life: u64| life <= LINK_LIFE)) {
+                return Err(Fault::s3(
+                    S3ErrorCode::AuthorizationQueryParametersError,
+                    "a link lives for at most a week",
+                ));
+            }
+            Some(*signed)
+        }
+        _ => None,
+    };
+    let signed = signed
+        .ok_or_else(|| Fault::denied("sign each request once, with AWS4-HMAC-SHA256: see 'potluck serve key'"))?;
+    for (name, value) in headers.iter().filter(|(name, _)| name.as_str().starts_with("x-amz-") || *name == header::HOST)
+    {
+        // The payload's hash is a part of the signature by itself.
+        let is_signed = name == "x-amz-content-sha256" || signed.split(';').any(|signed| signed == name.as_str());
+        if !is_signed || str::from_utf8(value.as_bytes()).is_err() {
+            return Err(Fault::denied(format!("the header {name} is not signed")));
+        }
+        if !name.as_str().starts_with("x-amz-meta-") && headers.get_all(name).iter().count() > 1 {
+            return Err(Fault::bad(format!("the header {name} is given twice")));
+        }
+        if let Some((_, what)) = UNSUPPORTED.iter().find(|(start, _)| name.as_str().starts_with(start)) {
+            return Err(Fault::unsupported(what));
+        }
+    }
+    if text(headers, "x-amz-acl")
+        .is_some_and(|acl| !acl.is_empty() && acl != "private" && !acl.starts_with("bucket-owner-"))
+    {
+        return Err(Fault::unsupported("access without a key"));
+    }
+    match values("versionId")[..] {
+        [] | ["null"] => Ok(()),
+        _ => Err(no_version()),
+    }
+}
+
+pub(super) fn no_version() -> Fault {
+    Fault::s3(S3ErrorCode::InvalidArgument, "an object has only the version null")
+}
+
+/// The list in an `Authorization` header. A second one could make us and s3s read different lists.
+fn signed_headers(authorization: &str) -> Option<&str> {
+    let mut parts = authorization.strip_prefix("AWS4-HMAC-SHA256 ")?.split("SignedHeaders=").skip(1);
+    parts.next().filter(|_| parts.next().is_none())?.split(',').next()
+}
+
+/// Checks a request that is written as an address and lines of headers.
+fn check_text(text: &str) -> Option<Outcome> {
+    let mut lines = text.lines();
+    let request = Request::post(lines.next()?);
+    let request = lines
+        .filter_map(|line| line.split_once(": "))
+        .take(100)
+        .fold(request, |it, (name, value)| it.header(name, value));
+    Some(check(&request.body(()).ok()?.into_parts().0))
+}
+
+pub(super) fn check_parser(text: &str) {
+    check_text(text);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_what_is_signed_once_and_wholly_passes() {
+        let link = "/b/k?X-Amz-Signature=0&X-Amz-SignedHeaders=host&X-Amz-Expires=604800";
+        let signed = "/b/k\nauthorization: AWS4-HMAC-SHA256 Credential=c, SignedHeaders=host;x-amz-date, Signature=0";
+        for (start, rest, status) in [
+            (link, "", 200),
+            (link, "0", 400),
+            (link, "&Signature=0", 403),
+            (link, "&X-Amz-SignedHeaders=x-amz-copy-source", 403),
+            (link, "\nx-amz-copy-source: /b/secret", 403),
+            (link, "&versionId=3", 400),
+            (signed, "\nx-amz-date: 1", 200),
+            (signed, "\nx-amz-meta-a: 1", 403),
+            (signed, " SignedHeaders=host", 403),
+            (signed, "\ncontent-type: Multipart/Form-Data; boundary=b", 501),
+            ("/b/k", "\nauthorization: AWS id:signature", 403),
+            ("/b/k", "", 403),
+        ] {
+            let checked = check_text(&format!("{start}{rest}\nhost: h")).unwrap();
+            assert_eq!(checked.map_or_else(|fault| fault.status.as_u16(), |()| 200), status, "{start}{rest}");
+        }
+    }
+}

@@ -1,0 +1,179 @@
+//! Computes a body's ETag and checksums, and holds them and its length against what the client has said.
+
+use aws_lc_rs::digest::{Context, SHA1_FOR_LEGACY_USE_ONLY, SHA256};
+use axum::http::HeaderMap;
+use base64_simd::STANDARD as BASE64;
+use crc_fast::CrcAlgorithm;
+use futures_util::{TryStreamExt, stream};
+use md5::{Digest, Md5};
+use potluck_engine::human::hex;
+use potluck_engine::session::objects::{Notes, Uploaded};
+use s3s::dto::StreamingBlob;
+use s3s::{S3ErrorCode, TrailingHeaders};
+
+use super::bucket::{ETAG, Object};
+use super::names::unhex;
+use crate::body::{broken, text};
+use crate::caller::Caller;
+use crate::fault::{Fault, Outcome};
+
+/// What the headers and notes of checksums begin with.
+pub(super) const CHECKSUM: &str = "x-amz-checksum-";
+pub(super) const TYPE: &str = "x-amz-checksum-type";
+pub(super) const FULL: &str = "FULL_OBJECT";
+
+/// Most bytes in one request, as in S3.
+const SIZE_LIMIT: u64 = 5 << 30;
+
+enum Sum {
+    /// With its length in bytes.
+    Crc(CrcAlgorithm, usize, Box<crc_fast::Digest>),
+    Sha(Context),
+}
+
+impl Sum {
+    /// By the name of its header.
+    fn new(name: &str) -> Outcome<Self> {
+        let crc = |kind, len| Self::Crc(kind, len, Box::new(crc_fast::Digest::new(kind)));
+        Ok(match name.strip_prefix(CHECKSUM).unwrap_or_default() {
+            "crc32" => crc(CrcAlgorithm::Crc32IsoHdlc, 4),
+            "crc32c" => crc(CrcAlgorithm::Crc32Iscsi, 4),
+            "crc64nvme" => crc(CrcAlgorithm::Crc64Nvme, 8),
+            "sha1" => Self::Sha(Context::new(&SHA1_FOR_LEGACY_USE_ONLY)),
+            "sha256" => Self::Sha(Context::new(&SHA256)),
+            _ => return Err(Fault::unsupported("such checksum")),
+        })
+    }
+
+    fn update(&mut self, bytes: &[u8]) {
+        match self {
+            Self::Crc(_, _, crc) => crc_fast::Digest::update(crc, bytes),
+            Self::Sha(hash) => hash.update(bytes),
+        }
+    }
+
+    fn finish(self) -> String {
+        match self {
+            Self::Crc(_, len, crc) => {
+                BASE64.encode_to_string(&crc_fast::Digest::finalize(&crc).to_be_bytes()[8 - len..])
+            }
+            Self::Sha(hash) => BASE64.encode_to_string(hash.finish()),
+        }
+    }
+}
+
+/// The header for an algorithm's name, if it is known.
+pub(super) fn header_of(algorithm: &str) -> Outcome<String> {
+    let name = format!("{CHECKSUM}{}", algorithm.to_lowercase());
+    Sum::new(&name).map(|_| name)
+}
+
+/// The names of the checksums that a request gives, now or in a trailer.
+pub(super) fn named(headers: &HeaderMap) -> Vec<String> {
+    let names = headers.keys().map(|name| name.as_str()).chain(text(headers, "x-amz-trailer")).map(str::to_lowercase);
+    names.filter(|name| !matches!(name.strip_prefix(CHECKSUM), None | Some("algorithm" | "type" | "mode"))).collect()
+}
+
+pub(super) fn mismatch(name: &str) -> Fault {
+    Fault::s3(S3ErrorCode::BadDigest, format!("the bytes do not have this {name}. Nothing was stored"))
+}
+
+/// The sums of one body.
+pub(super) struct Sums {
+    md5: Md5,
+    others: std::collections::BTreeMap<String, Sum>,
+}
+
+impl Sums {
+    pub(super) fn new(names: impl IntoIterator<Item = String>) -> Outcome<Self> {
+        let others = names.into_iter().map(|name| Sum::new(&name).map(|sum| (name, sum))).collect::<Outcome<_>>()?;
+        Ok(Self { md5: Md5::new(), others })
+    }
+
+    pub(super) fn update(&mut self, bytes: &[u8]) {
+        self.md5.update(bytes);
+        self.others.values_mut().for_each(|sum| sum.update(bytes));
+    }
+
+    pub(super) fn finish(self) -> Notes {
+        let others = self.others.into_iter().map(|(name, sum)| (name, sum.finish()));
+        others.chain([(ETAG.into(), hex(&self.md5.finalize()))]).collect()
+    }
+}
+
+/// Uploads a body, and returns it with its sums. Those include the `wanted` one.
+pub(super) async fn receive(
+    caller: &Caller,
+    (body, headers, trailers): (Option<StreamingBlob>, &HeaderMap, Option<TrailingHeaders>),
+    wanted: Option<String>,
+) -> Outcome<(Uploaded, Notes)> {
+    let length = text(headers, "x-amz-decoded-content-length").or(text(headers, "content-length"));
+    let mut left = match length.and_then(|length| length.parse::<u64>().ok()) {
+        None => return Err(Fault::s3(S3ErrorCode::MissingContentLength, "say how long the body is")),
+        Some(length @ ..=SIZE_LIMIT) => length,
+        Some(_) => return Err(Fault::s3(S3ErrorCode::EntityTooLarge, "send more than 5 GiB in parts")),
+    };
+    let md5 = headers.get("content-md5").map(|it| BASE64.decode_to_vec(it).ok().filter(|sum| sum.len() == 16));
+    let md5 = md5.map(|sum| sum.ok_or_else(|| Fault::s3(S3ErrorCode::InvalidDigest, "that is no MD5"))).transpose()?;
+    let (mut file, mut sums) = (caller.upload()?, Sums::new(named(headers).into_iter().chain(wanted))?);
+    let mut pieces = futures_util::StreamExt::flatten(stream::iter(body));
+    while let Some(piece) = pieces.try_next().await.map_err(broken)? {
+        left = left.checked_sub(piece.len() as u64).ok_or_else(|| broken("it is too long"))?;
+        sums.update(&piece);
+        file.write(&piece).await?;
+    }
+    let (sums, trailers) = (sums.finish(), trailers.and_then(|it| it.take()).unwrap_or_default());
+    let is_wrong = |name: &String| text(headers, name).or(text(&trailers, name)) != sums.get(name).map(String::as_str);
+    match named(headers).into_iter().find(is_wrong) {
+        _ if left > 0 => Err(broken("it is too short")),
+        _ if md5.is_some_and(|md5| sums.get(ETAG) != Some(&hex(&md5))) => Err(mismatch("MD5")),
+        Some(name) => Err(mismatch(&name)),
+        None => Ok((file.finish().await?, sums)),
+    }
+}
+
+/// The ETag of an object that is made of these parts.
+pub(super) fn joined_etag(parts: &[Object]) -> String {
+    let tags = Vec::from_iter(parts.iter().filter_map(|part| unhex(part.note(ETAG)?)).flatten());
+    format!("{}-{}", hex(&Md5::digest(tags)), parts.len())
+}
+
+/// Its checksum: that of all bytes if it `is_full`, or else that of the parts' checksums.
+pub(super) fn joined(parts: &[Object], name: &str, is_full: bool) -> Outcome<String> {
+    let sums: Option<Vec<_>> = parts.iter().map(|part| BASE64.decode_to_vec(part.note(name)?).ok()).collect();
+    let sums = sums.ok_or_else(|| Fault::bad(format!("a part has no {name}")))?;
+    match Sum::new(name)? {
+        Sum::Crc(kind, len, _) if is_full => {
+            let numbers = sums.iter().map(|sum| sum.iter().fold(0u64, |number, byte| number << 8 | u64::from(*byte)));
+            let all = numbers
+                .zip(parts)
+                .fold(0, |all, (sum, part)| crc_fast::checksum_combine(kind, all, sum, part.entry.size));
+            Ok(BASE64.encode_to_string(&all.to_be_bytes()[8 - len..]))
+        }
+        _ if is_full => Err(Fault::bad("only a CRC can cover a whole object of several parts")),
+        mut sum => {
+            sum.update(&sums.concat());
+            Ok(format!("{}-{}", sum.finish(), parts.len()))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use potluck_engine::{Entry, Kind};
+
+    use super::*;
+
+    #[test]
+    fn the_crcs_of_parts_add_up_to_the_standard_check_values() {
+        for (algorithm, check) in [("CRC32", "cbf43926"), ("CRC32C", "e3069283"), ("CRC64NVME", "ae8b14860a799888")] {
+            let name = header_of(algorithm).unwrap();
+            let parts = ["1234", "56789", ""].map(|bytes| {
+                let mut sums = Sums::new([name.clone()]).unwrap();
+                sums.update(bytes.as_bytes());
+                Object { entry: Entry::inline(Kind::File, bytes), notes: sums.finish() }
+            });
+            assert_eq!(hex(&BASE64.decode_to_vec(joined(&parts, &name, true).unwrap()).unwrap()), check);
+        }
+    }
+}

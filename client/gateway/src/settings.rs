@@ -1,0 +1,106 @@
+//! What a gateway serves, and where. The agent finds this in the vault's folder.
+
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+
+use potluck_engine::human;
+use potluck_engine::session::VaultFolder;
+use potluck_proto::durable;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+const FILE: &str = "gateway.json";
+
+/// Why a gateway or a key cannot be set up.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum SetupError {
+    /// A file cannot be read or written.
+    #[error("{}: {}", human::path(.0), .1)]
+    File(PathBuf, String),
+    /// The certificate or its key cannot be used.
+    #[error(transparent)]
+    Tls(#[from] potluck_web::FileError),
+    /// The address is taken, or not this machine's.
+    #[error("cannot listen on {0} ({1}): name another address with --listen")]
+    Listen(SocketAddr, std::io::Error),
+    /// What was asked for is wrong.
+    #[error("{0}")]
+    Usage(String),
+}
+
+pub(crate) fn at<E: ToString>(path: &Path) -> impl FnOnce(E) -> SetupError {
+    move |why| SetupError::File(path.into(), why.to_string())
+}
+
+pub(crate) fn read<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, SetupError> {
+    // The parser's own message could quote a secret.
+    let damaged = |why: serde_json::Error| at(path)(format!("line {} is damaged: mend or delete the file", why.line()));
+    durable::read(path).map_err(at(path))?.map(|bytes| serde_json::from_slice(&bytes).map_err(damaged)).transpose()
+}
+
+pub(crate) fn write(path: &Path, value: &impl Serialize) -> Result<(), SetupError> {
+    durable::replace(path, &serde_json::to_vec_pretty(value).map_err(at(path))?).map_err(at(path))
+}
+
+/// What a gateway speaks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+#[non_exhaustive]
+pub enum Protocol {
+    /// restic's REST protocol.
+    Restic,
+    /// WebDAV, with locks.
+    Webdav,
+    /// S3, with buckets in the path.
+    S3,
+}
+
+impl Protocol {
+    /// All of them.
+    pub const ALL: [Self; 3] = [Self::Restic, Self::Webdav, Self::S3];
+
+    /// Its name in commands and metrics.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        ["restic", "webdav", "s3"][self as usize]
+    }
+
+    /// Its usual TCP port.
+    #[must_use]
+    pub fn port(self) -> u16 {
+        4851 + self as u16
+    }
+}
+
+/// A gateway's settings. The default serves nothing.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Settings {
+    /// Each protocol with its address.
+    pub listen: Vec<(Protocol, SocketAddr)>,
+    /// No key may change or remove a file.
+    pub append_only: bool,
+    /// TLS on loopback too.
+    pub tls: bool,
+    /// A certificate and its key, in the place of the gateway's own.
+    pub certificate: Option<(PathBuf, PathBuf)>,
+    /// Further names and addresses for its own certificate.
+    pub names: Vec<String>,
+}
+
+impl Settings {
+    /// What the agent is to serve for a vault, if anything.
+    pub fn read(vault: &VaultFolder) -> Result<Option<Self>, SetupError> {
+        Ok(read::<Self>(&vault.path().join(FILE))?.filter(|it| !it.listen.is_empty()))
+    }
+
+    /// Leaves them for the agent.
+    pub fn write(&self, vault: &VaultFolder) -> Result<(), SetupError> {
+        write(&vault.path().join(FILE), self)
+    }
+
+    pub(crate) fn needs_tls(&self, address: SocketAddr) -> bool {
+        self.tls || self.certificate.is_some() || !address.ip().to_canonical().is_loopback()
+    }
+}

@@ -1,0 +1,222 @@
+//! `potluck serve`: runs the gateway, or hands it to the agent.
+
+mod key;
+
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use clap::builder::{PossibleValuesParser, TypedValueParser};
+use clap::{Args, Subcommand};
+use potluck_gateway::{Certificate, Doors, Keys, Protocol, Settings};
+use potluck_proto::text;
+use serde_json::json;
+
+use super::context::Context;
+use super::failure::Usage;
+use super::options::Options;
+use super::{open, signalled};
+use crate::agent::gateway::Presence;
+use crate::session::VaultFolder;
+use crate::session::home::expanded;
+use crate::{ExitCode, human};
+
+/// How long the agent may take to start or stop the gateway.
+const PATIENCE: Duration = Duration::from_secs(60);
+
+#[derive(Debug, Args)]
+#[command(
+    args_conflicts_with_subcommands = true,
+    subcommand_negates_reqs = true,
+    after_help = "Every program needs a key: 'potluck serve key add NAME'. Beyond loopback the gateway speaks only TLS."
+)]
+pub(super) struct Serve {
+    #[command(subcommand)]
+    command: Option<ServeCommand>,
+    /// What to speak. Each gets a port: 4851, 4852 and 4853
+    #[arg(required = true, value_name = "PROTOCOL", ignore_case = true, value_delimiter = ',', value_parser = protocols())]
+    protocols: Vec<Protocol>,
+    /// IP or IP:PORT, once or for each protocol. After a single port, the next protocols get the next ones
+    #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1", value_parser = address)]
+    listen: Vec<(IpAddr, Option<u16>)>,
+    /// Let no key change or remove a file
+    #[arg(long)]
+    append_only: bool,
+    /// Use TLS on loopback too
+    #[arg(long)]
+    tls: bool,
+    /// Use this certificate (PEM), not the gateway's own
+    #[arg(long, value_name = "FILE", requires = "tls_key")]
+    tls_cert: Option<PathBuf>,
+    /// The key of that certificate (PEM)
+    #[arg(long, value_name = "FILE", requires = "tls_cert")]
+    tls_key: Option<PathBuf>,
+    /// A further name or address by which clients call the gateway, for its own certificate
+    #[arg(long, value_name = "NAME", conflicts_with = "tls_cert")]
+    tls_name: Vec<String>,
+    /// Have the agent run it from now on, in place of an earlier one
+    #[arg(long)]
+    agent: bool,
+    #[command(flatten)]
+    options: Options,
+}
+
+#[derive(Debug, Subcommand)]
+enum ServeCommand {
+    /// Add, list or remove the keys with which programs call the gateway
+    #[command(subcommand)]
+    Key(key::KeyCommand),
+    /// End the gateway that the agent runs
+    Stop(Options),
+}
+
+fn protocols() -> impl TypedValueParser<Value = Protocol> {
+    let named =
+        |name: String| Protocol::ALL.into_iter().find(|it| name.eq_ignore_ascii_case(it.name())).ok_or("unknown");
+    PossibleValuesParser::new(Protocol::ALL.map(Protocol::name)).try_map(named)
+}
+
+fn address(typed: &str) -> Result<(IpAddr, Option<u16>), &'static str> {
+    let typed = text::bare(typed).replace("localhost", "127.0.0.1");
+    let with_port = typed.parse::<SocketAddr>().map(|address| (address.ip(), Some(address.port())));
+    with_port
+        .or_else(|_| typed.trim_matches(['[', ']']).parse().map(|ip| (ip, None)))
+        .or_else(|_| typed.parse().map(|port| (Ipv4Addr::LOCALHOST.into(), Some(port))))
+        .map_err(|_| "write it like 127.0.0.1:9000, or 0.0.0.0 for all of this machine's addresses")
+}
+
+impl Serve {
+    pub(super) fn options(&self) -> &Options {
+        match &self.command {
+            Some(ServeCommand::Key(command)) => command.options(),
+            Some(ServeCommand::Stop(options)) => options,
+            None => &self.options,
+        }
+    }
+
+    fn settings(self) -> anyhow::Result<Settings> {
+        let mut settings = Settings::default();
+        for (protocol, place) in self.protocols.iter().zip(0u16..) {
+            let (ip, port) = match self.listen[..] {
+                [(ip, port)] => (ip, port.map(|port| if port == 0 { 0 } else { port.saturating_add(place) })),
+                _ if self.listen.len() == self.protocols.len() => self.listen[usize::from(place)],
+                _ => return Err(Usage("give --listen once, or once for each protocol".into()).into()),
+            };
+            settings.listen.push((*protocol, (ip, port.unwrap_or(protocol.port())).into()));
+        }
+        let [chain, key] =
+            [self.tls_cert, self.tls_key].map(|path| path.map(expanded).map(std::path::absolute).transpose());
+        (settings.append_only, settings.tls) = (self.append_only, self.tls);
+        (settings.certificate, settings.names) = (chain?.zip(key?), self.tls_name);
+        Ok(settings)
+    }
+}
+
+pub(super) async fn run(context: &Context<'_>, mut args: Serve) -> anyhow::Result<ExitCode> {
+    let vault = context.folder()?;
+    match args.command.take() {
+        Some(ServeCommand::Key(command)) => key::run(context.screen, &Keys::of(&vault), command)?,
+        Some(ServeCommand::Stop(_)) => {
+            recall(&vault).await?;
+            context.screen.remark("The agent runs no gateway now.")?;
+        }
+        None if args.agent => hand_over(context, &vault, &args.settings()?).await?,
+        None => serve(context, &args.settings()?, || Ok(())).await?,
+    }
+    Ok(ExitCode::Success)
+}
+
+/// Runs the gateway that the agent was given.
+pub(super) async fn as_saved(context: &Context<'_>) -> anyhow::Result<()> {
+    super::os::end_with_parent();
+    let vault = context.folder()?;
+    let presence = Presence::of(&vault)?;
+    serve(context, &Settings::read(&vault)?.context("the agent has no gateway to run")?, || presence.show()).await
+}
+
+async fn serve(
+    context: &Context<'_>,
+    settings: &Settings,
+    ready: impl Fn() -> std::io::Result<()>,
+) -> anyhow::Result<()> {
+    let session = Box::pin(context.open()).await?;
+    let doors = Doors::open(session.folder(), settings, session.host()).await?;
+    if session.may_change().is_err() {
+        context.screen.warn("this device may not change the present files, so programs can only read");
+    }
+    ready()?;
+    announce(context, &doors.urls(), doors.certificate.as_ref())?;
+    tokio::select! {
+        Err(error) = Box::pin(potluck_gateway::serve(session.clone(), doors)) => return Err(error.into()),
+        () = signalled() => session.close().await,
+    }
+    Ok(())
+}
+
+fn announce(context: &Context<'_>, urls: &[(Protocol, String)], own: Option<&Certificate>) -> anyhow::Result<()> {
+    let screen = context.screen;
+    if Keys::of(&context.folder()?).list()?.is_empty() {
+        screen.warn("no program can call it yet: make a key with 'potluck serve key add NAME'");
+    }
+    if own.is_some_and(|own| own.is_replaced) {
+        screen.warn("the certificate lacked a name, so there is a new one: give it to every client");
+    }
+    if screen.json {
+        let mut object = serde_json::Value::from_iter(urls.iter().map(|(protocol, url)| (protocol.name(), &url[..])));
+        object["certificate"] = json!(own.map(|own| own.file.to_string_lossy()));
+        object["fingerprint"] = json!(own.map(|own| &own.fingerprint));
+        return Ok(screen.object(&object)?);
+    }
+    let mut lines = Vec::from_iter(urls.iter().map(|(protocol, url)| (protocol.name(), url.clone())));
+    if let Some(own) = own {
+        let names = Vec::from_iter(own.names.iter().cloned()).join(", ") + " (--tls-name adds one)";
+        lines.extend([
+            ("certificate", human::path(&own.file)),
+            ("fingerprint", own.fingerprint.clone()),
+            ("valid for", names),
+        ]);
+    }
+    Ok(lines.iter().try_for_each(|(name, value)| screen.line(format!("{name:<12} {value}")))?)
+}
+
+/// Ends the agent's gateway.
+async fn recall(vault: &VaultFolder) -> anyhow::Result<()> {
+    Settings::default().write(vault)?;
+    until(vault, false).await.context("the agent's gateway does not end: 'potluck agent stop' ends both")
+}
+
+async fn hand_over(context: &Context<'_>, vault: &VaultFolder, settings: &Settings) -> anyhow::Result<()> {
+    let refuse = |why: &str| Err(Usage(format!("{why}. Nothing was changed")).into());
+    if vault.needs_passphrase()? == Some(true) {
+        return refuse("the agent keeps no passphrase: see 'potluck vault lock', or serve without --agent");
+    }
+    if settings.listen.iter().any(|(_, address)| address.port() == 0) {
+        return refuse("the agent needs a fixed port");
+    }
+    if context.options.limit_upload.or(context.options.limit_download).is_some() {
+        return refuse("the agent's gateway has no speed limit: set one in the program that calls it");
+    }
+    let before = Settings::read(vault).unwrap_or_default().unwrap_or_default();
+    recall(vault).await?;
+    let tried = Doors::open(vault, settings, &potluck_proto::os::host_name().to_string_lossy()).await;
+    let tried = tried.map(|doors| (doors.urls(), doors.certificate));
+    if tried.is_ok() { settings } else { &before }.write(vault)?;
+    let (urls, own) = tried?;
+    open::start(context)?;
+    until(vault, true)
+        .await
+        .context("the gateway has not started; the agent keeps trying. Without --agent, it says why")?;
+    announce(context, &urls, own.as_ref())?;
+    Ok(context.screen.remark("The agent runs this gateway until 'potluck serve stop'.")?)
+}
+
+async fn until(vault: &VaultFolder, runs: bool) -> anyhow::Result<()> {
+    let looking = async {
+        while Presence::of(vault)?.is_shown() != runs {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+        Ok(())
+    };
+    tokio::time::timeout(PATIENCE, looking).await?
+}

@@ -1,0 +1,94 @@
+//! `potluck serve key`.
+
+use clap::Subcommand;
+use potluck_gateway::{Key, Keys, Rights};
+use serde_json::{Value, json};
+
+use crate::cli::failure::Missing;
+use crate::cli::options::Options;
+use crate::cli::terminal::screen::Screen;
+use crate::cli::terminal::table::Table;
+use crate::human;
+
+#[derive(Debug, Subcommand)]
+pub(super) enum KeyCommand {
+    /// Make a key, and print its id and its secret
+    Add {
+        /// What to call it, e.g. phone
+        name: String,
+        /// It may only read
+        #[arg(long, conflicts_with = "append_only")]
+        read_only: bool,
+        /// It may read and add files, but not change or remove any
+        #[arg(long)]
+        append_only: bool,
+        /// It sees only this folder of the vault, as its top
+        #[arg(long, value_name = "PATH", default_value = "/", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+        folder: String,
+        #[command(flatten)]
+        options: Options,
+    },
+    /// List the keys, without their secrets
+    #[command(alias = "ls")]
+    List(Options),
+    /// Remove a key. A running gateway refuses it from its next request on
+    #[command(alias = "rm")]
+    Remove {
+        /// Its name or its id
+        name: String,
+        #[command(flatten)]
+        options: Options,
+    },
+}
+
+impl KeyCommand {
+    pub(super) fn options(&self) -> &Options {
+        let (Self::Add { options, .. } | Self::List(options) | Self::Remove { options, .. }) = self;
+        options
+    }
+}
+
+fn object(key: &Key) -> Value {
+    json!({ "name": key.name, "id": key.id, "rights": key.rights, "folder": format!("/{}", key.folder) })
+}
+
+pub(super) fn run(screen: &Screen, keys: &Keys, command: KeyCommand) -> anyhow::Result<()> {
+    match command {
+        KeyCommand::Add { name, read_only, append_only, folder, .. } => {
+            let rights = if append_only { Rights::AppendOnly } else { Rights::ReadWrite };
+            let key = keys.add(&name, if read_only { Rights::ReadOnly } else { rights }, &folder)?;
+            let mut object = object(&key);
+            object["secret"] = json!(key.secret);
+            if screen.json {
+                screen.object(&object)?
+            } else {
+                screen.line(format!("id      {}\nsecret  {}", key.id, key.secret))?
+            }
+            screen.note("these are the user name and the password, or S3's two keys. The secret is shown only now");
+        }
+        KeyCommand::List(_) if screen.json => keys.list()?.iter().try_for_each(|key| screen.object(&object(key)))?,
+        KeyCommand::List(_) => {
+            let (all, mut table, columns) = (keys.list()?, Table::new(0, &[]), ["name", "id", "rights", "folder"]);
+            table.head(&columns);
+            for key in all.iter().map(object) {
+                table.row(columns.map(|name| human::name(key[name].as_str().unwrap_or_default().as_bytes()).into()));
+            }
+            if all.is_empty() {
+                screen.remark("No keys: 'potluck serve key add NAME' makes one.")?
+            } else {
+                screen.line(table.render(screen))?
+            }
+        }
+        KeyCommand::Remove { name, .. } => {
+            let key = keys
+                .remove(&name)?
+                .ok_or_else(|| Missing(format!("there is no key {name:?}: see 'potluck serve key list'")))?;
+            if screen.json {
+                screen.object(&object(&key))?
+            } else {
+                screen.remark("The key is removed. Its files stay.")?
+            }
+        }
+    }
+    Ok(())
+}
