@@ -12,7 +12,7 @@ mod telling;
 #[cfg(test)]
 mod tests;
 
-pub use self::files::{AgentError, Kept};
+pub use self::files::{AgentError, AgentFile};
 pub use self::findings::{Cause, Finding, Findings};
 pub use self::journal::{Journal, Outcome, Run};
 pub use self::schedule::{Circumstances, Hold, Next};

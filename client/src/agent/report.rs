@@ -1,7 +1,7 @@
 //! What the agent does, did and waits for, for `status`, the page and the metrics.
 
 use jiff::tz::TimeZone;
-use potluck_engine::agent::{AgentError, Circumstances, Hold, Journal, Kept, Next, Outcome, Settings, Told};
+use potluck_engine::agent::{AgentError, AgentFile, Circumstances, Hold, Journal, Next, Outcome, Settings, Told};
 use potluck_proto::text::gauges::{Gauges, label};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use jiff::tz::TimeZone;
-use potluck_engine::agent::{Circumstances, Hold, Journal, Kept, Next, Outcome, Settings, Told};
+use potluck_engine::agent::{AgentFile, Circumstances, Hold, Journal, Next, Outcome, Settings, Told};
 use potluck_proto::durable;
 
 use super::folder::AgentFolder;

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use potluck_engine::agent::{Journal, Kept, Settings, Told};
+use potluck_engine::agent::{AgentFile, Journal, Settings, Told};
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::error::{MachineError, step};

@@ -9,7 +9,7 @@ use anyhow::{Context, ensure};
 use jiff::tz::TimeZone;
 use potluck::cli::Exit;
 use potluck::session::{Home, VaultFolder};
-use potluck_engine::agent::{Circumstances, Journal, Kept, Next, Settings, Told};
+use potluck_engine::agent::{AgentFile, Circumstances, Journal, Next, Settings, Told};
 use tokio::task::LocalSet;
 
 use super::members::text;

@@ -39,7 +39,7 @@ pub(super) fn text(path: &Path) -> Result<Option<String>, AgentError> {
 }
 
 /// What the agent notes for itself. If such a file is lost, it works or tells once too often.
-pub trait Kept: Default + Serialize + DeserializeOwned {
+pub trait AgentFile: Default + Serialize + DeserializeOwned {
     /// The file's name.
     const FILE: &str;
 

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::Kept;
+use super::AgentFile;
 use crate::exit::ExitCode;
 use crate::tasks::housekeeping::Chores;
 use crate::tasks::routine::{Done, StepKind};
@@ -106,7 +106,7 @@ impl Outcome {
     }
 }
 
-impl Kept for Journal {
+impl AgentFile for Journal {
     const FILE: &str = "agent.journal";
 }
 

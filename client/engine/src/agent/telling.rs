@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use potluck_proto::notice::{Channel, Notice, Targets};
 use serde::{Deserialize, Serialize};
 
-use super::{Cause, DAY_MS, Findings, HOUR_MS, Journal, Kept, MINUTE_MS};
+use super::{AgentFile, Cause, DAY_MS, Findings, HOUR_MS, Journal, MINUTE_MS};
 
 /// The time between two looks at the cluster, and between two looks at the journal while anything is pending.
 const SURVEY_MS: u64 = 6 * HOUR_MS;
@@ -71,7 +71,7 @@ impl Cause {
     }
 }
 
-impl Kept for Told {
+impl AgentFile for Told {
     const FILE: &str = "agent.told";
 }
 

@@ -3,7 +3,7 @@
 use std::collections::btree_map::{BTreeMap, Entry};
 use std::time::Duration;
 
-use potluck_engine::agent::{Findings, Journal, Kept, Settings, Told};
+use potluck_engine::agent::{AgentFile, Findings, Journal, Settings, Told};
 
 use crate::agent::report::Report;
 use crate::cli::context::Context;

@@ -1,7 +1,7 @@
 //! One run of the agent: the nightly profile, a ping, and housekeeping if the backup has gone well.
 
 use anyhow::Context as _;
-use potluck_engine::agent::{Journal, Kept, Outcome, Settings};
+use potluck_engine::agent::{AgentFile, Journal, Outcome, Settings};
 use potluck_proto::notice::{Channel, Notice};
 
 use crate::agent::folder::AgentFolder;
