@@ -119,7 +119,8 @@ impl Nightly {
     /// Lets the machine's own key make the backup, and notes that a nightly device is to be revoked.
     pub(super) fn use_own_key(&self, host: Host<'_>) -> Result<(), MachineError> {
         self.point_at(&self.vault)?;
-        Record::update(&self.vault, &self.profile, News::Installed, &[], (host.environment.clock)())
+        Record::hand_over(&self.device, &self.vault, &self.profile)
+            .and_then(|()| Record::update(&self.vault, &self.profile, News::Installed, &[], (host.environment.clock)()))
             .map_err(step("the nightly backup is not set up yet"))?;
         self.remove_device(host)
     }

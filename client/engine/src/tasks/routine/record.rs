@@ -104,6 +104,22 @@ impl Record {
         fs::remove_file(&path).map_err(at(&path))
     }
 
+    /// Carries a profile's record over to the device that backs up from now on, so that a stop still shows. If the
+    /// `former` one kept none, its last sight of the vault counts as its last backup.
+    pub fn hand_over(former: &VaultFolder, vault: &VaultFolder, profile: &Path) -> Result<(), RecordError> {
+        let seen_ms = former.seen().ok().map(|seen| seen.committed_ms).filter(|ms| *ms > 0);
+        let guess =
+            seen_ms.map(|since_ms| Self { profile: profile.into(), since_ms, succeeded_ms: None, failure: None });
+        match Self::read(&Self::path(former, profile)?).ok().flatten().or(guess) {
+            Some(record) if !Self::exists(vault, profile) => record.write(&Self::path(vault, profile)?),
+            _ => Ok(()),
+        }
+    }
+
+    fn write(&self, path: &Path) -> Result<(), RecordError> {
+        durable::replace(path, toml::to_string(self).map_err(at(path))?.as_bytes()).map_err(at(path))
+    }
+
     /// Brings the record of a profile up to date in a vault, into which its `backups` with these numbers go.
     pub fn update(
         vault: &VaultFolder,
@@ -127,7 +143,7 @@ impl Record {
                 record.failure = why.map(|why| Failure { ended_ms: now_ms, why });
             }
         }
-        durable::replace(&path, toml::to_string(&record).map_err(at(&path))?.as_bytes()).map_err(at(&path))
+        record.write(&path)
     }
 }
 
