@@ -152,7 +152,11 @@ impl Session {
     /// What holds before there is a charter. Earlier prunes stay done.
     async fn first_charter(&self) -> Result<(Terms, Roster), SessionError> {
         let (words, heads, mut roster) = (self.secret()?, self.quorum(QUORUM_WAIT).await?, Roster::default());
-        for device in self.devices(&self.state_of(&heads).await?).await? {
+        if let Some(rollback) = &heads.rollback {
+            // The older state may lack devices, which would get no keys.
+            return Err(SessionError::RolledBack { seen_ms: rollback.seen_ms });
+        }
+        for device in self.own_nightly().into_iter().chain(self.devices(&self.state_of(&heads).await?).await?) {
             let key = words.device(&device.name);
             if device.cert.device() == key.public().into() && device.cert.vault() == self.vault_id() {
                 roster.admit(words, &device.name, &key, device.cert);

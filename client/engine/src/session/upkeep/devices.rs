@@ -14,7 +14,7 @@ use potluck_proto::wire;
 use rand::RngExt;
 
 use crate::cluster::Members;
-use crate::session::local::home::valid_name;
+use crate::session::local::home::{DEFAULT_VAULT, valid_name};
 use crate::session::{ListedSnapshot, Session, SessionError, State, Unlisted, VaultFolder};
 use crate::vault::entry::{Content, Entry, Kind};
 use crate::vault::token::DeviceToken;
@@ -218,6 +218,13 @@ impl Session {
     pub(in crate::session) fn inherits(&self, kept: &ListedSnapshot) -> bool {
         let (table, vault) = (self.cluster().members().table(), self.vault_id());
         table.charter(&vault).is_some() && kept.by.is_some_and(|by| table.has_revoked(vault, by)) && self.owns(kept)
+    }
+
+    /// This machine's nightly device. After a loss, the vault may no longer list it.
+    pub(super) fn own_nightly(&self) -> Option<Device> {
+        let (cert, _) = self.inner.folder.nightly_home().vault(DEFAULT_VAULT).ok()?.certs().ok()?;
+        let name = nightly(self.nightlies().iter().position(|id| *id == cert.device())?);
+        Some(Device { name, revoked: self.cluster().members().table().revoked(&cert), cert })
     }
 
     /// The ids that nightly devices can have. Only the owner's devices know them.
