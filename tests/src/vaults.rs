@@ -7,6 +7,7 @@ use std::io::Cursor;
 use std::time::Duration;
 
 use anyhow::ensure;
+use potluck::session::objects::{ObjectError, Objects, Uploaded};
 use potluck::session::{Freshness, Meta, Progress, Reader, Session, SessionError, Writer};
 use potluck::vault::keyfile::Protection;
 use potluck::vault::path;
@@ -166,4 +167,15 @@ pub fn used(cluster: &SimCluster) -> u64 {
 /// Whether all running head replicas have settled.
 pub fn have_settled(cluster: &SimCluster) -> bool {
     cluster.running().all(|node| node.core().heads.counts().unsettled == 0)
+}
+
+/// Commits an uploaded file under a name.
+///
+/// # Errors
+/// It is not stored.
+pub async fn name(objects: &Objects, name: &str, file: Uploaded) -> Result<(), ObjectError> {
+    let mut change = objects.change().await?;
+    let entry = change.take(file).await?;
+    let put = change.put(name.to_owned().into(), entry).await;
+    change.end(put).await
 }

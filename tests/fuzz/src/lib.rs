@@ -15,7 +15,7 @@ pub mod wire;
 pub type Target = fn(&[u8]);
 
 /// The targets by name. A target's binary and seed folder have the same name.
-pub const TARGETS: [(&str, Target); 7] = [
+pub const TARGETS: [(&str, Target); 8] = [
     ("signed", signed::run),
     ("wire", wire::run),
     ("vault", vault::run),
@@ -23,6 +23,7 @@ pub const TARGETS: [(&str, Target); 7] = [
     ("codec", codec::run),
     ("typed", typed::run),
     ("router", router::run),
+    ("gateway", potluck_gateway::parse_all),
 ];
 
 #[cfg(test)]

@@ -5,7 +5,8 @@ use std::fs;
 use anyhow::Context as _;
 use potluck::cli::Exit;
 use potluck::mount::{Settings, Staging, Volume};
-use potluck::session::{Home, Session, SessionError};
+use potluck::session::objects::Objects;
+use potluck::session::{Environment, Home, Session, SessionError};
 use potluck_proto::stripe::Scheme;
 use rand::RngExt;
 use rand::rngs::StdRng;
@@ -64,6 +65,28 @@ impl What {
     }
 }
 
+fn exit_of(who: &str, result: anyhow::Result<serde_json::Value>) -> Exit {
+    match result {
+        Ok(out) => Exit { code: 0, out: out.to_string(), err: String::new() },
+        Err(error) => Exit { code: 1, out: String::new(), err: format!("{who}: {error:#}") },
+    }
+}
+
+/// Stores a file as a gateway does for a client that takes its time.
+async fn upload(environment: Environment, home: Home, name: String, bytes: Vec<u8>) -> anyhow::Result<()> {
+    let objects = Objects::new(Session::open(&environment, home.vault("default")?, None).await?);
+    let stored = async {
+        let mut file = objects.upload();
+        file.write(&bytes).await?;
+        let file = file.finish().await?;
+        tokio::time::sleep(std::time::Duration::from_secs(5)).await;
+        crate::vaults::name(&objects, &name, file).await
+    }
+    .await;
+    objects.session().clone().close().await;
+    Ok(stored?)
+}
+
 impl Life {
     /// Begins an act, unless its device is missing or busy. Returns its process.
     pub(super) async fn act(&mut self, member: usize, act: Act, rng: &mut StdRng) -> anyhow::Result<Option<Id>> {
@@ -93,6 +116,12 @@ impl Life {
         if role == Role::Laptop {
             return Ok(Some(self.use_mount(deed, words.concat())));
         }
+        if let (Act::Upload, [_, path, name]) = (act, &words[..]) {
+            let (environment, sockets) = self.processes.environments(&self.machines.cluster, device.ip);
+            let work = upload(environment(), Home::at(device.home), name.clone(), fs::read(path)?);
+            let work = async { exit_of("the gateway", work.await.map(|()| json!({}))) };
+            return Ok(Some(self.processes.spawn_with(&device.host, sockets, work, Purpose::Deed(deed))));
+        }
         // The night's profile lies in the owner's folder, and names the nightly device's.
         let device = if role == Role::Nightly { &self.members[member].devices[&Role::Owner] } else { &device };
         let words: Vec<&str> = words.iter().map(String::as_str).collect();
@@ -113,7 +142,7 @@ impl Life {
         let some_file = Vec::from_iter(named).choose(rng).cloned();
         match (act, some_file) {
             (Act::Backup(role, is_slow), _) => self.prepare_backup(member, role, is_slow, rng).map(Some),
-            (Act::Put, _) => {
+            (Act::Put | Act::Upload, _) => {
                 let path = self.files.join("put").join(&fresh_name);
                 let size = self.write_file(member, &path, rng)?;
                 let words = vec!["put".into(), text(&path), fresh_name.clone()];
@@ -244,12 +273,7 @@ impl Life {
                 None => volume.flush().await.map(|()| json!({}))?,
             })
         };
-        let work = async {
-            match work.await {
-                Ok(out) => Exit { code: 0, out: out.to_string(), err: String::new() },
-                Err(error) => Exit { code: 1, out: String::new(), err: format!("the mount: {error:#}") },
-            }
-        };
+        let work = async { exit_of("the mount", work.await) };
         self.processes.spawn("laptop", work, Purpose::Deed(deed))
     }
 
@@ -298,7 +322,9 @@ impl Life {
         let chosen = chosen.filter(|_| is_kept && recorded.is_some_and(|at| at < deed.began.0));
         // A device keeps its former scheme while the ring is too small for the chosen one.
         let chosen = chosen.filter(|chosen| chosen.n() <= self.ring());
-        let said = field(exit, "losses_survived").as_i64().unwrap_or(0);
+        // A night's later recode or prune writes the stripes anew. The backup has said nothing of those.
+        let is_rewritten = !field(exit, "moved_chunks").is_null() || !field(exit, "weak").is_null();
+        let said = field(exit, "losses_survived").as_i64().filter(|_| !is_rewritten).unwrap_or(0);
         for (scheme, spare) in self.oracle.written(deed.member, &item, deed.began) {
             if let Some(chosen) = chosen.filter(|chosen| chosen.n() != scheme.n()) {
                 self.oracle.fault("the scheme is ignored", format!("{:?} writes {scheme}, not {chosen}", deed.role));

@@ -45,7 +45,8 @@ struct Process<T> {
     purpose: T,
     began: Instant,
     abort: AbortHandle,
-    command: Option<(Arc<Hosted>, Sockets)>,
+    command: Option<Arc<Hosted>>,
+    sockets: Option<Sockets>,
     is_interrupted: bool,
 }
 
@@ -104,8 +105,21 @@ impl<T: 'static> Processes<T> {
         let mut line: Vec<OsString> = ["--json", "--quiet", "--home"].map(Into::into).into();
         line.push(device.home.clone().into());
         line.extend(words.iter().map(Into::into));
-        let id = self.spawn(&device.host, hosted.clone().run(line), purpose);
-        self.running.entry(id).and_modify(|process| process.command = Some((hosted, sockets)));
+        let id = self.spawn_with(&device.host, sockets, hosted.clone().run(line), purpose);
+        self.running.entry(id).and_modify(|process| process.command = Some(hosted));
+        id
+    }
+
+    /// Starts work whose sockets close if it is killed.
+    pub(super) fn spawn_with(
+        &mut self,
+        host: &str,
+        sockets: Sockets,
+        work: impl Future<Output = Exit> + 'static,
+        purpose: T,
+    ) -> Id {
+        let id = self.spawn(host, work, purpose);
+        self.running.entry(id).and_modify(|process| process.sockets = Some(sockets));
         id
     }
 
@@ -113,8 +127,10 @@ impl<T: 'static> Processes<T> {
     pub(super) fn spawn(&mut self, host: &str, work: impl Future<Output = Exit> + 'static, purpose: T) -> Id {
         let abort = self.tasks.spawn_local(simulated::on(host.into(), work));
         let id = abort.id();
-        self.running
-            .insert(id, Process { purpose, began: Instant::now(), abort, command: None, is_interrupted: false });
+        self.running.insert(
+            id,
+            Process { purpose, began: Instant::now(), abort, command: None, sockets: None, is_interrupted: false },
+        );
         id
     }
 
@@ -129,13 +145,13 @@ impl<T: 'static> Processes<T> {
     pub(super) fn interrupt(&mut self, fits: impl Fn(&T) -> bool) {
         for process in self.running.values_mut().filter(|process| fits(&process.purpose) && !process.is_interrupted) {
             process.is_interrupted = true;
-            process.command.iter().for_each(|(hosted, _)| hosted.interrupt());
+            process.command.iter().for_each(|hosted| hosted.interrupt());
         }
     }
 
     pub(super) fn kill(&mut self, fits: impl Fn(&T) -> bool) {
         for process in self.running.values().filter(|process| fits(&process.purpose)) {
-            process.command.iter().for_each(|(_, sockets)| sockets.close());
+            process.sockets.iter().for_each(Sockets::close);
             process.abort.abort();
         }
     }
@@ -146,8 +162,8 @@ impl<T: 'static> Processes<T> {
             self.tasks.join_next_with_id().await?.unwrap_or_else(|error| {
                 (error.id(), Exit { code: KILLED, out: String::new(), err: error.to_string() })
             });
-        let Process { purpose, began, command, .. } = self.running.remove(&id)?;
-        command.iter().for_each(|(_, sockets)| sockets.close());
+        let Process { purpose, began, sockets, .. } = self.running.remove(&id)?;
+        sockets.iter().for_each(Sockets::close);
         tracing::info!(exit.code, exit.err, "a process has ended");
         tracing::debug!(exit.out);
         Some((id, began, purpose, exit))

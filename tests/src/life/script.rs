@@ -98,6 +98,8 @@ pub enum Act {
     Backup(Role, bool),
     /// Stores a new file.
     Put,
+    /// Stores one through a gateway, without its HTTP.
+    Upload,
     /// Renames a file.
     Rename,
     /// Removes a file.
@@ -269,7 +271,7 @@ impl Draw {
         let scheme = Scheme::new(rng.random_range(1..=3), rng.random_range(0..=3)).ok();
         let habits: [&[Act]; 8] = [
             &[Act::Forget(1, true), Act::Forget(3, false), Act::Forget(2, true)],
-            &[Act::Put, Act::Put, Act::Rename, Act::Remove, Act::Prune],
+            &[Act::Put, Act::Upload, Act::Rename, Act::Remove, Act::Prune],
             &[Act::Add(Role::Laptop), Act::Put, Act::Edit, Act::Edit, Act::Flush, Act::CloseLid, Act::Rename],
             &[Act::Choose(scheme), Act::Choose(scheme), Act::Put, Act::Choose(None), Act::Recode],
             &[Act::Add(Role::Guest), Act::Backup(Role::Guest, false), Act::Backup(Role::Owner, false)],

@@ -8,6 +8,7 @@ mod crowd;
 mod ending;
 mod excess;
 mod homes;
+mod objects;
 mod pause;
 mod promises;
 mod prune;
