@@ -42,7 +42,7 @@ round_trips() {
     comes_back
 
     crash
-    potluck node quota --data node1 "$(potluck vault status | awk '$1 == "id" { print $2 }')" 1MB
+    fill_quota
     serve
     head -c 4M /dev/urandom >f/more
     refused
@@ -56,8 +56,9 @@ case_restic() {
     prepare() { restic init; }
     store() { restic backup f; }
     fetch() {
-        restic --no-lock check --read-data
-        restic --no-lock restore latest --target back
+        restic unlock --remove-all
+        restic check --read-data
+        restic restore latest --target back
     }
     refused() { ends 1 store; }
     round_trips

@@ -132,6 +132,7 @@ case_without_a_quorum_nothing_is_missing() {
     for request in "${asked[@]}"; do wait "$request"; done
     ends 0 metrics
     says 'outcome="unavailable",protocol="s3"\} 3'
+    for metric in $(grep -o 'potluck_gateway_\w*' "$cases/../../deploy/grafana/potluck.json" | xargs); do says "^$metric"; done
     start 2
     start 3
     eventually gets 200 POST "$rest/keys/$hash" -d one
@@ -222,4 +223,64 @@ case_tls_keeps_its_certificate() {
     crash
     serve --tls-cert given.crt --tls-key given.key
     trusted=given.crt gets 207 PROPFIND "$dav/"
+}
+
+case_odd_folders_harm_nothing() {
+    gateway
+    local long deep
+    long=$(printf 'x%.0s' {1..270}) deep=$(printf 'a/%.0s' {1..2000})
+    echo one | potluck put - "box/$long"
+    gets 207 PROPFIND "$dav/box/"
+    signed 200 GET "$s3/box"
+    says "$long"
+    gets 201 MKCOL "$dav/box/empty"
+    gets 409 COPY "$dav/box/empty/" -H 'Destination: /box/'
+    gets 400 DELETE "$dav/box/" -H 'Depth: 0'
+    has "box/$long" one
+    gets 200 POST "$rest/${deep}config" -d x
+    gets 400 COPY "$dav/a/" -H 'Destination: /b/'
+    gets 201 MOVE "$dav/a/" -H 'Destination: /b/'
+    gets 204 DELETE "$dav/b/"
+    ends 3 potluck ls b
+}
+
+case_a_file_that_is_too_large_takes_no_room() {
+    gateway
+    quota 20MB
+    crash
+    serve
+    head -c 30M /dev/urandom >large
+    gets 507 PUT "$dav/large" -T large
+    head -c 10M /dev/urandom >large
+    gets 201 PUT "$dav/large" -T large
+}
+
+case_a_prune_gets_its_turn_beside_a_busy_gateway_and_stays_done() {
+    gateway
+    for name in 1 2 3 4; do head -c 1M /dev/urandom >"f/$name"; done
+    potluck put -r f f
+    curl -X PUT -d x -w '%{stderr}%{http_code}\n' "$dav/[1-1000000]" 2>answers &
+    eventually test -s answers
+    potluck rm f/2 f/3 f/4
+    potluck prune
+    gets 201 PUT "$dav/later" -d x
+    ends 0 potluck prune --json
+    says '"moved_chunks":0,'
+    same "$(cut -c 1 answers | sort -u)" 2
+}
+
+case_idle_connections_do_not_push_an_upload_out() {
+    gateway
+    local upload idle answer head
+    head="HTTP/1.1\r\nAuthorization: Basic $(printf %s "$id:$secret" | base64 -w0)\r\n"
+    exec {upload}<>"/dev/tcp/$loopback/4852"
+    printf %b "PUT /file ${head}Content-Length: 2\r\n\r\na" >&$upload
+    for _ in {1..270}; do
+        exec {idle}<>"/dev/tcp/$loopback/4852"
+        printf %b "OPTIONS / $head\r\n" >&$idle
+        read -r answer <&$idle
+    done
+    printf b >&$upload
+    read -r answer <&$upload
+    [[ $answer == *201* ]]
 }

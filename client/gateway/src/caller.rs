@@ -19,9 +19,6 @@ use crate::keys::{Key, RESERVED, Rights};
 const WIDE: (usize, usize) = (4, 32 << 20);
 const NARROW: usize = 512 << 10;
 
-/// Longest name that a restore or a mount can give a file.
-pub(crate) const NAME_LIMIT: usize = 255;
-
 /// What all callers share.
 pub(crate) struct Store {
     pub(crate) objects: Objects,
@@ -75,9 +72,6 @@ impl Caller {
     pub(crate) fn file(&self, path: &[u8]) -> Outcome<Bytes> {
         let key = path::file([self.key.folder.as_bytes(), path].concat()).map_err(Fault::bad)?;
         let mut names = key.split(|byte| *byte == b'/');
-        if names.clone().any(|name| name.len() > NAME_LIMIT) {
-            return Err(Fault::bad(format!("a name has at most {NAME_LIMIT} bytes")));
-        }
         let is_outside = !key.starts_with(self.key.folder.as_bytes()) || names.next() == Some(RESERVED.as_bytes());
         if is_outside { Err(Fault::denied("that name is the gateway's own")) } else { Ok(key) }
     }
@@ -90,8 +84,10 @@ impl Caller {
         }
     }
 
-    pub(crate) fn upload(&self) -> Outcome<Incoming> {
-        self.needs(Rights::AppendOnly).map(|()| self.objects().upload())
+    pub(crate) async fn upload(&self, size: Option<u64>) -> Outcome<Incoming> {
+        self.needs(Rights::AppendOnly)?;
+        self.objects().make_sure_of(size.unwrap_or(0)).await?;
+        Ok(self.objects().upload())
     }
 
     pub(crate) async fn change(&self) -> Outcome<Change> {

@@ -86,6 +86,7 @@ impl From<ObjectError> for Fault {
                 SessionError::Path(why) => Self::bad(why),
                 _ => Self::later(&error),
             },
+            ObjectError::NoRoom { .. } => full(),
             ObjectError::TooMuch(_) => Self::bad(&error),
             _ => Self::later(&error),
         };

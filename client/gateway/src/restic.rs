@@ -80,7 +80,7 @@ pub(crate) async fn answer(caller: Caller, request: Request) -> Outcome<Response
         (Method::GET, Target::List(_)) => return list(caller.objects().view().await?, key, &head.headers).await,
         (_, Target::Repository | Target::List(_)) => return Ok(StatusCode::METHOD_NOT_ALLOWED.into_response()),
         (method @ (Method::GET | Method::HEAD), _) => return load(&caller, &key, &method, &head.headers).await,
-        (Method::POST, _) => save(&caller, key, target, body).await?,
+        (Method::POST, _) => save(&caller, key, target, &head.headers, body).await?,
         (Method::DELETE, _) => {
             let mut change = caller.change().await?;
             let removed = match target {
@@ -103,8 +103,9 @@ async fn create(caller: &Caller, repository: &[u8]) -> Outcome {
     change.end(Ok(())).await
 }
 
-async fn save(caller: &Caller, key: Bytes, target: Target<'_>, body: Body) -> Outcome {
-    let (mut file, mut pieces) = (caller.upload()?, body.into_data_stream());
+async fn save(caller: &Caller, key: Bytes, target: Target<'_>, headers: &HeaderMap, body: Body) -> Outcome {
+    let size = body::text(headers, "content-length").and_then(|size| size.parse().ok());
+    let (mut file, mut pieces) = (caller.upload(size).await?, body.into_data_stream());
     let (mut hash, mut size) = (Context::new(&SHA256), 0);
     while let Some(piece) = pieces.try_next().await.map_err(broken)? {
         size += piece.len() as u64;
@@ -119,7 +120,11 @@ async fn save(caller: &Caller, key: Bytes, target: Target<'_>, body: Body) -> Ou
     }
     let (file, mut change) = (file.finish().await?, caller.change().await?);
     let saved = async {
-        let entry = caller.store.stamped(change.take(file).await?);
+        let entry = caller.store.stamped(match (target, file.inline()) {
+            // Even a restore takes a lock, so a full vault must too.
+            (Target::Blob("locks", _), Some(entry)) => entry,
+            _ => change.take(file).await?,
+        });
         let differs = |old| !caller.objects().session().same_content(&old, &entry);
         if target == Target::Config && change.get(&key).await?.is_some_and(differs) {
             return Err(Fault::denied("there is a repository here already"));

@@ -128,7 +128,7 @@ impl Gateway {
     }
 
     async fn answer(self: Arc<Self>, door: Door, line: Line, request: Request) -> Result<Response, Infallible> {
-        let (begun, (head, body)) = (Instant::now(), request.into_parts());
+        let (begun, work, (head, body)) = (Instant::now(), line.work(), request.into_parts());
         let [received, sent] =
             ["in", "out"].map(|way| self.metrics.bytes.with_label_values(&[door.protocol.name(), way]));
         let (is_empty, inflow) = (body.is_end_stream(), Inflow::new(body, &head.headers, received));
@@ -164,7 +164,10 @@ impl Gateway {
             sent.inc_by(len);
             return Ok(response);
         }
-        let count = move |piece: &bytes::Bytes| sent.inc_by(piece.len() as u64);
+        let count = move |piece: &bytes::Bytes| {
+            let _until_the_last = &work;
+            sent.inc_by(piece.len() as u64);
+        };
         Ok(response.map(|body| Body::from_stream(body.into_data_stream().inspect_ok(count))))
     }
 

@@ -23,7 +23,7 @@ use xmltree::Element;
 
 use self::locks::{Locks, Table};
 use self::plan::{Plan, Step};
-use self::view::{Room, View, etag, key_of};
+use self::view::{Purpose, Room, View, etag, key_of};
 use crate::body::{self, LIST_HEAD, primed};
 use crate::caller::Caller;
 use crate::fault::{Fault, Outcome};
@@ -81,10 +81,15 @@ pub(crate) async fn answer(shared: Arc<Shared>, caller: Caller, request: Request
     let files = shared.files(&caller, &key, rights == Rights::ReadOnly).await?;
     let before = files.get(&key).await?;
     let end = tame(&mut head, before.as_ref().map(|entry| entry.size))?;
+    let purpose = match rights {
+        Rights::ReadOnly => Purpose::Read(end),
+        _ if method == "COPY" => Purpose::Copy(key.clone()),
+        _ => Purpose::Change,
+    };
     let is_conditional = CONDITIONS.iter().any(|name| head.headers.contains_key(*name));
     let plan = Plan { expected: is_conditional.then(|| (key.clone(), before)), mtime_ns, ..Plan::default() };
     let (view, locks) =
-        (View::new(caller.clone(), files, shared.room.clone(), plan, end), Locks::new(&shared.locks, &caller.key)?);
+        (View::new(caller.clone(), files, shared.room.clone(), plan, purpose), Locks::new(&shared.locks, &caller.key)?);
     let handler = DavHandler::builder().filesystem(Box::new(view.clone())).locksystem(Box::new(locks.clone()));
     let handler = handler.principal(&caller.key.id).read_buf_size(2 << 20).build_handler();
     let (mut head, body) = Box::pin(handler.handle(Request::from_parts(head, body))).await.into_parts();
@@ -135,7 +140,9 @@ fn tame(head: &mut Parts, size: Option<u64>) -> Outcome<Option<u64>> {
     headers.remove("x-litmus");
     match head.method.as_str() {
         "PROPFIND" => _ = headers.entry("depth").or_insert(HeaderValue::from_static("1")),
-        "DELETE" => _ = headers.remove("depth"),
+        "DELETE" if size.is_none() && headers.get("depth").is_some_and(|depth| depth == "0") => {
+            return Err(Fault::bad("a folder is deleted with all that it has, or not at all"));
+        }
         _ => {}
     }
     Ok(range.map(|range| range.end))

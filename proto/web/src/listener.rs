@@ -6,7 +6,7 @@ use std::{
     net::SocketAddr,
     pin::Pin,
     sync::{
-        Arc,
+        Arc, Weak,
         atomic::{AtomicBool, Ordering},
     },
     task::{Context, Poll, ready},
@@ -50,6 +50,8 @@ pub struct Bounded {
 /// The listener's end of a connection. Dropping it ends the connection.
 struct Open {
     held: oneshot::Sender<()>,
+    /// See [`Line::work`].
+    work: Arc<()>,
     /// Whether the answer has begun, or the work on it.
     answered: Arc<AtomicBool>,
 }
@@ -61,12 +63,13 @@ impl Bounded {
         Self { listener, tls, limits, open: VecDeque::new() }
     }
 
-    /// At the limit, closes the oldest connection that has sent no request, or failing that the oldest.
+    /// At the limit, closes the oldest connection that has sent no request, else the oldest idle one, else the oldest.
     fn make_room(&mut self) {
         self.open.retain(|open| !open.held.is_closed());
         if self.open.len() >= self.limits.connections {
             let dawdler = self.open.iter().position(|open| !open.answered.load(Ordering::Relaxed));
-            self.open.remove(dawdler.unwrap_or(0));
+            let idle = || self.open.iter().position(|open| Arc::strong_count(&open.work) == 1);
+            self.open.remove(dawdler.or_else(idle).unwrap_or(0));
         }
     }
 }
@@ -82,7 +85,9 @@ impl Listener for Bounded {
         let stream = Stream::new(stream, self.tls.clone());
         self.make_room();
         let ((held, ended), answered) = (oneshot::channel(), Arc::new(AtomicBool::new(false)));
-        self.open.push_back(Open { held, answered: answered.clone() });
+        let open = Open { held, work: Arc::default(), answered: answered.clone() };
+        let work = Arc::downgrade(&open.work);
+        self.open.push_back(open);
         let now = Instant::now();
         let deadline = Box::pin(sleep_until(now + self.limits.request_time));
         (
@@ -92,6 +97,7 @@ impl Listener for Bounded {
                 end: now + self.limits.connection_time,
                 patience: None,
                 stall: None,
+                work,
                 ended,
                 answered,
             },
@@ -110,6 +116,7 @@ pub struct Connection {
     /// The request's deadline at first, then the whole connection's.
     deadline: Pin<Box<Sleep>>,
     end: Instant,
+    work: Weak<()>,
     patience: Option<Duration>,
     /// The deadline of the write that waits.
     stall: Option<Pin<Box<Sleep>>>,
@@ -121,7 +128,12 @@ impl Connection {
     /// What its requests see of it.
     #[must_use]
     pub fn line(&self, address: SocketAddr) -> Line {
-        Line { address, encrypted: self.stream.encrypted.clone(), answered: self.answered.clone() }
+        Line {
+            address,
+            work: self.work.clone(),
+            encrypted: self.stream.encrypted.clone(),
+            answered: self.answered.clone(),
+        }
     }
 
     /// Makes a write fail that waits for so long.
@@ -185,6 +197,7 @@ impl AsyncWrite for Connection {
 #[derive(Clone)]
 pub struct Line {
     address: SocketAddr,
+    work: Weak<()>,
     encrypted: Arc<AtomicBool>,
     answered: Arc<AtomicBool>,
 }
@@ -200,6 +213,12 @@ impl Line {
     #[must_use]
     pub fn address(&self) -> SocketAddr {
         self.address
+    }
+
+    /// While the result lives, idle connections are closed before this one.
+    #[must_use]
+    pub fn work(&self) -> Option<Arc<()>> {
+        self.work.upgrade()
     }
 
     /// Ends the request's short timeout. An answer that waits for other nodes needs the connection's longer one.

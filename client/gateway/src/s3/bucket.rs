@@ -135,8 +135,11 @@ impl Bucket {
         let stays_aside = self.caller.needs(Rights::ReadWrite).is_err()
             && old_place.as_ref() != Some(&own)
             && (old.is_some() || (is_folder && change.get(&own).await?.is_some()));
-        let is_own =
-            names::is_path(key) && !(is_folder && entry.size > 0) && !stays_aside && change.has_place(&own).await?;
+        let is_own = names::is_path(key)
+            && (names::fits_disks(key) || old_place.as_ref() == Some(&own))
+            && !(is_folder && entry.size > 0)
+            && !stays_aside
+            && change.has_place(&own).await?;
         let place = if is_own { own } else { self.at(names::aside(key)) };
         if let Some(old_place) = old_place.filter(|old| *old != place) {
             self.caller.remove(change, old_place)?;

@@ -5,7 +5,6 @@
 
 use potluck_engine::human::hex;
 
-use crate::caller::NAME_LIMIT;
 use crate::keys::RESERVED;
 
 /// Bytes of a key in one name.
@@ -16,8 +15,13 @@ const END: char = '-';
 
 /// Whether a key can be a file's path or, with its last slash, a folder's.
 pub(super) fn is_path(key: &str) -> bool {
-    let is_name = |name: &str| !matches!(name, "" | "." | "..") && name.len() <= NAME_LIMIT && !name.contains('\0');
+    let is_name = |name: &str| !matches!(name, "" | "." | "..") && !name.contains('\0');
     key.strip_suffix('/').unwrap_or(key).split('/').all(is_name) && key.split('/').next() != Some(RESERVED)
+}
+
+/// Whether a restore or a mount could hold its names.
+pub(super) fn fits_disks(key: &str) -> bool {
+    key.split('/').all(|name| name.len() <= 255)
 }
 
 /// What the places of all keys with this beginning begin with.

@@ -87,6 +87,9 @@ impl S3 for Operations {
 
     async fn create_bucket(&self, request: S3Request<dto::CreateBucketInput>) -> Answer<dto::CreateBucketOutput> {
         let (bucket, input) = (bucket(&request, &request.input.bucket)?, request.input);
+        if input.bucket.contains(".-") || input.bucket.contains("-.") {
+            return Err(S3ErrorCode::InvalidBucketName.into());
+        }
         if input.object_lock_enabled_for_bucket == Some(true) {
             return Err(Fault::unsupported("object locks").into());
         }
@@ -134,6 +137,16 @@ impl S3 for Operations {
         let (bucket, input) = (bucket(&request, &request.input.bucket)?, request.input);
         bucket.get(Files::Seen(&bucket.view().await?), &input.key).await?;
         answer(dto::GetObjectAclOutput { grants: grants(), owner: owner(), ..Default::default() })
+    }
+
+    async fn put_object_acl(&self, request: S3Request<dto::PutObjectAclInput>) -> Answer<dto::PutObjectAclOutput> {
+        let (bucket, input) = (bucket(&request, &request.input.bucket)?, request.input);
+        bucket.get(Files::Seen(&bucket.view().await?), &input.key).await?;
+        let mut grants = input.access_control_policy.and_then(|it| it.grants).into_iter().flatten();
+        match grants.all(|grant| grant.grantee.is_some_and(|it| it.id.as_deref() == Some(OWNER))) {
+            true => empty(),
+            false => Err(Fault::unsupported("access lists").into()),
+        }
     }
 
     async fn list_objects(&self, request: S3Request<dto::ListObjectsInput>) -> Answer<dto::ListObjectsOutput> {

@@ -115,7 +115,7 @@ pub(super) async fn receive(
     };
     let md5 = headers.get("content-md5").map(|it| BASE64.decode_to_vec(it).ok().filter(|sum| sum.len() == 16));
     let md5 = md5.map(|sum| sum.ok_or_else(|| Fault::s3(S3ErrorCode::InvalidDigest, "that is no MD5"))).transpose()?;
-    let (mut file, mut sums) = (caller.upload()?, Sums::new(named(headers).into_iter().chain(wanted))?);
+    let (mut file, mut sums) = (caller.upload(Some(left)).await?, Sums::new(named(headers).into_iter().chain(wanted))?);
     let mut pieces = futures_util::StreamExt::flatten(stream::iter(body));
     while let Some(piece) = pieces.try_next().await.map_err(broken)? {
         left = left.checked_sub(piece.len() as u64).ok_or_else(|| broken("it is too long"))?;

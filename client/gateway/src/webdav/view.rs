@@ -30,6 +30,9 @@ use crate::keys::RESERVED;
 /// Entries that are listed at a time.
 const PAGE: usize = 512;
 
+/// Deepest folder in a copy. dav-server recurses for each level.
+const DEPTH: usize = 100;
+
 /// How long the room is not asked for again.
 const ROOM_AGE: Duration = Duration::from_secs(10);
 
@@ -48,6 +51,16 @@ pub(super) fn etag(caller: &Caller, entry: &Entry) -> String {
     hex(&caller.objects().content_id(entry).0[..16])
 }
 
+/// What the request is for.
+pub(super) enum Purpose {
+    /// With the end of a download's range.
+    Read(Option<u64>),
+    /// With the source.
+    Copy(Bytes),
+    /// Any other change. It sees folders as empty, since a step takes a whole one.
+    Change,
+}
+
 #[derive(Clone)]
 pub(super) struct View(Arc<Inner>);
 
@@ -55,16 +68,15 @@ struct Inner {
     caller: Caller,
     files: Reader,
     room: Arc<Room>,
-    /// Where the range of a download ends.
-    end: Option<u64>,
+    purpose: Purpose,
     plan: Mutex<Plan>,
     /// The first failure, which becomes the answer.
     trouble: Mutex<Option<Fault>>,
 }
 
 impl View {
-    pub(super) fn new(caller: Caller, files: Reader, room: Arc<Room>, plan: Plan, end: Option<u64>) -> Self {
-        Self(Arc::new(Inner { caller, files, room, end, plan: Mutex::new(plan), trouble: Mutex::default() }))
+    pub(super) fn new(caller: Caller, files: Reader, room: Arc<Room>, plan: Plan, purpose: Purpose) -> Self {
+        Self(Arc::new(Inner { caller, files, room, purpose, plan: Mutex::new(plan), trouble: Mutex::default() }))
     }
 
     pub(super) fn trouble(&self) -> Outcome {
@@ -91,6 +103,12 @@ impl View {
     }
 
     fn plan(&self, step: Step) -> FsResult<()> {
+        if let (Purpose::Copy(source), Step::Remove(key) | Step::MakeFolder(key)) = (&self.0.purpose, &step) {
+            let [source, key] = [source, key].map(|key| path::dir(key).unwrap_or_default());
+            if source.starts_with(&key) || key.starts_with(&source) {
+                return self.noted(Err(Fault::new(StatusCode::CONFLICT, "one path is in the other")));
+            }
+        }
         let steps = &mut self.0.plan.lock().steps;
         if let Step::Remove(folder) = &step {
             // Its files have come just before it, one by one.
@@ -120,6 +138,13 @@ impl View {
 
     /// Some children of a folder, and the key of the last one; `None` at the end.
     async fn page(&self, folder: &Bytes, mut last: Option<Bytes>) -> Outcome<Option<(Vec<About>, Option<Bytes>)>> {
+        match self.0.purpose {
+            Purpose::Change => return Ok(None),
+            Purpose::Copy(_) if folder.split(|byte| *byte == b'/').count() > DEPTH => {
+                return Err(Fault::bad("these folders are too deep to copy"));
+            }
+            _ => {}
+        }
         let (mut listing, mut page) = (self.0.files.list(folder)?, Vec::new());
         last.iter().for_each(|last| listing.resume_after(last));
         while page.len() < PAGE
@@ -150,7 +175,9 @@ impl DavFileSystem for View {
                 _ => {
                     self.needs_parent(path).await?;
                     match options.truncate {
-                        true => Work::Writing(self.target(path)?, self.noted(self.0.caller.upload())?),
+                        true => {
+                            Work::Writing(self.target(path)?, self.noted(self.0.caller.upload(options.size).await)?)
+                        }
                         false => self.plan(Step::Touch(self.target(path)?)).map(|()| Work::Done)?,
                     }
                 }
@@ -331,7 +358,9 @@ impl DavFile for File {
     fn read_bytes(&mut self, most: usize) -> FsFuture<'_, Bytes> {
         Box::pin(async move {
             let Work::Reading { entry, at, pieces, rest } = self.work.get_mut() else { return Err(FsError::Forbidden) };
-            let Inner { caller, files, end, .. } = &*self.view.0;
+            let Inner { caller, files, purpose: Purpose::Read(end), .. } = &*self.view.0 else {
+                return Err(FsError::Forbidden);
+            };
             if rest.is_empty() {
                 // With an outdated If-Range the download goes on past the range.
                 pieces.take_if(|_| Some(*at) == *end);

@@ -49,6 +49,7 @@ const MEMBERS: &str = "members";
 const COUNTER: &str = "counter";
 const SEEN: &str = "seen";
 const SEEN_LOCK: &str = "seen.lock";
+const SWEEP_LOCK: &str = "sweep.lock";
 const CHUNKS: &str = "chunks";
 const LOCK: &str = "lock";
 
@@ -578,6 +579,17 @@ impl VaultFolder {
         let file = durable::open(&path).map_err(io_at(&path))?;
         file.lock().map_err(io_at(&path))?;
         Ok(file)
+    }
+
+    /// A lock that asks this machine's gateways to hold their commits. A sweep must follow all others, and would
+    /// never get its turn. Without the lock, it merely may lose.
+    pub(in crate::session) fn claim_sweep(&self) -> Option<File> {
+        durable::open(&self.path.join(SWEEP_LOCK)).ok().filter(|file| file.lock_shared().is_ok())
+    }
+
+    pub(in crate::session) fn is_sweep_claimed(&self) -> bool {
+        File::open(self.path.join(SWEEP_LOCK))
+            .is_ok_and(|file| matches!(file.try_lock(), Err(TryLockError::WouldBlock)))
     }
 
     /// The newest state seen. Damage is an error, because it could hide the rollback that this file guards against.

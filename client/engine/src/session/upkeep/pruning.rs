@@ -263,7 +263,9 @@ impl Writer {
         self.joined.sweep = (number, Digest(list.0));
         self.dirty = true;
         self.moved = true;
+        let claim = self.session.inner.folder.claim_sweep();
         self.checkpoint(progress).await?;
+        drop(claim);
         let sweep = self.joined.sweep.0;
         self.forget_chunks();
         let committed = self.commit().await?;

@@ -26,6 +26,9 @@ use crate::session::{Reader, Session};
 /// Most uploads that hold more than a small file's bytes, about 3 MiB each. Further ones wait.
 const LARGE_UPLOADS: usize = 32;
 
+/// Files from this size on are held against the quota before their upload.
+const ANNOUNCED: u64 = 1 << 20;
+
 /// A server lives for weeks, while members and quotas change.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -43,6 +46,8 @@ pub struct Objects {
     large: Arc<Semaphore>,
     tickets: AtomicU64,
     look: Mutex<Option<Look>>,
+    /// The room in the quota that no upload has asked for, and when the nodes said so.
+    unannounced: Mutex<Option<(Instant, u64)>>,
     refreshed: potluck_proto::sync::Mutex<Instant>,
 }
 
@@ -56,6 +61,7 @@ impl Objects {
             large: Arc::new(Semaphore::new(LARGE_UPLOADS)),
             tickets: AtomicU64::new(0),
             look: Mutex::default(),
+            unannounced: Mutex::default(),
             refreshed: potluck_proto::sync::Mutex::new(Instant::now()),
         }
     }
@@ -91,6 +97,25 @@ impl Objects {
     pub fn upload(&self) -> Incoming {
         self.follow_members();
         Incoming::new(self.desk.clone(), self.large.clone())
+    }
+
+    /// Fails if a large file would not fit into the quota uncompressed. Its first bytes would fill that until a prune.
+    pub fn make_sure_of(&self, size: u64) -> BoxFuture<'_, Result<(), ObjectError>> {
+        Box::pin(async move {
+            if size < ANNOUNCED || !self.session.has_quota() {
+                return Ok(());
+            }
+            let mut room = self.unannounced.lock().await;
+            let (at, left) = match room.take().filter(|(at, left)| at.elapsed() < REFRESH_INTERVAL && *left >= size) {
+                Some(known) => known,
+                None => match self.session.quota().await.map(|quota| quota.room(self.session.scheme())) {
+                    Some(left) if left < size => return Err(ObjectError::NoRoom { size, left }),
+                    asked => (Instant::now(), asked.unwrap_or(u64::MAX)),
+                },
+            };
+            *room = Some((at, left - size));
+            Ok(())
+        })
     }
 
     /// Begins a change of the newest files. All other writing waits for [`Change::end`], so upload first.

@@ -6,11 +6,14 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use potluck_proto::head::Causality;
+use potluck_proto::human::rough;
 use potluck_proto::id::Digest;
 use tokio::sync::{Mutex, OwnedMappedMutexGuard, OwnedMutexGuard, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::Stale;
+use crate::session::history::merging::Joined;
 use crate::session::history::state::Heads;
 use crate::session::write::footing::Footing;
 use crate::session::write::sealers::Preparer;
@@ -24,6 +27,9 @@ const TURN_WAIT: Duration = Duration::from_secs(1800);
 /// How long replicas may take to agree, and how often they are asked meanwhile.
 const SETTLE_WAIT: Duration = Duration::from_secs(5);
 const PAUSE: Duration = Duration::from_millis(100);
+
+/// How long changes wait for the commit of a prune on this machine.
+const SWEEP_WAIT: Duration = Duration::from_secs(45);
 
 /// A writer gives up its seat after this much rest. A busy one does so at this age, between two uploads, because it
 /// keeps its scheme and remembers its stripes.
@@ -43,6 +49,17 @@ pub enum ObjectError {
     /// The writer that had this upload's first bytes has failed, or no turn came.
     #[error("storing was interrupted, and this file is not stored: send it again")]
     Interrupted,
+    /// A file was refused before its upload.
+    #[error(
+        "the file has {}, and the vault's share or quota has room for {}. Remove files, then run 'potluck prune' (with \
+         --now if the vault is locked)", rough(*size), rough(*left)
+    )]
+    NoRoom {
+        /// Its bytes.
+        size: u64,
+        /// The bytes that fit.
+        left: u64,
+    },
     /// The change exceeds a limit.
     #[error("{0}. Nothing was changed")]
     TooMuch(&'static str),
@@ -147,6 +164,10 @@ impl Desk {
     }
 
     async fn get_ready(self: &Arc<Self>, place: &mut Option<Shift>) -> Result<(), ObjectError> {
+        let over = Instant::now() + SWEEP_WAIT;
+        while self.session.inner.folder.is_sweep_claimed() && Instant::now() < over {
+            sleep(PAUSE).await;
+        }
         let shift = match place {
             Some(shift) => shift,
             None => {
@@ -160,6 +181,11 @@ impl Desk {
             Err(error @ SessionError::NoQuorum(_)) => return Err(error.into()),
             heads => shift.judge(heads)?,
         };
+        let own = &shift.writer.joined.vector;
+        if heads.heads.iter().any(|head| !head.is_guests() && head.vector.compare(own) == Causality::After) {
+            // Nothing waits to be committed. A merge would keep our pointers, and so undo a repack or a recode.
+            shift.writer.joined = Joined { is_base: true, ..Joined::default() };
+        }
         let taken = shift.writer.take_in(&heads).await;
         shift.judge(taken)?;
         shift.writer.heard = Some(Instant::now());

@@ -112,6 +112,12 @@ impl Incoming {
 }
 
 impl Uploaded {
+    /// The entry of a file that is short enough to lie in it. Putting that needs no room in the quota.
+    #[must_use]
+    pub fn inline(&self) -> Option<Entry> {
+        self.rest.inline()
+    }
+
     pub(super) async fn into_entry(self, shift: &mut Shift) -> Result<Entry, ObjectError> {
         let Self { mut rest, last } = self;
         if let Some(entry) = rest.inline() {
