@@ -6,6 +6,7 @@
 mod backup;
 mod codec;
 mod epochs;
+mod gateway;
 mod growth;
 mod homes;
 mod inventory;
@@ -48,6 +49,7 @@ const BENCHES: &[Bench] = &[
     ("inventory", inventory::run),
     ("backup", backup::run),
     ("mount", mount::run),
+    ("gateway", gateway::run),
 ];
 
 /// How much work to put into a measurement.
