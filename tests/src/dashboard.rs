@@ -34,7 +34,7 @@ pub fn dashboard() -> Result<Vec<Query>> {
     let mut queries = Vec::new();
     for panel in page["panels"].as_array().context("it has panels")? {
         let title = panel["title"].as_str().context("a panel has a title")?;
-        // No node has the metrics of the last row. tests/cases/agent.sh holds them against an agent's.
+        // No node has the metrics of the last two rows. agent.sh and gateway.sh of tests/cases check those.
         if title.starts_with("Agents:") {
             break;
         }
