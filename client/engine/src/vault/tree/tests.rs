@@ -95,6 +95,25 @@ fn a_tree_without_lost_nodes_is_as_if_they_had_never_been() {
     }
 }
 
+#[test]
+fn a_sieve_finds_what_a_scan_does_and_skips_what_trees_share() {
+    let (keys, fits) = (keys(), |key: &[u8]| key.ends_with(b"7"));
+    let mut store = MemoryStore::new(&keys);
+    let older = now(apply(&mut store, &keys, &None, insertions(&many(9000)))).unwrap();
+    let newer = now(apply(&mut store, &keys, &older, [(key(17), None)])).unwrap();
+    for (prefix, reads_leaves) in [("", true), ("", false), ("dir3/", true), ("dir3/sub2/file1", true), ("e", true)] {
+        let mut sieve = super::Sieve::new(prefix.into());
+        let [first, second] = [(&newer, reads_leaves), (&older, true)].map(|(root, reads_leaves)| {
+            sieve.begin(root, reads_leaves);
+            Vec::from_iter(std::iter::from_fn(|| now(sieve.next(&store, &keys, &fits))).flatten().map(Result::unwrap))
+        });
+        let mut expected = scan_all(&store, &keys, &newer, prefix.as_bytes());
+        expected.retain(|(key, _)| reads_leaves && fits(key));
+        assert_eq!(first, expected, "{prefix}");
+        assert!(second.contains(&(key(17), entry(17))) != (prefix == "e") && second.len() < 50, "{prefix}");
+    }
+}
+
 /// Searches as a mount does: it loads what the search lacks, and tries again.
 fn seek(
     store: &MemoryStore,
