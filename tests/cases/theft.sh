@@ -235,6 +235,15 @@ case_a_lock_takes_over_the_night_and_uploads_nothing_again() {
     ends 1 compgen -G 'ann/keys/default/run-*'
 }
 
+case_a_lock_leaves_an_overdue_backup_overdue() {
+    needs faketime
+    enters ann 4811 found
+    as ann potluck agent stop
+    as ann faketime --exclude-monotonic -f +9d potluck vault lock --words ann.txt
+    ends 8 as ann faketime --exclude-monotonic -f +9d potluck status --json
+    says '"overdue"'
+}
+
 case_a_lock_can_be_killed_at_any_write() {
     needs strace
     local step=0 code=137 who
