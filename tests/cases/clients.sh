@@ -1,5 +1,5 @@
 # Programs that people have, storing through the gateway.
-# shellcheck shell=bash source=/dev/null disable=SC2154,SC2317 # tests/cases/run sets the variables, and calls the cases.
+# shellcheck shell=bash source=/dev/null disable=SC2154,SC2317 # tests/cases/run sets variables and calls the cases.
 source "$cases/gateway.bash"
 
 has_received() { metrics | awk '/direction="in"/ { sum += $2 } END { exit sum < 3e6 }'; }
@@ -68,9 +68,9 @@ through_rclone() {
     needs rclone
     remote=$1
     prepare() { rclone mkdir "$remote"; }
-    store() { rclone sync --s3-upload-cutoff 10M f "$remote/f" "$@"; }
+    store() { rclone sync --s3-upload-cutoff 10M f "$remote/f"; }
     fetch() { rclone copy "$remote/f" back/f; }
-    refused() { ends 1 store --retries 1 --low-level-retries 1; }
+    refused() { RCLONE_RETRIES=1 RCLONE_LOW_LEVEL_RETRIES=1 ends 1 store; }
     round_trips
     same "$(stat -c %Y back/f/a)" "$(stat -c %Y f/a)"
     potluck cat box/f/large | cmp - f/large

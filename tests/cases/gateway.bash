@@ -9,7 +9,7 @@ PATH=${GATEWAY_CLIENTS:+$GATEWAY_CLIENTS:}$PATH
 # key NAME [FLAGS]: the clients use this new key from now on.
 key() {
     read -r _ id _ secret <<<"$(potluck serve key add -q "$@" | xargs)"
-    export {AWS,RCLONE_S3}_ACCESS_KEY_ID=$id {AWS,RCLONE_S3}_SECRET_ACCESS_KEY=$secret RCLONE_WEBDAV_USER=$id
+    export {AWS,RCLONE_S3}_ACCESS_KEY_ID="$id" {AWS,RCLONE_S3}_SECRET_ACCESS_KEY="$secret" RCLONE_WEBDAV_USER=$id
 }
 
 # serve [FLAGS]: all three protocols, at the addresses $rest, $dav and $s3.

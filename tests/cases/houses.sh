@@ -256,6 +256,7 @@ case_a_phone_in_the_house_stores_through_the_agent() {
     eventually test -s bob/keys/.agent/lock
     ends 0 at bob potluck serve webdav --listen "${ip4[bob]}" --agent
     says fingerprint
+    # shellcheck disable=SC2317 # `ends` and `eventually` call it.
     sends() {
         on phone curl -sS --fail --cacert bob/keys/default/gateway.crt -u "$id:$secret" -T bob/Photos/cat.jpg \
             "https://${ip4[bob]}:4852/$1"

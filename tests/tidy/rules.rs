@@ -243,13 +243,13 @@ const RULES: [Rule; 21] = [
     },
     Rule {
         name: "the front end leaves decisions about data to the tasks",
-        within: &["client/src/agent", "client/src/cli", "client/src/machine"],
+        within: &["client/gateway/", "client/src/agent", "client/src/cli", "client/src/machine"],
         except: &[],
         is_broken: |text| GUARDED_CALLS.iter().any(|call| text.code.contains(&format!(".{call}("))),
     },
     Rule {
         name: "only os names the operating system",
-        within: &["proto/src/", "proto/web/", "node/src/", "client/engine/src/", "client/src/cli"],
+        within: &["proto/src/", "proto/web/", "node/src/", "client/engine/src/", "client/gateway/", "client/src/cli"],
         except: &["proto/src/os.rs", "node/src/os", "client/engine/src/os", "client/src/cli/os.rs"],
         is_broken: |text| !text.is_test() && text.names_any(&["unix::", "os::fd", "rustix", "libc", "target_os"]),
     },
