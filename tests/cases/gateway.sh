@@ -213,6 +213,9 @@ case_tls_keeps_its_certificate() {
     cp "$trusted" given.crt
     cp keys/default/gateway.key given.key
     eventually grep -F "$(openssl x509 -in given.crt -noout -sha256 -fingerprint | cut -d= -f2)" served
+    ends 0 potluck backup keys
+    says "gateway-keys.json holds a gateway's key"
+    says "gateway.key holds a gateway's key"
     crash
     serve --tls
     cmp given.crt "$trusted"

@@ -16,10 +16,10 @@ use crate::settings::{self, SetupError, at};
 /// The folder in which the gateway keeps what is no file of the user's.
 pub(crate) const RESERVED: &str = ".potluck-gateway";
 
-/// Most keys, and most bytes of a key's name and of its folder.
-const KEYS: usize = 256;
+/// Most keys, and most bytes of a key's name and of its folder. A backup searches only small files for secrets.
+const KEYS: usize = 100;
 const NAME_LIMIT: usize = 64;
-const FOLDER_LIMIT: usize = 1024;
+const FOLDER_LIMIT: usize = 255;
 
 /// What a key may do. Each includes those before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -68,6 +68,13 @@ pub(crate) fn random(len: usize) -> std::io::Result<String> {
     Ok(hex(&bytes))
 }
 
+/// The field's name keeps the file out of backups: see [`potluck_engine::archive::Secret::GATEWAY_MARK`].
+#[derive(Default, Serialize, Deserialize)]
+struct KeyFile {
+    #[serde(rename = "potluck_gateway_keys")]
+    all: Vec<Key>,
+}
+
 /// The keys of one vault on this machine.
 #[derive(Clone)]
 pub struct Keys(PathBuf);
@@ -81,7 +88,7 @@ impl Keys {
 
     /// All, the oldest first.
     pub fn list(&self) -> Result<Vec<Key>, SetupError> {
-        let mut all: Vec<Key> = settings::read(&self.0)?.unwrap_or_default();
+        let KeyFile { mut all } = settings::read(&self.0)?.unwrap_or_default();
         all.iter_mut().try_for_each(|key| folder(&key.folder).map(|folder| key.folder = folder))?;
         Ok(all)
     }
@@ -106,7 +113,7 @@ impl Keys {
         let id = format!("PL{}", random(9).map_err(at(&self.0))?.to_uppercase());
         let key = Key { name: name.into(), id, secret: random(20).map_err(at(&self.0))?, rights, folder };
         all.push(key.clone());
-        settings::write(&self.0, &all).map(|()| key)
+        settings::write(&self.0, &KeyFile { all }).map(|()| key)
     }
 
     /// Removes the key with this name or id; `None` if there is none.
@@ -114,7 +121,7 @@ impl Keys {
         let (name, _turn) = (text::trimmed(name), self.turn()?);
         let mut all = self.list()?;
         let key = all.extract_if(.., |key| key.id == name || text::same_name(&key.name, name)).next();
-        settings::write(&self.0, &all).map(|()| key)
+        settings::write(&self.0, &KeyFile { all }).map(|()| key)
     }
 
     /// Waits a few seconds for other commands that change the keys.

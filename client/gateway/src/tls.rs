@@ -13,8 +13,8 @@ use tokio_rustls::TlsAcceptor;
 
 use crate::settings::{Settings, SetupError, at};
 
-/// Begins the line of the key's file that lists the certificate's names.
-const NAMES: &str = "Names:";
+/// Begins the line of the key's file that lists the certificate's names, and keeps that file out of backups.
+const NAMES: &str = potluck_engine::archive::Secret::GATEWAY_MARK;
 
 /// The certificate that the gateway has made for itself.
 #[non_exhaustive]

@@ -43,9 +43,15 @@ pub enum Secret {
     /// The cluster's key, as its file or its 24 words.
     #[error("the cluster's key")]
     ClusterKey,
+    /// The keys with which programs change files through a gateway, or the key of its certificate.
+    #[error("a gateway's key")]
+    GatewayKey,
 }
 
 impl Secret {
+    /// The first word of a file that holds a [`Secret::GatewayKey`].
+    pub const GATEWAY_MARK: &str = "potluck_gateway_keys";
+
     /// The secret that has ended a read of a screened file.
     pub(super) fn behind(error: &io::Error) -> Option<Self> {
         error.get_ref()?.downcast_ref().copied()
@@ -77,6 +83,10 @@ impl Secrets {
         }
         if self.is_key_file(bytes) || self.has_token(bytes) {
             return Some(Secret::DeviceKey);
+        }
+        let first_word = bytes.iter().position(u8::is_ascii_alphabetic).unwrap_or(0);
+        if bytes[first_word..].starts_with(Secret::GATEWAY_MARK.as_bytes()) {
+            return Some(Secret::GatewayKey);
         }
         // In UTF-16, every other byte of these letters is 0.
         let narrow =

@@ -218,7 +218,7 @@ fn warn_of_secret(screen: &Screen, path: &Path, secret: Secret, was_stored: bool
         _ if was_stored => screen.warn(format!("{what}. Earlier snapshots have this file: consider forgetting them")),
         Secret::Words => screen.warn(format!("{what}. Keep the words on paper")),
         // These files belong on the machine, so there is nothing to do.
-        Secret::DeviceKey | Secret::ClusterKey => screen.note(what),
+        Secret::DeviceKey | Secret::ClusterKey | Secret::GatewayKey => screen.note(what),
     }
 }
 
