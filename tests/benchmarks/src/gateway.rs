@@ -143,7 +143,7 @@ pub(super) fn run(effort: Effort) -> Result<Vec<Figure>> {
     }
 
     make_small(&at("many"), 10 * count)?;
-    let local = bench.restic("local")?;
+    let local = bench.restic("./local")?;
     let through = bench.restic(&format!("rest:http://{}:{}@127.0.0.1:4851/repository", bench.id, bench.secret))?;
     let case = format!("restic, {} files, beside a local folder", 10 * count);
     figures.push(Figure { floor: Some(local), goal: Some(Goal::AtMost(1.5)), ..plain(&case, through, "s") });
