@@ -16,7 +16,7 @@ use crate::fault::{Fault, Outcome};
 use crate::keys::{Key, RESERVED, Rights};
 
 /// So many downloads read so far ahead. The others make do with little.
-const WIDE: (usize, usize) = (4, 32 << 20);
+const WIDE: (usize, usize) = (4, 8 << 20);
 const NARROW: usize = 512 << 10;
 
 /// What all callers share.

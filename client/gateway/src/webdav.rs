@@ -38,13 +38,16 @@ const MISS_AGE: Duration = Duration::from_secs(1);
 /// Headers that make a change depend on what is there.
 const CONDITIONS: [&str; 4] = ["if", "if-match", "if-none-match", "if-unmodified-since"];
 
+/// A view, and when it was asked for.
+type Dated = (Instant, Reader);
+
 /// What outlives a request.
 #[derive(Default)]
 pub(crate) struct Shared {
     locks: Arc<Table>,
     room: Arc<Room>,
     /// The last view with the time before it was asked for, and the time of the last change.
-    recent: Mutex<(Option<(Instant, Reader)>, Option<Instant>)>,
+    recent: Mutex<(Option<Dated>, Option<Instant>)>,
 }
 
 impl Shared {

@@ -23,12 +23,13 @@ impl Presence {
         durable::open_empty(&vault.path().join("gateway.lock")).map(Self)
     }
 
-    /// Only a glance of [`Self::is_shown`] can make this wait.
+    /// Only a [`Self::glance`] can make this wait.
     pub(crate) fn show(&self) -> io::Result<()> {
         self.0.lock_shared()
     }
 
-    pub(crate) fn is_shown(self) -> bool {
+    /// Whether a gateway shows itself.
+    pub(crate) fn glance(self) -> bool {
         matches!(self.0.try_lock(), Err(TryLockError::WouldBlock))
     }
 }

@@ -213,7 +213,7 @@ async fn hand_over(context: &Context<'_>, vault: &VaultFolder, settings: &Settin
 
 async fn until(vault: &VaultFolder, runs: bool) -> anyhow::Result<()> {
     let looking = async {
-        while Presence::of(vault)?.is_shown() != runs {
+        while Presence::of(vault)?.glance() != runs {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
         Ok(())
